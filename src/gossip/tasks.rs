@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use tokio::sync::{mpsc, watch};
 use tokio::task::{AbortHandle, JoinSet};
-use tokio::time::{MissedTickBehavior, interval, sleep_until};
+use tokio::time::{MissedTickBehavior, interval, sleep, sleep_until};
 
 use crate::model::ident::NodeId;
 use crate::net::link::Link;
-use crate::net::links::{Links, Purpose};
+use crate::net::links::{LEAVE_TIMEOUT, Links, Purpose};
 use crate::panics::contained;
 
 use super::connection::ConnectionTask;
@@ -50,13 +50,19 @@ pub fn spawn(
     (orders, tasks)
 }
 
-/// Opens connections to these peers, and closes those to others.
+/// Opens connections to these peers, unless there are some to the same address.
 fn connect(runtime: &Arc<GossipRuntime>, wanted: &BTreeMap<NodeId, String>, links: &Links) {
     let mut peers = runtime.peers.write().expect("no panic while held");
-    peers.retain(|node, peer| wanted.get(node) == Some(&peer.addr));
+    peers.retain(|node, peer| wanted.get(node).is_none_or(|addr| *addr == peer.addr));
     for (node, addr) in wanted {
         peers.entry(*node).or_insert_with(|| open_connections(runtime, *node, addr, links));
     }
+}
+
+/// Closes the connections to removed nodes, once their last pushes had time to be confirmed.
+async fn disconnect(runtime: Arc<GossipRuntime>, removed: BTreeSet<NodeId>) {
+    sleep(LEAVE_TIMEOUT).await;
+    runtime.peers.write().expect("no panic while held").retain(|node, _| !removed.contains(node));
 }
 
 fn open_connections(runtime: &Arc<GossipRuntime>, peer: NodeId, addr: &str, links: &Links) -> PeerConnections {
@@ -150,6 +156,7 @@ async fn run_detector(
                     // nothing would be pushed over it.
                     runtime.step(|core, now, effects| core.set_members(&ids, &removed, now, effects));
                     connect(&runtime, &peers, &links);
+                    tokio::spawn(disconnect(Arc::clone(&runtime), removed));
                     detector.set_peers(peers, runtime.now().ms, &mut events);
                 }
                 MembershipOrder::Leave => {
@@ -172,16 +179,16 @@ async fn run_detector(
                         }
                     });
                 }
-                DetectorEvent::Up(node) if set_heard(&runtime, node, true) => {
-                    tracing::debug!(peer = node, "up");
+                // No member of this cluster, as far as this node knows.
+                DetectorEvent::Up(node) | DetectorEvent::Down(node) if !detector.has_peer(node) => {}
+                DetectorEvent::Up(node) => {
+                    set_heard(&runtime, node, true);
                     runtime.step(|core, now, effects| core.peer_up(node, now, effects));
                 }
-                DetectorEvent::Down(node) if set_heard(&runtime, node, false) => {
-                    tracing::debug!(peer = node, "down");
+                DetectorEvent::Down(node) => {
+                    set_heard(&runtime, node, false);
                     runtime.step(|core, now, effects| core.peer_down(node, now, effects));
                 }
-                // No member of this cluster, as far as this node knows.
-                DetectorEvent::Up(_) | DetectorEvent::Down(_) => {}
             }
         }
         if is_leaving {
@@ -190,9 +197,10 @@ async fn run_detector(
     }
 }
 
-/// Tells a peer's connections whether it is heard. Returns whether the node is a peer.
-fn set_heard(runtime: &GossipRuntime, node: NodeId, is_heard: bool) -> bool {
-    let peers = runtime.peers.read().expect("no panic while held");
-    let peer = peers.get(&node);
-    peer.map(|peer| peer.is_heard.send_replace(is_heard)).is_some()
+/// Notifies a peer's connections whether the failure detector hears the peer.
+fn set_heard(runtime: &GossipRuntime, node: NodeId, is_heard: bool) {
+    tracing::debug!(peer = node, is_heard);
+    if let Some(peer) = runtime.peers.read().expect("no panic while held").get(&node) {
+        peer.is_heard.send_replace(is_heard);
+    }
 }

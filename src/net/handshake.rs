@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::{Mutex, Semaphore};
 use tokio::time::{sleep, timeout};
+use tokio_rustls::rustls::Error::AlertReceived;
 
 use super::fault::Direction;
 use super::link::{Link, encode_frame, from_payload, invalid, read_frame, to_payload};
@@ -225,7 +226,7 @@ pub(super) async fn dial(
             shared.datagrams.add_run(to, run);
             shared.set_info(to, info);
             shared.refusals.clear(to);
-            Ok(Link { peer: to, peer_run: run, reader, writer: shared.writer(to, writer) })
+            Ok(Link { peer: to, peer_run: run, reader, writer: shared.writer(to, purpose, writer) })
         }
         HelloReply::Refused { why, removed } => {
             // Such refusals can end this node's membership, so they have to come from the peer
@@ -257,9 +258,12 @@ async fn dial_tls(
 /// Tells a connection that broke from two nodes that do not trust each other.
 fn dial_error(shared: &Shared, to: NodeId, error: io::Error) -> DialError {
     let me = shared.identity.node;
-    let Some(why) = tls_error(&error) else { return DialError::Unreachable(error) };
-    let why = format!("node {to} and node {me} do not trust each other's certificates: {why}");
-    shared.refusals.add_by_me(to, &why);
+    let Some(cause) = tls_error(&error) else { return DialError::Unreachable(error) };
+    let why = format!("node {to} and node {me} do not trust each other's certificates: {cause}");
+    match cause {
+        AlertReceived(_) => shared.refusals.add_by_peer(to, PeerRefusal { why: why.clone(), as_removed: false }),
+        _ => shared.refusals.add_by_me(to, &why),
+    }
     DialError::Refused(why)
 }
 
@@ -367,7 +371,7 @@ async fn accept(shared: &Shared, stream: IncomingStream) -> io::Result<()> {
     send_message(&mut writer, &HelloReply::Accepted { run: me.run, info, proof }).await?;
     let replaced = shared.incoming.add(place, member, hello.purpose);
     let reader = shared.reader(peer, hello.purpose, reader, buffer).until(replaced);
-    let link = Link { peer, peer_run: hello.from.run, reader, writer: shared.writer(peer, writer) };
+    let link = Link { peer, peer_run: hello.from.run, reader, writer: shared.writer(peer, hello.purpose, writer) };
     let _ = acceptor.send(link).await;
     Ok(())
 }

@@ -28,6 +28,7 @@ use super::transport::{BoundAddress, ReadHalf, Transport, WriteHalf};
 use crate::model::ident::NodeId;
 
 pub use super::handshake::{NodeIdentity, NodeInfo, Purpose};
+pub use super::peers::LEAVE_TIMEOUT;
 
 /// Accepted connections that wait for their receiver. More wait in the kernel.
 const ACCEPTED_MAX: usize = 64;
@@ -242,9 +243,13 @@ impl Links {
     }
 
     /// Refuses these nodes from now on, since they were removed from the cluster. An open
-    /// connection to them ends with its next frame.
+    /// connection to them ends with its next frame, one for `ap`'s operations a little later.
     pub fn refuse_removed(&self, nodes: impl IntoIterator<Item = NodeId>) {
-        self.shared.removed.extend(nodes);
+        for node in nodes {
+            self.shared.removed.add(node);
+            // The node dials again at once, and learns from the refusals that it has to stop.
+            self.shared.incoming.close(node, Purpose::Sync);
+        }
     }
 
     /// Returns the last info from each node that this node has shaken hands with, and its own.
@@ -286,11 +291,11 @@ impl Shared {
 
     pub(super) fn reader(&self, peer: NodeId, purpose: Purpose, reader: ReadHalf, buffer: BytesMut) -> LinkReader {
         let len_max = if purpose.is_brief() { BRIEF_LEN_MAX } else { FRAME_LEN_MAX };
-        LinkReader::new(peer, reader, buffer, len_max, self.faults.clone(), self.removed.clone())
+        LinkReader::new(peer, reader, buffer, len_max, self.faults.clone(), self.removed.for_purpose(purpose))
     }
 
-    pub(super) fn writer(&self, peer: NodeId, writer: WriteHalf) -> LinkWriter {
-        LinkWriter::new(peer, writer, self.faults.clone(), self.removed.clone())
+    pub(super) fn writer(&self, peer: NodeId, purpose: Purpose, writer: WriteHalf) -> LinkWriter {
+        LinkWriter::new(peer, writer, self.faults.clone(), self.removed.for_purpose(purpose))
     }
 
     /// Proves that this node has the cluster's key. None: the cluster has none.
@@ -363,6 +368,11 @@ impl IncomingLinks {
             oldest.notify_one();
         }
         replaced
+    }
+
+    fn close(&self, member: NodeId, purpose: Purpose) {
+        let links = self.read.lock().expect("no panic while held").remove(&(Some(member), purpose));
+        links.unwrap_or_default().values().filter_map(Weak::upgrade).for_each(|link| link.notify_one());
     }
 }
 

@@ -1,6 +1,6 @@
 //! The peers that this node admits, and those that were refused, rejected or removed.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -142,24 +142,34 @@ impl RejectedConnections {
     }
 }
 
+/// The time in which a removed node may still pass on the `ap` writes that it has acknowledged.
+pub const LEAVE_TIMEOUT: Duration = Duration::from_secs(3);
+
 /// Nodes that were removed from the cluster for good. Clones share the set, which only grows.
 #[derive(Clone, Default)]
 pub(super) struct RemovedNodes {
     /// False while the set is empty, as it nearly always is: then no frame has to take the lock.
     is_used: Arc<AtomicBool>,
-    nodes: Arc<RwLock<BTreeSet<NodeId>>>,
+    since: Arc<RwLock<BTreeMap<NodeId, Instant>>>,
+    /// The time after which a removal counts for this clone.
+    delay: Duration,
 }
 
 impl RemovedNodes {
-    /// Adds nodes, which also counts for open connections.
-    pub(super) fn extend(&self, nodes: impl IntoIterator<Item = NodeId>) {
-        let mut all = self.nodes.write().expect("no panic while held");
-        all.extend(nodes);
-        self.is_used.store(!all.is_empty(), Ordering::Release);
+    /// Adds a node, which also counts for open connections.
+    pub(super) fn add(&self, node: NodeId) {
+        self.since.write().expect("no panic while held").entry(node).or_insert_with(Instant::now);
+        self.is_used.store(true, Ordering::Release);
+    }
+
+    /// Returns the set as an open connection sees it.
+    pub(super) fn for_purpose(&self, purpose: Purpose) -> Self {
+        Self { delay: if purpose == Purpose::Operations { LEAVE_TIMEOUT } else { Duration::ZERO }, ..self.clone() }
     }
 
     pub(super) fn contains(&self, node: NodeId) -> bool {
-        self.is_used.load(Ordering::Acquire) && self.nodes.read().expect("no panic while held").contains(&node)
+        let since = || self.since.read().expect("no panic while held").get(&node).copied();
+        self.is_used.load(Ordering::Acquire) && since().is_some_and(|since| since.elapsed() >= self.delay)
     }
 
     /// Fails if the node was removed.

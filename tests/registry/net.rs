@@ -74,6 +74,7 @@ async fn nodes_that_do_not_fit_refuse_each_other_with_one_line() {
             Err(DialError::Refused(why)) => {
                 assert!(why.contains(expected), "{why}");
                 assert!(!why.contains('\n'));
+                assert!(!why.contains(&two.identity().cluster), "a stranger learns the cluster's id: {why}");
                 assert_eq!(misfit.refusals().borrow().of(to), Some(why.as_str()));
             }
             Err(e) => panic!("{e}"),

@@ -294,3 +294,19 @@ fn a_cluster_grows_from_3_to_5_and_shrinks_to_3_under_load_and_its_history_is_li
     let verdict = names::check(&calls.names, &Budget::steps(5_000_000));
     assert!(matches!(verdict, CheckResult::Linearizable), "{verdict:?}");
 }
+
+#[test]
+fn a_running_node_that_is_removed_passes_on_all_that_it_has_acknowledged() {
+    let mut nodes = Nodes::start(3, &[]);
+    agree_on(&nodes, &[0, 1, 2], &[1, 2, 3]);
+    let port = nodes.http_port(2);
+    let writer = std::thread::spawn(move || {
+        let paths = (0..).map(|number| format!("/v1/ap/names/n{number}"));
+        paths.take_while(|path| http(port, "PUT", path, r#"{"owner":"a"}"#).is_ok_and(|put| put.status == 201)).last()
+    });
+    remove(&nodes, 0, 3);
+    nodes.wait_ended(2);
+    // A node's operations arrive in order.
+    let last = writer.join().unwrap().unwrap();
+    until(&format!("{last} is lost"), || http(nodes.http_port(0), "GET", &last, "").unwrap().status == 200);
+}

@@ -68,6 +68,11 @@ fn a_node_without_a_majority_lives_and_serves_ap_alone() {
     assert!(code == 1 && said.contains("does not serve"), "{said}");
     assert_eq!(asked(&["--ready", "--mode", "ap"]), (0, "node 1 serves\n".to_owned()));
     assert_eq!(asked(&[]), (0, "node 1 lives\n".to_owned()));
+    // The same after a restart in which it reaches nobody.
+    nodes.kill(0);
+    nodes.restart(0);
+    assert_eq!(asked(&["--ready", "--mode", "ap", "--wait", "20"]).0, 0);
+    assert_eq!(asked(&["--ready"]).0, 1);
     let (code, said) = health(&["--http", &format!("127.0.0.1:{}", free_port())], &[]);
     assert!(code == 1 && said.contains("does not answer"), "{said}");
 }

@@ -337,6 +337,12 @@ fn a_protected_cluster_serves_both_modes_and_refuses_a_foreign_node() {
         }
         assert!(begun.elapsed() < SOON, "{here}\n{there}");
     }
+    // What it acknowledges in ap reaches nobody: load balancers have to leave it out.
+    let readiness = |at| http(nodes.http_port(at), "GET", "/readyz?mode=ap", "").unwrap();
+    while !readiness(2).body.contains("certificates") {
+        assert!(begun.elapsed() < SOON, "{:?}", readiness(2));
+    }
+    assert_eq!((readiness(0).status, readiness(2).status), (200, 503));
     assert!(nodes.log(0).contains("certificates") && nodes.log(2).contains("certificates"));
     assert_eq!(http(nodes.http_port(1), "PUT", "/v1/cp/names/y", "{\"owner\":\"o\"}").unwrap().status, 201);
 }

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use quorate::cluster::PeerState;
@@ -12,6 +13,7 @@ use quorate::model::entry::{Entry, Holder};
 use quorate::model::ident::{Meta, NodeId, Revision, Token};
 use quorate::model::outcome::{EndTime, Outcome, Refusal};
 use quorate::model::query::{Answer, Page, Query};
+use quorate::net::clock::{Clock, SystemClock};
 use quorate::net::fault::{Direction, FaultTable, InjectedFault};
 use quorate::net::links::{Links, NodeIdentity};
 use quorate::net::transport::SystemTransport;
@@ -31,6 +33,23 @@ pub struct Cluster {
     directory: tempfile::TempDir,
     flaws: GossipFlaws,
     runs: u64,
+    clock: Arc<JumpingClock>,
+}
+
+/// The machine's clocks, with a wall clock that a test sets ahead.
+#[derive(Default)]
+struct JumpingClock {
+    ahead_ms: AtomicU64,
+}
+
+impl Clock for JumpingClock {
+    fn wall_ms(&self) -> u64 {
+        SystemClock.wall_ms() + self.ahead_ms.load(Ordering::Relaxed)
+    }
+
+    fn now(&self) -> tokio::time::Instant {
+        SystemClock.now()
+    }
 }
 
 impl Cluster {
@@ -41,7 +60,8 @@ impl Cluster {
             bound.push(bind(node, node * 1000, "127.0.0.1:0").await);
         }
         let addrs = bound.iter().map(|links| (links.identity().node, links.local_addr().to_string())).collect();
-        let mut cluster = Self { nodes: BTreeMap::new(), addrs, directory, flaws, runs: nodes * 1000 };
+        let mut cluster =
+            Self { nodes: BTreeMap::new(), addrs, directory, flaws, runs: nodes * 1000, clock: Arc::default() };
         for links in bound {
             cluster.start_node(links).await;
         }
@@ -67,6 +87,7 @@ impl Cluster {
         let data = self.directory.path().join(node.to_string());
         let mut config = GossipConfig::new(node, self.addrs.clone(), data);
         config.flaws = self.flaws;
+        config.clock = self.clock.clone();
         config.watch_history = WATCH_HISTORY;
         config.watch_progress = Duration::from_millis(300);
         let gossip = gossip::start(config, links.clone()).await.unwrap();
@@ -430,4 +451,34 @@ async fn a_node_that_does_not_serve_yet_does_not_say_that_nobody_has_lost() {
     assert_eq!(node.conflicts(None, 10), Ok(Vec::new()));
     assert_eq!(node.acknowledge(&record), Ok(false));
     node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn leases_end_while_the_disk_hangs_under_the_clock_mark() {
+    let cluster = Cluster::start(1, GossipFlaws::default()).await;
+    // Opening a pipe for writing hangs until somebody reads it.
+    let pipe = cluster.directory.path().join("1/ap/clock.new");
+    assert!(std::process::Command::new("mkfifo").arg(&pipe).status().unwrap().success());
+    // The mark is due, and has not been passed.
+    cluster.clock.ahead_ms.store(40_000, Ordering::Relaxed);
+    cluster.execute(1, Action::CreateLease { lease: None, ttl_ms: 1_000, credential: None }, 1).await;
+    let ends = cluster.wait("the lease ends", |cluster| async { cluster.nodes[&1].gossip.status().leases == 0 });
+    let ended = tokio::time::timeout(Duration::from_secs(10), ends).await;
+    assert!(std::fs::read_to_string(&pipe).unwrap().starts_with("quorate-clock"));
+    assert!(ended.is_ok(), "the tick waits for the disk");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_clock_mark_that_cannot_be_written_is_not_tried_again_with_every_write() {
+    let cluster = Cluster::start(1, GossipFlaws::default()).await;
+    let directory = cluster.directory.path().join("1/ap");
+    std::fs::remove_dir_all(&directory).unwrap();
+    cluster.clock.ahead_ms.store(100_000, Ordering::Relaxed);
+    granted(cluster.register(1, "first", "o").await);
+    std::fs::create_dir(&directory).unwrap();
+    granted(cluster.register(1, "second", "o").await);
+    assert!(!directory.join("clock").exists());
+    cluster.clock.ahead_ms.store(200_000, Ordering::Relaxed);
+    granted(cluster.register(1, "third", "o").await);
+    assert!(directory.join("clock").exists());
 }
