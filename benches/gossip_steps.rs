@@ -41,6 +41,7 @@ fn core(node: NodeId, now: Now) -> Core {
         policy: RankPolicy::Oldest,
         down_after_ms: DOWN_AFTER_MS,
         kept_operations: 200_000,
+        page_bytes: quorate::gossip::message::BATCH_BYTES_MAX,
         seed: 1,
         flaws: GossipFlaws::default(),
     };

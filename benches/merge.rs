@@ -109,6 +109,7 @@ fn node(names: u64) -> Core {
         policy: RankPolicy::Oldest,
         down_after_ms: 30_000,
         kept_operations: 200_000,
+        page_bytes: quorate::gossip::message::BATCH_BYTES_MAX,
         seed: 1,
         flaws: GossipFlaws::default(),
     };

@@ -63,7 +63,7 @@ impl UndecidedNames {
         }
         for name in names {
             let decision = Judge { replica, contacts, flaws }.decide(&name, now);
-            if !decision.is_final {
+            if !decision.is_final && !flaws.forget_undecided {
                 self.names.insert(name);
             }
             for defeat in decision.defeats {

@@ -29,7 +29,7 @@ const HELPERS_MAX: usize = 3;
 /// early.
 const HEARTBEAT_PERIOD_MS: u64 = 500;
 /// How much longer than its ttl a lease counts whose node is not heard any more.
-const SILENCE_MS: u64 = 1_000;
+const SILENCE_MS: i64 = 1_000;
 /// Heartbeats of others that one message passes on, at most. Of more, each message takes another
 /// part.
 const HEARTBEATS_MAX: usize = 64;
@@ -79,7 +79,8 @@ pub struct Peer {
 #[derive(Clone, Copy, Debug)]
 struct Heard {
     count: u64,
-    at_ms: u64,
+    /// Negative if it was before this process began.
+    at_ms: i64,
 }
 
 pub struct PeerContacts {
@@ -294,7 +295,7 @@ impl PeerContacts {
     pub fn heartbeats(&self, now: Now) -> Vec<Heartbeat> {
         let own = Heartbeat { run: self.me, count: now.ms, age_ms: 0 };
         let others = self.heard.iter().map(|(run, Heard { count, at_ms })| {
-            let age_ms = now.ms.saturating_sub(*at_ms);
+            let age_ms = now.ms.saturating_sub_signed(*at_ms);
             Heartbeat { run: *run, count: *count, age_ms }
         });
         std::iter::once(own).chain(others).collect()
@@ -306,7 +307,7 @@ impl PeerContacts {
             if self.heard.len() >= HEARD_MAX && !self.heard.contains_key(run) {
                 continue;
             }
-            let at_ms = now.ms.saturating_sub(*age_ms);
+            let at_ms = (now.ms as i64).saturating_sub_unsigned(*age_ms);
             let heard = self.heard.entry(*run).or_insert(Heard { count: *count, at_ms });
             // A count that does not rise says nothing, or the dead would live on by hearsay.
             if *count > heard.count {
@@ -317,7 +318,7 @@ impl PeerContacts {
 
     /// Notes that a process has spoken for itself.
     pub fn has_spoken(&mut self, run: Run, now: Now) {
-        self.heard.entry(run).or_insert(Heard { count: 0, at_ms: now.ms }).at_ms = now.ms;
+        self.heard.entry(run).or_insert(Heard { count: 0, at_ms: 0 }).at_ms = now.ms as i64;
     }
 
     /// Sends this process's heartbeat with those of others, if it is time and there are lease
@@ -345,8 +346,9 @@ impl PeerContacts {
         effects.extend(peers.into_iter().map(message));
     }
 
-    /// Returns when a lease ends whose node is not heard any more. None: it was never heard.
-    pub fn silent_at_ms(&self, run: Run, ttl_ms: u64) -> Option<u64> {
-        self.heard.get(&run).map(|heard| heard.at_ms + ttl_ms + SILENCE_MS)
+    /// Returns how much of its ttl a lease has used up if its process is not heard any more:
+    /// negative at first. None: the process was never heard.
+    pub fn silence_ms(&self, run: Run, now: Now) -> Option<i64> {
+        self.heard.get(&run).map(|heard| (now.ms as i64 - SILENCE_MS).saturating_sub(heard.at_ms))
     }
 }

@@ -60,6 +60,8 @@ pub struct CoreConfig {
     pub down_after_ms: u64,
     /// Operations that are kept for peers and watchers that lag, at most.
     pub kept_operations: usize,
+    /// About how many bytes an answer to a pull has, at most.
+    pub page_bytes: usize,
     pub seed: u64,
     pub flaws: GossipFlaws,
 }
@@ -95,8 +97,7 @@ struct Startup {
 
 impl Core {
     pub fn new(config: CoreConfig, clock: HybridClock, now: Now) -> Self {
-        let CoreConfig { run, peers, removed, is_joining, policy, down_after_ms, kept_operations, seed, flaws } =
-            config;
+        let CoreConfig { run, peers, removed, is_joining, policy, down_after_ms, seed, flaws, .. } = config;
         let visibility = Visibility::new(policy, flaws.tie_break(run.node));
         let startup = Startup {
             began_ms: (!is_joining).then_some(now.ms),
@@ -106,9 +107,9 @@ impl Core {
         Self {
             flaws,
             down_after_ms,
-            replica: Replica::new(run, visibility, kept_operations, clock),
+            replica: Replica::new(run, visibility, config.kept_operations, clock),
             contacts: PeerContacts::new(run, &peers, removed, seed, flaws, now),
-            exchange: Exchange::default(),
+            exchange: Exchange::new(config.page_bytes),
             leases: OwnLeases::default(),
             lease_gc: LeaseGc::default(),
             undecided: UndecidedNames::default(),
@@ -597,7 +598,7 @@ impl Core {
                 false if self.flaws.has(LeaseFlaw::HidesWithContact) => Some(u64::MAX),
                 false => {
                     // A timer whose ttl is shorter than this silence has run out.
-                    let silence_ms = self.contacts.silent_at_ms(run, 0).map(|at_ms| now.ms.saturating_sub(at_ms));
+                    let silence_ms = self.contacts.silence_ms(run, now).map(|ms| ms.max(0) as u64);
                     // What is hidden stays hidden until this node has caught up: it may have ended
                     // since.
                     Some(silence_ms.unwrap_or(u64::MAX).max(former.unwrap_or(0)))

@@ -14,6 +14,10 @@ pub struct GossipFlaws {
     /// A state transfer ignores version vectors, so that removed names return. Every difference
     /// ends in a state transfer.
     pub transfer_without_version: bool,
+    /// A conflict that cannot be decided at once is not looked at again.
+    pub forget_undecided: bool,
+    /// Any page of a peer's state counts as the one that was asked for.
+    pub mix_pages: bool,
     /// Each node ranks the grants of other nodes above its own.
     pub remote_wins: bool,
     /// Keep-alives do not tell which names were lost.

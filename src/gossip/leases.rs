@@ -141,8 +141,8 @@ impl LeaseView<'_> {
             return own.deadline_ms.saturating_sub(now.ms);
         }
         let left = timers.of(lease).iter().map(|timer| {
-            let until_ms = self.contacts.silent_at_ms(timer.id.run, timer.ttl_ms);
-            until_ms.map_or(timer.ttl_ms, |until_ms| until_ms.saturating_sub(now.ms).min(timer.ttl_ms))
+            let silence_ms = self.contacts.silence_ms(timer.id.run, now).unwrap_or(0);
+            timer.ttl_ms.saturating_sub_signed(silence_ms.max(0))
         });
         left.max().unwrap_or(0)
     }
@@ -278,10 +278,9 @@ impl LeaseHandler<'_> {
         for run in self.replica.map.timers.runs().filter(is_former).collect::<Vec<_>>() {
             for timer in self.replica.map.timers.of_run(run).take(END_LEN_MAX).cloned().collect::<Vec<_>>() {
                 // The peer that sent the timer will say when that process was last heard of.
-                let Some(mut until_ms) = self.contacts.silent_at_ms(run, timer.ttl_ms) else { continue };
-                if self.flaws.has(LeaseFlaw::RestartRevives) {
-                    until_ms = self.now.ms + timer.ttl_ms;
-                }
+                let Some(silence_ms) = self.contacts.silence_ms(run, self.now) else { continue };
+                let silence_ms = if self.flaws.has(LeaseFlaw::RestartRevives) { 0 } else { silence_ms };
+                let until_ms = (self.now.ms + timer.ttl_ms).saturating_sub_signed(silence_ms);
                 if until_ms > self.now.ms {
                     self.run_timer(&timer, until_ms, self.now.ms);
                 }

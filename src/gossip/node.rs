@@ -22,6 +22,7 @@ use super::core::{Core, CoreConfig};
 use super::crdt::rank::RankPolicy;
 use super::crdt::version_vector::Run;
 use super::flaws::GossipFlaws;
+use super::message::BATCH_BYTES_MAX;
 use super::peer_detector::{PeerDetector, ProbeTiming};
 use super::registry::GossipRegistry;
 use super::runtime::GossipRuntime;
@@ -129,6 +130,7 @@ pub async fn start(config: GossipConfig, links: Links) -> Result<GossipNode, Gos
         policy,
         down_after_ms: config.down_after.as_millis() as u64,
         kept_operations: KEPT_OPERATIONS,
+        page_bytes: BATCH_BYTES_MAX,
         seed: config.seed,
         flaws: config.flaws,
     };

@@ -45,6 +45,13 @@ pub struct Exchange {
     next_compare_ms: u64,
     /// How many pulls were made.
     pulls: u64,
+    page_bytes: usize,
+}
+
+impl Exchange {
+    pub fn new(page_bytes: usize) -> Self {
+        Self { page_bytes, ..Self::default() }
+    }
 }
 
 #[derive(Debug)]
@@ -311,7 +318,8 @@ impl SyncHandler<'_> {
 
     /// Takes out the pull that an answer belongs to.
     fn take_pull(&mut self, from: NodeId, id: u64) -> Option<Pull> {
-        self.exchange.pull.take_if(|pull| pull.from == from && pull.id == id && !pull.is_merging())
+        let is_answered = |pull: &Pull| pull.from == from && (pull.id == id || self.flaws.mix_pages);
+        self.exchange.pull.take_if(|pull| is_answered(pull) && !pull.is_merging())
     }
 
     pub fn on_pull(&mut self, from: NodeId, id: u64, receiver: VersionVector, part: PullPart, effects: &mut Effects) {
@@ -324,7 +332,7 @@ impl SyncHandler<'_> {
         };
         let heartbeats = if after.is_none() { self.contacts.heartbeats(self.now) } else { Vec::new() };
         let lacking = lacking.filter(|_| !self.flaws.transfer_without_version);
-        let operations = lacking.and_then(|lacking| log.missing(version, lacking, BATCH_BYTES_MAX));
+        let operations = lacking.and_then(|lacking| log.missing(version, lacking, self.exchange.page_bytes));
         let message = match operations {
             Some((operations, all)) => {
                 let version = version.clone();
@@ -332,7 +340,7 @@ impl SyncHandler<'_> {
             }
             None => {
                 let receiver = if self.flaws.transfer_without_version { VersionVector::default() } else { receiver };
-                let delta = Box::new(self.replica.map.page_for(&receiver, after, BATCH_BYTES_MAX));
+                let delta = Box::new(self.replica.map.page_for(&receiver, after, self.exchange.page_bytes));
                 Message::State(StatePage { id, delta, heartbeats, hlc })
             }
         };
@@ -380,7 +388,7 @@ impl SyncHandler<'_> {
         self.replica.clock.observe(hlc, self.now);
         let Some(mut pull) = self.take_pull(from, id) else { return PullProgress::Stale };
         // What the page leaves out as known would look removed to a node that does not know it.
-        let is_for_me = self.replica.map.version.covers_all(&delta.receiver);
+        let is_for_me = self.replica.map.version.covers_all(&delta.receiver) || self.flaws.mix_pages;
         if !is_for_me || pull.state.as_ref().is_some_and(|state| state.pages.len() >= PAGES_MAX) {
             tracing::warn!(peer = from, "a state that was made for somebody else, or has no end, was dropped");
             return PullProgress::Some;

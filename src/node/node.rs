@@ -350,7 +350,7 @@ fn gossip_config(config: &Config, members: &BTreeMap<NodeId, String>) -> GossipC
         mute_losers: config.flaws.contains(&Flaw::MuteLosers),
         forget_records: config.flaws.contains(&Flaw::ForgetRecords),
         drop_on_resume: config.flaws.contains(&Flaw::DropOnResume),
-        leases: None,
+        ..gossip::GossipFlaws::default()
     };
     gossip
 }

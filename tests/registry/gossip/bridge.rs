@@ -62,7 +62,7 @@ fn a6_a_conflict_that_cannot_be_decided_over_a_bridge_is_decided_after_it() {
         // Both within the time that an operation takes over the bridge.
         let first = world.lease(1, 60_000);
         granted(world.register_with(1, "x", "first", &first));
-        world.run(10);
+        world.run(1);
         let second = world.lease(2, 60_000);
         granted(world.register_with(2, "x", "second", &second));
         world.run(5_000);

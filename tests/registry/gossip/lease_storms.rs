@@ -10,6 +10,7 @@ use quorate::model::command::Action;
 use quorate::model::ident::{LeaseId, NodeId};
 use quorate::model::outcome::{Outcome, Refusal};
 
+use super::simulation::{rough, seeds};
 use super::world::{Weather, World};
 
 struct Client {
@@ -67,28 +68,24 @@ fn keep(world: &mut World, node: NodeId, client: &mut Client) {
     }
 }
 
-fn storm(seed: u64, kills: bool, kept_operations: usize) -> (World, Vec<Client>) {
+fn storm(seed: u64, kills: bool, kept_operations: usize, flaws: GossipFlaws) -> (World, Vec<Client>) {
     let mut rng = StdRng::seed_from_u64(seed);
     let size = rng.random_range(2..=5);
-    let weather = Weather {
-        policy: RankPolicy::Oldest,
-        loss: 0.05,
-        twice: 0.05,
-        delay_ms_max: 60,
-        down_after_ms: 3_000,
-        kept_operations,
-        flaws: GossipFlaws::default(),
-    };
+    let weather = Weather { kept_operations, ..rough(RankPolicy::Oldest, flaws) };
     let mut world = World::new(seed, size, weather);
     let mut clients = Vec::new();
     for _ in 0..rng.random_range(3..7) {
-        match rng.random_range(0..5) {
+        match rng.random_range(0..6) {
             0 | 1 => {
                 let left = rng.random_range(1..(1u64 << size) - 1);
                 let (a, b): (Vec<NodeId>, Vec<NodeId>) = (1..=size).partition(|node| left >> (node - 1) & 1 == 1);
                 world.cut(&[&a, &b]);
             }
             2 => world.heal(),
+            4 => {
+                let alone = (1..=size).map(|node| [node]).collect::<Vec<_>>();
+                world.cut_but_for(rng.random_range(1..=size), &alone.iter().map(|side| &side[..]).collect::<Vec<_>>());
+            }
             3 if kills && world.nodes.len() > 1 => world.kill(rng.random_range(1..=size)),
             _ => {}
         }
@@ -123,7 +120,8 @@ fn storm(seed: u64, kills: bool, kept_operations: usize) -> (World, Vec<Client>)
 }
 
 fn verdict(seed: u64, kills: bool, kept_operations: usize) {
-    let (mut world, clients) = storm(seed, kills, kept_operations);
+    let (mut world, clients) = storm(seed, kills, kept_operations, GossipFlaws::default());
+    assert_eq!(world.has_one_owner_for_each_name(), Ok(()), "seed {seed}");
     for client in &clients {
         let due = world.now_ms - client.kept_ms;
         let lives = world.nodes.iter().map(|(node, core)| {
@@ -150,22 +148,29 @@ fn verdict(seed: u64, kills: bool, kept_operations: usize) {
 
 #[test]
 fn after_any_storm_a_lease_lives_if_and_only_if_it_is_kept_alive() {
-    for seed in 0..50 {
+    for seed in seeds(0, 50) {
         verdict(seed, false, 10_000);
     }
 }
 
 #[test]
 fn leases_survive_nodes_that_lose_their_state() {
-    for seed in 3_000..3_040 {
+    for seed in seeds(3_000, 40) {
         verdict(seed, true, 10_000);
     }
 }
 
 #[test]
 fn leases_survive_a_kept_log_that_is_too_short() {
-    for seed in 4_000..4_025 {
+    for seed in seeds(4_000, 25) {
         // The world reads what a node has just done from its log: a restart may replace all leases at once.
         verdict(seed, true, 40);
     }
+}
+
+#[test]
+fn a_node_that_forgets_an_undecided_conflict_is_convicted() {
+    let flaws = GossipFlaws { forget_undecided: true, ..GossipFlaws::default() };
+    let has_two_owners = |seed: &u64| storm(*seed, true, 10_000, flaws).0.has_one_owner_for_each_name().is_err();
+    println!("found with seed {}", (0..2_000).find(has_two_owners).expect("no storm finds it"));
 }

@@ -105,7 +105,18 @@ pub fn command(world: &mut World, node: NodeId, rng: &mut StdRng, tokens: &mut V
 }
 
 pub fn rough(policy: RankPolicy, flaws: GossipFlaws) -> Weather {
-    Weather { policy, loss: 0.05, twice: 0.05, delay_ms_max: 60, down_after_ms: 3_000, kept_operations: 10_000, flaws }
+    Weather {
+        policy,
+        loss: 0.05,
+        twice: 0.05,
+        delay_ms_max: 60,
+        down_after_ms: 3_000,
+        kept_operations: 10_000,
+        // Two or three keys: every state has many pages.
+        page_bytes: 120,
+        blocked: 0.5,
+        flaws,
+    }
 }
 
 /// Returns the seeds that a test tries: as many as usual, or as QUORATE_SEEDS says.
@@ -137,7 +148,8 @@ fn a_kept_log_that_is_too_short_changes_nothing() {
 #[test]
 fn nodes_that_lose_their_state_take_it_back() {
     for seed in seeds(2_000, 100) {
-        storm(seed, rough(RankPolicy::Oldest, GossipFlaws::default()), true).holds();
+        let kept_operations = if seed % 2 == 0 { 10_000 } else { 12 };
+        storm(seed, Weather { kept_operations, ..rough(RankPolicy::Oldest, GossipFlaws::default()) }, true).holds();
     }
 }
 
@@ -163,4 +175,32 @@ fn a_state_transfer_without_context_is_convicted() {
     let convicted = (0..20).filter_map(|seed| storm(seed, rough(RankPolicy::Oldest, flaws), false).verdict().err());
     let returned = convicted.filter(|wrong| wrong.contains("has ended")).count();
     assert!(returned > 10, "{returned}");
+}
+
+#[test]
+fn a_state_of_pages_from_different_transfers_is_convicted() {
+    let flaws = GossipFlaws { mix_pages: true, ..GossipFlaws::default() };
+    let weather = Weather { kept_operations: 12, ..rough(RankPolicy::Oldest, flaws) };
+    let is_lost = |seed: &u64| storm(*seed, weather.clone(), true).verdict().is_err_and(|why| why.contains("has lost"));
+    println!("found with seed {}", (0..2_000).find(is_lost).expect("no storm finds it"));
+}
+
+#[test]
+fn a_registration_at_a_hundred_nodes_costs_less_than_30_kb() {
+    // A frame's own header, TCP with timestamps, and IP.
+    const HEADERS: usize = 8 + 32 + 20;
+    // A real run has ten bytes, and a simulated one has one.
+    const RUN: usize = 9;
+    let mut world = World::new(1, 100, Weather::default());
+    for node in 1..=100 {
+        world.register(node, &format!("first-of-{node}"), "o");
+    }
+    world.run(1_000);
+    world.sent = (0, 0);
+    world.register(1, "service/billing/eu-west-1/000001", "10.0.0.1:8080");
+    world.run(12);
+    assert!(world.owners("service/billing/eu-west-1/000001").iter().all(Option::is_some));
+    let (messages, bytes) = (world.sent.0, world.sent.1 + world.sent.0 * (HEADERS + RUN));
+    println!("{messages} messages, {bytes} bytes");
+    assert!(messages >= 2 * 99 && bytes < 30_000, "{messages} messages, {bytes} bytes");
 }

@@ -76,6 +76,12 @@ impl World {
             if core.status().digest != first.status().digest || core.status().names != first.status().names {
                 return Err(format!("node {node} shows something else"));
             }
+        }
+        self.has_one_owner_for_each_name()
+    }
+
+    pub fn has_one_owner_for_each_name(&self) -> Result<(), String> {
+        for (node, core) in &self.nodes {
             for slot in core.map().grants.names().values() {
                 let owners = slot.all().iter().map(|held| held.grant.holder.clone()).collect::<BTreeSet<Holder>>();
                 if owners.len() > 1 {

@@ -12,7 +12,7 @@ use quorate::gossip::crdt::operation::{Grant, Operation, RemoveReason};
 use quorate::gossip::crdt::rank::{Rank, RankPolicy};
 use quorate::gossip::crdt::version_vector::{OpId, Run};
 use quorate::gossip::effects::{Effect, Effects};
-use quorate::gossip::message::{Envelope, Message};
+use quorate::gossip::message::{BATCH_BYTES_MAX, Envelope, Message};
 use quorate::gossip::{GossipFlaws, Now};
 use quorate::model::command::{Action, Condition};
 use quorate::model::entry::Entry;
@@ -32,6 +32,9 @@ pub struct Weather {
     pub delay_ms_max: u64,
     pub down_after_ms: u64,
     pub kept_operations: usize,
+    pub page_bytes: usize,
+    /// The share of messages that wait at a cut link until it heals, as in a socket's buffer.
+    pub blocked: f64,
     pub flaws: GossipFlaws,
 }
 
@@ -44,6 +47,8 @@ impl Default for Weather {
             delay_ms_max: 5,
             down_after_ms: 30_000,
             kept_operations: 10_000,
+            page_bytes: BATCH_BYTES_MAX,
+            blocked: 0.0,
             flaws: GossipFlaws::default(),
         }
     }
@@ -79,7 +84,14 @@ pub struct World {
     side: BTreeMap<NodeId, usize>,
     /// Stands between all sides, and is cut from none.
     bridge: Option<NodeId>,
-    heard: BTreeSet<(NodeId, NodeId)>,
+    /// Messages that wait at a cut link: from, to, and the message.
+    blocked: Vec<(NodeId, NodeId, Box<Envelope>)>,
+    /// Which process of a peer each node's failure detector hears.
+    heard: BTreeMap<(NodeId, NodeId), u64>,
+    /// When each node's process began: its steady clock counts from there.
+    began_ms: BTreeMap<NodeId, u64>,
+    /// How many messages were sent, and their bytes.
+    pub sent: (usize, usize),
     runs: u64,
     /// How far each node's wall clock is off.
     skew_ms: BTreeMap<NodeId, i64>,
@@ -111,7 +123,10 @@ impl World {
             due: BTreeMap::new(),
             side: (1..=size).map(|node| (node, 0)).collect(),
             bridge: None,
-            heard: BTreeSet::new(),
+            blocked: Vec::new(),
+            heard: BTreeMap::new(),
+            began_ms: BTreeMap::new(),
+            sent: (0, 0),
             runs: 0,
             skew_ms: BTreeMap::new(),
             made: BTreeMap::new(),
@@ -121,8 +136,9 @@ impl World {
             wrong: Vec::new(),
         };
         for node in 1..=size {
-            world.restart(node);
+            world.spawn(node, false);
         }
+        world.notice_all();
         world.run(3_000);
         world
     }
@@ -134,7 +150,7 @@ impl World {
 
     fn now(&self, node: NodeId) -> Now {
         let skew = self.skew_ms.get(&node).copied().unwrap_or(0);
-        Now { ms: self.now_ms, wall_ms: (EPOCH_MS + self.now_ms).saturating_add_signed(skew) }
+        Now { ms: self.now_ms - self.began_ms[&node], wall_ms: (EPOCH_MS + self.now_ms).saturating_add_signed(skew) }
     }
 
     /// Starts a node as a new process without state.
@@ -144,7 +160,15 @@ impl World {
 
     /// The same; `is_joining`: its cluster has yet to let it in.
     pub fn start(&mut self, node: NodeId, is_joining: bool) {
+        self.spawn(node, is_joining);
+        self.notice_all();
+    }
+
+    fn spawn(&mut self, node: NodeId, is_joining: bool) {
         self.runs += 1;
+        self.began_ms.insert(node, self.now_ms);
+        self.heard.retain(|(at, _), _| *at != node);
+        self.blocked.retain(|(from, ..)| *from != node);
         let config = CoreConfig {
             run: Run { node, bits: self.runs },
             peers: (1..=self.size).filter(|peer| *peer != node).collect(),
@@ -153,6 +177,7 @@ impl World {
             policy: self.weather.policy,
             down_after_ms: self.weather.down_after_ms,
             kept_operations: self.weather.kept_operations,
+            page_bytes: self.weather.page_bytes,
             seed: self.seed ^ self.runs,
             flaws: self.weather.flaws,
         };
@@ -160,7 +185,6 @@ impl World {
         core.start_events();
         self.nodes.insert(node, core);
         self.told.insert(node, Vec::new());
-        self.notice_all();
     }
 
     pub fn kill(&mut self, node: NodeId) {
@@ -204,6 +228,10 @@ impl World {
 
     /// Each node will notice within the detector's time, each at its own.
     fn notice_all(&mut self) {
+        for (from, to, envelope) in std::mem::take(&mut self.blocked) {
+            let after = self.rng.random_range(1..1_000);
+            self.later(after, Due::Message { from, to, envelope });
+        }
         for at in 1..=self.size {
             for peer in (1..=self.size).filter(|peer| *peer != at) {
                 let up = self.hears(at, peer);
@@ -227,6 +255,7 @@ impl World {
         }
         // Everything passes through its encoding, as between processes.
         let bytes = envelope.encode();
+        self.sent = (self.sent.0 + 1, self.sent.1 + bytes.len());
         for _ in 0..1 + u64::from(self.rng.random_bool(self.weather.twice)) {
             let page_ms = if matches!(envelope.message, Message::State(_)) { self.page_ms } else { 0 };
             let after = page_ms + self.rng.random_range(1..=self.weather.delay_ms_max);
@@ -306,6 +335,8 @@ impl World {
             Due::Message { from, to, envelope } => {
                 if self.is_linked(to, from) {
                     self.with(to, |core, now, effects| core.receive(from, *envelope, now, effects));
+                } else if self.weather.blocked > 0.0 && self.rng.random_bool(self.weather.blocked) {
+                    self.blocked.push((from, to, envelope));
                 }
             }
             Due::Tick(node) => {
@@ -318,17 +349,22 @@ impl World {
                 if self.hears(at, peer) != up || !self.nodes.contains_key(&at) {
                     return;
                 }
-                let run = self.nodes.get(&peer).map(|core| core.run().bits);
-                let changed = if up { self.heard.insert((at, peer)) } else { self.heard.remove(&(at, peer)) };
+                let run = self.nodes.get(&peer).map_or(0, |core| core.run().bits);
+                let changed = match up {
+                    true => self.heard.insert((at, peer), run) != Some(run),
+                    false => self.heard.remove(&(at, peer)).is_some(),
+                };
                 let is_linked = self.is_linked(at, peer);
                 if up {
                     self.with(at, |core, now, effects| {
                         // Over a bridge a peer is heard, and no connection to it stands.
                         match is_linked {
-                            true => core.link_up(peer, run.unwrap_or(0), now, effects),
+                            true => core.link_up(peer, run, now, effects),
                             false => core.link_down(peer),
                         }
-                        core.peer_up(peer, now, effects);
+                        if changed {
+                            core.peer_up(peer, now, effects);
+                        }
                     });
                 } else if changed {
                     self.with(at, |core, now, effects| {
