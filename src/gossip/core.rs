@@ -131,7 +131,12 @@ impl Core {
         work: impl FnOnce(&mut Self, Now, &mut Effects) -> T,
     ) -> T {
         let result = work(self, now, effects);
-        self.undecided.resolve_changed(&mut self.replica, &self.contacts, self.flaws, now);
+        // A new process has a part of the state, and takes peers that it has not heard yet for
+        // away: it would withdraw their grants.
+        if self.is_serving() {
+            self.undecided.resolve_changed(&mut self.replica, &self.contacts, self.flaws, now);
+            self.is_unfinished |= self.replica.map.grants.has_changed_contested();
+        }
         let changes = self.replica.map.grants.changes;
         if std::mem::replace(&mut self.seen_changes, changes) != changes {
             effects.push(Effect::Changed);
@@ -140,8 +145,7 @@ impl Core {
         if std::mem::replace(&mut self.seen_own, own) != own {
             self.sync(now).push_to_all(effects);
         }
-        let has_more = self.replica.map.grants.has_changed_contested() || self.sync(now).is_merging();
-        if std::mem::take(&mut self.is_unfinished) | has_more {
+        if std::mem::take(&mut self.is_unfinished) || self.sync(now).is_merging() {
             effects.push(Effect::Unfinished);
         }
         result

@@ -134,9 +134,8 @@ pub async fn start(config: GossipConfig, links: Links) -> Result<GossipNode, Gos
         seed: config.seed,
         flaws: config.flaws,
     };
-    let began = config.clock.now();
     let core = Core::new(core, hlc, Now { ms: 0, wall_ms });
-    let runtime = GossipRuntime::new(core, mark, config.clock, began, config.watch_history, config.watch_progress);
+    let runtime = GossipRuntime::new(core, mark, config.clock, config.watch_history, config.watch_progress);
     let runtime = Arc::new(runtime);
     *runtime.peer_states.lock().expect("no panic while held") = detector.states();
     let (orders, tasks) = tasks::spawn(&runtime, detector, &peers, links);

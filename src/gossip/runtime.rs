@@ -31,7 +31,7 @@ use super::waiters::{OperationWaiters, Questions};
 pub struct GossipRuntime {
     core: RwLock<Core>,
     clock: Arc<dyn Clock>,
-    began: Instant,
+    began_ms: u64,
     /// The connections to the peers.
     pub peers: RwLock<BTreeMap<NodeId, PeerConnections>>,
     /// Notified when operations were applied or other entries count here.
@@ -77,15 +77,14 @@ impl GossipRuntime {
         core: Core,
         mark: ClockMark,
         clock: Arc<dyn Clock>,
-        began: Instant,
         watch_history: usize,
         progress_every: Duration,
     ) -> Self {
         let durable = AtomicU64::new(mark.durable());
         Self {
             core: RwLock::new(core),
+            began_ms: clock.boot_ms(),
             clock,
-            began,
             peers: RwLock::default(),
             changed: Notify::new(),
             unfinished: Notify::new(),
@@ -112,13 +111,7 @@ impl GossipRuntime {
     }
 
     pub fn now(&self) -> Now {
-        let ms = self.clock.now().saturating_duration_since(self.began).as_millis() as u64;
-        Now { ms, wall_ms: self.clock.wall_ms() }
-    }
-
-    /// Returns when this many milliseconds of [`now`](Self::now) have passed.
-    pub fn instant(&self, ms: u64) -> Instant {
-        self.began + Duration::from_millis(ms)
+        Now { ms: self.clock.boot_ms() - self.began_ms, wall_ms: self.clock.wall_ms() }
     }
 
     /// Does one step of the core, and carries out its effects.

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tokio::sync::{mpsc, watch};
 use tokio::task::{AbortHandle, JoinSet};
-use tokio::time::{MissedTickBehavior, interval, sleep, sleep_until};
+use tokio::time::{MissedTickBehavior, interval, sleep};
 
 use crate::model::ident::NodeId;
 use crate::net::link::Link;
@@ -137,7 +137,7 @@ async fn run_detector(
     let sender = datagrams.sender();
     let mut events = Vec::new();
     loop {
-        let due = runtime.instant(detector.next_due_ms());
+        let pause = Duration::from_millis(detector.next_due_ms().saturating_sub(runtime.now().ms));
         let mut is_leaving = false;
         tokio::select! {
             received = datagrams.recv() => match received {
@@ -146,7 +146,7 @@ async fn run_detector(
                 Some((_, _, payload)) => detector.receive(&payload, runtime.now().ms, &mut events),
                 None => return,
             },
-            () = sleep_until(due) => detector.tick(runtime.now().ms, &mut events),
+            () = sleep(pause) => detector.tick(runtime.now().ms, &mut events),
             Some(order) = orders.recv() => match order {
                 MembershipOrder::SetMembers { members, removed } => {
                     let ids = members.keys().copied().collect();

@@ -95,7 +95,8 @@ pub struct Question<'a, T> {
 
 impl<T> Default for Questions<T> {
     fn default() -> Self {
-        Self { last_id: AtomicU64::new(0), open: Mutex::default() }
+        // An answer to this node's former process must not fit a new question.
+        Self { last_id: AtomicU64::new(rand::random()), open: Mutex::default() }
     }
 }
 
@@ -105,7 +106,7 @@ impl<T> Questions<T> {
     }
 
     pub fn ask(&self) -> Question<'_, T> {
-        let id = self.last_id.fetch_add(1, Ordering::Relaxed) + 1;
+        let id = self.last_id.fetch_add(1, Ordering::Relaxed);
         let (sender, answers) = mpsc::unbounded_channel();
         self.lock().insert(id, Asker { answers: sender, answered: BTreeSet::new() });
         Question { questions: self, id, answers }
@@ -137,6 +138,11 @@ impl<T> Drop for Question<'_, T> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn two_processes_ask_under_different_ids() {
+        assert_ne!(Questions::<()>::default().ask().id, Questions::<()>::default().ask().id);
+    }
 
     #[test]
     fn a_waiter_is_woken_by_its_own_operation_alone() {

@@ -36,10 +36,11 @@ pub struct Cluster {
     clock: Arc<JumpingClock>,
 }
 
-/// The machine's clocks, with a wall clock that a test sets ahead.
+/// The machine's clocks, which a test sets ahead.
 #[derive(Default)]
 struct JumpingClock {
     ahead_ms: AtomicU64,
+    suspended_ms: AtomicU64,
 }
 
 impl Clock for JumpingClock {
@@ -49,6 +50,10 @@ impl Clock for JumpingClock {
 
     fn now(&self) -> tokio::time::Instant {
         SystemClock.now()
+    }
+
+    fn boot_ms(&self) -> u64 {
+        SystemClock.boot_ms() + self.suspended_ms.load(Ordering::Relaxed)
     }
 }
 
@@ -481,4 +486,12 @@ async fn a_clock_mark_that_cannot_be_written_is_not_tried_again_with_every_write
     cluster.clock.ahead_ms.store(200_000, Ordering::Relaxed);
     granted(cluster.register(1, "third", "o").await);
     assert!(directory.join("clock").exists());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_time_in_which_the_machine_was_suspended_counts() {
+    let cluster = Cluster::start(1, GossipFlaws::default()).await;
+    cluster.execute(1, Action::CreateLease { lease: None, ttl_ms: 60_000, credential: None }, 1).await;
+    cluster.clock.suspended_ms.store(61_000, Ordering::Relaxed);
+    cluster.wait("the lease ends", |cluster| async { cluster.nodes[&1].gossip.status().leases == 0 }).await;
 }

@@ -470,3 +470,19 @@ fn a13_a_new_process_serves_once_it_has_asked() {
         assert!(core.is_serving());
     });
 }
+
+#[test]
+fn a13_a_new_process_withdraws_nothing_for_a_peer_that_it_has_not_heard_yet() {
+    let mut world = World::new(1, 3, Weather::default());
+    world.cut(&[&[1], &[2], &[3]]);
+    let tokens = [2, 3].map(|node| granted(world.register(node, "x", &format!("at-{node}"))).token);
+    let operations = tokens.map(|token| world.made[&world.grant(token).id].clone()).to_vec();
+    world.cut(&[&[1, 2], &[3]]);
+    world.restart(1);
+    let push = quorate::gossip::message::Message::Push { operations };
+    world.with(1, |core, now, effects| core.handle(2, None, push, now, effects));
+    world.run(1_000);
+    assert_eq!(world.losers(1), Vec::<String>::new());
+    world.run(2_000);
+    assert_eq!(world.losers(1), ["at-3"], "now node 3 is away");
+}
