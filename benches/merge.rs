@@ -28,6 +28,7 @@ fn add(node: u64, number: u64) -> Operation {
         id,
         hlc: number,
         lineage: None,
+        hides: Vec::new(),
         holder: Holder::Owner(
             format!("service/{node}/{:08}", number * 7_919 % ENTRIES).parse().unwrap(),
             format!("10.0.0.{node}:{number}").parse().unwrap(),

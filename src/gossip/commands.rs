@@ -12,7 +12,9 @@ use crate::model::outcome::{EndTime, HiddenOwner, Outcome, Refusal};
 use super::contacts::Contact;
 use super::crdt::entries::GrantSlot;
 use super::crdt::entries::{self, ShownEntry};
-use super::crdt::operation::{Grant, GrantKey, Lineage, MetaChange, Operation, RemoveReason, UnseenGrant};
+use super::crdt::operation::{
+    CurrentGrant, Grant, GrantKey, Lineage, MetaChange, Operation, RemoveReason, UnseenGrant,
+};
 use super::crdt::rank::Rank;
 use super::crdt::version_vector::OpId;
 use super::effects::Executed;
@@ -74,6 +76,9 @@ impl CommandHandler<'_> {
     ) -> Result<Executed, Refused> {
         self.check_lease(lease)?;
         let holder = Holder::Owner(name.clone(), owner.clone());
+        if lease.is_some() && *condition == Condition::Free {
+            self.end_doubt(&holder, lease, meta);
+        }
         let current = self.current_holder(&holder, lease, condition);
         if let (Condition::Absent, Some(current)) = (condition, &current) {
             return Err(Box::new(Refusal::NameExists { current: current.entry.clone() }));
@@ -128,6 +133,24 @@ impl CommandHandler<'_> {
         })
     }
 
+    /// Shows the caller's grant again if it is hidden although its lease lives (protocol A5). Other
+    /// nodes do the same when they see that it has changed.
+    fn end_doubt(&mut self, holder: &Holder, lease: Option<&LeaseId>, meta: &Meta) {
+        let grants = &mut self.leases.replica.map.grants;
+        let all = grants.slot(holder).into_iter().flat_map(|slot| slot.all()).map(|held| &held.grant);
+        let mut callers = all.filter(|grant| grant.holder == *holder && grant.lease.as_ref() == lease);
+        if let Some(grant) = callers.find(|grant| grants.visibility.hides(grant)).cloned() {
+            grants.set_doubted(&grant, false);
+            self.set_meta(grant.id, meta);
+        }
+    }
+
+    fn set_meta(&mut self, grant: OpId, meta: &Meta) -> OpId {
+        let stamp = self.leases.replica.next_stamp(self.leases.now);
+        self.leases.replica.commit(Operation::SetMeta { grant, change: MetaChange { stamp, meta: meta.clone() } });
+        stamp.id
+    }
+
     fn check_lease(&self, lease: Option<&LeaseId>) -> Result<(), Refused> {
         match lease.and_then(|lease| self.leases.view().refusal(lease)) {
             None => Ok(()),
@@ -163,13 +186,7 @@ impl CommandHandler<'_> {
     /// The holder has the entry already, by this grant: only the meta may change.
     fn keep(&mut self, holder: &Holder, callers: OpId, meta: &Meta) -> Executed {
         let shown = self.shown(holder).expect("the caller holds it");
-        let mut operation = shown.changed().id;
-        if shown.entry().meta != *meta {
-            let stamp = self.leases.replica.next_stamp(self.leases.now);
-            operation = stamp.id;
-            let change = MetaChange { stamp, meta: meta.clone() };
-            self.leases.replica.commit(Operation::SetMeta { grant: callers, change });
-        }
+        let operation = if shown.entry().meta == *meta { shown.changed().id } else { self.set_meta(callers, meta) };
         let mut entry = self.shown(holder).expect("the caller holds it").entry();
         // Of several grants of one holder each keeps its own token.
         let grant = self.leases.replica.map.grants.get(callers).expect("the caller holds it");
@@ -187,29 +204,24 @@ impl CommandHandler<'_> {
             Holder::Owner(_, owner) => Some(HiddenOwner { owner: owner.clone(), token: Token::Ap(held.grant.token()) }),
             Holder::Member(..) => None,
         });
+        let others = slot.into_iter().flat_map(|slot| slot.all()).filter(|held| held.grant.holder != holder);
+        let hidden = others.filter(|held| visibility.hides(&held.grant)).map(|held| held.grant.id).collect();
         let lineage = slot.and_then(|slot| lineage(slot, &takes, |grant| Rank::of(visibility.policy, grant)));
         let stamp = replica.next_stamp(now);
         let grant = Grant {
             id: stamp.id,
             hlc: stamp.hlc,
             lineage,
-            holder: holder.clone(),
+            holder,
             lease: lease.cloned(),
             meta: meta.clone(),
             since: UnixMillis(now.wall_ms),
             takes,
+            hides: hidden,
         };
-        let entry = Entry {
-            holder,
-            meta: meta.clone(),
-            lease: lease.cloned(),
-            token: Token::Ap(grant.token()),
-            revision: entries::revision(stamp),
-            node: replica.run.node,
-            since: grant.since,
-            hidden: false,
-        };
-        replica.commit(Operation::Add(Arc::new(grant)));
+        let held = CurrentGrant { grant: Arc::new(grant), change: None };
+        let entry = entries::of_grant(&held);
+        replica.commit(Operation::Add(held.grant));
         Executed { outcome: Outcome::Granted { entry, hides }, operation: Some(stamp.id) }
     }
 

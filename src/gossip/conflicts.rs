@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 use std::ops::Bound::{Excluded, Unbounded};
+use std::sync::Arc;
 
 use crate::model::entry::Holder;
 use crate::model::entry::UnixMillis;
@@ -11,7 +12,7 @@ use crate::model::ident::{ApToken, Name, Owner};
 use super::clock::Now;
 use super::contacts::{Contact, PeerContacts};
 use super::crdt::losses::LossRecords;
-use super::crdt::operation::{Defeat, Grant, Operation, RemoveReason};
+use super::crdt::operation::{CurrentGrant, Defeat, Grant, Operation, RemoveReason};
 use super::crdt::version_vector::OpId;
 use super::flaws::{GossipFlaws, LeaseFlaw};
 use super::replica::Replica;
@@ -62,8 +63,11 @@ impl UndecidedNames {
             return;
         }
         for name in names {
+            let doubts = Judge { replica, contacts, flaws }.doubts(&name);
+            doubts.iter().for_each(|(grant, is_doubted)| replica.map.grants.set_doubted(grant, *is_doubted));
             let decision = Judge { replica, contacts, flaws }.decide(&name, now);
-            if !decision.is_final && !flaws.forget_undecided {
+            let is_open = !decision.is_final || doubts.iter().any(|(_, is_doubted)| *is_doubted);
+            if is_open && !flaws.forget_undecided {
                 self.names.insert(name);
             }
             for defeat in decision.defeats {
@@ -111,6 +115,24 @@ struct Judge<'a> {
 }
 
 impl Judge<'_> {
+    /// Returns the grants of a name that have a lease, and whether each has to stay hidden behind
+    /// a rival. A keep-alive does not show that the owner still wants this name (protocol A5).
+    fn doubts(&self, name: &Name) -> Vec<(Arc<Grant>, bool)> {
+        let grants = &self.replica.map.grants;
+        let all = grants.names().get(name).map_or(&[][..], |slot| slot.all());
+        let rivals = all.iter().map(|held| &held.grant).filter(|rival| grants.visibility.counts(rival));
+        let rivals = rivals.collect::<Vec<_>>();
+        let is_doubted = |held: &CurrentGrant| {
+            let (id, home) = (held.grant.id, held.grant.id.run.node);
+            let is_awaited = !self.contacts.is_reachable(home) && !self.contacts.removed.contains(&home);
+            is_awaited && rivals.iter().any(|rival| rival.hides.contains(&id) && held.changed().hlc < rival.hlc)
+        };
+        all.iter()
+            .filter(|held| held.grant.lease.is_some())
+            .map(|held| (held.grant.clone(), is_doubted(held)))
+            .collect()
+    }
+
     /// Picks the losers of a name. The best-ranked grant that counts is never one of them.
     fn decide(&self, name: &Name, now: Now) -> Decision {
         let grants = &self.replica.map.grants;

@@ -12,7 +12,7 @@ use super::crdt::operation::Operation;
 use super::crdt::state::{MapDelta, StateKey};
 use super::crdt::version_vector::{OpId, Run, VersionVector};
 
-const VERSION: u8 = 3;
+const VERSION: u8 = 4;
 /// The texts of one message's operations, or of a page of a state, in bytes, at most.
 pub const BATCH_BYTES_MAX: usize = 256 << 10;
 

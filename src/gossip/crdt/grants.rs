@@ -182,6 +182,7 @@ impl GrantTable {
             let at = slot.0.iter().position(|held| held.grant.id == id).expect("both indexes have the same grants");
             removed = Some(slot.0.remove(at));
         });
+        self.visibility.doubted.remove(&id);
         self.change_log.push(GrantChange::Removed(removed.clone().expect("it was just taken out")));
         removed
     }
@@ -253,6 +254,15 @@ impl GrantTable {
             self.orphaned.insert(lease.clone());
         }
         self.change_view(keys, |visibility| visibility.set_lease(lease, lives));
+    }
+
+    /// Sets whether a grant stays hidden even if its lease counts.
+    pub fn set_doubted(&mut self, grant: &Grant, is_doubted: bool) {
+        if self.visibility.doubted.contains(&grant.id) != is_doubted {
+            self.change_view([grant.holder.clone()].into(), |Visibility { doubted, .. }| {
+                *doubted = if is_doubted { doubted.update(grant.id) } else { doubted.without(&grant.id) };
+            });
+        }
     }
 
     /// Changes which grants count. These keys may show other ones after it.

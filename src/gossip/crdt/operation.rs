@@ -63,6 +63,8 @@ pub struct Grant {
     /// The grants that end with this operation: a takeover is one operation, so that nobody takes
     /// the two grants for a conflict.
     pub takes: Vec<OpId>,
+    /// The grants of other owners that were hidden where this one was made (protocol A5).
+    pub hides: Vec<OpId>,
 }
 
 /// A grant with its latest meta change.
@@ -167,7 +169,7 @@ impl Grant {
             Holder::Owner(name, owner) => name.as_str().len() + owner.as_str().len(),
             Holder::Member(group, member) => group.as_str().len() + member.as_str().len(),
         };
-        holder + lease + self.meta.as_str().len() + ID_LEN * self.takes.len()
+        holder + lease + self.meta.as_str().len() + ID_LEN * (self.takes.len() + self.hides.len())
     }
 }
 

@@ -24,6 +24,8 @@ pub struct Visibility {
     leases: HashMap<LeaseId, bool>,
     /// How many of these leases have no timer that counts.
     hidden_leases: usize,
+    /// Grants that stay hidden even if their lease counts: their home may have ended them.
+    pub(super) doubted: imbl::OrdSet<OpId>,
 }
 
 /// Which of several grants of one name is shown.
@@ -44,7 +46,7 @@ impl Visibility {
 
     /// Returns the same view of nodes, without leases.
     pub fn without_leases(&self) -> Self {
-        Self { hidden: self.hidden.clone(), leases: HashMap::new(), hidden_leases: 0, ..*self }
+        Self { hidden: self.hidden.clone(), doubted: self.doubted.clone(), ..Self::new(self.policy, self.tie_break) }
     }
 
     /// Returns whether a grant counts: with a lease while the lease lives, otherwise while its home
@@ -52,7 +54,7 @@ impl Visibility {
     pub fn counts(&self, grant: &Grant) -> bool {
         match &grant.lease {
             None => self.hidden.is_empty() || !self.hides_position(grant.id),
-            Some(lease) => self.leases.get(lease) == Some(&true),
+            Some(lease) => self.leases.get(lease) == Some(&true) && !self.doubted.contains(&grant.id),
         }
     }
 
@@ -80,10 +82,7 @@ impl Visibility {
     /// Returns whether a grant does not count now and may count again. A grant whose lease has no
     /// timer has ended.
     pub fn hides(&self, grant: &Grant) -> bool {
-        match &grant.lease {
-            None => !self.counts(grant),
-            Some(lease) => self.leases.get(lease) == Some(&false),
-        }
+        !self.counts(grant) && grant.lease.as_ref().is_none_or(|lease| self.leases.contains_key(lease))
     }
 
     /// Sets whether one of a lease's timers counts. None: the lease has no timer.
@@ -97,7 +96,7 @@ impl Visibility {
     }
 
     pub fn hides_leases(&self) -> bool {
-        self.hidden_leases > 0
+        self.hidden_leases > 0 || !self.doubted.is_empty()
     }
 
     /// Returns whether one of a lease's timers counts. None: the lease has no timer.

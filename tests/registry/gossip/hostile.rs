@@ -90,7 +90,17 @@ impl Liar<'_> {
         let lineage = self.rng.random_bool(0.3).then(|| Lineage { root: self.any(), takeovers: self.any() as u32 });
         let lease = self.rng.random_bool(0.5).then(|| self.lease());
         let (holder, since, takes) = (self.holder(), UnixMillis(self.any()), self.many(Self::id));
-        Arc::new(Grant { id, hlc, lineage, holder, lease, meta: Meta::empty(), since, takes })
+        Arc::new(Grant {
+            id,
+            hlc,
+            lineage,
+            holder,
+            lease,
+            meta: Meta::empty(),
+            since,
+            takes,
+            hides: self.many(Self::id),
+        })
     }
 
     fn timer(&mut self) -> Arc<LeaseTimer> {

@@ -6,7 +6,7 @@ use quorate::model::ident::{LeaseId, NodeId};
 use quorate::model::outcome::{EndTime, Outcome, Refusal};
 use quorate::registry::KeepAlive;
 
-use super::world::{Weather, World, granted};
+use super::world::{Weather, World, granted, unregister};
 
 fn calm(size: u64, flaw: Option<LeaseFlaw>) -> World {
     let flaws = GossipFlaws { leases: flaw, ..GossipFlaws::default() };
@@ -424,4 +424,45 @@ fn a_member_that_is_removed_for_good_holds_nothing_up() {
     assert_eq!((bound(&world, 2, &mine), bound(&world, 2, &other)), (0, 0));
     assert_eq!(timers(&world, 2, &other), Vec::<NodeId>::new());
     assert_eq!(world.execute(2, Action::RevokeLease { lease: mine, by: None }), Outcome::Ended(EndTime::Before));
+}
+
+/// Returns a cluster in which node 2 has hidden `o`'s name and given it to `rival`, and then heard a
+/// keep-alive of `o`'s lease.
+fn kept_alive_behind_a_rival() -> (World, LeaseId) {
+    let mut world = calm(3, None);
+    let lease = bound_lease(&mut world, 4_000, 1);
+    world.run(50);
+    world.cut(&[&[1], &[2, 3]]);
+    for _ in 0..3 {
+        world.run(2_000);
+        world.keep(1, &lease).unwrap();
+    }
+    granted(world.register(2, "x", "rival"));
+    world.keep(2, &lease).unwrap();
+    assert_eq!(differs_within(&mut world, 500, &[2, 3], "x", Some("rival")), None);
+    (world, lease)
+}
+
+#[test]
+fn a5_a_keep_alive_alone_does_not_bring_back_a_name_that_its_owner_has_given_up() {
+    let (mut world, _) = kept_alive_behind_a_rival();
+    world.execute(1, unregister("x", None));
+    world.heal();
+    assert_eq!(differs_within(&mut world, 2_000, &[2, 3], "x", Some("rival")), None);
+    assert_eq!(world.losers(2), Vec::<String>::new());
+    world.holds();
+}
+
+#[test]
+fn a5_a_hidden_name_comes_back_with_its_home_or_when_its_owner_registers_again() {
+    for heals in [true, false] {
+        let (mut world, lease) = kept_alive_behind_a_rival();
+        match heals {
+            true => world.heal(),
+            false => assert!(matches!(world.register_with(3, "x", "o", &lease), Outcome::Held { .. })),
+        }
+        world.run(1_500);
+        assert_eq!(world.owners("x"), vec![Some("o".to_owned()); 3]);
+        assert_eq!(world.losers(2), ["rival"]);
+    }
 }
