@@ -20,6 +20,9 @@ use super::crdt::version_vector::OpId;
 use super::effects::Executed;
 use super::leases::{LeaseHandler, may_act};
 
+/// Ends of grants that have not arrived, at most: callers can make tokens up (protocol T7).
+const UNSEEN_MAX: usize = 4_096;
+
 /// Boxed, for entries are large and refusals rare.
 type Refused = Box<Refusal>;
 
@@ -256,7 +259,7 @@ impl CommandHandler<'_> {
         if id.number > 0 && self.leases.replica.map.version.covers(id) {
             return Executed { outcome: Outcome::Ended(EndTime::Before), operation: None };
         }
-        if !self.may_arrive(id) {
+        if !self.may_arrive(id) || self.leases.replica.map.unseen_len() >= UNSEEN_MAX {
             return self.token_stale(&key);
         }
         let stamp = self.leases.replica.next_stamp(self.leases.now);

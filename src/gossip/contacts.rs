@@ -10,10 +10,10 @@ use crate::model::ident::NodeId;
 
 use super::clock::Now;
 use super::crdt::lease_timers::TimerTable;
-use super::crdt::version_vector::{Run, VersionVector};
+use super::crdt::version_vector::{Fingerprint, Run, VersionVector};
 use super::effects::{Effect, Effects};
 use super::flaws::{GossipFlaws, LeaseFlaw};
-use super::message::{Heartbeat, Message, Relay};
+use super::message::{Heartbeat, Message, Relay, SideId};
 
 /// An answer that takes longer is given up. Doubled each time, for slow networks.
 const ANSWER_TIMEOUT_MS: u64 = 500;
@@ -38,8 +38,9 @@ const HEARD_MAX: usize = 100_000;
 /// Peers that get heartbeats at once, at most.
 const HEARTBEAT_PEERS_MAX: usize = 16;
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub enum Contact {
+    #[default]
     Down,
     /// The peer is heard again, but this node has not caught up with it yet.
     Returning,
@@ -47,7 +48,7 @@ pub enum Contact {
 }
 
 /// What this node knows of a peer.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct Peer {
     /// Whether the peer is a member. If not, only its operations are known, from others.
     pub is_member: bool,
@@ -58,6 +59,7 @@ pub struct Peer {
     pub returned_ms: u64,
     /// What the peer has applied, as far as it has said.
     pub applied: VersionVector,
+    pub report: Option<PeerReport>,
     /// The process that answers there now.
     pub run: Option<u64>,
     /// Whether a connection to the peer stands.
@@ -76,6 +78,14 @@ pub struct Peer {
     via: Option<NodeId>,
 }
 
+/// A peer's last answer to the question what it has applied.
+#[derive(Clone, Debug)]
+pub struct PeerReport {
+    pub version: VersionVector,
+    pub side: SideId,
+    pub at_ms: u64,
+}
+
 #[derive(Clone, Copy, Debug)]
 struct Heard {
     count: u64,
@@ -92,27 +102,14 @@ pub struct PeerContacts {
     /// When each process was last heard of, by whichever way.
     heard: BTreeMap<Run, Heard>,
     next_heartbeat_ms: u64,
+    side_epoch: u64,
     rng: StdRng,
     flaws: GossipFlaws,
 }
 
 impl Peer {
     pub fn new(is_member: bool, now: Now) -> Self {
-        Self {
-            is_member,
-            contact: Contact::Down,
-            down_since_ms: now.ms,
-            returned_ms: now.ms,
-            applied: VersionVector::default(),
-            run: None,
-            is_linked: false,
-            pushed: 0,
-            push_due_ms: None,
-            was_asked: false,
-            has_lied: false,
-            unanswered: 0,
-            via: None,
-        }
+        Self { is_member, down_since_ms: now.ms, returned_ms: now.ms, ..Self::default() }
     }
 
     /// Notes which process answers at the peer.
@@ -139,6 +136,7 @@ impl PeerContacts {
             removed,
             heard: BTreeMap::new(),
             next_heartbeat_ms: 0,
+            side_epoch: me.bits.rotate_left(32),
             rng: StdRng::seed_from_u64(seed),
             flaws,
         }
@@ -146,6 +144,10 @@ impl PeerContacts {
 
     pub fn contact(&self, node: NodeId) -> Option<Contact> {
         self.peers.get(&node).map(|peer| peer.contact)
+    }
+
+    pub fn members(&self) -> impl Iterator<Item = (NodeId, &Peer)> {
+        self.peers.iter().filter(|(_, peer)| peer.is_member).map(|(node, peer)| (*node, peer))
     }
 
     /// Returns the peers that the failure detector has not given up.
@@ -187,6 +189,37 @@ impl PeerContacts {
         let Some(peer) = self.peers.get(&run.node) else { return run == self.me };
         let is_hasty = self.flaws.has(LeaseFlaw::CountsOnContact) && peer.contact == Contact::Returning;
         (peer.contact == Contact::Reachable || is_hasty) && peer.run == Some(run.bits)
+    }
+
+    /// Returns whether a run's node was removed, or has answered as another process.
+    pub fn has_ended(&self, run: Run) -> bool {
+        let peers_run = self.peers.get(&run.node).and_then(|peer| peer.run);
+        let current = if run.node == self.me.node { Some(self.me.bits) } else { peers_run };
+        self.removed.contains(&run.node) || current.is_some_and(|bits| bits != run.bits)
+    }
+
+    /// Notes that a peer is heard, and so may be sent anything.
+    pub fn meet(&mut self, node: NodeId) {
+        self.side_epoch = self.side_epoch.wrapping_add(self.is_away(node).into());
+    }
+
+    pub fn side(&self) -> SideId {
+        let mut hash = Fingerprint::default();
+        let nodes = self.live_peers().into_iter().chain([self.me.node]).collect::<BTreeSet<_>>();
+        nodes.iter().for_each(|node| hash.add(&node.to_le_bytes()));
+        SideId { nodes: hash.finish() as u64, epoch: self.side_epoch }
+    }
+
+    /// Returns the sides of all live nodes, if they have all reported the same nodes.
+    pub fn reported_sides(&self) -> Option<Vec<SideId>> {
+        let own = self.side();
+        let of = |node| Some(self.peers[&node].report.as_ref()?.side).filter(|side| side.nodes == own.nodes);
+        self.live_peers().into_iter().map(of).chain([Some(own)]).collect()
+    }
+
+    /// Asks all live peers what they have applied.
+    pub fn ask_applied(&self, effects: &mut Effects) {
+        effects.extend(self.live_peers().into_iter().map(|peer| self.post(peer, Message::AskApplied)));
     }
 
     /// Counts how many nodes, this one included, have all of these operations; and how many may

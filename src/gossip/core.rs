@@ -18,7 +18,7 @@ use crate::registry::{KeepAlive, Provenance};
 use super::clock::{HybridClock, Now};
 use super::commands::CommandHandler;
 use super::conflicts::{AcknowledgedRecords, UndecidedNames};
-use super::contacts::{Contact, Peer, PeerContacts};
+use super::contacts::{Contact, Peer, PeerContacts, PeerReport};
 use super::crdt::map::ReplicatedMap;
 use super::crdt::operation::Operation;
 use super::crdt::queries;
@@ -27,7 +27,7 @@ use super::crdt::version_vector::{OpId, Run, VersionVector};
 use super::crdt::visibility::Visibility;
 use super::effects::{Effect, Effects, Executed};
 use super::flaws::{GossipFlaws, LeaseFlaw};
-use super::lease_gc::LeaseGc;
+use super::garbage::GarbageCollector;
 use super::leases::{LeaseHandler, LeaseView, OwnLeases};
 use super::message::{Envelope, Message, Relay};
 use super::quorum_read;
@@ -73,7 +73,7 @@ pub struct Core {
     contacts: PeerContacts,
     exchange: Exchange,
     leases: OwnLeases,
-    lease_gc: LeaseGc,
+    garbage: GarbageCollector,
     undecided: UndecidedNames,
     acknowledged: AcknowledgedRecords,
     startup: Startup,
@@ -111,7 +111,7 @@ impl Core {
             contacts: PeerContacts::new(run, &peers, removed, seed, flaws, now),
             exchange: Exchange::new(config.page_bytes),
             leases: OwnLeases::default(),
-            lease_gc: LeaseGc::default(),
+            garbage: GarbageCollector::default(),
             undecided: UndecidedNames::default(),
             acknowledged: AcknowledgedRecords::default(),
             startup,
@@ -163,7 +163,7 @@ impl Core {
         let has_more = leases.expire() | leases.replace_former_runs();
         leases.end_for_removed_nodes();
         self.is_unfinished |= has_more;
-        self.lease_gc.tick(&mut self.replica, &self.contacts, self.flaws, now, effects);
+        self.garbage.tick(&mut self.replica, &self.contacts, self.flaws, now, effects);
         self.undecided.resolve_some(&mut self.replica, &self.contacts, self.flaws, now);
         self.replica.map.timers.forget_idle();
         self.contacts.send_heartbeats(&self.replica.map.timers, now, effects);
@@ -261,7 +261,7 @@ impl Core {
 
     /// Returns how far this node's answers may be relied on.
     pub fn provenance(&self, now: Now) -> Provenance {
-        let members = || self.contacts.peers.values().filter(|peer| peer.is_member);
+        let members = || self.contacts.members().map(|(_, peer)| peer);
         let is_reachable = |peer: &&Peer| peer.contact == Contact::Reachable;
         let silent_since = members().filter(|peer| !is_reachable(peer)).map(|peer| peer.down_since_ms).min();
         Provenance {
@@ -327,12 +327,6 @@ impl Core {
         let confirmed = peer.applied.get(self.replica.run);
         (peer.pushed > confirmed).then_some(confirmed)
     }
-
-    /// Asks all live peers what they have applied.
-    pub fn ask_applied(&self, effects: &mut Effects) {
-        let peers = self.contacts.live_peers().into_iter();
-        effects.extend(peers.map(|peer| self.contacts.post(peer, Message::AskApplied)));
-    }
 }
 
 /// Watches.
@@ -352,7 +346,7 @@ impl Core {
 
     /// Returns up to `len_max` events that a watcher has missed. None: some are no longer kept.
     pub fn missed(&self, version: &VersionVector, len_max: usize) -> Option<MissedEvents> {
-        self.replica.missed(version, len_max)
+        self.replica.missed(&self.map().closed.expand(version), len_max)
     }
 
     /// Returns whether this node may hide entries that others show. Then a watcher that comes from
@@ -366,7 +360,7 @@ impl Core {
     pub fn position(&self, next: u64) -> Revision {
         match self.hides() {
             true => watch_cursor::local(self.run(), next),
-            false => watch_cursor::position(self.version(), self.run(), next),
+            false => watch_cursor::position(self.map().revision(), self.run(), next),
         }
     }
 
@@ -398,6 +392,7 @@ impl Core {
         if !self.believes(from, &message) {
             return;
         }
+        self.contacts.meet(from);
         self.contacts.set_way(from, via);
         match message {
             Message::Push { operations } => {
@@ -406,9 +401,14 @@ impl Core {
             }
             Message::Confirmed { last } => self.sync(now).on_confirmed(from, last, effects),
             Message::AskApplied => {
-                effects.push(self.contacts.post(from, Message::Applied { version: self.version().clone() }));
+                let (version, side) = (self.version().clone(), self.contacts.side());
+                effects.push(self.contacts.post(from, Message::Applied { version, side }));
             }
-            Message::Applied { version } => self.contacts.set_applied(from, &version, effects),
+            Message::Applied { version, side } => {
+                self.contacts.set_applied(from, &version, effects);
+                let report = PeerReport { version, side, at_ms: now.ms };
+                self.contacts.peers.entry(from).and_modify(|peer| peer.report = Some(report));
+            }
             Message::Compare { hash } => self.sync(now).on_compare(from, hash, effects),
             Message::Vector { version, answer } => self.sync(now).on_vector(from, version, answer, effects),
             Message::Pull { id, version, part } => self.sync(now).on_pull(from, id, version, part, effects),
@@ -476,6 +476,7 @@ impl Core {
 impl Core {
     /// The failure detector hears the peer, perhaps by way of others.
     pub fn peer_up(&mut self, node: NodeId, now: Now, effects: &mut Effects) {
+        self.contacts.meet(node);
         let peer = self.contacts.peers.entry(node).or_insert_with(|| Peer::new(true, now));
         peer.is_member = true;
         let is_back = peer.contact == Contact::Down;
@@ -501,6 +502,7 @@ impl Core {
         }
         peer.contact = Contact::Down;
         peer.push_due_ms = None;
+        self.contacts.peers.values_mut().for_each(|peer| peer.report = None);
         let mut sync = self.sync(now);
         sync.drop_pull(node);
         sync.start_pull(effects);

@@ -70,7 +70,7 @@ pub fn of_operation(
             let rest = removed(changes, &find_late).into_iter().filter(|held| !reported.contains(&held.grant.id));
             events.extend(rest.collect::<Vec<_>>().iter().map(ended(reason)));
         }
-        Operation::StartTimer(_) | Operation::Acknowledge { .. } => {}
+        Operation::StartTimer(_) | Operation::Acknowledge { .. } | Operation::CloseRuns { .. } => {}
     }
     events.extend(changes.iter().filter_map(|change| match change {
         GrantChange::Recorded(loser) => record(map, *loser),

@@ -45,6 +45,7 @@ pub enum Message {
     AskApplied,
     Applied {
         version: VersionVector,
+        side: SideId,
     },
     /// Anti-entropy: the hash of the sender's version vector. Answered only on a difference, by
     /// `Vector`.
@@ -98,6 +99,15 @@ pub enum Message {
         delta: Box<MapDelta>,
         upto: Option<String>,
     },
+}
+
+/// A node's side of a partition. While it stays the same, the node sends nothing to other sides.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SideId {
+    /// A hash of the node and its live peers.
+    pub nodes: u64,
+    /// Changes with each restart, and each contact with a peer that was away.
+    pub epoch: u64,
 }
 
 /// How often a process has sent heartbeats, and how long ago the last one was heard.

@@ -10,7 +10,7 @@
 //! - [`replica`]: this node's copy of the replicated state, which is in [`crdt`]
 //! - [`sync`]: how peers get what they lack, in [`message`]s that `validate` checks
 //! - [`contacts`]: whom this node reaches
-//! - [`conflicts`], `lease_gc`: what nodes clean up after a partition or the end of a lease
+//! - [`conflicts`], `garbage`: what nodes clean up after a partition or the end of a lease
 //! - `runtime`, `tasks`, `connection`, `peer_detector`: the core's surroundings
 //! - `watch`: what watchers get, made by `events`
 
@@ -25,7 +25,7 @@ pub mod effects;
 mod entry_scan;
 mod events;
 pub mod flaws;
-mod lease_gc;
+mod garbage;
 pub mod leases;
 pub mod message;
 mod node;

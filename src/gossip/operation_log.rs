@@ -163,8 +163,8 @@ pub struct EarlyOperations {
 }
 
 impl EarlyOperations {
-    pub fn is_empty(&self) -> bool {
-        self.by_id.is_empty()
+    pub fn ids(&self) -> impl Iterator<Item = OpId> {
+        self.by_id.keys().copied()
     }
 
     /// Keeps an operation, if there is room for it.

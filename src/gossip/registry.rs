@@ -145,7 +145,7 @@ impl GossipRegistry {
     }
 
     fn reply<T>(&self, core: &Core, now: Now, value: T) -> Reply<T> {
-        let revision = watch_cursor::reached(core.version(), core.run());
+        let revision = watch_cursor::reached(core.version(), &core.map().closed, core.run());
         Reply { value, revision, provenance: core.provenance(now) }
     }
 
@@ -173,7 +173,7 @@ impl GossipRegistry {
         // Peers confirm this process's operations by themselves. For those of others they have to
         // be asked.
         while wanted.iter().any(|(of, _)| of != run) && Instant::now() + ASK_AGAIN < call.deadline {
-            self.runtime.step(|core, _, effects| core.ask_applied(effects));
+            self.runtime.step(|core, _, effects| core.contacts().ask_applied(effects));
             if let Some(holding) = until(&self.runtime.confirmed, Instant::now() + ASK_AGAIN, enough).await {
                 return Some((holding, call.acks));
             }
@@ -186,7 +186,9 @@ impl GossipRegistry {
     async fn await_revision(&self, revision: &Revision, deadline: Instant) -> Result<(), QueryFailure> {
         let behind = || {
             let core = self.runtime.view();
-            QueryFailure(FailureReason::Behind { applied: watch_cursor::reached(core.version(), core.run()) })
+            QueryFailure(FailureReason::Behind {
+                applied: watch_cursor::reached(core.version(), &core.map().closed, core.run()),
+            })
         };
         let wanted = match (operation_of(revision), revision) {
             (Some(operation), _) => Some(VersionVector::from_iter([(operation.run, operation.number)])),
@@ -230,7 +232,7 @@ impl GossipRegistry {
         }
         let answer = quorum_read::merge(core.map(), &query, call.include_hidden, parts);
         let mut reply = self.reply(&core, self.runtime.now(), answer);
-        reply.revision = watch_cursor::reached(&version, core.run());
+        reply.revision = watch_cursor::reached(&version, &core.map().closed, core.run());
         Ok(reply)
     }
 

@@ -124,6 +124,17 @@ impl Replica {
         }
     }
 
+    /// Returns the operations that have not been applied, and for which something is kept.
+    pub fn awaited(&self) -> impl Iterator<Item = OpId> {
+        self.map.awaited().chain(self.early.ids())
+    }
+
+    /// Forgets what is kept for an operation that will never be applied.
+    pub fn stop_waiting(&mut self, id: OpId) {
+        self.map.stop_waiting(id);
+        self.early.take(id);
+    }
+
     /// Merges a page of a peer's state. `without_version` plants a flaw.
     pub fn merge_page(&mut self, page: MapDelta, without_version: bool) {
         self.push_view_events();
@@ -183,7 +194,7 @@ impl Replica {
         if !self.makes_events() {
             return;
         }
-        let revision = self.map.version.revision();
+        let revision = self.map.revision();
         let mut made = events::of_merge(&self.map, &changes).into_iter().peekable();
         while made.peek().is_some() {
             let made = made.by_ref().take(CHANGES_MAX).collect();
@@ -272,10 +283,10 @@ impl Replica {
     /// ended last here may have ended first there. Their removal will make no event.
     fn ended_with_leases(&self) -> Vec<ChangeSet> {
         let grants = &self.map.grants;
-        let bound = grants.orphaned().iter().flat_map(|lease| grants.bound_to(lease));
+        let bound = grants.orphaned().keys().flat_map(|lease| grants.bound_to(lease));
         let held = bound.filter_map(|grant| grants.current(grant.id));
         let ended = held.map(|held| events::end(&self.map, held, EndReason::LeaseExpired)).collect::<Vec<_>>();
-        let revision = self.map.version.revision();
+        let revision = self.map.revision();
         ended
             .chunks(CHANGES_MAX)
             .map(|ended| ChangeSet { revision: revision.clone(), changes: ended.to_vec() })

@@ -173,7 +173,8 @@ impl GossipRuntime {
             let mut waiter = {
                 // Under the lock: an operation that is applied after this wakes the waiter.
                 let core = self.view();
-                let Some(missing) = core.version().first_missing(wanted) else { return true };
+                let of_closed = || core.version().first_missing(&core.map().closed.expand(wanted));
+                let Some(missing) = core.version().first_missing(wanted).or_else(of_closed) else { return true };
                 self.waiters.add(missing)
             };
             if !waiter.wait(until).await {

@@ -165,12 +165,12 @@ impl SyncHandler<'_> {
     }
 
     pub fn on_push(&mut self, from: NodeId, operations: Vec<Operation>, effects: &mut Effects) {
-        let Some(run) = operations.last().map(|operation| operation.id().run) else { return };
+        let Some(pushed @ OpId { run, .. }) = operations.last().map(Operation::id) else { return };
         if run.node == from {
             self.contacts.has_spoken(run, self.now);
         }
         self.apply(operations);
-        if !self.replica.early.is_empty() {
+        if !self.replica.map.version.covers(pushed) {
             // An earlier operation was lost, or never pushed to this node.
             self.want(from);
             self.start_pull(effects);

@@ -7,7 +7,7 @@ use crate::model::query::{PAGE_LIMIT_MAX, Query};
 use super::crdt::lease_timers::LeaseTimer;
 use super::crdt::operation::{Operation, TimerEnd};
 use super::crdt::state::MapDelta;
-use super::crdt::version_vector::{OpId, Run, VersionVector};
+use super::crdt::version_vector::{CLOSED_RUNS_MAX, OpId, Run, VersionVector};
 use super::message::{Message, OperationsPage, PullPart};
 
 /// No run makes so many operations: there is always a next number.
@@ -23,7 +23,7 @@ pub fn is_possible(message: &Message, me: Run, last: u64) -> bool {
     match message {
         Message::Push { operations } => all(operations),
         Message::Confirmed { last: id } => is_possible_id(*id, me, last),
-        Message::Applied { version } | Message::Vector { version, .. } => vector(version),
+        Message::Applied { version, .. } | Message::Vector { version, .. } => vector(version),
         Message::Pull { version, part: PullPart::Since(since), .. } => vector(version) && vector(since),
         Message::Pull { version, part: PullPart::Beginning | PullPart::After(_), .. } => vector(version),
         Message::Operations(OperationsPage { version, operations, .. }) => vector(version) && all(operations),
@@ -57,6 +57,7 @@ fn is_possible_operation(operation: &Operation, me: Run, last: u64) -> bool {
     let timers = match operation {
         Operation::StartTimer(timer) => std::slice::from_ref(timer),
         Operation::EndTimers { reason: TimerEnd::Expired { others }, .. } => others,
+        Operation::CloseRuns { runs, .. } if runs.len() > CLOSED_RUNS_MAX => return false,
         _ => &[],
     };
     is_possible_id(operation.id(), me, last)
@@ -75,6 +76,7 @@ fn is_consistent(delta: &MapDelta, me: Run, last: u64) -> bool {
         && fresh.iter().all(|(grant, _)| version.covers(grant.id))
         && timers.iter().all(|timer| version.covers(timer.id) && is_possible_timer(timer))
         && early_timers.iter().all(|timer| !version.covers(timer.id) && is_possible_timer(timer))
+        && delta.closed.iter().all(|(_, runs)| runs.len() <= CLOSED_RUNS_MAX)
         && delta.early_removes.iter().all(|id| !version.covers(*id))
         && delta.early_unseen.iter().all(|unseen| !version.covers(unseen.id))
 }

@@ -7,9 +7,10 @@
 
 use std::sync::Arc;
 
-use crate::model::ident::{Revision, Token};
+use crate::model::ident::Revision;
 
-use super::crdt::version_vector::{OpId, Run, VersionVector};
+use super::crdt::entries;
+use super::crdt::version_vector::{ClosedRuns, OpId, Run, Stamp, VersionVector};
 
 /// The longest text of a version vector that callers get: a longer one does not pass every proxy as
 /// a header.
@@ -41,8 +42,8 @@ impl WatchCursor {
 
 /// Returns the position of a watcher that knows all of this version vector, at a node that hides
 /// nothing.
-pub fn position(version: &VersionVector, run: Run, next: u64) -> Revision {
-    match version.revision() {
+pub fn position(version: Revision, run: Run, next: u64) -> Revision {
+    match version {
         Revision::Ap(text) if text.len() > TEXT_LEN_MAX => local(run, next),
         short => short,
     }
@@ -50,14 +51,13 @@ pub fn position(version: &VersionVector, run: Run, next: u64) -> Revision {
 
 /// Returns how much a node has applied, for an answer's header: the last operation of its own run
 /// if the whole vector would be too long.
-pub fn reached(version: &VersionVector, run: Run) -> Revision {
-    let is_short = |revision: &Revision| matches!(revision, Revision::Ap(text) if text.len() <= TEXT_LEN_MAX);
-    // Each run takes more than four characters: very many need not be written first.
-    let whole = (version.len() <= TEXT_LEN_MAX / 4).then(|| version.revision());
-    whole.filter(is_short).unwrap_or_else(|| {
-        let last = OpId { run, number: version.get(run) };
-        Revision::Ap(Token::Ap(last.token(0)).to_string().into())
-    })
+pub fn reached(version: &VersionVector, closed: &ClosedRuns, run: Run) -> Revision {
+    match version.revision(closed) {
+        Revision::Ap(text) if text.len() > TEXT_LEN_MAX => {
+            entries::revision(Stamp { hlc: 0, id: OpId { run, number: version.get(run) } })
+        }
+        short => short,
+    }
 }
 
 /// Returns the position of a watcher that resumes at this event of this process.
@@ -76,16 +76,17 @@ mod tests {
     #[test]
     fn a_position_is_good_everywhere_unless_it_is_too_long() {
         let run = Run { node: 3, bits: 0xabc };
-        let version = runs(100);
-        assert_eq!(WatchCursor::parse(&position(&version, run, 7)), Some(WatchCursor::Version(version.clone())));
-        let long = position(&runs(1_000), run, 7);
+        let (version, none) = (runs(100), ClosedRuns::default());
+        let short = position(version.revision(&none), run, 7);
+        assert_eq!(WatchCursor::parse(&short), Some(WatchCursor::Version(version.clone())));
+        let long = position(runs(1_000).revision(&none), run, 7);
         assert!(long.to_string().len() < 100, "{long}");
         assert_eq!(WatchCursor::parse(&long), Some(WatchCursor::Local(run, 7)));
         // An answer waits for no more than this node's own operations then.
-        assert_eq!(reached(&version, run), version.revision());
+        assert_eq!(reached(&version, &none, run), short);
         for count in [1_000, 10_000] {
             let version = runs(count).iter().chain([(run, 7)]).collect();
-            assert_eq!(reached(&version, run), Revision::Ap("0.3.abc.7".into()));
+            assert_eq!(reached(&version, &none, run), Revision::Ap("0.3.abc.7".into()));
         }
         for text in ["", "local:", "local:1.2", "!", "1.2.3.4"] {
             assert_eq!(WatchCursor::parse(&Revision::Ap(text.into())), None, "{text}");

@@ -45,8 +45,8 @@ pub struct GrantTable {
     by_run: BTreeMap<Run, BTreeMap<u64, Arc<Grant>>>,
     /// The grants that are bound to each lease, in the order in which they are listed.
     by_lease: BTreeMap<LeaseId, BTreeSet<(Holder, OpId)>>,
-    /// Leases with grants and without timers.
-    orphaned: BTreeSet<LeaseId>,
+    /// Leases with grants and without timers, each with the operation that created it, if known.
+    pub(super) orphaned: BTreeMap<LeaseId, Option<OpId>>,
     /// Names with several owners.
     contested: BTreeSet<Name>,
     /// Contested names that have changed since they were last taken.
@@ -122,7 +122,7 @@ impl GrantTable {
     }
 
     /// Returns the leases with grants and without timers.
-    pub fn orphaned(&self) -> &BTreeSet<LeaseId> {
+    pub fn orphaned(&self) -> &BTreeMap<LeaseId, Option<OpId>> {
         &self.orphaned
     }
 
@@ -148,7 +148,7 @@ impl GrantTable {
         if let Some(lease) = &grant.lease {
             self.by_lease.entry(lease.clone()).or_default().insert((grant.holder.clone(), grant.id));
             if self.visibility.lease(lease).is_none() {
-                self.orphaned.insert(lease.clone());
+                self.orphaned.entry(lease.clone()).or_default();
             }
         }
         if self.change_log.is_watched {
@@ -251,7 +251,7 @@ impl GrantTable {
         if lives.is_some() {
             self.orphaned.remove(lease);
         } else if !keys.is_empty() {
-            self.orphaned.insert(lease.clone());
+            self.orphaned.entry(lease.clone()).or_default();
         }
         self.change_view(keys, |visibility| visibility.set_lease(lease, lives));
     }

@@ -80,7 +80,7 @@ pub struct LossRecords {
     by_age: BTreeSet<(Stamp, OpId)>,
     /// The losers that the keep-alives of each lease report: those that nobody has acknowledged.
     by_lease: BTreeMap<LeaseId, BTreeSet<OpId>>,
-    early_acks: BTreeMap<OpId, EarlyAck>,
+    pub(super) early_acks: BTreeMap<OpId, EarlyAck>,
     new_acks: Vec<OpId>,
 }
 
@@ -181,10 +181,6 @@ impl LossRecords {
                 ack.record = ack.record.min(record);
             }
         }
-    }
-
-    pub fn early_acks(&self) -> Vec<EarlyAck> {
-        self.early_acks.values().copied().collect()
     }
 
     /// Adds the records of another node, but for those that were here and were forgotten.

@@ -5,14 +5,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use crate::model::ident::LeaseId;
+use crate::model::ident::{LeaseId, Revision};
 
 use super::change_log::GrantChange;
 use super::grants::GrantTable;
 use super::lease_timers::{LeaseTimer, TimerTable};
 use super::losses::{LossRecord, LossRecords};
 use super::operation::{CurrentGrant, Grant, MetaChange, Operation, RemoveReason, TimerEnd, UnseenGrant};
-use super::version_vector::{OpId, Run, VersionVector};
+use super::version_vector::{ClosedRuns, OpId, Run, VersionVector};
 use super::visibility::Visibility;
 
 #[derive(Clone, Debug, Default)]
@@ -22,6 +22,7 @@ pub struct ReplicatedMap {
     pub grants: GrantTable,
     pub timers: TimerTable,
     pub records: LossRecords,
+    pub closed: ClosedRuns,
     /// What the state covers whose pages are being merged.
     pub(super) merging: VersionVector,
     /// Grants and timers that were removed before they arrived. Each goes when its operation
@@ -51,6 +52,11 @@ impl ReplicatedMap {
     /// Returns an empty map that hides the same nodes and timers.
     pub fn emptied(&self) -> Self {
         Self { timers: self.timers.emptied(), ..Self::new(self.grants.visibility.without_leases()) }
+    }
+
+    /// Returns what was applied, for callers.
+    pub fn revision(&self) -> Revision {
+        self.version.revision(&self.closed)
     }
 
     /// Applies an operation once, after all earlier ones of its run.
@@ -118,6 +124,7 @@ impl ReplicatedMap {
                 self.records.acknowledge(*loser, *record, stamp.id, &self.version);
             }
             Operation::RemoveUnseen { grant, .. } => self.remove_unseen(grant.clone()),
+            Operation::CloseRuns { stamp, runs } => self.closed.add(*stamp, runs.clone()),
         }
         ApplyResult::Now
     }
@@ -162,11 +169,29 @@ impl ReplicatedMap {
             || self.timers.get(id).is_some()
     }
 
+    /// Returns the operations that have not arrived, and that others have ended or changed.
+    pub fn awaited(&self) -> impl Iterator<Item = OpId> {
+        self.early_removes.iter().chain(self.early_unseen.keys()).chain(self.early_metas.keys()).copied()
+    }
+
+    /// Forgets what waits for an operation that will never arrive.
+    pub fn stop_waiting(&mut self, id: OpId) {
+        self.early_removes.remove(&id);
+        self.early_unseen.remove(&id);
+        self.early_metas.remove(&id);
+    }
+
+    /// Returns how many grants were ended by their tokens, and have not arrived.
+    pub fn unseen_len(&self) -> usize {
+        self.early_unseen.values().map(BTreeSet::len).sum()
+    }
+
     pub(super) fn take_out(&mut self, id: OpId) {
         if self.grants.remove(id).is_none()
             && let Some(timer) = self.timers.remove(id)
         {
             self.update_lease(&timer.lease);
+            self.grants.orphaned.entry(timer.lease.clone()).and_modify(|origin| *origin = Some(timer.origin.id));
         }
     }
 

@@ -9,7 +9,7 @@ use crate::model::entry::UnixMillis;
 use crate::model::ident::{ApToken, Group, LeaseId, Member, Meta, Name, Owner};
 
 use super::lease_timers::LeaseTimer;
-use super::version_vector::{ID_LEN, OpId, Stamp};
+use super::version_vector::{ID_LEN, OpId, Stamp, VersionVector};
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Operation {
@@ -43,6 +43,11 @@ pub enum Operation {
     RemoveUnseen {
         stamp: Stamp,
         grant: UnseenGrant,
+    },
+    /// These runs have ended at these numbers: revisions leave them out (protocol A14).
+    CloseRuns {
+        stamp: Stamp,
+        runs: Arc<VersionVector>,
     },
 }
 
@@ -198,6 +203,7 @@ impl Operation {
             Operation::Remove { stamp, .. }
             | Operation::EndTimers { stamp, .. }
             | Operation::Acknowledge { stamp, .. }
+            | Operation::CloseRuns { stamp, .. }
             | Operation::RemoveUnseen { stamp, .. } => *stamp,
         }
     }
@@ -231,6 +237,7 @@ impl Operation {
                 ID_LEN * timers.len() + more
             }
             Operation::Acknowledge { .. } => 2 * ID_LEN,
+            Operation::CloseRuns { runs, .. } => runs.len() * ID_LEN,
             Operation::RemoveUnseen { grant, .. } => {
                 let key = match &grant.key {
                     GrantKey::Name(name) => name.as_str().len(),

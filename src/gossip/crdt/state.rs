@@ -17,7 +17,7 @@ use super::lease_timers::LeaseTimer;
 use super::losses::{EarlyAck, LossRecord};
 use super::map::ReplicatedMap;
 use super::operation::{CurrentGrant, Grant, MetaChange, UnseenGrant};
-use super::version_vector::{OpId, Run, VersionVector};
+use super::version_vector::{OpId, Run, Stamp, VersionVector};
 
 /// About how many bytes a key takes in memory and in a page, beside what is new for the receiver.
 const KEY_BYTES: usize = 50;
@@ -65,6 +65,7 @@ pub struct MapDelta {
     pub early_unseen: Vec<UnseenGrant>,
     pub early_metas: Vec<(OpId, MetaChange)>,
     pub early_acks: Vec<EarlyAck>,
+    pub closed: Vec<(Stamp, Arc<VersionVector>)>,
 }
 
 impl StateItem<'_> {
@@ -123,7 +124,8 @@ impl ReplicatedMap {
         let mut page = MapDelta { version: self.version.clone(), receiver: receiver.clone(), ..MapDelta::default() };
         if after.is_none() {
             self.add_early(&mut page);
-            page.early_acks = self.records.early_acks();
+            page.early_acks = self.records.early_acks.values().copied().collect();
+            page.closed = self.closed.0.clone().into_iter().collect();
         }
         let (mut known, mut bytes) = (BTreeMap::<Run, Vec<u64>>::new(), 0);
         let mut add_known = |id: OpId| known.entry(id.run).or_default().push(id.number);
@@ -218,7 +220,8 @@ impl ReplicatedMap {
     /// node's vector does not cover is new.
     pub fn merge_page(&mut self, page: MapDelta) {
         let MapDelta { version, receiver: _, after, upto, fresh, timers, known, early_timers, .. } = page;
-        let MapDelta { metas, records, early_removes, early_unseen, early_metas, early_acks, .. } = page;
+        let MapDelta { metas, records, early_removes, early_unseen, early_metas, early_acks, closed, .. } = page;
+        closed.into_iter().for_each(|(stamp, runs)| self.closed.add(stamp, runs));
         let known =
             known.iter().flat_map(|(run, numbers)| numbers.iter().map(|number| OpId { run: *run, number: *number }));
         let theirs = known.chain(fresh.iter().map(|(grant, _)| grant.id)).chain(timers.iter().map(|timer| timer.id));
@@ -281,6 +284,7 @@ impl ReplicatedMap {
         self.early_unseen.retain(|id, _| !self.version.covers(*id));
         let (version, removes) = (&self.version, &self.early_removes);
         self.early_metas.retain(|id, _| !version.covers(*id) && !removes.contains(id));
+        self.records.early_acks.retain(|_, ack| !version.covers(ack.record));
     }
 
     /// Plants a flaw: takes everything that the other node has and this one lacks for new, and

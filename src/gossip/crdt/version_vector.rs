@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::OnceLock;
+use std::sync::{Arc, OnceLock};
 
 use data_encoding::BASE64URL_NOPAD;
 use serde::{Deserialize, Serialize};
@@ -14,6 +14,9 @@ use crate::model::ident::{ApToken, NodeId, Revision};
 
 /// About how many bytes an encoded id or stamp has.
 pub const ID_LEN: usize = 20;
+/// Runs in a list of closed ones, and lists that are kept, at most. Together they fit a frame.
+pub const CLOSED_RUNS_MAX: usize = 20_000;
+const CLOSED_LISTS_MAX: usize = 16;
 
 /// One life of a node's process. Runs have no order in time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -161,15 +164,31 @@ impl VersionVector {
     }
 
     /// Returns the vector as a revision, which callers cannot read.
-    pub fn revision(&self) -> Revision {
+    pub fn revision(&self, closed: &ClosedRuns) -> Revision {
         let write = || {
-            let bytes = postcard::to_stdvec(self).expect("a version vector always encodes");
+            let short = closed.last_in(self).map(|closed| self.differences_from(closed));
+            let bytes = postcard::to_stdvec(short.as_ref().unwrap_or(self)).expect("a version vector always encodes");
             Revision::Ap(BASE64URL_NOPAD.encode(&bytes).into())
         };
         self.text.get_or_init(write).clone()
     }
 
-    /// Parses the text of a [revision](Self::revision).
+    /// Returns the runs at which this vector stands elsewhere than the other, also at 0.
+    fn differences_from(&self, other: &VersionVector) -> Self {
+        let (mut differences, mut theirs) = (Self::default(), other.iter().peekable());
+        for (run, number) in self.iter() {
+            while let Some((lacking, _)) = theirs.next_if(|(next, _)| *next < run) {
+                differences.raise(lacking, 0);
+            }
+            if theirs.next_if(|(next, _)| *next == run) != Some((run, number)) {
+                differences.raise(run, number);
+            }
+        }
+        theirs.for_each(|(lacking, _)| differences.raise(lacking, 0));
+        differences
+    }
+
+    /// Parses the text of a [revision](Self::revision). [`ClosedRuns::expand`] adds the rest.
     pub fn parse(text: &str) -> Option<Self> {
         let bytes = BASE64URL_NOPAD.decode(text.as_bytes()).ok()?;
         let (version, rest) = postcard::take_from_bytes::<VersionVector>(&bytes).ok()?;
@@ -184,6 +203,32 @@ impl FromIterator<(Run, u64)> for VersionVector {
             version.raise(run, number);
         }
         version
+    }
+}
+
+/// The latest lists of closed runs, by the operations that made them (protocol A14). A revision
+/// that covers such an operation names only the runs in which it differs from the list.
+#[derive(Clone, Debug, Default)]
+pub struct ClosedRuns(pub(super) BTreeMap<Stamp, Arc<VersionVector>>);
+
+impl ClosedRuns {
+    pub fn add(&mut self, stamp: Stamp, runs: Arc<VersionVector>) {
+        self.0.insert(stamp, runs);
+        if self.0.len() > CLOSED_LISTS_MAX {
+            self.0.pop_first();
+        }
+    }
+
+    /// Returns the last list whose operation the vector covers.
+    pub fn last_in(&self, version: &VersionVector) -> Option<&VersionVector> {
+        self.0.iter().rev().find(|(stamp, _)| version.covers(stamp.id)).map(|(_, runs)| &**runs)
+    }
+
+    /// Returns the whole vector that a revision stands for, once this node covers the revision.
+    pub fn expand(&self, short: &VersionVector) -> VersionVector {
+        let mut whole = self.last_in(short).cloned().unwrap_or_default();
+        whole.runs_mut().extend(short.iter());
+        whole
     }
 }
 
@@ -219,11 +264,12 @@ mod tests {
     fn a_version_vector_survives_its_text() {
         let version: VersionVector =
             [(Run { node: 1, bits: u64::MAX }, 7), (Run { node: 300, bits: 0 }, u64::MAX)].into_iter().collect();
-        let Revision::Ap(text) = version.revision() else { panic!("an ap revision") };
+        let none = ClosedRuns::default();
+        let Revision::Ap(text) = version.revision(&none) else { panic!("an ap revision") };
         assert_eq!(VersionVector::parse(&text), Some(version.clone()));
         let mut more = version.clone();
         more.raise(Run { node: 2, bits: 1 }, 3);
-        assert_ne!(more.revision(), version.revision());
+        assert_ne!(more.revision(&none), version.revision(&none));
         assert_eq!(VersionVector::parse("!!"), None);
         assert_eq!(VersionVector::parse(&format!("{text}AAAA")), None);
     }

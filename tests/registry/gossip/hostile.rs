@@ -13,7 +13,7 @@ use quorate::gossip::crdt::operation::{
 use quorate::gossip::crdt::state::{MapDelta, StateKey};
 use quorate::gossip::crdt::version_vector::{OpId, Run, Stamp, VersionVector};
 use quorate::gossip::effects::Effect;
-use quorate::gossip::message::{Envelope, Heartbeat, Message, OperationsPage, PullPart, Relay, StatePage};
+use quorate::gossip::message::{Envelope, Heartbeat, Message, OperationsPage, PullPart, Relay, SideId, StatePage};
 use quorate::model::entry::{Holder, UnixMillis};
 use quorate::model::ident::{ApToken, LeaseId, Meta, NodeId};
 use quorate::model::outcome::Outcome;
@@ -121,7 +121,7 @@ impl Liar<'_> {
 
     fn operation(&mut self) -> Operation {
         let stamp = self.stamp();
-        match self.rng.random_range(0..9) {
+        match self.rng.random_range(0..10) {
             0 | 1 => Operation::Add(self.grant()),
             2 => Operation::SetMeta { grant: self.id(), change: self.change() },
             3 => Operation::Remove { stamp, grants: self.many(Self::id), reason: RemoveReason::Given },
@@ -137,6 +137,7 @@ impl Liar<'_> {
                 };
                 Operation::EndTimers { stamp, timers: self.many(Self::id), reason }
             }
+            8 => Operation::CloseRuns { stamp, runs: self.version().into() },
             7 => Operation::Acknowledge { stamp, loser: self.id(), record: self.id() },
             _ => {
                 let grant = UnseenGrant { id: self.id(), hlc: self.any(), key: GrantKey::of(&self.holder()) };
@@ -165,6 +166,7 @@ impl Liar<'_> {
             metas: self.many(|liar| (liar.id(), liar.change())),
             early_removes: self.many(Self::id),
             early_unseen: Vec::new(),
+            closed: self.many(|liar| (liar.stamp(), liar.version().into())),
             early_metas: self.many(|liar| (liar.id(), liar.change())),
             records: self.many(|liar| LossRecord::new(liar.stamp(), liar.defeat())),
             early_acks: self.many(|liar| EarlyAck { loser: liar.id(), record: liar.id(), by: liar.id() }),
@@ -188,7 +190,7 @@ impl Liar<'_> {
         let id = if self.rng.random_bool(0.8) { self.pull } else { self.any() };
         match self.rng.random_range(0..20) {
             0..=3 => Message::Push { operations: self.many(Self::operation) },
-            4 => Message::Applied { version: self.version() },
+            4 => Message::Applied { version: self.version(), side: SideId { nodes: self.any(), epoch: id } },
             5 => Message::Compare { hash: self.any() },
             6 => Message::Vector { version: self.version(), answer: true },
             7 => {

@@ -2,6 +2,7 @@
 
 mod bridge;
 mod calls;
+mod garbage;
 mod hostile;
 mod laws;
 mod lease_runs;

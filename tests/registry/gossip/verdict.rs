@@ -48,7 +48,7 @@ impl World {
                             .then_some(grant.id),
                     );
                 }
-                Operation::SetMeta { .. } | Operation::Acknowledge { .. } => {}
+                Operation::SetMeta { .. } | Operation::Acknowledge { .. } | Operation::CloseRuns { .. } => {}
             }
         }
         let standing = standing.difference(&gone).copied().collect::<BTreeSet<_>>();

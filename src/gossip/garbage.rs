@@ -1,0 +1,170 @@
+//! Garbage collection: of entries whose lease has ended everywhere (protocol A3), and of what is
+//! left of ended processes (protocol A14).
+//!
+//! Both wait for a [`Round`], after which nothing that matters can still be on its way.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::model::ident::{LeaseId, NodeId};
+
+use super::clock::Now;
+use super::contacts::PeerContacts;
+use super::crdt::operation::{Operation, RemoveReason};
+use super::crdt::version_vector::{CLOSED_RUNS_MAX, OpId, VersionVector};
+use super::crdt::visibility::HIDES_ALL;
+use super::effects::{Effect, Effects};
+use super::flaws::{GossipFlaws, LeaseFlaw};
+use super::message::SideId;
+use super::replica::{REMOVE_LEN_MAX, Replica};
+
+/// How often garbage is looked for, and peers are asked what they have applied.
+const PERIOD_MS: u64 = 500;
+/// Leases of one round, at most.
+const LEASES_MAX: usize = 10_000;
+/// The last messages of an ended process have this long to arrive.
+const CLOSE_AFTER_MS: u64 = 10_000;
+/// Fewer newly closed runs are not worth a new list of all.
+const CLOSE_LEN_MIN: usize = 8;
+
+#[derive(Debug, Default)]
+pub struct GarbageCollector {
+    next_ms: u64,
+    /// Leases without a timer.
+    leases: Option<(Round, BTreeSet<LeaseId>)>,
+    /// Ended runs, and their operations that this node waits for.
+    runs: Option<(Round, VersionVector, BTreeSet<OpId>)>,
+    /// While a member is away: what the nodes in reach report of their side, and this process's
+    /// last operation before they all did. Its later operations have not left the side.
+    side: Option<(Vec<SideId>, u64)>,
+}
+
+/// Waits until each live peer has applied what this node had, and this node has applied what each
+/// of them had by then.
+#[derive(Debug)]
+struct Round {
+    /// Earlier reports do not count.
+    from_ms: u64,
+    mark: VersionVector,
+    had: BTreeMap<NodeId, VersionVector>,
+}
+
+impl Round {
+    fn new(replica: &Replica, from_ms: u64) -> Self {
+        Self { from_ms, mark: replica.map.version.clone(), had: BTreeMap::new() }
+    }
+
+    fn is_complete(&mut self, replica: &Replica, contacts: &PeerContacts, now: Now) -> bool {
+        let mut is_complete = now.ms >= self.from_ms;
+        for node in contacts.live_peers() {
+            let report = contacts.peers[&node].report.as_ref().filter(|report| report.at_ms >= self.from_ms);
+            if let Some(report) = report.filter(|report| report.version.covers_all(&self.mark)) {
+                self.had.entry(node).or_insert_with(|| report.version.clone());
+            }
+            is_complete &= self.had.get(&node).is_some_and(|had| replica.map.version.covers_all(had));
+        }
+        is_complete
+    }
+}
+
+impl GarbageCollector {
+    pub fn tick(
+        &mut self,
+        replica: &mut Replica,
+        contacts: &PeerContacts,
+        flaws: GossipFlaws,
+        now: Now,
+        effects: &mut Effects,
+    ) {
+        let is_hasty = flaws.has(LeaseFlaw::CollectsAtOnce);
+        let is_whole = contacts.members().all(|(node, _)| !contacts.is_away(node)) || is_hasty;
+        let side = if is_whole { None } else { contacts.reported_sides() };
+        let lacks_reports = !is_whole && side.is_none();
+        if lacks_reports || side.as_ref() != self.side.as_ref().map(|(side, _)| side) {
+            (self.side, self.leases) = (side.map(|side| (side, replica.own_number())), None);
+        }
+        if self.leases.as_mut().is_some_and(|(round, _)| round.is_complete(replica, contacts, now) || is_hasty) {
+            self.remove_entries(replica, contacts, now, effects);
+        }
+        if now.ms < self.next_ms {
+            return;
+        }
+        self.next_ms = now.ms + PERIOD_MS;
+        if !flaws.has(LeaseFlaw::KeepsRetired) {
+            remove_for_removed_nodes(replica, contacts, now);
+        }
+        if self.leases.is_none() && !lacks_reports {
+            self.find_leases(replica, now);
+        }
+        self.close_runs(replica, contacts, now);
+        if lacks_reports || self.leases.is_some() || self.runs.as_ref().is_some_and(|runs| runs.0.from_ms <= now.ms) {
+            contacts.ask_applied(effects);
+        }
+    }
+
+    /// Begins a round for the leases without a timer that no absent member can know of.
+    fn find_leases(&mut self, replica: &Replica, now: Now) {
+        let is_after = |origin: OpId, last: u64| origin.run == replica.run && origin.number > last;
+        let leases = replica.map.grants.orphaned().iter().filter(|(_, origin)| {
+            self.side.as_ref().is_none_or(|(_, last)| origin.is_some_and(|origin| is_after(origin, *last)))
+        });
+        let leases = leases.map(|(lease, _)| lease.clone()).take(LEASES_MAX).collect::<BTreeSet<_>>();
+        self.leases = (!leases.is_empty()).then(|| (Round::new(replica, now.ms), leases));
+    }
+
+    /// Removes some entries of the leases whose round is complete.
+    fn remove_entries(&mut self, replica: &mut Replica, contacts: &PeerContacts, now: Now, effects: &mut Effects) {
+        let grants = &replica.map.grants;
+        let leases = self.leases.iter().flat_map(|(_, leases)| leases);
+        let bound = leases.filter(|lease| grants.orphaned().contains_key(*lease)).flat_map(|l| grants.bound_to(l));
+        // Its home removes an entry, or the lowest node for a home that was removed. While a member
+        // is away, only the node that created a lease knows that its entries may go.
+        let stands_in = |home| self.side.is_some() || (contacts.is_away(home) && contacts.is_lowest_live());
+        let mine = bound.map(|grant| grant.id).filter(|id| id.run.node == replica.run.node || stands_in(id.run.node));
+        let mine = mine.take(REMOVE_LEN_MAX).collect::<Vec<_>>();
+        replica.remove_all(&mine, &RemoveReason::LeaseEnded, now);
+        match mine.len() {
+            REMOVE_LEN_MAX => effects.push(Effect::Unfinished),
+            _ => self.leases = None,
+        }
+    }
+
+    /// Closes the ended runs of which every member has the same: nothing more of them will come.
+    fn close_runs(&mut self, replica: &mut Replica, contacts: &PeerContacts, now: Now) {
+        // Only a connection shows which process runs at a peer.
+        if !contacts.members().all(|(node, peer)| peer.is_linked && contacts.is_reachable(node)) {
+            self.runs = None;
+            return;
+        }
+        let ended = replica.map.version.iter().filter(|(run, _)| contacts.has_ended(*run)).collect::<VersionVector>();
+        let listed = replica.map.closed.last_in(&replica.map.version).map_or(0, VersionVector::len);
+        let needs_list = contacts.is_lowest_live() && (listed + CLOSE_LEN_MIN..=CLOSED_RUNS_MAX).contains(&ended.len());
+        if let Some((_, _, awaited)) =
+            self.runs.take_if(|runs| runs.1 == ended && runs.0.is_complete(replica, contacts, now))
+        {
+            awaited.into_iter().filter(|id| contacts.has_ended(id.run)).for_each(|id| replica.stop_waiting(id));
+            if needs_list {
+                let stamp = replica.next_stamp(now);
+                replica.commit(Operation::CloseRuns { stamp, runs: ended.into() });
+            }
+        } else if self.runs.as_ref().is_none_or(|runs| runs.1 != ended) {
+            let awaited = replica.awaited().filter(|id| contacts.has_ended(id.run)).collect::<BTreeSet<_>>();
+            let has_work = needs_list || !awaited.is_empty();
+            self.runs = has_work.then(|| (Round::new(replica, now.ms + CLOSE_AFTER_MS), ended, awaited));
+        }
+    }
+}
+
+/// Removes entries without a lease whose home was removed from the cluster, once they are hidden.
+/// More of them may come later, from a member that was away: then it is done again.
+fn remove_for_removed_nodes(replica: &mut Replica, contacts: &PeerContacts, now: Now) {
+    if contacts.removed.is_empty() || !contacts.is_lowest_live() {
+        return;
+    }
+    let grants = &replica.map.grants;
+    let is_gone =
+        |node: NodeId| contacts.removed.contains(&node) && grants.visibility.hidden_upto(node) == Some(HIDES_ALL);
+    let runs = grants.runs().iter().filter(|(run, _)| is_gone(run.node));
+    let gone = runs.flat_map(|(_, granted)| granted.values()).filter(|grant| grant.lease.is_none());
+    let gone = gone.map(|grant| grant.id).take(REMOVE_LEN_MAX).collect::<Vec<_>>();
+    replica.remove_all(&gone, &RemoveReason::Given, now);
+}

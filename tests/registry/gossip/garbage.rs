@@ -1,0 +1,129 @@
+//! Nothing grows for ever: not while a member is away, not with restarts, not by made-up tokens.
+
+use proptest::prelude::*;
+
+use quorate::gossip::crdt::version_vector::{ClosedRuns, OpId, Run, Stamp, VersionVector};
+use quorate::gossip::message::{Message, PullPart};
+use quorate::model::ident::{LeaseId, NodeId, Token};
+use quorate::model::outcome::{Outcome, Refusal};
+
+use super::world::{Weather, World, granted, unregister};
+
+fn stored_names(world: &World, node: NodeId) -> usize {
+    world.nodes[&node].map().grants.names().len()
+}
+
+/// Returns a cluster without node 3 in reach, and a lease with a name that node 1 has made since.
+fn lease_after_a_cut() -> (World, LeaseId) {
+    let mut world = World::new(1, 3, Weather::default());
+    world.cut(&[&[1, 2], &[3]]);
+    world.run(4_000);
+    let lease = world.lease(1, 2_000);
+    world.run(20);
+    granted(world.register_with(2, "x", "o", &lease));
+    (world, lease)
+}
+
+#[test]
+fn a3_entries_of_a_lease_that_an_absent_member_cannot_know_are_removed() {
+    let (mut world, lease) = lease_after_a_cut();
+    world.run(1_000);
+    world.keep(2, &lease).unwrap();
+    world.run(5_000);
+    assert_eq!([1, 2].map(|node| stored_names(&world, node)), [0, 0]);
+    world.heal();
+    world.run(3_000);
+    world.holds();
+}
+
+#[test]
+fn a3_entries_stay_if_any_node_has_answered_the_absent_member_or_was_restarted() {
+    for restarts in [false, true] {
+        let (mut world, _) = lease_after_a_cut();
+        world.run(100);
+        let pull = Message::Pull { id: 1, version: VersionVector::default(), part: PullPart::Beginning };
+        match restarts {
+            true => world.restart(2),
+            false => world.with(2, |core, now, effects| core.handle(3, None, pull, now, effects)),
+        }
+        world.run(10_000);
+        assert_eq!(stored_names(&world, 1), 1);
+        world.heal();
+        world.run(4_000);
+        assert_eq!(stored_names(&world, 1), 0);
+    }
+}
+
+#[test]
+fn a14_revisions_do_not_grow_with_restarts_and_mean_the_same_everywhere() {
+    // A restarted node gets the closed runs as a part of the state.
+    let mut world = World::new(1, 3, Weather { kept_operations: 4, ..Weather::default() });
+    for round in 0..30 {
+        world.restart(1 + round % 3);
+        world.run(1_500);
+        granted(world.register(1 + round % 3, &format!("n{round}"), "o"));
+        world.run(100);
+    }
+    world.run(12_000);
+    let revision = VersionVector::parse(&world.nodes[&2].position(0).to_string()).unwrap();
+    assert_eq!((revision.len(), world.nodes[&2].version().len()), (3, 30));
+    world.restart(3);
+    world.run(1_500);
+    granted(world.register(1, "later", "o"));
+    world.run(100);
+    for core in world.nodes.values() {
+        assert_eq!(core.missed(&revision, 100).expect("the cursor is good").events.len(), 1);
+    }
+    world.holds();
+}
+
+#[test]
+fn a14_ends_of_grants_that_never_come_are_bounded_and_go_with_their_run() {
+    let mut world = World::new(1, 3, Weather::default());
+    let run = world.nodes[&1].run();
+    let end = |number| world.execute(2, unregister("x", Some(Token::Ap(OpId { run, number }.token(1)))));
+    let refused = (100..5_100).map(end).filter(|end| matches!(end, Outcome::Refused(Refusal::TokenStale { .. })));
+    assert_eq!(refused.count(), 5_000 - 4_096);
+    world.run(12_000);
+    assert_eq!(world.nodes[&2].map().awaited().count(), 4_096, "the process lives");
+    world.cut(&[&[1, 2], &[3]]);
+    world.restart(1);
+    world.run(15_000);
+    assert_eq!(world.nodes[&2].map().awaited().count(), 4_096, "node 3 may have the grants");
+    world.heal();
+    world.run(15_000);
+    assert!(world.nodes.values().all(|core| core.map().awaited().count() == 0));
+}
+
+#[test]
+fn an_operation_whose_predecessor_is_lost_does_not_turn_every_push_into_a_pull() {
+    let mut world = World::new(1, 3, Weather::default());
+    world.cut(&[&[1, 2], &[3]]);
+    granted(world.register(3, "lost", "o"));
+    let token = granted(world.register(3, "early", "o")).token;
+    let operations = vec![world.made[&world.grant(token).id].clone()];
+    world.with(1, |core, now, effects| core.handle(3, None, Message::Push { operations }, now, effects));
+    world.kill(3);
+    world.run(5_000);
+    world.pulls.clear();
+    granted(world.register(2, "x", "o"));
+    world.run(100);
+    assert!(world.pulls.is_empty());
+}
+
+fn vectors() -> impl Strategy<Value = VersionVector> {
+    let runs = prop::collection::vec((0..6u64, 1..3u64), 0..8);
+    runs.prop_map(|runs| runs.into_iter().map(|(bits, number)| (Run { node: 2, bits }, number)).collect())
+}
+
+proptest! {
+    #[test]
+    fn a_revision_means_its_vector_whatever_is_closed(mut version in vectors(), list in vectors(), last in 0..2u64) {
+        let id = OpId { run: Run { node: 1, bits: 1 }, number: 1 };
+        let mut closed = ClosedRuns::default();
+        closed.add(Stamp { hlc: 1, id }, list.into());
+        version.raise(id.run, last);
+        let read = closed.expand(&VersionVector::parse(&version.revision(&closed).to_string()).unwrap());
+        prop_assert!(read.covers_all(&version) && version.covers_all(&read));
+    }
+}
