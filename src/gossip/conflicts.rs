@@ -10,11 +10,11 @@ use crate::model::entry::UnixMillis;
 use crate::model::ident::{ApToken, Name, Owner};
 
 use super::clock::Now;
-use super::contacts::{Contact, PeerContacts};
+use super::contacts::PeerContacts;
 use super::crdt::losses::LossRecords;
 use super::crdt::operation::{CurrentGrant, Defeat, Grant, Operation, RemoveReason};
 use super::crdt::version_vector::OpId;
-use super::flaws::{GossipFlaws, LeaseFlaw};
+use super::flaws::GossipFlaws;
 use super::replica::Replica;
 
 /// How long a record is kept after it was acknowledged.
@@ -63,9 +63,9 @@ impl UndecidedNames {
             return;
         }
         for name in names {
-            let doubts = Judge { replica, contacts, flaws }.doubts(&name);
+            let doubts = Judge { replica, contacts }.doubts(&name);
             doubts.iter().for_each(|(grant, is_doubted)| replica.map.grants.set_doubted(grant, *is_doubted));
-            let decision = Judge { replica, contacts, flaws }.decide(&name, now);
+            let decision = Judge { replica, contacts }.decide(&name, now);
             let is_open = !decision.is_final || doubts.iter().any(|(_, is_doubted)| *is_doubted);
             if is_open && !flaws.forget_undecided {
                 self.names.insert(name);
@@ -111,7 +111,6 @@ struct Decision {
 struct Judge<'a> {
     replica: &'a Replica,
     contacts: &'a PeerContacts,
-    flaws: GossipFlaws,
 }
 
 impl Judge<'_> {
@@ -188,8 +187,7 @@ impl Judge<'_> {
             // Its home may have ended the grant: nothing is sure while this node catches up with
             // it.
             Some(lease) => {
-                let is_hasty = self.flaws.has(LeaseFlaw::CountsOnContact);
-                (is_hasty || self.contacts.contact(home) != Some(Contact::Returning))
+                (self.contacts.is_reachable(home) || self.contacts.is_away(home))
                     && self.replica.map.timers.of(lease).iter().any(|timer| self.contacts.is_present(timer.id.run))
             }
         }

@@ -163,7 +163,8 @@ impl PeerContacts {
 
     /// Returns whether the node is this one, or a peer that this node has caught up with.
     pub fn is_reachable(&self, node: NodeId) -> bool {
-        node == self.me.node || self.contact(node) == Some(Contact::Reachable)
+        let is_hasty = self.flaws.has(LeaseFlaw::CountsOnContact) && !self.is_away(node);
+        node == self.me.node || self.contact(node) == Some(Contact::Reachable) || is_hasty
     }
 
     pub fn are_all_reachable(&self) -> bool {
@@ -187,8 +188,7 @@ impl PeerContacts {
     /// Returns whether this very process answers, and this node has caught up with it.
     pub fn is_present(&self, run: Run) -> bool {
         let Some(peer) = self.peers.get(&run.node) else { return run == self.me };
-        let is_hasty = self.flaws.has(LeaseFlaw::CountsOnContact) && peer.contact == Contact::Returning;
-        (peer.contact == Contact::Reachable || is_hasty) && peer.run == Some(run.bits)
+        self.is_reachable(run.node) && peer.run == Some(run.bits)
     }
 
     /// Returns whether a run's node was removed, or has answered as another process.

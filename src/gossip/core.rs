@@ -249,14 +249,7 @@ impl Core {
 
     /// Acknowledges a conflict record. Returns whether there is one of this id.
     pub fn acknowledge(&mut self, id: &RecordId, now: Now) -> bool {
-        let record = OpId::parse(id.as_str()).and_then(|loser| self.replica.map.records.get(loser));
-        let Some(record) = record else { return false };
-        if record.acknowledged.is_none() {
-            let (loser, record) = (record.loser(), record.stamp.id);
-            let stamp = self.replica.next_stamp(now);
-            self.replica.commit(Operation::Acknowledge { stamp, loser, record });
-        }
-        true
+        OpId::parse(id.as_str()).is_some_and(|loser| self.replica.acknowledge(loser, now))
     }
 
     /// Returns how far this node's answers may be relied on.

@@ -85,12 +85,7 @@ pub fn of_operation(
 /// heard of an entry before its lease's timer had reached that node: then it was reported as
 /// hidden.
 pub fn shown_by_timers(map: &ReplicatedMap, operation: &Operation) -> Vec<Change> {
-    let timers = match operation {
-        Operation::StartTimer(timer) => std::slice::from_ref(timer),
-        Operation::EndTimers { reason: TimerEnd::Expired { others }, .. } => others,
-        _ => &[],
-    };
-    let grants = timers.iter().flat_map(|timer| map.grants.bound_to(&timer.lease));
+    let grants = operation.timers().iter().flat_map(|timer| map.grants.bound_to(&timer.lease));
     let shown = grants.filter_map(|grant| map.grants.entry(&grant.holder));
     shown.map(|entry| Change::Shown { entry }).collect()
 }

@@ -208,10 +208,9 @@ impl LeaseHandler<'_> {
         let moved_until_ms = self.own_lease(lease).map_or(now_ms + ttl_ms / 4, |own| own.moved_until_ms);
         self.run_timer(&terms, now_ms + ttl_ms, moved_until_ms);
         // Only now: nobody acknowledges the records of somebody else's lease.
-        let known = self.replica.map.records.lost(lease).filter(|record| seen.contains(&record.loser()));
-        for (loser, record) in known.map(|record| (record.loser(), record.stamp.id)).collect::<Vec<_>>() {
-            let stamp = self.replica.next_stamp(self.now);
-            self.replica.commit(Operation::Acknowledge { stamp, loser, record });
+        let losers = self.replica.map.records.lost(lease).map(|record| record.loser());
+        for loser in losers.filter(|loser| seen.contains(loser)).collect::<Vec<_>>() {
+            self.replica.acknowledge(loser, self.now);
         }
         let lost = match self.flaws.mute_losers {
             true => Vec::new(),

@@ -93,10 +93,18 @@ impl Replica {
         }
     }
 
-    /// Applies operations of other runs, and those that waited for them. Returns whether some were
-    /// new.
-    pub fn apply_all(&mut self, operations: Vec<Operation>, now: Now) -> bool {
-        let before = self.map.grants.changes;
+    /// Acknowledges a loser's conflict record. Returns whether there is one.
+    pub fn acknowledge(&mut self, loser: OpId, now: Now) -> bool {
+        let Some(record) = self.map.records.get(loser) else { return false };
+        if record.acknowledged.is_none() {
+            let (record, stamp) = (record.stamp.id, self.next_stamp(now));
+            self.commit(Operation::Acknowledge { stamp, loser, record });
+        }
+        true
+    }
+
+    /// Applies operations of other runs, and those that waited for them.
+    pub fn apply_all(&mut self, operations: Vec<Operation>, now: Now) {
         for operation in operations {
             self.push_view_events();
             match self.map.apply(&operation) {
@@ -110,7 +118,6 @@ impl Replica {
                 }
             }
         }
-        self.map.grants.changes > before
     }
 
     /// Applies the operations of a run that waited for earlier ones.

@@ -5,7 +5,7 @@ use crate::model::lease::TTL_MS_MAX;
 use crate::model::query::{PAGE_LIMIT_MAX, Query};
 
 use super::crdt::lease_timers::LeaseTimer;
-use super::crdt::operation::{Operation, TimerEnd};
+use super::crdt::operation::Operation;
 use super::crdt::state::MapDelta;
 use super::crdt::version_vector::{CLOSED_RUNS_MAX, OpId, Run, VersionVector};
 use super::message::{Message, OperationsPage, PullPart};
@@ -54,15 +54,10 @@ fn is_possible_vector(version: &VersionVector, me: Run, last: u64) -> bool {
 }
 
 fn is_possible_operation(operation: &Operation, me: Run, last: u64) -> bool {
-    let timers = match operation {
-        Operation::StartTimer(timer) => std::slice::from_ref(timer),
-        Operation::EndTimers { reason: TimerEnd::Expired { others }, .. } => others,
-        Operation::CloseRuns { runs, .. } if runs.len() > CLOSED_RUNS_MAX => return false,
-        _ => &[],
-    };
     is_possible_id(operation.id(), me, last)
         && operation.weight() <= OPERATION_BYTES_MAX
-        && timers.iter().all(|timer| is_possible_timer(timer))
+        && operation.timers().iter().all(|timer| is_possible_timer(timer))
+        && !matches!(operation, Operation::CloseRuns { runs, .. } if runs.len() > CLOSED_RUNS_MAX)
 }
 
 fn is_possible_timer(timer: &LeaseTimer) -> bool {

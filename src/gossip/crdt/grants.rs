@@ -47,9 +47,7 @@ pub struct GrantTable {
     by_lease: BTreeMap<LeaseId, BTreeSet<(Holder, OpId)>>,
     /// Leases with grants and without timers, each with the operation that created it, if known.
     pub(super) orphaned: BTreeMap<LeaseId, Option<OpId>>,
-    /// Names with several owners.
-    contested: BTreeSet<Name>,
-    /// Contested names that have changed since they were last taken.
+    /// Names with several owners that have changed since they were last taken.
     changed_contested: BTreeSet<Name>,
     totals: ShownTotals,
 }
@@ -190,19 +188,14 @@ impl GrantTable {
     /// Changes a grant's meta, unless it has a later change. Returns whether there is such a grant.
     pub fn set_meta(&mut self, id: OpId, change: MetaChange) -> bool {
         let Some(grant) = self.get(id).cloned() else { return false };
-        let slot = match &grant.holder {
-            Holder::Owner(name, _) => self.names.get_mut(name),
-            Holder::Member(group, member) => {
-                self.groups.get_mut(group).and_then(|members| members.slots.get_mut(member))
+        let mut before = None;
+        self.change_slot(&grant.holder, |slot| {
+            if let Some(held) = slot.0.iter_mut().find(|held| held.grant.id == id && held.changed() < change.stamp) {
+                before = Some(held.clone());
+                held.change = Some(Box::new(change));
             }
-        };
-        let held = slot
-            .and_then(|slot| slot.0.iter_mut().find(|held| held.grant.id == id))
-            .expect("both indexes have the same grants");
-        if held.changed() < change.stamp {
-            self.change_log.push(GrantChange::MetaSet(held.clone()));
-            held.change = Some(Box::new(change));
-        }
+        });
+        before.into_iter().for_each(|before| self.change_log.push(GrantChange::MetaSet(before)));
         true
     }
 
@@ -269,24 +262,14 @@ impl GrantTable {
     fn change_view(&mut self, keys: BTreeSet<Holder>, change: impl FnOnce(&mut Visibility)) {
         let shown =
             |index: &Self, key: &Holder| index.slot(key).and_then(|slot| slot.shown(&index.visibility)).cloned();
-        let before = match self.change_log.is_watched {
-            true => keys.iter().map(|key| shown(self, key)).collect(),
-            false => Vec::new(),
-        };
-        keys.iter().for_each(|key| self.count(key, false));
+        let before = keys.iter().map(|key| shown(self, key)).collect::<Vec<_>>();
         change(&mut self.visibility);
         self.changes += 1;
-        for key in &keys {
-            self.count(key, true);
-            if let Holder::Owner(name, _) = key
-                && self.contested.contains(name)
-            {
-                self.changed_contested.insert(name.clone());
-            }
-        }
         for (key, before) in keys.iter().zip(before) {
-            let after = shown(self, key).map(|held| held.grant.id);
-            if after != before.as_ref().map(|held| held.grant.id) {
+            let after = shown(self, key);
+            let is_contested = self.slot(key).is_some_and(GrantSlot::is_contested);
+            self.count(key, before.as_ref().map(fingerprint), after.as_ref().map(fingerprint), is_contested);
+            if self.change_log.is_watched && after != before {
                 let after = self.entry(key);
                 self.change_log.push(GrantChange::ViewChanged { before, after });
             }
@@ -305,53 +288,39 @@ impl GrantTable {
 
     /// Changes the slot of a key, and with it the totals and the contested names.
     fn change_slot(&mut self, holder: &Holder, change: impl FnOnce(&mut GrantSlot)) {
-        self.count(holder, false);
-        match holder {
-            Holder::Owner(name, _) => {
-                let slot = self.names.entry(name.clone()).or_default();
-                change(slot);
-                if slot.is_contested() {
-                    self.contested.insert(name.clone());
-                    self.changed_contested.insert(name.clone());
-                } else if !self.contested.is_empty() {
-                    self.contested.remove(name);
-                    self.changed_contested.remove(name);
-                }
-                if slot.0.is_empty() {
-                    self.names.remove(name);
-                }
-            }
+        let slot = match holder {
+            Holder::Owner(name, _) => self.names.entry(name.clone()).or_default(),
             Holder::Member(group, member) => {
-                let members = self.groups.entry(group.clone()).or_default();
-                let slot = members.slots.entry(member.clone()).or_default();
-                change(slot);
-                if slot.0.is_empty() {
-                    members.slots.remove(member);
-                    if members.slots.is_empty() {
-                        self.groups.remove(group);
-                    }
-                }
+                self.groups.entry(group.clone()).or_default().slots.entry(member.clone()).or_default()
             }
+        };
+        let before = slot.shown(&self.visibility).map(fingerprint);
+        change(slot);
+        let after = slot.shown(&self.visibility).map(fingerprint);
+        let (is_contested, is_empty) = (slot.is_contested(), slot.0.is_empty());
+        self.count(holder, before, after, is_contested);
+        match holder {
+            _ if !is_empty => {}
+            Holder::Owner(name, _) => drop(self.names.remove(name)),
+            Holder::Member(group, _) if self.groups[group].slots.len() == 1 => drop(self.groups.remove(group)),
+            Holder::Member(group, member) => drop(self.groups.get_mut(group).map(|all| all.slots.remove(member))),
         }
-        self.count(holder, true);
     }
 
-    /// Adds what a key shows to the totals, or subtracts it.
-    fn count(&mut self, key: &Holder, add: bool) {
-        let shown = self.slot(key).and_then(|slot| slot.shown(&self.visibility));
-        let Some(fingerprint) = shown.map(|held| fingerprint(&held.grant.holder)) else { return };
-        let step = |sum: &mut u64| *sum = if add { *sum + 1 } else { *sum - 1 };
+    /// Notes a change of a key, by the fingerprints of what the key showed before and after.
+    fn count(&mut self, key: &Holder, before: Option<u128>, after: Option<u128>, is_contested: bool) {
+        let update = |sum: &mut u64| *sum = *sum + u64::from(after.is_some()) - u64::from(before.is_some());
         match key {
-            Holder::Owner(..) => step(&mut self.totals.names),
+            Holder::Owner(name, _) => {
+                update(&mut self.totals.names);
+                self.changed_contested.extend(is_contested.then(|| name.clone()));
+            }
             Holder::Member(group, _) => {
-                step(&mut self.totals.members);
-                if let Some(members) = self.groups.get_mut(group) {
-                    step(&mut members.shown);
-                }
+                update(&mut self.totals.members);
+                self.groups.get_mut(group).into_iter().for_each(|members| update(&mut members.shown));
             }
         }
-        let digest = &mut self.totals.digest;
-        *digest = if add { digest.wrapping_add(fingerprint) } else { digest.wrapping_sub(fingerprint) };
+        self.totals.digest = self.totals.digest.wrapping_add(after.unwrap_or(0)).wrapping_sub(before.unwrap_or(0));
     }
 }
 
@@ -363,9 +332,9 @@ fn key_holder(holder: &Holder) -> Holder {
     }
 }
 
-fn fingerprint(holder: &Holder) -> u128 {
+fn fingerprint(held: &CurrentGrant) -> u128 {
     let mut fingerprint = Fingerprint::default();
-    let (kind, key, who) = match holder {
+    let (kind, key, who) = match &held.grant.holder {
         Holder::Owner(name, owner) => (b"n", name.as_str(), owner.as_str()),
         Holder::Member(group, member) => (b"m", group.as_str(), member.as_str()),
     };

@@ -71,7 +71,7 @@ impl ReplicatedMap {
         if id.number != last + 1 {
             return ApplyResult::Gap;
         }
-        self.version.advance(id);
+        self.version.raise(id.run, id.number);
         self.grants.changes += 1;
         let removed_early = self.early_removes.remove(&id);
         let unseen = self.early_unseen.remove(&id).unwrap_or_default();
@@ -111,9 +111,7 @@ impl ReplicatedMap {
                 }
             }
             Operation::EndTimers { timers, reason, .. } => {
-                if let TimerEnd::Expired { others } = reason {
-                    others.iter().for_each(|timer| self.add_early_timer(Arc::clone(timer)));
-                }
+                operation.timers().iter().for_each(|timer| self.add_early_timer(Arc::clone(timer)));
                 self.log_ended_leases(timers);
                 if let TimerEnd::Revoked { grants } = reason {
                     grants.iter().for_each(|grant| self.remove(*grant));

@@ -212,6 +212,15 @@ impl Operation {
         self.stamp().id
     }
 
+    /// Returns the lease timers that come with the operation.
+    pub fn timers(&self) -> &[Arc<LeaseTimer>] {
+        match self {
+            Operation::StartTimer(timer) => std::slice::from_ref(timer),
+            Operation::EndTimers { reason: TimerEnd::Expired { others }, .. } => others,
+            _ => &[],
+        }
+    }
+
     /// Returns about how many bytes the operation takes in a message.
     pub fn weight(&self) -> usize {
         let texts = match self {

@@ -126,20 +126,9 @@ impl VersionVector {
         &mut self.runs
     }
 
-    /// Adds the next operation of a run. Its number has to follow the last one.
-    pub fn advance(&mut self, id: OpId) {
-        let last = self.runs_mut().entry(id.run).or_insert(0);
-        assert_eq!(id.number, *last + 1, "operations of a run are applied in order");
-        *last = id.number;
-    }
-
     /// Raises each run to the greater number of the two vectors.
     pub fn merge(&mut self, other: &VersionVector) {
-        let runs = self.runs_mut();
-        for (run, number) in &other.runs {
-            let mine = runs.entry(*run).or_insert(0);
-            *mine = (*mine).max(*number);
-        }
+        other.iter().for_each(|(run, number)| self.raise(run, number));
     }
 
     /// Raises one run to at least this number.
