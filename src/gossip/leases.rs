@@ -5,7 +5,7 @@
 //! The node that heard the one before lets its own timer run out. A lease lives while any node's
 //! timer does.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use crate::model::entry::Entry;
@@ -37,7 +37,7 @@ const EXTRA_MS: u64 = 500;
 /// The leases that this node has a timer for.
 #[derive(Debug, Default)]
 pub struct OwnLeases {
-    by_id: HashMap<LeaseId, OwnLease>,
+    by_id: BTreeMap<LeaseId, OwnLease>,
     /// When to look at each lease again. A keep-alive moves the deadline alone: so a lease costs
     /// one look in each ttl, however often it is kept alive.
     due: BTreeSet<(u64, LeaseId)>,
@@ -389,8 +389,6 @@ impl LeaseHandler<'_> {
             own.handed_over_ms = Some(own.deadline_ms);
             leases.push((lease.clone(), own.deadline_ms.saturating_sub(self.now.ms)));
         }
-        // The map has no order of its own, and a simulation has to be the same each time.
-        leases.sort();
         for leases in leases.chunks(TAKE_OVER_LEN_MAX) {
             effects.push(self.contacts.post(to, Message::TakeOver { leases: leases.to_vec() }));
         }

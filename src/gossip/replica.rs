@@ -18,7 +18,7 @@ use super::events;
 use super::operation_log::{EarlyOperations, LoggedOperation, OperationLog};
 
 /// Grants that one operation removes, at most.
-pub const REMOVE_LEN_MAX: usize = 10_000;
+pub const REMOVE_LEN_MAX: usize = 2_000;
 /// Changes of one event that no single operation made, at most: a state transfer can bring any
 /// number.
 const CHANGES_MAX: usize = 100;

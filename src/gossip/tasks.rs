@@ -117,7 +117,8 @@ async fn tick_for_ever(runtime: Arc<GossipRuntime>) {
     loop {
         tokio::select! {
             _ = ticks.tick() => {}
-            () = runtime.unfinished.notified() => {}
+            // The lock is not fair: without a pause this task would get it again and again.
+            () = runtime.unfinished.notified() => sleep(Duration::from_millis(1)).await,
         }
         let time = runtime.step(|core, now, effects| {
             core.tick(now, effects);

@@ -1,7 +1,7 @@
 //! The current grants, by key, run and lease, and how much of them this node shows.
 //!
 //! Adding or removing one grant costs the same however many there are. When a node is hidden or
-//! shown, all of its grants are visited, a few thousand at a time.
+//! shown, all of its grants are visited, a thousand at a time.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;

@@ -41,7 +41,7 @@ impl LeaseTimer {
 }
 
 /// Timers or grants that are hidden or shown in one go, at most.
-pub const VIEW_LEN_MAX: usize = 5_000;
+pub const VIEW_LEN_MAX: usize = 1_000;
 
 /// All timers, by lease and by process.
 #[derive(Clone, Debug, Default)]

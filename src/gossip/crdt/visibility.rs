@@ -1,6 +1,6 @@
 //! Which grants count at this node. A local view: it is never sent to other nodes.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 
 use crate::model::ident::{LeaseId, NodeId};
 
@@ -20,8 +20,9 @@ pub struct Visibility {
     /// Nodes whose grants without a lease do not count here, up to this grant.
     hidden: BTreeMap<NodeId, GrantPosition>,
     pub tie_break: TieBreak,
-    /// The leases that have timers, and whether one of the timers counts. Never iterated.
-    leases: HashMap<LeaseId, bool>,
+    /// The leases that have timers, and whether one of the timers counts. Never iterated. A flat
+    /// hash table would move all its entries at once when it grows, under the core's lock.
+    leases: imbl::HashMap<LeaseId, bool>,
     /// How many of these leases have no timer that counts.
     hidden_leases: usize,
     /// Grants that stay hidden even if their lease counts: their home may have ended them.
