@@ -304,8 +304,7 @@ pub struct PeerProcess {
     pub run: u64,
 }
 
-/// Finds out that the leader's process has ended, and starts an election at once (protocol C13). A
-/// leader that is silent for another reason is replaced after the election timeout.
+/// Finds out that the leader is gone, and starts an election before openraft would (protocol C13).
 pub struct FailureDetector {
     pub node: NodeId,
     pub raft: Raft,
@@ -315,33 +314,48 @@ pub struct FailureDetector {
 }
 
 impl FailureDetector {
-    /// Checks each leader that closes a connection. Runs until the node stops.
+    /// Checks each leader that closes a connection or falls silent. Runs until the node stops.
     pub async fn run(self, mut disconnected: watch::Receiver<Option<PeerProcess>>) {
-        while disconnected.changed().await.is_ok() {
-            let Some(leader) = *disconnected.borrow_and_update() else { continue };
+        // A leader is checked only at the beginning of its silence.
+        let suspect = self.timing.election_min * 3 / 2..self.timing.election_min * 5 / 2;
+        loop {
+            let pause = suspect.start.saturating_sub(self.silence()).max(self.timing.heartbeat);
+            let closed = match timeout_at(Instant::now() + pause, disconnected.changed()).await {
+                Ok(Ok(())) => *disconnected.borrow_and_update(),
+                Ok(Err(_)) => return,
+                Err(_) => None,
+            };
             let vote = self.vote();
-            if vote.is_committed() && vote.leader_id().voted_for == leader.node && self.has_ended(leader).await {
-                tracing::info!(leader = leader.node, "the leader's process has ended: an election begins");
-                self.replace(leader.node, vote).await;
+            let leader = vote.leader_id().voted_for;
+            let run = closed.filter(|closed| closed.node == leader).map(|closed| closed.run);
+            let is_suspect = leader != self.node && (run.is_some() || suspect.contains(&self.silence()));
+            if vote.is_committed() && is_suspect && self.is_gone(leader, run).await {
+                tracing::info!(leader, "the leader does not answer: an election begins");
+                self.replace(leader, vote).await;
             }
         }
+    }
+
+    fn silence(&self) -> Duration {
+        self.leadership.contacts.leader_silence()
     }
 
     fn vote(&self) -> Vote {
         self.raft.server_metrics().borrow_watched().vote
     }
 
-    /// Returns whether nobody listens at the leader's port any more, or another run of that node
-    /// does.
-    async fn has_ended(&self, leader: PeerProcess) -> bool {
-        let Some(address) = self.leadership.address(leader.node) else { return false };
+    /// Returns whether nobody answers at the leader's port, or another run than this one does. A
+    /// leader that is only busy still shakes hands.
+    async fn is_gone(&self, leader: NodeId, run: Option<u64>) -> bool {
+        let Some(address) = self.leadership.address(leader) else { return false };
         let until = Instant::now() + self.timing.election_min;
         loop {
-            match timeout_at(until, self.links.dial(leader.node, &address, Purpose::Probe)).await {
-                Ok(Ok(link)) => return link.peer_run != leader.run,
+            match timeout_at(until, self.links.dial(leader, &address, Purpose::Probe)).await {
+                Ok(Ok(link)) => return run.is_some_and(|run| link.peer_run != run),
                 Ok(Err(DialError::Unreachable(e))) if e.kind() == std::io::ErrorKind::ConnectionRefused => return true,
                 Ok(Err(DialError::Unreachable(_))) => sleep(DIAL_AGAIN).await,
-                Ok(Err(DialError::Refused(_))) | Err(_) => return false,
+                Ok(Err(DialError::Refused(_))) => return false,
+                Err(_) => return self.silence() >= self.timing.election_max,
             }
         }
     }
@@ -352,7 +366,8 @@ impl FailureDetector {
         // hands over. This message names the leader itself as its successor, and so only ends that
         // time.
         let hand_over = TransferLeaderRequest::new(old, leader, None);
-        if !matches!(self.raft.handle_transfer_leader(hand_over).await, Ok(Ok(()))) {
+        let is_over = self.silence() >= self.timing.election_max;
+        if !is_over && !matches!(self.raft.handle_transfer_leader(hand_over).await, Ok(Ok(()))) {
             return;
         }
         let until = Instant::now() + self.timing.election_max;
@@ -360,7 +375,7 @@ impl FailureDetector {
         while Instant::now() + pause < until {
             sleep(pause).await;
             let vote = self.vote();
-            if vote.is_committed() && vote != old {
+            if (vote.is_committed() && vote != old) || (is_over && self.silence() < self.timing.election_max) {
                 return;
             }
             // A new vote means that an election is under way, which another one would only disturb.

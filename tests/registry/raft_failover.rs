@@ -77,3 +77,19 @@ async fn a_follower_that_takes_the_leader_for_dead_unseats_nobody_alone() {
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_leader_that_is_cut_off_is_replaced_before_openraft_would_begin() {
+    // openraft waits for both timeouts, one after the other: twelve seconds at least.
+    let cluster = Cluster::start_tuned(3, |config| {
+        let (election_min, election_max) = (Duration::from_secs(4), Duration::from_secs(8));
+        config.timing = Timing { election_min, election_max, ..timing() };
+    })
+    .await;
+    let leader = cluster.leader().await;
+    cluster.register(leader, "name", "a").await.unwrap();
+    cluster.cut(&[leader]);
+    let began = Instant::now();
+    cluster.leader_among(&[leader % 3 + 1, (leader + 1) % 3 + 1]).await;
+    assert!(began.elapsed() < Duration::from_millis(11_900), "{:?}", began.elapsed());
+}
