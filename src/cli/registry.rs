@@ -309,7 +309,7 @@ fn parse(connect: &Connect, client: &Client, command: RegistryCommand) -> Result
                 }
                 _ => Condition::Free,
             };
-            ParsedCommand::Command(Action::Register { name, owner, meta, lease, condition }, write(acks)?)
+            ParsedCommand::Command(Action::register(name, owner, meta, lease).with_condition(condition), write(acks)?)
         }
         RegistryCommand::Unregister { name, token: text, acks, .. } => {
             ParsedCommand::Command(Action::Unregister { name, token: token(text)? }, write(acks)?)

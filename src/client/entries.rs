@@ -202,7 +202,7 @@ impl RegisterRequest<'_> {
     /// Returns the command, without sending it.
     pub fn action(self) -> Result<Action, Error> {
         let (name, owner) = self.key?;
-        Ok(Action::Register { name, owner, meta: self.meta?, lease: self.lease, condition: self.condition })
+        Ok(Action::register(name, owner, self.meta?, self.lease).with_condition(self.condition))
     }
 }
 

@@ -295,12 +295,7 @@ impl Shared {
     /// Remembers an entry that was bound to the lease.
     fn add_entry(&self, holder: &Holder, action: Action) {
         // Without its condition, because a repeated takeover could rob a later owner.
-        let action = match action {
-            Action::Register { name, owner, meta, lease, condition: _ } => {
-                Action::Register { name, owner, meta, lease, condition: Condition::Free }
-            }
-            other => other,
-        };
+        let action = action.with_condition(Condition::Free);
         let mut entries = self.entries();
         entries.actions.retain(|(known, _)| known != holder);
         entries.actions.push((holder.clone(), action));

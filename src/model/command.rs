@@ -82,6 +82,19 @@ pub enum Condition {
 }
 
 impl Action {
+    /// Returns the registration of a name that is free.
+    pub fn register(name: Name, owner: Owner, meta: Meta, lease: Option<LeaseId>) -> Self {
+        Action::Register { name, owner, meta, lease, condition: Condition::Free }
+    }
+
+    /// Returns a registration with another condition, and any other command as it is.
+    pub fn with_condition(mut self, new: Condition) -> Self {
+        if let Action::Register { condition, .. } = &mut self {
+            *condition = new;
+        }
+        self
+    }
+
     /// Returns the lease that the command binds an entry to.
     pub fn lease_bound_to(&self) -> Option<&LeaseId> {
         match self {

@@ -320,7 +320,7 @@ fn write_snapshot(data: &Path, node: NodeId, peer: &str, table: Table, at: LogId
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::command::{Action, Command, Condition};
+    use crate::model::command::{Action, Command};
     use crate::model::ident::Meta;
     use crate::model::table::News;
 
@@ -329,8 +329,7 @@ mod tests {
         for at in 0..50 {
             let name = format!("name-{at}").parse().unwrap();
             let owner = "owner".parse().unwrap();
-            let condition = Condition::Free;
-            let action = Action::Register { name, owner, meta: Meta::empty(), lease: None, condition };
+            let action = Action::register(name, owner, Meta::empty(), None);
             table.apply(&Command { action, node: 1, at: UnixMillis(1_600_000_000_000) }, &mut News::default());
         }
         table

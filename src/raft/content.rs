@@ -199,7 +199,7 @@ impl<'de, P: AsRef<[u8]> + 'de, I: Iterator<Item = io::Result<P>> + 'de> de_flav
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::command::{Action, Command, Condition};
+    use crate::model::command::{Action, Command};
     use crate::model::entry::UnixMillis;
     use crate::model::table::News;
 
@@ -208,7 +208,7 @@ mod tests {
         for at in 0..names {
             let meta = format!("{{\"m\":\"{}\"}}", "x".repeat(at % 500)).parse().unwrap();
             let (name, owner) = (format!("name-{at}").parse().unwrap(), "owner".parse().unwrap());
-            let action = Action::Register { name, owner, meta, lease: None, condition: Condition::Free };
+            let action = Action::register(name, owner, meta, None);
             content.table.apply(&Command { action, node: 1, at: UnixMillis(0) }, &mut News::default());
         }
         content

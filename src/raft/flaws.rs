@@ -95,9 +95,7 @@ pub fn unfenced(action: Action) -> Action {
     match action {
         Action::Unregister { name, .. } => Action::Unregister { name, token: None },
         Action::Leave { group, member, .. } => Action::Leave { group, member, token: None },
-        Action::Register { name, owner, meta, lease, condition: Condition::Token(_) } => {
-            Action::Register { name, owner, meta, lease, condition: Condition::Free }
-        }
+        Action::Register { condition: Condition::Token(_), .. } => action.with_condition(Condition::Free),
         other => other,
     }
 }

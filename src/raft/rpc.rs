@@ -222,19 +222,14 @@ impl RpcServer {
                 }
                 Err(e) => refused(&e),
             },
-            RaftRequest::Other(SmallRequest::Vote(request)) => match self.raft.vote(request).await {
-                Ok(response) => RaftResponse::Vote(response),
-                Err(e) => refused(&e),
-            },
-            RaftRequest::Other(SmallRequest::PreVote(request)) => match self.raft.pre_vote(request).await {
-                Ok(response) => RaftResponse::Vote(response),
-                Err(e) => refused(&e),
-            },
+            RaftRequest::Other(SmallRequest::Vote(request)) => {
+                self.raft.vote(request).await.map_or_else(|e| refused(&e), RaftResponse::Vote)
+            }
+            RaftRequest::Other(SmallRequest::PreVote(request)) => {
+                self.raft.pre_vote(request).await.map_or_else(|e| refused(&e), RaftResponse::Vote)
+            }
             RaftRequest::Other(SmallRequest::Transfer(request)) => {
-                match self.raft.handle_transfer_leader(request).await {
-                    Ok(response) => RaftResponse::Transfer(response),
-                    Err(e) => refused(&e),
-                }
+                self.raft.handle_transfer_leader(request).await.map_or_else(|e| refused(&e), RaftResponse::Transfer)
             }
             RaftRequest::Other(SmallRequest::Snapshot { vote, meta, pieces }) => {
                 // An incomplete snapshot on this connection is given up.

@@ -430,7 +430,7 @@ fn disjoint<'a, K>(prefixes: &'a [String], keys: &'a [K], text: fn(&K) -> &str) 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::command::{Action, Command, Condition};
+    use crate::model::command::{Action, Command};
     use crate::model::entry::UnixMillis;
     use crate::model::ident::Meta;
     use crate::model::table::News;
@@ -441,7 +441,7 @@ mod tests {
         let mut apply = |action| table.apply(&Command { action, node: 1, at: UnixMillis(0) }, &mut News::default());
         for at in 0..250 {
             let (name, owner) = (format!("n{at:03}").parse().unwrap(), "o".parse().unwrap());
-            apply(Action::Register { name, owner, meta: meta(), lease: None, condition: Condition::Free });
+            apply(Action::register(name, owner, meta(), None));
             let (group, member) = (format!("g{:03}", at / 2).parse().unwrap(), format!("m{at}").parse().unwrap());
             apply(Action::Join { group, member, meta: meta(), lease: None });
         }
@@ -480,7 +480,7 @@ mod tests {
         let meta = format!("{{\"x\":\"{}\"}}", "y".repeat(16_000)).parse::<Meta>().unwrap();
         for at in 0..60 {
             let (name, owner) = (format!("n{at:02}").parse().unwrap(), "o".parse().unwrap());
-            let action = Action::Register { name, owner, meta: meta.clone(), lease: None, condition: Condition::Free };
+            let action = Action::register(name, owner, meta.clone(), None);
             table.apply(&Command { action, node: 1, at: UnixMillis(0) }, &mut News::default());
         }
         let mut pages = StatePages::new(table, &Filter::default());

@@ -122,7 +122,7 @@ fn to_request(mode: Mode, what: &What) -> anyhow::Result<Request> {
     let lease = |lease: &Option<String>| lease.as_deref().map(str::parse::<LeaseId>).transpose();
     let register = |name: &str, owner: &str, under: &Option<String>, condition: Condition| {
         let (name, owner) = (name.parse()?, owner.parse()?);
-        anyhow::Ok(Action::Register { name, owner, meta: Meta::empty(), lease: lease(under)?, condition })
+        anyhow::Ok(Action::register(name, owner, Meta::empty(), lease(under)?).with_condition(condition))
     };
     Ok(Request::Command(match what {
         What::Register { name, owner, lease, .. } => register(name, owner, lease, Condition::Free)?,
