@@ -16,6 +16,10 @@ use quorate::model::command::{Action, Condition};
 use quorate::model::ident::{LeaseId, Meta, NodeId};
 use quorate::model::outcome::Outcome;
 
+/// The allocator of the program.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 const NAMES: u64 = 1_000_000;
 /// Half of the names are bound to leases, each to one of its own.
 const LEASES: u64 = NAMES / 2;
@@ -25,6 +29,8 @@ const TICK_MS: u64 = 50;
 struct Pair {
     nodes: [Core; 2],
     sent: VecDeque<(NodeId, Envelope)>,
+    /// Nodes that have to tick again at once.
+    unfinished: BTreeSet<NodeId>,
     /// Whether messages arrive.
     is_linked: bool,
     now_ms: u64,
@@ -53,7 +59,6 @@ impl Pair {
         Now { ms: self.now_ms, wall_ms: self.now_ms }
     }
 
-    /// Does one step of a node, and then all that it has not finished.
     fn step<T>(&mut self, node: NodeId, work: impl FnOnce(&mut Core, Now, &mut Effects) -> T) -> T {
         let (now, mut effects) = (self.now(), Effects::new());
         let core = &mut self.nodes[node as usize - 1];
@@ -61,16 +66,12 @@ impl Pair {
         let result = core.step(now, &mut effects, work);
         self.longest = self.longest.max(began.elapsed());
         self.steps += 1;
-        let mut is_unfinished = false;
         for effect in effects {
             match effect {
                 Effect::Send { to, message, .. } if self.is_linked => self.sent.push_back((to, message.straight())),
-                Effect::Unfinished => is_unfinished = true,
+                Effect::Unfinished => self.unfinished.extend([node]),
                 _ => {}
             }
-        }
-        if is_unfinished {
-            self.step(node, |core, now, effects| core.tick(now, effects));
         }
         result
     }
@@ -80,11 +81,12 @@ impl Pair {
         let until_ms = self.now_ms + ms;
         while self.now_ms < until_ms {
             self.now_ms += TICK_MS;
-            for node in [1, 2] {
-                self.step(node, |core, now, effects| core.tick(now, effects));
-            }
-            while let Some((to, envelope)) = self.sent.pop_front() {
-                self.step(to, |core, now, effects| core.receive(3 - to, envelope, now, effects));
+            self.unfinished.extend([1, 2]);
+            while let Some(node) = self.unfinished.pop_first() {
+                self.step(node, Core::tick);
+                while let Some((to, envelope)) = self.sent.pop_front() {
+                    self.step(to, |core, now, effects| core.receive(3 - to, envelope, now, effects));
+                }
             }
         }
     }
@@ -107,29 +109,29 @@ impl Pair {
         }
     }
 
-    fn register(&mut self, number: u64) {
-        let lease = (number < LEASES).then(|| {
-            let create = Action::CreateLease { lease: None, ttl_ms: 10_000 + number % 60_000, credential: None };
-            match self.step(1, |core, now, _| core.execute(None, &create, now)).outcome {
-                Outcome::LeaseCreated { lease, .. } => lease,
-                other => panic!("{other:?}"),
-            }
-        });
-        let lease: Option<LeaseId> = lease;
+    fn lease(&mut self, ttl_ms: u64) -> LeaseId {
+        let create = Action::CreateLease { lease: None, ttl_ms, credential: None };
+        match self.step(1, |core, now, _| core.execute(None, &create, now)).outcome {
+            Outcome::LeaseCreated { lease, .. } => lease,
+            other => panic!("{other:?}"),
+        }
+    }
+
+    fn register(&mut self, node: NodeId, number: u64, lease: Option<LeaseId>) {
         let action = Action::Register {
             name: format!("service/{:016x}", number.wrapping_mul(0x9e37_79b9_7f4a_7c15)).parse().unwrap(),
-            owner: format!("10.0.0.1:{number}").parse().unwrap(),
+            owner: format!("10.0.0.{node}:{number}").parse().unwrap(),
             meta: Meta::empty(),
             lease,
             condition: Condition::Free,
         };
-        self.step(1, |core, now, _| core.execute(None, &action, now));
+        self.step(node, |core, now, _| core.execute(None, &action, now));
     }
 
     fn report(&mut self, what: &str) {
         let (steps, longest) = (std::mem::take(&mut self.steps), std::mem::take(&mut self.longest));
         let names = self.nodes.each_ref().map(|core| core.status().names);
-        println!("{what:<44} {steps:>9} steps, the longest {longest:>8.1?}; names {} and {}", names[0], names[1]);
+        println!("{what:<48} {steps:>9} steps, the longest {longest:>8.1?}; names {} and {}", names[0], names[1]);
     }
 }
 
@@ -137,10 +139,20 @@ fn main() {
     let now = Now { ms: 0, wall_ms: 0 };
     let nodes = [core(1, now), core(2, now)];
     let steps = 0;
-    let mut pair =
-        Pair { nodes, sent: VecDeque::new(), is_linked: false, now_ms: 0, steps, longest: Duration::default() };
+    let mut pair = Pair {
+        nodes,
+        sent: VecDeque::new(),
+        unfinished: BTreeSet::new(),
+        is_linked: false,
+        now_ms: 0,
+        steps,
+        longest: Duration::default(),
+    };
     pair.run(3_000);
-    (0..NAMES).for_each(|number| pair.register(number));
+    for number in 0..NAMES {
+        let lease = (number < LEASES).then(|| pair.lease(10_000 + number % 60_000));
+        pair.register(1, number, lease);
+    }
     pair.report("registrations");
     pair.link(true);
     pair.run(2_000);
@@ -154,4 +166,14 @@ fn main() {
     pair.link(false);
     pair.run(90_000);
     pair.report("all leases run out");
+    (LEASES..LEASES + 100_000).for_each(|number| pair.register(2, number, None));
+    pair.link(true);
+    pair.run(60_000);
+    pair.report("100,000 conflicts, and garbage collection");
+    for names in [1_000, 10_000, 100_000] {
+        let lease = pair.lease(1_000);
+        (0..names).for_each(|number| pair.register(1, number, Some(lease.clone())));
+        pair.run(5_000);
+        pair.report(&format!("one lease with {names} names runs out"));
+    }
 }
