@@ -170,7 +170,7 @@ fn main() {
     pair.link(true);
     pair.run(60_000);
     pair.report("100,000 conflicts, and garbage collection");
-    for names in [1_000, 10_000, 100_000] {
+    for names in [1_000, 500_000] {
         let lease = pair.lease(1_000);
         (0..names).for_each(|number| pair.register(1, number, Some(lease.clone())));
         pair.run(5_000);

@@ -20,7 +20,7 @@ use super::replica::Replica;
 /// How long a record is kept after it was acknowledged.
 const KEPT_ACKNOWLEDGED_MS: u64 = 3_600_000;
 /// Names that are looked at in one go.
-const LOOK_LEN_MAX: usize = 2_000;
+const LOOK_LEN_MAX: usize = 500;
 
 /// Names with several owners whose conflict this node could not resolve: it was not sure of the
 /// winner, or other nodes have to withdraw the losers.

@@ -19,6 +19,7 @@ use super::clock::{HybridClock, Now};
 use super::commands::CommandHandler;
 use super::conflicts::{AcknowledgedRecords, UndecidedNames};
 use super::contacts::{Contact, Peer, PeerContacts, PeerReport};
+use super::crdt::lease_timers::VIEW_LEN_MAX;
 use super::crdt::map::ReplicatedMap;
 use super::crdt::operation::Operation;
 use super::crdt::queries;
@@ -130,6 +131,7 @@ impl Core {
         effects: &mut Effects,
         work: impl FnOnce(&mut Self, Now, &mut Effects) -> T,
     ) -> T {
+        self.replica.map.grants.budget = Some(VIEW_LEN_MAX);
         let result = work(self, now, effects);
         // A new process has a part of the state, and takes peers that it has not heard yet for
         // away: it would withdraw their grants.
@@ -145,6 +147,7 @@ impl Core {
         if std::mem::replace(&mut self.seen_own, own) != own {
             self.sync(now).push_to_all(effects);
         }
+        self.is_unfinished |= self.replica.map.grants.is_stale();
         if std::mem::take(&mut self.is_unfinished) || self.sync(now).is_merging() {
             effects.push(Effect::Unfinished);
         }
@@ -160,11 +163,12 @@ impl Core {
         self.update_hidden_homes(now);
         self.update_timers(now);
         let mut leases = self.lease_handler(now);
-        let has_more = leases.expire() | leases.replace_former_runs();
+        let has_more = leases.expire() | leases.replace_former_runs() | leases.continue_revoking();
         leases.end_for_removed_nodes();
         self.is_unfinished |= has_more;
         self.garbage.tick(&mut self.replica, &self.contacts, self.flaws, now, effects);
         self.undecided.resolve_some(&mut self.replica, &self.contacts, self.flaws, now);
+        self.replica.map.grants.recount_some();
         self.replica.map.timers.forget_idle();
         self.contacts.send_heartbeats(&self.replica.map.timers, now, effects);
         self.sync(now).tick(effects);
@@ -583,7 +587,7 @@ impl Core {
     fn update_hidden_homes(&mut self, now: Now) {
         for (node, peer) in &self.contacts.peers {
             let is_silent = peer.contact != Contact::Reachable && now.ms >= peer.down_since_ms + self.down_after_ms;
-            self.is_unfinished |= !self.replica.map.grants.set_hidden(*node, is_silent);
+            self.replica.map.grants.set_hidden(*node, is_silent);
         }
     }
 

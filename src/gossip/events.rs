@@ -120,6 +120,7 @@ pub fn reason_of(map: &ReplicatedMap, held: &CurrentGrant) -> EndReason {
     let lease = held.grant.lease.as_ref();
     match map.records.get(held.grant.id) {
         Some(record) => EndReason::Conflict { winner: Token::Ap(record.defeat.winner.1) },
+        None if lease.is_some_and(|lease| map.grants.revoked.contains_key(lease)) => EndReason::LeaseRevoked,
         None if lease.is_some_and(|lease| map.grants.visibility.lease(lease).is_none()) => EndReason::LeaseExpired,
         None => EndReason::Given,
     }
@@ -213,14 +214,14 @@ fn of_view(map: &ReplicatedMap, changes: &[GrantChange], events: &[Change]) -> V
             match held.grant.lease.as_ref().filter(|lease| visibility.lease(lease).is_none()) {
                 // The lease has no timer any more: that is true on every node, not a view of this
                 // one.
-                Some(_) => of_view.push(end(map, held, EndReason::LeaseExpired)),
+                Some(_) => of_view.push(end(map, held, reason_of(map, held))),
                 None if !visibility.counts(&held.grant) => {
                     of_view.push(Change::Hidden { entry: entries::of_grant(held) });
                 }
                 None => {}
             }
         }
-        of_view.extend(after.clone().map(|entry| Change::Shown { entry }));
+        of_view.extend(after.as_ref().and_then(|key| map.grants.entry(key)).map(|entry| Change::Shown { entry }));
     }
     of_view
 }

@@ -1,6 +1,6 @@
 //! Planted flaws: mistakes that the simulation and the referee have to find.
 //!
-//! Where the `ap` registry could make one of these mistakes, it asks a function below.
+//! All are listed here. Where the `ap` registry could make one of them, it looks at its switch.
 
 use crate::model::ident::NodeId;
 

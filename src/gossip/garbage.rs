@@ -11,7 +11,6 @@ use super::clock::Now;
 use super::contacts::PeerContacts;
 use super::crdt::operation::{Operation, RemoveReason};
 use super::crdt::version_vector::{CLOSED_RUNS_MAX, OpId, VersionVector};
-use super::crdt::visibility::HIDES_ALL;
 use super::effects::{Effect, Effects};
 use super::flaws::{GossipFlaws, LeaseFlaw};
 use super::message::SideId;
@@ -89,8 +88,8 @@ impl GarbageCollector {
             return;
         }
         self.next_ms = now.ms + PERIOD_MS;
-        if !flaws.has(LeaseFlaw::KeepsRetired) {
-            remove_for_removed_nodes(replica, contacts, now);
+        if !flaws.has(LeaseFlaw::KeepsRetired) && remove_for_removed_nodes(replica, contacts, now) {
+            self.next_ms = now.ms;
         }
         if self.leases.is_none() && !lacks_reports {
             self.find_leases(replica, now);
@@ -155,16 +154,16 @@ impl GarbageCollector {
 }
 
 /// Removes entries without a lease whose home was removed from the cluster, once they are hidden.
-/// More of them may come later, from a member that was away: then it is done again.
-fn remove_for_removed_nodes(replica: &mut Replica, contacts: &PeerContacts, now: Now) {
+/// Returns whether there may be more.
+fn remove_for_removed_nodes(replica: &mut Replica, contacts: &PeerContacts, now: Now) -> bool {
     if contacts.removed.is_empty() || !contacts.is_lowest_live() {
-        return;
+        return false;
     }
     let grants = &replica.map.grants;
-    let is_gone =
-        |node: NodeId| contacts.removed.contains(&node) && grants.visibility.hidden_upto(node) == Some(HIDES_ALL);
+    let is_gone = |node: NodeId| contacts.removed.contains(&node) && grants.visibility.hides_node(node);
     let runs = grants.runs().iter().filter(|(run, _)| is_gone(run.node));
     let gone = runs.flat_map(|(_, granted)| granted.values()).filter(|grant| grant.lease.is_none());
     let gone = gone.map(|grant| grant.id).take(REMOVE_LEN_MAX).collect::<Vec<_>>();
     replica.remove_all(&gone, &RemoveReason::Given, now);
+    gone.len() == REMOVE_LEN_MAX
 }

@@ -27,7 +27,7 @@ use super::message::Message;
 use super::replica::{REMOVE_LEN_MAX, Replica};
 
 /// Timers that one operation ends, at most.
-const END_LEN_MAX: usize = 1_000;
+const END_LEN_MAX: usize = 500;
 /// Leases of one message, at most.
 const TAKE_OVER_LEN_MAX: usize = 1_000;
 /// A timer runs this much longer than the ttl: another node may have heard a keep-alive at the last
@@ -343,21 +343,23 @@ impl LeaseHandler<'_> {
         if !may_act(by, &terms) {
             return Refusal::LeaseForeign.into();
         }
-        let grants = self.replica.map.grants.bound_to(lease).map(|grant| grant.id).collect::<Vec<_>>();
-        let timers = self.replica.map.timers.of(lease).iter().map(|timer| timer.id).collect::<Vec<_>>();
-        // An operation has to fit a frame. The last one ends the lease.
-        let mut parts = grants.chunks(REMOVE_LEN_MAX).map(<[_]>::to_vec).peekable();
-        loop {
-            let grants = parts.next().unwrap_or_default();
-            let is_last = parts.peek().is_none();
-            let stamp = self.replica.next_stamp(self.now);
-            let timers = if is_last { timers.clone() } else { Vec::new() };
-            self.replica.commit(Operation::EndTimers { stamp, timers, reason: TimerEnd::Revoked { grants } });
-            if is_last {
-                self.own.by_id.remove(lease);
-                return Executed { outcome: Outcome::Ended(EndTime::Now), operation: Some(stamp.id) };
-            }
-        }
+        self.own.by_id.remove(lease);
+        Executed { outcome: Outcome::Ended(EndTime::Now), operation: Some(self.revoke_some(lease)) }
+    }
+
+    /// Ends all timers of a lease, which hides its entries, and removes some of the entries.
+    fn revoke_some(&mut self, lease: &LeaseId) -> OpId {
+        let grants = self.replica.map.grants.bound_to(lease).map(|grant| grant.id).take(REMOVE_LEN_MAX).collect();
+        let timers = self.replica.map.timers.of(lease).iter().map(|timer| timer.id).collect();
+        let stamp = self.replica.next_stamp(self.now);
+        self.replica.commit(Operation::EndTimers { stamp, timers, reason: TimerEnd::Revoked { grants } });
+        stamp.id
+    }
+
+    /// Removes more entries of a lease that this process has revoked. Returns whether it had to.
+    pub fn continue_revoking(&mut self) -> bool {
+        let own = self.replica.map.grants.revoked.iter().find(|(_, by)| **by == self.replica.run);
+        own.map(|(lease, _)| lease.clone()).map(|lease| self.revoke_some(&lease)).is_some()
     }
 
     /// Asks the nodes that have a timer of a lease how long it still lives. Returns how many were

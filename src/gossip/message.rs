@@ -14,7 +14,7 @@ use super::crdt::version_vector::{OpId, Run, VersionVector};
 
 const VERSION: u8 = 4;
 /// The texts of one message's operations, or of a page of a state, in bytes, at most.
-pub const BATCH_BYTES_MAX: usize = 256 << 10;
+pub const BATCH_BYTES_MAX: usize = 128 << 10;
 
 /// A message with its way. Messages hold no messages: a frame cannot nest.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]

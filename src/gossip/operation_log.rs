@@ -116,7 +116,7 @@ impl OperationLog {
                     all = false;
                     break;
                 }
-                bytes += operation.weight();
+                bytes += operation.cost();
                 missing.push(operation.clone());
             }
         }

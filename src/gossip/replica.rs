@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::model::event::{Change, ChangeSet, EndReason};
+use crate::model::event::{Change, ChangeSet};
 use crate::model::ident::{Revision, Token};
 
 use super::clock::{HybridClock, Now};
@@ -18,7 +18,7 @@ use super::events;
 use super::operation_log::{EarlyOperations, LoggedOperation, OperationLog};
 
 /// Grants that one operation removes, at most.
-pub const REMOVE_LEN_MAX: usize = 2_000;
+pub const REMOVE_LEN_MAX: usize = 500;
 /// Changes of one event that no single operation made, at most: a state transfer can bring any
 /// number.
 const CHANGES_MAX: usize = 100;
@@ -292,7 +292,8 @@ impl Replica {
         let grants = &self.map.grants;
         let bound = grants.orphaned().keys().flat_map(|lease| grants.bound_to(lease));
         let held = bound.filter_map(|grant| grants.current(grant.id));
-        let ended = held.map(|held| events::end(&self.map, held, EndReason::LeaseExpired)).collect::<Vec<_>>();
+        let ended =
+            held.map(|held| events::end(&self.map, held, events::reason_of(&self.map, held))).collect::<Vec<_>>();
         let revision = self.map.revision();
         ended
             .chunks(CHANGES_MAX)

@@ -31,8 +31,6 @@ const TRIES_MAX: u32 = 2;
 const STATE_TRIES_MAX: u32 = 5;
 /// A state of more pages is not believed: about 4 GiB.
 const PAGES_MAX: usize = (4 << 30) / BATCH_BYTES_MAX;
-/// Operations that are applied in one go after a state.
-const APPLY_LEN_MAX: usize = 2_000;
 
 /// What is under way between this node and its peers.
 #[derive(Debug, Default)]
@@ -442,7 +440,8 @@ impl SyncHandler<'_> {
             self.contacts.set_applied(from, &version, effects);
         }
         let state = self.exchange.pull.as_mut()?.state.as_mut()?;
-        let len = state.operations.len().min(APPLY_LEN_MAX);
+        let costs = state.operations.iter().scan(0, |sum, next| Some(std::mem::replace(sum, *sum + next.cost())));
+        let len = costs.take_while(|before| *before < BATCH_BYTES_MAX).count();
         let operations = state.operations.drain(..len).collect();
         let is_over = state.operations.is_empty();
         self.apply(operations);

@@ -1,7 +1,7 @@
 //! What operations, merges and this node's view have changed: events are made of it, and it is kept
 //! with the operation for watchers that come later.
 
-use crate::model::entry::Entry;
+use crate::model::entry::Holder;
 use crate::model::ident::LeaseId;
 
 use super::operation::CurrentGrant;
@@ -26,7 +26,7 @@ pub enum GrantChange {
     Recorded(OpId),
     /// Another grant is shown for a key, since this node counts others. Noted only while somebody
     /// watches.
-    ViewChanged { before: Option<CurrentGrant>, after: Option<Entry> },
+    ViewChanged { before: Option<CurrentGrant>, after: Option<Holder> },
 }
 
 impl GrantChange {

@@ -9,16 +9,20 @@ use super::visibility::Visibility;
 
 /// All grants of one name, or of one member of one group, in the order in which they arrived.
 #[derive(Clone, Debug, Default)]
-pub struct GrantSlot(pub(super) Vec<CurrentGrant>);
+pub struct GrantSlot {
+    pub(super) held: Vec<CurrentGrant>,
+    /// The place of the grant that totals and watchers know as the shown one.
+    counted: Option<u32>,
+}
 
 impl GrantSlot {
     pub fn all(&self) -> &[CurrentGrant] {
-        &self.0
+        &self.held
     }
 
     /// Returns the best-ranked grant that counts.
     pub fn shown(&self, visibility: &Visibility) -> Option<&CurrentGrant> {
-        match &self.0[..] {
+        match &self.held[..] {
             [only] => visibility.counts(&only.grant).then_some(only),
             all => visibility.best(all.iter().filter(|held| visibility.counts(&held.grant))),
         }
@@ -27,11 +31,21 @@ impl GrantSlot {
     /// Returns the best-ranked hidden grant of another holder.
     pub fn hidden(&self, visibility: &Visibility, holder: &Holder) -> Option<&CurrentGrant> {
         let is_hidden = |held: &&CurrentGrant| visibility.hides(&held.grant) && held.grant.holder != *holder;
-        visibility.best(self.0.iter().filter(is_hidden))
+        visibility.best(self.held.iter().filter(is_hidden))
+    }
+
+    pub(super) fn counted(&self) -> Option<&CurrentGrant> {
+        self.held.get(self.counted? as usize)
+    }
+
+    /// Makes the grant that is shown now the counted one.
+    pub(super) fn recount(&mut self, visibility: &Visibility) {
+        let shown = self.shown(visibility).map(|held| held.grant.id);
+        self.counted = self.held.iter().position(|held| Some(held.grant.id) == shown).map(|at| at as u32);
     }
 
     pub(super) fn is_contested(&self) -> bool {
-        self.0.len() > 1 && self.0[1..].iter().any(|held| held.grant.holder != self.0[0].grant.holder)
+        self.held.len() > 1 && self.held[1..].iter().any(|held| held.grant.holder != self.held[0].grant.holder)
     }
 }
 

@@ -1,7 +1,7 @@
 //! The current grants, by key, run and lease, and how much of them this node shows.
 //!
-//! Adding or removing one grant costs the same however many there are. When a node is hidden or
-//! shown, all of its grants are visited, a thousand at a time.
+//! Adding or removing one grant costs the same however many there are. When a node or lease is
+//! hidden or shown, lookups follow at once. Totals and events follow in slices.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -13,10 +13,9 @@ use crate::model::lease;
 
 use super::change_log::{ChangeLog, GrantChange};
 use super::entries::{GrantSlot, ShownEntry};
-use super::lease_timers::VIEW_LEN_MAX;
 use super::operation::{CurrentGrant, Grant, GrantKey, MetaChange};
 use super::version_vector::{Fingerprint, OpId, Run};
-use super::visibility::{HIDES_ALL, Visibility};
+use super::visibility::Visibility;
 
 /// How much is shown.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -50,6 +49,13 @@ pub struct GrantTable {
     /// Names with several owners that have changed since they were last taken.
     changed_contested: BTreeSet<Name>,
     totals: ShownTotals,
+    /// Orphaned leases that were revoked, with the process that removes their grants.
+    pub revoked: BTreeMap<LeaseId, Run>,
+    /// Runs and leases that were hidden or shown, with the last grant that was recounted since.
+    stale_runs: BTreeMap<Run, u64>,
+    stale_leases: BTreeMap<LeaseId, Bound<(Holder, OpId)>>,
+    /// How many more grants may be recounted in this step. None: all.
+    pub budget: Option<usize>,
 }
 
 impl GrantTable {
@@ -95,7 +101,7 @@ impl GrantTable {
     /// Returns a grant with its latest meta change.
     pub fn current(&self, id: OpId) -> Option<&CurrentGrant> {
         let grant = self.get(id)?;
-        self.slot(&grant.holder)?.0.iter().find(|held| held.grant.id == id)
+        self.slot(&grant.holder)?.held.iter().find(|held| held.grant.id == id)
     }
 
     /// Returns the grants that are bound to a lease.
@@ -131,11 +137,13 @@ impl GrantTable {
 
     /// Returns whether this node may hide an entry that another one shows.
     pub fn hides(&self) -> bool {
-        let has_grants = |node: &NodeId| {
-            let (first, last) = (Run { node: *node, bits: 0 }, Run { node: *node, bits: u64::MAX });
-            self.by_run.range(first..=last).next().is_some()
-        };
-        self.visibility.hides_leases() || self.visibility.hidden_nodes().any(|node| has_grants(&node))
+        let hides_homes = self.by_run.keys().any(|run| self.visibility.hides_node(run.node));
+        self.visibility.hides_leases() || hides_homes || self.is_stale()
+    }
+
+    /// Returns whether totals and events have yet to follow what lookups show.
+    pub fn is_stale(&self) -> bool {
+        !self.stale_runs.is_empty() || !self.stale_leases.is_empty()
     }
 
     /// Adds a grant, which must not be there.
@@ -154,8 +162,8 @@ impl GrantTable {
         }
         self.change_slot(&grant.holder, |slot| {
             // Nearly every slot has one grant for all its life: no room for four.
-            slot.0.reserve_exact(1);
-            slot.0.push(held);
+            slot.held.reserve_exact(1);
+            slot.held.push(held);
         });
     }
 
@@ -173,12 +181,13 @@ impl GrantTable {
             if bound.is_empty() {
                 self.by_lease.remove(lease);
                 self.orphaned.remove(lease);
+                self.revoked.remove(lease);
             }
         }
         let mut removed = None;
         self.change_slot(&grant.holder, |slot| {
-            let at = slot.0.iter().position(|held| held.grant.id == id).expect("both indexes have the same grants");
-            removed = Some(slot.0.remove(at));
+            let at = slot.held.iter().position(|held| held.grant.id == id).expect("both indexes have the same grants");
+            removed = Some(slot.held.remove(at));
         });
         self.visibility.doubted.remove(&id);
         self.change_log.push(GrantChange::Removed(removed.clone().expect("it was just taken out")));
@@ -190,7 +199,7 @@ impl GrantTable {
         let Some(grant) = self.get(id).cloned() else { return false };
         let mut before = None;
         self.change_slot(&grant.holder, |slot| {
-            if let Some(held) = slot.0.iter_mut().find(|held| held.grant.id == id && held.changed() < change.stamp) {
+            if let Some(held) = slot.held.iter_mut().find(|held| held.grant.id == id && held.changed() < change.stamp) {
                 before = Some(held.clone());
                 held.change = Some(Box::new(change));
             }
@@ -199,40 +208,15 @@ impl GrantTable {
         true
     }
 
-    /// Hides or shows some more of a node's grants that are bound to no lease. Returns whether
-    /// these were the last.
-    pub fn set_hidden(&mut self, node: NodeId, hidden: bool) -> bool {
-        let upto = self.visibility.hidden_upto(node);
-        if upto == hidden.then_some(HIDES_ALL) {
-            return true;
+    /// Hides or shows a node's grants that are bound to no lease.
+    pub fn set_hidden(&mut self, node: NodeId, hidden: bool) {
+        let nodes = &mut self.visibility.hidden;
+        let has_changed = if hidden { nodes.insert(node) } else { nodes.remove(&node) };
+        if has_changed {
+            self.changes += 1;
+            self.stale_runs.extend(self.by_run.keys().filter(|run| run.node == node).map(|run| (*run, 0)));
+            self.recount_some();
         }
-        let (bits, number) = upto.unwrap_or((0, 0));
-        let run = |bits| Run { node, bits };
-        let (ids, next) = if hidden {
-            let runs = self.by_run.range(run(bits)..=run(u64::MAX));
-            let ids = runs.flat_map(|(run, grants)| {
-                let from = if run.bits == bits { Bound::Excluded(number) } else { Bound::Unbounded };
-                grants.range((from, Bound::Unbounded)).map(|(_, grant)| grant.id)
-            });
-            let ids = ids.take(VIEW_LEN_MAX).collect::<Vec<_>>();
-            let last = ids.last().filter(|_| ids.len() == VIEW_LEN_MAX);
-            let next = last.map_or(HIDES_ALL, |id| (id.run.bits, id.number));
-            (ids, Some(next))
-        } else {
-            let runs = self.by_run.range(run(0)..=run(bits)).rev();
-            let ids = runs.flat_map(|(run, grants)| {
-                let to = if run.bits == bits { number } else { u64::MAX };
-                grants.range(..=to).rev().map(|(_, grant)| grant.id)
-            });
-            let ids = ids.take(VIEW_LEN_MAX).collect::<Vec<_>>();
-            let last = ids.last().filter(|_| ids.len() == VIEW_LEN_MAX);
-            let next = last.map(|id| (id.run.bits, id.number - 1));
-            (ids, next)
-        };
-        let grants = ids.iter().filter_map(|id| self.get(*id)).filter(|grant| grant.lease.is_none());
-        let keys = grants.map(|grant| key_holder(&grant.holder)).collect();
-        self.change_view(keys, |visibility| visibility.set_hidden_upto(node, next));
-        next == hidden.then_some(HIDES_ALL)
     }
 
     /// Sets whether the grants that are bound to a lease count. None: the lease has no timer.
@@ -240,40 +224,52 @@ impl GrantTable {
         if self.visibility.lease(lease) == lives {
             return;
         }
-        let keys = self.bound_to(lease).map(|grant| key_holder(&grant.holder)).collect::<BTreeSet<_>>();
-        if lives.is_some() {
-            self.orphaned.remove(lease);
-        } else if !keys.is_empty() {
-            self.orphaned.entry(lease.clone()).or_default();
+        self.visibility.set_lease(lease, lives);
+        self.changes += 1;
+        if self.by_lease.contains_key(lease) {
+            match lives {
+                Some(_) => self.orphaned.remove(lease),
+                None => self.orphaned.insert(lease.clone(), None),
+            };
+            self.revoked.remove(lease);
+            self.stale_leases.insert(lease.clone(), Bound::Unbounded);
+            self.recount_some();
         }
-        self.change_view(keys, |visibility| visibility.set_lease(lease, lives));
     }
 
     /// Sets whether a grant stays hidden even if its lease counts.
     pub fn set_doubted(&mut self, grant: &Grant, is_doubted: bool) {
-        if self.visibility.doubted.contains(&grant.id) != is_doubted {
-            self.change_view([grant.holder.clone()].into(), |Visibility { doubted, .. }| {
-                *doubted = if is_doubted { doubted.update(grant.id) } else { doubted.without(&grant.id) };
-            });
+        let doubted = &mut self.visibility.doubted;
+        if doubted.contains(&grant.id) != is_doubted {
+            *doubted = if is_doubted { doubted.update(grant.id) } else { doubted.without(&grant.id) };
+            self.changes += 1;
+            self.recount(&grant.holder);
         }
     }
 
-    /// Changes which grants count. These keys may show other ones after it.
-    fn change_view(&mut self, keys: BTreeSet<Holder>, change: impl FnOnce(&mut Visibility)) {
-        let shown =
-            |index: &Self, key: &Holder| index.slot(key).and_then(|slot| slot.shown(&index.visibility)).cloned();
-        let before = keys.iter().map(|key| shown(self, key)).collect::<Vec<_>>();
-        change(&mut self.visibility);
-        self.changes += 1;
-        for (key, before) in keys.iter().zip(before) {
-            let after = shown(self, key);
-            let is_contested = self.slot(key).is_some_and(GrantSlot::is_contested);
-            self.count(key, before.as_ref().map(fingerprint), after.as_ref().map(fingerprint), is_contested);
-            if self.change_log.is_watched && after != before {
-                let after = self.entry(key);
-                self.change_log.push(GrantChange::ViewChanged { before, after });
+    /// Recounts the keys of stale leases and runs, as far as the budget goes.
+    pub fn recount_some(&mut self) {
+        while self.budget != Some(0) {
+            if let Some((lease, after)) = self.stale_leases.pop_first() {
+                let next = self.by_lease.get(&lease).and_then(|all| all.range((after, Bound::Unbounded)).next());
+                let Some(next) = next.cloned() else { continue };
+                self.recount(&next.0);
+                self.stale_leases.insert(lease, Bound::Excluded(next));
+            } else if let Some((run, after)) = self.stale_runs.pop_first() {
+                let next = self.by_run.get(&run).and_then(|all| all.range(after + 1..).next());
+                let Some(next) = next.map(|(_, grant)| grant.clone()) else { continue };
+                self.recount(&next.holder);
+                self.stale_runs.insert(run, next.id.number);
+            } else {
+                return;
             }
+            self.budget = self.budget.map(|left| left - 1);
         }
+    }
+
+    /// Lets totals and events follow what a key shows now.
+    fn recount(&mut self, key: &Holder) {
+        self.change_slot(key, |_| {});
     }
 
     /// Returns some of the contested names that have changed, each once.
@@ -294,10 +290,15 @@ impl GrantTable {
                 self.groups.entry(group.clone()).or_default().slots.entry(member.clone()).or_default()
             }
         };
-        let before = slot.shown(&self.visibility).map(fingerprint);
+        if self.change_log.is_watched && slot.counted() != slot.shown(&self.visibility) {
+            let after = slot.shown(&self.visibility).map(|held| held.grant.holder.clone());
+            self.change_log.push(GrantChange::ViewChanged { before: slot.counted().cloned(), after });
+        }
+        let before = slot.counted().map(fingerprint);
         change(slot);
-        let after = slot.shown(&self.visibility).map(fingerprint);
-        let (is_contested, is_empty) = (slot.is_contested(), slot.0.is_empty());
+        slot.recount(&self.visibility);
+        let after = slot.counted().map(fingerprint);
+        let (is_contested, is_empty) = (slot.is_contested(), slot.held.is_empty());
         self.count(holder, before, after, is_contested);
         match holder {
             _ if !is_empty => {}
@@ -321,14 +322,6 @@ impl GrantTable {
             }
         }
         self.totals.digest = self.totals.digest.wrapping_add(after.unwrap_or(0)).wrapping_sub(before.unwrap_or(0));
-    }
-}
-
-/// Returns one holder for each key: a name with several owners is counted once.
-fn key_holder(holder: &Holder) -> Holder {
-    match holder {
-        Holder::Owner(name, _) => Holder::Owner(name.clone(), "nobody".parse().expect("a well-formed owner")),
-        member => member.clone(),
     }
 }
 

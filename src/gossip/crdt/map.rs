@@ -112,11 +112,15 @@ impl ReplicatedMap {
             }
             Operation::EndTimers { timers, reason, .. } => {
                 operation.timers().iter().for_each(|timer| self.add_early_timer(Arc::clone(timer)));
-                self.log_ended_leases(timers);
+                let ended = self.log_ended_leases(timers);
                 if let TimerEnd::Revoked { grants } = reason {
                     grants.iter().for_each(|grant| self.remove(*grant));
                 }
                 timers.iter().for_each(|timer| self.remove(*timer));
+                if let TimerEnd::Revoked { .. } = reason {
+                    let left = ended.into_iter().filter(|lease| self.grants.orphaned.contains_key(lease));
+                    self.grants.revoked.extend(left.map(|lease| (lease, id.run)));
+                }
             }
             Operation::Acknowledge { stamp, loser, record } => {
                 self.records.acknowledge(*loser, *record, stamp.id, &self.version);
@@ -127,16 +131,19 @@ impl ReplicatedMap {
         ApplyResult::Now
     }
 
-    /// Notes the leases that end with these timers, each with the grants that are bound to it.
-    fn log_ended_leases(&mut self, timers: &[OpId]) {
+    /// Notes the leases that end with these timers, and returns them. Their grants beyond the
+    /// budget are reported when they are recounted.
+    fn log_ended_leases(&mut self, timers: &[OpId]) -> BTreeSet<LeaseId> {
         let leases = timers.iter().filter_map(|id| self.timers.get(*id)).map(|timer| timer.lease.clone());
-        for lease in leases.collect::<BTreeSet<_>>() {
-            if self.timers.of(&lease).iter().all(|timer| timers.contains(&timer.id)) {
-                let bound = self.grants.bound_to(&lease).filter_map(|grant| self.grants.current(grant.id)).cloned();
-                let grants = bound.collect();
-                self.grants.change_log.push(GrantChange::LeaseEnded { lease, grants });
-            }
+        let ends = |lease: &LeaseId| self.timers.of(lease).iter().all(|timer| timers.contains(&timer.id));
+        let ended = leases.filter(ends).collect::<BTreeSet<_>>();
+        let mut left = self.grants.budget.unwrap_or(usize::MAX);
+        for lease in &ended {
+            let grants = self.grants.bound_after(lease, None).take(left).cloned().collect::<Vec<_>>();
+            left -= grants.len();
+            self.grants.change_log.push(GrantChange::LeaseEnded { lease: lease.clone(), grants });
         }
+        ended
     }
 
     /// Removes a grant or timer, or sees to it that it is not added when it arrives.

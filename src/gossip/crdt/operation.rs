@@ -221,6 +221,11 @@ impl Operation {
         }
     }
 
+    /// Returns how much of a batch the operation fills. A removal is short, and much work.
+    pub fn cost(&self) -> usize {
+        self.weight() * if matches!(self, Operation::Remove { .. } | Operation::EndTimers { .. }) { 6 } else { 1 }
+    }
+
     /// Returns about how many bytes the operation takes in a message.
     pub fn weight(&self) -> usize {
         let texts = match self {

@@ -1,6 +1,6 @@
 //! Which grants count at this node. A local view: it is never sent to other nodes.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 
 use crate::model::ident::{LeaseId, NodeId};
 
@@ -8,17 +8,11 @@ use super::operation::{CurrentGrant, Grant};
 use super::rank::{Rank, RankPolicy};
 use super::version_vector::OpId;
 
-/// The position of a grant among those of its node: its process and number.
-pub type GrantPosition = (u64, u64);
-
-/// After all grants of a node, also those to come.
-pub const HIDES_ALL: GrantPosition = (u64::MAX, u64::MAX);
-
 #[derive(Clone, Debug, Default)]
 pub struct Visibility {
     pub policy: RankPolicy,
-    /// Nodes whose grants without a lease do not count here, up to this grant.
-    hidden: BTreeMap<NodeId, GrantPosition>,
+    /// Nodes whose grants without a lease do not count here.
+    pub(super) hidden: BTreeSet<NodeId>,
     pub tie_break: TieBreak,
     /// The leases that have timers, and whether one of the timers counts. Never iterated. A flat
     /// hash table would move all its entries at once when it grows, under the core's lock.
@@ -54,30 +48,13 @@ impl Visibility {
     /// does.
     pub fn counts(&self, grant: &Grant) -> bool {
         match &grant.lease {
-            None => self.hidden.is_empty() || !self.hides_position(grant.id),
+            None => !self.hides_node(grant.id.run.node),
             Some(lease) => self.leases.get(lease) == Some(&true) && !self.doubted.contains(&grant.id),
         }
     }
 
-    fn hides_position(&self, id: OpId) -> bool {
-        self.hidden.get(&id.run.node).is_some_and(|upto| (id.run.bits, id.number) <= *upto)
-    }
-
-    /// Returns up to which grant those of a node are hidden.
-    pub fn hidden_upto(&self, node: NodeId) -> Option<GrantPosition> {
-        self.hidden.get(&node).copied()
-    }
-
-    pub(super) fn set_hidden_upto(&mut self, node: NodeId, upto: Option<GrantPosition>) {
-        match upto {
-            Some(upto) => self.hidden.insert(node, upto),
-            None => self.hidden.remove(&node),
-        };
-    }
-
-    /// Returns the nodes of which some grants are hidden.
-    pub fn hidden_nodes(&self) -> impl Iterator<Item = NodeId> + '_ {
-        self.hidden.keys().copied()
+    pub fn hides_node(&self, node: NodeId) -> bool {
+        self.hidden.contains(&node)
     }
 
     /// Returns whether a grant does not count now and may count again. A grant whose lease has no

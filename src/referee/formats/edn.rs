@@ -72,10 +72,6 @@ impl<'a> EdnReader<'a> {
         Ok(closes)
     }
 
-    pub fn is_at_end(&self) -> bool {
-        self.at == self.text.len()
-    }
-
     /// Creates an error at the present position.
     pub fn error(&self, message: impl Into<String>) -> EdnError {
         EdnError { at: self.at, message: message.into() }

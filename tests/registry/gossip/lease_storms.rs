@@ -132,7 +132,9 @@ fn verdict(seed: u64, kills: bool, kept_operations: usize) {
         for (node, (lives, bound)) in &lives {
             let told = format!("seed {seed}: node {node}: {}, kept {due} ms ago of {}", client.lease, client.ttl_ms);
             if due < client.ttl_ms {
-                assert_eq!(*lives, Some(true), "{told}");
+                let applied = world.nodes.values().map(|core| core.version().iter().map(|(_, last)| last).collect());
+                let applied = applied.collect::<Vec<Vec<_>>>();
+                assert_eq!(*lives, Some(true), "{told}; applied {applied:?}");
             } else if due > client.ttl_ms + 10_000 {
                 assert_eq!((*lives, *bound), (None, 0), "{told}");
             }

@@ -214,12 +214,13 @@ fn a_revoked_lease_with_very_many_entries_ends_in_operations_that_fit_a_frame() 
     assert!(allocated < ENTRIES, "{allocated} bytes at once");
     let revoke = Action::RevokeLease { lease: lease.clone(), by: None };
     assert_eq!(world.execute(1, revoke), Outcome::Ended(EndTime::Now));
+    world.run(500);
     let ended = world.made.values().filter_map(|operation| match operation {
         Operation::EndTimers { reason: TimerEnd::Revoked { grants }, .. } => Some(grants.len()),
         _ => None,
     });
     let ended = ended.collect::<Vec<_>>();
-    assert!(ended.len() == 3 && ended.iter().sum::<usize>() == ENTRIES, "{ended:?}");
+    assert!(ended.len() == 50 && ended.iter().sum::<usize>() == ENTRIES, "{ended:?}");
     world.run(500);
     world.holds();
     assert_eq!(world.nodes[&2].status().members, 0);
@@ -254,5 +255,39 @@ fn a_page_of_a_leases_entries_goes_on_where_the_last_one_ended() {
     assert!(all.len() == 10 && all.is_sorted());
     for limit in 1..10 {
         assert_eq!(listed(limit), all);
+    }
+}
+
+#[test]
+fn a_large_lease_ends_at_once_for_lookups_and_in_slices_for_watchers() {
+    use quorate::model::event::{Change, EndReason};
+    for reason in [EndReason::LeaseExpired, EndReason::LeaseRevoked] {
+        let mut world = World::new(1, 2, Weather::default());
+        let lease = world.lease(1, 1_000);
+        for number in 0..3_500 {
+            granted(world.register_with(1, &format!("n{number:04}"), "o", &lease));
+        }
+        world.run(500);
+        if reason == EndReason::LeaseRevoked {
+            world.execute(1, Action::RevokeLease { lease, by: None });
+        }
+        while world.owner(1, "n0000").is_some() {
+            world.run(1);
+        }
+        assert_eq!(world.owner(1, "n3499"), None);
+        assert!(world.nodes[&1].status().names > 1_000, "one step has visited nearly all entries");
+        granted(world.register(1, "n3499", "next"));
+        world.run(3_000);
+        for (node, core) in &world.nodes {
+            let changes = world.told[node].iter().flat_map(|event| &event.changes);
+            let reasons = changes.filter_map(|change| match change {
+                Change::Ended { reason, .. } => Some(reason.clone()),
+                _ => None,
+            });
+            let (right, wrong): (Vec<_>, Vec<_>) = reasons.partition(|reported| *reported == reason);
+            assert_eq!((right.len(), wrong.len()), (3_500, 0));
+            assert_eq!((core.status().names, core.map().grants.names().len()), (1, 1));
+        }
+        world.holds();
     }
 }

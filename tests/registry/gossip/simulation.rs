@@ -63,6 +63,7 @@ fn storm(seed: u64, weather: Weather, kills: bool) -> World {
     }
     world.heal();
     world.run(15_000);
+    world.run_until_all_have_applied_the_same();
     world
 }
 
@@ -119,9 +120,12 @@ pub fn rough(policy: RankPolicy, flaws: GossipFlaws) -> Weather {
     }
 }
 
-/// Returns the seeds that a test tries: as many as usual, or as QUORATE_SEEDS says.
+/// Returns the seeds that a test tries: as many as usual, or as QUORATE_SEEDS says. They begin
+/// with QUORATE_FIRST_SEED, if it is set.
 pub fn seeds(first: u64, usual: u64) -> std::ops::Range<u64> {
-    first..first + std::env::var("QUORATE_SEEDS").map_or(usual, |count| count.parse().expect("a number of seeds"))
+    let setting = |name, usual| std::env::var(name).map_or(usual, |number| number.parse().expect("a number"));
+    let first = setting("QUORATE_FIRST_SEED", first);
+    first..first + setting("QUORATE_SEEDS", usual)
 }
 
 #[test]

@@ -330,6 +330,15 @@ impl World {
         }
     }
 
+    /// Lets up to a minute pass: with tiny pages, each lost message holds up a whole transfer.
+    pub fn run_until_all_have_applied_the_same(&mut self) {
+        for _ in 0..12 {
+            if self.nodes.values().zip(self.nodes.values().skip(1)).any(|(a, b)| a.version() != b.version()) {
+                self.run(5_000);
+            }
+        }
+    }
+
     fn deliver(&mut self, due: Due) {
         match due {
             Due::Message { from, to, envelope } => {
