@@ -287,6 +287,10 @@ impl SyncHandler<'_> {
     /// Asks for the next part of a pull. Each has an id of its own: an answer that comes twice is
     /// not asked on from twice.
     fn ask_for(&mut self, mut pull: Pull, part: PullPart, effects: &mut Effects) {
+        // A few lost pages must not slow down all the rest.
+        if pull.announced.is_some() && pull.tries == 0 {
+            self.contacts.has_answered(pull.from);
+        }
         (pull.id, pull.part, pull.tries) = (self.next_pull_id(), part, 0);
         self.ask(pull, effects);
     }
@@ -359,7 +363,7 @@ impl SyncHandler<'_> {
         let part = match &mut pull.state {
             None => {
                 self.apply(operations);
-                PullPart::Beginning
+                more.then_some(PullPart::Beginning)
             }
             // They follow what is in the pages.
             Some(state) => {
@@ -367,11 +371,12 @@ impl SyncHandler<'_> {
                     state.covered.raise(id.run, id.number);
                 }
                 state.operations.extend(operations);
-                state.is_complete = !more;
-                PullPart::Since(state.covered.clone())
+                let next_page = state.pages.back().and_then(|page| page.upto.clone()).map(PullPart::After);
+                state.is_complete = !more && next_page.is_none();
+                if more { Some(PullPart::Since(state.covered.clone())) } else { next_page }
             }
         };
-        if more {
+        if let Some(part) = part {
             self.ask_for(pull, part, effects);
             return PullProgress::Some;
         }
@@ -400,7 +405,9 @@ impl SyncHandler<'_> {
             pull.state = Some(PulledState { pages, version, operations, covered, is_complete: false });
         }
         let Some(state) = &mut pull.state else { return PullProgress::Some };
-        let upto = delta.upto.clone();
+        // New operations are fetched between the pages: the peer may not keep them until the end.
+        let is_current = state.covered.covers_all(&delta.version) || self.flaws.transfer_without_version;
+        let upto = delta.upto.clone().filter(|_| is_current);
         state.pages.push_back(*delta);
         match upto {
             Some(key) => self.ask_for(pull, PullPart::After(key), effects),

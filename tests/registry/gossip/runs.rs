@@ -486,3 +486,18 @@ fn a13_a_new_process_withdraws_nothing_for_a_peer_that_it_has_not_heard_yet() {
     world.run(2_000);
     assert_eq!(world.losers(1), ["at-3"], "now node 3 is away");
 }
+
+#[test]
+fn a13_a_state_arrives_although_it_takes_longer_than_its_sender_keeps_operations() {
+    let mut world = World::new(1, 2, Weather { kept_operations: 20, page_bytes: 500, ..Weather::default() });
+    for number in 0..200 {
+        granted(world.register(1, &format!("old-{number}"), "o"));
+    }
+    world.page_ms = 100;
+    world.restart(2);
+    for number in 0..200 {
+        granted(world.register(1, &format!("new-{number}"), "o"));
+        world.run(50);
+    }
+    assert_eq!(world.nodes[&2].status().names, 400);
+}
