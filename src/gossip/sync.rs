@@ -318,10 +318,13 @@ impl SyncHandler<'_> {
         self.replica.run.bits.wrapping_mul(0x9e37_79b9_7f4a_7c15).wrapping_add(self.exchange.pulls)
     }
 
-    /// Takes out the pull that an answer belongs to.
-    fn take_pull(&mut self, from: NodeId, id: u64) -> Option<Pull> {
+    /// Takes out the pull that an answer belongs to. Drops it if the peer has less than at its last
+    /// page: it was restarted, and what it lacks would count as applied here.
+    fn take_pull(&mut self, from: NodeId, id: u64, theirs: &VersionVector) -> Option<Pull> {
         let is_answered = |pull: &Pull| pull.from == from && (pull.id == id || self.flaws.mix_pages);
-        self.exchange.pull.take_if(|pull| is_answered(pull) && !pull.is_merging())
+        let pull = self.exchange.pull.take_if(|pull| is_answered(pull) && !pull.is_merging())?;
+        let last = pull.state.as_ref().and_then(|state| state.pages.back());
+        last.is_none_or(|page| theirs.covers_all(&page.version)).then_some(pull)
     }
 
     pub fn on_pull(&mut self, from: NodeId, id: u64, receiver: VersionVector, part: PullPart, effects: &mut Effects) {
@@ -340,6 +343,8 @@ impl SyncHandler<'_> {
                 let version = version.clone();
                 Message::Operations(OperationsPage { id, version, operations, more: !all, heartbeats, hlc })
             }
+            // Half of a merge has removed grants by operations that the vector does not cover yet.
+            None if self.is_merging() => return,
             None => {
                 let receiver = if self.flaws.transfer_without_version { VersionVector::default() } else { receiver };
                 let delta = Box::new(self.replica.map.page_for(&receiver, after, self.exchange.page_bytes));
@@ -354,7 +359,7 @@ impl SyncHandler<'_> {
         self.contacts.on_heartbeats(&heartbeats, self.now);
         self.replica.clock.observe(hlc, self.now);
         self.contacts.set_applied(from, &version, effects);
-        let Some(mut pull) = self.take_pull(from, id) else {
+        let Some(mut pull) = self.take_pull(from, id, &version) else {
             // Operations are facts, also those that come late for a pull that was given up.
             self.apply(operations);
             return PullProgress::Stale;
@@ -389,7 +394,7 @@ impl SyncHandler<'_> {
         let StatePage { id, delta, heartbeats, hlc } = page;
         self.contacts.on_heartbeats(&heartbeats, self.now);
         self.replica.clock.observe(hlc, self.now);
-        let Some(mut pull) = self.take_pull(from, id) else { return PullProgress::Stale };
+        let Some(mut pull) = self.take_pull(from, id, &delta.version) else { return PullProgress::Stale };
         // What the page leaves out as known would look removed to a node that does not know it.
         let is_for_me = self.replica.map.version.covers_all(&delta.receiver) || self.flaws.mix_pages;
         if !is_for_me || pull.state.as_ref().is_some_and(|state| state.pages.len() >= PAGES_MAX) {

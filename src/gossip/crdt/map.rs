@@ -158,11 +158,13 @@ impl ReplicatedMap {
 
     pub(super) fn remove_unseen(&mut self, unseen: UnseenGrant) {
         let id = unseen.id;
+        // A page of a state brings a grant before the version vector covers it.
+        if self.grants.get(id).is_some_and(|grant| unseen.is(grant)) {
+            self.grants.remove(id);
+        }
         if !self.version.covers(id) {
             self.early_unseen.entry(id).or_default().insert(unseen);
             self.grants.change_log.push(GrantChange::Early(id));
-        } else if self.grants.get(id).is_some_and(|grant| unseen.is(grant)) {
-            self.grants.remove(id);
         }
     }
 

@@ -501,3 +501,35 @@ fn a13_a_state_arrives_although_it_takes_longer_than_its_sender_keeps_operations
     }
     assert_eq!(world.nodes[&2].status().names, 400);
 }
+
+#[test]
+fn a_state_whose_sender_is_restarted_between_two_pages_is_dropped() {
+    for seed in 0..8 {
+        let mut world = World::new(seed, 3, Weather { kept_operations: 5, page_bytes: 500, ..Weather::default() });
+        for number in 0..100 {
+            granted(world.register(1, &format!("n{number}"), "o"));
+            world.run(15);
+        }
+        world.page_ms = 100;
+        world.restart(3);
+        world.run(800);
+        // Node 3 pulls from one of the two.
+        world.restart(1 + seed % 2);
+        world.run(10_000);
+        world.holds();
+    }
+}
+
+#[test]
+fn t5_a_token_ends_a_grant_that_has_come_in_a_page_of_an_unfinished_state() {
+    use quorate::gossip::crdt::map::ReplicatedMap;
+    let mut world = World::new(1, 2, Weather::default());
+    world.cut(&[&[1], &[2]]);
+    let token = granted(world.register(1, "x", "o")).token;
+    world.execute(2, unregister("x", Some(token)));
+    let mut map = ReplicatedMap::default();
+    map.merge_page(world.nodes[&1].map().snapshot());
+    map.apply(world.made.values().find(|operation| operation.id().run.node == 2).unwrap());
+    map.finish_merge(world.nodes[&1].version());
+    assert!(map.grants.names().is_empty());
+}
