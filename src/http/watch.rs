@@ -31,8 +31,10 @@ const FILTER_LEN_MAX: usize = 256;
 /// The JSON of the latest changes, so that a thousand watchers of everything do not each write it.
 pub(super) struct ChangeCache {
     /// A change set has one slot, by its address.
-    slots: [Mutex<Option<(Arc<ChangeSet>, Arc<RawValue>)>>; 256],
+    slots: [Mutex<Option<EncodedChange>>; 256],
 }
+
+type EncodedChange = (Arc<ChangeSet>, Arc<RawValue>);
 
 /// Longer JSON is not kept. All slots together take at most 4 MiB.
 const CACHED_JSON_LEN_MAX: usize = 16 * 1024;

@@ -375,6 +375,17 @@ fn a_loser_without_a_record_with_two_or_with_one_that_differs_between_nodes_is_c
 }
 
 #[test]
+fn records_are_not_tested_if_all_nodes_were_restarted_after_the_cut() {
+    let detail = |killed: Vec<u64>| {
+        let mut log = contested(&[], |_| vec![]);
+        log.fault("kill", 7_000.0, 8_000.0, Vec::new(), killed, quorate::referee::history::Installed::Installed);
+        ap(log).promises.into_iter().find(|promise| promise.id == "one-record-per-loser").unwrap().detail
+    };
+    assert!(detail(vec![1, 2, 3, 4, 5]).contains("all nodes were restarted"));
+    assert!(detail(vec![1]).contains("no name was granted"));
+}
+
+#[test]
 fn a_record_that_blames_the_owner_or_a_stranger_is_wrong() {
     let blames_winner = record("r2", "x", ("a", "2.1.0.1"), ("b", "3.3.0.1"));
     let found = ap(contested(A_WINS, |_| vec![b_lost("r1"), blames_winner.clone()]));

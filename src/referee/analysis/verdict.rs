@@ -414,9 +414,12 @@ fn one_record(timeline: &Timeline, found: &Findings) -> Judgement {
         // In a ring or over a bridge, each node soon learns what every other one does.
         let parted =
             |fault: &RecordedFault| fault.separates(&timeline.run.header.nodes) && leaves_time(timeline, fault);
-        return match timeline.faults.all.iter().any(parted) {
-            true => unknown("no name was granted on both sides of a cut"),
-            false => untested("no cut kept two nodes from learning of each other's names"),
+        let kills_all = |fault: &RecordedFault| fault.kills() && fault.nodes.len() >= timeline.run.header.nodes.len();
+        let emptied = timeline.faults.felt().filter(|fault| kills_all(fault)).map(|fault| fault.begin.from).max();
+        return match timeline.faults.all.iter().filter(|fault| parted(fault)).map(|cut| cut.begin.from).max() {
+            None => untested("no cut kept two nodes from learning of each other's names"),
+            cut if cut < emptied => untested("all nodes were restarted after the last cut, and forgot their records"),
+            Some(_) => unknown("no name was granted on both sides of a cut"),
         };
     }
     let losers = plural(conflicts.losing_grants, "losing grant");
