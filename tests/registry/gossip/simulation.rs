@@ -63,7 +63,7 @@ fn storm(seed: u64, weather: Weather, kills: bool) -> World {
     }
     world.heal();
     world.run(15_000);
-    world.run_until_all_have_applied_the_same();
+    world.run_until_all_have_caught_up();
     world
 }
 

@@ -331,9 +331,12 @@ impl World {
     }
 
     /// Lets up to a minute pass: with tiny pages, each lost message holds up a whole transfer.
-    pub fn run_until_all_have_applied_the_same(&mut self) {
+    pub fn run_until_all_have_caught_up(&mut self) {
         for _ in 0..12 {
-            if self.nodes.values().zip(self.nodes.values().skip(1)).any(|(a, b)| a.version() != b.version()) {
+            let is_pulling = self.nodes.values().any(|core| core.contacts().is_catching_up());
+            if is_pulling
+                || self.nodes.values().zip(self.nodes.values().skip(1)).any(|(a, b)| a.version() != b.version())
+            {
                 self.run(5_000);
             }
         }
