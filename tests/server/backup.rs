@@ -261,3 +261,19 @@ fn a_backup_may_be_larger_than_the_memory_that_gives_or_takes_it() {
         more.last().is_some_and(|(given, _)| !given)
     }));
 }
+
+#[test]
+fn a_backup_of_the_first_version_is_restored() {
+    let mut nodes = Nodes::unstarted("127.0.0.1", vec![(free_port(), free_port())], &[]);
+    let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden/first-version.backup");
+    let done = restore(&file, &nodes.data(0), &["--id", "1", "--peer", &format!("127.0.0.1:{}", nodes.ports[0].1)]);
+    assert_eq!(done.status.code(), Some(0), "{}", stderr(&done));
+    nodes.restart(0);
+    nodes.wait_ready(0);
+    let port = nodes.http_port(0);
+    let billing = &names(port)[0];
+    assert!(billing["owner"] == "a" && billing["token"] == "2" && billing["meta"]["port"] == 80, "{billing}");
+    assert_eq!(http(port, "GET", "/v1/cp/groups/workers/members/m", "").unwrap().status, 200);
+    assert_eq!(http(port, "DELETE", "/v1/cp/leases/w1", "").unwrap().status, 200);
+    assert_eq!(names(port)[0]["name"], "plain");
+}
