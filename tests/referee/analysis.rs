@@ -386,6 +386,22 @@ fn records_are_not_tested_if_all_nodes_were_restarted_after_the_cut() {
 }
 
 #[test]
+fn an_end_without_a_token_may_have_ended_the_other_of_two_owners() {
+    use quorate::referee::history::{EndResult, What};
+    for has_rival in [true, false] {
+        let mut log = Log::default();
+        if has_rival {
+            log.ok(0, 1, Whole, 2_000.0, 2_002.0, register("x", "a", "2.1.0.1"));
+        }
+        log.ok(1, 3, Whole, 2_001.0, 2_003.0, register("x", "b", "3.3.0.1"));
+        let end = What::Unregister { name: "x".to_owned(), token: None, result: Some(EndResult::Now) };
+        log.ok(1, 3, Whole, 2_010.0, 2_012.0, end);
+        all_show(&mut log, 12_000.0, &[("x", "b", "3.3.0.1")]);
+        assert_eq!(ap(log).losses.resurrected.is_empty(), has_rival);
+    }
+}
+
+#[test]
 fn a_record_that_blames_the_owner_or_a_stranger_is_wrong() {
     let blames_winner = record("r2", "x", ("a", "2.1.0.1"), ("b", "3.3.0.1"));
     let found = ap(contested(A_WINS, |_| vec![b_lost("r1"), blames_winner.clone()]));

@@ -182,6 +182,15 @@ fn without_one_order_each_origin_has_its_own_and_twice_is_no_harm() {
 }
 
 #[test]
+fn a_watcher_may_learn_of_an_owner_from_the_end_of_the_one_before() {
+    for (current, expected) in [(Some(("c".to_owned(), "2.2.b.2".to_owned())), Holds), (None, Violated)] {
+        let mut told = every_operation();
+        told[3].1 = operation("1.a", 3, WatchedChange { current, ..change(ChangeKind::Ended, "z", "d", "1.3.c.1") });
+        assert_eq!(verdict(&ap(gossiped(&told)), "watch-at-least-once"), expected);
+    }
+}
+
+#[test]
 fn without_one_order_what_is_never_told_or_told_before_its_turn_convicts() {
     let mut missed = every_operation();
     missed.remove(2);

@@ -173,10 +173,15 @@ fn sure_end<'s, 'a>(
     grants: &'s GrantIndex<'a>,
     grant: &'s AckedGrant<'a>,
 ) -> Option<&'s GrantEnd<'a>> {
+    // Without a token a call ends the owner that its node shows, and that may be a rival.
+    let has_rival = |end: &GrantEnd| {
+        let is_rival = |other: &AckedGrant| other.owner != grant.owner && Some(other.invoked) < end.acked;
+        !timeline.one_order() && grants.of(grant.key).iter().any(is_rival)
+    };
     let bare = grants.endings(grant.key).iter().filter(|end| {
         end.token.is_none()
             && end.acked.is_some()
-            && end.owner.is_none_or(|owner| owner == grant.owner)
+            && end.owner.map_or_else(|| !has_rival(end), |owner| owner == grant.owner)
             && surely_known(timeline, grant, end)
     });
     grants.ended_by(grant).chain(bare).find(|end| survives(timeline, end))

@@ -172,6 +172,10 @@ fn apply_change<'a>(
         true => (holders.insert(holder), gone.remove(holder.0)),
         false => (holders.remove(&holder), gone.insert(holder.0)),
     };
+    // A state lists one of a name's owners. The end of that one names the next.
+    if let Some((owner, token)) = change.current.as_ref().filter(|_| holders.is_empty()) {
+        holders.insert((owner, token));
+    }
 }
 
 /// Returns who holds the name, and since when all nodes have shown that. None: the nodes disagree,
