@@ -1,11 +1,12 @@
 //! No decoder trusts a length in a message: it allocates no more at once than the bytes that are there
 //! allow (protocol T2).
 
-use std::alloc::{GlobalAlloc, Layout, System};
+use std::alloc::{GlobalAlloc, Layout};
 use std::cell::Cell;
 use std::hint::black_box;
 
 use bytes::{Bytes, BytesMut};
+use mimalloc::MiMalloc;
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 
 use quorate::gossip::crdt::operation::{Operation, RemoveReason};
@@ -31,23 +32,23 @@ fn note(size: usize) {
     let _ = LARGEST.try_with(|largest| largest.set(largest.get().max(size)));
 }
 
-// SAFETY: the system's allocator does everything, and a thread-local cell of a number allocates nothing.
+// SAFETY: the program's allocator does everything, and a thread-local cell of a number allocates nothing.
 unsafe impl GlobalAlloc for Recording {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         note(layout.size());
         // SAFETY: as the caller promised.
-        unsafe { System.alloc(layout) }
+        unsafe { MiMalloc.alloc(layout) }
     }
 
     unsafe fn dealloc(&self, at: *mut u8, layout: Layout) {
         // SAFETY: as the caller promised.
-        unsafe { System.dealloc(at, layout) }
+        unsafe { MiMalloc.dealloc(at, layout) }
     }
 
     unsafe fn realloc(&self, at: *mut u8, layout: Layout, size: usize) -> *mut u8 {
         note(size);
         // SAFETY: as the caller promised.
-        unsafe { System.realloc(at, layout, size) }
+        unsafe { MiMalloc.realloc(at, layout, size) }
     }
 }
 
