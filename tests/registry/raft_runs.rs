@@ -292,7 +292,11 @@ async fn a_write_that_a_snapshot_replaces_has_no_outcome_and_its_leader_goes_on(
     cluster.cut(&[]);
     let outcome = writing.await.unwrap();
     assert!(matches!(outcome, Err(CommandFailure::Unknown(_))), "{outcome:?}");
-    assert!(extent(former).purged > last, "it was sent the log: {:?}", extent(former));
+    // The write ends when the snapshot is accepted, and the log is purged once it is installed.
+    while extent(former).purged <= last {
+        assert!(began.elapsed() < Duration::from_secs(40), "it was sent the log: {:?}", extent(former));
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
     for (name, owner) in [("n299", Some("a".to_owned())), ("late", None)] {
         assert_eq!(cluster.whereis(former, name, Consistency::Linearizable).await, Ok(owner));
     }
