@@ -148,7 +148,7 @@ impl Core {
             self.sync(now).push_to_all(effects);
         }
         self.is_unfinished |= self.replica.map.grants.is_stale();
-        if std::mem::take(&mut self.is_unfinished) || self.sync(now).is_merging() {
+        if std::mem::take(&mut self.is_unfinished) || self.exchange.is_merging() {
             effects.push(Effect::Unfinished);
         }
         result
@@ -346,16 +346,15 @@ impl Core {
         self.replica.missed(&self.map().closed.expand(version), len_max)
     }
 
-    /// Returns whether this node may hide entries that others show. Then a watcher that comes from
-    /// another node has to read the state again.
-    pub fn hides(&self) -> bool {
-        self.replica.map.grants.hides()
+    /// Returns whether this node may show other entries than its version vector says: it hides
+    /// some, or has merged half a state. Then watchers from other nodes read the state again.
+    pub fn has_local_view(&self) -> bool {
+        self.replica.map.grants.hides() || self.exchange.is_merging()
     }
 
-    /// Returns the position of a watcher that has got everything here, and resumes at this event
-    /// number.
+    /// Returns the position of a watcher that has got all events; `next` is the next one's number.
     pub fn position(&self, next: u64) -> Revision {
-        match self.hides() {
+        match self.has_local_view() {
             true => watch_cursor::local(self.run(), next),
             false => watch_cursor::position(self.map().revision(), self.run(), next),
         }

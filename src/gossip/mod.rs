@@ -41,7 +41,7 @@ mod tasks;
 mod validate;
 mod waiters;
 mod watch;
-mod watch_cursor;
+pub mod watch_cursor;
 
 pub use clock::{HybridClock, Now};
 pub use crdt::rank::RankPolicy;

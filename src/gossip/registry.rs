@@ -27,7 +27,8 @@ use super::leases::LeaseView;
 use super::message::Message;
 use super::quorum_read::{self, ReadPart};
 use super::runtime::GossipRuntime;
-use super::{watch, watch_cursor};
+use super::watch;
+use super::watch_cursor::{self, WatchCursor};
 
 /// An answer has this long to reach the caller before the deadline.
 const MARGIN: Duration = Duration::from_millis(20);
@@ -87,8 +88,7 @@ impl Registry for GossipRegistry {
     }
 
     fn may_have_issued(&self, revision: &Revision) -> bool {
-        let is_vector = || matches!(revision, Revision::Ap(text) if VersionVector::parse(text).is_some());
-        operation_of(revision).is_some() || is_vector()
+        operation_of(revision).is_some() || WatchCursor::parse(revision).is_some()
     }
 
     async fn query(&self, query: Query, call: &QueryOptions) -> Result<Reply<Answer>, QueryFailure> {
@@ -190,12 +190,11 @@ impl GossipRegistry {
                 applied: watch_cursor::reached(core.version(), &core.map().closed, core.run()),
             })
         };
-        let wanted = match (operation_of(revision), revision) {
-            (Some(operation), _) => Some(VersionVector::from_iter([(operation.run, operation.number)])),
-            (None, Revision::Ap(text)) => VersionVector::parse(text),
-            (None, Revision::Cp(_)) => None,
+        let wanted = match (operation_of(revision), WatchCursor::parse(revision)) {
+            (Some(operation), _) => VersionVector::from_iter([(operation.run, operation.number)]),
+            (None, Some(WatchCursor::Version { seen, .. })) => seen,
+            (None, Some(WatchCursor::Local(..)) | None) => return Err(behind()),
         };
-        let wanted = wanted.ok_or_else(behind)?;
         match self.runtime.has_applied(&wanted, before(deadline)).await {
             true => Ok(()),
             false => Err(behind()),

@@ -50,6 +50,11 @@ impl Exchange {
     pub fn new(page_bytes: usize) -> Self {
         Self { page_bytes, ..Self::default() }
     }
+
+    /// Returns whether a state is being merged.
+    pub fn is_merging(&self) -> bool {
+        self.pull.as_ref().is_some_and(Pull::is_merging)
+    }
 }
 
 #[derive(Debug)]
@@ -344,7 +349,7 @@ impl SyncHandler<'_> {
                 Message::Operations(OperationsPage { id, version, operations, more: !all, heartbeats, hlc })
             }
             // Half of a merge has removed grants by operations that the vector does not cover yet.
-            None if self.is_merging() => return,
+            None if self.exchange.is_merging() => return,
             None => {
                 let receiver = if self.flaws.transfer_without_version { VersionVector::default() } else { receiver };
                 let delta = Box::new(self.replica.map.page_for(&receiver, after, self.exchange.page_bytes));
@@ -427,11 +432,6 @@ impl SyncHandler<'_> {
             }
         }
         PullProgress::Some
-    }
-
-    /// Returns whether a state waits to be merged.
-    pub fn is_merging(&self) -> bool {
-        self.exchange.pull.as_ref().is_some_and(Pull::is_merging)
     }
 
     /// Merges the next part of a state that is all here. Returns the peer that it is from.

@@ -13,7 +13,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 
 use crate::feed::Reader;
-use crate::model::event::{Change, ChangeSet, Filter};
+use crate::model::event::{ChangeSet, Filter};
 use crate::model::ident::Revision;
 use crate::registry::{FailureReason, WatchEvent, WatchFailure, WatchFrom, WatchMessage, WatchRequest, WatchStream};
 
@@ -22,11 +22,9 @@ use super::entry_scan::EntryScan;
 use super::runtime::GossipRuntime;
 use super::watch_cursor::{self, WatchCursor};
 
-/// A node has this long to apply what a cursor covers: longer than catching up takes where there is
-/// contact. Operations that have not arrived by then may never come, for the process that made them
-/// can have died.
+/// Time for this node to apply what a watcher has seen. It may have died with its process.
 const BEHIND_TIMEOUT: Duration = Duration::from_secs(5);
-/// After changes were sent, the position follows after this long.
+/// After changes were sent, `Progress` follows after this long.
 const POSITION_PAUSE: Duration = Duration::from_secs(1);
 /// Events that are read at once, at most.
 const READ_LEN_MAX: usize = 256;
@@ -43,7 +41,9 @@ pub struct GossipWatch {
     /// The entries sent at the beginning, until no event that they may show is left.
     scanned: Option<EntryScan>,
     is_stopped: watch::Receiver<bool>,
-    /// When the last position was sent.
+    /// The watcher's position after the pending messages.
+    position: Revision,
+    /// When the last position without a change was sent.
     positioned: Instant,
     /// Whether changes were sent since.
     has_changed: bool,
@@ -52,21 +52,15 @@ pub struct GossipWatch {
 }
 
 enum Stage {
-    /// This node has not applied all that the cursor covers.
-    Behind {
-        cursor: VersionVector,
-        until: Instant,
-    },
+    /// This node has not applied all that the watcher has seen.
+    Behind { complete: VersionVector, seen: VersionVector, until: Instant },
     /// The watcher gets the operations that this vector does not cover.
     Missed(VersionVector),
-    /// The watcher gets the current entries. The scan began before this event, at this position.
-    Scanning {
-        scan: EntryScan,
-        next: u64,
-        position: Revision,
-    },
+    /// The watcher gets the current entries. The scan began before this event.
+    Scanning { scan: EntryScan, next: u64 },
     /// The watcher gets events from this number on.
     Following(u64),
+    /// The watch has ended, or cannot resume.
     Over,
 }
 
@@ -82,20 +76,12 @@ pub async fn begin(
     if !runtime.view().makes_events() {
         runtime.core().start_events();
     }
-    let mut first = None;
-    let stage = match &request.from {
-        WatchFrom::Now if request.initial => {
-            let (next, position) = present(runtime);
-            Stage::Scanning { scan: EntryScan::new(&request.filter), next, position }
-        }
-        WatchFrom::Now => {
-            let (next, position) = present(runtime);
-            // A watcher without a position would miss what comes before it can resume.
-            first = Some(position);
-            Stage::Following(next)
-        }
-        WatchFrom::After(revision) => after(runtime, revision, until).await?,
-        WatchFrom::Resume(revision) => resume(runtime, revision),
+    let (next, now) = present(runtime);
+    let (stage, position) = match &request.from {
+        WatchFrom::Now if request.initial => (Stage::Scanning { scan: EntryScan::new(&request.filter), next }, &now),
+        WatchFrom::Now => (Stage::Following(next), &now),
+        WatchFrom::After(revision) => (after(runtime, revision, until).await?, revision),
+        WatchFrom::Resume(revision) => (resume(runtime, revision), revision),
     };
     let run = runtime.view().run();
     let mut watch = GossipWatch {
@@ -107,21 +93,21 @@ pub async fn begin(
         stage,
         pending: VecDeque::new(),
         is_stopped: runtime.is_stopped.subscribe(),
+        position: position.clone(),
         positioned: Instant::now(),
         has_changed: false,
         goal: None,
     };
-    if let Stage::Over = watch.stage {
-        watch.resync();
-    }
-    if let Some(position) = first {
-        watch.push(WatchEvent::Progress { quorum: None }, Some(position));
+    match (&watch.stage, request.from) {
+        (Stage::Over, _) => watch.resync(),
+        // A watcher without a position would miss what comes before it can resume.
+        (Stage::Following(_), WatchFrom::Now) => watch.push(WatchEvent::Progress { quorum: None }, Some(now)),
+        _ => {}
     }
     Ok(watch)
 }
 
-/// Returns the number of the next event, and the position of a watcher that has got everything
-/// before it.
+/// Returns the number of the next event, and the position of a watcher that has got all before it.
 fn present(runtime: &GossipRuntime) -> (u64, Revision) {
     let core = runtime.view();
     let next = runtime.feed.bounds().1;
@@ -131,15 +117,12 @@ fn present(runtime: &GossipRuntime) -> (u64, Revision) {
 /// Returns where a watch resumes. `Over`: the position is gone.
 fn resume(runtime: &GossipRuntime, revision: &Revision) -> Stage {
     let core = runtime.view();
-    let is_kept = |next: &u64| {
-        let (first, end) = runtime.feed.bounds();
-        (first..=end).contains(next)
-    };
+    let ((first, end), until) = (runtime.feed.bounds(), Instant::now() + BEHIND_TIMEOUT);
     match WatchCursor::parse(revision) {
-        Some(WatchCursor::Version(_)) if core.skips_missed() => Stage::Following(runtime.feed.bounds().1),
-        Some(WatchCursor::Version(_)) if core.hides() => Stage::Over,
-        Some(WatchCursor::Version(cursor)) => Stage::Behind { cursor, until: Instant::now() + BEHIND_TIMEOUT },
-        Some(WatchCursor::Local(run, next)) if core.run() == run && is_kept(&next) => Stage::Following(next),
+        Some(WatchCursor::Version { .. }) if core.skips_missed() => Stage::Following(end),
+        Some(WatchCursor::Version { .. }) if core.has_local_view() => Stage::Over,
+        Some(WatchCursor::Version { complete, seen }) => Stage::Behind { complete, seen, until },
+        Some(WatchCursor::Local(run, at)) if core.run() == run && (first..=end).contains(&at) => Stage::Following(at),
         Some(WatchCursor::Local(..)) | None => Stage::Over,
     }
 }
@@ -149,8 +132,8 @@ async fn after(runtime: &GossipRuntime, revision: &Revision, until: Instant) -> 
     let stage = resume(runtime, revision);
     let is_possible = match &stage {
         Stage::Over => false,
-        Stage::Behind { cursor, .. } => {
-            runtime.has_applied(cursor, until).await && runtime.view().missed(cursor, 0).is_some()
+        Stage::Behind { complete, seen, .. } => {
+            runtime.has_applied(seen, until).await && runtime.view().missed(complete, 0).is_some()
         }
         _ => true,
     };
@@ -159,8 +142,8 @@ async fn after(runtime: &GossipRuntime, revision: &Revision, until: Instant) -> 
 
 impl GossipWatch {
     fn push(&mut self, event: WatchEvent, position: Option<Revision>) {
-        if position.is_some() {
-            (self.positioned, self.has_changed, self.goal) = (Instant::now(), false, None);
+        if let Some(position) = &position {
+            (self.position, self.positioned, self.has_changed) = (position.clone(), Instant::now(), false);
         }
         self.pending.push_back(WatchMessage { event, position });
     }
@@ -172,20 +155,19 @@ impl GossipWatch {
         self.push(WatchEvent::Resync, Some(position));
     }
 
-    fn overflow(&mut self) {
-        self.stage = Stage::Over;
-        self.push(WatchEvent::Overflow, None);
-    }
-
-    fn push_changes(&mut self, event: &Arc<ChangeSet>, position: Option<Revision>) {
-        if let Some(event) = self.filter.apply(event).filter(|event| !event.changes.is_empty()) {
-            // Other nodes do not know what this one hides: from here on the watch resumes at this
-            // node alone.
-            let is_of_view = |change: &Change| matches!(change, Change::Hidden { .. } | Change::Shown { .. });
-            let position = position.filter(|_| event.changes.iter().any(is_of_view));
-            self.push(WatchEvent::Change(event), position);
-            self.has_changed = true;
-        }
+    /// Sends the wanted part of an event. `next` is the number after a live event; a missed one has
+    /// none. The position must come with it: the operation may die with this node.
+    fn push_changes(&mut self, event: &Arc<ChangeSet>, next: Option<u64>, present: &Revision) {
+        let Some(event) = self.filter.apply(event).filter(|event| !event.changes.is_empty()) else { return };
+        let position = match next {
+            Some(_) => watch_cursor::after_event(&self.position, present, &event),
+            None => watch_cursor::extend(&self.position, present),
+        };
+        // No event has the number 0, so that position leads to a resync.
+        let position = position.unwrap_or_else(|| watch_cursor::local(self.run, next.unwrap_or(0)));
+        let position = (std::mem::replace(&mut self.position, position.clone()) != position).then_some(position);
+        self.pending.push_back(WatchMessage { event: WatchEvent::Change(event), position });
+        self.has_changed = true;
     }
 
     fn push_missed(&mut self, version: VersionVector) {
@@ -193,14 +175,11 @@ impl GossipWatch {
             let core = self.runtime.view();
             let next = self.runtime.feed.bounds().1;
             // The node may have begun to hide something while the watcher waited or read.
-            let missed = if core.hides() { None } else { core.missed(&version, READ_LEN_MAX) };
+            let missed = if core.has_local_view() { None } else { core.missed(&version, READ_LEN_MAX) };
             (missed, next, core.position(next))
         };
-        let Some(missed) = missed else {
-            // The operations are no longer kept.
-            return if self.has_changed { self.overflow() } else { self.resync() };
-        };
-        missed.events.into_iter().for_each(|event| self.push_changes(&Arc::new(event), None));
+        let Some(missed) = missed else { return self.resync() };
+        missed.events.into_iter().for_each(|event| self.push_changes(&Arc::new(event), None, &position));
         if missed.all {
             self.stage = Stage::Following(next);
             self.push(WatchEvent::Progress { quorum: None }, Some(position));
@@ -209,14 +188,14 @@ impl GossipWatch {
         }
     }
 
-    fn push_page(&mut self, mut scan: EntryScan, next: u64, position: Revision) {
+    fn push_page(&mut self, mut scan: EntryScan, next: u64) {
         let page = {
             let core = self.runtime.view();
             scan.page(&core.map().grants, self.runtime.feed.bounds().1)
         };
         match page {
             Some(page) => {
-                self.stage = Stage::Scanning { scan, next, position };
+                self.stage = Stage::Scanning { scan, next };
                 if !page.is_empty() {
                     self.push(WatchEvent::State(page), None);
                 }
@@ -224,7 +203,9 @@ impl GossipWatch {
             None => {
                 self.scanned = Some(scan);
                 self.stage = Stage::Following(next);
-                self.push(WatchEvent::Synced, Some(position));
+                // The pages may show operations that came after the scan began.
+                let position = watch_cursor::extend(&self.position, &present(&self.runtime).1);
+                self.push(WatchEvent::Synced, position.or_else(|| Some(watch_cursor::local(self.run, next))));
             }
         }
     }
@@ -241,23 +222,26 @@ impl GossipWatch {
         }
         self.events.seek(next);
         let Ok(events) = self.events.read(READ_LEN_MAX) else {
-            self.overflow();
+            self.stage = Stage::Over;
+            self.push(WatchEvent::Overflow, None);
             return false;
         };
-        let next = self.events.next();
+        let (next, (_, present)) = (self.events.next(), present(&self.runtime));
         for (event, number) in events.iter().zip(next - events.len() as u64..) {
-            let position = Some(watch_cursor::local(self.run, number + 1));
+            self.push_goal(number);
             self.scanned.take_if(|scan| number >= scan.end());
-            match self.scanned.as_ref().map(|scan| scan.rest(number, event)) {
-                Some(rest) => self.push_changes(&Arc::new(rest), position),
-                None => self.push_changes(event, position),
-            }
+            let rest = self.scanned.as_ref().map(|scan| Arc::new(scan.rest(number, event)));
+            self.push_changes(rest.as_ref().unwrap_or(event), Some(number + 1), &present);
         }
         self.stage = Stage::Following(next);
+        self.push_goal(next);
+        self.pending.is_empty() && events.is_empty()
+    }
+
+    fn push_goal(&mut self, next: u64) {
         if let Some((_, position)) = self.goal.take_if(|(end, _)| *end <= next) {
             self.push(WatchEvent::Progress { quorum: None }, Some(position));
         }
-        self.pending.is_empty() && events.is_empty()
     }
 }
 
@@ -273,20 +257,20 @@ impl WatchStream for GossipWatch {
             }
             // The stage is put back before the next await, so that a cancelled call loses nothing.
             match std::mem::replace(&mut self.stage, Stage::Over) {
-                Stage::Behind { cursor, until } => {
+                Stage::Behind { complete, seen, until } => {
                     let runtime = Arc::clone(&self.runtime);
-                    self.stage = Stage::Behind { cursor: cursor.clone(), until };
+                    self.stage = Stage::Behind { complete: complete.clone(), seen: seen.clone(), until };
                     tokio::select! {
-                        has_applied = runtime.has_applied(&cursor, until) => match has_applied {
-                            true => self.stage = Stage::Missed(cursor),
+                        has_applied = runtime.has_applied(&seen, until) => match has_applied {
+                            true => self.stage = Stage::Missed(complete),
                             false => self.resync(),
                         },
                         _ = self.is_stopped.changed() => {}
                     }
                 }
                 Stage::Missed(version) => self.push_missed(version),
-                Stage::Scanning { scan, next, position } => {
-                    self.push_page(scan, next, position);
+                Stage::Scanning { scan, next } => {
+                    self.push_page(scan, next);
                     tokio::task::yield_now().await;
                 }
                 Stage::Following(next) => {

@@ -1,26 +1,23 @@
-//! Where a watch resumes: at a version vector, which is good on any node, or at an event of one
-//! process.
-//!
-//! A version vector does not say what its node hides. A watcher that has got such an event, or may
-//! have to, resumes at that process alone, and elsewhere reads the state again. So does one whose
-//! vector is too long.
+//! Positions of watchers (protocol A10): version vectors, which are good on any node, or an event
+//! of one process. A vector does not say what its node hides, and it can be too long. Then the
+//! watcher resumes at that process alone, and elsewhere reads the state again.
 
 use std::sync::Arc;
 
+use crate::model::event::{Change, ChangeSet};
 use crate::model::ident::Revision;
 
 use super::crdt::entries;
 use super::crdt::version_vector::{ClosedRuns, OpId, Run, Stamp, VersionVector};
 
-/// The longest text of a version vector that callers get: a longer one does not pass every proxy as
-/// a header.
+/// The longest position or revision: a longer header does not pass every proxy.
 const TEXT_LEN_MAX: usize = 8 * 1024;
 const LOCAL: &str = "local:";
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum WatchCursor {
-    /// After all operations that the vector covers.
-    Version(VersionVector),
+    /// The watcher has got all operations up to `complete`, and perhaps some up to `seen`.
+    Version { complete: VersionVector, seen: VersionVector },
     /// Before the event of this number of this process.
     Local(Run, u64),
 }
@@ -29,19 +26,31 @@ impl WatchCursor {
     /// Parses a position. None: no watch ever reported it.
     pub fn parse(revision: &Revision) -> Option<Self> {
         let Revision::Ap(text) = revision else { return None };
-        match text.strip_prefix(LOCAL) {
-            Some(event) => {
-                // An operation's id has the same parts: a run, and a number.
-                let OpId { run, number } = OpId::parse(event)?;
-                Some(WatchCursor::Local(run, number))
-            }
-            None => VersionVector::parse(text).map(WatchCursor::Version),
+        if let Some(event) = text.strip_prefix(LOCAL) {
+            // An operation's id has the same parts: a run, and a number.
+            return OpId::parse(event).map(|OpId { run, number }| WatchCursor::Local(run, number));
         }
+        let (complete, seen) = text.split_once('~').unwrap_or((text, text));
+        Some(WatchCursor::Version { complete: VersionVector::parse(complete)?, seen: VersionVector::parse(seen)? })
     }
 }
 
-/// Returns the position of a watcher that knows all of this version vector, at a node that hides
-/// nothing.
+/// Returns the position of a watcher that was at `last`, and has seen some of what its node has at
+/// `present`. None: only a local position will do.
+pub fn extend(last: &Revision, present: &Revision) -> Option<Revision> {
+    let (Revision::Ap(last), Revision::Ap(seen)) = (last, present) else { return None };
+    let complete = last.split('~').next()?;
+    let text = if *complete == **seen { seen.clone() } else { [complete, seen].join("~").into() };
+    (!text.contains(LOCAL) && text.len() <= TEXT_LEN_MAX).then_some(Revision::Ap(text))
+}
+
+/// Like [`extend`], after a live event. Other nodes do not know what this one has hidden or shown.
+pub fn after_event(last: &Revision, present: &Revision, event: &ChangeSet) -> Option<Revision> {
+    let is_of_view = |change: &Change| matches!(change, Change::Hidden { .. } | Change::Shown { .. });
+    extend(last, present).filter(|_| !event.changes.iter().any(is_of_view))
+}
+
+/// Returns the position of a watcher that has got all of this vector, at a node that hides nothing.
 pub fn position(version: Revision, run: Run, next: u64) -> Revision {
     match version {
         Revision::Ap(text) if text.len() > TEXT_LEN_MAX => local(run, next),
@@ -78,7 +87,7 @@ mod tests {
         let run = Run { node: 3, bits: 0xabc };
         let (version, none) = (runs(100), ClosedRuns::default());
         let short = position(version.revision(&none), run, 7);
-        assert_eq!(WatchCursor::parse(&short), Some(WatchCursor::Version(version.clone())));
+        assert!(matches!(WatchCursor::parse(&short), Some(WatchCursor::Version { seen, .. }) if seen == version));
         let long = position(runs(1_000).revision(&none), run, 7);
         assert!(long.to_string().len() < 100, "{long}");
         assert_eq!(WatchCursor::parse(&long), Some(WatchCursor::Local(run, 7)));

@@ -165,8 +165,14 @@ fn events(
 ) -> impl Stream<Item = Vec<u8>> + Send {
     stream::unfold(Some((messages, caller, wants_state, changes)), |state| async move {
         let (mut messages, caller, mut wants_state, changes) = state?;
+        let mut position = None;
         loop {
-            let message = messages.next().await?;
+            let mut message = messages.next().await?;
+            // Of changes with one position only the first has it, and the caller may not see that.
+            if let WatchEvent::Change(_) = message.event {
+                position = message.position.take().or(position);
+                message.position.clone_from(&position);
+            }
             let is_last = message.event == WatchEvent::Overflow;
             let Some(message) = permissions::visible_message(message, &caller) else { continue };
             let mut sent = match &message.event {

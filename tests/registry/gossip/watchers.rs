@@ -11,11 +11,12 @@ use quorate::gossip::crdt::operation::{Grant, Operation, TimerEnd};
 use quorate::gossip::crdt::version_vector::{OpId, Run, Stamp, VersionVector};
 use quorate::gossip::crdt::visibility::Visibility;
 use quorate::gossip::replica::Replica;
+use quorate::gossip::watch_cursor::{self, WatchCursor};
 use quorate::gossip::{GossipFlaws, HybridClock, Now, RankPolicy};
 use quorate::model::command::Action;
 use quorate::model::entry::{Entry, Holder, UnixMillis};
 use quorate::model::event::{Change, ChangeSet};
-use quorate::model::ident::{LeaseId, Mode, NodeId, Token};
+use quorate::model::ident::{LeaseId, Mode, NodeId, Revision, Token};
 use quorate::model::outcome::Outcome;
 use quorate::model::query::{Answer, Page, Query};
 
@@ -48,18 +49,6 @@ fn shown(world: &World, node: NodeId) -> View {
     view
 }
 
-/// Where a watcher goes on: anywhere, or at one process alone.
-enum Cursor {
-    VersionVector(VersionVector),
-    Local(Run, usize),
-}
-
-impl Default for Cursor {
-    fn default() -> Self {
-        Cursor::VersionVector(VersionVector::default())
-    }
-}
-
 /// A watcher that goes from node to node.
 #[derive(Default)]
 struct Watcher {
@@ -67,7 +56,8 @@ struct Watcher {
     at: Option<Run>,
     /// How much of what the node has told it has read.
     read: usize,
-    cursor: Cursor,
+    /// None: it has seen nothing yet.
+    position: Option<Revision>,
     view: View,
     granted: BTreeSet<Token>,
     ended: BTreeSet<Token>,
@@ -85,17 +75,17 @@ impl Watcher {
         self.last.clear();
         let core = &world.nodes[&node];
         let now = world.told[&node].len();
-        let cursor = match &self.cursor {
-            // What was hidden where it came from, or is hidden here, nobody knows: it has to read the state anew.
-            Cursor::Local(run, read) if core.run() == *run => {
-                (self.at, self.read) = (Some(*run), *read);
+        let cursor = match self.position.as_ref().map(|position| WatchCursor::parse(position).unwrap()) {
+            Some(WatchCursor::Local(run, read)) if core.run() == run => {
+                (self.at, self.read) = (Some(run), read as usize);
                 return;
             }
-            Cursor::Local(..) => None,
-            Cursor::VersionVector(_) if core.hides() => None,
+            Some(WatchCursor::Local(..)) => None,
+            _ if core.has_local_view() => None,
             // A node that is behind waits until it has caught up: this watcher tries another one instead.
-            Cursor::VersionVector(cursor) if !core.version().covers_all(cursor) => return,
-            Cursor::VersionVector(cursor) => Some(cursor.clone()),
+            Some(WatchCursor::Version { seen, .. }) if !core.version().covers_all(&seen) => return,
+            Some(WatchCursor::Version { complete, .. }) => Some(complete),
+            None => Some(VersionVector::default()),
         };
         if cursor.and_then(|cursor| self.take_missed(core, cursor)).is_none() {
             self.view = shown(world, node);
@@ -119,10 +109,7 @@ impl Watcher {
     }
 
     fn set_position(&mut self, core: &Core) {
-        self.cursor = match core.hides() {
-            true => Cursor::Local(core.run(), self.read),
-            false => Cursor::VersionVector(core.version().clone()),
-        };
+        self.position = Some(core.position(self.read as u64));
     }
 
     fn read_on(&mut self, world: &World, position: bool) {
@@ -132,12 +119,12 @@ impl Watcher {
             self.at = None;
             return;
         };
+        let present = core.position(world.told[&run.node].len() as u64);
         for event in &world.told[&run.node][self.read..] {
             self.read += 1;
             self.take(event);
-            if event.changes.iter().any(|change| matches!(change, Change::Hidden { .. } | Change::Shown { .. })) {
-                self.cursor = Cursor::Local(run, self.read);
-            }
+            let position = watch_cursor::after_event(self.position.as_ref().unwrap(), &present, event);
+            self.position = position.or(Some(watch_cursor::local(run, self.read as u64)));
         }
         // A position comes with a message of its own, now and then: what came after it is told again elsewhere.
         if position {
@@ -366,6 +353,8 @@ fn whoever_watches_through_a_storm_misses_nothing_wherever_it_goes_on() {
 fn a_state_instead_of_operations_is_told_too() {
     let weather = |_| Weather { kept_operations: 12, ..rough(RankPolicy::Oldest, GossipFlaws::default()) };
     all_right(1_000..1_040, weather, false);
+    // A watcher leaves a node that has merged half a state.
+    assert_eq!(watched_storm(2_998, weather(0), false, false).0, [""; 0]);
 }
 
 #[test]

@@ -179,6 +179,44 @@ async fn a_node_that_will_never_have_what_a_position_covers_says_so() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a10_a_watcher_whose_last_change_died_with_its_node_gets_a_resync() {
+    let mut cluster = Cluster::start(2, GossipFlaws::default()).await;
+    cluster.cut(&[&[1], &[2]]);
+    let mut reader = watch(&cluster, 2, WatchFrom::Now).await.unwrap();
+    granted(cluster.register(2, "lost", "with its node").await);
+    let (_, last) = owners_until(&mut reader, "lost").await;
+    cluster.kill(2);
+    let mut reader = watch(&cluster, 1, WatchFrom::Resume(last.unwrap())).await.unwrap();
+    assert_eq!(next(&mut reader).await.event, WatchEvent::Resync);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a10_a_watcher_whose_first_state_died_with_its_node_gets_a_resync() {
+    let mut cluster = Cluster::start(2, GossipFlaws::default()).await;
+    cluster.cut(&[&[1], &[2]]);
+    let request = WatchRequest { filter: Filter::default(), from: WatchFrom::Now, initial: true };
+    let mut reader = cluster.nodes[&2].gossip.registry.watch(request, soon()).await.unwrap();
+    granted(cluster.register(2, "lost", "with its node").await);
+    assert!(matches!(next(&mut reader).await.event, WatchEvent::State(entries) if entries.len() == 1));
+    let synced = position(&mut reader).await;
+    cluster.kill(2);
+    let mut reader = watch(&cluster, 1, WatchFrom::Resume(synced)).await.unwrap();
+    assert_eq!(next(&mut reader).await.event, WatchEvent::Resync);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a10_every_kind_of_position_is_accepted_as_after() {
+    let cluster = Cluster::start(2, GossipFlaws::default()).await;
+    let mut reader = watch(&cluster, 1, WatchFrom::Now).await.unwrap();
+    granted(cluster.register(1, "first", "o").await);
+    granted(cluster.register(1, "second", "o").await);
+    let between = owners_until(&mut reader, "first").await.1.unwrap();
+    let registry = &cluster.nodes[&2].gossip.registry;
+    assert!(registry.may_have_issued(&between) && registry.may_have_issued(&Revision::Ap("local:1.2.3".into())));
+    owners_until(&mut watch(&cluster, 2, WatchFrom::After(between)).await.unwrap(), "second").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_slow_reader_is_cut_off_and_holds_nothing_up() {
     let cluster = Cluster::start(2, GossipFlaws::default()).await;
     let mut slow = watch(&cluster, 1, WatchFrom::Now).await.unwrap();
