@@ -14,7 +14,6 @@ use super::contacts::PeerContacts;
 use super::crdt::losses::LossRecords;
 use super::crdt::operation::{CurrentGrant, Defeat, Grant, Operation, RemoveReason};
 use super::crdt::version_vector::OpId;
-use super::flaws::GossipFlaws;
 use super::replica::Replica;
 
 /// How long a record is kept after it was acknowledged.
@@ -33,14 +32,14 @@ pub struct UndecidedNames {
 
 impl UndecidedNames {
     /// Resolves the conflicts of names that have changed: some of them with each call.
-    pub fn resolve_changed(&mut self, replica: &mut Replica, contacts: &PeerContacts, flaws: GossipFlaws, now: Now) {
+    pub fn resolve_changed(&mut self, replica: &mut Replica, contacts: &PeerContacts, now: Now) {
         let names = replica.map.grants.take_contested(LOOK_LEN_MAX);
-        self.resolve(names, replica, contacts, flaws, now);
+        self.resolve(names, replica, contacts, now);
     }
 
     /// Looks again at names that were undecided: what was missing may have come without any sign of
     /// it.
-    pub fn resolve_some(&mut self, replica: &mut Replica, contacts: &PeerContacts, flaws: GossipFlaws, now: Now) {
+    pub fn resolve_some(&mut self, replica: &mut Replica, contacts: &PeerContacts, now: Now) {
         let start = self.last.as_ref().map_or(Unbounded, Excluded);
         let names = self.names.range::<Name, _>((start, Unbounded)).take(LOOK_LEN_MAX).cloned().collect::<Vec<_>>();
         // Behind the last one it goes on from the first.
@@ -48,36 +47,23 @@ impl UndecidedNames {
         for name in &names {
             self.names.remove(name);
         }
-        self.resolve(names, replica, contacts, flaws, now);
+        self.resolve(names, replica, contacts, now);
     }
 
-    fn resolve(
-        &mut self,
-        names: Vec<Name>,
-        replica: &mut Replica,
-        contacts: &PeerContacts,
-        flaws: GossipFlaws,
-        now: Now,
-    ) {
-        if flaws.never_resolve {
-            return;
-        }
+    fn resolve(&mut self, names: Vec<Name>, replica: &mut Replica, contacts: &PeerContacts, now: Now) {
         for name in names {
             let doubts = Judge { replica, contacts }.doubts(&name);
             doubts.iter().for_each(|(grant, is_doubted)| replica.map.grants.set_doubted(grant, *is_doubted));
             let decision = Judge { replica, contacts }.decide(&name, now);
             let is_open = !decision.is_final || doubts.iter().any(|(_, is_doubted)| *is_doubted);
-            if is_open && !flaws.forget_undecided {
+            if is_open {
                 self.names.insert(name);
             }
             for defeat in decision.defeats {
                 let stamp = replica.next_stamp(now);
                 let loser = OpId::of(&defeat.loser.1);
                 tracing::debug!(name = %defeat.name, loser = %defeat.loser.0, winner = %defeat.winner.0, "a conflict is resolved");
-                let reason = match flaws.forget_records {
-                    true => RemoveReason::Given,
-                    false => RemoveReason::Conflict(Box::new(defeat)),
-                };
+                let reason = RemoveReason::Conflict(Box::new(defeat));
                 replica.commit(Operation::Remove { stamp, grants: vec![loser], reason });
             }
         }

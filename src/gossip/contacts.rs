@@ -12,7 +12,6 @@ use super::clock::Now;
 use super::crdt::lease_timers::TimerTable;
 use super::crdt::version_vector::{Fingerprint, Run, VersionVector};
 use super::effects::{Effect, Effects};
-use super::flaws::{GossipFlaws, LeaseFlaw};
 use super::message::{Heartbeat, Message, Relay, SideId};
 
 /// An answer that takes longer is given up. Doubled each time, for slow networks.
@@ -104,7 +103,6 @@ pub struct PeerContacts {
     next_heartbeat_ms: u64,
     side_epoch: u64,
     rng: StdRng,
-    flaws: GossipFlaws,
 }
 
 impl Peer {
@@ -122,14 +120,7 @@ impl Peer {
 }
 
 impl PeerContacts {
-    pub fn new(
-        me: Run,
-        members: &[NodeId],
-        removed: BTreeSet<NodeId>,
-        seed: u64,
-        flaws: GossipFlaws,
-        now: Now,
-    ) -> Self {
+    pub fn new(me: Run, members: &[NodeId], removed: BTreeSet<NodeId>, seed: u64, now: Now) -> Self {
         Self {
             me,
             peers: members.iter().map(|node| (*node, Peer::new(true, now))).collect(),
@@ -138,7 +129,6 @@ impl PeerContacts {
             next_heartbeat_ms: 0,
             side_epoch: me.bits.rotate_left(32),
             rng: StdRng::seed_from_u64(seed),
-            flaws,
         }
     }
 
@@ -163,8 +153,7 @@ impl PeerContacts {
 
     /// Returns whether the node is this one, or a peer that this node has caught up with.
     pub fn is_reachable(&self, node: NodeId) -> bool {
-        let is_hasty = self.flaws.has(LeaseFlaw::CountsOnContact) && !self.is_away(node);
-        node == self.me.node || self.contact(node) == Some(Contact::Reachable) || is_hasty
+        node == self.me.node || self.contact(node) == Some(Contact::Reachable)
     }
 
     pub fn are_all_reachable(&self) -> bool {
@@ -280,7 +269,7 @@ impl PeerContacts {
     /// and the answer shows which way is open.
     pub fn post_by_any_way(&mut self, to: NodeId, message: Message, effects: &mut Effects) {
         let may_be_deaf = |peer: &Peer| peer.unanswered > 0 || (!peer.is_linked && peer.via.is_none());
-        if self.peers.get(&to).is_some_and(may_be_deaf) && !self.flaws.has(LeaseFlaw::GoesStraight) {
+        if self.peers.get(&to).is_some_and(may_be_deaf) {
             let is_helper = |(node, peer): &(&NodeId, &Peer)| {
                 **node != to && peer.contact == Contact::Reachable && peer.via.is_none()
             };

@@ -27,7 +27,7 @@ use super::crdt::rank::RankPolicy;
 use super::crdt::version_vector::{OpId, Run, VersionVector};
 use super::crdt::visibility::Visibility;
 use super::effects::{Effect, Effects, Executed};
-use super::flaws::{GossipFlaws, LeaseFlaw};
+use super::flaws::GossipFlaws;
 use super::garbage::GarbageCollector;
 use super::leases::{LeaseHandler, LeaseView, OwnLeases};
 use super::message::{Envelope, Message, Relay};
@@ -109,7 +109,7 @@ impl Core {
             flaws,
             down_after_ms,
             replica: Replica::new(run, visibility, config.kept_operations, clock),
-            contacts: PeerContacts::new(run, &peers, removed, seed, flaws, now),
+            contacts: PeerContacts::new(run, &peers, removed, seed, now),
             exchange: Exchange::new(config.page_bytes),
             leases: OwnLeases::default(),
             garbage: GarbageCollector::default(),
@@ -133,12 +133,14 @@ impl Core {
     ) -> T {
         self.replica.map.grants.budget = Some(VIEW_LEN_MAX);
         let result = work(self, now, effects);
+        self.plant_flaws(now);
         // A new process has a part of the state, and takes peers that it has not heard yet for
         // away: it would withdraw their grants.
         if self.is_serving() {
-            self.undecided.resolve_changed(&mut self.replica, &self.contacts, self.flaws, now);
+            self.undecided.resolve_changed(&mut self.replica, &self.contacts, now);
             self.is_unfinished |= self.replica.map.grants.has_changed_contested();
         }
+        self.plant_flaws(now);
         let changes = self.replica.map.grants.changes;
         if std::mem::replace(&mut self.seen_changes, changes) != changes {
             effects.push(Effect::Changed);
@@ -166,8 +168,8 @@ impl Core {
         let has_more = leases.expire() | leases.replace_former_runs() | leases.continue_revoking();
         leases.end_for_removed_nodes();
         self.is_unfinished |= has_more;
-        self.garbage.tick(&mut self.replica, &self.contacts, self.flaws, now, effects);
-        self.undecided.resolve_some(&mut self.replica, &self.contacts, self.flaws, now);
+        self.garbage.tick(&mut self.replica, &self.contacts, now, effects);
+        self.undecided.resolve_some(&mut self.replica, &self.contacts, now);
         self.replica.map.grants.recount_some();
         self.replica.map.timers.forget_idle();
         self.contacts.send_heartbeats(&self.replica.map.timers, now, effects);
@@ -182,14 +184,17 @@ impl Core {
         }
     }
 
+    fn plant_flaws(&mut self, now: Now) {
+        let Self { replica, contacts, exchange, undecided, flaws, .. } = self;
+        flaws.damage_state(SyncHandler { replica, contacts, exchange, now }, undecided);
+    }
+
     fn sync(&mut self, now: Now) -> SyncHandler<'_> {
-        let Self { replica, contacts, exchange, flaws, .. } = self;
-        SyncHandler { replica, contacts, exchange, flaws: *flaws, now }
+        SyncHandler { replica: &mut self.replica, contacts: &mut self.contacts, exchange: &mut self.exchange, now }
     }
 
     fn lease_handler(&mut self, now: Now) -> LeaseHandler<'_> {
-        let Self { replica, contacts, leases: own, flaws, .. } = self;
-        LeaseHandler { replica, contacts, own, flaws: *flaws, now }
+        LeaseHandler { replica: &mut self.replica, contacts: &mut self.contacts, own: &mut self.leases, now }
     }
 }
 
@@ -203,7 +208,8 @@ impl Core {
 
     /// Keeps leases alive, each or not for a reason of its own.
     pub fn keep_alive(&mut self, keep: &KeepAlive, now: Now) -> Vec<Result<KeepAliveReply, Refusal>> {
-        self.lease_handler(now).keep_alive(keep)
+        let replies = self.lease_handler(now).keep_alive(keep);
+        replies.into_iter().map(|reply| Ok(self.flaws.damage_reply(reply?))).collect()
     }
 
     /// Returns what is known of leases here.
@@ -338,7 +344,7 @@ impl Core {
     }
 
     pub fn take_events(&mut self) -> Vec<ChangeSet> {
-        self.replica.take_events()
+        self.replica.take_events().into_iter().map(|event| self.flaws.damage_event(event)).collect()
     }
 
     /// Returns up to `len_max` events that a watcher has missed. None: some are no longer kept.
@@ -384,8 +390,9 @@ impl Core {
     }
 
     /// Takes one message in. `via`: the node that relayed it.
-    pub fn handle(&mut self, from: NodeId, via: Option<NodeId>, message: Message, now: Now, effects: &mut Effects) {
-        if !self.believes(from, &message) {
+    pub fn handle(&mut self, from: NodeId, via: Option<NodeId>, mut message: Message, now: Now, effects: &mut Effects) {
+        let flaws = self.flaws;
+        if !self.believes(from, &message) || !flaws.damage_message(from, via, &mut message, self.sync(now)) {
             return;
         }
         self.contacts.meet(from);
@@ -597,7 +604,6 @@ impl Core {
             let former = self.replica.map.timers.hidden_ttl(run);
             let hidden = match self.contacts.is_present(run) {
                 true => None,
-                false if self.flaws.has(LeaseFlaw::HidesWithContact) => Some(u64::MAX),
                 false => {
                     // A timer whose ttl is shorter than this silence has run out.
                     let silence_ms = self.contacts.silence_ms(run, now).map(|ms| ms.max(0) as u64);

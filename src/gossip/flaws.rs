@@ -1,18 +1,25 @@
 //! Planted flaws: mistakes that the simulation and the referee have to find.
 //!
-//! All are listed here. Where the `ap` registry could make one of them, it looks at its switch.
+//! The protocol knows none of them. The core passes messages, its state and its answers through the
+//! functions here, which damage them.
 
+use crate::model::event::{Change, ChangeSet};
 use crate::model::ident::NodeId;
+use crate::model::lease::KeepAliveReply;
 
+use super::conflicts::UndecidedNames;
+use super::contacts::Contact;
+use super::crdt::operation::{Operation, RemoveReason, TimerEnd};
+use super::crdt::version_vector::VersionVector;
 use super::crdt::visibility::TieBreak;
+use super::message::{Message, OperationsPage};
+use super::sync::SyncHandler;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct GossipFlaws {
-    /// No loser of a conflict is withdrawn: each node goes on showing the owner that it heard of
-    /// first.
+    /// No loser of a conflict is withdrawn: each node shows the owner that it heard of first.
     pub never_resolve: bool,
-    /// A state transfer ignores version vectors, so that removed names return. Every difference
-    /// ends in a state transfer.
+    /// A node that catches up keeps what its peer has removed, like a union without versions.
     pub transfer_without_version: bool,
     /// A conflict that cannot be decided at once is not looked at again.
     pub forget_undecided: bool,
@@ -42,15 +49,75 @@ pub enum LeaseFlaw {
     RestartRevives,
     /// A peer counts as reachable before this node has caught up with it.
     CountsOnContact,
-    /// Operations are sent over direct connections only.
+    /// Relayed messages are dropped.
     GoesStraight,
     /// Entries without a lease stay for ever when their home was removed from the cluster.
     KeepsRetired,
 }
 
 impl GossipFlaws {
-    pub fn has(&self, flaw: LeaseFlaw) -> bool {
-        self.leases == Some(flaw)
+    /// Damages a message that has arrived. Returns whether it is to be handled.
+    pub fn damage_message(&self, from: NodeId, via: Option<NodeId>, message: &mut Message, sync: SyncHandler) -> bool {
+        match (&mut *message, sync.exchange.pull_id().filter(|_| self.mix_pages)) {
+            (Message::State(page), Some(id)) => (page.id, page.delta.receiver) = (id, VersionVector::default()),
+            (Message::Operations(page), Some(id)) => page.id = id,
+            _ => {}
+        }
+        let is_catching_up = matches!(message, Message::Operations(_)) || !sync.contacts.is_reachable(from);
+        let keeps_removed = self.transfer_without_version && is_catching_up;
+        let ends_all = self.leases == Some(LeaseFlaw::ExpiryEndsAll);
+        if let Message::Push { operations } | Message::Operations(OperationsPage { operations, .. }) = message {
+            operations.iter_mut().for_each(|operation| match operation {
+                Operation::Remove { grants, reason: RemoveReason::Given, .. } if keeps_removed => grants.clear(),
+                Operation::EndTimers { timers, reason: TimerEnd::Expired { others }, .. } if ends_all => {
+                    timers.extend(others.iter().map(|timer| timer.id));
+                }
+                _ => {}
+            });
+        }
+        via.is_none() || self.leases != Some(LeaseFlaw::GoesStraight)
+    }
+
+    /// Damages the state of a node, before and after it resolves conflicts.
+    pub fn damage_state(&self, SyncHandler { replica, contacts, now, .. }: SyncHandler, names: &mut UndecidedNames) {
+        let map = &mut replica.map;
+        if self.never_resolve {
+            map.grants.take_contested(usize::MAX);
+        }
+        if self.forget_undecided {
+            *names = UndecidedNames::default();
+        }
+        if self.forget_records {
+            map.records = Default::default();
+        }
+        let Some(flaw) = self.leases else { return };
+        let absent = map.timers.runs().filter(|run| !contacts.is_present(*run)).collect::<Vec<_>>().into_iter();
+        match flaw {
+            LeaseFlaw::CollectsAtOnce => {
+                let grants = map.grants.orphaned().keys().flat_map(|lease| map.grants.bound_to(lease));
+                let grants = grants.map(|grant| grant.id).collect::<Vec<_>>();
+                replica.remove_all(&grants, &RemoveReason::LeaseEnded, now);
+            }
+            LeaseFlaw::HidesWithContact => absent.for_each(|run| _ = map.hide_timers(run, Some(u64::MAX))),
+            LeaseFlaw::RestartRevives => {
+                absent.filter(|run| run.node == replica.run.node).for_each(|run| contacts.has_spoken(run, now));
+            }
+            LeaseFlaw::CountsOnContact => {
+                let returning = contacts.peers.values_mut().filter(|peer| peer.contact == Contact::Returning);
+                returning.for_each(|peer| peer.contact = Contact::Reachable);
+            }
+            LeaseFlaw::KeepsRetired => contacts.removed.clear(),
+            LeaseFlaw::ExpiryEndsAll | LeaseFlaw::GoesStraight => {}
+        }
+    }
+
+    pub fn damage_reply(&self, reply: KeepAliveReply) -> KeepAliveReply {
+        if self.mute_losers { KeepAliveReply { lost: Vec::new(), ..reply } } else { reply }
+    }
+
+    pub fn damage_event(&self, mut event: ChangeSet) -> ChangeSet {
+        event.changes.retain(|change| !(self.forget_records && matches!(change, Change::Conflict { .. })));
+        event
     }
 
     /// Returns how this node picks one of several owners.

@@ -12,7 +12,6 @@ use super::contacts::PeerContacts;
 use super::crdt::operation::{Operation, RemoveReason};
 use super::crdt::version_vector::{CLOSED_RUNS_MAX, OpId, VersionVector};
 use super::effects::{Effect, Effects};
-use super::flaws::{GossipFlaws, LeaseFlaw};
 use super::message::SideId;
 use super::replica::{REMOVE_LEN_MAX, Replica};
 
@@ -66,29 +65,21 @@ impl Round {
 }
 
 impl GarbageCollector {
-    pub fn tick(
-        &mut self,
-        replica: &mut Replica,
-        contacts: &PeerContacts,
-        flaws: GossipFlaws,
-        now: Now,
-        effects: &mut Effects,
-    ) {
-        let is_hasty = flaws.has(LeaseFlaw::CollectsAtOnce);
-        let is_whole = contacts.members().all(|(node, _)| !contacts.is_away(node)) || is_hasty;
+    pub fn tick(&mut self, replica: &mut Replica, contacts: &PeerContacts, now: Now, effects: &mut Effects) {
+        let is_whole = contacts.members().all(|(node, _)| !contacts.is_away(node));
         let side = if is_whole { None } else { contacts.reported_sides() };
         let lacks_reports = !is_whole && side.is_none();
         if lacks_reports || side.as_ref() != self.side.as_ref().map(|(side, _)| side) {
             (self.side, self.leases) = (side.map(|side| (side, replica.own_number())), None);
         }
-        if self.leases.as_mut().is_some_and(|(round, _)| round.is_complete(replica, contacts, now) || is_hasty) {
+        if self.leases.as_mut().is_some_and(|(round, _)| round.is_complete(replica, contacts, now)) {
             self.remove_entries(replica, contacts, now, effects);
         }
         if now.ms < self.next_ms {
             return;
         }
         self.next_ms = now.ms + PERIOD_MS;
-        if !flaws.has(LeaseFlaw::KeepsRetired) && remove_for_removed_nodes(replica, contacts, now) {
+        if remove_for_removed_nodes(replica, contacts, now) {
             self.next_ms = now.ms;
         }
         if self.leases.is_none() && !lacks_reports {

@@ -22,7 +22,6 @@ use super::crdt::lease_timers::LeaseTimer;
 use super::crdt::operation::{Operation, RemoveReason, TimerEnd};
 use super::crdt::version_vector::{OpId, Run};
 use super::effects::{Effects, Executed};
-use super::flaws::{GossipFlaws, LeaseFlaw};
 use super::message::Message;
 use super::replica::{REMOVE_LEN_MAX, Replica};
 
@@ -166,7 +165,6 @@ pub struct LeaseHandler<'a> {
     pub replica: &'a mut Replica,
     pub contacts: &'a mut PeerContacts,
     pub own: &'a mut OwnLeases,
-    pub flaws: GossipFlaws,
     pub now: Now,
 }
 
@@ -212,10 +210,7 @@ impl LeaseHandler<'_> {
         for loser in losers.filter(|loser| seen.contains(loser)).collect::<Vec<_>>() {
             self.replica.acknowledge(loser, self.now);
         }
-        let lost = match self.flaws.mute_losers {
-            true => Vec::new(),
-            false => self.replica.map.records.lost(lease).map(|record| record.shown()).collect(),
-        };
+        let lost = self.replica.map.records.lost(lease).map(|record| record.shown()).collect();
         Ok(KeepAliveReply { expires_in_ms: ttl_ms, lost, moved: now_ms < moved_until_ms })
     }
 
@@ -256,13 +251,8 @@ impl LeaseHandler<'_> {
 
     /// Ends some of this node's timers whose time has run out. Returns whether there may be more.
     pub fn expire(&mut self) -> bool {
-        let mut expired = self.own.take_expired(self.now.ms.saturating_sub(EXTRA_MS));
+        let expired = self.own.take_expired(self.now.ms.saturating_sub(EXTRA_MS));
         let may_have_more = expired.len() == END_LEN_MAX;
-        if self.flaws.has(LeaseFlaw::ExpiryEndsAll) {
-            let timers = &self.replica.map.timers;
-            let leases = expired.iter().filter_map(|id| timers.get(*id)).map(|timer| &timer.lease);
-            expired = leases.flat_map(|lease| timers.of(lease)).map(|timer| timer.id).collect();
-        }
         self.end_timers(expired);
         may_have_more
     }
@@ -278,7 +268,6 @@ impl LeaseHandler<'_> {
             for timer in self.replica.map.timers.of_run(run).take(END_LEN_MAX).cloned().collect::<Vec<_>>() {
                 // The peer that sent the timer will say when that process was last heard of.
                 let Some(silence_ms) = self.contacts.silence_ms(run, self.now) else { continue };
-                let silence_ms = if self.flaws.has(LeaseFlaw::RestartRevives) { 0 } else { silence_ms };
                 let until_ms = (self.now.ms + timer.ttl_ms).saturating_sub_signed(silence_ms);
                 if until_ms > self.now.ms {
                     self.run_timer(&timer, until_ms, self.now.ms);

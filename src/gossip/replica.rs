@@ -142,13 +142,10 @@ impl Replica {
         self.early.take(id);
     }
 
-    /// Merges a page of a peer's state. `without_version` plants a flaw.
-    pub fn merge_page(&mut self, page: MapDelta, without_version: bool) {
+    /// Merges a page of a peer's state.
+    pub fn merge_page(&mut self, page: MapDelta) {
         self.push_view_events();
-        match without_version {
-            true => self.map.merge_without_version(page),
-            false => self.map.merge_page(page),
-        }
+        self.map.merge_page(page);
         self.push_merge_events();
     }
 

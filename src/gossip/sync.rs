@@ -15,7 +15,6 @@ use super::crdt::operation::Operation;
 use super::crdt::state::MapDelta;
 use super::crdt::version_vector::{OpId, VersionVector};
 use super::effects::{Effect, Effects};
-use super::flaws::GossipFlaws;
 use super::message::{BATCH_BYTES_MAX, Message, OperationsPage, PullPart, StatePage};
 use super::replica::Replica;
 
@@ -49,6 +48,10 @@ pub struct Exchange {
 impl Exchange {
     pub fn new(page_bytes: usize) -> Self {
         Self { page_bytes, ..Self::default() }
+    }
+
+    pub fn pull_id(&self) -> Option<u64> {
+        self.pull.as_ref().map(|pull| pull.id)
     }
 
     /// Returns whether a state is being merged.
@@ -108,7 +111,6 @@ pub struct SyncHandler<'a> {
     pub replica: &'a mut Replica,
     pub contacts: &'a mut PeerContacts,
     pub exchange: &'a mut Exchange,
-    pub flaws: GossipFlaws,
     pub now: Now,
 }
 
@@ -146,12 +148,10 @@ impl SyncHandler<'_> {
 
     /// Goes on after what a peer has confirmed, or leaves a long backlog to it.
     pub fn resume_pushes(&mut self, node: NodeId, effects: &mut Effects) {
-        // The flaw is one of state transfers: with it every backlog ends in one.
-        let backlog_max = if self.flaws.transfer_without_version { 0 } else { RESUME_MAX };
         let (run, last) = (self.replica.run, self.replica.own_number());
         if let Some(peer) = self.contacts.peers.get_mut(&node) {
             let confirmed = peer.applied.get(run);
-            peer.pushed = if last.saturating_sub(confirmed) > backlog_max { last } else { confirmed };
+            peer.pushed = if last.saturating_sub(confirmed) > RESUME_MAX { last } else { confirmed };
             peer.push_due_ms = None;
             self.push_to(node, effects);
         }
@@ -326,7 +326,7 @@ impl SyncHandler<'_> {
     /// Takes out the pull that an answer belongs to. Drops it if the peer has less than at its last
     /// page: it was restarted, and what it lacks would count as applied here.
     fn take_pull(&mut self, from: NodeId, id: u64, theirs: &VersionVector) -> Option<Pull> {
-        let is_answered = |pull: &Pull| pull.from == from && (pull.id == id || self.flaws.mix_pages);
+        let is_answered = |pull: &Pull| pull.from == from && pull.id == id;
         let pull = self.exchange.pull.take_if(|pull| is_answered(pull) && !pull.is_merging())?;
         let last = pull.state.as_ref().and_then(|state| state.pages.back());
         last.is_none_or(|page| theirs.covers_all(&page.version)).then_some(pull)
@@ -341,7 +341,6 @@ impl SyncHandler<'_> {
             PullPart::After(key) => (None, Some(key)),
         };
         let heartbeats = if after.is_none() { self.contacts.heartbeats(self.now) } else { Vec::new() };
-        let lacking = lacking.filter(|_| !self.flaws.transfer_without_version);
         let operations = lacking.and_then(|lacking| log.missing(version, lacking, self.exchange.page_bytes));
         let message = match operations {
             Some((operations, all)) => {
@@ -351,7 +350,6 @@ impl SyncHandler<'_> {
             // Half of a merge has removed grants by operations that the vector does not cover yet.
             None if self.exchange.is_merging() => return,
             None => {
-                let receiver = if self.flaws.transfer_without_version { VersionVector::default() } else { receiver };
                 let delta = Box::new(self.replica.map.page_for(&receiver, after, self.exchange.page_bytes));
                 Message::State(StatePage { id, delta, heartbeats, hlc })
             }
@@ -401,7 +399,7 @@ impl SyncHandler<'_> {
         self.replica.clock.observe(hlc, self.now);
         let Some(mut pull) = self.take_pull(from, id, &delta.version) else { return PullProgress::Stale };
         // What the page leaves out as known would look removed to a node that does not know it.
-        let is_for_me = self.replica.map.version.covers_all(&delta.receiver) || self.flaws.mix_pages;
+        let is_for_me = self.replica.map.version.covers_all(&delta.receiver);
         if !is_for_me || pull.state.as_ref().is_some_and(|state| state.pages.len() >= PAGES_MAX) {
             tracing::warn!(peer = from, "a state that was made for somebody else, or has no end, was dropped");
             return PullProgress::Some;
@@ -416,21 +414,11 @@ impl SyncHandler<'_> {
         }
         let Some(state) = &mut pull.state else { return PullProgress::Some };
         // New operations are fetched between the pages: the peer may not keep them until the end.
-        let is_current = state.covered.covers_all(&delta.version) || self.flaws.transfer_without_version;
+        let is_current = state.covered.covers_all(&delta.version);
         let upto = delta.upto.clone().filter(|_| is_current);
         state.pages.push_back(*delta);
-        match upto {
-            Some(key) => self.ask_for(pull, PullPart::After(key), effects),
-            // The flaw ignores versions: with it there are no operations since.
-            None if self.flaws.transfer_without_version => {
-                state.is_complete = true;
-                self.exchange.pull = Some(pull);
-            }
-            None => {
-                let since = PullPart::Since(state.covered.clone());
-                self.ask_for(pull, since, effects);
-            }
-        }
+        let part = upto.map_or_else(|| PullPart::Since(state.covered.clone()), PullPart::After);
+        self.ask_for(pull, part, effects);
         PullProgress::Some
     }
 
@@ -439,7 +427,7 @@ impl SyncHandler<'_> {
         let pull = self.exchange.pull.as_mut().filter(|pull| pull.is_merging())?;
         let (from, state) = (pull.from, pull.state.as_mut()?);
         if let Some(page) = state.pages.pop_front() {
-            self.replica.merge_page(page, self.flaws.transfer_without_version);
+            self.replica.merge_page(page);
             if !state.pages.is_empty() {
                 return Some((from, PullProgress::Some));
             }

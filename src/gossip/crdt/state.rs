@@ -286,20 +286,4 @@ impl ReplicatedMap {
         self.early_metas.retain(|id, _| !version.covers(*id) && !removes.contains(id));
         self.records.early_acks.retain(|_, ack| !version.covers(ack.record));
     }
-
-    /// Plants a flaw: takes everything that the other node has and this one lacks for new, and
-    /// nothing for removed there.
-    pub fn merge_without_version(&mut self, page: MapDelta) {
-        let MapDelta { version, fresh, timers, records, early_acks, .. } = page;
-        timers.into_iter().for_each(|timer| self.add_timer(timer));
-        for (grant, change) in fresh.into_iter().filter(|(grant, _)| version.covers(grant.id)) {
-            if self.grants.get(grant.id).is_none() {
-                self.add_grant(grant, change);
-            } else if let Some(change) = change {
-                self.grants.set_meta(grant.id, change);
-            }
-        }
-        self.records.merge(records, early_acks, &VersionVector::default());
-        self.grants.changes += 1;
-    }
 }

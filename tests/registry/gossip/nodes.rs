@@ -390,10 +390,12 @@ async fn planted_flaws_show_after_a_partition_of_whole_nodes() {
     forgetful.execute(1, unregister("gone", None), 1).await;
     granted(stubborn.register(1, "x", "left").await);
     granted(stubborn.register(3, "x", "right").await);
-    tokio::time::sleep(Duration::from_secs(3)).await;
+    forgetful.wait("given up", |cluster| async { cluster.all_down(2, &[1]) }).await;
     forgetful.heal();
     stubborn.heal();
-    forgetful.wait("the removed name returns", |cluster| cluster.all_say("gone", Some("o"))).await;
+    granted(forgetful.register(1, "later", "o").await);
+    forgetful.wait("all have caught up", |cluster| cluster.all_say("later", Some("o"))).await;
+    assert_eq!(forgetful.owner(2, "gone").await.as_deref(), Some("o"), "the removal had no effect there");
     tokio::time::sleep(Duration::from_secs(2)).await;
     assert_eq!(stubborn.owner(1, "x").await.as_deref(), Some("left"));
     assert_eq!(stubborn.owner(2, "x").await.as_deref(), Some("right"));
