@@ -2,7 +2,7 @@
 //! long, so no step may take more than 50 ms.
 //!
 //! Two cores without a network between them: one fills up, the other takes over its state, gives it
-//! up, and hears it again.
+//! up, and hears it again. Both make events for watchers.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
@@ -51,7 +51,9 @@ fn core(node: NodeId, now: Now) -> Core {
         seed: 1,
         flaws: GossipFlaws::default(),
     };
-    Core::new(config, HybridClock::default(), now)
+    let mut core = Core::new(config, HybridClock::default(), now);
+    core.start_events();
+    core
 }
 
 impl Pair {
@@ -64,6 +66,7 @@ impl Pair {
         let core = &mut self.nodes[node as usize - 1];
         let began = Instant::now();
         let result = core.step(now, &mut effects, work);
+        core.take_events();
         self.longest = self.longest.max(began.elapsed());
         self.steps += 1;
         for effect in effects {
@@ -175,5 +178,11 @@ fn main() {
         (0..names).for_each(|number| pair.register(1, number, Some(lease.clone())));
         pair.run(5_000);
         pair.report(&format!("one lease with {names} names runs out"));
+    }
+    for names in [9_000, 100_000] {
+        let (before, lease) = (pair.nodes[0].version().clone(), pair.lease(60_000));
+        (0..names).for_each(|number| pair.register(1, NAMES + names + number, Some(lease.clone())));
+        pair.step(1, |core, _, _| core.missed(&before, 256));
+        pair.report(&format!("a watcher has missed a lease with {names} names"));
     }
 }

@@ -157,7 +157,7 @@ impl PeerContacts {
     }
 
     pub fn are_all_reachable(&self) -> bool {
-        self.peers.values().all(|peer| !peer.is_member || peer.contact == Contact::Reachable)
+        self.members().all(|(_, peer)| peer.contact == Contact::Reachable)
     }
 
     pub fn is_away(&self, node: NodeId) -> bool {

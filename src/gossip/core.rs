@@ -193,7 +193,7 @@ impl Core {
         SyncHandler { replica: &mut self.replica, contacts: &mut self.contacts, exchange: &mut self.exchange, now }
     }
 
-    fn lease_handler(&mut self, now: Now) -> LeaseHandler<'_> {
+    pub fn lease_handler(&mut self, now: Now) -> LeaseHandler<'_> {
         LeaseHandler { replica: &mut self.replica, contacts: &mut self.contacts, own: &mut self.leases, now }
     }
 }

@@ -81,15 +81,6 @@ pub fn of_operation(
     events
 }
 
-/// Returns the entries that an operation's lease timers let this node show. A watcher may have
-/// heard of an entry before its lease's timer had reached that node: then it was reported as
-/// hidden.
-pub fn shown_by_timers(map: &ReplicatedMap, operation: &Operation) -> Vec<Change> {
-    let grants = operation.timers().iter().flat_map(|timer| map.grants.bound_to(&timer.lease));
-    let shown = grants.filter_map(|grant| map.grants.entry(&grant.holder));
-    shown.map(|entry| Change::Shown { entry }).collect()
-}
-
 /// Returns what a merge, or a change of this node's view, has changed.
 pub fn of_merge(map: &ReplicatedMap, changes: &[GrantChange]) -> Vec<Change> {
     let mut events = Vec::new();

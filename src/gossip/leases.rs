@@ -306,10 +306,7 @@ impl LeaseHandler<'_> {
                 let outcome = Outcome::LeaseHeld { lease: lease.clone(), ttl_ms };
                 return Executed { outcome, operation: Some(timer.id) };
             }
-            // Entries of an earlier lease under this id may still wait to be removed: the new lease
-            // must not bring them back.
-            let former = self.replica.map.grants.bound_to(lease).map(|grant| grant.id).collect::<Vec<_>>();
-            self.replica.remove_all(&former, &RemoveReason::LeaseEnded, self.now);
+            while self.remove_former_entries(lease) {}
         }
         let stamp = self.replica.next_stamp(self.now);
         let id = stamp.id;
@@ -319,6 +316,16 @@ impl LeaseHandler<'_> {
         let timer = LeaseTimer { id, hlc, lease: lease.clone(), ttl_ms, credential, origin: stamp };
         self.start_timer(timer, self.now.ms + ttl_ms, self.now.ms);
         Executed { outcome: Outcome::LeaseCreated { lease, ttl_ms }, operation: Some(id) }
+    }
+
+    /// Removes some entries of an ended lease whose id is to be used again: the new lease must not
+    /// bring them back. Returns whether there may be more.
+    pub fn remove_former_entries(&mut self, lease: &LeaseId) -> bool {
+        let is_free = OpId::parse(lease.as_str()).is_none() && self.replica.map.timers.of(lease).is_empty();
+        let former = self.replica.map.grants.bound_to(lease).take(if is_free { REMOVE_LEN_MAX } else { 0 });
+        let former = former.map(|grant| grant.id).collect::<Vec<_>>();
+        self.replica.remove_all(&former, &RemoveReason::LeaseEnded, self.now);
+        former.len() == REMOVE_LEN_MAX
     }
 
     /// Ends a lease with all entries that are known to be bound to it.

@@ -52,6 +52,15 @@ impl Registry for GossipRegistry {
 
     async fn execute(&self, action: Action, call: &CommandOptions) -> Result<Reply<Outcome>, CommandFailure> {
         self.await_leases(action.lease_bound_to(), call.deadline, |leases, lease| leases.is_decided(lease)).await;
+        // In slices, so that other callers get the lock in between.
+        while let Action::CreateLease { lease: Some(lease), .. } = &action
+            && self.command(|core, now| core.lease_handler(now).remove_former_entries(lease))?
+        {
+            tokio::time::sleep(Duration::from_millis(1)).await;
+            if Instant::now() + MARGIN >= call.deadline {
+                return Err(CommandFailure::NotApplied(FailureReason::Timeout));
+            }
+        }
         let (operation, time, mut reply) = self.command(|core, now| {
             let Executed { outcome, operation } = core.execute(call.by.as_ref(), &action, now);
             (operation, core.last_stamp(), self.reply(core, now, outcome))

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::model::event::{Change, ChangeSet};
-use crate::model::ident::{Revision, Token};
+use crate::model::ident::{LeaseId, Revision, Token};
 
 use super::clock::{HybridClock, Now};
 use super::crdt::change_log::GrantChange;
@@ -22,6 +22,8 @@ pub const REMOVE_LEN_MAX: usize = 500;
 /// Changes of one event that no single operation made, at most: a state transfer can bring any
 /// number.
 const CHANGES_MAX: usize = 100;
+/// Changes in one slice of missed events, about. A longer lease costs the watcher a resync.
+const MISSED_CHANGES_MAX: usize = 10_000;
 
 pub struct Replica {
     /// This process's run.
@@ -235,7 +237,7 @@ impl Replica {
     }
 
     /// Returns up to `len_max` events that a watcher with this version vector has missed. None:
-    /// some of the operations are no longer kept.
+    /// some of the operations are no longer kept, or they concern too many entries.
     pub fn missed(&self, version: &VersionVector, len_max: usize) -> Option<MissedEvents> {
         let (operations, all) = self.log.since(&self.map.version, version, len_max)?;
         let mut missed = MissedEvents { events: Vec::new(), version: version.clone(), all };
@@ -246,7 +248,11 @@ impl Replica {
             let ended = logged.changes().iter().flat_map(GrantChange::ended);
             last_end.extend(ended.filter(|id| self.did_end(&logged.operation, *id)).map(|grant| (grant, at)));
         }
+        let mut work = 0;
         for (at, logged) in operations.into_iter().enumerate() {
+            if work >= MISSED_CHANGES_MAX {
+                return Some(MissedEvents { all: false, ..missed });
+            }
             let LoggedOperation { operation, .. } = logged;
             missed.version.raise(operation.id().run, operation.id().number);
             let is_lost = |id: &OpId| self.map.version.covers(*id) && self.log.get(*id).is_none();
@@ -260,7 +266,11 @@ impl Replica {
                 _ => None,
             };
             let mut changes = events::of_operation(&self.map, operation, logged.changes(), find_late);
-            changes.extend(events::shown_by_timers(&self.map, operation));
+            // An entry that came before its lease's timer may have been reported as hidden.
+            let bound = self.bound_to(operation.timers().iter().map(|timer| &timer.lease))?;
+            work += changes.len() + bound.len();
+            let shown = bound.iter().filter_map(|held| self.map.grants.entry(&held.grant.holder));
+            changes.extend(shown.map(|entry| Change::Shown { entry }));
             // The end of this grant may have been reported before the grant: at another node, or
             // here by an operation with an earlier stamp, made by somebody who knew nothing but the
             // grant's token.
@@ -277,7 +287,7 @@ impl Replica {
             }
         }
         if missed.all {
-            missed.events.extend(self.ended_with_leases());
+            missed.events.extend(self.ended_with_leases()?);
         }
         Some(missed)
     }
@@ -285,17 +295,16 @@ impl Replica {
     /// Returns the ends of entries whose lease has ended and that are yet to be removed. A watcher
     /// from another node may think that they are there: of a lease's two last timers, the one that
     /// ended last here may have ended first there. Their removal will make no event.
-    fn ended_with_leases(&self) -> Vec<ChangeSet> {
-        let grants = &self.map.grants;
-        let bound = grants.orphaned().keys().flat_map(|lease| grants.bound_to(lease));
-        let held = bound.filter_map(|grant| grants.current(grant.id));
-        let ended =
-            held.map(|held| events::end(&self.map, held, events::reason_of(&self.map, held))).collect::<Vec<_>>();
-        let revision = self.map.revision();
-        ended
-            .chunks(CHANGES_MAX)
-            .map(|ended| ChangeSet { revision: revision.clone(), changes: ended.to_vec() })
-            .collect()
+    fn ended_with_leases(&self) -> Option<Vec<ChangeSet>> {
+        let end = |held: &&CurrentGrant| events::end(&self.map, held, events::reason_of(&self.map, held));
+        let event = |held: &[_]| ChangeSet { revision: self.map.revision(), changes: held.iter().map(end).collect() };
+        Some(self.bound_to(self.map.grants.orphaned().keys())?.chunks(CHANGES_MAX).map(event).collect())
+    }
+
+    /// Returns the grants of these leases. None: they are too many to report under the lock.
+    fn bound_to<'a>(&'a self, leases: impl Iterator<Item = &'a LeaseId>) -> Option<Vec<&'a CurrentGrant>> {
+        let bound = leases.flat_map(|lease| self.map.grants.bound_after(lease, None));
+        Some(bound.take(MISSED_CHANGES_MAX).collect::<Vec<_>>()).filter(|bound| bound.len() < MISSED_CHANGES_MAX)
     }
 
     /// Tells whether an operation that came before a grant meant that grant: a made-up token names

@@ -147,7 +147,7 @@ async fn run_detector(
                 Some((_, _, payload)) => detector.receive(&payload, runtime.now().ms, &mut events),
                 None => return,
             },
-            () = sleep(pause) => detector.tick(runtime.now().ms, &mut events),
+            () = sleep(pause) => {}
             Some(order) = orders.recv() => match order {
                 MembershipOrder::SetMembers { members, removed } => {
                     let ids = members.keys().copied().collect();
@@ -165,6 +165,10 @@ async fn run_detector(
                     is_leaving = true;
                 }
             }
+        }
+        // Also after a datagram: a flood of them must not put the probes off.
+        if !is_leaving && detector.next_due_ms() <= runtime.now().ms {
+            detector.tick(runtime.now().ms, &mut events);
         }
         // Before the core learns of a change: whoever sees a peer reachable sees it alive too.
         *runtime.peer_states.lock().expect("no panic while held") = detector.states();

@@ -204,7 +204,7 @@ pub enum Flaw {
     MuteLosers,
     /// `ap` never withdraws the loser of a conflict.
     NeverResolve,
-    /// `ap` takes over a peer's state with entries that it has seen removed.
+    /// `ap` keeps the entries that a peer has removed, when it catches up.
     ForgetContext,
     /// `ap` withdraws the loser of a conflict without a record of it.
     ForgetRecords,

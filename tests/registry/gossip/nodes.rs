@@ -497,3 +497,24 @@ async fn the_time_in_which_the_machine_was_suspended_counts() {
     cluster.clock.suspended_ms.store(61_000, Ordering::Relaxed);
     cluster.wait("the lease ends", |cluster| async { cluster.nodes[&1].gossip.status().leases == 0 }).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_id_of_a_long_lease_is_freed_in_slices() {
+    let cluster = Cluster::start(2, GossipFlaws::default()).await;
+    let lease = Some("long".parse().unwrap());
+    let create = Action::CreateLease { lease: lease.clone(), ttl_ms: 3_000, credential: None };
+    cluster.execute(1, create.clone(), 2).await;
+    // No garbage is collected while a node is away that knows the lease.
+    cluster.cut(&[&[1], &[2]]);
+    let join = |at| {
+        let (group, member) = ("g".parse().unwrap(), format!("m{at}").parse().unwrap());
+        Action::Join { group, member, meta: "{}".parse().unwrap(), lease: lease.clone() }
+    };
+    let gossip = &cluster.nodes[&1].gossip;
+    gossip.registry.batch((0..2_000).map(join).collect(), &CommandOptions::new(soon())).await.unwrap();
+    cluster.wait("the lease ends", |_| async { gossip.status().members == 0 }).await;
+    let hurried = gossip.registry.execute(create.clone(), &CommandOptions::new(Instant::now())).await;
+    assert!(matches!(hurried, Err(quorate::registry::CommandFailure::NotApplied(_))), "{hurried:?}");
+    assert!(matches!(cluster.execute(1, create, 1).await.value, Outcome::LeaseCreated { .. }));
+    assert_eq!(gossip.status().members, 0, "no former entry comes back");
+}

@@ -496,3 +496,13 @@ fn a_withdrawal_without_a_record_is_found_out() {
     assert_eq!(losers_told(GossipFlaws::default()).len(), 1);
     assert!(losers_told(GossipFlaws { forget_records: true, ..GossipFlaws::default() }).is_empty());
 }
+
+#[test]
+fn a_watcher_that_has_missed_a_very_long_lease_reads_the_state_again() {
+    let mut world = World::new(1, 1, Weather { kept_operations: 100_000, ..Weather::default() });
+    let lease = world.lease(1, 60_000);
+    for at in 0..12_000 {
+        granted(world.register_with(1, &format!("n{at}"), "o", &lease));
+    }
+    assert!(world.nodes[&1].missed(&VersionVector::default(), 1).is_none());
+}
