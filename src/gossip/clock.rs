@@ -55,8 +55,7 @@ impl HybridClock {
         self.set(self.last.max(stamp.min(TIME_MAX)), now);
     }
 
-    /// Sets the clock to this time, or to a later one if it is ahead of the wall clock and more
-    /// time has passed.
+    /// Advances the clock to this time, or by the time that has passed if that is more.
     fn set(&mut self, stamp: u64, now: Now) -> u64 {
         let steady_ms = (self.last >> COUNTER_BITS) + now.ms.saturating_sub(self.at_ms);
         let is_ahead = steady_ms > now.wall_ms.saturating_add(ROUNDING_MS);

@@ -37,8 +37,7 @@ impl UndecidedNames {
         self.resolve(names, replica, contacts, now);
     }
 
-    /// Looks again at names that were undecided: what was missing may have come without any sign of
-    /// it.
+    /// Retries undecided names: a change of contact can decide one without changing it.
     pub fn resolve_some(&mut self, replica: &mut Replica, contacts: &PeerContacts, now: Now) {
         let start = self.last.as_ref().map_or(Unbounded, Excluded);
         let names = self.names.range::<Name, _>((start, Unbounded)).take(LOOK_LEN_MAX).cloned().collect::<Vec<_>>();

@@ -14,8 +14,7 @@ use super::message::Channel;
 use super::runtime::GossipRuntime;
 use super::send_queue::QueuedFrame;
 
-/// A lost first packet would be sent again only after a second. Doubled each time, for slow
-/// networks.
+/// TCP repeats a lost SYN only after a second. Doubled each time, for slow networks.
 const DIAL_TIMEOUT: Duration = Duration::from_millis(500);
 const DIAL_TIMEOUT_MAX: Duration = Duration::from_secs(4);
 const REDIAL_FIRST: Duration = Duration::from_millis(50);

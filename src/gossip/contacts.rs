@@ -24,13 +24,11 @@ const PEERS_MAX: usize = 10_000;
 /// Nodes that are asked at once to relay a message.
 const HELPERS_MAX: usize = 3;
 
-/// Two heartbeats fit into the second by which a lease outlives the last one: so none ends too
-/// early.
+/// Half of [`SILENCE_MS`], so that one lost heartbeat ends no lease early.
 const HEARTBEAT_PERIOD_MS: u64 = 500;
 /// How much longer than its ttl a lease counts whose node is not heard any more.
 const SILENCE_MS: i64 = 1_000;
-/// Heartbeats of others that one message passes on, at most. Of more, each message takes another
-/// part.
+/// Heartbeats in one message, at most. If there are more, a random part is sent.
 const HEARTBEATS_MAX: usize = 64;
 /// Processes whose heartbeats are remembered, at most.
 const HEARD_MAX: usize = 100_000;

@@ -37,8 +37,7 @@ use super::sync::{Exchange, PullProgress, SyncHandler};
 use super::validate::is_possible;
 use super::watch_cursor;
 
-/// A new process serves without the state of its peers once none of them has sent any of it for
-/// this long.
+/// A new process stops waiting for its peers' state after this long without progress.
 const START_TIMEOUT_MS: u64 = 2_000;
 /// A peer that sends without end must not keep this process from serving.
 const START_TIMEOUT_MS_MAX: u64 = 600_000;
@@ -200,8 +199,7 @@ impl Core {
 
 /// What callers want.
 impl Core {
-    /// Carries out a command of a caller with this credential. None: of somebody who may do
-    /// everything.
+    /// Carries out a command. `by` is the caller's credential; none for an admin.
     pub fn execute(&mut self, by: Option<&CredentialName>, action: &Action, now: Now) -> Executed {
         CommandHandler { leases: self.lease_handler(now) }.execute(by, action)
     }
@@ -380,8 +378,7 @@ impl Core {
         match relay {
             None => self.handle(peer, None, message, now, effects),
             Some(Relay { from, to }) if to == self.run().node => self.handle(from, Some(peer), message, now, effects),
-            // One hop, never two, and only for the peer itself: nobody speaks in another node's
-            // name.
+            // Only one hop, and only for the peer itself: it must not speak for another node.
             Some(Relay { from, to }) if from == peer && self.contacts.live_peers().contains(&to) => {
                 effects.push(Effect::Send { to, relay, message });
             }
@@ -527,8 +524,7 @@ impl Core {
         }
     }
 
-    /// The peer has dialled this node. That tells which process it is now, where this node cannot
-    /// dial it.
+    /// Notes the run of a peer that has dialled this node, in case this node cannot dial it.
     pub fn dialled_by(&mut self, node: NodeId, run: u64) {
         if let Some(peer) = self.contacts.peers.get_mut(&node).filter(|peer| !peer.is_linked) {
             peer.set_run(run);
@@ -540,8 +536,7 @@ impl Core {
         self.was_asked(node);
     }
 
-    /// Makes these the members of the cluster, this node perhaps among them. Nothing waits any more
-    /// for nodes that were removed.
+    /// Sets the members of the cluster. Nothing waits for removed nodes any more.
     pub fn set_members(
         &mut self,
         members: &BTreeSet<NodeId>,

@@ -29,11 +29,18 @@ pub struct GarbageCollector {
     next_ms: u64,
     /// Leases without a timer.
     leases: Option<(Round, BTreeSet<LeaseId>)>,
-    /// Ended runs, and their operations that this node waits for.
-    runs: Option<(Round, VersionVector, BTreeSet<OpId>)>,
+    runs: Option<ClosingRuns>,
     /// While a member is away: what the nodes in reach report of their side, and this process's
     /// last operation before they all did. Its later operations have not left the side.
     side: Option<(Vec<SideId>, u64)>,
+}
+
+#[derive(Debug)]
+struct ClosingRuns {
+    round: Round,
+    ended: VersionVector,
+    /// Operations of these runs that this node waits for.
+    awaited: BTreeSet<OpId>,
 }
 
 /// Waits until each live peer has applied what this node had, and this node has applied what each
@@ -86,7 +93,8 @@ impl GarbageCollector {
             self.find_leases(replica, now);
         }
         self.close_runs(replica, contacts, now);
-        if lacks_reports || self.leases.is_some() || self.runs.as_ref().is_some_and(|runs| runs.0.from_ms <= now.ms) {
+        let is_closing = self.runs.as_ref().is_some_and(|runs| runs.round.from_ms <= now.ms);
+        if lacks_reports || self.leases.is_some() || is_closing {
             contacts.ask_applied(effects);
         }
     }
@@ -128,18 +136,19 @@ impl GarbageCollector {
         let ended = replica.map.version.iter().filter(|(run, _)| contacts.has_ended(*run)).collect::<VersionVector>();
         let listed = replica.map.closed.last_in(&replica.map.version).map_or(0, VersionVector::len);
         let needs_list = contacts.is_lowest_live() && (listed + CLOSE_LEN_MIN..=CLOSED_RUNS_MAX).contains(&ended.len());
-        if let Some((_, _, awaited)) =
-            self.runs.take_if(|runs| runs.1 == ended && runs.0.is_complete(replica, contacts, now))
+        if let Some(ClosingRuns { awaited, .. }) =
+            self.runs.take_if(|runs| runs.ended == ended && runs.round.is_complete(replica, contacts, now))
         {
             awaited.into_iter().filter(|id| contacts.has_ended(id.run)).for_each(|id| replica.stop_waiting(id));
             if needs_list {
                 let stamp = replica.next_stamp(now);
                 replica.commit(Operation::CloseRuns { stamp, runs: ended.into() });
             }
-        } else if self.runs.as_ref().is_none_or(|runs| runs.1 != ended) {
+        } else if self.runs.as_ref().is_none_or(|runs| runs.ended != ended) {
             let awaited = replica.awaited().filter(|id| contacts.has_ended(id.run)).collect::<BTreeSet<_>>();
             let has_work = needs_list || !awaited.is_empty();
-            self.runs = has_work.then(|| (Round::new(replica, now.ms + CLOSE_AFTER_MS), ended, awaited));
+            let round = Round::new(replica, now.ms + CLOSE_AFTER_MS);
+            self.runs = has_work.then_some(ClosingRuns { round, ended, awaited });
         }
     }
 }

@@ -214,8 +214,7 @@ impl LeaseHandler<'_> {
         Ok(KeepAliveReply { expires_in_ms: ttl_ms, lost, moved: now_ms < moved_until_ms })
     }
 
-    /// Runs a timer for a lease that began elsewhere, until this deadline or a later one that it
-    /// has already.
+    /// Starts a timer for a lease that began elsewhere, or extends it to this deadline.
     fn run_timer(&mut self, terms: &LeaseTimer, deadline_ms: u64, moved_until_ms: u64) {
         if self.own_lease(&terms.lease).is_some() {
             let own = self.own.by_id.get_mut(&terms.lease).expect("it was just there");

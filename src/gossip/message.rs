@@ -157,8 +157,7 @@ pub enum PullPart {
     Since(VersionVector),
 }
 
-/// Which of the two connections to a peer a message takes: pushes and questions never wait behind a
-/// state.
+/// One of the two connections to a peer. Pushes never wait behind a state transfer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Channel {
     Operations,

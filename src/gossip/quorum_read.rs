@@ -14,8 +14,7 @@ use super::crdt::operation::CurrentGrant;
 use super::crdt::queries;
 use super::crdt::state::MapDelta;
 
-/// One node's grants for a query. The second value: keys after this one are left out. None: nothing
-/// is.
+/// One node's grants for a query, and the last key if the list was cut.
 pub type ReadPart = (MapDelta, Option<String>);
 
 /// Returns this node's part.

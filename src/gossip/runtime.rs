@@ -1,7 +1,6 @@
 //! Runs the core: hands it commands, messages and the time, and carries out its effects.
 //!
-//! The core is behind one lock, which is held for microseconds and never across an await. Readers
-//! share it.
+//! The core is behind one read-write lock, which is never held across an await.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

@@ -289,8 +289,7 @@ impl SyncHandler<'_> {
         self.ask_for(pull, PullPart::Beginning, effects);
     }
 
-    /// Asks for the next part of a pull. Each has an id of its own: an answer that comes twice is
-    /// not asked on from twice.
+    /// Asks for the next part of a pull under a new id, so that a duplicate answer is ignored.
     fn ask_for(&mut self, mut pull: Pull, part: PullPart, effects: &mut Effects) {
         // A few lost pages must not slow down all the rest.
         if pull.announced.is_some() && pull.tries == 0 {
@@ -316,8 +315,7 @@ impl SyncHandler<'_> {
         self.exchange.pull.take_if(|pull| pull.from == node && !pull.is_merging());
     }
 
-    /// Returns another id for each pull of each process: an answer to a former pull must not be
-    /// taken for one to this.
+    /// Returns an id that no other pull of any process has.
     fn next_pull_id(&mut self) -> u64 {
         self.exchange.pulls += 1;
         self.replica.run.bits.wrapping_mul(0x9e37_79b9_7f4a_7c15).wrapping_add(self.exchange.pulls)

@@ -103,8 +103,7 @@ impl LossRecords {
         self.by_lease.get(lease).into_iter().flatten().map(|loser| &self.by_loser[loser])
     }
 
-    /// Returns the records after that of this loser, the oldest first; all if there is none of this
-    /// loser.
+    /// Returns the records after this loser's, oldest first. An unknown loser gives all.
     pub fn after(&self, loser: Option<OpId>) -> impl Iterator<Item = &LossRecord> {
         use std::ops::Bound::{Excluded, Unbounded};
         let start = match loser.and_then(|loser| self.by_loser.get(&loser)) {

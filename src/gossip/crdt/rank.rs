@@ -1,5 +1,4 @@
-//! Who keeps a name that several owners hold (protocol A4): a total order that is the same on every
-//! node.
+//! The rank of a name's owners (protocol A4): a total order that is the same on every node.
 
 use std::fmt;
 use std::str::FromStr;
