@@ -179,7 +179,7 @@ fn main() {
         pair.run(5_000);
         pair.report(&format!("one lease with {names} names runs out"));
     }
-    for names in [9_000, 100_000] {
+    for names in [3_900, 100_000] {
         let (before, lease) = (pair.nodes[0].version().clone(), pair.lease(60_000));
         (0..names).for_each(|number| pair.register(1, NAMES + names + number, Some(lease.clone())));
         pair.step(1, |core, _, _| core.missed(&before, 256));

@@ -19,6 +19,8 @@ use super::replica::{REMOVE_LEN_MAX, Replica};
 const PERIOD_MS: u64 = 500;
 /// Leases of one round, at most.
 const LEASES_MAX: usize = 10_000;
+/// Entries that one step looks at, at most. Those of other homes make way as these remove them.
+const LOOK_LEN_MAX: usize = 20_000;
 /// The last messages of an ended process have this long to arrive.
 const CLOSE_AFTER_MS: u64 = 10_000;
 /// Fewer newly closed runs are not worth a new list of all.
@@ -117,7 +119,8 @@ impl GarbageCollector {
         // Its home removes an entry, or the lowest node for a home that was removed. While a member
         // is away, only the node that created a lease knows that its entries may go.
         let stands_in = |home| self.side.is_some() || (contacts.is_away(home) && contacts.is_lowest_live());
-        let mine = bound.map(|grant| grant.id).filter(|id| id.run.node == replica.run.node || stands_in(id.run.node));
+        let bound = bound.map(|grant| grant.id).take(LOOK_LEN_MAX);
+        let mine = bound.filter(|id| id.run.node == replica.run.node || stands_in(id.run.node));
         let mine = mine.take(REMOVE_LEN_MAX).collect::<Vec<_>>();
         replica.remove_all(&mine, &RemoveReason::LeaseEnded, now);
         match mine.len() {

@@ -23,7 +23,7 @@ pub const REMOVE_LEN_MAX: usize = 500;
 /// number.
 const CHANGES_MAX: usize = 100;
 /// Changes in one slice of missed events, about. A longer lease costs the watcher a resync.
-const MISSED_CHANGES_MAX: usize = 10_000;
+const MISSED_CHANGES_MAX: usize = 4_000;
 
 pub struct Replica {
     /// This process's run.
