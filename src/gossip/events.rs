@@ -134,12 +134,12 @@ fn add_granted(
         Holder::Owner(..) => {
             events.extend(taken.iter().map(|taken| end(map, taken, EndReason::Taken)));
             let previous = taken.iter().min_by_key(|held| Rank::of(policy, &held.grant)).map(entries::of_grant);
-            events.push(Change::Registered { entry, previous, current });
+            events.push(Change::Registered { entry, previous: previous.map(Box::new), current });
         }
         // Joining again with another lease moves the membership: nobody has left.
         Holder::Member(..) if !taken.is_empty() => events.extend(taken.iter().map(|taken| Change::Updated {
             entry: entry.clone(),
-            previous: Some(entries::of_grant(taken)),
+            previous: Some(Box::new(entries::of_grant(taken))),
             current: current.clone(),
         })),
         Holder::Member(..) => {
@@ -172,14 +172,14 @@ pub fn end(map: &ReplicatedMap, held: &CurrentGrant, reason: EndReason) -> Chang
         (Holder::Member(..), None) => Change::Left { entry, reason },
         // The member has another grant, and so has not left.
         (Holder::Member(..), Some(current)) => {
-            Change::Updated { entry: (*current).clone(), previous: Some(entry), current: Some(current) }
+            Change::Updated { entry: (*current).clone(), previous: Some(Box::new(entry)), current: Some(current) }
         }
     }
 }
 
 fn updated(map: &ReplicatedMap, held: &CurrentGrant, previous: Option<Entry>) -> Change {
     let current = map.grants.entry(&held.grant.holder).map(Box::new);
-    Change::Updated { entry: entries::of_grant(held), previous, current }
+    Change::Updated { entry: entries::of_grant(held), previous: previous.map(Box::new), current }
 }
 
 fn record(map: &ReplicatedMap, loser: OpId) -> Option<Change> {

@@ -39,13 +39,13 @@ pub enum Change {
     /// A new grant of a name. It has a `previous` entry after a takeover or handover.
     Registered {
         entry: Entry,
-        previous: Option<Entry>,
+        previous: Option<Box<Entry>>,
         current: Option<Box<Entry>>,
     },
     /// The same grant or membership with another meta or lease.
     Updated {
         entry: Entry,
-        previous: Option<Entry>,
+        previous: Option<Box<Entry>>,
         current: Option<Box<Entry>>,
     },
     /// The end of a grant.

@@ -149,7 +149,7 @@ impl<'a> From<&'a Change> for ChangeBody<'a> {
             Change::Registered { entry, previous, current } | Change::Updated { entry, previous, current } => {
                 let is_new = matches!(change, Change::Registered { .. });
                 Self {
-                    previous: previous.as_ref().map(Into::into),
+                    previous: previous.as_deref().map(Into::into),
                     current: current.as_deref().map(Into::into),
                     ..with(if is_new { "registered" } else { "updated" }, entry)
                 }
@@ -219,8 +219,8 @@ impl ChangeBody<'_> {
     fn change(self, mode: Mode) -> Result<Change, Garbled> {
         let optional = |body: &Option<EntryBody>| body.as_ref().map(|body| body.entry(mode)).transpose();
         let entry = || optional(&self.entry)?.ok_or(Garbled::NoEntry);
-        let previous = || optional(&self.previous);
-        let current = || Ok::<_, Garbled>(optional(&self.current)?.map(Box::new));
+        let previous = || optional(&self.previous).map(|entry| entry.map(Box::new));
+        let current = || optional(&self.current).map(|entry| entry.map(Box::new));
         let unknown = |what: &str| Garbled::Change(what.to_owned());
         Ok(match self.kind.as_ref() {
             "registered" => Change::Registered { entry: entry()?, previous: previous()?, current: current()? },

@@ -70,7 +70,7 @@ fn fold(state: &mut BTreeMap<Holder, Entry>, event: &ChangeSet) {
     for change in &event.changes {
         match change {
             Change::Registered { entry, previous, .. } => {
-                state.remove(&previous.as_ref().unwrap_or(entry).holder);
+                state.remove(&previous.as_deref().unwrap_or(entry).holder);
                 state.insert(entry.holder.clone(), entry.clone());
             }
             Change::Updated { entry, .. } | Change::Joined { entry } => {

@@ -143,7 +143,7 @@ impl Table {
             Some(grant) => {
                 self.unbind(grant.lease.as_ref(), key());
                 self.bind(new.lease.as_ref(), key());
-                let previous = Some(grant.entry(holder.clone()));
+                let previous = Some(Box::new(grant.entry(holder.clone())));
                 let grant = Grant { meta: new.meta, lease: new.lease, changed: new.changed, ..grant };
                 let entry = grant.entry(holder);
                 self.groups.insert(group, member, &grant);

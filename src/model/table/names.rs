@@ -54,7 +54,8 @@ impl Table {
             let grant = Grant { meta: new.meta, changed: new.changed, ..grant.clone() };
             let entry = grant.entry(previous.holder.clone());
             self.names.insert(name, &(owner.clone(), grant));
-            self.changed(vec![Change::Updated { entry: entry.clone(), previous: Some(previous), current: None }], news);
+            let previous = Some(Box::new(previous));
+            self.changed(vec![Change::Updated { entry: entry.clone(), previous, current: None }], news);
             return Outcome::Held { entry };
         }
         let superseded = match self.others_refusal(name, held.as_ref().map(|(_, grant)| grant), condition) {
@@ -66,7 +67,7 @@ impl Table {
         // The history keeps this list, so it has no spare capacity.
         let mut changes = Vec::with_capacity(1);
         changes.extend(self.clear(&Key::Name(name.clone())));
-        let previous = self.replace(name, owner, grant);
+        let previous = self.replace(name, owner, grant).map(Box::new);
         if let Some(previous) = &previous
             && (previous.lease != entry.lease || previous.holder != entry.holder)
         {

@@ -23,8 +23,8 @@ use super::layout::{self, ChunkReader, ChunkWriter};
 use super::writer::{FatalHandler, LogOp, LogWriter};
 use crate::raft::types::{LogEntry, LogId, TypeConfig, Vote};
 
-/// Bytes of the log that are kept in memory.
-pub const CACHE_BYTES_MAX: usize = 128 * 1024 * 1024;
+/// Bytes of the log that are kept in memory. A follower that lags more is served from disk.
+pub const CACHE_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// Bytes of entries in one AppendEntries request, at most.
 const READ_BYTES_MAX: usize = 1024 * 1024;
 

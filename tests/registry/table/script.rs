@@ -334,7 +334,7 @@ fn event_text(event: &ChangeSet) -> String {
 }
 
 fn change_text(change: &Change) -> String {
-    let from = |previous: &Option<Entry>| {
+    let from = |previous: &Option<Box<Entry>>| {
         previous.as_ref().map_or(String::new(), |entry| format!(" after {}", entry.holder_text()))
     };
     match change {
