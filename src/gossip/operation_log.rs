@@ -36,6 +36,8 @@ pub struct LoggedOperation {
 #[derive(Clone, Debug, Default)]
 struct RunLog {
     first: u64,
+    /// Operations below this number are from before a state transfer, and only wait to be dropped.
+    valid_from: u64,
     operations: VecDeque<LoggedOperation>,
 }
 
@@ -52,7 +54,8 @@ impl LoggedOperation {
 impl RunLog {
     /// Returns the operations after `covered`, up to `last`. None: some are no longer kept.
     fn range(&self, covered: u64, last: u64) -> Option<impl Iterator<Item = &LoggedOperation>> {
-        let is_complete = self.first <= covered + 1 && self.first + self.operations.len() as u64 == last + 1;
+        let has_first = self.first.max(self.valid_from) <= covered + 1;
+        let is_complete = has_first && self.first + self.operations.len() as u64 == last + 1;
         is_complete.then(|| self.operations.range((covered + 1 - self.first) as usize..))
     }
 }
@@ -67,10 +70,9 @@ impl OperationLog {
     pub fn push(&mut self, operation: Operation, changes: Vec<GrantChange>) {
         let id = operation.id();
         let log = self.runs.entry(id.run).or_default();
-        // A state transfer skips operations: those before it no longer join on to this one.
+        // A state transfer skips operations: dropping all before it at once would take too long.
         if log.first + log.operations.len() as u64 != id.number {
-            self.bytes -= log.operations.drain(..).map(|logged| logged.bytes()).sum::<usize>();
-            log.first = id.number;
+            (log.first, log.valid_from) = (id.number - log.operations.len() as u64, id.number);
         }
         let changes = (!changes.is_empty()).then(|| changes.into_boxed_slice());
         let logged = LoggedOperation { operation, changes };
@@ -80,7 +82,6 @@ impl OperationLog {
         while (self.order.len() > self.len_max || self.bytes > BYTES_MAX)
             && let Some(run) = self.order.pop_front()
         {
-            // After a skip a run has fewer operations than places in the order.
             if let Some(log) = self.runs.get_mut(&run)
                 && let Some(oldest) = log.operations.pop_front()
             {
@@ -92,7 +93,7 @@ impl OperationLog {
 
     /// Returns an operation, if it is kept.
     pub fn get(&self, id: OpId) -> Option<&Operation> {
-        let log = self.runs.get(&id.run)?;
+        let log = self.runs.get(&id.run).filter(|log| id.number >= log.valid_from)?;
         let logged = log.operations.get(usize::try_from(id.number.checked_sub(log.first)?).ok()?)?;
         Some(&logged.operation)
     }
