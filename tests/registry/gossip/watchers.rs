@@ -353,7 +353,7 @@ fn whoever_watches_through_a_storm_misses_nothing_wherever_it_goes_on() {
 fn a_state_instead_of_operations_is_told_too() {
     let weather = |_| Weather { kept_operations: 12, ..rough(RankPolicy::Oldest, GossipFlaws::default()) };
     all_right(1_000..1_040, weather, false);
-    // A watcher leaves a node that has merged half a state.
+    // In this storm a watcher once ended with a wrong state.
     assert_eq!(watched_storm(2_998, weather(0), false, false).0, [""; 0]);
 }
 
