@@ -36,6 +36,8 @@ pub struct Replica {
     events: Vec<ChangeSet>,
     /// Entries that were reported as ended, though they are yet to be removed.
     ended: BTreeSet<Token>,
+    /// Operations whose effect may have come with a page of a state: the log lacks their changes.
+    merged: VersionVector,
 }
 
 /// Events that a watcher has missed, as far as their operations are kept.
@@ -57,6 +59,7 @@ impl Replica {
             early: EarlyOperations::default(),
             events: Vec::new(),
             ended: BTreeSet::new(),
+            merged: VersionVector::default(),
         }
     }
 
@@ -147,6 +150,7 @@ impl Replica {
     /// Merges a page of a peer's state.
     pub fn merge_page(&mut self, page: MapDelta) {
         self.push_view_events();
+        self.merged.merge(&page.version);
         self.map.merge_page(page);
         self.push_merge_events();
     }
@@ -239,6 +243,9 @@ impl Replica {
     /// Returns up to `len_max` events that a watcher with this version vector has missed. None:
     /// some of the operations are no longer kept, or they concern too many entries.
     pub fn missed(&self, version: &VersionVector, len_max: usize) -> Option<MissedEvents> {
+        if !version.covers_all(&self.merged) {
+            return None;
+        }
         let (operations, all) = self.log.since(&self.map.version, version, len_max)?;
         let mut missed = MissedEvents { events: Vec::new(), version: version.clone(), all };
         // Which of these operations ends a grant last. An operation that ended a grant which had

@@ -353,8 +353,10 @@ fn whoever_watches_through_a_storm_misses_nothing_wherever_it_goes_on() {
 fn a_state_instead_of_operations_is_told_too() {
     let weather = |_| Weather { kept_operations: 12, ..rough(RankPolicy::Oldest, GossipFlaws::default()) };
     all_right(1_000..1_040, weather, false);
-    // In this storm a watcher once ended with a wrong state.
-    assert_eq!(watched_storm(2_998, weather(0), false, false).0, [""; 0]);
+    // In these storms a watcher once ended with a wrong state.
+    for seed in [2_998, 8_631] {
+        assert_eq!(watched_storm(seed, weather(0), false, false).0, [""; 0]);
+    }
 }
 
 #[test]
@@ -505,4 +507,21 @@ fn a_watcher_that_has_missed_a_very_long_lease_reads_the_state_again() {
         granted(world.register_with(1, &format!("n{at}"), "o", &lease));
     }
     assert!(world.nodes[&1].missed(&VersionVector::default(), 1).is_none());
+}
+
+#[test]
+fn a_removal_that_came_with_a_page_before_its_operation_is_not_left_out() {
+    let mut world = World::new(1, 1, Weather::default());
+    granted(world.register(1, "x", "a"));
+    let watcher = world.nodes[&1].version().clone();
+    world.execute(1, unregister("x", None));
+    let operations = world.made.values().cloned().collect::<Vec<_>>();
+    let now = Now { ms: 0, wall_ms: 0 };
+    let mut replica = Replica::new(Run { node: 9, bits: 9 }, Visibility::default(), 100, HybridClock::default());
+    replica.apply_all(operations[..1].to_vec(), now);
+    // The transfer began before the removal, and this page was made after it.
+    replica.merge_page(world.nodes[&1].map().delta_for(&watcher));
+    replica.finish_merge(&watcher, now);
+    replica.apply_all(operations, now);
+    assert!(replica.missed(&watcher, 100).is_none_or(|missed| !missed.events.is_empty()));
 }
