@@ -36,7 +36,7 @@ async fn names(report: &mut Report, at: usize, system: &System, most: u64, time:
     let mut names = 0;
     let mut next = FEWEST_NAMES;
     while next <= most {
-        load::fill(&cluster, names..next).await?;
+        load::prepare(&cluster, names..next).await?;
         names = next;
         next *= 10;
         let change: (_, &[_]) = ("register a new name, or remove it", &[Work::Register, Work::Unregister]);
@@ -73,7 +73,7 @@ async fn watchers(report: &mut Report, at: usize, system: &System, time: Duratio
 async fn voters(report: &mut Report, at: usize, system: &System, time: Duration) -> anyhow::Result<()> {
     for voters in [VOTERS, VOTERS + 2] {
         let cluster = system.start(voters).await?;
-        load::fill(&cluster, 0..FIRST_NAMES).await?;
+        load::prepare(&cluster, 0..FIRST_NAMES).await?;
         for (what, works) in CALLS {
             let load = Load { works, callers: CALLERS, names: FIRST_NAMES, time };
             report.add(at, Setting { what, axis: "voters", count: voters }, &load::run(&cluster, load).await?);

@@ -15,6 +15,8 @@ use super::systems::{Cluster, Kind};
 
 /// The time between the first call and the measurement.
 const WARM_UP: Duration = Duration::from_millis(500);
+/// The time in which three JVMs on two cores compile ZooKeeper's hot code.
+const JVM_WARM_UP: Duration = Duration::from_secs(45);
 /// Connections over which a cluster is filled.
 const FILLERS: usize = 16;
 
@@ -42,12 +44,29 @@ pub fn name(number: u64) -> String {
     format!("service-{:016x}", number.wrapping_mul(0x9e37_79b9_7f4a_7c15))
 }
 
-/// Registers the names with these numbers, many by each call.
-pub async fn fill(cluster: &Cluster, numbers: Range<u64>) -> anyhow::Result<()> {
-    // It knows every name.
-    if cluster.kind == Kind::Floor {
-        return Ok(());
+/// Registers the names with these numbers, and brings the cluster to its full speed.
+pub async fn prepare(cluster: &Cluster, numbers: Range<u64>) -> anyhow::Result<()> {
+    // The floor knows every name.
+    if cluster.kind != Kind::Floor {
+        fill(cluster, numbers.clone()).await?;
     }
+    match cluster.kind {
+        // Large transactions grow a buffer that etcd 3.4 then copies for every call.
+        Kind::Etcd => cluster.restart_all().await,
+        Kind::ZooKeeper if numbers.start == 0 => {
+            let works = &[Work::Register, Work::Lookup, Work::Unregister];
+            // Few callers take other paths through the code than many.
+            for callers in [64, 16, 1] {
+                run(cluster, Load { works, callers, names: numbers.end, time: JVM_WARM_UP / 3 }).await?;
+            }
+            Ok(())
+        }
+        Kind::ZooKeeper | Kind::Quorate | Kind::Floor => Ok(()),
+    }
+}
+
+/// Registers the names with these numbers in batches.
+async fn fill(cluster: &Cluster, numbers: Range<u64>) -> anyhow::Result<()> {
     let next = Arc::new(AtomicU64::new(numbers.start));
     let mut filling = JoinSet::new();
     for node in cluster.nodes.iter().cycle().take(FILLERS) {

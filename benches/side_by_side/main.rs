@@ -127,7 +127,7 @@ fn chosen(args: &Args) -> anyhow::Result<Vec<System>> {
 /// Measures one system with every load, and how long it stands still without its leader.
 async fn measure(report: &mut Report, at: usize, system: &System, args: &Args) -> anyhow::Result<()> {
     let cluster = system.start(VOTERS).await?;
-    load::fill(&cluster, 0..FIRST_NAMES).await?;
+    load::prepare(&cluster, 0..FIRST_NAMES).await?;
     for (what, works) in CALLS {
         for callers in args.callers.iter().map(|callers| callers.get()) {
             let load = Load { works, callers, names: FIRST_NAMES, time: Duration::from_secs(args.seconds) };

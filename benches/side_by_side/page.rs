@@ -43,12 +43,14 @@ pub fn text(report: &Report, systems: &[System], callers: u64, others: f64, plot
     });
     Ok(format!(
         "# Side by side\n\n\
-         With {callers} callers, all nodes together need so much processor time to register a name: {}. \
-         For a linearizable lookup they need: {}. [Where the time goes](COSTS.md).\n\n\
+         With {callers} callers, a registration takes this processor time on all nodes together: {}. \
+         A linearizable lookup takes: {}. [Where the time goes](COSTS.md).\n\n\
          {plots}## All figures\n\n\
-         Figures are medians. In brackets stands how many times better {} is: below 1 it is behind. The floor is one \
-         process that copies nothing: bare axum, and append + fdatasync. A lookup in ZooKeeper is `sync` and `getData`, \
-         sent at once.\n\n{}\n\n{}",
+         Figures by callers are medians of all rounds. Figures by names, watchers and voters are from one run. \
+         The number in brackets says how many times better {} is: below 1 it is behind. The floor is one \
+         process without replication: bare axum, and append + fdatasync. A lookup in ZooKeeper is `sync` and `getData`, \
+         sent at once. ZooKeeper's JVMs are warmed up first, and etcd is restarted after it has been filled: both are \
+         much slower otherwise.\n\n{}\n\n{}",
         costs[0],
         costs[1],
         systems[0].name,

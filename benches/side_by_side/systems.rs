@@ -151,13 +151,7 @@ impl System {
         let nodes = addrs.iter().map(node).collect::<anyhow::Result<Vec<_>>>()?;
         let fresh = Arc::new(AtomicU64::new(FRESH_NAMES));
         let cluster = Cluster { kind: self.kind, nodes, fresh, spawner: ChildSpawner::new()?, _data: data };
-        for node in &cluster.nodes {
-            node.process.start(&cluster.spawner, |_| ())?;
-        }
-        for node in &cluster.nodes {
-            cluster.served(&[node], Work::Register).await?;
-        }
-        sleep(SETTLE).await;
+        cluster.start_all().await?;
         Ok(cluster)
     }
 }
@@ -248,6 +242,25 @@ impl Cluster {
         let node = self.nodes.iter().find(|node| node.addr != leader).context("there is no follower")?;
         node.process.kill()?;
         self.start_again(node).await
+    }
+
+    /// Kills all nodes, starts them again, and returns when each serves.
+    pub async fn restart_all(&self) -> anyhow::Result<()> {
+        // A node that lags would replay the last writes after its start.
+        sleep(SETTLE).await;
+        self.nodes.iter().try_for_each(|node| node.process.kill())?;
+        self.start_all().await
+    }
+
+    async fn start_all(&self) -> anyhow::Result<()> {
+        for node in &self.nodes {
+            node.process.start(&self.spawner, |_| ())?;
+        }
+        for node in &self.nodes {
+            self.served(&[node], Work::Register).await?;
+        }
+        sleep(SETTLE).await;
+        Ok(())
     }
 
     async fn start_again(&self, node: &Node) -> anyhow::Result<Duration> {
