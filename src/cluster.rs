@@ -190,9 +190,9 @@ pub struct DiskStatus {
 pub struct NodeStatus {
     #[schema(value_type = u64)]
     pub id: NodeId,
-    /// Where its peers reach it.
+    /// The address for peers.
     pub peer: String,
-    /// Where its clients reach it, as far as known.
+    /// The address for clients, if known.
     pub http: Option<String>,
     pub role: Role,
     /// As the answering node sees it by gossip.

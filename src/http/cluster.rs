@@ -28,7 +28,7 @@ const RECORDS_MAX: usize = 100_000;
 /// The longest delay that a fault may add, in milliseconds.
 const DELAY_MS_MAX: u64 = 60_000;
 
-/// Tells of the cluster as this node sees it.
+/// Returns the status of the cluster as this node sees it.
 #[utoipa::path(get, path = "/v1/cluster", tag = "cluster",
     params(TimeoutParam),
     responses(
@@ -139,7 +139,7 @@ fn check_acknowledge(
     })
 }
 
-/// Tells which faults are in force at this node.
+/// Returns the faults that are active at this node.
 #[utoipa::path(get, path = "/v1/faults", tag = "faults",
     params(TimeoutParam),
     responses(

@@ -69,7 +69,7 @@ pub async fn leave(api: &ModeApi, request: HttpRequest) -> Response<Body> {
     .await
 }
 
-/// Tells of one membership.
+/// Returns one membership.
 #[utoipa::path(get, path = "/groups/{group}/members/{member}", tag = "groups",
     params(
         MemberPath,

@@ -18,14 +18,14 @@ use crate::wire::cluster::ReadyBody;
 use crate::wire::status::Code;
 use crate::wire::write;
 
-/// Tells that the process lives. Never refused, however much is in flight.
+/// Reports that the process is alive. Never refused, even under overload.
 #[utoipa::path(get, path = "/livez", tag = "health",
     responses((status = 200, description = "It lives.", body = ReadyBody), NodeProblems))]
 pub async fn livez(context: &ApiContext, _: HttpRequest) -> Response<Body> {
     ready(context)
 }
 
-/// Tells whether this node serves: both registries, or the one that is asked for.
+/// Reports whether this node serves: both registries, or the one that is asked for.
 #[utoipa::path(get, path = "/readyz", tag = "health",
     description = "Before the next machine is restarted or replaced, wait for this one without a mode.",
     params(

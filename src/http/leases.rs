@@ -84,7 +84,7 @@ pub async fn revoke(api: &ModeApi, request: HttpRequest) -> Response<Body> {
     .await
 }
 
-/// Tells of a live lease, with a page of what is bound to it.
+/// Returns a live lease, with a page of its names and members.
 #[utoipa::path(get, path = "/leases/{id}", tag = "leases",
     params(LeasePath, PageParams, TimeoutParam, RevisionParam, ForwardParam),
     responses(

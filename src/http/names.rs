@@ -73,7 +73,7 @@ pub async fn unregister(api: &ModeApi, request: HttpRequest) -> Response<Body> {
     .await
 }
 
-/// Tells who holds a name.
+/// Returns the owner of a name.
 #[utoipa::path(get, path = "/names/{name}", tag = "names",
     params(
         NamePath,

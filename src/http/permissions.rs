@@ -1,5 +1,5 @@
-//! What a caller may change and see: names and groups by the prefixes of its credential, and the
-//! leases that it has made. Admins, and all callers of a server without credentials, may do
+//! The permissions of a caller: names and groups with the prefixes of its credential, and the
+//! leases that it has created. Admins, and all callers of a server without credentials, may do
 //! everything.
 
 use super::auth::Principal;

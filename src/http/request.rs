@@ -1,4 +1,4 @@
-//! What is read from a request: parameters, conditions, options and the body.
+//! Parses a request: parameters, conditions, options and the body.
 
 use std::borrow::Cow;
 use std::fmt::Display;

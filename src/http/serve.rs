@@ -214,7 +214,7 @@ fn ends_one_connection(error: &io::Error) -> bool {
 #[derive(Clone)]
 pub struct ApiSlot {
     node: NodeId,
-    /// What the node waits for, in one line. Empty while the node serves.
+    /// The reason why the node does not serve, in one line. Empty while the node serves.
     waiting: watch::Receiver<String>,
     api: Arc<OnceLock<HttpApi>>,
 }

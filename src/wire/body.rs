@@ -268,7 +268,7 @@ pub struct ProblemBody<'a> {
     /// One of the codes of the status table.
     #[serde(borrow)]
     pub code: Cow<'a, str>,
-    /// What was wrong with this request.
+    /// The reason why this request failed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub detail: Option<Cow<'a, str>>,
     /// Commands only: `not_applied`, or `unknown` if the command may be applied now or later.
@@ -282,7 +282,7 @@ pub struct ProblemBody<'a> {
     /// The node that leads.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub leader: Option<u64>,
-    /// Where that node's clients reach it.
+    /// That node's address for clients.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub leader_http: Option<Cow<'a, str>>,
     /// The revision of this node, if it is behind the one asked for.
