@@ -166,7 +166,7 @@ pub struct Reader {
     woken: Instant,
 }
 
-/// Where writers note that a reader wants an event.
+/// A flag by which writers notify a reader of an event that it wants.
 #[derive(Debug)]
 struct Mark {
     /// The first wanted event since the reader last checked.

@@ -81,7 +81,7 @@ impl InboxMessage {
     }
 }
 
-/// What a reader gets from an inbox.
+/// An item that a reader gets from an inbox.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Delivery {
     Message(Arc<InboxMessage>),

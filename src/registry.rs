@@ -66,7 +66,7 @@ pub struct KeepAlive {
     pub by: Option<CredentialName>,
 }
 
-/// What to watch.
+/// A request to begin a watch.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WatchRequest {
     pub filter: Filter,
@@ -75,7 +75,7 @@ pub struct WatchRequest {
     pub initial: bool,
 }
 
-/// Where a watch begins.
+/// The position at which a watch begins.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum WatchFrom {
     Now,
@@ -145,7 +145,7 @@ impl QueryOptions {
     }
 }
 
-/// What a read promises. The first two are for `cp`, the others for `ap`.
+/// The consistency level of a read. The first two are for `cp`, the others for `ap`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Consistency {
     /// The answer has all writes that any node acknowledged before the call.

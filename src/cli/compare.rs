@@ -71,7 +71,7 @@ fn faults_help() -> String {
     format!("Kinds of fault that take turns, separated by commas, or none: {kinds}")
 }
 
-/// What cuts the links.
+/// The way in which links are cut.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Net {
     /// The nodes themselves.

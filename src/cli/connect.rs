@@ -1,4 +1,4 @@
-//! What the commands of the registry share: which servers they call, and how a failure is reported.
+//! Shared parts of the registry commands: the servers to call, and error reports.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;

@@ -28,7 +28,7 @@ pub struct ControlledNode {
     pub process: Supervised,
 }
 
-/// What can be done to a node.
+/// An action on a node's process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum NodeAction {

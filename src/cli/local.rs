@@ -35,7 +35,7 @@ pub enum LocalCommand {
     Restart(NodeArgs),
 }
 
-/// Which local cluster is meant.
+/// The flags that select a local cluster.
 #[derive(Args)]
 pub struct LocalCluster {
     /// The --http-port that `quorate dev` was given

@@ -19,16 +19,16 @@ use crate::node::config::LogFormat;
 
 /// Says what is logged.
 pub const VARIABLE: &str = EnvFilter::DEFAULT_ENV;
-/// What commands log. openraft calls it an error when a node stops or is removed; we report what
-/// ends a node.
+/// The log filter of commands. openraft logs an error when a node stops or is removed, so it is
+/// turned off and we report the reason ourselves.
 const WARNINGS: &str = "warn,openraft=off,foca=error";
-/// What a node logs.
+/// The log filter of a node.
 const EVENTS: &str = "info,openraft=off,foca=error";
-/// What nodes log whose user sees their events on a page, and causes most of them.
+/// The log filter of local nodes, whose user sees their events on the live page.
 pub const QUIET: &str = "warn,openraft=off,foca=error,quorate::node::monitor=off";
 /// A line that repeats another one is held back for so long.
 const REPEAT_PERIOD: Duration = Duration::from_secs(60);
-/// So many different lines are remembered.
+/// The limit of different lines that are remembered.
 const CAUSES_MAX: usize = 1_000;
 /// The lines that say how often others were held back.
 const SUMMARY: &str = "quorate::repeated";
@@ -49,8 +49,7 @@ pub fn start(node: Option<LogFormat>) {
     thread::spawn(move || repeats.summarise(&held));
 }
 
-/// What tells one cause from another: the text, and the peer that it is about. Other fields hold
-/// what differs each time.
+/// The key of a repeated line: its text and its peer. The other fields differ each time.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 struct Cause {
     text: String,

@@ -25,7 +25,7 @@ use crate::client::client::Client;
 use crate::client::group;
 use crate::model::ident::{Group, Member, Meta};
 
-/// So many failed checks in a row take the program out of its group.
+/// The number of failed checks in a row that takes the program out of its group.
 const FAILURES_MAX: u32 = 3;
 /// How often a program is checked at least that is not in its group yet.
 const JOINING_PERIOD: Duration = Duration::from_secs(1);

@@ -82,7 +82,7 @@ fn to_json(message: &(impl Serialize + ?Sized)) -> Result<Box<RawValue>, IdentEr
     }
 }
 
-/// What an [`Inbox`] returns.
+/// An update from an [`Inbox`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum InboxUpdate {
     Message(InboxMessage),

@@ -1,5 +1,5 @@
-//! What a response proves, by the table in `wire::status`. A response outside the table proves
-//! nothing.
+//! Reads the outcome of a call from its response, by the table in `wire::status`. A response
+//! outside the table proves nothing.
 
 use hyper::HeaderMap;
 use serde::de::DeserializeOwned;

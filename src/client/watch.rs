@@ -14,7 +14,7 @@ use crate::model::ident::Revision;
 use crate::registry::{WatchFrom, WatchRequest};
 use crate::wire::status::{Code, CodeKind};
 
-/// What a [`Watch`] returns.
+/// An update from a [`Watch`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum WatchUpdate {
     /// A page of the initial state, if it was asked for.
@@ -57,7 +57,7 @@ pub struct Watch {
     stream: FailoverStream,
     filter: Filter,
     with_state: bool,
-    /// Where the next server continues.
+    /// The position at which the next server continues.
     from: WatchFrom,
     /// The initial state is complete, or was not asked for.
     is_synced: bool,

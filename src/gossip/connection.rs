@@ -36,7 +36,7 @@ pub struct ConnectionTask {
     pub is_heard: watch::Receiver<bool>,
 }
 
-/// What a connection has been waiting for.
+/// The state that detects a stuck connection.
 struct StuckCheck {
     was_heard: bool,
     /// The last number that the peer has confirmed, while it has to confirm more.

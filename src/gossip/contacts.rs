@@ -1,5 +1,5 @@
-//! Whom this node reaches, and how (protocol A1, A5): the contact with each peer, the heartbeats of
-//! its process, what it has applied, and which way messages take.
+//! This node's contacts (protocol A1, A5). For each peer: whether it is reachable, its heartbeats,
+//! its version vector, and the route of messages.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -44,7 +44,7 @@ pub enum Contact {
     Reachable,
 }
 
-/// What this node knows of a peer.
+/// This node's record of a peer.
 #[derive(Clone, Debug, Default)]
 pub struct Peer {
     /// Whether the peer is a member. If not, only its operations are known, from others.
@@ -54,7 +54,7 @@ pub struct Peer {
     pub down_since_ms: u64,
     /// When contact returned.
     pub returned_ms: u64,
-    /// What the peer has applied, as far as it has said.
+    /// The version vector that the peer has reported.
     pub applied: VersionVector,
     pub report: Option<PeerReport>,
     /// The process that answers there now.

@@ -197,7 +197,7 @@ impl Core {
     }
 }
 
-/// What callers want.
+/// Calls from clients.
 impl Core {
     /// Carries out a command. `by` is the caller's credential; none for an admin.
     pub fn execute(&mut self, by: Option<&CredentialName>, action: &Action, now: Now) -> Executed {

@@ -1,4 +1,4 @@
-//! What a step of the core comes to: the outcome of a command, and what is to be done.
+//! The results of a step of the core: the outcome of a command, and effects for the runtime.
 
 use crate::model::ident::NodeId;
 use crate::model::outcome::{Outcome, Refusal};
@@ -7,7 +7,7 @@ use super::crdt::state::MapDelta;
 use super::crdt::version_vector::OpId;
 use super::message::{Message, Relay};
 
-/// What became of a command. A node that has applied the operation knows of it too.
+/// The outcome of a command. A node that has applied the operation knows of it too.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Executed {
     pub outcome: Outcome,

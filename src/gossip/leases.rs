@@ -74,7 +74,7 @@ impl OwnLeases {
     }
 }
 
-/// What this node knows of leases.
+/// This node's view of leases.
 #[derive(Clone, Copy)]
 pub struct LeaseView<'a> {
     pub replica: &'a Replica,

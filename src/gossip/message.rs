@@ -1,4 +1,4 @@
-//! What nodes say to each other: postcard, behind a version byte.
+//! Messages between nodes: a version byte, then postcard.
 
 use std::sync::Arc;
 
@@ -145,7 +145,7 @@ pub struct StatePage {
     pub hlc: u64,
 }
 
-/// What a pull asks for.
+/// The part that a pull asks for.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum PullPart {
     /// The operations, or the first page of the state if they are no longer kept.

@@ -43,7 +43,7 @@ const HAND_OVER_AGAIN: Duration = Duration::from_millis(100);
 #[derive(Clone)]
 pub struct GossipConfig {
     pub node: NodeId,
-    /// Where each node of the cluster is reached, HOST:PORT; this node may be among them.
+    /// The address of each node, HOST:PORT. This node may be among them.
     pub peers: BTreeMap<NodeId, String>,
     /// Nodes that were removed from the cluster for good.
     pub removed: BTreeSet<NodeId>,

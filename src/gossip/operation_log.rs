@@ -29,7 +29,7 @@ pub struct OperationLog {
 #[derive(Clone, Debug)]
 pub struct LoggedOperation {
     pub operation: Operation,
-    /// What the operation changed here, as far as it does not say so itself. Mostly nothing.
+    /// Local changes that cannot be derived from the operation. Usually there are none.
     changes: Option<Box<[GrantChange]>>,
 }
 

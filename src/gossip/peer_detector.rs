@@ -1,4 +1,4 @@
-//! Which peers are alive: SWIM with suspicion (Das, Gupta, Motivala 2002) by foca, over datagrams.
+//! The failure detector: SWIM with suspicion (Das, Gupta, Motivala 2002) by foca, over datagrams.
 //!
 //! Foca waits for a member that was given up to speak first. Here every peer that is not alive gets
 //! an announcement twice a second, so that a healed network is noticed at once.
@@ -191,7 +191,7 @@ impl PeerDetector {
         self.drain(now_ms, events);
     }
 
-    /// Tells the peers that this node is going.
+    /// Notifies the peers that this node is leaving.
     pub fn leave(&mut self, now_ms: u64, events: &mut Vec<DetectorEvent>) {
         if let Err(error) = self.foca.leave_cluster(&mut self.runtime) {
             tracing::debug!("no farewell: {error}");

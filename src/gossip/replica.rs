@@ -43,7 +43,7 @@ pub struct Replica {
 /// Events that a watcher has missed, as far as their operations are kept.
 pub struct MissedEvents {
     pub events: Vec<ChangeSet>,
-    /// What the watcher knows after these events.
+    /// The watcher's version vector after these events.
     pub version: VersionVector,
     /// Whether these are all.
     pub all: bool,
@@ -314,8 +314,8 @@ impl Replica {
         Some(bound.take(MISSED_CHANGES_MAX).collect::<Vec<_>>()).filter(|bound| bound.len() < MISSED_CHANGES_MAX)
     }
 
-    /// Tells whether an operation that came before a grant meant that grant: a made-up token names
-    /// none.
+    /// Returns whether an operation that arrived before a grant ended that grant. A made-up token
+    /// ends none.
     fn did_end(&self, operation: &Operation, id: OpId) -> bool {
         match (operation, self.log.get(id)) {
             (Operation::RemoveUnseen { grant, .. }, Some(Operation::Add(late))) => grant.is(late),

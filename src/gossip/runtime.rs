@@ -26,7 +26,7 @@ use super::quorum_read::ReadPart;
 use super::send_queue::SendQueue;
 use super::waiters::{OperationWaiters, Questions};
 
-/// What the tasks, the registry and the node's handle share.
+/// State shared by the tasks, the registry and the node's handle.
 pub struct GossipRuntime {
     core: RwLock<Core>,
     clock: Arc<dyn Clock>,

@@ -31,7 +31,7 @@ const STATE_TRIES_MAX: u32 = 5;
 /// A state of more pages is not believed: about 4 GiB.
 const PAGES_MAX: usize = (4 << 30) / BATCH_BYTES_MAX;
 
-/// What is under way between this node and its peers.
+/// The pulls from peers that are running or due.
 #[derive(Debug, Default)]
 pub struct Exchange {
     pull: Option<Pull>,
@@ -67,10 +67,10 @@ struct Pull {
     begun_ms: u64,
     /// When to ask again.
     due_ms: u64,
-    /// What was asked for last, and how often in vain.
+    /// The part that was last asked for, and the number of failed tries.
     part: PullPart,
     tries: u32,
-    /// What the peer had applied when it first answered.
+    /// The peer's version vector in its first answer.
     announced: Option<VersionVector>,
     state: Option<PulledState>,
 }
@@ -80,11 +80,11 @@ struct Pull {
 #[derive(Debug)]
 struct PulledState {
     pages: VecDeque<MapDelta>,
-    /// What the peer had applied before it made the first page.
+    /// The peer's version vector before it made the first page.
     version: VersionVector,
-    /// What the peer has applied since.
+    /// The operations that the peer has applied since.
     operations: VecDeque<Operation>,
-    /// What this node will have applied then.
+    /// This node's version vector after those operations.
     covered: VersionVector,
     is_complete: bool,
 }
@@ -95,7 +95,7 @@ impl Pull {
     }
 }
 
-/// What came of a part of a pull.
+/// The result of one part of a pull.
 pub enum PullProgress {
     /// An answer to a pull that was given up.
     Stale,

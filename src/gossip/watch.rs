@@ -148,7 +148,7 @@ impl GossipWatch {
         self.pending.push_back(WatchMessage { event, position });
     }
 
-    /// Tells the watcher that its position is gone, and goes on from the present.
+    /// Notifies the watcher that its position is gone, and continues from the present.
     fn resync(&mut self) {
         let (next, position) = present(&self.runtime);
         self.stage = Stage::Following(next);

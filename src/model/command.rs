@@ -17,7 +17,7 @@ pub struct Command {
     pub at: UnixMillis,
 }
 
-/// What a command does.
+/// The change that a command asks for.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Action {
     Register {

@@ -1,4 +1,4 @@
-//! What both registries are about: pure data, and the table of `cp`.
+//! The data model of both registries, and the table of `cp`.
 //!
 //! Nothing here reads a clock, draws a random number or does I/O. Read in this order:
 //!

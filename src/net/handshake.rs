@@ -79,7 +79,7 @@ pub enum Purpose {
 }
 
 impl Purpose {
-    /// Tells whether all messages are short. Heartbeats are, because they carry no entries.
+    /// Returns whether all messages are short. Heartbeats are, because they carry no entries.
     pub(super) fn is_brief(self) -> bool {
         match self {
             Purpose::Heartbeat | Purpose::Election | Purpose::Probe | Purpose::Founding => true,
@@ -255,7 +255,7 @@ async fn dial_tls(
     }
 }
 
-/// Tells a connection that broke from two nodes that do not trust each other.
+/// Distinguishes a broken connection from two nodes that do not trust each other.
 fn dial_error(shared: &Shared, to: NodeId, error: io::Error) -> DialError {
     let me = shared.identity.node;
     let Some(cause) = tls_error(&error) else { return DialError::Unreachable(error) };

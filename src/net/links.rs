@@ -83,7 +83,8 @@ pub enum DialError {
 }
 
 impl DialError {
-    /// Tells whether the peer has refused, or no process listens there. Waiting does not help then.
+    /// Returns whether the peer has refused, or no process listens there. Waiting does not help
+    /// then.
     pub fn is_refusal(&self) -> bool {
         match self {
             DialError::Unreachable(error) => error.kind() == io::ErrorKind::ConnectionRefused,
@@ -195,7 +196,7 @@ impl Links {
         handshake::dial(shared, to, stream, purpose).await
     }
 
-    /// Tells whether a peer answers over TCP and over UDP before the deadline.
+    /// Returns whether a peer answers over TCP and over UDP before the deadline.
     pub async fn probe(&self, to: NodeId, addr: &str, deadline: Instant) -> (bool, bool) {
         let tcp = timeout_at(deadline, async {
             let mut link = self.dial(to, addr, Purpose::Probe).await.ok()?;

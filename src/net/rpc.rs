@@ -28,7 +28,7 @@ const UNREAD_BYTES_MAX: usize = 4 * FRAME_LEN_MAX;
 /// Bytes of the requests of one connection that are answered at the same time. More wait in the
 /// connection.
 const ANSWERING_BYTES_MAX: usize = 2 * FRAME_LEN_MAX;
-/// What a shorter request counts: its call takes memory, too.
+/// The least size that a request counts with, since its call takes memory too.
 const REQUEST_COST_MIN: usize = 4 * 1_024;
 const LATE_CHECK_PERIOD: Duration = Duration::from_millis(200);
 /// The time without any answer after which a late one counts against the connection. A shorter time
@@ -106,7 +106,7 @@ pub fn client(queue_len_max: usize) -> (RpcClient, RpcQueue) {
 }
 
 impl RpcClient {
-    /// Tells whether there is still a task that takes requests.
+    /// Returns whether there is still a task that takes requests.
     pub fn is_open(&self) -> bool {
         !self.queue.is_closed()
     }
@@ -248,7 +248,7 @@ struct InFlight {
 }
 
 impl InFlight {
-    /// Tells whether the connection has to be closed for a late answer.
+    /// Returns whether the connection has to be closed for a late answer.
     fn has_failed(&self, late: LateAnswer) -> bool {
         let now = Instant::now();
         let mut overdue = self.requests.values().filter(|(request, _)| request.deadline < now);

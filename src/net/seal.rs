@@ -68,7 +68,7 @@ impl ClusterKeys {
         tag.as_ref().try_into().expect("SHA-256 has 32 bytes")
     }
 
-    /// Tells whether the author of a statement has one of the keys.
+    /// Returns whether the author of a statement has one of the keys.
     pub(super) fn is_proved(&self, statement: &[u8], proof: &KeyProof) -> bool {
         self.0.iter().any(|key| hmac::verify(&hmac::Key::new(HMAC_SHA256, key), statement, proof).is_ok())
     }

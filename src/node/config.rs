@@ -371,7 +371,7 @@ impl TryFrom<ServeArgs> for Config {
     }
 }
 
-/// Tells whether other nodes that dial this address can reach a node that listens at `at`. A host
+/// Returns whether other nodes that dial this address can reach a node that listens at `at`. A host
 /// name may lead to any machine.
 pub fn leads_to(dialled: &str, at: SocketAddr) -> bool {
     match dialled.parse::<SocketAddr>() {

@@ -85,7 +85,7 @@ pub enum IdentityError {
     Missing { dir: String },
 }
 
-/// Tells whether a directory belongs to a node already.
+/// Returns whether a directory belongs to a node already.
 pub fn is_taken(dir: &Path) -> bool {
     dir.join(FILE).exists()
 }

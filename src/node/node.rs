@@ -230,7 +230,7 @@ impl RunningNode {
         &self.advertised
     }
 
-    /// Tells whether this node joins a cluster, and is not a member yet.
+    /// Returns whether this node joins a cluster, and is not a member yet.
     pub fn is_entering(&self) -> bool {
         self.is_entering
     }

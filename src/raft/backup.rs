@@ -64,7 +64,7 @@ pub enum BackupError {
     Damaged { file: String, why: BackupDefect },
 }
 
-/// What is wrong with a backup.
+/// A defect of a backup file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BackupDefect {
     NoBackup,

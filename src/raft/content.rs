@@ -1,5 +1,5 @@
-//! What a snapshot contains, and how it is encoded: in pieces that are handed on as soon as they
-//! are full, so that a large table never lies in memory a second time as bytes.
+//! The content of a snapshot and its encoding. Pieces are handed on as soon as they are full, so
+//! that a large table is never in memory a second time as bytes.
 
 use std::io;
 

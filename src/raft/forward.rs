@@ -77,7 +77,7 @@ pub enum ForwardReply {
     },
 }
 
-/// What became of a request to the leader.
+/// The result of a request to the leader.
 pub type ForwardResult = Result<ForwardReply, CommandFailure>;
 
 /// The failure at a node that does not lead: nothing was done, and another node has to be asked.

@@ -1,4 +1,4 @@
-//! Who leads, whether this node hears the leader and a majority, and what happens when the
+//! Tracks the leader and this node's contact with a majority, and starts an election when the
 //! leader's process ends.
 
 use std::collections::{BTreeMap, BTreeSet};

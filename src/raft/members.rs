@@ -37,7 +37,7 @@ const NOTE_PERIOD: Duration = Duration::from_secs(1);
 type Decision = Result<MembershipOutcome, ChangeRefusal>;
 type Changes = ChangeMembers<NodeId, ClusterMember>;
 
-/// What to do about a change.
+/// The plan for a membership change.
 enum Plan {
     Answer(Decision),
     Propose(Changes, MembershipOutcome),
@@ -260,7 +260,7 @@ impl RaftRegistry {
     }
 }
 
-/// What became of one proposal.
+/// The result of one proposal.
 enum Step {
     Done,
     /// Surely nothing: the membership has changed, or cannot be changed at this moment.

@@ -134,7 +134,7 @@ impl RaftConfig {
     }
 }
 
-/// What a node knows of its cluster.
+/// A node's view of its cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RaftStatus {
     /// None while no majority is in reach.
@@ -147,7 +147,7 @@ pub struct RaftStatus {
     pub members: BTreeMap<NodeId, MemberStatus>,
 }
 
-/// What a node's log says of a member, and what a leader knows of it.
+/// A member's address and role from the log, and its lag as the leader sees it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MemberStatus {
     pub peer: String,

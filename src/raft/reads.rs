@@ -62,7 +62,7 @@ pub struct Reads {
     leadership: Arc<Leadership>,
 }
 
-/// What a round needs.
+/// The handles that a read round needs.
 #[derive(Clone)]
 pub struct ReadContext {
     pub raft: Raft,

@@ -77,7 +77,7 @@ pub struct SnapshotDraft {
     published: AtomicBool,
 }
 
-/// What is stored of the current snapshot beside its pieces.
+/// The metadata of the current snapshot, stored beside its pieces.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SnapshotRecord {
     id: u64,

@@ -28,7 +28,7 @@ use crate::registry::{
 /// Most events taken from the history at once, and kept for a reader beside the history.
 const TAKEN_LEN_MAX: usize = 64;
 
-/// What watches need from their node.
+/// The parts of a node that watches read from.
 #[derive(Clone)]
 pub struct WatchSource {
     pub feed: Feed<ChangeSet>,
@@ -138,7 +138,7 @@ enum Stage {
     Ended,
 }
 
-/// What a watch does next.
+/// The next step of a watch.
 enum Step {
     Tell(WatchMessage),
     /// Looks for more.

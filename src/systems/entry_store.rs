@@ -57,7 +57,7 @@ impl From<NodeKilled> for CallError {
     }
 }
 
-/// What an entry is found by.
+/// The key of an entry.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum EntryKey {
     Name(String),

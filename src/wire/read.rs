@@ -34,7 +34,7 @@ pub enum Garbled {
     Change(String),
 }
 
-/// What a client learns from a problem body.
+/// A problem body as a client has parsed it.
 #[derive(Debug)]
 pub struct ReceivedProblem<'a> {
     pub code: Code,

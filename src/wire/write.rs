@@ -59,12 +59,12 @@ pub fn join(meta: &Meta, lease: Option<&LeaseId>) -> Vec<u8> {
     bytes(64 + meta.as_str().len(), &body)
 }
 
-/// What a server says of a call that it refuses, or that has failed.
+/// A server's description of a refused or failed call.
 #[derive(Clone, Debug)]
 pub struct Problem<'a> {
     pub code: Code,
     pub status: u16,
-    /// What was wrong with this very request.
+    /// The reason why this request failed.
     pub detail: Option<&'a str>,
     /// None for queries: they have no outcome.
     pub outcome: Option<Certainty>,

@@ -1,5 +1,5 @@
-//! What operations, merges and this node's view have changed: events are made of it, and it is kept
-//! with the operation for watchers that come later.
+//! The changes made by operations, merges and this node's view. Events are made from them, and they
+//! are kept with the operation for watchers that resume later.
 
 use crate::model::entry::Holder;
 use crate::model::ident::LeaseId;

@@ -22,7 +22,7 @@ pub struct LeaseTimer {
     pub hlc: u64,
     pub lease: LeaseId,
     pub ttl_ms: u64,
-    /// Who created the lease, and so may keep it alive and revoke it.
+    /// The credential that created the lease, and may keep it alive and revoke it.
     pub credential: Option<CredentialName>,
     /// The stamp of the lease's first timer. It tells two leases apart that two sides of a
     /// partition have created under one id.

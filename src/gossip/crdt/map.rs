@@ -17,13 +17,13 @@ use super::visibility::Visibility;
 
 #[derive(Clone, Debug, Default)]
 pub struct ReplicatedMap {
-    /// What was applied.
+    /// The operations that were applied.
     pub version: VersionVector,
     pub grants: GrantTable,
     pub timers: TimerTable,
     pub records: LossRecords,
     pub closed: ClosedRuns,
-    /// What the state covers whose pages are being merged.
+    /// The version of the state whose pages are being merged.
     pub(super) merging: VersionVector,
     /// Grants and timers that were removed before they arrived. Each goes when its operation
     /// arrives.

@@ -146,7 +146,7 @@ pub enum TimerEnd {
     Revoked { grants: Vec<OpId> },
 }
 
-/// Who lost which name to whom.
+/// The name, loser and winner of a conflict.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Defeat {
     pub name: Name,

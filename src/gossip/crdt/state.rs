@@ -41,9 +41,9 @@ enum StateItem<'a> {
 /// The state of a map, or a page of it, for another node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MapDelta {
-    /// What the sender had applied.
+    /// The sender's version vector.
     pub version: VersionVector,
-    /// What the receiver had applied when it asked.
+    /// The receiver's version vector when it asked.
     pub receiver: VersionVector,
     /// The page has the keys after this one. None: it begins with the first.
     pub after: Option<StateKey>,
@@ -60,7 +60,7 @@ pub struct MapDelta {
     /// Meta changes of known grants that the receiver had not applied.
     pub metas: Vec<(OpId, MetaChange)>,
     pub records: Vec<LossRecord>,
-    /// What has no key is in the first page.
+    /// These have no key, so they are in the first page.
     pub early_removes: Vec<OpId>,
     pub early_unseen: Vec<UnseenGrant>,
     pub early_metas: Vec<(OpId, MetaChange)>,

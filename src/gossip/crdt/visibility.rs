@@ -1,4 +1,4 @@
-//! Which grants count at this node. A local view: it is never sent to other nodes.
+//! The grants that count at this node. This view is local, and never sent to other nodes.
 
 use std::collections::BTreeSet;
 
@@ -23,7 +23,7 @@ pub struct Visibility {
     pub(super) doubted: imbl::OrdSet<OpId>,
 }
 
-/// Which of several grants of one name is shown.
+/// The rule that chooses the visible grant when a name has several.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum TieBreak {
     #[default]

@@ -119,7 +119,7 @@ pub(super) enum Release {
     Later,
 }
 
-/// What the leader knows of a live lease, to keep its time.
+/// The facts of a live lease that the leader needs for its timer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LeaseFacts {
     pub number: u64,

@@ -43,7 +43,7 @@ struct Timer {
     expiring: bool,
 }
 
-/// What a keep-alive finds.
+/// The state in which a keep-alive finds a lease's timer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TimerState {
     Running,

@@ -188,7 +188,7 @@ pub fn read_chunk(first: u64, bytes: Bytes) -> Result<Vec<LogEntry>, Damage> {
 /// Version and number of pieces, at the beginning of the first piece.
 const HEAD_LEN: usize = 1 + 4;
 
-/// What a key of the log stands for.
+/// A decoded key of the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RowKey {
     /// Index of the chunk's first entry.

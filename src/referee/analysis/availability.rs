@@ -1,4 +1,4 @@
-//! Which calls were answered, when, and on which side of a cut. A definite refusal is an answer.
+//! Availability: the answered calls, by time and by side of a cut. A definite refusal is an answer.
 //!
 //! Calls to stopped nodes do not count, nor do calls while their node was stopped or started.
 

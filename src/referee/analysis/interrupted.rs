@@ -1,4 +1,4 @@
-//! What became of registrations that were under way when a partition began.
+//! The outcomes of registrations that were under way when a partition began.
 
 use std::collections::BTreeMap;
 

@@ -35,7 +35,7 @@ impl Sessions {
     }
 }
 
-/// What a session knows of one name.
+/// A session's knowledge of one name.
 #[derive(Default)]
 struct Known<'a> {
     granted: Option<&'a str>,

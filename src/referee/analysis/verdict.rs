@@ -50,7 +50,7 @@ pub struct Promise {
     /// False: the run gave no occasion to break the promise, so it does not count either.
     pub tested: bool,
     pub verdict: Verdict,
-    /// What was found, or why the verdict is unknown, in one line.
+    /// The finding, or the reason why the verdict is unknown, in one line.
     pub detail: String,
     /// Proof of a violation, at most [`EVIDENCE_MAX`] lines.
     pub evidence: Vec<String>,

@@ -47,7 +47,7 @@ struct Node {
 
 struct Taken {
     call: u32,
-    /// Which of the call's possible states was chosen. None: there is nothing else to try.
+    /// The index of the chosen state among the call's possible ones. None if no other is left.
     choice: Option<u32>,
     from: Node,
 }

@@ -23,7 +23,7 @@ pub(super) const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Everything that there is to know about an action.
 pub(super) trait Action {
-    /// What becomes of the nodes. The analysis judges by it which data may be lost.
+    /// The effect on the nodes. The analysis uses it to decide which data may be lost.
     const EFFECT: NodeEffect;
 
     /// Returns the nodes that the action concerns; none if it concerns links.
@@ -36,7 +36,7 @@ pub(super) trait Action {
     async fn end(&self, run: &RunContext, fault: &Fault) -> ActionResult;
 }
 
-/// What an action does to the processes of its nodes. Each effect includes those before it.
+/// The effect of an action on the processes of its nodes. Each effect includes those before it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum NodeEffect {
     /// The nodes go on.
@@ -54,7 +54,7 @@ pub(super) type ActionResult = Result<(Installed, String), NemesisError>;
 
 macro_rules! actions {
     ($($name:ident),*) => {
-        /// What a fault does, with the nodes or links that it does it to.
+        /// The action of a fault, with its target nodes or links.
         #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
         #[serde(rename_all = "kebab-case")]
         pub enum FaultAction {

@@ -16,7 +16,7 @@ use super::{clock, disk, links, membership, mixed, partition, process};
 pub struct FaultSpec {
     /// The name of the kind in `--faults` and in files: the name in the list below, in kebab-case.
     pub name: &'static str,
-    /// What happens to the servers, to follow "five servers, ".
+    /// A description of the fault that follows "five servers, ".
     pub phrase: &'static str,
     /// The shortest time in which the fault can have an effect, an election included.
     pub least_ms: u64,

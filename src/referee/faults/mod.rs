@@ -28,7 +28,7 @@ pub mod process;
 pub mod schedule;
 pub mod target;
 
-/// What every family needs.
+/// The imports that every family needs.
 mod family {
     pub(super) use std::time::Duration;
 

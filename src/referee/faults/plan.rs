@@ -1,4 +1,4 @@
-//! Which fault comes when. Most targets are chosen only when the fault begins.
+//! The schedule of faults. Most targets are chosen only when the fault begins.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -42,7 +42,7 @@ pub struct PlannedFault {
     choice: Choice,
 }
 
-/// What a planned fault does.
+/// The action of a planned fault.
 #[derive(Clone, Debug)]
 enum Choice {
     Open(Target),

@@ -17,7 +17,7 @@ const PAUSE_MS: f64 = 400.0;
 
 #[derive(Debug, PartialEq, Eq, Serialize)]
 pub(super) struct Opening {
-    /// What was done to the servers.
+    /// A description of the faults.
     pub faults: String,
     /// Names of systems with the same outcome, and that outcome.
     pub systems: Vec<(String, String)>,

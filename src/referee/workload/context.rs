@@ -1,4 +1,4 @@
-//! What the tasks of one run share: the system, the history, the faults in force, the workload.
+//! State shared by the tasks of one run: the system, history, active faults and workload.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

@@ -164,7 +164,7 @@ impl System for PostgreSql {
     }
 }
 
-/// What the clients of a node share.
+/// State shared by the clients of a node.
 struct NodeClients {
     process: Arc<VirtualProcess>,
     coordinator: Option<Arc<Coordinator>>,

@@ -20,7 +20,7 @@ use crate::referee::history::{
 };
 use crate::registry::{Consistency, Provenance, Reply};
 
-/// What a client asks for instead of the mode's defaults.
+/// The guarantees that a client asks for instead of the mode's defaults.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Guarantees {
     /// The consistency of reads.

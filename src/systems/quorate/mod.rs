@@ -48,7 +48,7 @@ const POLL_PERIOD: Duration = Duration::from_millis(50);
 /// The ports for clients and for peers, where each node has its own address.
 const PORTS: [u16; 2] = [7401, 7501];
 
-/// What the clients ask of the nodes.
+/// The guarantees that the clients ask for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ClientSetting {
     /// The defaults of each mode.

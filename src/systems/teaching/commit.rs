@@ -85,7 +85,7 @@ struct Vote {
 
 /// A phase that a coordinator is in, and who has answered.
 struct Round {
-    /// Who held the name before, for the client. None: this site took the coordinator's place.
+    /// The name's previous holder, for the client. None if this site replaced the coordinator.
     found: Option<Holder>,
     /// The state that all are to enter. None: they are to vote.
     state: Option<State>,

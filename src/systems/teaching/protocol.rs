@@ -1,4 +1,4 @@
-//! What the protocols here have in common: a node's core takes a call, a message or a tick of its
+//! The interface of the teaching protocols. A node's core takes a call, a message or a tick of its
 //! clock, and leaves messages and answers in an [`Outbox`]. It knows no network and no time of day.
 
 use std::collections::BTreeMap;
