@@ -1,16 +1,17 @@
 //! The calling side of Raft: openraft's network over [`Links`].
 
 use std::collections::HashMap;
-use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
+use futures_util::stream::{self, BoxStream, Stream, StreamExt};
 use openraft::OptionalSend;
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
-use openraft::network::{RPCOption, RaftNetworkFactory, RaftNetworkV2};
+use openraft::network::{RPCOption, RaftNetworkFactory, RaftNetworkV2, stream_append_sequential};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse,
-    VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult, TransferLeaderRequest,
+    TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use tokio::sync::Mutex;
 use tokio::task::JoinSet;
@@ -18,7 +19,7 @@ use tokio::time::timeout;
 
 use super::leadership::Contacts;
 use super::rpc::{self, RaftResponse, SmallRequest};
-use super::snapshot::SnapshotData;
+use super::snapshot::{SnapshotData, on_disk};
 use super::trim::SlowFollowers;
 use super::types::{ClusterMember, LogId, Snapshot, TypeConfig, Vote};
 use crate::model::ident::NodeId;
@@ -34,6 +35,13 @@ const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(60);
 const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
 /// Abandoned requests that may still be answered. With more of them the connection is opened anew.
 const OWED_MAX: u32 = 8;
+/// Time that a new commit index waits for entries to travel with.
+const COMMIT_DELAY: Duration = Duration::from_millis(1);
+/// Commit indexes that are sent at once, at the start and after one has waited in vain.
+const PROMPT_COMMITS: u32 = 32;
+
+type Append = AppendEntriesRequest<TypeConfig>;
+type CallError = RPCError<TypeConfig>;
 
 /// A connection that carries one request at a time. It is opened when needed.
 pub struct PeerConnection {
@@ -59,12 +67,7 @@ impl PeerConnection {
     }
 
     /// Sends a request under this vote, and returns the answer. Cancelling loses only the answer.
-    async fn call(
-        &mut self,
-        request: &[u8],
-        vote: &Vote,
-        time_limit: Duration,
-    ) -> Result<RaftResponse, RPCError<TypeConfig>> {
+    async fn call(&mut self, request: &[u8], vote: &Vote, time_limit: Duration) -> Result<RaftResponse, CallError> {
         // An older connection may have died with the peer's last run. Snapshots are not sent again:
         // on a new connection their first pieces would be missing.
         let perhaps_dead = self.link.is_some() && self.purpose != Purpose::Snapshot;
@@ -79,13 +82,10 @@ impl PeerConnection {
         };
         match timeout(time_limit, exchange).await {
             Ok(Ok(RaftResponse::Refused(why))) => Err(failed(why)),
-            Ok(Ok(response)) => match rpc::check_response(&response, vote) {
-                Ok(()) => Ok(response),
-                Err(why) => {
-                    tracing::warn!(peer = self.peer, "a Raft answer is refused: {why}");
-                    Err(failed(why))
-                }
-            },
+            Ok(Ok(response)) => rpc::check_response(&response, vote).map(|()| response).map_err(|why| {
+                tracing::warn!(peer = self.peer, "a Raft answer is refused: {why}");
+                failed(why)
+            }),
             Ok(Err(e)) => {
                 self.link = None;
                 Err(e)
@@ -99,33 +99,32 @@ impl PeerConnection {
         }
     }
 
-    async fn exchange(&mut self, request: &[u8]) -> Result<RaftResponse, RPCError<TypeConfig>> {
+    async fn exchange(&mut self, request: &[u8]) -> Result<RaftResponse, CallError> {
         let link = self.open().await?;
-        let lost = |e: std::io::Error| RPCError::Network(NetworkError::new(&e));
         // If this is cancelled in the middle of a frame, the writer refuses more, and the next call
         // opens a new connection.
-        link.writer.send(request).await.map_err(lost)?;
+        link.writer.send(request).await.map_err(failed)?;
         self.owed += 1;
         self.answer().await
     }
 
     /// Returns the answer to the last request.
-    async fn answer(&mut self) -> Result<RaftResponse, RPCError<TypeConfig>> {
+    async fn answer(&mut self) -> Result<RaftResponse, CallError> {
         let Some(Ok(link)) = self.link.as_mut().map(std::sync::Mutex::get_mut) else {
-            return Err(RPCError::Network(NetworkError::from_string("the connection is gone")));
+            return Err(failed("the connection is gone"));
         };
         loop {
-            let bytes = link.reader.recv().await.map_err(|e| RPCError::Network(NetworkError::new(&e)))?;
+            let bytes = link.reader.recv().await.map_err(failed)?;
             self.contacts.heard(self.peer);
             let Some(owed) = self.owed.checked_sub(1) else { return Err(unexpected()) };
             self.owed = owed;
             if owed == 0 {
-                return rpc::decode_response(&bytes).map_err(|e| RPCError::Network(NetworkError::new(&e)));
+                return rpc::decode_response(&bytes).map_err(failed);
             }
         }
     }
 
-    async fn open(&mut self) -> Result<&mut Link, RPCError<TypeConfig>> {
+    async fn open(&mut self) -> Result<&mut Link, CallError> {
         if self.link.is_none() {
             if self.dialling.is_empty() {
                 let (links, peer, addr, purpose) = (self.links.clone(), self.peer, self.addr.clone(), self.purpose);
@@ -232,18 +231,61 @@ pub struct PeerClient {
 impl PeerClient {
     /// Sends an election message. A peer that does not answer within one election timeout has not
     /// voted.
-    async fn elect(&mut self, request: &SmallRequest, vote: &Vote) -> Result<RaftResponse, RPCError<TypeConfig>> {
+    async fn elect(&mut self, request: &SmallRequest, vote: &Vote) -> Result<RaftResponse, CallError> {
         let slow = |_| RPCError::Unreachable(Unreachable::from_string("an earlier election still waits for this peer"));
         let mut connection = timeout(self.election_timeout, self.election.lock()).await.map_err(slow)?;
         connection.call(&rpc::encode_small(request), vote, self.election_timeout).await
     }
+
+    async fn send_snapshot(
+        &mut self,
+        vote: Vote,
+        snapshot: Snapshot,
+    ) -> Result<SnapshotResponse<TypeConfig>, CallError> {
+        let (pieces, last) = (snapshot.snapshot.pieces(), snapshot.meta.last_log_id);
+        let mut next = rpc::encode_small(&SmallRequest::Snapshot { vote, meta: snapshot.meta, pieces });
+        for at in 0..pieces {
+            let sending = async { self.connection.open().await?.writer.send(&next).await.map_err(failed) };
+            let late = |_| RPCError::Unreachable(Unreachable::from_string("the peer does not take the snapshot"));
+            timeout(REPLICATION_TIMEOUT, sending).await.map_err(late)??;
+            let data = snapshot.snapshot.clone();
+            next = rpc::encode_piece(&on_disk(move || data.piece(at)).await.map_err(failed)?);
+        }
+        match self.connection.call(&next, &vote, SNAPSHOT_TIMEOUT).await? {
+            RaftResponse::Snapshot(response) => {
+                self.acknowledged.note(&vote, last);
+                self.slow_followers.note_snapshot();
+                Ok(response)
+            }
+            _ => Err(unexpected()),
+        }
+    }
 }
 
-fn unexpected() -> RPCError<TypeConfig> {
+/// Drops a request that has only a commit index if the next request follows at once. This halves
+/// the messages of a steady writer (protocol C9).
+fn piggyback_commits(requests: impl Stream<Item = Append> + Unpin) -> impl Stream<Item = Append> {
+    stream::unfold((requests.fuse(), PROMPT_COMMITS), |(mut requests, mut prompt)| async move {
+        let mut request = requests.next().await?;
+        if request.entries.is_empty() && prompt > 0 {
+            prompt -= 1;
+        } else if request.entries.is_empty() {
+            // Always send the last request taken: openraft counts an answer as proof that it led
+            // when it made that request, and reads rely on this.
+            match timeout(COMMIT_DELAY, requests.next()).await {
+                Ok(Some(next)) => request = next,
+                Ok(None) | Err(_) => prompt = PROMPT_COMMITS,
+            }
+        }
+        Some((request, (requests, prompt)))
+    })
+}
+
+fn unexpected() -> CallError {
     failed("the answer is to another question")
 }
 
-fn failed(why: impl ToString) -> RPCError<TypeConfig> {
+fn failed(why: impl ToString) -> CallError {
     RPCError::Network(NetworkError::from_string(why))
 }
 
@@ -252,9 +294,9 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
 
     async fn append_entries(
         &mut self,
-        rpc: AppendEntriesRequest<TypeConfig>,
+        rpc: Append,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
+    ) -> Result<AppendEntriesResponse<TypeConfig>, CallError> {
         let time_limit = match self.connection.purpose {
             Purpose::Heartbeat => option.hard_ttl(),
             _ => REPLICATION_TIMEOUT,
@@ -281,11 +323,19 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         }
     }
 
+    fn stream_append<'s, S: Stream<Item = Append> + OptionalSend + Unpin + 'static>(
+        &'s mut self,
+        requests: S,
+        option: RPCOption,
+    ) -> BoxFuture<'s, Result<BoxStream<'s, Result<StreamAppendResult<TypeConfig>, CallError>>, CallError>> {
+        stream_append_sequential(self, piggyback_commits(requests).boxed(), option)
+    }
+
     async fn vote(
         &mut self,
         rpc: VoteRequest<TypeConfig>,
-        _option: RPCOption,
-    ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
+        _: RPCOption,
+    ) -> Result<VoteResponse<TypeConfig>, CallError> {
         let vote = rpc.vote;
         match self.elect(&SmallRequest::Vote(rpc), &vote).await? {
             RaftResponse::Vote(response) => Ok(response),
@@ -296,8 +346,8 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
     async fn pre_vote(
         &mut self,
         rpc: VoteRequest<TypeConfig>,
-        _option: RPCOption,
-    ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
+        _: RPCOption,
+    ) -> Result<VoteResponse<TypeConfig>, CallError> {
         let vote = rpc.vote;
         match self.elect(&SmallRequest::PreVote(rpc), &vote).await? {
             RaftResponse::Vote(response) => Ok(response),
@@ -308,8 +358,8 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
     async fn transfer_leader(
         &mut self,
         req: TransferLeaderRequest<TypeConfig>,
-        _option: RPCOption,
-    ) -> Result<TransferLeaderResponse<TypeConfig>, RPCError<TypeConfig>> {
+        _: RPCOption,
+    ) -> Result<TransferLeaderResponse<TypeConfig>, CallError> {
         let vote = *req.from_leader();
         match self.elect(&SmallRequest::Transfer(req), &vote).await? {
             RaftResponse::Transfer(response) => Ok(response),
@@ -322,55 +372,13 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         vote: Vote,
         snapshot: Snapshot,
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
-        _option: RPCOption,
+        _: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
-        tokio::select! {
-            sent = self.send_snapshot(vote, snapshot) => {
-                if sent.is_err() {
-                    // Half a snapshot must not be followed by another one on the same connection.
-                    self.connection.link = None;
-                }
-                Ok(sent?)
-            }
-            closed = cancel => {
-                self.connection.link = None;
-                Err(StreamingError::Closed(closed))
-            }
-        }
+        let sent = tokio::select! {
+            sent = self.send_snapshot(vote, snapshot) => sent.map_err(StreamingError::from),
+            closed = cancel => Err(StreamingError::Closed(closed)),
+        };
+        // Half a snapshot must not be followed by another one on the same connection.
+        sent.inspect_err(|_| self.connection.link = None)
     }
-}
-
-impl PeerClient {
-    async fn send_snapshot(
-        &mut self,
-        vote: Vote,
-        snapshot: Snapshot,
-    ) -> Result<SnapshotResponse<TypeConfig>, RPCError<TypeConfig>> {
-        let (pieces, last) = (snapshot.snapshot.pieces(), snapshot.meta.last_log_id);
-        let mut next = rpc::encode_small(&SmallRequest::Snapshot { vote, meta: snapshot.meta, pieces });
-        for at in 0..pieces {
-            let sending = async {
-                let link = self.connection.open().await?;
-                link.writer.send(&next).await.map_err(|e| RPCError::Network(NetworkError::new(&e)))
-            };
-            let late = |_| RPCError::Unreachable(Unreachable::from_string("the peer does not take the snapshot"));
-            timeout(REPLICATION_TIMEOUT, sending).await.map_err(late)??;
-            next = rpc::encode_piece(&piece(&snapshot.snapshot, at).await?);
-        }
-        match self.connection.call(&next, &vote, SNAPSHOT_TIMEOUT).await? {
-            RaftResponse::Snapshot(response) => {
-                self.acknowledged.note(&vote, last);
-                self.slow_followers.note_snapshot();
-                Ok(response)
-            }
-            _ => Err(unexpected()),
-        }
-    }
-}
-
-async fn piece(data: &SnapshotData, at: u32) -> Result<bytes::Bytes, RPCError<TypeConfig>> {
-    let data = data.clone();
-    let read = tokio::task::spawn_blocking(move || data.piece(at)).await;
-    let read = read.map_err(|e| RPCError::Network(NetworkError::new(&e)))?;
-    read.map_err(|e| RPCError::Network(NetworkError::new(&e)))
 }

@@ -5,7 +5,6 @@
 //! heartbeats and votes do not wait behind a megabyte of log.
 
 use std::collections::BTreeMap;
-use std::io;
 use std::sync::Arc;
 
 use bytes::{Buf, BufMut, Bytes};
@@ -20,7 +19,7 @@ use tokio::sync::{mpsc, watch};
 
 use super::leadership::{Contacts, PeerProcess};
 use super::log::layout::{self, Damage};
-use super::snapshot::{SnapshotDraft, SnapshotStore};
+use super::snapshot::{SnapshotDraft, SnapshotStore, on_disk};
 use super::types::{LogEntry, LogId, Raft, RaftMembership, STEP_LEN_MAX, Snapshot, SnapshotMeta, TypeConfig, Vote};
 use crate::model::ident::NodeId;
 use crate::net::link::Link;
@@ -292,11 +291,6 @@ struct IncomingSnapshot {
     meta: SnapshotMeta,
     missing: u32,
     draft: SnapshotDraft,
-}
-
-/// Runs disk work away from the threads that serve requests.
-async fn on_disk<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
-    tokio::task::spawn_blocking(work).await.map_err(io::Error::other)?
 }
 
 /// How far a peer's term may be ahead of this node's. No cluster has so many elections.

@@ -30,6 +30,11 @@ const SYNC_EVERY: u32 = 256;
 /// Assumed length of the first snapshot.
 const FIRST_LEN: u64 = 4 * 1024 * 1024;
 
+/// Runs disk work away from the threads that serve requests.
+pub async fn on_disk<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
+    tokio::task::spawn_blocking(work).await.map_err(io::Error::other)?
+}
+
 /// The snapshots of one node: the current one, or none yet. Calls block the thread.
 pub struct SnapshotStore {
     disk: Mutex<SledDatabase>,

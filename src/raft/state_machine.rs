@@ -19,7 +19,7 @@ use tokio::time::Instant;
 use super::content::SnapshotContent;
 use super::lease::timers::LeaseClock;
 use super::log::cache;
-use super::snapshot::{SnapshotData, SnapshotStore};
+use super::snapshot::{SnapshotData, SnapshotStore, on_disk};
 use super::types::{LogEntry, LogId, Roster, Snapshot, SnapshotMeta, StoredMembership, TypeConfig};
 use crate::feed::Feed;
 use crate::model::event::ChangeSet;
@@ -301,7 +301,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
 
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: SnapshotData) -> io::Result<()> {
         let (store, keep) = (self.snapshots.clone(), meta.clone());
-        let SnapshotContent { table, removed } = blocking(move || store.install(&keep, &snapshot)).await?;
+        let SnapshotContent { table, removed } = on_disk(move || store.install(&keep, &snapshot)).await?;
         self.table = table;
         self.applied = meta.last_log_id;
         self.roster.send_replace(Arc::new(Roster { membership: meta.last_membership.clone(), removed }));
@@ -328,11 +328,6 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
 
     async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
         let (content, meta, store) = (self.content.clone(), self.meta.clone(), self.store.clone());
-        blocking(move || store.build(&meta, &content)).await
+        on_disk(move || store.build(&meta, &content)).await
     }
-}
-
-/// Runs disk work away from the threads that serve requests.
-async fn blocking<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
-    tokio::task::spawn_blocking(work).await.map_err(io::Error::other)?
 }

@@ -1,8 +1,11 @@
 //! openraft's connections to its peers: opened when needed, and opened again.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use futures_util::{StreamExt, stream};
+use openraft::entry::RaftEntry;
 use openraft::network::{RPCOption, RaftNetworkFactory, RaftNetworkV2};
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, TransferLeaderRequest};
 use quorate::net::clock::SystemClock;
@@ -10,8 +13,8 @@ use quorate::net::fault::{Direction, InjectedFault};
 use quorate::net::links::{Links, Purpose};
 use quorate::raft::leadership::Contacts;
 use quorate::raft::network::{NetworkFactory, PeerClient};
-use quorate::raft::rpc::{self, RaftResponse};
-use quorate::raft::types::{ClusterMember, Vote};
+use quorate::raft::rpc::{self, RaftRequest, RaftResponse};
+use quorate::raft::types::{ClusterMember, LogEntry, LogId, Vote};
 
 use crate::rpc::links;
 
@@ -85,4 +88,50 @@ async fn a_connection_for_heartbeats_comes_about_although_a_dial_takes_longer_th
         }
     }
     panic!("no heartbeat was ever answered");
+}
+
+#[tokio::test]
+async fn the_commits_of_a_steady_writer_travel_with_the_next_entry_and_the_last_one_alone() {
+    const WRITES: u64 = 200;
+    let id = |index| LogId::new_term_index(1, index);
+    let request = move |committed, entries| AppendEntriesRequest {
+        vote: Vote::new_committed(1, 1),
+        prev_log_id: Some(id(committed)),
+        entries,
+        leader_commit: Some(id(committed)),
+    };
+    let write = move |index| [request(index - 1, vec![LogEntry::new_blank(id(index))]), request(index, Vec::new())];
+    let taken = Arc::new(AtomicUsize::new(0));
+    let counter = taken.clone();
+    let requests = stream::iter((1..=WRITES).flat_map(write)).chain(stream::pending()).inspect(move |_| {
+        counter.fetch_add(1, Ordering::Relaxed);
+    });
+
+    let (one, two) = (links(1).await, links(2).await);
+    let mut accepted = two.accept(Purpose::Replication);
+    let mut client = client(one, &two, Purpose::Replication).await;
+    let answers = client.stream_append(requests, RPCOption::new(SOON)).await.unwrap();
+    let follower = async {
+        let mut link = accepted.recv().await.unwrap();
+        let (mut entries, mut commits_alone, mut committed) = (Vec::new(), 0, 0);
+        while committed < WRITES {
+            let request = rpc::decode_request(link.reader.recv().await.unwrap()).unwrap();
+            let RaftRequest::Append(append) = request else { panic!("not an append") };
+            committed = append.leader_commit.unwrap().index();
+            // Otherwise openraft would take this answer for one to a later request.
+            let number = 2 * committed as usize + append.entries.len();
+            assert_eq!(number, taken.load(Ordering::Relaxed), "the last request taken is the one sent");
+            commits_alone += u64::from(append.entries.is_empty());
+            entries.extend(append.entries.iter().map(|entry| entry.log_id.index()));
+            let success = rpc::encode_response(&RaftResponse::Append(AppendEntriesResponse::Success));
+            link.writer.send(&success).await.unwrap();
+        }
+        (entries, commits_alone)
+    };
+    let (entries, commits_alone) = tokio::select! {
+        received = tokio::time::timeout(SOON, follower) => received.expect("the last commit arrives"),
+        answers = answers.collect::<Vec<_>>() => panic!("replication ended with {:?}", answers.last()),
+    };
+    assert_eq!(entries, (1..=WRITES).collect::<Vec<_>>());
+    assert!(commits_alone < WRITES / 4, "{commits_alone} commits were sent alone");
 }
