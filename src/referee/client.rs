@@ -55,6 +55,9 @@ pub enum Corrupted {
 /// Name of the fact with the protocol that a teaching model shows. The summary calls the system so.
 pub const MODEL: &str = "teaching model";
 
+/// End of the error with which a teaching model refuses a call on a locked name.
+pub const LOCKED: &str = "is locked: this site voted yes and does not know the outcome";
+
 /// Reason for actions that a system does not implement.
 const NOT_DONE: &str = "the referee cannot do this to it";
 

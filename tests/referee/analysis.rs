@@ -3,6 +3,7 @@
 use quorate::referee::analysis::interrupted::Fate;
 use quorate::referee::analysis::verdict::Verdict::{self, Holds, Violated};
 use quorate::referee::analysis::{Findings, analyse};
+use quorate::referee::client::LOCKED;
 use quorate::referee::history::Installed::Installed;
 use quorate::referee::history::Side::{Majority, Minority, Whole};
 use quorate::referee::history::{EndResult, EventKind, What};
@@ -469,17 +470,18 @@ fn a_registration_that_only_some_nodes_carried_out_is_split() {
 }
 
 #[test]
-fn a_name_is_locked_if_only_reads_of_it_are_refused() {
-    let reads = |other: &'static str| {
-        move |log: &mut Log| {
-            for at in [2_000.0, 4_000.0] {
-                log.call(1, 3, Majority, at, whereis("x", None), Some((at + 500.0, EventKind::Fail)));
-            }
-            log.ok(2, 3, Majority, 3_000.0, 3_001.0, whereis(other, None));
-        }
+fn a_name_is_locked_if_a_node_says_so_and_answers_no_read_of_it() {
+    let fates = |error: &str, answered: &str| {
+        interrupted(EventKind::Fail, |log| {
+            log.call(1, 3, Majority, 2_000.0, whereis("x", None), Some((2_600.0, EventKind::Fail)));
+            log.set_error(error);
+            log.ok(2, 3, Majority, 2_300.0, 2_301.0, whereis(answered, None));
+        })
     };
-    assert_eq!(interrupted(EventKind::Fail, reads("y")), [Fate::Locked { node: 3 }]);
-    assert_eq!(interrupted(EventKind::Fail, reads("x")), []);
+    let locked = format!("x {LOCKED}");
+    assert_eq!(fates(&locked, "y"), [Fate::Locked { node: 3 }]);
+    assert_eq!(fates(&locked, "x"), []);
+    assert_eq!(fates("no majority of acceptors answered", "y"), []);
 }
 
 #[test]

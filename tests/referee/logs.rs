@@ -60,6 +60,11 @@ impl Log {
         }
     }
 
+    /// Sets the error of the call that was added last.
+    pub fn set_error(&mut self, error: &str) {
+        self.events.last_mut().unwrap().1.error = Some(error.to_owned());
+    }
+
     pub fn ok(&mut self, process: u64, node: u64, side: Side, from: f64, to: f64, what: What) {
         self.call(process, node, side, from, what, Some((to, EventKind::Ok)));
     }

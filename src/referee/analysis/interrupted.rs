@@ -8,6 +8,7 @@ use super::faults::RecordedFault;
 use super::ops::{ClientOp, OpOutcome};
 use super::timeline::Timeline;
 use crate::model::ident::NodeId;
+use crate::referee::client::LOCKED;
 use crate::referee::history::{ObjectKey, What};
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -23,7 +24,7 @@ pub struct InterruptedRegistration {
 pub enum Fate {
     /// Some nodes show the owner at the end, and others do not.
     Split { committed: Vec<NodeId>, aborted: Vec<NodeId> },
-    /// Until the heal, a node refused to say who has the name, but answered other reads.
+    /// Until the heal, a node refused to say who has the name, because it was locked.
     Locked { node: NodeId },
     /// The client got no answer, but its registration took effect.
     Finished,
@@ -75,19 +76,15 @@ fn at_end(timeline: &Timeline, name: &str, owner: &str) -> (Vec<NodeId>, Vec<Nod
     last.keys().copied().partition(|node| last[node])
 }
 
-/// Returns a node that refused all reads of the name during the partition, but answered another
-/// read between the first and the last of them.
+/// Returns a node that refused a read of the name as locked, and answered none during the
+/// partition. Only the error shows a lock: a read that loses against other calls waits as long.
 fn locked_at(timeline: &Timeline, fault: &RecordedFault, name: &str) -> Option<NodeId> {
     let span = fault.in_force(timeline.run_end())?;
     let begin = timeline.ops.partition_point(|op| op.invoked < span.from);
     let during = timeline.ops[begin..].iter().take_while(|op| op.invoked < span.to);
     let reads = during.filter(|op| matches!(op.what, What::Whereis { .. }) && op.ended.is_some_and(|at| at < span.to));
-    let (of_name, others): (Vec<&ClientOp>, Vec<&ClientOp>) = reads.partition(|op| op.key() == ObjectKey::Name(name));
-    timeline.run.header.nodes.iter().copied().find(|node| {
-        let at_node = of_name.iter().filter(|op| op.node == Some(*node)).collect::<Vec<_>>();
-        let [first, .., last] = &at_node[..] else { return false };
-        let between = |op: &&ClientOp| op.invoked > first.invoked && op.acked().is_some_and(|at| at < last.invoked);
-        at_node.iter().all(|op| op.outcome != OpOutcome::Ok)
-            && others.iter().any(|op| op.node == Some(*node) && between(op))
-    })
+    let of_name = reads.filter(|op| op.key() == ObjectKey::Name(name));
+    let (answered, refused): (Vec<&ClientOp>, Vec<&ClientOp>) = of_name.partition(|op| op.outcome == OpOutcome::Ok);
+    let locked = refused.iter().filter(|op| op.error.is_some_and(|error| error.ends_with(LOCKED)));
+    locked.filter_map(|op| op.node).find(|node| answered.iter().all(|op| op.node != Some(*node)))
 }

@@ -14,6 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::protocol::{Answer, CallId, Change, Holder, Outbox, Protocol};
 use crate::model::ident::NodeId;
+use crate::referee::client::LOCKED;
 
 /// Ticks that a coordinator waits for votes, and for acknowledgements of a pre-commit.
 const COORDINATOR_WAITS: u32 = 6;
@@ -213,7 +214,7 @@ impl Site {
 }
 
 fn locked(name: &str) -> String {
-    format!("{name} is locked: this site voted yes and does not know the outcome")
+    format!("{name} {LOCKED}")
 }
 
 impl Protocol for Site {
