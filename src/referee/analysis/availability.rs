@@ -118,7 +118,9 @@ fn changes_in_partitions(timeline: &Timeline, counted: &[&ClientOp]) -> BTreeMap
     let partitions = partitions.filter_map(|fault| fault.in_force(timeline.run_end())).collect::<Vec<_>>();
     let mut changes = BTreeMap::<Side, OutcomeCount>::new();
     for op in counted.iter().filter(|op| op.key() != ObjectKey::Other && op.writes()) {
-        let is_during = partitions.iter().any(|span| span.from <= op.invoked && op.invoked < span.to);
+        // A write that was accepted after the heal may have needed the heal.
+        let until = op.acked().unwrap_or(op.invoked);
+        let is_during = partitions.iter().any(|span| span.from <= op.invoked && until < span.to);
         // An answer such as "taken" changes nothing, and needs no agreement.
         if let Some(side) = op.side.filter(|_| is_during && (op.changes() || op.outcome != OpOutcome::Ok)) {
             changes.entry(side).or_default().add(op.outcome);
