@@ -24,7 +24,7 @@ pub trait Cluster: Send + Sync + 'static {
     }
 
     /// Changes the leader of the cluster through any node, or the members through the leader. Every
-    /// change can be repeated without harm.
+    /// change is safe to repeat.
     async fn change(
         &self,
         change: MembershipChange,

@@ -155,7 +155,7 @@ async fn stop(
             // Somebody else has the name already, so the command only needs time to end well.
             Some(HeldNameLoss::Taken(_)) => sleep(stop_time).await,
             Some(HeldNameLoss::Lease(_)) => {}
-            // A later keep-alive does not save the command: it was told to end.
+            // A later keep-alive does not save the command: it already got SIGTERM.
             None => {
                 let _ = timeout(stop_time, held.lost()).await;
             }

@@ -106,7 +106,7 @@ impl Supervised {
         state.signal(Signal::KILL);
     }
 
-    /// Stops the child where it stands.
+    /// Pauses the child.
     pub fn pause(&self) {
         let mut state = self.shared.lock();
         state.paused = state.signal(Signal::STOP);

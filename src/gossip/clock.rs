@@ -21,16 +21,16 @@ pub struct Now {
 
 /// Bits below the milliseconds.
 const COUNTER_BITS: u32 = 16;
-/// The greatest time that is believed, about the year 4199.
+/// The greatest time that is accepted, about the year 4199.
 pub const TIME_MAX: u64 = 1 << 62;
 /// Two clocks in whole milliseconds may differ by this much though neither is ahead.
 const ROUNDING_MS: u64 = 2;
 /// How far ahead of the last time the mark on disk is set.
 const AHEAD_MS: u64 = 60_000;
 
-/// The clock of one node. Each time is above all that it has given out or seen. If the clock is
-/// ahead of the wall clock it stays ahead and keeps time all the same: if it counted operations
-/// instead, whoever did less would look older.
+/// The clock of one node. Each time is later than all that it has issued or seen. A clock that is
+/// ahead of the wall clock stays ahead and keeps advancing in real time: if it only counted
+/// operations, the grants of a less busy node would look older.
 #[derive(Clone, Debug, Default)]
 pub struct HybridClock {
     last: u64,
@@ -101,9 +101,9 @@ pub enum ClockMarkError {
 /// A mark on disk, always ahead of the times that were given out, with the wall clock when it was
 /// set.
 ///
-/// A restarted node goes by the wall clock, which is past its former times. Only if the wall clock
-/// stands before the moment at which the mark was set does the node go on above the mark: that is a
-/// minute ahead, and for a minute no time would tell which of two grants is older.
+/// A restarted node uses the wall clock, which is past its earlier times. It continues above the
+/// mark only if the wall clock was set back to before the mark was written. The mark is a minute
+/// ahead, so for that minute the stamps would not show which of two grants is older.
 #[derive(Debug)]
 pub struct ClockMark {
     path: PathBuf,

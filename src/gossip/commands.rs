@@ -228,8 +228,8 @@ impl CommandHandler<'_> {
         Executed { outcome: Outcome::Granted { entry, hides }, operation: Some(stamp.id) }
     }
 
-    /// Ends grants of this key: with a token, those of the token's holder; without, those of
-    /// whoever is shown.
+    /// Ends the grants of the token's holder for this key, or without a token those of the visible
+    /// holder.
     fn end(&mut self, key: GrantKey, token: Option<&Token>) -> Executed {
         let grants = &self.leases.replica.map.grants;
         let holder = match token {
@@ -244,8 +244,7 @@ impl CommandHandler<'_> {
             },
             Some(Token::Cp(_)) => return self.token_stale(&key),
         };
-        // One holder's grants stand side by side: any of their tokens ends all that this node
-        // knows.
+        // A holder can have several grants. Any of their tokens ends all that this node knows.
         let all = grants.slot(&holder).into_iter().flat_map(|slot| slot.all());
         let ended = all.filter(|held| held.grant.holder == holder).map(|held| held.grant.id).collect();
         let stamp = self.leases.replica.next_stamp(self.leases.now);

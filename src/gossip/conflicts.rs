@@ -164,7 +164,7 @@ impl Judge<'_> {
         }
     }
 
-    /// Returns whether a node that this one has caught up with stands for the grant now.
+    /// Returns whether a node that this one has caught up with keeps the grant alive now.
     fn surely_counts(&self, grant: &Grant) -> bool {
         let home = grant.id.run.node;
         match &grant.lease {

@@ -59,7 +59,7 @@ pub struct Peer {
     pub report: Option<PeerReport>,
     /// The process that answers there now.
     pub run: Option<u64>,
-    /// Whether a connection to the peer stands.
+    /// Whether a connection to the peer is open.
     pub is_linked: bool,
     /// The last operation of this process that was pushed to the peer, or need not be.
     pub pushed: u64,
@@ -238,8 +238,8 @@ impl PeerContacts {
         }
     }
 
-    /// Counts nobody as reachable any more: this process stood still for longer than the others
-    /// wait. They may have given it up, and gone on without it.
+    /// Marks all peers as unreachable, because this process was paused for longer than their
+    /// timeout. They may have declared it dead and continued without it.
     pub fn distrust_all(&mut self, now: Now) {
         for peer in self.peers.values_mut().filter(|peer| peer.contact == Contact::Reachable) {
             peer.contact = Contact::Returning;

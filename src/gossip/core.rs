@@ -1,7 +1,7 @@
 //! The `ap` protocol of one node: a command, message or timer comes in, effects come out.
 //!
-//! The core reads no clock and touches no socket or disk. All that has to follow a change, whatever
-//! made it, stands in [`Core::step`].
+//! The core reads no clock and touches no socket or disk. [`Core::step`] does everything that must
+//! follow a change, whatever caused the change.
 
 use std::collections::BTreeSet;
 
@@ -39,9 +39,9 @@ use super::watch_cursor;
 
 /// A new process stops waiting for its peers' state after this long without progress.
 const START_TIMEOUT_MS: u64 = 2_000;
-/// A peer that sends without end must not keep this process from serving.
+/// The limit on that wait, so that a peer that never stops sending cannot block the start.
 const START_TIMEOUT_MS_MAX: u64 = 600_000;
-/// A process that did nothing for this long was stopped, or its machine was.
+/// After a gap this long, the process assumes that it or its machine was paused.
 const STANDSTILL_MS: u64 = 1_000;
 
 #[derive(Clone, Debug)]
@@ -51,16 +51,16 @@ pub struct CoreConfig {
     pub peers: Vec<NodeId>,
     /// Nodes that were removed from the cluster for good.
     pub removed: BTreeSet<NodeId>,
-    /// Whether the cluster has yet to accept this node as a member. Nobody would answer it, so it
-    /// does not serve.
+    /// Whether the cluster has yet to accept this node as a member. Until then no peer would
+    /// answer, so the node does not serve.
     pub is_joining: bool,
     pub policy: RankPolicy,
-    /// How long entries without a lease count after their home went out of reach, in milliseconds.
-    /// Longer than a restart takes.
+    /// How long entries without a lease still count after their home node became unreachable, in
+    /// milliseconds. Longer than a restart takes.
     pub down_after_ms: u64,
-    /// Operations that are kept for peers and watchers that lag, at most.
+    /// The maximum number of operations that are kept for lagging peers and watchers.
     pub kept_operations: usize,
-    /// About how many bytes an answer to a pull has, at most.
+    /// The approximate size limit of an answer to a pull, in bytes.
     pub page_bytes: usize,
     pub seed: u64,
     pub flaws: GossipFlaws,
@@ -78,7 +78,7 @@ pub struct Core {
     acknowledged: AcknowledgedRecords,
     startup: Startup,
     last_tick_ms: u64,
-    /// Whether there is more to do than one step does: others would wait too long for the lock.
+    /// Whether work is left over. Steps are kept short so that others get the lock in time.
     is_unfinished: bool,
     /// How many changes and own operations there were after the last step.
     seen_changes: u64,
@@ -90,7 +90,7 @@ pub struct Core {
 struct Startup {
     /// None: the peers do not know this node as a member yet.
     began_ms: Option<u64>,
-    /// When a peer has last sent some of its state.
+    /// When a peer last sent part of its state.
     progress_ms: u64,
     is_over: bool,
 }
@@ -133,8 +133,8 @@ impl Core {
         self.replica.map.grants.budget = Some(VIEW_LEN_MAX);
         let result = work(self, now, effects);
         self.plant_flaws(now);
-        // A new process has a part of the state, and takes peers that it has not heard yet for
-        // away: it would withdraw their grants.
+        // A new process has only part of the state, and treats peers that it has not heard from yet
+        // as gone. It would wrongly withdraw their grants.
         if self.is_serving() {
             self.undecided.resolve_changed(&mut self.replica, &self.contacts, now);
             self.is_unfinished |= self.replica.map.grants.has_changed_contested();
@@ -204,18 +204,18 @@ impl Core {
         CommandHandler { leases: self.lease_handler(now) }.execute(by, action)
     }
 
-    /// Keeps leases alive, each or not for a reason of its own.
+    /// Keeps leases alive. Each lease succeeds or fails separately.
     pub fn keep_alive(&mut self, keep: &KeepAlive, now: Now) -> Vec<Result<KeepAliveReply, Refusal>> {
         let replies = self.lease_handler(now).keep_alive(keep);
         replies.into_iter().map(|reply| Ok(self.flaws.damage_reply(reply?))).collect()
     }
 
-    /// Returns what is known of leases here.
+    /// Returns this node's view of leases.
     pub fn leases(&self) -> LeaseView<'_> {
         LeaseView { replica: &self.replica, contacts: &self.contacts, own: &self.leases }
     }
 
-    /// Pulls from the node that a lease's id names: it knows whether that lease was ever created.
+    /// Pulls from the node named in a lease's id, which knows whether the lease was ever created.
     pub fn look_for(&mut self, lease: &LeaseId, now: Now, effects: &mut Effects) {
         let node = OpId::parse(lease.as_str()).map(|id| id.run.node);
         if let Some(node) = node.filter(|node| self.contacts.live_peers().contains(node)) {
@@ -225,13 +225,13 @@ impl Core {
         }
     }
 
-    /// Asks the nodes that have a timer of a lease how long it still lives. Returns how many were
-    /// asked.
+    /// Asks the nodes that have a timer for a lease how much time is left. Returns how many nodes
+    /// were asked.
     pub fn ask_time_left(&mut self, id: u64, lease: &LeaseId, now: Now, effects: &mut Effects) -> usize {
         self.lease_handler(now).ask_time_left(id, lease, effects)
     }
 
-    /// Asks a peer to run this node's lease timers, for this node is going.
+    /// Asks a peer to take over this node's lease timers, because this node is shutting down.
     pub fn hand_over(&mut self, now: Now, effects: &mut Effects) {
         self.lease_handler(now).hand_over(effects);
     }
@@ -255,7 +255,7 @@ impl Core {
         self.replica.map.records.after(after).take(limit).map(|record| record.shown()).collect()
     }
 
-    /// Acknowledges a conflict record. Returns whether there is one of this id.
+    /// Acknowledges a conflict record. Returns whether the record exists.
     pub fn acknowledge(&mut self, id: &RecordId, now: Now) -> bool {
         OpId::parse(id.as_str()).is_some_and(|loser| self.replica.acknowledge(loser, now))
     }
@@ -310,7 +310,7 @@ impl Core {
         self.replica.log.get(id)
     }
 
-    /// Returns the last stamp that this node has given out or seen.
+    /// Returns the latest stamp that this node has issued or seen.
     pub fn last_stamp(&self) -> u64 {
         self.replica.clock.last()
     }
@@ -321,8 +321,7 @@ impl Core {
         applied.is_some_and(|applied| applied < self.replica.own_number())
     }
 
-    /// Returns the last number that the peer has confirmed, if it has yet to confirm more that was
-    /// pushed.
+    /// Returns the last number that the peer confirmed, if later pushes are still unconfirmed.
     pub fn owes_confirmation(&self, node: NodeId) -> Option<u64> {
         let peer = self.contacts.peers.get(&node)?;
         let confirmed = peer.applied.get(self.replica.run);
@@ -332,7 +331,7 @@ impl Core {
 
 /// Watches.
 impl Core {
-    /// Makes events from now on. While nobody watches, there are none.
+    /// Starts producing events. The core produces none while nobody watches.
     pub fn start_events(&mut self) {
         self.replica.start_events();
     }
@@ -350,8 +349,8 @@ impl Core {
         self.replica.missed(&self.map().closed.expand(version), len_max)
     }
 
-    /// Returns whether this node may show other entries than its version vector says: it hides
-    /// some, or has merged half a state. Then watchers from other nodes read the state again.
+    /// Returns whether the visible entries may differ from what the version vector implies, because
+    /// some are hidden or a merge is half done. If so, watchers from other nodes must resync.
     pub fn has_local_view(&self) -> bool {
         self.replica.map.grants.hides() || self.exchange.is_merging()
     }
@@ -364,7 +363,7 @@ impl Core {
         }
     }
 
-    /// Returns whether the flaw is planted that a resumed watch leaves out what was missed.
+    /// Returns whether the planted flaw is on that makes a resumed watch skip missed events.
     pub fn skips_missed(&self) -> bool {
         self.flaws.drop_on_resume
     }
@@ -372,7 +371,7 @@ impl Core {
 
 /// Messages.
 impl Core {
-    /// Takes in or relays what came over a peer's connection.
+    /// Handles or relays a message from a peer's connection.
     pub fn receive(&mut self, peer: NodeId, envelope: Envelope, now: Now, effects: &mut Effects) {
         let Envelope { relay, message } = envelope;
         match relay {
@@ -386,7 +385,7 @@ impl Core {
         }
     }
 
-    /// Takes one message in. `via`: the node that relayed it.
+    /// Handles one message. `via` is the node that relayed it.
     pub fn handle(&mut self, from: NodeId, via: Option<NodeId>, mut message: Message, now: Now, effects: &mut Effects) {
         let flaws = self.flaws;
         if !self.believes(from, &message) || !flaws.damage_message(from, via, &mut message, self.sync(now)) {
@@ -431,7 +430,7 @@ impl Core {
                 let left_ms = left_ms.map(|left_ms| left_ms.min(TTL_MS_MAX));
                 effects.push(Effect::LeaseTimeLeft { from, id, left_ms });
             }
-            // What this process has not got yet would look removed.
+            // Entries that this process has not received yet would look removed.
             Message::AskPart { .. } if !self.is_serving() => {}
             Message::AskPart { id, query } => {
                 let (delta, upto) = quorum_read::part(self.map(), &query);
@@ -441,9 +440,9 @@ impl Core {
         }
     }
 
-    /// Returns whether a message can have come from a peer that does no wrong. Says so once if not.
+    /// Returns whether a correct peer could have sent this message. Logs once if not.
     fn believes(&mut self, from: NodeId, message: &Message) -> bool {
-        // Of an unknown node nothing is kept, or made-up ids would pile up.
+        // Keep nothing about unknown nodes, or made-up ids would pile up.
         let Some(peer) = self.contacts.peers.get_mut(&from) else { return false };
         let is_possible = is_possible(message, self.replica.run, self.replica.own_number());
         if !is_possible && !std::mem::replace(&mut peer.has_lied, true) {
@@ -494,7 +493,7 @@ impl Core {
         }
     }
 
-    /// The failure detector has given the peer up.
+    /// The failure detector has declared the peer dead.
     pub fn peer_down(&mut self, node: NodeId, now: Now, effects: &mut Effects) {
         let Some(peer) = self.contacts.peers.get_mut(&node) else { return };
         if peer.contact == Contact::Reachable {
@@ -509,7 +508,7 @@ impl Core {
         effects.push(Effect::Confirmed);
     }
 
-    /// A connection to the peer stands. `run` is the process at its other end.
+    /// A connection to the peer is open. `run` is the process at its other end.
     pub fn link_up(&mut self, node: NodeId, run: u64, now: Now, effects: &mut Effects) {
         if let Some(peer) = self.contacts.peers.get_mut(&node) {
             peer.set_run(run);
@@ -531,7 +530,7 @@ impl Core {
         }
     }
 
-    /// The peer has refused a connection: there is no use in waiting for its state.
+    /// The peer has refused a connection, so this node stops waiting for its state.
     pub fn was_refused_by(&mut self, node: NodeId) {
         self.was_asked(node);
     }
@@ -583,8 +582,8 @@ impl Core {
         self.startup.is_over |= self.startup.began_ms.is_some() && all_asked;
     }
 
-    /// Hides the entries without a lease whose home has been out of reach for too long, and shows
-    /// them again after that (protocol A1).
+    /// Hides entries without a lease whose home node has been unreachable for too long, and shows
+    /// them again when it returns (protocol A1).
     fn update_hidden_homes(&mut self, now: Now) {
         for (node, peer) in &self.contacts.peers {
             let is_silent = peer.contact != Contact::Reachable && now.ms >= peer.down_since_ms + self.down_after_ms;
@@ -602,8 +601,8 @@ impl Core {
                 false => {
                     // A timer whose ttl is shorter than this silence has run out.
                     let silence_ms = self.contacts.silence_ms(run, now).map(|ms| ms.max(0) as u64);
-                    // What is hidden stays hidden until this node has caught up: it may have ended
-                    // since.
+                    // Hidden timers stay hidden until this node has caught up, because they may
+                    // have ended in the meantime.
                     Some(silence_ms.unwrap_or(u64::MAX).max(former.unwrap_or(0)))
                 }
             };

@@ -36,7 +36,7 @@ pub fn of_operation(
                 let after = CurrentGrant { grant: before.grant.clone(), change: Some(Box::new(change.clone())) };
                 Some(updated(map, &after, Some(entries::of_grant(before))))
             }
-            // The grant's own event has the new meta. Whoever knows the grant already gets it now.
+            // The grant's own event has the new meta. Watchers that know the grant get it now.
             GrantChange::Early(_) => {
                 find_late(*grant).and_then(|_| map.grants.current(*grant)).map(|held| updated(map, held, None))
             }
@@ -105,7 +105,7 @@ pub fn of_merge(map: &ReplicatedMap, changes: &[GrantChange]) -> Vec<Change> {
     events
 }
 
-/// Returns why a grant ended that another node's state lacks: its record or its lease may tell.
+/// Returns why a grant missing from a peer's state ended, judging by its record or its lease.
 /// Otherwise it counts as given up.
 pub fn reason_of(map: &ReplicatedMap, held: &CurrentGrant) -> EndReason {
     let lease = held.grant.lease.as_ref();

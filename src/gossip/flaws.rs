@@ -27,7 +27,7 @@ pub struct GossipFlaws {
     pub mix_pages: bool,
     /// Each node ranks the grants of other nodes above its own.
     pub remote_wins: bool,
-    /// Keep-alives do not tell which names were lost.
+    /// Keep-alives do not report which names were lost.
     pub mute_losers: bool,
     /// The loser of a conflict is removed without a conflict record.
     pub forget_records: bool,

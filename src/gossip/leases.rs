@@ -1,9 +1,8 @@
-//! Leases at one node (protocol A1, A2): how they begin, are kept alive, move to other nodes and
-//! end.
+//! Leases at one node: creating, renewing, moving and ending them (protocol A1, A2).
 //!
-//! Whichever node hears a keep-alive runs a timer for the lease from then on, and answers at once.
-//! The node that heard the one before lets its own timer run out. A lease lives while any node's
-//! timer does.
+//! A node that receives a keep-alive starts its own timer for the lease, and answers at once. The
+//! node that received the previous keep-alive lets its timer run out. A lease lives as long as any
+//! node's timer is running.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -25,36 +24,36 @@ use super::effects::{Effects, Executed};
 use super::message::Message;
 use super::replica::{REMOVE_LEN_MAX, Replica};
 
-/// Timers that one operation ends, at most.
+/// The maximum number of timers that one operation ends.
 const END_LEN_MAX: usize = 500;
-/// Leases of one message, at most.
+/// The maximum number of leases in one takeover message.
 const TAKE_OVER_LEN_MAX: usize = 1_000;
-/// A timer runs this much longer than the ttl: another node may have heard a keep-alive at the last
-/// moment, and its timer has to be known everywhere first.
+/// A timer runs this much longer than the ttl. Another node may have received a keep-alive at the
+/// last moment, and its new timer must reach all nodes first.
 const EXTRA_MS: u64 = 500;
 
 /// The leases that this node has a timer for.
 #[derive(Debug, Default)]
 pub struct OwnLeases {
     by_id: BTreeMap<LeaseId, OwnLease>,
-    /// When to look at each lease again. A keep-alive moves the deadline alone: so a lease costs
-    /// one look in each ttl, however often it is kept alive.
+    /// When to check each lease again. A keep-alive only moves the deadline, so a lease is checked
+    /// once per ttl, however often it is kept alive.
     due: BTreeSet<(u64, LeaseId)>,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct OwnLease {
     timer: OpId,
-    /// The lease ends here then, unless it is kept alive.
+    /// When this node's timer runs out, unless the lease is kept alive.
     deadline_ms: u64,
-    /// Keep-alives report `moved` until then: the first answer that did so may have been lost.
+    /// Keep-alives report `moved` until this time, because the first reply may have been lost.
     moved_until_ms: u64,
     /// The deadline that a peer was asked to take over.
     handed_over_ms: Option<u64>,
 }
 
 impl OwnLeases {
-    /// Takes out some of the leases whose deadline has passed. Returns their timers.
+    /// Removes a batch of leases whose deadline has passed, and returns their timers.
     fn take_expired(&mut self, now_ms: u64) -> Vec<OpId> {
         let mut expired = Vec::new();
         while expired.len() < END_LEN_MAX && self.due.first().is_some_and(|(due_ms, _)| *due_ms <= now_ms) {
@@ -83,23 +82,22 @@ pub struct LeaseView<'a> {
 }
 
 impl LeaseView<'_> {
-    /// Returns the timer that a lease began with, or the earliest one known. It has the lease's ttl
-    /// and credential: two sides of a partition may have created two leases under one id, and the
-    /// first stays.
+    /// Returns the timer that defines the lease's ttl and credential. If two sides of a partition
+    /// created leases with the same id, the earlier lease wins.
     pub fn terms(&self, lease: &LeaseId) -> Option<Arc<LeaseTimer>> {
         self.replica.map.timers.of(lease).iter().min_by_key(|timer| timer.origin).cloned()
     }
 
-    /// Returns whether a lease without a timer has surely ended: its id names the operation that
-    /// created it, and that has been applied here. Not while a member is out of reach, which may
-    /// keep it alive.
+    /// Returns whether a lease has certainly ended: it has no timer, and this node has applied the
+    /// operation that created it. False while a member is unreachable, because that member may be
+    /// keeping the lease alive.
     pub fn has_ended(&self, lease: &LeaseId) -> bool {
         let map = &self.replica.map;
         let was_created = OpId::parse(lease.as_str()).is_some_and(|id| id.number > 0 && map.version.covers(id));
         was_created && map.timers.of(lease).is_empty() && self.contacts.are_all_reachable()
     }
 
-    /// Returns why nothing can be bound to a lease now. None: the lease lives.
+    /// Returns why nothing can be bound to a lease now, or None if the lease is alive.
     pub fn refusal(&self, lease: &LeaseId) -> Option<Refusal> {
         match self.replica.map.timers.lives(lease) {
             Some(true) => None,
@@ -108,13 +106,13 @@ impl LeaseView<'_> {
         }
     }
 
-    /// Returns whether there is no use in waiting for more news of a lease that somebody binds to.
+    /// Returns whether a command that binds to this lease can stop waiting for news of it.
     pub fn is_decided(&self, lease: &LeaseId) -> bool {
         self.refusal(lease) != Some(Refusal::LeaseUnknown) || self.contacts.live_peers().is_empty()
     }
 
-    /// Returns whether there is no use in waiting for more news of a lease that is to be kept
-    /// alive. Any timer is enough, whether or not it counts here.
+    /// Returns whether a keep-alive can stop waiting for news of this lease. Any timer is enough,
+    /// even one that does not count here.
     pub fn is_known(&self, lease: &LeaseId) -> bool {
         !self.replica.map.timers.of(lease).is_empty() || self.is_decided(lease)
     }
@@ -132,8 +130,8 @@ impl LeaseView<'_> {
         Answer::Lease(LeaseStatus { info: info(&terms), expires_in_ms, entries, next })
     }
 
-    /// Returns how long a lease lives by this node's timer. Without one: how long the lease would
-    /// count here if none of the nodes that have one were heard any more.
+    /// Returns the time left on this node's timer. Without such a timer, returns how long the lease
+    /// would still count here if all nodes that have a timer went silent.
     fn time_left_ms(&self, lease: &LeaseId, now: Now) -> u64 {
         let timers = &self.replica.map.timers;
         if let Some(own) = self.own.by_id.get(lease).filter(|own| timers.get(own.timer).is_some()) {
@@ -146,7 +144,7 @@ impl LeaseView<'_> {
         left.max().unwrap_or(0)
     }
 
-    /// Lists the leases that live here, those of one credential if it is given.
+    /// Lists the leases that are alive here, optionally only those of one credential.
     pub fn list(&self, page: &Page, of: Option<&CredentialName>) -> Answer {
         use std::ops::Bound::{Excluded, Unbounded};
         let after = page.after.as_ref().and_then(|after| after.parse::<LeaseId>().ok());
@@ -173,8 +171,7 @@ impl LeaseHandler<'_> {
         LeaseView { replica: self.replica, contacts: self.contacts, own: self.own }
     }
 
-    /// Returns this node's timer of a lease. Another node may have ended the timer: then it is
-    /// forgotten.
+    /// Returns this node's timer for a lease. Forgets the timer if another node has ended it.
     fn own_lease(&mut self, lease: &LeaseId) -> Option<OwnLease> {
         let own = *self.own.by_id.get(lease)?;
         if self.replica.map.timers.get(own.timer).is_none() {
@@ -184,7 +181,7 @@ impl LeaseHandler<'_> {
         Some(own)
     }
 
-    /// Keeps leases alive, each or not for a reason of its own.
+    /// Keeps leases alive. Each lease succeeds or fails separately.
     pub fn keep_alive(&mut self, keep: &KeepAlive) -> Vec<Result<KeepAliveReply, Refusal>> {
         let seen = keep.seen.iter().filter_map(|record| OpId::parse(record.as_str())).collect::<BTreeSet<_>>();
         keep.leases.iter().map(|lease| self.keep_one_alive(lease, keep.by.as_ref(), &seen)).collect()
@@ -205,7 +202,7 @@ impl LeaseHandler<'_> {
         let (ttl_ms, now_ms) = (terms.ttl_ms, self.now.ms);
         let moved_until_ms = self.own_lease(lease).map_or(now_ms + ttl_ms / 4, |own| own.moved_until_ms);
         self.run_timer(&terms, now_ms + ttl_ms, moved_until_ms);
-        // Only now: nobody acknowledges the records of somebody else's lease.
+        // After the permission check, so that nobody acknowledges the records of another's lease.
         let losers = self.replica.map.records.lost(lease).map(|record| record.loser());
         for loser in losers.filter(|loser| seen.contains(loser)).collect::<Vec<_>>() {
             self.replica.acknowledge(loser, self.now);
@@ -233,7 +230,7 @@ impl LeaseHandler<'_> {
         self.own.by_id.insert(lease, OwnLease { timer: id, deadline_ms, moved_until_ms, handed_over_ms: None });
     }
 
-    /// Ends timers, as far as they stand. Their leases live on by the timers of other nodes.
+    /// Ends those of the timers that still exist. Other nodes' timers keep their leases alive.
     fn end_timers(&mut self, mut ended: Vec<OpId>) {
         ended.retain(|id| self.replica.map.timers.get(*id).is_some());
         for ended in ended.chunks(END_LEN_MAX) {
@@ -248,7 +245,7 @@ impl LeaseHandler<'_> {
         }
     }
 
-    /// Ends some of this node's timers whose time has run out. Returns whether there may be more.
+    /// Ends a batch of this node's expired timers. Returns whether there may be more.
     pub fn expire(&mut self) -> bool {
         let expired = self.own.take_expired(self.now.ms.saturating_sub(EXTRA_MS));
         let may_have_more = expired.len() == END_LEN_MAX;
@@ -256,16 +253,16 @@ impl LeaseHandler<'_> {
         may_have_more
     }
 
-    /// Takes over the timers that this node had before it was restarted, for as long as its peers
-    /// would have counted them: some of them with each call. What had run out by then stays so.
-    /// Returns whether there may be more.
+    /// Takes over a batch of the timers that this node had before its restart, and returns whether
+    /// there may be more. Each new timer runs as long as the peers would have counted the old one,
+    /// so an expired timer stays expired.
     pub fn replace_former_runs(&mut self) -> bool {
         let me = self.replica.run;
         let is_former = |run: &Run| run.node == me.node && *run != me;
         let mut ended = Vec::new();
         for run in self.replica.map.timers.runs().filter(is_former).collect::<Vec<_>>() {
             for timer in self.replica.map.timers.of_run(run).take(END_LEN_MAX).cloned().collect::<Vec<_>>() {
-                // The peer that sent the timer will say when that process was last heard of.
+                // The peer that sent the timer will report when it last heard from that process.
                 let Some(silence_ms) = self.contacts.silence_ms(run, self.now) else { continue };
                 let until_ms = (self.now.ms + timer.ttl_ms).saturating_sub_signed(silence_ms);
                 if until_ms > self.now.ms {
@@ -279,8 +276,7 @@ impl LeaseHandler<'_> {
         may_have_more
     }
 
-    /// Ends the timers of nodes that were removed from the cluster, once they count nowhere any
-    /// more.
+    /// Ends the timers of removed nodes, once those timers no longer count anywhere.
     pub fn end_for_removed_nodes(&mut self) {
         let timers = &self.replica.map.timers;
         let runs = timers.runs().filter(|run| self.contacts.removed.contains(&run.node)).collect::<Vec<_>>();
@@ -293,8 +289,8 @@ impl LeaseHandler<'_> {
 
     pub fn create(&mut self, lease: Option<&LeaseId>, ttl_ms: u64, credential: Option<&CredentialName>) -> Executed {
         if let Some(lease) = lease {
-            // An id that this registry chose proves by its form which operation created the lease.
-            // A client must not choose one that proves what never was.
+            // A generated id names the operation that created the lease, and `has_ended` relies on
+            // that. So a client must not make up an id of this form.
             if OpId::parse(lease.as_str()).is_some() && self.replica.map.timers.of(lease).is_empty() {
                 return Refusal::LeaseTaken.into();
             }
@@ -317,8 +313,8 @@ impl LeaseHandler<'_> {
         Executed { outcome: Outcome::LeaseCreated { lease, ttl_ms }, operation: Some(id) }
     }
 
-    /// Removes some entries of an ended lease whose id is to be used again: the new lease must not
-    /// bring them back. Returns whether there may be more.
+    /// Removes a batch of an ended lease's entries before its id is reused, so that the new lease
+    /// does not bring them back. Returns whether there may be more.
     pub fn remove_former_entries(&mut self, lease: &LeaseId) -> bool {
         let is_free = OpId::parse(lease.as_str()).is_none() && self.replica.map.timers.of(lease).is_empty();
         let former = self.replica.map.grants.bound_to(lease).take(if is_free { REMOVE_LEN_MAX } else { 0 });
@@ -351,14 +347,14 @@ impl LeaseHandler<'_> {
         stamp.id
     }
 
-    /// Removes more entries of a lease that this process has revoked. Returns whether it had to.
+    /// Removes more entries of a lease that this process revoked. Returns false if none is left.
     pub fn continue_revoking(&mut self) -> bool {
         let own = self.replica.map.grants.revoked.iter().find(|(_, by)| **by == self.replica.run);
         own.map(|(lease, _)| lease.clone()).map(|lease| self.revoke_some(&lease)).is_some()
     }
 
-    /// Asks the nodes that have a timer of a lease how long it still lives. Returns how many were
-    /// asked: none if this node has a timer itself.
+    /// Asks the nodes that have a timer for a lease how much time is left. Returns how many nodes
+    /// were asked: 0 if this node has a timer itself.
     pub fn ask_time_left(&mut self, id: u64, lease: &LeaseId, effects: &mut Effects) -> usize {
         if self.own_lease(lease).is_some() {
             return 0;
@@ -373,12 +369,12 @@ impl LeaseHandler<'_> {
         nodes.len()
     }
 
-    /// Returns how long a lease lives by this node's timer. None: there is none.
+    /// Returns the time left on this node's timer for a lease, if it has one.
     pub fn own_time_left_ms(&mut self, lease: &LeaseId) -> Option<u64> {
         self.own_lease(lease).map(|own| own.deadline_ms.saturating_sub(self.now.ms))
     }
 
-    /// Asks a peer to run this node's timers, for this node is going.
+    /// Asks a peer to take over this node's timers, because this node is shutting down.
     pub fn hand_over(&mut self, effects: &mut Effects) {
         let Some(to) = self.view().heir() else { return };
         let mut leases = Vec::new();
@@ -391,7 +387,7 @@ impl LeaseHandler<'_> {
         }
     }
 
-    /// Runs the timers of a peer that is going, each for so many more milliseconds.
+    /// Takes over the timers of a peer that is shutting down, each with its time left in ms.
     pub fn on_take_over(&mut self, from: NodeId, leases: Vec<(LeaseId, u64)>, effects: &mut Effects) {
         let mut taken = Vec::with_capacity(leases.len());
         for (lease, left_ms) in leases {
@@ -404,7 +400,7 @@ impl LeaseHandler<'_> {
         effects.push(self.contacts.post(from, Message::TookOver { timers: taken }));
     }
 
-    /// Ends the timers that a peer runs others in place of.
+    /// Ends this node's timers that a peer has taken over.
     pub fn on_took_over(&mut self, timers: Vec<Arc<LeaseTimer>>) {
         let mut ended = Vec::new();
         for timer in timers {
@@ -412,7 +408,7 @@ impl LeaseHandler<'_> {
             // A keep-alive may have come in the meantime.
             let Some(own) = self.own_lease(&lease) else { continue };
             if own.handed_over_ms.is_some_and(|handed_over_ms| own.deadline_ms <= handed_over_ms) {
-                // The end of this node's timer names the peer's, which may not have arrived yet.
+                // Ending this node's timer refers to the peer's timer, which may not be here yet.
                 self.replica.map.add_early_timer(timer);
                 self.own.by_id.remove(&lease);
                 ended.push(own.timer);
@@ -427,7 +423,7 @@ impl LeaseView<'_> {
         self.contacts.live_peers().into_iter().find(|node| self.contacts.contact(*node) == Some(Contact::Reachable))
     }
 
-    /// Returns whether this node has timers that a peer could run in its place.
+    /// Returns whether this node has timers, and a peer that could take them over.
     pub fn can_hand_over(&self) -> bool {
         let stands = |own: &OwnLease| self.replica.map.timers.get(own.timer).is_some();
         self.heir().is_some() && self.own.by_id.values().any(stands)

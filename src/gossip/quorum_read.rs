@@ -71,9 +71,9 @@ pub fn merge(here: &ReplicatedMap, query: &Query, include_hidden: bool, parts: V
     let mut map = here.emptied();
     let mut timers = Vec::new();
     for (mut delta, _) in parts {
-        // A part has only the timers of its own grants: the lack of another one says nothing. This
-        // node knows which timers have ended, and of those that have not arrived here it believes
-        // the others.
+        // A part has only the timers of its own grants, so a missing timer means nothing. This node
+        // knows which timers have ended, and trusts its peers about timers that have not arrived
+        // here yet.
         let named = std::mem::take(&mut delta.timers).into_iter().chain(std::mem::take(&mut delta.early_timers));
         timers.extend(named.filter(|timer| !here.version.covers(timer.id) || here.timers.get(timer.id).is_some()));
         if let Some(upto) = &upto {

@@ -153,7 +153,7 @@ impl GossipRuntime {
         }
     }
 
-    /// Queues a message for a peer. A full queue drops it: whoever asked asks again.
+    /// Queues a message for a peer. A full queue drops it: the requester will retry.
     pub fn send(&self, to: NodeId, envelope: &Envelope) {
         let peers = self.peers.read().expect("no panic while held");
         let queue = peers.get(&to).map(|peer| match envelope.message.channel() {

@@ -36,7 +36,7 @@ pub fn send_queue() -> (SendQueue, mpsc::Receiver<QueuedFrame>) {
 }
 
 impl SendQueue {
-    /// Puts a message in. A full queue drops the message: whoever asked asks again.
+    /// Queues a message. A full queue drops it, and the requester will retry.
     pub fn send(&self, envelope: &Envelope) {
         if let Some((bytes, permits)) = encode(envelope)
             && let Ok(room) = self.room.clone().try_acquire_many_owned(permits)

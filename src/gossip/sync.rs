@@ -1,9 +1,9 @@
-//! How peers get what they lack.
+//! Replication: how peers get the operations that they are missing.
 //!
-//! New operations are pushed to every live peer, one push at a time. Each second one random peer is
-//! sent one hash of the version vector; vectors follow only on a difference. A node that lacks
-//! something pulls it, from one peer at a time: operations if the peer has kept them, otherwise its
-//! state, page by page. Each page is asked for, so that a slow receiver holds nothing up.
+//! New operations are pushed to every live peer, one push at a time. Every second one random peer
+//! gets a hash of the version vector; the vectors follow only if the hashes differ. A node that is
+//! behind pulls from one peer at a time: operations if the peer still has them, otherwise its
+//! state. The receiver requests each page, so a slow receiver blocks nobody.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -18,17 +18,16 @@ use super::effects::{Effect, Effects};
 use super::message::{BATCH_BYTES_MAX, Message, OperationsPage, PullPart, StatePage};
 use super::replica::Replica;
 
-/// A backlog of more operations is left to the peer to pull, which it does anyway when contact
-/// returns.
+/// A longer backlog is not pushed. The peer pulls it anyway when contact returns.
 const RESUME_MAX: u64 = 1_000;
-/// How often a random peer is asked whether it has applied the same.
+/// How often version vectors are compared with a random peer.
 const COMPARE_PERIOD_MS: u64 = 1_000;
 /// Pushed operations have this long to arrive before they are pulled.
 const PUSH_TIME_MS: u64 = 200;
-/// How often a peer is asked before its turn is over, and how often for a later page of its state.
+/// How many tries a peer gets in a pull, and how many for a later page of its state.
 const TRIES_MAX: u32 = 2;
 const STATE_TRIES_MAX: u32 = 5;
-/// A state of more pages is not believed: about 4 GiB.
+/// The maximum number of pages in a peer's state: about 4 GiB.
 const PAGES_MAX: usize = (4 << 30) / BATCH_BYTES_MAX;
 
 /// The pulls from peers that are running or due.
@@ -37,7 +36,7 @@ pub struct Exchange {
     pull: Option<Pull>,
     /// Peers to pull from next.
     wanted: VecDeque<NodeId>,
-    /// Peers that have applied more, and when to pull it from them if it has not come by then.
+    /// Peers that are ahead, and when to pull from them if the operations have not arrived.
     behind: BTreeMap<NodeId, (u64, VersionVector)>,
     next_compare_ms: u64,
     /// How many pulls were made.
@@ -75,8 +74,8 @@ struct Pull {
     state: Option<PulledState>,
 }
 
-/// A peer's state, put aside until all of it is here: half of it must not stay here if the peer is
-/// lost.
+/// A peer's state, buffered until it is complete. If the peer is lost, half a state must not remain
+/// in the map.
 #[derive(Debug)]
 struct PulledState {
     pages: VecDeque<MapDelta>,
@@ -97,7 +96,7 @@ impl Pull {
 
 /// The result of one part of a pull.
 pub enum PullProgress {
-    /// An answer to a pull that was given up.
+    /// An answer to an abandoned pull.
     Stale,
     /// The peer has sent some of what it announced.
     Some,
@@ -126,8 +125,8 @@ impl SyncHandler<'_> {
         }
     }
 
-    /// Sends a peer this process's next operations. Only one push is under way at a time: what
-    /// comes meanwhile goes together, after the peer's answer.
+    /// Sends a peer this process's next operations. Only one push is in flight at a time;
+    /// operations that arrive meanwhile are sent together after the peer's answer.
     pub fn push_to(&mut self, node: NodeId, effects: &mut Effects) {
         let (run, last) = (self.replica.run, self.replica.own_number());
         let due_ms = self.now.ms + self.contacts.answer_timeout_ms(node);
@@ -137,8 +136,7 @@ impl SyncHandler<'_> {
         }
         let lacking = VersionVector::from_iter([(run, peer.pushed)]);
         let missing = self.replica.log.missing(&VersionVector::from_iter([(run, last)]), &lacking, BATCH_BYTES_MAX);
-        // Operations that are no longer kept are left out: the peer finds out that it lacks them,
-        // and pulls.
+        // Skip operations that are no longer kept. The peer notices the gap and pulls.
         peer.pushed = missing.as_ref().and_then(|(all, _)| all.last()).map_or(last, |last| last.id().number);
         if let Some((operations, _)) = missing {
             peer.push_due_ms = Some(due_ms);
@@ -146,7 +144,7 @@ impl SyncHandler<'_> {
         }
     }
 
-    /// Goes on after what a peer has confirmed, or leaves a long backlog to it.
+    /// Continues after the last confirmed operation, or lets the peer pull a long backlog.
     pub fn resume_pushes(&mut self, node: NodeId, effects: &mut Effects) {
         let (run, last) = (self.replica.run, self.replica.own_number());
         if let Some(peer) = self.contacts.peers.get_mut(&node) {
@@ -231,7 +229,7 @@ impl SyncHandler<'_> {
         if let Some(mut pull) = self.exchange.pull.take_if(|pull| self.now.ms >= pull.due_ms && !pull.is_merging()) {
             self.contacts.has_not_answered(pull.from);
             pull.tries += 1;
-            // What has come of a state need not come again.
+            // Pages that have already arrived need not be sent again.
             if pull.tries < if pull.state.is_some() { STATE_TRIES_MAX } else { TRIES_MAX } {
                 self.ask(pull, effects);
             }
@@ -307,11 +305,11 @@ impl SyncHandler<'_> {
         self.exchange.pull = Some(pull);
     }
 
-    /// Gives up what is to be pulled from a peer that is gone.
+    /// Cancels the pulls from a peer that is gone.
     pub fn drop_pull(&mut self, node: NodeId) {
         self.exchange.wanted.retain(|wanted| *wanted != node);
         self.exchange.behind.remove(&node);
-        // A state that is all here is merged to its end, whatever becomes of the peer.
+        // A complete state is merged to the end, whatever happens to the peer.
         self.exchange.pull.take_if(|pull| pull.from == node && !pull.is_merging());
     }
 
@@ -321,8 +319,8 @@ impl SyncHandler<'_> {
         self.replica.run.bits.wrapping_mul(0x9e37_79b9_7f4a_7c15).wrapping_add(self.exchange.pulls)
     }
 
-    /// Takes out the pull that an answer belongs to. Drops it if the peer has less than at its last
-    /// page: it was restarted, and what it lacks would count as applied here.
+    /// Takes the pull that an answer belongs to. Drops the pull if the peer has less than at its
+    /// last page: the peer has restarted, and what it lost would count as applied here.
     fn take_pull(&mut self, from: NodeId, id: u64, theirs: &VersionVector) -> Option<Pull> {
         let is_answered = |pull: &Pull| pull.from == from && pull.id == id;
         let pull = self.exchange.pull.take_if(|pull| is_answered(pull) && !pull.is_merging())?;
@@ -345,7 +343,7 @@ impl SyncHandler<'_> {
                 let version = version.clone();
                 Message::Operations(OperationsPage { id, version, operations, more: !all, heartbeats, hlc })
             }
-            // Half of a merge has removed grants by operations that the vector does not cover yet.
+            // A half-done merge has removed grants by operations not yet in the vector.
             None if self.exchange.is_merging() => return,
             None => {
                 let delta = Box::new(self.replica.map.page_for(&receiver, after, self.exchange.page_bytes));
@@ -361,7 +359,7 @@ impl SyncHandler<'_> {
         self.replica.clock.observe(hlc, self.now);
         self.contacts.set_applied(from, &version, effects);
         let Some(mut pull) = self.take_pull(from, id, &version) else {
-            // Operations are facts, also those that come late for a pull that was given up.
+            // Operations are always valid, even if they arrive late for an abandoned pull.
             self.apply(operations);
             return PullProgress::Stale;
         };
@@ -396,7 +394,7 @@ impl SyncHandler<'_> {
         self.contacts.on_heartbeats(&heartbeats, self.now);
         self.replica.clock.observe(hlc, self.now);
         let Some(mut pull) = self.take_pull(from, id, &delta.version) else { return PullProgress::Stale };
-        // What the page leaves out as known would look removed to a node that does not know it.
+        // The page omits known entries, which would look removed to a node that lacks them.
         let is_for_me = self.replica.map.version.covers_all(&delta.receiver);
         if !is_for_me || pull.state.as_ref().is_some_and(|state| state.pages.len() >= PAGES_MAX) {
             tracing::warn!(peer = from, "a state that was made for somebody else, or has no end, was dropped");
@@ -420,7 +418,7 @@ impl SyncHandler<'_> {
         PullProgress::Some
     }
 
-    /// Merges the next part of a state that is all here. Returns the peer that it is from.
+    /// Merges the next part of a complete state. Returns the peer that sent it.
     pub fn merge_some(&mut self, effects: &mut Effects) -> Option<(NodeId, PullProgress)> {
         let pull = self.exchange.pull.as_mut().filter(|pull| pull.is_merging())?;
         let (from, state) = (pull.from, pull.state.as_mut()?);
@@ -429,7 +427,7 @@ impl SyncHandler<'_> {
             if !state.pages.is_empty() {
                 return Some((from, PullProgress::Some));
             }
-            // At once, or grants would stand here that this node has not applied.
+            // At once, or the map would hold grants whose operations this node has not applied.
             let version = state.version.clone();
             self.replica.finish_merge(&version, self.now);
             for (run, _) in version.iter() {

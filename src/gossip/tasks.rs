@@ -20,14 +20,13 @@ use super::runtime::{GossipRuntime, PeerConnections};
 use super::send_queue::send_queue;
 
 const TICK: Duration = Duration::from_millis(50);
-/// Orders that wait, at most. Whoever gives one more waits.
+/// The maximum number of queued orders. A sender waits while the queue is full.
 const ORDERS_LEN_MAX: usize = 8;
 
 pub enum MembershipOrder {
-    /// These are the members of the cluster, and where they are reached. The others were removed
-    /// for good.
+    /// The members of the cluster with their addresses, and the nodes that were removed for good.
     SetMembers { members: BTreeMap<NodeId, String>, removed: BTreeSet<NodeId> },
-    /// Tell the peers that this node is going, and end.
+    /// Notify the peers that this node is leaving, and stop.
     Leave,
 }
 
@@ -50,7 +49,7 @@ pub fn spawn(
     (orders, tasks)
 }
 
-/// Opens connections to these peers, unless there are some to the same address.
+/// Opens connections to these peers, unless they are already open to the same address.
 fn connect(runtime: &Arc<GossipRuntime>, wanted: &BTreeMap<NodeId, String>, links: &Links) {
     let mut peers = runtime.peers.write().expect("no panic while held");
     peers.retain(|node, peer| wanted.get(node).is_none_or(|addr| *addr == peer.addr));
@@ -79,7 +78,7 @@ fn open_connections(runtime: &Arc<GossipRuntime>, peer: NodeId, addr: &str, link
     PeerConnections { addr: addr.to_owned(), operations, sync, is_heard, tasks }
 }
 
-/// Reads from each peer's latest connection: the peer does not use an older one any more.
+/// Reads from each peer's latest connection, because the peer no longer uses older ones.
 async fn accept_all(runtime: Arc<GossipRuntime>, mut accepted: mpsc::Receiver<Link>) {
     let mut readers = JoinSet::new();
     let mut latest = HashMap::<NodeId, AbortHandle>::new();
@@ -153,8 +152,8 @@ async fn run_detector(
                     let ids = members.keys().copied().collect();
                     let mut peers = members;
                     peers.remove(&links.identity().node);
-                    // First, or a connection might stand before the core knows of the peer, and
-                    // nothing would be pushed over it.
+                    // Update the core first. Otherwise a connection could open before the core
+                    // knows the peer, and nothing would be pushed over it.
                     runtime.step(|core, now, effects| core.set_members(&ids, &removed, now, effects));
                     connect(&runtime, &peers, &links);
                     tokio::spawn(disconnect(Arc::clone(&runtime), removed));
@@ -166,25 +165,24 @@ async fn run_detector(
                 }
             }
         }
-        // Also after a datagram: a flood of them must not put the probes off.
+        // Also after a datagram, so that a flood of datagrams cannot delay the probes.
         if !is_leaving && detector.next_due_ms() <= runtime.now().ms {
             detector.tick(runtime.now().ms, &mut events);
         }
-        // Before the core learns of a change: whoever sees a peer reachable sees it alive too.
+        // Before the core learns of a change, so that a reachable peer is also shown as alive.
         *runtime.peer_states.lock().expect("no panic while held") = detector.states();
         for event in events.drain(..) {
             match event {
                 DetectorEvent::Send { to, addr, payload } => {
                     let sender = sender.clone();
-                    // The address may have to be resolved, and the next probe must not wait for
-                    // that.
+                    // The address may need resolving, which must not delay the next probe.
                     tokio::spawn(async move {
                         if let Err(error) = sender.send(to, &addr, &payload).await {
                             tracing::debug!(peer = to, "a datagram was not sent: {error}");
                         }
                     });
                 }
-                // No member of this cluster, as far as this node knows.
+                // Not a member of this cluster, as far as this node knows.
                 DetectorEvent::Up(node) | DetectorEvent::Down(node) if !detector.has_peer(node) => {}
                 DetectorEvent::Up(node) => {
                     set_heard(&runtime, node, true);

@@ -204,7 +204,7 @@ impl Credentials {
     pub fn find(&self, token: &[u8]) -> Option<&Principal> {
         let hash = hash(token);
         let mut found = u64::MAX;
-        // All hashes are compared to the end: the time that this takes tells nothing about a token.
+        // Compare all hashes to the end, so that the timing reveals nothing about a token.
         for (at, (known, _)) in self.entries.iter().enumerate() {
             found.conditional_assign(&(at as u64), known.ct_eq(&hash));
         }

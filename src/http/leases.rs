@@ -48,7 +48,7 @@ pub async fn create(api: &ModeApi, mut request: HttpRequest) -> Response<Body> {
     let retry_is_safe = action.retry_is_safe();
     match api.execute(action, &options).await {
         Ok(Reply { value: Outcome::LeaseHeld { lease, ttl_ms }, .. }) => {
-            // Only a keep-alive tells how long an older lease still lives.
+            // Only a keep-alive reports how long an older lease still lives.
             let keep = KeepAlive { leases: vec![lease.clone()], seen: Vec::new(), by: request.caller.acts_as() };
             let kept = api.keep_alive(keep, &options).await;
             api.respond(&request.uri, kept, true, |results, _| {

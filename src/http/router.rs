@@ -192,7 +192,7 @@ impl HttpApi {
             return response;
         };
         let permit = Permit::new(&self.context.limits, caller);
-        // A command may have been applied, and its caller must not be told otherwise.
+        // A command may have been applied, so the response must not claim that it was not.
         if !permit.take(Resource::AnswerBytes, len as usize) && !is_command(method) {
             return Rejection::overloaded("callers have yet to read other answers; try again in a moment")
                 .respond(method);

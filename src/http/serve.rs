@@ -1,4 +1,4 @@
-//! Connections: accepted until the server is told to stop, then finished.
+//! Connections: accepted until shutdown begins, then drained.
 
 use std::convert::Infallible;
 use std::future::Future;
@@ -39,7 +39,7 @@ use crate::wire::write;
 pub const MAX_CONNECTIONS_DEFAULT: usize = 16_384;
 /// The longest head of a request: a quoted name has 1.5 KiB at most, a cursor 8 KiB.
 const HEAD_LEN_MAX: usize = 32 * 1024;
-/// The time that calls in flight have after the server was told to stop.
+/// How long calls in flight may take after shutdown has begun.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 /// The pause after the process has run out of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);

@@ -106,7 +106,7 @@ impl Action {
         }
     }
 
-    /// Returns whether the command can be repeated without harm after an unknown outcome.
+    /// Returns whether the command is safe to repeat after an unknown outcome.
     pub fn retry_is_safe(&self) -> bool {
         match self {
             // A takeover could undo a later one. Without a lease, the repetition could register a

@@ -1,7 +1,7 @@
 //! All connections of one node to its peers, dialled and accepted.
 //!
 //! A cut link behaves as a cut cable does. A dial hangs until the caller's deadline, frames on
-//! their way arrive after the heal if the connection still stands, and datagrams are lost.
+//! their way arrive after the heal if the connection is still open, and datagrams are lost.
 
 use std::collections::{BTreeMap, HashMap};
 use std::io;

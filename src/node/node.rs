@@ -91,7 +91,7 @@ impl RunningNode {
         let transport = Arc::new(SystemTransport);
         let bound = transport.bind(config.peer).await.map_err(|e| listen_error("peers", "--peer", config.peer, e))?;
 
-        // From now on clients are told what this node waits for.
+        // From now on, responses say what this node is waiting for.
         let (waiting, waiting_seen) = watch::channel("this node is starting".to_owned());
         let entry = ApiSlot::new(config.id, waiting_seen);
         let (stop_http, stopped) = oneshot::channel::<()>();

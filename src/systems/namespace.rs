@@ -65,7 +65,7 @@ mod linux {
             }
         }
 
-        /// Runs a function in the namespace. Sockets that it opens stay there, whoever uses them.
+        /// Runs a function in the namespace. Sockets that it opens stay there, on any thread.
         pub fn run<T: Send + 'static>(&self, open: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
             let namespace = self.clone();
             join_thread(thread::spawn(move || {

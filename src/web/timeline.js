@@ -8,7 +8,7 @@
  *   from, to   what is shown
  *   label      says in words what the picture shows
  *   owners     in the order of their colours, so that several timelines agree; others follow as they come
- *   rows       [{ name, side, bars, marks }]; rows of one side stand together
+ *   rows       [{ name, side, bars, marks }]; rows of one side are adjacent
  *     bars       [{ from, to, owner, kind, text, title }]; kind: "" (surely its own), "perhaps", "silent" (no owner)
  *     marks      [{ at, sign, title }]
  *   cuts       [{ from, to, text }]; a text is written on a line between the first two sides

@@ -222,7 +222,7 @@ impl Code {
         if fits { Certainty::NotApplied } else { Certainty::Unknown }
     }
 
-    /// Returns whether the same request can be sent again without harm and may succeed.
+    /// Returns whether the same request is safe to retry and may succeed.
     pub fn retryable(self, certainty: Certainty, repeating_is_safe: bool) -> bool {
         match (self.row().kind, certainty) {
             (CodeKind::Refusal | CodeKind::Rejection, _) => false,

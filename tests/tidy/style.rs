@@ -8,8 +8,8 @@ use super::{Breach, Source, assert_none, read, root, sources};
 
 const FILE_LINES_MAX: usize = 700;
 const COMMENT_COLUMNS_MAX: usize = 100;
-/// Words that names were made of before this project used those of its trade. What stands behind each
-/// is what to say instead; docs/architecture.md has the glossary.
+/// Words that names were made of before this project used those of its trade. Each is paired with
+/// what to say instead; docs/architecture.md has the glossary.
 const GONE_WORDS: &[(&str, &str)] = &[
     ("adoption", "handover"),
     ("aim", "target"),
@@ -67,6 +67,9 @@ fn breaches(source: &Source, rules: &BTreeSet<String>) -> Vec<Breach> {
         for (word, instead) in words(line).iter().filter_map(gone) {
             found.push(source.breach(number, format!("{word} in a name: say {instead}")));
         }
+        if comment_words(line).any(|word| word.eq_ignore_ascii_case("told")) {
+            found.push(source.breach(number, "told in a comment: say notified, received or reported"));
+        }
     }
     found
 }
@@ -86,6 +89,12 @@ fn words(line: &str) -> Vec<String> {
         was_lower = c.is_ascii_lowercase();
     }
     words
+}
+
+/// Returns the words after the first `//` of a line.
+fn comment_words(line: &str) -> impl Iterator<Item = &str> {
+    let comment = line.split_once("//").map_or("", |(_, comment)| comment);
+    comment.split(|c: char| !c.is_ascii_alphabetic())
 }
 
 /// Returns the public types of a file, with their lines.
@@ -173,7 +182,8 @@ fn planted_breaches_are_found() {
     assert_eq!(count("// see protocol A9"), 1);
     assert_eq!(count(&"let x = 1;\n".repeat(701)), 1);
     assert_eq!(count(&format!("    // {}", "w".repeat(COMMENT_COLUMNS_MAX))), 1);
-    assert_eq!((count("fn is_told(x: ToldTwice)"), count("let untold = \"told\"; // told")), (2, 0));
+    assert_eq!((count("fn is_told(x: ToldTwice)"), count("let untold = \"told\"; // untold")), (2, 0));
+    assert_eq!((count("/// Told twice."), count("let x = 1; // The watcher was told.")), (1, 1));
     let twice = ["pub struct Lease;", "pub enum Lease {", "pub struct Error;", "pub type Error = ();"];
     let files = ["src/a.rs", "src/b.rs", "src/a.rs", "src/b.rs"].iter().zip(twice);
     assert_eq!(defined_twice(&files.map(|(file, text)| Source::new(file, text)).collect::<Vec<_>>()).len(), 2);

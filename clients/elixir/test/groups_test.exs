@@ -7,7 +7,7 @@ defmodule GroupsTest do
   end
 
   for mode <- [:cp, :ap] do
-    test "#{mode}: members come and go, and whoever watches is told", %{name: name} do
+    test "#{mode}: members come and go, and watchers are notified", %{name: name} do
       mode = unquote(mode)
       client = client(mode)
       group = {client, name}

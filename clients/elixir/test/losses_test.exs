@@ -35,7 +35,7 @@ defmodule LossesTest do
     Task.await_many(ends, 60_000)
   end
 
-  test "cp: whoever is robbed of a name is stopped and hears by whom", %{name: name} do
+  test "cp: an owner whose name is taken over is stopped and learns who took it", %{name: name} do
     {:ok, pid} = Holder.start({client(:cp), name})
     assert Cluster.quorate(["register", name, "--owner", "thief", "--takeover"]) =~ "thief's"
     assert {_, {:quorate, :name_lost, ^name, "thief"}} = await_end(pid)

@@ -102,7 +102,7 @@ defmodule NamesTest do
     end
   end
 
-  test "mistakes are told with what mends them", %{name: name} do
+  test "errors say how to fix the mistake", %{name: name} do
     assert_raise ArgumentError, ~r/add {Quorate, name: Nobody, endpoints/, fn ->
       Quorate.owner({Nobody, name})
     end

@@ -8,7 +8,7 @@ from .connection import Answer, Broken, Request
 from .entry import Entry
 from .errors import Error, NoAnswer, NotApplied, OutcomeUnknown, Refused
 
-#: What the client itself says. The later ones tell more.
+#: The client's own error codes. Later ones are more informative.
 TITLES = {
     "unreachable": "No connection.",
     "timed_out": "Timed out.",
@@ -47,7 +47,7 @@ def failure(request: Request, broken: Broken, endpoint: str) -> Error:
 
 
 def weight(error: Error) -> tuple[bool, int]:
-    """Ranks errors by how much they tell. What may have been applied comes first."""
+    """Ranks errors by how informative they are. An unknown outcome comes first."""
     codes = [*TITLES]
     told = codes.index(error.code) if error.code in codes else len(codes)
     return error.outcome == "unknown", told

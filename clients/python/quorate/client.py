@@ -28,7 +28,7 @@ class Client:
 
     A call goes to the server that answered last. If that one cannot help, the next one is asked,
     until `timeout` seconds have passed. A command that may have been applied is sent again only if
-    that does no harm.
+    that is safe.
     """
 
     def __init__(
@@ -199,7 +199,7 @@ class Client:
             raise failure(request, unreadable, endpoint.url) from None
 
     def path(self, path: str, timeout: float) -> str:
-        """Completes a path. The server is told to end a little earlier than the client, which then
+        """Completes a path. The server gets a slightly shorter timeout than the client, so the client
         still gets its answer."""
         timeout_ms = int(1000 * min(timeout - min(timeout / 10, 0.1), SERVER_TIMEOUT_MAX))
         separator = "&" if "?" in path else "?"

@@ -30,7 +30,7 @@ class Request(NamedTuple):
     path: str
     body: Mapping[str, Any] | None = None
     headers: Mapping[str, str] = {}
-    #: Whether it does no harm if the request arrives twice.
+    #: Whether the request is safe to send twice.
     is_repeatable: bool = True
 
 
@@ -229,7 +229,7 @@ def _dial(host: str, port: int, deadline: float) -> int:
 
 
 def _is_open(sock: socket.socket) -> bool:
-    """Tells whether an idle connection can be used: there is nothing to read, not even its end."""
+    """Returns whether an idle connection can be used: there is nothing to read, not even its end."""
     try:
         sock.settimeout(0)
         sock.recv(1)

@@ -52,7 +52,7 @@ class Change:
     kind: str
     #: The entry as it is now, or as it was when it ended. None for a lease or a conflict.
     entry: Entry | None
-    #: The entry that stands after the change, if the server says so.
+    #: The current entry after the change, if the server sent it.
     current: Entry | None
     #: All that the HTTP API says of the change.
     data: Mapping[str, Any] = field(hash=False, repr=False)

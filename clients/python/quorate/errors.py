@@ -18,7 +18,7 @@ class Error(Exception):
 
     #: What became of the command: "not_applied" or "unknown"; None for a question.
     outcome: str | None = None
-    #: With `name_taken` and the like: the entry that stands there.
+    #: With `name_taken` and the like: the current entry.
     current: Entry | None = None
     #: The position that the registry had when it refused: watch from there to miss nothing.
     position: str | None = None

@@ -74,7 +74,7 @@ class Lease:
 
     @property
     def valid(self) -> bool:
-        """Whether all that is bound to the lease certainly still stands."""
+        """Whether everything bound to the lease is certain to still exist."""
         return self.lost is None
 
     @property

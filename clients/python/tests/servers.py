@@ -105,7 +105,7 @@ class Proxy:
         threading.Thread(target=self._accept, daemon=True).start()
 
     def freeze(self):
-        """From now on nothing arrives, and nobody is told."""
+        """Silently drops all traffic from now on."""
         self._passes.clear()
 
     def cut(self):

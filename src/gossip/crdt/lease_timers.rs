@@ -1,8 +1,8 @@
 //! Lease timers: a lease lives while at least one node's timer for it counts (protocol A1).
 //!
-//! Whether a timer counts depends on its process and its ttl: of a process that has been silent for
-//! a while, the timers with shorter ttls are hidden first. So hiding 10,000 of them takes one
-//! number.
+//! Whether a timer counts depends on its process and its ttl. When a process goes silent, its
+//! timers are hidden in order of ttl, shortest first. So one threshold per process is enough to
+//! hide 10,000 timers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -14,8 +14,8 @@ use crate::model::ident::{CredentialName, LeaseId};
 
 use super::version_vector::{ID_LEN, OpId, Run, Stamp};
 
-/// One node's timer for a lease, from its start to its end. Its fields never change: keep-alives
-/// move a deadline that only that node knows.
+/// One node's timer for a lease. Its fields never change: keep-alives move a deadline that only
+/// that node knows.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LeaseTimer {
     pub id: OpId,
@@ -24,8 +24,8 @@ pub struct LeaseTimer {
     pub ttl_ms: u64,
     /// The credential that created the lease, and may keep it alive and revoke it.
     pub credential: Option<CredentialName>,
-    /// The stamp of the lease's first timer. It tells two leases apart that two sides of a
-    /// partition have created under one id.
+    /// The stamp of the lease's first timer. It distinguishes two leases that were created with the
+    /// same id on two sides of a partition.
     pub origin: Stamp,
 }
 
@@ -40,7 +40,7 @@ impl LeaseTimer {
     }
 }
 
-/// Timers or grants that are hidden or shown in one go, at most.
+/// The maximum number of timers or grants that are hidden or shown in one step.
 pub const VIEW_LEN_MAX: usize = 1_000;
 
 /// All timers, by lease and by process.
@@ -48,7 +48,7 @@ pub const VIEW_LEN_MAX: usize = 1_000;
 pub struct TimerTable {
     by_lease: BTreeMap<LeaseId, Vec<Arc<LeaseTimer>>>,
     by_run: BTreeMap<Run, TimersOfRun>,
-    /// Of these processes, timers up to this ttl and number do not count here.
+    /// For each process, the ttl and number up to which its timers do not count here.
     hidden_upto: BTreeMap<Run, (u64, u64)>,
 }
 
@@ -59,12 +59,12 @@ struct TimersOfRun {
 }
 
 impl TimerTable {
-    /// Returns an index without timers that hides those of the same processes.
+    /// Returns an empty table with the same thresholds for hiding timers.
     pub fn emptied(&self) -> Self {
         Self { hidden_upto: self.hidden_upto.clone(), ..Self::default() }
     }
 
-    /// Adds a timer, unless it is there.
+    /// Adds a timer, unless it already exists.
     pub fn insert(&mut self, timer: Arc<LeaseTimer>) {
         let OpId { run, number } = timer.id;
         let of_run = self.by_run.entry(run).or_default();
@@ -75,11 +75,11 @@ impl TimerTable {
         of_run.by_ttl.insert((timer.ttl_ms, number));
         let of_lease = self.by_lease.entry(timer.lease.clone()).or_default();
         of_lease.push(timer);
-        // In an order that does not depend on how the timers arrived.
+        // Sort, so that the order does not depend on when the timers arrived.
         of_lease.sort_by_key(|timer| timer.stamp());
     }
 
-    /// Removes a timer, if it is there.
+    /// Removes a timer, if it exists.
     pub fn remove(&mut self, id: OpId) -> Option<Arc<LeaseTimer>> {
         let of_run = self.by_run.get_mut(&id.run)?;
         let timer = of_run.by_number.remove(&id.number)?;
@@ -133,13 +133,13 @@ impl TimerTable {
         Some(timers.iter().any(|timer| self.counts(timer)))
     }
 
-    /// Returns up to which ttl the timers of a process do not count here.
+    /// Returns the ttl up to which the timers of a process do not count here.
     pub fn hidden_ttl(&self, run: Run) -> Option<u64> {
         self.hidden_upto.get(&run).map(|(ttl_ms, _)| *ttl_ms)
     }
 
-    /// Hides some more of the timers of a process up to this ttl, or shows some more of the others.
-    /// Returns the leases of these timers, and whether they were the last.
+    /// Moves the threshold of a process towards `hidden`, which hides or shows a batch of timers.
+    /// Returns the leases of these timers, and whether this was the last batch.
     pub fn set_hidden_ttl(&mut self, run: Run, hidden: Option<u64>) -> (Vec<LeaseId>, bool) {
         let (former, wanted) = (self.hidden_upto.get(&run).copied(), hidden.map(|ttl_ms| (ttl_ms, u64::MAX)));
         let Some(timers) = self.by_run.get(&run).filter(|_| former != wanted) else { return (Vec::new(), true) };
@@ -166,7 +166,7 @@ impl TimerTable {
         (leases, next == wanted)
     }
 
-    /// Forgets what is hidden of processes without timers.
+    /// Forgets the thresholds of processes that have no timers.
     pub fn forget_idle(&mut self) {
         let by_run = &self.by_run;
         self.hidden_upto.retain(|run, _| by_run.contains_key(run));

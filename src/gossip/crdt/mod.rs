@@ -4,7 +4,7 @@
 //! applied, whichever way and in whichever order they came. In reading order:
 //!
 //! - [`version_vector`]: runs, numbered operations, and how much of them was applied
-//! - [`operation`]: what nodes tell each other
+//! - [`operation`]: the changes that nodes send each other
 //! - [`map`]: applies operations
 //! - [`state`]: how one node gets another's state
 //! - [`grants`], [`lease_timers`], [`losses`]: what the map consists of

@@ -95,7 +95,7 @@ impl CurrentGrant {
     }
 }
 
-/// The line of takeovers that a grant stands in.
+/// The chain of takeovers that a grant belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lineage {
     /// The time of the first grant of the line.
@@ -104,7 +104,7 @@ pub struct Lineage {
     pub takeovers: u32,
 }
 
-/// A name, or a member of a group, whoever holds it.
+/// A name or a member of a group, regardless of its holder.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum GrantKey {
     Name(Name),
@@ -131,7 +131,7 @@ pub struct MetaChange {
 pub enum RemoveReason {
     /// Somebody unregistered the name or left the group.
     Given,
-    /// The lease had ended. Watchers have been told so by the operation that ended it.
+    /// The lease had ended. Watchers already got an event from the operation that ended it.
     LeaseEnded,
     /// The grant lost a conflict. Its record travels with the operation.
     Conflict(Box<Defeat>),

@@ -51,8 +51,8 @@ impl Rank {
         match policy {
             RankPolicy::Oldest => {
                 let line = grant.lineage();
-                // A takeover inherits its victim's root and counts one more: it ranks above its
-                // victim wherever the two meet, and below whoever was there before that line began.
+                // A takeover inherits its victim's root and counts one more. So it ranks above its
+                // victim on every node, and below any grant that is older than the chain.
                 Rank(line.root, u32::MAX - line.takeovers, grant.hlc, grant.id)
             }
             // A takeover has a later time than all that its node knew, its victim included.

@@ -1,8 +1,8 @@
 //! State transfer: a map's state goes from one node to another in pages, by key.
 //!
-//! The pages of one state are made one after the other, while the map changes. Each is true for its
-//! keys at its moment. So whoever has merged all pages has everything that the sender had applied
-//! before the first one, and needs the operations since then.
+//! The pages of a state are built one after the other, while the map changes. Each page is correct
+//! for its keys when it is built. So a node that has merged all pages has everything that the
+//! sender had applied before the first page, and still needs the operations since then.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{Excluded, Included, Unbounded};

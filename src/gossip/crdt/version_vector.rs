@@ -162,7 +162,7 @@ impl VersionVector {
         self.text.get_or_init(write).clone()
     }
 
-    /// Returns the runs at which this vector stands elsewhere than the other, also at 0.
+    /// Returns the runs whose number differs from the other vector's, including those at 0.
     fn differences_from(&self, other: &VersionVector) -> Self {
         let (mut differences, mut theirs) = (Self::default(), other.iter().peekable());
         for (run, number) in self.iter() {

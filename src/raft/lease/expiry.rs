@@ -112,7 +112,7 @@ impl LeaseExpiry {
             _ => Step::Expire { leases: leases.clone() },
         };
         match note(&self.raft, leadership, &step).await {
-            // The state machine has told the clock of their end.
+            // The state machine has already reported their end to the lease clock.
             Ok(()) => {
                 self.expired.inc_by(leases.len() as u64);
             }
@@ -123,8 +123,8 @@ impl LeaseExpiry {
         }
     }
 
-    /// Releases the rest of long leases, whoever began to end them: this leader, a former one, or a
-    /// client.
+    /// Releases the remaining entries of large leases, whether this leader, a former leader or a
+    /// client began to end them.
     async fn release_rest(&self, leadership: u64) -> Infallible {
         let mut clock_changed = self.clock.subscribe();
         loop {

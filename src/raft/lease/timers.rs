@@ -74,7 +74,7 @@ impl LeaseTimers {
         }
     }
 
-    /// Notes that a lease began or ended. Repeated news does no harm.
+    /// Notes that a lease began or ended. Duplicates are ignored.
     pub fn apply(&mut self, news: &LeaseNews, now: Instant) {
         match *news {
             LeaseNews::Began { number, .. } if self.leases.contains_key(&number) => {}

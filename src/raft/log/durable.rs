@@ -41,7 +41,7 @@ const LOCK_TIMEOUT: Duration = Duration::from_secs(1);
 /// anything in them changes.
 ///
 /// The node's identity file, one directory up, is written before the databases exist, and this file
-/// once they are complete. So an interrupted first start can be told from lost databases.
+/// once they are complete. So an interrupted first start does not look like lost databases.
 const OWNER_FILE: &str = "cp.owner";
 const OWNER_TITLE: &str = "quorate cp data";
 

@@ -228,7 +228,7 @@ fn join(ids: &BTreeSet<&str>) -> String {
 pub struct LossNotices {
     /// Losing grants whose leases were kept alive for long enough after the loss was known.
     pub owed: usize,
-    /// Losing grants whose owners were told.
+    /// Losing grants whose owners were notified.
     #[serde(rename = "told")]
     pub delivered: usize,
     pub missing: Vec<Evidence>,
@@ -285,7 +285,7 @@ pub fn find_notices(timeline: &Timeline) -> LossNotices {
     found
 }
 
-/// Returns when a watcher was first told of each loss.
+/// Returns when a watcher first got an event for each loss.
 fn first_notices<'a>(timeline: &Timeline<'a>) -> BTreeMap<(&'a str, &'a str), u64> {
     let mut since = BTreeMap::new();
     for event in &timeline.run.events {
@@ -298,7 +298,7 @@ fn first_notices<'a>(timeline: &Timeline<'a>) -> BTreeMap<(&'a str, &'a str), u6
 }
 
 /// Returns when all nodes had been observed after the losing grant was last shown, so that all of
-/// them knew. Watchers need not have been told, because a new watch reports the present state only.
+/// them knew. Watchers may have no event, because a new watch reports the present state only.
 fn loss_known_at(timeline: &Timeline, grant: &AckedGrant) -> Option<u64> {
     let shows = |seen: &&Observation| seen.view.names.get(grant.key).is_some_and(|(_, token)| token == grant.token);
     let last = timeline.views[timeline.showing(grant.key)].iter().filter(shows).map(|seen| seen.at).max()?;

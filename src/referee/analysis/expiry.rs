@@ -33,7 +33,7 @@ pub struct Expiry {
     pub early: Vec<MistimedEnd>,
     /// Ends that were seen more than a second too late, while nothing hindered the system.
     pub late: Vec<MistimedEnd>,
-    /// Time from a lease's earliest possible end until a watcher was told, in milliseconds.
+    /// Time from a lease's earliest possible end until a watcher got the event, in milliseconds.
     pub shown_after_p50_ms: f64,
     pub shown_after_max_ms: f64,
 }
@@ -101,7 +101,7 @@ fn how_early(lease: &LeaseHistory, at: u64) -> String {
     format!("{early:.0} ms before {:.0} ms had passed since its last keep-alive was sent", ms(lease.ttl_ns))
 }
 
-/// Checks what watchers were told. Without one order, a lease that moved can run out at one node
+/// Checks the events of watchers. Without one order, a lease that moved can run out at one node
 /// and live at another.
 fn check_watchers(timeline: &Timeline, found: &mut Expiry) {
     let mut shown: std::collections::BTreeMap<&str, u64> = std::collections::BTreeMap::new();
@@ -136,7 +136,7 @@ fn check_watchers(timeline: &Timeline, found: &mut Expiry) {
     found.shown_after_max_ms = after.last().copied().map_or(0.0, ms);
 }
 
-/// Checks whether the first watcher was told of the end more than a second too late.
+/// Checks whether the first watcher learned of the end more than a second too late.
 fn check_late_notice(timeline: &Timeline, id: &str, key: &str, at: u64, found: &mut Expiry) {
     let Some(lease) = timeline.leases.get(id).filter(|lease| is_left_alone(lease)) else { return };
     let touched = lease.last_touched();

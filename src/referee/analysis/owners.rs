@@ -1,8 +1,8 @@
 //! Names with two owners at once: how long, and who.
 //!
-//! Clients and nodes count as evidence. Clients: two were told that they hold the name, and neither
-//! has begun to give it up. Nodes: two show different owners, and neither has begun to give it up,
-//! so that a node which lags behind proves nothing.
+//! Clients and nodes count as evidence. Clients: two were granted the name, and neither has begun
+//! to give it up. Nodes: two show different owners, and neither owner has begun to give it up, so a
+//! lagging node proves nothing.
 //!
 //! A lock must also never have two owners that are both *certain* to hold it, by the results they
 //! have. A client that cannot reach the registry stops being certain when its lease may have run
@@ -25,7 +25,7 @@ pub struct Duplicate {
     pub from_ms: f64,
     pub to_ms: f64,
     pub owners: BTreeSet<String>,
-    /// Whether the owners had been told that they hold the name.
+    /// Whether the owners' grants had been acknowledged.
     pub seen_by_clients: bool,
     /// Whether two nodes showed the owners.
     pub seen_by_nodes: bool,
@@ -255,7 +255,7 @@ pub fn certain_times(timeline: &Timeline, grant: &AckedGrant) -> Vec<(u64, u64)>
     of_lease.into_iter().map(within).filter(|(from, to)| from < to).collect()
 }
 
-/// Returns when a result told the owner that the grant was lost.
+/// Returns when the owner learned from a result that the grant was lost.
 fn known_lost_at(timeline: &Timeline, grant: &AckedGrant) -> Option<u64> {
     grant.lease?;
     let answers = timeline.ops.iter().filter(|op| match op.what {

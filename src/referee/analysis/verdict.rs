@@ -1,7 +1,7 @@
 //! Judges promise by promise: kept, broken, or unknown. The worst verdict is the run's verdict.
 //!
 //! - `leases`: promises about leases and tokens
-//! - `notices`: promises about what watchers, losers of conflicts and readers of lists are told
+//! - `notices`: promises about what watchers, losers of conflicts and readers of lists receive
 
 mod leases;
 mod notices;

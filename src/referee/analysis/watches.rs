@@ -1,4 +1,4 @@
-//! Compares what watchers were told with what happened: filtered, ordered, unique, atomic,
+//! Compares what watchers received with what happened: filtered, ordered, unique, atomic,
 //! reliable, resumable and bookmarkable, as in etcd's robustness tests.
 //!
 //! The changes are known from all watchers together, and from every acknowledged grant. If all
@@ -37,11 +37,11 @@ pub struct WatchFindings {
     pub disordered: Vec<Evidence>,
     /// Changes that nobody asked for, that never happened, or that differ between watchers.
     pub untrue: Vec<Evidence>,
-    /// Keys whose final state differs from what the watcher was told.
+    /// Keys whose final state differs from what the watcher received.
     pub wrong_at_end: Vec<Evidence>,
     pub compared_at_end: usize,
-    /// Time from a grant's acknowledgement until a watcher was told of it, in milliseconds. Zero if
-    /// the watcher was told before.
+    /// Time from a grant's acknowledgement until a watcher got its event, in milliseconds. Zero if
+    /// the event came first.
     pub lag_p50_ms: f64,
     pub lag_p99_ms: f64,
     pub lag_max_ms: f64,
@@ -70,7 +70,7 @@ pub fn find(timeline: &Timeline) -> WatchFindings {
     found
 }
 
-/// Checks that watchers are told only of keys that they asked for, and only of owners that exist.
+/// Checks that events name only keys that the watcher asked for, and only owners that exist.
 fn check_filters(timeline: &Timeline, streams: &[WatcherStream], found: &mut WatchFindings) {
     let asked = requested_holders(timeline);
     for stream in streams {

@@ -25,7 +25,7 @@ pub enum NameOp {
     Register {
         owner: Arc<str>,
     },
-    /// Registers the name, whoever holds it.
+    /// Registers the name, even if another owner holds it.
     Takeover {
         owner: Arc<str>,
     },

@@ -57,7 +57,7 @@ pub(super) const ONEWAY: FaultSpec = FaultSpec::new(
     ]),
 );
 
-/// Two sides, whoever leads.
+/// Two sides, regardless of where the leader is.
 pub(super) const TWO_SIDES: Target = BySeed(|nodes| nodes.separate(&nodes.shuffled[..nodes.minority]));
 
 /// Two sides, cut and healed again and again.

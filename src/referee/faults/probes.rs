@@ -15,7 +15,7 @@ use crate::referee::workload::observer::at_all;
 
 /// How long one node may take to try its links. Nodes are busy, and a cut link takes time to fail.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(1_500);
-/// How long links may take to change. After a partition, nodes have much to tell each other.
+/// How long links may take to change. After a partition, nodes have much to exchange.
 const CHANGE_TIMEOUT: Duration = Duration::from_millis(2_000);
 
 /// Tries all links until they are as they should be, but hardly longer than `until`. The error

@@ -16,7 +16,7 @@ pub(super) const KILL: FaultSpec = FaultSpec::new(
 pub(super) const KILL_ALL: FaultSpec =
     FaultSpec::new("kill-all", "all killed", One(BySeed(|nodes| Kill { nodes: nodes.all.clone() }.into())));
 
-/// The leader stands still for longer than its followers wait for it.
+/// The leader is paused for longer than its followers wait for it.
 pub(super) const PAUSE: FaultSpec =
     FaultSpec::new("pause", "the leader paused", One(ByLeader(|_, leader, _| Pause { nodes: vec![leader] }.into())));
 

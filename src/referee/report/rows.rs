@@ -365,8 +365,8 @@ pub(super) fn group_rows<'a>(timeline: &Timeline, wanted: &[&'a str], stretches_
     rows
 }
 
-/// Time in which a name had two owners: from, to (milliseconds), its number in the run, and whether
-/// the owners themselves were told so. The timeline and the list of anomalies share the numbers.
+/// A period in which a name had two owners: from, to (milliseconds), its number in the run, and
+/// whether both grants were acknowledged. The timeline and the anomaly list share the numbers.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
 pub(super) struct Double(pub f64, pub f64, pub usize, pub bool);
 

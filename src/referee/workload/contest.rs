@@ -4,7 +4,7 @@
 //! *Contested names* are new names that `left` and `right` register on the two sides of a partition
 //! as it begins. They read them during the fault and after it, and otherwise leave them alone.
 //! Every second name is under a lease that is kept alive beyond the fault, so that its owner can be
-//! told of its loss.
+//! notified of its loss.
 //!
 //! *Kept names* are registered before a fault. During the fault, one is given up on the smaller
 //! side, one on the larger side, and one not at all. None is ever registered again, so a name that
@@ -50,7 +50,7 @@ pub struct Contest {
     partitions: usize,
     used: BTreeSet<String>,
     abilities: Abilities,
-    /// Ids of the lost conflicts that each lease was told of, for the next keep-alive.
+    /// Ids of the lost conflicts that were reported to each lease, for the next keep-alive.
     seen: BTreeMap<String, Vec<String>>,
 }
 
@@ -231,7 +231,7 @@ impl Contest {
     }
 
     /// Registers a name under a lease that is kept alive beyond the fault, so that its owner can be
-    /// told of its loss.
+    /// notified of its loss.
     fn plan_registration_under_lease(
         &mut self,
         node: NodeId,

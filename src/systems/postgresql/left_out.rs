@@ -1,4 +1,4 @@
-//! Stands for PostgreSQL in builds without its client crate.
+//! A stub for PostgreSQL in builds without its client crate.
 
 use async_trait::async_trait;
 

@@ -148,7 +148,7 @@ async fn serve<P: Protocol>(
     let me = lock(&core).id();
     let mut callers = BTreeMap::<CallId, oneshot::Sender<Answer>>::new();
     let mut ticks = interval(TICK);
-    // A node that stood still has not waited for anybody meanwhile.
+    // Time during which a node was paused does not count towards its timeouts.
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         let input = tokio::select! {

@@ -77,7 +77,7 @@ pub(super) enum Answer {
     Done(Holder),
     /// The call has no effect, now or later.
     NotDone(String),
-    /// The change may stand, or may yet.
+    /// The change may have been applied, or may be applied later.
     Unknown(String),
 }
 

@@ -80,13 +80,13 @@ function stateOf(server) {
   if (!server.status) return seen(server.id);
   const { leader, quorum } = server.status;
   if (leader === server.id) return "leads";
-  // A follower believes its leader, who may have lost the others.
+  // A follower trusts its leader, which may have lost the others.
   return quorum && servers.get(leader)?.status?.quorum !== false ? "follows" : "no majority";
 }
 
 const isUp = (server) => Boolean(server.status) && !["killed", "paused"].includes(stateOf(server));
 
-/** Tells whether a fault stops what passes between two nodes. Either end may have it. */
+/** Returns whether a fault stops what passes between two nodes. Either end may have it. */
 function isCut(one, other) {
   const drops = (at, peer) => {
     const { faults, condition } = servers.get(at);

@@ -23,7 +23,7 @@ async function free(mode, id) {
   await call(servers.get(id).url, "DELETE", `/v1/${mode}/names/${NAME}?token=${encodeURIComponent(entry.token)}`);
 }
 
-/** Gives the name back when the story is over. Others may want it, too. */
+/** Gives the name back when the demonstration is over. Others may want it, too. */
 function giveBack() {
   const first = ids().find((id) => isUp(servers.get(id)));
   for (const mode of isOver() ? MODES : []) {
@@ -58,7 +58,7 @@ async function registerIn(mode, player) {
   const { url } = servers.get(player.at);
   const body = { owner: player.owner };
   if (mode === "ap") {
-    // Its keep-alives will tell the loser.
+    // Its keep-alives will notify the loser.
     player.lease = (await call(url, "POST", "/v1/ap/leases", { ttl_ms: LEASE_MS })).body.lease;
     body.lease = player.lease;
   } else {

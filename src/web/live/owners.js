@@ -14,7 +14,7 @@ const timelines = {};
 let streams = null;
 
 const sinceCut = () => (story.began === null ? 0 : Math.min(performance.now(), story.ended ?? Infinity) - story.began);
-/** Tells whether the name was settled, and everybody has had the time to see it. */
+/** Returns whether the conflict was resolved, and the viewer has had time to see it. */
 const isOver = () => performance.now() > (story.ended ?? Infinity);
 const isOpen = (list) => list.at(-1)?.to === null;
 
@@ -103,7 +103,7 @@ function sideOf(id) {
   return small.includes(id) ? "small side" : "large side";
 }
 
-/** What stands above the rows: when the name had two owners, and who keeps it. */
+/** The notes above the rows: when the name had two owners, and who keeps it. */
 function notesOf(mode, until, end) {
   const doubles = story.doubles[mode].map(until);
   const notes = doubles.map((double) => ({ ...double, kind: "double", text: `2 owners, ${seconds(double.to - double.from)}` }));

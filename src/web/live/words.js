@@ -1,4 +1,4 @@
-// What the page says: what happens now, what to try next, and what each owner was told.
+// What the page says: what happens now, what to try next, and the answer that each owner got.
 
 /** What each mode does, until somebody has asked. */
 const RULES = {
@@ -10,7 +10,7 @@ const RULES = {
 const prose = (text) => text.split("`").map((part, at) => (at % 2 ? node("code", {}, part) : part));
 const capital = (text) => text[0].toUpperCase() + text.slice(1);
 
-/** What one owner was told in one mode: a sign, and words. */
+/** The answer that one owner got in one mode: a sign, and words. */
 function fortune(player, mode) {
   const answer = player[mode];
   const owner = node("b", {}, player.owner);

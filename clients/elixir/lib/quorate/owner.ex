@@ -45,7 +45,7 @@ defmodule Quorate.Owner do
     end
   end
 
-  # Erlang's external format (NEW_PID_EXT). `:safe`: whoever writes to the registry must not be able
+  # Erlang's external format (NEW_PID_EXT). `:safe`: a writer to the registry must not be able
   # to fill the table of atoms.
   defp pid(node, id, serial, creation)
        when is_integer(id) and is_integer(serial) and is_integer(creation) and

@@ -1,4 +1,4 @@
-//! Promises about what watchers, losers of conflicts and readers of lists are told.
+//! Promises about what watchers, losers of conflicts and readers of lists receive.
 
 use super::{Findings, Judgement, holds, plural, unknown, untested, violated};
 use crate::referee::analysis::{Evidence, lines};

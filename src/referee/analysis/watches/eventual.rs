@@ -20,13 +20,13 @@ const LAST_CALLS: usize = 8;
 
 type Operation<'a> = (&'a str, u64);
 
-/// State of one key, as a watcher was told.
+/// State of one key, according to a watcher's events.
 #[derive(Default)]
 struct HeldKey<'a> {
     holders: BTreeSet<(&'a str, &'a str)>,
     /// Owners or members whose last grant has ended.
     gone: BTreeSet<&'a str>,
-    /// When the watcher was last told of the key.
+    /// When the watcher last got an event for the key.
     last_event: u64,
 }
 
@@ -35,8 +35,8 @@ impl<'a> HeldKey<'a> {
         self.holders.iter().map(|(owner, _)| *owner).collect()
     }
 
-    /// Returns whether nodes can show this if the watcher was told everything. Unless `whole` is
-    /// true, others that the watcher was never told of may hold the key too.
+    /// Returns whether nodes can show this if the watcher got every event. Unless `whole` is true,
+    /// the key may also have holders that the watcher never saw.
     fn allows(&self, shown: &BTreeSet<&str>, of_group: bool, whole: bool) -> bool {
         let owners = self.owners();
         match (of_group, whole) {
@@ -90,7 +90,7 @@ fn check_order(timeline: &Timeline, stream: &WatcherStream, found: &mut WatchFin
     }
 }
 
-/// Compares the state that a watcher was told with what the nodes show at the end.
+/// Compares the state built from a watcher's events with what the nodes show at the end.
 fn check_final_state(timeline: &Timeline, stream: &WatcherStream, found: &mut WatchFindings) {
     let groups = timeline.ops.iter().filter_map(|op| match op.key() {
         ObjectKey::Group(group) => Some(group),

@@ -1,5 +1,5 @@
-//! Watches with numbered changes: every watcher must be told of each revision once, in order,
-//! without gaps, and in the same words.
+//! Watches with numbered changes: every watcher must receive each revision once, in order, without
+//! gaps, and with the same content.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,12 +23,12 @@ pub(super) fn judge(timeline: &Timeline, streams: &[WatcherStream], found: &mut 
     }
 }
 
-/// Revisions that watchers must be told of.
+/// Revisions that watchers must receive.
 struct Revisions<'a> {
     timeline: &'a Timeline<'a>,
     /// Revisions that were reported to watchers of all keys, with the time of the first report.
     reported: BTreeMap<u64, (Content<'a>, u64)>,
-    /// Acknowledged grants that those watchers were not told of, by revision, which is their token.
+    /// Acknowledged grants that those watchers did not receive, by revision, which is their token.
     unreported: BTreeMap<u64, &'a AckedGrant<'a>>,
 }
 
