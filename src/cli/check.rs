@@ -19,7 +19,7 @@ use crate::referee::formats::HistoryModel;
 /// tell, 3 a file could not be read.
 #[derive(Debug, clap::Args)]
 pub(super) struct CheckArgs {
-    /// The kind of object, if the file does not tell: names, groups, register, cas-register,
+    /// The kind of object, if the file does not say: names, groups, register, cas-register,
     /// multi-register, kv, mutex
     #[arg(long, value_parser = |text: &str| text.parse::<HistoryModel>())]
     model: Option<HistoryModel>,

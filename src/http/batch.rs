@@ -19,9 +19,9 @@ const BATCH_PARAMS: [&str; 3] = ["timeout_ms", "forward", "w"];
 /// meta.
 const REFUSED_META_LEN_MAX: usize = 1 << 20;
 
-/// Applies up to 1,000 commands in order, and tells what became of each.
+/// Applies up to 1,000 commands in order, and returns the result of each.
 #[utoipa::path(post, path = "/batch", tag = "batch", request_body = BatchBody<'_>,
-    description = "A refused command stops none of the others. A malformed one refuses them all before anything is done. `cp`: one log entry, so that all of them are applied or none. Commands of leases are not for batches.",
+    description = "A refused command does not stop the others. If any command is malformed, the whole batch is refused and nothing is applied. In `cp` a batch is one log entry, so all of it is applied or none. Lease commands are not allowed in a batch.",
     params(TimeoutParam, ForwardParam, AcksParam),
     responses(
         (status = 200, description = "One status for each command, in their order.", body = BatchResultsBody<'_>),

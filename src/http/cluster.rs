@@ -93,7 +93,7 @@ fn readable_conflicts(
     }
 }
 
-/// Acknowledges a conflict record on behalf of its loser. Doing so again does no harm.
+/// Acknowledges a conflict record on behalf of its loser. Safe to repeat.
 #[utoipa::path(post, path = "/v1/ap/conflicts/{id}/ack", tag = "conflicts",
     params(("id" = String, Path, description = "The record's id."), TimeoutParam),
     responses(
@@ -154,7 +154,7 @@ pub async fn faults(context: &ApiContext, request: HttpRequest) -> Response<Body
     }
 }
 
-/// Puts these faults, and no others, in force at this node.
+/// Replaces the active faults at this node.
 #[utoipa::path(put, path = "/v1/faults", tag = "faults", request_body = Faults,
     params(TimeoutParam),
     responses(
@@ -193,7 +193,7 @@ pub async fn clear_faults(context: &ApiContext, request: HttpRequest) -> Respons
     }
 }
 
-/// Asks every peer for a sign of life, over TCP and UDP, through the faults in force.
+/// Probes every peer over TCP and UDP. Active faults apply to the probes.
 #[utoipa::path(get, path = "/v1/faults/probe", tag = "faults",
     params(TimeoutParam),
     responses(

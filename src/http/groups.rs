@@ -28,7 +28,7 @@ const LIST_PARAMS: [&str; 8] =
     ["prefix", "limit", "after", "timeout_ms", "consistency", "r", "min_revision", "forward"];
 const HTTP_SD_PARAMS: [&str; 6] = ["timeout_ms", "consistency", "r", "min_revision", "include", "forward"];
 
-/// Joins a group. Joining again changes meta and lease at most, and keeps the token.
+/// Joins a group. Joining again changes only the meta and the lease, and keeps the token.
 #[utoipa::path(put, path = "/groups/{group}/members/{member}", tag = "groups", request_body = Option<JoinBody<'_>>,
     params(MemberPath, TimeoutParam, ForwardParam, AcksParam),
     responses(
@@ -50,7 +50,7 @@ fn membership_to_join(input: &mut CallInput) -> Result<Action, Rejection> {
 
 /// Ends a membership.
 #[utoipa::path(delete, path = "/groups/{group}/members/{member}", tag = "groups",
-    description = "With a token: that very membership, or nothing if it has ended before. Without: whatever stands there.",
+    description = "With a token, ends only that membership. Without a token, ends the current one.",
     params(
         MemberPath,
         ("token" = Option<String>, Query, description = "The membership that is to end."),
@@ -130,7 +130,7 @@ pub async fn list(api: &ModeApi, request: HttpRequest) -> Response<Body> {
 
 /// Lists all members of a group for Prometheus' `http_sd_configs`.
 #[utoipa::path(get, path = "/groups/{group}/http_sd", tag = "groups",
-    description = "Members that are no HOST:PORT are left out. Prometheus keeps its last targets after an error.",
+    description = "Members that are not HOST:PORT are left out. Prometheus keeps its last targets after an error.",
     params(GroupPath, TimeoutParam, LevelParams, RevisionParam, IncludeParam, ForwardParam),
     responses(
         (status = 200, description = "The members, those with the same meta together.", body = Vec<TargetGroup>),

@@ -27,7 +27,7 @@ pub async fn livez(context: &ApiContext, _: HttpRequest) -> Response<Body> {
 
 /// Reports whether this node serves: both registries, or the one that is asked for.
 #[utoipa::path(get, path = "/readyz", tag = "health",
-    description = "Before the next machine is restarted or replaced, wait for this one without a mode.",
+    description = "Before you restart or replace the next machine, wait until this node is ready in both modes.",
     params(
         ("mode" = Option<String>, Query, description = "cp: this node reaches a majority and has applied what was committed. ap: it has its state, and no majority of its peers refuses it. Without a mode: both."),
         TimeoutParam,
@@ -72,7 +72,7 @@ fn ready(context: &ApiContext) -> Response<Body> {
 
 /// Returns this node's metrics in Prometheus' text format.
 #[utoipa::path(get, path = "/metrics", tag = "health",
-    description = "With credentials, any of them will do: no name, group or owner is in it.",
+    description = "Any valid credential is enough, because the metrics contain no names, groups or owners.",
     responses((status = 200, description = "The metrics.", body = String, content_type = "text/plain"), NodeProblems))]
 pub async fn metrics(context: &ApiContext, _: HttpRequest) -> Response<Body> {
     let (requests, requests_max) = context.limits.usage(Resource::Requests);

@@ -33,11 +33,11 @@ const SEEN_LEN_MAX: usize = 1_000;
 
 /// Creates a lease: what is bound to it ends with it, unless it is kept alive.
 #[utoipa::path(post, path = "/leases", tag = "leases", request_body = CreateLeaseBody,
-    description = "With an id of the caller's own the call may be repeated: a lease of that id, ttl and credential that lives already is kept alive, and answered with 200.",
+    description = "If you choose the id, the call is safe to repeat: an existing lease with the same id, ttl and credential is kept alive, and the status is 200.",
     params(TimeoutParam, ForwardParam, AcksParam),
     responses(
         (status = 201, description = "A new lease.", body = LeaseBody),
-        (status = 200, description = "It lived already, and was kept alive.", body = LeaseBody),
+        (status = 200, description = "The lease already existed, and was kept alive.", body = LeaseBody),
         CreateLeaseProblems,
     ))]
 pub async fn create(api: &ModeApi, mut request: HttpRequest) -> Response<Body> {
@@ -69,7 +69,7 @@ fn lease_to_create(input: &mut CallInput) -> Result<Action, Rejection> {
     Ok(Action::CreateLease { lease, ttl_ms: sent.ttl_ms, credential })
 }
 
-/// Revokes a lease: it ends, and all that is bound to it, at once. Doing so again does no harm.
+/// Revokes a lease, which ends everything bound to it at once. Safe to repeat.
 #[utoipa::path(delete, path = "/leases/{id}", tag = "leases",
     params(LeasePath, TimeoutParam, ForwardParam, AcksParam),
     responses(
@@ -100,7 +100,7 @@ pub async fn status(api: &ModeApi, request: HttpRequest) -> Response<Body> {
 
 /// Lists live leases.
 #[utoipa::path(get, path = "/leases", tag = "leases",
-    summary = "Lists live leases in byte order of their ids, a page at a time: the caller's own, or to an admin all.",
+    summary = "Lists live leases in byte order of their ids, a page at a time: your own, or all for an admin.",
     params(PageParams, TimeoutParam, LevelParams, RevisionParam, ForwardParam),
     responses(
         (status = 200, description = "One page.", body = LeasesBody),
@@ -113,7 +113,7 @@ pub async fn list(api: &ModeApi, request: HttpRequest) -> Response<Body> {
     .await
 }
 
-/// Keeps a lease alive: it lives its whole ttl again. Through any node.
+/// Keeps a lease alive for another full ttl. Any node accepts this call.
 #[utoipa::path(post, path = "/leases/{id}/keepalive", tag = "leases", request_body = Option<KeepAliveBody>,
     params(LeasePath, TimeoutParam, ForwardParam),
     responses(
@@ -130,11 +130,11 @@ pub async fn keep_alive(api: &ModeApi, request: HttpRequest) -> Response<Body> {
     renew(api, request, read, |_, results| one_result(api, results, lease::kept_alive)).await
 }
 
-/// Keeps up to 1,000 leases alive, each as if it were alone: one status each, in their order.
+/// Keeps up to 1,000 leases alive independently, and returns one status for each, in order.
 #[utoipa::path(post, path = "/leases/keepalive", tag = "leases", request_body = KeepAliveEachBody,
     params(TimeoutParam, ForwardParam),
     responses(
-        (status = 200, description = "What became of each.", body = KeptAliveEachBody),
+        (status = 200, description = "The result for each lease.", body = KeptAliveEachBody),
         KeepAliveEachProblems,
     ))]
 pub async fn keep_alive_each(api: &ModeApi, request: HttpRequest) -> Response<Body> {

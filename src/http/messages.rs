@@ -28,7 +28,7 @@ const SEND_PARAMS: [&str; 2] = ["timeout_ms", "forward"];
 
 /// Sends a message to the owner of a name.
 #[utoipa::path(post, path = "/names/{name}/messages", tag = "messages", request_body = MessageBody<'_>,
-    summary = "Sends a message to whoever holds the name. At most once, to the inboxes that are open at that moment, on any node.",
+    summary = "Sends a message to the owner of the name. It is delivered at most once, to the inboxes that are currently open on any node.",
     params(NamePath, TimeoutParam, ForwardParam),
     responses(
         (status = 200, description = "Sent; perhaps nobody was reading.", body = SentBody),
@@ -40,7 +40,7 @@ pub async fn send(api: &ModeApi, request: HttpRequest) -> Response<Body> {
 
 /// Sends a message to all members of a group.
 #[utoipa::path(post, path = "/groups/{group}/messages", tag = "messages", request_body = MessageBody<'_>,
-    summary = "Sends a message to every member of the group. At most once, to the inboxes that are open at that moment, on any node.",
+    summary = "Sends a message to every member of the group. It is delivered at most once, to the inboxes that are currently open on any node.",
     params(GroupPath, TimeoutParam, ForwardParam),
     responses(
         (status = 200, description = "Published; perhaps nobody was reading.", body = SentBody),
@@ -81,7 +81,7 @@ async fn send_to(
 /// Opens an inbox.
 #[utoipa::path(get, path = "/inbox/{owner}", tag = "messages",
     summary = "Opens an inbox: a stream of what is sent, from now on, to names that this owner holds and to groups that it has joined.",
-    description = "Every open inbox of an owner gets everything. A reader that is too slow loses messages, and is told so where they are missing.",
+    description = "Every open inbox of an owner gets every message. A reader that is too slow loses messages, and gets a `gap` event in their place.",
     params(OwnerPath, TimeoutParam),
     responses(
         (status = 200, description = "The stream: events `message` (InboxMessageBody) and `gap` (GapBody).", body = InboxEventSchema, content_type = "text/event-stream"),

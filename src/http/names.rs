@@ -22,7 +22,7 @@ const LIST_PARAMS: [&str; 9] =
 
 /// Registers a name.
 #[utoipa::path(put, path = "/names/{name}", tag = "names", request_body = RegisterBody<'_>,
-    description = "Creates only, unless a condition says otherwise; conditions exclude one another. Registering what the same owner and lease hold already changes its meta at most, and keeps the token.",
+    description = "Only registers a free name, unless a condition is given. Conditions cannot be combined. If the same owner and lease already hold the name, only its meta changes, and the token stays the same.",
     params(
         NamePath,
         ("takeover" = Option<bool>, Query, description = "Take the name away from its present owner."),
@@ -55,7 +55,7 @@ fn registration(input: &mut CallInput) -> Result<Action, Rejection> {
 
 /// Ends a registration.
 #[utoipa::path(delete, path = "/names/{name}", tag = "names",
-    description = "With a token: that very grant, or nothing if it has ended before. Without: whatever stands there.",
+    description = "With a token, ends only that grant. Without a token, ends the current one.",
     params(
         NamePath,
         ("token" = Option<String>, Query, description = "The grant that is to end."),

@@ -30,7 +30,7 @@ const PEER_LEN_MAX: usize = 260;
 
 /// Adds a node as a learner, which gets the log of `cp` and does not vote.
 #[utoipa::path(post, path = "/v1/cluster/nodes", tag = "cluster", request_body = NewNodeBody,
-    summary = "Adds a node, as a learner: it gets the log of `cp`, and does not vote. Doing so again does no harm.",
+    summary = "Adds a node, as a learner: it gets the log of `cp`, and does not vote. Safe to repeat.",
     params(TimeoutParam),
     responses(
         (status = 201, description = "Added.", body = MemberBody),
@@ -45,7 +45,7 @@ pub async fn add(context: &ApiContext, request: HttpRequest) -> Response<Body> {
     .await
 }
 
-/// Gives a learner a vote, once it has caught up. Doing so again does no harm.
+/// Gives a learner a vote, once it has caught up. Safe to repeat.
 #[utoipa::path(post, path = "/v1/cluster/nodes/{id}/promote", tag = "cluster",
     params(
         ("id" = u64, Path, minimum = 1, description = "The node's id."),
@@ -59,9 +59,9 @@ pub async fn promote(context: &ApiContext, request: HttpRequest) -> Response<Bod
     change(context, request, |path, _| Ok(MembershipChange::Promote { node: path_id(path, 1)? })).await
 }
 
-/// Removes a node for good: its id never returns. Doing so again does no harm.
+/// Removes a node for good: its id never returns. Safe to repeat.
 #[utoipa::path(delete, path = "/v1/cluster/nodes/{id}", tag = "cluster",
-    description = "A node that leads hands over first. Refused if too few of the voters that remain are in reach.",
+    description = "A leader hands over its leadership first. Refused if too few of the remaining voters are reachable.",
     params(
         ("id" = u64, Path, minimum = 1, description = "The node's id."),
         TimeoutParam,
@@ -74,7 +74,7 @@ pub async fn remove(context: &ApiContext, request: HttpRequest) -> Response<Body
     change(context, request, |path, _| Ok(MembershipChange::Remove { node: path_id(path, 0)? })).await
 }
 
-/// Has a voter lead; the one that is best prepared, unless one is named.
+/// Makes a voter the leader: the given one, or else the one that is best prepared.
 #[utoipa::path(post, path = "/v1/cluster/transfer-leader", tag = "cluster", request_body = Option<TransferBody>,
     params(TimeoutParam),
     responses(
@@ -89,7 +89,7 @@ pub async fn transfer_leader(context: &ApiContext, request: HttpRequest) -> Resp
     .await
 }
 
-/// Has the node that answers write its `cp` table to disk now, so that its log can be cut.
+/// Writes this node's `cp` table to disk now, so that its log can be shortened.
 #[utoipa::path(post, path = "/v1/cluster/snapshot", tag = "cluster",
     params(TimeoutParam),
     responses(
@@ -108,11 +108,11 @@ pub async fn snapshot(context: &ApiContext, request: HttpRequest) -> Response<Bo
     }
 }
 
-/// Gives out the whole `cp` table at one revision, as new as this call, for `quorate restore`.
+/// Returns the whole `cp` table at one revision, no older than this call, for `quorate restore`.
 #[utoipa::path(get, path = "/v1/cluster/backup", tag = "cluster",
     params(TimeoutParam),
     responses(
-        (status = 200, description = "A file that tells by itself whether it is whole.", body = [u8], content_type = "application/octet-stream",
+        (status = 200, description = "The backup file. It can be checked for completeness on its own.", body = [u8], content_type = "application/octet-stream",
             headers(("Quorate-Revision" = String, description = "The table's revision."))),
         BackupProblems,
     ))]

@@ -69,13 +69,13 @@ impl Document {
         for (path, mut item) in paths.paths {
             add_header(&mut item, "Quorate-Mode", "Which registry answers.", |_| true);
             let answers = |status: &str| status.starts_with('2');
-            add_header(&mut item, "Quorate-Revision", "How far the answering state was; a watch has none.", answers);
+            add_header(&mut item, "Quorate-Revision", "The revision of the answer; a watch has none.", answers);
             add_header(&mut item, "Quorate-Peers", "`ap`: peers in reach, of those known: `2/3`.", answers);
             add_header(&mut item, "Quorate-Acks", "With `w`: how many nodes have it, of how many: `1/2`.", answers);
             add_header(
                 &mut item,
                 "Quorate-Staleness-Ms",
-                "`ap` and `stale`: since when this node has not heard from everyone, resp. from the leader.",
+                "`ap` and `stale`: milliseconds since this node heard from all peers, or from the leader.",
                 answers,
             );
             for operation in operations(&mut item) {
@@ -273,7 +273,7 @@ pub(super) struct InboxEventSchema;
 impl PartialSchema for WatchEventSchema {
     fn schema() -> RefOr<Schema> {
         one_of(
-            "One event of a watch. `id`: where one may go on from, as far as the stream has told.",
+            "One event of a watch. Its `id` is the position from which to resume.",
             &[
                 event::<StateBody>(&["state"]),
                 event::<ChangesBody>(&["change"]),

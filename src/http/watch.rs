@@ -64,16 +64,16 @@ impl ChangeCache {
 
 /// Watches names and groups: a stream of server-sent events, until the caller hangs up.
 #[utoipa::path(get, path = "/watch", tag = "watch",
-    description = "Without names, groups and prefixes: everything. One `change` is one revision with all its changes. Every `id` is a place to go on from, on any node, by `Last-Event-ID` or `after=`. A reader that is too slow is told `overflow` and cut off; one that takes nothing for 30 s is cut off without a word.",
+    description = "Watches everything unless names, groups or prefixes are given. One `change` is one revision with all its changes. You can resume from any `id`, on any node, with `Last-Event-ID` or `after=`. A reader that is too slow gets `overflow` and is disconnected. A reader that reads nothing for 30 s is disconnected without an event.",
     params(
-        ("name" = Option<Vec<String>>, Query, description = "This name. May be repeated, as the next three."),
-        ("name_prefix" = Option<Vec<String>>, Query, description = "Names that begin so."),
+        ("name" = Option<Vec<String>>, Query, description = "This name. This and the next three may be repeated."),
+        ("name_prefix" = Option<Vec<String>>, Query, description = "Names with this prefix."),
         ("group" = Option<Vec<String>>, Query, description = "This group's members."),
-        ("group_prefix" = Option<Vec<String>>, Query, description = "Members of groups that begin so."),
-        ("after" = Option<String>, Query, description = "Go on after this position; 410 revision_compacted if it is gone."),
+        ("group_prefix" = Option<Vec<String>>, Query, description = "Members of groups with this prefix."),
+        ("after" = Option<String>, Query, description = "Resume after this position; 410 revision_compacted if it is gone."),
         ("initial" = Option<bool>, Query, description = "Send the present state first, as `state` events (an empty one if there is nothing) and then `synced`. Not with after."),
         TimeoutParam,
-        ("last-event-id" = Option<String>, Header, description = "Go on after this position, whatever after and initial say; if it is gone, the first event is resync."),
+        ("last-event-id" = Option<String>, Header, description = "Resume after this position. Overrides after and initial. If the position is gone, the first event is resync."),
     ),
     responses(
         (status = 200, description = "The stream: events `state` (StateBody), `change` (ChangesBody), and `synced`, `progress`, `stalled`, `resync`, `overflow` (PositionBody).", body = WatchEventSchema, content_type = "text/event-stream"),

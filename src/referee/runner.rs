@@ -198,7 +198,7 @@ async fn conduct(
     if late * 4 > context.settings.timeout {
         let late = late.as_millis();
         warnings.push(format!(
-            "the machine was so busy that the referee itself stood still for up to {late} ms: calls may have missed their \
+            "the machine was so busy that the referee itself stalled for up to {late} ms: calls may have missed their \
              deadlines for that alone"
         ));
     }

@@ -78,12 +78,8 @@ fn a_gap_a_repetition_a_wrong_order_and_a_split_bookmark_are_found() {
         told.remove(left_out);
         cp(watched(&told)).watches
     };
-    assert_eq!(lines(&without(3).missed), ["z: watcher 1 was never told of revision 3"]);
-    assert_eq!(
-        lines(&without(4).missed),
-        ["y: watcher 1 was never told of revision 4"],
-        "it says that it has caught up"
-    );
+    assert_eq!(lines(&without(3).missed), ["z: watcher 1 never received revision 3"]);
+    assert_eq!(lines(&without(4).missed), ["y: watcher 1 never received revision 4"], "it says that it has caught up");
     // The calls that prove it: the one that granted z, and the ones that granted and ended y.
     assert_eq!([without(3).missed[0].calls.len(), without(4).missed[0].calls.len()], [1, 2]);
     let mut twice = whole();

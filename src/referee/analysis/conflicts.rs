@@ -185,7 +185,7 @@ fn judge_record(
     }
     let finals = timeline.final_owners(&record.name);
     if !finals.is_empty() && finals.iter().all(|last| last.token == Some(record.loser.1.as_str())) {
-        wrong(format!("tells {} that it lost, but it holds the name at the end", record.loser.0));
+        wrong(format!("says that {} lost, but it holds the name at the end", record.loser.0));
     }
 }
 
@@ -272,7 +272,7 @@ pub fn find_notices(timeline: &Timeline) -> LossNotices {
             continue;
         }
         let (loser, at) = (&record.loser.0, ms(since) / 1e3);
-        let what = format!("{loser} lost it before {at:.3} s, kept its lease alive after that, and was never told");
+        let what = format!("{loser} lost it before {at:.3} s, kept its lease alive after that, and was never notified");
         let kept = timeline
             .ops
             .iter()
@@ -326,11 +326,11 @@ fn check_notice(
     let unanswered =
         timeline.names.unanswered(&record.name).iter().any(|unanswered| unanswered.owner == record.loser.0);
     if !mine && !unanswered {
-        let what = format!("lease {lease} was told of the loss of {}, which is not bound to it", record.loser.0);
+        let what = format!("lease {lease} was notified of the loss of {}, which is not bound to it", record.loser.0);
         found.wrong.push(Evidence::new(&record.name, what, span, [at]));
     }
     if records.get(record.id.as_str()).is_some_and(|other| *other != record) {
-        let what = format!("record {} was told to its loser otherwise than nodes have it", record.id);
+        let what = format!("record {} reached its loser with other contents than the nodes have", record.id);
         found.wrong.push(Evidence::new(&record.name, what, span, [at]));
     }
 }

@@ -88,7 +88,7 @@ fn find_early_results(timeline: &Timeline, found: &mut Expiry) {
     for (id, lease) in &timeline.leases {
         let Some(result) = lease.reported_ended else { continue };
         if result.time < lease.may_end() {
-            let why = format!("a keep-alive was told that it had ended, {}", how_early(lease, result.time));
+            let why = format!("a keep-alive reported that it had ended, {}", how_early(lease, result.time));
             let call = timeline.ops.iter().position(|op| op.index == result.invoked_at as u64);
             let calls = call.into_iter().collect();
             found.early.push(MistimedEnd::new(timeline, id, "", result.time, why, calls));
@@ -119,7 +119,7 @@ fn check_watchers(timeline: &Timeline, found: &mut Expiry) {
             check_late_notice(timeline, id, &change.key, event.time, found);
             let stayed = timeline.one_order() || (!has_moved(timeline, id) && lease.doubtful.is_empty());
             if event.time < lease.may_end() && !lease.proofs.is_empty() && stayed {
-                let why = format!("a watcher was told that it had run out, {}", how_early(lease, event.time));
+                let why = format!("a watcher was notified that it had run out, {}", how_early(lease, event.time));
                 let calls = granted_under(timeline, id, &change.key);
                 found.early.push(MistimedEnd::new(timeline, id, &change.key, event.time, why, calls));
             }
@@ -144,9 +144,7 @@ fn check_late_notice(timeline: &Timeline, id: &str, key: &str, at: u64, found: &
     if timeline.one_order() && at > latest_end(lease, touched) && at > latest_end(lease, last_disturbance(timeline, at))
     {
         let (since, ttl) = (ms(at - touched), ms(lease.ttl_ns));
-        let why = format!(
-            "watchers were told that it had run out {since:.0} ms after its last keep-alive, its time being {ttl:.0} ms"
-        );
+        let why = format!("watchers saw it run out {since:.0} ms after its last keep-alive, with a ttl of {ttl:.0} ms");
         found.late.push(MistimedEnd::new(timeline, id, key, at, why, granted_under(timeline, id, key)));
     }
 }

@@ -204,7 +204,7 @@ fn registered_as(result: &Option<RegisterResult>) -> String {
         Some(RegisterResult::Granted { token }) => format!(": granted, token {token}"),
         Some(RegisterResult::Held { token }) => format!(": held already, token {token}"),
         Some(RegisterResult::Taken { owner, token }) => format!(": taken by {owner}, token {token}"),
-        Some(RegisterResult::Stale) => ": that grant does not stand any more".to_owned(),
+        Some(RegisterResult::Stale) => ": that grant no longer exists".to_owned(),
         Some(RegisterResult::NoLease) => ": the lease has ended".to_owned(),
         None => String::new(),
     }
@@ -218,7 +218,7 @@ fn ended_as(result: &Option<EndResult>) -> &'static str {
     match result {
         Some(EndResult::Now) => ": ended",
         Some(EndResult::Before) => ": had ended before",
-        Some(EndResult::Absent) => ": nothing stood there",
+        Some(EndResult::Absent) => ": not found",
         Some(EndResult::Never) => ": no such token",
         None => "",
     }

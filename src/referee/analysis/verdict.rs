@@ -135,11 +135,11 @@ pub fn promises(timeline: &Timeline, found: &Findings) -> Vec<Promise> {
         add("no-member-twice", "No member is listed twice", true, notices::no_member_twice(found));
     }
     if watch {
-        let title = "A watch tells each change once, in order";
+        let title = "A watch reports each change once, in order";
         add("watch-exact", title, promises.one_order, notices::watch_exact(found));
     }
     if watch && !promises.one_order {
-        let title = "A watch tells each change at least once";
+        let title = "A watch reports each change at least once";
         add("watch-at-least-once", title, true, notices::watch_at_least_once(found));
     }
     add("nothing-lost", "Nothing acknowledged is lost", keeps, nothing_lost(found));
@@ -157,7 +157,7 @@ pub fn promises(timeline: &Timeline, found: &Findings) -> Vec<Promise> {
         add("one-record-per-loser", "One conflict record for each loser", true, one_record(timeline, found));
     }
     if promises.records && conflicts && leases && cuts {
-        add("losers-told", "Every loser is told of its loss", true, notices::losers_are_notified(found));
+        add("losers-told", "Every loser is notified", true, notices::losers_are_notified(found));
     }
     add("tested", "The run tested what it should", true, tested(timeline, found));
     list
@@ -214,7 +214,7 @@ fn nothing_lost(found: &Findings) -> Judgement {
         return violated(detail, evidence.collect());
     }
     if losses.judged == 0 {
-        return unknown("no grant was left standing that could have been lost");
+        return unknown("no grant remained that could have been lost");
     }
     if losses.unseen > 0 {
         return unknown(format!("{} not looked for at the end", plural(losses.unseen, "grant")));
@@ -366,7 +366,7 @@ fn agreement(timeline: &Timeline, found: &Findings) -> Judgement {
         let evidence = failures.iter().map(|heal| {
             let after = heal.agreed_after_ms.map_or("never".to_owned(), |after| format!("after {after:.0} ms"));
             let differing = heal.differing.join(", ");
-            format!("{} healed at {:.3} s: agreed {after}; differing at last: {differing}", heal.kind, heal.at_ms / 1e3)
+            format!("{} healed at {:.3} s: agreed {after}; still differing: {differing}", heal.kind, heal.at_ms / 1e3)
         });
         return violated(format!("not within the bound after {}", plural(failures.len(), "heal")), evidence.collect());
     }
@@ -380,7 +380,7 @@ fn agreement(timeline: &Timeline, found: &Findings) -> Judgement {
     }
     if timeline.faults.felt().next().is_none() {
         return match convergence.divergence.is_empty() {
-            true => unknown("no two nodes were looked at"),
+            true => unknown("fewer than two nodes were observed"),
             false => holds("all nodes agree at the end"),
         };
     }
@@ -408,7 +408,7 @@ fn one_record(timeline: &Timeline, found: &Findings) -> Judgement {
         return violated(detail, missing.iter().chain(duplicate).chain(wrong).cloned().collect());
     }
     if conflicts.reported_by.len() < timeline.core().len() {
-        return unknown("not every node told its conflict records");
+        return unknown("not every node reported its conflict records");
     }
     if conflicts.losing_grants == 0 {
         // In a ring or over a bridge, each node soon learns what every other one does.

@@ -78,14 +78,13 @@ fn check_filters(timeline: &Timeline, streams: &[WatcherStream], found: &mut Wat
         for (at, change) in reported {
             let (key, watcher, span) = (change.key.as_str(), stream.watcher, Span { from: at, to: at });
             if !key.is_empty() && !stream.wants(key) {
-                let what = format!("watcher {watcher} was told of it, which it had not asked for");
+                let what = format!("watcher {watcher} got an event for this key, which it had not asked for");
                 let calls = calls_of(timeline, change.kind, key, &change.token);
                 found.untrue.push(Evidence::new(key, what, span, calls));
             }
             let new = matches!(change.kind, ChangeKind::Registered | ChangeKind::Joined);
             if new && !asked.contains(&(key, change.owner.as_str())) {
-                let what =
-                    format!("watcher {watcher} was told that {} holds it, which nobody ever asked for", change.owner);
+                let what = format!("watcher {watcher} saw {} as its owner, which nobody ever asked for", change.owner);
                 found.untrue.push(Evidence::new(key, what, span, []));
             }
         }

@@ -158,7 +158,7 @@ impl<'a> EdnReader<'a> {
         }
         let tag = self.word(0);
         if tag.is_empty() {
-            return Err(self.error("a # stands before nothing"));
+            return Err(self.error("nothing follows a #"));
         }
         // ##Inf, ##NaN
         if let Some(symbolic) = tag.strip_prefix('#') {
@@ -238,7 +238,7 @@ impl<'a> EdnReader<'a> {
         let word = self.word(0);
         if let Some(keyword) = word.strip_prefix(':') {
             if keyword.is_empty() {
-                return Err(EdnError { at: start, message: "a colon stands before nothing".to_owned() });
+                return Err(EdnError { at: start, message: "nothing follows a colon".to_owned() });
             }
             return Ok(Edn::Keyword(keyword));
         }

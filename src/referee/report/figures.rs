@@ -42,7 +42,7 @@ pub(super) const FIGURES: [(&str, Figure); 15] = [
         let (p50, max) = (expiry.shown_after_p50_ms, expiry.shown_after_max_ms);
         (max > 0.0).then(|| format!("{p50:.0} ms, at most {max:.0} ms"))
     }),
-    ("Watchers told after, p50 / p99", |found| {
+    ("Watchers notified after, p50 / p99", |found| {
         let watches = &found.watches;
         (watches.reported > 0).then(|| format!("{:.1} / {:.1} ms", watches.lag_p50_ms, watches.lag_p99_ms))
     }),

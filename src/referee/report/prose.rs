@@ -223,7 +223,7 @@ fn watches(found: &Findings) -> Option<String> {
     Some(match (wrong, watches.repeated.len()) {
         (0, 0) => format!("{watchers} saw every change, across {} reconnects to other nodes.", watches.resumed),
         (0, _) => format!("{watchers} saw every change, some of them twice."),
-        (wrong, _) => format!("{watchers} were told {} wrongly or not at all.", plural(wrong, "change")),
+        (wrong, _) => format!("{watchers} received {} wrongly or not at all.", plural(wrong, "change")),
     })
 }
 

@@ -3,7 +3,7 @@
 /** What each mode does, until somebody has asked. */
 const RULES = {
   cp: "A server answers when a majority of all servers agrees.",
-  ap: "Every server answers by itself, and tells the others afterwards.",
+  ap: "Every server answers by itself, and updates the others afterwards.",
 };
 
 /** Text with `code` in it, as elements. */
@@ -26,7 +26,7 @@ function fortune(player, mode) {
 }
 
 function lossOf({ lost }) {
-  const told = "It was told by the event `ended` with the reason `conflict`";
+  const told = "It was notified by the event `ended` with the reason `conflict`";
   if (!lost) return ` has lost it. ${told}.`;
   return ` has lost it to ${lost.winner.owner}. ${told}, \`lost\` in its next keep-alive, and a conflict record.`;
 }
@@ -87,8 +87,8 @@ function divided() {
 
 function settled(keeper, leader) {
   const loser = players.find((player) => player.isLoser);
-  const told = loser ? `, and ${loser.owner} was told that it has lost` : "";
-  const kept = `In ap ${keeper} keeps \`${NAME}\`${told}. In cp there was nothing to settle.`;
+  const told = loser ? `, and ${loser.owner} was notified that it has lost` : "";
+  const kept = `In ap ${keeper} keeps \`${NAME}\`${told}. In cp there was no conflict to resolve.`;
   return [kept, `Once more? Drag a line that leaves server ${leader}, which leads, on the small side.`, "cut"];
 }
 

@@ -77,7 +77,7 @@ pub(super) fn never_late(found: &Findings) -> Judgement {
     }
     let (p50, max) = (expiry.shown_after_p50_ms, expiry.shown_after_max_ms);
     holds(format!(
-        "{} ran out, watchers were told {p50:.0} ms after they were due (at most {max:.0} ms)",
+        "{} ran out, watchers were notified {p50:.0} ms after they were due (at most {max:.0} ms)",
         expiry.ran_out
     ))
 }

@@ -27,11 +27,11 @@ fn judge_watches(found: &Findings, repeated: &[Evidence], kept: &str) -> Judgeme
         return violated(counts.join(", "), some.collect());
     }
     if watches.reported == 0 || watches.resumed == 0 {
-        return unknown("no watch was told anything, or none went on elsewhere");
+        return unknown("no watcher got an event, or none resumed at another node");
     }
     if watches.caught_up < watches.watchers {
         let behind = watches.watchers - watches.caught_up;
-        return unknown(format!("{} not told everything by the end of the run", plural(behind, "watcher")));
+        return unknown(format!("{} had not caught up by the end of the run", plural(behind, "watcher")));
     }
     let changes = plural(watches.reported, "change");
     holds(format!("{changes} to {}, resumed {} times: {kept}", plural(watches.watchers, "watcher"), watches.resumed))
@@ -40,12 +40,12 @@ fn judge_watches(found: &Findings, repeated: &[Evidence], kept: &str) -> Judgeme
 pub(super) fn losers_are_notified(found: &Findings) -> Judgement {
     let notices = &found.loss_notices;
     if !notices.missing.is_empty() || !notices.wrong.is_empty() {
-        let detail = format!("{} never told, {} wrongly", notices.missing.len(), notices.wrong.len());
+        let detail = format!("{} never notified, {} notified wrongly", notices.missing.len(), notices.wrong.len());
         return violated(detail, [lines(&notices.missing), lines(&notices.wrong)].concat());
     }
     match notices.owed {
         0 => untested("no grant under a lease lost a conflict while its lease was kept alive"),
-        owed => holds(format!("{}, each told by a keep-alive", plural(owed, "loser"))),
+        owed => holds(format!("{}, each notified by a keep-alive", plural(owed, "loser"))),
     }
 }
 

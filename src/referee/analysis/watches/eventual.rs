@@ -74,7 +74,7 @@ fn check_order(timeline: &Timeline, stream: &WatcherStream, found: &mut WatchFin
                 // Changes are reported at least once, so repetitions are allowed.
                 if reported.insert((origin, *number)) && *number < *last {
                     let what =
-                        format!("watcher {} was told of operation {number} of {origin} after {last}", stream.watcher);
+                        format!("watcher {} received operation {number} of {origin} after {last}", stream.watcher);
                     let calls =
                         changes.iter().flat_map(|change| calls_of(timeline, change.kind, &change.key, &change.token));
                     let key = changes.first().map_or("", |change| &change.key);
@@ -130,7 +130,7 @@ fn check_final_state(timeline: &Timeline, stream: &WatcherStream, found: &mut Wa
                 false => set.iter().copied().collect::<Vec<_>>().join(", "),
             };
             let what = format!(
-                "by what watcher {} was told there is {}, but the nodes show {}",
+                "the events of watcher {} add up to {}, but the nodes show {}",
                 stream.watcher,
                 list(&owners),
                 list(&shown)

@@ -51,7 +51,7 @@ impl<'a> Revisions<'a> {
                     }
                 };
                 if differs {
-                    let what = format!("revision {number} is told differently to watcher {}", stream.watcher);
+                    let what = format!("revision {number} was reported differently to watcher {}", stream.watcher);
                     found.untrue.push(revisions.evidence(*number, Some(at), what));
                 }
             }
@@ -63,7 +63,8 @@ impl<'a> Revisions<'a> {
             match revisions.reported.get(&revision) {
                 Some((reported, _)) if reported.contains(&(kind, grant.key, grant.owner, grant.token)) => {}
                 Some((_, at)) => {
-                    let what = format!("revision {revision} granted it to {}, and is told otherwise", grant.owner);
+                    let what =
+                        format!("revision {revision} granted it to {}, but the event says otherwise", grant.owner);
                     let span = Span { from: grant.acked.min(*at), to: grant.acked.max(*at) };
                     found.untrue.push(Evidence::new(grant.key, what, span, [grant.op]));
                 }
@@ -114,7 +115,7 @@ fn check_watcher(stream: &WatcherStream, owed: u64, revisions: &Revisions, found
         let grants =
             revisions.unreported.range(from + 1..=to).filter(|(_, grant)| stream.wants(grant.key)).map(|(at, _)| at);
         for revision in changes.chain(grants).filter(|revision| !reported.contains(revision)) {
-            let what = format!("watcher {watcher} was never told of revision {revision}");
+            let what = format!("watcher {watcher} never received revision {revision}");
             found.missed.push(revisions.evidence(*revision, None, what));
         }
     };
@@ -123,7 +124,7 @@ fn check_watcher(stream: &WatcherStream, owed: u64, revisions: &Revisions, found
             WatchItem::Change { at, revision: ChangeRevision::Number(number), .. } => {
                 let _ = from.get_or_insert(number.saturating_sub(1));
                 let evidence = |what: &str| {
-                    let what = format!("watcher {watcher} was told of revision {number} {what}");
+                    let what = format!("watcher {watcher} received revision {number} {what}");
                     revisions.evidence(*number, Some(*at), what)
                 };
                 if !reported.insert(*number) {
@@ -131,7 +132,7 @@ fn check_watcher(stream: &WatcherStream, owed: u64, revisions: &Revisions, found
                 } else if let Some(last) = last.filter(|last| number < last) {
                     found.disordered.push(evidence(&format!("after {last}")));
                 } else if *number <= bookmark {
-                    let what = format!("after it was told that all up to {bookmark} had been told");
+                    let what = format!("after the stream had reported progress up to {bookmark}");
                     found.disordered.push(evidence(&what));
                 }
                 last = last.max(Some(*number));

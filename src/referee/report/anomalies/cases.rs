@@ -40,9 +40,9 @@ impl<'r> Lister<'r> {
         let keeps = promises.one_order || promises.converges;
         self.counter_examples();
         self.doubles(doubles);
-        let why = "It was acknowledged, nobody may have ended it, and it is not there at the end.";
+        let why = "It was acknowledged, no call could have ended it, and it is not there at the end.";
         self.losses("lost", &losses.lost, keeps, why);
-        let why = "The only node that surely had it was killed before it had surely told another.";
+        let why = "The only node known to have it was killed, possibly before another node received it.";
         self.losses("at risk", &losses.at_risk, false, why);
         let why = "Its end was acknowledged, and it is there at the end.";
         self.losses("came back", &losses.resurrected, keeps, why);
@@ -51,8 +51,8 @@ impl<'r> Lister<'r> {
         self.add_evidence("token", &found.fencing.disordered, promises.one_order);
         self.add_evidence("guarded write", &found.fencing.broken, promises.one_order);
         self.watches();
-        self.add_evidence("loser not told", &found.loss_notices.missing, promises.records);
-        self.add_evidence("loser told wrongly", &found.loss_notices.wrong, promises.records);
+        self.add_evidence("loser not notified", &found.loss_notices.missing, promises.records);
+        self.add_evidence("loser notified wrongly", &found.loss_notices.wrong, promises.records);
         self.add_evidence("member twice", &found.sets.twice, true);
         self.stale_reads();
         self.records();
@@ -90,9 +90,9 @@ impl<'r> Lister<'r> {
         for dup in list.into_iter().take(CASES_MAX) {
             let why = match (dup.seen_by_clients, dup.seen_by_nodes) {
                 (true, true) => {
-                    "Each had been told that the name is its own, and had not begun to give it up. Nodes showed both."
+                    "Both had been granted the name, and neither had begun to give it up. Nodes showed both."
                 }
-                (true, false) => "Each had been told that the name is its own, and had not begun to give it up.",
+                (true, false) => "Both had been granted the name, and neither had begun to give it up.",
                 (false, _) => "Nodes showed both at once, and neither had begun to give it up.",
             };
             let mut calls = Vec::new();

@@ -60,7 +60,7 @@ function drill(anomaly) {
     const text = events.map(ednEvent).join("\n");
     parts.push(callTable(anomaly), node("details", {}, node("summary", {}, "The same as Jepsen's EDN"), node("pre", { class: "edn" }, text), copyButton(text)));
   }
-  if (anomaly.cut) parts.push(node("p", { class: "aside" }, `Not all calls are told here; they are in ${anomaly.system.name}/history.ndjson.`));
+  if (anomaly.cut) parts.push(node("p", { class: "aside" }, `Not all calls are shown here; the rest are in ${anomaly.system.name}/history.ndjson.`));
   const again = anomaly.check ?? data.command;
   const how = anomaly.check ? "To check it again, where this page lies:" : "No single history convicts this; to run it again:";
   parts.push(node("p", {}, how), node("div", { class: "command" }, node("code", {}, again), copyButton(again)));
