@@ -10,6 +10,7 @@ use hyper::client::conn::http1;
 use hyper::header::{CONTENT_TYPE, HOST, TE};
 use hyper::{Request, http::request};
 use hyper_util::rt::TokioIo;
+use quorate::model::ident::Mode;
 use quorate::systems::zookeeper::jute::{JuteReply, JuteRequest};
 use quorate::systems::zookeeper::session::Session;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -28,7 +29,7 @@ pub const BATCH_LEN_MAX: u64 = 128;
 pub enum Work {
     /// Create a name that does not exist.
     Register,
-    /// Read a name that exists, at least as new as when the call began.
+    /// Read a name that exists. Except in `ap`, the answer is at least as new as the call.
     Lookup,
     /// Remove a name that exists.
     Unregister,
@@ -55,10 +56,11 @@ impl Connection {
         Ok(Self::Http { sender, driver: Box::new(driver) })
     }
 
-    /// Carries out one call. An error says that it was refused, or that nobody knows.
-    pub async fn call(&mut self, work: Work, name: &str) -> anyhow::Result<()> {
+    /// Carries out one call. An error says that it was refused, or that nobody knows. Rivals have
+    /// no modes.
+    pub async fn call(&mut self, mode: Mode, work: Work, name: &str) -> anyhow::Result<()> {
         match self {
-            Self::Http { sender, driver } => driven(driver, http(sender, work, name)).await,
+            Self::Http { sender, driver } => driven(driver, http(sender, mode, work, name)).await,
             Self::Grpc { sender, driver } => {
                 let (method, message, expected) = match work {
                     Work::Register => ("Txn", create(name.as_bytes()), SUCCEEDED),
@@ -72,9 +74,9 @@ impl Connection {
     }
 
     /// Registers up to [`BATCH_LEN_MAX`] new names by one call.
-    pub async fn register_all(&mut self, names: &[String]) -> anyhow::Result<()> {
+    pub async fn register_all(&mut self, mode: Mode, names: &[String]) -> anyhow::Result<()> {
         match self {
-            Self::Http { sender, driver } => driven(driver, http_batch(sender, names)).await,
+            Self::Http { sender, driver } => driven(driver, http_batch(sender, mode, names)).await,
             Self::Grpc { sender, driver } => {
                 let puts = names.iter().map(|name| field(SUCCESS, &put(name.as_bytes())));
                 driven(driver, grpc(sender, "Txn", &puts.collect::<Vec<_>>().concat(), SUCCEEDED)).await
@@ -111,8 +113,8 @@ async fn driven<E>(
     }
 }
 
-async fn http(sender: &mut http1::SendRequest<Full<Bytes>>, work: Work, name: &str) -> anyhow::Result<()> {
-    let path = format!("/v1/cp/names/{name}");
+async fn http(sender: &mut http1::SendRequest<Full<Bytes>>, mode: Mode, work: Work, name: &str) -> anyhow::Result<()> {
+    let path = format!("/v1/{mode}/names/{name}");
     let (request, body, expected) = match work {
         Work::Register => (Request::put(path), format!("{{\"owner\":\"{OWNER}\"}}"), 201),
         Work::Lookup => (Request::get(path), String::new(), 200),
@@ -122,10 +124,10 @@ async fn http(sender: &mut http1::SendRequest<Full<Bytes>>, work: Work, name: &s
     Ok(())
 }
 
-async fn http_batch(sender: &mut http1::SendRequest<Full<Bytes>>, names: &[String]) -> anyhow::Result<()> {
+async fn http_batch(sender: &mut http1::SendRequest<Full<Bytes>>, mode: Mode, names: &[String]) -> anyhow::Result<()> {
     let command = |name| format!("{{\"register\":{{\"name\":\"{name}\",\"owner\":\"{OWNER}\"}}}}");
     let body = format!("{{\"commands\":[{}]}}", names.iter().map(command).collect::<Vec<_>>().join(","));
-    let answer = ask_http(sender, Request::post("/v1/cp/batch"), body, 200).await?;
+    let answer = ask_http(sender, Request::post(format!("/v1/{mode}/batch")), body, 200).await?;
     let registered = answer.matches("\"status\":201").count();
     ensure!(registered == names.len(), "{registered} of {} names were registered", names.len());
     Ok(())
@@ -160,15 +162,15 @@ async fn grpc(
     let frame = [&[0][..], &u32::try_from(message.len())?.to_be_bytes(), message].concat();
     body.send_data(frame.into(), true)?;
     let mut answer = answer.await?.into_body();
-    let mut told = Vec::new();
+    let mut received = Vec::new();
     while let Some(piece) = answer.data().await {
         let piece = piece?;
         answer.flow_control().release_capacity(piece.len())?;
-        told.extend(piece);
+        received.extend(piece);
     }
     let trailers = answer.trailers().await?;
-    let header_len = told.get(6).copied().unwrap_or_default();
-    let found = told.get(7 + usize::from(header_len)..).is_some_and(|rest| rest.first() == Some(&expected));
+    let header_len = received.get(6).copied().unwrap_or_default();
+    let found = received.get(7 + usize::from(header_len)..).is_some_and(|rest| rest.first() == Some(&expected));
     ensure!(found, "no success: {trailers:?}");
     Ok(())
 }

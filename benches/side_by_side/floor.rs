@@ -1,5 +1,5 @@
-//! What nobody can do without: HTTP by bare axum, and an append with fdatasync before a write is
-//! acknowledged. One process, no copies.
+//! What nobody can do without: HTTP by bare axum, and an append with fdatasync before a write in
+//! `cp` is acknowledged. One process, no copies.
 
 use std::fs::File;
 use std::io::Write;
@@ -30,7 +30,10 @@ pub async fn serve(at: SocketAddr) -> anyhow::Result<()> {
         let _ = writes.send(([name.as_bytes(), &body].concat(), done));
         durable.await.map_or((StatusCode::INTERNAL_SERVER_ERROR, ""), |()| (StatusCode::CREATED, ENTRY))
     };
-    let app = Router::new().route("/v1/cp/names/{name}", get(async || ENTRY).put(register));
+    let accept = async |_: Bytes| (StatusCode::CREATED, ENTRY);
+    let app = Router::new()
+        .route("/v1/cp/names/{name}", get(async || ENTRY).put(register))
+        .route("/v1/ap/names/{name}", get(async || ENTRY).put(accept));
     Ok(axum::serve(TcpListener::bind(at).await?, app).await?)
 }
 

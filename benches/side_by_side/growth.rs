@@ -11,9 +11,8 @@ use super::connection::{self, Work};
 use super::load::{self, Load};
 use super::report::{Report, Setting};
 use super::systems::{Kind, System};
-use super::{CALLS, FIRST_NAMES, VOTERS};
+use super::{CALLERS, CALLS, FIRST_NAMES, VOTERS};
 
-const CALLERS: usize = 64;
 const FEWEST_NAMES: u64 = 1_000;
 const RESTARTS: usize = 3;
 const WATCHERS: [u64; 5] = [0, 10, 100, 1_000, 10_000];
@@ -41,7 +40,7 @@ async fn names(report: &mut Report, at: usize, system: &System, most: u64, time:
         next *= 10;
         let change: (_, &[_]) = ("register a new name, or remove it", &[Work::Register, Work::Unregister]);
         for (what, works) in [change, CALLS[1]] {
-            let values = load::run(&cluster, Load { works, callers: CALLERS, names, time }).await?;
+            let values = load::run(&cluster, Load::new(works, CALLERS, names, time)).await?;
             report.add(at, Setting { what, axis: "names", count: names }, &values);
         }
     }
@@ -63,7 +62,7 @@ async fn watchers(report: &mut Report, at: usize, system: &System, time: Duratio
             watching.spawn(async move { copy(&mut stream, &mut sink()).await });
         }
         let (what, works) = CALLS[0];
-        let values = load::run(&cluster, Load { works, callers: CALLERS, names: 0, time }).await?;
+        let values = load::run(&cluster, Load::new(works, CALLERS, 0, time)).await?;
         ensure!(watching.try_join_next().is_none(), "a watcher was cut off");
         report.add(at, Setting { what, axis: "watchers of a quiet name", count }, &values);
     }
@@ -75,7 +74,7 @@ async fn voters(report: &mut Report, at: usize, system: &System, time: Duration)
         let cluster = system.start(voters).await?;
         load::prepare(&cluster, 0..FIRST_NAMES).await?;
         for (what, works) in CALLS {
-            let load = Load { works, callers: CALLERS, names: FIRST_NAMES, time };
+            let load = Load::new(works, CALLERS, FIRST_NAMES, time);
             report.add(at, Setting { what, axis: "voters", count: voters }, &load::run(&cluster, load).await?);
         }
     }

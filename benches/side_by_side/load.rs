@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::ensure;
+use quorate::model::ident::Mode;
 use tokio::task::JoinSet;
 use tokio::time::sleep_until;
 
@@ -29,6 +30,16 @@ pub struct Load {
     /// So many names were filled in. Lookups ask for these.
     pub names: u64,
     pub time: Duration,
+    pub mode: Mode,
+    /// The callers use at most so many nodes.
+    pub nodes_max: usize,
+}
+
+impl Load {
+    /// Returns a load on `cp` at all nodes.
+    pub fn new(works: &'static [Work], callers: usize, names: u64, time: Duration) -> Self {
+        Self { works, callers, names, time, mode: Mode::Cp, nodes_max: usize::MAX }
+    }
 }
 
 /// The calls of one caller that ended after the warm-up.
@@ -46,10 +57,7 @@ pub fn name(number: u64) -> String {
 
 /// Registers the names with these numbers, and brings the cluster to its full speed.
 pub async fn prepare(cluster: &Cluster, numbers: Range<u64>) -> anyhow::Result<()> {
-    // The floor knows every name.
-    if cluster.kind != Kind::Floor {
-        fill(cluster, numbers.clone()).await?;
-    }
+    fill(cluster, Mode::Cp, numbers.clone()).await?;
     match cluster.kind {
         // Large transactions grow a buffer that etcd 3.4 then copies for every call.
         Kind::Etcd => cluster.restart_all().await,
@@ -57,7 +65,7 @@ pub async fn prepare(cluster: &Cluster, numbers: Range<u64>) -> anyhow::Result<(
             let works = &[Work::Register, Work::Lookup, Work::Unregister];
             // Few callers take other paths through the code than many.
             for callers in [64, 16, 1] {
-                run(cluster, Load { works, callers, names: numbers.end, time: JVM_WARM_UP / 3 }).await?;
+                run(cluster, Load::new(works, callers, numbers.end, JVM_WARM_UP / 3)).await?;
             }
             Ok(())
         }
@@ -66,7 +74,11 @@ pub async fn prepare(cluster: &Cluster, numbers: Range<u64>) -> anyhow::Result<(
 }
 
 /// Registers the names with these numbers in batches.
-async fn fill(cluster: &Cluster, numbers: Range<u64>) -> anyhow::Result<()> {
+pub async fn fill(cluster: &Cluster, mode: Mode, numbers: Range<u64>) -> anyhow::Result<()> {
+    // The floor knows every name.
+    if cluster.kind == Kind::Floor {
+        return Ok(());
+    }
     let next = Arc::new(AtomicU64::new(numbers.start));
     let mut filling = JoinSet::new();
     for node in cluster.nodes.iter().cycle().take(FILLERS) {
@@ -79,7 +91,7 @@ async fn fill(cluster: &Cluster, numbers: Range<u64>) -> anyhow::Result<()> {
                 if batch.is_empty() {
                     return anyhow::Ok(());
                 }
-                connection.register_all(&batch.map(name).collect::<Vec<_>>()).await?;
+                connection.register_all(mode, &batch.map(name).collect::<Vec<_>>()).await?;
             }
         });
     }
@@ -88,12 +100,13 @@ async fn fill(cluster: &Cluster, numbers: Range<u64>) -> anyhow::Result<()> {
 
 /// Has callers at work, and returns what was measured.
 pub async fn run(cluster: &Cluster, load: Load) -> anyhow::Result<Vec<Value>> {
+    let nodes = &cluster.nodes[..load.nodes_max.min(cluster.nodes.len())];
     // Fewer callers than nodes go from node to node: which of them leads is chance.
-    let nodes_each = cluster.nodes.len().div_ceil(load.callers);
+    let nodes_each = nodes.len().div_ceil(load.callers);
     let mut connections = Vec::new();
     for at in 0..load.callers {
         let mut own = Vec::new();
-        for node in cluster.nodes.iter().cycle().skip(at).take(nodes_each) {
+        for node in nodes.iter().cycle().skip(at).take(nodes_each) {
             own.push((node.addr, Connection::open(cluster.kind, node.addr).await?));
         }
         connections.push(own);
@@ -120,7 +133,7 @@ pub async fn run(cluster: &Cluster, load: Load) -> anyhow::Result<Vec<Value>> {
                     Work::Lookup => (at + count * load.callers) as u64 % load.names,
                 };
                 let (name, (addr, connection)) = (name(number), &mut own[count % nodes_each]);
-                let result = connection.call(work, &name).await;
+                let result = connection.call(load.mode, work, &name).await;
                 let took = sent.elapsed();
                 if result.is_err() {
                     *connection = Connection::open(kind, *addr).await?;

@@ -24,6 +24,7 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use clap::{Parser, ValueEnum};
+use quorate::model::ident::Mode;
 
 use connection::Work;
 use load::Load;
@@ -33,6 +34,14 @@ use systems::{Kind, System};
 /// The calls that every system is measured with.
 const CALLS: [(&str, &[Work]); 2] =
     [("register a new name", &[Work::Register]), ("linearizable lookup", &[Work::Lookup])];
+/// The calls of `ap`, each with the number of nodes that it goes to. They are compared with the
+/// floor alone.
+const AP_CALLS: [(&str, &[Work], usize); 2] = [
+    ("lookup in ap, at one node", &[Work::Lookup], 1),
+    ("register a new name in ap", &[Work::Register], VOTERS as usize),
+];
+/// The number of callers where something else is varied.
+const CALLERS: usize = 64;
 const VOTERS: u64 = 3;
 /// The names that are there before a system is measured.
 const FIRST_NAMES: u64 = 10_000;
@@ -126,11 +135,12 @@ fn chosen(args: &Args) -> anyhow::Result<Vec<System>> {
 
 /// Measures one system with every load, and how long it stands still without its leader.
 async fn measure(report: &mut Report, at: usize, system: &System, args: &Args) -> anyhow::Result<()> {
+    let time = Duration::from_secs(args.seconds);
     let cluster = system.start(VOTERS).await?;
     load::prepare(&cluster, 0..FIRST_NAMES).await?;
     for (what, works) in CALLS {
         for callers in args.callers.iter().map(|callers| callers.get()) {
-            let load = Load { works, callers, names: FIRST_NAMES, time: Duration::from_secs(args.seconds) };
+            let load = Load::new(works, callers, FIRST_NAMES, time);
             let setting = Setting { what, axis: "callers", count: callers as u64 };
             report.add(at, setting, &load::run(&cluster, load).await?);
         }
@@ -139,6 +149,17 @@ async fn measure(report: &mut Report, at: usize, system: &System, args: &Args) -
         let took = cluster.replace_leader().await?;
         let setting = Setting { what: "kill -9 of the leader", axis: "voters", count: VOTERS };
         report.add(at, setting, &[("no writes for, s", took.as_secs_f64())]);
+    }
+    if matches!(system.kind, Kind::Quorate | Kind::Floor) {
+        // New nodes, whose memory has nothing of `cp`.
+        drop(cluster);
+        let cluster = system.start(VOTERS).await?;
+        load::fill(&cluster, Mode::Ap, 0..FIRST_NAMES).await?;
+        for (what, works, nodes_max) in AP_CALLS {
+            let load = Load { mode: Mode::Ap, nodes_max, ..Load::new(works, CALLERS, FIRST_NAMES, time) };
+            let setting = Setting { what, axis: "callers", count: CALLERS as u64 };
+            report.add(at, setting, &load::run(&cluster, load).await?);
+        }
     }
     Ok(())
 }

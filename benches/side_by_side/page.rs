@@ -48,7 +48,7 @@ pub fn text(report: &Report, systems: &[System], callers: u64, others: f64, plot
          {plots}## All figures\n\n\
          Figures by callers are medians of all rounds. Figures by names, watchers and voters are from one run. \
          The number in brackets says how many times better {} is: below 1 it is behind. The floor is one \
-         process without replication: bare axum, and append + fdatasync. A lookup in ZooKeeper is `sync` and `getData`, \
+         process without replication: bare axum, and in `cp` append + fdatasync. A lookup in ZooKeeper is `sync` and `getData`, \
          sent at once. ZooKeeper's JVMs are warmed up first, and etcd is restarted after it has been filled: both are \
          much slower otherwise.\n\n{}\n\n{}",
         costs[0],

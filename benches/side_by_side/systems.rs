@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, bail};
 use clap::ValueEnum;
 use quorate::client::call::Caller;
-use quorate::model::ident::NodeId;
+use quorate::model::ident::{Mode, NodeId};
 use quorate::systems::environment::create_dir;
 use quorate::systems::process::{ChildSpawner, ProcessConfig, ServerProcess};
 use quorate::systems::zookeeper::{self, session::four_letters};
@@ -188,7 +188,7 @@ impl Cluster {
                     _ = ticks.tick() => for node in nodes {
                         let (kind, addr) = (self.kind, node.addr);
                         let name = name(if work == Work::Lookup { 0 } else { rand::random() });
-                        calls.spawn(async move { Connection::open(kind, addr).await?.call(work, &name).await });
+                        calls.spawn(async move { Connection::open(kind, addr).await?.call(Mode::Cp, work, &name).await });
                     },
                     Some(done) = calls.join_next() => if matches!(done, Ok(Ok(()))) { return },
                 }
