@@ -186,7 +186,7 @@ fn may_be_free(update: &WatchUpdate) -> bool {
     }
 }
 
-/// Pauses before the next try, or returns an error that waiting cannot mend.
+/// Pauses before the next try, or returns an error that waiting cannot fix.
 async fn pause_after(error: Error) -> Result<(), Error> {
     match &error {
         Error::NotApplied(causes) | Error::Unknown(causes) if !matches!(causes.first(), Cause::Rejected { .. }) => {

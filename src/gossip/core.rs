@@ -388,7 +388,7 @@ impl Core {
     /// Handles one message. `via` is the node that relayed it.
     pub fn handle(&mut self, from: NodeId, via: Option<NodeId>, mut message: Message, now: Now, effects: &mut Effects) {
         let flaws = self.flaws;
-        if !self.believes(from, &message) || !flaws.damage_message(from, via, &mut message, self.sync(now)) {
+        if !self.is_plausible(from, &message) || !flaws.damage_message(from, via, &mut message, self.sync(now)) {
             return;
         }
         self.contacts.meet(from);
@@ -441,7 +441,7 @@ impl Core {
     }
 
     /// Returns whether a correct peer could have sent this message. Logs once if not.
-    fn believes(&mut self, from: NodeId, message: &Message) -> bool {
+    fn is_plausible(&mut self, from: NodeId, message: &Message) -> bool {
         // Keep nothing about unknown nodes, or made-up ids would pile up.
         let Some(peer) = self.contacts.peers.get_mut(&from) else { return false };
         let is_possible = is_possible(message, self.replica.run, self.replica.own_number());

@@ -292,7 +292,7 @@ pub struct Config {
     pub flaws: Vec<Flaw>,
 }
 
-/// Flags that do not fit together: one line with the way to mend them.
+/// Flags that do not fit together: one line with the way to fix them.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub struct ConfigError(String);

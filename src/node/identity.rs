@@ -59,7 +59,7 @@ impl StoredIdentity {
     }
 }
 
-/// The reason for which this node cannot use a data directory: one line with the way to mend it.
+/// The reason for which this node cannot use a data directory: one line with the way to fix it.
 /// Nothing in the directory was changed.
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityError {

@@ -57,7 +57,7 @@ pub struct RunningNode {
     removed: watch::Receiver<Option<String>>,
 }
 
-/// The reason for which a node does not start: one line with the way to mend it.
+/// The reason for which a node does not start: one line with the way to fix it.
 #[derive(Debug, thiserror::Error)]
 pub enum NodeError {
     #[error(transparent)]
@@ -65,8 +65,8 @@ pub enum NodeError {
     /// A file with certificates, keys or credentials.
     #[error("{0}")]
     Security(String),
-    #[error("cannot listen for {what} at {at}: {source}; {mend}")]
-    Listen { what: &'static str, at: SocketAddr, source: io::Error, mend: String },
+    #[error("cannot listen for {what} at {at}: {source}; {advice}")]
+    Listen { what: &'static str, at: SocketAddr, source: io::Error, advice: String },
     #[error("cp cannot start: {0}")]
     Raft(#[from] raft::RaftStartError),
     #[error("ap cannot start: {0}")]
@@ -356,11 +356,11 @@ fn gossip_config(config: &Config, members: &BTreeMap<NodeId, String>) -> GossipC
 }
 
 fn listen_error(what: &'static str, flag: &str, at: SocketAddr, source: io::Error) -> NodeError {
-    let mend = match source.kind() {
+    let advice = match source.kind() {
         io::ErrorKind::AddrInUse => format!("another process listens there: stop it or choose another {flag}"),
         io::ErrorKind::AddrNotAvailable => format!("this machine has no such address: choose another {flag}"),
         io::ErrorKind::PermissionDenied => format!("that port needs more rights: choose another {flag}"),
         _ => format!("choose another {flag}"),
     };
-    NodeError::Listen { what, at, source, mend }
+    NodeError::Listen { what, at, source, advice }
 }

@@ -29,7 +29,7 @@ pub struct Restored {
     pub revision: u64,
 }
 
-/// The reason for which nothing was restored: one line with the way to mend it.
+/// The reason for which nothing was restored: one line with the way to fix it.
 #[derive(Debug, thiserror::Error)]
 pub enum RestoreError {
     #[error(transparent)]

@@ -108,7 +108,7 @@ impl Default for Security {
 }
 
 impl TryFrom<SecurityArgs> for Security {
-    /// One line with the way to mend it.
+    /// One line with the way to fix it.
     type Error = String;
     fn try_from(args: SecurityArgs) -> Result<Self, String> {
         let http_tls = match (args.tls_cert, args.tls_key, args.tls_client_ca) {
@@ -171,11 +171,11 @@ impl Security {
             "others can read and change what clients send: pass --tls-cert and --tls-key",
         );
         warn(self.credentials.is_none(), http, "anyone who reaches it can change everything: pass --credentials");
-        let mend = "pass --peer-cert, --peer-key, --peer-ca and --cluster-key-file";
-        warn(self.peers.is_none(), peer, &format!("anyone who reaches it can pose as a node: {mend}"));
+        let advice = "pass --peer-cert, --peer-key, --peer-ca and --cluster-key-file";
+        warn(self.peers.is_none(), peer, &format!("anyone who reaches it can pose as a node: {advice}"));
         if self.peers.is_none() && self.credentials.is_some() && peer.ip().is_loopback() {
             warnings.push(format!(
-                "every user of this machine can pose as a node at {peer}, and so do what --credentials forbids: {mend}"
+                "every user of this machine can pose as a node at {peer}, and so do what --credentials forbids: {advice}"
             ));
         }
         warnings
@@ -365,7 +365,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_unusable_file_leaves_the_old_content_in_force_until_it_is_mended() {
+    fn an_unusable_file_leaves_the_old_content_in_force_until_it_is_repaired() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("number");
         std::fs::write(&file, "1").unwrap();

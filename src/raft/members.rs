@@ -97,13 +97,13 @@ impl RaftRegistry {
                 Plan::Propose(changes, then) => (changes, Some(then)),
             };
             match self.propose_change(changes, *roster.membership.log_id(), deadline).await {
-                Step::Done => match then {
+                ChangeAttempt::Done => match then {
                     Some(changed) => return Ok(Ok(changed)),
                     None => proposed = true,
                 },
-                Step::Again => {}
-                Step::Perhaps => proposed = true,
-                Step::Unknown(why) => return Err(Unknown(why)),
+                ChangeAttempt::Again => {}
+                ChangeAttempt::Perhaps => proposed = true,
+                ChangeAttempt::Unknown(why) => return Err(Unknown(why)),
             }
             if Instant::now() + POLL_PERIOD >= deadline {
                 return if proposed { Err(Unknown(FailureReason::Timeout)) } else { Ok(Err(ChangeRefusal::UnderWay)) };
@@ -114,18 +114,18 @@ impl RaftRegistry {
 
     /// Proposes a change of the membership with this log id, if it is still the last one. The
     /// proposal goes on after the deadline: between its two steps, everything needs two majorities.
-    async fn propose_change(&self, changes: Changes, basis: Option<LogId>, deadline: Instant) -> Step {
+    async fn propose_change(&self, changes: Changes, basis: Option<LogId>, deadline: Instant) -> ChangeAttempt {
         let raft = self.raft.clone();
         let two_steps =
             !matches!(changes, ChangeMembers::AddNodes(_) | ChangeMembers::SetNodes(_) | ChangeMembers::RemoveNodes(_));
         let only_if = Precondition::<TypeConfig>::LastMembershipLogId { last_membership_log_id: basis };
         let proposing = tokio::spawn(async move { raft.change_membership_if(changes, false, [only_if]).await });
         let Ok(Ok(result)) = timeout_at(deadline, proposing).await else {
-            return Step::Unknown(FailureReason::Timeout);
+            return ChangeAttempt::Unknown(FailureReason::Timeout);
         };
-        let again = if two_steps { Step::Perhaps } else { Step::Again };
+        let again = if two_steps { ChangeAttempt::Perhaps } else { ChangeAttempt::Again };
         match result {
-            Ok(_) => Step::Done,
+            Ok(_) => ChangeAttempt::Done,
             Err(RaftError::APIError(error)) => match error {
                 // Before the first step or between the two: openraft does not say which.
                 ClientWriteError::ForwardToLeader(_) | ClientWriteError::PreconditionFailed(_) => again,
@@ -133,11 +133,11 @@ impl RaftRegistry {
                     ChangeMembershipError::InProgress(_) | ChangeMembershipError::UncommittedLeaderLog(_),
                 ) => again,
                 ClientWriteError::ChangeMembershipError(error) => {
-                    Step::Unknown(FailureReason::Internal(error.to_string()))
+                    ChangeAttempt::Unknown(FailureReason::Internal(error.to_string()))
                 }
-                ClientWriteError::LogEntryDiscarded(_) => Step::Unknown(FailureReason::NoLeader),
+                ClientWriteError::LogEntryDiscarded(_) => ChangeAttempt::Unknown(FailureReason::NoLeader),
             },
-            Err(RaftError::Fatal(error)) => Step::Unknown(FailureReason::Internal(error.to_string())),
+            Err(RaftError::Fatal(error)) => ChangeAttempt::Unknown(FailureReason::Internal(error.to_string())),
         }
     }
 
@@ -261,7 +261,7 @@ impl RaftRegistry {
 }
 
 /// The result of one proposal.
-enum Step {
+enum ChangeAttempt {
     Done,
     /// Surely nothing: the membership has changed, or cannot be changed at this moment.
     Again,

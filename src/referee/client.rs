@@ -175,7 +175,7 @@ pub trait Running: Send + Sync {
             _ => Some(format!("{NOT_DONE}: {action}")),
         }
     }
-    /// Breaks exactly these links and mends all others, on all nodes that are not stopped.
+    /// Breaks exactly these links and repairs all others, on all nodes that are not stopped.
     async fn set_links(&self, links: &BrokenLinks) -> anyhow::Result<()>;
     /// Returns the peers that a node reaches now. Error: the node itself did not answer.
     async fn reached(&self, node: NodeId, deadline: Instant) -> anyhow::Result<Reach>;

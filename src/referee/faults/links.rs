@@ -65,7 +65,7 @@ impl<T: LinkAction> Action for T {
         run.active_faults().end(fault.id);
         let result = set_links(run, "healing").await;
         if result.is_err() {
-            // The links are still broken, and can be mended at the end of the run.
+            // The links are still broken, and can be repaired at the end of the run.
             run.active_faults().begin(fault);
         }
         result

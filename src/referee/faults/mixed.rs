@@ -12,10 +12,10 @@ use super::process::{Kill, Pause};
 pub(super) const CHAOS: FaultSpec =
     FaultSpec { least_ms: 6_000, ..FaultSpec::new("chaos", "with several faults at once", Several(chaos)) };
 
-/// Everything breaks, and only a majority is mended.
+/// Everything breaks, and only a majority is repaired.
 pub(super) const CORE_ONLY: FaultSpec = FaultSpec {
     least_ms: 4_000,
-    ..FaultSpec::new("core-only", "a majority of them mended at last", Several(core_only))
+    ..FaultSpec::new("core-only", "only a majority of them repaired", Several(core_only))
 };
 
 const KILL_ONE: Target = BySeed(|nodes| Kill { nodes: vec![nodes.shuffled[0]] }.into());
@@ -34,15 +34,15 @@ fn chaos(from: u64, until: u64, rng: &mut Xoshiro256PlusPlus) -> Vec<Step> {
 }
 
 fn core_only(from: u64, until: u64, _: &mut Xoshiro256PlusPlus) -> Vec<Step> {
-    let mended = from.midpoint(until);
+    let repaired = from.midpoint(until);
     // The lasting faults begin a little earlier, so that the cluster is never whole in between.
-    let lasting = mended - 300;
+    let lasting = repaired - 300;
     let cut_minority = BySeed(|nodes| {
         let outside = &nodes.shuffled[..nodes.minority];
         nodes.cut(|(from, to)| outside.contains(&from) || outside.contains(&to))
     });
     vec![
-        (BySeed(|nodes| nodes.cut(|_| true)), from, Some(mended)),
+        (BySeed(|nodes| nodes.cut(|_| true)), from, Some(repaired)),
         (cut_minority, lasting, None),
         (KILL_ONE, lasting, None),
     ]
