@@ -53,13 +53,13 @@ const CHANGE_BYTES: usize = 512;
 fn event_size(event: &ChangeSet) -> usize {
     let metas = |change: &Change| match change {
         Change::Registered { entry, previous, .. } | Change::Updated { entry, previous, .. } => {
-            entry.meta.as_str().len() + previous.as_ref().map_or(0, |previous| previous.meta.as_str().len())
+            entry.meta.size() + previous.as_ref().map_or(0, |previous| previous.meta.size())
         }
         Change::Ended { entry, .. }
         | Change::Joined { entry }
         | Change::Left { entry, .. }
         | Change::Hidden { entry }
-        | Change::Shown { entry } => entry.meta.as_str().len(),
+        | Change::Shown { entry } => entry.meta.size(),
         Change::LeaseExpired { .. } | Change::Conflict { .. } => 0,
     };
     EVENT_BYTES + event.changes.iter().map(|change| CHANGE_BYTES + metas(change)).sum::<usize>()

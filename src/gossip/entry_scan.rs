@@ -57,7 +57,7 @@ impl EntryScan {
         for (looked, (key, slot)) in range.slots(grants, after).enumerate() {
             if let Some(shown) = ShownEntry::of(slot, &grants.visibility) {
                 let entry = shown.entry();
-                bytes += entry.meta.as_str().len();
+                bytes += entry.meta.size();
                 entries.push(entry);
             }
             if looked + 1 == LOOK_LEN_MAX || entries.len() == PAGE_LEN_MAX || bytes >= PAGE_BYTES_MAX {

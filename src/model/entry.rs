@@ -33,7 +33,7 @@ pub struct Entry {
 impl Entry {
     /// Returns the length of the meta in bytes.
     pub fn meta_len(&self) -> usize {
-        self.meta.as_str().len()
+        self.meta.size()
     }
 
     /// Returns the text of the owner or member.

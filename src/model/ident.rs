@@ -205,7 +205,7 @@ ident!(
 );
 
 /// A JSON object of at most 16 KiB that belongs to an entry. It is kept as the text that was sent,
-/// without white space.
+/// without white space. The registries only store and compare it.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Meta(
     /// None for the empty object, which most entries have.
@@ -228,6 +228,11 @@ impl Meta {
 
     pub fn as_str(&self) -> &str {
         self.0.as_deref().unwrap_or(Self::EMPTY)
+    }
+
+    /// Returns the bytes that the meta counts for in the limits of pages, queues and histories.
+    pub fn size(&self) -> usize {
+        self.as_str().len()
     }
 }
 

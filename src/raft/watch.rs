@@ -380,7 +380,7 @@ impl Found {
 
     fn take(&mut self, entries: impl IntoIterator<Item = Entry>) {
         for entry in entries {
-            self.meta_bytes += entry.meta.as_str().len();
+            self.meta_bytes += entry.meta.size();
             self.entries.push(entry);
         }
     }

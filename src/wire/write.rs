@@ -50,13 +50,13 @@ pub fn groups(groups: &[GroupCount], next: Option<&str>, revision: &Revision) ->
 pub fn register(owner: &Owner, meta: &Meta, lease: Option<&LeaseId>) -> Vec<u8> {
     let lease = lease.map(LeaseId::to_string);
     let body = RegisterBody { owner: owner.as_str().into(), meta: Some(raw(meta)), lease };
-    bytes(64 + meta.as_str().len(), &body)
+    bytes(64 + meta.size(), &body)
 }
 
 /// Writes the request to join a group.
 pub fn join(meta: &Meta, lease: Option<&LeaseId>) -> Vec<u8> {
     let body = JoinBody { meta: Some(raw(meta)), lease: lease.map(LeaseId::to_string) };
-    bytes(64 + meta.as_str().len(), &body)
+    bytes(64 + meta.size(), &body)
 }
 
 /// A server's description of a refused or failed call.

@@ -83,7 +83,7 @@ impl CurrentGrant {
     /// Returns about how many bytes the grant takes in a message, or in memory if nothing else
     /// holds it.
     pub fn weight(&self) -> usize {
-        self.grant.weight() + self.change.as_ref().map_or(0, |change| change.meta.as_str().len())
+        self.grant.weight() + self.change.as_ref().map_or(0, |change| change.meta.size())
     }
 
     /// Returns when the grant last changed.
@@ -174,7 +174,7 @@ impl Grant {
             Holder::Owner(name, owner) => name.as_str().len() + owner.as_str().len(),
             Holder::Member(group, member) => group.as_str().len() + member.as_str().len(),
         };
-        holder + lease + self.meta.as_str().len() + ID_LEN * (self.takes.len() + self.hides.len())
+        holder + lease + self.meta.size() + ID_LEN * (self.takes.len() + self.hides.len())
     }
 }
 
@@ -230,7 +230,7 @@ impl Operation {
     pub fn weight(&self) -> usize {
         let texts = match self {
             Operation::Add(grant) => grant.weight(),
-            Operation::SetMeta { change, .. } => ID_LEN + change.meta.as_str().len(),
+            Operation::SetMeta { change, .. } => ID_LEN + change.meta.size(),
             Operation::Remove { grants, reason, .. } => {
                 let record = match reason {
                     RemoveReason::Given | RemoveReason::LeaseEnded => 0,

@@ -158,7 +158,7 @@ impl ReplicatedMap {
                         }
                         add_known(id);
                         if let Some(change) = change.filter(|change| !receiver.covers(change.stamp.id)) {
-                            bytes += change.meta.as_str().len();
+                            bytes += change.meta.size();
                             page.metas.push((id, change.clone()));
                         }
                     })
