@@ -6,7 +6,6 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use serde_json::Value;
 use tokio::time::sleep;
 
 use super::Exit;
@@ -15,6 +14,8 @@ use crate::client::access::{Access, TlsIdentity};
 use crate::client::call::{Caller, Cause};
 use crate::model::ident::Mode;
 use crate::node::config::number;
+use crate::wire::body::ProblemBody;
+use crate::wire::cluster::ReadyBody;
 
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_PERIOD: Duration = Duration::from_millis(200);
@@ -94,12 +95,14 @@ impl HealthArgs {
             }
             Err(why) => return Err(format!("the node at {at} does not answer: {why}")),
         };
-        let body: Value = serde_json::from_slice(&body).unwrap_or_default();
+        let foreign = |_| format!("the server at {at} answers with status {status}, but it is no Quorate node");
         if status == 200 {
-            return Ok(format!("node {} {}", body["node"], if self.ready { "serves" } else { "lives" }));
+            let ReadyBody { node, .. } = serde_json::from_slice(&body).map_err(foreign)?;
+            return Ok(format!("node {node} {}", if self.ready { "serves" } else { "lives" }));
         }
-        let said = ["title", "detail"].map(|field| body[field].as_str().unwrap_or_default());
-        Err(format!("the node at {at} does not serve: {}", said.join(" ").trim()))
+        let ProblemBody { title, detail, .. } = serde_json::from_slice(&body).map_err(foreign)?;
+        let reason = [title, detail.unwrap_or_default()].join(" ");
+        Err(format!("the node at {at} does not serve: {}", reason.trim()))
     }
 }
 

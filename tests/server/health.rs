@@ -1,5 +1,7 @@
 //! `quorate health`: asks a node with the node's own configuration, including TLS and credentials.
 
+use std::io::{BufRead, BufReader, Write};
+use std::net::TcpListener;
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::sync::Arc;
@@ -24,6 +26,20 @@ fn health(args: &[&str], configuration: &[(&str, &str)]) -> (i32, String) {
     let said = String::from_utf8(output.stdout).unwrap() + &String::from_utf8(output.stderr).unwrap();
     assert_eq!(said.lines().count(), 1, "{said}");
     (output.status.code().unwrap(), said)
+}
+
+#[test]
+fn another_server_at_the_port_is_not_taken_for_a_node() {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let at = listener.local_addr().unwrap().to_string();
+    let server = std::thread::spawn(move || {
+        let (mut stream, _) = listener.accept().unwrap();
+        BufReader::new(&stream).lines().find(|line| line.as_ref().unwrap().is_empty());
+        stream.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok").unwrap();
+    });
+    let (code, said) = health(&[], &[("QUORATE_HTTP", &at)]);
+    assert!(code == 1 && said.contains("no Quorate node"), "{said}");
+    server.join().unwrap();
 }
 
 #[test]
