@@ -4,9 +4,10 @@ use quorate::referee::analysis::interrupted::Fate;
 use quorate::referee::analysis::verdict::Verdict::{self, Holds, Violated};
 use quorate::referee::analysis::{Findings, analyse};
 use quorate::referee::client::LOCKED;
+use quorate::referee::faults::actions::ActionName;
 use quorate::referee::history::Installed::Installed;
 use quorate::referee::history::Side::{Majority, Minority, Whole};
-use quorate::referee::history::{EndResult, EventKind, What};
+use quorate::referee::history::{EndResult, EventKind, FaultEvent, What};
 
 use crate::logs::{AP, CP, LEFT, Log, RIGHT, between, join, leave, members, record, register, unregister, whereis};
 
@@ -373,6 +374,28 @@ fn a_loser_without_a_record_with_two_or_with_one_that_differs_between_nodes_is_c
     assert_eq!(verdict(&here_only, "one-record-per-loser"), Violated);
     let own_ids = ap(contested(A_WINS, |node| vec![b_lost(if node < 3 { "r1" } else { "r2" })]));
     assert_eq!(verdict(&own_ids, "one-record-per-loser"), Violated);
+}
+
+#[test]
+fn a_younger_grant_may_win_only_if_some_fault_has_skewed_a_clock() {
+    for (action, is_convicted) in [(ActionName::Delay, true), (ActionName::Skew, false)] {
+        let a_lost = record("r1", "x", ("a", "2.1.0.1"), ("b", "3.3.0.1"));
+        let mut log = contested(&[("x", "b", "3.3.0.1")], |_| vec![a_lost.clone()]);
+        let fault = FaultEvent {
+            id: 9,
+            kind: "a-new-kind".to_owned(),
+            action: Some(action),
+            begins: true,
+            lasts: true,
+            cut: Vec::new(),
+            nodes: vec![3],
+            state: Installed,
+            detail: String::new(),
+        };
+        log.nemesis(500.0, What::Fault(fault));
+        let wrong = ap(log).conflicts.wrong;
+        assert_eq!(wrong.iter().any(|line| line.contains("before b asked for it")), is_convicted, "{wrong:?}");
+    }
 }
 
 #[test]

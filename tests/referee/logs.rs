@@ -69,7 +69,7 @@ impl Log {
         self.call(process, node, side, from, what, Some((to, EventKind::Ok)));
     }
 
-    fn nemesis(&mut self, at: f64, what: What) {
+    pub fn nemesis(&mut self, at: f64, what: What) {
         self.push(micros(at), EventKind::Info, Process::Nemesis, what, None);
     }
 

@@ -14,7 +14,7 @@ use super::grants::AckedGrant;
 use super::lost::at_risk_from;
 use super::timeline::{ConflictReport, Observation, Timeline, latest_records};
 use crate::model::ident::NodeId;
-use crate::referee::faults::kinds::FaultKind;
+use crate::referee::faults::actions::ActionName;
 use crate::referee::history::{Conflict, KeepAliveResult, What};
 use crate::referee::watched::{ChangeKind, WatcherEvent};
 
@@ -193,7 +193,7 @@ fn judge_record(
 /// must keep a name, wherever it comes from. The workload has no takeovers.
 fn younger_by_ms(timeline: &Timeline, record: &Conflict) -> Option<f64> {
     // The age of a grant is what its node's clock says.
-    if timeline.faults.all.iter().any(|fault| fault.kind == FaultKind::Skew.as_str()) {
+    if timeline.faults.all.iter().any(|fault| fault.action == Some(ActionName::Skew)) {
         return None;
     }
     let loser = timeline.grant(&record.name, &record.loser.1)?;

@@ -41,6 +41,8 @@ impl Span {
 pub struct RecordedFault {
     pub id: u64,
     pub kind: String,
+    /// None in old histories, which had only cuts, kills and pauses.
+    pub action: Option<ActionName>,
     pub cut: Vec<(NodeId, NodeId)>,
     pub nodes: Vec<NodeId>,
     effect: NodeEffect,
@@ -218,6 +220,7 @@ fn begin(by_id: &mut BTreeMap<u64, RecordedFault>, event: &FaultEvent, time: u64
     let fault = by_id.entry(event.id).or_insert_with(|| RecordedFault {
         id: event.id,
         kind: event.kind.clone(),
+        action: event.action,
         cut: Vec::new(),
         nodes: Vec::new(),
         effect: event.action.map_or_else(|| effect_without_action(event), ActionName::effect),

@@ -118,7 +118,15 @@ impl FaultAction {
     pub fn links(&self) -> &[DirectedLink] {
         match self {
             Self::Cut(Cut { links }) | Self::Lose(Lose { links, .. }) | Self::Delay(Delay { links, .. }) => links,
-            _ => &[],
+            Self::DropAnswers(_)
+            | Self::Kill(_)
+            | Self::CutPower(_)
+            | Self::Pause(_)
+            | Self::Skew(_)
+            | Self::Replace(_)
+            | Self::Transfer(_)
+            | Self::FillDisk(_)
+            | Self::Corrupt(_) => &[],
         }
     }
 

@@ -110,9 +110,17 @@ impl FaultKind {
 
     /// Returns the names of all actions that faults of this kind consist of.
     pub fn actions(self) -> Vec<ActionName> {
+        self.sample_steps().map(|(target, ..)| target.choose(0, &[1, 2, 3, 4, 5], None).name()).collect()
+    }
+
+    /// Returns whether a step of this kind never ends, so that the fault must be the last of a run.
+    pub fn outlasts_run(self) -> bool {
+        self.sample_steps().any(|(.., until)| until.is_none())
+    }
+
+    fn sample_steps(self) -> impl Iterator<Item = Step> {
         let mut rng = Xoshiro256PlusPlus::seed_from_u64(0);
-        let steps = [0, 1].into_iter().flat_map(|turn| self.steps(turn, 0, 10_000, &mut rng));
-        steps.map(|(target, ..)| target.choose(0, &[1, 2, 3, 4, 5], None).name()).collect()
+        [0, 1].into_iter().flat_map(move |turn| self.steps(turn, 0, 10_000, &mut rng))
     }
 }
 
@@ -173,7 +181,7 @@ mod tests {
     fn an_unknown_kind_is_refused_with_a_list_of_the_known_ones() {
         let error = "halves,flip".parse::<FaultKinds>().unwrap_err();
         assert!(error.starts_with("\"flip\" is no fault; there are halves, isolate-leader, ring, bridge, "), "{error}");
-        assert!(error.ends_with("chaos, core-only, and none"), "{error}");
+        assert!(error.contains(", chaos, core-only, ") && error.ends_with(", and none"), "{error}");
         assert!("halves,halves".parse::<FaultKinds>().is_err());
         assert!("".parse::<FaultKinds>().is_err());
         assert_eq!("kill,halves".parse::<FaultKinds>().unwrap().to_string(), "kill,halves");

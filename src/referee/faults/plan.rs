@@ -135,7 +135,7 @@ impl PlannedFault {
 fn least_count(kinds: &FaultKinds) -> usize {
     let one_more = match kinds.0[..] {
         // Nothing can come after this kind.
-        [kind] => kind != FaultKind::CoreOnly,
+        [kind] => !kind.outlasts_run(),
         // The leader must have been on both sides.
         _ => kinds.0.contains(&FaultKind::Halves),
     };
@@ -144,7 +144,7 @@ fn least_count(kinds: &FaultKinds) -> usize {
 
 /// Lets the kinds take turns.
 fn faults(kinds: &FaultKinds, timing: Timing, count: usize, seed: u64) -> Vec<PlannedFault> {
-    let (last, turning): (Vec<_>, Vec<_>) = kinds.0.iter().partition(|kind| **kind == FaultKind::CoreOnly);
+    let (last, turning): (Vec<FaultKind>, Vec<_>) = kinds.0.iter().partition(|kind| kind.outlasts_run());
     // The second round begins with `halves`, which must come twice.
     let mut again = turning.clone();
     again.sort_by_key(|kind| *kind != FaultKind::Halves);
