@@ -6,7 +6,8 @@
 //!
 //! - [`registry`]: what callers see
 //! - [`core`]: one step: a command, message or timer in, effects out
-//! - [`commands`], [`leases`]: what callers want
+//! - [`commands`]: register, join, and their ends
+//! - [`leases`]: keep-alives, and the timers of this node
 //! - [`replica`]: this node's copy of the replicated state, which is in [`crdt`]
 //! - [`sync`]: how peers get what they lack, in [`message`]s that `validate` checks
 //! - [`contacts`]: whom this node reaches

@@ -1,4 +1,5 @@
-//! Planted flaws, which the referee must find. None unless asked for.
+//! Planted flaws, which the referee must find. None unless asked for. To see where they act, search
+//! for `flaws.` in `registry`, `lease/keep_alive`, `watch` and `node`.
 
 use std::fs::File;
 use std::io;
