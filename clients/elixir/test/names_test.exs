@@ -117,6 +117,23 @@ defmodule NamesTest do
     assert {:error, {%ArgumentError{}, _}} = Quorate.start_link(endpoint: "http://localhost:7401")
   end
 
+  test "a try that runs out of time does not hide why the server refused before", %{name: name} do
+    {:ok, listener} = :gen_tcp.listen(0, [:binary, active: false, ip: {127, 0, 0, 1}])
+    {:ok, port} = :inet.port(listener)
+
+    # Answers once. Later connections wait in the backlog.
+    spawn_link(fn ->
+      {:ok, socket} = :gen_tcp.accept(listener)
+      {:ok, _request} = :gen_tcp.recv(socket, 0)
+      :gen_tcp.send(socket, ~s(HTTP/1.1 503 No\r\n\r\n{"title":"No majority.","retryable":true}))
+      :gen_tcp.close(socket)
+    end)
+
+    client = client(:cp, endpoints: ["http://127.0.0.1:#{port}"])
+    assert {:quorate, :unavailable, why} = catch_exit(Quorate.whereis_name({client, name}))
+    assert why =~ "No majority."
+  end
+
   test "without a server that answers, calls exit and say why", %{name: name} do
     client = client(:cp, endpoints: ["http://127.0.0.1:1"], timeout: 300)
     assert {:quorate, :unavailable, why} = catch_exit(Quorate.whereis_name({client, name}))

@@ -74,16 +74,20 @@ defmodule Quorate.Client do
     count = tuple_size(config.endpoints)
     at = :atomics.get(config.good, 1)
     server = elem(config.endpoints, at)
-    left = max(deadline - System.monotonic_time(:millisecond), 1)
+    began = System.monotonic_time(:millisecond)
+    left = max(deadline - began, 1)
     # A silent server must not use up the time in which another one would have answered.
     timeout = if count > 1 and left > 200, do: div(left, 2), else: left
-    # So that the server's own word comes in time.
-    path = "#{path}timeout_ms=#{max(div(timeout * 9, 10), 1)}"
+    # Shorter, so that the server's answer arrives in time.
+    server_timeout = max(div(timeout * 9, 10), 1)
+    path = "#{path}timeout_ms=#{server_timeout}"
 
     with {:error, why} <- judge(HTTP.request(config, server, method, path, body, timeout)) do
       # Another process may have moved on to the next server already.
       :atomics.compare_exchange(config.good, 1, at, rem(at + 1, count))
-      failures = Map.put(failures, server, why)
+      # The last try may have had only a millisecond. Its timeout must not hide an earlier reason.
+      timed_out = System.monotonic_time(:millisecond) - began >= server_timeout
+      failures = Map.update(failures, server, why, &if(timed_out, do: &1, else: why))
       pause = pause(div(tries, count))
 
       if System.monotonic_time(:millisecond) + pause < deadline do
