@@ -1,8 +1,8 @@
 //! How long the core of `ap` works in one go with a million names. Nobody else gets its lock for as
 //! long, so no step may take more than 50 ms.
 //!
-//! Two cores without a network between them: one fills up, the other takes over its state, gives it
-//! up, and hears it again. Both make events for watchers.
+//! Two cores without a network between them: one fills up, the other gets its state. Then they are
+//! cut apart, meet again, and leave. Both make events for watchers.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
@@ -13,8 +13,9 @@ use quorate::gossip::effects::{Effect, Effects};
 use quorate::gossip::message::Envelope;
 use quorate::gossip::{GossipFlaws, HybridClock, Now, RankPolicy};
 use quorate::model::command::{Action, Condition};
-use quorate::model::ident::{LeaseId, Meta, NodeId};
+use quorate::model::ident::{LeaseId, Meta, Name, NodeId};
 use quorate::model::outcome::Outcome;
+use quorate::model::query::{Page, Query};
 
 /// The allocator of the program.
 #[global_allocator]
@@ -25,6 +26,7 @@ const NAMES: u64 = 1_000_000;
 const LEASES: u64 = NAMES / 2;
 const DOWN_AFTER_MS: u64 = 30_000;
 const TICK_MS: u64 = 50;
+const STEP_MAX: Duration = Duration::from_millis(50);
 
 struct Pair {
     nodes: [Core; 2],
@@ -35,7 +37,9 @@ struct Pair {
     is_linked: bool,
     now_ms: u64,
     steps: u64,
+    /// The longest step since the last report, and before it.
     longest: Duration,
+    longest_of_all: Duration,
 }
 
 fn core(node: NodeId, now: Now) -> Core {
@@ -56,7 +60,37 @@ fn core(node: NodeId, now: Now) -> Core {
     core
 }
 
+/// Returns a name at a random place among the names with a lease, or among those without one.
+fn name(number: u64) -> Name {
+    let kind = if number < LEASES { "leased" } else { "service" };
+    format!("{kind}/{:016x}", number.wrapping_mul(0x9e37_79b9_7f4a_7c15)).parse().unwrap()
+}
+
 impl Pair {
+    /// Returns two linked nodes with all names. The leases run out within a minute after this ttl.
+    fn filled(ttl_ms: u64) -> Self {
+        let mut pair = Pair {
+            nodes: [1, 2].map(|node| core(node, Now { ms: 0, wall_ms: 0 })),
+            sent: VecDeque::new(),
+            unfinished: BTreeSet::new(),
+            is_linked: false,
+            now_ms: 0,
+            steps: 0,
+            longest: Duration::ZERO,
+            longest_of_all: Duration::ZERO,
+        };
+        pair.run(3_000);
+        for number in 0..NAMES {
+            let lease = (number < LEASES).then(|| pair.lease(ttl_ms + number % 60_000));
+            pair.register(1, number, lease);
+        }
+        pair.report("registrations");
+        pair.link(true);
+        pair.run(2_000);
+        pair.report("the other node gets the state");
+        pair
+    }
+
     fn now(&self) -> Now {
         Now { ms: self.now_ms, wall_ms: self.now_ms }
     }
@@ -113,7 +147,7 @@ impl Pair {
     }
 
     fn lease(&mut self, ttl_ms: u64) -> LeaseId {
-        let create = Action::CreateLease { lease: None, ttl_ms, credential: None };
+        let create = Action::CreateLease { lease: None, ttl_ms, credential: Some("team".parse().unwrap()) };
         match self.step(1, |core, now, _| core.execute(None, &create, now)).outcome {
             Outcome::LeaseCreated { lease, .. } => lease,
             other => panic!("{other:?}"),
@@ -122,7 +156,7 @@ impl Pair {
 
     fn register(&mut self, node: NodeId, number: u64, lease: Option<LeaseId>) {
         let action = Action::Register {
-            name: format!("service/{:016x}", number.wrapping_mul(0x9e37_79b9_7f4a_7c15)).parse().unwrap(),
+            name: name(number),
             owner: format!("10.0.0.{node}:{number}").parse().unwrap(),
             meta: Meta::empty(),
             lease,
@@ -133,33 +167,21 @@ impl Pair {
 
     fn report(&mut self, what: &str) {
         let (steps, longest) = (std::mem::take(&mut self.steps), std::mem::take(&mut self.longest));
+        self.longest_of_all = self.longest_of_all.max(longest);
         let names = self.nodes.each_ref().map(|core| core.status().names);
         println!("{what:<48} {steps:>9} steps, the longest {longest:>8.1?}; names {} and {}", names[0], names[1]);
     }
 }
 
 fn main() {
-    let now = Now { ms: 0, wall_ms: 0 };
-    let nodes = [core(1, now), core(2, now)];
-    let steps = 0;
-    let mut pair = Pair {
-        nodes,
-        sent: VecDeque::new(),
-        unfinished: BTreeSet::new(),
-        is_linked: false,
-        now_ms: 0,
-        steps,
-        longest: Duration::default(),
-    };
-    pair.run(3_000);
-    for number in 0..NAMES {
-        let lease = (number < LEASES).then(|| pair.lease(10_000 + number % 60_000));
-        pair.register(1, number, lease);
-    }
-    pair.report("registrations");
-    pair.link(true);
-    pair.run(2_000);
-    pair.report("the other node gets the state");
+    let longest = partitions().max(departures());
+    println!("the longest of all: {longest:.1?}");
+    assert!(longest <= STEP_MAX, "a step took longer than {STEP_MAX:?}");
+}
+
+/// Leases run out and names conflict while the nodes are apart. Returns the longest step.
+fn partitions() -> Duration {
+    let mut pair = Pair::filled(10_000);
     pair.link(false);
     pair.run(DOWN_AFTER_MS + 5_000);
     pair.report("it gives the first one up, and hides its names");
@@ -185,4 +207,36 @@ fn main() {
         pair.step(1, |core, _, _| core.missed(&before, 256));
         pair.report(&format!("a watcher has missed a lease with {names} names"));
     }
+    pair.longest_of_all
+}
+
+/// Names, a process and a member go away while the leases live. Returns the longest step.
+fn departures() -> Duration {
+    let mut pair = Pair::filled(600_000);
+    for (prefix, of) in [("nobody's", None), ("", Some("other".parse().unwrap()))] {
+        let query = Query::Leases { page: Page { prefix: prefix.into(), ..Page::default() }, of };
+        pair.step(2, |core, now, _| core.query(&query, false, now));
+    }
+    pair.report("lists of leases that find nothing");
+    pair.link(false);
+    for number in LEASES..NAMES {
+        let action = Action::Unregister { name: name(number), token: None };
+        pair.step(1, |core, now, _| core.execute(None, &action, now));
+    }
+    pair.link(true);
+    pair.run(2_000);
+    pair.report("a state lacks half of the receiver's names");
+    pair.step(1, |core, now, effects| core.lease_handler(now).hand_over(effects));
+    pair.run(2_000);
+    assert!(!pair.nodes[0].leases().can_hand_over(), "leases are left");
+    pair.report("a node hands over all leases");
+    pair.link(false);
+    // Node 1 loses the timers of the leases, node 2 the home of their names.
+    for node in [1, 2] {
+        let (members, removed) = (BTreeSet::from([node]), BTreeSet::from([3 - node]));
+        pair.step(node, |core, now, effects| core.set_members(&members, &removed, now, effects));
+    }
+    pair.run(DOWN_AFTER_MS + 5_000);
+    pair.report("each node removes the other");
+    pair.longest_of_all
 }
