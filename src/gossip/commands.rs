@@ -170,19 +170,14 @@ impl CommandHandler<'_> {
             _ => None,
         };
         let mut callers = shown.siblings.iter().filter(|held| held.grant.holder == *holder);
-        let is_replaced = |grant: &Grant| grants.visibility.counts(grant) || grant.holder == shown.best.grant.holder;
+        let all = slot.all().iter().map(|held| &held.grant);
+        let replaced = all.filter(|grant| grants.visibility.counts(grant) || grant.holder == shown.best.grant.holder);
         Some(CurrentHolder {
             entry: shown.entry(),
             callers: callers.find(|held| held.grant.lease.as_ref() == lease).map(|held| held.grant.id),
             token_fits: token.is_some_and(|token| shown.has(token)),
             token_superseded: token.is_some_and(|token| shown.has_taken(token)),
-            grants: slot
-                .all()
-                .iter()
-                .map(|held| &held.grant)
-                .filter(|grant| is_replaced(grant))
-                .map(|g| g.id)
-                .collect(),
+            grants: replaced.map(|grant| grant.id).collect(),
         })
     }
 
@@ -306,11 +301,7 @@ fn lineage(slot: &GrantSlot, takes: &[OpId], rank: impl Fn(&Grant) -> Rank) -> O
 /// Returns the operation that a revision names. None: the revision is a version vector. Entries
 /// have the former, answers and watches the latter.
 pub fn operation_of(revision: &Revision) -> Option<OpId> {
-    match revision {
-        Revision::Ap(text) => match Token::parse(crate::model::ident::Mode::Ap, text) {
-            Ok(Token::Ap(token)) => Some(OpId::of(&token)),
-            _ => None,
-        },
-        Revision::Cp(_) => None,
-    }
+    let Revision::Ap(text) = revision else { return None };
+    let Ok(Token::Ap(token)) = Token::parse(crate::model::ident::Mode::Ap, text) else { return None };
+    Some(OpId::of(&token))
 }

@@ -111,10 +111,8 @@ impl Judge<'_> {
             let is_awaited = !self.contacts.is_reachable(home) && !self.contacts.removed.contains(&home);
             is_awaited && rivals.iter().any(|rival| rival.hides.contains(&id) && held.changed().hlc < rival.hlc)
         };
-        all.iter()
-            .filter(|held| held.grant.lease.is_some())
-            .map(|held| (held.grant.clone(), is_doubted(held)))
-            .collect()
+        let leased = all.iter().filter(|held| held.grant.lease.is_some());
+        leased.map(|held| (held.grant.clone(), is_doubted(held))).collect()
     }
 
     /// Picks the losers of a name. The best-ranked grant that counts is never one of them.

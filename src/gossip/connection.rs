@@ -73,7 +73,7 @@ impl ConnectionTask {
                     tracing::debug!(peer = self.peer, "dialling: {error}");
                     // Not after a timeout: a slow or busy peer has a state all the same.
                     if self.channel == Channel::Operations && error.is_refusal() {
-                        self.runtime.core().was_refused_by(self.peer);
+                        self.runtime.core().stop_waiting_for(self.peer);
                     }
                 }
                 Err(_) => {

@@ -225,17 +225,6 @@ impl Core {
         }
     }
 
-    /// Asks the nodes that have a timer for a lease how much time is left. Returns how many nodes
-    /// were asked.
-    pub fn ask_time_left(&mut self, id: u64, lease: &LeaseId, now: Now, effects: &mut Effects) -> usize {
-        self.lease_handler(now).ask_time_left(id, lease, effects)
-    }
-
-    /// Asks a peer to take over this node's lease timers, because this node is shutting down.
-    pub fn hand_over(&mut self, now: Now, effects: &mut Effects) {
-        self.lease_handler(now).hand_over(effects);
-    }
-
     /// Answers a query from what this node has applied. `include_hidden`: also with entries that do
     /// not count here.
     pub fn query(&self, query: &Query, include_hidden: bool, now: Now) -> Answer {
@@ -457,7 +446,7 @@ impl Core {
             PullProgress::Some => self.note_progress(from, now),
             PullProgress::Ended | PullProgress::CaughtUp => {
                 self.note_progress(from, now);
-                self.was_asked(from);
+                self.stop_waiting_for(from);
                 if let (PullProgress::CaughtUp, Some(peer)) = (progress, self.contacts.peers.get_mut(&from))
                     && peer.contact == Contact::Returning
                 {
@@ -530,11 +519,6 @@ impl Core {
         }
     }
 
-    /// The peer has refused a connection, so this node stops waiting for its state.
-    pub fn was_refused_by(&mut self, node: NodeId) {
-        self.was_asked(node);
-    }
-
     /// Sets the members of the cluster. Nothing waits for removed nodes any more.
     pub fn set_members(
         &mut self,
@@ -570,7 +554,8 @@ impl Core {
         }
     }
 
-    fn was_asked(&mut self, node: NodeId) {
+    /// Stops waiting for the state of a peer, which has sent it or has refused a connection.
+    pub fn stop_waiting_for(&mut self, node: NodeId) {
         if let Some(peer) = self.contacts.peers.get_mut(&node) {
             peer.was_asked = true;
         }

@@ -95,7 +95,7 @@ impl GossipFlaws {
         match flaw {
             LeaseFlaw::CollectsAtOnce => {
                 let grants = map.grants.orphaned().keys().flat_map(|lease| map.grants.bound_to(lease));
-                let grants = grants.map(|grant| grant.id).collect::<Vec<_>>();
+                let grants = grants.collect::<Vec<_>>();
                 replica.remove_all(&grants, &RemoveReason::LeaseEnded, now);
             }
             LeaseFlaw::HidesWithContact => absent.for_each(|run| _ = map.hide_timers(run, Some(u64::MAX))),

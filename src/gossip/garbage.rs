@@ -119,7 +119,7 @@ impl GarbageCollector {
         // Its home removes an entry, or the lowest node for a home that was removed. While a member
         // is away, only the node that created a lease knows that its entries may go.
         let stands_in = |home| self.side.is_some() || (contacts.is_away(home) && contacts.is_lowest_live());
-        let bound = bound.map(|grant| grant.id).take(LOOK_LEN_MAX);
+        let bound = bound.take(LOOK_LEN_MAX);
         let mine = bound.filter(|id| id.run.node == replica.run.node || stands_in(id.run.node));
         let mine = mine.take(REMOVE_LEN_MAX).collect::<Vec<_>>();
         replica.remove_all(&mine, &RemoveReason::LeaseEnded, now);

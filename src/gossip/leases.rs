@@ -7,7 +7,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use crate::model::entry::Entry;
 use crate::model::ident::{CredentialName, LeaseId, NodeId};
 use crate::model::lease::{self, KeepAliveReply, LeaseInfo, LeaseStatus, TTL_MS_MAX};
 use crate::model::outcome::{EndTime, Outcome, Refusal};
@@ -125,7 +124,7 @@ impl LeaseView<'_> {
         let terms = self.terms(lease).expect("a live lease has a timer");
         let bound = self.replica.map.grants.bound_after(lease, page.after.as_deref());
         let bound = bound.map(entries::of_grant).map(|entry| (lease::cursor(&entry.holder), Some(entry)));
-        let (entries, next) = cut(bound, page.limit, Entry::meta_len);
+        let (entries, next) = cut(bound, page.limit, |entry| entry.meta.size());
         let expires_in_ms = self.time_left_ms(lease, now).min(TTL_MS_MAX);
         Answer::Lease(LeaseStatus { info: info(&terms), expires_in_ms, entries, next })
     }
@@ -155,6 +154,16 @@ impl LeaseView<'_> {
         let own = live.filter_map(|lease| self.terms(lease)).filter(|terms| may_act(of, terms));
         let (leases, next) = cut(own.map(|terms| (terms.lease.clone(), Some(info(&terms)))), page.limit, |_| 0);
         Answer::Leases { leases, next }
+    }
+
+    fn heir(&self) -> Option<NodeId> {
+        self.contacts.live_peers().into_iter().find(|node| self.contacts.is_reachable(*node))
+    }
+
+    /// Returns whether this node has timers, and a peer that could take them over.
+    pub fn can_hand_over(&self) -> bool {
+        let stands = |own: &OwnLease| self.replica.map.timers.get(own.timer).is_some();
+        self.heir().is_some() && self.own.by_id.values().any(stands)
     }
 }
 
@@ -318,7 +327,7 @@ impl LeaseHandler<'_> {
     pub fn remove_former_entries(&mut self, lease: &LeaseId) -> bool {
         let is_free = OpId::parse(lease.as_str()).is_none() && self.replica.map.timers.of(lease).is_empty();
         let former = self.replica.map.grants.bound_to(lease).take(if is_free { REMOVE_LEN_MAX } else { 0 });
-        let former = former.map(|grant| grant.id).collect::<Vec<_>>();
+        let former = former.collect::<Vec<_>>();
         self.replica.remove_all(&former, &RemoveReason::LeaseEnded, self.now);
         former.len() == REMOVE_LEN_MAX
     }
@@ -340,7 +349,7 @@ impl LeaseHandler<'_> {
 
     /// Ends all timers of a lease, which hides its entries, and removes some of the entries.
     fn revoke_some(&mut self, lease: &LeaseId) -> OpId {
-        let grants = self.replica.map.grants.bound_to(lease).map(|grant| grant.id).take(REMOVE_LEN_MAX).collect();
+        let grants = self.replica.map.grants.bound_to(lease).take(REMOVE_LEN_MAX).collect();
         let timers = self.replica.map.timers.of(lease).iter().map(|timer| timer.id).collect();
         let stamp = self.replica.next_stamp(self.now);
         self.replica.commit(Operation::EndTimers { stamp, timers, reason: TimerEnd::Revoked { grants } });
@@ -415,18 +424,6 @@ impl LeaseHandler<'_> {
             }
         }
         self.end_timers(ended);
-    }
-}
-
-impl LeaseView<'_> {
-    fn heir(&self) -> Option<NodeId> {
-        self.contacts.live_peers().into_iter().find(|node| self.contacts.contact(*node) == Some(Contact::Reachable))
-    }
-
-    /// Returns whether this node has timers, and a peer that could take them over.
-    pub fn can_hand_over(&self) -> bool {
-        let stands = |own: &OwnLease| self.replica.map.timers.get(own.timer).is_some();
-        self.heir().is_some() && self.own.by_id.values().any(stands)
     }
 }
 

@@ -182,7 +182,7 @@ impl GossipNode {
     pub async fn stop(&self) {
         let handed_over = async {
             while self.runtime.view().leases().can_hand_over() {
-                self.runtime.step(|core, now, effects| core.hand_over(now, effects));
+                self.runtime.step(|core, now, effects| core.lease_handler(now).hand_over(effects));
                 tokio::time::sleep(HAND_OVER_AGAIN).await;
             }
         };

@@ -265,7 +265,8 @@ impl GossipRegistry {
     /// itself, or none of the others answers in time.
     async fn ask_time_left(&self, lease: &LeaseId, deadline: Instant) -> Option<u64> {
         let mut question = self.runtime.times_left.ask();
-        let asked = self.runtime.step(|core, now, effects| core.ask_time_left(question.id, lease, now, effects));
+        let asked =
+            self.runtime.step(|core, now, effects| core.lease_handler(now).ask_time_left(question.id, lease, effects));
         let timeout = before(deadline).min((Instant::now() + TIME_LEFT_TIMEOUT).into());
         let mut left_ms = None;
         for _ in 0..asked {

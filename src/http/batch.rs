@@ -72,7 +72,7 @@ fn limit_metas(outcomes: &mut [Outcome]) {
         else {
             continue;
         };
-        len += current.meta_len();
+        len += current.meta.size();
         if len > REFUSED_META_LEN_MAX {
             current.meta = Meta::empty();
         }

@@ -181,7 +181,7 @@ fn readable_pages(page: &Page, mut prefixes: Vec<&str>) -> Vec<Page> {
 fn room(answer: &Answer, limit: usize) -> usize {
     match answer {
         Answer::Entries { entries, next: None }
-            if entries.iter().map(Entry::meta_len).sum::<usize>() < PAGE_BYTES_MAX =>
+            if entries.iter().map(|entry| entry.meta.size()).sum::<usize>() < PAGE_BYTES_MAX =>
         {
             limit.saturating_sub(entries.len())
         }

@@ -31,11 +31,6 @@ pub struct Entry {
 }
 
 impl Entry {
-    /// Returns the length of the meta in bytes.
-    pub fn meta_len(&self) -> usize {
-        self.meta.size()
-    }
-
     /// Returns the text of the owner or member.
     pub fn holder_text(&self) -> &str {
         match &self.holder {

@@ -116,7 +116,7 @@ pub enum Answer {
 impl Answer {
     /// Returns one page of a list of entries, as [`cut`] does.
     pub fn entries<K: ToString>(list: impl Iterator<Item = (K, Option<Entry>)>, limit: usize) -> Self {
-        let (entries, next) = cut(list, limit, Entry::meta_len);
+        let (entries, next) = cut(list, limit, |entry| entry.meta.size());
         Self::Entries { entries, next }
     }
 }

@@ -16,7 +16,7 @@ use crate::model::query::GroupCount;
 
 /// Writes an entry, as the answer to a registration, a joining or a lookup.
 pub fn entry(entry: &Entry, hides: Option<&HiddenOwner>) -> Vec<u8> {
-    bytes(256 + entry.meta_len(), &EntryBody::granted(entry, hides))
+    bytes(256 + entry.meta.size(), &EntryBody::granted(entry, hides))
 }
 
 /// Writes the answer to an unregistration or a leave.

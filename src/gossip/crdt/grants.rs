@@ -104,10 +104,9 @@ impl GrantTable {
         self.slot(&grant.holder)?.held.iter().find(|held| held.grant.id == id)
     }
 
-    /// Returns the grants that are bound to a lease.
-    pub fn bound_to(&self, lease: &LeaseId) -> impl Iterator<Item = &Arc<Grant>> {
-        let bound = self.by_lease.get(lease).into_iter().flatten();
-        bound.map(|(_, id)| self.get(*id).expect("both indexes have the same grants"))
+    /// Returns the ids of the grants that are bound to a lease.
+    pub fn bound_to(&self, lease: &LeaseId) -> impl Iterator<Item = OpId> {
+        self.by_lease.get(lease).into_iter().flatten().map(|(_, id)| *id)
     }
 
     /// Returns the grants that are bound to a lease, after the one that a [cursor](lease::cursor)
@@ -118,11 +117,8 @@ impl GrantTable {
         let first = first.as_ref().map_or(Bound::Unbounded, Bound::Included);
         let bound = self.by_lease.get(lease).map(|all| all.range((first, Bound::Unbounded)));
         let is_after = move |holder| cursor.is_none_or(|cursor| lease::is_after(holder, cursor).unwrap_or(true));
-        bound
-            .into_iter()
-            .flatten()
-            .skip_while(move |(holder, _)| !is_after(holder))
-            .filter_map(|(_, id)| self.current(*id))
+        let bound = bound.into_iter().flatten().skip_while(move |(holder, _)| !is_after(holder));
+        bound.filter_map(|(_, id)| self.current(*id))
     }
 
     /// Returns the leases with grants and without timers.

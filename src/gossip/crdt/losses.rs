@@ -4,6 +4,7 @@
 //! at the same time, the earliest record stays.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound::{Excluded, Unbounded};
 
 use serde::{Deserialize, Serialize};
 
@@ -11,7 +12,7 @@ use crate::model::entry::{ConflictRecord, Contender};
 use crate::model::ident::{ApToken, LeaseId, Owner, Token};
 
 use super::operation::Defeat;
-use super::version_vector::{ID_LEN, OpId, Stamp, VersionVector};
+use super::version_vector::{OpId, Stamp, VersionVector};
 
 /// Records that a node keeps, at most. Above it the oldest go, acknowledged or not.
 pub const RECORDS_MAX: usize = 100_000;
@@ -46,13 +47,6 @@ impl LossRecord {
     /// Returns whether a node with this version vector lacks the record, or its acknowledgement.
     pub fn is_new_to(&self, receiver: &VersionVector) -> bool {
         !receiver.covers(self.stamp.id) || self.acknowledged.is_some_and(|by| !receiver.covers(by))
-    }
-
-    /// Returns about how many bytes the record takes in a message.
-    pub fn weight(&self) -> usize {
-        let Defeat { name, loser, lease, winner, .. } = &self.defeat;
-        let owners = loser.0.as_str().len() + winner.0.as_str().len();
-        name.as_str().len() + owners + lease.as_ref().map_or(0, |lease| lease.as_str().len()) + 4 * ID_LEN
     }
 
     /// Returns the record as callers see it. All nodes agree on its id, which names the losing
@@ -105,11 +99,8 @@ impl LossRecords {
 
     /// Returns the records after this loser's, oldest first. An unknown loser gives all.
     pub fn after(&self, loser: Option<OpId>) -> impl Iterator<Item = &LossRecord> {
-        use std::ops::Bound::{Excluded, Unbounded};
-        let start = match loser.and_then(|loser| self.by_loser.get(&loser)) {
-            Some(record) => Excluded((record.stamp, record.loser())),
-            None => Unbounded,
-        };
+        let last = loser.and_then(|loser| self.by_loser.get(&loser));
+        let start = last.map_or(Unbounded, |record| Excluded((record.stamp, record.loser())));
         self.by_age.range((start, Unbounded)).map(|(_, loser)| &self.by_loser[loser])
     }
 
@@ -201,8 +192,5 @@ impl LossRecords {
 }
 
 fn earliest(a: Option<OpId>, b: Option<OpId>) -> Option<OpId> {
-    match (a, b) {
-        (Some(a), Some(b)) => Some(a.min(b)),
-        (a, b) => a.or(b),
-    }
+    a.into_iter().chain(b).min()
 }

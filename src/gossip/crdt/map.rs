@@ -230,12 +230,8 @@ impl ReplicatedMap {
         if self.early_removes.contains(&id) {
             return;
         }
-        match self.early_metas.get_mut(&id) {
-            Some(known) if known.stamp >= change.stamp => {}
-            Some(known) => *known = change,
-            None => {
-                self.early_metas.insert(id, change);
-            }
+        if self.early_metas.get(&id).is_none_or(|known| known.stamp < change.stamp) {
+            self.early_metas.insert(id, change);
         }
     }
 

@@ -158,6 +158,14 @@ pub struct Defeat {
     pub at: UnixMillis,
 }
 
+impl Defeat {
+    /// Returns about how many bytes the conflict record takes in a message.
+    pub fn weight(&self) -> usize {
+        let owners = self.loser.0.as_str().len() + self.winner.0.as_str().len();
+        self.name.as_str().len() + owners + self.lease.as_ref().map_or(0, |lease| lease.as_str().len()) + 4 * ID_LEN
+    }
+}
+
 impl Grant {
     pub fn lineage(&self) -> Lineage {
         self.lineage.unwrap_or(Lineage { root: self.hlc, takeovers: 0 })
@@ -231,17 +239,10 @@ impl Operation {
         let texts = match self {
             Operation::Add(grant) => grant.weight(),
             Operation::SetMeta { change, .. } => ID_LEN + change.meta.size(),
-            Operation::Remove { grants, reason, .. } => {
-                let record = match reason {
-                    RemoveReason::Given | RemoveReason::LeaseEnded => 0,
-                    RemoveReason::Conflict(defeat) => {
-                        let owners = defeat.loser.0.as_str().len() + defeat.winner.0.as_str().len();
-                        let lease = defeat.lease.as_ref().map_or(0, |lease| lease.as_str().len());
-                        defeat.name.as_str().len() + owners + lease + 4 * ID_LEN
-                    }
-                };
-                ID_LEN * grants.len() + record
-            }
+            Operation::Remove { grants, reason, .. } => match reason {
+                RemoveReason::Given | RemoveReason::LeaseEnded => ID_LEN * grants.len(),
+                RemoveReason::Conflict(defeat) => ID_LEN * grants.len() + defeat.weight(),
+            },
             Operation::StartTimer(timer) => timer.weight(),
             Operation::EndTimers { timers, reason, .. } => {
                 let more = match reason {

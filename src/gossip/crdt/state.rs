@@ -118,6 +118,7 @@ impl ReplicatedMap {
         });
         leases.chain(losers).chain(names).chain(members)
     }
+
     /// Returns a page of the state for a node with this version vector: the keys after this one,
     /// about so many bytes of them.
     pub fn page_for(&self, receiver: &VersionVector, after: Option<StateKey>, bytes_max: usize) -> MapDelta {
@@ -143,7 +144,7 @@ impl ReplicatedMap {
                 }),
                 StateItem::Record(record) => {
                     if record.is_new_to(receiver) {
-                        bytes += record.weight();
+                        bytes += record.defeat.weight();
                         page.records.push(record.clone());
                     }
                 }

@@ -49,7 +49,7 @@ impl Table {
                     let after = page.after.as_deref().and_then(Key::from_cursor);
                     let bound = self.leases.keys(number, after).filter_map(|key| self.entry(&key));
                     let bound = bound.map(|entry| (lease::cursor(&entry.holder), Some(entry)));
-                    let (entries, next) = cut(bound, page.limit, Entry::meta_len);
+                    let (entries, next) = cut(bound, page.limit, |entry| entry.meta.size());
                     Answer::Lease(LeaseStatus { info, expires_in_ms, entries, next })
                 }
                 Err(refusal) => Answer::Refused(refusal),

@@ -339,7 +339,7 @@ fn a13_a_graceful_stop_hands_its_leases_to_a_peer_first() {
     world.run(50);
     granted(world.register_with(1, "x", "o", &leases[0]));
     world.run(500);
-    world.with(1, |core, now, effects| core.hand_over(now, effects));
+    world.with(1, |core, now, effects| core.lease_handler(now).hand_over(effects));
     let mut waited = 0;
     while world.nodes[&1].leases().can_hand_over() {
         assert_eq!(differs_within(&mut world, 10, &[1, 2, 3], "x", Some("o")), None);

@@ -65,7 +65,7 @@ fn what_is_bound_to_a_lease_stays_for_its_ttl_and_is_gone_within_a_second_more()
 /// How long a lease lives, by the word of its keeper; else by what this node knows itself.
 fn left(world: &mut World, node: u64, lease: &LeaseId) -> (Option<u64>, u64) {
     world.left.clear();
-    world.with(node, |core, now, effects| core.ask_time_left(7, lease, now, effects));
+    world.with(node, |core, now, effects| core.lease_handler(now).ask_time_left(7, lease, effects));
     world.run(50);
     (world.left.iter().filter_map(|(_, left)| *left).max(), status(world, node, lease).unwrap().expires_in_ms)
 }

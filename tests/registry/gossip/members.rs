@@ -31,7 +31,7 @@ fn a13_a_newcomer_serves_once_it_has_been_let_in_and_has_asked() {
     world.cut(&[&[1, 2], &[3]]);
     world.start(3, true);
     // Whoever it dials may refuse it, and no time makes a member of it.
-    world.with(3, |core, _, _| [1, 2].into_iter().for_each(|peer| core.was_refused_by(peer)));
+    world.with(3, |core, _, _| [1, 2].into_iter().for_each(|peer| core.stop_waiting_for(peer)));
     world.run(10_000);
     assert!(!world.nodes[&3].is_serving(), "it would show an empty registry");
     // Let in, it asks first.

@@ -465,8 +465,8 @@ fn a13_a_new_process_serves_once_it_has_asked() {
     assert!(world.nodes[&3].is_serving());
     world.restart(3);
     world.with(3, |core, _, _| {
-        core.was_refused_by(1);
-        core.was_refused_by(2);
+        core.stop_waiting_for(1);
+        core.stop_waiting_for(2);
         assert!(core.is_serving());
     });
 }
