@@ -410,7 +410,7 @@ impl Core {
             }
             Message::Heartbeats { heartbeats } => self.contacts.on_heartbeats(&heartbeats, now),
             Message::TakeOver { leases } => self.lease_handler(now).on_take_over(from, leases, effects),
-            Message::TookOver { timers } => self.lease_handler(now).on_took_over(timers),
+            Message::TookOver { timers } => self.lease_handler(now).on_took_over(timers, effects),
             Message::AskTimeLeft { id, lease } => {
                 let left_ms = self.lease_handler(now).own_time_left_ms(&lease);
                 effects.push(self.contacts.post(from, Message::TimeLeft { id, left_ms }));

@@ -4,6 +4,7 @@
 //! Both wait for a [`Round`], after which nothing that matters can still be on its way.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound::{Excluded, Included, Unbounded};
 
 use crate::model::ident::{LeaseId, NodeId};
 
@@ -17,7 +18,7 @@ use super::replica::{REMOVE_LEN_MAX, Replica};
 
 /// How often garbage is looked for, and peers are asked what they have applied.
 const PERIOD_MS: u64 = 500;
-/// Leases of one round, at most.
+/// Leases that are looked at for one round, at most.
 const LEASES_MAX: usize = 10_000;
 /// Entries that one step looks at, at most. Those of other homes make way as these remove them.
 const LOOK_LEN_MAX: usize = 20_000;
@@ -30,7 +31,11 @@ const CLOSE_LEN_MIN: usize = 8;
 pub struct GarbageCollector {
     next_ms: u64,
     /// Leases without a timer.
-    leases: Option<(Round, BTreeSet<LeaseId>)>,
+    leases: Option<(Round, Vec<LeaseId>)>,
+    /// The next round begins after this lease.
+    last_lease: Option<LeaseId>,
+    /// How far the grants of removed nodes were looked at.
+    swept: VersionVector,
     runs: Option<ClosingRuns>,
     /// While a member is away: what the nodes in reach report of their side, and this process's
     /// last operation before they all did. Its later operations have not left the side.
@@ -88,7 +93,7 @@ impl GarbageCollector {
             return;
         }
         self.next_ms = now.ms + PERIOD_MS;
-        if remove_for_removed_nodes(replica, contacts, now) {
+        if self.remove_for_removed_nodes(replica, contacts, now) {
             self.next_ms = now.ms;
         }
         if self.leases.is_none() && !lacks_reports {
@@ -101,31 +106,37 @@ impl GarbageCollector {
         }
     }
 
-    /// Begins a round for the leases without a timer that no absent member can know of.
+    /// Begins a round for the next leases without a timer that no absent member can know of.
     fn find_leases(&mut self, replica: &Replica, now: Now) {
         let is_after = |origin: OpId, last: u64| origin.run == replica.run && origin.number > last;
-        let leases = replica.map.grants.orphaned().iter().filter(|(_, origin)| {
+        let start = self.last_lease.take().map_or(Unbounded, Excluded);
+        let next = replica.map.grants.orphaned().range((start, Unbounded)).take(LEASES_MAX).collect::<Vec<_>>();
+        self.last_lease = next.get(LEASES_MAX - 1).map(|(lease, _)| LeaseId::clone(lease));
+        let leases = next.into_iter().filter(|(_, origin)| {
             self.side.as_ref().is_none_or(|(_, last)| origin.is_some_and(|origin| is_after(origin, *last)))
         });
-        let leases = leases.map(|(lease, _)| lease.clone()).take(LEASES_MAX).collect::<BTreeSet<_>>();
+        let leases = leases.map(|(lease, _)| lease.clone()).collect::<Vec<_>>();
         self.leases = (!leases.is_empty()).then(|| (Round::new(replica, now.ms), leases));
     }
 
     /// Removes some entries of the leases whose round is complete.
     fn remove_entries(&mut self, replica: &mut Replica, contacts: &PeerContacts, now: Now, effects: &mut Effects) {
-        let grants = &replica.map.grants;
-        let leases = self.leases.iter().flat_map(|(_, leases)| leases);
-        let bound = leases.filter(|lease| grants.orphaned().contains_key(*lease)).flat_map(|l| grants.bound_to(l));
+        let Some((_, leases)) = &mut self.leases else { return };
+        let (grants, len) = (&replica.map.grants, leases.len().min(REMOVE_LEN_MAX));
+        let ended = leases[..len].iter().filter(|lease| grants.orphaned().contains_key(*lease));
         // Its home removes an entry, or the lowest node for a home that was removed. While a member
         // is away, only the node that created a lease knows that its entries may go.
         let stands_in = |home| self.side.is_some() || (contacts.is_away(home) && contacts.is_lowest_live());
-        let bound = bound.take(LOOK_LEN_MAX);
+        let bound = ended.flat_map(|lease| grants.bound_to(lease)).take(LOOK_LEN_MAX);
         let mine = bound.filter(|id| id.run.node == replica.run.node || stands_in(id.run.node));
         let mine = mine.take(REMOVE_LEN_MAX).collect::<Vec<_>>();
         replica.remove_all(&mine, &RemoveReason::LeaseEnded, now);
-        match mine.len() {
-            REMOVE_LEN_MAX => effects.push(Effect::Unfinished),
-            _ => self.leases = None,
+        if mine.len() < REMOVE_LEN_MAX {
+            leases.drain(..len);
+        }
+        match leases.is_empty() {
+            true => self.leases = None,
+            false => effects.push(Effect::Unfinished),
         }
     }
 
@@ -154,19 +165,22 @@ impl GarbageCollector {
             self.runs = has_work.then_some(ClosingRuns { round, ended, awaited });
         }
     }
-}
 
-/// Removes entries without a lease whose home was removed from the cluster, once they are hidden.
-/// Returns whether there may be more.
-fn remove_for_removed_nodes(replica: &mut Replica, contacts: &PeerContacts, now: Now) -> bool {
-    if contacts.removed.is_empty() || !contacts.is_lowest_live() {
-        return false;
+    /// Removes entries without a lease whose home was removed from the cluster, once they are
+    /// hidden. Returns whether there may be more.
+    fn remove_for_removed_nodes(&mut self, replica: &mut Replica, contacts: &PeerContacts, now: Now) -> bool {
+        if contacts.removed.is_empty() || !contacts.is_lowest_live() {
+            return false;
+        }
+        let (grants, version) = (&replica.map.grants, &replica.map.version);
+        let is_gone = |node: NodeId| contacts.removed.contains(&node) && grants.visibility.hides_node(node);
+        let runs = grants.runs().iter().filter(|(run, _)| is_gone(run.node));
+        // Beyond the version vector there are gaps, which a merge has yet to fill.
+        let next = runs.flat_map(|(run, all)| all.range((Excluded(self.swept.get(*run)), Included(version.get(*run)))));
+        let next = next.map(|(_, grant)| grant.clone()).take(REMOVE_LEN_MAX).collect::<Vec<_>>();
+        next.iter().for_each(|grant| self.swept.raise(grant.id.run, grant.id.number));
+        let gone = next.iter().filter(|grant| grant.lease.is_none()).map(|grant| grant.id).collect::<Vec<_>>();
+        replica.remove_all(&gone, &RemoveReason::Given, now);
+        next.len() == REMOVE_LEN_MAX
     }
-    let grants = &replica.map.grants;
-    let is_gone = |node: NodeId| contacts.removed.contains(&node) && grants.visibility.hides_node(node);
-    let runs = grants.runs().iter().filter(|(run, _)| is_gone(run.node));
-    let gone = runs.flat_map(|(_, granted)| granted.values()).filter(|grant| grant.lease.is_none());
-    let gone = gone.map(|grant| grant.id).take(REMOVE_LEN_MAX).collect::<Vec<_>>();
-    replica.remove_all(&gone, &RemoveReason::Given, now);
-    gone.len() == REMOVE_LEN_MAX
 }

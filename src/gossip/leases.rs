@@ -52,10 +52,16 @@ struct OwnLease {
 }
 
 impl OwnLeases {
-    /// Removes a batch of leases whose deadline has passed, and returns their timers.
+    fn is_due(&self, now_ms: u64) -> bool {
+        self.due.first().is_some_and(|(due_ms, _)| *due_ms <= now_ms)
+    }
+
+    /// Checks a batch of leases. Removes those whose deadline has passed, and returns their timers.
     fn take_expired(&mut self, now_ms: u64) -> Vec<OpId> {
         let mut expired = Vec::new();
-        while expired.len() < END_LEN_MAX && self.due.first().is_some_and(|(due_ms, _)| *due_ms <= now_ms) {
+        let mut left = END_LEN_MAX;
+        while left > 0 && self.is_due(now_ms) {
+            left -= 1;
             let (_, lease) = self.due.pop_first().expect("there is a first");
             match self.by_id.get(&lease) {
                 Some(own) if own.deadline_ms <= now_ms => {
@@ -145,14 +151,10 @@ impl LeaseView<'_> {
 
     /// Lists the leases that are alive here, optionally only those of one credential.
     pub fn list(&self, page: &Page, of: Option<&CredentialName>) -> Answer {
-        use std::ops::Bound::{Excluded, Unbounded};
-        let after = page.after.as_ref().and_then(|after| after.parse::<LeaseId>().ok());
-        let start = after.as_ref().map_or(Unbounded, Excluded);
         let timers = &self.replica.map.timers;
-        let ids = timers.leases().range::<LeaseId, _>((start, Unbounded)).map(|(lease, _)| lease);
-        let live = ids.filter(|id| id.as_str().starts_with(&page.prefix) && timers.lives(id) == Some(true));
-        let own = live.filter_map(|lease| self.terms(lease)).filter(|terms| may_act(of, terms));
-        let (leases, next) = cut(own.map(|terms| (terms.lease.clone(), Some(info(&terms)))), page.limit, |_| 0);
+        let is_listed = |terms: &Arc<LeaseTimer>| may_act(of, terms) && timers.lives(&terms.lease) == Some(true);
+        let listed = |lease| self.terms(lease).filter(is_listed).map(|terms| info(&terms));
+        let (leases, next) = cut(timers.page(page, of).map(|lease| (lease, listed(lease))), page.limit, |_| 0);
         Answer::Leases { leases, next }
     }
 
@@ -162,8 +164,7 @@ impl LeaseView<'_> {
 
     /// Returns whether this node has timers, and a peer that could take them over.
     pub fn can_hand_over(&self) -> bool {
-        let stands = |own: &OwnLease| self.replica.map.timers.get(own.timer).is_some();
-        self.heir().is_some() && self.own.by_id.values().any(stands)
+        self.heir().is_some() && !self.own.by_id.is_empty()
     }
 }
 
@@ -256,10 +257,10 @@ impl LeaseHandler<'_> {
 
     /// Ends a batch of this node's expired timers. Returns whether there may be more.
     pub fn expire(&mut self) -> bool {
-        let expired = self.own.take_expired(self.now.ms.saturating_sub(EXTRA_MS));
-        let may_have_more = expired.len() == END_LEN_MAX;
+        let now_ms = self.now.ms.saturating_sub(EXTRA_MS);
+        let expired = self.own.take_expired(now_ms);
         self.end_timers(expired);
-        may_have_more
+        self.own.is_due(now_ms)
     }
 
     /// Takes over a batch of the timers that this node had before its restart, and returns whether
@@ -290,9 +291,8 @@ impl LeaseHandler<'_> {
         let timers = &self.replica.map.timers;
         let runs = timers.runs().filter(|run| self.contacts.removed.contains(&run.node)).collect::<Vec<_>>();
         if !runs.is_empty() && self.contacts.is_lowest_live() {
-            let all = runs.into_iter().flat_map(|run| timers.of_run(run));
-            let ended = all.filter(|timer| !timers.counts(timer)).map(|timer| timer.id).take(END_LEN_MAX).collect();
-            self.end_timers(ended);
+            let hidden = runs.into_iter().flat_map(|run| timers.of_run(run).take_while(|timer| !timers.counts(timer)));
+            self.end_timers(hidden.map(|timer| timer.id).take(END_LEN_MAX).collect());
         }
     }
 
@@ -383,17 +383,16 @@ impl LeaseHandler<'_> {
         self.own_lease(lease).map(|own| own.deadline_ms.saturating_sub(self.now.ms))
     }
 
-    /// Asks a peer to take over this node's timers, because this node is shutting down.
+    /// Asks a peer to take over a batch of this node's timers, because this node is shutting down.
     pub fn hand_over(&mut self, effects: &mut Effects) {
         let Some(to) = self.view().heir() else { return };
         let mut leases = Vec::new();
-        for (lease, own) in &mut self.own.by_id {
-            own.handed_over_ms = Some(own.deadline_ms);
-            leases.push((lease.clone(), own.deadline_ms.saturating_sub(self.now.ms)));
+        for lease in self.own.by_id.keys().take(TAKE_OVER_LEN_MAX).cloned().collect::<Vec<_>>() {
+            let Some(own) = self.own_lease(&lease) else { continue };
+            self.own.by_id.insert(lease.clone(), OwnLease { handed_over_ms: Some(own.deadline_ms), ..own });
+            leases.push((lease, own.deadline_ms.saturating_sub(self.now.ms)));
         }
-        for leases in leases.chunks(TAKE_OVER_LEN_MAX) {
-            effects.push(self.contacts.post(to, Message::TakeOver { leases: leases.to_vec() }));
-        }
+        effects.extend((!leases.is_empty()).then(|| self.contacts.post(to, Message::TakeOver { leases })));
     }
 
     /// Takes over the timers of a peer that is shutting down, each with its time left in ms.
@@ -409,8 +408,8 @@ impl LeaseHandler<'_> {
         effects.push(self.contacts.post(from, Message::TookOver { timers: taken }));
     }
 
-    /// Ends this node's timers that a peer has taken over.
-    pub fn on_took_over(&mut self, timers: Vec<Arc<LeaseTimer>>) {
+    /// Ends this node's timers that a peer has taken over, and hands over the next batch.
+    pub fn on_took_over(&mut self, timers: Vec<Arc<LeaseTimer>>, effects: &mut Effects) {
         let mut ended = Vec::new();
         for timer in timers {
             let lease = timer.lease.clone();
@@ -423,7 +422,10 @@ impl LeaseHandler<'_> {
                 ended.push(own.timer);
             }
         }
-        self.end_timers(ended);
+        if !ended.is_empty() {
+            self.end_timers(ended);
+            self.hand_over(effects);
+        }
     }
 }
 

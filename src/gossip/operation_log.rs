@@ -99,7 +99,7 @@ impl OperationLog {
     }
 
     /// Returns the operations that `have` covers and `lacking` does not, in the order of each run,
-    /// until they weigh `bytes_max`; and whether these are all. None: some are no longer kept.
+    /// as many as fit `bytes_max` or one; and whether these are all. None: some are no longer kept.
     pub fn missing(
         &self,
         have: &VersionVector,
@@ -113,11 +113,11 @@ impl OperationLog {
                 continue;
             }
             for LoggedOperation { operation, .. } in self.runs.get(&run)?.range(covered, last)? {
-                if bytes >= bytes_max {
+                bytes += operation.cost();
+                if bytes > bytes_max && !missing.is_empty() {
                     all = false;
                     break;
                 }
-                bytes += operation.cost();
                 missing.push(operation.clone());
             }
         }

@@ -49,7 +49,7 @@ fn list<'a, K, V>(
 where
     K: Ord + Borrow<str>,
 {
-    let mut keys = queries::keys(keys, page);
+    let mut keys = page.of(keys);
     let (mut found, mut bytes, mut last) = (Vec::new(), 0, None);
     for (key, value) in keys.by_ref().take(page.limit) {
         let grants = grants(value);

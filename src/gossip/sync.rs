@@ -422,7 +422,10 @@ impl SyncHandler<'_> {
     pub fn merge_some(&mut self, effects: &mut Effects) -> Option<(NodeId, PullProgress)> {
         let pull = self.exchange.pull.as_mut().filter(|pull| pull.is_merging())?;
         let (from, state) = (pull.from, pull.state.as_mut()?);
-        if let Some(page) = state.pages.pop_front() {
+        if let Some(mut page) = state.pages.pop_front() {
+            if let Some(rest) = self.replica.map.split_page(&mut page, self.exchange.page_bytes) {
+                state.pages.push_front(rest);
+            }
             self.replica.merge_page(page);
             if !state.pages.is_empty() {
                 return Some((from, PullProgress::Some));
@@ -436,8 +439,11 @@ impl SyncHandler<'_> {
             self.contacts.set_applied(from, &version, effects);
         }
         let state = self.exchange.pull.as_mut()?.state.as_mut()?;
-        let costs = state.operations.iter().scan(0, |sum, next| Some(std::mem::replace(sum, *sum + next.cost())));
-        let len = costs.take_while(|before| *before < BATCH_BYTES_MAX).count();
+        let fitting = state.operations.iter().scan(BATCH_BYTES_MAX, |left, next| {
+            *left = left.checked_sub(next.cost())?;
+            Some(())
+        });
+        let len = fitting.count().max(1).min(state.operations.len());
         let operations = state.operations.drain(..len).collect();
         let is_over = state.operations.is_empty();
         self.apply(operations);

@@ -1,5 +1,9 @@
 //! Queries and their answers, a page at a time.
 
+use std::borrow::Borrow;
+use std::collections::BTreeMap;
+use std::ops::Bound::{Excluded, Included, Unbounded};
+
 use serde::{Deserialize, Serialize};
 
 use super::entry::Entry;
@@ -62,6 +66,15 @@ pub struct Page {
     pub after: Option<String>,
     /// From 1 to [`PAGE_LIMIT_MAX`].
     pub limit: usize,
+}
+
+impl Page {
+    /// Returns the part of a map that the page asks for, without its limit.
+    pub fn of<'a, K: Ord + Borrow<str>, V>(&'a self, map: &'a BTreeMap<K, V>) -> impl Iterator<Item = (&'a K, &'a V)> {
+        let prefix = self.prefix.as_str();
+        let start = self.after.as_deref().filter(|after| *after >= prefix).map_or(Included(prefix), Excluded);
+        map.range::<str, _>((start, Unbounded)).take_while(move |(key, _)| (*key).borrow().starts_with(prefix))
+    }
 }
 
 impl Default for Page {

@@ -11,6 +11,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use crate::model::ident::{CredentialName, LeaseId};
+use crate::model::query::Page;
 
 use super::version_vector::{ID_LEN, OpId, Run, Stamp};
 
@@ -43,11 +44,13 @@ impl LeaseTimer {
 /// The maximum number of timers or grants that are hidden or shown in one step.
 pub const VIEW_LEN_MAX: usize = 1_000;
 
-/// All timers, by lease and by process.
+/// All timers, by lease, process and credential.
 #[derive(Clone, Debug, Default)]
 pub struct TimerTable {
     by_lease: BTreeMap<LeaseId, Vec<Arc<LeaseTimer>>>,
     by_run: BTreeMap<Run, TimersOfRun>,
+    /// The leases of each credential, with how many timers each has.
+    by_credential: BTreeMap<CredentialName, BTreeMap<LeaseId, usize>>,
     /// For each process, the ttl and number up to which its timers do not count here.
     hidden_upto: BTreeMap<Run, (u64, u64)>,
 }
@@ -73,6 +76,9 @@ impl TimerTable {
         }
         of_run.by_number.insert(number, Arc::clone(&timer));
         of_run.by_ttl.insert((timer.ttl_ms, number));
+        if let Some(credential) = &timer.credential {
+            *self.by_credential.entry(credential.clone()).or_default().entry(timer.lease.clone()).or_default() += 1;
+        }
         let of_lease = self.by_lease.entry(timer.lease.clone()).or_default();
         of_lease.push(timer);
         // Sort, so that the order does not depend on when the timers arrived.
@@ -86,6 +92,11 @@ impl TimerTable {
         of_run.by_ttl.remove(&(timer.ttl_ms, id.number));
         if of_run.by_number.is_empty() {
             self.by_run.remove(&id.run);
+        }
+        if let Some(leases) = timer.credential.as_ref().and_then(|credential| self.by_credential.get_mut(credential))
+            && let Some(count @ 2..) = leases.remove(&timer.lease)
+        {
+            leases.insert(timer.lease.clone(), count - 1);
         }
         let of_lease = self.by_lease.get_mut(&timer.lease).expect("both indexes have the same timers");
         of_lease.retain(|timer| timer.id != id);
@@ -109,6 +120,13 @@ impl TimerTable {
         &self.by_lease
     }
 
+    /// Returns the leases of a page, of all credentials or of one.
+    pub fn page<'a>(&'a self, page: &'a Page, of: Option<&CredentialName>) -> impl Iterator<Item = &'a LeaseId> {
+        let all = of.is_none().then(|| page.of(&self.by_lease).map(|(lease, _)| lease));
+        let own = of.and_then(|of| self.by_credential.get(of)).map(|own| page.of(own).map(|(lease, _)| lease));
+        all.into_iter().flatten().chain(own.into_iter().flatten())
+    }
+
     /// Returns the processes that have timers.
     pub fn runs(&self) -> impl Iterator<Item = Run> + '_ {
         self.by_run.keys().copied()
@@ -118,9 +136,10 @@ impl TimerTable {
         self.by_run.contains_key(&run)
     }
 
-    /// Returns the timers of one process, by number.
+    /// Returns the timers of one process, in the order in which they are hidden.
     pub fn of_run(&self, run: Run) -> impl Iterator<Item = &Arc<LeaseTimer>> {
-        self.by_run.get(&run).into_iter().flat_map(|timers| timers.by_number.values())
+        let timers = self.by_run.get(&run).into_iter();
+        timers.flat_map(|timers| timers.by_ttl.iter().map(|(_, number)| &timers.by_number[number]))
     }
 
     pub fn counts(&self, timer: &LeaseTimer) -> bool {
@@ -166,9 +185,9 @@ impl TimerTable {
         (leases, next == wanted)
     }
 
-    /// Forgets the thresholds of processes that have no timers.
+    /// Forgets the processes and credentials that have no timers.
     pub fn forget_idle(&mut self) {
-        let by_run = &self.by_run;
-        self.hidden_upto.retain(|run, _| by_run.contains_key(run));
+        self.hidden_upto.retain(|run, _| self.by_run.contains_key(run));
+        self.by_credential.retain(|_, leases| !leases.is_empty());
     }
 }

@@ -11,6 +11,9 @@ use crate::model::ident::{ApToken, Group, LeaseId, Member, Meta, Name, Owner};
 use super::lease_timers::LeaseTimer;
 use super::version_vector::{ID_LEN, OpId, Stamp, VersionVector};
 
+/// A removal counts as so many bytes, so that a batch holds 500 of them at most.
+const REMOVAL_COST: usize = 250;
+
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Operation {
     Add(Arc<Grant>),
@@ -231,7 +234,13 @@ impl Operation {
 
     /// Returns how much of a batch the operation fills. A removal is short, and much work.
     pub fn cost(&self) -> usize {
-        self.weight() * if matches!(self, Operation::Remove { .. } | Operation::EndTimers { .. }) { 6 } else { 1 }
+        let removed = match self {
+            Operation::Remove { grants, .. } => grants.len(),
+            Operation::EndTimers { timers, reason: TimerEnd::Revoked { grants }, .. } => timers.len() + grants.len(),
+            Operation::EndTimers { timers, .. } => timers.len(),
+            _ => 0,
+        };
+        self.weight() + removed * REMOVAL_COST
     }
 
     /// Returns about how many bytes the operation takes in a message.

@@ -1,12 +1,11 @@
 //! Answers queries: entries and lists as this node shows them.
 
 use std::collections::BTreeMap;
-use std::ops::Bound;
 
 use crate::model::entry::Entry;
 use crate::model::ident::{Group, Token};
 use crate::model::outcome::Refusal;
-use crate::model::query::{Answer, GroupCount, Page, Query, cut};
+use crate::model::query::{Answer, GroupCount, Query, cut};
 
 use super::entries::ShownEntry;
 use super::grants::GrantTable;
@@ -24,19 +23,19 @@ pub fn query(grants: &GrantTable, query: &Query, include_hidden: bool) -> Answer
             found(grants.groups().get(group).and_then(|members| members.slots.get(member)).and_then(shown), *token)
         }
         Query::Names { page } => {
-            Answer::entries(keys(grants.names(), page).map(|(name, slot)| (name, entry(slot))), page.limit)
+            Answer::entries(page.of(grants.names()).map(|(name, slot)| (name, entry(slot))), page.limit)
         }
         Query::Members { group, page, node } => {
             let nobody = BTreeMap::new();
             let slots = grants.groups().get(group).map_or(&nobody, |members| &members.slots);
             let is_wanted = |entry: &Entry| node.is_none_or(|node| node == entry.node);
-            Answer::entries(keys(slots, page).map(|(member, slot)| (member, entry(slot).filter(is_wanted))), page.limit)
+            Answer::entries(page.of(slots).map(|(member, slot)| (member, entry(slot).filter(is_wanted))), page.limit)
         }
         Query::Lease { .. } => Answer::Refused(Refusal::LeaseUnknown),
         Query::Leases { .. } => Answer::Leases { leases: Vec::new(), next: None },
         Query::Groups { page } => {
             let count = |group: &Group, count| (count > 0).then(|| GroupCount { group: group.clone(), count });
-            let counts = keys(grants.groups(), page).map(|(group, members)| (group, count(group, members.shown)));
+            let counts = page.of(grants.groups()).map(|(group, members)| (group, count(group, members.shown)));
             let (groups, next) = cut(counts, page.limit, |_| 0);
             Answer::Groups { groups, next }
         }
@@ -50,19 +49,4 @@ fn found(shown: Option<ShownEntry>, token: Option<Token>) -> Answer {
         (shown, Some(_)) => Answer::Refused(Refusal::TokenStale { current: shown.map(|shown| shown.entry()) }),
         (None, None) => Answer::Refused(Refusal::NotFound),
     }
-}
-
-/// Returns the part of a list that a page asks for, without its limit.
-pub fn keys<'a, K, V>(map: &'a BTreeMap<K, V>, page: &'a Page) -> impl Iterator<Item = (&'a K, &'a V)>
-where
-    K: Ord + std::borrow::Borrow<str>,
-{
-    let start = match &page.after {
-        Some(after) if after.as_str() >= page.prefix.as_str() => Bound::Excluded(after.as_str()),
-        _ => Bound::Included(page.prefix.as_str()),
-    };
-    map.range::<str, _>((start, Bound::Unbounded)).take_while(|(key, _)| {
-        let key: &str = (*key).borrow();
-        key.starts_with(&page.prefix)
-    })
 }

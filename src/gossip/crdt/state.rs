@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+use crate::model::entry::Holder;
 use crate::model::ident::{Group, LeaseId, Member, Name};
 
 use super::change_log::GrantChange;
@@ -212,6 +213,24 @@ impl ReplicatedMap {
         let version = state.version.clone();
         self.merge_page(state);
         self.finish_merge(&version);
+    }
+
+    /// Splits off the end of a page if this node has too many keys in its range for one step. A
+    /// short page can stand for a million keys that its sender lacks.
+    pub fn split_page(&self, page: &mut MapDelta, bytes_max: usize) -> Option<MapDelta> {
+        let (last, _) = self.items_after(page.after.as_ref()).nth(bytes_max / KEY_BYTES / 2)?;
+        if page.upto.as_ref().is_some_and(|upto| *upto <= last) {
+            return None;
+        }
+        let key = |grant: &Grant| match grant.holder.clone() {
+            Holder::Owner(name, _) => StateKey::Name(name),
+            Holder::Member(group, member) => StateKey::Member(group, member),
+        };
+        // New grants stay with the removals of their keys, or the two would look like a conflict.
+        let fresh = page.fresh.extract_if(.., |(grant, _)| key(grant) > last).collect();
+        let timers = page.timers.extract_if(.., |timer| StateKey::Lease(timer.lease.clone()) > last).collect();
+        let (version, known, upto) = (page.version.clone(), page.known.clone(), page.upto.replace(last.clone()));
+        Some(MapDelta { version, after: Some(last), upto, fresh, timers, known, ..MapDelta::default() })
     }
 
     /// Merges a page. The state counts as applied after

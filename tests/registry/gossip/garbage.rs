@@ -9,7 +9,7 @@ use quorate::model::outcome::{Outcome, Refusal};
 
 use super::world::{Weather, World, granted, unregister};
 
-fn stored_names(world: &World, node: NodeId) -> usize {
+pub fn stored_names(world: &World, node: NodeId) -> usize {
     world.nodes[&node].map().grants.names().len()
 }
 

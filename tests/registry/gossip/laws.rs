@@ -217,7 +217,7 @@ proptest! {
         let (first, asked) = (giver.version.clone(), receiver.version.clone());
         let (mut pages, mut since, mut after) = (Vec::new(), Vec::new(), None);
         loop {
-            let page = giver.page_for(&asked, after, 1);
+            let page = giver.page_for(&asked, after, rng.random_range(1..400));
             after = page.upto.clone();
             pages.push(page);
             for operation in &operations {
@@ -232,7 +232,9 @@ proptest! {
                 break;
             }
         }
-        for page in pages {
+        pages.reverse();
+        while let Some(mut page) = pages.pop() {
+            pages.extend(receiver.split_page(&mut page, rng.random_range(1..400)));
             receiver.merge_page(page);
             operations.iter().filter(|_| rng.random_bool(0.1)).for_each(|operation| {
                 receiver.apply(operation);

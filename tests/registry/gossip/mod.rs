@@ -14,6 +14,7 @@ mod nodes;
 mod runs;
 mod script;
 mod simulation;
+mod slices;
 mod verdict;
 mod watchers;
 mod watches;
