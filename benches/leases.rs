@@ -264,7 +264,7 @@ async fn events(program: &Path, mode: Mode) {
         })
         .await;
         println!(
-            "{mode}: register, {CALLERS} callers, {what}: {:.0} us of processor time, {:.0} a second, {} told",
+            "{mode}: register, {CALLERS} callers, {what}: {:.0} us of processor time, {:.0} a second, {} events",
             used.cpu.as_secs_f64() * 1e6 / calls as f64,
             calls as f64 / LOAD.as_secs_f64(),
             seen.load(Ordering::Relaxed),

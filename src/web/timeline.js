@@ -12,7 +12,7 @@
  *     bars       [{ from, to, owner, kind, text, title }]; kind: "" (surely its own), "perhaps", "silent" (no owner)
  *     marks      [{ at, sign, title }]
  *   cuts       [{ from, to, text }]; a text is written on a line between the first two sides
- *   notes      [{ from, to, text, kind }] above the rows; kind: "double" (two owners) or "settled"
+ *   notes      [{ from, to, text, kind }] above the rows; kind: "double" (two owners) or "resolved"
  */
 function timeline(element, data) {
   "use strict";

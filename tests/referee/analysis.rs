@@ -93,7 +93,7 @@ fn an_open_leave_may_have_happened_or_not() {
 // --- duplicate owners
 
 #[test]
-fn two_owners_who_were_both_told_so_are_duplicates_for_as_long() {
+fn two_owners_who_were_both_granted_the_name_are_duplicates_for_as_long() {
     let mut log = Log::default();
     log.ok(0, 1, Whole, 0.0, 100.0, register("x", "a", "1"));
     log.ok(1, 3, Whole, 200.0, 300.0, register("x", "b", "2"));
@@ -121,7 +121,7 @@ fn an_owner_who_has_begun_to_give_up_is_no_duplicate() {
 }
 
 #[test]
-fn two_nodes_that_show_different_owners_witness_a_grant_that_nobody_was_told_of() {
+fn two_nodes_that_show_different_owners_prove_a_grant_whose_reply_was_lost() {
     let mut log = Log::default();
     log.ok(0, 1, Whole, 0.0, 100.0, register("x", "a", "1"));
     log.call(1, 3, Whole, 200.0, register("x", "b", "2"), Some((300.0, EventKind::Info)));
@@ -191,7 +191,7 @@ fn what_only_a_killed_node_had_was_at_risk_and_is_not_lost() {
 }
 
 #[test]
-fn a_node_that_was_cut_off_until_its_death_told_nobody() {
+fn a_node_that_was_cut_off_until_its_death_passed_nothing_on() {
     let mut log = Log::default();
     log.fault("isolate", 500.0, 8_000.0, between(&[3], &[1, 2, 4, 5]), Vec::new(), Installed);
     log.ok(0, 3, Minority, 990.0, 1_000.0, register("x", "a", "1.3.0.1"));
@@ -234,7 +234,7 @@ fn a_member_that_left_and_is_there_at_the_end_has_come_back_unless_it_joined_aga
 }
 
 #[test]
-fn a_node_that_was_told_a_foreign_token_did_not_end_what_it_knew_of_the_member_itself() {
+fn a_node_that_got_a_foreign_token_did_not_end_what_it_knew_of_the_member_itself() {
     // Nodes 3 and 1, on two sides of a cut, each let m join. Then node 3 is asked to end node 1's
     // grant, which it does not know.
     let mut log = Log::default();
@@ -348,7 +348,7 @@ fn b_lost(id: &str) -> quorate::referee::history::Conflict {
 }
 
 #[test]
-fn a_settled_conflict_is_clean_and_its_duplicate_owners_end_with_it() {
+fn a_resolved_conflict_is_clean_and_its_duplicate_owners_end_with_it() {
     let found = ap(contested(A_WINS, |_| vec![b_lost("r1")]));
     assert_eq!(verdict(&found, "one-record-per-loser"), Holds, "{:?}", found.conflicts);
     assert_eq!(verdict(&found, "agreement"), Holds);
@@ -429,10 +429,10 @@ fn an_end_without_a_token_may_have_ended_the_other_of_two_owners() {
 fn a_record_that_blames_the_owner_or_a_stranger_is_wrong() {
     let blames_winner = record("r2", "x", ("a", "2.1.0.1"), ("b", "3.3.0.1"));
     let found = ap(contested(A_WINS, |_| vec![b_lost("r1"), blames_winner.clone()]));
-    let told = |what: &str| found.conflicts.wrong.iter().filter(|line| line.contains(what)).count();
-    assert_eq!(told("but it holds the name at the end"), 1, "{:?}", found.conflicts);
+    let count = |what: &str| found.conflicts.wrong.iter().filter(|line| line.contains(what)).count();
+    assert_eq!(count("but it holds the name at the end"), 1, "{:?}", found.conflicts);
     // b asked later, so the name was not free for it.
-    assert_eq!((told("ms before b asked for it"), found.conflicts.wrong.len()), (1, 2));
+    assert_eq!((count("ms before b asked for it"), found.conflicts.wrong.len()), (1, 2));
     let stranger = record("r1", "x", ("b", "3.3.0.1"), ("z", "9.9.0.9"));
     let found = ap(contested(A_WINS, |_| vec![stranger.clone()]));
     assert_eq!(found.conflicts.wrong.len(), 1, "{:?}", found.conflicts);

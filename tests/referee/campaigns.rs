@@ -71,10 +71,10 @@ fn what_is_no_schedule_is_refused_before_anything_is_started() {
         (&["--schedule", "old.json"], "old.json: its format is 1; this version reads 2"),
         (&["--schedule", "old.json", "--faults", "kill"], "cannot be used with"),
     ];
-    for (args, told) in cases {
+    for (args, wanted) in cases {
         let done = quorate(&[&["compare"], args].concat(), dir.path());
         assert_eq!(done.status.code(), Some(64), "{args:?}: {}", said(&done));
-        assert!(said(&done).contains(told), "{args:?}: {}", said(&done));
+        assert!(said(&done).contains(wanted), "{args:?}: {}", said(&done));
     }
 }
 

@@ -163,7 +163,7 @@ fn long_sound_histories_are_linearizable() {
 
 /// Reads an overwritten value late in a long history.
 #[test]
-fn a_stale_read_in_a_long_history_is_convicted_and_told_in_a_few_calls() {
+fn a_stale_read_in_a_long_history_is_convicted_and_shown_in_a_few_calls() {
     for seed in 0..5 {
         let shape = Shape { calls: 2_000, processes: 5, open_percent: 0, flaw: None };
         let mut calls = toys::run(ToyRegister::new(0, false), shape, &mut Dice::new(seed));

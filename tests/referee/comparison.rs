@@ -65,9 +65,9 @@ pub fn by_program(out: &Path, args: &[&str]) -> (Option<i32>, Value, String) {
     let _turn = TURN.blocking_lock();
     let done = Command::new(env!("CARGO_BIN_EXE_quorate")).arg("compare").args(args).arg("--out").arg(out).output();
     let done = done.unwrap();
-    let told = format!("{}{}", String::from_utf8_lossy(&done.stdout), String::from_utf8_lossy(&done.stderr));
-    let report = std::fs::read_to_string(out.join("report.json")).unwrap_or_else(|why| panic!("{why}: {told}"));
-    (done.status.code(), serde_json::from_str(&report).unwrap(), told)
+    let printed = format!("{}{}", String::from_utf8_lossy(&done.stdout), String::from_utf8_lossy(&done.stderr));
+    let report = std::fs::read_to_string(out.join("report.json")).unwrap_or_else(|why| panic!("{why}: {printed}"));
+    (done.status.code(), serde_json::from_str(&report).unwrap(), printed)
 }
 
 pub fn shown(found: &Findings) -> String {

@@ -105,7 +105,7 @@ fn generated() -> BTreeMap<String, (HistoryModel, bool, String)> {
         RegisterSpec::of,
         filed::register_edn,
     );
-    let told = |calls: Vec<Call<_, _>>| {
+    let as_text = |calls: Vec<Call<_, _>>| {
         calls.into_iter().filter(|call| call.result != Some(RegisterRet::Mismatch)).collect::<Vec<_>>()
     };
     file(
@@ -113,7 +113,7 @@ fn generated() -> BTreeMap<String, (HistoryModel, bool, String)> {
         "cas-register.edn",
         HistoryModel::CasRegister,
         || ToyRegister::new(3, true),
-        told,
+        as_text,
         RegisterSpec::of,
         filed::register_edn,
     );

@@ -71,12 +71,12 @@ fn a_node_without_room_on_its_disk_stops_with_one_line_and_loses_nothing() {
     let out = dir.path().join("run");
     let args =
         ["--systems", "cp", "--nodes", "3", "--seconds-per-system", "18", "--seed", "36", "--faults", "disk-full"];
-    let (code, report, told) = by_program(&out, &args);
+    let (code, report, printed) = by_program(&out, &args);
     let found = &report["systems"][0];
-    assert_eq!(code, Some(0), "{told}");
+    assert_eq!(code, Some(0), "{printed}");
     all_installed(found);
-    let told = found["faults"][0]["detail"].as_str().unwrap();
-    assert!(told.contains("No space left on device") && told.contains("this node stops"), "{told}");
+    let detail = found["faults"][0]["detail"].as_str().unwrap();
+    assert!(detail.contains("No space left on device") && detail.contains("this node stops"), "{detail}");
     let left =
         std::fs::read_dir(out.join("cp")).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap());
     assert_eq!(
@@ -105,9 +105,9 @@ fn what_is_acknowledged_outlives_a_power_cut_of_all_nodes_and_without_its_fsync_
             "--faults",
             "power-cut",
         ];
-        let (exit, report, told) = by_program(&dir.path().join(system), &args);
+        let (exit, report, printed) = by_program(&dir.path().join(system), &args);
         let found = &report["systems"][0];
-        assert_eq!(exit, Some(code), "{told}");
+        assert_eq!(exit, Some(code), "{printed}");
         all_installed(found);
         let lost =
             found["promises"].as_array().unwrap().iter().find(|promise| promise["id"] == "nothing-lost").unwrap();

@@ -39,8 +39,8 @@ fn edn<O, R>(calls: &[Call<O, R>], describe: impl Fn(&Call<O, R>) -> (&'static s
 
 pub fn register_edn(calls: &[Call<RegisterOp, RegisterRet>]) -> String {
     // In EDN, a compare-and-set that found another value has failed and has no result.
-    let told: Vec<_> = calls.iter().filter(|call| call.result != Some(RegisterRet::Mismatch)).cloned().collect();
-    edn(&told, |call| match (&call.op, &call.result) {
+    let matching: Vec<_> = calls.iter().filter(|call| call.result != Some(RegisterRet::Mismatch)).cloned().collect();
+    edn(&matching, |call| match (&call.op, &call.result) {
         (RegisterOp::Read, Some(RegisterRet::Read(value))) => {
             ("read", ":value nil".into(), format!(":value {value:?}"))
         }

@@ -51,7 +51,7 @@ fn a_fault_without_an_answered_keep_alive_proves_nothing_unless_there_was_nobody
 }
 
 #[test]
-fn what_is_told_ended_before_its_time_ended_too_early_in_either_mode() {
+fn an_end_that_is_reported_before_its_time_is_too_early_in_either_mode() {
     let history = |at| {
         let mut log = held();
         log.ok(0, 1, Whole, at, at + 5.0, keep_alive("a", KeepAliveResult::Ended));
@@ -65,11 +65,11 @@ fn what_is_told_ended_before_its_time_ended_too_early_in_either_mode() {
 }
 
 /// Tells one watcher that the lease ran out, and then another one.
-fn told_expired(at: f64) -> Log {
-    expiry_told_after(held(), at)
+fn expiry_reported(at: f64) -> Log {
+    expiry_reported_after(held(), at)
 }
 
-fn expiry_told_after(mut log: Log, at: f64) -> Log {
+fn expiry_reported_after(mut log: Log, at: f64) -> Log {
     let change = WatchedChange {
         kind: ChangeKind::Expired,
         key: "x".to_owned(),
@@ -80,32 +80,32 @@ fn expiry_told_after(mut log: Log, at: f64) -> Log {
     };
     for (watcher, at) in [(0, at), (1, at + 3_000.0)] {
         let changes = vec![change.clone()];
-        log.told(watcher, at, WatcherEvent::Change { revision: ChangeRevision::Number(2), changes });
+        log.watched(watcher, at, WatcherEvent::Change { revision: ChangeRevision::Number(2), changes });
     }
     log.ok(1, 2, Whole, 9_000.0, 9_005.0, whereis("x", None));
     log
 }
 
 #[test]
-fn a_watcher_that_was_told_of_an_expiry_too_early_convicts() {
-    assert_eq!(verdict(&ap(told_expired(1_300.0)), "no-early-expiry"), Violated);
-    assert_eq!(verdict(&ap(told_expired(1_600.0)), "no-early-expiry"), Holds);
+fn a_watcher_that_was_notified_of_an_expiry_too_early_convicts() {
+    assert_eq!(verdict(&ap(expiry_reported(1_300.0)), "no-early-expiry"), Violated);
+    assert_eq!(verdict(&ap(expiry_reported(1_600.0)), "no-early-expiry"), Holds);
 }
 
 #[test]
-fn watchers_that_are_all_told_of_an_expiry_too_late_convict_unless_a_new_leader_gave_it_more_time() {
-    assert_eq!(verdict(&cp(told_expired(2_600.0)), "no-late-expiry"), Holds, "one of them was told in time");
-    assert_eq!(verdict(&cp(told_expired(3_500.0)), "no-late-expiry"), Violated);
-    let mut elected = told_expired(3_500.0);
+fn watchers_that_are_all_notified_of_an_expiry_too_late_convict_unless_a_new_leader_gave_it_more_time() {
+    assert_eq!(verdict(&cp(expiry_reported(2_600.0)), "no-late-expiry"), Holds, "one of them was notified in time");
+    assert_eq!(verdict(&cp(expiry_reported(3_500.0)), "no-late-expiry"), Violated);
+    let mut elected = expiry_reported(3_500.0);
     elected.cut(900.0, 1_000.0);
     assert_eq!(verdict(&cp(elected), "no-late-expiry"), Holds);
 }
 
 #[test]
-fn of_a_lease_that_nobody_was_told_of_nobody_knows_when_it_is_due() {
+fn a_lease_whose_reply_was_lost_has_no_known_deadline() {
     let mut log = Log::default();
     log.call(0, 1, Whole, 0.0, create_lease("a", 1_000), Some((1_000.0, EventKind::Info)));
-    let found = cp(expiry_told_after(log, 8_000.0)).expiry;
+    let found = cp(expiry_reported_after(log, 8_000.0)).expiry;
     assert_eq!((found.late.len(), found.shown_after_max_ms), (0, 0.0), "{found:?}");
 }
 

@@ -80,7 +80,7 @@ impl Log {
 
     pub fn fault(&mut self, kind: &str, from: f64, to: f64, cut: Vec<(u64, u64)>, nodes: Vec<u64>, state: Installed) {
         self.faults += 1;
-        let told = |begins| {
+        let fault_event = |begins| {
             What::Fault(FaultEvent {
                 id: self.faults,
                 kind: kind.to_owned(),
@@ -93,7 +93,7 @@ impl Log {
                 detail: String::new(),
             })
         };
-        let (begin, end) = (told(true), told(false));
+        let (begin, end) = (fault_event(true), fault_event(false));
         for (at, what) in [(from, begin.clone()), (from + 1.0, begin), (to, end.clone()), (to + 1.0, end)] {
             self.nemesis(at, what);
         }
@@ -126,8 +126,8 @@ impl Log {
     }
 
     /// Adds an event that a watcher received from node 1.
-    pub fn told(&mut self, watcher: u64, at: f64, told: WatcherEvent) {
-        let end = self.push(micros(at), EventKind::Ok, Process::Watcher(watcher), What::Watched(told), None);
+    pub fn watched(&mut self, watcher: u64, at: f64, event: WatcherEvent) {
+        let end = self.push(micros(at), EventKind::Ok, Process::Watcher(watcher), What::Watched(event), None);
         self.events[end].1.node = Some(1);
     }
 

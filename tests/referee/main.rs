@@ -16,6 +16,7 @@ mod holding;
 mod logs;
 mod namespaces;
 mod nemesis;
+mod notices;
 mod opening;
 mod others;
 mod page;
@@ -28,7 +29,6 @@ mod runner;
 mod sides;
 mod synthetic;
 mod teaching;
-mod telling;
 mod toys;
 mod weaker;
 

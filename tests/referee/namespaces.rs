@@ -80,7 +80,7 @@ fn both_modes_keep_their_promises_when_the_kernel_cuts_their_links() {
     let report: serde_json::Value =
         serde_json::from_str(&std::fs::read_to_string(out.join("report.json")).unwrap()).unwrap();
     assert!(report["command"].as_str().unwrap().contains("--net netns"), "{}", report["command"]);
-    // The nodes were told of no faults. Only the kernel cut them off.
+    // No fault was set in the nodes. Only the kernel cut them off.
     let history = std::fs::read_to_string(out.join("cp/history.ndjson")).unwrap();
     assert!(history.contains("\"side\":\"minority\"") && history.contains("\"as_intended\":true"));
     // Connections that were blocked must not wait for TCP's next retransmission, which takes as long

@@ -63,15 +63,15 @@ async fn overlapping_faults_are_each_begun_and_lifted_and_nothing_is_left_of_the
     let mut open = BTreeSet::new();
     let mut most = 0;
     for event in &recorded.events {
-        let What::Fault(told) = &event.what else { continue };
-        match (told.state, told.begins) {
-            (Installed::Installed, true) => assert!(open.insert(told.id), "{told:?}"),
-            (Installed::Installed, false) => assert!(open.remove(&told.id), "{told:?}"),
+        let What::Fault(fault) = &event.what else { continue };
+        match (fault.state, fault.begins) {
+            (Installed::Installed, true) => assert!(open.insert(fault.id), "{fault:?}"),
+            (Installed::Installed, false) => assert!(open.remove(&fault.id), "{fault:?}"),
             // Faults that this registry does not support.
             (Installed::Skipped, _) => {
-                assert!([Some(ActionName::Lose), Some(ActionName::Replace)].contains(&told.action), "{told:?}")
+                assert!([Some(ActionName::Lose), Some(ActionName::Replace)].contains(&fault.action), "{fault:?}")
             }
-            (Installed::Indeterminate, _) => assert_eq!(told.detail, "under way"),
+            (Installed::Indeterminate, _) => assert_eq!(fault.detail, "under way"),
         }
         most = most.max(open.len());
     }

@@ -49,10 +49,10 @@ async fn the_first_screen_tells_what_happened_and_shows_it_in_both_systems() {
     let written = ordinary();
     let Some(browser) = Browser::open(&written.index, &[]).await else { return };
     browser.as_wide_as(1_280).await;
-    let told = browser.eval("document.getElementById('opening').textContent").await;
+    let summary = browser.eval("document.getElementById('opening').textContent").await;
     // Units stay next to their numbers.
-    let told = told.as_str().expect("a text").replace('\u{a0}', " ");
-    assert_eq!(json!(told), written.json["summary"]);
+    let summary = summary.as_str().expect("a text").replace('\u{a0}', " ");
+    assert_eq!(json!(summary), written.json["summary"]);
     assert_first_screen_fits(&browser).await;
     // One name and the same cut, but two answers.
     let text = async |system: &str| {
@@ -72,8 +72,8 @@ async fn systems_that_fared_alike_share_a_clause() {
     again.header.system = "etcd".to_owned();
     set.runs.push(again);
     let written = written(&report::judge(set));
-    let told = written.json["summary"].as_str().expect("a text");
-    assert!(told.contains(" cp and etcd refused ") && told.contains(" ap answered everywhere, "), "{told}");
+    let summary = written.json["summary"].as_str().expect("a text");
+    assert!(summary.contains(" cp and etcd refused ") && summary.contains(" ap answered everywhere, "), "{summary}");
 }
 
 /// Returns a run of a teaching model in which no side of a cut can register `leader`. If it splits,
@@ -93,7 +93,7 @@ fn stopped(system: &str, splits: bool) -> FinishedRun {
 }
 
 #[tokio::test]
-async fn models_that_refuse_every_write_are_told_apart_and_show_that_nobody_gets_the_name() {
+async fn models_that_refuse_every_write_are_distinguished_and_show_that_nobody_gets_the_name() {
     let mut set = comparison(42);
     set.runs = vec![stopped("2pc", false), stopped("3pc", true)];
     let judged = report::judge(set);

@@ -120,8 +120,8 @@ fn the_command_writes_a_file_a_name_that_check_reads() {
     }
     fs::write(&history, "no history\n").unwrap();
     let refused = quorate(&["export", history.to_str().unwrap(), "--out", dir.path().to_str().unwrap()]);
-    let told = String::from_utf8(refused.stderr).unwrap();
-    assert_eq!((refused.status.code(), told.lines().count()), (Some(3), 1), "{told}");
+    let printed = String::from_utf8(refused.stderr).unwrap();
+    assert_eq!((refused.status.code(), printed.lines().count()), (Some(3), 1), "{printed}");
 }
 
 /// Writes each history to its own file.
@@ -184,8 +184,8 @@ fn knossos_says_the_same() {
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/referee/others/knossos.clj");
     let run = Command::new("java").arg("-cp").arg(path).args(["clojure.main", script]).args(&files).output().unwrap();
     assert!(run.status.success(), "{}", String::from_utf8_lossy(&run.stderr));
-    let told = String::from_utf8(run.stdout).unwrap();
-    let verdicts: Vec<&str> = told.lines().filter_map(|line| line.split('\t').nth(1)).collect();
+    let printed = String::from_utf8(run.stdout).unwrap();
+    let verdicts: Vec<&str> = printed.lines().filter_map(|line| line.split('\t').nth(1)).collect();
     assert_eq!(verdicts.len(), histories.len());
     for (history, verdict) in histories.iter().zip(&verdicts) {
         // A history that Knossos did not finish shows nothing.

@@ -86,9 +86,9 @@ async fn the_verdicts_shown_are_those_of_the_report() {
         )
         .await;
     let systems = written.json["systems"].as_array().expect("a list");
-    let mut told: Vec<Value> = systems.iter().map(|s| json!([s["system"], s["verdict"]])).collect();
-    told.push(json!(["etcd", "skipped"]));
-    assert_eq!(shown, Value::Array(told));
+    let mut expected: Vec<Value> = systems.iter().map(|s| json!([s["system"], s["verdict"]])).collect();
+    expected.push(json!(["etcd", "skipped"]));
+    assert_eq!(shown, Value::Array(expected));
     for system in systems {
         for promise in system["promises"].as_array().expect("a list") {
             let (name, id) = (system["system"].as_str().unwrap(), promise["id"].as_str().unwrap());

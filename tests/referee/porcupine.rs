@@ -54,8 +54,9 @@ impl Porcupine {
     pub fn judge(&self, files: &[PathBuf]) -> Vec<Judged> {
         let run = Command::new(&self.program).args(files).output().expect("it was just built");
         assert!(run.status.success(), "{}", String::from_utf8_lossy(&run.stderr));
-        let told = String::from_utf8(run.stdout).expect("text");
-        told.lines()
+        let printed = String::from_utf8(run.stdout).expect("text");
+        printed
+            .lines()
             .map(|line| {
                 let [_, verdict, micros] = line.split('\t').collect::<Vec<_>>()[..] else { panic!("{line:?}") };
                 Judged { verdict: verdict.to_owned(), took: Duration::from_micros(micros.parse().expect("a number")) }

@@ -98,11 +98,11 @@ fn what_cannot_be_run_is_refused_in_one_line_before_anything_is_started() {
         (&["--seconds-per-system", "7"], "expected a whole number from 8 to 600"),
         (&["--out", taken], "already exists and is not empty"),
     ];
-    for (args, told) in cases {
+    for (args, wanted) in cases {
         let done = compare(args).current_dir(dir.path()).output().unwrap();
         let error = String::from_utf8_lossy(&done.stderr);
         assert_eq!(done.status.code(), Some(64), "{args:?}: {error}");
-        assert!(error.contains(told), "{args:?}: {error}");
+        assert!(error.contains(wanted), "{args:?}: {error}");
     }
     let left = std::fs::read_dir(dir.path()).unwrap().map(|entry| entry.unwrap().file_name());
     assert_eq!(left.collect::<Vec<_>>(), ["taken"]);

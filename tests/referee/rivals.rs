@@ -20,13 +20,13 @@ fn report(systems: &str, arguments: &[&str]) -> Option<Value> {
     }
     let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     let arguments = [&["--systems", systems][..], arguments].concat();
-    let (code, report, told) = by_program(&dir.path().join("run"), &arguments);
+    let (code, report, printed) = by_program(&dir.path().join("run"), &arguments);
     if let Some(skipped) = report["skipped"].as_array().unwrap().first() {
         super::skipped(skipped["why"].as_str().unwrap());
         return None;
     }
     // The verdicts of other systems decide nothing.
-    assert_eq!(code, Some(0), "{told}");
+    assert_eq!(code, Some(0), "{printed}");
     Some(report)
 }
 

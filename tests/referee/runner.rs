@@ -255,7 +255,9 @@ async fn each_partition_has_names_that_both_sides_registered() {
     let recorded = run_on(&Odd::default(), "halves", 8, 2).await.unwrap();
     for (fault, suffix) in recorded.schedule.faults.iter().zip(["", "-2"]) {
         let in_force = recorded.events.iter().find(|event| match &event.what {
-            What::Fault(told) => told.id == fault.id && told.begins && told.state == Installed::Installed,
+            What::Fault(injected) => {
+                injected.id == fault.id && injected.begins && injected.state == Installed::Installed
+            }
             _ => false,
         });
         // Refused registrations are repeated as long as the fault lasts.

@@ -103,7 +103,7 @@ fn the_pause_of_writes_around_a_fault_is_measured() {
 }
 
 #[test]
-fn latency_is_told_by_phase_and_call() {
+fn latency_is_reported_by_phase_and_call() {
     let mut log = Log::default();
     log.ok(0, 1, Whole, 0.0, 4.0, register("x", "a", "1"));
     log.cut(1_000.0, 2_000.0);

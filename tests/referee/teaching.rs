@@ -90,12 +90,12 @@ fn models_stand_beside_cp_and_ap_and_decide_nothing() {
     let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     let out = dir.path().join("run");
     let args = ["--systems", "cp,ap,caspaxos,2pc,3pc", "--seconds-per-system", "12", "--seed", "1"];
-    let (code, report, told) = by_program(&out, &args);
-    assert_eq!(code, Some(0), "{told}");
+    let (code, report, printed) = by_program(&out, &args);
+    assert_eq!(code, Some(0), "{printed}");
     let verdicts = report["systems"].as_array().unwrap().iter().map(|found| found["verdict"].as_str().unwrap());
-    assert_eq!(verdicts.collect::<Vec<_>>(), ["holds", "holds", "holds", "holds", "violated"], "{told}");
+    assert_eq!(verdicts.collect::<Vec<_>>(), ["holds", "holds", "holds", "holds", "violated"], "{printed}");
     // In the terminal, lines can break between any two words.
-    let words = told.split_whitespace().collect::<Vec<_>>().join(" ");
+    let words = printed.split_whitespace().collect::<Vec<_>>().join(" ");
     for wanted in [
         " cp refused ",
         " ap answered everywhere, and ",
@@ -105,7 +105,7 @@ fn models_stand_beside_cp_and_ap_and_decide_nothing() {
         " 2pc: A cut left the registration of ",
         " 3pc: A cut split the registration of ",
     ] {
-        assert!(words.contains(wanted), "{wanted} is not in\n{told}");
+        assert!(words.contains(wanted), "{wanted} is not in\n{printed}");
     }
     // While the network is cut, each side registers `leader`. After the heal anybody may get it.
     let owners = |system: &str| {
@@ -120,7 +120,7 @@ fn models_stand_beside_cp_and_ap_and_decide_nothing() {
         });
         granted.collect::<BTreeSet<_>>().len()
     };
-    assert_eq!(["ap", "2pc", "3pc"].map(owners), [2, 0, 0], "{told}");
+    assert_eq!(["ap", "2pc", "3pc"].map(owners), [2, 0, 0], "{printed}");
 }
 
 async fn judged(system: &'static [&'static str], faults: &'static str, seconds: u64, seed: u64) -> Findings {

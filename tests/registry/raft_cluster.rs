@@ -217,7 +217,7 @@ async fn a_write_through_any_node_is_read_on_every_node() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_alone_is_a_cluster_and_keeps_what_it_was_told() {
+async fn a_node_alone_is_a_cluster_and_keeps_what_it_acknowledged() {
     let mut cluster = Cluster::start(1).await;
     assert!(is_granted(&cluster.register(1, "alone", "a").await));
     cluster.stop(1).await;

@@ -218,7 +218,7 @@ async fn the_entries_of_a_lease_are_shown_with_its_time_and_end_with_its_revocat
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_lost_a_name_is_told_until_it_has_seen_it_and_nobody_else_renews_its_lease() {
+async fn who_lost_a_name_is_notified_until_it_has_seen_it_and_nobody_else_renews_its_lease() {
     let cluster = Cluster::start(3).await;
     cluster.leader().await;
     let alice = || Some("alice".parse::<CredentialName>().unwrap());
@@ -226,13 +226,13 @@ async fn who_lost_a_name_is_told_until_it_has_seen_it_and_nobody_else_renews_its
     execute(&cluster, 1, create("m", 60_000)).await;
     execute(&cluster, 1, register("x", "a", "l", Condition::Free)).await;
     execute(&cluster, 2, register("x", "b", "m", Condition::Takeover)).await;
-    let told = |by: Option<CredentialName>, seen: Vec<RecordId>| {
+    let keep_alive = |by: Option<CredentialName>, seen: Vec<RecordId>| {
         let keep = KeepAlive { leases: vec![id("l"), id("m")], seen, by };
         keep_all(&cluster, 3, keep)
     };
-    let foreign = told(Some("bob".parse().unwrap()), Vec::new()).await.unwrap();
+    let foreign = keep_alive(Some("bob".parse().unwrap()), Vec::new()).await.unwrap();
     assert_eq!(foreign, [Err(Refusal::LeaseForeign), Err(Refusal::LeaseForeign)]);
-    let kept = told(alice(), Vec::new()).await.unwrap();
+    let kept = keep_alive(alice(), Vec::new()).await.unwrap();
     assert_eq!(kept[1], Err(Refusal::LeaseForeign));
     let lost = kept[0].clone().unwrap().lost;
     assert_eq!((lost.len(), lost[0].name.as_str(), lost[0].winner.owner.as_str()), (1, "x", "b"));
@@ -240,9 +240,9 @@ async fn who_lost_a_name_is_told_until_it_has_seen_it_and_nobody_else_renews_its
     // The record of another lease has no effect.
     let other = KeepAlive { leases: vec![id("m")], seen: record.clone(), by: None };
     assert!(keep_all(&cluster, 1, other).await.unwrap()[0].is_ok());
-    assert_eq!(told(None, Vec::new()).await.unwrap()[0].clone().unwrap().lost, lost);
-    assert_eq!(told(alice(), record).await.unwrap()[0].clone().unwrap().lost, []);
-    assert_eq!(told(None, Vec::new()).await.unwrap()[0].clone().unwrap().lost, []);
+    assert_eq!(keep_alive(None, Vec::new()).await.unwrap()[0].clone().unwrap().lost, lost);
+    assert_eq!(keep_alive(alice(), record).await.unwrap()[0].clone().unwrap().lost, []);
+    assert_eq!(keep_alive(None, Vec::new()).await.unwrap()[0].clone().unwrap().lost, []);
 }
 
 /// Returns the answer to a keep-alive of a leader that has just been cut off.
@@ -292,8 +292,8 @@ async fn an_expiry_that_another_node_passes_on_is_refused_and_the_lease_lives() 
     let until = tokio::time::Instant::now() + Duration::from_secs(10);
     for step in [Step::Expire { leases: vec![1] }, Step::Aged { ms: 90_000 }, Step::KeptAlive { leases: vec![1] }] {
         let proposal = Proposal::encode(&step).unwrap();
-        let told = forwarder.ask(leader, &ForwardRequest::Command { proposal }, until).await;
-        assert!(matches!(told, Ok(Err(CommandFailure::NotApplied(_)))), "{step:?}: {told:?}");
+        let reply = forwarder.ask(leader, &ForwardRequest::Command { proposal }, until).await;
+        assert!(matches!(reply, Ok(Err(CommandFailure::NotApplied(_)))), "{step:?}: {reply:?}");
     }
     assert!(surely_keep(&cluster, leader, "l").await.is_ok());
 }

@@ -21,7 +21,7 @@ use tokio::time::{interval, timeout};
 
 use crate::raft_batch::with_meta;
 use crate::raft_cluster::{Cluster, command_call, query_call, register};
-use crate::raft_members::settled;
+use crate::raft_members::change_members;
 
 const PATIENCE: Duration = Duration::from_secs(60);
 /// The promises are about a release build. Without optimisation the long runs are smaller, and only
@@ -221,9 +221,9 @@ async fn a_new_follower_gets_a_million_names_while_clients_write() {
     tokio::time::sleep(Duration::from_secs(15)).await;
     let (began, before) = (Instant::now(), written.load(Ordering::Relaxed));
     let peer = cluster.newcomer(4).await;
-    settled(&cluster, leader, MembershipChange::Add { node: 4, peer }).await.unwrap().unwrap();
+    change_members(&cluster, leader, MembershipChange::Add { node: 4, peer }).await.unwrap().unwrap();
     // Refused until the new node has nearly all entries.
-    while !matches!(settled(&cluster, leader, MembershipChange::Promote { node: 4 }).await, Ok(Ok(_))) {
+    while !matches!(change_members(&cluster, leader, MembershipChange::Promote { node: 4 }).await, Ok(Ok(_))) {
         assert!(began.elapsed() < 10 * PATIENCE, "the newcomer never catches up");
     }
     let (took, more) = (began.elapsed(), written.load(Ordering::Relaxed) - before);
@@ -250,7 +250,7 @@ async fn pause_of_writes(cluster: &Cluster, through: NodeId, to: NodeId) -> Dura
         longest
     });
     tokio::time::sleep(Duration::from_millis(500)).await;
-    settled(cluster, through, MembershipChange::Lead { node: Some(to) }).await.unwrap().unwrap();
+    change_members(cluster, through, MembershipChange::Lead { node: Some(to) }).await.unwrap().unwrap();
     writing.await.unwrap()
 }
 

@@ -24,7 +24,7 @@ async fn change(cluster: &Cluster, mut through: NodeId, change: MembershipChange
 }
 
 /// Repeats a change as long as the answer may be another one in a moment.
-pub async fn settled(cluster: &Cluster, through: NodeId, wanted: MembershipChange) -> Outcome {
+pub async fn change_members(cluster: &Cluster, through: NodeId, wanted: MembershipChange) -> Outcome {
     let deadline = Instant::now() + Duration::from_secs(30);
     loop {
         match change(cluster, through, wanted.clone()).await {
@@ -82,7 +82,10 @@ async fn a_node_is_added_promoted_and_removed_through_any_node_and_its_id_never_
     let unknown = Ok(Err(ChangeRefusal::Unknown { node: 7 }));
     assert_eq!(change(&cluster, follower, MembershipChange::Promote { node: 7 }).await, unknown);
     assert_eq!(change(&cluster, follower, MembershipChange::Remove { node: 7 }).await, unknown);
-    assert_eq!(settled(&cluster, follower, MembershipChange::Promote { node: 4 }).await, member(Role::Voter, true));
+    assert_eq!(
+        change_members(&cluster, follower, MembershipChange::Promote { node: 4 }).await,
+        member(Role::Voter, true)
+    );
     assert_eq!(change(&cluster, leader, MembershipChange::Promote { node: 4 }).await, member(Role::Voter, false));
     // The new node is like any other: it answers, and knows who leads.
     assert_eq!(cluster.whereis(4, "before", Consistency::Linearizable).await, Ok(Some("a".into())));
@@ -107,7 +110,7 @@ async fn a_node_is_added_promoted_and_removed_through_any_node_and_its_id_never_
     for node in &rest {
         cluster.restart(*node).await;
     }
-    assert_eq!(settled(&cluster, rest[0], add(follower, "127.0.0.1:9")).await, gone);
+    assert_eq!(change_members(&cluster, rest[0], add(follower, "127.0.0.1:9")).await, gone);
     for node in rest {
         until("a restarted node knows who was removed", || removed_nodes(&cluster, node) == [follower].into()).await;
     }
@@ -119,8 +122,8 @@ async fn no_node_has_another_one_removed() {
     let leader = cluster.leader().await;
     let (follower, victim) = (leader % 3 + 1, (leader + 1) % 3 + 1);
     let remove = MembershipChange::Remove { node: victim };
-    let told = cluster.nodes[&follower].registry.change(remove, &command_call(8_000)).await;
-    assert_eq!(told, Err(CommandFailure::NotApplied(FailureReason::NotLeader { leader: Some(leader) })));
+    let reply = cluster.nodes[&follower].registry.change(remove, &command_call(8_000)).await;
+    assert_eq!(reply, Err(CommandFailure::NotApplied(FailureReason::NotLeader { leader: Some(leader) })));
     assert_eq!((removed_nodes(&cluster, leader), voters(&cluster, leader)), ([].into(), [1, 2, 3].into()));
 }
 
@@ -132,18 +135,18 @@ async fn what_would_leave_no_majority_in_reach_is_refused_and_a_dead_node_can_be
     cluster.stop(dead).await;
     // The node is given up after two election timeouts.
     tokio::time::sleep(Duration::from_millis(1_500)).await;
-    let outcome = settled(&cluster, live, MembershipChange::Remove { node: live }).await;
+    let outcome = change_members(&cluster, live, MembershipChange::Remove { node: live }).await;
     assert_eq!(outcome, Ok(Err(ChangeRefusal::QuorumAtRisk { voters: 2, in_reach: 1 })));
-    let outcome = settled(&cluster, live, MembershipChange::Lead { node: Some(live) }).await;
+    let outcome = change_members(&cluster, live, MembershipChange::Lead { node: Some(live) }).await;
     assert_eq!(outcome, Ok(Ok(MembershipOutcome::Leads { node: live })));
-    assert_eq!(settled(&cluster, live, MembershipChange::Remove { node: dead }).await, removed(dead, true));
+    assert_eq!(change_members(&cluster, live, MembershipChange::Remove { node: dead }).await, removed(dead, true));
     let newcomer = cluster.newcomer(4).await;
-    settled(&cluster, leader, MembershipChange::Add { node: 4, peer: newcomer }).await.unwrap().unwrap();
-    settled(&cluster, leader, MembershipChange::Promote { node: 4 }).await.unwrap().unwrap();
+    change_members(&cluster, leader, MembershipChange::Add { node: 4, peer: newcomer }).await.unwrap().unwrap();
+    change_members(&cluster, leader, MembershipChange::Promote { node: 4 }).await.unwrap().unwrap();
     for node in [4, leader] {
-        assert_eq!(settled(&cluster, live, MembershipChange::Remove { node }).await, removed(node, true));
+        assert_eq!(change_members(&cluster, live, MembershipChange::Remove { node }).await, removed(node, true));
     }
-    let last = settled(&cluster, live, MembershipChange::Remove { node: live }).await;
+    let last = change_members(&cluster, live, MembershipChange::Remove { node: live }).await;
     assert_eq!(last, Ok(Err(ChangeRefusal::QuorumAtRisk { voters: 0, in_reach: 0 })));
     assert!(cluster.register(live, "alone", "a").await.is_ok());
 }
@@ -153,14 +156,14 @@ async fn the_lead_goes_where_it_is_sent_and_a_leader_that_is_removed_hands_over_
     let cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
     let (heir, third) = (leader % 3 + 1, (leader + 1) % 3 + 1);
-    let asked = settled(&cluster, third, MembershipChange::Lead { node: Some(heir) }).await;
+    let asked = change_members(&cluster, third, MembershipChange::Lead { node: Some(heir) }).await;
     assert_eq!(asked, Ok(Ok(MembershipOutcome::Leads { node: heir })));
     assert_eq!(cluster.leader().await, heir);
-    let asked = settled(&cluster, heir, MembershipChange::Lead { node: None }).await;
+    let asked = change_members(&cluster, heir, MembershipChange::Lead { node: None }).await;
     assert!(matches!(asked, Ok(Ok(MembershipOutcome::Leads { node })) if node != heir), "{asked:?}");
 
     let leader = cluster.leader().await;
-    let outcome = settled(&cluster, leader, MembershipChange::Remove { node: leader }).await;
+    let outcome = change_members(&cluster, leader, MembershipChange::Remove { node: leader }).await;
     assert!(matches!(outcome, Ok(Ok(MembershipOutcome::Removed { .. })) | Err(_)), "{outcome:?}");
     let others = (1..=3).filter(|node| *node != leader).collect::<Vec<_>>();
     for node in &others {
@@ -183,7 +186,7 @@ async fn changes_at_once_through_all_nodes_are_made_one_after_the_other() {
     let calls = [&four, &five, &six, &four]
         .into_iter()
         .zip([1, 2, 3, 2])
-        .map(|((_, wanted), through)| settled(&cluster, through, wanted.clone()));
+        .map(|((_, wanted), through)| change_members(&cluster, through, wanted.clone()));
     for outcome in futures_util::future::join_all(calls).await {
         assert!(matches!(outcome, Ok(Ok(MembershipOutcome::Member { role: Role::Learner, .. }))), "{outcome:?}");
     }
@@ -193,7 +196,7 @@ async fn changes_at_once_through_all_nodes_are_made_one_after_the_other() {
         (3, MembershipChange::Remove { node: 6 }),
         (1, MembershipChange::Lead { node: Some(2) }),
     ];
-    let calls = calls.into_iter().map(|(through, wanted)| settled(&cluster, through, wanted));
+    let calls = calls.into_iter().map(|(through, wanted)| change_members(&cluster, through, wanted));
     for outcome in futures_util::future::join_all(calls).await {
         assert!(matches!(outcome, Ok(Ok(_))), "{outcome:?}");
     }
@@ -236,7 +239,7 @@ async fn a_change_that_its_leader_did_not_live_to_finish_is_finished_by_the_next
         if let Ok(Ok(Ok(MembershipOutcome::Removed { .. }))) = asked.await {
             until("what was acknowledged is so", || removed_nodes(&cluster, next) == [victim].into()).await;
         }
-        let outcome = settled(&cluster, next, MembershipChange::Remove { node: victim }).await;
+        let outcome = change_members(&cluster, next, MembershipChange::Remove { node: victim }).await;
         assert!(matches!(outcome, Ok(Ok(MembershipOutcome::Removed { .. }))), "{outcome:?}");
     }
 }

@@ -139,8 +139,8 @@ async fn a_cluster_goes_on_and_starts_again_after_what_a_hostile_peer_has_said()
     let forwarder = Forwarder::new(links.clone(), contacts, move |_| Some(address.clone()));
     // The first bytes are those of a client's command.
     let proposal = Proposal::from_bytes(vec![2, 0, 9, 9].into());
-    let told = forwarder.ask(leader, &ForwardRequest::Command { proposal }, tokio::time::Instant::now() + SOON).await;
-    assert!(matches!(told, Ok(Err(CommandFailure::NotApplied(_)))), "{told:?}");
+    let reply = forwarder.ask(leader, &ForwardRequest::Command { proposal }, tokio::time::Instant::now() + SOON).await;
+    assert!(matches!(reply, Ok(Err(CommandFailure::NotApplied(_)))), "{reply:?}");
 
     links.close();
     drop((links, forwarder));

@@ -219,10 +219,10 @@ async fn a_new_leaders_reads_wait_for_an_entry_of_its_own_term() {
     assert!(matches!(raft.append_entries(request).await, Ok(AppendEntriesResponse::Success)));
 
     raft.trigger().elect(false).await.unwrap();
-    let patience = std::time::Duration::from_secs(20);
+    let timeout = std::time::Duration::from_secs(20);
     let leads = |metrics: &openraft::RaftMetrics<_>| metrics.current_leader == Some(1) && metrics.current_term > 5;
-    raft.wait(Some(patience)).metrics(leads, "it leads").await.unwrap();
-    let option = LinearizerOption::new(Some(std::time::Duration::ZERO), true).with_wait_timeout(patience);
+    raft.wait(Some(timeout)).metrics(leads, "it leads").await.unwrap();
+    let option = LinearizerOption::new(Some(std::time::Duration::ZERO), true).with_wait_timeout(timeout);
     let linearizer = raft.get_read_linearizer(option).await.unwrap();
     let read = linearizer.read_log_id();
     assert_eq!((read.committed_leader_id().term, read.index()), (6, 2));
@@ -230,7 +230,7 @@ async fn a_new_leaders_reads_wait_for_an_entry_of_its_own_term() {
     assert!(applied.is_none_or(|applied| applied.index() == 0), "{applied:?}");
     // The entry that the read waits for is committed as soon as the peer takes entries.
     let_take.send_replace(true);
-    raft.wait(Some(patience)).applied_index_at_least(Some(2), "its own entry is committed").await.unwrap();
+    raft.wait(Some(timeout)).applied_index_at_least(Some(2), "its own entry is committed").await.unwrap();
     raft.shutdown().await.unwrap();
 }
 

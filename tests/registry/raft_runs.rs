@@ -91,11 +91,11 @@ async fn a_lagging_node_that_reads_locally_is_found_out() {
 type Said = Vec<(String, Result<u64, CommandFailure>)>;
 
 async fn write_for_a_while(registry: Arc<RaftRegistry>, id: NodeId, until: Instant) -> Said {
-    let mut told = Vec::new();
+    let mut results = Vec::new();
     while Instant::now() < until {
-        let name = format!("w{id}-{:05}", told.len());
+        let name = format!("w{id}-{:05}", results.len());
         let result = registry.execute(register(&name, "a"), &command_call(600)).await;
-        told.push((
+        results.push((
             name,
             result.map(|reply| match reply.value {
                 Outcome::Granted { entry, .. } => match entry.token {
@@ -107,7 +107,7 @@ async fn write_for_a_while(registry: Arc<RaftRegistry>, id: NodeId, until: Insta
         ));
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
-    told
+    results
 }
 
 /// Leaders are cut off again and again during writes through every node. Acknowledged names are
@@ -129,7 +129,7 @@ async fn what_is_said_of_a_command_is_true_while_leaders_are_cut_off() {
         cluster.cut(&[]);
         tokio::time::sleep(timing().election_min * 2).await;
     }
-    let (mut tokens, mut told) = (BTreeSet::new(), Vec::new());
+    let (mut tokens, mut results) = (BTreeSet::new(), Vec::new());
     for writer in writers {
         let of_one = writer.await.unwrap();
         let mut last = 0;
@@ -137,12 +137,12 @@ async fn what_is_said_of_a_command_is_true_while_leaders_are_cut_off() {
             assert!(*token > last && tokens.insert(*token), "token {token} after {last}");
             last = *token;
         }
-        told.extend(of_one);
+        results.extend(of_one);
     }
     cluster.leader().await;
     let found = all_names(&cluster.nodes[&1]).await;
     let mut counts = [0; 3];
-    for (name, result) in &told {
+    for (name, result) in &results {
         match result {
             Ok(_) => {
                 counts[0] += 1;

@@ -167,7 +167,7 @@ impl Barrier for Gate {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn appends_wait_for_the_sync_that_began_after_them_and_are_told_in_order() {
+async fn appends_wait_for_the_sync_that_began_after_them_and_are_confirmed_in_order() {
     let data = directory();
     let ((arrived, arrivals), (go, gate)) = (channel(), channel());
     go.send(()).unwrap();
@@ -201,7 +201,7 @@ async fn appends_wait_for_the_sync_that_began_after_them_and_are_told_in_order()
     (0..100).for_each(|_| go.send(()).unwrap_or_default());
 }
 
-/// A barrier that fails once it is told to.
+/// A barrier that fails on request.
 struct Failing(Arc<Mutex<bool>>);
 
 impl Barrier for Failing {
@@ -211,10 +211,10 @@ impl Barrier for Failing {
 }
 
 #[tokio::test]
-async fn a_failed_sync_is_told_once_and_is_final() {
+async fn a_failed_sync_is_reported_once_and_is_final() {
     let data = directory();
-    let (fails, told) = (Arc::new(Mutex::new(false)), Arc::new(Mutex::new(Vec::new())));
-    let fatal = told.clone();
+    let (fails, errors) = (Arc::new(Mutex::new(false)), Arc::new(Mutex::new(Vec::new())));
+    let fatal = errors.clone();
     let fatal = Arc::new(move |line: &str| fatal.lock().unwrap().push(line.to_owned()));
     let barrier = Box::new(Failing(fails.clone()));
     let (mut store, _closed) = LogStore::open(data.path(), false, barrier, CACHE_BYTES_MAX, fatal).unwrap();
@@ -225,9 +225,9 @@ async fn a_failed_sync_is_told_once_and_is_final() {
     *fails.lock().unwrap() = false;
     assert!(store.blocking_append([entry(1, 2)]).await.is_err());
     assert!(store.save_vote(&Vote::new(2, 1)).await.is_err());
-    let told = told.lock().unwrap();
-    assert_eq!(told.len(), 1, "{told:?}");
-    assert!(told[0].contains("the disk is gone"), "{told:?}");
+    let errors = errors.lock().unwrap();
+    assert_eq!(errors.len(), 1, "{errors:?}");
+    assert!(errors[0].contains("the disk is gone"), "{errors:?}");
 }
 
 #[tokio::test]

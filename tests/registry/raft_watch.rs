@@ -53,8 +53,8 @@ fn tens() -> Filter {
 /// Resumes after that position. The first message names the position.
 async fn after(watches: &WatchSource, position: u64, filter: Filter) -> RaftWatch {
     let mut watch = watches.after(position, filter).unwrap();
-    let told = WatchEvent::Progress { quorum: Some(true) };
-    assert_eq!(watch.next().await, Some(WatchMessage { event: told, position: Some(Revision::Cp(position)) }));
+    let progress = WatchEvent::Progress { quorum: Some(true) };
+    assert_eq!(watch.next().await, Some(WatchMessage { event: progress, position: Some(Revision::Cp(position)) }));
     watch
 }
 
@@ -75,7 +75,7 @@ async fn revisions(watch: &mut RaftWatch, count: usize) -> Vec<u64> {
 }
 
 #[tokio::test]
-async fn every_revision_after_the_position_is_told_once_and_in_order() {
+async fn every_revision_after_the_position_is_sent_once_and_in_order() {
     let (watches, _leader_status) = node(1000, 5000);
     let mut watch = after(&watches, 300, Filter::default()).await;
     assert_eq!(revisions(&mut watch, 700).await, (301..=1000).collect::<Vec<_>>());
@@ -117,7 +117,7 @@ async fn a_long_unwanted_stretch_is_passed_over_to_its_end() {
 }
 
 #[tokio::test]
-async fn a_reader_that_was_passed_by_is_told_so_and_nothing_else() {
+async fn a_reader_that_was_passed_by_gets_an_overflow_and_nothing_else() {
     let (watches, _leader_status) = node(100, 50);
     let mut watch = after(&watches, 60, Filter::default()).await;
     assert_eq!(revisions(&mut watch, 1).await, [61]);
@@ -131,7 +131,7 @@ async fn a_reader_that_was_passed_by_is_told_so_and_nothing_else() {
 }
 
 #[tokio::test]
-async fn a_position_that_is_gone_is_refused_or_told() {
+async fn a_position_that_is_gone_is_refused_or_reported() {
     let (watches, _leader_status) = node(100, 50);
     assert_eq!(watches.after(49, tens()).err(), Some(WatchFailure::Compacted { oldest: Revision::Cp(50) }));
     assert!(watches.after(50, tens()).is_ok());
@@ -143,7 +143,7 @@ async fn a_position_that_is_gone_is_refused_or_told() {
 }
 
 #[tokio::test]
-async fn a_state_that_was_replaced_is_told_and_followed() {
+async fn a_state_that_was_replaced_is_reported_and_followed() {
     let (watches, _leader_status) = node(100, 50);
     let mut behind = after(&watches, 80, Filter::default()).await;
     watches.feed.restart(501);
@@ -154,7 +154,7 @@ async fn a_state_that_was_replaced_is_told_and_followed() {
 }
 
 #[tokio::test]
-async fn what_is_not_published_is_not_told() {
+async fn what_is_not_published_is_not_sent() {
     let (watches, _leader_status) = node(1, 50);
     let mut watch = after(&watches, 1, Filter::default()).await;
     watches.feed.append([event(2, "early")]);
@@ -167,8 +167,8 @@ async fn what_is_not_published_is_not_told() {
 async fn a_stalled_node_says_so_and_a_stopped_one_ends_the_watch() {
     let (watches, leader_status) = node(1, 50);
     let mut watch = watches.from_state(Table::default(), Filter::default(), false);
-    let told = watch.next().await.unwrap().event;
-    assert_eq!(told, WatchEvent::Progress { quorum: Some(true) });
+    let received = watch.next().await.unwrap().event;
+    assert_eq!(received, WatchEvent::Progress { quorum: Some(true) });
     leader_status.send_replace(LeaderStatus { has_quorum: false, is_stalled: true, stalls: 1 });
     assert_eq!(watch.next().await.unwrap().event, WatchEvent::Stalled);
     drop(leader_status);

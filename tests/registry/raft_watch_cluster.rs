@@ -35,7 +35,7 @@ async fn next_news(watch: &mut Box<dyn WatchStream>) -> WatchEvent {
     loop {
         match next(watch).await.expect("the node goes on").event {
             WatchEvent::Progress { .. } => {}
-            told => return told,
+            received => return received,
         }
     }
 }
@@ -123,17 +123,18 @@ impl Reader {
                 return Err(format!("revision {} came where {expected} was due", number(&event.revision)));
             }
             if let Some(entry) = acknowledged.get(&expected) {
-                let [Change::Registered { entry: told, .. } | Change::Updated { entry: told, .. }] = &event.changes[..]
+                let [Change::Registered { entry: received, .. } | Change::Updated { entry: received, .. }] =
+                    &event.changes[..]
                 else {
                     return Err(format!("{event:?} at a registration"));
                 };
-                if told != entry {
-                    return Err(format!("told of {told:?}, acknowledged was {entry:?}"));
+                if received != entry {
+                    return Err(format!("received {received:?}, acknowledged was {entry:?}"));
                 }
             }
             expected += 1;
         }
-        if expected != last + 1 { Err(format!("told up to {}, not {last}", expected - 1)) } else { Ok(()) }
+        if expected != last + 1 { Err(format!("received up to {}, not {last}", expected - 1)) } else { Ok(()) }
     }
 }
 
@@ -195,7 +196,7 @@ async fn a_reader_follows_through_leader_deaths(tune: fn(&mut RaftConfig)) -> Re
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn every_revision_is_told_once_and_in_order_although_leaders_and_the_readers_nodes_die() {
+async fn every_revision_is_sent_once_and_in_order_although_leaders_and_the_readers_nodes_die() {
     a_reader_follows_through_leader_deaths(|_| {}).await.unwrap();
 }
 
@@ -203,7 +204,7 @@ async fn every_revision_is_told_once_and_in_order_although_leaders_and_the_reade
 async fn the_planted_drop_on_resume_is_found_out() {
     let flawed = |config: &mut RaftConfig| config.flaws = RaftFlaws { drop_on_resume: true, ..RaftFlaws::default() };
     let why = a_reader_follows_through_leader_deaths(flawed).await.unwrap_err();
-    assert!(why.contains("was due") || why.contains("told up to"), "{why}");
+    assert!(why.contains("was due") || why.contains("received up to"), "{why}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -245,8 +246,8 @@ async fn the_state_and_what_changes_after_it_fit_together_under_writes() {
     let last = revision(&cluster.nodes[&1]).await;
     assert!(last > synced);
     for due in synced + 1..=last {
-        let told = next_news(&mut watch).await;
-        let WatchEvent::Change(event) = told else { panic!("{told:?}") };
+        let received = next_news(&mut watch).await;
+        let WatchEvent::Change(event) = received else { panic!("{received:?}") };
         assert_eq!(number(&event.revision), due);
         fold(&mut state, &event);
     }
@@ -254,7 +255,7 @@ async fn the_state_and_what_changes_after_it_fit_together_under_writes() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_was_acknowledged_before_a_watch_of_now_is_not_told() {
+async fn what_was_acknowledged_before_a_watch_of_now_is_not_sent() {
     let cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
     for at in 0..10 {
@@ -297,8 +298,8 @@ async fn a_position_is_kept_gone_or_yet_to_come() {
     let after = |revision| begin(node, WatchFrom::After(Revision::Cp(revision)), false);
     assert_eq!(after(49).await.err(), Some(WatchFailure::Compacted { oldest: Revision::Cp(50) }));
     let mut kept = after(50).await.unwrap();
-    let told = next_news(&mut kept).await;
-    assert!(matches!(&told, WatchEvent::Change(event) if event.revision == Revision::Cp(51)), "{told:?}");
+    let received = next_news(&mut kept).await;
+    assert!(matches!(&received, WatchEvent::Change(event) if event.revision == Revision::Cp(51)), "{received:?}");
     let mut gone = begin(node, WatchFrom::Resume(Revision::Cp(3)), false).await.unwrap();
     let message = next(&mut gone).await.unwrap();
     assert_eq!(message, WatchMessage { event: WatchEvent::Resync, position: Some(Revision::Cp(100)) });
@@ -315,8 +316,8 @@ async fn a_position_is_kept_gone_or_yet_to_come() {
         }
     });
     let mut late = after(101).await.unwrap();
-    let told = next_news(&mut late).await;
-    assert!(matches!(&told, WatchEvent::Change(event) if event.revision == Revision::Cp(102)), "{told:?}");
+    let received = next_news(&mut late).await;
+    assert!(matches!(&received, WatchEvent::Change(event) if event.revision == Revision::Cp(102)), "{received:?}");
     writing.await.unwrap();
 }
 
@@ -330,22 +331,22 @@ async fn a_cut_off_nodes_watch_does_not_look_healthy_and_goes_on_after_the_heal(
     for round in 1..=2u64 {
         cluster.cut(&[cut]);
         while next(&mut watch).await.unwrap().event != WatchEvent::Stalled {}
-        // The watcher is told once. From now on its progress messages have no quorum.
+        // The watcher is notified once. From now on its progress messages have no quorum.
         for _ in 0..3 {
             assert_eq!(next(&mut watch).await.unwrap().event, WatchEvent::Progress { quorum: Some(false) });
         }
         let through = cluster.leader_among(&(1..=3).filter(|id| *id != cut).collect::<Vec<_>>()).await;
         cluster.register(through, &format!("during{round}"), "a").await.unwrap();
         cluster.cut(&[]);
-        let (mut told, mut is_well) = (None, false);
-        while told.is_none() || !is_well {
+        let (mut received, mut is_well) = (None, false);
+        while received.is_none() || !is_well {
             match next(&mut watch).await.unwrap().event {
-                WatchEvent::Change(event) => assert_eq!(told.replace(number(&event.revision)), None),
+                WatchEvent::Change(event) => assert_eq!(received.replace(number(&event.revision)), None),
                 WatchEvent::Progress { quorum } => is_well = quorum == Some(true),
                 other => panic!("{other:?}"),
             }
         }
-        assert_eq!(told, Some(round + 1));
+        assert_eq!(received, Some(round + 1));
     }
 }
 
@@ -388,10 +389,10 @@ async fn a_node_that_is_sent_a_snapshot_tells_its_readers() {
     assert!(position >= due && position <= last);
     cluster.register(through, "after", "a").await.unwrap();
     for due in position + 1..=last + 1 {
-        let told = next_news(&mut watch).await;
+        let received = next_news(&mut watch).await;
         assert!(
-            matches!(&told, WatchEvent::Change(event) if number(&event.revision) == due),
-            "{told:?} where {due} was due"
+            matches!(&received, WatchEvent::Change(event) if number(&event.revision) == due),
+            "{received:?} where {due} was due"
         );
     }
     // Changes before a state that was received as a snapshot are not in the history.

@@ -154,7 +154,7 @@ async fn a_certificate_has_to_name_the_node_that_shows_it() {
     let _taken = impostor.accept(Purpose::Forward);
     let one = cluster.node(1, 100).await;
     assert!(refusal(&one, &impostor).await.contains("node-2.quorate"));
-    // The operator is told when the node starts.
+    // The operator is warned when the node starts.
     let files = cluster.authority.issue(cluster.dir.path(), "own", &certificate_name(9));
     let ca = cluster.authority.file(cluster.dir.path(), "ca");
     let error = PeerTls::read(files.cert.as_ref(), files.key.as_ref(), &ca, 1).err().unwrap().to_string();

@@ -108,11 +108,11 @@ fn what_is_no_whole_backup_or_no_empty_directory_is_refused_in_one_line_and_noth
     take(&nodes, 0, &file);
     let whole = std::fs::read(&file).unwrap();
     let data = dir.path().join("new");
-    let refused = |what: &str, bytes: &[u8], told: &str| {
+    let refused = |what: &str, bytes: &[u8], wanted: &str| {
         std::fs::write(&file, bytes).unwrap();
         let done = restore(&file, &data, &[]);
         assert_eq!(done.status.code(), Some(3), "{what}: {}", stderr(&done));
-        assert!(stderr(&done).contains(told) && stderr(&done).lines().count() == 1, "{what}: {}", stderr(&done));
+        assert!(stderr(&done).contains(wanted) && stderr(&done).lines().count() == 1, "{what}: {}", stderr(&done));
         assert!(!data.exists(), "{what}: something was left");
     };
     refused("cut short", &whole[..whole.len() - 1], "is damaged (its end is missing)");
@@ -177,7 +177,7 @@ fn a_backup_that_does_not_come_whole_is_noticed_and_nothing_of_it_is_left() {
     let half = &whole[..whole.len() / 2];
     let mut flipped = whole.clone();
     *flipped.last_mut().unwrap() ^= 1;
-    for (what, answer, told) in [
+    for (what, answer, wanted) in [
         ("broken off", [head(whole.len()), half.to_vec()].concat(), "no backup: connection lost"),
         ("cut by a proxy", [head(half.len()), half.to_vec()].concat(), "its end is missing"),
         ("cut without a length", [&unsized_head[..], half].concat(), "its end is missing"),
@@ -190,7 +190,7 @@ fn a_backup_that_does_not_come_whole_is_noticed_and_nothing_of_it_is_left() {
         for file in [&file, &older] {
             let done = quorate(&["backup", file.to_str().unwrap(), "--endpoints", &url]);
             assert_eq!(done.status.code(), Some(3), "{what}: {}", stderr(&done));
-            assert!(stderr(&done).contains(told) && stderr(&done).lines().count() == 1, "{what}: {}", stderr(&done));
+            assert!(stderr(&done).contains(wanted) && stderr(&done).lines().count() == 1, "{what}: {}", stderr(&done));
         }
         let left = super::nodes::listing(dir.path());
         assert_eq!(left, [(older.clone(), 21)], "{what}: something was left, or lost");

@@ -11,7 +11,7 @@ const WRITERS: usize = 4;
 
 type Acknowledged = Arc<Mutex<BTreeMap<String, String>>>;
 
-/// Registers one fresh name after the other at one node until told to stop, and notes what was acknowledged.
+/// Registers one fresh name after the other at one node until it is stopped, and notes what was acknowledged.
 fn write(port: u16, writer: usize, round: usize, stop: &AtomicBool, acknowledged: &Acknowledged) {
     let mut number = 0;
     while !stop.load(Ordering::Relaxed) {

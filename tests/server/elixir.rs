@@ -48,6 +48,6 @@ fn the_elixir_client_passes_its_tests() {
         .stdin(Stdio::null())
         .output()
         .unwrap();
-    let [told, errors] = [output.stdout, output.stderr].map(|text| String::from_utf8_lossy(&text).into_owned());
-    assert!(output.status.success(), "{told}\n{errors}");
+    let [printed, errors] = [output.stdout, output.stderr].map(|text| String::from_utf8_lossy(&text).into_owned());
+    assert!(output.status.success(), "{printed}\n{errors}");
 }

@@ -1,4 +1,4 @@
-//! Joining and backing up a cluster whose door is locked: TLS and credentials, on real processes.
+//! Joining and backing up a cluster with TLS and credentials, on real processes.
 
 use std::fs;
 use std::path::Path;
@@ -23,14 +23,14 @@ impl Drop for Locked {
     }
 }
 
-/// A place with certificates and credentials, and what both sides say of them.
-struct Door {
+/// A directory with certificates and credentials, and the flags for servers and clients.
+struct SecuredCluster {
     dir: tempfile::TempDir,
     ca: String,
     serve: Vec<String>,
 }
 
-impl Door {
+impl SecuredCluster {
     fn new() -> Self {
         let dir = temporary();
         let authority = Authority::new();
@@ -98,63 +98,63 @@ fn until(what: &str, mut is_so: impl FnMut() -> bool) {
 
 #[test]
 fn joining_and_backing_up_show_a_credential_and_believe_by_roots_as_every_other_command() {
-    let door = Door::new();
-    let one = door.node(1, &[]);
+    let secured = SecuredCluster::new();
+    let one = secured.node(1, &[]);
     let at = url(&one);
     until("the node does not serve", || {
-        door.by("boss", &at, &["register", "x", "--owner", "a"]).status.code() == Some(0)
+        secured.by("boss", &at, &["register", "x", "--owner", "a"]).status.code() == Some(0)
     });
 
     // By the first of two servers that is there.
     let urls = format!("https://localhost:{},{at}", free_port());
-    let (boss, clerk) = (door.file("boss"), door.file("clerk"));
-    let join = ["--join", &urls, "--join-tls-roots", &door.ca, "--join-credential-file"];
-    let two = door.node(2, &[&join[..], &[&boss]].concat());
+    let (boss, clerk) = (secured.file("boss"), secured.file("clerk"));
+    let join = ["--join", &urls, "--join-tls-roots", &secured.ca, "--join-credential-file"];
+    let two = secured.node(2, &[&join[..], &[&boss]].concat());
     let there = url(&two);
     until("the node has not joined", || {
-        let status = door.by("boss", &at, &["cluster", "--json"]);
+        let status = secured.by("boss", &at, &["cluster", "--json"]);
         let status = serde_json::from_slice::<serde_json::Value>(&status.stdout).unwrap_or_default();
         status["nodes"][1]["role"] == "voter"
     });
     until("the newcomer does not know the name", || {
-        door.by("boss", &there, &["whereis", "x"]).status.code() == Some(0)
+        secured.by("boss", &there, &["whereis", "x"]).status.code() == Some(0)
     });
 
-    // Whom the roots do not vouch for is not believed, and who may not change the cluster does not enter it.
-    let three = |more: &[&str], told: &str| {
-        let mut three = door.node(3, more);
+    // A node cannot join through a server that the roots do not verify, or without an admin credential.
+    let three = |more: &[&str], message: &str| {
+        let mut three = secured.node(3, more);
         until("it goes on", || three.child.try_wait().unwrap().is_some());
         let code = three.child.try_wait().unwrap().unwrap().code();
-        assert!(door.log(3).contains(told), "{}", door.log(3));
-        let _ = fs::remove_dir_all(door.file("data-3"));
+        assert!(secured.log(3).contains(message), "{}", secured.log(3));
+        let _ = fs::remove_dir_all(secured.file("data-3"));
         code
     };
-    let stranger = Authority::new().file(door.dir.path(), "stranger").display().to_string();
+    let stranger = Authority::new().file(secured.dir.path(), "stranger").display().to_string();
     let doubted = ["--join", &at, "--join-tls-roots", &stranger, "--join-credential-file", &boss];
     assert_eq!(three(&doubted, "cannot join"), Some(3));
     assert_eq!(three(&[&join[..], &[&clerk]].concat(), "may not"), Some(3));
-    assert_eq!(three(&["--join", &at, "--join-tls-roots", &door.ca], "unauthorized"), Some(3));
+    assert_eq!(three(&["--join", &at, "--join-tls-roots", &secured.ca], "unauthorized"), Some(3));
     assert_eq!(three(&["--join", &at], "needs a CA certificate"), Some(64));
-    assert_eq!(three(&["--join-tls-roots", &door.ca], "--join"), Some(64));
+    assert_eq!(three(&["--join-tls-roots", &secured.ca], "--join"), Some(64));
     assert_eq!(three(&["--join", &at, "--join-credential-file", "/nowhere"], "/nowhere"), Some(64));
 
-    // Who takes the one protocol for the other is told so.
-    let (clear, locked) = (at.replace("https", "http"), door.by("boss", &at, &["whereis", "x"]));
+    // Who takes the one protocol for the other gets an error that says so.
+    let (clear, locked) = (at.replace("https", "http"), secured.by("boss", &at, &["whereis", "x"]));
     assert_eq!(locked.status.code(), Some(0), "{}", stderr(&locked));
-    let told = stderr(&door.by("boss", &clear, &["whereis", "x", "--timeout-ms", "500"]));
-    assert!(told.contains("if the server speaks TLS, use https://"), "{told}");
+    let message = stderr(&secured.by("boss", &clear, &["whereis", "x", "--timeout-ms", "500"]));
+    assert!(message.contains("if the server speaks TLS, use https://"), "{message}");
 
-    let file = door.file("backup");
-    let done = door.by("boss", &urls, &["backup", &file]);
+    let file = secured.file("backup");
+    let done = secured.by("boss", &urls, &["backup", &file]);
     assert_eq!(done.status.code(), Some(0), "{}", stderr(&done));
     assert!(String::from_utf8_lossy(&done.stdout).contains("at revision "), "{done:?}");
-    let done = quorate(&["restore", &file, "--data", &door.file("restored")]);
+    let done = quorate(&["restore", &file, "--data", &secured.file("restored")]);
     assert_eq!(done.status.code(), Some(0), "{}", stderr(&done));
     fs::remove_file(&file).unwrap();
-    for (who, told) in [("clerk", "forbidden"), ("nobody", "unauthorized")] {
-        fs::write(door.file("nobody"), "quorate_00").unwrap();
-        let done = door.by(who, &at, &["backup", &file]);
+    for (who, message) in [("clerk", "forbidden"), ("nobody", "unauthorized")] {
+        fs::write(secured.file("nobody"), "quorate_00").unwrap();
+        let done = secured.by(who, &at, &["backup", &file]);
         assert_eq!(done.status.code(), Some(3), "{}", stderr(&done));
-        assert!(stderr(&done).contains(told) && !Path::new(&file).exists(), "{}", stderr(&done));
+        assert!(stderr(&done).contains(message) && !Path::new(&file).exists(), "{}", stderr(&done));
     }
 }

@@ -59,10 +59,10 @@ fn client(url: &str, mode: Mode) -> Client {
 #[tokio::test(flavor = "multi_thread")]
 async fn who_comes_and_goes_is_seen_at_another_node() {
     let nodes = Nodes::start(2, &[]);
-    let (told, mut heard) = unbounded_channel();
+    let (sender, mut heard) = unbounded_channel();
     let [one, two] = <[String; 2]>::try_from(urls(&nodes)).unwrap().map(|url| client(&url, Mode::Ap));
     let alice = tokio::spawn(presence::be_there(one, "alice".to_owned(), move |here| {
-        told.send(here.iter().map(Entry::holder_text).collect::<Vec<_>>().join(" ")).unwrap();
+        sender.send(here.iter().map(Entry::holder_text).collect::<Vec<_>>().join(" ")).unwrap();
     }));
     let mut until = async |wanted: &str| {
         while heard.recv().await.expect("alice is gone") != wanted {}

@@ -213,7 +213,7 @@ fn all_nodes_come_back_at_new_addresses_and_one_moves_alone() {
     (0..3).for_each(|at| nodes.restart(at));
     (0..3).for_each(|at| nodes.wait_ready(at));
     assert_eq!(owner(&nodes, 1, "kept", "linearizable"), 200);
-    // The others are not told by their flags.
+    // The others do not learn it from their flags.
     nodes.kill(2);
     nodes.ports[2].1 = free_port();
     nodes.restart(2);

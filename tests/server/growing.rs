@@ -168,7 +168,7 @@ fn a_newcomer_serves_nothing_of_ap_before_it_is_in_and_all_of_it_from_its_first_
 }
 
 #[test]
-fn what_cannot_join_is_told_why_in_one_line() {
+fn a_node_that_cannot_join_says_why_in_one_line() {
     let nodes = Nodes::start(1, &[]);
     let dir = super::nodes::temporary();
     let data = dir.path().to_str().unwrap();
@@ -185,10 +185,10 @@ fn what_cannot_join_is_told_why_in_one_line() {
         (&["--id", "2", "--join", &url, "--cluster", "2=127.0.0.1:1"], 64, "cannot be used with"),
         (&["--id", "2", "--learner"], 64, "--join"),
     ];
-    for (args, code, told) in cases {
+    for (args, code, wanted) in cases {
         let done = serve(args);
         assert_eq!(done.status.code(), Some(*code), "{args:?}: {}", stderr(&done));
-        assert!(stderr(&done).contains(told), "{args:?}: {}", stderr(&done));
+        assert!(stderr(&done).contains(wanted), "{args:?}: {}", stderr(&done));
         let _ = std::fs::remove_dir_all(dir.path().join("raft"));
         let _ = std::fs::remove_file(dir.path().join("identity.json"));
     }

@@ -1,4 +1,4 @@
-//! What a node of `ap` hides since who answers for it is out of reach, and revisions that nobody can have told, as callers see them.
+//! What a node of `ap` hides since who answers for it is out of reach, and revisions that nobody can have issued, as callers see them.
 
 use std::time::{Duration, Instant};
 
@@ -31,7 +31,7 @@ fn what_is_hidden_is_found_by_those_who_ask_for_it_and_marked() {
 }
 
 #[test]
-fn a_revision_that_ap_cannot_have_told_is_malformed_and_not_waited_for() {
+fn a_revision_that_ap_cannot_have_issued_is_malformed_and_not_waited_for() {
     let nodes = Nodes::start(1, &[]);
     let port = nodes.http_port(0);
     let registered = http(port, "PUT", "/v1/ap/names/x", r#"{"owner":"o"}"#).unwrap();

@@ -1,4 +1,4 @@
-//! Leases of real processes: put to sleep, told to stop, and watched as they end.
+//! Leases of real processes: paused, stopped, and watched as they end.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::thread::sleep;
@@ -90,7 +90,7 @@ fn c4_a_leader_that_slept_while_it_was_deposed_ends_no_lease_when_it_wakes() {
 }
 
 #[test]
-fn a13_a_node_told_to_stop_hands_its_leases_over_and_nothing_is_hidden_for_a_moment() {
+fn a13_a_stopping_node_hands_its_leases_over_and_nothing_is_hidden_for_a_moment() {
     const TTL: Duration = Duration::from_secs(4);
     let mut nodes = Nodes::start(3, &[]);
     let (left, kept) = (lease(&nodes, 0, "ap", TTL, &["left"]), lease(&nodes, 0, "ap", TTL, &["x"]));
@@ -120,7 +120,7 @@ fn a13_a_node_told_to_stop_hands_its_leases_over_and_nothing_is_hidden_for_a_mom
         if ended.is_none() && http(nodes.http_port(0), "GET", "/livez", "").is_err() {
             ended = Some(Instant::now());
         }
-        // Only once it is gone: until then it passes for its keeper.
+        // Only once it is gone: until then the stopping node has the timer.
         if ended.is_some() && sent.elapsed() > TTL / 4 {
             let (at, sending) = (1 + round % 2, Instant::now());
             let answer = surely(&nodes, at, "POST", &path, "");

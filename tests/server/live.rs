@@ -41,7 +41,7 @@ async fn says(browser: &Browser, id: &str, what: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_name_gets_two_owners_behind_a_cut_and_the_loser_is_told() {
+async fn a_name_gets_two_owners_behind_a_cut_and_the_loser_is_notified() {
     let dir = temporary();
     let dev = dev(&dir);
     let Some(browser) = open(&dev).await else { return };

@@ -238,9 +238,9 @@ impl Nodes {
     /// Changes the members through any node: one that does not lead names the leader, which is asked next. Err: no answer.
     pub fn change(&self, through: usize, method: &str, path: &str, body: &str) -> std::io::Result<Answer> {
         let answer = http(self.http_port(through), method, path, body)?;
-        let told = answer.json();
-        match told["leader"].as_u64() {
-            Some(leader) if told["code"] == "not_leader" => self.change(leader as usize - 1, method, path, body),
+        let problem = answer.json();
+        match problem["leader"].as_u64() {
+            Some(leader) if problem["code"] == "not_leader" => self.change(leader as usize - 1, method, path, body),
             _ => Ok(answer),
         }
     }

@@ -59,7 +59,7 @@ async fn a_stream_goes_on_at_another_node_after_kill_9_of_the_one_that_served_it
     let mut nodes = Nodes::start(3, &[]);
     let mut reader = Reader::default();
     let mut stream = open(&nodes, 0, "/v1/cp/watch", &[]).await;
-    // Where it begins is told before anything changes, once there is a leader.
+    // Where it begins is sent before anything changes, once there is a leader.
     let mut first = stream.next().await.unwrap();
     while first.event == "stalled" {
         first = stream.next().await.unwrap();
@@ -92,7 +92,7 @@ async fn a_stream_goes_on_at_another_node_after_kill_9_of_the_one_that_served_it
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_short_history_is_told_apart_from_a_long_one() {
+async fn a_short_history_is_distinguished_from_a_long_one() {
     let nodes = Nodes::start(1, &["--watch-history", "10"]);
     for at in 0..30 {
         register(&nodes, 0, &format!("n{at:02}"));

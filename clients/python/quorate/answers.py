@@ -49,5 +49,5 @@ def failure(request: Request, broken: Broken, endpoint: str) -> Error:
 def weight(error: Error) -> tuple[bool, int]:
     """Ranks errors by how informative they are. An unknown outcome comes first."""
     codes = [*TITLES]
-    told = codes.index(error.code) if error.code in codes else len(codes)
-    return error.outcome == "unknown", told
+    rank = codes.index(error.code) if error.code in codes else len(codes)
+    return error.outcome == "unknown", rank

@@ -7,15 +7,15 @@ const SHOWN_MIN = 12_000;
 const AFTERWARDS = 4_000;
 
 /** What the timelines show. It begins with a cut; until then nothing moves. */
-const story = { began: null, ended: null, sides: [], cuts: [], lanes: new Map(), doubles: { cp: [], ap: [] } };
+const episode = { began: null, ended: null, sides: [], cuts: [], lanes: new Map(), doubles: { cp: [], ap: [] } };
 /** The entry that each node shows now, by mode and node. */
 const entries = new Map();
 const timelines = {};
 let streams = null;
 
-const sinceCut = () => (story.began === null ? 0 : Math.min(performance.now(), story.ended ?? Infinity) - story.began);
+const sinceCut = () => (episode.began === null ? 0 : Math.min(performance.now(), episode.ended ?? Infinity) - episode.began);
 /** Returns whether the conflict was resolved, and the viewer has had time to see it. */
-const isOver = () => performance.now() > (story.ended ?? Infinity);
+const isOver = () => performance.now() > (episode.ended ?? Infinity);
 const isOpen = (list) => list.at(-1)?.to === null;
 
 /** Opens a stream to each node in each mode, and opens it again when it ends. */
@@ -61,34 +61,34 @@ function shown(mode, server) {
 function record() {
   const now = sides();
   const isDivided = now.length > 1;
-  if (isDivided && !isOpen(story.cuts)) {
+  if (isDivided && !isOpen(episode.cuts)) {
     const anew = { cuts: [], lanes: new Map(), doubles: { cp: [], ap: [] } };
-    Object.assign(story, { began: performance.now(), ended: null, ...anew });
+    Object.assign(episode, { began: performance.now(), ended: null, ...anew });
     players = [];
   }
-  if (isDivided) story.sides = now;
+  if (isDivided) episode.sides = now;
   const at = sinceCut();
   const turn = (list, is) => {
     if (is && !isOpen(list)) list.push({ from: at, to: null });
     if (!is && isOpen(list)) list.at(-1).to = at;
   };
-  turn(story.cuts, isDivided);
+  turn(episode.cuts, isDivided);
   for (const mode of MODES) {
     const lanes = [...servers.values()].map((server) => [server.id, shown(mode, server)]);
     for (const [id, bar] of lanes) add(`${mode} ${id}`, bar, at);
     const now = [...new Set(lanes.map(([, { owner }]) => owner).filter(Boolean))];
-    turn(story.doubles[mode], now.length > 1);
-    const last = story.doubles[mode].at(-1);
-    if (last?.to) last.keeper ??= now[0];
+    turn(episode.doubles[mode], now.length > 1);
+    const last = episode.doubles[mode].at(-1);
+    if (last?.to) last.winner ??= now[0];
   }
-  const isSettled = story.began !== null && !isDivided && !Object.values(story.doubles).some(isOpen);
-  if (isSettled) story.ended ??= performance.now() + AFTERWARDS;
+  const isResolved = episode.began !== null && !isDivided && !Object.values(episode.doubles).some(isOpen);
+  if (isResolved) episode.ended ??= performance.now() + AFTERWARDS;
   drawOwners();
 }
 
 function add(lane, bar, at) {
-  if (!story.lanes.has(lane)) story.lanes.set(lane, []);
-  const bars = story.lanes.get(lane);
+  if (!episode.lanes.has(lane)) episode.lanes.set(lane, []);
+  const bars = episode.lanes.get(lane);
   const last = bars.at(-1);
   if (last && last.owner === bar.owner && last.text === bar.text) return;
   if (last) last.to = at;
@@ -96,19 +96,19 @@ function add(lane, bar, at) {
 }
 
 function sideOf(id) {
-  const [small, large] = story.sides;
+  const [small, large] = episode.sides;
   if (!small) return "";
-  if (story.sides.length > 2) return `side ${story.sides.findIndex((side) => side.includes(id)) + 1}`;
+  if (episode.sides.length > 2) return `side ${episode.sides.findIndex((side) => side.includes(id)) + 1}`;
   if (small.length === large.length) return small.includes(id) ? "one side" : "other side";
   return small.includes(id) ? "small side" : "large side";
 }
 
 /** The notes above the rows: when the name had two owners, and who keeps it. */
 function notesOf(mode, until, end) {
-  const doubles = story.doubles[mode].map(until);
+  const doubles = episode.doubles[mode].map(until);
   const notes = doubles.map((double) => ({ ...double, kind: "double", text: `2 owners, ${seconds(double.to - double.from)}` }));
-  const keeper = doubles.at(-1)?.keeper;
-  if (keeper) notes.push({ from: doubles.at(-1).to, to: end, kind: "settled", text: `${keeper} keeps it` });
+  const winner = doubles.at(-1)?.winner;
+  if (winner) notes.push({ from: doubles.at(-1).to, to: end, kind: "resolved", text: `${winner} keeps it` });
   // An empty one keeps the place, so that nothing jumps.
   return notes.length ? notes : [{ from: 0, to: end, text: "" }];
 }
@@ -117,13 +117,13 @@ function pictureOf(mode) {
   const now = sinceCut();
   const to = Math.max(SHOWN_MIN, now);
   const until = (piece) => ({ ...piece, to: piece.to ?? now });
-  const order = story.sides.length ? story.sides.flat() : ids();
+  const order = episode.sides.length ? episode.sides.flat() : ids();
   const rows = order.filter((id) => servers.has(id)).map((id) => {
-    const bars = (story.lanes.get(`${mode} ${id}`) ?? []).map(until);
+    const bars = (episode.lanes.get(`${mode} ${id}`) ?? []).map(until);
     return { name: `server ${id}`, side: sideOf(id), bars: bars.filter((bar) => (bar.owner || bar.text) && bar.to > bar.from) };
   });
   const notes = notesOf(mode, until, to);
-  const cuts = story.cuts.map((cut) => ({ ...until(cut), text: "no connection" }));
+  const cuts = episode.cuts.map((cut) => ({ ...until(cut), text: "no connection" }));
   const label = `Who owns ${NAME} in ${mode}, server by server. ${notes.map(({ text }) => text).join(", ")}`;
   return { from: -to / 40, to, label, owners: ["left", "right"], rows, cuts, notes };
 }

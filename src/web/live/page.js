@@ -63,7 +63,7 @@ function press(id, action) {
 
 /** Draws what moves. Nothing does before a cut, nor for long after it. */
 function animate() {
-  if (!document.hidden && story.began !== null && !isOver()) drawOwners();
+  if (!document.hidden && episode.began !== null && !isOver()) drawOwners();
 }
 
 function enter(event) {

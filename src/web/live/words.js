@@ -26,9 +26,9 @@ function fortune(player, mode) {
 }
 
 function lossOf({ lost }) {
-  const told = "It was notified by the event `ended` with the reason `conflict`";
-  if (!lost) return ` has lost it. ${told}.`;
-  return ` has lost it to ${lost.winner.owner}. ${told}, \`lost\` in its next keep-alive, and a conflict record.`;
+  const notice = "It was notified by the event `ended` with the reason `conflict`";
+  if (!lost) return ` has lost it. ${notice}.`;
+  return ` has lost it to ${lost.winner.owner}. ${notice}, \`lost\` in its next keep-alive, and a conflict record.`;
 }
 
 function drawFortunes() {
@@ -53,7 +53,7 @@ function situation() {
   }
   if (servers.size < 2) return ["One server alone has no links to cut.", "Start more: `quorate dev --nodes 5`"];
   if (sides().length > 1) return divided();
-  if (isOpen(story.doubles.ap)) {
+  if (isOpen(episode.doubles.ap)) {
     return ["The servers reach each other again, and compare what they have granted.", ""];
   }
   if (off.length) {
@@ -65,14 +65,14 @@ function situation() {
     const still = `${many(links, "link")} cut, and still one cluster: the other servers pass everything on.`;
     return [still, "Cut more links, or drag a line across the circle.", "cut"];
   }
-  const keeper = story.doubles.ap.at(-1)?.keeper;
-  if (keeper) return settled(keeper, leader);
+  const winner = episode.doubles.ap.at(-1)?.winner;
+  if (winner) return resolved(winner, leader);
   const how = "Cut the cluster in two: press the button, or drag a line across the circle.";
   return [`${servers.size} servers, and all of them reach each other. ${leads}`, how, "cut"];
 }
 
 function divided() {
-  const hasTwo = isOpen(story.doubles.ap);
+  const hasTwo = isOpen(episode.doubles.ap);
   if (players.some((player) => !player.cp || !player.ap)) return [`Both sides ask for the name \`${NAME}\`.`, ""];
   if (!players.length && !hasTwo) {
     const apart = `${capital(listed(sides()[0]))} can no longer reach the others.`;
@@ -85,10 +85,10 @@ function divided() {
   return [cp + ap, hasTwo ? "Heal the cut, and see who loses." : "Heal the cut.", "heal"];
 }
 
-function settled(keeper, leader) {
+function resolved(winner, leader) {
   const loser = players.find((player) => player.isLoser);
-  const told = loser ? `, and ${loser.owner} was notified that it has lost` : "";
-  const kept = `In ap ${keeper} keeps \`${NAME}\`${told}. In cp there was no conflict to resolve.`;
+  const notice = loser ? `, and ${loser.owner} was notified that it has lost` : "";
+  const kept = `In ap ${winner} keeps \`${NAME}\`${notice}. In cp there was no conflict to resolve.`;
   return [kept, `Once more? Drag a line that leaves server ${leader}, which leads, on the small side.`, "cut"];
 }
 

@@ -87,11 +87,11 @@ func events(path string) []porcupine.Event {
 		if words[1] == ":info" {
 			continue
 		}
-		told := answer{known: true, fits: words[1] == ":ok"}
+		reply := answer{known: true, fits: words[1] == ":ok"}
 		if words[2] == ":read" {
-			told.read = number(words[3])
+			reply.read = number(words[3])
 		}
-		events = append(events, porcupine.Event{ClientId: process, Kind: porcupine.ReturnEvent, Value: told, Id: open[process]})
+		events = append(events, porcupine.Event{ClientId: process, Kind: porcupine.ReturnEvent, Value: reply, Id: open[process]})
 		delete(open, process)
 	}
 	for process, id := range open {

@@ -52,7 +52,7 @@ async fn a_batch_is_carried_out_in_order_and_counts_the_nodes_that_have_all_of_i
     assert!(matches!(last, Outcome::Granted { .. }), "{last:?}");
     assert!(matches!(held, Outcome::Held { .. }), "{held:?}");
     assert_eq!(reply.provenance.acks, Some((3, 3)));
-    // Whoever is told three has it on three.
+    // A reply with three acks means that three nodes have it.
     assert!(cluster.all_say("y", Some("z")).await && cluster.all_say("x", None).await);
 
     let refused = batch(&cluster, 1, vec![unregister("nobody", None)], 3).await;
@@ -110,9 +110,9 @@ async fn a11_a_revision_that_cannot_come_is_refused_with_the_one_reached() {
     let cluster = Cluster::start(2, GossipFlaws::default()).await;
     cluster.cut(&[&[1], &[2]]);
     let ahead = cluster.execute(1, register("x", "o"), 1).await.revision;
-    let call = |revision: Revision, patience| QueryOptions {
+    let call = |revision: Revision, timeout| QueryOptions {
         min_revision: Some(revision),
-        ..QueryOptions::new(Instant::now() + patience, Consistency::Local)
+        ..QueryOptions::new(Instant::now() + timeout, Consistency::Local)
     };
     let registry = &cluster.nodes[&2].gossip.registry;
     let behind = registry.query(whereis("x"), &call(ahead.clone(), Duration::from_millis(100))).await;
@@ -145,12 +145,12 @@ async fn a8_a_watch_and_a_read_of_several_nodes_agree_on_how_far_they_are() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_revision_that_was_never_told_is_known_from_one_that_has_not_come_here() {
+async fn a_revision_that_was_never_issued_is_distinguished_from_one_that_has_not_come_here() {
     let cluster = Cluster::start(2, GossipFlaws::default()).await;
     let entry = granted(cluster.register(1, "x", "o").await);
-    let told = cluster.execute(1, register("y", "o"), 1).await.revision;
+    let issued = cluster.execute(1, register("y", "o"), 1).await.revision;
     let registry = &cluster.nodes[&2].gossip.registry;
-    for revision in [entry.revision, told, Revision::Ap("1.2.3.4".into())] {
+    for revision in [entry.revision, issued, Revision::Ap("1.2.3.4".into())] {
         assert!(registry.may_have_issued(&revision), "{revision}");
     }
     // The last one is of the other mode.

@@ -49,7 +49,7 @@ fn a2_a_node_that_dies_takes_no_lease_with_it_that_is_kept_alive_elsewhere() {
     world.run(1_000);
     world.kill(1);
     let kept = world.keep(2, &lease).unwrap();
-    assert!(kept.moved, "its keeper does not answer");
+    assert!(kept.moved, "the node with its timer does not answer");
     for through in [3, 2, 3, 2, 3] {
         assert_eq!(differs_within(&mut world, 2_000, &[2, 3], "x", Some("o")), None);
         world.keep(through, &lease).unwrap();
@@ -116,7 +116,7 @@ fn a2_of_two_that_keep_a_lease_each_lets_its_own_time_run_out() {
     world.holds();
 }
 
-/// One side of a cut keeps a lease alive that has run out on the side of its keeper.
+/// One side of a cut keeps a lease alive that has run out on the side that has its timer.
 fn adopted_across(flaw: Option<LeaseFlaw>) -> Option<String> {
     let mut world = calm(3, flaw);
     let lease = bound_lease(&mut world, 3_000, 1);
@@ -153,7 +153,7 @@ fn a3_nothing_is_removed_while_an_away_member_may_keep_the_lease_alive() {
     assert!(adopted_across(Some(LeaseFlaw::ExpiryEndsAll)).is_none(), "the other side's timer was not known here");
 }
 
-/// The side of the keeper keeps a lease alive; the timer of a stray adopter runs out where both timers are known.
+/// One side keeps a lease alive. A second timer from the other side runs out where both timers are known.
 fn expiry_of_one_of_two(flaw: Option<LeaseFlaw>) -> bool {
     let mut world = calm(3, flaw);
     let lease = bound_lease(&mut world, 4_000, 1);
@@ -179,7 +179,7 @@ fn a2_a_timer_that_runs_out_drops_its_own_vouch_alone() {
     assert!(!expiry_of_one_of_two(Some(LeaseFlaw::ExpiryEndsAll)), "a planted flaw is seen");
 }
 
-/// A node has given the keeper up, and yet it is heard of, by whichever way.
+/// The node with the timer is declared dead, but its heartbeats still arrive.
 fn one_way(flaw: Option<LeaseFlaw>) -> Option<u64> {
     let mut world = calm(3, flaw);
     let lease = bound_lease(&mut world, 2_000, 1);
@@ -230,7 +230,7 @@ fn a1_a_keeper_out_of_reach_is_hidden_when_its_time_is_over_and_back_after_the_h
         }
         assert!(world.owner(1, "x").is_some(), "its own side keeps it alive");
     }
-    // Free to be registered on this side, and told so.
+    // Free to be registered on this side, and the reply says so.
     let Outcome::Granted { hides, .. } = world.register(3, "x", "next") else { panic!("it is free here") };
     assert_eq!(hides.unwrap().owner.as_str(), "o");
     world.heal();
@@ -306,7 +306,7 @@ fn a5_a_lease_that_was_revoked_on_its_side_wins_nothing_at_the_heal() {
 }
 
 #[test]
-fn a6_a_loser_is_told_by_its_keep_alives_until_it_has_seen_it() {
+fn a6_a_loser_is_notified_by_its_keep_alives_until_it_has_seen_it() {
     let mut world = calm(3, None);
     let (first, second) = (world.lease(1, 20_000), world.lease(2, 20_000));
     world.run(50);
@@ -322,7 +322,7 @@ fn a6_a_loser_is_told_by_its_keep_alives_until_it_has_seen_it() {
     assert!(world.keep(1, &first).unwrap().lost.is_empty());
     for node in [2, 3, 1] {
         let lost = world.keep(node, &second).unwrap().lost;
-        assert_eq!(lost.len(), 1, "told again");
+        assert_eq!(lost.len(), 1, "reported again");
         assert_eq!(lost[0].winner.owner.as_str(), "first");
     }
     let id = world.keep(3, &second).unwrap().lost[0].id.clone();
@@ -358,7 +358,7 @@ fn a13_a_graceful_stop_hands_its_leases_to_a_peer_first() {
     assert_eq!(world.owners("x"), [None, None]);
 }
 
-/// A keeper is away for longer than its lease, and returns as a new process.
+/// The node with the timer is away for longer than its lease, and returns as a new process.
 fn restarted_late(flaw: Option<LeaseFlaw>) -> Option<u64> {
     let mut world = calm(3, flaw);
     let lease = bound_lease(&mut world, 2_000, 2);

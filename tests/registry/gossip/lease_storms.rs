@@ -130,13 +130,13 @@ fn verdict(seed: u64, kills: bool, kept_operations: usize) {
         });
         let lives = lives.collect::<BTreeMap<_, _>>();
         for (node, (lives, bound)) in &lives {
-            let told = format!("seed {seed}: node {node}: {}, kept {due} ms ago of {}", client.lease, client.ttl_ms);
+            let context = format!("seed {seed}: node {node}: {}, kept {due} ms ago of {}", client.lease, client.ttl_ms);
             if due < client.ttl_ms {
                 let applied = world.nodes.values().map(|core| core.version().iter().map(|(_, last)| last).collect());
                 let applied = applied.collect::<Vec<Vec<_>>>();
-                assert_eq!(*lives, Some(true), "{told}; applied {applied:?}");
+                assert_eq!(*lives, Some(true), "{context}; applied {applied:?}");
             } else if due > client.ttl_ms + 10_000 {
-                assert_eq!((*lives, *bound), (None, 0), "{told}");
+                assert_eq!((*lives, *bound), (None, 0), "{context}");
             }
         }
     }

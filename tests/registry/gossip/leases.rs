@@ -62,7 +62,7 @@ fn what_is_bound_to_a_lease_stays_for_its_ttl_and_is_gone_within_a_second_more()
     }
 }
 
-/// How long a lease lives, by the word of its keeper; else by what this node knows itself.
+/// How long a lease lives, by the answer of the node with its timer; else by what this node knows itself.
 fn left(world: &mut World, node: u64, lease: &LeaseId) -> (Option<u64>, u64) {
     world.left.clear();
     world.with(node, |core, now, effects| core.lease_handler(now).ask_time_left(7, lease, effects));
@@ -83,7 +83,7 @@ fn away_from_its_keeper_a_leases_time_is_the_keepers_word_or_the_most_that_it_ca
     world.cut(&[&[1], &[2, 3]]);
     world.run(5_000);
     let (asked, own) = left(&mut world, 2, &lease);
-    assert_eq!(asked, None, "its keeper is out of reach");
+    assert_eq!(asked, None, "the node with its timer is out of reach");
     assert!((25_000..27_000).contains(&own), "it counts here so long: {own}");
     // Adopted, it is kept at a second node too.
     world.keep(3, &lease).unwrap();
@@ -279,7 +279,7 @@ fn a_large_lease_ends_at_once_for_lookups_and_in_slices_for_watchers() {
         granted(world.register(1, "n3499", "next"));
         world.run(3_000);
         for (node, core) in &world.nodes {
-            let changes = world.told[node].iter().flat_map(|event| &event.changes);
+            let changes = world.events[node].iter().flat_map(|event| &event.changes);
             let reasons = changes.filter_map(|change| match change {
                 Change::Ended { reason, .. } => Some(reason.clone()),
                 _ => None,

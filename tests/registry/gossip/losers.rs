@@ -1,4 +1,4 @@
-//! What losers of conflicts are told (protocol A6), and who is none (A7).
+//! What losers of conflicts receive (protocol A6), and who is none (A7).
 
 use quorate::gossip::crdt::losses::{LossRecord, LossRecords, RECORDS_MAX};
 use quorate::gossip::crdt::operation::Defeat;
@@ -16,7 +16,7 @@ fn calm(size: u64) -> World {
     World::new(1, size, Weather { down_after_ms: 4_000, ..Weather::default() })
 }
 
-/// Two nodes on whose sides `x` was registered: first on the left, then on the right, with this lease. Healed, and settled.
+/// Two nodes on whose sides `x` was registered: first on the left, then on the right, with this lease. Healed, and resolved.
 fn conflict() -> (World, LeaseId) {
     let mut world = calm(2);
     let lease = world.lease(2, 60_000);
@@ -37,18 +37,18 @@ fn lost(world: &mut World, node: u64, lease: &LeaseId, seen: &[RecordId]) -> Vec
 }
 
 #[test]
-fn a6_a_loser_is_told_with_each_keep_alive_until_it_says_that_it_has_seen_it() {
+fn a6_a_loser_is_notified_with_each_keep_alive_until_it_says_that_it_has_seen_it() {
     let (mut world, lease) = conflict();
     world.holds();
-    let told = lost(&mut world, 2, &lease, &[]);
-    assert_eq!(told.len(), 1);
-    assert_eq!((told[0].name.as_str(), told[0].loser.owner.as_str()), ("x", "right"));
-    // The answer may have been lost: it is told again, through whichever node it asks.
-    assert_eq!(lost(&mut world, 2, &lease, &[]), told);
-    assert_eq!(lost(&mut world, 1, &lease, &[]), told);
+    let records = lost(&mut world, 2, &lease, &[]);
+    assert_eq!(records.len(), 1);
+    assert_eq!((records[0].name.as_str(), records[0].loser.owner.as_str()), ("x", "right"));
+    // The answer may have been lost: it is reported again, through whichever node it asks.
+    assert_eq!(lost(&mut world, 2, &lease, &[]), records);
+    assert_eq!(lost(&mut world, 1, &lease, &[]), records);
     // Another's id acknowledges nothing of this.
-    assert_eq!(lost(&mut world, 2, &lease, &["1.1.1".parse().unwrap()]), told);
-    assert!(lost(&mut world, 1, &lease, &[told[0].id.clone()]).is_empty());
+    assert_eq!(lost(&mut world, 2, &lease, &["1.1.1".parse().unwrap()]), records);
+    assert!(lost(&mut world, 1, &lease, &[records[0].id.clone()]).is_empty());
     world.run(100);
     for node in [1, 2] {
         assert!(lost(&mut world, node, &lease, &[]).is_empty(), "node {node} knows of the acknowledgement");
@@ -61,8 +61,8 @@ fn a6_a_loser_is_told_with_each_keep_alive_until_it_says_that_it_has_seen_it() {
 #[test]
 fn a6_only_who_keeps_the_losing_lease_alive_acknowledges_its_loss() {
     let (mut world, lease) = conflict();
-    let told = lost(&mut world, 2, &lease, &[]);
-    let seen = vec![told[0].id.clone()];
+    let records = lost(&mut world, 2, &lease, &[]);
+    let seen = vec![records[0].id.clone()];
     let other = world.lease(1, 60_000);
     world.run(100);
     let keep = |leases: Vec<LeaseId>, by: Option<&str>| KeepAlive {
@@ -79,7 +79,7 @@ fn a6_only_who_keeps_the_losing_lease_alive_acknowledges_its_loss() {
             world.keep_all(node, &keep);
             world.run(100);
         }
-        assert_eq!(lost(&mut world, 2, &lease, &[]), told, "{keep:?}");
+        assert_eq!(lost(&mut world, 2, &lease, &[]), records, "{keep:?}");
     }
     world.keep_all(1, &keep(vec![lease.clone()], None));
     world.run(100);
@@ -87,7 +87,7 @@ fn a6_only_who_keeps_the_losing_lease_alive_acknowledges_its_loss() {
 }
 
 #[test]
-fn a6_the_winner_is_told_nothing() {
+fn a6_the_winner_is_not_notified() {
     let mut world = calm(2);
     let (left, right) = (world.lease(1, 60_000), world.lease(2, 60_000));
     world.run(100);
@@ -185,13 +185,13 @@ fn records_are_bounded_and_the_oldest_go_first() {
     }
     assert_eq!(records.count(), RECORDS_MAX);
     let lease = "l".parse().unwrap();
-    assert_eq!(records.lost(&lease).count(), RECORDS_MAX, "nor are those forgotten ones told");
+    assert_eq!(records.lost(&lease).count(), RECORDS_MAX, "nor are those forgotten ones reported");
     assert!(records.get(record(10, 10).loser()).is_none());
     assert!(records.get(record(11, 11).loser()).is_some());
 }
 
 #[test]
-fn a_record_that_names_another_lease_than_the_one_before_is_told_to_that_one_alone() {
+fn a_record_that_names_another_lease_than_the_one_before_is_reported_to_that_one_alone() {
     let mut records = LossRecords::default();
     let (late, mut early) = (record(1, 9), record(1, 4));
     early.defeat.lease = Some("other".parse().unwrap());

@@ -152,7 +152,7 @@ impl Script {
                 list(records)
             }
             ScriptCommand::Events(node) => {
-                let events = std::mem::take(world.told.get_mut(&node).ok_or("the node is down")?);
+                let events = std::mem::take(world.events.get_mut(&node).ok_or("the node is down")?);
                 list(events.iter().flat_map(|event| &event.changes).map(change_text))
             }
         })

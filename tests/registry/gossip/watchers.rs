@@ -1,4 +1,4 @@
-//! Simulated watchers in storms: each keeps what it is told, and has to know in the end what the nodes know.
+//! Simulated watchers in storms: each keeps what it receives, and has to know in the end what the nodes know.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -54,7 +54,7 @@ fn shown(world: &World, node: NodeId) -> View {
 struct Watcher {
     /// The process whose events it reads.
     at: Option<Run>,
-    /// How much of what the node has told it has read.
+    /// How much of the node's events it has read.
     read: usize,
     /// None: it has seen nothing yet.
     position: Option<Revision>,
@@ -62,10 +62,10 @@ struct Watcher {
     granted: BTreeSet<Token>,
     ended: BTreeSet<Token>,
     losers: BTreeSet<String>,
-    /// The last operation of each run that it was told of since it came to this node.
+    /// The last operation of each run that it has received since it came to this node.
     last: BTreeMap<Run, u64>,
     resyncs: u32,
-    /// The planted flaw: it is not told what it has missed.
+    /// The planted flaw: it does not get what it has missed.
     skips: bool,
 }
 
@@ -74,7 +74,7 @@ impl Watcher {
         self.at = None;
         self.last.clear();
         let core = &world.nodes[&node];
-        let now = world.told[&node].len();
+        let now = world.events[&node].len();
         let cursor = match self.position.as_ref().map(|position| WatchCursor::parse(position).unwrap()) {
             Some(WatchCursor::Local(run, read)) if core.run() == run => {
                 (self.at, self.read) = (Some(run), read as usize);
@@ -95,13 +95,13 @@ impl Watcher {
         self.set_position(core);
     }
 
-    fn take_missed(&mut self, core: &Core, mut told: VersionVector) -> Option<()> {
+    fn take_missed(&mut self, core: &Core, mut received: VersionVector) -> Option<()> {
         while !self.skips {
-            let missed = core.missed(&told, 7)?;
+            let missed = core.missed(&received, 7)?;
             missed.events.iter().for_each(|event| self.take(event));
-            told = missed.version;
+            received = missed.version;
             if missed.all {
-                assert!(told.covers_all(core.version()));
+                assert!(received.covers_all(core.version()));
                 break;
             }
         }
@@ -114,19 +114,19 @@ impl Watcher {
 
     fn read_on(&mut self, world: &World, position: bool) {
         let Some(run) = self.at else { return };
-        // A process that has died tells nothing any more; what it told last may not have arrived.
+        // A process that has died sends nothing any more; what it sent last may not have arrived.
         let Some(core) = world.nodes.get(&run.node).filter(|core| core.run() == run) else {
             self.at = None;
             return;
         };
-        let present = core.position(world.told[&run.node].len() as u64);
-        for event in &world.told[&run.node][self.read..] {
+        let present = core.position(world.events[&run.node].len() as u64);
+        for event in &world.events[&run.node][self.read..] {
             self.read += 1;
             self.take(event);
             let position = watch_cursor::after_event(self.position.as_ref().unwrap(), &present, event);
             self.position = position.or(Some(watch_cursor::local(run, self.read as u64)));
         }
-        // A position comes with a message of its own, now and then: what came after it is told again elsewhere.
+        // A position comes with a message of its own, now and then: what came after it is sent again elsewhere.
         if position {
             self.set_position(core);
         }
@@ -184,23 +184,23 @@ impl Watcher {
         }
     }
 
-    /// Whether it has been told of every operation at least once. Of what began and ended while a state was on its way, nobody can tell.
+    /// Whether it has received every operation at least once. Of what began and ended while a state was on its way, nobody can tell.
     fn gap(&self, world: &World) -> Option<String> {
         for operation in world.made.values() {
             match operation {
                 Operation::Add(grant) if !self.granted.contains(&Token::Ap(grant.token())) => {
-                    return Some(format!("it was never told of {}", grant.id));
+                    return Some(format!("it was never notified of {}", grant.id));
                 }
                 Operation::Add(grant) => {
                     let taken = grant.takes.iter().find(|id| !self.has_ended(world, **id));
                     if let Some(id) = taken {
-                        return Some(format!("it was never told that {id} was taken over"));
+                        return Some(format!("it was never notified that {id} was taken over"));
                     }
                 }
                 Operation::Remove { grants, .. }
                 | Operation::EndTimers { reason: TimerEnd::Revoked { grants }, .. } => {
                     if let Some(id) = grants.iter().find(|id| !self.has_ended(world, **id)) {
-                        return Some(format!("it was never told that {id} ended"));
+                        return Some(format!("it was never notified that {id} ended"));
                     }
                 }
                 _ => {}
@@ -273,16 +273,16 @@ fn watched_storm(seed: u64, weather: Weather, kills: bool, skips: bool) -> (Vec<
     let mut wrong = Vec::new();
     for node in 1..=size {
         let mut staying = Watcher::default();
-        world.told[&node].iter().for_each(|event| staying.take(event));
+        world.events[&node].iter().for_each(|event| staying.take(event));
         if staying.view != shown(&world, node) {
-            wrong.push(format!("{node} told {:?} and shows {:?}", staying.view, shown(&world, node)));
+            wrong.push(format!("{node} reported {:?} and shows {:?}", staying.view, shown(&world, node)));
         }
     }
     for watcher in &mut roaming {
         watcher.read_on(&world, true);
         watcher.come_to(&world, 1);
         if watcher.at.is_none() {
-            // What its cursor covers died with the process that told it.
+            // What its cursor covers died with the process that issued it.
             assert!(kills, "all have caught up");
             continue;
         }
@@ -294,7 +294,7 @@ fn watched_storm(seed: u64, weather: Weather, kills: bool, skips: bool) -> (Vec<
             whole += 1;
             wrong.extend(watcher.gap(&world));
             if watcher.losers.len() != records {
-                wrong.push(format!("it was told of {} losers of {records}", watcher.losers.len()));
+                wrong.push(format!("it was notified of {} losers of {records}", watcher.losers.len()));
             }
         }
     }
@@ -346,11 +346,11 @@ fn whoever_watches_through_a_storm_misses_nothing_wherever_it_goes_on() {
         },
         false,
     );
-    assert!(whole > 20, "of {whole} watchers every operation was held against what they were told");
+    assert!(whole > 20, "of {whole} watchers every operation was held against what they received");
 }
 
 #[test]
-fn a_state_instead_of_operations_is_told_too() {
+fn a_state_instead_of_operations_makes_events_too() {
     let weather = |_| Weather { kept_operations: 12, ..rough(RankPolicy::Oldest, GossipFlaws::default()) };
     all_right(1_000..1_040, weather, false);
     // In these storms a watcher once ended with a wrong state.
@@ -364,10 +364,10 @@ fn whoever_watches_nodes_that_lose_their_state_knows_what_they_know() {
     all_right(2_000..2_040, |_| rough(RankPolicy::Oldest, GossipFlaws::default()), true);
 }
 
-/// Two ended one grant, of which the watcher's first node had not heard: the one end it had been told of before it could mean anything, and
+/// Two ended one grant, of which the watcher's first node had not heard: the one end it had received before it could mean anything, and
 /// the other did nothing where it goes on.
 #[test]
-fn a_grant_that_was_ended_twice_is_not_told_as_if_it_stood() {
+fn a_grant_that_was_ended_twice_is_not_reported_as_if_it_stood() {
     let mut world =
         World::new(1, 3, Weather { loss: 0.0, delay_ms_max: 5, ..rough(RankPolicy::Oldest, GossipFlaws::default()) });
     world.run(1_000);
@@ -389,7 +389,7 @@ fn a_grant_that_was_ended_twice_is_not_told_as_if_it_stood() {
 
 /// Whoever ends a grant that it has not heard of, by its token, may stamp the end below the grant.
 #[test]
-fn a_grant_whose_end_has_the_earlier_stamp_is_not_told_last_as_if_it_stood() {
+fn a_grant_whose_end_has_the_earlier_stamp_is_not_reported_last_as_if_it_stood() {
     let mut world =
         World::new(1, 3, Weather { loss: 0.0, delay_ms_max: 5, ..rough(RankPolicy::Oldest, GossipFlaws::default()) });
     world.run(1_000);
@@ -401,18 +401,18 @@ fn a_grant_whose_end_has_the_earlier_stamp_is_not_told_last_as_if_it_stood() {
     world.execute(1, unregister("x", Some(token)));
     world.run(15);
     let missed = world.nodes[&2].missed(&before, 100).unwrap();
-    let told = missed.events.iter().flat_map(|event| &event.changes).filter_map(|change| match change {
+    let received = missed.events.iter().flat_map(|event| &event.changes).filter_map(|change| match change {
         Change::Registered { entry, .. } if entry.token == token => Some("registered"),
         Change::Ended { entry, .. } if entry.token == token => Some("ended"),
         _ => None,
     });
-    assert_eq!(told.collect::<Vec<_>>(), ["ended", "registered", "ended"]);
+    assert_eq!(received.collect::<Vec<_>>(), ["ended", "registered", "ended"]);
 }
 
 /// Each of two nodes names the other's timer when it ends its own. Where their operations arrive in
 /// another order, another one of them ends the lease.
 #[test]
-fn a_watcher_from_a_node_where_the_lease_still_lived_is_told_that_its_entries_ended() {
+fn a_watcher_from_a_node_where_the_lease_still_lived_is_notified_that_its_entries_ended() {
     let id = |node, number| OpId { run: Run { node, bits: node }, number };
     let stamp = |node, number| Stamp { hlc: number, id: id(node, number) };
     let timer = |id: OpId| {
@@ -464,21 +464,21 @@ fn what_ends_with_its_lease_is_said_to_end_once() {
     let removes = |operation: &Operation| matches!(operation, Operation::Remove { grants, .. } if grants.contains(&id));
     assert!(world.made.values().any(removes), "it was removed after its lease had ended");
     for node in 1..=3 {
-        let changes = world.told[&node].iter().flat_map(|event| &event.changes);
+        let changes = world.events[&node].iter().flat_map(|event| &event.changes);
         let ends = changes.filter(|change| matches!(change, Change::Ended { entry, .. } if entry.token == token));
         assert_eq!(ends.count(), 1, "node {node}");
     }
 }
 
 #[test]
-fn a_watcher_that_is_not_told_what_it_has_missed_is_found_out() {
+fn a_watcher_that_does_not_get_what_it_has_missed_is_found_out() {
     let weather = || rough(RankPolicy::Oldest, GossipFlaws::default());
     let convicted = (0..10).filter(|seed| !watched_storm(*seed, weather(), false, true).0.is_empty());
     assert!(convicted.count() > 5);
 }
 
-/// The losers that a watcher is told of after both sides of a partition registered one name.
-fn losers_told(flaws: GossipFlaws) -> BTreeSet<String> {
+/// The losers that a watcher is notified of after both sides of a partition registered one name.
+fn notified_losers(flaws: GossipFlaws) -> BTreeSet<String> {
     let mut world = World::new(1, 2, Weather { loss: 0.0, ..rough(RankPolicy::Oldest, flaws) });
     world.cut(&[&[1], &[2]]);
     world.register(1, "x", "a");
@@ -487,16 +487,16 @@ fn losers_told(flaws: GossipFlaws) -> BTreeSet<String> {
     world.run(5_000);
     world.heal();
     world.run(10_000);
-    assert_eq!(world.owners("x"), vec![Some("a".to_owned()); 2], "it is settled");
+    assert_eq!(world.owners("x"), vec![Some("a".to_owned()); 2], "it is resolved");
     let mut watcher = Watcher::default();
-    world.told[&1].iter().for_each(|event| watcher.take(event));
+    world.events[&1].iter().for_each(|event| watcher.take(event));
     watcher.losers
 }
 
 #[test]
 fn a_withdrawal_without_a_record_is_found_out() {
-    assert_eq!(losers_told(GossipFlaws::default()).len(), 1);
-    assert!(losers_told(GossipFlaws { forget_records: true, ..GossipFlaws::default() }).is_empty());
+    assert_eq!(notified_losers(GossipFlaws::default()).len(), 1);
+    assert!(notified_losers(GossipFlaws { forget_records: true, ..GossipFlaws::default() }).is_empty());
 }
 
 #[test]

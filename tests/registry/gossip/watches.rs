@@ -20,10 +20,10 @@ async fn watch(cluster: &Cluster, node: u64, from: WatchFrom) -> Result<Reader, 
 
 async fn next(reader: &mut Reader) -> WatchMessage {
     let next = tokio::time::timeout(Duration::from_secs(20), reader.next());
-    next.await.expect("something is told").expect("the watch goes on")
+    next.await.expect("a message arrives").expect("the watch goes on")
 }
 
-/// Owners of names as `owner@name`, in the order in which they are told, up to and with this one; and the last position told.
+/// Owners of names as `owner@name`, in the order in which they arrive, up to and with this one; and the last position.
 async fn owners_until(reader: &mut Reader, last: &str) -> (Vec<String>, Option<Revision>) {
     let (mut owners, mut position) = (Vec::new(), None);
     loop {
@@ -75,8 +75,8 @@ async fn a_watch_begins_with_what_stands_and_goes_on_from_there() {
         }
     };
     assert!(synced.is_some());
-    assert_eq!(names.len(), 1_199, "what is not wanted is not told");
-    // What follows is told, in order, and nothing else.
+    assert_eq!(names.len(), 1_199, "what is not wanted is not sent");
+    // What follows is sent, in order, and nothing else.
     granted(cluster.register(1, "another", "o").await);
     cluster.execute(1, unregister("jobs/0007", None), 1).await;
     granted(cluster.register(1, "jobs/new", "o").await);
@@ -93,14 +93,14 @@ async fn a_watch_begins_with_what_stands_and_goes_on_from_there() {
     assert_eq!(kinds, ["ended", "registered"]);
 }
 
-/// What a watcher that goes on at another node is told of ten names that were registered in between.
+/// What a watcher that goes on at another node receives of ten names that were registered in between.
 async fn resumed(flaws: GossipFlaws) -> usize {
     let cluster = Cluster::start(3, flaws).await;
     let mut reader = watch(&cluster, 1, WatchFrom::Now).await.unwrap();
     let begun = position(&mut reader).await;
     granted(cluster.register(1, "first", "o").await);
     owners_until(&mut reader, "first").await;
-    // The position follows what was told, without being asked for.
+    // The position follows what was sent, without being asked for.
     let after_first = position(&mut reader).await;
     assert_ne!(begun, after_first);
     drop(reader);
@@ -110,7 +110,7 @@ async fn resumed(flaws: GossipFlaws) -> usize {
     let mut reader = watch(&cluster, 2, WatchFrom::Resume(after_first)).await.unwrap();
     granted(cluster.register(2, "last", "o").await);
     let (owners, _) = owners_until(&mut reader, "last").await;
-    assert!(!owners.iter().any(|owner| owner.contains("first")), "that was told before: {owners:?}");
+    assert!(!owners.iter().any(|owner| owner.contains("first")), "that was sent before: {owners:?}");
     owners.iter().filter(|owner| owner.contains("missed")).collect::<BTreeSet<_>>().len()
 }
 
@@ -228,11 +228,11 @@ async fn a_slow_reader_is_cut_off_and_holds_nothing_up() {
             owners_until(&mut quick, &format!("\"n{at}\"")).await;
         }
     }
-    let mut told = 0;
+    let mut overflows = 0;
     while let Some(message) = tokio::time::timeout(Duration::from_secs(20), slow.next()).await.unwrap() {
-        told += usize::from(matches!(message.event, WatchEvent::Overflow));
+        overflows += usize::from(matches!(message.event, WatchEvent::Overflow));
     }
-    assert_eq!(told, 1, "it is told once, and that is the end");
+    assert_eq!(overflows, 1, "it is reported once, and that is the end");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -248,7 +248,7 @@ async fn a_stopped_node_ends_its_watches() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a6_the_loser_of_a_conflict_is_told_to_whoever_watches() {
+async fn a6_the_loser_of_a_conflict_is_reported_to_whoever_watches() {
     let cluster = Cluster::start(2, GossipFlaws::default()).await;
     let mut reader = watch(&cluster, 2, WatchFrom::Now).await.unwrap();
     cluster.cut(&[&[1], &[2]]);

@@ -97,10 +97,10 @@ pub struct World {
     skew_ms: BTreeMap<NodeId, i64>,
     /// Every operation ever made.
     pub made: BTreeMap<OpId, Operation>,
-    /// What nodes were told of the time that leases have left.
+    /// The answers that nodes got about the time that leases have left.
     pub left: Vec<(NodeId, Option<u64>)>,
-    /// What the process that a node is now has told its watchers.
-    pub told: BTreeMap<NodeId, Vec<ChangeSet>>,
+    /// The events that each node's current process has made for watchers.
+    pub events: BTreeMap<NodeId, Vec<ChangeSet>>,
     /// The last pull that each node has made of each.
     pub pulls: BTreeMap<(NodeId, NodeId), u64>,
     /// What was wrong on the way.
@@ -131,7 +131,7 @@ impl World {
             skew_ms: BTreeMap::new(),
             made: BTreeMap::new(),
             left: Vec::new(),
-            told: BTreeMap::new(),
+            events: BTreeMap::new(),
             pulls: BTreeMap::new(),
             wrong: Vec::new(),
         };
@@ -184,7 +184,7 @@ impl World {
         let mut core = Core::new(config, HybridClock::default(), self.now(node));
         core.start_events();
         self.nodes.insert(node, core);
-        self.told.insert(node, Vec::new());
+        self.events.insert(node, Vec::new());
     }
 
     pub fn kill(&mut self, node: NodeId) {
@@ -271,7 +271,7 @@ impl World {
         let mut effects = Effects::new();
         let result = core.step(now, &mut effects, work);
         let events = core.take_events();
-        self.told.entry(node).or_default().extend(events);
+        self.events.entry(node).or_default().extend(events);
         self.collect(node);
         for effect in effects {
             match effect {

@@ -66,7 +66,7 @@ async fn answering(answer: &'static str) -> (SocketAddr, Arc<AtomicUsize>) {
 }
 
 #[tokio::test]
-async fn a_message_arrives_in_every_inbox_and_failures_are_told_apart() {
+async fn a_message_arrives_in_every_inbox_and_failures_are_distinguished() {
     let server = Server::start(reference()).await;
     let client = client([server.url().as_str()]);
     assert_eq!(client.send("n", "to nobody").await, Ok(0));

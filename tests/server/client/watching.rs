@@ -50,12 +50,12 @@ impl Two {
     }
 }
 
-fn at(told: WatchEvent, revision: u64) -> WatchMessage {
-    WatchMessage { event: told, position: Some(Revision::Cp(revision)) }
+fn at(event: WatchEvent, revision: u64) -> WatchMessage {
+    WatchMessage { event, position: Some(Revision::Cp(revision)) }
 }
 
-fn nowhere(told: WatchEvent) -> WatchMessage {
-    WatchMessage { event: told, position: None }
+fn nowhere(event: WatchEvent) -> WatchMessage {
+    WatchMessage { event, position: None }
 }
 
 fn change(revision: u64) -> ChangeSet {

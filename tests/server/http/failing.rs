@@ -219,7 +219,7 @@ async fn routes() -> Vec<(String, String, String)> {
 }
 
 /// Lists that come out empty when something has gone wrong, errors within a 200, redirections that turn a PUT into a GET: each has
-/// told somebody's client that all is well.
+/// reported to somebody's client that all is well.
 #[tokio::test]
 async fn no_route_passes_a_failure_off_as_an_empty_answer_or_a_success() {
     let routes = routes().await;

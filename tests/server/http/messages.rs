@@ -73,7 +73,7 @@ async fn an_inbox_is_a_stream_among_those_that_are_allowed() {
     assert_eq!(first.status(), 200);
     let refused = raw::send(server.addr, "GET", "/v1/cp/inbox/b", &[], b"").await;
     assert_eq!((refused.status, refused.json()["code"].as_str()), (429, Some("overloaded")));
-    // A reader that does not read holds up nobody, and is told what it has missed.
+    // A reader that does not read holds up nobody, and is notified of what it has missed.
     for _ in 0..2_000 {
         let text = format!("\"{}\"", "x".repeat(60_000)).into();
         let to = quorate::messages::Recipient::Name("a".parse().unwrap());

@@ -46,7 +46,7 @@ trait Subject: Send + Sync {
 
 #[async_trait]
 trait Following: Send {
-    /// The next thing told, with where one may go on after it. Progress is passed over.
+    /// The next event, with where one may go on after it. Progress is passed over.
     async fn next(&mut self) -> (Story, Option<Revision>);
 }
 
@@ -103,14 +103,14 @@ impl Following for DirectWatch {
     async fn next(&mut self) -> (Story, Option<Revision>) {
         loop {
             let message = timeout(SOON, self.0.next()).await.expect("a message").expect("no end");
-            let story = match message.event {
+            let summary = match message.event {
                 WatchEvent::State(entries) => Story::State(entries),
                 WatchEvent::Synced => Story::Synced,
                 WatchEvent::Change(event) => Story::Change(Arc::unwrap_or_clone(event)),
                 WatchEvent::Progress { .. } => continue,
                 other => panic!("{other:?}"),
             };
-            return (story, message.position);
+            return (summary, message.position);
         }
     }
 }
@@ -164,14 +164,14 @@ impl Following for RemoteWatch {
     async fn next(&mut self) -> (Story, Option<Revision>) {
         loop {
             let seen = timeout(SOON, self.0.next()).await.expect("a message").unwrap();
-            let story = match seen {
+            let summary = match seen {
                 WatchUpdate::State(entries) => Story::State(entries),
                 WatchUpdate::Synced => Story::Synced,
                 WatchUpdate::Change(event) => Story::Change(event),
                 WatchUpdate::Progress { .. } => continue,
                 other => panic!("{other:?}"),
             };
-            return (story, self.0.position().cloned());
+            return (summary, self.0.position().cloned());
         }
     }
 }
@@ -230,7 +230,7 @@ async fn keeps_its_promises(subject: &dyn Subject) {
     a_group_has_its_members(subject).await;
     what_is_bound_to_a_lease_ends_with_it(subject).await;
     a_batch_is_carried_out_in_order(subject).await;
-    a_lost_name_is_told_until_it_is_seen(subject).await;
+    a_lost_name_is_reported_until_it_is_seen(subject).await;
     a_watch_tells_everything_in_order(subject).await;
 }
 
@@ -374,7 +374,7 @@ async fn a_condition_is_held_or_refused(subject: &dyn Subject) {
     // Compare and set: nobody has changed it since, so another owner may have it by that.
     let third = granted(subject.execute(with("c", Condition::Unchanged(second.revision.clone()))).await);
     assert!(third.token > second.token);
-    // A change of meta by whoever holds it, guarded by the revision: the second writer is told that it was not first.
+    // A change of meta by whoever holds it, guarded by the revision: the second writer learns that it was not first.
     let update = |text: &str, revision: &Revision| Action::Register {
         name: "cond".parse().unwrap(),
         owner: "c".parse().unwrap(),
@@ -501,8 +501,8 @@ async fn a_batch_is_carried_out_in_order(subject: &dyn Subject) {
     assert_eq!(subject.query(whereis("batch/1", None)).await, Answer::Entry(third));
 }
 
-async fn a_lost_name_is_told_until_it_is_seen(subject: &dyn Subject) {
-    // In `ap` a takeover is no conflict: what it told the loser is the end of its grant, in the watch.
+async fn a_lost_name_is_reported_until_it_is_seen(subject: &dyn Subject) {
+    // In `ap` a takeover is no conflict: what the loser gets is the end of its grant, in the watch.
     if subject.mode() == Mode::Ap {
         return;
     }
@@ -602,7 +602,7 @@ async fn a_watch_tells_everything_in_order(subject: &dyn Subject) {
     assert_eq!(changes[..3], ["registered seen/1=a", "updated seen/1=a", "joined seen/m"]);
     assert_eq!(in_one, ["ended seen/1=a revoked", "left seen/m revoked"], "{changes:?}");
     assert_eq!(changes[5..], ["registered seen/1=b", "ended seen/1=b given", last]);
-    // Another reader, from the same place: the same story.
+    // Another reader, from the same place: the same events.
     let mut again = subject.watch(filter, Some(synced)).await;
     assert_eq!(changes_to(&mut again, last).await, changes);
 }

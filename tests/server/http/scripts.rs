@@ -60,7 +60,7 @@ fn groups_are_joined_listed_and_left() {
 }
 
 #[test]
-fn bad_input_of_every_kind_is_told_what_is_wrong() {
+fn bad_input_of_every_kind_gets_an_error_that_says_what_is_wrong() {
     run("refusals.txt");
 }
 

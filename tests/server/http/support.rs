@@ -115,7 +115,7 @@ impl Registry for Scripted {
     async fn watch(&self, watch: WatchRequest, _: Instant) -> Result<Box<dyn WatchStream>, WatchFailure> {
         *self.asked.lock().unwrap() = Some(Asked::Watch(watch));
         match self.watches.lock().unwrap().pop_front() {
-            Some(Ok(telling)) => Ok(Box::new(Channel(telling))),
+            Some(Ok(messages)) => Ok(Box::new(Channel(messages))),
             Some(Err(failure)) => Err(failure),
             None => Err(WatchFailure::Failed(FailureReason::Starting)),
         }

@@ -19,7 +19,7 @@ defmodule Quorate.Watcher do
     state = %{config: config, subject: subject, key: key, name: name, receiver: receiver}
     at = :atomics.get(config.good, 1)
 
-    {:ok, Map.merge(state, %{at: at, server: nil, stream: nil, told: :nothing}),
+    {:ok, Map.merge(state, %{at: at, server: nil, stream: nil, last_sent: :nothing}),
      {:continue, :open}}
   end
 
@@ -64,9 +64,9 @@ defmodule Quorate.Watcher do
 
   defp look(%{subject: subject, server: server, name: name} = state) do
     case if(subject == :owner, do: Entry.owner(server, name), else: Entry.members(server, name)) do
-      {:ok, told} ->
-        if told != state.told, do: send(state.receiver, {:quorate, subject, state.key, told})
-        listen(%{state | told: told})
+      {:ok, value} ->
+        if value != state.last_sent, do: send(state.receiver, {:quorate, subject, state.key, value})
+        listen(%{state | last_sent: value})
 
       {:error, {:refused, _} = reason} ->
         {:stop, Tuple.insert_at(reason, 0, :quorate), state}

@@ -63,8 +63,8 @@ function serverRows(system, lanes, cut) {
 }
 
 function callMark([at, , kind]) {
-  const told = ["answered", "refused", "unknown"][kind % 3];
-  return { at, sign: told === "answered" ? (kind < WRITE ? "·" : "│") : told === "refused" ? "×" : "◇", title: `${kind < WRITE ? "read" : "write"}, ${told}, at ${seconds(at, 2)}` };
+  const outcome = ["answered", "refused", "unknown"][kind % 3];
+  return { at, sign: outcome === "answered" ? (kind < WRITE ? "·" : "│") : outcome === "refused" ? "×" : "◇", title: `${kind < WRITE ? "read" : "write"}, ${outcome}, at ${seconds(at, 2)}` };
 }
 
 /** Returns when each client could know that it holds the name: certainly, or perhaps. */
@@ -87,9 +87,9 @@ function notesOf(lanes, cut) {
     || lanes.owners.some(({ grants }) => grants.some(({ acked }) => acked !== null && acked < healed));
   const nobody = cut && !isOwned ? [{ from: cut.from_ms, to: healed, kind: "", text: "nobody gets it" }] : [];
   const doubles = lanes.doubles.map(([from, to, number]) => ({ from, to, kind: "double", text: `two owners, ${duration(to - from)}${chosen.detailed ? ` (#${number})` : ""}` }));
-  const settled = lanes.resolutions.map(({ at, winner }) => ({ from: at, to: data.end, kind: "settled", text: `${clientOf(winner)} keeps it` }));
+  const resolved = lanes.resolutions.map(({ at, winner }) => ({ from: at, to: data.end, kind: "resolved", text: `${clientOf(winner)} keeps it` }));
   // Several losers need the word only once.
-  return [...nobody, ...doubles, ...settled.slice(0, 1)];
+  return [...nobody, ...doubles, ...resolved.slice(0, 1)];
 }
 
 function pictureOf(system, owners) {

@@ -1,4 +1,4 @@
-//! What watchers, losers of conflicts and readers of lists are told: every analysis convicts a
+//! What watchers, losers of conflicts and readers of lists receive: every analysis convicts a
 //! history with its fault, and accepts the same history without it.
 
 use std::collections::BTreeSet;
@@ -31,26 +31,26 @@ fn begun(after: Option<&str>) -> WatcherEvent {
     WatcherEvent::Begun { after: after.map(str::to_owned), prefix: None }
 }
 
-/// Registers three names and ends one: revisions 1 to 4. One watcher is told everything. The other
+/// Registers three names and ends one: revisions 1 to 4. One watcher receives everything. The other
 /// one gets the given events, and resumes once.
 fn watched(second: &[(f64, WatcherEvent)]) -> Log {
     let mut log = Log::default();
-    log.told(0, 0.0, begun(None));
-    log.told(1, 0.0, begun(None));
+    log.watched(0, 0.0, begun(None));
+    log.watched(1, 0.0, begun(None));
     for (number, name) in [(1, "x"), (2, "y"), (3, "z")] {
         let at = number as f64 * 100.0;
         let token = number.to_string();
         log.ok(0, 1, Whole, at, at + 5.0, register(name, "a", &token));
-        log.told(0, at + 6.0, numbered(number, change(ChangeKind::Registered, name, "a", &token)));
+        log.watched(0, at + 6.0, numbered(number, change(ChangeKind::Registered, name, "a", &token)));
     }
     log.ok(0, 1, Whole, 400.0, 405.0, unregister("y", "2"));
-    log.told(0, 406.0, numbered(4, change(ChangeKind::Ended, "y", "a", "2")));
-    log.told(0, 410.0, begun(Some("4")));
-    for (at, told) in second {
-        log.told(1, *at, told.clone());
+    log.watched(0, 406.0, numbered(4, change(ChangeKind::Ended, "y", "a", "2")));
+    log.watched(0, 410.0, begun(Some("4")));
+    for (at, received) in second {
+        log.watched(1, *at, received.clone());
     }
     for watcher in [0, 1] {
-        log.told(watcher, 3_000.0, WatcherEvent::CaughtUp);
+        log.watched(watcher, 3_000.0, WatcherEvent::CaughtUp);
     }
     log
 }
@@ -74,9 +74,9 @@ fn a_watch_that_tells_all_in_order_holds() {
 #[test]
 fn a_gap_a_repetition_a_wrong_order_and_a_split_bookmark_are_found() {
     let without = |left_out: usize| {
-        let mut told = whole();
-        told.remove(left_out);
-        cp(watched(&told)).watches
+        let mut received = whole();
+        received.remove(left_out);
+        cp(watched(&received)).watches
     };
     assert_eq!(lines(&without(3).missed), ["z: watcher 1 never received revision 3"]);
     assert_eq!(lines(&without(4).missed), ["y: watcher 1 never received revision 4"], "it says that it has caught up");
@@ -95,7 +95,7 @@ fn a_gap_a_repetition_a_wrong_order_and_a_split_bookmark_are_found() {
 }
 
 #[test]
-fn what_is_told_differently_or_never_happened_is_untrue() {
+fn an_event_that_differs_or_never_happened_is_untrue() {
     let mut other = whole();
     other[3].1 = numbered(3, change(ChangeKind::Registered, "z", "b", "3"));
     let found = cp(watched(&other)).watches;
@@ -105,23 +105,23 @@ fn what_is_told_differently_or_never_happened_is_untrue() {
 
 #[test]
 fn after_a_resync_what_was_before_is_not_owed() {
-    let mut told = whole();
-    told[1].1 = WatcherEvent::Resync;
-    assert_eq!(cp(watched(&told)).watches.missed, []);
-    assert_eq!(cp(watched(&told)).watches.resyncs, 1);
+    let mut received = whole();
+    received[1].1 = WatcherEvent::Resync;
+    assert_eq!(cp(watched(&received)).watches.missed, []);
+    assert_eq!(cp(watched(&received)).watches.resyncs, 1);
 }
 
 #[test]
-fn a_watcher_with_a_filter_is_told_that_and_nothing_else() {
+fn a_watcher_with_a_filter_gets_what_matches_and_nothing_else() {
     let history = |keys: &[(&str, u64)]| {
         let mut log = watched(&whole());
-        log.told(2, 0.0, WatcherEvent::Begun { after: None, prefix: Some("z".to_owned()) });
-        log.told(2, 1.0, WatcherEvent::Progress { revision: Some(0) });
+        log.watched(2, 0.0, WatcherEvent::Begun { after: None, prefix: Some("z".to_owned()) });
+        log.watched(2, 1.0, WatcherEvent::Progress { revision: Some(0) });
         for (key, number) in keys {
             let token = number.to_string();
-            log.told(2, 350.0, numbered(*number, change(ChangeKind::Registered, key, "a", &token)));
+            log.watched(2, 350.0, numbered(*number, change(ChangeKind::Registered, key, "a", &token)));
         }
-        log.told(2, 3_000.0, WatcherEvent::CaughtUp);
+        log.watched(2, 3_000.0, WatcherEvent::CaughtUp);
         cp(log).watches
     };
     let right = history(&[("z", 3)]);
@@ -134,22 +134,22 @@ fn a_watcher_with_a_filter_is_told_that_and_nothing_else() {
 fn gossiped(second: &[(f64, WatcherEvent)]) -> Log {
     let mut log = Log::default();
     for watcher in [0, 1] {
-        log.told(watcher, 0.0, begun(None));
+        log.watched(watcher, 0.0, begun(None));
     }
     let all = every_operation();
-    for (at, told) in &all {
-        log.told(0, *at, told.clone());
+    for (at, received) in &all {
+        log.watched(0, *at, received.clone());
     }
     log.ok(0, 1, Whole, 1_500.0, 1_505.0, register("x", "a", "1.1.a.1"));
     log.ok(1, 2, Whole, 1_500.0, 1_505.0, register("y", "b", "1.2.b.1"));
     log.ok(0, 1, Whole, 1_600.0, 1_605.0, unregister("x", "1.1.a.1"));
     log.ok(1, 2, Whole, 1_600.0, 1_605.0, register("z", "c", "2.2.b.2"));
-    for (at, told) in second {
-        log.told(1, *at, told.clone());
+    for (at, received) in second {
+        log.watched(1, *at, received.clone());
     }
     for watcher in [0, 1] {
-        log.told(watcher, 2_500.0, begun(Some("there")));
-        log.told(watcher, 5_000.0, WatcherEvent::CaughtUp);
+        log.watched(watcher, 2_500.0, begun(Some("there")));
+        log.watched(watcher, 5_000.0, WatcherEvent::CaughtUp);
     }
     for node in 1..=5 {
         log.view(node, 6_000.0 + node as f64, &[("y", "b", "1.2.b.1"), ("z", "c", "2.2.b.2")]);
@@ -167,12 +167,12 @@ fn every_operation() -> Vec<(f64, WatcherEvent)> {
 
 #[test]
 fn without_one_order_each_origin_has_its_own_and_twice_is_no_harm() {
-    let mut told = every_operation();
+    let mut received = every_operation();
     // The other origin comes first, and one operation is repeated.
-    told.swap(0, 1);
-    (told[0].0, told[1].0) = (told[1].0, told[0].0);
-    told.push((1_700.0, told[3].1.clone()));
-    let found = ap(gossiped(&told));
+    received.swap(0, 1);
+    (received[0].0, received[1].0) = (received[1].0, received[0].0);
+    received.push((1_700.0, received[3].1.clone()));
+    let found = ap(gossiped(&received));
     assert_eq!(verdict(&found, "watch-at-least-once"), Holds, "{:?}", found.watches);
     assert!(found.watches.compared_at_end > 3);
 }
@@ -180,14 +180,15 @@ fn without_one_order_each_origin_has_its_own_and_twice_is_no_harm() {
 #[test]
 fn a_watcher_may_learn_of_an_owner_from_the_end_of_the_one_before() {
     for (current, expected) in [(Some(("c".to_owned(), "2.2.b.2".to_owned())), Holds), (None, Violated)] {
-        let mut told = every_operation();
-        told[3].1 = operation("1.a", 3, WatchedChange { current, ..change(ChangeKind::Ended, "z", "d", "1.3.c.1") });
-        assert_eq!(verdict(&ap(gossiped(&told)), "watch-at-least-once"), expected);
+        let mut received = every_operation();
+        received[3].1 =
+            operation("1.a", 3, WatchedChange { current, ..change(ChangeKind::Ended, "z", "d", "1.3.c.1") });
+        assert_eq!(verdict(&ap(gossiped(&received)), "watch-at-least-once"), expected);
     }
 }
 
 #[test]
-fn without_one_order_what_is_never_told_or_told_before_its_turn_convicts() {
+fn without_one_order_an_event_that_is_missing_or_out_of_turn_convicts() {
     let mut missed = every_operation();
     missed.remove(2);
     let found = ap(gossiped(&missed));
@@ -199,16 +200,16 @@ fn without_one_order_what_is_never_told_or_told_before_its_turn_convicts() {
 }
 
 /// Lets `a` and `b` join `g`. The watcher's position is lost, and `c` joins.
-fn after_a_resync(told: &[WatcherEvent], shown: &[&str]) -> Vec<String> {
+fn after_a_resync(received: &[WatcherEvent], shown: &[&str]) -> Vec<String> {
     let mut log = Log::default();
     log.ok(0, 1, Whole, 1_500.0, 1_505.0, join("g", "a", "1.1.a.1"));
     log.ok(1, 2, Whole, 1_500.0, 1_505.0, join("g", "b", "1.2.b.1"));
     log.ok(1, 2, Whole, 1_700.0, 1_705.0, join("g", "c", "2.2.b.2"));
-    log.told(0, 0.0, begun(None));
-    for (at, told) in told.iter().enumerate() {
-        log.told(0, 1_800.0 + at as f64, told.clone());
+    log.watched(0, 0.0, begun(None));
+    for (at, received) in received.iter().enumerate() {
+        log.watched(0, 1_800.0 + at as f64, received.clone());
     }
-    log.told(0, 5_000.0, WatcherEvent::CaughtUp);
+    log.watched(0, 5_000.0, WatcherEvent::CaughtUp);
     for node in 1..=5 {
         log.full_view(node, 6_000.0 + node as f64, &[], &[("g", shown)]);
     }
@@ -216,14 +217,14 @@ fn after_a_resync(told: &[WatcherEvent], shown: &[&str]) -> Vec<String> {
 }
 
 #[test]
-fn without_one_order_what_a_lost_position_hid_may_be_so_and_what_was_told_after_it_must() {
+fn without_one_order_what_a_lost_position_hid_may_be_so_and_what_was_received_after_it_must() {
     let here = |member: &str| change(ChangeKind::Joined, "g", member, "t");
     let joined = operation("2.b", 2, here("c"));
     let left = operation("2.b", 3, change(ChangeKind::Left, "g", "b", "t"));
     let none = Vec::<String>::new();
     let unfinished = [WatcherEvent::Resync, joined.clone()];
     assert_eq!(after_a_resync(&unfinished, &["a", "b", "c"]), none);
-    assert_eq!(after_a_resync(&unfinished, &["a", "b"]).len(), 1, "it was told of c");
+    assert_eq!(after_a_resync(&unfinished, &["a", "b"]).len(), 1, "it received c");
     assert_eq!(after_a_resync(&[WatcherEvent::Resync, joined.clone(), left], &["a", "b", "c"]).len(), 1, "b had left");
     let state = WatcherEvent::Change { revision: ChangeRevision::Local, changes: vec![here("a"), here("b")] };
     let whole = [WatcherEvent::Resync, state, WatcherEvent::Progress { revision: None }, joined];
@@ -235,21 +236,21 @@ fn without_one_order_what_a_lost_position_hid_may_be_so_and_what_was_told_after_
 fn watches_that_nobody_resumed_prove_nothing() {
     let mut log = Log::default();
     log.ok(0, 1, Whole, 100.0, 105.0, register("x", "a", "1"));
-    log.told(0, 0.0, begun(None));
-    log.told(0, 106.0, numbered(1, change(ChangeKind::Registered, "x", "a", "1")));
+    log.watched(0, 0.0, begun(None));
+    log.watched(0, 106.0, numbered(1, change(ChangeKind::Registered, "x", "a", "1")));
     assert_eq!(verdict(&cp(log), "watch-exact"), Unknown);
 }
 
 /// Lets both sides of a cut register `x` under leases that stay alive. `a` loses, and a watcher is
-/// told.
-fn contested(told: Option<(&str, &str)>) -> Log {
-    let mut log = unwatched(told);
-    log.told(0, 2_100.0, operation("1.a", 9, change(ChangeKind::Conflict, "x", "a", "1.1.a.1")));
+/// notified.
+fn contested(received: Option<(&str, &str)>) -> Log {
+    let mut log = unwatched(received);
+    log.watched(0, 2_100.0, operation("1.a", 9, change(ChangeKind::Conflict, "x", "a", "1.1.a.1")));
     log
 }
 
 /// The same, without a watcher.
-fn unwatched(told: Option<(&str, &str)>) -> Log {
+fn unwatched(received: Option<(&str, &str)>) -> Log {
     let lost = record("r", "x", ("a", "1.1.a.1"), ("b", "1.2.b.1"));
     let mut log = Log::default();
     log.ok(0, 1, Whole, 0.0, 5.0, create_lease("a", 3_000));
@@ -265,7 +266,7 @@ fn unwatched(told: Option<(&str, &str)>) -> Log {
         log.ok(0, 1, Whole, at, at + 5.0, alive("a"));
         log.ok(1, 3, Whole, at, at + 5.0, alive("b"));
     }
-    if let Some((lease, id)) = told {
+    if let Some((lease, id)) = received {
         let lost = vec![record(id, "x", ("a", "1.1.a.1"), ("b", "1.2.b.1"))];
         log.ok(2, 1, Whole, 6_500.0, 6_505.0, keep_alive(lease, KeepAliveResult::Alive { lost, moved: false }));
     }
@@ -277,7 +278,7 @@ fn unwatched(told: Option<(&str, &str)>) -> Log {
 }
 
 #[test]
-fn a_loser_that_is_never_told_and_one_that_is_told_of_anothers_loss_convict() {
+fn a_loser_that_is_never_notified_and_one_that_is_notified_of_anothers_loss_convict() {
     let found = ap(contested(Some(("a", "r"))));
     assert_eq!(verdict(&found, "losers-told"), Holds, "{:?}", found.loss_notices);
     assert_eq!(verdict(&ap(contested(None)), "losers-told"), Violated);
