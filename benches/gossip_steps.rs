@@ -174,6 +174,8 @@ impl Pair {
 }
 
 fn main() {
+    // As a node does.
+    quorate::node::memory::purge_in_background();
     let longest = partitions().max(departures());
     println!("the longest of all: {longest:.1?}");
     assert!(longest <= STEP_MAX, "a step took longer than {STEP_MAX:?}");

@@ -166,6 +166,9 @@ pub fn main() -> ExitCode {
             return if wanted { Exit::Yes } else { Exit::Usage }.into();
         }
     };
+    if let Command::Serve(_) = cli.command {
+        crate::node::memory::purge_in_background();
+    }
     logging::start(match &cli.command {
         Command::Serve(args) => Some(args.log_format),
         _ => None,

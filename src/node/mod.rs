@@ -10,11 +10,13 @@
 //! - [`restore`]: a new cluster from a backup
 //! - [`cluster`]: the node's view of its cluster, and how it follows changes
 //! - [`monitor`]: the log lines about what happens
+//! - [`memory`]: how freed memory goes back to the system
 
 mod cluster;
 pub mod config;
 mod founding;
 pub mod identity;
+pub mod memory;
 mod monitor;
 #[expect(clippy::module_inception, reason = "the file is named after its type")]
 pub mod node;
