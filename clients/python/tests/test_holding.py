@@ -118,7 +118,7 @@ class HoldingTest(ClusterTest):
                 lease.wait_lost()
                 1 / 0
 
-    def test_the_loser_of_a_conflict_is_told(self):
+    def test_the_loser_of_a_conflict_is_notified(self):
         faults = {"incoming": {"drop": True}, "outgoing": {"drop": True}}
         cluster = json.load(urllib.request.urlopen(f"{self.urls[0]}/v1/cluster"))
         others = [str(node["id"]) for node in cluster["nodes"] if node["id"] != cluster["node"]]

@@ -210,6 +210,8 @@ proptest! {
     fn a_state_whose_pages_are_made_while_the_map_changes_is_whole_with_the_operations_since(
         choices in prop::collection::vec((0..RUNS, 0u8..12, any::<u16>()), 1..40),
         seed in any::<u64>(),
+        // One key for each page gives the most chances to interleave. Longer pages get split.
+        page_bytes in prop_oneof![Just(1usize), 2..400usize],
     ) {
         let operations = operations(&choices);
         let rng = &mut StdRng::seed_from_u64(seed);
@@ -217,7 +219,7 @@ proptest! {
         let (first, asked) = (giver.version.clone(), receiver.version.clone());
         let (mut pages, mut since, mut after) = (Vec::new(), Vec::new(), None);
         loop {
-            let page = giver.page_for(&asked, after, rng.random_range(1..400));
+            let page = giver.page_for(&asked, after, page_bytes);
             after = page.upto.clone();
             pages.push(page);
             for operation in &operations {
