@@ -25,6 +25,8 @@ pub struct ReplicatedMap {
     pub closed: ClosedRuns,
     /// The version of the state whose pages are being merged.
     pub(super) merging: VersionVector,
+    /// The leases after this one are in pages that are still to be merged. None: there are none.
+    pub(super) unmerged_after: Option<LeaseId>,
     /// Grants and timers that were removed before they arrived. Each goes when its operation
     /// arrives.
     pub(super) early_removes: BTreeSet<OpId>,
@@ -207,9 +209,12 @@ impl ReplicatedMap {
         self.update_lease(&timer.lease);
     }
 
-    /// Adds a timer whose own operation may not have arrived yet.
+    /// Adds a timer whose own operation may not have arrived yet, unless it is known to have ended.
     pub fn add_early_timer(&mut self, timer: Arc<LeaseTimer>) {
-        if !self.version.covers(timer.id) && !self.early_removes.contains(&timer.id) {
+        // A merged page that lacks the timer has ended it. A page that is still to come will do so.
+        let is_page_merged = self.unmerged_after.as_ref().is_none_or(|last| timer.lease <= *last);
+        let has_arrived = self.version.covers(timer.id) || (is_page_merged && self.merging.covers(timer.id));
+        if !has_arrived && !self.early_removes.contains(&timer.id) {
             self.add_timer(timer);
         }
     }

@@ -246,9 +246,6 @@ impl ReplicatedMap {
             known.iter().flat_map(|(run, numbers)| numbers.iter().map(|number| OpId { run: *run, number: *number }));
         let theirs = known.chain(fresh.iter().map(|(grant, _)| grant.id)).chain(timers.iter().map(|timer| timer.id));
         let theirs = theirs.collect::<BTreeSet<_>>();
-        if after.is_none() {
-            self.merging = version.clone();
-        }
         let is_in_page = |key: &StateKey| upto.as_ref().is_none_or(|upto| key <= upto);
         let ours = self.items_after(after.as_ref()).take_while(|(key, _)| is_in_page(key));
         let ours = ours.flat_map(|(_, item)| item.ids());
@@ -257,6 +254,10 @@ impl ReplicatedMap {
         // New timers first: a lease that moved to another node is never without one on the way.
         let timers = timers.into_iter().filter(|timer| version.covers(timer.id));
         timers.chain(early_timers).for_each(|timer| self.add_early_timer(timer));
+        if after.is_none() {
+            self.merging = version.clone();
+        }
+        self.unmerged_after = if let Some(StateKey::Lease(last)) = upto { Some(last) } else { None };
         gone.into_iter().for_each(|id| self.take_out(id));
         for id in early_removes {
             self.take_out(id);

@@ -165,6 +165,37 @@ fn merged(receiver: &ReplicatedMap, giver: &ReplicatedMap) -> ReplicatedMap {
     }
 }
 
+/// Leases a and b move from node 1 to node 2, and node 2's timer for a ends. The end of node 1's
+/// timers names both of node 2's, and arrives between two pages of node 2's state.
+#[test]
+fn a_timer_that_is_named_between_two_pages_is_added_only_if_its_page_is_still_to_come() {
+    let stamp = |node, number| Stamp { hlc: node * 10 + number, id: OpId { run: Run { node, bits: 9 }, number } };
+    let timer = |lease: &str, origin @ Stamp { hlc, id }| {
+        Arc::new(LeaseTimer { id, hlc, lease: lease.parse().unwrap(), ttl_ms: 1_000, credential: None, origin })
+    };
+    let old = [timer("a", stamp(1, 1)), timer("b", stamp(1, 2))];
+    let new = [timer("a", stamp(2, 1)), timer("b", stamp(2, 2))];
+    let end = |stamp, timers: &[Arc<LeaseTimer>], others: &[Arc<LeaseTimer>]| Operation::EndTimers {
+        stamp,
+        timers: timers.iter().map(|timer| timer.id).collect(),
+        reason: TimerEnd::Expired { others: others.to_vec() },
+    };
+    let mut receiver = ReplicatedMap::default();
+    old.iter().for_each(|timer| _ = receiver.apply(&Operation::StartTimer(Arc::clone(timer))));
+    let mut giver = receiver.clone();
+    new.iter().for_each(|timer| _ = giver.apply(&Operation::StartTimer(Arc::clone(timer))));
+    giver.apply(&end(stamp(2, 3), &new[..1], &old[..1]));
+
+    let first = giver.page_for(&receiver.version, None, 1);
+    let rest = giver.page_for(&receiver.version, first.upto.clone(), usize::MAX);
+    receiver.merge_page(first);
+    assert_eq!(receiver.apply(&end(stamp(1, 3), &old, &new)), ApplyResult::Now);
+    assert_eq!(receiver.timers.of(&new[1].lease), &new[1..], "b is never without a timer");
+    receiver.merge_page(rest);
+    receiver.finish_merge(&giver.version);
+    assert_eq!(receiver.timers.leases().values().flatten().collect::<Vec<_>>(), [&new[1]], "a has ended");
+}
+
 proptest! {
     #![proptest_config(ProptestConfig { cases: 600, failure_persistence: None, ..ProptestConfig::default() })]
 
