@@ -425,7 +425,11 @@ impl Core {
                 let (delta, upto) = quorum_read::part(self.map(), &query);
                 effects.push(self.contacts.post(from, Message::Part { id, delta: Box::new(delta), upto }));
             }
-            Message::Part { id, delta, upto } => effects.push(Effect::ReadPart { from, id, delta, upto }),
+            Message::Part { id, delta, upto } => {
+                // The reader may wait until this node has what the peer has.
+                self.sync(now).on_vector(from, delta.version.clone(), false, effects);
+                effects.push(Effect::ReadPart { from, id, delta, upto });
+            }
         }
     }
 

@@ -10,12 +10,18 @@ use crate::model::query::{Answer, PAGE_BYTES_MAX, Page, Query};
 
 use super::crdt::entries::GrantSlot;
 use super::crdt::map::ReplicatedMap;
-use super::crdt::operation::CurrentGrant;
 use super::crdt::queries;
 use super::crdt::state::MapDelta;
+use super::crdt::version_vector::VersionVector;
 
 /// One node's grants for a query, and the last key if the list was cut.
 pub type ReadPart = (MapDelta, Option<String>);
+
+/// Returns whether the parts for a query can be merged. Counts of members cannot, and the members
+/// themselves may be a million. Leases are in no part.
+pub fn is_mergeable(query: &Query) -> bool {
+    !matches!(query, Query::Groups { .. } | Query::Lease { .. } | Query::Leases { .. })
+}
 
 /// Returns this node's part.
 pub fn part(map: &ReplicatedMap, query: &Query) -> ReadPart {
@@ -26,35 +32,20 @@ pub fn part(map: &ReplicatedMap, query: &Query) -> ReadPart {
         Query::Membership { group, member, .. } => {
             (all(grants.groups().get(group).and_then(|members| members.slots.get(member))), None)
         }
-        Query::Names { page } => list(map, grants.names(), page, |slot| slot.all().iter().collect()),
+        Query::Names { page } => list(map, grants.names(), page),
         Query::Members { group, page, .. } => {
-            let nobody = BTreeMap::new();
-            let slots = grants.groups().get(group).map_or(&nobody, |members| &members.slots);
-            list(map, slots, page, |slot| slot.all().iter().collect())
+            grants.groups().get(group).map_or_else(|| (all(None), None), |members| list(map, &members.slots, page))
         }
-        Query::Groups { page } => {
-            list(map, grants.groups(), page, |members| members.slots.values().flat_map(|slot| slot.all()).collect())
-        }
-        // Each node answers queries for leases alone.
-        Query::Lease { .. } | Query::Leases { .. } => (MapDelta::default(), None),
+        Query::Groups { .. } | Query::Lease { .. } | Query::Leases { .. } => (MapDelta::default(), None),
     }
 }
 
-fn list<'a, K, V>(
-    map: &ReplicatedMap,
-    keys: &'a BTreeMap<K, V>,
-    page: &'a Page,
-    grants: impl Fn(&'a V) -> Vec<&'a CurrentGrant>,
-) -> ReadPart
-where
-    K: Ord + Borrow<str>,
-{
+fn list<K: Ord + Borrow<str>>(map: &ReplicatedMap, keys: &BTreeMap<K, GrantSlot>, page: &Page) -> ReadPart {
     let mut keys = page.of(keys);
     let (mut found, mut bytes, mut last) = (Vec::new(), 0, None);
-    for (key, value) in keys.by_ref().take(page.limit) {
-        let grants = grants(value);
-        bytes += grants.iter().map(|held| held.weight()).sum::<usize>();
-        found.extend(grants);
+    for (key, slot) in keys.by_ref().take(page.limit) {
+        bytes += slot.all().iter().map(|held| held.weight()).sum::<usize>();
+        found.extend(slot.all());
         last = Some(key);
         if bytes >= PAGE_BYTES_MAX {
             break;
@@ -62,6 +53,13 @@ where
     }
     let upto = keys.next().and(last).map(|key| key.borrow().to_owned());
     (map.delta_of(found.into_iter()), upto)
+}
+
+/// Returns what the nodes that sent these parts have applied, taken together.
+pub fn version(parts: &[ReadPart]) -> VersionVector {
+    let mut version = VersionVector::default();
+    parts.iter().for_each(|(delta, _)| version.merge(&delta.version));
+    version
 }
 
 /// Answers a query from the parts of several nodes, as this node, which has the map, sees them.
@@ -77,25 +75,22 @@ pub fn merge(here: &ReplicatedMap, query: &Query, include_hidden: bool, parts: V
         let named = std::mem::take(&mut delta.timers).into_iter().chain(std::mem::take(&mut delta.early_timers));
         timers.extend(named.filter(|timer| !here.version.covers(timer.id) || here.timers.get(timer.id).is_some()));
         if let Some(upto) = &upto {
-            delta.fresh.retain(|(grant, _)| list_key(query, &grant.holder) <= upto.as_str());
+            delta.fresh.retain(|(grant, _)| list_key(&grant.holder) <= upto.as_str());
         }
         map.merge(delta);
     }
     timers.into_iter().for_each(|timer| map.add_timer(timer));
     let mut answer = queries::query(&map.grants, query, include_hidden);
-    if let Answer::Entries { next, .. } | Answer::Groups { next, .. } = &mut answer
-        && next.is_none()
-    {
+    if let Answer::Entries { next: next @ None, .. } = &mut answer {
         *next = upto;
     }
     answer
 }
 
-/// Returns the text that a query's list is ordered by.
-fn list_key<'a>(query: &Query, holder: &'a Holder) -> &'a str {
-    match (query, holder) {
-        (_, Holder::Owner(name, _)) => name.as_str(),
-        (Query::Groups { .. }, Holder::Member(group, _)) => group.as_str(),
-        (_, Holder::Member(_, member)) => member.as_str(),
+/// Returns the text that a list is ordered by.
+fn list_key(holder: &Holder) -> &str {
+    match holder {
+        Holder::Owner(name, _) => name.as_str(),
+        Holder::Member(_, member) => member.as_str(),
     }
 }

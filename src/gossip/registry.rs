@@ -12,7 +12,7 @@ use crate::model::entry::Holder;
 use crate::model::ident::{LeaseId, Mode, Revision, Token};
 use crate::model::lease::KeepAliveReply;
 use crate::model::outcome::{Outcome, Refusal};
-use crate::model::query::{Answer, Query};
+use crate::model::query::{Answer, Page, Query};
 use crate::registry::{
     CommandFailure, CommandOptions, Consistency, FailureReason, KeepAlive, QueryFailure, QueryOptions, Registry, Reply,
     WatchFailure, WatchRequest, WatchStream,
@@ -107,23 +107,23 @@ impl Registry for GossipRegistry {
         if let Some(revision) = &call.min_revision {
             self.await_revision(revision, call.deadline).await?;
         }
-        match call.consistency {
-            Consistency::Quorum(nodes) if nodes > 1 => self.ask_others(query, nodes - 1, call).await,
-            // Levels of `cp` are refused before they get here: this node's answer is the closest
-            // there is.
-            Consistency::Quorum(_) | Consistency::Local | Consistency::Linearizable | Consistency::Stale => {
-                let left_ms = match &query {
-                    Query::Lease { lease, .. } => self.ask_time_left(lease, call.deadline).await,
-                    _ => None,
-                };
-                let (core, now) = (self.runtime.view(), self.runtime.now());
-                let mut answer = core.query(&query, call.include_hidden, now);
-                if let (Answer::Lease(status), Some(left_ms)) = (&mut answer, left_ms) {
-                    status.expires_in_ms = left_ms;
-                }
-                Ok(self.reply(&core, now, answer))
+        // Levels of `cp` are refused before they get here.
+        if let Consistency::Quorum(nodes @ 2..) = call.consistency {
+            if quorum_read::is_mergeable(&query) {
+                return self.merge_answers(&query, nodes - 1, call).await;
             }
+            self.catch_up(nodes - 1, call.deadline).await?;
         }
+        let left_ms = match &query {
+            Query::Lease { lease, .. } => self.ask_time_left(lease, call.deadline).await,
+            _ => None,
+        };
+        let (core, now) = (self.runtime.view(), self.runtime.now());
+        let mut answer = core.query(&query, call.include_hidden, now);
+        if let (Answer::Lease(status), Some(left_ms)) = (&mut answer, left_ms) {
+            status.expires_in_ms = left_ms;
+        }
+        Ok(self.reply(&core, now, answer))
     }
 
     async fn watch(&self, request: WatchRequest, deadline: Instant) -> Result<Box<dyn WatchStream>, WatchFailure> {
@@ -210,13 +210,8 @@ impl GossipRegistry {
         }
     }
 
-    /// Answers a query by what this node and so many others know together.
-    async fn ask_others(
-        &self,
-        query: Query,
-        others: usize,
-        call: &QueryOptions,
-    ) -> Result<Reply<Answer>, QueryFailure> {
+    /// Returns the parts of so many other nodes for a query.
+    async fn ask_others(&self, query: &Query, others: usize, deadline: Instant) -> Result<Vec<ReadPart>, QueryFailure> {
         let peers = self.runtime.view().contacts().live_peers();
         if peers.len() < others {
             return Err(QueryFailure(FailureReason::NoQuorum));
@@ -225,23 +220,34 @@ impl GossipRegistry {
         for peer in peers {
             self.runtime.send(peer, &Message::AskPart { id: question.id, query: query.clone() }.straight());
         }
-        let mut parts: Vec<ReadPart> = Vec::with_capacity(others + 1);
+        let mut parts = Vec::with_capacity(others + 1);
         while parts.len() < others {
-            match question.next(before(call.deadline)).await {
-                Some(part) => parts.push(part),
-                None => return Err(QueryFailure(FailureReason::NoQuorum)),
-            }
+            parts.push(question.next(before(deadline)).await.ok_or(QueryFailure(FailureReason::NoQuorum))?);
         }
+        Ok(parts)
+    }
+
+    /// Answers a query by what this node and so many others know together.
+    async fn merge_answers(
+        &self,
+        query: &Query,
+        others: usize,
+        call: &QueryOptions,
+    ) -> Result<Reply<Answer>, QueryFailure> {
+        let mut parts = self.ask_others(query, others, call.deadline).await?;
         let core = self.runtime.view();
-        parts.push(quorum_read::part(core.map(), &query));
-        let mut version = core.version().clone();
-        for (delta, _) in &parts {
-            version.merge(&delta.version);
-        }
-        let answer = quorum_read::merge(core.map(), &query, call.include_hidden, parts);
-        let mut reply = self.reply(&core, self.runtime.now(), answer);
-        reply.revision = watch_cursor::reached(&version, &core.map().closed, core.run());
-        Ok(reply)
+        parts.push(quorum_read::part(core.map(), query));
+        let revision = watch_cursor::reached(&quorum_read::version(&parts), &core.map().closed, core.run());
+        let answer = quorum_read::merge(core.map(), query, call.include_hidden, parts);
+        Ok(Reply { revision, ..self.reply(&core, self.runtime.now(), answer) })
+    }
+
+    /// Waits until this node has applied all that so many others have applied now.
+    async fn catch_up(&self, others: usize, deadline: Instant) -> Result<(), QueryFailure> {
+        let no_keys = Query::Names { page: Page { limit: 0, ..Page::default() } };
+        let theirs = quorum_read::version(&self.ask_others(&no_keys, others, deadline).await?);
+        let has_applied = self.runtime.has_applied(&theirs, before(deadline)).await;
+        has_applied.then_some(()).ok_or(QueryFailure(FailureReason::NoQuorum))
     }
 
     /// Waits until leases are known here, as long as they may be on their way.

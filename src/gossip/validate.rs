@@ -9,6 +9,7 @@ use super::crdt::operation::Operation;
 use super::crdt::state::MapDelta;
 use super::crdt::version_vector::{CLOSED_RUNS_MAX, OpId, Run, VersionVector};
 use super::message::{Message, OperationsPage, PullPart};
+use super::quorum_read;
 
 /// No run makes so many operations: there is always a next number.
 const NUMBER_MAX: u64 = 1 << 62;
@@ -31,10 +32,8 @@ pub fn is_possible(message: &Message, me: Run, last: u64) -> bool {
         Message::State(page) => is_consistent(&page.delta, me, last),
         Message::Part { delta, .. } => is_consistent(delta, me, last),
         Message::AskPart { query, .. } => match query {
-            Query::Names { page } | Query::Members { page, .. } | Query::Groups { page } => {
-                page.limit <= PAGE_LIMIT_MAX
-            }
-            Query::Whereis { .. } | Query::Membership { .. } | Query::Lease { .. } | Query::Leases { .. } => true,
+            Query::Names { page } | Query::Members { page, .. } => page.limit <= PAGE_LIMIT_MAX,
+            _ => quorum_read::is_mergeable(query),
         },
         Message::AskApplied
         | Message::Compare { .. }

@@ -321,6 +321,16 @@ fn t2_a_state_that_was_made_for_somebody_who_knows_more_is_refused() {
 }
 
 #[test]
+fn a_peer_cannot_have_a_node_copy_all_members_of_its_groups() {
+    let mut world = World::new(1, 2, Weather::default());
+    world.with(2, |core, now, effects| {
+        let query = Query::Groups { page: QueryPage::default() };
+        core.handle(1, None, Message::AskPart { id: 1, query }, now, effects);
+        assert!(!effects.iter().any(|effect| matches!(effect, Effect::Send { message: Message::Part { .. }, .. })));
+    });
+}
+
+#[test]
 fn a8_a_process_that_is_still_starting_answers_no_question_about_keys() {
     let mut world = World::new(1, 2, Weather::default());
     let ask = || Message::AskPart { id: 1, query: Query::Names { page: QueryPage::default() } };

@@ -12,7 +12,7 @@ use quorate::model::command::{Action, Condition};
 use quorate::model::entry::{Entry, Holder};
 use quorate::model::ident::{Meta, NodeId, Revision, Token};
 use quorate::model::outcome::{EndTime, Outcome, Refusal};
-use quorate::model::query::{Answer, Page, Query};
+use quorate::model::query::{Answer, GroupCount, Page, Query};
 use quorate::net::clock::{Clock, SystemClock};
 use quorate::net::fault::{Direction, FaultTable, InjectedFault};
 use quorate::net::links::{Links, NodeIdentity};
@@ -355,6 +355,41 @@ async fn what_several_nodes_know_together_does_not_bring_back_what_one_has_seen_
     let never = Revision::Ap("1.2.3.4".into());
     let call = QueryOptions { min_revision: Some(never), ..call(Instant::now() + Duration::from_millis(50)) };
     assert!(matches!(registry.query(whereis("b"), &call).await, Err(QueryFailure(FailureReason::Behind { .. }))));
+}
+
+/// A group may have a million members, so they are not sent to be counted.
+#[tokio::test(flavor = "multi_thread")]
+async fn a8_a_node_catches_up_with_the_others_before_it_counts_the_members_of_groups_for_them() {
+    let cluster = Cluster::start(2, GossipFlaws::default()).await;
+    let join = |member: &str| {
+        let (group, member) = ("g".parse().unwrap(), member.parse().unwrap());
+        Action::Join { group, member, meta: Meta::empty(), lease: None }
+    };
+    cluster.execute(1, join("a"), 2).await;
+    let late = InjectedFault { delay: Duration::from_millis(200), ..InjectedFault::default() };
+    cluster.nodes[&2].links.faults().set([((1, Direction::Incoming), late)]);
+    // One push is under way at a time, so the answer to the read overtakes the last of these.
+    for member in ["b", "c", "d"] {
+        cluster.execute(1, join(member), 1).await;
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+    for consistency in [Consistency::Quorum(2), Consistency::Local] {
+        let listed = cluster.query(&cluster.nodes[&2], Query::Groups { page: Page::default() }, consistency).await;
+        let groups = vec![GroupCount { group: "g".parse().unwrap(), count: 4 }];
+        assert_eq!(listed.unwrap().value, Answer::Groups { groups, next: None }, "{consistency:?}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a8_a_read_of_several_nodes_finds_leases() {
+    let cluster = Cluster::start(2, GossipFlaws::default()).await;
+    let created = cluster.execute(1, Action::CreateLease { lease: None, ttl_ms: 60_000, credential: None }, 1).await;
+    let Outcome::LeaseCreated { lease, .. } = created.value else { panic!("{created:?}") };
+    let read = async |query| cluster.query(&cluster.nodes[&2], query, Consistency::Quorum(2)).await.unwrap().value;
+    let listed = read(Query::Leases { page: Page::default(), of: None }).await;
+    assert!(matches!(&listed, Answer::Leases { leases, .. } if leases.len() == 1), "{listed:?}");
+    let status = read(Query::Lease { lease, page: Page::default() }).await;
+    assert!(matches!(status, Answer::Lease(_)), "{status:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
