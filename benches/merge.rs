@@ -74,12 +74,14 @@ fn merge(c: &mut Criterion) {
         );
     });
     group.bench_function("state for a node with nothing", |b| {
-        b.iter(|| black_box(one.delta_for(&VersionVector::default())))
+        b.iter(|| black_box(one.page_for(&VersionVector::default(), None, usize::MAX)))
     });
-    group.bench_function("state for a node with all", |b| b.iter(|| black_box(one.delta_for(&one.version))));
+    group.bench_function("state for a node with all", |b| {
+        b.iter(|| black_box(one.page_for(&one.version, None, usize::MAX)))
+    });
     group.bench_function("merge as many others", |b| {
         b.iter_batched(
-            || (one.clone(), two.delta_for(&one.version)),
+            || (one.clone(), two.page_for(&one.version, None, usize::MAX)),
             |(mut map, state)| {
                 map.merge(state);
                 map
@@ -89,7 +91,7 @@ fn merge(c: &mut Criterion) {
     });
     group.bench_function("merge nothing new", |b| {
         b.iter_batched(
-            || (one.clone(), one.delta_for(&one.version)),
+            || (one.clone(), one.page_for(&one.version, None, usize::MAX)),
             |(mut map, state)| {
                 map.merge(state);
                 map

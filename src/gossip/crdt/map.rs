@@ -149,7 +149,7 @@ impl ReplicatedMap {
     }
 
     /// Removes a grant or timer, or sees to it that it is not added when it arrives.
-    fn remove(&mut self, id: OpId) {
+    pub(super) fn remove(&mut self, id: OpId) {
         self.take_out(id);
         if !self.version.covers(id) {
             self.early_removes.insert(id);

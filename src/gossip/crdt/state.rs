@@ -175,14 +175,9 @@ impl ReplicatedMap {
         page
     }
 
-    /// Returns the state for a node with this version vector in one page.
-    pub fn delta_for(&self, receiver: &VersionVector) -> MapDelta {
-        self.page_for(receiver, None, usize::MAX)
-    }
-
     /// Returns the whole state, for comparing two maps.
     pub fn snapshot(&self) -> MapDelta {
-        let mut state = self.delta_for(&VersionVector::default());
+        let mut state = self.page_for(&VersionVector::default(), None, usize::MAX);
         state.fresh.sort_by_key(|(grant, _)| grant.id);
         state
     }
@@ -259,12 +254,7 @@ impl ReplicatedMap {
         }
         self.unmerged_after = if let Some(StateKey::Lease(last)) = upto { Some(last) } else { None };
         gone.into_iter().for_each(|id| self.take_out(id));
-        for id in early_removes {
-            self.take_out(id);
-            if !self.version.covers(id) {
-                self.early_removes.insert(id);
-            }
-        }
+        early_removes.into_iter().for_each(|id| self.remove(id));
         early_unseen.into_iter().for_each(|unseen| self.remove_unseen(unseen));
         for (grant, change) in fresh.into_iter().filter(|(grant, _)| version.covers(grant.id)) {
             let id = grant.id;
@@ -303,8 +293,7 @@ impl ReplicatedMap {
         self.grants.changes += 1;
         self.early_removes.retain(|id| !self.version.covers(*id));
         self.early_unseen.retain(|id, _| !self.version.covers(*id));
-        let (version, removes) = (&self.version, &self.early_removes);
-        self.early_metas.retain(|id, _| !version.covers(*id) && !removes.contains(id));
-        self.records.early_acks.retain(|_, ack| !version.covers(ack.record));
+        self.early_metas.retain(|id, _| !self.version.covers(*id));
+        self.records.early_acks.retain(|_, ack| !self.version.covers(ack.record));
     }
 }

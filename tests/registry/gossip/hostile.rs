@@ -309,7 +309,7 @@ fn t2_a_state_that_was_made_for_somebody_who_knows_more_is_refused() {
     }
     // To a node that has applied all of this, x is known. Here it would look removed.
     let giver = &world.nodes[&1];
-    let state = giver.map().delta_for(giver.version());
+    let state = giver.map().page_for(giver.version(), None, usize::MAX);
     let id = world.pulls[&(2, 1)];
     let state = Message::State(StatePage { id, delta: Box::new(state), heartbeats: Vec::new(), hlc: 0 });
     world.with(2, |core, now, effects| core.handle(1, None, state, now, effects));

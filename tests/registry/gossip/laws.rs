@@ -227,7 +227,7 @@ proptest! {
         let operations = operations(&choices);
         let rng = &mut StdRng::seed_from_u64(seed);
         let (mut a, b) = (some_of(&operations, rng), some_of(&operations, rng));
-        let state = b.delta_for(&a.version);
+        let state = b.page_for(&a.version, None, usize::MAX);
         // More has come in the meantime.
         for operation in &operations {
             if rng.random_bool(0.5) {

@@ -520,7 +520,7 @@ fn a_removal_that_came_with_a_page_before_its_operation_is_not_left_out() {
     let mut replica = Replica::new(Run { node: 9, bits: 9 }, Visibility::default(), 100, HybridClock::default());
     replica.apply_all(operations[..1].to_vec(), now);
     // The transfer began before the removal, and this page was made after it.
-    replica.merge_page(world.nodes[&1].map().delta_for(&watcher));
+    replica.merge_page(world.nodes[&1].map().page_for(&watcher, None, usize::MAX));
     replica.finish_merge(&watcher, now);
     replica.apply_all(operations, now);
     assert!(replica.missed(&watcher, 100).is_none_or(|missed| !missed.events.is_empty()));
