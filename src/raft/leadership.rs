@@ -325,7 +325,7 @@ impl FailureDetector {
                 Ok(Err(_)) => return,
                 Err(_) => None,
             };
-            let vote = self.vote();
+            let vote = self.raft.server_metrics().borrow_watched().vote;
             let leader = vote.leader_id().voted_for;
             let run = closed.filter(|closed| closed.node == leader).map(|closed| closed.run);
             let is_suspect = leader != self.node && (run.is_some() || suspect.contains(&self.silence()));
@@ -338,10 +338,6 @@ impl FailureDetector {
 
     fn silence(&self) -> Duration {
         self.leadership.contacts.leader_silence()
-    }
-
-    fn vote(&self) -> Vote {
-        self.raft.server_metrics().borrow_watched().vote
     }
 
     /// Returns whether nobody answers at the leader's port, or another run than this one does. A
@@ -374,7 +370,8 @@ impl FailureDetector {
         let (mut pause, mut seen) = (self.election_delay(leader), old);
         while Instant::now() + pause < until {
             sleep(pause).await;
-            let vote = self.vote();
+            // Not from the metrics: they show a vote only after it is on disk.
+            let Ok(vote) = self.raft.with_raft_state(|state| *state.vote_ref()).await else { return };
             if (vote.is_committed() && vote != old) || (is_over && self.silence() < self.timing.election_max) {
                 return;
             }

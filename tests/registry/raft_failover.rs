@@ -1,9 +1,13 @@
 //! Who replaces a leader, and when (protocol C13).
 
+use std::fs::File;
+use std::io;
+use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
 use openraft::raft::AppendEntriesRequest;
 use quorate::net::links::{NodeInfo, Purpose};
+use quorate::raft::log::durable::Barrier;
 use quorate::raft::rpc::{self, RaftResponse};
 use quorate::raft::types::Vote;
 use quorate::raft::{RaftConfig, Timing};
@@ -32,6 +36,44 @@ async fn a_leader_whose_process_has_ended_is_replaced_before_any_election_timeou
         let leader = cluster.leader_among(&left).await;
         cluster.register(leader, "last", "a").await.unwrap();
     }
+}
+
+static LEADER_STOPPED: OnceLock<Instant> = OnceLock::new();
+
+/// A disk that syncs nothing for so many milliseconds after the leader has stopped.
+struct StalledDisk(u64);
+
+impl Barrier for StalledDisk {
+    fn sync(&mut self, file: &File) -> io::Result<()> {
+        if let Some(stopped) = LEADER_STOPPED.get() {
+            std::thread::sleep(Duration::from_millis(self.0).saturating_sub(stopped.elapsed()));
+        }
+        file.sync_data()
+    }
+}
+
+/// Node 2 stands first. Node 3's turn comes after 750 ms, while it writes its vote for node 2.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_voter_that_is_still_writing_its_vote_does_not_stand_against_its_candidate() {
+    let cluster = Cluster::start_tuned(5, |config| {
+        very_patient(config);
+        config.timing.heartbeat = Duration::from_secs(3);
+        match config.node {
+            3 => config.barrier = || Box::new(StalledDisk(1_200)),
+            4 | 5 => config.barrier = || Box::new(StalledDisk(1_600)),
+            _ => {}
+        }
+    });
+    let mut cluster = cluster.await;
+    assert_eq!(cluster.leader().await, 1);
+    // The first entries have to be on all disks before these stall.
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    let term = cluster.nodes[&1].status().term;
+    LEADER_STOPPED.get_or_init(Instant::now);
+    cluster.stop(1).await;
+    assert_eq!(cluster.leader_among(&[2, 3, 4, 5]).await, 2);
+    cluster.register(2, "name", "a").await.unwrap();
+    assert!(cluster.nodes.values().all(|node| node.status().term == term + 1));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
