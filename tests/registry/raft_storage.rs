@@ -427,6 +427,10 @@ async fn a_torn_database_is_refused_with_one_line_and_left_as_it_is() {
     for batch in 0..40 {
         store.0.clone().blocking_append(entries(1, batch * 200..batch * 200 + 200)).await.unwrap();
     }
+    // The journal can hold half of this log, and would repair the damage. A truncation begins a new
+    // journal, and the next entry overwrites the old one.
+    store.0.clone().truncate_after(Some(LogId::new_term_index(1, 7_998))).await.unwrap();
+    store.0.clone().blocking_append([entry(1, 7_999)]).await.unwrap();
     close(store);
     let whole = fs::read(data.path().join("db")).unwrap();
     let tear = |name: &str, tear: &dyn Fn(&mut File)| {
