@@ -38,7 +38,8 @@ struct RunLog {
     first: u64,
     /// Operations below this number are from before a state transfer, and only wait to be dropped.
     valid_from: u64,
-    operations: VecDeque<LoggedOperation>,
+    /// Boxed, because the queue is copied under the lock whenever it grows.
+    operations: VecDeque<Box<LoggedOperation>>,
 }
 
 impl LoggedOperation {
@@ -56,7 +57,7 @@ impl RunLog {
     fn range(&self, covered: u64, last: u64) -> Option<impl Iterator<Item = &LoggedOperation>> {
         let has_first = self.first.max(self.valid_from) <= covered + 1;
         let is_complete = has_first && self.first + self.operations.len() as u64 == last + 1;
-        is_complete.then(|| self.operations.range((covered + 1 - self.first) as usize..))
+        is_complete.then(|| self.operations.range((covered + 1 - self.first) as usize..).map(Box::as_ref))
     }
 }
 
@@ -75,18 +76,19 @@ impl OperationLog {
             (log.first, log.valid_from) = (id.number - log.operations.len() as u64, id.number);
         }
         let changes = (!changes.is_empty()).then(|| changes.into_boxed_slice());
-        let logged = LoggedOperation { operation, changes };
+        let logged = Box::new(LoggedOperation { operation, changes });
         self.bytes += logged.bytes();
         log.operations.push_back(logged);
         self.order.push_back(id.run);
         while (self.order.len() > self.len_max || self.bytes > BYTES_MAX)
             && let Some(run) = self.order.pop_front()
+            && let Some(log) = self.runs.get_mut(&run)
+            && let Some(oldest) = log.operations.pop_front()
         {
-            if let Some(log) = self.runs.get_mut(&run)
-                && let Some(oldest) = log.operations.pop_front()
-            {
-                self.bytes -= oldest.bytes();
-                log.first += 1;
+            self.bytes -= oldest.bytes();
+            log.first += 1;
+            if log.operations.is_empty() {
+                self.runs.remove(&run);
             }
         }
     }
@@ -199,10 +201,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn large_operations_are_kept_by_their_bytes() {
+    fn the_log_is_bounded_by_bytes_and_keeps_nothing_of_an_old_run() {
         let mut log = OperationLog::new(200_000);
-        let run = Run { node: 1, bits: 1 };
-        let id = |number| OpId { run, number };
+        let id = |number| OpId { run: Run { node: 1, bits: u64::from(number > 1_000) }, number };
         let meta = format!("{{\"k\":\"{}\"}}", "x".repeat(16_000)).parse::<crate::model::ident::Meta>().unwrap();
         for number in 1..=6_000 {
             let change = MetaChange { stamp: Stamp { hlc: number, id: id(number) }, meta: meta.clone() };
@@ -210,5 +211,6 @@ mod tests {
         }
         assert!(log.get(id(1)).is_none() && log.get(id(6_000)).is_some());
         assert!(log.bytes <= BYTES_MAX);
+        assert_eq!(log.runs.len(), 1);
     }
 }
