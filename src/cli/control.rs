@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 use axum::Router;
@@ -70,21 +69,15 @@ pub struct NodeBody {
     pub process: Option<u32>,
 }
 
-/// Serves the control address at this port of the loopback interface. Returns why it cannot.
-pub async fn serve(port: u16, nodes: Arc<LocalNodes>) -> io::Error {
+/// Serves the control address until that fails.
+pub async fn serve(listener: std::net::TcpListener, nodes: Arc<LocalNodes>) -> io::Result<()> {
     let router = Router::new()
         .route("/nodes", get(list))
         .route("/nodes/{node}/{action}", post(act))
         .layer(from_fn_with_state(nodes.clone(), own_pages_only))
         .with_state(nodes);
-    let listener = match TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await {
-        Ok(listener) => listener,
-        Err(why) => return why,
-    };
-    match axum::serve(listener, router).await {
-        Ok(()) => io::ErrorKind::ConnectionAborted.into(),
-        Err(why) => why,
-    }
+    listener.set_nonblocking(true)?;
+    axum::serve(TcpListener::from_std(listener)?, router).await
 }
 
 async fn list(State(nodes): State<Arc<LocalNodes>>) -> Response {

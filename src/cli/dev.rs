@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{Ipv4Addr, TcpListener, UdpSocket};
 use std::path::{Path, PathBuf};
+use std::pin::pin;
 use std::process::Command;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -72,13 +73,11 @@ pub(super) fn run(args: DevArgs) -> anyhow::Result<Exit> {
     }
     ensure!(!ids.is_empty(), "no node of this cluster is left: choose another --data than {}", args.data.display());
     let control = args.control();
-    for port in ids.iter().flat_map(|id| [args.port(*id), args.port(*id) + PEER_PORT_OFFSET]).chain([control]) {
-        check_free(port).with_context(|| {
-            format!(
-                "cannot use port {port}: stop what listens there (another quorate dev?) or choose another --http-port"
-            )
-        })?;
+    for port in ids.iter().flat_map(|id| [args.port(*id), args.port(*id) + PEER_PORT_OFFSET]) {
+        bind(port)?;
     }
+    // Open from now on, so that a command that comes while the nodes start is not refused.
+    let listener = bind(control)?;
     let (failed, mut failures) = unbounded_channel();
     let node = |id: &u16| LocalNode::new(&args, *id, &ids, &known, failed.clone());
     // New nodes start later, because they can only join through a node that serves.
@@ -98,8 +97,10 @@ pub(super) fn run(args: DevArgs) -> anyhow::Result<Exit> {
             }
             waiting
         };
+        // The same future for both waits: a signal between two of them would be lost.
+        let mut stop = pin!(stop_signal());
         let waiting = tokio::select! {
-            () = stop_signal() => return (Exit::Yes, Arc::new(running)),
+            () = &mut stop => return (Exit::Yes, Arc::new(running)),
             // The node has printed the reason.
             _ = failures.recv() => return (Exit::NotDone, Arc::new(running)),
             waiting = serving => waiting,
@@ -117,8 +118,8 @@ pub(super) fn run(args: DevArgs) -> anyhow::Result<Exit> {
         }
         args.suggest(&ids);
         tokio::select! {
-            () = stop_signal() => (Exit::Yes, running.clone()),
-            why = control::serve(control, running.clone()) => {
+            () = stop => (Exit::Yes, running.clone()),
+            Err(why) = control::serve(listener, running.clone()) => {
                 eprintln!("quorate: nodes cannot be controlled at port {control}: {why}");
                 (Exit::NotDone, running)
             }
@@ -276,8 +277,10 @@ fn is_removed(data: &Path, id: u16) -> bool {
     identity::read(data).is_ok_and(|node| node.retired.contains(&NodeId::from(id)))
 }
 
-fn check_free(port: u16) -> io::Result<()> {
-    TcpListener::bind((Ipv4Addr::LOCALHOST, port))?;
-    UdpSocket::bind((Ipv4Addr::LOCALHOST, port))?;
-    Ok(())
+/// Listens on a port of the loopback interface, which has to be free for UDP too.
+fn bind(port: u16) -> anyhow::Result<TcpListener> {
+    let address = (Ipv4Addr::LOCALHOST, port);
+    UdpSocket::bind(address).and_then(|_| TcpListener::bind(address)).with_context(|| {
+        format!("cannot use port {port}: stop what listens there (another quorate dev?) or choose another --http-port")
+    })
 }

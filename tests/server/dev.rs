@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader};
-use std::net::TcpListener;
+use std::net::{TcpListener, TcpStream};
 use std::process::{Child, Command, Stdio};
 use std::sync::{Arc, Mutex};
 use std::thread::sleep;
@@ -200,6 +200,17 @@ fn a_local_cluster_is_cut_healed_killed_paused_and_restarted_by_command() {
     }
     assert_eq!(dev.end(), Some(0));
     assert_eq!(local(&["heal"], 3), "");
+}
+
+/// A script may run `quorate cut` as soon as a node answers, or as soon as that command is printed.
+#[test]
+fn the_control_port_is_open_before_any_node_is() {
+    let dir = temporary();
+    let dev = Dev::start(&dir, free_ports(), &["--nodes", "3"]);
+    let is_open = |port: u16| TcpStream::connect(("127.0.0.1", port)).is_ok();
+    until("node 1 listens", || is_open(dev.port));
+    assert!(is_open(dev.port - 1));
+    expect(dev.port, &["kill", "3", "--http-port", &dev.port.to_string()], 0, "");
 }
 
 #[test]
