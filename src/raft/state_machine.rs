@@ -276,7 +276,9 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         let untimely = recent || self.snapshots.is_read();
         // Raft itself never insists, not even when it is asked for a snapshot.
         let wanted = self.snapshot_wanted.swap(false, Ordering::Relaxed);
-        if untimely && !force && !wanted {
+        // A request may arrive just after the snapshot that it asks for, and openraft passes it on.
+        let exists = self.snapshots.current().is_some_and(|current| current.meta.last_log_id == self.applied);
+        if !force && (exists || (untimely && !wanted)) {
             return None;
         }
         // A snapshot that fails ends this node, but without one the log can go on.

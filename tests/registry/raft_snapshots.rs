@@ -158,6 +158,21 @@ async fn a_snapshot_that_is_being_sent_stays_whole_and_no_newer_one_is_begun() {
     assert_eq!(rows(data.path()), pieces(&content(10)).len());
 }
 
+/// A request for a snapshot is repeated until Raft reports one, so the last repetition may be late.
+#[tokio::test]
+async fn the_same_snapshot_is_not_written_twice() {
+    let data = directory();
+    let (mut machine, view) = StateMachine::new(open(data.path()), None, 10, Arc::default());
+    for index in 0..2 {
+        let entry = LogEntry::new(LogId::new_term_index(1, index), EntryPayload::Blank);
+        machine.apply(stream::iter([Ok((entry, None))])).await.unwrap();
+        view.want_snapshot(true);
+        machine.try_create_snapshot_builder(false).await.unwrap().build_snapshot().await.unwrap();
+        view.want_snapshot(true);
+        assert!(machine.try_create_snapshot_builder(false).await.is_none(), "again at entry {index}");
+    }
+}
+
 /// openraft ends a node whose snapshot fails, though its log could go on.
 #[tokio::test]
 async fn no_snapshot_is_begun_while_the_disk_has_no_room_for_it() {
