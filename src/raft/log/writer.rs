@@ -107,11 +107,6 @@ pub struct LogWriter {
     pub closed: Option<Sender<()>>,
 }
 
-enum Waiting {
-    Forever,
-    For(Duration),
-}
-
 impl LogWriter {
     /// Gives sled the entries that only the journal has, and begins a new journal.
     pub fn begin(&mut self, unfinished: &[LogEntry]) -> io::Result<()> {
@@ -125,18 +120,18 @@ impl LogWriter {
 
     /// Runs until every sender of the queue is dropped.
     pub fn run(mut self) {
-        let mut waiting = Waiting::Forever;
+        let mut idle_after = None;
         loop {
-            let first = match waiting {
-                Waiting::Forever => self.queue.recv().map_err(|_| RecvTimeoutError::Disconnected),
-                Waiting::For(time) => self.queue.recv_timeout(time),
+            let first = match idle_after {
+                None => self.queue.recv().map_err(|_| RecvTimeoutError::Disconnected),
+                Some(time) => self.queue.recv_timeout(time),
             };
             let result = match first {
                 Ok(op) => {
-                    waiting = Waiting::For(COMMITTED_IDLE);
+                    idle_after = Some(COMMITTED_IDLE);
                     self.group(op)
                 }
-                Err(RecvTimeoutError::Timeout) => self.idle(&mut waiting),
+                Err(RecvTimeoutError::Timeout) => self.idle(&mut idle_after),
                 Err(RecvTimeoutError::Disconnected) => break,
             };
             if let Err(e) = result {
@@ -156,12 +151,12 @@ impl LogWriter {
         }
     }
 
-    fn idle(&mut self, waiting: &mut Waiting) -> io::Result<()> {
+    fn idle(&mut self, idle_after: &mut Option<Duration>) -> io::Result<()> {
         if self.purge_below.is_some() {
             self.purge_some()?;
-        } else if let Waiting::For(time) = waiting {
+        } else if let Some(time) = *idle_after {
             let all = self.committed() >= self.last;
-            *waiting = if all { Waiting::Forever } else { Waiting::For((*time * 2).min(COMMITTED_IDLE_MAX)) };
+            *idle_after = (!all).then(|| (time * 2).min(COMMITTED_IDLE_MAX));
         }
         self.write_all_to_sled()
     }
