@@ -82,7 +82,7 @@ impl PeerConnection {
         };
         match timeout(time_limit, exchange).await {
             Ok(Ok(RaftResponse::Refused(why))) => Err(failed(why)),
-            Ok(Ok(response)) => rpc::check_response(&response, vote).map(|()| response).map_err(|why| {
+            Ok(Ok(mut answer)) => rpc::check_response(&mut answer, self.peer, vote).map(|()| answer).map_err(|why| {
                 tracing::warn!(peer = self.peer, "a Raft answer is refused: {why}");
                 failed(why)
             }),

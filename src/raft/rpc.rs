@@ -328,21 +328,27 @@ pub fn check_request(request: &RaftRequest, peer: NodeId, own: LogProgress) -> R
     }
 }
 
-/// Checks an answer to a request that was sent under this vote.
-pub fn check_response(response: &RaftResponse, sent: &Vote) -> Result<(), String> {
+/// Checks this peer's answer to a request that was sent under this vote, and corrects a false vote.
+pub fn check_response(response: &mut RaftResponse, peer: NodeId, sent: &Vote) -> Result<(), String> {
     let vote = match response {
         RaftResponse::Append(AppendEntriesResponse::HigherVote(vote)) => vote,
         // Our followers take all entries or none.
         RaftResponse::Append(AppendEntriesResponse::PartialSuccess(_)) => {
             return Err("it has taken a part of the entries".to_owned());
         }
-        RaftResponse::Vote(answer) => &answer.vote,
-        RaftResponse::Snapshot(answer) => &answer.vote,
+        RaftResponse::Vote(answer) => &mut answer.vote,
+        RaftResponse::Snapshot(answer) => &mut answer.vote,
         RaftResponse::Append(AppendEntriesResponse::Success | AppendEntriesResponse::Conflict)
         | RaftResponse::Transfer(_)
         | RaftResponse::Refused(_) => return Ok(()),
     };
-    check_distance(vote.leader_id().term, sent.leader_id().term)
+    let (term, own) = (vote.leader_id().term, sent.leader_id());
+    // Of a vote for this node in a later term, only the term counts. A leader that took the vote
+    // would stop leading, while its heartbeats would still prevent an election.
+    if vote.leader_id().voted_for == own.voted_for && term > own.term {
+        *vote = Vote::new(term, peer);
+    }
+    check_distance(term, own.term)
 }
 
 /// Checks that the entries follow each other, and that none of them is newer than the leader that

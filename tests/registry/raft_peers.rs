@@ -86,12 +86,26 @@ fn an_answer_with_an_absurd_term_is_refused() {
     let sent = Vote::new(7, 1);
     let (later, absurd) = (Vote::new(9, 2), Vote::new(u64::MAX, 2));
     for (vote, fits) in [(later, true), (absurd, false)] {
-        let answers = [
+        let mut answers = [
             RaftResponse::Append(AppendEntriesResponse::HigherVote(vote)),
             RaftResponse::Vote(VoteResponse::new(vote, None, false)),
             RaftResponse::Snapshot(openraft::raft::SnapshotResponse::new(vote)),
         ];
-        assert!(answers.iter().all(|answer| check_response(answer, &sent).is_ok() == fits), "{vote}");
+        assert!(answers.iter_mut().all(|answer| check_response(answer, 2, &sent).is_ok() == fits), "{vote}");
+    }
+}
+
+/// The answer is not refused: an honest peer may have the vote from a liar, and needs that term.
+#[test]
+fn of_a_vote_for_the_asking_node_in_a_later_term_only_the_term_counts() {
+    let sent = Vote::new_committed(7, 1);
+    let (for_peer, for_other) = (Vote::new(9, 2), Vote::new(9, 3));
+    for (shown, taken) in
+        [(Vote::new(9, 1), for_peer), (Vote::new_committed(9, 1), for_peer), (for_other, for_other), (sent, sent)]
+    {
+        let mut answer = RaftResponse::Append(AppendEntriesResponse::HigherVote(shown));
+        check_response(&mut answer, 2, &sent).unwrap();
+        assert!(matches!(answer, RaftResponse::Append(AppendEntriesResponse::HigherVote(vote)) if vote == taken));
     }
 }
 
