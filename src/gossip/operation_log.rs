@@ -209,7 +209,7 @@ mod tests {
             let change = MetaChange { stamp: Stamp { hlc: number, id: id(number) }, meta: meta.clone() };
             log.push(Operation::SetMeta { grant: id(1), change }, Vec::new());
         }
-        assert!(log.get(id(1)).is_none() && log.get(id(6_000)).is_some());
+        assert!(log.get(id(1)).is_none() && log.get(id(1_001)).is_none() && log.get(id(6_000)).is_some());
         assert!(log.bytes <= BYTES_MAX);
         assert_eq!(log.runs.len(), 1);
     }
