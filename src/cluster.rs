@@ -13,6 +13,11 @@ use crate::model::entry::ConflictRecord;
 use crate::model::ident::{NodeId, RecordId};
 use crate::registry::{CommandFailure, CommandOptions, FailureReason};
 
+/// What to do about a node whose directory is lost or damaged. An earlier copy of the directory is
+/// no cure: the node would forget writes that it has acknowledged since, and they could be lost.
+pub const REPLACE_NODE: &str = "remove the node with `quorate cluster remove`, and start it with a new --id, an empty \
+    --data and --join instead of --cluster. If no majority of the nodes is left, see `quorate restore --help`";
+
 /// The calls to a node that are not about a registry.
 #[async_trait]
 pub trait Cluster: Send + Sync + 'static {

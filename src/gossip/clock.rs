@@ -8,6 +8,7 @@ use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
+use crate::cluster::REPLACE_NODE;
 use crate::model::ident::NodeId;
 
 /// The time as the core gets it.
@@ -88,9 +89,7 @@ fn from_wall(wall_ms: u64) -> u64 {
 pub enum ClockMarkError {
     #[error("{path}: {error}")]
     Io { path: PathBuf, error: io::Error },
-    #[error(
-        "{path} is not a clock mark of this version; restore the file, or remove the directory and start the node with an empty one"
-    )]
+    #[error("{path} is not a clock mark of this version: {REPLACE_NODE}")]
     Malformed { path: PathBuf },
     #[error("{path} belongs to node {found}; this is node {node}: give each node its own data directory")]
     OtherNode { path: PathBuf, found: NodeId, node: NodeId },

@@ -15,6 +15,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::identity::{IdentityStore, StoredIdentity, empty_disk};
+use crate::cluster::REPLACE_NODE;
 use crate::model::ident::NodeId;
 use crate::net::link::{from_payload, to_payload};
 use crate::net::links::{DialError, Links, Purpose};
@@ -105,7 +106,7 @@ fn claim(links: &Links) -> Option<String> {
     (last.elapsed() < CLAIM_TIMEOUT).then(|| {
         format!(
             "node {peer} takes node {me} for a member of a running cluster, but the disk of node {me} is empty: \
-             restore its data directory, or start it under a new --id with --join"
+             {REPLACE_NODE}"
         )
     })
 }

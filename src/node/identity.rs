@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::config::Config;
 use super::founding::FoundingRecord;
+use crate::cluster::REPLACE_NODE;
 use crate::model::ident::NodeId;
 use crate::net::links::Purpose;
 use crate::net::peers::Admission;
@@ -73,15 +74,15 @@ pub enum IdentityError {
     AnotherNode { dir: String, theirs: NodeId, ours: NodeId },
     #[error("{dir} has layout {theirs}, this release reads layout {FORMAT}: start the release that wrote it")]
     AnotherFormat { dir: String, theirs: u32 },
-    #[error(
-        "{dir}/{FILE} is unreadable ({why}): restore it from a backup, or remove this node and add it under a new id"
-    )]
+    #[error("{dir}/{FILE} is unreadable ({why}): {REPLACE_NODE}")]
     Damaged { dir: String, why: String },
     #[error(
         "node {node} was removed from its cluster, which is final: start it anew, under a new id and with an empty --data instead of {dir}"
     )]
     Removed { dir: String, node: NodeId },
-    #[error("{dir} holds a node's data but no {FILE}: restore it, or choose another --data")]
+    #[error(
+        "{dir} holds a node's data but no {FILE}. If it is the wrong directory, choose another --data; otherwise {REPLACE_NODE}"
+    )]
     Missing { dir: String },
 }
 
@@ -282,7 +283,7 @@ fn write(dir: &Path, path: &Path, identity: &StoredIdentity) -> io::Result<()> {
 pub fn empty_disk(node: NodeId) -> String {
     format!(
         "node {node} has come back with an empty disk and no longer knows what it has acknowledged: \
-         restore its data directory, or remove it and add it under a new id"
+         {REPLACE_NODE}"
     )
 }
 

@@ -87,11 +87,19 @@ fn machines_that_are_replaced_one_by_one_stop_at_the_first_and_nothing_is_lost()
     let mut nodes = Nodes::start(3, &[]);
     register(&nodes, 0, "kept");
     lose_disk(&mut nodes, 2);
-    waits(&nodes, 2, "remove it and add it under a new id");
+    waits(&nodes, 2, "remove the node with `quorate cluster remove`, and start it with a new --id");
     // What somebody writes there would reach nobody.
     assert_eq!(http(nodes.http_port(2), "PUT", "/v1/ap/names/ghost", r#"{"owner":"o"}"#).unwrap().status, 503);
     until("the others serve", || http(nodes.http_port(0), "GET", "/readyz", "").unwrap().status == 200);
     assert_eq!(owner(&nodes, 1, "kept", "linearizable"), 200);
+
+    // The advice works.
+    let endpoint = format!("http://127.0.0.1:{}", nodes.http_port(0));
+    let removed = quorate(&["cluster", "remove", "3", "--yes", "--endpoints", &endpoint]);
+    assert_eq!(removed.status.code(), Some(0), "{}", stderr(&removed));
+    let new = nodes.join(0, &[]);
+    nodes.wait_ready(new);
+    assert_eq!(owner(&nodes, new, "kept", "linearizable"), 200);
 }
 
 #[test]

@@ -17,6 +17,7 @@ use hdrhistogram::Histogram;
 use rustix::fs::{FallocateFlags, fallocate, statvfs};
 
 use super::layout::CHUNK_LEN_MAX;
+use crate::cluster::REPLACE_NODE;
 use crate::metrics::histogram;
 use crate::model::ident::NodeId;
 use crate::panics;
@@ -58,7 +59,7 @@ pub enum RaftStartError {
     OtherCluster { path: PathBuf, found: String, wanted: String },
     #[error("the data directory {} is of format {found}, this program reads format {FORMAT_VERSION}; use the version of quorate that wrote it", path.display())]
     OtherVersion { path: PathBuf, found: String },
-    #[error("the data in {} is damaged: {why}; nothing was changed. Restore the directory from a copy, or remove this node and add it again under a new id with an empty directory", path.display())]
+    #[error("the data in {} is damaged: {why}; nothing was changed. To go on, {REPLACE_NODE}", path.display())]
     Damaged { path: PathBuf, why: String },
     #[error("Raft cannot start: {0}")]
     Raft(String),
