@@ -3,11 +3,8 @@
 use std::hint::black_box;
 
 use criterion::{BatchSize, Criterion, Throughput, criterion_group, criterion_main};
-use quorate::model::command::{Action, Command, Condition};
-use quorate::model::entry::UnixMillis;
-use quorate::model::ident::{Meta, Name};
-use quorate::model::query::{Page, Query};
-use quorate::model::table::{News, Table};
+use quorate_api::{Action, Command, Condition, Meta, Name, Page, Query, UnixMillis};
+use quorate_server::internals::raft::{News, Table};
 
 fn name(at: usize) -> Name {
     format!("services/billing/instance-{at:08}").parse().unwrap()

@@ -2,23 +2,17 @@
 //! than 2 s; ahead of porcupine. `QUORATE_PORCUPINE=DIR` (a checkout of its source; Go is needed) has it judge the same histories in
 //! the same run.
 
-#[path = "../tests/referee/porcupine.rs"]
-mod porcupine;
-#[path = "../tests/referee/toys.rs"]
-#[allow(dead_code, reason = "the tests use more of them")]
-mod toys;
-
 use std::hint::black_box;
 use std::time::{Duration, Instant};
 
 use criterion::{Criterion, criterion_group, criterion_main};
-use quorate::referee::checker::kv::{KvOp, KvRet, KvSpec};
-use quorate::referee::checker::names::{self, NameCall, NameOp, NameRet};
-use quorate::referee::checker::registers::{RegisterOp, RegisterRet, RegisterSpec, Value};
-use quorate::referee::checker::token::TokenValue;
-use quorate::referee::checker::{self, Budget, Call, CheckResult};
-use quorate::referee::formats::export;
-use toys::{Dice, FLAWS, Shape, ToyKv, ToyName, ToyRegister};
+use quorate_referee::internals::checker::{
+    self, Budget, Call, KvOp, KvRet, KvSpec, NameCall, NameOp, NameRet, RegisterOp, RegisterRet, RegisterSpec,
+    TokenValue, Value, names,
+};
+use quorate_referee::{CheckResult, export};
+use test_support::generated_histories::{self, Dice, FLAWS, Shape, ToyKv, ToyName, ToyRegister};
+use test_support::porcupine;
 
 fn shape(calls: usize, processes: usize, open_percent: usize) -> Shape {
     Shape { calls, processes, open_percent, flaw: None }
@@ -28,8 +22,11 @@ fn shape(calls: usize, processes: usize, open_percent: usize) -> Shape {
 fn many_names(name_count: usize, calls: usize, processes: usize, open_percent: usize) -> Vec<NameCall> {
     let mut all = Vec::new();
     for name in 0..name_count {
-        let made =
-            toys::run(ToyName::new(0), shape(calls / name_count, processes, open_percent), &mut Dice::new(name as u64));
+        let made = generated_histories::run(
+            ToyName::new(0),
+            shape(calls / name_count, processes, open_percent),
+            &mut Dice::new(name as u64),
+        );
         all.extend(made.into_iter().map(|call| NameCall { name: format!("name-{name}"), call }));
     }
     all
@@ -70,7 +67,7 @@ fn like_etcd(seeds: u64) -> Vec<Vec<Call<RegisterOp, RegisterRet>>> {
             let mut dice = Dice::new(seed);
             let flaw = dice.percent(70).then(|| (20 + dice.below(50), FLAWS[dice.below(FLAWS.len())]));
             let shape = Shape { calls: 90, processes: 5, open_percent: 15, flaw };
-            toys::run(ToyRegister::new(5, true), shape, &mut dice)
+            generated_histories::run(ToyRegister::new(5, true), shape, &mut dice)
         })
         .collect()
 }
@@ -80,7 +77,11 @@ fn kv(seeds: u64) -> Vec<Vec<Call<KvOp, KvRet>>> {
         .map(|seed| {
             let mut dice = Dice::new(seed);
             let flaw = dice.percent(70).then(|| (dice.below(180), FLAWS[dice.below(FLAWS.len())]));
-            toys::run(ToyKv::new(100), Shape { calls: 200, processes: 12, open_percent: 0, flaw }, &mut dice)
+            generated_histories::run(
+                ToyKv::new(100),
+                Shape { calls: 200, processes: 12, open_percent: 0, flaw },
+                &mut dice,
+            )
         })
         .collect()
 }
@@ -107,7 +108,7 @@ fn benches(criterion: &mut Criterion) {
     group.bench_function("100,000 calls, one name", |b| b.iter(|| judge_names(black_box(&calls))));
     let calls = stale_name(calls);
     group.bench_function("100,000 calls, one name, a stale read", |b| b.iter(|| judge_names(black_box(&calls))));
-    let calls = toys::run(ToyRegister::new(5, true), shape(100_000, 10, 0), &mut Dice::new(0));
+    let calls = generated_histories::run(ToyRegister::new(5, true), shape(100_000, 10, 0), &mut Dice::new(0));
     group.bench_function("100,000 calls, one register of 5 values", |b| b.iter(|| judge(black_box(&calls))));
     let calls = stale_register(calls);
     group.bench_function("100,000 calls, one register of 5 values, a stale read", |b| {
@@ -135,8 +136,8 @@ fn beside_porcupine(_: &mut Criterion) {
         Ok(porcupine) => porcupine,
         Err(why) => return println!("beside porcupine: skipped: {why}"),
     };
-    let one_register = toys::run(ToyRegister::new(5, true), shape(100_000, 10, 0), &mut Dice::new(0));
-    let a_tenth = toys::run(ToyRegister::new(5, true), shape(10_000, 10, 0), &mut Dice::new(0));
+    let one_register = generated_histories::run(ToyRegister::new(5, true), shape(100_000, 10, 0), &mut Dice::new(0));
+    let a_tenth = generated_histories::run(ToyRegister::new(5, true), shape(10_000, 10, 0), &mut Dice::new(0));
     let cases = [
         ("100 histories like etcd's of 2014", like_etcd(100)),
         (

@@ -7,15 +7,10 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
 
-use quorate::gossip::core::{Core, CoreConfig};
-use quorate::gossip::crdt::version_vector::Run;
-use quorate::gossip::effects::{Effect, Effects};
-use quorate::gossip::message::Envelope;
-use quorate::gossip::{GossipFlaws, HybridClock, Now, RankPolicy};
-use quorate::model::command::{Action, Condition};
-use quorate::model::ident::{LeaseId, Meta, Name, NodeId};
-use quorate::model::outcome::Outcome;
-use quorate::model::query::{Page, Query};
+use quorate_api::{Action, Condition, LeaseId, Meta, Name, NodeId, Outcome, Page, Query};
+use quorate_server::internals::gossip::{
+    Core, CoreConfig, Effect, Effects, Envelope, GossipFlaws, HybridClock, Now, RankPolicy, Run,
+};
 
 /// The allocator of the program.
 #[global_allocator]
@@ -51,7 +46,7 @@ fn core(node: NodeId, now: Now) -> Core {
         policy: RankPolicy::Oldest,
         down_after_ms: DOWN_AFTER_MS,
         kept_operations: 200_000,
-        page_bytes: quorate::gossip::message::BATCH_BYTES_MAX,
+        page_bytes: quorate_server::internals::gossip::BATCH_BYTES_MAX,
         seed: 1,
         flaws: GossipFlaws::default(),
     };
@@ -175,7 +170,7 @@ impl Pair {
 
 fn main() {
     // As a node does.
-    quorate::node::memory::purge_in_background();
+    quorate_server::purge_in_background();
     let longest = partitions().max(departures());
     println!("the longest of all: {longest:.1?}");
     assert!(longest <= STEP_MAX, "a step took longer than {STEP_MAX:?}");

@@ -4,8 +4,6 @@
 //! `cargo bench --bench leases` measures all; `-- leases`, `-- events`, `-- watchers`, `-- pages` or
 //! `-- locks` one of them, `-- cp` or `-- ap` one mode, `-- --program FILE` another build.
 
-#[path = "../tests/server/certificates.rs"]
-mod certificates;
 mod cluster;
 
 use std::path::{Path, PathBuf};
@@ -14,21 +12,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use quorate::client::access::Access;
-use quorate::client::call::{CallOptions, Caller};
-use quorate::client::client::Client;
-use quorate::model::command::{Action, Condition};
-use quorate::model::event::Filter;
-use quorate::model::ident::{LeaseId, Meta, Mode};
-use quorate::model::outcome::Outcome;
-use quorate::model::query::{Answer, Page, Query};
-use quorate::registry::Consistency;
+use cluster::{Cluster, PATIENCE, Used};
+use quorate_api::{Action, Answer, Condition, Consistency, Filter, LeaseId, Meta, Mode, Outcome, Page, Query};
+use quorate_client::{Access, CallOptions, Caller, Client};
+use test_support::temporary;
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, interval, sleep, sleep_until};
-
-use cluster::{Cluster, PATIENCE, Used};
 
 const LEASES: usize = 10_000;
 const TTL_MS: u64 = 60_000;
@@ -433,8 +424,8 @@ where
 
 /// The same lookups and keep-alives in the open, by TLS, with a credential, and with both.
 async fn locks(program: &Path) {
-    let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("the target directory is writable");
-    let authority = certificates::Authority::new();
+    let dir = temporary();
+    let authority = test_support::certificates::Authority::new();
     let roots = std::fs::read(authority.file(dir.path(), "ca")).expect("it was just written");
     let files = authority.issue(dir.path(), "http", "localhost");
     let made =

@@ -13,10 +13,9 @@ use criterion::{BenchmarkId, Criterion, Throughput, criterion_group, criterion_m
 use openraft::EntryPayload;
 use openraft::entry::RaftEntry;
 use openraft::storage::{RaftLogStorage, RaftLogStorageExt};
-use quorate::raft::log::durable::Fdatasync;
-use quorate::raft::log::store::{CACHE_BYTES_MAX, LogStore};
-use quorate::raft::types::{LogEntry, LogId, Proposal};
+use quorate_server::internals::raft::{CACHE_BYTES_MAX, Fdatasync, LogEntry, LogId, LogStore, Proposal};
 use tempfile::TempDir;
+use test_support::temporary;
 
 const ENTRY_LEN: usize = 200;
 const GROUPS: [u64; 3] = [1, 16, 128];
@@ -27,7 +26,7 @@ const FILLED_LEN: usize = 1024 * 1024;
 
 /// On the disk that is built on: the system's temporary directory may be RAM.
 fn directory() -> TempDir {
-    TempDir::new_in(env!("CARGO_TARGET_TMPDIR")).expect("the target directory is writable")
+    temporary()
 }
 
 fn entry(index: u64) -> LogEntry {

@@ -5,20 +5,11 @@ use std::hint::black_box;
 use std::sync::Arc;
 
 use criterion::{BatchSize, Criterion, criterion_group, criterion_main};
-
-use quorate::gossip::HybridClock;
-use quorate::gossip::RankPolicy;
-use quorate::gossip::core::{Core, CoreConfig};
-use quorate::gossip::crdt::map::ReplicatedMap;
-use quorate::gossip::crdt::operation::{Grant, Operation};
-use quorate::gossip::crdt::version_vector::{OpId, Run, VersionVector};
-use quorate::gossip::effects::Effects;
-use quorate::gossip::{GossipFlaws, Now};
-use quorate::model::command::{Action, Condition};
-use quorate::model::entry::Holder;
-use quorate::model::entry::UnixMillis;
-use quorate::model::ident::Meta;
-use quorate::model::query::Query;
+use quorate_api::{Action, Condition, Holder, Meta, Query, UnixMillis};
+use quorate_server::internals::gossip::{
+    Core, CoreConfig, Effects, GossipFlaws, Grant, HybridClock, Now, OpId, Operation, RankPolicy, ReplicatedMap, Run,
+    VersionVector,
+};
 
 const ENTRIES: u64 = 100_000;
 
@@ -112,7 +103,7 @@ fn node(names: u64) -> Core {
         policy: RankPolicy::Oldest,
         down_after_ms: 30_000,
         kept_operations: 200_000,
-        page_bytes: quorate::gossip::message::BATCH_BYTES_MAX,
+        page_bytes: quorate_server::internals::gossip::BATCH_BYTES_MAX,
         seed: 1,
         flaws: GossipFlaws::default(),
     };

@@ -1,7 +1,7 @@
 # A node in an image: a static program and nothing else. From the repository's root, with Rust and a C compiler alone:
 #
-#   cargo rustc --release --bin quorate -- -C target-feature=+crt-static
-#   docker build --tag quorate --file deploy/Dockerfile target/release
+#   cargo rustc --locked --profile dist --no-default-features --package quorate --bin quorate -- -C target-feature=+crt-static
+#   docker build --tag quorate --file deploy/Dockerfile target/dist
 #
 FROM scratch
 COPY quorate /quorate

@@ -9,9 +9,8 @@
 use std::error::Error;
 use std::time::Duration;
 
-use quorate::client::client::Client;
-use quorate::client::group::Group;
-use quorate::model::ident::Mode;
+use quorate_api::Mode;
+use quorate_client::{Client, Group};
 use tokio::time::sleep;
 
 type Failure = Box<dyn Error + Send + Sync>;

@@ -8,8 +8,7 @@
 use std::error::Error;
 use std::time::Duration;
 
-use quorate::client::client::Client;
-use quorate::client::election::Election;
+use quorate_client::{Client, Election};
 use tokio::time::sleep;
 
 type Failure = Box<dyn Error + Send + Sync>;

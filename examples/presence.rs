@@ -8,11 +8,8 @@
 use std::error::Error;
 use std::time::Duration;
 
-use quorate::client::client::Client;
-use quorate::client::group::Group;
-use quorate::client::watch::WatchUpdate;
-use quorate::model::entry::Entry;
-use quorate::model::ident::Mode;
+use quorate_api::{Entry, Mode};
+use quorate_client::{Client, Group, WatchUpdate};
 
 type Failure = Box<dyn Error + Send + Sync>;
 

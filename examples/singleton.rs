@@ -15,12 +15,8 @@ use std::error::Error;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use quorate::client::call::Caller;
-use quorate::client::client::Client;
-use quorate::client::election::Election;
-use quorate::client::validity::BootInstant;
-use quorate::cluster::{Faults, PeerFaults};
-use quorate::model::ident::{Mode, Token};
+use quorate_api::{Faults, Mode, PeerFaults, Token};
+use quorate_client::{BootInstant, Caller, Client, Election};
 use tokio::time::{Instant, sleep};
 
 const JOB: &str = "nightly-job";

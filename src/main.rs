@@ -1,5 +1,7 @@
 //! The `quorate` command.
 
+mod cli;
+
 use std::process::ExitCode;
 
 /// The system's takes twice as long for the blocks of the replicated table.
@@ -7,5 +9,5 @@ use std::process::ExitCode;
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
-    quorate::cli::main()
+    cli::main()
 }

@@ -1,19 +1,17 @@
 //! A cluster of three node processes on loopback, and what it costs them to run.
 
-mod used;
-
 use std::net::TcpListener;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use quorate::client::access::Access;
-use quorate::client::call::Caller;
-use quorate::model::ident::Mode;
+use quorate_api::Mode;
+use quorate_client::{Access, Caller};
 use tempfile::TempDir;
+use test_support::temporary;
 
-pub use self::used::Used;
+pub use test_support::process_usage::Used;
 
 /// How long a busy machine may take for what takes a moment.
 pub const PATIENCE: Duration = Duration::from_secs(30);
@@ -30,7 +28,7 @@ pub struct Cluster {
 impl Cluster {
     /// Three nodes of this program with these flags, approached so. Returns when they serve both modes.
     pub async fn start(program: &Path, flags: &[String], scheme: &str, access: &Access) -> Self {
-        let data = TempDir::new_in(env!("CARGO_TARGET_TMPDIR")).expect("the target directory is writable");
+        let data = temporary();
         let ports = [(); NODES].map(|()| (free_port(), free_port()));
         let members = (1..).zip(&ports).map(|(id, (_, peer))| format!("{id}=127.0.0.1:{peer}")).collect::<Vec<_>>();
         let node = |(id, (http, peer)): (usize, &(u16, u16))| {

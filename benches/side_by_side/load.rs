@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::ensure;
-use quorate::model::ident::Mode;
+use quorate_api::Mode;
 use tokio::task::JoinSet;
 use tokio::time::sleep_until;
 

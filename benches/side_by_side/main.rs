@@ -13,8 +13,6 @@ mod page;
 mod plot;
 mod report;
 mod systems;
-#[path = "../cluster/used.rs"]
-mod used;
 
 use std::fs;
 use std::net::SocketAddr;
@@ -24,10 +22,9 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use clap::{Parser, ValueEnum};
-use quorate::model::ident::Mode;
-
 use connection::Work;
 use load::Load;
+use quorate_api::Mode;
 use report::{Report, Setting};
 use systems::{Kind, System};
 

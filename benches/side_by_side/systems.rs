@@ -11,14 +11,15 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
 use clap::ValueEnum;
-use quorate::client::call::Caller;
-use quorate::model::ident::{Mode, NodeId};
-use quorate::systems::environment::create_dir;
-use quorate::systems::process::{ChildSpawner, ProcessConfig, ServerProcess};
-use quorate::systems::zookeeper::{self, session::four_letters};
-use quorate::systems::{self, TestEnvironment};
+use quorate_api::{Mode, NodeId};
+use quorate_client::Caller;
+use quorate_referee::internals::systems::zookeeper::{self, four_letters};
+use quorate_referee::internals::systems::{ChildSpawner, ProcessConfig, ServerProcess, create_dir};
+use quorate_referee::{TestEnvironment, system_named};
 use serde_json::{Value, json};
 use tempfile::TempDir;
+use test_support::process_usage::Used;
+use test_support::temporary;
 use tokio::select;
 use tokio::task::JoinSet;
 use tokio::time::{interval, sleep, timeout};
@@ -26,7 +27,6 @@ use tokio::time::{interval, sleep, timeout};
 use super::connection::{Connection, Work};
 use super::load::name;
 use super::report::FLOOR;
-use super::used::Used;
 
 /// The longest start. A JVM on a busy machine takes its time.
 const START_MAX: Duration = Duration::from_secs(120);
@@ -71,7 +71,7 @@ impl System {
     /// Says what has to be installed first, if anything.
     pub fn missing(&self) -> Option<String> {
         let environment = TestEnvironment::new(self.program.clone(), PathBuf::new());
-        systems::named(&self.name.to_lowercase(), &environment).ok().and_then(|system| system.missing())
+        system_named(&self.name.to_lowercase(), &environment).ok().and_then(|system| system.missing())
     }
 
     /// Returns what the program calls itself.
@@ -139,7 +139,7 @@ impl System {
     /// Starts so many nodes with nothing in them, and returns when each serves.
     pub async fn start(&self, voters: u64) -> anyhow::Result<Cluster> {
         // On the disk that is built on: the system's temporary directory may be RAM.
-        let data = TempDir::new_in(env!("CARGO_TARGET_TMPDIR"))?;
+        let data = temporary();
         // What the system before has left to be written is not this one's cost.
         rustix::fs::sync();
         let count = if self.kind == Kind::Floor { 1 } else { voters };

@@ -7,17 +7,12 @@ use std::{fs, io};
 
 use anyhow::Context;
 use clap::Args;
+use quorate_api::{Mode, NodeId};
+use quorate_client::{Cause, Client, Download, Error};
+use quorate_server::{BackupCheck, BackupDefect, BackupHead, Restored, Source, number, restore};
 
 use super::Exit;
 use super::connect::{self, Servers, UsageError};
-use crate::client::call::Cause;
-use crate::client::client::Client;
-use crate::client::cluster::Download;
-use crate::client::error::Error;
-use crate::model::ident::{Mode, NodeId};
-use crate::node::config::number;
-use crate::node::restore::{Restored, Source, restore};
-use crate::raft::backup::{BackupCheck, BackupDefect, BackupHead};
 
 #[derive(Args, Debug)]
 pub(super) struct BackupArgs {

@@ -4,17 +4,15 @@ use std::io::Read;
 use std::path::PathBuf;
 
 use clap::Args;
+use quorate_api::batch::{read_command, results};
+use quorate_api::{Action, BATCH_LEN_MAX, BatchBody, Outcome, Reply};
+use quorate_client::Client;
 use serde_json::value::RawValue;
 
 use super::Exit;
 use super::connect::{self, Connect, UsageError};
 use super::output::{Format, print_json, print_outcome_text, print_provenance};
 use super::registry::AcksArg;
-use crate::client::client::Client;
-use crate::model::command::{Action, BATCH_LEN_MAX};
-use crate::model::outcome::Outcome;
-use crate::registry::Reply;
-use crate::wire::batch::{BatchBody, read_command, results};
 
 #[derive(Args, Debug)]
 #[command(after_help = "The commands are JSON, as in the HTTP API, for example \

@@ -3,20 +3,17 @@
 use std::io::{self, IsTerminal};
 
 use clap::{Args, Subcommand};
+use quorate_api::{
+    Certainty, ClusterStatus, Code, DiskStatus, LeaderBody, MemberBody, NodeId, Problem, RemovedBody, SnapshotBody,
+    write,
+};
+use quorate_client::{Cause, Client, Error};
+use quorate_server::number;
 use serde::Serialize;
 
 use super::Exit;
 use super::connect::{self, Connect};
 use super::output::{Format, print, print_json, table};
-use crate::client::call::Cause;
-use crate::client::client::Client;
-use crate::client::error::Error;
-use crate::cluster::{ClusterStatus, DiskStatus};
-use crate::model::ident::NodeId;
-use crate::node::config::number;
-use crate::wire::cluster::{LeaderBody, MemberBody, RemovedBody, SnapshotBody};
-use crate::wire::status::{Certainty, Code};
-use crate::wire::write;
 
 #[derive(Args, Debug)]
 #[command(args_conflicts_with_subcommands = true)]
@@ -226,7 +223,7 @@ fn print_change(result: &Result<impl ChangeResult, Error>, format: Format) -> Ex
     match format {
         Format::Text => eprintln!("refused, {}: {detail}", code.row().text),
         Format::Json => {
-            let mut problem = write::Problem::of(code, Some(Certainty::NotApplied));
+            let mut problem = Problem::of(code, Some(Certainty::NotApplied));
             problem.detail = Some(detail);
             problem.retryable = code.is_passing();
             print_json(&write::problem(&problem));

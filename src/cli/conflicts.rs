@@ -1,15 +1,13 @@
 //! `quorate conflicts`: lists the names that had two owners, or acknowledges a record.
 
 use clap::{Args, Subcommand};
+use quorate_api::{ConflictsBody, RecordId, write};
+use quorate_client::Error;
 
 use super::Exit;
 use super::connect::{self, Connect};
 use super::output::{Format, print, print_json, print_list, print_refusal};
 use super::registry::PartArgs;
-use crate::client::error::Error;
-use crate::model::ident::RecordId;
-use crate::wire::cluster::ConflictsBody;
-use crate::wire::write;
 
 #[derive(Args, Debug)]
 #[command(args_conflicts_with_subcommands = true)]

@@ -4,16 +4,12 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
+use quorate_api::{Code, FailureReason, Mode, Token};
+use quorate_client::{Builder, Cause, Client, Error};
+use quorate_server::number;
 
 use super::Exit;
 use super::output::Format;
-use crate::client::call::Cause;
-use crate::client::client::{Builder, Client};
-use crate::client::error::Error;
-use crate::model::ident::{Mode, Token};
-use crate::node::config::number;
-use crate::registry::FailureReason;
-use crate::wire::status::Code;
 
 #[derive(Args, Clone, Debug)]
 pub(super) struct Connect {

@@ -1,11 +1,11 @@
 //! `quorate credential`: creates access tokens.
 
 use clap::Subcommand;
+use quorate_api::CredentialName;
+use quorate_server::{Rights, create_credential};
 use serde_json::json;
 
 use super::Exit;
-use crate::http::auth::{Rights, create_credential};
-use crate::model::ident::CredentialName;
 
 #[derive(Subcommand, Debug)]
 pub(super) enum CredentialCommand {

@@ -11,18 +11,16 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
 use clap::Args;
+use quorate_api::{Mode, NodeId};
+use quorate_client::Caller;
+use quorate_server::{ConflictPolicy, StoredIdentity, identity, number};
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 use tokio::time::sleep;
 
-use super::Exit;
 use super::control::{self, ControlledNode, LocalNodes, PORT_BELOW};
-use super::logging;
 use super::serve::stop_signal;
 use super::supervise::{Program, Supervised};
-use crate::client::call::Caller;
-use crate::model::ident::{Mode, NodeId};
-use crate::node::config::{ConflictPolicy, number};
-use crate::node::identity::{self, StoredIdentity};
+use super::{Exit, logging};
 
 /// How long the nodes may take to serve before the user sees which do not.
 const START_MAX: Duration = Duration::from_secs(15);

@@ -6,16 +6,13 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use quorate_api::{Mode, ProblemBody, ReadyBody};
+use quorate_client::{Access, Caller, Cause, TlsIdentity};
+use quorate_server::number;
 use tokio::time::sleep;
 
 use super::Exit;
 use super::connect::{self, UsageError};
-use crate::client::access::{Access, TlsIdentity};
-use crate::client::call::{Caller, Cause};
-use crate::model::ident::Mode;
-use crate::node::config::number;
-use crate::wire::body::ProblemBody;
-use crate::wire::cluster::ReadyBody;
 
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_PERIOD: Duration = Duration::from_millis(200);

@@ -4,18 +4,13 @@
 use std::fmt::Display;
 use std::time::Duration;
 
+use quorate_api::{EndTime, Entry, Member, Meta, lease, write};
+use quorate_client::{Client, Election, Error, Group};
+
 use super::Exit;
 use super::connect::report;
 use super::output::{Format, describe, print, print_json, print_refusal};
 use super::serve::stop_signal;
-use crate::client::client::Client;
-use crate::client::election::Election;
-use crate::client::error::Error;
-use crate::client::group::Group;
-use crate::model::entry::Entry;
-use crate::model::ident::{Member, Meta};
-use crate::model::outcome::EndTime;
-use crate::wire::{lease as lease_body, write};
 
 /// Holds a name until a signal comes.
 pub(super) async fn hold_name(election: Election, format: Format) -> Exit {
@@ -52,7 +47,7 @@ pub(super) async fn hold_lease(client: Client, ttl: Duration, format: Format) ->
     };
     let (id, ttl_ms) = (lease.id(), lease.ttl().as_millis() as u64);
     match format {
-        Format::Json => print_json(&lease_body::created(id, ttl_ms, ttl_ms)),
+        Format::Json => print_json(&lease::created(id, ttl_ms, ttl_ms)),
         Format::Text => print(&format!("lease {id}, {ttl_ms} ms")),
     }
     match until_stopped(lease.lost()).await {

@@ -4,18 +4,15 @@ use std::time::Duration;
 
 use clap::Subcommand;
 use jiff::SignedDuration;
+use quorate_api::{
+    Action, KEEP_ALIVE_LEN_MAX, KeepAliveReply, LeaseId, Mode, Query, RecordId, Refusal, TTL_MS_MAX, TTL_MS_MIN, lease,
+};
 
 use super::Exit;
 use super::connect::{self, Connect};
 use super::hold::hold_lease;
 use super::output::{Format, print, print_answer, print_json, print_outcome, print_refusal};
 use super::registry::PartArgs;
-use crate::model::command::Action;
-use crate::model::ident::{LeaseId, Mode, RecordId};
-use crate::model::lease::{KEEP_ALIVE_LEN_MAX, KeepAliveReply, TTL_MS_MAX, TTL_MS_MIN};
-use crate::model::outcome::Refusal;
-use crate::model::query::Query;
-use crate::wire::lease as lease_body;
 
 #[derive(Subcommand, Debug)]
 pub(super) enum LeaseCommand {
@@ -120,7 +117,7 @@ fn print_keep_alives(
     format: Format,
 ) -> Exit {
     if format == Format::Json {
-        print_json(&lease_body::kept_alive_each(mode, leases, results));
+        print_json(&lease::kept_alive_each(mode, leases, results));
         return if results.iter().all(Result::is_ok) { Exit::Yes } else { Exit::No };
     }
     let exits = leases.iter().zip(results).map(|(lease, result)| match result {

@@ -7,15 +7,14 @@ use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use clap::{Args, Subcommand};
+use quorate_api::{Faults, LinkFault, NodeId, PeerFaults};
+use quorate_client::Caller;
+use quorate_server::number;
 
 use super::Exit;
 use super::control::{NodeAction, NodeBody, PORT_BELOW};
 use super::dev::{HTTP_PORT, PORT_VARIABLE};
 use super::supervise::ProcessState;
-use crate::client::call::Caller;
-use crate::cluster::{Faults, LinkFault, PeerFaults};
-use crate::model::ident::NodeId;
-use crate::node::config::number;
 
 const ANSWER_MAX: Duration = Duration::from_secs(2);
 

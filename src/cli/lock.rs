@@ -8,6 +8,8 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Args;
+use quorate_api::{Meta, Name, Owner, Refusal};
+use quorate_client::{Election, Error, HeldName, HeldNameLoss};
 use rustix::process::Signal;
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
@@ -16,10 +18,6 @@ use super::Exit;
 use super::connect::{Connect, UsageError, report};
 use super::lease::parse_ttl;
 use super::program::{self, ChildProgram};
-use crate::client::election::{Election, HeldName, HeldNameLoss};
-use crate::client::error::Error;
-use crate::model::ident::{Meta, Name, Owner};
-use crate::model::outcome::Refusal;
 
 /// The share of the ttl that is left for the command when it gets SIGTERM.
 const STOP_SHARE: u32 = 5;

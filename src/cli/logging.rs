@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use quorate_server::LogFormat;
 use tracing::field::{Field, Visit};
 use tracing::{Event, Level, Metadata, Subscriber, error, info, warn};
 use tracing_subscriber::filter::FilterExt;
@@ -14,8 +15,6 @@ use tracing_subscriber::layer::{Context, Filter, Layer, SubscriberExt};
 use tracing_subscriber::registry::LookupSpan;
 use tracing_subscriber::util::SubscriberInitExt;
 use tracing_subscriber::{EnvFilter, fmt};
-
-use crate::node::config::LogFormat;
 
 /// Says what is logged.
 pub const VARIABLE: &str = EnvFilter::DEFAULT_ENV;

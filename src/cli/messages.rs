@@ -3,6 +3,9 @@
 use std::io::{self, Write};
 
 use clap::Args;
+use quorate_api::{Group, InboxMessage, InboxMessageBody, Name, Owner, Recipient, SentBody, write};
+use quorate_client::{Error, Inbox, InboxUpdate};
+use quorate_server::{message_body, number};
 use serde::Serialize;
 use serde_json::value::{RawValue, to_raw_value};
 
@@ -10,14 +13,6 @@ use super::Exit;
 use super::connect::{self, Connect, UsageError};
 use super::output::{Format, print, print_json, print_refusal};
 use super::watch::interruption;
-use crate::client::error::Error;
-use crate::client::messages::{Inbox, InboxUpdate};
-use crate::http::message_body;
-use crate::messages::{InboxMessage, Recipient};
-use crate::model::ident::{Group, Name, Owner};
-use crate::node::config::number;
-use crate::wire::message::{InboxMessageBody, SentBody};
-use crate::wire::write;
 
 #[derive(Args, Debug)]
 pub(super) struct SendArgs {

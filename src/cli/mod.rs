@@ -7,21 +7,16 @@
 //! - [`lock`], [`run`], [`program`]: commands that hold a name or membership while a program runs
 //! - [`serve`], [`health`], [`cluster`], [`backup`], [`credential`], [`logging`]: servers
 //! - [`dev`], [`local`], [`control`], [`supervise`]: a local cluster to try things out
-//! - [`compare`], [`campaign`], [`check`], [`export`], [`clean`]: the referee
+//! - `referee`: `compare` and the other commands of the referee, which a build may leave out
 
 mod backup;
 mod batch;
-mod campaign;
-mod check;
-mod clean;
 mod cluster;
-mod compare;
 mod conflicts;
 mod connect;
 mod control;
 mod credential;
 mod dev;
-mod export;
 mod health;
 mod hold;
 mod lease;
@@ -31,6 +26,8 @@ mod logging;
 mod messages;
 mod output;
 mod program;
+#[cfg(feature = "referee")]
+mod referee;
 mod registry;
 mod run;
 mod serve;
@@ -99,7 +96,7 @@ enum Command {
     /// Runs a local cluster to try things out
     Dev(dev::DevArgs),
     /// Runs one node
-    Serve(Box<crate::node::config::ServeArgs>),
+    Serve(Box<quorate_server::ServeArgs>),
     /// Checks whether the node on this machine is alive, or ready
     Health(health::HealthArgs),
     /// Shows the cluster, or adds and removes nodes
@@ -113,16 +110,9 @@ enum Command {
     Credential(credential::CredentialCommand),
     /// Prints completions for your shell
     Completions(CompletionsArgs),
-    /// Runs several systems through the same partitions, and shows which promises each kept
-    Compare(compare::CompareArgs),
-    /// Runs many short comparisons, and keeps those that failed
-    Campaign(campaign::CampaignArgs),
-    /// Checks whether recorded histories are linearizable
-    Check(check::CheckArgs),
-    /// Exports a recorded history for Knossos or porcupine to check
-    Export(export::ExportArgs),
-    /// Removes the data that a killed comparison has left
-    Clean(clean::CleanArgs),
+    #[cfg(feature = "referee")]
+    #[command(flatten)]
+    Referee(referee::RefereeCommand),
 }
 
 #[derive(Args, Debug)]
@@ -132,12 +122,13 @@ struct CompletionsArgs {
 }
 
 /// The groups in which `--help` lists the commands.
-const GROUPS: [(&str, &[&str]); 6] = [
+const GROUPS: &[(&str, &[&str])] = &[
     ("Names", &["register", "whereis", "unregister", "names", "conflicts", "lock"]),
     ("Groups and messages", &["join", "leave", "members", "groups", "run", "send", "publish", "inbox"]),
     ("Leases and changes", &["lease", "watch", "batch"]),
     ("Local cluster", &["dev", "cut", "heal", "kill", "pause", "resume", "restart"]),
     ("Servers", &["serve", "health", "cluster", "backup", "restore", "credential", "completions"]),
+    #[cfg(feature = "referee")]
     ("Referee", &["compare", "campaign", "check", "export", "clean"]),
 ];
 
@@ -167,7 +158,7 @@ pub fn main() -> ExitCode {
         }
     };
     if let Command::Serve(_) = cli.command {
-        crate::node::memory::purge_in_background();
+        quorate_server::purge_in_background();
     }
     logging::start(match &cli.command {
         Command::Serve(args) => Some(args.log_format),
@@ -199,11 +190,8 @@ pub fn main() -> ExitCode {
         Command::Credential(command) => Ok(credential::run(command)),
         Command::Backup(args) => backup::backup(args),
         Command::Restore(args) => backup::run_restore(args),
-        Command::Check(args) => Ok(check::run(&args)),
-        Command::Export(args) => export::run(&args),
-        Command::Campaign(args) => campaign::run(args),
-        Command::Clean(args) => Ok(clean::run(&args)),
-        Command::Compare(args) => compare::run(args),
+        #[cfg(feature = "referee")]
+        Command::Referee(command) => referee::run(command),
     };
     let exit = done.unwrap_or_else(|e| {
         eprintln!("quorate: {}", in_one_line(&e));

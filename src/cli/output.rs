@@ -3,15 +3,12 @@
 use std::io::Write;
 
 use comfy_table::{Table, presets};
+use quorate_api::{
+    Action, Answer, EndTime, Entry, Holder, LeaseInfo, Outcome, Problem, Provenance, Query, Refusal, Reply, lease,
+    write,
+};
 
 use super::Exit;
-use crate::model::command::Action;
-use crate::model::entry::{Entry, Holder};
-use crate::model::lease::LeaseInfo;
-use crate::model::outcome::{EndTime, Outcome, Refusal};
-use crate::model::query::{Answer, Query};
-use crate::registry::{Provenance, Reply};
-use crate::wire::{lease as lease_body, write};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Format {
@@ -46,7 +43,7 @@ fn print_outcome_json(action: &Action, outcome: &Outcome) -> Exit {
         Outcome::Held { entry } => print_json(&write::entry(entry, None)),
         Outcome::Ended(end) => print_json(&write::ended(*end)),
         Outcome::LeaseCreated { lease, ttl_ms } | Outcome::LeaseHeld { lease, ttl_ms } => {
-            print_json(&lease_body::created(lease, *ttl_ms, *ttl_ms));
+            print_json(&lease::created(lease, *ttl_ms, *ttl_ms));
         }
         Outcome::Refused(refusal) => return print_refusal(refusal, subject(action, refusal), Format::Json),
     }
@@ -104,8 +101,8 @@ fn print_answer_json(query: &Query, answer: &Answer, reply: &Reply<Answer>) {
         }
         (Answer::Entries { entries, next }, _) => write::names(entries, next.as_deref(), revision),
         (Answer::Groups { groups, next }, _) => write::groups(groups, next.as_deref(), revision),
-        (Answer::Lease(status), _) => lease_body::status(status, revision),
-        (Answer::Leases { leases, next }, _) => lease_body::list(leases, next.as_deref(), revision),
+        (Answer::Lease(status), _) => lease::status(status, revision),
+        (Answer::Leases { leases, next }, _) => lease::list(leases, next.as_deref(), revision),
         (Answer::Refused(_), _) => return,
     });
 }
@@ -199,7 +196,7 @@ fn query_subject(query: &Query) -> &str {
 
 /// Prints a refusal by the registry.
 pub(super) fn print_refusal(refusal: &Refusal, subject: &str, format: Format) -> Exit {
-    let problem = write::Problem::refused(refusal, None);
+    let problem = Problem::refused(refusal, None);
     let row = problem.code.row();
     match (format, problem.current) {
         (Format::Json, _) => print_json(&write::problem(&problem)),

@@ -11,8 +11,6 @@ use tokio::process::{Child, Command};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 
-use crate::systems::process::die_with_parent;
-
 /// The number that a shell adds to a signal's.
 const SIGNALLED: i32 = 128;
 /// The signals that are passed on.
@@ -76,6 +74,17 @@ fn spawn(command: &[OsString], variable: Option<(&str, String)>) -> io::Result<C
     // Killed at once, this program could not stop it any more: the kernel does.
     die_with_parent(&mut process);
     Command::from(process).process_group(0).spawn()
+}
+
+/// Makes the kernel kill the child when the thread that started it ends. Only Linux can do that.
+pub fn die_with_parent(command: &mut std::process::Command) {
+    #[cfg(target_os = "linux")]
+    // SAFETY: between fork and exec the closure makes one system call and touches no memory of the
+    // parent.
+    unsafe {
+        use std::os::unix::process::CommandExt;
+        command.pre_exec(|| Ok(rustix::process::set_parent_process_death_signal(Some(Signal::KILL))?));
+    }
 }
 
 /// Returns the signals that come to this program from now on.

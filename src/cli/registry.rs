@@ -5,21 +5,18 @@ use std::pin::Pin;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
+use quorate_api::{
+    Action, Condition, Consistency, Group, LeaseId, Member, Meta, Mode, Name, NodeId, Owner, PAGE_LIMIT_DEFAULT,
+    PAGE_LIMIT_MAX, Page, Query, Revision, Token,
+};
+use quorate_client::{CallOptions, Client, Election};
+use quorate_server::number;
 
 use super::Exit;
 use super::connect::{self, Connect, UsageError};
 use super::hold::{hold_membership, hold_name};
 use super::lease::parse_ttl;
 use super::output::{Format, print_answer, print_outcome};
-use crate::client::call::CallOptions;
-use crate::client::client::Client;
-use crate::client::election::Election;
-use crate::client::group;
-use crate::model::command::{Action, Condition};
-use crate::model::ident::{Group, LeaseId, Member, Meta, Mode, Name, NodeId, Owner, Revision, Token};
-use crate::model::query::{PAGE_LIMIT_DEFAULT, PAGE_LIMIT_MAX, Page, Query};
-use crate::node::config::number;
-use crate::registry::Consistency;
 
 #[derive(Subcommand, Debug)]
 pub(super) enum RegistryCommand {
@@ -295,7 +292,7 @@ fn parse(connect: &Connect, client: &Client, command: RegistryCommand) -> Result
             ParsedCommand::Hold(Box::pin(hold_name(election, connect.format())))
         }
         RegistryCommand::Join { group, member, meta, until: UntilArgs { ttl: Some(ttl), .. }, acks, .. } => {
-            let group = group::Group::new(&client.with(write(acks)?), group)?;
+            let group = quorate_client::Group::new(&client.with(write(acks)?), group)?;
             ParsedCommand::Hold(Box::pin(hold_membership(group, member, meta, ttl, connect.format())))
         }
         RegistryCommand::Register { name, owner, meta, until: UntilArgs { lease, .. }, condition, acks, .. } => {

@@ -12,6 +12,8 @@ use std::time::Duration;
 use clap::Args;
 use hyper::Uri;
 use jiff::SignedDuration;
+use quorate_api::{Group, Member, Meta};
+use quorate_client::{Access, Caller, Client};
 use rustix::process::Signal;
 use tokio::sync::Notify;
 use tokio::time::sleep;
@@ -19,11 +21,6 @@ use tokio::time::sleep;
 use super::connect::{self, Connect, UsageError};
 use super::lease::parse_ttl;
 use super::program::{self, ChildProgram};
-use crate::client::access::Access;
-use crate::client::call::Caller;
-use crate::client::client::Client;
-use crate::client::group;
-use crate::model::ident::{Group, Member, Meta};
 
 /// The number of failed checks in a row that takes the program out of its group.
 const FAILURES_MAX: u32 = 3;
@@ -119,7 +116,7 @@ impl RunArgs {
     /// because of `stop`.
     async fn keep_membership(&self, client: &Client, stop: &Notify) {
         let Self { group, member, ttl, .. } = self;
-        let joined = group::Group::new(client, group).expect("it was parsed");
+        let joined = quorate_client::Group::new(client, group).expect("it was parsed");
         // One line for each trouble, however long it lasts.
         let mut is_reported = false;
         loop {

@@ -3,20 +3,14 @@
 use std::time::Duration;
 
 use anyhow::{Context, bail};
+use quorate_api::{ClusterStatus, NodeId};
+use quorate_client::{Builder, Cause, Client, Error};
+use quorate_server::{ClusterToJoin, Config, JoinArgs, RunningNode, ServeArgs, end_process_on_panic, identity};
 use tokio::io::AsyncReadExt;
 use tokio::time::{Instant, sleep};
 
 use super::Exit;
 use super::connect::{AccessFiles, UsageError};
-use crate::client::call::Cause;
-use crate::client::client::{Builder, Client};
-use crate::client::error::Error;
-use crate::cluster::ClusterStatus;
-use crate::model::ident::NodeId;
-use crate::node::config::{ClusterToJoin, Config, JoinArgs, ServeArgs};
-use crate::node::identity;
-use crate::node::node::RunningNode;
-use crate::panics::end_process_on_panic;
 
 /// How long one call of a joining node may take.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);

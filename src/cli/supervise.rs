@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};
 use serde::{Deserialize, Serialize};
 
-use crate::systems::process::die_with_parent;
+use super::program::die_with_parent;
 
 /// The pause before a child is started again, so that a child that cannot run does not keep the
 /// machine busy.

@@ -4,20 +4,15 @@ use std::io::{self, Write};
 use std::sync::Arc;
 
 use clap::Args;
+use quorate_api::{Change, ChangeSet, EndReason, Entry, Filter, Group, Holder, Name, Revision, WatchEvent, event};
+use quorate_client::{Cause, Error, Watch, WatchError, WatchUpdate};
+use quorate_server::number;
 use serde::Serialize;
 use serde_json::value::RawValue;
 
 use super::Exit;
 use super::connect::{self, Connect, UsageError};
 use super::output::Format;
-use crate::client::call::Cause;
-use crate::client::error::Error;
-use crate::client::watch::{Watch, WatchError, WatchUpdate};
-use crate::model::entry::{Entry, Holder};
-use crate::model::event::{Change, ChangeSet, EndReason, Filter, WatchEvent};
-use crate::model::ident::{Group, Name, Revision};
-use crate::node::config::number;
-use crate::wire::event;
 
 #[derive(Args, Debug)]
 pub(super) struct WatchArgs {

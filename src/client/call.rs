@@ -9,6 +9,10 @@ use bytes::Bytes;
 use http_body_util::Full;
 use hyper::header::{AUTHORIZATION, HOST};
 use hyper::{Method, Request};
+use quorate_api::{
+    Action, Answer, Code, Consistency, FailureReason, Faults, KeepAliveReply, LeaseId, Mode, NodeId, Outcome, Probe,
+    Query, ReadyBody, Recipient, RecordId, Refusal, Reply, Revision, batch, lease, message,
+};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::value::RawValue;
@@ -18,17 +22,6 @@ use super::access::{Access, Endpoint, UrlError};
 use super::connection::{Connection, ExchangeError, Response, ResponseStart};
 use super::request::{self, PreparedRequest};
 use super::response;
-use crate::cluster::{Faults, Probe};
-use crate::messages::Recipient;
-use crate::model::command::Action;
-use crate::model::ident::{LeaseId, Mode, NodeId, RecordId, Revision};
-use crate::model::lease::KeepAliveReply;
-use crate::model::outcome::{Outcome, Refusal};
-use crate::model::query::{Answer, Query};
-use crate::registry::{Consistency, FailureReason, Reply};
-use crate::wire::cluster::ReadyBody;
-use crate::wire::status::Code;
-use crate::wire::{batch, lease as lease_body, message as message_body};
 
 /// How a call is made. Options that do not apply to a call or its mode have no effect.
 #[derive(Clone, Debug)]
@@ -170,7 +163,7 @@ impl Caller {
         options: &CallOptions,
     ) -> Result<Result<KeepAliveReply, Refusal>, CommandError> {
         let response = self.exchange(request::keep_alive(mode, lease, seen, options), options).await?;
-        Ok(response::result(mode, &response, |body| lease_body::read_kept_alive(mode, body))?.value)
+        Ok(response::result(mode, &response, |body| lease::read_kept_alive(mode, body))?.value)
     }
 
     /// Keeps up to 1,000 leases alive. Returns the result of each, in their order.
@@ -182,7 +175,7 @@ impl Caller {
         options: &CallOptions,
     ) -> Result<Vec<Result<KeepAliveReply, Refusal>>, CommandError> {
         let response = self.exchange(request::keep_alive_each(mode, leases, seen, options), options).await?;
-        let read = |body: &[u8]| lease_body::read_kept_alive_each(mode, leases, body);
+        let read = |body: &[u8]| lease::read_kept_alive_each(mode, leases, body);
         whole(response::result(mode, &response, read)?.value)
     }
 
@@ -195,7 +188,7 @@ impl Caller {
         options: &CallOptions,
     ) -> Result<Result<u64, Refusal>, CommandError> {
         let response = self.exchange(request::message(mode, to, message, options), options).await?;
-        Ok(response::result(mode, &response, message_body::read_sent)?.value)
+        Ok(response::result(mode, &response, message::read_sent)?.value)
     }
 
     /// Returns the faults in force at the node.

@@ -3,15 +3,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_api::{Action, Answer, Consistency, Mode, Outcome, Query, Reply, Revision};
+
 use super::access::{Access, AccessError, TlsIdentity, UrlError};
 use super::call::{CallOptions, Caller, Cause, CommandError};
 use super::error::Error;
 use super::failover::{Attempt, Resend, Servers};
-use crate::model::command::Action;
-use crate::model::ident::{Mode, Revision};
-use crate::model::outcome::Outcome;
-use crate::model::query::{Answer, Query};
-use crate::registry::{Consistency, Reply};
 
 /// A registry, as its users call it. Clones are cheap, and share their connections.
 ///

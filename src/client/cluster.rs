@@ -4,6 +4,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use hyper::Method;
+use quorate_api::path::quote;
+use quorate_api::{
+    AcknowledgedBody, ClusterStatus, Code, ConflictsBody, FailureReason, LeaderBody, MemberBody, Mode, NewNodeBody,
+    NodeId, RecordId, Refusal, RemovedBody, SnapshotBody, TransferBody,
+};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::time::{Instant, timeout};
@@ -15,15 +20,6 @@ use super::error::Error;
 use super::failover::Resend;
 use super::stream::SILENCE_MAX;
 use super::{request, response};
-use crate::cluster::ClusterStatus;
-use crate::model::ident::{Mode, NodeId, RecordId};
-use crate::model::outcome::Refusal;
-use crate::registry::FailureReason;
-use crate::wire::cluster::{
-    AcknowledgedBody, ConflictsBody, LeaderBody, MemberBody, NewNodeBody, RemovedBody, SnapshotBody, TransferBody,
-};
-use crate::wire::path::quote;
-use crate::wire::status::Code;
 
 /// A request to change the cluster. All of them are safe to repeat.
 #[derive(Debug)]

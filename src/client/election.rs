@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use quorate_api::{Change, EndTime, Filter, Meta, Name, Owner, Refusal, Revision, Token};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::call::Cause;
@@ -10,9 +11,6 @@ use super::entries::{GrantedEntry, IntoIdent, ident};
 use super::error::Error;
 use super::lease::{Lease, LeaseLoss, NameLoss};
 use super::watch::{WatchError, WatchUpdate};
-use crate::model::event::{Change, Filter};
-use crate::model::ident::{Meta, Name, Owner, Revision, Token};
-use crate::model::outcome::{EndTime, Refusal};
 
 /// How long a candidate waits for a watch before it asks again. In `ap` a watch may be behind, and
 /// no position says so.

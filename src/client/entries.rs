@@ -1,14 +1,13 @@
 //! Names and memberships: how a client registers, joins, looks up, lists and ends them.
 
+use quorate_api::{
+    Action, Answer, Condition, EndTime, Entry, Group, GroupCount, HiddenOwner, LeaseId, Member, Meta, Name, Outcome,
+    Owner, PAGE_LIMIT_MAX, Page, Provenance, Query, Refusal, Reply, Revision, Token,
+};
+
 use super::call::Cause;
 use super::client::Client;
 use super::error::{Causes, Error};
-use crate::model::command::{Action, Condition};
-use crate::model::entry::Entry;
-use crate::model::ident::{Group, LeaseId, Member, Meta, Name, Owner, Revision, Token};
-use crate::model::outcome::{EndTime, HiddenOwner, Outcome, Refusal};
-use crate::model::query::{Answer, GroupCount, PAGE_LIMIT_MAX, Page, Query};
-use crate::registry::{Provenance, Reply};
 
 /// A name, owner, id or meta, or a text that is parsed as one.
 pub trait IntoIdent<T>: TryInto<T, Error: Into<Error>> {}

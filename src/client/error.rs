@@ -2,10 +2,9 @@
 
 use std::fmt;
 
+use quorate_api::{IdentError, Refusal, refusal_code};
+
 use super::call::Cause;
-use crate::model::ident::IdentError;
-use crate::model::outcome::Refusal;
-use crate::wire::status::refusal_code;
 
 /// Why a call failed. Each variant says what is known about the registry (protocol C3).
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

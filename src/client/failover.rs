@@ -5,11 +5,11 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use quorate_api::CodeKind;
 use tokio::time::{Instant, sleep};
 
 use super::call::{Caller, Cause, CommandError};
 use super::error::{Causes, Error};
-use crate::wire::status::CodeKind;
 
 /// The pause after every server was asked once. It doubles with each further round.
 const PAUSE_MIN: Duration = Duration::from_millis(20);
@@ -232,9 +232,9 @@ impl Backoff {
 
 #[cfg(test)]
 mod tests {
+    use quorate_api::{Code, FailureReason};
+
     use super::*;
-    use crate::registry::FailureReason;
-    use crate::wire::status::Code;
 
     const LONG: Duration = Duration::from_secs(60);
 

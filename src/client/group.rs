@@ -2,15 +2,13 @@
 
 use std::time::Duration;
 
+use quorate_api::{EndTime, Entry, Filter, Group as GroupName, Member, Meta};
+
 use super::client::Client;
 use super::entries::{GrantedEntry, IntoIdent, ident};
 use super::error::Error;
 use super::lease::{Lease, LeaseLoss};
 use super::watch::Watch;
-use crate::model::entry::Entry;
-use crate::model::event::Filter;
-use crate::model::ident::{Group as GroupName, Member, Meta};
-use crate::model::outcome::EndTime;
 
 /// A group, for its members and for others who want to know them.
 ///

@@ -16,13 +16,12 @@ use super::entries::{
 use super::error::Error;
 use super::failover::Resend;
 pub use super::validity::LeaseLoss;
+use quorate_api::{
+    Action, Answer, Condition, ConflictRecord, EndTime, Entry, Holder, KeepAliveReply, LeaseId, LeaseInfo, LeaseStatus,
+    Mode, Outcome, Page, Query, RecordId, Refusal, Revision,
+};
+
 use super::validity::{BootInstant, LeaseValidity};
-use crate::model::command::{Action, Condition};
-use crate::model::entry::{ConflictRecord, Entry, Holder};
-use crate::model::ident::{LeaseId, Mode, RecordId, Revision};
-use crate::model::lease::{KeepAliveReply, LeaseInfo, LeaseStatus};
-use crate::model::outcome::{EndTime, Outcome, Refusal};
-use crate::model::query::{Answer, Page, Query};
 
 /// How many lost names may wait for the owner to read them. The registry reports the others again.
 const LOSSES_LEN_MAX: usize = 1_000;

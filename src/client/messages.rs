@@ -3,6 +3,11 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use quorate_api::sse::SentEvent;
+use quorate_api::{
+    CodeKind, GapBody, Garbled, Group, IdentError, InboxMessage, InboxMessageBody, MESSAGE_LEN_MAX, Mode, Name, Owner,
+    Recipient, Token,
+};
 use serde::Serialize;
 use serde_json::value::{RawValue, to_raw_value};
 use tokio::time::Instant;
@@ -14,12 +19,6 @@ use super::error::Error;
 use super::failover::Resend;
 use super::request;
 use super::stream::FailoverStream;
-use crate::messages::{InboxMessage, MESSAGE_LEN_MAX, Recipient};
-use crate::model::ident::{Group, IdentError, Mode, Name, Owner, Token};
-use crate::wire::message::{GapBody, InboxMessageBody};
-use crate::wire::read::Garbled;
-use crate::wire::sse::SentEvent;
-use crate::wire::status::CodeKind;
 
 /// The longest event that is read. A message has at most 64 KiB.
 const EVENT_LEN_MAX: usize = 1 << 20;

@@ -5,19 +5,15 @@ use std::time::Duration;
 
 use hyper::Method;
 use hyper::header::{HeaderName, IF_MATCH, IF_NONE_MATCH};
+use quorate_api::path::quote;
+use quorate_api::{
+    Action, Condition, Consistency, Filter, Group, LeaseId, Member, MessageBody, Mode, Name, Owner, PAGE_LIMIT_DEFAULT,
+    Page, Query, Recipient, RecordId, Token, WatchFrom, WatchRequest, batch, lease, write,
+};
 use serde::Serialize;
 use serde_json::value::RawValue;
 
 use super::call::CallOptions;
-use crate::messages::Recipient;
-use crate::model::command::{Action, Condition};
-use crate::model::event::Filter;
-use crate::model::ident::{Group, LeaseId, Member, Mode, Name, Owner, RecordId, Token};
-use crate::model::query::{PAGE_LIMIT_DEFAULT, Page, Query};
-use crate::registry::{Consistency, WatchFrom, WatchRequest};
-use crate::wire::message::MessageBody;
-use crate::wire::path::quote;
-use crate::wire::{batch as batch_body, lease as lease_body, write};
 
 const LAST_EVENT_ID: HeaderName = HeaderName::from_static("last-event-id");
 /// The longest timeout that a server accepts.
@@ -65,7 +61,7 @@ pub fn command(mode: Mode, action: &Action, options: &CallOptions) -> PreparedRe
         }
         Action::Leave { group, member, .. } => (Method::DELETE, member_path(mode, group, member), Vec::new()),
         Action::CreateLease { lease, ttl_ms, .. } => {
-            (Method::POST, format!("/v1/{mode}/leases"), lease_body::create(lease.as_ref(), *ttl_ms))
+            (Method::POST, format!("/v1/{mode}/leases"), lease::create(lease.as_ref(), *ttl_ms))
         }
         Action::RevokeLease { lease, .. } => {
             (Method::DELETE, format!("/v1/{mode}/leases/{}", quote(lease.as_str())), Vec::new())
@@ -144,16 +140,16 @@ pub fn query(mode: Mode, query: &Query, options: &CallOptions) -> PreparedReques
 
 pub fn keep_alive(mode: Mode, lease: &LeaseId, seen: &[RecordId], options: &CallOptions) -> PreparedRequest {
     let path = format!("/v1/{mode}/leases/{}/keepalive", quote(lease.as_str()));
-    post(mode, path, lease_body::keep_alive(seen), options)
+    post(mode, path, lease::keep_alive(seen), options)
 }
 
 pub fn keep_alive_each(mode: Mode, leases: &[LeaseId], seen: &[RecordId], options: &CallOptions) -> PreparedRequest {
-    post(mode, format!("/v1/{mode}/leases/keepalive"), lease_body::keep_alive_each(leases, seen), options)
+    post(mode, format!("/v1/{mode}/leases/keepalive"), lease::keep_alive_each(leases, seen), options)
 }
 
 /// Makes the request of a batch. Returns none if a command is about a lease.
 pub fn batch(mode: Mode, actions: &[Action], options: &CallOptions) -> Option<PreparedRequest> {
-    let mut prepared = post(mode, format!("/v1/{mode}/batch"), batch_body::commands(actions)?, options);
+    let mut prepared = post(mode, format!("/v1/{mode}/batch"), batch::commands(actions)?, options);
     push_acks(&mut prepared.path, mode, options);
     Some(prepared)
 }

@@ -2,18 +2,14 @@
 //! outside the table proves nothing.
 
 use hyper::HeaderMap;
+use quorate_api::{
+    Action, Answer, Certainty, Code, FailureReason, Garbled, Mode, Outcome, Provenance, Query, ReceivedProblem,
+    Refusal, Reply, Revision, header, read,
+};
 use serde::de::DeserializeOwned;
 
 use super::call::{Cause, CommandError};
 use super::connection::Response;
-use crate::model::command::Action;
-use crate::model::ident::{Mode, Revision};
-use crate::model::outcome::{Outcome, Refusal};
-use crate::model::query::{Answer, Query};
-use crate::registry::{FailureReason, Provenance, Reply};
-use crate::wire::header;
-use crate::wire::read::{self, Garbled, ReceivedProblem};
-use crate::wire::status::{Certainty, Code};
 
 /// Reads the outcome of a command.
 pub fn outcome(mode: Mode, action: &Action, response: &Response) -> Result<Reply<Outcome>, CommandError> {

@@ -2,6 +2,9 @@
 
 use std::time::Duration;
 
+use quorate_api::event::read_message;
+use quorate_api::sse::{Decoder, SentEvent};
+use quorate_api::{Mode, WatchMessage, WatchRequest};
 use tokio::time::{Instant, sleep_until, timeout_at};
 
 use super::call::{Caller, Cause};
@@ -11,11 +14,6 @@ use super::error::Causes;
 use super::failover::Backoff;
 use super::request::{self, PreparedRequest};
 use super::response;
-use crate::model::event::WatchMessage;
-use crate::model::ident::Mode;
-use crate::registry::WatchRequest;
-use crate::wire::event::read_message;
-use crate::wire::sse::{Decoder, SentEvent};
 
 /// How long a server may be silent on a stream. It sends something every 5 s.
 pub(super) const SILENCE_MAX: Duration = Duration::from_secs(20);

@@ -3,16 +3,15 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+use quorate_api::{
+    ChangeSet, Code, CodeKind, Entry, Filter, Revision, WatchEvent, WatchFrom, WatchMessage, WatchRequest,
+};
+
 use super::call::Cause;
 use super::client::Client;
 use super::error::Causes;
 use super::request::{self, PreparedRequest};
 use super::stream::{FailoverStream, WATCH_EVENT_LEN_MAX, watch_message};
-use crate::model::entry::Entry;
-use crate::model::event::{ChangeSet, Filter, WatchEvent, WatchMessage};
-use crate::model::ident::Revision;
-use crate::registry::{WatchFrom, WatchRequest};
-use crate::wire::status::{Code, CodeKind};
 
 /// An update from a [`Watch`].
 #[derive(Clone, Debug, PartialEq, Eq)]

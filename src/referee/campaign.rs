@@ -16,12 +16,12 @@ use rand::seq::SliceRandom;
 use serde::{Deserialize, Serialize};
 
 use super::analysis::verdict::Verdict;
-use super::faults::kinds::{FaultKind, FaultKinds};
-use super::faults::plan::{FaultPlan, SECONDS_MIN};
 use super::report::Judged;
+use crate::run::faults::kinds::{FaultKind, FaultKinds};
+use crate::run::faults::plan::{FaultPlan, SECONDS_MIN};
 
 /// File of a campaign: its settings, then one line for each finished seed.
-pub const FILE: &str = "campaign.ndjson";
+pub const CAMPAIGN_FILE: &str = "campaign.ndjson";
 /// Longest run that is tried to make the faults fit.
 const SECONDS_MAX: u64 = 600;
 /// Shortest fault: an election, and some calls of every kind after it.
@@ -167,7 +167,7 @@ pub enum LogError {
 impl CampaignLog {
     /// Opens the file of a campaign, or creates it. A last line that a crash cut short is removed.
     pub fn open(dir: &Path, terms: &CampaignSettings) -> Result<Self, LogError> {
-        let path = dir.join(FILE);
+        let path = dir.join(CAMPAIGN_FILE);
         let io = |error| LogError::Io { path: path.clone(), error };
         let text = match fs::read_to_string(&path) {
             Ok(text) => text,
@@ -259,7 +259,7 @@ mod tests {
         log.add(line(1, "holds")).unwrap();
         log.add(line(2, "violated")).unwrap();
         // As a crash leaves the file.
-        let path = dir.path().join(FILE);
+        let path = dir.path().join(CAMPAIGN_FILE);
         let text = fs::read_to_string(&path).unwrap();
         fs::write(&path, format!("{text}{{\"seed\":3,")).unwrap();
         let again = CampaignLog::open(dir.path(), &terms()).unwrap();

@@ -9,7 +9,7 @@ use super::analysis::linearizable;
 use super::analysis::ops::{self, ClientOp};
 use super::checker::{Budget, CheckResult, Violation};
 use super::formats::{self, FormatError, History, HistoryModel, own};
-use super::history::Process;
+use crate::run::history::Process;
 
 /// Time for one file, unless the caller sets another.
 pub const BUDGET_DEFAULT: Duration = Duration::from_secs(10);
@@ -77,8 +77,8 @@ impl fmt::Display for ResultKind {
 
 pub fn check_file(file: &Path, options: &CheckOptions) -> Result<CheckResult, CheckError> {
     let text = read_text(file)?;
-    let mut recorded =
-        formats::read(&text, options.model).map_err(|error| CheckError::Malformed { file: file.to_owned(), error })?;
+    let mut recorded = formats::read_history(&text, options.model)
+        .map_err(|error| CheckError::Malformed { file: file.to_owned(), error })?;
     if let Some(key) = &options.key {
         recorded.only(key);
         if recorded.history.is_empty() {
@@ -189,7 +189,7 @@ fn parse_expected(text: &str) -> Result<Vec<ExpectedResult>, FormatError> {
 }
 
 /// Checks one file of a list in `dir`. A model in `options` replaces the one in the list.
-pub fn compare(expected: &ExpectedResult, dir: &Path, options: &CheckOptions) -> ComparedResult {
+pub fn compare_results(expected: &ExpectedResult, dir: &Path, options: &CheckOptions) -> ComparedResult {
     let options = CheckOptions { model: options.model.or(expected.model), ..options.clone() };
     ComparedResult {
         file: expected.file.clone(),

@@ -8,14 +8,14 @@ use std::time::Duration;
 use serde_json::json;
 use tokio::sync::watch;
 
-use super::client::System;
-use super::faults::plan::FaultPlan;
-use super::faults::schedule::Schedule;
 use super::formats::{export, own};
-use super::run::{Bounds, Fact, FinishedRun, RunSet, SkippedSystem};
-use super::runner::{self, RunRecord, RunnerError};
-use super::workload::context::Settings;
-use super::workload::recorder;
+use crate::run::faults::plan::FaultPlan;
+use crate::run::faults::schedule::Schedule;
+use crate::run::finished::{Bounds, Fact, FinishedRun, RunSet, SkippedSystem};
+use crate::run::runner::{self, RunRecord, RunnerError};
+use crate::run::system::System;
+use crate::run::workload::context::Settings;
+use crate::run::workload::recorder;
 
 /// Name of facts about problems of the referee's own work.
 pub const WARNING: &str = "the referee warns";

@@ -1,15 +1,15 @@
 //! Every analysis convicts a history with its fault, and accepts the same history without it.
 
-use quorate::referee::analysis::interrupted::Fate;
-use quorate::referee::analysis::verdict::Verdict::{self, Holds, Violated};
-use quorate::referee::analysis::{Findings, analyse};
-use quorate::referee::client::LOCKED;
-use quorate::referee::faults::actions::ActionName;
-use quorate::referee::history::Installed::Installed;
-use quorate::referee::history::Side::{Majority, Minority, Whole};
-use quorate::referee::history::{EndResult, EventKind, FaultEvent, What};
+use quorate_referee::Installed::Installed;
+use quorate_referee::Side::{Majority, Minority, Whole};
+use quorate_referee::Verdict::{self, Holds, Violated};
+use quorate_referee::internals::LOCKED;
+use quorate_referee::internals::analysis::Fate;
+use quorate_referee::{ActionName, EndResult, EventKind, FaultEvent, Findings, What, analyse};
 
-use crate::logs::{AP, CP, LEFT, Log, RIGHT, between, join, leave, members, record, register, unregister, whereis};
+use crate::history_builder::{
+    AP, CP, LEFT, Log, RIGHT, between, join, leave, members, record, register, unregister, whereis,
+};
 
 pub fn verdict(found: &Findings, id: &str) -> Verdict {
     let promise = found.promises.iter().find(|promise| promise.id == id);
@@ -320,7 +320,7 @@ fn a_list_without_a_member_that_had_joined_is_stale() {
 
 /// Registers a name on both sides of a cut from 1 to 5 s. `after` is what all nodes show then, and
 /// `records` what they have.
-fn contested(after: &[(&str, &str, &str)], records: impl Fn(u64) -> Vec<quorate::referee::history::Conflict>) -> Log {
+fn contested(after: &[(&str, &str, &str)], records: impl Fn(u64) -> Vec<quorate_referee::Conflict>) -> Log {
     let mut log = Log::default();
     log.cut(1_000.0, 5_000.0);
     log.ok(0, 1, Minority, 2_000.0, 2_002.0, register("x", "a", "2.1.0.1"));
@@ -343,7 +343,7 @@ fn contested(after: &[(&str, &str, &str)], records: impl Fn(u64) -> Vec<quorate:
 
 const A_WINS: &[(&str, &str, &str)] = &[("x", "a", "2.1.0.1")];
 
-fn b_lost(id: &str) -> quorate::referee::history::Conflict {
+fn b_lost(id: &str) -> quorate_referee::Conflict {
     record(id, "x", ("b", "3.3.0.1"), ("a", "2.1.0.1"))
 }
 
@@ -402,7 +402,7 @@ fn a_younger_grant_may_win_only_if_some_fault_has_skewed_a_clock() {
 fn records_are_not_tested_if_all_nodes_were_restarted_after_the_cut() {
     let detail = |killed: Vec<u64>| {
         let mut log = contested(&[], |_| vec![]);
-        log.fault("kill", 7_000.0, 8_000.0, Vec::new(), killed, quorate::referee::history::Installed::Installed);
+        log.fault("kill", 7_000.0, 8_000.0, Vec::new(), killed, quorate_referee::Installed::Installed);
         ap(log).promises.into_iter().find(|promise| promise.id == "one-record-per-loser").unwrap().detail
     };
     assert!(detail(vec![1, 2, 3, 4, 5]).contains("all nodes were restarted"));
@@ -411,7 +411,7 @@ fn records_are_not_tested_if_all_nodes_were_restarted_after_the_cut() {
 
 #[test]
 fn an_end_without_a_token_may_have_ended_the_other_of_two_owners() {
-    use quorate::referee::history::{EndResult, What};
+    use quorate_referee::{EndResult, What};
     for has_rival in [true, false] {
         let mut log = Log::default();
         if has_rival {

@@ -4,13 +4,14 @@ use std::path::Path;
 use std::process::{Command, Output, Stdio};
 
 use serde_json::Value;
+use test_support::{skipped, temporary};
 
 fn quorate(args: &[&str], dir: &Path) -> Output {
     Command::new(env!("CARGO_BIN_EXE_quorate")).args(args).current_dir(dir).output().unwrap()
 }
 
 fn directory() -> tempfile::TempDir {
-    tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap()
+    temporary()
 }
 
 fn said(done: &Output) -> String {
@@ -21,12 +22,11 @@ fn said(done: &Output) -> String {
 #[ignore = "long: two runs of 8 s"]
 fn a_campaign_without_a_failure_keeps_its_counts_alone_and_does_nothing_twice() {
     let dir = directory();
-    let args =
-        ["campaign", "--systems", "reference", "--nodes", "3", "--faults", "halves,kill", "--faults-per-run", "1"];
+    let args = ["campaign", "--systems", "cp", "--nodes", "3", "--faults", "halves,kill", "--faults-per-run", "1"];
     let args = [&args[..], &["--seconds-per-system", "8", "--seeds", "1..2", "--out", "c"]].concat();
     let first = quorate(&args, dir.path());
     assert_eq!(first.status.code(), Some(0), "{}", said(&first));
-    assert!(said(&first).contains("seed 1: kill: reference holds"), "{}", said(&first));
+    assert!(said(&first).contains("seed 1: kill: cp holds"), "{}", said(&first));
     assert!(said(&first).contains("2 held, 0 violated, 0 unknown, 0 not finished; c"), "{}", said(&first));
     let kept = std::fs::read_dir(dir.path().join("c")).unwrap().map(|entry| entry.unwrap().file_name());
     assert_eq!(kept.collect::<Vec<_>>(), ["campaign.ndjson"]);
@@ -85,12 +85,15 @@ fn a_killed_run_leaves_data_alone_and_clean_removes_it() {
 
     let dir = directory();
     // With everything that can be had here: namespaces, disks.
-    let (net, faults) = match quorate::systems::network::missing() {
+    let (net, faults) = match quorate_referee::network::missing() {
         Some(why) => {
-            super::skipped(&why);
+            skipped(&why);
             ("loopback", "halves")
         }
-        None => ("netns", if quorate::systems::disk::missing().is_none() { "disk-full" } else { "halves" }),
+        None => (
+            "netns",
+            if quorate_referee::internals::systems::disk::missing().is_none() { "disk-full" } else { "halves" },
+        ),
     };
     let args = ["compare", "--systems", "cp", "--nodes", "3", "--seconds-per-system", "18", "--out", "run"];
     let mut killed = Command::new(env!("CARGO_BIN_EXE_quorate"))
@@ -126,7 +129,7 @@ fn a_killed_run_leaves_data_alone_and_clean_removes_it() {
 #[test]
 fn a_schedule_says_what_was_done_to_whom() {
     let dir = directory();
-    let args = ["compare", "--systems", "reference", "--seconds-per-system", "8", "--seed", "5", "--out", "run"];
+    let args = ["compare", "--systems", "cp", "--seconds-per-system", "8", "--seed", "5", "--out", "run"];
     let done = quorate(&args, dir.path());
     assert_eq!(done.status.code(), Some(0), "{}", said(&done));
     let schedule = std::fs::read_to_string(dir.path().join("run/schedule.json")).unwrap();

@@ -2,16 +2,14 @@
 
 use std::fmt::Debug;
 
-use quorate::referee::checker::groups::GroupSpec;
-use quorate::referee::checker::kv::KvSpec;
-use quorate::referee::checker::names::{NameCall, NameOp, NameRet, NameSpec};
-use quorate::referee::checker::registers::MultiRegisterSpec;
-use quorate::referee::checker::registers::MutexSpec;
-use quorate::referee::checker::registers::{RegisterOp, RegisterRet, RegisterSpec, Value};
-use quorate::referee::checker::token::TokenValue;
-use quorate::referee::checker::{self, Budget, Call, CheckResult, Engines, Spec};
-
-use crate::toys::{self, Dice, FLAWS, Shape, Toy, ToyGroup, ToyKv, ToyMutex, ToyName, ToyRegister, ToyRegisters};
+use quorate_referee::CheckResult;
+use quorate_referee::internals::checker::{
+    self, Budget, Call, Engines, GroupSpec, KvSpec, MultiRegisterSpec, MutexSpec, NameCall, NameOp, NameRet, NameSpec,
+    RegisterOp, RegisterRet, RegisterSpec, Spec, TokenValue, Value, names,
+};
+use test_support::generated_histories::{
+    self, Dice, FLAWS, Shape, Toy, ToyGroup, ToyKv, ToyMutex, ToyName, ToyRegister, ToyRegisters,
+};
 
 /// Number of histories of each kind.
 const ROUNDS: u64 = 1_500;
@@ -42,15 +40,15 @@ where
             open_percent: [0, 20, 40][dice.below(3)],
             flaw,
         };
-        let calls = convert(toys::run(toy(&mut dice), shape, &mut dice));
+        let calls = convert(generated_histories::run(toy(&mut dice), shape, &mut dice));
         if calls.is_empty() {
             continue;
         }
         let spec = spec(&calls.iter().collect::<Vec<_>>());
-        let expected = toys::brute_force(&spec, &calls);
+        let expected = generated_histories::brute_force(&spec, &calls);
         // Shortcuts that rely on later calls may only make the search shorter.
         let plain = spec.without_shortcuts().unwrap_or_else(|| spec.clone());
-        assert_eq!(toys::brute_force(&plain, &calls), expected, "seed {seed}: {calls:#?}");
+        assert_eq!(generated_histories::brute_force(&plain, &calls), expected, "seed {seed}: {calls:#?}");
         assert!(expected || flaw.is_some(), "seed {seed}: a sound history is called illegal: {calls:#?}");
         let verdicts = [Engines::Race, Engines::DepthFirst, Engines::Frontier]
             .map(|engines| checker::check_with(&spec, &calls, &Budget::unlimited(), engines));
@@ -66,7 +64,7 @@ where
                 if !violation.from_any_state {
                     let kept: Vec<_> = violation.calls.iter().map(|&index| calls[index].clone()).collect();
                     assert!(
-                        !toys::brute_force(&spec, &kept),
+                        !generated_histories::brute_force(&spec, &kept),
                         "seed {seed}: {violation:?} explains nothing: {calls:#?}"
                     );
                 }
@@ -99,8 +97,11 @@ where
             begun.map(|call| Call { complete: call.complete.filter(|&complete| complete <= end), ..call.clone() });
         cut.collect()
     };
-    assert!(!toys::brute_force(spec, &until(at)), "seed {seed}: the event at {at} is explicable");
-    assert!(toys::brute_force(spec, &until(at - 1)), "seed {seed}: an event before {at} is inexplicable already");
+    assert!(!generated_histories::brute_force(spec, &until(at)), "seed {seed}: the event at {at} is explicable");
+    assert!(
+        generated_histories::brute_force(spec, &until(at - 1)),
+        "seed {seed}: an event before {at} is inexplicable already"
+    );
 }
 
 #[test]
@@ -120,7 +121,7 @@ fn kv_stores_are_judged_as_brute_force_judges_them() {
 
 #[test]
 fn transactions_are_judged_as_brute_force_judges_them() {
-    agree_with_brute_force(|_| ToyRegisters::default(), toys::as_txns, |_| MultiRegisterSpec);
+    agree_with_brute_force(|_| ToyRegisters::default(), generated_histories::as_txns, |_| MultiRegisterSpec);
 }
 
 #[test]
@@ -143,19 +144,19 @@ fn long_sound_histories_are_linearizable() {
         let mut dice = Dice::new(seed);
         let shape = Shape { calls: 3_000, processes: 6, open_percent: (seed % 2) as usize, flaw: None };
         let budget = Budget::unlimited();
-        let register = toys::run(ToyRegister::new(5, true), shape, &mut dice);
+        let register = generated_histories::run(ToyRegister::new(5, true), shape, &mut dice);
         assert_eq!(
             checker::check(&RegisterSpec::of(&register.iter().collect::<Vec<_>>()), &register, &budget),
             CheckResult::Linearizable,
             "seed {seed}"
         );
-        let kv = toys::run(ToyKv::new(100), shape, &mut dice);
+        let kv = generated_histories::run(ToyKv::new(100), shape, &mut dice);
         let spec = KvSpec::of(&kv.iter().collect::<Vec<_>>());
         assert_eq!(checker::check(&spec, &kv, &budget), CheckResult::Linearizable, "seed {seed}");
-        let name = toys::run(ToyName::new(4), shape, &mut dice);
+        let name = generated_histories::run(ToyName::new(4), shape, &mut dice);
         let spec = NameSpec::of(&name.iter().collect::<Vec<_>>());
         assert_eq!(checker::check(&spec, &name, &budget), CheckResult::Linearizable, "seed {seed}");
-        let group = toys::run(ToyGroup::new(seed % 3 != 0), shape, &mut dice);
+        let group = generated_histories::run(ToyGroup::new(seed % 3 != 0), shape, &mut dice);
         let spec = GroupSpec::of(&group.iter().collect::<Vec<_>>());
         assert_eq!(checker::check(&spec, &group, &budget), CheckResult::Linearizable, "seed {seed}");
     }
@@ -166,7 +167,7 @@ fn long_sound_histories_are_linearizable() {
 fn a_stale_read_in_a_long_history_is_convicted_and_shown_in_a_few_calls() {
     for seed in 0..5 {
         let shape = Shape { calls: 2_000, processes: 5, open_percent: 0, flaw: None };
-        let mut calls = toys::run(ToyRegister::new(0, false), shape, &mut Dice::new(seed));
+        let mut calls = generated_histories::run(ToyRegister::new(0, false), shape, &mut Dice::new(seed));
         let end = calls.iter().filter_map(|call| call.complete).max().unwrap();
         let call = |op, ret, invoke| Call { process: 9, op, invoke, complete: Some(invoke + 1), result: Some(ret) };
         calls.push(call(RegisterOp::Write(Value::Int(-1)), RegisterRet::Done, end + 1));
@@ -192,7 +193,7 @@ fn token(number: u64) -> Option<TokenValue> {
 }
 
 fn names(calls: &[NameCall]) -> CheckResult {
-    checker::names::check(calls, &Budget::unlimited())
+    names::check(calls, &Budget::unlimited())
 }
 
 #[test]

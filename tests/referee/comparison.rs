@@ -3,14 +3,12 @@
 use std::path::Path;
 use std::process::Command;
 
-use quorate::referee::analysis::Findings;
-use quorate::referee::analysis::verdict::Verdict;
-use quorate::referee::compare::{Comparison, Entrant, compare};
-use quorate::referee::faults::plan::FaultPlan;
-use quorate::referee::report;
-use quorate::referee::workload::context::Settings;
-use quorate::systems::{TestEnvironment, clock, is_ours, named};
+use quorate_referee::internals::systems::clock;
+use quorate_referee::{
+    Comparison, Entrant, FaultPlan, Findings, Settings, TestEnvironment, Verdict, compare, is_ours, judge, system_named,
+};
 use serde_json::Value;
+use test_support::temporary;
 use tokio::sync::{Mutex, watch};
 
 /// Allows one comparison at a time, because each one keeps the machine busy.
@@ -28,14 +26,14 @@ impl Run {
     pub async fn judged(self) -> (Vec<Findings>, Option<Verdict>) {
         let _turn = TURN.lock().await;
         // Below the target directory, because a temporary directory may be in memory.
-        let out = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+        let out = temporary();
         let comparison = self.comparison(out.path());
         let (_keep, stop) = watch::channel(false);
         let set = compare(comparison, stop, &|system, phase| eprintln!("{system}: {phase}")).await.unwrap();
         for system in self.systems {
             assert!(!out.path().join(system).join("node-1").exists(), "{system} left its data behind");
         }
-        let judged = tokio::task::spawn_blocking(|| report::judge(set)).await.unwrap();
+        let judged = tokio::task::spawn_blocking(|| judge(set)).await.unwrap();
         let verdict = judged.verdict();
         (judged.findings, verdict)
     }
@@ -44,7 +42,8 @@ impl Run {
         let plan = FaultPlan::new(&self.faults.parse().unwrap(), self.seconds, self.nodes, self.seed).unwrap();
         let mut environment = TestEnvironment::new(env!("CARGO_BIN_EXE_quorate").into(), out.to_owned());
         environment.clock_library = clock::library().filter(|_| self.faults.contains("skew"));
-        let entrant = |name: &&str| Entrant { system: named(name, &environment).unwrap(), decides: is_ours(name) };
+        let entrant =
+            |name: &&str| Entrant { system: system_named(name, &environment).unwrap(), decides: is_ours(name) };
         Comparison {
             entrants: self.systems.iter().map(entrant).collect(),
             skipped: Vec::new(),
@@ -71,7 +70,7 @@ pub fn by_program(out: &Path, args: &[&str]) -> (Option<i32>, Value, String) {
 }
 
 pub fn shown(found: &Findings) -> String {
-    let line = |p: &quorate::referee::analysis::verdict::Promise| {
+    let line = |p: &quorate_referee::Promise| {
         format!("{} promised={} {:?}: {} {:#?}", p.id, p.promised, p.verdict, p.detail, p.evidence)
     };
     format!("{}\n{}", found.system, found.promises.iter().map(line).collect::<Vec<_>>().join("\n"))

@@ -2,8 +2,9 @@
 //! whole run. Every checker has its control here, because a checker that convicts nobody proves
 //! nothing. Run them with `cargo test --test referee controls`.
 
-use quorate::referee::analysis::verdict::Verdict;
-use quorate::systems::clock;
+use quorate_referee::Verdict;
+use quorate_referee::internals::systems::clock;
+use test_support::skipped;
 
 use crate::comparison::{Run, shown};
 
@@ -49,7 +50,7 @@ async fn cp_that_ends_leases_late_is_convicted() {
 #[ignore = "long: a whole comparison"]
 async fn cp_that_judges_leases_by_the_wall_clock_is_convicted() {
     if clock::library().is_none() {
-        return crate::skipped("libfaketime is not installed (apt-get install libfaketime)");
+        return skipped("libfaketime is not installed (apt-get install libfaketime)");
     }
     convicts(run(&["cp-wall-clock-leases"], "skew", 10), &["no-early-expiry"]).await;
 }

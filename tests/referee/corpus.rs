@@ -8,30 +8,31 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use quorate::referee::check::{self, CheckOptions, ResultCount, ResultKind};
-use quorate::referee::checker::groups::GroupSpec;
-use quorate::referee::checker::kv::KvSpec;
-use quorate::referee::checker::names::{NameOp, NameSpec};
-use quorate::referee::checker::registers::MultiRegisterSpec;
-use quorate::referee::checker::registers::MutexSpec;
-use quorate::referee::checker::registers::{RegisterRet, RegisterSpec};
-use quorate::referee::checker::{Call, CheckResult, Spec};
-use quorate::referee::formats::{self, HistoryModel};
+use quorate_referee::internals::checker::{
+    Call, GroupSpec, KvSpec, MultiRegisterSpec, MutexSpec, NameOp, NameSpec, RegisterRet, RegisterSpec, Spec,
+};
+use quorate_referee::{
+    CheckOptions, CheckResult, HistoryModel, ResultCount, ResultKind, check_file, compare_results, read_expected,
+    read_history,
+};
+use test_support::generated_histories::{
+    self, Dice, FLAWS, Shape, Toy, ToyGroup, ToyKv, ToyMutex, ToyName, ToyRegister, ToyRegisters,
+};
+use test_support::skipped;
 
-use crate::filed;
-use crate::toys::{self, Dice, FLAWS, Shape, Toy, ToyGroup, ToyKv, ToyMutex, ToyName, ToyRegister, ToyRegisters};
+use crate::history_writers;
 
 /// Number of histories with each verdict, for each kind of file.
 const FILES_PER_VERDICT: usize = 6;
 
 /// Checks every file of a list, and panics unless all results are right.
 fn all_are_right(dir: &Path) -> ResultCount {
-    let list = check::read_expected(&dir.join("verdicts.tsv")).unwrap();
+    let list = read_expected(&dir.join("verdicts.tsv")).unwrap();
     let mut tally = ResultCount::default();
     let mut wrong = Vec::new();
     for expected in &list {
         let began = Instant::now();
-        let compared = check::compare(expected, dir, &CheckOptions::default());
+        let compared = compare_results(expected, dir, &CheckOptions::default());
         let took = began.elapsed();
         tally.count(&compared);
         if took > Duration::from_millis(500) {
@@ -50,7 +51,7 @@ fn all_are_right(dir: &Path) -> ResultCount {
 #[test]
 fn the_histories_of_porcupine_and_knossos_get_their_verdicts() {
     let Some(corpus) = std::env::var_os("QUORATE_CORPUS") else {
-        super::skipped("set QUORATE_CORPUS to a directory that holds porcupine/verdicts.tsv and knossos/verdicts.tsv");
+        skipped("set QUORATE_CORPUS to a directory that holds porcupine/verdicts.tsv and knossos/verdicts.tsv");
         return;
     };
     for part in ["porcupine", "knossos"] {
@@ -77,9 +78,9 @@ fn file<T: Toy, O: Clone, R: Clone, S: Spec<Op = O, Ret = R>>(
             let mut dice = Dice::new(seed);
             let flaw = (!expected).then(|| (dice.below(7), FLAWS[dice.below(FLAWS.len())]));
             let shape = Shape { calls: 8, processes: 3, open_percent: [0, 15][dice.below(2)], flaw };
-            let calls = convert(toys::run(toy(), shape, &mut dice));
+            let calls = convert(generated_histories::run(toy(), shape, &mut dice));
             let spec = spec(&calls.iter().collect::<Vec<_>>());
-            if calls.len() < 6 || toys::brute_force(&spec, &calls) != expected {
+            if calls.len() < 6 || generated_histories::brute_force(&spec, &calls) != expected {
                 continue;
             }
             found += 1;
@@ -103,7 +104,7 @@ fn generated() -> BTreeMap<String, (HistoryModel, bool, String)> {
         || ToyRegister::new(3, false),
         |calls| calls,
         RegisterSpec::of,
-        filed::register_edn,
+        history_writers::register_edn,
     );
     let as_text = |calls: Vec<Call<_, _>>| {
         calls.into_iter().filter(|call| call.result != Some(RegisterRet::Mismatch)).collect::<Vec<_>>()
@@ -115,7 +116,7 @@ fn generated() -> BTreeMap<String, (HistoryModel, bool, String)> {
         || ToyRegister::new(3, true),
         as_text,
         RegisterSpec::of,
-        filed::register_edn,
+        history_writers::register_edn,
     );
     file(
         all,
@@ -124,25 +125,41 @@ fn generated() -> BTreeMap<String, (HistoryModel, bool, String)> {
         || ToyRegister::new(3, true),
         |calls| calls,
         RegisterSpec::of,
-        filed::register_log,
+        history_writers::register_log,
     );
-    file(all, "mutex.edn", HistoryModel::Mutex, ToyMutex::default, |calls| calls, |_| MutexSpec, filed::mutex_edn);
-    file(all, "kv.txt", HistoryModel::Kv, || ToyKv::new(100), |calls| calls, KvSpec::of, filed::kv_edn);
+    file(
+        all,
+        "mutex.edn",
+        HistoryModel::Mutex,
+        ToyMutex::default,
+        |calls| calls,
+        |_| MutexSpec,
+        history_writers::mutex_edn,
+    );
+    file(all, "kv.txt", HistoryModel::Kv, || ToyKv::new(100), |calls| calls, KvSpec::of, history_writers::kv_edn);
     file(
         all,
         "multi-register.edn",
         HistoryModel::MultiRegister,
         ToyRegisters::default,
-        toys::as_txns,
+        generated_histories::as_txns,
         |_| MultiRegisterSpec,
-        filed::txn_edn,
+        history_writers::txn_edn,
     );
     // The ndjson format has no takeover.
     let create_only = |calls: Vec<Call<NameOp, _>>| {
         let takes_over = |call: &Call<NameOp, _>| matches!(call.op, NameOp::Takeover { .. });
         if calls.iter().any(takes_over) { Vec::new() } else { calls }
     };
-    file(all, "names.ndjson", HistoryModel::Names, || ToyName::new(3), create_only, NameSpec::of, filed::names_ndjson);
+    file(
+        all,
+        "names.ndjson",
+        HistoryModel::Names,
+        || ToyName::new(3),
+        create_only,
+        NameSpec::of,
+        history_writers::names_ndjson,
+    );
     file(
         all,
         "groups.ndjson",
@@ -150,7 +167,7 @@ fn generated() -> BTreeMap<String, (HistoryModel, bool, String)> {
         || ToyGroup::new(true),
         |calls| calls,
         GroupSpec::of,
-        filed::groups_ndjson,
+        history_writers::groups_ndjson,
     );
     file(
         all,
@@ -159,7 +176,7 @@ fn generated() -> BTreeMap<String, (HistoryModel, bool, String)> {
         || ToyGroup::new(false),
         |calls| calls,
         GroupSpec::of,
-        filed::groups_ndjson,
+        history_writers::groups_ndjson,
     );
     files
 }
@@ -189,7 +206,7 @@ fn our_own_corpus_is_what_the_generator_makes_and_gets_its_verdicts() {
     for (name, (model, legal, text)) in &files {
         assert_eq!(&std::fs::read_to_string(dir.join(name)).unwrap(), text, "{name}");
         // The file itself shows its model.
-        let verdict = check::check_file(&dir.join(name), &CheckOptions::default()).unwrap();
+        let verdict = check_file(&dir.join(name), &CheckOptions::default()).unwrap();
         assert_eq!(verdict.is_linearizable(), *legal, "{name} ({model}): {verdict:?}");
     }
     assert_eq!(std::fs::read_to_string(dir.join("verdicts.tsv")).unwrap(), list);
@@ -199,13 +216,13 @@ fn our_own_corpus_is_what_the_generator_makes_and_gets_its_verdicts() {
 #[test]
 fn a_file_that_records_nothing_is_unknown() {
     for text in ["", " \n\n", "[]", "; nothing\n"] {
-        let recorded = formats::read(text, None).unwrap();
+        let recorded = read_history(text, None).unwrap();
         assert!(matches!(recorded.check(&checker_budget()), CheckResult::Unknown(_)), "{text:?}");
     }
 }
 
-fn checker_budget() -> quorate::referee::checker::Budget<'static> {
-    quorate::referee::checker::Budget::unlimited()
+fn checker_budget() -> quorate_referee::internals::checker::Budget<'static> {
+    quorate_referee::internals::checker::Budget::unlimited()
 }
 
 #[test]
@@ -225,12 +242,12 @@ fn a_file_that_is_no_history_is_refused_with_its_line() {
         ("{\"type\":\"ok\",\"index\":0,\"time\":0,\"process\":0,\"f\":\"whereis\",\"value\":{\"name\":\"n\"}}\n", 1),
     ];
     for (text, line) in cases {
-        let error = formats::read(text, None).expect_err(text);
+        let error = read_history(text, None).expect_err(text);
         assert_eq!(error.line, line, "{text:?}: {error}");
         assert_eq!(error.to_string().lines().count(), 1);
     }
     let nested = "[".repeat(100_000);
-    assert!(formats::read(&nested, None).is_err());
+    assert!(read_history(&nested, None).is_err());
 }
 
 #[test]
@@ -247,7 +264,7 @@ fn registers_with_keys_are_judged_each_alone() {
         ]
         .concat()
     };
-    let verdict = |text: &str| formats::read(text, None).unwrap().check(&checker_budget());
+    let verdict = |text: &str| read_history(text, None).unwrap().check(&checker_budget());
     assert_eq!(verdict(&history("nil")), CheckResult::Linearizable);
     assert!(verdict(&history("1")).violation().is_some());
 }
@@ -255,7 +272,7 @@ fn registers_with_keys_are_judged_each_alone() {
 #[test]
 fn the_model_asked_for_has_to_be_able_to_read_the_file() {
     let text = "{:process 0, :type :invoke, :f :cas, :value [1 2]}\n";
-    assert!(formats::read(text, Some(HistoryModel::CasRegister)).is_ok());
+    assert!(read_history(text, Some(HistoryModel::CasRegister)).is_ok());
     for model in [
         HistoryModel::Register,
         HistoryModel::Mutex,
@@ -263,6 +280,6 @@ fn the_model_asked_for_has_to_be_able_to_read_the_file() {
         HistoryModel::MultiRegister,
         HistoryModel::Names,
     ] {
-        assert!(formats::read(text, Some(model)).is_err(), "{model}");
+        assert!(read_history(text, Some(model)).is_err(), "{model}");
     }
 }

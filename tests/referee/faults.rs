@@ -1,10 +1,10 @@
 //! Our nodes as processes under all other kinds of fault. They keep their promises, and the history
 //! shows that the faults happened.
 
-use quorate::referee::analysis::verdict::Verdict;
-use quorate::referee::history::Installed;
-use quorate::systems::{clock, disk};
+use quorate_referee::internals::systems::{clock, disk};
+use quorate_referee::{Installed, Verdict};
 use serde_json::Value;
+use test_support::{skipped, temporary};
 
 use super::comparison::{Run, by_program, shown};
 
@@ -45,7 +45,7 @@ async fn both_modes_keep_their_promises_through_chaos_and_with_a_mere_core_left(
 #[ignore = "long: a whole comparison"]
 async fn both_modes_keep_their_promises_while_wall_clocks_jump() {
     if clock::library().is_none() {
-        return super::skipped(clock::MISSING);
+        return skipped(clock::MISSING);
     }
     keeps_its_promises(Run { systems: &["cp", "ap"], nodes: 3, seconds: 10, faults: "skew", seed: 34 }).await;
 }
@@ -65,9 +65,9 @@ fn all_installed(found: &Value) {
 #[ignore = "long: a whole comparison"]
 fn a_node_without_room_on_its_disk_stops_with_one_line_and_loses_nothing() {
     if let Some(why) = disk::missing() {
-        return super::skipped(&why);
+        return skipped(&why);
     }
-    let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let dir = temporary();
     let out = dir.path().join("run");
     let args =
         ["--systems", "cp", "--nodes", "3", "--seconds-per-system", "18", "--seed", "36", "--faults", "disk-full"];
@@ -89,9 +89,9 @@ fn a_node_without_room_on_its_disk_stops_with_one_line_and_loses_nothing() {
 #[ignore = "long: a whole comparison"]
 fn what_is_acknowledged_outlives_a_power_cut_of_all_nodes_and_without_its_fsync_it_does_not() {
     if let Some(why) = disk::missing() {
-        return super::skipped(&why);
+        return skipped(&why);
     }
-    let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let dir = temporary();
     for (system, code) in [("cp", 0), ("cp-loses-fsyncs", 1)] {
         let args = [
             "--systems",

@@ -1,40 +1,28 @@
 //! Tests of the referee.
 
-#[path = "../support/browser.rs"]
-#[allow(dead_code, reason = "tests of the server use the rest")]
-mod browser;
-
 mod analysis;
 mod campaigns;
+mod check_command;
 mod checker;
 mod comparison;
 mod controls;
 mod corpus;
 mod faults;
-mod filed;
-mod holding;
-mod logs;
+mod first_screen;
+mod history_builder;
+mod history_writers;
+mod interruption;
+mod lease_checks;
 mod namespaces;
 mod nemesis;
-mod notices;
-mod opening;
-mod others;
+mod other_checkers;
+mod other_systems;
 mod page;
-mod porcupine;
-mod processes;
+mod partition_sides;
+mod reference;
 mod report;
-mod reproduced;
-mod rivals;
 mod runner;
-mod sides;
 mod synthetic;
 mod teaching;
-mod toys;
-mod weaker;
-
-/// Reports that a test cannot run here. It writes to standard error directly, because the harness
-/// hides what a passing test prints.
-fn skipped(why: &str) {
-    use std::io::Write;
-    let _ = writeln!(std::io::stderr(), "skipped: {why}");
-}
+mod watch_checks;
+mod weak_consistency;

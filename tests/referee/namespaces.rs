@@ -5,8 +5,9 @@ use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use quorate::referee::faults::active::BrokenLinks;
-use quorate::systems::network::{self, Network};
+use quorate_referee::internals::systems::Network;
+use quorate_referee::{BrokenLinks, network};
+use test_support::{skipped, temporary};
 
 /// Set in the process that has its own network namespace.
 const INSIDE: &str = "QUORATE_TEST_INSIDE";
@@ -14,7 +15,7 @@ const INSIDE: &str = "QUORATE_TEST_INSIDE";
 fn possible() -> bool {
     let missing = network::missing();
     if let Some(why) = &missing {
-        super::skipped(why);
+        skipped(why);
     }
     missing.is_none()
 }
@@ -69,7 +70,7 @@ fn both_modes_keep_their_promises_when_the_kernel_cuts_their_links() {
     if !possible() {
         return;
     }
-    let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let dir = temporary();
     let out = dir.path().join("run");
     let links = || Command::new("ip").args(["-brief", "link"]).output().unwrap().stdout;
     let before = links();
@@ -107,11 +108,11 @@ fn without_root_namespaces_are_refused_with_the_mend() {
     if !possible() {
         return;
     }
-    let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let dir = temporary();
     let mut as_nobody = compare(&dir.path().join("run"), "cp");
     let done = match as_nobody.uid(65_534).gid(65_534).output() {
         Ok(done) => done,
-        Err(why) => return super::skipped(&format!("nobody may not run the program here: {why}")),
+        Err(why) => return skipped(&format!("nobody may not run the program here: {why}")),
     };
     let error = String::from_utf8_lossy(&done.stderr);
     assert_eq!(done.status.code(), Some(64), "{error}");

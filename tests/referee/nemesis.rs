@@ -2,24 +2,24 @@
 
 use std::collections::BTreeSet;
 
-use quorate::referee::analysis::verdict::Verdict;
-use quorate::referee::compare::{Comparison, Entrant, compare};
-use quorate::referee::faults::actions::ActionName;
-use quorate::referee::faults::plan::FaultPlan;
-use quorate::referee::history::{ANSWER_DROPPED, EventKind, HistoryEvent, Installed, Process, Side, What};
-use quorate::referee::report;
+use quorate_referee::internals::ANSWER_DROPPED;
+use quorate_referee::{
+    ActionName, Comparison, Entrant, EventKind, FaultPlan, HistoryEvent, Installed, Process, Side, Verdict, What,
+    compare, judge,
+};
+use test_support::temporary;
 use tokio::sync::watch;
 
 use super::comparison::{shown, verdict_on};
 use super::runner::{Odd, comparison, run_on};
 
-async fn judged(odd: Odd, faults: &str, seconds: u64) -> quorate::referee::analysis::Findings {
-    let out = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+async fn judged(odd: Odd, faults: &str, seconds: u64) -> quorate_referee::Findings {
+    let out = temporary();
     let (_keep, stop) = watch::channel(false);
     let plan = FaultPlan::new(&faults.parse().unwrap(), seconds, 5, 11).unwrap();
     let entrants = vec![Entrant { system: Box::new(odd), decides: true }];
     let wanted = Comparison { entrants, plan, ..comparison(out.path(), "none") };
-    report::judge(compare(wanted, stop, &|_, _| {}).await.unwrap()).findings.remove(0)
+    judge(compare(wanted, stop, &|_, _| {}).await.unwrap()).findings.remove(0)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -87,8 +87,8 @@ async fn a_second_system_meets_overlapping_and_lasting_faults_as_the_first_did()
     let first = run_on(&Odd::default(), "flap,core-only", 24, 5).await.unwrap();
     let (_keep, stop) = watch::channel(false);
     let plan = first.schedule.clone().into();
-    let settings = quorate::referee::workload::context::Settings::default();
-    let second = quorate::referee::runner::run(&Odd::default(), &plan, 5, settings, stop, &|_| {}).await.unwrap();
+    let settings = quorate_referee::Settings::default();
+    let second = quorate_referee::run(&Odd::default(), &plan, 5, settings, stop, &|_| {}).await.unwrap();
     assert_eq!(first.schedule, second.schedule);
     assert_eq!(first.header.schedule, second.header.schedule);
 }

@@ -6,15 +6,13 @@ use std::path::PathBuf;
 use fantoccini::Locator;
 use fantoccini::key::Key;
 use fantoccini::wd::PrintConfiguration;
-use quorate::referee::analysis::verdict::Verdict;
-use quorate::referee::history::Side::Whole;
-use quorate::referee::history::{HistoryEvent, What};
-use quorate::referee::report::{self, Judged};
-use quorate::referee::run::{FinishedRun, RunSet, SkippedSystem};
+use quorate_referee::Side::Whole;
+use quorate_referee::{FinishedRun, HistoryEvent, Judged, RunSet, SkippedSystem, Verdict, What, judge, write_report};
 use serde_json::{Value, json};
+use test_support::browser::Browser;
+use test_support::temporary;
 
-use crate::browser::Browser;
-use crate::logs::{Log, alive, claim, create_lease, whereis};
+use crate::history_builder::{Log, alive, claim, create_lease, whereis};
 use crate::report::judged;
 use crate::synthetic::comparison;
 
@@ -26,8 +24,8 @@ pub struct Written {
 }
 
 pub fn written(judged: &Judged) -> Written {
-    let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a directory");
-    let index = report::write(judged, dir.path()).expect("it is written");
+    let dir = temporary();
+    let index = write_report(judged, dir.path()).expect("it is written");
     let json = std::fs::read_to_string(dir.path().join("report.json")).expect("it is there");
     Written { _dir: dir, index, json: serde_json::from_str(&json).expect("it is JSON") }
 }
@@ -76,7 +74,7 @@ async fn the_verdicts_shown_are_those_of_the_report() {
     // A system that breaks a promise, so that the verdicts differ.
     let ap = set.runs.iter_mut().find(|run| run.header.system == "ap").expect("it ran");
     ap.promises.one_order = true;
-    let judged = report::judge(set);
+    let judged = judge(set);
     assert!(judged.findings.iter().any(|found| found.verdict == Verdict::Violated));
     let written = written(&judged);
     let Some(browser) = Browser::open(&written.index, &[]).await else { return };
@@ -131,7 +129,7 @@ async fn an_anomaly_opens_to_the_calls_that_show_it() {
     let edn = edn.as_str().expect("a text");
     for line in edn.lines() {
         assert!(line.starts_with("{:index ") && line.ends_with('}'), "{line}");
-        let read = quorate::referee::formats::edn::EdnReader::new(line).next_element();
+        let read = quorate_referee::internals::formats::EdnReader::new(line).next_element();
         assert!(matches!(read, Ok(Some(_))), "{line}");
     }
     assert!(edn.contains(":type :invoke") && edn.contains(":type :ok"), "{edn}");
@@ -250,7 +248,7 @@ async fn names_that_are_scripts_are_shown_and_not_run() {
     }
     set.command = format!("quorate compare --out {hostile}");
     set.skipped[0].why = hostile.to_owned();
-    let written = written(&report::judge(set));
+    let written = written(&judge(set));
     let Some(browser) = Browser::open(&written.index, &[]).await else { return };
     unfold(&browser).await;
     browser.eval("chooseName(data.names.find(([name]) => name.includes('onerror'))[0]), true").await;
@@ -312,7 +310,7 @@ async fn eleven_systems_stand_side_by_side() {
     let skipped = set.skipped[0].clone();
     let more = ["erlang-pg", "postgresql"].map(|system| SkippedSystem { system: system.to_owned(), ..skipped.clone() });
     set.skipped.extend(more);
-    let written = written(&report::judge(set));
+    let written = written(&judge(set));
     let Some(browser) = Browser::open(&written.index, &[]).await else { return };
     unfold(&browser).await;
     let heads = "[...document.querySelectorAll('#promises thead th')]";
@@ -352,7 +350,7 @@ async fn a_lease_that_runs_out_has_its_tick_on_the_timeline() {
         let mut set = comparison(42);
         set.runs.truncate(1);
         set.runs[0].events = log.events();
-        let written = written(&report::judge(set));
+        let written = written(&judge(set));
         let Some(browser) = Browser::open(&written.index, &[]).await else { return };
         browser.click("#detailed").await;
         let marks = browser.eval("document.querySelector('#owners').textContent").await;
@@ -414,9 +412,9 @@ fn repeated(set: &mut RunSet, times: u64) {
 #[ignore = "long: judges a hundred thousand calls"]
 async fn a_hundred_thousand_calls_make_a_page_of_less_than_5_mb() {
     let mut set = comparison(42);
-    let once = report::judge(set.clone()).findings.iter().map(|found| found.operations).sum::<usize>();
+    let once = judge(set.clone()).findings.iter().map(|found| found.operations).sum::<usize>();
     repeated(&mut set, (100_000 / once + 1) as u64);
-    let judged = report::judge(set);
+    let judged = judge(set);
     let calls: usize = judged.findings.iter().map(|found| found.operations).sum();
     assert!(calls >= 100_000, "{calls} calls");
     let written = written(&judged);

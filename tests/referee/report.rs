@@ -3,25 +3,25 @@
 
 use std::sync::LazyLock;
 
-use quorate::referee::analysis::verdict::Verdict;
-use quorate::referee::report::{self, Judged};
+use quorate_referee::{Judged, Verdict, judge, terminal_table, write_report};
 use serde_json::Value;
+use test_support::temporary;
 
 use crate::synthetic::comparison;
 
 /// The synthetic comparison, judged once for all tests that only read it.
 pub fn judged() -> &'static Judged {
-    static JUDGED: LazyLock<Judged> = LazyLock::new(|| report::judge(comparison(42)));
+    static JUDGED: LazyLock<Judged> = LazyLock::new(|| judge(comparison(42)));
     &JUDGED
 }
 
 /// Returns the directory in `QUORATE_REPORT_OUT`, so that a person can look at the report, or else
 /// a temporary one.
 fn written(judged: &Judged) -> (String, Value) {
-    let temporary = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a directory");
+    let temporary = temporary();
     let wanted = std::env::var_os("QUORATE_REPORT_OUT").map(std::path::PathBuf::from);
     let out = wanted.as_deref().unwrap_or(temporary.path());
-    let index = report::write(judged, out).expect("it is written");
+    let index = write_report(judged, out).expect("it is written");
     assert_eq!(index, out.join("index.html"));
     let json = std::fs::read_to_string(out.join("report.json")).expect("it is there");
     (std::fs::read_to_string(index).expect("it is there"), serde_json::from_str(&json).expect("it is JSON"))
@@ -62,8 +62,8 @@ fn the_page_loads_nothing_and_is_small() {
 fn the_data_in_the_page_parses_and_cannot_end_its_element() {
     let mut set = comparison(1);
     set.command = "quorate compare --out '</script><!--'".to_owned();
-    let temporary = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a directory");
-    let index = report::write(&report::judge(set), temporary.path()).expect("it is written");
+    let temporary = temporary();
+    let index = write_report(&judge(set), temporary.path()).expect("it is written");
     let page = std::fs::read_to_string(index).expect("it is there");
     let data = data_in(&page);
     assert_eq!(data["command"], "quorate compare --out '</script><!--'");
@@ -107,9 +107,9 @@ fn the_terminal_tells_what_happened_and_fits_its_width() {
     // A system that breaks a promise has lines of evidence.
     let mut set = comparison(42);
     set.runs[1].promises.one_order = true;
-    let judged = report::judge(set);
+    let judged = judge(set);
     for width in [60, 80, 120] {
-        let text = report::table(&judged, width);
+        let text = terminal_table(&judged, width);
         let flat = text.split_whitespace().collect::<Vec<_>>().join(" ");
         assert!(
             flat.starts_with("Five servers, cut in two twice, a minority killed and the leader paused. cp refused ")
@@ -130,7 +130,7 @@ fn the_terminal_tells_what_happened_and_fits_its_width() {
 
 #[test]
 fn the_same_runs_make_the_same_report() {
-    let (one, two) = (written(judged()), written(&report::judge(comparison(42))));
+    let (one, two) = (written(judged()), written(&judge(comparison(42))));
     assert!(one.0 == two.0 && one.1 == two.1);
 }
 

@@ -5,22 +5,16 @@ use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
-use quorate::model::ident::NodeId;
-use quorate::referee::analysis::verdict::Verdict;
-use quorate::referee::client::{Abilities, Completion, Promises, Reach, Running, System, SystemClient, Watcher};
-use quorate::referee::compare::{Comparison, Entrant, compare};
-use quorate::referee::faults::actions::ActionName;
-use quorate::referee::faults::active::BrokenLinks;
-use quorate::referee::faults::plan::FaultPlan;
-use quorate::referee::faults::schedule::Schedule;
-use quorate::referee::history::{
-    Conflict, EventKind, Header, HistoryEvent, Installed, Process, RegisterResult, Side, View, What,
+use quorate_api::NodeId;
+use quorate_referee::{
+    Abilities, ActionName, BrokenLinks, Comparison, Completion, Conflict, Entrant, EventKind, FaultPlan, Header,
+    HistoryEvent, Installed, Process, Promises, Reach, RegisterResult, RunRecord, RunnerError, Running, Schedule,
+    Settings, Side, System, SystemClient, Verdict, View, Watcher, What, compare, judge, run, write_report,
 };
-use quorate::referee::report;
-use quorate::referee::runner::{RunRecord, RunnerError, run};
-use quorate::referee::workload::context::Settings;
-use quorate::systems::reference::Reference;
+use test_support::temporary;
 use tokio::sync::watch;
+
+use crate::reference::Reference;
 
 /// Registry that works like the reference, except for what a test changes.
 pub struct Odd {
@@ -395,16 +389,16 @@ pub fn comparison(out: &std::path::Path, faults: &str) -> Comparison {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_comparison_of_a_system_without_flaw_passes_and_leaves_schedule_history_and_page() {
-    let out = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let out = temporary();
     let (_keep, stop) = watch::channel(false);
     let set = compare(comparison(out.path(), "halves"), stop, &|_, _| {}).await.unwrap();
-    let judged = report::judge(set);
+    let judged = judge(set);
     let promises = judged.findings[0].promises.iter().filter(|promise| promise.counts());
     let broken = promises.filter(|promise| promise.verdict != Verdict::Holds).collect::<Vec<_>>();
     assert!(broken.is_empty(), "{broken:#?}");
     assert_eq!(judged.verdict(), Some(Verdict::Holds));
 
-    let page = report::write(&judged, out.path()).unwrap();
+    let page = write_report(&judged, out.path()).unwrap();
     assert!(std::fs::metadata(page).unwrap().len() > 10_000);
     let schedule = std::fs::read_to_string(out.path().join("schedule.json")).unwrap();
     let schedule: Schedule = serde_json::from_str(&schedule).unwrap();
@@ -419,24 +413,24 @@ async fn a_comparison_of_a_system_without_flaw_passes_and_leaves_schedule_histor
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "long: a run of 8 s"]
 async fn a_fault_that_never_took_hold_is_no_pass() {
-    let out = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let out = temporary();
     let (_keep, stop) = watch::channel(false);
     let leaky = Entrant { system: Box::new(Odd { leaks: true, ..Odd::default() }), decides: true };
     let leaky = Comparison { entrants: vec![leaky], ..comparison(out.path(), "halves") };
-    let judged = report::judge(compare(leaky, stop, &|_, _| {}).await.unwrap());
+    let judged = judge(compare(leaky, stop, &|_, _| {}).await.unwrap());
     assert_eq!(judged.verdict(), Some(Verdict::Unknown));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn another_system_that_cannot_be_run_is_skipped_with_the_mend_and_takes_nothing_from_the_others() {
-    let out = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let out = temporary();
     let (_keep, stop) = watch::channel(false);
     let odd = Odd { missing: Some("no such program: apt-get install odd"), ..Odd::default() };
     let broken = Odd { cut: |_| anyhow::bail!("no such device"), ..Odd::default() };
     let mut wanted = comparison(out.path(), "halves");
     wanted.entrants.insert(0, Entrant { system: Box::new(odd), decides: false });
     wanted.entrants.push(Entrant { system: Box::new(broken), decides: false });
-    let judged = report::judge(compare(wanted, stop, &|_, _| {}).await.unwrap());
+    let judged = judge(compare(wanted, stop, &|_, _| {}).await.unwrap());
     let skipped = judged.set.skipped.iter().map(|skipped| skipped.why.as_str()).collect::<Vec<_>>();
     assert_eq!(skipped[0], "no such program: apt-get install odd");
     assert!(skipped[1].contains("no such device"), "{skipped:?}");
@@ -447,12 +441,12 @@ async fn another_system_that_cannot_be_run_is_skipped_with_the_mend_and_takes_no
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "long: a run of 8 s"]
 async fn a_fault_that_a_system_cannot_have_is_skipped_and_says_why() {
-    let out = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let out = temporary();
     let (_keep, stop) = watch::channel(false);
     let odd = Odd { uncuttable: Some("needs --net netns"), ..Odd::default() };
     let odd = Entrant { system: Box::new(odd), decides: true };
     let odd = Comparison { entrants: vec![odd], ..comparison(out.path(), "halves") };
-    let judged = report::judge(compare(odd, stop, &|_, _| {}).await.unwrap());
+    let judged = judge(compare(odd, stop, &|_, _| {}).await.unwrap());
     let found = &judged.findings[0];
     assert!(found.faults.iter().all(|fault| fault.state == Installed::Skipped && fault.detail == "needs --net netns"));
     assert_eq!(found.faults.len(), 2);

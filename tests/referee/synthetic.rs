@@ -3,13 +3,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate::referee::history::Side::{self, Majority, Minority, Stopped, Whole};
-use quorate::referee::history::{Conflict, EndResult, EventKind, Installed, JoinResult, RegisterResult, What};
-use quorate::referee::run::{Fact, FinishedRun, RunSet, SkippedSystem};
+use quorate_referee::Side::{self, Majority, Minority, Stopped, Whole};
+use quorate_referee::{
+    Conflict, EndResult, EventKind, Fact, FinishedRun, Installed, JoinResult, RegisterResult, RunSet, SkippedSystem,
+    What,
+};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
-use crate::logs::{AP, CP, Log, PLAIN, between, members, record, whereis};
+use crate::history_builder::{AP, CP, Log, PLAIN, between, members, record, whereis};
 
 const NODES: [u64; 5] = [1, 2, 3, 4, 5];
 const END_MS: f64 = 26_000.0;

@@ -3,12 +3,12 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use quorate::referee::analysis::Findings;
-use quorate::referee::analysis::verdict::Verdict::{Holds, Violated};
-use quorate::referee::client::{Completion, Running};
-use quorate::referee::faults::active::BrokenLinks;
-use quorate::referee::history::{HistoryEvent, RegisterResult, What, WhereisResult};
-use quorate::systems::{TestEnvironment, named};
+use quorate_referee::Verdict::{Holds, Violated};
+use quorate_referee::{
+    BrokenLinks, Completion, Findings, HistoryEvent, RegisterResult, Running, TestEnvironment, What, WhereisResult,
+    system_named,
+};
+use test_support::temporary;
 
 use crate::comparison::{Run, by_program, shown, verdict_on};
 
@@ -42,7 +42,7 @@ async fn whereis(running: &dyn Running, node: u64, name: &str) -> &'static str {
 async fn cut_half_way(system: &str, answers: [&str; 4], on_the_other_side: [&str; 4], after_the_heal: [&str; 4]) {
     const NAMES: [&str; 4] = ["a", "b", "c", "d"];
     let environment = TestEnvironment::new(env!("CARGO_BIN_EXE_quorate").into(), "none".into());
-    let running = named(system, &environment).unwrap().start(3, 0).await.unwrap();
+    let running = system_named(system, &environment).unwrap().start(3, 0).await.unwrap();
     let running = &*running;
     let links = BrokenLinks { cut: BTreeSet::from([(1, 2), (2, 1), (1, 3), (3, 1)]), ..BrokenLinks::default() };
     let registered = async |at: usize| {
@@ -87,7 +87,7 @@ async fn three_phase_commit_commits_on_one_side_and_aborts_on_the_other() {
 #[test]
 #[ignore = "long: a whole comparison"]
 fn models_stand_beside_cp_and_ap_and_decide_nothing() {
-    let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let dir = temporary();
     let out = dir.path().join("run");
     let args = ["--systems", "cp,ap,caspaxos,2pc,3pc", "--seconds-per-system", "12", "--seed", "1"];
     let (code, report, printed) = by_program(&out, &args);

@@ -7,19 +7,11 @@ use std::hint::black_box;
 
 use bytes::{Bytes, BytesMut};
 use mimalloc::MiMalloc;
+use quorate_api::{Action, Command, Condition, LeaseId, Meta, UnixMillis};
+use quorate_server::internals::gossip::{Envelope, Message, OpId, Operation, RemoveReason, Run, Stamp, VersionVector};
+use quorate_server::internals::net::{FRAME_LEN_MAX, read_frame};
+use quorate_server::internals::raft::{News, Proposal, SmallRequest, Step, Table, Vote, rpc};
 use rand::{RngExt, SeedableRng, rngs::StdRng};
-
-use quorate::gossip::crdt::operation::{Operation, RemoveReason};
-use quorate::gossip::crdt::version_vector::{OpId, Run, Stamp, VersionVector};
-use quorate::gossip::message::{Envelope, Message};
-use quorate::model::command::{Action, Command, Condition};
-use quorate::model::entry::UnixMillis;
-use quorate::model::ident::{LeaseId, Meta};
-use quorate::model::step::Step;
-use quorate::model::table::{News, Table};
-use quorate::net::link::{FRAME_LEN_MAX, read_frame};
-use quorate::raft::rpc::{self, SmallRequest};
-use quorate::raft::types::{Proposal, Vote};
 
 /// An allocator that records the largest allocation of each thread.
 struct Recording;
@@ -124,7 +116,7 @@ fn no_decoder_allocates_more_than_the_bytes_of_its_message_allow() {
     let entry = |at: u64| {
         let proposal = Proposal::encode(&Step::Batch(commands(3))).unwrap();
         openraft::entry::RaftEntry::new(
-            quorate::raft::types::LogId::new_term_index(1, at),
+            quorate_server::internals::raft::LogId::new_term_index(1, at),
             openraft::EntryPayload::Normal(proposal),
         )
     };
@@ -135,7 +127,7 @@ fn no_decoder_allocates_more_than_the_bytes_of_its_message_allow() {
         entries,
         leader_commit: None,
     };
-    let meta = quorate::raft::types::SnapshotMeta::default();
+    let meta = quorate_server::internals::raft::SnapshotMeta::default();
     let snapshot = SmallRequest::Snapshot { vote: Vote::new_committed(1, 1), meta, pieces: 7 };
     let requests = [rpc::encode_append(&append), rpc::encode_small(&snapshot)];
     let decode = |bytes: &[u8]| {

@@ -5,18 +5,13 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use quorate::delivery::MessageRouter;
-use quorate::messages::{Delivery, InboxReader, Messaging, Recipient};
-use quorate::model::command::{Action, Condition};
-use quorate::model::ident::{Meta, Mode, NodeId, Token};
-use quorate::model::outcome::Outcome;
-use quorate::net::fault::{Direction, FaultTable, InjectedFault};
-use quorate::net::links::{Links, NodeIdentity};
-use quorate::net::transport::SystemTransport;
-use quorate::registry::{CommandFailure, CommandOptions, FailureReason, Registry};
+use quorate_api::{Action, Condition, FailureReason, Meta, Mode, NodeId, Outcome, Recipient, Token};
+use quorate_server::internals::net::{Direction, FaultTable, InjectedFault, Links, NodeIdentity, SystemTransport};
+use quorate_server::internals::{
+    CommandFailure, CommandOptions, Delivery, InboxReader, MessageRouter, Messaging, Registry,
+};
+use test_support::memory_registry::Reference;
 use tokio::time::timeout;
-
-use super::reference::Reference;
 
 const SOON: Duration = Duration::from_secs(20);
 const BRIEFLY: Duration = Duration::from_millis(150);

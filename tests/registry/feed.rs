@@ -5,10 +5,8 @@ use std::pin::pin;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use quorate::feed::{Feed, Gone, Reader};
-use quorate::model::entry::{Entry, Holder, UnixMillis};
-use quorate::model::event::{Change, ChangeSet, Filter};
-use quorate::model::ident::{Meta, Revision, Token};
+use quorate_api::{Change, ChangeSet, Entry, Filter, Holder, Meta, Revision, Token, UnixMillis};
+use quorate_server::internals::{Feed, Gone, Reader};
 
 fn about(holder: Holder, meta: Meta) -> ChangeSet {
     let entry = Entry {

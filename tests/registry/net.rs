@@ -8,10 +8,10 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use quorate::net::fault::{Direction, FaultTable, InjectedFault};
-use quorate::net::link::Link;
-use quorate::net::links::{DialError, Links, NodeIdentity, NodeInfo, Purpose};
-use quorate::net::transport::{BoundAddress, HostNames, ReadHalf, SystemTransport, Transport, WriteHalf};
+use quorate_server::internals::net::{
+    BoundAddress, DialError, Direction, FaultTable, HostNames, InjectedFault, Link, Links, NodeIdentity, NodeInfo,
+    Purpose, ReadHalf, SystemTransport, Transport, WriteHalf,
+};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{Instant, timeout};
 

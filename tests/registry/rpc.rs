@@ -5,11 +5,10 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate::net::fault::{Direction, FaultTable, InjectedFault};
-use quorate::net::link::{FRAME_LEN_MAX, Link};
-use quorate::net::links::{Links, NodeIdentity, Purpose};
-use quorate::net::rpc::{self, LateAnswer, RpcClient, RpcError};
-use quorate::net::transport::SystemTransport;
+use quorate_server::internals::net::{
+    Direction, FRAME_LEN_MAX, FaultTable, InjectedFault, LateAnswer, Link, Links, NodeIdentity, Purpose, RpcClient,
+    RpcError, SystemTransport, rpc,
+};
 use tokio::time::{Instant, sleep, timeout};
 
 const SOON: Duration = Duration::from_secs(20);

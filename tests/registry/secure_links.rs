@@ -6,17 +6,14 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use bytes::Bytes;
-use quorate::net::datagram::Datagrams;
-use quorate::net::fault::{Direction, FaultTable, InjectedFault};
-use quorate::net::links::{DialError, Links, NodeIdentity, PeerSecurity, Purpose};
-use quorate::net::seal::{ClusterKeys, SealFlaws};
-use quorate::net::tls::{PeerTls, certificate_name};
-use quorate::net::transport::{SystemTransport, Transport};
+use quorate_server::internals::net::{
+    ClusterKeys, Datagrams, DialError, Direction, FaultTable, InjectedFault, Links, NodeIdentity, PeerSecurity,
+    PeerTls, Purpose, SealFlaws, SystemTransport, Transport, certificate_name,
+};
+use test_support::certificates::Authority;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpStream, UdpSocket};
 use tokio::time::{Instant, sleep, timeout};
-
-use super::certificates::Authority;
 
 const SOON: Duration = Duration::from_secs(20);
 const BRIEFLY: Duration = Duration::from_millis(150);

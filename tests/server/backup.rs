@@ -7,7 +7,9 @@ use std::process::{Command, Output};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use super::nodes::{Nodes, QUORATE, free_port, http, quorate, skipped, stderr, temporary};
+use test_support::{skipped, temporary};
+
+use super::nodes::{Nodes, QUORATE, free_port, http, quorate, stderr};
 
 fn restore(file: &Path, data: &Path, more: &[&str]) -> Output {
     let (file, data) = (file.to_str().unwrap(), data.to_str().unwrap());
@@ -252,7 +254,7 @@ fn a_backup_may_be_larger_than_the_memory_that_gives_or_takes_it() {
     assert_eq!(done.status.code(), Some(0), "{}", stderr(&done));
     let len = std::fs::metadata(&file).unwrap().len();
     assert!(len > batches * each * 16_000 && len > 64 << 20, "{len} bytes");
-    let (head, table) = quorate::raft::backup::read(&file).unwrap();
+    let (head, table) = quorate_server::internals::raft::backup::read(&file).unwrap();
     assert_eq!((head.revision, table.revision()), (batches * each, batches * each));
     // Each of them holds on to the table as it was, so that there are never many.
     let mut more = Vec::new();

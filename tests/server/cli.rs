@@ -5,8 +5,8 @@ use std::process::{Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process};
+use test_support::certificates::Authority;
 
-use super::certificates::Authority;
 use super::nodes::{Nodes, QUORATE, free_port, stderr};
 
 pub fn run(port: u16, args: &[&str]) -> Output {

@@ -8,7 +8,9 @@ use std::process::{Command, Output, Stdio};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use super::nodes::{QUORATE, skipped, stderr, temporary};
+use test_support::{skipped, temporary};
+
+use super::nodes::{QUORATE, stderr};
 
 const SOON: Duration = Duration::from_secs(90);
 
@@ -41,29 +43,20 @@ fn systemd_accepts_the_unit_and_finds_it_hardened() {
     assert!(judged.status.success(), "{}", String::from_utf8_lossy(&judged.stdout));
 }
 
-/// Links the program statically, beside the one under test: of what is built already nothing is built again. None: this machine
-/// has no C library to link that way.
+/// Builds the static program with the command that the Dockerfile prints. None: this machine has no
+/// C library to link that way.
 fn static_program() -> Option<PathBuf> {
+    let dockerfile = fs::read_to_string(deploy("Dockerfile")).unwrap();
+    let printed = dockerfile.lines().find_map(|line| line.strip_prefix("#   cargo ")).expect("a cargo command");
     let target = Path::new(env!("CARGO_TARGET_TMPDIR")).parent().unwrap();
     let mut command = Command::new(env::var("CARGO").unwrap_or_else(|_| "cargo".to_owned()));
-    command.current_dir(env!("CARGO_MANIFEST_DIR")).args([
-        "rustc",
-        "--quiet",
-        "--offline",
-        "--example",
-        "quorate-static",
-    ]);
-    if !cfg!(debug_assertions) {
-        command.arg("--release");
-    }
-    command.arg("--target-dir").arg(target).args(["--", "-C", "target-feature=+crt-static"]);
+    command.current_dir(env!("CARGO_MANIFEST_DIR")).env("CARGO_TARGET_DIR", target).args(printed.split(' '));
     let built = run(&mut command).expect("cargo is here");
     if stderr(&built).contains("cannot find -lc") {
         return None;
     }
     assert!(built.status.success(), "{}", stderr(&built));
-    let profile = if cfg!(debug_assertions) { "debug" } else { "release" };
-    Some(target.join(profile).join("examples").join("quorate-static"))
+    Some(target.join("dist/quorate"))
 }
 
 /// Whether an ELF program asks for no interpreter, and so for no library.

@@ -6,15 +6,14 @@ use std::net::{TcpListener, TcpStream};
 use std::process::{Child, Command, Stdio};
 use std::sync::{Arc, Mutex};
 use std::thread::sleep;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process};
+use test_support::{temporary, until};
 
 use super::cli::{expect, run};
 use super::http::raw;
-use super::nodes::{QUORATE, temporary};
-
-const SOON: Duration = Duration::from_secs(30);
+use super::nodes::QUORATE;
 
 /// A running `quorate dev`, and what it has printed.
 pub struct Dev {
@@ -87,14 +86,6 @@ pub fn free_ports() -> u16 {
                 && TAKEN.lock().unwrap().insert(*first)
         })
         .unwrap()
-}
-
-pub fn until(what: &str, mut is_so: impl FnMut() -> bool) {
-    let begun = Instant::now();
-    while !is_so() {
-        assert!(begun.elapsed() < SOON, "{what}");
-        sleep(Duration::from_millis(50));
-    }
 }
 
 /// Returns whether the process runs. A process that has ended may still be in the list.

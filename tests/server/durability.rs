@@ -5,7 +5,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use super::nodes::{Nodes, http, skipped};
+use test_support::skipped;
+
+use super::nodes::{Nodes, http};
 
 const WRITERS: usize = 4;
 

@@ -3,8 +3,10 @@
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
+use test_support::{skipped, temporary};
+
 use super::dev::{Dev, free_ports};
-use super::nodes::{QUORATE, free_port, skipped, temporary};
+use super::nodes::{QUORATE, free_port};
 
 /// Succeeds if the client has a library for JSON.
 const HAS_JSON: &str = "System.halt(if Enum.any?([:json, :jiffy], &Code.ensure_loaded?/1), do: 0, else: 1)";

@@ -16,10 +16,8 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
-use quorate::client::client::Client;
-use quorate::client::group::Group;
-use quorate::model::entry::Entry;
-use quorate::model::ident::Mode;
+use quorate_api::{Entry, Mode};
+use quorate_client::{Client, Group};
 use tokio::sync::mpsc::unbounded_channel;
 use tokio::time::{sleep, timeout};
 

@@ -4,28 +4,19 @@ use std::fs;
 use std::net::TcpListener;
 use std::sync::Arc;
 use std::thread::sleep;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::BytesMut;
-use quorate::net::fault::FaultTable;
-use quorate::net::handshake::HelloReply;
-use quorate::net::link::{encode_frame, to_payload};
-use quorate::net::links::{DialError, Links, NodeIdentity, NodeInfo, Purpose};
-use quorate::net::transport::SystemTransport;
+use quorate_server::internals::net::{
+    DialError, FaultTable, HelloReply, Links, NodeIdentity, NodeInfo, Purpose, SystemTransport, encode_frame,
+    to_payload,
+};
+use test_support::until;
 
 use super::nodes::{Nodes, free_port, http, quorate, stderr};
 
-const SOON: Duration = Duration::from_secs(20);
 /// Longer than it takes a node to found a cluster, or to believe that it was removed.
 const A_WHILE: Duration = Duration::from_secs(3);
-
-fn until(what: &str, mut is_so: impl FnMut() -> bool) {
-    let begun = Instant::now();
-    while !is_so() {
-        assert!(begun.elapsed() < SOON, "{what}");
-        sleep(Duration::from_millis(30));
-    }
-}
 
 fn register(nodes: &Nodes, at: usize, name: &str) {
     let path = format!("/v1/cp/names/{name}");

@@ -10,12 +10,11 @@ use std::time::{Duration, Instant};
 use openraft::EntryPayload;
 use openraft::entry::RaftEntry;
 use openraft::storage::{RaftLogStorage, RaftLogStorageExt};
-use quorate::raft::log::durable::Fdatasync;
-use quorate::raft::log::store::{CACHE_BYTES_MAX, LogStore};
-use quorate::raft::types::{LogEntry, LogId, Proposal};
+use quorate_server::internals::raft::{CACHE_BYTES_MAX, Fdatasync, LogEntry, LogId, LogStore, Proposal};
+use test_support::certificates::Authority;
+use test_support::temporary;
 
-use super::certificates::Authority;
-use super::nodes::{Nodes, QUORATE, free_port, http, temporary};
+use super::nodes::{Nodes, QUORATE, free_port, http};
 use super::security::{Alone, new_credential};
 
 /// Returns the exit code and the printed line.

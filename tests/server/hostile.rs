@@ -13,26 +13,22 @@ use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
 use openraft::raft::{AppendEntriesResponse, VoteRequest, VoteResponse};
-use quorate::gossip::message::Envelope;
-use quorate::model::command::{Action, Command, Condition};
-use quorate::model::entry::UnixMillis;
-use quorate::model::ident::{LeaseId, Meta, NodeId};
-use quorate::model::step::Step;
-use quorate::net::fault::FaultTable;
-use quorate::net::handshake::Hello;
-use quorate::net::link::{Link, encode_frame, to_payload};
-use quorate::net::links::{Links, NodeIdentity, NodeInfo, Purpose};
-use quorate::net::transport::SystemTransport;
-use quorate::raft::forward::{self, ForwardRequest};
-use quorate::raft::rpc::{self, RaftRequest, RaftResponse, SmallRequest};
-use quorate::raft::types::{LogId, Proposal, Vote};
-use quorate::registry::KeepAlive;
+use quorate_api::{Action, Command, Condition, LeaseId, Meta, NodeId, UnixMillis};
+use quorate_server::internals::KeepAlive;
+use quorate_server::internals::gossip::Envelope;
+use quorate_server::internals::net::{
+    FaultTable, Hello, Link, Links, NodeIdentity, NodeInfo, Purpose, SystemTransport, encode_frame, to_payload,
+};
+use quorate_server::internals::raft::{
+    ForwardRequest, LogId, Proposal, RaftRequest, RaftResponse, SmallRequest, Step, Vote, forward, rpc,
+};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{Rng, RngExt, SeedableRng};
+use test_support::temporary;
 use tokio::time::{sleep, timeout};
 
-use super::nodes::{Nodes, quorate, temporary};
+use super::nodes::{Nodes, quorate};
 
 /// How long the nodes may take to serve again afterwards.
 const SOON: Duration = Duration::from_secs(5);

@@ -72,7 +72,7 @@ fn c4_a_leader_that_slept_while_it_was_deposed_ends_no_lease_when_it_wakes() {
         let late = sent.elapsed() >= TTL;
         if late {
             signal(&nodes, old, Signal::CONT);
-            return super::nodes::skipped("this machine is too slow to keep a lease of four seconds alive");
+            return test_support::skipped("this machine is too slow to keep a lease of four seconds alive");
         }
         assert_eq!(kept.status, 200, "{:?} after it woke: {kept:?}", woken.map(|woken| woken.elapsed()));
         sent = sending;

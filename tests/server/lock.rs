@@ -5,13 +5,12 @@ use std::io::{BufRead, BufReader};
 use std::path::Path;
 use std::process::{Child, Command, Output, Stdio};
 use std::thread::sleep;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process, test_kill_process};
+use test_support::{temporary, until};
 
-use super::nodes::{Nodes, QUORATE, free_port, http, stderr, temporary};
-
-const SOON: Duration = Duration::from_secs(40);
+use super::nodes::{Nodes, QUORATE, free_port, http, stderr};
 
 fn lock(ports: &[u16], args: &[&str], script: &str) -> Command {
     let urls = ports.iter().map(|port| format!("http://127.0.0.1:{port}")).collect::<Vec<_>>();
@@ -24,14 +23,6 @@ fn lock(ports: &[u16], args: &[&str], script: &str) -> Command {
 
 fn ended(child: Child) -> Output {
     child.wait_with_output().unwrap()
-}
-
-fn until(what: &str, done: impl Fn() -> bool) {
-    let begun = Instant::now();
-    while !done() {
-        assert!(begun.elapsed() < SOON, "{what}");
-        sleep(Duration::from_millis(10));
-    }
 }
 
 fn has(file: &Path) -> bool {

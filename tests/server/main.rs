@@ -1,38 +1,31 @@
 //! The server as its users meet it: real processes, real sockets, a real disk.
 
-#[path = "../support/browser.rs"]
-#[allow(dead_code, reason = "tests of the referee use the rest")]
-mod browser;
-
 mod backup;
-mod certificates;
 mod cli;
 mod cli_streams;
 mod client;
-mod clients;
 mod deploy;
 mod dev;
+mod doc_examples;
 mod durability;
 mod elixir;
-mod entrance;
 mod examples;
 mod founding;
-mod growing;
 mod health;
-mod hidden;
+mod hidden_entries;
 mod hostile;
 mod http;
+mod large_pages;
 mod lease_nodes;
-mod live;
+mod live_page;
 mod lock;
+mod membership;
 mod messages;
 mod metrics;
 mod nodes;
-mod pages;
-mod printed;
-mod refusals;
+mod python;
 mod run;
+mod secure_join;
 mod security;
+mod start_errors;
 mod watches;
-
-use self::nodes::skipped;

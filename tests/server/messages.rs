@@ -5,6 +5,8 @@ use std::process::{Child, Command, Stdio};
 use std::sync::mpsc::{Receiver, channel};
 use std::time::{Duration, Instant};
 
+use test_support::until;
+
 use super::cli::{expect, run, stdout};
 use super::nodes::{Nodes, QUORATE, free_port, stderr};
 
@@ -151,14 +153,6 @@ fn roles(port: u16) -> Vec<(u64, String)> {
     let status = serde_json::from_str::<serde_json::Value>(&status).unwrap();
     let nodes = status["nodes"].as_array().unwrap().iter();
     nodes.map(|node| (node["id"].as_u64().unwrap(), node["role"].as_str().unwrap().to_owned())).collect()
-}
-
-fn until(what: &str, mut is_so: impl FnMut() -> bool) {
-    let begun = Instant::now();
-    while !is_so() {
-        assert!(begun.elapsed() < SOON, "{what}");
-        std::thread::sleep(Duration::from_millis(50));
-    }
 }
 
 fn until_roles(port: u16, wanted: &[(u64, &str)]) {

@@ -9,7 +9,9 @@ use std::process::{Command, Stdio};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use super::nodes::{Nodes, free_port, http, skipped, temporary};
+use test_support::{skipped, temporary};
+
+use super::nodes::{Nodes, free_port, http};
 
 const SOON: Duration = Duration::from_secs(60);
 const CUT: &str = r#"{"peers":{"2":{"incoming":{"drop":true},"outgoing":{"drop":true}}}}"#;
@@ -136,7 +138,7 @@ fn each_event_changes_its_metric() {
     let before = Metrics::of(&nodes, 0).sum("quorate_cp_leader_changes_total", &[]);
     let next = (old + 1) % 3;
     let to_next = format!(r#"{{"to":{}}}"#, next + 1);
-    super::dev::until("the lead is not handed over", || post(0, "/v1/cluster/transfer-leader", &to_next) == 200);
+    test_support::until("the lead is not handed over", || post(0, "/v1/cluster/transfer-leader", &to_next) == 200);
     until(&nodes, 0, "quorate_cp_leader_changes_total", &[], |count| count > before);
     until(&nodes, next, "quorate_cp_is_leader", &[], |leads| leads == 1.0);
 

@@ -10,14 +10,11 @@ use std::sync::Mutex;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
+use test_support::temporary;
+
 /// The program under test.
 pub const QUORATE: &str = env!("CARGO_BIN_EXE_quorate");
 const SOON: Duration = Duration::from_secs(20);
-
-/// A directory on a real disk, removed at the end.
-pub fn temporary() -> tempfile::TempDir {
-    tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap()
-}
 
 /// A port that was free a moment ago, and that no other test was given.
 pub fn free_port() -> u16 {
@@ -38,11 +35,6 @@ pub fn quorate(args: &[&str]) -> Output {
 /// What a command printed on standard error.
 pub fn stderr(output: &Output) -> String {
     String::from_utf8_lossy(&output.stderr).into_owned()
-}
-
-/// Says that a test cannot run here. Straight to standard error: the harness would keep what a passing test prints to itself.
-pub fn skipped(why: &str) {
-    let _ = writeln!(std::io::stderr(), "skipped: {why}");
 }
 
 /// An HTTP answer.

@@ -9,10 +9,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU16, Ordering};
 
 use rustix::process::{Pid, Signal, kill_process, test_kill_process};
+use test_support::{temporary, until};
 
 use super::cli;
-use super::dev::until;
-use super::nodes::{Nodes, QUORATE, stderr, temporary};
+use super::nodes::{Nodes, QUORATE, stderr};
 
 /// `quorate run` in the group `web`, killed with the test.
 struct Run(Child);

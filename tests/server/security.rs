@@ -7,6 +7,8 @@ use std::process::{Command, Output, Stdio};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use test_support::certificates::{Authority, Files};
+use test_support::temporary;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
@@ -15,8 +17,7 @@ use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use tokio_rustls::rustls::{ClientConfig, RootCertStore};
 
-use super::certificates::{Authority, Files};
-use super::nodes::{Nodes, QUORATE, free_port, http, quorate, stderr, temporary};
+use super::nodes::{Nodes, QUORATE, free_port, http, quorate, stderr};
 
 const SOON: Duration = Duration::from_secs(30);
 

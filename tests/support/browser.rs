@@ -5,6 +5,8 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
+use crate::{skipped, temporary};
+
 use fantoccini::actions::{InputSource, KeyAction, KeyActions, MOUSE_BUTTON_LEFT, MouseActions, PointerAction};
 use fantoccini::key::Key;
 use fantoccini::wd::{Capabilities, WebDriverCompatibleCommand};
@@ -68,11 +70,11 @@ impl Browser {
             |program: &str| Command::new(program).arg("--version").output().is_ok_and(|out| out.status.success());
         for (program, package) in [("chromium", "chromium"), ("chromedriver", "chromium-driver")] {
             if !there(program) {
-                crate::skipped(&format!("{program} is not installed: apt-get install {package}"));
+                skipped(&format!("{program} is not installed: apt-get install {package}"));
                 return None;
             }
         }
-        let profile = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a directory");
+        let profile = temporary();
         // It takes a free port of ::1, and exits when 127.0.0.1 has that one in use.
         let (mut driver, port) = (0..10).find_map(|_| start_driver()).expect("chromedriver starts");
         let profile_dir = format!("--user-data-dir={}", profile.path().display());

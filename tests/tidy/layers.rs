@@ -1,72 +1,71 @@
-//! Imports point downwards: each layer uses only those that the table allows.
+//! Imports point downwards. Cargo keeps that between the crates, and these tests inside them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use super::{Breach, Source, assert_none, sources};
 
-/// The layers of `src`, and what each may import beside itself.
+/// The layers of the crates, and which layers of its crate each may import.
 const LAYERS: &[(&str, &[&str])] = &[
-    ("model", &[]),
-    ("wire", &["model"]),
-    ("registry", &["model"]),
-    ("cluster", &["model", "registry"]),
-    ("messages", &["model", "registry"]),
-    ("feed", &["model"]),
-    ("panics", &[]),
-    ("metrics", &["model", "wire", "cluster"]),
-    ("net", &["model", "panics"]),
-    ("web", &[]),
-    ("referee", &["model", "web"]),
-    ("gossip", &["model", "registry", "cluster", "feed", "net", "panics"]),
-    ("raft", &["model", "registry", "cluster", "feed", "metrics", "net", "panics"]),
-    ("delivery", &["model", "registry", "messages", "net"]),
-    ("http", &["model", "wire", "registry", "messages", "cluster", "feed", "metrics", "panics", "web"]),
-    ("client", &["model", "wire", "registry", "messages", "cluster"]),
-    ("systems", &["model", "wire", "registry", "cluster", "referee", "client"]),
+    ("api/model", &[]),
+    ("api/wire", &["model"]),
+    ("server/registry", &[]),
+    ("server/cluster", &["registry"]),
+    ("server/messages", &["registry"]),
+    ("server/feed", &[]),
+    ("server/panics", &[]),
+    ("server/live_page", &[]),
+    ("server/metrics", &["cluster"]),
+    ("server/net", &["panics"]),
+    ("server/gossip", &["registry", "cluster", "feed", "net", "panics"]),
+    ("server/raft", &["registry", "cluster", "feed", "metrics", "net", "panics"]),
+    ("server/delivery", &["registry", "messages", "net"]),
+    ("server/http", &["registry", "messages", "cluster", "feed", "metrics", "panics", "live_page"]),
     (
-        "node",
-        &[
-            "model", "registry", "messages", "cluster", "feed", "metrics", "net", "gossip", "raft", "delivery", "http",
-            "panics",
-        ],
+        "server/node",
+        &["registry", "messages", "cluster", "feed", "metrics", "net", "gossip", "raft", "delivery", "http", "panics"],
     ),
-    (
-        "cli",
-        &[
-            "model", "wire", "registry", "messages", "cluster", "feed", "net", "referee", "gossip", "raft", "delivery",
-            "http", "client", "systems", "node", "panics",
-        ],
-    ),
+    ("referee/web", &[]),
+    ("referee/checker", &[]),
+    ("referee/run", &[]),
+    ("referee/machine", &["run"]),
+    ("referee/formats", &["checker", "run"]),
+    ("referee/analysis", &["checker", "run", "formats"]),
+    ("referee/report", &["checker", "run", "formats", "analysis", "web"]),
+    ("referee/check", &["checker", "run", "formats", "analysis"]),
+    ("referee/compare", &["run", "formats", "analysis", "report", "machine"]),
+    ("referee/campaign", &["run", "analysis", "report", "compare"]),
+    ("referee/systems", &["checker", "run", "formats", "report"]),
 ];
+/// The crates whose files are one layer.
+const FLAT: &[&str] = &["client", "cli", "main"];
 
-/// Imports that the table allows, and these files may not have all the same.
-const FORBIDDEN_IMPORTS: &[(&str, &str, &str)] = &[
-    ("referee", "model::table", "a referee that shares code with the player overlooks the player's mistakes"),
-    ("net", "model::table", "connections know only ids"),
-    ("net", "model::command", "connections know only ids"),
-    ("systems", "client::client", "a client that records a history never retries"),
-];
-
-/// What files may not use, by the beginning of their path.
+/// What files may not use, by the beginning of their path below `src`.
 const FORBIDDEN_WORDS: &[(&str, &[&str], &str)] = &[
-    ("model/", IO, "it has no I/O"),
-    ("wire/", IO, "it has no I/O"),
-    ("gossip/crdt/", IO, "it has no I/O"),
-    ("gossip/crdt/", &["super::super::"], "the replicated state knows no peers and no time"),
-    (
-        "raft/state_machine.rs",
-        &["SystemTime", "wall_ms", "rand::"],
-        "replicas would differ if anything but the log decided",
-    ),
+    ("api/", IO, "it has no I/O"),
+    ("server/raft/table/", IO, "replicas would differ if anything but the log decided"),
+    ("server/raft/state_machine.rs", CLOCKS, "replicas would differ if anything but the log decided"),
+    ("server/gossip/crdt/", IO, "it has no I/O"),
+    ("server/gossip/crdt/", &["super::super::"], "the replicated state knows no peers and no time"),
+    ("referee/run/", CLIENT, "only a system knows how it is called"),
+    ("referee/analysis/", CLIENT, "only a system knows how it is called"),
+    ("referee/systems/", &["quorate_client::Client"], "a client that records a history never retries"),
 ];
 const IO: &[&str] =
     &["tokio::", "axum::", "sled::", "openraft::", "rand::", "SystemTime", "Instant", "std::fs", "std::net"];
+const CLOCKS: &[&str] = &["SystemTime", "wall_ms", "rand::"];
+const CLIENT: &[&str] = &["quorate_client"];
 
-/// Returns the module that a file below `src` is.
-fn module_of(file: &Path) -> Vec<String> {
+/// The files that import each other in a cycle, and why no type can simply move to end it.
+const KNOWN_CYCLES: &[(&[&str], &str)] = &[];
+
+/// Returns the crate's directory and the module that a file is. The program's crate is `src` itself.
+fn module_of(source: &Source) -> (String, Vec<String>) {
+    let file: &Path = source.file.strip_prefix("src").unwrap();
     let parts = file.iter().map(|part| part.to_str().unwrap().trim_end_matches(".rs").to_owned());
-    parts.filter(|part| part != "mod").collect()
+    let mut module = parts.filter(|part| part != "mod" && part != "lib").collect::<Vec<_>>();
+    let directory = if module[0] == "cli" { "cli".to_owned() } else { module.remove(0) };
+    (directory, module)
 }
 
 /// Returns every path that a line names, from the crate's root on.
@@ -86,45 +85,35 @@ fn paths(line: &str, module: &[String]) -> Vec<String> {
     absolute.collect()
 }
 
-/// Returns the lines of a file that are code, with the file's path below `src`.
+/// Returns the lines of a file that are code.
 fn code(source: &Source) -> impl Iterator<Item = (usize, &str)> {
     source.lines().map(|(number, line)| (number, line.trim_start())).filter(|(_, line)| !line.starts_with("//"))
 }
 
 fn breaches(source: &Source) -> Vec<Breach> {
-    let file = source.file.strip_prefix("src").unwrap();
-    let module = module_of(file);
-    let layer = module[0].as_str();
-    if matches!(layer, "lib" | "main") {
-        return Vec::new();
-    }
+    let (directory, module) = module_of(source);
+    let Some(layer) = module.first().filter(|_| !FLAT.contains(&directory.as_str())) else { return Vec::new() };
+    let layer_named = |name: &str| LAYERS.iter().find(|(known, _)| *known == format!("{directory}/{name}"));
+    let Some((_, allowed)) = layer_named(layer) else {
+        return vec![source.breach(0, format!("{layer} is no layer: see docs/architecture.md"))];
+    };
+    let file = source.file.strip_prefix("src").unwrap().to_str().unwrap();
     let mut found = Vec::new();
     let mut breach = |line: usize, what: String| found.push(source.breach(line, what));
-    let Some((_, allowed)) = LAYERS.iter().find(|(known, _)| *known == layer) else {
-        breach(0, format!("{layer} is no layer: see docs/architecture.md"));
-        return found;
-    };
     for (number, code) in code(source) {
         if code.contains("crate::{") || code.contains("crate::*") {
             breach(number, "import each layer in a line of its own".to_owned());
         }
         if ["cfg(feature", "cfg(any(feature", "cfg(all(feature"].iter().any(|cfg| code.contains(cfg)) {
-            breach(number, "only lib.rs and main.rs depend on features".to_owned());
+            breach(number, "only lib.rs and the command line depend on features".to_owned());
         }
         for path in paths(code, &module) {
             let target = path.split("::").next().unwrap_or_default();
-            if target != layer && LAYERS.iter().any(|(known, _)| *known == target) && !allowed.contains(&target) {
+            if target != layer && layer_named(target).is_some() && !allowed.contains(&target) {
                 breach(number, format!("{layer} may not import {target}"));
             }
-            for (_, forbidden, why) in FORBIDDEN_IMPORTS.iter().filter(|(from, ..)| *from == layer) {
-                if path == *forbidden || path.starts_with(&format!("{forbidden}::")) {
-                    breach(number, format!("{layer} may not import {forbidden}: {why}"));
-                }
-            }
         }
-        for (prefix, words, why) in
-            FORBIDDEN_WORDS.iter().filter(|(prefix, ..)| file.to_str().unwrap().starts_with(prefix))
-        {
+        for (prefix, words, why) in FORBIDDEN_WORDS.iter().filter(|(prefix, ..)| file.starts_with(prefix)) {
             for word in words.iter().filter(|word| code.contains(**word)) {
                 breach(number, format!("{prefix} may not use {word}: {why}"));
             }
@@ -133,30 +122,31 @@ fn breaches(source: &Source) -> Vec<Breach> {
     found
 }
 
-/// Returns the files of a layer that import each other in a circle.
-fn circle(sources: &[Source], layer: &str) -> Vec<String> {
-    let modules = sources.iter().map(|source| (module_of(source.file.strip_prefix("src").unwrap()), source));
+/// Returns the sets of files that import each other in a cycle, by their paths below `src`.
+fn cycles(sources: &[Source]) -> BTreeSet<Vec<String>> {
     // A directory's `mod.rs` names all of its files.
-    let files = modules.filter(|(module, source)| module[0] == layer && !source.file.ends_with("mod.rs"));
-    let files = files.map(|(module, source)| (module.join("::"), module, source)).collect::<Vec<_>>();
+    let files = sources.iter().filter(|source| !source.file.ends_with("mod.rs") && !source.file.ends_with("lib.rs"));
+    let files = files.map(|source| (module_of(source), source)).collect::<Vec<_>>();
+    let name = |source: &Source| source.file.strip_prefix("src").unwrap().with_extension("").display().to_string();
     let mut imports = BTreeMap::new();
-    for (name, module, source) in &files {
+    for ((directory, module), source) in &files {
         let paths = code(source).flat_map(|(_, code)| paths(code, module)).collect::<Vec<_>>();
         let uses = |other: &str| paths.iter().any(|path| path == other || path.starts_with(&format!("{other}::")));
-        let used = files.iter().map(|(other, ..)| other).filter(|other| *other != name && uses(other));
-        imports.insert(name.clone(), used.cloned().collect::<BTreeSet<_>>());
+        let used =
+            files.iter().filter(|((of, other), _)| of == directory && other != module && uses(&other.join("::")));
+        imports.insert(name(source), used.map(|(_, source)| name(source)).collect::<Vec<_>>());
     }
-    // A file that imports no other, or that no other imports, is in no circle.
-    loop {
-        let used = imports.values().flatten().cloned().collect::<BTreeSet<_>>();
-        let ends = imports.iter().filter(|(name, uses)| uses.is_empty() || !used.contains(*name));
-        let Some(end) = ends.map(|(name, _)| name.clone()).next() else { break };
-        imports.remove(&end);
-        for uses in imports.values_mut() {
-            uses.remove(&end);
+    let reached_from = |file: &String| {
+        let (mut reached, mut open) = (BTreeSet::new(), vec![file]);
+        while let Some(next) = open.pop() {
+            open.extend(imports[next].iter().filter(|used| reached.insert((*used).clone())));
         }
-    }
-    imports.into_keys().collect()
+        reached
+    };
+    let reached = imports.keys().map(|file| (file, reached_from(file))).collect::<BTreeMap<_, _>>();
+    let cycle_of =
+        |file: &String| reached[file].iter().filter(|other| reached[other].contains(file)).cloned().collect();
+    imports.keys().map(cycle_of).filter(|cycle: &Vec<String>| !cycle.is_empty()).collect()
 }
 
 #[test]
@@ -165,37 +155,38 @@ fn imports_point_downwards() {
 }
 
 #[test]
-fn files_of_gossip_import_each_other_in_no_circle() {
-    assert_eq!(circle(&sources("src"), "gossip"), Vec::<String>::new());
+fn files_import_each_other_only_in_the_known_cycles() {
+    let known = KNOWN_CYCLES.iter().map(|(files, _)| files.iter().map(ToString::to_string).collect::<Vec<_>>());
+    assert_eq!(cycles(&sources("src")), known.collect());
 }
 
 #[test]
 fn a_planted_breach_is_found() {
     let planted = [
-        ("model/table.rs", "use crate::registry::Registry;"),
-        ("model/table.rs", "use std::time::Instant;"),
-        ("model/table.rs", "    let x = super::super::gossip::map::Map::new();"),
-        ("gossip/map.rs", "use crate::raft::types::Request;"),
-        ("gossip/map.rs", "fn f(x: crate::http::State) {}"),
-        ("gossip/crdt/map.rs", "use super::super::contacts::Peer;"),
-        ("referee/checker/names.rs", "use crate::model::table::Table;"),
-        ("referee/runner.rs", "use crate::client::call::Caller;"),
-        ("http/names.rs", "use crate::{raft, wire};"),
-        ("http/names.rs", "#[cfg(feature = \"flaws\")]"),
-        ("systems/nodes.rs", "use crate::client::client::Client;"),
-        ("net/links.rs", "use crate::cluster::Faults;"),
-        ("raft/state_machine.rs", "let at = UnixMillis(self.clock.wall_ms());"),
-        ("attic/x.rs", ""),
+        ("api/model/query.rs", "use crate::wire::body::NamesBody;"),
+        ("api/model/query.rs", "use std::time::Instant;"),
+        ("server/raft/table/names.rs", "    let x = super::super::super::gossip::map::Map::new();"),
+        ("server/gossip/map.rs", "use crate::raft::types::Request;"),
+        ("server/gossip/map.rs", "fn f(x: crate::http::State) {}"),
+        ("server/gossip/crdt/map.rs", "use super::super::contacts::Peer;"),
+        ("server/http/names.rs", "use crate::{raft, net};"),
+        ("server/http/names.rs", "#[cfg(feature = \"flaws\")]"),
+        ("server/net/links.rs", "use crate::cluster::Cluster;"),
+        ("server/raft/state_machine.rs", "let at = UnixMillis(self.clock.wall_ms());"),
+        ("server/attic/x.rs", ""),
+        ("referee/checker/names.rs", "use crate::run::history::Header;"),
+        ("referee/run/runner.rs", "use quorate_client::Caller;"),
+        ("referee/systems/nodes.rs", "use quorate_client::Client;"),
     ];
     for (file, line) in planted {
         let found = breaches(&Source::new(&format!("src/{file}"), &format!("//! A file.\n{line}\n")));
         assert!(!found.is_empty(), "{file}: {line} was not found");
     }
     let allowed = [
-        ("gossip/map.rs", "use crate::model::ident::Name;"),
-        ("gossip/map.rs", "// crate::raft is another layer"),
-        ("cli/serve.rs", "use crate::node::config::Config;"),
-        ("model/table.rs", "use super::ident::Name;"),
+        ("server/gossip/map.rs", "use crate::registry::Registry;"),
+        ("server/gossip/map.rs", "// crate::raft is another layer"),
+        ("cli/serve.rs", "use super::logging;"),
+        ("api/model/query.rs", "use super::ident::Name;"),
     ];
     for (file, line) in allowed {
         let found = breaches(&Source::new(&format!("src/{file}"), line));
@@ -203,7 +194,8 @@ fn a_planted_breach_is_found() {
     }
     let files = ["use super::b::B;", "use super::c::C;", "use crate::gossip::b;", ""];
     let files = files.iter().zip(["a", "b", "c", "d"]);
-    let files = files.map(|(text, name)| Source::new(&format!("src/gossip/{name}.rs"), text)).collect::<Vec<_>>();
-    assert_eq!(circle(&files, "gossip"), ["gossip::b", "gossip::c"]);
-    assert_eq!(circle(&files[..1], "gossip"), Vec::<String>::new());
+    let files =
+        files.map(|(text, name)| Source::new(&format!("src/server/gossip/{name}.rs"), text)).collect::<Vec<_>>();
+    assert_eq!(cycles(&files), [vec!["server/gossip/b".to_owned(), "server/gossip/c".to_owned()]].into());
+    assert_eq!(cycles(&files[..1]), BTreeSet::new());
 }

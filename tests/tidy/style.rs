@@ -156,7 +156,7 @@ fn public_types_have_names_of_their_own() {
 /// peers and watchers get what is new. Parts that borrow only what they change do the work.
 #[test]
 fn the_gossip_core_has_one_file() {
-    let others = sources("src/gossip").into_iter().filter(|source| !source.file.ends_with("gossip/core.rs"));
+    let others = sources("src/server/gossip").into_iter().filter(|source| !source.file.ends_with("gossip/core.rs"));
     let implement = |source: &Source| source.lines().any(|(_, line)| line.starts_with("impl Core"));
     assert_eq!(others.filter(implement).map(|source| source.file).collect::<Vec<_>>(), Vec::<PathBuf>::new());
 }

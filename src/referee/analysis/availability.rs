@@ -9,7 +9,7 @@ use serde::Serialize;
 use super::faults::{Span, ms};
 use super::ops::{ClientOp, OpOutcome};
 use super::timeline::Timeline;
-use crate::referee::history::{ANSWER_DROPPED, ObjectKey, Side};
+use crate::run::history::{ANSWER_DROPPED, ObjectKey, Side};
 
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct Availability {

@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use quorate_api::NodeId;
 use serde::Serialize;
 
 use super::Evidence;
@@ -13,10 +14,9 @@ use super::faults::{Span, ms, ns};
 use super::grants::AckedGrant;
 use super::lost::at_risk_from;
 use super::timeline::{ConflictReport, Observation, Timeline, latest_records};
-use crate::model::ident::NodeId;
-use crate::referee::faults::actions::ActionName;
-use crate::referee::history::{Conflict, KeepAliveResult, What};
-use crate::referee::watched::{ChangeKind, WatcherEvent};
+use crate::run::faults::actions::ActionName;
+use crate::run::history::{Conflict, KeepAliveResult, What};
+use crate::run::watched::{ChangeKind, WatcherEvent};
 
 /// Difference in age that the clocks of nodes on one machine cannot hide.
 const CLOCKS_NS: u64 = 5_000_000;

@@ -3,16 +3,15 @@
 //! Views are taken one after another while clients write. So a name or group is only compared if no
 //! client wrote to it shortly before the oldest of the views.
 
-use crate::referee::history::ObjectKey;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::Duration;
 
+use quorate_api::NodeId;
 use serde::Serialize;
 
 use super::faults::{RecordedFault, Span, ms, ns};
-use super::timeline::Observation;
-use super::timeline::Timeline;
-use crate::model::ident::NodeId;
+use super::timeline::{Observation, Timeline};
+use crate::run::history::ObjectKey;
 
 /// Time without writes after which a name or group is compared.
 const QUIET_NS: u64 = 1_000_000_000;

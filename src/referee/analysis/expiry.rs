@@ -11,9 +11,9 @@ use super::faults::{ms, ns};
 use super::grants::AckedGrant;
 use super::ops::ClientOp;
 use super::timeline::Timeline;
-use crate::referee::history::{EventKind, ObjectKey, RegisterResult, What};
-use crate::referee::leases::LeaseHistory;
-use crate::referee::watched::{ChangeKind, WatcherEvent};
+use crate::run::history::{EventKind, ObjectKey, RegisterResult, What};
+use crate::run::leases::LeaseHistory;
+use crate::run::watched::{ChangeKind, WatcherEvent};
 
 /// Time that a system may take beyond the time to live, if it promises to end leases in time.
 const END_DELAY_MAX_NS: u64 = 1_000_000_000;
@@ -167,7 +167,7 @@ fn latest_end(lease: &LeaseHistory, since: u64) -> u64 {
 
 /// Returns whether a keep-alive moved the lease to another node.
 fn has_moved(timeline: &Timeline, id: &str) -> bool {
-    use crate::referee::history::KeepAliveResult::Alive;
+    use crate::run::history::KeepAliveResult::Alive;
     timeline.ops.iter().any(
         |op| matches!(op.what, What::KeepAlive { lease, result: Some(Alive { moved: true, .. }), .. } if lease == id),
     )

@@ -4,10 +4,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use crate::model::ident::NodeId;
-use crate::referee::faults::actions::{ActionName, NodeEffect};
-use crate::referee::faults::active::audience;
-use crate::referee::history::{FaultEvent, HistoryEvent, Installed, What};
+use quorate_api::NodeId;
+
+use crate::run::faults::actions::{ActionName, NodeEffect};
+use crate::run::faults::active::audience;
+use crate::run::history::{FaultEvent, HistoryEvent, Installed, What};
 
 /// A period, in nanoseconds since the run began.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -9,8 +9,8 @@ use super::faults::{Span, ms};
 use super::grants::AckedGrant;
 use super::owners::certain_times;
 use super::timeline::Timeline;
-use crate::referee::history::What;
-use crate::referee::workload::resources::TokenOrder;
+use crate::run::history::What;
+use crate::run::workload::resources::TokenOrder;
 
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct Fencing {

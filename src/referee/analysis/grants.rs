@@ -2,11 +2,12 @@
 
 use std::collections::BTreeMap;
 
+use quorate_api::NodeId;
+
 use super::faults::Span;
 use super::ops::ClientOp;
-use crate::model::ident::NodeId;
-use crate::referee::history::{EndResult, RegisterResult, What};
-use crate::referee::leases::LeaseHistories;
+use crate::run::history::{EndResult, RegisterResult, What};
+use crate::run::leases::LeaseHistories;
 
 /// Grant that a client knows of. In a group, the grant is a membership, and the owner a member.
 #[derive(Clone, Debug)]

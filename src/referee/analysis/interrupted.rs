@@ -2,14 +2,14 @@
 
 use std::collections::BTreeMap;
 
+use quorate_api::NodeId;
 use serde::Serialize;
 
 use super::faults::RecordedFault;
 use super::ops::{ClientOp, OpOutcome};
 use super::timeline::Timeline;
-use crate::model::ident::NodeId;
-use crate::referee::client::LOCKED;
-use crate::referee::history::{ObjectKey, What};
+use crate::run::history::{ObjectKey, What};
+use crate::run::system::LOCKED;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct InterruptedRegistration {

@@ -4,18 +4,18 @@
 use std::collections::{BTreeMap, HashMap};
 use std::fmt;
 
+use quorate_api::NodeId;
 use rayon::prelude::*;
 use serde::Serialize;
 
 use super::faults::ms;
 use super::ops::ClientOp;
 use super::timeline::Timeline;
-use crate::model::ident::NodeId;
-use crate::referee::checker::groups::{self, GroupCall};
-use crate::referee::checker::names::{self, NameCall};
-use crate::referee::checker::{Budget, CheckResult, Violation};
-use crate::referee::formats::own::{self, MisplacedEvent};
-use crate::referee::history::What;
+use crate::checker::groups::{self, GroupCall};
+use crate::checker::names::{self, NameCall};
+use crate::checker::{Budget, CheckResult, Violation};
+use crate::formats::own::{self, MisplacedEvent};
+use crate::run::history::What;
 
 /// Steps of each engine for one name or group, so that the verdict is the same on every machine.
 /// They take about a second at worst.

@@ -6,13 +6,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use quorate_api::NodeId;
 use serde::Serialize;
 
 use super::faults::{RecordedFaults, ms, ns};
 use super::grants::{AckedGrant, GrantEnd, GrantIndex};
 use super::timeline::Timeline;
-use crate::model::ident::NodeId;
-use crate::referee::history::ObjectKey;
+use crate::run::history::ObjectKey;
 
 /// Grant, and what is wrong with it.
 #[derive(Clone, Debug, PartialEq, Serialize)]

@@ -27,11 +27,6 @@ pub mod timeline;
 pub mod verdict;
 pub mod watches;
 
-use serde::Serialize;
-
-use crate::model::ident::NodeId;
-use crate::referee::history::Installed;
-use crate::referee::run::FinishedRun;
 use availability::Availability;
 use conflicts::{ConflictFindings, LossNotices};
 use convergence::Convergence;
@@ -43,12 +38,17 @@ use latency::Latency;
 use linearizable::Linearizability;
 use lost::Losses;
 use owners::{Certainties, Duplicates};
+use quorate_api::NodeId;
+use serde::Serialize;
 use sessions::Sessions;
 use sets::Sets;
 use stale::StaleReads;
 use timeline::Timeline;
 use verdict::{Promise, Verdict};
 use watches::WatchFindings;
+
+use crate::run::finished::FinishedRun;
+use crate::run::history::Installed;
 
 #[derive(Clone, Debug, Serialize)]
 pub struct Findings {

@@ -2,8 +2,9 @@
 
 use std::collections::HashMap;
 
-use crate::model::ident::NodeId;
-use crate::referee::history::{
+use quorate_api::NodeId;
+
+use crate::run::history::{
     CreateLeaseResult, EndResult, EventKind, HistoryEvent, KeepAliveResult, ObjectKey, Process, RegisterResult, Side,
     What,
 };

@@ -15,8 +15,8 @@ use serde::Serialize;
 use super::faults::{Span, ms};
 use super::grants::{AckedGrant, GrantEnd};
 use super::timeline::{ConflictReport, Observation, Timeline};
-use crate::referee::history::RegisterResult::{NoLease, Stale, Taken};
-use crate::referee::history::{KeepAliveResult, What};
+use crate::run::history::RegisterResult::{NoLease, Stale, Taken};
+use crate::run::history::{KeepAliveResult, What};
 
 /// Time in which a name had more than one owner.
 #[derive(Clone, Debug, PartialEq, Serialize)]

@@ -5,13 +5,13 @@
 
 use std::collections::HashMap;
 
+use quorate_api::NodeId;
 use serde::Serialize;
 
 use super::grants::AckedGrant;
 use super::ops::ClientOp;
 use super::timeline::Timeline;
-use crate::model::ident::NodeId;
-use crate::referee::history::{EndResult, RegisterResult, What};
+use crate::run::history::{EndResult, RegisterResult, What};
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 pub struct Sessions {

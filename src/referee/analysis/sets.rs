@@ -9,7 +9,7 @@ use super::Evidence;
 use super::faults::{Span, ms};
 use super::latency::percentiles_ms;
 use super::timeline::Timeline;
-use crate::referee::history::What;
+use crate::run::history::What;
 
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct Sets {

@@ -2,6 +2,7 @@
 //!
 //! Some systems promise that there are none. For the others the number is only measured.
 
+use quorate_api::NodeId;
 use serde::Serialize;
 
 use super::faults::ms;
@@ -9,8 +10,7 @@ use super::grants::{AckedGrant, GrantEnd, GrantIndex};
 use super::latency::percentiles_ms;
 use super::ops::ClientOp;
 use super::timeline::Timeline;
-use crate::model::ident::NodeId;
-use crate::referee::history::{ObjectKey, What};
+use crate::run::history::{ObjectKey, What};
 
 const SHOWN_MAX: usize = 20;
 

@@ -3,16 +3,17 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::ops::Range;
 
+use quorate_api::NodeId;
+
 use super::faults::RecordedFaults;
 use super::grants::{self, AckedGrant, GrantIndex};
 use super::ops::{self, ClientOp};
-use crate::model::ident::NodeId;
-use crate::referee::history::{
+use crate::run::finished::FinishedRun;
+use crate::run::history::{
     Conflict, CreateLeaseResult, EventKind, HistoryEvent, KeepAliveResult, ObjectKey, Process, View, What,
     WhereisResult,
 };
-use crate::referee::leases::{self, LeaseHistories};
-use crate::referee::run::FinishedRun;
+use crate::run::leases::{self, LeaseHistories};
 
 /// Time after the latest possible end of a lease in which its grants may still be shown.
 const EXPIRY_SHOWS_NS: u64 = 2_000_000_000;

@@ -8,6 +8,7 @@ mod notices;
 
 use std::collections::BTreeMap;
 
+use quorate_api::NodeId;
 use serde::Serialize;
 
 use super::Findings;
@@ -15,9 +16,8 @@ use super::faults::{RecordedFault, Span, ms, ns};
 use super::linearizable::Linearizability;
 use super::ops::{ClientOp, OpOutcome};
 use super::timeline::Timeline;
-use crate::model::ident::NodeId;
-use crate::referee::client::Abilities;
-use crate::referee::history::{ANSWER_DROPPED, Installed, Side, What};
+use crate::run::history::{ANSWER_DROPPED, Installed, Side, What};
+use crate::run::system::Abilities;
 
 /// Verdicts from best to worst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]

@@ -16,8 +16,8 @@ use super::Evidence;
 use super::faults::Span;
 use super::latency::percentiles_ms;
 use super::timeline::Timeline;
-use crate::referee::history::{HistoryEvent, Process, What};
-use crate::referee::watched::{ChangeKind, ChangeRevision, WatchedChange, WatcherEvent};
+use crate::run::history::{HistoryEvent, Process, What};
+use crate::run::watched::{ChangeKind, ChangeRevision, WatchedChange, WatcherEvent};
 
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct WatchFindings {
@@ -123,7 +123,6 @@ pub struct WatcherStream<'a> {
     pub watcher: u64,
     /// Prefix of the keys that the watcher asked for. None: all keys.
     pub prefix: Option<&'a str>,
-    pub begun: u64,
     pub items: Vec<WatchItem<'a>>,
     /// When nothing more had come for a while after the last call of the run. Everything that
     /// happened before that while was reported.
@@ -156,11 +155,7 @@ fn streams_of<'a>(events: &'a [HistoryEvent]) -> Vec<WatcherStream<'a>> {
     let mut streams: BTreeMap<u64, WatcherStream<'a>> = BTreeMap::new();
     for event in events {
         let (Process::Watcher(watcher), What::Watched(watched)) = (event.process, &event.what) else { continue };
-        let stream = streams.entry(watcher).or_insert_with(|| WatcherStream {
-            watcher,
-            begun: event.time,
-            ..WatcherStream::default()
-        });
+        let stream = streams.entry(watcher).or_insert_with(|| WatcherStream { watcher, ..WatcherStream::default() });
         match watched {
             WatcherEvent::Begun { after, prefix } => {
                 stream.prefix = prefix.as_deref();

@@ -10,8 +10,7 @@ use super::hash::zobrist_key;
 use super::history::{NONE, ObjectHistory};
 use super::open_sets::{EMPTY, OpenSet, OpenSets, SmallestSets};
 use super::race::{SearchOutcome, StepCounter};
-use super::spec::Spec;
-use super::spec::{CachedSpec, Next};
+use super::spec::{CachedSpec, Next, Spec};
 
 /// Number of positions that are remembered, at about 50 bytes each.
 const MEMO_LEN_MAX: usize = 10_000_000;

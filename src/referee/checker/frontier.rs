@@ -13,8 +13,7 @@ use super::history::{NONE, ObjectHistory};
 use super::minimise::Unexplained;
 use super::open_sets::{EMPTY, OpenSet, OpenSets, SmallestSets};
 use super::race::{SearchOutcome, StepCounter};
-use super::spec::Spec;
-use super::spec::{CachedSpec, Next};
+use super::spec::{CachedSpec, Next, Spec};
 
 /// Number of configurations that are tried for one return, at about 60 bytes each.
 const CONFIGURATIONS_MAX: usize = 6_000_000;

@@ -7,8 +7,8 @@
 use super::edn::{Edn, EdnReader};
 use super::jepsen::{Kind, LogEvent, cas_operands, pair_events, value};
 use super::{FormatError, History, HistoryModel, KeyedCall, RecordedHistory};
-use crate::referee::checker::Call;
-use crate::referee::checker::registers::{RegisterOp, RegisterRet};
+use crate::checker::Call;
+use crate::checker::registers::{RegisterOp, RegisterRet};
 
 const MARK: &str = "jepsen.util - ";
 

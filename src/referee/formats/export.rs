@@ -12,10 +12,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
 use std::sync::Arc;
 
-use crate::referee::checker::Call;
-use crate::referee::checker::names::{NameCall, NameOp, NameRet};
-use crate::referee::checker::registers::{RegisterOp, RegisterRet, Value};
-use crate::referee::checker::token::TokenValue;
+use crate::checker::Call;
+use crate::checker::names::{NameCall, NameOp, NameRet};
+use crate::checker::registers::{RegisterOp, RegisterRet, Value};
+use crate::checker::token::TokenValue;
 
 type NameHistory<'a> = [&'a Call<NameOp, NameRet>];
 type RegisterCall = Call<RegisterOp, RegisterRet>;

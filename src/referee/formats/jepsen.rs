@@ -12,11 +12,9 @@ use std::sync::Arc;
 
 use super::edn::{Edn, EdnReader};
 use super::{FormatError, History, HistoryModel, KeyedCall, RecordedHistory};
-use crate::referee::checker::Call;
-use crate::referee::checker::kv::{KvOp, KvRet, Text};
-use crate::referee::checker::registers::MutexOp;
-use crate::referee::checker::registers::{RegisterOp, RegisterRet, Value};
-use crate::referee::checker::registers::{Txn, TxnPart};
+use crate::checker::Call;
+use crate::checker::kv::{KvOp, KvRet, Text};
+use crate::checker::registers::{MutexOp, RegisterOp, RegisterRet, Txn, TxnPart, Value};
 
 /// Value with its key, if the file has one.
 struct Valued<'a> {

@@ -19,9 +19,7 @@ use std::str::FromStr;
 use super::checker::groups::GroupCall;
 use super::checker::kv::{KvOp, KvRet, KvSpec};
 use super::checker::names::NameCall;
-use super::checker::registers::{MultiRegisterSpec, Txn};
-use super::checker::registers::{MutexOp, MutexSpec};
-use super::checker::registers::{RegisterOp, RegisterRet, RegisterSpec};
+use super::checker::registers::{MultiRegisterSpec, MutexOp, MutexSpec, RegisterOp, RegisterRet, RegisterSpec, Txn};
 use super::checker::{self, Budget, Call, CheckResult};
 
 /// Kind of object that a history is about.
@@ -144,7 +142,7 @@ pub struct RecordedHistory {
 /// Reads a history. An empty file is a history without events.
 ///
 /// `model` replaces the model that the operations' names suggest.
-pub fn read(text: &str, model: Option<HistoryModel>) -> Result<RecordedHistory, FormatError> {
+pub fn read_history(text: &str, model: Option<HistoryModel>) -> Result<RecordedHistory, FormatError> {
     let start = text.trim_start_matches(['\u{feff}', ' ', '\t', '\r', '\n']);
     if start.is_empty() {
         return Ok(RecordedHistory { history: History::Register(Vec::new()), any_event: false });

@@ -8,14 +8,14 @@ use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
 use super::{FormatError, History, HistoryModel, RecordedHistory};
-use crate::referee::checker::Call;
-use crate::referee::checker::groups::{GroupCall, GroupOp, GroupRet};
-use crate::referee::checker::names::{NameCall, NameOp, NameRet};
-use crate::referee::checker::token::TokenValue;
-use crate::referee::history::{
+use crate::checker::Call;
+use crate::checker::groups::{GroupCall, GroupOp, GroupRet};
+use crate::checker::names::{NameCall, NameOp, NameRet};
+use crate::checker::token::TokenValue;
+use crate::run::history::{
     EndResult, EventKind, Header, HistoryEvent, JoinResult, MembersResult, Process, RegisterResult, What, WhereisResult,
 };
-use crate::referee::leases::{self, LeaseHistory};
+use crate::run::leases::{self, LeaseHistory};
 
 /// Reads a file: the header, then one event on each line.
 pub(super) fn read(text: &str, model: Option<HistoryModel>) -> Result<RecordedHistory, FormatError> {

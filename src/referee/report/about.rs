@@ -17,7 +17,6 @@ pub fn about(system: &str) -> &'static str {
         "caspaxos" => "Paxos without a leader: refuses without a majority",
         "2pc" => "two-phase commit: all must agree, so one lost server stops all",
         "3pc" => "three-phase commit: nobody waits, so two sides decide alone",
-        "reference" => "one table in memory: never wrong",
         _ => "",
     }
 }

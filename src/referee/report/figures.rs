@@ -2,9 +2,9 @@
 
 use super::Judged;
 use super::opening::Figure;
-use crate::referee::analysis::Findings;
-use crate::referee::analysis::latency::Phase;
-use crate::referee::history::Side;
+use crate::analysis::Findings;
+use crate::analysis::latency::Phase;
+use crate::run::history::Side;
 
 /// Returns the id and title of every promise that any system was checked for.
 pub(super) fn titles(judged: &Judged) -> Vec<(&'static str, &'static str)> {

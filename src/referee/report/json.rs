@@ -7,9 +7,9 @@ use serde_json::Value;
 
 use super::opening::Opening;
 use super::{Judged, prose};
-use crate::referee::analysis::Findings;
-use crate::referee::analysis::verdict::Verdict;
-use crate::referee::run::{Fact, SkippedSystem};
+use crate::analysis::Findings;
+use crate::analysis::verdict::Verdict;
+use crate::run::finished::{Fact, SkippedSystem};
 
 #[derive(Serialize)]
 struct Report<'a> {

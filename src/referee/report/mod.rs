@@ -25,7 +25,7 @@ use rayon::prelude::*;
 
 use super::analysis::verdict::Verdict;
 use super::analysis::{self, Findings};
-use super::run::RunSet;
+use crate::run::finished::RunSet;
 
 pub struct Judged {
     pub set: RunSet,
@@ -47,7 +47,7 @@ impl Judged {
 }
 
 /// Writes `index.html` and `report.json` into a directory, and returns the path of the page.
-pub fn write(judged: &Judged, out_dir: &Path) -> io::Result<PathBuf> {
+pub fn write_report(judged: &Judged, out_dir: &Path) -> io::Result<PathBuf> {
     std::fs::write(out_dir.join("report.json"), json::text(judged)?)?;
     let index = out_dir.join("index.html");
     std::fs::write(&index, page::html(judged)?)?;
@@ -56,6 +56,6 @@ pub fn write(judged: &Judged, out_dir: &Path) -> io::Result<PathBuf> {
 
 /// Returns the report for a terminal of `width` columns: the run in a few words, three figures for
 /// each system, and broken promises.
-pub fn table(judged: &Judged, width: u16) -> String {
+pub fn terminal_table(judged: &Judged, width: u16) -> String {
     table::text(judged, width)
 }

@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use serde::Serialize;
 
 use super::Judged;
-use crate::referee::analysis::Findings;
-use crate::referee::analysis::verdict::{Verdict, plural};
-use crate::referee::faults::kinds::FaultKind;
-use crate::referee::history::{Installed, Side};
+use crate::analysis::Findings;
+use crate::analysis::verdict::{Verdict, plural};
+use crate::run::faults::kinds::FaultKind;
+use crate::run::history::{Installed, Side};
 
 /// Number of kinds of fault that are named. If there are more, they are counted.
 const KINDS_NAMED: usize = 3;

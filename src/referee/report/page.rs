@@ -2,6 +2,7 @@
 
 use std::io;
 
+use quorate_api::NodeId;
 use serde::Serialize;
 
 use super::about::about;
@@ -9,17 +10,15 @@ use super::anomalies::{self, Anomalies};
 use super::opening::{self, Opening};
 use super::rows::{self, GroupRows, NameRows};
 use super::{Judged, figures, prose};
-use crate::model::ident::NodeId;
-use crate::referee::analysis::FaultFound;
-use crate::referee::analysis::Findings;
-use crate::referee::analysis::availability::OutcomeCount;
-use crate::referee::analysis::convergence::Point;
-use crate::referee::analysis::faults::ms;
-use crate::referee::analysis::ops::{ClientOp, OpOutcome};
-use crate::referee::analysis::timeline::Timeline;
-use crate::referee::analysis::verdict::Verdict;
-use crate::referee::history::Side;
-use crate::referee::run::{Fact, FinishedRun, SkippedSystem};
+use crate::analysis::availability::OutcomeCount;
+use crate::analysis::convergence::Point;
+use crate::analysis::faults::ms;
+use crate::analysis::ops::{ClientOp, OpOutcome};
+use crate::analysis::timeline::Timeline;
+use crate::analysis::verdict::Verdict;
+use crate::analysis::{FaultFound, Findings};
+use crate::run::finished::{Fact, FinishedRun, SkippedSystem};
+use crate::run::history::Side;
 use crate::web;
 
 const PAGE: &str = include_str!("assets/page.html");

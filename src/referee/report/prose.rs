@@ -2,14 +2,15 @@
 
 use std::mem::discriminant;
 
+use quorate_api::NodeId;
+
 use super::opening::enumerate;
-use crate::model::ident::NodeId;
-use crate::referee::analysis::Findings;
-use crate::referee::analysis::interrupted::{Fate, InterruptedRegistration};
-use crate::referee::analysis::verdict::{Promise, Verdict, plural};
-use crate::referee::client::MODEL;
-use crate::referee::history::Side;
-use crate::referee::run::FinishedRun;
+use crate::analysis::Findings;
+use crate::analysis::interrupted::{Fate, InterruptedRegistration};
+use crate::analysis::verdict::{Promise, Verdict, plural};
+use crate::run::finished::FinishedRun;
+use crate::run::history::Side;
+use crate::run::system::MODEL;
 
 /// Describes the verdict in a few words.
 pub(super) fn headline(found: &Findings) -> String {

@@ -2,16 +2,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use quorate_api::NodeId;
 use serde::Serialize;
 
-use crate::model::ident::NodeId;
-use crate::referee::analysis::Findings;
-use crate::referee::analysis::faults::ms;
-use crate::referee::analysis::grants::{AckedGrant, UnansweredGrant};
-use crate::referee::analysis::ops::{ClientOp, OpOutcome};
-use crate::referee::analysis::owners::{Duplicate, hold_of, withdrawn_at};
-use crate::referee::analysis::timeline::Timeline;
-use crate::referee::history::{ObjectKey, Side, What};
+use crate::analysis::Findings;
+use crate::analysis::faults::ms;
+use crate::analysis::grants::{AckedGrant, UnansweredGrant};
+use crate::analysis::ops::{ClientOp, OpOutcome};
+use crate::analysis::owners::{Duplicate, hold_of, withdrawn_at};
+use crate::analysis::timeline::Timeline;
+use crate::run::history::{ObjectKey, Side, What};
 
 /// Names that a page can hold. The most interesting ones come first.
 const NAMES_MAX: usize = 30;

@@ -5,7 +5,7 @@ use comfy_table::{Attribute, Cell, Color, ContentArrangement, Table};
 
 use super::opening::{FIGURES, Opening, promises};
 use super::{Judged, prose};
-use crate::referee::analysis::verdict::Verdict;
+use crate::analysis::verdict::Verdict;
 
 /// Longest line of text, however wide the terminal is.
 const TEXT_MAX: u16 = 100;

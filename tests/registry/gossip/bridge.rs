@@ -1,7 +1,7 @@
 //! A cluster in pieces that one node holds together: messages go by way of it, and nothing flickers meanwhile.
 
-use quorate::gossip::flaws::{GossipFlaws, LeaseFlaw};
-use quorate::model::ident::NodeId;
+use quorate_api::NodeId;
+use quorate_server::internals::gossip::{GossipFlaws, LeaseFlaw};
 
 use super::world::{Weather, World, granted};
 

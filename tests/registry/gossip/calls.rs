@@ -2,16 +2,12 @@
 
 use std::time::{Duration, Instant};
 
-use quorate::gossip::GossipFlaws;
-use quorate::model::command::{Action, Condition};
-use quorate::model::event::Filter;
-use quorate::model::ident::Revision;
-use quorate::model::outcome::{EndTime, Outcome, Refusal};
-use quorate::model::query::{Answer, Query};
-use quorate::registry::{
-    CommandOptions, Consistency, FailureReason, QueryFailure, QueryOptions, Registry, Reply, WatchEvent, WatchFrom,
-    WatchRequest,
+use quorate_api::{
+    Action, Answer, Condition, Consistency, EndTime, FailureReason, Filter, Outcome, Query, Refusal, Reply, Revision,
+    WatchEvent, WatchFrom, WatchRequest,
 };
+use quorate_server::internals::gossip::GossipFlaws;
+use quorate_server::internals::{CommandOptions, QueryFailure, QueryOptions, Registry};
 
 use super::nodes::{Cluster, granted, register, soon, unregister, whereis};
 

@@ -1,11 +1,8 @@
 //! Nothing grows for ever: not while a member is away, not with restarts, not by made-up tokens.
 
 use proptest::prelude::*;
-
-use quorate::gossip::crdt::version_vector::{ClosedRuns, OpId, Run, Stamp, VersionVector};
-use quorate::gossip::message::{Message, PullPart};
-use quorate::model::ident::{LeaseId, NodeId, Token};
-use quorate::model::outcome::{Outcome, Refusal};
+use quorate_api::{LeaseId, NodeId, Outcome, Refusal, Token};
+use quorate_server::internals::gossip::{ClosedRuns, Message, OpId, PullPart, Run, Stamp, VersionVector};
 
 use super::world::{Weather, World, granted, unregister};
 

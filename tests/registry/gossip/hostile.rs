@@ -2,22 +2,13 @@
 
 use std::sync::Arc;
 
-use rand::{RngExt, SeedableRng, rngs::StdRng};
-
-use quorate::gossip::contacts::Contact;
-use quorate::gossip::crdt::lease_timers::LeaseTimer;
-use quorate::gossip::crdt::losses::{EarlyAck, LossRecord};
-use quorate::gossip::crdt::operation::{
-    Defeat, Grant, GrantKey, Lineage, MetaChange, Operation, RemoveReason, TimerEnd, UnseenGrant,
+use quorate_api::{ApToken, Holder, LeaseId, Meta, NodeId, Outcome, Page as QueryPage, Query, UnixMillis};
+use quorate_server::internals::gossip::{
+    Contact, Defeat, EarlyAck, Effect, Envelope, Grant, GrantKey, Heartbeat, LeaseTimer, Lineage, LossRecord, MapDelta,
+    Message, MetaChange, OpId, Operation, OperationsPage, PullPart, Relay, RemoveReason, Run, SideId, Stamp, StateKey,
+    StatePage, TimerEnd, UnseenGrant, VersionVector,
 };
-use quorate::gossip::crdt::state::{MapDelta, StateKey};
-use quorate::gossip::crdt::version_vector::{OpId, Run, Stamp, VersionVector};
-use quorate::gossip::effects::Effect;
-use quorate::gossip::message::{Envelope, Heartbeat, Message, OperationsPage, PullPart, Relay, SideId, StatePage};
-use quorate::model::entry::{Holder, UnixMillis};
-use quorate::model::ident::{ApToken, LeaseId, Meta, NodeId};
-use quorate::model::outcome::Outcome;
-use quorate::model::query::{Page as QueryPage, Query};
+use rand::{RngExt, SeedableRng, rngs::StdRng};
 
 use super::world::{Weather, World, granted};
 

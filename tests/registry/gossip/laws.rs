@@ -3,17 +3,12 @@
 use std::sync::Arc;
 
 use proptest::prelude::*;
-use rand::{RngExt, SeedableRng, rngs::StdRng};
-
-use quorate::gossip::crdt::lease_timers::LeaseTimer;
-use quorate::gossip::crdt::map::{ApplyResult, ReplicatedMap};
-use quorate::gossip::crdt::operation::{
-    Defeat, Grant, GrantKey, MetaChange, Operation, RemoveReason, TimerEnd, UnseenGrant,
+use quorate_api::{Holder, Meta, UnixMillis};
+use quorate_server::internals::gossip::{
+    ApplyResult, Defeat, Grant, GrantKey, LeaseTimer, MapDelta, MetaChange, OpId, Operation, RemoveReason,
+    ReplicatedMap, Run, Stamp, TimerEnd, UnseenGrant, VersionVector,
 };
-use quorate::gossip::crdt::state::MapDelta;
-use quorate::gossip::crdt::version_vector::{OpId, Run, Stamp, VersionVector};
-use quorate::model::entry::{Holder, UnixMillis};
-use quorate::model::ident::Meta;
+use rand::{RngExt, SeedableRng, rngs::StdRng};
 
 const RUNS: usize = 3;
 

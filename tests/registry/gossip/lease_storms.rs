@@ -2,13 +2,9 @@
 
 use std::collections::BTreeMap;
 
+use quorate_api::{Action, LeaseId, NodeId, Outcome, Refusal};
+use quorate_server::internals::gossip::{GossipFlaws, RankPolicy};
 use rand::{RngExt, SeedableRng, rngs::StdRng};
-
-use quorate::gossip::GossipFlaws;
-use quorate::gossip::RankPolicy;
-use quorate::model::command::Action;
-use quorate::model::ident::{LeaseId, NodeId};
-use quorate::model::outcome::{Outcome, Refusal};
 
 use super::simulation::{rough, seeds};
 use super::world::{Weather, World};

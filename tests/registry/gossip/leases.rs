@@ -1,11 +1,7 @@
 //! Leases under a virtual clock: how long they live, who keeps them, and how they end.
 
-use quorate::gossip::crdt::operation::{Operation, TimerEnd};
-use quorate::model::command::Action;
-use quorate::model::ident::{CredentialName, LeaseId, Meta};
-use quorate::model::lease::LeaseStatus;
-use quorate::model::outcome::{EndTime, Outcome, Refusal};
-use quorate::model::query::{Answer, Page, Query};
+use quorate_api::{Action, Answer, CredentialName, EndTime, LeaseId, LeaseStatus, Meta, Outcome, Page, Query, Refusal};
+use quorate_server::internals::gossip::{Operation, TimerEnd};
 
 use super::super::decoders::largest_allocation;
 use super::world::{Weather, World, granted};
@@ -166,7 +162,7 @@ fn a_lease_is_kept_and_ended_only_by_whom_it_belongs_to() {
     world.run(50);
     for node in [1, 2] {
         let mut keep = |lease: &LeaseId, by| {
-            let keep = quorate::registry::KeepAlive { leases: vec![lease.clone()], seen: Vec::new(), by };
+            let keep = quorate_server::internals::KeepAlive { leases: vec![lease.clone()], seen: Vec::new(), by };
             world.keep_all(node, &keep).remove(0).map(|_| ())
         };
         assert_eq!(keep(&lease, name("b")), Err(Refusal::LeaseForeign));
@@ -260,7 +256,7 @@ fn a_page_of_a_leases_entries_goes_on_where_the_last_one_ended() {
 
 #[test]
 fn a_large_lease_ends_at_once_for_lookups_and_in_slices_for_watchers() {
-    use quorate::model::event::{Change, EndReason};
+    use quorate_api::{Change, EndReason};
     for reason in [EndReason::LeaseExpired, EndReason::LeaseRevoked] {
         let mut world = World::new(1, 2, Weather::default());
         let lease = world.lease(1, 1_000);

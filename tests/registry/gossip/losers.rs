@@ -1,14 +1,13 @@
 //! What losers of conflicts receive (protocol A6), and who is none (A7).
 
-use quorate::gossip::crdt::losses::{LossRecord, LossRecords, RECORDS_MAX};
-use quorate::gossip::crdt::operation::Defeat;
-use quorate::gossip::crdt::version_vector::{OpId, Run, Stamp, VersionVector};
-use quorate::model::command::Action;
-use quorate::model::entry::{ConflictRecord, Entry, UnixMillis};
-use quorate::model::ident::{LeaseId, Meta, RecordId};
-use quorate::model::outcome::{HiddenOwner, Outcome, Refusal};
-use quorate::model::query::{Answer, Page, Query};
-use quorate::registry::KeepAlive;
+use quorate_api::{
+    Action, Answer, ConflictRecord, Entry, HiddenOwner, LeaseId, Meta, Outcome, Page, Query, RecordId, Refusal,
+    UnixMillis,
+};
+use quorate_server::internals::KeepAlive;
+use quorate_server::internals::gossip::{
+    Defeat, LossRecord, LossRecords, OpId, RECORDS_MAX, Run, Stamp, VersionVector,
+};
 
 use super::world::{Weather, World, granted, whereis};
 

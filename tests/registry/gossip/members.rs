@@ -2,11 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use quorate::gossip::crdt::operation::{Operation, RemoveReason};
-use quorate::gossip::flaws::{GossipFlaws, LeaseFlaw};
-use quorate::model::command::Condition;
-use quorate::model::ident::NodeId;
-use quorate::model::outcome::{EndTime, Outcome};
+use quorate_api::{Condition, EndTime, NodeId, Outcome};
+use quorate_server::internals::gossip::{GossipFlaws, LeaseFlaw, Operation, RemoveReason};
 
 use super::world::{Weather, World, granted, register, unregister};
 

@@ -6,18 +6,16 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use quorate::cluster::PeerState;
-use quorate::gossip::{self, GossipConfig, GossipFlaws, GossipNode};
-use quorate::model::command::{Action, Condition};
-use quorate::model::entry::{Entry, Holder};
-use quorate::model::ident::{Meta, NodeId, Revision, Token};
-use quorate::model::outcome::{EndTime, Outcome, Refusal};
-use quorate::model::query::{Answer, GroupCount, Page, Query};
-use quorate::net::clock::{Clock, SystemClock};
-use quorate::net::fault::{Direction, FaultTable, InjectedFault};
-use quorate::net::links::{Links, NodeIdentity};
-use quorate::net::transport::SystemTransport;
-use quorate::registry::{CommandOptions, Consistency, FailureReason, QueryFailure, QueryOptions, Registry, Reply};
+use quorate_api::{
+    Action, Answer, Condition, Consistency, EndTime, Entry, FailureReason, GroupCount, Holder, Meta, NodeId, Outcome,
+    Page, PeerState, Query, Refusal, Reply, Revision, Token,
+};
+use quorate_server::internals::gossip::{self, GossipConfig, GossipFlaws, GossipNode};
+use quorate_server::internals::net::{
+    Clock, Direction, FaultTable, InjectedFault, Links, NodeIdentity, SystemClock, SystemTransport,
+};
+use quorate_server::internals::{CommandOptions, QueryFailure, QueryOptions, Registry};
+use test_support::temporary;
 
 /// A watcher that lags by more events is cut off.
 pub const WATCH_HISTORY: usize = 200;
@@ -59,7 +57,7 @@ impl Clock for JumpingClock {
 
 impl Cluster {
     pub async fn start(nodes: u64, flaws: GossipFlaws) -> Self {
-        let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+        let directory = temporary();
         let mut bound = Vec::new();
         for node in 1..=nodes {
             bound.push(bind(node, node * 1000, "127.0.0.1:0").await);
@@ -456,7 +454,7 @@ async fn a_restarted_node_takes_the_state_back_before_it_serves() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_alone_serves_at_once() {
-    let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let directory = temporary();
     let links = bind(1, 7, "127.0.0.1:0").await;
     let nobody = "127.0.0.1:9".to_owned();
     let peers = BTreeMap::from([(1, links.local_addr().to_string()), (2, nobody)]);
@@ -476,7 +474,7 @@ async fn a_node_alone_serves_at_once() {
 /// Before its peers' state has come a node knows of no conflict, and that is no news of the cluster.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_that_does_not_serve_yet_does_not_say_that_nobody_has_lost() {
-    let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let directory = temporary();
     let links = bind(1, 7, "127.0.0.1:0").await;
     let peers = BTreeMap::from([(1, links.local_addr().to_string())]);
     let config = GossipConfig { is_joining: true, ..GossipConfig::new(1, peers.clone(), directory.path().to_owned()) };
@@ -549,7 +547,7 @@ async fn the_id_of_a_long_lease_is_freed_in_slices() {
     gossip.registry.batch((0..2_000).map(join).collect(), &CommandOptions::new(soon())).await.unwrap();
     cluster.wait("the lease ends", |_| async { gossip.status().members == 0 }).await;
     let hurried = gossip.registry.execute(create.clone(), &CommandOptions::new(Instant::now())).await;
-    assert!(matches!(hurried, Err(quorate::registry::CommandFailure::NotApplied(_))), "{hurried:?}");
+    assert!(matches!(hurried, Err(quorate_server::internals::CommandFailure::NotApplied(_))), "{hurried:?}");
     assert!(matches!(cluster.execute(1, create, 1).await.value, Outcome::LeaseCreated { .. }));
     assert_eq!(gossip.status().members, 0, "no former entry comes back");
 }

@@ -5,12 +5,8 @@ use std::error::Error;
 use std::path::Path;
 
 use goldenscript::{Command as Line, Context, Runner};
-use quorate::model::command::Action;
-use quorate::model::entry::Entry;
-use quorate::model::event::{Change, EndReason};
-use quorate::model::ident::NodeId;
-use quorate::model::outcome::{Outcome, Refusal};
-use quorate::registry::KeepAlive;
+use quorate_api::{Action, Change, EndReason, Entry, NodeId, Outcome, Refusal};
+use quorate_server::internals::KeepAlive;
 
 use super::world::{Weather, World, unregister};
 

@@ -1,13 +1,8 @@
 //! Seeded storms over the core: faults first, then heal, then all must agree, and on what the model says.
 
+use quorate_api::{Action, Answer, Condition, NodeId, Outcome, Token};
+use quorate_server::internals::gossip::{GossipFlaws, RankPolicy};
 use rand::{RngExt, SeedableRng, rngs::StdRng};
-
-use quorate::gossip::GossipFlaws;
-use quorate::gossip::RankPolicy;
-use quorate::model::command::{Action, Condition};
-use quorate::model::ident::{NodeId, Token};
-use quorate::model::outcome::Outcome;
-use quorate::model::query::Answer;
 
 use super::world::{Weather, World, register, unregister, whereis};
 

@@ -3,22 +3,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use quorate_api::{
+    Action, Answer, Change, ChangeSet, Entry, Holder, LeaseId, Mode, NodeId, Outcome, Page, Query, Revision, Token,
+    UnixMillis,
+};
+use quorate_server::internals::gossip::{
+    Core, GossipFlaws, Grant, HybridClock, LeaseTimer, Now, OpId, Operation, RankPolicy, Replica, Run, Stamp, TimerEnd,
+    VersionVector, Visibility, WatchCursor, watch_cursor,
+};
 use rand::{RngExt, SeedableRng, rngs::StdRng};
-
-use quorate::gossip::core::Core;
-use quorate::gossip::crdt::lease_timers::LeaseTimer;
-use quorate::gossip::crdt::operation::{Grant, Operation, TimerEnd};
-use quorate::gossip::crdt::version_vector::{OpId, Run, Stamp, VersionVector};
-use quorate::gossip::crdt::visibility::Visibility;
-use quorate::gossip::replica::Replica;
-use quorate::gossip::watch_cursor::{self, WatchCursor};
-use quorate::gossip::{GossipFlaws, HybridClock, Now, RankPolicy};
-use quorate::model::command::Action;
-use quorate::model::entry::{Entry, Holder, UnixMillis};
-use quorate::model::event::{Change, ChangeSet};
-use quorate::model::ident::{LeaseId, Mode, NodeId, Revision, Token};
-use quorate::model::outcome::Outcome;
-use quorate::model::query::{Answer, Page, Query};
 
 use super::simulation::{command, rough};
 use super::world::{Weather, World, granted, unregister};

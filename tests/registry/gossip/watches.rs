@@ -4,10 +4,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use quorate::gossip::GossipFlaws;
-use quorate::model::event::{Change, EndReason, Filter};
-use quorate::model::ident::Revision;
-use quorate::registry::{Registry, WatchEvent, WatchFailure, WatchFrom, WatchMessage, WatchRequest, WatchStream};
+use quorate_api::{Change, EndReason, Filter, Revision, WatchEvent, WatchFrom, WatchMessage, WatchRequest};
+use quorate_server::internals::gossip::GossipFlaws;
+use quorate_server::internals::{Registry, WatchFailure, WatchStream};
 
 use super::nodes::{Cluster, WATCH_HISTORY, granted, register, soon, unregister};
 

@@ -4,24 +4,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use quorate_api::{
+    Action, Answer, ChangeSet, Condition, Entry, KeepAliveReply, LeaseId, Meta, NodeId, Outcome, Query, Refusal, Token,
+};
+use quorate_server::internals::KeepAlive;
+use quorate_server::internals::gossip::{
+    BATCH_BYTES_MAX, Core, CoreConfig, Effect, Effects, Envelope, GossipFlaws, Grant, HybridClock, Message, Now, OpId,
+    Operation, Rank, RankPolicy, RemoveReason, Run,
+};
 use rand::{RngExt, SeedableRng, rngs::StdRng};
-
-use quorate::gossip::HybridClock;
-use quorate::gossip::core::{Core, CoreConfig};
-use quorate::gossip::crdt::operation::{Grant, Operation, RemoveReason};
-use quorate::gossip::crdt::rank::{Rank, RankPolicy};
-use quorate::gossip::crdt::version_vector::{OpId, Run};
-use quorate::gossip::effects::{Effect, Effects};
-use quorate::gossip::message::{BATCH_BYTES_MAX, Envelope, Message};
-use quorate::gossip::{GossipFlaws, Now};
-use quorate::model::command::{Action, Condition};
-use quorate::model::entry::Entry;
-use quorate::model::event::ChangeSet;
-use quorate::model::ident::{LeaseId, Meta, NodeId, Token};
-use quorate::model::lease::KeepAliveReply;
-use quorate::model::outcome::{Outcome, Refusal};
-use quorate::model::query::{Answer, Query};
-use quorate::registry::KeepAlive;
 
 #[derive(Clone, Debug)]
 pub struct Weather {

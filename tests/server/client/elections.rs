@@ -2,13 +2,8 @@
 
 use std::time::Duration;
 
-use quorate::client::client::Client;
-use quorate::client::election::{Election, HeldNameLoss};
-use quorate::client::group::Group;
-use quorate::client::lease::{LeaseLoss, NameLoss};
-use quorate::model::ident::Mode;
-use quorate::model::outcome::{EndTime, Refusal};
-use quorate::model::query::Page;
+use quorate_api::{EndTime, Mode, Page, Refusal};
+use quorate_client::{Client, Election, Group, HeldNameLoss, LeaseLoss, NameLoss};
 use tokio::time::timeout;
 
 use crate::nodes::Nodes;

@@ -1,7 +1,7 @@
 //! The Rust client, against scripted servers and real nodes.
 
 mod elections;
-mod keeping;
+mod keep_alive;
 mod messaging;
 mod nodes;
 mod watching;

@@ -3,14 +3,8 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use quorate::client::call::Cause;
-use quorate::client::client::Client;
-use quorate::client::error::Error;
-use quorate::model::command::{Action, Condition};
-use quorate::model::ident::{Meta, Mode};
-use quorate::model::outcome::{EndTime, Refusal};
-use quorate::model::query::Page;
-use quorate::registry::Consistency;
+use quorate_api::{Action, Condition, Consistency, EndTime, Meta, Mode, Page, Refusal};
+use quorate_client::{Cause, Client, Error};
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, ExtendedKeyUsagePurpose, IsCa, KeyPair};
 use tokio::io::copy_bidirectional;
 use tokio::net::{TcpListener, TcpStream};

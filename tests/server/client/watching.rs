@@ -3,11 +3,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate::client::client::Client;
-use quorate::client::watch::{Watch, WatchError, WatchUpdate};
-use quorate::model::event::{Change, ChangeSet, Filter};
-use quorate::model::ident::{Mode, Revision};
-use quorate::registry::{WatchEvent, WatchFailure, WatchFrom, WatchMessage, WatchRequest as Watched};
+use quorate_api::{
+    Change, ChangeSet, Filter, Mode, Revision, WatchEvent, WatchFrom, WatchMessage, WatchRequest as Watched,
+};
+use quorate_client::{Client, Watch, WatchError, WatchUpdate};
+use quorate_server::internals::WatchFailure;
 use tokio::sync::mpsc::channel;
 use tokio::time::timeout;
 

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
-use quorate::http::auth::{Credentials, Rights, create_credential};
-use quorate::http::{ServeOptions, router, serve_with};
-use quorate::model::ident::Mode;
+use quorate_api::Mode;
+use quorate_server::internals::http::{Credentials, ServeOptions, router, serve_with};
+use quorate_server::{Rights, create_credential};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::oneshot;

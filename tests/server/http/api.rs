@@ -3,15 +3,13 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use quorate::client::call::{CallOptions, Caller, Cause, CommandError};
-use quorate::http::HttpState;
-use quorate::model::command::{Action, Condition};
-use quorate::model::ident::{Meta, Mode, Name, Owner};
-use quorate::model::outcome::{Outcome, Refusal};
-use quorate::model::query::{Answer, Query};
-use quorate::registry::{CommandFailure, FailureReason};
-use quorate::wire::path::quote;
-use quorate::wire::status;
+use quorate_api::path::quote;
+use quorate_api::{
+    Action, Answer, Code, Condition, FailureReason, Meta, Mode, Name, Outcome, Owner, Query, Refusal, printed,
+};
+use quorate_client::{CallOptions, Caller, Cause, CommandError};
+use quorate_server::internals::CommandFailure;
+use quorate_server::internals::http::HttpState;
 
 use super::raw;
 use super::support::{Scripted, Server, Still, reference, state};
@@ -169,7 +167,7 @@ async fn the_plain_calls_work() {
     assert_eq!(caller.conflicts(Some("c1"), 1, timeout).await.unwrap().next, None);
     caller.acknowledge_conflict("c2", timeout).await.unwrap();
     let none = caller.acknowledge_conflict("c3", timeout).await;
-    assert!(matches!(none, Err(Cause::Rejected { code: status::Code::NotFound, .. })), "{none:?}");
+    assert!(matches!(none, Err(Cause::Rejected { code: Code::NotFound, .. })), "{none:?}");
     let mut faults = caller.faults(timeout).await.unwrap();
     faults.peers.entry(2).or_default().incoming.drop = true;
     assert_eq!(caller.set_faults(&faults, timeout).await.unwrap(), faults);
@@ -231,7 +229,7 @@ async fn every_answer_is_described_by_its_own_status() {
 
 #[test]
 fn the_guides_table_is_the_one_in_force() {
-    let printed = status::printed();
+    let printed = printed();
     same_as_golden("status.txt", &printed);
     let guide = std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/http-api.md")).unwrap();
     assert!(guide.contains(&printed), "docs/http-api.md prints another table of statuses");

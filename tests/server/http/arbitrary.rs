@@ -3,12 +3,11 @@
 use proptest::collection::vec;
 use proptest::option;
 use proptest::prelude::*;
-use quorate::model::command::{Action, Condition};
-use quorate::model::entry::{Entry, Holder, UnixMillis};
-use quorate::model::ident::{ApToken, LeaseId, Meta, Mode, Revision, Token};
-use quorate::model::outcome::{EndTime, HiddenOwner, Outcome, Refusal};
-use quorate::model::query::{Answer, GroupCount, Page, Query};
-use quorate::registry::{CommandFailure, FailureReason, Provenance, QueryFailure, Reply};
+use quorate_api::{
+    Action, Answer, ApToken, Condition, EndTime, Entry, FailureReason, GroupCount, HiddenOwner, Holder, LeaseId, Meta,
+    Mode, Outcome, Page, Provenance, Query, Refusal, Reply, Revision, Token, UnixMillis,
+};
+use quorate_server::internals::{CommandFailure, QueryFailure};
 
 /// The end of the year 9999, in milliseconds.
 const TIME_MAX: u64 = 253_402_207_200_000;

@@ -3,11 +3,8 @@
 use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::test_runner::{Config, TestRunner};
-use quorate::model::command::Action;
-use quorate::model::ident::Mode;
-use quorate::model::outcome::{EndTime, Outcome};
-use quorate::registry::{CommandFailure, FailureReason};
-use quorate::wire::batch;
+use quorate_api::{Action, BatchBody, EndTime, FailureReason, Mode, Outcome, batch};
+use quorate_server::internals::CommandFailure;
 
 use super::arbitrary::command;
 use super::raw;
@@ -101,12 +98,12 @@ fn batches_and_their_results_are_read_back_as_they_were_written() {
         for mode in Mode::ALL {
             let outcome = move |(action, said): (Action, Result<_, _>)| {
                 let ended = matches!(action, Action::Unregister { .. } | Action::Leave { .. });
-                let said = said.map(|reply: quorate::registry::Reply<Outcome>| reply.value);
+                let said = said.map(|reply: quorate_api::Reply<Outcome>| reply.value);
                 // Where nothing was said, something that fits is.
                 let outcome = said.ok().unwrap_or(if ended {
                     Outcome::Ended(EndTime::Now)
                 } else {
-                    Outcome::Refused(quorate::model::outcome::Refusal::LeaseExpired)
+                    Outcome::Refused(quorate_api::Refusal::LeaseExpired)
                 });
                 (action, outcome)
             };
@@ -115,13 +112,13 @@ fn batches_and_their_results_are_read_back_as_they_were_written() {
             let check = |said: Vec<(Action, Outcome)>| {
                 let (actions, outcomes): (Vec<_>, Vec<_>) = said.into_iter().unzip();
                 let sent = batch::commands(&actions).unwrap();
-                let read: batch::BatchBody = serde_json::from_slice(&sent).unwrap();
+                let read: BatchBody = serde_json::from_slice(&sent).unwrap();
                 let back =
                     read.commands.iter().map(|item| batch::read_command(mode, item).unwrap()).collect::<Vec<_>>();
                 prop_assert_eq!(&back, &actions);
                 let revision = match mode {
-                    Mode::Cp => quorate::model::ident::Revision::Cp(1),
-                    Mode::Ap => quorate::model::ident::Revision::Ap("x".into()),
+                    Mode::Cp => quorate_api::Revision::Cp(1),
+                    Mode::Ap => quorate_api::Revision::Ap("x".into()),
                 };
                 let answer = batch::results(&outcomes, &revision);
                 prop_assert_eq!(batch::read_results(mode, &actions, &answer).unwrap(), outcomes);

@@ -3,12 +3,9 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use quorate::client::call::{CallOptions, Caller, Cause, CommandError};
-use quorate::http::HttpState;
-use quorate::model::command::Action;
-use quorate::model::ident::Mode;
-use quorate::model::query::Query;
-use quorate::registry::FailureReason;
+use quorate_api::{Action, FailureReason, Mode, Query};
+use quorate_client::{CallOptions, Caller, Cause, CommandError};
+use quorate_server::internals::http::HttpState;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
@@ -146,9 +143,13 @@ async fn a_stopping_server_answers_what_it_has_begun() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let addr = listener.local_addr().unwrap();
     let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
-    let serving = tokio::spawn(quorate::http::serve(listener, quorate::http::router(silent()), async {
-        let _ = stopped.await;
-    }));
+    let serving = tokio::spawn(quorate_server::internals::http::serve(
+        listener,
+        quorate_server::internals::http::router(silent()),
+        async {
+            let _ = stopped.await;
+        },
+    ));
     let mut idle = TcpStream::connect(addr).await.unwrap();
     let call = raw::send(addr, "GET", "/v1/cp/names/a?timeout_ms=300", &[], b"");
     let stopping = async {

@@ -3,12 +3,12 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use quorate::http::{HttpState, ServeOptions, router};
-use quorate::model::ident::Mode;
+use quorate_api::Mode;
+use quorate_server::internals::http::{HttpState, ServeOptions, router};
 use serde_json::json;
+use test_support::memory_registry::Reference;
 
 use super::raw;
-use super::reference::Reference;
 use super::support::{Scripted, Server, reference, state};
 
 const PATH: &str = "/v1/cp/groups/web/http_sd";

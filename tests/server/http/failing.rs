@@ -7,21 +7,15 @@ use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
 use futures_util::future::join_all;
-use quorate::cluster::{
-    ApStatus, Backup, ChangeRefusal, Cluster, ClusterStatus, CpStatus, DiskStatus, Faults, MembershipChange,
-    MembershipOutcome, Probe, RejectedStatus,
+use quorate_api::{
+    Action, Answer, ApStatus, ClusterStatus, ConflictRecord, CpStatus, DiskStatus, FailureReason, Faults, Holder,
+    KeepAliveReply, Mode, NodeId, Outcome, Probe, Query, Recipient, RecordId, Refusal, RejectedStatus, Reply, Revision,
+    Token, WatchRequest,
 };
-use quorate::http::HttpState;
-use quorate::messages::{InboxReader, Messaging, Recipient};
-use quorate::model::command::Action;
-use quorate::model::entry::{ConflictRecord, Holder};
-use quorate::model::ident::{Mode, NodeId, RecordId, Revision, Token};
-use quorate::model::lease::KeepAliveReply;
-use quorate::model::outcome::{Outcome, Refusal};
-use quorate::model::query::{Answer, Query};
-use quorate::registry::{
-    CommandFailure, CommandOptions, FailureReason, KeepAlive, QueryFailure, QueryOptions, Registry, Reply,
-    WatchFailure, WatchRequest, WatchStream,
+use quorate_server::internals::http::HttpState;
+use quorate_server::internals::{
+    Backup, ChangeRefusal, Cluster, CommandFailure, CommandOptions, InboxReader, KeepAlive, MembershipChange,
+    MembershipOutcome, Messaging, QueryFailure, QueryOptions, Registry, WatchFailure, WatchStream,
 };
 
 use super::raw;

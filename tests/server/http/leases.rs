@@ -2,14 +2,11 @@
 
 use std::sync::Arc;
 
-use quorate::model::command::Action;
-use quorate::model::entry::{ConflictRecord, Contender, UnixMillis};
-use quorate::model::ident::{Mode, RecordId, Revision, Token};
-use quorate::model::lease::{KeepAliveReply, LeaseInfo, LeaseStatus};
-use quorate::model::outcome::{EndTime, Outcome, Refusal};
-use quorate::model::query::{Answer, Page, Query};
-use quorate::registry::{CommandFailure, FailureReason, KeepAlive, Provenance, Reply};
-use quorate::wire::lease;
+use quorate_api::{
+    Action, Answer, ConflictRecord, Contender, EndTime, FailureReason, KeepAliveReply, LeaseInfo, LeaseStatus, Mode,
+    Outcome, Page, Provenance, Query, RecordId, Refusal, Reply, Revision, Token, UnixMillis, lease,
+};
+use quorate_server::internals::{CommandFailure, KeepAlive};
 
 use super::raw::{self, Answer as Http};
 use super::support::{Asked, Scripted, Server, state};

@@ -5,13 +5,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
-use quorate::http::auth::{Credentials, Rights, create_credential};
-use quorate::http::{HttpState, ServeOptions, router};
-use quorate::model::entry::{Entry, Holder, UnixMillis};
-use quorate::model::ident::{Mode, Revision, Token};
-use quorate::model::outcome::{Outcome, Refusal};
-use quorate::model::query::Answer;
-use quorate::registry::{Provenance, Reply};
+use quorate_api::{Answer, Entry, Holder, Mode, Outcome, Provenance, Refusal, Reply, Revision, Token, UnixMillis};
+use quorate_server::internals::http::{Credentials, HttpState, ServeOptions, router};
+use quorate_server::{Rights, create_credential};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::time::{sleep, timeout};

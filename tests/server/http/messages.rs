@@ -66,7 +66,7 @@ async fn a_message_without_addressee_or_shape_is_refused() {
 
 #[tokio::test]
 async fn an_inbox_is_a_stream_among_those_that_are_allowed() {
-    let state = quorate::http::HttpState { max_streams: 1, ..reference() };
+    let state = quorate_server::internals::http::HttpState { max_streams: 1, ..reference() };
     let messages = Arc::clone(&state.messages);
     let server = Server::start(state).await;
     let first = Stream::open(server.addr, "/v1/cp/inbox/a", &[]).await;
@@ -76,8 +76,8 @@ async fn an_inbox_is_a_stream_among_those_that_are_allowed() {
     // A reader that does not read holds up nobody, and is notified of what it has missed.
     for _ in 0..2_000 {
         let text = format!("\"{}\"", "x".repeat(60_000)).into();
-        let to = quorate::messages::Recipient::Name("a".parse().unwrap());
-        let mode = quorate::model::ident::Mode::Cp;
+        let to = quorate_api::Recipient::Name("a".parse().unwrap());
+        let mode = quorate_api::Mode::Cp;
         messages.send(mode, to, text, std::time::Instant::now()).await.unwrap();
     }
     let mut first = first;

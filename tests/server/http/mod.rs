@@ -13,7 +13,6 @@ mod messages;
 mod permissions;
 mod promises;
 pub mod raw;
-mod reference;
 mod round_trip;
 mod scripts;
 pub mod stream;

@@ -3,14 +3,10 @@
 
 use axum::body::{Body, to_bytes};
 use axum::http::{Method, Request};
-use quorate::http::auth::{Principal, Rights};
-use quorate::http::{HttpApi, router};
-use quorate::model::command::Action;
-use quorate::model::ident::{Mode, Revision};
-use quorate::model::lease::{KeepAliveReply, LeaseInfo, LeaseStatus};
-use quorate::model::outcome::Outcome;
-use quorate::model::query::Answer;
-use quorate::registry::{KeepAlive, Provenance, Reply};
+use quorate_api::{Action, Answer, KeepAliveReply, LeaseInfo, LeaseStatus, Mode, Outcome, Provenance, Reply, Revision};
+use quorate_server::Rights;
+use quorate_server::internals::KeepAlive;
+use quorate_server::internals::http::{HttpApi, Principal, router};
 use serde_json::Value;
 
 use super::support::{Asked, Scripted, reference, state};

@@ -6,27 +6,20 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
-use quorate::client::call::{CallOptions, Caller};
-use quorate::client::client::Client;
-use quorate::client::watch::{Watch as ClientWatch, WatchUpdate};
-use quorate::gossip::{self, GossipConfig, GossipNode};
-use quorate::model::command::{Action, Condition};
-use quorate::model::entry::{Entry, Holder};
-use quorate::model::event::{Change, ChangeSet, EndReason, Filter, WatchEvent};
-use quorate::model::ident::{LeaseId, Meta, Mode, RecordId, Revision, Token};
-use quorate::model::lease::KeepAliveReply;
-use quorate::model::outcome::{EndTime, Outcome, Refusal};
-use quorate::model::query::{Answer, Page, Query};
-use quorate::net::fault::FaultTable;
-use quorate::net::links::{Links, NodeIdentity};
-use quorate::net::transport::SystemTransport;
-use quorate::raft::{self, RaftConfig, RaftNode};
-use quorate::registry::{
-    CommandOptions, Consistency, KeepAlive, QueryOptions, Registry, WatchFrom, WatchRequest, WatchStream,
+use quorate_api::{
+    Action, Answer, Change, ChangeSet, Condition, Consistency, EndReason, EndTime, Entry, Filter, Holder,
+    KeepAliveReply, LeaseId, Meta, Mode, Outcome, Page, Query, RecordId, Refusal, Revision, Token, WatchEvent,
+    WatchFrom, WatchRequest,
 };
+use quorate_client::{CallOptions, Caller, Client, Watch as ClientWatch, WatchUpdate};
+use quorate_server::internals::gossip::{self, GossipConfig, GossipNode};
+use quorate_server::internals::net::{FaultTable, Links, NodeIdentity, SystemTransport};
+use quorate_server::internals::raft::{self, RaftConfig, RaftNode};
+use quorate_server::internals::{CommandOptions, KeepAlive, QueryOptions, Registry, WatchStream};
+use test_support::memory_registry::Reference;
+use test_support::temporary;
 use tokio::time::timeout;
 
-use super::reference::Reference;
 use super::support::{Server, state};
 
 /// Generous: the machine may be busy.
@@ -185,7 +178,7 @@ struct World {
 
 impl World {
     async fn start() -> Self {
-        let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+        let directory = temporary();
         let links = |run| async move {
             let me = NodeIdentity { cluster: "promises".into(), node: 1, run, policy: "oldest".into() };
             let at = "127.0.0.1:0".parse().unwrap();

@@ -2,9 +2,9 @@
 
 use proptest::prelude::*;
 use proptest::test_runner::{Config, TestRunner};
-use quorate::client::call::{CallOptions, Caller, Cause, CommandError};
-use quorate::model::ident::Mode;
-use quorate::registry::{CommandFailure, QueryFailure};
+use quorate_api::Mode;
+use quorate_client::{CallOptions, Caller, Cause, CommandError};
+use quorate_server::internals::{CommandFailure, QueryFailure};
 use tokio::runtime::Runtime;
 
 use super::arbitrary::{command, query};

@@ -6,30 +6,24 @@ use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
 use async_trait::async_trait;
-use quorate::cluster::{
-    ApStatus, Backup, ChangeRefusal, Cluster, ClusterStatus, CpStatus, DiskStatus, Faults, MembershipChange,
-    MembershipOutcome, NodeStatus, PeerState, Probe, RejectedStatus, Role,
+use quorate_api::{
+    Action, Answer, ApStatus, ApToken, ClusterStatus, ConflictRecord, Contender, CpStatus, DiskStatus, FailureReason,
+    Faults, Holder, InboxMessage, KeepAliveReply, Mode, NodeId, NodeStatus, Outcome, PeerState, Probe, Provenance,
+    Query, Recipient, RecordId, Refusal, RejectedStatus, Reply, Revision, Role, Token, UnixMillis, WatchMessage,
+    WatchRequest,
 };
-use quorate::http::{
+use quorate_server::internals::http::{
     BODY_BYTES_MAX_DEFAULT, HttpApi, HttpState, MAX_IN_FLIGHT_DEFAULT, MAX_STREAMS_DEFAULT, ServeOptions, router,
     serve_with,
 };
-use quorate::messages::{InboxMessage, InboxQueue, InboxReader, Messaging, Recipient};
-use quorate::metrics::Meter;
-use quorate::model::command::Action;
-use quorate::model::entry::{ConflictRecord, Contender, Holder, UnixMillis};
-use quorate::model::ident::{ApToken, Mode, NodeId, RecordId, Revision, Token};
-use quorate::model::lease::KeepAliveReply;
-use quorate::model::outcome::{Outcome, Refusal};
-use quorate::model::query::{Answer, Query};
-use quorate::registry::{
-    CommandFailure, CommandOptions, FailureReason, KeepAlive, Provenance, QueryFailure, QueryOptions, Registry, Reply,
-    WatchFailure, WatchMessage, WatchRequest, WatchStream,
+use quorate_server::internals::{
+    Backup, ChangeRefusal, Cluster, CommandFailure, CommandOptions, InboxQueue, InboxReader, KeepAlive,
+    MembershipChange, MembershipOutcome, Messaging, Meter, QueryFailure, QueryOptions, Registry, WatchFailure,
+    WatchStream,
 };
+use test_support::memory_registry::Reference;
 use tokio::net::TcpListener;
 use tokio::sync::{mpsc, oneshot};
-
-use super::reference::Reference;
 
 /// A registry that answers as scripted, and remembers the last call.
 pub struct Scripted {

@@ -3,12 +3,13 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use quorate::http::{HttpState, router, serve};
-use quorate::model::entry::{Entry, Holder, UnixMillis};
-use quorate::model::event::{Change, ChangeSet, EndReason, Filter, WatchEvent, WatchMessage};
-use quorate::model::ident::{Meta, Mode, Revision, Token};
-use quorate::registry::{FailureReason, WatchFailure, WatchFrom, WatchRequest};
-use quorate::wire::event::read_message;
+use quorate_api::event::read_message;
+use quorate_api::{
+    Change, ChangeSet, EndReason, Entry, FailureReason, Filter, Holder, Meta, Mode, Revision, Token, UnixMillis,
+    WatchEvent, WatchFrom, WatchMessage, WatchRequest,
+};
+use quorate_server::internals::WatchFailure;
+use quorate_server::internals::http::{HttpState, router, serve};
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 

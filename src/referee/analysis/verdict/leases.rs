@@ -1,9 +1,9 @@
 //! Promises about leases and tokens: certainty, time, and protection from former owners.
 
 use super::{Findings, Judgement, holds, plural, unknown, untested, violated};
-use crate::referee::analysis::expiry::{self, MistimedEnd};
-use crate::referee::analysis::lines;
-use crate::referee::analysis::timeline::Timeline;
+use crate::analysis::expiry::{self, MistimedEnd};
+use crate::analysis::lines;
+use crate::analysis::timeline::Timeline;
 
 pub(super) fn one_certain_owner(found: &Findings) -> Judgement {
     let certain = &found.certainties;

@@ -1,7 +1,7 @@
 //! Promises about what watchers, losers of conflicts and readers of lists receive.
 
 use super::{Findings, Judgement, holds, plural, unknown, untested, violated};
-use crate::referee::analysis::{Evidence, lines};
+use crate::analysis::{Evidence, lines};
 
 pub(super) fn watch_exact(found: &Findings) -> Judgement {
     judge_watches(found, &found.watches.repeated, "each once and in order")

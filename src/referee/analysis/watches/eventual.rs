@@ -8,12 +8,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{WatchFindings, WatchItem, WatcherStream, calls_of};
-use crate::referee::analysis::Evidence;
-use crate::referee::analysis::faults::Span;
-use crate::referee::analysis::grants::AckedGrant;
-use crate::referee::analysis::timeline::Timeline;
-use crate::referee::history::ObjectKey;
-use crate::referee::watched::{ChangeKind, ChangeRevision, WatchedChange};
+use crate::analysis::Evidence;
+use crate::analysis::faults::Span;
+use crate::analysis::grants::AckedGrant;
+use crate::analysis::timeline::Timeline;
+use crate::run::history::ObjectKey;
+use crate::run::watched::{ChangeKind, ChangeRevision, WatchedChange};
 
 /// Number of calls shown for a wrong state.
 const LAST_CALLS: usize = 8;

@@ -5,11 +5,11 @@ use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{WatchFindings, WatchItem, WatcherStream, calls_of};
-use crate::referee::analysis::Evidence;
-use crate::referee::analysis::faults::Span;
-use crate::referee::analysis::grants::AckedGrant;
-use crate::referee::analysis::timeline::Timeline;
-use crate::referee::watched::{ChangeKind, ChangeRevision, WatchedChange};
+use crate::analysis::Evidence;
+use crate::analysis::faults::Span;
+use crate::analysis::grants::AckedGrant;
+use crate::analysis::timeline::Timeline;
+use crate::run::watched::{ChangeKind, ChangeRevision, WatchedChange};
 
 /// Changes of a revision, as far as they must be the same for every watcher.
 type Content<'a> = BTreeSet<(ChangeKind, &'a str, &'a str, &'a str)>;

@@ -1,16 +1,16 @@
 //! Finds anomalies kind by kind, with their times and the calls that show them.
 
 use super::{Lister, NewAnomaly};
-use crate::referee::analysis::Evidence;
-use crate::referee::analysis::faults::ms;
-use crate::referee::analysis::grants::GrantIndex;
-use crate::referee::analysis::linearizable::CounterExample;
-use crate::referee::analysis::lost::GrantCase;
-use crate::referee::analysis::ops::ClientOp;
-use crate::referee::analysis::verdict::{Promise, Verdict};
-use crate::referee::history::ObjectKey;
-use crate::referee::report::prose;
-use crate::referee::report::rows::Double;
+use crate::analysis::Evidence;
+use crate::analysis::faults::ms;
+use crate::analysis::grants::GrantIndex;
+use crate::analysis::linearizable::CounterExample;
+use crate::analysis::lost::GrantCase;
+use crate::analysis::ops::ClientOp;
+use crate::analysis::verdict::{Promise, Verdict};
+use crate::report::prose;
+use crate::report::rows::Double;
+use crate::run::history::ObjectKey;
 
 /// Anomalies listed for each system and kind.
 const CASES_MAX: usize = 20;

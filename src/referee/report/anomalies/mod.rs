@@ -6,16 +6,16 @@ mod cases;
 
 use std::collections::HashMap;
 
+use quorate_api::NodeId;
 use serde::Serialize;
 use serde_json::value::RawValue;
 
 use super::rows::Double;
-use crate::model::ident::NodeId;
-use crate::referee::analysis::Findings;
-use crate::referee::analysis::faults::ms;
-use crate::referee::analysis::timeline::Timeline;
-use crate::referee::history::{EventKind, HistoryEvent, Process};
-use crate::referee::run::FinishedRun;
+use crate::analysis::Findings;
+use crate::analysis::faults::ms;
+use crate::analysis::timeline::Timeline;
+use crate::run::finished::FinishedRun;
+use crate::run::history::{EventKind, HistoryEvent, Process};
 
 const CALLS_MAX: usize = 12;
 

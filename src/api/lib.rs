@@ -1,0 +1,85 @@
+//! API.
+
+mod model;
+mod wire;
+
+pub use crate::model::call::{Consistency, FailureReason, Provenance, Reply, WatchFrom, WatchRequest};
+pub use crate::model::command::{Action, BATCH_LEN_MAX, Command, Condition};
+pub use crate::model::entry::{ConflictRecord, Contender, Entry, Holder, UnixMillis};
+pub use crate::model::event::{Change, ChangeSet, EndReason, Filter, Subject, WatchEvent, WatchMessage};
+pub use crate::model::ident::{
+    ApToken, CredentialName, Group, ID_LEN_MAX, IdentError, LeaseId, META_LEN_MAX, Member, Meta, Mode, Name, NodeId,
+    Owner, RecordId, Revision, Token, without_space,
+};
+pub use crate::model::lease::{KEEP_ALIVE_LEN_MAX, KeepAliveReply, LeaseInfo, LeaseStatus, TTL_MS_MAX, TTL_MS_MIN};
+pub use crate::model::message::{InboxMessage, MESSAGE_LEN_MAX, Recipient};
+pub use crate::model::outcome::{EndTime, HiddenOwner, Outcome, Refusal};
+pub use crate::model::query::{
+    Answer, GroupCount, PAGE_BYTES_MAX, PAGE_KEYS_MAX, PAGE_LIMIT_DEFAULT, PAGE_LIMIT_MAX, Page, Query, cut_page,
+};
+pub use crate::wire::batch::{BatchBody, BatchResultsBody};
+pub use crate::wire::body::{
+    EndedBody, GroupsBody, JoinBody, MemberEntry, MembersBody, NameEntry, NamesBody, ProblemBody, RegisterBody,
+};
+pub use crate::wire::cluster::{
+    AcknowledgedBody, ConflictBody, ConflictsBody, LeaderBody, MemberBody, NewNodeBody, ReadyBody, RemovedBody,
+    SnapshotBody, TransferBody,
+};
+pub use crate::wire::cluster_status::{
+    ApStatus, ClusterStatus, CpStatus, DiskStatus, NodeStatus, PeerState, RejectedStatus, Role,
+};
+pub use crate::wire::discovery::{TargetGroup, Targets};
+pub use crate::wire::event::{ChangesBody, PositionBody, StateBody};
+pub use crate::wire::faults::{Faults, LinkFault, PeerFaults, Probe};
+pub use crate::wire::lease::{
+    CreateLeaseBody, KeepAliveBody, KeepAliveEachBody, KeptAliveBody, KeptAliveEachBody, LeaseBody, LeaseStatusBody,
+    LeasesBody,
+};
+pub use crate::wire::message::{GapBody, InboxMessageBody, MessageBody, SentBody};
+pub use crate::wire::read::{Garbled, ReceivedProblem};
+pub use crate::wire::status::{Certainty, Code, CodeKind, REDIRECT, Row, TABLE, outcome_status, printed, refusal_code};
+pub use crate::wire::write::Problem;
+
+pub mod batch {
+    pub use crate::wire::batch::{commands, read_command, read_results, results};
+}
+
+pub mod committed {
+    pub use crate::model::committed::decode;
+}
+
+pub mod event {
+    pub use crate::wire::event::{change_json, change_message, data, event_name, message, read_message};
+}
+
+pub mod header {
+    pub use crate::wire::header::{ACKS, MODE, NODE, PEERS, REVISION, STALENESS_MS, parse_share};
+}
+
+pub mod lease {
+    pub use crate::model::lease::{cursor, first_after, is_after};
+    pub use crate::wire::lease::{
+        create, created, keep_alive, keep_alive_each, kept_alive, kept_alive_each, list, read_kept_alive,
+        read_kept_alive_each, read_status, status,
+    };
+}
+
+pub mod message {
+    pub use crate::wire::message::read_sent;
+}
+
+pub mod path {
+    pub use crate::wire::path::{quote, unquote, unquote_parameter};
+}
+
+pub mod read {
+    pub use crate::wire::read::{answer, outcome, problem, refusal};
+}
+
+pub mod sse {
+    pub use crate::wire::sse::{Decoder, SentEvent, event};
+}
+
+pub mod write {
+    pub use crate::wire::write::{bytes, ended, entry, groups, join, members, names, problem, register, time};
+}

@@ -1,0 +1,469 @@
+//! Names, ids, metas, tokens and revisions. Each is parsed once, where it enters the process.
+
+use std::borrow::Borrow;
+use std::cmp::Ordering;
+use std::fmt;
+use std::str::FromStr;
+use std::sync::Arc;
+
+use serde::de::Visitor;
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+use super::committed;
+
+/// The id of a node: chosen by the operator, never used again in its cluster, never 0.
+pub type NodeId = u64;
+
+/// The longest name, group, owner or member, in bytes of UTF-8.
+pub const IDENT_LEN_MAX: usize = 512;
+/// The longest meta, in bytes of JSON as it was sent.
+pub const META_LEN_MAX: usize = 16 * 1024;
+/// The longest id of a lease, conflict record or credential, in bytes.
+pub const ID_LEN_MAX: usize = 128;
+
+/// Why a text is not a valid name, id, meta, token or revision.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum IdentError {
+    #[error("{what} is empty")]
+    Empty { what: &'static str },
+    #[error("{what} is {len} bytes long; at most {max} are allowed")]
+    TooLong { what: &'static str, len: usize, max: usize },
+    #[error("{what} holds a control character at byte {at}")]
+    Control { what: &'static str, at: usize },
+    #[error("{what} may not be \".\" or \"..\"")]
+    Dots { what: &'static str },
+    #[error("{what} {why}")]
+    Malformed { what: &'static str, why: &'static str },
+}
+
+fn check_len(what: &'static str, text: &str, max: usize) -> Result<(), IdentError> {
+    match text.len() {
+        0 => Err(IdentError::Empty { what }),
+        len if len > max => Err(IdentError::TooLong { what, len, max }),
+        _ => Ok(()),
+    }
+}
+
+/// Refuses `.` and `..`, which clients and proxies remove from paths.
+fn check_segment(what: &'static str, text: &str) -> Result<(), IdentError> {
+    if text == "." || text == ".." { Err(IdentError::Dots { what }) } else { Ok(()) }
+}
+
+fn check_owner(what: &'static str, text: &str) -> Result<(), IdentError> {
+    check_len(what, text, IDENT_LEN_MAX)?;
+    match text.char_indices().find(|(_, c)| c.is_control()) {
+        Some((at, _)) => Err(IdentError::Control { what, at }),
+        None => Ok(()),
+    }
+}
+
+fn check_name(what: &'static str, text: &str) -> Result<(), IdentError> {
+    check_owner(what, text)?;
+    check_segment(what, text)
+}
+
+fn check_id(what: &'static str, text: &str) -> Result<(), IdentError> {
+    check_len(what, text, ID_LEN_MAX)?;
+    if !text.bytes().all(|b| b.is_ascii_graphic()) {
+        return Err(IdentError::Malformed { what, why: "may have visible ASCII characters only" });
+    }
+    check_segment(what, text)
+}
+
+/// Implements conversions for a type that is parsed from a text, and serialised as that text.
+macro_rules! text_conversions {
+    ($type:ident) => {
+        impl Serialize for $type {
+            fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+                serializer.serialize_str(self.as_str())
+            }
+        }
+
+        impl<'de> Deserialize<'de> for $type {
+            fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+                deserializer.deserialize_string(TextVisitor($type::committed))
+            }
+        }
+
+        impl TryFrom<String> for $type {
+            type Error = IdentError;
+            fn try_from(text: String) -> Result<Self, IdentError> {
+                text.parse()
+            }
+        }
+
+        impl TryFrom<&str> for $type {
+            type Error = IdentError;
+            fn try_from(text: &str) -> Result<Self, IdentError> {
+                text.parse()
+            }
+        }
+
+        impl From<&$type> for $type {
+            fn from(other: &$type) -> Self {
+                other.clone()
+            }
+        }
+    };
+}
+
+/// Parses a text without a copy: most messages consist of texts.
+struct TextVisitor<T>(fn(&str) -> T);
+
+impl<T: FromStr<Err = IdentError>> Visitor<'_> for TextVisitor<T> {
+    type Value = T;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a string")
+    }
+
+    fn visit_str<E: serde::de::Error>(self, text: &str) -> Result<T, E> {
+        if committed::is_decoded() { Ok((self.0)(text)) } else { text.parse().map_err(E::custom) }
+    }
+}
+
+macro_rules! ident {
+    ($(#[$doc:meta])* $type:ident, $what:literal, $check:ident) => {
+        $(#[$doc])*
+        #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+        pub struct $type(Arc<str>);
+
+        text_conversions!($type);
+
+        impl $type {
+            /// Takes a text without a check. For a server that reads what it has checked before it
+            /// committed it.
+            #[doc(hidden)]
+            pub fn committed(text: &str) -> Self {
+                Self(text.into())
+            }
+
+            pub fn as_str(&self) -> &str {
+                &self.0
+            }
+        }
+
+        impl FromStr for $type {
+            type Err = IdentError;
+            fn from_str(text: &str) -> Result<Self, IdentError> {
+                $check($what, text)?;
+                Ok(Self(Arc::from(text)))
+            }
+        }
+
+        impl From<$type> for String {
+            fn from(ident: $type) -> String {
+                ident.0.as_ref().to_owned()
+            }
+        }
+
+        impl Borrow<str> for $type {
+            fn borrow(&self) -> &str {
+                &self.0
+            }
+        }
+
+        impl fmt::Display for $type {
+            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                f.write_str(&self.0)
+            }
+        }
+
+        impl fmt::Debug for $type {
+            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                write!(f, "{:?}", &*self.0)
+            }
+        }
+    };
+}
+
+ident!(
+    /// A key with one owner. Compared and ordered byte by byte.
+    Name, "a name", check_name
+);
+ident!(
+    /// A key with any number of members. Compared and ordered byte by byte.
+    Group, "a group", check_name
+);
+ident!(
+    /// The owner of a name: an opaque text of the user, such as an address or a process id.
+    Owner, "an owner", check_owner
+);
+ident!(
+    /// A member of a group: an opaque text of the user.
+    Member, "a member", check_name
+);
+ident!(
+    /// The id of a lease, chosen by the client or by the registry.
+    LeaseId, "a lease id", check_id
+);
+ident!(
+    /// The id of a conflict record, the same on every node.
+    RecordId, "a conflict record's id", check_id
+);
+ident!(
+    /// The name of a credential. Unlike its secret, the name may be shown and logged.
+    CredentialName, "a credential's name", check_id
+);
+
+/// A JSON object of at most 16 KiB that belongs to an entry. It is kept as the text that was sent,
+/// without white space. The registries only store and compare it.
+#[derive(Clone, PartialEq, Eq)]
+pub struct Meta(
+    /// None for the empty object, which most entries have.
+    Option<Arc<str>>,
+);
+
+text_conversions!(Meta);
+
+impl Meta {
+    const EMPTY: &str = "{}";
+
+    pub fn empty() -> Self {
+        Self(None)
+    }
+
+    /// Takes a text that was checked before it was committed.
+    fn committed(text: &str) -> Self {
+        Self((text != Self::EMPTY).then(|| text.into()))
+    }
+
+    pub fn as_str(&self) -> &str {
+        self.0.as_deref().unwrap_or(Self::EMPTY)
+    }
+
+    /// Returns the bytes that the meta counts for in the limits of pages, queues and histories.
+    pub fn size(&self) -> usize {
+        self.as_str().len()
+    }
+}
+
+impl fmt::Debug for Meta {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Meta").field(&self.as_str()).finish()
+    }
+}
+
+impl Ord for Meta {
+    fn cmp(&self, other: &Self) -> Ordering {
+        self.as_str().cmp(other.as_str())
+    }
+}
+
+impl PartialOrd for Meta {
+    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
+}
+
+impl FromStr for Meta {
+    type Err = IdentError;
+    fn from_str(text: &str) -> Result<Self, IdentError> {
+        let what = "a meta";
+        if text.len() > META_LEN_MAX {
+            return Err(IdentError::TooLong { what, len: text.len(), max: META_LEN_MAX });
+        }
+        if text == Self::EMPTY {
+            return Ok(Self::empty());
+        }
+        // Every reader must be able to parse the meta, so it is parsed as a whole here.
+        let _: serde_json::Map<String, serde_json::Value> = serde_json::from_str(text).map_err(|_| {
+            let why = match serde_json::from_str::<serde::de::IgnoredAny>(text) {
+                Ok(_) if text.trim_start().starts_with('{') => {
+                    "may have no number that is too large for a double, and 127 nested objects and arrays at most"
+                }
+                Ok(_) | Err(_) => "has to be a JSON object",
+            };
+            IdentError::Malformed { what, why }
+        })?;
+        Ok(Self::committed(&without_space(text)))
+    }
+}
+
+/// Removes white space between the parts of a JSON text. Numbers keep all digits, keys their order.
+pub fn without_space(json: &str) -> String {
+    let (mut in_string, mut escaped) = (false, false);
+    let kept = json.chars().filter(|c| {
+        let keep = in_string || !c.is_ascii_whitespace();
+        if *c == '"' && !escaped {
+            in_string = !in_string;
+        }
+        escaped = in_string && *c == '\\' && !escaped;
+        keep
+    });
+    kept.collect()
+}
+
+/// One of the two registries.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Mode {
+    /// Gossip: every node answers, and nodes agree later.
+    Ap,
+    /// Raft: a majority agrees before the answer, which is linearizable.
+    Cp,
+}
+
+impl Mode {
+    pub const ALL: [Mode; 2] = [Mode::Cp, Mode::Ap];
+
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Mode::Ap => "ap",
+            Mode::Cp => "cp",
+        }
+    }
+}
+
+impl fmt::Display for Mode {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.as_str())
+    }
+}
+
+impl FromStr for Mode {
+    type Err = IdentError;
+    fn from_str(text: &str) -> Result<Self, IdentError> {
+        match text {
+            "ap" => Ok(Mode::Ap),
+            "cp" => Ok(Mode::Cp),
+            _ => Err(IdentError::Malformed { what: "a mode", why: "is ap or cp" }),
+        }
+    }
+}
+
+/// The fencing token of a grant. In JSON and in URLs it is a string.
+///
+/// - `cp`: the revision of the grant, decimal. The tokens of a name rise with each grant.
+/// - `ap`: `hlc.node.run.number`, hexadecimal, ordered by the hybrid logical clock first. Each side
+///   of a partition can grant the name, so that two tokens are current at once.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub enum Token {
+    Cp(u64),
+    Ap(ApToken),
+}
+
+/// The parts of an `ap` token: the time of the grant by the hybrid logical clock, and the id of its
+/// operation.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct ApToken {
+    pub hlc: u64,
+    pub node: NodeId,
+    pub run: u64,
+    pub number: u64,
+}
+
+impl ApToken {
+    /// Returns the four numbers, hexadecimal and joined by dots.
+    pub fn text(&self) -> String {
+        const DIGITS: &[u8; 16] = b"0123456789abcdef";
+        // Every answer of `ap` has tokens, and `fmt` would need more time than all the rest.
+        let mut text = Vec::with_capacity(4 * 16 + 3);
+        for number in [self.hlc, self.node, self.run, self.number] {
+            if !text.is_empty() {
+                text.push(b'.');
+            }
+            let len = (u64::BITS - number.leading_zeros()).div_ceil(4).max(1);
+            text.extend((0..len).rev().map(|place| DIGITS[(number >> (4 * place)) as usize & 15]));
+        }
+        String::from_utf8(text).expect("digits are ASCII")
+    }
+}
+
+impl Token {
+    /// Parses a token of this mode.
+    pub fn parse(mode: Mode, text: &str) -> Result<Self, IdentError> {
+        let what = "a token";
+        match mode {
+            Mode::Cp => {
+                decimal(text).map(Token::Cp).ok_or(IdentError::Malformed { what, why: "of cp is a decimal number" })
+            }
+            Mode::Ap => {
+                let malformed =
+                    || IdentError::Malformed { what, why: "of ap is four hexadecimal numbers joined by dots" };
+                let mut parts = text.split('.').map(hexadecimal);
+                let mut next = || parts.next().flatten().ok_or_else(malformed);
+                let token = ApToken { hlc: next()?, node: next()?, run: next()?, number: next()? };
+                if parts.next().is_some() {
+                    return Err(malformed());
+                }
+                Ok(Token::Ap(token))
+            }
+        }
+    }
+}
+
+/// Parses a number that has only one text: no sign, no leading zeros.
+fn decimal(text: &str) -> Option<u64> {
+    if text.is_empty() || !text.bytes().all(|b| b.is_ascii_digit()) || (text.len() > 1 && text.starts_with('0')) {
+        return None;
+    }
+    text.parse().ok()
+}
+
+fn hexadecimal(text: &str) -> Option<u64> {
+    let canonical = text.len() == 1 || !text.starts_with('0');
+    let digits = text.bytes().all(|b| b.is_ascii_digit() || (b'a'..=b'f').contains(&b));
+    if text.is_empty() || !canonical || !digits {
+        return None;
+    }
+    u64::from_str_radix(text, 16).ok()
+}
+
+impl fmt::Display for Token {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Token::Cp(revision) => write!(f, "{revision}"),
+            Token::Ap(token) => f.write_str(&token.text()),
+        }
+    }
+}
+
+/// A position in the history of a registry. In JSON, headers and URLs it is a string.
+///
+/// `cp`: a decimal counter of changes. `ap`: opaque.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub enum Revision {
+    Cp(u64),
+    Ap(Arc<str>),
+}
+
+impl Revision {
+    /// Parses a revision of this mode.
+    pub fn parse(mode: Mode, text: &str) -> Result<Self, IdentError> {
+        let what = "a revision";
+        match mode {
+            Mode::Cp => {
+                decimal(text).map(Revision::Cp).ok_or(IdentError::Malformed { what, why: "of cp is a decimal number" })
+            }
+            Mode::Ap if text.is_empty() => Err(IdentError::Empty { what }),
+            Mode::Ap if !text.bytes().all(|b| b.is_ascii_graphic() && b != b'"') => {
+                Err(IdentError::Malformed { what, why: "may have visible ASCII characters only" })
+            }
+            Mode::Ap => Ok(Revision::Ap(Arc::from(text))),
+        }
+    }
+}
+
+impl fmt::Display for Revision {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Revision::Cp(revision) => write!(f, "{revision}"),
+            Revision::Ap(text) => f.write_str(text),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_token_is_written_in_hexadecimal() {
+        for number in [0, 1, 15, 16, 0xabc, 0x0fff_ffff, u64::MAX >> 4, u64::MAX] {
+            let token = ApToken { hlc: number, node: 1, run: !number, number };
+            let expected = format!("{:x}.{:x}.{:x}.{:x}", token.hlc, token.node, token.run, token.number);
+            assert_eq!((token.text(), Token::Ap(token).to_string()), (expected.clone(), expected));
+        }
+    }
+}

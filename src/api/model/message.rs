@@ -1,0 +1,50 @@
+//! Messages to the owner of a name, or to the members of a group.
+
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use super::entry::Holder;
+use super::ident::{Group, Name, Token};
+
+/// The longest message, in bytes of JSON as it was sent.
+pub const MESSAGE_LEN_MAX: usize = 64 * 1024;
+
+/// The recipient of a message.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Recipient {
+    /// The owner of the name.
+    Name(Name),
+    /// Every member of the group.
+    Group(Group),
+}
+
+impl Recipient {
+    /// Returns the text of the name or group.
+    pub fn key(&self) -> &str {
+        match self {
+            Recipient::Name(name) => name.as_str(),
+            Recipient::Group(group) => group.as_str(),
+        }
+    }
+}
+
+/// A message in an inbox.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct InboxMessage {
+    pub to: Recipient,
+    /// The token of the grant that the message was sent to.
+    pub token: Token,
+    /// The message as JSON.
+    pub text: Arc<str>,
+}
+
+impl InboxMessage {
+    /// Returns the key of the grant with this owner.
+    pub fn holder(&self, owner: &str) -> Option<Holder> {
+        Some(match &self.to {
+            Recipient::Name(name) => Holder::Owner(name.clone(), owner.parse().ok()?),
+            Recipient::Group(group) => Holder::Member(group.clone(), owner.parse().ok()?),
+        })
+    }
+}

@@ -1,0 +1,142 @@
+//! Queries and their answers, a page at a time.
+
+use std::borrow::Borrow;
+use std::collections::BTreeMap;
+use std::ops::Bound::{Excluded, Included, Unbounded};
+
+use serde::{Deserialize, Serialize};
+
+use super::entry::Entry;
+use super::ident::{CredentialName, Group, LeaseId, Member, Name, NodeId, Token};
+use super::lease::{LeaseInfo, LeaseStatus};
+use super::outcome::Refusal;
+
+/// The most items on a page.
+pub const PAGE_LIMIT_MAX: usize = 1_000;
+/// The number of items on a page unless the caller chooses another one.
+pub const PAGE_LIMIT_DEFAULT: usize = 100;
+/// The most keys that are read for one page. If few of them are wanted, the page is short.
+pub const PAGE_KEYS_MAX: usize = 10_000;
+/// A page ends when its metas reach this many bytes.
+pub const PAGE_BYTES_MAX: usize = 1 << 20;
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Query {
+    /// The owner of a name. With a token: only if the grant is current.
+    Whereis {
+        name: Name,
+        token: Option<Token>,
+    },
+    Names {
+        page: Page,
+    },
+    Membership {
+        group: Group,
+        member: Member,
+        token: Option<Token>,
+    },
+    /// The members of a group, or only those that joined at one node. The list of an unknown group
+    /// is empty.
+    Members {
+        group: Group,
+        page: Page,
+        node: Option<NodeId>,
+    },
+    Groups {
+        page: Page,
+    },
+    /// A live lease with a page of its entries, in the order of [`Holder`](super::entry::Holder).
+    /// The `after` is a [`cursor`](super::lease::cursor).
+    Lease {
+        lease: LeaseId,
+        page: Page,
+    },
+    /// The live leases in byte order of their ids, or only those of one credential.
+    Leases {
+        page: Page,
+        of: Option<CredentialName>,
+    },
+}
+
+/// A part of a list, in byte order of the keys.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Page {
+    pub prefix: String,
+    /// Only keys greater than this one.
+    pub after: Option<String>,
+    /// From 1 to [`PAGE_LIMIT_MAX`].
+    pub limit: usize,
+}
+
+impl Page {
+    /// Returns the part of a map that the page asks for, without its limit.
+    pub fn of<'a, K: Ord + Borrow<str>, V>(&'a self, map: &'a BTreeMap<K, V>) -> impl Iterator<Item = (&'a K, &'a V)> {
+        let prefix = self.prefix.as_str();
+        let start = self.after.as_deref().filter(|after| *after >= prefix).map_or(Included(prefix), Excluded);
+        map.range::<str, _>((start, Unbounded)).take_while(move |(key, _)| (*key).borrow().starts_with(prefix))
+    }
+}
+
+impl Default for Page {
+    fn default() -> Self {
+        Self { prefix: String::new(), after: None, limit: PAGE_LIMIT_DEFAULT }
+    }
+}
+
+/// Returns one page of a list, and the `after` of the next page if there may be one. Keys that are
+/// not wanted have no item.
+pub fn cut_page<K: ToString, T>(
+    list: impl Iterator<Item = (K, Option<T>)>,
+    limit: usize,
+    meta_len: impl Fn(&T) -> usize,
+) -> (Vec<T>, Option<String>) {
+    let (mut items, mut bytes, mut last) = (Vec::new(), 0, None);
+    for (read, (key, item)) in list.enumerate() {
+        let is_full = items.len() == limit || bytes >= PAGE_BYTES_MAX;
+        if read == PAGE_KEYS_MAX || (item.is_some() && is_full) {
+            return (items, last.map(|last: K| last.to_string()));
+        }
+        bytes += item.as_ref().map_or(0, &meta_len);
+        items.extend(item);
+        last = Some(key);
+    }
+    (items, None)
+}
+
+/// The answer to a [`Query`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Answer {
+    Entry(Entry),
+    /// One page of entries, and the `after` of the next page. A page before the last one may be
+    /// short or empty.
+    Entries {
+        entries: Vec<Entry>,
+        next: Option<String>,
+    },
+    Groups {
+        groups: Vec<GroupCount>,
+        next: Option<String>,
+    },
+    Lease(LeaseStatus),
+    Leases {
+        leases: Vec<LeaseInfo>,
+        next: Option<String>,
+    },
+    /// There is no such entry, or the token is not current.
+    Refused(Refusal),
+}
+
+impl Answer {
+    /// Returns one page of a list of entries, as [`cut`] does.
+    pub fn entries<K: ToString>(list: impl Iterator<Item = (K, Option<Entry>)>, limit: usize) -> Self {
+        let (entries, next) = cut_page(list, limit, |entry| entry.meta.size());
+        Self::Entries { entries, next }
+    }
+}
+
+/// A group and the number of its members.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GroupCount {
+    pub group: Group,
+    pub count: u64,
+}

@@ -1,0 +1,156 @@
+//! The body of `GET /v1/cluster`: the cluster as one node sees it.
+
+use serde::{Deserialize, Serialize};
+
+use crate::model::ident::NodeId;
+
+/// The cluster as one node sees it.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct ClusterStatus {
+    /// The id of the cluster. Nodes of different clusters refuse each other.
+    pub cluster: String,
+    /// The node that answers.
+    #[cfg_attr(feature = "openapi", schema(value_type = u64))]
+    pub node: NodeId,
+    pub version: String,
+    /// The `cp` leader, as far as this node knows. Null while the node cannot reach a majority.
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<u64>))]
+    pub leader: Option<NodeId>,
+    /// Whether this node reaches a majority of the voters, directly or through the leader.
+    pub quorum: bool,
+    pub term: u64,
+    /// Index of the last log entry applied here.
+    pub applied: u64,
+    pub committed: u64,
+    #[serde(default)]
+    pub cp: CpStatus,
+    pub ap: ApStatus,
+    #[serde(default)]
+    pub disk: DiskStatus,
+    pub nodes: Vec<NodeStatus>,
+    #[serde(default, rename = "strangers")]
+    pub rejected: RejectedStatus,
+}
+
+/// The contents of the node's `cp` registry.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct CpStatus {
+    pub names: u64,
+    pub members: u64,
+    pub leases: u64,
+    /// Size of the Raft log on disk.
+    pub log_bytes: u64,
+    /// The last log entry in the latest snapshot; null if there is no snapshot.
+    pub snapshot: Option<u64>,
+    #[serde(default)]
+    pub snapshot_bytes: u64,
+}
+
+/// The contents of the node's `ap` registry.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct ApStatus {
+    pub names: u64,
+    pub members: u64,
+    #[serde(default)]
+    pub leases: u64,
+    /// Equal on two nodes that show the same owners and members.
+    pub digest: String,
+    /// The run of this process.
+    pub run: String,
+    /// Conflict records that the node knows.
+    pub conflicts: u64,
+}
+
+/// The disk that the node writes its Raft log to.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct DiskStatus {
+    /// The median time to sync a log write in the last 10 to 20 seconds, in milliseconds. Null if
+    /// nothing was written.
+    pub sync_ms: Option<f64>,
+    /// The longest time to sync a log write in the same period.
+    pub sync_ms_max: Option<f64>,
+    pub free_bytes: u64,
+    pub total_bytes: u64,
+}
+
+/// One node of the cluster.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct NodeStatus {
+    #[cfg_attr(feature = "openapi", schema(value_type = u64))]
+    pub id: NodeId,
+    /// The address for peers.
+    pub peer: String,
+    /// The address for clients, if known.
+    pub http: Option<String>,
+    pub role: Role,
+    /// As the answering node sees it by gossip.
+    pub state: PeerState,
+    /// How many log entries the node is behind. Null if the answering node is not the leader.
+    pub behind: Option<u64>,
+    /// Why the last handshake with the node was refused, if it was.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub refused: Option<String>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(rename_all = "lowercase")]
+pub enum Role {
+    Leader,
+    Voter,
+    Learner,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(rename_all = "lowercase")]
+pub enum PeerState {
+    /// The answering node itself.
+    Me,
+    Alive,
+    Suspect,
+    Down,
+    /// Not seen since the answering node started.
+    Unknown,
+}
+
+impl Role {
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Role::Leader => "leader",
+            Role::Voter => "voter",
+            Role::Learner => "learner",
+        }
+    }
+}
+
+impl PeerState {
+    pub fn as_str(self) -> &'static str {
+        match self {
+            PeerState::Me => "me",
+            PeerState::Alive => "alive",
+            PeerState::Suspect => "suspect",
+            PeerState::Down => "down",
+            PeerState::Unknown => "unknown",
+        }
+    }
+}
+
+/// Connections and datagrams that the node has rejected at its peer address since it started.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct RejectedStatus {
+    /// Connections from unknown nodes.
+    pub connections: u64,
+    /// Why the last of these connections was rejected.
+    pub last: Option<String>,
+    /// Datagrams that were damaged, forged, or meant for another node or cluster.
+    pub datagrams: u64,
+    /// Valid datagrams that had been received before.
+    pub replayed: u64,
+}

@@ -1,0 +1,110 @@
+//! Groups as the HTTP service discovery of Prometheus reads them.
+
+use std::collections::BTreeMap;
+
+use serde::Serialize;
+use serde_json::value::RawValue;
+
+use super::write::bytes;
+use crate::model::ident::{Group, Meta};
+
+const GROUP_LABEL: &str = "__meta_quorate_group";
+const META_LABELS: &str = "__meta_quorate_meta_";
+/// The most bytes of JSON around a target, and around a target group.
+const TARGET_BYTES: usize = 3;
+const TARGET_GROUP_BYTES: usize = 64;
+
+/// Targets that have the same labels.
+#[derive(Debug, Serialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct TargetGroup {
+    /// Members, as HOST:PORT.
+    targets: Vec<String>,
+    /// `__meta_quorate_group`, and `__meta_quorate_meta_KEY` for each key of the members' metas.
+    labels: BTreeMap<String, String>,
+}
+
+/// The members of one group, gathered by their metas.
+pub struct Targets {
+    group: Group,
+    by_meta: BTreeMap<Meta, TargetGroup>,
+}
+
+impl Targets {
+    pub fn new(group: Group) -> Self {
+        Self { group, by_meta: BTreeMap::new() }
+    }
+
+    /// Adds a member if it is a HOST:PORT. Returns about how many bytes of JSON were added.
+    pub fn add(&mut self, member: &str, meta: &Meta) -> usize {
+        if !is_address(member) {
+            return 0;
+        }
+        let mut added = member.len() + TARGET_BYTES;
+        let group = self.by_meta.entry(meta.clone()).or_insert_with(|| {
+            let labels = labels(&self.group, meta);
+            added += TARGET_GROUP_BYTES + labels.iter().map(|(name, value)| name.len() + value.len()).sum::<usize>();
+            TargetGroup { targets: Vec::new(), labels }
+        });
+        group.targets.push(member.to_owned());
+        added
+    }
+
+    /// Returns the JSON that Prometheus reads.
+    pub fn json(&self) -> Vec<u8> {
+        bytes(256, &self.by_meta.values().collect::<Vec<_>>())
+    }
+}
+
+fn is_address(member: &str) -> bool {
+    let Some((host, port)) = member.rsplit_once(':') else { return false };
+    let is_host = match host.strip_prefix('[').and_then(|host| host.strip_suffix(']')) {
+        Some(ip) => ip.contains(':') && ip.bytes().all(|b| b.is_ascii_hexdigit() || b":.".contains(&b)),
+        None => !host.is_empty() && host.bytes().all(|b| b.is_ascii_alphanumeric() || b"-._".contains(&b)),
+    };
+    is_host && port.bytes().all(|b| b.is_ascii_digit()) && port.parse::<u16>().is_ok_and(|port| port > 0)
+}
+
+fn labels(group: &Group, meta: &Meta) -> BTreeMap<String, String> {
+    let values = serde_json::from_str::<BTreeMap<String, &RawValue>>(meta.as_str()).unwrap_or_default();
+    let own = values.into_iter().map(|(key, value)| {
+        // A number is not parsed, so that it keeps all its digits.
+        let value = serde_json::from_str::<String>(value.get()).unwrap_or_else(|_| value.get().to_owned());
+        let key = key.replace(|c: char| !c.is_ascii_alphanumeric(), "_");
+        (format!("{META_LABELS}{key}"), value)
+    });
+    own.chain([(GROUP_LABEL.to_owned(), group.to_string())]).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_addresses_with_a_port_are_targets() {
+        for address in ["a:1", "10.0.0.5:80", "[::1]:65535", "[::ffff:10.0.0.5]:80", "web-1.eu_west.example.:80"] {
+            assert!(is_address(address), "{address}");
+        }
+        for other in ["", "a", ":80", "a:", "a:0", "a:+80", "a:65536", "::1:80", "[]:80", "[a]:80", "a/b:80", "a b:80"]
+        {
+            assert!(!is_address(other), "{other}");
+        }
+    }
+
+    #[test]
+    fn metas_become_labels_with_valid_names_and_text_values() {
+        let meta = r#"{"rack":"b2","size":12345678901234567890,"on call":true,"tags":["a","b"],"no":null,"ä":"\"\n"}"#;
+        let labels = labels(&"web".parse().unwrap(), &meta.parse().unwrap());
+        let labels = labels.iter().map(|(name, value)| (name.trim_start_matches("__meta_quorate_"), value.as_str()));
+        let expected = [
+            ("group", "web"),
+            ("meta__", "\"\n"),
+            ("meta_no", "null"),
+            ("meta_on_call", "true"),
+            ("meta_rack", "b2"),
+            ("meta_size", "12345678901234567890"),
+            ("meta_tags", r#"["a","b"]"#),
+        ];
+        assert_eq!(labels.collect::<Vec<_>>(), expected);
+    }
+}

@@ -1,0 +1,252 @@
+//! The events of a watch: `event:`, `id:` (the position to resume from), and one line of JSON as
+//! `data:`.
+
+use std::borrow::Cow;
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+use serde_json::value::RawValue;
+
+use super::body::{EntryBody, NumberText};
+use super::cluster::ConflictBody;
+use super::read::{self, Garbled};
+use super::sse;
+use super::write::bytes;
+use crate::model::entry::Entry;
+use crate::model::event::{Change, ChangeSet, EndReason, WatchEvent, WatchMessage};
+use crate::model::ident::{Mode, Revision};
+
+/// `event: change`: all that changed at one revision.
+#[derive(Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct ChangesBody<'a> {
+    /// `cp`: the revision. `ap`: names one operation.
+    #[cfg_attr(feature = "openapi", schema(value_type = String))]
+    pub revision: NumberText<'a>,
+    #[serde(borrow)]
+    pub changes: Vec<ChangeBody<'a>>,
+}
+
+/// One thing that changed.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct ChangeBody<'a> {
+    /// `registered`, `updated`, `ended`, `joined`, `left`, `lease_expired` or `conflict`; in `ap`
+    /// also `hidden` and `shown`.
+    #[serde(borrow)]
+    pub kind: Cow<'a, str>,
+    /// With `ended`: `unregistered`, `taken` (by another registration), `lease_expired`,
+    /// `lease_revoked` or `conflict`. With `left`: `left`, `lease_expired` or `lease_revoked`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reason: Option<Cow<'a, str>>,
+    /// With the reason `conflict`: the token of the grant that won.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
+    pub winner: Option<NumberText<'a>>,
+    /// The entry as it is now; with `ended` and `left`, as it was. Missing with `lease_expired` and
+    /// `conflict`.
+    #[serde(borrow, default, skip_serializing_if = "Option::is_none")]
+    pub entry: Option<EntryBody<'a>>,
+    /// With `registered` and `updated`: the entry before the change, if there was one.
+    #[serde(borrow, default, skip_serializing_if = "Option::is_none")]
+    pub previous: Option<EntryBody<'a>>,
+    /// `ap`, with `registered`, `updated` and `ended`: who holds the name now, as the answering
+    /// node sees it.
+    #[serde(borrow, default, skip_serializing_if = "Option::is_none")]
+    pub current: Option<EntryBody<'a>>,
+    /// With `lease_expired`: the lease. Its entries end in the same message.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lease: Option<Cow<'a, str>>,
+    /// With `conflict`: who lost a name to whom.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub record: Option<ConflictBody>,
+}
+
+/// `event: state`: one page of the entries that exist when the watch begins.
+#[derive(Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct StateBody<'a> {
+    #[serde(borrow)]
+    pub entries: Vec<EntryBody<'a>>,
+}
+
+/// `event: synced` (the state is complete), `progress` (all changes up to here were sent), `resync`
+/// (the history no longer has the position: read the state again), `stalled` (`cp`: there is no
+/// leader) and `overflow` (this reader was too slow; nothing follows).
+#[derive(Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct PositionBody {
+    /// The position to resume from, if there is one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub revision: Option<String>,
+    /// `cp`, with `progress`: whether the node reaches a majority of the cluster.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub quorum: Option<bool>,
+}
+
+/// Writes one message as it goes over the wire.
+pub fn message(message: &WatchMessage) -> Vec<u8> {
+    let position = message.position.as_ref();
+    sse::event(event_name(&message.event), position, &DataBody::of(&message.event, position))
+}
+
+/// Writes the `data:` of a change.
+pub fn change_json(set: &ChangeSet) -> Arc<RawValue> {
+    serde_json::value::to_raw_value(&ChangesBody::from(set)).expect("a body has texts and numbers only").into()
+}
+
+/// Writes a change whose `data:` is this JSON.
+pub fn change_message(data: &RawValue, position: Option<&Revision>) -> Vec<u8> {
+    sse::event("change", position, data)
+}
+
+/// Writes the `data:` of a message alone.
+pub fn data(event: &WatchEvent, position: Option<&Revision>) -> Vec<u8> {
+    bytes(512, &DataBody::of(event, position))
+}
+
+/// Returns the `event:` of a message.
+pub fn event_name(event: &WatchEvent) -> &'static str {
+    match event {
+        WatchEvent::State(_) => "state",
+        WatchEvent::Synced => "synced",
+        WatchEvent::Change(_) => "change",
+        WatchEvent::Progress { .. } => "progress",
+        WatchEvent::Stalled => "stalled",
+        WatchEvent::Resync => "resync",
+        WatchEvent::Overflow => "overflow",
+    }
+}
+
+#[derive(Serialize)]
+#[serde(untagged)]
+enum DataBody<'a> {
+    State(StateBody<'a>),
+    Changes(ChangesBody<'a>),
+    Position(PositionBody),
+}
+
+impl<'a> DataBody<'a> {
+    fn of(event: &'a WatchEvent, position: Option<&Revision>) -> Self {
+        let at = |quorum| Self::Position(PositionBody { revision: position.map(Revision::to_string), quorum });
+        match event {
+            WatchEvent::State(entries) => Self::State(StateBody { entries: entries.iter().map(Into::into).collect() }),
+            WatchEvent::Change(set) => Self::Changes(set.as_ref().into()),
+            WatchEvent::Progress { quorum } => at(*quorum),
+            WatchEvent::Synced | WatchEvent::Stalled | WatchEvent::Resync | WatchEvent::Overflow => at(None),
+        }
+    }
+}
+
+impl<'a> From<&'a ChangeSet> for ChangesBody<'a> {
+    fn from(ChangeSet { revision, changes }: &'a ChangeSet) -> Self {
+        Self { revision: revision.into(), changes: changes.iter().map(ChangeBody::from).collect() }
+    }
+}
+
+impl<'a> From<&'a Change> for ChangeBody<'a> {
+    fn from(change: &'a Change) -> Self {
+        let of = |kind: &'static str| Self { kind: kind.into(), ..Self::default() };
+        let with = |kind, entry: &'a Entry| Self { entry: Some(EntryBody::from(entry)), ..of(kind) };
+        match change {
+            Change::Registered { entry, previous, current } | Change::Updated { entry, previous, current } => {
+                let is_new = matches!(change, Change::Registered { .. });
+                Self {
+                    previous: previous.as_deref().map(Into::into),
+                    current: current.as_deref().map(Into::into),
+                    ..with(if is_new { "registered" } else { "updated" }, entry)
+                }
+            }
+            Change::Ended { entry, reason, current } => {
+                let winner = match reason {
+                    EndReason::Conflict { winner } => Some(winner.into()),
+                    EndReason::Given | EndReason::Taken | EndReason::LeaseExpired | EndReason::LeaseRevoked => None,
+                };
+                let reason = Some(reason_text(reason, UNREGISTERED).into());
+                Self { reason, winner, current: current.as_deref().map(Into::into), ..with("ended", entry) }
+            }
+            Change::Joined { entry } => with("joined", entry),
+            Change::Left { entry, reason } => {
+                Self { reason: Some(reason_text(reason, LEFT).into()), ..with("left", entry) }
+            }
+            Change::LeaseExpired { lease } => Self { lease: Some(lease.as_str().into()), ..of("lease_expired") },
+            Change::Conflict { record } => Self { record: Some(ConflictBody::of(record)), ..of("conflict") },
+            Change::Hidden { entry } => with("hidden", entry),
+            Change::Shown { entry } => with("shown", entry),
+        }
+    }
+}
+
+const UNREGISTERED: &str = "unregistered";
+const LEFT: &str = "left";
+const TAKEN: &str = "taken";
+const LEASE_EXPIRED: &str = "lease_expired";
+const LEASE_REVOKED: &str = "lease_revoked";
+const CONFLICT: &str = "conflict";
+
+/// Returns the text of a reason. `given` is the one for [`EndReason::Given`].
+fn reason_text(reason: &EndReason, given: &'static str) -> &'static str {
+    match reason {
+        EndReason::Given => given,
+        EndReason::Taken => TAKEN,
+        EndReason::LeaseExpired => LEASE_EXPIRED,
+        EndReason::LeaseRevoked => LEASE_REVOKED,
+        EndReason::Conflict { .. } => CONFLICT,
+    }
+}
+
+/// Reads a message from the fields of its event. None for an event of a later version.
+pub fn read_message(mode: Mode, event: &str, id: Option<&str>, data: &str) -> Result<Option<WatchMessage>, Garbled> {
+    let event = match event {
+        "state" => {
+            let StateBody { entries } = serde_json::from_str(data)?;
+            WatchEvent::State(read::entries(mode, &entries)?)
+        }
+        "change" => {
+            let ChangesBody { revision, changes } = serde_json::from_str(data)?;
+            let changes = changes.into_iter().map(|change| change.change(mode)).collect::<Result<_, _>>()?;
+            WatchEvent::Change(Arc::new(ChangeSet { revision: revision.revision(mode)?, changes }))
+        }
+        "progress" => WatchEvent::Progress { quorum: serde_json::from_str::<PositionBody>(data)?.quorum },
+        "synced" => WatchEvent::Synced,
+        "stalled" => WatchEvent::Stalled,
+        "resync" => WatchEvent::Resync,
+        "overflow" => WatchEvent::Overflow,
+        _ => return Ok(None),
+    };
+    let position = id.map(|id| Revision::parse(mode, id)).transpose()?;
+    Ok(Some(WatchMessage { event, position }))
+}
+
+impl ChangeBody<'_> {
+    fn change(self, mode: Mode) -> Result<Change, Garbled> {
+        let optional = |body: &Option<EntryBody>| body.as_ref().map(|body| body.entry(mode)).transpose();
+        let entry = || optional(&self.entry)?.ok_or(Garbled::NoEntry);
+        let previous = || optional(&self.previous).map(|entry| entry.map(Box::new));
+        let current = || optional(&self.current).map(|entry| entry.map(Box::new));
+        let unknown = |what: &str| Garbled::Change(what.to_owned());
+        Ok(match self.kind.as_ref() {
+            "registered" => Change::Registered { entry: entry()?, previous: previous()?, current: current()? },
+            "updated" => Change::Updated { entry: entry()?, previous: previous()?, current: current()? },
+            "ended" => Change::Ended { entry: entry()?, reason: self.reason(mode)?, current: current()? },
+            "joined" => Change::Joined { entry: entry()? },
+            "left" => Change::Left { entry: entry()?, reason: self.reason(mode)? },
+            "lease_expired" => Change::LeaseExpired { lease: self.lease.ok_or_else(|| unknown("lease"))?.parse()? },
+            "conflict" => Change::Conflict { record: self.record.ok_or_else(|| unknown("record"))?.record(mode)? },
+            "hidden" => Change::Hidden { entry: entry()? },
+            "shown" => Change::Shown { entry: entry()? },
+            kind => return Err(unknown(kind)),
+        })
+    }
+
+    fn reason(&self, mode: Mode) -> Result<EndReason, Garbled> {
+        match (self.reason.as_deref(), &self.winner) {
+            (Some(UNREGISTERED | LEFT), _) => Ok(EndReason::Given),
+            (Some(TAKEN), _) => Ok(EndReason::Taken),
+            (Some(LEASE_EXPIRED), _) => Ok(EndReason::LeaseExpired),
+            (Some(LEASE_REVOKED), _) => Ok(EndReason::LeaseRevoked),
+            (Some(CONFLICT), Some(winner)) => Ok(EndReason::Conflict { winner: winner.token(mode)? }),
+            (reason, _) => Err(Garbled::Change(format!("reason {reason:?}"))),
+        }
+    }
+}

@@ -1,0 +1,55 @@
+//! The bodies of `/v1/faults`: faults that a test injects between nodes.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use crate::model::ident::NodeId;
+
+/// The faults that are injected at a node, for each peer.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct Faults {
+    #[serde(default)]
+    pub peers: BTreeMap<NodeId, PeerFaults>,
+}
+
+/// The faults between a node and one peer.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct PeerFaults {
+    #[serde(default)]
+    pub outgoing: LinkFault,
+    #[serde(default)]
+    pub incoming: LinkFault,
+}
+
+/// The fault of one direction of a link.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct LinkFault {
+    /// Drops everything. Bytes of open streams arrive after the fault, as TCP would send them
+    /// again.
+    #[serde(default)]
+    pub drop: bool,
+    /// At most 60,000.
+    #[serde(default)]
+    #[cfg_attr(feature = "openapi", schema(maximum = 60_000))]
+    pub delay_ms: u64,
+    /// The share of lost datagrams, from 0 to 1. The same share of stream frames is delayed by 200
+    /// ms, the time of a retransmission.
+    #[serde(default)]
+    #[cfg_attr(feature = "openapi", schema(minimum = 0, maximum = 1))]
+    pub loss: f64,
+}
+
+/// Whether a peer answered through the injected faults.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct Probe {
+    pub tcp: bool,
+    pub udp: bool,
+}

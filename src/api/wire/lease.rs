@@ -1,0 +1,311 @@
+//! The JSON bodies of leases: creating them, listing them, keeping them alive.
+
+use std::borrow::Cow;
+
+use serde::{Deserialize, Serialize};
+
+use super::body::{EntryBody, NumberText, is_false};
+use super::cluster::ConflictBody;
+use super::read::{self, Garbled};
+use super::status::Code;
+use super::write::{Problem, bytes};
+use crate::model::ident::{LeaseId, Mode, RecordId, Revision};
+use crate::model::lease::{KeepAliveReply, LeaseInfo, LeaseStatus};
+use crate::model::outcome::Refusal;
+
+/// The request to create a lease.
+#[derive(Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct CreateLeaseBody {
+    /// How long the lease lives unless it is kept alive.
+    #[cfg_attr(feature = "openapi", schema(minimum = 1_000, maximum = 86_400_000))]
+    pub ttl_ms: u64,
+    /// The id of the lease: 1 to 128 visible ASCII characters, never used before. With an id, the
+    /// request can be repeated safely. Without one, the registry chooses it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lease: Option<String>,
+}
+
+/// A lease.
+#[derive(Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct LeaseBody {
+    pub lease: String,
+    pub ttl_ms: u64,
+    /// The time until the lease expires unless it is kept alive, from when the request was sent.
+    pub expires_in_ms: u64,
+}
+
+/// One page of live leases in byte order of their ids.
+#[derive(Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct LeasesBody<'a> {
+    #[serde(borrow)]
+    pub leases: Vec<LeaseInfoBody<'a>>,
+    /// The `after=` of the next page; null at the end.
+    pub next: Option<Cow<'a, str>>,
+    #[cfg_attr(feature = "openapi", schema(value_type = String))]
+    pub revision: NumberText<'a>,
+}
+
+/// A live lease, as a list shows it.
+#[derive(Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct LeaseInfoBody<'a> {
+    #[serde(borrow)]
+    pub lease: Cow<'a, str>,
+    pub ttl_ms: u64,
+    /// The credential that created the lease, if the server requires one.
+    pub credential: Option<Cow<'a, str>>,
+}
+
+/// A live lease with its entries.
+#[derive(Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct LeaseStatusBody<'a> {
+    #[serde(borrow)]
+    pub lease: Cow<'a, str>,
+    pub ttl_ms: u64,
+    /// The credential that created the lease, if the server requires one.
+    pub credential: Option<Cow<'a, str>>,
+    /// The time until the lease expires unless it is kept alive.
+    pub expires_in_ms: u64,
+    /// One page of the entries bound to the lease: names first, then memberships.
+    #[serde(borrow)]
+    pub entries: Vec<EntryBody<'a>>,
+    /// The `after=` of the next page; null at the end.
+    pub next: Option<Cow<'a, str>>,
+    #[cfg_attr(feature = "openapi", schema(value_type = String))]
+    pub revision: NumberText<'a>,
+}
+
+/// The request to keep a lease alive. It may be omitted.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct KeepAliveBody {
+    /// Ids of conflict records that the owner has seen and that need not be sent again. At most
+    /// 1,000.
+    #[serde(default)]
+    #[cfg_attr(feature = "openapi", schema(max_items = 1_000))]
+    pub seen: Vec<String>,
+}
+
+/// The request to keep many leases alive.
+#[derive(Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct KeepAliveEachBody {
+    /// 1 to 1,000 ids of leases.
+    #[cfg_attr(feature = "openapi", schema(min_items = 1, max_items = 1_000))]
+    pub leases: Vec<String>,
+    /// Ids of conflict records that their owners have seen. At most 1,000.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[cfg_attr(feature = "openapi", schema(max_items = 1_000))]
+    pub seen: Vec<String>,
+}
+
+/// A lease that was kept alive.
+#[derive(Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct KeptAliveBody {
+    /// The time until the lease expires unless it is kept alive again, from when the request was
+    /// sent.
+    pub expires_in_ms: u64,
+    /// Names that this lease no longer holds. Each is repeated until a keep-alive lists it as
+    /// `seen`.
+    pub lost: Vec<ConflictBody>,
+    /// `ap`: true if another node keeps the lease from now on. That node may not know all entries
+    /// of the lease: register them again.
+    #[serde(default, skip_serializing_if = "is_false")]
+    pub moved: bool,
+}
+
+/// The results for many leases, in the order of the request.
+#[derive(Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct KeptAliveEachBody {
+    pub results: Vec<KeepAliveResultBody>,
+}
+
+/// The result for one lease.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct KeepAliveResultBody {
+    pub lease: String,
+    /// The status that a keep-alive of this lease alone would have: 200, 403, 404 or 410.
+    pub status: u16,
+    /// With 200.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub expires_in_ms: Option<u64>,
+    /// With 200.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lost: Option<Vec<ConflictBody>>,
+    /// With 200, if true.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub moved: Option<bool>,
+    /// With any other status: one of the codes of the status table.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub code: Option<String>,
+    /// With any other status.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub title: Option<String>,
+    /// With any other status.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub retryable: Option<bool>,
+}
+
+/// Writes the answer to the creation of a lease.
+pub fn created(lease: &LeaseId, ttl_ms: u64, expires_in_ms: u64) -> Vec<u8> {
+    bytes(128, &LeaseBody { lease: lease.to_string(), ttl_ms, expires_in_ms })
+}
+
+/// Writes the request to create a lease.
+pub fn create(lease: Option<&LeaseId>, ttl_ms: u64) -> Vec<u8> {
+    bytes(64, &CreateLeaseBody { ttl_ms, lease: lease.map(LeaseId::to_string) })
+}
+
+/// Writes one page of leases.
+pub fn list(leases: &[LeaseInfo], next: Option<&str>, revision: &Revision) -> Vec<u8> {
+    let infos = leases.iter().map(|info| LeaseInfoBody {
+        lease: info.lease.as_str().into(),
+        ttl_ms: info.ttl_ms,
+        credential: info.credential.as_ref().map(|name| name.as_str().into()),
+    });
+    let page = LeasesBody { leases: infos.collect(), next: next.map(Into::into), revision: revision.into() };
+    bytes(96 * (1 + leases.len()), &page)
+}
+
+/// Writes a lease with a page of its entries.
+pub fn status(status: &LeaseStatus, revision: &Revision) -> Vec<u8> {
+    let body = LeaseStatusBody {
+        lease: status.info.lease.as_str().into(),
+        ttl_ms: status.info.ttl_ms,
+        credential: status.info.credential.as_ref().map(|name| name.as_str().into()),
+        expires_in_ms: status.expires_in_ms,
+        entries: status.entries.iter().map(EntryBody::from).collect(),
+        next: status.next.as_deref().map(Into::into),
+        revision: revision.into(),
+    };
+    bytes(256 * (1 + status.entries.len()), &body)
+}
+
+/// Writes the request to keep one lease alive.
+pub fn keep_alive(seen: &[RecordId]) -> Vec<u8> {
+    match seen {
+        [] => Vec::new(),
+        seen => bytes(64 * (1 + seen.len()), &KeepAliveBody { seen: texts(seen) }),
+    }
+}
+
+/// Writes the request to keep many leases alive.
+pub fn keep_alive_each(leases: &[LeaseId], seen: &[RecordId]) -> Vec<u8> {
+    let body = KeepAliveEachBody { leases: texts(leases), seen: texts(seen) };
+    bytes(48 * (1 + leases.len() + seen.len()), &body)
+}
+
+fn texts(ids: &[impl ToString]) -> Vec<String> {
+    ids.iter().map(ToString::to_string).collect()
+}
+
+/// Writes the answer to a keep-alive.
+pub fn kept_alive(kept: &KeepAliveReply) -> Vec<u8> {
+    let lost = kept.lost.iter().map(ConflictBody::of).collect();
+    bytes(64, &KeptAliveBody { expires_in_ms: kept.expires_in_ms, lost, moved: kept.moved })
+}
+
+/// Writes the answer to a keep-alive of many leases. The results are in the order of the leases.
+pub fn kept_alive_each(mode: Mode, leases: &[LeaseId], results: &[Result<KeepAliveReply, Refusal>]) -> Vec<u8> {
+    let results = leases.iter().zip(results).map(|(lease, result)| KeepAliveResultBody::of(mode, lease, result));
+    bytes(96 * (1 + leases.len()), &KeptAliveEachBody { results: results.collect() })
+}
+
+impl KeepAliveResultBody {
+    fn of(mode: Mode, lease: &LeaseId, result: &Result<KeepAliveReply, Refusal>) -> Self {
+        let lease = lease.to_string();
+        match result {
+            Ok(kept) => Self {
+                lease,
+                status: 200,
+                expires_in_ms: Some(kept.expires_in_ms),
+                lost: Some(kept.lost.iter().map(ConflictBody::of).collect()),
+                moved: kept.moved.then_some(true),
+                ..Self::default()
+            },
+            Err(refusal) => {
+                let problem = Problem::refused(refusal, None).of_mode(mode);
+                let row = problem.code.row();
+                Self {
+                    lease,
+                    status: row.status,
+                    code: Some(row.text.to_owned()),
+                    title: Some(row.title.to_owned()),
+                    retryable: Some(problem.retryable),
+                    ..Self::default()
+                }
+            }
+        }
+    }
+
+    fn read(self, mode: Mode) -> Result<Result<KeepAliveReply, Refusal>, Garbled> {
+        match (self.status, self.expires_in_ms, self.code) {
+            (200, Some(expires_in_ms), _) => {
+                let moved = self.moved.unwrap_or(false);
+                KeptAliveBody { expires_in_ms, lost: self.lost.unwrap_or_default(), moved }.read(mode).map(Ok)
+            }
+            (status, _, Some(code)) => {
+                let code = Code::parse(&code).ok_or(Garbled::Code(code))?;
+                read::code_refusal(code, None)?.map(Err).ok_or(Garbled::Status(status))
+            }
+            (status, _, None) => Err(Garbled::Status(status)),
+        }
+    }
+}
+
+impl KeptAliveBody {
+    fn read(self, mode: Mode) -> Result<KeepAliveReply, Garbled> {
+        let lost = self.lost.into_iter().map(|record| record.record(mode)).collect::<Result<_, _>>()?;
+        Ok(KeepAliveReply { expires_in_ms: self.expires_in_ms, lost, moved: self.moved })
+    }
+}
+
+/// Reads the answer to a keep-alive.
+pub fn read_kept_alive(mode: Mode, body: &[u8]) -> Result<KeepAliveReply, Garbled> {
+    serde_json::from_slice::<KeptAliveBody>(body)?.read(mode)
+}
+
+/// Reads the answer to a keep-alive of these leases.
+pub fn read_kept_alive_each(
+    mode: Mode,
+    leases: &[LeaseId],
+    body: &[u8],
+) -> Result<Vec<Result<KeepAliveReply, Refusal>>, Garbled> {
+    let KeptAliveEachBody { results } = serde_json::from_slice(body)?;
+    if results.len() != leases.len() || results.iter().zip(leases).any(|(of, lease)| of.lease != lease.as_str()) {
+        return Err(Garbled::Count { wanted: leases.len(), found: results.len() });
+    }
+    results.into_iter().map(|result| result.read(mode)).collect()
+}
+
+/// Reads one page of leases, and where the next page begins.
+pub fn read_list(body: &[u8]) -> Result<(Vec<LeaseInfo>, Option<String>), Garbled> {
+    let LeasesBody { leases, next, .. } = serde_json::from_slice(body)?;
+    let leases = leases.iter().map(|body| info(&body.lease, body.ttl_ms, body.credential.as_deref()));
+    Ok((leases.collect::<Result<_, _>>()?, next.map(Into::into)))
+}
+
+/// Reads a lease with a page of its entries.
+pub fn read_status(mode: Mode, body: &[u8]) -> Result<LeaseStatus, Garbled> {
+    let body: LeaseStatusBody = serde_json::from_slice(body)?;
+    Ok(LeaseStatus {
+        info: info(&body.lease, body.ttl_ms, body.credential.as_deref())?,
+        expires_in_ms: body.expires_in_ms,
+        entries: read::entries(mode, &body.entries)?,
+        next: body.next.map(Into::into),
+    })
+}
+
+fn info(lease: &str, ttl_ms: u64, credential: Option<&str>) -> Result<LeaseInfo, Garbled> {
+    Ok(LeaseInfo { lease: lease.parse()?, ttl_ms, credential: credential.map(str::parse).transpose()? })
+}

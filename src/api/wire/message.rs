@@ -1,0 +1,56 @@
+//! The JSON bodies of messages: sending them, and the events of an inbox.
+
+use std::borrow::Cow;
+
+use serde::{Deserialize, Serialize};
+use serde_json::value::RawValue;
+
+use super::read::Garbled;
+
+/// A message to send or to publish.
+#[derive(Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct MessageBody<'a> {
+    /// Any JSON, at most 64 KiB.
+    #[serde(borrow)]
+    #[cfg_attr(feature = "openapi", schema(value_type = serde_json::Value))]
+    pub message: &'a RawValue,
+}
+
+/// The answer to a message.
+#[derive(Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct SentBody {
+    /// The number of inboxes that have the message, as far as the nodes answered in time.
+    pub receivers: u64,
+}
+
+/// `event: message`: a message to a name or a group of the inbox's owner.
+#[derive(Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct InboxMessageBody<'a> {
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub name: Option<Cow<'a, str>>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub group: Option<Cow<'a, str>>,
+    /// The token of the grant that the message was sent to.
+    pub token: String,
+    #[serde(borrow)]
+    #[cfg_attr(feature = "openapi", schema(value_type = serde_json::Value))]
+    pub message: &'a RawValue,
+}
+
+/// `event: gap`: messages were lost here, as this reader was too slow.
+#[derive(Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct GapBody {
+    /// The number of lost messages.
+    pub lost: u64,
+}
+
+/// Reads how many inboxes have a message.
+pub fn read_sent(body: &[u8]) -> Result<u64, Garbled> {
+    let SentBody { receivers } = serde_json::from_slice(body)?;
+    Ok(receivers)
+}

@@ -1,0 +1,32 @@
+//! The public HTTP API as bytes, for the server and the client. Nothing here does I/O.
+//!
+//! To follow a registration, read in this order:
+//!
+//! - [`body`]: the JSON bodies of names and groups
+//! - [`mod@write`]: from the model to bodies
+//! - [`read`]: from bodies back to the model
+//! - [`status`]: error codes, their HTTP statuses, and when to repeat a request
+//!
+//! The others are about one part of the API each:
+//!
+//! - [`batch`], [`lease`], [`event`] (watches), [`message`], [`cluster`], [`cluster_status`],
+//!   [`faults`]: their JSON bodies
+//! - [`discovery`]: groups for Prometheus
+//! - [`sse`]: server-sent events
+//! - [`path`], [`header`]: names in paths, names of headers
+
+pub mod batch;
+pub mod body;
+pub mod cluster;
+pub mod cluster_status;
+pub mod discovery;
+pub mod event;
+pub mod faults;
+pub mod header;
+pub mod lease;
+pub mod message;
+pub mod path;
+pub mod read;
+pub mod sse;
+pub mod status;
+pub mod write;

@@ -1,0 +1,156 @@
+//! `quorate check`: checks whether histories in files are linearizable.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use quorate_referee::{
+    CheckError, CheckOptions, CheckResult, ComparedResult, HistoryModel, ResultCount, ResultKind, check_file,
+    compare_results, read_expected,
+};
+use quorate_server::number;
+use rayon::prelude::*;
+
+use crate::cli::Exit;
+
+/// Checks whether histories are linearizable. Prints a line for each: FILE, a tab, and
+/// linearizable, not-linearizable or unknown.
+///
+/// Reads Quorate's ndjson, Jepsen's and Knossos' EDN, and porcupine's logs, whatever the files are
+/// called. Exit codes: 0 all linearizable (with --expect: all as expected), 1 some not, 2 cannot
+/// tell, 3 a file could not be read.
+#[derive(Debug, clap::Args)]
+pub struct CheckArgs {
+    /// The kind of object, if the file does not say: names, groups, register, cas-register,
+    /// multi-register, kv, mutex
+    #[arg(long, value_parser = |text: &str| text.parse::<HistoryModel>())]
+    model: Option<HistoryModel>,
+    /// Check only the calls on this name, group or key
+    #[arg(long, value_name = "KEY", conflicts_with = "expect")]
+    key: Option<String>,
+    /// Give up on a file after this many seconds; its verdict is then unknown
+    #[arg(long, value_name = "SECONDS", default_value = "10", value_parser = seconds)]
+    budget: Duration,
+    /// Number of threads [default: one for each processor]
+    #[arg(long, value_name = "N", value_parser = number::<u16>(1..=u64::MAX))]
+    jobs: Option<u16>,
+    /// Explain on standard error why a history is not linearizable, or unknown
+    #[arg(long)]
+    explain: bool,
+    /// A list of expected verdicts (tab-separated: name, expected, perhaps model); prints how many
+    /// are right, wrong and unknown
+    #[arg(long, value_name = "VERDICTS.TSV", requires = "paths")]
+    expect: Option<PathBuf>,
+    /// Histories; with --expect, the directory of the histories in the list
+    #[arg(value_name = "FILE", required = true)]
+    paths: Vec<PathBuf>,
+}
+
+fn seconds(text: &str) -> Result<Duration, String> {
+    let seconds: f64 = text.parse().map_err(|_| "expected a number of seconds".to_owned())?;
+    Duration::try_from_secs_f64(seconds).map_err(|error| error.to_string())
+}
+
+pub(super) fn run(args: &CheckArgs) -> Exit {
+    let options = CheckOptions { model: args.model, key: args.key.clone(), budget: args.budget };
+    let pool = match rayon::ThreadPoolBuilder::new().num_threads(args.jobs.map_or(0, usize::from)).build() {
+        Ok(pool) => pool,
+        Err(error) => {
+            eprintln!("quorate: no threads to check with: {error}");
+            return Exit::NotDone;
+        }
+    };
+    pool.install(|| match &args.expect {
+        Some(list) => {
+            let [dir] = &args.paths[..] else {
+                return crate::cli::usage("--expect takes one directory");
+            };
+            expect(list, dir, &options, args.explain)
+        }
+        None => files(&args.paths, &options, args.explain),
+    })
+}
+
+fn files(paths: &[PathBuf], options: &CheckOptions, explain: bool) -> Exit {
+    let mut worst = Exit::Yes;
+    // One file after the other, because the check of one file uses all threads.
+    for path in paths {
+        let code = match check_file(path, options) {
+            Ok(verdict) => {
+                println!("{}\t{}", path.display(), ResultKind::of(&verdict));
+                if explain {
+                    print_reason(&path.display().to_string(), &verdict);
+                }
+                match verdict {
+                    CheckResult::Linearizable => Exit::Yes,
+                    CheckResult::NotLinearizable(_) => Exit::No,
+                    CheckResult::Unknown(_) => Exit::Unknown,
+                }
+            }
+            Err(error) => {
+                print_error(&error);
+                Exit::NotDone
+            }
+        };
+        if severity(code) > severity(worst) {
+            worst = code;
+        }
+    }
+    worst
+}
+
+/// Ranks exit codes. A file that could not be read comes first, then a violation, then a doubt.
+fn severity(code: Exit) -> u8 {
+    match code {
+        Exit::Yes => 0,
+        Exit::Unknown => 1,
+        Exit::No => 2,
+        _ => 3,
+    }
+}
+
+fn expect(list: &std::path::Path, dir: &std::path::Path, options: &CheckOptions, explain: bool) -> Exit {
+    let expected = match read_expected(list) {
+        Ok(expected) => expected,
+        Err(error) => {
+            print_error(&error);
+            return Exit::NotDone;
+        }
+    };
+    let compared: Vec<ComparedResult> =
+        expected.par_iter().map(|expected| compare_results(expected, dir, options)).collect();
+    let mut tally = ResultCount::default();
+    for compared in &compared {
+        tally.count(compared);
+        match &compared.found {
+            Err(error) => print_error(error),
+            Ok(verdict) => {
+                let found = ResultKind::of(verdict);
+                if found != compared.expected {
+                    println!("{}\t{found}\texpected {}", compared.file, compared.expected);
+                }
+                if explain {
+                    print_reason(&compared.file, verdict);
+                }
+            }
+        }
+    }
+    println!("right {}\twrong {}\tunknown {}", tally.right, tally.wrong, tally.unknown);
+    match tally {
+        ResultCount { failed: 1.., .. } => Exit::NotDone,
+        ResultCount { wrong: 1.., .. } => Exit::No,
+        ResultCount { unknown: 1.., .. } | ResultCount { right: 0, .. } => Exit::Unknown,
+        ResultCount { .. } => Exit::Yes,
+    }
+}
+
+fn print_reason(file: &str, verdict: &CheckResult) {
+    match verdict {
+        CheckResult::Linearizable => {}
+        CheckResult::NotLinearizable(violation) => eprintln!("{file}: {violation}"),
+        CheckResult::Unknown(why) => eprintln!("{file}: {why}"),
+    }
+}
+
+fn print_error(error: &CheckError) {
+    eprintln!("quorate: {error}");
+}

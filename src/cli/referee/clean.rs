@@ -1,0 +1,35 @@
+//! `quorate clean`: removes the data that a killed comparison has left.
+
+use std::path::PathBuf;
+
+use quorate_referee::{CleanError, leftovers};
+
+use crate::cli::Exit;
+
+/// Removes the data of nodes that a comparison or campaign left when it was killed; histories,
+/// reports and logs stay
+#[derive(clap::Args, Clone, Debug)]
+pub struct CleanArgs {
+    /// The directory of the run (its --out)
+    #[arg(value_name = "RUN")]
+    run: PathBuf,
+}
+
+/// Removes the data, and prints the path of each removed directory.
+pub(super) fn run(args: &CleanArgs) -> Exit {
+    match leftovers::clean(&args.run) {
+        Ok(removed) => {
+            removed.iter().for_each(|path| println!("{}", path.display()));
+            Exit::Yes
+        }
+        Err(why @ CleanError::NoRun { .. }) => crate::cli::usage(&why.to_string()),
+        Err(why @ CleanError::UnderWay { .. }) => {
+            eprintln!("quorate: {why}");
+            Exit::No
+        }
+        Err(why @ CleanError::Io { .. }) => {
+            eprintln!("quorate: {why}");
+            Exit::NotDone
+        }
+    }
+}

@@ -1,0 +1,35 @@
+//! The commands of the referee, one in each file.
+
+mod campaign;
+mod check;
+mod clean;
+mod compare;
+mod export;
+
+use clap::Subcommand;
+
+use super::Exit;
+
+#[derive(Subcommand)]
+pub enum RefereeCommand {
+    /// Runs several systems through the same partitions, and shows which promises each kept
+    Compare(compare::CompareArgs),
+    /// Runs many short comparisons, and keeps those that failed
+    Campaign(campaign::CampaignArgs),
+    /// Checks whether recorded histories are linearizable
+    Check(check::CheckArgs),
+    /// Exports a recorded history for Knossos or porcupine to check
+    Export(export::ExportArgs),
+    /// Removes the data that a killed comparison has left
+    Clean(clean::CleanArgs),
+}
+
+pub fn run(command: RefereeCommand) -> anyhow::Result<Exit> {
+    match command {
+        RefereeCommand::Check(args) => Ok(check::run(&args)),
+        RefereeCommand::Export(args) => export::run(&args),
+        RefereeCommand::Campaign(args) => campaign::run(args),
+        RefereeCommand::Clean(args) => Ok(clean::run(&args)),
+        RefereeCommand::Compare(args) => compare::run(args),
+    }
+}

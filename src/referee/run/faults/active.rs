@@ -1,0 +1,235 @@
+//! The faults that are in force now, and what they mean for links and nodes.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use quorate_api::NodeId;
+
+use super::actions::FaultAction;
+use super::clock::Skew;
+use super::links::{Delay, DropAnswers, Lose};
+use super::schedule::Fault;
+use crate::run::history::Side;
+
+/// The connection from the first node to the second.
+pub type DirectedLink = (NodeId, NodeId);
+
+/// All links that are cut, lose messages or are slow.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct BrokenLinks {
+    pub cut: BTreeSet<DirectedLink>,
+    /// Lost messages in percent.
+    pub loss: BTreeMap<DirectedLink, u8>,
+    /// Delays in milliseconds.
+    pub delay: BTreeMap<DirectedLink, u32>,
+}
+
+/// The faults that are in force.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ActiveFaults {
+    nodes: Vec<NodeId>,
+    by_id: BTreeMap<u64, Fault>,
+    /// Nodes that run although a fault stopped them.
+    running: BTreeSet<NodeId>,
+}
+
+impl ActiveFaults {
+    pub fn new(nodes: Vec<NodeId>) -> Self {
+        Self { nodes, by_id: BTreeMap::new(), running: BTreeSet::new() }
+    }
+
+    pub fn nodes(&self) -> &[NodeId] {
+        &self.nodes
+    }
+
+    pub fn begin(&mut self, fault: &Fault) {
+        self.by_id.insert(fault.id, fault.clone());
+    }
+
+    pub fn end(&mut self, id: u64) {
+        if let Some(fault) = self.by_id.remove(&id) {
+            self.running.retain(|node| !fault.action.stops(*node));
+        }
+    }
+
+    /// Notes that the node runs although a fault stopped it.
+    pub fn set_running(&mut self, node: NodeId) {
+        self.running.insert(node);
+    }
+
+    pub fn all(&self) -> Vec<Fault> {
+        self.by_id.values().cloned().collect()
+    }
+
+    fn actions(&self) -> impl DoubleEndedIterator<Item = &FaultAction> {
+        self.by_id.values().map(|fault| &fault.action)
+    }
+
+    /// Returns all links that are not whole. A link that several faults hit has the worst of each.
+    pub fn links(&self) -> BrokenLinks {
+        let mut all = BrokenLinks::default();
+        for action in self.actions() {
+            match action {
+                FaultAction::Lose(Lose { links, percent }) => {
+                    links.iter().for_each(|link| set_worst(&mut all.loss, *link, *percent));
+                }
+                FaultAction::Delay(Delay { links, ms }) => {
+                    links.iter().for_each(|link| set_worst(&mut all.delay, *link, *ms));
+                }
+                _ => all.cut.extend(action.cut()),
+            }
+        }
+        all
+    }
+
+    /// Returns whether the links between two nodes neither lose messages nor are slow.
+    pub fn is_cut_or_whole(&self, one: NodeId, other: NodeId) -> bool {
+        let links = self.links();
+        let is_bad = |link: &DirectedLink| links.loss.contains_key(link) || links.delay.contains_key(link);
+        !is_bad(&(one, other)) && !is_bad(&(other, one))
+    }
+
+    /// Returns how many percent of a node's answers never reach the client.
+    pub fn answers_lost(&self, node: NodeId) -> u8 {
+        let lost = self.actions().filter_map(|action| match action {
+            FaultAction::DropAnswers(DropAnswers { nodes, percent }) if nodes.contains(&node) => Some(*percent),
+            _ => None,
+        });
+        lost.max().unwrap_or(0)
+    }
+
+    /// Returns by how many milliseconds a node's wall clock is wrong. The latest fault decides.
+    pub fn clock_offset(&self, node: NodeId) -> i64 {
+        let mut offsets = self.actions().rev().filter_map(|action| match action {
+            FaultAction::Skew(Skew { offsets_ms }) => offsets_ms.iter().find(|(of, _)| *of == node),
+            _ => None,
+        });
+        offsets.next().map_or(0, |(_, offset_ms)| *offset_ms)
+    }
+
+    fn is_cut(&self, link: DirectedLink) -> bool {
+        self.actions().any(|action| action.cut().contains(&link))
+    }
+
+    pub fn is_up(&self, node: NodeId) -> bool {
+        self.running.contains(&node) || !self.actions().any(|action| action.stops(node))
+    }
+
+    /// Returns whether a request from one node and the answer to it can pass.
+    pub fn reaches(&self, from: NodeId, to: NodeId) -> bool {
+        self.is_up(from) && self.is_up(to) && !self.is_cut((from, to)) && !self.is_cut((to, from))
+    }
+
+    /// Returns the peers that answer a node.
+    pub fn reach(&self, node: NodeId) -> BTreeSet<NodeId> {
+        self.nodes.iter().copied().filter(|peer| *peer != node && self.reaches(node, *peer)).collect()
+    }
+
+    /// Returns the peers that hear a node, even if no answer can come back.
+    pub fn heard_by(&self, node: NodeId) -> BTreeSet<NodeId> {
+        let hears = |peer: &NodeId| *peer != node && self.is_up(*peer) && !self.is_cut((node, *peer));
+        self.nodes.iter().copied().filter(hears).collect()
+    }
+
+    /// Returns the nodes that can learn what this one does, itself included.
+    pub fn audience(&self, node: NodeId) -> BTreeSet<NodeId> {
+        audience(node, |from| self.heard_by(from))
+    }
+
+    /// Returns whether the node is stopped, or which side of a partition it is on.
+    pub fn side(&self, node: NodeId) -> Side {
+        if !self.is_up(node) {
+            Side::Stopped
+        } else if self.by_id.is_empty() {
+            Side::Whole
+        } else if (self.reach(node).len() + 1) * 2 > self.nodes.len() {
+            Side::Majority
+        } else {
+            Side::Minority
+        }
+    }
+}
+
+/// Returns the nodes that can learn what `node` does, itself included: each node passes on what it
+/// hears.
+pub fn audience(node: NodeId, heard_by: impl Fn(NodeId) -> BTreeSet<NodeId>) -> BTreeSet<NodeId> {
+    let (mut known, mut next) = (BTreeSet::from([node]), vec![node]);
+    while let Some(from) = next.pop() {
+        next.extend(heard_by(from).into_iter().filter(|peer| known.insert(*peer)));
+    }
+    known
+}
+
+fn set_worst<T: Ord + Copy>(all: &mut BTreeMap<DirectedLink, T>, link: DirectedLink, new: T) {
+    let worst = all.entry(link).or_insert(new);
+    *worst = new.max(*worst);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::kinds::FaultKind;
+    use super::super::partition::Cut;
+    use super::super::process::{Kill, Pause};
+    use super::*;
+
+    fn fault(id: u64, action: impl Into<FaultAction>) -> Fault {
+        Fault { id, group: id, kind: FaultKind::Chaos, at_ms: 0, until_ms: Some(1), action: action.into() }
+    }
+
+    fn active(nodes: u64, actions: Vec<FaultAction>) -> ActiveFaults {
+        let mut active = ActiveFaults::new((1..=nodes).collect());
+        (1..).zip(actions).for_each(|(id, action)| active.begin(&fault(id, action)));
+        active
+    }
+
+    #[test]
+    fn a_cut_makes_two_sides_until_it_ends() {
+        let mut active = active(3, vec![Cut { links: vec![(1, 2), (2, 1), (1, 3), (3, 1)] }.into()]);
+        assert_eq!([1, 2, 3].map(|node| active.side(node)), [Side::Minority, Side::Majority, Side::Majority]);
+        assert_eq!(active.reach(2), BTreeSet::from([3]));
+        active.end(1);
+        assert_eq!(active.side(1), Side::Whole);
+    }
+
+    #[test]
+    fn a_link_that_is_cut_in_one_direction_carries_no_answers() {
+        let active = active(3, vec![Cut { links: vec![(1, 2)] }.into()]);
+        assert!(!active.reaches(1, 2) && !active.reaches(2, 1) && active.reaches(2, 3));
+        assert_eq!((active.heard_by(1), active.heard_by(2)), (BTreeSet::from([3]), BTreeSet::from([1, 3])));
+    }
+
+    #[test]
+    fn the_nodes_that_are_not_stopped_are_a_majority_or_not() {
+        let mut active = active(3, vec![Kill { nodes: vec![1] }.into()]);
+        assert_eq!((active.side(1), active.side(2)), (Side::Stopped, Side::Majority));
+        active.begin(&fault(2, Pause { nodes: vec![2] }));
+        assert_eq!(active.side(3), Side::Minority);
+    }
+
+    #[test]
+    fn a_link_that_two_faults_cut_is_whole_when_both_are_over() {
+        let mut active =
+            active(3, vec![Cut { links: vec![(1, 2), (1, 3)] }.into(), Cut { links: vec![(1, 2)] }.into()]);
+        active.end(1);
+        assert_eq!(active.links().cut, BTreeSet::from([(1, 2)]));
+        active.end(2);
+        assert_eq!(active.links(), BrokenLinks::default());
+    }
+
+    #[test]
+    fn of_two_clock_faults_the_later_one_decides() {
+        let skew = |offset| Skew { offsets_ms: vec![(1, offset)] }.into();
+        let mut active = active(2, vec![skew(5), skew(-7)]);
+        assert_eq!((active.clock_offset(1), active.clock_offset(2)), (-7, 0));
+        active.end(1);
+        assert_eq!(active.clock_offset(1), -7);
+        active.end(2);
+        assert_eq!(active.clock_offset(1), 0);
+    }
+
+    #[test]
+    fn under_a_fault_that_cuts_and_stops_nothing_all_nodes_are_in_the_majority() {
+        let active = active(3, vec![Lose { links: vec![(1, 2)], percent: 20 }.into()]);
+        assert_eq!(active.side(1), Side::Majority);
+        assert!(!active.is_cut_or_whole(2, 1) && active.is_cut_or_whole(1, 3));
+    }
+}

@@ -1,0 +1,109 @@
+//! Disks that lose unsynced data, are full, or are damaged.
+
+use super::family::*;
+use super::membership::replace;
+use super::process::{RESTART_TIMEOUT, kill, restart};
+use crate::run::system::Corrupted;
+
+pub(super) const POWER_CUT: FaultSpec =
+    FaultSpec::new("power-cut", "all without power", One(BySeed(|nodes| CutPower { nodes: nodes.all.clone() }.into())));
+
+pub(super) const DISK_FULL: FaultSpec = FaultSpec {
+    least_ms: 4_000,
+    ..FaultSpec::new(
+        "disk-full",
+        "one with a full disk",
+        One(ByLeader(|_, _, others| FillDisk { nodes: vec![others[0]] }.into())),
+    )
+};
+
+pub(super) const CORRUPT: FaultSpec = FaultSpec::new(
+    "corrupt",
+    "one with a damaged disk",
+    One(ByLeader(|nodes, _, others| Corrupt { nodes: vec![others[0]], seed: nodes.seed }.into())),
+);
+
+/// SIGKILL and the loss of all unsynced data, and later a start on what is left.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CutPower {
+    pub nodes: Vec<NodeId>,
+}
+
+impl Action for CutPower {
+    const EFFECT: NodeEffect = NodeEffect::Ends;
+
+    fn nodes(&self) -> Vec<NodeId> {
+        self.nodes.clone()
+    }
+
+    async fn begin(&self, run: &RunContext) -> ActionResult {
+        kill(run, &self.nodes).await?;
+        on_all(&self.nodes, "cutting the power of", TIMEOUT, |node| run.running.cut_power(node)).await
+    }
+
+    async fn end(&self, run: &RunContext, _: &Fault) -> ActionResult {
+        restart(run, &self.nodes).await
+    }
+}
+
+/// A disk without room, and later a start on the same disk with room again.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FillDisk {
+    pub nodes: Vec<NodeId>,
+}
+
+impl Action for FillDisk {
+    // A node that cannot write stops by itself, or is killed at the end of the fault.
+    const EFFECT: NodeEffect = NodeEffect::Ends;
+
+    fn nodes(&self) -> Vec<NodeId> {
+        self.nodes.clone()
+    }
+
+    async fn begin(&self, run: &RunContext) -> ActionResult {
+        on_all(&self.nodes, "filling the disk of", TIMEOUT, |node| run.running.fill_disk(node)).await
+    }
+
+    async fn end(&self, run: &RunContext, _: &Fault) -> ActionResult {
+        let empty = |node| run.running.empty_disk(node);
+        let last_messages = on_each(&self.nodes, "emptying the disk of", TIMEOUT, empty).await?;
+        restart(run, &self.nodes).await?;
+        installed(last_messages.join("; "))
+    }
+}
+
+/// SIGKILL, changed files and a start. Nodes that do not run on such files are replaced later.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Corrupt {
+    pub nodes: Vec<NodeId>,
+    pub seed: u64,
+}
+
+impl Action for Corrupt {
+    const EFFECT: NodeEffect = NodeEffect::Removes;
+
+    fn nodes(&self) -> Vec<NodeId> {
+        self.nodes.clone()
+    }
+
+    async fn begin(&self, run: &RunContext) -> ActionResult {
+        kill(run, &self.nodes).await?;
+        let corrupt = |node| run.running.corrupt(node, self.seed);
+        let results = on_each(&self.nodes, "corrupting", RESTART_TIMEOUT, corrupt).await?;
+        let details = self.nodes.iter().zip(results).map(|(node, result)| match result {
+            Corrupted::Refused(detail) => detail,
+            Corrupted::Runs(detail) => {
+                run.active_faults().set_running(*node);
+                detail
+            }
+        });
+        installed(details.collect::<Vec<_>>().join("; "))
+    }
+
+    async fn end(&self, run: &RunContext, _: &Fault) -> ActionResult {
+        // A node that started may have ended later, when it read a changed part.
+        let has_ended = |node: &NodeId| !run.active_faults().is_up(*node) || !run.running.runs(*node);
+        let ended = self.nodes.iter().copied().filter(has_ended).collect::<Vec<_>>();
+        replace(run, &ended).await
+    }
+}

@@ -1,0 +1,274 @@
+//! The schedule of faults. Most targets are chosen only when the fault begins.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use quorate_api::NodeId;
+use rand::SeedableRng;
+use rand::rngs::Xoshiro256PlusPlus;
+
+use super::actions::FaultAction;
+use super::kinds::{FaultKind, FaultKinds};
+use super::schedule::{Fault, Schedule};
+use super::target::Target;
+
+/// The shortest run that has room for a fault and some calm before and after it.
+pub const SECONDS_MIN: u64 = 8;
+/// A long run gets more faults, as long as each has this many times the time that it needs.
+const SPARE_TIME: u64 = 2;
+
+/// The faults that a run will meet.
+#[derive(Clone, Debug)]
+pub struct FaultPlan {
+    pub seed: u64,
+    pub nodes: usize,
+    /// The time from the first call of the run to the last one.
+    pub length_ms: u64,
+    pub faults: Vec<PlannedFault>,
+}
+
+/// A fault that is to come.
+#[derive(Clone, Debug)]
+pub struct PlannedFault {
+    /// 1, 2, …
+    pub id: u64,
+    /// The id of the first step of the same fault.
+    pub group: u64,
+    pub kind: FaultKind,
+    /// Milliseconds since the run began.
+    pub at_ms: u64,
+    /// None if the fault outlasts the run.
+    pub until_ms: Option<u64>,
+    choice: Choice,
+}
+
+/// The action of a planned fault.
+#[derive(Clone, Debug)]
+enum Choice {
+    Open(Target),
+    Made(FaultAction),
+}
+
+impl FaultPlan {
+    /// Distributes the faults over a run. The same arguments give the same plan.
+    pub fn new(kinds: &FaultKinds, seconds: u64, nodes: usize, seed: u64) -> Result<Self, String> {
+        if seconds < SECONDS_MIN {
+            return Err(format!("a run lasts at least {SECONDS_MIN} s"));
+        }
+        let plan = |faults| Self { seed, nodes, length_ms: seconds * 1_000, faults };
+        if kinds.0.is_empty() {
+            return Ok(plan(Vec::new()));
+        }
+        if let Some(kind) = kinds.0.iter().find(|kind| nodes < kind.spec().least_nodes) {
+            let least = kind.spec().least_nodes;
+            return Err(format!("faults need at least {least} nodes ({kind}), or no majority is ever left"));
+        }
+        let least = least_count(kinds);
+        let least_ms = kinds.0.iter().map(|kind| kind.spec().least_ms).max().unwrap_or_default();
+        if Timing::of(seconds, least).fault_ms < least_ms {
+            let enough = (seconds..).find(|s| Timing::of(*s, least).fault_ms >= least_ms).unwrap_or(seconds);
+            return Err(format!(
+                "{least} faults ({kinds}) take at least {enough} s per system; {seconds} s do not suffice"
+            ));
+        }
+        let fits = |n: &usize| *n == least || Timing::of(seconds, *n).fault_ms >= least_ms * SPARE_TIME;
+        let count = (least..).take_while(fits).last().unwrap_or(least);
+        Ok(plan(faults(kinds, Timing::of(seconds, count), count, seed)))
+    }
+
+    pub fn length(&self) -> Duration {
+        Duration::from_millis(self.length_ms)
+    }
+
+    /// Returns the time of the shortest fault, from its first step to its last.
+    pub fn shortest_ms(&self) -> Option<u64> {
+        let length = |first: &PlannedFault| {
+            let steps = self.faults.iter().filter(|fault| fault.group == first.id);
+            Some(steps.filter_map(|step| step.until_ms).max()?.saturating_sub(first.at_ms))
+        };
+        self.faults.iter().filter(|fault| fault.id == fault.group).filter_map(length).min()
+    }
+}
+
+/// Repeats the faults of another run.
+impl From<Schedule> for FaultPlan {
+    fn from(schedule: Schedule) -> Self {
+        let planned = |Fault { id, group, kind, at_ms, until_ms, action }| PlannedFault {
+            id,
+            group,
+            kind,
+            at_ms,
+            until_ms,
+            choice: Choice::Made(action),
+        };
+        let faults = schedule.faults.into_iter().map(planned).collect();
+        Self { seed: schedule.seed, nodes: schedule.nodes.len(), length_ms: schedule.length_ms, faults }
+    }
+}
+
+impl PlannedFault {
+    pub fn at(&self) -> Duration {
+        Duration::from_millis(self.at_ms)
+    }
+
+    pub fn until(&self) -> Option<Duration> {
+        self.until_ms.map(Duration::from_millis)
+    }
+
+    /// Returns whether the choice of the target depends on who leads.
+    pub fn needs_leader(&self) -> bool {
+        matches!(self.choice, Choice::Open(Target::ByLeader(_)))
+    }
+
+    /// Chooses the target, unless that was done before. All steps of a fault choose the same nodes.
+    pub fn resolve(&self, seed: u64, nodes: &[NodeId], leader: Option<NodeId>) -> Fault {
+        let action = match &self.choice {
+            Choice::Open(target) => target.choose(seed ^ self.group.wrapping_mul(0x9e37_79b9_7f4a_7c15), nodes, leader),
+            Choice::Made(action) => action.clone(),
+        };
+        let Self { id, group, kind, at_ms, until_ms, .. } = *self;
+        Fault { id, group, kind, at_ms, until_ms, action }
+    }
+}
+
+/// Returns how many faults there must be: one of each kind, and at least two.
+fn least_count(kinds: &FaultKinds) -> usize {
+    let one_more = match kinds.0[..] {
+        // Nothing can come after this kind.
+        [kind] => !kind.outlasts_run(),
+        // The leader must have been on both sides.
+        _ => kinds.0.contains(&FaultKind::Halves),
+    };
+    kinds.0.len() + usize::from(one_more)
+}
+
+/// Lets the kinds take turns.
+fn faults(kinds: &FaultKinds, timing: Timing, count: usize, seed: u64) -> Vec<PlannedFault> {
+    let (last, turning): (Vec<FaultKind>, Vec<_>) = kinds.0.iter().partition(|kind| kind.outlasts_run());
+    // The second round begins with `halves`, which must come twice.
+    let mut again = turning.clone();
+    again.sort_by_key(|kind| *kind != FaultKind::Halves);
+    let turns = turning.into_iter().chain(again.into_iter().cycle().take(count)).take(count - last.len()).chain(last);
+    let mut faults = Vec::new();
+    let mut earlier = BTreeMap::<FaultKind, usize>::new();
+    for (place, kind) in turns.enumerate() {
+        let from = timing.calm_ms + place as u64 * (timing.fault_ms + timing.gap_ms);
+        let turn = earlier.entry(kind).or_default();
+        let group = faults.len() as u64 + 1;
+        let mut rng = Xoshiro256PlusPlus::seed_from_u64(seed ^ group.wrapping_mul(0x2545_f491_4f6c_dd1d));
+        for (target, at_ms, until_ms) in kind.steps(*turn, from, from + timing.fault_ms, &mut rng) {
+            let (id, choice) = (faults.len() as u64 + 1, Choice::Open(target));
+            faults.push(PlannedFault { id, group, kind, at_ms, until_ms, choice });
+        }
+        *turn += 1;
+    }
+    faults
+}
+
+/// The parts of a run: calm, fault, gap, fault, …, rest.
+#[derive(Clone, Copy, Debug)]
+struct Timing {
+    calm_ms: u64,
+    fault_ms: u64,
+    gap_ms: u64,
+}
+
+impl Timing {
+    /// Divides a run. 20 s with two faults are 2.5 s calm, 4.5 s fault, 3 s gap, 4.5 s fault and
+    /// 5.5 s rest.
+    fn of(seconds: u64, faults: usize) -> Self {
+        let length = seconds * 1_000;
+        let beyond = (length - SECONDS_MIN * 1_000).min(12_000);
+        let calm_ms = 800 + beyond * 1_700 / 12_000;
+        let rest_ms = 1_800 + beyond * 3_700 / 12_000;
+        let middle = length - calm_ms - rest_ms;
+        // A gap is two thirds of a fault, and there is one gap fewer than faults.
+        let fault_ms = 3 * middle / (5 * faults as u64 - 2);
+        Self { calm_ms, fault_ms, gap_ms: fault_ms * 2 / 3 }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::partition::FLAP_MS;
+    use super::*;
+
+    fn plan(kinds: &str, seconds: u64, nodes: usize, seed: u64) -> Result<FaultPlan, String> {
+        FaultPlan::new(&kinds.parse().unwrap(), seconds, nodes, seed)
+    }
+
+    #[test]
+    fn the_usual_run_has_two_cuts_between_calm_and_rest() {
+        let plan = plan("halves", 20, 5, 7).unwrap();
+        let times = plan.faults.iter().map(|fault| (fault.at_ms, fault.until_ms)).collect::<Vec<_>>();
+        assert_eq!(times, [(2_500, Some(7_000)), (10_000, Some(14_500))]);
+    }
+
+    #[test]
+    fn several_kinds_take_turns_and_do_not_overlap() {
+        let plan = plan("pause,halves,kill,isolate-leader", 30, 5, 1).unwrap();
+        let kinds = plan.faults.iter().map(|fault| fault.kind.as_str()).collect::<Vec<_>>();
+        assert_eq!(kinds[..5], ["pause", "halves", "kill", "isolate-leader", "halves"]);
+        assert!(plan.faults.windows(2).all(|pair| pair[0].until_ms.unwrap() < pair[1].at_ms));
+        assert!(plan.faults.iter().all(|fault| fault.until_ms.unwrap() - fault.at_ms >= 2_000));
+    }
+
+    #[test]
+    fn a_run_of_any_length_ends_after_its_last_fault() {
+        for seconds in SECONDS_MIN..200 {
+            let plan = plan("halves", seconds, 5, 1).unwrap();
+            assert!(plan.faults.len() >= 2);
+            assert!(plan.faults.last().unwrap().until_ms.unwrap() + 1_500 < plan.length_ms, "{seconds}: {plan:?}");
+        }
+    }
+
+    #[test]
+    fn every_kind_fits_into_a_run_of_less_than_a_minute() {
+        for kind in FaultKind::ALL {
+            let plan = (SECONDS_MIN..60).find_map(|seconds| plan(kind.as_str(), seconds, 5, 3).ok()).unwrap();
+            for (place, fault) in plan.faults.iter().enumerate() {
+                assert_eq!((fault.id, fault.kind), (place as u64 + 1, kind));
+                assert!(fault.until_ms.is_none_or(|until| fault.at_ms < until && until < plan.length_ms), "{plan:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn flapping_links_are_cut_more_than_once_and_long_enough_to_be_probed() {
+        let plan = plan("flap", 20, 5, 1).unwrap();
+        let cuts = plan.faults.iter().filter(|fault| fault.group == 1).collect::<Vec<_>>();
+        assert!(cuts.len() >= 2, "{cuts:?}");
+        assert!(cuts.iter().all(|cut| cut.until_ms.unwrap() - cut.at_ms >= FLAP_MS.start));
+        assert!(cuts.windows(2).all(|pair| pair[0].until_ms.unwrap() + FLAP_MS.start <= pair[1].at_ms));
+    }
+
+    #[test]
+    fn chaos_has_several_faults_in_force_at_once() {
+        for seed in 0..50 {
+            let plan = plan("chaos", 30, 5, seed).unwrap();
+            let during = |at: u64| plan.faults.iter().filter(|f| f.at_ms <= at && at < f.until_ms.unwrap()).count();
+            assert!((0..30_000).step_by(50).map(during).max() >= Some(3), "{plan:?}");
+            assert!(plan.faults.iter().all(|fault| fault.at_ms < fault.until_ms.unwrap()), "{plan:?}");
+        }
+    }
+
+    #[test]
+    fn core_only_comes_last_and_leaves_faults_that_never_end() {
+        let plan = plan("core-only,halves", 40, 5, 1).unwrap();
+        let lasting = plan.faults.iter().filter(|fault| fault.until_ms.is_none()).collect::<Vec<_>>();
+        assert_eq!(lasting.len(), 2);
+        let last_end = plan.faults.iter().filter_map(|fault| fault.until_ms).max().unwrap();
+        assert!(lasting.iter().all(|fault| fault.kind == FaultKind::CoreOnly && fault.at_ms < last_end));
+        assert!(plan.faults.iter().all(|fault| fault.at_ms <= lasting[0].at_ms));
+    }
+
+    #[test]
+    fn an_error_says_how_much_time_or_how_many_nodes_are_needed() {
+        let error = plan("halves,kill,pause,isolate-leader", 12, 5, 1).unwrap_err();
+        assert!(error.contains("take at least 24 s per system; 12 s do not suffice"), "{error}");
+        assert!(plan("halves", 7, 5, 1).unwrap_err().contains("at least 8 s"));
+        assert!(plan("halves", 20, 2, 1).unwrap_err().contains("at least 3 nodes"));
+        assert!(plan("kill,ring", 40, 3, 1).unwrap_err().contains("at least 4 nodes (ring)"));
+        assert!(plan("none", 20, 1, 1).unwrap().faults.is_empty());
+    }
+}

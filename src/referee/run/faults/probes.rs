@@ -1,0 +1,69 @@
+//! Checks whether the links are as the active faults should make them: every node tries all links.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use quorate_api::NodeId;
+use tokio::time::sleep;
+
+use super::active::ActiveFaults;
+use crate::run::history::What;
+use crate::run::system::Reach;
+use crate::run::workload::context::RunContext;
+use crate::run::workload::observer::at_all;
+
+/// How long one node may take to try its links. Nodes are busy, and a cut link takes time to fail.
+const PROBE_TIMEOUT: Duration = Duration::from_millis(1_500);
+/// How long links may take to change. After a partition, nodes have much to exchange.
+const CHANGE_TIMEOUT: Duration = Duration::from_millis(2_000);
+
+/// Tries all links until they are as they should be, but hardly longer than `until`. The error
+/// lists the differences that are left.
+pub async fn probe(run: &Arc<RunContext>, until: Option<Instant>) -> Result<(), String> {
+    let latest = Instant::now() + CHANGE_TIMEOUT;
+    let end = until.map_or(latest, |until| until.min(latest));
+    loop {
+        let active = run.active_faults().clone();
+        let try_links =
+            |run: Arc<RunContext>, node| async move { run.running.reached(node, Instant::now() + PROBE_TIMEOUT).await };
+        let answers = at_all(run, try_links).await;
+        if *run.active_faults() != active {
+            // Another fault began or ended, and its own probe will cover all links.
+            if Instant::now() >= latest {
+                return Ok(());
+            }
+            continue;
+        }
+        let differences = answers.iter().filter_map(|(node, reach)| match reach {
+            Ok(reach) => difference(&active, *node, reach),
+            Err(error) => Some(format!("node {node} did not try its links: {error:#}")),
+        });
+        let differences = differences.collect::<Vec<_>>();
+        if differences.is_empty() || Instant::now() >= end {
+            let reached = answers.into_iter().filter_map(|(node, reach)| {
+                let reach = reach.ok()?;
+                Some((node, reach.fully.union(&reach.partly).copied().collect()))
+            });
+            let reached = reached.collect::<BTreeMap<_, _>>();
+            run.recorder.nemesis(What::Probe { reached, as_intended: differences.is_empty() });
+            return if differences.is_empty() { Ok(()) } else { Err(differences.join("; ")) };
+        }
+        sleep(Duration::from_millis(50)).await;
+    }
+}
+
+/// Compares the peers that a node reaches with those that it should reach.
+fn difference(active: &ActiveFaults, node: NodeId, reach: &Reach) -> Option<String> {
+    // Nodes that are stopped, and links that are only bad, may or may not pass a probe.
+    let counts = |peer: &NodeId| active.is_up(*peer) && active.is_cut_or_whole(node, *peer);
+    let counted = |peers: &BTreeSet<NodeId>| peers.iter().copied().filter(counts).collect::<BTreeSet<_>>();
+    let (fully, partly) = (counted(&reach.fully), counted(&reach.partly));
+    let wanted = counted(&active.reach(node));
+    if !partly.is_empty() || fully != wanted {
+        return Some(format!("node {node} reaches {fully:?} fully and {partly:?} in part, not {wanted:?}"));
+    }
+    let heard_by = counted(reach.heard_by.as_ref()?);
+    let wanted = counted(&active.heard_by(node));
+    (heard_by != wanted).then(|| format!("node {node} is heard by {heard_by:?}, not by {wanted:?}"))
+}

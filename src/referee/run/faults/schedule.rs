@@ -1,0 +1,160 @@
+//! The faults of a run with their times and targets, as `schedule.json` has them. Another run can
+//! repeat them, on any system.
+
+use std::collections::BTreeSet;
+
+use quorate_api::NodeId;
+use serde::{Deserialize, Serialize};
+
+use super::actions::FaultAction;
+use super::kinds::FaultKind;
+use super::links::{Delay, DropAnswers, Lose};
+
+/// One fault, or one step of a fault that has several.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Fault {
+    pub id: u64,
+    /// The id of the first step of the same fault.
+    pub group: u64,
+    pub kind: FaultKind,
+    /// Milliseconds since the run began.
+    pub at_ms: u64,
+    /// None if the fault outlasts the run.
+    pub until_ms: Option<u64>,
+    #[serde(rename = "harm")]
+    pub action: FaultAction,
+}
+
+/// The content of `schedule.json`. Two runs are comparable if their schedules are equal.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Schedule {
+    /// Always [`FORMAT`].
+    pub format: u32,
+    pub seed: u64,
+    pub nodes: Vec<NodeId>,
+    pub length_ms: u64,
+    pub faults: Vec<Fault>,
+}
+
+/// Format 1 had only cuts, kills and pauses, one at a time.
+pub const FORMAT: u32 = 2;
+
+/// The length of the longest run.
+pub const LENGTH_MS_MAX: u64 = 600_000;
+const PERCENT_MAX: u8 = 100;
+const DELAY_MS_MAX: u32 = 10_000;
+
+impl Schedule {
+    /// Reads the content of a `schedule.json`. The error says in one line what is wrong.
+    pub fn read(text: &str) -> Result<Self, String> {
+        let value: serde_json::Value = serde_json::from_str(text).map_err(|e| format!("it is not JSON: {e}"))?;
+        match value["format"].as_u64() {
+            Some(format) if format == u64::from(FORMAT) => {}
+            Some(format) => return Err(format!("its format is {format}; this version reads {FORMAT}")),
+            None => return Err("it is no schedule: it has no format".to_owned()),
+        }
+        let schedule: Self = serde_json::from_value(value).map_err(|e| format!("it is no schedule: {e}"))?;
+        schedule.check()?;
+        Ok(schedule)
+    }
+
+    fn check(&self) -> Result<(), String> {
+        if !self.nodes.iter().copied().eq(1..=self.nodes.len() as NodeId) || self.nodes.is_empty() {
+            return Err("its nodes are not 1, 2, …".to_owned());
+        }
+        if self.length_ms == 0 || self.length_ms > LENGTH_MS_MAX {
+            return Err(format!("its length_ms is not in 1..={LENGTH_MS_MAX}"));
+        }
+        let mut ids = BTreeSet::new();
+        for fault in &self.faults {
+            let wrong = |what: &str| Err(format!("its fault {}: {what}", fault.id));
+            if !ids.insert(fault.id) {
+                return wrong("the id is there twice");
+            }
+            let ends = fault.action.links().iter().flat_map(|(from, to)| [*from, *to]);
+            if let Some(node) = fault.action.nodes().into_iter().chain(ends).find(|node| !self.nodes.contains(node)) {
+                return wrong(&format!("there is no node {node}"));
+            }
+            if fault.until_ms.is_some_and(|until| until < fault.at_ms) || fault.at_ms > self.length_ms {
+                return wrong("it ends before it begins, or begins after the run");
+            }
+            match fault.action {
+                FaultAction::Lose(Lose { percent, .. }) | FaultAction::DropAnswers(DropAnswers { percent, .. })
+                    if percent > PERCENT_MAX =>
+                {
+                    return wrong("percent is at most 100");
+                }
+                FaultAction::Delay(Delay { ms, .. }) if ms > DELAY_MS_MAX => return wrong("ms is at most 10000"),
+                _ => {}
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns a hash that is equal for equal schedules.
+    pub fn hash(&self) -> String {
+        // FNV-1a: good against accidents, not against forgers.
+        let text = serde_json::to_vec(self).expect("numbers and fixed words are JSON");
+        let hash = text.iter().fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| {
+            (hash ^ u64::from(*byte)).wrapping_mul(0x0000_0100_0000_01b3)
+        });
+        format!("{hash:016x}")
+    }
+
+    /// Returns the kinds of all faults, each once.
+    pub fn kinds(&self) -> Vec<FaultKind> {
+        self.faults.iter().map(|fault| fault.kind).collect::<BTreeSet<_>>().into_iter().collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::kinds::FaultKinds;
+    use super::super::plan::FaultPlan;
+    use super::super::process::Kill;
+    use super::*;
+
+    const NODES: [NodeId; 5] = [1, 2, 3, 4, 5];
+
+    fn with_every_kind(leader: NodeId) -> Schedule {
+        let plan = FaultPlan::new(&FaultKinds(FaultKind::ALL.to_vec()), 600, 5, 7).unwrap();
+        Schedule {
+            format: FORMAT,
+            seed: 7,
+            nodes: NODES.to_vec(),
+            length_ms: plan.length_ms,
+            faults: plan.faults.iter().map(|fault| fault.resolve(7, &NODES, Some(leader))).collect(),
+        }
+    }
+
+    #[test]
+    fn a_schedule_is_read_back_as_it_was_written() {
+        let text = serde_json::to_string(&with_every_kind(1)).unwrap();
+        assert_eq!(Schedule::read(&text).unwrap(), with_every_kind(1));
+        assert_eq!(with_every_kind(1).kinds(), FaultKind::ALL);
+        assert_eq!(with_every_kind(1).hash(), with_every_kind(1).hash());
+        assert_ne!(with_every_kind(1).hash(), with_every_kind(2).hash());
+    }
+
+    #[test]
+    fn an_error_says_what_is_wrong_with_a_schedule() {
+        let mut with_six_nodes = with_every_kind(1);
+        with_six_nodes.faults[0].action = Kill { nodes: vec![6] }.into();
+        let mut backwards = with_every_kind(1);
+        backwards.faults[1].until_ms = Some(0);
+        let json = |schedule: &Schedule| serde_json::to_string(schedule).unwrap();
+        let good = json(&with_every_kind(1));
+        let cases = [
+            ("{", "not JSON"),
+            ("{}", "has no format"),
+            (&good.replace("\"format\":2", "\"format\":1"), "its format is 1; this version reads 2"),
+            (&json(&with_six_nodes), "there is no node 6"),
+            (&json(&backwards), "ends before it begins"),
+            (&good.replace("\"nodes\":[1,2,3,4,5],\"length", "\"nodes\":[1,3],\"length"), "not 1, 2, …"),
+        ];
+        for (text, expected) in cases {
+            let error = Schedule::read(text).unwrap_err();
+            assert!(error.contains(expected), "{expected}: {error}");
+        }
+    }
+}

@@ -1,0 +1,93 @@
+//! Finished runs of a comparison: what the analysis judges and the report shows.
+
+use std::time::Duration;
+
+use serde::Serialize;
+use serde_json::Value;
+
+use super::history::{Header, HistoryEvent};
+use super::system::{Abilities, Promises};
+
+/// All runs of one comparison, made under one resolved schedule.
+#[derive(Clone, Debug)]
+pub struct RunSet {
+    /// Version of Quorate that made the runs.
+    pub version: String,
+    pub seed: u64,
+    /// Exact command that makes these runs again.
+    pub command: String,
+    /// When the comparison began, RFC 3339 in UTC.
+    pub started_at: String,
+    /// Resolved schedule, as `schedule.json` holds it.
+    pub schedule: Value,
+    /// Facts about all runs, in the order of the report: machine, disk, how faults are made.
+    pub facts: Vec<Fact>,
+    /// One run for each system, in the order of `--systems`.
+    pub runs: Vec<FinishedRun>,
+    pub skipped: Vec<SkippedSystem>,
+}
+
+/// Run of one system.
+///
+/// The analysis relies on these events, beside the rules of [`history`](super::history):
+/// - A client's invocation names its `node` and `side`.
+/// - The observer's views and conflicts are `ok` events, and conflicts name their `node`.
+/// - Each beginning and each end of a fault has at least one event. The last one comes when the
+///   fault is in force, or lifted, on all nodes, and says how that went.
+/// - After the last heal and the last write, clients read every name and group, and every node is
+///   observed at least once.
+#[derive(Clone, Debug)]
+pub struct FinishedRun {
+    pub header: Header,
+    pub promises: Promises,
+    pub abilities: Abilities,
+    /// Whether the run's verdict decides the comparison's exit code. True for our own systems.
+    pub decides: bool,
+    pub events: Vec<HistoryEvent>,
+    /// Kinds of fault, as `--faults` names them, without which the verdict is unknown.
+    pub required: Vec<String>,
+    pub bounds: Bounds,
+    /// Facts about this system, in the order of the report: version, directories, warnings.
+    pub facts: Vec<Fact>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct Fact {
+    pub what: String,
+    pub value: String,
+}
+
+impl Fact {
+    pub fn new(what: impl Into<String>, value: impl Into<String>) -> Self {
+        Self { what: what.into(), value: value.into() }
+    }
+}
+
+/// System that was requested and not run.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct SkippedSystem {
+    pub system: String,
+    /// Reason in one line. If a feature or program is missing, the line has the command for it.
+    pub why: String,
+}
+
+/// Times after which a promise counts as broken.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Bounds {
+    /// From the beginning of a fault until the majority has a leader and serves writes.
+    pub election: Duration,
+    /// From a heal until every node shows the same.
+    pub convergence: Duration,
+    /// From an acknowledgement without consensus until a reachable peer certainly has the grant.
+    pub confirmation: Duration,
+}
+
+impl Default for Bounds {
+    fn default() -> Self {
+        Self {
+            election: Duration::from_millis(2_500),
+            convergence: Duration::from_secs(5),
+            confirmation: Duration::from_secs(1),
+        }
+    }
+}

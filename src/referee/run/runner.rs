@@ -1,0 +1,213 @@
+//! Runs one system: workload and faults side by side, then a heal, agreement and final reads.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+
+use super::faults::actions::NemesisError;
+use super::faults::nemesis::{carry_out, end_all};
+use super::faults::plan::FaultPlan;
+use super::faults::schedule::Schedule;
+use super::history::{Header, HistoryEvent};
+use super::system::{Abilities, Running, System};
+use super::workload::clients::{self, RunClients, UsedKeys};
+use super::workload::contest::{Contest, ExpectedFault};
+use super::workload::context::{ClientProcess, RunContext, Settings};
+use super::workload::generator::Generator;
+use super::workload::{holders, observer, watchers};
+
+/// Record of a run, before it is analysed.
+#[derive(Clone, Debug)]
+pub struct RunRecord {
+    pub header: Header,
+    pub events: Vec<HistoryEvent>,
+    pub schedule: Schedule,
+    /// Facts that the system reports: program, version, settings.
+    pub facts: Vec<(&'static str, String)>,
+    /// Problems of the referee's own work, which are not the system's fault.
+    pub warnings: Vec<String>,
+    /// Time from the start of the system to the last answer.
+    pub took: Duration,
+}
+
+/// Reason why there is no run to judge. This is never a pass.
+#[derive(Debug, thiserror::Error)]
+pub enum RunnerError {
+    #[error("interrupted")]
+    Interrupted,
+    #[error("{system} did not start: {why:#}")]
+    Start { system: String, why: anyhow::Error },
+    #[error("{system}: {why}")]
+    Nemesis { system: String, why: NemesisError },
+    #[error("{system}: the history has outgrown its limit; choose fewer seconds or a lower rate")]
+    TooLong { system: String },
+    #[error("{system}: a task of the referee has died: {why}")]
+    Died { system: String, why: tokio::task::JoinError },
+}
+
+/// Runs a system. `on_phase` is called with the name of each phase as it begins.
+///
+/// When `stop` becomes true, everything ends with [`RunnerError::Interrupted`]. In either case
+/// nothing that was started is left.
+pub async fn run(
+    system: &dyn System,
+    plan: &FaultPlan,
+    nodes: usize,
+    settings: Settings,
+    mut stop: watch::Receiver<bool>,
+    on_phase: &(dyn Fn(&str) + Sync),
+) -> Result<RunRecord, RunnerError> {
+    let ordered = std::time::Instant::now();
+    let name = || system.name().to_owned();
+    on_phase("starting");
+    let running = tokio::select! {
+        started = system.start(nodes, plan.seed) => started.map_err(|why| RunnerError::Start { system: name(), why })?,
+        () = wait_for_stop(&mut stop) => return Err(RunnerError::Interrupted),
+    };
+    let context = Arc::new(create_context(running, system.abilities(), plan, settings));
+    let mut tasks = Tasks::default();
+    let conducted = tokio::select! {
+        conducted = conduct(&context, plan, system.abilities(), &mut tasks, &name, on_phase) => conducted,
+        () = wait_for_stop(&mut stop) => Err(RunnerError::Interrupted),
+    };
+    tasks.clients.shutdown().await;
+    tasks.holders.shutdown().await;
+    tasks.watchers.shutdown().await;
+    tasks.observers.shutdown().await;
+    let (schedule, mut warnings) = conducted?;
+    let header = Header {
+        format: 1,
+        version: env!("CARGO_PKG_VERSION").to_owned(),
+        system: name(),
+        seed: plan.seed,
+        nodes: context.running.nodes(),
+        schedule: schedule.hash(),
+        concurrency: (context.running.nodes().len()
+            * (settings.clients_per_node + 1 + usize::from(system.abilities().leases))) as u64,
+    };
+    let facts = context.running.facts().await;
+    let events = context.recorder.take();
+    on_phase("stopping");
+    // All tasks have ended, so nobody else holds the context.
+    if let Some(context) = Arc::into_inner(context)
+        && let Err(why) = context.running.stop().await
+    {
+        warnings.push(format!("it did not stop in good order: {why:#}"));
+    }
+    Ok(RunRecord { header, events, schedule, facts, warnings, took: ordered.elapsed() })
+}
+
+#[derive(Default)]
+struct Tasks {
+    clients: JoinSet<ClientProcess>,
+    /// With the names and groups that they used.
+    holders: JoinSet<(ClientProcess, Vec<String>, Vec<String>)>,
+    watchers: JoinSet<()>,
+    observers: JoinSet<()>,
+}
+
+fn create_context(running: Box<dyn Running>, abilities: Abilities, plan: &FaultPlan, settings: Settings) -> RunContext {
+    let mut calm_since = Duration::ZERO;
+    let mut ahead = Vec::new();
+    // Faults of one group share their names, which must exist before the first of them.
+    for fault in &plan.faults {
+        if fault.group == fault.id {
+            ahead.push(ExpectedFault { id: fault.id, at: fault.at(), calm_since: calm_since.min(fault.at()) });
+        }
+        calm_since = calm_since.max(fault.until().unwrap_or(fault.at()));
+    }
+    // Contests are about names, so systems without names have none.
+    let contest = match abilities.names {
+        true => Contest::new(running.nodes(), abilities, &ahead),
+        false => Contest::new(Vec::new(), abilities, &[]),
+    };
+    let generator = Generator::new(plan.seed, abilities);
+    RunContext::new(running, settings, generator, contest, plan.seed)
+}
+
+async fn conduct(
+    context: &Arc<RunContext>,
+    plan: &FaultPlan,
+    abilities: Abilities,
+    tasks: &mut Tasks,
+    name: &(dyn Fn() -> String + Sync),
+    on_phase: &(dyn Fn(&str) + Sync),
+) -> Result<(Schedule, Vec<String>), RunnerError> {
+    on_phase("calm");
+    for node in context.running.nodes() {
+        tasks.observers.spawn(observer::observe_forever(context.clone(), node));
+    }
+    tasks.observers.spawn(context.clone().watch_lateness());
+    // The last tenth of the run is for the final reads.
+    let end = plan.length() - (plan.length() / 10).min(Duration::from_millis(1_500));
+    let RunClients { random, planned, holding } = clients::create_clients(context, abilities);
+    let clients = random.len();
+    for caller in holding {
+        tasks.holders.spawn(clients::hold_names(context.clone(), caller, abilities, plan.seed, end));
+    }
+    let (finish, finished) = watch::channel(false);
+    if abilities.watch {
+        for settings in watchers::for_nodes(&context.running.nodes(), holders::PREFIX) {
+            tasks.watchers.spawn(watchers::follow(context.clone(), settings, finished.clone()));
+        }
+    }
+    for caller in random {
+        tasks.clients.spawn(clients::make_random_calls(context.clone(), caller, plan.seed, clients, end));
+    }
+    for caller in planned {
+        tasks.clients.spawn(clients::make_planned_calls(context.clone(), caller, end));
+    }
+    let carried_out = carry_out(context, plan, on_phase).await;
+    // Also after a failure, so that nothing stays cut or paused.
+    let lifted = end_all(context).await;
+    let nemesis = |why| RunnerError::Nemesis { system: name(), why };
+    let schedule = carried_out.map_err(nemesis)?;
+    lifted.map_err(nemesis)?;
+
+    let mut callers = Vec::new();
+    while let Some(done) = tasks.clients.join_next().await {
+        callers.push(done.map_err(|why| RunnerError::Died { system: name(), why })?);
+    }
+    let mut held = UsedKeys::default();
+    while let Some(done) = tasks.holders.join_next().await {
+        let (caller, names, groups) = done.map_err(|why| RunnerError::Died { system: name(), why })?;
+        callers.push(caller);
+        held.names.extend(names);
+        held.groups.extend(groups);
+    }
+    tasks.observers.shutdown().await;
+    on_phase("settling");
+    let agreed = observer::wait_for_agreement(context).await;
+    on_phase("reading");
+    clients::read_everything(context, callers, &held).await;
+    finish.send_replace(true);
+    while let Some(done) = tasks.watchers.join_next().await {
+        done.map_err(|why| RunnerError::Died { system: name(), why })?;
+    }
+    if context.recorder.is_full() {
+        return Err(RunnerError::TooLong { system: name() });
+    }
+    let mut warnings = Vec::new();
+    if !agreed {
+        let within = context.settings.agree_within.as_secs();
+        warnings.push(format!("its nodes did not show the same within {within} s of the last call"));
+    }
+    let late = context.lateness();
+    if late * 4 > context.settings.timeout {
+        let late = late.as_millis();
+        warnings.push(format!(
+            "the machine was so busy that the referee itself stalled for up to {late} ms: calls may have missed their \
+             deadlines for that alone"
+        ));
+    }
+    Ok((schedule, warnings))
+}
+
+/// Returns when `stop` becomes true. Never returns if nobody can change it any more.
+async fn wait_for_stop(stop: &mut watch::Receiver<bool>) {
+    if stop.wait_for(|stop| *stop).await.is_err() {
+        std::future::pending().await
+    }
+}

@@ -1,0 +1,243 @@
+//! Interface to a system under test: how to call it, and how to cause faults in it.
+
+use std::collections::BTreeSet;
+use std::time::Instant;
+
+use async_trait::async_trait;
+use quorate_api::NodeId;
+
+use super::faults::actions::ActionName;
+use super::faults::active::BrokenLinks;
+use super::history::{Conflict, View, What};
+use super::watched::WatcherEvent;
+
+/// Peers that answered a node's probes.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Reach {
+    /// Peers that answered over all connections of the node.
+    pub fully: BTreeSet<NodeId>,
+    /// Peers that answered over some connections only. Their links are neither cut nor healthy.
+    pub partly: BTreeSet<NodeId>,
+    /// Peers that the node reached, whether or not an answer came back. None: unknown.
+    pub heard_by: Option<BTreeSet<NodeId>>,
+}
+
+/// Result of one call.
+#[derive(Clone, Debug, PartialEq)]
+pub enum Completion {
+    /// The call took effect or was definitely refused. Its result is filled in.
+    Ok(What),
+    /// The call certainly has no effect, now or later. Unanswered reads are among these.
+    Fail(String),
+    /// The outcome is unknown.
+    Info(String),
+}
+
+/// Client that is bound to one node. It makes one call at a time, and never retries or follows a
+/// redirect.
+#[async_trait]
+pub trait SystemClient: Send {
+    async fn call(&mut self, what: &What, deadline: Instant) -> Completion;
+}
+
+/// How a node reacted to changed files, with what was changed and what the node said.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Corrupted {
+    /// The node ended.
+    Refused(String),
+    /// The node answers clients.
+    Runs(String),
+}
+
+/// Name of the fact with the protocol that a teaching model shows. The summary calls the system so.
+pub const MODEL: &str = "teaching model";
+
+/// End of the error with which a teaching model refuses a call on a locked name.
+pub const LOCKED: &str = "is locked: this site voted yes and does not know the outcome";
+
+/// Reason for actions that a system does not implement.
+const NOT_DONE: &str = "the referee cannot do this to it";
+
+/// Promises of a system, on which its verdict depends. Everything is measured on every system.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Promises {
+    /// All results, also those of reads, are as if one machine took one call at a time.
+    pub linearizable: bool,
+    /// The results of writes are so, whatever reads show, and a name never has two owners.
+    /// Linearizable systems promise this too.
+    pub one_order: bool,
+    /// Nodes that are a majority and reach each other go on.
+    pub majority: bool,
+    /// Every node that is up answers all calls, cut off or not.
+    pub available: bool,
+    /// After a heal all nodes agree.
+    pub converges: bool,
+    /// A grant that loses a conflict leaves exactly one conflict record.
+    pub records: bool,
+    /// Grants under a lease last at least for its time to live after the sending of the last
+    /// answered keep-alive.
+    pub lease_lives: bool,
+    /// Grants under a lease end at most a second after that, while there is a leader.
+    pub lease_ends: bool,
+}
+
+impl Promises {
+    pub const NONE: Self = Self {
+        linearizable: false,
+        one_order: false,
+        majority: false,
+        available: false,
+        converges: false,
+        records: false,
+        lease_lives: false,
+        lease_ends: false,
+    };
+    /// One order of writes that a majority agrees on. Reads may lag behind.
+    pub const CONSENSUS: Self = Self { one_order: true, majority: true, converges: true, ..Self::NONE };
+    /// The same, with linearizable reads.
+    pub const LINEARIZABLE: Self = Self { linearizable: true, ..Self::CONSENSUS };
+}
+
+/// Abilities of a system. Calls that it lacks are left out of its workload, and are blank in the
+/// report, never zero.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Abilities {
+    /// Register, unregister and whereis.
+    pub names: bool,
+    /// Join, leave and members.
+    pub groups: bool,
+    /// Grants have tokens, by which they can be ended and renewed. Tokens of one name rise from
+    /// grant to grant.
+    pub tokens: bool,
+    /// Leases can be created, kept alive and revoked, and names and members can belong to them.
+    /// Callers choose their ids.
+    pub leases: bool,
+    /// [`Running::watch`].
+    pub watch: bool,
+    /// [`Running::conflicts`], and `lost` in the results of keep-alives.
+    pub conflicts: bool,
+}
+
+impl Abilities {
+    const NONE: Self =
+        Self { names: false, groups: false, tokens: false, leases: false, watch: false, conflicts: false };
+    pub const NAMES: Self = Self { names: true, ..Self::NONE };
+    pub const GROUPS: Self = Self { groups: true, ..Self::NONE };
+    pub const ALL: Self = Self { names: true, groups: true, tokens: true, leases: true, watch: true, conflicts: true };
+}
+
+/// Stream of changes from one node.
+#[async_trait]
+pub trait Watcher: Send {
+    /// Returns the next event, and the position from which a stream at any node can continue after
+    /// it, if the position has changed. Returns none when the stream ends.
+    ///
+    /// The call can be cancelled without loss.
+    async fn next(&mut self) -> Option<(WatcherEvent, Option<String>)>;
+}
+
+/// System that can be tested.
+#[async_trait]
+pub trait System: Send + Sync {
+    /// Returns the name in `--systems`.
+    fn name(&self) -> &str;
+    fn promises(&self) -> Promises;
+    fn abilities(&self) -> Abilities;
+    /// Returns what this machine lacks to run the system, with a command that helps. The system is
+    /// then left out.
+    fn missing(&self) -> Option<String> {
+        None
+    }
+    /// Starts nodes with the ids 1, 2, … and waits until they serve.
+    async fn start(&self, nodes: usize, seed: u64) -> anyhow::Result<Box<dyn Running>>;
+}
+
+/// System under test. Dropping it ends everything that it started.
+#[async_trait]
+pub trait Running: Send + Sync {
+    fn nodes(&self) -> Vec<NodeId>;
+    fn client(&self, node: NodeId) -> Box<dyn SystemClient>;
+    /// Returns facts for the report with their names: program, version and unusual settings.
+    async fn facts(&self) -> Vec<(&'static str, String)> {
+        Vec::new()
+    }
+    /// Returns whether the system has a leader when all is well.
+    fn has_leader(&self) -> bool;
+    /// Returns the leader as most nodes see it now. None: there is none, or no such thing.
+    async fn leader(&self) -> Option<NodeId>;
+    /// Returns why an action is impossible here and what would help. The fault is skipped then.
+    fn cannot(&self, action: ActionName) -> Option<String> {
+        match action {
+            ActionName::Cut | ActionName::DropAnswers | ActionName::Kill | ActionName::Pause => None,
+            _ => Some(format!("{NOT_DONE}: {action}")),
+        }
+    }
+    /// Breaks exactly these links and repairs all others, on all nodes that are not stopped.
+    async fn set_links(&self, links: &BrokenLinks) -> anyhow::Result<()>;
+    /// Returns the peers that a node reaches now. Error: the node itself did not answer.
+    async fn reached(&self, node: NodeId, deadline: Instant) -> anyhow::Result<Reach>;
+    /// Returns whether a node's process exists and is not paused.
+    fn runs(&self, _node: NodeId) -> bool {
+        true
+    }
+    /// SIGKILL.
+    async fn kill(&self, node: NodeId) -> anyhow::Result<()>;
+    /// Starts a killed node on its old disk and addresses, and waits until it answers clients.
+    async fn restart(&self, node: NodeId) -> anyhow::Result<()>;
+    /// Removes all unsynced data from the disk of a killed node.
+    async fn cut_power(&self, _node: NodeId) -> anyhow::Result<()> {
+        anyhow::bail!(NOT_DONE)
+    }
+    /// SIGSTOP.
+    async fn pause(&self, node: NodeId) -> anyhow::Result<()>;
+    /// SIGCONT.
+    async fn resume(&self, node: NodeId) -> anyhow::Result<()>;
+    /// Makes a node the leader, and returns when it leads.
+    async fn transfer(&self, _to: NodeId) -> anyhow::Result<()> {
+        anyhow::bail!(NOT_DONE)
+    }
+    /// Sets the difference between a node's wall clock and the machine's.
+    async fn skew(&self, _node: NodeId, _offset_ms: i64) -> anyhow::Result<()> {
+        anyhow::bail!(NOT_DONE)
+    }
+    /// Removes a killed node from the cluster for good.
+    async fn remove(&self, _node: NodeId) -> anyhow::Result<()> {
+        anyhow::bail!(NOT_DONE)
+    }
+    /// Replaces a killed node by a new member with the same addresses and an empty disk, and waits
+    /// until it answers clients. Removes the old member first if that has not been done.
+    async fn replace(&self, _node: NodeId) -> anyhow::Result<()> {
+        anyhow::bail!(NOT_DONE)
+    }
+    /// Fills a node's disk.
+    async fn fill_disk(&self, _node: NodeId) -> anyhow::Result<()> {
+        anyhow::bail!(NOT_DONE)
+    }
+    /// Makes room on a node's disk and ends the node, unless it has ended by itself. Returns its
+    /// last message.
+    async fn empty_disk(&self, _node: NodeId) -> anyhow::Result<String> {
+        anyhow::bail!(NOT_DONE)
+    }
+    /// Changes files of a killed node as the seed says, starts the node, and waits until it answers
+    /// clients or ends.
+    async fn corrupt(&self, _node: NodeId, _seed: u64) -> anyhow::Result<Corrupted> {
+        anyhow::bail!(NOT_DONE)
+    }
+    /// Returns the state that a node shows, whatever others know.
+    async fn view(&self, node: NodeId, deadline: Instant) -> anyhow::Result<View>;
+    /// Returns the conflict records of a node. None: the system has no such records.
+    async fn conflicts(&self, node: NodeId, deadline: Instant) -> anyhow::Result<Option<Vec<Conflict>>>;
+    /// Watches a node, after the position of an earlier stream or from now on. With a prefix, only
+    /// names and groups that begin with it are reported.
+    async fn watch(
+        &self,
+        _node: NodeId,
+        _after: Option<&str>,
+        _prefix: Option<&str>,
+        _deadline: Instant,
+    ) -> anyhow::Result<Box<dyn Watcher>> {
+        anyhow::bail!("it cannot be watched")
+    }
+    /// Ends the system in good order.
+    async fn stop(self: Box<Self>) -> anyhow::Result<()>;
+}

@@ -1,0 +1,170 @@
+//! Clients of a run: processes that are bound to nodes, each with at most one call at a time. The
+//! rate of calls does not depend on answers.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::sync::Arc;
+use std::time::Duration;
+
+use rand::rngs::Xoshiro256PlusPlus;
+use rand::{RngExt, SeedableRng};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, sleep_until};
+
+use super::context::{ClientProcess, RunContext};
+use super::holders::{HolderStep, HoldingClient};
+use crate::run::history::What;
+use crate::run::system::{Abilities, Completion};
+
+/// Time between two looks for planned calls.
+const PLANNED_PERIOD: Duration = Duration::from_millis(20);
+/// Number of tries for a final read, and the time between them.
+const READ_TRIES: usize = 8;
+const READ_PAUSE: Duration = Duration::from_millis(250);
+
+pub struct RunClients {
+    /// Clients for random calls, spread over all nodes.
+    pub random: Vec<ClientProcess>,
+    /// One client on each node for planned calls.
+    pub planned: Vec<ClientProcess>,
+    /// One client on each node that holds names under leases, if the system has leases.
+    pub holding: Vec<ClientProcess>,
+}
+
+pub fn create_clients(run: &RunContext, abilities: Abilities) -> RunClients {
+    let nodes = run.running.nodes();
+    let random = nodes.len() * run.settings.clients_per_node;
+    let planned = random + nodes.len();
+    let all = planned + if abilities.leases { nodes.len() } else { 0 };
+    let step = all as u64;
+    let caller = |slot: usize| {
+        let node = nodes[slot % nodes.len()];
+        ClientProcess { process: slot as u64, step, node, client: run.running.client(node) }
+    };
+    RunClients {
+        random: (0..random).map(caller).collect(),
+        planned: (random..planned).map(caller).collect(),
+        holding: (planned..all).map(caller).collect(),
+    }
+}
+
+/// Makes random calls until `end`, and leaves out those whose time comes during another call.
+pub async fn make_random_calls(
+    run: Arc<RunContext>,
+    mut caller: ClientProcess,
+    seed: u64,
+    clients: usize,
+    end: Duration,
+) -> ClientProcess {
+    let mut chance = Xoshiro256PlusPlus::seed_from_u64(seed ^ (caller.process + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15));
+    let mean = clients as f64 / f64::from(run.settings.rate);
+    let end = run.instant(end);
+    let mut next = run.instant(Duration::ZERO);
+    loop {
+        // Exponential gaps make a Poisson process, as if every call came from another client.
+        next += Duration::from_secs_f64((-mean * (1.0 - chance.random::<f64>()).ln()).min(1.0));
+        if next < Instant::now() {
+            continue;
+        }
+        if next >= end || run.recorder.is_full() {
+            return caller;
+        }
+        sleep_until(next).await;
+        let what = run.generator().next_call();
+        let completion = run.call(&mut caller, &what).await;
+        run.generator().learn(&what, &completion);
+    }
+}
+
+/// Makes the planned calls of the process's node until `end`.
+pub async fn make_planned_calls(run: Arc<RunContext>, mut caller: ClientProcess, end: Duration) -> ClientProcess {
+    while run.now() < end {
+        let planned = run.contest().next(caller.node, run.now());
+        let Some(planned) = planned else {
+            sleep(PLANNED_PERIOD).await;
+            continue;
+        };
+        let completion = run.call(&mut caller, &planned.what).await;
+        run.contest().learn(caller.node, planned, &completion, run.now());
+    }
+    caller
+}
+
+/// Holds names under one lease after the other until `end`. Returns all names and groups.
+pub async fn hold_names(
+    run: Arc<RunContext>,
+    mut caller: ClientProcess,
+    abilities: Abilities,
+    seed: u64,
+    end: Duration,
+) -> (ClientProcess, Vec<String>, Vec<String>) {
+    let home = caller.node;
+    let mut holder = HoldingClient::new(caller.process, home, run.running.nodes(), abilities, seed);
+    while run.now() < end && !run.recorder.is_full() {
+        match holder.next(run.now()) {
+            HolderStep::Wait(long) => sleep(long).await,
+            HolderStep::Write { name, owner, token } => run.resources.write(&run.recorder, &name, &owner, &token),
+            HolderStep::Call { what, node } => {
+                if caller.node != node {
+                    caller.node = node;
+                    caller.client = run.running.client(node);
+                }
+                let sent = run.now();
+                let completion = run.call(&mut caller, &what).await;
+                holder.learn(&what, &completion, sent, run.now());
+            }
+        }
+    }
+    if caller.node != home {
+        caller.node = home;
+        caller.client = run.running.client(home);
+    }
+    let (names, groups) = holder.used();
+    (caller, names.to_vec(), groups.to_vec())
+}
+
+/// Reads every name and group once, through the core nodes, with a few retries.
+pub async fn read_everything(run: &Arc<RunContext>, callers: Vec<ClientProcess>, held: &UsedKeys) {
+    let core = run.core();
+    let mut shares =
+        callers.into_iter().filter(|c| core.contains(&c.node)).map(|c| (c, VecDeque::new())).collect::<Vec<_>>();
+    if shares.is_empty() {
+        return;
+    }
+    for (at, what) in final_reads(run, held).into_iter().enumerate() {
+        let share = at % shares.len();
+        shares[share].1.push_back(what);
+    }
+    let mut tasks = JoinSet::new();
+    for (mut caller, reads) in shares {
+        let run = run.clone();
+        tasks.spawn(async move {
+            for what in reads {
+                for _ in 0..READ_TRIES {
+                    match run.call(&mut caller, &what).await {
+                        Completion::Ok(_) => break,
+                        Completion::Fail(_) | Completion::Info(_) => sleep(READ_PAUSE).await,
+                    }
+                }
+            }
+        });
+    }
+    tasks.join_all().await;
+}
+
+/// Names and groups that holders used.
+#[derive(Debug, Default)]
+pub struct UsedKeys {
+    pub names: BTreeSet<String>,
+    pub groups: BTreeSet<String>,
+}
+
+fn final_reads(run: &RunContext, held: &UsedKeys) -> Vec<What> {
+    let mut names = run.contest().used().clone();
+    names.extend(held.names.iter().cloned());
+    let generator = run.generator();
+    let (more, groups) = generator.used();
+    names.extend(more.iter().cloned());
+    let names = names.into_iter().map(|name| What::Whereis { name, result: None });
+    let groups = groups.union(&held.groups);
+    names.chain(groups.map(|group| What::Members { group: group.clone(), result: None })).collect()
+}

@@ -1,0 +1,442 @@
+//! Planned part of the workload, made for the faults of the schedule. Each call is for one node and
+//! one time.
+//!
+//! *Contested names* are new names that `left` and `right` register on the two sides of a partition
+//! as it begins. They read them during the fault and after it, and otherwise leave them alone.
+//! Every second name is under a lease that is kept alive beyond the fault, so that its owner can be
+//! notified of its loss.
+//!
+//! *Kept names* are registered before a fault. During the fault, one is given up on the smaller
+//! side, one on the larger side, and one not at all. None is ever registered again, so a name that
+//! returns was resurrected, and a missing one was lost.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use quorate_api::NodeId;
+
+use crate::run::faults::active::ActiveFaults;
+use crate::run::faults::schedule::Fault;
+use crate::run::history::{KeepAliveResult, RegisterResult, Side, What};
+use crate::run::system::{Abilities, Completion};
+
+/// Contested names of the first partition. Later partitions add a number.
+const CONTESTED: [&str; 4] = ["leader", "scheduler", "mailer", "cleaner"];
+/// Time between the two registrations of a contested name. The first owner cannot have heard of the
+/// other one, even if a link is cut in one direction only.
+const HEAD_START: Duration = Duration::from_millis(100);
+const KEPT: usize = 3;
+/// Lease of every second contested name. It is kept alive for some time after the fault.
+const LEASE_TTL_MS: u64 = 3_000;
+const KEEP_PERIOD: Duration = Duration::from_millis(600);
+const KEPT_AFTER: Duration = Duration::from_millis(3_000);
+/// Short lease of a name that each node's client keeps alive as a fault begins.
+const SHORT_LEASE_TTL_MS: u64 = 1_000;
+const SHORT_LEASE_PERIOD: Duration = Duration::from_millis(250);
+const SHORT_LEASE_TIME: Duration = Duration::from_millis(4_000);
+const RETRY_AFTER: Duration = Duration::from_millis(500);
+/// Time for which calls are planned if a fault lasts.
+const LASTING: Duration = Duration::from_secs(3);
+/// Unknown outcomes after which a side gives up a contested name.
+const UNKNOWN_MAX: u32 = 1;
+
+/// Planned calls. All times are since the run began.
+pub struct Contest {
+    nodes: Vec<NodeId>,
+    due: BTreeMap<NodeId, Vec<PlannedCall>>,
+    tokens: BTreeMap<String, String>,
+    /// Contested names by fault, with the two nodes that register them.
+    contested: BTreeMap<u64, Vec<(String, [NodeId; 2])>>,
+    kept: BTreeMap<u64, Vec<String>>,
+    partitions: usize,
+    used: BTreeSet<String>,
+    abilities: Abilities,
+    /// Ids of the lost conflicts that were reported to each lease, for the next keep-alive.
+    seen: BTreeMap<String, Vec<String>>,
+}
+
+#[derive(Clone, Debug, PartialEq)]
+pub struct PlannedCall {
+    pub what: What,
+    at: Duration,
+    /// Time after which the call is not made or repeated any more.
+    until: Duration,
+    unknown: u32,
+}
+
+/// Time of a fault, as far as it is known in advance.
+#[derive(Clone, Copy, Debug)]
+pub struct ExpectedFault {
+    pub id: u64,
+    pub at: Duration,
+    /// Time since which no other fault was in force.
+    pub calm_since: Duration,
+}
+
+impl Contest {
+    pub fn new(nodes: Vec<NodeId>, abilities: Abilities, ahead: &[ExpectedFault]) -> Self {
+        let mut contest = Self {
+            nodes,
+            due: BTreeMap::new(),
+            tokens: BTreeMap::new(),
+            contested: BTreeMap::new(),
+            kept: BTreeMap::new(),
+            partitions: 0,
+            used: BTreeSet::new(),
+            abilities,
+            seen: BTreeMap::new(),
+        };
+        for fault in ahead {
+            let before = (fault.at.saturating_sub(fault.calm_since) / 2).min(Duration::from_millis(1_200));
+            let names = (0..KEPT).map(|k| format!("kept-{}-{}", fault.id, suffix(k))).collect::<Vec<_>>();
+            for (k, name) in names.iter().enumerate() {
+                let node = contest.nodes[(fault.id as usize + k) % contest.nodes.len()];
+                let until = fault.at.saturating_sub(before / 3);
+                contest.plan_registration(node, name, "keeper", fault.at - before, until);
+            }
+            contest.kept.insert(fault.id, names);
+            if abilities.leases {
+                for node in contest.nodes.clone() {
+                    contest.plan_short_lease(fault.id, node, fault.at - before);
+                }
+            }
+        }
+        contest
+    }
+
+    pub fn used(&self) -> &BTreeSet<String> {
+        &self.used
+    }
+
+    /// Plans the calls for a fault that is now in force.
+    pub fn began(&mut self, fault: &Fault, active: &ActiveFaults, now: Duration) {
+        let on = |wanted: Side| self.nodes.iter().copied().filter(move |node| active.side(*node) == wanted);
+        let (few, many) = (on(Side::Minority).collect::<Vec<_>>(), on(Side::Majority).collect::<Vec<_>>());
+        // A fault that began late lasts as long as planned.
+        let lasts = |until_ms: u64| Duration::from_millis(until_ms.saturating_sub(fault.at_ms));
+        let lasts = fault.until_ms.map_or(LASTING, lasts);
+        let (end, last) = (now + lasts, now + lasts.saturating_sub(RETRY_AFTER).max(lasts / 2));
+        let part = |percent: u32| now + lasts * percent / 100;
+        let choices = self.partitions * CONTESTED.len()..;
+        let pairs = choices.take(CONTESTED.len()).map_while(|k| self.unaware_pair(active, k)).collect::<Vec<_>>();
+        self.partitions += usize::from(!pairs.is_empty());
+        for (k, pair) in pairs.into_iter().enumerate() {
+            let name = match self.partitions {
+                1 => CONTESTED[k].to_owned(),
+                nth => format!("{}-{nth}", CONTESTED[k]),
+            };
+            let [left, right] = pair;
+            // Each side wins now and then, if neither hears the other.
+            let right_first = k >= 2 && !active.audience(right).contains(&left);
+            for (node, owner, is_first) in [(left, "left", !right_first), (right, "right", right_first)] {
+                let at =
+                    now + Duration::from_millis(50) * k as u32 + if is_first { Duration::ZERO } else { HEAD_START };
+                match k % 2 == 1 && self.abilities.leases {
+                    true => self.plan_registration_under_lease(node, &name, owner, at, last, end),
+                    false => self.plan_registration(node, &name, owner, at, last),
+                }
+                self.plan_read(node, &name, part(45));
+                self.plan_read(node, &name, part(80));
+            }
+            self.contested.entry(fault.id).or_default().push((name, pair));
+        }
+        let enders = [few.first().or(many.last()), many.first()];
+        for (name, node) in self.kept.get(&fault.id).cloned().unwrap_or_default().into_iter().zip(enders) {
+            if let (Some(node), Some(token)) = (node, self.tokens.get(&name)) {
+                let what = What::Unregister { name, token: Some(token.clone()), result: None };
+                self.plan(*node, what, part(30), last);
+            }
+        }
+    }
+
+    /// Plans the calls after a fault, which is no longer in force.
+    pub fn ended(&mut self, fault: &Fault, now: Duration) {
+        for (name, pair) in self.contested.get(&fault.id).cloned().unwrap_or_default() {
+            for node in pair {
+                self.plan_read(node, &name, now + Duration::from_millis(1_000));
+                self.plan_read(node, &name, now + Duration::from_millis(2_000));
+            }
+        }
+        for (k, name) in self.kept.get(&fault.id).cloned().unwrap_or_default().into_iter().enumerate() {
+            let node = self.nodes[k % self.nodes.len()];
+            self.plan_read(node, &name, now + Duration::from_millis(1_500));
+        }
+    }
+
+    /// Returns a planned call that is due. Its result is passed to [`learn`](Self::learn).
+    pub fn next(&mut self, node: NodeId, now: Duration) -> Option<PlannedCall> {
+        let due = self.due.get_mut(&node)?;
+        due.retain(|planned| planned.until >= now);
+        let first = (0..due.len()).filter(|at| due[*at].at <= now).min_by_key(|at| due[*at].at)?;
+        let mut planned = due.remove(first);
+        if let What::KeepAlive { lease, seen, .. } = &mut planned.what {
+            seen.extend(self.seen.get(lease).into_iter().flatten().cloned());
+        }
+        if let What::Register { name, .. } | What::Whereis { name, .. } | What::Unregister { name, .. } = &planned.what
+        {
+            self.used.insert(name.clone());
+        }
+        Some(planned)
+    }
+
+    pub fn learn(&mut self, node: NodeId, planned: PlannedCall, completion: &Completion, now: Duration) {
+        let again = now + RETRY_AFTER;
+        match (planned.what, completion) {
+            (_, Completion::Ok(What::Register { name, result: Some(RegisterResult::Granted { token }), .. })) => {
+                self.tokens.insert(name.clone(), token.clone());
+            }
+            (
+                What::KeepAlive { lease, .. },
+                Completion::Ok(What::KeepAlive { result: Some(KeepAliveResult::Alive { lost, .. }), .. }),
+            ) => {
+                self.seen.entry(lease).or_default().extend(lost.iter().map(|record| record.id.clone()));
+            }
+            (what @ What::CreateLease { .. }, Completion::Fail(_)) => {
+                self.plan_after(node, what, again, planned.until, planned.unknown);
+            }
+            (
+                what @ What::Register { .. },
+                Completion::Fail(_) | Completion::Ok(What::Register { result: Some(RegisterResult::NoLease), .. }),
+            ) => self.plan_after(node, what, again, planned.until, planned.unknown),
+            // Each lease has one owner, so nobody else repeats this call.
+            (What::Register { lease: Some(_), .. }, Completion::Info(_)) => {}
+            // The next call has another owner, which shows which of the two took effect.
+            (What::Register { name, owner, .. }, Completion::Info(_)) if planned.unknown < UNKNOWN_MAX => {
+                let what = registration(&name, &format!("{owner}-{}", planned.unknown + 2), None);
+                self.plan_after(node, what, again, planned.until, planned.unknown + 1);
+            }
+            (what @ What::Unregister { .. }, Completion::Fail(_)) => {
+                self.plan_after(node, what, again, planned.until, planned.unknown);
+            }
+            _ => {}
+        }
+    }
+
+    /// Chooses two nodes of which the second cannot learn what the first does: one on the smallest
+    /// side, the other on the largest. None: no node is cut off.
+    fn unaware_pair(&self, active: &ActiveFaults, k: usize) -> Option<[NodeId; 2]> {
+        let audience = |node: &NodeId| active.audience(*node).len();
+        let up = self.nodes.iter().copied().filter(|node| active.is_up(*node)).collect::<Vec<_>>();
+        let least = up.iter().map(audience).min()?;
+        let small = up.iter().copied().filter(|node| audience(node) == least).collect::<Vec<_>>();
+        let first = small[k % small.len()];
+        let known = active.audience(first);
+        let others = up.into_iter().filter(|node| !known.contains(node)).collect::<Vec<_>>();
+        let most = others.iter().map(audience).max()?;
+        let large = others.into_iter().filter(|node| audience(node) == most).collect::<Vec<_>>();
+        Some([first, large[k % large.len()]])
+    }
+
+    fn plan_registration(&mut self, node: NodeId, name: &str, owner: &str, at: Duration, until: Duration) {
+        self.plan(node, registration(name, owner, None), at, until);
+    }
+
+    /// Registers a name under a lease that is kept alive beyond the fault, so that its owner can be
+    /// notified of its loss.
+    fn plan_registration_under_lease(
+        &mut self,
+        node: NodeId,
+        name: &str,
+        owner: &str,
+        at: Duration,
+        until: Duration,
+        healed: Duration,
+    ) {
+        let lease = format!("{name}-{owner}");
+        let create = What::CreateLease { lease: lease.clone(), ttl_ms: LEASE_TTL_MS, result: None };
+        self.plan(node, create, at, until);
+        self.plan(node, registration(name, owner, Some(&lease)), at + Duration::from_millis(1), until);
+        let mut keep_at = at + KEEP_PERIOD;
+        while keep_at < healed + KEPT_AFTER {
+            let what = What::KeepAlive { lease: lease.clone(), seen: Vec::new(), result: None };
+            self.plan(node, what, keep_at, keep_at + KEEP_PERIOD);
+            keep_at += KEEP_PERIOD;
+        }
+    }
+
+    /// Registers a name of a node under a short lease, which is kept alive there from before the
+    /// fault until some way into it. So a node that promises what it cannot keep has a client to
+    /// promise it to.
+    fn plan_short_lease(&mut self, fault: u64, node: NodeId, at: Duration) {
+        let name = format!("session-{fault}-{node}");
+        let until = at + SHORT_LEASE_TIME;
+        let create = What::CreateLease { lease: name.clone(), ttl_ms: SHORT_LEASE_TTL_MS, result: None };
+        self.plan(node, create, at, at + SHORT_LEASE_PERIOD);
+        let what = registration(&name, "holder", Some(&name));
+        self.plan(node, what, at + Duration::from_millis(1), at + SHORT_LEASE_PERIOD);
+        let mut keep_at = at + SHORT_LEASE_PERIOD;
+        while keep_at < until {
+            let what = What::KeepAlive { lease: name.clone(), seen: Vec::new(), result: None };
+            self.plan(node, what, keep_at, keep_at + SHORT_LEASE_PERIOD);
+            keep_at += SHORT_LEASE_PERIOD;
+        }
+    }
+
+    fn plan_read(&mut self, node: NodeId, name: &str, at: Duration) {
+        let what = What::Whereis { name: name.to_owned(), result: None };
+        self.plan(node, what, at, at + Duration::from_secs(2));
+    }
+
+    fn plan(&mut self, node: NodeId, what: What, at: Duration, until: Duration) {
+        self.plan_after(node, what, at, until, 0);
+    }
+
+    fn plan_after(&mut self, node: NodeId, what: What, at: Duration, until: Duration, unknown: u32) {
+        self.due.entry(node).or_default().push(PlannedCall { what, at, until, unknown });
+    }
+}
+
+/// Returns the call that registers a name. An owner registers a name once, under one lease at most,
+/// because checkers tell grants apart by their owners.
+fn registration(name: &str, owner: &str, lease: Option<&str>) -> What {
+    What::Register { name: name.to_owned(), owner: owner.to_owned(), lease: lease.map(str::to_owned), result: None }
+}
+
+fn suffix(k: usize) -> char {
+    char::from(b'a' + u8::try_from(k).unwrap_or(25).min(25))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::campaign::CampaignSettings;
+    use crate::run::faults::kinds::FaultKind;
+    use crate::run::faults::partition::Cut;
+
+    fn ms(ms: u64) -> Duration {
+        Duration::from_millis(ms)
+    }
+
+    fn cut() -> (Fault, ActiveFaults) {
+        let links = [1, 2].into_iter().flat_map(|a| [3, 4, 5].into_iter().flat_map(move |b| [(a, b), (b, a)]));
+        let action = Cut { links: links.collect() }.into();
+        let fault = Fault { id: 1, group: 1, kind: FaultKind::Halves, at_ms: 2_500, until_ms: Some(7_000), action };
+        let mut active = ActiveFaults::new(vec![1, 2, 3, 4, 5]);
+        active.begin(&fault);
+        (fault, active)
+    }
+
+    fn contest() -> Contest {
+        Contest::new(
+            vec![1, 2, 3, 4, 5],
+            Abilities::NAMES,
+            &[ExpectedFault { id: 1, at: ms(2_500), calm_since: ms(0) }],
+        )
+    }
+
+    fn made_until(contest: &mut Contest, now: Duration) -> Vec<(NodeId, PlannedCall)> {
+        let mut made = Vec::new();
+        for node in 1..=5 {
+            while let Some(planned) = contest.next(node, now) {
+                made.push((node, planned));
+            }
+        }
+        made
+    }
+
+    #[test]
+    fn left_and_right_register_each_contested_name_on_their_sides_within_the_first_second() {
+        let (fault, active) = cut();
+        let mut contest = contest();
+        made_until(&mut contest, ms(2_400));
+        contest.began(&fault, &active, ms(2_520));
+        let mut sides = BTreeSet::new();
+        for (node, planned) in made_until(&mut contest, ms(3_500)) {
+            if let What::Register { name, owner, .. } = planned.what {
+                sides.insert((name, owner, active.side(node)));
+            }
+        }
+        let left = CONTESTED.map(|name| (name.to_owned(), "left".to_owned(), Side::Minority));
+        let right = CONTESTED.map(|name| (name.to_owned(), "right".to_owned(), Side::Majority));
+        assert_eq!(sides, left.into_iter().chain(right).collect());
+    }
+
+    #[test]
+    fn a_refused_registration_is_made_again_until_the_fault_ends_and_an_unknown_one_by_another_owner() {
+        let (fault, active) = cut();
+        let mut contest = contest();
+        contest.began(&fault, &active, ms(2_520));
+        let next = |contest: &mut Contest, at| {
+            std::iter::from_fn(|| contest.next(1, ms(at))).find(|planned| match &planned.what {
+                What::Register { name, .. } => name == "leader",
+                _ => false,
+            })
+        };
+        let first = next(&mut contest, 2_520).unwrap();
+        contest.learn(1, first.clone(), &Completion::Fail("no leader".to_owned()), ms(3_000));
+        let second = next(&mut contest, 3_500).unwrap();
+        assert_eq!(second.what, first.what);
+        contest.learn(1, second, &Completion::Info("timed out".to_owned()), ms(4_000));
+        let third = next(&mut contest, 4_500).unwrap();
+        assert!(matches!(&third.what, What::Register { owner, .. } if owner == "left-2"), "{third:?}");
+        contest.learn(1, third, &Completion::Fail("no leader".to_owned()), ms(6_900));
+        assert_eq!(next(&mut contest, 8_000), None);
+    }
+
+    #[test]
+    fn kept_names_are_registered_before_and_two_of_three_given_up_during_the_fault() {
+        let (fault, active) = cut();
+        let mut contest = contest();
+        for (node, planned) in made_until(&mut contest, ms(1_400)) {
+            let What::Register { name, owner, .. } = planned.what.clone() else { panic!("{planned:?}") };
+            let result = Some(RegisterResult::Granted { token: format!("{name}'s") });
+            contest.learn(
+                node,
+                planned,
+                &Completion::Ok(What::Register { name, owner, lease: None, result }),
+                ms(1_420),
+            );
+        }
+        contest.began(&fault, &active, ms(2_520));
+        let mut ended = Vec::new();
+        for (node, planned) in made_until(&mut contest, ms(4_100)) {
+            if let What::Unregister { name, token, .. } = planned.what {
+                assert_eq!(token, Some(format!("{name}'s")));
+                ended.push((name, active.side(node)));
+            }
+        }
+        ended.sort();
+        let expected = [("kept-1-a".to_owned(), Side::Minority), ("kept-1-b".to_owned(), Side::Majority)];
+        assert_eq!(ended, expected);
+    }
+
+    /// Uses all kinds of fault, alone and overlapping, as a campaign makes them.
+    #[test]
+    fn every_partition_of_a_campaign_has_names_that_two_nodes_register_without_knowing_of_each_other() {
+        let nodes = vec![1, 2, 3, 4, 5];
+        let mut partitions = 0;
+        for seed in 1..=200 {
+            let (systems, faults, net) = (Vec::new(), FaultKind::ALL.to_vec(), String::new());
+            let terms =
+                CampaignSettings { format: 1, systems, nodes: 5, faults, per_run: 2, seconds: None, net, rate: 0 };
+            let faults = terms.plan(seed).unwrap().faults;
+            let begins = faults.iter().map(|fault| (fault.at_ms, true, fault));
+            let ends = faults.iter().filter_map(|fault| Some((fault.until_ms?, false, fault)));
+            let mut moments = begins.chain(ends).collect::<Vec<_>>();
+            moments.sort_by_key(|(at, begins, fault)| (*at, *begins, fault.id));
+            let mut active = ActiveFaults::new(nodes.clone());
+            let mut contest = Contest::new(nodes.clone(), Abilities::ALL, &[]);
+            for (at, begins, planned) in moments {
+                let fault = planned.resolve(seed, &nodes, Some(seed % 5 + 1));
+                if !begins {
+                    active.end(fault.id);
+                    continue;
+                }
+                active.begin(&fault);
+                contest.began(&fault, &active, ms(at));
+                let up = nodes.iter().copied().filter(|node| active.is_up(*node)).collect::<BTreeSet<_>>();
+                if up.iter().all(|node| active.audience(*node) == up) {
+                    assert!(!contest.contested.contains_key(&fault.id), "{planned:?}");
+                    continue;
+                }
+                partitions += 1;
+                let pairs = &contest.contested[&fault.id];
+                assert_eq!(pairs.len(), CONTESTED.len(), "{planned:?}");
+                for (name, [left, right]) in pairs {
+                    assert!(!active.audience(*left).contains(right), "{planned:?}: {name} at {left} and {right}");
+                }
+            }
+        }
+        assert!(partitions > 100, "{partitions}");
+    }
+}

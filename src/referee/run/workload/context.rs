@@ -1,0 +1,196 @@
+//! State shared by the tasks of one run: the system, history, active faults and workload.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use quorate_api::NodeId;
+use rand::rngs::Xoshiro256PlusPlus;
+use rand::{RngExt, SeedableRng};
+
+use super::contest::Contest;
+use super::generator::Generator;
+use super::recorder::Recorder;
+use super::resources::Resources;
+use crate::run::faults::active::ActiveFaults;
+use crate::run::history::{ANSWER_DROPPED, Process, Side, What};
+use crate::run::system::{Completion, Running, SystemClient};
+
+/// Time beyond its deadline after which the referee gives up on a call.
+const MARGIN: Duration = Duration::from_millis(500);
+
+/// Time between two checks of whether the referee itself is late.
+const TICK: Duration = Duration::from_millis(20);
+
+/// Settings of a run, which are the same for all systems.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Settings {
+    /// Calls per second, by all clients together.
+    pub rate: u32,
+    /// Time that a call may take.
+    pub timeout: Duration,
+    /// Number of clients on each node that make random calls.
+    pub clients_per_node: usize,
+    /// Time between two observations of each node.
+    pub view_period: Duration,
+    /// Time in which all nodes must agree after the last call.
+    pub agree_within: Duration,
+}
+
+impl Default for Settings {
+    fn default() -> Self {
+        Self {
+            rate: 200,
+            timeout: Duration::from_millis(1_000),
+            clients_per_node: 2,
+            view_period: Duration::from_millis(250),
+            agree_within: Duration::from_secs(10),
+        }
+    }
+}
+
+pub struct RunContext {
+    pub running: Box<dyn Running>,
+    pub recorder: Recorder,
+    pub settings: Settings,
+    /// Longest time by which the referee itself was late, in milliseconds.
+    lateness_ms: AtomicU64,
+    /// Held while links or clocks are set.
+    pub turn: tokio::sync::Mutex<()>,
+    active_faults: Mutex<ActiveFaults>,
+    /// Chooses the answers that a fault drops.
+    chance: Mutex<Xoshiro256PlusPlus>,
+    dropped: AtomicU64,
+    generator: Mutex<Generator>,
+    contest: Mutex<Contest>,
+    pub resources: Resources,
+}
+
+impl RunContext {
+    /// Creates the shared state. `seed` chooses the answers that faults drop.
+    pub fn new(
+        running: Box<dyn Running>,
+        settings: Settings,
+        generator: Generator,
+        contest: Contest,
+        seed: u64,
+    ) -> Self {
+        let active_faults = Mutex::new(ActiveFaults::new(running.nodes()));
+        let chance = Mutex::new(Xoshiro256PlusPlus::seed_from_u64(seed));
+        let (generator, contest) = (Mutex::new(generator), Mutex::new(contest));
+        let lateness_ms = AtomicU64::new(0);
+        let (recorder, turn, dropped) = (Recorder::start(), tokio::sync::Mutex::default(), AtomicU64::new(0));
+        let resources = Resources::default();
+        Self {
+            running,
+            recorder,
+            settings,
+            lateness_ms,
+            turn,
+            active_faults,
+            chance,
+            dropped,
+            generator,
+            contest,
+            resources,
+        }
+    }
+
+    /// Returns the faults in force. Locks are held for a few lines and never across an await, and a
+    /// panic inside one ends the run anyway.
+    pub fn active_faults(&self) -> MutexGuard<'_, ActiveFaults> {
+        self.active_faults.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub fn generator(&self) -> MutexGuard<'_, Generator> {
+        self.generator.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub fn contest(&self) -> MutexGuard<'_, Contest> {
+        self.contest.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub fn side(&self, node: NodeId) -> Side {
+        self.active_faults().side(node)
+    }
+
+    /// Returns the nodes that are neither killed nor paused.
+    pub fn up(&self) -> Vec<NodeId> {
+        let active_faults = self.active_faults();
+        active_faults.nodes().iter().copied().filter(|node| active_faults.is_up(*node)).collect()
+    }
+
+    /// Returns the nodes that are up and reach a majority. Without faults, these are all nodes.
+    pub fn core(&self) -> Vec<NodeId> {
+        let active_faults = self.active_faults();
+        let inside = |node: &NodeId| matches!(active_faults.side(*node), Side::Whole | Side::Majority);
+        active_faults.nodes().iter().copied().filter(inside).collect()
+    }
+
+    /// Returns how many answers were dropped since the last call.
+    pub fn answers_dropped(&self) -> u64 {
+        self.dropped.swap(0, Ordering::Relaxed)
+    }
+
+    /// Returns whether a fault drops this answer.
+    fn drops_answer(&self, node: NodeId) -> bool {
+        let percent = self.active_faults().answers_lost(node);
+        percent > 0 && self.chance.lock().unwrap_or_else(PoisonError::into_inner).random_ratio(percent.into(), 100)
+    }
+
+    /// Measures how late the referee's own timers are, until the task ends.
+    pub async fn watch_lateness(self: Arc<Self>) {
+        loop {
+            let wanted = tokio::time::Instant::now() + TICK;
+            tokio::time::sleep_until(wanted).await;
+            let late = u64::try_from(wanted.elapsed().as_millis()).unwrap_or(u64::MAX);
+            self.lateness_ms.fetch_max(late, Ordering::Relaxed);
+        }
+    }
+
+    pub fn lateness(&self) -> Duration {
+        Duration::from_millis(self.lateness_ms.load(Ordering::Relaxed))
+    }
+
+    pub fn now(&self) -> Duration {
+        self.recorder.began().elapsed()
+    }
+
+    /// Returns the instant at a time of the run.
+    pub fn instant(&self, since: Duration) -> tokio::time::Instant {
+        (self.recorder.began() + since).into()
+    }
+
+    /// Makes and records one call of a client.
+    pub async fn call(&self, caller: &mut ClientProcess, what: &What) -> Completion {
+        let process = Process::Client(caller.process);
+        let invoked = self.recorder.invoke(process, caller.node, self.side(caller.node), what);
+        let deadline = Instant::now() + self.settings.timeout;
+        let answer = tokio::time::timeout_at((deadline + MARGIN).into(), caller.client.call(what, deadline)).await;
+        let nothing_known = |why: &str| match what.is_read() {
+            true => Completion::Fail(why.to_owned()),
+            false => Completion::Info(why.to_owned()),
+        };
+        let mut completion = answer.unwrap_or_else(|_| nothing_known("the client never returned"));
+        if matches!(completion, Completion::Ok(_)) && self.drops_answer(caller.node) {
+            self.dropped.fetch_add(1, Ordering::Relaxed);
+            completion = nothing_known(ANSWER_DROPPED);
+        }
+        if let Completion::Info(_) = completion {
+            // The call can take effect at any later time, so the process must end.
+            caller.process += caller.step;
+            caller.client = self.running.client(caller.node);
+        }
+        self.recorder.complete(invoked, completion.clone());
+        completion
+    }
+}
+
+/// Process of the history, with the client for its calls.
+pub struct ClientProcess {
+    pub process: u64,
+    /// Added to the process's number when it has to be replaced.
+    pub step: u64,
+    pub node: NodeId,
+    pub client: Box<dyn SystemClient>,
+}

@@ -1,0 +1,301 @@
+//! Random part of the workload: calls about a small pool of names and groups.
+//!
+//! A key is replaced after a number of calls, or after too many unknown outcomes, so that the
+//! history of each key is short enough to be checked. The same seed and the same results lead to
+//! the same calls.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use rand::rngs::Xoshiro256PlusPlus;
+use rand::seq::IteratorRandom;
+use rand::{RngExt, SeedableRng};
+
+use crate::run::history::{JoinResult, ObjectKey, What};
+use crate::run::system::{Abilities, Completion};
+
+const NAMES: usize = 12;
+const GROUPS: usize = 3;
+/// Number of members: few enough that joins and leaves of one member meet.
+const MEMBERS: u32 = 12;
+/// Calls about a key before it is replaced.
+const NAME_CALLS_MAX: u32 = 60;
+const GROUP_CALLS_MAX: u32 = 150;
+/// Unknown outcomes before a key is replaced, because each can double the search.
+const UNKNOWN_MAX: u32 = 3;
+/// Calls about one key at the same time.
+const OPEN_MAX: u32 = 10;
+
+pub struct Generator {
+    chance: Xoshiro256PlusPlus,
+    abilities: Abilities,
+    names: Vec<PoolKey>,
+    groups: Vec<PoolKey>,
+    names_made: u64,
+    groups_made: u64,
+    owners_made: u64,
+    /// Last calls about names that were replaced.
+    last_calls: VecDeque<What>,
+    names_used: BTreeSet<String>,
+    groups_used: BTreeSet<String>,
+}
+
+/// Name or group in the pool.
+struct PoolKey {
+    key: String,
+    calls: u32,
+    unknown: u32,
+    open: u32,
+    /// Last granted tokens by member. Names have them under the empty text.
+    tokens: BTreeMap<String, String>,
+}
+
+impl Generator {
+    pub fn new(seed: u64, abilities: Abilities) -> Self {
+        let mut generator = Self {
+            chance: Xoshiro256PlusPlus::seed_from_u64(seed),
+            abilities,
+            names: Vec::new(),
+            groups: Vec::new(),
+            names_made: 0,
+            groups_made: 0,
+            owners_made: 0,
+            last_calls: VecDeque::new(),
+            names_used: BTreeSet::new(),
+            groups_used: BTreeSet::new(),
+        };
+        for _ in 0..NAMES {
+            let name = generator.new_name();
+            generator.names.push(name);
+        }
+        for _ in 0..GROUPS {
+            let group = generator.new_group();
+            generator.groups.push(group);
+        }
+        generator
+    }
+
+    pub fn used(&self) -> (&BTreeSet<String>, &BTreeSet<String>) {
+        (&self.names_used, &self.groups_used)
+    }
+
+    /// Returns the next call. Its result is passed to [`learn`](Self::learn).
+    pub fn next_call(&mut self) -> What {
+        if let Some(what) = self.last_calls.pop_front() {
+            return what;
+        }
+        let about_name = match (self.abilities.names, self.abilities.groups) {
+            (true, true) => self.chance.random_ratio(4, 5),
+            (names, _) => names,
+        };
+        let what = if about_name { self.name_call() } else { self.group_call() };
+        match what.key() {
+            ObjectKey::Name(name) => self.names_used.insert(name.to_owned()),
+            ObjectKey::Group(group) => self.groups_used.insert(group.to_owned()),
+            ObjectKey::Other => false,
+        };
+        what
+    }
+
+    pub fn learn(&mut self, what: &What, completion: &Completion) {
+        let (pool, key) = match what.key() {
+            ObjectKey::Name(name) => (&mut self.names, name),
+            ObjectKey::Group(group) => (&mut self.groups, group),
+            ObjectKey::Other => return,
+        };
+        // Keys that were replaced are forgotten.
+        let Some(known) = pool.iter_mut().find(|known| known.key == key) else { return };
+        known.open = known.open.saturating_sub(1);
+        match completion {
+            Completion::Info(_) => known.unknown += 1,
+            Completion::Fail(_) => {}
+            Completion::Ok(What::Register { result: Some(result), .. }) => {
+                if let Some(token) = result.token() {
+                    known.tokens.insert(String::new(), token.to_owned());
+                }
+            }
+            Completion::Ok(What::Join { member, result: Some(JoinResult { token, .. }), .. }) if !token.is_empty() => {
+                known.tokens.insert(member.clone(), token.clone());
+            }
+            Completion::Ok(_) => {}
+        }
+    }
+
+    fn name_call(&mut self) -> What {
+        let at = self.pick(Pool::Names);
+        let name = self.names[at].key.clone();
+        let token = self.names[at].tokens.get("").cloned();
+        match self.chance.random_range(0..100) {
+            0..36 => {
+                self.owners_made += 1;
+                What::Register { name, owner: format!("worker-{}", self.owners_made), lease: None, result: None }
+            }
+            36..54 if token.is_some() => What::Unregister { name, token, result: None },
+            36..60 => What::Unregister { name, token: None, result: None },
+            _ => What::Whereis { name, result: None },
+        }
+    }
+
+    fn group_call(&mut self) -> What {
+        let at = self.pick(Pool::Groups);
+        let group = self.groups[at].key.clone();
+        let member = format!("guest-{}", self.chance.random_range(1..=MEMBERS));
+        let token = self.groups[at].tokens.get(&member).cloned();
+        match self.chance.random_range(0..100) {
+            0..38 => What::Join { group, member, lease: None, result: None },
+            38..52 if token.is_some() => What::Leave { group, member, token, result: None },
+            38..60 => What::Leave { group, member, token: None, result: None },
+            _ => What::Members { group, result: None },
+        }
+    }
+
+    /// Chooses a key for one more call, and replaces a used one first.
+    fn pick(&mut self, pool: Pool) -> usize {
+        let (keys, calls_max) = match pool {
+            Pool::Names => (&self.names, NAME_CALLS_MAX),
+            Pool::Groups => (&self.groups, GROUP_CALLS_MAX),
+        };
+        let free = (0..keys.len()).filter(|at| keys[*at].open < OPEN_MAX).choose(&mut self.chance);
+        let free = free.map(|at| (at, keys[at].calls >= calls_max || keys[at].unknown >= UNKNOWN_MAX));
+        // All keys are busy, so the pool grows by one for good.
+        let (at, used_up) = free.unwrap_or((keys.len(), true));
+        if used_up {
+            self.replace(pool, at);
+        }
+        let keys = match pool {
+            Pool::Names => &mut self.names,
+            Pool::Groups => &mut self.groups,
+        };
+        keys[at].calls += 1;
+        keys[at].open += 1;
+        at
+    }
+
+    fn replace(&mut self, pool: Pool, at: usize) {
+        let fresh = match pool {
+            Pool::Names => self.new_name(),
+            Pool::Groups => self.new_group(),
+        };
+        let keys = match pool {
+            Pool::Names => &mut self.names,
+            Pool::Groups => &mut self.groups,
+        };
+        if at == keys.len() {
+            keys.push(fresh);
+            return;
+        }
+        let old = std::mem::replace(&mut keys[at], fresh);
+        // Most names are given up when they are replaced, so that views stay small. The others can
+        // get lost, which the analysis would notice.
+        if matches!(pool, Pool::Names) && self.chance.random_ratio(2, 3) {
+            let token = old.tokens.get("").cloned();
+            self.last_calls.push_back(What::Unregister { name: old.key, token, result: None });
+        }
+    }
+
+    fn new_name(&mut self) -> PoolKey {
+        self.names_made += 1;
+        PoolKey::new(format!("job-{}", self.names_made))
+    }
+
+    fn new_group(&mut self) -> PoolKey {
+        self.groups_made += 1;
+        PoolKey::new(format!("room-{}", self.groups_made))
+    }
+}
+
+impl PoolKey {
+    fn new(key: String) -> Self {
+        Self { key, calls: 0, unknown: 0, open: 0, tokens: BTreeMap::new() }
+    }
+}
+
+#[derive(Clone, Copy)]
+enum Pool {
+    Names,
+    Groups,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::run::history::RegisterResult;
+
+    /// Makes calls and answers each of them.
+    fn run(seed: u64, calls: usize, answer: impl Fn(&What) -> Completion) -> (Vec<What>, Generator) {
+        let mut generator = Generator::new(seed, Abilities::ALL);
+        let made = (0..calls).map(|_| {
+            let what = generator.next_call();
+            generator.learn(&what, &answer(&what));
+            what
+        });
+        (made.collect(), generator)
+    }
+
+    fn granted(what: &What) -> Completion {
+        let mut what = what.clone();
+        if let What::Register { result, .. } = &mut what {
+            *result = Some(RegisterResult::Granted { token: "7".to_owned() });
+        }
+        Completion::Ok(what)
+    }
+
+    #[test]
+    fn one_seed_makes_one_workload() {
+        assert_eq!(run(1, 2_000, granted).0, run(1, 2_000, granted).0);
+        assert_ne!(run(1, 2_000, granted).0, run(2, 2_000, granted).0);
+    }
+
+    #[test]
+    fn what_a_system_cannot_do_is_not_asked_of_it() {
+        let mut generator = Generator::new(7, Abilities::NAMES);
+        assert!((0..1_000).all(|_| matches!(generator.next_call().key(), ObjectKey::Name(_))));
+    }
+
+    #[test]
+    fn no_two_registrations_share_an_owner() {
+        let (calls, _) = run(3, 5_000, granted);
+        let owners = calls.iter().filter_map(|what| match what {
+            What::Register { owner, .. } => Some(owner),
+            _ => None,
+        });
+        let owners = owners.collect::<Vec<_>>();
+        assert_eq!(owners.iter().collect::<BTreeSet<_>>().len(), owners.len());
+    }
+
+    #[test]
+    fn every_kind_of_call_is_made() {
+        let (calls, _) = run(4, 2_000, granted);
+        let bare = |what: &What| matches!(what, What::Unregister { token: None, .. });
+        let by_token = |what: &What| matches!(what, What::Unregister { token: Some(_), .. });
+        assert!(calls.iter().any(bare) && calls.iter().any(by_token));
+        for word in ["register", "unregister", "whereis", "join", "leave", "members"] {
+            let made = |what: &What| serde_json::to_value(what).unwrap()["f"] == word;
+            assert!(calls.iter().filter(|what| made(what)).count() > 50, "{word}");
+        }
+    }
+
+    #[test]
+    fn a_name_with_too_many_unknown_outcomes_retires() {
+        let (calls, generator) = run(5, 3_000, |_| Completion::Info("timeout".to_owned()));
+        let mut per_name = BTreeMap::new();
+        for what in &calls {
+            if let ObjectKey::Name(name) = what.key() {
+                *per_name.entry(name).or_insert(0) += 1;
+            }
+        }
+        // Three calls, and the last one that gives up the name.
+        assert!(per_name.values().all(|calls| *calls <= 4), "{per_name:?}");
+        assert_eq!(per_name.len(), generator.used().0.len());
+    }
+
+    #[test]
+    fn at_most_ten_calls_on_one_key_are_under_way() {
+        let mut generator = Generator::new(6, Abilities::ALL);
+        let mut open = BTreeMap::new();
+        for _ in 0..1_000 {
+            let what = generator.next_call();
+            *open.entry(format!("{:?}", what.key())).or_insert(0) += 1;
+        }
+        assert!(open.values().all(|calls| *calls <= OPEN_MAX), "{open:?}");
+    }
+}

@@ -1,0 +1,454 @@
+//! Clients that hold names under leases.
+//!
+//! Each client creates a lease, registers and joins under it, and keeps it alive through any node.
+//! While it is certain to hold its names, it writes to the resources that they guard. Then it lets
+//! the lease run out, revokes it, or gives up its names. If the lease ran out, the client writes
+//! again long after that, like a process that was asleep, and its token must stop it.
+//!
+//! The same seed and the same results at the same times lead to the same calls. Each lease has an
+//! owner of its own, so that the end of a lease shows whose grants ended.
+
+use std::time::Duration;
+
+use quorate_api::NodeId;
+use rand::rngs::Xoshiro256PlusPlus;
+use rand::{RngExt, SeedableRng};
+
+use crate::run::history::{CreateLeaseResult, EndResult, KeepAliveResult, RegisterResult, What};
+use crate::run::system::{Abilities, Completion};
+
+/// Names that holders compete for at a time.
+const NAMES: u64 = 2;
+/// Time after which new names replace these, so that the history of each name stays short.
+const NAMES_LAST: Duration = Duration::from_secs(6);
+/// Times to live, one of which each lease has. The first is the shortest that is allowed.
+const TTLS_MS: [u64; 4] = [1_000, 1_200, 1_500, 2_500];
+const RETRY_AFTER: Duration = Duration::from_millis(280);
+const WRITE_PERIOD: Duration = Duration::from_millis(300);
+const RENEW_PERIOD: Duration = Duration::from_millis(1_100);
+/// Time between the writes of a sleeper, from when its lease may have run out. It writes several
+/// times, because it has not noticed.
+const SLEEP: Duration = Duration::from_millis(1_200);
+const WAKES: u32 = 3;
+const PAUSE: Duration = Duration::from_millis(150);
+/// Time to wait if there is nothing to do.
+const IDLE: Duration = Duration::from_millis(15);
+/// Prefix of every name and group of a holder.
+pub const PREFIX: &str = "lock-";
+
+#[derive(Clone, Debug, PartialEq)]
+pub enum HolderStep {
+    /// Call whose result the holder needs for its next step.
+    Call {
+        what: What,
+        node: NodeId,
+    },
+    /// Write to the resource that the name guards.
+    Write {
+        name: String,
+        owner: String,
+        token: String,
+    },
+    Wait(Duration),
+}
+
+pub struct HoldingClient {
+    id: u64,
+    home: NodeId,
+    nodes: Vec<NodeId>,
+    abilities: Abilities,
+    chance: Xoshiro256PlusPlus,
+    leases_made: u64,
+    held: Option<HeldLease>,
+    /// Time before which no new lease begins.
+    rest_until: Duration,
+    /// Writes of sleepers, with the times at which they wake.
+    sleepers: Vec<(Duration, String, String, String)>,
+    /// Names and groups of all calls so far.
+    used: (Vec<String>, Vec<String>),
+}
+
+/// One lease of a holder, from its creation to its end.
+struct HeldLease {
+    lease: String,
+    ttl: Duration,
+    /// Whether the creation was answered.
+    made: bool,
+    /// Time until which the lease certainly lives.
+    certain_until: Duration,
+    next_keep: Duration,
+    keeps: u64,
+    names: Vec<Claim>,
+    group: Option<Claim>,
+    seen: Vec<String>,
+    /// When the client stops keeping the lease, and how.
+    stops_at: Duration,
+    ending: Ending,
+}
+
+struct Claim {
+    key: String,
+    token: Option<String>,
+    next_try: Duration,
+    next_write: Duration,
+    next_renewal: Duration,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Ending {
+    RunOut,
+    Revoke,
+    /// Gives up the names one by one. The lease then runs out with nothing but a membership.
+    GiveUp,
+}
+
+impl HoldingClient {
+    pub fn new(id: u64, home: NodeId, nodes: Vec<NodeId>, abilities: Abilities, seed: u64) -> Self {
+        let chance = Xoshiro256PlusPlus::seed_from_u64(seed ^ (id + 77).wrapping_mul(0x9e37_79b9_7f4a_7c15));
+        Self {
+            id,
+            home,
+            nodes,
+            abilities,
+            chance,
+            leases_made: 0,
+            held: None,
+            rest_until: Duration::ZERO,
+            sleepers: Vec::new(),
+            used: (Vec::new(), Vec::new()),
+        }
+    }
+
+    pub fn used(&self) -> (&[String], &[String]) {
+        (&self.used.0, &self.used.1)
+    }
+
+    pub fn next(&mut self, now: Duration) -> HolderStep {
+        if let Some(at) = self.sleepers.iter().position(|(wakes, ..)| *wakes <= now) {
+            let (_, name, owner, token) = self.sleepers.swap_remove(at);
+            return HolderStep::Write { name, owner, token };
+        }
+        let Some(held) = &self.held else {
+            return match self.rest_until <= now {
+                true => self.begin(now),
+                false => HolderStep::Wait(IDLE),
+            };
+        };
+        if now >= held.stops_at {
+            return self.stop(now);
+        }
+        if now >= held.next_keep {
+            return self.keep_alive();
+        }
+        self.act(now).unwrap_or(HolderStep::Wait(IDLE))
+    }
+
+    fn begin(&mut self, now: Duration) -> HolderStep {
+        self.leases_made += 1;
+        let lease = format!("holder-{}-{}", self.id, self.leases_made);
+        let ttl_ms = TTLS_MS[self.chance.random_range(0..TTLS_MS.len())];
+        let ttl = Duration::from_millis(ttl_ms);
+        let epoch = now.as_secs() / NAMES_LAST.as_secs();
+        let first = self.chance.random_range(0..NAMES);
+        let count = self.chance.random_range(1..=2);
+        let number = |k: u64| epoch * NAMES + (first + k) % NAMES + 1;
+        let names = (0..count).map(|k| format!("{PREFIX}{}", number(k))).collect::<Vec<_>>();
+        let group = self.abilities.groups.then(|| format!("{PREFIX}holders-{}", epoch + 1));
+        self.used.0.extend(names.iter().cloned());
+        self.used.1.extend(group.clone());
+        let ending = match self.chance.random_range(0..10) {
+            0..6 => Ending::RunOut,
+            6..8 => Ending::Revoke,
+            _ => Ending::GiveUp,
+        };
+        self.held = Some(HeldLease {
+            lease: lease.clone(),
+            ttl,
+            made: false,
+            certain_until: now,
+            next_keep: now + ttl / 4,
+            keeps: 0,
+            names: names.into_iter().map(Claim::new).collect(),
+            group: group.map(Claim::new),
+            seen: Vec::new(),
+            stops_at: now + ttl + Duration::from_millis(self.chance.random_range(500..3_000)),
+            ending,
+        });
+        HolderStep::Call { what: What::CreateLease { lease, ttl_ms, result: None }, node: self.home }
+    }
+
+    fn keep_alive(&mut self) -> HolderStep {
+        let held = self.held.as_mut().expect("asked while it lives");
+        held.keeps += 1;
+        // Every third keep-alive goes through another node.
+        let away = held.keeps.is_multiple_of(3) && self.nodes.len() > 1;
+        let node = match away {
+            true => self.nodes[self.chance.random_range(0..self.nodes.len())],
+            false => self.home,
+        };
+        let (lease, seen) = (held.lease.clone(), held.seen.clone());
+        HolderStep::Call { what: What::KeepAlive { lease, seen, result: None }, node }
+    }
+
+    /// Returns the next step for one of the names, or for the group.
+    fn act(&mut self, now: Duration) -> Option<HolderStep> {
+        let (node, tokens) = (self.home, self.abilities.tokens);
+        let held = self.held.as_mut()?;
+        let (lease, owner, certain) = (held.lease.clone(), held.lease.clone(), now < held.certain_until);
+        for claim in &mut held.names {
+            let name = claim.key.clone();
+            match &claim.token {
+                None if now >= claim.next_try => {
+                    return Some(HolderStep::Call {
+                        what: What::Register { name, owner, lease: Some(lease), result: None },
+                        node,
+                    });
+                }
+                Some(token) if tokens && certain && now >= claim.next_write => {
+                    claim.next_write = now + WRITE_PERIOD;
+                    return Some(HolderStep::Write { name, owner, token: token.clone() });
+                }
+                Some(token) if tokens && now >= claim.next_renewal => {
+                    claim.next_renewal = now + RENEW_PERIOD;
+                    let token = token.clone();
+                    return Some(HolderStep::Call {
+                        what: What::Renew { name, owner, lease: Some(lease), token, result: None },
+                        node,
+                    });
+                }
+                None | Some(_) => {}
+            }
+        }
+        let claim = held.group.as_mut().filter(|claim| claim.token.is_none() && now >= claim.next_try)?;
+        let what = What::Join { group: claim.key.clone(), member: owner, lease: Some(lease), result: None };
+        Some(HolderStep::Call { what, node })
+    }
+
+    fn stop(&mut self, now: Duration) -> HolderStep {
+        let node = self.home;
+        let held = self.held.as_mut().expect("asked while it lives");
+        let lease = held.lease.clone();
+        match held.ending {
+            Ending::RunOut => {
+                let certain_until = held.certain_until;
+                let names = held.names.iter().filter_map(|claim| Some((claim.key.clone(), claim.token.clone()?)));
+                let wake = |nth: u32| certain_until + SLEEP * nth;
+                let asleep = names.flat_map(|(name, token)| {
+                    (1..=WAKES).map(|nth| (wake(nth), name.clone(), lease.clone(), token.clone())).collect::<Vec<_>>()
+                });
+                if self.abilities.tokens {
+                    self.sleepers.extend(asleep);
+                }
+                self.end(now);
+                HolderStep::Wait(IDLE)
+            }
+            Ending::Revoke => {
+                self.end(now);
+                HolderStep::Call { what: What::Revoke { lease, result: None }, node }
+            }
+            Ending::GiveUp => {
+                match held.names.iter_mut().find_map(|claim| Some((claim.key.clone(), claim.token.take()?))) {
+                    Some((name, token)) => {
+                        let token = Some(token).filter(|token| !token.is_empty());
+                        HolderStep::Call { what: What::Unregister { name, token, result: None }, node }
+                    }
+                    None => {
+                        self.end(now);
+                        HolderStep::Wait(IDLE)
+                    }
+                }
+            }
+        }
+    }
+
+    fn end(&mut self, now: Duration) {
+        self.held = None;
+        self.rest_until = now + PAUSE;
+    }
+
+    /// Takes the result of a call that was sent at `sent`.
+    pub fn learn(&mut self, what: &What, completion: &Completion, sent: Duration, now: Duration) {
+        let Some(held) = self.held.as_mut() else { return };
+        let answer = match completion {
+            Completion::Ok(answer) => answer,
+            // The call may have had an effect that nobody knows. The end of the lease removes it.
+            Completion::Info(_) if !matches!(what, What::KeepAlive { .. } | What::Renew { .. }) => {
+                return self.end(now);
+            }
+            Completion::Info(_) | Completion::Fail(_) => {
+                held.failed(what, now);
+                if !held.made || now > held.certain_until + held.ttl {
+                    self.end(now);
+                }
+                return;
+            }
+        };
+        match answer {
+            What::CreateLease { result: Some(CreateLeaseResult::Made), .. } => {
+                held.made = true;
+                held.certain_until = sent + held.ttl;
+            }
+            What::CreateLease { .. } => self.end(now),
+            What::KeepAlive { result: Some(KeepAliveResult::Alive { lost, moved }), .. } => {
+                held.certain_until = sent + held.ttl;
+                held.next_keep = now + held.ttl / 4;
+                for record in lost {
+                    held.seen.push(record.id.clone());
+                    held.names.retain(|claim| claim.token.as_ref() != Some(&record.loser.1));
+                }
+                if *moved {
+                    // The node that keeps the lease now may not know its grants.
+                    held.names.iter_mut().chain(&mut held.group).for_each(|claim| claim.token = None);
+                }
+            }
+            What::KeepAlive { result: Some(KeepAliveResult::Unknown), .. } if now < held.certain_until + held.ttl => {
+                held.next_keep = now + RETRY_AFTER;
+            }
+            What::KeepAlive { .. } => self.end(now),
+            What::Register { name, result: Some(result), .. } => match result {
+                RegisterResult::Granted { token } | RegisterResult::Held { token } => held.granted(name, token, now),
+                RegisterResult::Taken { .. } | RegisterResult::Stale => held.failed(what, now),
+                RegisterResult::NoLease => self.end(now),
+            },
+            What::Renew { name, result: Some(RegisterResult::Stale | RegisterResult::Taken { .. }), .. } => {
+                held.names.retain(|claim| claim.key != *name);
+            }
+            What::Renew { result: Some(RegisterResult::NoLease), .. } => self.end(now),
+            What::Join { result: Some(joined), .. } => match (joined.no_lease, &mut held.group) {
+                (true, _) => self.end(now),
+                (false, Some(claim)) => claim.token = Some(joined.token.clone()),
+                (false, None) => {}
+            },
+            What::Unregister { result: Some(EndResult::Now | EndResult::Before), .. } => {}
+            _ => {}
+        }
+    }
+}
+
+impl HeldLease {
+    fn failed(&mut self, what: &What, now: Duration) {
+        match what {
+            What::KeepAlive { .. } => self.next_keep = now + self.ttl / 8,
+            What::Register { name, .. } => {
+                self.names
+                    .iter_mut()
+                    .filter(|claim| claim.key == *name)
+                    .for_each(|claim| claim.next_try = now + RETRY_AFTER);
+            }
+            What::Join { .. } => self.group.iter_mut().for_each(|claim| claim.next_try = now + RETRY_AFTER),
+            _ => {}
+        }
+    }
+
+    fn granted(&mut self, name: &str, token: &str, now: Duration) {
+        for claim in self.names.iter_mut().filter(|claim| claim.key == name) {
+            claim.token = Some(token.to_owned());
+            claim.next_write = now;
+            claim.next_renewal = now + RENEW_PERIOD;
+        }
+    }
+}
+
+impl Claim {
+    fn new(key: String) -> Self {
+        let (next_try, next_write, next_renewal) = (Duration::ZERO, Duration::ZERO, Duration::ZERO);
+        Self { key, token: None, next_try, next_write, next_renewal }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+
+    /// Runs a holder for so many milliseconds, and returns its steps with their times.
+    fn run_holder(ms: u64, answer: impl Fn(&What) -> Completion) -> Vec<(u64, HolderStep)> {
+        let mut holder = HoldingClient::new(1, 1, vec![1, 2, 3], Abilities::ALL, 9);
+        let (mut at, mut done) = (0, Vec::new());
+        while at < ms {
+            let now = Duration::from_millis(at);
+            let step = holder.next(now);
+            match &step {
+                HolderStep::Call { what, .. } => {
+                    holder.learn(what, &answer(what), now, now);
+                    at += 1;
+                }
+                HolderStep::Write { .. } => {}
+                HolderStep::Wait(_) => at += 5,
+            }
+            done.push((at, step));
+        }
+        done
+    }
+
+    fn granted(what: &What) -> Completion {
+        let mut what = what.clone();
+        match &mut what {
+            What::CreateLease { result, .. } => *result = Some(CreateLeaseResult::Made),
+            What::KeepAlive { result, .. } => *result = Some(KeepAliveResult::Alive { lost: Vec::new(), moved: false }),
+            What::Register { result, .. } => *result = Some(RegisterResult::Granted { token: "7".to_owned() }),
+            What::Renew { result, .. } => *result = Some(RegisterResult::Held { token: "7".to_owned() }),
+            What::Unregister { result, .. } | What::Revoke { result, .. } => *result = Some(EndResult::Now),
+            _ => {}
+        }
+        Completion::Ok(what)
+    }
+
+    #[test]
+    fn a_long_life_makes_every_call_of_a_lease() {
+        let done = run_holder(60_000, granted);
+        let called = done.iter().filter_map(|(_, step)| match step {
+            HolderStep::Call { what, .. } => {
+                Some(serde_json::to_value(what).unwrap()["f"].as_str().unwrap().to_owned())
+            }
+            _ => None,
+        });
+        let called = called.collect::<BTreeSet<_>>();
+        for f in ["create-lease", "keep-alive", "register", "renew", "join", "revoke", "unregister"] {
+            assert!(called.contains(f), "{f} of {called:?}");
+        }
+        assert!(done.iter().any(|(_, step)| matches!(step, HolderStep::Write { .. })));
+    }
+
+    #[test]
+    fn a_sleeper_writes_after_its_lease_may_have_run_out() {
+        let done = run_holder(60_000, granted);
+        let last_keep = |until: usize, lease: &str| {
+            let kept = done[..until].iter().rev().find_map(|(at, step)| match step {
+                HolderStep::Call {
+                    what: What::KeepAlive { lease: of, .. } | What::CreateLease { lease: of, .. },
+                    ..
+                } => (of == lease).then_some(*at),
+                _ => None,
+            });
+            kept.expect("it was created")
+        };
+        let late = done.iter().enumerate().filter(|(place, (at, step))| match step {
+            HolderStep::Write { owner, .. } => *at > last_keep(*place, owner) + 2_500,
+            _ => false,
+        });
+        assert!(late.count() > 3);
+    }
+
+    #[test]
+    fn no_owner_has_two_leases_and_no_lease_two_owners() {
+        let mut pairs = BTreeSet::new();
+        for (_, step) in run_holder(30_000, granted) {
+            if let HolderStep::Call { what: What::Register { owner, lease, .. }, .. } = step {
+                pairs.insert((owner, lease.unwrap()));
+            }
+        }
+        assert!(pairs.iter().all(|(owner, lease)| owner == lease) && pairs.len() > 5);
+    }
+
+    #[test]
+    fn a_lease_that_nobody_answers_for_is_given_up() {
+        let done = run_holder(20_000, |what| match what {
+            What::KeepAlive { .. } => Completion::Fail("no leader".to_owned()),
+            other => granted(other),
+        });
+        let created = done.iter().filter(|(_, s)| matches!(s, HolderStep::Call { what: What::CreateLease { .. }, .. }));
+        assert!(created.count() > 3);
+    }
+}

@@ -1,0 +1,107 @@
+//! Observes every node's own view, beside the workload.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use quorate_api::NodeId;
+use tokio::task::JoinSet;
+use tokio::time::{MissedTickBehavior, interval, sleep};
+
+use super::context::RunContext;
+use crate::run::history::{Conflict, Process, View, What};
+use crate::run::system::Completion;
+
+const OBSERVATION_TIMEOUT: Duration = Duration::from_millis(1_000);
+/// Time between two observations of nodes that do not agree yet.
+const RETRY_PERIOD: Duration = Duration::from_millis(150);
+
+/// Observes one node until the task ends. The node is left alone while it is stopped.
+pub async fn observe_forever(run: Arc<RunContext>, node: NodeId) {
+    let mut ticks = interval(run.settings.view_period);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
+    while !run.recorder.is_full() {
+        ticks.tick().await;
+        if run.active_faults().is_up(node) {
+            observe(&run, node).await;
+        }
+    }
+}
+
+/// Observes all nodes until they show the same twice in a row, or time is up. Then records every
+/// node's conflicts, and returns whether the nodes agreed.
+pub async fn wait_for_agreement(run: &Arc<RunContext>) -> bool {
+    let end = Instant::now() + run.settings.agree_within;
+    let mut agreed = 0;
+    let mut conflicts;
+    loop {
+        let views = at_all(run, |run, node| async move { observe(&run, node).await }).await;
+        conflicts = at_all(run, |run, node| async move {
+            run.running.conflicts(node, Instant::now() + OBSERVATION_TIMEOUT).await.ok()
+        })
+        .await;
+        // Nodes that are cut off for good cannot agree.
+        let core = run.core();
+        let views = views.iter().filter(|(node, _)| core.contains(node));
+        let agree = all_equal(views.map(|(_, view)| view.as_ref().map(|view| (&view.names, &view.groups))))
+            && all_equal(
+                conflicts
+                    .iter()
+                    .filter(|(node, _)| core.contains(node))
+                    .map(|(_, records)| records.as_ref().map(as_set)),
+            );
+        agreed = if agree { agreed + 1 } else { 0 };
+        if agreed == 2 || Instant::now() >= end {
+            break;
+        }
+        sleep(RETRY_PERIOD).await;
+    }
+    for (node, records) in conflicts {
+        if let Some(Some(records)) = records {
+            run.recorder.conflicts(node, run.side(node), records);
+        }
+    }
+    agreed == 2
+}
+
+/// Returns the records as a set, because nodes list them in different orders.
+fn as_set(records: &Option<Vec<Conflict>>) -> BTreeSet<&Conflict> {
+    records.iter().flatten().collect()
+}
+
+async fn observe(run: &RunContext, node: NodeId) -> Option<View> {
+    let nothing = View { node, names: BTreeMap::new(), groups: BTreeMap::new(), leader: None };
+    let pending = run.recorder.invoke(Process::Observer, node, run.side(node), &What::View(nothing));
+    match run.running.view(node, Instant::now() + OBSERVATION_TIMEOUT).await {
+        Ok(view) => {
+            run.recorder.complete(pending, Completion::Ok(What::View(view.clone())));
+            Some(view)
+        }
+        Err(why) => {
+            run.recorder.complete(pending, Completion::Fail(format!("{why:#}")));
+            None
+        }
+    }
+}
+
+/// Returns whether all values exist and are equal.
+fn all_equal<T: PartialEq>(mut all: impl Iterator<Item = Option<T>>) -> bool {
+    let first = all.next();
+    first.as_ref().is_some_and(Option::is_some) && all.all(|other| Some(other) == first)
+}
+
+/// Does the same at every node that is up, at all nodes at once.
+pub async fn at_all<T, F>(run: &Arc<RunContext>, what: impl Fn(Arc<RunContext>, NodeId) -> F) -> Vec<(NodeId, T)>
+where
+    T: Send + 'static,
+    F: Future<Output = T> + Send + 'static,
+{
+    let mut tasks = JoinSet::new();
+    for node in run.up() {
+        let done = what(run.clone(), node);
+        tasks.spawn(async move { (node, done.await) });
+    }
+    let mut all = tasks.join_all().await;
+    all.sort_by_key(|(node, _)| *node);
+    all
+}

@@ -1,0 +1,149 @@
+//! Records events in the order of one clock.
+
+use std::fs::File;
+use std::io::{self, BufWriter, Write};
+use std::path::Path;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Instant;
+
+use quorate_api::NodeId;
+
+use crate::run::history::{Conflict, EventKind, Header, HistoryEvent, Process, Side, What};
+use crate::run::system::Completion;
+use crate::run::watched::WatcherEvent;
+
+/// Greatest weight of a history. An event weighs one, and a view one more for each name and member.
+/// At the limit the run fails, because a missing event might be the one that proves a violation.
+const WEIGHT_MAX: u64 = 6_000_000;
+
+pub struct Recorder {
+    began: Instant,
+    recorded: Mutex<RecordedEvents>,
+}
+
+#[derive(Default)]
+struct RecordedEvents {
+    events: Vec<HistoryEvent>,
+    weight: u64,
+}
+
+#[derive(Clone, Debug)]
+pub struct PendingCall {
+    index: u64,
+    process: Process,
+    node: NodeId,
+    what: What,
+}
+
+impl Recorder {
+    pub fn start() -> Self {
+        Self { began: Instant::now(), recorded: Mutex::default() }
+    }
+
+    pub fn began(&self) -> Instant {
+        self.began
+    }
+
+    pub fn is_full(&self) -> bool {
+        self.recorded().weight >= WEIGHT_MAX
+    }
+
+    pub fn invoke(&self, process: Process, node: NodeId, side: Side, what: &What) -> PendingCall {
+        let index = self.add(|event| HistoryEvent {
+            kind: EventKind::Invoke,
+            process,
+            what: what.clone(),
+            node: Some(node),
+            side: Some(side),
+            ..event
+        });
+        PendingCall { index, process, node, what: what.clone() }
+    }
+
+    pub fn complete(&self, pending: PendingCall, completion: Completion) {
+        let (kind, what, error) = match completion {
+            Completion::Ok(what) => (EventKind::Ok, what, None),
+            Completion::Fail(error) => (EventKind::Fail, pending.what, Some(error)),
+            Completion::Info(error) => (EventKind::Info, pending.what, Some(error)),
+        };
+        self.add(|event| HistoryEvent {
+            kind,
+            process: pending.process,
+            what,
+            node: Some(pending.node),
+            error,
+            end_of: Some(pending.index),
+            ..event
+        });
+    }
+
+    pub fn nemesis(&self, what: What) {
+        self.add(|event| HistoryEvent { kind: EventKind::Info, process: Process::Nemesis, what, ..event });
+    }
+
+    pub fn watcher(&self, watcher: u64, node: NodeId, event: WatcherEvent) {
+        let (kind, process, what) = (EventKind::Ok, Process::Watcher(watcher), What::Watched(event));
+        self.add(|event| HistoryEvent { kind, process, what, node: Some(node), ..event });
+    }
+
+    pub fn resource(&self, what: What) {
+        self.add(|event| HistoryEvent { kind: EventKind::Ok, process: Process::Resource, what, ..event });
+    }
+
+    pub fn conflicts(&self, node: NodeId, side: Side, records: Vec<Conflict>) {
+        let what = What::Conflicts { records };
+        let (kind, process) = (EventKind::Ok, Process::Observer);
+        self.add(|event| HistoryEvent { kind, process, what, node: Some(node), side: Some(side), ..event });
+    }
+
+    /// Returns all events so far, and begins anew.
+    pub fn take(&self) -> Vec<HistoryEvent> {
+        std::mem::take(&mut *self.recorded()).events
+    }
+
+    /// Adds an event. The time is taken under the lock, so that times rise with the index.
+    fn add(&self, fill: impl FnOnce(HistoryEvent) -> HistoryEvent) -> u64 {
+        let mut recorded = self.recorded();
+        let index = recorded.events.len() as u64;
+        let event = fill(HistoryEvent {
+            index,
+            time: u64::try_from(self.began.elapsed().as_nanos()).unwrap_or(u64::MAX),
+            kind: EventKind::Info,
+            process: Process::Observer,
+            what: What::Conflicts { records: Vec::new() },
+            node: None,
+            side: None,
+            error: None,
+            end_of: None,
+        });
+        recorded.weight += weight(&event.what);
+        recorded.events.push(event);
+        index
+    }
+
+    fn recorded(&self) -> MutexGuard<'_, RecordedEvents> {
+        // A client task that panicked did so outside of this lock, so the events are complete.
+        self.recorded.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+fn weight(what: &What) -> u64 {
+    match what {
+        What::View(view) => 1 + (view.names.len() + view.groups.values().map(|g| g.len()).sum::<usize>()) as u64,
+        What::Conflicts { records } => 1 + records.len() as u64,
+        What::Watched(WatcherEvent::Change { changes, .. }) => 1 + changes.len() as u64,
+        _ => 1,
+    }
+}
+
+/// Writes a history as ndjson: the header, then one event on each line.
+pub fn write(path: &Path, header: &Header, events: &[HistoryEvent]) -> io::Result<()> {
+    let mut file = BufWriter::new(File::create(path)?);
+    serde_json::to_writer(&mut file, header)?;
+    file.write_all(b"\n")?;
+    for event in events {
+        serde_json::to_writer(&mut file, event)?;
+        file.write_all(b"\n")?;
+    }
+    file.into_inner().map_err(io::IntoInnerError::into_error)?.sync_all()
+}

@@ -1,0 +1,78 @@
+//! Resources that names guard, in the referee's memory.
+//!
+//! A resource accepts a write if its token is at least as great as all tokens before. Clients write
+//! while they believe that they hold the name, so this tests fencing from end to end.
+
+use std::collections::BTreeMap;
+use std::sync::{Mutex, PoisonError};
+
+use super::recorder::Recorder;
+use crate::run::history::What;
+
+/// One resource for each name. Resources begin without any token.
+#[derive(Default)]
+pub struct Resources {
+    greatest: Mutex<BTreeMap<String, (TokenOrder, String)>>,
+}
+
+/// Order of a token. A token is a decimal number, or several hexadecimal numbers joined by dots, of
+/// which the first counts most.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct TokenOrder(Vec<u64>);
+
+impl TokenOrder {
+    /// Returns the order of a token. None: the token has no order, and cannot stop anybody.
+    pub fn of(token: &str) -> Option<Self> {
+        if let Ok(number) = token.parse() {
+            return Some(Self(vec![number]));
+        }
+        let numbers = token.split('.').map(|part| u64::from_str_radix(part, 16).ok());
+        numbers.collect::<Option<_>>().filter(|_| token.contains('.')).map(Self)
+    }
+}
+
+impl Resources {
+    /// Writes to a resource, and records the result in the order in which the resource decides.
+    pub fn write(&self, recorder: &Recorder, name: &str, owner: &str, token: &str) {
+        let Some(order) = TokenOrder::of(token) else { return };
+        let mut all = self.greatest.lock().unwrap_or_else(PoisonError::into_inner);
+        let before = all.get(name).cloned();
+        let accepted = before.as_ref().is_none_or(|(greatest, _)| *greatest <= order);
+        if accepted {
+            all.insert(name.to_owned(), (order, token.to_owned()));
+        }
+        // Recorded under the lock, so that the events have the order of the decisions.
+        recorder.resource(What::GuardedWrite {
+            name: name.to_owned(),
+            owner: owner.to_owned(),
+            token: token.to_owned(),
+            accepted,
+            greatest: before.map(|(_, token)| token),
+        });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn tokens_of_both_modes_are_ordered_as_they_are_issued() {
+        assert!(TokenOrder::of("9") < TokenOrder::of("10"));
+        assert!(TokenOrder::of("ff.1.aa.2") < TokenOrder::of("100.1.aa.1"));
+        assert_eq!(TokenOrder::of("o1"), None);
+    }
+
+    #[test]
+    fn a_lesser_token_is_refused_once_a_greater_one_was_there() {
+        let (resources, recorder) = (Resources::default(), Recorder::start());
+        for token in ["5", "5", "7", "6", "7"] {
+            resources.write(&recorder, "x", "a", token);
+        }
+        let accepted = recorder.take().into_iter().map(|event| match event.what {
+            What::GuardedWrite { accepted, .. } => accepted,
+            other => panic!("{other:?}"),
+        });
+        assert_eq!(accepted.collect::<Vec<_>>(), [true, true, true, false, true]);
+    }
+}

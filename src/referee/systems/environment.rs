@@ -1,0 +1,120 @@
+//! The environment that systems run in: program, directory, addresses, and what faults need.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::io;
+use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use anyhow::Context;
+use quorate_api::NodeId;
+use rand::RngExt;
+
+use super::network::{self, Network};
+use super::{clock, disk};
+use crate::run::faults::actions::ActionName;
+use crate::run::faults::kinds::FaultKind;
+
+/// The ports of nodes on loopback, below those that Linux and macOS give to outgoing connections.
+/// Else a client that connects to a killed node might get that node's port as its own, connect to
+/// itself, and keep the node from coming back.
+const LOOPBACK_PORTS: Range<u16> = 12_000..32_000;
+const PORT_TRIES: usize = 200;
+
+/// Everything that a system needs to start its nodes.
+#[derive(Clone)]
+pub struct TestEnvironment {
+    /// The `quorate` program.
+    pub program: PathBuf,
+    /// The directory for data and logs, on a real disk.
+    pub dir: PathBuf,
+    /// The network of the nodes 1, 2, … None: they share the loopback interface.
+    pub network: Option<Arc<Network>>,
+    /// The library that gives each node a wall clock. None: not needed, or not installed.
+    pub clock_library: Option<PathBuf>,
+    /// Whether each node gets a small disk.
+    pub has_disks: bool,
+}
+
+impl TestEnvironment {
+    /// Returns an environment for faults that need no preparation.
+    pub fn new(program: PathBuf, dir: PathBuf) -> Self {
+        Self { program, dir, network: None, clock_library: None, has_disks: false }
+    }
+
+    /// Prepares these kinds of fault as far as the machine allows, and a network if wanted. Moves
+    /// the process into new namespaces, so call this before starting a second thread.
+    pub fn prepare(mut self, kinds: &[FaultKind], wants_network: bool, nodes: usize) -> anyhow::Result<Self> {
+        let any = |of: &[ActionName]| kinds.iter().flat_map(|kind| kind.actions()).any(|action| of.contains(&action));
+        if any(&[ActionName::Skew]) {
+            self.clock_library = clock::library();
+        }
+        if any(&[ActionName::FillDisk, ActionName::CutPower]) && disk::missing().is_none() {
+            disk::isolate_mounts().context("cannot move into a mount namespace")?;
+            self.has_disks = true;
+        }
+        if wants_network {
+            network::isolate_network().context("cannot move into a network namespace")?;
+            self.network = Some(Arc::new(Network::new(nodes)?));
+        }
+        Ok(self)
+    }
+
+    /// Returns the same environment with a directory for one system.
+    pub fn for_system(&self, name: &str) -> Self {
+        Self { dir: self.dir.join(name), ..self.clone() }
+    }
+
+    /// Returns the directory for the data of a node.
+    pub fn data_dir(&self, node: NodeId) -> PathBuf {
+        self.dir.join(format!("node-{node}"))
+    }
+
+    /// Returns the file for the output of a node.
+    pub fn log_file(&self, node: NodeId) -> PathBuf {
+        self.dir.join(format!("node-{node}.log"))
+    }
+
+    /// Returns as many free addresses for each node as there are ports. The ports count only in a
+    /// network; on loopback all nodes share one address and get any free ports.
+    pub fn addresses(&self, nodes: &[NodeId], ports: &[u16]) -> io::Result<BTreeMap<NodeId, Vec<SocketAddr>>> {
+        if let Some(network) = &self.network {
+            let of_node = |node: NodeId| ports.iter().map(move |port| SocketAddr::from((network.addr(node), *port)));
+            return Ok(nodes.iter().map(|node| (*node, of_node(*node).collect())).collect());
+        }
+        // All ports are held until the last one is found, so that no two are the same.
+        let reserve =
+            |node: &NodeId| Ok((*node, ports.iter().map(|_| ReservedPort::new()).collect::<io::Result<_>>()?));
+        let reserved = nodes.iter().map(reserve).collect::<io::Result<Vec<(NodeId, Vec<ReservedPort>)>>>()?;
+        Ok(reserved.iter().map(|(node, ports)| (*node, ports.iter().map(|port| port.addr).collect())).collect())
+    }
+}
+
+/// Creates a directory and those above.
+pub fn create_dir(dir: &Path) -> anyhow::Result<()> {
+    fs::create_dir_all(dir).with_context(|| format!("cannot make {}", dir.display()))
+}
+
+/// A port of the loopback interface that is free for TCP and UDP, held until it is dropped.
+struct ReservedPort {
+    addr: SocketAddr,
+    _tcp: TcpListener,
+    _udp: UdpSocket,
+}
+
+impl ReservedPort {
+    fn new() -> io::Result<Self> {
+        let mut rng = rand::rng();
+        let mut error = io::ErrorKind::AddrInUse.into();
+        for _ in 0..PORT_TRIES {
+            let addr = SocketAddr::from((Ipv4Addr::LOCALHOST, rng.random_range(LOOPBACK_PORTS)));
+            match (TcpListener::bind(addr), UdpSocket::bind(addr)) {
+                (Ok(tcp), Ok(udp)) => return Ok(Self { addr, _tcp: tcp, _udp: udp }),
+                (Err(why), _) | (_, Err(why)) => error = why,
+            }
+        }
+        Err(error)
+    }
+}

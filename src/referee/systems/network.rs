@@ -1,0 +1,272 @@
+//! A network of its own for a cluster: one network namespace for each node, joined by a bridge. The
+//! kernel cuts the links, so the faults work for every system.
+//!
+//! This process first moves into its own namespace ([`isolate_network`]) and makes bridge and links
+//! there: interfaces and packet filter of the machine are never touched. The kernel removes all of
+//! it with the last process in it. Clients of the referee sit on the bridge, where they always
+//! reach every node.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, anyhow};
+use quorate_api::NodeId;
+use tokio::net::{TcpListener, TcpSocket, TcpStream, UdpSocket};
+use tokio::task::JoinSet;
+use tokio::time::timeout_at;
+
+use super::namespace::NetworkNamespace;
+use super::process::{missing_program, run_tool};
+use crate::run::faults::actions::ActionName;
+use crate::run::faults::active::BrokenLinks;
+use crate::run::system::Reach;
+
+pub use super::namespace::isolate_network;
+
+/// The first three bytes of all addresses. The network exists only here, so it cannot collide.
+const SUBNET: [u8; 3] = [10, 75, 0];
+/// The last byte of the referee's own address.
+const REFEREE: u8 = 254;
+/// The time that a link has to carry a probe and its echo.
+const PROBE_TIMEOUT: Duration = Duration::from_millis(400);
+/// Probes for each link: a busy machine may lose a datagram.
+const DATAGRAMS: u32 = 4;
+
+/// The network namespaces of all nodes.
+pub struct Network {
+    namespaces: BTreeMap<NodeId, NetworkNamespace>,
+}
+
+/// Returns why this machine cannot have network namespaces, and how to change that.
+pub fn missing() -> Option<String> {
+    if !cfg!(target_os = "linux") {
+        return Some("network namespaces are Linux's; --net loopback works here".to_owned());
+    }
+    if !rustix::process::geteuid().is_root() {
+        return Some("network namespaces take root: run it by sudo, or choose --net loopback".to_owned());
+    }
+    missing_program(&[("ip", "iproute2"), ("nft", "nftables")])
+}
+
+/// Returns why the kernel cannot do this to links. None: it can, or the action is not about links.
+pub fn cannot(action: ActionName) -> Option<String> {
+    match action {
+        ActionName::Delay => Some("between namespaces links are not delayed; choose --net loopback".to_owned()),
+        _ => None,
+    }
+}
+
+impl Network {
+    /// Creates namespaces for the nodes 1, 2, …, `nodes`, without faults. Call [`isolate_network`]
+    /// first.
+    pub fn new(nodes: usize) -> anyhow::Result<Self> {
+        let last = u8::try_from(nodes).ok().filter(|last| *last < REFEREE).context("too many nodes for one network")?;
+        let bridge = [
+            "link set lo up".to_owned(),
+            "link add br0 type bridge".to_owned(),
+            format!("addr add {}/24 dev br0", address(REFEREE)),
+            "link set br0 up".to_owned(),
+        ];
+        run_ip(None, &bridge).context("cannot make a bridge")?;
+        let mut bridge_ends = Vec::new();
+        let mut namespaces = BTreeMap::new();
+        for number in 1..=last {
+            let namespace = NetworkNamespace::new().context("cannot make a network namespace")?;
+            let link = [
+                "link set lo up".to_owned(),
+                format!("link add eth0 type veth peer name node{number} netns {}", std::process::id()),
+                format!("addr add {}/24 dev eth0", address(number)),
+                "link set eth0 up".to_owned(),
+            ];
+            run_ip(Some(&namespace), &link).with_context(|| format!("cannot make the link of node {number}"))?;
+            bridge_ends.extend([format!("link set node{number} master br0"), format!("link set node{number} up")]);
+            namespaces.insert(NodeId::from(number), namespace);
+        }
+        run_ip(None, &bridge_ends).context("cannot join the links to the bridge")?;
+        Ok(Self { namespaces })
+    }
+
+    fn namespace(&self, node: NodeId) -> anyhow::Result<&NetworkNamespace> {
+        self.namespaces.get(&node).ok_or_else(|| anyhow!("there is no node {node}"))
+    }
+
+    /// Returns the address of a node, for other nodes and for the referee.
+    pub fn addr(&self, node: NodeId) -> Ipv4Addr {
+        debug_assert!(self.namespaces.contains_key(&node), "there is no node {node}");
+        node_address(node)
+    }
+
+    /// Makes a child start in the namespace of a node.
+    pub fn enter(&self, node: NodeId, command: &mut Command) {
+        if let Some(namespace) = self.namespaces.get(&node) {
+            namespace.enter(command);
+        }
+    }
+
+    /// Connects from a node to an address. The node's faults apply.
+    pub async fn connect(&self, from: NodeId, to: SocketAddr) -> io::Result<TcpStream> {
+        let namespace = self.namespaces.get(&from).cloned().ok_or(io::ErrorKind::NotFound)?;
+        let socket = tokio::task::spawn_blocking(move || namespace.run(TcpSocket::new_v4));
+        socket.await.map_err(io::Error::other)??.connect(to).await
+    }
+
+    /// Replaces the faults of all links; delays are not supported. The receiver drops the packets,
+    /// also those that were sent before.
+    pub async fn set(&self, links: &BrokenLinks) -> anyhow::Result<()> {
+        let mut tasks = JoinSet::new();
+        for (node, namespace) in &self.namespaces {
+            let (node, namespace, rules) = (*node, namespace.clone(), filter_rules(*node, links));
+            tasks.spawn_blocking(move || {
+                let mut nft = Command::new("nft");
+                nft.args(["-f", "-"]);
+                namespace.enter(&mut nft);
+                run_tool(&mut nft, &rules).with_context(|| format!("the links of node {node}"))
+            });
+        }
+        tasks.join_all().await.into_iter().collect()
+    }
+
+    /// Probes the links of a node over TCP and UDP. The sockets belong to the referee, so it does
+    /// not matter whether the nodes run.
+    pub async fn reached(&self, node: NodeId, deadline: Instant) -> anyhow::Result<Reach> {
+        let deadline = tokio::time::Instant::from_std(deadline.min(Instant::now() + PROBE_TIMEOUT));
+        let mut tasks = JoinSet::new();
+        for peer in self.namespaces.keys().copied().filter(|peer| *peer != node) {
+            let remote = ProbeSockets::open(self.namespace(peer)?, self.addr(peer)).await?;
+            let local = ProbeSockets::open(self.namespace(node)?, self.addr(node)).await?;
+            tasks.spawn(async move { (peer, probe(local, remote, deadline).await) });
+        }
+        let mut reach = Reach { heard_by: Some(BTreeSet::new()), ..Reach::default() };
+        for (peer, result) in tasks.join_all().await {
+            let ProbeResult { tcp, udp, heard } = result?;
+            match (tcp, udp) {
+                (true, true) => drop(reach.fully.insert(peer)),
+                (true, false) | (false, true) => drop(reach.partly.insert(peer)),
+                (false, false) => {}
+            }
+            if heard {
+                reach.heard_by.get_or_insert_default().insert(peer);
+            }
+        }
+        Ok(reach)
+    }
+}
+
+/// Sockets at one end of a link.
+struct ProbeSockets {
+    addr: Ipv4Addr,
+    udp: UdpSocket,
+    listener: TcpListener,
+    caller: TcpSocket,
+}
+
+impl ProbeSockets {
+    async fn open(namespace: &NetworkNamespace, addr: Ipv4Addr) -> anyhow::Result<Self> {
+        let namespace = namespace.clone();
+        let sockets = tokio::task::spawn_blocking(move || {
+            namespace.run(move || {
+                let udp = std::net::UdpSocket::bind((addr, 0))?;
+                let listener = std::net::TcpListener::bind((addr, 0))?;
+                udp.set_nonblocking(true)?;
+                listener.set_nonblocking(true)?;
+                Ok((udp, listener, TcpSocket::new_v4()?))
+            })
+        });
+        let (udp, listener, caller) = sockets.await?.context("cannot make sockets to probe with")?;
+        Ok(Self { addr, udp: UdpSocket::from_std(udp)?, listener: TcpListener::from_std(listener)?, caller })
+    }
+}
+
+struct ProbeResult {
+    tcp: bool,
+    udp: bool,
+    /// A datagram arrived, with or without an echo.
+    heard: bool,
+}
+
+async fn probe(local: ProbeSockets, remote: ProbeSockets, deadline: tokio::time::Instant) -> io::Result<ProbeResult> {
+    let (udp, tcp) = (remote.udp.local_addr()?, remote.listener.local_addr()?);
+    let own: SocketAddr = (local.addr, 0).into();
+    let connect = async {
+        local.caller.bind(own).ok()?;
+        timeout_at(deadline, local.caller.connect(tcp)).await.ok()?.ok()
+    };
+    let (heard, was_heard) = tokio::sync::watch::channel(false);
+    let echo = async {
+        let mut datagram = [0; 8];
+        while let Ok(Ok((_, from))) = timeout_at(deadline, remote.udp.recv_from(&mut datagram)).await {
+            heard.send_replace(true);
+            let _ = remote.udp.send_to(&datagram, from).await;
+        }
+    };
+    let ping = async {
+        let mut datagram = [0; 8];
+        for left in (1..=DATAGRAMS).rev() {
+            // A link that refuses the datagram (no route, say) counts as one that loses it.
+            let _ = local.udp.send_to(b"quorate?", udp).await;
+            let now = tokio::time::Instant::now();
+            let next = now + deadline.saturating_duration_since(now) / left;
+            if matches!(timeout_at(next, local.udp.recv_from(&mut datagram)).await, Ok(Ok(_))) {
+                return true;
+            }
+        }
+        false
+    };
+    let udp = async {
+        tokio::select! {
+            answered = ping => answered,
+            () = echo => false,
+        }
+    };
+    let (connection, udp) = tokio::join!(connect, udp);
+    let heard = *was_heard.borrow();
+    Ok(ProbeResult { tcp: connection.is_some(), udp, heard })
+}
+
+fn address(last: u8) -> Ipv4Addr {
+    Ipv4Addr::new(SUBNET[0], SUBNET[1], SUBNET[2], last)
+}
+
+fn node_address(node: NodeId) -> Ipv4Addr {
+    address(u8::try_from(node).unwrap_or(REFEREE))
+}
+
+/// Returns the rules for the packet filter of one node.
+fn filter_rules(node: NodeId, links: &BrokenLinks) -> String {
+    let cut = links.cut.iter().filter(|(_, to)| *to == node);
+    let mut rules = cut.map(|(from, _)| format!("ip saddr {} drop\n", node_address(*from))).collect::<String>();
+    for ((from, _), percent) in links.loss.iter().filter(|((_, to), _)| *to == node) {
+        rules += &format!("ip saddr {} numgen random mod 100 < {percent} drop\n", node_address(*from));
+    }
+    format!(
+        "flush ruleset\ntable ip quorate {{\nchain input {{\ntype filter hook input priority filter; policy accept;\n{rules}}}\n}}\n"
+    )
+}
+
+/// Runs commands of `ip`, in a namespace or in that of this process.
+fn run_ip(namespace: Option<&NetworkNamespace>, lines: &[String]) -> anyhow::Result<()> {
+    let mut ip = Command::new("ip");
+    ip.args(["-batch", "-"]);
+    if let Some(namespace) = namespace {
+        namespace.enter(&mut ip);
+    }
+    run_tool(&mut ip, &(lines.join("\n") + "\n"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_receiver_drops_the_packets_of_a_cut_link_and_of_no_other() {
+        let (cut, loss) = ([(1, 2), (3, 2), (2, 1)].into(), [((1, 3), 20)].into());
+        let links = BrokenLinks { cut, loss, ..BrokenLinks::default() };
+        let drops = |node| filter_rules(node, &links).lines().filter(|line| line.ends_with("drop")).count();
+        assert_eq!([1, 2, 3, 4].map(drops), [1, 2, 1, 0]);
+        assert!(filter_rules(2, &links).contains("ip saddr 10.75.0.3 drop"));
+        assert!(filter_rules(3, &links).contains("ip saddr 10.75.0.1 numgen random mod 100 < 20 drop"));
+    }
+}

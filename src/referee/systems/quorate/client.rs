@@ -1,0 +1,366 @@
+//! The referee's calls to one of our nodes. One call is one request, and never claims more
+//! certainty than its answer gives.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, bail};
+use async_trait::async_trait;
+use quorate_api::{
+    Action, Answer, Condition, ConflictRecord, Consistency, Contender, EndTime, Entry, Group, Holder, LeaseId, Meta,
+    Mode, NodeId, Outcome, PAGE_LIMIT_MAX, Page, Provenance, Query, RecordId, Refusal, Reply, Revision, Token,
+};
+use quorate_client::{CallOptions, Caller, CommandError};
+
+use crate::run::history::{
+    Conflict, CreateLeaseResult, EndResult, JoinResult, KeepAliveResult, MembersResult, RegisterResult, View, What,
+    WhereisResult,
+};
+use crate::run::system::{Completion, SystemClient};
+
+/// The guarantees that a client asks for instead of the mode's defaults.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Guarantees {
+    /// The consistency of reads.
+    pub consistency: Option<Consistency>,
+    /// `ap`: the number of nodes that have to have a write.
+    pub acks: Option<usize>,
+}
+
+/// A client of one node.
+pub struct RegistryClient {
+    caller: Arc<Caller>,
+    mode: Mode,
+    guarantees: Guarantees,
+}
+
+impl RegistryClient {
+    pub fn new(caller: Arc<Caller>, mode: Mode, guarantees: Guarantees) -> Self {
+        Self { caller, mode, guarantees }
+    }
+
+    async fn command(&self, what: &What, action: Action, options: &CallOptions) -> Completion {
+        match self.caller.execute(self.mode, &action, options).await {
+            // Too few nodes have the write, and those that have it keep it.
+            Ok(Reply { provenance: Provenance { acks: Some((have, wanted)), .. }, .. }) if have < wanted => {
+                Completion::Info(format!("{have} of {wanted} nodes have it"))
+            }
+            Ok(reply) => match with_outcome(what, &reply) {
+                Some(what) => Completion::Ok(what),
+                // A strange outcome does not prove that nothing was done.
+                None => Completion::Info(format!("an outcome that does not fit the call: {:?}", reply.value)),
+            },
+            Err(error) => without_outcome(error),
+        }
+    }
+
+    async fn query(&self, what: &What, query: Query, options: &CallOptions) -> Completion {
+        match self.caller.query(self.mode, &query, options).await {
+            Ok(reply) => match with_answer(what, &reply) {
+                Some(what) => Completion::Ok(what),
+                None => Completion::Fail(format!("an answer that does not fit the question: {:?}", reply.value)),
+            },
+            Err(cause) => Completion::Fail(cause.to_string()),
+        }
+    }
+
+    async fn keep_alive(&self, lease: &str, seen: &[String], options: &CallOptions) -> Completion {
+        let records = seen.iter().map(|id| id.parse::<RecordId>()).collect::<Result<Vec<_>, _>>();
+        let (id, records) = match (lease.parse::<LeaseId>(), records) {
+            (Ok(id), Ok(records)) => (id, records),
+            // Nothing was sent.
+            (Err(why), _) | (_, Err(why)) => return Completion::Fail(why.to_string()),
+        };
+        let result = match self.caller.keep_alive(self.mode, &id, &records, options).await {
+            Ok(Ok(reply)) => {
+                KeepAliveResult::Alive { lost: reply.lost.into_iter().map(to_conflict).collect(), moved: reply.moved }
+            }
+            Ok(Err(Refusal::LeaseExpired)) => KeepAliveResult::Ended,
+            Ok(Err(Refusal::LeaseUnknown)) => KeepAliveResult::Unknown,
+            Ok(Err(other)) => return Completion::Info(format!("a refusal that does not fit the call: {other:?}")),
+            Err(error) => return without_outcome(error),
+        };
+        Completion::Ok(What::KeepAlive { lease: lease.to_owned(), seen: seen.to_vec(), result: Some(result) })
+    }
+}
+
+fn without_outcome(error: CommandError) -> Completion {
+    match error {
+        CommandError::NotApplied(cause) => Completion::Fail(cause.to_string()),
+        CommandError::Unknown(cause) => Completion::Info(cause.to_string()),
+    }
+}
+
+#[async_trait]
+impl SystemClient for RegistryClient {
+    async fn call(&mut self, what: &What, deadline: Instant) -> Completion {
+        let timeout = deadline.saturating_duration_since(Instant::now());
+        let Guarantees { consistency, acks } = self.guarantees;
+        let options = CallOptions { timeout, consistency, acks, ..CallOptions::default() };
+        if let What::KeepAlive { lease, seen, .. } = what {
+            return self.keep_alive(lease, seen, &options).await;
+        }
+        match to_request(self.mode, what) {
+            Ok(Request::Command(action)) => self.command(what, action, &options).await,
+            Ok(Request::Query(query)) => self.query(what, query, &options).await,
+            // Nothing was sent.
+            Err(why) => Completion::Fail(format!("{why:#}")),
+        }
+    }
+}
+
+enum Request {
+    Command(Action),
+    Query(Query),
+}
+
+/// Translates a call into the registry's command or query.
+fn to_request(mode: Mode, what: &What) -> anyhow::Result<Request> {
+    let token = |token: &Option<String>| token.as_deref().map(|token| Token::parse(mode, token)).transpose();
+    let lease = |lease: &Option<String>| lease.as_deref().map(str::parse::<LeaseId>).transpose();
+    let register = |name: &str, owner: &str, under: &Option<String>, condition: Condition| {
+        let (name, owner) = (name.parse()?, owner.parse()?);
+        anyhow::Ok(Action::register(name, owner, Meta::empty(), lease(under)?).with_condition(condition))
+    };
+    Ok(Request::Command(match what {
+        What::Register { name, owner, lease, .. } => register(name, owner, lease, Condition::Free)?,
+        What::Renew { name, owner, lease, token, .. } => {
+            register(name, owner, lease, Condition::Token(Token::parse(mode, token)?))?
+        }
+        What::CreateLease { lease, ttl_ms, .. } => {
+            Action::CreateLease { lease: Some(lease.parse()?), ttl_ms: *ttl_ms, credential: None }
+        }
+        What::Revoke { lease, .. } => Action::RevokeLease { lease: lease.parse()?, by: None },
+        What::Unregister { name, token: of, .. } => Action::Unregister { name: name.parse()?, token: token(of)? },
+        What::Join { group, member, lease: under, .. } => {
+            let (group, member) = (group.parse()?, member.parse()?);
+            Action::Join { group, member, meta: Meta::empty(), lease: lease(under)? }
+        }
+        What::Leave { group, member, token: of, .. } => {
+            Action::Leave { group: group.parse()?, member: member.parse()?, token: token(of)? }
+        }
+        What::Whereis { name, .. } => return Ok(Request::Query(Query::Whereis { name: name.parse()?, token: None })),
+        What::Members { group, .. } => {
+            let (group, page) = (group.parse()?, whole_page(None));
+            return Ok(Request::Query(Query::Members { group, page, node: None }));
+        }
+        What::KeepAlive { .. }
+        | What::GuardedWrite { .. }
+        | What::Watched(_)
+        | What::Fault(_)
+        | What::Probe { .. }
+        | What::View(_)
+        | What::Conflicts { .. } => bail!("no command and no question"),
+    }))
+}
+
+/// Returns the call with its outcome. None: a call of this kind cannot have that outcome.
+fn with_outcome(what: &What, reply: &Reply<Outcome>) -> Option<What> {
+    let (mut what, outcome) = (what.clone(), &reply.value);
+    match &mut what {
+        What::Register { result, .. } | What::Renew { result, .. } => *result = Some(registered(outcome)?),
+        What::Unregister { result, .. } | What::Leave { result, .. } => *result = Some(ended(outcome)?),
+        What::Revoke { result, .. } => *result = Some(revoked(outcome)?),
+        What::CreateLease { result, .. } => {
+            *result = Some(match outcome {
+                Outcome::LeaseCreated { .. } | Outcome::LeaseHeld { .. } => CreateLeaseResult::Made,
+                Outcome::Refused(Refusal::LeaseTaken | Refusal::LeaseExpired) => CreateLeaseResult::Refused,
+                Outcome::Refused(_) | Outcome::Ended(_) | Outcome::Granted { .. } | Outcome::Held { .. } => {
+                    return None;
+                }
+            });
+        }
+        What::Join { result, .. } => {
+            let (token, new, no_lease) = match outcome {
+                Outcome::Granted { entry, .. } => (entry.token.to_string(), true, false),
+                Outcome::Held { entry } => (entry.token.to_string(), false, false),
+                Outcome::Refused(Refusal::LeaseExpired | Refusal::LeaseUnknown) => (String::new(), false, true),
+                Outcome::Refused(_) | Outcome::Ended(_) | Outcome::LeaseCreated { .. } | Outcome::LeaseHeld { .. } => {
+                    return None;
+                }
+            };
+            *result = Some(JoinResult { token, new, no_lease, revision: cp_revision(&reply.revision) });
+        }
+        _ => return None,
+    }
+    Some(what)
+}
+
+fn registered(outcome: &Outcome) -> Option<RegisterResult> {
+    Some(match outcome {
+        Outcome::Granted { entry, .. } => RegisterResult::Granted { token: entry.token.to_string() },
+        Outcome::Held { entry } => RegisterResult::Held { token: entry.token.to_string() },
+        Outcome::Refused(Refusal::NameTaken { current }) => {
+            RegisterResult::Taken { owner: current.holder_text().to_owned(), token: current.token.to_string() }
+        }
+        Outcome::Refused(Refusal::TokenStale { .. }) => RegisterResult::Stale,
+        Outcome::Refused(Refusal::LeaseExpired | Refusal::LeaseUnknown) => RegisterResult::NoLease,
+        Outcome::Refused(_) | Outcome::Ended(_) | Outcome::LeaseCreated { .. } | Outcome::LeaseHeld { .. } => {
+            return None;
+        }
+    })
+}
+
+fn revoked(outcome: &Outcome) -> Option<EndResult> {
+    match outcome {
+        Outcome::Ended(EndTime::Now) => Some(EndResult::Now),
+        Outcome::Ended(EndTime::Before) | Outcome::Refused(Refusal::LeaseExpired) => Some(EndResult::Before),
+        Outcome::Refused(Refusal::LeaseUnknown) => Some(EndResult::Absent),
+        Outcome::Refused(_)
+        | Outcome::Granted { .. }
+        | Outcome::Held { .. }
+        | Outcome::LeaseCreated { .. }
+        | Outcome::LeaseHeld { .. } => None,
+    }
+}
+
+fn ended(outcome: &Outcome) -> Option<EndResult> {
+    match outcome {
+        Outcome::Ended(EndTime::Now) => Some(EndResult::Now),
+        Outcome::Ended(EndTime::Before) => Some(EndResult::Before),
+        Outcome::Refused(Refusal::NotFound) => Some(EndResult::Absent),
+        Outcome::Refused(Refusal::TokenStale { .. }) => Some(EndResult::Never),
+        Outcome::Refused(_)
+        | Outcome::Granted { .. }
+        | Outcome::Held { .. }
+        | Outcome::LeaseCreated { .. }
+        | Outcome::LeaseHeld { .. } => None,
+    }
+}
+
+/// Returns the query with its answer. None: the answer belongs to another kind of query.
+fn with_answer(what: &What, reply: &Reply<Answer>) -> Option<What> {
+    let mut what = what.clone();
+    match (&mut what, &reply.value) {
+        (What::Whereis { result, .. }, Answer::Entry(entry)) => {
+            let (owner, token) = (entry.holder_text().to_owned(), entry.token.to_string());
+            *result = Some(WhereisResult { owner: Some(owner), token: Some(token) });
+        }
+        (What::Whereis { result, .. }, Answer::Refused(Refusal::NotFound)) => {
+            *result = Some(WhereisResult { owner: None, token: None });
+        }
+        // All members of a group in the workload fit on one page.
+        (What::Members { result, .. }, Answer::Entries { entries, next: None }) => {
+            let mut members = BTreeSet::new();
+            let all = entries.iter().map(|entry| entry.holder_text().to_owned());
+            let twice = all.filter(|member| !members.insert(member.clone())).collect();
+            *result = Some(MembersResult { members, twice, revision: cp_revision(&reply.revision) });
+        }
+        _ => return None,
+    }
+    Some(what)
+}
+
+fn cp_revision(revision: &Revision) -> Option<u64> {
+    match revision {
+        Revision::Cp(revision) => Some(*revision),
+        Revision::Ap(_) => None,
+    }
+}
+
+fn whole_page(after: Option<String>) -> Page {
+    Page { after, limit: PAGE_LIMIT_MAX, ..Page::default() }
+}
+
+/// Reads everything that one node knows, one list after the other.
+pub(super) async fn read_view(caller: &Caller, mode: Mode, node: NodeId, deadline: Instant) -> anyhow::Result<View> {
+    let reader = Reader { caller, mode, deadline };
+    let mut names = BTreeMap::new();
+    for entry in reader.entries(|page| Query::Names { page }).await? {
+        if let Holder::Owner(name, owner) = entry.holder {
+            names.insert(name.into(), (owner.into(), entry.token.to_string()));
+        }
+    }
+    let mut groups = BTreeMap::new();
+    for group in reader.groups().await? {
+        let members = |page| Query::Members { group: group.clone(), page, node: None };
+        let members = reader.entries(members).await?;
+        let members = members.iter().map(|entry| entry.holder_text().to_owned()).collect::<BTreeSet<_>>();
+        groups.insert(group.clone().into(), members);
+    }
+    let leader = match mode {
+        Mode::Cp => caller.cluster(time_left(deadline)?).await?.leader,
+        Mode::Ap => None,
+    };
+    Ok(View { node, names, groups, leader })
+}
+
+/// Reads all conflict records that one node knows.
+pub(super) async fn read_conflicts(caller: &Caller, deadline: Instant) -> anyhow::Result<Vec<Conflict>> {
+    let mut records = Vec::new();
+    let mut after = None;
+    loop {
+        let page = caller.conflicts(after.as_deref(), PAGE_LIMIT_MAX, time_left(deadline)?).await?;
+        records.extend(page.conflicts.into_iter().map(|record| Conflict {
+            id: record.id,
+            name: record.name,
+            loser: (record.loser.owner, record.loser.token),
+            winner: (record.winner.owner, record.winner.token),
+        }));
+        match page.next {
+            Some(next) => after = Some(next),
+            None => return Ok(records),
+        }
+    }
+}
+
+fn to_conflict(record: ConflictRecord) -> Conflict {
+    let party = |party: Contender| (party.owner.into(), party.token.to_string());
+    let (loser, winner) = (party(record.loser), party(record.winner));
+    Conflict { id: record.id.to_string(), name: record.name.to_string(), loser, winner }
+}
+
+/// Reads whole lists of one node, page by page.
+struct Reader<'a> {
+    caller: &'a Caller,
+    mode: Mode,
+    deadline: Instant,
+}
+
+impl Reader<'_> {
+    async fn entries(&self, query: impl Fn(Page) -> Query) -> anyhow::Result<Vec<Entry>> {
+        let mut all = Vec::new();
+        let mut after = None;
+        loop {
+            let Answer::Entries { entries, next } = self.query(query(whole_page(after))).await? else {
+                bail!("the answer is no list of entries");
+            };
+            all.extend(entries);
+            match next {
+                Some(next) => after = Some(next),
+                None => return Ok(all),
+            }
+        }
+    }
+
+    async fn groups(&self) -> anyhow::Result<Vec<Group>> {
+        let mut all = Vec::new();
+        let mut after = None;
+        loop {
+            let Answer::Groups { groups, next } = self.query(Query::Groups { page: whole_page(after) }).await? else {
+                bail!("the answer is no list of groups");
+            };
+            all.extend(groups.into_iter().map(|count| count.group));
+            match next {
+                Some(next) => after = Some(next),
+                None => return Ok(all),
+            }
+        }
+    }
+
+    async fn query(&self, query: Query) -> anyhow::Result<Answer> {
+        let consistency = match self.mode {
+            Mode::Cp => Consistency::Stale,
+            Mode::Ap => Consistency::Local,
+        };
+        let timeout = time_left(self.deadline)?;
+        let options = CallOptions { timeout, consistency: Some(consistency), ..CallOptions::default() };
+        Ok(self.caller.query(self.mode, &query, &options).await?.value)
+    }
+}
+
+/// Returns the time until a deadline, or an error if it has passed.
+fn time_left(deadline: Instant) -> anyhow::Result<Duration> {
+    deadline.checked_duration_since(Instant::now()).filter(|left| !left.is_zero()).context("timed out")
+}

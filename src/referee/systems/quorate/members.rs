@@ -1,0 +1,109 @@
+//! Changes of the leader and of the members of a cluster.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use anyhow::{anyhow, bail, ensure};
+use quorate_api::{Code, NodeId, Role};
+use quorate_client::{Caller, Cause, CommandError};
+use tokio::time::sleep;
+
+use super::Cluster;
+use super::node::Node;
+
+const CALL_TIMEOUT: Duration = Duration::from_secs(2);
+const POLL_PERIOD: Duration = Duration::from_millis(100);
+/// Attempts to remove a member, at each of the other nodes.
+const REMOVE_TRIES: usize = 10;
+
+// Some of these functions wait for as long as it takes: their callers have a timeout.
+impl Cluster {
+    /// Returns the node that a majority of all nodes takes for the leader of `cp`.
+    pub(super) async fn cp_leader(&self) -> Option<NodeId> {
+        let leaders = self.call_all(|_, caller| async move { caller.cluster(CALL_TIMEOUT).await.ok()?.leader }).await;
+        let mut votes = BTreeMap::<NodeId, usize>::new();
+        for leader in leaders.into_iter().filter_map(|(_, leader)| leader) {
+            *votes.entry(leader).or_default() += 1;
+        }
+        let (leader, _) = votes.into_iter().find(|(_, votes)| votes * 2 > self.nodes.len())?;
+        self.node_of(leader)
+    }
+
+    /// Returns all running nodes but one.
+    fn running_but(&self, excluded: NodeId) -> impl Iterator<Item = &Node> {
+        let others = self.nodes.iter().filter(move |(id, node)| **id != excluded && node.process.is_running());
+        others.map(|(_, node)| node)
+    }
+
+    /// Makes a node the leader, and waits until it leads.
+    pub(super) async fn transfer_leader(&self, to: NodeId) -> anyhow::Result<()> {
+        let member = self.node(to)?.member_id();
+        let mut error = anyhow!("no other node runs");
+        for node in self.running_but(to) {
+            match node.caller.transfer_leader(Some(member), CALL_TIMEOUT).await {
+                Ok(_) => {
+                    while self.cp_leader().await != Some(to) {
+                        sleep(POLL_PERIOD).await;
+                    }
+                    return Ok(());
+                }
+                Err(why) => error = anyhow!(cause(why)),
+            }
+        }
+        Err(error)
+    }
+
+    /// Removes the member at a node from the cluster.
+    pub(super) async fn remove_member(&self, node: NodeId) -> anyhow::Result<()> {
+        let member = self.node(node)?.member_id();
+        let others = self.running_but(node).map(|other| other.caller.clone()).collect::<Vec<Arc<Caller>>>();
+        ensure!(!others.is_empty(), "no other node runs");
+        let mut error = String::new();
+        for other in others.iter().cycle().take(others.len() * REMOVE_TRIES) {
+            match other.remove_node(member, CALL_TIMEOUT).await {
+                Ok(_) => return Ok(()),
+                // An earlier attempt removed the member, and its answer was lost.
+                Err(CommandError::NotApplied(Cause::Rejected { code: Code::NotFound, .. })) => return Ok(()),
+                Err(why) => error = cause(why),
+            }
+            sleep(POLL_PERIOD).await;
+        }
+        bail!("node {member} could not be removed: {error}")
+    }
+
+    /// Replaces the member at a node with a new one, and waits until the new member votes and
+    /// serves.
+    pub(super) async fn replace_member(&self, id: NodeId) -> anyhow::Result<()> {
+        let node = self.node(id)?;
+        if node.process.is_running() {
+            node.process.kill()?;
+        }
+        while let Err(why) = self.remove_member(id).await {
+            tracing::info!("{why:#}");
+            sleep(POLL_PERIOD).await;
+        }
+        let member = self.next_member.fetch_add(1, Ordering::Relaxed);
+        let Some(other) = self.running_but(id).next() else { bail!("no other node runs") };
+        node.replace_member(member, format!("http://{}", other.http))?;
+        node.start(&self.spawner, &self.environment)?;
+        while !(is_voter(node).await && self.is_ready(node).await) {
+            node.process.check_alive()?;
+            sleep(POLL_PERIOD).await;
+        }
+        Ok(())
+    }
+}
+
+/// Returns whether the member at a node sees itself as a voter.
+async fn is_voter(node: &Node) -> bool {
+    let Ok(cluster) = node.caller.cluster(CALL_TIMEOUT).await else { return false };
+    cluster.nodes.iter().any(|member| member.id == node.member_id() && member.role != Role::Learner)
+}
+
+fn cause(error: CommandError) -> String {
+    match error {
+        CommandError::NotApplied(cause) | CommandError::Unknown(cause) => cause.to_string(),
+    }
+}

@@ -1,0 +1,413 @@
+//! Our own nodes, each a process of this program: on loopback, where the nodes cut their links
+//! themselves, or in a network that the kernel cuts.
+//!
+//! - [`node`]: one node, and the member that runs there
+//! - [`members`]: changes of leader and members
+//! - [`client`]: the referee's calls
+//! - [`watch`]: the referee's watches
+
+pub mod client;
+mod members;
+mod node;
+mod watch;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, anyhow, bail};
+use async_trait::async_trait;
+use quorate_api::{Consistency, Faults, LinkFault, Mode, NodeId, PeerState};
+use quorate_client::Caller;
+use tokio::task::JoinSet;
+use tokio::time::sleep;
+
+use self::client::{Guarantees, RegistryClient};
+use self::node::Node;
+use super::environment::create_dir;
+use super::process::{ChildSpawner, stop_all};
+use super::{TestEnvironment, clock, disk, network};
+use crate::run::faults::actions::ActionName;
+use crate::run::faults::active::BrokenLinks;
+use crate::run::history::{Conflict, View};
+use crate::run::system::{Abilities, Corrupted, Promises, Reach, Running, System, SystemClient, Watcher};
+
+/// Attempts to start a cluster, if other programs take its ports first.
+const STARTS_MAX: usize = 3;
+/// The time until every node serves and knows all others.
+const START_TIMEOUT: Duration = Duration::from_secs(30);
+const STOP_TIMEOUT: Duration = Duration::from_secs(5);
+/// The longest answer to a call that is not part of the workload.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
+/// The time that a link has to carry a probe and its echo.
+const PROBE_TIMEOUT: Duration = Duration::from_millis(400);
+const POLL_PERIOD: Duration = Duration::from_millis(50);
+/// The ports for clients and for peers, where each node has its own address.
+const PORTS: [u16; 2] = [7401, 7501];
+
+/// The guarantees that the clients ask for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum ClientSetting {
+    /// The defaults of each mode.
+    Default,
+    /// `cp`: reads that may be behind.
+    StaleReads,
+    /// `ap`: writes to a majority, and reads from a majority.
+    Quorums,
+}
+
+impl ClientSetting {
+    fn guarantees(self, nodes: usize) -> Guarantees {
+        let majority = nodes / 2 + 1;
+        match self {
+            Self::Default => Guarantees::default(),
+            Self::StaleReads => Guarantees { consistency: Some(Consistency::Stale), acks: None },
+            Self::Quorums => Guarantees { consistency: Some(Consistency::Quorum(majority)), acks: Some(majority) },
+        }
+    }
+
+    fn promises(self, mode: Mode) -> Promises {
+        let gossip = Promises { converges: true, records: true, lease_lives: true, ..Promises::NONE };
+        let with_leases = |promises| Promises { lease_lives: true, lease_ends: true, ..promises };
+        match (mode, self) {
+            (Mode::Cp, Self::Default | Self::Quorums) => with_leases(Promises::LINEARIZABLE),
+            (Mode::Cp, Self::StaleReads) => with_leases(Promises::CONSENSUS),
+            // A call that needs a majority is not answered on every side of a cut.
+            (Mode::Ap, Self::Quorums) => gossip,
+            (Mode::Ap, Self::Default | Self::StaleReads) => Promises { available: true, ..gossip },
+        }
+    }
+}
+
+/// The systems `cp` and `ap`, their variants, and those with a planted flaw.
+pub(super) struct Quorate {
+    pub name: String,
+    pub mode: Mode,
+    pub setting: ClientSetting,
+    pub flaw: Option<&'static str>,
+    pub environment: TestEnvironment,
+}
+
+impl Quorate {
+    fn start_nodes(&self, count: usize) -> anyhow::Result<Cluster> {
+        create_dir(&self.environment.dir)?;
+        let addrs = self.environment.addresses(&(1..=count as NodeId).collect::<Vec<_>>(), &PORTS)?;
+        let members = addrs.iter().map(|(id, at)| format!("{id}={}", at[1])).collect::<Vec<_>>().join(",");
+        let mut flags = self.flaw.map_or(Vec::new(), |flaw| vec!["--flaw".to_owned(), flaw.to_owned()]);
+        if self.environment.network.is_none() {
+            flags.push("--enable-faults".to_owned());
+        }
+        let mut cluster = Cluster {
+            mode: self.mode,
+            guarantees: self.setting.guarantees(count),
+            nodes: BTreeMap::new(),
+            spawner: ChildSpawner::new()?,
+            environment: self.environment.clone(),
+            next_member: AtomicU64::new(count as NodeId + 1),
+        };
+        for (id, at) in addrs {
+            let node = Node::new(id, (at[0], at[1]), &members, flags.clone(), &self.environment)?;
+            node.start(&cluster.spawner, &self.environment)?;
+            cluster.nodes.insert(id, node);
+        }
+        Ok(cluster)
+    }
+}
+
+#[async_trait]
+impl System for Quorate {
+    fn name(&self) -> &str {
+        &self.name
+    }
+
+    /// Returns the promises of the mode, also for a planted flaw: only so can the flaw be found.
+    fn promises(&self) -> Promises {
+        self.setting.promises(self.mode)
+    }
+
+    fn abilities(&self) -> Abilities {
+        // In `cp` a name is lost only by a takeover, which is no conflict.
+        Abilities { conflicts: self.mode == Mode::Ap, ..Abilities::ALL }
+    }
+
+    async fn start(&self, nodes: usize, _seed: u64) -> anyhow::Result<Box<dyn Running>> {
+        let mut starts = 0;
+        loop {
+            starts += 1;
+            if let Some(network) = &self.environment.network {
+                network.set(&BrokenLinks::default()).await?;
+            }
+            let cluster = self.start_nodes(nodes)?;
+            match cluster.wait_until_ready().await {
+                Ok(()) => return Ok(Box::new(cluster)),
+                Err(why) if starts == STARTS_MAX || !why.to_string().contains("in use") => return Err(why),
+                Err(_) => drop(cluster),
+            }
+        }
+    }
+}
+
+/// A running cluster. Dropped, it kills the nodes and removes their data; their logs stay.
+struct Cluster {
+    mode: Mode,
+    guarantees: Guarantees,
+    nodes: BTreeMap<NodeId, Node>,
+    spawner: ChildSpawner,
+    environment: TestEnvironment,
+    /// The id of the next new member. Ids are never used again.
+    next_member: AtomicU64,
+}
+
+impl Cluster {
+    fn node(&self, node: NodeId) -> anyhow::Result<&Node> {
+        self.nodes.get(&node).ok_or_else(|| anyhow!("there is no node {node}"))
+    }
+
+    /// Returns the node that a member runs at.
+    fn node_of(&self, member: NodeId) -> Option<NodeId> {
+        self.nodes.iter().find(|(_, node)| node.member_id() == member).map(|(id, _)| *id)
+    }
+
+    /// Waits until every node serves both modes, and knows all others and the leader.
+    async fn wait_until_ready(&self) -> anyhow::Result<()> {
+        let deadline = Instant::now() + START_TIMEOUT;
+        for (id, node) in &self.nodes {
+            loop {
+                node.process.check_alive()?;
+                match check_ready(node).await {
+                    Ok(()) => break,
+                    Err(why) if Instant::now() >= deadline => {
+                        return Err(why.context(format!("node {id} does not serve")));
+                    }
+                    Err(_) => sleep(POLL_PERIOD).await,
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns whether a node answers its clients.
+    async fn is_ready(&self, node: &Node) -> bool {
+        node.caller.ready(Some(self.mode), ANSWER_TIMEOUT).await.is_ok_and(|answer| answer.ready)
+    }
+
+    /// Calls all running nodes at once, and returns the results by node.
+    async fn call_all<T, F>(&self, call: impl Fn(NodeId, Arc<Caller>) -> F) -> Vec<(NodeId, T)>
+    where
+        T: Send + 'static,
+        F: Future<Output = T> + Send + 'static,
+    {
+        let mut tasks = JoinSet::new();
+        for (id, node) in self.nodes.iter().filter(|(_, node)| node.process.is_running()) {
+            let (id, call) = (*id, call(*id, node.caller.clone()));
+            tasks.spawn(async move { (id, call.await) });
+        }
+        tasks.join_all().await
+    }
+
+    /// Returns the faults that each node has to put on its own links. Both ends cut a link, because
+    /// a packet may be in the sender's kernel already; only the sender loses or delays, or it would
+    /// happen twice.
+    fn link_faults(&self, links: &BrokenLinks) -> BTreeMap<NodeId, Faults> {
+        let mut faults = BTreeMap::<NodeId, Faults>::new();
+        let member = |node: NodeId| self.nodes.get(&node).map_or(node, Node::member_id);
+        let mut outgoing = |(from, to): (NodeId, NodeId), change: &dyn Fn(&mut LinkFault)| {
+            change(&mut faults.entry(from).or_default().peers.entry(member(to)).or_default().outgoing);
+        };
+        links.loss.iter().for_each(|(link, percent)| outgoing(*link, &|fault| fault.loss = f64::from(*percent) / 1e2));
+        links.delay.iter().for_each(|(link, ms)| outgoing(*link, &|fault| fault.delay_ms = u64::from(*ms)));
+        links.cut.iter().for_each(|link| outgoing(*link, &|fault| fault.drop = true));
+        for (from, to) in &links.cut {
+            let peers = &mut faults.entry(*to).or_default().peers;
+            peers.entry(member(*from)).or_default().incoming.drop = true;
+        }
+        faults
+    }
+}
+
+async fn check_ready(node: &Node) -> anyhow::Result<()> {
+    for mode in Mode::ALL {
+        if !node.caller.ready(Some(mode), ANSWER_TIMEOUT).await?.ready {
+            bail!("{mode} is not ready");
+        }
+    }
+    let cluster = node.caller.cluster(ANSWER_TIMEOUT).await?;
+    match cluster.nodes.iter().find(|other| !matches!(other.state, PeerState::Me | PeerState::Alive)) {
+        Some(other) => bail!("node {} is {}", other.id, other.state.as_str()),
+        None if cluster.leader.is_none() => bail!("there is no leader"),
+        None => Ok(()),
+    }
+}
+
+#[async_trait]
+impl Running for Cluster {
+    fn nodes(&self) -> Vec<NodeId> {
+        self.nodes.keys().copied().collect()
+    }
+
+    fn client(&self, node: NodeId) -> Box<dyn SystemClient> {
+        Box::new(RegistryClient::new(self.nodes[&node].caller.clone(), self.mode, self.guarantees))
+    }
+
+    fn has_leader(&self) -> bool {
+        self.mode == Mode::Cp
+    }
+
+    async fn leader(&self) -> Option<NodeId> {
+        if self.has_leader() { self.cp_leader().await } else { None }
+    }
+
+    fn cannot(&self, action: ActionName) -> Option<String> {
+        match action {
+            ActionName::Skew if self.environment.clock_library.is_none() => Some(clock::MISSING.to_owned()),
+            ActionName::FillDisk | ActionName::CutPower if !self.environment.has_disks => disk::missing(),
+            _ if self.environment.network.is_some() => network::cannot(action),
+            _ => None,
+        }
+    }
+
+    async fn set_links(&self, links: &BrokenLinks) -> anyhow::Result<()> {
+        if let Some(network) = &self.environment.network {
+            return network.set(links).await;
+        }
+        let faults = self.link_faults(links);
+        let replies = self.call_all(|node, caller| {
+            let wanted = faults.get(&node).cloned().unwrap_or_default();
+            async move { (caller.set_faults(&wanted, ANSWER_TIMEOUT).await, wanted) }
+        });
+        for (node, (reply, wanted)) in replies.await {
+            let in_force = reply.with_context(|| format!("node {node} did not take its faults"))?;
+            if in_force != wanted {
+                bail!("node {node} has put {in_force:?} in force, not {wanted:?}");
+            }
+        }
+        Ok(())
+    }
+
+    async fn reached(&self, node: NodeId, deadline: Instant) -> anyhow::Result<Reach> {
+        if let Some(network) = &self.environment.network {
+            return network.reached(node, deadline).await;
+        }
+        let timeout = deadline.saturating_duration_since(Instant::now());
+        let probes = self.node(node)?.caller.probe(PROBE_TIMEOUT, timeout).await?;
+        let nodes_with = |matches: fn(bool, bool) -> bool| -> BTreeSet<NodeId> {
+            let matching = probes.iter().filter(|(_, probe)| matches(probe.tcp, probe.udp));
+            matching.filter_map(|(member, _)| self.node_of(*member)).collect()
+        };
+        let (fully, partly) = (nodes_with(|tcp, udp| tcp && udp), nodes_with(|tcp, udp| tcp != udp));
+        Ok(Reach { fully, partly, heard_by: None })
+    }
+
+    fn runs(&self, node: NodeId) -> bool {
+        self.node(node).is_ok_and(|node| node.process.is_running())
+    }
+
+    async fn kill(&self, node: NodeId) -> anyhow::Result<()> {
+        self.node(node)?.process.kill()
+    }
+
+    async fn restart(&self, node: NodeId) -> anyhow::Result<()> {
+        let node = self.node(node)?;
+        node.start(&self.spawner, &self.environment)?;
+        while !self.is_ready(node).await {
+            node.process.check_alive()?;
+            sleep(POLL_PERIOD).await;
+        }
+        Ok(())
+    }
+
+    async fn cut_power(&self, node: NodeId) -> anyhow::Result<()> {
+        let disk = self.node(node)?.disk()?;
+        tokio::task::block_in_place(|| disk.cut_power())
+    }
+
+    async fn pause(&self, node: NodeId) -> anyhow::Result<()> {
+        self.node(node)?.process.pause()
+    }
+
+    async fn resume(&self, node: NodeId) -> anyhow::Result<()> {
+        self.node(node)?.process.resume()
+    }
+
+    async fn transfer(&self, to: NodeId) -> anyhow::Result<()> {
+        self.transfer_leader(to).await
+    }
+
+    async fn skew(&self, node: NodeId, offset_ms: i64) -> anyhow::Result<()> {
+        self.node(node)?.set_clock(offset_ms)
+    }
+
+    async fn remove(&self, node: NodeId) -> anyhow::Result<()> {
+        self.remove_member(node).await
+    }
+
+    async fn replace(&self, node: NodeId) -> anyhow::Result<()> {
+        self.replace_member(node).await
+    }
+
+    async fn fill_disk(&self, node: NodeId) -> anyhow::Result<()> {
+        let disk = self.node(node)?.disk()?;
+        tokio::task::block_in_place(|| disk.fill())
+    }
+
+    async fn empty_disk(&self, node: NodeId) -> anyhow::Result<String> {
+        let node = self.node(node)?;
+        let last_words = match node.process.check_alive() {
+            Err(why) => format!("{why:#}"),
+            Ok(()) => "it went on without room".to_owned(),
+        };
+        node.process.kill()?;
+        node.disk()?.empty()?;
+        Ok(last_words)
+    }
+
+    async fn corrupt(&self, node: NodeId, seed: u64) -> anyhow::Result<Corrupted> {
+        let node = self.node(node)?;
+        let damage = disk::damage_file(&node.data_dir(), seed)?;
+        node.start(&self.spawner, &self.environment)?;
+        // The caller has a timeout for this.
+        loop {
+            if node.process.check_alive().is_err() {
+                return Ok(Corrupted::Refused(format!("{damage}; it said: {}", node.process.last_log_line())));
+            }
+            if self.is_ready(node).await {
+                return Ok(Corrupted::Runs(format!("{damage}; it serves nevertheless")));
+            }
+            sleep(POLL_PERIOD).await;
+        }
+    }
+
+    async fn view(&self, node: NodeId, deadline: Instant) -> anyhow::Result<View> {
+        let mut view = client::read_view(&self.node(node)?.caller, self.mode, node, deadline).await?;
+        view.leader = view.leader.and_then(|member| self.node_of(member));
+        Ok(view)
+    }
+
+    async fn conflicts(&self, node: NodeId, deadline: Instant) -> anyhow::Result<Option<Vec<Conflict>>> {
+        match self.mode {
+            Mode::Cp => Ok(None),
+            Mode::Ap => Ok(Some(client::read_conflicts(&self.node(node)?.caller, deadline).await?)),
+        }
+    }
+
+    async fn watch(
+        &self,
+        node: NodeId,
+        after: Option<&str>,
+        prefix: Option<&str>,
+        deadline: Instant,
+    ) -> anyhow::Result<Box<dyn Watcher>> {
+        watch::open(&self.node(node)?.caller, self.mode, after, prefix, deadline).await
+    }
+
+    async fn stop(self: Box<Self>) -> anyhow::Result<()> {
+        let mut children = self.nodes.values().filter_map(|node| node.process.take_child()).collect::<Vec<_>>();
+        // Waits for processes, so not on a thread that drives other tasks.
+        let in_time = tokio::task::spawn_blocking(move || stop_all(&mut children, STOP_TIMEOUT)).await?;
+        if !in_time {
+            bail!("a node did not end within {} s of SIGTERM and was killed", STOP_TIMEOUT.as_secs());
+        }
+        Ok(())
+    }
+}

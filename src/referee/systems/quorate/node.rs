@@ -1,0 +1,143 @@
+//! One node, and the member of the cluster that runs there.
+
+use std::fs;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex};
+
+use anyhow::{Context, ensure};
+use quorate_api::NodeId;
+use quorate_client::Caller;
+
+use crate::systems::clock::{self, NodeClock};
+use crate::systems::disk::NodeDisk;
+use crate::systems::process::{ChildSpawner, ProcessConfig, ServerProcess};
+use crate::systems::{TestEnvironment, lock};
+
+/// The precision of a measured clock: the program that shows the time takes a moment to start.
+const CLOCK_ERROR_MS: u64 = 2_000;
+
+/// A node. Its addresses, disk and clock stay when another member takes the place of the first.
+pub(super) struct Node {
+    /// The referee's number of the node: 1, 2, …
+    number: NodeId,
+    pub http: SocketAddr,
+    peer: SocketAddr,
+    member: Mutex<Member>,
+    /// The directory for the data of all members.
+    dir: PathBuf,
+    pub caller: Arc<Caller>,
+    pub process: ServerProcess,
+    clock: Option<NodeClock>,
+    disk: Option<NodeDisk>,
+}
+
+/// An identity in the cluster.
+#[derive(Clone, Debug)]
+struct Member {
+    id: NodeId,
+    /// The flag that says how the member finds the others, with its value.
+    entry: [String; 2],
+}
+
+impl Node {
+    /// Creates a node of a new cluster, not started yet. `members` lists all nodes of the cluster.
+    pub fn new(
+        number: NodeId,
+        (http, peer): (SocketAddr, SocketAddr),
+        members: &str,
+        flags: Vec<String>,
+        environment: &TestEnvironment,
+    ) -> anyhow::Result<Self> {
+        let dir = environment.data_dir(number);
+        let disk = environment.has_disks.then(|| NodeDisk::new(&dir)).transpose()?;
+        let clock_file = dir.with_extension("clock");
+        let clock = environment.clock_library.as_ref();
+        let clock = clock.map(|library| NodeClock::new(library, clock_file)).transpose()?;
+        let args = ["serve", "--exit-with-stdin", "--found-after-ms", "0"]
+            .map(str::to_owned)
+            .into_iter()
+            .chain(flags)
+            .collect();
+        let config = ProcessConfig::new(&environment.program, args, environment.log_file(number));
+        Ok(Self {
+            number,
+            http,
+            peer,
+            member: Mutex::new(Member { id: number, entry: ["--cluster".to_owned(), members.to_owned()] }),
+            dir,
+            caller: Arc::new(Caller::new(&format!("http://{http}"))?),
+            process: ServerProcess::new(config),
+            clock,
+            disk,
+        })
+    }
+
+    /// Returns the id that the cluster knows the present member by.
+    pub fn member_id(&self) -> NodeId {
+        lock(&self.member).id
+    }
+
+    /// Returns the data directory of the present member.
+    pub fn data_dir(&self) -> PathBuf {
+        self.dir.join(format!("as-{}", self.member_id()))
+    }
+
+    pub fn disk(&self) -> anyhow::Result<&NodeDisk> {
+        self.disk.as_ref().context("it has no disk of its own")
+    }
+
+    /// Sets the node's wall clock off from the machine's, and checks that the node follows it.
+    pub fn set_clock(&self, offset_ms: i64) -> anyhow::Result<()> {
+        let clock = self.clock.as_ref().context(clock::MISSING)?;
+        clock.set_offset(offset_ms)?;
+        ensure!(clock.is_used_by(self.process.id()?), "it does not go by its clock");
+        let measured = clock.measure_offset_ms()?;
+        ensure!(measured.abs_diff(offset_ms) < CLOCK_ERROR_MS, "its clock is off by {measured} ms, not {offset_ms}");
+        Ok(())
+    }
+
+    pub fn start(&self, spawner: &ChildSpawner, environment: &TestEnvironment) -> anyhow::Result<()> {
+        let Member { id, entry: [entry, others] } = lock(&self.member).clone();
+        let flags = [
+            ("--id", id.to_string()),
+            ("--http", self.http.to_string()),
+            ("--peer", self.peer.to_string()),
+            (entry.as_str(), others),
+            ("--data", self.data_dir().display().to_string()),
+        ];
+        self.process.start(spawner, |command| {
+            command.args(flags.into_iter().flat_map(|(flag, value)| [flag.to_owned(), value]));
+            // Settings for this process are not meant for its nodes.
+            for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("QUORATE_")) {
+                command.env_remove(name);
+            }
+            if let Some(clock) = &self.clock {
+                clock.attach(command);
+            }
+            if let Some(network) = &environment.network {
+                network.enter(self.number, command);
+            }
+        })
+    }
+
+    /// Replaces the killed member with a new one, which joins through another node. Removes the old
+    /// data.
+    pub fn replace_member(&self, id: NodeId, join_url: String) -> anyhow::Result<()> {
+        let data_dir = self.data_dir();
+        if data_dir.exists() {
+            fs::remove_dir_all(&data_dir).with_context(|| format!("cannot remove {}", data_dir.display()))?;
+        }
+        *lock(&self.member) = Member { id, entry: ["--join".to_owned(), join_url] };
+        Ok(())
+    }
+}
+
+impl Drop for Node {
+    fn drop(&mut self) {
+        // A node that does not run cannot be killed.
+        let _ = self.process.kill();
+        self.disk = None;
+        let _ = fs::remove_dir_all(&self.dir);
+    }
+}

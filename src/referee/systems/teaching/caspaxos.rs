@@ -1,0 +1,280 @@
+//! CASPaxos: one register for each name, without a leader and without a log.
+//!
+//! Denis Rystsov, *CASPaxos: Replicated State Machines without logs*, arXiv 1802.07000. The node
+//! that a client calls is the proposer; every node is an acceptor.
+//!
+//! 1. The proposer sends a ballot (*prepare*). An acceptor promises to refuse lesser ballots, and
+//!    returns the value that it accepted last, with its ballot.
+//! 2. Of a majority's values the proposer takes the one with the greatest ballot, applies the
+//!    change to it, and sends the result (*accept*). Once a majority accepted it, it is chosen.
+//!
+//! A read is a change that changes nothing. A value that only some acceptors have is finished by
+//! the next proposer if its majority has one of them, and else overwritten.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use quorate_api::NodeId;
+
+use super::protocol::{Answer, CallId, Change, Holder, Outbox, Protocol};
+
+/// Ticks after which a proposer gives up.
+const TRIES_FOR: u32 = 15;
+/// Ticks between two reports of the chosen values to another node.
+const REPORT_TICKS: usize = 5;
+
+/// Orders the proposals for a name. No two proposers share one.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Ballot {
+    number: u64,
+    proposer: NodeId,
+}
+
+#[derive(Clone, Debug)]
+pub(super) enum Message {
+    Prepare {
+        name: String,
+        ballot: Ballot,
+    },
+    /// Returns the value that was accepted last.
+    Promise {
+        ballot: Ballot,
+        accepted: (Ballot, Holder),
+    },
+    Accept {
+        name: String,
+        ballot: Ballot,
+        value: Holder,
+    },
+    Accepted {
+        ballot: Ballot,
+    },
+    /// The acceptor promised a greater ballot to somebody else.
+    Conflict {
+        ballot: Ballot,
+        promised: Ballot,
+    },
+    /// Values that majorities accepted, by name: for nodes that were cut off.
+    Chosen(BTreeMap<String, (Ballot, Holder)>),
+}
+
+/// Planted flaws, for the referee to find.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Flaws {
+    /// Accepting does not raise the promise (scylladb/scylladb#6139).
+    pub low_promise: bool,
+    /// An acceptor forgets a name that it accepted as free (peterbourgon/caspaxos#4).
+    pub forget_free: bool,
+}
+
+/// State of one name on an acceptor's disk.
+#[derive(Default)]
+struct Register {
+    promised: Ballot,
+    accepted: (Ballot, Holder),
+}
+
+struct Proposal {
+    name: String,
+    change: Change,
+    ballot: Ballot,
+    phase: Phase,
+    /// Acceptors with a conflict, and the greatest number that they promised.
+    conflicts: BTreeSet<NodeId>,
+    promised: u64,
+    age: u32,
+}
+
+enum Phase {
+    Prepare { promises: BTreeMap<NodeId, (Ballot, Holder)> },
+    Accept { found: Holder, value: Holder, accepted: BTreeSet<NodeId> },
+}
+
+impl Proposal {
+    /// Returns whether the proposal has changed nothing, and never will.
+    fn is_harmless(&self) -> bool {
+        match &self.phase {
+            Phase::Prepare { .. } => true,
+            Phase::Accept { found, value, .. } => found == value,
+        }
+    }
+}
+
+/// A proposer and an acceptor.
+pub(super) struct CasPaxos {
+    me: NodeId,
+    nodes: Vec<NodeId>,
+    flaws: Flaws,
+    registers: BTreeMap<String, Register>,
+    chosen: BTreeMap<String, (Ballot, Holder)>,
+    proposals: BTreeMap<CallId, Proposal>,
+    ticks: usize,
+}
+
+impl CasPaxos {
+    pub fn new(me: NodeId, nodes: &[NodeId], flaws: Flaws) -> Self {
+        let (registers, chosen, proposals) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
+        Self { me, nodes: nodes.to_vec(), flaws, registers, chosen, proposals, ticks: 0 }
+    }
+
+    fn majority(&self) -> usize {
+        self.nodes.len() / 2 + 1
+    }
+
+    // The acceptor.
+
+    fn prepare(&mut self, name: String, ballot: Ballot) -> Message {
+        let register = self.registers.entry(name).or_default();
+        if ballot < register.promised {
+            return Message::Conflict { ballot, promised: register.promised };
+        }
+        register.promised = ballot;
+        Message::Promise { ballot, accepted: register.accepted.clone() }
+    }
+
+    fn accept(&mut self, name: String, ballot: Ballot, value: Holder) -> Message {
+        let register = self.registers.entry(name.clone()).or_default();
+        if ballot < register.promised {
+            return Message::Conflict { ballot, promised: register.promised };
+        }
+        // This acceptor may have missed the prepare. A lesser ballot that arrives late must not
+        // replace what is accepted here.
+        if !self.flaws.low_promise {
+            register.promised = ballot;
+        }
+        register.accepted = (ballot, value);
+        if self.flaws.forget_free && register.accepted.1.is_none() {
+            self.registers.remove(&name);
+        }
+        Message::Accepted { ballot }
+    }
+
+    // The proposer.
+
+    /// Begins with a ballot above all that this node promised, and above `promised`.
+    fn propose(
+        &mut self,
+        call: CallId,
+        (name, change): (String, Change),
+        promised: u64,
+        age: u32,
+        out: &mut Outbox<Message>,
+    ) {
+        let own = self.registers.get(&name).map_or(0, |register| register.promised.number);
+        let ballot = Ballot { number: own.max(promised) + 1, proposer: self.me };
+        out.send_all(&self.nodes, call, &Message::Prepare { name: name.clone(), ballot });
+        let phase = Phase::Prepare { promises: BTreeMap::new() };
+        let proposal = Proposal { name, change, ballot, phase, conflicts: BTreeSet::new(), promised, age };
+        self.proposals.insert(call, proposal);
+    }
+
+    fn on_promise(&mut self, from: NodeId, call: CallId, accepted: (Ballot, Holder), out: &mut Outbox<Message>) {
+        let majority = self.majority();
+        let Some(proposal) = self.proposals.get_mut(&call) else { return };
+        let Phase::Prepare { promises } = &mut proposal.phase else { return };
+        promises.insert(from, accepted);
+        if promises.len() < majority {
+            return;
+        }
+        let latest = promises.values().max_by_key(|(ballot, _)| *ballot);
+        let found = latest.and_then(|(_, holder)| holder.clone());
+        let value = proposal.change.apply(&found);
+        let (name, ballot) = (proposal.name.clone(), proposal.ballot);
+        out.send_all(&self.nodes, call, &Message::Accept { name, ballot, value: value.clone() });
+        proposal.phase = Phase::Accept { found, value, accepted: BTreeSet::new() };
+    }
+
+    fn on_accepted(&mut self, from: NodeId, call: CallId, out: &mut Outbox<Message>) {
+        let majority = self.majority();
+        let Some(proposal) = self.proposals.get_mut(&call) else { return };
+        let Phase::Accept { found, value, accepted } = &mut proposal.phase else { return };
+        accepted.insert(from);
+        if accepted.len() < majority {
+            return;
+        }
+        out.answer(call, Answer::Done(found.clone()));
+        let chosen = (proposal.name.clone(), (proposal.ballot, value.clone()));
+        out.send_all(&self.nodes, call, &Message::Chosen(BTreeMap::from([chosen])));
+        self.proposals.remove(&call);
+    }
+
+    /// Gives a ballot up once no majority can be left for it.
+    fn on_conflict(&mut self, from: NodeId, call: CallId, promised: Ballot, out: &mut Outbox<Message>) {
+        let minority = self.nodes.len() - self.majority();
+        let Some(proposal) = self.proposals.get_mut(&call) else { return };
+        proposal.conflicts.insert(from);
+        proposal.promised = proposal.promised.max(promised.number);
+        if proposal.conflicts.len() <= minority {
+            return;
+        }
+        let Some(lost) = self.proposals.remove(&call) else { return };
+        if lost.is_harmless() {
+            self.propose(call, (lost.name, lost.change), lost.promised, lost.age, out);
+        } else {
+            // Some acceptors may have the value, and the proposer of the greater ballot may have
+            // found it there. Another try could register a name again that was given up since.
+            out.answer(call, Answer::Unknown("a greater ballot came in between".to_owned()));
+        }
+    }
+
+    /// Returns whether an answer is for the call's present ballot, and not for an earlier one.
+    fn is_current(&self, call: CallId, ballot: Ballot) -> bool {
+        self.proposals.get(&call).is_some_and(|proposal| proposal.ballot == ballot)
+    }
+}
+
+impl Protocol for CasPaxos {
+    type Message = Message;
+
+    fn id(&self) -> NodeId {
+        self.me
+    }
+
+    fn call(&mut self, call: CallId, name: &str, change: Change, out: &mut Outbox<Message>) {
+        self.propose(call, (name.to_owned(), change), 0, 0, out);
+    }
+
+    fn receive(&mut self, from: NodeId, call: CallId, message: Message, out: &mut Outbox<Message>) {
+        match message {
+            Message::Prepare { name, ballot } => out.send(from, call, self.prepare(name, ballot)),
+            Message::Accept { name, ballot, value } => out.send(from, call, self.accept(name, ballot, value)),
+            Message::Promise { ballot, accepted } if self.is_current(call, ballot) => {
+                self.on_promise(from, call, accepted, out);
+            }
+            Message::Accepted { ballot } if self.is_current(call, ballot) => self.on_accepted(from, call, out),
+            Message::Conflict { ballot, promised } if self.is_current(call, ballot) => {
+                self.on_conflict(from, call, promised, out);
+            }
+            Message::Promise { .. } | Message::Accepted { .. } | Message::Conflict { .. } => {}
+            Message::Chosen(values) => {
+                for (name, (ballot, holder)) in values {
+                    let known = self.chosen.entry(name).or_default();
+                    if ballot > known.0 {
+                        *known = (ballot, holder);
+                    }
+                }
+            }
+        }
+    }
+
+    fn tick(&mut self, out: &mut Outbox<Message>) {
+        self.proposals.values_mut().for_each(|proposal| proposal.age += 1);
+        for (call, late) in self.proposals.extract_if(.., |_, proposal| proposal.age >= TRIES_FOR) {
+            let why = "no majority of acceptors answered".to_owned();
+            out.answer(call, if late.is_harmless() { Answer::NotDone(why) } else { Answer::Unknown(why) });
+        }
+        self.ticks += 1;
+        if self.ticks.is_multiple_of(REPORT_TICKS) {
+            let next = self.nodes[self.ticks / REPORT_TICKS % self.nodes.len()];
+            out.send(next, 0, Message::Chosen(self.chosen.clone()));
+        }
+    }
+
+    fn crash(&mut self) {
+        self.proposals.clear();
+    }
+
+    fn names(&self) -> BTreeMap<String, String> {
+        let held = self.chosen.iter().filter_map(|(name, (_, holder))| Some((name.clone(), holder.clone()?)));
+        held.collect()
+    }
+}

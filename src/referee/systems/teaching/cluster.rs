@@ -1,0 +1,295 @@
+//! A cluster of one protocol's nodes in this process: each node is a task, and between them are
+//! links that the referee cuts.
+//!
+//! **Every cut hits every phase.** Messages take microseconds here, so hardly any registration
+//! would be half-way when a cut comes. Therefore a cut still lets some messages through: the first
+//! one of the first registration that meets it, the first two of the second one, and so on.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use anyhow::bail;
+use async_trait::async_trait;
+use quorate_api::NodeId;
+use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
+use tokio::sync::{oneshot, watch};
+use tokio::task::JoinSet;
+use tokio::time::{MissedTickBehavior, interval, sleep, timeout_at};
+
+use super::protocol::{Answer, CallId, Change, Outbox, Protocol, TICK, answered};
+use crate::run::faults::active::{BrokenLinks, DirectedLink};
+use crate::run::history::{Conflict, View, What};
+use crate::run::system::{Completion, MODEL, Reach, Running, SystemClient};
+
+/// Messages after which a cut can fall: the longest protocol has five in a row.
+const PLACES: u32 = 4;
+/// Registrations that a cut hits: two after each message, since one may be refused anyway.
+const HIT_MAX: u32 = 2 * PLACES;
+/// Time that a cut waits for registrations.
+const FALLS_FOR: Duration = Duration::from_secs(1);
+
+enum Input<M> {
+    Call {
+        call: CallId,
+        name: String,
+        change: Change,
+        answer: oneshot::Sender<Answer>,
+    },
+    Message {
+        from: NodeId,
+        call: CallId,
+        /// The number of the message in the chain that the call started: 1, 2, …
+        place: u32,
+        message: M,
+    },
+}
+
+/// The links, and what a cut lets through.
+struct Network<M> {
+    /// The inboxes of all nodes that run.
+    inboxes: BTreeMap<NodeId, UnboundedSender<Input<M>>>,
+    cut: BTreeSet<DirectedLink>,
+    calls: CallId,
+    registrations: BTreeSet<CallId>,
+    /// True while the cut still hits registrations that it meets.
+    falling: bool,
+    /// Registrations that the cut hit, and how many of their messages get through.
+    hit: BTreeMap<CallId, u32>,
+}
+
+type SharedNetwork<M> = Arc<Mutex<Network<M>>>;
+
+impl<M> Network<M> {
+    fn call(&mut self, node: NodeId, name: &str, change: Change, answer: oneshot::Sender<Answer>) {
+        self.calls += 1;
+        if let Change::Register(_) = change {
+            self.registrations.insert(self.calls);
+        }
+        let _ = match self.inboxes.get(&node) {
+            Some(inbox) => inbox.send(Input::Call { call: self.calls, name: name.to_owned(), change, answer }).is_ok(),
+            None => answer.send(Answer::NotDone("the node is down".to_owned())).is_ok(),
+        };
+    }
+
+    fn send(&mut self, (from, to): DirectedLink, call: CallId, place: u32, message: M) {
+        if self.cut.contains(&(from, to)) && !self.gets_through(call, place) {
+            return;
+        }
+        if let Some(inbox) = self.inboxes.get(&to) {
+            let _ = inbox.send(Input::Message { from, call, place, message });
+        }
+    }
+
+    fn gets_through(&mut self, call: CallId, place: u32) -> bool {
+        if self.falling && self.registrations.contains(&call) {
+            let next = self.hit.len() as u32 % PLACES + 1;
+            self.hit.entry(call).or_insert(next);
+        }
+        self.falling &= self.hit.len() < HIT_MAX as usize;
+        self.hit.get(&call).is_some_and(|last| place <= *last)
+    }
+}
+
+struct Node<P> {
+    core: Arc<Mutex<P>>,
+    paused: watch::Sender<bool>,
+}
+
+/// A running cluster.
+pub(super) struct Cluster<P: Protocol> {
+    about: &'static str,
+    nodes: BTreeMap<NodeId, Node<P>>,
+    network: SharedNetwork<P::Message>,
+    /// The tasks of the nodes, which end with the cluster.
+    tasks: tokio::sync::Mutex<BTreeMap<NodeId, JoinSet<()>>>,
+}
+
+fn lock<T>(of: &Mutex<T>) -> MutexGuard<'_, T> {
+    of.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl<P: Protocol> Cluster<P> {
+    /// Starts a node for each core. `about` says what the protocol is.
+    pub async fn start(about: &'static str, cores: Vec<P>) -> Self {
+        let network = Network {
+            inboxes: BTreeMap::new(),
+            cut: BTreeSet::new(),
+            calls: 0,
+            registrations: BTreeSet::new(),
+            falling: false,
+            hit: BTreeMap::new(),
+        };
+        let node = |core: P| (core.id(), Node { core: Arc::new(Mutex::new(core)), paused: watch::Sender::new(false) });
+        let nodes = cores.into_iter().map(node).collect::<BTreeMap<_, _>>();
+        let cluster = Self { about, nodes, network: Arc::new(Mutex::new(network)), tasks: Default::default() };
+        for node in cluster.nodes.keys() {
+            cluster.start_node(*node).await;
+        }
+        cluster
+    }
+
+    async fn start_node(&self, id: NodeId) {
+        let Node { core, paused } = &self.nodes[&id];
+        let (sender, inbox) = unbounded_channel();
+        lock(&self.network).inboxes.insert(id, sender);
+        let task = serve(core.clone(), inbox, paused.subscribe(), self.network.clone());
+        self.tasks.lock().await.entry(id).or_default().spawn(task);
+    }
+}
+
+/// Gives a node's core its calls, messages and ticks, one at a time.
+async fn serve<P: Protocol>(
+    core: Arc<Mutex<P>>,
+    mut inbox: UnboundedReceiver<Input<P::Message>>,
+    mut paused: watch::Receiver<bool>,
+    network: SharedNetwork<P::Message>,
+) {
+    let me = lock(&core).id();
+    let mut callers = BTreeMap::<CallId, oneshot::Sender<Answer>>::new();
+    let mut ticks = interval(TICK);
+    // Time during which a node was paused does not count towards its timeouts.
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    loop {
+        let input = tokio::select! {
+            input = inbox.recv() => input,
+            _ = ticks.tick() => None,
+        };
+        if paused.wait_for(|paused| !paused).await.is_err() {
+            return;
+        }
+        let (place, out) = match input {
+            Some(Input::Call { call, name, change, answer }) => {
+                callers.insert(call, answer);
+                (1, lock(&core).step(|core, out| core.call(call, &name, change, out)))
+            }
+            Some(Input::Message { from, call, place, message }) => {
+                (place.saturating_add(1), lock(&core).step(|core, out| core.receive(from, call, message, out)))
+            }
+            // Timeouts come long after the cut.
+            None => (u32::MAX, lock(&core).step(P::tick)),
+        };
+        let Outbox { messages, answers } = out;
+        for (to, call, message) in messages {
+            lock(&network).send((me, to), call, place, message);
+        }
+        for (call, answer) in answers {
+            if let Some(caller) = callers.remove(&call) {
+                // The caller may have gone.
+                let _ = caller.send(answer);
+            }
+        }
+    }
+}
+
+#[async_trait]
+impl<P: Protocol> Running for Cluster<P> {
+    fn nodes(&self) -> Vec<NodeId> {
+        self.nodes.keys().copied().collect()
+    }
+
+    fn client(&self, node: NodeId) -> Box<dyn SystemClient> {
+        Box::new(NodeClient { network: self.network.clone(), node })
+    }
+
+    async fn facts(&self) -> Vec<(&'static str, String)> {
+        vec![(MODEL, format!("{}; in memory, not for use", self.about))]
+    }
+
+    fn has_leader(&self) -> bool {
+        false
+    }
+
+    async fn leader(&self) -> Option<NodeId> {
+        None
+    }
+
+    /// Returns when the cut has met its registrations, or there were too few.
+    async fn set_links(&self, links: &BrokenLinks) -> anyhow::Result<()> {
+        {
+            let mut network = lock(&self.network);
+            network.falling = !links.cut.is_subset(&network.cut);
+            network.cut = links.cut.clone();
+            network.hit.clear();
+        }
+        let end = Instant::now() + FALLS_FOR;
+        while lock(&self.network).falling && Instant::now() < end {
+            sleep(Duration::from_millis(5)).await;
+        }
+        lock(&self.network).falling = false;
+        Ok(())
+    }
+
+    async fn reached(&self, node: NodeId, _deadline: Instant) -> anyhow::Result<Reach> {
+        let network = lock(&self.network);
+        let passes = |peer: &NodeId| {
+            *peer != node && !network.cut.contains(&(node, *peer)) && !network.cut.contains(&(*peer, node))
+        };
+        Ok(Reach { fully: network.inboxes.keys().copied().filter(passes).collect(), ..Reach::default() })
+    }
+
+    async fn kill(&self, node: NodeId) -> anyhow::Result<()> {
+        lock(&self.network).inboxes.remove(&node);
+        if let Some(mut task) = self.tasks.lock().await.remove(&node) {
+            task.shutdown().await;
+        }
+        lock(&self.nodes[&node].core).crash();
+        Ok(())
+    }
+
+    async fn restart(&self, node: NodeId) -> anyhow::Result<()> {
+        self.start_node(node).await;
+        Ok(())
+    }
+
+    async fn pause(&self, node: NodeId) -> anyhow::Result<()> {
+        self.nodes[&node].paused.send_replace(true);
+        Ok(())
+    }
+
+    async fn resume(&self, node: NodeId) -> anyhow::Result<()> {
+        self.nodes[&node].paused.send_replace(false);
+        Ok(())
+    }
+
+    async fn view(&self, node: NodeId, _deadline: Instant) -> anyhow::Result<View> {
+        if !lock(&self.network).inboxes.contains_key(&node) {
+            bail!("the node was killed");
+        }
+        let names = lock(&self.nodes[&node].core).names();
+        let names = names.into_iter().map(|(name, owner)| (name, (owner.clone(), owner))).collect();
+        Ok(View { node, names, groups: BTreeMap::new(), leader: None })
+    }
+
+    async fn conflicts(&self, _node: NodeId, _deadline: Instant) -> anyhow::Result<Option<Vec<Conflict>>> {
+        Ok(None)
+    }
+
+    async fn stop(self: Box<Self>) -> anyhow::Result<()> {
+        Ok(())
+    }
+}
+
+struct NodeClient<M> {
+    network: SharedNetwork<M>,
+    node: NodeId,
+}
+
+#[async_trait]
+impl<M: Send + 'static> SystemClient for NodeClient<M> {
+    async fn call(&mut self, what: &What, deadline: Instant) -> Completion {
+        let Some((name, change)) = Change::of(what) else {
+            return Completion::Fail("the model has names alone".to_owned());
+        };
+        let (sender, answer) = oneshot::channel();
+        lock(&self.network).call(self.node, name, change, sender);
+        let unknown = |why: String| if what.is_read() { Completion::Fail(why) } else { Completion::Info(why) };
+        match timeout_at(deadline.into(), answer).await {
+            Ok(Ok(Answer::Done(holder))) => Completion::Ok(answered(what, holder)),
+            Ok(Ok(Answer::NotDone(why))) => Completion::Fail(why),
+            Ok(Ok(Answer::Unknown(why))) => unknown(why),
+            Ok(Err(_)) => unknown("the node was killed".to_owned()),
+            Err(_) => unknown("timeout".to_owned()),
+        }
+    }
+}

@@ -1,0 +1,303 @@
+//! Two-phase and three-phase commit. Every node is a site with a copy of all names; a change is a
+//! transaction at all of them. The site that a client calls coordinates.
+//!
+//! - **Two phases** (Gray 1978): all sites vote; if all vote yes, the coordinator commits. A site
+//!   that voted yes keeps the name locked until it hears the outcome, however long that takes.
+//! - **Three phases** (Skeen, *Nonblocking Commit Protocols*, SIGMOD 1981): between vote and commit
+//!   all sites learn that all voted yes (*pre-commit*). So a site that hears nothing more can take
+//!   the coordinator's place and decide by its own state (*termination rule*). That is right while
+//!   only sites fail. When the network splits, each side decides, and they may not decide the same.
+//!
+//! Reads are local: a copy that is not locked is the truth, since nothing commits without its vote.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use quorate_api::NodeId;
+
+use super::protocol::{Answer, CallId, Change, Holder, Outbox, Protocol};
+use crate::run::system::LOCKED;
+
+/// Ticks that a coordinator waits for votes, and for acknowledgements of a pre-commit.
+const COORDINATOR_WAITS: u32 = 6;
+/// Ticks of silence after which a site takes the coordinator's place: more than the coordinator
+/// waits, and more from site to site, so that one comes first.
+const SITE_WAITS: u32 = 12;
+const NEXT_SITE_WAITS: u32 = 2;
+/// Ticks that a read waits for a lock.
+const READ_WAITS: u32 = 30;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Phases {
+    Two,
+    Three,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Outcome {
+    Commit,
+    Abort,
+}
+
+/// State of a site that voted yes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum State {
+    Uncertain,
+    /// All sites voted yes.
+    PreCommitted,
+}
+
+impl State {
+    /// Returns the outcome that all sites in this state come to: the termination rule. Nobody
+    /// commits before all that have not failed have pre-committed.
+    fn outcome(self) -> Outcome {
+        match self {
+            State::Uncertain => Outcome::Abort,
+            State::PreCommitted => Outcome::Commit,
+        }
+    }
+}
+
+/// The call that a message is for is its transaction.
+#[derive(Clone, Debug)]
+pub(super) enum Message {
+    VoteRequest {
+        name: String,
+        found: Holder,
+        value: Holder,
+    },
+    Yes,
+    No,
+    /// Has a site enter a state and acknowledge.
+    Enter(State),
+    Ack,
+    Outcome(Outcome),
+}
+
+/// A yes to a transaction. The name is locked until the outcome is known.
+struct Vote {
+    name: String,
+    value: Holder,
+    coordinator: NodeId,
+    state: State,
+    /// Ticks without a word from a coordinator.
+    silence: u32,
+    /// The site failed since. The others may have decided without it, so it only asks.
+    recovering: bool,
+}
+
+/// A phase that a coordinator is in, and who has answered.
+struct Round {
+    /// The name's previous holder, for the client. None if this site replaced the coordinator.
+    found: Option<Holder>,
+    /// The state that all are to enter. None: they are to vote.
+    state: Option<State>,
+    heard: BTreeSet<NodeId>,
+    age: u32,
+}
+
+struct Read {
+    call: CallId,
+    name: String,
+    age: u32,
+}
+
+/// A site, and the coordinator of the transactions that its clients ask for.
+pub(super) struct Site {
+    me: NodeId,
+    nodes: Vec<NodeId>,
+    phases: Phases,
+    // On disk.
+    names: BTreeMap<String, String>,
+    votes: BTreeMap<CallId, Vote>,
+    log: BTreeMap<CallId, Outcome>,
+    // In memory.
+    rounds: BTreeMap<CallId, Round>,
+    reads: Vec<Read>,
+}
+
+impl Site {
+    pub fn new(me: NodeId, nodes: &[NodeId], phases: Phases) -> Self {
+        let (names, votes, log, rounds) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
+        Self { me, nodes: nodes.to_vec(), phases, names, votes, log, rounds, reads: Vec::new() }
+    }
+
+    /// Returns the transaction that locks a name.
+    fn lock(&self, name: &str) -> Option<CallId> {
+        self.votes.iter().find(|(_, vote)| vote.name == name).map(|(call, _)| *call)
+    }
+
+    /// Votes yes if the name is not locked, and has the holder here that the coordinator found.
+    fn vote(&mut self, from: NodeId, call: CallId, name: String, found: &Holder, value: Holder) -> Message {
+        let unlocked = self.lock(&name).is_none_or(|by| by == call);
+        if !unlocked || self.names.get(&name) != found.as_ref() || self.log.contains_key(&call) {
+            return Message::No;
+        }
+        let vote = Vote { name, value, coordinator: from, state: State::Uncertain, silence: 0, recovering: false };
+        self.votes.entry(call).or_insert(vote);
+        Message::Yes
+    }
+
+    /// Begins a phase: asks all sites to vote, or to enter a state.
+    fn begin(
+        &mut self,
+        call: CallId,
+        found: Option<Holder>,
+        state: Option<State>,
+        ask: &Message,
+        out: &mut Outbox<Message>,
+    ) {
+        out.send_all(&self.nodes, call, ask);
+        self.rounds.insert(call, Round { found, state, heard: BTreeSet::new(), age: 0 });
+    }
+
+    /// Counts a vote or an acknowledgement. When all sites have sent theirs, the phase ends.
+    fn count(&mut self, from: NodeId, call: CallId, voted: bool, out: &mut Outbox<Message>) {
+        let Some(round) = self.rounds.get_mut(&call).filter(|round| round.state.is_none() == voted) else { return };
+        round.heard.insert(from);
+        if round.heard.len() < self.nodes.len() {
+            return;
+        }
+        if self.phases == Phases::Three && voted {
+            let (found, state) = (round.found.take(), State::PreCommitted);
+            self.begin(call, found, Some(state), &Message::Enter(state), out);
+        } else {
+            let outcome = round.state.map_or(Outcome::Commit, State::outcome);
+            out.send_all(&self.nodes, call, &Message::Outcome(outcome));
+        }
+    }
+
+    /// Writes an outcome down and carries it out. The first one counts: a site never takes it back.
+    fn finish(&mut self, call: CallId, outcome: Outcome, out: &mut Outbox<Message>) {
+        if self.log.contains_key(&call) {
+            return;
+        }
+        let vote = self.votes.remove(&call);
+        if let (Outcome::Commit, Some(Vote { name, value, .. })) = (outcome, vote) {
+            match value {
+                Some(owner) => self.names.insert(name, owner),
+                None => self.names.remove(&name),
+            };
+        }
+        self.log.insert(call, outcome);
+        if let Some(found) = self.rounds.remove(&call).and_then(|round| round.found) {
+            let aborted = || Answer::NotDone("aborted: not every site voted yes".to_owned());
+            out.answer(call, if outcome == Outcome::Commit { Answer::Done(found) } else { aborted() });
+        }
+        for read in std::mem::take(&mut self.reads) {
+            self.read(read, out);
+        }
+    }
+
+    fn read(&mut self, read: Read, out: &mut Outbox<Message>) {
+        match self.lock(&read.name) {
+            None => out.answer(read.call, Answer::Done(self.names.get(&read.name).cloned())),
+            Some(_) if read.age < READ_WAITS => self.reads.push(read),
+            Some(_) => out.answer(read.call, Answer::NotDone(locked(&read.name))),
+        }
+    }
+
+    /// Does what can be done about a transaction of which this site has heard nothing for long.
+    fn on_silence(&mut self, call: CallId, out: &mut Outbox<Message>) {
+        let Some(vote) = self.votes.get(&call) else { return };
+        match self.phases {
+            // Nobody but the coordinator can know. One that failed before it decided aborts.
+            Phases::Two if vote.recovering && vote.coordinator == self.me => {
+                out.send_all(&self.nodes, call, &Message::Outcome(Outcome::Abort));
+            }
+            // This site may fail too: first all enter its state, so that the next decides alike.
+            Phases::Three if !vote.recovering => {
+                let state = vote.state;
+                self.begin(call, None, Some(state), &Message::Enter(state), out);
+            }
+            Phases::Two | Phases::Three => {}
+        }
+    }
+}
+
+fn locked(name: &str) -> String {
+    format!("{name} {LOCKED}")
+}
+
+impl Protocol for Site {
+    type Message = Message;
+
+    fn id(&self) -> NodeId {
+        self.me
+    }
+
+    fn call(&mut self, call: CallId, name: &str, change: Change, out: &mut Outbox<Message>) {
+        let found = self.names.get(name).cloned();
+        let value = change.apply(&found);
+        if change == Change::Whereis {
+            self.read(Read { call, name: name.to_owned(), age: 0 }, out);
+        } else if self.lock(name).is_some() {
+            out.answer(call, Answer::NotDone(locked(name)));
+        } else if value == found {
+            out.answer(call, Answer::Done(found));
+        } else {
+            let request = Message::VoteRequest { name: name.to_owned(), found: found.clone(), value };
+            self.begin(call, Some(found), None, &request, out);
+        }
+    }
+
+    fn receive(&mut self, from: NodeId, call: CallId, message: Message, out: &mut Outbox<Message>) {
+        match message {
+            Message::VoteRequest { name, found, value } => {
+                out.send(from, call, self.vote(from, call, name, &found, value));
+            }
+            Message::Yes => match self.log.get(&call) {
+                // A site that does not know the outcome repeats its vote.
+                Some(outcome) => out.send(from, call, Message::Outcome(*outcome)),
+                None => self.count(from, call, true, out),
+            },
+            Message::No if self.rounds.contains_key(&call) => {
+                out.send_all(&self.nodes, call, &Message::Outcome(Outcome::Abort));
+            }
+            Message::No => {}
+            Message::Enter(state) => {
+                if let Some(vote) = self.votes.get_mut(&call) {
+                    (vote.state, vote.silence) = (state, 0);
+                    out.send(from, call, Message::Ack);
+                }
+            }
+            Message::Ack => self.count(from, call, false, out),
+            Message::Outcome(outcome) => self.finish(call, outcome, out),
+        }
+    }
+
+    fn tick(&mut self, out: &mut Outbox<Message>) {
+        for (call, round) in &mut self.rounds {
+            round.age += 1;
+            if round.age >= COORDINATOR_WAITS {
+                // A site that did not enter the state has failed, and asks when it is back.
+                let outcome = round.state.map_or(Outcome::Abort, State::outcome);
+                out.send_all(&self.nodes, *call, &Message::Outcome(outcome));
+            }
+        }
+        let place = self.nodes.iter().position(|node| *node == self.me).unwrap_or(0) as u32;
+        let mut silent = Vec::new();
+        for (call, vote) in self.votes.iter_mut().filter(|(call, _)| !self.rounds.contains_key(call)) {
+            vote.silence += 1;
+            out.send_all(&self.nodes, *call, &Message::Yes);
+            if vote.silence >= SITE_WAITS + place * NEXT_SITE_WAITS {
+                silent.push(*call);
+            }
+        }
+        for call in silent {
+            self.on_silence(call, out);
+        }
+        for read in std::mem::take(&mut self.reads) {
+            self.read(Read { age: read.age + 1, ..read }, out);
+        }
+    }
+
+    fn crash(&mut self) {
+        self.rounds.clear();
+        self.reads.clear();
+        self.votes.values_mut().for_each(|vote| vote.recovering = true);
+    }
+
+    fn names(&self) -> BTreeMap<String, String> {
+        self.names.clone()
+    }
+}

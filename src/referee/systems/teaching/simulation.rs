@@ -1,0 +1,242 @@
+//! The cores of the teaching models under seeded schedules, without network and clock. Messages
+//! come late, twice or not at all, and nodes fail; the results of all calls must still be possible.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use quorate_api::NodeId;
+use rand::rngs::Xoshiro256PlusPlus;
+use rand::{RngExt, SeedableRng};
+
+use super::caspaxos::{CasPaxos, Flaws};
+use super::commit::{Phases, Site};
+use super::protocol::{Answer, CallId, Change, Outbox, Protocol, answered};
+use crate::checker::{Budget, CheckResult, names};
+use crate::formats::own;
+use crate::run::history::{EventKind, HistoryEvent, Process, What};
+
+const NODES: [NodeId; 3] = [1, 2, 3];
+/// Number of calls in one schedule, all about one name.
+const CALLS: usize = 14;
+
+/// A cluster whose messages wait until the schedule delivers them.
+struct Simulation<P: Protocol> {
+    chance: Xoshiro256PlusPlus,
+    nodes: Vec<P>,
+    down: BTreeSet<NodeId>,
+    /// Nodes that are cut off.
+    cut_off: BTreeSet<NodeId>,
+    messages: Vec<(NodeId, NodeId, CallId, P::Message)>,
+    /// The position of a call is its number.
+    calls: Vec<What>,
+    events: Vec<HistoryEvent>,
+}
+
+impl<P: Protocol> Simulation<P> {
+    fn new(seed: u64, node: impl Fn(NodeId) -> P) -> Self {
+        Self {
+            chance: Xoshiro256PlusPlus::seed_from_u64(seed),
+            nodes: NODES.map(node).into(),
+            down: BTreeSet::new(),
+            cut_off: BTreeSet::new(),
+            messages: Vec::new(),
+            calls: Vec::new(),
+            events: Vec::new(),
+        }
+    }
+
+    fn any_node(&mut self) -> NodeId {
+        NODES[self.chance.random_range(0..NODES.len())]
+    }
+
+    fn step(&mut self, node: NodeId, act: impl FnOnce(&mut P, &mut Outbox<P::Message>)) {
+        if self.down.contains(&node) {
+            return;
+        }
+        let Outbox { messages, answers } = self.nodes[node as usize - 1].step(act);
+        self.messages.extend(messages.into_iter().map(|(to, call, message)| (node, to, call, message)));
+        for (call, answer) in answers {
+            let what = &self.calls[call as usize];
+            let (kind, what) = match answer {
+                Answer::Done(holder) => (EventKind::Ok, answered(what, holder)),
+                Answer::NotDone(_) => (EventKind::Fail, what.clone()),
+                Answer::Unknown(_) => (EventKind::Info, what.clone()),
+            };
+            self.note(call, kind, what);
+        }
+    }
+
+    fn note(&mut self, call: CallId, kind: EventKind, what: What) {
+        let index = self.events.len() as u64;
+        let (process, node, side, error, end_of) = (Process::Client(call), None, None, None, None);
+        self.events.push(HistoryEvent { index, time: index, kind, process, what, node, side, error, end_of });
+    }
+
+    fn call(&mut self) {
+        let (name, call) = ("x".to_owned(), self.calls.len() as CallId);
+        let node = self.any_node();
+        if self.calls.len() == CALLS || self.down.contains(&node) {
+            return;
+        }
+        let what = match self.chance.random_range(0..5) {
+            0 | 1 => What::Register { name, owner: format!("o{call}"), lease: None, result: None },
+            2 => What::Unregister { name, token: None, result: None },
+            _ => What::Whereis { name, result: None },
+        };
+        self.calls.push(what.clone());
+        self.note(call, EventKind::Invoke, what.clone());
+        let (name, change) = Change::of(&what).unwrap();
+        self.step(node, |core, out| core.call(call, name, change, out));
+    }
+
+    /// Delivers any one of the messages.
+    fn deliver(&mut self) {
+        if self.messages.is_empty() {
+            return;
+        }
+        let at = self.chance.random_range(0..self.messages.len());
+        let (from, to, call, message) = self.messages.swap_remove(at);
+        if self.cut_off.contains(&from) == self.cut_off.contains(&to) {
+            self.step(to, |core, out| core.receive(from, call, message, out));
+        }
+    }
+
+    /// Stops a node. Some of the messages that it has just sent are lost with it.
+    fn crash(&mut self, node: NodeId) {
+        self.messages.retain(|(from, ..)| *from != node || self.chance.random());
+        self.nodes[node as usize - 1].crash();
+        self.down.insert(node);
+    }
+
+    /// Loses, repeats and reorders messages, stops nodes, and lets clocks run at any speed. Ends
+    /// with a time without faults.
+    fn disorder(mut self) -> Self {
+        for _ in 0..1_500 {
+            match self.chance.random_range(0..1_000) {
+                0..20 => self.call(),
+                20..700 => self.deliver(),
+                700..800 if !self.messages.is_empty() => {
+                    let at = self.chance.random_range(0..self.messages.len());
+                    self.messages.swap_remove(at);
+                }
+                800..850 if !self.messages.is_empty() => {
+                    let at = self.chance.random_range(0..self.messages.len());
+                    self.messages.push(self.messages[at].clone());
+                }
+                850..995 => {
+                    let node = self.any_node();
+                    self.step(node, P::tick);
+                }
+                995..998 => {
+                    let node = self.any_node();
+                    self.crash(node);
+                    self.down.clear();
+                }
+                998 => self.cut_off = BTreeSet::from([self.any_node()]),
+                999 => self.cut_off.clear(),
+                _ => {}
+            }
+        }
+        self.cut_off.clear();
+        self.order(100, |_| {})
+    }
+
+    /// Delivers every message before the next tick, so that only failed nodes are silent.
+    fn order(mut self, ticks: usize, mut before_each: impl FnMut(&mut Self)) -> Self {
+        for _ in 0..ticks {
+            before_each(&mut self);
+            while !self.messages.is_empty() {
+                self.deliver();
+            }
+            NODES.into_iter().for_each(|node| self.step(node, P::tick));
+        }
+        self
+    }
+
+    fn verdict(&self) -> CheckResult {
+        names::check(&own::calls(&self.events).unwrap().names, &Budget::steps(1_000_000))
+    }
+
+    /// Ends all faults, and gives the nodes time to agree.
+    fn heal(self) -> Self {
+        Self { down: BTreeSet::new(), cut_off: BTreeSet::new(), ..self }.order(40, |_| {})
+    }
+
+    /// Returns the different answers of the nodes to who holds which name.
+    fn views(&self) -> BTreeSet<BTreeMap<String, String>> {
+        self.nodes.iter().map(P::names).collect()
+    }
+
+    fn assert_sound(&self, seed: u64) {
+        assert_eq!(self.verdict(), CheckResult::Linearizable, "seed {seed}: {:#?}", self.events);
+        let views = self.views();
+        assert_eq!(views.len(), 1, "seed {seed}: {views:?}");
+    }
+}
+
+/// Makes calls, and stops nodes in the middle of them for long enough that others take their place.
+/// The last node never fails, so that somebody always knows what was decided.
+fn failures<P: Protocol>(simulation: &mut Simulation<P>) {
+    if simulation.chance.random_ratio(1, 8) {
+        simulation.call();
+    }
+    for _ in 0..simulation.chance.random_range(0..8) {
+        simulation.deliver();
+    }
+    let node = simulation.chance.random_range(1..NODES.len() as NodeId);
+    if !simulation.messages.is_empty() && simulation.chance.random_ratio(1, 4) {
+        simulation.crash(node);
+    } else if simulation.chance.random_ratio(1, 20) {
+        simulation.down.remove(&node);
+    }
+}
+
+#[test]
+fn caspaxos_is_linearizable_in_any_disorder() {
+    for seed in 0..400 {
+        Simulation::new(seed, |me| CasPaxos::new(me, &NODES, Flaws::default())).disorder().assert_sound(seed);
+    }
+}
+
+#[test]
+fn an_acceptor_that_forgets_is_convicted() {
+    let low_promise = Flaws { low_promise: true, ..Flaws::default() };
+    let forget_free = Flaws { forget_free: true, ..Flaws::default() };
+    for flaws in [low_promise, forget_free] {
+        let convicted = |seed: &u64| {
+            let run = Simulation::new(*seed, |me| CasPaxos::new(me, &NODES, flaws)).disorder();
+            run.verdict().violation().is_some()
+        };
+        let found = (0..5_000).find(convicted);
+        println!("{flaws:?}: seed {found:?}");
+        assert!(found.is_some(), "{flaws:?}");
+    }
+}
+
+#[test]
+fn two_phase_commit_is_linearizable_in_any_disorder() {
+    for seed in 0..400 {
+        Simulation::new(seed, |me| Site::new(me, &NODES, Phases::Two)).disorder().assert_sound(seed);
+    }
+}
+
+#[test]
+fn three_phase_commit_is_linearizable_while_only_nodes_fail() {
+    for seed in 0..3_000 {
+        let run = Simulation::new(seed, |me| Site::new(me, &NODES, Phases::Three)).order(200, failures);
+        run.heal().assert_sound(seed);
+    }
+}
+
+#[test]
+fn three_phase_commit_decides_twice_when_the_network_splits() {
+    let split = |seed: &u64| {
+        let cut = |simulation: &mut Simulation<Site>| {
+            failures(simulation);
+            let cut_off = simulation.chance.random_ratio(1, 2).then_some(1);
+            simulation.cut_off = cut_off.into_iter().collect();
+        };
+        let run = Simulation::new(*seed, |me| Site::new(me, &NODES, Phases::Three)).order(150, cut);
+        run.heal().views().len() > 1
+    };
+    assert!((0..400).any(|seed| split(&seed)));
+}

@@ -1,0 +1,120 @@
+//! The cluster as one node sees it: its nodes, their roles, and the injected faults.
+
+use std::collections::BTreeMap;
+use std::time::Instant;
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use quorate_api::{ClusterStatus, ConflictRecord, FailureReason, Faults, NodeId, Probe, RecordId, Role};
+use serde::{Deserialize, Serialize};
+use tokio::sync::mpsc;
+
+use crate::registry::{CommandFailure, CommandOptions};
+
+/// What to do about a node whose directory is lost or damaged. An earlier copy of the directory is
+/// no cure: the node would forget writes that it has acknowledged since, and they could be lost.
+pub const REPLACE_NODE: &str = "remove the node with `quorate cluster remove`, and start it with a new --id, an empty \
+    --data and --join instead of --cluster. If no majority of the nodes is left, see `quorate restore --help`";
+
+/// The calls to a node that are not about a registry.
+#[async_trait]
+pub trait Cluster: Send + Sync + 'static {
+    fn status(&self) -> ClusterStatus;
+
+    /// Returns why a majority of the peers refuses this node, if so. Its writes would reach nobody.
+    fn refused(&self) -> Option<String> {
+        None
+    }
+
+    /// Changes the leader of the cluster through any node, or the members through the leader. Every
+    /// change is safe to repeat.
+    async fn change(
+        &self,
+        change: MembershipChange,
+        call: &CommandOptions,
+    ) -> Result<Result<MembershipOutcome, ChangeRefusal>, CommandFailure>;
+
+    /// Writes a snapshot of the `cp` table to disk. Returns the index of its last log entry.
+    async fn take_snapshot(&self, deadline: Instant) -> Result<u64, FailureReason>;
+
+    /// Begins a backup of the `cp` table, at least as new as this call.
+    async fn backup(&self, deadline: Instant) -> Result<Backup, FailureReason>;
+
+    /// Returns the conflict records after this one, oldest first. Fails until the node serves `ap`.
+    fn conflicts(&self, after: Option<&RecordId>, limit: usize) -> Result<Vec<ConflictRecord>, FailureReason>;
+
+    /// Acknowledges a conflict record for its loser. Returns false if there is no such record.
+    fn acknowledge_conflict(&self, id: &RecordId) -> Result<bool, FailureReason>;
+
+    /// Returns the injected faults. None if the node was started without fault injection.
+    fn faults(&self) -> Option<Faults>;
+
+    /// Replaces the injected faults. Returns false if the node was started without fault injection.
+    fn set_faults(&self, faults: Faults) -> bool;
+
+    /// Probes every peer over TCP and UDP through the injected faults, until the deadline.
+    async fn probe(&self, deadline: Instant) -> BTreeMap<NodeId, Probe>;
+}
+
+/// A backup in progress. The node waits while no pieces are read.
+#[derive(Debug)]
+pub struct Backup {
+    pub revision: u64,
+    /// The number of bytes in all pieces.
+    pub len: u64,
+    pub pieces: mpsc::Receiver<Bytes>,
+}
+
+/// A change of the cluster. A majority agrees on the change, as on commands of `cp`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum MembershipChange {
+    /// Adds a node as a learner, which gets the log but does not vote.
+    Add { node: NodeId, peer: String },
+    /// Makes a learner that has caught up a voter.
+    Promote { node: NodeId },
+    /// Removes a node. Its id can never be used again.
+    Remove { node: NodeId },
+    /// Makes a node the leader. None: the most up-to-date voter.
+    Lead { node: Option<NodeId> },
+}
+
+/// The result of a change.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum MembershipOutcome {
+    /// The node is a member with this role. `now`: this call made it one.
+    Member {
+        node: NodeId,
+        peer: String,
+        role: Role,
+        now: bool,
+    },
+    Removed {
+        node: NodeId,
+        now: bool,
+    },
+    Leads {
+        node: NodeId,
+    },
+}
+
+/// Why a change was refused. Nothing has changed.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ChangeRefusal {
+    /// There was never a node with that id.
+    Unknown { node: NodeId },
+    /// The node was removed.
+    Removed { node: NodeId },
+    /// Another node has the id or the address.
+    Exists { node: NodeId, peer: String },
+    /// The learner cannot be reached, or is this many log entries behind.
+    Behind { node: NodeId, entries: u64 },
+    /// Too few voters would be reachable after the change to form a majority.
+    QuorumAtRisk { voters: usize, in_reach: usize },
+    /// The node is not a voter, cannot be reached, or is behind. None: this is so for all other
+    /// nodes.
+    CannotLead { node: Option<NodeId> },
+    /// Another change is in progress.
+    UnderWay,
+    /// No node with that id answers at that address.
+    Unreachable { node: NodeId, peer: String, why: String },
+}

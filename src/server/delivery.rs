@@ -1,0 +1,287 @@
+//! Delivery of messages to the holder of a name or the members of a group.
+//!
+//! The node that a message is sent to finds out the receivers, and hands the message to all nodes.
+//! Each node puts it into the inboxes that are read there.
+
+use std::collections::{BTreeMap, HashMap};
+use std::future::ready;
+use std::sync::{Arc, RwLock, Weak};
+use std::time::{Duration, Instant};
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use futures_util::future::join_all;
+use quorate_api::{
+    Answer, Consistency, FailureReason, Group, InboxMessage, Mode, Name, NodeId, PAGE_LIMIT_MAX, Page, Query,
+    Recipient, Reply, Token,
+};
+use serde::{Deserialize, Serialize};
+use tokio::task::AbortHandle;
+use tokio::time::interval;
+
+use crate::messages::{InboxQueue, InboxReader, Messaging};
+use crate::net::links::{Links, Purpose};
+use crate::net::rpc::{self, LateAnswer, RpcClients};
+use crate::registry::{CommandFailure, QueryFailure, QueryOptions, Registry};
+
+/// Messages that wait for the connection to one peer. More are lost.
+const QUEUE_LEN_MAX: usize = 1_024;
+/// The time that a peer has to say how many inboxes took a message.
+const PEER_TIMEOUT: Duration = Duration::from_secs(1);
+/// The period in which inboxes without a reader are removed.
+const CLEANUP_PERIOD: Duration = Duration::from_secs(60);
+
+/// Sends and delivers the messages of one node. Its tasks end when it is dropped.
+pub struct MessageRouter {
+    local: Arc<LocalDelivery>,
+    me: NodeId,
+    /// Returns the peer address of every member of the cluster.
+    members: Box<dyn Fn() -> BTreeMap<NodeId, String> + Send + Sync>,
+    peers: RpcClients,
+    tasks: Vec<AbortHandle>,
+}
+
+/// One message, as nodes send it to each other.
+#[derive(Debug, Serialize, Deserialize)]
+struct RoutedMessage {
+    mode: Mode,
+    to: Recipient,
+    text: Arc<str>,
+    /// The owners (or members) that get the message, each with the token of the grant.
+    receivers: Vec<(String, Token)>,
+}
+
+impl MessageRouter {
+    /// Starts to deliver messages. `members` is called for each message.
+    pub fn start(
+        cp: Arc<dyn Registry>,
+        ap: Arc<dyn Registry>,
+        links: Links,
+        members: impl Fn() -> BTreeMap<NodeId, String> + Send + Sync + 'static,
+    ) -> Self {
+        let local = Arc::new(LocalDelivery { cp, ap, inboxes: Inboxes::default() });
+        let receiver = local.clone();
+        let answer = move |_: NodeId, bytes: &[u8]| {
+            let taken = receiver.deliver(&postcard::from_bytes(bytes).ok()?);
+            Some(ready(Bytes::from(postcard::to_allocvec(&taken).expect("a number"))))
+        };
+        let receiving = tokio::spawn(rpc::serve(links.accept(Purpose::Messages), answer));
+        let cleaned = local.clone();
+        let cleanup = tokio::spawn(async move {
+            let mut period = interval(CLEANUP_PERIOD);
+            loop {
+                period.tick().await;
+                cleaned.inboxes.remove_unread();
+            }
+        });
+        let me = links.identity().node;
+        // A message that a cut link has held back must not arrive when it is long stale.
+        let peers = RpcClients::new(links, Purpose::Messages, QUEUE_LEN_MAX, LateAnswer::ClosesConnection);
+        let tasks = vec![receiving.abort_handle(), cleanup.abort_handle()];
+        Self { local, me, members: Box::new(members), peers, tasks }
+    }
+
+    /// Delivers a message on all nodes. Returns how many inboxes took it, as far as peers have said
+    /// so in time.
+    async fn deliver(&self, message: &RoutedMessage, deadline: Instant) -> u64 {
+        let deadline = deadline.min(Instant::now() + PEER_TIMEOUT).into();
+        let taken_here = self.local.deliver(message);
+        let mut members = (self.members)();
+        members.remove(&self.me);
+        let peers = self.peers.connect(members);
+        if peers.is_empty() {
+            return taken_here;
+        }
+        let message = Bytes::from(postcard::to_allocvec(message).expect("a message is plain data"));
+        let answers = join_all(peers.iter().map(|peer| peer.ask(message.clone(), deadline))).await;
+        let taken = answers.into_iter().filter_map(|answer| postcard::from_bytes::<u64>(&answer.ok()?).ok());
+        taken_here + taken.sum::<u64>()
+    }
+
+    async fn send_to_name(
+        &self,
+        mode: Mode,
+        name: Name,
+        text: Arc<str>,
+        deadline: Instant,
+    ) -> Result<Reply<Option<u64>>, CommandFailure> {
+        let query = Query::Whereis { name: name.clone(), token: None };
+        let reply = self.local.query(mode, query, deadline).await.map_err(CommandFailure::NotApplied)?;
+        let taken = match reply.value {
+            Answer::Entry(entry) => {
+                let receivers = vec![(entry.holder_text().to_owned(), entry.token)];
+                let message = RoutedMessage { mode, to: Recipient::Name(name), text, receivers };
+                Some(self.deliver(&message, deadline).await)
+            }
+            Answer::Refused(_) => None,
+            other => return Err(CommandFailure::NotApplied(unexpected(&other))),
+        };
+        Ok(Reply { value: taken, revision: reply.revision, provenance: reply.provenance })
+    }
+
+    async fn send_to_group(
+        &self,
+        mode: Mode,
+        group: Group,
+        text: Arc<str>,
+        deadline: Instant,
+    ) -> Result<Reply<Option<u64>>, CommandFailure> {
+        let mut after = None;
+        let mut taken = 0;
+        // After the first page has gone out, a failure no longer means that nothing was sent.
+        let mut failure: fn(FailureReason) -> CommandFailure = CommandFailure::NotApplied;
+        loop {
+            let page = Page { after, limit: PAGE_LIMIT_MAX, ..Page::default() };
+            let query = Query::Members { group: group.clone(), page, node: None };
+            let reply = self.local.query(mode, query, deadline).await.map_err(failure)?;
+            let Answer::Entries { entries, next } = reply.value else { return Err(failure(unexpected(&reply.value))) };
+            let receivers = entries.iter().map(|entry| (entry.holder_text().to_owned(), entry.token));
+            let receivers = receivers.collect::<Vec<(String, Token)>>();
+            if !receivers.is_empty() {
+                let to = Recipient::Group(group.clone());
+                taken += self.deliver(&RoutedMessage { mode, to, text: text.clone(), receivers }, deadline).await;
+                failure = CommandFailure::Unknown;
+            }
+            match next {
+                Some(next) => after = Some(next),
+                None => {
+                    return Ok(Reply { value: Some(taken), revision: reply.revision, provenance: reply.provenance });
+                }
+            }
+        }
+    }
+}
+
+#[async_trait]
+impl Messaging for MessageRouter {
+    async fn send(
+        &self,
+        mode: Mode,
+        to: Recipient,
+        text: Arc<str>,
+        deadline: Instant,
+    ) -> Result<Reply<Option<u64>>, CommandFailure> {
+        match to {
+            Recipient::Name(name) => self.send_to_name(mode, name, text, deadline).await,
+            Recipient::Group(group) => self.send_to_group(mode, group, text, deadline).await,
+        }
+    }
+
+    fn open(&self, mode: Mode, owner: &str) -> InboxReader {
+        self.local.inboxes.open(mode, owner)
+    }
+}
+
+impl Drop for MessageRouter {
+    fn drop(&mut self) {
+        self.tasks.iter().for_each(AbortHandle::abort);
+    }
+}
+
+/// Delivery to the inboxes that are read at this node.
+struct LocalDelivery {
+    cp: Arc<dyn Registry>,
+    ap: Arc<dyn Registry>,
+    inboxes: Inboxes,
+}
+
+impl LocalDelivery {
+    fn registry(&self, mode: Mode) -> &dyn Registry {
+        match mode {
+            Mode::Cp => &*self.cp,
+            Mode::Ap => &*self.ap,
+        }
+    }
+
+    async fn query(&self, mode: Mode, query: Query, deadline: Instant) -> Result<Reply<Answer>, FailureReason> {
+        let options = QueryOptions::new(deadline, Consistency::default_of(mode));
+        self.registry(mode).query(query, &options).await.map_err(|QueryFailure(why)| why)
+    }
+
+    /// Returns how many inboxes took the message.
+    fn deliver(&self, message: &RoutedMessage) -> u64 {
+        let mut taken = 0;
+        for (owner, token) in &message.receivers {
+            if !self.inboxes.is_read(message.mode, owner) {
+                continue;
+            }
+            let copy = InboxMessage { to: message.to.clone(), token: *token, text: message.text.clone() };
+            // The sending node may not know that the owner has given up the name (protocol A12).
+            let has_ended =
+                copy.holder(owner).is_none_or(|holder| self.registry(message.mode).has_ended(&holder, *token));
+            if !has_ended {
+                taken += self.inboxes.deliver(message.mode, owner, &Arc::new(copy));
+            }
+        }
+        taken
+    }
+}
+
+fn unexpected(answer: &Answer) -> FailureReason {
+    FailureReason::Internal(format!("an answer that does not fit the question: {answer:?}"))
+}
+
+/// The open inboxes of each owner.
+type OwnerInboxes = HashMap<String, Vec<Weak<InboxQueue>>>;
+
+/// The inboxes that are read at this node.
+#[derive(Default)]
+struct Inboxes(RwLock<HashMap<Mode, OwnerInboxes>>);
+
+impl Inboxes {
+    /// Opens one more inbox of this owner.
+    fn open(&self, mode: Mode, owner: &str) -> InboxReader {
+        let (inbox, queue) = InboxReader::new();
+        let mut inboxes = self.0.write().expect("no panic while held");
+        let queues = inboxes.entry(mode).or_default().entry(owner.to_owned()).or_default();
+        queues.retain(|queue| queue.strong_count() > 0);
+        queues.push(Arc::downgrade(&queue));
+        inbox
+    }
+
+    fn is_read(&self, mode: Mode, owner: &str) -> bool {
+        let inboxes = self.0.read().expect("no panic while held");
+        inboxes.get(&mode).is_some_and(|owners| owners.contains_key(owner))
+    }
+
+    /// Puts a message into every inbox of this owner. Returns how many took it.
+    fn deliver(&self, mode: Mode, owner: &str, message: &Arc<InboxMessage>) -> u64 {
+        let inboxes = self.0.read().expect("no panic while held");
+        let Some(queues) = inboxes.get(&mode).and_then(|owners| owners.get(owner)) else { return 0 };
+        queues.iter().filter_map(Weak::upgrade).map(|queue| u64::from(queue.put(message))).sum()
+    }
+
+    fn remove_unread(&self) {
+        let mut inboxes = self.0.write().expect("no panic while held");
+        for owners in inboxes.values_mut() {
+            owners.retain(|_, queues| {
+                queues.retain(|queue| queue.strong_count() > 0);
+                !queues.is_empty()
+            });
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn every_open_inbox_of_the_owner_gets_the_message_and_no_other() {
+        let inboxes = Inboxes::default();
+        let message = InboxMessage { to: Recipient::Name("n".parse().unwrap()), token: Token::Cp(1), text: "1".into() };
+        let message = Arc::new(message);
+        assert_eq!(inboxes.deliver(Mode::Cp, "a", &message), 0);
+        let (mut one, mut two) = (inboxes.open(Mode::Cp, "a"), inboxes.open(Mode::Cp, "a"));
+        let others = (inboxes.open(Mode::Ap, "a"), inboxes.open(Mode::Cp, "b"));
+        assert_eq!(inboxes.deliver(Mode::Cp, "a", &message), 2);
+        assert_eq!(one.next().await, two.next().await);
+        drop(one);
+        assert_eq!(inboxes.deliver(Mode::Cp, "a", &message), 1);
+        drop((two, others));
+        assert!(inboxes.is_read(Mode::Cp, "b"));
+        inboxes.remove_unread();
+        assert!(!inboxes.is_read(Mode::Cp, "b"));
+        assert_eq!(inboxes.deliver(Mode::Cp, "a", &message), 0);
+    }
+}

@@ -1,0 +1,378 @@
+//! A bounded history of events and its readers, for both modes.
+//!
+//! Events are in one ring buffer, numbered without gaps. A [`Reader`] has only the number of its
+//! next event, so that a slow reader delays nobody. A writer wakes only the readers that want the
+//! event.
+
+use std::collections::{HashMap, VecDeque};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
+
+use quorate_api::{Change, ChangeSet, Filter, Subject};
+use tokio::sync::Notify;
+use tokio::time::{Instant, sleep_until};
+
+/// The history of events. Clones share it.
+#[derive(Debug)]
+pub struct Feed<E> {
+    ring: Arc<Mutex<Ring<E>>>,
+    readers: Arc<Mutex<Readers>>,
+}
+
+#[derive(Debug)]
+struct Ring<E> {
+    events: VecDeque<Arc<E>>,
+    /// The number of the oldest event.
+    first: u64,
+    /// The number of the first event since the last restart.
+    began: u64,
+    len_max: usize,
+    weight: usize,
+    weight_max: usize,
+    weigh: fn(&E) -> usize,
+}
+
+/// The error for an event that the history no longer has.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Gone {
+    /// The number of the oldest event.
+    pub first: u64,
+    /// Whether the history was restarted since then. Otherwise the reader was too slow.
+    pub replaced: bool,
+}
+
+/// About how many bytes the history of a node may take in memory.
+const HISTORY_BYTES_MAX: usize = 256 * 1024 * 1024;
+/// The size of an event without changes, and of a change without metas.
+const EVENT_BYTES: usize = 64;
+const CHANGE_BYTES: usize = 512;
+
+/// Returns about how many bytes an event takes in memory.
+fn event_size(event: &ChangeSet) -> usize {
+    let metas = |change: &Change| match change {
+        Change::Registered { entry, previous, .. } | Change::Updated { entry, previous, .. } => {
+            entry.meta.size() + previous.as_ref().map_or(0, |previous| previous.meta.size())
+        }
+        Change::Ended { entry, .. }
+        | Change::Joined { entry }
+        | Change::Left { entry, .. }
+        | Change::Hidden { entry }
+        | Change::Shown { entry } => entry.meta.size(),
+        Change::LeaseExpired { .. } | Change::Conflict { .. } => 0,
+    };
+    EVENT_BYTES + event.changes.iter().map(|change| CHANGE_BYTES + metas(change)).sum::<usize>()
+}
+
+impl Feed<ChangeSet> {
+    /// Returns the empty history of a registry.
+    pub fn of_events(len_max: usize) -> Self {
+        Self::weighing(1, len_max, HISTORY_BYTES_MAX, event_size)
+    }
+}
+
+impl<E> Clone for Feed<E> {
+    fn clone(&self) -> Self {
+        Self { ring: self.ring.clone(), readers: self.readers.clone() }
+    }
+}
+
+impl<E> Feed<E> {
+    /// Returns an empty history whose next event has this number. It keeps at most `len_max`
+    /// events, but at least one.
+    pub fn new(next: u64, len_max: usize) -> Self {
+        Self::weighing(next, len_max, usize::MAX, |_| 0)
+    }
+
+    /// Returns an empty history that also limits the total weight of its events. The last event is
+    /// kept whatever its weight.
+    pub fn weighing(next: u64, len_max: usize, weight_max: usize, weigh: fn(&E) -> usize) -> Self {
+        let (events, len_max) = (VecDeque::new(), len_max.max(1));
+        let ring = Ring { events, first: next, began: next, len_max, weight: 0, weight_max, weigh };
+        Self { ring: Arc::new(Mutex::new(ring)), readers: Arc::new(Mutex::new(Readers::new(next))) }
+    }
+
+    fn ring(&self) -> MutexGuard<'_, Ring<E>> {
+        self.ring.lock().expect("no panic while held")
+    }
+
+    fn readers(&self) -> MutexGuard<'_, Readers> {
+        self.readers.lock().expect("no panic while held")
+    }
+
+    /// Appends events. Readers see them after [`publish`](Self::publish).
+    pub fn append(&self, events: impl IntoIterator<Item = E>) {
+        let mut ring = self.ring();
+        for event in events {
+            ring.weight += (ring.weigh)(&event);
+            ring.events.push_back(Arc::new(event));
+            while ring.events.len() > ring.len_max || (ring.weight > ring.weight_max && ring.events.len() > 1) {
+                let gone = ring.events.pop_front().expect("it is not empty");
+                ring.weight -= (ring.weigh)(&gone);
+                ring.first += 1;
+            }
+        }
+    }
+
+    /// Removes all events and continues with this number, after the whole state was replaced.
+    pub fn restart(&self, next: u64) {
+        let mut ring = self.ring();
+        ring.events.clear();
+        (ring.first, ring.began, ring.weight) = (next, next, 0);
+        drop(ring);
+        let mut readers = self.readers();
+        readers.published = next;
+        readers.mark_all(0);
+    }
+
+    /// Returns the numbers of the oldest event and of the next one.
+    pub fn bounds(&self) -> (u64, u64) {
+        let ring = self.ring();
+        (ring.first, ring.next())
+    }
+
+    /// Returns up to `max` events from this number on.
+    pub fn read(&self, from: u64, max: usize) -> Result<Vec<Arc<E>>, Gone> {
+        let ring = self.ring();
+        // A number after the end is from before a restart.
+        if !(ring.first..=ring.next()).contains(&from) {
+            return Err(Gone { first: ring.first, replaced: from < ring.began || from > ring.next() });
+        }
+        Ok(ring.events.iter().skip((from - ring.first) as usize).take(max).cloned().collect())
+    }
+}
+
+impl<E> Ring<E> {
+    fn next(&self) -> u64 {
+        self.first + self.events.len() as u64
+    }
+}
+
+/// The shortest time between two wakeups of a reader. Each wakeup takes time from the writers.
+const WAKE_PERIOD: Duration = Duration::from_millis(5);
+/// The value of [`Mark::first`] if no new event is wanted.
+const NONE: u64 = u64::MAX;
+
+/// A reader of the events that a filter wants.
+pub struct Reader {
+    feed: Feed<ChangeSet>,
+    filter: Filter,
+    mark: Arc<Mark>,
+    /// The number of the next event to read.
+    next: u64,
+    /// The number after the last event that was published when the reader last checked.
+    end: u64,
+    woken: Instant,
+}
+
+/// A flag by which writers notify a reader of an event that it wants.
+#[derive(Debug)]
+struct Mark {
+    /// The first wanted event since the reader last checked.
+    first: AtomicU64,
+    notify: Notify,
+}
+
+impl Mark {
+    fn wants(&self, number: u64) {
+        if self.first.fetch_min(number, Ordering::AcqRel) == NONE {
+            self.notify.notify_one();
+        }
+    }
+}
+
+/// All readers by what they want.
+#[derive(Debug)]
+struct Readers {
+    /// The number of the next event to publish.
+    published: u64,
+    of_all: Vec<Arc<Mark>>,
+    of_names: Wanted,
+    of_groups: Wanted,
+}
+
+#[derive(Debug, Default)]
+struct Wanted {
+    keys: HashMap<String, Vec<Arc<Mark>>>,
+    prefixes: HashMap<String, Vec<Arc<Mark>>>,
+}
+
+impl Wanted {
+    fn mark(&self, key: &str, number: u64) {
+        let begins = (0..=key.len()).filter(|at| !self.prefixes.is_empty() && key.is_char_boundary(*at));
+        let by_prefix = begins.filter_map(|at| self.prefixes.get(&key[..at]));
+        self.keys.get(key).into_iter().chain(by_prefix).flatten().for_each(|mark| mark.wants(number));
+    }
+}
+
+impl Readers {
+    pub fn new(published: u64) -> Self {
+        Self { published, of_all: Vec::new(), of_names: Wanted::default(), of_groups: Wanted::default() }
+    }
+
+    fn is_empty(&self) -> bool {
+        let maps = [&self.of_names, &self.of_groups].into_iter().flat_map(|wanted| [&wanted.keys, &wanted.prefixes]);
+        self.of_all.is_empty() && maps.into_iter().all(HashMap::is_empty)
+    }
+
+    /// Changes every list that the marks of a filter belong to.
+    fn each(&mut self, filter: &Filter, change: impl Fn(&mut Vec<Arc<Mark>>)) {
+        if filter.is_everything() {
+            return change(&mut self.of_all);
+        }
+        let lists = [
+            (&mut self.of_names.keys, filter.names.iter().map(|name| name.as_str()).collect::<Vec<_>>()),
+            (&mut self.of_names.prefixes, filter.name_prefixes.iter().map(String::as_str).collect()),
+            (&mut self.of_groups.keys, filter.groups.iter().map(|group| group.as_str()).collect()),
+            (&mut self.of_groups.prefixes, filter.group_prefixes.iter().map(String::as_str).collect()),
+        ];
+        for (marks, texts) in lists {
+            for text in texts {
+                let list = marks.entry(text.to_owned()).or_default();
+                change(list);
+                if list.is_empty() {
+                    marks.remove(text);
+                }
+            }
+        }
+    }
+
+    /// Wakes every reader to read from this event on.
+    pub fn mark_all(&self, number: u64) {
+        let wanted = [&self.of_names, &self.of_groups].into_iter();
+        let lists = wanted.flat_map(|wanted| wanted.keys.values().chain(wanted.prefixes.values()));
+        lists.flatten().chain(&self.of_all).for_each(|mark| mark.wants(number));
+    }
+
+    fn mark(&self, number: u64, event: &ChangeSet) {
+        self.of_all.iter().for_each(|mark| mark.wants(number));
+        for subject in event.changes.iter().filter_map(|change| change.subject()) {
+            match subject {
+                Subject::Name(name) => self.of_names.mark(name.as_str(), number),
+                Subject::Group(group) => self.of_groups.mark(group.as_str(), number),
+            }
+        }
+    }
+}
+
+impl Feed<ChangeSet> {
+    /// Makes appended events visible and wakes the readers that want them. A writer calls this
+    /// after it has published the state that the events led to.
+    pub fn publish(&self) {
+        let mut readers = self.readers();
+        let (first, next) = self.bounds();
+        let published = std::mem::replace(&mut readers.published, next);
+        if readers.is_empty() || published >= next {
+            return;
+        }
+        match self.read(published.max(first), usize::MAX) {
+            Ok(events) if published >= first => {
+                (published..).zip(&events).for_each(|(number, event)| readers.mark(number, event));
+            }
+            // The ring has dropped events before readers saw them. The readers must notice.
+            Ok(_) | Err(_) => readers.mark_all(published),
+        }
+    }
+
+    /// Returns a reader that begins with the next event.
+    pub fn reader(&self, filter: &Filter) -> Reader {
+        let mark = Arc::new(Mark { first: AtomicU64::new(NONE), notify: Notify::new() });
+        let mut readers = self.readers();
+        readers.each(filter, |marks| marks.push(mark.clone()));
+        let next = readers.published;
+        drop(readers);
+        let woken = Instant::now() - WAKE_PERIOD;
+        Reader { feed: self.clone(), filter: filter.clone(), mark, next, end: next, woken }
+    }
+}
+
+impl Reader {
+    /// Returns the number of the next event to read.
+    pub fn next(&self) -> u64 {
+        self.next
+    }
+
+    /// Continues with the event of this number.
+    pub fn seek(&mut self, next: u64) {
+        if next == self.next {
+            return;
+        }
+        let readers = self.feed.readers();
+        (self.next, self.end) = (next, next);
+        // The filter was not checked against events that were published before.
+        if next < readers.published {
+            self.mark.wants(next);
+        }
+    }
+
+    /// Skips published events that are not wanted, if all events before them were read.
+    pub fn skip(&mut self) {
+        if self.next < self.end {
+            return;
+        }
+        let readers = self.feed.readers();
+        let first = self.mark.first.swap(NONE, Ordering::AcqRel);
+        self.end = self.next.max(readers.published);
+        self.next = self.next.max(first.min(self.end));
+    }
+
+    /// Returns up to `max` published events. Not all of them are wanted.
+    pub fn read(&mut self, max: usize) -> Result<Vec<Arc<ChangeSet>>, Gone> {
+        self.skip();
+        if self.next == self.end {
+            return Ok(Vec::new());
+        }
+        let events = self.feed.read(self.next, max.min((self.end - self.next) as usize))?;
+        self.next += events.len() as u64;
+        Ok(events)
+    }
+
+    /// Waits until there may be a new event. A cancelled call loses nothing.
+    pub async fn changed(&mut self) {
+        let due = self.woken + WAKE_PERIOD;
+        // Even a sleep of no time would wait for the next tick of the timer.
+        if due > Instant::now() {
+            sleep_until(due).await;
+        }
+        self.mark.notify.notified().await;
+        self.woken = Instant::now();
+    }
+}
+
+impl Drop for Reader {
+    fn drop(&mut self) {
+        let mark = &self.mark;
+        self.feed.readers().each(&self.filter, |marks| marks.retain(|other| !Arc::ptr_eq(other, mark)));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn reading_an_event_that_is_gone_is_an_error() {
+        let feed = Feed::new(5, 3);
+        feed.append(["e", "f", "g", "h"]);
+        assert_eq!(feed.bounds(), (6, 9));
+        assert_eq!(feed.read(5, 10), Err(Gone { first: 6, replaced: false }));
+        assert_eq!(feed.read(7, 10).unwrap().iter().map(|e| **e).collect::<Vec<_>>(), ["g", "h"]);
+        assert_eq!(feed.read(9, 10), Ok(Vec::new()));
+        feed.restart(100);
+        assert_eq!(feed.read(9, 10), Err(Gone { first: 100, replaced: true }));
+        assert_eq!(feed.read(101, 10), Err(Gone { first: 100, replaced: true }));
+    }
+
+    #[test]
+    fn heavy_events_shorten_the_history_but_the_last_one_is_kept() {
+        let feed = Feed::weighing(1, 100, 10, |text: &&str| text.len());
+        feed.append(["aaaa", "bbbb", "cc"]);
+        assert_eq!(feed.bounds(), (1, 4));
+        feed.append(["d"]);
+        assert_eq!(feed.bounds(), (2, 5));
+        feed.append(["heavier than all"]);
+        assert_eq!(feed.bounds(), (5, 6));
+        feed.append(["f"]);
+        assert_eq!(feed.bounds(), (6, 7));
+    }
+}

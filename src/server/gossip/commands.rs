@@ -1,0 +1,305 @@
+//! Carries out commands: at once, by what this node has applied. The order of the checks is
+//! protocol C6's.
+
+use std::sync::Arc;
+
+use quorate_api::{
+    Action, ApToken, Condition, CredentialName, EndTime, Entry, HiddenOwner, Holder, LeaseId, Meta, Name, Outcome,
+    Owner, Refusal, Revision, Token, UnixMillis,
+};
+
+use super::contacts::Contact;
+use super::crdt::entries::{self, GrantSlot, ShownEntry};
+use super::crdt::operation::{
+    CurrentGrant, Grant, GrantKey, Lineage, MetaChange, Operation, RemoveReason, UnseenGrant,
+};
+use super::crdt::rank::Rank;
+use super::crdt::version_vector::OpId;
+use super::effects::Executed;
+use super::leases::{LeaseHandler, may_act};
+
+/// Ends of grants that have not arrived, at most: callers can make tokens up (protocol T7).
+const UNSEEN_MAX: usize = 4_096;
+
+/// Boxed, for entries are large and refusals rare.
+type Refused = Box<Refusal>;
+
+/// The current holder of a name, as the checks of a registration need it.
+struct CurrentHolder {
+    entry: Entry,
+    /// The grant that the caller has already, with this lease.
+    callers: Option<OpId>,
+    token_fits: bool,
+    token_superseded: bool,
+    /// The grants that count, with the holder's hidden ones.
+    grants: Vec<OpId>,
+}
+
+pub struct CommandHandler<'a> {
+    pub leases: LeaseHandler<'a>,
+}
+
+impl CommandHandler<'_> {
+    /// Carries out a command of a caller with this credential, who may bind only to leases of its
+    /// own. None: to any.
+    pub fn execute(&mut self, by: Option<&CredentialName>, action: &Action) -> Executed {
+        let leases = self.leases.view();
+        let live = action.lease_bound_to().filter(|lease| leases.refusal(lease).is_none());
+        if live.and_then(|lease| leases.terms(lease)).is_some_and(|terms| !may_act(by, &terms)) {
+            return Refusal::LeaseForeign.into();
+        }
+        match action {
+            Action::Register { name, owner, meta, lease, condition } => self
+                .register(name, owner, meta, lease.as_ref(), condition)
+                .unwrap_or_else(|refusal| Executed::from(*refusal)),
+            Action::Unregister { name, token } => self.end(GrantKey::Name(name.clone()), token.as_ref()),
+            Action::Join { group, member, meta, lease } => {
+                let holder = Holder::Member(group.clone(), member.clone());
+                self.join(holder, meta, lease.as_ref()).unwrap_or_else(|refusal| Executed::from(*refusal))
+            }
+            Action::Leave { group, member, token } => {
+                self.end(GrantKey::Member(group.clone(), member.clone()), token.as_ref())
+            }
+            Action::CreateLease { lease, ttl_ms, credential } => {
+                self.leases.create(lease.as_ref(), *ttl_ms, credential.as_ref())
+            }
+            Action::RevokeLease { lease, by } => self.leases.revoke(lease, by.as_ref()),
+        }
+    }
+
+    fn register(
+        &mut self,
+        name: &Name,
+        owner: &Owner,
+        meta: &Meta,
+        lease: Option<&LeaseId>,
+        condition: &Condition,
+    ) -> Result<Executed, Refused> {
+        self.check_lease(lease)?;
+        let holder = Holder::Owner(name.clone(), owner.clone());
+        if lease.is_some() && *condition == Condition::Free {
+            self.end_doubt(&holder, lease, meta);
+        }
+        let current = self.current_holder(&holder, lease, condition);
+        if let (Condition::Absent, Some(current)) = (condition, &current) {
+            return Err(Box::new(Refusal::NameExists { current: current.entry.clone() }));
+        }
+        if let Some(current) = &current
+            && let Some(callers) = current.callers
+            && *condition != Condition::Takeover
+        {
+            // A retry after an unknown outcome has to find its own grant before any condition is
+            // checked.
+            let entry = current.entry.clone();
+            match condition {
+                Condition::Token(_) if !current.token_fits && !current.token_superseded => {
+                    return Err(Box::new(Refusal::TokenStale { current: Some(entry) }));
+                }
+                Condition::Unchanged(revision) if *revision != entry.revision => {
+                    return Err(Box::new(Refusal::RevisionStale { current: Some(entry) }));
+                }
+                _ => return Ok(self.keep(&holder, callers, meta)),
+            }
+        }
+        let entry = current.as_ref().map(|current| current.entry.clone());
+        match (condition, &current) {
+            (Condition::Token(_), Some(current)) if current.token_fits => {}
+            (Condition::Token(_), _) => return Err(Box::new(Refusal::TokenStale { current: entry })),
+            (Condition::Unchanged(revision), Some(current)) if *revision == current.entry.revision => {}
+            (Condition::Unchanged(_), _) | (Condition::Present, None) => {
+                return Err(Box::new(Refusal::RevisionStale { current: entry }));
+            }
+            (Condition::Free | Condition::Absent, Some(current)) => {
+                return Err(Box::new(Refusal::NameTaken { current: current.entry.clone() }));
+            }
+            (Condition::Present, Some(_)) | (Condition::Takeover, _) | (_, None) => {}
+        }
+        let takes = match condition {
+            // A takeover ends every grant of the name that this node knows, the hidden ones too.
+            Condition::Takeover => self.all_grants(&holder),
+            _ => current.map(|current| current.grants).unwrap_or_default(),
+        };
+        Ok(self.grant(holder, lease, meta, takes))
+    }
+
+    fn join(&mut self, holder: Holder, meta: &Meta, lease: Option<&LeaseId>) -> Result<Executed, Refused> {
+        self.check_lease(lease)?;
+        let siblings = self.shown(&holder).map(|shown| shown.siblings).unwrap_or_default();
+        let callers = siblings.iter().find(|held| held.grant.lease.as_ref() == lease).map(|held| held.grant.id);
+        // Joining again with another lease moves the membership to that lease.
+        let takes = siblings.iter().map(|held| held.grant.id).collect();
+        Ok(match callers {
+            Some(callers) => self.keep(&holder, callers, meta),
+            None => self.grant(holder, lease, meta, takes),
+        })
+    }
+
+    /// Shows the caller's grant again if it is hidden although its lease lives (protocol A5). Other
+    /// nodes do the same when they see that it has changed.
+    fn end_doubt(&mut self, holder: &Holder, lease: Option<&LeaseId>, meta: &Meta) {
+        let grants = &mut self.leases.replica.map.grants;
+        let all = grants.slot(holder).into_iter().flat_map(|slot| slot.all()).map(|held| &held.grant);
+        let mut callers = all.filter(|grant| grant.holder == *holder && grant.lease.as_ref() == lease);
+        if let Some(grant) = callers.find(|grant| grants.visibility.hides(grant)).cloned() {
+            grants.set_doubted(&grant, false);
+            self.set_meta(grant.id, meta);
+        }
+    }
+
+    fn set_meta(&mut self, grant: OpId, meta: &Meta) -> OpId {
+        let stamp = self.leases.replica.next_stamp(self.leases.now);
+        self.leases.replica.commit(Operation::SetMeta { grant, change: MetaChange { stamp, meta: meta.clone() } });
+        stamp.id
+    }
+
+    fn check_lease(&self, lease: Option<&LeaseId>) -> Result<(), Refused> {
+        match lease.and_then(|lease| self.leases.view().refusal(lease)) {
+            None => Ok(()),
+            Some(refusal) => Err(Box::new(refusal)),
+        }
+    }
+
+    fn current_holder(&self, holder: &Holder, lease: Option<&LeaseId>, condition: &Condition) -> Option<CurrentHolder> {
+        let grants = &self.leases.replica.map.grants;
+        let slot = grants.slot(holder)?;
+        let shown = ShownEntry::of(slot, &grants.visibility)?;
+        let token = match condition {
+            Condition::Token(Token::Ap(token)) => Some(token),
+            _ => None,
+        };
+        let mut callers = shown.siblings.iter().filter(|held| held.grant.holder == *holder);
+        let all = slot.all().iter().map(|held| &held.grant);
+        let replaced = all.filter(|grant| grants.visibility.counts(grant) || grant.holder == shown.best.grant.holder);
+        Some(CurrentHolder {
+            entry: shown.entry(),
+            callers: callers.find(|held| held.grant.lease.as_ref() == lease).map(|held| held.grant.id),
+            token_fits: token.is_some_and(|token| shown.has(token)),
+            token_superseded: token.is_some_and(|token| shown.has_taken(token)),
+            grants: replaced.map(|grant| grant.id).collect(),
+        })
+    }
+
+    /// The holder has the entry already, by this grant: only the meta may change.
+    fn keep(&mut self, holder: &Holder, callers: OpId, meta: &Meta) -> Executed {
+        let shown = self.shown(holder).expect("the caller holds it");
+        let operation = if shown.entry().meta == *meta { shown.changed().id } else { self.set_meta(callers, meta) };
+        let mut entry = self.shown(holder).expect("the caller holds it").entry();
+        // Of several grants of one holder each keeps its own token.
+        let grant = self.leases.replica.map.grants.get(callers).expect("the caller holds it");
+        (entry.token, entry.lease) = (Token::Ap(grant.token()), grant.lease.clone());
+        (entry.node, entry.since) = (callers.run.node, grant.since);
+        Executed { outcome: Outcome::Held { entry }, operation: Some(operation) }
+    }
+
+    fn grant(&mut self, holder: Holder, lease: Option<&LeaseId>, meta: &Meta, takes: Vec<OpId>) -> Executed {
+        let (replica, now) = (&mut *self.leases.replica, self.leases.now);
+        let visibility = &replica.map.grants.visibility;
+        let slot = replica.map.grants.slot(&holder);
+        let hidden = slot.and_then(|slot| slot.hidden(visibility, &holder));
+        let hides = hidden.filter(|held| !takes.contains(&held.grant.id)).and_then(|held| match &held.grant.holder {
+            Holder::Owner(_, owner) => Some(HiddenOwner { owner: owner.clone(), token: Token::Ap(held.grant.token()) }),
+            Holder::Member(..) => None,
+        });
+        let others = slot.into_iter().flat_map(|slot| slot.all()).filter(|held| held.grant.holder != holder);
+        let hidden = others.filter(|held| visibility.hides(&held.grant)).map(|held| held.grant.id).collect();
+        let lineage = slot.and_then(|slot| lineage(slot, &takes, |grant| Rank::of(visibility.policy, grant)));
+        let stamp = replica.next_stamp(now);
+        let grant = Grant {
+            id: stamp.id,
+            hlc: stamp.hlc,
+            lineage,
+            holder,
+            lease: lease.cloned(),
+            meta: meta.clone(),
+            since: UnixMillis(now.wall_ms),
+            takes,
+            hides: hidden,
+        };
+        let held = CurrentGrant { grant: Arc::new(grant), change: None };
+        let entry = entries::of_grant(&held);
+        replica.commit(Operation::Add(held.grant));
+        Executed { outcome: Outcome::Granted { entry, hides }, operation: Some(stamp.id) }
+    }
+
+    /// Ends the grants of the token's holder for this key, or without a token those of the visible
+    /// holder.
+    fn end(&mut self, key: GrantKey, token: Option<&Token>) -> Executed {
+        let grants = &self.leases.replica.map.grants;
+        let holder = match token {
+            None => match self.current(&key) {
+                Some(shown) => shown.best.grant.holder.clone(),
+                None => return Refusal::NotFound.into(),
+            },
+            Some(Token::Ap(token)) => match grants.get(OpId::of(token)) {
+                Some(grant) if GrantKey::of(&grant.holder) == key && grant.token() == *token => grant.holder.clone(),
+                Some(_) => return self.token_stale(&key),
+                None => return self.end_absent(key, token),
+            },
+            Some(Token::Cp(_)) => return self.token_stale(&key),
+        };
+        // A holder can have several grants. Any of their tokens ends all that this node knows.
+        let all = grants.slot(&holder).into_iter().flat_map(|slot| slot.all());
+        let ended = all.filter(|held| held.grant.holder == holder).map(|held| held.grant.id).collect();
+        let stamp = self.leases.replica.next_stamp(self.leases.now);
+        self.leases.replica.commit(Operation::Remove { stamp, grants: ended, reason: RemoveReason::Given });
+        Executed { outcome: Outcome::Ended(EndTime::Now), operation: Some(stamp.id) }
+    }
+
+    /// Ends a grant that this node does not have: it has ended before, or has not arrived yet.
+    fn end_absent(&mut self, key: GrantKey, token: &ApToken) -> Executed {
+        let id = OpId::of(token);
+        if id.number > 0 && self.leases.replica.map.version.covers(id) {
+            return Executed { outcome: Outcome::Ended(EndTime::Before), operation: None };
+        }
+        if !self.may_arrive(id) || self.leases.replica.map.unseen_len() >= UNSEEN_MAX {
+            return self.token_stale(&key);
+        }
+        let stamp = self.leases.replica.next_stamp(self.leases.now);
+        let grant = UnseenGrant { id, hlc: token.hlc, key };
+        self.leases.replica.commit(Operation::RemoveUnseen { stamp, grant });
+        Executed { outcome: Outcome::Ended(EndTime::Now), operation: Some(stamp.id) }
+    }
+
+    /// Returns whether a peer may have made a grant with this id that has not arrived here.
+    fn may_arrive(&self, id: OpId) -> bool {
+        let Some(peer) = self.leases.contacts.peers.get(&id.run.node) else { return false };
+        let is_known = peer.run == Some(id.run.bits) || self.leases.replica.map.version.get(id.run) > 0;
+        id.number > 0 && (is_known || peer.contact != Contact::Reachable)
+    }
+
+    fn token_stale(&self, key: &GrantKey) -> Executed {
+        Refusal::TokenStale { current: self.current(key).map(|shown| shown.entry()) }.into()
+    }
+
+    fn current(&self, key: &GrantKey) -> Option<ShownEntry<'_>> {
+        let grants = &self.leases.replica.map.grants;
+        ShownEntry::of(grants.slot_of(key)?, &grants.visibility)
+    }
+
+    fn shown(&self, holder: &Holder) -> Option<ShownEntry<'_>> {
+        let grants = &self.leases.replica.map.grants;
+        ShownEntry::of(grants.slot(holder)?, &grants.visibility)
+    }
+
+    fn all_grants(&self, holder: &Holder) -> Vec<OpId> {
+        let slot = self.leases.replica.map.grants.slot(holder);
+        slot.into_iter().flat_map(|slot| slot.all()).map(|held| held.grant.id).collect()
+    }
+}
+
+/// Returns the lineage of a grant that takes others over: that of the best of them, so that the new
+/// grant ranks above each of them wherever they meet.
+fn lineage(slot: &GrantSlot, takes: &[OpId], rank: impl Fn(&Grant) -> Rank) -> Option<Lineage> {
+    let taken = slot.all().iter().filter(|held| takes.contains(&held.grant.id));
+    let victim = taken.min_by_key(|held| rank(&held.grant))?;
+    let Lineage { root, takeovers } = victim.grant.lineage();
+    Some(Lineage { root, takeovers: takeovers.saturating_add(1) })
+}
+
+/// Returns the operation that a revision names. None: the revision is a version vector. Entries
+/// have the former, answers and watches the latter.
+pub fn operation_of(revision: &Revision) -> Option<OpId> {
+    let Revision::Ap(text) = revision else { return None };
+    let Ok(Token::Ap(token)) = Token::parse(quorate_api::Mode::Ap, text) else { return None };
+    Some(OpId::of(&token))
+}

@@ -1,0 +1,332 @@
+//! The current grants, by key, run and lease, and how much of them this node shows.
+//!
+//! Adding or removing one grant costs the same however many there are. When a node or lease is
+//! hidden or shown, lookups follow at once. Totals and events follow in slices.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
+use std::sync::Arc;
+
+use quorate_api::{Entry, Group, Holder, LeaseId, Member, Name, NodeId, lease};
+
+use super::change_log::{ChangeLog, GrantChange};
+use super::entries::{GrantSlot, ShownEntry};
+use super::operation::{CurrentGrant, Grant, GrantKey, MetaChange};
+use super::version_vector::{Fingerprint, OpId, Run};
+use super::visibility::Visibility;
+
+/// How much is shown.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ShownTotals {
+    pub names: u64,
+    pub members: u64,
+    /// The sum of the fingerprints of all that is shown.
+    pub digest: u128,
+}
+
+/// The members of one group, and how many of them are shown.
+#[derive(Clone, Debug, Default)]
+pub struct GroupMembers {
+    pub slots: BTreeMap<Member, GrantSlot>,
+    pub shown: u64,
+}
+
+#[derive(Clone, Debug, Default)]
+pub struct GrantTable {
+    pub visibility: Visibility,
+    pub change_log: ChangeLog,
+    /// Rises with each operation or merge, and whenever other grants count here.
+    pub changes: u64,
+    names: BTreeMap<Name, GrantSlot>,
+    groups: BTreeMap<Group, GroupMembers>,
+    by_run: BTreeMap<Run, BTreeMap<u64, Arc<Grant>>>,
+    /// The grants that are bound to each lease, in the order in which they are listed.
+    by_lease: BTreeMap<LeaseId, BTreeSet<(Holder, OpId)>>,
+    /// Leases with grants and without timers, each with the operation that created it, if known.
+    pub(super) orphaned: BTreeMap<LeaseId, Option<OpId>>,
+    /// Names with several owners that have changed since they were last taken.
+    changed_contested: BTreeSet<Name>,
+    totals: ShownTotals,
+    /// Orphaned leases that were revoked, with the process that removes their grants.
+    pub revoked: BTreeMap<LeaseId, Run>,
+    /// Runs and leases that were hidden or shown, with the last grant that was recounted since.
+    stale_runs: BTreeMap<Run, u64>,
+    stale_leases: BTreeMap<LeaseId, Bound<(Holder, OpId)>>,
+    /// How many more grants may be recounted in this step. None: all.
+    pub budget: Option<usize>,
+}
+
+impl GrantTable {
+    pub fn new(visibility: Visibility) -> Self {
+        Self { visibility, ..Self::default() }
+    }
+
+    pub fn totals(&self) -> ShownTotals {
+        self.totals
+    }
+
+    pub fn names(&self) -> &BTreeMap<Name, GrantSlot> {
+        &self.names
+    }
+
+    pub fn groups(&self) -> &BTreeMap<Group, GroupMembers> {
+        &self.groups
+    }
+
+    pub fn slot(&self, holder: &Holder) -> Option<&GrantSlot> {
+        match holder {
+            Holder::Owner(name, _) => self.names.get(name),
+            Holder::Member(group, member) => self.groups.get(group)?.slots.get(member),
+        }
+    }
+
+    pub fn slot_of(&self, key: &GrantKey) -> Option<&GrantSlot> {
+        match key {
+            GrantKey::Name(name) => self.names.get(name),
+            GrantKey::Member(group, member) => self.groups.get(group)?.slots.get(member),
+        }
+    }
+
+    /// Returns the entry that is shown for the key of this holder.
+    pub fn entry(&self, holder: &Holder) -> Option<Entry> {
+        ShownEntry::of(self.slot(holder)?, &self.visibility).map(|shown| shown.entry())
+    }
+
+    pub fn get(&self, id: OpId) -> Option<&Arc<Grant>> {
+        self.by_run.get(&id.run)?.get(&id.number)
+    }
+
+    /// Returns a grant with its latest meta change.
+    pub fn current(&self, id: OpId) -> Option<&CurrentGrant> {
+        let grant = self.get(id)?;
+        self.slot(&grant.holder)?.held.iter().find(|held| held.grant.id == id)
+    }
+
+    /// Returns the ids of the grants that are bound to a lease.
+    pub fn bound_to(&self, lease: &LeaseId) -> impl Iterator<Item = OpId> {
+        self.by_lease.get(lease).into_iter().flatten().map(|(_, id)| *id)
+    }
+
+    /// Returns the grants that are bound to a lease, after the one that a [cursor](lease::cursor)
+    /// names.
+    pub fn bound_after(&self, lease: &LeaseId, cursor: Option<&str>) -> impl Iterator<Item = &CurrentGrant> {
+        let least = OpId { run: Run { node: 0, bits: 0 }, number: 0 };
+        let first = cursor.and_then(lease::first_after).map(|holder| (holder, least));
+        let first = first.as_ref().map_or(Bound::Unbounded, Bound::Included);
+        let bound = self.by_lease.get(lease).map(|all| all.range((first, Bound::Unbounded)));
+        let is_after = move |holder| cursor.is_none_or(|cursor| lease::is_after(holder, cursor).unwrap_or(true));
+        let bound = bound.into_iter().flatten().skip_while(move |(holder, _)| !is_after(holder));
+        bound.filter_map(|(_, id)| self.current(*id))
+    }
+
+    /// Returns the leases with grants and without timers.
+    pub fn orphaned(&self) -> &BTreeMap<LeaseId, Option<OpId>> {
+        &self.orphaned
+    }
+
+    /// Returns all grants, by run and number.
+    pub fn runs(&self) -> &BTreeMap<Run, BTreeMap<u64, Arc<Grant>>> {
+        &self.by_run
+    }
+
+    /// Returns whether this node may hide an entry that another one shows.
+    pub fn hides(&self) -> bool {
+        let hides_homes = self.by_run.keys().any(|run| self.visibility.hides_node(run.node));
+        self.visibility.hides_leases() || hides_homes || self.is_stale()
+    }
+
+    /// Returns whether totals and events have yet to follow what lookups show.
+    pub fn is_stale(&self) -> bool {
+        !self.stale_runs.is_empty() || !self.stale_leases.is_empty()
+    }
+
+    /// Adds a grant, which must not be there.
+    pub fn insert(&mut self, held: CurrentGrant) {
+        let grant = Arc::clone(&held.grant);
+        let former = self.by_run.entry(grant.id.run).or_default().insert(grant.id.number, Arc::clone(&grant));
+        assert!(former.is_none(), "a grant is added once");
+        if let Some(lease) = &grant.lease {
+            self.by_lease.entry(lease.clone()).or_default().insert((grant.holder.clone(), grant.id));
+            if self.visibility.lease(lease).is_none() {
+                self.orphaned.entry(lease.clone()).or_default();
+            }
+        }
+        if self.change_log.is_watched {
+            self.change_log.push(GrantChange::Added(held.clone()));
+        }
+        self.change_slot(&grant.holder, |slot| {
+            // Nearly every slot has one grant for all its life: no room for four.
+            slot.held.reserve_exact(1);
+            slot.held.push(held);
+        });
+    }
+
+    /// Removes a grant, if it is there.
+    pub fn remove(&mut self, id: OpId) -> Option<CurrentGrant> {
+        let run = self.by_run.get_mut(&id.run)?;
+        let grant = run.remove(&id.number)?;
+        if run.is_empty() {
+            self.by_run.remove(&id.run);
+        }
+        if let Some(lease) = &grant.lease
+            && let Some(bound) = self.by_lease.get_mut(lease)
+        {
+            bound.remove(&(grant.holder.clone(), id));
+            if bound.is_empty() {
+                self.by_lease.remove(lease);
+                self.orphaned.remove(lease);
+                self.revoked.remove(lease);
+            }
+        }
+        let mut removed = None;
+        self.change_slot(&grant.holder, |slot| {
+            let at = slot.held.iter().position(|held| held.grant.id == id).expect("both indexes have the same grants");
+            removed = Some(slot.held.remove(at));
+        });
+        self.visibility.doubted.remove(&id);
+        self.change_log.push(GrantChange::Removed(removed.clone().expect("it was just taken out")));
+        removed
+    }
+
+    /// Changes a grant's meta, unless it has a later change. Returns whether there is such a grant.
+    pub fn set_meta(&mut self, id: OpId, change: MetaChange) -> bool {
+        let Some(grant) = self.get(id).cloned() else { return false };
+        let mut before = None;
+        self.change_slot(&grant.holder, |slot| {
+            if let Some(held) = slot.held.iter_mut().find(|held| held.grant.id == id && held.changed() < change.stamp) {
+                before = Some(held.clone());
+                held.change = Some(Box::new(change));
+            }
+        });
+        before.into_iter().for_each(|before| self.change_log.push(GrantChange::MetaSet(before)));
+        true
+    }
+
+    /// Hides or shows a node's grants that are bound to no lease.
+    pub fn set_hidden(&mut self, node: NodeId, hidden: bool) {
+        let nodes = &mut self.visibility.hidden;
+        let has_changed = if hidden { nodes.insert(node) } else { nodes.remove(&node) };
+        if has_changed {
+            self.changes += 1;
+            self.stale_runs.extend(self.by_run.keys().filter(|run| run.node == node).map(|run| (*run, 0)));
+            self.recount_some();
+        }
+    }
+
+    /// Sets whether the grants that are bound to a lease count. None: the lease has no timer.
+    pub fn set_lease(&mut self, lease: &LeaseId, lives: Option<bool>) {
+        if self.visibility.lease(lease) == lives {
+            return;
+        }
+        self.visibility.set_lease(lease, lives);
+        self.changes += 1;
+        if self.by_lease.contains_key(lease) {
+            match lives {
+                Some(_) => self.orphaned.remove(lease),
+                None => self.orphaned.insert(lease.clone(), None),
+            };
+            self.revoked.remove(lease);
+            self.stale_leases.insert(lease.clone(), Bound::Unbounded);
+            self.recount_some();
+        }
+    }
+
+    /// Sets whether a grant stays hidden even if its lease counts.
+    pub fn set_doubted(&mut self, grant: &Grant, is_doubted: bool) {
+        let doubted = &mut self.visibility.doubted;
+        if doubted.contains(&grant.id) != is_doubted {
+            *doubted = if is_doubted { doubted.update(grant.id) } else { doubted.without(&grant.id) };
+            self.changes += 1;
+            self.recount(&grant.holder);
+        }
+    }
+
+    /// Recounts the keys of stale leases and runs, as far as the budget goes.
+    pub fn recount_some(&mut self) {
+        while self.budget != Some(0) {
+            if let Some((lease, after)) = self.stale_leases.pop_first() {
+                let next = self.by_lease.get(&lease).and_then(|all| all.range((after, Bound::Unbounded)).next());
+                let Some(next) = next.cloned() else { continue };
+                self.recount(&next.0);
+                self.stale_leases.insert(lease, Bound::Excluded(next));
+            } else if let Some((run, after)) = self.stale_runs.pop_first() {
+                let next = self.by_run.get(&run).and_then(|all| all.range(after + 1..).next());
+                let Some(next) = next.map(|(_, grant)| grant.clone()) else { continue };
+                self.recount(&next.holder);
+                self.stale_runs.insert(run, next.id.number);
+            } else {
+                return;
+            }
+            self.budget = self.budget.map(|left| left - 1);
+        }
+    }
+
+    /// Lets totals and events follow what a key shows now.
+    fn recount(&mut self, key: &Holder) {
+        self.change_slot(key, |_| {});
+    }
+
+    /// Returns some of the contested names that have changed, each once.
+    pub fn take_contested(&mut self, len_max: usize) -> Vec<Name> {
+        std::iter::from_fn(|| self.changed_contested.pop_first()).take(len_max).collect()
+    }
+
+    /// Returns whether contested names have changed that nobody has taken.
+    pub fn has_changed_contested(&self) -> bool {
+        !self.changed_contested.is_empty()
+    }
+
+    /// Changes the slot of a key, and with it the totals and the contested names.
+    fn change_slot(&mut self, holder: &Holder, change: impl FnOnce(&mut GrantSlot)) {
+        let slot = match holder {
+            Holder::Owner(name, _) => self.names.entry(name.clone()).or_default(),
+            Holder::Member(group, member) => {
+                self.groups.entry(group.clone()).or_default().slots.entry(member.clone()).or_default()
+            }
+        };
+        if self.change_log.is_watched && slot.counted() != slot.shown(&self.visibility) {
+            let after = slot.shown(&self.visibility).map(|held| held.grant.holder.clone());
+            self.change_log.push(GrantChange::ViewChanged { before: slot.counted().cloned(), after });
+        }
+        let before = slot.counted().map(fingerprint);
+        change(slot);
+        slot.recount(&self.visibility);
+        let after = slot.counted().map(fingerprint);
+        let (is_contested, is_empty) = (slot.is_contested(), slot.held.is_empty());
+        self.count(holder, before, after, is_contested);
+        match holder {
+            _ if !is_empty => {}
+            Holder::Owner(name, _) => drop(self.names.remove(name)),
+            Holder::Member(group, _) if self.groups[group].slots.len() == 1 => drop(self.groups.remove(group)),
+            Holder::Member(group, member) => drop(self.groups.get_mut(group).map(|all| all.slots.remove(member))),
+        }
+    }
+
+    /// Notes a change of a key, by the fingerprints of what the key showed before and after.
+    fn count(&mut self, key: &Holder, before: Option<u128>, after: Option<u128>, is_contested: bool) {
+        let update = |sum: &mut u64| *sum = *sum + u64::from(after.is_some()) - u64::from(before.is_some());
+        match key {
+            Holder::Owner(name, _) => {
+                update(&mut self.totals.names);
+                self.changed_contested.extend(is_contested.then(|| name.clone()));
+            }
+            Holder::Member(group, _) => {
+                update(&mut self.totals.members);
+                self.groups.get_mut(group).into_iter().for_each(|members| update(&mut members.shown));
+            }
+        }
+        self.totals.digest = self.totals.digest.wrapping_add(after.unwrap_or(0)).wrapping_sub(before.unwrap_or(0));
+    }
+}
+
+fn fingerprint(held: &CurrentGrant) -> u128 {
+    let mut fingerprint = Fingerprint::default();
+    let (kind, key, who) = match &held.grant.holder {
+        Holder::Owner(name, owner) => (b"n", name.as_str(), owner.as_str()),
+        Holder::Member(group, member) => (b"m", group.as_str(), member.as_str()),
+    };
+    fingerprint.add(kind);
+    fingerprint.add(key.as_bytes());
+    fingerprint.add(who.as_bytes());
+    fingerprint.finish()
+}

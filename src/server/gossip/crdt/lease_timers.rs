@@ -1,0 +1,191 @@
+//! Lease timers: a lease lives while at least one node's timer for it counts (protocol A1).
+//!
+//! Whether a timer counts depends on its process and its ttl. When a process goes silent, its
+//! timers are hidden in order of ttl, shortest first. So one threshold per process is enough to
+//! hide 10,000 timers.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
+use std::sync::Arc;
+
+use quorate_api::{CredentialName, LeaseId, Page};
+use serde::{Deserialize, Serialize};
+
+use super::version_vector::{ID_LEN, OpId, Run, Stamp};
+
+/// One node's timer for a lease. Its fields never change: keep-alives move a deadline that only
+/// that node knows.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LeaseTimer {
+    pub id: OpId,
+    pub hlc: u64,
+    pub lease: LeaseId,
+    pub ttl_ms: u64,
+    /// The credential that created the lease, and may keep it alive and revoke it.
+    pub credential: Option<CredentialName>,
+    /// The stamp of the lease's first timer. It distinguishes two leases that were created with the
+    /// same id on two sides of a partition.
+    pub origin: Stamp,
+}
+
+impl LeaseTimer {
+    pub fn stamp(&self) -> Stamp {
+        Stamp { hlc: self.hlc, id: self.id }
+    }
+
+    /// Returns about how many bytes the timer takes in a message.
+    pub fn weight(&self) -> usize {
+        self.lease.as_str().len() + self.credential.as_ref().map_or(0, |name| name.as_str().len()) + 3 * ID_LEN
+    }
+}
+
+/// The maximum number of timers or grants that are hidden or shown in one step.
+pub const VIEW_LEN_MAX: usize = 1_000;
+
+/// All timers, by lease, process and credential.
+#[derive(Clone, Debug, Default)]
+pub struct TimerTable {
+    by_lease: BTreeMap<LeaseId, Vec<Arc<LeaseTimer>>>,
+    by_run: BTreeMap<Run, TimersOfRun>,
+    /// The leases of each credential, with how many timers each has.
+    by_credential: BTreeMap<CredentialName, BTreeMap<LeaseId, usize>>,
+    /// For each process, the ttl and number up to which its timers do not count here.
+    hidden_upto: BTreeMap<Run, (u64, u64)>,
+}
+
+#[derive(Clone, Debug, Default)]
+struct TimersOfRun {
+    by_number: BTreeMap<u64, Arc<LeaseTimer>>,
+    by_ttl: BTreeSet<(u64, u64)>,
+}
+
+impl TimerTable {
+    /// Returns an empty table with the same thresholds for hiding timers.
+    pub fn emptied(&self) -> Self {
+        Self { hidden_upto: self.hidden_upto.clone(), ..Self::default() }
+    }
+
+    /// Adds a timer, unless it already exists.
+    pub fn insert(&mut self, timer: Arc<LeaseTimer>) {
+        let OpId { run, number } = timer.id;
+        let of_run = self.by_run.entry(run).or_default();
+        if of_run.by_number.contains_key(&number) {
+            return;
+        }
+        of_run.by_number.insert(number, Arc::clone(&timer));
+        of_run.by_ttl.insert((timer.ttl_ms, number));
+        if let Some(credential) = &timer.credential {
+            *self.by_credential.entry(credential.clone()).or_default().entry(timer.lease.clone()).or_default() += 1;
+        }
+        let of_lease = self.by_lease.entry(timer.lease.clone()).or_default();
+        of_lease.push(timer);
+        // Sort, so that the order does not depend on when the timers arrived.
+        of_lease.sort_by_key(|timer| timer.stamp());
+    }
+
+    /// Removes a timer, if it exists.
+    pub fn remove(&mut self, id: OpId) -> Option<Arc<LeaseTimer>> {
+        let of_run = self.by_run.get_mut(&id.run)?;
+        let timer = of_run.by_number.remove(&id.number)?;
+        of_run.by_ttl.remove(&(timer.ttl_ms, id.number));
+        if of_run.by_number.is_empty() {
+            self.by_run.remove(&id.run);
+        }
+        if let Some(leases) = timer.credential.as_ref().and_then(|credential| self.by_credential.get_mut(credential))
+            && let Some(count @ 2..) = leases.remove(&timer.lease)
+        {
+            leases.insert(timer.lease.clone(), count - 1);
+        }
+        let of_lease = self.by_lease.get_mut(&timer.lease).expect("both indexes have the same timers");
+        of_lease.retain(|timer| timer.id != id);
+        if of_lease.is_empty() {
+            self.by_lease.remove(&timer.lease);
+        }
+        Some(timer)
+    }
+
+    /// Returns the timers of a lease, the latest last.
+    pub fn of(&self, lease: &LeaseId) -> &[Arc<LeaseTimer>] {
+        self.by_lease.get(lease).map_or(&[], |timers| timers)
+    }
+
+    pub fn get(&self, id: OpId) -> Option<&Arc<LeaseTimer>> {
+        self.by_run.get(&id.run)?.by_number.get(&id.number)
+    }
+
+    /// Returns all leases that have timers, in byte order of their ids.
+    pub fn leases(&self) -> &BTreeMap<LeaseId, Vec<Arc<LeaseTimer>>> {
+        &self.by_lease
+    }
+
+    /// Returns the leases of a page, of all credentials or of one.
+    pub fn page<'a>(&'a self, page: &'a Page, of: Option<&CredentialName>) -> impl Iterator<Item = &'a LeaseId> {
+        let all = of.is_none().then(|| page.of(&self.by_lease).map(|(lease, _)| lease));
+        let own = of.and_then(|of| self.by_credential.get(of)).map(|own| page.of(own).map(|(lease, _)| lease));
+        all.into_iter().flatten().chain(own.into_iter().flatten())
+    }
+
+    /// Returns the processes that have timers.
+    pub fn runs(&self) -> impl Iterator<Item = Run> + '_ {
+        self.by_run.keys().copied()
+    }
+
+    pub fn has_run(&self, run: Run) -> bool {
+        self.by_run.contains_key(&run)
+    }
+
+    /// Returns the timers of one process, in the order in which they are hidden.
+    pub fn of_run(&self, run: Run) -> impl Iterator<Item = &Arc<LeaseTimer>> {
+        let timers = self.by_run.get(&run).into_iter();
+        timers.flat_map(|timers| timers.by_ttl.iter().map(|(_, number)| &timers.by_number[number]))
+    }
+
+    pub fn counts(&self, timer: &LeaseTimer) -> bool {
+        self.hidden_upto.get(&timer.id.run).is_none_or(|upto| (timer.ttl_ms, timer.id.number) > *upto)
+    }
+
+    /// Returns whether one of a lease's timers counts here. None: the lease has no timer.
+    pub fn lives(&self, lease: &LeaseId) -> Option<bool> {
+        let timers = self.by_lease.get(lease)?;
+        Some(timers.iter().any(|timer| self.counts(timer)))
+    }
+
+    /// Returns the ttl up to which the timers of a process do not count here.
+    pub fn hidden_ttl(&self, run: Run) -> Option<u64> {
+        self.hidden_upto.get(&run).map(|(ttl_ms, _)| *ttl_ms)
+    }
+
+    /// Moves the threshold of a process towards `hidden`, which hides or shows a batch of timers.
+    /// Returns the leases of these timers, and whether this was the last batch.
+    pub fn set_hidden_ttl(&mut self, run: Run, hidden: Option<u64>) -> (Vec<LeaseId>, bool) {
+        let (former, wanted) = (self.hidden_upto.get(&run).copied(), hidden.map(|ttl_ms| (ttl_ms, u64::MAX)));
+        let Some(timers) = self.by_run.get(&run).filter(|_| former != wanted) else { return (Vec::new(), true) };
+        let after = |upto: Option<(u64, u64)>| upto.map_or(Bound::Unbounded, Bound::Excluded);
+        let upto = |upto: Option<(u64, u64)>| upto.map_or(Bound::Unbounded, Bound::Included);
+        let (changed, next) = if wanted > former {
+            let changed = timers.by_ttl.range((after(former), upto(wanted))).take(VIEW_LEN_MAX).copied();
+            let changed = changed.collect::<Vec<_>>();
+            let last = changed.last().filter(|_| changed.len() == VIEW_LEN_MAX);
+            let next = last.copied().or(wanted);
+            (changed, next)
+        } else {
+            let changed = timers.by_ttl.range((after(wanted), upto(former))).rev().take(VIEW_LEN_MAX).copied();
+            let changed = changed.collect::<Vec<_>>();
+            let last = changed.last().filter(|_| changed.len() == VIEW_LEN_MAX);
+            let next = last.map(|(ttl_ms, number)| (*ttl_ms, number - 1)).or(wanted);
+            (changed, next)
+        };
+        let leases = changed.iter().map(|(_, number)| timers.by_number[number].lease.clone()).collect();
+        match next {
+            Some(next) => self.hidden_upto.insert(run, next),
+            None => self.hidden_upto.remove(&run),
+        };
+        (leases, next == wanted)
+    }
+
+    /// Forgets the processes and credentials that have no timers.
+    pub fn forget_idle(&mut self) {
+        self.hidden_upto.retain(|run, _| self.by_run.contains_key(run));
+        self.by_credential.retain(|_, leases| !leases.is_empty());
+    }
+}

@@ -1,0 +1,194 @@
+//! Conflict records: one for each grant that lost its name, the same on every node (protocol A6).
+//!
+//! A record travels with the operation that withdrew the loser. If several nodes withdraw one grant
+//! at the same time, the earliest record stays.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound::{Excluded, Unbounded};
+
+use quorate_api::{ApToken, ConflictRecord, Contender, LeaseId, Owner, Token};
+use serde::{Deserialize, Serialize};
+
+use super::operation::Defeat;
+use super::version_vector::{OpId, Stamp, VersionVector};
+
+/// Records that a node keeps, at most. Above it the oldest go, acknowledged or not.
+pub const RECORDS_MAX: usize = 100_000;
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LossRecord {
+    /// The stamp of the operation that withdrew the loser.
+    pub stamp: Stamp,
+    pub defeat: Defeat,
+    /// The operation that acknowledged the record.
+    pub acknowledged: Option<OpId>,
+}
+
+/// An acknowledgement that arrived before its record.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EarlyAck {
+    pub loser: OpId,
+    pub record: OpId,
+    pub by: OpId,
+}
+
+impl LossRecord {
+    pub fn new(stamp: Stamp, defeat: Defeat) -> Self {
+        Self { stamp, defeat, acknowledged: None }
+    }
+
+    /// Returns the losing grant.
+    pub fn loser(&self) -> OpId {
+        OpId::of(&self.defeat.loser.1)
+    }
+
+    /// Returns whether a node with this version vector lacks the record, or its acknowledgement.
+    pub fn is_new_to(&self, receiver: &VersionVector) -> bool {
+        !receiver.covers(self.stamp.id) || self.acknowledged.is_some_and(|by| !receiver.covers(by))
+    }
+
+    /// Returns the record as callers see it. All nodes agree on its id, which names the losing
+    /// grant.
+    pub fn shown(&self) -> ConflictRecord {
+        let contender = |(owner, token): &(Owner, ApToken)| Contender {
+            owner: owner.clone(),
+            token: Token::Ap(*token),
+            node: token.node,
+        };
+        ConflictRecord {
+            id: self.loser().to_string().parse().expect("an operation's id is visible ASCII"),
+            name: self.defeat.name.clone(),
+            loser: contender(&self.defeat.loser),
+            winner: contender(&self.defeat.winner),
+            at: self.defeat.at,
+            acknowledged: self.acknowledged.is_some(),
+        }
+    }
+}
+
+#[derive(Clone, Debug, Default)]
+pub struct LossRecords {
+    by_loser: BTreeMap<OpId, LossRecord>,
+    by_age: BTreeSet<(Stamp, OpId)>,
+    /// The losers that the keep-alives of each lease report: those that nobody has acknowledged.
+    by_lease: BTreeMap<LeaseId, BTreeSet<OpId>>,
+    pub(super) early_acks: BTreeMap<OpId, EarlyAck>,
+    new_acks: Vec<OpId>,
+}
+
+impl LossRecords {
+    pub fn count(&self) -> usize {
+        self.by_loser.len()
+    }
+
+    /// Returns all records, by the losing grant.
+    pub fn all(&self) -> &BTreeMap<OpId, LossRecord> {
+        &self.by_loser
+    }
+
+    pub fn get(&self, loser: OpId) -> Option<&LossRecord> {
+        self.by_loser.get(&loser)
+    }
+
+    /// Returns the records that the keep-alives of a lease report.
+    pub fn lost(&self, lease: &LeaseId) -> impl Iterator<Item = &LossRecord> {
+        self.by_lease.get(lease).into_iter().flatten().map(|loser| &self.by_loser[loser])
+    }
+
+    /// Returns the records after this loser's, oldest first. An unknown loser gives all.
+    pub fn after(&self, loser: Option<OpId>) -> impl Iterator<Item = &LossRecord> {
+        let last = loser.and_then(|loser| self.by_loser.get(&loser));
+        let start = last.map_or(Unbounded, |record| Excluded((record.stamp, record.loser())));
+        self.by_age.range((start, Unbounded)).map(|(_, loser)| &self.by_loser[loser])
+    }
+
+    /// Adds a record, or what is new in it.
+    pub fn add(&mut self, mut record: LossRecord) {
+        let loser = record.loser();
+        let early = self.early_acks.remove(&loser).map(|ack| ack.by);
+        record.acknowledged = earliest(record.acknowledged, early);
+        let mut is_new_ack = record.acknowledged.is_some();
+        if let Some(known) = self.by_loser.remove(&loser) {
+            is_new_ack &= known.acknowledged.is_none();
+            record.acknowledged = earliest(record.acknowledged, known.acknowledged);
+            self.by_age.remove(&(known.stamp, loser));
+            // The two may name different leases.
+            self.stop_reporting(&known);
+            if known.stamp < record.stamp {
+                (record.stamp, record.defeat) = (known.stamp, known.defeat);
+            }
+        }
+        if is_new_ack {
+            self.new_acks.push(loser);
+        }
+        if let (Some(lease), None) = (&record.defeat.lease, record.acknowledged) {
+            self.by_lease.entry(lease.clone()).or_default().insert(loser);
+        }
+        self.by_age.insert((record.stamp, loser));
+        self.by_loser.insert(loser, record);
+        if self.by_loser.len() > RECORDS_MAX
+            && let Some((_, oldest)) = self.by_age.first().copied()
+        {
+            self.remove(oldest);
+        }
+    }
+
+    pub fn remove(&mut self, loser: OpId) {
+        if let Some(record) = self.by_loser.remove(&loser) {
+            self.by_age.remove(&(record.stamp, loser));
+            self.stop_reporting(&record);
+        }
+    }
+
+    fn stop_reporting(&mut self, record: &LossRecord) {
+        if let Some(lease) = &record.defeat.lease
+            && let Some(losers) = self.by_lease.get_mut(lease)
+        {
+            losers.remove(&record.loser());
+            if losers.is_empty() {
+                self.by_lease.remove(lease);
+            }
+        }
+    }
+
+    /// Acknowledges the record of a loser. `record` is the operation that the record came with.
+    pub fn acknowledge(&mut self, loser: OpId, record: OpId, by: OpId, version: &VersionVector) {
+        match self.by_loser.get_mut(&loser) {
+            Some(known) if known.acknowledged.is_none() => {
+                known.acknowledged = Some(by);
+                let known = known.clone();
+                self.new_acks.push(loser);
+                self.stop_reporting(&known);
+            }
+            Some(known) => known.acknowledged = earliest(known.acknowledged, Some(by)),
+            // The record was here, and was forgotten.
+            None if version.covers(record) => {}
+            None => {
+                let ack = self.early_acks.entry(loser).or_insert(EarlyAck { loser, record, by });
+                ack.by = ack.by.min(by);
+                ack.record = ack.record.min(record);
+            }
+        }
+    }
+
+    /// Adds the records of another node, but for those that were here and were forgotten.
+    pub fn merge(&mut self, records: Vec<LossRecord>, early_acks: Vec<EarlyAck>, version: &VersionVector) {
+        for record in records {
+            if self.by_loser.contains_key(&record.loser()) || !version.covers(record.stamp.id) {
+                self.add(record);
+            }
+        }
+        for EarlyAck { loser, record, by } in early_acks {
+            self.acknowledge(loser, record, by, version);
+        }
+    }
+
+    /// Returns the losers whose records were acknowledged since the last call.
+    pub fn take_new_acks(&mut self) -> Vec<OpId> {
+        std::mem::take(&mut self.new_acks)
+    }
+}
+
+fn earliest(a: Option<OpId>, b: Option<OpId>) -> Option<OpId> {
+    a.into_iter().chain(b).min()
+}

@@ -1,0 +1,254 @@
+//! The add-wins observed-remove map: applies operations.
+//!
+//! There are no tombstones: see [`state`](super::state) for how nodes tell what was removed.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use quorate_api::{LeaseId, Revision};
+
+use super::change_log::GrantChange;
+use super::grants::GrantTable;
+use super::lease_timers::{LeaseTimer, TimerTable};
+use super::losses::{LossRecord, LossRecords};
+use super::operation::{CurrentGrant, Grant, MetaChange, Operation, RemoveReason, TimerEnd, UnseenGrant};
+use super::version_vector::{ClosedRuns, OpId, Run, VersionVector};
+use super::visibility::Visibility;
+
+#[derive(Clone, Debug, Default)]
+pub struct ReplicatedMap {
+    /// The operations that were applied.
+    pub version: VersionVector,
+    pub grants: GrantTable,
+    pub timers: TimerTable,
+    pub records: LossRecords,
+    pub closed: ClosedRuns,
+    /// The version of the state whose pages are being merged.
+    pub(super) merging: VersionVector,
+    /// The leases after this one are in pages that are still to be merged. None: there are none.
+    pub(super) unmerged_after: Option<LeaseId>,
+    /// Grants and timers that were removed before they arrived. Each goes when its operation
+    /// arrives.
+    pub(super) early_removes: BTreeSet<OpId>,
+    /// Grants that were ended by their tokens before they arrived.
+    pub(super) early_unseen: BTreeMap<OpId, BTreeSet<UnseenGrant>>,
+    /// Meta changes of grants that have not arrived.
+    pub(super) early_metas: BTreeMap<OpId, MetaChange>,
+}
+
+/// Whether an operation was applied.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ApplyResult {
+    Now,
+    /// It had been applied before.
+    Before,
+    /// An earlier operation of its run has not arrived yet.
+    Gap,
+}
+
+impl ReplicatedMap {
+    pub fn new(visibility: Visibility) -> Self {
+        Self { grants: GrantTable::new(visibility.without_leases()), ..Self::default() }
+    }
+
+    /// Returns an empty map that hides the same nodes and timers.
+    pub fn emptied(&self) -> Self {
+        Self { timers: self.timers.emptied(), ..Self::new(self.grants.visibility.without_leases()) }
+    }
+
+    /// Returns what was applied, for callers.
+    pub fn revision(&self) -> Revision {
+        self.version.revision(&self.closed)
+    }
+
+    /// Applies an operation once, after all earlier ones of its run.
+    pub fn apply(&mut self, operation: &Operation) -> ApplyResult {
+        let id = operation.id();
+        let last = self.version.get(id.run);
+        // What a page has removed must not come back by an operation before the last page is
+        // merged.
+        if id.number <= last || self.merging.covers(id) {
+            return ApplyResult::Before;
+        }
+        if id.number != last + 1 {
+            return ApplyResult::Gap;
+        }
+        self.version.raise(id.run, id.number);
+        self.grants.changes += 1;
+        let removed_early = self.early_removes.remove(&id);
+        let unseen = self.early_unseen.remove(&id).unwrap_or_default();
+        let early_meta = self.early_metas.remove(&id);
+        match operation {
+            Operation::Add(grant) => {
+                for taken in &grant.takes {
+                    self.remove(*taken);
+                }
+                if removed_early || unseen.iter().any(|unseen| unseen.is(grant)) {
+                    self.grants.change_log.push(GrantChange::RemovedBefore);
+                } else {
+                    self.add_grant(Arc::clone(grant), early_meta);
+                }
+            }
+            Operation::SetMeta { grant, change } => {
+                if !self.grants.set_meta(*grant, change.clone()) && !self.version.covers(*grant) {
+                    self.add_early_meta(*grant, change.clone());
+                    self.grants.change_log.push(GrantChange::Early(*grant));
+                }
+            }
+            Operation::Remove { grants, reason, stamp } => {
+                for removed in grants {
+                    self.remove(*removed);
+                }
+                if let RemoveReason::Conflict(defeat) = reason {
+                    let loser = OpId::of(&defeat.loser.1);
+                    if self.records.get(loser).is_none() {
+                        self.grants.change_log.push(GrantChange::Recorded(loser));
+                    }
+                    self.records.add(LossRecord::new(*stamp, (**defeat).clone()));
+                }
+            }
+            Operation::StartTimer(timer) => {
+                if !removed_early {
+                    self.add_timer(Arc::clone(timer));
+                }
+            }
+            Operation::EndTimers { timers, reason, .. } => {
+                operation.timers().iter().for_each(|timer| self.add_early_timer(Arc::clone(timer)));
+                let ended = self.log_ended_leases(timers);
+                if let TimerEnd::Revoked { grants } = reason {
+                    grants.iter().for_each(|grant| self.remove(*grant));
+                }
+                timers.iter().for_each(|timer| self.remove(*timer));
+                if let TimerEnd::Revoked { .. } = reason {
+                    let left = ended.into_iter().filter(|lease| self.grants.orphaned.contains_key(lease));
+                    self.grants.revoked.extend(left.map(|lease| (lease, id.run)));
+                }
+            }
+            Operation::Acknowledge { stamp, loser, record } => {
+                self.records.acknowledge(*loser, *record, stamp.id, &self.version);
+            }
+            Operation::RemoveUnseen { grant, .. } => self.remove_unseen(grant.clone()),
+            Operation::CloseRuns { stamp, runs } => self.closed.add(*stamp, runs.clone()),
+        }
+        ApplyResult::Now
+    }
+
+    /// Notes the leases that end with these timers, and returns them. Their grants beyond the
+    /// budget are reported when they are recounted.
+    fn log_ended_leases(&mut self, timers: &[OpId]) -> BTreeSet<LeaseId> {
+        let leases = timers.iter().filter_map(|id| self.timers.get(*id)).map(|timer| timer.lease.clone());
+        let ends = |lease: &LeaseId| self.timers.of(lease).iter().all(|timer| timers.contains(&timer.id));
+        let ended = leases.filter(ends).collect::<BTreeSet<_>>();
+        let mut left = self.grants.budget.unwrap_or(usize::MAX);
+        for lease in &ended {
+            let grants = self.grants.bound_after(lease, None).take(left).cloned().collect::<Vec<_>>();
+            left -= grants.len();
+            self.grants.change_log.push(GrantChange::LeaseEnded { lease: lease.clone(), grants });
+        }
+        ended
+    }
+
+    /// Removes a grant or timer, or sees to it that it is not added when it arrives.
+    pub(super) fn remove(&mut self, id: OpId) {
+        self.take_out(id);
+        if !self.version.covers(id) {
+            self.early_removes.insert(id);
+            self.early_metas.remove(&id);
+            self.grants.change_log.push(GrantChange::Early(id));
+        }
+    }
+
+    pub(super) fn remove_unseen(&mut self, unseen: UnseenGrant) {
+        let id = unseen.id;
+        // A page of a state brings a grant before the version vector covers it.
+        if self.grants.get(id).is_some_and(|grant| unseen.is(grant)) {
+            self.grants.remove(id);
+        }
+        if !self.version.covers(id) {
+            self.early_unseen.entry(id).or_default().insert(unseen);
+            self.grants.change_log.push(GrantChange::Early(id));
+        }
+    }
+
+    /// Returns whether an operation that has not arrived is mentioned by one that has.
+    pub fn is_mentioned(&self, id: OpId) -> bool {
+        self.early_removes.contains(&id)
+            || self.early_unseen.contains_key(&id)
+            || self.early_metas.contains_key(&id)
+            || self.timers.get(id).is_some()
+    }
+
+    /// Returns the operations that have not arrived, and that others have ended or changed.
+    pub fn awaited(&self) -> impl Iterator<Item = OpId> {
+        self.early_removes.iter().chain(self.early_unseen.keys()).chain(self.early_metas.keys()).copied()
+    }
+
+    /// Forgets what waits for an operation that will never arrive.
+    pub fn stop_waiting(&mut self, id: OpId) {
+        self.early_removes.remove(&id);
+        self.early_unseen.remove(&id);
+        self.early_metas.remove(&id);
+    }
+
+    /// Returns how many grants were ended by their tokens, and have not arrived.
+    pub fn unseen_len(&self) -> usize {
+        self.early_unseen.values().map(BTreeSet::len).sum()
+    }
+
+    pub(super) fn take_out(&mut self, id: OpId) {
+        if self.grants.remove(id).is_none()
+            && let Some(timer) = self.timers.remove(id)
+        {
+            self.update_lease(&timer.lease);
+            self.grants.orphaned.entry(timer.lease.clone()).and_modify(|origin| *origin = Some(timer.origin.id));
+        }
+    }
+
+    pub fn add_timer(&mut self, timer: Arc<LeaseTimer>) {
+        self.timers.insert(Arc::clone(&timer));
+        self.update_lease(&timer.lease);
+    }
+
+    /// Adds a timer whose own operation may not have arrived yet, unless it is known to have ended.
+    pub fn add_early_timer(&mut self, timer: Arc<LeaseTimer>) {
+        // A merged page that lacks the timer has ended it. A page that is still to come will do so.
+        let is_page_merged = self.unmerged_after.as_ref().is_none_or(|last| timer.lease <= *last);
+        let has_arrived = self.version.covers(timer.id) || (is_page_merged && self.merging.covers(timer.id));
+        if !has_arrived && !self.early_removes.contains(&timer.id) {
+            self.add_timer(timer);
+        }
+    }
+
+    fn update_lease(&mut self, lease: &LeaseId) {
+        self.grants.set_lease(lease, self.timers.lives(lease));
+    }
+
+    /// Hides some more of the timers of a process up to this ttl, or shows some more of the others.
+    /// Returns whether these were the last.
+    pub fn hide_timers(&mut self, run: Run, ttl_ms: Option<u64>) -> bool {
+        let (leases, is_done) = self.timers.set_hidden_ttl(run, ttl_ms);
+        leases.iter().for_each(|lease| self.update_lease(lease));
+        is_done
+    }
+
+    pub(super) fn add_early_meta(&mut self, id: OpId, change: MetaChange) {
+        if self.early_removes.contains(&id) {
+            return;
+        }
+        if self.early_metas.get(&id).is_none_or(|known| known.stamp < change.stamp) {
+            self.early_metas.insert(id, change);
+        }
+    }
+
+    pub(super) fn add_grant(&mut self, grant: Arc<Grant>, change: Option<MetaChange>) {
+        let id = grant.id;
+        // A peer's state that names a grant twice is the peer's mistake.
+        if self.grants.get(id).is_some() {
+            return;
+        }
+        self.grants.insert(CurrentGrant { grant, change: change.map(Box::new) });
+        if let Some(change) = self.early_metas.remove(&id) {
+            self.grants.set_meta(id, change);
+        }
+    }
+}

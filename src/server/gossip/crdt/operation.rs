@@ -1,0 +1,272 @@
+//! Operations: every node applies each once, in the order of its run.
+
+use std::sync::Arc;
+
+use quorate_api::{ApToken, Group, Holder, LeaseId, Member, Meta, Name, Owner, UnixMillis};
+use serde::{Deserialize, Serialize};
+
+use super::lease_timers::LeaseTimer;
+use super::version_vector::{ID_LEN, OpId, Stamp, VersionVector};
+
+/// A removal counts as so many bytes, so that a batch holds 500 of them at most.
+const REMOVAL_COST: usize = 250;
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Operation {
+    Add(Arc<Grant>),
+    SetMeta {
+        grant: OpId,
+        change: MetaChange,
+    },
+    Remove {
+        stamp: Stamp,
+        grants: Vec<OpId>,
+        reason: RemoveReason,
+    },
+    /// The node that made this operation hears the keep-alives of a lease from now on.
+    StartTimer(Arc<LeaseTimer>),
+    /// Timers end, and with the last one of a lease the lease.
+    EndTimers {
+        stamp: Stamp,
+        timers: Vec<OpId>,
+        reason: TimerEnd,
+    },
+    /// The loser of a conflict has seen its record. `record` is the operation that the record came
+    /// with.
+    Acknowledge {
+        stamp: Stamp,
+        loser: OpId,
+        record: OpId,
+    },
+    /// Ends a grant that the node which made this operation had not applied, if there is such a
+    /// grant.
+    RemoveUnseen {
+        stamp: Stamp,
+        grant: UnseenGrant,
+    },
+    /// These runs have ended at these numbers: revisions leave them out (protocol A14).
+    CloseRuns {
+        stamp: Stamp,
+        runs: Arc<VersionVector>,
+    },
+}
+
+/// One registration or membership, from its beginning to its end. Its fields never change.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Grant {
+    pub id: OpId,
+    pub hlc: u64,
+    /// Set if the grant took over others.
+    pub lineage: Option<Lineage>,
+    pub holder: Holder,
+    /// The lease that the grant ends with.
+    pub lease: Option<LeaseId>,
+    /// The meta that the grant began with.
+    pub meta: Meta,
+    /// By the wall clock of the node that made the grant.
+    pub since: UnixMillis,
+    /// The grants that end with this operation: a takeover is one operation, so that nobody takes
+    /// the two grants for a conflict.
+    pub takes: Vec<OpId>,
+    /// The grants of other owners that were hidden where this one was made (protocol A5).
+    pub hides: Vec<OpId>,
+}
+
+/// A grant with its latest meta change.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct CurrentGrant {
+    pub grant: Arc<Grant>,
+    pub change: Option<Box<MetaChange>>,
+}
+
+impl CurrentGrant {
+    /// Returns about how many bytes the grant takes in a message, or in memory if nothing else
+    /// holds it.
+    pub fn weight(&self) -> usize {
+        self.grant.weight() + self.change.as_ref().map_or(0, |change| change.meta.size())
+    }
+
+    /// Returns when the grant last changed.
+    pub fn changed(&self) -> Stamp {
+        match &self.change {
+            Some(change) => change.stamp,
+            None => Stamp { hlc: self.grant.hlc, id: self.grant.id },
+        }
+    }
+}
+
+/// The chain of takeovers that a grant belongs to.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Lineage {
+    /// The time of the first grant of the line.
+    pub root: u64,
+    /// How many takeovers there were since.
+    pub takeovers: u32,
+}
+
+/// A name or a member of a group, regardless of its holder.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum GrantKey {
+    Name(Name),
+    Member(Group, Member),
+}
+
+/// A grant that was ended by its token before it arrived. Callers can make tokens up: another grant
+/// with the same number must not end (protocol T5).
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct UnseenGrant {
+    pub id: OpId,
+    pub hlc: u64,
+    pub key: GrantKey,
+}
+
+/// A new meta of a grant. The latest one counts.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MetaChange {
+    pub stamp: Stamp,
+    pub meta: Meta,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum RemoveReason {
+    /// Somebody unregistered the name or left the group.
+    Given,
+    /// The lease had ended. Watchers already got an event from the operation that ended it.
+    LeaseEnded,
+    /// The grant lost a conflict. Its record travels with the operation.
+    Conflict(Box<Defeat>),
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum TimerEnd {
+    /// The timers ran out, or another node runs one instead. Other timers of the same leases travel
+    /// along: no node is ever without all of them, whichever operation reaches it first.
+    Expired { others: Vec<Arc<LeaseTimer>> },
+    /// The lease was revoked. These grants, all that were known to be bound to it, end too.
+    Revoked { grants: Vec<OpId> },
+}
+
+/// The name, loser and winner of a conflict.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Defeat {
+    pub name: Name,
+    pub loser: (Owner, ApToken),
+    /// The lease of the losing grant: its keep-alives report the loss.
+    pub lease: Option<LeaseId>,
+    pub winner: (Owner, ApToken),
+    /// By the wall clock of the node that withdrew the loser.
+    pub at: UnixMillis,
+}
+
+impl Defeat {
+    /// Returns about how many bytes the conflict record takes in a message.
+    pub fn weight(&self) -> usize {
+        let owners = self.loser.0.as_str().len() + self.winner.0.as_str().len();
+        self.name.as_str().len() + owners + self.lease.as_ref().map_or(0, |lease| lease.as_str().len()) + 4 * ID_LEN
+    }
+}
+
+impl Grant {
+    pub fn lineage(&self) -> Lineage {
+        self.lineage.unwrap_or(Lineage { root: self.hlc, takeovers: 0 })
+    }
+
+    pub fn token(&self) -> ApToken {
+        self.id.token(self.hlc)
+    }
+
+    /// Returns about how many bytes the grant takes in a message.
+    pub fn weight(&self) -> usize {
+        let lease = self.lease.as_ref().map_or(0, |lease| lease.as_str().len());
+        let holder = match &self.holder {
+            Holder::Owner(name, owner) => name.as_str().len() + owner.as_str().len(),
+            Holder::Member(group, member) => group.as_str().len() + member.as_str().len(),
+        };
+        holder + lease + self.meta.size() + ID_LEN * (self.takes.len() + self.hides.len())
+    }
+}
+
+impl GrantKey {
+    pub fn of(holder: &Holder) -> Self {
+        match holder {
+            Holder::Owner(name, _) => GrantKey::Name(name.clone()),
+            Holder::Member(group, member) => GrantKey::Member(group.clone(), member.clone()),
+        }
+    }
+}
+
+impl UnseenGrant {
+    /// Returns whether this is the grant that was meant.
+    pub fn is(&self, grant: &Grant) -> bool {
+        self.id == grant.id && self.hlc == grant.hlc && self.key == GrantKey::of(&grant.holder)
+    }
+}
+
+impl Operation {
+    pub fn stamp(&self) -> Stamp {
+        match self {
+            Operation::Add(grant) => Stamp { hlc: grant.hlc, id: grant.id },
+            Operation::SetMeta { change, .. } => change.stamp,
+            Operation::StartTimer(timer) => timer.stamp(),
+            Operation::Remove { stamp, .. }
+            | Operation::EndTimers { stamp, .. }
+            | Operation::Acknowledge { stamp, .. }
+            | Operation::CloseRuns { stamp, .. }
+            | Operation::RemoveUnseen { stamp, .. } => *stamp,
+        }
+    }
+
+    pub fn id(&self) -> OpId {
+        self.stamp().id
+    }
+
+    /// Returns the lease timers that come with the operation.
+    pub fn timers(&self) -> &[Arc<LeaseTimer>] {
+        match self {
+            Operation::StartTimer(timer) => std::slice::from_ref(timer),
+            Operation::EndTimers { reason: TimerEnd::Expired { others }, .. } => others,
+            _ => &[],
+        }
+    }
+
+    /// Returns how much of a batch the operation fills. A removal is short, and much work.
+    pub fn cost(&self) -> usize {
+        let removed = match self {
+            Operation::Remove { grants, .. } => grants.len(),
+            Operation::EndTimers { timers, reason: TimerEnd::Revoked { grants }, .. } => timers.len() + grants.len(),
+            Operation::EndTimers { timers, .. } => timers.len(),
+            _ => 0,
+        };
+        self.weight() + removed * REMOVAL_COST
+    }
+
+    /// Returns about how many bytes the operation takes in a message.
+    pub fn weight(&self) -> usize {
+        let texts = match self {
+            Operation::Add(grant) => grant.weight(),
+            Operation::SetMeta { change, .. } => ID_LEN + change.meta.size(),
+            Operation::Remove { grants, reason, .. } => match reason {
+                RemoveReason::Given | RemoveReason::LeaseEnded => ID_LEN * grants.len(),
+                RemoveReason::Conflict(defeat) => ID_LEN * grants.len() + defeat.weight(),
+            },
+            Operation::StartTimer(timer) => timer.weight(),
+            Operation::EndTimers { timers, reason, .. } => {
+                let more = match reason {
+                    TimerEnd::Expired { others } => others.iter().map(|timer| timer.weight()).sum(),
+                    TimerEnd::Revoked { grants } => ID_LEN * grants.len(),
+                };
+                ID_LEN * timers.len() + more
+            }
+            Operation::Acknowledge { .. } => 2 * ID_LEN,
+            Operation::CloseRuns { runs, .. } => runs.len() * ID_LEN,
+            Operation::RemoveUnseen { grant, .. } => {
+                let key = match &grant.key {
+                    GrantKey::Name(name) => name.as_str().len(),
+                    GrantKey::Member(group, member) => group.as_str().len() + member.as_str().len(),
+                };
+                ID_LEN + key
+            }
+        };
+        2 * ID_LEN + texts
+    }
+}

@@ -1,0 +1,297 @@
+//! State transfer: a map's state goes from one node to another in pages, by key.
+//!
+//! The pages of a state are built one after the other, while the map changes. Each page is correct
+//! for its keys when it is built. So a node that has merged all pages has everything that the
+//! sender had applied before the first page, and still needs the operations since then.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound::{Excluded, Included, Unbounded};
+use std::sync::Arc;
+
+use quorate_api::{Group, Holder, LeaseId, Member, Name};
+use serde::{Deserialize, Serialize};
+
+use super::change_log::GrantChange;
+use super::lease_timers::LeaseTimer;
+use super::losses::{EarlyAck, LossRecord};
+use super::map::ReplicatedMap;
+use super::operation::{CurrentGrant, Grant, MetaChange, UnseenGrant};
+use super::version_vector::{OpId, Run, Stamp, VersionVector};
+
+/// About how many bytes a key takes in memory and in a page, beside what is new for the receiver.
+const KEY_BYTES: usize = 50;
+
+/// A place in a state. Leases come first, so that entries which are bound to them count at once.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum StateKey {
+    Lease(LeaseId),
+    /// The conflict record of this grant.
+    Loser(OpId),
+    Name(Name),
+    Member(Group, Member),
+}
+
+enum StateItem<'a> {
+    Timers(&'a [Arc<LeaseTimer>]),
+    Record(&'a LossRecord),
+    Grants(&'a [CurrentGrant]),
+}
+
+/// The state of a map, or a page of it, for another node.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MapDelta {
+    /// The sender's version vector.
+    pub version: VersionVector,
+    /// The receiver's version vector when it asked.
+    pub receiver: VersionVector,
+    /// The page has the keys after this one. None: it begins with the first.
+    pub after: Option<StateKey>,
+    /// The last key of the page. None: the state ends here.
+    pub upto: Option<StateKey>,
+    /// Grants that the receiver had not applied.
+    pub fresh: Vec<(Arc<Grant>, Option<MetaChange>)>,
+    /// Timers that the receiver had not applied.
+    pub timers: Vec<Arc<LeaseTimer>>,
+    /// Other current grants and timers, by number.
+    pub known: Vec<(Run, Vec<u64>)>,
+    /// Timers that the sender has not applied: they arrived with the end of another timer.
+    pub early_timers: Vec<Arc<LeaseTimer>>,
+    /// Meta changes of known grants that the receiver had not applied.
+    pub metas: Vec<(OpId, MetaChange)>,
+    pub records: Vec<LossRecord>,
+    /// These have no key, so they are in the first page.
+    pub early_removes: Vec<OpId>,
+    pub early_unseen: Vec<UnseenGrant>,
+    pub early_metas: Vec<(OpId, MetaChange)>,
+    pub early_acks: Vec<EarlyAck>,
+    pub closed: Vec<(Stamp, Arc<VersionVector>)>,
+}
+
+impl StateItem<'_> {
+    /// Returns the ids of the grants or timers.
+    fn ids(&self) -> Vec<OpId> {
+        match self {
+            StateItem::Timers(timers) => timers.iter().map(|timer| timer.id).collect(),
+            StateItem::Grants(held) => held.iter().map(|held| held.grant.id).collect(),
+            StateItem::Record(_) => Vec::new(),
+        }
+    }
+}
+
+/// Sending.
+impl ReplicatedMap {
+    fn items_after(&self, after: Option<&StateKey>) -> impl Iterator<Item = (StateKey, StateItem<'_>)> {
+        // None: the table comes before the place.
+        let leases = match after {
+            None => Some(Unbounded),
+            Some(StateKey::Lease(lease)) => Some(Excluded(lease)),
+            Some(StateKey::Loser(_) | StateKey::Name(_) | StateKey::Member(..)) => None,
+        };
+        let losers = match after {
+            None | Some(StateKey::Lease(_)) => Some(Unbounded),
+            Some(StateKey::Loser(loser)) => Some(Excluded(loser)),
+            Some(StateKey::Name(_) | StateKey::Member(..)) => None,
+        };
+        let names = match after {
+            None | Some(StateKey::Lease(_) | StateKey::Loser(_)) => Some(Unbounded),
+            Some(StateKey::Name(name)) => Some(Excluded(name)),
+            Some(StateKey::Member(..)) => None,
+        };
+        let last = match after {
+            Some(StateKey::Member(group, member)) => Some((group, member)),
+            None | Some(StateKey::Lease(_) | StateKey::Loser(_) | StateKey::Name(_)) => None,
+        };
+        let groups = (last.map_or(Unbounded, |(group, _)| Included(group)), Unbounded);
+
+        let leases = leases.into_iter().flat_map(|from| self.timers.leases().range::<LeaseId, _>((from, Unbounded)));
+        let leases = leases.map(|(lease, timers)| (StateKey::Lease(lease.clone()), StateItem::Timers(timers)));
+        let losers = losers.into_iter().flat_map(|from| self.records.all().range::<OpId, _>((from, Unbounded)));
+        let losers = losers.map(|(loser, record)| (StateKey::Loser(*loser), StateItem::Record(record)));
+        let names = names.into_iter().flat_map(|from| self.grants.names().range::<Name, _>((from, Unbounded)));
+        let names = names.map(|(name, slot)| (StateKey::Name(name.clone()), StateItem::Grants(slot.all())));
+        let members = self.grants.groups().range::<Group, _>(groups).flat_map(move |(group, members)| {
+            let from = last.filter(|(last, _)| *last == group).map_or(Unbounded, |(_, member)| Excluded(member));
+            let members = members.slots.range::<Member, _>((from, Unbounded));
+            members
+                .map(|(member, slot)| (StateKey::Member(group.clone(), member.clone()), StateItem::Grants(slot.all())))
+        });
+        leases.chain(losers).chain(names).chain(members)
+    }
+
+    /// Returns a page of the state for a node with this version vector: the keys after this one,
+    /// about so many bytes of them.
+    pub fn page_for(&self, receiver: &VersionVector, after: Option<StateKey>, bytes_max: usize) -> MapDelta {
+        let mut page = MapDelta { version: self.version.clone(), receiver: receiver.clone(), ..MapDelta::default() };
+        if after.is_none() {
+            self.add_early(&mut page);
+            page.early_acks = self.records.early_acks.values().copied().collect();
+            page.closed = self.closed.0.clone().into_iter().collect();
+        }
+        let (mut known, mut bytes) = (BTreeMap::<Run, Vec<u64>>::new(), 0);
+        let mut add_known = |id: OpId| known.entry(id.run).or_default().push(id.number);
+        for (key, item) in self.items_after(after.as_ref()) {
+            bytes += KEY_BYTES;
+            match item {
+                StateItem::Timers(timers) => timers.iter().for_each(|timer| {
+                    let timers = match (self.version.covers(timer.id), receiver.covers(timer.id)) {
+                        (false, _) => &mut page.early_timers,
+                        (true, false) => &mut page.timers,
+                        (true, true) => return add_known(timer.id),
+                    };
+                    bytes += timer.weight();
+                    timers.push(Arc::clone(timer));
+                }),
+                StateItem::Record(record) => {
+                    if record.is_new_to(receiver) {
+                        bytes += record.defeat.weight();
+                        page.records.push(record.clone());
+                    }
+                }
+                // A grant that this node has not applied is of a state that it is merging now.
+                StateItem::Grants(held) => {
+                    held.iter().filter(|held| self.version.covers(held.grant.id)).for_each(|held| {
+                        let (id, change) = (held.grant.id, held.change.as_deref());
+                        if !receiver.covers(id) {
+                            bytes += held.weight();
+                            page.fresh.push((Arc::clone(&held.grant), change.cloned()));
+                            return;
+                        }
+                        add_known(id);
+                        if let Some(change) = change.filter(|change| !receiver.covers(change.stamp.id)) {
+                            bytes += change.meta.size();
+                            page.metas.push((id, change.clone()));
+                        }
+                    })
+                }
+            }
+            if bytes >= bytes_max {
+                page.upto = Some(key);
+                break;
+            }
+        }
+        (page.after, page.known) = (after, known.into_iter().collect());
+        page
+    }
+
+    /// Returns the whole state, for comparing two maps.
+    pub fn snapshot(&self) -> MapDelta {
+        let mut state = self.page_for(&VersionVector::default(), None, usize::MAX);
+        state.fresh.sort_by_key(|(grant, _)| grant.id);
+        state
+    }
+
+    /// Returns the state of these grants alone and of their leases.
+    pub fn delta_of<'a>(&self, held: impl Iterator<Item = &'a CurrentGrant>) -> MapDelta {
+        let mut delta = MapDelta { version: self.version.clone(), ..MapDelta::default() };
+        let held = held.filter(|held| self.version.covers(held.grant.id));
+        delta.fresh.extend(held.map(|held| (Arc::clone(&held.grant), held.change.as_deref().cloned())));
+        let leases = delta.fresh.iter().filter_map(|(grant, _)| grant.lease.as_ref()).collect::<BTreeSet<_>>();
+        let timers = leases.into_iter().flat_map(|lease| self.timers.of(lease)).cloned();
+        (delta.timers, delta.early_timers) = timers.partition(|timer| self.version.covers(timer.id));
+        self.add_early(&mut delta);
+        delta
+    }
+
+    fn add_early(&self, delta: &mut MapDelta) {
+        delta.early_removes = self.early_removes.iter().copied().collect();
+        delta.early_unseen = self.early_unseen.values().flatten().cloned().collect();
+        delta.early_metas = self.early_metas.iter().map(|(id, change)| (*id, change.clone())).collect();
+    }
+}
+
+/// Receiving.
+impl ReplicatedMap {
+    /// Merges a whole state that was made for a version vector which this node's covers.
+    pub fn merge(&mut self, state: MapDelta) {
+        let version = state.version.clone();
+        self.merge_page(state);
+        self.finish_merge(&version);
+    }
+
+    /// Splits off the end of a page if this node has too many keys in its range for one step. A
+    /// short page can stand for a million keys that its sender lacks.
+    pub fn split_page(&self, page: &mut MapDelta, bytes_max: usize) -> Option<MapDelta> {
+        let (last, _) = self.items_after(page.after.as_ref()).nth(bytes_max / KEY_BYTES / 2)?;
+        if page.upto.as_ref().is_some_and(|upto| *upto <= last) {
+            return None;
+        }
+        let key = |grant: &Grant| match grant.holder.clone() {
+            Holder::Owner(name, _) => StateKey::Name(name),
+            Holder::Member(group, member) => StateKey::Member(group, member),
+        };
+        // New grants stay with the removals of their keys, or the two would look like a conflict.
+        let fresh = page.fresh.extract_if(.., |(grant, _)| key(grant) > last).collect();
+        let timers = page.timers.extract_if(.., |timer| StateKey::Lease(timer.lease.clone()) > last).collect();
+        let (version, known, upto) = (page.version.clone(), page.known.clone(), page.upto.replace(last.clone()));
+        Some(MapDelta { version, after: Some(last), upto, fresh, timers, known, ..MapDelta::default() })
+    }
+
+    /// Merges a page. The state counts as applied after
+    /// [`finish_merge`](Self::finish_merge), which must follow the last page.
+    ///
+    /// A grant that the other vector covers and the page lacks was removed there. A grant that this
+    /// node's vector does not cover is new.
+    pub fn merge_page(&mut self, page: MapDelta) {
+        let MapDelta { version, receiver: _, after, upto, fresh, timers, known, early_timers, .. } = page;
+        let MapDelta { metas, records, early_removes, early_unseen, early_metas, early_acks, closed, .. } = page;
+        closed.into_iter().for_each(|(stamp, runs)| self.closed.add(stamp, runs));
+        let known =
+            known.iter().flat_map(|(run, numbers)| numbers.iter().map(|number| OpId { run: *run, number: *number }));
+        let theirs = known.chain(fresh.iter().map(|(grant, _)| grant.id)).chain(timers.iter().map(|timer| timer.id));
+        let theirs = theirs.collect::<BTreeSet<_>>();
+        let is_in_page = |key: &StateKey| upto.as_ref().is_none_or(|upto| key <= upto);
+        let ours = self.items_after(after.as_ref()).take_while(|(key, _)| is_in_page(key));
+        let ours = ours.flat_map(|(_, item)| item.ids());
+        let gone = ours.filter(|id| version.covers(*id) && !theirs.contains(id)).collect::<Vec<_>>();
+
+        // New timers first: a lease that moved to another node is never without one on the way.
+        let timers = timers.into_iter().filter(|timer| version.covers(timer.id));
+        timers.chain(early_timers).for_each(|timer| self.add_early_timer(timer));
+        if after.is_none() {
+            self.merging = version.clone();
+        }
+        self.unmerged_after = if let Some(StateKey::Lease(last)) = upto { Some(last) } else { None };
+        gone.into_iter().for_each(|id| self.take_out(id));
+        early_removes.into_iter().for_each(|id| self.remove(id));
+        early_unseen.into_iter().for_each(|unseen| self.remove_unseen(unseen));
+        for (grant, change) in fresh.into_iter().filter(|(grant, _)| version.covers(grant.id)) {
+            let id = grant.id;
+            if self.version.covers(id) {
+                // Both nodes have the grant, or it was removed here.
+                if let Some(change) = change {
+                    self.grants.set_meta(id, change);
+                }
+            } else if !self.was_removed_early(&grant) {
+                self.add_grant(grant, change);
+            }
+        }
+        for (id, change) in metas.into_iter().chain(early_metas) {
+            if !self.grants.set_meta(id, change.clone()) && !self.version.covers(id) {
+                self.add_early_meta(id, change);
+            }
+        }
+        let losers = records.iter().map(|record| record.loser()).filter(|loser| self.records.get(*loser).is_none());
+        let losers = losers.collect::<Vec<_>>();
+        self.records.merge(records, early_acks, &self.version);
+        for loser in losers.into_iter().filter(|loser| self.records.get(*loser).is_some()) {
+            self.grants.change_log.push(GrantChange::Recorded(loser));
+        }
+        self.grants.changes += 1;
+    }
+
+    fn was_removed_early(&self, grant: &Grant) -> bool {
+        let mut unseen = self.early_unseen.get(&grant.id).into_iter().flatten();
+        self.early_removes.contains(&grant.id) || unseen.any(|unseen| unseen.is(grant))
+    }
+
+    /// Notes that everything that this vector covers is here.
+    pub fn finish_merge(&mut self, version: &VersionVector) {
+        self.version.merge(version);
+        self.merging = VersionVector::default();
+        self.grants.changes += 1;
+        self.early_removes.retain(|id| !self.version.covers(*id));
+        self.early_unseen.retain(|id, _| !self.version.covers(*id));
+        self.early_metas.retain(|id, _| !self.version.covers(*id));
+        self.records.early_acks.retain(|_, ack| !self.version.covers(ack.record));
+    }
+}

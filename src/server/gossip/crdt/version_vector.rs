@@ -1,0 +1,273 @@
+//! Runs, numbered operations, and version vectors.
+//!
+//! After Bieniusa et al. 2012, *An optimized conflict-free replicated set*, and Almeida, Shoker,
+//! Baquero 2018, *Delta state replicated data types*.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::{Arc, OnceLock};
+
+use data_encoding::BASE64URL_NOPAD;
+use quorate_api::{ApToken, NodeId, Revision};
+use serde::{Deserialize, Serialize};
+
+/// About how many bytes an encoded id or stamp has.
+pub const ID_LEN: usize = 20;
+/// Runs in a list of closed ones, and lists that are kept, at most. Together they fit a frame.
+pub const CLOSED_RUNS_MAX: usize = 20_000;
+const CLOSED_LISTS_MAX: usize = 16;
+
+/// One life of a node's process. Runs have no order in time.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct Run {
+    pub node: NodeId,
+    /// 64 random bits, drawn when the process began.
+    pub bits: u64,
+}
+
+impl fmt::Display for Run {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:x}.{:x}", self.node, self.bits)
+    }
+}
+
+/// The id of an operation, numbered from 1 within its run. A grant has the id of the operation that
+/// added it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct OpId {
+    pub run: Run,
+    pub number: u64,
+}
+
+impl OpId {
+    /// Returns the token of the grant with this id, which was made at this time.
+    pub fn token(self, hlc: u64) -> ApToken {
+        ApToken { hlc, node: self.run.node, run: self.run.bits, number: self.number }
+    }
+
+    /// Returns the id of the grant that a token names.
+    pub fn of(token: &ApToken) -> Self {
+        Self { run: Run { node: token.node, bits: token.run }, number: token.number }
+    }
+
+    /// Parses what [`Display`](fmt::Display) wrote, and nothing else.
+    pub fn parse(text: &str) -> Option<Self> {
+        let mut parts = text.split('.').map(|part| u64::from_str_radix(part, 16).ok());
+        let mut next = || parts.next().flatten();
+        let id = Self { run: Run { node: next()?, bits: next()? }, number: next()? };
+        (parts.next().is_none() && id.to_string() == text).then_some(id)
+    }
+}
+
+impl fmt::Display for OpId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}.{:x}", self.run, self.number)
+    }
+}
+
+/// A place in the order of all operations, the same on every node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Stamp {
+    /// By the hybrid clock of the node that made the operation.
+    pub hlc: u64,
+    pub id: OpId,
+}
+
+/// How much was applied: of each run, all operations up to a number.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct VersionVector {
+    runs: BTreeMap<Run, u64>,
+    /// The vector as text, until it changes: every answer has it in a header.
+    #[serde(skip)]
+    text: OnceLock<Revision>,
+}
+
+impl PartialEq for VersionVector {
+    fn eq(&self, other: &Self) -> bool {
+        self.runs == other.runs
+    }
+}
+
+impl Eq for VersionVector {}
+
+impl VersionVector {
+    /// Returns the highest number of a run, or 0.
+    pub fn get(&self, run: Run) -> u64 {
+        self.runs.get(&run).copied().unwrap_or(0)
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.runs.is_empty()
+    }
+
+    /// Returns how many runs the vector has.
+    pub fn len(&self) -> usize {
+        self.runs.len()
+    }
+
+    pub fn covers(&self, id: OpId) -> bool {
+        id.number <= self.get(id.run)
+    }
+
+    pub fn covers_all(&self, other: &VersionVector) -> bool {
+        other.runs.iter().all(|(run, number)| *number <= self.get(*run))
+    }
+
+    /// Returns the last operation of a run that the other vector covers and this one does not.
+    pub fn first_missing(&self, other: &VersionVector) -> Option<OpId> {
+        let mut missing = other.iter().filter(|(run, number)| *number > self.get(*run));
+        missing.next().map(|(run, number)| OpId { run, number })
+    }
+
+    fn runs_mut(&mut self) -> &mut BTreeMap<Run, u64> {
+        self.text.take();
+        &mut self.runs
+    }
+
+    /// Raises each run to the greater number of the two vectors.
+    pub fn merge(&mut self, other: &VersionVector) {
+        other.iter().for_each(|(run, number)| self.raise(run, number));
+    }
+
+    /// Raises one run to at least this number.
+    pub fn raise(&mut self, run: Run, number: u64) {
+        let mine = self.runs_mut().entry(run).or_insert(0);
+        *mine = (*mine).max(number);
+    }
+
+    pub fn iter(&self) -> impl Iterator<Item = (Run, u64)> + '_ {
+        self.runs.iter().map(|(run, number)| (*run, *number))
+    }
+
+    /// Returns a hash that is the same on every node.
+    pub fn hash(&self) -> u64 {
+        let mut hash = Fingerprint::default();
+        for (run, number) in &self.runs {
+            for part in [run.node, run.bits, *number] {
+                hash.add(&part.to_le_bytes());
+            }
+        }
+        hash.finish() as u64
+    }
+
+    /// Returns the vector as a revision, which callers cannot read.
+    pub fn revision(&self, closed: &ClosedRuns) -> Revision {
+        let write = || {
+            let short = closed.last_in(self).map(|closed| self.differences_from(closed));
+            let bytes = postcard::to_stdvec(short.as_ref().unwrap_or(self)).expect("a version vector always encodes");
+            Revision::Ap(BASE64URL_NOPAD.encode(&bytes).into())
+        };
+        self.text.get_or_init(write).clone()
+    }
+
+    /// Returns the runs whose number differs from the other vector's, including those at 0.
+    fn differences_from(&self, other: &VersionVector) -> Self {
+        let (mut differences, mut theirs) = (Self::default(), other.iter().peekable());
+        for (run, number) in self.iter() {
+            while let Some((lacking, _)) = theirs.next_if(|(next, _)| *next < run) {
+                differences.raise(lacking, 0);
+            }
+            if theirs.next_if(|(next, _)| *next == run) != Some((run, number)) {
+                differences.raise(run, number);
+            }
+        }
+        theirs.for_each(|(lacking, _)| differences.raise(lacking, 0));
+        differences
+    }
+
+    /// Parses the text of a [revision](Self::revision). [`ClosedRuns::expand`] adds the rest.
+    pub fn parse(text: &str) -> Option<Self> {
+        let bytes = BASE64URL_NOPAD.decode(text.as_bytes()).ok()?;
+        let (version, rest) = postcard::take_from_bytes::<VersionVector>(&bytes).ok()?;
+        rest.is_empty().then_some(version)
+    }
+}
+
+impl FromIterator<(Run, u64)> for VersionVector {
+    fn from_iter<I: IntoIterator<Item = (Run, u64)>>(pairs: I) -> Self {
+        let mut version = VersionVector::default();
+        for (run, number) in pairs {
+            version.raise(run, number);
+        }
+        version
+    }
+}
+
+/// The latest lists of closed runs, by the operations that made them (protocol A14). A revision
+/// that covers such an operation names only the runs in which it differs from the list.
+#[derive(Clone, Debug, Default)]
+pub struct ClosedRuns(pub(super) BTreeMap<Stamp, Arc<VersionVector>>);
+
+impl ClosedRuns {
+    pub fn add(&mut self, stamp: Stamp, runs: Arc<VersionVector>) {
+        self.0.insert(stamp, runs);
+        if self.0.len() > CLOSED_LISTS_MAX {
+            self.0.pop_first();
+        }
+    }
+
+    /// Returns the last list whose operation the vector covers.
+    pub fn last_in(&self, version: &VersionVector) -> Option<&VersionVector> {
+        self.0.iter().rev().find(|(stamp, _)| version.covers(stamp.id)).map(|(_, runs)| &**runs)
+    }
+
+    /// Returns the whole vector that a revision stands for, once this node covers the revision.
+    pub fn expand(&self, short: &VersionVector) -> VersionVector {
+        let mut whole = self.last_in(short).cloned().unwrap_or_default();
+        whole.runs_mut().extend(short.iter());
+        whole
+    }
+}
+
+/// FNV-1a of 128 bits over parts with their lengths, the same on every node and in every release.
+/// It is mixed at the end, so that sums of fingerprints stay well spread.
+#[derive(Clone, Copy)]
+pub struct Fingerprint(u128);
+
+impl Default for Fingerprint {
+    fn default() -> Self {
+        Self(0x6c62_272e_07bb_0142_62b8_2175_6295_c58d)
+    }
+}
+
+impl Fingerprint {
+    pub fn add(&mut self, part: &[u8]) {
+        for byte in (part.len() as u32).to_le_bytes().iter().chain(part) {
+            self.0 = (self.0 ^ u128::from(*byte)).wrapping_mul(0x0000_0000_0100_0000_0000_0000_0000_013b);
+        }
+    }
+
+    pub fn finish(self) -> u128 {
+        let mixed = (self.0 ^ (self.0 >> 64)).wrapping_mul(0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835);
+        mixed ^ (mixed >> 61)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_version_vector_survives_its_text() {
+        let version: VersionVector =
+            [(Run { node: 1, bits: u64::MAX }, 7), (Run { node: 300, bits: 0 }, u64::MAX)].into_iter().collect();
+        let none = ClosedRuns::default();
+        let Revision::Ap(text) = version.revision(&none) else { panic!("an ap revision") };
+        assert_eq!(VersionVector::parse(&text), Some(version.clone()));
+        let mut more = version.clone();
+        more.raise(Run { node: 2, bits: 1 }, 3);
+        assert_ne!(more.revision(&none), version.revision(&none));
+        assert_eq!(VersionVector::parse("!!"), None);
+        assert_eq!(VersionVector::parse(&format!("{text}AAAA")), None);
+    }
+
+    #[test]
+    fn an_operation_id_survives_its_text() {
+        let id = OpId { run: Run { node: 3, bits: 0xabc }, number: 12 };
+        assert_eq!(OpId::parse(&id.to_string()), Some(id));
+        for text in ["", "1.2", "1.2.3.4", "01.2.3", "+1.2.3", "x.2.3"] {
+            assert_eq!(OpId::parse(text), None, "{text}");
+        }
+    }
+}

@@ -1,0 +1,129 @@
+//! Planted flaws: mistakes that the simulation and the referee have to find.
+//!
+//! The protocol knows none of them. The core passes messages, its state and its answers through the
+//! functions here, which damage them.
+
+use quorate_api::{Change, ChangeSet, KeepAliveReply, NodeId};
+
+use super::conflicts::UndecidedNames;
+use super::contacts::Contact;
+use super::crdt::operation::{Operation, RemoveReason, TimerEnd};
+use super::crdt::version_vector::VersionVector;
+use super::crdt::visibility::TieBreak;
+use super::message::{Message, OperationsPage};
+use super::sync::SyncHandler;
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct GossipFlaws {
+    /// No loser of a conflict is withdrawn: each node shows the owner that it heard of first.
+    pub never_resolve: bool,
+    /// A node that catches up keeps what its peer has removed, like a union without versions.
+    pub transfer_without_version: bool,
+    /// A conflict that cannot be decided at once is not looked at again.
+    pub forget_undecided: bool,
+    /// Any page of a peer's state counts as the one that was asked for.
+    pub mix_pages: bool,
+    /// Each node ranks the grants of other nodes above its own.
+    pub remote_wins: bool,
+    /// Keep-alives do not report which names were lost.
+    pub mute_losers: bool,
+    /// The loser of a conflict is removed without a conflict record.
+    pub forget_records: bool,
+    /// A resumed watch leaves out what was missed.
+    pub drop_on_resume: bool,
+    pub leases: Option<LeaseFlaw>,
+}
+
+/// A mistake with leases.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LeaseFlaw {
+    /// An expired timer ends the lease's timers at all other nodes too.
+    ExpiryEndsAll,
+    /// Entries are removed as soon as this node knows no timer of their lease.
+    CollectsAtOnce,
+    /// The timers of a node stop counting as soon as it is out of reach.
+    HidesWithContact,
+    /// A restarted node gives its former leases their full time again, however long it was away.
+    RestartRevives,
+    /// A peer counts as reachable before this node has caught up with it.
+    CountsOnContact,
+    /// Relayed messages are dropped.
+    GoesStraight,
+    /// Entries without a lease stay for ever when their home was removed from the cluster.
+    KeepsRetired,
+}
+
+impl GossipFlaws {
+    /// Damages a message that has arrived. Returns whether it is to be handled.
+    pub fn damage_message(&self, from: NodeId, via: Option<NodeId>, message: &mut Message, sync: SyncHandler) -> bool {
+        match (&mut *message, sync.exchange.pull_id().filter(|_| self.mix_pages)) {
+            (Message::State(page), Some(id)) => (page.id, page.delta.receiver) = (id, VersionVector::default()),
+            (Message::Operations(page), Some(id)) => page.id = id,
+            _ => {}
+        }
+        let is_catching_up = matches!(message, Message::Operations(_)) || !sync.contacts.is_reachable(from);
+        let keeps_removed = self.transfer_without_version && is_catching_up;
+        let ends_all = self.leases == Some(LeaseFlaw::ExpiryEndsAll);
+        if let Message::Push { operations } | Message::Operations(OperationsPage { operations, .. }) = message {
+            operations.iter_mut().for_each(|operation| match operation {
+                Operation::Remove { grants, reason: RemoveReason::Given, .. } if keeps_removed => grants.clear(),
+                Operation::EndTimers { timers, reason: TimerEnd::Expired { others }, .. } if ends_all => {
+                    timers.extend(others.iter().map(|timer| timer.id));
+                }
+                _ => {}
+            });
+        }
+        via.is_none() || self.leases != Some(LeaseFlaw::GoesStraight)
+    }
+
+    /// Damages the state of a node, before and after it resolves conflicts.
+    pub fn damage_state(&self, SyncHandler { replica, contacts, now, .. }: SyncHandler, names: &mut UndecidedNames) {
+        let map = &mut replica.map;
+        if self.never_resolve {
+            map.grants.take_contested(usize::MAX);
+        }
+        if self.forget_undecided {
+            *names = UndecidedNames::default();
+        }
+        if self.forget_records {
+            map.records = Default::default();
+        }
+        let Some(flaw) = self.leases else { return };
+        let absent = map.timers.runs().filter(|run| !contacts.is_present(*run)).collect::<Vec<_>>().into_iter();
+        match flaw {
+            LeaseFlaw::CollectsAtOnce => {
+                let grants = map.grants.orphaned().keys().flat_map(|lease| map.grants.bound_to(lease));
+                let grants = grants.collect::<Vec<_>>();
+                replica.remove_all(&grants, &RemoveReason::LeaseEnded, now);
+            }
+            LeaseFlaw::HidesWithContact => absent.for_each(|run| _ = map.hide_timers(run, Some(u64::MAX))),
+            LeaseFlaw::RestartRevives => {
+                absent.filter(|run| run.node == replica.run.node).for_each(|run| contacts.has_spoken(run, now));
+            }
+            LeaseFlaw::CountsOnContact => {
+                let returning = contacts.peers.values_mut().filter(|peer| peer.contact == Contact::Returning);
+                returning.for_each(|peer| peer.contact = Contact::Reachable);
+            }
+            LeaseFlaw::KeepsRetired => contacts.removed.clear(),
+            LeaseFlaw::ExpiryEndsAll | LeaseFlaw::GoesStraight => {}
+        }
+    }
+
+    pub fn damage_reply(&self, reply: KeepAliveReply) -> KeepAliveReply {
+        if self.mute_losers { KeepAliveReply { lost: Vec::new(), ..reply } } else { reply }
+    }
+
+    pub fn damage_event(&self, mut event: ChangeSet) -> ChangeSet {
+        event.changes.retain(|change| !(self.forget_records && matches!(change, Change::Conflict { .. })));
+        event
+    }
+
+    /// Returns how this node picks one of several owners.
+    pub fn tie_break(&self, me: NodeId) -> TieBreak {
+        match (self.never_resolve, self.remote_wins) {
+            (true, _) => TieBreak::FirstCome,
+            (false, true) => TieBreak::Remote(me),
+            (false, false) => TieBreak::Rank,
+        }
+    }
+}

@@ -1,0 +1,220 @@
+//! Starts and stops the `ap` registry of one node.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate_api::{ApStatus, ConflictRecord, FailureReason, NodeId, PeerState, RecordId};
+use tokio::sync::mpsc;
+use tokio::task::AbortHandle;
+use tokio::time::timeout;
+
+use super::clock::{ClockMark, ClockMarkError, Now};
+use super::core::{Core, CoreConfig};
+use super::crdt::rank::RankPolicy;
+use super::crdt::version_vector::Run;
+use super::flaws::GossipFlaws;
+use super::message::BATCH_BYTES_MAX;
+use super::peer_detector::{PeerDetector, ProbeTiming};
+use super::registry::GossipRegistry;
+use super::runtime::GossipRuntime;
+use super::tasks::{self, MembershipOrder};
+use crate::net::clock::{Clock, SystemClock};
+use crate::net::datagram::DATAGRAM_LEN_MAX;
+use crate::net::links::Links;
+
+/// More than one side makes during a partition of minutes.
+const KEPT_OPERATIONS: usize = 200_000;
+/// Events that are kept for watchers, at most: about 40 MB.
+const WATCH_HISTORY: usize = 50_000;
+const WATCH_PROGRESS: Duration = Duration::from_secs(15);
+/// A stopping node waits for so long until its peers have its operations.
+const CONFIRM_TIMEOUT: Duration = Duration::from_millis(500);
+/// A stopping node waits for so long until a peer runs its lease timers. Leases that no peer has
+/// taken over end as if the node had been killed.
+const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(1);
+const HAND_OVER_AGAIN: Duration = Duration::from_millis(100);
+
+#[derive(Clone)]
+pub struct GossipConfig {
+    pub node: NodeId,
+    /// The address of each node, HOST:PORT. This node may be among them.
+    pub peers: BTreeMap<NodeId, String>,
+    /// Nodes that were removed from the cluster for good.
+    pub removed: BTreeSet<NodeId>,
+    /// Whether the cluster has yet to accept this node as a member. Until then it does not serve.
+    pub is_joining: bool,
+    /// The clock's mark is in its `ap/`.
+    pub data_dir: PathBuf,
+    /// How long entries without a lease count after their home went out of reach. Longer than a
+    /// restart takes.
+    pub down_after: Duration,
+    pub probe: ProbeTiming,
+    /// Picks the peers that are probed first.
+    pub seed: u64,
+    pub clock: Arc<dyn Clock>,
+    /// Events that are kept for watchers, at most. A watcher that falls behind further is cut off.
+    pub watch_history: usize,
+    /// How often a watcher gets its position though nothing changes. Sooner after changes.
+    pub watch_progress: Duration,
+    pub flaws: GossipFlaws,
+}
+
+impl GossipConfig {
+    /// Returns the default settings.
+    pub fn new(node: NodeId, peers: BTreeMap<NodeId, String>, data_dir: PathBuf) -> Self {
+        Self {
+            node,
+            peers,
+            removed: BTreeSet::new(),
+            is_joining: false,
+            data_dir,
+            down_after: Duration::from_secs(30),
+            probe: ProbeTiming::default(),
+            seed: node,
+            clock: Arc::new(SystemClock),
+            watch_history: WATCH_HISTORY,
+            watch_progress: WATCH_PROGRESS,
+            flaws: GossipFlaws::default(),
+        }
+    }
+}
+
+/// Why the `ap` registry could not start.
+#[derive(Debug, thiserror::Error)]
+pub enum GossipStartError {
+    #[error(transparent)]
+    ClockMark(#[from] ClockMarkError),
+    #[error("{0}")]
+    Policy(String),
+}
+
+/// A running `ap` registry. Dropping it ends its tasks at once, like a crash.
+pub struct GossipNode {
+    pub registry: Arc<GossipRegistry>,
+    runtime: Arc<GossipRuntime>,
+    orders: mpsc::Sender<MembershipOrder>,
+    tasks: Vec<AbortHandle>,
+}
+
+/// Starts the registry. It answers `Starting` until it has asked its peers for their state.
+pub async fn start(config: GossipConfig, links: Links) -> Result<GossipNode, GossipStartError> {
+    let identity = links.identity().clone();
+    // The policy that handshakes compare is the one that grants are ranked by.
+    let policy = identity.policy.parse::<RankPolicy>().map_err(GossipStartError::Policy)?;
+    let wall_ms = config.clock.wall_ms();
+    let (directory, node) = (config.data_dir.join("ap"), config.node);
+    let opened = tokio::task::spawn_blocking(move || ClockMark::open(&directory, node, identity.run, wall_ms));
+    let (mark, hlc) = opened.await.expect("opening a mark does not panic")?;
+    let mut peers = config.peers.clone();
+    peers.remove(&config.node);
+    let detector = PeerDetector::new(
+        config.node,
+        // Above those of the node's former processes.
+        mark.floor(),
+        peers.clone(),
+        config.probe,
+        DATAGRAM_LEN_MAX,
+        config.seed,
+    );
+    let core = CoreConfig {
+        run: Run { node: config.node, bits: identity.run },
+        peers: peers.keys().copied().collect(),
+        removed: config.removed,
+        is_joining: config.is_joining,
+        policy,
+        down_after_ms: config.down_after.as_millis() as u64,
+        kept_operations: KEPT_OPERATIONS,
+        page_bytes: BATCH_BYTES_MAX,
+        seed: config.seed,
+        flaws: config.flaws,
+    };
+    let core = Core::new(core, hlc, Now { ms: 0, wall_ms });
+    let runtime = GossipRuntime::new(core, mark, config.clock, config.watch_history, config.watch_progress);
+    let runtime = Arc::new(runtime);
+    *runtime.peer_states.lock().expect("no panic while held") = detector.states();
+    let (orders, tasks) = tasks::spawn(&runtime, detector, &peers, links);
+    let registry = Arc::new(GossipRegistry { runtime: Arc::clone(&runtime) });
+    Ok(GossipNode { registry, runtime, orders, tasks })
+}
+
+impl GossipNode {
+    pub fn status(&self) -> ApStatus {
+        self.runtime.view().status()
+    }
+
+    /// Returns the state of each node as this one's failure detector sees it.
+    pub fn peer_states(&self) -> BTreeMap<NodeId, PeerState> {
+        self.runtime.peer_states.lock().expect("no panic while held").clone()
+    }
+
+    /// Returns conflict records after the one with this id, the oldest first.
+    pub fn conflicts(&self, after: Option<&RecordId>, limit: usize) -> Result<Vec<ConflictRecord>, FailureReason> {
+        let view = self.runtime.view();
+        // Without its peers' state a node would say that nobody has lost a name.
+        if !view.is_serving() {
+            return Err(FailureReason::Starting);
+        }
+        Ok(view.conflicts(after, limit))
+    }
+
+    /// Acknowledges a conflict record on all nodes. Returns whether there is such a record.
+    pub fn acknowledge(&self, id: &RecordId) -> Result<bool, FailureReason> {
+        self.runtime.step(|core, now, _| match core.is_serving() {
+            true => Ok(core.acknowledge(id, now)),
+            false => Err(FailureReason::Starting),
+        })
+    }
+
+    /// Makes these the members of the cluster, with the addresses of their peer ports. The others
+    /// were removed for good: nothing waits for them.
+    pub async fn set_members(&self, members: BTreeMap<NodeId, String>, removed: BTreeSet<NodeId>) {
+        let _ = self.orders.send(MembershipOrder::SetMembers { members, removed }).await;
+    }
+
+    /// Hands the lease timers over to a peer, waits until the live peers have this node's
+    /// operations, and leaves.
+    pub async fn stop(&self) {
+        let handed_over = async {
+            while self.runtime.view().leases().can_hand_over() {
+                self.runtime.step(|core, now, effects| core.lease_handler(now).hand_over(effects));
+                tokio::time::sleep(HAND_OVER_AGAIN).await;
+            }
+        };
+        let _ = timeout(HAND_OVER_TIMEOUT, handed_over).await;
+        let confirmed = async {
+            loop {
+                let notified = self.runtime.confirmed.notified();
+                let is_behind = {
+                    let core = self.runtime.view();
+                    core.contacts().live_peers().into_iter().any(|peer| core.is_behind(peer))
+                };
+                if !is_behind {
+                    return;
+                }
+                notified.await;
+            }
+        };
+        let _ = timeout(CONFIRM_TIMEOUT, confirmed).await;
+        if self.orders.send(MembershipOrder::Leave).await.is_ok() {
+            // The task ends once the peers have been sent the news.
+            let _ = timeout(Duration::from_millis(100), self.orders.closed()).await;
+        }
+        self.end();
+    }
+
+    fn end(&self) {
+        self.runtime.is_stopped.send_replace(true);
+        self.runtime.peers.write().expect("no panic while held").clear();
+        for task in &self.tasks {
+            task.abort();
+        }
+    }
+}
+
+impl Drop for GossipNode {
+    fn drop(&mut self) {
+        self.end();
+    }
+}

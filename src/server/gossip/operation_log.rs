@@ -1,0 +1,216 @@
+//! The latest operations of each run. A peer that lags a little gets these instead of the whole
+//! state, and a watcher that comes from another node learns from them what it has missed.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use super::crdt::change_log::GrantChange;
+use super::crdt::operation::Operation;
+use super::crdt::version_vector::{OpId, Run, Stamp, VersionVector};
+
+/// Bytes of all operations in memory, at most; and about how many each takes beside its texts.
+const BYTES_MAX: usize = 64 << 20;
+const OPERATION_BYTES: usize = 150;
+/// Early operations, and their bytes, at most. Anti-entropy brings again what is dropped.
+const EARLY_LEN_MAX: usize = 16_384;
+const EARLY_BYTES_MAX: usize = 16 << 20;
+
+/// The operations of each run up to the last one applied, without gaps. The oldest of all are
+/// dropped first.
+#[derive(Clone, Debug, Default)]
+pub struct OperationLog {
+    runs: BTreeMap<Run, RunLog>,
+    /// The order in which the operations arrived.
+    order: VecDeque<Run>,
+    len_max: usize,
+    bytes: usize,
+}
+
+/// An operation that was applied here.
+#[derive(Clone, Debug)]
+pub struct LoggedOperation {
+    pub operation: Operation,
+    /// Local changes that cannot be derived from the operation. Usually there are none.
+    changes: Option<Box<[GrantChange]>>,
+}
+
+#[derive(Clone, Debug, Default)]
+struct RunLog {
+    first: u64,
+    /// Operations below this number are from before a state transfer, and only wait to be dropped.
+    valid_from: u64,
+    /// Boxed, because the queue is copied under the lock whenever it grows.
+    operations: VecDeque<Box<LoggedOperation>>,
+}
+
+impl LoggedOperation {
+    pub fn changes(&self) -> &[GrantChange] {
+        self.changes.as_deref().unwrap_or_default()
+    }
+
+    fn bytes(&self) -> usize {
+        OPERATION_BYTES + self.operation.weight() + self.changes().iter().map(GrantChange::weight).sum::<usize>()
+    }
+}
+
+impl RunLog {
+    /// Returns the operations after `covered`, up to `last`. None: some are no longer kept.
+    fn range(&self, covered: u64, last: u64) -> Option<impl Iterator<Item = &LoggedOperation>> {
+        let has_first = self.first.max(self.valid_from) <= covered + 1;
+        let is_complete = has_first && self.first + self.operations.len() as u64 == last + 1;
+        is_complete.then(|| self.operations.range((covered + 1 - self.first) as usize..).map(Box::as_ref))
+    }
+}
+
+impl OperationLog {
+    /// Returns a log of at most so many operations.
+    pub fn new(len_max: usize) -> Self {
+        Self { len_max, ..Self::default() }
+    }
+
+    /// Keeps an operation that was just applied, with what it changed.
+    pub fn push(&mut self, operation: Operation, changes: Vec<GrantChange>) {
+        let id = operation.id();
+        let log = self.runs.entry(id.run).or_default();
+        // A state transfer skips operations: dropping all before it at once would take too long.
+        if log.first + log.operations.len() as u64 != id.number {
+            (log.first, log.valid_from) = (id.number - log.operations.len() as u64, id.number);
+        }
+        let changes = (!changes.is_empty()).then(|| changes.into_boxed_slice());
+        let logged = Box::new(LoggedOperation { operation, changes });
+        self.bytes += logged.bytes();
+        log.operations.push_back(logged);
+        self.order.push_back(id.run);
+        while (self.order.len() > self.len_max || self.bytes > BYTES_MAX)
+            && let Some(run) = self.order.pop_front()
+            && let Some(log) = self.runs.get_mut(&run)
+            && let Some(oldest) = log.operations.pop_front()
+        {
+            self.bytes -= oldest.bytes();
+            log.first += 1;
+            if log.operations.is_empty() {
+                self.runs.remove(&run);
+            }
+        }
+    }
+
+    /// Returns an operation, if it is kept.
+    pub fn get(&self, id: OpId) -> Option<&Operation> {
+        let log = self.runs.get(&id.run).filter(|log| id.number >= log.valid_from)?;
+        let logged = log.operations.get(usize::try_from(id.number.checked_sub(log.first)?).ok()?)?;
+        Some(&logged.operation)
+    }
+
+    /// Returns the operations that `have` covers and `lacking` does not, in the order of each run,
+    /// as many as fit `bytes_max` or one; and whether these are all. None: some are no longer kept.
+    pub fn missing(
+        &self,
+        have: &VersionVector,
+        lacking: &VersionVector,
+        bytes_max: usize,
+    ) -> Option<(Vec<Operation>, bool)> {
+        let (mut missing, mut bytes, mut all) = (Vec::new(), 0, true);
+        for (run, last) in have.iter() {
+            let covered = lacking.get(run);
+            if covered >= last {
+                continue;
+            }
+            for LoggedOperation { operation, .. } in self.runs.get(&run)?.range(covered, last)? {
+                bytes += operation.cost();
+                if bytes > bytes_max && !missing.is_empty() {
+                    all = false;
+                    break;
+                }
+                missing.push(operation.clone());
+            }
+        }
+        Some((missing, all))
+    }
+
+    /// Returns the first `len_max` operations that `have` covers and `lacking` does not, by their
+    /// stamps: each after all that the node which made it knew. And whether these are all. None:
+    /// some are no longer kept.
+    pub fn since(
+        &self,
+        have: &VersionVector,
+        lacking: &VersionVector,
+        len_max: usize,
+    ) -> Option<(Vec<&LoggedOperation>, bool)> {
+        let mut heads = BTreeMap::<Stamp, (&LoggedOperation, _)>::new();
+        for (run, last) in have.iter() {
+            let covered = lacking.get(run);
+            if covered < last {
+                let mut rest = self.runs.get(&run)?.range(covered, last)?;
+                if let Some(first) = rest.next() {
+                    heads.insert(first.operation.stamp(), (first, rest));
+                }
+            }
+        }
+        let mut found = Vec::new();
+        while found.len() < len_max
+            && let Some((_, (first, mut rest))) = heads.pop_first()
+        {
+            found.push(first);
+            if let Some(next) = rest.next() {
+                heads.insert(next.operation.stamp(), (next, rest));
+            }
+        }
+        Some((found, heads.is_empty()))
+    }
+}
+
+/// Operations that arrived before an earlier one of their run.
+#[derive(Debug, Default)]
+pub struct EarlyOperations {
+    by_id: BTreeMap<OpId, Operation>,
+    bytes: usize,
+}
+
+impl EarlyOperations {
+    pub fn ids(&self) -> impl Iterator<Item = OpId> {
+        self.by_id.keys().copied()
+    }
+
+    /// Keeps an operation, if there is room for it.
+    pub fn keep(&mut self, operation: Operation) {
+        let bytes = operation.weight();
+        if self.by_id.len() < EARLY_LEN_MAX && self.bytes + bytes <= EARLY_BYTES_MAX {
+            self.bytes += bytes;
+            if let Some(same) = self.by_id.insert(operation.id(), operation) {
+                self.bytes -= same.weight();
+            }
+        }
+    }
+
+    /// Takes out the next operation of a run, and drops those before it.
+    pub fn take(&mut self, next: OpId) -> Option<Operation> {
+        while let Some((id, _)) = self.by_id.range(OpId { number: 0, ..next }..=next).next() {
+            let id = *id;
+            let operation = self.by_id.remove(&id)?;
+            self.bytes -= operation.weight();
+            if id == next {
+                return Some(operation);
+            }
+        }
+        None
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::crdt::operation::MetaChange;
+    use super::*;
+
+    #[test]
+    fn the_log_is_bounded_by_bytes_and_keeps_nothing_of_an_old_run() {
+        let mut log = OperationLog::new(200_000);
+        let id = |number| OpId { run: Run { node: 1, bits: u64::from(number > 1_000) }, number };
+        let meta = format!("{{\"k\":\"{}\"}}", "x".repeat(16_000)).parse::<quorate_api::Meta>().unwrap();
+        for number in 1..=6_000 {
+            let change = MetaChange { stamp: Stamp { hlc: number, id: id(number) }, meta: meta.clone() };
+            log.push(Operation::SetMeta { grant: id(1), change }, Vec::new());
+        }
+        assert!(log.get(id(1)).is_none() && log.get(id(1_001)).is_none() && log.get(id(6_000)).is_some());
+        assert!(log.bytes <= BYTES_MAX);
+        assert_eq!(log.runs.len(), 1);
+    }
+}

@@ -1,0 +1,302 @@
+//! The registry that callers see: every command is carried out at once, by what this node has
+//! applied.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use async_trait::async_trait;
+use quorate_api::{
+    Action, Answer, Consistency, FailureReason, Holder, KeepAliveReply, LeaseId, Mode, Outcome, Page, Query, Refusal,
+    Reply, Revision, Token, WatchRequest,
+};
+use tokio::sync::Notify;
+
+use super::clock::Now;
+use super::commands::operation_of;
+use super::core::Core;
+use super::crdt::version_vector::{OpId, VersionVector};
+use super::effects::Executed;
+use super::leases::LeaseView;
+use super::message::Message;
+use super::quorum_read::{self, ReadPart};
+use super::runtime::GossipRuntime;
+use super::watch;
+use super::watch_cursor::{self, WatchCursor};
+use crate::registry::{
+    CommandFailure, CommandOptions, KeepAlive, QueryFailure, QueryOptions, Registry, WatchFailure, WatchStream,
+};
+
+/// An answer has this long to reach the caller before the deadline.
+const MARGIN: Duration = Duration::from_millis(20);
+/// Peers that may not have applied something yet are asked again after this long.
+const ASK_AGAIN: Duration = Duration::from_millis(100);
+/// A lease that was created a moment ago, at another node, has this long to become known here.
+const LEASE_TIMEOUT: Duration = Duration::from_millis(200);
+/// The nodes that have a lease's timer have this long to say how long the lease still lives.
+const TIME_LEFT_TIMEOUT: Duration = Duration::from_millis(200);
+
+/// The `ap` registry of one node.
+pub struct GossipRegistry {
+    pub runtime: Arc<GossipRuntime>,
+}
+
+#[async_trait]
+impl Registry for GossipRegistry {
+    fn mode(&self) -> Mode {
+        Mode::Ap
+    }
+
+    async fn execute(&self, action: Action, call: &CommandOptions) -> Result<Reply<Outcome>, CommandFailure> {
+        self.await_leases(action.lease_bound_to(), call.deadline, |leases, lease| leases.is_decided(lease)).await;
+        // In slices, so that other callers get the lock in between.
+        while let Action::CreateLease { lease: Some(lease), .. } = &action
+            && self.command(|core, now| core.lease_handler(now).remove_former_entries(lease))?
+        {
+            tokio::time::sleep(Duration::from_millis(1)).await;
+            if Instant::now() + MARGIN >= call.deadline {
+                return Err(CommandFailure::NotApplied(FailureReason::Timeout));
+            }
+        }
+        let (operation, time, mut reply) = self.command(|core, now| {
+            let Executed { outcome, operation } = core.execute(call.by.as_ref(), &action, now);
+            (operation, core.last_stamp(), self.reply(core, now, outcome))
+        })?;
+        self.runtime.make_durable(time).await;
+        reply.provenance.acks = self.count_acks(operation, call).await;
+        Ok(reply)
+    }
+
+    async fn batch(&self, actions: Vec<Action>, call: &CommandOptions) -> Result<Reply<Vec<Outcome>>, CommandFailure> {
+        let (operations, time, mut reply) = self.command(|core, now| {
+            let executed = actions.iter().map(|action| core.execute(call.by.as_ref(), action, now));
+            let executed = executed.map(|Executed { outcome, operation }| (operation, outcome));
+            let (operations, outcomes): (Vec<_>, Vec<_>) = executed.unzip();
+            (operations, core.last_stamp(), self.reply(core, now, outcomes))
+        })?;
+        self.runtime.make_durable(time).await;
+        reply.provenance.acks = self.count_acks(operations.into_iter().flatten(), call).await;
+        Ok(reply)
+    }
+
+    async fn keep_alive(
+        &self,
+        keep: KeepAlive,
+        call: &CommandOptions,
+    ) -> Result<Reply<Vec<Result<KeepAliveReply, Refusal>>>, CommandFailure> {
+        self.await_leases(&keep.leases, call.deadline, |leases, lease| leases.is_known(lease)).await;
+        let (time, reply) = self.command(|core, now| {
+            let results = core.keep_alive(&keep, now);
+            (core.last_stamp(), self.reply(core, now, results))
+        })?;
+        self.runtime.make_durable(time).await;
+        Ok(reply)
+    }
+
+    fn may_have_issued(&self, revision: &Revision) -> bool {
+        operation_of(revision).is_some() || WatchCursor::parse(revision).is_some()
+    }
+
+    async fn query(&self, query: Query, call: &QueryOptions) -> Result<Reply<Answer>, QueryFailure> {
+        if !self.runtime.view().is_serving() {
+            return Err(QueryFailure(FailureReason::Starting));
+        }
+        if let Some(revision) = &call.min_revision {
+            self.await_revision(revision, call.deadline).await?;
+        }
+        // Levels of `cp` are refused before they get here.
+        if let Consistency::Quorum(nodes @ 2..) = call.consistency {
+            if quorum_read::is_mergeable(&query) {
+                return self.merge_answers(&query, nodes - 1, call).await;
+            }
+            self.catch_up(nodes - 1, call.deadline).await?;
+        }
+        let left_ms = match &query {
+            Query::Lease { lease, .. } => self.ask_time_left(lease, call.deadline).await,
+            _ => None,
+        };
+        let (core, now) = (self.runtime.view(), self.runtime.now());
+        let mut answer = core.query(&query, call.include_hidden, now);
+        if let (Answer::Lease(status), Some(left_ms)) = (&mut answer, left_ms) {
+            status.expires_in_ms = left_ms;
+        }
+        Ok(self.reply(&core, now, answer))
+    }
+
+    async fn watch(&self, request: WatchRequest, deadline: Instant) -> Result<Box<dyn WatchStream>, WatchFailure> {
+        Ok(Box::new(watch::begin(&self.runtime, request, before(deadline)).await?))
+    }
+
+    fn has_ended(&self, _: &Holder, token: Token) -> bool {
+        let Token::Ap(token) = token else { return true };
+        let id = OpId::of(&token);
+        let core = self.runtime.view();
+        core.version().covers(id) && core.map().grants.get(id).is_none()
+    }
+
+    async fn ready(&self, _deadline: Instant) -> Result<(), FailureReason> {
+        match self.runtime.view().is_serving() {
+            true => Ok(()),
+            false => Err(FailureReason::Starting),
+        }
+    }
+}
+
+impl GossipRegistry {
+    fn command<T>(&self, work: impl FnOnce(&mut Core, Now) -> T) -> Result<T, CommandFailure> {
+        self.runtime.step(|core, now, _| match core.is_serving() {
+            true => Ok(work(core, now)),
+            false => Err(CommandFailure::NotApplied(FailureReason::Starting)),
+        })
+    }
+
+    fn reply<T>(&self, core: &Core, now: Now, value: T) -> Reply<T> {
+        let revision = watch_cursor::reached(core.version(), &core.map().closed, core.run());
+        Reply { value, revision, provenance: core.provenance(now) }
+    }
+
+    /// Waits until enough nodes have these operations, or all that are in reach, or the deadline is
+    /// near. Returns how many have them, of how many asked for. None: no more than this node was
+    /// asked for.
+    async fn count_acks(
+        &self,
+        operations: impl IntoIterator<Item = OpId>,
+        call: &CommandOptions,
+    ) -> Option<(usize, usize)> {
+        if call.acks <= 1 {
+            return None;
+        }
+        let wanted: VersionVector = operations.into_iter().map(|operation| (operation.run, operation.number)).collect();
+        if wanted.is_empty() {
+            // Nothing was done, so nothing can be confirmed.
+            return Some((1, call.acks));
+        }
+        let enough = || {
+            let (holding, hoped) = self.runtime.view().contacts().holders(&wanted);
+            (holding >= call.acks.min(hoped)).then_some(holding)
+        };
+        let run = self.runtime.view().run();
+        // Peers confirm this process's operations by themselves. For those of others they have to
+        // be asked.
+        while wanted.iter().any(|(of, _)| of != run) && Instant::now() + ASK_AGAIN < call.deadline {
+            self.runtime.step(|core, _, effects| core.contacts().ask_applied(effects));
+            if let Some(holding) = until(&self.runtime.confirmed, Instant::now() + ASK_AGAIN, enough).await {
+                return Some((holding, call.acks));
+            }
+        }
+        let holding = until(&self.runtime.confirmed, call.deadline, enough).await;
+        Some((holding.unwrap_or_else(|| self.runtime.view().contacts().holders(&wanted).0), call.acks))
+    }
+
+    /// Waits until this node has applied what a revision names: an operation, or a version vector.
+    async fn await_revision(&self, revision: &Revision, deadline: Instant) -> Result<(), QueryFailure> {
+        let behind = || {
+            let core = self.runtime.view();
+            QueryFailure(FailureReason::Behind {
+                applied: watch_cursor::reached(core.version(), &core.map().closed, core.run()),
+            })
+        };
+        let wanted = match (operation_of(revision), WatchCursor::parse(revision)) {
+            (Some(operation), _) => VersionVector::from_iter([(operation.run, operation.number)]),
+            (None, Some(WatchCursor::Version { seen, .. })) => seen,
+            (None, Some(WatchCursor::Local(..)) | None) => return Err(behind()),
+        };
+        match self.runtime.has_applied(&wanted, before(deadline)).await {
+            true => Ok(()),
+            false => Err(behind()),
+        }
+    }
+
+    /// Returns the parts of so many other nodes for a query.
+    async fn ask_others(&self, query: &Query, others: usize, deadline: Instant) -> Result<Vec<ReadPart>, QueryFailure> {
+        let peers = self.runtime.view().contacts().live_peers();
+        if peers.len() < others {
+            return Err(QueryFailure(FailureReason::NoQuorum));
+        }
+        let mut question = self.runtime.quorum_reads.ask();
+        for peer in peers {
+            self.runtime.send(peer, &Message::AskPart { id: question.id, query: query.clone() }.straight());
+        }
+        let mut parts = Vec::with_capacity(others + 1);
+        while parts.len() < others {
+            parts.push(question.next(before(deadline)).await.ok_or(QueryFailure(FailureReason::NoQuorum))?);
+        }
+        Ok(parts)
+    }
+
+    /// Answers a query by what this node and so many others know together.
+    async fn merge_answers(
+        &self,
+        query: &Query,
+        others: usize,
+        call: &QueryOptions,
+    ) -> Result<Reply<Answer>, QueryFailure> {
+        let mut parts = self.ask_others(query, others, call.deadline).await?;
+        let core = self.runtime.view();
+        parts.push(quorum_read::part(core.map(), query));
+        let revision = watch_cursor::reached(&quorum_read::version(&parts), &core.map().closed, core.run());
+        let answer = quorum_read::merge(core.map(), query, call.include_hidden, parts);
+        Ok(Reply { revision, ..self.reply(&core, self.runtime.now(), answer) })
+    }
+
+    /// Waits until this node has applied all that so many others have applied now.
+    async fn catch_up(&self, others: usize, deadline: Instant) -> Result<(), QueryFailure> {
+        let no_keys = Query::Names { page: Page { limit: 0, ..Page::default() } };
+        let theirs = quorum_read::version(&self.ask_others(&no_keys, others, deadline).await?);
+        let has_applied = self.runtime.has_applied(&theirs, before(deadline)).await;
+        has_applied.then_some(()).ok_or(QueryFailure(FailureReason::NoQuorum))
+    }
+
+    /// Waits until leases are known here, as long as they may be on their way.
+    async fn await_leases<'a>(
+        &self,
+        leases: impl IntoIterator<Item = &'a LeaseId>,
+        deadline: Instant,
+        is_decided: impl Fn(&LeaseView<'_>, &LeaseId) -> bool,
+    ) {
+        let is_undecided = |lease: &&LeaseId| !is_decided(&self.runtime.view().leases(), lease);
+        let missing = leases.into_iter().filter(is_undecided).collect::<Vec<_>>();
+        if missing.is_empty() {
+            return;
+        }
+        self.runtime.step(|core, now, effects| missing.iter().for_each(|lease| core.look_for(lease, now, effects)));
+        let all_decided = || (!missing.iter().any(is_undecided)).then_some(());
+        until(&self.runtime.changed, deadline.min(Instant::now() + LEASE_TIMEOUT), all_decided).await;
+    }
+
+    /// Returns how long a lease lives by the timers of other nodes. None: this node has a timer
+    /// itself, or none of the others answers in time.
+    async fn ask_time_left(&self, lease: &LeaseId, deadline: Instant) -> Option<u64> {
+        let mut question = self.runtime.times_left.ask();
+        let asked =
+            self.runtime.step(|core, now, effects| core.lease_handler(now).ask_time_left(question.id, lease, effects));
+        let timeout = before(deadline).min((Instant::now() + TIME_LEFT_TIMEOUT).into());
+        let mut left_ms = None;
+        for _ in 0..asked {
+            match question.next(timeout).await {
+                Some(answer) => left_ms = left_ms.max(answer),
+                None => break,
+            }
+        }
+        left_ms
+    }
+}
+
+/// Returns until when to wait so that an answer gets out before the deadline.
+fn before(deadline: Instant) -> tokio::time::Instant {
+    (deadline - MARGIN.min(deadline.saturating_duration_since(Instant::now()))).into()
+}
+
+/// Asks again after each notice until there is an answer. None: the deadline is near.
+async fn until<T>(notice: &Notify, deadline: Instant, answer: impl Fn() -> Option<T>) -> Option<T> {
+    let timeout = before(deadline);
+    loop {
+        let notified = notice.notified();
+        tokio::pin!(notified);
+        // From here on no notice is missed.
+        notified.as_mut().enable();
+        if let Some(answer) = answer() {
+            return Some(answer);
+        }
+        tokio::time::timeout_at(timeout, notified).await.ok()?;
+    }
+}

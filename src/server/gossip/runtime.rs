@@ -1,0 +1,226 @@
+//! Runs the core: hands it commands, messages and the time, and carries out its effects.
+//!
+//! The core is behind one read-write lock, which is never held across an await.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::time::Duration;
+
+use quorate_api::{ChangeSet, NodeId, PeerState};
+use tokio::sync::{Notify, watch};
+use tokio::task::AbortHandle;
+use tokio::time::Instant;
+
+use super::clock::{self, ClockMark, Now};
+use super::core::Core;
+use super::crdt::version_vector::VersionVector;
+use super::effects::{Effect, Effects};
+use super::message::{Channel, Envelope};
+use super::quorum_read::ReadPart;
+use super::send_queue::SendQueue;
+use super::waiters::{OperationWaiters, Questions};
+use crate::feed::Feed;
+use crate::net::clock::Clock;
+
+/// State shared by the tasks, the registry and the node's handle.
+pub struct GossipRuntime {
+    core: RwLock<Core>,
+    clock: Arc<dyn Clock>,
+    began_ms: u64,
+    /// The connections to the peers.
+    pub peers: RwLock<BTreeMap<NodeId, PeerConnections>>,
+    /// Notified when operations were applied or other entries count here.
+    pub changed: Notify,
+    /// Notified when the core has to tick again at once.
+    pub unfinished: Notify,
+    waiters: OperationWaiters,
+    /// Notified when a peer has confirmed something, or was given up.
+    pub confirmed: Notify,
+    /// The events for watchers. Empty until somebody watches.
+    pub feed: Feed<ChangeSet>,
+    /// How often a watcher gets its position though nothing changes.
+    pub progress_every: Duration,
+    pub is_stopped: watch::Sender<bool>,
+    pub quorum_reads: Questions<ReadPart>,
+    /// How many milliseconds a lease has left, by the nodes that have a timer for it.
+    pub times_left: Questions<Option<u64>>,
+    pub peer_states: Mutex<BTreeMap<NodeId, PeerState>>,
+    mark: Mutex<ClockMark>,
+    /// Up to here times may be given out: the mark on disk is no lower.
+    durable: AtomicU64,
+    is_marking: AtomicBool,
+}
+
+/// The connections to a peer. They are closed when this is dropped.
+pub struct PeerConnections {
+    pub addr: String,
+    pub operations: SendQueue,
+    pub sync: SendQueue,
+    /// Whether the failure detector hears the peer.
+    pub is_heard: watch::Sender<bool>,
+    pub tasks: Vec<AbortHandle>,
+}
+
+impl Drop for PeerConnections {
+    fn drop(&mut self) {
+        self.tasks.iter().for_each(AbortHandle::abort);
+    }
+}
+
+impl GossipRuntime {
+    pub fn new(
+        core: Core,
+        mark: ClockMark,
+        clock: Arc<dyn Clock>,
+        watch_history: usize,
+        progress_every: Duration,
+    ) -> Self {
+        let durable = AtomicU64::new(mark.durable());
+        Self {
+            core: RwLock::new(core),
+            began_ms: clock.boot_ms(),
+            clock,
+            peers: RwLock::default(),
+            changed: Notify::new(),
+            unfinished: Notify::new(),
+            waiters: OperationWaiters::default(),
+            confirmed: Notify::new(),
+            feed: Feed::of_events(watch_history),
+            progress_every,
+            is_stopped: watch::Sender::new(false),
+            quorum_reads: Questions::default(),
+            times_left: Questions::default(),
+            peer_states: Mutex::default(),
+            mark: Mutex::new(mark),
+            durable,
+            is_marking: AtomicBool::new(false),
+        }
+    }
+
+    pub fn core(&self) -> RwLockWriteGuard<'_, Core> {
+        self.core.write().expect("no panic while held")
+    }
+
+    pub fn view(&self) -> RwLockReadGuard<'_, Core> {
+        self.core.read().expect("no panic while held")
+    }
+
+    pub fn now(&self) -> Now {
+        Now { ms: self.clock.boot_ms() - self.began_ms, wall_ms: self.clock.wall_ms() }
+    }
+
+    /// Does one step of the core, and carries out its effects.
+    pub fn step<T>(self: &Arc<Self>, work: impl FnOnce(&mut Core, Now, &mut Effects) -> T) -> T {
+        let mut effects = Effects::new();
+        let (result, has_events) = {
+            let mut core = self.core();
+            let result = core.step(self.now(), &mut effects, work);
+            let events = if core.makes_events() { core.take_events() } else { Vec::new() };
+            let has_events = !events.is_empty();
+            if has_events {
+                // Under the lock, so that event numbers go with the version vectors that the core
+                // shows.
+                self.feed.append(events);
+            }
+            (result, has_events)
+        };
+        if has_events {
+            self.feed.publish();
+        }
+        for effect in effects {
+            self.carry_out(effect);
+        }
+        result
+    }
+
+    fn carry_out(self: &Arc<Self>, effect: Effect) {
+        match effect {
+            Effect::Send { to, relay, message } => self.send(to, &Envelope { relay, message }),
+            Effect::Unfinished => self.unfinished.notify_one(),
+            Effect::Changed => {
+                self.changed.notify_waiters();
+                if !self.waiters.is_empty() {
+                    self.waiters.wake(self.view().version());
+                }
+            }
+            Effect::Confirmed => self.confirmed.notify_waiters(),
+            Effect::LeaseTimeLeft { from, id, left_ms } => self.times_left.answer(from, id, left_ms),
+            Effect::ReadPart { from, id, delta, upto } => self.quorum_reads.answer(from, id, (*delta, upto)),
+        }
+    }
+
+    /// Queues a message for a peer. A full queue drops it: the requester will retry.
+    pub fn send(&self, to: NodeId, envelope: &Envelope) {
+        let peers = self.peers.read().expect("no panic while held");
+        let queue = peers.get(&to).map(|peer| match envelope.message.channel() {
+            Channel::Operations => peer.operations.clone(),
+            Channel::Sync => peer.sync.clone(),
+        });
+        drop(peers);
+        if let Some(queue) = queue {
+            queue.send(envelope);
+        }
+    }
+
+    /// Waits until this node has applied all of this. Returns false if it has not by then.
+    pub async fn has_applied(&self, wanted: &VersionVector, until: Instant) -> bool {
+        loop {
+            let mut waiter = {
+                // Under the lock: an operation that is applied after this wakes the waiter.
+                let core = self.view();
+                let of_closed = || core.version().first_missing(&core.map().closed.expand(wanted));
+                let Some(missing) = core.version().first_missing(wanted).or_else(of_closed) else { return true };
+                self.waiters.add(missing)
+            };
+            if !waiter.wait(until).await {
+                return false;
+            }
+        }
+    }
+}
+
+/// The clock's mark on disk.
+impl GossipRuntime {
+    /// Returns once the mark is no lower than this time: nearly always at once, for it is set
+    /// ahead.
+    pub async fn make_durable(self: &Arc<Self>, time: u64) {
+        if time <= self.durable.load(Ordering::Acquire) {
+            return;
+        }
+        let runtime = Arc::clone(self);
+        if let Err(error) = tokio::task::spawn_blocking(move || runtime.raise_mark(time)).await {
+            tracing::error!("the clock mark was not set: {error}");
+        }
+    }
+
+    /// Sets the mark ahead if it is time to. Does not wait for the disk.
+    pub fn keep_mark_ahead(self: &Arc<Self>, time: u64) {
+        let is_due = clock::is_due(time, self.durable.load(Ordering::Acquire));
+        if is_due && !self.is_marking.swap(true, Ordering::AcqRel) {
+            let runtime = Arc::clone(self);
+            tokio::task::spawn_blocking(move || {
+                runtime.raise_mark(time);
+                runtime.is_marking.store(false, Ordering::Release);
+            });
+        }
+    }
+
+    fn raise_mark(&self, time: u64) {
+        let mut mark = self.mark.lock().expect("no panic while held");
+        if !clock::is_due(time, self.durable.load(Ordering::Acquire)) {
+            return;
+        }
+        // `ap` always answers. Without a mark a restarted node relies on its wall clock and on its
+        // peers.
+        let durable = match mark.raise(time, self.now().wall_ms) {
+            Ok(()) => mark.durable(),
+            Err(error) => {
+                tracing::error!("cannot write the clock mark: {error}");
+                // Tried again in half a minute, not at every write: the disk may be full.
+                clock::ahead(time)
+            }
+        };
+        self.durable.store(durable, Ordering::Release);
+    }
+}

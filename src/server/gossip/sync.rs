@@ -1,0 +1,460 @@
+//! Replication: how peers get the operations that they are missing.
+//!
+//! New operations are pushed to every live peer, one push at a time. Every second one random peer
+//! gets a hash of the version vector; the vectors follow only if the hashes differ. A node that is
+//! behind pulls from one peer at a time: operations if the peer still has them, otherwise its
+//! state. The receiver requests each page, so a slow receiver blocks nobody.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use quorate_api::NodeId;
+
+use super::clock::Now;
+use super::contacts::{Contact, Peer, PeerContacts};
+use super::crdt::operation::Operation;
+use super::crdt::state::MapDelta;
+use super::crdt::version_vector::{OpId, VersionVector};
+use super::effects::{Effect, Effects};
+use super::message::{BATCH_BYTES_MAX, Message, OperationsPage, PullPart, StatePage};
+use super::replica::Replica;
+
+/// A longer backlog is not pushed. The peer pulls it anyway when contact returns.
+const RESUME_MAX: u64 = 1_000;
+/// How often version vectors are compared with a random peer.
+const COMPARE_PERIOD_MS: u64 = 1_000;
+/// Pushed operations have this long to arrive before they are pulled.
+const PUSH_TIME_MS: u64 = 200;
+/// How many tries a peer gets in a pull, and how many for a later page of its state.
+const TRIES_MAX: u32 = 2;
+const STATE_TRIES_MAX: u32 = 5;
+/// The maximum number of pages in a peer's state: about 4 GiB.
+const PAGES_MAX: usize = (4 << 30) / BATCH_BYTES_MAX;
+
+/// The pulls from peers that are running or due.
+#[derive(Debug, Default)]
+pub struct Exchange {
+    pull: Option<Pull>,
+    /// Peers to pull from next.
+    wanted: VecDeque<NodeId>,
+    /// Peers that are ahead, and when to pull from them if the operations have not arrived.
+    behind: BTreeMap<NodeId, (u64, VersionVector)>,
+    next_compare_ms: u64,
+    /// How many pulls were made.
+    pulls: u64,
+    page_bytes: usize,
+}
+
+impl Exchange {
+    pub fn new(page_bytes: usize) -> Self {
+        Self { page_bytes, ..Self::default() }
+    }
+
+    pub fn pull_id(&self) -> Option<u64> {
+        self.pull.as_ref().map(|pull| pull.id)
+    }
+
+    /// Returns whether a state is being merged.
+    pub fn is_merging(&self) -> bool {
+        self.pull.as_ref().is_some_and(Pull::is_merging)
+    }
+}
+
+#[derive(Debug)]
+struct Pull {
+    from: NodeId,
+    id: u64,
+    begun_ms: u64,
+    /// When to ask again.
+    due_ms: u64,
+    /// The part that was last asked for, and the number of failed tries.
+    part: PullPart,
+    tries: u32,
+    /// The peer's version vector in its first answer.
+    announced: Option<VersionVector>,
+    state: Option<PulledState>,
+}
+
+/// A peer's state, buffered until it is complete. If the peer is lost, half a state must not remain
+/// in the map.
+#[derive(Debug)]
+struct PulledState {
+    pages: VecDeque<MapDelta>,
+    /// The peer's version vector before it made the first page.
+    version: VersionVector,
+    /// The operations that the peer has applied since.
+    operations: VecDeque<Operation>,
+    /// This node's version vector after those operations.
+    covered: VersionVector,
+    is_complete: bool,
+}
+
+impl Pull {
+    fn is_merging(&self) -> bool {
+        self.state.as_ref().is_some_and(|state| state.is_complete)
+    }
+}
+
+/// The result of one part of a pull.
+pub enum PullProgress {
+    /// An answer to an abandoned pull.
+    Stale,
+    /// The peer has sent some of what it announced.
+    Some,
+    /// The peer has sent all, and its announcement was made after contact returned.
+    CaughtUp,
+    /// The peer has sent all that it could.
+    Ended,
+}
+
+pub struct SyncHandler<'a> {
+    pub replica: &'a mut Replica,
+    pub contacts: &'a mut PeerContacts,
+    pub exchange: &'a mut Exchange,
+    pub now: Now,
+}
+
+/// Pushes.
+impl SyncHandler<'_> {
+    /// Sends every peer what is new, unless a push to it is under way.
+    pub fn push_to_all(&mut self, effects: &mut Effects) {
+        let last = self.replica.own_number();
+        let waits = |peer: &Peer| peer.pushed < last && peer.push_due_ms.is_none() && peer.contact != Contact::Down;
+        let waiting = self.contacts.peers.iter().filter(|(_, peer)| waits(peer)).map(|(node, _)| *node);
+        for node in waiting.collect::<Vec<_>>() {
+            self.push_to(node, effects);
+        }
+    }
+
+    /// Sends a peer this process's next operations. Only one push is in flight at a time;
+    /// operations that arrive meanwhile are sent together after the peer's answer.
+    pub fn push_to(&mut self, node: NodeId, effects: &mut Effects) {
+        let (run, last) = (self.replica.run, self.replica.own_number());
+        let due_ms = self.now.ms + self.contacts.answer_timeout_ms(node);
+        let Some(peer) = self.contacts.peers.get_mut(&node) else { return };
+        if peer.pushed >= last || peer.push_due_ms.is_some() || peer.contact == Contact::Down {
+            return;
+        }
+        let lacking = VersionVector::from_iter([(run, peer.pushed)]);
+        let missing = self.replica.log.missing(&VersionVector::from_iter([(run, last)]), &lacking, BATCH_BYTES_MAX);
+        // Skip operations that are no longer kept. The peer notices the gap and pulls.
+        peer.pushed = missing.as_ref().and_then(|(all, _)| all.last()).map_or(last, |last| last.id().number);
+        if let Some((operations, _)) = missing {
+            peer.push_due_ms = Some(due_ms);
+            self.contacts.post_by_any_way(node, Message::Push { operations }, effects);
+        }
+    }
+
+    /// Continues after the last confirmed operation, or lets the peer pull a long backlog.
+    pub fn resume_pushes(&mut self, node: NodeId, effects: &mut Effects) {
+        let (run, last) = (self.replica.run, self.replica.own_number());
+        if let Some(peer) = self.contacts.peers.get_mut(&node) {
+            let confirmed = peer.applied.get(run);
+            peer.pushed = if last.saturating_sub(confirmed) > RESUME_MAX { last } else { confirmed };
+            peer.push_due_ms = None;
+            self.push_to(node, effects);
+        }
+    }
+
+    /// Repeats pushes that were not confirmed in time.
+    fn push_again(&mut self, effects: &mut Effects) {
+        let is_late = |peer: &Peer| peer.push_due_ms.is_some_and(|due_ms| due_ms <= self.now.ms);
+        let late = self.contacts.peers.iter().filter(|(_, peer)| is_late(peer)).map(|(node, _)| *node);
+        for node in late.collect::<Vec<_>>() {
+            self.contacts.has_not_answered(node);
+            self.resume_pushes(node, effects);
+        }
+    }
+
+    pub fn on_push(&mut self, from: NodeId, operations: Vec<Operation>, effects: &mut Effects) {
+        let Some(pushed @ OpId { run, .. }) = operations.last().map(Operation::id) else { return };
+        if run.node == from {
+            self.contacts.has_spoken(run, self.now);
+        }
+        self.apply(operations);
+        if !self.replica.map.version.covers(pushed) {
+            // An earlier operation was lost, or never pushed to this node.
+            self.want(from);
+            self.start_pull(effects);
+        }
+        let last = OpId { run, number: self.replica.map.version.get(run) };
+        effects.push(self.contacts.post(from, Message::Confirmed { last }));
+    }
+
+    pub fn on_confirmed(&mut self, from: NodeId, last: OpId, effects: &mut Effects) {
+        if last.run != self.replica.run {
+            return;
+        }
+        if let Some(peer) = self.contacts.peers.get_mut(&from) {
+            peer.applied.raise(last.run, last.number);
+            peer.push_due_ms = None;
+            effects.push(Effect::Confirmed);
+        }
+        self.contacts.has_answered(from);
+        self.push_to(from, effects);
+    }
+
+    fn apply(&mut self, operations: Vec<Operation>) {
+        let runs = operations.iter().map(|operation| operation.id().run).collect::<BTreeSet<_>>();
+        self.replica.apply_all(operations, self.now);
+        for run in runs.into_iter().filter(|run| self.replica.map.version.get(*run) > 0) {
+            self.contacts.add_home(run.node, self.now);
+        }
+    }
+}
+
+/// Anti-entropy.
+impl SyncHandler<'_> {
+    pub fn on_compare(&mut self, from: NodeId, hash: u64, effects: &mut Effects) {
+        let version = self.replica.map.version.clone();
+        if hash == version.hash() {
+            self.contacts.set_applied(from, &version, effects);
+        } else {
+            effects.push(self.contacts.post(from, Message::Vector { version, answer: true }));
+        }
+    }
+
+    pub fn on_vector(&mut self, from: NodeId, theirs: VersionVector, answer: bool, effects: &mut Effects) {
+        self.contacts.set_applied(from, &theirs, effects);
+        let ours = &self.replica.map.version;
+        if answer && !theirs.covers_all(ours) {
+            effects.push(self.contacts.post(from, Message::Vector { version: ours.clone(), answer: false }));
+        }
+        if !ours.covers_all(&theirs) {
+            self.exchange.behind.entry(from).or_insert((self.now.ms + PUSH_TIME_MS, theirs));
+        }
+    }
+
+    pub fn tick(&mut self, effects: &mut Effects) {
+        self.push_again(effects);
+        if let Some(mut pull) = self.exchange.pull.take_if(|pull| self.now.ms >= pull.due_ms && !pull.is_merging()) {
+            self.contacts.has_not_answered(pull.from);
+            pull.tries += 1;
+            // Pages that have already arrived need not be sent again.
+            if pull.tries < if pull.state.is_some() { STATE_TRIES_MAX } else { TRIES_MAX } {
+                self.ask(pull, effects);
+            }
+        }
+        let is_due = |(_, (due_ms, _)): &(&NodeId, &(u64, VersionVector))| self.now.ms >= *due_ms;
+        let due = self.exchange.behind.iter().filter(is_due).map(|(node, _)| *node).collect::<Vec<_>>();
+        for node in due {
+            if let Some((_, theirs)) = self.exchange.behind.remove(&node)
+                && !self.replica.map.version.covers_all(&theirs)
+            {
+                self.want(node);
+            }
+        }
+        let returning = self.contacts.peers.iter().filter(|(_, peer)| peer.contact == Contact::Returning);
+        for node in returning.map(|(node, _)| *node).collect::<Vec<_>>() {
+            self.want(node);
+        }
+        self.start_pull(effects);
+        if self.now.ms >= self.exchange.next_compare_ms {
+            self.exchange.next_compare_ms = self.now.ms + COMPARE_PERIOD_MS;
+            if let Some(to) = self.contacts.random_live_peer() {
+                let hash = self.replica.map.version.hash();
+                effects.push(self.contacts.post(to, Message::Compare { hash }));
+            }
+        }
+    }
+}
+
+/// Pulls.
+impl SyncHandler<'_> {
+    /// Notes that there is something to pull from the peer.
+    pub fn want(&mut self, node: NodeId) {
+        let is_asked = self.exchange.pull.as_ref().is_some_and(|pull| pull.from == node && pull.announced.is_none());
+        if !is_asked && !self.exchange.wanted.contains(&node) {
+            self.exchange.wanted.push_back(node);
+        }
+    }
+
+    /// Begins the next pull, unless one is under way.
+    pub fn start_pull(&mut self, effects: &mut Effects) {
+        if self.exchange.pull.is_some() {
+            return;
+        }
+        let Some(from) = self.exchange.wanted.pop_front() else { return };
+        let pull = Pull {
+            from,
+            id: 0,
+            begun_ms: self.now.ms,
+            due_ms: 0,
+            part: PullPart::Beginning,
+            tries: 0,
+            announced: None,
+            state: None,
+        };
+        self.ask_for(pull, PullPart::Beginning, effects);
+    }
+
+    /// Asks for the next part of a pull under a new id, so that a duplicate answer is ignored.
+    fn ask_for(&mut self, mut pull: Pull, part: PullPart, effects: &mut Effects) {
+        // A few lost pages must not slow down all the rest.
+        if pull.announced.is_some() && pull.tries == 0 {
+            self.contacts.has_answered(pull.from);
+        }
+        (pull.id, pull.part, pull.tries) = (self.next_pull_id(), part, 0);
+        self.ask(pull, effects);
+    }
+
+    fn ask(&mut self, mut pull: Pull, effects: &mut Effects) {
+        pull.due_ms = self.now.ms + self.contacts.answer_timeout_ms(pull.from);
+        let version = self.replica.map.version.clone();
+        let message = Message::Pull { id: pull.id, version, part: pull.part.clone() };
+        self.contacts.post_by_any_way(pull.from, message, effects);
+        self.exchange.pull = Some(pull);
+    }
+
+    /// Cancels the pulls from a peer that is gone.
+    pub fn drop_pull(&mut self, node: NodeId) {
+        self.exchange.wanted.retain(|wanted| *wanted != node);
+        self.exchange.behind.remove(&node);
+        // A complete state is merged to the end, whatever happens to the peer.
+        self.exchange.pull.take_if(|pull| pull.from == node && !pull.is_merging());
+    }
+
+    /// Returns an id that no other pull of any process has.
+    fn next_pull_id(&mut self) -> u64 {
+        self.exchange.pulls += 1;
+        self.replica.run.bits.wrapping_mul(0x9e37_79b9_7f4a_7c15).wrapping_add(self.exchange.pulls)
+    }
+
+    /// Takes the pull that an answer belongs to. Drops the pull if the peer has less than at its
+    /// last page: the peer has restarted, and what it lost would count as applied here.
+    fn take_pull(&mut self, from: NodeId, id: u64, theirs: &VersionVector) -> Option<Pull> {
+        let is_answered = |pull: &Pull| pull.from == from && pull.id == id;
+        let pull = self.exchange.pull.take_if(|pull| is_answered(pull) && !pull.is_merging())?;
+        let last = pull.state.as_ref().and_then(|state| state.pages.back());
+        last.is_none_or(|page| theirs.covers_all(&page.version)).then_some(pull)
+    }
+
+    pub fn on_pull(&mut self, from: NodeId, id: u64, receiver: VersionVector, part: PullPart, effects: &mut Effects) {
+        self.contacts.set_applied(from, &receiver, effects);
+        let (log, version, hlc) = (&self.replica.log, &self.replica.map.version, self.replica.clock.last());
+        let (lacking, after) = match part {
+            PullPart::Beginning => (Some(&receiver), None),
+            PullPart::Since(ref since) => (Some(since), None),
+            PullPart::After(key) => (None, Some(key)),
+        };
+        let heartbeats = if after.is_none() { self.contacts.heartbeats(self.now) } else { Vec::new() };
+        let operations = lacking.and_then(|lacking| log.missing(version, lacking, self.exchange.page_bytes));
+        let message = match operations {
+            Some((operations, all)) => {
+                let version = version.clone();
+                Message::Operations(OperationsPage { id, version, operations, more: !all, heartbeats, hlc })
+            }
+            // A half-done merge has removed grants by operations not yet in the vector.
+            None if self.exchange.is_merging() => return,
+            None => {
+                let delta = Box::new(self.replica.map.page_for(&receiver, after, self.exchange.page_bytes));
+                Message::State(StatePage { id, delta, heartbeats, hlc })
+            }
+        };
+        effects.push(self.contacts.post(from, message));
+    }
+
+    pub fn on_operations(&mut self, from: NodeId, page: OperationsPage, effects: &mut Effects) -> PullProgress {
+        let OperationsPage { id, version, operations, more, heartbeats, hlc } = page;
+        self.contacts.on_heartbeats(&heartbeats, self.now);
+        self.replica.clock.observe(hlc, self.now);
+        self.contacts.set_applied(from, &version, effects);
+        let Some(mut pull) = self.take_pull(from, id, &version) else {
+            // Operations are always valid, even if they arrive late for an abandoned pull.
+            self.apply(operations);
+            return PullProgress::Stale;
+        };
+        pull.announced.get_or_insert(version);
+        let part = match &mut pull.state {
+            None => {
+                self.apply(operations);
+                more.then_some(PullPart::Beginning)
+            }
+            // They follow what is in the pages.
+            Some(state) => {
+                for id in operations.iter().map(Operation::id) {
+                    state.covered.raise(id.run, id.number);
+                }
+                state.operations.extend(operations);
+                let next_page = state.pages.back().and_then(|page| page.upto.clone()).map(PullPart::After);
+                state.is_complete = !more && next_page.is_none();
+                if more { Some(PullPart::Since(state.covered.clone())) } else { next_page }
+            }
+        };
+        if let Some(part) = part {
+            self.ask_for(pull, part, effects);
+            return PullProgress::Some;
+        }
+        let is_merging = pull.is_merging();
+        self.exchange.pull = Some(pull);
+        if is_merging { PullProgress::Some } else { self.end_pull() }
+    }
+
+    pub fn on_state(&mut self, from: NodeId, page: StatePage, effects: &mut Effects) -> PullProgress {
+        let StatePage { id, delta, heartbeats, hlc } = page;
+        self.contacts.on_heartbeats(&heartbeats, self.now);
+        self.replica.clock.observe(hlc, self.now);
+        let Some(mut pull) = self.take_pull(from, id, &delta.version) else { return PullProgress::Stale };
+        // The page omits known entries, which would look removed to a node that lacks them.
+        let is_for_me = self.replica.map.version.covers_all(&delta.receiver);
+        if !is_for_me || pull.state.as_ref().is_some_and(|state| state.pages.len() >= PAGES_MAX) {
+            tracing::warn!(peer = from, "a state that was made for somebody else, or has no end, was dropped");
+            return PullProgress::Some;
+        }
+        if delta.after.is_none() {
+            let version = delta.version.clone();
+            pull.announced.get_or_insert_with(|| version.clone());
+            let mut covered = self.replica.map.version.clone();
+            covered.merge(&version);
+            let (pages, operations) = (VecDeque::new(), VecDeque::new());
+            pull.state = Some(PulledState { pages, version, operations, covered, is_complete: false });
+        }
+        let Some(state) = &mut pull.state else { return PullProgress::Some };
+        // New operations are fetched between the pages: the peer may not keep them until the end.
+        let is_current = state.covered.covers_all(&delta.version);
+        let upto = delta.upto.clone().filter(|_| is_current);
+        state.pages.push_back(*delta);
+        let part = upto.map_or_else(|| PullPart::Since(state.covered.clone()), PullPart::After);
+        self.ask_for(pull, part, effects);
+        PullProgress::Some
+    }
+
+    /// Merges the next part of a complete state. Returns the peer that sent it.
+    pub fn merge_some(&mut self, effects: &mut Effects) -> Option<(NodeId, PullProgress)> {
+        let pull = self.exchange.pull.as_mut().filter(|pull| pull.is_merging())?;
+        let (from, state) = (pull.from, pull.state.as_mut()?);
+        if let Some(mut page) = state.pages.pop_front() {
+            if let Some(rest) = self.replica.map.split_page(&mut page, self.exchange.page_bytes) {
+                state.pages.push_front(rest);
+            }
+            self.replica.merge_page(page);
+            if !state.pages.is_empty() {
+                return Some((from, PullProgress::Some));
+            }
+            // At once, or the map would hold grants whose operations this node has not applied.
+            let version = state.version.clone();
+            self.replica.finish_merge(&version, self.now);
+            for (run, _) in version.iter() {
+                self.contacts.add_home(run.node, self.now);
+            }
+            self.contacts.set_applied(from, &version, effects);
+        }
+        let state = self.exchange.pull.as_mut()?.state.as_mut()?;
+        let fitting = state.operations.iter().scan(BATCH_BYTES_MAX, |left, next| {
+            *left = left.checked_sub(next.cost())?;
+            Some(())
+        });
+        let len = fitting.count().max(1).min(state.operations.len());
+        let operations = state.operations.drain(..len).collect();
+        let is_over = state.operations.is_empty();
+        self.apply(operations);
+        Some((from, if is_over { self.end_pull() } else { PullProgress::Some }))
+    }
+
+    fn end_pull(&mut self) -> PullProgress {
+        let Some(pull) = self.exchange.pull.take() else { return PullProgress::Stale };
+        self.contacts.has_answered(pull.from);
+        let is_covered = pull.announced.is_some_and(|announced| self.replica.map.version.covers_all(&announced));
+        let is_new = self.contacts.peers.get(&pull.from).is_some_and(|peer| pull.begun_ms >= peer.returned_ms);
+        if is_covered && is_new { PullProgress::CaughtUp } else { PullProgress::Ended }
+    }
+}

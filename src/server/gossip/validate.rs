@@ -1,0 +1,75 @@
+//! Checks what peers say like any other input (protocol T2): a message that cannot be true is
+//! dropped whole.
+
+use quorate_api::{PAGE_LIMIT_MAX, Query, TTL_MS_MAX};
+
+use super::crdt::lease_timers::LeaseTimer;
+use super::crdt::operation::Operation;
+use super::crdt::state::MapDelta;
+use super::crdt::version_vector::{CLOSED_RUNS_MAX, OpId, Run, VersionVector};
+use super::message::{Message, OperationsPage, PullPart};
+use super::quorum_read;
+
+/// No run makes so many operations: there is always a next number.
+const NUMBER_MAX: u64 = 1 << 62;
+/// A heavier operation would not fit a frame with others.
+const OPERATION_BYTES_MAX: usize = 16 << 20;
+
+/// Returns whether a message can be true for a process that has made `last` operations: nobody else
+/// raises that number.
+pub fn is_possible(message: &Message, me: Run, last: u64) -> bool {
+    let vector = |version: &VersionVector| is_possible_vector(version, me, last);
+    let all = |operations: &[Operation]| operations.iter().all(|operation| is_possible_operation(operation, me, last));
+    match message {
+        Message::Push { operations } => all(operations),
+        Message::Confirmed { last: id } => is_possible_id(*id, me, last),
+        Message::Applied { version, .. } | Message::Vector { version, .. } => vector(version),
+        Message::Pull { version, part: PullPart::Since(since), .. } => vector(version) && vector(since),
+        Message::Pull { version, part: PullPart::Beginning | PullPart::After(_), .. } => vector(version),
+        Message::Operations(OperationsPage { version, operations, .. }) => vector(version) && all(operations),
+        Message::TookOver { timers } => timers.iter().all(|timer| is_possible_timer(timer)),
+        Message::State(page) => is_consistent(&page.delta, me, last),
+        Message::Part { delta, .. } => is_consistent(delta, me, last),
+        Message::AskPart { query, .. } => match query {
+            Query::Names { page } | Query::Members { page, .. } => page.limit <= PAGE_LIMIT_MAX,
+            _ => quorum_read::is_mergeable(query),
+        },
+        Message::AskApplied
+        | Message::Compare { .. }
+        | Message::Heartbeats { .. }
+        | Message::TakeOver { .. }
+        | Message::AskTimeLeft { .. }
+        | Message::TimeLeft { .. } => true,
+    }
+}
+
+fn is_possible_id(id: OpId, me: Run, last: u64) -> bool {
+    id.number <= if id.run == me { last } else { NUMBER_MAX }
+}
+
+fn is_possible_vector(version: &VersionVector, me: Run, last: u64) -> bool {
+    version.iter().all(|(run, number)| is_possible_id(OpId { run, number }, me, last))
+}
+
+fn is_possible_operation(operation: &Operation, me: Run, last: u64) -> bool {
+    is_possible_id(operation.id(), me, last)
+        && operation.weight() <= OPERATION_BYTES_MAX
+        && operation.timers().iter().all(|timer| is_possible_timer(timer))
+        && !matches!(operation, Operation::CloseRuns { runs, .. } if runs.len() > CLOSED_RUNS_MAX)
+}
+
+fn is_possible_timer(timer: &LeaseTimer) -> bool {
+    timer.ttl_ms <= TTL_MS_MAX
+}
+
+/// Returns whether a state's version vector covers what the state has, and nothing that came early.
+fn is_consistent(delta: &MapDelta, me: Run, last: u64) -> bool {
+    let MapDelta { version, fresh, timers, early_timers, .. } = delta;
+    is_possible_vector(version, me, last)
+        && fresh.iter().all(|(grant, _)| version.covers(grant.id))
+        && timers.iter().all(|timer| version.covers(timer.id) && is_possible_timer(timer))
+        && early_timers.iter().all(|timer| !version.covers(timer.id) && is_possible_timer(timer))
+        && delta.closed.iter().all(|(_, runs)| runs.len() <= CLOSED_RUNS_MAX)
+        && delta.early_removes.iter().all(|id| !version.covers(*id))
+        && delta.early_unseen.iter().all(|unseen| !version.covers(unseen.id))
+}

@@ -1,0 +1,287 @@
+//! Admission: which web pages may call, and how much callers may hold of this node at once.
+
+use std::net::Ipv4Addr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use axum::body::{Body, Bytes, to_bytes};
+use axum::http::header::{
+    ACCESS_CONTROL_ALLOW_HEADERS, ACCESS_CONTROL_ALLOW_METHODS, ACCESS_CONTROL_ALLOW_ORIGIN,
+    ACCESS_CONTROL_EXPOSE_HEADERS, ACCESS_CONTROL_MAX_AGE, HOST, HeaderMap, HeaderValue, VARY,
+};
+use axum::http::{Response, StatusCode};
+use futures_util::FutureExt;
+use quorate_api::Code;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
+
+use super::HttpState;
+use super::auth::Principal;
+use super::response::Rejection;
+
+/// The default limit for bytes of bodies that a node holds at once.
+pub const BODY_BYTES_MAX_DEFAULT: usize = 256 << 20;
+
+const LOOPBACK: [&str; 3] = ["localhost", "127.0.0.1", "[::1]"];
+const EXPOSED_HEADERS: &str = "ETag, Retry-After, Location, Quorate-Mode, Quorate-Node, Quorate-Revision, \
+                               Quorate-Peers, Quorate-Acks, Quorate-Staleness-Ms";
+
+/// The resources of a node that are limited by amount.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Resource {
+    Requests,
+    /// Bytes of requests' bodies that have arrived.
+    BodyBytes,
+    /// Bytes of answers that are not sent yet.
+    AnswerBytes,
+}
+
+/// The amounts taken of each resource.
+#[derive(Debug, Default)]
+pub(super) struct Usage([AtomicUsize; 3]);
+
+/// The limits of a node, and what all callers together have taken.
+///
+/// Not semaphores: those take a lock with each release, and health checks and the answers to
+/// commands may exceed a limit.
+#[derive(Debug)]
+pub(super) struct Limits {
+    max: [usize; 3],
+    taken: Usage,
+}
+
+impl Limits {
+    /// Limits bodies and answers separately, so that unread answers do not stop commands.
+    pub fn new(requests: usize, bytes: usize) -> Arc<Self> {
+        Arc::new(Self { max: [requests, bytes, bytes], taken: Usage::default() })
+    }
+
+    /// Returns the amount taken of a resource, and its limit.
+    pub fn usage(&self, resource: Resource) -> (usize, usize) {
+        let at = resource as usize;
+        (self.taken.0[at].load(Ordering::Relaxed), self.max[at])
+    }
+}
+
+/// The resources that a request or an answer has taken. They are released when it is dropped.
+#[derive(Debug)]
+pub(super) struct Permit {
+    limits: Arc<Limits>,
+    caller: Principal,
+    taken: Usage,
+}
+
+impl Permit {
+    pub fn new(limits: &Arc<Limits>, caller: &Principal) -> Self {
+        Self { limits: limits.clone(), caller: caller.clone(), taken: Usage::default() }
+    }
+
+    /// Takes an amount, and returns whether it is within the limit and within half of the limit for
+    /// one credential. The amount is taken in any case.
+    pub fn take(&self, resource: Resource, amount: usize) -> bool {
+        let at = resource as usize;
+        let add = |usage: &Usage| usage.0[at].fetch_add(amount, Ordering::Relaxed) + amount;
+        add(&self.taken);
+        let max = self.limits.max[at];
+        let all = add(&self.limits.taken);
+        let own = self.caller.usage().map_or(0, add);
+        all <= max && own <= max.div_ceil(2)
+    }
+
+    /// Takes an amount, or refuses the request.
+    pub fn take_or_refuse(&self, resource: Resource, amount: usize) -> Result<(), Rejection> {
+        match self.take(resource, amount) {
+            true => Ok(()),
+            false => Err(Rejection::overloaded("nothing was begun; try again in a moment")),
+        }
+    }
+
+    /// Keeps the permit until the answer has been sent or its connection has ended.
+    pub fn attach(self, response: Response<Body>) -> Response<Body> {
+        let (head, body) = response.into_parts();
+        let bytes = to_bytes(body, usize::MAX).now_or_never().and_then(Result::ok).expect("the body is in memory");
+        Response::from_parts(head, Body::from(Bytes::from_owner(PermittedBytes { bytes, _permit: self })))
+    }
+}
+
+impl Drop for Permit {
+    fn drop(&mut self) {
+        for (at, taken) in self.taken.0.iter_mut().enumerate() {
+            let taken = *taken.get_mut();
+            // Most requests have no body and a short answer.
+            if taken > 0 {
+                for usage in [Some(&self.limits.taken), self.caller.usage()].into_iter().flatten() {
+                    usage.0[at].fetch_sub(taken, Ordering::Relaxed);
+                }
+            }
+        }
+    }
+}
+
+/// An answer with its permit. The connection drops both after the last byte.
+struct PermittedBytes {
+    bytes: Bytes,
+    _permit: Permit,
+}
+
+impl AsRef<[u8]> for PermittedBytes {
+    fn as_ref(&self) -> &[u8] {
+        &self.bytes
+    }
+}
+
+/// The kinds of streams.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum StreamKind {
+    Watch,
+    Inbox,
+}
+
+/// The open streams of a server: answers that end with the server, or when their caller hangs up.
+#[derive(Debug)]
+pub(super) struct Streams {
+    permits: Arc<Semaphore>,
+    /// Each has one more reference than there are open streams of its kind.
+    open: [Arc<()>; 2],
+    stop: watch::Sender<bool>,
+}
+
+/// The right to one open stream.
+#[derive(Debug)]
+pub(super) struct StreamPermit {
+    stop: watch::Receiver<bool>,
+    _permit: OwnedSemaphorePermit,
+    _open: Arc<()>,
+}
+
+impl Streams {
+    pub fn new(max: usize) -> Self {
+        let permits = Arc::new(Semaphore::new(max.min(Semaphore::MAX_PERMITS)));
+        Self { permits, open: Default::default(), stop: watch::Sender::new(false) }
+    }
+
+    /// Returns a permit for one more stream, or refuses the request.
+    pub fn acquire(&self, kind: StreamKind) -> Result<StreamPermit, Rejection> {
+        let permit = self.permits.clone().try_acquire_owned();
+        let permit = permit.map_err(|_| Rejection::overloaded("there are as many streams as this server allows"))?;
+        Ok(StreamPermit { stop: self.stop.subscribe(), _permit: permit, _open: self.open[kind as usize].clone() })
+    }
+
+    /// Returns the number of open streams of a kind.
+    pub fn open(&self, kind: StreamKind) -> usize {
+        Arc::strong_count(&self.open[kind as usize]) - 1
+    }
+
+    /// Ends all streams, and later ones at once.
+    pub fn end(&self) {
+        self.stop.send_replace(true);
+    }
+}
+
+impl StreamPermit {
+    /// Waits until the server stops. Safe to cancel.
+    pub async fn ended(&mut self) {
+        // An error means that the server is gone.
+        let _ = self.stop.wait_for(|stop| *stop).await;
+    }
+}
+
+/// Returns whether a path is served beyond all limits: the node's health, and faults to be healed.
+pub(super) fn is_unlimited(path: &str) -> bool {
+    matches!(path, "/livez" | "/readyz" | "/metrics" | "/v1/faults")
+}
+
+/// Returns whether the web pages of an origin may call: those of `--allow-origin` and of the nodes.
+///
+/// The request's Host does not count, since a foreign name may have been pointed at this machine.
+/// Other pages are refused; tower-http's CORS layer would only hide the answers from them.
+pub(super) fn is_known_origin(state: &HttpState, origin: &HeaderValue) -> bool {
+    let Ok(origin) = origin.to_str() else { return false };
+    let same = |known: &str| known.trim_end_matches('/').eq_ignore_ascii_case(origin);
+    let is_node =
+        |url: &str| same(url) || (is_loopback(url) && LOOPBACK.iter().any(|name| same(&with_host(url, name))));
+    state.allow_origins.iter().any(|known| same(known))
+        || state.cluster.status().nodes.iter().filter_map(|node| node.http.as_deref()).any(is_node)
+}
+
+pub(super) fn foreign_origin() -> Rejection {
+    let detail = "start the server with --allow-origin to let that page in";
+    Rejection { code: Code::ForeignOrigin, detail: detail.into() }
+}
+
+/// Refuses a Host that is no name of this server.
+///
+/// The owner of a web page may point the page's own name at this machine (DNS rebinding). The
+/// browser then sends no `Origin`, and lets the page read the answers.
+pub(super) fn check_host(state: &HttpState, headers: &HeaderMap) -> Result<(), Rejection> {
+    let host = headers.get(HOST).and_then(|host| host.to_str().ok());
+    let Some(host) = host.map(without_port) else { return Ok(()) };
+    let same = |url: &str| split_url(url).is_some_and(|(_, known, _)| known.eq_ignore_ascii_case(host));
+    if is_local_name(host)
+        || state.allow_origins.iter().any(|known| same(known))
+        || state.cluster.status().nodes.iter().filter_map(|node| node.http.as_deref()).any(same)
+    {
+        return Ok(());
+    }
+    let detail = format!(
+        "this server does not go by the name {host:?}: start it with --advertise-http, --allow-origin or --credentials"
+    );
+    Err(Rejection { code: Code::ForeignOrigin, detail: detail.into() })
+}
+
+/// Answers a browser that asks, before a request, whether it may send it.
+pub(super) fn preflight() -> Response<Body> {
+    let mut response = Response::new(Body::empty());
+    *response.status_mut() = StatusCode::NO_CONTENT;
+    let headers = response.headers_mut();
+    headers.insert(ACCESS_CONTROL_ALLOW_METHODS, HeaderValue::from_static("GET, HEAD, PUT, POST, DELETE"));
+    headers.insert(
+        ACCESS_CONTROL_ALLOW_HEADERS,
+        HeaderValue::from_static("Authorization, Content-Type, If-Match, If-None-Match, Last-Event-ID"),
+    );
+    headers.insert(ACCESS_CONTROL_MAX_AGE, HeaderValue::from_static("600"));
+    response
+}
+
+/// Lets the pages of an origin read an answer.
+pub(super) fn share_with(headers: &mut HeaderMap, origin: &HeaderValue) {
+    headers.insert(ACCESS_CONTROL_ALLOW_ORIGIN, origin.clone());
+    headers.insert(ACCESS_CONTROL_EXPOSE_HEADERS, HeaderValue::from_static(EXPOSED_HEADERS));
+    headers.append(VARY, HeaderValue::from_static("Origin"));
+}
+
+/// Returns whether nobody else can have pointed a name at this machine: addresses, `localhost` and
+/// names of one word.
+fn is_local_name(host: &str) -> bool {
+    let host = host.trim_end_matches('.');
+    !host.contains('.')
+        || host.parse::<Ipv4Addr>().is_ok()
+        || host.starts_with('[')
+        || host.to_ascii_lowercase().ends_with(".localhost")
+}
+
+fn without_port(host: &str) -> &str {
+    match host.rsplit_once(':') {
+        Some((host, port)) if port.bytes().all(|b| b.is_ascii_digit()) => host,
+        _ => host,
+    }
+}
+
+/// Returns the scheme, host and port of a URL. The port may be empty.
+fn split_url(url: &str) -> Option<(&str, &str, &str)> {
+    let (scheme, rest) = url.split_once("://")?;
+    let authority = rest.split('/').next()?;
+    let host = without_port(authority);
+    Some((scheme, host, authority[host.len()..].trim_start_matches(':')))
+}
+
+fn is_loopback(url: &str) -> bool {
+    split_url(url).is_some_and(|(_, host, _)| LOOPBACK.contains(&host))
+}
+
+fn with_host(url: &str, host: &str) -> String {
+    match split_url(url) {
+        Some((scheme, _, "")) => format!("{scheme}://{host}"),
+        Some((scheme, _, port)) => format!("{scheme}://{host}:{port}"),
+        None => String::new(),
+    }
+}

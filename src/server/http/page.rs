@@ -1,0 +1,96 @@
+//! The live page at `/`: one document that loads nothing else and calls only the nodes.
+
+use std::net::SocketAddr;
+
+use axum::body::{Body, Bytes};
+use axum::http::header::{
+    CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, HeaderValue, REFERRER_POLICY, X_CONTENT_TYPE_OPTIONS,
+    X_FRAME_OPTIONS,
+};
+use axum::http::{Response, Uri};
+use data_encoding::BASE64;
+use ring::digest::{SHA256, digest};
+
+use super::ApiContext;
+use super::request::HttpRequest;
+use crate::live_page;
+
+/// The text of the page, made once.
+pub struct LivePage {
+    text: Bytes,
+    /// The page's Content-Security-Policy, up to the addresses that the page may call.
+    policy: String,
+}
+
+impl LivePage {
+    /// Builds the page. `control` is the address at which `quorate dev` kills and starts its nodes.
+    pub fn new(control: Option<SocketAddr>) -> Self {
+        let (style, script) = (live_page::STYLES.concat(), live_page::SCRIPTS.join("\n"));
+        let hash = |text: &str| BASE64.encode(digest(&SHA256, text.as_bytes()).as_ref());
+        // The nodes of a local cluster share an address, and this node may not know all of them
+        // yet.
+        let local = control.map_or_else(String::new, |at| format!(" http://{}:*", at.ip()));
+        let policy = format!(
+            "default-src 'none'; script-src 'sha256-{}'; style-src 'sha256-{}'; img-src data:; base-uri 'none'; \
+             form-action 'none'; frame-ancestors 'none'; connect-src 'self'{local}",
+            hash(&script),
+            hash(&style),
+        );
+        let control = control.map_or_else(String::new, |at| format!("http://{at}"));
+        let text = live_page::PAGE.replacen("/*CONTROL*/", &control, 1).replacen("/*STYLE*/", &style, 1);
+        Self { text: Bytes::from(text.replacen("/*SCRIPT*/", &script, 1)), policy }
+    }
+}
+
+/// Serves the page to anybody: its text is in every copy of this program.
+pub async fn show(context: &ApiContext, request: HttpRequest) -> Response<Body> {
+    let sources = if request.caller.is_admin() {
+        let nodes = context.state.cluster.status().nodes;
+        nodes.iter().filter_map(|node| source(node.http.as_deref()?)).map(|source| format!(" {source}")).collect()
+    } else {
+        // Callers without a token must not learn the nodes' addresses.
+        " http: https:".to_owned()
+    };
+    let policy = HeaderValue::try_from(context.page.policy.clone() + &sources).expect("addresses are visible ASCII");
+    let mut response = Response::new(Body::from(context.page.text.clone()));
+    response.headers_mut().extend([
+        (CONTENT_TYPE, HeaderValue::from_static("text/html; charset=utf-8")),
+        (CONTENT_SECURITY_POLICY, policy),
+        (X_FRAME_OPTIONS, HeaderValue::from_static("DENY")),
+        (X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff")),
+        (REFERRER_POLICY, HeaderValue::from_static("no-referrer")),
+        (CACHE_CONTROL, HeaderValue::from_static("no-store")),
+    ]);
+    response
+}
+
+/// Returns a node's address in the form of a policy, which knows no IPv6 addresses.
+fn source(url: &str) -> Option<String> {
+    let url = url.parse::<Uri>().ok()?;
+    let (scheme, authority) = (url.scheme_str()?, url.authority()?);
+    let is_plain = |c: char| c.is_ascii_alphanumeric() || "-.:".contains(c);
+    Some(if authority.as_str().chars().all(is_plain) {
+        format!("{scheme}://{authority}")
+    } else {
+        format!("{scheme}:")
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_address_cannot_add_to_the_policy() {
+        let sources = [
+            ("https://node-1.example:7401/x", Some("https://node-1.example:7401")),
+            ("http://[::1]:7401", Some("http:")),
+            ("http://a;script-src *", None),
+            ("http://a;script-src", Some("http:")),
+            ("", None),
+        ];
+        for (url, expected) in sources {
+            assert_eq!(source(url).as_deref(), expected, "{url}");
+        }
+    }
+}

@@ -1,0 +1,428 @@
+//! Answers, problems and streams: status and headers by the table in `wire::status`.
+
+use std::borrow::Cow;
+use std::convert::Infallible;
+use std::pin::Pin;
+use std::time::Duration;
+
+use axum::body::{Body, Bytes};
+use axum::http::header::{
+    ALLOW, CACHE_CONTROL, CONNECTION, CONTENT_TYPE, ETAG, HeaderName, HeaderValue, LOCATION, RETRY_AFTER,
+};
+use axum::http::{Method, Response, StatusCode, Uri};
+use futures_util::stream::{self, Stream, StreamExt};
+use quorate_api::{
+    Answer, Certainty, Code, Entry, FailureReason, Group, IdentError, Mode, NodeId, Outcome, Problem, Provenance,
+    REDIRECT, Refusal, Reply, Revision, header, lease, outcome_status, write,
+};
+use tokio::time::timeout;
+
+use super::ApiContext;
+use super::admission::StreamPermit;
+use super::mode_api::ModeApi;
+use super::request::HttpRequest;
+use crate::registry::{CommandFailure, QueryFailure, WatchFailure};
+
+const MODE: HeaderName = HeaderName::from_static(header::MODE);
+const REVISION: HeaderName = HeaderName::from_static(header::REVISION);
+const PEERS: HeaderName = HeaderName::from_static(header::PEERS);
+const ACKS: HeaderName = HeaderName::from_static(header::ACKS);
+const STALENESS_MS: HeaderName = HeaderName::from_static(header::STALENESS_MS);
+
+/// The longest silence of a stream, so that both sides notice when the other one is gone.
+const HEARTBEAT: Duration = Duration::from_secs(5);
+/// The beginning of a stream: the time after which a browser reconnects, in milliseconds.
+const PREAMBLE: &[u8] = b"retry: 1000\n\n";
+/// A comment, which readers ignore.
+const COMMENT: &[u8] = b":\n\n";
+
+/// The reason why a request is refused before it reaches a registry.
+#[derive(Debug)]
+pub(super) struct Rejection {
+    pub code: Code,
+    pub detail: Cow<'static, str>,
+}
+
+impl Rejection {
+    pub fn malformed(detail: impl Into<Cow<'static, str>>) -> Self {
+        Self { code: Code::Malformed, detail: detail.into() }
+    }
+
+    pub fn ident(error: IdentError) -> Self {
+        Self::malformed(error.to_string())
+    }
+
+    pub fn wrong_shape(detail: impl Into<Cow<'static, str>>) -> Self {
+        Self { code: Code::WrongShape, detail: detail.into() }
+    }
+
+    pub fn forbidden(action: &str, key: &str) -> Self {
+        Self { code: Code::Forbidden, detail: format!("this credential may not {action} {key:?}").into() }
+    }
+
+    pub fn too_large(detail: &'static str) -> Self {
+        Self { code: Code::TooLarge, detail: detail.into() }
+    }
+
+    pub fn overloaded(detail: &'static str) -> Self {
+        Self { code: Code::Overloaded, detail: detail.into() }
+    }
+
+    pub fn body_late() -> Self {
+        Self { code: Code::BodyLate, detail: "nothing was done".into() }
+    }
+
+    /// Rejects a path that exists only where an operator has enabled it.
+    pub fn not_enabled(detail: &'static str) -> Self {
+        Self { code: Code::NoSuchRoute, detail: detail.into() }
+    }
+
+    /// Returns the answer to a request of this method.
+    pub fn respond(&self, method: &Method) -> Response<Body> {
+        let outcome = is_command(method).then_some(Certainty::NotApplied);
+        let mut response = problem(&Problem {
+            detail: Some(&self.detail),
+            retryable: self.code.retryable(Certainty::NotApplied, false),
+            ..Problem::of(self.code, outcome)
+        });
+        if matches!(self.code, Code::BodyLate | Code::TooLarge) {
+            // The rest of the body is not waited for.
+            response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+        }
+        response
+    }
+}
+
+/// Returns whether a method may change something, so that its problems have an outcome.
+pub(super) fn is_command(method: &Method) -> bool {
+    !matches!(*method, Method::GET | Method::HEAD | Method::OPTIONS)
+}
+
+pub(super) fn json(status: u16, body: impl Into<Vec<u8>>) -> Response<Body> {
+    typed(status, "application/json", with_newline(body.into()))
+}
+
+/// Ends a body with a newline, or a shell would put its prompt on the same line.
+fn with_newline(mut body: Vec<u8>) -> Vec<u8> {
+    body.push(b'\n');
+    body
+}
+
+fn problem(problem: &Problem) -> Response<Body> {
+    let mut response = typed(problem.status, "application/problem+json", with_newline(write::problem(problem)));
+    // The metrics count answers by code.
+    response.extensions_mut().insert(problem.code);
+    if matches!(problem.status, 429 | 503) {
+        // In seconds: about the time that an election takes.
+        response.headers_mut().insert(RETRY_AFTER, HeaderValue::from_static("1"));
+    }
+    response
+}
+
+/// Returns an answer with a content type.
+pub(super) fn typed(status: u16, content_type: &'static str, body: impl Into<Body>) -> Response<Body> {
+    let mut response = Response::new(body.into());
+    *response.status_mut() = StatusCode::from_u16(status).expect("the table holds HTTP statuses");
+    let headers = response.headers_mut();
+    headers.reserve(10);
+    headers.insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
+    response
+}
+
+/// Returns a stream of server-sent events. It ends after the last event, or when the server stops.
+///
+/// The next event is made when the connection has room for it, so that nothing is kept for a slow
+/// reader.
+pub(super) fn event_stream(
+    mode: Mode,
+    permit: StreamPermit,
+    events: impl Stream<Item = Vec<u8>> + Send + 'static,
+) -> Response<Body> {
+    let state: (StreamPermit, Pin<Box<dyn Stream<Item = Vec<u8>> + Send>>) = (permit, Box::pin(events));
+    let chunks = stream::unfold(state, |(mut permit, mut events)| async move {
+        let chunk = tokio::select! {
+            biased;
+            () = permit.ended() => return None,
+            event = timeout(HEARTBEAT, events.next()) => match event {
+                Ok(event) => Bytes::from(event?),
+                Err(_) => Bytes::from_static(COMMENT),
+            },
+        };
+        Some((chunk, (permit, events)))
+    });
+    let chunks = stream::once(async { Bytes::from_static(PREAMBLE) }).chain(chunks);
+    let mut response = typed(200, "text/event-stream", Body::from_stream(chunks.map(Ok::<_, Infallible>)));
+    let headers = response.headers_mut();
+    headers.insert(MODE, HeaderValue::from_static(mode.as_str()));
+    headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
+    response
+}
+
+pub(super) fn no_such_route(request: &HttpRequest) -> Response<Body> {
+    let detail = format!("{} is not a path of this API; /openapi.json lists them", request.uri.path());
+    Rejection { code: Code::NoSuchRoute, detail: detail.into() }.respond(&request.method)
+}
+
+pub(super) fn method_not_allowed(request: &HttpRequest, allowed: String) -> Response<Body> {
+    let HttpRequest { method, uri, .. } = request;
+    let detail = format!("{} does not take {method}; the Allow header lists what it does", uri.path());
+    let mut response = Rejection { code: Code::MethodNotAllowed, detail: detail.into() }.respond(method);
+    response.headers_mut().insert(ALLOW, ascii(allowed));
+    response
+}
+
+/// The JSON body for the answer to a query.
+pub(super) enum AnswerFormat {
+    Names,
+    Members(Group),
+    /// The only one that fits the answer.
+    Plain,
+}
+
+impl ModeApi {
+    /// Returns the answer to a command.
+    pub fn outcome(
+        &self,
+        uri: &Uri,
+        result: Result<Reply<Outcome>, CommandFailure>,
+        retry_is_safe: bool,
+    ) -> Response<Body> {
+        self.respond(uri, result, retry_is_safe, |outcome, _| {
+            let status = outcome_status(outcome);
+            match outcome {
+                Outcome::Granted { entry, hides } => entity(status, entry, write::entry(entry, hides.as_ref())),
+                Outcome::Held { entry } => entity(status, entry, write::entry(entry, None)),
+                Outcome::Ended(ended) => json(status, write::ended(*ended)),
+                Outcome::LeaseCreated { lease, ttl_ms } | Outcome::LeaseHeld { lease, ttl_ms } => {
+                    json(status, lease::created(lease, *ttl_ms, *ttl_ms))
+                }
+                Outcome::Refused(refusal) => self.refused(refusal, Some(Certainty::NotApplied)),
+            }
+        })
+    }
+
+    /// Returns the answer to any call that may change something. `write` makes the body of a
+    /// success.
+    pub fn respond<T>(
+        &self,
+        uri: &Uri,
+        result: Result<Reply<T>, CommandFailure>,
+        retry_is_safe: bool,
+        write: impl FnOnce(&T, &Revision) -> Response<Body>,
+    ) -> Response<Body> {
+        let (reason, certainty) = match result {
+            Ok(reply) => return self.success(&reply, write),
+            Err(CommandFailure::NotApplied(reason)) => (reason, Certainty::NotApplied),
+            Err(CommandFailure::Unknown(reason)) => (reason, Certainty::Unknown),
+        };
+        self.failure(uri, &reason, Some(certainty), retry_is_safe)
+    }
+
+    pub fn refused(&self, refusal: &Refusal, outcome: Option<Certainty>) -> Response<Body> {
+        problem(&Problem::refused(refusal, outcome).of_mode(self.mode))
+    }
+
+    /// Returns the answer to a request that is refused before it reaches the registry.
+    pub fn rejected(&self, method: &Method, rejection: &Rejection) -> Response<Body> {
+        self.of_mode(rejection.respond(method))
+    }
+
+    /// Returns the answer to a watch that could not begin.
+    pub fn watch_failure(&self, uri: &Uri, failure: &WatchFailure) -> Response<Body> {
+        let oldest = match failure {
+            WatchFailure::Compacted { oldest } => oldest,
+            WatchFailure::Failed(reason) => return self.failure(uri, reason, None, true),
+        };
+        self.of_mode(problem(&Problem { oldest: Some(oldest), ..Problem::of(Code::RevisionCompacted, None) }))
+    }
+
+    /// Returns the answer to a query.
+    pub fn answer(
+        &self,
+        uri: &Uri,
+        format: &AnswerFormat,
+        result: Result<Reply<Answer>, QueryFailure>,
+    ) -> Response<Body> {
+        self.found(uri, result, |answer, revision| match (answer, format) {
+            (Answer::Entry(entry), _) => entity(200, entry, write::entry(entry, None)),
+            (Answer::Entries { entries, next }, AnswerFormat::Members(group)) => {
+                json(200, write::members(group, entries, next.as_deref(), revision))
+            }
+            (Answer::Entries { entries, next }, AnswerFormat::Names | AnswerFormat::Plain) => {
+                json(200, write::names(entries, next.as_deref(), revision))
+            }
+            (Answer::Groups { groups, next }, _) => json(200, write::groups(groups, next.as_deref(), revision)),
+            (Answer::Lease(status), _) => json(200, lease::status(status, revision)),
+            (Answer::Leases { leases, next }, _) => json(200, lease::list(leases, next.as_deref(), revision)),
+            (Answer::Refused(refusal), _) => self.refused(refusal, None),
+        })
+    }
+
+    /// Returns the answer to a query. `write` makes the body of a success.
+    pub fn found<T>(
+        &self,
+        uri: &Uri,
+        result: Result<Reply<T>, QueryFailure>,
+        write: impl FnOnce(&T, &Revision) -> Response<Body>,
+    ) -> Response<Body> {
+        match result {
+            Ok(reply) => self.success(&reply, write),
+            Err(QueryFailure(reason)) => self.failure(uri, &reason, None, true),
+        }
+    }
+
+    fn success<T>(&self, reply: &Reply<T>, write: impl FnOnce(&T, &Revision) -> Response<Body>) -> Response<Body> {
+        let mut response = self.of_mode(write(&reply.value, &reply.revision));
+        let Provenance { peers, acks, staleness_ms } = &reply.provenance;
+        let headers = response.headers_mut();
+        headers.insert(REVISION, revision_value(&reply.revision));
+        if let Some(peers) = peers {
+            headers.insert(PEERS, share(*peers));
+        }
+        if let Some(acks) = acks {
+            headers.insert(ACKS, share(*acks));
+        }
+        if let Some(staleness_ms) = staleness_ms {
+            headers.insert(STALENESS_MS, number(*staleness_ms));
+        }
+        response
+    }
+
+    fn failure(
+        &self,
+        uri: &Uri,
+        reason: &FailureReason,
+        certainty: Option<Certainty>,
+        retry_is_safe: bool,
+    ) -> Response<Body> {
+        self.of_mode(failure(&self.context, uri, reason, certainty, retry_is_safe))
+    }
+
+    fn of_mode(&self, mut response: Response<Body>) -> Response<Body> {
+        response.headers_mut().insert(MODE, HeaderValue::from_static(self.mode.as_str()));
+        response
+    }
+}
+
+/// Returns an entry with its revision as the ETag.
+fn entity(status: u16, entry: &Entry, body: Vec<u8>) -> Response<Body> {
+    let mut response = json(status, body);
+    let tag = match &entry.revision {
+        Revision::Cp(revision) => ["\"", itoa::Buffer::new().format(*revision), "\""].concat(),
+        Revision::Ap(text) => ["\"", text, "\""].concat(),
+    };
+    response.headers_mut().insert(ETAG, ascii(tag));
+    response
+}
+
+/// Returns the code for a reason. The client turns it back into the reason.
+fn reason_code(reason: &FailureReason) -> Code {
+    match reason {
+        FailureReason::NoLeader => Code::NoLeader,
+        FailureReason::NoQuorum => Code::NoQuorum,
+        FailureReason::Starting => Code::Starting,
+        FailureReason::Behind { .. } => Code::Behind,
+        FailureReason::Overloaded => Code::Overloaded,
+        FailureReason::Timeout => Code::Timeout,
+        FailureReason::NotLeader { .. } => Code::NotLeader,
+        FailureReason::Internal(_) => Code::Internal,
+    }
+}
+
+/// Returns the URL of the same call at another node.
+fn location(base: &str, uri: &Uri) -> Option<HeaderValue> {
+    let path = uri.path_and_query()?;
+    HeaderValue::from_str(&format!("{}{path}", base.trim_end_matches('/'))).ok()
+}
+
+fn revision_value(revision: &Revision) -> HeaderValue {
+    match revision {
+        Revision::Cp(revision) => number(*revision),
+        Revision::Ap(text) => HeaderValue::from_str(text).expect("a revision is visible ASCII"),
+    }
+}
+
+fn share((have, of): (usize, usize)) -> HeaderValue {
+    ascii([itoa::Buffer::new().format(have), "/", itoa::Buffer::new().format(of)].concat())
+}
+
+fn number(number: u64) -> HeaderValue {
+    HeaderValue::from_str(itoa::Buffer::new().format(number)).expect("digits are visible ASCII")
+}
+
+fn ascii(text: String) -> HeaderValue {
+    HeaderValue::from_maybe_shared(Bytes::from(text)).expect("the text is visible ASCII")
+}
+
+/// Returns the answer to a call that failed. `certainty` is none for queries.
+pub(super) fn failure(
+    context: &ApiContext,
+    uri: &Uri,
+    reason: &FailureReason,
+    certainty: Option<Certainty>,
+    retry_is_safe: bool,
+) -> Response<Body> {
+    let code = reason_code(reason);
+    let mut status = match certainty {
+        Some(certainty) => code.status(certainty),
+        None => code.query_status(),
+    };
+    let (mut leader, mut applied) = (None, None);
+    match reason {
+        FailureReason::NotLeader { leader: known } => leader = *known,
+        FailureReason::Behind { applied: reached } => applied = Some(reached),
+        FailureReason::Internal(what) => tracing::error!(what, "a call failed"),
+        FailureReason::NoLeader
+        | FailureReason::NoQuorum
+        | FailureReason::Starting
+        | FailureReason::Overloaded
+        | FailureReason::Timeout => {}
+    }
+    let leader_http = leader.and_then(|leader| url_of(context, leader));
+    let location = match &leader_http {
+        Some(base) if certainty != Some(Certainty::Unknown) => location(base, uri),
+        _ => None,
+    };
+    if location.is_some() {
+        status = REDIRECT;
+    }
+    let mut response = problem(&Problem {
+        status,
+        detail: detail(reason),
+        retryable: code.retryable(certainty.unwrap_or(Certainty::NotApplied), retry_is_safe),
+        leader,
+        leader_http: leader_http.as_deref(),
+        applied,
+        ..Problem::of(code, certainty)
+    });
+    let headers = response.headers_mut();
+    if let Some(location) = location {
+        headers.insert(LOCATION, location);
+    }
+    if let Some(applied) = applied {
+        headers.insert(REVISION, revision_value(applied));
+    }
+    response
+}
+
+fn url_of(context: &ApiContext, node: NodeId) -> Option<String> {
+    context.state.cluster.status().nodes.into_iter().find(|known| known.id == node)?.http
+}
+
+/// Returns the answer to a failed query about a node as a whole.
+pub(super) fn node_failure(reason: &FailureReason) -> Response<Body> {
+    let code = reason_code(reason);
+    problem(&Problem {
+        status: code.query_status(),
+        detail: detail(reason),
+        retryable: true,
+        ..Problem::of(code, None)
+    })
+}
+
+fn detail(reason: &FailureReason) -> Option<&str> {
+    match reason {
+        FailureReason::Internal(what) => Some(what),
+        _ => None,
+    }
+}

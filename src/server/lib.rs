@@ -1,0 +1,152 @@
+//! Server.
+
+mod cluster;
+mod delivery;
+mod feed;
+mod gossip;
+mod http;
+mod live_page;
+mod messages;
+mod metrics;
+mod net;
+mod node;
+mod panics;
+mod raft;
+mod registry;
+
+pub use crate::http::auth::{Rights, create_credential};
+pub use crate::http::message_body;
+pub use crate::node::config::{ClusterToJoin, Config, ConflictPolicy, JoinArgs, LogFormat, ServeArgs, number};
+pub use crate::node::identity::StoredIdentity;
+pub use crate::node::memory::purge_in_background;
+pub use crate::node::node::RunningNode;
+pub use crate::node::restore::{Restored, Source, restore};
+pub use crate::panics::end_process_on_panic;
+pub use crate::raft::backup::{BackupCheck, BackupDefect, BackupHead};
+
+pub mod identity {
+    pub use crate::node::identity::{is_taken, read};
+}
+
+#[doc(hidden)]
+pub mod internals {
+    pub use crate::cluster::{Backup, ChangeRefusal, Cluster, MembershipChange, MembershipOutcome};
+    pub use crate::delivery::MessageRouter;
+    pub use crate::feed::{Feed, Gone, Reader};
+    pub use crate::messages::{Delivery, InboxQueue, InboxReader, Messaging};
+    pub use crate::metrics::Meter;
+    pub use crate::registry::{
+        CommandFailure, CommandOptions, KeepAlive, QueryFailure, QueryOptions, Registry, WatchFailure, WatchStream,
+    };
+
+    pub mod gossip {
+        pub use crate::gossip::contacts::Contact;
+        pub use crate::gossip::core::{Core, CoreConfig};
+        pub use crate::gossip::crdt::lease_timers::LeaseTimer;
+        pub use crate::gossip::crdt::losses::{EarlyAck, LossRecord, LossRecords, RECORDS_MAX};
+        pub use crate::gossip::crdt::map::{ApplyResult, ReplicatedMap};
+        pub use crate::gossip::crdt::operation::{
+            Defeat, Grant, GrantKey, Lineage, MetaChange, Operation, RemoveReason, TimerEnd, UnseenGrant,
+        };
+        pub use crate::gossip::crdt::rank::{Rank, RankPolicy};
+        pub use crate::gossip::crdt::state::{MapDelta, StateKey};
+        pub use crate::gossip::crdt::version_vector::{ClosedRuns, OpId, Run, Stamp, VersionVector};
+        pub use crate::gossip::crdt::visibility::Visibility;
+        pub use crate::gossip::effects::{Effect, Effects};
+        pub use crate::gossip::flaws::{GossipFlaws, LeaseFlaw};
+        pub use crate::gossip::message::{
+            BATCH_BYTES_MAX, Envelope, Heartbeat, Message, OperationsPage, PullPart, Relay, SideId, StatePage,
+        };
+        pub use crate::gossip::replica::Replica;
+        pub use crate::gossip::watch_cursor::WatchCursor;
+        pub use crate::gossip::{GossipConfig, GossipNode, HybridClock, Now, start};
+
+        pub mod watch_cursor {
+            pub use crate::gossip::watch_cursor::{after_event, local};
+        }
+    }
+
+    pub mod http {
+        pub use crate::http::auth::{Credentials, Principal};
+        pub use crate::http::{
+            BODY_BYTES_MAX_DEFAULT, HttpApi, HttpState, MAX_IN_FLIGHT_DEFAULT, MAX_STREAMS_DEFAULT, ServeOptions,
+            router, serve, serve_with,
+        };
+    }
+
+    pub mod net {
+        pub use crate::net::clock::{Clock, SystemClock};
+        pub use crate::net::datagram::Datagrams;
+        pub use crate::net::fault::{Direction, FaultTable, InjectedFault};
+        pub use crate::net::handshake::{Hello, HelloReply};
+        pub use crate::net::link::{FRAME_LEN_MAX, Link, encode_frame, read_frame, to_payload};
+        pub use crate::net::links::{DialError, Links, NodeIdentity, NodeInfo, PeerSecurity, Purpose};
+        pub use crate::net::rpc::{LateAnswer, RpcClient, RpcError};
+        pub use crate::net::seal::{ClusterKeys, SealFlaws};
+        pub use crate::net::tls::{PeerTls, certificate_name};
+        pub use crate::net::transport::{BoundAddress, HostNames, ReadHalf, SystemTransport, Transport, WriteHalf};
+
+        pub mod rpc {
+            pub use crate::net::rpc::{client, serve};
+        }
+    }
+
+    pub mod raft {
+        pub use crate::raft::backup::{BackupDraft, BackupError};
+        pub use crate::raft::flaws::LostFsync;
+        pub use crate::raft::forward::{ForwardReply, ForwardRequest, Forwarder, NOT_LEADER};
+        pub use crate::raft::leadership::{Contacts, LeaderStatus};
+        pub use crate::raft::lease::timers::{LeaseTimers, TimerState};
+        pub use crate::raft::log::durable::{Barrier, DataOwner, DiskSpace, Fdatasync, SledDatabase, update_reserve};
+        pub use crate::raft::log::layout::{
+            ChunkWriter, FORMAT_WITHOUT_JOURNAL, LOG_FORMAT, META, PURGED, VOTE, chunk_key, piece_key,
+        };
+        pub use crate::raft::log::store::{CACHE_BYTES_MAX, CloseSignal, LogStore};
+        pub use crate::raft::network::{NetworkFactory, PeerClient};
+        pub use crate::raft::node::watch_over;
+        pub use crate::raft::propose::note;
+        pub use crate::raft::reads::{Rounds, rounds};
+        pub use crate::raft::rpc::{LogProgress, RaftRequest, RaftResponse, SmallRequest};
+        pub use crate::raft::snapshot::{SnapshotData, SnapshotStore};
+        pub use crate::raft::snapshot_format::SnapshotContent;
+        pub use crate::raft::state_machine::StateMachine;
+        pub use crate::raft::step::{LostKey, Step};
+        pub use crate::raft::table::{
+            ENDED_KEPT_MAX, LOST_PER_LEASE_MAX, LeaseNews, News, RELEASES_PER_EVENT_MAX, Table,
+        };
+        pub use crate::raft::types::{
+            ClusterMember, LogEntry, LogId, Proposal, Raft, RaftMembership, Snapshot, SnapshotMeta, StoredMembership,
+            TypeConfig, Vote,
+        };
+        pub use crate::raft::watch::{RaftWatch, WatchSource};
+        pub use crate::raft::{
+            LeasePace, RaftConfig, RaftFlaws, RaftNode, RaftRegistry, RaftStartError, Timing, start,
+        };
+
+        pub mod backup {
+            pub use crate::raft::backup::{read, read_survivor};
+        }
+
+        pub mod forward {
+            pub use crate::raft::forward::{encode, serve};
+        }
+
+        pub mod journal {
+            pub use crate::raft::log::journal::LEN;
+        }
+
+        pub mod rpc {
+            pub use crate::raft::rpc::{
+                check_append, check_request, check_response, decode_request, decode_response, encode_append,
+                encode_piece, encode_response, encode_small,
+            };
+        }
+
+        pub mod snapshot_format {
+            pub use crate::raft::snapshot_format::{decode, encode};
+        }
+    }
+}
+
+/// Whether this build can plant flaws for the referee to find: in tests alone.
+const FLAWS: bool = cfg!(feature = "flaws");

@@ -1,0 +1,154 @@
+//! Messages to names and groups.
+//!
+//! A message goes to all open inboxes of the current owner or members, at any node. It is delivered
+//! at most once: nothing is stored or repeated.
+
+use std::collections::VecDeque;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Instant;
+
+use async_trait::async_trait;
+use quorate_api::{InboxMessage, Mode, Recipient, Reply};
+use tokio::sync::Notify;
+
+use crate::registry::CommandFailure;
+
+/// The most messages that wait for one reader. Later ones are lost, and the reader gets a gap.
+pub const INBOX_LEN_MAX: usize = 256;
+/// The most bytes of messages that wait for one reader.
+pub const INBOX_BYTES_MAX: usize = 1024 * 1024;
+
+/// Sends messages, and opens inboxes.
+#[async_trait]
+pub trait Messaging: Send + Sync + 'static {
+    /// Sends a message, which is JSON. Returns the number of inboxes at nodes that answered in
+    /// time, or None if nobody holds the name.
+    ///
+    /// After the failure "unknown", some members of a large group may have the message.
+    async fn send(
+        &self,
+        mode: Mode,
+        to: Recipient,
+        text: Arc<str>,
+        deadline: Instant,
+    ) -> Result<Reply<Option<u64>>, CommandFailure>;
+
+    /// Opens an inbox for the names and groups of an owner. Every inbox of the owner gets all
+    /// messages.
+    fn open(&self, mode: Mode, owner: &str) -> InboxReader;
+}
+
+/// An item that a reader gets from an inbox.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Delivery {
+    Message(Arc<InboxMessage>),
+    /// The number of messages that were lost here, as the reader was too slow.
+    Gap(u64),
+}
+
+/// The reading end of an inbox. Dropping it closes the inbox.
+pub struct InboxReader {
+    queue: Arc<InboxQueue>,
+}
+
+/// The writing end of an inbox.
+#[derive(Default)]
+pub struct InboxQueue {
+    waiting: Mutex<Waiting>,
+    some: Notify,
+}
+
+#[derive(Default)]
+struct Waiting {
+    deliveries: VecDeque<Delivery>,
+    bytes: usize,
+}
+
+impl InboxReader {
+    pub fn new() -> (Self, Arc<InboxQueue>) {
+        let queue = Arc::<InboxQueue>::default();
+        (Self { queue: queue.clone() }, queue)
+    }
+
+    /// Returns the next message. A cancelled call loses nothing.
+    pub async fn next(&mut self) -> Delivery {
+        loop {
+            if let Some(delivery) = self.queue.take() {
+                return delivery;
+            }
+            self.queue.some.notified().await;
+        }
+    }
+}
+
+impl InboxQueue {
+    /// Adds a message. Returns false if there is no room, and the reader gets a gap instead.
+    pub fn put(&self, message: &Arc<InboxMessage>) -> bool {
+        let mut waiting = self.waiting();
+        let fits = waiting.deliveries.len() < INBOX_LEN_MAX && waiting.bytes + message.text.len() <= INBOX_BYTES_MAX;
+        match waiting.deliveries.back_mut() {
+            _ if fits => {
+                waiting.bytes += message.text.len();
+                waiting.deliveries.push_back(Delivery::Message(message.clone()));
+            }
+            Some(Delivery::Gap(lost)) => *lost += 1,
+            Some(Delivery::Message(_)) | None => waiting.deliveries.push_back(Delivery::Gap(1)),
+        }
+        drop(waiting);
+        self.some.notify_one();
+        fits
+    }
+
+    fn take(&self) -> Option<Delivery> {
+        let mut waiting = self.waiting();
+        let delivery = waiting.deliveries.pop_front()?;
+        if let Delivery::Message(message) = &delivery {
+            waiting.bytes -= message.text.len();
+        }
+        Some(delivery)
+    }
+
+    fn waiting(&self) -> MutexGuard<'_, Waiting> {
+        self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_api::{MESSAGE_LEN_MAX, Token};
+
+    use super::*;
+
+    fn message(text: &str) -> Arc<InboxMessage> {
+        Arc::new(InboxMessage { to: Recipient::Name("n".parse().unwrap()), token: Token::Cp(1), text: text.into() })
+    }
+
+    #[tokio::test]
+    async fn a_slow_reader_gets_a_gap_for_lost_messages() {
+        let (mut inbox, queue) = InboxReader::new();
+        for at in 0..INBOX_LEN_MAX + 3 {
+            assert_eq!(queue.put(&message(&at.to_string())), at < INBOX_LEN_MAX);
+        }
+        for at in 0..INBOX_LEN_MAX {
+            assert_eq!(inbox.next().await, Delivery::Message(message(&at.to_string())));
+        }
+        assert!(queue.put(&message("later")));
+        assert_eq!(inbox.next().await, Delivery::Gap(3));
+        assert_eq!(inbox.next().await, Delivery::Message(message("later")));
+    }
+
+    #[tokio::test]
+    async fn bytes_are_limited_until_they_are_read() {
+        let (mut inbox, queue) = InboxReader::new();
+        let large = message(&"x".repeat(MESSAGE_LEN_MAX));
+        let fit = INBOX_BYTES_MAX / MESSAGE_LEN_MAX;
+        for at in 0..=fit {
+            assert_eq!(queue.put(&large), at < fit);
+        }
+        for _ in 0..fit {
+            assert_eq!(inbox.next().await, Delivery::Message(large.clone()));
+        }
+        assert_eq!(inbox.next().await, Delivery::Gap(1));
+        assert!(queue.put(&large));
+    }
+}

@@ -1,0 +1,278 @@
+//! The list of all metrics, with the source of each value.
+
+use std::fmt;
+use std::fs;
+use std::sync::Arc;
+
+use prometheus_client::collector::Collector;
+use prometheus_client::encoding::prometheus_text::encode;
+use prometheus_client::encoding::{DescriptorEncoder, EncodeLabelSet, MetricEncoder};
+use prometheus_client::metrics::MetricType;
+use prometheus_client::metrics::exemplar::Exemplar;
+use prometheus_client::registry::Registry;
+use quorate_api::{ClusterStatus, Mode, PeerState};
+use rustix::time::{ClockId, clock_gettime};
+
+use super::histogram::Histogram;
+use super::requests::RequestCounts;
+use super::{ByMode, Meter};
+
+pub use prometheus_client::encoding::prometheus_text::CONTENT_TYPE;
+
+/// The state from which one answer to `/metrics` is made.
+#[derive(Debug)]
+pub struct Scrape {
+    pub status: ClusterStatus,
+    pub meter: Meter,
+    pub requests: Arc<RequestCounts>,
+    pub load: HttpLoad,
+}
+
+/// The resources that HTTP callers have taken, and their limits.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct HttpLoad {
+    pub requests: usize,
+    pub requests_max: usize,
+    pub body_bytes: usize,
+    pub answer_bytes: usize,
+    pub bytes_max: usize,
+    pub watches: usize,
+    pub inboxes: usize,
+    pub streams_max: usize,
+}
+
+impl Scrape {
+    /// Returns the metrics in Prometheus' text format.
+    pub fn text(self) -> String {
+        let mut registry = Registry::default();
+        registry.register_collector(Box::new(self));
+        let mut text = String::with_capacity(32 * 1024);
+        encode(&mut text, &registry).expect("writing to a String cannot fail");
+        text
+    }
+
+    fn cluster(&self, page: &mut Page) -> fmt::Result {
+        let Self { status, meter, .. } = self;
+        let leads = status.leader == Some(status.node);
+        page.gauges("quorate_build_info", "The version of this node", [([("version", &status.version)], 1)])?;
+        page.gauge("quorate_cp_has_quorum", "1 while this node reaches a majority of the voters", status.quorum)?;
+        page.gauge("quorate_cp_has_leader", "1 while this node knows a leader", status.leader.is_some())?;
+        page.gauge("quorate_cp_is_leader", "1 while this node leads", leads)?;
+        page.gauge("quorate_cp_term", "Raft's term: each election raises it", status.term)?;
+        page.counter("quorate_cp_leader_changes", "New leaders that this node has seen", meter.leader_changes.get())?;
+        let at = "quorate_cp_leader_changed_timestamp_seconds";
+        page.timestamp(at, "When this node last saw a new leader", meter.leader_changed_at.get())?;
+        page.gauge("quorate_cp_committed_index", "The last log entry that is known to be committed", status.committed)?;
+        page.gauge("quorate_cp_applied_index", "The last log entry that this node has applied", status.applied)?;
+        let behind = status.nodes.iter().filter_map(|node| Some(([("peer", node.id)], node.behind?)));
+        page.gauges("quorate_cp_behind_entries", "Log entries that a node lacks; only the leader knows", behind)?;
+        let peers = || status.nodes.iter().filter(|node| node.state != PeerState::Me);
+        let states = [PeerState::Alive, PeerState::Suspect, PeerState::Down, PeerState::Unknown];
+        let states = peers().flat_map(|node| {
+            states.map(|state| {
+                ([("peer", node.id.to_string()), ("state", state.as_str().to_owned())], node.state == state)
+            })
+        });
+        page.gauges("quorate_peer_state", "1 for the state in which this node sees a peer", states)?;
+        let refused = peers().map(|node| ([("peer", node.id)], node.refused.is_some()));
+        page.gauges("quorate_peer_refused", "1 while this node and a peer refuse to speak to each other", refused)?;
+        let rejected = &status.rejected;
+        let (name, help) =
+            ("quorate_peer_connections_rejected", "Connections to the peer port that came from no known node");
+        page.counter(name, help, rejected.connections)?;
+        let datagrams = [("invalid", rejected.datagrams), ("replayed", rejected.replayed)];
+        let datagrams = datagrams.map(|(reason, count)| ([("reason", reason)], count));
+        page.counters("quorate_peer_datagrams_rejected", "Datagrams to the peer port that were dropped", datagrams)
+    }
+
+    fn registries(&self, page: &mut Page) -> fmt::Result {
+        let Self { status: ClusterStatus { cp, ap, .. }, meter, .. } = self;
+        let both = |cp, ap| [([("mode", "cp")], cp), ([("mode", "ap")], ap)];
+        page.gauges("quorate_names", "Registered names", both(cp.names, ap.names))?;
+        page.gauges("quorate_members", "Members of all groups", both(cp.members, ap.members))?;
+        page.gauges("quorate_leases", "Leases that live", both(cp.leases, ap.leases))?;
+        let help = "Leases that this node has ended as the leader, because nobody kept them alive";
+        page.counter("quorate_cp_leases_expired", help, meter.leases_expired.get())?;
+        page.gauge("quorate_ap_conflicts", "Records of names that had two owners", ap.conflicts)?;
+        let help = "How long the registry took for a command: register, unregister, join, leave, batch, lease";
+        page.histograms("quorate_command_duration_seconds", help, by_mode(&meter.commands))?;
+        let help = "How long the registry took for a lookup or a page of a list";
+        page.histograms("quorate_query_duration_seconds", help, by_mode(&meter.queries))
+    }
+
+    fn disk(&self, page: &mut Page) -> fmt::Result {
+        let Self { status: ClusterStatus { cp, disk, .. }, meter, .. } = self;
+        let help = "How long it took to make log entries durable (fdatasync); every cp write waits for it";
+        page.histograms("quorate_cp_log_sync_duration_seconds", help, [(NONE, &*meter.log_syncs)])?;
+        page.gauge("quorate_cp_log_bytes", "Size of the Raft log on disk", cp.log_bytes)?;
+        let snapshot = cp.snapshot.map(|index| (NONE, index));
+        page.gauges("quorate_cp_snapshot_index", "The last log entry in the latest snapshot", snapshot)?;
+        page.gauge("quorate_cp_snapshot_bytes", "Size of the latest snapshot", cp.snapshot_bytes)?;
+        let help = "When this process last wrote or received a snapshot";
+        page.timestamp("quorate_cp_snapshot_timestamp_seconds", help, meter.snapshot_taken_at.get())?;
+        page.gauge("quorate_disk_free_bytes", "Room on the disk of --data", disk.free_bytes)?;
+        page.gauge("quorate_disk_size_bytes", "Size of the disk of --data", disk.total_bytes)
+    }
+
+    fn http(&self, page: &mut Page) -> fmt::Result {
+        let Self { meter, requests, load, .. } = self;
+        let answered = requests.all().map(|count| {
+            let status = count.status.to_string();
+            let labels = [
+                ("route", count.route.to_owned()),
+                ("method", count.method.to_owned()),
+                ("status", status),
+                ("code", count.code.to_owned()),
+            ];
+            (labels, count.count)
+        });
+        page.counters(
+            "quorate_http_requests",
+            "Answered requests; code is that of the problem, if it was one",
+            answered,
+        )?;
+        page.gauge("quorate_http_requests_in_flight", "Requests that are being handled", load.requests)?;
+        page.gauge("quorate_http_requests_in_flight_limit", "--max-in-flight", load.requests_max)?;
+        page.gauge("quorate_http_connections", "Open connections of clients", meter.connections.get())?;
+        page.gauge("quorate_http_connections_limit", "--max-connections", meter.connections_max.get())?;
+        let help = "Connections beyond the limit: they got 429, or an answer on the node's health";
+        page.counter("quorate_http_connections_refused", help, meter.connections_refused.get())?;
+        let streams = [("watch", load.watches), ("inbox", load.inboxes)].map(|(kind, open)| ([("kind", kind)], open));
+        page.gauges("quorate_http_streams", "Open watches and inboxes", streams)?;
+        page.gauge("quorate_http_streams_limit", "--max-streams", load.streams_max)?;
+        let held =
+            [("request", load.body_bytes), ("answer", load.answer_bytes)].map(|(of, bytes)| ([("of", of)], bytes));
+        page.gauges(
+            "quorate_http_body_bytes",
+            "Bodies in memory: of requests, and of answers that are not sent yet",
+            held,
+        )?;
+        page.gauge("quorate_http_body_bytes_limit", "--max-body-bytes, for requests and for answers", load.bytes_max)?;
+        let ends = meter.certificates.all().into_iter().map(|(file, ends_at)| ([("file", file)], ends_at));
+        let help = "When the first certificate in a file ends; the label is the flag that names the file";
+        page.gauges("quorate_certificate_expiry_timestamp_seconds", help, ends)
+    }
+
+    fn process(&self, page: &mut Page) -> fmt::Result {
+        let name = "process_start_time_seconds";
+        page.timestamp(name, "When this process began", self.meter.started_at.get())?;
+        let memory = resident_bytes().map(|bytes| (NONE, bytes));
+        page.gauges("process_resident_memory_bytes", "Memory of this process", memory)?;
+        page.counters("process_cpu_seconds", "Processor time of this process", [(NONE, cpu_seconds())])
+    }
+}
+
+impl Collector for Scrape {
+    fn encode(&self, encoder: DescriptorEncoder) -> fmt::Result {
+        let mut page = Page(encoder);
+        self.cluster(&mut page)?;
+        self.registries(&mut page)?;
+        self.disk(&mut page)?;
+        self.http(&mut page)?;
+        self.process(&mut page)
+    }
+}
+
+/// Returns the processor time that this process has used, in seconds.
+fn cpu_seconds() -> f64 {
+    let used = clock_gettime(ClockId::ProcessCPUTime);
+    used.tv_sec as f64 + used.tv_nsec as f64 / 1e9
+}
+
+/// Returns the memory of this process in bytes, where there is a `/proc`.
+fn resident_bytes() -> Option<u64> {
+    let status = fs::read_to_string("/proc/self/status").ok()?;
+    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?;
+    let kib = line.split_whitespace().next()?.parse::<u64>().ok()?;
+    Some(kib * 1024)
+}
+
+fn by_mode(times: &ByMode) -> [([(&'static str, &'static str); 1], &Histogram); 2] {
+    Mode::ALL.map(|mode| ([("mode", mode.as_str())], times.of(mode)))
+}
+
+/// The labels of a metric without labels.
+const NONE: [(&str, &str); 0] = [];
+
+/// Writes one metric after the other.
+struct Page<'p>(DescriptorEncoder<'p>);
+
+/// A value of a gauge or a counter.
+trait Value {
+    fn number(self) -> f64;
+}
+
+macro_rules! values {
+    ($($type:ty),*) => {$(
+        impl Value for $type {
+            fn number(self) -> f64 {
+                self as f64
+            }
+        }
+    )*};
+}
+
+values!(i32, i64, u64, usize, f64);
+
+impl Value for bool {
+    fn number(self) -> f64 {
+        f64::from(u8::from(self))
+    }
+}
+
+impl Page<'_> {
+    fn gauge(&mut self, name: &str, help: &str, value: impl Value) -> fmt::Result {
+        self.gauges(name, help, [(NONE, value)])
+    }
+
+    /// Writes a time in seconds since 1970, unless it is 0: then the event has not happened yet.
+    fn timestamp(&mut self, name: &str, help: &str, seconds: i64) -> fmt::Result {
+        self.gauges(name, help, (seconds > 0).then_some((NONE, seconds)))
+    }
+
+    fn gauges<L: EncodeLabelSet, V: Value>(
+        &mut self,
+        name: &str,
+        help: &str,
+        values: impl IntoIterator<Item = (L, V)>,
+    ) -> fmt::Result {
+        self.metric(name, help, MetricType::Gauge, values, |mut encoder, value| encoder.encode_gauge(&value.number()))
+    }
+
+    fn counter(&mut self, name: &str, help: &str, count: u64) -> fmt::Result {
+        self.counters(name, help, [(NONE, count)])
+    }
+
+    /// Writes counters; the name gets `_total`.
+    fn counters<L: EncodeLabelSet, V: Value>(
+        &mut self,
+        name: &str,
+        help: &str,
+        values: impl IntoIterator<Item = (L, V)>,
+    ) -> fmt::Result {
+        self.metric(name, help, MetricType::Counter, values, |mut encoder, value| {
+            encoder.encode_counter(&value.number(), None::<&Exemplar<[(&str, &str); 0], f64>>)
+        })
+    }
+
+    fn histograms<'h, L: EncodeLabelSet>(
+        &mut self,
+        name: &str,
+        help: &str,
+        values: impl IntoIterator<Item = (L, &'h Histogram)>,
+    ) -> fmt::Result {
+        self.metric(name, help, MetricType::Histogram, values, |encoder, histogram| histogram.encode(encoder))
+    }
+
+    fn metric<L: EncodeLabelSet, V>(
+        &mut self,
+        name: &str,
+        help: &str,
+        kind: MetricType,
+        values: impl IntoIterator<Item = (L, V)>,
+        write: impl Fn(MetricEncoder, V) -> fmt::Result,
+    ) -> fmt::Result {
+        let mut encoder = self.0.encode_descriptor(name, help, None, kind)?;
+        values.into_iter().try_for_each(|(labels, value)| write(encoder.encode_family(&labels)?, value))
+    }
+}

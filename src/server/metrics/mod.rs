@@ -1,0 +1,78 @@
+//! Metrics for Prometheus.
+//!
+//! Most values are read from the node's state when `/metrics` is asked for. The rest is counted in
+//! a [`Meter`] as it happens.
+//!
+//! - [`exposition`]: the list of all metrics
+//! - [`histogram`]: durations, counted without a lock
+//! - [`requests`]: HTTP requests by route and answer
+
+pub mod exposition;
+pub mod histogram;
+pub mod requests;
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+use std::time::{SystemTime, UNIX_EPOCH};
+
+pub use prometheus_client::metrics::counter::Counter;
+pub use prometheus_client::metrics::gauge::Gauge;
+
+use quorate_api::Mode;
+
+use self::histogram::Histogram;
+
+/// Counters and histograms of a node. Clones share them.
+#[derive(Clone, Debug, Default)]
+pub struct Meter {
+    /// Durations of registry calls, by mode.
+    pub commands: ByMode,
+    pub queries: ByMode,
+    pub log_syncs: Arc<Histogram>,
+    pub leases_expired: Counter,
+    /// Requests that were refused with `overloaded`.
+    pub overloaded: Counter,
+    pub connections: Gauge,
+    pub connections_max: Gauge,
+    /// Connections beyond the limit.
+    pub connections_refused: Counter,
+    pub leader_changes: Counter,
+    /// Times in seconds since 1970; 0 if the event has not happened yet.
+    pub leader_changed_at: Gauge,
+    pub snapshot_taken_at: Gauge,
+    pub started_at: Gauge,
+    pub certificates: Certificates,
+}
+
+/// A histogram for each mode.
+#[derive(Clone, Debug, Default)]
+pub struct ByMode(Arc<[Histogram; 2]>);
+
+impl ByMode {
+    pub fn of(&self, mode: Mode) -> &Histogram {
+        match mode {
+            Mode::Cp => &self.0[0],
+            Mode::Ap => &self.0[1],
+        }
+    }
+}
+
+/// Expiry times of this node's certificates in seconds since 1970, by the flag of their file.
+#[derive(Clone, Debug, Default)]
+pub struct Certificates(Arc<Mutex<BTreeMap<&'static str, u64>>>);
+
+impl Certificates {
+    /// Sets the time when the first certificate of a file expires.
+    pub fn note(&self, flag: &'static str, ends_at: u64) {
+        self.0.lock().expect("no panic while held").insert(flag, ends_at);
+    }
+
+    pub fn all(&self) -> BTreeMap<&'static str, u64> {
+        self.0.lock().expect("no panic while held").clone()
+    }
+}
+
+/// Returns the time in seconds since 1970.
+pub fn now() -> i64 {
+    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs() as i64)
+}

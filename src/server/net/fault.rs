@@ -1,0 +1,94 @@
+//! Faults that a test has put on the links of this node, for each peer and direction. They act
+//! below gossip, Raft and all other traffic alike.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use quorate_api::NodeId;
+use rand::{RngExt, SeedableRng, rngs::StdRng};
+use tokio::sync::watch;
+
+/// The delay of a frame that a lossy link drops: Linux's least retransmission time, since a stream
+/// sends lost bytes again.
+const RETRANSMISSION_DELAY: Duration = Duration::from_millis(200);
+
+/// The fault on one direction of a link.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+pub struct InjectedFault {
+    pub drop: bool,
+    pub delay: Duration,
+    /// The share of messages that is lost, from 0 to 1.
+    pub loss: f64,
+}
+
+/// A direction of a link, as seen from this node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Direction {
+    Outgoing,
+    Incoming,
+}
+
+type Faults = BTreeMap<(NodeId, Direction), InjectedFault>;
+
+/// The faults in force. Clones share them, and a change also counts for messages under way.
+#[derive(Clone)]
+pub struct FaultTable {
+    faults: watch::Sender<Arc<Faults>>,
+    rng: Arc<Mutex<StdRng>>,
+}
+
+/// The effect of the faults on one message.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(super) enum FaultEffect {
+    Pass,
+    Delay(Duration),
+    /// A datagram is lost. A frame waits until the link is healed.
+    Cut,
+    /// A datagram is lost. A frame is delayed by this time.
+    Lose(Duration),
+}
+
+impl FaultTable {
+    /// Returns a table without faults. `seed` decides which messages a lossy link will lose.
+    pub fn new(seed: u64) -> Self {
+        Self { faults: watch::Sender::default(), rng: Arc::new(Mutex::new(StdRng::seed_from_u64(seed))) }
+    }
+
+    /// Replaces all faults.
+    pub fn set(&self, faults: impl IntoIterator<Item = ((NodeId, Direction), InjectedFault)>) {
+        let faults = faults.into_iter().filter(|(_, fault)| *fault != InjectedFault::default());
+        self.faults.send_replace(Arc::new(faults.collect()));
+    }
+
+    /// Returns all faults in force.
+    pub fn all(&self) -> BTreeMap<(NodeId, Direction), InjectedFault> {
+        self.faults.borrow().as_ref().clone()
+    }
+
+    /// Decides the effect on a message that passes now.
+    pub(super) fn effect(&self, peer: NodeId, direction: Direction) -> FaultEffect {
+        let fault = self.faults.borrow().get(&(peer, direction)).copied().unwrap_or_default();
+        if fault.drop {
+            FaultEffect::Cut
+        } else if fault.loss > 0.0
+            && self.rng.lock().expect("no panic while held").random_bool(fault.loss.clamp(0.0, 1.0))
+        {
+            FaultEffect::Lose(fault.delay + RETRANSMISSION_DELAY)
+        } else if !fault.delay.is_zero() {
+            FaultEffect::Delay(fault.delay)
+        } else {
+            FaultEffect::Pass
+        }
+    }
+
+    /// Waits until none of these directions is cut.
+    pub(super) async fn wait_until_healed(&self, peer: NodeId, directions: &[Direction]) {
+        let mut faults = self.faults.subscribe();
+        let is_healed = |faults: &Arc<Faults>| {
+            !directions.iter().any(|direction| faults.get(&(peer, *direction)).is_some_and(|fault| fault.drop))
+        };
+        // Fails only when the table is gone, and `self` keeps the table.
+        let _ = faults.wait_for(is_healed).await;
+    }
+}

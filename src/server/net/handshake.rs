@@ -1,0 +1,458 @@
+//! The handshake that begins every connection: the dialling node says who it is, and the other one
+//! accepts, or refuses with one line that both operators see (protocol T1).
+
+use std::collections::HashMap;
+use std::io::{self, Cursor};
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::BytesMut;
+use quorate_api::NodeId;
+use serde::{Deserialize, Serialize};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::sync::{Mutex, Semaphore};
+use tokio::time::{sleep, timeout};
+use tokio_rustls::rustls::Error::AlertReceived;
+
+use super::fault::Direction;
+use super::link::{Link, encode_frame, from_payload, invalid, read_frame, to_payload};
+use super::links::{DialError, Shared};
+use super::peers::{Admission, PeerRefusal};
+use super::seal::KeyProof;
+use super::tls::{PeerCertificate, certificate_name, tls_error};
+use super::transport::{IncomingStream, ReadHalf, StreamListener, WriteHalf};
+use crate::panics::contained;
+
+/// The version of everything that nodes send to each other.
+pub const PROTOCOL_VERSION: u16 = 4;
+const MAGIC: [u8; 4] = *b"QRT1";
+/// The longest first frame, which is read before the peer is known.
+const HELLO_LEN_MAX: usize = 1024;
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Handshakes under way at once; more connections are closed. A node of a large cluster that has
+/// just started has about a hundred.
+const HANDSHAKES_MAX: usize = 512;
+/// The first bytes of a TLS handshake.
+const TLS_HANDSHAKE: [u8; 2] = [0x16, 0x03];
+/// The first bytes of HTTP requests.
+const HTTP_METHODS: [&[u8]; 5] = [b"GET ", b"HEAD", b"PUT ", b"POST", b"DELE"];
+/// The answer to a client that has taken this port for the HTTP port.
+const WRONG_PORT: &[u8] =
+    b"HTTP/1.1 400 Bad Request\r\nContent-Type: application/problem+json\r\nConnection: close\r\n\r\n\
+    {\"title\":\"This port is for nodes.\",\"status\":400,\"code\":\"malformed\",\
+    \"detail\":\"this port is for other nodes (--peer): clients use the HTTP port (--http)\",\
+    \"outcome\":\"not_applied\",\"retryable\":false}\n";
+
+/// The identity of a node's process. Two nodes talk only if they have the same cluster and policy.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NodeIdentity {
+    /// Empty while the node does not know its cluster yet.
+    pub cluster: String,
+    pub node: NodeId,
+    /// One run of the process: drawn at random when it starts.
+    pub run: u64,
+    /// The rule by which `ap` conflicts are resolved: the same in the whole cluster.
+    pub policy: String,
+}
+
+/// The purpose of a connection. Each has connections of its own, so that none waits behind the bulk
+/// of another.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub enum Purpose {
+    Replication,
+    Heartbeat,
+    /// Votes, pre-votes, leader transfer.
+    Election,
+    /// Commands and questions for the leader.
+    Forward,
+    Snapshot,
+    /// New operations of `ap`.
+    Operations,
+    /// Missing operations and state of `ap`.
+    Sync,
+    /// Messages to names and groups.
+    Messages,
+    Probe,
+    /// Questions of a node with an empty disk about its cluster.
+    Founding,
+}
+
+impl Purpose {
+    /// Returns whether all messages are short. Heartbeats are, because they carry no entries.
+    pub(super) fn is_brief(self) -> bool {
+        match self {
+            Purpose::Heartbeat | Purpose::Election | Purpose::Probe | Purpose::Founding => true,
+            Purpose::Replication
+            | Purpose::Forward
+            | Purpose::Snapshot
+            | Purpose::Operations
+            | Purpose::Sync
+            | Purpose::Messages => false,
+        }
+    }
+}
+
+/// The first frame on a connection, from the dialling node.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Hello {
+    magic: [u8; 4],
+    pub version: u16,
+    pub from: NodeIdentity,
+    pub to: NodeId,
+    pub purpose: Purpose,
+    pub info: NodeInfo,
+    /// Proves that the node has the cluster's key, if there is one.
+    proof: Option<KeyProof>,
+}
+
+/// The disk and the addresses of a node, as the node itself gives them.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NodeInfo {
+    /// Drawn at random when the data directory was made: another number means that the node has
+    /// lost its data.
+    pub disk: u64,
+    /// The URL for clients, or empty.
+    pub http: String,
+    /// The HOST:PORT for peers, or empty.
+    pub peer: String,
+}
+
+/// The frame that answers a [`Hello`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum HelloReply {
+    Accepted {
+        run: u64,
+        info: NodeInfo,
+        proof: Option<KeyProof>,
+    },
+    /// Refused, with one line for the operator of the dialling node.
+    Refused {
+        why: String,
+        /// The dialling node was removed from this cluster for good.
+        removed: bool,
+    },
+}
+
+impl Hello {
+    pub fn new(from: NodeIdentity, to: NodeId, purpose: Purpose, info: NodeInfo) -> Self {
+        Self { magic: MAGIC, version: PROTOCOL_VERSION, from, to, purpose, info, proof: None }
+    }
+
+    /// Returns what the dialling node proves. Only the owner of its certificate can use the proof.
+    fn statement(&self) -> Vec<u8> {
+        to_payload(&("hello", &self.from, self.to, self.purpose, &self.info))
+    }
+
+    /// Returns what the accepting node proves with its answer.
+    fn reply_statement(&self, run: u64, info: &NodeInfo) -> Vec<u8> {
+        to_payload(&("accepted", &self.from, self.to, run, info))
+    }
+
+    /// Decodes the first frame. The inner error is a line for a node with another protocol version.
+    fn decode(payload: &[u8], me: &NodeIdentity) -> io::Result<Result<Self, String>> {
+        // Another version may have other fields behind these.
+        let ((magic, version, from), _) = postcard::take_from_bytes::<([u8; 4], u16, NodeIdentity)>(payload)
+            .map_err(|e| invalid(format!("an unreadable handshake: {e}")))?;
+        if magic != MAGIC {
+            return Err(invalid("this is not a Quorate node's handshake".to_owned()));
+        }
+        if version != PROTOCOL_VERSION {
+            let (them, me) = (from.node, me.node);
+            return Ok(Err(format!(
+                "node {them} speaks protocol version {version}, node {me} speaks {PROTOCOL_VERSION}: run the same release"
+            )));
+        }
+        from_payload(payload).map(Ok)
+    }
+
+    /// Returns the reason for which node `me` does not talk to the sender, if there is one.
+    fn mismatch(&self, me: &NodeIdentity) -> Option<String> {
+        let them = self.from.node;
+        // The line does not name this cluster's id, since the sender may be anybody.
+        if self.purpose != Purpose::Founding && self.from.cluster != me.cluster {
+            return Some(format!(
+                "node {them} and node {} belong to different clusters: check the peer addresses",
+                me.node
+            ));
+        }
+        if self.to != me.node {
+            return Some(format!(
+                "node {them} took this address for node {}'s, but node {} listens here",
+                self.to, me.node
+            ));
+        }
+        if self.from.node == me.node {
+            return Some(format!("node {them} has dialled a node with its own id: ids have to be unique"));
+        }
+        if self.from.policy != me.policy {
+            let (p, q) = (&self.from.policy, &me.policy);
+            return Some(format!(
+                "node {them} decides conflicts by {p}, node {} by {q}: start all nodes with the same --conflicts",
+                me.node
+            ));
+        }
+        None
+    }
+}
+
+/// Shakes hands over a stream that this node has opened to a peer.
+pub(super) async fn dial(
+    shared: &Shared,
+    to: NodeId,
+    stream: (ReadHalf, WriteHalf),
+    purpose: Purpose,
+) -> Result<Link, DialError> {
+    let (certificate, reader, mut writer) = dial_tls(shared, to, stream).await?;
+    let mut hello = Hello::new(shared.identity.clone(), to, purpose, shared.own_info());
+    hello.proof = shared.prove(&hello.statement());
+    send_message(&mut writer, &hello).await?;
+    let mut reader = shared.reader(to, purpose, reader, BytesMut::with_capacity(64 * 1024));
+    // A peer that rejects this node's certificate says so only now: TLS 1.3 sends that with the
+    // first data.
+    let reply = reader.recv().await.map_err(|e| dial_error(shared, to, e))?;
+    match from_payload::<HelloReply>(&reply)? {
+        HelloReply::Accepted { run, info, proof } => {
+            let mismatch = certificate_mismatch(to, certificate.as_ref())
+                .or_else(|| shared.key_mismatch(to, &hello.reply_statement(run, &info), proof));
+            let admission = match mismatch {
+                Some(why) => Admission::Refused(why),
+                None => shared.admission(to, &info, purpose),
+            };
+            if let Admission::Refused(why) = admission {
+                shared.refusals.add_by_me(to, &why);
+                return Err(DialError::Refused(why));
+            }
+            shared.datagrams.add_run(to, run);
+            shared.set_info(to, info);
+            shared.refusals.clear(to);
+            Ok(Link { peer: to, peer_run: run, reader, writer: shared.writer(to, purpose, writer) })
+        }
+        HelloReply::Refused { why, removed } => {
+            // Such refusals can end this node's membership, so they have to come from the peer
+            // itself.
+            let as_removed = removed && certificate_mismatch(to, certificate.as_ref()).is_none();
+            shared.refusals.add_by_peer(to, PeerRefusal { why: why.clone(), as_removed });
+            Err(DialError::Refused(why))
+        }
+    }
+}
+
+async fn dial_tls(
+    shared: &Shared,
+    to: NodeId,
+    (reader, writer): (ReadHalf, WriteHalf),
+) -> Result<(Option<PeerCertificate>, ReadHalf, WriteHalf), DialError> {
+    let Some(tls) = &shared.tls else { return Ok((None, reader, writer)) };
+    match tls.load_full().dial(to, (reader, writer)).await {
+        Ok((certificate, reader, writer)) => Ok((Some(certificate), reader, writer)),
+        Err(e) if e.kind() == io::ErrorKind::UnexpectedEof => {
+            let why = format!("node {to} does not shake hands by TLS: start all nodes with --peer-cert, or none");
+            shared.refusals.add_by_me(to, &why);
+            Err(DialError::Refused(why))
+        }
+        Err(e) => Err(dial_error(shared, to, e)),
+    }
+}
+
+/// Distinguishes a broken connection from two nodes that do not trust each other.
+fn dial_error(shared: &Shared, to: NodeId, error: io::Error) -> DialError {
+    let me = shared.identity.node;
+    let Some(cause) = tls_error(&error) else { return DialError::Unreachable(error) };
+    let why = format!("node {to} and node {me} do not trust each other's certificates: {cause}");
+    match cause {
+        AlertReceived(_) => shared.refusals.add_by_peer(to, PeerRefusal { why: why.clone(), as_removed: false }),
+        _ => shared.refusals.add_by_me(to, &why),
+    }
+    DialError::Refused(why)
+}
+
+/// Returns an error line if a peer has shown another node's certificate. Without TLS there is none.
+fn certificate_mismatch(peer: NodeId, certificate: Option<&PeerCertificate>) -> Option<String> {
+    if certificate?.is_of(peer) {
+        return None;
+    }
+    let name = certificate_name(peer);
+    Some(format!("node {peer} shows a certificate that does not have the DNS name {name}: give each node its own"))
+}
+
+/// Accepts connections of peers until the task is aborted.
+pub(super) async fn accept_all(shared: Arc<Shared>, streams: Arc<Mutex<dyn StreamListener>>) {
+    let mut streams = streams.lock().await;
+    let permits = Arc::new(Semaphore::new(HANDSHAKES_MAX));
+    loop {
+        match streams.accept().await {
+            Ok(stream) => {
+                let Ok(permit) = permits.clone().try_acquire_owned() else { continue };
+                let shared = shared.clone();
+                tokio::spawn(contained(async move {
+                    match timeout(HANDSHAKE_TIMEOUT, accept(&shared, stream)).await {
+                        Ok(Ok(())) => {}
+                        Ok(Err(e)) => tracing::debug!("a handshake failed: {e}"),
+                        Err(_) => tracing::debug!("a handshake timed out"),
+                    }
+                    drop(permit);
+                }));
+            }
+            // Most likely there are no descriptors left, until other connections close.
+            Err(e) => {
+                tracing::warn!("cannot accept a connection: {e}");
+                sleep(Duration::from_millis(100)).await;
+            }
+        }
+    }
+}
+
+/// Shakes hands over a stream that a peer has opened, and hands the link to its acceptor.
+async fn accept(shared: &Shared, stream: IncomingStream) -> io::Result<()> {
+    let (from, place) = (stream.from, shared.incoming.arrive());
+    let Some((certificate, mut reader, mut writer)) = accept_tls(shared, stream).await? else { return Ok(()) };
+    let mut buffer = BytesMut::with_capacity(HELLO_LEN_MAX);
+    let payload = match read_frame(&mut reader, &mut buffer, HELLO_LEN_MAX).await {
+        Ok(payload) => payload,
+        Err(e) => {
+            if shared.tls.is_none() && buffer.starts_with(&TLS_HANDSHAKE) {
+                let why = "it speaks TLS, and this node does not: start all nodes with --peer-cert, or none";
+                shared.rejected.add(from, why);
+            }
+            return end_garbage(e, &buffer, reader, writer).await;
+        }
+    };
+    let me = &shared.identity;
+    let hello = match Hello::decode(&payload, me)? {
+        Ok(hello) => hello,
+        Err(why) => {
+            shared.rejected.add(from, &why);
+            return refuse(&mut writer, why, false).await;
+        }
+    };
+    let peer = hello.from.node;
+    // First: without the right certificate and key, nothing else that the peer says counts.
+    let mismatch = certificate_mismatch(peer, certificate.as_ref())
+        .or_else(|| shared.key_mismatch(peer, &hello.statement(), hello.proof));
+    if mismatch.is_none() && me.cluster.is_empty() && hello.purpose != Purpose::Founding {
+        if hello.to == me.node {
+            shared.refusals.set_claimed(peer);
+        }
+        // Held until this node knows its cluster and listens anew: a refusal would count as this
+        // node's word on the peer's membership.
+        let _ = shared.acceptors.subscribe().wait_for(HashMap::is_empty).await;
+        return Ok(());
+    }
+    let mismatch = mismatch.or_else(|| hello.mismatch(me));
+    // The removed nodes are this cluster's: another cluster's node may have the same id.
+    let removal = if mismatch.is_none() { shared.removal(peer) } else { None };
+    let is_removed = removal.is_some();
+    let admission = match mismatch.or(removal) {
+        Some(why) => Admission::Refused(why),
+        None => wait_for_admission(shared, &hello).await,
+    };
+    if let Admission::Refused(why) = admission {
+        shared.refusals.add_by_me(peer, &why);
+        return refuse(&mut writer, why, is_removed).await;
+    }
+    // Before anything is waited for: of two runs of a peer, the later one has to be added last.
+    shared.datagrams.add_run(peer, hello.from.run);
+    // Through a cut link neither the first packet nor the answer would have come.
+    shared.faults.wait_until_healed(peer, &[Direction::Incoming, Direction::Outgoing]).await;
+    // This node may still be starting. The dialling node has a deadline.
+    let mut acceptors = shared.acceptors.subscribe();
+    let waiting = acceptors.wait_for(|acceptors| acceptors.contains_key(&hello.purpose)).await;
+    let acceptor = waiting.ok().and_then(|acceptors| acceptors.get(&hello.purpose).cloned());
+    let Some(acceptor) = acceptor else { return Ok(()) };
+    // Anybody may ask for the cluster, and could pass as this node with its disk id.
+    let is_anybody = hello.purpose == Purpose::Founding;
+    let info = if is_anybody { NodeInfo::default() } else { shared.own_info() };
+    let proof = shared.prove(&hello.reply_statement(me.run, &info));
+    let member = Some(peer).filter(|_| admission == Admission::Member && !is_anybody);
+    if member.is_some() {
+        shared.set_caller_info(peer, hello.info);
+    }
+    send_message(&mut writer, &HelloReply::Accepted { run: me.run, info, proof }).await?;
+    let replaced = shared.incoming.add(place, member, hello.purpose);
+    let reader = shared.reader(peer, hello.purpose, reader, buffer).until(replaced);
+    let link = Link { peer, peer_run: hello.from.run, reader, writer: shared.writer(peer, hello.purpose, writer) };
+    let _ = acceptor.send(link).await;
+    Ok(())
+}
+
+/// Shakes hands by TLS, if this node uses TLS. None: the peer does not, and was refused.
+async fn accept_tls(
+    shared: &Shared,
+    IncomingStream { mut reader, writer, from }: IncomingStream,
+) -> io::Result<Option<(Option<PeerCertificate>, ReadHalf, WriteHalf)>> {
+    let Some(tls) = &shared.tls else { return Ok(Some((None, reader, writer))) };
+    let mut first = [0; TLS_HANDSHAKE.len()];
+    reader.read_exact(&mut first).await?;
+    let reader = Box::new(Cursor::new(first).chain(reader));
+    if first != TLS_HANDSHAKE {
+        refuse_without_tls(shared, reader, writer, from).await?;
+        return Ok(None);
+    }
+    match tls.load_full().accept((reader, writer)).await {
+        Ok((certificate, reader, writer)) => Ok(Some((Some(certificate), reader, writer))),
+        Err(e) => {
+            // A peer that rejects this node's certificate may be gone before it has said why.
+            let why = match tls_error(&e) {
+                Some(why) => format!("no mutual TLS with it: {why}"),
+                None => format!("it broke off the TLS handshake: {e}"),
+            };
+            shared.rejected.add(from, &why);
+            Err(e)
+        }
+    }
+}
+
+/// Decides about a peer, and again at each change of the members while the peer is not one of them.
+async fn wait_for_admission(shared: &Shared, hello: &Hello) -> Admission {
+    let mut changed = shared.members_changed.subscribe();
+    loop {
+        match shared.admission(hello.from.node, &hello.info, hello.purpose) {
+            Admission::Later if changed.changed().await.is_ok() => {}
+            admission => return admission,
+        }
+    }
+}
+
+/// Refuses a node that does not use TLS, with an answer in plain text.
+async fn refuse_without_tls(
+    shared: &Shared,
+    mut reader: ReadHalf,
+    mut writer: WriteHalf,
+    from: SocketAddr,
+) -> io::Result<()> {
+    shared.rejected.add(from, "it does not speak TLS: start all nodes with --peer-cert, or none");
+    // All of the frame is read: closing a connection with unread bytes resets it, and the answer
+    // might be lost.
+    let mut buffer = BytesMut::new();
+    if let Err(e) = read_frame(&mut reader, &mut buffer, HELLO_LEN_MAX).await {
+        return end_garbage(e, &buffer, reader, writer).await;
+    }
+    let me = shared.identity.node;
+    let why = format!("node {me} speaks TLS with its peers: start all nodes with --peer-cert, or none");
+    refuse(&mut writer, why, false).await
+}
+
+/// Ends a connection that did not begin with a handshake. Only HTTP clients get an answer.
+async fn end_garbage(why: io::Error, begun: &[u8], mut reader: ReadHalf, mut writer: WriteHalf) -> io::Result<()> {
+    if !HTTP_METHODS.iter().any(|method| begun.starts_with(method)) {
+        return Err(why);
+    }
+    writer.write_all(WRONG_PORT).await?;
+    writer.shutdown().await?;
+    // Reads until the client has hung up, or the handshake times out: a reset might lose the
+    // answer.
+    tokio::io::copy(&mut reader, &mut tokio::io::sink()).await.map(drop)
+}
+
+async fn refuse(writer: &mut WriteHalf, why: String, removed: bool) -> io::Result<()> {
+    send_message(writer, &HelloReply::Refused { why, removed }).await
+}
+
+/// Sends one message over a connection that is not a link yet.
+async fn send_message<T: Serialize>(writer: &mut WriteHalf, message: &T) -> io::Result<()> {
+    let mut out = BytesMut::new();
+    encode_frame(&to_payload(message), &mut out)?;
+    writer.write_all(&out).await?;
+    writer.flush().await
+}

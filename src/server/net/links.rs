@@ -1,0 +1,398 @@
+//! All connections of one node to its peers, dialled and accepted.
+//!
+//! A cut link behaves as a cut cable does. A dial hangs until the caller's deadline, frames on
+//! their way arrive after the heal if the connection is still open, and datagrams are lost.
+
+use std::collections::{BTreeMap, HashMap};
+use std::io;
+use std::net::SocketAddr;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, OnceLock, Weak};
+
+use arc_swap::ArcSwap;
+use bytes::BytesMut;
+use quorate_api::NodeId;
+use tokio::sync::{Notify, mpsc, watch};
+use tokio::task::AbortHandle;
+use tokio::time::{Instant, timeout_at};
+
+use super::datagram::{DatagramHub, Datagrams};
+use super::fault::{Direction, FaultTable};
+use super::handshake;
+use super::link::{FRAME_LEN_MAX, Link, LinkReader, LinkWriter};
+use super::peers::{
+    Admission, AdmissionRule, RefusalLog, Refusals, RejectedConnections, RejectedTraffic, RemovedNodes,
+};
+use super::seal::{ClusterKeys, KeyProof, SealFlaws, Sealer};
+use super::tls::PeerTls;
+use super::transport::{BoundAddress, ReadHalf, Transport, WriteHalf};
+
+pub use super::handshake::{NodeIdentity, NodeInfo, Purpose};
+pub use super::peers::LEAVE_TIMEOUT;
+
+/// Accepted connections that wait for their receiver. More wait in the kernel.
+const ACCEPTED_MAX: usize = 64;
+
+/// The connections of one node to its peers. Clones share them.
+#[derive(Clone)]
+pub struct Links {
+    shared: Arc<Shared>,
+}
+
+/// The state that all clones of [`Links`] share with the handshakes.
+pub(super) struct Shared {
+    pub(super) identity: NodeIdentity,
+    transport: Arc<dyn Transport>,
+    pub(super) faults: FaultTable,
+    removed: RemovedNodes,
+    at: SocketAddr,
+    pub(super) datagrams: Arc<DatagramHub>,
+    pub(super) acceptors: watch::Sender<HashMap<Purpose, mpsc::Sender<Link>>>,
+    pub(super) refusals: RefusalLog,
+    /// The last info from each node, this one included.
+    infos: Mutex<BTreeMap<NodeId, NodeInfo>>,
+    /// Addresses at which peers are dialled instead of those that the log has.
+    addresses: Arc<Mutex<BTreeMap<NodeId, String>>>,
+    rule: OnceLock<AdmissionRule>,
+    /// Notified when the rule may decide otherwise than before.
+    pub(super) members_changed: watch::Sender<()>,
+    pub(super) tls: Option<Arc<ArcSwap<PeerTls>>>,
+    keys: Option<Arc<ArcSwap<ClusterKeys>>>,
+    pub(super) incoming: IncomingLinks,
+    pub(super) rejected: RejectedConnections,
+    tasks: Mutex<Vec<AbortHandle>>,
+}
+
+/// Mutual TLS for streams, and keys for datagrams. Changes count from the next connection, and the
+/// next datagram, on.
+#[derive(Clone)]
+pub struct PeerSecurity {
+    pub tls: Arc<ArcSwap<PeerTls>>,
+    pub keys: Arc<ArcSwap<ClusterKeys>>,
+    pub flaws: SealFlaws,
+}
+
+/// The reason for which a dial has failed. Nothing but a handshake was sent.
+#[derive(Debug, thiserror::Error)]
+pub enum DialError {
+    #[error("unreachable: {0}")]
+    Unreachable(#[from] io::Error),
+    /// The two nodes do not fit together, with one line why.
+    #[error("refused: {0}")]
+    Refused(String),
+}
+
+impl DialError {
+    /// Returns whether the peer has refused, or no process listens there. Waiting does not help
+    /// then.
+    pub fn is_refusal(&self) -> bool {
+        match self {
+            DialError::Unreachable(error) => error.kind() == io::ErrorKind::ConnectionRefused,
+            DialError::Refused(_) => true,
+        }
+    }
+}
+
+impl Links {
+    /// Listens at an address for streams and datagrams, without encryption.
+    pub async fn bind(
+        transport: Arc<dyn Transport>,
+        identity: NodeIdentity,
+        listen: SocketAddr,
+        faults: FaultTable,
+    ) -> io::Result<Self> {
+        let bound = transport.bind(listen).await?;
+        Ok(Self::new(transport, bound, identity, faults, None))
+    }
+
+    /// Listens at an address that is already bound. None: without encryption.
+    pub fn new(
+        transport: Arc<dyn Transport>,
+        bound: BoundAddress,
+        identity: NodeIdentity,
+        faults: FaultTable,
+        security: Option<PeerSecurity>,
+    ) -> Self {
+        let (tls, keys, sealer) = match security {
+            None => (None, None, None),
+            Some(PeerSecurity { tls, keys, flaws }) => {
+                let sealer = Sealer::new(identity.clone(), keys.clone(), flaws);
+                (Some(tls), Some(keys), Some(sealer))
+            }
+        };
+        let removed = RemovedNodes::default();
+        let addresses = Arc::<Mutex<_>>::default();
+        let datagrams = Arc::new(DatagramHub::new(
+            identity.clone(),
+            bound.datagrams,
+            transport.clone(),
+            faults.clone(),
+            sealer,
+            removed.clone(),
+            addresses.clone(),
+        ));
+        let shared = Arc::new(Shared {
+            identity,
+            transport,
+            faults,
+            removed,
+            at: bound.at,
+            datagrams: datagrams.clone(),
+            acceptors: watch::Sender::default(),
+            refusals: RefusalLog::default(),
+            infos: Mutex::default(),
+            addresses,
+            rule: OnceLock::new(),
+            members_changed: watch::Sender::default(),
+            tls,
+            keys,
+            incoming: IncomingLinks::default(),
+            rejected: RejectedConnections::default(),
+            tasks: Mutex::default(),
+        });
+        let links = Self { shared: shared.clone() };
+        let probes = links.accept(Purpose::Probe);
+        let tasks = [
+            tokio::spawn(handshake::accept_all(shared.clone(), bound.streams)).abort_handle(),
+            tokio::spawn(datagrams.receive_all()).abort_handle(),
+            tokio::spawn(answer_probes(probes)).abort_handle(),
+        ];
+        shared.tasks.lock().expect("no panic while held").extend(tasks);
+        links
+    }
+
+    pub fn local_addr(&self) -> SocketAddr {
+        self.shared.at
+    }
+
+    pub fn identity(&self) -> &NodeIdentity {
+        &self.shared.identity
+    }
+
+    pub fn faults(&self) -> &FaultTable {
+        &self.shared.faults
+    }
+
+    /// Returns the connections that peers open for one purpose from now on. Connections for a
+    /// purpose without a receiver wait for one until the handshake times out.
+    pub fn accept(&self, purpose: Purpose) -> mpsc::Receiver<Link> {
+        let (sender, receiver) = mpsc::channel(ACCEPTED_MAX);
+        self.shared.acceptors.send_modify(|acceptors| {
+            acceptors.insert(purpose, sender);
+        });
+        receiver
+    }
+
+    /// Opens a connection to a peer at a HOST:PORT, or at the newer address that this node knows.
+    /// Has no timeout of its own.
+    pub async fn dial(&self, to: NodeId, addr: &str, purpose: Purpose) -> Result<Link, DialError> {
+        let shared = &self.shared;
+        if let Some(why) = shared.removal(to) {
+            return Err(DialError::Refused(why));
+        }
+        shared.faults.wait_until_healed(to, &[Direction::Outgoing, Direction::Incoming]).await;
+        let newer = self.address(to);
+        let stream = shared.transport.connect(newer.as_deref().unwrap_or(addr)).await?;
+        handshake::dial(shared, to, stream, purpose).await
+    }
+
+    /// Returns whether a peer answers over TCP and over UDP before the deadline.
+    pub async fn probe(&self, to: NodeId, addr: &str, deadline: Instant) -> (bool, bool) {
+        let tcp = timeout_at(deadline, async {
+            let mut link = self.dial(to, addr, Purpose::Probe).await.ok()?;
+            link.writer.send(b"ping").await.ok()?;
+            link.reader.recv().await.ok()
+        });
+        let udp = timeout_at(deadline, self.shared.datagrams.ping(to, addr));
+        let (tcp, udp) = tokio::join!(tcp, udp);
+        (matches!(tcp, Ok(Some(_))), matches!(udp, Ok(Ok(()))))
+    }
+
+    /// Sends and receives datagrams. A second call takes over the receiving from the first.
+    pub fn datagrams(&self) -> Datagrams {
+        self.shared.datagrams.clone().open()
+    }
+
+    /// Returns the peers with which the last handshake was refused, by either side.
+    pub fn refusals(&self) -> watch::Receiver<Refusals> {
+        self.shared.refusals.subscribe()
+    }
+
+    /// Sets the info that this node sends in its handshakes.
+    pub fn set_own_info(&self, info: NodeInfo) {
+        self.shared.set_info(self.shared.identity.node, info);
+    }
+
+    /// Sets the rule by which peers are admitted. May be called once, before any traffic.
+    pub fn set_admission_rule(&self, rule: AdmissionRule) {
+        assert!(self.shared.rule.set(rule).is_ok(), "one rule, set once");
+    }
+
+    /// Applies the admission rule again to the peers that wait to become members.
+    pub fn notify_members_changed(&self) {
+        self.shared.members_changed.send_replace(());
+    }
+
+    /// Sets the addresses at which these peers are dialled, until their handshakes name others.
+    pub fn set_addresses(&self, addresses: impl IntoIterator<Item = (NodeId, String)>) {
+        self.shared.addresses.lock().expect("no panic while held").extend(addresses);
+    }
+
+    /// Returns the address at which a peer is dialled, if it is not the log's.
+    pub fn address(&self, peer: NodeId) -> Option<String> {
+        self.shared.addresses.lock().expect("no panic while held").get(&peer).cloned()
+    }
+
+    /// Refuses these nodes from now on, since they were removed from the cluster. An open
+    /// connection to them ends with its next frame, one for `ap`'s operations a little later.
+    pub fn refuse_removed(&self, nodes: impl IntoIterator<Item = NodeId>) {
+        for node in nodes {
+            self.shared.removed.add(node);
+            // The node dials again at once, and learns from the refusals that it has to stop.
+            self.shared.incoming.close(node, Purpose::Sync);
+        }
+    }
+
+    /// Returns the last info from each node that this node has shaken hands with, and its own.
+    pub fn node_infos(&self) -> BTreeMap<NodeId, NodeInfo> {
+        self.shared.infos.lock().expect("no panic while held").clone()
+    }
+
+    /// Returns the counts of rejected connections and datagrams.
+    pub fn rejected(&self) -> RejectedTraffic {
+        let (datagrams, replayed) = self.shared.datagrams.rejected();
+        RejectedTraffic { datagrams, replayed, ..self.shared.rejected.traffic() }
+    }
+
+    /// Stops listening. Open links live until they are dropped.
+    pub fn close(&self) {
+        for task in self.shared.tasks.lock().expect("no panic while held").drain(..) {
+            task.abort();
+        }
+        self.shared.acceptors.send_modify(HashMap::clear);
+    }
+}
+
+impl Shared {
+    pub(super) fn own_info(&self) -> NodeInfo {
+        self.infos.lock().expect("no panic while held").get(&self.identity.node).cloned().unwrap_or_default()
+    }
+
+    pub(super) fn set_info(&self, node: NodeId, info: NodeInfo) {
+        self.infos.lock().expect("no panic while held").insert(node, info);
+    }
+
+    /// Keeps the info of a member that has dialled this node, and its address for the next dial.
+    pub(super) fn set_caller_info(&self, peer: NodeId, info: NodeInfo) {
+        if !info.peer.is_empty() {
+            self.addresses.lock().expect("no panic while held").insert(peer, info.peer.clone());
+        }
+        self.set_info(peer, info);
+    }
+
+    pub(super) fn reader(&self, peer: NodeId, purpose: Purpose, reader: ReadHalf, buffer: BytesMut) -> LinkReader {
+        let len_max = if purpose.is_brief() { BRIEF_LEN_MAX } else { FRAME_LEN_MAX };
+        LinkReader::new(peer, reader, buffer, len_max, self.faults.clone(), self.removed.for_purpose(purpose))
+    }
+
+    pub(super) fn writer(&self, peer: NodeId, purpose: Purpose, writer: WriteHalf) -> LinkWriter {
+        LinkWriter::new(peer, writer, self.faults.clone(), self.removed.for_purpose(purpose))
+    }
+
+    /// Proves that this node has the cluster's key. None: the cluster has none.
+    pub(super) fn prove(&self, statement: &[u8]) -> Option<KeyProof> {
+        self.keys.as_ref().map(|keys| keys.load().prove(statement))
+    }
+
+    /// Returns one line for both operators if a peer has not proved that it has the cluster's key.
+    pub(super) fn key_mismatch(&self, peer: NodeId, statement: &[u8], proof: Option<KeyProof>) -> Option<String> {
+        let keys = self.keys.as_ref()?.load();
+        let is_proved = proof.is_some_and(|proof| keys.is_proved(statement, &proof));
+        (!is_proved).then(|| {
+            let me = self.identity.node;
+            format!("node {peer} and node {me} have different cluster keys: give all nodes the same --cluster-key-file")
+        })
+    }
+
+    /// Returns one line for both operators, if the node was removed.
+    pub(super) fn removal(&self, node: NodeId) -> Option<String> {
+        self.removed.contains(node).then(|| removed_from_cluster(node))
+    }
+
+    pub(super) fn admission(&self, peer: NodeId, info: &NodeInfo, purpose: Purpose) -> Admission {
+        self.rule.get().map_or(Admission::Member, |rule| rule(peer, info, purpose))
+    }
+}
+
+/// The longest frame on a brief connection: room for the addresses of a thousand nodes.
+const BRIEF_LEN_MAX: usize = 256 * 1024;
+/// Brief connections that are read at the same time, for one member or for all other nodes.
+const BRIEF_MAX: usize = 64;
+/// Other connections that are read at the same time, for all nodes that are no members.
+const GUESTS_MAX: usize = 4;
+
+/// Connections by their place in the order of arrival, each with what ends it.
+type LinksInOrder = BTreeMap<u64, Weak<Notify>>;
+
+/// The connections that peers have opened. Each may hold a long unfinished frame, so only the
+/// latest ones of a peer are read (protocol T7).
+#[derive(Default)]
+pub(super) struct IncomingLinks {
+    arrived: AtomicU64,
+    /// The connections that are read of each member, or of all other nodes.
+    read: Mutex<HashMap<(Option<NodeId>, Purpose), LinksInOrder>>,
+}
+
+impl IncomingLinks {
+    /// Returns the place of a connection that has just arrived. Its handshake may end after that of
+    /// a later one, when the peer has long given it up.
+    pub(super) fn arrive(&self) -> u64 {
+        self.arrived.fetch_add(1, Ordering::Relaxed)
+    }
+
+    /// Adds a connection of a member or, with none, of any other node. Returns what notifies the
+    /// connection when a later one takes its place.
+    pub(super) fn add(&self, place: u64, member: Option<NodeId>, purpose: Purpose) -> Arc<Notify> {
+        let max = match member {
+            _ if purpose.is_brief() => BRIEF_MAX,
+            Some(_) => 1,
+            None => GUESTS_MAX,
+        };
+        let replaced = Arc::new(Notify::new());
+        let mut all = self.read.lock().expect("no panic while held");
+        let links = all.entry((member, purpose)).or_default();
+        links.retain(|_, link| link.strong_count() > 0);
+        links.insert(place, Arc::downgrade(&replaced));
+        if links.len() > max
+            && let Some(oldest) = links.pop_first().and_then(|(_, oldest)| oldest.upgrade())
+        {
+            oldest.notify_one();
+        }
+        replaced
+    }
+
+    fn close(&self, member: NodeId, purpose: Purpose) {
+        let links = self.read.lock().expect("no panic while held").remove(&(Some(member), purpose));
+        links.unwrap_or_default().values().filter_map(Weak::upgrade).for_each(|link| link.notify_one());
+    }
+}
+
+/// Returns the line for the operator of a node that was removed.
+pub fn removed_from_cluster(node: NodeId) -> String {
+    format!(
+        "node {node} was removed from this cluster, which is final: start it anew, under a new id and with an empty --data"
+    )
+}
+
+/// Sends back whatever comes on probe connections.
+async fn answer_probes(mut links: mpsc::Receiver<Link>) {
+    while let Some(mut link) = links.recv().await {
+        tokio::spawn(async move {
+            while let Ok(payload) = link.reader.recv().await {
+                if link.writer.send(&payload).await.is_err() {
+                    break;
+                }
+            }
+        });
+    }
+}

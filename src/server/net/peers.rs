@@ -1,0 +1,182 @@
+//! The peers that this node admits, and those that were refused, rejected or removed.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::SocketAddr;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, RwLock};
+use std::time::Duration;
+
+use quorate_api::NodeId;
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+use super::handshake::{NodeInfo, Purpose};
+
+/// Decides whether a peer is admitted, by its id, its disk, and the purpose of the connection
+/// (protocol T1).
+pub type AdmissionRule = Box<dyn Fn(NodeId, &NodeInfo, Purpose) -> Admission + Send + Sync>;
+
+/// The decision of an [`AdmissionRule`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Admission {
+    Member,
+    /// Not known as a member, but admitted for this purpose.
+    Guest,
+    /// Not known as a member yet: the connection waits until the members change.
+    Later,
+    /// Refused, with one line for both operators.
+    Refused(String),
+}
+
+/// Refusals are remembered for so many ids, since anybody can claim any id.
+const REFUSALS_MAX: usize = 1_024;
+
+/// The reason for which a peer has refused this node.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PeerRefusal {
+    pub why: String,
+    /// The peer says that this node was removed from the cluster.
+    pub as_removed: bool,
+}
+
+/// Failed handshakes that no later handshake has made good.
+#[derive(Clone, Debug, Default)]
+pub struct Refusals {
+    /// Peers that refused this node.
+    pub by_peers: BTreeMap<NodeId, PeerRefusal>,
+    /// Peers that this node refused, and why.
+    pub by_me: BTreeMap<NodeId, String>,
+    /// The last member of a running cluster that took this node, which has no cluster, for a
+    /// member.
+    pub claimed: Option<(NodeId, Instant)>,
+}
+
+impl Refusals {
+    /// Returns the reason for which this node and the peer do not talk, if one refused the other.
+    pub fn of(&self, peer: NodeId) -> Option<&str> {
+        let by_peer = self.by_peers.get(&peer).map(|refusal| refusal.why.as_str());
+        by_peer.or_else(|| self.by_me.get(&peer).map(String::as_str))
+    }
+}
+
+/// Keeps the current [`Refusals`], and logs each once instead of at every new dial.
+#[derive(Default)]
+pub(super) struct RefusalLog(watch::Sender<Refusals>);
+
+impl RefusalLog {
+    pub(super) fn subscribe(&self) -> watch::Receiver<Refusals> {
+        self.0.subscribe()
+    }
+
+    pub(super) fn add_by_peer(&self, peer: NodeId, refusal: PeerRefusal) {
+        self.0.send_if_modified(|all| {
+            if all.by_peers.get(&peer) == Some(&refusal) {
+                return false;
+            }
+            tracing::error!(peer, "handshake refused by the peer: {}", refusal.why);
+            all.by_peers.insert(peer, refusal);
+            true
+        });
+    }
+
+    pub(super) fn add_by_me(&self, peer: NodeId, why: &str) {
+        self.0.send_if_modified(|all| {
+            let known = all.by_me.get(&peer);
+            if known.is_some_and(|known| known == why) || (known.is_none() && all.by_me.len() >= REFUSALS_MAX) {
+                return false;
+            }
+            tracing::warn!(peer, "handshake refused: {why}");
+            all.by_me.insert(peer, why.to_owned());
+            true
+        });
+    }
+
+    pub(super) fn set_claimed(&self, by: NodeId) {
+        self.0.send_modify(|all| all.claimed = Some((by, Instant::now())));
+    }
+
+    /// Forgets the refusals of a peer, after a handshake that has succeeded.
+    pub(super) fn clear(&self, peer: NodeId) {
+        self.0.send_if_modified(|all| {
+            let [by_peer, by_me] = [all.by_peers.remove(&peer).is_some(), all.by_me.remove(&peer).is_some()];
+            by_peer || by_me
+        });
+    }
+}
+
+/// The shortest time between two log lines about rejected connections.
+const REJECTED_LOG_PERIOD: Duration = Duration::from_secs(1);
+
+/// Counts of connections and datagrams that were rejected and belong to no known node.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct RejectedTraffic {
+    pub connections: u64,
+    /// One line about the last of these connections.
+    pub last: Option<String>,
+    /// Datagrams that were torn, forged, of another cluster or for another node.
+    pub datagrams: u64,
+    /// Genuine datagrams that had come before.
+    pub replayed: u64,
+}
+
+/// Counts and logs rejected connections.
+#[derive(Default)]
+pub(super) struct RejectedConnections(Mutex<(RejectedTraffic, Option<Instant>)>);
+
+impl RejectedConnections {
+    pub(super) fn add(&self, from: SocketAddr, why: &str) {
+        let line = format!("a connection from {} was refused: {why}", from.ip());
+        let (traffic, logged_at) = &mut *self.0.lock().expect("no panic while held");
+        traffic.connections += 1;
+        let may_log = logged_at.is_none_or(|logged_at| logged_at.elapsed() > REJECTED_LOG_PERIOD);
+        if traffic.last.as_ref() != Some(&line) && may_log {
+            tracing::error!("{line}");
+            *logged_at = Some(Instant::now());
+        }
+        traffic.last = Some(line);
+    }
+
+    pub(super) fn traffic(&self) -> RejectedTraffic {
+        self.0.lock().expect("no panic while held").0.clone()
+    }
+}
+
+/// The time in which a removed node may still pass on the `ap` writes that it has acknowledged.
+pub const LEAVE_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Nodes that were removed from the cluster for good. Clones share the set, which only grows.
+#[derive(Clone, Default)]
+pub(super) struct RemovedNodes {
+    /// False while the set is empty, as it nearly always is: then no frame has to take the lock.
+    is_used: Arc<AtomicBool>,
+    since: Arc<RwLock<BTreeMap<NodeId, Instant>>>,
+    /// The time after which a removal counts for this clone.
+    delay: Duration,
+}
+
+impl RemovedNodes {
+    /// Adds a node, which also counts for open connections.
+    pub(super) fn add(&self, node: NodeId) {
+        self.since.write().expect("no panic while held").entry(node).or_insert_with(Instant::now);
+        self.is_used.store(true, Ordering::Release);
+    }
+
+    /// Returns the set as an open connection sees it.
+    pub(super) fn for_purpose(&self, purpose: Purpose) -> Self {
+        Self { delay: if purpose == Purpose::Operations { LEAVE_TIMEOUT } else { Duration::ZERO }, ..self.clone() }
+    }
+
+    pub(super) fn contains(&self, node: NodeId) -> bool {
+        let since = || self.since.read().expect("no panic while held").get(&node).copied();
+        self.is_used.load(Ordering::Acquire) && since().is_some_and(|since| since.elapsed() >= self.delay)
+    }
+
+    /// Fails if the node was removed.
+    pub(super) fn check(&self, node: NodeId) -> io::Result<()> {
+        match self.contains(node) {
+            false => Ok(()),
+            true => Err(io::Error::new(io::ErrorKind::ConnectionAborted, format!("node {node} was removed"))),
+        }
+    }
+}

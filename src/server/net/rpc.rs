@@ -1,0 +1,371 @@
+//! Many requests and their answers over one connection. Each request has an id, and a caller that
+//! waits for its answer.
+
+use std::collections::HashMap;
+use std::sync::atomic::{AtomicU8, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use bytes::{BufMut, Bytes, BytesMut};
+use quorate_api::NodeId;
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, MissedTickBehavior, interval, timeout, timeout_at};
+
+use super::handshake::Purpose;
+use super::link::{FRAME_LEN_MAX, Link, LinkReader, LinkWriter};
+use super::links::Links;
+use crate::panics::contained;
+
+const ID_LEN: usize = 8;
+const PAYLOAD_LEN_MAX: usize = FRAME_LEN_MAX - ID_LEN;
+/// Requests or answers in one write.
+const BATCH_LEN_MAX: usize = 256;
+/// Answers that wait for one connection.
+const ANSWERS_MAX: usize = 1_024;
+/// Bytes of the answers that a peer may leave unread. Then its connection is closed.
+const UNREAD_BYTES_MAX: usize = 4 * FRAME_LEN_MAX;
+/// Bytes of the requests of one connection that are answered at the same time. More wait in the
+/// connection.
+const ANSWERING_BYTES_MAX: usize = 2 * FRAME_LEN_MAX;
+/// The least size that a request counts with, since its call takes memory too.
+const REQUEST_COST_MIN: usize = 4 * 1_024;
+const LATE_CHECK_PERIOD: Duration = Duration::from_millis(200);
+/// The time without any answer after which a late one counts against the connection. A shorter time
+/// would fail the requests of all callers because one caller has a short deadline.
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(1);
+const DIAL_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The reason for which there is no answer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RpcError {
+    /// The request has not left this node, and will not.
+    NotSent,
+    /// As [`NotSent`](Self::NotSent): too many requests wait, or this one is longer than a frame.
+    Overloaded,
+    /// The request may have arrived.
+    Lost,
+}
+
+/// The effect of a late answer on the connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LateAnswer {
+    /// The connection is closed if no other answer has come for a second.
+    ClosesSilentConnection,
+    /// The connection is closed, so that a request that a cut link holds back never arrives.
+    ClosesConnection,
+}
+
+/// Sends requests to one peer. Clones share the connection.
+#[derive(Clone)]
+pub struct RpcClient {
+    queue: mpsc::Sender<Arc<Request>>,
+}
+
+/// The requests of an [`RpcClient`], for the task that has the connection.
+pub struct RpcQueue {
+    queue: mpsc::Receiver<Arc<Request>>,
+    first: Option<Arc<Request>>,
+}
+
+const QUEUED: u8 = 0;
+const SENT: u8 = 1;
+const WITHDRAWN: u8 = 2;
+
+struct Request {
+    payload: Bytes,
+    deadline: Instant,
+    state: AtomicU8,
+    answer: Mutex<Option<oneshot::Sender<Result<Bytes, RpcError>>>>,
+}
+
+impl Request {
+    fn finish(&self, result: Result<Bytes, RpcError>) {
+        if let Some(answer) = self.answer.lock().expect("no panic while held").take() {
+            let _ = answer.send(result);
+        }
+    }
+
+    /// Moves the request from `QUEUED` to another state. False: it is not `QUEUED` any more.
+    fn leave_queue(&self, to: u8) -> bool {
+        self.state.compare_exchange(QUEUED, to, Ordering::AcqRel, Ordering::Acquire).is_ok()
+    }
+
+    fn withdraw(&self) {
+        if self.leave_queue(WITHDRAWN) {
+            self.finish(Err(RpcError::NotSent));
+        }
+    }
+}
+
+/// Returns a client, and the queue in which its requests wait for a connection. Requests beyond
+/// `queue_len_max` fail as overload.
+pub fn client(queue_len_max: usize) -> (RpcClient, RpcQueue) {
+    let (sender, queue) = mpsc::channel(queue_len_max);
+    (RpcClient { queue: sender }, RpcQueue { queue, first: None })
+}
+
+impl RpcClient {
+    /// Returns whether there is still a task that takes requests.
+    pub fn is_open(&self) -> bool {
+        !self.queue.is_closed()
+    }
+
+    /// Sends a request and returns its answer. Dropping the future does not withdraw the request.
+    pub async fn ask(&self, payload: Bytes, deadline: Instant) -> Result<Bytes, RpcError> {
+        if payload.len() > PAYLOAD_LEN_MAX {
+            return Err(RpcError::Overloaded);
+        }
+        let (answer, answered) = oneshot::channel();
+        let state = AtomicU8::new(QUEUED);
+        let request = Arc::new(Request { payload, deadline, state, answer: Mutex::new(Some(answer)) });
+        if self.queue.try_send(request.clone()).is_err() {
+            return Err(RpcError::Overloaded);
+        }
+        match timeout_at(deadline, answered).await {
+            Ok(Ok(result)) => result,
+            // The deadline has passed, or the queue was dropped.
+            Ok(Err(_)) | Err(_) if request.leave_queue(WITHDRAWN) => Err(RpcError::NotSent),
+            Ok(Err(_)) | Err(_) => Err(RpcError::Lost),
+        }
+    }
+}
+
+impl RpcQueue {
+    /// Waits for a request. False: all clients are gone.
+    pub async fn wait(&mut self) -> bool {
+        while self.first.is_none() {
+            let Some(request) = self.queue.recv().await else { return false };
+            self.first = Some(request).filter(|request| request.state.load(Ordering::Acquire) == QUEUED);
+        }
+        true
+    }
+
+    /// Fails all requests that wait, because there is no connection.
+    pub fn give_up(&mut self) {
+        if let Some(first) = self.first.take() {
+            first.withdraw();
+        }
+        while let Ok(request) = self.queue.try_recv() {
+            request.withdraw();
+        }
+    }
+
+    /// Sends the requests over a connection until it breaks or is closed for a late answer, or all
+    /// clients are gone. Calls `on_answer` at each answer.
+    pub async fn carry(&mut self, link: Link, late: LateAnswer, on_answer: impl Fn() + Send + 'static) {
+        let in_flight = Arc::new(Mutex::new(InFlight { requests: HashMap::new(), last_answer: Instant::now() }));
+        let Link { reader, mut writer, .. } = link;
+        let mut reading = JoinSet::new();
+        reading.spawn(read_answers(reader, on_answer, in_flight.clone()));
+        let mut batch = self.first.take().into_iter().collect::<Vec<_>>();
+        let mut late_check = interval(LATE_CHECK_PERIOD);
+        late_check.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut next_id = 0;
+        while send(&mut writer, &mut batch, &mut next_id, &in_flight).await.is_ok() {
+            let some_wait = !in_flight.lock().expect("no panic while held").requests.is_empty();
+            tokio::select! {
+                count = self.queue.recv_many(&mut batch, BATCH_LEN_MAX) => if count == 0 { break },
+                _ = reading.join_next() => break,
+                _ = late_check.tick(), if some_wait => {
+                    if in_flight.lock().expect("no panic while held").has_failed(late) {
+                        break;
+                    }
+                }
+            }
+        }
+        reading.shutdown().await;
+        batch.iter().for_each(|request| request.withdraw());
+        let lost = std::mem::take(&mut in_flight.lock().expect("no panic while held").requests);
+        lost.into_values().for_each(|(request, _)| request.finish(Err(RpcError::Lost)));
+    }
+
+    /// Dials a peer and sends the requests over this connection. While the peer does not answer the
+    /// dial, requests fail at once.
+    async fn connect(mut self, links: Links, peer: NodeId, addr: String, purpose: Purpose, late: LateAnswer) {
+        let mut is_silent = false;
+        loop {
+            let fail_all = async {
+                while self.wait().await {
+                    self.give_up()
+                }
+            };
+            let dialled = tokio::select! {
+                dialled = timeout(DIAL_TIMEOUT, links.dial(peer, &addr, purpose)) => dialled,
+                () = fail_all, if is_silent => return,
+            };
+            match dialled {
+                Ok(Ok(link)) => return self.carry(link, late, || {}).await,
+                Ok(Err(error)) => {
+                    tracing::debug!(peer, "cannot connect for {purpose:?}: {error}");
+                    return self.give_up();
+                }
+                Err(_) => {
+                    is_silent = true;
+                    self.give_up();
+                }
+            }
+        }
+    }
+}
+
+/// Clients for many peers, with one connection to each. The connections end when this is dropped.
+pub struct RpcClients {
+    links: Links,
+    purpose: Purpose,
+    queue_len_max: usize,
+    late: LateAnswer,
+    open: Mutex<HashMap<NodeId, RpcClient>>,
+}
+
+impl RpcClients {
+    pub fn new(links: Links, purpose: Purpose, queue_len_max: usize, late: LateAnswer) -> Self {
+        Self { links, purpose, queue_len_max, late, open: Mutex::default() }
+    }
+
+    /// Returns a client for each of these peers, and closes the connections to all others. Where
+    /// there is no connection yet, the peer is dialled at this address.
+    pub fn connect(&self, peers: impl IntoIterator<Item = (NodeId, String)>) -> Vec<RpcClient> {
+        let mut open = self.open.lock().expect("no panic while held");
+        let mut former = std::mem::take(&mut *open);
+        for (peer, addr) in peers {
+            let client = former.remove(&peer).filter(RpcClient::is_open).unwrap_or_else(|| {
+                let (client, queue) = client(self.queue_len_max);
+                tokio::spawn(queue.connect(self.links.clone(), peer, addr, self.purpose, self.late));
+                client
+            });
+            open.insert(peer, client);
+        }
+        open.values().cloned().collect()
+    }
+}
+
+/// Requests that were sent over a connection and have no answer.
+struct InFlight {
+    /// The requests by id, with the time at which each was sent.
+    requests: HashMap<u64, (Arc<Request>, Instant)>,
+    last_answer: Instant,
+}
+
+impl InFlight {
+    /// Returns whether the connection has to be closed for a late answer.
+    fn has_failed(&self, late: LateAnswer) -> bool {
+        let now = Instant::now();
+        let mut overdue = self.requests.values().filter(|(request, _)| request.deadline < now);
+        match late {
+            LateAnswer::ClosesConnection => overdue.next().is_some(),
+            LateAnswer::ClosesSilentConnection => {
+                overdue.any(|(_, sent)| now - self.last_answer.max(*sent) > SILENCE_TIMEOUT)
+            }
+        }
+    }
+}
+
+async fn send(
+    writer: &mut LinkWriter,
+    batch: &mut Vec<Arc<Request>>,
+    next_id: &mut u64,
+    in_flight: &Mutex<InFlight>,
+) -> std::io::Result<()> {
+    // From here on these requests may arrive, even if the write fails.
+    batch.retain(|request| request.leave_queue(SENT));
+    let mut payloads = Vec::with_capacity(batch.len());
+    {
+        let mut in_flight = in_flight.lock().expect("no panic while held");
+        for request in batch.drain(..) {
+            *next_id += 1;
+            payloads.push(with_id(*next_id, &request.payload));
+            in_flight.requests.insert(*next_id, (request, Instant::now()));
+        }
+    }
+    if payloads.is_empty() { Ok(()) } else { writer.send_all(&payloads).await }
+}
+
+async fn read_answers(mut reader: LinkReader, on_answer: impl Fn(), in_flight: Arc<Mutex<InFlight>>) {
+    while let Ok(bytes) = reader.recv().await {
+        on_answer();
+        let Some((id, answer)) = split_id(bytes) else { return };
+        let mut in_flight = in_flight.lock().expect("no panic while held");
+        in_flight.last_answer = Instant::now();
+        if let Some((request, _)) = in_flight.requests.remove(&id) {
+            request.finish(Ok(answer));
+        }
+    }
+}
+
+/// Returns the frame of a request or an answer: the id, and then the payload.
+fn with_id(id: u64, payload: &[u8]) -> Bytes {
+    let mut bytes = BytesMut::with_capacity(ID_LEN + payload.len());
+    bytes.put_u64_le(id);
+    bytes.extend_from_slice(payload);
+    bytes.freeze()
+}
+
+fn split_id(bytes: Bytes) -> Option<(u64, Bytes)> {
+    let id = bytes.first_chunk::<ID_LEN>()?;
+    Some((u64::from_le_bytes(*id), bytes.slice(ID_LEN..)))
+}
+
+/// Answers the requests that peers send over these connections. Calls `answer` in the order of the
+/// requests, and awaits the answers all at once; None closes the connection.
+pub async fn serve<F, A>(mut links: mpsc::Receiver<Link>, answer: F)
+where
+    F: Fn(NodeId, &[u8]) -> Option<A> + Clone + Send + Sync + 'static,
+    A: Future<Output = Bytes> + Send + 'static,
+{
+    let mut open = JoinSet::new();
+    while let Some(link) = links.recv().await {
+        open.spawn(contained(serve_link(link, answer.clone())));
+        while open.try_join_next().is_some() {}
+    }
+}
+
+async fn serve_link<F, A>(link: Link, answer: F)
+where
+    F: Fn(NodeId, &[u8]) -> Option<A>,
+    A: Future<Output = Bytes> + Send + 'static,
+{
+    let Link { peer, mut reader, mut writer, .. } = link;
+    let (answers, mut answered) = mpsc::channel(ANSWERS_MAX);
+    let writing = async move {
+        let mut batch = Vec::new();
+        while answered.recv_many(&mut batch, BATCH_LEN_MAX).await > 0 {
+            let (payloads, unread): (Vec<Bytes>, Vec<OwnedSemaphorePermit>) = batch.drain(..).unzip();
+            if writer.send_all(&payloads).await.is_err() {
+                return;
+            }
+            drop(unread);
+        }
+    };
+    let (answering_bytes, unread_bytes) = (byte_permits(ANSWERING_BYTES_MAX), byte_permits(UNREAD_BYTES_MAX));
+    let overflow = Arc::new(Notify::new());
+    let overflowing = overflow.clone();
+    let reading = async move {
+        while let Ok(bytes) = reader.recv().await {
+            let cost = bytes.len().max(REQUEST_COST_MIN) as u32;
+            let Ok(permit) = answering_bytes.clone().acquire_many_owned(cost).await else { return };
+            let request = split_id(bytes).and_then(|(id, bytes)| Some((id, answer(peer, &bytes)?)));
+            let Some((id, answering)) = request else {
+                return tracing::warn!(peer, "a request cannot be read");
+            };
+            let (answers, unread_bytes, overflow) = (answers.clone(), unread_bytes.clone(), overflow.clone());
+            tokio::spawn(contained(async move {
+                let answer = with_id(id, &answering.await);
+                match unread_bytes.try_acquire_many_owned(answer.len() as u32) {
+                    Ok(unread) => drop(answers.send((answer, unread)).await),
+                    Err(_) => overflow.notify_one(),
+                }
+                drop(permit);
+            }));
+        }
+    };
+    tokio::select! {
+        () = writing => {}
+        () = reading => {}
+        () = overflowing.notified() => tracing::warn!(peer, "the peer does not read its answers"),
+    }
+}
+
+fn byte_permits(max: usize) -> Arc<Semaphore> {
+    Arc::new(Semaphore::new(max))
+}

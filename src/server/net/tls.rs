@@ -1,0 +1,322 @@
+//! TLS: certificates and keys from PEM files, the configuration for clients, and mutual TLS between
+//! nodes.
+//!
+//! A node shows its peers a certificate of the cluster's authority, with a DNS name that has the
+//! node's id. TLS checks the authority; the handshake after it checks the id, and can tell both
+//! operators.
+
+use std::path::Path;
+use std::pin::Pin;
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::task::{Context, Poll};
+use std::{fmt, fs, io};
+
+use quorate_api::NodeId;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio_rustls::rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use tokio_rustls::rustls::client::{Resumption, verify_server_cert_signed_by_trust_anchor, verify_server_name};
+use tokio_rustls::rustls::crypto::{
+    CryptoProvider, WebPkiSupportedAlgorithms, ring, verify_tls12_signature, verify_tls13_signature,
+};
+use tokio_rustls::rustls::pki_types::pem::PemObject;
+use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
+use tokio_rustls::rustls::server::{NoServerSessionStorage, ParsedCertificate, WebPkiClientVerifier};
+use tokio_rustls::rustls::{
+    self, ClientConfig, DigitallySignedStruct, RootCertStore, ServerConfig, SignatureScheme, version,
+};
+use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
+use x509_cert::Certificate;
+use x509_cert::der::Decode;
+
+use super::transport::{ReadHalf, WriteHalf};
+
+/// The reason for which files are no TLS configuration: one line that names the file.
+#[derive(Debug, thiserror::Error)]
+pub enum TlsError {
+    #[error("cannot read {file}: {source}")]
+    Unreadable { file: String, source: io::Error },
+    #[error("{file} has no {what} in PEM form")]
+    Missing { file: String, what: &'static str },
+    #[error("{file}: {why}")]
+    Unfit { file: String, why: String },
+}
+
+/// Reads the configuration of the server for clients. With a `client_ca`, only clients with a
+/// certificate of this authority are accepted.
+pub fn http_server_config(cert: &Path, key: &Path, client_ca: Option<&Path>) -> Result<ServerConfig, TlsError> {
+    let builder = ServerConfig::builder_with_provider(provider()).with_safe_default_protocol_versions();
+    let builder = builder.expect("the provider knows the usual versions");
+    let builder = match client_ca {
+        None => builder.with_no_client_auth(),
+        Some(ca) => {
+            let roots = Arc::new(roots(ca)?);
+            let verifier = WebPkiClientVerifier::builder_with_provider(roots, provider()).build();
+            builder.with_client_cert_verifier(verifier.map_err(|e| unfit(ca, e))?)
+        }
+    };
+    let config = builder.with_single_cert(certificates(cert)?, private_key(key)?);
+    let mut config = config.map_err(|e| unfit(cert, format!("{e} (its key: {})", key.display())))?;
+    config.alpn_protocols = vec![b"http/1.1".to_vec()];
+    Ok(config)
+}
+
+/// Reads a chain of certificates, the node's own first.
+fn certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
+    let pem = read(file)?;
+    let chain = CertificateDer::pem_slice_iter(&pem).collect::<Result<Vec<_>, _>>().map_err(|e| unfit(file, e))?;
+    if chain.is_empty() {
+        return Err(TlsError::Missing { file: file.display().to_string(), what: "certificate" });
+    }
+    Ok(chain)
+}
+
+/// Returns the time at which the first certificate of a file expires, in seconds since 1970.
+pub fn expiry(file: &Path) -> Option<u64> {
+    let ends = |certificate: CertificateDer| {
+        let certificate = Certificate::from_der(&certificate).ok()?;
+        Some(certificate.tbs_certificate().validity().not_after.to_unix_duration().as_secs())
+    };
+    certificates(file).ok()?.into_iter().filter_map(ends).min()
+}
+
+fn private_key(file: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
+    // The cause is left out: its text might quote a piece of the key.
+    PrivateKeyDer::from_pem_slice(&read(file)?)
+        .map_err(|_| TlsError::Missing { file: file.display().to_string(), what: "private key" })
+}
+
+/// Reads the authorities in a file: several while one takes the place of another.
+fn roots(file: &Path) -> Result<RootCertStore, TlsError> {
+    let mut roots = RootCertStore::empty();
+    for certificate in certificates(file)? {
+        roots.add(certificate).map_err(|e| unfit(file, e))?;
+    }
+    Ok(roots)
+}
+
+fn provider() -> Arc<CryptoProvider> {
+    Arc::new(ring::default_provider())
+}
+
+fn read(file: &Path) -> Result<Vec<u8>, TlsError> {
+    fs::read(file).map_err(|source| TlsError::Unreadable { file: file.display().to_string(), source })
+}
+
+fn unfit(file: &Path, why: impl ToString) -> TlsError {
+    TlsError::Unfit { file: file.display().to_string(), why: why.to_string() }
+}
+
+/// The configuration of mutual TLS between nodes.
+pub struct PeerTls {
+    accepting: Arc<ServerConfig>,
+    dialling: Arc<ClientConfig>,
+}
+
+/// The certificate of a peer, signed by the cluster's authority.
+pub(super) struct PeerCertificate(CertificateDer<'static>);
+
+/// Returns the DNS name that a node's certificate must have.
+pub fn certificate_name(node: NodeId) -> String {
+    format!("node-{node}.quorate")
+}
+
+impl PeerTls {
+    /// Reads this node's certificate and key, and the authority of its peers' certificates.
+    pub fn read(cert: &Path, key: &Path, ca: &Path, me: NodeId) -> Result<Self, TlsError> {
+        let (chain, roots) = (certificates(cert)?, roots(ca)?);
+        if !PeerCertificate(chain[0].clone()).is_of(me) {
+            let name = certificate_name(me);
+            return Err(unfit(
+                cert,
+                format!("this is node {me}, and the certificate does not have the DNS name {name}"),
+            ));
+        }
+        let pair = |e: rustls::Error| unfit(cert, format!("{e} (its key: {})", key.display()));
+        let versions = [&version::TLS13];
+        let known = "the provider knows TLS 1.3";
+        let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots.clone()), provider()).build();
+        let mut accepting = ServerConfig::builder_with_provider(provider())
+            .with_protocol_versions(&versions)
+            .expect(known)
+            .with_client_cert_verifier(verifier.map_err(|e| unfit(ca, e))?)
+            .with_single_cert(chain.clone(), private_key(key)?)
+            .map_err(pair)?;
+        let verifier = AuthorityVerifier { roots, algorithms: provider().signature_verification_algorithms };
+        let mut dialling = ClientConfig::builder_with_provider(provider())
+            .with_protocol_versions(&versions)
+            .expect(known)
+            .dangerous()
+            .with_custom_certificate_verifier(Arc::new(verifier))
+            .with_client_auth_cert(chain, private_key(key)?)
+            .map_err(pair)?;
+        // A resumed session would not check certificates again, although the authority may have
+        // changed.
+        accepting.session_storage = Arc::new(NoServerSessionStorage {});
+        accepting.send_tls13_tickets = 0;
+        dialling.resumption = Resumption::disabled();
+        Ok(Self { accepting: Arc::new(accepting), dialling: Arc::new(dialling) })
+    }
+
+    /// Shakes hands by TLS over a dialled connection. The caller checks whose certificate it is.
+    pub(super) async fn dial(
+        &self,
+        to: NodeId,
+        stream: (ReadHalf, WriteHalf),
+    ) -> io::Result<(PeerCertificate, ReadHalf, WriteHalf)> {
+        let name = ServerName::try_from(certificate_name(to)).expect("the name is well formed");
+        let connector = TlsConnector::from(self.dialling.clone());
+        split(connector.connect(name, Duplex::new(stream)).await?.into())
+    }
+
+    /// Shakes hands by TLS over an accepted connection. The caller checks whose certificate it is.
+    pub(super) async fn accept(
+        &self,
+        stream: (ReadHalf, WriteHalf),
+    ) -> io::Result<(PeerCertificate, ReadHalf, WriteHalf)> {
+        let acceptor = TlsAcceptor::from(self.accepting.clone());
+        split(acceptor.accept(Duplex::new(stream)).await?.into())
+    }
+}
+
+impl PeerCertificate {
+    pub(super) fn is_of(&self, node: NodeId) -> bool {
+        let Ok(cert) = ParsedCertificate::try_from(&self.0) else { return false };
+        let name = ServerName::try_from(certificate_name(node)).expect("the name is well formed");
+        verify_server_name(&cert, &name).is_ok()
+    }
+}
+
+/// Returns the error of TLS itself, if the connection did not just break.
+pub(super) fn tls_error(error: &io::Error) -> Option<&rustls::Error> {
+    error.get_ref()?.downcast_ref()
+}
+
+/// Accepts all certificates of the authority, whatever their names.
+struct AuthorityVerifier {
+    roots: RootCertStore,
+    algorithms: WebPkiSupportedAlgorithms,
+}
+
+impl fmt::Debug for AuthorityVerifier {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("AuthorityVerifier")
+    }
+}
+
+impl ServerCertVerifier for AuthorityVerifier {
+    fn verify_server_cert(
+        &self,
+        cert: &CertificateDer<'_>,
+        chain: &[CertificateDer<'_>],
+        _: &ServerName<'_>,
+        _: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, rustls::Error> {
+        let cert = ParsedCertificate::try_from(cert)?;
+        verify_server_cert_signed_by_trust_anchor(&cert, &self.roots, chain, now, self.algorithms.all)?;
+        Ok(ServerCertVerified::assertion())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        cert: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        verify_tls12_signature(message, cert, signed, &self.algorithms)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        cert: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        verify_tls13_signature(message, cert, signed, &self.algorithms)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.algorithms.supported_schemes()
+    }
+}
+
+/// The two halves of the connection below TLS.
+struct Duplex {
+    reader: ReadHalf,
+    /// None after the writing half above TLS was dropped.
+    writer: Option<WriteHalf>,
+}
+
+impl Duplex {
+    fn new((reader, writer): (ReadHalf, WriteHalf)) -> Self {
+        Self { reader, writer: Some(writer) }
+    }
+
+    fn writer(&mut self) -> io::Result<Pin<&mut WriteHalf>> {
+        self.writer.as_mut().map(Pin::new).ok_or_else(|| io::ErrorKind::BrokenPipe.into())
+    }
+}
+
+impl AsyncRead for Duplex {
+    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.reader).poll_read(cx, buffer)
+    }
+}
+
+impl AsyncWrite for Duplex {
+    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        self.writer()?.poll_write(cx, bytes)
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.writer()?.poll_flush(cx)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.writer()?.poll_shutdown(cx)
+    }
+}
+
+/// The session that the two halves above TLS share. Each locks it for one poll.
+type Session = Arc<Mutex<TlsStream<Duplex>>>;
+struct Reader(Session);
+struct Writer(Session);
+
+fn split(stream: TlsStream<Duplex>) -> io::Result<(PeerCertificate, ReadHalf, WriteHalf)> {
+    let certificate = stream.get_ref().1.peer_certificates().and_then(<[_]>::first).cloned();
+    // Both configurations demand a certificate: without one the handshake has failed.
+    let certificate = certificate.ok_or(io::ErrorKind::InvalidData)?;
+    let session = Arc::new(Mutex::new(stream));
+    Ok((PeerCertificate(certificate.into_owned()), Box::new(Reader(session.clone())), Box::new(Writer(session))))
+}
+
+fn lock(session: &Session) -> MutexGuard<'_, TlsStream<Duplex>> {
+    session.lock().expect("no panic while held")
+}
+
+impl AsyncRead for Reader {
+    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut *lock(&self.0)).poll_read(cx, buffer)
+    }
+}
+
+impl AsyncWrite for Writer {
+    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        Pin::new(&mut *lock(&self.0)).poll_write(cx, bytes)
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut *lock(&self.0)).poll_flush(cx)
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut *lock(&self.0)).poll_shutdown(cx)
+    }
+}
+
+/// Closes the connection for the peer when the writing half alone is dropped, as TCP's halves do.
+impl Drop for Writer {
+    fn drop(&mut self) {
+        lock(&self.0).get_mut().0.writer = None;
+    }
+}

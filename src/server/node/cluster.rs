@@ -1,0 +1,249 @@
+//! The node's view of its cluster, put together from Raft, gossip and the links, and how the node
+//! follows changes of the members.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::future::pending;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use async_trait::async_trait;
+use quorate_api::{
+    ClusterStatus, ConflictRecord, FailureReason, Faults, LinkFault, NodeId, NodeStatus, PeerFaults, PeerState, Probe,
+    RecordId, RejectedStatus,
+};
+use tokio::sync::watch;
+use tokio::task::spawn_blocking;
+use tokio::time::timeout;
+
+use super::identity::IdentityStore;
+use crate::cluster::{Backup, ChangeRefusal, Cluster, MembershipChange, MembershipOutcome};
+use crate::gossip::GossipNode;
+use crate::net::fault::{Direction, InjectedFault};
+use crate::net::links::{Links, removed_from_cluster};
+use crate::raft::RaftNode;
+use crate::raft::types::Roster;
+use crate::registry::{CommandFailure, CommandOptions};
+
+/// The [`Cluster`] of one node.
+pub struct NodeView {
+    pub links: Links,
+    pub raft: Arc<RaftNode>,
+    pub gossip: Arc<GossipNode>,
+    pub faults_enabled: bool,
+}
+
+#[async_trait]
+impl Cluster for NodeView {
+    fn status(&self) -> ClusterStatus {
+        let raft = self.raft.status();
+        let states = self.gossip.peer_states();
+        let infos = self.links.node_infos();
+        let refusals = self.links.refusals();
+        let refusals = refusals.borrow();
+        let rejected = self.links.rejected();
+        let me = self.links.identity().node;
+        let nodes = raft.members.iter().map(|(id, member)| NodeStatus {
+            id: *id,
+            peer: self.links.address(*id).unwrap_or_else(|| member.peer.clone()),
+            http: infos.get(id).map(|info| info.http.clone()).filter(|url| !url.is_empty()),
+            role: member.role,
+            state: match states.get(id) {
+                _ if *id == me => PeerState::Me,
+                Some(state) => *state,
+                None => PeerState::Unknown,
+            },
+            behind: member.behind,
+            refused: refusals.of(*id).map(str::to_owned),
+        });
+        ClusterStatus {
+            cluster: self.links.identity().cluster.clone(),
+            node: me,
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            leader: raft.leader,
+            quorum: raft.quorum,
+            term: raft.term,
+            applied: raft.applied,
+            committed: raft.committed,
+            cp: self.raft.table_status(),
+            ap: self.gossip.status(),
+            disk: self.raft.disk_status(),
+            nodes: nodes.collect(),
+            rejected: RejectedStatus {
+                connections: rejected.connections,
+                last: rejected.last,
+                datagrams: rejected.datagrams,
+                replayed: rejected.replayed,
+            },
+        }
+    }
+
+    fn refused(&self) -> Option<String> {
+        refused_by_majority(&self.links, self.raft.status().members.into_keys())
+    }
+
+    async fn change(
+        &self,
+        change: MembershipChange,
+        call: &CommandOptions,
+    ) -> Result<Result<MembershipOutcome, ChangeRefusal>, CommandFailure> {
+        self.raft.registry.change(change, call).await
+    }
+
+    async fn backup(&self, deadline: Instant) -> Result<Backup, FailureReason> {
+        self.raft.backup(deadline).await
+    }
+
+    async fn take_snapshot(&self, deadline: Instant) -> Result<u64, FailureReason> {
+        self.raft.take_snapshot(deadline.into()).await
+    }
+
+    fn conflicts(&self, after: Option<&RecordId>, limit: usize) -> Result<Vec<ConflictRecord>, FailureReason> {
+        self.gossip.conflicts(after, limit)
+    }
+
+    fn acknowledge_conflict(&self, id: &RecordId) -> Result<bool, FailureReason> {
+        self.gossip.acknowledge(id)
+    }
+
+    fn faults(&self) -> Option<Faults> {
+        if !self.faults_enabled {
+            return None;
+        }
+        let mut peers = BTreeMap::<NodeId, PeerFaults>::new();
+        for ((peer, direction), fault) in self.links.faults().all() {
+            let InjectedFault { drop, delay, loss } = fault;
+            let fault = LinkFault { drop, delay_ms: delay.as_millis() as u64, loss };
+            let faults = peers.entry(peer).or_default();
+            match direction {
+                Direction::Outgoing => faults.outgoing = fault,
+                Direction::Incoming => faults.incoming = fault,
+            }
+        }
+        Some(Faults { peers })
+    }
+
+    fn set_faults(&self, faults: Faults) -> bool {
+        if !self.faults_enabled {
+            return false;
+        }
+        let injected = |LinkFault { drop, delay_ms, loss }: LinkFault| InjectedFault {
+            drop,
+            delay: Duration::from_millis(delay_ms),
+            loss,
+        };
+        let both = |(peer, faults): (NodeId, PeerFaults)| {
+            [
+                ((peer, Direction::Outgoing), injected(faults.outgoing)),
+                ((peer, Direction::Incoming), injected(faults.incoming)),
+            ]
+        };
+        self.links.faults().set(faults.peers.into_iter().flat_map(both));
+        true
+    }
+
+    async fn probe(&self, deadline: Instant) -> BTreeMap<NodeId, Probe> {
+        let me = self.links.identity().node;
+        let peers = self.raft.status().members.into_iter().filter(|(id, _)| *id != me);
+        let probing = peers.map(|(id, member)| {
+            let links = self.links.clone();
+            let addr = links.address(id).unwrap_or(member.peer);
+            tokio::spawn(async move {
+                let (tcp, udp) = links.probe(id, &addr, deadline.into()).await;
+                (id, Probe { tcp, udp })
+            })
+        });
+        let mut probes = BTreeMap::new();
+        for probed in probing.collect::<Vec<_>>() {
+            if let Ok((id, probe)) = probed.await {
+                probes.insert(id, probe);
+            }
+        }
+        probes
+    }
+}
+
+/// Returns why a majority of the other members refuses this node, if so.
+pub fn refused_by_majority(links: &Links, members: impl Iterator<Item = NodeId>) -> Option<String> {
+    let me = links.identity().node;
+    let peers = members.filter(|id| *id != me).collect::<Vec<_>>();
+    let refusals = links.refusals();
+    let refusals = refusals.borrow();
+    let mut refusing = peers.iter().filter_map(|peer| refusals.by_peers.get(peer));
+    let why = refusing.next()?.why.clone();
+    ((1 + refusing.count()) * 2 > peers.len()).then_some(why)
+}
+
+/// The period in which refusals are compared with the voters, if no new refusals come.
+const REFUSALS_CHECK_PERIOD: Duration = Duration::from_secs(1);
+
+/// Passes changes of the members in the log of `cp` on to gossip, the links and the data directory.
+pub struct Follower {
+    pub id: NodeId,
+    pub links: Links,
+    pub identity: Arc<IdentityStore>,
+    pub gossip: Arc<GossipNode>,
+    /// Returns the voters of each configuration in force at the end of this node's log.
+    pub voters: Box<dyn Fn() -> Vec<BTreeSet<NodeId>> + Send + Sync>,
+    /// Set when this node was removed, to a line for its operator.
+    pub removed: watch::Sender<Option<String>>,
+}
+
+impl Follower {
+    /// Runs until this node is removed, or the task is aborted.
+    pub async fn run(self, mut rosters: watch::Receiver<Arc<Roster>>) {
+        let why = tokio::select! {
+            // The log does not say so if this node was out of reach when it was removed.
+            why = self.refused_as_removed() => why,
+            why = self.follow_log(&mut rosters) => why,
+        };
+        let identity = self.identity.clone();
+        let _ = spawn_blocking(move || identity.set_removed()).await;
+        self.removed.send_replace(Some(why));
+    }
+
+    /// Returns when a majority of the voters in this node's log refuses the node as removed
+    /// (protocol T3).
+    async fn refused_as_removed(&self) -> String {
+        let mut refusals = self.links.refusals();
+        loop {
+            let by_peers = refusals.borrow_and_update().by_peers.clone();
+            let by = by_peers.into_iter().filter(|(_, refusal)| refusal.as_removed).collect::<BTreeMap<_, _>>();
+            let is_majority = |voters: &BTreeSet<NodeId>| {
+                voters.iter().filter(|voter| by.contains_key(voter)).count() * 2 > voters.len()
+            };
+            if let Some(refusal) = by.values().next()
+                && (self.voters)().iter().any(is_majority)
+            {
+                return refusal.why.clone();
+            }
+            // The first refusals may come before the log has the voters.
+            if let Ok(Err(_)) = timeout(REFUSALS_CHECK_PERIOD, refusals.changed()).await {
+                return pending().await;
+            }
+        }
+    }
+
+    /// Follows the log until it says that this node was removed.
+    async fn follow_log(&self, rosters: &mut watch::Receiver<Arc<Roster>>) -> String {
+        rosters.mark_changed();
+        loop {
+            if rosters.changed().await.is_err() {
+                // The node is about to stop.
+                return pending().await;
+            }
+            let roster = rosters.borrow_and_update().clone();
+            let members = roster.members();
+            if roster.removed.contains(&self.id) {
+                return removed_from_cluster(self.id);
+            }
+            if members.is_empty() {
+                continue;
+            }
+            self.links.refuse_removed(roster.removed.iter().copied());
+            let (identity, stored) = (self.identity.clone(), roster.clone());
+            let _ = spawn_blocking(move || identity.update(&stored.members(), &stored.disks(), &stored.removed)).await;
+            self.links.notify_members_changed();
+            self.gossip.set_members(members, roster.removed.clone()).await;
+        }
+    }
+}

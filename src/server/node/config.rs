@@ -1,0 +1,382 @@
+//! The configuration of a node: flags and environment variables as given ([`ServeArgs`]), and the
+//! checked result ([`Config`]).
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::ops::RangeInclusive;
+use std::path::PathBuf;
+use std::str::FromStr;
+use std::time::Duration;
+
+use clap::{Args, ValueEnum};
+use quorate_api::{Mode, NodeId};
+
+use super::security::{Security, SecurityArgs};
+
+/// Long enough for a running cluster to find a lost node again, since its members dial every
+/// second.
+pub const FOUND_AFTER: Duration = Duration::from_secs(2);
+
+/// Returns a parser for whole numbers within bounds. Its errors name the bounds in words, unlike
+/// those of clap's own parser.
+pub fn number<T: TryFrom<u64> + 'static>(
+    bounds: RangeInclusive<u64>,
+) -> impl Fn(&str) -> Result<T, String> + Clone + Send + Sync + 'static {
+    move |text| {
+        let number = text.parse().ok().filter(|number| bounds.contains(number));
+        number.and_then(|number| T::try_from(number).ok()).ok_or_else(|| match *bounds.end() {
+            u64::MAX => format!("expected a whole number from {} up", bounds.start()),
+            most => format!("expected a whole number from {} to {most}", bounds.start()),
+        })
+    }
+}
+
+/// The flags of `quorate serve`.
+#[derive(Args, Clone, Debug)]
+pub struct ServeArgs {
+    /// This node's id: unique in the cluster, and never used again
+    #[arg(long, env = "QUORATE_ID", default_value_t = 1, value_parser = number::<u64>(1..=u64::MAX))]
+    pub id: NodeId,
+    /// The address to listen on for clients
+    #[arg(long, env = "QUORATE_HTTP", value_name = "ADDR", default_value = "127.0.0.1:7401")]
+    pub http: SocketAddr,
+    /// The address to listen on for other nodes, over TCP and UDP
+    #[arg(long, env = "QUORATE_PEER", value_name = "ADDR", default_value = "127.0.0.1:7501")]
+    pub peer: SocketAddr,
+    /// The URL at which clients reach this node, if it differs from --http (behind NAT, or with
+    /// --http 0.0.0.0:…)
+    #[arg(long, env = "QUORATE_ADVERTISE_HTTP", value_name = "URL")]
+    pub advertise_http: Option<String>,
+    /// The address at which other nodes reach this node, if it differs from --peer
+    #[arg(long, env = "QUORATE_ADVERTISE_PEER", value_name = "HOST:PORT")]
+    pub advertise_peer: Option<String>,
+    /// The directory for this node's data; on a real disk
+    #[arg(long, env = "QUORATE_DATA", value_name = "DIR", default_value = "quorate-data")]
+    pub data: PathBuf,
+    /// All nodes of the cluster and their --peer addresses, the same list on every node:
+    /// 1=HOST:PORT,2=HOST:PORT,…
+    #[arg(long, env = "QUORATE_CLUSTER", value_name = "LIST")]
+    pub cluster: Option<MemberList>,
+    #[command(flatten)]
+    pub join: JoinArgs,
+    /// The default registry, for API paths that name none
+    #[arg(long, env = "QUORATE_MODE", default_value = "cp")]
+    pub mode: Mode,
+    /// Who keeps an ap name that was registered on both sides of a partition; the same on every
+    /// node
+    #[arg(long, env = "QUORATE_CONFLICTS", value_enum, default_value_t = ConflictPolicy::Oldest)]
+    pub conflicts: ConflictPolicy,
+    /// How long the ap names of an unreachable node stay visible: longer than a restart takes
+    #[arg(long, env = "QUORATE_DOWN_AFTER_MS", value_name = "MS", default_value_t = 30_000)]
+    pub down_after_ms: u64,
+    /// How long a follower waits for its leader before it starts an election: this long to twice as
+    /// long
+    #[arg(long, env = "QUORATE_ELECTION_TIMEOUT_MS", value_name = "MS", default_value_t = 400, value_parser = number::<u64>(100..=60_000))]
+    pub election_timeout_ms: u64,
+    /// How long a node with an empty disk waits for a cluster that knows it before it founds one
+    #[arg(long, hide = true, value_name = "MS", default_value_t = FOUND_AFTER.as_millis() as u64)]
+    pub found_after_ms: u64,
+    /// How long /readyz answers 503 before this node stops: time for load balancers to go elsewhere
+    #[arg(long, env = "QUORATE_DRAIN_MS", value_name = "MS", default_value_t = 0)]
+    pub drain_ms: u64,
+    /// Events kept in memory for each registry, so that watches can resume
+    #[arg(long, env = "QUORATE_WATCH_HISTORY", value_name = "N", default_value_t = 100_000, value_parser = number::<u32>(1..=u64::MAX))]
+    pub watch_history: u32,
+    /// Requests handled at once; more are answered 429
+    #[arg(long, env = "QUORATE_MAX_IN_FLIGHT", value_name = "N", default_value_t = 4_096, value_parser = number::<u32>(1..=u64::MAX))]
+    pub max_in_flight: u32,
+    /// Watches and inboxes open at once; more are answered 429
+    #[arg(long, env = "QUORATE_MAX_STREAMS", value_name = "N", default_value_t = 4_096, value_parser = number::<u32>(1..=u64::MAX))]
+    pub max_streams: u32,
+    /// A web origin whose pages may call this node (repeat for more)
+    #[arg(long, env = "QUORATE_ALLOW_ORIGIN", value_name = "ORIGIN", value_delimiter = ',')]
+    pub allow_origin: Vec<String>,
+    #[command(flatten)]
+    pub security: SecurityArgs,
+    /// The form of the log on standard error; RUST_LOG says what is logged (warn, info, …)
+    #[arg(long, env = "QUORATE_LOG_FORMAT", value_enum, default_value_t = LogFormat::Text)]
+    pub log_format: LogFormat,
+    /// Let anyone who reaches this node cut its links with /v1/faults; for tests and demonstrations
+    #[arg(long, env = "QUORATE_ENABLE_FAULTS")]
+    pub enable_faults: bool,
+    /// Where `quorate dev` kills and starts this node, for its live page
+    #[arg(long, hide = true, value_name = "ADDR")]
+    pub control: Option<SocketAddr>,
+    /// Stop when standard input ends: for programs that start nodes of their own
+    #[arg(long, hide = true)]
+    pub exit_with_stdin: bool,
+    /// Plant a flaw (only in builds with the feature `flaws`)
+    #[arg(long, hide = true, value_parser = parse_flaw)]
+    pub flaw: Vec<Flaw>,
+}
+
+/// The flags of `quorate serve` for a node that joins a cluster.
+#[derive(Args, Clone, Debug)]
+pub struct JoinArgs {
+    /// Join the cluster of the server at this URL (if it does not answer, the next one is tried).
+    /// It takes an --id that was never used and an empty --data
+    #[arg(
+        id = "join",
+        long = "join",
+        env = "QUORATE_JOIN",
+        value_name = "URL,…",
+        value_delimiter = ',',
+        conflicts_with = "cluster"
+    )]
+    pub urls: Vec<String>,
+    /// With --join: receive all data, but have no vote
+    #[arg(long, env = "QUORATE_LEARNER", requires = "join")]
+    pub learner: bool,
+    /// With --join: a file with an admin's access token (or set QUORATE_CREDENTIAL to the token)
+    #[arg(
+        id = "join_credential",
+        long = "join-credential-file",
+        env = "QUORATE_JOIN_CREDENTIAL_FILE",
+        value_name = "FILE",
+        requires = "join"
+    )]
+    pub credential: Option<PathBuf>,
+    /// With --join: the CA certificate (PEM) to verify https servers with
+    #[arg(
+        id = "join_tls_roots",
+        long = "join-tls-roots",
+        env = "QUORATE_JOIN_TLS_ROOTS",
+        value_name = "FILE",
+        requires = "join"
+    )]
+    pub tls_roots: Option<PathBuf>,
+    /// With --join: a client certificate (PEM), for servers that require one
+    #[arg(id = "join_tls_cert", long = "join-tls-cert", env = "QUORATE_JOIN_TLS_CERT", value_name = "FILE", requires_all = ["join", "join_tls_key"])]
+    pub tls_cert: Option<PathBuf>,
+    /// The private key of --join-tls-cert (PEM)
+    #[arg(id = "join_tls_key", long = "join-tls-key", env = "QUORATE_JOIN_TLS_KEY", value_name = "FILE", requires_all = ["join", "join_tls_cert"])]
+    pub tls_key: Option<PathBuf>,
+}
+
+/// The form of log lines.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum LogFormat {
+    Text,
+    /// One JSON object a line.
+    Json,
+}
+
+/// The rule by which the owner of an `ap` name is chosen after a partition.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum ConflictPolicy {
+    /// The established owner keeps the name.
+    Oldest,
+    /// The latest registration takes it.
+    Newest,
+}
+
+impl ConflictPolicy {
+    pub fn as_str(self) -> &'static str {
+        match self {
+            ConflictPolicy::Oldest => "oldest",
+            ConflictPolicy::Newest => "newest",
+        }
+    }
+}
+
+/// A flaw that the referee has to find (see [`crate::FLAWS`]).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum Flaw {
+    /// `cp` answers linearizable reads from what this node has applied.
+    LocalReads,
+    /// `cp` acknowledges a write before it is replicated.
+    AckEarly,
+    /// `cp` makes nothing durable.
+    LostFsync,
+    /// `cp` ends leases in half their time.
+    EarlyExpiry,
+    /// `cp` ends leases in three times their time.
+    LateExpiry,
+    /// `cp` measures leases by the wall clock.
+    WallClockLeases,
+    /// `cp` gives the same token to all grants, and checks none.
+    NoFencing,
+    /// `cp` lists a member twice.
+    DuplicateMember,
+    /// `ap` resolves each conflict in favour of the other node.
+    RemoteWins,
+    /// `ap` never tells the owner of a lease which names the lease has lost.
+    MuteLosers,
+    /// `ap` never withdraws the loser of a conflict.
+    NeverResolve,
+    /// `ap` keeps the entries that a peer has removed, when it catches up.
+    ForgetContext,
+    /// `ap` withdraws the loser of a conflict without a record of it.
+    ForgetRecords,
+    /// Both modes leave out the missed events when a watch is resumed.
+    DropOnResume,
+}
+
+fn parse_flaw(text: &str) -> Result<Flaw, String> {
+    if !crate::FLAWS {
+        return Err("this build has no planted flaws".to_owned());
+    }
+    <Flaw as ValueEnum>::from_str(text, false)
+}
+
+/// The ids and peer addresses of `--cluster`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct MemberList(pub BTreeMap<NodeId, String>);
+
+impl FromStr for MemberList {
+    type Err = String;
+    fn from_str(text: &str) -> Result<Self, String> {
+        let mut members = BTreeMap::new();
+        for item in text.split(',') {
+            let (id, addr) = item.split_once('=').ok_or_else(|| format!("{item:?} is not ID=HOST:PORT"))?;
+            let id = id.trim().parse::<NodeId>().ok().filter(|id| *id > 0);
+            let id = id.ok_or_else(|| format!("{item:?} does not begin with a node id (1, 2, …)"))?;
+            let port = addr.rsplit_once(':').filter(|(host, _)| !host.is_empty()).map(|(_, port)| port.parse::<u16>());
+            if !matches!(port, Some(Ok(1..))) {
+                return Err(format!("{addr:?} is not HOST:PORT"));
+            }
+            if members.values().any(|other| other == addr) {
+                return Err(format!("{addr} is given twice"));
+            }
+            if members.insert(id, addr.to_owned()).is_some() {
+                return Err(format!("node {id} is given twice"));
+            }
+        }
+        Ok(Self(members))
+    }
+}
+
+/// The cluster that a new node joins.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ClusterToJoin {
+    /// The cluster's id.
+    pub cluster: String,
+    /// The peer addresses of its nodes.
+    pub members: BTreeMap<NodeId, String>,
+}
+
+/// The checked configuration of a node.
+#[derive(Clone, Debug)]
+pub struct Config {
+    pub id: NodeId,
+    pub http: SocketAddr,
+    pub peer: SocketAddr,
+    pub advertise_http: Option<String>,
+    pub data: PathBuf,
+    /// The address at which other nodes reach each node, this one included. Empty: this node is
+    /// alone, at the address that it binds.
+    pub members: BTreeMap<NodeId, String>,
+    /// The address at which other nodes reach this node, if it differs from `peer`.
+    pub advertise_peer: Option<String>,
+    /// The cluster that this node joins, if its data directory is empty.
+    pub joining: Option<ClusterToJoin>,
+    pub mode: Mode,
+    pub conflicts: ConflictPolicy,
+    pub down_after: Duration,
+    /// The time between the announcement that this node stops and its stop.
+    pub drain: Duration,
+    pub election_timeout: Duration,
+    /// The time that a node with an empty disk waits for a cluster that knows it before it founds
+    /// one.
+    pub found_after: Duration,
+    /// Events kept for watches in each mode.
+    pub watch_history: usize,
+    pub max_in_flight: usize,
+    pub max_streams: usize,
+    pub allowed_origins: Vec<String>,
+    pub security: Security,
+    pub faults_enabled: bool,
+    /// The address at which `quorate dev` kills and starts this node.
+    pub control: Option<SocketAddr>,
+    pub exit_with_stdin: bool,
+    pub flaws: Vec<Flaw>,
+}
+
+/// Flags that do not fit together: one line with the way to fix them.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct ConfigError(String);
+
+impl TryFrom<ServeArgs> for Config {
+    type Error = ConfigError;
+    fn try_from(args: ServeArgs) -> Result<Self, ConfigError> {
+        let joins = !args.join.urls.is_empty();
+        let mut members = args.cluster.map(|members| members.0).unwrap_or_default();
+        if !members.is_empty() && !members.contains_key(&args.id) {
+            let ids = members.keys().map(NodeId::to_string).collect::<Vec<_>>().join(", ");
+            return Err(ConfigError(format!(
+                "--cluster lists nodes {ids}, but this is node {}: set --id or add it",
+                args.id
+            )));
+        }
+        let security = Security::try_from(args.security).map_err(ConfigError)?;
+        // Behind a proxy that ends TLS, a node serves http and is reached by https.
+        if let Some(url) = &args.advertise_http
+            && !url.starts_with("https://")
+            && (!url.starts_with("http://") || security.http_tls.is_some())
+        {
+            let scheme = if security.http_tls.is_some() { "https://" } else { "http:// or https://" };
+            return Err(ConfigError(format!("--advertise-http {url}: the URL has to begin with {scheme}")));
+        }
+        if joins && args.advertise_peer.is_none() && args.peer.ip().is_unspecified() {
+            let detail =
+                format!("--peer {} is no address at which others reach this node: add --advertise-peer", args.peer);
+            return Err(ConfigError(detail));
+        }
+        match &args.advertise_peer {
+            Some(addr) if members.is_empty() && !joins => {
+                members.insert(args.id, addr.clone());
+            }
+            Some(addr) if !members.is_empty() && members.get(&args.id) != Some(addr) => {
+                let listed = &members[&args.id];
+                return Err(ConfigError(format!(
+                    "--cluster lists node {} at {listed}, but --advertise-peer says {addr}: make them equal",
+                    args.id
+                )));
+            }
+            None if members.get(&args.id).is_some_and(|listed| !leads_to(listed, args.peer)) => {
+                let (id, listed, peer) = (args.id, &members[&args.id], args.peer);
+                return Err(ConfigError(format!(
+                    "--cluster lists node {id} at {listed}, but --peer is {peer}: make them equal, \
+                     or add --advertise-peer {listed} if that address is forwarded here"
+                )));
+            }
+            _ => {}
+        }
+        Ok(Self {
+            id: args.id,
+            http: args.http,
+            peer: args.peer,
+            advertise_http: args.advertise_http.map(|url| url.trim_end_matches('/').to_owned()),
+            data: args.data,
+            members,
+            advertise_peer: args.advertise_peer,
+            joining: None,
+            mode: args.mode,
+            conflicts: args.conflicts,
+            down_after: Duration::from_millis(args.down_after_ms),
+            drain: Duration::from_millis(args.drain_ms),
+            election_timeout: Duration::from_millis(args.election_timeout_ms),
+            found_after: Duration::from_millis(args.found_after_ms),
+            watch_history: args.watch_history as usize,
+            max_in_flight: args.max_in_flight as usize,
+            max_streams: args.max_streams as usize,
+            allowed_origins: args.allow_origin,
+            security,
+            faults_enabled: args.enable_faults,
+            control: args.control,
+            exit_with_stdin: args.exit_with_stdin,
+            flaws: args.flaw,
+        })
+    }
+}
+
+/// Returns whether other nodes that dial this address can reach a node that listens at `at`. A host
+/// name may lead to any machine.
+pub fn leads_to(dialled: &str, at: SocketAddr) -> bool {
+    match dialled.parse::<SocketAddr>() {
+        _ if at.ip().is_unspecified() => true,
+        Ok(dialled) => dialled == at,
+        Err(_) => dialled.ends_with(&format!(":{}", at.port())),
+    }
+}

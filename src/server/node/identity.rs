@@ -1,0 +1,363 @@
+//! The identity that a data directory belongs to. It wins over the command line.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::path::{Path, PathBuf};
+use std::sync::Mutex;
+
+use quorate_api::NodeId;
+use serde::{Deserialize, Serialize};
+
+use super::config::Config;
+use super::founding::FoundingRecord;
+use crate::cluster::REPLACE_NODE;
+use crate::net::links::Purpose;
+use crate::net::peers::Admission;
+
+/// The version of the layout of a data directory.
+const FORMAT: u32 = 1;
+const FILE: &str = "identity.json";
+
+/// The content of `identity.json`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StoredIdentity {
+    format: u32,
+    /// The cluster's id. Empty until the cluster is founded.
+    pub cluster: String,
+    pub node: NodeId,
+    /// The id of this disk: drawn at random when the directory was made.
+    pub disk: u64,
+    /// The disk ids of the cluster's nodes, as the log has them.
+    #[serde(default)]
+    pub known: BTreeMap<NodeId, u64>,
+    /// The last known members and their peer addresses.
+    pub members: BTreeMap<NodeId, String>,
+    /// This node founded the cluster, and initialises the log if the log is still empty.
+    #[serde(default)]
+    pub founder: bool,
+    /// This node joins the cluster, and is not a member yet.
+    #[serde(default)]
+    pub entering: bool,
+    /// Nodes that were removed from the cluster. They are refused from the start on.
+    #[serde(default)]
+    pub retired: BTreeSet<NodeId>,
+}
+
+impl StoredIdentity {
+    fn new(node: NodeId, initial: &InitialCluster) -> Self {
+        Self {
+            format: FORMAT,
+            cluster: initial.cluster.clone().unwrap_or_default(),
+            node,
+            disk: rand::random(),
+            known: BTreeMap::new(),
+            members: initial.members.clone(),
+            founder: false,
+            entering: initial.cluster.is_some(),
+            retired: BTreeSet::new(),
+        }
+    }
+}
+
+/// The reason for which this node cannot use a data directory: one line with the way to fix it.
+/// Nothing in the directory was changed.
+#[derive(Debug, thiserror::Error)]
+pub enum IdentityError {
+    #[error("cannot use the data directory {dir}: {source}; choose another --data, or check its permissions")]
+    Unusable { dir: String, source: io::Error },
+    #[error("{dir} is a file, not a directory: choose another --data")]
+    File { dir: String },
+    #[error(
+        "{dir} belongs to node {theirs}, this is node {ours}: give each node its own --data, or start with --id {theirs}"
+    )]
+    AnotherNode { dir: String, theirs: NodeId, ours: NodeId },
+    #[error("{dir} has layout {theirs}, this release reads layout {FORMAT}: start the release that wrote it")]
+    AnotherFormat { dir: String, theirs: u32 },
+    #[error("{dir}/{FILE} is unreadable ({why}): {REPLACE_NODE}")]
+    Damaged { dir: String, why: String },
+    #[error(
+        "node {node} was removed from its cluster, which is final: start it anew, under a new id and with an empty --data instead of {dir}"
+    )]
+    Removed { dir: String, node: NodeId },
+    #[error(
+        "{dir} holds a node's data but no {FILE}. If it is the wrong directory, choose another --data; otherwise {REPLACE_NODE}"
+    )]
+    Missing { dir: String },
+}
+
+/// Returns whether a directory belongs to a node already.
+pub fn is_taken(dir: &Path) -> bool {
+    dir.join(FILE).exists()
+}
+
+/// The cluster for which a new data directory is made.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct InitialCluster {
+    /// The cluster's id. None: these members found the cluster together.
+    pub cluster: Option<String>,
+    pub members: BTreeMap<NodeId, String>,
+}
+
+impl InitialCluster {
+    pub fn of(config: &Config) -> Self {
+        match &config.joining {
+            Some(joining) => Self { cluster: Some(joining.cluster.clone()), members: joining.members.clone() },
+            None => Self { cluster: None, members: config.members.clone() },
+        }
+    }
+}
+
+/// Reads the identity of a data directory, and changes nothing.
+pub fn read(dir: &Path) -> Result<StoredIdentity, IdentityError> {
+    let shown = || dir.display().to_string();
+    match fs::read(dir.join(FILE)) {
+        Ok(bytes) => parse(dir, &bytes),
+        Err(e) if e.kind() == io::ErrorKind::NotFound => Err(IdentityError::Missing { dir: shown() }),
+        Err(source) => Err(IdentityError::Unusable { dir: shown(), source }),
+    }
+}
+
+fn parse(dir: &Path, bytes: &[u8]) -> Result<StoredIdentity, IdentityError> {
+    #[derive(Deserialize)]
+    struct Format {
+        format: u32,
+    }
+    let shown = || dir.display().to_string();
+    let damaged = |e: serde_json::Error| IdentityError::Damaged { dir: shown(), why: e.to_string() };
+    match serde_json::from_slice(bytes).map_err(damaged)? {
+        Format { format: FORMAT } => serde_json::from_slice(bytes).map_err(damaged),
+        Format { format } => Err(IdentityError::AnotherFormat { dir: shown(), theirs: format }),
+    }
+}
+
+/// Opens a data directory, or makes one for this node. True: the directory has been used before.
+pub fn open(dir: &Path, node: NodeId, initial: &InitialCluster) -> Result<(StoredIdentity, bool), IdentityError> {
+    let shown = || dir.display().to_string();
+    let unusable = |source| IdentityError::Unusable { dir: shown(), source };
+    if dir.is_file() {
+        return Err(IdentityError::File { dir: shown() });
+    }
+    fs::create_dir_all(dir).map_err(unusable)?;
+    let path = dir.join(FILE);
+    match fs::read(&path) {
+        Ok(bytes) => {
+            let mut found = parse(dir, &bytes)?;
+            if found.cluster.is_empty() {
+                // The list of an earlier start has founded nothing, so this start's list counts.
+                found.members.clone_from(&initial.members);
+            }
+            if found.node != node {
+                return Err(IdentityError::AnotherNode { dir: shown(), theirs: found.node, ours: node });
+            }
+            if found.retired.contains(&node) {
+                return Err(IdentityError::Removed { dir: shown(), node });
+            }
+            // A directory that has become read-only is reported before the node serves.
+            probe_writable(dir).map_err(unusable)?;
+            Ok((found, true))
+        }
+        Err(e) if e.kind() == io::ErrorKind::NotFound => {
+            // A voter that has lost its identity must not vote a second time in the same term.
+            if dir.join("raft").exists() {
+                return Err(IdentityError::Missing { dir: shown() });
+            }
+            let identity = StoredIdentity::new(node, initial);
+            write(dir, &path, &identity).map_err(unusable)?;
+            Ok((identity, false))
+        }
+        Err(e) => Err(unusable(e)),
+    }
+}
+
+/// Writes the identity into a directory that already has a cluster's data.
+pub fn create(dir: &Path, node: NodeId, initial: &InitialCluster) -> Result<(), IdentityError> {
+    let identity = StoredIdentity { entering: false, ..StoredIdentity::new(node, initial) };
+    write(dir, &dir.join(FILE), &identity)
+        .map_err(|source| IdentityError::Unusable { dir: dir.display().to_string(), source })
+}
+
+/// The stored identity of a running node, with the members, disks and removed nodes of its cluster.
+pub struct IdentityStore {
+    dir: PathBuf,
+    identity: Mutex<StoredIdentity>,
+}
+
+impl IdentityStore {
+    pub fn new(dir: &Path, identity: StoredIdentity) -> Self {
+        Self { dir: dir.to_owned(), identity: Mutex::new(identity) }
+    }
+
+    /// Returns a copy of the identity.
+    pub fn current(&self) -> StoredIdentity {
+        self.identity.lock().expect("no panic while held").clone()
+    }
+
+    /// Decides whether a peer with the cluster's id is admitted (protocol T1). Nodes that are
+    /// unknown here may send votes, log entries and snapshots, and nothing else.
+    pub fn admission(&self, peer: NodeId, disk: u64, purpose: Purpose) -> Admission {
+        let identity = self.identity.lock().expect("no panic while held");
+        match (identity.known.get(&peer), purpose) {
+            (_, Purpose::Founding) => Admission::Guest,
+            // With its disk the peer has lost its votes and acknowledged entries.
+            (Some(known), _) if *known != disk => Admission::Refused(empty_disk(peer)),
+            _ if identity.members.contains_key(&peer) => Admission::Member,
+            (_, Purpose::Replication | Purpose::Heartbeat | Purpose::Election | Purpose::Snapshot | Purpose::Probe) => {
+                Admission::Guest
+            }
+            (_, Purpose::Forward | Purpose::Operations | Purpose::Sync | Purpose::Messages) => Admission::Later,
+        }
+    }
+
+    /// Stores the members, their disks and the removed nodes, as the log has them. A node that is
+    /// known as removed stays removed.
+    pub fn update(
+        &self,
+        members: &BTreeMap<NodeId, String>,
+        disks: &BTreeMap<NodeId, u64>,
+        retired: &BTreeSet<NodeId>,
+    ) {
+        let mut identity = self.identity.lock().expect("no panic while held");
+        let mut next = StoredIdentity { members: members.clone(), ..identity.clone() };
+        next.retired.extend(retired);
+        next.known.extend(disks);
+        next.known.retain(|node, _| members.contains_key(node));
+        if next != *identity {
+            // A failure is not fatal: the log has the same after the next start.
+            self.write(&next);
+            *identity = next;
+        }
+    }
+
+    /// Stores the cluster that was founded. The node serves only after that.
+    pub fn set_cluster(&self, record: FoundingRecord, founder: bool) -> Result<(), IdentityError> {
+        let mut identity = self.identity.lock().expect("no panic while held");
+        let FoundingRecord { cluster, members, disks } = record;
+        let next = StoredIdentity { cluster, members, known: disks, founder, ..identity.clone() };
+        write(&self.dir, &self.dir.join(FILE), &next)
+            .map_err(|source| IdentityError::Unusable { dir: self.dir.display().to_string(), source })?;
+        *identity = next;
+        Ok(())
+    }
+
+    /// Stores that this node was removed from its cluster, so that it never starts again.
+    pub fn set_removed(&self) {
+        let mut identity = self.identity.lock().expect("no panic while held");
+        let node = identity.node;
+        identity.retired.insert(node);
+        self.write(&identity);
+    }
+
+    /// Stores that this node is now a member of the cluster that it joined.
+    pub fn set_member(&self) {
+        let mut identity = self.identity.lock().expect("no panic while held");
+        identity.entering = false;
+        self.write(&identity);
+    }
+
+    fn write(&self, identity: &StoredIdentity) {
+        let path = self.dir.join(FILE);
+        if let Err(e) = write(&self.dir, &path, identity) {
+            tracing::error!("cannot write {}: {e}", path.display());
+        }
+    }
+}
+
+fn probe_writable(dir: &Path) -> io::Result<()> {
+    let path = dir.join(".writable");
+    File::create(&path)?;
+    fs::remove_file(path)
+}
+
+/// Replaces the file whole or not at all, even if the power fails.
+fn write(dir: &Path, path: &Path, identity: &StoredIdentity) -> io::Result<()> {
+    let new = path.with_extension("new");
+    let mut file = File::create(&new)?;
+    file.write_all(&serde_json::to_vec_pretty(identity)?)?;
+    file.sync_all()?;
+    fs::rename(&new, path)?;
+    File::open(dir)?.sync_all()
+}
+
+/// Returns the line for a node whose disk is not the one that the cluster knows.
+pub fn empty_disk(node: NodeId) -> String {
+    format!(
+        "node {node} has come back with an empty disk and no longer knows what it has acknowledged: \
+         {REPLACE_NODE}"
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn members() -> InitialCluster {
+        InitialCluster { cluster: None, members: [(1, "a:1".to_owned()), (2, "b:1".to_owned())].into() }
+    }
+
+    #[test]
+    fn a_known_node_with_another_disk_is_refused_also_after_a_restart() {
+        let dir = tempfile::tempdir().unwrap();
+        let (identity, _) = open(dir.path(), 1, &members()).unwrap();
+        let store = IdentityStore::new(dir.path(), identity);
+        store.update(&members().members, &[(2, 77)].into(), &BTreeSet::new());
+        for _ in 0..2 {
+            let (identity, _) = open(dir.path(), 1, &members()).unwrap();
+            let store = IdentityStore::new(dir.path(), identity);
+            assert_eq!(store.admission(2, 77, Purpose::Election), Admission::Member);
+            assert_eq!(store.admission(2, 78, Purpose::Election), Admission::Refused(empty_disk(2)));
+        }
+    }
+
+    #[test]
+    fn an_unknown_node_bars_no_id() {
+        let dir = tempfile::tempdir().unwrap();
+        let (identity, _) = open(dir.path(), 1, &members()).unwrap();
+        let store = IdentityStore::new(dir.path(), identity);
+        // This node may have been away while node 4 was added.
+        assert_eq!(store.admission(4, 66, Purpose::Election), Admission::Guest);
+        assert_eq!(store.admission(4, 66, Purpose::Forward), Admission::Later);
+        let mut grown = members().members;
+        grown.insert(4, "d:1".to_owned());
+        store.update(&grown, &[(4, 77)].into(), &BTreeSet::new());
+        assert_eq!(store.admission(4, 77, Purpose::Forward), Admission::Member);
+    }
+
+    #[test]
+    fn a_removal_is_kept_and_a_removed_node_does_not_start_again() {
+        let dir = tempfile::tempdir().unwrap();
+        let initial = InitialCluster { cluster: Some("blue".to_owned()), ..members() };
+        let (identity, _) = open(dir.path(), 1, &initial).unwrap();
+        let store = IdentityStore::new(dir.path(), identity);
+        let left = [(1, "a:1".to_owned()), (3, "c:1".to_owned())].into();
+        store.update(&left, &BTreeMap::new(), &[2].into());
+        // An older list of removed nodes does not bring node 2 back.
+        store.update(&left, &BTreeMap::new(), &BTreeSet::new());
+        let (identity, _) = open(dir.path(), 1, &initial).unwrap();
+        assert_eq!((&identity.members, &identity.retired), (&left, &[2].into()));
+        IdentityStore::new(dir.path(), identity).set_removed();
+        let refused = open(dir.path(), 1, &initial).unwrap_err();
+        assert!(matches!(refused, IdentityError::Removed { node: 1, .. }), "{refused}");
+    }
+
+    #[test]
+    fn a_directory_is_refused_to_another_node_and_to_another_release_and_is_left_as_it_was() {
+        let dir = tempfile::tempdir().unwrap();
+        let (made, there) = open(dir.path(), 1, &members()).unwrap();
+        assert!(!there);
+        let (found, there) = open(dir.path(), 1, &members()).unwrap();
+        assert!(there);
+        assert_eq!(made, found, "the stored identity wins");
+        let path = dir.path().join(FILE);
+        let before = fs::read(&path).unwrap();
+        assert!(matches!(open(dir.path(), 2, &members()), Err(IdentityError::AnotherNode { theirs: 1, .. })));
+        assert_eq!(fs::read(&path).unwrap(), before);
+        fs::write(&path, br#"{"format": 9, "whatever": 1}"#).unwrap();
+        assert!(matches!(open(dir.path(), 1, &members()), Err(IdentityError::AnotherFormat { theirs: 9, .. })));
+        fs::write(&path, b"{").unwrap();
+        assert!(matches!(open(dir.path(), 1, &members()), Err(IdentityError::Damaged { .. })));
+        fs::remove_file(&path).unwrap();
+        fs::create_dir(dir.path().join("raft")).unwrap();
+        assert!(matches!(open(dir.path(), 1, &members()), Err(IdentityError::Missing { .. })));
+    }
+}

@@ -1,0 +1,321 @@
+//! Logs the events of a node, one line for each. The monitor compares the node's status with the
+//! last one every second.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+use std::sync::Weak;
+use std::time::Duration;
+
+use quorate_api::{ClusterStatus, NodeId, NodeStatus, PeerState};
+use tokio::time::{MissedTickBehavior, interval};
+
+use super::cluster::NodeView;
+use crate::cluster::Cluster;
+use crate::metrics::{self, Meter};
+
+const CHECK_PERIOD: Duration = Duration::from_secs(1);
+/// The median of the latest log writes from which on a disk counts as slow. It counts as fast again
+/// below half of this.
+const SLOW_MS: f64 = 100.0;
+/// Checks after which a peer that has never answered counts as down, and a cluster without a leader
+/// is logged.
+const CHECKS_UNTIL_DOWN: u32 = 10;
+/// Checks between two log lines about refused requests.
+const OVERLOAD_PERIOD: u32 = 60;
+
+/// Logs the events of one node, and counts them in its metrics.
+pub struct Monitor {
+    meter: Meter,
+    data: PathBuf,
+    last: LastCheck,
+}
+
+/// The state at the last check. Has no clock, since checks are a second apart.
+#[derive(Default)]
+struct LastCheck {
+    leader: Option<(NodeId, u64)>,
+    leaderless: u32,
+    /// The number of checks without a majority.
+    without_quorum: u32,
+    silent: BTreeMap<NodeId, Silence>,
+    disk_is_slow: bool,
+    /// None before the first check.
+    snapshot: Option<Option<u64>>,
+    overloaded: u64,
+    overload_logged: Option<u32>,
+}
+
+/// A peer that does not answer.
+#[derive(Default)]
+struct Silence {
+    checks: u32,
+    is_logged: bool,
+}
+
+#[derive(Clone, Debug, PartialEq)]
+enum Event {
+    NewLeader { node: NodeId, term: u64 },
+    NoLeader,
+    QuorumLost { silent: Vec<NodeId> },
+    QuorumBack { seconds: u32 },
+    Down { node: NodeId, peer: String },
+    Up { node: NodeId, seconds: u32 },
+    SlowDisk { ms: f64, slowest_ms: f64 },
+    FastDisk,
+    Snapshot { entry: u64, bytes: u64 },
+    Overload { refused: u64 },
+}
+
+impl Monitor {
+    pub fn new(meter: Meter, data: PathBuf) -> Self {
+        Self { meter, data, last: LastCheck::default() }
+    }
+
+    /// Runs until the node is dropped.
+    pub async fn run(mut self, node: Weak<NodeView>) {
+        let mut checks = interval(CHECK_PERIOD);
+        checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            checks.tick().await;
+            let Some(status) = node.upgrade().map(|node| node.status()) else { return };
+            for event in self.last.compare(&status, self.meter.overloaded.get()) {
+                match event {
+                    Event::NewLeader { .. } => {
+                        self.meter.leader_changes.inc();
+                        self.meter.leader_changed_at.set(metrics::now());
+                    }
+                    Event::Snapshot { .. } => {
+                        self.meter.snapshot_taken_at.set(metrics::now());
+                    }
+                    Event::NoLeader
+                    | Event::QuorumLost { .. }
+                    | Event::QuorumBack { .. }
+                    | Event::Down { .. }
+                    | Event::Up { .. }
+                    | Event::SlowDisk { .. }
+                    | Event::FastDisk
+                    | Event::Overload { .. } => {}
+                }
+                event.log(&self.data);
+            }
+        }
+    }
+}
+
+impl LastCheck {
+    /// Returns the events since the last check. `overloaded` is the number of requests refused so
+    /// far.
+    fn compare(&mut self, status: &ClusterStatus, overloaded: u64) -> Vec<Event> {
+        let mut events = Vec::new();
+        self.compare_peers(&status.nodes, &mut events);
+        self.compare_leader(status, &mut events);
+        if let (Some(ms), Some(slowest_ms)) = (status.disk.sync_ms, status.disk.sync_ms_max) {
+            match self.disk_is_slow {
+                false if ms >= SLOW_MS => events.push(Event::SlowDisk { ms, slowest_ms }),
+                true if ms < SLOW_MS / 2.0 => events.push(Event::FastDisk),
+                _ => {}
+            }
+            self.disk_is_slow = ms >= SLOW_MS || (self.disk_is_slow && ms >= SLOW_MS / 2.0);
+        }
+        let snapshot = status.cp.snapshot;
+        if let (Some(former), Some(entry)) = (self.snapshot.replace(snapshot), snapshot)
+            && former != snapshot
+        {
+            events.push(Event::Snapshot { entry, bytes: status.cp.snapshot_bytes });
+        }
+        self.overload_logged = self.overload_logged.map(|checks| checks + 1).filter(|checks| *checks < OVERLOAD_PERIOD);
+        if overloaded > self.overloaded && self.overload_logged.is_none() {
+            events.push(Event::Overload { refused: overloaded - self.overloaded });
+            (self.overloaded, self.overload_logged) = (overloaded, Some(0));
+        }
+        events
+    }
+
+    fn compare_peers(&mut self, nodes: &[NodeStatus], events: &mut Vec<Event>) {
+        for NodeStatus { id, peer, state, .. } in nodes {
+            match state {
+                PeerState::Me | PeerState::Suspect => {}
+                PeerState::Alive => {
+                    if let Some(Silence { checks, is_logged: true }) = self.silent.remove(id) {
+                        events.push(Event::Up { node: *id, seconds: checks });
+                    }
+                }
+                PeerState::Down | PeerState::Unknown => {
+                    let silence = self.silent.entry(*id).or_default();
+                    silence.checks += 1;
+                    if !silence.is_logged && (*state == PeerState::Down || silence.checks >= CHECKS_UNTIL_DOWN) {
+                        silence.is_logged = true;
+                        events.push(Event::Down { node: *id, peer: peer.clone() });
+                    }
+                }
+            }
+        }
+        let known = nodes.iter().map(|node| node.id).collect::<BTreeSet<_>>();
+        self.silent.retain(|id, _| known.contains(id));
+    }
+
+    fn compare_leader(&mut self, status: &ClusterStatus, events: &mut Vec<Event>) {
+        if !status.quorum {
+            self.without_quorum += 1;
+            if self.without_quorum == 1 {
+                let silent = status.nodes.iter().filter(|node| !matches!(node.state, PeerState::Me | PeerState::Alive));
+                events.push(Event::QuorumLost { silent: silent.map(|node| node.id).collect() });
+            }
+            return;
+        }
+        if self.without_quorum > 0 {
+            events.push(Event::QuorumBack { seconds: std::mem::take(&mut self.without_quorum) });
+        }
+        let Some(node) = status.leader else {
+            self.leaderless += 1;
+            if self.leaderless == CHECKS_UNTIL_DOWN {
+                events.push(Event::NoLeader);
+            }
+            return;
+        };
+        self.leaderless = 0;
+        let leader = Some((node, status.term));
+        if std::mem::replace(&mut self.leader, leader) != leader {
+            events.push(Event::NewLeader { node, term: status.term });
+        }
+    }
+}
+
+impl Event {
+    /// Logs one line. Numbers are fields, so that lines with the same cause have the same text.
+    fn log(&self, data: &Path) {
+        use tracing::{info, warn};
+        let data = data.display();
+        match self {
+            Event::NewLeader { node, term } => info!(term, "node {node} is the cp leader"),
+            Event::NoLeader => {
+                warn!("cp has no leader, although a majority answers: look for errors in the logs of all nodes");
+            }
+            Event::QuorumLost { silent } => {
+                let silent = silent.iter().map(NodeId::to_string).collect::<Vec<_>>().join(", ");
+                warn!(
+                    "this node cannot reach a majority of the cluster: cp refuses calls here, ap goes on; \
+                     check the nodes that do not answer ({silent}), and the network"
+                );
+            }
+            Event::QuorumBack { seconds } => info!(seconds, "this node reaches a majority of the cluster again"),
+            Event::Down { node, peer } => {
+                warn!("node {node} does not answer: check that it runs, and that {peer} can be reached from here");
+            }
+            Event::Up { node, seconds } => info!(seconds, "node {node} answers again"),
+            Event::SlowDisk { ms, slowest_ms } => warn!(
+                ms,
+                slowest_ms,
+                "the disk of {data} is slow: cp writes wait for it while this node leads; \
+                 check the disk, or let another node lead: quorate cluster transfer"
+            ),
+            Event::FastDisk => info!("the disk of {data} is fast again"),
+            Event::Snapshot { entry, bytes } => info!(entry, bytes, "a snapshot of the cp table is on disk"),
+            Event::Overload { refused } => warn!(
+                refused,
+                "this node has refused requests with 429, since there were too many; \
+                 /metrics shows which limit was reached"
+            ),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_api::{ApStatus, CpStatus, DiskStatus, RejectedStatus, Role};
+
+    use super::*;
+
+    /// Returns the status of node 1 of three, without any trouble.
+    fn well() -> ClusterStatus {
+        let node = |id, state| NodeStatus {
+            id,
+            peer: format!("host-{id}:7501"),
+            http: None,
+            role: Role::Voter,
+            state,
+            behind: None,
+            refused: None,
+        };
+        ClusterStatus {
+            cluster: String::new(),
+            node: 1,
+            version: String::new(),
+            leader: Some(2),
+            quorum: true,
+            term: 1,
+            applied: 1,
+            committed: 1,
+            cp: CpStatus::default(),
+            ap: ApStatus::default(),
+            disk: DiskStatus::default(),
+            nodes: vec![node(1, PeerState::Me), node(2, PeerState::Alive), node(3, PeerState::Alive)],
+            rejected: RejectedStatus::default(),
+        }
+    }
+
+    #[test]
+    fn each_event_is_logged_once_and_so_is_its_end() {
+        let mut last = LastCheck::default();
+        assert_eq!(last.compare(&well(), 0), [Event::NewLeader { node: 2, term: 1 }]);
+        assert_eq!(last.compare(&well(), 0), []);
+        let mut cut_off = ClusterStatus { quorum: false, leader: None, ..well() };
+        cut_off.nodes[1].state = PeerState::Suspect;
+        cut_off.nodes[2].state = PeerState::Down;
+        let down = Event::Down { node: 3, peer: "host-3:7501".to_owned() };
+        assert_eq!(last.compare(&cut_off, 0), [down, Event::QuorumLost { silent: vec![2, 3] }]);
+        assert_eq!(last.compare(&cut_off, 0), []);
+        let healed = ClusterStatus { leader: Some(3), term: 2, ..well() };
+        let back = [
+            Event::Up { node: 3, seconds: 2 },
+            Event::QuorumBack { seconds: 2 },
+            Event::NewLeader { node: 3, term: 2 },
+        ];
+        assert_eq!(last.compare(&healed, 0), back);
+        assert_eq!(last.compare(&healed, 0), []);
+    }
+
+    #[test]
+    fn a_peer_that_has_never_answered_is_given_time() {
+        let mut last = LastCheck::default();
+        let mut starting = well();
+        starting.nodes[2].state = PeerState::Unknown;
+        let events = (0..30).flat_map(|_| last.compare(&starting, 0)).collect::<Vec<_>>();
+        assert_eq!(events.len(), 2, "{events:?}");
+        assert!(matches!(events[1], Event::Down { node: 3, .. }));
+    }
+
+    #[test]
+    fn a_disk_is_slow_until_it_is_clearly_fast() {
+        let mut last = LastCheck::default();
+        last.compare(&well(), 0);
+        let mut check = |ms| {
+            let disk = DiskStatus { sync_ms: Some(ms), sync_ms_max: Some(400.0), ..DiskStatus::default() };
+            last.compare(&ClusterStatus { disk, ..well() }, 0)
+        };
+        assert_eq!(check(1.0), []);
+        assert_eq!(check(300.0), [Event::SlowDisk { ms: 300.0, slowest_ms: 400.0 }]);
+        assert_eq!([check(90.0), check(110.0)].concat(), []);
+        assert_eq!(check(10.0), [Event::FastDisk]);
+    }
+
+    #[test]
+    fn refused_requests_are_logged_once_a_minute_with_their_number() {
+        let mut last = LastCheck::default();
+        last.compare(&well(), 0);
+        let events = (1..=100).flat_map(|check| last.compare(&well(), 10 * check)).collect::<Vec<_>>();
+        assert_eq!(events, [Event::Overload { refused: 10 }, Event::Overload { refused: 600 }]);
+    }
+
+    #[test]
+    fn a_snapshot_from_before_the_start_is_not_logged() {
+        let mut last = LastCheck::default();
+        let with = |entry| {
+            let cp = CpStatus { snapshot: Some(entry), snapshot_bytes: 7, ..CpStatus::default() };
+            ClusterStatus { cp, ..well() }
+        };
+        last.compare(&with(5), 0);
+        assert_eq!(last.compare(&with(5), 0), []);
+        assert_eq!(last.compare(&with(9), 0), [Event::Snapshot { entry: 9, bytes: 7 }]);
+    }
+}

@@ -1,0 +1,366 @@
+//! The start of a node from its configuration, and its stop.
+
+use std::collections::BTreeMap;
+use std::future::pending;
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate_api::{Mode, NodeId};
+use tokio::net::TcpListener;
+use tokio::sync::{oneshot, watch};
+use tokio::task::{AbortHandle, JoinHandle, spawn_blocking};
+use tokio::time::{Instant, sleep, timeout};
+
+use super::cluster::{Follower, NodeView, refused_by_majority};
+use super::config::{Config, Flaw, leads_to};
+use super::founding;
+use super::identity::{self, IdentityError, IdentityStore, InitialCluster, StoredIdentity};
+use super::monitor::Monitor;
+use super::security::FileReloader;
+use crate::delivery::MessageRouter;
+use crate::gossip::{self, GossipConfig, GossipNode};
+use crate::http::{self, ApiSlot, HttpState};
+use crate::metrics::{self, Meter};
+use crate::net::fault::FaultTable;
+use crate::net::links::{Links, NodeIdentity, NodeInfo};
+use crate::net::transport::{SystemTransport, Transport};
+use crate::raft::log::durable::update_reserve;
+use crate::raft::{self, RaftConfig, RaftNode};
+
+/// The time that a stopping node gives to the requests under way.
+const REQUESTS_TIMEOUT: Duration = Duration::from_secs(2);
+/// The time that a stopping leader gives to the election of the next one.
+const RESIGN_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// A node that serves its clients.
+pub struct RunningNode {
+    id: NodeId,
+    mode: Mode,
+    http: SocketAddr,
+    peer: SocketAddr,
+    scheme: &'static str,
+    notices: Vec<String>,
+    raft: Arc<RaftNode>,
+    gossip: Arc<GossipNode>,
+    links: Links,
+    /// The reason for which this node does not serve, for its clients. Empty while it serves.
+    waiting: watch::Sender<String>,
+    stop_http: oneshot::Sender<()>,
+    serving: JoinHandle<io::Result<()>>,
+    tasks: Vec<AbortHandle>,
+    identity: Arc<IdentityStore>,
+    is_entering: bool,
+    /// The address at which other nodes reach this one.
+    advertised: String,
+    removed: watch::Receiver<Option<String>>,
+}
+
+/// The reason for which a node does not start: one line with the way to fix it.
+#[derive(Debug, thiserror::Error)]
+pub enum NodeError {
+    #[error(transparent)]
+    Identity(#[from] IdentityError),
+    /// A file with certificates, keys or credentials.
+    #[error("{0}")]
+    Security(String),
+    #[error("cannot listen for {what} at {at}: {source}; {advice}")]
+    Listen { what: &'static str, at: SocketAddr, source: io::Error, advice: String },
+    #[error("cp cannot start: {0}")]
+    Raft(#[from] raft::RaftStartError),
+    #[error("ap cannot start: {0}")]
+    Gossip(#[from] gossip::GossipStartError),
+}
+
+impl RunningNode {
+    /// Starts a node. The node answers its clients from then on, but may still be looking for its
+    /// peers.
+    pub async fn start(config: Config) -> Result<Self, NodeError> {
+        // The files are checked before anything is made on disk.
+        let mut reloader = FileReloader::default();
+        let meter = Meter::default();
+        meter.started_at.set(metrics::now());
+        let (terms, credentials) = config.security.open_http(&mut reloader, &meter).map_err(NodeError::Security)?;
+        let peer_security =
+            config.security.open_peers(config.id, &mut reloader, &meter).map_err(NodeError::Security)?;
+        let (identity, was_used) = identity::open(&config.data, config.id, &InitialCluster::of(&config))?;
+        let listener =
+            TcpListener::bind(config.http).await.map_err(|e| listen_error("clients", "--http", config.http, e))?;
+        let http = listener.local_addr().map_err(|e| listen_error("clients", "--http", config.http, e))?;
+        let transport = Arc::new(SystemTransport);
+        let bound = transport.bind(config.peer).await.map_err(|e| listen_error("peers", "--peer", config.peer, e))?;
+
+        // From now on, responses say what this node is waiting for.
+        let (waiting, waiting_seen) = watch::channel("this node is starting".to_owned());
+        let entry = ApiSlot::new(config.id, waiting_seen);
+        let (stop_http, stopped) = oneshot::channel::<()>();
+        let serving = tokio::spawn(http::serve_with(terms, listener, entry.clone(), async {
+            let _ = stopped.await;
+        }));
+
+        let advertised = advertised(&config, &identity, bound.at);
+        let scheme = config.security.http_scheme();
+        let url = config.advertise_http.clone().unwrap_or_else(|| format!("{scheme}://{http}"));
+        let info = NodeInfo { disk: identity.disk, http: url, peer: advertised.clone() };
+        let me = NodeIdentity {
+            cluster: identity.cluster.clone(),
+            node: config.id,
+            run: rand::random(),
+            policy: config.conflicts.as_str().to_owned(),
+        };
+        let faults = FaultTable::new(me.run);
+        let store = Arc::new(IdentityStore::new(&config.data, identity));
+        if me.cluster.is_empty() {
+            let (me, bound, security) = (me.clone(), bound.clone(), peer_security.clone());
+            let links = Links::new(transport.clone(), bound, me, faults.clone(), security);
+            links.set_own_info(info.clone());
+            let (record, is_founder) = founding::found(&links, &store, config.found_after, &waiting).await;
+            links.close();
+            store.set_cluster(record, is_founder)?;
+        }
+        let identity = store.current();
+        let me = NodeIdentity { cluster: identity.cluster.clone(), ..me };
+        let links = Links::new(transport, bound, me, faults, peer_security);
+        links.set_own_info(info);
+        let mut notices = Vec::new();
+        if was_used && !config.members.is_empty() && !config.members.keys().eq(identity.members.keys()) {
+            let ids = identity.members.keys().map(NodeId::to_string).collect::<Vec<_>>().join(", ");
+            notices.push(format!("the cluster's nodes are {ids}; --cluster only says where they are reached"));
+        }
+        let mut members = identity.members;
+        for (id, address) in &config.members {
+            if let Some(known) = members.get_mut(id) {
+                known.clone_from(address);
+            }
+        }
+        members.insert(config.id, advertised.clone());
+        links.set_addresses(members.iter().filter(|(id, _)| **id != config.id).map(|(id, at)| (*id, at.clone())));
+        let (is_entering, retired) = (identity.entering, identity.retired);
+        links.refuse_removed(retired.iter().copied());
+        let known = store.clone();
+        links.set_admission_rule(Box::new(move |peer, info, purpose| known.admission(peer, info.disk, purpose)));
+        let answering = tokio::spawn(founding::answer_all(links.clone(), store.clone())).abort_handle();
+
+        // Before `ap` writes anything, too: the log may have filled the disk.
+        let data = config.data.clone();
+        let _ = spawn_blocking(move || update_reserve(&data)).await;
+        let raft = RaftConfig { founds: identity.founder, disks: identity.known, ..raft_config(&config, &members) };
+        let gossip = GossipConfig { removed: retired, is_joining: is_entering, ..gossip_config(&config, &members) };
+        let (raft, gossip) =
+            tokio::try_join!(async { raft::start(raft, links.clone()).await.map_err(NodeError::from) }, async {
+                gossip::start(gossip, links.clone()).await.map_err(NodeError::from)
+            },)?;
+        let (raft, gossip) = (Arc::new(raft), Arc::new(gossip));
+
+        let (removed, removed_seen) = watch::channel(None);
+        let weak_raft = Arc::downgrade(&raft);
+        let follower = Follower {
+            id: config.id,
+            links: links.clone(),
+            identity: store.clone(),
+            gossip: gossip.clone(),
+            voters: Box::new(move || weak_raft.upgrade().map(|raft| raft.voters()).unwrap_or_default()),
+            removed,
+        };
+        let following = tokio::spawn(follower.run(raft.roster())).abort_handle();
+        let view = Arc::new(NodeView {
+            links: links.clone(),
+            raft: raft.clone(),
+            gossip: gossip.clone(),
+            faults_enabled: config.faults_enabled,
+        });
+        let meter = raft.metered(meter);
+        let monitor = Monitor::new(meter.clone(), config.data.clone());
+        let monitoring = tokio::spawn(monitor.run(Arc::downgrade(&view))).abort_handle();
+        let weak_raft = Arc::downgrade(&raft);
+        let receivers = move || match weak_raft.upgrade().map(|raft| raft.status().members) {
+            Some(log) if !log.is_empty() => log.into_iter().map(|(id, member)| (id, member.peer)).collect(),
+            // `ap` serves before this node's log has the members.
+            Some(_) | None => members.clone(),
+        };
+        let router = MessageRouter::start(raft.registry.clone(), gossip.registry.clone(), links.clone(), receivers);
+        let mut api = http::router(HttpState {
+            messages: Arc::new(router),
+            cp: raft.registry.clone(),
+            ap: gossip.registry.clone(),
+            node: config.id,
+            cluster: view,
+            default_mode: config.mode,
+            allow_origins: config.allowed_origins.clone(),
+            max_in_flight: config.max_in_flight,
+            max_streams: config.max_streams,
+            control: config.control,
+            max_body_bytes: config.security.max_body_bytes,
+            meter,
+        });
+        if let Some(credentials) = credentials {
+            api = api.with_credentials(credentials);
+        }
+        entry.set(api);
+        waiting.send_replace(String::new());
+        let reloading = reloader.start().map(|task| task.abort_handle());
+        Ok(Self {
+            id: config.id,
+            mode: config.mode,
+            http,
+            peer: links.local_addr(),
+            scheme,
+            notices,
+            raft,
+            gossip,
+            links,
+            waiting,
+            stop_http,
+            serving,
+            tasks: [following, answering, monitoring].into_iter().chain(reloading).collect(),
+            identity: store,
+            is_entering,
+            advertised,
+            removed: removed_seen,
+        })
+    }
+
+    pub fn id(&self) -> NodeId {
+        self.id
+    }
+
+    /// Returns the address at which other nodes reach this one.
+    pub fn peer_addr(&self) -> &str {
+        &self.advertised
+    }
+
+    /// Returns whether this node joins a cluster, and is not a member yet.
+    pub fn is_entering(&self) -> bool {
+        self.is_entering
+    }
+
+    /// Waits until this node's own log says that it is a member of the cluster that it joins, and
+    /// stores that. Fails with one line if the cluster knows this node with another disk.
+    pub async fn become_member(&self) -> Result<(), String> {
+        let mut rosters = self.raft.roster();
+        let mut refusals = self.links.refusals();
+        let refused = async {
+            loop {
+                refusals.mark_unchanged();
+                if let Some(why) = refused_by_majority(&self.links, self.identity.current().members.into_keys()) {
+                    return why;
+                }
+                if refusals.changed().await.is_err() {
+                    return pending().await;
+                }
+            }
+        };
+        tokio::select! {
+            Ok(_) = rosters.wait_for(|roster| roster.members().contains_key(&self.id)) => {}
+            why = refused => return Err(why),
+        }
+        let identity = self.identity.clone();
+        let _ = spawn_blocking(move || identity.set_member()).await;
+        Ok(())
+    }
+
+    /// Returns the lines for the operator after the start.
+    pub fn greeting(&self) -> String {
+        let mut lines = self.notices.iter().map(|notice| format!("note: {notice}\n")).collect::<String>();
+        lines += &format!(
+            "node {} serves {}://{} ({} unless a path says otherwise), peers at {}",
+            self.id, self.scheme, self.http, self.mode, self.peer
+        );
+        lines
+    }
+
+    /// Waits until this node is removed from its cluster. Returns one line for the operator.
+    pub fn removed(&self) -> impl Future<Output = String> + use<> {
+        let mut removed = self.removed.clone();
+        async move {
+            match removed.wait_for(Option::is_some).await.map(|why| why.clone()) {
+                Ok(Some(why)) => why,
+                Ok(None) | Err(_) => pending().await,
+            }
+        }
+    }
+
+    /// Answers `/readyz` with 503 from now on, and goes on serving for this time.
+    pub async fn drain(&self, time: Duration) {
+        self.waiting.send_replace("this node is about to stop".to_owned());
+        sleep(time).await;
+    }
+
+    /// Transfers the leadership, finishes the requests under way, and stops.
+    pub async fn stop(self) {
+        // While this node still answers, writes fail only until there is the next leader.
+        self.raft.registry.resign(Instant::now() + RESIGN_TIMEOUT).await;
+        self.tasks.iter().for_each(AbortHandle::abort);
+        let _ = self.stop_http.send(());
+        let mut serving = self.serving;
+        if timeout(REQUESTS_TIMEOUT, &mut serving).await.is_err() {
+            serving.abort();
+            let _ = serving.await;
+        }
+        self.gossip.stop().await;
+        // A request that does not end may still hold Raft. The data is safe on disk all the same.
+        if let Some(raft) = Arc::into_inner(self.raft) {
+            raft.stop().await;
+        }
+        self.links.close();
+    }
+}
+
+/// Returns the address that other nodes are given for this one. A listed address counts only if it
+/// can lead to where this node listens.
+fn advertised(config: &Config, identity: &StoredIdentity, at: SocketAddr) -> String {
+    let listed = config.members.get(&config.id).or(identity.members.get(&config.id));
+    let address = config.advertise_peer.as_ref().or(listed.filter(|listed| leads_to(listed, at)));
+    address.cloned().unwrap_or_else(|| at.to_string())
+}
+
+fn raft_config(config: &Config, members: &BTreeMap<NodeId, String>) -> RaftConfig {
+    let mut raft = RaftConfig::new(config.id, members.clone(), config.data.clone());
+    raft.timing.election_min = config.election_timeout;
+    raft.timing.election_max = 2 * config.election_timeout;
+    raft.timing.heartbeat = config.election_timeout / 4;
+    raft.flaws = raft::RaftFlaws {
+        local_reads: config.flaws.contains(&Flaw::LocalReads),
+        ack_before_replication: config.flaws.contains(&Flaw::AckEarly),
+        drop_on_resume: config.flaws.contains(&Flaw::DropOnResume),
+        lost_fsync: config.flaws.contains(&Flaw::LostFsync),
+        pace: match (config.flaws.contains(&Flaw::EarlyExpiry), config.flaws.contains(&Flaw::LateExpiry)) {
+            (true, _) => raft::LeasePace::Hasty,
+            (false, true) => raft::LeasePace::Slow,
+            (false, false) => raft::LeasePace::Right,
+        },
+        wall_clock_leases: config.flaws.contains(&Flaw::WallClockLeases),
+        no_fencing: config.flaws.contains(&Flaw::NoFencing),
+        duplicate_member: config.flaws.contains(&Flaw::DuplicateMember),
+        ..raft::RaftFlaws::default()
+    };
+    raft.watch_history = config.watch_history;
+    raft
+}
+
+fn gossip_config(config: &Config, members: &BTreeMap<NodeId, String>) -> GossipConfig {
+    let mut gossip = GossipConfig::new(config.id, members.clone(), config.data.clone());
+    gossip.down_after = config.down_after;
+    gossip.watch_history = config.watch_history;
+    gossip.flaws = gossip::GossipFlaws {
+        never_resolve: config.flaws.contains(&Flaw::NeverResolve),
+        transfer_without_version: config.flaws.contains(&Flaw::ForgetContext),
+        remote_wins: config.flaws.contains(&Flaw::RemoteWins),
+        mute_losers: config.flaws.contains(&Flaw::MuteLosers),
+        forget_records: config.flaws.contains(&Flaw::ForgetRecords),
+        drop_on_resume: config.flaws.contains(&Flaw::DropOnResume),
+        ..gossip::GossipFlaws::default()
+    };
+    gossip
+}
+
+fn listen_error(what: &'static str, flag: &str, at: SocketAddr, source: io::Error) -> NodeError {
+    let advice = match source.kind() {
+        io::ErrorKind::AddrInUse => format!("another process listens there: stop it or choose another {flag}"),
+        io::ErrorKind::AddrNotAvailable => format!("this machine has no such address: choose another {flag}"),
+        io::ErrorKind::PermissionDenied => format!("that port needs more rights: choose another {flag}"),
+        _ => format!("choose another {flag}"),
+    };
+    NodeError::Listen { what, at, source, advice }
+}

@@ -1,0 +1,82 @@
+//! The restore of a cluster, offline: a new data directory with the table of a backup, or of the
+//! last node that is left.
+
+use std::path::Path;
+use std::{fs, io};
+
+use quorate_api::NodeId;
+
+use super::identity::{self, IdentityError, InitialCluster, StoredIdentity};
+use crate::raft::RaftStartError;
+use crate::raft::backup::{self, BackupError, Survivor};
+use crate::raft::log::durable::DataOwner;
+
+/// The source of a new cluster's table.
+pub enum Source<'a> {
+    /// A file that `quorate backup` wrote.
+    Backup(&'a Path),
+    /// The data directory of a stopped node, whose cluster has lost its majority.
+    Survivor(&'a Path),
+}
+
+/// The new cluster, and the source of its table.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Restored {
+    /// The new cluster's id.
+    pub cluster: String,
+    /// The old cluster's id, and the revision of the table there.
+    pub from: (String, u64),
+    /// The first revision of the new cluster.
+    pub revision: u64,
+}
+
+/// The reason for which nothing was restored: one line with the way to fix it.
+#[derive(Debug, thiserror::Error)]
+pub enum RestoreError {
+    #[error(transparent)]
+    Backup(#[from] BackupError),
+    #[error("{dir} is not empty: restore into an empty directory, which is then the first node's of a new cluster")]
+    NotEmpty { dir: String },
+    #[error("cannot use the directory {dir}: {source}; choose another with --data")]
+    Unusable { dir: String, source: io::Error },
+    #[error(transparent)]
+    Identity(#[from] IdentityError),
+    #[error(transparent)]
+    Raft(#[from] RaftStartError),
+}
+
+/// Makes `dir` the data directory of the first node of a new cluster. Other nodes reach the node at
+/// `peer`.
+pub async fn restore(source: Source<'_>, dir: &Path, node: NodeId, peer: &str) -> Result<Restored, RestoreError> {
+    let shown = || dir.display().to_string();
+    match fs::read_dir(dir).map(|mut entries| entries.next().is_none()) {
+        Ok(true) => {}
+        Ok(false) => return Err(RestoreError::NotEmpty { dir: shown() }),
+        Err(e) if e.kind() == io::ErrorKind::NotFound => {}
+        Err(source) => return Err(RestoreError::Unusable { dir: shown(), source }),
+    }
+    let (from, term, mut table) = match source {
+        Source::Backup(file) => {
+            let (head, table) = backup::read(file)?;
+            (head.cluster, head.term, table)
+        }
+        Source::Survivor(data) => {
+            let StoredIdentity { cluster, node, .. } = identity::read(data)?;
+            let owner = DataOwner { cluster: cluster.clone(), node };
+            let Survivor { table, term } = backup::read_survivor(data, &owner).await?;
+            (cluster, term, table)
+        }
+    };
+    let from = (from, table.revision());
+    // Tokens and revisions go on far above the source's: the old cluster may have given out later
+    // ones, and none may come again.
+    table.begin_anew();
+    let revision = table.revision();
+    let cluster = format!("{:016x}", rand::random::<u64>());
+    let owner = DataOwner { cluster: cluster.clone(), node };
+    backup::restore(dir, &owner, peer, table, term + 1).await?;
+    // The identity comes last: a directory without one, from an unfinished restore, is refused.
+    let members = [(node, peer.to_owned())].into();
+    identity::create(dir, node, &InitialCluster { cluster: Some(cluster.clone()), members })?;
+    Ok(Restored { cluster, from, revision })
+}

@@ -1,0 +1,402 @@
+//! The security of a node: certificates, credentials and keys for its clients and its peers.
+//!
+//! All files are read again when they change, or on SIGHUP, so that they can be renewed while the
+//! node runs.
+
+use std::fmt::Display;
+use std::net::SocketAddr;
+use std::os::unix::fs::MetadataExt;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use arc_swap::ArcSwap;
+use clap::Args;
+use quorate_api::NodeId;
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::task::{JoinHandle, spawn_blocking};
+use tokio::time::{MissedTickBehavior, interval};
+
+use super::config::number;
+use crate::http::auth::{Credentials, CurrentCredentials};
+use crate::http::{BODY_BYTES_MAX_DEFAULT, MAX_CONNECTIONS_DEFAULT, ServeOptions};
+use crate::metrics::{Certificates, Meter};
+use crate::net::links::PeerSecurity;
+use crate::net::seal::{ClusterKeys, SealFlaws};
+use crate::net::tls::{self, PeerTls, TlsError};
+
+/// One credential gets half of this, which is enough for the longest page or batch.
+const BODY_BYTES_MIN: u64 = 8 << 20;
+
+/// The flags of `quorate serve` for certificates, credentials and limits.
+#[derive(Args, Clone, Debug)]
+pub struct SecurityArgs {
+    /// The certificate for clients, with its chain (PEM); clients then use https
+    #[arg(long, env = "QUORATE_TLS_CERT", value_name = "FILE")]
+    pub tls_cert: Option<PathBuf>,
+    /// The private key of --tls-cert (PEM)
+    #[arg(long, env = "QUORATE_TLS_KEY", value_name = "FILE")]
+    pub tls_key: Option<PathBuf>,
+    /// Accept only clients with a certificate from this CA (PEM)
+    #[arg(long, env = "QUORATE_TLS_CLIENT_CA", value_name = "FILE")]
+    pub tls_client_ca: Option<PathBuf>,
+    /// Accept only clients with a token from this file, one JSON object per line (see quorate
+    /// credential new)
+    #[arg(long, env = "QUORATE_CREDENTIALS", value_name = "FILE")]
+    pub credentials: Option<PathBuf>,
+    /// This node's certificate for other nodes, with its chain (PEM); its DNS name must be
+    /// node-ID.quorate
+    #[arg(long, env = "QUORATE_PEER_CERT", value_name = "FILE")]
+    pub peer_cert: Option<PathBuf>,
+    /// The private key of --peer-cert (PEM)
+    #[arg(long, env = "QUORATE_PEER_KEY", value_name = "FILE")]
+    pub peer_key: Option<PathBuf>,
+    /// The CA of all nodes' certificates (PEM)
+    #[arg(long, env = "QUORATE_PEER_CA", value_name = "FILE")]
+    pub peer_ca: Option<PathBuf>,
+    /// The cluster's key for gossip datagrams: 32 random bytes in hex or base64; to change it, keep
+    /// the old one as a second line
+    #[arg(long, env = "QUORATE_CLUSTER_KEY_FILE", value_name = "FILE")]
+    pub cluster_key_file: Option<PathBuf>,
+    /// Client connections at once; more are answered 429 and closed
+    #[arg(long, env = "QUORATE_MAX_CONNECTIONS", value_name = "N", default_value_t = MAX_CONNECTIONS_DEFAULT as u32, value_parser = number::<u32>(1..=u64::MAX))]
+    pub max_connections: u32,
+    /// Bytes of request bodies under way at once, and of answers that are not sent yet; requests
+    /// that need more are answered 429
+    #[arg(long, env = "QUORATE_MAX_BODY_BYTES", value_name = "N", default_value_t = BODY_BYTES_MAX_DEFAULT as u64, value_parser = number::<u64>(BODY_BYTES_MIN..=u64::MAX))]
+    pub max_body_bytes: u64,
+}
+
+/// The files and limits, checked to fit together.
+#[derive(Clone, Debug)]
+pub struct Security {
+    pub http_tls: Option<HttpTlsFiles>,
+    pub credentials: Option<PathBuf>,
+    pub peers: Option<PeerSecurityFiles>,
+    pub max_connections: usize,
+    pub max_body_bytes: usize,
+}
+
+/// The files of the server for clients.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct HttpTlsFiles {
+    pub cert: PathBuf,
+    pub key: PathBuf,
+    pub client_ca: Option<PathBuf>,
+}
+
+/// The files for connections between nodes.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PeerSecurityFiles {
+    pub cert: PathBuf,
+    pub key: PathBuf,
+    pub ca: PathBuf,
+    pub cluster_key: PathBuf,
+}
+
+/// No protection, which is enough for a node on a loopback address.
+impl Default for Security {
+    fn default() -> Self {
+        Self {
+            http_tls: None,
+            credentials: None,
+            peers: None,
+            max_connections: MAX_CONNECTIONS_DEFAULT,
+            max_body_bytes: BODY_BYTES_MAX_DEFAULT,
+        }
+    }
+}
+
+impl TryFrom<SecurityArgs> for Security {
+    /// One line with the way to fix it.
+    type Error = String;
+    fn try_from(args: SecurityArgs) -> Result<Self, String> {
+        let http_tls = match (args.tls_cert, args.tls_key, args.tls_client_ca) {
+            (Some(cert), Some(key), client_ca) => Some(HttpTlsFiles { cert, key, client_ca }),
+            (None, None, None) => None,
+            (Some(_), None, _) => return Err("--tls-cert needs --tls-key, too".to_owned()),
+            (None, Some(_), _) => return Err("--tls-key needs --tls-cert, too".to_owned()),
+            (None, None, Some(_)) => {
+                return Err("--tls-client-ca needs --tls-cert and --tls-key, too".to_owned());
+            }
+        };
+        let peers = match (args.peer_cert, args.peer_key, args.peer_ca, args.cluster_key_file) {
+            (Some(cert), Some(key), Some(ca), Some(cluster_key)) => {
+                Some(PeerSecurityFiles { cert, key, ca, cluster_key })
+            }
+            (None, None, None, None) => None,
+            (Some(_), Some(_), Some(_), None) => {
+                return Err(
+                    "TLS between nodes also needs --cluster-key-file, for the UDP messages. Write the file with \
+                            `openssl rand -hex 32` and copy it to every node"
+                        .to_owned(),
+                );
+            }
+            (None, None, None, Some(_)) => {
+                return Err(
+                    "--cluster-key-file protects only UDP messages. Give --peer-cert, --peer-key and --peer-ca \
+                            too, for the TCP connections"
+                        .to_owned(),
+                );
+            }
+            _ => return Err("TLS between nodes needs all three of --peer-cert, --peer-key and --peer-ca".to_owned()),
+        };
+        Ok(Self {
+            http_tls,
+            credentials: args.credentials,
+            peers,
+            max_connections: args.max_connections as usize,
+            max_body_bytes: args.max_body_bytes as usize,
+        })
+    }
+}
+
+impl Security {
+    pub fn http_scheme(&self) -> &'static str {
+        if self.http_tls.is_some() { "https" } else { "http" }
+    }
+
+    /// Returns one line for each missing protection of an address that others can reach. Others at
+    /// a loopback address are the users of this machine, and only credentials keep them out.
+    pub fn warnings(&self, http: SocketAddr, peer: SocketAddr) -> Vec<String> {
+        let mut warnings = Vec::new();
+        let mut warn = |missing: bool, at: SocketAddr, what: &str| {
+            if missing && !at.ip().is_loopback() {
+                warnings.push(format!("{at} can be reached from other machines, and {what}"));
+            }
+        };
+        warn(
+            self.http_tls.is_none(),
+            http,
+            "others can read and change what clients send: pass --tls-cert and --tls-key",
+        );
+        warn(self.credentials.is_none(), http, "anyone who reaches it can change everything: pass --credentials");
+        let advice = "pass --peer-cert, --peer-key, --peer-ca and --cluster-key-file";
+        warn(self.peers.is_none(), peer, &format!("anyone who reaches it can pose as a node: {advice}"));
+        if self.peers.is_none() && self.credentials.is_some() && peer.ip().is_loopback() {
+            warnings.push(format!(
+                "every user of this machine can pose as a node at {peer}, and so do what --credentials forbids: {advice}"
+            ));
+        }
+        warnings
+    }
+
+    /// Reads the files for connections between nodes.
+    pub(super) fn open_peers(
+        &self,
+        me: NodeId,
+        reloader: &mut FileReloader,
+        meter: &Meter,
+    ) -> Result<Option<PeerSecurity>, String> {
+        let Some(PeerSecurityFiles { cert, key, ca, cluster_key }) = self.peers.clone() else { return Ok(None) };
+        let files = vec![cert.clone(), key.clone(), ca.clone()];
+        let expiries = meter.certificates.clone();
+        let tls = reloader.add(files, move || {
+            let read = PeerTls::read(&cert, &key, &ca, me)?;
+            note_expiry(&expiries, [("peer-cert", Some(&cert)), ("peer-ca", Some(&ca))]);
+            Ok::<_, TlsError>(read)
+        });
+        let keys = reloader.add(vec![cluster_key.clone()], move || {
+            let text = std::fs::read_to_string(&cluster_key).map_err(|e| e.to_string());
+            let keys = text.and_then(|text| ClusterKeys::parse(&text).map_err(|e| e.to_string()));
+            keys.map_err(|why| format!("--cluster-key-file {}: {why}", cluster_key.display()))
+        });
+        let tls = tls.map_err(|e| format!("TLS between nodes: {e}"))?;
+        Ok(Some(PeerSecurity { tls, keys: keys?, flaws: SealFlaws::default() }))
+    }
+
+    /// Reads the files for clients: the terms of their connections, and the accepted credentials.
+    pub(super) fn open_http(
+        &self,
+        reloader: &mut FileReloader,
+        meter: &Meter,
+    ) -> Result<(ServeOptions, Option<CurrentCredentials>), String> {
+        let mut terms =
+            ServeOptions { max_connections: self.max_connections, meter: meter.clone(), ..ServeOptions::default() };
+        if let Some(HttpTlsFiles { cert, key, client_ca }) = self.http_tls.clone() {
+            let files = [&cert, &key].into_iter().chain(&client_ca).cloned().collect();
+            let expiries = meter.certificates.clone();
+            let read = move || {
+                let read = tls::http_server_config(&cert, &key, client_ca.as_deref())?;
+                note_expiry(&expiries, [("tls-cert", Some(&cert)), ("tls-client-ca", client_ca.as_ref())]);
+                Ok::<_, TlsError>(read)
+            };
+            terms.tls = Some(reloader.add(files, read).map_err(|e| format!("TLS for clients: {e}"))?);
+        }
+        let credentials = match self.credentials.clone() {
+            None => None,
+            Some(file) => Some(reloader.add(vec![file.clone()], move || {
+                let named = |why: String| format!("--credentials {}: {why}", file.display());
+                let text = std::fs::read_to_string(&file).map_err(|e| named(e.to_string()))?;
+                Credentials::parse(&text).map_err(|e| named(e.to_string()))
+            })?),
+        };
+        Ok((terms, credentials))
+    }
+}
+
+fn note_expiry(certificates: &Certificates, files: [(&'static str, Option<&PathBuf>); 2]) {
+    for (flag, file) in files {
+        if let Some(expires_at) = file.and_then(|file| tls::expiry(file)) {
+            certificates.note(flag, expires_at);
+        }
+    }
+}
+
+/// The period of the check for changes, which is a `stat` of each file.
+const CHECK_PERIOD: Duration = Duration::from_secs(1);
+
+/// Reads files again when they have changed.
+#[derive(Default)]
+pub(super) struct FileReloader {
+    items: Vec<Box<dyn FnMut(Trigger) + Send>>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Trigger {
+    /// Only files that have changed are read.
+    Timer,
+    /// All files are read.
+    Signal,
+}
+
+/// Inode, length and time of a file: a write, a rename or a changed link changes one of them.
+type Stamp = Option<(u64, u64, i64, i64)>;
+
+impl FileReloader {
+    /// Reads files, and reads them again whenever they have changed. If the new content is
+    /// unusable, a line is logged and the old content stays in force.
+    fn add<T, E>(
+        &mut self,
+        files: Vec<PathBuf>,
+        read: impl Fn() -> Result<T, E> + Send + 'static,
+    ) -> Result<Arc<ArcSwap<T>>, E>
+    where
+        T: Send + Sync + 'static,
+        E: Display,
+    {
+        // The stamps come first, so that a change during the read is seen at the next check.
+        let mut last_stamps = stamps(&files);
+        let current = Arc::new(ArcSwap::from_pointee(read()?));
+        let reloaded = current.clone();
+        let mut last_error = None;
+        self.items.push(Box::new(move |trigger| {
+            let stamps = stamps(&files);
+            // After an error each check reads again: a new certificate may come shortly before its
+            // key.
+            if stamps == last_stamps && last_error.is_none() && trigger == Trigger::Timer {
+                return;
+            }
+            last_stamps = stamps;
+            match read() {
+                Ok(value) => {
+                    reloaded.store(Arc::new(value));
+                    last_error = None;
+                    let files = files.iter().map(|file| file.display().to_string()).collect::<Vec<_>>();
+                    tracing::info!("read again: {}", files.join(", "));
+                }
+                Err(e) => {
+                    let why = e.to_string();
+                    if last_error.as_ref() != Some(&why) {
+                        tracing::error!("{why}; what was read before stays in force");
+                        last_error = Some(why);
+                    }
+                }
+            }
+        }));
+        Ok(current)
+    }
+
+    /// Checks the files until the returned task is aborted. None: there are no files, and SIGHUP
+    /// ends the process as usual.
+    pub(super) fn start(mut self) -> Option<JoinHandle<()>> {
+        if self.items.is_empty() {
+            return None;
+        }
+        let mut hangups = match signal(SignalKind::hangup()) {
+            Ok(hangups) => Some(hangups),
+            Err(e) => {
+                tracing::error!("cannot listen for SIGHUP: {e}");
+                None
+            }
+        };
+        Some(tokio::spawn(async move {
+            let mut checks = interval(CHECK_PERIOD);
+            checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+            loop {
+                let hangup = async {
+                    match &mut hangups {
+                        Some(hangups) => hangups.recv().await,
+                        None => std::future::pending().await,
+                    }
+                };
+                let trigger = tokio::select! {
+                    _ = checks.tick() => Trigger::Timer,
+                    _ = hangup => Trigger::Signal,
+                };
+                let checked = spawn_blocking(move || {
+                    for item in &mut self.items {
+                        item(trigger);
+                    }
+                    self
+                });
+                self = match checked.await {
+                    Ok(reloader) => reloader,
+                    Err(e) => {
+                        tracing::error!("files are not read again any more: {e}");
+                        return;
+                    }
+                };
+            }
+        }))
+    }
+}
+
+fn stamps(files: &[PathBuf]) -> Vec<Stamp> {
+    let stamp = |file: &PathBuf| {
+        let data = std::fs::metadata(file).ok()?;
+        Some((data.ino(), data.len(), data.mtime(), data.mtime_nsec()))
+    };
+    files.iter().map(stamp).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_unusable_file_leaves_the_old_content_in_force_until_it_is_repaired() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("number");
+        std::fs::write(&file, "1").unwrap();
+        let mut reloader = FileReloader::default();
+        let from = file.clone();
+        let number = reloader
+            .add(vec![file.clone()], move || {
+                let text = std::fs::read_to_string(&from).map_err(|e| e.to_string())?;
+                text.parse::<u64>().map_err(|e| e.to_string())
+            })
+            .unwrap();
+        let mut check = |trigger| (reloader.items[0])(trigger);
+        let replace = |text: &str| {
+            // Tools rename a new file to the old name.
+            std::fs::write(dir.path().join("new"), text).unwrap();
+            std::fs::rename(dir.path().join("new"), &file).unwrap();
+        };
+        check(Trigger::Timer);
+        assert_eq!(**number.load(), 1);
+        replace("2");
+        check(Trigger::Timer);
+        assert_eq!(**number.load(), 2);
+        replace("oops");
+        check(Trigger::Timer);
+        check(Trigger::Signal);
+        assert_eq!(**number.load(), 2);
+        std::fs::remove_file(&file).unwrap();
+        check(Trigger::Timer);
+        assert_eq!(**number.load(), 2);
+        replace("3");
+        check(Trigger::Timer);
+        assert_eq!(**number.load(), 3);
+    }
+}

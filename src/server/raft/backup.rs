@@ -1,0 +1,384 @@
+//! Backups: the table at one revision in one file, and a data directory made from a table.
+//!
+//! A file is a magic number, the length and checksum of the head, the head, and the table as a
+//! snapshot has it. Every length is compared with what is there before it is used.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+use std::{fmt, fs, io};
+
+use bytes::Bytes;
+use openraft::storage::{RaftLogReader, RaftLogStorage, RaftStateMachine};
+use quorate_api::{NodeId, UnixMillis, committed};
+use serde::{Deserialize, Serialize};
+
+use super::log::durable::{DataOwner, Fdatasync, RaftStartError};
+use super::log::store::{CACHE_BYTES_MAX, LogStore};
+use super::snapshot::SnapshotStore;
+use super::snapshot_format::{self, SnapshotContent};
+use super::state_machine::StateMachine;
+use super::types::{ClusterMember, LogId, RaftMembership, SnapshotMeta, StoredMembership, Vote};
+use crate::raft::table::Table;
+
+const MAGIC: &[u8; 8] = b"QRTBKUP1";
+/// The head's length and checksum.
+const PREFIX_LEN: usize = 8;
+/// Highest term in a backup. Elections need higher ones.
+const TERM_MAX: u64 = 1 << 62;
+/// Upper bound of a head's length.
+const HEAD_LEN_MAX: usize = 4 * 1024;
+
+/// Describes a backup.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BackupHead {
+    /// Version of the table's layout.
+    layout: u8,
+    /// The release that wrote the backup.
+    pub release: String,
+    /// The cluster that the table is from.
+    pub cluster: String,
+    pub revision: u64,
+    /// Raft's term at the time. The terms of a restored cluster begin after it.
+    pub term: u64,
+    pub taken_at: UnixMillis,
+    len: u64,
+    crc: u32,
+}
+
+/// Reason why a file was not restored. Nothing was changed.
+#[derive(Debug, thiserror::Error)]
+pub enum BackupError {
+    #[error("cannot read {file}: {source}")]
+    Unreadable { file: String, source: io::Error },
+    #[error("{file} is not a backup: pass a file that `quorate backup` wrote")]
+    NoBackup { file: String },
+    #[error(
+        "{file} was written by quorate {release}, in a layout that this release does not read: restore it with that one"
+    )]
+    OtherLayout { file: String, release: String },
+    #[error("{file} is damaged ({why}): take it from another copy, or restore an older backup")]
+    Damaged { file: String, why: BackupDefect },
+}
+
+/// A defect of a backup file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum BackupDefect {
+    NoBackup,
+    Short,
+    Long,
+    Checksum,
+    Content,
+    /// The table contradicts itself.
+    Senseless(&'static str),
+}
+
+impl fmt::Display for BackupDefect {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            BackupDefect::NoBackup => "it is not a backup",
+            BackupDefect::Short => "its end is missing",
+            BackupDefect::Long => "something was added to it",
+            BackupDefect::Checksum => "it does not match its checksum",
+            BackupDefect::Content => "it has no table",
+            BackupDefect::Senseless(why) => why,
+        })
+    }
+}
+
+/// Checks a backup that arrives in pieces. Keeps only the head.
+#[derive(Debug, Default)]
+pub struct BackupCheck {
+    /// The bytes so far, until the head is complete.
+    begin: Vec<u8>,
+    head: Option<BackupHead>,
+    /// Length of the table so far.
+    len: u64,
+    crc: u32,
+}
+
+impl BackupCheck {
+    /// Takes the next bytes. After an error the file is no backup, whatever follows.
+    pub fn push(&mut self, bytes: &[u8]) -> Result<(), BackupDefect> {
+        if self.head.is_some() {
+            return self.push_table(bytes);
+        }
+        self.begin.extend_from_slice(bytes);
+        let begin = std::mem::take(&mut self.begin);
+        match read_head(&begin)? {
+            Some((head, table)) => {
+                self.head = Some(head);
+                self.push_table(table)
+            }
+            None => {
+                self.begin = begin;
+                Ok(())
+            }
+        }
+    }
+
+    fn push_table(&mut self, bytes: &[u8]) -> Result<(), BackupDefect> {
+        self.len += bytes.len() as u64;
+        self.crc = crc32c::crc32c_append(self.crc, bytes);
+        if self.head.as_ref().is_some_and(|head| self.len > head.len) { Err(BackupDefect::Long) } else { Ok(()) }
+    }
+
+    /// Ends the check, and returns the head of a complete backup.
+    pub fn end(self) -> Result<BackupHead, BackupDefect> {
+        let head = self.head.ok_or(if self.begin.starts_with(MAGIC) {
+            BackupDefect::Short
+        } else {
+            BackupDefect::NoBackup
+        })?;
+        if self.len < head.len {
+            return Err(BackupDefect::Short);
+        }
+        if self.crc != head.crc { Err(BackupDefect::Checksum) } else { Ok(head) }
+    }
+}
+
+/// Returns the head and the bytes after it, or none if the head is incomplete.
+fn read_head(begin: &[u8]) -> Result<Option<(BackupHead, &[u8])>, BackupDefect> {
+    let (magic, rest) = begin.split_at(begin.len().min(MAGIC.len()));
+    if !MAGIC.starts_with(magic) {
+        return Err(BackupDefect::NoBackup);
+    }
+    let Some((prefix, rest)) = rest.split_at_checked(PREFIX_LEN) else { return Ok(None) };
+    let number = |at: usize| u32::from_le_bytes(prefix[at..at + 4].try_into().expect("four bytes"));
+    let (len, crc) = (number(0) as usize, number(4));
+    if len > HEAD_LEN_MAX {
+        return Err(BackupDefect::Checksum);
+    }
+    let Some((head, table)) = rest.split_at_checked(len) else { return Ok(None) };
+    if crc32c::crc32c(head) != crc {
+        return Err(BackupDefect::Checksum);
+    }
+    let head = postcard::from_bytes(head).map_err(|_| BackupDefect::Content)?;
+    Ok(Some((head, table)))
+}
+
+/// A backup that is ready to be written. It is encoded while it is written, and never lies in
+/// memory as a whole.
+pub struct BackupDraft {
+    /// Everything before the table.
+    begin: Bytes,
+    content: SnapshotContent,
+    /// Length of the file.
+    pub len: u64,
+}
+
+impl BackupDraft {
+    /// Encodes the whole table once, for its length and checksum. Slow for a large table.
+    pub fn new(cluster: &str, table: Table, term: u64, taken_at: UnixMillis) -> io::Result<Self> {
+        let revision = table.revision();
+        let content = SnapshotContent { table, ..SnapshotContent::default() };
+        let (mut len, mut crc) = (0, 0);
+        snapshot_format::encode(&content, &mut |piece| {
+            len += piece.len() as u64;
+            crc = crc32c::crc32c_append(crc, &piece);
+            Ok(())
+        })?;
+        let head = BackupHead {
+            layout: content.version(),
+            release: env!("CARGO_PKG_VERSION").to_owned(),
+            cluster: cluster.to_owned(),
+            revision,
+            term,
+            taken_at,
+            len,
+            crc,
+        };
+        let head = postcard::to_stdvec(&head).map_err(io::Error::other)?;
+        let mut begin = MAGIC.to_vec();
+        begin.extend((head.len() as u32).to_le_bytes());
+        begin.extend(crc32c::crc32c(&head).to_le_bytes());
+        begin.extend(head);
+        Ok(Self { len: begin.len() as u64 + len, begin: begin.into(), content })
+    }
+
+    /// Writes the file in pieces.
+    pub fn write(&self, sink: &mut dyn FnMut(Bytes) -> io::Result<()>) -> io::Result<()> {
+        sink(self.begin.clone())?;
+        snapshot_format::encode(&self.content, sink)
+    }
+}
+
+/// Reads a complete and unchanged backup.
+pub fn read(path: &Path) -> Result<(BackupHead, Table), BackupError> {
+    let file = || path.display().to_string();
+    let bytes = fs::read(path).map_err(|source| BackupError::Unreadable { file: file(), source })?;
+    let unfit = |why| match why {
+        BackupDefect::NoBackup => BackupError::NoBackup { file: file() },
+        BackupDefect::Short
+        | BackupDefect::Long
+        | BackupDefect::Checksum
+        | BackupDefect::Content
+        | BackupDefect::Senseless(_) => BackupError::Damaged { file: file(), why },
+    };
+    let mut check = BackupCheck::default();
+    let head = check.push(&bytes).and_then(|()| check.end()).map_err(unfit)?;
+    if !snapshot_format::is_known(head.layout) {
+        return Err(BackupError::OtherLayout { file: file(), release: head.release });
+    }
+    let content = &bytes[bytes.len() - head.len as usize..];
+    let SnapshotContent { table, .. } = committed::decode(|| snapshot_format::decode(std::iter::once(Ok(content))))
+        .map_err(|_| unfit(BackupDefect::Content))?;
+    if table.revision() != head.revision || head.term > TERM_MAX {
+        return Err(unfit(BackupDefect::Content));
+    }
+    table.check().map_err(|why| unfit(BackupDefect::Senseless(why)))?;
+    Ok((head, table))
+}
+
+/// How long the disk may take to close.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The content of a stopped node's data directory.
+pub struct Survivor {
+    pub table: Table,
+    /// The last term that the node has seen.
+    pub term: u64,
+}
+
+/// Reads the table of a stopped node. Every entry of its log is applied, even the last ones: they
+/// may have been acknowledged.
+pub async fn read_survivor(data: &Path, owner: &DataOwner) -> Result<Survivor, RaftStartError> {
+    let damaged = |why: io::Error| RaftStartError::Damaged { path: data.to_owned(), why: why.to_string() };
+    if !owner.check(data)? {
+        return Err(damaged(io::Error::other("it has no table")));
+    }
+    let fatal = Arc::new(|line: &str| tracing::error!("{line}"));
+    // This locks the directory, so that a running node is not read.
+    let (mut log, closed) = LogStore::open(&data.join("raft"), true, Box::new(Fdatasync), CACHE_BYTES_MAX, fatal)?;
+    let snapshots = SnapshotStore::open(&data.join("snap"), true, Box::new(Fdatasync))?;
+    snapshots.check_log(&log)?;
+    let (mut machine, view) = StateMachine::new(snapshots.clone(), None, 1, Arc::default());
+    let read = async {
+        if let Some(snapshot) = snapshots.current() {
+            machine.install_snapshot(&snapshot.meta, snapshot.snapshot).await?;
+        }
+        let entries = log.try_get_log_entries(view.now().next_index()..).await?;
+        machine.apply(futures_util::stream::iter(entries.into_iter().map(|entry| Ok((entry, None))))).await?;
+        if let Some(why) = view.failure() {
+            return Err(io::Error::other(why));
+        }
+        let vote = log.read_vote().await?.map_or(0, |vote| vote.leader_id().term);
+        let (table, last) = (view.now().table.clone(), view.now().leadership());
+        Ok(Survivor { table, term: vote.max(last) })
+    };
+    let survivor = read.await.map_err(damaged);
+    drop(log);
+    closed.wait(CLOSE_TIMEOUT);
+    survivor
+}
+
+/// Fills an empty directory with a table, for a node whose first leadership comes after `term`.
+/// Reads everything back and compares it.
+pub async fn restore(
+    data: &Path,
+    owner: &DataOwner,
+    peer: &str,
+    table: Table,
+    term: u64,
+) -> Result<(), RaftStartError> {
+    let unusable = |source| RaftStartError::Unusable { path: data.to_owned(), source };
+    std::fs::create_dir_all(data).map_err(unusable)?;
+    let at = LogId::new_term_index(term, 1);
+    write_snapshot(data, owner.node, peer, table, at).map_err(unusable)?;
+
+    // An empty log that begins after the snapshot, as if the entries before had been purged.
+    let fatal = Arc::new(|line: &str| tracing::error!("{line}"));
+    let (mut log, closed) = LogStore::open(&data.join("raft"), false, Box::new(Fdatasync), CACHE_BYTES_MAX, fatal)?;
+    log.purge(at).await.map_err(unusable)?;
+    log.save_vote(&Vote::new(term, owner.node)).await.map_err(unusable)?;
+    drop(log);
+    closed.wait(CLOSE_TIMEOUT);
+    owner.claim(data).map_err(unusable)
+}
+
+fn write_snapshot(data: &Path, node: NodeId, peer: &str, table: Table, at: LogId) -> io::Result<()> {
+    let open = |required| SnapshotStore::open(&data.join("snap"), required, Box::new(Fdatasync));
+    let nodes = BTreeMap::from([(node, ClusterMember::new(peer))]);
+    let membership = RaftMembership::new(vec![[node].into()], nodes).map_err(io::Error::other)?;
+    let meta = SnapshotMeta { last_log_id: Some(at), last_membership: StoredMembership::new(Some(at), membership) };
+    let content = SnapshotContent { table, ..SnapshotContent::default() };
+    let store = open(false).map_err(io::Error::other)?;
+    store.build(&meta, &content)?;
+    drop(store);
+    // Compares the content from the disk: what cannot be read back was not restored.
+    let store = open(true).map_err(io::Error::other)?;
+    let found = store.current().ok_or_else(|| io::Error::other("the snapshot is not there"))?;
+    if found.meta != meta || store.install(&found.meta, &found.snapshot)? != content {
+        return Err(io::Error::other("what was written is not what is read back"));
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_api::{Action, Command, Meta};
+
+    use super::*;
+    use crate::raft::table::News;
+
+    fn table() -> Table {
+        let mut table = Table::default();
+        for at in 0..50 {
+            let name = format!("name-{at}").parse().unwrap();
+            let owner = "owner".parse().unwrap();
+            let action = Action::register(name, owner, Meta::empty(), None);
+            table.apply(&Command { action, node: 1, at: UnixMillis(1_600_000_000_000) }, &mut News::default());
+        }
+        table
+    }
+
+    fn written() -> Vec<u8> {
+        let draft = BackupDraft::new("c", table(), 7, UnixMillis(1)).unwrap();
+        let mut bytes = Vec::new();
+        draft.write(&mut |piece| io::Write::write_all(&mut bytes, &piece)).unwrap();
+        assert_eq!(bytes.len() as u64, draft.len);
+        bytes
+    }
+
+    #[test]
+    fn a_backup_is_read_back_as_it_was_and_no_flipped_cut_or_added_byte_goes_unnoticed() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("backup");
+        let bytes = written();
+        fs::write(&path, &bytes).unwrap();
+        let (head, back) = read(&path).unwrap();
+        assert_eq!((head.cluster.as_str(), head.revision, head.term), ("c", 50, 7));
+        assert_eq!(back, table());
+        for at in 0..bytes.len() {
+            let mut bad = bytes.clone();
+            bad[at] ^= 1 << (at % 8);
+            fs::write(&path, &bad).unwrap();
+            assert!(read(&path).is_err(), "byte {at}");
+        }
+        for len in 0..bytes.len() {
+            fs::write(&path, &bytes[..len]).unwrap();
+            assert!(read(&path).is_err(), "cut at {len}");
+        }
+        fs::write(&path, [&bytes[..], b"x"].concat()).unwrap();
+        assert!(matches!(read(&path), Err(BackupError::Damaged { why: BackupDefect::Long, .. })));
+    }
+
+    #[test]
+    fn a_backup_is_checked_in_whatever_pieces_it_arrives() {
+        let bytes = written();
+        let checked = |bytes: &[u8], piece: usize| {
+            let mut check = BackupCheck::default();
+            bytes.chunks(piece).try_for_each(|piece| check.push(piece))?;
+            check.end()
+        };
+        for piece in [1, 7, 64, bytes.len()] {
+            assert_eq!(checked(&bytes, piece).unwrap().revision, 50);
+            assert_eq!(checked(&bytes[..bytes.len() - 1], piece), Err(BackupDefect::Short));
+            assert_eq!(checked(&bytes[..10], piece), Err(BackupDefect::Short));
+            assert_eq!(checked(&[&bytes[..], b"x"].concat(), piece), Err(BackupDefect::Long));
+            assert_eq!(checked(b"#!/bin/sh", piece), Err(BackupDefect::NoBackup));
+        }
+        assert_eq!(checked(b"", 1), Err(BackupDefect::NoBackup));
+    }
+}

@@ -1,0 +1,272 @@
+//! Requests from a follower to the leader: one connection to each peer, with the commands or
+//! keep-alives of many callers in each request.
+//!
+//! [`RpcError`] says what is known of a request without an answer. A request that never reached the
+//! connection is surely not carried out; for any other, only the leader knows.
+
+use std::collections::HashMap;
+use std::sync::{Arc, RwLock, Weak};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::join_all;
+use quorate_api::{FailureReason, KeepAliveReply, LeaseId, NodeId, Refusal, committed};
+use serde::{Deserialize, Serialize};
+use tokio::sync::mpsc;
+use tokio::time::{Instant, timeout, timeout_at};
+
+use super::batcher::{BatchLimits, Batcher};
+use super::leadership::Contacts;
+use super::types::{COMMANDS_WEIGHT_MAX, Proposal};
+use crate::cluster::{ChangeRefusal, MembershipOutcome};
+use crate::net::clock::BatchTimer;
+use crate::net::link::Link;
+use crate::net::links::{Links, Purpose};
+use crate::net::rpc::{self, LateAnswer, RpcClient, RpcError, RpcQueue};
+use crate::raft::step::CommandResult;
+use crate::registry::{CommandFailure, KeepAlive};
+
+const FORWARD_VERSION: u8 = 7;
+/// Requests to one peer that wait for the connection. More are refused as overload.
+const QUEUE_LEN_MAX: usize = 16 * 1024;
+/// How long keep-alives are gathered if there are many.
+pub const KEEP_ALIVE_SPACING_MS: u64 = 50;
+/// Most ids of leases and records in one request or round, unless one caller names more. An id has
+/// at most [`ID_LEN_MAX`](quorate_api::ID_LEN_MAX) bytes, so that a request stays far below
+/// a frame's length.
+pub const IDS_MAX: usize = 10_000;
+/// How long a dial may take.
+const DIAL_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// A request to the leader.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub enum ForwardRequest {
+    /// Applies a step.
+    Command { proposal: Proposal },
+    /// Asks for the index that a state as new as this request has applied.
+    ReadIndex,
+    /// Makes a node the leader. None: the most up-to-date voter. Requests to change the members are
+    /// not forwarded, or one hostile member could remove all others.
+    TransferLead { to: Option<NodeId> },
+    /// Keeps leases alive.
+    KeepAlive(KeepAlive),
+    /// Asks how much time a lease has left, which only the leader knows.
+    Lease(LeaseId),
+}
+
+/// The leader's answer to a request that it has carried out.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub enum ForwardReply {
+    /// The result of each command of a step.
+    Applied(Vec<CommandResult>),
+    Index(u64),
+    /// The lead was transferred, or not.
+    LeadDecided(Result<MembershipOutcome, ChangeRefusal>),
+    /// The result for each lease.
+    KeptAlive {
+        leases: Vec<Result<KeepAliveReply, Refusal>>,
+        revision: u64,
+    },
+    /// The time that a lease has left as of this index, or none if there is no such lease.
+    Lease {
+        index: u64,
+        left_ms: Option<u64>,
+    },
+}
+
+/// The result of a request to the leader.
+pub type ForwardResult = Result<ForwardReply, CommandFailure>;
+
+/// The failure at a node that does not lead: nothing was done, and another node has to be asked.
+pub const NOT_LEADER: CommandFailure = CommandFailure::NotApplied(FailureReason::NotLeader { leader: None });
+
+/// Returns the failure for a reply to another request. This is a bug, and nothing is known of the
+/// command.
+pub fn another_question() -> CommandFailure {
+    CommandFailure::Unknown(FailureReason::Internal("the leader answered another question".into()))
+}
+
+impl ForwardRequest {
+    /// Returns how much this request counts towards [`COMMANDS_WEIGHT_MAX`] or [`IDS_MAX`].
+    fn weight(&self) -> usize {
+        match self {
+            ForwardRequest::Command { proposal } => proposal.weight(),
+            ForwardRequest::KeepAlive(keep) => ids_of(keep),
+            ForwardRequest::ReadIndex | ForwardRequest::TransferLead { .. } | ForwardRequest::Lease(_) => 1,
+        }
+    }
+}
+
+/// Sends requests to peers. Clones share the connections.
+#[derive(Clone)]
+pub struct Forwarder {
+    connections: Arc<Connections>,
+    commands: Arc<CallBatcher>,
+    keep_alives: Arc<CallBatcher>,
+}
+
+/// Gathers calls into requests: to which peer, what, and until when.
+type CallBatcher = Batcher<(NodeId, ForwardRequest, Instant), Result<ForwardResult, RpcError>>;
+
+struct Connections {
+    links: Links,
+    contacts: Arc<Contacts>,
+    lines: RwLock<HashMap<NodeId, RpcClient>>,
+    address: Box<dyn Fn(NodeId) -> Option<String> + Send + Sync>,
+}
+
+impl Forwarder {
+    /// `address` returns a member's address. It is called at each dial.
+    pub fn new(
+        links: Links,
+        contacts: Arc<Contacts>,
+        address: impl Fn(NodeId) -> Option<String> + Send + Sync + 'static,
+    ) -> Self {
+        let connections =
+            Arc::new(Connections { links, contacts, lines: RwLock::default(), address: Box::new(address) });
+        let batcher = |weight_max, pace| {
+            let connections = connections.clone();
+            let limits =
+                BatchLimits { weight: |(_, request, _): &(_, ForwardRequest, _)| request.weight(), weight_max, pace };
+            Arc::new(Batcher::new(limits, move |calls| connections.clone().pass_on(calls)))
+        };
+        let (commands, keep_alives) =
+            (batcher(COMMANDS_WEIGHT_MAX, None), batcher(IDS_MAX, Some(BatchTimer::new(KEEP_ALIVE_SPACING_MS))));
+        Self { connections, commands, keep_alives }
+    }
+
+    /// Sends a request to this peer, and returns its answer.
+    pub async fn ask(
+        &self,
+        peer: NodeId,
+        request: &ForwardRequest,
+        deadline: Instant,
+    ) -> Result<ForwardResult, RpcError> {
+        let batcher = match request {
+            ForwardRequest::Command { .. } => &self.commands,
+            ForwardRequest::KeepAlive(_) => &self.keep_alives,
+            ForwardRequest::ReadIndex | ForwardRequest::TransferLead { .. } | ForwardRequest::Lease(_) => {
+                let results = self.connections.ask(peer, &[request], deadline).await?;
+                return results.into_iter().next().ok_or(RpcError::Lost);
+            }
+        };
+        match timeout_at(deadline, batcher.call((peer, request.clone(), deadline))).await {
+            Ok(Ok(result)) => result,
+            Ok(Err(CommandFailure::NotApplied(_))) => Err(RpcError::Overloaded),
+            Ok(Err(CommandFailure::Unknown(_))) | Err(_) => Err(RpcError::Lost),
+        }
+    }
+
+    /// Dials a node that is not a member yet. Returns why it cannot be reached.
+    pub async fn why_unreachable(&self, node: NodeId, addr: &str) -> Option<String> {
+        match timeout(DIAL_TIMEOUT, self.connections.links.dial(node, addr, Purpose::Probe)).await {
+            Ok(Ok(_)) => None,
+            Ok(Err(why)) => Some(why.to_string()),
+            Err(_) => Some("timed out".to_owned()),
+        }
+    }
+}
+
+impl Connections {
+    /// Sends the calls for the same peer in one request.
+    async fn pass_on(
+        self: Arc<Self>,
+        calls: Vec<(NodeId, ForwardRequest, Instant)>,
+    ) -> Vec<Result<ForwardResult, RpcError>> {
+        let mut answers = Vec::with_capacity(calls.len());
+        // All calls go to one leader, except at the moment when it changes.
+        for calls in calls.chunk_by(|(one, ..), (other, ..)| one == other) {
+            let requests = calls.iter().map(|(_, request, _)| request).collect::<Vec<_>>();
+            let until = calls.iter().map(|(.., deadline)| *deadline).max().expect("there is a call");
+            match self.ask(calls[0].0, &requests, until).await {
+                Ok(results) => answers.extend(results.into_iter().map(Ok)),
+                Err(silence) => answers.extend(calls.iter().map(|_| Err(silence))),
+            }
+        }
+        answers
+    }
+
+    /// Returns an answer to each request.
+    async fn ask(
+        self: &Arc<Self>,
+        peer: NodeId,
+        requests: &[&ForwardRequest],
+        deadline: Instant,
+    ) -> Result<Vec<ForwardResult>, RpcError> {
+        let budget_ms = deadline.saturating_duration_since(Instant::now()).as_millis() as u64;
+        let answer = self.line(peer).ask(encode(&(budget_ms, requests)), deadline).await?;
+        let results = committed::decode(|| decode::<Vec<ForwardResult>>(&answer));
+        results.filter(|results| results.len() == requests.len()).ok_or_else(|| {
+            tracing::warn!(peer, "an answer to a forwarded request cannot be read");
+            RpcError::Lost
+        })
+    }
+
+    fn line(self: &Arc<Self>, peer: NodeId) -> RpcClient {
+        let open = |lines: &HashMap<NodeId, RpcClient>| lines.get(&peer).filter(|line| line.is_open()).cloned();
+        if let Some(line) = open(&self.lines.read().expect("no panic while held")) {
+            return line;
+        }
+        let mut lines = self.lines.write().expect("no panic while held");
+        open(&lines).unwrap_or_else(|| {
+            let (line, requests) = rpc::client(QUEUE_LEN_MAX);
+            tokio::spawn(run_line(Arc::downgrade(self), peer, requests));
+            lines.insert(peer, line.clone());
+            line
+        })
+    }
+}
+
+/// Owns the connection to one peer, which is opened for the first request. Ends with the
+/// [`Forwarder`].
+async fn run_line(connections: Weak<Connections>, peer: NodeId, mut requests: RpcQueue) {
+    while requests.wait().await {
+        let Some(strong) = connections.upgrade() else { return };
+        let (links, contacts, address) = (strong.links.clone(), strong.contacts.clone(), (strong.address)(peer));
+        drop(strong);
+        let dialled = match address {
+            Some(address) => timeout(DIAL_TIMEOUT, links.dial(peer, &address, Purpose::Forward)).await,
+            None => Ok(Err(std::io::Error::from(std::io::ErrorKind::NotFound).into())),
+        };
+        match dialled {
+            Ok(Ok(link)) => {
+                requests.carry(link, LateAnswer::ClosesSilentConnection, move || contacts.heard(peer)).await
+            }
+            Ok(Err(_)) | Err(_) => requests.give_up(),
+        }
+    }
+}
+
+/// A message has the milliseconds that its answer may take and a list of [`ForwardRequest`]s. The
+/// answer has a [`ForwardResult`] for each.
+pub fn encode<T: Serialize>(message: &T) -> Bytes {
+    postcard::to_extend(message, vec![FORWARD_VERSION]).expect("it can be encoded").into()
+}
+
+fn decode<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Option<T> {
+    match bytes.split_first() {
+        Some((&FORWARD_VERSION, rest)) => postcard::from_bytes(rest).ok(),
+        _ => None,
+    }
+}
+
+/// Returns how many ids a caller names.
+pub fn ids_of(keep: &KeepAlive) -> usize {
+    keep.leases.len() + keep.seen.len()
+}
+
+/// Serves the requests of peers, all at the same time. `answer` carries out one.
+pub async fn serve<F, A>(links: mpsc::Receiver<Link>, contacts: Arc<Contacts>, answer: F)
+where
+    F: Fn(ForwardRequest, Instant) -> A + Clone + Send + Sync + 'static,
+    A: Future<Output = ForwardResult> + Send + 'static,
+{
+    let serve_one = move |peer: NodeId, bytes: &[u8]| {
+        contacts.heard(peer);
+        let (budget_ms, requests) = decode::<(u64, Vec<ForwardRequest>)>(bytes)?;
+        let deadline = Instant::now() + Duration::from_millis(budget_ms);
+        let results = join_all(requests.into_iter().map(|request| answer(request, deadline)));
+        Some(async move { encode(&results.await) })
+    };
+    rpc::serve(links, serve_one).await;
+}

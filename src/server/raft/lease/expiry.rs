@@ -1,0 +1,153 @@
+//! Ends leases that have run out, while this node leads (protocol C4 and C5).
+//!
+//! Timers start when the leadership has applied its first own entry, and end with it. An expiry is
+//! proposed under the leadership whose timer ran out, which openraft compares when it appends, and
+//! is never forwarded. So a former leader that was asleep ends nothing.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+
+use openraft::ServerState;
+use openraft::async_runtime::WatchReceiver;
+use tokio::task::spawn_blocking;
+use tokio::time::{Instant, sleep, sleep_until};
+
+use super::timers::{LeaseClock, LeaseTimers, RETRY};
+use crate::metrics::Counter;
+use crate::raft::flaws::{LeasePace, WallClock};
+use crate::raft::leadership::ServerMetrics;
+use crate::raft::propose::note;
+use crate::raft::state_machine::StateView;
+use crate::raft::step::{EXPIRE_RELEASES_MAX, Step};
+use crate::raft::types::Raft;
+use crate::registry::CommandFailure;
+
+/// Ends the leases that have run out.
+pub struct LeaseExpiry {
+    pub raft: Raft,
+    pub view: StateView,
+    pub clock: Arc<LeaseClock>,
+    pub expired: Counter,
+    /// Normal, except with a planted flaw.
+    pub pace: LeasePace,
+    /// Without effect, except with a planted flaw.
+    pub wall: WallClock,
+}
+
+impl LeaseExpiry {
+    /// Runs until the node stops.
+    pub async fn run(self) {
+        let mut metrics = self.raft.server_metrics();
+        loop {
+            let now_leading = leading(&metrics);
+            if let Some(leadership) = now_leading {
+                self.clock.load();
+                if self.applied_first_entry(leadership, &mut metrics).await {
+                    let (table, pace) = (self.view.now().table.clone(), self.pace);
+                    // A million leases take a second, in which this thread has others to serve.
+                    let begin = move || LeaseTimers::begin(leadership, table.leases(), Instant::now(), pace);
+                    let Ok(timers) = spawn_blocking(begin).await else { return };
+                    self.clock.start(timers);
+                    self.lead(leadership, &mut metrics).await;
+                }
+                self.clock.stop();
+            }
+            if leading(&metrics) == now_leading && metrics.changed().await.is_err() {
+                return;
+            }
+        }
+    }
+
+    /// Waits until this leadership has applied an entry of its own. Returns false if it ended
+    /// before.
+    async fn applied_first_entry(&self, leadership: u64, metrics: &mut ServerMetrics) -> bool {
+        let applied = self.view.wait_until(|state| state.leadership() == leadership);
+        tokio::pin!(applied);
+        loop {
+            tokio::select! {
+                applied = &mut applied => return applied.is_ok(),
+                changed = metrics.changed() => if changed.is_err() || leading(metrics) != Some(leadership) {
+                    return false;
+                }
+            }
+        }
+    }
+
+    /// Returns when this leadership is over.
+    async fn lead(&self, leadership: u64, metrics: &mut ServerMetrics) {
+        let mut looked = Instant::now();
+        let mut expiring = None;
+        let releasing = self.release_rest(leadership);
+        tokio::pin!(releasing);
+        while leading(metrics) == Some(leadership) {
+            let Some(look) = self.clock.timers(|timers| timers.next_look(looked)) else { return };
+            tokio::select! {
+                never = &mut releasing => match never {},
+                changed = metrics.changed() => if changed.is_err() { return },
+                () = sleep_until(look), if expiring.is_none() => {
+                    looked = Instant::now();
+                    let due = self.due(leadership, looked + self.wall.ahead());
+                    if !due.is_empty() {
+                        expiring = Some(Box::pin(self.expire(leadership, due)));
+                    }
+                }
+                () = async { expiring.as_mut().expect("only then").await }, if expiring.is_some() => expiring = None,
+            }
+        }
+    }
+
+    fn due(&self, leadership: u64, now: Instant) -> Vec<u64> {
+        let state = self.view.now();
+        let entries = |number| state.table.lease_numbered(number).map_or(0, |facts| facts.entries);
+        self.clock.timers_of(leadership, |timers| timers.due(now, entries)).unwrap_or_default()
+    }
+
+    fn is_long(&self, lease: u64) -> bool {
+        self.view.now().table.lease_numbered(lease).is_some_and(|facts| facts.is_long())
+    }
+
+    async fn expire(&self, leadership: u64, leases: Vec<u64>) {
+        let step = match leases[..] {
+            [lease] if self.is_long(lease) => release(lease),
+            _ => Step::Expire { leases: leases.clone() },
+        };
+        match note(&self.raft, leadership, &step).await {
+            // The state machine has already reported their end to the lease clock.
+            Ok(()) => {
+                self.expired.inc_by(leases.len() as u64);
+            }
+            Err(CommandFailure::NotApplied(_)) => self.clock.postpone(leadership, &leases),
+            // Their fate shows when the entry is applied after all, or when this leadership is
+            // over.
+            Err(CommandFailure::Unknown(why)) => tracing::warn!("the expiry of {} leases: {why:?}", leases.len()),
+        }
+    }
+
+    /// Releases the remaining entries of large leases, whether this leader, a former leader or a
+    /// client began to end them.
+    async fn release_rest(&self, leadership: u64) -> Infallible {
+        let mut clock_changed = self.clock.subscribe();
+        loop {
+            clock_changed.borrow_and_update();
+            let next = self.view.now().table.ending().first();
+            match next {
+                Some(lease) => {
+                    if note(&self.raft, leadership, &release(lease)).await.is_err() {
+                        sleep(RETRY).await;
+                    }
+                }
+                None => clock_changed.changed().await.expect("the clock is held here"),
+            }
+        }
+    }
+}
+
+fn release(lease: u64) -> Step {
+    Step::Release { lease, entries_max: EXPIRE_RELEASES_MAX }
+}
+
+/// Returns the leadership that this node has, as far as it knows.
+fn leading(metrics: &ServerMetrics) -> Option<u64> {
+    let metrics = metrics.borrow_watched();
+    (metrics.state == ServerState::Leader).then(|| metrics.vote.leader_id().term)
+}

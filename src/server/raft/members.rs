@@ -1,0 +1,374 @@
+//! Changes of the cluster while it runs: adding, promoting and removing nodes, and transferring the
+//! lead.
+//!
+//! The leader decides from a state that is as new as the request, and proposes on the condition
+//! that the membership has not changed since. So two changes never build on the same past, even
+//! under two leaders. The next leader finishes a change that was interrupted between its two steps.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use openraft::async_runtime::WatchReceiver;
+use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};
+use openraft::{ChangeMembers, Precondition};
+use quorate_api::{Consistency, FailureReason, NodeId, Role};
+use tokio::time::{Instant, timeout_at};
+
+use super::forward::{ForwardReply, ForwardRequest, another_question};
+use super::leadership::KnownLeader;
+use super::registry::RaftRegistry;
+use super::types::{ClusterMember, LogId, Roster, TypeConfig};
+use crate::cluster::{ChangeRefusal, MembershipChange, MembershipOutcome};
+use crate::net::links::Links;
+use crate::registry::{CommandFailure, CommandOptions, QueryOptions};
+
+/// Most entries that a node may lack to be given a vote or the lead: a majority that needs the node
+/// would wait for them.
+const LAG_MAX: u64 = 1_000;
+/// Most bytes of log that such a node may lack. One entry may be a batch of a thousand commands.
+const LAG_BYTES_MAX: u64 = 8 * 1024 * 1024;
+/// Pause between two looks at a transfer or a change.
+const POLL_PERIOD: Duration = Duration::from_millis(20);
+
+/// How often the leader compares the members in the log with what their connections say.
+const NOTE_PERIOD: Duration = Duration::from_secs(1);
+
+type Decision = Result<MembershipOutcome, ChangeRefusal>;
+type Changes = ChangeMembers<NodeId, ClusterMember>;
+
+/// The plan for a membership change.
+enum Plan {
+    Answer(Decision),
+    Propose(Changes, MembershipOutcome),
+    TransferLead(NodeId),
+}
+
+impl RaftRegistry {
+    /// Makes a change. Another node can only be asked to transfer the lead: for a change of the
+    /// members, the caller has to ask the leader itself.
+    pub async fn change(&self, change: MembershipChange, call: &CommandOptions) -> Result<Decision, CommandFailure> {
+        let MembershipChange::Lead { node: to } = change else {
+            return self.make_change(change, Instant::from_std(call.deadline)).await;
+        };
+        match self.at_leader(ForwardRequest::TransferLead { to }, call).await? {
+            ForwardReply::LeadDecided(decision) => Ok(decision),
+            _ => Err(another_question()),
+        }
+    }
+
+    /// Makes a change at this node, which should lead.
+    pub(super) async fn make_change(
+        &self,
+        change: MembershipChange,
+        deadline: Instant,
+    ) -> Result<Decision, CommandFailure> {
+        use CommandFailure::{NotApplied, Unknown};
+        let Ok(_turn) = timeout_at(deadline, self.change.lock()).await else {
+            return Ok(Err(ChangeRefusal::UnderWay));
+        };
+        // From the first proposal on, something may have happened.
+        let mut proposed = false;
+        loop {
+            let call =
+                QueryOptions { forward: false, ..QueryOptions::new(deadline.into_std(), Consistency::Linearizable) };
+            match self.catch_up(&call).await {
+                Ok(()) => {}
+                Err(FailureReason::NotLeader { .. }) if proposed => return Err(Unknown(FailureReason::NoLeader)),
+                Err(why) => return Err(if proposed { Unknown(why) } else { NotApplied(why) }),
+            }
+            if self.leadership.leader() != KnownLeader::ThisNode {
+                continue;
+            }
+            let roster = self.view.roster().borrow().clone();
+            let planned = plan(&change, &roster, self);
+            // A node that was added with a wrong address or id would have to be removed, and its id
+            // could never be used again.
+            if let (Plan::Propose(..), MembershipChange::Add { node, peer }) = (&planned, &change)
+                && let Some(why) = self.forwarder.why_unreachable(*node, peer).await
+            {
+                return Ok(Err(ChangeRefusal::Unreachable { node: *node, peer: peer.clone(), why }));
+            }
+            let (changes, then) = match planned {
+                // The last leader's unfinished change comes first.
+                _ if roster.is_joint() => (to_uniform(), None),
+                Plan::Answer(decision) => return Ok(decision),
+                Plan::TransferLead(to) => return self.transfer_lead(to, &change, deadline).await,
+                Plan::Propose(changes, then) => (changes, Some(then)),
+            };
+            match self.propose_change(changes, *roster.membership.log_id(), deadline).await {
+                ChangeAttempt::Done => match then {
+                    Some(changed) => return Ok(Ok(changed)),
+                    None => proposed = true,
+                },
+                ChangeAttempt::Again => {}
+                ChangeAttempt::Perhaps => proposed = true,
+                ChangeAttempt::Unknown(why) => return Err(Unknown(why)),
+            }
+            if Instant::now() + POLL_PERIOD >= deadline {
+                return if proposed { Err(Unknown(FailureReason::Timeout)) } else { Ok(Err(ChangeRefusal::UnderWay)) };
+            }
+            tokio::time::sleep(POLL_PERIOD).await;
+        }
+    }
+
+    /// Proposes a change of the membership with this log id, if it is still the last one. The
+    /// proposal goes on after the deadline: between its two steps, everything needs two majorities.
+    async fn propose_change(&self, changes: Changes, basis: Option<LogId>, deadline: Instant) -> ChangeAttempt {
+        let raft = self.raft.clone();
+        let two_steps =
+            !matches!(changes, ChangeMembers::AddNodes(_) | ChangeMembers::SetNodes(_) | ChangeMembers::RemoveNodes(_));
+        let only_if = Precondition::<TypeConfig>::LastMembershipLogId { last_membership_log_id: basis };
+        let proposing = tokio::spawn(async move { raft.change_membership_if(changes, false, [only_if]).await });
+        let Ok(Ok(result)) = timeout_at(deadline, proposing).await else {
+            return ChangeAttempt::Unknown(FailureReason::Timeout);
+        };
+        let again = if two_steps { ChangeAttempt::Perhaps } else { ChangeAttempt::Again };
+        match result {
+            Ok(_) => ChangeAttempt::Done,
+            Err(RaftError::APIError(error)) => match error {
+                // Before the first step or between the two: openraft does not say which.
+                ClientWriteError::ForwardToLeader(_) | ClientWriteError::PreconditionFailed(_) => again,
+                ClientWriteError::ChangeMembershipError(
+                    ChangeMembershipError::InProgress(_) | ChangeMembershipError::UncommittedLeaderLog(_),
+                ) => again,
+                ClientWriteError::ChangeMembershipError(error) => {
+                    ChangeAttempt::Unknown(FailureReason::Internal(error.to_string()))
+                }
+                ClientWriteError::LogEntryDiscarded(_) => ChangeAttempt::Unknown(FailureReason::NoLeader),
+            },
+            Err(RaftError::Fatal(error)) => ChangeAttempt::Unknown(FailureReason::Internal(error.to_string())),
+        }
+    }
+
+    /// Transfers the lead to another node. To remove the leader, this is the first half: the next
+    /// leader makes the change.
+    async fn transfer_lead(
+        &self,
+        to: NodeId,
+        change: &MembershipChange,
+        deadline: Instant,
+    ) -> Result<Decision, CommandFailure> {
+        if let Err(error) = self.raft.trigger().transfer_leader(to).await {
+            return Err(CommandFailure::NotApplied(FailureReason::Internal(error.to_string())));
+        }
+        loop {
+            let target = self.leadership.leader();
+            match target {
+                KnownLeader::Other(leader) if matches!(change, MembershipChange::Lead { .. }) && leader == to => {
+                    return Ok(Ok(MembershipOutcome::Leads { node: leader }));
+                }
+                // Not the wanted leader: the caller asks it next.
+                KnownLeader::Other(leader) => {
+                    return Err(CommandFailure::NotApplied(FailureReason::NotLeader { leader: Some(leader) }));
+                }
+                KnownLeader::ThisNode | KnownLeader::Nobody => {}
+            }
+            if Instant::now() + POLL_PERIOD >= deadline {
+                return Err(CommandFailure::Unknown(FailureReason::Timeout));
+            }
+            self.leadership.wait(target, deadline - POLL_PERIOD).await;
+        }
+    }
+
+    /// Transfers the lead to the best prepared voter, if this node leads. Ends by the deadline.
+    pub async fn resign(&self, deadline: Instant) {
+        if self.leadership.leader() != KnownLeader::ThisNode {
+            return;
+        }
+        let roster = self.view.roster().borrow().clone();
+        if let Some(successor) = self.best_successor(&roster) {
+            let _ = self.transfer_lead(successor, &MembershipChange::Lead { node: Some(successor) }, deadline).await;
+        }
+    }
+
+    /// Finishes changes that a former leader left unfinished. Runs until the node stops.
+    pub async fn finish_changes(self: Arc<Self>) {
+        let mut rosters = self.view.roster();
+        loop {
+            if rosters.wait_for(|roster| roster.is_joint()).await.is_err() {
+                return;
+            }
+            // The node that makes the change is nearly always about to finish it.
+            tokio::time::sleep(self.timing.election_max).await;
+            let roster = rosters.borrow().clone();
+            if roster.is_joint()
+                && self.leadership.leader() == KnownLeader::ThisNode
+                && let Ok(_turn) = self.change.try_lock()
+            {
+                let deadline = Instant::now() + self.timing.election_max * 4;
+                self.propose_change(to_uniform(), *roster.membership.log_id(), deadline).await;
+            }
+        }
+    }
+
+    /// Keeps the members' disks and addresses in the log up to date. Runs until the node stops.
+    pub async fn note_members(self: Arc<Self>, links: Links) {
+        loop {
+            tokio::time::sleep(NOTE_PERIOD).await;
+            if self.leadership.leader() != KnownLeader::ThisNode {
+                continue;
+            }
+            let roster = self.view.roster().borrow().clone();
+            let about = links.node_infos();
+            let changed = roster.membership.membership().nodes().filter_map(|(id, known)| {
+                let about = about.get(id).filter(|about| !about.peer.is_empty())?;
+                let member = ClusterMember { addr: about.peer.clone(), disk: known.disk.or(Some(about.disk)) };
+                (member != *known).then_some((*id, member))
+            });
+            let changed = changed.collect::<BTreeMap<_, _>>();
+            if !changed.is_empty()
+                && !roster.is_joint()
+                && let Ok(_turn) = self.change.try_lock()
+            {
+                let deadline = Instant::now() + self.timing.election_max * 4;
+                // The links identify a node by its disk, so a node at another address is the same
+                // member.
+                self.propose_change(ChangeMembers::SetNodes(changed), *roster.membership.log_id(), deadline).await;
+            }
+        }
+    }
+
+    /// Returns whether a node was heard lately.
+    fn is_in_reach(&self, node: NodeId) -> bool {
+        node == self.node || self.contacts.silence(node) < self.timing.election_max * 2
+    }
+
+    /// Returns the index of the first entry that a node lacks, as far as this leader knows.
+    fn next_of(&self, node: NodeId) -> u64 {
+        let metrics = self.raft.metrics().borrow_watched().clone();
+        let matched = metrics.replication.as_ref().and_then(|all| all.get(&node).cloned()).flatten();
+        matched.map_or(0, |matched| matched.index() + 1)
+    }
+
+    /// Returns how many entries a node lacks, as far as this leader knows.
+    pub(super) fn lag(&self, node: NodeId) -> u64 {
+        let last = self.raft.metrics().borrow_watched().last_log_index;
+        last.map_or(0, |last| last + 1).saturating_sub(self.next_of(node))
+    }
+
+    fn is_prepared(&self, node: NodeId) -> bool {
+        let lacks_little = || self.log.bytes_from(self.next_of(node)).is_some_and(|bytes| bytes <= LAG_BYTES_MAX);
+        // A node that was never heard seems to be in reach just after the start of this one.
+        self.contacts.was_heard(node) && self.is_in_reach(node) && self.lag(node) <= LAG_MAX && lacks_little()
+    }
+
+    /// Returns the voter that would be the best next leader.
+    fn best_successor(&self, roster: &Roster) -> Option<NodeId> {
+        let others = roster.voters().into_iter().filter(|voter| *voter != self.node && self.is_prepared(*voter));
+        others.min_by_key(|voter| self.lag(*voter))
+    }
+}
+
+/// The result of one proposal.
+enum ChangeAttempt {
+    Done,
+    /// Surely nothing: the membership has changed, or cannot be changed at this moment.
+    Again,
+    /// Nothing or half of the change. The membership shows which.
+    Perhaps,
+    Unknown(FailureReason),
+}
+
+/// Returns the second step of a change alone.
+fn to_uniform() -> Changes {
+    ChangeMembers::AddVoterIds(BTreeSet::new())
+}
+
+/// Decides about a change. The roster is as new as the request.
+fn plan(change: &MembershipChange, roster: &Roster, leader: &RaftRegistry) -> Plan {
+    let refuse = |refusal| Plan::Answer(Err(refusal));
+    let member =
+        |node: NodeId, peer: &str, role| MembershipOutcome::Member { node, peer: peer.to_owned(), role, now: false };
+    let named = match change {
+        MembershipChange::Add { node, .. } | MembershipChange::Promote { node } | MembershipChange::Remove { node } => {
+            Some(*node)
+        }
+        MembershipChange::Lead { node } => *node,
+    };
+    let address = match (named, change) {
+        (Some(node), MembershipChange::Remove { .. }) if roster.removed.contains(&node) => {
+            return Plan::Answer(Ok(MembershipOutcome::Removed { node, now: false }));
+        }
+        (Some(node), _) if roster.removed.contains(&node) => return refuse(ChangeRefusal::Removed { node }),
+        (Some(node), MembershipChange::Add { .. }) => roster.address(node),
+        (Some(node), _) => match roster.address(node) {
+            Some(address) => Some(address),
+            None => return refuse(ChangeRefusal::Unknown { node }),
+        },
+        (None, _) => None,
+    };
+    let voters = roster.voters();
+    match change {
+        MembershipChange::Add { node, peer } => match address {
+            Some(known) if known == peer => Plan::Answer(Ok(member(*node, peer, role(*node, roster, leader)))),
+            Some(known) => refuse(ChangeRefusal::Exists { node: *node, peer: known.to_owned() }),
+            None => match roster.members().into_iter().find(|(_, known)| known == peer) {
+                Some((other, peer)) => refuse(ChangeRefusal::Exists { node: other, peer }),
+                None => {
+                    let changed =
+                        MembershipOutcome::Member { node: *node, peer: peer.clone(), role: Role::Learner, now: true };
+                    Plan::Propose(ChangeMembers::AddNodes([(*node, ClusterMember::new(peer))].into()), changed)
+                }
+            },
+        },
+        MembershipChange::Promote { node } => {
+            let peer = address.unwrap_or_default();
+            if voters.contains(node) {
+                return Plan::Answer(Ok(member(*node, peer, role(*node, roster, leader))));
+            }
+            if !leader.is_prepared(*node) {
+                return refuse(ChangeRefusal::Behind { node: *node, entries: leader.lag(*node) });
+            }
+            if let Some(refusal) = quorum_risk(voters.iter().copied().chain([*node]), leader) {
+                return refuse(refusal);
+            }
+            let changed =
+                MembershipOutcome::Member { node: *node, peer: peer.to_owned(), role: Role::Voter, now: true };
+            Plan::Propose(ChangeMembers::AddVoterIds([*node].into()), changed)
+        }
+        MembershipChange::Remove { node } => {
+            let changed = MembershipOutcome::Removed { node: *node, now: true };
+            if !voters.contains(node) {
+                return Plan::Propose(ChangeMembers::RemoveNodes([*node].into()), changed);
+            }
+            if let Some(refusal) = quorum_risk(voters.iter().copied().filter(|voter| voter != node), leader) {
+                return refuse(refusal);
+            }
+            if *node != leader.node {
+                return Plan::Propose(ChangeMembers::RemoveVoters([*node].into()), changed);
+            }
+            match leader.best_successor(roster) {
+                Some(successor) => Plan::TransferLead(successor),
+                None => refuse(ChangeRefusal::CannotLead { node: None }),
+            }
+        }
+        MembershipChange::Lead { node: Some(node) } if *node == leader.node => {
+            Plan::Answer(Ok(MembershipOutcome::Leads { node: *node }))
+        }
+        MembershipChange::Lead { node: Some(node) } if voters.contains(node) && leader.is_prepared(*node) => {
+            Plan::TransferLead(*node)
+        }
+        MembershipChange::Lead { node: Some(node) } => refuse(ChangeRefusal::CannotLead { node: Some(*node) }),
+        MembershipChange::Lead { node: None } => match leader.best_successor(roster) {
+            Some(successor) => Plan::TransferLead(successor),
+            None => refuse(ChangeRefusal::CannotLead { node: None }),
+        },
+    }
+}
+
+fn role(node: NodeId, roster: &Roster, leader: &RaftRegistry) -> Role {
+    match () {
+        () if node == leader.node => Role::Leader,
+        () if roster.voters().contains(&node) => Role::Voter,
+        () => Role::Learner,
+    }
+}
+
+/// Refuses voters of whom no majority is in reach, since they could not finish this change. A dead
+/// node can always be removed while the others are a majority of the rest.
+fn quorum_risk(voters: impl Iterator<Item = NodeId>, leader: &RaftRegistry) -> Option<ChangeRefusal> {
+    let voters = voters.collect::<Vec<_>>();
+    let in_reach = voters.iter().filter(|voter| leader.is_in_reach(**voter)).count();
+    (in_reach * 2 <= voters.len()).then_some(ChangeRefusal::QuorumAtRisk { voters: voters.len(), in_reach })
+}

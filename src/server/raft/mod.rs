@@ -1,0 +1,53 @@
+//! The `cp` registry: one replicated table, agreed upon by Raft (openraft) and kept on disk (sled).
+//!
+//! To follow a registration, read in this order:
+//!
+//! - [`registry`]: what callers see, and how a call gets to the leader
+//! - [`forward`]: requests from a follower to the leader
+//! - [`batcher`]: makes few batches of many calls
+//! - [`propose`]: writes commands to the Raft log
+//! - [`log`]: keeps the log in memory and on disk
+//! - [`network`] and [`rpc`]: send the log to the peers, and take it in there
+//! - [`state_machine`]: applies the log to the [`table`], [`step`] by step
+//!
+//! Beside that way:
+//!
+//! - [`reads`]: when this node's state is new enough for a linearizable read
+//! - [`watch`]: changes as they happen
+//! - [`lease`]: keeps leases alive and ends them
+//! - [`leadership`]: who leads, and whether this node hears the leader
+//! - [`members`]: adds and removes nodes
+//! - [`snapshot`] and [`snapshot_format`]: the whole table on disk
+//! - [`trim`]: when a snapshot is taken and the log is cut
+//! - [`backup`]: the table in a file, and a data directory made from one
+//! - [`node`]: configuration, start, status and stop
+//! - [`types`]: the types that openraft works with
+//! - [`flaws`]: planted flaws for the referee's controls
+
+pub mod backup;
+pub mod batcher;
+pub mod flaws;
+pub mod forward;
+pub mod leadership;
+pub mod lease;
+pub mod log;
+pub mod members;
+pub mod network;
+pub mod node;
+pub mod propose;
+pub mod reads;
+pub mod registry;
+pub mod rpc;
+pub mod snapshot;
+pub mod snapshot_format;
+pub mod state_machine;
+pub mod step;
+pub mod table;
+pub mod trim;
+pub mod types;
+pub mod watch;
+
+pub use flaws::{LeasePace, RaftFlaws};
+pub use log::durable::RaftStartError;
+pub use node::{RaftConfig, RaftNode, Timing, start};
+pub use registry::RaftRegistry;

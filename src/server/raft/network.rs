@@ -1,0 +1,384 @@
+//! The calling side of Raft: openraft's network over [`Links`].
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use futures_util::stream::{self, BoxStream, Stream, StreamExt};
+use openraft::OptionalSend;
+use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
+use openraft::network::{RPCOption, RaftNetworkFactory, RaftNetworkV2, stream_append_sequential};
+use openraft::raft::{
+    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult, TransferLeaderRequest,
+    TransferLeaderResponse, VoteRequest, VoteResponse,
+};
+use quorate_api::NodeId;
+use tokio::sync::Mutex;
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+
+use super::leadership::Contacts;
+use super::rpc::{self, RaftResponse, SmallRequest};
+use super::snapshot::{SnapshotData, on_disk};
+use super::trim::SlowFollowers;
+use super::types::{ClusterMember, LogId, Snapshot, TypeConfig, Vote};
+use crate::net::link::Link;
+use crate::net::links::{Links, Purpose};
+
+/// Longer than a slow `fdatasync` takes: a follower answers when the entries are on its disk. With
+/// a shorter timeout, a slow disk would look like a dead peer and be sent everything again.
+const REPLICATION_TIMEOUT: Duration = Duration::from_secs(2);
+/// A follower answers when the snapshot is on its disk.
+const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(60);
+/// Time after which a dial is given up and begun again.
+const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
+/// Abandoned requests that may still be answered. With more of them the connection is opened anew.
+const OWED_MAX: u32 = 8;
+/// Time that a new commit index waits for entries to travel with.
+const COMMIT_DELAY: Duration = Duration::from_millis(1);
+/// Commit indexes that are sent at once, at the start and after one has waited in vain.
+const PROMPT_COMMITS: u32 = 32;
+
+type Append = AppendEntriesRequest<TypeConfig>;
+type CallError = RPCError<TypeConfig>;
+
+/// A connection that carries one request at a time. It is opened when needed.
+pub struct PeerConnection {
+    links: Links,
+    contacts: Arc<Contacts>,
+    peer: NodeId,
+    addr: String,
+    purpose: Purpose,
+    /// Used only through `&mut`. The lock is there because openraft requires `Sync`.
+    link: Option<std::sync::Mutex<Link>>,
+    /// At most one dial. It outlives the call that began it, because a dial may take longer than a
+    /// heartbeat may.
+    dialling: JoinSet<Result<Link, String>>,
+    /// Number of answers to come for requests that nobody waits for. Answers come in order, so
+    /// these are skipped.
+    owed: u32,
+}
+
+impl PeerConnection {
+    fn new(factory: &NetworkFactory, peer: NodeId, addr: &str, purpose: Purpose) -> Self {
+        let (links, contacts) = (factory.links.clone(), factory.contacts.clone());
+        Self { links, contacts, peer, addr: addr.to_owned(), purpose, link: None, dialling: JoinSet::new(), owed: 0 }
+    }
+
+    /// Sends a request under this vote, and returns the answer. Cancelling loses only the answer.
+    async fn call(&mut self, request: &[u8], vote: &Vote, time_limit: Duration) -> Result<RaftResponse, CallError> {
+        // An older connection may have died with the peer's last run. Snapshots are not sent again:
+        // on a new connection their first pieces would be missing.
+        let perhaps_dead = self.link.is_some() && self.purpose != Purpose::Snapshot;
+        let exchange = async {
+            match self.exchange(request).await {
+                Err(_) if perhaps_dead => {
+                    self.link = None;
+                    self.exchange(request).await
+                }
+                result => result,
+            }
+        };
+        match timeout(time_limit, exchange).await {
+            Ok(Ok(RaftResponse::Refused(why))) => Err(failed(why)),
+            Ok(Ok(mut answer)) => rpc::check_response(&mut answer, self.peer, vote).map(|()| answer).map_err(|why| {
+                tracing::warn!(peer = self.peer, "a Raft answer is refused: {why}");
+                failed(why)
+            }),
+            Ok(Err(e)) => {
+                self.link = None;
+                Err(e)
+            }
+            Err(_) => {
+                if self.owed > OWED_MAX {
+                    self.link = None;
+                }
+                Err(RPCError::Unreachable(Unreachable::from_string(format!("no answer within {time_limit:?}"))))
+            }
+        }
+    }
+
+    async fn exchange(&mut self, request: &[u8]) -> Result<RaftResponse, CallError> {
+        let link = self.open().await?;
+        // If this is cancelled in the middle of a frame, the writer refuses more, and the next call
+        // opens a new connection.
+        link.writer.send(request).await.map_err(failed)?;
+        self.owed += 1;
+        self.answer().await
+    }
+
+    /// Returns the answer to the last request.
+    async fn answer(&mut self) -> Result<RaftResponse, CallError> {
+        let Some(Ok(link)) = self.link.as_mut().map(std::sync::Mutex::get_mut) else {
+            return Err(failed("the connection is gone"));
+        };
+        loop {
+            let bytes = link.reader.recv().await.map_err(failed)?;
+            self.contacts.heard(self.peer);
+            let Some(owed) = self.owed.checked_sub(1) else { return Err(unexpected()) };
+            self.owed = owed;
+            if owed == 0 {
+                return rpc::decode_response(&bytes).map_err(failed);
+            }
+        }
+    }
+
+    async fn open(&mut self) -> Result<&mut Link, CallError> {
+        if self.link.is_none() {
+            if self.dialling.is_empty() {
+                let (links, peer, addr, purpose) = (self.links.clone(), self.peer, self.addr.clone(), self.purpose);
+                self.dialling.spawn(async move {
+                    let dialled = timeout(DIAL_TIMEOUT, links.dial(peer, &addr, purpose)).await;
+                    dialled.map_err(|e| e.to_string())?.map_err(|e| e.to_string())
+                });
+            }
+            let dialled = self.dialling.join_next().await.expect("a dial is under way");
+            let link = dialled.unwrap_or_else(|e| Err(e.to_string()));
+            let link = link.map_err(|why| RPCError::Unreachable(Unreachable::from_string(why)))?;
+            self.link = Some(std::sync::Mutex::new(link));
+            self.owed = 0;
+        }
+        Ok(self.link.as_mut().expect("just opened").get_mut().expect("never locked"))
+    }
+}
+
+/// The last entry that a peer has acknowledged under one leadership. openraft relies on the peer's
+/// log never going back behind it, and this is checked here.
+#[derive(Clone, Default)]
+struct AcknowledgedEntry(Arc<std::sync::Mutex<(u64, Option<LogId>)>>);
+
+impl AcknowledgedEntry {
+    /// Notes that the peer has this entry.
+    fn note(&self, vote: &Vote, entry: Option<LogId>) {
+        let mut known = self.0.lock().expect("no panic while held");
+        let term = vote.leader_id().term;
+        *known = (term, if known.0 == term { known.1.max(entry) } else { entry });
+    }
+
+    /// Returns whether the peer is known to have this entry.
+    fn covers(&self, vote: &Vote, entry: Option<LogId>) -> bool {
+        let known = self.0.lock().expect("no panic while held");
+        entry.is_none() || (known.0 == vote.leader_id().term && entry <= known.1)
+    }
+}
+
+/// Makes openraft's connections.
+pub struct NetworkFactory {
+    links: Links,
+    contacts: Arc<Contacts>,
+    /// One connection for each peer, shared by all clients: openraft makes a new client for every
+    /// election.
+    elections: HashMap<NodeId, (String, Arc<Mutex<PeerConnection>>)>,
+    acknowledged: HashMap<NodeId, AcknowledgedEntry>,
+    slow_followers: Arc<SlowFollowers>,
+    election_timeout: Duration,
+}
+
+impl NetworkFactory {
+    pub fn new(links: Links, contacts: Arc<Contacts>, election_timeout: Duration) -> Self {
+        let (elections, acknowledged, slow_followers) = Default::default();
+        Self { links, contacts, elections, acknowledged, slow_followers, election_timeout }
+    }
+
+    /// Returns the record of followers that get a snapshot in place of the log.
+    pub fn slow_followers(&self) -> Arc<SlowFollowers> {
+        self.slow_followers.clone()
+    }
+
+    fn client(&mut self, peer: NodeId, node: &ClusterMember, purpose: Purpose) -> PeerClient {
+        let known = self.elections.get(&peer).filter(|(addr, _)| *addr == node.addr);
+        let election = match known {
+            Some((_, connection)) => connection.clone(),
+            None => {
+                let connection = Arc::new(Mutex::new(PeerConnection::new(self, peer, &node.addr, Purpose::Election)));
+                self.elections.insert(peer, (node.addr.clone(), connection.clone()));
+                connection
+            }
+        };
+        let connection = PeerConnection::new(self, peer, &node.addr, purpose);
+        let acknowledged = self.acknowledged.entry(peer).or_default().clone();
+        let (slow_followers, election_timeout) = (self.slow_followers.clone(), self.election_timeout);
+        PeerClient { connection, election, acknowledged, slow_followers, election_timeout }
+    }
+}
+
+impl RaftNetworkFactory<TypeConfig> for NetworkFactory {
+    type Network = PeerClient;
+
+    async fn new_client(&mut self, target: NodeId, node: &ClusterMember) -> PeerClient {
+        self.client(target, node, Purpose::Replication)
+    }
+
+    async fn new_heartbeat_client(&mut self, target: NodeId, node: &ClusterMember) -> PeerClient {
+        self.client(target, node, Purpose::Heartbeat)
+    }
+
+    async fn new_snapshot_client(&mut self, target: NodeId, node: &ClusterMember) -> PeerClient {
+        self.client(target, node, Purpose::Snapshot)
+    }
+}
+
+/// openraft's client for one peer and purpose. Votes and transfers have a connection of their own.
+pub struct PeerClient {
+    connection: PeerConnection,
+    election: Arc<Mutex<PeerConnection>>,
+    acknowledged: AcknowledgedEntry,
+    slow_followers: Arc<SlowFollowers>,
+    election_timeout: Duration,
+}
+
+impl PeerClient {
+    /// Sends an election message. A peer that does not answer within one election timeout has not
+    /// voted.
+    async fn elect(&mut self, request: &SmallRequest, vote: &Vote) -> Result<RaftResponse, CallError> {
+        let slow = |_| RPCError::Unreachable(Unreachable::from_string("an earlier election still waits for this peer"));
+        let mut connection = timeout(self.election_timeout, self.election.lock()).await.map_err(slow)?;
+        connection.call(&rpc::encode_small(request), vote, self.election_timeout).await
+    }
+
+    async fn send_snapshot(
+        &mut self,
+        vote: Vote,
+        snapshot: Snapshot,
+    ) -> Result<SnapshotResponse<TypeConfig>, CallError> {
+        let (pieces, last) = (snapshot.snapshot.pieces(), snapshot.meta.last_log_id);
+        let mut next = rpc::encode_small(&SmallRequest::Snapshot { vote, meta: snapshot.meta, pieces });
+        for at in 0..pieces {
+            let sending = async { self.connection.open().await?.writer.send(&next).await.map_err(failed) };
+            let late = |_| RPCError::Unreachable(Unreachable::from_string("the peer does not take the snapshot"));
+            timeout(REPLICATION_TIMEOUT, sending).await.map_err(late)??;
+            let data = snapshot.snapshot.clone();
+            next = rpc::encode_piece(&on_disk(move || data.piece(at)).await.map_err(failed)?);
+        }
+        match self.connection.call(&next, &vote, SNAPSHOT_TIMEOUT).await? {
+            RaftResponse::Snapshot(response) => {
+                self.acknowledged.note(&vote, last);
+                self.slow_followers.note_snapshot();
+                Ok(response)
+            }
+            _ => Err(unexpected()),
+        }
+    }
+}
+
+/// Drops a request that has only a commit index if the next request follows at once. This halves
+/// the messages of a steady writer (protocol C9).
+fn piggyback_commits(requests: impl Stream<Item = Append> + Unpin) -> impl Stream<Item = Append> {
+    stream::unfold((requests.fuse(), PROMPT_COMMITS), |(mut requests, mut prompt)| async move {
+        let mut request = requests.next().await?;
+        if request.entries.is_empty() && prompt > 0 {
+            prompt -= 1;
+        } else if request.entries.is_empty() {
+            // Always send the last request taken: openraft counts an answer as proof that it led
+            // when it made that request, and reads rely on this.
+            match timeout(COMMIT_DELAY, requests.next()).await {
+                Ok(Some(next)) => request = next,
+                Ok(None) | Err(_) => prompt = PROMPT_COMMITS,
+            }
+        }
+        Some((request, (requests, prompt)))
+    })
+}
+
+fn unexpected() -> CallError {
+    failed("the answer is to another question")
+}
+
+fn failed(why: impl ToString) -> CallError {
+    RPCError::Network(NetworkError::from_string(why))
+}
+
+impl RaftNetworkV2<TypeConfig> for PeerClient {
+    type SnapshotData = SnapshotData;
+
+    async fn append_entries(
+        &mut self,
+        rpc: Append,
+        option: RPCOption,
+    ) -> Result<AppendEntriesResponse<TypeConfig>, CallError> {
+        let time_limit = match self.connection.purpose {
+            Purpose::Heartbeat => option.hard_ttl(),
+            _ => REPLICATION_TIMEOUT,
+        };
+        rpc::check_append(&rpc).map_err(failed)?;
+        if !rpc.entries.is_empty() && self.slow_followers.includes(rpc.prev_log_id) {
+            tracing::warn!(peer = self.connection.peer, "takes the log more slowly than it grows: it gets a snapshot");
+            // openraft then stops sending entries, and purges them.
+            return Err(failed("the follower is too far behind"));
+        }
+        match self.connection.call(&rpc::encode_append(&rpc), &rpc.vote, time_limit).await? {
+            RaftResponse::Append(AppendEntriesResponse::Conflict)
+                if self.acknowledged.covers(&rpc.vote, rpc.prev_log_id) =>
+            {
+                Err(failed("the peer's log has gone back behind what it has acknowledged".to_owned()))
+            }
+            RaftResponse::Append(response) => {
+                if response.is_success() {
+                    self.acknowledged.note(&rpc.vote, rpc.entries.last().map(|entry| entry.log_id).or(rpc.prev_log_id));
+                }
+                Ok(response)
+            }
+            _ => Err(unexpected()),
+        }
+    }
+
+    fn stream_append<'s, S: Stream<Item = Append> + OptionalSend + Unpin + 'static>(
+        &'s mut self,
+        requests: S,
+        option: RPCOption,
+    ) -> BoxFuture<'s, Result<BoxStream<'s, Result<StreamAppendResult<TypeConfig>, CallError>>, CallError>> {
+        stream_append_sequential(self, piggyback_commits(requests).boxed(), option)
+    }
+
+    async fn vote(
+        &mut self,
+        rpc: VoteRequest<TypeConfig>,
+        _: RPCOption,
+    ) -> Result<VoteResponse<TypeConfig>, CallError> {
+        let vote = rpc.vote;
+        match self.elect(&SmallRequest::Vote(rpc), &vote).await? {
+            RaftResponse::Vote(response) => Ok(response),
+            _ => Err(unexpected()),
+        }
+    }
+
+    async fn pre_vote(
+        &mut self,
+        rpc: VoteRequest<TypeConfig>,
+        _: RPCOption,
+    ) -> Result<VoteResponse<TypeConfig>, CallError> {
+        let vote = rpc.vote;
+        match self.elect(&SmallRequest::PreVote(rpc), &vote).await? {
+            RaftResponse::Vote(response) => Ok(response),
+            _ => Err(unexpected()),
+        }
+    }
+
+    async fn transfer_leader(
+        &mut self,
+        req: TransferLeaderRequest<TypeConfig>,
+        _: RPCOption,
+    ) -> Result<TransferLeaderResponse<TypeConfig>, CallError> {
+        let vote = *req.from_leader();
+        match self.elect(&SmallRequest::Transfer(req), &vote).await? {
+            RaftResponse::Transfer(response) => Ok(response),
+            _ => Err(unexpected()),
+        }
+    }
+
+    async fn full_snapshot(
+        &mut self,
+        vote: Vote,
+        snapshot: Snapshot,
+        cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
+        _: RPCOption,
+    ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
+        let sent = tokio::select! {
+            sent = self.send_snapshot(vote, snapshot) => sent.map_err(StreamingError::from),
+            closed = cancel => Err(StreamingError::Closed(closed)),
+        };
+        // Half a snapshot must not be followed by another one on the same connection.
+        sent.inspect_err(|_| self.connection.link = None)
+    }
+}

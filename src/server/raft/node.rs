@@ -1,0 +1,550 @@
+//! A node of `cp`: its configuration, start, status and stop.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::io;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use openraft::async_runtime::WatchReceiver;
+use openraft::errors::{Fatal as RaftFatal, InitializeError, RaftError};
+use openraft::{Config, SnapshotPolicy};
+use quorate_api::{Consistency, CpStatus, DiskStatus, FailureReason, NodeId, Role, UnixMillis};
+use tokio::sync::{Semaphore, mpsc, watch};
+use tokio::task::{AbortHandle, spawn_blocking};
+use tokio::time::{Instant, timeout, timeout_at};
+
+use super::backup::BackupDraft;
+use super::flaws::{LostFsync, RaftFlaws, Speculation, WallClock};
+use super::forward::{self, Forwarder};
+use super::leadership::{Contacts, FailureDetector, LeaderStatus, Leadership, update_leader_status};
+use super::lease::expiry::LeaseExpiry;
+use super::lease::keep_alive::LeaseRenewer;
+use super::lease::timers::LeaseClock;
+use super::log::durable::{Barrier, DataOwner, DiskSpace, Fdatasync, RaftStartError};
+use super::log::store::{CACHE_BYTES_MAX, CloseSignal, LogStore};
+use super::log::writer::FatalHandler;
+use super::network::NetworkFactory;
+use super::propose::proposals;
+use super::reads::{ReadContext, Reads};
+use super::registry::RaftRegistry;
+use super::rpc::RpcServer;
+use super::snapshot::SnapshotStore;
+use super::state_machine::{StateMachine, StateView};
+use super::trim::Trimmer;
+use super::types::{ClusterMember, LogId, Raft, Roster};
+use super::watch::WatchSource;
+use crate::cluster::Backup;
+use crate::metrics::{Counter, Meter};
+use crate::net::clock::{Clock, SystemClock};
+use crate::net::links::{Links, Purpose};
+use crate::panics::EXIT_FAILED;
+use crate::registry::QueryOptions;
+
+/// How long a stopping node waits for its disk.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Pause before a snapshot is requested again while there is none.
+const SNAPSHOT_POLL: Duration = Duration::from_millis(200);
+
+/// Backups written at once. Each keeps a thread and an old table until its caller has read
+/// everything.
+const BACKUPS_MAX: usize = 4;
+/// Pieces of a backup that are written before the caller takes them.
+const BACKUP_PIECES_AHEAD: usize = 2;
+
+/// When a leader counts as lost. With a wider `election_min..election_max`, two candidates at once
+/// are rarer; with shorter times, a new leader comes sooner, and a slow one is replaced needlessly
+/// more often.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Timing {
+    pub heartbeat: Duration,
+    pub election_min: Duration,
+    pub election_max: Duration,
+}
+
+impl Default for Timing {
+    fn default() -> Self {
+        let ms = Duration::from_millis;
+        Self { heartbeat: ms(100), election_min: ms(400), election_max: ms(800) }
+    }
+}
+
+/// Configuration of a `cp` node.
+#[derive(Clone)]
+pub struct RaftConfig {
+    pub node: NodeId,
+    /// The first members and their peer addresses (HOST:PORT), with this node. Once there is a log,
+    /// the log's members count.
+    pub cluster_members: BTreeMap<NodeId, String>,
+    /// The disks of the first members, as far as they are known.
+    pub disks: BTreeMap<NodeId, u64>,
+    /// Whether this node writes the first members to an empty log. The others wait for it.
+    pub founds: bool,
+    /// Directory of `raft/`, `snap/` and the file that names their owner.
+    pub data_dir: PathBuf,
+    pub timing: Timing,
+    /// Returns what makes the log durable. Tests have slower barriers.
+    pub barrier: fn() -> Box<dyn Barrier>,
+    /// Log entries after which a snapshot is taken: fewer if they are long, more if the table is
+    /// large.
+    pub snapshot_every: u64,
+    /// Log entries kept behind a snapshot, so that a peer that was away for a moment does not need
+    /// the whole table.
+    pub log_kept: u64,
+    /// Bytes at which the log is cut to half, however few entries it has. A longer snapshot raises
+    /// this limit to its own length.
+    pub log_bytes_max: u64,
+    /// Events kept in memory, from which a watch can resume. Fewer if they are large.
+    pub watch_history: usize,
+    /// Time between two progress messages to a watcher.
+    pub watch_progress: Duration,
+    pub clock: Arc<dyn Clock>,
+    /// Called once, with one line, when the disk or Raft has failed. Must not return in production:
+    /// after a failed `fsync` this node's answers cannot be trusted.
+    pub fatal: FatalHandler,
+    pub flaws: RaftFlaws,
+}
+
+impl RaftConfig {
+    pub fn new(node: NodeId, cluster_members: BTreeMap<NodeId, String>, data_dir: PathBuf) -> Self {
+        Self {
+            node,
+            // Only one node: candidates that begin together split the votes.
+            founds: cluster_members.keys().next() == Some(&node),
+            cluster_members,
+            disks: BTreeMap::new(),
+            data_dir,
+            timing: Timing::default(),
+            barrier: || Box::new(Fdatasync),
+            snapshot_every: 50_000,
+            log_kept: 20_000,
+            log_bytes_max: 64 * 1024 * 1024,
+            watch_history: 100_000,
+            watch_progress: Duration::from_secs(15),
+            clock: Arc::new(SystemClock),
+            fatal: Arc::new(|line| {
+                eprintln!("quorate: {line}");
+                std::process::exit(EXIT_FAILED);
+            }),
+            flaws: RaftFlaws::default(),
+        }
+    }
+}
+
+/// A node's view of its cluster.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RaftStatus {
+    /// None while no majority is in reach.
+    pub leader: Option<NodeId>,
+    pub quorum: bool,
+    pub term: u64,
+    /// Index of the last log entry applied here; 0 before the first.
+    pub applied: u64,
+    pub committed: u64,
+    pub members: BTreeMap<NodeId, MemberStatus>,
+}
+
+/// A member's address and role from the log, and its lag as the leader sees it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct MemberStatus {
+    pub peer: String,
+    pub role: Role,
+    /// Log entries that the member lacks, if this node leads.
+    pub behind: Option<u64>,
+}
+
+/// Indexes of the last purged entry, of the last one in the snapshot, and of the last one of all.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LogExtent {
+    pub purged: Option<u64>,
+    pub snapshot: Option<u64>,
+    pub last: Option<u64>,
+}
+
+/// A running node.
+pub struct RaftNode {
+    pub registry: Arc<RaftRegistry>,
+    cluster: String,
+    data_dir: PathBuf,
+    raft: Raft,
+    tasks: Vec<AbortHandle>,
+    closed: CloseSignal,
+    snapshots: Arc<SnapshotStore>,
+    snapshots_closed: Option<CloseSignal>,
+    leases_expired: Counter,
+    backups: Arc<Semaphore>,
+}
+
+/// Opens the data directory, takes the links of `cp`, and runs.
+pub async fn start(config: RaftConfig, links: Links) -> Result<RaftNode, RaftStartError> {
+    // Taken at once, so that a peer that connects while the disk is being read waits and is not
+    // refused.
+    let purposes = [Purpose::Replication, Purpose::Heartbeat, Purpose::Election, Purpose::Snapshot];
+    let incoming = purposes.map(|purpose| links.accept(purpose));
+    let forwarded = links.accept(Purpose::Forward);
+
+    let data_dir = config.data_dir.clone();
+    let (log, closed, snapshots) = open(&config, &links).await?;
+    let snapshots_closed = snapshots.when_closed();
+    let pristine = log.is_pristine();
+    let raft_config = openraft_config(&config, links.identity().cluster.clone())?;
+    let cluster = links.identity().cluster.clone();
+    let contacts = Arc::new(Contacts::new(config.clock.clone()));
+    let network = NetworkFactory::new(links.clone(), contacts.clone(), config.timing.election_max);
+    let slow_followers = network.slow_followers();
+    let lease_clock = Arc::new(LeaseClock::default());
+    let durable = Some(log.durable());
+    let (machine, view) = StateMachine::new(snapshots.clone(), durable, config.watch_history, lease_clock.clone());
+    let damaged =
+        |e: &dyn std::fmt::Display| RaftStartError::Damaged { path: config.data_dir.clone(), why: e.to_string() };
+    let raft =
+        Raft::new(config.node, Arc::new(raft_config), network, log.clone(), machine).await.map_err(|e| match e {
+            RaftFatal::StorageError(e) => damaged(&e),
+            other => RaftStartError::Raft(other.to_string()),
+        })?;
+
+    let leadership = Arc::new(Leadership::new(config.node, &raft, contacts.clone(), config.timing));
+    let addresses = leadership.clone();
+    let forwarder = Forwarder::new(links.clone(), contacts.clone(), move |node| addresses.address(node));
+    let reads = Arc::new(Reads::new(ReadContext {
+        raft: raft.clone(),
+        leadership: leadership.clone(),
+        forwarder: forwarder.clone(),
+        view: view.clone(),
+        timing: config.timing,
+    }));
+    let renewer = Arc::new(LeaseRenewer {
+        raft: raft.clone(),
+        view: view.clone(),
+        reads: reads.clone(),
+        clock: lease_clock.clone(),
+        leadership: leadership.clone(),
+        flaws: config.flaws,
+    });
+    // Watches end when this channel closes.
+    let (leader_status, leader_status_seen) = tokio::sync::watch::channel(LeaderStatus::default());
+    let watches = WatchSource {
+        feed: view.events().clone(),
+        leader_status: leader_status_seen,
+        progress_period: config.watch_progress,
+    };
+    let updating_status =
+        tokio::spawn(update_leader_status(leadership.clone(), config.timing, leader_status)).abort_handle();
+    let leases_expired = Counter::default();
+    let leases = LeaseExpiry {
+        raft: raft.clone(),
+        view: view.clone(),
+        clock: lease_clock,
+        expired: leases_expired.clone(),
+        pace: config.flaws.pace,
+        wall: WallClock::start(config.flaws.wall_clock_leases),
+    };
+    let registry = Arc::new(RaftRegistry {
+        node: config.node,
+        raft: raft.clone(),
+        view,
+        log,
+        proposals: proposals(raft.clone(), leadership.clone()),
+        leadership,
+        keep_alives: renewer.batcher(),
+        renewer,
+        forwarder,
+        reads,
+        clock: config.clock.clone(),
+        commands: RaftRegistry::commands(),
+        flaws: config.flaws,
+        speculation: Speculation::default(),
+        watches,
+        contacts: contacts.clone(),
+        timing: config.timing,
+        change: tokio::sync::Mutex::default(),
+    });
+
+    let trimmer = Trimmer {
+        raft: raft.clone(),
+        log: registry.log.clone(),
+        snapshots: snapshots.clone(),
+        snapshot_every: config.snapshot_every,
+        bytes_max: config.log_bytes_max,
+        slow_followers,
+    };
+    let (disconnected, leader_disconnected) = watch::channel(None);
+    let server =
+        RpcServer { raft: raft.clone(), contacts: contacts.clone(), snapshots: snapshots.clone(), disconnected };
+    let detector = FailureDetector {
+        node: config.node,
+        raft: raft.clone(),
+        links: links.clone(),
+        leadership: registry.leadership.clone(),
+        timing: config.timing,
+    };
+    let mut tasks = incoming.map(|links| tokio::spawn(server.clone().serve(links)).abort_handle()).to_vec();
+    let answering = registry.clone();
+    let answer = move |ask, deadline| {
+        let registry = answering.clone();
+        async move { registry.answer_peer(ask, deadline).await }
+    };
+    tasks.push(updating_status);
+    tasks.push(tokio::spawn(detector.run(leader_disconnected)).abort_handle());
+    tasks.push(tokio::spawn(trimmer.run()).abort_handle());
+    tasks.push(tokio::spawn(forward::serve(forwarded, contacts, answer)).abort_handle());
+    tasks.push(tokio::spawn(watch_over(raft.clone(), config.fatal.clone())).abort_handle());
+    let stopping = stop_on_failure(raft.clone(), registry.view.clone(), registry.leadership.clone());
+    tasks.push(tokio::spawn(stopping).abort_handle());
+    tasks.push(tokio::spawn(leases.run()).abort_handle());
+    tasks.push(tokio::spawn(registry.clone().finish_changes()).abort_handle());
+    tasks.push(tokio::spawn(registry.clone().note_members(links)).abort_handle());
+    if pristine && config.founds {
+        tasks.push(tokio::spawn(begin(raft.clone(), config)).abort_handle());
+    }
+    let backups = Arc::new(Semaphore::new(BACKUPS_MAX));
+    Ok(RaftNode {
+        registry,
+        cluster,
+        data_dir,
+        raft,
+        tasks,
+        closed,
+        snapshots,
+        snapshots_closed,
+        leases_expired,
+        backups,
+    })
+}
+
+async fn open(
+    config: &RaftConfig,
+    links: &Links,
+) -> Result<(LogStore, CloseSignal, Arc<SnapshotStore>), RaftStartError> {
+    let (data, fatal) = (config.data_dir.clone(), config.fatal.clone());
+    let barrier: fn() -> Box<dyn Barrier> = match config.flaws.lost_fsync {
+        true => || Box::new(LostFsync),
+        false => config.barrier,
+    };
+    let owner = DataOwner { cluster: links.identity().cluster.clone(), node: config.node };
+    let opening = move || {
+        let unusable = |source| RaftStartError::Unusable { path: data.clone(), source };
+        std::fs::create_dir_all(&data).map_err(unusable)?;
+        let required = owner.check(&data)?;
+        let snapshots = SnapshotStore::open(&data.join("snap"), required, Box::new(Fdatasync))?;
+        let (log, closed) = LogStore::open(&data.join("raft"), required, barrier(), CACHE_BYTES_MAX, fatal)?;
+        snapshots.check_log(&log)?;
+        if !required {
+            owner.claim(&data).map_err(unusable)?;
+        }
+        Ok((log, closed, snapshots))
+    };
+    spawn_blocking(opening).await.map_err(|e| RaftStartError::Raft(e.to_string()))?
+}
+
+fn openraft_config(config: &RaftConfig, cluster_name: String) -> Result<Config, RaftStartError> {
+    let ms = |duration: Duration| duration.as_millis() as u64;
+    let timing = &config.timing;
+    let raft = Config {
+        cluster_name,
+        heartbeat_interval: ms(timing.heartbeat),
+        election_timeout_min: ms(timing.election_min),
+        election_timeout_max: ms(timing.election_max),
+        enable_pre_vote: Some(true),
+        // If its disk had lost something, a restarted leader that continued in its old term could
+        // fork the history.
+        enable_leader_restore: Some(false),
+        // A leader that has lost its majority must not hold back the others (openraft #2080).
+        quorum_loss_probe_interval: Some(2 * ms(timing.election_max)),
+        max_payload_entries: 1024,
+        install_snapshot_timeout: 10_000,
+        // The trimmer decides when.
+        snapshot_policy: SnapshotPolicy::Never,
+        // openraft #2116: purging close behind the applied entries can end its task.
+        max_in_snapshot_log_to_keep: config.log_kept,
+        purge_batch_size: (config.log_kept / 8).clamp(1, 1000),
+        ..Config::default()
+    };
+    raft.validate().map_err(|e| RaftStartError::Raft(e.to_string()))
+}
+
+/// Writes the first members to an empty log.
+async fn begin(raft: Raft, config: RaftConfig) {
+    let member = |(id, addr): (&NodeId, &String)| {
+        (*id, ClusterMember { addr: addr.clone(), disk: config.disks.get(id).copied() })
+    };
+    let members = config.cluster_members.iter().map(member);
+    match raft.initialize(members.collect::<BTreeMap<_, _>>()).await {
+        Ok(()) => {}
+        // Written before a crash.
+        Err(RaftError::APIError(InitializeError::NotAllowed(_))) => {}
+        Err(RaftError::Fatal(_)) => {}
+        Err(RaftError::APIError(InitializeError::NotInMembers(e))) => {
+            (config.fatal)(&format!("this node is not among the members it was given: {e}"));
+        }
+    }
+}
+
+/// Ends the node when Raft has ended by itself.
+pub async fn watch_over(raft: Raft, fatal: FatalHandler) {
+    // These metrics change seldom and end with openraft's task, which publishes the others at every
+    // step.
+    let mut changes = raft.server_metrics();
+    while changes.changed().await.is_ok() {}
+    match raft.metrics().borrow_watched().running_state.clone() {
+        Err(RaftFatal::Stopped) => {}
+        Err(e) => fatal(&format!("Raft has failed: {e}; this node stops")),
+        // The task had no time to say why.
+        Ok(()) => fatal("Raft has ended by a bug, see the lines above; this node stops"),
+    }
+}
+
+/// Stops Raft, and not the node, when a log entry cannot be applied (protocol T6).
+async fn stop_on_failure(raft: Raft, view: StateView, leadership: Arc<Leadership>) {
+    view.wait_for_failure().await;
+    if let Some(why) = view.failure() {
+        tracing::error!("cp has stopped on this node, and ap goes on: {why}");
+        leadership.stop();
+        let _ = raft.shutdown().await;
+    }
+}
+
+impl RaftNode {
+    pub fn status(&self) -> RaftStatus {
+        let metrics = self.raft.metrics().borrow_watched().clone();
+        let membership = metrics.membership_config.membership();
+        let quorum = self.registry.leadership.has_quorum();
+        let leader = metrics.current_leader.filter(|_| quorum);
+        let role = |id: &NodeId| match () {
+            () if leader == Some(*id) => Role::Leader,
+            () if membership.voter_ids().any(|voter| voter == *id) => Role::Voter,
+            () => Role::Learner,
+        };
+        let index = |id: Option<LogId>| id.map_or(0, |id| id.index());
+        let members = membership.nodes().map(|(id, node)| {
+            let behind = metrics.replication.is_some().then(|| self.registry.lag(*id));
+            (*id, MemberStatus { peer: node.addr.clone(), role: role(id), behind })
+        });
+        RaftStatus {
+            leader,
+            quorum,
+            term: metrics.current_term,
+            applied: index(metrics.last_applied),
+            committed: index(metrics.local_committed),
+            members: members.collect(),
+        }
+    }
+
+    /// Returns the sizes of the table and its files.
+    pub fn table_status(&self) -> CpStatus {
+        let table = &self.registry.view.now().table;
+        CpStatus {
+            names: table.names_len(),
+            members: table.members_len(),
+            leases: table.leases_len(),
+            log_bytes: fs::metadata(self.data_dir.join("raft/db")).map_or(0, |log| log.len()),
+            snapshot: self.log_extent().snapshot,
+            snapshot_bytes: self.snapshots.size(),
+        }
+    }
+
+    /// Adds this node's counters to a meter.
+    pub fn metered(&self, meter: Meter) -> Meter {
+        let log_syncs = self.registry.log.sync_times().all();
+        Meter { log_syncs, leases_expired: self.leases_expired.clone(), ..meter }
+    }
+
+    pub fn disk_status(&self) -> DiskStatus {
+        let DiskSpace { free, total } = DiskSpace::of(&self.data_dir);
+        let times = self.registry.log.sync_times().summary();
+        let ms = |time: Duration| time.as_micros() as f64 / 1e3;
+        DiskStatus {
+            sync_ms: times.map(|times| ms(times.median)),
+            sync_ms_max: times.map(|times| ms(times.slowest)),
+            free_bytes: free,
+            total_bytes: total,
+        }
+    }
+
+    /// Returns the voters of each configuration in the last membership of this node's log, applied
+    /// or not.
+    pub fn voters(&self) -> Vec<BTreeSet<NodeId>> {
+        self.raft.metrics().borrow_watched().membership_config.membership().get_joint_config().clone()
+    }
+
+    /// Returns a watch on the members and removed nodes, as far as this node has applied the log.
+    pub fn roster(&self) -> watch::Receiver<Arc<Roster>> {
+        self.registry.view.roster()
+    }
+
+    /// Writes a snapshot that is as new as this call. Returns the index of its last entry.
+    pub async fn take_snapshot(&self, deadline: Instant) -> Result<u64, FailureReason> {
+        let internal = |e: &dyn std::fmt::Display| FailureReason::Internal(e.to_string());
+        let Some(applied) = self.registry.view.now().applied else { return Err(FailureReason::Starting) };
+        let is_new = |snapshot: Option<LogId>| snapshot.filter(|snapshot| snapshot.index() >= applied.index());
+        let mut metrics = self.raft.metrics();
+        let taken = async {
+            loop {
+                if let Some(snapshot) = is_new(metrics.borrow_and_update().snapshot) {
+                    return Ok(snapshot.index());
+                }
+                // Requested again each time: a snapshot that was already under way may be too old.
+                self.registry.view.want_snapshot(true);
+                self.raft.trigger().snapshot().await.map_err(|e| internal(&e))?;
+                let changed = timeout(SNAPSHOT_POLL, metrics.changed()).await;
+                if let Ok(Err(e)) = changed {
+                    return Err(internal(&e));
+                }
+            }
+        };
+        let taken = timeout_at(deadline, taken).await.unwrap_or(Err(FailureReason::Timeout));
+        self.registry.view.want_snapshot(false);
+        taken
+    }
+
+    /// Returns the whole table, as new as this call, as a file.
+    pub async fn backup(&self, deadline: std::time::Instant) -> Result<Backup, FailureReason> {
+        let permit = self.backups.clone().try_acquire_owned().map_err(|_| FailureReason::Overloaded)?;
+        let call = QueryOptions::new(deadline, Consistency::Linearizable);
+        self.registry.catch_up(&call).await?;
+        let table = self.registry.view.now().table.clone();
+        let revision = table.revision();
+        let term = self.raft.metrics().borrow_watched().current_term;
+        let (cluster, at) = (self.cluster.clone(), UnixMillis(self.registry.clock.wall_ms()));
+        let drafting = spawn_blocking(move || BackupDraft::new(&cluster, table, term, at).map(|draft| (draft, permit)));
+        let (draft, permit) = match timeout_at(deadline.into(), drafting).await {
+            Ok(Ok(Ok(drafted))) => drafted,
+            Ok(Ok(Err(e))) => return Err(FailureReason::Internal(e.to_string())),
+            Ok(Err(e)) => return Err(FailureReason::Internal(e.to_string())),
+            Err(_) => return Err(FailureReason::Timeout),
+        };
+        let (sender, pieces) = mpsc::channel(BACKUP_PIECES_AHEAD);
+        let len = draft.len;
+        spawn_blocking(move || {
+            // This fails when the caller has gone.
+            let _ = draft.write(&mut |piece| sender.blocking_send(piece).map_err(io::Error::other));
+            drop(permit);
+        });
+        Ok(Backup { revision, len, pieces })
+    }
+
+    /// Returns which entries this node's log has.
+    pub fn log_extent(&self) -> LogExtent {
+        let metrics = self.raft.metrics().borrow_watched().clone();
+        let index = |id: Option<LogId>| id.map(|id| id.index());
+        LogExtent { purged: index(metrics.purged), snapshot: index(metrics.snapshot), last: metrics.last_log_index }
+    }
+
+    /// Stops taking part. On return the data directory is free, unless a call is still under way.
+    pub async fn stop(self) {
+        self.tasks.iter().for_each(AbortHandle::abort);
+        let _ = self.raft.shutdown().await;
+        let Self { registry, raft, snapshots, closed, snapshots_closed, .. } = self;
+        drop((registry, raft, snapshots));
+        // A snapshot under way is finished first.
+        let closing = tokio::task::spawn_blocking(move || {
+            closed.wait(CLOSE_TIMEOUT);
+            if let Some(closed) = snapshots_closed {
+                closed.wait(CLOSE_TIMEOUT);
+            }
+        });
+        let _ = closing.await;
+    }
+}

@@ -1,0 +1,86 @@
+//! Writes to the Raft log while this node leads: the commands of many callers in few entries
+//! (protocol C9), and the leader's own notes.
+
+use std::sync::Arc;
+
+use futures_util::future::join_all;
+use openraft::errors::{ClientWriteError, ForwardReason, RaftError};
+use openraft::impls::ProgressResponder;
+use quorate_api::FailureReason;
+
+use super::batcher::{BatchLimits, Batcher};
+use super::forward::NOT_LEADER;
+use super::leadership::Leadership;
+use super::types::{COMMANDS_WEIGHT_MAX, Proposal, Raft};
+use crate::raft::step::{CommandResult, Step};
+use crate::registry::CommandFailure;
+
+/// The results of a step's commands, or one failure for all.
+type StepResult = Result<Vec<CommandResult>, CommandFailure>;
+
+/// Commands to propose, each with a result of its own.
+pub type Proposals = Batcher<Proposal, StepResult>;
+
+pub fn proposals(raft: Raft, leadership: Arc<Leadership>) -> Proposals {
+    let limits = BatchLimits { weight: Proposal::weight, weight_max: COMMANDS_WEIGHT_MAX, pace: None };
+    Batcher::new(limits, move |proposals: Vec<Proposal>| {
+        let (raft, leadership) = (raft.clone(), leadership.clone());
+        async move {
+            let entries = Proposal::join(&proposals).into_iter();
+            let results = entries.map(|(step, callers)| {
+                let proposed = propose(&raft, &leadership, step);
+                async move { share(proposed.await, callers) }
+            });
+            join_all(results).await.into_iter().flatten().collect()
+        }
+    })
+}
+
+/// Proposes one log entry, and waits until it is applied.
+async fn propose(raft: &Raft, leadership: &Leadership, step: Proposal) -> StepResult {
+    match raft.client_write(step).await {
+        Ok(response) => Ok(response.data),
+        Err(RaftError::APIError(ClientWriteError::ForwardToLeader(forward))) => Err(match forward.reason {
+            // The leader's lease has just run out, and may be renewed in a moment.
+            ForwardReason::LeaseExpired if leadership.has_quorum() => NOT_LEADER,
+            reason => not_appended(reason),
+        }),
+        // Another leader discarded the entry, and may still have it, or this node is stopping. The
+        // outcome will never be known, which is no bug.
+        Err(e) => {
+            tracing::debug!("a command was left without an outcome: {e}");
+            Err(CommandFailure::Unknown(FailureReason::Timeout))
+        }
+    }
+}
+
+/// Divides the results of an entry among its callers.
+fn share(proposed: StepResult, callers: usize) -> Vec<StepResult> {
+    match proposed {
+        Ok(results) if callers > 1 => results.into_iter().map(|result| Ok(vec![result])).collect(),
+        proposed => vec![proposed; callers],
+    }
+}
+
+/// Returns the failure for an entry that openraft refused before it appended the entry (pinned by a
+/// test).
+fn not_appended(reason: ForwardReason) -> CommandFailure {
+    match reason {
+        ForwardReason::LeaseExpired => CommandFailure::NotApplied(FailureReason::NoQuorum),
+        ForwardReason::NotLeader | ForwardReason::LeadershipTransfer => NOT_LEADER,
+    }
+}
+
+/// Proposes a leader's own note, only under this leadership, and waits until it is applied.
+pub async fn note(raft: &Raft, leadership: u64, step: &Step) -> Result<(), CommandFailure> {
+    let stopping = || CommandFailure::Unknown(FailureReason::stopping());
+    let proposal = Proposal::encode(step).expect("notes are short");
+    let (responder, done) = ProgressResponder::complete_only();
+    raft.write(proposal).with_leader(leadership).responder(responder).await.map_err(|_| stopping())?;
+    match done.await {
+        Ok(Ok(_)) => Ok(()),
+        Ok(Err(ClientWriteError::ForwardToLeader(forward))) => Err(not_appended(forward.reason)),
+        Ok(Err(e)) => Err(CommandFailure::Unknown(FailureReason::Internal(e.to_string()))),
+        Err(_) => Err(stopping()),
+    }
+}

@@ -1,0 +1,145 @@
+//! Linearizable reads, on any node, many for the price of one.
+//!
+//! ReadIndex (Ongaro's thesis, 6.4): the leader notes its commit index, and a round of heartbeats
+//! proves that it still leads. A node that has applied that index is new enough. One round serves
+//! all reads that arrived *before the round began*. A later read must not join, since a write may
+//! have been acknowledged in between. A failed round is followed by a new one, and no index is used
+//! twice.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use openraft::LinearizerOption;
+use openraft::errors::{LinearizableReadError, RaftError};
+use openraft::raft::linearizable_read::Linearizer;
+use quorate_api::FailureReason;
+use tokio::time::{Instant, timeout};
+
+use super::Timing;
+use super::batcher::{BatchLimits, Batcher};
+use super::forward::{ForwardReply, ForwardRequest, Forwarder, another_question};
+use super::leadership::{KnownLeader, Leadership};
+use super::state_machine::StateView;
+use super::types::{Raft, TypeConfig};
+use crate::net::rpc::RpcError;
+
+/// A leader's commit index, confirmed for this leadership after the question.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ReadIndex {
+    pub leadership: u64,
+    pub index: u64,
+}
+
+impl ReadIndex {
+    fn of(linearizer: &Linearizer<TypeConfig>) -> Self {
+        let read = linearizer.read_log_id();
+        Self { leadership: read.committed_leader_id().term, index: read.index() }
+    }
+}
+
+/// Reads that share rounds. A round determines the index for all reads that arrived before it
+/// began.
+pub type Rounds<T> = Batcher<(), Result<T, FailureReason>>;
+
+pub fn rounds<T, F, R>(round: F) -> Rounds<T>
+where
+    T: Clone + Send + 'static,
+    F: Fn() -> R + Send + 'static,
+    R: Future<Output = Result<T, FailureReason>> + Send + 'static,
+{
+    Batcher::new(BatchLimits::none(), move |reads: Vec<()>| {
+        let round = round();
+        async move { vec![round.await; reads.len()] }
+    })
+}
+
+/// One node's reads.
+pub struct Reads {
+    /// Rounds for reads served here, which end when this node has applied the index.
+    served: Rounds<()>,
+    /// Rounds that only confirm the index, for peers and for keep-alives.
+    indexes: Rounds<ReadIndex>,
+    leadership: Arc<Leadership>,
+}
+
+/// The handles that a read round needs.
+#[derive(Clone)]
+pub struct ReadContext {
+    pub raft: Raft,
+    pub leadership: Arc<Leadership>,
+    pub forwarder: Forwarder,
+    pub view: StateView,
+    pub timing: Timing,
+}
+
+impl Reads {
+    pub fn new(sources: ReadContext) -> Self {
+        let (leadership, leading) = (sources.leadership.clone(), sources.clone());
+        let indexes = rounds(move || {
+            let leading = leading.clone();
+            async move { leading.leaders_index().await }
+        });
+        Self { served: rounds(move || sources.clone().serve()), indexes, leadership }
+    }
+
+    /// Returns once this node's state is as new as this call.
+    pub async fn catch_up(&self) -> Result<(), FailureReason> {
+        self.served.call(()).await?
+    }
+
+    /// Returns the index that a state as new as this call has applied. Only the leader knows.
+    pub async fn leaders_index(&self) -> Result<ReadIndex, FailureReason> {
+        if self.leadership.leader() != KnownLeader::ThisNode {
+            return Err(FailureReason::NotLeader { leader: None });
+        }
+        self.indexes.call(()).await?
+    }
+}
+
+impl ReadContext {
+    async fn serve(self) -> Result<(), FailureReason> {
+        let time_limit = self.timing.election_max;
+        let leadership = self.leadership.current();
+        let index = match leadership.0 {
+            KnownLeader::ThisNode => self.leaders_index().await?.index,
+            KnownLeader::Other(leader) => {
+                match self.forwarder.ask(leader, &ForwardRequest::ReadIndex, Instant::now() + time_limit).await {
+                    Ok(Ok(ForwardReply::Index(index))) => index,
+                    Ok(Ok(_)) => return Err(another_question().into()),
+                    Ok(Err(failure)) => return Err(failure.into()),
+                    Err(RpcError::Overloaded) => return Err(FailureReason::Overloaded),
+                    Err(RpcError::NotSent | RpcError::Lost) => return Err(FailureReason::NoLeader),
+                }
+            }
+            KnownLeader::Nobody => return Err(FailureReason::NoLeader),
+        };
+        loop {
+            match timeout(time_limit, self.view.wait_for(index)).await {
+                Ok(applied) => return applied,
+                // This node is behind. A new index would be even further ahead.
+                Err(_) if self.leadership.current() == leadership && self.leadership.has_quorum() => {}
+                // The index of a leader that was replaced or cut off may never arrive here.
+                Err(_) => return Err(FailureReason::NoLeader),
+            }
+        }
+    }
+
+    async fn leaders_index(&self) -> Result<ReadIndex, FailureReason> {
+        let time_limit = self.timing.election_max;
+        // Nobody has answered this leader for so long that each round would only end with its
+        // timeout.
+        if !self.leadership.has_quorum() {
+            return Err(FailureReason::NoQuorum);
+        }
+        // Only answers from after this call count.
+        let option = LinearizerOption::new(Some(Duration::ZERO), true).with_wait_timeout(time_limit);
+        match self.raft.get_read_linearizer(option).await {
+            Ok(linearizer) => Ok(ReadIndex::of(&linearizer)),
+            Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(_))) => {
+                Err(FailureReason::NotLeader { leader: None })
+            }
+            Err(RaftError::APIError(LinearizableReadError::QuorumNotEnough(_))) => Err(FailureReason::NoQuorum),
+            Err(RaftError::Fatal(e)) => Err(FailureReason::Internal(e.to_string())),
+        }
+    }
+}

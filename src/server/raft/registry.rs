@@ -1,0 +1,443 @@
+//! The `cp` registry as its callers see it: every call goes to the node that can answer it, and
+//! every failure says what is known of the command (protocol C3).
+
+use std::sync::Arc;
+use std::time::{Duration, Instant as StdInstant};
+
+use async_trait::async_trait;
+use quorate_api::{
+    Action, Answer, BATCH_LEN_MAX, Command, Consistency, EndTime, FailureReason, Holder, KeepAliveReply, LeaseId, Mode,
+    NodeId, Outcome, Provenance, Query, Refusal, Reply, Revision, Token, UnixMillis, WatchRequest,
+};
+use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::time::{Instant, timeout_at};
+
+use super::flaws::{self, Speculation};
+use super::forward::{ForwardReply, ForwardRequest, ForwardResult, Forwarder, NOT_LEADER, another_question};
+use super::leadership::{Contacts, KnownLeader, Leadership};
+use super::lease::keep_alive::{KeepAliveBatcher, LeaseRenewer};
+use super::log::store::LogStore;
+use super::propose::Proposals;
+use super::reads::Reads;
+use super::state_machine::{PublishedState, StateView};
+use super::types::{Proposal, Raft};
+use super::watch::WatchSource;
+use super::{RaftFlaws, Timing};
+use crate::cluster::MembershipChange;
+use crate::net::clock::Clock;
+use crate::net::rpc::RpcError;
+use crate::raft::step::{CommandResult, LostKey, Step};
+use crate::registry::{
+    CommandFailure, CommandOptions, KeepAlive, QueryFailure, QueryOptions, Registry, WatchFailure, WatchStream,
+};
+
+/// Limit of commands under way at this node. A long command counts once for each [`COMMAND_UNIT`]
+/// bytes, and more are refused as overload before anything is done.
+const COMMANDS_MAX: usize = 16 * 1024;
+const COMMAND_UNIT: usize = 4 * 1024;
+
+/// How often a call is forwarded while each node says that it does not lead. Others may know of a
+/// new leader sooner, and a leader that is to be removed first transfers the lead.
+const FORWARDS_MAX: u32 = 10;
+/// First pause between two forwards. Each pause is longer by as much.
+const PAUSE: Duration = Duration::from_millis(20);
+
+/// One node's side of the `cp` registry.
+pub struct RaftRegistry {
+    pub(super) node: NodeId,
+    pub(super) raft: Raft,
+    pub(super) view: StateView,
+    pub(super) log: LogStore,
+    pub(super) leadership: Arc<Leadership>,
+    pub(super) forwarder: Forwarder,
+    pub(super) reads: Arc<Reads>,
+    /// Commands to propose while this node leads.
+    pub(super) proposals: Proposals,
+    /// Renews leases while this node leads.
+    pub(super) renewer: Arc<LeaseRenewer>,
+    pub(super) keep_alives: KeepAliveBatcher,
+    pub(super) clock: Arc<dyn Clock>,
+    pub(super) commands: Semaphore,
+    pub(super) flaws: RaftFlaws,
+    pub(super) speculation: Speculation,
+    pub(super) watches: WatchSource,
+    pub(super) contacts: Arc<Contacts>,
+    pub(super) timing: Timing,
+    /// Held while this node, as the leader, changes the cluster.
+    pub(super) change: tokio::sync::Mutex<()>,
+}
+
+impl RaftRegistry {
+    pub(super) fn commands() -> Semaphore {
+        Semaphore::new(COMMANDS_MAX)
+    }
+
+    /// Returns a permit for a command of `len` bytes, unless too much is under way.
+    fn admit(&self, len: usize) -> Result<SemaphorePermit<'_>, CommandFailure> {
+        let permit = self.commands.try_acquire_many(1 + (len / COMMAND_UNIT) as u32);
+        permit.map_err(|_| CommandFailure::NotApplied(FailureReason::Overloaded))
+    }
+
+    /// Returns whether this node has applied again what it may have shown before its restart.
+    fn is_recovered(&self, state: &PublishedState) -> bool {
+        self.log.recovery().is_none_or(|index| state.next_index() > index)
+    }
+
+    /// Returns the reason why this node reaches no majority: its own failure, if there is one.
+    fn no_quorum(&self) -> FailureReason {
+        self.view.failure().map_or(FailureReason::NoQuorum, FailureReason::Internal)
+    }
+
+    /// Returns once this node's state is as new as the call.
+    pub(super) async fn catch_up(&self, call: &QueryOptions) -> Result<(), FailureReason> {
+        let deadline = Instant::from_std(call.deadline);
+        let began = Instant::now();
+        let retry_until = began + deadline.saturating_duration_since(began) / 2;
+        loop {
+            let target = self.leadership.leader();
+            if !call.forward
+                && let KnownLeader::Other(leader) = target
+            {
+                return Err(FailureReason::NotLeader { leader: Some(leader) });
+            }
+            match timeout_at(deadline, self.reads.catch_up()).await {
+                Ok(Ok(())) => return Ok(()),
+                Ok(Err(
+                    FailureReason::NoLeader
+                    | FailureReason::NoQuorum
+                    | FailureReason::NotLeader { .. }
+                    | FailureReason::Timeout,
+                )) => {}
+                Ok(Err(
+                    why @ (FailureReason::Starting
+                    | FailureReason::Behind { .. }
+                    | FailureReason::Overloaded
+                    | FailureReason::Internal(_)),
+                )) => return Err(why),
+                Err(_) => return Err(FailureReason::Timeout),
+            }
+            if !self.leadership.has_quorum() {
+                return Err(self.no_quorum());
+            }
+            if Instant::now() >= retry_until {
+                return Err(FailureReason::NoLeader);
+            }
+            self.leadership.wait(target, retry_until).await;
+        }
+    }
+
+    /// Returns a decimal id, like all numbers of this mode. It is random, so that two nodes choose
+    /// different ones.
+    fn new_lease_id(&self) -> LeaseId {
+        rand::random::<u64>().to_string().parse().expect("digits make an id")
+    }
+
+    /// Returns how much time a lease has left by the leader's clock, once this node's state is as
+    /// new. None means that the lease does not exist.
+    async fn lease_time_left(&self, lease: &LeaseId, call: &QueryOptions) -> Result<Option<u64>, QueryFailure> {
+        let options = CommandOptions { forward: call.forward, ..CommandOptions::new(call.deadline) };
+        let reply = self.at_leader(ForwardRequest::Lease(lease.clone()), &options).await;
+        let ForwardReply::Lease { index, left_ms } = reply.map_err(|failure| QueryFailure(failure.into()))? else {
+            return Err(QueryFailure(another_question().into()));
+        };
+        let applied = timeout_at(Instant::from_std(call.deadline), self.view.wait_for(index)).await;
+        applied.unwrap_or(Err(FailureReason::Timeout)).map(|()| left_ms).map_err(QueryFailure)
+    }
+
+    fn is_long(&self, lease: &LeaseId) -> bool {
+        self.view.now().table.renewable(lease, None).is_ok_and(|facts| facts.is_long())
+    }
+
+    /// Waits until all entries of a lease that ended by this revision are released (protocol C5).
+    /// Returns the revision then.
+    async fn wait_until_released(
+        &self,
+        lease: &LeaseId,
+        revision: u64,
+        call: &CommandOptions,
+    ) -> Result<u64, CommandFailure> {
+        let is_over =
+            |state: &PublishedState| state.table.revision() >= revision && !state.table.ending().contains(lease);
+        let released = timeout_at(Instant::from_std(call.deadline), self.view.wait_until(is_over)).await;
+        released.unwrap_or(Err(FailureReason::Timeout)).map_err(CommandFailure::Unknown)?;
+        Ok(self.view.now().table.revision())
+    }
+
+    /// Waits until this node has applied a revision, and returns its number.
+    pub(super) async fn wait_for_revision(&self, revision: &Revision, deadline: Instant) -> Result<u64, FailureReason> {
+        let Revision::Cp(wanted) = revision else {
+            return Err(FailureReason::Internal("a revision of the other mode".into()));
+        };
+        let is_reached = |state: &PublishedState| state.table.revision() >= *wanted;
+        match timeout_at(deadline, self.view.wait_until(is_reached)).await {
+            Ok(reached) => reached.map(|()| *wanted),
+            Err(_) => Err(FailureReason::Behind { applied: Revision::Cp(self.view.now().table.revision()) }),
+        }
+    }
+}
+
+#[async_trait]
+impl Registry for RaftRegistry {
+    fn mode(&self) -> Mode {
+        Mode::Cp
+    }
+
+    async fn execute(&self, action: Action, call: &CommandOptions) -> Result<Reply<Outcome>, CommandFailure> {
+        let action = match action {
+            // Chosen before the command is forwarded: the table must have the same id on every
+            // node.
+            Action::CreateLease { lease: None, ttl_ms, credential } => {
+                Action::CreateLease { lease: Some(self.new_lease_id()), ttl_ms, credential }
+            }
+            action if self.flaws.no_fencing => flaws::unfenced(action),
+            action => action,
+        };
+        let revoked = match &action {
+            Action::RevokeLease { lease, .. } => Some(lease.clone()),
+            _ => None,
+        };
+        let is_bound = action.lease_bound_to().is_some();
+        let command = |action| Command { action, node: self.node, at: UnixMillis(self.clock.wall_ms()) };
+        let step = match (action, &call.by) {
+            (Action::RevokeLease { lease, by }, _) if self.is_long(&lease) => Step::Revoke { lease, by },
+            (action, Some(by)) if is_bound => Step::CommandBy { by: by.clone(), command: command(action) },
+            (action, _) => Step::Command(command(action)),
+        };
+        let Some(proposal) = Proposal::encode(&step) else {
+            return Err(CommandFailure::NotApplied(FailureReason::Internal(
+                "the command is too long for the log".into(),
+            )));
+        };
+        let Some(CommandResult { outcome: mut value, mut revision }) = self.carry_out(proposal, call).await?.pop()
+        else {
+            return Err(CommandFailure::Unknown(FailureReason::Internal("a command had no outcome".into())));
+        };
+        if let Some(lease) = revoked
+            && (value == Outcome::Ended(EndTime::Before) || matches!(step, Step::Revoke { .. }))
+        {
+            revision = self.wait_until_released(&lease, revision, call).await?;
+        }
+        let revision = Revision::Cp(revision);
+        if self.flaws.no_fencing {
+            flaws::with_one_token(&mut value);
+        }
+        Ok(Reply { value, revision, provenance: Provenance::default() })
+    }
+
+    async fn query(&self, query: Query, call: &QueryOptions) -> Result<Reply<Answer>, QueryFailure> {
+        let lease_left_ms = match &query {
+            // Only the leader knows how much time is left.
+            Query::Lease { lease, .. } if call.consistency != Consistency::Stale => {
+                self.lease_time_left(lease, call).await?
+            }
+            _ => None,
+        };
+        let mut provenance = Provenance::default();
+        match call.consistency {
+            Consistency::Linearizable if self.flaws.local_reads => {}
+            Consistency::Linearizable => self.catch_up(call).await.map_err(QueryFailure)?,
+            Consistency::Stale => {
+                // After a restart this state may be older than the one that was shown before.
+                if let Some(why) = self.view.failure() {
+                    return Err(QueryFailure(FailureReason::Internal(why)));
+                }
+                if !self.is_recovered(&self.view.now()) {
+                    return Err(QueryFailure(FailureReason::Starting));
+                }
+                // Before the state is taken, which may then be newer than this says, but never
+                // older.
+                provenance.staleness_ms = Some(self.leadership.staleness().as_millis() as u64);
+            }
+            Consistency::Local | Consistency::Quorum(_) => {
+                return Err(QueryFailure(FailureReason::Internal("a consistency of the other mode".into())));
+            }
+        }
+        if let Some(revision) = &call.min_revision {
+            self.wait_for_revision(revision, Instant::from_std(call.deadline)).await.map_err(QueryFailure)?;
+        }
+        let state = self.view.now();
+        let revision = Revision::Cp(state.table.revision());
+        let mut value = state.table.query(&query);
+        flaws::apply_flaws(self.flaws, &query, &mut value);
+        if let (Answer::Lease(status), Some(left_ms)) = (&mut value, lease_left_ms) {
+            status.expires_in_ms = left_ms;
+        }
+        Ok(Reply { value, revision, provenance })
+    }
+
+    async fn batch(&self, actions: Vec<Action>, call: &CommandOptions) -> Result<Reply<Vec<Outcome>>, CommandFailure> {
+        let refused = |why: &str| CommandFailure::NotApplied(FailureReason::Internal(why.to_owned()));
+        let count = actions.len();
+        if count > BATCH_LEN_MAX {
+            return Err(refused("the batch has more commands than one may have"));
+        }
+        if actions.iter().any(|a| matches!(a, Action::CreateLease { .. } | Action::RevokeLease { .. })) {
+            return Err(refused("a batch holds no command of a lease"));
+        }
+        let at = UnixMillis(self.clock.wall_ms());
+        let is_bound = actions.iter().any(|action| action.lease_bound_to().is_some());
+        let commands = actions.into_iter().map(|action| Command { action, node: self.node, at }).collect();
+        let step = match &call.by {
+            Some(by) if is_bound => Step::BatchBy { by: by.clone(), commands },
+            _ => Step::Batch(commands),
+        };
+        let Some(proposal) = Proposal::encode(&step) else {
+            return Err(refused("the batch is too long for the log: send it in parts"));
+        };
+        let applied = self.carry_out(proposal, call).await?;
+        match applied.last().map(|last| last.revision) {
+            Some(revision) if applied.len() == count => {
+                let value = applied.into_iter().map(|one| one.outcome).collect();
+                Ok(Reply { value, revision: Revision::Cp(revision), provenance: Provenance::default() })
+            }
+            _ => {
+                Err(CommandFailure::Unknown(FailureReason::Internal("a batch had other outcomes than its own".into())))
+            }
+        }
+    }
+
+    async fn keep_alive(
+        &self,
+        mut keep: KeepAlive,
+        call: &CommandOptions,
+    ) -> Result<Reply<Vec<Result<KeepAliveReply, Refusal>>>, CommandFailure> {
+        // Other ids name no record of this mode.
+        keep.seen.retain(|id| LostKey::parse(id).is_some());
+        let leases = keep.leases.iter().map(|id| id.as_str().len());
+        let len = leases.chain(keep.seen.iter().map(|id| id.as_str().len())).sum();
+        let _permit = self.admit(len)?;
+        match self.at_leader(ForwardRequest::KeepAlive(keep), call).await? {
+            ForwardReply::KeptAlive { leases, revision } => {
+                Ok(Reply { value: leases, revision: Revision::Cp(revision), provenance: Provenance::default() })
+            }
+            _ => Err(another_question()),
+        }
+    }
+
+    async fn watch(&self, watch: WatchRequest, deadline: StdInstant) -> Result<Box<dyn WatchStream>, WatchFailure> {
+        Ok(Box::new(self.begin_watch(watch, deadline).await?))
+    }
+
+    fn has_ended(&self, holder: &Holder, token: Token) -> bool {
+        let Token::Cp(issued) = token else { return true };
+        let state = self.view.now();
+        let entry = match holder {
+            Holder::Owner(name, _) => state.table.name(name),
+            Holder::Member(group, member) => state.table.member(group, member),
+        };
+        issued <= state.table.revision() && entry.is_none_or(|entry| entry.token != token)
+    }
+
+    async fn ready(&self, deadline: StdInstant) -> Result<(), FailureReason> {
+        self.catch_up(&QueryOptions::new(deadline, Consistency::Linearizable)).await
+    }
+}
+
+impl RaftRegistry {
+    /// Has the leader carry out a request, wherever the leader is.
+    pub(super) async fn at_leader(&self, request: ForwardRequest, call: &CommandOptions) -> ForwardResult {
+        use CommandFailure::{NotApplied, Unknown};
+        let deadline = Instant::from_std(call.deadline);
+        let began = Instant::now();
+        let retry_until = began + deadline.saturating_duration_since(began) / 2;
+        let mut forwards = 0;
+        loop {
+            let (target, mut until) = (self.leadership.leader(), retry_until);
+            let result = match target {
+                KnownLeader::ThisNode => Some(self.answer(request.clone(), deadline).await),
+                KnownLeader::Other(leader) if !call.forward => {
+                    return Err(NotApplied(FailureReason::NotLeader { leader: Some(leader) }));
+                }
+                KnownLeader::Other(leader) => match self.forwarder.ask(leader, &request, deadline).await {
+                    Ok(Err(NotApplied(FailureReason::NotLeader { .. }))) => {
+                        forwards += 1;
+                        if forwards == FORWARDS_MAX {
+                            return Err(NotApplied(FailureReason::NoLeader));
+                        }
+                        until = until.min(Instant::now() + PAUSE * forwards);
+                        None
+                    }
+                    Ok(result) => Some(result),
+                    Err(RpcError::NotSent) => None,
+                    Err(RpcError::Overloaded) => return Err(NotApplied(FailureReason::Overloaded)),
+                    // The connection broke, or there was no answer by the deadline.
+                    Err(RpcError::Lost) if Instant::now() < deadline => return Err(Unknown(FailureReason::NoLeader)),
+                    Err(RpcError::Lost) => return Err(Unknown(FailureReason::Timeout)),
+                },
+                KnownLeader::Nobody => None,
+            };
+            match result {
+                Some(Err(NotApplied(FailureReason::NotLeader { .. }))) | None => {}
+                Some(result) => return result,
+            }
+            if !self.leadership.has_quorum() {
+                return Err(NotApplied(self.no_quorum()));
+            }
+            if Instant::now() >= retry_until {
+                return Err(NotApplied(FailureReason::NoLeader));
+            }
+            self.leadership.wait(target, until).await;
+        }
+    }
+
+    /// Carries out a step, and returns the result of each of its commands.
+    async fn carry_out(&self, proposal: Proposal, call: &CommandOptions) -> Result<Vec<CommandResult>, CommandFailure> {
+        let _permit = self.admit(proposal.bytes().len())?;
+        match self.at_leader(ForwardRequest::Command { proposal }, call).await? {
+            ForwardReply::Applied(results) => Ok(results),
+            _ => Err(another_question()),
+        }
+    }
+
+    /// Carries out a request at this node, which should lead.
+    async fn answer(&self, request: ForwardRequest, deadline: Instant) -> ForwardResult {
+        if self.leadership.leader() != KnownLeader::ThisNode {
+            return Err(NOT_LEADER);
+        }
+        match request {
+            ForwardRequest::Command { proposal } if self.flaws.ack_before_replication => {
+                let made_up = self.speculation.execute(&self.raft, &self.view, proposal).await;
+                made_up.map(ForwardReply::Applied).map_err(|why| CommandFailure::Unknown(FailureReason::Internal(why)))
+            }
+            ForwardRequest::Command { proposal } => {
+                until_deadline(deadline, self.proposals.call(proposal)).await.map(ForwardReply::Applied)
+            }
+            ForwardRequest::TransferLead { to } => {
+                let change = MembershipChange::Lead { node: to };
+                self.make_change(change, deadline).await.map(ForwardReply::LeadDecided)
+            }
+            ForwardRequest::ReadIndex => {
+                let read = timeout_at(deadline, self.reads.leaders_index()).await;
+                let read = read.unwrap_or(Err(FailureReason::Timeout));
+                read.map(|read| ForwardReply::Index(read.index)).map_err(CommandFailure::NotApplied)
+            }
+            ForwardRequest::KeepAlive(keep) => until_deadline(deadline, self.keep_alives.call((keep, deadline))).await,
+            ForwardRequest::Lease(lease) => {
+                let left = timeout_at(deadline, self.renewer.time_left(&lease)).await;
+                left.unwrap_or(Err(CommandFailure::NotApplied(FailureReason::Timeout)))
+            }
+        }
+    }
+
+    /// Carries out a request from a peer. It is not forwarded again.
+    pub(super) async fn answer_peer(&self, request: ForwardRequest, deadline: Instant) -> ForwardResult {
+        let _permit = match &request {
+            ForwardRequest::Command { proposal } => {
+                let refused = |why| CommandFailure::NotApplied(FailureReason::Internal(why));
+                proposal.check_passed_on().map_err(refused)?;
+                Some(self.admit(proposal.bytes().len())?)
+            }
+            ForwardRequest::KeepAlive(_) => Some(self.admit(0)?),
+            ForwardRequest::TransferLead { .. } | ForwardRequest::ReadIndex | ForwardRequest::Lease(_) => None,
+        };
+        self.answer(request, deadline).await
+    }
+}
+
+/// Waits for the result of a batch until the deadline.
+async fn until_deadline<T>(
+    deadline: Instant,
+    result: impl Future<Output = Result<Result<T, CommandFailure>, CommandFailure>>,
+) -> Result<T, CommandFailure> {
+    timeout_at(deadline, result).await.unwrap_or(Err(CommandFailure::Unknown(FailureReason::Timeout)))?
+}

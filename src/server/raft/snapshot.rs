@@ -1,0 +1,353 @@
+//! Snapshots on disk, in a sled database of their own, so that the log's `fdatasync` does not wait
+//! for them.
+//!
+//! A snapshot is published in this order: its pieces become durable, then the record that names it
+//! as the current one, and then the old snapshot is deleted, as soon as nobody reads it. So there
+//! is a complete current snapshot at any time, and a slow build never replaces a newer one. Pieces
+//! are written and read one by one, so that a snapshot takes hardly any memory beside the table.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, mpsc};
+
+use bytes::Bytes;
+use quorate_api::committed;
+use serde::{Deserialize, Serialize};
+
+use super::log::durable::{Barrier, DiskSpace, RESERVE_LEN, RaftStartError, SledDatabase};
+use super::log::store::{CloseSignal, LogStore};
+use super::snapshot_format::{self, PIECE_LEN_MAX, SNAPSHOT_VERSION, SnapshotContent};
+use super::types::{Snapshot, SnapshotMeta};
+
+const CURRENT: &[u8] = b"M:current";
+/// First byte of a piece's key.
+const PIECE: &[u8] = b"S";
+/// Pieces written between two syncs, about 15 MB. One sync of everything would delay the log, which
+/// is on the same disk.
+const SYNC_EVERY: u32 = 256;
+
+/// Assumed length of the first snapshot.
+const FIRST_LEN: u64 = 4 * 1024 * 1024;
+
+/// Runs disk work away from the threads that serve requests.
+pub async fn on_disk<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
+    tokio::task::spawn_blocking(work).await.map_err(io::Error::other)?
+}
+
+/// The snapshots of one node: the current one, or none yet. Calls block the thread.
+pub struct SnapshotStore {
+    disk: Mutex<SledDatabase>,
+    path: PathBuf,
+    /// In memory, because Raft asks for it between two entries that it applies.
+    current: Mutex<Option<Arc<SnapshotRecord>>>,
+    /// Id of the next snapshot.
+    next_id: AtomicU64,
+    /// Replaced or abandoned snapshots, whose pieces are deleted once nobody else holds the record.
+    garbage: Mutex<Vec<Arc<SnapshotRecord>>>,
+    /// Dropped after the database, so that a [`CloseSignal`] comes when the database is closed.
+    _open: mpsc::Sender<()>,
+    when_closed: Mutex<Option<CloseSignal>>,
+}
+
+/// A complete snapshot.
+#[derive(Clone)]
+pub enum SnapshotData {
+    /// It is or was the current one.
+    Stored(StoredSnapshot),
+    /// It came from the leader.
+    Received(Arc<ReceivedSnapshot>),
+}
+
+/// A complete snapshot that is not the current one yet, and its content as read back from disk.
+pub struct ReceivedSnapshot {
+    draft: SnapshotDraft,
+    content: SnapshotContent,
+}
+
+/// A snapshot that is or was the current one. Its pieces stay as long as this value.
+#[derive(Clone)]
+pub struct StoredSnapshot {
+    store: Arc<SnapshotStore>,
+    record: Arc<SnapshotRecord>,
+}
+
+/// A snapshot that is being written. If it is dropped before it becomes the current one, its pieces
+/// are deleted.
+pub struct SnapshotDraft {
+    store: Arc<SnapshotStore>,
+    id: u64,
+    pieces: u32,
+    crc: u32,
+    published: AtomicBool,
+}
+
+/// The metadata of the current snapshot, stored beside its pieces.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SnapshotRecord {
+    id: u64,
+    meta: SnapshotMeta,
+    pieces: u32,
+    crc: u32,
+}
+
+impl SnapshotData {
+    pub fn pieces(&self) -> u32 {
+        match self {
+            SnapshotData::Stored(stored) => stored.record.pieces,
+            SnapshotData::Received(received) => received.draft.pieces,
+        }
+    }
+
+    /// Reads one piece.
+    pub fn piece(&self, at: u32) -> io::Result<Bytes> {
+        match self {
+            SnapshotData::Stored(stored) => stored.store.piece(stored.record.id, at),
+            SnapshotData::Received(received) => received.draft.store.piece(received.draft.id, at),
+        }
+    }
+}
+
+impl SnapshotDraft {
+    /// Writes the next piece.
+    pub fn push(&mut self, piece: &[u8]) -> io::Result<()> {
+        // Longer values become files that sled never syncs, and that the next start refuses.
+        if piece.len() > PIECE_LEN_MAX {
+            return Err(io::Error::other(format!("a piece of {} bytes", piece.len())));
+        }
+        let mut disk = self.store.disk();
+        disk.insert(&key(self.id, self.pieces), piece.to_vec())?;
+        self.crc = crc32c::crc32c_append(self.crc, piece);
+        self.pieces += 1;
+        if self.pieces.is_multiple_of(SYNC_EVERY) { disk.commit() } else { Ok(()) }
+    }
+
+    /// Writes the next piece of a snapshot that a peer sends. Fails if the snapshot is longer by
+    /// now than the space that is left: this node would end if its log could not grow.
+    pub fn receive(&mut self, piece: &[u8]) -> io::Result<()> {
+        if !self.store.has_room_to_receive(self.pieces) {
+            return Err(io::ErrorKind::StorageFull.into());
+        }
+        self.push(piece)
+    }
+
+    /// Reads all pieces back and checks them.
+    pub fn finish(self) -> io::Result<SnapshotData> {
+        let content = self.store.load(self.id, self.pieces, self.crc)?;
+        content.table.check().map_err(io::Error::other)?;
+        Ok(SnapshotData::Received(Arc::new(ReceivedSnapshot { draft: self, content })))
+    }
+}
+
+impl Drop for SnapshotDraft {
+    fn drop(&mut self) {
+        if !self.published.load(Ordering::Relaxed) {
+            // The next writer deletes the pieces: this thread may be one that must not wait for the
+            // disk.
+            let given_up = SnapshotRecord { id: self.id, pieces: self.pieces, ..SnapshotRecord::default() };
+            self.store.garbage().push(Arc::new(given_up));
+        }
+    }
+}
+
+impl SnapshotStore {
+    /// Opens or creates the store. `required` says that the store must exist.
+    pub fn open(path: &Path, required: bool, barrier: Box<dyn Barrier>) -> Result<Arc<Self>, RaftStartError> {
+        let damaged = |why: String| RaftStartError::Damaged { path: path.to_owned(), why };
+        if required && !path.join("db").exists() {
+            return Err(damaged("the snapshots are missing".into()));
+        }
+        let (_open, closed) = mpsc::channel();
+        let when_closed = Mutex::new(Some(CloseSignal::new(closed)));
+        let disk = SledDatabase::open(path, barrier)?;
+        let current = read_record(&disk).map_err(|e| damaged(e.to_string()))?;
+        let id = current.as_ref().map_or(0, |record| record.id);
+        delete_all_but(&disk, id).map_err(|e| damaged(e.to_string()))?;
+        let (next_id, garbage) = (AtomicU64::new(id + 1), Mutex::default());
+        let current = Mutex::new(current.map(Arc::new));
+        let path = path.to_owned();
+        Ok(Arc::new(Self { disk: Mutex::new(disk), path, current, next_id, garbage, _open, when_closed }))
+    }
+
+    /// Checks that the log has all entries after the snapshot. openraft would start without the
+    /// missing ones (openraft #2222).
+    pub fn check_log(&self, log: &LogStore) -> Result<(), RaftStartError> {
+        let next = self.record().and_then(|record| record.meta.last_log_id).map_or(0, |last| last.index() + 1);
+        if log.is_purged(next) {
+            let why = format!("the snapshot ends before entry {next}, and the log begins after it");
+            return Err(RaftStartError::Damaged { path: self.path.clone(), why });
+        }
+        Ok(())
+    }
+
+    /// Returns the signal that the database is closed. None means that it was taken before.
+    pub fn when_closed(&self) -> Option<CloseSignal> {
+        self.when_closed.lock().expect("no panic while held").take()
+    }
+
+    /// Returns the current snapshot.
+    pub fn current(self: &Arc<Self>) -> Option<Snapshot> {
+        self.record().map(|record| Snapshot {
+            meta: record.meta.clone(),
+            snapshot: SnapshotData::Stored(StoredSnapshot { store: self.clone(), record }),
+        })
+    }
+
+    /// Returns whether somebody reads a snapshot, for example to send it to a peer.
+    pub fn is_read(&self) -> bool {
+        let is_read = |record: &Arc<SnapshotRecord>| Arc::strong_count(record) > 1;
+        let current = self.current.lock().expect("no panic while held").as_ref().is_some_and(is_read);
+        current || self.garbage().iter().any(is_read)
+    }
+
+    /// Returns the length of the current snapshot in bytes, at most one piece too much.
+    pub fn size(&self) -> u64 {
+        self.record().map_or(0, |record| u64::from(record.pieces) * PIECE_LEN_MAX as u64)
+    }
+
+    /// Returns whether the disk has space for another snapshot. By measurement sled takes up to
+    /// four times a snapshot's length, until it has enough segments to reuse them.
+    pub fn has_room(&self) -> bool {
+        let taken = std::fs::metadata(self.path.join("db")).map_or(0, |db| db.len());
+        taken >= RESERVE_LEN + 3 * self.size() || DiskSpace::of(&self.path).free >= 4 * self.size().max(FIRST_LEN)
+    }
+
+    /// Returns whether the disk has space for more of a snapshot that has so many pieces by now.
+    fn has_room_to_receive(&self, pieces: u32) -> bool {
+        let received = u64::from(pieces) * PIECE_LEN_MAX as u64;
+        let taken = std::fs::metadata(self.path.join("db")).map_or(0, |db| db.len());
+        taken >= RESERVE_LEN + 3 * received || DiskSpace::of(&self.path).free >= received.max(4 * FIRST_LEN)
+    }
+
+    /// Deletes replaced and abandoned snapshots that nobody reads. One piece at a time, because
+    /// sled's lock for batches would also block the log.
+    pub fn delete_garbage(&self) -> io::Result<()> {
+        let garbage = std::mem::take(&mut *self.garbage());
+        let (read, free) = garbage.into_iter().partition::<Vec<_>, _>(|record| Arc::strong_count(record) > 1);
+        self.garbage().extend(read);
+        for record in free {
+            (0..record.pieces).try_for_each(|piece| self.disk().remove(&key(record.id, piece)))?;
+        }
+        Ok(())
+    }
+
+    /// Begins a snapshot.
+    pub fn draft(self: &Arc<Self>) -> io::Result<SnapshotDraft> {
+        self.delete_garbage()?;
+        let id = self.next_id.fetch_add(1, Ordering::Relaxed);
+        Ok(SnapshotDraft { store: self.clone(), id, pieces: 0, crc: 0, published: AtomicBool::new(false) })
+    }
+
+    /// Writes a snapshot and makes it the current one, unless the current one is newer.
+    pub fn build(self: &Arc<Self>, meta: &SnapshotMeta, content: &SnapshotContent) -> io::Result<Snapshot> {
+        let mut draft = self.draft()?;
+        snapshot_format::encode(content, &mut |piece| draft.push(&piece))?;
+        let record = self.publish(meta, &draft)?;
+        self.delete_garbage()?;
+        let meta = record.meta.clone();
+        Ok(Snapshot { meta, snapshot: SnapshotData::Stored(StoredSnapshot { store: self.clone(), record }) })
+    }
+
+    /// Makes this snapshot the current one, and returns its content.
+    pub fn install(self: &Arc<Self>, meta: &SnapshotMeta, data: &SnapshotData) -> io::Result<SnapshotContent> {
+        match data {
+            SnapshotData::Stored(StoredSnapshot { store, record }) if Arc::ptr_eq(self, store) => {
+                self.load(record.id, record.pieces, record.crc)
+            }
+            SnapshotData::Received(received) if Arc::ptr_eq(self, &received.draft.store) => {
+                self.publish(meta, &received.draft)?;
+                Ok(received.content.clone())
+            }
+            SnapshotData::Stored(_) | SnapshotData::Received(_) => {
+                let mut draft = self.draft()?;
+                (0..data.pieces()).try_for_each(|at| draft.push(&data.piece(at)?))?;
+                self.install(meta, &draft.finish()?)
+            }
+        }
+    }
+
+    fn publish(&self, meta: &SnapshotMeta, draft: &SnapshotDraft) -> io::Result<Arc<SnapshotRecord>> {
+        let mut disk = self.disk();
+        if let Some(current) = self.record().filter(|current| current.meta.last_log_id > meta.last_log_id) {
+            return Ok(current);
+        }
+        disk.commit()?;
+        let record = SnapshotRecord { id: draft.id, meta: meta.clone(), pieces: draft.pieces, crc: draft.crc };
+        let mut bytes = postcard::to_extend(&record, vec![SNAPSHOT_VERSION]).map_err(io::Error::other)?;
+        bytes.extend(crc32c::crc32c(&bytes).to_le_bytes());
+        disk.insert(CURRENT, bytes)?;
+        disk.commit()?;
+        draft.published.store(true, Ordering::Relaxed);
+        let record = Arc::new(record);
+        let old = self.current.lock().expect("no panic while held").replace(record.clone());
+        self.garbage().extend(old.filter(|old| old.id != draft.id));
+        Ok(record)
+    }
+
+    fn record(&self) -> Option<Arc<SnapshotRecord>> {
+        self.current.lock().expect("no panic while held").clone()
+    }
+
+    fn garbage(&self) -> MutexGuard<'_, Vec<Arc<SnapshotRecord>>> {
+        self.garbage.lock().expect("no panic while held")
+    }
+
+    fn disk(&self) -> MutexGuard<'_, SledDatabase> {
+        self.disk.lock().expect("no panic while held")
+    }
+
+    fn piece(&self, id: u64, at: u32) -> io::Result<Bytes> {
+        let piece = self.disk().get(&key(id, at))?;
+        piece.map(Bytes::from).ok_or_else(|| io::Error::other(format!("piece {at} of snapshot {id} is missing")))
+    }
+
+    fn load(&self, id: u64, pieces: u32, expected: u32) -> io::Result<SnapshotContent> {
+        let mut crc = 0;
+        let mut pieces = (0..pieces).map(|at| {
+            let piece = self.piece(id, at)?;
+            crc = crc32c::crc32c_append(crc, &piece);
+            Ok::<_, io::Error>(piece)
+        });
+        let content = committed::decode(|| snapshot_format::decode(pieces.by_ref()));
+        // Reads on after an error: a wrong checksum explains more than the error that it caused.
+        pieces.try_for_each(|piece| piece.map(drop))?;
+        if crc != expected {
+            return Err(io::Error::other(format!("snapshot {id} does not match its checksum")));
+        }
+        content
+    }
+}
+
+fn key(id: u64, piece: u32) -> [u8; 13] {
+    let mut key = [PIECE[0]; 13];
+    key[1..9].copy_from_slice(&id.to_be_bytes());
+    key[9..].copy_from_slice(&piece.to_be_bytes());
+    key
+}
+
+fn read_record(disk: &SledDatabase) -> io::Result<Option<SnapshotRecord>> {
+    let Some(bytes) = disk.get(CURRENT)? else { return Ok(None) };
+    let damaged = || io::Error::other("the record of the current snapshot is damaged");
+    let (content, crc) = bytes.split_last_chunk::<4>().ok_or_else(damaged)?;
+    if crc32c::crc32c(content).to_le_bytes() != *crc {
+        return Err(damaged());
+    }
+    match content.split_first() {
+        Some((&SNAPSHOT_VERSION, record)) => postcard::from_bytes(record).map(Some).map_err(io::Error::other),
+        _ => Err(io::Error::other("the current snapshot is of another version")),
+    }
+}
+
+/// Deletes the incomplete snapshots of the last run.
+fn delete_all_but(disk: &SledDatabase, id: u64) -> io::Result<()> {
+    for found in disk.keys(PIECE) {
+        let found = found?;
+        if !found.starts_with(PIECE) {
+            break;
+        }
+        if !found.starts_with(&key(id, 0)[..9]) {
+            disk.remove(&found)?;
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,262 @@
+//! The content of a snapshot and its encoding. Pieces are handed on as soon as they are full, so
+//! that a large table is never in memory a second time as bytes.
+
+use std::io;
+
+use bytes::Bytes;
+use postcard::{de_flavors, ser_flavors};
+use serde::{Deserialize, Serialize};
+
+use super::types::RemovedNodes;
+use crate::raft::table::{EndingLeases, Table};
+
+/// Version of the layout. Version 1 had no leases and no removed nodes.
+pub const SNAPSHOT_VERSION: u8 = 2;
+/// The same layout, followed by the leases that are ending. Used only if there are any, so that
+/// earlier releases can read all other snapshots.
+const VERSION_WITH_ENDING: u8 = 3;
+/// Longest piece: one value in sled, and one frame on the wire.
+pub const PIECE_LEN_MAX: usize = 60 * 1024;
+
+/// The content of a snapshot. openraft keeps the membership beside it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SnapshotContent {
+    pub table: Table,
+    pub removed: RemovedNodes,
+}
+
+impl SnapshotContent {
+    /// Returns the version of the layout for this content.
+    pub fn version(&self) -> u8 {
+        if self.table.ending().is_empty() { SNAPSHOT_VERSION } else { VERSION_WITH_ENDING }
+    }
+}
+
+/// Returns whether this release reads that version.
+pub fn is_known(version: u8) -> bool {
+    matches!(version, SNAPSHOT_VERSION | VERSION_WITH_ENDING)
+}
+
+/// Encodes the content in pieces of at most [`PIECE_LEN_MAX`].
+pub fn encode(content: &SnapshotContent, sink: &mut dyn FnMut(Bytes) -> io::Result<()>) -> io::Result<()> {
+    let mut failed = None;
+    let pieces = Cutter { sink, failed: &mut failed, current: vec![content.version()] };
+    let ending = content.table.ending();
+    let done = match ending.is_empty() {
+        true => postcard::serialize_with_flavor(content, pieces),
+        false => postcard::serialize_with_flavor(&(content, ending), pieces),
+    };
+    done.map_err(|e| failed.unwrap_or_else(|| io::Error::other(e)))
+}
+
+/// Decodes what [`encode`] wrote, wherever it is cut into pieces.
+pub fn decode<P: AsRef<[u8]>>(pieces: impl Iterator<Item = io::Result<P>>) -> io::Result<SnapshotContent> {
+    let mut joiner = Joiner { pieces, failed: None, current: None, at: 0, gathered: Vec::new() };
+    let version = match joiner.byte() {
+        Ok(version) if is_known(version) => version,
+        Ok(_) => return Err(io::Error::other("the snapshot is of another version")),
+        Err(e) => return Err(joiner.failed.unwrap_or_else(|| io::Error::other(e))),
+    };
+    let mut deserializer = postcard::Deserializer::from_flavor(joiner);
+    let mut content = SnapshotContent::deserialize(&mut deserializer);
+    if version == VERSION_WITH_ENDING
+        && let Ok(read) = &mut content
+    {
+        match EndingLeases::deserialize(&mut deserializer) {
+            Ok(ending) => read.table.set_ending(ending),
+            Err(e) => content = Err(e),
+        }
+    }
+    match (content, deserializer.finalize().map_err(io::Error::other)?) {
+        (_, Err(failed)) => Err(failed),
+        (Err(e), Ok(_)) => Err(io::Error::other(e)),
+        (Ok(_), Ok(true)) => Err(io::Error::other("something follows the snapshot")),
+        (Ok(content), Ok(false)) => Ok(content),
+    }
+}
+
+struct Cutter<'s> {
+    sink: &'s mut dyn FnMut(Bytes) -> io::Result<()>,
+    /// The sink's error, which postcard's error cannot hold.
+    failed: &'s mut Option<io::Error>,
+    current: Vec<u8>,
+}
+
+impl Cutter<'_> {
+    fn finish_piece(&mut self) -> postcard::Result<()> {
+        let piece = std::mem::take(&mut self.current);
+        (self.sink)(piece.into()).map_err(|e| {
+            *self.failed = Some(e);
+            postcard::Error::SerializeBufferFull
+        })
+    }
+}
+
+impl ser_flavors::Flavor for Cutter<'_> {
+    type Output = ();
+
+    fn try_push(&mut self, byte: u8) -> postcard::Result<()> {
+        self.try_extend(&[byte])
+    }
+
+    fn try_extend(&mut self, mut bytes: &[u8]) -> postcard::Result<()> {
+        while !bytes.is_empty() {
+            let room = PIECE_LEN_MAX - self.current.len();
+            let (now, later) = bytes.split_at(room.min(bytes.len()));
+            self.current.extend_from_slice(now);
+            if self.current.len() == PIECE_LEN_MAX {
+                self.finish_piece()?;
+            }
+            bytes = later;
+        }
+        Ok(())
+    }
+
+    fn finalize(mut self) -> postcard::Result<()> {
+        if self.current.is_empty() { Ok(()) } else { self.finish_piece() }
+    }
+}
+
+struct Joiner<P, I> {
+    pieces: I,
+    /// The error of the pieces, which postcard's error cannot hold.
+    failed: Option<io::Error>,
+    current: Option<P>,
+    at: usize,
+    /// Bytes that spanned two pieces.
+    gathered: Vec<u8>,
+}
+
+impl<P: AsRef<[u8]>, I: Iterator<Item = io::Result<P>>> Joiner<P, I> {
+    /// Returns the rest of the present piece, or else the next piece. Nothing means the end.
+    fn rest(&mut self) -> &[u8] {
+        while self.current.as_ref().is_none_or(|piece| self.at >= piece.as_ref().len()) {
+            self.at = 0;
+            match self.pieces.next() {
+                Some(Ok(piece)) => self.current = Some(piece),
+                Some(Err(e)) => {
+                    self.failed = Some(e);
+                    return &[];
+                }
+                None => return &[],
+            }
+        }
+        self.current.as_ref().map_or(&[], |piece| &piece.as_ref()[self.at..])
+    }
+
+    fn byte(&mut self) -> postcard::Result<u8> {
+        let byte = *self.rest().first().ok_or(postcard::Error::DeserializeUnexpectedEnd)?;
+        self.at += 1;
+        Ok(byte)
+    }
+}
+
+impl<'de, P: AsRef<[u8]> + 'de, I: Iterator<Item = io::Result<P>> + 'de> de_flavors::Flavor<'de> for Joiner<P, I> {
+    /// Whether bytes are left, or the error that ended the pieces.
+    type Remainder = io::Result<bool>;
+    type Source = I;
+
+    fn pop(&mut self) -> postcard::Result<u8> {
+        self.byte()
+    }
+
+    /// The content borrows nothing from the bytes.
+    fn try_take_n(&mut self, _: usize) -> postcard::Result<&'de [u8]> {
+        Err(postcard::Error::WontImplement)
+    }
+
+    fn try_take_n_temp<'a>(&'a mut self, len: usize) -> postcard::Result<&'a [u8]>
+    where
+        'de: 'a,
+    {
+        if self.rest().len() >= len {
+            let from = self.at;
+            self.at += len;
+            return Ok(self.current.as_ref().map_or(&[], |piece| &piece.as_ref()[from..from + len]));
+        }
+        // Grows with the bytes that are there, and trusts no length.
+        self.gathered.clear();
+        while self.gathered.len() < len {
+            let missing = len - self.gathered.len();
+            let mut gathered = std::mem::take(&mut self.gathered);
+            let rest = self.rest();
+            let taken = rest.len().min(missing);
+            gathered.extend_from_slice(&rest[..taken]);
+            (self.gathered, self.at) = (gathered, self.at + taken);
+            if taken == 0 {
+                return Err(postcard::Error::DeserializeUnexpectedEnd);
+            }
+        }
+        Ok(&self.gathered)
+    }
+
+    fn finalize(mut self) -> postcard::Result<io::Result<bool>> {
+        let more = self.failed.is_none() && !self.rest().is_empty();
+        Ok(self.failed.map_or(Ok(more), Err))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_api::{Action, Command, UnixMillis};
+
+    use super::*;
+    use crate::raft::table::News;
+
+    fn content(names: usize) -> SnapshotContent {
+        let mut content = SnapshotContent { removed: [7, 9].into(), ..SnapshotContent::default() };
+        for at in 0..names {
+            let meta = format!("{{\"m\":\"{}\"}}", "x".repeat(at % 500)).parse().unwrap();
+            let (name, owner) = (format!("name-{at}").parse().unwrap(), "owner".parse().unwrap());
+            let action = Action::register(name, owner, meta, None);
+            content.table.apply(&Command { action, node: 1, at: UnixMillis(0) }, &mut News::default());
+        }
+        content
+    }
+
+    fn pieces(content: &SnapshotContent) -> Vec<Bytes> {
+        let mut pieces = Vec::new();
+        encode(content, &mut |piece| {
+            pieces.push(piece);
+            Ok(())
+        })
+        .unwrap();
+        pieces
+    }
+
+    #[test]
+    fn content_is_decoded_wherever_it_is_cut() {
+        let content = content(1_000);
+        let whole = pieces(&content).concat();
+        assert!(pieces(&content).len() > 3 && pieces(&content).iter().all(|piece| piece.len() <= PIECE_LEN_MAX));
+        assert_eq!(decode(pieces(&content).into_iter().map(Ok)).unwrap(), content);
+        for len in [1, 2, 3, 7, 100, 4_096, whole.len()] {
+            assert_eq!(decode(whole.chunks(len).map(Ok)).unwrap(), content, "cut into {len}");
+        }
+    }
+
+    #[test]
+    fn incomplete_longer_and_unknown_content_is_refused() {
+        let whole = pieces(&content(10)).concat();
+        for len in 0..whole.len() {
+            assert!(decode(whole[..len].chunks(5).map(Ok)).is_err(), "cut at {len}");
+        }
+        let longer = [&whole[..], b"x"].concat();
+        assert!(decode(longer.chunks(5).map(Ok)).is_err());
+        let other = [&[VERSION_WITH_ENDING + 1], &whole[1..]].concat();
+        assert!(decode(other.chunks(5).map(Ok)).unwrap_err().to_string().contains("another version"));
+    }
+
+    #[test]
+    fn errors_of_reading_and_writing_pieces_are_passed_on() {
+        let content = content(1_000);
+        let mut taken = 0;
+        let full = encode(&content, &mut |_| {
+            taken += 1;
+            if taken == 3 { Err(io::Error::other("the disk is full")) } else { Ok(()) }
+        });
+        assert_eq!(full.unwrap_err().to_string(), "the disk is full");
+        let torn = pieces(&content).into_iter().take(2).map(Ok).chain([Err(io::Error::other("piece 2 is missing"))]);
+        assert_eq!(decode(torn).unwrap_err().to_string(), "piece 2 is missing");
+    }
+}

@@ -1,0 +1,334 @@
+//! The replicated table: applies the log, and publishes the state for readers.
+//!
+//! One task applies. After each batch it publishes a clone of the table, which is cheap because
+//! clones share structure. Readers take the newest state without waiting, and keep it as long as
+//! they like. The changes go into a feed in which an event's number is its revision.
+
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use arc_swap::ArcSwap;
+use futures_util::{Stream, StreamExt};
+use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
+use openraft::{EntryPayload, OptionalSend};
+use quorate_api::{ChangeSet, FailureReason};
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+use super::lease::timers::LeaseClock;
+use super::log::cache;
+use super::snapshot::{SnapshotData, SnapshotStore, on_disk};
+use super::snapshot_format::SnapshotContent;
+use super::types::{LogEntry, LogId, Roster, Snapshot, SnapshotMeta, StoredMembership, TypeConfig};
+use crate::feed::Feed;
+use crate::panics;
+use crate::raft::step::CommandResult;
+use crate::raft::table::{News, Table};
+
+/// Limits of a batch: entries, and bytes of entries. Readers and clients see a batch once all of it
+/// is applied.
+const APPLY_BATCH_LEN_MAX: usize = 512;
+const APPLY_BATCH_BYTES_MAX: usize = 1024 * 1024;
+/// Shortest time between the beginnings of two snapshots, unless somebody insists on one.
+const SNAPSHOT_PERIOD_MIN: Duration = Duration::from_secs(10);
+
+/// The table as of one log entry.
+#[derive(Clone, Default)]
+pub struct PublishedState {
+    pub table: Table,
+    pub applied: Option<LogId>,
+}
+
+impl PublishedState {
+    /// Returns the leadership whose entry was applied last.
+    pub fn leadership(&self) -> u64 {
+        self.applied.map_or(0, |applied| applied.committed_leader_id().term)
+    }
+
+    /// Returns the index of the next entry to apply.
+    pub fn next_index(&self) -> u64 {
+        self.applied.map_or(0, |applied| applied.index() + 1)
+    }
+}
+
+/// The readers' view of the state machine. Clones share it.
+#[derive(Clone)]
+pub struct StateView {
+    published: Arc<ArcSwap<PublishedState>>,
+    /// Index of the next entry to apply, raised after `published`.
+    next: watch::Receiver<u64>,
+    events: Feed<ChangeSet>,
+    roster: watch::Receiver<Arc<Roster>>,
+    snapshot_wanted: Arc<AtomicBool>,
+    failure: watch::Receiver<Option<String>>,
+}
+
+impl StateView {
+    /// Returns the newest state, which does not change while the caller holds it.
+    pub fn now(&self) -> arc_swap::Guard<Arc<PublishedState>> {
+        self.published.load()
+    }
+
+    /// Returns a watch on the cluster's members and removed nodes, as of the last membership
+    /// applied here. Raised before [`now`](Self::now).
+    pub fn roster(&self) -> watch::Receiver<Arc<Roster>> {
+        self.roster.clone()
+    }
+
+    /// Returns why this node cannot apply the next log entry, or none if it can.
+    pub fn failure(&self) -> Option<String> {
+        self.failure.borrow().clone()
+    }
+
+    /// Returns once a log entry cannot be applied, or when the node stops.
+    pub async fn wait_for_failure(&self) {
+        let _ = self.failure.clone().wait_for(Option::is_some).await;
+    }
+
+    /// Returns once this index is applied. Fails when the node stops.
+    pub async fn wait_for(&self, index: u64) -> Result<(), FailureReason> {
+        self.next.clone().wait_for(|next| *next > index).await.map(drop).map_err(|_| FailureReason::stopping())
+    }
+
+    /// Asks for a snapshot at the next opportunity, even if the last one is recent. Counts for one
+    /// snapshot.
+    pub fn want_snapshot(&self, wanted: bool) {
+        self.snapshot_wanted.store(wanted, Ordering::Relaxed);
+    }
+
+    /// Returns the changes, numbered by revision. A change is published after the state that shows
+    /// it.
+    pub fn events(&self) -> &Feed<ChangeSet> {
+        &self.events
+    }
+
+    /// Returns once the condition holds. Fails when the node stops.
+    pub async fn wait_until(&self, condition: impl Fn(&PublishedState) -> bool) -> Result<(), FailureReason> {
+        let waited = self.next.clone().wait_for(|_| condition(&self.now())).await.map(drop);
+        waited.map_err(|_| FailureReason::stopping())
+    }
+}
+
+/// Applies the log to the table.
+pub struct StateMachine {
+    table: Table,
+    applied: Option<LogId>,
+    roster: watch::Sender<Arc<Roster>>,
+    published: Arc<ArcSwap<PublishedState>>,
+    next: watch::Sender<u64>,
+    events: Feed<ChangeSet>,
+    leases: Arc<LeaseClock>,
+    snapshots: Arc<SnapshotStore>,
+    snapshot_began: Option<Instant>,
+    snapshot_wanted: Arc<AtomicBool>,
+    /// Whether the disk had no space for the last snapshot that was due.
+    lacks_room: bool,
+    /// Why the next entry cannot be applied. From then on the state stays as it is.
+    failure: watch::Sender<Option<String>>,
+    /// First index that is not on this node's disk, if applying has to wait for the disk.
+    durable: Option<watch::Receiver<u64>>,
+}
+
+impl StateMachine {
+    /// Returns an empty table with a history of at most `watch_history` events. With `durable`,
+    /// only entries on this node's disk are applied, so that a restarted node can tell from its log
+    /// what its readers may have seen.
+    pub fn new(
+        snapshots: Arc<SnapshotStore>,
+        durable: Option<watch::Receiver<u64>>,
+        watch_history: usize,
+        leases: Arc<LeaseClock>,
+    ) -> (Self, StateView) {
+        let published = Arc::new(ArcSwap::default());
+        let (next, next_seen) = watch::channel(0);
+        let events = Feed::of_events(watch_history);
+        let (roster, roster_seen) = watch::channel(Arc::default());
+        let snapshot_wanted = Arc::<AtomicBool>::default();
+        let (failure, failure_seen) = watch::channel(None);
+        let view = StateView {
+            published: published.clone(),
+            next: next_seen,
+            events: events.clone(),
+            roster: roster_seen,
+            snapshot_wanted: snapshot_wanted.clone(),
+            failure: failure_seen,
+        };
+        let machine = Self {
+            table: Table::default(),
+            applied: None,
+            roster,
+            published,
+            next,
+            events,
+            leases,
+            snapshots,
+            snapshot_began: None,
+            snapshot_wanted,
+            lacks_room: false,
+            failure,
+            durable,
+        };
+        (machine, view)
+    }
+
+    /// Applies a batch, or none of it. An error would end the process, and its next start as well:
+    /// openraft applies the log again before it has started.
+    async fn apply_batch(&mut self, batch: &mut Vec<EntryResponder<TypeConfig>>) -> io::Result<()> {
+        let Some((last, _)) = batch.last() else { return Ok(()) };
+        if self.failure.borrow().is_some() {
+            batch.clear();
+            return Ok(());
+        }
+        let last = last.log_id.index();
+        if let Some(durable) = &mut self.durable {
+            let gone = |_| io::Error::other("the Raft log is closed");
+            durable.wait_for(|next| *next > last).await.map_err(gone)?;
+        }
+        let mut answers = Vec::with_capacity(batch.len());
+        let (mut news, mut memberships) = (News::default(), Vec::new());
+        let apply_all = || {
+            for (entry, responder) in batch.drain(..) {
+                let results = self.apply_entry(&entry, &mut news)?;
+                if let EntryPayload::Membership(membership) = entry.payload {
+                    memberships.push(StoredMembership::new(Some(entry.log_id), membership));
+                }
+                answers.extend(responder.map(|responder| (responder, results)));
+            }
+            Ok(())
+        };
+        if let Err(why) = panics::catch(apply_all).flatten() {
+            self.fail(&why);
+            return Ok(());
+        }
+        for membership in memberships {
+            self.roster.send_modify(|roster| Arc::make_mut(roster).follow(membership));
+        }
+        // Readers first: a client that has the outcome of a write must see the write.
+        self.publish();
+        self.events.append(news.events);
+        self.events.publish();
+        self.leases.apply(&news.leases);
+        answers.into_iter().for_each(|(responder, results)| responder.send(results));
+        Ok(())
+    }
+
+    /// Applies an entry to the table. Returns the results of its commands.
+    fn apply_entry(&mut self, entry: &LogEntry, news: &mut News) -> Result<Vec<CommandResult>, String> {
+        self.table.lead(entry.log_id.committed_leader_id().term);
+        let results = match &entry.payload {
+            EntryPayload::Normal(proposal) => self.table.apply_step(&proposal.decode()?, news),
+            EntryPayload::Blank | EntryPayload::Membership(_) => Vec::new(),
+        };
+        self.applied = Some(entry.log_id);
+        Ok(results)
+    }
+
+    /// Notes that the entry after the last one cannot be applied. Other replicas may be able to
+    /// apply it, and would differ from this one if it went on.
+    fn fail(&mut self, why: &str) {
+        let at = self.applied.map_or(0, |applied| applied.index() + 1);
+        // The entry may have changed a part of the table.
+        let PublishedState { table, applied } = PublishedState::clone(&self.published.load());
+        (self.table, self.applied) = (table, applied);
+        self.failure.send_replace(Some(format!("log entry {at} cannot be applied: {why}")));
+    }
+
+    fn publish(&mut self) {
+        let published = PublishedState { table: self.table.clone(), applied: self.applied };
+        let next = published.next_index();
+        self.published.store(Arc::new(published));
+        self.next.send_replace(next);
+    }
+}
+
+impl RaftStateMachine<TypeConfig> for StateMachine {
+    type SnapshotData = SnapshotData;
+    type SnapshotBuilder = SnapshotBuilder;
+
+    async fn applied_state(&mut self) -> io::Result<(Option<LogId>, StoredMembership)> {
+        Ok((self.applied, self.roster.borrow().membership.clone()))
+    }
+
+    async fn apply<Strm>(&mut self, mut entries: Strm) -> io::Result<()>
+    where
+        Strm: Stream<Item = io::Result<EntryResponder<TypeConfig>>> + Unpin + OptionalSend,
+    {
+        let (mut batch, mut bytes) = (Vec::new(), 0);
+        while let Some(entry) = entries.next().await {
+            let entry = entry?;
+            bytes += cache::entry_bytes(&entry.0);
+            batch.push(entry);
+            if batch.len() == APPLY_BATCH_LEN_MAX || bytes >= APPLY_BATCH_BYTES_MAX {
+                self.apply_batch(&mut batch).await?;
+                bytes = 0;
+            }
+        }
+        self.apply_batch(&mut batch).await
+    }
+
+    async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<SnapshotBuilder> {
+        let recent = self.snapshot_began.is_some_and(|began| began.elapsed() < SNAPSHOT_PERIOD_MIN);
+        // With a newer snapshot, the log could be purged beyond the one that a peer is just
+        // receiving. The peer would then need the next one, and so on for ever.
+        let untimely = recent || self.snapshots.is_read();
+        // Raft itself never insists, not even when it is asked for a snapshot.
+        let wanted = self.snapshot_wanted.swap(false, Ordering::Relaxed);
+        // A request may arrive just after the snapshot that it asks for, and openraft passes it on.
+        let exists = self.snapshots.current().is_some_and(|current| current.meta.last_log_id == self.applied);
+        if !force && (exists || (untimely && !wanted)) {
+            return None;
+        }
+        // A snapshot that fails ends this node, but without one the log can go on.
+        let lacks_room = !self.snapshots.has_room();
+        if lacks_room && !self.lacks_room {
+            tracing::warn!("the disk has no room for a snapshot: until it has, the Raft log only grows");
+        }
+        self.lacks_room = lacks_room;
+        if lacks_room {
+            return None;
+        }
+        Some(self.get_snapshot_builder().await)
+    }
+
+    async fn get_snapshot_builder(&mut self) -> SnapshotBuilder {
+        self.snapshot_began = Some(Instant::now());
+        let roster = self.roster.borrow().clone();
+        let meta = SnapshotMeta { last_log_id: self.applied, last_membership: roster.membership.clone() };
+        let content = SnapshotContent { table: self.table.clone(), removed: roster.removed.clone() };
+        SnapshotBuilder { content, meta, store: self.snapshots.clone() }
+    }
+
+    async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: SnapshotData) -> io::Result<()> {
+        let (store, keep) = (self.snapshots.clone(), meta.clone());
+        let SnapshotContent { table, removed } = on_disk(move || store.install(&keep, &snapshot)).await?;
+        self.table = table;
+        self.applied = meta.last_log_id;
+        self.roster.send_replace(Arc::new(Roster { membership: meta.last_membership.clone(), removed }));
+        self.publish();
+        // No event has the changes in between: watches begin anew.
+        self.events.restart(self.table.revision() + 1);
+        Ok(())
+    }
+
+    async fn get_current_snapshot(&mut self) -> io::Result<Option<Snapshot>> {
+        Ok(self.snapshots.current())
+    }
+}
+
+/// Writes a snapshot of the state as of its creation, in the background.
+pub struct SnapshotBuilder {
+    content: SnapshotContent,
+    meta: SnapshotMeta,
+    store: Arc<SnapshotStore>,
+}
+
+impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
+    type SnapshotData = SnapshotData;
+
+    async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
+        let (content, meta, store) = (self.content.clone(), self.meta.clone(), self.store.clone());
+        on_disk(move || store.build(&meta, &content)).await
+    }
+}

@@ -1,0 +1,74 @@
+//! Steps: what the entries of the replicated log do to the table.
+
+use quorate_api::{Command, CredentialName, LeaseId, Outcome};
+use serde::{Deserialize, Serialize};
+
+/// The most leases that end in one step.
+pub const EXPIRE_LEN_MAX: usize = 1_000;
+/// The most entries that one step releases. A lease with more entries ends over several steps.
+pub const EXPIRE_RELEASES_MAX: u64 = 10_000;
+
+/// One step of the table. Commands are from clients; the other steps are from the leader, which
+/// keeps the time of the leases.
+///
+/// Steps identify a lease by its number, the revision that created it, as a later lease can have
+/// the same id.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Step {
+    Command(Command),
+    /// Applies commands in order, each with its own revision. After a refused one the others go on.
+    Batch(Vec<Command>),
+    /// Ends expired leases with their entries, each in its own revision. At most
+    /// [`EXPIRE_LEN_MAX`].
+    Expire {
+        leases: Vec<u64>,
+    },
+    /// Only earlier releases write this step. It does nothing.
+    KeptAlive {
+        leases: Vec<u64>,
+    },
+    /// Only earlier releases write this step. It does nothing.
+    Aged {
+        ms: u64,
+    },
+    /// Removes records that the clients of their leases have seen.
+    Seen {
+        records: Vec<LostKey>,
+    },
+    /// Ends an expired lease with very many entries, and releases some of them. Repeated until no
+    /// entry is left.
+    Release {
+        lease: u64,
+        entries_max: u64,
+    },
+    /// Applies the command of a caller who may bind entries only to leases of this credential.
+    CommandBy {
+        by: CredentialName,
+        command: Command,
+    },
+    /// Applies the batch of such a caller.
+    BatchBy {
+        by: CredentialName,
+        commands: Vec<Command>,
+    },
+    /// Revokes a lease with very many entries. `Release` steps follow.
+    Revoke {
+        lease: LeaseId,
+        by: Option<CredentialName>,
+    },
+}
+
+/// Identifies a lost grant by the number of its lease and its token.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct LostKey {
+    pub lease: u64,
+    pub token: u64,
+}
+
+/// The outcome of one command of a step.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CommandResult {
+    pub outcome: Outcome,
+    /// The revision of the table right after the command.
+    pub revision: u64,
+}

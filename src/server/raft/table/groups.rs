@@ -1,0 +1,185 @@
+//! Joining and leaving groups.
+
+use std::fmt;
+
+use quorate_api::{Change, EndReason, EndTime, Entry, Group, Holder, Member, Outcome, Page, Refusal, Token};
+use serde::de::{Error, MapAccess, Visitor};
+use serde::ser::SerializeMap;
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+use super::leases::Key;
+use super::packed::{EachEntry, PackedBuilder, PackedMap, group_prefix};
+use super::{Grant, NeverIssued, News, Table};
+
+/// Every group with its members.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct Groups {
+    members: PackedMap<(Group, Member), Grant>,
+    /// The number of members of each group. A group exists while it has members.
+    sizes: PackedMap<Group, u64>,
+}
+
+impl Groups {
+    /// Returns the groups from the beginning of a page on, with the number of their members.
+    pub fn sizes(&self, page: &Page) -> impl Iterator<Item = (Group, u64)> {
+        self.sizes.page(&[], page)
+    }
+
+    /// Returns the members of a group from the beginning of a page on.
+    pub fn members(&self, group: &Group, page: &Page) -> impl Iterator<Item = (Member, Grant)> + use<'_> {
+        self.members.page(&group_prefix(group), page).map(|((_, member), grant)| (member, grant))
+    }
+
+    pub fn all(&self) -> impl Iterator<Item = (Group, Member, Grant)> {
+        self.members.iter().map(|((group, member), grant)| (group, member, grant))
+    }
+
+    fn get(&self, group: &Group, member: &Member) -> Option<Grant> {
+        self.members.get(&(group.clone(), member.clone()))
+    }
+
+    fn insert(&mut self, group: &Group, member: &Member, grant: &Grant) {
+        if self.members.insert(&(group.clone(), member.clone()), grant).is_none() {
+            let size = self.sizes.get(group).unwrap_or(0);
+            self.sizes.insert(group, &(size + 1));
+        }
+    }
+
+    fn remove(&mut self, group: &Group, member: &Member) -> Option<Grant> {
+        let grant = self.members.remove(&(group.clone(), member.clone()))?;
+        match self.sizes.get(group) {
+            Some(size) if size > 1 => self.sizes.insert(group, &(size - 1)),
+            Some(_) | None => self.sizes.remove(group),
+        };
+        Some(grant)
+    }
+}
+
+/// Writes each group as a map of its own.
+impl Serialize for Groups {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        struct Members<'a>(&'a Groups, &'a Group, u64);
+
+        impl Serialize for Members<'_> {
+            fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+                let Self(groups, group, size) = self;
+                let mut map = serializer.serialize_map(Some(*size as usize))?;
+                let mut members = groups.members(group, &Page::default());
+                members.try_for_each(|(member, grant)| map.serialize_entry(&member, &grant))?;
+                map.end()
+            }
+        }
+
+        let mut map = serializer.serialize_map(Some(self.sizes.len()))?;
+        self.sizes.iter().try_for_each(|(group, size)| map.serialize_entry(&group, &Members(self, &group, size)))?;
+        map.end()
+    }
+}
+
+impl<'de> Deserialize<'de> for Groups {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        struct Each;
+
+        impl<'de> Visitor<'de> for Each {
+            type Value = Groups;
+
+            fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                f.write_str("groups with their members")
+            }
+
+            fn visit_map<A: MapAccess<'de>>(self, mut groups: A) -> Result<Groups, A::Error> {
+                let (mut members, mut sizes) = (PackedBuilder::default(), PackedBuilder::default());
+                while let Some(group) = groups.next_key::<Group>()? {
+                    let mut size = 0_u64;
+                    groups.next_value_seed(EachEntry::new(|member: Member, grant: Grant| {
+                        size += 1;
+                        members.push(&(group.clone(), member), &grant)
+                    }))?;
+                    if group.as_str().contains('\0') || !sizes.push(&group, &size) {
+                        return Err(A::Error::custom("a group has a zero byte, or is out of order"));
+                    }
+                }
+                Ok(Groups { members: members.finish(), sizes: sizes.finish() })
+            }
+        }
+
+        deserializer.deserialize_map(Each)
+    }
+}
+
+impl Table {
+    /// Returns the number of memberships.
+    pub fn members_len(&self) -> u64 {
+        self.groups.members.len() as u64
+    }
+
+    /// Returns the entry of a membership.
+    pub fn member(&self, group: &Group, member: &Member) -> Option<Entry> {
+        let grant = self.membership(group, member)?;
+        Some(grant.entry(Holder::Member(group.clone(), member.clone())))
+    }
+
+    /// Returns the grant of a membership, unless its lease has ended.
+    fn membership(&self, group: &Group, member: &Member) -> Option<Grant> {
+        let key = || Key::Member(group.clone(), member.clone());
+        self.groups.get(group, member).filter(|grant| self.leases.shows(grant.lease.as_ref(), key))
+    }
+
+    pub(super) fn join(&mut self, group: &Group, member: &Member, new: Grant, news: &mut News) -> Outcome {
+        if let Some(refusal) = new.lease.as_ref().and_then(|lease| self.leases.refusal(lease)) {
+            return Outcome::Refused(refusal);
+        }
+        let holder = Holder::Member(group.clone(), member.clone());
+        let key = || Key::Member(group.clone(), member.clone());
+        match self.membership(group, member) {
+            Some(grant) if grant.lease == new.lease && grant.meta == new.meta => {
+                Outcome::Held { entry: grant.entry(holder) }
+            }
+            // The same member under another lease is the same membership.
+            Some(grant) => {
+                self.unbind(grant.lease.as_ref(), key());
+                self.bind(new.lease.as_ref(), key());
+                let previous = Some(Box::new(grant.entry(holder.clone())));
+                let grant = Grant { meta: new.meta, lease: new.lease, changed: new.changed, ..grant };
+                let entry = grant.entry(holder);
+                self.groups.insert(group, member, &grant);
+                self.changed(vec![Change::Updated { entry: entry.clone(), previous, current: None }], news);
+                Outcome::Held { entry }
+            }
+            None => {
+                let mut changes = Vec::with_capacity(1);
+                changes.extend(self.clear(&key()));
+                self.bind(new.lease.as_ref(), key());
+                let entry = new.entry(holder);
+                self.groups.insert(group, member, &new);
+                changes.push(Change::Joined { entry: entry.clone() });
+                self.changed(changes, news);
+                Outcome::Granted { entry, hides: None }
+            }
+        }
+    }
+
+    pub(super) fn leave(&mut self, group: &Group, member: &Member, token: Option<Token>, news: &mut News) -> Outcome {
+        let current = self.membership(group, member).map(|grant| grant.token);
+        match self.end_time(current, token) {
+            Ok(EndTime::Now) => {
+                let change = self.end_member(group, member, EndReason::Given).expect("it has joined");
+                self.changed(vec![change], news);
+                Outcome::Ended(EndTime::Now)
+            }
+            Ok(EndTime::Before) => Outcome::Ended(EndTime::Before),
+            Err(NeverIssued) => Outcome::Refused(match token {
+                Some(_) => Refusal::TokenStale { current: self.member(group, member) },
+                None => Refusal::NotFound,
+            }),
+        }
+    }
+
+    /// Removes a membership. The caller counts the revision.
+    pub(super) fn end_member(&mut self, group: &Group, member: &Member, reason: EndReason) -> Option<Change> {
+        let grant = self.groups.remove(group, member)?;
+        self.unbind(grant.lease.as_ref(), Key::Member(group.clone(), member.clone()));
+        let entry = grant.entry(Holder::Member(group.clone(), member.clone()));
+        Some(Change::Left { entry, reason })
+    }
+}

@@ -1,0 +1,455 @@
+//! Leases: which are live, which have ended, and which entries end with them (protocol C5).
+//!
+//! The number of a lease is the revision that created it. A lease with very many entries ends over
+//! several steps: callers no longer see the lease and its entries after the first step, and later
+//! steps release the entries.
+
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+
+use quorate_api::{
+    Change, CredentialName, EndReason, EndTime, Group, LeaseId, LeaseInfo, Member, Name, Outcome, Page, Refusal,
+    TTL_MS_MAX,
+};
+use serde::{Deserialize, Serialize};
+
+use super::packed::{PackedKey, PackedMap};
+use super::{LeaseNews, News, Table};
+use crate::raft::step::EXPIRE_RELEASES_MAX;
+
+/// How many ended leases the table remembers, to tell them from leases that never existed.
+pub const ENDED_KEPT_MAX: usize = 100_000;
+/// The most entries that end in one revision. A lease with more entries takes several revisions.
+pub const RELEASES_PER_EVENT_MAX: usize = EXPIRE_RELEASES_MAX as usize;
+/// The greatest leadership of a valid table. No cluster has so many leaders.
+const LEADERSHIP_MAX: u64 = 1 << 62;
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Leases {
+    live: PackedMap<LeaseId, Lease>,
+    ids: PackedMap<u64, LeaseId>,
+    /// The entries of all leases, by the number of the lease. `None` is before all keys of a lease,
+    /// and never in the map.
+    #[serde(with = "super::packed::keys")]
+    bound: PackedMap<(u64, Option<Key>), ()>,
+    /// Ended leases with the revision of their end.
+    ended: PackedMap<LeaseId, u64>,
+    /// The same leases, by that revision.
+    ended_at: PackedMap<u64, LeaseId>,
+    /// The leadership of the steps that are applied now.
+    leadership: u64,
+    /// Written by earlier releases, and read by nobody: snapshots have it.
+    ages: PackedMap<u64, u64>,
+    /// A snapshot has these after the table, if there are any.
+    #[serde(skip)]
+    ending: EndingLeases,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct Lease {
+    number: u64,
+    ttl_ms: u64,
+    credential: Option<CredentialName>,
+    /// The number of entries that are bound to the lease.
+    entries: u64,
+    /// The leadership under which the lease was created.
+    renewed_under: u64,
+}
+
+/// The key of an entry that is bound to a lease.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(super) enum Key {
+    Name(Name),
+    Member(Group, Member),
+}
+
+impl PackedKey for (u64, Option<Key>) {
+    fn to_bytes(&self) -> Cow<'_, [u8]> {
+        let (number, key) = (self.0.to_be_bytes(), &self.1);
+        // No text has a zero byte.
+        let key = match key {
+            None => number.to_vec(),
+            Some(Key::Name(name)) => [&number, &[0][..], name.as_str().as_bytes()].concat(),
+            Some(Key::Member(group, member)) => {
+                [&number, &[1][..], group.as_str().as_bytes(), &[0], member.as_str().as_bytes()].concat()
+            }
+        };
+        key.into()
+    }
+
+    fn from_bytes(bytes: &[u8]) -> Self {
+        let (number, key) = bytes.split_at(size_of::<u64>());
+        let key = key.split_first().map(|(kind, key)| match kind {
+            0 => Key::Name(Name::from_bytes(key)),
+            _ => {
+                let (group, member) = PackedKey::from_bytes(key);
+                Key::Member(group, member)
+            }
+        });
+        (u64::from_bytes(number), key)
+    }
+}
+
+/// Ended leases whose entries are not all released, by number, and why they ended.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EndingLeases(PackedMap<u64, (LeaseId, EndReason)>);
+
+impl EndingLeases {
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Returns the lease to release entries of next.
+    pub fn first(&self) -> Option<u64> {
+        self.0.first().map(|(number, _)| number)
+    }
+
+    /// Returns whether one of the leases has this id.
+    pub fn contains(&self, lease: &LeaseId) -> bool {
+        self.0.iter().any(|(_, (id, _))| id == *lease)
+    }
+}
+
+/// When a revoked lease releases its entries.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Release {
+    Now,
+    /// With the steps that follow.
+    Later,
+}
+
+/// The facts of a live lease that the leader needs for its timer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LeaseFacts {
+    pub number: u64,
+    pub ttl_ms: u64,
+    /// The number of entries that end with the lease.
+    pub entries: u64,
+}
+
+impl LeaseFacts {
+    /// Returns whether the lease has more entries than one step may release.
+    pub fn is_long(&self) -> bool {
+        self.entries > EXPIRE_RELEASES_MAX
+    }
+}
+
+impl Leases {
+    pub fn lead(&mut self, leadership: u64) {
+        self.leadership = self.leadership.max(leadership);
+    }
+
+    pub fn id(&self, number: u64) -> Option<LeaseId> {
+        self.ids.get(&number)
+    }
+
+    pub fn number(&self, lease: &LeaseId) -> Option<u64> {
+        self.live.get(lease).map(|lease| lease.number)
+    }
+
+    pub fn has_number(&self, number: u64) -> bool {
+        self.ids.contains_key(&number)
+    }
+
+    /// Returns whether an ended lease still has this entry.
+    pub fn binds_ended(&self, key: &Key) -> bool {
+        self.ending.0.iter().any(|(number, _)| self.bound.contains_key(&(number, Some(key.clone()))))
+    }
+
+    /// Returns whether a live lease has this entry.
+    pub fn binds(&self, lease: &LeaseId, key: Key) -> bool {
+        self.number(lease).is_some_and(|number| self.bound.contains_key(&(number, Some(key))))
+    }
+
+    pub fn live_len(&self) -> u64 {
+        self.live.len() as u64
+    }
+
+    /// Returns the number of entries that are bound to leases.
+    pub fn bound_len(&self) -> usize {
+        self.bound.len()
+    }
+
+    /// Checks that the parts of a table with this revision fit together.
+    pub fn check(&self, revision: u64) -> Result<(), &'static str> {
+        let is_live = |number: u64, id: &LeaseId| self.number(id) == Some(number) && number <= revision;
+        if self.ids.len() != self.live.len() || !self.ids.iter().all(|(number, id)| is_live(number, &id)) {
+            return Err("a lease and its number do not fit together");
+        }
+        if self.live.iter().any(|(_, lease)| lease.ttl_ms > TTL_MS_MAX) {
+            return Err("a lease lives too long");
+        }
+        if self.leadership > LEADERSHIP_MAX || self.live.iter().any(|(_, lease)| lease.renewed_under > self.leadership)
+        {
+            return Err("a lease was kept alive by a leader that is still to come");
+        }
+        let mut bound = BTreeMap::<u64, u64>::new();
+        for ((number, key), ()) in self.bound.iter() {
+            if key.is_none() {
+                return Err("a lease binds nothing");
+            }
+            *bound.entry(number).or_default() += 1;
+        }
+        let counted = |lease: Lease| lease.entries == bound.get(&lease.number).copied().unwrap_or(0);
+        let is_known = |number: &u64| self.has_number(*number) != self.ending.0.contains_key(number);
+        if !bound.keys().all(is_known) || !self.live.iter().all(|(_, lease)| counted(lease)) {
+            return Err("a lease and its entries do not fit together");
+        }
+        let has_ended = |at: u64, id: &LeaseId| self.ended.get(id) == Some(at) && !self.live.contains_key(id);
+        if self.ended.len() != self.ended_at.len() || !self.ended_at.iter().all(|(at, id)| has_ended(at, &id)) {
+            return Err("a lease has ended and has not");
+        }
+        Ok(())
+    }
+
+    /// Returns why the lease cannot be used. None if the lease is live.
+    pub fn refusal(&self, lease: &LeaseId) -> Option<Refusal> {
+        match () {
+            () if self.live.contains_key(lease) => None,
+            () if self.ended.contains_key(lease) => Some(Refusal::LeaseExpired),
+            () => Some(Refusal::LeaseUnknown),
+        }
+    }
+
+    fn facts(&self, lease: &Lease) -> LeaseFacts {
+        LeaseFacts { number: lease.number, ttl_ms: lease.ttl_ms, entries: lease.entries }
+    }
+
+    pub fn bind(&mut self, id: &LeaseId, key: Key) {
+        let lease = self.live.get(id).expect("only live leases are bound to");
+        if self.bound.insert(&(lease.number, Some(key)), &()).is_none() {
+            self.live.insert(id, &Lease { entries: lease.entries + 1, ..lease });
+        }
+    }
+
+    pub fn unbind(&mut self, id: &LeaseId, key: Key) {
+        // When the lease itself ends, it is removed first.
+        let Some(lease) = self.live.get(id) else { return };
+        if self.bound.remove(&(lease.number, Some(key))).is_some() {
+            self.live.insert(id, &Lease { entries: lease.entries - 1, ..lease });
+        }
+    }
+
+    /// Returns the entries of a lease after this one, in order.
+    pub fn keys(&self, number: u64, after: Option<Key>) -> impl Iterator<Item = Key> {
+        let own = self.bound.after(&(number, after)).map_while(move |((of, key), ())| (of == number).then_some(key));
+        own.flatten()
+    }
+
+    fn create(&mut self, id: LeaseId, number: u64, ttl_ms: u64, credential: Option<CredentialName>) {
+        if let Some(at) = self.ended.remove(&id) {
+            self.ended_at.remove(&at);
+        }
+        self.ids.insert(&number, &id);
+        self.live.insert(&id, &Lease { number, ttl_ms, credential, entries: 0, renewed_under: self.leadership });
+    }
+
+    /// Removes a live lease, but not its entries.
+    pub fn end(&mut self, number: u64, at: u64) -> LeaseId {
+        let id = self.ids.remove(&number).expect("it is live");
+        self.live.remove(&id);
+        self.ended.insert(&id, &at);
+        self.ended_at.insert(&at, &id);
+        while self.ended_at.len() > ENDED_KEPT_MAX {
+            let (oldest, id) = self.ended_at.first().expect("there are many");
+            self.ended_at.remove(&oldest);
+            self.ended.remove(&id);
+        }
+        id
+    }
+
+    /// Removes up to so many entries from an ended lease, in order. Returns their keys.
+    pub fn release(&mut self, number: u64, len_max: usize) -> Vec<Key> {
+        let keys = self.keys(number, None).take(len_max).collect::<Vec<_>>();
+        for key in &keys {
+            self.bound.remove(&(number, Some(key.clone())));
+        }
+        keys
+    }
+
+    /// Returns whether callers see a grant with this lease. If not, the lease has ended and will
+    /// release the grant.
+    pub fn shows(&self, lease: Option<&LeaseId>, key: impl FnOnce() -> Key) -> bool {
+        self.ending.is_empty() || lease.is_none_or(|lease| self.binds(lease, key()))
+    }
+
+    /// Removes this entry from an ended lease. Returns why the lease ended, if one had the entry.
+    pub fn unbind_ended(&mut self, key: &Key) -> Option<EndReason> {
+        let (bound, mut ending) = (&mut self.bound, self.ending.0.iter());
+        let was_bound = ending.find(|(number, _)| bound.remove(&(*number, Some(key.clone()))).is_some());
+        was_bound.map(|(_, (_, reason))| reason)
+    }
+}
+
+impl Lease {
+    fn info(&self, id: &LeaseId) -> LeaseInfo {
+        LeaseInfo { lease: id.clone(), ttl_ms: self.ttl_ms, credential: self.credential.clone() }
+    }
+
+    /// Returns whether a caller may renew or revoke the lease. `None` may do so with any lease.
+    fn may_change(&self, by: Option<&CredentialName>) -> bool {
+        by.is_none() || self.credential.as_ref() == by
+    }
+}
+
+impl Table {
+    pub(super) fn create_lease(
+        &mut self,
+        lease: Option<&LeaseId>,
+        ttl_ms: u64,
+        credential: Option<&CredentialName>,
+        news: &mut News,
+    ) -> Outcome {
+        let lease = lease.cloned().unwrap_or_else(|| self.free_lease_id());
+        if let Some(live) = self.leases.live.get(&lease) {
+            let same = live.ttl_ms == ttl_ms && live.credential.as_ref() == credential;
+            return if same { Outcome::LeaseHeld { lease, ttl_ms } } else { Outcome::Refused(Refusal::LeaseTaken) };
+        }
+        let number = self.revision + 1;
+        self.leases.create(lease.clone(), number, ttl_ms, credential.cloned());
+        news.leases.push(LeaseNews::Began { number, ttl_ms, under: self.leases.leadership });
+        self.changed(Vec::new(), news);
+        Outcome::LeaseCreated { lease, ttl_ms }
+    }
+
+    fn free_lease_id(&self) -> LeaseId {
+        let mut ids = (self.revision + 1..).map(|number| number.to_string().parse().expect("digits make an id"));
+        ids.find(|id| !self.leases.live.contains_key(id)).expect("there are more numbers than leases")
+    }
+
+    pub(super) fn revoke_lease(
+        &mut self,
+        lease: &LeaseId,
+        by: Option<&CredentialName>,
+        release: Release,
+        news: &mut News,
+    ) -> Outcome {
+        match self.leases.live.get(lease) {
+            Some(live) if !live.may_change(by) => Outcome::Refused(Refusal::LeaseForeign),
+            Some(live) => {
+                let number = live.number;
+                match release {
+                    Release::Now => self.end_lease(number, &EndReason::LeaseRevoked, news),
+                    Release::Later => {
+                        let changes = self.begin_ending(number, EndReason::LeaseRevoked, news);
+                        self.changed(changes, news);
+                    }
+                }
+                Outcome::Ended(EndTime::Now)
+            }
+            // Most likely a repeated command.
+            None if self.leases.ended.contains_key(lease) => Outcome::Ended(EndTime::Before),
+            None => Outcome::Refused(Refusal::LeaseUnknown),
+        }
+    }
+
+    /// Ends an expired lease, unless it has ended before.
+    pub(super) fn expire(&mut self, number: u64, news: &mut News) {
+        if self.leases.ids.contains_key(&number) {
+            self.end_lease(number, &EndReason::LeaseExpired, news);
+        }
+    }
+
+    /// Ends a live lease with its entries.
+    fn end_lease(&mut self, number: u64, reason: &EndReason, news: &mut News) {
+        let mut changes = self.remove_lease(number, reason, news);
+        for (at, key) in self.leases.release(number, usize::MAX).iter().enumerate() {
+            if at > 0 && at.is_multiple_of(RELEASES_PER_EVENT_MAX) {
+                self.changed(std::mem::take(&mut changes), news);
+            }
+            changes.extend(self.end_entry(key, reason.clone()));
+        }
+        self.changed(changes, news);
+    }
+
+    /// Returns the leases that have ended and still have entries to release.
+    pub fn ending(&self) -> &EndingLeases {
+        &self.leases.ending
+    }
+
+    /// Restores what a snapshot has after the table.
+    pub fn set_ending(&mut self, ending: EndingLeases) {
+        self.leases.ending = ending;
+    }
+
+    /// Removes a live lease and its records, but not its entries.
+    fn remove_lease(&mut self, number: u64, reason: &EndReason, news: &mut News) -> Vec<Change> {
+        let lease = self.leases.end(number, self.revision + 1);
+        self.lost.forget_lease(number);
+        news.leases.push(LeaseNews::Ended { number });
+        Vec::from_iter((*reason == EndReason::LeaseExpired).then_some(Change::LeaseExpired { lease }))
+    }
+
+    /// Ends a live lease whose entries are released by later steps.
+    fn begin_ending(&mut self, number: u64, reason: EndReason, news: &mut News) -> Vec<Change> {
+        let lease = self.leases.id(number).expect("it is live");
+        let changes = self.remove_lease(number, &reason, news);
+        self.leases.ending.0.insert(&number, &(lease, reason));
+        changes
+    }
+
+    /// Releases up to so many entries of an ended lease. A live lease expires first.
+    pub(super) fn release_some(&mut self, number: u64, entries_max: u64, news: &mut News) {
+        let mut changes = match self.leases.has_number(number) {
+            true => self.begin_ending(number, EndReason::LeaseExpired, news),
+            false => Vec::new(),
+        };
+        let Some((_, reason)) = self.leases.ending.0.get(&number) else { return };
+        for key in self.leases.release(number, entries_max as usize) {
+            changes.extend(self.end_entry(&key, reason.clone()));
+        }
+        if self.leases.keys(number, None).next().is_none() {
+            self.leases.ending.0.remove(&number);
+        }
+        if !changes.is_empty() {
+            self.changed(changes, news);
+        }
+    }
+
+    /// Releases this entry if its lease has ended, to make room for a new grant.
+    pub(super) fn clear(&mut self, key: &Key) -> Option<Change> {
+        let reason = self.leases.unbind_ended(key)?;
+        self.end_entry(key, reason)
+    }
+
+    fn end_entry(&mut self, key: &Key, reason: EndReason) -> Option<Change> {
+        match key {
+            Key::Name(name) => self.end_name(name, reason),
+            Key::Member(group, member) => self.end_member(group, member, reason),
+        }
+    }
+
+    /// Returns a live lease if this caller may renew it.
+    pub fn renewable(&self, lease: &LeaseId, by: Option<&CredentialName>) -> Result<LeaseFacts, Refusal> {
+        match self.leases.live.get(lease) {
+            Some(live) if live.may_change(by) => Ok(self.leases.facts(&live)),
+            Some(_) => Err(Refusal::LeaseForeign),
+            None => Err(self.leases.refusal(lease).expect("it is not live")),
+        }
+    }
+
+    /// Returns the live lease with this number.
+    pub fn lease_numbered(&self, number: u64) -> Option<LeaseFacts> {
+        let id = self.leases.ids.get(&number)?;
+        self.leases.live.get(&id).map(|lease| self.leases.facts(&lease))
+    }
+
+    /// Returns all live leases, oldest first.
+    pub fn leases(&self) -> impl Iterator<Item = LeaseFacts> {
+        let leases = self.leases.ids.iter().filter_map(|(_, id)| self.leases.live.get(&id));
+        leases.map(|lease| self.leases.facts(&lease))
+    }
+
+    /// Returns the live leases from the beginning of a page on.
+    pub(super) fn lease_infos(&self, page: &Page) -> impl Iterator<Item = LeaseInfo> {
+        self.leases.live.page(&[], page).map(|(id, lease)| lease.info(&id))
+    }
+
+    /// Returns the number of a live lease, and what a list shows of it.
+    pub(super) fn lease_info(&self, id: &LeaseId) -> Result<(u64, LeaseInfo), Refusal> {
+        match self.leases.live.get(id) {
+            Some(lease) => Ok((lease.number, lease.info(id))),
+            None => Err(self.leases.refusal(id).expect("it is not live")),
+        }
+    }
+}

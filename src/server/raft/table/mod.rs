@@ -1,0 +1,253 @@
+//! The replicated table of `cp`. Every replica applies the same steps in the same order, and
+//! computes the same outcomes.
+//!
+//! A clone is O(1) and shares memory: a snapshot is a clone, and readers never wait for a writer.
+//! Read in this order:
+//!
+//! - this file: steps, grants, the changes that a step reports, and the check of a foreign table
+//! - [`names`], [`groups`]: registering and joining
+//! - [`leases`]: which entries end with which lease
+//! - [`lost`]: records of names that leases have lost
+//! - [`queries`]: answers to queries
+//! - [`packed`], [`rows`]: the maps that hold all this
+
+mod groups;
+mod leases;
+mod lost;
+mod names;
+mod packed;
+mod queries;
+mod rows;
+
+use std::slice;
+
+use groups::Groups;
+use leases::{Key, Leases, Release};
+use lost::Lost;
+use packed::PackedMap;
+use quorate_api::{
+    Action, Change, ChangeSet, Command, CredentialName, EndTime, Entry, Holder, LeaseId, Meta, Name, NodeId, Outcome,
+    Owner, Page, Revision, Token, UnixMillis,
+};
+use serde::{Deserialize, Serialize};
+
+use super::step::{CommandResult, Step};
+
+pub use leases::{ENDED_KEPT_MAX, EndingLeases, LeaseFacts, RELEASES_PER_EVENT_MAX};
+pub use lost::LOST_PER_LEASE_MAX;
+
+/// How far a restored table skips its revisions. No cluster makes so many between a backup and its
+/// end.
+pub const ANEW_ABOVE: u64 = 1 << 40;
+/// The greatest revision of a valid table, far from the end of the numbers.
+const REVISION_MAX: u64 = 1 << 63;
+
+/// Names, groups and leases, and the counter of their changes.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Table {
+    /// +1 for every change. The token of a grant is its first revision, so that tokens only rise.
+    revision: u64,
+    names: PackedMap<Name, (Owner, Grant)>,
+    groups: Groups,
+    leases: Leases,
+    lost: Lost,
+}
+
+/// One current grant of a name or membership.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct Grant {
+    meta: Meta,
+    lease: Option<LeaseId>,
+    token: u64,
+    /// The token of the grant that was handed over to this one. A repeated handover still names it.
+    superseded: Option<u64>,
+    /// The revision of the last change.
+    changed: u64,
+    node: NodeId,
+    since: UnixMillis,
+}
+
+impl Grant {
+    fn entry(&self, holder: Holder) -> Entry {
+        Entry {
+            holder,
+            meta: self.meta.clone(),
+            lease: self.lease.clone(),
+            token: Token::Cp(self.token),
+            revision: Revision::Cp(self.changed),
+            node: self.node,
+            since: self.since,
+            hidden: false,
+        }
+    }
+}
+
+/// The changes that steps have made, in order.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct News {
+    /// One set for each revision, without gaps. A set is empty if no entry changed.
+    pub events: Vec<ChangeSet>,
+    pub leases: Vec<LeaseNews>,
+}
+
+/// The beginning or end of a lease, for the leader that keeps its time.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LeaseNews {
+    /// `number` is the revision that created the lease, and `under` the leadership that did.
+    Began {
+        number: u64,
+        ttl_ms: u64,
+        under: u64,
+    },
+    Ended {
+        number: u64,
+    },
+}
+
+/// The error for a token that no grant ever had.
+struct NeverIssued;
+
+impl Table {
+    /// Returns the number of changes so far.
+    pub fn revision(&self) -> u64 {
+        self.revision
+    }
+
+    pub fn names_len(&self) -> u64 {
+        self.names.len() as u64
+    }
+
+    pub fn leases_len(&self) -> u64 {
+        self.leases.live_len()
+    }
+
+    /// Makes this the table of a new cluster. Its revisions are greater than all that the old
+    /// cluster can have used since.
+    pub fn begin_anew(&mut self) {
+        self.revision += ANEW_ABOVE;
+    }
+
+    /// Sets the leadership (the Raft term) of the steps that follow.
+    pub fn lead(&mut self, leadership: u64) {
+        self.leases.lead(leadership);
+    }
+
+    /// Applies one step. Returns the results of its commands in order; a leader's note has none.
+    pub fn apply_step(&mut self, step: &Step, news: &mut News) -> Vec<CommandResult> {
+        match step {
+            Step::Command(command) => return self.apply_all(None, slice::from_ref(command), news),
+            Step::Batch(commands) => return self.apply_all(None, commands, news),
+            Step::CommandBy { by, command } => return self.apply_all(Some(by), slice::from_ref(command), news),
+            Step::BatchBy { by, commands } => return self.apply_all(Some(by), commands, news),
+            Step::Revoke { lease, by } => {
+                let outcome = self.revoke_lease(lease, by.as_ref(), Release::Later, news);
+                return vec![CommandResult { outcome, revision: self.revision }];
+            }
+            Step::Expire { leases } => leases.iter().for_each(|number| self.expire(*number, news)),
+            // Written by earlier releases, which took time from leases at a change of leader.
+            Step::KeptAlive { .. } | Step::Aged { .. } => {}
+            Step::Seen { records } => records.iter().for_each(|key| self.lost.forget(*key)),
+            Step::Release { lease, entries_max } => self.release_some(*lease, *entries_max, news),
+        }
+        Vec::new()
+    }
+
+    fn apply_all(&mut self, by: Option<&CredentialName>, commands: &[Command], news: &mut News) -> Vec<CommandResult> {
+        let apply = |command| CommandResult { outcome: self.apply_by(by, command, news), revision: self.revision };
+        commands.iter().map(apply).collect()
+    }
+
+    /// Applies one command. A refused command changes nothing, not even the revision.
+    pub fn apply(&mut self, command: &Command, news: &mut News) -> Outcome {
+        match &command.action {
+            Action::Register { name, owner, meta, lease, condition } => {
+                self.register(name, owner, self.new_grant(command, meta, lease), condition, news)
+            }
+            Action::Unregister { name, token } => self.unregister(name, *token, news),
+            Action::Join { group, member, meta, lease } => {
+                self.join(group, member, self.new_grant(command, meta, lease), news)
+            }
+            Action::Leave { group, member, token } => self.leave(group, member, *token, news),
+            Action::CreateLease { lease, ttl_ms, credential } => {
+                self.create_lease(lease.as_ref(), *ttl_ms, credential.as_ref(), news)
+            }
+            Action::RevokeLease { lease, by } => self.revoke_lease(lease, by.as_ref(), Release::Now, news),
+        }
+    }
+
+    /// Applies the command of a caller, who may bind entries only to leases of this credential.
+    fn apply_by(&mut self, by: Option<&CredentialName>, command: &Command, news: &mut News) -> Outcome {
+        if by.is_some()
+            && let Some(lease) = command.action.lease_bound_to()
+            && let Err(refusal) = self.renewable(lease, by)
+        {
+            return Outcome::Refused(refusal);
+        }
+        self.apply(command, news)
+    }
+
+    /// Returns the grant that a command will make if it is not refused.
+    fn new_grant(&self, command: &Command, meta: &Meta, lease: &Option<LeaseId>) -> Grant {
+        Grant {
+            meta: meta.clone(),
+            lease: lease.clone(),
+            token: self.revision + 1,
+            superseded: None,
+            changed: self.revision + 1,
+            node: command.node,
+            since: command.at,
+        }
+    }
+
+    /// Returns when the grant with this token ends or has ended. No token stands for the current
+    /// grant.
+    fn end_time(&self, current: Option<u64>, token: Option<Token>) -> Result<EndTime, NeverIssued> {
+        match (current, token) {
+            (Some(_), None) => Ok(EndTime::Now),
+            (None, None) => Err(NeverIssued),
+            (Some(current), Some(Token::Cp(token))) if token == current => Ok(EndTime::Now),
+            // Every revision up to now may have been the token of a grant.
+            (_, Some(Token::Cp(token))) if (1..=self.revision).contains(&token) => Ok(EndTime::Before),
+            (_, Some(_)) => Err(NeverIssued),
+        }
+    }
+
+    /// Counts one revision with these changes.
+    fn changed(&mut self, changes: Vec<Change>, news: &mut News) {
+        self.revision += 1;
+        news.events.push(ChangeSet { revision: Revision::Cp(self.revision), changes });
+    }
+
+    /// Checks that the parts of a table from a peer or a backup fit together (protocol T2). The
+    /// error says which do not.
+    pub fn check(&self) -> Result<(), &'static str> {
+        if self.revision > REVISION_MAX {
+            return Err("its revision is too large");
+        }
+        self.leases.check(self.revision)?;
+        if !self.lost.leases().all(|lease| self.leases.has_number(lease)) {
+            return Err("a record names a lease that does not live");
+        }
+        let names = self.names.iter().map(|(name, (_, grant))| (grant, Key::Name(name)));
+        let members = self.groups.all().map(|(group, member, grant)| (grant, Key::Member(group, member)));
+        let mut leased = 0;
+        for (grant, key) in names.chain(members) {
+            if grant.token == 0 || grant.token > grant.changed || grant.changed > self.revision {
+                return Err("a grant is younger than the table");
+            }
+            if let Some(lease) = &grant.lease {
+                if !self.leases.binds(lease, key.clone()) && !self.leases.binds_ended(&key) {
+                    return Err("a grant is not bound to its lease");
+                }
+                leased += 1;
+            }
+        }
+        if leased != self.leases.bound_len() {
+            return Err("a lease binds what is not there");
+        }
+        if self.groups.sizes(&Page::default()).any(|(_, size)| size == 0) {
+            return Err("a group has no members");
+        }
+        Ok(())
+    }
+}

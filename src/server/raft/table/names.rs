@@ -1,0 +1,158 @@
+//! Registering and unregistering names.
+
+use quorate_api::{
+    Change, Condition, EndReason, EndTime, Entry, Holder, LeaseId, Name, Outcome, Owner, Refusal, Revision, Token,
+};
+
+use super::leases::Key;
+use super::{Grant, NeverIssued, News, Table};
+
+impl Table {
+    /// Returns the entry of a name.
+    pub fn name(&self, name: &Name) -> Option<Entry> {
+        let (owner, grant) = self.held(name)?;
+        Some(grant.entry(Holder::Owner(name.clone(), owner)))
+    }
+
+    /// Returns the grant of a name, unless its lease has ended.
+    fn held(&self, name: &Name) -> Option<(Owner, Grant)> {
+        let key = || Key::Name(name.clone());
+        self.names.get(name).filter(|(_, grant)| self.leases.shows(grant.lease.as_ref(), key))
+    }
+
+    pub(super) fn register(
+        &mut self,
+        name: &Name,
+        owner: &Owner,
+        new: Grant,
+        condition: &Condition,
+        news: &mut News,
+    ) -> Outcome {
+        if let Some(refusal) = new.lease.as_ref().and_then(|lease| self.leases.refusal(lease)) {
+            return Outcome::Refused(refusal);
+        }
+        let held = self.held(name);
+        if let (Condition::Absent, Some((owner, grant))) = (condition, &held) {
+            let current = grant.entry(Holder::Owner(name.clone(), owner.clone()));
+            return Outcome::Refused(Refusal::NameExists { current });
+        }
+        // A retry after an unknown outcome has to find its own grant before other conditions are
+        // checked.
+        if let Some((holder, grant)) = &held
+            && holder == owner
+            && grant.lease == new.lease
+            && *condition != Condition::Takeover
+        {
+            if let Some(refusal) = self.own_refusal(name, grant, condition) {
+                return Outcome::Refused(refusal);
+            }
+            let previous = grant.entry(Holder::Owner(name.clone(), owner.clone()));
+            if grant.meta == new.meta {
+                return Outcome::Held { entry: previous };
+            }
+            let grant = Grant { meta: new.meta, changed: new.changed, ..grant.clone() };
+            let entry = grant.entry(previous.holder.clone());
+            self.names.insert(name, &(owner.clone(), grant));
+            let previous = Some(Box::new(previous));
+            self.changed(vec![Change::Updated { entry: entry.clone(), previous, current: None }], news);
+            return Outcome::Held { entry };
+        }
+        let superseded = match self.others_refusal(name, held.as_ref().map(|(_, grant)| grant), condition) {
+            Ok(superseded) => superseded,
+            Err(refusal) => return Outcome::Refused(refusal),
+        };
+        let grant = Grant { superseded, ..new };
+        let entry = grant.entry(Holder::Owner(name.clone(), owner.clone()));
+        // The history keeps this list, so it has no spare capacity.
+        let mut changes = Vec::with_capacity(1);
+        changes.extend(self.clear(&Key::Name(name.clone())));
+        let previous = self.replace(name, owner, grant).map(Box::new);
+        if let Some(previous) = &previous
+            && (previous.lease != entry.lease || previous.holder != entry.holder)
+        {
+            self.note_lost(previous, &entry);
+        }
+        changes.push(Change::Registered { entry: entry.clone(), previous, current: None });
+        self.changed(changes, news);
+        Outcome::Granted { entry, hides: None }
+    }
+
+    /// Checks the condition of a registration by the current owner and lease.
+    fn own_refusal(&self, name: &Name, grant: &Grant, condition: &Condition) -> Option<Refusal> {
+        match condition {
+            Condition::Token(token) => {
+                let issued = [Some(grant.token), grant.superseded].map(|token| token.map(Token::Cp));
+                let stale = || Refusal::TokenStale { current: self.name(name) };
+                (!issued.contains(&Some(*token))).then(stale)
+            }
+            Condition::Unchanged(revision) => {
+                let stale = || Refusal::RevisionStale { current: self.name(name) };
+                (*revision != Revision::Cp(grant.changed)).then(stale)
+            }
+            Condition::Free | Condition::Present | Condition::Absent | Condition::Takeover => None,
+        }
+    }
+
+    /// Checks the condition of a registration by a new owner or lease. Returns the token of the
+    /// grant that is handed over, if any.
+    fn others_refusal(&self, name: &Name, held: Option<&Grant>, condition: &Condition) -> Result<Option<u64>, Refusal> {
+        match (condition, held) {
+            (Condition::Token(token), Some(grant)) if *token == Token::Cp(grant.token) => Ok(Some(grant.token)),
+            (Condition::Token(_), _) => Err(Refusal::TokenStale { current: self.name(name) }),
+            (Condition::Unchanged(revision), Some(grant)) if *revision == Revision::Cp(grant.changed) => Ok(None),
+            (Condition::Unchanged(_), _) | (Condition::Present, None) => {
+                Err(Refusal::RevisionStale { current: self.name(name) })
+            }
+            (Condition::Present, Some(_)) | (Condition::Takeover, _) | (_, None) => Ok(None),
+            (Condition::Free | Condition::Absent, Some(_)) => {
+                Err(Refusal::NameTaken { current: self.name(name).expect("it is held") })
+            }
+        }
+    }
+
+    pub(super) fn unregister(&mut self, name: &Name, token: Option<Token>, news: &mut News) -> Outcome {
+        let current = self.held(name).map(|(_, grant)| grant.token);
+        match self.end_time(current, token) {
+            Ok(EndTime::Now) => {
+                let change = self.end_name(name, EndReason::Given).expect("it is held");
+                self.changed(vec![change], news);
+                Outcome::Ended(EndTime::Now)
+            }
+            Ok(EndTime::Before) => Outcome::Ended(EndTime::Before),
+            Err(NeverIssued) => Outcome::Refused(match token {
+                Some(_) => Refusal::TokenStale { current: self.name(name) },
+                None => Refusal::NotFound,
+            }),
+        }
+    }
+
+    /// Removes the grant of a name. The caller counts the revision.
+    pub(super) fn end_name(&mut self, name: &Name, reason: EndReason) -> Option<Change> {
+        let (owner, grant) = self.names.remove(name)?;
+        self.unbind(grant.lease.as_ref(), Key::Name(name.clone()));
+        let entry = grant.entry(Holder::Owner(name.clone(), owner));
+        Some(Change::Ended { entry, reason, current: None })
+    }
+
+    fn replace(&mut self, name: &Name, owner: &Owner, grant: Grant) -> Option<Entry> {
+        let lease = grant.lease.clone();
+        let previous = self.names.insert(name, &(owner.clone(), grant));
+        if let Some((_, previous)) = &previous {
+            self.unbind(previous.lease.as_ref(), Key::Name(name.clone()));
+        }
+        self.bind(lease.as_ref(), Key::Name(name.clone()));
+        previous.map(|(owner, grant)| grant.entry(Holder::Owner(name.clone(), owner)))
+    }
+
+    pub(super) fn bind(&mut self, lease: Option<&LeaseId>, key: Key) {
+        if let Some(lease) = lease {
+            self.leases.bind(lease, key);
+        }
+    }
+
+    pub(super) fn unbind(&mut self, lease: Option<&LeaseId>, key: Key) {
+        if let Some(lease) = lease {
+            self.leases.unbind(lease, key);
+        }
+    }
+}

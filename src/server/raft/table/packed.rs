@@ -1,0 +1,289 @@
+//! An ordered map that keeps its entries encoded, as a snapshot does. A million small entries take
+//! a tenth of the memory that they would take as values, and a clone is cheap.
+
+use std::borrow::Cow;
+use std::fmt;
+use std::marker::PhantomData;
+use std::ops::Bound;
+
+use quorate_api::{Group, LeaseId, Member, Name, Page, committed};
+use serde::de::{DeserializeOwned, DeserializeSeed, Error, MapAccess, SeqAccess, Visitor};
+use serde::ser::{SerializeMap, SerializeSeq};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+use super::rows::{Rows, RowsBuilder};
+
+/// The usual length of a registration, in bytes.
+const VALUE_LEN: usize = 128;
+
+/// A key of a [`PackedMap`].
+pub trait PackedKey: Sized {
+    /// Returns bytes with the same order as the keys.
+    fn to_bytes(&self) -> Cow<'_, [u8]>;
+
+    /// Returns the key that `to_bytes` was called on.
+    fn from_bytes(bytes: &[u8]) -> Self;
+}
+
+#[derive(Clone, PartialEq, Eq)]
+pub struct PackedMap<K, V> {
+    rows: Rows,
+    types: PhantomData<fn() -> (K, V)>,
+}
+
+impl<K: PackedKey, V: Serialize + DeserializeOwned> PackedMap<K, V> {
+    pub fn len(&self) -> usize {
+        self.rows.len()
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+
+    pub fn contains_key(&self, key: &K) -> bool {
+        self.rows.get(&key.to_bytes()).is_some()
+    }
+
+    pub fn get(&self, key: &K) -> Option<V> {
+        self.rows.get(&key.to_bytes()).map(decode)
+    }
+
+    /// Inserts or replaces an entry. Returns the previous value.
+    pub fn insert(&mut self, key: &K, value: &V) -> Option<V> {
+        let value = encode(value, Vec::with_capacity(VALUE_LEN));
+        self.rows.insert(&key.to_bytes(), &value).as_deref().map(decode)
+    }
+
+    pub fn remove(&mut self, key: &K) -> Option<V> {
+        self.rows.remove(&key.to_bytes()).as_deref().map(decode)
+    }
+
+    pub fn first(&self) -> Option<(K, V)> {
+        self.iter().next()
+    }
+
+    pub fn iter(&self) -> impl Iterator<Item = (K, V)> {
+        self.rows.range(Bound::Unbounded).map(entry)
+    }
+
+    /// Returns the entries after this key.
+    pub fn after(&self, key: &K) -> impl Iterator<Item = (K, V)> + use<'_, K, V> {
+        self.rows.range(Bound::Excluded(&key.to_bytes())).map(entry)
+    }
+
+    /// Returns the entries of a list from the beginning of a page on. The keys of the list are
+    /// those that begin with `list`.
+    pub fn page(&self, list: &[u8], page: &Page) -> impl Iterator<Item = (K, V)> + use<'_, K, V> {
+        let prefix = [list, page.prefix.as_bytes()].concat();
+        let after = page.after.as_ref().map(|after| [list, after.as_bytes()].concat());
+        let rows = self.rows.range(match &after {
+            Some(after) if *after >= prefix => Bound::Excluded(after),
+            Some(_) | None => Bound::Included(&prefix),
+        });
+        rows.take_while(move |(key, _)| key.starts_with(&prefix)).map(entry)
+    }
+}
+
+fn entry<K: PackedKey, V: DeserializeOwned>((key, value): (&[u8], &[u8])) -> (K, V) {
+    (K::from_bytes(key), decode(value))
+}
+
+fn encode(value: &impl Serialize, buffer: Vec<u8>) -> Vec<u8> {
+    postcard::to_extend(value, buffer).expect("all values can be encoded")
+}
+
+fn decode<V: DeserializeOwned>(bytes: &[u8]) -> V {
+    committed::decode(|| postcard::from_bytes(bytes)).expect("it was encoded here")
+}
+
+impl<K, V> Default for PackedMap<K, V> {
+    fn default() -> Self {
+        Self { rows: Rows::default(), types: PhantomData }
+    }
+}
+
+impl<K: PackedKey + fmt::Debug, V: Serialize + DeserializeOwned + fmt::Debug> fmt::Debug for PackedMap<K, V> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_map().entries(self.iter()).finish()
+    }
+}
+
+impl<K: PackedKey + Serialize, V: Serialize + DeserializeOwned> Serialize for PackedMap<K, V> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let mut map = serializer.serialize_map(Some(self.len()))?;
+        self.iter().try_for_each(|(key, value)| map.serialize_entry(&key, &value))?;
+        map.end()
+    }
+}
+
+impl<'de, K: PackedKey + Deserialize<'de>, V: Serialize + DeserializeOwned> Deserialize<'de> for PackedMap<K, V> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let mut map = PackedBuilder::default();
+        EachEntry::new(|key: K, value| map.push(&key, &value)).deserialize(deserializer)?;
+        Ok(map.finish())
+    }
+}
+
+/// Builds a map from entries in the order of their keys.
+pub struct PackedBuilder<K, V> {
+    rows: RowsBuilder,
+    buffer: Vec<u8>,
+    types: PhantomData<fn(K, V)>,
+}
+
+impl<K: PackedKey, V: Serialize> PackedBuilder<K, V> {
+    /// Adds an entry. Returns false if its key is not after the last one.
+    pub fn push(&mut self, key: &K, value: &V) -> bool {
+        self.buffer.clear();
+        self.buffer = encode(value, std::mem::take(&mut self.buffer));
+        self.rows.push(&key.to_bytes(), &self.buffer)
+    }
+
+    pub fn finish(self) -> PackedMap<K, V> {
+        PackedMap { rows: self.rows.finish(), types: PhantomData }
+    }
+}
+
+impl<K, V> Default for PackedBuilder<K, V> {
+    fn default() -> Self {
+        Self { rows: RowsBuilder::default(), buffer: Vec::new(), types: PhantomData }
+    }
+}
+
+/// Reads an encoded map entry by entry, until `take` refuses one. Memory is not reserved for the
+/// number of entries that a peer claims.
+pub struct EachEntry<K, V, F> {
+    take: F,
+    types: PhantomData<fn(K, V)>,
+}
+
+impl<K, V, F: FnMut(K, V) -> bool> EachEntry<K, V, F> {
+    pub fn new(take: F) -> Self {
+        Self { take, types: PhantomData }
+    }
+}
+
+impl<'de, K, V, F> DeserializeSeed<'de> for EachEntry<K, V, F>
+where
+    K: Deserialize<'de>,
+    V: Deserialize<'de>,
+    F: FnMut(K, V) -> bool,
+{
+    type Value = ();
+
+    fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<(), D::Error> {
+        deserializer.deserialize_map(self)
+    }
+}
+
+impl<'de, K, V, F> Visitor<'de> for EachEntry<K, V, F>
+where
+    K: Deserialize<'de>,
+    V: Deserialize<'de>,
+    F: FnMut(K, V) -> bool,
+{
+    type Value = ();
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("entries in the order of their keys")
+    }
+
+    fn visit_map<A: MapAccess<'de>>(mut self, mut entries: A) -> Result<(), A::Error> {
+        while let Some((key, value)) = entries.next_entry()? {
+            if !(self.take)(key, value) {
+                return Err(A::Error::custom("an entry is out of order"));
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Writes and reads keys without values as a list.
+pub mod keys {
+    use super::*;
+
+    pub fn serialize<K: PackedKey + Serialize, S: Serializer>(
+        map: &PackedMap<K, ()>,
+        serializer: S,
+    ) -> Result<S::Ok, S::Error> {
+        let mut list = serializer.serialize_seq(Some(map.len()))?;
+        map.iter().try_for_each(|(key, ())| list.serialize_element(&key))?;
+        list.end()
+    }
+
+    pub fn deserialize<'de, K, D>(deserializer: D) -> Result<PackedMap<K, ()>, D::Error>
+    where
+        K: PackedKey + Deserialize<'de>,
+        D: Deserializer<'de>,
+    {
+        deserializer.deserialize_seq(Keys(PhantomData))
+    }
+
+    struct Keys<K>(PhantomData<fn() -> K>);
+
+    impl<'de, K: PackedKey + Deserialize<'de>> Visitor<'de> for Keys<K> {
+        type Value = PackedMap<K, ()>;
+
+        fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+            f.write_str("keys in their order")
+        }
+
+        fn visit_seq<A: SeqAccess<'de>>(self, mut list: A) -> Result<Self::Value, A::Error> {
+            let mut map = PackedBuilder::default();
+            while let Some(key) = list.next_element()? {
+                if !map.push(&key, &()) {
+                    return Err(A::Error::custom("a key is out of order"));
+                }
+            }
+            Ok(map.finish())
+        }
+    }
+}
+
+fn text(bytes: &[u8]) -> &str {
+    str::from_utf8(bytes).expect("it was a text")
+}
+
+macro_rules! by_text {
+    ($($key:ident),*) => {
+        $(impl PackedKey for $key {
+            fn to_bytes(&self) -> Cow<'_, [u8]> {
+                self.as_str().as_bytes().into()
+            }
+
+            fn from_bytes(bytes: &[u8]) -> Self {
+                $key::committed(text(bytes))
+            }
+        })*
+    };
+}
+
+by_text!(Name, Group, LeaseId);
+
+impl PackedKey for u64 {
+    fn to_bytes(&self) -> Cow<'_, [u8]> {
+        self.to_be_bytes().to_vec().into()
+    }
+
+    fn from_bytes(bytes: &[u8]) -> Self {
+        u64::from_be_bytes(bytes.try_into().expect("it was a number"))
+    }
+}
+
+/// Keeps the members of a group together: their keys begin with [`group_prefix`].
+impl PackedKey for (Group, Member) {
+    fn to_bytes(&self) -> Cow<'_, [u8]> {
+        [&group_prefix(&self.0), self.1.as_str().as_bytes()].concat().into()
+    }
+
+    fn from_bytes(bytes: &[u8]) -> Self {
+        let mut parts = bytes.splitn(2, |byte| *byte == 0).map(text);
+        let mut next = || parts.next().expect("a group and a member");
+        (Group::committed(next()), Member::committed(next()))
+    }
+}
+
+/// Returns the beginning of the keys of a group's members. No text has a zero byte.
+pub fn group_prefix(group: &Group) -> Vec<u8> {
+    [group.as_str().as_bytes(), &[0]].concat()
+}

@@ -1,0 +1,98 @@
+//! Answers to queries.
+
+use quorate_api::{
+    Answer, Entry, Group, GroupCount, Holder, LeaseStatus, Member, Page, Query, Refusal, Token, cut_page, lease,
+};
+
+use super::leases::Key;
+use super::{Grant, Table};
+
+impl Table {
+    /// Answers a query. The time that a lease has left is the one that a new leader would give it.
+    pub fn query(&self, query: &Query) -> Answer {
+        match query {
+            Query::Whereis { name, token } => found(self.name(name), *token),
+            Query::Membership { group, member, token } => found(self.member(group, member), *token),
+            Query::Names { page } => {
+                let names = self.names.page(&[], page).map(|(name, (owner, grant))| {
+                    let shown = self.leases.shows(grant.lease.as_ref(), || Key::Name(name.clone()));
+                    (name.clone(), shown.then(|| grant.entry(Holder::Owner(name, owner))))
+                });
+                Answer::entries(names, page.limit)
+            }
+            Query::Members { group, page, node } => {
+                let members = self.groups.members(group, page).map(|(member, grant)| {
+                    let wanted =
+                        node.is_none_or(|node| node == grant.node) && self.shows_member(group, &member, &grant);
+                    (member.clone(), wanted.then(|| grant.entry(Holder::Member(group.clone(), member))))
+                });
+                Answer::entries(members, page.limit)
+            }
+            Query::Groups { page } => {
+                let all = Page::default();
+                let shown = |group: &Group| {
+                    let members = self.groups.members(group, &all);
+                    members.filter(|(member, grant)| self.shows_member(group, member, grant)).count() as u64
+                };
+                let groups = self.groups.sizes(page).map(|(group, size)| {
+                    let count = if self.ending().is_empty() { size } else { shown(&group) };
+                    (group.clone(), (count > 0).then_some(GroupCount { group, count }))
+                });
+                let (groups, next) = cut_page(groups, page.limit, |_| 0);
+                Answer::Groups { groups, next }
+            }
+            Query::Lease { lease, page } => match self.lease_info(lease) {
+                Ok((number, info)) => {
+                    // What the leader's clock says is put in its place where that is asked for.
+                    let expires_in_ms = info.ttl_ms;
+                    let after = page.after.as_deref().and_then(Key::from_cursor);
+                    let bound = self.leases.keys(number, after).filter_map(|key| self.entry(&key));
+                    let bound = bound.map(|entry| (lease::cursor(&entry.holder), Some(entry)));
+                    let (entries, next) = cut_page(bound, page.limit, |entry| entry.meta.size());
+                    Answer::Lease(LeaseStatus { info, expires_in_ms, entries, next })
+                }
+                Err(refusal) => Answer::Refused(refusal),
+            },
+            Query::Leases { page, of } => {
+                // Leases of others are removed before the page is cut_page, or `next` could name one.
+                let infos = self.lease_infos(page).filter(|info| of.is_none() || info.credential == *of);
+                let (leases, next) = cut_page(infos.map(|info| (info.lease.clone(), Some(info))), page.limit, |_| 0);
+                Answer::Leases { leases, next }
+            }
+        }
+    }
+
+    fn shows_member(&self, group: &Group, member: &Member, grant: &Grant) -> bool {
+        self.leases.shows(grant.lease.as_ref(), || Key::Member(group.clone(), member.clone()))
+    }
+
+    fn entry(&self, key: &Key) -> Option<Entry> {
+        match key {
+            Key::Name(name) => self.name(name),
+            Key::Member(group, member) => self.member(group, member),
+        }
+    }
+}
+
+impl Key {
+    /// Returns the key that a [`cursor`](lease::cursor) stands for. None if the cursor is
+    /// malformed.
+    fn from_cursor(cursor: &str) -> Option<Self> {
+        if let Some(name) = cursor.strip_prefix("name:") {
+            return name.parse().ok().map(Key::Name);
+        }
+        let (group, member) = cursor.strip_prefix("member:")?.split_once('\u{1f}')?;
+        Some(Key::Member(group.parse().ok()?, member.parse().ok()?))
+    }
+}
+
+/// Returns the answer to a lookup. If a token is given, only the grant with that token is an
+/// answer.
+pub fn found(entry: Option<Entry>, token: Option<Token>) -> Answer {
+    match (entry, token) {
+        (Some(entry), None) => Answer::Entry(entry),
+        (Some(entry), Some(token)) if entry.token == token => Answer::Entry(entry),
+        (current, Some(_)) => Answer::Refused(Refusal::TokenStale { current }),
+        (None, None) => Answer::Refused(Refusal::NotFound),
+    }
+}

@@ -1,0 +1,126 @@
+//! Decides when a snapshot is taken, and limits the log by bytes: openraft counts only entries, and
+//! one entry may have megabytes.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use openraft::async_runtime::WatchReceiver;
+use tokio::time::interval;
+
+use super::log::store::LogStore;
+use super::snapshot::SnapshotStore;
+use super::snapshot_format::PIECE_LEN_MAX;
+use super::types::{LogId, Raft};
+
+/// How often the length of the log is checked.
+const LOOK_PERIOD: Duration = Duration::from_secs(1);
+/// Bytes of log after which a snapshot is due. A restart applies this much in about a second.
+const UNCOVERED_BYTES: u64 = 8 * 1024 * 1024;
+/// A snapshot may be this many times as long as the log since the last one.
+const SNAPSHOT_SHARE: u64 = 4;
+
+/// Decides which followers get a snapshot in place of the log.
+///
+/// openraft purges no entry that it is still sending, however slow the follower is. So a follower
+/// that is slower than the clients write would make the log grow without end.
+#[derive(Default)]
+pub struct SlowFollowers {
+    /// First entry that is still sent.
+    send_from: AtomicU64,
+    /// Number of snapshots that followers have received.
+    snapshots: AtomicU64,
+}
+
+impl SlowFollowers {
+    /// Returns whether a follower with this last entry needs entries that are not sent any more.
+    pub fn includes(&self, last: Option<LogId>) -> bool {
+        last.map_or(0, |last| last.index() + 1) < self.send_from.load(Ordering::Relaxed)
+    }
+
+    /// Notes that a follower has received a snapshot.
+    pub fn note_snapshot(&self) {
+        self.snapshots.fetch_add(1, Ordering::Relaxed);
+    }
+}
+
+/// Takes snapshots and purges the log.
+pub struct Trimmer {
+    pub raft: Raft,
+    pub log: LogStore,
+    pub snapshots: Arc<SnapshotStore>,
+    /// Number of entries after which a snapshot is due, however short they are.
+    pub snapshot_every: u64,
+    /// Bytes at which the log is cut to half. A longer snapshot raises this limit to its own
+    /// length.
+    pub bytes_max: u64,
+    pub slow_followers: Arc<SlowFollowers>,
+}
+
+impl Trimmer {
+    /// Runs as long as Raft does.
+    pub async fn run(self) {
+        let mut look = interval(LOOK_PERIOD);
+        // An entry that should be purged and is not, and the bytes written by then.
+        let mut overdue: Option<(u64, u64)> = None;
+        let mut snapshots = 0;
+        loop {
+            look.tick().await;
+            if self.lacks_snapshot() && self.raft.trigger().snapshot().await.is_err() {
+                return;
+            }
+            // A follower that has received a snapshot gets as much time again to catch up.
+            // Otherwise it might need the next one at once, and so on for ever.
+            let got = self.slow_followers.snapshots.load(Ordering::Relaxed);
+            let is_new = std::mem::replace(&mut snapshots, got) != got;
+            overdue = overdue.filter(|(entry, _)| !is_new && !self.log.is_purged(*entry));
+            let bytes_max = self.bytes_max.max(self.snapshots.size());
+            let Some(excess) = self.log.purge_point(bytes_max) else { continue };
+            let covered = self.raft.metrics().borrow_watched().snapshot.map(|last| last.index());
+            if covered < Some(excess) && self.raft.trigger().snapshot().await.is_err() {
+                return;
+            }
+            let Some(upto) = covered.map(|covered| covered.min(excess)) else { continue };
+            if self.raft.trigger().purge_log(upto).await.is_err() {
+                return;
+            }
+            let written = self.log.written();
+            let (_, since) = *overdue.get_or_insert((upto, written));
+            if written.saturating_sub(since) > bytes_max {
+                self.slow_followers.send_from.store(upto + 1, Ordering::Relaxed);
+            }
+        }
+    }
+
+    fn lacks_snapshot(&self) -> bool {
+        let metrics = self.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        let next = |last: Option<LogId>| last.map_or(0, |last| last.index() + 1);
+        let (covered, applied) = (next(metrics.snapshot), next(metrics.last_applied));
+        let bytes = self.log.bytes_from(covered).unwrap_or(0);
+        // The last piece may be nearly empty.
+        let snapshot_bytes = self.snapshots.size().saturating_sub(PIECE_LEN_MAX as u64);
+        let is_long = applied.saturating_sub(covered) >= self.snapshot_every || bytes >= UNCOVERED_BYTES;
+        is_long && is_worth_it(bytes, snapshot_bytes)
+    }
+}
+
+/// Returns whether this much log justifies a snapshot of this length. Each snapshot writes the
+/// whole table, so a fixed interval would make writes more expensive the larger the table is.
+fn is_worth_it(log_bytes: u64, snapshot_bytes: u64) -> bool {
+    log_bytes >= snapshot_bytes / SNAPSHOT_SHARE
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn however_large_the_table_snapshots_write_a_few_times_what_the_log_does() {
+        for snapshot_bytes in [0, 1 << 20, 1 << 30, 1 << 40] {
+            let log_bytes = (0..64).map(|bits| 1 << bits).find(|log| is_worth_it(*log, snapshot_bytes)).unwrap();
+            assert!(snapshot_bytes <= SNAPSHOT_SHARE * log_bytes, "{snapshot_bytes} after {log_bytes}");
+            assert!(log_bytes <= 1 + snapshot_bytes, "a restart applies {log_bytes} beside {snapshot_bytes}");
+        }
+    }
+}

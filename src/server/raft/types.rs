@@ -1,0 +1,352 @@
+//! The types that openraft works with: log entries, members, memberships and snapshots.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+
+use bytes::Bytes;
+use openraft::BasicNode;
+use openraft::alias::{EntryOf, LogIdOf, SnapshotMetaOf, SnapshotOf, StoredMembershipOf, VoteOf};
+use quorate_api::{Action, BATCH_LEN_MAX, Command, NodeId, TTL_MS_MAX, committed};
+use serde::{Deserialize, Serialize};
+
+use super::snapshot::SnapshotData;
+use super::state_machine::StateMachine;
+use crate::raft::step::{CommandResult, Step};
+
+/// Longest encoded step. A batch from the longest request body (1 MiB) always fits.
+pub const STEP_LEN_MAX: usize = 2 * 1024 * 1024;
+
+/// Limit of commands from different callers in one log entry, by their
+/// [`weight`](Proposal::weight): a thousand, or 256 KiB.
+pub const COMMANDS_WEIGHT_MAX: usize = 1_000;
+const BYTES_PER_WEIGHT: usize = 256 * 1024 / COMMANDS_WEIGHT_MAX;
+
+/// First byte of steps with one command or many, without and with the caller's credential.
+const COMMAND: u8 = 0;
+const BATCH: u8 = 1;
+const COMMAND_BY: u8 = 7;
+const BATCH_BY: u8 = 8;
+
+/// Version of the encoding; others are refused. Version 1 had only single commands.
+const STEP_VERSION: u8 = 2;
+
+openraft::declare_raft_types!(
+    /// openraft's types, filled in. One leader per term, as in the Raft paper.
+    pub TypeConfig:
+        D = Proposal,
+        R = Vec<CommandResult>,
+        Node = ClusterMember,
+        LeaderId = openraft::impls::leader_id_std::LeaderId<Self::Term, Self::NodeId>,
+);
+
+pub type Raft = openraft::Raft<TypeConfig, StateMachine>;
+pub type LogEntry = EntryOf<TypeConfig>;
+pub type LogId = LogIdOf<TypeConfig>;
+pub type Vote = VoteOf<TypeConfig>;
+pub type RaftMembership = openraft::Membership<u64, ClusterMember>;
+pub type StoredMembership = StoredMembershipOf<TypeConfig>;
+pub type SnapshotMeta = SnapshotMetaOf<TypeConfig>;
+pub type Snapshot = SnapshotOf<TypeConfig, SnapshotData>;
+
+/// A step as the log keeps it, encoded once by the node that received the command. Clones share the
+/// bytes.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Proposal(Bytes);
+
+impl Proposal {
+    /// Encodes a step, or returns none if it is longer than [`STEP_LEN_MAX`].
+    pub fn encode(step: &Step) -> Option<Self> {
+        let bytes = postcard::to_extend(step, vec![STEP_VERSION]).expect("a step has nothing that cannot be encoded");
+        (bytes.len() <= STEP_LEN_MAX).then(|| Self(bytes.into()))
+    }
+
+    /// Returns how much this proposal counts towards [`COMMANDS_WEIGHT_MAX`].
+    pub fn weight(&self) -> usize {
+        1 + self.0.len() / BYTES_PER_WEIGHT
+    }
+
+    /// Joins neighbouring single commands with the same credential. Returns each step with its
+    /// number of proposals.
+    pub fn join(proposals: &[Self]) -> Vec<(Self, usize)> {
+        let alike = |a: &Self, b: &Self| match (a.single(), b.single()) {
+            (Some((a, _)), Some((b, _))) => a == b,
+            _ => false,
+        };
+        let step = |run: &[Self]| match run {
+            [one] => one.clone(),
+            many => Self::batch(many).expect("all are single commands"),
+        };
+        proposals.chunk_by(alike).map(|run| (step(run), run.len())).collect()
+    }
+
+    /// Returns the encoded credential and command of a step with a single command.
+    fn single(&self) -> Option<(&[u8], &[u8])> {
+        let (kind, content) = self.0.get(1..)?.split_first()?;
+        let by_len = match *kind {
+            COMMAND => 0,
+            COMMAND_BY => content.len() - postcard::take_from_bytes::<&str>(content).ok()?.1.len(),
+            _ => return None,
+        };
+        Some(content.split_at(by_len))
+    }
+
+    /// Makes one step of single commands without decoding them: an encoded list is its length and
+    /// its items.
+    fn batch(commands: &[Self]) -> Option<Self> {
+        let (by, _) = commands.first()?.single()?;
+        let len = commands.iter().map(|command| command.0.len()).sum::<usize>();
+        let mut bytes = Vec::with_capacity(len);
+        bytes.extend([STEP_VERSION, if by.is_empty() { BATCH } else { BATCH_BY }]);
+        bytes.extend(by);
+        bytes = postcard::to_extend(&commands.len(), bytes).ok()?;
+        for command in commands {
+            bytes.extend(command.single()?.1);
+        }
+        Some(Self(bytes.into()))
+    }
+
+    /// Takes bytes that [`encode`](Self::encode) made, perhaps at another node.
+    pub fn from_bytes(bytes: Bytes) -> Self {
+        Self(bytes)
+    }
+
+    pub fn bytes(&self) -> &Bytes {
+        &self.0
+    }
+
+    /// Checks a step from a peer: only what a client may request gets into the log. A step that
+    /// cannot be applied would stop `cp` on every node for good.
+    pub fn check_passed_on(&self) -> Result<(), String> {
+        if self.0.len() > STEP_LEN_MAX {
+            return Err("the step is too long".to_owned());
+        }
+        let (step, rest) = self.read()?;
+        if !rest.is_empty() {
+            // Joined with other commands, the extra bytes would make them unreadable.
+            return Err("something follows the step".to_owned());
+        }
+        let commands = match step {
+            Step::Command(command) | Step::CommandBy { command, .. } => vec![command],
+            Step::Batch(commands) | Step::BatchBy { commands, .. } if commands.len() <= BATCH_LEN_MAX => commands,
+            Step::Batch(_) | Step::BatchBy { .. } => return Err("the batch has too many commands".to_owned()),
+            Step::Revoke { .. } => Vec::new(),
+            Step::Expire { .. }
+            | Step::KeptAlive { .. }
+            | Step::Aged { .. }
+            | Step::Seen { .. }
+            | Step::Release { .. } => {
+                return Err("a leader's own notes are not passed on".to_owned());
+            }
+        };
+        let endless =
+            |command: &Command| matches!(command.action, Action::CreateLease { ttl_ms, .. } if ttl_ms > TTL_MS_MAX);
+        if commands.iter().any(endless) { Err("the lease would live too long".to_owned()) } else { Ok(()) }
+    }
+
+    /// Decodes the step of a log entry, which was checked before it was proposed. Fails for other
+    /// versions.
+    pub fn decode(&self) -> Result<Step, String> {
+        committed::decode(|| self.read()).map(|(step, _)| step)
+    }
+
+    /// Decodes the step, and returns the bytes after it.
+    fn read(&self) -> Result<(Step, &[u8]), String> {
+        match self.0.split_first() {
+            Some((&STEP_VERSION, rest)) => {
+                postcard::take_from_bytes(rest).map_err(|e| format!("a log entry holds no step: {e}"))
+            }
+            Some((version, _)) => {
+                Err(format!("a log entry is of version {version}; this program reads {STEP_VERSION}"))
+            }
+            None => Err("a log entry is empty".to_owned()),
+        }
+    }
+}
+
+impl fmt::Debug for Proposal {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{self}")
+    }
+}
+
+impl fmt::Display for Proposal {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "step of {} bytes", self.0.len())
+    }
+}
+
+/// A member as the log has it.
+///
+/// Encoded as openraft's own node type, with the disk after the address. Older logs have no disk.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "BasicNode", into = "BasicNode")]
+pub struct ClusterMember {
+    /// The address for its peers, HOST:PORT.
+    pub addr: String,
+    /// Id of its data directory, or none if the node has not connected since it was added. A node
+    /// with another disk has lost its promises.
+    pub disk: Option<u64>,
+}
+
+impl ClusterMember {
+    pub fn new(addr: impl Into<String>) -> Self {
+        Self { addr: addr.into(), disk: None }
+    }
+}
+
+impl From<BasicNode> for ClusterMember {
+    fn from(BasicNode { addr }: BasicNode) -> Self {
+        let parts = addr.split_once('#').and_then(|(addr, disk)| Some((addr, u64::from_str_radix(disk, 16).ok()?)));
+        match parts {
+            Some((addr, disk)) => Self { addr: addr.to_owned(), disk: Some(disk) },
+            None => Self { addr, disk: None },
+        }
+    }
+}
+
+impl From<ClusterMember> for BasicNode {
+    fn from(ClusterMember { addr, disk }: ClusterMember) -> Self {
+        match disk {
+            Some(disk) => Self { addr: format!("{addr}#{disk:x}") },
+            None => Self { addr },
+        }
+    }
+}
+
+impl fmt::Display for ClusterMember {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.addr)
+    }
+}
+
+/// Nodes that were removed from the cluster. Their ids are never used again (protocol C12).
+pub type RemovedNodes = BTreeSet<NodeId>;
+
+/// The members and removed nodes as of one membership entry of the log.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Roster {
+    pub membership: StoredMembership,
+    pub removed: RemovedNodes,
+}
+
+impl Roster {
+    /// Takes the next membership from the log. Nodes that are missing there count as removed, which
+    /// needs no entry of its own.
+    pub fn follow(&mut self, next: StoredMembership) {
+        let gone = self.membership.membership().nodes().map(|(id, _)| *id);
+        let gone = gone.filter(|id| next.membership().get_node(id).is_none()).collect::<Vec<_>>();
+        self.removed.extend(gone);
+        self.membership = next;
+    }
+
+    /// Returns every member's peer address. Empty before the first membership.
+    pub fn members(&self) -> BTreeMap<NodeId, String> {
+        self.membership.membership().nodes().map(|(id, node)| (*id, node.addr.clone())).collect()
+    }
+
+    /// Returns the disks of the members, as far as the log has them.
+    pub fn disks(&self) -> BTreeMap<NodeId, u64> {
+        self.membership.membership().nodes().filter_map(|(id, node)| Some((*id, node.disk?))).collect()
+    }
+
+    pub fn address(&self, node: NodeId) -> Option<&str> {
+        self.membership.membership().get_node(&node).map(|node| node.addr.as_str())
+    }
+
+    /// Returns all voters, of both configurations during a change.
+    pub fn voters(&self) -> BTreeSet<NodeId> {
+        self.membership.membership().voter_ids().collect()
+    }
+
+    /// Returns whether a change from one configuration to another is under way.
+    pub fn is_joint(&self) -> bool {
+        self.membership.membership().get_joint_config().len() > 1
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_api::UnixMillis;
+
+    use super::*;
+
+    #[test]
+    fn single_commands_are_joined_to_the_step_that_they_make_together() {
+        let command = |at| {
+            let action = Action::Leave { group: "g".parse().unwrap(), member: "m".parse().unwrap(), token: None };
+            Command { action, node: 1, at: UnixMillis(at) }
+        };
+        let single = |at| Step::Command(command(at));
+        let by = |by: &str, at| Step::CommandBy { by: by.parse().unwrap(), command: command(at) };
+        let steps = [
+            (0..300).map(single).collect::<Vec<_>>(),
+            vec![Step::Batch(vec![command(1)]), single(2), by("a", 3), by("a", 4), by("b", 5), by("b", 6)],
+        ];
+        let proposals = steps.concat().iter().map(|step| Proposal::encode(step).unwrap()).collect::<Vec<_>>();
+        let joined = Proposal::join(&proposals);
+        let batch_by = |by: &str, commands| Step::BatchBy { by: by.parse().unwrap(), commands };
+        let expected = [
+            (Step::Batch((0..300).map(command).collect()), 300),
+            (Step::Batch(vec![command(1)]), 1),
+            (single(2), 1),
+            (batch_by("a", vec![command(3), command(4)]), 2),
+            (batch_by("b", vec![command(5), command(6)]), 2),
+        ];
+        assert_eq!(joined, expected.map(|(step, count)| (Proposal::encode(&step).unwrap(), count)));
+    }
+
+    #[test]
+    fn only_what_a_client_may_ask_for_is_passed_on() {
+        let own = [
+            Step::Expire { leases: vec![1] },
+            Step::KeptAlive { leases: vec![1] },
+            Step::Aged { ms: 1 },
+            Step::Seen { records: Vec::new() },
+            Step::Release { lease: 1, entries_max: 1 },
+        ];
+        assert!(own.iter().all(|step| Proposal::encode(step).unwrap().check_passed_on().is_err()));
+        let lease = |ttl_ms| {
+            let action = Action::CreateLease { lease: None, ttl_ms, credential: None };
+            Proposal::encode(&Step::Command(Command { action, node: 1, at: UnixMillis(0) })).unwrap()
+        };
+        assert_eq!(lease(TTL_MS_MAX).check_passed_on(), Ok(()));
+        assert!(lease(u64::MAX).check_passed_on().is_err());
+        // The first bytes are valid, but nothing follows.
+        for bytes in [&[][..], &[STEP_VERSION], &[STEP_VERSION, 0], &[STEP_VERSION, 1, 9]] {
+            assert!(Proposal::from_bytes(Bytes::copy_from_slice(bytes)).check_passed_on().is_err(), "{bytes:?}");
+        }
+        let longer = [lease(1).bytes(), &b"x"[..]].concat();
+        assert!(Proposal::from_bytes(longer.into()).check_passed_on().is_err());
+    }
+
+    fn membership(at: u64, voters: &[&[NodeId]], nodes: &[NodeId]) -> StoredMembership {
+        let nodes = nodes.iter().map(|id| (*id, ClusterMember::new(format!("h:{id}")))).collect::<BTreeMap<_, _>>();
+        let voters = voters.iter().map(|voters| voters.iter().copied().collect()).collect();
+        StoredMembership::new(Some(LogId::new_term_index(1, at)), RaftMembership::new(voters, nodes).unwrap())
+    }
+
+    #[test]
+    fn a_member_is_written_as_before_and_its_disk_comes_back() {
+        let old = postcard::to_stdvec(&BasicNode::new("h:1")).unwrap();
+        assert_eq!(postcard::from_bytes::<ClusterMember>(&old).unwrap(), ClusterMember::new("h:1"));
+        assert_eq!(postcard::to_stdvec(&ClusterMember::new("h:1")).unwrap(), old);
+        let member = ClusterMember { addr: "[::1]:7501".to_owned(), disk: Some(u64::MAX) };
+        assert_eq!(postcard::from_bytes::<ClusterMember>(&postcard::to_stdvec(&member).unwrap()).unwrap(), member);
+    }
+
+    #[test]
+    fn who_leaves_the_membership_is_retired_and_stays_so() {
+        let mut roster = Roster::default();
+        roster.follow(membership(0, &[&[1, 2, 3]], &[1, 2, 3, 4]));
+        assert!(roster.removed.is_empty() && !roster.is_joint());
+        // Joint: node 3 still counts.
+        roster.follow(membership(1, &[&[1, 2, 3], &[1, 2]], &[1, 2, 3, 4]));
+        assert!(roster.removed.is_empty() && roster.is_joint());
+        assert_eq!(roster.voters(), [1, 2, 3].into());
+        roster.follow(membership(2, &[&[1, 2]], &[1, 2, 4]));
+        assert_eq!(roster.removed, [3].into());
+        roster.follow(membership(3, &[&[1, 2]], &[1, 2]));
+        assert_eq!(roster.removed, [3, 4].into());
+        assert_eq!(roster.members(), [(1, "h:1".to_owned()), (2, "h:2".to_owned())].into());
+    }
+}

@@ -1,0 +1,507 @@
+//! Watches of `cp`: the state, if wanted, and then each revision's changes, in order and without
+//! gaps.
+//!
+//! The state machine appends each revision's changes to a bounded history ([`Feed`]) and never
+//! waits for a reader. All nodes apply the same revisions, so a position is valid at every node. A
+//! node's history begins at the snapshot that the node started from or was sent.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::{Duration, Instant as StdInstant};
+
+use async_trait::async_trait;
+use quorate_api::{
+    Answer, ChangeSet, Consistency, Entry, Filter, Group, Holder, Name, Page, Query, Revision, WatchEvent, WatchFrom,
+    WatchMessage, WatchRequest,
+};
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+use super::leadership::{LeaderStatus, LeaderStatusReader, StatusChange};
+use super::registry::RaftRegistry;
+use crate::feed::{Feed, Gone, Reader};
+use crate::raft::table::Table;
+use crate::registry::{QueryOptions, WatchFailure, WatchStream};
+
+/// Most events taken from the history at once, and kept for a reader beside the history.
+const TAKEN_LEN_MAX: usize = 64;
+
+/// The parts of a node that watches read from.
+#[derive(Clone)]
+pub struct WatchSource {
+    pub feed: Feed<ChangeSet>,
+    pub leader_status: watch::Receiver<LeaderStatus>,
+    /// Time between two progress messages.
+    pub progress_period: Duration,
+}
+
+impl WatchSource {
+    /// Watches the changes after this table, which `initial` sends first.
+    pub fn from_state(&self, table: Table, filter: Filter, initial: bool) -> RaftWatch {
+        let next = table.revision() + 1;
+        let stage = if initial { Stage::State(Box::new(StatePages::new(table, &filter))) } else { Stage::Changes };
+        self.watch(filter, next, stage)
+    }
+
+    /// Watches the changes after this revision. Fails with the oldest possible revision if the
+    /// history begins later.
+    pub fn after(&self, revision: u64, filter: Filter) -> Result<RaftWatch, WatchFailure> {
+        let next = revision.saturating_add(1);
+        let (first, _) = self.feed.bounds();
+        if next < first {
+            return Err(WatchFailure::Compacted { oldest: Revision::Cp(first - 1) });
+        }
+        Ok(self.watch(filter, next, Stage::Changes))
+    }
+
+    /// Watches the changes after this revision. If they are gone, the first message says so.
+    pub fn resume(&self, revision: u64, filter: Filter) -> RaftWatch {
+        self.after(revision, filter.clone()).unwrap_or_else(|_| self.watch(filter, 0, Stage::Lost))
+    }
+
+    /// Returns the number of the next event.
+    pub fn end(&self) -> u64 {
+        self.feed.bounds().1
+    }
+
+    fn watch(&self, filter: Filter, next: u64, stage: Stage) -> RaftWatch {
+        let mut reader = self.feed.reader(&filter);
+        reader.seek(next);
+        RaftWatch {
+            feed: self.feed.clone(),
+            reader,
+            leader_status: LeaderStatusReader::new(self.leader_status.clone()),
+            filter,
+            taken: VecDeque::new(),
+            stage,
+            // The first message says where the watch begins: a reader that is cut off at once can
+            // resume there. It also says whether this node reaches a majority.
+            progress_at: Instant::now(),
+            progress_period: self.progress_period,
+        }
+    }
+}
+
+impl RaftRegistry {
+    pub(super) async fn begin_watch(
+        &self,
+        watch: WatchRequest,
+        deadline: StdInstant,
+    ) -> Result<RaftWatch, WatchFailure> {
+        let WatchRequest { filter, from, initial } = watch;
+        match from {
+            WatchFrom::Now => {
+                // Changes that were acknowledged before the call must not appear as new ones.
+                let consistency = Consistency::Linearizable;
+                let call = QueryOptions::new(deadline, consistency);
+                self.catch_up(&call).await.map_err(WatchFailure::Failed)?;
+                let table = self.view.now().table.clone();
+                Ok(self.watches.from_state(table, filter, initial))
+            }
+            WatchFrom::After(revision) => self.watches.after(self.reach_position(&revision, deadline).await?, filter),
+            WatchFrom::Resume(revision) => {
+                Ok(self.watches.resume(self.reach_position(&revision, deadline).await?, filter))
+            }
+        }
+    }
+
+    /// Returns the position once this node has reached it. It may come from a node that was ahead.
+    async fn reach_position(&self, revision: &Revision, deadline: StdInstant) -> Result<u64, WatchFailure> {
+        let position =
+            self.wait_for_revision(revision, Instant::from_std(deadline)).await.map_err(WatchFailure::Failed)?;
+        Ok(if self.flaws.drop_on_resume { self.watches.end() - 1 } else { position })
+    }
+}
+
+/// One watch.
+pub struct RaftWatch {
+    feed: Feed<ChangeSet>,
+    reader: Reader,
+    leader_status: LeaderStatusReader,
+    filter: Filter,
+    /// Events that were taken from the history and not sent yet: those right before the reader's
+    /// next.
+    taken: VecDeque<Arc<ChangeSet>>,
+    stage: Stage,
+    progress_at: Instant,
+    progress_period: Duration,
+}
+
+enum Stage {
+    /// The state is being sent.
+    State(Box<StatePages>),
+    Changes,
+    /// The requested position is gone, and the watcher does not know yet.
+    Lost,
+    Ended,
+}
+
+/// The next step of a watch.
+enum Step {
+    Tell(WatchMessage),
+    /// Looks for more.
+    GoOn,
+    /// Waits, because everything is sent.
+    Wait,
+    End,
+}
+
+#[async_trait]
+impl WatchStream for RaftWatch {
+    async fn next(&mut self) -> Option<WatchMessage> {
+        // Everything taken from the history is kept in `self` between two awaits, so that this can
+        // be cancelled anywhere.
+        loop {
+            match self.step() {
+                Step::Tell(message) => return Some(message),
+                // Many events that the filter skips must not keep other tasks from running.
+                Step::GoOn => tokio::task::yield_now().await,
+                Step::Wait => tokio::select! {
+                    // The reader holds the history, which therefore never ends. The leader status
+                    // ends with the node.
+                    () = self.reader.changed() => {}
+                    alive = self.leader_status.changed() => if !alive {
+                        self.stage = Stage::Ended;
+                    },
+                    () = tokio::time::sleep_until(self.progress_at) => {}
+                },
+                Step::End => return None,
+            }
+        }
+    }
+}
+
+impl RaftWatch {
+    fn step(&mut self) -> Step {
+        match &mut self.stage {
+            Stage::Ended => return Step::End,
+            Stage::Lost => return Step::Tell(self.resync()),
+            Stage::State(pages) => {
+                // The changes after the state are gone: better to say so now than after the last
+                // page.
+                if let Err(Gone { replaced: false, .. }) = self.reader.read(0) {
+                    return Step::Tell(self.overflow());
+                }
+                if let Some(page) = pages.next_page() {
+                    return Step::Tell(WatchMessage { event: WatchEvent::State(page), position: None });
+                }
+                self.stage = Stage::Changes;
+                self.progress_at = Instant::now() + self.progress_period;
+                return Step::Tell(self.message(WatchEvent::Synced));
+            }
+            Stage::Changes => {}
+        }
+        match self.leader_status.news() {
+            Some(StatusChange::Stalled) => {
+                return Step::Tell(WatchMessage { event: WatchEvent::Stalled, position: None });
+            }
+            // Reported at once, before the period is over.
+            Some(StatusChange::Recovered) => return Step::Tell(self.progress()),
+            None => {}
+        }
+        if Instant::now() >= self.progress_at {
+            return Step::Tell(self.progress());
+        }
+        if let Some(wanted) = self.next_wanted() {
+            return Step::Tell(wanted);
+        }
+        // Only published events: a watcher must not know more than a read at this node shows.
+        match self.reader.read(TAKEN_LEN_MAX) {
+            Ok(events) if events.is_empty() => Step::Wait,
+            Ok(events) => {
+                self.taken.extend(events);
+                Step::GoOn
+            }
+            // The state that this reader has followed was replaced.
+            Err(Gone { replaced: true, .. }) => Step::Tell(self.resync()),
+            Err(Gone { replaced: false, .. }) => Step::Tell(self.overflow()),
+        }
+    }
+
+    /// Returns the next event that passes the filter.
+    fn next_wanted(&mut self) -> Option<WatchMessage> {
+        while let Some(event) = self.taken.pop_front() {
+            debug_assert_eq!(event.revision, Revision::Cp(self.position()), "events are numbered by revision");
+            if let Some(wanted) = self.filter.apply(&event) {
+                return Some(self.message(WatchEvent::Change(wanted)));
+            }
+        }
+        None
+    }
+
+    /// Returns the revision up to which everything was sent.
+    fn position(&self) -> u64 {
+        self.reader.next() - 1 - self.taken.len() as u64
+    }
+
+    fn message(&self, event: WatchEvent) -> WatchMessage {
+        WatchMessage { event, position: Some(Revision::Cp(self.position())) }
+    }
+
+    fn progress(&mut self) -> WatchMessage {
+        // Events that the filter skips have not woken this reader.
+        if self.taken.is_empty() {
+            self.reader.skip();
+        }
+        self.progress_at = Instant::now() + self.progress_period;
+        self.message(WatchEvent::Progress { quorum: Some(self.leader_status.has_quorum()) })
+    }
+
+    /// Continues at the end of the history, which a linearizable read always includes.
+    fn resync(&mut self) -> WatchMessage {
+        self.reader.seek(self.feed.bounds().1);
+        self.taken.clear();
+        self.stage = Stage::Changes;
+        self.progress_at = Instant::now() + self.progress_period;
+        self.message(WatchEvent::Resync)
+    }
+
+    fn overflow(&mut self) -> WatchMessage {
+        self.stage = Stage::Ended;
+        self.taken.clear();
+        WatchMessage { event: WatchEvent::Overflow, position: None }
+    }
+}
+
+/// Most entries on one page.
+const PAGE_LEN_MAX: usize = 100;
+/// Most bytes of meta on one page, not counting the last entry's.
+const PAGE_BYTES_MAX: usize = 256 * 1024;
+/// Groups looked up at once.
+const GROUPS_LEN_MAX: usize = 100;
+
+/// The state at the beginning of a watch, in pages: names first, then groups, in byte order. Reads
+/// only what the filter wants, so that a narrow watch of a large table is cheap.
+pub struct StatePages {
+    table: Table,
+    rest: VecDeque<Span>,
+}
+
+/// A range of the table.
+enum Span {
+    Name(Name),
+    Names(Page),
+    Members(Group, Page),
+    Groups(Page),
+}
+
+impl StatePages {
+    pub fn new(table: Table, filter: &Filter) -> Self {
+        let mut rest = VecDeque::new();
+        let everything = [String::new()];
+        let all = filter.is_everything();
+        let prefixes = if all { &everything[..] } else { &filter.name_prefixes };
+        for (text, name) in disjoint(prefixes, &filter.names, Name::as_str) {
+            rest.push_back(name.map_or_else(|| Span::Names(page(text, None)), |name| Span::Name(name.clone())));
+        }
+        let prefixes = if all { &everything[..] } else { &filter.group_prefixes };
+        for (text, group) in disjoint(prefixes, &filter.groups, Group::as_str) {
+            rest.push_back(match group {
+                None => Span::Groups(page(text, None)),
+                Some(group) => Span::Members(group.clone(), Page::default()),
+            });
+        }
+        Self { table, rest }
+    }
+
+    /// Returns the next page, which is never empty, or none at the end.
+    pub fn next_page(&mut self) -> Option<Vec<Entry>> {
+        let mut found = Found::default();
+        while !found.is_full()
+            && let Some(span) = self.rest.pop_front()
+        {
+            self.take(span, &mut found);
+        }
+        (!found.entries.is_empty()).then_some(found.entries)
+    }
+
+    /// Takes as much of this range as fits, and puts the rest back.
+    fn take(&mut self, span: Span, found: &mut Found) {
+        match span {
+            Span::Name(name) => found.take(self.table.name(&name)),
+            Span::Names(mut page) => {
+                page.limit = found.room();
+                let (more, next) = self.look_up(&Query::Names { page: page.clone() });
+                page.after = found.take_some(more, next);
+                if page.after.is_some() {
+                    self.rest.push_front(Span::Names(page));
+                }
+            }
+            Span::Members(group, mut page) => {
+                page.limit = found.room();
+                let query = Query::Members { group: group.clone(), page: page.clone(), node: None };
+                let (more, next) = self.look_up(&query);
+                page.after = found.take_some(more, next);
+                if page.after.is_some() {
+                    self.rest.push_front(Span::Members(group, page));
+                }
+            }
+            Span::Groups(mut page) => {
+                page.limit = GROUPS_LEN_MAX;
+                let Answer::Groups { groups, next } = self.table.query(&Query::Groups { page: page.clone() }) else {
+                    unreachable!("groups are asked for");
+                };
+                if next.is_some() {
+                    page.after = next;
+                    self.rest.push_front(Span::Groups(page));
+                }
+                for found in groups.into_iter().rev() {
+                    self.rest.push_front(Span::Members(found.group, Page::default()));
+                }
+            }
+        }
+    }
+
+    fn look_up(&self, query: &Query) -> (Vec<Entry>, Option<String>) {
+        match self.table.query(query) {
+            Answer::Entries { entries, next } => (entries, next),
+            _ => unreachable!("entries are asked for"),
+        }
+    }
+}
+
+/// A page that is being filled.
+#[derive(Default)]
+struct Found {
+    entries: Vec<Entry>,
+    meta_bytes: usize,
+}
+
+impl Found {
+    fn is_full(&self) -> bool {
+        self.room() == 0 || self.meta_bytes >= PAGE_BYTES_MAX
+    }
+
+    fn room(&self) -> usize {
+        PAGE_LEN_MAX - self.entries.len()
+    }
+
+    fn take(&mut self, entries: impl IntoIterator<Item = Entry>) {
+        for entry in entries {
+            self.meta_bytes += entry.meta.size();
+            self.entries.push(entry);
+        }
+    }
+
+    /// Takes entries of one list until the page is full. Returns the entry after which the list
+    /// continues, where `next` is the list's own answer.
+    fn take_some(&mut self, entries: Vec<Entry>, next: Option<String>) -> Option<String> {
+        let mut entries = entries.into_iter().peekable();
+        while let Some(entry) = entries.next() {
+            self.take([entry]);
+            if self.is_full() && entries.peek().is_some() {
+                return self.entries.last().map(|last| match &last.holder {
+                    Holder::Owner(name, _) => name.to_string(),
+                    Holder::Member(_, member) => member.to_string(),
+                });
+            }
+        }
+        next
+    }
+}
+
+fn page(prefix: &str, after: Option<String>) -> Page {
+    Page { prefix: prefix.to_owned(), after, ..Page::default() }
+}
+
+/// Returns prefixes (without a key) and keys in byte order. Leaves out those that another prefix
+/// covers, so that nothing is sent twice.
+fn disjoint<'a, K>(prefixes: &'a [String], keys: &'a [K], text: fn(&K) -> &str) -> Vec<(&'a str, Option<&'a K>)> {
+    let prefixes = prefixes.iter().map(|prefix| (prefix.as_str(), None));
+    let mut all = prefixes.chain(keys.iter().map(|key| (text(key), Some(key)))).collect::<Vec<_>>();
+    // A prefix comes before the keys that begin with it, and before the equal key.
+    all.sort_by_key(|(text, key)| (*text, key.is_some()));
+    let mut covered_by: Option<&str> = None;
+    all.retain(|(text, key)| {
+        if covered_by.is_some_and(|prefix| text.starts_with(prefix)) {
+            return false;
+        }
+        if key.is_none() {
+            covered_by = Some(text);
+        }
+        true
+    });
+    all.dedup_by_key(|(text, _)| *text);
+    all
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_api::{Action, Command, Meta, UnixMillis};
+
+    use super::*;
+    use crate::raft::table::News;
+
+    fn table() -> Table {
+        let mut table = Table::default();
+        let meta = Meta::empty;
+        let mut apply = |action| table.apply(&Command { action, node: 1, at: UnixMillis(0) }, &mut News::default());
+        for at in 0..250 {
+            let (name, owner) = (format!("n{at:03}").parse().unwrap(), "o".parse().unwrap());
+            apply(Action::register(name, owner, meta(), None));
+            let (group, member) = (format!("g{:03}", at / 2).parse().unwrap(), format!("m{at}").parse().unwrap());
+            apply(Action::Join { group, member, meta: meta(), lease: None });
+        }
+        table
+    }
+
+    fn all_pages(filter: &Filter) -> Vec<String> {
+        let mut pages = StatePages::new(table(), filter);
+        let mut all = Vec::new();
+        while let Some(page) = pages.next_page() {
+            assert!(!page.is_empty() && page.len() <= PAGE_LEN_MAX);
+            all.extend(page.into_iter().map(|entry| format!("{:?}", entry.holder)));
+        }
+        all
+    }
+
+    #[test]
+    fn every_entry_is_sent_once_and_in_order() {
+        let all = all_pages(&Filter::default());
+        assert_eq!(all.len(), 500);
+        let mut expected = table_holders();
+        expected.sort();
+        assert_eq!(all, expected.into_iter().map(|holder| format!("{holder:?}")).collect::<Vec<_>>());
+    }
+
+    fn table_holders() -> Vec<Holder> {
+        let name = |at: usize| Holder::Owner(format!("n{at:03}").parse().unwrap(), "o".parse().unwrap());
+        let member =
+            |at: usize| Holder::Member(format!("g{:03}", at / 2).parse().unwrap(), format!("m{at}").parse().unwrap());
+        (0..250).map(name).chain((0..250).map(member)).collect()
+    }
+
+    #[test]
+    fn pages_of_large_entries_are_short() {
+        let mut table = Table::default();
+        let meta = format!("{{\"x\":\"{}\"}}", "y".repeat(16_000)).parse::<Meta>().unwrap();
+        for at in 0..60 {
+            let (name, owner) = (format!("n{at:02}").parse().unwrap(), "o".parse().unwrap());
+            let action = Action::register(name, owner, meta.clone(), None);
+            table.apply(&Command { action, node: 1, at: UnixMillis(0) }, &mut News::default());
+        }
+        let mut pages = StatePages::new(table, &Filter::default());
+        let pages = std::iter::from_fn(|| pages.next_page()).collect::<Vec<_>>();
+        assert_eq!(pages.iter().map(Vec::len).collect::<Vec<_>>(), [17, 17, 17, 9]);
+        assert!(pages.concat().is_sorted_by_key(|entry| entry.holder.clone()));
+    }
+
+    #[test]
+    fn overlapping_parts_of_a_filter_yield_each_entry_once() {
+        let filter = Filter {
+            names: ["n105", "n007", "n007", "none"].map(|name| name.parse().unwrap()).to_vec(),
+            name_prefixes: ["n10", "n1", "n10", "x"].map(String::from).to_vec(),
+            groups: ["g001", "g120"].map(|group| group.parse().unwrap()).to_vec(),
+            group_prefixes: vec!["g00".into()],
+        };
+        let all = all_pages(&filter);
+        let wanted = table_holders().into_iter().filter(|holder| {
+            use quorate_api::Subject;
+            filter.wants(Subject::of(holder))
+        });
+        let mut wanted = wanted.collect::<Vec<_>>();
+        wanted.sort();
+        assert_eq!(all, wanted.into_iter().map(|holder| format!("{holder:?}")).collect::<Vec<_>>());
+        assert_eq!(all.len(), 1 + 100 + 20 + 2);
+    }
+}

@@ -1,0 +1,142 @@
+//! The trait that both registries implement, and the options and results of its calls.
+
+use std::time::Instant;
+
+use async_trait::async_trait;
+use quorate_api::{
+    Action, Answer, Consistency, CredentialName, FailureReason, Holder, KeepAliveReply, LeaseId, Mode, Outcome, Query,
+    RecordId, Refusal, Reply, Revision, Token, WatchMessage, WatchRequest,
+};
+use serde::{Deserialize, Serialize};
+
+/// A registry of names and groups. Every call ends by its deadline.
+///
+/// The outcome of a cancelled call is unknown.
+#[async_trait]
+pub trait Registry: Send + Sync + 'static {
+    fn mode(&self) -> Mode;
+
+    /// Applies one command. A refusal is an outcome, not an error.
+    async fn execute(&self, action: Action, call: &CommandOptions) -> Result<Reply<Outcome>, CommandFailure>;
+
+    /// Returns whether this registry may have issued a revision. If not, nobody should wait for it.
+    fn may_have_issued(&self, _: &Revision) -> bool {
+        true
+    }
+
+    /// Answers one query.
+    async fn query(&self, query: Query, call: &QueryOptions) -> Result<Reply<Answer>, QueryFailure>;
+
+    /// Applies up to [`BATCH_LEN_MAX`](quorate_api::BATCH_LEN_MAX) commands in order.
+    /// None of them may be about a lease. `cp`: one log entry, so that all commands are applied or
+    /// none.
+    async fn batch(&self, actions: Vec<Action>, call: &CommandOptions) -> Result<Reply<Vec<Outcome>>, CommandFailure>;
+
+    /// Keeps up to [`KEEP_ALIVE_LEN_MAX`](quorate_api::KEEP_ALIVE_LEN_MAX) leases alive.
+    /// Each lease has its own result.
+    async fn keep_alive(
+        &self,
+        keep: KeepAlive,
+        call: &CommandOptions,
+    ) -> Result<Reply<Vec<Result<KeepAliveReply, Refusal>>>, CommandFailure>;
+
+    /// Begins a watch. The deadline is for the beginning only.
+    async fn watch(&self, watch: WatchRequest, deadline: Instant) -> Result<Box<dyn WatchStream>, WatchFailure>;
+
+    /// Returns whether this node knows that a grant has ended, without asking other nodes.
+    fn has_ended(&self, holder: &Holder, token: Token) -> bool;
+
+    /// Checks that this node serves this mode. `cp` makes a linearizable read.
+    async fn ready(&self, deadline: Instant) -> Result<(), FailureReason>;
+}
+
+/// Leases to keep alive.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct KeepAlive {
+    pub leases: Vec<LeaseId>,
+    /// Conflict records that the client has seen, and that need not be sent again.
+    pub seen: Vec<RecordId>,
+    /// The caller. None: a caller who may keep any lease alive.
+    pub by: Option<CredentialName>,
+}
+
+/// The messages of a watch.
+#[async_trait]
+pub trait WatchStream: Send {
+    /// Returns the next message. None after [`WatchEvent::Overflow`], or when the node stops. A
+    /// cancelled call loses nothing.
+    async fn next(&mut self) -> Option<WatchMessage>;
+}
+
+/// Why a watch did not begin.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum WatchFailure {
+    /// The history no longer has the position.
+    Compacted {
+        oldest: Revision,
+    },
+    Failed(FailureReason),
+}
+
+/// The options of a command.
+#[derive(Clone, Debug)]
+pub struct CommandOptions {
+    pub deadline: Instant,
+    /// `cp`: whether to forward the command to the leader. If not, it fails with
+    /// [`FailureReason::NotLeader`].
+    pub forward: bool,
+    /// `ap`: how many nodes must have the command before the answer, with this node.
+    pub acks: usize,
+    /// The caller, who may bind entries only to own leases. None: a caller who may use any lease.
+    pub by: Option<CredentialName>,
+}
+
+impl CommandOptions {
+    /// Returns the default options.
+    pub fn new(deadline: Instant) -> Self {
+        Self { deadline, forward: true, acks: 1, by: None }
+    }
+}
+
+/// The options of a query.
+#[derive(Clone, Debug)]
+pub struct QueryOptions {
+    pub deadline: Instant,
+    pub consistency: Consistency,
+    /// As in [`CommandOptions`].
+    pub forward: bool,
+    /// The revision that this node must have applied. Otherwise the query fails with
+    /// [`FailureReason::Behind`].
+    pub min_revision: Option<Revision>,
+    /// `ap`: whether the answer has entries that this node hides, as it cannot reach the nodes that
+    /// keep them.
+    pub include_hidden: bool,
+}
+
+impl QueryOptions {
+    /// Returns the default options for a consistency.
+    pub fn new(deadline: Instant, consistency: Consistency) -> Self {
+        Self { deadline, consistency, forward: true, min_revision: None, include_hidden: false }
+    }
+}
+
+/// A command whose outcome is not known.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum CommandFailure {
+    /// Not applied, and never will be.
+    NotApplied(FailureReason),
+    /// May have been applied, or may be applied later.
+    Unknown(FailureReason),
+}
+
+/// A query without an answer.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct QueryFailure(pub FailureReason);
+
+impl From<CommandFailure> for FailureReason {
+    fn from(failure: CommandFailure) -> Self {
+        match failure {
+            CommandFailure::NotApplied(reason) | CommandFailure::Unknown(reason) => reason,
+        }
+    }
+}

@@ -1,0 +1,141 @@
+//! First screen of a comparison's page, and the timeline that other pages use too.
+//!
+//! These commands make the finished page in `docs/` again, and the README's picture of it:
+//! ```sh
+//! cargo run --release -- compare --seed 1 --out target/comparison
+//! cp target/comparison/index.html docs/comparison.html
+//! QUORATE_PICTURE=docs/compare.png cargo test --test referee the_finished_page
+//! ```
+
+use std::path::Path;
+
+use quorate_referee::Side::{Majority, Minority};
+use quorate_referee::internals::MODEL;
+use quorate_referee::{EventKind, Fact, FinishedRun, judge, terminal_table};
+use serde_json::json;
+use test_support::browser::Browser;
+use test_support::temporary;
+
+use crate::history_builder::{CP, Log, register, whereis};
+use crate::page::{ordinary, written};
+use crate::synthetic::comparison;
+
+/// Checks that the first sentence and two timelines can be seen without scrolling.
+async fn assert_first_screen_fits(browser: &Browser) {
+    let ends =
+        "[...document.querySelectorAll('#opening, #owners .timeline')].map((e) => e.getBoundingClientRect().bottom)";
+    let ends = browser.eval(ends).await;
+    let ends = ends.as_array().expect("a list");
+    assert!(ends.len() == 3 && ends.iter().all(|end| end.as_f64() <= Some(800.0)), "{ends:?}");
+}
+
+#[tokio::test]
+async fn the_finished_page_in_docs_shows_the_difference() {
+    let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/comparison.html");
+    let Some(browser) = Browser::open(&page, &[]).await else { return };
+    browser.as_large_as(1_280, 800).await;
+    browser.emulate("Emulation.setScrollbarsHidden", json!({ "hidden": true })).await;
+    assert_first_screen_fits(&browser).await;
+    assert_eq!(browser.console().await, Vec::<String>::new());
+    if let Ok(file) = std::env::var("QUORATE_PICTURE") {
+        std::fs::write(file, browser.client.screenshot().await.unwrap()).unwrap();
+    }
+    browser.close().await;
+}
+
+#[tokio::test]
+async fn the_first_screen_tells_what_happened_and_shows_it_in_both_systems() {
+    let written = ordinary();
+    let Some(browser) = Browser::open(&written.index, &[]).await else { return };
+    browser.as_wide_as(1_280).await;
+    let summary = browser.eval("document.getElementById('opening').textContent").await;
+    // Units stay next to their numbers.
+    let summary = summary.as_str().expect("a text").replace('\u{a0}', " ");
+    assert_eq!(json!(summary), written.json["summary"]);
+    assert_first_screen_fits(&browser).await;
+    // One name and the same cut, but two answers.
+    let text = async |system: &str| {
+        let text = format!("document.querySelector('#owners [data-system=\"{system}\"]').innerText");
+        browser.eval(&text).await.as_str().expect("a text").to_owned()
+    };
+    let (cp, ap) = (text("cp").await, text("ap").await);
+    assert!(cp.contains("refuses without a majority") && cp.contains("no connection"), "{cp}");
+    assert!(!cp.contains("two owners,") && ap.contains("two owners,"), "{cp}\n{ap}");
+    browser.close().await;
+}
+
+#[tokio::test]
+async fn systems_that_fared_alike_share_a_clause() {
+    let mut set = comparison(42);
+    let mut again = set.runs[0].clone();
+    again.header.system = "etcd".to_owned();
+    set.runs.push(again);
+    let written = written(&judge(set));
+    let summary = written.json["summary"].as_str().expect("a text");
+    assert!(summary.contains(" cp and etcd refused ") && summary.contains(" ap answered everywhere, "), "{summary}");
+}
+
+/// Returns a run of a teaching model in which no side of a cut can register `leader`. If it splits,
+/// two servers show another name at the end, and three do not.
+fn stopped(system: &str, splits: bool) -> FinishedRun {
+    let mut log = Log::default();
+    log.cut(1_000.0, 4_000.0);
+    for (node, side) in [(1, Minority), (4, Majority)] {
+        log.ok(node, node, side, 1_100.0, 1_101.0, whereis("leader", None));
+        log.call(node, node, side, 1_500.0, register("leader", "left", ""), Some((1_620.0, EventKind::Fail)));
+    }
+    for node in 1..=5 {
+        log.view(node, 9_000.0, if splits && node < 3 { &[("job-7", "worker-9", "worker-9")] } else { &[] });
+    }
+    let facts = vec![Fact::new(MODEL, "in memory")];
+    FinishedRun { facts, decides: false, ..log.run(system, CP) }
+}
+
+#[tokio::test]
+async fn models_that_refuse_every_write_are_distinguished_and_show_that_nobody_gets_the_name() {
+    let mut set = comparison(42);
+    set.runs = vec![stopped("2pc", false), stopped("3pc", true)];
+    let judged = judge(set);
+    let written = written(&judged);
+    assert_eq!(
+        written.json["summary"],
+        "Five servers, cut in two. 2pc refused every write on both sides, and no name had two owners. \
+         3pc refused every write on both sides, and its servers never agreed again on 1 name."
+    );
+    let terminal = terminal_table(&judged, 120);
+    assert_eq!(terminal.matches("teaching model").count(), 2, "{terminal}");
+    let Some(browser) = Browser::open(&written.index, &[]).await else { return };
+    for system in ["2pc", "3pc"] {
+        let text = format!("document.querySelector('#owners [data-system=\"{system}\"]').innerText");
+        let text = browser.eval(&text).await;
+        let text = text.as_str().expect("a text");
+        assert!(text.contains("teaching model") && text.contains("nobody gets it"), "{text}");
+    }
+    assert_eq!(browser.eval("document.getElementById('name').value").await, "leader");
+    browser.close().await;
+}
+
+#[tokio::test]
+async fn the_timeline_needs_nothing_but_its_arguments_and_grows_with_its_data() {
+    let dir = temporary();
+    let page = dir.path().join("index.html");
+    let (style, script) = (quorate_referee::internals::web::STYLE, quorate_referee::internals::web::TIMELINE);
+    let before = "const before = new Set(Object.getOwnPropertyNames(window));";
+    let text = format!("<style>{style}</style><div></div><script>{before}</script><script>{script}</script>");
+    std::fs::write(&page, text).unwrap();
+    let Some(browser) = Browser::open(&page, &[]).await else { return };
+    let new = "Object.getOwnPropertyNames(window).filter((name) => !before.has(name))";
+    assert_eq!(browser.eval(new).await, json!(["timeline"]));
+    let rows = |to: u32| {
+        let bars = json!([{ "from": 500, "to": to, "owner": "left" }]);
+        json!({ "to": to, "rows": [{ "name": "server 1", "bars": bars }, { "name": "server 2" }] })
+    };
+    browser.eval(&format!("(window.drawn = timeline(document.querySelector('div'), {}), true)", rows(1_000))).await;
+    let left = "document.querySelector('.tl-bar').style.left";
+    assert_eq!(browser.eval(left).await, json!("50%"));
+    browser.eval(&format!("(drawn.update({}), true)", rows(2_000))).await;
+    assert_eq!(browser.eval(left).await, json!("25%"));
+    assert_eq!(browser.eval("document.querySelector('div').innerText.includes('server 2')").await, json!(true));
+    assert_eq!(browser.complaints().await, Vec::<String>::new());
+    browser.close().await;
+}

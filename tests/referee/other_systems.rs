@@ -1,0 +1,241 @@
+//! Other systems under the same faults. What is known of each one must show.
+
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use quorate_referee::{
+    Completion, RegisterResult, SystemClient, TestEnvironment, What, WhereisResult, network, system_named,
+};
+use serde_json::Value;
+use test_support::{skipped, temporary};
+
+use super::comparison::{TURN, by_program};
+
+/// Runs a comparison by the program itself. None: it was skipped, and the reason printed.
+fn report(systems: &str, arguments: &[&str]) -> Option<Value> {
+    if arguments.contains(&"netns")
+        && let Some(why) = network::missing()
+    {
+        skipped(&why);
+        return None;
+    }
+    let dir = temporary();
+    let arguments = [&["--systems", systems][..], arguments].concat();
+    let (code, report, printed) = by_program(&dir.path().join("run"), &arguments);
+    if let Some(skipped) = report["skipped"].as_array().unwrap().first() {
+        test_support::skipped(skipped["why"].as_str().unwrap());
+        return None;
+    }
+    // The verdicts of other systems decide nothing.
+    assert_eq!(code, Some(0), "{printed}");
+    Some(report)
+}
+
+fn through_halves(systems: &str, seconds: &str) -> Option<Value> {
+    let arguments = ["--nodes", "3", "--seed", "31", "--faults", "halves", "--net", "netns", "--seconds-per-system"];
+    report(systems, &[&arguments[..], &[seconds]].concat())
+}
+
+fn of<'a>(report: &'a Value, system: &str) -> &'a Value {
+    report["systems"].as_array().unwrap().iter().find(|found| found["system"] == system).unwrap()
+}
+
+fn verdict<'a>(found: &'a Value, promise: &str) -> &'a str {
+    let promise = found["promises"].as_array().unwrap().iter().find(|p| p["id"] == promise);
+    promise.map_or("none", |promise| promise["verdict"].as_str().unwrap())
+}
+
+fn fact<'a>(found: &'a Value, what: &str) -> &'a str {
+    let fact = found["facts"].as_array().unwrap().iter().find(|fact| fact["what"] == what);
+    fact.unwrap_or_else(|| panic!("no {what}: {}", found["facts"]))["value"].as_str().unwrap()
+}
+
+#[test]
+#[ignore = "long: other people's systems"]
+fn etcd_is_linearizable_and_its_serializable_reads_are_stale() {
+    // Long enough for both cuts to outlast an election. Before that, no read is stale.
+    let Some(report) = through_halves("etcd,etcd-stale", "16") else { return };
+    let (etcd, stale) = (of(&report, "etcd"), of(&report, "etcd-stale"));
+    for promise in ["linearizable-names", "linearizable-groups", "linearizable-writes", "one-owner", "nothing-lost"] {
+        assert_eq!(verdict(etcd, promise), "holds", "{promise}: {}", etcd["promises"]);
+    }
+    assert_eq!(etcd["stale_reads"]["stale"], 0);
+    assert_eq!(verdict(stale, "linearizable-writes"), "holds", "{}", stale["promises"]);
+    assert_eq!(verdict(stale, "linearizable-names"), "violated", "{}", stale["promises"]);
+    assert_ne!(stale["stale_reads"]["stale"], 0);
+    assert!(fact(etcd, "program").starts_with("etcd 3."));
+}
+
+#[test]
+#[ignore = "long: other people's systems"]
+fn zookeepers_writes_are_linearizable() {
+    let Some(report) = through_halves("zookeeper", "12") else { return };
+    let found = of(&report, "zookeeper");
+    for promise in ["linearizable-writes", "one-owner", "nothing-lost", "nothing-resurrected", "minority-refuses"] {
+        assert_eq!(verdict(found, promise), "holds", "{promise}: {}", found["promises"]);
+    }
+    assert!(fact(found, "program").starts_with("ZooKeeper 3."));
+}
+
+#[test]
+#[ignore = "long: other people's systems"]
+fn global_has_two_owners_until_somebody_dials_again_and_then_kills_one() {
+    // Long enough for calls that were under way at a cut to end before the heal. Otherwise they
+    // would reconnect the nodes.
+    let Some(report) = through_halves("erlang-global,erlang-global-redial", "24") else { return };
+    let found = of(&report, "erlang-global");
+    assert_ne!(found["duplicates"]["names"], 0, "{}", found["promises"]);
+    // The links are healed, and the nodes stay apart.
+    assert_eq!(verdict(found, "agreement"), "violated", "{}", found["promises"]);
+    let found = of(&report, "erlang-global-redial");
+    assert_ne!(found["duplicates"]["names"], 0, "{}", found["promises"]);
+    assert_eq!(verdict(found, "agreement"), "holds", "{}", found["promises"]);
+    assert_ne!(fact(found, "processes killed by a conflict"), "0");
+}
+
+#[test]
+#[ignore = "long: other people's systems"]
+fn pg_answers_everywhere_and_stays_apart_after_the_heal() {
+    let Some(report) = through_halves("erlang-pg", "12") else { return };
+    let found = of(&report, "erlang-pg");
+    assert_eq!(verdict(found, "all-answer"), "holds", "{}", found["promises"]);
+    assert_eq!(verdict(found, "agreement"), "violated", "{}", found["promises"]);
+    // The system has no names, so the report does not mention them.
+    assert_eq!(verdict(found, "linearizable-names"), "none");
+}
+
+#[test]
+#[ignore = "long: other people's systems"]
+fn one_database_is_linearizable_and_serves_whoever_reaches_it() {
+    let Some(report) = through_halves("postgresql,postgresql-2pc", "10") else { return };
+    let (single, three) = (of(&report, "postgresql"), of(&report, "postgresql-2pc"));
+    for promise in ["linearizable-names", "linearizable-groups", "one-owner", "nothing-lost"] {
+        assert_eq!(verdict(single, promise), "holds", "{promise}: {}", single["promises"]);
+    }
+    assert_eq!(verdict(single, "all-answer"), "violated", "{}", single["promises"]);
+    for promise in ["linearizable-writes", "one-owner", "nothing-lost"] {
+        assert_eq!(verdict(three, promise), "holds", "{promise}: {}", three["promises"]);
+    }
+}
+
+#[test]
+#[ignore = "long: other people's systems"]
+fn others_are_killed_and_paused_and_come_back_on_what_they_left() {
+    for system in ["etcd", "zookeeper", "erlang-pg", "postgresql"] {
+        let arguments = ["--nodes", "3", "--seed", "32", "--faults", "kill,pause", "--seconds-per-system", "12"];
+        let Some(report) = report(system, &arguments) else { continue };
+        let found = of(&report, system);
+        let faults = found["faults"].as_array().unwrap();
+        assert!(faults.iter().all(|fault| fault["state"] == "installed"), "{system}: {}", found["faults"]);
+        assert_eq!(faults.len(), 2);
+        if system != "erlang-pg" {
+            assert_eq!(verdict(found, "nothing-lost"), "holds", "{system}: {}", found["promises"]);
+            assert_eq!(verdict(found, "linearizable-writes"), "holds", "{system}: {}", found["promises"]);
+        }
+    }
+}
+
+#[test]
+#[ignore = "long: other people's systems"]
+fn on_loopback_the_links_of_others_are_not_cut_and_the_report_says_so() {
+    let Some(report) = report("etcd", &["--nodes", "3", "--seconds-per-system", "8", "--faults", "halves"]) else {
+        return;
+    };
+    let found = of(&report, "etcd");
+    for fault in found["faults"].as_array().unwrap() {
+        assert_eq!(fault["state"], "skipped");
+        assert!(fault["detail"].as_str().unwrap().contains("needs --net netns"), "{fault}");
+    }
+    assert_eq!(verdict(found, "tested"), "unknown");
+}
+
+#[test]
+fn a_system_that_is_not_installed_is_skipped_with_the_line_that_installs_it() {
+    let dir = temporary();
+    let mut compare = Command::new(env!("CARGO_BIN_EXE_quorate"));
+    // The program cannot be found.
+    compare.args(["compare", "--seconds-per-system", "8", "--systems", "etcd,erlang-global"]).env("PATH", dir.path());
+    let done = compare.current_dir(dir.path()).output().unwrap();
+    let (shown, error) = (String::from_utf8_lossy(&done.stdout), String::from_utf8_lossy(&done.stderr));
+    for line in ["apt-get install etcd-server", "apt-get install erlang-base"] {
+        assert!(shown.contains(line), "{shown}{error}");
+    }
+    // Nothing ran, so nothing is known.
+    assert_eq!(done.status.code(), Some(2), "{shown}{error}");
+}
+
+async fn register(client: &mut dyn SystemClient, name: &str, owner: &str) -> Completion {
+    let what = What::Register { name: name.to_owned(), owner: owner.to_owned(), lease: None, result: None };
+    client.call(&what, Instant::now() + Duration::from_millis(1_500)).await
+}
+
+fn granted(completion: &Completion) -> Option<&RegisterResult> {
+    match completion {
+        Completion::Ok(What::Register { result, .. }) => result.as_ref(),
+        _ => None,
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long: other people's systems"]
+async fn a_coordinator_that_dies_between_the_phases_blocks_its_name_until_it_is_back() {
+    let _turn = TURN.lock().await;
+    let dir = temporary();
+    let environment = TestEnvironment::new(env!("CARGO_BIN_EXE_quorate").into(), dir.path().to_owned());
+    let system = system_named("postgresql-2pc", &environment).unwrap();
+    if let Some(why) = system.missing() {
+        return skipped(&why);
+    }
+    // A node without a database: only a coordinator dies with it.
+    let (dies, other) = (4, 2);
+    let running = match system.start(4, 0).await {
+        Ok(running) => running,
+        Err(why) => return skipped(&format!("{why:#}")),
+    };
+    let mut blocked = None;
+    // Time before the coordinator is killed: shorter if it had finished last time, and longer if it
+    // had not begun. In between, it dies in the middle.
+    let mut alone = Duration::from_millis(20);
+    for attempt in 0..200 {
+        let name = format!("name-{attempt}");
+        let (mut first, mut second) = (running.client(dies), running.client(other));
+        let call = {
+            let name = name.clone();
+            tokio::spawn(async move { register(&mut *first, &name, "first").await })
+        };
+        tokio::time::sleep(alone).await;
+        running.kill(dies).await.unwrap();
+        assert!(matches!(call.await.unwrap(), Completion::Ok(_) | Completion::Info(_)));
+        // Nobody seems to hold the name, and nobody can get it.
+        let refused = register(&mut *second, &name, "second").await;
+        if matches!(&refused, Completion::Fail(why) if why.contains("lock timeout")) {
+            blocked = Some(name);
+            break;
+        }
+        match granted(&refused) {
+            Some(RegisterResult::Granted { .. }) => alone = alone.mul_f64(1.1),
+            _ => alone = alone.mul_f64(0.9),
+        }
+        running.restart(dies).await.unwrap();
+    }
+    let name = blocked.expect("of 200 deaths one comes between the phases");
+    let mut client = running.client(other);
+    let asked = What::Whereis { name: name.clone(), result: None };
+    let shown = client.call(&asked, Instant::now() + Duration::from_secs(1)).await;
+    let nobody = Some(WhereisResult { owner: None, token: None });
+    assert_eq!(shown, Completion::Ok(What::Whereis { name: name.clone(), result: nobody }));
+    assert!(matches!(register(&mut *client, &name, "third").await, Completion::Fail(_)), "it is blocked for good");
+
+    running.restart(dies).await.unwrap();
+    let deadline = Instant::now() + Duration::from_secs(10);
+    loop {
+        let answer = register(&mut *client, &name, "fourth").await;
+        match granted(&answer) {
+            // Depending on whether the coordinator had written its decision.
+            Some(RegisterResult::Granted { .. }) => break,
+            Some(RegisterResult::Taken { owner, .. }) => break assert_eq!(owner, "first"),
+            _ => assert!(Instant::now() < deadline, "still blocked: {answer:?}"),
+        }
+    }
+    running.stop().await.unwrap();
+}

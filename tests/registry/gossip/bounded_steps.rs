@@ -1,0 +1,119 @@
+//! Work that grows with the table goes in slices, and still gets done. `benches/gossip_steps.rs`
+//! measures how long a slice takes.
+
+use quorate_api::{Action, Answer, CredentialName, LeaseId, Outcome, PAGE_KEYS_MAX, Page, Query};
+use quorate_server::internals::gossip::Effect;
+
+use super::garbage::stored_names;
+use super::world::{Weather, World, granted, unregister};
+
+fn create(world: &mut World, lease: &str, ttl_ms: u64, credential: &str) -> LeaseId {
+    let (lease, credential) = (lease.parse::<LeaseId>().unwrap(), credential.parse().ok());
+    let created = world.execute(1, Action::CreateLease { lease: Some(lease.clone()), ttl_ms, credential });
+    assert!(matches!(created, Outcome::LeaseCreated { .. }));
+    lease
+}
+
+#[test]
+fn a_state_that_lacks_many_names_removes_them_in_slices() {
+    let mut world = World::new(1, 2, Weather { kept_operations: 20, ..Weather::default() });
+    let names = (0..8_000).map(|number| format!("n{number}")).collect::<Vec<_>>();
+    names.iter().for_each(|name| _ = granted(world.register(1, name, "o")));
+    world.run(3_000);
+    world.cut(&[&[1], &[2]]);
+    world.run(2_000);
+    names.iter().for_each(|name| _ = world.execute(1, unregister(name, None)));
+    granted(world.register(1, "n5000", "next"));
+    assert_eq!(stored_names(&world, 2), 8_000);
+    world.heal();
+    for _ in 0..2_000 {
+        let before = stored_names(&world, 2);
+        world.run(1);
+        assert!(before - stored_names(&world, 2) < 3_000, "one millisecond has removed most names");
+    }
+    assert_eq!((stored_names(&world, 2), world.losers(2)), (1, vec![]));
+    world.holds();
+}
+
+#[test]
+fn a_stopping_node_hands_over_many_leases_batch_by_batch() {
+    let mut world = World::new(1, 2, Weather::default());
+    let leases = (0..2_500).map(|_| world.lease(1, 60_000)).collect::<Vec<_>>();
+    world.run(500);
+    // Node 1 finds out about this end only when it looks at the lease.
+    world.execute(2, Action::RevokeLease { lease: leases[7].clone(), by: None });
+    world.run(500);
+    let sent = world.with(1, |core, now, effects| {
+        core.lease_handler(now).hand_over(effects);
+        effects.iter().filter(|effect| matches!(effect, Effect::Send { .. })).count()
+    });
+    assert_eq!(sent, 1);
+    world.run(100);
+    assert!(!world.nodes[&1].leases().can_hand_over());
+    let timers = &world.nodes[&2].map().timers;
+    assert_eq!([1, 2].map(|node| timers.of_run(world.nodes[&node].run()).count()), [0, 2_499]);
+}
+
+#[test]
+fn a_list_of_hidden_leases_has_a_short_page_that_names_no_lease_of_another_credential() {
+    let mut world = World::new(1, 2, Weather::default());
+    for number in 0..=PAGE_KEYS_MAX {
+        create(&mut world, &format!("a{number:05}"), 5_000, "many");
+    }
+    let live = create(&mut world, "b", 60_000, "few");
+    // A lease with two timers stays listed when one of them ends.
+    world.run(3_000);
+    world.keep(2, &live).unwrap();
+    world.cut(&[&[1], &[2]]);
+    world.run(10_000);
+    let list = |world: &World, after: Option<String>, of: Option<CredentialName>| match world
+        .query(2, &Query::Leases { page: Page { after, ..Page::default() }, of })
+    {
+        Answer::Leases { leases, next } => (leases.into_iter().map(|info| info.lease).collect::<Vec<_>>(), next),
+        other => panic!("{other:?}"),
+    };
+    let (first, next) = list(&world, None, None);
+    assert_eq!((first, next.as_deref()), (vec![], Some("a09999")));
+    assert_eq!(list(&world, next, None), (vec![live.clone()], None));
+    assert_eq!(list(&world, None, "nobody".parse().ok()), (vec![], None));
+    world.heal();
+    world.run(40_000);
+    world.keep(2, &live).unwrap();
+    world.run(20_000);
+    assert_eq!(world.nodes[&2].map().timers.of(&live).len(), 1);
+    assert_eq!(list(&world, None, "few".parse().ok()), (vec![live], None));
+}
+
+#[test]
+fn garbage_is_found_behind_many_leases_that_have_to_wait_for_an_absent_member() {
+    let mut world = World::new(1, 2, Weather::default());
+    for number in 0..10_500 {
+        let lease = create(&mut world, &format!("a{number}"), 5_000, "c");
+        granted(world.register_with(1, lease.as_str(), "o", &lease));
+    }
+    world.run(2_000);
+    world.cut(&[&[1], &[2]]);
+    world.run(5_000);
+    let lease = create(&mut world, "b", 1_000, "c");
+    granted(world.register_with(1, "b", "o", &lease));
+    world.run(4_000);
+    assert_eq!(stored_names(&world, 1), 10_500);
+    world.heal();
+    world.run(5_000);
+    assert_eq!([1, 2].map(|node| stored_names(&world, node)), [0, 0]);
+}
+
+#[test]
+fn names_of_a_removed_node_are_found_behind_many_that_a_lease_keeps() {
+    let mut world = World::new(1, 2, Weather { down_after_ms: 2_000, ..Weather::default() });
+    let lease = world.lease(1, 60_000);
+    world.run(100);
+    (0..1_200).for_each(|number| _ = granted(world.register_with(2, &format!("n{number}"), "o", &lease)));
+    granted(world.register(2, "last", "o"));
+    world.run(500);
+    world.kill(2);
+    assert_eq!(stored_names(&world, 1), 1_201);
+    world.with(1, |core, now, effects| core.set_members(&[1].into(), &[2].into(), now, effects));
+    world.run(4_000);
+    assert_eq!((stored_names(&world, 1), world.nodes[&1].status().names), (1_200, 1_200));
+}

@@ -1,0 +1,134 @@
+//! Who replaces a leader, and when (protocol C13).
+
+use std::fs::File;
+use std::io;
+use std::sync::OnceLock;
+use std::time::{Duration, Instant};
+
+use openraft::raft::AppendEntriesRequest;
+use quorate_server::internals::net::{NodeInfo, Purpose};
+use quorate_server::internals::raft::{Barrier, RaftConfig, RaftResponse, Timing, Vote, rpc};
+
+use crate::raft::cluster::{Cluster, timing};
+use crate::rpc::links;
+
+/// Timeouts so long that they cause no election during a test.
+fn very_patient(config: &mut RaftConfig) {
+    let (election_min, election_max) = (Duration::from_secs(30), Duration::from_secs(60));
+    config.timing = Timing { election_min, election_max, ..timing() };
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_leader_whose_process_has_ended_is_replaced_before_any_election_timeout() {
+    for count in [3, 5] {
+        let mut cluster = Cluster::start_tuned(count, very_patient).await;
+        let mut left = (1..=count).collect::<Vec<_>>();
+        // While the rest is a majority.
+        while left.len() as u64 * 2 > count + 1 {
+            let leader = cluster.leader_among(&left).await;
+            cluster.register(leader, &format!("n{leader}"), "a").await.unwrap();
+            cluster.stop(leader).await;
+            left.retain(|id| *id != leader);
+        }
+        let leader = cluster.leader_among(&left).await;
+        cluster.register(leader, "last", "a").await.unwrap();
+    }
+}
+
+static LEADER_STOPPED: OnceLock<Instant> = OnceLock::new();
+
+/// A disk that syncs nothing for so many milliseconds after the leader has stopped.
+struct StalledDisk(u64);
+
+impl Barrier for StalledDisk {
+    fn sync(&mut self, file: &File) -> io::Result<()> {
+        if let Some(stopped) = LEADER_STOPPED.get() {
+            std::thread::sleep(Duration::from_millis(self.0).saturating_sub(stopped.elapsed()));
+        }
+        file.sync_data()
+    }
+}
+
+/// Node 2 stands first. Node 3's turn comes after 750 ms, while it writes its vote for node 2.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_voter_that_is_still_writing_its_vote_does_not_stand_against_its_candidate() {
+    let cluster = Cluster::start_tuned(5, |config| {
+        very_patient(config);
+        config.timing.heartbeat = Duration::from_secs(3);
+        match config.node {
+            3 => config.barrier = || Box::new(StalledDisk(1_200)),
+            4 | 5 => config.barrier = || Box::new(StalledDisk(1_600)),
+            _ => {}
+        }
+    });
+    let mut cluster = cluster.await;
+    assert_eq!(cluster.leader().await, 1);
+    // The first entries have to be on all disks before these stall.
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    let term = cluster.nodes[&1].status().term;
+    LEADER_STOPPED.get_or_init(Instant::now);
+    cluster.stop(1).await;
+    assert_eq!(cluster.leader_among(&[2, 3, 4, 5]).await, 2);
+    cluster.register(2, "name", "a").await.unwrap();
+    assert!(cluster.nodes.values().all(|node| node.status().term == term + 1));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_leader_that_was_restarted_at_once_is_replaced_before_any_election_timeout() {
+    let mut cluster = Cluster::start_tuned(3, very_patient).await;
+    let leader = cluster.leader().await;
+    let before = cluster.nodes[&leader].status().term;
+    cluster.stop(leader).await;
+    cluster.restart(leader).await;
+    let next = cluster.leader().await;
+    assert!(cluster.nodes[&next].status().term > before);
+}
+
+/// Without TLS a peer can pass for the leader, name a port where nobody listens, and hang up. The
+/// others refuse one follower that believes this; only a deceived majority elects.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_follower_that_takes_the_leader_for_dead_unseats_nobody_alone() {
+    let cluster = Cluster::start(3).await;
+    let leader = cluster.leader().await;
+    let term = cluster.nodes[&leader].status().term;
+    let deceive = async |follower: u64| {
+        let nobody = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+        let impostor = links(leader).await;
+        impostor.set_own_info(NodeInfo { peer: nobody.to_string(), ..NodeInfo::default() });
+        let mut link = impostor.dial(follower, &cluster.address(follower), Purpose::Heartbeat).await.unwrap();
+        let vote = Vote::new_committed(term, leader);
+        let beat = AppendEntriesRequest { vote, prev_log_id: None, entries: Vec::new(), leader_commit: None };
+        link.writer.send(&rpc::encode_append(&beat)).await.unwrap();
+        let answer = rpc::decode_response(&link.reader.recv().await.unwrap()).unwrap();
+        assert!(matches!(answer, RaftResponse::Append(_)));
+    };
+    let (one, other) = (leader % 3 + 1, (leader + 1) % 3 + 1);
+    deceive(one).await;
+    tokio::time::sleep(timing().election_max * 2).await;
+    assert_eq!((cluster.leader().await, cluster.nodes[&leader].status().term), (leader, term));
+    cluster.register(leader, "name", "a").await.unwrap();
+
+    // Now both: the leader did not stay by accident.
+    deceive(other).await;
+    let deadline = Instant::now() + Duration::from_secs(20);
+    while cluster.nodes[&other].status().term == term {
+        assert!(Instant::now() < deadline, "nobody was deceived");
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_leader_that_is_cut_off_is_replaced_before_openraft_would_begin() {
+    // openraft waits for both timeouts, one after the other: twelve seconds at least.
+    let cluster = Cluster::start_tuned(3, |config| {
+        let (election_min, election_max) = (Duration::from_secs(4), Duration::from_secs(8));
+        config.timing = Timing { election_min, election_max, ..timing() };
+    })
+    .await;
+    let leader = cluster.leader().await;
+    cluster.register(leader, "name", "a").await.unwrap();
+    cluster.cut(&[leader]);
+    let began = Instant::now();
+    cluster.leader_among(&[leader % 3 + 1, (leader + 1) % 3 + 1]).await;
+    assert!(began.elapsed() < Duration::from_millis(11_900), "{:?}", began.elapsed());
+}

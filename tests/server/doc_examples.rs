@@ -1,0 +1,350 @@
+//! The commands that README.md and docs/ print, run in order, each page on a fresh cluster.
+//!
+//! In a `console` block a command follows `$ ` and its output is below. In an `sh` block the output is
+//! in the lines that begin with `# `. A block of another language is a whole program, and what it
+//! prints follows `# prints: `. In the output, `…` stands for anything.
+//!
+//! A comment before a block is for this test alone. `not run: WHY`. `stays open`: a stream, whose
+//! output is compared at the end of the page. `starts`: a server, which prints its output before the
+//! next command runs. `takes a moment`: the commands are repeated until they print this.
+
+use std::fs::{self, File};
+use std::os::unix::fs::symlink;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use test_support::{skipped, temporary};
+
+use super::dev::{Dev, free_ports};
+use super::nodes::QUORATE;
+
+const SOON: Duration = Duration::from_secs(15);
+/// Enough for a stream that prints nothing until something happens.
+const STREAM_OPENS: Duration = Duration::from_secs(1);
+/// Follows the output of each command, before its exit code.
+const MARK: char = '\u{1}';
+const POLL_PERIOD: Duration = Duration::from_millis(100);
+/// The languages of whole programs, what each needs, and what runs a program from standard input.
+/// `{clients}` is the directory of that name.
+const LANGUAGES: [(&str, &str, &str); 1] =
+    [("python", "python3", "env PYTHONPATH={clients}/python PYTHONDONTWRITEBYTECODE=1 python3 -u -")];
+/// The first ports for clients and for nodes on the pages.
+const PRINTED_PORTS: [u16; 2] = [7401, 7501];
+
+/// Commands that belong together, and the comment before them.
+struct Block {
+    line: usize,
+    comment: String,
+    commands: Vec<Printed>,
+}
+
+/// A command and the output that the page shows; none if it shows none.
+struct Printed {
+    command: String,
+    output: String,
+}
+
+impl Printed {
+    /// Returns true if the command continues in the next line.
+    fn is_open(&self) -> bool {
+        self.output.is_empty() && (self.command.ends_with('\\') || self.command.matches('\'').count() % 2 == 1)
+    }
+}
+
+fn blocks(page: &str) -> Vec<Block> {
+    let (mut blocks, mut comment) = (Vec::new(), "");
+    let mut lines = page.lines().enumerate();
+    while let Some((number, line)) = lines.next() {
+        let Some(language) = line.strip_prefix("```") else {
+            comment = line.strip_prefix("<!-- ").and_then(|line| line.strip_suffix(" -->")).unwrap_or_default();
+            continue;
+        };
+        let text = lines.by_ref().map(|(_, line)| line).take_while(|line| *line != "```").collect::<Vec<_>>();
+        let commands = match language {
+            "sh" | "console" => commands(&text, language == "console"),
+            _ => program(language, &text).into_iter().collect(),
+        };
+        if !commands.is_empty() {
+            blocks.push(Block { line: number + 1, comment: comment.to_owned(), commands });
+        }
+    }
+    blocks
+}
+
+fn commands(lines: &[&str], is_console: bool) -> Vec<Printed> {
+    let mut commands = Vec::<Printed>::new();
+    for line in lines {
+        let begun = if is_console { line.strip_prefix("$ ") } else { Some(*line).filter(|_| !line.starts_with("# ")) };
+        match (begun, commands.last_mut()) {
+            (_, Some(last)) if last.is_open() => last.command += &format!("\n{line}"),
+            (Some(command), _) => commands.push(Printed { command: command.to_owned(), output: String::new() }),
+            (None, Some(last)) => last.output += &format!("{}\n", if is_console { line } else { &line[2..] }),
+            (None, None) => panic!("an output without a command: {line}"),
+        }
+    }
+    commands
+}
+
+/// Returns the command that runs a program, unless its language is not here.
+fn program(language: &str, lines: &[&str]) -> Option<Printed> {
+    let (_, needed, run) = LANGUAGES.into_iter().find(|(known, ..)| *known == language)?;
+    if lacks(needed) {
+        return None;
+    }
+    let run = run.replace("{clients}", concat!(env!("CARGO_MANIFEST_DIR"), "/clients"));
+    let printed = lines.iter().filter_map(|line| line.split_once("# prints: "));
+    let output = printed.map(|(_, output)| format!("{output}\n")).collect();
+    Some(Printed { command: format!("{run} <<'END'\n{}\nEND", lines.join("\n")), output })
+}
+
+/// A command that goes on printing while others run. It ends with the test.
+struct Stream {
+    line: usize,
+    printed: Printed,
+    process: Child,
+    output: PathBuf,
+}
+
+impl Drop for Stream {
+    fn drop(&mut self) {
+        let _ = self.process.kill();
+        let _ = self.process.wait();
+    }
+}
+
+/// What the commands of one page share.
+struct Run {
+    dir: tempfile::TempDir,
+    /// Stands for the first of the printed ports.
+    port: u16,
+    streams: Vec<Stream>,
+    differences: String,
+}
+
+impl Run {
+    fn new(port: u16) -> Self {
+        Self { dir: temporary(), port, streams: Vec::new(), differences: String::new() }
+    }
+
+    /// Returns the printed ports, each with the one that is used instead.
+    fn ports(&self) -> impl Iterator<Item = (u16, u16)> {
+        let [http, peer] = PRINTED_PORTS.map(|first| (0..9).map(move |at| first + at));
+        let used = self.port;
+        http.chain(peer).map(move |port| (port, used + port - PRINTED_PORTS[0]))
+    }
+
+    /// Returns a shell for commands as printed.
+    fn shell(&self, script: &str) -> Command {
+        let script = self.ports().fold(script.to_owned(), |script, (printed, used)| {
+            script.replace(&format!(":{printed}"), &format!(":{used}"))
+        });
+        let programs = Path::new(QUORATE).parent().unwrap().display();
+        let mut shell = Command::new("sh");
+        shell
+            .args(["-c", &format!("exec 2>&1\n{script}")])
+            .current_dir(self.dir.path())
+            .env("PATH", format!("{programs}:{}", std::env::var("PATH").unwrap()))
+            .env("QUORATE_DEV_PORT", self.port.to_string())
+            .env("QUORATE_ENDPOINTS", format!("http://127.0.0.1:{}", self.port))
+            .env("QUORATE_HTTP", format!("127.0.0.1:{}", self.port))
+            .env("QUORATE_PEER", format!("127.0.0.1:{}", self.port + PRINTED_PORTS[1] - PRINTED_PORTS[0]))
+            .stdin(Stdio::null());
+        shell
+    }
+
+    /// Returns where the output differs from the page.
+    fn difference(&self, line: usize, printed: &Printed, output: &str, code: &str) -> Option<String> {
+        let output = self.ports().fold(output.to_owned(), |output, (printed, used)| {
+            let hosts = ["127.0.0.1", "localhost"].into_iter();
+            hosts.fold(output, |output, host| output.replace(&format!("{host}:{used}"), &format!("{host}:{printed}")))
+        });
+        // Where the page shows no output, the command has to succeed.
+        let is_right = if printed.output.is_empty() { code == "0" } else { is_as_printed(&printed.output, &output) };
+        let Printed { command, output: wanted } = printed;
+        (!is_right).then(|| format!("\nline {line}: {command}\nprinted:\n{wanted}in fact, with code {code}:\n{output}"))
+    }
+
+    /// Runs the commands of a block in one shell. Returns where they differ from the page.
+    fn play(&self, block: &Block) -> String {
+        let mark = "code=$?; printf '\\001%s\\n' $code; (exit $code)";
+        let script = block.commands.iter().map(|printed| format!("{}\n{mark}\n", printed.command)).collect::<String>();
+        let output = String::from_utf8(self.shell(&script).output().unwrap().stdout).unwrap();
+        let mut rest = output.as_str();
+        let commands = block.commands.iter().map(|printed| {
+            let (output, next) = rest.split_once(MARK).unwrap_or((rest, "none"));
+            let (code, next) = next.split_once('\n').unwrap_or((next, ""));
+            rest = next;
+            self.difference(block.line, printed, output, code)
+        });
+        commands.flatten().collect()
+    }
+
+    fn block(&mut self, mut block: Block) {
+        match block.comment.as_str() {
+            "starts" => {
+                let server = self.open(block.line, block.commands.remove(0));
+                self.differences += &self.wait_for(&server);
+                self.streams.push(server);
+            }
+            "stays open" => {
+                let stream = self.open(block.line, block.commands.remove(0));
+                let begun = Instant::now();
+                while begun.elapsed() < STREAM_OPENS && fs::metadata(&stream.output).unwrap().len() == 0 {
+                    sleep(POLL_PERIOD);
+                }
+                self.streams.push(stream);
+            }
+            comment => {
+                let begun = Instant::now();
+                let mut differences = self.play(&block);
+                while !differences.is_empty() && comment == "takes a moment" && begun.elapsed() < SOON {
+                    sleep(POLL_PERIOD);
+                    differences = self.play(&block);
+                }
+                self.differences += &differences;
+            }
+        }
+    }
+
+    fn open(&self, line: usize, printed: Printed) -> Stream {
+        let output = self.dir.path().join(format!("stream-{line}"));
+        let mut shell = self.shell(&format!("exec {}", printed.command));
+        let process = shell.stdout(File::create(&output).unwrap()).spawn().unwrap();
+        Stream { line, printed, process, output }
+    }
+
+    /// Waits until a stream has printed what the page shows. Returns the difference if it does not.
+    fn wait_for(&self, stream: &Stream) -> String {
+        let begun = Instant::now();
+        loop {
+            let output = fs::read_to_string(&stream.output).unwrap();
+            // More may follow.
+            let output = output.split_inclusive('\n').take(stream.printed.output.lines().count()).collect::<String>();
+            match self.difference(stream.line, &stream.printed, &output, "none") {
+                Some(difference) if begun.elapsed() > SOON => return difference,
+                Some(_) => sleep(POLL_PERIOD),
+                None => return String::new(),
+            }
+        }
+    }
+
+    /// Runs a page. `least`: how many commands it has to have, so that none is left out by mistake.
+    #[track_caller]
+    fn page(mut self, page: &str, least: usize) {
+        let text = fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join(page)).unwrap();
+        let mut count = 0;
+        for block in blocks(&text) {
+            // The README's test commands have a comment of their own, for the gate.
+            if !block.comment.starts_with("not run: ") && block.comment != "tests" {
+                count += block.commands.len();
+                self.block(block);
+            }
+        }
+        self.differences += &self.streams.iter().map(|stream| self.wait_for(stream)).collect::<String>();
+        assert!(self.differences.is_empty(), "{page}:\n{}", self.differences);
+        assert!(count >= least, "only {count} commands of {page} were run");
+    }
+}
+
+fn is_as_printed(printed: &str, real: &str) -> bool {
+    printed.lines().count() == real.lines().count()
+        && printed.lines().zip(real.lines()).all(|(printed, real)| fits(&plain(printed), &plain(real)))
+}
+
+/// Returns the line without what differs from run to run: times, the width of columns, and `already`
+/// after a repeated command.
+fn plain(line: &str) -> String {
+    let line = line.replace(" already", "").split_whitespace().collect::<Vec<_>>().join(" ");
+    let words = line.split_inclusive([' ', '"']);
+    let is_time = |word: &str| word.trim_end_matches([' ', '"']).parse::<jiff::Timestamp>().is_ok();
+    words.map(|word| if is_time(word) { "TIME " } else { word }).collect()
+}
+
+/// Returns true if the text is as printed, where `…` stands for anything.
+fn fits(printed: &str, text: &str) -> bool {
+    let Some((before, after)) = printed.split_once('…') else { return printed == text };
+    let Some(rest) = text.strip_prefix(before) else { return false };
+    rest.char_indices().map(|(at, _)| at).chain([rest.len()]).any(|at| fits(after, &rest[at..]))
+}
+
+/// Returns true, and says so, if this machine lacks a program.
+pub fn lacks(program: &str) -> bool {
+    let is_missing = Command::new(program).arg("--help").output().is_err();
+    if is_missing {
+        skipped(&format!("{program} is not installed"));
+    }
+    is_missing
+}
+
+#[track_caller]
+fn on_fresh_cluster(page: &str, least: usize) {
+    if !lacks("curl") {
+        let dir = temporary();
+        let cluster = Dev::start(&dir, free_ports(), &[]);
+        cluster.says("Ctrl-C ends the cluster");
+        Run::new(cluster.port).page(page, least);
+    }
+}
+
+#[test]
+fn the_readme_works_as_printed() {
+    on_fresh_cluster("README.md", 10);
+}
+
+#[test]
+fn the_page_of_the_http_api_works_as_printed() {
+    on_fresh_cluster("docs/http-api.md", 15);
+}
+
+#[test]
+fn the_page_of_the_command_line_works_as_printed() {
+    on_fresh_cluster("docs/cli.md", 18);
+}
+
+#[test]
+fn the_page_of_operations_works_as_printed() {
+    on_fresh_cluster("docs/operations.md", 7);
+}
+
+#[test]
+fn the_page_of_security_works_as_printed() {
+    if !lacks("curl") && !lacks("openssl") {
+        Run::new(free_ports()).page("docs/security.md", 11);
+    }
+}
+
+#[test]
+fn the_page_of_the_python_client_works_as_printed() {
+    on_fresh_cluster("docs/python-client.md", 2);
+}
+
+#[test]
+fn the_recipes_work_as_printed() {
+    on_fresh_cluster("docs/recipes.md", 13);
+}
+
+#[test]
+fn the_quick_commands_of_the_referee_work_as_printed() {
+    let run = Run::new(free_ports());
+    // The page checks histories of the repository.
+    symlink(concat!(env!("CARGO_MANIFEST_DIR"), "/tests"), run.dir.path().join("tests")).unwrap();
+    run.page("docs/referee.md", 4);
+}
+
+#[test]
+fn another_output_than_the_printed_one_is_found() {
+    let differences = |output: &str| {
+        let page = format!("```sh\necho 'one\ntwo'\n# {output}\n# two\n```\n");
+        Run::new(free_ports()).play(&blocks(&page)[0])
+    };
+    assert_eq!(differences("o…e"), "");
+    assert!(differences("one more").contains("echo 'one\ntwo'\nprinted:\none more\n"));
+    if !lacks("python3") {
+        let page = "```python\nprint('one')  # prints: two\n```\n";
+        assert!(Run::new(free_ports()).play(&blocks(page)[0]).contains("printed:\ntwo\nin fact, with code 0:\none\n"));
+    }
+    let failing = &blocks("text\n\n```console\n$ false\n```\n")[0];
+    assert!(Run::new(free_ports()).play(failing).contains("with code 1"));
+}

@@ -1,0 +1,40 @@
+//! Lists of entries with large metas, from a real node in both modes.
+
+use quorate_api::path::quote;
+
+use super::nodes::{Nodes, http};
+
+#[test]
+fn a_page_ends_after_a_mebibyte_of_metas_and_leads_on() {
+    let nodes = Nodes::start(1, &[]);
+    let call = |method: &str, path: &str, body: &str| {
+        let answer = http(nodes.http_port(0), method, path, body).unwrap();
+        assert!(answer.status < 300, "{path}: {answer:?}");
+        answer
+    };
+    let rest = format!("\"lease\":\"l\",\"meta\":{{\"x\":\"{}\"}}", "x".repeat(16_000));
+    for mode in ["cp", "ap"] {
+        call("POST", &format!("/v1/{mode}/leases"), r#"{"lease":"l","ttl_ms":600000}"#);
+        for batch in 0..3 {
+            let register = |at| format!("{{\"register\":{{\"name\":\"n{batch}-{at}\",\"owner\":\"o\",{rest}}}}}");
+            let join = |at| format!("{{\"join\":{{\"group\":\"g\",\"member\":\"m{batch}-{at}\",{rest}}}}}");
+            let commands = (0..30).flat_map(|at| [register(at), join(at)]).collect::<Vec<_>>().join(",");
+            call("POST", &format!("/v1/{mode}/batch"), &format!("{{\"commands\":[{commands}]}}"));
+        }
+        for (list, field, expected) in [
+            ("names", "names", [66, 24, 0]),
+            ("groups/g/members", "members", [66, 24, 0]),
+            ("leases/l", "entries", [66, 66, 48]),
+        ] {
+            let (mut found, mut after) = (Vec::new(), String::new());
+            loop {
+                let page = call("GET", &format!("/v1/{mode}/{list}?limit=1000{after}"), "").json();
+                found.push(page[field].as_array().unwrap().len());
+                let Some(next) = page["next"].as_str() else { break };
+                after = format!("&after={}", quote(next));
+            }
+            found.resize(3, 0);
+            assert_eq!(found, expected, "{mode} {list}");
+        }
+    }
+}

@@ -1,0 +1,61 @@
+//! The clients in other languages, each by its own tests against real nodes.
+
+use std::fs;
+use std::path::Path;
+use std::process::{Command, Stdio};
+
+use test_support::certificates::Authority;
+use test_support::temporary;
+
+use super::doc_examples::lacks;
+use super::nodes::{Nodes, stderr};
+use super::security::{Alone, new_credential};
+
+/// Returns the tests of the Python client, or none where there is no Python.
+fn python(endpoints: &str) -> Option<Command> {
+    if lacks("python3") {
+        return None;
+    }
+    let mut command = Command::new("python3");
+    command
+        .args(["-m", "unittest", "--verbose"])
+        .current_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("clients/python"))
+        .env("QUORATE_ENDPOINTS", endpoints)
+        // The source stays as it is.
+        .env("PYTHONDONTWRITEBYTECODE", "1")
+        .stdin(Stdio::null());
+    Some(command)
+}
+
+#[track_caller]
+fn passes(mut tests: Command) {
+    let output = tests.output().unwrap();
+    assert!(output.status.success(), "{}", stderr(&output));
+    assert!(!stderr(&output).contains("skipped"), "{}", stderr(&output));
+}
+
+#[test]
+fn the_python_client_keeps_its_promises() {
+    let nodes = Nodes::start(3, &["--enable-faults"]);
+    let urls = nodes.ports.iter().map(|(http, _)| format!("http://127.0.0.1:{http}")).collect::<Vec<_>>();
+    if let Some(tests) = python(&urls.join(",")) {
+        passes(tests);
+    }
+}
+
+#[test]
+fn the_python_client_shows_its_token_and_certificate() {
+    let dir = temporary();
+    let (authority, clients) = (Authority::new(), Authority::new());
+    let (ca, client_ca) = (authority.file(dir.path(), "ca"), clients.file(dir.path(), "clients"));
+    let (files, own) = (authority.issue(dir.path(), "http", "localhost"), clients.issue(dir.path(), "own", "client"));
+    let (token, line) = new_credential(&["tests", "--write", "test/"]);
+    let credentials = dir.path().join("credentials");
+    fs::write(&credentials, line).unwrap();
+    let flags = ["--tls-cert", &files.cert, "--tls-key", &files.key, "--tls-client-ca", client_ca.to_str().unwrap()];
+    let node = Alone::start(dir, &[&flags[..], &["--credentials", credentials.to_str().unwrap()]].concat());
+    let Some(mut tests) = python(&format!("https://localhost:{}", node.port)) else { return };
+    tests.env("QUORATE_TLS_ROOTS", ca).env("QUORATE_TLS_CERT", &own.cert).env("QUORATE_TLS_KEY", &own.key);
+    tests.env("QUORATE_CREDENTIAL", token).args(["-k", "owner", "-k", "member"]);
+    passes(tests);
+}

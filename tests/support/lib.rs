@@ -1,0 +1,48 @@
+//! What the tests and benchmarks share.
+
+pub mod browser;
+pub mod certificates;
+pub mod generated_histories;
+pub mod memory_registry;
+pub mod porcupine;
+pub mod process_usage;
+
+use std::io::Write;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use tempfile::TempDir;
+
+/// How long [`until`] waits. Tests run several at a time, also on two cores.
+const SOON: Duration = Duration::from_secs(40);
+const POLL_PERIOD: Duration = Duration::from_millis(20);
+
+/// Returns the root of the repository.
+pub fn root() -> &'static Path {
+    Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).expect("this crate is in tests/support")
+}
+
+/// Returns an empty directory in Cargo's target directory. That is on a real disk, and `/tmp` often
+/// is not.
+pub fn temporary() -> TempDir {
+    // A test or benchmark is TARGET/PROFILE/deps/NAME.
+    let program = std::env::current_exe().expect("a test knows its own path");
+    let parent = program.ancestors().nth(3).expect("a test lies in the target directory").join("tmp");
+    std::fs::create_dir_all(&parent).and_then(|()| tempfile::tempdir_in(&parent)).expect("a temporary directory")
+}
+
+/// Reports that a test cannot run here. It writes to standard error directly, because the harness
+/// hides what a passing test prints. The gates look for this line.
+pub fn skipped(why: &str) {
+    let _ = writeln!(std::io::stderr(), "skipped: {why}");
+}
+
+/// Waits until something is so, and fails if that takes too long.
+#[track_caller]
+pub fn until(what: &str, mut is_so: impl FnMut() -> bool) {
+    let deadline = Instant::now() + SOON;
+    while !is_so() {
+        assert!(Instant::now() < deadline, "waited in vain until {what}");
+        std::thread::sleep(POLL_PERIOD);
+    }
+}

@@ -1,0 +1,196 @@
+//! The registry as one machine would keep it: a table behind a lock, with the history of what changed. Its clock stands still.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Mutex, MutexGuard};
+use std::time::Instant;
+
+use async_trait::async_trait;
+use quorate_api::{
+    Action, Answer, ChangeSet, Command, Entry, FailureReason, Filter, Holder, KeepAliveReply, Mode, Outcome,
+    PAGE_LIMIT_MAX, Page, Provenance, Query, Refusal, Reply, Revision, Subject, Token, UnixMillis, WatchEvent,
+    WatchFrom, WatchMessage, WatchRequest,
+};
+use quorate_server::internals::raft::{LostKey, News, Step, Table};
+use quorate_server::internals::{
+    CommandFailure, CommandOptions, Feed, KeepAlive, QueryFailure, QueryOptions, Reader, Registry, WatchFailure,
+    WatchStream,
+};
+
+const HISTORY_LEN: usize = 10_000;
+
+pub struct Reference {
+    table: Mutex<Table>,
+    feed: Feed<ChangeSet>,
+    /// Whether it answers no question, as a node without a majority.
+    pub cut_off: AtomicBool,
+}
+
+impl Default for Reference {
+    fn default() -> Self {
+        Self { table: Mutex::default(), feed: Feed::new(1, HISTORY_LEN), cut_off: AtomicBool::new(false) }
+    }
+}
+
+impl Reference {
+    fn table(&self) -> MutexGuard<'_, Table> {
+        self.table.lock().unwrap()
+    }
+
+    /// Carries out what `work` does with the table, and tells of it.
+    fn with<T>(&self, work: impl FnOnce(&mut Table, &mut News) -> T) -> Reply<T> {
+        let mut table = self.table();
+        let mut news = News::default();
+        let value = work(&mut table, &mut news);
+        self.feed.append(news.events);
+        self.feed.publish();
+        Reply { value, revision: Revision::Cp(table.revision()), provenance: Provenance::default() }
+    }
+}
+
+fn command(action: Action) -> Command {
+    Command { action, node: 1, at: UnixMillis(1_600_000_000_000) }
+}
+
+fn carry_out(table: &mut Table, call: &CommandOptions, action: Action, news: &mut News) -> Outcome {
+    let command = command(action);
+    let step = match call.by.clone() {
+        Some(by) => Step::CommandBy { by, command },
+        None => Step::Command(command),
+    };
+    table.apply_step(&step, news).remove(0).outcome
+}
+
+#[async_trait]
+impl Registry for Reference {
+    fn mode(&self) -> Mode {
+        Mode::Cp
+    }
+
+    async fn execute(&self, action: Action, call: &CommandOptions) -> Result<Reply<Outcome>, CommandFailure> {
+        let action = match action {
+            Action::CreateLease { lease: None, ttl_ms, credential } => {
+                let chosen = format!("lease-{}", self.table().revision() + 1).parse().unwrap();
+                Action::CreateLease { lease: Some(chosen), ttl_ms, credential }
+            }
+            action => action,
+        };
+        Ok(self.with(|table, news| carry_out(table, call, action, news)))
+    }
+
+    async fn query(&self, query: Query, call: &QueryOptions) -> Result<Reply<Answer>, QueryFailure> {
+        if self.cut_off.load(Ordering::Relaxed) {
+            return Err(QueryFailure(FailureReason::NoQuorum));
+        }
+        let table = self.table();
+        let revision = Revision::Cp(table.revision());
+        match &call.min_revision {
+            Some(Revision::Cp(least)) if *least > table.revision() => {
+                Err(QueryFailure(FailureReason::Behind { applied: revision }))
+            }
+            Some(_) | None => Ok(Reply { value: table.query(&query), revision, provenance: Provenance::default() }),
+        }
+    }
+
+    async fn batch(&self, actions: Vec<Action>, call: &CommandOptions) -> Result<Reply<Vec<Outcome>>, CommandFailure> {
+        Ok(self.with(|table, news| actions.into_iter().map(|action| carry_out(table, call, action, news)).collect()))
+    }
+
+    async fn keep_alive(
+        &self,
+        keep: KeepAlive,
+        _: &CommandOptions,
+    ) -> Result<Reply<Vec<Result<KeepAliveReply, Refusal>>>, CommandFailure> {
+        Ok(self.with(|table, news| {
+            let records = keep.seen.iter().filter_map(LostKey::parse).collect();
+            table.apply_step(&Step::Seen { records }, news);
+            let kept = |lease| {
+                let facts = table.renewable(lease, keep.by.as_ref())?;
+                Ok(KeepAliveReply { expires_in_ms: facts.ttl_ms, lost: table.lost(facts.number), moved: false })
+            };
+            keep.leases.iter().map(kept).collect()
+        }))
+    }
+
+    async fn watch(&self, watch: WatchRequest, _: Instant) -> Result<Box<dyn WatchStream>, WatchFailure> {
+        let table = self.table();
+        let (first, next) = self.feed.bounds();
+        let next = match watch.from {
+            WatchFrom::Now => next,
+            WatchFrom::After(Revision::Cp(after)) | WatchFrom::Resume(Revision::Cp(after)) if after + 1 >= first => {
+                after + 1
+            }
+            WatchFrom::After(_) | WatchFrom::Resume(_) => {
+                return Err(WatchFailure::Compacted { oldest: Revision::Cp(first) });
+            }
+        };
+        let mut waiting = Vec::new();
+        if watch.initial {
+            waiting.push(WatchMessage { event: WatchEvent::State(all(&table, &watch.filter)), position: None });
+            waiting.push(WatchMessage { event: WatchEvent::Synced, position: Some(Revision::Cp(table.revision())) });
+            waiting.reverse();
+        }
+        let mut reader = self.feed.reader(&watch.filter);
+        reader.seek(next);
+        Ok(Box::new(Following { reader, filter: watch.filter, waiting }))
+    }
+
+    fn has_ended(&self, holder: &Holder, token: Token) -> bool {
+        let table = self.table();
+        let entry = match holder {
+            Holder::Owner(name, _) => table.name(name),
+            Holder::Member(group, member) => table.member(group, member),
+        };
+        entry.is_none_or(|entry| entry.token != token)
+    }
+
+    async fn ready(&self, _: Instant) -> Result<(), FailureReason> {
+        Ok(())
+    }
+}
+
+/// Everything that stands, in one page: the reference is never large.
+fn all(table: &Table, filter: &Filter) -> Vec<Entry> {
+    let page = Page { limit: PAGE_LIMIT_MAX, ..Page::default() };
+    let entries = |query: Query| match table.query(&query) {
+        Answer::Entries { entries, next: None } => entries,
+        other => panic!("{other:?}"),
+    };
+    let mut found = entries(Query::Names { page: page.clone() });
+    if let Answer::Groups { groups, .. } = table.query(&Query::Groups { page: page.clone() }) {
+        for group in groups {
+            found.extend(entries(Query::Members { group: group.group, page: page.clone(), node: None }));
+        }
+    }
+    found.retain(|entry| filter.wants(Subject::of(&entry.holder)));
+    found
+}
+
+struct Following {
+    reader: Reader,
+    filter: Filter,
+    /// Messages before those of the reader, in reverse order.
+    waiting: Vec<WatchMessage>,
+}
+
+#[async_trait]
+impl WatchStream for Following {
+    async fn next(&mut self) -> Option<WatchMessage> {
+        if let Some(message) = self.waiting.pop() {
+            return Some(message);
+        }
+        loop {
+            let Ok(events) = self.reader.read(1) else {
+                return Some(WatchMessage { event: WatchEvent::Overflow, position: None });
+            };
+            match events.first() {
+                Some(event) => {
+                    if let Some(event) = self.filter.apply(event) {
+                        let position = Some(event.revision.clone());
+                        return Some(WatchMessage { event: WatchEvent::Change(event), position });
+                    }
+                }
+                None => self.reader.changed().await,
+            }
+        }
+    }
+}
