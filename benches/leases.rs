@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use cluster::{Cluster, PATIENCE, Used};
 use quorate_api::{Action, Answer, Condition, Consistency, Filter, LeaseId, Meta, Mode, Outcome, Page, Query};
-use quorate_client::{Access, CallOptions, Caller, Client};
+use quorate_client::{Access, Call, CallOptions, Caller, Client};
 use test_support::temporary;
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
@@ -96,7 +96,7 @@ async fn health(program: &Path) {
     let idle = at_rest(&cluster).await;
     let (before, begun) = (cluster.used(), Instant::now());
     let call = |caller: Arc<Caller>, _| async move {
-        caller.ready(None, PATIENCE).await.expect("it is well");
+        caller.call(Call::ready(None), &CallOptions::within(PATIENCE)).await.expect("it is well");
     };
     let calls = f64::from(paced(&cluster, call).await + paced(&cluster, call).await);
     let used = percent(cluster.used().since(before), begun.elapsed()) - idle;
@@ -162,7 +162,7 @@ async fn create(cluster: &Cluster, mode: Mode) -> Arc<Vec<LeaseId>> {
             let mut made = Vec::new();
             for _ in (at..LEASES).step_by(CALLERS) {
                 let action = Action::CreateLease { lease: None, ttl_ms: TTL_MS, credential: None };
-                match caller.execute(mode, &action, &options()).await.expect("a lease").value {
+                match caller.call(Call::execute(mode, &action), &options()).await.expect("a lease").value {
                     Outcome::LeaseCreated { lease, .. } => made.push(lease),
                     other => panic!("{other:?}"),
                 }
@@ -181,7 +181,11 @@ async fn singly(cluster: &Cluster, mode: Mode, leases: &Arc<Vec<LeaseId>>) -> u3
     let call = move |caller: Arc<Caller>, at: usize| {
         let leases = leases.clone();
         async move {
-            caller.keep_alive(mode, &leases[at], &[], &options()).await.expect("an answer").expect("it lives");
+            caller
+                .call(Call::keep_alive(mode, &leases[at], &[]), &options())
+                .await
+                .expect("an answer")
+                .expect("it lives");
         }
     };
     paced(cluster, call).await
@@ -213,7 +217,7 @@ async fn bulk(cluster: &Cluster, mode: Mode, leases: &Arc<Vec<LeaseId>>) -> u32 
     for (at, leases) in (0..).zip(chunks) {
         sleep_until(begun + RENEWAL * at / count).await;
         let caller = &cluster.callers[at as usize % cluster.callers.len()];
-        let kept = caller.keep_alive_each(mode, leases, &[], &options()).await.expect("an answer");
+        let kept = caller.call(Call::keep_alive_each(mode, leases, &[]), &options()).await.expect("an answer");
         assert!(kept.iter().all(Result::is_ok));
     }
     sleep_until(begun + RENEWAL).await;
@@ -222,7 +226,7 @@ async fn bulk(cluster: &Cluster, mode: Mode, leases: &Arc<Vec<LeaseId>>) -> u32 
 
 async fn revision(cluster: &Cluster, mode: Mode) -> String {
     let query = Query::Names { page: Page { limit: 1, ..Page::default() } };
-    let reply = cluster.callers[0].query(mode, &query, &options()).await.expect("an answer");
+    let reply = cluster.callers[0].call(Call::query(mode, &query), &options()).await.expect("an answer");
     reply.revision.to_string()
 }
 
@@ -251,7 +255,7 @@ async fn events(program: &Path, mode: Mode) {
             let (name, owner) = (format!("n{number}").parse().unwrap(), "o".parse().unwrap());
             let condition = Condition::Free;
             let action = Action::Register { name, owner, meta: Meta::empty(), lease: None, condition };
-            caller.execute(mode, &action, &options()).await.expect("an outcome");
+            caller.call(Call::execute(mode, &action), &options()).await.expect("an outcome");
         })
         .await;
         println!(
@@ -296,7 +300,7 @@ async fn live_pages(program: &Path, mode: Mode) {
             condition: Condition::Free,
         };
         let names = (first..first + BULK).map(register).collect::<Vec<_>>();
-        cluster.callers[0].batch(mode, &names, &options()).await.expect("outcomes");
+        cluster.callers[0].call(Call::batch(mode, &names), &options()).await.expect("outcomes");
     }
     // The other nodes have yet to get all of them.
     sleep(Duration::from_secs(5)).await;
@@ -331,7 +335,7 @@ async fn poll_status(url: String, wait: Duration) {
     loop {
         due.tick().await;
         // A node that is busy answers the next time.
-        let _ = caller.cluster(PATIENCE).await;
+        let _ = caller.call(Call::cluster(), &CallOptions::within(PATIENCE)).await;
     }
 }
 
@@ -390,7 +394,7 @@ async fn written(cluster: &Cluster, mode: Mode, writers: usize) -> Written {
                 let (name, owner) = (format!("n{}", rand::random::<u64>()).parse().unwrap(), "o".parse().unwrap());
                 let action =
                     Action::Register { name, owner, meta: Meta::empty(), lease: None, condition: Condition::Free };
-                caller.execute(mode, &action, &options()).await.expect("an outcome");
+                caller.call(Call::execute(mode, &action), &options()).await.expect("an outcome");
                 count += 1;
             }
             count
@@ -447,7 +451,7 @@ async fn locks(program: &Path) {
         let (used, calls) = load(&cluster, |caller, _| async move {
             let query = Query::Whereis { name: "nobody".parse().unwrap(), token: None };
             let local = CallOptions { consistency: Some(Consistency::Local), ..options() };
-            let answer = caller.query(Mode::Ap, &query, &local).await.expect("an answer").value;
+            let answer = caller.call(Call::query(Mode::Ap, &query), &local).await.expect("an answer").value;
             assert!(matches!(answer, Answer::Refused(_)));
         })
         .await;

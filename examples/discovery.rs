@@ -9,8 +9,7 @@
 use std::error::Error;
 use std::time::Duration;
 
-use quorate_api::Mode;
-use quorate_client::{Client, Group};
+use quorate_client::{Client, Group, Mode};
 use tokio::time::sleep;
 
 type Failure = Box<dyn Error + Send + Sync>;

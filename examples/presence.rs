@@ -8,8 +8,7 @@
 use std::error::Error;
 use std::time::Duration;
 
-use quorate_api::{Entry, Mode};
-use quorate_client::{Client, Group, WatchUpdate};
+use quorate_client::{Client, Entry, Group, Mode, WatchUpdate};
 
 type Failure = Box<dyn Error + Send + Sync>;
 

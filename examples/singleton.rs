@@ -16,7 +16,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use quorate_api::{Faults, Mode, PeerFaults, Token};
-use quorate_client::{BootInstant, Caller, Client, Election};
+use quorate_client::{BootInstant, Call, CallOptions, Caller, Client, Election};
 use tokio::time::{Instant, sleep};
 
 const JOB: &str = "nightly-job";
@@ -110,14 +110,14 @@ async fn writes_by(record: &Record, me: &str, after: usize) -> Result<Token, Fai
 /// Cuts a node off from all its peers, or heals it.
 async fn cut_off(node: &Caller, cut: bool) -> Result<(), Failure> {
     let mut faults = Faults { peers: BTreeMap::new() };
-    let cluster = node.cluster(TIMEOUT).await?;
+    let cluster = node.call(Call::cluster(), &CallOptions::within(TIMEOUT)).await?;
     for peer in cluster.nodes.iter().filter(|peer| cut && peer.id != cluster.node) {
         let mut links = PeerFaults::default();
         links.incoming.drop = true;
         links.outgoing.drop = true;
         faults.peers.insert(peer.id, links);
     }
-    node.set_faults(&faults, TIMEOUT).await?;
+    node.call(Call::set_faults(&faults), &CallOptions::within(TIMEOUT)).await?;
     Ok(())
 }
 

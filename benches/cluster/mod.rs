@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use quorate_api::Mode;
-use quorate_client::{Access, Caller};
+use quorate_client::{Access, Call, CallOptions, Caller};
 use tempfile::TempDir;
 use test_support::temporary;
 
@@ -51,7 +51,8 @@ impl Cluster {
         let begun = Instant::now();
         for caller in &cluster.callers {
             for mode in [Mode::Cp, Mode::Ap] {
-                while caller.ready(Some(mode), Duration::from_secs(1)).await.is_err() {
+                while caller.call(Call::ready(Some(mode)), &CallOptions::within(Duration::from_secs(1))).await.is_err()
+                {
                     assert!(begun.elapsed() < PATIENCE, "the cluster does not serve");
                     tokio::time::sleep(Duration::from_millis(20)).await;
                 }
@@ -70,7 +71,8 @@ impl Cluster {
     pub async fn log_len(&self) -> u64 {
         let mut len = 0;
         for caller in &self.callers {
-            len = len.max(caller.cluster(PATIENCE).await.expect("it serves").applied);
+            len =
+                len.max(caller.call(Call::cluster(), &CallOptions::within(PATIENCE)).await.expect("it serves").applied);
         }
         len
     }

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use clap::Args;
 use quorate_api::batch::{read_command, results};
 use quorate_api::{Action, BATCH_LEN_MAX, BatchBody, Outcome, Reply};
-use quorate_client::Client;
+use quorate_client::{Call, Client};
 use serde_json::value::RawValue;
 
 use super::Exit;
@@ -31,7 +31,7 @@ pub(super) struct BatchArgs {
 pub(super) fn run(args: BatchArgs) -> anyhow::Result<Exit> {
     let format = args.connect.format();
     connect::run(parse(&args).map(|(client, actions)| async move {
-        Ok(match client.batch(&actions).await {
+        Ok(match client.call(Call::batch(client.mode(), &actions)).await {
             Ok(reply) => print_outcomes(&actions, &reply, format),
             Err(error) => connect::report(&error),
         })

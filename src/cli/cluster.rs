@@ -7,7 +7,7 @@ use quorate_api::{
     Certainty, ClusterStatus, Code, DiskStatus, LeaderBody, MemberBody, NodeId, Problem, RemovedBody, SnapshotBody,
     write,
 };
-use quorate_client::{Cause, Client, Error};
+use quorate_client::{Call, Cause, Client, Error};
 use quorate_server::number;
 use serde::Serialize;
 
@@ -84,17 +84,27 @@ fn id() -> clap::builder::ValueParser {
 pub(super) fn run(args: ClusterArgs) -> anyhow::Result<Exit> {
     match args.command.unwrap_or(ClusterCommand::Status(args.status)) {
         ClusterCommand::Status(StatusArgs { connect }) => {
-            connect.call(async |client| client.cluster().await, print_cluster)
+            connect.call(async |client| client.call(Call::cluster()).await, print_cluster)
         }
-        ClusterCommand::Add { id, peer, connect } => change(&connect, async |client| client.add_node(id, &peer).await),
-        ClusterCommand::Promote { id, connect } => change(&connect, async |client| client.promote_node(id).await),
+        ClusterCommand::Add { id, peer, connect } => {
+            change(&connect, async |client| client.call(Call::add_node(id, &peer)).await)
+        }
+        ClusterCommand::Promote { id, connect } => {
+            change(&connect, async |client| client.call(Call::promote_node(id)).await)
+        }
         ClusterCommand::Remove { id, yes, .. } if !yes && !is_confirmed(id)? => {
             eprintln!("quorate: nothing was changed");
             Ok(Exit::No)
         }
-        ClusterCommand::Remove { id, connect, .. } => change(&connect, async |client| client.remove_node(id).await),
-        ClusterCommand::Transfer { id, connect } => change(&connect, async |client| client.transfer_leader(id).await),
-        ClusterCommand::Snapshot { connect } => change(&connect, async |client| client.take_snapshot().await),
+        ClusterCommand::Remove { id, connect, .. } => {
+            change(&connect, async |client| client.call(Call::remove_node(id)).await)
+        }
+        ClusterCommand::Transfer { id, connect } => {
+            change(&connect, async |client| client.call(Call::transfer_leader(id)).await)
+        }
+        ClusterCommand::Snapshot { connect } => {
+            change(&connect, async |client| client.call(Call::take_snapshot()).await)
+        }
     }
 }
 

@@ -2,7 +2,7 @@
 
 use clap::{Args, Subcommand};
 use quorate_api::{ConflictsBody, RecordId, write};
-use quorate_client::Error;
+use quorate_client::{Call, Error};
 
 use super::Exit;
 use super::connect::{self, Connect};
@@ -40,9 +40,8 @@ struct ListArgs {
 
 pub(super) fn run(args: ConflictsArgs) -> anyhow::Result<Exit> {
     match args.command.unwrap_or(ConflictsCommand::List(args.list)) {
-        ConflictsCommand::List(ListArgs { page, connect }) => {
-            connect.call(async |client| client.conflicts(page.after.as_deref(), page.limit).await, print_records)
-        }
+        ConflictsCommand::List(ListArgs { page, connect }) => connect
+            .call(async |client| client.call(Call::conflicts(page.after.as_deref(), page.limit)).await, print_records),
         ConflictsCommand::Ack { id, connect } => acknowledge(&id, &connect),
     }
 }

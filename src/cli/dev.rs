@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, ensure};
 use clap::Args;
 use quorate_api::{Mode, NodeId};
-use quorate_client::Caller;
+use quorate_client::{Call, CallOptions, Caller};
 use quorate_server::{ConflictPolicy, StoredIdentity, identity, number};
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 use tokio::time::sleep;
@@ -224,7 +224,7 @@ impl LocalNode {
         let Ok(caller) = Caller::new(&self.url) else { return false };
         let deadline = Instant::now() + START_MAX;
         while Instant::now() < deadline {
-            if caller.ready(None, ANSWER_MAX).await.is_ok() {
+            if caller.call(Call::ready(None), &CallOptions::within(ANSWER_MAX)).await.is_ok() {
                 return true;
             }
             sleep(POLL_PERIOD).await;

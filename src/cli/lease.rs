@@ -7,6 +7,7 @@ use jiff::SignedDuration;
 use quorate_api::{
     Action, KEEP_ALIVE_LEN_MAX, KeepAliveReply, LeaseId, Mode, Query, RecordId, Refusal, TTL_MS_MAX, TTL_MS_MIN, lease,
 };
+use quorate_client::Call;
 
 use super::Exit;
 use super::connect::{self, Connect};
@@ -90,7 +91,7 @@ pub(super) fn run(command: LeaseCommand) -> anyhow::Result<Exit> {
         LeaseCommand::Keepalive { leases, seen, connect } => {
             let mode = connect.mode;
             connect.call(
-                async |client| client.keep_alive_each(&leases, &seen).await,
+                async |client| client.call(Call::keep_alive_each(client.mode(), &leases, &seen)).await,
                 |results, format| print_keep_alives(mode, &leases, results, format),
             )
         }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::{Context, bail, ensure};
 use clap::{Args, Subcommand};
 use quorate_api::{Faults, LinkFault, NodeId, PeerFaults};
-use quorate_client::Caller;
+use quorate_client::{Call, CallOptions, Caller};
 use quorate_server::number;
 
 use super::Exit;
@@ -177,7 +177,7 @@ async fn set_links(nodes: &[NodeBody], cut_off_from: impl Fn(u16) -> BTreeSet<u1
         let peers = cut_off_from(node.node).into_iter();
         let cut = |peer| (NodeId::from(peer), PeerFaults { outgoing: dropped, incoming: dropped });
         let faults = Faults { peers: peers.map(cut).collect::<BTreeMap<_, _>>() };
-        let set = Caller::new(&node.url)?.set_faults(&faults, ANSWER_MAX).await;
+        let set = Caller::new(&node.url)?.call(Call::set_faults(&faults), &CallOptions::within(ANSWER_MAX)).await;
         set.with_context(|| format!("node {} did not take the change", node.node))?;
         reached += 1;
     }

@@ -24,7 +24,7 @@ const WARNINGS: &str = "warn,openraft=off,foca=error";
 /// The log filter of a node.
 const EVENTS: &str = "info,openraft=off,foca=error";
 /// The log filter of local nodes, whose user sees their events on the live page.
-pub const QUIET: &str = "warn,openraft=off,foca=error,quorate::node::monitor=off";
+pub const QUIET: &str = "warn,openraft=off,foca=error,quorate_server::node::monitor=off";
 /// A line that repeats another one is held back for so long.
 const REPEAT_PERIOD: Duration = Duration::from_secs(60);
 /// The limit of different lines that are remembered.

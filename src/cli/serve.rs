@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 use quorate_api::{ClusterStatus, NodeId};
-use quorate_client::{Builder, Cause, Client, Error};
+use quorate_client::{Builder, Call, Cause, Client, Error};
 use quorate_server::{ClusterToJoin, Config, JoinArgs, RunningNode, ServeArgs, end_process_on_panic, identity};
 use tokio::io::AsyncReadExt;
 use tokio::time::{Instant, sleep};
@@ -123,7 +123,7 @@ impl ClusterEntry {
     /// Asks for the cluster's id and members. Fails if another node has the new node's id.
     async fn find_cluster(&self, id: NodeId, own: &str) -> anyhow::Result<ClusterToJoin> {
         // If no server answers, the user who starts the node should know at once.
-        let cluster = self.client.asking_once().cluster().await;
+        let cluster = self.client.asking_once().call(Call::cluster()).await;
         let cluster = cluster.context("cannot join: --join takes the URLs of nodes that serve")?;
         if let Some(known) = cluster.nodes.iter().find(|node| node.id == id)
             && own != known.peer
@@ -139,13 +139,13 @@ impl ClusterEntry {
     async fn join(&self, node: &RunningNode) -> anyhow::Result<()> {
         let (id, peer) = (node.id(), node.peer_addr());
         // The given servers may end before this node has joined.
-        let client = match self.client.cluster().await {
+        let client = match self.client.call(Call::cluster()).await {
             Ok(cluster) => self.with_others(id, &cluster),
             Err(_) => self.client.clone(),
         };
-        repeat(async || client.add_node(id, peer).await.map(|_| ())).await?;
+        repeat(async || client.call(Call::add_node(id, peer)).await.map(|_| ())).await?;
         if self.is_voter {
-            repeat(async || client.promote_node(id).await.map(|_| ())).await?;
+            repeat(async || client.call(Call::promote_node(id)).await.map(|_| ())).await?;
         }
         node.become_member().await.map_err(anyhow::Error::msg)?;
         println!("node {id} has joined the cluster as a {}", if self.is_voter { "voter" } else { "learner" });

@@ -1,344 +1,280 @@
-//! One request to one server, with one deadline. Nothing is repeated or redirected, so that a
-//! recorded history says what happened to each single call.
+//! The calls of the API as values. Each is defined here once: its request, how its response is
+//! read, and whether it may be sent again.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-use bytes::Bytes;
-use http_body_util::Full;
-use hyper::header::{AUTHORIZATION, HOST};
-use hyper::{Method, Request};
+use hyper::Method;
+use quorate_api::path::quote;
 use quorate_api::{
-    Action, Answer, Code, Consistency, FailureReason, Faults, KeepAliveReply, LeaseId, Mode, NodeId, Outcome, Probe,
-    Query, ReadyBody, Recipient, RecordId, Refusal, Reply, Revision, batch, lease, message,
+    AcknowledgedBody, Action, Answer, ClusterStatus, ConflictsBody, Faults, KeepAliveReply, LeaderBody, LeaseId,
+    MemberBody, MessageBody, Mode, NewNodeBody, NodeId, Outcome, Probe, Query, ReadyBody, Recipient, RecordId, Refusal,
+    RemovedBody, Reply, SnapshotBody, TransferBody, batch, lease, message, write,
 };
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::value::RawValue;
-use tokio::time::{Instant, timeout_at};
 
-use super::access::{Access, Endpoint, UrlError};
-use super::connection::{Connection, ExchangeError, Response, ResponseStart};
+use super::connection::Response;
+use super::error::{Cause, CommandError};
+use super::options::CallOptions;
 use super::request::{self, PreparedRequest};
 use super::response;
 
-/// How a call is made. Options that do not apply to a call or its mode have no effect.
-#[derive(Clone, Debug)]
-pub struct CallOptions {
-    /// How long the call may take. The server gets a little less, so that its answer still arrives.
-    pub timeout: Duration,
-    /// How much of the timeout a new connection may take.
-    pub connect_timeout: Duration,
-    /// Commands in `ap`: the number of nodes that must have the change before the answer.
-    pub acks: Option<usize>,
-    /// Queries: the consistency, if not the mode's default.
-    pub consistency: Option<Consistency>,
-    /// Queries: a revision that the server must have applied.
-    pub min_revision: Option<Revision>,
-    /// Queries for entries in `ap`: include hidden entries.
-    pub include_hidden: bool,
-    /// `cp`: let the server forward the call to the leader. Otherwise a follower answers
-    /// [`FailureReason::NotLeader`].
-    pub forward: bool,
+/// A call that has not been sent. It gives a `T`, or fails at a server with an `E`.
+///
+/// There are two ways to send it. [`Client::call`](crate::Client::call) finds a server that can
+/// answer. [`Caller::call`](crate::Caller::call) asks one server once.
+///
+/// ```no_run
+/// # async fn example(client: quorate_client::Client) -> Result<(), quorate_client::Error> {
+/// use quorate_client::Call;
+///
+/// let cluster = client.call(Call::cluster()).await?;
+/// println!("the leader is {:?}", cluster.leader);
+/// # Ok(()) }
+/// ```
+#[must_use = "nothing is sent before `call`"]
+pub struct Call<'a, T, E> {
+    /// Makes the request anew for each attempt, as it says how much time is left.
+    pub(crate) request: MakeRequest<'a, E>,
+    pub(crate) read: ReadResponse<'a, T, E>,
+    pub(crate) resend: Resend,
+    /// Whether a result ends the call. If not, other servers are asked for a better one.
+    pub(crate) is_final: fn(&T) -> bool,
+    pub(crate) target: Target,
 }
 
-impl Default for CallOptions {
-    fn default() -> Self {
-        Self {
-            timeout: Duration::from_secs(2),
-            connect_timeout: Duration::MAX,
-            acks: None,
-            consistency: None,
-            min_revision: None,
-            include_hidden: false,
-            forward: true,
-        }
+type MakeRequest<'a, E> = Box<dyn Fn(&CallOptions) -> Result<PreparedRequest, E> + Send + Sync + 'a>;
+type ReadResponse<'a, T, E> = Box<dyn Fn(&Response) -> Result<T, E> + Send + Sync + 'a>;
+
+/// When a call may be sent again after an attempt failed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Resend {
+    /// Only if the attempt was certainly not applied.
+    IfNotApplied,
+    /// Also if the attempt may have been applied: the call is safe to repeat (protocol C6).
+    Always,
+    /// Like `Always`, but any rejection ends the call, even one that may pass.
+    UntilRejected,
+}
+
+impl Resend {
+    /// Returns the rule for a call of which it is known whether repeating it is safe.
+    fn if_safe(retry_is_safe: bool) -> Self {
+        if retry_is_safe { Resend::Always } else { Resend::IfNotApplied }
     }
 }
 
-pub(super) fn within(timeout: Duration) -> CallOptions {
-    CallOptions { timeout, ..CallOptions::default() }
+/// The node that has to get a call.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Target {
+    AnyNode,
+    /// The call changes the members, and removes this one, if any.
+    Leader {
+        removes: Option<NodeId>,
+    },
 }
 
-/// Why a command has no outcome, and whether it may have been applied (protocol C3).
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum CommandError {
-    #[error("not applied: {0}")]
-    NotApplied(Cause),
-    #[error("unknown, perhaps applied: {0}")]
-    Unknown(Cause),
+impl<'a, T, E> Call<'a, T, E> {
+    fn new(
+        resend: Resend,
+        request: impl Fn(&CallOptions) -> Result<PreparedRequest, E> + Send + Sync + 'a,
+        read: impl Fn(&Response) -> Result<T, E> + Send + Sync + 'a,
+    ) -> Self {
+        Self { request: Box::new(request), read: Box::new(read), resend, is_final: |_| true, target: Target::AnyNode }
+    }
 }
 
-/// Why a server gave no outcome or answer.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Cause {
-    /// The server failed, and says why.
-    #[error("{}", response::describe(.0))]
-    Server(FailureReason),
-    /// The server rejects the request.
-    #[error("{} {}: {}", .code.row().status, .code.row().text, .detail)]
-    Rejected { code: Code, detail: String },
-    /// There was no connection. Nothing was sent.
-    #[error("no connection: {0}")]
-    Unreachable(String),
-    /// The connection broke after something was sent.
-    #[error("connection lost: {0}")]
-    Lost(String),
-    #[error("timed out")]
-    TimedOut,
-    /// The answer does not follow the API: it may come from another program.
-    #[error("cannot read the answer: {0}")]
-    Garbled(String),
-}
-
-/// A client of one server. It keeps its connections, and any number of calls can run at once.
-#[derive(Debug)]
-pub struct Caller {
-    endpoint: Endpoint,
-    idle: Mutex<Vec<Connection>>,
-}
-
-impl Caller {
-    /// Makes a client of the server at `http://HOST:PORT`, without a credential or a connection.
-    pub fn new(base_url: &str) -> Result<Self, UrlError> {
-        Self::with_access(base_url, &Access::default())
-    }
-
-    /// Makes a client of the server at `http://HOST:PORT` or `https://HOST:PORT`.
-    pub fn with_access(base_url: &str, access: &Access) -> Result<Self, UrlError> {
-        Ok(Self { endpoint: Endpoint::parse(base_url, access)?, idle: Mutex::default() })
-    }
-
-    /// Returns the server's URL.
-    pub fn url(&self) -> &str {
-        &self.endpoint.url
-    }
-
-    /// Returns a client of another server of the same cluster, with the same credential and
-    /// certificates. None: the URL is not as safe as this server's.
-    pub(super) fn at(&self, url: &str) -> Option<Self> {
-        Some(Self { endpoint: self.endpoint.at(url)?, idle: Mutex::default() })
-    }
-
+/// Calls to a registry. A refusal by the registry is a result, not an error.
+impl<'a> Call<'a, (), ()> {
     /// Executes one command.
-    pub async fn execute(
-        &self,
-        mode: Mode,
-        action: &Action,
-        options: &CallOptions,
-    ) -> Result<Reply<Outcome>, CommandError> {
-        let prepared = request::command(mode, action, options);
-        response::outcome(mode, action, &self.exchange(prepared, options).await?)
+    pub fn execute(mode: Mode, action: &'a Action) -> Call<'a, Reply<Outcome>, CommandError> {
+        Call::new(
+            Resend::if_safe(action.retry_is_safe()),
+            move |options| Ok(request::command(mode, action, options)),
+            move |response| response::outcome(mode, action, response),
+        )
     }
 
-    /// Executes up to 1,000 commands in order, none of them on a lease.
-    pub async fn batch(
-        &self,
-        mode: Mode,
-        actions: &[Action],
-        options: &CallOptions,
-    ) -> Result<Reply<Vec<Outcome>>, CommandError> {
-        let Some(prepared) = request::batch(mode, actions, options) else {
-            let why = "a batch takes no command of a lease".to_owned();
-            return Err(CommandError::NotApplied(Cause::Unreachable(why)));
+    /// Executes up to 1,000 commands in order, none of them on a lease, and gives the outcome of
+    /// each. A refused command stops no other; `cp` applies all of them or none.
+    pub fn batch(mode: Mode, actions: &'a [Action]) -> Call<'a, Reply<Vec<Outcome>>, CommandError> {
+        let request = move |options: &CallOptions| {
+            let Some(body) = batch::commands(actions) else {
+                let why = "a batch takes no command of a lease".to_owned();
+                return Err(CommandError::NotApplied(Cause::Unreachable(why)));
+            };
+            let mut prepared = request::post(mode, format!("/v1/{mode}/batch"), body, options);
+            request::push_acks(&mut prepared.path, mode, options);
+            Ok(prepared)
         };
-        let response = self.exchange(prepared, options).await?;
-        let reply = response::result(mode, &response, |body| batch::read_results(mode, actions, body))?;
-        Ok(Reply { value: whole(reply.value)?, revision: reply.revision, provenance: reply.provenance })
-    }
-
-    /// Answers one query.
-    pub async fn query(&self, mode: Mode, query: &Query, options: &CallOptions) -> Result<Reply<Answer>, Cause> {
-        let prepared = request::query(mode, query, options);
-        response::answer(mode, query, &self.exchange(prepared, options).await?)
-    }
-
-    /// Keeps a lease alive. `seen` are conflict records that need not be reported again.
-    pub async fn keep_alive(
-        &self,
-        mode: Mode,
-        lease: &LeaseId,
-        seen: &[RecordId],
-        options: &CallOptions,
-    ) -> Result<Result<KeepAliveReply, Refusal>, CommandError> {
-        let response = self.exchange(request::keep_alive(mode, lease, seen, options), options).await?;
-        Ok(response::result(mode, &response, |body| lease::read_kept_alive(mode, body))?.value)
-    }
-
-    /// Keeps up to 1,000 leases alive. Returns the result of each, in their order.
-    pub async fn keep_alive_each(
-        &self,
-        mode: Mode,
-        leases: &[LeaseId],
-        seen: &[RecordId],
-        options: &CallOptions,
-    ) -> Result<Vec<Result<KeepAliveReply, Refusal>>, CommandError> {
-        let response = self.exchange(request::keep_alive_each(mode, leases, seen, options), options).await?;
-        let read = |body: &[u8]| lease::read_kept_alive_each(mode, leases, body);
-        whole(response::result(mode, &response, read)?.value)
-    }
-
-    /// Sends a message (JSON) to a name or group. Returns the number of inboxes that have it.
-    pub async fn send(
-        &self,
-        mode: Mode,
-        to: &Recipient,
-        message: &RawValue,
-        options: &CallOptions,
-    ) -> Result<Result<u64, Refusal>, CommandError> {
-        let response = self.exchange(request::message(mode, to, message, options), options).await?;
-        Ok(response::result(mode, &response, message::read_sent)?.value)
-    }
-
-    /// Returns the faults in force at the node.
-    pub async fn faults(&self, timeout: Duration) -> Result<Faults, Cause> {
-        self.plain(Method::GET, "/v1/faults?", None::<&()>, timeout).await
-    }
-
-    /// Replaces the faults in force at the node.
-    pub async fn set_faults(&self, faults: &Faults, timeout: Duration) -> Result<Faults, Cause> {
-        self.plain(Method::PUT, "/v1/faults?", Some(faults), timeout).await
-    }
-
-    /// Returns which peers answer the node within `wait`, over TCP and UDP, through the faults in
-    /// force. The answer takes that long if one of them does not.
-    pub async fn probe(&self, wait: Duration, timeout: Duration) -> Result<BTreeMap<NodeId, Probe>, Cause> {
-        let path = format!("/v1/faults/probe?timeout_ms={}", wait.as_millis());
-        response::plain(&self.exchange(PreparedRequest::get(path), &within(timeout)).await?)
-    }
-
-    /// Returns whether the node serves this mode, or both.
-    pub async fn ready(&self, mode: Option<Mode>, timeout: Duration) -> Result<ReadyBody, Cause> {
-        let path = match mode {
-            Some(mode) => format!("/readyz?mode={mode}&"),
-            None => "/readyz?".to_owned(),
-        };
-        self.plain(Method::GET, &path, None::<&()>, timeout).await
-    }
-
-    /// Gets a path as it is. Returns the status and the body.
-    pub async fn get(&self, path: &str, timeout: Duration) -> Result<(u16, Bytes), Cause> {
-        let response = self.exchange(PreparedRequest::get(path.to_owned()), &within(timeout)).await?;
-        Ok((response.status, response.body))
-    }
-
-    /// Posts JSON to a server of another API. Returns the status and the body.
-    pub async fn post(
-        &self,
-        path: &str,
-        body: &impl Serialize,
-        timeout: Duration,
-    ) -> Result<(u16, Bytes), CommandError> {
-        let body =
-            serde_json::to_vec(body).map_err(|error| CommandError::NotApplied(Cause::Garbled(error.to_string())))?;
-        let prepared = PreparedRequest { method: Method::POST, path: path.to_owned(), headers: Vec::new(), body };
-        let response = self.exchange(prepared, &within(timeout)).await?;
-        Ok((response.status, response.body))
-    }
-
-    /// Sends a request that belongs to no mode. `path` ends where a parameter may follow.
-    pub(super) async fn plain<T: DeserializeOwned>(
-        &self,
-        method: Method,
-        path: &str,
-        body: Option<&impl Serialize>,
-        timeout: Duration,
-    ) -> Result<T, Cause> {
-        let prepared = request::plain(method, path, body, timeout);
-        response::plain(&self.exchange(prepared, &within(timeout)).await?)
-    }
-
-    /// Sends one request and reads the whole response.
-    pub(super) async fn exchange(
-        &self,
-        prepared: PreparedRequest,
-        options: &CallOptions,
-    ) -> Result<Response, ExchangeError> {
-        let now = Instant::now();
-        let connect_by = now + options.connect_timeout.min(options.timeout);
-        let request = self.http(prepared)?;
-        let mut sent = false;
-        match timeout_at(now + options.timeout, self.exchange_once(request, connect_by, &mut sent)).await {
-            Ok(result) => result,
-            Err(_) if sent => Err(ExchangeError::Sent(Cause::TimedOut)),
-            Err(_) => Err(ExchangeError::Unsent(Cause::TimedOut)),
-        }
-    }
-
-    /// Sends one request whose response may be a stream, over a connection of its own.
-    pub(super) async fn stream(&self, prepared: PreparedRequest, timeout: Duration) -> Result<ResponseStart, Cause> {
-        let deadline = Instant::now() + timeout;
-        let request = self.http(prepared)?;
-        let start = async { self.connect(deadline).await?.start(request).await };
-        timeout_at(deadline, start).await.unwrap_or(Err(Cause::TimedOut))
-    }
-
-    fn http(&self, prepared: PreparedRequest) -> Result<Request<Full<Bytes>>, ExchangeError> {
-        let mut builder =
-            Request::builder().method(prepared.method).uri(prepared.path).header(HOST, &self.endpoint.authority);
-        if let Some(credential) = &self.endpoint.credential {
-            builder = builder.header(AUTHORIZATION, credential);
-        }
-        for (name, value) in prepared.headers {
-            builder = builder.header(name, value);
-        }
-        builder.body(Full::new(Bytes::from(prepared.body))).map_err(|error| {
-            ExchangeError::Unsent(Cause::Unreachable(format!("the request cannot be put into HTTP: {error}")))
+        Call::new(Resend::if_safe(actions.iter().all(Action::retry_is_safe)), request, move |response| {
+            let reply = response::result(mode, response, |body| batch::read_results(mode, actions, body))?;
+            Ok(Reply { value: not_refused(reply.value)?, revision: reply.revision, provenance: reply.provenance })
         })
     }
 
-    /// Sends the request over an idle connection, or a new one. `sent` says, also after a timeout,
-    /// whether the server may have the request.
-    async fn exchange_once(
-        &self,
-        mut request: Request<Full<Bytes>>,
-        connect_by: Instant,
-        sent: &mut bool,
-    ) -> Result<Response, ExchangeError> {
-        while let Some(mut idle) = self.take_idle() {
-            if !idle.is_ready().await {
-                continue;
-            }
-            *sent = true;
-            match idle.exchange(request).await {
-                Ok(response) => return Ok(self.keep(idle, response)),
-                // The server had closed the connection, and nothing was sent: this is no retry.
-                Err((Some(unsent), _)) => request = unsent,
-                Err((None, cause)) => return Err(ExchangeError::Sent(cause)),
-            }
-            *sent = false;
-        }
-        let mut connection = self.connect(connect_by).await.map_err(ExchangeError::Unsent)?;
-        *sent = true;
-        match connection.exchange(request).await {
-            Ok(response) => Ok(self.keep(connection, response)),
-            Err((Some(_), cause)) => Err(ExchangeError::Unsent(cause)),
-            Err((None, cause)) => Err(ExchangeError::Sent(cause)),
-        }
+    /// Answers one query.
+    pub fn query(mode: Mode, query: &'a Query) -> Call<'a, Reply<Answer>, Cause> {
+        Call::new(
+            Resend::Always,
+            move |options| Ok(request::query(mode, query, options)),
+            move |response| response::answer(mode, query, response),
+        )
     }
 
-    async fn connect(&self, deadline: Instant) -> Result<Connection, Cause> {
-        let opened = timeout_at(deadline, Connection::open(&self.endpoint)).await;
-        let mut connection = opened.unwrap_or_else(|_| Err(Cause::Unreachable("timed out".to_owned())))?;
-        match connection.is_ready().await {
-            true => Ok(connection),
-            false => Err(Cause::Unreachable("the connection was closed at once".to_owned())),
+    /// Keeps a lease alive. `seen` are conflict records that need not be reported again. The time
+    /// in the reply counts from before the call.
+    pub fn keep_alive(
+        mode: Mode,
+        id: &'a LeaseId,
+        seen: &'a [RecordId],
+    ) -> Call<'a, Result<KeepAliveReply, Refusal>, CommandError> {
+        let path = move || format!("/v1/{mode}/leases/{}/keepalive", quote(id.as_str()));
+        let mut call = Call::new(
+            Resend::Always,
+            move |options| Ok(request::post(mode, path(), lease::keep_alive(seen), options)),
+            move |response| Ok(response::result(mode, response, |body| lease::read_kept_alive(mode, body))?.value),
+        );
+        if mode == Mode::Ap {
+            // One server may not know a lease that another one keeps (protocol A2).
+            call.is_final = |reply| !matches!(reply, Err(Refusal::LeaseUnknown));
         }
+        call
     }
 
-    fn take_idle(&self) -> Option<Connection> {
-        self.idle.lock().unwrap_or_else(PoisonError::into_inner).pop()
+    /// Keeps up to 1,000 leases alive, and gives the result of each, in their order.
+    pub fn keep_alive_each(
+        mode: Mode,
+        ids: &'a [LeaseId],
+        seen: &'a [RecordId],
+    ) -> Call<'a, Vec<Result<KeepAliveReply, Refusal>>, CommandError> {
+        let path = move || format!("/v1/{mode}/leases/keepalive");
+        let read = move |body: &[u8]| lease::read_kept_alive_each(mode, ids, body);
+        Call::new(
+            Resend::Always,
+            move |options| Ok(request::post(mode, path(), lease::keep_alive_each(ids, seen), options)),
+            move |response| not_refused(response::result(mode, response, read)?.value),
+        )
     }
 
-    fn keep(&self, connection: Connection, response: Response) -> Response {
-        self.idle.lock().unwrap_or_else(PoisonError::into_inner).push(connection);
-        response
+    /// Sends a message (JSON) to a name or group, and gives the number of inboxes that have it.
+    pub fn message(mode: Mode, to: &'a Recipient, text: &'a RawValue) -> Call<'a, Result<u64, Refusal>, CommandError> {
+        let path = move || match to {
+            Recipient::Name(name) => format!("/v1/{mode}/names/{}/messages", quote(name.as_str())),
+            Recipient::Group(group) => format!("/v1/{mode}/groups/{}/messages", quote(group.as_str())),
+        };
+        let body = move || write::bytes(32 + text.get().len(), &MessageBody { message: text });
+        Call::new(
+            // A message that may have been sent would arrive twice.
+            Resend::IfNotApplied,
+            move |options| Ok(request::post(mode, path(), body(), options)),
+            move |response| Ok(response::result(mode, response, message::read_sent)?.value),
+        )
     }
 }
 
+/// Calls to a node.
+impl<'a> Call<'a, (), ()> {
+    /// Gives the cluster as the node sees it.
+    pub fn cluster() -> Call<'a, ClusterStatus, Cause> {
+        ask_node(Method::GET, "/v1/cluster?".to_owned(), NO_BODY)
+    }
+
+    /// Asks whether the node serves this mode, or both.
+    pub fn ready(mode: Option<Mode>) -> Call<'a, ReadyBody, Cause> {
+        let mode = mode.map(|mode| format!("mode={mode}&")).unwrap_or_default();
+        ask_node(Method::GET, format!("/readyz?{mode}"), NO_BODY)
+    }
+
+    /// Lists a page of the `ap` conflict records that the node knows.
+    pub fn conflicts(after: Option<&str>, limit: usize) -> Call<'a, ConflictsBody, Cause> {
+        let after = after.map(|after| format!("after={}&", quote(after))).unwrap_or_default();
+        ask_node(Method::GET, format!("/v1/ap/conflicts?limit={limit}&{after}"), NO_BODY)
+    }
+
+    /// Acknowledges a conflict record, so that its loser is no longer notified. This is safe to
+    /// repeat.
+    pub fn acknowledge_conflict(id: &str) -> Call<'a, AcknowledgedBody, Cause> {
+        ask_node(Method::POST, format!("/v1/ap/conflicts/{}/ack?", quote(id)), NO_BODY)
+    }
+
+    /// Gives the faults in force at the node.
+    pub fn faults() -> Call<'a, Faults, Cause> {
+        ask_node(Method::GET, "/v1/faults?".to_owned(), NO_BODY)
+    }
+
+    /// Replaces the faults in force at the node.
+    pub fn set_faults(faults: &'a Faults) -> Call<'a, Faults, Cause> {
+        ask_node(Method::PUT, "/v1/faults?".to_owned(), Some(faults))
+    }
+
+    /// Asks which peers answer the node within `wait`, over TCP and UDP, through the faults in
+    /// force. The answer takes that long if one of them does not.
+    pub fn probe(wait: Duration) -> Call<'a, BTreeMap<NodeId, Probe>, Cause> {
+        let path = format!("/v1/faults/probe?timeout_ms={}", wait.as_millis());
+        Call::new(Resend::Always, move |_| Ok(PreparedRequest::get(path.clone())), response::plain)
+    }
+}
+
+/// Changes of the cluster. Any server takes them, and all are safe to repeat. A rejection ends the
+/// call, even one that may pass: it is "not applied", with [`Cause::Rejected`].
+impl<'a> Call<'a, (), ()> {
+    /// Adds a node, reached at `HOST:PORT`, as a learner. Its id must never have been used before.
+    pub fn add_node(id: NodeId, peer: &str) -> Call<'a, MemberBody, CommandError> {
+        let body = NewNodeBody { id, peer: peer.to_owned() };
+        change(Target::Leader { removes: None }, Method::POST, "/v1/cluster/nodes?".to_owned(), Some(body))
+    }
+
+    /// Gives a vote to a learner that has caught up.
+    pub fn promote_node(id: NodeId) -> Call<'a, MemberBody, CommandError> {
+        change(Target::Leader { removes: None }, Method::POST, format!("/v1/cluster/nodes/{id}/promote?"), NO_BODY)
+    }
+
+    /// Removes a node for good. Its id cannot be used again.
+    pub fn remove_node(id: NodeId) -> Call<'a, RemovedBody, CommandError> {
+        change(Target::Leader { removes: Some(id) }, Method::DELETE, format!("/v1/cluster/nodes/{id}?"), NO_BODY)
+    }
+
+    /// Makes a voter the leader, or the voter that is best prepared.
+    pub fn transfer_leader(to: Option<NodeId>) -> Call<'a, LeaderBody, CommandError> {
+        change(Target::AnyNode, Method::POST, "/v1/cluster/transfer-leader?".to_owned(), Some(TransferBody { to }))
+    }
+
+    /// Lets the answering server write its `cp` table to disk now.
+    pub fn take_snapshot() -> Call<'a, SnapshotBody, CommandError> {
+        change(Target::AnyNode, Method::POST, "/v1/cluster/snapshot?".to_owned(), NO_BODY)
+    }
+}
+
+const NO_BODY: Option<()> = None;
+
+/// Makes a call that belongs to no mode. `path` ends where a parameter may follow.
+fn ask_node<'a, T: DeserializeOwned + 'a>(
+    method: Method,
+    path: String,
+    body: Option<impl Serialize + Send + Sync + 'a>,
+) -> Call<'a, T, Cause> {
+    let request =
+        move |options: &CallOptions| Ok(request::plain(method.clone(), &path, body.as_ref(), options.timeout));
+    Call::new(Resend::Always, request, response::plain)
+}
+
+/// Makes a call that changes the cluster. `path` ends where a parameter may follow.
+fn change<'a, T: DeserializeOwned + 'a>(
+    target: Target,
+    method: Method,
+    path: String,
+    body: Option<impl Serialize + Send + Sync + 'a>,
+) -> Call<'a, T, CommandError> {
+    let request =
+        move |options: &CallOptions| Ok(request::plain(method.clone(), &path, body.as_ref(), options.timeout));
+    Call { target, ..Call::new(Resend::UntilRejected, request, response::change) }
+}
+
 /// Rejects a refusal of a whole call that names many things: such an answer proves nothing.
-fn whole<T>(result: Result<T, Refusal>) -> Result<T, CommandError> {
+fn not_refused<T>(result: Result<T, Refusal>) -> Result<T, CommandError> {
     result.map_err(|refusal| {
         CommandError::Unknown(Cause::Garbled(format!("a refusal that does not fit the call: {refusal:?}")))
     })

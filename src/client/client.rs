@@ -6,9 +6,11 @@ use std::time::Duration;
 use quorate_api::{Action, Answer, Consistency, Mode, Outcome, Query, Reply, Revision};
 
 use super::access::{Access, AccessError, TlsIdentity, UrlError};
-use super::call::{CallOptions, Caller, Cause, CommandError};
-use super::error::Error;
-use super::failover::{Attempt, Resend, Servers};
+use super::call::{Call, Resend};
+use super::caller::Caller;
+use super::error::{CallError, Error};
+use super::failover::{Attempt, Servers};
+use super::options::CallOptions;
 
 /// A registry, as its users call it. Clones are cheap, and share their connections.
 ///
@@ -18,8 +20,8 @@ use super::failover::{Attempt, Resend, Servers};
 ///
 /// ```no_run
 /// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
-/// use quorate::client::client::Client;
-/// use quorate::model::ident::Mode;
+/// use quorate_client::Client;
+/// use quorate_client::Mode;
 ///
 /// let client = Client::builder()
 ///     .endpoints(["http://127.0.0.1:7401", "http://127.0.0.1:7402"])
@@ -183,80 +185,46 @@ impl Client {
 
 /// Calls in their general form. A refusal by the registry is an outcome or answer, not an error.
 impl Client {
-    /// Executes one command.
+    /// Sends a call to one server after another, until one gives its result or time is up.
+    pub async fn call<T, E: CallError>(&self, call: Call<'_, T, E>) -> Result<T, Error> {
+        self.ask_servers(call.resend, call.is_final, |caller, options| {
+            let call = &call;
+            async move { caller.attempt(call, &options).await }
+        })
+        .await
+    }
+
+    /// Executes one command in this client's mode.
     pub async fn execute(&self, action: &Action) -> Result<Reply<Outcome>, Error> {
-        self.execute_with(Resend::if_safe(action.retry_is_safe()), action).await
+        self.call(Call::execute(self.mode, action)).await
     }
 
-    pub(super) async fn execute_with(&self, resend: Resend, action: &Action) -> Result<Reply<Outcome>, Error> {
-        let mode = self.mode;
-        self.send_command(resend, |caller, options| async move { caller.execute(mode, action, &options).await }).await
-    }
-
-    /// Executes up to 1,000 commands in order, none of them on a lease, and returns the outcome of
-    /// each. A refused command stops no other; `cp` applies all of them or none.
-    pub async fn batch(&self, actions: &[Action]) -> Result<Reply<Vec<Outcome>>, Error> {
-        let mode = self.mode;
-        let resend = Resend::if_safe(actions.iter().all(Action::retry_is_safe));
-        self.send_command(resend, |caller, options| async move { caller.batch(mode, actions, &options).await }).await
-    }
-
-    /// Answers one query.
+    /// Answers one query in this client's mode.
     pub async fn query(&self, query: &Query) -> Result<Reply<Answer>, Error> {
-        let mode = self.mode;
-        self.send_query(|caller, options| async move { caller.query(mode, query, &options).await }).await
+        self.call(Call::query(self.mode, query)).await
     }
 
-    /// Sends a command to one server after another, until one gives its outcome or time is up.
-    pub(super) async fn send_command<'s, T, F>(
+    /// Makes attempts at one server after another, until a result is final or time is up.
+    pub(super) async fn ask_servers<'s, T, E: CallError, F: Future<Output = Result<T, E>>>(
         &'s self,
         resend: Resend,
-        command: impl Fn(&'s Caller, CallOptions) -> F,
-    ) -> Result<T, Error>
-    where
-        F: Future<Output = Result<T, CommandError>>,
-    {
-        self.send_command_until(|_| true, resend, command).await
-    }
-
-    /// Sends a command as [`Client::send_command`] does. While an outcome is not final, other
-    /// servers are asked for a better one.
-    pub(super) async fn send_command_until<'s, T, F>(
-        &'s self,
-        is_final: impl Fn(&T) -> bool,
-        resend: Resend,
-        command: impl Fn(&'s Caller, CallOptions) -> F,
-    ) -> Result<T, Error>
-    where
-        F: Future<Output = Result<T, CommandError>>,
-    {
+        is_final: fn(&T) -> bool,
+        attempt: impl Fn(&'s Caller, CallOptions) -> F,
+    ) -> Result<T, Error> {
         let mut attempts = self.servers.attempts(self.options.timeout, resend, self.once);
         loop {
             let Attempt { caller, timeout, connect_timeout } = attempts.next();
             let options = CallOptions { timeout, connect_timeout, ..self.options.clone() };
-            let result = command(caller, options).await;
+            let result = attempt(caller, options).await.map_err(E::into_command_error);
             if result.as_ref().is_ok_and(|outcome| !is_final(outcome)) && attempts.next_server().await {
                 continue;
             }
-            if let Some(result) = attempts.finish(result).await {
-                return result;
+            match attempts.finish(result).await {
+                Some(Err(Error::NotApplied(causes))) if E::IS_QUERY => return Err(Error::Unanswered(causes)),
+                Some(result) => return result,
+                None => {}
             }
         }
-    }
-
-    /// Asks one server after another, until one answers or time is up.
-    pub(super) async fn send_query<'s, T, F>(&'s self, query: impl Fn(&'s Caller, CallOptions) -> F) -> Result<T, Error>
-    where
-        F: Future<Output = Result<T, Cause>>,
-    {
-        let result = self.send_command(Resend::Always, |caller, options| {
-            let answer = query(caller, options);
-            async move { answer.await.map_err(CommandError::NotApplied) }
-        });
-        result.await.map_err(|error| match error {
-            Error::NotApplied(causes) => Error::Unanswered(causes),
-            other => other,
-        })
     }
 
     pub(super) fn servers(&self) -> &Servers {

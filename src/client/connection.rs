@@ -20,7 +20,7 @@ use tokio::time::Instant;
 use tokio_rustls::{TlsConnector, rustls};
 
 use super::access::Endpoint;
-use super::call::{Cause, CommandError};
+use super::error::Cause;
 
 /// How long a connection may be idle. The server closes its side after 30 s, and a request that
 /// is sent just then would be lost.
@@ -34,32 +34,6 @@ pub(super) struct Response {
     pub status: u16,
     pub headers: HeaderMap,
     pub body: Bytes,
-}
-
-/// Why there is no response.
-#[derive(Debug)]
-pub(super) enum ExchangeError {
-    /// No byte of the request was sent.
-    Unsent(Cause),
-    /// Some of the request may have been sent.
-    Sent(Cause),
-}
-
-impl From<ExchangeError> for Cause {
-    fn from(error: ExchangeError) -> Self {
-        match error {
-            ExchangeError::Unsent(cause) | ExchangeError::Sent(cause) => cause,
-        }
-    }
-}
-
-impl From<ExchangeError> for CommandError {
-    fn from(error: ExchangeError) -> Self {
-        match error {
-            ExchangeError::Unsent(cause) => CommandError::NotApplied(cause),
-            ExchangeError::Sent(cause) => CommandError::Unknown(cause),
-        }
-    }
 }
 
 /// A TCP stream, with or without TLS.

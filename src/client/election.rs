@@ -5,11 +5,11 @@ use std::time::Duration;
 use quorate_api::{Change, EndTime, Filter, Meta, Name, Owner, Refusal, Revision, Token};
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::call::Cause;
 use super::client::Client;
 use super::entries::{GrantedEntry, IntoIdent, ident};
-use super::error::Error;
-use super::lease::{Lease, LeaseLoss, NameLoss};
+use super::error::{Cause, Error};
+use super::lease::{Lease, NameLoss};
+use super::validity::LeaseLoss;
 use super::watch::{WatchError, WatchUpdate};
 
 /// How long a candidate waits for a watch before it asks again. In `ap` a watch may be behind, and
@@ -21,10 +21,10 @@ const RETRY_PAUSE: Duration = Duration::from_millis(250);
 /// A candidate for a name.
 ///
 /// ```no_run
-/// # use quorate::client::client::Client;
+/// # use quorate_client::Client;
 /// # async fn example(client: Client) -> Result<(), Box<dyn std::error::Error>> {
 /// use std::time::Duration;
-/// use quorate::client::election::Election;
+/// use quorate_client::Election;
 ///
 /// let election = Election::new(&client, "scheduler", "worker-1")?.ttl(Duration::from_secs(10));
 /// let held = election.campaign().await?;
@@ -34,7 +34,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(250);
 ///     () = work(token) => { held.resign().await?; }
 /// }
 /// # Ok(()) }
-/// # async fn work(_: quorate::model::ident::Token) {}
+/// # async fn work(_: quorate_client::Token) {}
 /// ```
 #[derive(Clone, Debug)]
 pub struct Election {

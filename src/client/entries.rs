@@ -1,13 +1,13 @@
 //! Names and memberships: how a client registers, joins, looks up, lists and ends them.
 
 use quorate_api::{
-    Action, Answer, Condition, EndTime, Entry, Group, GroupCount, HiddenOwner, LeaseId, Member, Meta, Name, Outcome,
-    Owner, PAGE_LIMIT_MAX, Page, Provenance, Query, Refusal, Reply, Revision, Token,
+    Action, Answer, Code, Condition, EndTime, Entry, Group, GroupCount, HiddenOwner, LeaseId, Member, Meta, Name,
+    Outcome, Owner, PAGE_LIMIT_MAX, Page, Provenance, Query, RecordId, Refusal, Reply, Revision, Token,
 };
 
-use super::call::Cause;
+use super::call::Call;
 use super::client::Client;
-use super::error::{Causes, Error};
+use super::error::{Cause, Causes, Error};
 
 /// A name, owner, id or meta, or a text that is parsed as one.
 pub trait IntoIdent<T>: TryInto<T, Error: Into<Error>> {}
@@ -74,6 +74,20 @@ impl Client {
         token: impl Into<Option<Token>>,
     ) -> Result<EndTime, Error> {
         ended(self.execute(&Action::Unregister { name: ident(name)?, token: token.into() }).await?)
+    }
+
+    /// Acknowledges a conflict record, so that its loser is no longer notified. This is safe to
+    /// repeat.
+    pub async fn acknowledge_conflict(&self, id: &RecordId) -> Result<(), Error> {
+        let result = self.call(Call::acknowledge_conflict(id.as_str())).await.map(drop);
+        result.map_err(|error| match error {
+            Error::Unanswered(causes) if matches!(causes.first(), Cause::Rejected { code: Code::NotFound, .. }) => {
+                Error::refused(Refusal::NotFound)
+            }
+            // A server that did not answer may have acknowledged the record.
+            Error::Unanswered(causes) => Error::Unknown(causes),
+            other => other,
+        })
     }
 
     /// Lists a page of names, in byte order.

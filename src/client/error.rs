@@ -1,10 +1,9 @@
-//! Errors of a client of several servers.
+//! What is known after a call has failed: at several servers ([`Error`]), and at one ([`Cause`],
+//! [`CommandError`]).
 
 use std::fmt;
 
-use quorate_api::{IdentError, Refusal, refusal_code};
-
-use super::call::Cause;
+use quorate_api::{Code, FailureReason, IdentError, Refusal, refusal_code};
 
 /// Why a call failed. Each variant says what is known about the registry (protocol C3).
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -86,9 +85,94 @@ impl fmt::Display for Causes {
     }
 }
 
-/// Lets [`IntoIdent`](super::entries::IntoIdent) accept values that need no parsing.
+/// Lets [`IntoIdent`](crate::IntoIdent) accept values that need no parsing.
 impl From<std::convert::Infallible> for Error {
     fn from(never: std::convert::Infallible) -> Self {
         match never {}
+    }
+}
+
+/// Why a command has no outcome, and whether it may have been applied (protocol C3).
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum CommandError {
+    #[error("not applied: {0}")]
+    NotApplied(Cause),
+    #[error("unknown, perhaps applied: {0}")]
+    Unknown(Cause),
+}
+
+/// Why a server gave no outcome or answer.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Cause {
+    /// The server failed, and says why.
+    #[error("{}", describe(.0))]
+    Server(FailureReason),
+    /// The server rejects the request.
+    #[error("{} {}: {}", .code.row().status, .code.row().text, .detail)]
+    Rejected { code: Code, detail: String },
+    /// There was no connection. Nothing was sent.
+    #[error("no connection: {0}")]
+    Unreachable(String),
+    /// The connection broke after something was sent.
+    #[error("connection lost: {0}")]
+    Lost(String),
+    #[error("timed out")]
+    TimedOut,
+    /// The answer does not follow the API: it may come from another program.
+    #[error("cannot read the answer: {0}")]
+    Garbled(String),
+}
+
+/// Describes a server's failure in a sentence.
+fn describe(reason: &FailureReason) -> String {
+    match reason {
+        FailureReason::NoLeader => Code::NoLeader.row().title.to_owned(),
+        FailureReason::NoQuorum => Code::NoQuorum.row().title.to_owned(),
+        FailureReason::Starting => Code::Starting.row().title.to_owned(),
+        FailureReason::Behind { applied } => format!("{} It is at {applied}.", Code::Behind.row().title),
+        FailureReason::Overloaded => Code::Overloaded.row().title.to_owned(),
+        FailureReason::Timeout => Code::Timeout.row().title.to_owned(),
+        FailureReason::NotLeader { leader: Some(leader) } => format!("The leader is node {leader}."),
+        FailureReason::NotLeader { leader: None } => Code::NotLeader.row().title.to_owned(),
+        FailureReason::Internal(what) => format!("{} {what}", Code::Internal.row().title),
+    }
+}
+
+/// How a [`Call`](crate::Call) fails at one server. A query fails with a [`Cause`]. A command fails
+/// with a [`CommandError`], which also says whether the command may have been applied.
+pub trait CallError: Sized {
+    /// Whether a call with this error changes nothing.
+    #[doc(hidden)]
+    const IS_QUERY: bool;
+
+    #[doc(hidden)]
+    fn from_command_error(error: CommandError) -> Self;
+
+    #[doc(hidden)]
+    fn into_command_error(self) -> CommandError;
+}
+
+impl CallError for Cause {
+    const IS_QUERY: bool = true;
+
+    fn from_command_error(error: CommandError) -> Self {
+        let (CommandError::NotApplied(cause) | CommandError::Unknown(cause)) = error;
+        cause
+    }
+
+    fn into_command_error(self) -> CommandError {
+        CommandError::NotApplied(self)
+    }
+}
+
+impl CallError for CommandError {
+    const IS_QUERY: bool = false;
+
+    fn from_command_error(error: CommandError) -> Self {
+        error
+    }
+
+    fn into_command_error(self) -> CommandError {
+        self
     }
 }

@@ -8,8 +8,9 @@ use std::time::Duration;
 use quorate_api::CodeKind;
 use tokio::time::{Instant, sleep};
 
-use super::call::{Caller, Cause, CommandError};
-use super::error::{Causes, Error};
+use super::call::Resend;
+use super::caller::Caller;
+use super::error::{Cause, Causes, CommandError, Error};
 
 /// The pause after every server was asked once. It doubles with each further round.
 const PAUSE_MIN: Duration = Duration::from_millis(20);
@@ -22,24 +23,6 @@ const SPLIT_MIN: Duration = Duration::from_millis(100);
 pub(super) struct Servers {
     callers: Vec<Caller>,
     last_good: AtomicUsize,
-}
-
-/// When a call may be sent again after an attempt failed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Resend {
-    /// Only if the attempt was certainly not applied.
-    IfNotApplied,
-    /// Also if the attempt may have been applied: the call is safe to repeat (protocol C6).
-    Always,
-    /// Like `Always`, but any rejection ends the call, even one that may pass.
-    UntilRejected,
-}
-
-impl Resend {
-    /// Returns the rule for a call of which it is known whether repeating it is safe.
-    pub fn if_safe(retry_is_safe: bool) -> Self {
-        if retry_is_safe { Resend::Always } else { Resend::IfNotApplied }
-    }
 }
 
 impl Servers {

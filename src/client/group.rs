@@ -7,16 +7,17 @@ use quorate_api::{EndTime, Entry, Filter, Group as GroupName, Member, Meta};
 use super::client::Client;
 use super::entries::{GrantedEntry, IntoIdent, ident};
 use super::error::Error;
-use super::lease::{Lease, LeaseLoss};
+use super::lease::Lease;
+use super::validity::LeaseLoss;
 use super::watch::Watch;
 
 /// A group, for its members and for others who want to know them.
 ///
 /// ```no_run
-/// # use quorate::client::client::Client;
+/// # use quorate_client::Client;
 /// # async fn example(client: Client) -> Result<(), Box<dyn std::error::Error>> {
 /// use std::time::Duration;
-/// use quorate::client::group::Group;
+/// use quorate_client::Group;
 ///
 /// let room = Group::new(&client, "room-7")?;
 /// let me = room.join("alice", r#"{"typing":false}"#, Duration::from_secs(10)).await?;

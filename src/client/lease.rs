@@ -4,24 +4,22 @@ use std::collections::{BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use quorate_api::{
+    Action, Answer, Condition, ConflictRecord, EndTime, Entry, Holder, KeepAliveReply, LeaseId, LeaseInfo, LeaseStatus,
+    Mode, Outcome, Page, Query, RecordId, Refusal, Revision,
+};
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
 
+use super::call::{Call, Resend};
 use super::client::Client;
 use super::entries::{
     GrantedEntry, IntoIdent, JoinRequest, ListPage, RegisterRequest, ended, granted, ident, unexpected_answer,
     unexpected_outcome,
 };
 use super::error::Error;
-use super::failover::Resend;
-pub use super::validity::LeaseLoss;
-use quorate_api::{
-    Action, Answer, Condition, ConflictRecord, EndTime, Entry, Holder, KeepAliveReply, LeaseId, LeaseInfo, LeaseStatus,
-    Mode, Outcome, Page, Query, RecordId, Refusal, Revision,
-};
-
-use super::validity::{BootInstant, LeaseValidity};
+use super::validity::{BootInstant, LeaseLoss, LeaseValidity};
 
 /// How many lost names may wait for the owner to read them. The registry reports the others again.
 const LOSSES_LEN_MAX: usize = 1_000;
@@ -49,7 +47,8 @@ impl Client {
     pub async fn create_lease(&self, id: Option<&LeaseId>, ttl: Duration) -> Result<CreatedLease, Error> {
         let action = Action::CreateLease { lease: id.cloned(), ttl_ms: ttl.as_millis() as u64, credential: None };
         // Always safe to repeat: a lease that nobody knows of binds nothing, and ends by itself.
-        let (lease, ttl_ms, new) = match self.execute_with(Resend::Always, &action).await?.value {
+        let call = Call { resend: Resend::Always, ..Call::execute(self.mode(), &action) };
+        let (lease, ttl_ms, new) = match self.call(call).await?.value {
             Outcome::LeaseCreated { lease, ttl_ms } => (lease, ttl_ms, true),
             Outcome::LeaseHeld { lease, ttl_ms } => (lease, ttl_ms, false),
             other => return Err(unexpected_outcome(other)),
@@ -60,26 +59,7 @@ impl Client {
     /// Keeps a lease alive. `seen` are conflict records that need not be reported again. The time
     /// in the reply counts from before this call.
     pub async fn keep_alive(&self, lease: &LeaseId, seen: &[RecordId]) -> Result<KeepAliveReply, Error> {
-        let mode = self.mode();
-        // In `ap` one server may not know a lease that another one keeps (protocol A2).
-        let is_final = |reply: &Result<_, Refusal>| mode == Mode::Cp || !matches!(reply, Err(Refusal::LeaseUnknown));
-        let reply = self.send_command_until(is_final, Resend::Always, |caller, options| async move {
-            caller.keep_alive(mode, lease, seen, &options).await
-        });
-        reply.await?.map_err(Error::refused)
-    }
-
-    /// Keeps up to 1,000 leases alive. Returns the result of each, in their order.
-    pub async fn keep_alive_each(
-        &self,
-        leases: &[LeaseId],
-        seen: &[RecordId],
-    ) -> Result<Vec<Result<KeepAliveReply, Refusal>>, Error> {
-        let mode = self.mode();
-        let results = self.send_command(Resend::Always, |caller, options| async move {
-            caller.keep_alive_each(mode, leases, seen, &options).await
-        });
-        results.await
+        self.call(Call::keep_alive(self.mode(), lease, seen)).await?.map_err(Error::refused)
     }
 
     /// Ends a lease, and everything bound to it.

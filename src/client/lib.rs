@@ -1,53 +1,83 @@
-//! The Rust client, in reading order:
+//! The Rust client of Quorate, a replicated registry of **names** (one owner each) and **groups**
+//! (many members).
 //!
-//! What users call:
-//! - [`client`]: the client of a cluster, and how a call finds a server that can answer
-//! - [`entries`], [`lease`], [`messages`], [`watch`], [`cluster`]: the client's calls by subject
-//! - [`election`], [`group`]: a name or membership that is held as long as its process lives
-//! - [`error`]: what is known after a call has failed
+//! ```no_run
+//! use quorate_client::{Client, Election, Mode};
 //!
-//! How calls are repeated:
-//! - [`failover`]: which server is asked next, and whether a call may be sent again
-//! - [`validity`]: how long a client may rely on its lease
-//! - [`stream`]: a stream of events that continues at another server
+//! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
+//! let client = Client::builder()
+//!     .endpoints(["http://127.0.0.1:7401", "http://127.0.0.1:7402", "http://127.0.0.1:7403"])
+//!     .mode(Mode::Cp)
+//!     .build()?;
 //!
-//! One request to one server:
-//! - [`call`]: a [`Caller`](call::Caller) sends each call once and says what is known of it
-//! - [`request`], [`response`]: a call as an HTTP request, and what a response proves
-//! - [`connection`], [`access`]: one connection, and how a server is reached
+//! // Waits until this process holds the name.
+//! let held = Election::new(&client, "scheduler", "alice")?.campaign().await?;
+//! println!("I lead, with token {}", held.token());
+//! println!("I no longer lead: {:?}", held.lost().await);
+//! # Ok(()) }
+//! ```
+//!
+//! | to | use |
+//! |---|---|
+//! | register, look up, join and list | [`Client`], which finds a server that can answer |
+//! | run something once in a cluster | [`Election`] |
+//! | be listed as long as the process lives | [`Group`], or a [`Lease`] for many entries |
+//! | follow changes, or receive messages | [`Watch`], [`Inbox`] |
+//! | see or change the cluster itself | a [`Call`] |
+//! | ask one server exactly once, as a test does | [`Caller`] |
+//!
+//! Every call ends by its deadline. An [`Error`] says whether the call was refused, was certainly
+//! not applied, or may have been applied. The client needs a tokio runtime.
 
-mod access;
-mod call;
+#![warn(unnameable_types)]
+
+// What users call.
+mod backup;
 mod client;
-mod cluster;
-mod connection;
 mod election;
 mod entries;
 mod error;
-mod failover;
 mod group;
 mod lease;
 mod messages;
-mod request;
-mod response;
-mod stream;
-mod validity;
+mod options;
 mod watch;
 
-pub use crate::access::{Access, TlsIdentity};
-pub use crate::call::{CallOptions, Caller, Cause, CommandError};
-pub use crate::client::{Builder, Client};
-pub use crate::cluster::Download;
+// How calls are repeated: which server is next, how long a lease can be relied on, and how a stream
+// continues at another server.
+mod failover;
+mod stream;
+mod validity;
+
+// One call to one server.
+mod access;
+mod call;
+mod caller;
+mod connection;
+mod request;
+mod response;
+
+/// All types of the API. Those that most programs need are also exported here.
+pub use quorate_api as api;
+pub use quorate_api::{Change, Consistency, Entry, Filter, Holder, Mode, Page, Refusal, Revision, Token};
+
+pub use crate::access::{Access, AccessError, TlsIdentity, UrlError};
+pub use crate::backup::Download;
+pub use crate::call::Call;
+pub use crate::caller::Caller;
+pub use crate::client::{BuildError, Builder, Client};
 pub use crate::election::{Election, HeldName, HeldNameLoss};
-pub use crate::error::Error;
-pub use crate::group::Group;
-pub use crate::lease::{Lease, LeaseLoss, NameLoss};
+pub use crate::entries::{GrantedEntry, IntoIdent, JoinRequest, ListPage, RegisterRequest};
+pub use crate::error::{CallError, Cause, Causes, CommandError, Error};
+pub use crate::group::{Group, HeldMembership};
+pub use crate::lease::{CreatedLease, Lease, NameLoss};
 pub use crate::messages::{Inbox, InboxUpdate};
+pub use crate::options::CallOptions;
 pub use crate::stream::ServerWatch;
-pub use crate::validity::BootInstant;
+pub use crate::validity::{BootInstant, LeaseLoss};
 pub use crate::watch::{Watch, WatchError, WatchUpdate};
 
-/// Page about this client, whose program is compiled with the tests.
+/// The page about this client, whose program is compiled with the tests.
 #[cfg(doctest)]
 #[doc = include_str!("../../docs/rust-client.md")]
 struct RustClientPage;

@@ -12,11 +12,10 @@ use serde::Serialize;
 use serde_json::value::{RawValue, to_raw_value};
 use tokio::time::Instant;
 
-use super::call::Cause;
+use super::call::Call;
 use super::client::Client;
 use super::entries::{IntoIdent, ident};
-use super::error::Error;
-use super::failover::Resend;
+use super::error::{Cause, Error};
 use super::request;
 use super::stream::FailoverStream;
 
@@ -32,7 +31,7 @@ impl Client {
     /// The message arrives at most once. After [`Error::Unknown`] it may still arrive.
     ///
     /// ```no_run
-    /// # use quorate::client::client::Client;
+    /// # use quorate_client::Client;
     /// # async fn example(client: Client) -> Result<(), Box<dyn std::error::Error>> {
     /// let message = serde_json::json!({ "do": "invoice", "number": 17 });
     /// let inboxes = client.send("billing", &message).await?;
@@ -55,12 +54,7 @@ impl Client {
 
     async fn send_message(&self, to: Recipient, message: &(impl Serialize + ?Sized)) -> Result<u64, Error> {
         let message = to_json(message)?;
-        let (mode, to, message) = (self.mode(), &to, &*message);
-        // A message that may have been sent would arrive twice.
-        let inboxes = self.send_command(Resend::IfNotApplied, |caller, options| async move {
-            caller.send(mode, to, message, &options).await
-        });
-        inboxes.await?.map_err(Error::refused)
+        self.call(Call::message(self.mode(), &to, &message)).await?.map_err(Error::refused)
     }
 
     /// Returns the inbox of an owner of names, or member of groups. Nothing is sent before
@@ -100,9 +94,9 @@ pub enum InboxUpdate {
 /// If its server fails, the inbox continues at another one, with an [`InboxUpdate::Gap`].
 ///
 /// ```no_run
-/// # use quorate::client::client::Client;
+/// # use quorate_client::Client;
 /// # async fn example(client: Client) -> Result<(), Box<dyn std::error::Error>> {
-/// use quorate::client::messages::InboxUpdate;
+/// use quorate_client::InboxUpdate;
 ///
 /// let mut inbox = client.inbox("worker-1")?;
 /// inbox.opened().await?; // messages that are sent from now on arrive

@@ -1,4 +1,4 @@
-//! The HTTP request of each call.
+//! Commands, queries and watches as HTTP requests.
 
 use std::fmt::Write;
 use std::time::Duration;
@@ -7,13 +7,12 @@ use hyper::Method;
 use hyper::header::{HeaderName, IF_MATCH, IF_NONE_MATCH};
 use quorate_api::path::quote;
 use quorate_api::{
-    Action, Condition, Consistency, Filter, Group, LeaseId, Member, MessageBody, Mode, Name, Owner, PAGE_LIMIT_DEFAULT,
-    Page, Query, Recipient, RecordId, Token, WatchFrom, WatchRequest, batch, lease, write,
+    Action, Condition, Consistency, Filter, Group, Member, Mode, Name, Owner, PAGE_LIMIT_DEFAULT, Page, Query, Token,
+    WatchFrom, WatchRequest, lease, write,
 };
 use serde::Serialize;
-use serde_json::value::RawValue;
 
-use super::call::CallOptions;
+use super::options::CallOptions;
 
 const LAST_EVENT_ID: HeaderName = HeaderName::from_static("last-event-id");
 /// The longest timeout that a server accepts.
@@ -138,36 +137,13 @@ pub fn query(mode: Mode, query: &Query, options: &CallOptions) -> PreparedReques
     PreparedRequest::get(path)
 }
 
-pub fn keep_alive(mode: Mode, lease: &LeaseId, seen: &[RecordId], options: &CallOptions) -> PreparedRequest {
-    let path = format!("/v1/{mode}/leases/{}/keepalive", quote(lease.as_str()));
-    post(mode, path, lease::keep_alive(seen), options)
-}
-
-pub fn keep_alive_each(mode: Mode, leases: &[LeaseId], seen: &[RecordId], options: &CallOptions) -> PreparedRequest {
-    post(mode, format!("/v1/{mode}/leases/keepalive"), lease::keep_alive_each(leases, seen), options)
-}
-
-/// Makes the request of a batch. Returns none if a command is about a lease.
-pub fn batch(mode: Mode, actions: &[Action], options: &CallOptions) -> Option<PreparedRequest> {
-    let mut prepared = post(mode, format!("/v1/{mode}/batch"), batch::commands(actions)?, options);
-    push_acks(&mut prepared.path, mode, options);
-    Some(prepared)
-}
-
-fn post(mode: Mode, mut path: String, body: Vec<u8>, options: &CallOptions) -> PreparedRequest {
+/// Makes a `POST` to a registry. `path` has no parameters yet.
+pub fn post(mode: Mode, mut path: String, body: Vec<u8>, options: &CallOptions) -> PreparedRequest {
     push(&mut path, "?timeout_ms", server_timeout_ms(options.timeout));
     if mode == Mode::Cp && !options.forward {
         push(&mut path, "&forward", "redirect");
     }
     PreparedRequest { method: Method::POST, path, headers: Vec::new(), body }
-}
-
-pub fn message(mode: Mode, to: &Recipient, message: &RawValue, options: &CallOptions) -> PreparedRequest {
-    let path = match to {
-        Recipient::Name(name) => format!("/v1/{mode}/names/{}/messages", quote(name.as_str())),
-        Recipient::Group(group) => format!("/v1/{mode}/groups/{}/messages", quote(group.as_str())),
-    };
-    post(mode, path, write::bytes(32 + message.get().len(), &MessageBody { message }), options)
 }
 
 pub fn inbox(mode: Mode, owner: &Owner, timeout: Duration) -> PreparedRequest {
@@ -209,7 +185,7 @@ fn push_token(path: &mut String, token: Option<Token>) {
     }
 }
 
-fn push_acks(path: &mut String, mode: Mode, options: &CallOptions) {
+pub fn push_acks(path: &mut String, mode: Mode, options: &CallOptions) {
     if let (Mode::Ap, Some(acks)) = (mode, options.acks) {
         push(path, "&w", acks);
     }

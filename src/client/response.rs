@@ -8,8 +8,8 @@ use quorate_api::{
 };
 use serde::de::DeserializeOwned;
 
-use super::call::{Cause, CommandError};
 use super::connection::Response;
+use super::error::{Cause, CommandError};
 
 /// Reads the outcome of a command.
 pub fn outcome(mode: Mode, action: &Action, response: &Response) -> Result<Reply<Outcome>, CommandError> {
@@ -77,21 +77,6 @@ pub fn failure(mode: Mode, response: &Response) -> Cause {
     match read::problem(mode, &response.body) {
         Ok(problem) => cause(mode, problem),
         Err(why) => unreadable(response, &why),
-    }
-}
-
-/// Describes a server's failure in a sentence.
-pub fn describe(reason: &FailureReason) -> String {
-    match reason {
-        FailureReason::NoLeader => Code::NoLeader.row().title.to_owned(),
-        FailureReason::NoQuorum => Code::NoQuorum.row().title.to_owned(),
-        FailureReason::Starting => Code::Starting.row().title.to_owned(),
-        FailureReason::Behind { applied } => format!("{} It is at {applied}.", Code::Behind.row().title),
-        FailureReason::Overloaded => Code::Overloaded.row().title.to_owned(),
-        FailureReason::Timeout => Code::Timeout.row().title.to_owned(),
-        FailureReason::NotLeader { leader: Some(leader) } => format!("The leader is node {leader}."),
-        FailureReason::NotLeader { leader: None } => Code::NotLeader.row().title.to_owned(),
-        FailureReason::Internal(what) => format!("{} {what}", Code::Internal.row().title),
     }
 }
 

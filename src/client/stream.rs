@@ -7,10 +7,10 @@ use quorate_api::sse::{Decoder, SentEvent};
 use quorate_api::{Mode, WatchMessage, WatchRequest};
 use tokio::time::{Instant, sleep_until, timeout_at};
 
-use super::call::{Caller, Cause};
+use super::caller::Caller;
 use super::client::Client;
 use super::connection::{ResponseStart, StreamBody};
-use super::error::Causes;
+use super::error::{Cause, Causes};
 use super::failover::Backoff;
 use super::request::{self, PreparedRequest};
 use super::response;

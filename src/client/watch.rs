@@ -7,9 +7,8 @@ use quorate_api::{
     ChangeSet, Code, CodeKind, Entry, Filter, Revision, WatchEvent, WatchFrom, WatchMessage, WatchRequest,
 };
 
-use super::call::Cause;
 use super::client::Client;
-use super::error::Causes;
+use super::error::{Cause, Causes};
 use super::request::{self, PreparedRequest};
 use super::stream::{FailoverStream, WATCH_EVENT_LEN_MAX, watch_message};
 

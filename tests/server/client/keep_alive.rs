@@ -7,7 +7,7 @@ use quorate_api::{
     Action, ApToken, Condition, ConflictRecord, Contender, EndTime, Entry, FailureReason, Holder, KeepAliveReply, Meta,
     Mode, Outcome, Provenance, Refusal, Reply, Revision, Token, UnixMillis,
 };
-use quorate_client::{Client, Lease, LeaseLoss, NameLoss};
+use quorate_client::{Call, Client, Lease, LeaseLoss, NameLoss};
 use quorate_server::internals::{CommandFailure, KeepAlive};
 use tokio::time::{sleep, timeout};
 
@@ -193,7 +193,7 @@ async fn many_leases_are_kept_alive_in_one_call() {
     let leases = ["l1", "l2"].map(|id| id.parse().unwrap());
     let results = vec![kept(Vec::new(), false), Err(Refusal::LeaseExpired)];
     *registry.kept.lock().unwrap() = Ok(reply(Mode::Cp, results.clone()));
-    assert_eq!(client.keep_alive_each(&leases, &[]).await, Ok(results));
+    assert_eq!(client.call(Call::keep_alive_each(client.mode(), &leases, &[])).await, Ok(results));
     let wanted = KeepAlive { leases: leases.to_vec(), seen: Vec::new(), by: None };
     assert_eq!(*registry.asked.lock().unwrap(), Some(Asked::KeepAlive(wanted)));
 }

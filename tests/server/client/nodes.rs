@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use quorate_api::{Action, Condition, Consistency, EndTime, Meta, Mode, Page, Refusal};
-use quorate_client::{Cause, Client, Error};
+use quorate_client::{Call, Cause, Client, Error};
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, ExtendedKeyUsagePurpose, IsCa, KeyPair};
 use tokio::io::copy_bidirectional;
 use tokio::net::{TcpListener, TcpStream};
@@ -57,7 +57,7 @@ async fn calls_are_answered_by_the_servers_that_are_left() {
         let member = client.all_members("cameras").await.unwrap().remove(0);
         assert_eq!(client.leave("cameras", "cam-1", member.token).await, Ok(EndTime::Now));
         assert!(matches!(client.register("", "a").send().await, Err(Error::Invalid(_))));
-        assert_eq!(client.cluster().await.unwrap().nodes.len(), 3);
+        assert_eq!(client.call(Call::cluster()).await.unwrap().nodes.len(), 3);
     }
     // The server that answered last is killed, and another one answers the next call.
     for mode in Mode::ALL {

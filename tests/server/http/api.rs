@@ -7,7 +7,7 @@ use quorate_api::path::quote;
 use quorate_api::{
     Action, Answer, Code, Condition, FailureReason, Meta, Mode, Name, Outcome, Owner, Query, Refusal, printed,
 };
-use quorate_client::{CallOptions, Caller, Cause, CommandError};
+use quorate_client::{Call, CallOptions, Caller, Cause, CommandError};
 use quorate_server::internals::CommandFailure;
 use quorate_server::internals::http::HttpState;
 
@@ -33,10 +33,10 @@ async fn any_name_comes_through_a_path() {
     for name in ["a/b", "100%", "%2F", "a+b", "a b", "?x=1&y", "#", "日本", "~.-_", "...", longest.as_str(), "\\\"<>"]
     {
         let name: Name = name.parse().unwrap();
-        let reply = caller.execute(Mode::Cp, &register(&name, "x"), &options).await.unwrap();
+        let reply = caller.call(Call::execute(Mode::Cp, &register(&name, "x")), &options).await.unwrap();
         let Outcome::Granted { entry, .. } = reply.value else { panic!("{reply:?}") };
         let query = Query::Whereis { name: name.clone(), token: Some(entry.token) };
-        assert_eq!(caller.query(Mode::Cp, &query, &options).await.unwrap().value, Answer::Entry(entry));
+        assert_eq!(caller.call(Call::query(Mode::Cp, &query), &options).await.unwrap().value, Answer::Entry(entry));
     }
     // As some would type it: letters of other scripts as they are, a plus as it is.
     let answer = raw::send(server.addr, "GET", "/v1/cp/names/日本", &[], b"").await;
@@ -124,7 +124,7 @@ async fn a_caller_who_wants_no_forwarding_is_sent_to_the_leader() {
         (None, None),
     ] {
         *cp.outcome.lock().unwrap() = Err(CommandFailure::NotApplied(FailureReason::NotLeader { leader }));
-        let result = caller.execute(Mode::Cp, &action, &options).await;
+        let result = caller.call(Call::execute(Mode::Cp, &action), &options).await;
         assert_eq!(result, Err(CommandError::NotApplied(Cause::Server(FailureReason::NotLeader { leader }))));
         let path = "/v1/cp/names/a%20b?forward=redirect";
         let answer = raw::send(server.addr, "PUT", path, &[], br#"{"owner":"x"}"#).await;
@@ -139,7 +139,7 @@ async fn two_writers_of_meta_cannot_overwrite_each_other_unseen() {
     let caller = Caller::new(&server.url()).unwrap();
     let options = CallOptions::default();
     let name: Name = "a".parse().unwrap();
-    let first = caller.execute(Mode::Cp, &register(&name, "x"), &options).await.unwrap();
+    let first = caller.call(Call::execute(Mode::Cp, &register(&name, "x")), &options).await.unwrap();
     let Outcome::Granted { entry, .. } = first.value else { panic!("{first:?}") };
     let update = |meta: &str| Action::Register {
         name: name.clone(),
@@ -148,9 +148,9 @@ async fn two_writers_of_meta_cannot_overwrite_each_other_unseen() {
         lease: None,
         condition: Condition::Unchanged(entry.revision.clone()),
     };
-    let one = caller.execute(Mode::Cp, &update(r#"{"by":1}"#), &options).await.unwrap();
+    let one = caller.call(Call::execute(Mode::Cp, &update(r#"{"by":1}"#)), &options).await.unwrap();
     assert!(matches!(one.value, Outcome::Held { .. }));
-    let two = caller.execute(Mode::Cp, &update(r#"{"by":2}"#), &options).await.unwrap();
+    let two = caller.call(Call::execute(Mode::Cp, &update(r#"{"by":2}"#)), &options).await.unwrap();
     let Outcome::Refused(Refusal::RevisionStale { current: Some(current) }) = two.value else { panic!("{two:?}") };
     assert_eq!(current.meta.as_str(), r#"{"by":1}"#);
 }
@@ -161,19 +161,22 @@ async fn the_plain_calls_work() {
     let server = Server::start(reference()).await;
     let caller = Caller::new(&server.url()).unwrap();
     let timeout = Duration::from_secs(2);
-    assert_eq!(caller.cluster(timeout).await.unwrap().leader, Some(2));
-    let page = caller.conflicts(None, 1, timeout).await.unwrap();
+    assert_eq!(caller.call(Call::cluster(), &CallOptions::within(timeout)).await.unwrap().leader, Some(2));
+    let page = caller.call(Call::conflicts(None, 1), &CallOptions::within(timeout)).await.unwrap();
     assert_eq!((page.conflicts.len(), page.next.as_deref()), (1, Some("c1")));
-    assert_eq!(caller.conflicts(Some("c1"), 1, timeout).await.unwrap().next, None);
-    caller.acknowledge_conflict("c2", timeout).await.unwrap();
-    let none = caller.acknowledge_conflict("c3", timeout).await;
+    assert_eq!(caller.call(Call::conflicts(Some("c1"), 1), &CallOptions::within(timeout)).await.unwrap().next, None);
+    caller.call(Call::acknowledge_conflict("c2"), &CallOptions::within(timeout)).await.unwrap();
+    let none = caller.call(Call::acknowledge_conflict("c3"), &CallOptions::within(timeout)).await;
     assert!(matches!(none, Err(Cause::Rejected { code: Code::NotFound, .. })), "{none:?}");
-    let mut faults = caller.faults(timeout).await.unwrap();
+    let mut faults = caller.call(Call::faults(), &CallOptions::within(timeout)).await.unwrap();
     faults.peers.entry(2).or_default().incoming.drop = true;
-    assert_eq!(caller.set_faults(&faults, timeout).await.unwrap(), faults);
-    assert!(caller.probe(timeout, timeout).await.unwrap()[&2].tcp);
-    assert!(caller.ready(Some(Mode::Cp), timeout).await.unwrap().ready);
-    assert_eq!(caller.ready(Some(Mode::Ap), timeout).await, Err(Cause::Server(FailureReason::Starting)));
+    assert_eq!(caller.call(Call::set_faults(&faults), &CallOptions::within(timeout)).await.unwrap(), faults);
+    assert!(caller.call(Call::probe(timeout), &CallOptions::within(timeout)).await.unwrap()[&2].tcp);
+    assert!(caller.call(Call::ready(Some(Mode::Cp)), &CallOptions::within(timeout)).await.unwrap().ready);
+    assert_eq!(
+        caller.call(Call::ready(Some(Mode::Ap)), &CallOptions::within(timeout)).await,
+        Err(Cause::Server(FailureReason::Starting))
+    );
 }
 
 #[tokio::test]

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use quorate_api::{Action, FailureReason, Mode, Query};
-use quorate_client::{CallOptions, Caller, Cause, CommandError};
+use quorate_client::{Call, CallOptions, Caller, Cause, CommandError};
 use quorate_server::internals::http::HttpState;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -54,10 +54,10 @@ async fn a_server_that_says_nothing_leaves_a_command_unknown() {
     let caller = Caller::new(&format!("http://{}", listener.local_addr().unwrap())).unwrap();
     let options = CallOptions { timeout: Duration::from_millis(200), ..CallOptions::default() };
     let began = Instant::now();
-    let result = caller.execute(Mode::Cp, &unregister(), &options).await;
+    let result = caller.call(Call::execute(Mode::Cp, &unregister()), &options).await;
     assert_eq!(result, Err(CommandError::Unknown(Cause::TimedOut)));
     let query = Query::Whereis { name: "a".parse().unwrap(), token: None };
-    assert_eq!(caller.query(Mode::Cp, &query, &options).await, Err(Cause::TimedOut));
+    assert_eq!(caller.call(Call::query(Mode::Cp, &query), &options).await, Err(Cause::TimedOut));
     assert!(began.elapsed() < Duration::from_secs(3));
 }
 
@@ -65,7 +65,7 @@ async fn a_server_that_says_nothing_leaves_a_command_unknown() {
 async fn nobody_there_means_not_applied() {
     let addr = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
     let caller = Caller::new(&format!("http://{addr}")).unwrap();
-    let result = caller.execute(Mode::Cp, &unregister(), &CallOptions::default()).await;
+    let result = caller.call(Call::execute(Mode::Cp, &unregister()), &CallOptions::default()).await;
     assert!(matches!(result, Err(CommandError::NotApplied(Cause::Unreachable(_)))), "{result:?}");
 }
 
@@ -81,7 +81,7 @@ async fn a_server_that_dies_over_a_command_leaves_it_unknown() {
         "HTTP/1.1 503 No\r\nContent-Length: 4\r\n\r\noops",
     ] {
         let action = unregister();
-        let call = caller.execute(Mode::Cp, &action, &options);
+        let call = caller.call(Call::execute(Mode::Cp, &action), &options);
         let die = async {
             let (mut stream, _) = listener.accept().await.unwrap();
             let mut piece = [0; 1024];
@@ -100,7 +100,7 @@ async fn a_server_that_dies_over_a_command_leaves_it_unknown() {
 async fn a_kept_connection_that_has_died_is_noticed_before_anything_is_sent() {
     let server = Server::start(reference()).await;
     let caller = Caller::new(&server.url()).unwrap();
-    caller.execute(Mode::Cp, &unregister(), &CallOptions::default()).await.unwrap();
+    caller.call(Call::execute(Mode::Cp, &unregister()), &CallOptions::default()).await.unwrap();
     let addr = server.addr;
     drop(server);
     // The listener goes with the server; the kept connection is closed by then too.
@@ -111,7 +111,7 @@ async fn a_kept_connection_that_has_died_is_noticed_before_anything_is_sent() {
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
     tokio::time::sleep(Duration::from_millis(50)).await;
-    let result = caller.execute(Mode::Cp, &unregister(), &CallOptions::default()).await;
+    let result = caller.call(Call::execute(Mode::Cp, &unregister()), &CallOptions::default()).await;
     assert!(matches!(result, Err(CommandError::NotApplied(Cause::Unreachable(_)))), "{result:?}");
 }
 
@@ -123,15 +123,18 @@ async fn more_than_so_many_at_once_are_refused_but_for_health_and_healing() {
     let action = unregister();
     let late = async {
         tokio::time::sleep(Duration::from_millis(100)).await;
-        let refused = caller.execute(Mode::Cp, &action, &options).await;
+        let refused = caller.call(Call::execute(Mode::Cp, &action), &options).await;
         assert_eq!(refused, Err(CommandError::NotApplied(Cause::Server(FailureReason::Overloaded))));
         let answer = raw::send(server.addr, "GET", "/v1/cluster", &[], b"").await;
         assert_eq!((answer.status, answer.header("retry-after")), (429, Some("1")));
         assert_eq!(raw::send(server.addr, "GET", "/livez", &[], b"").await.status, 200);
         assert_eq!(raw::send(server.addr, "DELETE", "/v1/faults", &[], b"").await.status, 200);
     };
-    let (one, two, ()) =
-        tokio::join!(caller.execute(Mode::Cp, &action, &options), caller.execute(Mode::Ap, &action, &options), late);
+    let (one, two, ()) = tokio::join!(
+        caller.call(Call::execute(Mode::Cp, &action), &options),
+        caller.call(Call::execute(Mode::Ap, &action), &options),
+        late
+    );
     assert!(matches!(one, Err(CommandError::Unknown(_))), "{one:?}");
     assert!(matches!(two, Err(CommandError::Unknown(_))), "{two:?}");
     // Their permits are free again.

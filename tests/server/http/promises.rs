@@ -11,7 +11,7 @@ use quorate_api::{
     KeepAliveReply, LeaseId, Meta, Mode, Outcome, Page, Query, RecordId, Refusal, Revision, Token, WatchEvent,
     WatchFrom, WatchRequest,
 };
-use quorate_client::{CallOptions, Caller, Client, Watch as ClientWatch, WatchUpdate};
+use quorate_client::{Call, CallOptions, Caller, Client, Watch as ClientWatch, WatchUpdate};
 use quorate_server::internals::gossip::{self, GossipConfig, GossipNode};
 use quorate_server::internals::net::{FaultTable, Links, NodeIdentity, SystemTransport};
 use quorate_server::internals::raft::{self, RaftConfig, RaftNode};
@@ -124,19 +124,19 @@ impl Subject for Remote {
     }
 
     async fn execute(&self, action: Action) -> Outcome {
-        self.caller.execute(self.mode(), &action, &options()).await.unwrap().value
+        self.caller.call(Call::execute(self.mode(), &action), &options()).await.unwrap().value
     }
 
     async fn query(&self, query: Query) -> Answer {
-        self.caller.query(self.mode(), &query, &options()).await.unwrap().value
+        self.caller.call(Call::query(self.mode(), &query), &options()).await.unwrap().value
     }
 
     async fn batch(&self, actions: Vec<Action>) -> Vec<Outcome> {
-        self.caller.batch(self.mode(), &actions, &options()).await.unwrap().value
+        self.caller.call(Call::batch(self.mode(), &actions), &options()).await.unwrap().value
     }
 
     async fn keep_alive(&self, lease: &LeaseId, seen: Vec<RecordId>) -> Result<KeepAliveReply, Refusal> {
-        self.caller.keep_alive(self.mode(), lease, &seen, &options()).await.unwrap()
+        self.caller.call(Call::keep_alive(self.mode(), lease, &seen), &options()).await.unwrap()
     }
 
     async fn watch(&self, filter: Filter, after: Option<Revision>) -> Box<dyn Following> {

@@ -3,7 +3,7 @@
 use proptest::prelude::*;
 use proptest::test_runner::{Config, TestRunner};
 use quorate_api::Mode;
-use quorate_client::{CallOptions, Caller, Cause, CommandError};
+use quorate_client::{Call, CallOptions, Caller, Cause, CommandError};
 use quorate_server::internals::{CommandFailure, QueryFailure};
 use tokio::runtime::Runtime;
 
@@ -45,7 +45,8 @@ fn commands_come_through() {
     for pair in [pair(Mode::Cp), pair(Mode::Ap)] {
         let test = |(action, said)| {
             *pair.registry.outcome.lock().unwrap() = Clone::clone(&said);
-            let heard = pair.runtime.block_on(pair.caller.execute(pair.mode, &action, &CallOptions::default()));
+            let heard =
+                pair.runtime.block_on(pair.caller.call(Call::execute(pair.mode, &action), &CallOptions::default()));
             let expected = said.map_err(|failure| match failure {
                 CommandFailure::NotApplied(reason) => CommandError::NotApplied(Cause::Server(reason)),
                 CommandFailure::Unknown(reason) => CommandError::Unknown(Cause::Server(reason)),
@@ -67,7 +68,8 @@ fn queries_come_through() {
     for pair in [pair(Mode::Cp), pair(Mode::Ap)] {
         let test = |(query, said)| {
             *pair.registry.answer.lock().unwrap() = Clone::clone(&said);
-            let heard = pair.runtime.block_on(pair.caller.query(pair.mode, &query, &CallOptions::default()));
+            let heard =
+                pair.runtime.block_on(pair.caller.call(Call::query(pair.mode, &query), &CallOptions::default()));
             let expected = said.map_err(|QueryFailure(reason)| Cause::Server(reason));
             prop_assert_eq!(heard, expected);
             prop_assert_eq!(pair.registry.asked.lock().unwrap().take(), Some(Asked::Query(query)));

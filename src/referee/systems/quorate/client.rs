@@ -11,7 +11,7 @@ use quorate_api::{
     Action, Answer, Condition, ConflictRecord, Consistency, Contender, EndTime, Entry, Group, Holder, LeaseId, Meta,
     Mode, NodeId, Outcome, PAGE_LIMIT_MAX, Page, Provenance, Query, RecordId, Refusal, Reply, Revision, Token,
 };
-use quorate_client::{CallOptions, Caller, CommandError};
+use quorate_client::{Call, CallOptions, Caller, CommandError};
 
 use crate::run::history::{
     Conflict, CreateLeaseResult, EndResult, JoinResult, KeepAliveResult, MembersResult, RegisterResult, View, What,
@@ -41,7 +41,7 @@ impl RegistryClient {
     }
 
     async fn command(&self, what: &What, action: Action, options: &CallOptions) -> Completion {
-        match self.caller.execute(self.mode, &action, options).await {
+        match self.caller.call(Call::execute(self.mode, &action), options).await {
             // Too few nodes have the write, and those that have it keep it.
             Ok(Reply { provenance: Provenance { acks: Some((have, wanted)), .. }, .. }) if have < wanted => {
                 Completion::Info(format!("{have} of {wanted} nodes have it"))
@@ -56,7 +56,7 @@ impl RegistryClient {
     }
 
     async fn query(&self, what: &What, query: Query, options: &CallOptions) -> Completion {
-        match self.caller.query(self.mode, &query, options).await {
+        match self.caller.call(Call::query(self.mode, &query), options).await {
             Ok(reply) => match with_answer(what, &reply) {
                 Some(what) => Completion::Ok(what),
                 None => Completion::Fail(format!("an answer that does not fit the question: {:?}", reply.value)),
@@ -72,7 +72,7 @@ impl RegistryClient {
             // Nothing was sent.
             (Err(why), _) | (_, Err(why)) => return Completion::Fail(why.to_string()),
         };
-        let result = match self.caller.keep_alive(self.mode, &id, &records, options).await {
+        let result = match self.caller.call(Call::keep_alive(self.mode, &id, &records), options).await {
             Ok(Ok(reply)) => {
                 KeepAliveResult::Alive { lost: reply.lost.into_iter().map(to_conflict).collect(), moved: reply.moved }
             }
@@ -280,7 +280,7 @@ pub(super) async fn read_view(caller: &Caller, mode: Mode, node: NodeId, deadlin
         groups.insert(group.clone().into(), members);
     }
     let leader = match mode {
-        Mode::Cp => caller.cluster(time_left(deadline)?).await?.leader,
+        Mode::Cp => caller.call(Call::cluster(), &CallOptions::within(time_left(deadline)?)).await?.leader,
         Mode::Ap => None,
     };
     Ok(View { node, names, groups, leader })
@@ -291,7 +291,9 @@ pub(super) async fn read_conflicts(caller: &Caller, deadline: Instant) -> anyhow
     let mut records = Vec::new();
     let mut after = None;
     loop {
-        let page = caller.conflicts(after.as_deref(), PAGE_LIMIT_MAX, time_left(deadline)?).await?;
+        let page = caller
+            .call(Call::conflicts(after.as_deref(), PAGE_LIMIT_MAX), &CallOptions::within(time_left(deadline)?))
+            .await?;
         records.extend(page.conflicts.into_iter().map(|record| Conflict {
             id: record.id,
             name: record.name,
@@ -356,7 +358,7 @@ impl Reader<'_> {
         };
         let timeout = time_left(self.deadline)?;
         let options = CallOptions { timeout, consistency: Some(consistency), ..CallOptions::default() };
-        Ok(self.caller.query(self.mode, &query, &options).await?.value)
+        Ok(self.caller.call(Call::query(self.mode, &query), &options).await?.value)
     }
 }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::{anyhow, bail, ensure};
 use quorate_api::{Code, NodeId, Role};
-use quorate_client::{Caller, Cause, CommandError};
+use quorate_client::{Call, CallOptions, Caller, Cause, CommandError};
 use tokio::time::sleep;
 
 use super::Cluster;
@@ -22,7 +22,11 @@ const REMOVE_TRIES: usize = 10;
 impl Cluster {
     /// Returns the node that a majority of all nodes takes for the leader of `cp`.
     pub(super) async fn cp_leader(&self) -> Option<NodeId> {
-        let leaders = self.call_all(|_, caller| async move { caller.cluster(CALL_TIMEOUT).await.ok()?.leader }).await;
+        let leaders = self
+            .call_all(|_, caller| async move {
+                caller.call(Call::cluster(), &CallOptions::within(CALL_TIMEOUT)).await.ok()?.leader
+            })
+            .await;
         let mut votes = BTreeMap::<NodeId, usize>::new();
         for leader in leaders.into_iter().filter_map(|(_, leader)| leader) {
             *votes.entry(leader).or_default() += 1;
@@ -42,7 +46,7 @@ impl Cluster {
         let member = self.node(to)?.member_id();
         let mut error = anyhow!("no other node runs");
         for node in self.running_but(to) {
-            match node.caller.transfer_leader(Some(member), CALL_TIMEOUT).await {
+            match node.caller.call(Call::transfer_leader(Some(member)), &CallOptions::within(CALL_TIMEOUT)).await {
                 Ok(_) => {
                     while self.cp_leader().await != Some(to) {
                         sleep(POLL_PERIOD).await;
@@ -62,7 +66,7 @@ impl Cluster {
         ensure!(!others.is_empty(), "no other node runs");
         let mut error = String::new();
         for other in others.iter().cycle().take(others.len() * REMOVE_TRIES) {
-            match other.remove_node(member, CALL_TIMEOUT).await {
+            match other.call(Call::remove_node(member), &CallOptions::within(CALL_TIMEOUT)).await {
                 Ok(_) => return Ok(()),
                 // An earlier attempt removed the member, and its answer was lost.
                 Err(CommandError::NotApplied(Cause::Rejected { code: Code::NotFound, .. })) => return Ok(()),
@@ -98,7 +102,7 @@ impl Cluster {
 
 /// Returns whether the member at a node sees itself as a voter.
 async fn is_voter(node: &Node) -> bool {
-    let Ok(cluster) = node.caller.cluster(CALL_TIMEOUT).await else { return false };
+    let Ok(cluster) = node.caller.call(Call::cluster(), &CallOptions::within(CALL_TIMEOUT)).await else { return false };
     cluster.nodes.iter().any(|member| member.id == node.member_id() && member.role != Role::Learner)
 }
 

@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, anyhow, bail};
 use async_trait::async_trait;
 use quorate_api::{Consistency, Faults, LinkFault, Mode, NodeId, PeerState};
-use quorate_client::Caller;
+use quorate_client::{Call, CallOptions, Caller};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
@@ -189,7 +189,10 @@ impl Cluster {
 
     /// Returns whether a node answers its clients.
     async fn is_ready(&self, node: &Node) -> bool {
-        node.caller.ready(Some(self.mode), ANSWER_TIMEOUT).await.is_ok_and(|answer| answer.ready)
+        node.caller
+            .call(Call::ready(Some(self.mode)), &CallOptions::within(ANSWER_TIMEOUT))
+            .await
+            .is_ok_and(|answer| answer.ready)
     }
 
     /// Calls all running nodes at once, and returns the results by node.
@@ -228,11 +231,11 @@ impl Cluster {
 
 async fn check_ready(node: &Node) -> anyhow::Result<()> {
     for mode in Mode::ALL {
-        if !node.caller.ready(Some(mode), ANSWER_TIMEOUT).await?.ready {
+        if !node.caller.call(Call::ready(Some(mode)), &CallOptions::within(ANSWER_TIMEOUT)).await?.ready {
             bail!("{mode} is not ready");
         }
     }
-    let cluster = node.caller.cluster(ANSWER_TIMEOUT).await?;
+    let cluster = node.caller.call(Call::cluster(), &CallOptions::within(ANSWER_TIMEOUT)).await?;
     match cluster.nodes.iter().find(|other| !matches!(other.state, PeerState::Me | PeerState::Alive)) {
         Some(other) => bail!("node {} is {}", other.id, other.state.as_str()),
         None if cluster.leader.is_none() => bail!("there is no leader"),
@@ -274,7 +277,7 @@ impl Running for Cluster {
         let faults = self.link_faults(links);
         let replies = self.call_all(|node, caller| {
             let wanted = faults.get(&node).cloned().unwrap_or_default();
-            async move { (caller.set_faults(&wanted, ANSWER_TIMEOUT).await, wanted) }
+            async move { (caller.call(Call::set_faults(&wanted), &CallOptions::within(ANSWER_TIMEOUT)).await, wanted) }
         });
         for (node, (reply, wanted)) in replies.await {
             let in_force = reply.with_context(|| format!("node {node} did not take its faults"))?;
@@ -290,7 +293,7 @@ impl Running for Cluster {
             return network.reached(node, deadline).await;
         }
         let timeout = deadline.saturating_duration_since(Instant::now());
-        let probes = self.node(node)?.caller.probe(PROBE_TIMEOUT, timeout).await?;
+        let probes = self.node(node)?.caller.call(Call::probe(PROBE_TIMEOUT), &CallOptions::within(timeout)).await?;
         let nodes_with = |matches: fn(bool, bool) -> bool| -> BTreeSet<NodeId> {
             let matching = probes.iter().filter(|(_, probe)| matches(probe.tcp, probe.udp));
             matching.filter_map(|(member, _)| self.node_of(*member)).collect()

@@ -1,0 +1,58 @@
+//! Backups of the `cp` table.
+
+use bytes::Bytes;
+use hyper::Method;
+use quorate_api::Mode;
+use tokio::time::timeout;
+
+use super::call::Resend;
+use super::client::Client;
+use super::connection::{ResponseStart, StreamBody};
+use super::error::{Cause, Error};
+use super::stream::SILENCE_MAX;
+use super::{request, response};
+
+impl Client {
+    /// Begins a backup of the whole `cp` table, as it is now or later.
+    ///
+    /// ```no_run
+    /// # use quorate_client::Client;
+    /// # async fn example(client: Client) -> Result<(), Box<dyn std::error::Error>> {
+    /// use std::io::Write;
+    ///
+    /// let mut file = std::fs::File::create("backup.part")?;
+    /// let mut download = client.backup().await?;
+    /// while let Some(piece) = download.next().await? {
+    ///     file.write_all(&piece)?;
+    /// }
+    /// file.sync_all()?;
+    /// # Ok(()) }
+    /// ```
+    pub async fn backup(&self) -> Result<Download, Error> {
+        self.ask_servers(
+            Resend::Always,
+            |_| true,
+            |caller, options| async move {
+                let prepared = request::plain(Method::GET, "/v1/cluster/backup?", None::<&()>, options.timeout);
+                match caller.stream(prepared, options.timeout).await? {
+                    ResponseStart::Stream(body) => Ok(Download { body }),
+                    ResponseStart::Whole(whole) => Err(response::failure(Mode::Cp, &whole)),
+                }
+            },
+        )
+        .await
+    }
+}
+
+/// A backup that is being received. It is read piece by piece, for it may be larger than memory.
+#[derive(Debug)]
+pub struct Download {
+    body: Box<StreamBody>,
+}
+
+impl Download {
+    /// Returns the next piece, or none at the end. After an error the backup is incomplete.
+    pub async fn next(&mut self) -> Result<Option<Bytes>, Cause> {
+        timeout(SILENCE_MAX, self.body.next()).await.unwrap_or(Err(Cause::TimedOut))
+    }
+}

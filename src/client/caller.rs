@@ -1,0 +1,207 @@
+//! One request to one server, with one deadline. Nothing is repeated, so that a
+//! recorded history says what happened to each single call.
+
+use std::sync::{Mutex, PoisonError};
+use std::time::Duration;
+
+use bytes::Bytes;
+use http_body_util::Full;
+use hyper::header::{AUTHORIZATION, HOST};
+use hyper::{Method, Request};
+use quorate_api::{ClusterStatus, FailureReason, NodeId};
+use serde::Serialize;
+use tokio::time::{Instant, timeout_at};
+
+use super::access::{Access, Endpoint, UrlError};
+use super::call::{Call, Target};
+use super::connection::{Connection, Response, ResponseStart};
+use super::error::{CallError, Cause, CommandError};
+use super::options::CallOptions;
+use super::request::PreparedRequest;
+
+/// A client of one server. It keeps its connections, and any number of calls can run at once.
+#[derive(Debug)]
+pub struct Caller {
+    endpoint: Endpoint,
+    idle: Mutex<Vec<Connection>>,
+}
+
+impl Caller {
+    /// Makes a client of the server at `http://HOST:PORT`, without a credential or a connection.
+    pub fn new(base_url: &str) -> Result<Self, UrlError> {
+        Self::with_access(base_url, &Access::default())
+    }
+
+    /// Makes a client of the server at `http://HOST:PORT` or `https://HOST:PORT`.
+    pub fn with_access(base_url: &str, access: &Access) -> Result<Self, UrlError> {
+        Ok(Self { endpoint: Endpoint::parse(base_url, access)?, idle: Mutex::default() })
+    }
+
+    /// Returns the server's URL.
+    pub fn url(&self) -> &str {
+        &self.endpoint.url
+    }
+
+    /// Sends a call once, and says what is known of it. Only a change of the members may go on to
+    /// the leader, as no other node makes one.
+    pub async fn call<T, E: CallError>(&self, call: Call<'_, T, E>, options: &CallOptions) -> Result<T, E> {
+        self.attempt(&call, options).await
+    }
+
+    pub(crate) async fn attempt<T, E: CallError>(&self, call: &Call<'_, T, E>, options: &CallOptions) -> Result<T, E> {
+        match call.target {
+            Target::AnyNode => self.call_here(call, options).await,
+            Target::Leader { removes } => {
+                self.call_leader(call, removes, options.timeout).await.map_err(E::from_command_error)
+            }
+        }
+    }
+
+    async fn call_here<T, E: CallError>(&self, call: &Call<'_, T, E>, options: &CallOptions) -> Result<T, E> {
+        let response = self.exchange((call.request)(options)?, options).await.map_err(E::from_command_error)?;
+        (call.read)(&response)
+    }
+
+    /// Makes a change of the members through this server. The leader makes none on another node's
+    /// word. So the leader is asked next or, if this client cannot reach the leader, this server
+    /// after it has taken the lead.
+    async fn call_leader<T, E: CallError>(
+        &self,
+        call: &Call<'_, T, E>,
+        removes: Option<NodeId>,
+        timeout: Duration,
+    ) -> Result<T, CommandError> {
+        let deadline = Instant::now() + timeout;
+        let left = || CallOptions::within(deadline.saturating_duration_since(Instant::now()));
+        let refused = match self.call_here(call, &left()).await.map_err(E::into_command_error) {
+            Err(error @ CommandError::NotApplied(Cause::Server(FailureReason::NotLeader { .. }))) => error,
+            result => return result,
+        };
+        let here = self.call_here(&Call::cluster(), &left()).await.map_err(CommandError::NotApplied)?;
+        if let Some(leader) = self.leader(&here, left().timeout / 2).await {
+            return leader.call_here(call, &left()).await.map_err(E::into_command_error);
+        }
+        // A leader cannot remove itself.
+        if removes == Some(here.node) || self.call_here(&Call::transfer_leader(Some(here.node)), &left()).await.is_err()
+        {
+            return Err(refused);
+        }
+        self.call_here(call, &left()).await.map_err(E::into_command_error)
+    }
+
+    /// Returns a client of the cluster's leader, if this client reaches the leader at the address
+    /// that this server knows. It has the same credential and certificates.
+    async fn leader(&self, here: &ClusterStatus, timeout: Duration) -> Option<Caller> {
+        let leader = here.nodes.iter().find(|node| Some(node.id) == here.leader)?;
+        let caller = Self { endpoint: self.endpoint.at(leader.http.as_deref()?)?, idle: Mutex::default() };
+        // From here, the address may lead to another node, even to one of another cluster.
+        let there = caller.call_here(&Call::cluster(), &CallOptions::within(timeout)).await.ok()?;
+        ((there.cluster, there.node) == (here.cluster.clone(), leader.id)).then_some(caller)
+    }
+
+    /// Gets a path as it is. Returns the status and the body.
+    pub async fn get(&self, path: &str, timeout: Duration) -> Result<(u16, Bytes), Cause> {
+        let response = self
+            .exchange(PreparedRequest::get(path.to_owned()), &CallOptions::within(timeout))
+            .await
+            .map_err(Cause::from_command_error)?;
+        Ok((response.status, response.body))
+    }
+
+    /// Posts JSON to a server of another API. Returns the status and the body.
+    pub async fn post(
+        &self,
+        path: &str,
+        body: &impl Serialize,
+        timeout: Duration,
+    ) -> Result<(u16, Bytes), CommandError> {
+        let body =
+            serde_json::to_vec(body).map_err(|error| CommandError::NotApplied(Cause::Garbled(error.to_string())))?;
+        let prepared = PreparedRequest { method: Method::POST, path: path.to_owned(), headers: Vec::new(), body };
+        let response = self.exchange(prepared, &CallOptions::within(timeout)).await?;
+        Ok((response.status, response.body))
+    }
+
+    /// Sends one request and reads the whole response. It was not applied if no byte was sent.
+    async fn exchange(&self, prepared: PreparedRequest, options: &CallOptions) -> Result<Response, CommandError> {
+        let now = Instant::now();
+        let connect_by = now + options.connect_timeout.min(options.timeout);
+        let request = self.http(prepared)?;
+        let mut sent = false;
+        match timeout_at(now + options.timeout, self.exchange_once(request, connect_by, &mut sent)).await {
+            Ok(result) => result,
+            Err(_) if sent => Err(CommandError::Unknown(Cause::TimedOut)),
+            Err(_) => Err(CommandError::NotApplied(Cause::TimedOut)),
+        }
+    }
+
+    /// Sends one request whose response may be a stream, over a connection of its own.
+    pub(super) async fn stream(&self, prepared: PreparedRequest, timeout: Duration) -> Result<ResponseStart, Cause> {
+        let deadline = Instant::now() + timeout;
+        let request = self.http(prepared).map_err(Cause::from_command_error)?;
+        let start = async { self.connect(deadline).await?.start(request).await };
+        timeout_at(deadline, start).await.unwrap_or(Err(Cause::TimedOut))
+    }
+
+    fn http(&self, prepared: PreparedRequest) -> Result<Request<Full<Bytes>>, CommandError> {
+        let mut builder =
+            Request::builder().method(prepared.method).uri(prepared.path).header(HOST, &self.endpoint.authority);
+        if let Some(credential) = &self.endpoint.credential {
+            builder = builder.header(AUTHORIZATION, credential);
+        }
+        for (name, value) in prepared.headers {
+            builder = builder.header(name, value);
+        }
+        builder.body(Full::new(Bytes::from(prepared.body))).map_err(|error| {
+            CommandError::NotApplied(Cause::Unreachable(format!("the request cannot be put into HTTP: {error}")))
+        })
+    }
+
+    /// Sends the request over an idle connection, or a new one. `sent` says, also after a timeout,
+    /// whether the server may have the request.
+    async fn exchange_once(
+        &self,
+        mut request: Request<Full<Bytes>>,
+        connect_by: Instant,
+        sent: &mut bool,
+    ) -> Result<Response, CommandError> {
+        while let Some(mut idle) = self.take_idle() {
+            if !idle.is_ready().await {
+                continue;
+            }
+            *sent = true;
+            match idle.exchange(request).await {
+                Ok(response) => return Ok(self.keep(idle, response)),
+                // The server had closed the connection, and nothing was sent: this is no retry.
+                Err((Some(unsent), _)) => request = unsent,
+                Err((None, cause)) => return Err(CommandError::Unknown(cause)),
+            }
+            *sent = false;
+        }
+        let mut connection = self.connect(connect_by).await.map_err(CommandError::NotApplied)?;
+        *sent = true;
+        match connection.exchange(request).await {
+            Ok(response) => Ok(self.keep(connection, response)),
+            Err((Some(_), cause)) => Err(CommandError::NotApplied(cause)),
+            Err((None, cause)) => Err(CommandError::Unknown(cause)),
+        }
+    }
+
+    async fn connect(&self, deadline: Instant) -> Result<Connection, Cause> {
+        let opened = timeout_at(deadline, Connection::open(&self.endpoint)).await;
+        let mut connection = opened.unwrap_or_else(|_| Err(Cause::Unreachable("timed out".to_owned())))?;
+        match connection.is_ready().await {
+            true => Ok(connection),
+            false => Err(Cause::Unreachable("the connection was closed at once".to_owned())),
+        }
+    }
+
+    fn take_idle(&self) -> Option<Connection> {
+        self.idle.lock().unwrap_or_else(PoisonError::into_inner).pop()
+    }
+
+    fn keep(&self, connection: Connection, response: Response) -> Response {
+        self.idle.lock().unwrap_or_else(PoisonError::into_inner).push(connection);
+        response
+    }
+}
