@@ -384,7 +384,7 @@ fn a_younger_grant_may_win_only_if_some_fault_has_skewed_a_clock() {
         let fault = FaultEvent {
             id: 9,
             kind: "a-new-kind".to_owned(),
-            action: Some(action),
+            action,
             begins: true,
             lasts: true,
             cut: Vec::new(),

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_referee::{
-    Abilities, Bounds, Conflict, CreateLeaseResult, EndResult, EventKind, FaultEvent, FinishedRun, Header,
+    Abilities, ActionName, Bounds, Conflict, CreateLeaseResult, EndResult, EventKind, FaultEvent, FinishedRun, Header,
     HistoryEvent, Installed, JoinResult, KeepAliveResult, MembersResult, Process, Promises, RegisterResult, Side, View,
     WatcherEvent, What, WhereisResult,
 };
@@ -78,11 +78,16 @@ impl Log {
 
     pub fn fault(&mut self, kind: &str, from: f64, to: f64, cut: Vec<(u64, u64)>, nodes: Vec<u64>, state: Installed) {
         self.faults += 1;
+        let action = match nodes[..] {
+            [] => ActionName::Cut,
+            _ if kind.contains("pause") => ActionName::Pause,
+            _ => ActionName::Kill,
+        };
         let fault_event = |begins| {
             What::Fault(FaultEvent {
                 id: self.faults,
                 kind: kind.to_owned(),
-                action: None,
+                action,
                 begins,
                 lasts: false,
                 cut: cut.clone(),

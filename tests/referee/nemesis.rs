@@ -69,7 +69,7 @@ async fn overlapping_faults_are_each_begun_and_lifted_and_nothing_is_left_of_the
             (Installed::Installed, false) => assert!(open.remove(&fault.id), "{fault:?}"),
             // Faults that this registry does not support.
             (Installed::Skipped, _) => {
-                assert!([Some(ActionName::Lose), Some(ActionName::Replace)].contains(&fault.action), "{fault:?}")
+                assert!([ActionName::Lose, ActionName::Replace].contains(&fault.action), "{fault:?}")
             }
             (Installed::Indeterminate, _) => assert_eq!(fault.detail, "under way"),
         }

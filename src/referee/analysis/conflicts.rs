@@ -193,7 +193,7 @@ fn judge_record(
 /// must keep a name, wherever it comes from. The workload has no takeovers.
 fn younger_by_ms(timeline: &Timeline, record: &Conflict) -> Option<f64> {
     // The age of a grant is what its node's clock says.
-    if timeline.faults.all.iter().any(|fault| fault.action == Some(ActionName::Skew)) {
+    if timeline.faults.all.iter().any(|fault| fault.action == ActionName::Skew) {
         return None;
     }
     let loser = timeline.grant(&record.name, &record.loser.1)?;

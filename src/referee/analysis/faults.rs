@@ -42,11 +42,9 @@ impl Span {
 pub struct RecordedFault {
     pub id: u64,
     pub kind: String,
-    /// None in old histories, which had only cuts, kills and pauses.
-    pub action: Option<ActionName>,
+    pub action: ActionName,
     pub cut: Vec<(NodeId, NodeId)>,
     pub nodes: Vec<NodeId>,
-    effect: NodeEffect,
     /// Whether the fault was meant to outlast the run.
     pub lasts: bool,
     pub state: Installed,
@@ -88,17 +86,17 @@ impl RecordedFault {
 
     /// Returns whether processes ended, so that unsynced data may be lost.
     pub fn kills(&self) -> bool {
-        self.effect >= NodeEffect::Ends
+        self.action.effect() >= NodeEffect::Ends
     }
 
     /// Returns whether the nodes never came back, and others took their places.
     pub fn removes(&self) -> bool {
-        self.effect >= NodeEffect::Removes
+        self.action.effect() >= NodeEffect::Removes
     }
 
     /// Returns whether the nodes answered nobody.
     pub fn stops(&self) -> bool {
-        self.effect >= NodeEffect::Pauses
+        self.action.effect() >= NodeEffect::Pauses
     }
 
     /// Returns whether some node could not learn what another one did, not even from others.
@@ -224,7 +222,6 @@ fn begin(by_id: &mut BTreeMap<u64, RecordedFault>, event: &FaultEvent, time: u64
         action: event.action,
         cut: Vec::new(),
         nodes: Vec::new(),
-        effect: event.action.map_or_else(|| effect_without_action(event), ActionName::effect),
         lasts: event.lasts,
         state: event.state,
         detail: String::new(),
@@ -239,15 +236,6 @@ fn begin(by_id: &mut BTreeMap<u64, RecordedFault>, event: &FaultEvent, time: u64
     fault.cut.clone_from(&event.cut);
     fault.nodes.clone_from(&event.nodes);
     fault.detail.clone_from(&event.detail);
-}
-
-/// Returns the effect of a fault in an old history. There were only cuts, kills and pauses.
-fn effect_without_action(event: &FaultEvent) -> NodeEffect {
-    match event.nodes[..] {
-        [] => NodeEffect::Runs,
-        _ if event.kind.contains("pause") => NodeEffect::Pauses,
-        _ => NodeEffect::Ends,
-    }
 }
 
 pub fn ns(duration: Duration) -> u64 {

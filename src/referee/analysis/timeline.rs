@@ -257,8 +257,6 @@ impl<'a> Timeline<'a> {
     }
 }
 
-const LOOK_MAX_NS: u64 = 1_000_000_000;
-
 /// Observation of one node. The view was true at some time between `from` and `at`.
 #[derive(Clone, Copy, Debug)]
 pub struct Observation<'a> {
@@ -279,17 +277,14 @@ pub struct ConflictReport<'a> {
 /// Returns all observations in the order in which they ended, and all reports of conflict records.
 fn observations(events: &[HistoryEvent]) -> (Vec<Observation<'_>>, Vec<ConflictReport<'_>>) {
     let mut begun: HashMap<u64, u64> = HashMap::new();
-    let mut before: HashMap<NodeId, u64> = HashMap::new();
     let mut seen = Vec::new();
     let mut reports = Vec::new();
     for event in events {
         match (event.kind, &event.what) {
             (EventKind::Invoke, _) if event.process == Process::Observer => drop(begun.insert(event.index, event.time)),
             (EventKind::Ok, What::View(view)) => {
-                // Old histories lack the beginning. It was after the observation before.
-                let after = before.insert(view.node, event.time).unwrap_or(0);
-                let earliest = after.max(event.time.saturating_sub(LOOK_MAX_NS));
-                let from = event.end_of.and_then(|index| begun.remove(&index)).unwrap_or(earliest);
+                // Without its invocation, the view may be as old as the run.
+                let from = event.end_of.and_then(|index| begun.remove(&index)).unwrap_or(0);
                 seen.push(Observation { node: view.node, from, at: event.time, view });
             }
             (EventKind::Ok, What::Conflicts { records }) => {

@@ -354,9 +354,7 @@ pub struct FaultEvent {
     pub id: u64,
     /// Kind of fault, as in `--faults`.
     pub kind: String,
-    /// None in old histories.
-    #[serde(rename = "harm", default, skip_serializing_if = "Option::is_none")]
-    pub action: Option<ActionName>,
+    pub action: ActionName,
     /// False: the fault ends.
     pub begins: bool,
     /// Whether the fault is meant to outlast the run.

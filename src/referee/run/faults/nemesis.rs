@@ -168,7 +168,7 @@ fn record(run: &RunContext, fault: &Fault, begins: bool, state: Installed, detai
     run.recorder.nemesis(What::Fault(FaultEvent {
         id: fault.id,
         kind: fault.kind.to_string(),
-        action: Some(fault.action.name()),
+        action: fault.action.name(),
         begins,
         lasts: fault.until_ms.is_none(),
         cut: fault.action.cut().to_vec(),

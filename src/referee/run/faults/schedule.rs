@@ -36,7 +36,7 @@ pub struct Schedule {
     pub faults: Vec<Fault>,
 }
 
-/// Format 1 had only cuts, kills and pauses, one at a time.
+/// The only format of `schedule.json` that is read.
 pub const FORMAT: u32 = 2;
 
 /// The length of the longest run.
