@@ -4,13 +4,24 @@
 use std::fmt::Display;
 use std::time::Duration;
 
-use quorate_api::{EndTime, Entry, Member, Meta, lease, write};
+use jiff::SignedDuration;
+use quorate_api::{EndTime, Entry, Member, Meta, TTL_MS_MAX, TTL_MS_MIN, lease, write};
 use quorate_client::{Client, Election, Error, Group};
 
 use super::Exit;
 use super::connect::report;
 use super::output::{Format, describe, print, print_json, print_refusal};
 use super::serve::stop_signal;
+
+/// Parses a time that a lease can last, such as `10s` or `1m 30s`.
+pub(super) fn parse_ttl(text: &str) -> Result<Duration, String> {
+    let duration = text.parse::<SignedDuration>().map_err(|_| "expected a time such as 10s, 5m or 1h".to_owned())?;
+    let bounds = Duration::from_millis(TTL_MS_MIN)..=Duration::from_millis(TTL_MS_MAX);
+    Duration::try_from(duration)
+        .ok()
+        .filter(|ttl| bounds.contains(ttl))
+        .ok_or_else(|| "a lease lasts from 1s to 24h".to_owned())
+}
 
 /// Holds a name until a signal comes.
 pub(super) async fn hold_name(election: Election, format: Format) -> Exit {

@@ -3,15 +3,12 @@
 use std::time::Duration;
 
 use clap::Subcommand;
-use jiff::SignedDuration;
-use quorate_api::{
-    Action, KEEP_ALIVE_LEN_MAX, KeepAliveReply, LeaseId, Mode, Query, RecordId, Refusal, TTL_MS_MAX, TTL_MS_MIN, lease,
-};
+use quorate_api::{Action, KEEP_ALIVE_LEN_MAX, KeepAliveReply, LeaseId, Mode, Query, RecordId, Refusal, lease};
 use quorate_client::Call;
 
 use super::Exit;
 use super::connect::{self, Connect};
-use super::hold::hold_lease;
+use super::hold::{hold_lease, parse_ttl};
 use super::output::{Format, print, print_answer, print_json, print_outcome, print_refusal};
 use super::registry::PartArgs;
 
@@ -67,16 +64,6 @@ pub(super) enum LeaseCommand {
         #[command(flatten)]
         connect: Connect,
     },
-}
-
-/// Parses a time that a lease can last, such as `10s` or `1m 30s`.
-pub(super) fn parse_ttl(text: &str) -> Result<Duration, String> {
-    let duration = text.parse::<SignedDuration>().map_err(|_| "expected a time such as 10s, 5m or 1h".to_owned())?;
-    let bounds = Duration::from_millis(TTL_MS_MIN)..=Duration::from_millis(TTL_MS_MAX);
-    Duration::try_from(duration)
-        .ok()
-        .filter(|ttl| bounds.contains(ttl))
-        .ok_or_else(|| "a lease lasts from 1s to 24h".to_owned())
 }
 
 pub(super) fn run(command: LeaseCommand) -> anyhow::Result<Exit> {

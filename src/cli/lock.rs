@@ -16,7 +16,7 @@ use tokio::time::{sleep, timeout};
 
 use super::Exit;
 use super::connect::{Connect, UsageError, report};
-use super::lease::parse_ttl;
+use super::hold::parse_ttl;
 use super::program::{self, ChildProgram};
 
 /// The share of the ttl that is left for the command when it gets SIGTERM.

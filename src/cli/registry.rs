@@ -14,8 +14,7 @@ use quorate_server::number;
 
 use super::Exit;
 use super::connect::{self, Connect, UsageError};
-use super::hold::{hold_membership, hold_name};
-use super::lease::parse_ttl;
+use super::hold::{hold_membership, hold_name, parse_ttl};
 use super::output::{Format, print_answer, print_outcome};
 
 #[derive(Subcommand, Debug)]

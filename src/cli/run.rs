@@ -19,7 +19,7 @@ use tokio::sync::Notify;
 use tokio::time::sleep;
 
 use super::connect::{self, Connect, UsageError};
-use super::lease::parse_ttl;
+use super::hold::parse_ttl;
 use super::program::{self, ChildProgram};
 
 /// The number of failed checks in a row that takes the program out of its group.

@@ -16,7 +16,8 @@ mod registry;
 
 pub use crate::http::auth::{Rights, create_credential};
 pub use crate::http::message_body;
-pub use crate::node::config::{ClusterToJoin, Config, ConflictPolicy, JoinArgs, LogFormat, ServeArgs, number};
+pub use crate::node::config::{ClusterToJoin, Config, ConflictPolicy, JoinArgs, LogFormat, ServeArgs};
+pub use crate::node::flags::number;
 pub use crate::node::identity::StoredIdentity;
 pub use crate::node::memory::purge_in_background;
 pub use crate::node::node::RunningNode;

@@ -57,7 +57,30 @@ const CLOCKS: &[&str] = &["SystemTime", "wall_ms", "rand::"];
 const CLIENT: &[&str] = &["quorate_client"];
 
 /// The files that import each other in a cycle, and why no type can simply move to end it.
-const KNOWN_CYCLES: &[(&[&str], &str)] = &[];
+const KNOWN_CYCLES: &[(&[&str], &str)] = &[
+    (
+        &[
+            "referee/run/faults/actions",
+            "referee/run/faults/active",
+            "referee/run/faults/disk",
+            "referee/run/faults/kinds",
+            "referee/run/faults/schedule",
+            "referee/run/faults/target",
+            "referee/run/history",
+            "referee/run/system",
+            "referee/run/workload/contest",
+            "referee/run/workload/context",
+            "referee/run/workload/generator",
+            "referee/run/workload/recorder",
+            "referee/run/workload/resources",
+        ],
+        "an action is one type that is both recorded and carried out: it acts on the run, and the run records it",
+    ),
+    (
+        &["server/net/handshake", "server/net/links"],
+        "the links dial and accept by the handshake, which reads and changes their shared state",
+    ),
+];
 
 /// Returns the crate's directory and the module that a file is. The program's crate is `src` itself.
 fn module_of(source: &Source) -> (String, Vec<String>) {
@@ -85,9 +108,10 @@ fn paths(line: &str, module: &[String]) -> Vec<String> {
     absolute.collect()
 }
 
-/// Returns the lines of a file that are code.
+/// Returns the lines of a file that are code, up to its tests.
 fn code(source: &Source) -> impl Iterator<Item = (usize, &str)> {
-    source.lines().map(|(number, line)| (number, line.trim_start())).filter(|(_, line)| !line.starts_with("//"))
+    let lines = source.lines().take_while(|(_, line)| *line != "mod tests {");
+    lines.map(|(number, line)| (number, line.trim_start())).filter(|(_, line)| !line.starts_with("//"))
 }
 
 fn breaches(source: &Source) -> Vec<Breach> {

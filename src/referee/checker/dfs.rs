@@ -6,11 +6,12 @@
 //! section 4). The set of taken calls is a Zobrist hash, so that a step costs the same however long
 //! the history is.
 
+use super::budget::{SearchOutcome, StepCounter};
+use super::cached_spec::{CachedSpec, Next};
 use super::hash::zobrist_key;
 use super::history::{NONE, ObjectHistory};
 use super::open_sets::{EMPTY, OpenSet, OpenSets, SmallestSets};
-use super::race::{SearchOutcome, StepCounter};
-use super::spec::{CachedSpec, Next, Spec};
+use super::spec::Spec;
 
 /// Number of positions that are remembered, at about 50 bytes each.
 const MEMO_LEN_MAX: usize = 10_000_000;

@@ -8,12 +8,12 @@
 
 use std::collections::{HashMap, VecDeque};
 
+use super::budget::{SearchOutcome, StepCounter};
+use super::cached_spec::{CachedSpec, Next};
 use super::hash::FastHash;
 use super::history::{NONE, ObjectHistory};
-use super::minimise::Unexplained;
 use super::open_sets::{EMPTY, OpenSet, OpenSets, SmallestSets};
-use super::race::{SearchOutcome, StepCounter};
-use super::spec::{CachedSpec, Next, Spec};
+use super::spec::Spec;
 
 /// Number of configurations that are tried for one return, at about 60 bytes each.
 const CONFIGURATIONS_MAX: usize = 6_000_000;
@@ -22,6 +22,14 @@ const SLOT_COUNT: usize = 128;
 
 /// Set of pending calls, by slot.
 type Slots = u128;
+
+/// State of the frontier search at the return that ended it.
+pub(super) struct Unexplained<T> {
+    pub steps: u64,
+    pub states_before: Vec<T>,
+    /// All states that the search reached.
+    pub all_states: Vec<T>,
+}
 
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 struct Key {

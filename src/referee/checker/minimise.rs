@@ -17,18 +17,10 @@
 //! the smallest.
 
 use super::STATES_SHOWN_MAX;
-use super::frontier::Frontier;
+use super::budget::{Budget, SearchOutcome, StepCounter};
+use super::frontier::{Frontier, Unexplained};
 use super::history::{ObjectHistory, PreparedCall};
-use super::race::{Budget, SearchOutcome, StepCounter};
 use super::spec::Spec;
-
-/// State of the frontier search at the return that ended it.
-pub(super) struct Unexplained<T> {
-    pub steps: u64,
-    pub states_before: Vec<T>,
-    /// All states that the search reached.
-    pub all_states: Vec<T>,
-}
 
 pub(super) struct Explanation {
     pub culprit: u32,

@@ -6,15 +6,18 @@
 //! clock. In reading order:
 //!
 //! - [`history`]: calls, and the form in which the engines read them
-//! - [`spec`]: what an object may do
+//! - [`spec`]: what an object may do; `cached_spec` remembers its steps
 //! - [`names`], [`groups`] and their [`token`]s, [`kv`], [`registers`]: the objects that can be
 //!   checked
-//! - `race`: two engines search for an explanation, and the first result counts
+//! - `race`: two engines search for an explanation, and the first result counts; `budget`
+//!   stops them
 //! - `dfs`, the engine that explains linearizable histories quickly
 //! - `frontier`, the engine that refutes others quickly
 //! - `open_sets`, `hash`: what the engines use to remember where they were
 //! - `minimise`: reduces a violation to a few calls
 
+mod budget;
+mod cached_spec;
 mod dfs;
 mod frontier;
 pub mod groups;
@@ -34,8 +37,9 @@ use std::fmt;
 
 use rayon::prelude::*;
 
+pub use budget::Budget;
 pub use history::Call;
-pub use race::{Budget, Engines};
+pub use race::Engines;
 pub use spec::Spec;
 
 /// Result of a check. `Unknown` is never a pass.

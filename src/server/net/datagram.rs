@@ -14,7 +14,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::{sleep, timeout};
 
 use super::fault::{Direction, FaultEffect, FaultTable};
-use super::handshake::{NodeIdentity, PROTOCOL_VERSION};
+use super::identity::{NodeIdentity, PROTOCOL_VERSION};
 use super::peers::RemovedNodes;
 use super::seal::{SEAL_LEN, Sealer, Unopened};
 use super::transport::{DatagramSocket, HostNames, Transport};

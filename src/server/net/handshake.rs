@@ -16,6 +16,7 @@ use tokio::time::{sleep, timeout};
 use tokio_rustls::rustls::Error::AlertReceived;
 
 use super::fault::Direction;
+use super::identity::{NodeIdentity, NodeInfo, PROTOCOL_VERSION, Purpose};
 use super::link::{Link, encode_frame, from_payload, invalid, read_frame, to_payload};
 use super::links::{DialError, Shared};
 use super::peers::{Admission, PeerRefusal};
@@ -24,8 +25,6 @@ use super::tls::{PeerCertificate, certificate_name, tls_error};
 use super::transport::{IncomingStream, ReadHalf, StreamListener, WriteHalf};
 use crate::panics::contained;
 
-/// The version of everything that nodes send to each other.
-pub const PROTOCOL_VERSION: u16 = 4;
 const MAGIC: [u8; 4] = *b"QRT1";
 /// The longest first frame, which is read before the peer is known.
 const HELLO_LEN_MAX: usize = 1024;
@@ -44,55 +43,6 @@ const WRONG_PORT: &[u8] =
     \"detail\":\"this port is for other nodes (--peer): clients use the HTTP port (--http)\",\
     \"outcome\":\"not_applied\",\"retryable\":false}\n";
 
-/// The identity of a node's process. Two nodes talk only if they have the same cluster and policy.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct NodeIdentity {
-    /// Empty while the node does not know its cluster yet.
-    pub cluster: String,
-    pub node: NodeId,
-    /// One run of the process: drawn at random when it starts.
-    pub run: u64,
-    /// The rule by which `ap` conflicts are resolved: the same in the whole cluster.
-    pub policy: String,
-}
-
-/// The purpose of a connection. Each has connections of its own, so that none waits behind the bulk
-/// of another.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub enum Purpose {
-    Replication,
-    Heartbeat,
-    /// Votes, pre-votes, leader transfer.
-    Election,
-    /// Commands and questions for the leader.
-    Forward,
-    Snapshot,
-    /// New operations of `ap`.
-    Operations,
-    /// Missing operations and state of `ap`.
-    Sync,
-    /// Messages to names and groups.
-    Messages,
-    Probe,
-    /// Questions of a node with an empty disk about its cluster.
-    Founding,
-}
-
-impl Purpose {
-    /// Returns whether all messages are short. Heartbeats are, because they carry no entries.
-    pub(super) fn is_brief(self) -> bool {
-        match self {
-            Purpose::Heartbeat | Purpose::Election | Purpose::Probe | Purpose::Founding => true,
-            Purpose::Replication
-            | Purpose::Forward
-            | Purpose::Snapshot
-            | Purpose::Operations
-            | Purpose::Sync
-            | Purpose::Messages => false,
-        }
-    }
-}
-
 /// The first frame on a connection, from the dialling node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hello {
@@ -104,18 +54,6 @@ pub struct Hello {
     pub info: NodeInfo,
     /// Proves that the node has the cluster's key, if there is one.
     proof: Option<KeyProof>,
-}
-
-/// The disk and the addresses of a node, as the node itself gives them.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct NodeInfo {
-    /// Drawn at random when the data directory was made: another number means that the node has
-    /// lost its data.
-    pub disk: u64,
-    /// The URL for clients, or empty.
-    pub http: String,
-    /// The HOST:PORT for peers, or empty.
-    pub peer: String,
 }
 
 /// The frame that answers a [`Hello`].

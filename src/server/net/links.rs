@@ -27,7 +27,7 @@ use super::seal::{ClusterKeys, KeyProof, SealFlaws, Sealer};
 use super::tls::PeerTls;
 use super::transport::{BoundAddress, ReadHalf, Transport, WriteHalf};
 
-pub use super::handshake::{NodeIdentity, NodeInfo, Purpose};
+pub use super::identity::{NodeIdentity, NodeInfo, Purpose};
 pub use super::peers::LEAVE_TIMEOUT;
 
 /// Accepted connections that wait for their receiver. More wait in the kernel.

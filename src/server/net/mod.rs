@@ -5,6 +5,7 @@
 //! - [`clock`]: the time, and when waiting calls go on in one batch
 //! - [`transport`]: streams and datagrams between addresses, and the addresses of host names
 //! - [`fault`]: links that a test has cut, slowed down or made lossy
+//! - [`identity`]: what a node says of itself, and the version of the protocol
 //! - [`link`]: one connection, cut into frames
 //! - [`links`]: all connections of a node, dialled and accepted
 //! - [`handshake`]: the first frames of a connection, by which two nodes get to know each other
@@ -18,6 +19,7 @@ pub mod clock;
 pub mod datagram;
 pub mod fault;
 pub mod handshake;
+pub mod identity;
 pub mod link;
 pub mod links;
 pub mod peers;

@@ -11,7 +11,7 @@ use quorate_api::NodeId;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::handshake::{NodeInfo, Purpose};
+use super::identity::{NodeInfo, Purpose};
 
 /// Decides whether a peer is admitted, by its id, its disk, and the purpose of the connection
 /// (protocol T1).

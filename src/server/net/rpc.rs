@@ -12,7 +12,7 @@ use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout, timeout_at};
 
-use super::handshake::Purpose;
+use super::identity::Purpose;
 use super::link::{FRAME_LEN_MAX, Link, LinkReader, LinkWriter};
 use super::links::Links;
 use crate::panics::contained;

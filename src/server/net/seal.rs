@@ -16,7 +16,7 @@ use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce, UnboundK
 use ring::hkdf::{HKDF_SHA256, Salt};
 use ring::hmac::{self, HMAC_SHA256};
 
-use super::handshake::NodeIdentity;
+use super::identity::NodeIdentity;
 
 /// The counter before the payload.
 const COUNTER_LEN: usize = 8;

@@ -3,7 +3,6 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::str::FromStr;
 use std::time::Duration;
@@ -11,25 +10,12 @@ use std::time::Duration;
 use clap::{Args, ValueEnum};
 use quorate_api::{Mode, NodeId};
 
+use super::flags::number;
 use super::security::{Security, SecurityArgs};
 
 /// Long enough for a running cluster to find a lost node again, since its members dial every
 /// second.
 pub const FOUND_AFTER: Duration = Duration::from_secs(2);
-
-/// Returns a parser for whole numbers within bounds. Its errors name the bounds in words, unlike
-/// those of clap's own parser.
-pub fn number<T: TryFrom<u64> + 'static>(
-    bounds: RangeInclusive<u64>,
-) -> impl Fn(&str) -> Result<T, String> + Clone + Send + Sync + 'static {
-    move |text| {
-        let number = text.parse().ok().filter(|number| bounds.contains(number));
-        number.and_then(|number| T::try_from(number).ok()).ok_or_else(|| match *bounds.end() {
-            u64::MAX => format!("expected a whole number from {} up", bounds.start()),
-            most => format!("expected a whole number from {} to {most}", bounds.start()),
-        })
-    }
-}
 
 /// The flags of `quorate serve`.
 #[derive(Args, Clone, Debug)]

@@ -15,7 +15,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::identity::{IdentityStore, StoredIdentity, empty_disk};
+use super::identity::{FoundingRecord, IdentityStore, StoredIdentity, empty_disk};
 use crate::cluster::REPLACE_NODE;
 use crate::net::link::{from_payload, to_payload};
 use crate::net::links::{DialError, Links, Purpose};
@@ -29,15 +29,6 @@ const PAUSE_REFUSED: Duration = Duration::from_millis(500);
 const LOG_AFTER: Duration = Duration::from_secs(3);
 /// The time for which a dial by a running cluster keeps the listed nodes from founding another one.
 const CLAIM_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// The record that the founder stores first: the cluster's id, and the addresses and disk ids of
-/// its nodes.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct FoundingRecord {
-    pub cluster: String,
-    pub members: BTreeMap<NodeId, String>,
-    pub disks: BTreeMap<NodeId, u64>,
-}
 
 /// The question of a node with an empty disk.
 #[derive(Debug, Serialize, Deserialize)]

@@ -10,7 +10,6 @@ use quorate_api::NodeId;
 use serde::{Deserialize, Serialize};
 
 use super::config::Config;
-use super::founding::FoundingRecord;
 use crate::cluster::REPLACE_NODE;
 use crate::net::links::Purpose;
 use crate::net::peers::Admission;
@@ -89,6 +88,15 @@ pub enum IdentityError {
 /// Returns whether a directory belongs to a node already.
 pub fn is_taken(dir: &Path) -> bool {
     dir.join(FILE).exists()
+}
+
+/// The record that the founder stores first: the cluster's id, and the addresses and disk ids of
+/// its nodes.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FoundingRecord {
+    pub cluster: String,
+    pub members: BTreeMap<NodeId, String>,
+    pub disks: BTreeMap<NodeId, u64>,
 }
 
 /// The cluster for which a new data directory is made.

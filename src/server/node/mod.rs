@@ -2,7 +2,7 @@
 //!
 //! To follow the start of a node, read in this order:
 //!
-//! - [`config`]: flags and environment variables
+//! - [`config`], [`flags`]: flags and environment variables
 //! - [`security`]: certificates, credentials and keys, which are read again when they change
 //! - [`node`]: the start and the stop
 //! - [`identity`]: the data directory's node and cluster
@@ -14,6 +14,7 @@
 
 mod cluster;
 pub mod config;
+pub mod flags;
 mod founding;
 pub mod identity;
 pub mod memory;
