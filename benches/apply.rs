@@ -1,4 +1,4 @@
-//! How long the replicated table takes for one command, whatever it holds already.
+//! Measures how long the replicated table takes to apply one command, at several table sizes.
 
 use std::hint::black_box;
 

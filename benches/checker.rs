@@ -1,6 +1,6 @@
-//! How fast histories are judged. The goals: 100,000 calls over 100 names in less than 0.3 s; on one name, either verdict, in less
-//! than 2 s; ahead of porcupine. `QUORATE_PORCUPINE=DIR` (a checkout of its source; Go is needed) has it judge the same histories in
-//! the same run.
+//! Measures the checker's speed. Goals: 100,000 calls over 100 names in under 0.3 s; the same on
+//! one name, with either verdict, in under 2 s; faster than porcupine. With `QUORATE_PORCUPINE=DIR`
+//! (a checkout of its source; needs Go), porcupine checks the same histories in the same run.
 
 use std::hint::black_box;
 use std::time::{Duration, Instant};
@@ -11,28 +11,28 @@ use quorate_referee::internals::checker::{
     TokenValue, Value, names,
 };
 use quorate_referee::{CheckResult, export};
-use test_support::generated_histories::{self, Dice, FLAWS, Shape, ToyKv, ToyName, ToyRegister};
+use test_support::generated_histories::{self, FLAWS, SeededRng, Shape, ToyKv, ToyName, ToyRegister};
 use test_support::porcupine;
 
 fn shape(calls: usize, processes: usize, open_percent: usize) -> Shape {
     Shape { calls, processes, open_percent, flaw: None }
 }
 
-/// Calls over many names, each used by so many processes at once.
+/// Generates calls over many names, with the given number of concurrent processes per name.
 fn many_names(name_count: usize, calls: usize, processes: usize, open_percent: usize) -> Vec<NameCall> {
     let mut all = Vec::new();
     for name in 0..name_count {
         let made = generated_histories::run(
             ToyName::new(0),
             shape(calls / name_count, processes, open_percent),
-            &mut Dice::new(name as u64),
+            &mut SeededRng::new(name as u64),
         );
         all.extend(made.into_iter().map(|call| NameCall { name: format!("name-{name}"), call }));
     }
     all
 }
 
-/// Behind all other calls: a name is given up, and found to be held still.
+/// Appends a violation: a name is unregistered, and a later read still finds it.
 fn stale_name(mut calls: Vec<NameCall>) -> Vec<NameCall> {
     let end = calls.iter().filter_map(|call| call.call.complete).max().unwrap();
     let name = calls[0].name.clone();
@@ -48,7 +48,7 @@ fn stale_name(mut calls: Vec<NameCall>) -> Vec<NameCall> {
     calls
 }
 
-/// Behind all other calls: a register is written twice, and the first value is read.
+/// Appends a violation: a register is written twice, and a later read returns the first value.
 fn stale_register(mut calls: Vec<Call<RegisterOp, RegisterRet>>) -> Vec<Call<RegisterOp, RegisterRet>> {
     let end = calls.iter().filter_map(|call| call.complete).max().unwrap();
     let mut add = |op, ret, at| {
@@ -60,14 +60,14 @@ fn stale_register(mut calls: Vec<Call<RegisterOp, RegisterRet>>) -> Vec<Call<Reg
     calls
 }
 
-/// Histories of the size and kind of Jepsen's etcd runs of 2014, some flawed.
+/// Generates histories like those of Jepsen's etcd runs of 2014. Some have a planted flaw.
 fn like_etcd(seeds: u64) -> Vec<Vec<Call<RegisterOp, RegisterRet>>> {
     (0..seeds)
         .map(|seed| {
-            let mut dice = Dice::new(seed);
-            let flaw = dice.percent(70).then(|| (20 + dice.below(50), FLAWS[dice.below(FLAWS.len())]));
+            let mut rng = SeededRng::new(seed);
+            let flaw = rng.percent(70).then(|| (20 + rng.below(50), FLAWS[rng.below(FLAWS.len())]));
             let shape = Shape { calls: 90, processes: 5, open_percent: 15, flaw };
-            generated_histories::run(ToyRegister::new(5, true), shape, &mut dice)
+            generated_histories::run(ToyRegister::new(5, true), shape, &mut rng)
         })
         .collect()
 }
@@ -75,12 +75,12 @@ fn like_etcd(seeds: u64) -> Vec<Vec<Call<RegisterOp, RegisterRet>>> {
 fn kv(seeds: u64) -> Vec<Vec<Call<KvOp, KvRet>>> {
     (0..seeds)
         .map(|seed| {
-            let mut dice = Dice::new(seed);
-            let flaw = dice.percent(70).then(|| (dice.below(180), FLAWS[dice.below(FLAWS.len())]));
+            let mut rng = SeededRng::new(seed);
+            let flaw = rng.percent(70).then(|| (rng.below(180), FLAWS[rng.below(FLAWS.len())]));
             generated_histories::run(
                 ToyKv::new(100),
                 Shape { calls: 200, processes: 12, open_percent: 0, flaw },
-                &mut dice,
+                &mut rng,
             )
         })
         .collect()
@@ -108,7 +108,7 @@ fn benches(criterion: &mut Criterion) {
     group.bench_function("100,000 calls, one name", |b| b.iter(|| judge_names(black_box(&calls))));
     let calls = stale_name(calls);
     group.bench_function("100,000 calls, one name, a stale read", |b| b.iter(|| judge_names(black_box(&calls))));
-    let calls = generated_histories::run(ToyRegister::new(5, true), shape(100_000, 10, 0), &mut Dice::new(0));
+    let calls = generated_histories::run(ToyRegister::new(5, true), shape(100_000, 10, 0), &mut SeededRng::new(0));
     group.bench_function("100,000 calls, one register of 5 values", |b| b.iter(|| judge(black_box(&calls))));
     let calls = stale_register(calls);
     group.bench_function("100,000 calls, one register of 5 values, a stale read", |b| {
@@ -130,14 +130,16 @@ fn benches(criterion: &mut Criterion) {
     group.finish();
 }
 
-/// The same histories, one after the other, by both; each once, for porcupine may take minutes.
+/// Runs both checkers on the same histories. Each runs only once, because porcupine may take
+/// minutes.
 fn beside_porcupine(_: &mut Criterion) {
     let porcupine = match porcupine::Porcupine::build() {
         Ok(porcupine) => porcupine,
         Err(why) => return println!("beside porcupine: skipped: {why}"),
     };
-    let one_register = generated_histories::run(ToyRegister::new(5, true), shape(100_000, 10, 0), &mut Dice::new(0));
-    let a_tenth = generated_histories::run(ToyRegister::new(5, true), shape(10_000, 10, 0), &mut Dice::new(0));
+    let one_register =
+        generated_histories::run(ToyRegister::new(5, true), shape(100_000, 10, 0), &mut SeededRng::new(0));
+    let a_tenth = generated_histories::run(ToyRegister::new(5, true), shape(10_000, 10, 0), &mut SeededRng::new(0));
     let cases = [
         ("100 histories like etcd's of 2014", like_etcd(100)),
         (

@@ -1,8 +1,8 @@
-//! How long the core of `ap` works in one go with a million names. Nobody else gets its lock for as
-//! long, so no step may take more than 50 ms.
+//! Measures the longest step of the `ap` core with a million names. A step holds the core's lock,
+//! so none may take more than 50 ms.
 //!
-//! Two cores without a network between them: one fills up, the other gets its state. Then they are
-//! cut apart, meet again, and leave. Both make events for watchers.
+//! Two cores run without a network: one is filled, and the other fetches its state. Then they are
+//! partitioned, reconnect, and leave. Both produce events for watchers.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
@@ -12,12 +12,12 @@ use quorate_server::internals::gossip::{
     Core, CoreConfig, Effect, Effects, Envelope, GossipFlaws, HybridClock, Now, RankPolicy, Run,
 };
 
-/// The allocator of the program.
+/// The same allocator as the program.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 const NAMES: u64 = 1_000_000;
-/// Half of the names are bound to leases, each to one of its own.
+/// Half of the names are bound to leases, one name per lease.
 const LEASES: u64 = NAMES / 2;
 const DOWN_AFTER_MS: u64 = 30_000;
 const TICK_MS: u64 = 50;
@@ -32,7 +32,7 @@ struct Pair {
     is_linked: bool,
     now_ms: u64,
     steps: u64,
-    /// The longest step since the last report, and before it.
+    /// The longest step since the last report, and the longest before it.
     longest: Duration,
     longest_of_all: Duration,
 }
@@ -169,7 +169,7 @@ impl Pair {
 }
 
 fn main() {
-    // As a node does.
+    // A real node does the same.
     quorate_server::purge_in_background();
     let longest = partitions().max(departures());
     println!("the longest of all: {longest:.1?}");

@@ -1,8 +1,9 @@
-//! What it costs a cluster to keep leases alive, to tell of what changes, to be looked at, and to
-//! stand behind locks: processor time of three node processes, which says the same on a busy machine.
+//! Measures the cost of keep-alives, events, watchers, live pages and security. The figure is the
+//! CPU time of three node processes, which stays comparable on a busy machine.
 //!
-//! `cargo bench --bench leases` measures all; `-- leases`, `-- events`, `-- watchers`, `-- pages` or
-//! `-- locks` one of them, `-- cp` or `-- ap` one mode, `-- --program FILE` another build.
+//! `cargo bench --bench leases` measures everything. `-- leases`, `-- events`, `-- watchers`,
+//! `-- pages` or `-- locks` selects one part, `-- cp` or `-- ap` one mode, and `-- --program FILE`
+//! another build.
 
 mod cluster;
 
@@ -12,7 +13,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use cluster::{Cluster, PATIENCE, Used};
+use cluster::{Cluster, TIMEOUT, Usage};
 use quorate_api::{Action, Answer, Condition, Consistency, Filter, LeaseId, Meta, Mode, Outcome, Page, Query};
 use quorate_client::{Access, CallOptions, Caller, Client};
 use test_support::temporary;
@@ -23,22 +24,22 @@ use tokio::time::{Instant, interval, sleep, sleep_until};
 
 const LEASES: usize = 10_000;
 const TTL_MS: u64 = 60_000;
-/// Each lease is kept alive once in this time.
+/// The interval between two keep-alives of a lease.
 const RENEWAL: Duration = Duration::from_secs(20);
 const ROUNDS: u32 = 2;
 const IDLE: Duration = Duration::from_secs(20);
 const BULK: usize = 1_000;
-/// Callers at once, and for how long, where calls follow one another.
+/// The number of concurrent callers under full load, and how long the load lasts.
 const CALLERS: usize = 64;
 const LOAD: Duration = Duration::from_secs(10);
 const WATCHERS: usize = 1_000;
 const READER_ROUNDS: u32 = 3;
 /// How long writers are measured, over all rounds, with readers and without.
 const WRITTEN: Duration = Duration::from_secs(15);
-/// Live pages that are open, and the names that the registry holds meanwhile.
+/// The number of open live pages, and of names in the registry meanwhile.
 const PAGES: usize = 100;
 const PAGE_NAMES: usize = 100_000;
-/// Each page asks every node for its status once in this time.
+/// How often each page polls every node for its status.
 const PAGE_POLL: Duration = Duration::from_secs(1);
 
 fn main() {
@@ -86,17 +87,17 @@ fn main() {
 }
 
 fn options() -> CallOptions {
-    CallOptions { timeout: PATIENCE, ..CallOptions::default() }
+    CallOptions { timeout: TIMEOUT, ..CallOptions::default() }
 }
 
-/// What calls cost that do next to nothing, as many as keep the leases alive singly: the floor that HTTP itself lays at that pace, at
-/// which each call has to wake a sleeping thread.
+/// Measures trivial calls at the same rate as single keep-alives. This is the baseline of HTTP
+/// itself: at that rate each call has to wake a sleeping thread.
 async fn health(program: &Path) {
     let cluster = Cluster::start(program, &[], "http", &Access::default()).await;
     let idle = at_rest(&cluster).await;
     let (before, begun) = (cluster.used(), Instant::now());
     let call = |caller: Arc<Caller>, _| async move {
-        caller.ready(None, PATIENCE).await.expect("it is well");
+        caller.ready(None, TIMEOUT).await.expect("it is well");
     };
     let calls = f64::from(paced(&cluster, call).await + paced(&cluster, call).await);
     let used = percent(cluster.used().since(before), begun.elapsed()) - idle;
@@ -107,12 +108,13 @@ async fn health(program: &Path) {
     );
 }
 
-/// Ten thousand leases, each kept alive every twenty seconds: by single calls through every node in turn, and by the call for many.
+/// Measures ten thousand leases, each renewed every twenty seconds: with single calls through every
+/// node in turn, and with bulk calls.
 async fn leases(program: &Path, mode: Mode) {
     let cluster = Cluster::start(program, &[], "http", &Access::default()).await;
     let idle = at_rest(&cluster).await;
     let made = create(&cluster, mode).await;
-    // The first keep-alive of each lease under a leader may be written down: it is no part of what is measured.
+    // The first keep-alive of each lease under a leader may be logged, so it is not measured.
     bulk(&cluster, mode, &made).await;
     for (how, goal) in [("singly", 3.0), ("in bulk", 0.5)] {
         let (mark, log) = (revision(&cluster, mode).await, cluster.log_len().await);
@@ -143,14 +145,14 @@ async fn leases(program: &Path, mode: Mode) {
     }
 }
 
-/// What it costs while nobody calls, in percent of a core.
+/// Returns the idle CPU usage, in percent of a core.
 async fn at_rest(cluster: &Cluster) -> f64 {
     let before = cluster.used();
     sleep(IDLE).await;
     percent(cluster.used().since(before), IDLE)
 }
 
-fn percent(used: Used, time: Duration) -> f64 {
+fn percent(used: Usage, time: Duration) -> f64 {
     100.0 * used.cpu.as_secs_f64() / time.as_secs_f64()
 }
 
@@ -175,7 +177,7 @@ async fn create(cluster: &Cluster, mode: Mode) -> Arc<Vec<LeaseId>> {
     Arc::new(made)
 }
 
-/// One round of single calls.
+/// Runs one round of single calls.
 async fn singly(cluster: &Cluster, mode: Mode, leases: &Arc<Vec<LeaseId>>) -> u32 {
     let leases = leases.clone();
     let call = move |caller: Arc<Caller>, at: usize| {
@@ -187,7 +189,7 @@ async fn singly(cluster: &Cluster, mode: Mode, leases: &Arc<Vec<LeaseId>>) -> u3
     paced(cluster, call).await
 }
 
-/// One call for each lease, evenly over the time of a round and over the nodes.
+/// Makes one call per lease, spread evenly over the round and over the nodes.
 async fn paced<F, C>(cluster: &Cluster, call: F) -> u32
 where
     F: Fn(Arc<Caller>, usize) -> C,
@@ -205,7 +207,7 @@ where
     LEASES as u32
 }
 
-/// One round of calls for a thousand leases each.
+/// Runs one round of bulk calls, each for a thousand leases.
 async fn bulk(cluster: &Cluster, mode: Mode, leases: &Arc<Vec<LeaseId>>) -> u32 {
     let begun = Instant::now();
     let chunks = leases.chunks(BULK);
@@ -226,7 +228,8 @@ async fn revision(cluster: &Cluster, mode: Mode) -> String {
     reply.revision.to_string()
 }
 
-/// Registering, with the usual history of events and with none to speak of, watched and not.
+/// Measures registrations with the default event history and with a tiny one, with and without
+/// watchers.
 async fn events(program: &Path, mode: Mode) {
     for (what, flags, watchers) in [
         ("no watcher, a history of one event", &["--watch-history".to_owned(), "1".to_owned()][..], 0),
@@ -275,7 +278,7 @@ async fn watchers(program: &Path, mode: Mode) {
     }
 }
 
-/// Asks for a stream and never reads it, so that the watcher itself needs no processor time.
+/// Opens a stream and never reads it, so that the watcher itself uses no CPU time.
 async fn watch_unread(url: String, path: String) {
     let address = url.strip_prefix("http://").expect("no TLS");
     let mut stream = TcpStream::connect(address).await.expect("a connection");
@@ -298,7 +301,7 @@ async fn live_pages(program: &Path, mode: Mode) {
         let names = (first..first + BULK).map(register).collect::<Vec<_>>();
         cluster.callers[0].batch(mode, &names, &options()).await.expect("outcomes");
     }
-    // The other nodes have yet to get all of them.
+    // Wait until the other nodes have all of them.
     sleep(Duration::from_secs(5)).await;
     let what = format!("{CALLERS} writers beside {PAGES} live pages and {PAGE_NAMES} names");
     with_readers(&cluster, mode, CALLERS, &what, || {
@@ -323,21 +326,21 @@ async fn watch_quiet_name(url: String, mode: Mode) {
     while watch.next().await.is_ok() {}
 }
 
-/// Asks a node for its status again and again. Begins after `wait`, so that pages take turns.
+/// Polls a node's status. Starts after `wait`, so that the pages are staggered.
 async fn poll_status(url: String, wait: Duration) {
     let caller = Caller::new(&url).expect("a URL");
     sleep(wait).await;
     let mut due = interval(PAGE_POLL);
     loop {
         due.tick().await;
-        // A node that is busy answers the next time.
-        let _ = caller.cluster(PATIENCE).await;
+        // A busy node answers the next poll.
+        let _ = caller.cluster(TIMEOUT).await;
     }
 }
 
-/// Measures so many writers with and without readers, by turns: a busy machine slows both.
+/// Measures writers with and without readers. The two alternate, so that a busy machine slows both.
 async fn with_readers(cluster: &Cluster, mode: Mode, writers: usize, what: &str, readers: impl Fn() -> JoinSet<()>) {
-    let (mut alone, mut beside) = (Written::default(), Written::default());
+    let (mut alone, mut beside) = (WriteStats::default(), WriteStats::default());
     for _ in 0..READER_ROUNDS {
         alone.add(written(cluster, mode, writers).await);
         let mut reading = readers();
@@ -359,27 +362,27 @@ async fn with_readers(cluster: &Cluster, mode: Mode, writers: usize, what: &str,
     );
 }
 
-/// What writers got done, and what it cost the nodes.
+/// The number of writes, and the nodes' CPU time for them.
 #[derive(Default)]
-struct Written {
+struct WriteStats {
     count: u64,
     cpu: Duration,
 }
 
-impl Written {
-    fn add(&mut self, more: Written) {
+impl WriteStats {
+    fn add(&mut self, more: WriteStats) {
         self.count += more.count;
         self.cpu += more.cpu;
     }
 
-    /// In microseconds for each registration.
+    /// Returns the CPU time per registration, in microseconds.
     fn cost(&self) -> f64 {
         self.cpu.as_secs_f64() * 1e6 / self.count as f64
     }
 }
 
-/// Registers names for one round, each writer one after the other.
-async fn written(cluster: &Cluster, mode: Mode, writers: usize) -> Written {
+/// Registers names for one round. Each writer makes one call at a time.
+async fn written(cluster: &Cluster, mode: Mode, writers: usize) -> WriteStats {
     let (before, until) = (cluster.used(), Instant::now() + WRITTEN / READER_ROUNDS);
     let mut writing = JoinSet::new();
     for at in 0..writers {
@@ -397,11 +400,12 @@ async fn written(cluster: &Cluster, mode: Mode, writers: usize) -> Written {
         });
     }
     let count = writing.join_all().await.into_iter().sum();
-    Written { count, cpu: cluster.used().since(before).cpu }
+    WriteStats { count, cpu: cluster.used().since(before).cpu }
 }
 
-/// Calls one after the other by [`CALLERS`] at once, over connections that stay open; how many, and what they cost.
-async fn load<F, C>(cluster: &Cluster, call: F) -> (Used, u64)
+/// Runs [`CALLERS`] concurrent callers over persistent connections. Returns the nodes' usage and
+/// the number of calls.
+async fn load<F, C>(cluster: &Cluster, call: F) -> (Usage, u64)
 where
     F: Fn(Arc<Caller>, u64) -> C + Clone + Send + 'static,
     C: Future<Output = ()> + Send,
@@ -422,7 +426,7 @@ where
     (cluster.used().since(before), number.load(Ordering::Relaxed))
 }
 
-/// The same lookups and keep-alives in the open, by TLS, with a credential, and with both.
+/// Measures lookups and keep-alives without security, with TLS, with a credential, and with both.
 async fn locks(program: &Path) {
     let dir = temporary();
     let authority = test_support::certificates::Authority::new();

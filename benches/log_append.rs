@@ -1,8 +1,7 @@
-//! What it costs to make log entries durable: group commits of the Raft log beside the disk's own
-//! write + fdatasync.
+//! Measures durable appends: the Raft log's group commits, compared with a plain write + fdatasync.
 //!
-//! `cargo bench --bench log_append`. Entries hold 200 bytes; the raw side writes as many bytes to a
-//! file that grows, and to one that was filled with zeros beforehand.
+//! Run it with `cargo bench --bench log_append`. Entries have 200 bytes. The baseline writes as
+//! many bytes to a growing file, and to a file that was filled with zeros first.
 
 use std::fs::File;
 use std::hint::black_box;
@@ -19,12 +18,12 @@ use test_support::temporary;
 
 const ENTRY_LEN: usize = 200;
 const GROUPS: [u64; 3] = [1, 16, 128];
-/// Entries between two purges, so that a long run measures a log of bounded length, as a node has.
+/// The number of entries between two purges. A long run then measures a bounded log, like a node's.
 const PURGE_EVERY: u64 = 20_000;
-/// Written from the beginning again when it is full.
+/// Writes wrap around at this length.
 const FILLED_LEN: usize = 1024 * 1024;
 
-/// On the disk that is built on: the system's temporary directory may be RAM.
+/// Returns a directory on the build disk, because the system's temporary directory may be in RAM.
 fn directory() -> TempDir {
     temporary()
 }

@@ -1,4 +1,5 @@
-//! How long the map of `ap` takes: to apply operations, to give its state away, to take another's in.
+//! Measures how long the `ap` map takes to apply operations, to export its state, and to merge a
+//! peer's state.
 
 use std::collections::BTreeSet;
 use std::hint::black_box;
@@ -93,7 +94,7 @@ fn merge(c: &mut Criterion) {
     group.finish();
 }
 
-/// A node alone with so many names.
+/// Returns a single node with this many names.
 fn node(names: u64) -> Core {
     let config = CoreConfig {
         run: Run { node: 1, bits: 7 },

@@ -1,4 +1,4 @@
-//! A cluster of three node processes on loopback, and what it costs them to run.
+//! A cluster of three node processes on loopback, and their resource usage.
 
 use std::net::TcpListener;
 use std::path::Path;
@@ -11,22 +11,22 @@ use quorate_client::{Access, Caller};
 use tempfile::TempDir;
 use test_support::temporary;
 
-pub use test_support::process_usage::Used;
+pub use test_support::process_usage::Usage;
 
-/// How long a busy machine may take for what takes a moment.
-pub const PATIENCE: Duration = Duration::from_secs(30);
+/// Generous, because the machine may be busy.
+pub const TIMEOUT: Duration = Duration::from_secs(30);
 const NODES: usize = 3;
 
 pub struct Cluster {
     pub urls: Vec<String>,
     pub callers: Vec<Arc<Caller>>,
     children: Vec<Child>,
-    /// On the disk that is built on: the system's temporary directory may be RAM.
+    /// In the build directory, because the system's temporary directory may be in RAM.
     _data: TempDir,
 }
 
 impl Cluster {
-    /// Three nodes of this program with these flags, approached so. Returns when they serve both modes.
+    /// Starts three nodes of `program` with these flags, and waits until they serve both modes.
     pub async fn start(program: &Path, flags: &[String], scheme: &str, access: &Access) -> Self {
         let data = temporary();
         let ports = [(); NODES].map(|()| (free_port(), free_port()));
@@ -52,25 +52,25 @@ impl Cluster {
         for caller in &cluster.callers {
             for mode in [Mode::Cp, Mode::Ap] {
                 while caller.ready(Some(mode), Duration::from_secs(1)).await.is_err() {
-                    assert!(begun.elapsed() < PATIENCE, "the cluster does not serve");
+                    assert!(begun.elapsed() < TIMEOUT, "the cluster does not serve");
                     tokio::time::sleep(Duration::from_millis(20)).await;
                 }
             }
         }
-        // What starting leaves to be done.
+        // Let the nodes finish their startup work.
         tokio::time::sleep(Duration::from_secs(3)).await;
         cluster
     }
 
-    pub fn used(&self) -> Used {
-        self.children.iter().map(|child| Used::of(child.id())).sum()
+    pub fn used(&self) -> Usage {
+        self.children.iter().map(|child| Usage::of(child.id())).sum()
     }
 
-    /// How far the log of `cp` goes, wherever it goes furthest.
+    /// Returns the length of the longest `cp` log in the cluster.
     pub async fn log_len(&self) -> u64 {
         let mut len = 0;
         for caller in &self.callers {
-            len = len.max(caller.cluster(PATIENCE).await.expect("it serves").applied);
+            len = len.max(caller.cluster(TIMEOUT).await.expect("it serves").applied);
         }
         len
     }

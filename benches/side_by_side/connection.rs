@@ -55,8 +55,8 @@ impl Connection {
         Ok(Self::Http { sender, driver: Box::new(driver) })
     }
 
-    /// Carries out one call. An error says that it was refused, or that nobody knows. Rivals have
-    /// no modes.
+    /// Makes one call. An error means that it was refused or that its result is unknown. Other
+    /// systems ignore `mode`.
     pub async fn call(&mut self, mode: Mode, work: Work, name: &str) -> anyhow::Result<()> {
         match self {
             Self::Http { sender, driver } => driven(driver, http(sender, mode, work, name)).await,
@@ -72,7 +72,7 @@ impl Connection {
         }
     }
 
-    /// Registers up to [`BATCH_LEN_MAX`] new names by one call.
+    /// Registers up to [`BATCH_LEN_MAX`] new names in one call.
     pub async fn register_all(&mut self, mode: Mode, names: &[String]) -> anyhow::Result<()> {
         match self {
             Self::Http { sender, driver } => driven(driver, http_batch(sender, mode, names)).await,
@@ -88,7 +88,7 @@ impl Connection {
     }
 }
 
-/// Returns a connection to one of our nodes over which it sends whatever becomes of a name.
+/// Opens a watch of one name at a Quorate node.
 pub async fn watch(node: SocketAddr, name: &str) -> anyhow::Result<TcpStream> {
     let mut stream = TcpStream::connect(node).await?;
     let request = format!("GET /v1/cp/watch?name={name} HTTP/1.1\r\nHost: localhost\r\n\r\n");
@@ -99,8 +99,8 @@ pub async fn watch(node: SocketAddr, name: &str) -> anyhow::Result<TcpStream> {
     Ok(stream)
 }
 
-/// Moves a connection on until the answer is there. In a task of its own each call would cost two
-/// wake-ups more.
+/// Polls the connection until the answer arrives. A separate task would cost two more wake-ups per
+/// call.
 async fn driven<E>(
     connection: impl Future<Output = Result<(), E>>,
     answer: impl Future<Output = anyhow::Result<()>>,
@@ -146,8 +146,8 @@ async fn ask_http(
     Ok(body)
 }
 
-/// Calls etcd. Its answers begin with a header, and what was asked for follows: a field that begins
-/// with the expected byte.
+/// Calls etcd. An answer has a header, followed by the requested field, which starts with the
+/// expected byte.
 async fn grpc(
     sender: &mut h2::client::SendRequest<Bytes>,
     method: &str,
@@ -157,7 +157,7 @@ async fn grpc(
     let request = Request::post(format!("http://etcd/etcdserverpb.KV/{method}"));
     let request = request.header(CONTENT_TYPE, "application/grpc").header(TE, "trailers").body(())?;
     let (answer, mut body) = sender.send_request(request, false)?;
-    // Not compressed, and its length.
+    // The gRPC prefix: not compressed, then the length.
     let frame = [&[0][..], &u32::try_from(message.len())?.to_be_bytes(), message].concat();
     body.send_data(frame.into(), true)?;
     let mut answer = answer.await?.into_body();
@@ -174,14 +174,14 @@ async fn grpc(
     Ok(())
 }
 
-/// Numbers of protobuf fields in etcd's `rpc.proto`, and the first bytes of some that answers have.
+/// Protobuf field numbers from etcd's `rpc.proto`, and the first bytes of some answer fields.
 const KEY: u8 = 1;
 const SUCCESS: u8 = 2;
 const SUCCEEDED: u8 = 2 << 3;
 const DELETED: u8 = 2 << 3;
 const KEY_VALUES: u8 = 2 << 3 | 2;
 
-/// Returns a protobuf field that holds text or another message, which are short here.
+/// Encodes a protobuf field with a short string or nested message.
 fn field(number: u8, content: &[u8]) -> Vec<u8> {
     [&[number << 3 | 2, content.len() as u8], content].concat()
 }
@@ -201,7 +201,7 @@ async fn zookeeper(session: &mut Session, work: Work, name: &str) -> anyhow::Res
     let path = format!("/{name}");
     let requests = match work {
         Work::Register => vec![create_node(name)],
-        // Without the first, a server may answer with what it knew a while ago.
+        // Without the first request, a server may return stale data.
         Work::Lookup => vec![JuteRequest::Sync { path: path.clone() }, JuteRequest::Get { path }],
         Work::Unregister => vec![JuteRequest::Delete { path }],
     };

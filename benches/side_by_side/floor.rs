@@ -1,5 +1,5 @@
-//! What nobody can do without: HTTP by bare axum, and an append with fdatasync before a write in
-//! `cp` is acknowledged. One process, no copies.
+//! The baseline that no system can beat: bare axum, plus an append with fdatasync before a `cp`
+//! write is acknowledged. One process, no replication.
 
 use std::fs::File;
 use std::io::Write;
@@ -37,7 +37,7 @@ pub async fn serve(at: SocketAddr) -> anyhow::Result<()> {
     Ok(axum::serve(TcpListener::bind(at).await?, app).await?)
 }
 
-/// Makes what has gathered durable, all at once.
+/// Group commit: syncs all waiting appends at once.
 fn append(mut file: File, waiting: &Receiver<Append>) {
     while let Ok(first) = waiting.recv() {
         let (bytes, done): (Vec<_>, Vec<_>) = [first].into_iter().chain(waiting.try_iter()).unzip();

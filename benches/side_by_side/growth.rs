@@ -17,7 +17,7 @@ const FEWEST_NAMES: u64 = 1_000;
 const RESTARTS: usize = 3;
 const WATCHERS: [u64; 5] = [0, 10, 100, 1_000, 10_000];
 
-/// Measures one system. What fails is said, and its figures are missing.
+/// Measures one system. A failure is printed, and its figures are left out.
 pub async fn measure(report: &mut Report, at: usize, system: &System, most_names: u64, time: Duration) {
     let results = [
         names(report, at, system, most_names, time).await,
@@ -29,7 +29,8 @@ pub async fn measure(report: &mut Report, at: usize, system: &System, most_names
     }
 }
 
-/// Measures with ever more names. What is registered is removed again, so that they stay as many.
+/// Measures with more and more names. New names are removed again, so that the table keeps its
+/// size.
 async fn names(report: &mut Report, at: usize, system: &System, most: u64, time: Duration) -> anyhow::Result<()> {
     let cluster = system.start(VOTERS).await?;
     let mut names = 0;

@@ -1,4 +1,4 @@
-//! Callers that each send one call after the other, and what that costs the nodes.
+//! Closed-loop load: each caller sends one call at a time. Measures what that costs the nodes.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -18,20 +18,20 @@ use super::systems::{Cluster, Kind};
 const WARM_UP: Duration = Duration::from_millis(500);
 /// The time in which three JVMs on two cores compile ZooKeeper's hot code.
 const JVM_WARM_UP: Duration = Duration::from_secs(45);
-/// Connections over which a cluster is filled.
+/// The number of connections that fill a cluster.
 const FILLERS: usize = 16;
 
 /// Callers, each with its own connection.
 #[derive(Clone, Copy)]
 pub struct Load {
-    /// What each does, one call after the other, and then again from the first.
+    /// The calls that each caller makes, in a cycle.
     pub works: &'static [Work],
     pub callers: usize,
-    /// So many names were filled in. Lookups ask for these.
+    /// The number of names that were filled in. Lookups ask for these.
     pub names: u64,
     pub time: Duration,
     pub mode: Mode,
-    /// The callers use at most so many nodes.
+    /// The callers use at most this many nodes.
     pub nodes_max: usize,
 }
 
@@ -45,17 +45,17 @@ impl Load {
 /// The calls of one caller that ended after the warm-up.
 #[derive(Default)]
 struct Calls {
-    /// Of all, whatever became of them: the caller has waited.
+    /// The latency of every call, including failed ones: the caller waited for those too.
     took: Vec<Duration>,
     errors: Vec<anyhow::Error>,
 }
 
-/// Returns the name with this number. Neighbours are not registered one after the other.
+/// Returns the name with this number. Consecutive numbers give names that sort far apart.
 pub fn name(number: u64) -> String {
     format!("service-{:016x}", number.wrapping_mul(0x9e37_79b9_7f4a_7c15))
 }
 
-/// Registers the names with these numbers, and brings the cluster to its full speed.
+/// Registers the names with these numbers, and warms the cluster up.
 pub async fn prepare(cluster: &Cluster, numbers: Range<u64>) -> anyhow::Result<()> {
     fill(cluster, Mode::Cp, numbers.clone()).await?;
     match cluster.kind {
@@ -63,7 +63,7 @@ pub async fn prepare(cluster: &Cluster, numbers: Range<u64>) -> anyhow::Result<(
         Kind::Etcd => cluster.restart_all().await,
         Kind::ZooKeeper if numbers.start == 0 => {
             let works = &[Work::Register, Work::Lookup, Work::Unregister];
-            // Few callers take other paths through the code than many.
+            // Light load takes different code paths than heavy load.
             for callers in [64, 16, 1] {
                 run(cluster, Load::new(works, callers, numbers.end, JVM_WARM_UP / 3)).await?;
             }
@@ -75,7 +75,7 @@ pub async fn prepare(cluster: &Cluster, numbers: Range<u64>) -> anyhow::Result<(
 
 /// Registers the names with these numbers in batches.
 pub async fn fill(cluster: &Cluster, mode: Mode, numbers: Range<u64>) -> anyhow::Result<()> {
-    // The floor knows every name.
+    // The floor answers a lookup of any name.
     if cluster.kind == Kind::Floor {
         return Ok(());
     }
@@ -98,10 +98,10 @@ pub async fn fill(cluster: &Cluster, mode: Mode, numbers: Range<u64>) -> anyhow:
     filling.join_all().await.into_iter().collect()
 }
 
-/// Has callers at work, and returns what was measured.
+/// Runs the load and returns the measurements.
 pub async fn run(cluster: &Cluster, load: Load) -> anyhow::Result<Vec<Value>> {
     let nodes = &cluster.nodes[..load.nodes_max.min(cluster.nodes.len())];
-    // Fewer callers than nodes go from node to node: which of them leads is chance.
+    // With fewer callers than nodes, callers rotate between nodes, because the leader is random.
     let nodes_each = nodes.len().div_ceil(load.callers);
     let mut connections = Vec::new();
     for at in 0..load.callers {

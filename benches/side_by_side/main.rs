@@ -1,9 +1,9 @@
 //! Measures three nodes of Quorate beside three of etcd and of ZooKeeper: same machine, same disk,
 //! same calls. `cargo bench --bench side_by_side -- --growth` writes `benches/RESULTS.md`.
 //!
-//! [`systems`] starts what is measured ([`floor`] is the least that anybody needs), and [`load`] has
-//! callers at work over [`connection`]s, in [`growth`] under ever harder circumstances. [`report`]
-//! gathers the figures, [`plot`] draws them, and [`page`] is for readers.
+//! [`systems`] starts each system, and [`floor`] is the baseline. [`load`] runs callers over
+//! [`connection`]s, and [`growth`] repeats that at growing sizes. [`report`] collects the figures,
+//! [`plot`] draws them, and [`page`] writes the results page.
 
 mod connection;
 mod floor;
@@ -37,10 +37,10 @@ const AP_CALLS: [(&str, &[Work], usize); 2] = [
     ("lookup in ap, at one node", &[Work::Lookup], 1),
     ("register a new name in ap", &[Work::Register], VOTERS as usize),
 ];
-/// The number of callers where something else is varied.
+/// The number of callers while another parameter is varied.
 const CALLERS: usize = 64;
 const VOTERS: u64 = 3;
-/// The names that are there before a system is measured.
+/// The number of names that are registered before a measurement.
 const FIRST_NAMES: u64 = 10_000;
 const KILLS_PER_ROUND: usize = 2;
 
@@ -52,7 +52,7 @@ struct Args {
     /// Measure another build of quorate, too.
     #[arg(long, value_name = "PATH")]
     quorate: Option<PathBuf>,
-    /// How many callers are at work at once, one figure for each measurement.
+    /// The number of concurrent callers; one measurement for each value.
     #[arg(long, value_delimiter = ',', default_values = ["1", "4", "16", "64", "256", "1024"])]
     callers: Vec<NonZeroUsize>,
     /// How long each measurement takes.
@@ -61,16 +61,17 @@ struct Args {
     /// How often everything is measured. The median counts.
     #[arg(long, default_value_t = 3)]
     rounds: usize,
-    /// Measure also how the cost grows with names, watchers and voters, and write benches/RESULTS.md.
+    /// Measure also how the cost grows with names, watchers and voters, and write
+    /// benches/RESULTS.md.
     #[arg(long)]
     growth: bool,
     /// With --growth: the most names.
     #[arg(long, default_value_t = 1_000_000, value_parser = clap::value_parser!(u64).range(1_000..))]
     names: u64,
-    /// What cargo adds.
+    /// Cargo passes this flag.
     #[arg(long, hide = true)]
     bench: bool,
-    /// Be the floor: serve at this address.
+    /// Run as the floor, and serve at this address.
     #[arg(long, hide = true)]
     floor: Option<SocketAddr>,
 }
@@ -111,7 +112,7 @@ async fn main() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Returns the systems to measure, those first that the others are compared with.
+/// Returns the systems to measure. Those that the others are compared with come first.
 fn chosen(args: &Args) -> anyhow::Result<Vec<System>> {
     let mut systems = Vec::new();
     for kind in Kind::value_variants().iter().filter(|kind| args.only.is_empty() || args.only.contains(kind)) {
@@ -130,7 +131,7 @@ fn chosen(args: &Args) -> anyhow::Result<Vec<System>> {
     Ok(systems)
 }
 
-/// Measures one system with every load, and how long it stands still without its leader.
+/// Measures one system under every load, and its downtime after losing the leader.
 async fn measure(report: &mut Report, at: usize, system: &System, args: &Args) -> anyhow::Result<()> {
     let time = Duration::from_secs(args.seconds);
     let cluster = system.start(VOTERS).await?;
@@ -148,7 +149,7 @@ async fn measure(report: &mut Report, at: usize, system: &System, args: &Args) -
         report.add(at, setting, &[("no writes for, s", took.as_secs_f64())]);
     }
     if matches!(system.kind, Kind::Quorate | Kind::Floor) {
-        // New nodes, whose memory has nothing of `cp`.
+        // Fresh nodes, so that their memory use does not include `cp`.
         drop(cluster);
         let cluster = system.start(VOTERS).await?;
         load::fill(&cluster, Mode::Ap, 0..FIRST_NAMES).await?;
@@ -161,8 +162,7 @@ async fn measure(report: &mut Report, at: usize, system: &System, args: &Args) -
     Ok(())
 }
 
-/// Returns the processor time that other programs have used since the machine began, and all that
-/// there was, in ticks.
+/// Returns the CPU time that other programs have used since boot, and the total CPU time, in ticks.
 fn processors() -> anyhow::Result<(u64, u64)> {
     let sum = |text: &str, first, count| {
         let words = text.split_whitespace().skip(first).take(count);
@@ -172,7 +172,8 @@ fn processors() -> anyhow::Result<(u64, u64)> {
     let stat = fs::read_to_string("/proc/stat")?;
     let (all, idle) = (sum(&stat, 1, 8)?, sum(&stat, 4, 2)?);
     let own = fs::read_to_string("/proc/self/stat")?;
-    // Behind the name, which may hold anything: this process, and those it has started and ended.
+    // The name may contain anything. After it come the times of this process and of its ended
+    // children.
     let own = sum(own.rsplit(')').next().unwrap_or_default(), 11, 4)?;
     Ok((all - idle - own, all))
 }

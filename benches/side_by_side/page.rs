@@ -11,7 +11,7 @@ use super::plot::{self, Panel};
 use super::report::{MEDIAN, PER_SECOND, PROCESSOR_TIME, Report, short};
 use super::systems::System;
 
-/// What is plotted along each axis, beside the processor time.
+/// The figure that is plotted along each axis, besides CPU time.
 const AXES: [(&str, &str); 4] =
     [("callers", PER_SECOND), ("names", MEDIAN), ("watchers of a quiet name", MEDIAN), ("voters", MEDIAN)];
 

@@ -1,15 +1,15 @@
-//! Plots as SVG: panels side by side, in each a line for every system, named where it ends.
+//! SVG plots: panels side by side, each with one line per system, labelled at its end.
 
 use std::fmt::Write;
 
-/// Two panels stand beside each other.
+/// The size of a panel. Two panels make a row.
 const PANEL: (f64, f64) = (400.0, 250.0);
-/// Where the lines are in a panel: from the left, from above, to the right, down to here.
+/// The plot area within a panel: left, top, right, bottom.
 const FIELD: (f64, f64, f64, f64) = (52.0, 58.0, 322.0, 206.0);
-/// The least distance of two names.
+/// The minimum distance between two labels.
 const TEXT_HEIGHT: f64 = 14.0;
-/// The page may be light or dark, whatever the reader's system prefers: the plot has a ground of its
-/// own. The colours are told apart by colour-blind readers, too.
+/// The page may be light or dark whatever the reader's system prefers, so the plot has its own
+/// background. The colours also work for colour-blind readers.
 const STYLE: &str = "
   svg { font: 12px system-ui, sans-serif; --ground: #fff; --text: #1f2328; --pale: #59636e; --grid: #d8dee4;
     --line0: #c2410c; --line1: #0b62c4; --line2: #0f7b62; --line3: #8b3fa8 }
@@ -33,7 +33,7 @@ pub struct Panel {
     pub lines: Vec<Line>,
 }
 
-/// Draws panels, two in a row, over the same axis. It is logarithmic; 0 stands where 1 would.
+/// Draws panels, two per row, over the same logarithmic axis. 0 is drawn at the position of 1.
 pub fn draw(axis: &str, panels: &[Panel]) -> String {
     let (width, height) = (2.0 * PANEL.0, panels.len().div_ceil(2) as f64 * PANEL.1);
     let mut svg = format!(
@@ -85,7 +85,7 @@ fn draw_panel(axis: &str, panel: &Panel) -> String {
         let (x, y) = points[points.len() - 1];
         names.push((y + 4.0, x + 8.0, colour, &line.name));
     }
-    // From the lowest up, so that none comes to lie on the axis.
+    // From the lowest label up, so that none overlaps the axis.
     names.sort_by(|a, b| b.0.total_cmp(&a.0));
     let mut free_to = f64::MAX;
     for (y, x, colour, name) in names {
@@ -100,7 +100,8 @@ fn text(x: f64, y: f64, class: &str, text: &str) -> String {
     format!("<text class=\"{class}\" x=\"{x:.1}\" y=\"{y:.1}\">{text}</text>\n")
 }
 
-/// Returns the distance of the grid's lines: 1, 2 or 5 times a power of ten, for four lines or more.
+/// Returns the distance of the grid's lines: 1, 2 or 5 times a power of ten, for four lines or
+/// more.
 fn grid_step(most: f64) -> f64 {
     let power = 10_f64.powf((most / 3.0).log10().floor());
     power

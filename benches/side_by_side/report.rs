@@ -6,24 +6,24 @@ use comfy_table::{Table, presets};
 
 use super::plot::{Line, grouped};
 
-/// The one figure of which more is better.
+/// The only figure for which more is better.
 pub const PER_SECOND: &str = "calls per second";
 pub const MEDIAN: &str = "median, ms";
 pub const PROCESSOR_TIME: &str = "processor time of all nodes, µs per call";
-/// The system that the others are no match for, and that plots leave out.
+/// The baseline, which is no real competitor. Plots leave it out.
 pub const FLOOR: &str = "floor";
 
 /// Smaller figures are shown as 0, and are not compared.
 const LEAST: f64 = 0.005;
 
-/// What is measured, and the figure.
+/// The name of a metric, and its value.
 pub type Value = (&'static str, f64);
 
-/// What was done under which circumstances.
+/// A workload and its parameters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Setting {
     pub what: &'static str,
-    /// What grows from setting to setting, and how far it has grown.
+    /// The parameter that is varied, and its value.
     pub axis: &'static str,
     pub count: u64,
 }
@@ -52,7 +52,7 @@ impl Report {
         Self { systems, rows: Vec::new() }
     }
 
-    /// Notes what was measured of one system, and shows it.
+    /// Records and prints the measurements of one system.
     pub fn add(&mut self, system: usize, setting: Setting, values: &[Value]) {
         let shown = values.iter().map(|(label, value)| format!("{label}: {}", short(*value)));
         eprintln!("{}, {setting}: {}", self.systems[system], shown.collect::<Vec<_>>().join("; "));
@@ -91,7 +91,7 @@ impl Report {
         text
     }
 
-    /// Returns what was done at more than one point of an axis.
+    /// Returns the workloads that were measured at more than one point of an axis.
     pub fn grown(&self, axis: &str) -> Vec<&'static str> {
         let mut found = Vec::new();
         let on_axis = self.rows.iter().map(|row| row.setting).filter(|setting| setting.axis == axis);
@@ -117,7 +117,7 @@ impl Report {
     }
 }
 
-/// Returns the middle one of some figures.
+/// Returns the median (the upper one of an even count), or none if there are no figures.
 fn median(figures: &[f64]) -> Option<f64> {
     let mut sorted = figures.to_vec();
     sorted.sort_by(f64::total_cmp);

@@ -1,4 +1,5 @@
-//! The systems that are measured, each with its usual settings: how it is started, and who leads.
+//! The measured systems, each with its default settings: how to start it, and how to find its
+//! leader.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -18,7 +19,7 @@ use quorate_referee::internals::systems::{ChildSpawner, ProcessConfig, ServerPro
 use quorate_referee::{TestEnvironment, system_named};
 use serde_json::{Value, json};
 use tempfile::TempDir;
-use test_support::process_usage::Used;
+use test_support::process_usage::Usage;
 use test_support::temporary;
 use tokio::select;
 use tokio::task::JoinSet;
@@ -28,15 +29,15 @@ use super::connection::{Connection, Work};
 use super::load::name;
 use super::report::FLOOR;
 
-/// The longest start. A JVM on a busy machine takes its time.
+/// The startup timeout. A JVM on a busy machine is slow.
 const START_MAX: Duration = Duration::from_secs(120);
-/// The time in which nodes finish what a start leaves to be done.
-const SETTLE: Duration = Duration::from_secs(3);
-/// The pause between two tries while nobody serves.
+/// How long nodes get to finish their startup work.
+const STARTUP_PAUSE: Duration = Duration::from_secs(3);
+/// The pause between two retries while no node serves.
 const TRY_PERIOD: Duration = Duration::from_millis(10);
 const ANSWER_MAX: Duration = Duration::from_secs(2);
-/// The number of the first name that is registered while it is measured. Those that a cluster is
-/// filled with have smaller ones.
+/// The number of the first name that is registered during a measurement. Prefilled names have
+/// smaller numbers.
 const FRESH_NAMES: u64 = 1 << 40;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -45,7 +46,7 @@ pub enum Kind {
     Etcd,
     #[value(name = "zookeeper")]
     ZooKeeper,
-    /// One process without copies: bare axum, and append + fdatasync.
+    /// One process without replication: bare axum, and append + fdatasync.
     Floor,
 }
 
@@ -74,15 +75,15 @@ impl System {
         system_named(&self.name.to_lowercase(), &environment).ok().and_then(|system| system.missing())
     }
 
-    /// Returns what the program calls itself.
+    /// Returns the version that the program reports.
     pub fn version(&self) -> anyhow::Result<String> {
         let args = match self.kind {
             Kind::Quorate | Kind::Etcd => vec!["--version".to_owned()],
             Kind::ZooKeeper => java("org.apache.zookeeper.version.VersionInfoMain"),
             Kind::Floor => return Ok("bare axum, append + fdatasync".to_owned()),
         };
-        let said = Command::new(&self.program).args(args).output()?.stdout;
-        Ok(String::from_utf8(said)?.lines().next().unwrap_or_default().to_owned())
+        let printed = Command::new(&self.program).args(args).output()?.stdout;
+        Ok(String::from_utf8(printed)?.lines().next().unwrap_or_default().to_owned())
     }
 
     fn configure(
@@ -127,7 +128,7 @@ impl System {
                 );
                 let file = data.join("zoo.cfg");
                 fs::write(&file, config)?;
-                // The heap that its own start script gives.
+                // The heap size from its own start script.
                 let heap = "-Xmx1000m".to_owned();
                 [vec![heap], java(zookeeper::MAIN), vec![file.display().to_string()]].concat()
             }
@@ -136,11 +137,11 @@ impl System {
         Ok(ProcessConfig::new(&self.program, args, dir.join(format!("{node}.log"))))
     }
 
-    /// Starts so many nodes with nothing in them, and returns when each serves.
+    /// Starts this many empty nodes, and waits until each one serves.
     pub async fn start(&self, voters: u64) -> anyhow::Result<Cluster> {
-        // On the disk that is built on: the system's temporary directory may be RAM.
+        // In the build directory, because the system's temporary directory may be in RAM.
         let data = temporary();
-        // What the system before has left to be written is not this one's cost.
+        // The previous system's unwritten data must not slow this one down.
         rustix::fs::sync();
         let count = if self.kind == Kind::Floor { 1 } else { voters };
         let environment = TestEnvironment::new(self.program.clone(), data.path().to_owned());
@@ -166,7 +167,7 @@ pub struct Node {
     process: ServerProcess,
 }
 
-/// A system that runs. Dropped, it is killed and its data removed.
+/// A running system. Dropping it kills the nodes and removes their data.
 pub struct Cluster {
     pub kind: Kind,
     pub nodes: Vec<Node>,
@@ -177,14 +178,14 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Returns when one of these nodes has done one call.
+    /// Waits until one of these nodes has completed a call.
     async fn served(&self, nodes: &[&Node], work: Work) -> anyhow::Result<()> {
         let mut ticks = interval(TRY_PERIOD);
         let mut calls = JoinSet::new();
         let served = async {
             loop {
                 select! {
-                    // A call that came too early may wait long for its answer: others go on trying.
+                    // A call that came too early may hang, so other calls keep trying.
                     _ = ticks.tick() => for node in nodes {
                         let (kind, addr) = (self.kind, node.addr);
                         let name = name(if work == Work::Lookup { 0 } else { rand::random() });
@@ -195,8 +196,8 @@ impl Cluster {
             }
         };
         if timeout(START_MAX, served).await.is_err() {
-            let said = nodes.iter().map(|node| node.process.last_log_line()).collect::<Vec<_>>();
-            bail!("no answer within {} s; the nodes said: {said:?}", START_MAX.as_secs());
+            let printed = nodes.iter().map(|node| node.process.last_log_line()).collect::<Vec<_>>();
+            bail!("no answer within {} s; the nodes said: {printed:?}", START_MAX.as_secs());
         }
         Ok(())
     }
@@ -212,19 +213,20 @@ impl Cluster {
 
     async fn leads(&self, node: &Node) -> anyhow::Result<bool> {
         let caller = Caller::new(&format!("http://{}", node.addr))?;
-        let ((_, said), own_id) = match self.kind {
+        let ((_, printed), own_id) = match self.kind {
             Kind::ZooKeeper => {
-                let said = four_letters(node.addr, "srvr", Instant::now() + ANSWER_MAX).await?;
-                return Ok(said.contains("Mode: leader"));
+                let printed = four_letters(node.addr, "srvr", Instant::now() + ANSWER_MAX).await?;
+                return Ok(printed.contains("Mode: leader"));
             }
             Kind::Etcd => (caller.post("/v3/maintenance/status", &json!({}), ANSWER_MAX).await?, "/header/member_id"),
             Kind::Quorate | Kind::Floor => (caller.get("/v1/cluster", ANSWER_MAX).await?, "/node"),
         };
-        let status: Value = serde_json::from_slice(&said)?;
+        let status: Value = serde_json::from_slice(&printed)?;
         Ok(status.pointer(own_id).is_some_and(|id| *id == status["leader"]))
     }
 
-    /// Kills the leader and returns how long nobody could write. The node is back afterwards.
+    /// Kills the leader, and returns how long writes were unavailable. Restarts the node
+    /// afterwards.
     pub async fn replace_leader(&self) -> anyhow::Result<Duration> {
         let leader = self.leader().await?;
         let others = self.nodes.iter().filter(|node| node.addr != leader.addr).collect::<Vec<_>>();
@@ -244,10 +246,10 @@ impl Cluster {
         self.start_again(node).await
     }
 
-    /// Kills all nodes, starts them again, and returns when each serves.
+    /// Kills and restarts all nodes, and waits until each one serves.
     pub async fn restart_all(&self) -> anyhow::Result<()> {
         // A node that lags would replay the last writes after its start.
-        sleep(SETTLE).await;
+        sleep(STARTUP_PAUSE).await;
         self.nodes.iter().try_for_each(|node| node.process.kill())?;
         self.start_all().await
     }
@@ -259,7 +261,7 @@ impl Cluster {
         for node in &self.nodes {
             self.served(&[node], Work::Register).await?;
         }
-        sleep(SETTLE).await;
+        sleep(STARTUP_PAUSE).await;
         Ok(())
     }
 
@@ -268,15 +270,15 @@ impl Cluster {
         node.process.start(&self.spawner, |_| ())?;
         self.served(&[node], Work::Lookup).await?;
         let took = begun.elapsed();
-        sleep(SETTLE).await;
+        sleep(STARTUP_PAUSE).await;
         Ok(took)
     }
 
-    pub fn used(&self) -> anyhow::Result<Used> {
-        self.nodes.iter().map(|node| Ok(Used::of(node.process.id()?))).sum()
+    pub fn used(&self) -> anyhow::Result<Usage> {
+        self.nodes.iter().map(|node| Ok(Usage::of(node.process.id()?))).sum()
     }
 
-    /// Adds up what a file of `/proc/PID` says in one line, over all nodes.
+    /// Sums one field of a `/proc/PID` file over all nodes.
     pub fn counted(&self, file: &str, field: &str) -> anyhow::Result<u64> {
         let of = |node: &Node| {
             let text = fs::read_to_string(format!("/proc/{}/{file}", node.process.id()?))?;

@@ -240,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn every_kind_has_its_turn_and_every_seed_a_plan() {
+    fn every_fault_kind_is_used_and_every_seed_has_a_plan() {
         let kinds = FaultKind::ALL.len() - 1;
         let firsts = (1..=kinds as u64).map(|seed| {
             let faults = terms().faults_of(seed);
@@ -253,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn a_campaign_goes_on_where_it_was_and_with_no_other_arguments() {
+    fn a_campaign_resumes_only_with_the_same_arguments() {
         let dir = tempfile::tempdir().unwrap();
         let mut log = CampaignLog::open(dir.path(), &terms()).unwrap();
         log.add(line(1, "holds")).unwrap();
@@ -272,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn the_worst_of_a_seed_is_counted() {
+    fn the_worst_verdict_of_a_seed_is_counted() {
         let mut mixed = line(3, "holds");
         mixed.verdicts.insert("ap".to_owned(), "unknown".to_owned());
         let failed = SeedResult::failed(4, Vec::new(), "no port".to_owned());

@@ -40,7 +40,7 @@ def before_call(context, case, kwargs):
         return
     for name, least, most, instead in [("timeout_ms", 1, 30_000, TIMEOUT_MS), ("w", 1, 1_000, 1), ("r", 1, 1_000, 1)]:
         number = _number(query.get(name))
-        # What is out of bounds stays: it has to be refused.
+        # Values out of bounds are kept: the server has to refuse them.
         if number is not None and least <= number <= most:
             query[name] = instead
     if _number(query.get("min_revision")) is not None:

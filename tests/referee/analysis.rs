@@ -53,7 +53,7 @@ fn a_read_that_misses_an_acknowledged_name_is_not_linearizable() {
 }
 
 #[test]
-fn what_ap_does_not_promise_is_shown_and_is_no_failure() {
+fn an_anomaly_that_ap_allows_is_shown_but_is_not_a_failure() {
     let mut log = Log::default();
     log.ok(0, 1, Whole, 0.0, 5.0, register("x", "a", "1"));
     log.ok(1, 2, Whole, 10.0, 15.0, whereis("x", None));
@@ -93,7 +93,7 @@ fn an_open_leave_may_have_happened_or_not() {
 // --- duplicate owners
 
 #[test]
-fn two_owners_who_were_both_granted_the_name_are_duplicates_for_as_long() {
+fn two_owners_are_duplicates_while_both_hold_the_name() {
     let mut log = Log::default();
     log.ok(0, 1, Whole, 0.0, 100.0, register("x", "a", "1"));
     log.ok(1, 3, Whole, 200.0, 300.0, register("x", "b", "2"));
@@ -106,7 +106,7 @@ fn two_owners_who_were_both_granted_the_name_are_duplicates_for_as_long() {
 }
 
 #[test]
-fn an_owner_who_has_begun_to_give_up_is_no_duplicate() {
+fn an_owner_that_has_begun_to_unregister_is_not_a_duplicate() {
     let mut log = Log::default();
     log.ok(0, 1, Whole, 0.0, 100.0, register("x", "a", "1"));
     log.call(0, 1, Whole, 150.0, unregister("x", "1"), Some((190.0, EventKind::Info)));
@@ -171,7 +171,7 @@ fn a_member_that_never_left_and_is_gone_is_lost() {
 }
 
 #[test]
-fn what_only_a_killed_node_had_was_at_risk_and_is_not_lost() {
+fn a_write_that_only_a_killed_node_had_counts_as_at_risk_not_as_lost() {
     // Node 3 accepts a grant at 1,000 ms and is killed so many milliseconds later. The grant does
     // not come back.
     let history = |killed_after: f64| {
@@ -191,7 +191,7 @@ fn what_only_a_killed_node_had_was_at_risk_and_is_not_lost() {
 }
 
 #[test]
-fn a_node_that_was_cut_off_until_its_death_passed_nothing_on() {
+fn a_node_that_was_cut_off_until_it_died_replicated_nothing() {
     let mut log = Log::default();
     log.fault("isolate", 500.0, 8_000.0, between(&[3], &[1, 2, 4, 5]), Vec::new(), Installed);
     log.ok(0, 3, Minority, 990.0, 1_000.0, register("x", "a", "1.3.0.1"));
@@ -234,7 +234,7 @@ fn a_member_that_left_and_is_there_at_the_end_has_come_back_unless_it_joined_aga
 }
 
 #[test]
-fn a_node_that_got_a_foreign_token_did_not_end_what_it_knew_of_the_member_itself() {
+fn a_leave_with_an_unknown_token_does_not_end_the_members_other_grant() {
     // Nodes 3 and 1, on two sides of a cut, each let m join. Then node 3 is asked to end node 1's
     // grant, which it does not know.
     let mut log = Log::default();
@@ -249,7 +249,7 @@ fn a_node_that_got_a_foreign_token_did_not_end_what_it_knew_of_the_member_itself
 }
 
 #[test]
-fn a_token_that_had_ended_before_ends_nothing_that_came_after_it() {
+fn the_token_of_an_ended_grant_does_not_end_a_later_grant() {
     // Found by a campaign: m leaves without a token, joins again, and a last call leaves with the
     // first token.
     let history = |late: bool| {
@@ -278,7 +278,7 @@ fn a_token_that_had_ended_before_ends_nothing_that_came_after_it() {
 }
 
 #[test]
-fn a_loser_that_no_node_ever_showed_held_the_name_until_its_node_was_looked_at() {
+fn a_loser_that_no_view_shows_held_the_name_until_its_node_was_observed() {
     let mut log = Log::default();
     log.ok(0, 1, Whole, 0.0, 5.0, register("x", "a", "1.1.0.1"));
     log.ok(1, 2, Whole, 0.0, 6.0, register("x", "b", "1.2.0.1"));
@@ -318,8 +318,8 @@ fn a_list_without_a_member_that_had_joined_is_stale() {
 
 // --- convergence and conflicts
 
-/// Registers a name on both sides of a cut from 1 to 5 s. `after` is what all nodes show then, and
-/// `records` what they have.
+/// Registers a name on both sides of a cut from 1 to 5 s. Afterwards all nodes show `after` and
+/// have `records`.
 fn contested(after: &[(&str, &str, &str)], records: impl Fn(u64) -> Vec<quorate_referee::Conflict>) -> Log {
     let mut log = Log::default();
     log.cut(1_000.0, 5_000.0);
@@ -426,7 +426,7 @@ fn an_end_without_a_token_may_have_ended_the_other_of_two_owners() {
 }
 
 #[test]
-fn a_record_that_blames_the_owner_or_a_stranger_is_wrong() {
+fn a_record_that_names_the_wrong_loser_or_winner_is_reported() {
     let blames_winner = record("r2", "x", ("a", "2.1.0.1"), ("b", "3.3.0.1"));
     let found = ap(contested(A_WINS, |_| vec![b_lost("r1"), blames_winner.clone()]));
     let count = |what: &str| found.conflicts.wrong.iter().filter(|line| line.contains(what)).count();
@@ -453,7 +453,7 @@ fn nodes_that_never_agree_after_a_heal_are_convicted() {
 }
 
 #[test]
-fn a_name_written_to_just_now_is_no_disagreement() {
+fn a_write_that_is_still_spreading_is_not_a_disagreement() {
     let mut log = Log::default();
     log.cut(1_000.0, 2_000.0);
     log.ok(0, 1, Whole, 7_990.0, 8_000.0, register("x", "a", "1.1.0.1"));
@@ -479,8 +479,8 @@ fn a_write_that_is_accepted_after_the_heal_was_not_accepted_in_the_partition() {
 
 // --- interrupted registrations
 
-/// Registers `x` for `a` at node 1 as the network is cut, and returns what became of that. `later`
-/// adds what else happens.
+/// Registers `x` for `a` at node 1 as the network is cut, and returns the outcome. `later` adds
+/// further events.
 fn interrupted(end: EventKind, later: impl Fn(&mut Log)) -> Vec<Fate> {
     let mut log = Log::default();
     log.cut(1_000.0, 5_000.0);

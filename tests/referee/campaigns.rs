@@ -1,4 +1,4 @@
-//! Campaigns, repeated comparisons, and what a killed run leaves behind.
+//! Campaigns (repeated comparisons), and the cleanup after a killed run.
 
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
@@ -14,29 +14,29 @@ fn directory() -> tempfile::TempDir {
     temporary()
 }
 
-fn said(done: &Output) -> String {
+fn printed(done: &Output) -> String {
     format!("{}{}", String::from_utf8_lossy(&done.stdout), String::from_utf8_lossy(&done.stderr))
 }
 
 #[test]
 #[ignore = "long: two runs of 8 s"]
-fn a_campaign_without_a_failure_keeps_its_counts_alone_and_does_nothing_twice() {
+fn a_passing_campaign_keeps_only_its_counts_and_repeats_no_seed() {
     let dir = directory();
     let args = ["campaign", "--systems", "cp", "--nodes", "3", "--faults", "halves,kill", "--faults-per-run", "1"];
     let args = [&args[..], &["--seconds-per-system", "8", "--seeds", "1..2", "--out", "c"]].concat();
     let first = quorate(&args, dir.path());
-    assert_eq!(first.status.code(), Some(0), "{}", said(&first));
-    assert!(said(&first).contains("seed 1: kill: cp holds"), "{}", said(&first));
-    assert!(said(&first).contains("2 held, 0 violated, 0 unknown, 0 not finished; c"), "{}", said(&first));
+    assert_eq!(first.status.code(), Some(0), "{}", printed(&first));
+    assert!(printed(&first).contains("seed 1: kill: cp holds"), "{}", printed(&first));
+    assert!(printed(&first).contains("2 held, 0 violated, 0 unknown, 0 not finished; c"), "{}", printed(&first));
     let kept = std::fs::read_dir(dir.path().join("c")).unwrap().map(|entry| entry.unwrap().file_name());
     assert_eq!(kept.collect::<Vec<_>>(), ["campaign.ndjson"]);
 
     let began = std::time::Instant::now();
     let again = quorate(&args, dir.path());
-    assert!(began.elapsed().as_secs() < 5 && said(&again).contains("2 held"), "{}", said(&again));
+    assert!(began.elapsed().as_secs() < 5 && printed(&again).contains("2 held"), "{}", printed(&again));
     let other = quorate(&[&args[..], &["--rate", "100"]].concat(), dir.path());
     assert_eq!(other.status.code(), Some(64));
-    assert!(said(&other).contains("is of a campaign with other arguments"), "{}", said(&other));
+    assert!(printed(&other).contains("is of a campaign with other arguments"), "{}", printed(&other));
 }
 
 #[test]
@@ -45,8 +45,8 @@ fn a_campaign_convicts_a_planted_flaw_and_keeps_what_replays_it() {
     let dir = directory();
     let args = ["campaign", "--systems", "ap-never-resolves", "--nodes", "3", "--faults", "halves", "--seeds", "5..5"];
     let done = quorate(&[&args[..], &["--seconds-per-system", "10", "--out", "c"]].concat(), dir.path());
-    assert_eq!(done.status.code(), Some(1), "{}", said(&done));
-    assert!(said(&done).contains("ap-never-resolves: agreement violated"), "{}", said(&done));
+    assert_eq!(done.status.code(), Some(1), "{}", printed(&done));
+    assert!(printed(&done).contains("ap-never-resolves: agreement violated"), "{}", printed(&done));
     let kept = dir.path().join("c/seed-5");
     for file in ["schedule.json", "index.html", "report.json", "ap-never-resolves/history.ndjson"] {
         assert!(kept.join(file).exists(), "{file}");
@@ -56,13 +56,13 @@ fn a_campaign_convicts_a_planted_flaw_and_keeps_what_replays_it() {
     let schedule = kept.join("schedule.json");
     let schedule = schedule.to_str().unwrap();
     let replayed = quorate(&["compare", "--systems", "ap", "--schedule", schedule, "--out", "replayed"], dir.path());
-    assert_eq!(replayed.status.code(), Some(0), "{}", said(&replayed));
+    assert_eq!(replayed.status.code(), Some(0), "{}", printed(&replayed));
     let met = |path: &Path| std::fs::read_to_string(path).unwrap();
     assert_eq!(met(&kept.join("schedule.json")), met(&dir.path().join("replayed/schedule.json")));
 }
 
 #[test]
-fn what_is_no_schedule_is_refused_before_anything_is_started() {
+fn an_invalid_schedule_is_refused_before_anything_starts() {
     let dir = directory();
     std::fs::write(dir.path().join("old.json"), r#"{"format":1,"seed":1,"nodes":[1],"length_ms":8000,"faults":[]}"#)
         .unwrap();
@@ -73,18 +73,18 @@ fn what_is_no_schedule_is_refused_before_anything_is_started() {
     ];
     for (args, wanted) in cases {
         let done = quorate(&[&["compare"], args].concat(), dir.path());
-        assert_eq!(done.status.code(), Some(64), "{args:?}: {}", said(&done));
-        assert!(said(&done).contains(wanted), "{args:?}: {}", said(&done));
+        assert_eq!(done.status.code(), Some(64), "{args:?}: {}", printed(&done));
+        assert!(printed(&done).contains(wanted), "{args:?}: {}", printed(&done));
     }
 }
 
 #[cfg(target_os = "linux")]
 #[test]
-fn a_killed_run_leaves_data_alone_and_clean_removes_it() {
+fn a_killed_run_leaves_only_data_and_clean_removes_it() {
     use std::io::{BufRead, BufReader};
 
     let dir = directory();
-    // With everything that can be had here: namespaces, disks.
+    // With every feature that this machine offers: namespaces, disks.
     let (net, faults) = match quorate_referee::network::missing() {
         Some(why) => {
             skipped(&why);
@@ -107,8 +107,8 @@ fn a_killed_run_leaves_data_alone_and_clean_removes_it() {
     let mut lines = BufReader::new(killed.stderr.take().unwrap()).lines();
     assert!(lines.by_ref().map_while(Result::ok).any(|line| line == format!("cp: {faults}")));
     let under_way = quorate(&["clean", "run"], dir.path());
-    assert_eq!(under_way.status.code(), Some(1), "{}", said(&under_way));
-    assert!(said(&under_way).contains("is still under way"), "{}", said(&under_way));
+    assert_eq!(under_way.status.code(), Some(1), "{}", printed(&under_way));
+    assert!(printed(&under_way).contains("is still under way"), "{}", printed(&under_way));
     killed.kill().unwrap();
     killed.wait().unwrap();
 
@@ -118,20 +118,20 @@ fn a_killed_run_leaves_data_alone_and_clean_removes_it() {
     assert!(!mounts.contains(&named), "{mounts}");
     assert!(run.join("cp/node-1").exists());
     let clean = quorate(&["clean", "run"], dir.path());
-    assert_eq!(clean.status.code(), Some(0), "{}", said(&clean));
-    assert!(said(&clean).contains("run/cp/node-1"), "{}", said(&clean));
+    assert_eq!(clean.status.code(), Some(0), "{}", printed(&clean));
+    assert!(printed(&clean).contains("run/cp/node-1"), "{}", printed(&clean));
     let left = std::fs::read_dir(run.join("cp")).unwrap().map(|entry| entry.unwrap().path());
     assert!(left.into_iter().all(|path| path.extension().is_some_and(|extension| extension == "log")));
     let nowhere = quorate(&["clean", "."], dir.path());
-    assert_eq!(nowhere.status.code(), Some(64), "{}", said(&nowhere));
+    assert_eq!(nowhere.status.code(), Some(64), "{}", printed(&nowhere));
 }
 
 #[test]
-fn a_schedule_says_what_was_done_to_whom() {
+fn a_schedule_records_each_fault_and_its_targets() {
     let dir = directory();
     let args = ["compare", "--systems", "cp", "--seconds-per-system", "8", "--seed", "5", "--out", "run"];
     let done = quorate(&args, dir.path());
-    assert_eq!(done.status.code(), Some(0), "{}", said(&done));
+    assert_eq!(done.status.code(), Some(0), "{}", printed(&done));
     let schedule = std::fs::read_to_string(dir.path().join("run/schedule.json")).unwrap();
     let schedule: Value = serde_json::from_str(&schedule).unwrap();
     assert_eq!(schedule["format"], 2);

@@ -84,7 +84,7 @@ fn add_an_innocent_name(set: &mut RunSet, name: &str) {
 }
 
 #[test]
-fn a_key_is_judged_alone() {
+fn a_single_key_can_be_checked() {
     let dir = temporary();
     let mut set = comparison(42);
     add_an_innocent_name(&mut set, "alone");

@@ -8,39 +8,39 @@ use quorate_referee::internals::checker::{
     RegisterOp, RegisterRet, RegisterSpec, Spec, TokenValue, Value, names,
 };
 use test_support::generated_histories::{
-    self, Dice, FLAWS, Shape, Toy, ToyGroup, ToyKv, ToyMutex, ToyName, ToyRegister, ToyRegisters,
+    self, FLAWS, SeededRng, Shape, Toy, ToyGroup, ToyKv, ToyMutex, ToyName, ToyRegister, ToyRegisters,
 };
 
 /// Number of histories of each kind.
 const ROUNDS: u64 = 1_500;
 
-struct Counted {
+struct VerdictCounts {
     legal: usize,
     illegal: usize,
 }
 
-/// Compares both engines and the race with brute force, on small histories with and without flaws.
-/// Each violation must be true.
+/// Compares both engines, and the race between them, with brute force on small histories with and
+/// without flaws. Each reported violation must be real.
 fn agree_with_brute_force<T: Toy, S: Spec>(
-    toy: impl Fn(&mut Dice) -> T,
+    toy: impl Fn(&mut SeededRng) -> T,
     convert: impl Fn(Vec<Call<T::Op, T::Ret>>) -> Vec<Call<S::Op, S::Ret>>,
     spec: impl Fn(&[&Call<S::Op, S::Ret>]) -> S,
-) -> Counted
+) -> VerdictCounts
 where
     S::Op: Clone,
     S::Ret: Clone,
 {
-    let mut counted = Counted { legal: 0, illegal: 0 };
+    let mut counted = VerdictCounts { legal: 0, illegal: 0 };
     for seed in 0..ROUNDS {
-        let mut dice = Dice::new(seed);
-        let flaw = dice.percent(70).then(|| (dice.below(7), FLAWS[dice.below(FLAWS.len())]));
+        let mut rng = SeededRng::new(seed);
+        let flaw = rng.percent(70).then(|| (rng.below(7), FLAWS[rng.below(FLAWS.len())]));
         let shape = Shape {
-            calls: 3 + dice.below(6),
-            processes: 2 + dice.below(3),
-            open_percent: [0, 20, 40][dice.below(3)],
+            calls: 3 + rng.below(6),
+            processes: 2 + rng.below(3),
+            open_percent: [0, 20, 40][rng.below(3)],
             flaw,
         };
-        let calls = convert(generated_histories::run(toy(&mut dice), shape, &mut dice));
+        let calls = convert(generated_histories::run(toy(&mut rng), shape, &mut rng));
         if calls.is_empty() {
             continue;
         }
@@ -60,7 +60,7 @@ where
             CheckResult::NotLinearizable(violation) => {
                 counted.illegal += 1;
                 assert!(calls_known(&calls, violation), "seed {seed}");
-                prefix_tells(&plain, &calls, violation.at, seed);
+                assert_shortest_prefix(&plain, &calls, violation.at, seed);
                 if !violation.from_any_state {
                     let kept: Vec<_> = violation.calls.iter().map(|&index| calls[index].clone()).collect();
                     assert!(
@@ -85,14 +85,14 @@ fn calls_known<O: Debug, R: Debug>(calls: &[Call<O, R>], violation: &checker::Vi
 
 /// Checks that no order explains the history up to the violation's event, and that one does without
 /// that event.
-fn prefix_tells<S: Spec>(spec: &S, calls: &[Call<S::Op, S::Ret>], at: u64, seed: u64)
+fn assert_shortest_prefix<S: Spec>(spec: &S, calls: &[Call<S::Op, S::Ret>], at: u64, seed: u64)
 where
     S::Op: Clone,
     S::Ret: Clone,
 {
     let until = |end: u64| -> Vec<Call<S::Op, S::Ret>> {
         let begun = calls.iter().filter(|call| call.invoke <= at);
-        // A call that returns later keeps its result, but its time is open.
+        // A call that returns later keeps its result, but has no end time.
         let cut =
             begun.map(|call| Call { complete: call.complete.filter(|&complete| complete <= end), ..call.clone() });
         cut.collect()
@@ -106,7 +106,7 @@ where
 
 #[test]
 fn registers_are_judged_as_brute_force_judges_them() {
-    agree_with_brute_force(|dice| ToyRegister::new(1 + dice.below(4), true), |calls| calls, RegisterSpec::of);
+    agree_with_brute_force(|rng| ToyRegister::new(1 + rng.below(4), true), |calls| calls, RegisterSpec::of);
 }
 
 #[test]
@@ -126,37 +126,37 @@ fn transactions_are_judged_as_brute_force_judges_them() {
 
 #[test]
 fn names_are_judged_as_brute_force_judges_them() {
-    let toy = |dice: &mut Dice| ToyName::new(2 + dice.below(3));
+    let toy = |rng: &mut SeededRng| ToyName::new(2 + rng.below(3));
     agree_with_brute_force(toy, |calls| calls, NameSpec::of);
 }
 
 #[test]
 fn groups_are_judged_as_brute_force_judges_them() {
-    let toy = |dice: &mut Dice| ToyGroup::new(dice.percent(60));
+    let toy = |rng: &mut SeededRng| ToyGroup::new(rng.percent(60));
     agree_with_brute_force(toy, |calls| calls, GroupSpec::of);
 }
 
-/// Checks linearizable histories that are too long for brute force. No specification may refuse its
-/// toy's history.
+/// Checks linearizable histories that are too long for brute force. Every specification must accept
+/// its toy's history.
 #[test]
-fn long_sound_histories_are_linearizable() {
+fn long_correct_histories_are_linearizable() {
     for seed in 0..20 {
-        let mut dice = Dice::new(seed);
+        let mut rng = SeededRng::new(seed);
         let shape = Shape { calls: 3_000, processes: 6, open_percent: (seed % 2) as usize, flaw: None };
         let budget = Budget::unlimited();
-        let register = generated_histories::run(ToyRegister::new(5, true), shape, &mut dice);
+        let register = generated_histories::run(ToyRegister::new(5, true), shape, &mut rng);
         assert_eq!(
             checker::check(&RegisterSpec::of(&register.iter().collect::<Vec<_>>()), &register, &budget),
             CheckResult::Linearizable,
             "seed {seed}"
         );
-        let kv = generated_histories::run(ToyKv::new(100), shape, &mut dice);
+        let kv = generated_histories::run(ToyKv::new(100), shape, &mut rng);
         let spec = KvSpec::of(&kv.iter().collect::<Vec<_>>());
         assert_eq!(checker::check(&spec, &kv, &budget), CheckResult::Linearizable, "seed {seed}");
-        let name = generated_histories::run(ToyName::new(4), shape, &mut dice);
+        let name = generated_histories::run(ToyName::new(4), shape, &mut rng);
         let spec = NameSpec::of(&name.iter().collect::<Vec<_>>());
         assert_eq!(checker::check(&spec, &name, &budget), CheckResult::Linearizable, "seed {seed}");
-        let group = generated_histories::run(ToyGroup::new(seed % 3 != 0), shape, &mut dice);
+        let group = generated_histories::run(ToyGroup::new(seed % 3 != 0), shape, &mut rng);
         let spec = GroupSpec::of(&group.iter().collect::<Vec<_>>());
         assert_eq!(checker::check(&spec, &group, &budget), CheckResult::Linearizable, "seed {seed}");
     }
@@ -167,7 +167,7 @@ fn long_sound_histories_are_linearizable() {
 fn a_stale_read_in_a_long_history_is_convicted_and_shown_in_a_few_calls() {
     for seed in 0..5 {
         let shape = Shape { calls: 2_000, processes: 5, open_percent: 0, flaw: None };
-        let mut calls = generated_histories::run(ToyRegister::new(0, false), shape, &mut Dice::new(seed));
+        let mut calls = generated_histories::run(ToyRegister::new(0, false), shape, &mut SeededRng::new(seed));
         let end = calls.iter().filter_map(|call| call.complete).max().unwrap();
         let call = |op, ret, invoke| Call { process: 9, op, invoke, complete: Some(invoke + 1), result: Some(ret) };
         calls.push(call(RegisterOp::Write(Value::Int(-1)), RegisterRet::Done, end + 1));
@@ -254,7 +254,7 @@ fn a_grant_seen_only_after_it_was_ended_by_its_token_had_been_issued() {
 }
 
 #[test]
-fn no_calls_are_unknown() {
+fn a_history_without_calls_is_unknown() {
     assert!(matches!(names(&[]), CheckResult::Unknown(_)));
     assert!(matches!(checker::check(&RegisterSpec::default(), &[], &Budget::unlimited()), CheckResult::Unknown(_)));
 }

@@ -58,8 +58,8 @@ impl Run {
     }
 }
 
-/// Runs a comparison by the program itself, because only a process with one thread can enter its
-/// own namespaces. Returns the exit code, the report and the output.
+/// Runs a comparison in a child process, because only a single-threaded process can enter new
+/// namespaces. Returns the exit code, the report and the output.
 pub fn by_program(out: &Path, args: &[&str]) -> (Option<i32>, Value, String) {
     let _turn = TURN.blocking_lock();
     let done = Command::new(env!("CARGO_BIN_EXE_quorate")).arg("compare").args(args).arg("--out").arg(out).output();
@@ -81,7 +81,7 @@ pub fn verdict_on(found: &Findings, id: &str) -> Verdict {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn cp_refuses_and_agrees_where_ap_answers_and_settles() {
+async fn in_a_partition_cp_stays_consistent_and_ap_stays_available_and_converges() {
     let run = Run { systems: &["cp", "ap"], nodes: 5, seconds: 14, faults: "halves", seed: 1 };
     let (findings, verdict) = run.judged().await;
     let (cp, ap) = (&findings[0], &findings[1]);
@@ -92,7 +92,7 @@ async fn cp_refuses_and_agrees_where_ap_answers_and_settles() {
     for id in ["all-answer", "agreement", "one-record-per-loser"] {
         assert_eq!(verdict_on(ap, id), Verdict::Holds, "{id}: {}", shown(ap));
     }
-    // The price of always answering. It is no failure.
+    // This is the price of availability, not a failure.
     assert_eq!(verdict_on(ap, "one-owner"), Verdict::Violated);
     for name in ["leader", "scheduler", "mailer", "cleaner", "leader-2", "scheduler-2", "mailer-2", "cleaner-2"] {
         assert!(ap.conflicts.list.iter().any(|record| record.name == name), "{name}: {:?}", ap.conflicts);

@@ -8,7 +8,7 @@ use test_support::skipped;
 
 use crate::comparison::{Run, shown};
 
-/// Checks that at least one of these promises counts and is broken.
+/// Checks that at least one of these promises applies and is violated.
 async fn convicts(run: Run, ids: &[&str]) {
     let (findings, _) = run.judged().await;
     let found = &findings[0];
@@ -59,7 +59,7 @@ async fn cp_that_judges_leases_by_the_wall_clock_is_convicted() {
 #[ignore = "long: a whole comparison"]
 async fn cp_whose_tokens_fence_nobody_off_is_convicted_twice() {
     convicts(run(&["cp-no-fencing"], "halves", 11), &["tokens-rise"]).await;
-    // Long enough for a former owner to write. In ten seconds that once did not happen.
+    // Long enough for a former owner to write. Ten seconds were once too short for that.
     let long = Run { seconds: 20, ..run(&["cp-no-fencing"], "none", 11) };
     convicts(long, &["stale-owners-fenced"]).await;
 }
@@ -72,7 +72,7 @@ async fn cp_that_lists_a_member_twice_is_convicted() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "long: a whole comparison"]
-async fn cp_whose_watch_leaves_out_what_it_missed_is_convicted() {
+async fn cp_whose_resumed_watch_skips_events_is_convicted() {
     convicts(run(&["cp-drops-on-resume"], "none", 13), &["watch-exact"]).await;
 }
 
@@ -90,7 +90,7 @@ async fn ap_whose_state_transfer_forgets_what_was_removed_is_convicted() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "long: a whole comparison"]
-async fn ap_where_whatever_comes_from_elsewhere_wins_is_convicted() {
+async fn ap_where_the_remote_grant_always_wins_is_convicted() {
     convicts(run(&["ap-remote-wins"], "halves", 14), &["one-record-per-loser"]).await;
 }
 
@@ -102,7 +102,7 @@ async fn ap_that_keeps_no_record_of_a_conflict_is_convicted() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "long: a whole comparison"]
-async fn ap_that_tells_no_loser_is_convicted() {
+async fn ap_that_notifies_no_loser_is_convicted() {
     // Long enough for a loser to keep its lease alive until all nodes know, before the next cut.
     let long = Run { seconds: 20, ..run(&["ap-mute-losers"], "halves", 16) };
     convicts(long, &["losers-told"]).await;
@@ -110,7 +110,7 @@ async fn ap_that_tells_no_loser_is_convicted() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "long: a whole comparison"]
-async fn ap_whose_watch_leaves_out_what_it_missed_is_convicted() {
+async fn ap_whose_resumed_watch_skips_events_is_convicted() {
     convicts(run(&["ap-drops-on-resume"], "none", 17), &["watch-at-least-once"]).await;
 }
 

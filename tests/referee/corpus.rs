@@ -16,7 +16,7 @@ use quorate_referee::{
     read_history,
 };
 use test_support::generated_histories::{
-    self, Dice, FLAWS, Shape, Toy, ToyGroup, ToyKv, ToyMutex, ToyName, ToyRegister, ToyRegisters,
+    self, FLAWS, SeededRng, Shape, Toy, ToyGroup, ToyKv, ToyMutex, ToyName, ToyRegister, ToyRegisters,
 };
 use test_support::skipped;
 
@@ -25,7 +25,7 @@ use crate::history_writers;
 /// Number of histories with each verdict, for each kind of file.
 const FILES_PER_VERDICT: usize = 6;
 
-/// Checks every file of a list, and panics unless all results are right.
+/// Checks every file of a list, and panics unless all verdicts are correct.
 fn all_are_right(dir: &Path) -> ResultCount {
     let list = read_expected(&dir.join("verdicts.tsv")).unwrap();
     let mut tally = ResultCount::default();
@@ -75,10 +75,10 @@ fn file<T: Toy, O: Clone, R: Clone, S: Spec<Op = O, Ret = R>>(
     for expected in [true, false] {
         let mut found = 0;
         for seed in 0.. {
-            let mut dice = Dice::new(seed);
-            let flaw = (!expected).then(|| (dice.below(7), FLAWS[dice.below(FLAWS.len())]));
-            let shape = Shape { calls: 8, processes: 3, open_percent: [0, 15][dice.below(2)], flaw };
-            let calls = convert(generated_histories::run(toy(), shape, &mut dice));
+            let mut rng = SeededRng::new(seed);
+            let flaw = (!expected).then(|| (rng.below(7), FLAWS[rng.below(FLAWS.len())]));
+            let shape = Shape { calls: 8, processes: 3, open_percent: [0, 15][rng.below(2)], flaw };
+            let calls = convert(generated_histories::run(toy(), shape, &mut rng));
             let spec = spec(&calls.iter().collect::<Vec<_>>());
             if calls.len() < 6 || generated_histories::brute_force(&spec, &calls) != expected {
                 continue;
@@ -205,7 +205,7 @@ fn our_own_corpus_is_what_the_generator_makes_and_gets_its_verdicts() {
     }
     for (name, (model, legal, text)) in &files {
         assert_eq!(&std::fs::read_to_string(dir.join(name)).unwrap(), text, "{name}");
-        // The file itself shows its model.
+        // The model is detected from the file.
         let verdict = check_file(&dir.join(name), &CheckOptions::default()).unwrap();
         assert_eq!(verdict.is_linearizable(), *legal, "{name} ({model}): {verdict:?}");
     }
@@ -226,7 +226,7 @@ fn checker_budget() -> quorate_referee::internals::checker::Budget<'static> {
 }
 
 #[test]
-fn a_file_that_is_no_history_is_refused_with_its_line() {
+fn a_malformed_history_is_refused_with_the_line_number() {
     let cases: [(&str, usize); 12] = [
         ("hello\nworld\n", 1),
         ("[{:process 0, :type :invoke, :f :read, :value nil}\n {:process 0 :type", 2),
@@ -251,7 +251,7 @@ fn a_file_that_is_no_history_is_refused_with_its_line() {
 }
 
 #[test]
-fn registers_with_keys_are_judged_each_alone() {
+fn registers_with_keys_are_checked_separately() {
     let line = |process: u64, kind: &str, f: &str, value: &str| {
         format!("{{:process {process}, :type :{kind}, :f :{f}, :value {value}}}\n")
     };
@@ -270,7 +270,7 @@ fn registers_with_keys_are_judged_each_alone() {
 }
 
 #[test]
-fn the_model_asked_for_has_to_be_able_to_read_the_file() {
+fn the_requested_model_must_fit_the_file() {
     let text = "{:process 0, :type :invoke, :f :cas, :value [1 2]}\n";
     assert!(read_history(text, Some(HistoryModel::CasRegister)).is_ok());
     for model in [

@@ -29,14 +29,14 @@ async fn both_modes_keep_their_promises_through_odd_cuts_and_bad_links() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "long: a whole comparison"]
-async fn both_modes_keep_their_promises_while_members_leaders_and_everybody_go_and_come() {
+async fn both_modes_keep_their_promises_through_membership_changes_transfers_and_full_restarts() {
     let faults = "membership,transfer,kill-all";
     keeps_its_promises(Run { systems: &["cp", "ap"], nodes: 3, seconds: 26, faults, seed: 32 }).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "long: a whole comparison"]
-async fn both_modes_keep_their_promises_through_chaos_and_with_a_mere_core_left() {
+async fn both_modes_keep_their_promises_through_chaos_and_with_only_a_core_left() {
     let faults = "chaos,core-only";
     keeps_its_promises(Run { systems: &["cp", "ap"], nodes: 5, seconds: 26, faults, seed: 33 }).await;
 }
@@ -52,7 +52,7 @@ async fn both_modes_keep_their_promises_while_wall_clocks_jump() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "long: a whole comparison"]
-async fn a_node_whose_files_were_changed_spreads_nothing_of_it() {
+async fn a_node_with_corrupt_files_does_not_spread_the_damage() {
     keeps_its_promises(Run { systems: &["cp"], nodes: 3, seconds: 10, faults: "corrupt", seed: 35 }).await;
 }
 
@@ -63,7 +63,7 @@ fn all_installed(found: &Value) {
 
 #[test]
 #[ignore = "long: a whole comparison"]
-fn a_node_without_room_on_its_disk_stops_with_one_line_and_loses_nothing() {
+fn a_node_with_a_full_disk_stops_with_one_line_and_loses_nothing() {
     if let Some(why) = disk::missing() {
         return skipped(&why);
     }
@@ -87,7 +87,7 @@ fn a_node_without_room_on_its_disk_stops_with_one_line_and_loses_nothing() {
 
 #[test]
 #[ignore = "long: a whole comparison"]
-fn what_is_acknowledged_outlives_a_power_cut_of_all_nodes_and_without_its_fsync_it_does_not() {
+fn acknowledged_writes_survive_a_power_cut_of_all_nodes_only_with_fsync() {
     if let Some(why) = disk::missing() {
         return skipped(&why);
     }

@@ -15,7 +15,7 @@ pub const AP: Promises = Promises { available: true, converges: true, records: t
 pub const PLAIN: Abilities =
     Abilities { names: true, groups: true, tokens: false, leases: false, watch: false, conflicts: true };
 
-/// Two sides into which most histories here are cut.
+/// The two sides of the partition in most histories here.
 pub const LEFT: [u64; 2] = [1, 2];
 pub const RIGHT: [u64; 3] = [3, 4, 5];
 

@@ -10,21 +10,21 @@ use quorate_referee::{
 };
 
 /// Returns the invocations and returns of a history in order, each with whether it is a return.
-fn moments<O, R>(calls: &[Call<O, R>]) -> Vec<(&Call<O, R>, bool)> {
-    let mut moments: Vec<(u64, &Call<O, R>, bool)> = Vec::new();
+fn events_in_order<O, R>(calls: &[Call<O, R>]) -> Vec<(&Call<O, R>, bool)> {
+    let mut events_in_order: Vec<(u64, &Call<O, R>, bool)> = Vec::new();
     for call in calls {
-        moments.push((call.invoke, call, false));
-        moments.extend(call.complete.map(|complete| (complete, call, true)));
+        events_in_order.push((call.invoke, call, false));
+        events_in_order.extend(call.complete.map(|complete| (complete, call, true)));
     }
-    moments.sort_by_key(|(time, _, _)| *time);
-    moments.into_iter().map(|(_, call, returns)| (call, returns)).collect()
+    events_in_order.sort_by_key(|(time, _, _)| *time);
+    events_in_order.into_iter().map(|(_, call, returns)| (call, returns)).collect()
 }
 
 /// Writes a history in EDN, one map on each line. `describe` returns `:f` and the rest of the map,
 /// for the invocation and for the return.
 fn edn<O, R>(calls: &[Call<O, R>], describe: impl Fn(&Call<O, R>) -> (&'static str, String, String)) -> String {
     let mut text = String::new();
-    for (call, returns) in moments(calls) {
+    for (call, returns) in events_in_order(calls) {
         let (f, asked, answered) = describe(call);
         let (kind, rest) = if returns { ("ok", answered) } else { ("invoke", asked) };
         writeln!(text, "{{:process {}, :type :{kind}, :f :{f}, {rest}}}", call.process).unwrap();
@@ -49,7 +49,7 @@ pub fn register_edn(calls: &[Call<RegisterOp, RegisterRet>]) -> String {
 
 pub fn register_log(calls: &[Call<RegisterOp, RegisterRet>]) -> String {
     let mut text = String::new();
-    for (call, returns) in moments(calls) {
+    for (call, returns) in events_in_order(calls) {
         let (f, value) = match &call.op {
             RegisterOp::Read => (":read", "nil".to_owned()),
             RegisterOp::Write(value) => (":write", format!("{value:?}")),
@@ -123,7 +123,7 @@ fn ndjson<O, R>(calls: &[Call<O, R>], what: impl Fn(&Call<O, R>, bool) -> What) 
         concurrency: 4,
     };
     let mut text = serde_json::to_string(&header).unwrap() + "\n";
-    for (index, (call, returns)) in moments(calls).into_iter().enumerate() {
+    for (index, (call, returns)) in events_in_order(calls).into_iter().enumerate() {
         let event = HistoryEvent {
             index: index as u64,
             time: index as u64 * 1_000,

@@ -1,4 +1,4 @@
-//! What an interrupted comparison leaves running: nothing. And comparisons that do not even begin.
+//! An interrupted comparison leaves nothing running, and an invalid one does not start.
 
 use std::io::{BufRead, BufReader};
 use std::path::Path;
@@ -22,13 +22,13 @@ fn started(out: &Path, faults: &str, phase: &str) -> Child {
     let mut lines = BufReader::new(child.stderr.take().unwrap()).lines();
     let reached = lines.by_ref().map_while(Result::ok).any(|line| line == format!("cp: {phase}"));
     assert!(reached, "it never said {phase}");
-    // Somebody must read on, or the comparison could not write.
+    // Keep reading, or the comparison would block on its output.
     std::thread::spawn(move || lines.for_each(drop));
     child
 }
 
-/// Returns the processes whose command line names the directory, except this one's child. A zombie
-/// has no command line.
+/// Returns the processes whose command line names the directory, except our own child. A zombie has
+/// no command line.
 #[cfg(target_os = "linux")]
 fn working_in(out: &Path, but: u32) -> Vec<u32> {
     let named = out.display().to_string();
@@ -56,7 +56,7 @@ fn directory() -> tempfile::TempDir {
 
 #[cfg(target_os = "linux")]
 #[test]
-fn no_node_outlives_a_killed_comparison_not_even_one_that_stands_still() {
+fn no_node_outlives_a_killed_comparison_not_even_a_paused_one() {
     let dir = directory();
     let out = dir.path().join("killed");
     let mut child = started(&out, "pause", "pause");
@@ -83,7 +83,7 @@ fn an_interrupted_comparison_stops_and_removes_everything() {
 }
 
 #[test]
-fn what_cannot_be_run_is_refused_in_one_line_before_anything_is_started() {
+fn an_impossible_comparison_is_refused_in_one_line_before_anything_starts() {
     let dir = directory();
     let taken = dir.path().join("taken");
     std::fs::create_dir(&taken).unwrap();
@@ -111,7 +111,7 @@ fn what_cannot_be_run_is_refused_in_one_line_before_anything_is_started() {
 
 #[cfg(target_os = "linux")]
 #[test]
-fn a_directory_in_memory_is_refused_where_there_is_one() {
+fn a_directory_in_memory_is_refused() {
     if !Path::new("/dev/shm").is_dir() {
         skipped("there is no /dev/shm");
         return;

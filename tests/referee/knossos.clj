@@ -1,4 +1,5 @@
-; Has Knossos judge EDN histories of a compare-and-set register: for each file a line FILE<TAB>verdict.
+; Checks EDN histories of a compare-and-set register with Knossos. Prints one line per file:
+; FILE<TAB>verdict.
 ; Knossos' model of a multiset is not used here, and the library it takes it from is not packaged.
 (create-ns 'multiset.core)
 (intern 'multiset.core 'multiset (fn [& _] (throw (UnsupportedOperationException. "no multisets"))))

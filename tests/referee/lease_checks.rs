@@ -22,7 +22,7 @@ fn held() -> Log {
     log
 }
 
-/// The same, and another owner is granted the name at `at`.
+/// Like `held`, and another owner is granted the name at `at`.
 fn followed(at: f64) -> Log {
     let mut log = held();
     log.ok(1, 2, Whole, at, at + 5.0, register("x", "b", "2"));
@@ -43,7 +43,7 @@ fn a_name_granted_to_another_before_the_lease_was_due_ended_too_early() {
 }
 
 #[test]
-fn a_fault_without_an_answered_keep_alive_proves_nothing_unless_there_was_nobody_to_answer() {
+fn a_fault_without_an_answered_keep_alive_proves_nothing_unless_all_nodes_were_down() {
     let history = |killed: &[u64]| {
         let mut log = followed(1_600.0);
         log.fault("kill", 3_000.0, 6_000.0, Vec::new(), killed.to_vec(), Installed::Installed);
@@ -67,7 +67,7 @@ fn an_end_that_is_reported_before_its_time_is_too_early_in_either_mode() {
     }
 }
 
-/// Tells one watcher that the lease ran out, and then another one.
+/// Notifies one watcher that the lease expired, and then a second one.
 fn expiry_reported(at: f64) -> Log {
     expiry_reported_after(held(), at)
 }
@@ -96,7 +96,7 @@ fn a_watcher_that_was_notified_of_an_expiry_too_early_convicts() {
 }
 
 #[test]
-fn watchers_that_are_all_notified_of_an_expiry_too_late_convict_unless_a_new_leader_gave_it_more_time() {
+fn a_late_expiry_at_all_watchers_convicts_unless_the_leader_changed() {
     assert_eq!(verdict(&cp(expiry_reported(2_600.0)), "no-late-expiry"), Holds, "one of them was notified in time");
     assert_eq!(verdict(&cp(expiry_reported(3_500.0)), "no-late-expiry"), Violated);
     let mut elected = expiry_reported(3_500.0);
@@ -145,7 +145,7 @@ fn a_new_leader_may_give_a_lease_its_full_time_again() {
 }
 
 #[test]
-fn what_was_bound_to_a_revoked_lease_is_gone_once_that_is_answered() {
+fn entries_of_a_revoked_lease_are_gone_once_the_revoke_is_answered() {
     let history = |seen: Option<(&str, &str)>| {
         let mut log = held();
         let revoke = What::Revoke { lease: "a".to_owned(), result: Some(EndResult::Now) };
@@ -190,7 +190,7 @@ fn a_client_is_certain_only_while_its_lease_surely_lives() {
 }
 
 #[test]
-fn tokens_have_to_rise_and_to_be_one_owners() {
+fn tokens_must_rise_and_belong_to_one_owner() {
     let history = |second: &str| {
         let mut log = Log::default();
         log.ok(0, 1, Whole, 0.0, 5.0, register("x", "a", "5"));
@@ -204,7 +204,7 @@ fn tokens_have_to_rise_and_to_be_one_owners() {
 }
 
 #[test]
-fn a_sleepers_write_is_to_be_stopped_and_a_certain_owners_is_not() {
+fn fencing_must_stop_a_stale_owners_write_but_not_the_current_owners() {
     let history = |writes: &[(f64, &str, &str, bool)]| {
         let mut log = followed(1_600.0);
         for (at, owner, token, accepted) in writes {
@@ -221,7 +221,7 @@ fn a_sleepers_write_is_to_be_stopped_and_a_certain_owners_is_not() {
     assert_eq!(verdict(&wrongly_stopped, "stale-owners-fenced"), Violated);
     let untried = cp(history(&[(100.0, "a", "1", true)]));
     assert_eq!(verdict(&untried, "stale-owners-fenced"), Unknown);
-    // The promise remains. The run gave no occasion to break it, which is nobody's fault.
+    // The promise still applies, but this run did not test it. That is not a failure.
     let promise = untried.promises.iter().find(|promise| promise.id == "stale-owners-fenced").unwrap();
     assert!(promise.promised && !promise.tested && !promise.counts());
 }

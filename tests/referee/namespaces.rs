@@ -84,8 +84,8 @@ fn both_modes_keep_their_promises_when_the_kernel_cuts_their_links() {
     // No fault was set in the nodes. Only the kernel cut them off.
     let history = std::fs::read_to_string(out.join("cp/history.ndjson")).unwrap();
     assert!(history.contains("\"side\":\"minority\"") && history.contains("\"as_intended\":true"));
-    // Connections that were blocked must not wait for TCP's next retransmission, which takes as long
-    // again as the cut has lasted.
+    // Blocked connections must not wait for TCP's next retransmission, which can take as long as
+    // the cut lasted.
     let agreed = numbers(&report, "agreed_after_ms");
     assert!(agreed.len() >= 2 && agreed.iter().all(|ms| *ms < 2_000.0), "{agreed:?}");
 }
@@ -103,7 +103,7 @@ fn numbers(value: &serde_json::Value, key: &str) -> Vec<f64> {
 }
 
 #[test]
-fn without_root_namespaces_are_refused_with_the_mend() {
+fn without_root_namespaces_are_refused_with_advice() {
     use std::os::unix::process::CommandExt;
     if !possible() {
         return;

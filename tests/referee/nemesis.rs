@@ -1,4 +1,4 @@
-//! Faults that overlap, last, or only drop answers, on a registry that cannot go wrong.
+//! Faults that overlap, never end, or only drop answers, on a correct registry.
 
 use std::collections::BTreeSet;
 
@@ -11,23 +11,23 @@ use test_support::temporary;
 use tokio::sync::watch;
 
 use super::comparison::{shown, verdict_on};
-use super::runner::{Odd, comparison, run_on};
+use super::runner::{FakeSystem, comparison, run_on};
 
-async fn judged(odd: Odd, faults: &str, seconds: u64) -> quorate_referee::Findings {
+async fn judged(fake: FakeSystem, faults: &str, seconds: u64) -> quorate_referee::Findings {
     let out = temporary();
     let (_keep, stop) = watch::channel(false);
     let plan = FaultPlan::new(&faults.parse().unwrap(), seconds, 5, 11).unwrap();
-    let entrants = vec![Entrant { system: Box::new(odd), decides: true }];
+    let entrants = vec![Entrant { system: Box::new(fake), decides: true }];
     let wanted = Comparison { entrants, plan, ..comparison(out.path(), "none") };
     judge(compare(wanted, stop, &|_, _| {}).await.unwrap()).findings.remove(0)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "long: two runs of 12 s"]
-async fn a_core_that_goes_on_holds_and_one_that_does_not_is_convicted() {
+async fn a_core_that_keeps_serving_passes_and_one_that_stalls_is_convicted() {
     let (good, dead) = tokio::join!(
-        judged(Odd::default(), "core-only", 12),
-        judged(Odd { unknown_every: 1, ..Odd::default() }, "core-only", 12)
+        judged(FakeSystem::default(), "core-only", 12),
+        judged(FakeSystem { unknown_every: 1, ..FakeSystem::default() }, "core-only", 12)
     );
     assert_eq!(good.verdict, Verdict::Holds, "{}", shown(&good));
     let lasting = good.faults.iter().filter(|fault| fault.to_ms.is_none()).collect::<Vec<_>>();
@@ -38,8 +38,8 @@ async fn a_core_that_goes_on_holds_and_one_that_does_not_is_convicted() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "long: two runs of 8 s"]
-async fn lost_answers_leave_calls_open_and_are_nobodys_fault() {
-    let recorded = run_on(&Odd::default(), "drop-response", 8, 3).await.unwrap();
+async fn lost_answers_leave_calls_open_and_are_not_violations() {
+    let recorded = run_on(&FakeSystem::default(), "drop-response", 8, 3).await.unwrap();
     let lost = recorded.events.iter().filter(|event| event.error.as_deref() == Some(ANSWER_DROPPED));
     let lost = lost.collect::<Vec<&HistoryEvent>>();
     let kinds = lost.iter().map(|event| (event.what.is_read(), event.kind == EventKind::Info)).collect::<BTreeSet<_>>();
@@ -51,15 +51,15 @@ async fn lost_answers_leave_calls_open_and_are_nobodys_fault() {
     let share =
         lost.len() as f64 / recorded.events.iter().filter(|event| event.side == Some(Side::Majority)).count() as f64;
     assert!((0.02..0.25).contains(&share), "{share}");
-    let found = judged(Odd::default(), "drop-response", 8).await;
+    let found = judged(FakeSystem::default(), "drop-response", 8).await;
     assert_eq!(found.verdict, Verdict::Holds, "{}", shown(&found));
     assert_eq!(verdict_on(&found, "all-answer"), Verdict::Holds, "{}", shown(&found));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "long: a run of 24 s"]
-async fn overlapping_faults_are_each_begun_and_lifted_and_nothing_is_left_of_them() {
-    let recorded = run_on(&Odd::default(), "chaos", 24, 4).await.unwrap();
+async fn overlapping_faults_are_each_started_and_fully_healed() {
+    let recorded = run_on(&FakeSystem::default(), "chaos", 24, 4).await.unwrap();
     let mut open = BTreeSet::new();
     let mut most = 0;
     for event in &recorded.events {
@@ -83,12 +83,12 @@ async fn overlapping_faults_are_each_begun_and_lifted_and_nothing_is_left_of_the
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "long: two runs of 24 s"]
-async fn a_second_system_meets_overlapping_and_lasting_faults_as_the_first_did() {
-    let first = run_on(&Odd::default(), "flap,core-only", 24, 5).await.unwrap();
+async fn a_second_system_gets_the_same_overlapping_and_lasting_faults() {
+    let first = run_on(&FakeSystem::default(), "flap,core-only", 24, 5).await.unwrap();
     let (_keep, stop) = watch::channel(false);
     let plan = first.schedule.clone().into();
     let settings = quorate_referee::Settings::default();
-    let second = quorate_referee::run(&Odd::default(), &plan, 5, settings, stop, &|_| {}).await.unwrap();
+    let second = quorate_referee::run(&FakeSystem::default(), &plan, 5, settings, stop, &|_| {}).await.unwrap();
     assert_eq!(first.schedule, second.schedule);
     assert_eq!(first.header.schedule, second.header.schedule);
 }

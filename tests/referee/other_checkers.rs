@@ -7,19 +7,19 @@ use std::process::Command;
 
 use quorate_referee::internals::checker::{Budget, NameCall, NameOp, RegisterRet, names};
 use quorate_referee::{CheckResult, ResultKind, export, read_history};
-use test_support::generated_histories::{self, Dice, FLAWS, Shape, ToyName};
+use test_support::generated_histories::{self, FLAWS, SeededRng, Shape, ToyName};
 use test_support::porcupine::Porcupine;
 use test_support::skipped;
 
 use crate::history_writers;
 
 fn name_history(seed: u64, calls: usize, flawed: bool) -> Vec<NameCall> {
-    let mut dice = Dice::new(seed);
-    let flaw = flawed.then(|| (calls / 3 + dice.below(calls / 3), FLAWS[dice.below(FLAWS.len())]));
-    let shape = Shape { calls, processes: 4, open_percent: [0, 5][dice.below(2)], flaw };
-    let toy = ToyName::new([0, 3][dice.below(2)]);
-    let name = format!("name {} \"{seed}\"", dice.below(2));
-    generated_histories::run(toy, shape, &mut dice)
+    let mut rng = SeededRng::new(seed);
+    let flaw = flawed.then(|| (calls / 3 + rng.below(calls / 3), FLAWS[rng.below(FLAWS.len())]));
+    let shape = Shape { calls, processes: 4, open_percent: [0, 5][rng.below(2)], flaw };
+    let toy = ToyName::new([0, 3][rng.below(2)]);
+    let name = format!("name {} \"{seed}\"", rng.below(2));
+    generated_histories::run(toy, shape, &mut rng)
         .into_iter()
         .map(|call| NameCall { name: name.clone(), call })
         .collect()
@@ -30,7 +30,7 @@ fn verdict_on(text: &str) -> CheckResult {
 }
 
 /// One history in every format.
-struct Exported {
+struct ExportedHistory {
     edn: String,
     log: String,
     /// Our results for the name, for the register, and for the register without failed calls (EDN).
@@ -39,12 +39,12 @@ struct Exported {
     register_in_edn: ResultKind,
 }
 
-fn exported(calls: &[NameCall]) -> Exported {
+fn exported(calls: &[NameCall]) -> ExportedHistory {
     let registers = export::registers(calls);
     let register = registers.values().next().unwrap();
     let (edn, log) = (export::edn(register), export::log(register));
     let word = |text: &str| ResultKind::of(&verdict_on(text));
-    Exported {
+    ExportedHistory {
         name: ResultKind::of(&names::check(calls, &Budget::unlimited())),
         register: word(&log),
         register_in_edn: word(&edn),
@@ -53,12 +53,12 @@ fn exported(calls: &[NameCall]) -> Exported {
     }
 }
 
-fn many() -> Vec<Exported> {
+fn many() -> Vec<ExportedHistory> {
     (0..90).map(|seed| exported(&name_history(seed, 30, seed % 3 > 0))).collect()
 }
 
 #[test]
-fn a_sound_name_is_a_sound_register_and_most_broken_ones_are_broken_ones() {
+fn exporting_a_name_as_a_register_adds_no_violation_and_keeps_most() {
     let (mut broken, mut seen) = (0, 0);
     for seed in 0..400 {
         let history = exported(&name_history(seed, 24, seed % 2 == 1));
@@ -76,7 +76,7 @@ fn a_sound_name_is_a_sound_register_and_most_broken_ones_are_broken_ones() {
 }
 
 #[test]
-fn many_names_in_one_file_are_judged_each_alone() {
+fn many_names_in_one_file_are_checked_separately() {
     let histories = [name_history(2, 24, false), name_history(4, 24, false)];
     let calls = histories.iter().flatten().cloned().enumerate().map(|(at, mut call)| {
         call.name = format!("{} \\ {}\n", call.name, usize::from(at >= histories[0].len()));
@@ -100,7 +100,7 @@ fn many_names_in_one_file_are_judged_each_alone() {
 }
 
 #[test]
-fn the_command_writes_a_file_a_name_that_check_reads() {
+fn the_command_writes_one_file_per_name_that_check_can_read() {
     let dir = tempfile::tempdir().unwrap();
     let create_only = |calls: &[NameCall]| !calls.iter().any(|call| matches!(call.call.op, NameOp::Takeover { .. }));
     let calls = (0..).map(|seed| name_history(seed, 12, false)).find(|calls| create_only(calls)).unwrap();
@@ -126,8 +126,13 @@ fn the_command_writes_a_file_a_name_that_check_reads() {
 }
 
 /// Writes each history to its own file.
-fn written(dir: &Path, histories: &[Exported], ending: &str, text: impl Fn(&Exported) -> &str) -> Vec<PathBuf> {
-    let write = |(at, history): (usize, &Exported)| {
+fn written(
+    dir: &Path,
+    histories: &[ExportedHistory],
+    ending: &str,
+    text: impl Fn(&ExportedHistory) -> &str,
+) -> Vec<PathBuf> {
+    let write = |(at, history): (usize, &ExportedHistory)| {
         let path = dir.join(format!("{at}.{ending}"));
         fs::write(&path, text(history)).unwrap();
         path
@@ -136,7 +141,7 @@ fn written(dir: &Path, histories: &[Exported], ending: &str, text: impl Fn(&Expo
 }
 
 #[test]
-fn porcupine_says_the_same() {
+fn porcupine_gives_the_same_verdicts() {
     let porcupine = match Porcupine::build() {
         Ok(porcupine) => porcupine,
         Err(why) => return skipped(&why),
@@ -154,7 +159,7 @@ fn porcupine_says_the_same() {
 }
 
 #[test]
-fn knossos_says_the_same() {
+fn knossos_gives_the_same_verdicts() {
     let Some(source) = std::env::var_os("QUORATE_KNOSSOS") else {
         return skipped("set QUORATE_KNOSSOS to a checkout of jepsen-io/knossos");
     };
@@ -195,7 +200,7 @@ fn knossos_says_the_same() {
     both_verdicts_are_there(&verdicts);
 }
 
-/// Otherwise nothing was compared.
+/// Checks that both verdicts occur. Otherwise the comparison proves nothing.
 fn both_verdicts_are_there(verdicts: &[&str]) {
     for wanted in ["linearizable", "not-linearizable"] {
         let count = verdicts.iter().filter(|verdict| **verdict == wanted).count();

@@ -1,4 +1,4 @@
-//! Other systems under the same faults. What is known of each one must show.
+//! Other systems under the same faults. The referee must find the known behaviour of each.
 
 use std::process::Command;
 use std::time::{Duration, Instant};
@@ -11,7 +11,7 @@ use test_support::{skipped, temporary};
 
 use super::comparison::{TURN, by_program};
 
-/// Runs a comparison by the program itself. None: it was skipped, and the reason printed.
+/// Runs a comparison in a child process. Returns none, and prints why, if it was skipped.
 fn report(systems: &str, arguments: &[&str]) -> Option<Value> {
     if arguments.contains(&"netns")
         && let Some(why) = network::missing()
@@ -26,7 +26,7 @@ fn report(systems: &str, arguments: &[&str]) -> Option<Value> {
         test_support::skipped(skipped["why"].as_str().unwrap());
         return None;
     }
-    // The verdicts of other systems decide nothing.
+    // The verdicts of other systems do not affect the exit code.
     assert_eq!(code, Some(0), "{printed}");
     Some(report)
 }
@@ -120,7 +120,7 @@ fn one_database_is_linearizable_and_serves_whoever_reaches_it() {
 
 #[test]
 #[ignore = "long: other people's systems"]
-fn others_are_killed_and_paused_and_come_back_on_what_they_left() {
+fn other_systems_recover_from_kills_and_pauses_with_their_data() {
     for system in ["etcd", "zookeeper", "erlang-pg", "postgresql"] {
         let arguments = ["--nodes", "3", "--seed", "32", "--faults", "kill,pause", "--seconds-per-system", "12"];
         let Some(report) = report(system, &arguments) else { continue };
@@ -193,8 +193,8 @@ async fn a_coordinator_that_dies_between_the_phases_blocks_its_name_until_it_is_
         Err(why) => return skipped(&format!("{why:#}")),
     };
     let mut blocked = None;
-    // Time before the coordinator is killed: shorter if it had finished last time, and longer if it
-    // had not begun. In between, it dies in the middle.
+    // The delay before the coordinator is killed: shorter if it had finished last time, longer if
+    // it had not begun. In between, it dies between the phases.
     let mut alone = Duration::from_millis(20);
     for attempt in 0..200 {
         let name = format!("name-{attempt}");

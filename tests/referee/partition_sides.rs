@@ -27,7 +27,7 @@ fn an_acknowledged_write_in_the_middle_of_a_minority_is_convicted() {
 }
 
 #[test]
-fn a_write_answered_after_the_heal_was_not_the_minoritys_doing() {
+fn a_write_answered_after_the_heal_is_not_blamed_on_the_minority() {
     let mut log = Log::default();
     log.cut(1_000.0, 3_000.0);
     log.call(0, 1, Minority, 1_500.0, register("w", "a", "3"), Some((1_600.0, EventKind::Fail)));
@@ -36,7 +36,7 @@ fn a_write_answered_after_the_heal_was_not_the_minoritys_doing() {
 }
 
 #[test]
-fn a_majority_that_stands_still_after_the_election_is_convicted() {
+fn a_majority_that_stalls_after_the_election_is_convicted() {
     let history = |late: EventKind| {
         let mut log = Log::default();
         log.cut(1_000.0, 9_000.0);
@@ -49,7 +49,7 @@ fn a_majority_that_stands_still_after_the_election_is_convicted() {
 }
 
 #[test]
-fn a_majority_goes_on_by_its_nodes_however_often_the_others_refuse() {
+fn a_majoritys_progress_is_judged_by_its_nodes_not_by_the_number_of_refusals() {
     let history = |going_on: u64| {
         let mut log = Log::default();
         log.cut(1_000.0, 9_000.0);

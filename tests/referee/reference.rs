@@ -1,8 +1,8 @@
 //! The system `reference`: a registry in this process, behind one lock, that is never wrong. It
 //! tests the referee.
 //!
-//! Its nodes are mere entrances to the same data. A node that reaches no majority refuses all
-//! calls, and a stopped node answers nobody.
+//! All its nodes share the same data. A node that cannot reach a majority refuses all calls, and a
+//! stopped node does not answer.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -17,7 +17,7 @@ use quorate_referee::{
     WatchedChange, Watcher, WatcherEvent, What, WhereisResult,
 };
 
-/// The pause between two looks of a stream for new changes.
+/// How often a stream polls for new changes.
 const POLL_PERIOD: Duration = Duration::from_millis(5);
 
 /// Locks a mutex whose data is consistent even after a panic.
@@ -196,7 +196,7 @@ struct ChangeStream {
     prefix: String,
     /// The revision of the last change that was returned.
     after: u64,
-    /// The stops of the node when the stream began. Another stop ends the stream.
+    /// The node's stop count when the stream began. Another stop ends the stream.
     stops: u64,
 }
 

@@ -1,4 +1,4 @@
-//! The runner, on a registry that cannot go wrong and on clusters that do not obey the nemesis.
+//! The runner, on a correct registry and on clusters that do not obey the nemesis.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
@@ -17,10 +17,10 @@ use tokio::sync::watch;
 use crate::reference::Reference;
 
 /// Registry that works like the reference, except for what a test changes.
-pub struct Odd {
+pub struct FakeSystem {
     /// Result of cutting links.
     pub cut: fn(cuts_so_far: usize) -> anyhow::Result<()>,
-    /// Whether the nodes claim to reach all others, even if they are cut off.
+    /// Whether the nodes claim to reach all others even when they are cut off.
     pub leaks: bool,
     /// Every n-th write gets no answer.
     pub unknown_every: usize,
@@ -30,7 +30,7 @@ pub struct Odd {
     pub uncuttable: Option<&'static str>,
 }
 
-impl Default for Odd {
+impl Default for FakeSystem {
     fn default() -> Self {
         let (stopped, unknown_every) = (Default::default(), usize::MAX);
         Self { cut: |_| Ok(()), leaks: false, unknown_every, stopped, missing: None, uncuttable: None }
@@ -38,7 +38,7 @@ impl Default for Odd {
 }
 
 #[async_trait]
-impl System for Odd {
+impl System for FakeSystem {
     fn name(&self) -> &str {
         "odd"
     }
@@ -59,11 +59,11 @@ impl System for Odd {
         let inner = Reference.start(nodes, seed).await?;
         let (cut, leaks, unknown_every) = (self.cut, self.leaks, self.unknown_every);
         let (stopped, uncuttable) = (self.stopped.clone(), self.uncuttable);
-        Ok(Box::new(RunningOdd { inner, cut, leaks, unknown_every, cuts: Mutex::new(0), stopped, uncuttable }))
+        Ok(Box::new(RunningFake { inner, cut, leaks, unknown_every, cuts: Mutex::new(0), stopped, uncuttable }))
     }
 }
 
-struct RunningOdd {
+struct RunningFake {
     inner: Box<dyn Running>,
     cut: fn(usize) -> anyhow::Result<()>,
     leaks: bool,
@@ -73,19 +73,19 @@ struct RunningOdd {
     uncuttable: Option<&'static str>,
 }
 
-impl Drop for RunningOdd {
+impl Drop for RunningFake {
     fn drop(&mut self) {
         *self.stopped.lock().unwrap() = true;
     }
 }
 
 #[async_trait]
-impl Running for RunningOdd {
+impl Running for RunningFake {
     fn nodes(&self) -> Vec<NodeId> {
         self.inner.nodes()
     }
     fn client(&self, node: NodeId) -> Box<dyn SystemClient> {
-        Box::new(OddClient { inner: self.inner.client(node), unknown_every: self.unknown_every, writes: 0 })
+        Box::new(FakeClient { inner: self.inner.client(node), unknown_every: self.unknown_every, writes: 0 })
     }
     fn has_leader(&self) -> bool {
         true
@@ -145,14 +145,14 @@ impl Running for RunningOdd {
     }
 }
 
-struct OddClient {
+struct FakeClient {
     inner: Box<dyn SystemClient>,
     unknown_every: usize,
     writes: usize,
 }
 
 #[async_trait]
-impl SystemClient for OddClient {
+impl SystemClient for FakeClient {
     async fn call(&mut self, what: &What, deadline: Instant) -> Completion {
         let answer = self.inner.call(what, deadline).await;
         self.writes += usize::from(!what.is_read());
@@ -206,7 +206,7 @@ fn faults(recorded: &RunRecord) -> Vec<(u64, bool, Installed)> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_run_is_a_well_formed_history_that_reads_everything_at_its_end() {
-    let recorded = run_on(&Odd::default(), "halves", 8, 1).await.unwrap();
+    let recorded = run_on(&FakeSystem::default(), "halves", 8, 1).await.unwrap();
     assert_well_formed(&recorded);
     let unsettled = recorded.warnings.iter().find(|warning| warning.contains("did not show the same"));
     assert_eq!(unsettled, None);
@@ -246,7 +246,7 @@ async fn a_run_is_a_well_formed_history_that_reads_everything_at_its_end() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn each_partition_has_names_that_both_sides_registered() {
-    let recorded = run_on(&Odd::default(), "halves", 8, 2).await.unwrap();
+    let recorded = run_on(&FakeSystem::default(), "halves", 8, 2).await.unwrap();
     for (fault, suffix) in recorded.schedule.faults.iter().zip(["", "-2"]) {
         let in_force = recorded.events.iter().find(|event| match &event.what {
             What::Fault(injected) => {
@@ -272,9 +272,9 @@ async fn each_partition_has_names_that_both_sides_registered() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_process_without_an_answer_retires_and_goes_on_under_another_number() {
-    let odd = Odd { unknown_every: 7, ..Odd::default() };
-    let recorded = run_on(&odd, "none", 8, 3).await.unwrap();
+async fn a_client_without_an_answer_continues_under_a_new_process_number() {
+    let fake = FakeSystem { unknown_every: 7, ..FakeSystem::default() };
+    let recorded = run_on(&fake, "none", 8, 3).await.unwrap();
     assert_well_formed(&recorded);
     let unknown = recorded.events.iter().filter(|event| event.kind == EventKind::Info && event.error.is_some());
     let retired = unknown.map(|event| match event.process {
@@ -285,13 +285,13 @@ async fn a_process_without_an_answer_retires_and_goes_on_under_another_number() 
     assert!(retired.len() > 20, "{}", retired.len());
     let seen = recorded.events.iter().map(|event| event.process).collect::<BTreeSet<_>>();
     let next = retired.iter().filter(|id| seen.contains(&Process::Client(*id + recorded.header.concurrency)));
-    // The last call of each of the 15 clients may not have another one after it.
+    // The last call of each of the 15 clients may have no successor.
     assert!(next.count() + 15 >= retired.len());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn stopped_nodes_are_marked_and_come_back() {
-    let recorded = run_on(&Odd::default(), "kill,pause", 10, 4).await.unwrap();
+    let recorded = run_on(&FakeSystem::default(), "kill,pause", 10, 4).await.unwrap();
     assert_well_formed(&recorded);
     let invoked = recorded.events.iter().filter(|event| event.kind == EventKind::Invoke);
     let sides = invoked.filter_map(|event| event.side).collect::<BTreeSet<_>>();
@@ -302,8 +302,8 @@ async fn stopped_nodes_are_marked_and_come_back() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "long: two runs of 8 s"]
-async fn a_second_system_meets_the_very_faults_of_the_first() {
-    let first = run_on(&Odd::default(), "halves", 8, 5).await.unwrap();
+async fn a_second_system_gets_exactly_the_same_faults() {
+    let first = run_on(&FakeSystem::default(), "halves", 8, 5).await.unwrap();
     let (_keep, stop) = watch::channel(false);
     let plan = first.schedule.clone().into();
     let second = run(&Reference, &plan, 5, Settings::default(), stop, &|_| {}).await.unwrap();
@@ -313,24 +313,25 @@ async fn a_second_system_meets_the_very_faults_of_the_first() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cut_that_cannot_be_made_is_the_referees_failure() {
-    let odd = Odd { cut: |_| anyhow::bail!("no such device"), ..Odd::default() };
-    let why = run_on(&odd, "halves", 8, 6).await.unwrap_err();
+    let fake = FakeSystem { cut: |_| anyhow::bail!("no such device"), ..FakeSystem::default() };
+    let why = run_on(&fake, "halves", 8, 6).await.unwrap_err();
     assert!(matches!(why, RunnerError::Nemesis { .. }));
-    assert!(*odd.stopped.lock().unwrap(), "the system was left running");
+    assert!(*fake.stopped.lock().unwrap(), "the system was left running");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "long: a run of 8 s"]
 async fn a_heal_that_fails_at_first_is_tried_again() {
-    let odd = Odd { cut: |so_far| if so_far == 1 { anyhow::bail!("busy") } else { Ok(()) }, ..Odd::default() };
-    let recorded = run_on(&odd, "halves", 8, 7).await.unwrap();
+    let fake =
+        FakeSystem { cut: |so_far| if so_far == 1 { anyhow::bail!("busy") } else { Ok(()) }, ..FakeSystem::default() };
+    let recorded = run_on(&fake, "halves", 8, 7).await.unwrap();
     assert_eq!(faults(&recorded).last(), Some(&(2, false, Installed::Installed)));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cut_that_leaks_is_indeterminate() {
-    let odd = Odd { leaks: true, ..Odd::default() };
-    let recorded = run_on(&odd, "halves", 8, 8).await.unwrap();
+    let fake = FakeSystem { leaks: true, ..FakeSystem::default() };
+    let recorded = run_on(&fake, "halves", 8, 8).await.unwrap();
     for id in [1, 2] {
         let last = faults(&recorded).into_iter().rfind(|(fault, begins, _)| *fault == id && *begins).unwrap();
         assert_eq!(last.2, Installed::Indeterminate);
@@ -339,13 +340,13 @@ async fn a_cut_that_leaks_is_indeterminate() {
         What::Probe { as_intended, .. } => Some(as_intended),
         _ => None,
     });
-    // After a heal, everything may pass, and does.
+    // After a heal all links should pass traffic, and they do.
     assert_eq!(probed.collect::<Vec<_>>(), [false, true, false, true]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_interruption_ends_the_run_at_once_and_stops_the_system() {
-    let odd = Odd::default();
+    let fake = FakeSystem::default();
     let plan = FaultPlan::new(&"halves".parse().unwrap(), 20, 5, 9).unwrap();
     let (interrupt, stop) = watch::channel(false);
     tokio::spawn(async move {
@@ -355,9 +356,9 @@ async fn an_interruption_ends_the_run_at_once_and_stops_the_system() {
         std::future::pending::<()>().await;
     });
     let began = Instant::now();
-    let why = run(&odd, &plan, 5, Settings::default(), stop, &|_| {}).await.unwrap_err();
+    let why = run(&fake, &plan, 5, Settings::default(), stop, &|_| {}).await.unwrap_err();
     assert!(matches!(why, RunnerError::Interrupted) && began.elapsed() < Duration::from_secs(3));
-    assert!(*odd.stopped.lock().unwrap(), "the system was left running");
+    assert!(*fake.stopped.lock().unwrap(), "the system was left running");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -412,23 +413,23 @@ async fn a_comparison_of_a_system_without_flaw_passes_and_leaves_schedule_histor
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "long: a run of 8 s"]
-async fn a_fault_that_never_took_hold_is_no_pass() {
+async fn a_fault_that_had_no_effect_is_not_a_pass() {
     let out = temporary();
     let (_keep, stop) = watch::channel(false);
-    let leaky = Entrant { system: Box::new(Odd { leaks: true, ..Odd::default() }), decides: true };
+    let leaky = Entrant { system: Box::new(FakeSystem { leaks: true, ..FakeSystem::default() }), decides: true };
     let leaky = Comparison { entrants: vec![leaky], ..comparison(out.path(), "halves") };
     let judged = judge(compare(leaky, stop, &|_, _| {}).await.unwrap());
     assert_eq!(judged.verdict(), Some(Verdict::Unknown));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn another_system_that_cannot_be_run_is_skipped_with_the_mend_and_takes_nothing_from_the_others() {
+async fn a_system_that_cannot_run_is_skipped_with_advice_and_does_not_affect_the_others() {
     let out = temporary();
     let (_keep, stop) = watch::channel(false);
-    let odd = Odd { missing: Some("no such program: apt-get install odd"), ..Odd::default() };
-    let broken = Odd { cut: |_| anyhow::bail!("no such device"), ..Odd::default() };
+    let fake = FakeSystem { missing: Some("no such program: apt-get install odd"), ..FakeSystem::default() };
+    let broken = FakeSystem { cut: |_| anyhow::bail!("no such device"), ..FakeSystem::default() };
     let mut wanted = comparison(out.path(), "halves");
-    wanted.entrants.insert(0, Entrant { system: Box::new(odd), decides: false });
+    wanted.entrants.insert(0, Entrant { system: Box::new(fake), decides: false });
     wanted.entrants.push(Entrant { system: Box::new(broken), decides: false });
     let judged = judge(compare(wanted, stop, &|_, _| {}).await.unwrap());
     let skipped = judged.set.skipped.iter().map(|skipped| skipped.why.as_str()).collect::<Vec<_>>();
@@ -443,10 +444,10 @@ async fn another_system_that_cannot_be_run_is_skipped_with_the_mend_and_takes_no
 async fn a_fault_that_a_system_cannot_have_is_skipped_and_says_why() {
     let out = temporary();
     let (_keep, stop) = watch::channel(false);
-    let odd = Odd { uncuttable: Some("needs --net netns"), ..Odd::default() };
-    let odd = Entrant { system: Box::new(odd), decides: true };
-    let odd = Comparison { entrants: vec![odd], ..comparison(out.path(), "halves") };
-    let judged = judge(compare(odd, stop, &|_, _| {}).await.unwrap());
+    let fake = FakeSystem { uncuttable: Some("needs --net netns"), ..FakeSystem::default() };
+    let fake = Entrant { system: Box::new(fake), decides: true };
+    let fake = Comparison { entrants: vec![fake], ..comparison(out.path(), "halves") };
+    let judged = judge(compare(fake, stop, &|_, _| {}).await.unwrap());
     let found = &judged.findings[0];
     assert!(found.faults.iter().all(|fault| fault.state == Installed::Skipped && fault.detail == "needs --net netns"));
     assert_eq!(found.faults.len(), 2);

@@ -23,7 +23,7 @@ const ELECTION_MS: f64 = 900.0;
 /// For `ap`: time from the heal until all nodes know everything.
 const SPREAD_MS: f64 = 420.0;
 
-struct Planned {
+struct PlannedFault {
     kind: &'static str,
     from: f64,
     to: f64,
@@ -31,12 +31,12 @@ struct Planned {
     stopped: Vec<u64>,
 }
 
-fn plan() -> Vec<Planned> {
+fn plan() -> Vec<PlannedFault> {
     vec![
-        Planned { kind: "halves", from: 3_000.0, to: 7_000.0, minority: vec![1, 2], stopped: vec![] },
-        Planned { kind: "halves", from: 9_000.0, to: 13_000.0, minority: vec![4, 5], stopped: vec![] },
-        Planned { kind: "kill", from: 15_000.0, to: 17_000.0, minority: vec![], stopped: vec![2] },
-        Planned { kind: "pause", from: 18_500.0, to: 20_500.0, minority: vec![], stopped: vec![1] },
+        PlannedFault { kind: "halves", from: 3_000.0, to: 7_000.0, minority: vec![1, 2], stopped: vec![] },
+        PlannedFault { kind: "halves", from: 9_000.0, to: 13_000.0, minority: vec![4, 5], stopped: vec![] },
+        PlannedFault { kind: "kill", from: 15_000.0, to: 17_000.0, minority: vec![], stopped: vec![2] },
+        PlannedFault { kind: "pause", from: 18_500.0, to: 20_500.0, minority: vec![], stopped: vec![1] },
     ]
 }
 
@@ -75,7 +75,7 @@ pub fn comparison(seed: u64) -> RunSet {
 }
 
 #[derive(Clone)]
-struct Stand {
+struct Grant {
     name: String,
     owner: String,
     token: String,
@@ -88,7 +88,7 @@ struct World {
     rng: StdRng,
     log: Log,
     cp: bool,
-    stands: Vec<Stand>,
+    grants: Vec<Grant>,
     joined: BTreeMap<u64, BTreeMap<String, String>>,
     counter: u64,
     healed: BTreeSet<u64>,
@@ -103,7 +103,7 @@ impl World {
             rng: StdRng::seed_from_u64(seed),
             log: Log::default(),
             cp,
-            stands: Vec::new(),
+            grants: Vec::new(),
             joined: BTreeMap::new(),
             counter: 0,
             healed: BTreeSet::new(),
@@ -165,25 +165,24 @@ impl World {
     }
 
     /// For `ap`: lets the sides exchange their state after each heal, and withdraws losers.
-    fn settle(&mut self, at: f64) {
+    fn resolve_conflicts(&mut self, at: f64) {
         for (id, fault) in plan().iter().enumerate() {
             if self.cp || at < fault.to + SPREAD_MS || !self.healed.insert(id as u64) {
                 continue;
             }
-            for stand in &mut self.stands {
-                stand.known = NODES.into();
-                if !stand.ended_at.is_empty() {
-                    stand.ended_at = NODES.into();
+            for grant in &mut self.grants {
+                grant.known = NODES.into();
+                if !grant.ended_at.is_empty() {
+                    grant.ended_at = NODES.into();
                 }
             }
-            let mut standing: Vec<usize> =
-                (0..self.stands.len()).filter(|s| self.stands[*s].ended_at.is_empty()).collect();
-            standing.sort_by(|a, b| self.stands[*a].born.total_cmp(&self.stands[*b].born));
+            let mut live: Vec<usize> = (0..self.grants.len()).filter(|s| self.grants[*s].ended_at.is_empty()).collect();
+            live.sort_by(|a, b| self.grants[*a].born.total_cmp(&self.grants[*b].born));
             let mut winner: BTreeMap<String, usize> = BTreeMap::new();
-            for s in standing {
-                let first = *winner.entry(self.stands[s].name.clone()).or_insert(s);
+            for s in live {
+                let first = *winner.entry(self.grants[s].name.clone()).or_insert(s);
                 if first != s {
-                    let (w, l) = (self.stands[first].clone(), &mut self.stands[s]);
+                    let (w, l) = (self.grants[first].clone(), &mut self.grants[s]);
                     l.ended_at = NODES.into();
                     let id = format!("c{:x}", self.records.len() + 1);
                     self.records.push(record(&id, &l.name, (&l.owner, &l.token), (&w.owner, &w.token)));
@@ -193,11 +192,11 @@ impl World {
     }
 
     fn shown(&self, node: u64) -> Vec<(String, String, String)> {
-        let mut best: BTreeMap<&str, &Stand> = BTreeMap::new();
-        for stand in self.stands.iter().filter(|s| s.known.contains(&node) && !s.ended_at.contains(&node)) {
-            let entry = best.entry(&stand.name).or_insert(stand);
-            if stand.born < entry.born {
-                *entry = stand;
+        let mut best: BTreeMap<&str, &Grant> = BTreeMap::new();
+        for grant in self.grants.iter().filter(|s| s.known.contains(&node) && !s.ended_at.contains(&node)) {
+            let entry = best.entry(&grant.name).or_insert(grant);
+            if grant.born < entry.born {
+                *entry = grant;
             }
         }
         best.values().map(|s| (s.name.clone(), s.owner.clone(), s.token.clone())).collect()
@@ -205,7 +204,7 @@ impl World {
 
     /// Observes the nodes in turn.
     fn look(&mut self, at: f64) {
-        self.settle(at);
+        self.resolve_conflicts(at);
         let node = (at / 40.0) as u64 % 5 + 1;
         let side = Self::side(node, at);
         if side == Stopped {
@@ -227,7 +226,7 @@ impl World {
     }
 
     fn one_call(&mut self, process: u64, node: u64, at: f64) -> f64 {
-        self.settle(at);
+        self.resolve_conflicts(at);
         let side = Self::side(node, at);
         let what = self.choose(process, node, at);
         let quick = if self.cp { self.rng.random_range(2.0..9.0) } else { self.rng.random_range(0.2..1.4) };
@@ -256,10 +255,10 @@ impl World {
             None => format!("service/{}", self.rng.random_range(0..14)),
         };
         if at > QUIET_MS {
-            let name = self.stands[self.rng.random_range(0..self.stands.len())].name.clone();
+            let name = self.grants[self.rng.random_range(0..self.grants.len())].name.clone();
             return whereis(&name, None);
         }
-        let held = self.stands.iter().rev().find(|s| {
+        let held = self.grants.iter().rev().find(|s| {
             s.owner == owner && s.ended_at.is_empty() && s.known.contains(&node) && !s.name.starts_with("contested")
         });
         match self.rng.random_range(0..10) {
@@ -295,14 +294,14 @@ impl World {
                     None => {
                         let (name, owner) = (name.clone(), owner.clone());
                         let ended_at = BTreeSet::new();
-                        self.stands.push(Stand { name, owner, token: token.clone(), born: at, known: near, ended_at });
+                        self.grants.push(Grant { name, owner, token: token.clone(), born: at, known: near, ended_at });
                         RegisterResult::Granted { token }
                     }
                 });
             }
             What::Unregister { token, result, .. } => {
-                let stand = self.stands.iter_mut().find(|s| Some(&s.token) == token.as_ref()).expect("it was held");
-                stand.ended_at = near;
+                let grant = self.grants.iter_mut().find(|s| Some(&s.token) == token.as_ref()).expect("it was held");
+                grant.ended_at = near;
                 *result = Some(EndResult::Now);
             }
             What::Whereis { name, .. } => {

@@ -37,8 +37,8 @@ async fn whereis(running: &dyn Running, node: u64, name: &str) -> &'static str {
     }
 }
 
-/// Registers four names at node 1 as it is cut off from nodes 2 and 3. One message of the first
-/// registration gets through, two of the second, and so on.
+/// Registers four names at node 1 as it is cut off from nodes 2 and 3. The first registration gets
+/// one message through, the second two, and so on.
 async fn cut_half_way(system: &str, answers: [&str; 4], on_the_other_side: [&str; 4], after_the_heal: [&str; 4]) {
     const NAMES: [&str; 4] = ["a", "b", "c", "d"];
     let environment = TestEnvironment::new(env!("CARGO_BIN_EXE_quorate").into(), "none".into());
@@ -86,7 +86,7 @@ async fn three_phase_commit_commits_on_one_side_and_aborts_on_the_other() {
 
 #[test]
 #[ignore = "long: a whole comparison"]
-fn models_stand_beside_cp_and_ap_and_decide_nothing() {
+fn models_are_shown_beside_cp_and_ap_and_do_not_affect_the_exit_code() {
     let dir = temporary();
     let out = dir.path().join("run");
     let args = ["--systems", "cp,ap,caspaxos,2pc,3pc", "--seconds-per-system", "12", "--seed", "1"];

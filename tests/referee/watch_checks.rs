@@ -1,5 +1,5 @@
-//! What watchers, losers of conflicts and readers of lists receive: every analysis convicts a
-//! history with its fault, and accepts the same history without it.
+//! Watch events, loss notices and lists: every analysis convicts a history with its fault, and
+//! accepts the same history without it.
 
 use std::collections::BTreeSet;
 
@@ -66,7 +66,7 @@ fn whole() -> Vec<(f64, WatcherEvent)> {
 }
 
 #[test]
-fn a_watch_that_tells_all_in_order_holds() {
+fn a_watch_with_all_events_in_order_holds() {
     let found = cp(watched(&whole()));
     assert_eq!(verdict(&found, "watch-exact"), Holds, "{:?}", found.watches);
     assert_eq!(found.watches.reported, 8);
@@ -105,7 +105,7 @@ fn an_event_that_differs_or_never_happened_is_untrue() {
 }
 
 #[test]
-fn after_a_resync_what_was_before_is_not_owed() {
+fn events_before_a_resync_may_be_missing() {
     let mut received = whole();
     received[1].1 = WatcherEvent::Resync;
     assert_eq!(cp(watched(&received)).watches.missed, []);
@@ -167,7 +167,7 @@ fn every_operation() -> Vec<(f64, WatcherEvent)> {
 }
 
 #[test]
-fn without_one_order_each_origin_has_its_own_and_twice_is_no_harm() {
+fn ap_events_are_ordered_per_origin_and_may_repeat() {
     let mut received = every_operation();
     // The other origin comes first, and one operation is repeated.
     received.swap(0, 1);
@@ -189,7 +189,7 @@ fn a_watcher_may_learn_of_an_owner_from_the_end_of_the_one_before() {
 }
 
 #[test]
-fn without_one_order_an_event_that_is_missing_or_out_of_turn_convicts() {
+fn an_ap_event_that_is_missing_or_out_of_order_convicts() {
     let mut missed = every_operation();
     missed.remove(2);
     let found = ap(gossiped(&missed));
@@ -218,7 +218,7 @@ fn after_a_resync(received: &[WatcherEvent], shown: &[&str]) -> Vec<String> {
 }
 
 #[test]
-fn without_one_order_what_a_lost_position_hid_may_be_so_and_what_was_received_after_it_must() {
+fn after_an_ap_resync_only_what_the_watcher_received_since_must_match_the_nodes() {
     let here = |member: &str| change(ChangeKind::Joined, "g", member, "t");
     let joined = operation("2.b", 2, here("c"));
     let left = operation("2.b", 3, change(ChangeKind::Left, "g", "b", "t"));
@@ -250,7 +250,7 @@ fn contested(received: Option<(&str, &str)>) -> Log {
     log
 }
 
-/// The same, without a watcher.
+/// Like `contested`, without a watcher.
 fn unwatched(received: Option<(&str, &str)>) -> Log {
     let lost = record("r", "x", ("a", "1.1.a.1"), ("b", "1.2.b.1"));
     let mut log = Log::default();
@@ -279,7 +279,7 @@ fn unwatched(received: Option<(&str, &str)>) -> Log {
 }
 
 #[test]
-fn a_loser_that_is_never_notified_and_one_that_is_notified_of_anothers_loss_convict() {
+fn a_missing_or_misdirected_loss_notice_convicts() {
     let found = ap(contested(Some(("a", "r"))));
     assert_eq!(verdict(&found, "losers-told"), Holds, "{:?}", found.loss_notices);
     assert_eq!(verdict(&ap(contested(None)), "losers-told"), Violated);
@@ -312,7 +312,7 @@ fn a_contested_name_that_everybody_lost_is_convicted() {
 }
 
 #[test]
-fn a_cut_that_every_word_gets_around_owes_no_conflict_and_a_partition_does() {
+fn a_conflict_is_expected_in_a_partition_but_not_in_a_cut_that_gossip_routes_around() {
     let history = |links: &[(u64, u64)]| {
         let mut log = Log::default();
         let both_ways = links.iter().flat_map(|(a, b)| [(*a, *b), (*b, *a)]).collect();

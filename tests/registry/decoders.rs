@@ -1,5 +1,5 @@
-//! No decoder trusts a length in a message: it allocates no more at once than the bytes that are there
-//! allow (protocol T2).
+//! No decoder trusts a length field: its allocations are bounded by the bytes actually received
+//! (protocol T2).
 
 use std::alloc::{GlobalAlloc, Layout};
 use std::cell::Cell;
@@ -24,7 +24,8 @@ fn note(size: usize) {
     let _ = LARGEST.try_with(|largest| largest.set(largest.get().max(size)));
 }
 
-// SAFETY: the program's allocator does everything, and a thread-local cell of a number allocates nothing.
+// SAFETY: the program's allocator does all the work, and a thread-local integer cell does not
+// allocate.
 unsafe impl GlobalAlloc for Recording {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         note(layout.size());
@@ -52,7 +53,7 @@ const AHEAD_MAX: usize = 2 << 20;
 /// The largest ratio of an element's size in memory to its size in the message.
 const GROWTH_MAX: usize = 64;
 
-/// Returns what a function returns, and its largest allocation.
+/// Runs a function, and returns its result and its largest allocation.
 pub fn largest_allocation<T>(run: impl FnOnce() -> T) -> (T, usize) {
     LARGEST.set(0);
     (run(), LARGEST.get())
@@ -72,7 +73,7 @@ fn excess(samples: &[Vec<u8>], decode: impl Fn(&[u8])) -> Option<String> {
                 bytes.splice(at..(at + 1).min(bytes.len()), [0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0x7f]);
             }
         }
-        // With a right beginning more of them get past the first byte.
+        // With a valid prefix, more of them get past the first byte.
         if round % 8 == 1 {
             let head = samples[0].len().min(2);
             bytes[..head].copy_from_slice(&samples[0][..head]);

@@ -1,4 +1,4 @@
-//! Messages between real links: the inboxes that get them, and the counts that the sender gets.
+//! Messages over real links: which inboxes get them, and which counts the sender gets.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -28,7 +28,7 @@ impl Node {
         self.router.send(Mode::Cp, to.clone(), text.into(), deadline).await.unwrap().value
     }
 
-    /// Sends messages until one reaches so many inboxes, and returns its text.
+    /// Sends messages until one reaches the given number of inboxes, and returns its text.
     async fn send_until(&self, to: &Recipient, receivers: u64) -> String {
         let end = Instant::now() + SOON;
         for attempt in 0.. {
@@ -104,8 +104,8 @@ async fn read_to(inbox: &mut InboxReader, text: &str) -> Vec<String> {
     let mut before = Vec::new();
     loop {
         match timeout(SOON, inbox.next()).await.expect("a message") {
-            Delivery::Message(letter) if &*letter.text == text => return before,
-            Delivery::Message(letter) => before.push(letter.text.to_string()),
+            Delivery::Message(message) if &*message.text == text => return before,
+            Delivery::Message(message) => before.push(message.text.to_string()),
             Delivery::Gap(lost) => panic!("{lost} lost"),
         }
     }
@@ -215,7 +215,7 @@ async fn every_member_of_a_group_of_more_than_a_page_gets_the_message() {
 
 /// A node that knows more than the sender does not deliver to a former owner (protocol A12).
 #[tokio::test]
-async fn a_message_to_a_grant_that_has_ended_is_dropped_where_that_is_known() {
+async fn a_node_that_knows_that_a_grant_has_ended_drops_messages_to_it() {
     let nodes = nodes(true).await;
     let name = Recipient::Name("n".parse().unwrap());
     for node in &nodes {
@@ -252,7 +252,7 @@ async fn a_message_sent_into_a_cut_does_not_arrive_after_the_heal() {
 }
 
 #[tokio::test]
-async fn a_message_is_not_sent_if_its_receivers_cannot_be_found_out() {
+async fn a_message_is_not_sent_if_the_lookup_of_its_receivers_fails() {
     let nodes = nodes(true).await;
     let name = Recipient::Name("n".parse().unwrap());
     nodes[0].execute(register("n", "a")).await;

@@ -68,7 +68,7 @@ async fn a_reader_is_woken_only_by_events_that_it_wants() {
 }
 
 #[tokio::test]
-async fn a_reader_does_not_miss_events_that_it_does_not_want() {
+async fn dropping_unwanted_events_does_not_overflow_a_reader() {
     let feed = Feed::of_events(100);
     let mut reader = feed.reader(&Filter { names: vec!["quiet".parse().unwrap()], ..Filter::default() });
     (0..1_000).for_each(|at| publish(&feed, name(&format!("busy-{at}"))));

@@ -59,7 +59,7 @@ async fn frames_arrive_whole_and_in_order() {
 }
 
 #[tokio::test]
-async fn nodes_that_do_not_fit_refuse_each_other_with_one_line() {
+async fn incompatible_nodes_refuse_each_other_with_one_line() {
     let two = links(identity(2)).await;
     let at = two.local_addr().to_string();
     let misfits = [
@@ -284,7 +284,7 @@ async fn garbage_on_a_stream_is_dropped_without_taking_memory_or_time() {
     }
 }
 
-/// Each of them may hold a long frame that never becomes whole.
+/// Each of them could hold a long frame that is never completed.
 #[tokio::test]
 async fn of_several_connections_for_one_purpose_only_the_latest_is_read() {
     let (one, two) = (links(identity(1)).await, links(identity(2)).await);
@@ -297,7 +297,7 @@ async fn of_several_connections_for_one_purpose_only_the_latest_is_read() {
 }
 
 #[tokio::test]
-async fn a_vote_takes_no_megabyte() {
+async fn a_megabyte_frame_on_a_vote_connection_is_refused() {
     let (one, two) = (links(identity(1)).await, links(identity(2)).await);
     let mut accepted = two.accept(Purpose::Election);
     let mut dialled = one.dial(2, &two.local_addr().to_string(), Purpose::Election).await.unwrap();
@@ -307,7 +307,7 @@ async fn a_vote_takes_no_megabyte() {
     assert_eq!(refused.kind(), io::ErrorKind::InvalidData);
 }
 
-/// With a node's disk id, a stranger could pass as that node.
+/// With a node's disk id, an outsider could impersonate that node.
 #[tokio::test]
 async fn only_nodes_of_the_same_cluster_learn_each_others_disks() {
     let (one, two) = (links(identity(1)).await, links(identity(2)).await);
@@ -320,7 +320,7 @@ async fn only_nodes_of_the_same_cluster_learn_each_others_disks() {
     }
 }
 
-/// The side that dialled gives up a cut connection without a packet.
+/// The side that dialled drops a cut connection without sending a packet.
 #[cfg(target_os = "linux")]
 #[tokio::test]
 async fn an_idle_connection_is_checked_by_both_sides() {

@@ -1,4 +1,4 @@
-//! Many requests over one connection, and the errors of those without an answer.
+//! Many requests over one connection, and the errors for requests that get no answer.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};

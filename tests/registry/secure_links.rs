@@ -26,7 +26,7 @@ fn key(byte: u8) -> String {
     format!("{byte:02x}").repeat(32)
 }
 
-/// Returns the configuration with a certificate for this node, for whichever node uses it.
+/// Returns a configuration with a certificate for this node id. Any node can use it.
 fn tls(authority: &Authority, dir: &Path, named: u64) -> PeerTls {
     let ca = authority.file(dir, "ca");
     let files = authority.issue(dir, &format!("node-{named}"), &certificate_name(named));
@@ -68,7 +68,7 @@ impl Cluster {
     }
 }
 
-/// Shakes hands, so that both nodes know each other's run.
+/// Completes a handshake, so that both nodes know each other's run.
 async fn shake_hands(one: &Links, two: &Links) {
     let mut accepted = two.accept(Purpose::Forward);
     let to = two.identity().node;
@@ -123,7 +123,7 @@ async fn refusal(from: &Links, at: &Links) -> String {
     }
 }
 
-/// Waits for a rejected connection at a node, and returns the line about it.
+/// Waits for a rejected connection at a node, and returns its log line.
 async fn rejection_at(links: &Links) -> String {
     let begun = Instant::now();
     loop {
@@ -160,7 +160,7 @@ async fn a_certificate_has_to_name_the_node_that_shows_it() {
 
 /// An authority may have signed certificates for others, too.
 #[tokio::test]
-async fn a_node_without_the_clusters_key_is_refused_whoever_dials() {
+async fn a_node_without_the_cluster_key_is_refused_in_both_directions() {
     let cluster = Cluster::new();
     let one = cluster.node(1, 100).await;
     let _taken = one.accept(Purpose::Forward);
@@ -230,7 +230,7 @@ impl Tap {
     }
 }
 
-/// Waits until exactly so many datagrams have been rejected.
+/// Waits until exactly this many datagrams have been rejected.
 async fn wait_for_rejected(links: &Links, datagrams: u64, replayed: u64) {
     let begun = Instant::now();
     loop {
@@ -254,12 +254,12 @@ async fn a_datagram_is_accepted_once_and_only_unchanged() {
     let (one, two) = (cluster.node(1, 100).await, cluster.node(2, 200).await);
     let (sender, mut received, tap) = (one.datagrams(), two.datagrams(), Tap::new().await);
     let at = two.local_addr().to_string();
-    // Without a handshake node 1 does not know for which run it would seal.
+    // Without a handshake, node 1 does not know which run to seal the datagram for.
     assert_eq!(sender.send(2, &at, b"early").await.unwrap_err().kind(), std::io::ErrorKind::NotConnected);
     shake_hands(&one, &two).await;
     let first = tap.caught(&sender, 2, b"secret word").await;
     assert!(!first.windows(6).any(|six| six == b"secret"), "the text can be read");
-    // Every single bit counts.
+    // Flipping any single bit is detected.
     let mut invalid = 0;
     for at in 0..first.len() {
         let mut flipped = first.clone();

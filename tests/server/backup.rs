@@ -1,4 +1,4 @@
-//! A backup taken from a running cluster, and a new cluster made of it: real processes, from the file to the first write.
+//! Backs up a running cluster and restores a new cluster from the file, with real processes.
 
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
@@ -22,7 +22,7 @@ fn take(nodes: &Nodes, at: usize, file: &Path) {
     assert_eq!(done.status.code(), Some(0), "{}", stderr(&done));
 }
 
-/// What stands, without the revision of the whole.
+/// Returns the entries, without the table's revision.
 fn names(port: u16) -> serde_json::Value {
     let answer = http(port, "GET", "/v1/cp/names", "").unwrap();
     assert_eq!(answer.status, 200, "{answer:?}");
@@ -42,7 +42,7 @@ fn a_new_cluster_begins_with_the_backups_content_and_its_tokens_never_go_back() 
     let last = (0..20).map(|at| token(nodes.http_port(at % 3), &format!("n{at}"), "a")).max().unwrap();
     let dir = temporary();
     let file = dir.path().join("backup");
-    // Any node gives one out, as new as the call.
+    // Any node serves a backup, which is at least as new as the call.
     take(&nodes, 2, &file);
     let before = names(nodes.http_port(0));
     let after_backup = token(nodes.http_port(0), "later", "b");
@@ -50,7 +50,7 @@ fn a_new_cluster_begins_with_the_backups_content_and_its_tokens_never_go_back() 
     let old = http(nodes.http_port(0), "GET", "/v1/cluster", "").unwrap().json()["cluster"].clone();
     let old_port = nodes.http_port(1);
 
-    // The new node takes the port of one of the old cluster, whose others go on calling it.
+    // The new node takes the port of a node of the old cluster, whose peers keep dialling it.
     nodes.kill(0);
     let mut anew = Nodes::unstarted("127.0.0.1", vec![(free_port(), nodes.ports[0].1)], &[]);
     let peer = format!("127.0.0.1:{}", nodes.ports[0].1);
@@ -83,7 +83,7 @@ fn a_new_cluster_begins_with_the_backups_content_and_its_tokens_never_go_back() 
     until_down(|| state(old_port, 1));
     assert_eq!(state(port, 2), None);
 
-    // It is a cluster like any other: it restarts, and others join it.
+    // It is a normal cluster: it restarts, and other nodes join it.
     anew.kill(0);
     anew.restart(0);
     anew.wait_ready(0);
@@ -92,7 +92,7 @@ fn a_new_cluster_begins_with_the_backups_content_and_its_tokens_never_go_back() 
     assert_eq!(names(anew.http_port(joined)).as_array().unwrap().len(), 22);
 }
 
-/// To the old cluster the node is not there, whatever listens at its address.
+/// Waits until the old cluster sees the node as down, whatever listens at its address.
 fn until_down(state: impl Fn() -> Option<String>) {
     let begun = Instant::now();
     while state().as_deref() != Some("down") {
@@ -102,7 +102,7 @@ fn until_down(state: impl Fn() -> Option<String>) {
 }
 
 #[test]
-fn what_is_no_whole_backup_or_no_empty_directory_is_refused_in_one_line_and_nothing_is_left() {
+fn restore_refuses_a_damaged_backup_or_a_used_directory_and_leaves_nothing() {
     let nodes = Nodes::start(1, &[]);
     token(nodes.http_port(0), "n", "a");
     let dir = temporary();
@@ -136,11 +136,11 @@ fn what_is_no_whole_backup_or_no_empty_directory_is_refused_in_one_line_and_noth
 }
 
 #[test]
-fn where_nobody_is_no_backup_is_waited_for_and_the_next_server_is_asked() {
+fn a_backup_skips_an_unreachable_server_without_waiting() {
     let begun = Instant::now();
     let done = quorate(&["backup", "--endpoints", "http://127.0.0.1:1"]);
     assert_eq!((done.status.code(), done.stdout.len()), (Some(3), 0), "{}", stderr(&done));
-    // Half of the 30 s that it may take.
+    // Half of the 30 s timeout.
     assert!(begun.elapsed() < Duration::from_secs(15), "{:?}", begun.elapsed());
     let nodes = Nodes::start(1, &[]);
     let urls = format!("http://127.0.0.1:1,http://127.0.0.1:{}", nodes.http_port(0));
@@ -149,7 +149,7 @@ fn where_nobody_is_no_backup_is_waited_for_and_the_next_server_is_asked() {
     assert!(done.stdout.starts_with(b"QRTBKUP1"));
 }
 
-/// Gives every caller these bytes, however often it is asked, and hangs up.
+/// Starts a server that sends these bytes to every caller and hangs up.
 fn serving(answer: Vec<u8>) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
@@ -164,7 +164,7 @@ fn serving(answer: Vec<u8>) -> String {
 }
 
 #[test]
-fn a_backup_that_does_not_come_whole_is_noticed_and_nothing_of_it_is_left() {
+fn a_truncated_backup_is_detected_and_leaves_no_file() {
     let nodes = Nodes::start(1, &[]);
     token(nodes.http_port(0), "n", "a");
     let dir = temporary();
@@ -174,7 +174,7 @@ fn a_backup_that_does_not_come_whole_is_noticed_and_nothing_of_it_is_left() {
     std::fs::remove_file(&file).unwrap();
     std::fs::write(&older, "what was there before").unwrap();
     let head = |len: usize| format!("HTTP/1.1 200 OK\r\nContent-Length: {len}\r\n\r\n").into_bytes();
-    // A proxy may not know how long it is, or say so of what it was given itself.
+    // A proxy may omit the length, or report the length of the truncated body that it got.
     let unsized_head = b"HTTP/1.1 200 OK\r\nConnection: close\r\n\r\n".to_vec();
     let half = &whole[..whole.len() / 2];
     let mut flipped = whole.clone();
@@ -206,7 +206,7 @@ fn a_backup_that_does_not_come_whole_is_noticed_and_nothing_of_it_is_left() {
 }
 
 #[test]
-fn a_backup_may_be_larger_than_the_memory_that_gives_or_takes_it() {
+fn a_backup_may_be_larger_than_the_memory_of_its_sender_and_receiver() {
     if !cfg!(target_os = "linux") {
         return skipped("how much memory a process may have is limited by Linux alone");
     }
@@ -225,7 +225,7 @@ fn a_backup_may_be_larger_than_the_memory_that_gives_or_takes_it() {
         let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).unwrap();
         line.trim().trim_end_matches(" kB").parse::<u64>().unwrap()
     };
-    // Asks for a backup, and reads no more than its status.
+    // Requests a backup, and reads only the status line.
     let unread = || {
         let mut stream = TcpStream::connect(("127.0.0.1", nodes.http_port(0))).unwrap();
         stream.write_all(b"GET /v1/cluster/backup?timeout_ms=30000 HTTP/1.1\r\nHost: localhost\r\n\r\n").unwrap();
@@ -233,7 +233,8 @@ fn a_backup_may_be_larger_than_the_memory_that_gives_or_takes_it() {
         stream.read_exact(&mut line).unwrap();
         (line.ends_with(b"200"), stream)
     };
-    // After so much the node writes a snapshot by itself, which takes memory too: that is over then.
+    // After this much data the node writes a snapshot, which needs memory too. Take it now, so
+    // that it does not disturb the measurement.
     let snapshot = http(nodes.http_port(0), "POST", "/v1/cluster/snapshot?timeout_ms=30000", "").unwrap();
     assert_eq!(snapshot.status, 200, "{snapshot:?}");
     let before = resident();
@@ -244,7 +245,7 @@ fn a_backup_may_be_larger_than_the_memory_that_gives_or_takes_it() {
     let dir = temporary();
     let file = dir.path().join("backup");
     let endpoint = format!("http://127.0.0.1:{}", nodes.http_port(0));
-    // So many KiB of memory for all that the program has.
+    // The memory limit of the whole program, in KiB.
     let limited = |kib: u64| {
         let command = format!("ulimit -d {kib}; exec \"$0\" \"$@\"");
         let args = ["backup", file.to_str().unwrap(), "--endpoints", &endpoint];
@@ -256,7 +257,7 @@ fn a_backup_may_be_larger_than_the_memory_that_gives_or_takes_it() {
     assert!(len > batches * each * 16_000 && len > 64 << 20, "{len} bytes");
     let (head, table) = quorate_server::internals::raft::backup::read(&file).unwrap();
     assert_eq!((head.revision, table.revision()), (batches * each, batches * each));
-    // Each of them holds on to the table as it was, so that there are never many.
+    // Each backup pins an old version of the table, so their number is limited.
     let mut more = Vec::new();
     assert!((0..3).any(|_| {
         more.push(unread());

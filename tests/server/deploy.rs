@@ -1,5 +1,5 @@
-//! What `deploy/` promises: a unit that systemd accepts, and an image and a compose file whose nodes survive a partition that the
-//! container engine's own commands make.
+//! Tests `deploy/`: systemd accepts the unit, and the nodes of the image and compose file survive a
+//! partition made with the container engine's own commands.
 
 use std::env;
 use std::fs;
@@ -26,7 +26,7 @@ fn run(command: &mut Command) -> Option<Output> {
 fn systemd_accepts_the_unit_and_finds_it_hardened() {
     let dir = temporary();
     let unit = dir.path().join("quorate.service");
-    // The program need not be installed here, nor the environment be there.
+    // The program and the environment file need not exist here.
     let text = fs::read_to_string(deploy("quorate.service")).unwrap();
     assert!(text.contains("ExecStart=/usr/local/bin/quorate serve"));
     let text = text.replace("/usr/local/bin/quorate", QUORATE).replace("EnvironmentFile=", "EnvironmentFile=-");
@@ -43,8 +43,8 @@ fn systemd_accepts_the_unit_and_finds_it_hardened() {
     assert!(judged.status.success(), "{}", String::from_utf8_lossy(&judged.stdout));
 }
 
-/// Builds the static program with the command that the Dockerfile prints. None: this machine has no
-/// C library to link that way.
+/// Builds the static program with the command that the Dockerfile prints. Returns none if this
+/// machine has no C library for static linking.
 fn static_program() -> Option<PathBuf> {
     let dockerfile = fs::read_to_string(deploy("Dockerfile")).unwrap();
     let printed = dockerfile.lines().find_map(|line| line.strip_prefix("#   cargo ")).expect("a cargo command");
@@ -59,7 +59,7 @@ fn static_program() -> Option<PathBuf> {
     Some(target.join("dist/quorate"))
 }
 
-/// Whether an ELF program asks for no interpreter, and so for no library.
+/// Returns whether an ELF program needs no interpreter, and so no shared library.
 fn is_static(program: &[u8]) -> bool {
     let number =
         |at: usize, len: usize| program[at..at + len].iter().rev().fold(0_usize, |n, b| n << 8 | usize::from(*b));
@@ -68,7 +68,8 @@ fn is_static(program: &[u8]) -> bool {
     (0..count).all(|header| number(at + header * size, 4) != INTERPRETER)
 }
 
-/// Containers of one compose project; they, their network, volumes and image are gone when this is.
+/// The containers of one compose project. Dropping it removes them, with their network, volumes and
+/// image.
 struct Project {
     name: String,
     compose: &'static [&'static str],
@@ -96,13 +97,13 @@ impl Project {
             .args(args);
         command.env("QUORATE_IMAGE", &self.name);
         for node in 1..=5 {
-            // Any port that is free.
+            // Any free port.
             command.env(format!("QUORATE_PORT_{node}"), "0");
         }
         run(&mut command).expect("compose is here")
     }
 
-    /// Found by its labels: how compose names it depends on compose's version.
+    /// Finds a node's container by its labels, because its name depends on compose's version.
     fn container(&self, node: u8) -> String {
         let labels = [("project", self.name.clone()), ("service", format!("node-{node}"))];
         let [project, service] = labels.map(|(key, value)| format!("label=com.docker.compose.{key}={value}"));
@@ -113,14 +114,15 @@ impl Project {
         format!("{}_peers", self.name)
     }
 
-    /// Runs a command at a node, against that node; its exit code and what it said.
+    /// Runs a command in a node's container, against that node. Returns the exit code and the
+    /// output.
     fn at(&self, node: u8, args: &[&str]) -> (i32, String) {
         let output = self.docker(&[&["exec", &self.container(node), "/quorate"], args].concat());
         let said = String::from_utf8_lossy(&output.stdout).into_owned() + &stderr(&output);
         (output.status.code().unwrap_or(-1), said)
     }
 
-    /// Runs it until it succeeds and says this.
+    /// Repeats a command until it succeeds and prints this text.
     fn until(&self, node: u8, args: &[&str], expected: &str) {
         let begun = Instant::now();
         loop {

@@ -1,12 +1,12 @@
 //! The commands that README.md and docs/ print, run in order, each page on a fresh cluster.
 //!
-//! In a `console` block a command follows `$ ` and its output is below. In an `sh` block the output is
-//! in the lines that begin with `# `. A block of another language is a whole program, and what it
-//! prints follows `# prints: `. In the output, `…` stands for anything.
+//! In a `console` block a command follows `$ ` and its output is below. In an `sh` block the output
+//! is in the lines that begin with `# `. A block of another language is a whole program, and what
+//! it prints follows `# prints: `. In the output, `…` stands for anything.
 //!
 //! A comment before a block is for this test alone. `not run: WHY`. `stays open`: a stream, whose
-//! output is compared at the end of the page. `starts`: a server, which prints its output before the
-//! next command runs. `takes a moment`: the commands are repeated until they print this.
+//! output is compared at the end of the page. `starts`: a server, which prints its output before
+//! the next command runs. `takes a moment`: the commands are repeated until they print this.
 
 use std::fs::{self, File};
 use std::os::unix::fs::symlink;
@@ -37,16 +37,16 @@ const PRINTED_PORTS: [u16; 2] = [7401, 7501];
 struct Block {
     line: usize,
     comment: String,
-    commands: Vec<Printed>,
+    commands: Vec<DocCommand>,
 }
 
 /// A command and the output that the page shows; none if it shows none.
-struct Printed {
+struct DocCommand {
     command: String,
     output: String,
 }
 
-impl Printed {
+impl DocCommand {
     /// Returns true if the command continues in the next line.
     fn is_open(&self) -> bool {
         self.output.is_empty() && (self.command.ends_with('\\') || self.command.matches('\'').count() % 2 == 1)
@@ -73,13 +73,13 @@ fn blocks(page: &str) -> Vec<Block> {
     blocks
 }
 
-fn commands(lines: &[&str], is_console: bool) -> Vec<Printed> {
-    let mut commands = Vec::<Printed>::new();
+fn commands(lines: &[&str], is_console: bool) -> Vec<DocCommand> {
+    let mut commands = Vec::<DocCommand>::new();
     for line in lines {
         let begun = if is_console { line.strip_prefix("$ ") } else { Some(*line).filter(|_| !line.starts_with("# ")) };
         match (begun, commands.last_mut()) {
             (_, Some(last)) if last.is_open() => last.command += &format!("\n{line}"),
-            (Some(command), _) => commands.push(Printed { command: command.to_owned(), output: String::new() }),
+            (Some(command), _) => commands.push(DocCommand { command: command.to_owned(), output: String::new() }),
             (None, Some(last)) => last.output += &format!("{}\n", if is_console { line } else { &line[2..] }),
             (None, None) => panic!("an output without a command: {line}"),
         }
@@ -88,7 +88,7 @@ fn commands(lines: &[&str], is_console: bool) -> Vec<Printed> {
 }
 
 /// Returns the command that runs a program, unless its language is not here.
-fn program(language: &str, lines: &[&str]) -> Option<Printed> {
+fn program(language: &str, lines: &[&str]) -> Option<DocCommand> {
     let (_, needed, run) = LANGUAGES.into_iter().find(|(known, ..)| *known == language)?;
     if lacks(needed) {
         return None;
@@ -96,13 +96,13 @@ fn program(language: &str, lines: &[&str]) -> Option<Printed> {
     let run = run.replace("{clients}", concat!(env!("CARGO_MANIFEST_DIR"), "/clients"));
     let printed = lines.iter().filter_map(|line| line.split_once("# prints: "));
     let output = printed.map(|(_, output)| format!("{output}\n")).collect();
-    Some(Printed { command: format!("{run} <<'END'\n{}\nEND", lines.join("\n")), output })
+    Some(DocCommand { command: format!("{run} <<'END'\n{}\nEND", lines.join("\n")), output })
 }
 
 /// A command that goes on printing while others run. It ends with the test.
 struct Stream {
     line: usize,
-    printed: Printed,
+    printed: DocCommand,
     process: Child,
     output: PathBuf,
 }
@@ -114,10 +114,10 @@ impl Drop for Stream {
     }
 }
 
-/// What the commands of one page share.
+/// The state that the commands of one page share.
 struct Run {
     dir: tempfile::TempDir,
-    /// Stands for the first of the printed ports.
+    /// Replaces the first of the printed ports.
     port: u16,
     streams: Vec<Stream>,
     differences: String,
@@ -155,14 +155,14 @@ impl Run {
     }
 
     /// Returns where the output differs from the page.
-    fn difference(&self, line: usize, printed: &Printed, output: &str, code: &str) -> Option<String> {
+    fn difference(&self, line: usize, printed: &DocCommand, output: &str, code: &str) -> Option<String> {
         let output = self.ports().fold(output.to_owned(), |output, (printed, used)| {
             let hosts = ["127.0.0.1", "localhost"].into_iter();
             hosts.fold(output, |output, host| output.replace(&format!("{host}:{used}"), &format!("{host}:{printed}")))
         });
         // Where the page shows no output, the command has to succeed.
         let is_right = if printed.output.is_empty() { code == "0" } else { is_as_printed(&printed.output, &output) };
-        let Printed { command, output: wanted } = printed;
+        let DocCommand { command, output: wanted } = printed;
         (!is_right).then(|| format!("\nline {line}: {command}\nprinted:\n{wanted}in fact, with code {code}:\n{output}"))
     }
 
@@ -208,7 +208,7 @@ impl Run {
         }
     }
 
-    fn open(&self, line: usize, printed: Printed) -> Stream {
+    fn open(&self, line: usize, printed: DocCommand) -> Stream {
         let output = self.dir.path().join(format!("stream-{line}"));
         let mut shell = self.shell(&format!("exec {}", printed.command));
         let process = shell.stdout(File::create(&output).unwrap()).spawn().unwrap();
@@ -230,7 +230,7 @@ impl Run {
         }
     }
 
-    /// Runs a page. `least`: how many commands it has to have, so that none is left out by mistake.
+    /// Runs a page. It must have at least `least` commands, so that none is skipped by mistake.
     #[track_caller]
     fn page(mut self, page: &str, least: usize) {
         let text = fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join(page)).unwrap();
@@ -253,8 +253,8 @@ fn is_as_printed(printed: &str, real: &str) -> bool {
         && printed.lines().zip(real.lines()).all(|(printed, real)| fits(&plain(printed), &plain(real)))
 }
 
-/// Returns the line without what differs from run to run: times, the width of columns, and `already`
-/// after a repeated command.
+/// Returns the line without what differs from run to run: times, the width of columns, and
+/// `already` after a repeated command.
 fn plain(line: &str) -> String {
     let line = line.replace(" already", "").split_whitespace().collect::<Vec<_>>().join(" ");
     let words = line.split_inclusive([' ', '"']);
@@ -334,7 +334,7 @@ fn the_quick_commands_of_the_referee_work_as_printed() {
 }
 
 #[test]
-fn another_output_than_the_printed_one_is_found() {
+fn output_that_differs_from_the_page_is_detected() {
     let differences = |output: &str| {
         let page = format!("```sh\necho 'one\ntwo'\n# {output}\n# two\n```\n");
         Run::new(free_ports()).play(&blocks(&page)[0])

@@ -13,7 +13,7 @@ const WRITERS: usize = 4;
 
 type Acknowledged = Arc<Mutex<BTreeMap<String, String>>>;
 
-/// Registers one fresh name after the other at one node until it is stopped, and notes what was acknowledged.
+/// Registers new names at one node until it is stopped, and records which were acknowledged.
 fn write(port: u16, writer: usize, round: usize, stop: &AtomicBool, acknowledged: &Acknowledged) {
     let mut number = 0;
     while !stop.load(Ordering::Relaxed) {
@@ -26,7 +26,7 @@ fn write(port: u16, writer: usize, round: usize, stop: &AtomicBool, acknowledged
                 acknowledged.lock().unwrap().insert(name, owner);
             }
             Ok(answer) => assert!(matches!(answer.status, 503 | 504), "{answer:?}"),
-            // Killed under the request: nothing is known.
+            // The node was killed during the request, so the result is unknown.
             Err(_) => std::thread::sleep(Duration::from_millis(5)),
         }
     }
@@ -43,7 +43,8 @@ fn kill_9_of_all_nodes_in_a_loop_of_20_loses_no_acknowledged_registration() {
     kill_all_again_and_again(20);
 }
 
-/// Kills all nodes at once while clients write, starts them again, and looks for everything that was acknowledged.
+/// Kills all nodes at once while clients write, restarts them, and looks for every acknowledged
+/// name.
 fn kill_all_again_and_again(rounds: usize) {
     let mut nodes = Nodes::start(3, &[]);
     let acknowledged = Acknowledged::default();
@@ -55,7 +56,7 @@ fn kill_all_again_and_again(rounds: usize) {
                 let (port, stop, acknowledged) = (nodes.http_port(writer % 3), &stop, &acknowledged);
                 scope.spawn(move || write(port, writer, round, stop, acknowledged));
             }
-            // Each round dies at another moment of the disk's and Raft's work.
+            // Each round kills the nodes at a different point of the disk's and Raft's work.
             let begun = Instant::now();
             while acknowledged.lock().unwrap().len() < before + 5 + 3 * round {
                 assert!(begun.elapsed() < Duration::from_secs(20), "nothing is acknowledged any more");
@@ -70,7 +71,7 @@ fn kill_all_again_and_again(rounds: usize) {
         for at in 0..3 {
             nodes.wait_ready(at);
         }
-        // Those of this round at once, all of them at the end.
+        // Check this round's names now, and all names at the end.
         let all = acknowledged.lock().unwrap().clone();
         let prefix = format!("r{round}-");
         let looked_at = all.iter().filter(|(name, _)| round + 1 == rounds || name.starts_with(&prefix));
@@ -83,7 +84,7 @@ fn kill_all_again_and_again(rounds: usize) {
     println!("{} acknowledged registrations survived {rounds} kills of all nodes", acknowledged.lock().unwrap().len());
 }
 
-/// Runs `strace` on a node and looks at the order of what it does for one acknowledged write.
+/// Runs `strace` on a node, and checks the order of system calls for one acknowledged write.
 #[test]
 fn strace_shows_fdatasync_between_append_and_acknowledgement() {
     use std::process::{Command, Stdio};
@@ -103,7 +104,8 @@ fn strace_shows_fdatasync_between_append_and_acknowledgement() {
     let answers = || std::fs::read_to_string(&trace).unwrap_or_default().matches("201 Created").count();
     let begun = Instant::now();
     let mut number = 0;
-    // strace attaches to one thread after the other and does not say when it is done: write until it has seen several answers.
+    // strace attaches to one thread at a time and does not report when it is done. Write until it
+    // has seen several answers.
     while answers() < 3 && begun.elapsed() < Duration::from_secs(10) {
         number += 1;
         let body = "{\"owner\":\"traced\"}";

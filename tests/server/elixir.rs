@@ -11,7 +11,8 @@ use super::nodes::{QUORATE, free_port};
 /// Succeeds if the client has a library for JSON.
 const HAS_JSON: &str = "System.halt(if Enum.any?([:json, :jiffy], &Code.ensure_loaded?/1), do: 0, else: 1)";
 
-/// The port mapper of BEAM nodes. Without one of its own, the test would start one that stays.
+/// Erlang's port mapper. If the test did not start its own, Erlang would start one that outlives
+/// the test.
 struct Epmd(Child);
 
 impl Drop for Epmd {

@@ -1,4 +1,4 @@
-//! The examples, played against real nodes.
+//! Runs the examples against real nodes.
 
 #[allow(dead_code, reason = "its main function is for the command line")]
 #[path = "../../examples/discovery.rs"]
@@ -40,7 +40,7 @@ async fn of_two_workers_only_one_acts_whatever_the_network_does() {
     let first_right = workers.iter().position(|worker| *worker == "right").unwrap();
     assert!(workers[..first_right].iter().all(|worker| *worker == "left"));
     assert!(workers[first_right..].iter().all(|worker| *worker == "right"));
-    // No moment at which two acted, by one clock.
+    // By one clock, two workers never acted at the same time.
     let mut shifts = record.shifts.lock().unwrap().clone();
     shifts.sort_by_key(|(_, _, begun, _)| *begun);
     for pair in shifts.windows(2) {
@@ -55,7 +55,7 @@ fn client(url: &str, mode: Mode) -> Client {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_comes_and_goes_is_seen_at_another_node() {
+async fn joins_and_leaves_are_seen_at_another_node() {
     let nodes = Nodes::start(2, &[]);
     let (sender, mut heard) = unbounded_channel();
     let [one, two] = <[String; 2]>::try_from(urls(&nodes)).unwrap().map(|url| client(&url, Mode::Ap));

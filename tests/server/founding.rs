@@ -1,4 +1,5 @@
-//! A cluster is founded once, and no single peer's word ends a node: real processes, empty disks, forged handshakes.
+//! A cluster is founded only once, and no single peer can shut a node down. Uses real processes,
+//! empty disks and forged handshakes.
 
 use std::fs;
 use std::net::TcpListener;
@@ -15,7 +16,7 @@ use test_support::until;
 
 use super::nodes::{Nodes, free_port, http, quorate, stderr};
 
-/// Longer than it takes a node to found a cluster, or to believe that it was removed.
+/// Longer than a node needs to found a cluster, or to conclude that it was removed.
 const A_WHILE: Duration = Duration::from_secs(3);
 
 fn register(nodes: &Nodes, at: usize, name: &str) {
@@ -47,7 +48,8 @@ fn lose_disk(nodes: &mut Nodes, at: usize) {
 
 #[test]
 fn a_majority_with_empty_disks_founds_nothing_beside_the_survivor() {
-    // The survivor once with the highest id, once with the lowest: that one would found.
+    // The survivor has the highest id once, and once the lowest, which is the id that founds a
+    // cluster.
     for survivor in [2, 0] {
         let mut nodes = Nodes::start(3, &[]);
         register(&nodes, 0, "kept");
@@ -79,7 +81,7 @@ fn machines_that_are_replaced_one_by_one_stop_at_the_first_and_nothing_is_lost()
     register(&nodes, 0, "kept");
     lose_disk(&mut nodes, 2);
     waits(&nodes, 2, "remove the node with `quorate cluster remove`, and start it with a new --id");
-    // What somebody writes there would reach nobody.
+    // A write to that node would reach no other node.
     assert_eq!(http(nodes.http_port(2), "PUT", "/v1/ap/names/ghost", r#"{"owner":"o"}"#).unwrap().status, 503);
     until("the others serve", || http(nodes.http_port(0), "GET", "/readyz", "").unwrap().status == 200);
     assert_eq!(owner(&nodes, 1, "kept", "linearizable"), 200);
@@ -100,7 +102,7 @@ fn a_cluster_is_founded_when_all_listed_nodes_are_there_with_one_list() {
     nodes.restart(0);
     nodes.restart(1);
     waits(&nodes, 0, "no answer from node 3");
-    // Node 3 has another address of node 2.
+    // Node 3 has a different address for node 2.
     let port = std::mem::replace(&mut nodes.ports[1].1, free_port());
     nodes.restart(2);
     waits(&nodes, 0, "different --cluster lists");
@@ -129,7 +131,7 @@ fn a_lone_node_that_lost_its_disk_founds_nothing_beside_the_cluster_that_it_grew
 }
 
 #[test]
-fn a_cluster_that_has_grown_is_not_founded_anew_by_its_first_nodes_with_empty_disks() {
+fn a_cluster_that_has_grown_is_not_founded_again_by_its_first_nodes_with_empty_disks() {
     let mut nodes = Nodes::start(3, &["--found-after-ms", "2000"]);
     let four = nodes.join(0, &[]);
     let five = nodes.join(0, &[]);
@@ -181,19 +183,19 @@ fn one_survivors_directory_revives_the_cluster_with_all_that_was_acknowledged() 
     let last = token(nodes.http_port(0), "last");
     until("the survivor has it", || owner(&nodes, 1, "last", "stale") == 200);
     nodes.kill_all();
-    let mut anew = Nodes::unstarted("127.0.0.1", vec![(free_port(), free_port())], &[]);
-    let (from, data) = (nodes.data(1), anew.data(0));
-    let peer = format!("127.0.0.1:{}", anew.ports[0].1);
+    let mut revived = Nodes::unstarted("127.0.0.1", vec![(free_port(), free_port())], &[]);
+    let (from, data) = (nodes.data(1), revived.data(0));
+    let peer = format!("127.0.0.1:{}", revived.ports[0].1);
     let args = ["restore", "--from", from.to_str().unwrap(), "--data", data.to_str().unwrap(), "--peer", &peer];
     let done = quorate(&args);
     assert_eq!(done.status.code(), Some(0), "{}", stderr(&done));
-    anew.restart(0);
-    anew.wait_ready(0);
+    revived.restart(0);
+    revived.wait_ready(0);
     for at in 0..20 {
-        assert_eq!(owner(&anew, 0, &format!("kept-{at}"), "linearizable"), 200);
+        assert_eq!(owner(&revived, 0, &format!("kept-{at}"), "linearizable"), 200);
     }
-    assert!(token(anew.http_port(0), "next") >= last + (1 << 40));
-    // The survivor's own directory is as good as before, and one that runs is not read.
+    assert!(token(revived.http_port(0), "next") >= last + (1 << 40));
+    // The survivor's own directory still works, and the directory of a running node is not read.
     nodes.restart(1);
     until("it lives", || http(nodes.http_port(1), "GET", "/v1/cluster", "").is_ok_and(|answer| answer.status == 200));
     let done = quorate(&["restore", "--from", from.to_str().unwrap(), "--data", &format!("{}-2", data.display())]);
@@ -222,7 +224,7 @@ fn all_nodes_come_back_at_new_addresses_and_one_moves_alone() {
     assert_eq!(status["nodes"][2]["state"], "alive");
 }
 
-/// Answers whoever dials that it was removed from the cluster.
+/// Answers every node that dials with "you were removed from the cluster".
 fn lie(listener: TcpListener) {
     std::thread::spawn(move || {
         for stream in listener.incoming().flatten() {
@@ -230,7 +232,7 @@ fn lie(listener: TcpListener) {
             let mut answer = BytesMut::new();
             encode_frame(&to_payload(&HelloReply::Refused { why, removed: true }), &mut answer).unwrap();
             let _ = std::io::Write::write_all(&mut &stream, &answer);
-            // Read to its end, or the answer might be lost.
+            // Read to the end, or the answer might be lost.
             let _ = std::io::copy(&mut &stream, &mut std::io::sink());
         }
     });
@@ -248,7 +250,7 @@ fn cluster_of(nodes: &Nodes) -> String {
 }
 
 #[test]
-fn one_peers_word_retires_nobody() {
+fn one_peer_cannot_convince_a_node_that_it_was_removed() {
     let mut nodes = Nodes::start(3, &[]);
     // It is honest until it is a member.
     let runtime = tokio::runtime::Runtime::new().unwrap();
@@ -271,7 +273,7 @@ fn one_peers_word_retires_nobody() {
 }
 
 #[test]
-fn a_strangers_handshake_bars_no_id() {
+fn an_outsiders_handshake_does_not_block_a_node_id() {
     let mut nodes = Nodes::start(3, &[]);
     let cluster = cluster_of(&nodes);
     let runtime = tokio::runtime::Runtime::new().unwrap();
@@ -282,7 +284,7 @@ fn a_strangers_handshake_bars_no_id() {
             let address = format!("127.0.0.1:{}", nodes.ports[at].1);
             let dial = stranger.dial(at as u64 + 1, &address, Purpose::Election).await;
             assert!(!matches!(dial, Err(DialError::Refused(_))), "{}", nodes.log(at));
-            // Commands are for members alone.
+            // Only members may send commands.
             let dial = stranger.dial(at as u64 + 1, &address, Purpose::Forward);
             assert!(!matches!(tokio::time::timeout(Duration::from_millis(300), dial).await, Ok(Ok(_))));
         }

@@ -15,16 +15,16 @@ use test_support::certificates::Authority;
 use test_support::temporary;
 
 use super::nodes::{Nodes, QUORATE, free_port, http};
-use super::security::{Alone, new_credential};
+use super::security::{SingleNode, new_credential};
 
 /// Returns the exit code and the printed line.
 fn health(args: &[&str], configuration: &[(&str, &str)]) -> (i32, String) {
     let mut command = Command::new(QUORATE);
     command.arg("health").args(args).envs(configuration.iter().copied()).stdin(Stdio::null());
     let output = command.output().unwrap();
-    let said = String::from_utf8(output.stdout).unwrap() + &String::from_utf8(output.stderr).unwrap();
-    assert_eq!(said.lines().count(), 1, "{said}");
-    (output.status.code().unwrap(), said)
+    let printed = String::from_utf8(output.stdout).unwrap() + &String::from_utf8(output.stderr).unwrap();
+    assert_eq!(printed.lines().count(), 1, "{printed}");
+    (output.status.code().unwrap(), printed)
 }
 
 #[test]
@@ -36,8 +36,8 @@ fn another_server_at_the_port_is_not_taken_for_a_node() {
         BufReader::new(&stream).lines().find(|line| line.as_ref().unwrap().is_empty());
         stream.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok").unwrap();
     });
-    let (code, said) = health(&[], &[("QUORATE_HTTP", &at)]);
-    assert!(code == 1 && said.contains("no Quorate node"), "{said}");
+    let (code, printed) = health(&[], &[("QUORATE_HTTP", &at)]);
+    assert!(code == 1 && printed.contains("no Quorate node"), "{printed}");
     server.join().unwrap();
 }
 
@@ -55,21 +55,21 @@ fn a_node_with_tls_and_credentials_can_be_asked() {
     for (ca, ready) in [(None, 0), (Some(&own_ca), 0), (Some(&client_ca), 1)] {
         let ca_flag = ca.map(|ca| ["--tls-client-ca", ca]);
         let flags = [&locks[..], ca_flag.as_ref().map_or(&[], |flag| &flag[..])].concat();
-        let node = Alone::start(temporary(), &flags);
+        let node = SingleNode::start(temporary(), &flags);
         let http = format!("0.0.0.0:{}", node.port);
         let mut configuration =
             vec![("QUORATE_HTTP", http.as_str()), ("QUORATE_TLS_CERT", &files.cert), ("QUORATE_TLS_KEY", &files.key)];
         configuration.extend(ca.map(|ca| ("QUORATE_TLS_CLIENT_CA", ca.as_str())));
-        let (code, said) = health(&["--wait", "20"], &configuration);
-        assert!(code == 0 && said.contains("lives"), "{said}");
+        let (code, printed) = health(&["--wait", "20"], &configuration);
+        assert!(code == 0 && printed.contains("lives"), "{printed}");
         // Only clients with a certificate of their authority learn whether the node serves.
-        let (code, said) = health(&["--ready", "--wait", if ready == 0 { "20" } else { "0" }], &configuration);
-        assert_eq!(code, ready, "{said}");
+        let (code, printed) = health(&["--ready", "--wait", if ready == 0 { "20" } else { "0" }], &configuration);
+        assert_eq!(code, ready, "{printed}");
     }
 }
 
 #[test]
-fn a_node_without_a_majority_lives_and_serves_ap_alone() {
+fn a_node_without_a_majority_is_live_and_serves_only_ap() {
     let mut nodes = Nodes::start(3, &[]);
     nodes.kill(1);
     nodes.kill(2);
@@ -79,8 +79,8 @@ fn a_node_without_a_majority_lives_and_serves_ap_alone() {
     while asked(&["--ready"]).0 == 0 {
         assert!(begun.elapsed() < Duration::from_secs(20));
     }
-    let (code, said) = asked(&["--ready", "--mode", "cp"]);
-    assert!(code == 1 && said.contains("does not serve"), "{said}");
+    let (code, printed) = asked(&["--ready", "--mode", "cp"]);
+    assert!(code == 1 && printed.contains("does not serve"), "{printed}");
     assert_eq!(asked(&["--ready", "--mode", "ap"]), (0, "node 1 serves\n".to_owned()));
     assert_eq!(asked(&[]), (0, "node 1 lives\n".to_owned()));
     // The same after a restart in which it reaches nobody.
@@ -88,8 +88,8 @@ fn a_node_without_a_majority_lives_and_serves_ap_alone() {
     nodes.restart(0);
     assert_eq!(asked(&["--ready", "--mode", "ap", "--wait", "20"]).0, 0);
     assert_eq!(asked(&["--ready"]).0, 1);
-    let (code, said) = health(&["--http", &format!("127.0.0.1:{}", free_port())], &[]);
-    assert!(code == 1 && said.contains("does not answer"), "{said}");
+    let (code, printed) = health(&["--http", &format!("127.0.0.1:{}", free_port())], &[]);
+    assert!(code == 1 && printed.contains("does not answer"), "{printed}");
 }
 
 #[test]
@@ -130,7 +130,7 @@ async fn append_unreadable(log: &Path) {
 }
 
 #[test]
-fn t6_a_log_entry_that_cannot_be_applied_stops_cp_alone_and_at_each_start_again() {
+fn t6_a_log_entry_that_cannot_be_applied_stops_only_cp_also_after_a_restart() {
     let mut nodes = Nodes::start(1, &[]);
     let port = nodes.http_port(0);
     let ask = |method, path: &str| http(port, method, path, r#"{"owner":"o"}"#).unwrap();

@@ -1,4 +1,5 @@
-//! What a node of `ap` hides since who answers for it is out of reach, and revisions that nobody can have issued, as callers see them.
+//! How callers see hidden entries of `ap`, whose home or lease is out of reach, and revisions that
+//! cannot have been issued.
 
 use std::time::{Duration, Instant};
 
@@ -8,7 +9,7 @@ use super::nodes::{Nodes, http};
 const CUT: &str = r#"{"peers":{"2":{"incoming":{"drop":true},"outgoing":{"drop":true}}}}"#;
 
 #[test]
-fn what_is_hidden_is_found_by_those_who_ask_for_it_and_marked() {
+fn hidden_entries_are_returned_on_request_and_marked() {
     let nodes = Nodes::start(2, &["--enable-faults", "--down-after-ms", "500"]);
     let (first, second) = (nodes.http_port(0), nodes.http_port(1));
     assert_eq!(http(first, "PUT", "/v1/ap/names/x?w=2", r#"{"owner":"o"}"#).unwrap().status, 201);
@@ -36,7 +37,7 @@ fn a_revision_that_ap_cannot_have_issued_is_malformed_and_not_waited_for() {
     let port = nodes.http_port(0);
     let registered = http(port, "PUT", "/v1/ap/names/x", r#"{"owner":"o"}"#).unwrap();
     let revision = registered.json()["revision"].as_str().unwrap().to_owned();
-    // The last one is of the other mode.
+    // The last one belongs to the other mode.
     for never in ["abc", "1109"] {
         for path in [format!("/v1/ap/names/x?min_revision={never}"), format!("/v1/ap/watch?after={never}")] {
             let refused = http(port, "GET", &path, "").unwrap();

@@ -1,7 +1,8 @@
-//! Hostile input from three sides at once, by a seeded generator: a caller who may write one prefix, a
-//! stranger at the peer port, and a member that sends well-formed frames with wrong contents.
+//! Seeded hostile input from three sources at once: a caller who may write one prefix, an outsider
+//! at the peer port, and a member that sends well-formed frames with false contents.
 //!
-//! Left out is a false leader with well-formed entries: Raft cannot survive one (see SECURITY.md).
+//! A false leader with well-formed entries is not tested, because Raft cannot survive one (see
+//! SECURITY.md).
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -46,12 +47,12 @@ const PURPOSES: [Purpose; 9] = [
     Purpose::Probe,
 ];
 
-/// A setting of this test, from the environment.
+/// Reads a setting of this test from the environment.
 fn setting(name: &str, usual: u64) -> u64 {
     std::env::var(name).map_or(usual, |value| value.parse().unwrap())
 }
 
-/// A number that is likely to hurt.
+/// Returns a number that is likely to hit an edge case.
 fn number(rng: &mut StdRng) -> u64 {
     let small = rng.random_range(0..20);
     match rng.random_range(0..8) {
@@ -64,7 +65,7 @@ fn number(rng: &mut StdRng) -> u64 {
     }
 }
 
-/// One request, and what came of it: the status and the body.
+/// Sends one request, and returns the status and the body.
 fn call(port: u16, token: &str, method: &str, path: &str, body: &str) -> Option<(u16, String)> {
     let mut stream = TcpStream::connect(("127.0.0.1", port)).ok()?;
     stream.set_read_timeout(Some(Duration::from_secs(1))).ok()?;
@@ -88,16 +89,16 @@ struct Caller {
     rng: StdRng,
     token: String,
     ports: Vec<u16>,
-    /// Tokens, revisions and ids of leases that were in answers.
+    /// Tokens, revisions and lease ids from earlier answers.
     seen: Vec<String>,
 }
 
 impl Caller {
-    /// A token or id as the servers give them out, perhaps with one character changed.
+    /// Returns a token or id in the servers' format, perhaps with one character changed.
     fn token(&mut self) -> String {
         let mut token = self.seen.choose(&mut self.rng).cloned().unwrap_or_else(|| "1".to_owned()).into_bytes();
         if self.rng.random_bool(0.7) && !token.is_empty() {
-            // The last one most often: the next number that will be given out.
+            // Most often the last character, which gives the next number to be issued.
             let at = if self.rng.random_bool(0.5) { token.len() - 1 } else { self.rng.random_range(0..token.len()) };
             token[at] = *b"0123456789abcdefzZ_-.".choose(&mut self.rng).unwrap();
         }
@@ -169,7 +170,7 @@ impl Caller {
     }
 }
 
-/// The stranger: knows the cluster's id, and belongs to it under no id and with no disk.
+/// Plays the outsider, who knows the cluster's id but has no member's node id or disk id.
 fn stranger(mut rng: StdRng, cluster: &str, ports: &[u16], until: Instant) -> u64 {
     let mut sent = 0;
     let udp = UdpSocket::bind("127.0.0.1:0").unwrap();
@@ -206,9 +207,9 @@ fn stranger(mut rng: StdRng, cluster: &str, ports: &[u16], until: Instant) -> u6
     sent
 }
 
-/// Payloads by purpose, which the liar changes and sends on: what real nodes have sent to it, and to
-/// begin with what they never send to a member without a vote.
-type Heard = Arc<Mutex<BTreeMap<Purpose, Vec<Bytes>>>>;
+/// Payloads by purpose, which the liar mutates and sends. They come from real nodes, plus initial
+/// samples of messages that a non-voter never gets.
+type Payloads = Arc<Mutex<BTreeMap<Purpose, Vec<Bytes>>>>;
 
 fn votes_and_forwarded_requests() -> BTreeMap<Purpose, Vec<Bytes>> {
     let vote = |term| VoteRequest::new(Vote::new(term, LIAR), Some(LogId::new_term_index(term, 9)));
@@ -233,8 +234,8 @@ fn votes_and_forwarded_requests() -> BTreeMap<Purpose, Vec<Bytes>> {
     BTreeMap::from([(Purpose::Election, votes), (Purpose::Forward, forwarded.to_vec())])
 }
 
-/// Changes numbers in an encoded message. Most of what comes of it still decodes.
-fn twisted(payload: &[u8], rng: &mut StdRng) -> Vec<u8> {
+/// Mutates numbers in an encoded message. Most results still decode.
+fn mutated(payload: &[u8], rng: &mut StdRng) -> Vec<u8> {
     let mut bytes = payload.to_vec();
     for _ in 0..rng.random_range(1..4) {
         if bytes.len() < 3 {
@@ -248,7 +249,7 @@ fn twisted(payload: &[u8], rng: &mut StdRng) -> Vec<u8> {
     bytes
 }
 
-/// Whether the receiver will take this for a message, and it is not a false leader's.
+/// Returns whether the payload decodes as a message, and is not that of a false leader.
 fn is_fair(purpose: Purpose, payload: &[u8]) -> bool {
     let leads = |vote: &Vote| vote.is_committed() && vote.leader_id().voted_for == LIAR;
     match purpose {
@@ -268,8 +269,8 @@ fn is_fair(purpose: Purpose, payload: &[u8]) -> bool {
     }
 }
 
-/// Notes what a node says, and answers what Raft asks, mostly with a lie.
-async fn answer(mut link: Link, purpose: Purpose, heard: Heard, mut rng: StdRng) {
+/// Records a node's messages, and answers Raft's requests, mostly with lies.
+async fn answer(mut link: Link, purpose: Purpose, heard: Payloads, mut rng: StdRng) {
     while let Ok(payload) = link.reader.recv().await {
         {
             let mut heard = heard.lock().unwrap();
@@ -294,16 +295,17 @@ async fn answer(mut link: Link, purpose: Purpose, heard: Heard, mut rng: StdRng)
             Err(_) => continue,
         };
         let answer = rpc::encode_response(&response);
-        let answer = if rng.random_bool(0.2) { twisted(&answer, &mut rng) } else { answer };
+        let answer = if rng.random_bool(0.2) { mutated(&answer, &mut rng) } else { answer };
         if link.writer.send(&answer).await.is_err() {
             return;
         }
     }
 }
 
-/// The member: takes every connection, and sends on what it hears, with other numbers in it.
+/// Plays the lying member: accepts every connection, and resends what it receives with mutated
+/// numbers.
 async fn liar(links: Links, ports: Vec<u16>, seed: u64, until: Instant) -> u64 {
-    let heard = Heard::new(Mutex::new(votes_and_forwarded_requests()));
+    let heard = Payloads::new(Mutex::new(votes_and_forwarded_requests()));
     for (at, purpose) in PURPOSES.into_iter().enumerate() {
         if purpose == Purpose::Probe {
             continue;
@@ -327,14 +329,14 @@ async fn liar(links: Links, ports: Vec<u16>, seed: u64, until: Instant) -> u64 {
         let (purpose, to) = (*PURPOSES.choose(&mut rng).unwrap(), rng.random_range(0..ports.len()));
         let address = format!("127.0.0.1:{}", ports[to]);
         if let Ok(Some((_, _, payload))) = timeout(Duration::ZERO, datagrams.recv()).await {
-            let _ = datagrams.send(to as NodeId + 1, &address, &twisted(&payload, &mut rng)).await;
+            let _ = datagrams.send(to as NodeId + 1, &address, &mutated(&payload, &mut rng)).await;
         }
-        // What one purpose carries is also tried on another's connection.
+        // Payloads of one purpose are also tried on the connections of another.
         let from = if rng.random_bool(0.9) { purpose } else { *PURPOSES.choose(&mut rng).unwrap() };
         let Some(payload) = heard.lock().unwrap().get(&from).and_then(|heard| heard.choose(&mut rng).cloned()) else {
             continue;
         };
-        let payload = twisted(&payload, &mut rng);
+        let payload = mutated(&payload, &mut rng);
         if !is_fair(purpose, &payload) {
             continue;
         }
@@ -347,7 +349,7 @@ async fn liar(links: Links, ports: Vec<u16>, seed: u64, until: Instant) -> u64 {
             }
         };
         let done = timeout(Duration::from_millis(100), link.writer.send(&payload)).await;
-        // Answers are not read: one that cannot be written must harm nobody.
+        // Answers are not read. A blocked answer must not affect other connections.
         if !matches!(done, Ok(Ok(()))) || rng.random_bool(0.01) {
             open.remove(&(purpose, to));
         }
@@ -366,7 +368,7 @@ fn memory(process: u32) -> u64 {
 
 #[cfg(target_os = "linux")]
 #[test]
-fn unfinished_frames_of_strangers_take_little_memory() {
+fn unfinished_frames_of_outsiders_take_little_memory() {
     const SENT: usize = 16 << 20;
     let nodes = Nodes::start(1, &[]);
     let (_, status) = call(nodes.http_port(0), "", "GET", "/v1/cluster", "").unwrap();
@@ -379,7 +381,7 @@ fn unfinished_frames_of_strangers_take_little_memory() {
         encode_frame(&to_payload(&Hello::new(from, 1, Purpose::Replication, NodeInfo::default())), &mut hello).unwrap();
         stream.write_all(&hello).unwrap();
         assert!(stream.read(&mut [0; 256]).unwrap() > 0, "the handshake is answered");
-        // The checksum is looked at when the frame is whole.
+        // The checksum is verified only when the frame is complete.
         let head = [(2 * SENT as u32 - 1).to_le_bytes(), [0; 4]].concat();
         stream.write_all(&head).and_then(|()| stream.write_all(&vec![0; SENT])).unwrap();
         stream
@@ -392,7 +394,7 @@ fn unfinished_frames_of_strangers_take_little_memory() {
 
 #[test]
 #[ignore = "long: a minute of hostile input"]
-fn no_hostile_caller_stranger_or_member_ends_a_node_or_keeps_it_from_serving() {
+fn no_hostile_caller_outsider_or_member_crashes_or_stalls_a_node() {
     let (seed, seconds) = (setting("QUORATE_HOSTILE_SEED", 1), setting("QUORATE_HOSTILE_SECONDS", 60));
     println!("seed {seed}, {seconds} s");
     let dir = temporary();

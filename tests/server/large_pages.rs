@@ -5,7 +5,7 @@ use quorate_api::path::quote;
 use super::nodes::{Nodes, http};
 
 #[test]
-fn a_page_ends_after_a_mebibyte_of_metas_and_leads_on() {
+fn a_page_ends_after_a_mebibyte_of_metas_and_has_a_cursor() {
     let nodes = Nodes::start(1, &[]);
     let call = |method: &str, path: &str, body: &str| {
         let answer = http(nodes.http_port(0), method, path, body).unwrap();

@@ -1,4 +1,4 @@
-//! Leases of real processes: paused, stopped, and watched as they end.
+//! Leases on real processes that are paused or stopped, and the events when leases end.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::thread::sleep;
@@ -15,7 +15,7 @@ fn signal(nodes: &Nodes, at: usize, signal: Signal) {
     kill_process(Pid::from_raw(nodes.pid(at) as i32).unwrap(), signal).unwrap();
 }
 
-/// Asks until it is known what came of it.
+/// Repeats a request until its result is known.
 fn surely(nodes: &Nodes, at: usize, method: &str, path: &str, body: &str) -> Answer {
     let begun = Instant::now();
     loop {
@@ -65,7 +65,7 @@ fn c4_a_leader_that_slept_while_it_was_deposed_ends_no_lease_when_it_wakes() {
     let slept = Instant::now();
     let mut sent = slept;
     let mut woken = None;
-    // All its timers are due, and long over, when it wakes.
+    // When it wakes up, all its timers are long overdue.
     while woken.is_none_or(|woken: Instant| woken.elapsed() < Duration::from_secs(4)) {
         let sending = Instant::now();
         let kept = surely(&nodes, through, "POST", &keep, "");
@@ -83,14 +83,14 @@ fn c4_a_leader_that_slept_while_it_was_deposed_ends_no_lease_when_it_wakes() {
         }
         sleep(Duration::from_millis(50));
     }
-    // It has understood, and is one of them again.
+    // It has noticed the new leader, and is a follower again.
     let found = surely(&nodes, old, "GET", "/v1/cp/names/x", "");
     assert_eq!((found.status, found.json()["lease"].as_str()), (200, Some(&*lease)));
     assert_ne!(leader(&nodes, old, None), old);
 }
 
 #[test]
-fn a13_a_stopping_node_hands_its_leases_over_and_nothing_is_hidden_for_a_moment() {
+fn a13_a_stopping_node_hands_its_leases_over_and_nothing_is_ever_hidden() {
     const TTL: Duration = Duration::from_secs(4);
     let mut nodes = Nodes::start(3, &[]);
     let (left, kept) = (lease(&nodes, 0, "ap", TTL, &["left"]), lease(&nodes, 0, "ap", TTL, &["x"]));
@@ -120,12 +120,13 @@ fn a13_a_stopping_node_hands_its_leases_over_and_nothing_is_hidden_for_a_moment(
         if ended.is_none() && http(nodes.http_port(0), "GET", "/livez", "").is_err() {
             ended = Some(Instant::now());
         }
-        // Only once it is gone: until then the stopping node has the timer.
+        // Only after it is gone. Until then the stopping node has the timer.
         if ended.is_some() && sent.elapsed() > TTL / 4 {
             let (at, sending) = (1 + round % 2, Instant::now());
             let answer = surely(&nodes, at, "POST", &path, "");
             assert!(answer.status == 200 || sent.elapsed() >= TTL, "{answer:?}");
-            // The first node has the timer from the one that has stopped. The other one starts its own.
+            // The first node took the timer over from the stopped node. The other one starts its
+            // own.
             if answer.status == 200 && at == 1 {
                 assert_ne!(answer.json()["moved"], true, "nothing was handed over: {answer:?}");
             }
@@ -135,7 +136,7 @@ fn a13_a_stopping_node_hands_its_leases_over_and_nothing_is_hidden_for_a_moment(
     }
     assert!(round >= 4 || sent.elapsed() >= TTL, "{round} keep-alives");
     assert!(nodes.wait_ended(0).success());
-    // The one that nobody keeps alive has ended.
+    // The lease without keep-alives has ended.
     let gone = surely(&nodes, 1, "GET", &format!("/v1/ap/leases/{left}"), "");
     assert!(matches!(gone.status, 404 | 410), "{gone:?}");
     assert_eq!(surely(&nodes, 2, "GET", "/v1/ap/names/left", "").status, 404);

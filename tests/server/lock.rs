@@ -100,9 +100,9 @@ fn the_exit_code_is_that_of_the_command_or_says_why_it_did_not_run() {
     assert_eq!(code(&[port], &["x"], "kill -9 $$").0, 137);
     // The command gets the token of its grant, and the owner has the host and process id.
     let script = format!("echo $QUORATE_FENCING_TOKEN; {QUORATE} whereis x --json");
-    let (ok, _, said) = code(&[port], &["x", "--meta", "{\"why\":\"backup\"}"], &script);
+    let (ok, _, printed) = code(&[port], &["x", "--meta", "{\"why\":\"backup\"}"], &script);
     assert_eq!(ok, 0);
-    let (token, entry) = said.split_once('\n').unwrap();
+    let (token, entry) = printed.split_once('\n').unwrap();
     let entry = serde_json::from_str::<serde_json::Value>(entry).unwrap();
     assert_eq!(entry["token"], token);
     assert_eq!(entry["meta"]["why"], "backup");

@@ -1,4 +1,4 @@
-//! The server as its users meet it: real processes, real sockets, a real disk.
+//! End-to-end tests of the server: real processes, real sockets, a real disk.
 
 mod backup;
 mod cli;

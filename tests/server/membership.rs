@@ -1,4 +1,4 @@
-//! Nodes that come and go: real processes, from an empty directory to a removal that is final.
+//! Membership changes with real processes, from an empty directory to permanent removal.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -15,7 +15,7 @@ use test_support::until;
 
 use super::nodes::{Nodes, http, quorate, stderr};
 
-/// The roles of all nodes, as one of them sees the cluster.
+/// Returns the roles of all nodes, as one node sees them.
 fn roles(nodes: &Nodes, at: usize) -> Vec<(u64, String, String)> {
     let status = http(nodes.http_port(at), "GET", "/v1/cluster", "").unwrap().json();
     let text = |node: &serde_json::Value, field: &str| node[field].as_str().unwrap().to_owned();
@@ -25,16 +25,16 @@ fn roles(nodes: &Nodes, at: usize) -> Vec<(u64, String, String)> {
 
 /// Waits until every one of these nodes sees exactly these as voters, and all of them alive.
 fn agree_on(nodes: &Nodes, at: &[usize], voters: &[u64]) {
-    for seer in at {
-        until(&format!("node {} does not see {voters:?}", seer + 1), || {
-            let seen = roles(nodes, *seer);
+    for observer in at {
+        until(&format!("node {} does not see {voters:?}", observer + 1), || {
+            let seen = roles(nodes, *observer);
             seen.iter().map(|(id, ..)| *id).eq(voters.iter().copied())
                 && seen.iter().all(|(_, role, state)| role != "learner" && (state == "alive" || state == "me"))
         });
     }
 }
 
-/// Removes a node through another one, asking again for as long as nothing is known.
+/// Removes a node through another one. Retries while the result is unknown.
 fn remove(nodes: &Nodes, through: usize, id: u64) {
     until(&format!("node {id} is not removed"), || {
         // The leader may just have been killed.
@@ -68,7 +68,7 @@ fn a_node_joins_both_registries_is_removed_for_good_and_never_returns() {
             http(nodes.http_port(2), "GET", &path, "").unwrap().status == 200
         });
     }
-    // What is persisted wins: the second time it is simply there.
+    // The stored state wins: at the second start the node is already a member.
     nodes.kill(four);
     nodes.restart(four);
     nodes.wait_ready(four);
@@ -122,11 +122,11 @@ fn a_node_that_was_away_when_it_was_removed_is_refused_by_every_node_with_one_li
 }
 
 #[test]
-fn a_newcomer_serves_nothing_of_ap_before_it_is_in_and_all_of_it_from_its_first_answer_on() {
+fn a_joining_node_serves_ap_only_once_it_is_admitted_and_has_the_whole_state() {
     let mut nodes = Nodes::start(3, &[]);
     let put = http(nodes.http_port(0), "PUT", "/v1/ap/names/before?w=3", r#"{"owner":"a"}"#).unwrap();
     assert_eq!(put.status, 201);
-    // Nobody can let it in.
+    // No node can admit it.
     nodes.kill(1);
     nodes.kill(2);
     let four = nodes.join(0, &[]);
@@ -185,7 +185,7 @@ fn a_node_that_cannot_join_says_why_in_one_line() {
 
 #[test]
 fn a_stopped_or_killed_leader_is_replaced_at_once_and_names_are_resolved_at_each_dial() {
-    // By name, not by address: each dial asks again what it means.
+    // The nodes use host names, which are resolved again at each dial.
     let mut nodes = Nodes::named("localhost", 3, &["--election-timeout-ms", "5000"]);
     for at in 0..3 {
         nodes.wait_ready(at);
@@ -212,7 +212,7 @@ fn a_stopped_or_killed_leader_is_replaced_at_once_and_names_are_resolved_at_each
     }
 }
 
-/// Calls to one node, one after the other, about a few contended names.
+/// Makes sequential calls to one node, on a few contended names.
 fn work(nodes: &[Arc<Caller>], process: u64, members: &Mutex<Vec<usize>>, stop: &AtomicBool, recorder: &Recorder) {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let mut clients = nodes
@@ -222,7 +222,7 @@ fn work(nodes: &[Arc<Caller>], process: u64, members: &Mutex<Vec<usize>>, stop: 
     let mut number = process;
     while !stop.load(Ordering::Relaxed) {
         number += 1;
-        // A call without an outcome may still take effect: the process that made it makes no more.
+        // A call with an unknown outcome may still take effect, so its process makes no more calls.
         let process = Process::Client(process + 100 * number);
         let name = format!("n{}", number % 7);
         let what = match number % 5 {
@@ -263,7 +263,8 @@ fn a_cluster_grows_from_3_to_5_and_shrinks_to_3_under_load_and_its_history_is_li
             agree_on(&nodes, &[0, 1, 2, four, five], &[1, 2, 3, 4, 5]);
             *members.lock().unwrap() = vec![0, 1, 2, four, five];
             sleep(Duration::from_secs(1));
-            // A node dies and is replaced by what is there already; another one, perhaps the leader, goes in good order.
+            // One node dies and is replaced by an existing one. Another, perhaps the leader, is
+            // removed gracefully.
             nodes.kill(0);
             remove(&nodes, 2, 1);
             remove(&nodes, five, 2);

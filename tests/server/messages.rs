@@ -62,7 +62,8 @@ impl Drop for Reader {
     }
 }
 
-/// Sends until an inbox has the message. The inbox may not be open yet, or a node not know the name.
+/// Sends until an inbox has the message. The inbox may not be open yet, or a node may not know the
+/// name.
 fn until_read(port: u16, args: &[&str]) {
     let begun = Instant::now();
     loop {

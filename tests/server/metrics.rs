@@ -1,4 +1,4 @@
-//! `/metrics`, and what is made of it: alerts, a dashboard, and the cause of a bad night.
+//! `/metrics` and its uses: alerts, a dashboard, and diagnosing an incident.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -40,7 +40,7 @@ impl Metrics {
     }
 }
 
-/// Waits until a metric of a node is as wanted.
+/// Waits until a node's metric satisfies the condition.
 fn until(nodes: &Nodes, at: usize, name: &str, labels: &[&str], wanted: impl Fn(f64) -> bool) {
     let begun = Instant::now();
     loop {
@@ -63,7 +63,7 @@ fn open(port: u16, path: &str) -> TcpStream {
     stream
 }
 
-/// Returns the place of the node that leads.
+/// Returns the index of the leader.
 fn leader(nodes: &Nodes, asked: usize) -> usize {
     let begun = Instant::now();
     loop {
@@ -76,7 +76,7 @@ fn leader(nodes: &Nodes, asked: usize) -> usize {
     }
 }
 
-/// Runs promtool. False: it is not installed.
+/// Runs promtool. Returns false if it is not installed.
 fn promtool(args: &[&str], input: &str) -> bool {
     let deploy = Path::new(env!("CARGO_MANIFEST_DIR")).join("deploy");
     let mut command = Command::new("promtool");
@@ -87,8 +87,8 @@ fn promtool(args: &[&str], input: &str) -> bool {
     };
     child.stdin.take().unwrap().write_all(input.as_bytes()).unwrap();
     let output = child.wait_with_output().unwrap();
-    let said = [output.stdout, output.stderr].concat();
-    assert!(output.status.success(), "promtool {args:?}: {}", String::from_utf8_lossy(&said));
+    let printed = [output.stdout, output.stderr].concat();
+    assert!(output.status.success(), "promtool {args:?}: {}", String::from_utf8_lossy(&printed));
     true
 }
 
@@ -124,10 +124,10 @@ fn each_event_changes_its_metric() {
     until(&nodes, leader(&nodes, 0), "quorate_cp_leases_expired_total", &[], |count| count == 1.0);
 
     assert_eq!(post(0, "/v1/cluster/snapshot", ""), 200);
-    until(&nodes, 0, "quorate_cp_snapshot_timestamp_seconds", &[], |moment| moment > 0.0);
+    until(&nodes, 0, "quorate_cp_snapshot_timestamp_seconds", &[], |seconds| seconds > 0.0);
     assert!(Metrics::of(&nodes, 0).sum("quorate_cp_snapshot_bytes", &[]) > 0.0);
 
-    // A peer that speaks TLS, and a datagram of nobody.
+    // A peer that uses TLS, and a datagram from an unknown sender.
     let peer = ("127.0.0.1", nodes.ports[0].1);
     TcpStream::connect(peer).unwrap().write_all(&[22, 3, 1, 2, 0, 1, 0, 1, 252, 3, 3]).unwrap();
     UdpSocket::bind("127.0.0.1:0").unwrap().send_to(b"hello", peer).unwrap();
@@ -188,7 +188,7 @@ fn alerts_and_dashboard_use_metrics_that_exist() {
     }
 }
 
-/// Makes each fdatasync last 300 ms while the file that SLOW_DISK names is there.
+/// Makes each fdatasync take 300 ms while the file named by SLOW_DISK exists.
 const SLOW_DISK: &str = r#"
 #define _GNU_SOURCE
 #include <dlfcn.h>
@@ -226,7 +226,7 @@ fn a_slow_disk_under_the_leader_is_found_from_metrics_and_from_the_log() {
     let cause = "the disk of";
     while !nodes.log(leader).contains(cause) {
         assert!(begun.elapsed() < SOON, "the log does not say why writes are slow:\n{}", nodes.log(leader));
-        // One that takes too long is none that fails.
+        // A slow call does not count as a failed one.
         let _ = http(nodes.http_port(leader), "PUT", &format!("/v1/cp/names/n{written}"), r#"{"owner":"o"}"#);
         written += 1;
     }
@@ -250,7 +250,7 @@ fn a_slow_disk_under_the_leader_is_found_from_metrics_and_from_the_log() {
 }
 
 #[test]
-fn the_log_has_one_line_for_each_event_and_none_in_peace() {
+fn the_log_has_one_line_for_each_event_and_none_while_all_is_well() {
     let mut nodes = Nodes::start(3, &["--log-format", "json"]);
     let lines = |nodes: &Nodes| {
         let log = nodes.log(0);
@@ -258,16 +258,16 @@ fn the_log_has_one_line_for_each_event_and_none_in_peace() {
             |line: &str| serde_json::from_str::<serde_json::Value>(line).unwrap_or_else(|e| panic!("{e}: {line}"));
         log.lines().map(parse).collect::<Vec<_>>()
     };
-    let said = |nodes: &Nodes, text: &str| {
+    let printed = |nodes: &Nodes, text: &str| {
         lines(nodes).iter().filter(|line| line["message"].as_str().unwrap().contains(text)).count()
     };
     let wait = |nodes: &Nodes, text: &str, times: usize| {
         let begun = Instant::now();
-        while said(nodes, text) < times {
+        while printed(nodes, text) < times {
             assert!(begun.elapsed() < SOON, "not {times} times {text:?}:\n{}", nodes.log(0));
             sleep(Duration::from_millis(100));
         }
-        assert_eq!(said(nodes, text), times, "{}", nodes.log(0));
+        assert_eq!(printed(nodes, text), times, "{}", nodes.log(0));
     };
     wait(&nodes, "is the cp leader", 1);
     let begun = lines(&nodes).len();

@@ -16,7 +16,7 @@ use test_support::temporary;
 pub const QUORATE: &str = env!("CARGO_BIN_EXE_quorate");
 const SOON: Duration = Duration::from_secs(20);
 
-/// A port that was free a moment ago, and that no other test was given.
+/// Returns a port that was just free, and that no other test was given.
 pub fn free_port() -> u16 {
     static GIVEN: Mutex<BTreeSet<u16>> = Mutex::new(BTreeSet::new());
     loop {
@@ -27,12 +27,12 @@ pub fn free_port() -> u16 {
     }
 }
 
-/// Runs the program to its end.
+/// Runs the program until it exits.
 pub fn quorate(args: &[&str]) -> Output {
     Command::new(QUORATE).args(args).stdin(Stdio::null()).output().unwrap()
 }
 
-/// What a command printed on standard error.
+/// Returns a command's standard error.
 pub fn stderr(output: &Output) -> String {
     String::from_utf8_lossy(&output.stderr).into_owned()
 }
@@ -50,7 +50,7 @@ impl Answer {
     }
 }
 
-/// One request over a connection of its own. Err: no answer.
+/// Sends one request over a new connection. An error means that no answer came.
 pub fn http(port: u16, method: &str, path: &str, body: &str) -> std::io::Result<Answer> {
     let mut stream = TcpStream::connect(("127.0.0.1", port))?;
     stream.set_read_timeout(Some(Duration::from_secs(10)))?;
@@ -72,22 +72,23 @@ pub struct Nodes {
     pub ports: Vec<(u16, u16)>,
     children: Vec<Option<Child>>,
     extra: Vec<String>,
-    /// Variables that the nodes are started with. `{id}` stands for a node's id.
+    /// The nodes' environment variables. `{id}` is replaced by a node's id.
     pub environment: Vec<(&'static str, String)>,
-    /// The name by which nodes know each other's machine.
+    /// The host name by which nodes reach each other.
     host: &'static str,
-    /// Nodes from this one on have joined those before it: through which one, and with which further flags.
+    /// The number of founding nodes. Later nodes joined through another node, perhaps with extra
+    /// flags.
     founders: usize,
     joiners: Vec<(usize, Vec<String>)>,
 }
 
 impl Nodes {
-    /// Starts so many nodes, with these flags beside the necessary ones, and waits until all serve both modes.
+    /// Starts `count` nodes with these extra flags, and waits until all serve both modes.
     pub fn start(count: usize, extra: &[&str]) -> Self {
         Self::named("127.0.0.1", count, extra)
     }
 
-    /// The same, with nodes that know each other by a host name.
+    /// Like `start`, with nodes that know each other by a host name.
     pub fn named(host: &'static str, count: usize, extra: &[&str]) -> Self {
         let ports = (0..count).map(|_| (free_port(), free_port())).collect();
         let mut nodes = Self::unstarted(host, ports, extra);
@@ -100,7 +101,7 @@ impl Nodes {
         nodes
     }
 
-    /// Nodes at these ports, for clients and peers, that have yet to be started.
+    /// Prepares nodes at these client and peer ports, without starting them.
     pub fn unstarted(host: &'static str, ports: Vec<(u16, u16)>, extra: &[&str]) -> Self {
         let count = ports.len();
         let extra = extra.iter().map(|flag| (*flag).to_owned()).collect();
@@ -124,7 +125,7 @@ impl Nodes {
         self.dir.path().join((at + 1).to_string())
     }
 
-    /// The command line of one node's `serve`.
+    /// Returns the `serve` command of one node.
     pub fn command(&self, at: usize) -> Command {
         let founders = self.ports[..self.founders].iter().enumerate();
         let members = founders.map(|(at, (_, peer))| format!("{}={}:{peer}", at + 1, self.host));
@@ -135,7 +136,7 @@ impl Nodes {
             .args(["--http", &format!("127.0.0.1:{http}"), "--peer", &format!("127.0.0.1:{peer}")])
             .arg("--data")
             .arg(self.data(at))
-            // Where a flag differs between nodes, it holds the id's place.
+            // A flag that differs between nodes has a placeholder for the id.
             .args(self.extra.iter().map(|flag| flag.replace("{id}", &(at + 1).to_string())))
             .envs(self.environment.iter().map(|(name, value)| (name, value.replace("{id}", &(at + 1).to_string()))))
             .stdin(Stdio::piped())
@@ -153,7 +154,7 @@ impl Nodes {
         command
     }
 
-    /// Keeps ports for a node that may join later; its place.
+    /// Reserves ports for a node that may join later, and returns its index.
     pub fn reserve(&mut self) -> usize {
         self.ports.push((free_port(), free_port()));
         self.children.push(None);
@@ -167,14 +168,14 @@ impl Nodes {
         self.restart(at);
     }
 
-    /// Starts one more node, which joins the cluster through another one; its place.
+    /// Starts one more node, which joins the cluster through another one. Returns its index.
     pub fn join(&mut self, via: usize, flags: &[&str]) -> usize {
         let at = self.reserve();
         self.start_joiner(at, via, flags);
         at
     }
 
-    /// Asks a node to end, and waits until it has.
+    /// Stops a node gracefully, and waits until it has exited.
     pub fn end(&mut self, at: usize) -> ExitStatus {
         drop(self.children[at].as_mut().unwrap().stdin.take());
         self.wait_ended(at)
@@ -193,14 +194,14 @@ impl Nodes {
         }
     }
 
-    /// Starts a node on whatever its directory holds.
+    /// Starts a node on its existing directory.
     pub fn restart(&mut self, at: usize) {
         let log = File::options().create(true).append(true).open(self.dir.path().join(format!("node-{}.log", at + 1)));
         let child = self.command(at).stderr(log.unwrap()).spawn().unwrap();
         self.children[at] = Some(child);
     }
 
-    /// kill -9, and waits until the process is gone.
+    /// Sends SIGKILL, and waits until the process is gone.
     pub fn kill(&mut self, at: usize) {
         if let Some(mut child) = self.children[at].take() {
             child.kill().unwrap();
@@ -208,7 +209,7 @@ impl Nodes {
         }
     }
 
-    /// kill -9 of all at once.
+    /// Sends SIGKILL to all nodes at once.
     pub fn kill_all(&mut self) {
         for child in self.children.iter_mut().flatten() {
             child.kill().unwrap();
@@ -218,7 +219,7 @@ impl Nodes {
         }
     }
 
-    /// Whether a node's process has ended by itself.
+    /// Returns whether a node's process has exited by itself.
     pub fn has_ended(&mut self, at: usize) -> bool {
         self.children[at].as_mut().is_none_or(|child| child.try_wait().unwrap().is_some())
     }
@@ -227,7 +228,8 @@ impl Nodes {
         self.children[at].as_ref().unwrap().id()
     }
 
-    /// Changes the members through any node: one that does not lead names the leader, which is asked next. Err: no answer.
+    /// Changes the membership through any node, following the redirect to the leader. An error
+    /// means that no answer came.
     pub fn change(&self, through: usize, method: &str, path: &str, body: &str) -> std::io::Result<Answer> {
         let answer = http(self.http_port(through), method, path, body)?;
         let problem = answer.json();
@@ -264,7 +266,7 @@ impl Drop for Nodes {
     }
 }
 
-/// Whether anything in a directory tree was changed between two looks.
+/// Lists a directory tree, so that two listings show whether anything changed.
 pub fn listing(dir: &Path) -> Vec<(PathBuf, u64)> {
     let mut found = Vec::new();
     let mut dirs = vec![dir.to_owned()];

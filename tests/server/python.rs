@@ -1,4 +1,4 @@
-//! The clients in other languages, each by its own tests against real nodes.
+//! Runs the Python client's own tests against real nodes.
 
 use std::fs;
 use std::path::Path;
@@ -9,9 +9,9 @@ use test_support::temporary;
 
 use super::doc_examples::lacks;
 use super::nodes::{Nodes, stderr};
-use super::security::{Alone, new_credential};
+use super::security::{SingleNode, new_credential};
 
-/// Returns the tests of the Python client, or none where there is no Python.
+/// Returns the command that runs the Python client's tests, or none if Python is missing.
 fn python(endpoints: &str) -> Option<Command> {
     if lacks("python3") {
         return None;
@@ -21,7 +21,7 @@ fn python(endpoints: &str) -> Option<Command> {
         .args(["-m", "unittest", "--verbose"])
         .current_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("clients/python"))
         .env("QUORATE_ENDPOINTS", endpoints)
-        // The source stays as it is.
+        // Write nothing into the source tree.
         .env("PYTHONDONTWRITEBYTECODE", "1")
         .stdin(Stdio::null());
     Some(command)
@@ -53,7 +53,7 @@ fn the_python_client_shows_its_token_and_certificate() {
     let credentials = dir.path().join("credentials");
     fs::write(&credentials, line).unwrap();
     let flags = ["--tls-cert", &files.cert, "--tls-key", &files.key, "--tls-client-ca", client_ca.to_str().unwrap()];
-    let node = Alone::start(dir, &[&flags[..], &["--credentials", credentials.to_str().unwrap()]].concat());
+    let node = SingleNode::start(dir, &[&flags[..], &["--credentials", credentials.to_str().unwrap()]].concat());
     let Some(mut tests) = python(&format!("https://localhost:{}", node.port)) else { return };
     tests.env("QUORATE_TLS_ROOTS", ca).env("QUORATE_TLS_CERT", &own.cert).env("QUORATE_TLS_KEY", &own.key);
     tests.env("QUORATE_CREDENTIAL", token).args(["-k", "owner", "-k", "member"]);

@@ -9,13 +9,13 @@ use test_support::{temporary, until};
 
 use super::nodes::{QUORATE, free_port, quorate, stderr};
 
-/// A node behind locks, ended with the test.
-struct Locked {
+/// A node with TLS and credentials. It is killed when the test ends.
+struct SecuredNode {
     child: Child,
     http: u16,
 }
 
-impl Drop for Locked {
+impl Drop for SecuredNode {
     fn drop(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();
@@ -55,7 +55,7 @@ impl SecuredCluster {
         self.dir.path().join(name).display().to_string()
     }
 
-    fn node(&self, id: u64, more: &[&str]) -> Locked {
+    fn node(&self, id: u64, more: &[&str]) -> SecuredNode {
         let http = free_port();
         let log = fs::File::create(self.dir.path().join(format!("log-{id}"))).unwrap();
         let child = Command::new(QUORATE)
@@ -69,26 +69,26 @@ impl SecuredCluster {
             .stderr(log)
             .spawn()
             .unwrap();
-        Locked { child, http }
+        SecuredNode { child, http }
     }
 
     fn log(&self, id: u64) -> String {
         fs::read_to_string(self.dir.path().join(format!("log-{id}"))).unwrap()
     }
 
-    /// A command by somebody who knows the servers.
+    /// Runs a command with this user's credential, against these servers.
     fn by(&self, who: &str, endpoints: &str, args: &[&str]) -> std::process::Output {
         let shown = ["--endpoints", endpoints, "--tls-roots", &self.ca, "--credential-file", &self.file(who)];
         quorate(&[args, &shown].concat())
     }
 }
 
-fn url(node: &Locked) -> String {
+fn url(node: &SecuredNode) -> String {
     format!("https://localhost:{}", node.http)
 }
 
 #[test]
-fn joining_and_backing_up_show_a_credential_and_believe_by_roots_as_every_other_command() {
+fn join_and_backup_use_credentials_and_tls_roots_like_every_other_command() {
     let secured = SecuredCluster::new();
     let one = secured.node(1, &[]);
     let at = url(&one);
@@ -96,7 +96,7 @@ fn joining_and_backing_up_show_a_credential_and_believe_by_roots_as_every_other_
         secured.by("boss", &at, &["register", "x", "--owner", "a"]).status.code() == Some(0)
     });
 
-    // By the first of two servers that is there.
+    // Through the first of two servers that is up.
     let urls = format!("https://localhost:{},{at}", free_port());
     let (boss, clerk) = (secured.file("boss"), secured.file("clerk"));
     let join = ["--join", &urls, "--join-tls-roots", &secured.ca, "--join-credential-file"];
@@ -111,7 +111,8 @@ fn joining_and_backing_up_show_a_credential_and_believe_by_roots_as_every_other_
         secured.by("boss", &there, &["whereis", "x"]).status.code() == Some(0)
     });
 
-    // A node cannot join through a server that the roots do not verify, or without an admin credential.
+    // A node cannot join through a server that the roots do not verify, or without an admin
+    // credential.
     let three = |more: &[&str], message: &str| {
         let mut three = secured.node(3, more);
         until("it goes on", || three.child.try_wait().unwrap().is_some());
@@ -129,7 +130,7 @@ fn joining_and_backing_up_show_a_credential_and_believe_by_roots_as_every_other_
     assert_eq!(three(&["--join-tls-roots", &secured.ca], "--join"), Some(64));
     assert_eq!(three(&["--join", &at, "--join-credential-file", "/nowhere"], "/nowhere"), Some(64));
 
-    // Who takes the one protocol for the other gets an error that says so.
+    // Mixing up HTTP and HTTPS gives an error that says so.
     let (clear, locked) = (at.replace("https", "http"), secured.by("boss", &at, &["whereis", "x"]));
     assert_eq!(locked.status.code(), Some(0), "{}", stderr(&locked));
     let message = stderr(&secured.by("boss", &clear, &["whereis", "x", "--timeout-ms", "500"]));

@@ -21,14 +21,14 @@ use super::nodes::{Nodes, QUORATE, free_port, http, quorate, stderr};
 
 const SOON: Duration = Duration::from_secs(30);
 
-/// One node alone, which ends with the test.
-pub struct Alone {
+/// A single node. It is killed when the test ends.
+pub struct SingleNode {
     child: std::process::Child,
     pub port: u16,
     dir: tempfile::TempDir,
 }
 
-impl Alone {
+impl SingleNode {
     pub fn start(dir: tempfile::TempDir, flags: &[&str]) -> Self {
         let port = free_port();
         let log = fs::File::create(dir.path().join("log")).unwrap();
@@ -53,7 +53,7 @@ impl Alone {
     }
 }
 
-impl Drop for Alone {
+impl Drop for SingleNode {
     fn drop(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();
@@ -107,7 +107,7 @@ async fn certificates_are_renewed_while_a_node_runs() {
     let authority = Authority::new();
     let ca = authority.file(dir.path(), "ca");
     let files = authority.issue(dir.path(), "http", "localhost");
-    let node = Alone::start(dir, &["--tls-cert", &files.cert, "--tls-key", &files.key]);
+    let node = SingleNode::start(dir, &["--tls-cert", &files.cert, "--tls-key", &files.key]);
     let connector = tls(&ca, None);
     let (status, first) = until(async || livez(node.port, &connector).await.ok()).await;
     assert_eq!(status, 200);
@@ -115,7 +115,8 @@ async fn certificates_are_renewed_while_a_node_runs() {
     let changed =
         async || livez(node.port, &connector).await.ok().map(|(_, shown)| shown).filter(|shown| *shown != first);
     let second = until(changed).await;
-    // An unreadable file changes nothing. After SIGHUP the node reads its files at once, and lives on.
+    // An unreadable file changes nothing. After SIGHUP the node reads its files at once, and lives
+    // on.
     fs::write(&files.cert, "no certificate").unwrap();
     let pid = rustix::process::Pid::from_child(&node.child);
     rustix::process::kill_process(pid, rustix::process::Signal::HUP).unwrap();
@@ -139,7 +140,7 @@ async fn with_a_client_authority_only_its_clients_are_accepted() {
     let files = authority.issue(dir.path(), "http", "localhost");
     let (own, foreign) = (clients.issue(dir.path(), "own", "client"), authority.issue(dir.path(), "foreign", "client"));
     let flags = ["--tls-cert", &files.cert, "--tls-key", &files.key, "--tls-client-ca", client_ca.to_str().unwrap()];
-    let node = Alone::start(dir, &flags);
+    let node = SingleNode::start(dir, &flags);
     let connector = tls(&ca, Some(&own));
     assert_eq!(until(async || livez(node.port, &connector).await.ok()).await.0, 200);
     assert!(livez(node.port, &tls(&ca, None)).await.is_err());
@@ -150,8 +151,8 @@ async fn with_a_client_authority_only_its_clients_are_accepted() {
 pub fn new_credential(args: &[&str]) -> (String, String) {
     let output = quorate(&[&["credential", "new"], args].concat());
     assert!(output.status.success(), "{}", stderr(&output));
-    let said = String::from_utf8(output.stdout).unwrap();
-    let mut lines = said.lines().map(str::to_owned);
+    let printed = String::from_utf8(output.stdout).unwrap();
+    let mut lines = printed.lines().map(str::to_owned);
     (lines.next().unwrap(), lines.next().unwrap())
 }
 
@@ -173,7 +174,7 @@ async fn a_credential_counts_until_it_leaves_the_file_and_no_secret_is_logged() 
     let (team, team_line) = new_credential(&["team", "--write", "team/", "--read", "shared/"]);
     let (boss, boss_line) = new_credential(&["boss", "--admin"]);
     fs::write(&file, format!("{team_line}\n{boss_line}\n")).unwrap();
-    let node = Alone::start(dir, &["--credentials", file.to_str().unwrap()]);
+    let node = SingleNode::start(dir, &["--credentials", file.to_str().unwrap()]);
     let port = node.port;
     until(async || request(port, None, "GET", "/readyz", "").await.ok().filter(|status| *status == 200)).await;
     let last = if boss.ends_with('0') { '1' } else { '0' };
@@ -213,24 +214,25 @@ fn an_unprotected_address_is_warned_of_unless_it_is_loopback() {
     let (http, peer) = (free_port(), free_port());
     let flags = |host: &str| [format!("{host}:{http}"), format!("{host}:{peer}")];
     let [open_http, open_peer] = flags("0.0.0.0");
-    let said = stderr(&start_and_stop(&["--http", &open_http, "--peer", &open_peer]));
+    let printed = stderr(&start_and_stop(&["--http", &open_http, "--peer", &open_peer]));
     for missing in ["--tls-cert", "--credentials", "--peer-cert"] {
         assert_eq!(
-            said.lines().filter(|line| line.starts_with("warning:") && line.contains(missing)).count(),
+            printed.lines().filter(|line| line.starts_with("warning:") && line.contains(missing)).count(),
             1,
-            "{said}"
+            "{printed}"
         );
     }
     let [http, peer] = flags("127.0.0.1");
-    let said = stderr(&start_and_stop(&["--http", &http, "--peer", &peer]));
-    assert_eq!(said, "");
-    // Credentials keep the other users of this machine out, but an unprotected peer address does not.
+    let printed = stderr(&start_and_stop(&["--http", &http, "--peer", &peer]));
+    assert_eq!(printed, "");
+    // Credentials keep the other users of this machine out, but an unprotected peer address does
+    // not.
     let dir = temporary();
     let file = dir.path().join("credentials");
     fs::write(&file, new_credential(&["boss", "--admin"]).1).unwrap();
-    let said = stderr(&start_and_stop(&["--http", &http, "--peer", &peer, "--credentials", file.to_str().unwrap()]));
-    assert!(said.starts_with("warning: every user of this machine") && said.contains("--peer-cert"), "{said}");
-    assert_eq!(said.lines().count(), 1, "{said}");
+    let printed = stderr(&start_and_stop(&["--http", &http, "--peer", &peer, "--credentials", file.to_str().unwrap()]));
+    assert!(printed.starts_with("warning: every user of this machine") && printed.contains("--peer-cert"), "{printed}");
+    assert_eq!(printed.lines().count(), 1, "{printed}");
 }
 
 #[test]
@@ -265,10 +267,10 @@ fn flags_that_do_not_fit_together_are_refused_with_a_line_that_says_what_to_do()
         (&["--credentials", "/nowhere"], 3, "/nowhere"),
     ] {
         let output = start_and_stop(&[&["--http", &at[0], "--peer", &at[1]], flags].concat());
-        let said = stderr(&output);
-        assert_eq!(output.status.code(), Some(code), "{flags:?}: {said}");
-        let said = said.lines().filter(|line| !line.starts_with("warning:")).collect::<Vec<_>>();
-        assert!(said.len() == 1 && said[0].contains(expected), "{flags:?}: {said:?}");
+        let printed = stderr(&output);
+        assert_eq!(output.status.code(), Some(code), "{flags:?}: {printed}");
+        let printed = printed.lines().filter(|line| !line.starts_with("warning:")).collect::<Vec<_>>();
+        assert!(printed.len() == 1 && printed[0].contains(expected), "{flags:?}: {printed:?}");
     }
     let idle = quorate(&["credential", "new", "idle"]);
     assert!(idle.status.success() && stderr(&idle).contains("allows only /metrics"), "{}", stderr(&idle));
@@ -338,7 +340,7 @@ fn a_protected_cluster_serves_both_modes_and_refuses_a_foreign_node() {
         }
         assert!(begun.elapsed() < SOON, "{here}\n{there}");
     }
-    // What it acknowledges in ap reaches nobody: load balancers have to leave it out.
+    // Its `ap` writes reach no other node, so load balancers must skip it.
     let readiness = |at| http(nodes.http_port(at), "GET", "/readyz?mode=ap", "").unwrap();
     while !readiness(2).body.contains("certificates") {
         assert!(begun.elapsed() < SOON, "{:?}", readiness(2));

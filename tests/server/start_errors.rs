@@ -20,18 +20,18 @@ fn refused(args: &[&str]) -> (i32, String) {
     }
     command.arg("--exit-with-stdin").stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped());
     let mut child = command.spawn().unwrap();
-    // A node that does start ends together with the test, which then fails.
+    // If the node does start, it is killed with the test, which then fails.
     let stdin = child.stdin.take();
-    let mut said = String::new();
-    child.stderr.take().unwrap().read_to_string(&mut said).unwrap();
+    let mut printed = String::new();
+    child.stderr.take().unwrap().read_to_string(&mut printed).unwrap();
     drop(stdin);
-    let line = said.lines().last().unwrap_or_default().to_owned();
-    assert_eq!(said.lines().count(), 1, "{said}");
+    let line = printed.lines().last().unwrap_or_default().to_owned();
+    assert_eq!(printed.lines().count(), 1, "{printed}");
     (child.wait().unwrap().code().unwrap(), line)
 }
 
 #[test]
-fn a_port_in_use_is_reported_with_the_flag_that_mends_it() {
+fn a_port_in_use_is_reported_with_the_flag_that_changes_it() {
     let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let at = taken.local_addr().unwrap().to_string();
     let dir = temporary();
@@ -58,7 +58,7 @@ fn an_unusable_data_directory_is_reported() {
 }
 
 #[test]
-fn a_node_that_listens_elsewhere_than_the_list_says_is_not_started() {
+fn a_node_whose_address_differs_from_the_member_list_does_not_start() {
     let dir = temporary();
     let data = dir.path().join("data");
     let listed = ["--cluster", "1=127.0.0.1:7998,2=127.0.0.1:7999", "--peer", "127.0.0.1:7997"];

@@ -1,4 +1,5 @@
-//! Streams of `cp` from real processes: a reader whose node is killed goes on at another one, and misses nothing.
+//! Watches of `cp` on real processes: a reader whose node is killed resumes at another node, and
+//! misses nothing.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::{Duration, Instant};
@@ -27,7 +28,7 @@ fn register(nodes: &Nodes, at: usize, name: &str) {
     }
 }
 
-/// What a reader remembers.
+/// A reader's state across connections.
 #[derive(Default)]
 struct Reader {
     revisions: Vec<u64>,
@@ -36,7 +37,7 @@ struct Reader {
 }
 
 impl Reader {
-    /// Reads until so many changes have come.
+    /// Reads until this many changes have arrived.
     async fn read(&mut self, stream: &mut Stream, count: usize) {
         while self.revisions.len() < count {
             let event = stream.next().await.expect("the stream goes on");
@@ -55,11 +56,11 @@ impl Reader {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_stream_goes_on_at_another_node_after_kill_9_of_the_one_that_served_it() {
+async fn a_stream_resumes_at_another_node_after_kill_9_of_its_server() {
     let mut nodes = Nodes::start(3, &[]);
     let mut reader = Reader::default();
     let mut stream = open(&nodes, 0, "/v1/cp/watch", &[]).await;
-    // Where it begins is sent before anything changes, once there is a leader.
+    // The start position is sent before any change, as soon as there is a leader.
     let mut first = stream.next().await.unwrap();
     while first.event == "stalled" {
         first = stream.next().await.unwrap();
@@ -83,7 +84,7 @@ async fn a_stream_goes_on_at_another_node_after_kill_9_of_the_one_that_served_it
     assert_eq!(reader.names, names);
     assert_eq!(reader.revisions, (1..=40).collect::<Vec<_>>());
 
-    // A node that was killed tells again what its log holds.
+    // A node that was killed replays the events in its log.
     nodes.restart(0);
     nodes.wait_ready(0);
     let mut again = Reader::default();

@@ -21,14 +21,15 @@ impl Authority {
         Self(CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap())
     }
 
-    /// The authority's own certificate, in a file.
+    /// Writes the authority's own certificate to a file.
     pub fn file(&self, dir: &Path, name: &str) -> PathBuf {
         let path = dir.join(format!("{name}.pem"));
         fs::write(&path, self.0.pem()).unwrap();
         path
     }
 
-    /// Writes a certificate for this name, and its key; they take the place of what was there as certificate tools do it.
+    /// Writes a certificate for this name, and its key. They replace existing files the way that
+    /// certificate tools do.
     pub fn issue(&self, dir: &Path, file: &str, name: &str) -> Files {
         let key = KeyPair::generate().unwrap();
         let mut params = CertificateParams::new(vec![name.to_owned()]).unwrap();

@@ -1,6 +1,6 @@
-//! Toy objects that make histories for testing the checker. A seeded generator runs them, each step
-//! at one instant, and logs overlapping calls. A planted flaw makes the object lie once. Toys share
-//! no code with the checker's specifications.
+//! Generates histories for testing the checker. A seeded generator runs a toy (a simple sequential
+//! object), applies each call at one instant, and logs overlapping calls. A planted flaw makes the
+//! toy answer wrongly once. Toys share no code with the checker's specifications.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
@@ -13,9 +13,9 @@ use quorate_referee::internals::checker::{
 
 /// Random numbers that depend on the seed alone and never change (SplitMix64).
 #[derive(Clone)]
-pub struct Dice(u64);
+pub struct SeededRng(u64);
 
-impl Dice {
+impl SeededRng {
     pub fn new(seed: u64) -> Self {
         Self(seed.wrapping_mul(0x2545_f491_4f6c_dd1d) ^ 0x1234_5678_9abc_def0)
     }
@@ -33,12 +33,12 @@ impl Dice {
     }
 }
 
-/// Takes one call at a time. Returns none if the object refuses the call, which a log would show as
-/// a failure.
+/// A sequential object that takes one call at a time. A refused call has no result, and a log would
+/// show it as a failure.
 pub trait Toy: Clone {
     type Op: Clone + Debug;
     type Ret: Clone + Debug + PartialEq;
-    fn draw(&self, dice: &mut Dice) -> Self::Op;
+    fn draw(&self, rng: &mut SeededRng) -> Self::Op;
     fn take(&mut self, op: &Self::Op) -> Option<Self::Ret>;
 }
 
@@ -49,7 +49,7 @@ pub struct Shape {
     pub processes: usize,
     /// Percentage of calls that never return.
     pub open_percent: usize,
-    /// Call at which the object lies, and how. None: it never lies.
+    /// The call at which the object misbehaves, and how. None: it is correct.
     pub flaw: Option<(usize, Flaw)>,
 }
 
@@ -68,38 +68,38 @@ pub enum Flaw {
 
 pub const FLAWS: [Flaw; 4] = [Flaw::DroppedEffect, Flaw::Stale, Flaw::Swapped, Flaw::Repeated];
 
-enum Doing<T: Toy> {
+enum ProcessState<T: Toy> {
     Idle,
     Asked { op: T::Op, invoke: u64 },
     Taken { op: T::Op, invoke: u64, ret: Option<T::Ret>, number: usize },
 }
 
 /// Runs a toy, and returns its calls in the order of their invocations.
-pub fn run<T: Toy>(mut toy: T, shape: Shape, dice: &mut Dice) -> Vec<Call<T::Op, T::Ret>> {
-    let mut doing: Vec<Doing<T>> = (0..shape.processes).map(|_| Doing::Idle).collect();
+pub fn run<T: Toy>(mut toy: T, shape: Shape, rng: &mut SeededRng) -> Vec<Call<T::Op, T::Ret>> {
+    let mut doing: Vec<ProcessState<T>> = (0..shape.processes).map(|_| ProcessState::Idle).collect();
     let mut ids: Vec<u64> = (0..shape.processes as u64).collect();
     let mut calls = Vec::new();
     let mut past: Vec<T> = Vec::new();
     let (mut time, mut asked, mut taken) = (0, 0, 0);
-    while asked < shape.calls || doing.iter().any(|doing| !matches!(doing, Doing::Idle)) {
-        let process = dice.below(shape.processes);
+    while asked < shape.calls || doing.iter().any(|doing| !matches!(doing, ProcessState::Idle)) {
+        let process = rng.below(shape.processes);
         time += 1;
-        doing[process] = match std::mem::replace(&mut doing[process], Doing::Idle) {
-            Doing::Idle if asked < shape.calls => {
+        doing[process] = match std::mem::replace(&mut doing[process], ProcessState::Idle) {
+            ProcessState::Idle if asked < shape.calls => {
                 asked += 1;
-                Doing::Asked { op: toy.draw(dice), invoke: time }
+                ProcessState::Asked { op: toy.draw(rng), invoke: time }
             }
-            Doing::Idle => Doing::Idle,
-            Doing::Asked { op, invoke } if dice.percent(shape.open_percent) => {
+            ProcessState::Idle => ProcessState::Idle,
+            ProcessState::Asked { op, invoke } if rng.percent(shape.open_percent) => {
                 // The call may have had an effect nevertheless.
-                if dice.percent(50) {
+                if rng.percent(50) {
                     toy.take(&op);
                 }
                 calls.push((usize::MAX, Call { process: ids[process], op, invoke, complete: None, result: None }));
                 ids[process] += shape.processes as u64;
-                Doing::Idle
+                ProcessState::Idle
             }
-            Doing::Asked { op, invoke } => {
+            ProcessState::Asked { op, invoke } => {
                 taken += 1;
                 past.push(toy.clone());
                 if past.len() > 6 {
@@ -114,14 +114,14 @@ pub fn run<T: Toy>(mut toy: T, shape: Shape, dice: &mut Dice) -> Vec<Call<T::Op,
                     }
                     _ => toy.take(&op),
                 };
-                Doing::Taken { op, invoke, ret, number: taken }
+                ProcessState::Taken { op, invoke, ret, number: taken }
             }
-            Doing::Taken { op, invoke, ret, number } => {
+            ProcessState::Taken { op, invoke, ret, number } => {
                 if let Some(ret) = ret {
                     let call = Call { process: ids[process], op, invoke, complete: Some(time), result: Some(ret) };
                     calls.push((number, call));
                 }
-                Doing::Idle
+                ProcessState::Idle
             }
         };
     }
@@ -145,7 +145,7 @@ pub fn brute_force<S: Spec>(spec: &S, calls: &[Call<S::Op, S::Ret>]) -> bool {
     spec.initial_states().iter().any(|state| explains(spec, state, calls))
 }
 
-/// Does the same as [`brute_force`], from one state.
+/// Like [`brute_force`], from a given state.
 pub fn explains<S: Spec>(spec: &S, state: &S::State, calls: &[Call<S::Op, S::Ret>]) -> bool {
     fn search<S: Spec>(spec: &S, state: &S::State, calls: &[Call<S::Op, S::Ret>], left: u32) -> bool {
         let waiting = |index: usize| left & (1 << index) != 0;
@@ -186,11 +186,11 @@ impl Toy for ToyRegister {
     type Op = RegisterOp;
     type Ret = RegisterRet;
 
-    fn draw(&self, dice: &mut Dice) -> RegisterOp {
+    fn draw(&self, rng: &mut SeededRng) -> RegisterOp {
         let limit = if self.values == 0 { 1 << 40 } else { self.values };
-        let mut value = || Value::Int(dice.below(limit) as i64);
+        let mut value = || Value::Int(rng.below(limit) as i64);
         let (a, b) = (value(), value());
-        match dice.below(if self.cas { 3 } else { 2 }) {
+        match rng.below(if self.cas { 3 } else { 2 }) {
             0 => RegisterOp::Read,
             1 => RegisterOp::Write(a),
             _ => RegisterOp::Cas(a, b),
@@ -217,8 +217,8 @@ impl Toy for ToyMutex {
     type Op = MutexOp;
     type Ret = ();
 
-    fn draw(&self, dice: &mut Dice) -> MutexOp {
-        if dice.percent(50) { MutexOp::Acquire } else { MutexOp::Release }
+    fn draw(&self, rng: &mut SeededRng) -> MutexOp {
+        if rng.percent(50) { MutexOp::Acquire } else { MutexOp::Release }
     }
 
     fn take(&mut self, op: &MutexOp) -> Option<()> {
@@ -248,9 +248,9 @@ impl Toy for ToyKv {
     type Op = KvOp;
     type Ret = KvRet;
 
-    fn draw(&self, dice: &mut Dice) -> KvOp {
-        let text = Arc::from(format!("{} ", dice.below(self.texts)));
-        match dice.below(10) {
+    fn draw(&self, rng: &mut SeededRng) -> KvOp {
+        let text = Arc::from(format!("{} ", rng.below(self.texts)));
+        match rng.below(10) {
             0..4 => KvOp::Get,
             4..9 => KvOp::Append(text),
             _ => KvOp::Put(text),
@@ -285,8 +285,8 @@ impl Toy for ToyRegisters {
     type Op = ToyTxn;
     type Ret = Txn;
 
-    fn draw(&self, dice: &mut Dice) -> Self::Op {
-        (0..1 + dice.below(2)).map(|_| (dice.below(2), dice.percent(50).then(|| dice.below(3)))).collect()
+    fn draw(&self, rng: &mut SeededRng) -> Self::Op {
+        (0..1 + rng.below(2)).map(|_| (rng.below(2), rng.percent(50).then(|| rng.below(3)))).collect()
     }
 
     fn take(&mut self, op: &Self::Op) -> Option<Txn> {
@@ -323,7 +323,7 @@ pub fn as_txns(calls: Vec<Call<ToyTxn, Txn>>) -> Vec<Call<Txn, ()>> {
     calls.into_iter().map(call).collect()
 }
 
-/// One name. Its tokens rise in uneven steps, as revisions do that other names use too.
+/// One name. Its tokens rise in uneven steps, like revisions that are shared with other names.
 #[derive(Clone, Default)]
 pub struct ToyName {
     holder: Option<(Arc<str>, u64)>,
@@ -350,18 +350,18 @@ impl Toy for ToyName {
     type Op = NameOp;
     type Ret = NameRet;
 
-    fn draw(&self, dice: &mut Dice) -> NameOp {
+    fn draw(&self, rng: &mut SeededRng) -> NameOp {
         let limit = if self.owners == 0 { 1 << 40 } else { self.owners };
-        let owner = Arc::from(format!("o{}", dice.below(limit)));
-        let known = |dice: &mut Dice| match (&self.holder, self.issued.len()) {
-            (_, 0) => 1 + dice.below(3) as u64,
-            (Some((_, token)), _) if dice.percent(70) => *token,
-            (_, count) => self.issued[count - 1 - dice.below(count.min(3))],
+        let owner = Arc::from(format!("o{}", rng.below(limit)));
+        let known = |rng: &mut SeededRng| match (&self.holder, self.issued.len()) {
+            (_, 0) => 1 + rng.below(3) as u64,
+            (Some((_, token)), _) if rng.percent(70) => *token,
+            (_, count) => self.issued[count - 1 - rng.below(count.min(3))],
         };
-        match dice.below(20) {
+        match rng.below(20) {
             0..7 => NameOp::Register { owner },
             7..9 => NameOp::Takeover { owner },
-            9..13 => NameOp::Unregister { token: Some(TokenValue::Number(known(dice))) },
+            9..13 => NameOp::Unregister { token: Some(TokenValue::Number(known(rng))) },
             13..14 => NameOp::Unregister { token: None },
             _ => NameOp::Whereis,
         }
@@ -416,9 +416,9 @@ impl Toy for ToyGroup {
     type Op = GroupOp;
     type Ret = GroupRet;
 
-    fn draw(&self, dice: &mut Dice) -> GroupOp {
-        let member: Arc<str> = Arc::from(format!("m{}", dice.below(3)));
-        match dice.below(10) {
+    fn draw(&self, rng: &mut SeededRng) -> GroupOp {
+        let member: Arc<str> = Arc::from(format!("m{}", rng.below(3)));
+        match rng.below(10) {
             0..4 => GroupOp::Join { member },
             4..6 => {
                 let token = self.members.get(&member).map(|token| TokenValue::Number(*token));

@@ -1,4 +1,4 @@
-//! What the tests and benchmarks share.
+//! Helpers that the tests and benchmarks share.
 
 pub mod browser;
 pub mod certificates;
@@ -37,7 +37,7 @@ pub fn skipped(why: &str) {
     let _ = writeln!(std::io::stderr(), "skipped: {why}");
 }
 
-/// Waits until something is so, and fails if that takes too long.
+/// Waits until the condition holds, and panics on timeout.
 #[track_caller]
 pub fn until(what: &str, mut is_so: impl FnMut() -> bool) {
     let deadline = Instant::now() + SOON;

@@ -1,4 +1,5 @@
-//! The registry as one machine would keep it: a table behind a lock, with the history of what changed. Its clock stands still.
+//! A single-machine registry: a table behind a lock, with a history of changes. Its clock never
+//! advances.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard};
@@ -21,7 +22,7 @@ const HISTORY_LEN: usize = 10_000;
 pub struct Reference {
     table: Mutex<Table>,
     feed: Feed<ChangeSet>,
-    /// Whether it answers no question, as a node without a majority.
+    /// Whether it refuses all queries, like a node without a majority.
     pub cut_off: AtomicBool,
 }
 
@@ -36,7 +37,7 @@ impl Reference {
         self.table.lock().unwrap()
     }
 
-    /// Carries out what `work` does with the table, and tells of it.
+    /// Runs `work` on the table, and publishes the events.
     fn with<T>(&self, work: impl FnOnce(&mut Table, &mut News) -> T) -> Reply<T> {
         let mut table = self.table();
         let mut news = News::default();
@@ -131,7 +132,7 @@ impl Registry for Reference {
         }
         let mut reader = self.feed.reader(&watch.filter);
         reader.seek(next);
-        Ok(Box::new(Following { reader, filter: watch.filter, waiting }))
+        Ok(Box::new(MemoryWatch { reader, filter: watch.filter, waiting }))
     }
 
     fn has_ended(&self, holder: &Holder, token: Token) -> bool {
@@ -148,7 +149,7 @@ impl Registry for Reference {
     }
 }
 
-/// Everything that stands, in one page: the reference is never large.
+/// Returns all entries in one page. This registry is never large.
 fn all(table: &Table, filter: &Filter) -> Vec<Entry> {
     let page = Page { limit: PAGE_LIMIT_MAX, ..Page::default() };
     let entries = |query: Query| match table.query(&query) {
@@ -165,15 +166,15 @@ fn all(table: &Table, filter: &Filter) -> Vec<Entry> {
     found
 }
 
-struct Following {
+struct MemoryWatch {
     reader: Reader,
     filter: Filter,
-    /// Messages before those of the reader, in reverse order.
+    /// Messages to send before the reader's, in reverse order.
     waiting: Vec<WatchMessage>,
 }
 
 #[async_trait]
-impl WatchStream for Following {
+impl WatchStream for MemoryWatch {
     async fn next(&mut self) -> Option<WatchMessage> {
         if let Some(message) = self.waiting.pop() {
             return Some(message);

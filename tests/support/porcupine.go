@@ -1,4 +1,5 @@
-// Has porcupine judge logs of a compare-and-set register: for each file a line FILE<TAB>verdict<TAB>microseconds of the search.
+// Checks logs of a compare-and-set register with porcupine. Prints one line per file:
+// FILE<TAB>verdict<TAB>microseconds of the search.
 package main
 
 import (

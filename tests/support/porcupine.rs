@@ -12,7 +12,7 @@ pub struct Porcupine {
 }
 
 /// Porcupine's result for one file.
-pub struct Judged {
+pub struct FileVerdict {
     pub verdict: String,
     /// Time of the search alone.
     pub took: Duration,
@@ -51,7 +51,7 @@ impl Porcupine {
     }
 
     /// Checks the files, one after the other.
-    pub fn judge(&self, files: &[PathBuf]) -> Vec<Judged> {
+    pub fn judge(&self, files: &[PathBuf]) -> Vec<FileVerdict> {
         let run = Command::new(&self.program).args(files).output().expect("it was just built");
         assert!(run.status.success(), "{}", String::from_utf8_lossy(&run.stderr));
         let printed = String::from_utf8(run.stdout).expect("text");
@@ -59,7 +59,10 @@ impl Porcupine {
             .lines()
             .map(|line| {
                 let [_, verdict, micros] = line.split('\t').collect::<Vec<_>>()[..] else { panic!("{line:?}") };
-                Judged { verdict: verdict.to_owned(), took: Duration::from_micros(micros.parse().expect("a number")) }
+                FileVerdict {
+                    verdict: verdict.to_owned(),
+                    took: Duration::from_micros(micros.parse().expect("a number")),
+                }
             })
             .collect()
     }

@@ -1,4 +1,4 @@
-//! What processes have used so far, as the kernel counts it.
+//! The resource usage of processes, as the kernel counts it.
 
 use std::fs;
 use std::iter::Sum;
@@ -9,17 +9,17 @@ pub const TICKS_PER_SECOND: f64 = 100.0;
 
 /// The processor time and the wake-ups of one or more processes.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Used {
+pub struct Usage {
     pub cpu: Duration,
     /// How often a thread slept and was woken.
     pub wakeups: u64,
 }
 
-impl Used {
-    /// Returns what a running process has used since it began.
+impl Usage {
+    /// Returns the usage of a running process since its start.
     pub fn of(pid: u32) -> Self {
         let stat = fs::read_to_string(format!("/proc/{pid}/stat")).expect("the process runs");
-        // The process's name comes first, and may hold anything.
+        // The process's name comes first, and may contain anything.
         let fields = stat[stat.rfind(')').expect("it has a name") + 1..].split_whitespace().collect::<Vec<_>>();
         let ticks = |at: usize| fields[at].parse::<f64>().expect("a number");
         let cpu = Duration::from_secs_f64((ticks(11) + ticks(12)) / TICKS_PER_SECOND);
@@ -32,13 +32,13 @@ impl Used {
         Self { cpu, wakeups: wakeups.sum() }
     }
 
-    /// Returns what was used after `before`. Threads that have ended take their wake-ups with them.
+    /// Returns the usage since `before`. The wake-ups of threads that have exited are not counted.
     pub fn since(self, before: Self) -> Self {
         Self { cpu: self.cpu - before.cpu, wakeups: self.wakeups.saturating_sub(before.wakeups) }
     }
 }
 
-impl Sum for Used {
+impl Sum for Usage {
     fn sum<I: Iterator<Item = Self>>(all: I) -> Self {
         all.fold(Self::default(), |sum, one| Self { cpu: sum.cpu + one.cpu, wakeups: sum.wakeups + one.wakeups })
     }

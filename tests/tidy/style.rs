@@ -76,7 +76,8 @@ fn breaches(source: &Source, rules: &BTreeSet<String>) -> Vec<Breach> {
 
 /// Returns the words of all names in a line of code, in lower case. Comments and strings are left out.
 fn words(line: &str) -> Vec<String> {
-    let code = line.split("//").next().unwrap_or_default();
+    // A product's name, not the word "keeper".
+    let code = line.split("//").next().unwrap_or_default().replace("ZooKeeper", "Zookeeper");
     let mut words = vec![String::new()];
     let mut was_lower = false;
     for c in code.split('"').step_by(2).flat_map(|part| part.chars().chain([' '])) {
@@ -144,7 +145,10 @@ fn rules(page: &str) -> BTreeSet<String> {
 fn every_file_keeps_the_rules() {
     let rules = rules(&read("docs/protocol.md"));
     assert!(rules.len() > 20, "{rules:?}");
-    assert_none(sources("src").iter().flat_map(|source| breaches(source, &rules)).collect());
+    let files = ["src", "tests", "benches"].into_iter().flat_map(sources);
+    // These tests list the words and plant the breaches that they look for.
+    let checked = files.filter(|source| !source.file.starts_with("tests/tidy"));
+    assert_none(checked.flat_map(|source| breaches(&source, &rules)).collect());
 }
 
 #[test]

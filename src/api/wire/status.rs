@@ -300,7 +300,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_off_the_table_is_unknown() {
+    fn an_answer_that_is_not_in_the_table_is_unknown() {
         assert_eq!(Code::NoLeader.certainty(503, Some(Certainty::NotApplied)), Certainty::NotApplied);
         assert_eq!(Code::NoLeader.certainty(502, Some(Certainty::NotApplied)), Certainty::Unknown);
         assert_eq!(Code::NoLeader.certainty(503, None), Certainty::Unknown);

@@ -168,7 +168,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_seed_damages_the_same_way_and_always_something() {
+    fn damage_is_deterministic_and_never_empty() {
         let damaged = |seed: u64| {
             let dir = tempfile::tempdir().unwrap();
             fs::create_dir(dir.path().join("below")).unwrap();

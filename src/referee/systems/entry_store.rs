@@ -202,7 +202,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn after_an_answer_that_is_no_success_nobody_knows_what_was_done() {
+    fn an_error_answer_leaves_the_outcome_unknown() {
         assert_eq!(parse_json::<u64>(200, b"3"), Ok(3));
         assert!(matches!(parse_json::<u64>(200, b"three"), Err(CallError::Unknown(_))));
         assert_eq!(parse_json::<u64>(503, b"busy\n"), Err(CallError::Unknown("503: busy".to_owned())));

@@ -292,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn a_peer_that_dies_right_after_it_gave_this_node_up_is_noticed() {
+    fn a_peer_that_dies_right_after_declaring_this_node_down_is_noticed() {
         let (mut one, mut two) = (node(1, 10_000), node(2, 700));
         for now in (0..2_000).step_by(10) {
             let mut to_two = tick(&mut one, now);

@@ -82,7 +82,7 @@ mod tests {
     }
 
     #[test]
-    fn a_position_is_good_everywhere_unless_it_is_too_long() {
+    fn a_position_is_valid_at_every_node_unless_it_is_too_long() {
         let run = Run { node: 3, bits: 0xabc };
         let (version, none) = (runs(100), ClosedRuns::default());
         let short = position(version.revision(&none), run, 7);

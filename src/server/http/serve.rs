@@ -417,7 +417,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_reader_that_stops_or_dawdles_is_given_up_and_one_that_keeps_up_is_not() {
+    async fn a_stopped_or_slow_reader_is_disconnected_and_a_fast_one_is_not() {
         let written = tokio::join!(is_written(0), is_written(1), is_written(PORTION_LEN / 4));
         assert_eq!(written, (false, false, true));
     }

@@ -104,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn few_calls_do_not_wait_and_many_go_together() {
+    fn few_calls_do_not_wait_and_many_are_batched() {
         assert_eq!(independent_callers(10, 1_000), (600, 0));
         let (batches, longest_ms) = independent_callers(100, 1_000);
         assert!(batches < 1_400, "{batches} for 6,000 calls");

@@ -310,7 +310,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_node_bars_no_id() {
+    fn an_unknown_node_does_not_block_an_id() {
         let dir = tempfile::tempdir().unwrap();
         let (identity, _) = open(dir.path(), 1, &members()).unwrap();
         let store = IdentityStore::new(dir.path(), identity);

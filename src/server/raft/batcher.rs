@@ -164,7 +164,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn what_waits_goes_together_up_to_a_weight_and_without_those_who_gave_up() {
+    async fn waiting_calls_are_batched_up_to_a_weight_without_cancelled_ones() {
         let (queue, calls) = mpsc::channel(16);
         let limits = BatchLimits { weight: |number: &u64| *number as usize, weight_max: 4, pace: None };
         let mut collector = Collector { calls, limits, left_over: None, last_len: 1, began: Instant::now() };

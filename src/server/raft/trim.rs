@@ -116,7 +116,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn however_large_the_table_snapshots_write_a_few_times_what_the_log_does() {
+    fn snapshots_write_a_small_multiple_of_the_logs_bytes_at_any_table_size() {
         for snapshot_bytes in [0, 1 << 20, 1 << 30, 1 << 40] {
             let log_bytes = (0..64).map(|bits| 1 << bits).find(|log| is_worth_it(*log, snapshot_bytes)).unwrap();
             assert!(snapshot_bytes <= SNAPSHOT_SHARE * log_bytes, "{snapshot_bytes} after {log_bytes}");

@@ -296,7 +296,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_a_client_may_ask_for_is_passed_on() {
+    fn only_client_commands_are_forwarded() {
         let own = [
             Step::Expire { leases: vec![1] },
             Step::KeptAlive { leases: vec![1] },
@@ -335,7 +335,7 @@ mod tests {
     }
 
     #[test]
-    fn who_leaves_the_membership_is_retired_and_stays_so() {
+    fn a_node_that_leaves_the_membership_stays_retired() {
         let mut roster = Roster::default();
         roster.follow(membership(0, &[&[1, 2, 3]], &[1, 2, 3, 4]));
         assert!(roster.removed.is_empty() && !roster.is_joint());

@@ -1,11 +1,11 @@
-//! Work that grows with the table goes in slices, and still gets done. `benches/gossip_steps.rs`
+//! Work that grows with the table is done in slices, and still finishes. `benches/gossip_steps.rs`
 //! measures how long a slice takes.
 
 use quorate_api::{Action, Answer, CredentialName, LeaseId, Outcome, PAGE_KEYS_MAX, Page, Query};
 use quorate_server::internals::gossip::Effect;
 
 use super::garbage::stored_names;
-use super::world::{Weather, World, granted, unregister};
+use super::world::{SimConfig, World, granted, unregister};
 
 fn create(world: &mut World, lease: &str, ttl_ms: u64, credential: &str) -> LeaseId {
     let (lease, credential) = (lease.parse::<LeaseId>().unwrap(), credential.parse().ok());
@@ -16,7 +16,7 @@ fn create(world: &mut World, lease: &str, ttl_ms: u64, credential: &str) -> Leas
 
 #[test]
 fn a_state_that_lacks_many_names_removes_them_in_slices() {
-    let mut world = World::new(1, 2, Weather { kept_operations: 20, ..Weather::default() });
+    let mut world = World::new(1, 2, SimConfig { kept_operations: 20, ..SimConfig::default() });
     let names = (0..8_000).map(|number| format!("n{number}")).collect::<Vec<_>>();
     names.iter().for_each(|name| _ = granted(world.register(1, name, "o")));
     world.run(3_000);
@@ -37,7 +37,7 @@ fn a_state_that_lacks_many_names_removes_them_in_slices() {
 
 #[test]
 fn a_stopping_node_hands_over_many_leases_batch_by_batch() {
-    let mut world = World::new(1, 2, Weather::default());
+    let mut world = World::new(1, 2, SimConfig::default());
     let leases = (0..2_500).map(|_| world.lease(1, 60_000)).collect::<Vec<_>>();
     world.run(500);
     // Node 1 finds out about this end only when it looks at the lease.
@@ -56,7 +56,7 @@ fn a_stopping_node_hands_over_many_leases_batch_by_batch() {
 
 #[test]
 fn a_list_of_hidden_leases_has_a_short_page_that_names_no_lease_of_another_credential() {
-    let mut world = World::new(1, 2, Weather::default());
+    let mut world = World::new(1, 2, SimConfig::default());
     for number in 0..=PAGE_KEYS_MAX {
         create(&mut world, &format!("a{number:05}"), 5_000, "many");
     }
@@ -86,7 +86,7 @@ fn a_list_of_hidden_leases_has_a_short_page_that_names_no_lease_of_another_crede
 
 #[test]
 fn garbage_is_found_behind_many_leases_that_have_to_wait_for_an_absent_member() {
-    let mut world = World::new(1, 2, Weather::default());
+    let mut world = World::new(1, 2, SimConfig::default());
     for number in 0..10_500 {
         let lease = create(&mut world, &format!("a{number}"), 5_000, "c");
         granted(world.register_with(1, lease.as_str(), "o", &lease));
@@ -105,7 +105,7 @@ fn garbage_is_found_behind_many_leases_that_have_to_wait_for_an_absent_member() 
 
 #[test]
 fn names_of_a_removed_node_are_found_behind_many_that_a_lease_keeps() {
-    let mut world = World::new(1, 2, Weather { down_after_ms: 2_000, ..Weather::default() });
+    let mut world = World::new(1, 2, SimConfig { down_after_ms: 2_000, ..SimConfig::default() });
     let lease = world.lease(1, 60_000);
     world.run(100);
     (0..1_200).for_each(|number| _ = granted(world.register_with(2, &format!("n{number}"), "o", &lease)));

@@ -1,16 +1,18 @@
-//! A cluster in pieces that one node holds together: messages go by way of it, and nothing flickers meanwhile.
+//! A partition with a bridge node that reaches all sides: messages are relayed through it, and no
+//! entry flickers.
 
 use quorate_api::NodeId;
 use quorate_server::internals::gossip::{GossipFlaws, LeaseFlaw};
 
-use super::world::{Weather, World, granted};
+use super::world::{SimConfig, World, granted};
 
 const NODES: [NodeId; 5] = [1, 2, 3, 4, 5];
 
-/// Keeps a lease of two seconds alive through every node in turn while a bridge forms and goes, and says when who showed otherwise.
+/// Keeps a two-second lease alive through every node in turn while a bridge forms and ends. Reports
+/// when and where the lease's name went missing.
 fn bridged(seed: u64, flaw: Option<LeaseFlaw>) -> Result<(), String> {
     let flaws = GossipFlaws { leases: flaw, ..GossipFlaws::default() };
-    let mut world = World::new(seed, 5, Weather { down_after_ms: 4_000, flaws, ..Weather::default() });
+    let mut world = World::new(seed, 5, SimConfig { down_after_ms: 4_000, flaws, ..SimConfig::default() });
     let period_ms = 400 + seed % 7 * 100;
     let lease = world.lease(1 + seed % 5, 2_000);
     world.run(50);
@@ -54,7 +56,7 @@ fn a1_a_short_lease_does_not_flicker_while_a_bridge_forms() {
 #[test]
 fn a6_a_conflict_that_cannot_be_decided_over_a_bridge_is_decided_after_it() {
     for seed in 0..20 {
-        let mut world = World::new(seed, 3, Weather::default());
+        let mut world = World::new(seed, 3, SimConfig::default());
         world.cut_but_for(3, &[&[1], &[2], &[3]]);
         world.run(2_000);
         world.restart(1);

@@ -1,4 +1,4 @@
-//! How calls are carried out over several nodes: batches, how many nodes are to have a write, what a read waits for.
+//! Calls that involve several nodes: batches, write quorums, and what a read waits for.
 
 use std::time::{Duration, Instant};
 
@@ -19,7 +19,7 @@ async fn batch(cluster: &Cluster, node: u64, actions: Vec<Action>, acks: usize) 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_batch_is_carried_out_in_order_and_counts_the_nodes_that_have_all_of_it() {
     let cluster = Cluster::start(3, GossipFlaws::default()).await;
-    // Of another run than the batch's own, which the count has to look at too.
+    // This belongs to another run than the batch, and the count has to include that run too.
     granted(cluster.register(2, "held", "h").await);
     cluster.wait("node 1 sees it", |cluster| async { cluster.owner(1, "held").await.is_some() }).await;
     let takeover = Action::Register {
@@ -58,7 +58,7 @@ async fn a_batch_is_carried_out_in_order_and_counts_the_nodes_that_have_all_of_i
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a8_fewer_nodes_than_asked_for_is_the_same_outcome_with_the_count() {
+async fn a8_a_write_with_too_few_acks_has_the_same_outcome_and_reports_the_count() {
     let cluster = Cluster::start(3, GossipFlaws::default()).await;
     cluster.cut(&[&[1, 2], &[3]]);
     cluster.wait("node 3 is given up", |cluster| async { cluster.all_down(1, &[3]) }).await;
@@ -71,12 +71,12 @@ async fn a8_fewer_nodes_than_asked_for_is_the_same_outcome_with_the_count() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a9_a_grant_of_another_home_is_ended_and_changed_here_and_now() {
+async fn a9_a_grant_of_another_home_is_ended_and_changed_without_forwarding() {
     let cluster = Cluster::start(2, GossipFlaws::default()).await;
     let theirs = granted(cluster.register(1, "x", "o").await);
     cluster.wait("node 2 sees it", |cluster| async { cluster.owner(2, "x").await.is_some() }).await;
     cluster.cut(&[&[1], &[2]]);
-    // Nothing is passed on: the other node does not even answer.
+    // Nothing is forwarded: the other node does not even answer.
     let changed = cluster.execute(
         2,
         Action::Register {
@@ -102,7 +102,7 @@ async fn a9_a_grant_of_another_home_is_ended_and_changed_here_and_now() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a11_a_revision_that_cannot_come_is_refused_with_the_one_reached() {
+async fn a11_a_read_of_a_revision_that_has_not_arrived_fails_with_the_current_one() {
     let cluster = Cluster::start(2, GossipFlaws::default()).await;
     cluster.cut(&[&[1], &[2]]);
     let ahead = cluster.execute(1, register("x", "o"), 1).await.revision;
@@ -122,7 +122,7 @@ async fn a11_a_revision_that_cannot_come_is_refused_with_the_one_reached() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a8_a_watch_and_a_read_of_several_nodes_agree_on_how_far_they_are() {
+async fn a8_a_quorum_read_can_wait_for_a_watchs_position() {
     let cluster = Cluster::start(3, GossipFlaws::default()).await;
     let watch = WatchRequest { filter: Filter::default(), from: WatchFrom::Now, initial: true };
     cluster.execute(1, register("x", "o"), 3).await;
@@ -141,7 +141,7 @@ async fn a8_a_watch_and_a_read_of_several_nodes_agree_on_how_far_they_are() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_revision_that_was_never_issued_is_distinguished_from_one_that_has_not_come_here() {
+async fn a_revision_that_was_never_issued_differs_from_one_that_has_not_arrived() {
     let cluster = Cluster::start(2, GossipFlaws::default()).await;
     let entry = granted(cluster.register(1, "x", "o").await);
     let issued = cluster.execute(1, register("y", "o"), 1).await.revision;
@@ -149,7 +149,7 @@ async fn a_revision_that_was_never_issued_is_distinguished_from_one_that_has_not
     for revision in [entry.revision, issued, Revision::Ap("1.2.3.4".into())] {
         assert!(registry.may_have_issued(&revision), "{revision}");
     }
-    // The last one is of the other mode.
+    // The last one belongs to the other mode.
     for text in ["abc", "a.b.c", "1109"] {
         assert!(!registry.may_have_issued(&Revision::Ap(text.into())), "{text}");
     }

@@ -1,4 +1,4 @@
-//! Whether a simulated cluster is, in the end, as the model says.
+//! Compares the final state of a simulated cluster with the model.
 
 use std::collections::BTreeSet;
 
@@ -8,7 +8,7 @@ use quorate_server::internals::gossip::{OpId, Operation, RemoveReason, TimerEnd}
 use super::world::World;
 
 impl World {
-    /// After a heal and a while: whether everything is as the model says.
+    /// Checks that everything matches the model. Call it some time after a heal.
     pub fn verdict(&self) -> Result<(), String> {
         if let Some(wrong) = self.wrong.first() {
             return Err(wrong.clone());
@@ -91,7 +91,7 @@ impl World {
         Ok(())
     }
 
-    /// The verdict as a claim.
+    /// Panics if the verdict is an error.
     pub fn holds(&self) {
         if let Err(wrong) = self.verdict() {
             panic!("seed {}: {wrong}", self.seed);

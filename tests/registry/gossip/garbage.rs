@@ -1,18 +1,19 @@
-//! Nothing grows for ever: not while a member is away, not with restarts, not by made-up tokens.
+//! State stays bounded while a member is away, across restarts, and with forged tokens.
 
 use proptest::prelude::*;
 use quorate_api::{LeaseId, NodeId, Outcome, Refusal, Token};
 use quorate_server::internals::gossip::{ClosedRuns, Message, OpId, PullPart, Run, Stamp, VersionVector};
 
-use super::world::{Weather, World, granted, unregister};
+use super::world::{SimConfig, World, granted, unregister};
 
 pub fn stored_names(world: &World, node: NodeId) -> usize {
     world.nodes[&node].map().grants.names().len()
 }
 
-/// Returns a cluster without node 3 in reach, and a lease with a name that node 1 has made since.
+/// Returns a cluster with node 3 cut off, and a lease with one name that node 1 created after the
+/// cut.
 fn lease_after_a_cut() -> (World, LeaseId) {
-    let mut world = World::new(1, 3, Weather::default());
+    let mut world = World::new(1, 3, SimConfig::default());
     world.cut(&[&[1, 2], &[3]]);
     world.run(4_000);
     let lease = world.lease(1, 2_000);
@@ -54,7 +55,7 @@ fn a3_entries_stay_if_any_node_has_answered_the_absent_member_or_was_restarted()
 #[test]
 fn a14_revisions_do_not_grow_with_restarts_and_mean_the_same_everywhere() {
     // A restarted node gets the closed runs as a part of the state.
-    let mut world = World::new(1, 3, Weather { kept_operations: 4, ..Weather::default() });
+    let mut world = World::new(1, 3, SimConfig { kept_operations: 4, ..SimConfig::default() });
     for round in 0..30 {
         world.restart(1 + round % 3);
         world.run(1_500);
@@ -75,8 +76,8 @@ fn a14_revisions_do_not_grow_with_restarts_and_mean_the_same_everywhere() {
 }
 
 #[test]
-fn a14_ends_of_grants_that_never_come_are_bounded_and_go_with_their_run() {
-    let mut world = World::new(1, 3, Weather::default());
+fn a14_removals_of_grants_that_never_arrive_are_bounded_and_dropped_with_their_run() {
+    let mut world = World::new(1, 3, SimConfig::default());
     let run = world.nodes[&1].run();
     let end = |number| world.execute(2, unregister("x", Some(Token::Ap(OpId { run, number }.token(1)))));
     let refused = (100..5_100).map(end).filter(|end| matches!(end, Outcome::Refused(Refusal::TokenStale { .. })));
@@ -94,7 +95,7 @@ fn a14_ends_of_grants_that_never_come_are_bounded_and_go_with_their_run() {
 
 #[test]
 fn an_operation_whose_predecessor_is_lost_does_not_turn_every_push_into_a_pull() {
-    let mut world = World::new(1, 3, Weather::default());
+    let mut world = World::new(1, 3, SimConfig::default());
     world.cut(&[&[1, 2], &[3]]);
     granted(world.register(3, "lost", "o"));
     let token = granted(world.register(3, "early", "o")).token;
@@ -115,7 +116,7 @@ fn vectors() -> impl Strategy<Value = VersionVector> {
 
 proptest! {
     #[test]
-    fn a_revision_means_its_vector_whatever_is_closed(mut version in vectors(), list in vectors(), last in 0..2u64) {
+    fn a_revision_expands_to_its_version_vector_whichever_runs_are_closed(mut version in vectors(), list in vectors(), last in 0..2u64) {
         let id = OpId { run: Run { node: 1, bits: 1 }, number: 1 };
         let mut closed = ClosedRuns::default();
         closed.add(Stamp { hlc: 1, id }, list.into());

@@ -1,4 +1,5 @@
-//! A member that sends well-formed messages with wrong contents (protocol T2): it may falsify what stands here, and nothing else.
+//! A member that sends well-formed messages with false contents (protocol T2). It can falsify
+//! entries, but must do no other damage.
 
 use std::sync::Arc;
 
@@ -10,14 +11,14 @@ use quorate_server::internals::gossip::{
 };
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 
-use super::world::{Weather, World, granted};
+use super::world::{SimConfig, World, granted};
 
 const LIAR: NodeId = 3;
 
-/// What it makes up for one receiver.
+/// Generates false messages for one receiver.
 struct Liar<'a> {
     rng: &'a mut StdRng,
-    /// What the receiver has applied: a lie that fits it is taken in.
+    /// The operations that the receiver has applied. It accepts a lie that is consistent with them.
     version: VersionVector,
     me: Run,
     pull: u64,
@@ -163,7 +164,7 @@ impl Liar<'_> {
             early_acks: self.many(|liar| EarlyAck { loser: liar.id(), record: liar.id(), by: liar.id() }),
         };
         if self.rng.random_bool(0.8) {
-            // One that does not contradict itself.
+            // A self-consistent one.
             let MapDelta { version, fresh, timers, early_timers, early_removes, .. } = &mut state;
             fresh.retain(|(grant, _)| version.covers(grant.id));
             timers.retain(|timer| version.covers(timer.id));
@@ -238,7 +239,7 @@ fn lie(world: &mut World, rng: &mut StdRng, to: NodeId) {
     world.with(to, |core, now, effects| core.receive(LIAR, envelope, now, effects));
 }
 
-/// Whether the node does what it is there for.
+/// Returns whether the node still serves calls.
 fn works(world: &mut World, node: NodeId, round: u64) {
     let name = format!("fresh-{node}-{round}");
     let lease = world.lease(node, 5_000);
@@ -251,9 +252,9 @@ fn works(world: &mut World, node: NodeId, round: u64) {
 }
 
 #[test]
-fn t2_a_member_that_lies_ends_no_process_and_keeps_none_from_working() {
+fn t2_a_lying_member_cannot_crash_or_stall_a_node() {
     for seed in 0..6 {
-        let mut world = World::new(seed, 3, Weather::default());
+        let mut world = World::new(seed, 3, SimConfig::default());
         let mut rng = StdRng::seed_from_u64(seed);
         for round in 0..12 {
             for _ in 0..150 {
@@ -269,9 +270,9 @@ fn t2_a_member_that_lies_ends_no_process_and_keeps_none_from_working() {
 }
 
 #[test]
-fn t2_a_member_that_lies_keeps_no_process_from_starting() {
+fn t2_a_lying_member_cannot_keep_a_node_from_starting() {
     for seed in 100..106 {
-        let mut world = World::new(seed, 3, Weather::default());
+        let mut world = World::new(seed, 3, SimConfig::default());
         let mut rng = StdRng::seed_from_u64(seed);
         world.restart(1);
         let began = world.now_ms;
@@ -285,9 +286,10 @@ fn t2_a_member_that_lies_keeps_no_process_from_starting() {
 }
 
 #[test]
-fn t2_a_state_that_was_made_for_somebody_who_knows_more_is_refused() {
-    // Too few are kept for a push: whoever lacks more gets a state.
-    let mut world = World::new(1, 2, Weather { kept_operations: 1, ..Weather::default() });
+fn t2_a_state_made_for_a_newer_version_vector_is_refused() {
+    // The log keeps too few operations for a push, so a peer that lags further gets a state
+    // transfer.
+    let mut world = World::new(1, 2, SimConfig { kept_operations: 1, ..SimConfig::default() });
     granted(world.register(1, "x", "o"));
     granted(world.register(1, "y", "o"));
     world.run(100);
@@ -298,7 +300,7 @@ fn t2_a_state_that_was_made_for_somebody_who_knows_more_is_refused() {
     while !world.pulls.contains_key(&(2, 1)) || world.nodes[&2].contacts().contact(1) == Some(Contact::Down) {
         world.run(1);
     }
-    // To a node that has applied all of this, x is known. Here it would look removed.
+    // A node that had applied all of this would know x. To this node, x would look removed.
     let giver = &world.nodes[&1];
     let state = giver.map().page_for(giver.version(), None, usize::MAX);
     let id = world.pulls[&(2, 1)];
@@ -312,8 +314,8 @@ fn t2_a_state_that_was_made_for_somebody_who_knows_more_is_refused() {
 }
 
 #[test]
-fn a_peer_cannot_have_a_node_copy_all_members_of_its_groups() {
-    let mut world = World::new(1, 2, Weather::default());
+fn a_peer_cannot_make_a_node_copy_all_members_of_its_groups() {
+    let mut world = World::new(1, 2, SimConfig::default());
     world.with(2, |core, now, effects| {
         let query = Query::Groups { page: QueryPage::default() };
         core.handle(1, None, Message::AskPart { id: 1, query }, now, effects);
@@ -323,7 +325,7 @@ fn a_peer_cannot_have_a_node_copy_all_members_of_its_groups() {
 
 #[test]
 fn a8_a_process_that_is_still_starting_answers_no_question_about_keys() {
-    let mut world = World::new(1, 2, Weather::default());
+    let mut world = World::new(1, 2, SimConfig::default());
     let ask = || Message::AskPart { id: 1, query: Query::Names { page: QueryPage::default() } };
     let answers = |world: &mut World| {
         world.with(2, |core, now, effects| {

@@ -1,4 +1,4 @@
-//! The laws of the map: its state depends on the set of operations alone.
+//! Properties of the replicated map: its state depends only on the set of operations.
 
 use std::sync::Arc;
 
@@ -12,7 +12,7 @@ use rand::{RngExt, SeedableRng, rngs::StdRng};
 
 const RUNS: usize = 3;
 
-/// Operations of a few runs, each of which may refer to any earlier one of any run.
+/// Generates operations of a few runs. Each may refer to any earlier operation of any run.
 fn operations(choices: &[(usize, u8, u16)]) -> Vec<Operation> {
     let mut made: Vec<Operation> = Vec::new();
     let mut numbers = [0; RUNS];
@@ -36,7 +36,7 @@ fn operations(choices: &[(usize, u8, u16)]) -> Vec<Operation> {
             _ => None,
         });
         let timers = timers.collect::<Vec<_>>();
-        // Of a lease, the later timer takes over from the earlier one.
+        // A lease's later timer replaces the earlier one.
         let moved = timers.iter().enumerate().filter_map(|(at, older)| {
             let newer = timers[at + 1..].iter().find(|newer| newer.lease == older.lease)?;
             Some((older.id, Arc::clone(newer)))
@@ -61,13 +61,13 @@ fn operations(choices: &[(usize, u8, u16)]) -> Vec<Operation> {
                 let (loser, record) = defeats[pick % defeats.len()];
                 Operation::Acknowledge { stamp, loser, record }
             }
-            // Asked for with a token whose Add had not come: the right one, or one that was made up.
+            // Requested with a token whose Add had not arrived: the real token, or a forged one.
             (7, Some(grant)) if pick % 2 == 0 => {
                 let hlc = grant.hlc + pick as u64 / 2 % 2;
                 let grant = UnseenGrant { id: grant.id, hlc, key: GrantKey::of(&grant.holder) };
                 Operation::RemoveUnseen { stamp, grant }
             }
-            // A Remove that overtakes its Add, or whatever else has that number.
+            // A Remove that overtakes its Add, or another operation with that number.
             (7, _) => {
                 let unseen = OpId { run: Run { node: (pick % RUNS) as u64 + 1, bits: 9 }, number: pick as u64 % 9 + 1 };
                 Operation::Remove { stamp, grants: vec![unseen], reason: RemoveReason::Given }
@@ -115,8 +115,9 @@ fn operations(choices: &[(usize, u8, u16)]) -> Vec<Operation> {
     made
 }
 
-/// A map that these operations reached in some order, each run's in order; of each run a part.
-fn some_of(operations: &[Operation], rng: &mut StdRng) -> ReplicatedMap {
+/// Returns a map that has applied a prefix of each run's operations, with the runs interleaved at
+/// random.
+fn partial_map(operations: &[Operation], rng: &mut StdRng) -> ReplicatedMap {
     let mut map = ReplicatedMap::default();
     let parts = [(); RUNS].map(|()| rng.random_range(0..=operations.len() as u64));
     let mut left =
@@ -135,8 +136,8 @@ fn some_of(operations: &[Operation], rng: &mut StdRng) -> ReplicatedMap {
     map
 }
 
-/// What the operations that a version covers come to, in the order in which they were made.
-fn straight(operations: &[Operation], version: &VersionVector) -> MapDelta {
+/// Applies the operations that a version covers, in the order in which they were made.
+fn applied_in_order(operations: &[Operation], version: &VersionVector) -> MapDelta {
     let mut map = ReplicatedMap::default();
     for operation in operations.iter().filter(|operation| version.covers(operation.id())) {
         assert_eq!(map.apply(operation), ApplyResult::Now);
@@ -144,7 +145,8 @@ fn straight(operations: &[Operation], version: &VersionVector) -> MapDelta {
     map.snapshot()
 }
 
-/// Merges the giver's state, made for what the receiver has, in pages of one key each.
+/// Merges the giver's state into the receiver, in pages of one key. The state is made for the
+/// receiver's version.
 fn merged(receiver: &ReplicatedMap, giver: &ReplicatedMap) -> ReplicatedMap {
     let mut merged = receiver.clone();
     let mut after = None;
@@ -201,10 +203,10 @@ proptest! {
     ) {
         let operations = operations(&choices);
         let rng = &mut StdRng::seed_from_u64(seed);
-        let (a, b, c) = (some_of(&operations, rng), some_of(&operations, rng), some_of(&operations, rng));
-        prop_assert_eq!(a.snapshot(), straight(&operations, &a.version), "the order does not matter");
+        let (a, b, c) = (partial_map(&operations, rng), partial_map(&operations, rng), partial_map(&operations, rng));
+        prop_assert_eq!(a.snapshot(), applied_in_order(&operations, &a.version), "the order does not matter");
         let ab = merged(&a, &b);
-        prop_assert_eq!(ab.snapshot(), straight(&operations, &ab.version), "nor does the way");
+        prop_assert_eq!(ab.snapshot(), applied_in_order(&operations, &ab.version), "nor does the way");
         prop_assert_eq!(ab.snapshot(), merged(&b, &a).snapshot(), "commutative");
         prop_assert_eq!(merged(&ab, &c).snapshot(), merged(&a, &merged(&b, &c)).snapshot(), "associative");
         prop_assert_eq!(merged(&ab, &b).snapshot(), ab.snapshot(), "idempotent");
@@ -215,25 +217,25 @@ proptest! {
     }
 
     #[test]
-    fn a_state_made_for_an_older_context_does_no_harm(
+    fn a_state_made_for_an_older_version_vector_merges_safely(
         choices in prop::collection::vec((0..RUNS, 0u8..12, any::<u16>()), 1..40),
         seed in any::<u64>(),
     ) {
         let operations = operations(&choices);
         let rng = &mut StdRng::seed_from_u64(seed);
-        let (mut a, b) = (some_of(&operations, rng), some_of(&operations, rng));
+        let (mut a, b) = (partial_map(&operations, rng), partial_map(&operations, rng));
         let state = b.page_for(&a.version, None, usize::MAX);
-        // More has come in the meantime.
+        // More operations have arrived in the meantime.
         for operation in &operations {
             if rng.random_bool(0.5) {
                 a.apply(operation);
             }
         }
         a.merge(state);
-        prop_assert_eq!(a.snapshot(), straight(&operations, &a.version));
+        prop_assert_eq!(a.snapshot(), applied_in_order(&operations, &a.version));
     }
     #[test]
-    fn a_state_whose_pages_are_made_while_the_map_changes_is_whole_with_the_operations_since(
+    fn pages_of_a_changing_map_plus_later_operations_give_the_whole_state(
         choices in prop::collection::vec((0..RUNS, 0u8..12, any::<u16>()), 1..40),
         seed in any::<u64>(),
         // One key for each page gives the most chances to interleave. Longer pages get split.
@@ -241,7 +243,7 @@ proptest! {
     ) {
         let operations = operations(&choices);
         let rng = &mut StdRng::seed_from_u64(seed);
-        let (mut receiver, mut giver) = (some_of(&operations, rng), some_of(&operations, rng));
+        let (mut receiver, mut giver) = (partial_map(&operations, rng), partial_map(&operations, rng));
         let (first, asked) = (giver.version.clone(), receiver.version.clone());
         let (mut pages, mut since, mut after) = (Vec::new(), Vec::new(), None);
         loop {
@@ -273,6 +275,6 @@ proptest! {
             prop_assert_ne!(receiver.apply(operation), ApplyResult::Gap);
         }
         prop_assert!(receiver.version.covers_all(&giver.version));
-        prop_assert_eq!(receiver.snapshot(), straight(&operations, &receiver.version));
+        prop_assert_eq!(receiver.snapshot(), applied_in_order(&operations, &receiver.version));
     }
 }

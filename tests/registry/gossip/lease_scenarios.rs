@@ -1,17 +1,18 @@
-//! The runs of the protocol page that are about leases, each also with the flaw planted that it is for.
+//! The lease scenarios of docs/protocol.md. Each also runs with the planted flaw that it should
+//! detect.
 
 use quorate_api::{Action, EndTime, LeaseId, NodeId, Outcome, Refusal};
 use quorate_server::internals::KeepAlive;
 use quorate_server::internals::gossip::{GossipFlaws, LeaseFlaw};
 
-use super::world::{Weather, World, granted, unregister};
+use super::world::{SimConfig, World, granted, unregister};
 
 fn calm(size: u64, flaw: Option<LeaseFlaw>) -> World {
     let flaws = GossipFlaws { leases: flaw, ..GossipFlaws::default() };
-    World::new(1, size, Weather { down_after_ms: 4_000, flaws, ..Weather::default() })
+    World::new(1, size, SimConfig { down_after_ms: 4_000, flaws, ..SimConfig::default() })
 }
 
-/// A lease of this ttl that the first node keeps, and to which this one has bound `x` for `o`.
+/// Creates a lease at the first node, and registers `x` for `o` under it at the given node.
 fn bound_lease(world: &mut World, ttl_ms: u64, at: NodeId) -> LeaseId {
     let lease = world.lease(1, ttl_ms);
     world.run(50);
@@ -19,7 +20,7 @@ fn bound_lease(world: &mut World, ttl_ms: u64, at: NodeId) -> LeaseId {
     lease
 }
 
-/// Lets time pass, and says when a node first showed another owner than this.
+/// Advances time, and reports when a node first shows a different owner.
 fn differs_within(world: &mut World, ms: u64, nodes: &[NodeId], name: &str, owner: Option<&str>) -> Option<u64> {
     let (from_ms, until_ms) = (world.now_ms, world.now_ms + ms);
     while world.now_ms < until_ms {
@@ -41,7 +42,7 @@ fn timers(world: &World, node: NodeId, lease: &LeaseId) -> Vec<NodeId> {
 }
 
 #[test]
-fn a2_a_node_that_dies_takes_no_lease_with_it_that_is_kept_alive_elsewhere() {
+fn a2_a_lease_kept_alive_elsewhere_survives_the_death_of_its_node() {
     let mut world = calm(3, None);
     let lease = bound_lease(&mut world, 3_000, 2);
     world.run(1_000);
@@ -62,7 +63,7 @@ fn a2_a_node_that_dies_takes_no_lease_with_it_that_is_kept_alive_elsewhere() {
     world.holds();
 }
 
-/// One keep-alive strays through the other side of a cut, while its own side keeps the lease alive.
+/// One stray keep-alive reaches the other side of a cut, while the lease's own side keeps it alive.
 fn stray(flaw: Option<LeaseFlaw>) -> Option<u64> {
     let mut world = calm(3, flaw);
     let lease = bound_lease(&mut world, 4_000, 1);
@@ -74,7 +75,7 @@ fn stray(flaw: Option<LeaseFlaw>) -> Option<u64> {
     let mut differs = None;
     for at in 0..10 {
         world.keep(1, &lease).unwrap_or_else(|refusal| panic!("{refusal:?}"));
-        // The other side's timer runs out during this, and then they meet.
+        // The other side's timer expires during this. Then the cut heals.
         if at == 8 {
             world.heal();
         }
@@ -96,7 +97,7 @@ fn a2_one_stray_keep_alive_does_not_end_a_lease_that_its_own_side_keeps_alive() 
 }
 
 #[test]
-fn a2_of_two_that_keep_a_lease_each_lets_its_own_time_run_out() {
+fn a2_two_timers_of_one_lease_expire_independently() {
     let mut world = calm(3, None);
     let lease = bound_lease(&mut world, 6_000, 1);
     world.run(50);
@@ -114,8 +115,8 @@ fn a2_of_two_that_keep_a_lease_each_lets_its_own_time_run_out() {
     world.holds();
 }
 
-/// One side of a cut keeps a lease alive that has run out on the side that has its timer.
-fn adopted_across(flaw: Option<LeaseFlaw>) -> Option<String> {
+/// One side of a cut keeps a lease alive that has expired on the side with its timer.
+fn kept_alive_across_a_cut(flaw: Option<LeaseFlaw>) -> Option<String> {
     let mut world = calm(3, flaw);
     let lease = bound_lease(&mut world, 3_000, 1);
     world.run(50);
@@ -146,12 +147,16 @@ fn adopted_across(flaw: Option<LeaseFlaw>) -> Option<String> {
 
 #[test]
 fn a3_nothing_is_removed_while_an_away_member_may_keep_the_lease_alive() {
-    assert_eq!(adopted_across(None), None);
-    assert!(adopted_across(Some(LeaseFlaw::CollectsAtOnce)).is_some(), "a planted flaw is seen");
-    assert!(adopted_across(Some(LeaseFlaw::ExpiryEndsAll)).is_none(), "the other side's timer was not known here");
+    assert_eq!(kept_alive_across_a_cut(None), None);
+    assert!(kept_alive_across_a_cut(Some(LeaseFlaw::CollectsAtOnce)).is_some(), "a planted flaw is seen");
+    assert!(
+        kept_alive_across_a_cut(Some(LeaseFlaw::ExpiryEndsAll)).is_none(),
+        "the other side's timer was not known here"
+    );
 }
 
-/// One side keeps a lease alive. A second timer from the other side runs out where both timers are known.
+/// One side keeps a lease alive. A second timer, from the other side, expires where both timers are
+/// known.
 fn expiry_of_one_of_two(flaw: Option<LeaseFlaw>) -> bool {
     let mut world = calm(3, flaw);
     let lease = bound_lease(&mut world, 4_000, 1);
@@ -172,7 +177,7 @@ fn expiry_of_one_of_two(flaw: Option<LeaseFlaw>) -> bool {
 }
 
 #[test]
-fn a2_a_timer_that_runs_out_drops_its_own_vouch_alone() {
+fn a2_an_expiring_timer_ends_no_other_timer() {
     assert!(expiry_of_one_of_two(None));
     assert!(!expiry_of_one_of_two(Some(LeaseFlaw::ExpiryEndsAll)), "a planted flaw is seen");
 }
@@ -194,10 +199,10 @@ fn one_way(flaw: Option<LeaseFlaw>) -> Option<u64> {
 }
 
 #[test]
-fn a1_a_keeper_that_is_heard_by_any_way_is_not_hidden() {
+fn a1_a_timer_is_not_hidden_while_its_node_is_heard_by_any_route() {
     assert_eq!(one_way(None), None);
     assert!(one_way(Some(LeaseFlaw::HidesWithContact)).is_some(), "a planted flaw is seen");
-    // A bridge between the pieces.
+    // A bridge between the sides.
     let mut world = calm(5, None);
     let lease = bound_lease(&mut world, 8_000, 1);
     world.run(50);
@@ -209,14 +214,14 @@ fn a1_a_keeper_that_is_heard_by_any_way_is_not_hidden() {
 }
 
 #[test]
-fn a1_a_keeper_out_of_reach_is_hidden_when_its_time_is_over_and_back_after_the_heal() {
+fn a1_an_unreachable_nodes_timer_is_hidden_after_its_ttl_and_returns_after_the_heal() {
     let mut world = calm(3, None);
     let lease = bound_lease(&mut world, 3_000, 2);
     world.run(1_000);
     world.keep(1, &lease).unwrap();
     let cut_ms = world.now_ms;
     world.cut(&[&[1], &[2, 3]]);
-    // The adopted lease at its home's own side: the grant's home does not matter.
+    // The grant's home is on the other side, but only the lease's timer matters.
     while world.now_ms < cut_ms + 12_000 {
         world.keep(1, &lease).unwrap();
         world.run(100);
@@ -228,7 +233,7 @@ fn a1_a_keeper_out_of_reach_is_hidden_when_its_time_is_over_and_back_after_the_h
         }
         assert!(world.owner(1, "x").is_some(), "its own side keeps it alive");
     }
-    // Free to be registered on this side, and the reply says so.
+    // The name is free on this side, and the reply says so.
     let Outcome::Granted { hides, .. } = world.register(3, "x", "next") else { panic!("it is free here") };
     assert_eq!(hides.unwrap().owner.as_str(), "o");
     world.heal();
@@ -241,9 +246,10 @@ fn a1_a_keeper_out_of_reach_is_hidden_when_its_time_is_over_and_back_after_the_h
     world.holds();
 }
 
-/// Suspicion is a view of one node. Where it is written down as a removal, a healed partition deletes what was alive all the time.
+/// Suspicion is one node's view. If it were stored as a removal, a healed partition would delete
+/// entries that were alive all along.
 #[test]
-fn a1_who_is_taken_for_dead_is_hidden_and_nothing_of_that_is_written_down() {
+fn a1_entries_of_a_suspected_node_are_hidden_but_not_removed() {
     let mut world = calm(3, None);
     let lease = bound_lease(&mut world, 3_000, 1);
     granted(world.register(1, "free", "o"));
@@ -271,11 +277,12 @@ fn a1_who_is_taken_for_dead_is_hidden_and_nothing_of_that_is_written_down() {
     world.holds();
 }
 
-/// A lease is kept alive on its own side of a cut and revoked there shortly before the heal; its name has been granted on the other one.
+/// A lease is kept alive on its own side of a cut, and revoked there just before the heal. The
+/// other side has granted its name again.
 fn revoked_across(seed: u64, flaw: Option<LeaseFlaw>) -> Result<(), String> {
     let flaws = GossipFlaws { leases: flaw, ..GossipFlaws::default() };
     let mut world =
-        World::new(seed, 2, Weather { delay_ms_max: 100, down_after_ms: 4_000, flaws, ..Weather::default() });
+        World::new(seed, 2, SimConfig { delay_ms_max: 100, down_after_ms: 4_000, flaws, ..SimConfig::default() });
     let lease = bound_lease(&mut world, 3_000, 1);
     world.run(200);
     world.cut(&[&[1], &[2]]);
@@ -304,7 +311,7 @@ fn a5_a_lease_that_was_revoked_on_its_side_wins_nothing_at_the_heal() {
 }
 
 #[test]
-fn a6_a_loser_is_notified_by_its_keep_alives_until_it_has_seen_it() {
+fn a6_keep_alives_report_a_loss_until_it_is_acknowledged() {
     let mut world = calm(3, None);
     let (first, second) = (world.lease(1, 20_000), world.lease(2, 20_000));
     world.run(50);
@@ -404,7 +411,7 @@ fn a13_a_restart_in_time_keeps_its_leases() {
 }
 
 #[test]
-fn a_member_that_is_removed_for_good_holds_nothing_up() {
+fn a_removed_member_does_not_block_garbage_collection() {
     let mut world = calm(3, None);
     let (mine, other) = (world.lease(1, 2_000), world.lease(3, 2_000));
     world.run(50);
@@ -424,8 +431,8 @@ fn a_member_that_is_removed_for_good_holds_nothing_up() {
     assert_eq!(world.execute(2, Action::RevokeLease { lease: mine, by: None }), Outcome::Ended(EndTime::Before));
 }
 
-/// Returns a cluster in which node 2 has hidden `o`'s name and given it to `rival`, and then heard a
-/// keep-alive of `o`'s lease.
+/// Returns a cluster in which node 2 has hidden `o`'s name, granted it to `rival`, and then
+/// received a keep-alive for `o`'s lease.
 fn kept_alive_behind_a_rival() -> (World, LeaseId) {
     let mut world = calm(3, None);
     let lease = bound_lease(&mut world, 4_000, 1);

@@ -1,4 +1,5 @@
-//! Seeded storms with leases: clients keep theirs alive through any node, or stop; after the heal all agree on which live.
+//! Seeded fault simulations with leases. Clients send keep-alives through any node, or stop. After
+//! the heal all nodes agree on which leases are alive.
 
 use std::collections::BTreeMap;
 
@@ -7,15 +8,15 @@ use quorate_server::internals::gossip::{GossipFlaws, RankPolicy};
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 
 use super::simulation::{rough, seeds};
-use super::world::{Weather, World};
+use super::world::{SimConfig, World};
 
 struct Client {
     lease: LeaseId,
     ttl_ms: u64,
-    /// When the last keep-alive that was acknowledged was sent.
+    /// When the last acknowledged keep-alive was sent.
     kept_ms: u64,
-    /// It goes on keeping its lease alive to the end.
-    faithful: bool,
+    /// Whether the client keeps its lease alive until the end.
+    keeps_renewing: bool,
     lost: bool,
 }
 
@@ -31,7 +32,7 @@ fn act(world: &mut World, clients: &mut Vec<Client>, rng: &mut StdRng) {
             let ttl_ms = rng.random_range(1_000..6_000);
             let sent_ms = world.now_ms;
             let lease = world.lease(node, ttl_ms);
-            clients.push(Client { lease, ttl_ms, kept_ms: sent_ms, faithful: rng.random_bool(0.5), lost: false });
+            clients.push(Client { lease, ttl_ms, kept_ms: sent_ms, keeps_renewing: rng.random_bool(0.5), lost: false });
         }
         1..=3 if !clients.is_empty() => {
             let at = rng.random_range(0..clients.len());
@@ -44,7 +45,7 @@ fn act(world: &mut World, clients: &mut Vec<Client>, rng: &mut StdRng) {
             if let Outcome::Ended(_) =
                 world.execute(node, Action::RevokeLease { lease: client.lease.clone(), by: None })
             {
-                (client.faithful, client.lost) = (false, true);
+                (client.keeps_renewing, client.lost) = (false, true);
             }
         }
         _ if !clients.is_empty() => {
@@ -67,8 +68,8 @@ fn keep(world: &mut World, node: NodeId, client: &mut Client) {
 fn storm(seed: u64, kills: bool, kept_operations: usize, flaws: GossipFlaws) -> (World, Vec<Client>) {
     let mut rng = StdRng::seed_from_u64(seed);
     let size = rng.random_range(2..=5);
-    let weather = Weather { kept_operations, ..rough(RankPolicy::Oldest, flaws) };
-    let mut world = World::new(seed, size, weather);
+    let config = SimConfig { kept_operations, ..rough(RankPolicy::Oldest, flaws) };
+    let mut world = World::new(seed, size, config);
     let mut clients = Vec::new();
     for _ in 0..rng.random_range(3..7) {
         match rng.random_range(0..6) {
@@ -104,13 +105,13 @@ fn storm(seed: u64, kills: bool, kept_operations: usize, flaws: GossipFlaws) -> 
     let until_ms = world.now_ms + 25_000;
     while world.now_ms < until_ms {
         world.run(200);
-        for client in clients.iter_mut().filter(|client| client.faithful && !client.lost) {
+        for client in clients.iter_mut().filter(|client| client.keeps_renewing && !client.lost) {
             if let Some(node) = up(&world, &mut rng) {
                 keep(&mut world, node, client);
             }
         }
     }
-    // What was lost on the way has its time to be pulled.
+    // Leave time to pull the operations that were lost.
     world.run(400);
     (world, clients)
 }
@@ -136,10 +137,10 @@ fn verdict(seed: u64, kills: bool, kept_operations: usize) {
             }
         }
     }
-    let live = clients.iter().filter(|client| client.faithful && !client.lost).count();
+    let live = clients.iter().filter(|client| client.keeps_renewing && !client.lost).count();
     let kept = clients.iter().filter(|client| world.now_ms - client.kept_ms < client.ttl_ms).count();
     assert!(kept <= live, "seed {seed}");
-    // Nobody keeps anything alive any more, and all has its time to arrive.
+    // Keep-alives stop, and all messages get time to arrive.
     world.run(20_000);
     world.holds();
 }
@@ -159,9 +160,10 @@ fn leases_survive_nodes_that_lose_their_state() {
 }
 
 #[test]
-fn leases_survive_a_kept_log_that_is_too_short() {
+fn leases_survive_a_very_short_operation_log() {
     for seed in seeds(4_000, 25) {
-        // The world reads what a node has just done from its log: a restart may replace all leases at once.
+        // The simulation reads a node's new operations from its log, and a restart may replace all
+        // leases at once.
         verdict(seed, true, 40);
     }
 }

@@ -1,13 +1,13 @@
-//! Leases under a virtual clock: how long they live, who keeps them, and how they end.
+//! Leases under a virtual clock: how long they live, which node times them, and how they end.
 
 use quorate_api::{Action, Answer, CredentialName, EndTime, LeaseId, LeaseStatus, Meta, Outcome, Page, Query, Refusal};
 use quorate_server::internals::gossip::{Operation, TimerEnd};
 
 use super::super::decoders::largest_allocation;
-use super::world::{Weather, World, granted};
+use super::world::{SimConfig, World, granted};
 
 fn calm(size: u64) -> World {
-    World::new(1, size, Weather { down_after_ms: 4_000, ..Weather::default() })
+    World::new(1, size, SimConfig { down_after_ms: 4_000, ..SimConfig::default() })
 }
 
 fn all(owner: &str, nodes: usize) -> Vec<Option<String>> {
@@ -27,12 +27,12 @@ fn status(world: &World, node: u64, lease: &LeaseId) -> Result<LeaseStatus, Refu
 }
 
 #[test]
-fn what_is_bound_to_a_lease_stays_for_its_ttl_and_is_gone_within_a_second_more() {
+fn entries_of_a_lease_last_for_its_ttl_and_at_most_a_second_longer() {
     for kept_at in [1, 2] {
         let mut world = calm(3);
         let lease = world.lease(1, 3_000);
         world.run(50);
-        // Bound at any node.
+        // An entry can be bound at any node.
         granted(world.register_with(2, "x", "o", &lease));
         granted(world.register_with(1, "y", "o", &lease));
         world.run(2_000);
@@ -58,7 +58,8 @@ fn what_is_bound_to_a_lease_stays_for_its_ttl_and_is_gone_within_a_second_more()
     }
 }
 
-/// How long a lease lives, by the answer of the node with its timer; else by what this node knows itself.
+/// Returns a lease's remaining time as the node with its timer reports it, and as this node
+/// estimates it.
 fn left(world: &mut World, node: u64, lease: &LeaseId) -> (Option<u64>, u64) {
     world.left.clear();
     world.with(node, |core, now, effects| core.lease_handler(now).ask_time_left(7, lease, effects));
@@ -67,7 +68,7 @@ fn left(world: &mut World, node: u64, lease: &LeaseId) -> (Option<u64>, u64) {
 }
 
 #[test]
-fn away_from_its_keeper_a_leases_time_is_the_keepers_word_or_the_most_that_it_can_be() {
+fn a_leases_remaining_time_comes_from_the_node_with_its_timer_or_is_an_upper_bound() {
     let mut world = calm(3);
     let lease = world.lease(1, 30_000);
     world.run(10_000);
@@ -81,7 +82,7 @@ fn away_from_its_keeper_a_leases_time_is_the_keepers_word_or_the_most_that_it_ca
     let (asked, own) = left(&mut world, 2, &lease);
     assert_eq!(asked, None, "the node with its timer is out of reach");
     assert!((25_000..27_000).contains(&own), "it counts here so long: {own}");
-    // Adopted, it is kept at a second node too.
+    // After a keep-alive there, a second node runs a timer too.
     world.keep(3, &lease).unwrap();
     world.run(50);
     let (asked, _) = left(&mut world, 2, &lease);
@@ -118,7 +119,7 @@ fn a_revoked_lease_takes_everything_with_it_in_one_operation() {
 }
 
 #[test]
-fn a_lease_under_a_chosen_id_can_be_created_again_without_harm() {
+fn creating_a_lease_with_a_chosen_id_is_idempotent() {
     let mut world = calm(2);
     let create = |id: &str, ttl_ms| Action::CreateLease { lease: Some(id.parse().unwrap()), ttl_ms, credential: None };
     let id: LeaseId = "worker-7".parse().unwrap();
@@ -131,7 +132,7 @@ fn a_lease_under_a_chosen_id_can_be_created_again_without_harm() {
         let taken = world.execute(node, create("worker-7", 6_000));
         assert_eq!(taken, Outcome::Refused(Refusal::LeaseTaken));
     }
-    // An id of the registry's own form would prove the end of a lease that never was.
+    // An id in the registry's own format would prove the end of a lease that never existed.
     assert_eq!(world.execute(1, create("1.1.1", 5_000)), Outcome::Refused(Refusal::LeaseTaken));
     assert_eq!(world.keep(2, &"never-made".parse().unwrap()), Err(Refusal::LeaseUnknown));
 }
@@ -153,7 +154,7 @@ fn a_new_lease_under_an_old_id_brings_nothing_back() {
 }
 
 #[test]
-fn a_lease_is_kept_and_ended_only_by_whom_it_belongs_to() {
+fn only_a_leases_owner_can_renew_or_revoke_it() {
     let mut world = calm(2);
     let name = |text: &str| Some(text.parse::<CredentialName>().unwrap());
     let create = Action::CreateLease { lease: None, ttl_ms: 5_000, credential: name("a") };
@@ -190,7 +191,7 @@ fn a_lease_is_kept_and_ended_only_by_whom_it_belongs_to() {
 
 #[test]
 fn a_revoked_lease_with_very_many_entries_ends_in_operations_that_fit_a_frame() {
-    let mut world = World::new(1, 2, Weather { kept_operations: 100_000, ..Weather::default() });
+    let mut world = World::new(1, 2, SimConfig { kept_operations: 100_000, ..SimConfig::default() });
     let lease = world.lease(1, 60_000);
     world.run(50);
     const ENTRIES: usize = 25_000;
@@ -223,7 +224,7 @@ fn a_revoked_lease_with_very_many_entries_ends_in_operations_that_fit_a_frame() 
 }
 
 #[test]
-fn a_page_of_a_leases_entries_goes_on_where_the_last_one_ended() {
+fn a_page_of_a_leases_entries_continues_where_the_last_one_ended() {
     let mut world = calm(2);
     let lease = world.lease(1, 60_000);
     world.run(50);
@@ -258,7 +259,7 @@ fn a_page_of_a_leases_entries_goes_on_where_the_last_one_ended() {
 fn a_large_lease_ends_at_once_for_lookups_and_in_slices_for_watchers() {
     use quorate_api::{Change, EndReason};
     for reason in [EndReason::LeaseExpired, EndReason::LeaseRevoked] {
-        let mut world = World::new(1, 2, Weather::default());
+        let mut world = World::new(1, 2, SimConfig::default());
         let lease = world.lease(1, 1_000);
         for number in 0..3_500 {
             granted(world.register_with(1, &format!("n{number:04}"), "o", &lease));

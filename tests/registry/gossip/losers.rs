@@ -1,4 +1,4 @@
-//! What losers of conflicts receive (protocol A6), and who is none (A7).
+//! How losers of conflicts are notified (protocol A6), and who is not a loser (A7).
 
 use quorate_api::{
     Action, Answer, ConflictRecord, Entry, HiddenOwner, LeaseId, Meta, Outcome, Page, Query, RecordId, Refusal,
@@ -9,13 +9,14 @@ use quorate_server::internals::gossip::{
     Defeat, LossRecord, LossRecords, OpId, RECORDS_MAX, Run, Stamp, VersionVector,
 };
 
-use super::world::{Weather, World, granted, whereis};
+use super::world::{SimConfig, World, granted, whereis};
 
 fn calm(size: u64) -> World {
-    World::new(1, size, Weather { down_after_ms: 4_000, ..Weather::default() })
+    World::new(1, size, SimConfig { down_after_ms: 4_000, ..SimConfig::default() })
 }
 
-/// Two nodes on whose sides `x` was registered: first on the left, then on the right, with this lease. Healed, and resolved.
+/// Returns two nodes after a healed and resolved conflict. `x` was registered first on the left,
+/// then on the right with the returned lease.
 fn conflict() -> (World, LeaseId) {
     let mut world = calm(2);
     let lease = world.lease(2, 60_000);
@@ -36,16 +37,16 @@ fn lost(world: &mut World, node: u64, lease: &LeaseId, seen: &[RecordId]) -> Vec
 }
 
 #[test]
-fn a6_a_loser_is_notified_with_each_keep_alive_until_it_says_that_it_has_seen_it() {
+fn a6_a_loser_is_notified_with_each_keep_alive_until_it_acknowledges() {
     let (mut world, lease) = conflict();
     world.holds();
     let records = lost(&mut world, 2, &lease, &[]);
     assert_eq!(records.len(), 1);
     assert_eq!((records[0].name.as_str(), records[0].loser.owner.as_str()), ("x", "right"));
-    // The answer may have been lost: it is reported again, through whichever node it asks.
+    // The answer may have been lost, so the loss is reported again, through any node.
     assert_eq!(lost(&mut world, 2, &lease, &[]), records);
     assert_eq!(lost(&mut world, 1, &lease, &[]), records);
-    // Another's id acknowledges nothing of this.
+    // The id of another record does not acknowledge this one.
     assert_eq!(lost(&mut world, 2, &lease, &["1.1.1".parse().unwrap()]), records);
     assert!(lost(&mut world, 1, &lease, &[records[0].id.clone()]).is_empty());
     world.run(100);
@@ -58,7 +59,7 @@ fn a6_a_loser_is_notified_with_each_keep_alive_until_it_says_that_it_has_seen_it
 }
 
 #[test]
-fn a6_only_who_keeps_the_losing_lease_alive_acknowledges_its_loss() {
+fn a6_only_a_keep_alive_of_the_losing_lease_acknowledges_its_loss() {
     let (mut world, lease) = conflict();
     let records = lost(&mut world, 2, &lease, &[]);
     let seen = vec![records[0].id.clone()];
@@ -69,7 +70,7 @@ fn a6_only_who_keeps_the_losing_lease_alive_acknowledges_its_loss() {
         seen: seen.clone(),
         by: by.map(|by| by.parse().unwrap()),
     };
-    // For another lease, for one that does not exist, for none, and without the right to this one.
+    // With another lease, an unknown lease, no lease, and without permission for this lease.
     let none = "none".parse().unwrap();
     for keep in
         [keep(vec![other], None), keep(vec![none], None), keep(vec![], None), keep(vec![lease.clone()], Some("c"))]
@@ -102,7 +103,7 @@ fn a6_the_winner_is_not_notified() {
 }
 
 #[test]
-fn a6_a_registration_over_a_hidden_grant_says_whose_it_is_and_only_then() {
+fn a6_a_registration_names_the_hidden_owner_only_if_there_is_one() {
     let mut world = calm(2);
     let first = granted(world.register(1, "x", "away"));
     world.run(100);
@@ -115,7 +116,7 @@ fn a6_a_registration_over_a_hidden_grant_says_whose_it_is_and_only_then() {
 }
 
 #[test]
-fn what_a_node_hides_is_shown_as_such_to_those_who_ask_for_it_where_nothing_else_stands() {
+fn a_hidden_entry_is_shown_on_request_unless_a_visible_one_exists() {
     let mut world = calm(2);
     let first = granted(world.register(1, "x", "away"));
     let join =
@@ -137,14 +138,14 @@ fn what_a_node_hides_is_shown_as_such_to_those_who_ask_for_it_where_nothing_else
     let Answer::Entries { entries, .. } = world.query_hidden(2, &members) else { panic!("a list") };
     assert!(matches!(&entries[..], [Entry { hidden: true, .. }]), "{entries:?}");
     assert_eq!(world.query(2, &members), Answer::Entries { entries: Vec::new(), next: None });
-    // Its own side hides nothing, and what this side registers is what stands here.
+    // Its own side hides nothing, and a new registration on this side is visible here.
     assert_eq!(world.query_hidden(1, &whereis("x", None)), Answer::Entry(first));
     let next = granted(world.register(2, "x", "new"));
     assert_eq!(world.query_hidden(2, &whereis("x", None)), Answer::Entry(next));
 }
 
 #[test]
-fn a7_the_same_owner_with_two_leases_stands_twice_and_loses_nothing() {
+fn a7_the_same_owner_with_two_leases_keeps_both_grants() {
     let mut world = calm(2);
     let (left, right) = (world.lease(1, 60_000), world.lease(2, 2_000));
     world.run(100);
@@ -155,7 +156,7 @@ fn a7_the_same_owner_with_two_leases_stands_twice_and_loses_nothing() {
     world.heal();
     world.run(1_000);
     assert!(world.losers(1).is_empty());
-    // Each stands by its own lease: when one has run out, the other one still does.
+    // Each entry depends on its own lease. When one lease expires, the other entry stays.
     world.run(10_000);
     world.holds();
     assert_eq!(world.owners("x"), vec![Some("same".to_owned()); 2]);
@@ -190,13 +191,13 @@ fn records_are_bounded_and_the_oldest_go_first() {
 }
 
 #[test]
-fn a_record_that_names_another_lease_than_the_one_before_is_reported_to_that_one_alone() {
+fn a_replaced_record_leaves_no_stale_reference_from_its_lease() {
     let mut records = LossRecords::default();
     let (late, mut early) = (record(1, 9), record(1, 4));
     early.defeat.lease = Some("other".parse().unwrap());
     records.add(late);
     records.add(early);
-    // Forgotten in the end: whoever still pointed at it would point at nothing.
+    // The record is dropped in the end. A leftover reference to it would dangle.
     for number in 2..=RECORDS_MAX as u64 + 1 {
         records.add(record(number, number + 9));
     }

@@ -1,17 +1,18 @@
-//! Nodes that come and go for good: what a newcomer serves, and what a removed one leaves behind (protocol A3, A13, C12).
+//! Nodes that join or are removed: what a new node serves, and what a removed one leaves behind
+//! (protocol A3, A13, C12).
 
 use std::collections::BTreeSet;
 
 use quorate_api::{Condition, EndTime, NodeId, Outcome};
 use quorate_server::internals::gossip::{GossipFlaws, LeaseFlaw, Operation, RemoveReason};
 
-use super::world::{Weather, World, granted, register, unregister};
+use super::world::{SimConfig, World, granted, register, unregister};
 
 fn calm(size: u64) -> World {
-    World::new(1, size, Weather { down_after_ms: 4_000, ..Weather::default() })
+    World::new(1, size, SimConfig { down_after_ms: 4_000, ..SimConfig::default() })
 }
 
-/// Tells these nodes that they are the cluster, and that the others of it were removed for good.
+/// Notifies these nodes that they are the only members, and that all others were removed.
 fn remain(world: &mut World, members: &[NodeId], retired: &[NodeId]) {
     let (members, retired) = (members.iter().copied().collect::<BTreeSet<_>>(), retired.iter().copied().collect());
     for node in members.clone() {
@@ -20,18 +21,18 @@ fn remain(world: &mut World, members: &[NodeId], retired: &[NodeId]) {
 }
 
 #[test]
-fn a13_a_newcomer_serves_once_it_has_been_let_in_and_has_asked() {
+fn a13_a_new_node_serves_once_it_is_admitted_and_has_asked_its_peers() {
     let mut world = calm(3);
     granted(world.register(1, "x", "a"));
     world.kill(3);
     world.run(100);
     world.cut(&[&[1, 2], &[3]]);
     world.start(3, true);
-    // Whoever it dials may refuse it, and no time makes a member of it.
+    // Its peers may refuse it, and waiting does not make it a member.
     world.with(3, |core, _, _| [1, 2].into_iter().for_each(|peer| core.stop_waiting_for(peer)));
     world.run(10_000);
     assert!(!world.nodes[&3].is_serving(), "it would show an empty registry");
-    // Let in, it asks first.
+    // Once admitted, it first asks its peers for their state.
     world.heal();
     world.with(3, |core, now, effects| core.set_members(&[1, 2, 3].into(), &BTreeSet::new(), now, effects));
     assert!(!world.nodes[&3].is_serving());
@@ -42,7 +43,7 @@ fn a13_a_newcomer_serves_once_it_has_been_let_in_and_has_asked() {
     }
     assert!(waited <= 2_050, "{waited} ms");
     assert_eq!(world.owners("x"), vec![Some("a".to_owned()); 3]);
-    // One that finds nobody is alone, and waits no longer than any other.
+    // A node that finds no peer is alone, and waits no longer than any other.
     world.cut(&[&[1, 2], &[3]]);
     world.start(3, true);
     world.with(3, |core, now, effects| core.set_members(&[1, 2, 3].into(), &BTreeSet::new(), now, effects));
@@ -53,15 +54,16 @@ fn a13_a_newcomer_serves_once_it_has_been_let_in_and_has_asked() {
 }
 
 #[test]
-fn a3_what_stood_without_a_lease_at_a_home_removed_for_good_is_removed() {
+fn a3_entries_without_a_lease_are_removed_with_their_home() {
     removed_home(None).unwrap();
     removed_home(Some(LeaseFlaw::KeepsRetired)).expect_err("a planted flaw is seen");
 }
 
-/// Of a removed node only what is bound to a lease stays: at once, and when more of it arrives later.
+/// Only entries with a lease outlive their removed home. This also holds for entries that arrive
+/// later.
 fn removed_home(flaw: Option<LeaseFlaw>) -> Result<(), String> {
     let flaws = GossipFlaws { leases: flaw, ..GossipFlaws::default() };
-    let mut world = World::new(1, 4, Weather { down_after_ms: 4_000, flaws, ..Weather::default() });
+    let mut world = World::new(1, 4, SimConfig { down_after_ms: 4_000, flaws, ..SimConfig::default() });
     let lease = world.lease(1, 60_000);
     world.run(50);
     let plain = granted(world.register(4, "plain", "o"));
@@ -69,7 +71,7 @@ fn removed_home(flaw: Option<LeaseFlaw>) -> Result<(), String> {
     granted(world.register(4, "taken", "o"));
     granted(world.register(1, "elsewhere", "o"));
     world.run(100);
-    // Node 3 has what the others lack, and is away.
+    // Node 3 has operations that the others lack, and is cut off.
     world.cut(&[&[3, 4], &[1, 2]]);
     granted(world.register(4, "late", "o"));
     world.run(100);
@@ -93,7 +95,7 @@ fn removed_home(flaw: Option<LeaseFlaw>) -> Result<(), String> {
     }
     assert_eq!(world.owners("leased")[0], Some("o".to_owned()));
     assert_eq!(world.owner(2, "taken").unwrap().holder_text(), "next");
-    // What arrives later is hidden, and goes the same way.
+    // Entries that arrive later are hidden, and then removed too.
     world.heal();
     for at in 0..30 {
         world.run(200);
@@ -122,7 +124,7 @@ fn removed_home(flaw: Option<LeaseFlaw>) -> Result<(), String> {
 fn a_node_that_is_not_known_as_a_member_yet_loses_nothing() {
     let mut world = calm(3);
     world.run(50);
-    // Node 1 has not heard that node 3 is a member; it knows what node 3 did.
+    // Node 1 has node 3's operations, but does not know yet that node 3 is a member.
     remain(&mut world, &[1, 2], &[]);
     granted(world.register(3, "x", "o"));
     let lease = world.lease(3, 2_000);

@@ -17,7 +17,7 @@ use quorate_server::internals::net::{
 use quorate_server::internals::{CommandOptions, QueryFailure, QueryOptions, Registry};
 use test_support::temporary;
 
-/// A watcher that lags by more events is cut off.
+/// A watcher that lags by more events is disconnected.
 pub const WATCH_HISTORY: usize = 200;
 
 pub struct Node {
@@ -34,7 +34,7 @@ pub struct Cluster {
     clock: Arc<JumpingClock>,
 }
 
-/// The machine's clocks, which a test sets ahead.
+/// The machine's clocks, which a test can move forward.
 #[derive(Default)]
 struct JumpingClock {
     ahead_ms: AtomicU64,
@@ -240,7 +240,7 @@ pub fn granted(outcome: Outcome) -> Entry {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_registered_on_one_node_is_visible_on_all() {
+async fn a_name_registered_on_one_node_is_visible_on_all() {
     let cluster = Cluster::start(3, GossipFlaws::default()).await;
     let entry = granted(cluster.register(1, "billing", "b1").await);
     assert_eq!(entry.node, 1);
@@ -255,12 +255,13 @@ async fn what_is_registered_on_one_node_is_visible_on_all() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a13_a_dial_that_takes_too_long_is_no_reason_to_serve_without_state() {
+async fn a13_a_slow_dial_does_not_make_a_node_serve_without_state() {
     let mut cluster = Cluster::start(2, GossipFlaws::default()).await;
     granted(cluster.register(1, "x", "o").await);
     cluster.kill(2);
     cluster.restart_alone(2).await;
-    // Longer than a first dial may take, and less than the two seconds in which some state has to come.
+    // Longer than the first dial may take, but less than the two seconds that a node waits for a
+    // state.
     tokio::time::sleep(Duration::from_millis(1_000)).await;
     assert_eq!(cluster.nodes[&2].gossip.registry.ready(soon()).await, Err(FailureReason::Starting));
     cluster.heal();
@@ -321,12 +322,12 @@ async fn after_a_partition_every_name_has_one_owner_and_each_loser_one_record() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_several_nodes_know_together_does_not_bring_back_what_one_has_seen_removed() {
+async fn a_quorum_read_does_not_return_an_entry_that_one_node_has_removed() {
     let cluster = Cluster::start(3, GossipFlaws::default()).await;
     for name in ["a", "b", "c", "d"] {
         cluster.execute(1, register(name, "o"), 3).await;
     }
-    // Node 3 is behind for a moment: its streams are late, and the others need not wait for it.
+    // Node 3 lags briefly: its streams are delayed, and the others need not wait for it.
     let late = InjectedFault { delay: Duration::from_millis(300), ..InjectedFault::default() };
     cluster.nodes[&3].links.faults().set([1, 2].map(|peer| ((peer, Direction::Incoming), late)));
     let reply = cluster.execute(1, unregister("b", None), 2).await;
@@ -342,7 +343,7 @@ async fn what_several_nodes_know_together_does_not_bring_back_what_one_has_seen_
     });
     assert!(!keys.clone().any(|key| key == "b"), "{:?}", keys.collect::<Vec<_>>());
     assert!(next.is_some(), "there are more");
-    // Whoever has a revision can wait for it.
+    // A caller that has a revision can wait for it.
     let call = |deadline| QueryOptions {
         min_revision: Some(reply.revision.clone()),
         ..QueryOptions::new(deadline, Consistency::Local)
@@ -366,7 +367,7 @@ async fn a8_a_node_catches_up_with_the_others_before_it_counts_the_members_of_gr
     cluster.execute(1, join("a"), 2).await;
     let late = InjectedFault { delay: Duration::from_millis(200), ..InjectedFault::default() };
     cluster.nodes[&2].links.faults().set([((1, Direction::Incoming), late)]);
-    // One push is under way at a time, so the answer to the read overtakes the last of these.
+    // Only one push is in flight at a time, so the answer to the read overtakes the last of these.
     for member in ["b", "c", "d"] {
         cluster.execute(1, join(member), 1).await;
         tokio::time::sleep(Duration::from_millis(10)).await;
@@ -391,9 +392,9 @@ async fn a8_a_read_of_several_nodes_finds_leases() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_that_leaves_is_given_up_at_once_and_has_passed_on_what_it_accepted() {
+async fn a_node_that_leaves_replicates_its_writes_and_is_marked_down_at_once() {
     let mut cluster = Cluster::start(3, GossipFlaws::default()).await;
-    // Nobody is owed anything before all have met.
+    // A node owes its peers nothing until all have met.
     cluster
         .wait("all have met", |cluster| async {
             cluster.execute(1, register("first", "words"), 3).await.provenance.acks == Some((3, 3))
@@ -471,9 +472,9 @@ async fn a_node_alone_serves_at_once() {
     node.stop().await;
 }
 
-/// Before its peers' state has come a node knows of no conflict, and that is no news of the cluster.
+/// Until it has its peers' state, a node knows of no conflict. That says nothing about the cluster.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_that_does_not_serve_yet_does_not_say_that_nobody_has_lost() {
+async fn a_starting_node_does_not_report_an_empty_list_of_conflicts() {
     let directory = temporary();
     let links = bind(1, 7, "127.0.0.1:0").await;
     let peers = BTreeMap::from([(1, links.local_addr().to_string())]);
@@ -537,7 +538,7 @@ async fn the_id_of_a_long_lease_is_freed_in_slices() {
     let lease = Some("long".parse().unwrap());
     let create = Action::CreateLease { lease: lease.clone(), ttl_ms: 3_000, credential: None };
     cluster.execute(1, create.clone(), 2).await;
-    // No garbage is collected while a node is away that knows the lease.
+    // Garbage is not collected while a node that knows the lease is away.
     cluster.cut(&[&[1], &[2]]);
     let join = |at| {
         let (group, member) = ("g".parse().unwrap(), format!("m{at}").parse().unwrap());

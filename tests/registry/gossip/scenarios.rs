@@ -1,14 +1,14 @@
-//! The runs of the protocol page that break an implementation without its rules.
+//! The scenarios of docs/protocol.md. Each one breaks an implementation that lacks its rule.
 
 use quorate_api::{
     Action, Answer, ApToken, Condition, EndTime, Entry, HiddenOwner, Meta, Outcome, Page, Query, Refusal, Token,
 };
 use quorate_server::internals::gossip::{Contact, Message, Now, OpId, Rank, RankPolicy};
 
-use super::world::{Weather, World, granted, register, unregister, whereis};
+use super::world::{SimConfig, World, granted, register, unregister, whereis};
 
 fn calm(size: u64) -> World {
-    World::new(1, size, Weather { down_after_ms: 4_000, ..Weather::default() })
+    World::new(1, size, SimConfig { down_after_ms: 4_000, ..SimConfig::default() })
 }
 
 fn all(owner: &str, nodes: usize) -> Vec<Option<String>> {
@@ -21,7 +21,8 @@ fn a4_of_three_sides_that_grant_a_name_the_best_ranked_one_keeps_it() {
     let g1 = granted(world.register(1, "x", "one"));
     world.run(100);
     world.cut(&[&[1], &[2], &[3]]);
-    // Node 3 still counts node 1 and takes its grant over; node 2 has hidden it and grants the name anew.
+    // Node 3 still counts node 1 and takes its grant over. Node 2 has hidden the grant, and grants
+    // the name again.
     world.run(1_000);
     let taken = granted(world.execute(3, register("x", "three", Condition::Takeover)));
     world.run(8_000);
@@ -37,8 +38,8 @@ fn a4_of_three_sides_that_grant_a_name_the_best_ranked_one_keeps_it() {
 }
 
 #[test]
-fn a4_newest_keeps_the_last_and_a_takeover_is_above_what_it_took() {
-    let mut world = World::new(3, 2, Weather { policy: RankPolicy::Newest, ..Weather::default() });
+fn a4_under_the_newest_policy_a_takeover_outranks_the_grant_it_replaced() {
+    let mut world = World::new(3, 2, SimConfig { policy: RankPolicy::Newest, ..SimConfig::default() });
     world.skew(1, 60_000);
     granted(world.register(1, "x", "ahead"));
     world.run(100);
@@ -68,7 +69,7 @@ fn a5_a_rival_is_not_withdrawn_for_a_grant_that_has_ended_already() {
 }
 
 #[test]
-fn a5_nobody_is_judged_in_an_absent_homes_stead_before_what_let_it_in_has_arrived() {
+fn a5_an_absent_homes_grant_is_not_withdrawn_before_earlier_operations_arrive() {
     let mut world = calm(5);
     let c1 = granted(world.register(1, "x", "c1"));
     world.run(100);
@@ -78,7 +79,7 @@ fn a5_nobody_is_judged_in_an_absent_homes_stead_before_what_let_it_in_has_arrive
     world.run(100);
     granted(world.register(4, "x", "c2"));
     world.run(2_500);
-    // Node 2 is heard again, node 4 not yet; and what node 4 did arrives before what node 2 did.
+    // Node 2 is reachable again, node 4 not yet. Node 4's operations arrive before node 2's.
     let operations = world.made.values().filter(|operation| operation.id().run.node == 4).cloned().collect();
     world.with(1, |core, now, effects| {
         core.peer_up(2, now, effects);
@@ -135,12 +136,12 @@ fn a6_a_hidden_owner_who_was_there_first_wins_at_the_heal() {
 
 #[test]
 fn a6_the_lowest_live_node_withdraws_for_a_home_that_is_away() {
-    let mut world = World::new(2, 4, Weather::default());
+    let mut world = World::new(2, 4, SimConfig::default());
     world.cut(&[&[1, 2, 3], &[4]]);
     granted(world.register(2, "x", "first"));
     world.run(5_000);
     granted(world.register(4, "x", "second"));
-    // Node 4's grant comes through to one node, and node 4 is gone before it can have looked at anything.
+    // Node 4's grant reaches one node, and node 4 is gone before it can resolve any conflict.
     let operations = world.made.values().filter(|operation| operation.id().run.node == 4).cloned().collect();
     world.with(3, |core, now, effects| core.handle(4, None, Message::Push { operations }, now, effects));
     world.kill(4);
@@ -183,7 +184,7 @@ fn a7_the_same_owner_on_both_sides_is_no_conflict() {
     world.run(3_000);
     world.holds();
     assert!(world.losers(1).is_empty());
-    // Listed once, by the better rank; either token is still that grant.
+    // It is listed once, with the better rank. Both tokens still identify the grant.
     let Answer::Entries { entries, .. } = world.query(1, &Query::Names { page: Page::default() }) else { panic!() };
     assert_eq!(entries.len(), 1);
     assert_eq!(entries[0].token, left.token);
@@ -199,10 +200,10 @@ fn a7_the_same_owner_on_both_sides_is_no_conflict() {
 
 #[test]
 fn a_remove_that_overtakes_its_add_is_remembered() {
-    let mut world = World::new(1, 3, Weather { kept_operations: 2, ..Weather::default() });
+    let mut world = World::new(1, 3, SimConfig { kept_operations: 2, ..SimConfig::default() });
     world.cut(&[&[1], &[2, 3]]);
     let entry = granted(world.register(1, "x", "a"));
-    // The owner moves on to the other side and gives the name up there, where it was never seen.
+    // The owner moves to the other side, which never saw the name, and unregisters it there.
     world.run(3_000);
     assert_eq!(world.execute(2, unregister("x", Some(entry.token))), Outcome::Ended(EndTime::Now));
     world.run(2_000);
@@ -232,14 +233,14 @@ fn a_token_that_was_never_issued_is_refused() {
     assert_eq!(world.owners("x"), all("a", 2));
 }
 
-/// The token of the operation that follows the one that made this entry.
+/// Returns the token of the operation after the one that made this entry.
 fn next_token(entry: &Entry) -> Token {
     let Token::Ap(token) = entry.token else { panic!("an ap token") };
     Token::Ap(ApToken { number: token.number + 1, ..token })
 }
 
 #[test]
-fn t5_a_token_that_is_yet_to_be_given_out_ends_nothing_and_nobody() {
+fn t5_a_token_that_is_not_issued_yet_ends_nothing() {
     let mut world = calm(3);
     for (at, leased) in [false, true].into_iter().enumerate() {
         let entry = granted(world.register(1, &format!("x{at}"), "a"));
@@ -260,7 +261,7 @@ fn t5_a_token_that_is_yet_to_be_given_out_ends_nothing_and_nobody() {
 }
 
 #[test]
-fn t5_a_made_up_token_does_not_end_what_has_its_number_and_is_on_its_way() {
+fn t5_a_forged_token_does_not_end_a_grant_in_flight_with_the_same_number() {
     let mut world = calm(2);
     let entry = granted(world.register(1, "x", "a"));
     world.run(100);
@@ -279,7 +280,7 @@ fn t5_a_made_up_token_does_not_end_what_has_its_number_and_is_on_its_way() {
 
 #[test]
 fn a_node_away_for_long_brings_nothing_back() {
-    let mut world = World::new(5, 3, Weather { kept_operations: 4, ..Weather::default() });
+    let mut world = World::new(5, 3, SimConfig { kept_operations: 4, ..SimConfig::default() });
     for at in 0..30 {
         granted(world.register(1, &format!("n{at}"), "a"));
     }
@@ -361,7 +362,8 @@ fn conditions_are_checked_in_the_contracts_order() {
 #[test]
 fn a_bridge_keeps_every_node_working() {
     let mut world = calm(5);
-    // From whole to bridge nobody is given up, and from pieces to bridge everybody is found again.
+    // When a bridge forms, no node is declared down. When a bridge joins separate sides, all nodes
+    // find each other again.
     for split_first in [false, true] {
         if split_first {
             world.cut(&[&[1, 2], &[3], &[4, 5]]);
@@ -383,7 +385,7 @@ fn a_bridge_keeps_every_node_working() {
 }
 
 #[test]
-fn a5_a_process_that_stood_still_catches_up_before_it_counts_anybody() {
+fn a5_a_process_that_was_paused_catches_up_before_it_counts_any_peer() {
     let mut world = calm(2);
     world.run(100);
     world.with(2, |core, now, effects| {
@@ -396,8 +398,8 @@ fn a5_a_process_that_stood_still_catches_up_before_it_counts_anybody() {
 }
 
 #[test]
-fn a13_a_state_that_takes_long_is_waited_for_as_long_as_it_comes() {
-    let mut world = World::new(1, 2, Weather { kept_operations: 5, ..Weather::default() });
+fn a13_a_node_waits_for_a_slow_state_transfer_while_it_makes_progress() {
+    let mut world = World::new(1, 2, SimConfig { kept_operations: 5, ..SimConfig::default() });
     let meta = format!("{{\"k\":\"{}\"}}", "x".repeat(16_000)).parse::<Meta>().unwrap();
     for at in 0..100 {
         let (name, owner) = (format!("n{at}").parse().unwrap(), "o".parse().unwrap());
@@ -405,7 +407,7 @@ fn a13_a_state_that_takes_long_is_waited_for_as_long_as_it_comes() {
         granted(world.execute(1, Action::Register { name, owner, meta: meta.clone(), lease: None, condition }));
     }
     world.run(1_000);
-    // Some seven pages.
+    // About seven pages.
     world.page_ms = 1_200;
     world.restart(2);
     let began_ms = world.now_ms;
@@ -417,14 +419,14 @@ fn a13_a_state_that_takes_long_is_waited_for_as_long_as_it_comes() {
 }
 
 #[test]
-fn a1_a_clock_that_was_ahead_for_a_moment_does_not_make_who_is_busy_look_younger() {
+fn a1_after_a_clock_jump_a_busy_nodes_grant_does_not_look_newer() {
     let mut world = calm(2);
     world.skew(1, 86_400_000);
     granted(world.register(1, "future", "o"));
     world.run(100);
     world.skew(1, 0);
     world.cut(&[&[1], &[2]]);
-    // The established owner's side has done much, the other side nothing.
+    // The first owner's side has made many operations, the other side none.
     for at in 0..500 {
         granted(world.register(1, &format!("n{at}"), "o"));
     }
@@ -438,7 +440,7 @@ fn a1_a_clock_that_was_ahead_for_a_moment_does_not_make_who_is_busy_look_younger
 }
 
 #[test]
-fn a13_a_new_process_serves_once_it_has_asked() {
+fn a13_a_new_process_serves_once_it_has_asked_its_peers() {
     let mut world = calm(3);
     granted(world.register(1, "x", "a"));
     world.run(100);
@@ -449,7 +451,8 @@ fn a13_a_new_process_serves_once_it_has_asked() {
         world.run(1);
     }
     assert_eq!(world.owners("x"), all("a", 3));
-    // Alone, it knows at once that nobody answers; if it cannot know, it waits two seconds.
+    // If it is alone, it knows at once that no peer answers. If it cannot know, it waits two
+    // seconds.
     world.cut(&[&[1, 2], &[3]]);
     world.kill(3);
     world.restart(3);
@@ -467,7 +470,7 @@ fn a13_a_new_process_serves_once_it_has_asked() {
 
 #[test]
 fn a13_a_new_process_withdraws_nothing_for_a_peer_that_it_has_not_heard_yet() {
-    let mut world = World::new(1, 3, Weather::default());
+    let mut world = World::new(1, 3, SimConfig::default());
     world.cut(&[&[1], &[2], &[3]]);
     let tokens = [2, 3].map(|node| granted(world.register(node, "x", &format!("at-{node}"))).token);
     let operations = tokens.map(|token| world.made[&world.grant(token).id].clone()).to_vec();
@@ -483,7 +486,7 @@ fn a13_a_new_process_withdraws_nothing_for_a_peer_that_it_has_not_heard_yet() {
 
 #[test]
 fn a13_a_state_arrives_although_it_takes_longer_than_its_sender_keeps_operations() {
-    let mut world = World::new(1, 2, Weather { kept_operations: 20, page_bytes: 500, ..Weather::default() });
+    let mut world = World::new(1, 2, SimConfig { kept_operations: 20, page_bytes: 500, ..SimConfig::default() });
     for number in 0..200 {
         granted(world.register(1, &format!("old-{number}"), "o"));
     }
@@ -499,7 +502,7 @@ fn a13_a_state_arrives_although_it_takes_longer_than_its_sender_keeps_operations
 #[test]
 fn a_state_whose_sender_is_restarted_between_two_pages_is_dropped() {
     for seed in 0..8 {
-        let mut world = World::new(seed, 3, Weather { kept_operations: 5, page_bytes: 500, ..Weather::default() });
+        let mut world = World::new(seed, 3, SimConfig { kept_operations: 5, page_bytes: 500, ..SimConfig::default() });
         for number in 0..100 {
             granted(world.register(1, &format!("n{number}"), "o"));
             world.run(15);
@@ -517,7 +520,7 @@ fn a_state_whose_sender_is_restarted_between_two_pages_is_dropped() {
 #[test]
 fn t5_a_token_ends_a_grant_that_has_come_in_a_page_of_an_unfinished_state() {
     use quorate_server::internals::gossip::ReplicatedMap;
-    let mut world = World::new(1, 2, Weather::default());
+    let mut world = World::new(1, 2, SimConfig::default());
     world.cut(&[&[1], &[2]]);
     let token = granted(world.register(1, "x", "o")).token;
     world.execute(2, unregister("x", Some(token)));

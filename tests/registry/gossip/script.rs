@@ -8,11 +8,11 @@ use goldenscript::{Command as Line, Context, Runner};
 use quorate_api::{Action, Change, EndReason, Entry, NodeId, Outcome, Refusal};
 use quorate_server::internals::KeepAlive;
 
-use super::world::{Weather, World, unregister};
+use super::world::{SimConfig, World, unregister};
 
 fn run(script: &str) {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/scripts/gossip").join(script);
-    goldenscript::run(&mut Script(World::new(1, 3, Weather::default())), path).unwrap();
+    goldenscript::run(&mut Script(World::new(1, 3, SimConfig::default())), path).unwrap();
 }
 
 #[test]
@@ -21,7 +21,7 @@ fn a_name_that_both_sides_register_has_one_owner_after_the_heal() {
 }
 
 #[test]
-fn what_one_side_ends_does_not_come_back_from_the_other() {
+fn a_name_removed_on_one_side_does_not_come_back_from_the_other() {
     run("removal.txt");
 }
 
@@ -37,7 +37,7 @@ enum ScriptCommand {
     Heal,
     Kill(NodeId),
     Start(NodeId),
-    /// Lets so many milliseconds pass.
+    /// Advances time by this many milliseconds.
     Wait(u64),
     Register {
         node: NodeId,
@@ -50,7 +50,7 @@ enum ScriptCommand {
         node: NodeId,
         name: String,
     },
-    /// Shows whom each node names as the owner.
+    /// Shows the owner according to each node.
     Owners(String),
     Lease {
         node: NodeId,
@@ -66,7 +66,7 @@ enum ScriptCommand {
     },
     /// Shows the conflict records of a node.
     Conflicts(NodeId),
-    /// Shows what watchers at a node have got since the last `events`.
+    /// Shows the events at a node since the last `events`.
     Events(NodeId),
 }
 

@@ -1,16 +1,17 @@
-//! Seeded storms over the core: faults first, then heal, then all must agree, and on what the model says.
+//! Seeded fault simulations ("storms") of the core: inject faults, heal, and check that all nodes
+//! agree with the model.
 
 use quorate_api::{Action, Answer, Condition, NodeId, Outcome, Token};
 use quorate_server::internals::gossip::{GossipFlaws, RankPolicy};
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 
-use super::world::{Weather, World, register, unregister, whereis};
+use super::world::{SimConfig, World, register, unregister, whereis};
 
-/// One storm: random commands under random faults, then a heal and quiet.
-fn storm(seed: u64, weather: Weather, kills: bool) -> World {
+/// Runs random commands under random faults, then heals and waits.
+fn storm(seed: u64, config: SimConfig, kills: bool) -> World {
     let mut rng = StdRng::seed_from_u64(seed);
     let size = rng.random_range(2..=6);
-    let mut world = World::new(seed, size, weather);
+    let mut world = World::new(seed, size, config);
     let mut tokens: Vec<(String, Token)> = Vec::new();
     for _ in 0..rng.random_range(3..8) {
         match rng.random_range(0..6) {
@@ -64,7 +65,7 @@ fn storm(seed: u64, weather: Weather, kills: bool) -> World {
 
 pub fn command(world: &mut World, node: NodeId, rng: &mut StdRng, tokens: &mut Vec<(String, Token)>) {
     let name = format!("n{}", rng.random_range(0..5));
-    // Owners are mostly their own node's, sometimes everybody's: the same owner twice is no conflict.
+    // Most owners belong to one node, and some are shared: the same owner twice is not a conflict.
     let owner = if rng.random_bool(0.2) { "roaming".to_owned() } else { format!("o{node}-{}", rng.random_range(0..2)) };
     let token = (!tokens.is_empty()).then(|| tokens[rng.random_range(0..tokens.len())].clone());
     let member = format!("m{}", rng.random_range(0..3)).parse().unwrap();
@@ -100,8 +101,8 @@ pub fn command(world: &mut World, node: NodeId, rng: &mut StdRng, tokens: &mut V
     }
 }
 
-pub fn rough(policy: RankPolicy, flaws: GossipFlaws) -> Weather {
-    Weather {
+pub fn rough(policy: RankPolicy, flaws: GossipFlaws) -> SimConfig {
+    SimConfig {
         policy,
         loss: 0.05,
         twice: 0.05,
@@ -115,8 +116,8 @@ pub fn rough(policy: RankPolicy, flaws: GossipFlaws) -> Weather {
     }
 }
 
-/// Returns the seeds that a test tries: as many as usual, or as QUORATE_SEEDS says. They begin
-/// with QUORATE_FIRST_SEED, if it is set.
+/// Returns the seeds that a test tries: `usual` of them, or as many as QUORATE_SEEDS says. They
+/// begin at QUORATE_FIRST_SEED, if it is set.
 pub fn seeds(first: u64, usual: u64) -> std::ops::Range<u64> {
     let setting = |name, usual| std::env::var(name).map_or(usual, |number| number.parse().expect("a number"));
     let first = setting("QUORATE_FIRST_SEED", first);
@@ -124,23 +125,24 @@ pub fn seeds(first: u64, usual: u64) -> std::ops::Range<u64> {
 }
 
 #[test]
-fn after_any_storm_all_agree_on_what_has_not_ended() {
+fn after_any_storm_all_nodes_agree_on_the_live_entries() {
     for seed in seeds(0, 150) {
         let policy = if seed % 3 == 0 { RankPolicy::Newest } else { RankPolicy::Oldest };
-        let mut weather = rough(policy, GossipFlaws::default());
+        let mut config = rough(policy, GossipFlaws::default());
         if seed % 2 == 0 {
-            weather.down_after_ms = 30_000;
+            config.down_after_ms = 30_000;
         }
-        storm(seed, weather, false).holds();
+        storm(seed, config, false).holds();
     }
 }
 
 #[test]
-fn a_kept_log_that_is_too_short_changes_nothing() {
+fn nodes_converge_with_a_very_short_operation_log() {
     for seed in seeds(1_000, 80) {
-        let weather = Weather { kept_operations: 12, ..rough(RankPolicy::Oldest, GossipFlaws::default()) };
-        // The world reads the operations that a command makes from the log: twelve are enough for that, seldom for a peer.
-        storm(seed, weather, false).holds();
+        let config = SimConfig { kept_operations: 12, ..rough(RankPolicy::Oldest, GossipFlaws::default()) };
+        // The simulation reads a command's operations from the log. Twelve are enough for that, but
+        // seldom for a peer.
+        storm(seed, config, false).holds();
     }
 }
 
@@ -148,7 +150,7 @@ fn a_kept_log_that_is_too_short_changes_nothing() {
 fn nodes_that_lose_their_state_take_it_back() {
     for seed in seeds(2_000, 100) {
         let kept_operations = if seed % 2 == 0 { 10_000 } else { 12 };
-        storm(seed, Weather { kept_operations, ..rough(RankPolicy::Oldest, GossipFlaws::default()) }, true).holds();
+        storm(seed, SimConfig { kept_operations, ..rough(RankPolicy::Oldest, GossipFlaws::default()) }, true).holds();
     }
 }
 
@@ -169,7 +171,7 @@ fn a_node_that_never_resolves_is_convicted() {
 }
 
 #[test]
-fn a_state_transfer_without_context_is_convicted() {
+fn a_state_transfer_without_a_version_vector_is_convicted() {
     let flaws = GossipFlaws { transfer_without_version: true, ..GossipFlaws::default() };
     let convicted = (0..20).filter_map(|seed| storm(seed, rough(RankPolicy::Oldest, flaws), false).verdict().err());
     let returned = convicted.filter(|wrong| wrong.contains("has ended")).count();
@@ -179,8 +181,8 @@ fn a_state_transfer_without_context_is_convicted() {
 #[test]
 fn a_state_of_pages_from_different_transfers_is_convicted() {
     let flaws = GossipFlaws { mix_pages: true, ..GossipFlaws::default() };
-    let weather = Weather { kept_operations: 12, ..rough(RankPolicy::Oldest, flaws) };
-    let is_lost = |seed: &u64| storm(*seed, weather.clone(), true).verdict().is_err_and(|why| why.contains("has lost"));
+    let config = SimConfig { kept_operations: 12, ..rough(RankPolicy::Oldest, flaws) };
+    let is_lost = |seed: &u64| storm(*seed, config.clone(), true).verdict().is_err_and(|why| why.contains("has lost"));
     println!("found with seed {}", (0..2_000).find(is_lost).expect("no storm finds it"));
 }
 
@@ -188,9 +190,9 @@ fn a_state_of_pages_from_different_transfers_is_convicted() {
 fn a_registration_at_a_hundred_nodes_costs_less_than_30_kb() {
     // A frame's own header, TCP with timestamps, and IP.
     const HEADERS: usize = 8 + 32 + 20;
-    // A real run has ten bytes, and a simulated one has one.
+    // A real run id takes ten bytes, and a simulated one takes one.
     const RUN: usize = 9;
-    let mut world = World::new(1, 100, Weather::default());
+    let mut world = World::new(1, 100, SimConfig::default());
     for node in 1..=100 {
         world.register(node, &format!("first-of-{node}"), "o");
     }

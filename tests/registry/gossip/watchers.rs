@@ -1,4 +1,5 @@
-//! Simulated watchers in storms: each keeps what it receives, and has to know in the end what the nodes know.
+//! Simulated watchers under random faults. Each builds a view from its events, which must match the
+//! nodes in the end.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -14,9 +15,9 @@ use quorate_server::internals::gossip::{
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 
 use super::simulation::{command, rough};
-use super::world::{Weather, World, granted, unregister};
+use super::world::{SimConfig, World, granted, unregister};
 
-/// A key, and what stands there: the owner's or member's text.
+/// Each key with its owner or member.
 type View = BTreeMap<(bool, String, String), String>;
 
 fn key(entry: &Entry) -> (bool, String, String) {
@@ -26,7 +27,7 @@ fn key(entry: &Entry) -> (bool, String, String) {
     }
 }
 
-/// What a node shows.
+/// Returns the entries that a node shows.
 fn shown(world: &World, node: NodeId) -> View {
     let page = || Page { limit: 1_000, ..Page::default() };
     let mut view = View::new();
@@ -42,12 +43,12 @@ fn shown(world: &World, node: NodeId) -> View {
     view
 }
 
-/// A watcher that goes from node to node.
+/// A watcher that moves between nodes.
 #[derive(Default)]
 struct Watcher {
     /// The process whose events it reads.
     at: Option<Run>,
-    /// How much of the node's events it has read.
+    /// How many of the node's events it has read.
     read: usize,
     /// None: it has seen nothing yet.
     position: Option<Revision>,
@@ -58,7 +59,7 @@ struct Watcher {
     /// The last operation of each run that it has received since it came to this node.
     last: BTreeMap<Run, u64>,
     resyncs: u32,
-    /// The planted flaw: it does not get what it has missed.
+    /// The planted flaw: the watcher does not get the events that it missed.
     skips: bool,
 }
 
@@ -75,7 +76,8 @@ impl Watcher {
             }
             Some(WatchCursor::Local(..)) => None,
             _ if core.has_local_view() => None,
-            // A node that is behind waits until it has caught up: this watcher tries another one instead.
+            // A node that lags would wait until it has caught up. This watcher tries another node
+            // instead.
             Some(WatchCursor::Version { seen, .. }) if !core.version().covers_all(&seen) => return,
             Some(WatchCursor::Version { complete, .. }) => Some(complete),
             None => Some(VersionVector::default()),
@@ -107,7 +109,7 @@ impl Watcher {
 
     fn read_on(&mut self, world: &World, position: bool) {
         let Some(run) = self.at else { return };
-        // A process that has died sends nothing any more; what it sent last may not have arrived.
+        // A dead process sends nothing more, and its last events may not have arrived.
         let Some(core) = world.nodes.get(&run.node).filter(|core| core.run() == run) else {
             self.at = None;
             return;
@@ -119,7 +121,8 @@ impl Watcher {
             let position = watch_cursor::after_event(self.position.as_ref().unwrap(), &present, event);
             self.position = position.or(Some(watch_cursor::local(run, self.read as u64)));
         }
-        // A position comes with a message of its own, now and then: what came after it is sent again elsewhere.
+        // A position comes in its own message, now and then. The next node resends the events after
+        // it.
         if position {
             self.set_position(core);
         }
@@ -177,7 +180,8 @@ impl Watcher {
         }
     }
 
-    /// Whether it has received every operation at least once. Of what began and ended while a state was on its way, nobody can tell.
+    /// Checks that it has received every operation at least once. Entries that began and ended
+    /// during a state transfer cannot be checked.
     fn gap(&self, world: &World) -> Option<String> {
         for operation in world.made.values() {
             match operation {
@@ -211,13 +215,13 @@ impl Watcher {
     }
 }
 
-/// A storm with a watcher that stays at each node, and some that roam. What is wrong in the end.
-fn watched_storm(seed: u64, weather: Weather, kills: bool, skips: bool) -> (Vec<String>, u32) {
+/// Runs a storm with one fixed watcher per node and some that move. Returns the errors at the end.
+fn watched_storm(seed: u64, config: SimConfig, kills: bool, skips: bool) -> (Vec<String>, u32) {
     let mut rng = StdRng::seed_from_u64(seed);
     let size = rng.random_range(2..=4);
-    let operations_only = !kills && weather.kept_operations > 1_000;
+    let operations_only = !kills && config.kept_operations > 1_000;
     let mut whole = 0;
-    let mut world = World::new(seed, size, weather);
+    let mut world = World::new(seed, size, config);
     let mut tokens = Vec::new();
     let mut leases: Vec<LeaseId> = Vec::new();
     let mut roaming = [(); 3].map(|()| Watcher { skips, ..Watcher::default() });
@@ -275,7 +279,7 @@ fn watched_storm(seed: u64, weather: Weather, kills: bool, skips: bool) -> (Vec<
         watcher.read_on(&world, true);
         watcher.come_to(&world, 1);
         if watcher.at.is_none() {
-            // What its cursor covers died with the process that issued it.
+            // The operations that its cursor covers died with the process that issued it.
             assert!(kills, "all have caught up");
             continue;
         }
@@ -317,11 +321,12 @@ fn lease_command(world: &mut World, node: NodeId, rng: &mut StdRng, leases: &mut
     }
 }
 
-/// Holds many storms; gives the number of watchers that moved about and never had to read the state anew.
-fn all_right(seeds: std::ops::Range<u64>, weather: impl Fn(u64) -> Weather, kills: bool) -> u32 {
+/// Checks many storms. Returns the number of watchers that moved and never had to read the state
+/// again.
+fn check_storms(seeds: std::ops::Range<u64>, config: impl Fn(u64) -> SimConfig, kills: bool) -> u32 {
     let (mut wrong, mut whole) = (Vec::new(), 0);
     for seed in super::simulation::seeds(seeds.start, seeds.end - seeds.start) {
-        let (fresh, more) = watched_storm(seed, weather(seed), kills, false);
+        let (fresh, more) = watched_storm(seed, config(seed), kills, false);
         wrong.extend(fresh);
         whole += more;
     }
@@ -330,10 +335,10 @@ fn all_right(seeds: std::ops::Range<u64>, weather: impl Fn(u64) -> Weather, kill
 }
 
 #[test]
-fn whoever_watches_through_a_storm_misses_nothing_wherever_it_goes_on() {
-    let whole = all_right(
+fn a_watcher_misses_nothing_in_a_storm_wherever_it_resumes() {
+    let whole = check_storms(
         0..60,
-        |seed| Weather {
+        |seed| SimConfig {
             down_after_ms: if seed % 2 == 0 { 30_000 } else { 3_000 },
             ..rough(if seed % 3 == 0 { RankPolicy::Newest } else { RankPolicy::Oldest }, GossipFlaws::default())
         },
@@ -343,26 +348,26 @@ fn whoever_watches_through_a_storm_misses_nothing_wherever_it_goes_on() {
 }
 
 #[test]
-fn a_state_instead_of_operations_makes_events_too() {
-    let weather = |_| Weather { kept_operations: 12, ..rough(RankPolicy::Oldest, GossipFlaws::default()) };
-    all_right(1_000..1_040, weather, false);
+fn a_state_transfer_produces_events_too() {
+    let config = |_| SimConfig { kept_operations: 12, ..rough(RankPolicy::Oldest, GossipFlaws::default()) };
+    check_storms(1_000..1_040, config, false);
     // In these storms a watcher once ended with a wrong state.
     for seed in [2_998, 8_631] {
-        assert_eq!(watched_storm(seed, weather(0), false, false).0, [""; 0]);
+        assert_eq!(watched_storm(seed, config(0), false, false).0, [""; 0]);
     }
 }
 
 #[test]
-fn whoever_watches_nodes_that_lose_their_state_knows_what_they_know() {
-    all_right(2_000..2_040, |_| rough(RankPolicy::Oldest, GossipFlaws::default()), true);
+fn watchers_converge_with_nodes_that_lose_their_state() {
+    check_storms(2_000..2_040, |_| rough(RankPolicy::Oldest, GossipFlaws::default()), true);
 }
 
-/// Two ended one grant, of which the watcher's first node had not heard: the one end it had received before it could mean anything, and
-/// the other did nothing where it goes on.
+/// Two operations ended one grant, which the watcher's first node did not know. The watcher passed
+/// the first end before it had any effect, and the second end had no effect at its next node.
 #[test]
-fn a_grant_that_was_ended_twice_is_not_reported_as_if_it_stood() {
+fn a_grant_that_was_ended_twice_is_not_reported_as_live() {
     let mut world =
-        World::new(1, 3, Weather { loss: 0.0, delay_ms_max: 5, ..rough(RankPolicy::Oldest, GossipFlaws::default()) });
+        World::new(1, 3, SimConfig { loss: 0.0, delay_ms_max: 5, ..rough(RankPolicy::Oldest, GossipFlaws::default()) });
     world.run(1_000);
     let mut watcher = Watcher::default();
     watcher.come_to(&world, 1);
@@ -380,11 +385,11 @@ fn a_grant_that_was_ended_twice_is_not_reported_as_if_it_stood() {
     assert_eq!((watcher.ended.contains(&token), &watcher.view), (true, &shown(&world, 2)));
 }
 
-/// Whoever ends a grant that it has not heard of, by its token, may stamp the end below the grant.
+/// A node that ends an unknown grant by its token may give the end a lower stamp than the grant.
 #[test]
-fn a_grant_whose_end_has_the_earlier_stamp_is_not_reported_last_as_if_it_stood() {
+fn a_grant_whose_end_has_an_earlier_stamp_is_not_reported_as_live() {
     let mut world =
-        World::new(1, 3, Weather { loss: 0.0, delay_ms_max: 5, ..rough(RankPolicy::Oldest, GossipFlaws::default()) });
+        World::new(1, 3, SimConfig { loss: 0.0, delay_ms_max: 5, ..rough(RankPolicy::Oldest, GossipFlaws::default()) });
     world.run(1_000);
     let before = world.nodes[&2].version().clone();
     world.cut_but_for(2, &[&[1], &[3]]);
@@ -402,8 +407,8 @@ fn a_grant_whose_end_has_the_earlier_stamp_is_not_reported_last_as_if_it_stood()
     assert_eq!(received.collect::<Vec<_>>(), ["ended", "registered", "ended"]);
 }
 
-/// Each of two nodes names the other's timer when it ends its own. Where their operations arrive in
-/// another order, another one of them ends the lease.
+/// Each of two nodes names the other's timer when it ends its own. Which operation ends the lease
+/// then depends on the order of arrival.
 #[test]
 fn a_watcher_from_a_node_where_the_lease_still_lived_is_notified_that_its_entries_ended() {
     let id = |node, number| OpId { run: Run { node, bits: node }, number };
@@ -447,7 +452,7 @@ fn a_watcher_from_a_node_where_the_lease_still_lived_is_notified_that_its_entrie
 }
 
 #[test]
-fn what_ends_with_its_lease_is_said_to_end_once() {
+fn an_entry_that_ends_with_its_lease_has_one_end_event() {
     let mut world = World::new(1, 3, rough(RankPolicy::Oldest, GossipFlaws::default()));
     world.run(1_000);
     let lease = world.lease(1, 1_000);
@@ -464,15 +469,15 @@ fn what_ends_with_its_lease_is_said_to_end_once() {
 }
 
 #[test]
-fn a_watcher_that_does_not_get_what_it_has_missed_is_found_out() {
-    let weather = || rough(RankPolicy::Oldest, GossipFlaws::default());
-    let convicted = (0..10).filter(|seed| !watched_storm(*seed, weather(), false, true).0.is_empty());
+fn a_watch_that_skips_missed_events_is_detected() {
+    let config = || rough(RankPolicy::Oldest, GossipFlaws::default());
+    let convicted = (0..10).filter(|seed| !watched_storm(*seed, config(), false, true).0.is_empty());
     assert!(convicted.count() > 5);
 }
 
-/// The losers that a watcher is notified of after both sides of a partition registered one name.
+/// Returns the losers that a watcher hears of after both sides of a partition registered one name.
 fn notified_losers(flaws: GossipFlaws) -> BTreeSet<String> {
-    let mut world = World::new(1, 2, Weather { loss: 0.0, ..rough(RankPolicy::Oldest, flaws) });
+    let mut world = World::new(1, 2, SimConfig { loss: 0.0, ..rough(RankPolicy::Oldest, flaws) });
     world.cut(&[&[1], &[2]]);
     world.register(1, "x", "a");
     world.run(100);
@@ -494,7 +499,7 @@ fn a_withdrawal_without_a_record_is_found_out() {
 
 #[test]
 fn a_watcher_that_has_missed_a_very_long_lease_reads_the_state_again() {
-    let mut world = World::new(1, 1, Weather { kept_operations: 100_000, ..Weather::default() });
+    let mut world = World::new(1, 1, SimConfig { kept_operations: 100_000, ..SimConfig::default() });
     let lease = world.lease(1, 60_000);
     for at in 0..12_000 {
         granted(world.register_with(1, &format!("n{at}"), "o", &lease));
@@ -504,7 +509,7 @@ fn a_watcher_that_has_missed_a_very_long_lease_reads_the_state_again() {
 
 #[test]
 fn a_removal_that_came_with_a_page_before_its_operation_is_not_left_out() {
-    let mut world = World::new(1, 1, Weather::default());
+    let mut world = World::new(1, 1, SimConfig::default());
     granted(world.register(1, "x", "a"));
     let watcher = world.nodes[&1].version().clone();
     world.execute(1, unregister("x", None));

@@ -1,4 +1,4 @@
-//! Watches of whole nodes over real links: begun, gone on with elsewhere, cut off.
+//! Watches of whole nodes over real links: starting, resuming at another node, and overflow.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -22,7 +22,8 @@ async fn next(reader: &mut Reader) -> WatchMessage {
     next.await.expect("a message arrives").expect("the watch goes on")
 }
 
-/// Owners of names as `owner@name`, in the order in which they arrive, up to and with this one; and the last position.
+/// Reads up to and including this owner. Returns the owners as `owner@name` in order of arrival,
+/// and the last position.
 async fn owners_until(reader: &mut Reader, last: &str) -> (Vec<String>, Option<Revision>) {
     let (mut owners, mut position) = (Vec::new(), None);
     loop {
@@ -49,7 +50,7 @@ async fn position(reader: &mut Reader) -> Revision {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_watch_begins_with_what_stands_and_goes_on_from_there() {
+async fn a_watch_sends_the_current_state_and_then_the_changes() {
     let cluster = Cluster::start(2, GossipFlaws::default()).await;
     for at in 0..1_200 {
         granted(cluster.register(1, &format!("jobs/{at:04}"), "o").await);
@@ -64,7 +65,7 @@ async fn a_watch_begins_with_what_stands_and_goes_on_from_there() {
         match message.event {
             WatchEvent::State(entries) => {
                 if names.is_empty() {
-                    // A page is read when the watcher takes it, and not kept for it until then.
+                    // A page is read only when the watcher takes it. It is not buffered.
                     cluster.execute(1, unregister("jobs/1199", None), 1).await;
                 }
                 names.extend(entries.iter().map(|entry| format!("{:?}", entry.holder)));
@@ -75,7 +76,7 @@ async fn a_watch_begins_with_what_stands_and_goes_on_from_there() {
     };
     assert!(synced.is_some());
     assert_eq!(names.len(), 1_199, "what is not wanted is not sent");
-    // What follows is sent, in order, and nothing else.
+    // Later changes are sent in order, and nothing else.
     granted(cluster.register(1, "another", "o").await);
     cluster.execute(1, unregister("jobs/0007", None), 1).await;
     granted(cluster.register(1, "jobs/new", "o").await);
@@ -92,14 +93,15 @@ async fn a_watch_begins_with_what_stands_and_goes_on_from_there() {
     assert_eq!(kinds, ["ended", "registered"]);
 }
 
-/// What a watcher that goes on at another node receives of ten names that were registered in between.
+/// Returns how many of ten names, registered in between, a watcher receives after it resumes at
+/// another node.
 async fn resumed(flaws: GossipFlaws) -> usize {
     let cluster = Cluster::start(3, flaws).await;
     let mut reader = watch(&cluster, 1, WatchFrom::Now).await.unwrap();
     let begun = position(&mut reader).await;
     granted(cluster.register(1, "first", "o").await);
     owners_until(&mut reader, "first").await;
-    // The position follows what was sent, without being asked for.
+    // A position follows the events without being requested.
     let after_first = position(&mut reader).await;
     assert_ne!(begun, after_first);
     drop(reader);
@@ -114,7 +116,7 @@ async fn resumed(flaws: GossipFlaws) -> usize {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_watch_goes_on_at_another_node_without_a_gap() {
+async fn a_watch_resumes_at_another_node_without_a_gap() {
     assert_eq!(resumed(GossipFlaws::default()).await, 10);
 }
 
@@ -140,7 +142,8 @@ async fn a_position_that_is_gone_is_refused_or_answered_by_a_resync() {
         let first = next(&mut reader).await;
         assert!(matches!(first, WatchMessage { event: WatchEvent::Resync, position: Some(_) }), "{first:?}");
     }
-    // What a process knows that has just started, it has taken from another's state: the operations went with its former life.
+    // A process that has just started has its data from a peer's state. The operations were lost
+    // with its previous run.
     cluster.kill(2);
     cluster.restart(2).await;
     cluster.wait("it serves", |cluster| async { cluster.nodes[&2].gossip.registry.ready(soon()).await.is_ok() }).await;
@@ -150,9 +153,9 @@ async fn a_position_that_is_gone_is_refused_or_answered_by_a_resync() {
     granted(cluster.register(2, "last", "o").await);
     loop {
         match next(&mut reader).await.event {
-            // It took the state over, and says so.
+            // It got a state transfer, and reports that.
             WatchEvent::Resync => break,
-            // Or it got the operations after all, and tells them.
+            // Or it got the operations after all, and sends their events.
             WatchEvent::Change(event) if format!("{event:?}").contains("n4") => break,
             _ => {}
         }
@@ -161,7 +164,7 @@ async fn a_position_that_is_gone_is_refused_or_answered_by_a_resync() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_that_will_never_have_what_a_position_covers_says_so() {
+async fn a_node_reports_a_position_that_it_can_never_reach() {
     let mut cluster = Cluster::start(2, GossipFlaws::default()).await;
     cluster.cut(&[&[1], &[2]]);
     let mut reader = watch(&cluster, 2, WatchFrom::Now).await.unwrap();
@@ -216,7 +219,7 @@ async fn a10_every_kind_of_position_is_accepted_as_after() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_slow_reader_is_cut_off_and_holds_nothing_up() {
+async fn a_slow_reader_is_disconnected_and_blocks_nothing() {
     let cluster = Cluster::start(2, GossipFlaws::default()).await;
     let mut slow = watch(&cluster, 1, WatchFrom::Now).await.unwrap();
     let mut quick = watch(&cluster, 2, WatchFrom::Now).await.unwrap();
@@ -247,7 +250,7 @@ async fn a_stopped_node_ends_its_watches() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a6_the_loser_of_a_conflict_is_reported_to_whoever_watches() {
+async fn a6_the_loser_of_a_conflict_is_reported_to_watchers() {
     let cluster = Cluster::start(2, GossipFlaws::default()).await;
     let mut reader = watch(&cluster, 2, WatchFrom::Now).await.unwrap();
     cluster.cut(&[&[1], &[2]]);

@@ -1,6 +1,7 @@
-//! A simulated cluster of cores: seeded, with messages lost, doubled and overtaken, links cut, nodes killed and restarted.
+//! A seeded simulation of a cluster of cores. Messages are lost, duplicated and reordered, links
+//! are cut, and nodes are killed and restarted.
 //!
-//! It keeps every operation that was ever made, and so knows what has to stand in the end.
+//! The simulation records every operation, so it knows which entries must exist in the end.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,9 +16,9 @@ use quorate_server::internals::gossip::{
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 
 #[derive(Clone, Debug)]
-pub struct Weather {
+pub struct SimConfig {
     pub policy: RankPolicy,
-    /// The share of messages lost, and of those that arrive twice.
+    /// The shares of messages that are lost, and that arrive twice.
     pub loss: f64,
     pub twice: f64,
     pub delay_ms_max: u64,
@@ -29,7 +30,7 @@ pub struct Weather {
     pub flaws: GossipFlaws,
 }
 
-impl Default for Weather {
+impl Default for SimConfig {
     fn default() -> Self {
         Self {
             policy: RankPolicy::Oldest,
@@ -45,7 +46,7 @@ impl Default for Weather {
     }
 }
 
-enum Due {
+enum SimEvent {
     Message {
         from: NodeId,
         to: NodeId,
@@ -57,13 +58,13 @@ enum Due {
         peer: NodeId,
         up: bool,
     },
-    /// A node goes on with what it has not finished.
+    /// A node continues its unfinished work.
     Tick(NodeId),
 }
 
 pub struct World {
     pub seed: u64,
-    weather: Weather,
+    config: SimConfig,
     rng: StdRng,
     pub now_ms: u64,
     sequence: u64,
@@ -71,15 +72,15 @@ pub struct World {
     pub page_ms: u64,
     pub nodes: BTreeMap<NodeId, Core>,
     size: u64,
-    due: BTreeMap<(u64, u64), Due>,
+    due: BTreeMap<(u64, u64), SimEvent>,
     side: BTreeMap<NodeId, usize>,
-    /// Stands between all sides, and is cut from none.
+    /// A node that stays connected to all sides of a cut.
     bridge: Option<NodeId>,
     /// Messages that wait at a cut link: from, to, and the message.
     blocked: Vec<(NodeId, NodeId, Box<Envelope>)>,
     /// Which process of a peer each node's failure detector hears.
     heard: BTreeMap<(NodeId, NodeId), u64>,
-    /// When each node's process began: its steady clock counts from there.
+    /// When each node's process started. Its monotonic clock counts from there.
     began_ms: BTreeMap<NodeId, u64>,
     /// How many messages were sent, and their bytes.
     pub sent: (usize, usize),
@@ -88,23 +89,23 @@ pub struct World {
     skew_ms: BTreeMap<NodeId, i64>,
     /// Every operation ever made.
     pub made: BTreeMap<OpId, Operation>,
-    /// The answers that nodes got about the time that leases have left.
+    /// The answers that nodes got about the remaining time of leases.
     pub left: Vec<(NodeId, Option<u64>)>,
     /// The events that each node's current process has made for watchers.
     pub events: BTreeMap<NodeId, Vec<ChangeSet>>,
-    /// The last pull that each node has made of each.
+    /// The last pull for each pair of nodes.
     pub pulls: BTreeMap<(NodeId, NodeId), u64>,
-    /// What was wrong on the way.
+    /// Errors that were found during the run.
     pub wrong: Vec<String>,
 }
 
 const EPOCH_MS: u64 = 1_700_000_000_000;
 
 impl World {
-    pub fn new(seed: u64, size: u64, weather: Weather) -> Self {
+    pub fn new(seed: u64, size: u64, config: SimConfig) -> Self {
         let mut world = Self {
             seed,
-            weather,
+            config,
             rng: StdRng::seed_from_u64(seed),
             now_ms: 0,
             sequence: 0,
@@ -149,7 +150,7 @@ impl World {
         self.start(node, false);
     }
 
-    /// The same; `is_joining`: its cluster has yet to let it in.
+    /// Starts a node. With `is_joining`, the cluster has not admitted it yet.
     pub fn start(&mut self, node: NodeId, is_joining: bool) {
         self.spawn(node, is_joining);
         self.notice_all();
@@ -160,19 +161,19 @@ impl World {
         self.began_ms.insert(node, self.now_ms);
         self.heard.retain(|(at, _), _| *at != node);
         self.blocked.retain(|(from, ..)| *from != node);
-        let config = CoreConfig {
+        let core_config = CoreConfig {
             run: Run { node, bits: self.runs },
             peers: (1..=self.size).filter(|peer| *peer != node).collect(),
             removed: BTreeSet::new(),
             is_joining,
-            policy: self.weather.policy,
-            down_after_ms: self.weather.down_after_ms,
-            kept_operations: self.weather.kept_operations,
-            page_bytes: self.weather.page_bytes,
+            policy: self.config.policy,
+            down_after_ms: self.config.down_after_ms,
+            kept_operations: self.config.kept_operations,
+            page_bytes: self.config.page_bytes,
             seed: self.seed ^ self.runs,
-            flaws: self.weather.flaws,
+            flaws: self.config.flaws,
         };
-        let mut core = Core::new(config, HybridClock::default(), self.now(node));
+        let mut core = Core::new(core_config, HybridClock::default(), self.now(node));
         core.start_events();
         self.nodes.insert(node, core);
         self.events.insert(node, Vec::new());
@@ -193,7 +194,7 @@ impl World {
         self.notice_all();
     }
 
-    /// Cuts all links between nodes of different sides, but for this node's.
+    /// Cuts all links between nodes of different sides, except those of the bridge.
     pub fn cut_but_for(&mut self, bridge: NodeId, sides: &[&[NodeId]]) {
         self.bridge = Some(bridge);
         self.cut(sides);
@@ -217,22 +218,22 @@ impl World {
         self.is_linked(at, peer) || self.nodes.keys().any(helped)
     }
 
-    /// Each node will notice within the detector's time, each at its own.
+    /// Each node notices after its own delay, within the failure detector's timeout.
     fn notice_all(&mut self) {
         for (from, to, envelope) in std::mem::take(&mut self.blocked) {
             let after = self.rng.random_range(1..1_000);
-            self.later(after, Due::Message { from, to, envelope });
+            self.later(after, SimEvent::Message { from, to, envelope });
         }
         for at in 1..=self.size {
             for peer in (1..=self.size).filter(|peer| *peer != at) {
                 let up = self.hears(at, peer);
                 let after = if up { self.rng.random_range(20..500) } else { self.rng.random_range(700..1_800) };
-                self.later(after, Due::Notice { at, peer, up });
+                self.later(after, SimEvent::Notice { at, peer, up });
             }
         }
     }
 
-    fn later(&mut self, after_ms: u64, due: Due) {
+    fn later(&mut self, after_ms: u64, due: SimEvent) {
         self.sequence += 1;
         self.due.insert((self.now_ms + after_ms, self.sequence), due);
     }
@@ -241,21 +242,21 @@ impl World {
         if let Message::Pull { id, .. } = envelope.message {
             self.pulls.insert((from, to), id);
         }
-        if self.rng.random_bool(self.weather.loss) {
+        if self.rng.random_bool(self.config.loss) {
             return;
         }
-        // Everything passes through its encoding, as between processes.
+        // Every message is encoded and decoded, as between processes.
         let bytes = envelope.encode();
         self.sent = (self.sent.0 + 1, self.sent.1 + bytes.len());
-        for _ in 0..1 + u64::from(self.rng.random_bool(self.weather.twice)) {
+        for _ in 0..1 + u64::from(self.rng.random_bool(self.config.twice)) {
             let page_ms = if matches!(envelope.message, Message::State(_)) { self.page_ms } else { 0 };
-            let after = page_ms + self.rng.random_range(1..=self.weather.delay_ms_max);
+            let after = page_ms + self.rng.random_range(1..=self.config.delay_ms_max);
             let envelope = Box::new(Envelope::decode(&bytes).expect("what was encoded"));
-            self.later(after, Due::Message { from, to, envelope });
+            self.later(after, SimEvent::Message { from, to, envelope });
         }
     }
 
-    /// Lets a node's core work and carries out what it wants.
+    /// Calls a node's core, and carries out its effects.
     pub fn with<T>(&mut self, node: NodeId, work: impl FnOnce(&mut Core, Now, &mut Effects) -> T) -> T {
         let now = self.now(node);
         let core = self.nodes.get_mut(&node).expect("the node is up");
@@ -267,7 +268,7 @@ impl World {
         for effect in effects {
             match effect {
                 Effect::Send { to, relay, message } => self.send(node, to, Envelope { relay, message }),
-                Effect::Unfinished => self.later(1, Due::Tick(node)),
+                Effect::Unfinished => self.later(1, SimEvent::Tick(node)),
                 Effect::LeaseTimeLeft { left_ms, .. } => self.left.push((node, left_ms)),
                 Effect::Changed | Effect::Confirmed | Effect::ReadPart { .. } => {}
             }
@@ -275,7 +276,7 @@ impl World {
         result
     }
 
-    /// Keeps the operations that the node has just made, and looks at those that withdraw somebody.
+    /// Records the node's new operations, and checks those that withdraw a grant.
     fn collect(&mut self, node: NodeId) {
         let core = &self.nodes[&node];
         for (run, last) in core.version().iter().filter(|(run, _)| run.node == node) {
@@ -287,7 +288,7 @@ impl World {
                 let Some(operation) = core.kept_operation(id).cloned() else { break };
                 if let Operation::Remove { reason: RemoveReason::Conflict(defeat), .. } = &operation {
                     let rank = |token| match self.made.get(&OpId::of(token)) {
-                        Some(Operation::Add(grant)) => Some(Rank::of(self.weather.policy, grant)),
+                        Some(Operation::Add(grant)) => Some(Rank::of(self.config.policy, grant)),
                         _ => None,
                     };
                     let (loser, winner) = (rank(&defeat.loser.1), rank(&defeat.winner.1));
@@ -302,7 +303,7 @@ impl World {
         }
     }
 
-    /// Lets time pass.
+    /// Advances time.
     pub fn run(&mut self, ms: u64) {
         let until = self.now_ms + ms;
         while self.now_ms < until {
@@ -321,7 +322,7 @@ impl World {
         }
     }
 
-    /// Lets up to a minute pass: with tiny pages, each lost message holds up a whole transfer.
+    /// Waits up to a minute. With tiny pages, each lost message delays a whole transfer.
     pub fn run_until_all_have_caught_up(&mut self) {
         for _ in 0..12 {
             let is_pulling = self.nodes.values().any(|core| core.contacts().is_catching_up());
@@ -333,21 +334,21 @@ impl World {
         }
     }
 
-    fn deliver(&mut self, due: Due) {
+    fn deliver(&mut self, due: SimEvent) {
         match due {
-            Due::Message { from, to, envelope } => {
+            SimEvent::Message { from, to, envelope } => {
                 if self.is_linked(to, from) {
                     self.with(to, |core, now, effects| core.receive(from, *envelope, now, effects));
-                } else if self.weather.blocked > 0.0 && self.rng.random_bool(self.weather.blocked) {
+                } else if self.config.blocked > 0.0 && self.rng.random_bool(self.config.blocked) {
                     self.blocked.push((from, to, envelope));
                 }
             }
-            Due::Tick(node) => {
+            SimEvent::Tick(node) => {
                 if self.nodes.contains_key(&node) {
                     self.with(node, |core, now, effects| core.tick(now, effects));
                 }
             }
-            Due::Notice { at, peer, up } => {
+            SimEvent::Notice { at, peer, up } => {
                 // Things may have changed again since.
                 if self.hears(at, peer) != up || !self.nodes.contains_key(&at) {
                     return;
@@ -360,7 +361,7 @@ impl World {
                 let is_linked = self.is_linked(at, peer);
                 if up {
                     self.with(at, |core, now, effects| {
-                        // Over a bridge a peer is heard, and no connection to it stands.
+                        // Over a bridge a peer is heard, but there is no connection to it.
                         match is_linked {
                             true => core.link_up(peer, run, now, effects),
                             false => core.link_down(peer),
@@ -387,7 +388,7 @@ impl World {
         self.execute(node, register(name, owner, Condition::Free))
     }
 
-    /// Creates a lease and gives its id.
+    /// Creates a lease and returns its id.
     pub fn lease(&mut self, node: NodeId, ttl_ms: u64) -> LeaseId {
         let create = Action::CreateLease { lease: None, ttl_ms, credential: None };
         match self.execute(node, create) {
@@ -426,7 +427,7 @@ impl World {
         self.nodes[&node].query(query, false, self.now(node))
     }
 
-    /// The same of those who ask for the hidden.
+    /// Runs a query that includes hidden entries.
     pub fn query_hidden(&self, node: NodeId, query: &Query) -> Answer {
         self.nodes[&node].query(query, true, self.now(node))
     }
@@ -451,13 +452,13 @@ impl World {
         }
     }
 
-    /// The losers of all conflict records that a node has.
+    /// Returns the losers of all conflict records at a node.
     pub fn losers(&self, node: NodeId) -> Vec<String> {
         self.nodes[&node].conflicts(None, 1_000).into_iter().map(|record| record.loser.owner.to_string()).collect()
     }
 
     pub fn is_flawed(&self) -> bool {
-        self.weather.flaws != GossipFlaws::default()
+        self.config.flaws != GossipFlaws::default()
     }
 }
 

@@ -60,7 +60,7 @@ async fn a_lease_keeps_itself_alive_and_its_end_ends_all_entries() {
         let lease = client.lease(Duration::from_secs(3)).await.unwrap();
         lease.register(client.register("bound", "a")).await.unwrap();
         let granted = lease.join(client.join("group", "a")).await.unwrap();
-        // Without keep-alives the lease would end before.
+        // Without keep-alives the lease would end sooner.
         assert!(timeout(Duration::from_secs(4), lease.lost()).await.is_err());
         assert!(lease.is_held());
         assert_eq!(client.whereis("bound").await.unwrap().unwrap().lease.as_ref(), Some(lease.id()));

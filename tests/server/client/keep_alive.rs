@@ -1,4 +1,4 @@
-//! A lease that keeps itself alive, against scripted servers.
+//! Automatic keep-alives of a lease, against scripted servers.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -66,7 +66,7 @@ async fn lease(registry: &Arc<Scripted>, servers: &[&Server]) -> Lease {
     client.lease(TTL).await.unwrap()
 }
 
-/// Waits until the registry has got a matching request.
+/// Waits until the registry has received a matching request.
 async fn asked(registry: &Scripted, wanted: impl Fn(&Asked) -> bool) {
     let found = async {
         loop {

@@ -16,13 +16,13 @@ use crate::http::support::{Asked, Scripted, Server, state};
 const SOON: Duration = Duration::from_secs(30);
 
 /// Two servers of one cluster, and a client of both.
-struct Two {
+struct TwoServers {
     registries: [Arc<Scripted>; 2],
     _servers: [Server; 2],
     client: Client,
 }
 
-impl Two {
+impl TwoServers {
     async fn start() -> Self {
         let registries = [Scripted::new(Mode::Cp), Scripted::new(Mode::Cp)];
         let start = |registry: &Arc<Scripted>| Server::start(state(registry.clone(), Scripted::new(Mode::Ap)));
@@ -85,7 +85,7 @@ async fn updates(watch: &mut Watch, count: usize) -> Vec<WatchUpdate> {
 
 #[tokio::test]
 async fn a_watch_continues_at_another_server_after_its_last_update() {
-    let two = Two::start().await;
+    let two = TwoServers::start().await;
     two.script(0, vec![at(WatchEvent::Progress { quorum: Some(true) }, 4), changed(5)]);
     two.script(1, vec![changed(6)]);
     let mut watch = two.client.watch(Filter::default());
@@ -101,7 +101,7 @@ async fn a_watch_continues_at_another_server_after_its_last_update() {
 
 #[tokio::test]
 async fn an_incomplete_state_is_read_again_from_the_beginning() {
-    let two = Two::start().await;
+    let two = TwoServers::start().await;
     two.script(0, vec![nowhere(WatchEvent::State(Vec::new()))]);
     two.script(1, vec![nowhere(WatchEvent::State(Vec::new())), at(WatchEvent::Synced, 4), changed(5)]);
     let mut watch = two.client.watch(Filter::default()).with_state();
@@ -113,7 +113,7 @@ async fn an_incomplete_state_is_read_again_from_the_beginning() {
 
 #[tokio::test]
 async fn a_compacted_position_is_reported_and_the_state_is_read_again_if_wanted() {
-    let two = Two::start().await;
+    let two = TwoServers::start().await;
     two.script(0, vec![at(WatchEvent::Synced, 4)]);
     two.script(1, vec![at(WatchEvent::Resync, 9), changed(10)]);
     two.script(1, vec![at(WatchEvent::Synced, 11)]);
@@ -126,7 +126,7 @@ async fn a_compacted_position_is_reported_and_the_state_is_read_again_if_wanted(
     assert_eq!(two.asked(1), (WatchFrom::Now, true));
 
     // Without a state, changes after the reported position follow.
-    let two = Two::start().await;
+    let two = TwoServers::start().await;
     two.script(0, vec![at(WatchEvent::Resync, 9), changed(10)]);
     let mut watch = two.client.watch(Filter::default()).resume(Revision::Cp(3));
     assert_eq!(updates(&mut watch, 2).await, [WatchUpdate::Resync, WatchUpdate::Change(change(10))]);
@@ -135,7 +135,7 @@ async fn a_compacted_position_is_reported_and_the_state_is_read_again_if_wanted(
 
 #[tokio::test]
 async fn changes_that_may_be_missing_are_reported() {
-    let two = Two::start().await;
+    let two = TwoServers::start().await;
     // The stream broke before it had a position, so changes may be missing.
     two.script(0, Vec::new());
     two.script(1, vec![changed(6)]);
@@ -145,7 +145,7 @@ async fn changes_that_may_be_missing_are_reported() {
 
 #[tokio::test]
 async fn a_slow_reader_continues_where_it_was() {
-    let two = Two::start().await;
+    let two = TwoServers::start().await;
     two.script(0, vec![changed(5), nowhere(WatchEvent::Overflow)]);
     two.script(1, vec![changed(6)]);
     let mut watch = two.client.watch(Filter::default());
@@ -155,7 +155,7 @@ async fn a_slow_reader_continues_where_it_was() {
 
 #[tokio::test]
 async fn a_watch_leaves_a_server_without_a_leader() {
-    let two = Two::start().await;
+    let two = TwoServers::start().await;
     let (kept_open, receiver) = channel(2);
     kept_open.try_send(changed(5)).unwrap();
     kept_open.try_send(nowhere(WatchEvent::Stalled)).unwrap();
@@ -168,7 +168,7 @@ async fn a_watch_leaves_a_server_without_a_leader() {
 
 #[tokio::test]
 async fn a_watch_after_a_compacted_revision_fails() {
-    let two = Two::start().await;
+    let two = TwoServers::start().await;
     two.refuses(0, WatchFailure::Compacted { oldest: Revision::Cp(7) });
     let mut watch = two.client.watch(Filter::default()).after(Revision::Cp(3));
     let ended = timeout(SOON, watch.next()).await.unwrap();
@@ -177,7 +177,7 @@ async fn a_watch_after_a_compacted_revision_fails() {
 
 #[tokio::test]
 async fn failing_servers_are_asked_again_and_the_interruption_is_reported_once() {
-    let two = Two::start().await;
+    let two = TwoServers::start().await;
     // Both servers fail until they get a script.
     let mut watch = two.client.watch(Filter::default());
     assert!(matches!(next(&mut watch).await, WatchUpdate::Interrupted(_)));

@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn the_usual_run_has_two_cuts_between_calm_and_rest() {
+    fn the_default_run_has_two_cuts_between_quiet_periods() {
         let plan = plan("halves", 20, 5, 7).unwrap();
         let times = plan.faults.iter().map(|fault| (fault.at_ms, fault.until_ms)).collect::<Vec<_>>();
         assert_eq!(times, [(2_500, Some(7_000)), (10_000, Some(14_500))]);

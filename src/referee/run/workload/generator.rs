@@ -246,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_system_cannot_do_is_not_asked_of_it() {
+    fn a_system_gets_no_calls_that_it_does_not_support() {
         let mut generator = Generator::new(7, Abilities::NAMES);
         assert!((0..1_000).all(|_| matches!(generator.next_call().key(), ObjectKey::Name(_))));
     }

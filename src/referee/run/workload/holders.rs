@@ -396,7 +396,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_life_makes_every_call_of_a_lease() {
+    fn a_long_run_makes_every_kind_of_lease_call() {
         let done = run_holder(60_000, granted);
         let called = done.iter().filter_map(|(_, step)| match step {
             HolderStep::Call { what, .. } => {
@@ -443,7 +443,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lease_that_nobody_answers_for_is_given_up() {
+    fn a_lease_without_answers_is_abandoned() {
         let done = run_holder(20_000, |what| match what {
             What::KeepAlive { .. } => Completion::Fail("no leader".to_owned()),
             other => granted(other),

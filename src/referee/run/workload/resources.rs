@@ -64,7 +64,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lesser_token_is_refused_once_a_greater_one_was_there() {
+    fn a_lower_token_is_refused_after_a_higher_one() {
         let (resources, recorder) = (Resources::default(), Recorder::start());
         for token in ["5", "5", "7", "6", "7"] {
             resources.write(&recorder, "x", "a", token);

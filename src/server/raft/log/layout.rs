@@ -322,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_written_is_read_back_in_chunks_of_bounded_length() {
+    fn entries_are_read_back_in_chunks_of_bounded_length() {
         let entries = (5..200).map(|index| command(index, 2_000)).collect::<Vec<_>>();
         let mut writer = ChunkWriter::default();
         let mut chunks = entries.iter().filter_map(|entry| writer.push(entry)).collect::<Vec<_>>();
