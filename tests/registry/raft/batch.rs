@@ -1,4 +1,4 @@
-//! Batches of `cp`: one log entry each, so that all of its commands are applied or none.
+//! Batches of `cp`: each is one log entry, so either all of its commands are applied or none.
 
 use std::time::{Duration, Instant};
 
@@ -126,7 +126,7 @@ async fn callers_that_share_a_log_entry_have_outcomes_and_revisions_of_their_own
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_no_log_entry_can_hold_is_refused_before_it_is_proposed() {
+async fn a_batch_too_large_for_a_log_entry_is_refused_before_it_is_proposed() {
     let cluster = Cluster::start(1).await;
     cluster.leader().await;
     let node = &cluster.nodes[&1];
@@ -184,10 +184,10 @@ async fn a_batch_is_applied_as_a_whole_or_not_at_all_when_leaders_change() {
     }
 }
 
-/// openraft counts entries, and a batch is one entry. A client that wrote few but long ones once
-/// had a log of gigabytes.
+/// openraft counts entries, and a batch is one entry. A few long batches once made a log of
+/// gigabytes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_log_of_few_but_long_entries_is_cut_by_its_bytes() {
+async fn a_log_of_few_long_entries_is_purged_by_size() {
     let cluster = Cluster::start_tuned(3, |config| config.log_bytes_max = 4 * 1024 * 1024).await;
     let leader = cluster.leader().await;
     // The same 100 names each time, in 1 MB.

@@ -15,7 +15,7 @@ use quorate_server::internals::{CommandFailure, CommandOptions, KeepAlive, Query
 use tempfile::TempDir;
 use test_support::temporary;
 
-/// Short times for short tests, with the ratios of the defaults.
+/// Short timeouts for fast tests, in the same ratios as the defaults.
 pub fn timing() -> Timing {
     let ms = Duration::from_millis;
     Timing { heartbeat: ms(60), election_min: ms(300), election_max: ms(600) }
@@ -213,7 +213,7 @@ async fn a_write_through_any_node_is_read_on_every_node() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_alone_is_a_cluster_and_keeps_what_it_acknowledged() {
+async fn a_single_node_is_a_cluster_and_keeps_acknowledged_writes() {
     let mut cluster = Cluster::start(1).await;
     assert!(is_granted(&cluster.register(1, "alone", "a").await));
     cluster.stop(1).await;
@@ -222,7 +222,7 @@ async fn a_node_alone_is_a_cluster_and_keeps_what_it_acknowledged() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_others_go_on_when_the_leader_ends_and_it_comes_back_as_one_of_them() {
+async fn the_cluster_survives_its_leader_which_returns_as_a_follower() {
     let mut cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
     assert!(is_granted(&cluster.register(leader, "before", "a").await));
@@ -256,7 +256,7 @@ async fn all_nodes_restarted_at_once_have_lost_nothing() {
     }
 }
 
-/// Returns whether a minority may give this answer: a refusal or an unknown outcome, but no
+/// Returns whether a minority may give this answer: a refusal or an unknown result, but never an
 /// outcome.
 fn says_no(outcome: &Result<Outcome, CommandFailure>) -> bool {
     match outcome {
@@ -333,12 +333,12 @@ async fn a_cut_off_minority_refuses(with_leader: bool) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_minority_with_the_old_leader_refuses_and_what_it_refused_stays_undone() {
+async fn a_minority_with_the_old_leader_refuses_writes_and_never_applies_them() {
     a_cut_off_minority_refuses(true).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_minority_without_a_leader_refuses_and_what_it_refused_stays_undone() {
+async fn a_minority_without_a_leader_refuses_writes_and_never_applies_them() {
     a_cut_off_minority_refuses(false).await;
 }
 
@@ -358,7 +358,7 @@ async fn a_call_that_may_not_be_forwarded_names_the_leader() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_read_waits_for_the_revision_asked_for_or_says_how_far_it_is() {
+async fn a_read_waits_for_the_requested_revision_or_reports_the_current_one() {
     let cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
     let registry = &cluster.nodes[&leader].registry;

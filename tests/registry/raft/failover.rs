@@ -13,7 +13,7 @@ use crate::raft::cluster::{Cluster, timing};
 use crate::rpc::links;
 
 /// Timeouts so long that they cause no election during a test.
-fn very_patient(config: &mut RaftConfig) {
+fn long_timeouts(config: &mut RaftConfig) {
     let (election_min, election_max) = (Duration::from_secs(30), Duration::from_secs(60));
     config.timing = Timing { election_min, election_max, ..timing() };
 }
@@ -21,9 +21,9 @@ fn very_patient(config: &mut RaftConfig) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_whose_process_has_ended_is_replaced_before_any_election_timeout() {
     for count in [3, 5] {
-        let mut cluster = Cluster::start_tuned(count, very_patient).await;
+        let mut cluster = Cluster::start_tuned(count, long_timeouts).await;
         let mut left = (1..=count).collect::<Vec<_>>();
-        // While the rest is a majority.
+        // As long as the remaining nodes are a majority.
         while left.len() as u64 * 2 > count + 1 {
             let leader = cluster.leader_among(&left).await;
             cluster.register(leader, &format!("n{leader}"), "a").await.unwrap();
@@ -37,7 +37,7 @@ async fn a_leader_whose_process_has_ended_is_replaced_before_any_election_timeou
 
 static LEADER_STOPPED: OnceLock<Instant> = OnceLock::new();
 
-/// A disk that syncs nothing for so many milliseconds after the leader has stopped.
+/// A disk that does not sync for this many milliseconds after the leader has stopped.
 struct StalledDisk(u64);
 
 impl Barrier for StalledDisk {
@@ -49,11 +49,12 @@ impl Barrier for StalledDisk {
     }
 }
 
-/// Node 2 stands first. Node 3's turn comes after 750 ms, while it writes its vote for node 2.
+/// Node 2 is the first candidate. Node 3's turn comes after 750 ms, while it writes its vote for
+/// node 2.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_voter_that_is_still_writing_its_vote_does_not_stand_against_its_candidate() {
+async fn a_voter_that_is_still_writing_its_vote_does_not_run_against_its_candidate() {
     let cluster = Cluster::start_tuned(5, |config| {
-        very_patient(config);
+        long_timeouts(config);
         config.timing.heartbeat = Duration::from_secs(3);
         match config.node {
             3 => config.barrier = || Box::new(StalledDisk(1_200)),
@@ -75,7 +76,7 @@ async fn a_voter_that_is_still_writing_its_vote_does_not_stand_against_its_candi
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_that_was_restarted_at_once_is_replaced_before_any_election_timeout() {
-    let mut cluster = Cluster::start_tuned(3, very_patient).await;
+    let mut cluster = Cluster::start_tuned(3, long_timeouts).await;
     let leader = cluster.leader().await;
     let before = cluster.nodes[&leader].status().term;
     cluster.stop(leader).await;
@@ -84,10 +85,10 @@ async fn a_leader_that_was_restarted_at_once_is_replaced_before_any_election_tim
     assert!(cluster.nodes[&next].status().term > before);
 }
 
-/// Without TLS a peer can pass for the leader, name a port where nobody listens, and hang up. The
-/// others refuse one follower that believes this; only a deceived majority elects.
+/// Without TLS a peer can impersonate the leader, name a port where nobody listens, and hang up. If
+/// one follower believes this, the others refuse it. Only a deceived majority elects a new leader.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_follower_that_takes_the_leader_for_dead_unseats_nobody_alone() {
+async fn one_follower_that_suspects_the_leader_cannot_depose_it() {
     let cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
     let term = cluster.nodes[&leader].status().term;
@@ -108,7 +109,7 @@ async fn a_follower_that_takes_the_leader_for_dead_unseats_nobody_alone() {
     assert_eq!((cluster.leader().await, cluster.nodes[&leader].status().term), (leader, term));
     cluster.register(leader, "name", "a").await.unwrap();
 
-    // Now both: the leader did not stay by accident.
+    // Now deceive both, to show that the leader did not stay by accident.
     deceive(other).await;
     let deadline = Instant::now() + Duration::from_secs(20);
     while cluster.nodes[&other].status().term == term {

@@ -1,4 +1,4 @@
-//! What a crash leaves of the log while its entries move from the journal to sled.
+//! Crash recovery of the log while its entries move from the journal to sled.
 
 use std::fs::{self, File};
 use std::io;
@@ -110,8 +110,8 @@ fn long_entry(term: u64, index: u64, len: usize) -> LogEntry {
     LogEntry::new(LogId::new_term_index(term, index), EntryPayload::Normal(proposal))
 }
 
-/// Returns whether a crash between `before` and `after` may leave this log: with all acknowledged
-/// entries, and with nothing of a truncated end after the entries that replaced it.
+/// Returns whether a crash between `before` and `after` may leave this log. It must have all
+/// acknowledged entries, and no truncated entries after those that replaced them.
 fn is_between(before: &Content, found: &Content, after: &Content) -> bool {
     let begins = |whole: &[LogId]| whole.starts_with(&found.entries);
     let common = before.entries.iter().zip(&after.entries).take_while(|(one, other)| one == other).count();
@@ -134,7 +134,7 @@ impl Barrier for CountingSled {
 /// The journal needs no disk space: under light load a node with a full disk once went on for 20
 /// seconds.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn sled_gets_the_entries_of_a_log_that_never_rests_within_seconds() {
+async fn entries_of_a_busy_log_reach_sled_within_seconds() {
     let (data, synced) = (directory(), Arc::<AtomicU64>::default());
     let mut store = open_with(data.path(), false, CountingSled(data.path().to_owned(), synced.clone())).unwrap();
     let (before, began) = (synced.load(Ordering::SeqCst), Instant::now());
@@ -278,7 +278,7 @@ async fn a_damaged_or_missing_journal_is_refused_with_one_line_and_left_as_it_is
     }
     fs::remove_file(&journal).unwrap();
     refusal(open_with(&killed, true, Fdatasync));
-    // The file is unchanged, for repair.
+    // The file is left unchanged, so that it can be repaired.
     fs::write(&journal, whole).unwrap();
     assert_eq!(all(&mut open_with(&killed, true, Fdatasync).unwrap().0).await, entries(1, 0..3));
 }

@@ -1,8 +1,8 @@
-//! The time of leases with a simulated clock: changing leaders, expiries that are inherited or
-//! lost, and keep-alives at any moment (protocol C4 and C5). The table and the timers are the real
-//! ones; the log is a list.
+//! Lease expiry under a simulated clock: leader changes, inherited or lost expiries, and
+//! keep-alives at any time (protocol C4 and C5). The table and the timers are real; the log is a
+//! list.
 //!
-//! Each rule of C4 can be left out, and a test shows the run that then ends a lease early.
+//! Each rule of C4 can be disabled, and a test shows the run that then ends a lease early.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,7 +15,7 @@ use tokio::time::Instant;
 const TTL_MS: u64 = 5_000;
 const TICK_MS: u64 = 100;
 
-/// The rule that is left out.
+/// The rule that is disabled.
 #[derive(Clone, Copy, Debug, Default)]
 struct Flaws {
     /// Leases run out in half their time.
@@ -33,7 +33,7 @@ fn pace(flaws: Flaws) -> LeasePace {
     if flaws.hasty { LeasePace::Hasty } else { LeasePace::Right }
 }
 
-/// What a client knows of its lease, and what an observer knows.
+/// A lease as its client sees it, and as an outside observer does.
 #[derive(Clone, Copy, Debug)]
 struct Client {
     /// When the client sent the last acknowledged keep-alive.
@@ -225,7 +225,7 @@ proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn no_lease_ends_early_and_none_lives_on(events in events()) {
+    fn no_lease_ends_early_and_every_abandoned_lease_ends(events in events()) {
         let world = run(&events, Flaws::default());
         prop_assert!(world.violations.is_empty(), "{:?}", world.violations);
     }
@@ -305,7 +305,7 @@ fn a_node_that_leads_again_has_forgotten_its_old_deadlines() {
 }
 
 #[test]
-fn a_planted_haste_is_found() {
+fn a_planted_early_expiry_is_detected() {
     only_without(Flaws { hasty: true, ..Flaws::default() }, |flaws| {
         let mut world = World::new(flaws);
         world.create();
@@ -315,7 +315,7 @@ fn a_planted_haste_is_found() {
     });
 }
 
-/// All clients in a rack lose power (protocol C5). One log entry ends a thousand leases at most.
+/// All clients in a rack lose power (protocol C5). One log entry ends at most a thousand leases.
 #[test]
 fn leases_that_run_out_at_one_instant_are_all_gone_a_second_later() {
     let mut table = Table::default();
@@ -332,7 +332,7 @@ fn leases_that_run_out_at_one_instant_are_all_gone_a_second_later() {
         let looked = now.max(look);
         let mut news = News::default();
         table.apply_step(&Step::Expire { leases: timers.due(looked, |_| 0) }, &mut news);
-        // The log takes its time.
+        // Committing takes time.
         now = looked + Duration::from_millis(20);
         news.leases.iter().for_each(|news| timers.apply(news, now));
         look = timers.next_look(looked);

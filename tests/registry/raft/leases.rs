@@ -19,8 +19,8 @@ use super::cluster::{Cluster, command_call, query_call, timing};
 
 /// Long enough for a busy machine between two keep-alives.
 const TTL_MS: u64 = 6_000;
-/// How long a busy machine may take for something that usually takes a moment.
-const PATIENCE: Duration = Duration::from_secs(20);
+/// Generous, because the machine may be busy.
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 fn id(text: &str) -> LeaseId {
     text.parse().unwrap()
@@ -39,24 +39,24 @@ fn register(name: &str, owner: &str, lease: &str, condition: Condition) -> Actio
     Action::Register { name, owner, meta, lease: Some(id(lease)), condition }
 }
 
-type Kept = Result<KeepAliveReply, Refusal>;
+type KeepAliveResult = Result<KeepAliveReply, Refusal>;
 
-async fn keep_all(cluster: &Cluster, node: NodeId, keep: KeepAlive) -> Result<Vec<Kept>, CommandFailure> {
+async fn keep_all(cluster: &Cluster, node: NodeId, keep: KeepAlive) -> Result<Vec<KeepAliveResult>, CommandFailure> {
     cluster.nodes[&node].registry.keep_alive(keep, &command_call(10_000)).await.map(|reply| reply.value)
 }
 
-async fn keep(cluster: &Cluster, node: NodeId, lease: &str) -> Result<Kept, CommandFailure> {
+async fn keep(cluster: &Cluster, node: NodeId, lease: &str) -> Result<KeepAliveResult, CommandFailure> {
     let keep = KeepAlive { leases: vec![id(lease)], ..KeepAlive::default() };
     keep_all(cluster, node, keep).await.map(|mut kept| kept.pop().unwrap())
 }
 
 /// Repeats a keep-alive until it has an answer.
-async fn surely_keep(cluster: &Cluster, node: NodeId, lease: &str) -> Kept {
+async fn surely_keep(cluster: &Cluster, node: NodeId, lease: &str) -> KeepAliveResult {
     let began = Instant::now();
     loop {
         match keep(cluster, node, lease).await {
             Ok(kept) => return kept,
-            Err(failure) => assert!(began.elapsed() < PATIENCE, "{failure:?}"),
+            Err(failure) => assert!(began.elapsed() < TIMEOUT, "{failure:?}"),
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
@@ -77,7 +77,7 @@ async fn holder(cluster: &Cluster, node: NodeId, name: &str) -> Option<String> {
     loop {
         match cluster.whereis(node, name, Consistency::Linearizable).await {
             Ok(found) => return found,
-            Err(reason) => assert!(began.elapsed() < PATIENCE, "{reason:?}"),
+            Err(reason) => assert!(began.elapsed() < TIMEOUT, "{reason:?}"),
         }
     }
 }
@@ -86,21 +86,21 @@ async fn holder(cluster: &Cluster, node: NodeId, name: &str) -> Option<String> {
 async fn when_free(cluster: &Cluster, node: NodeId, name: &str) -> Instant {
     let began = Instant::now();
     while holder(cluster, node, name).await.is_some() {
-        assert!(began.elapsed() < PATIENCE, "{name} is never freed");
+        assert!(began.elapsed() < TIMEOUT, "{name} is never freed");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     Instant::now()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lease_is_kept_alive_through_any_node_and_all_bound_to_it_ends_after_the_last() {
+async fn a_lease_is_kept_alive_through_any_node_and_its_entries_end_when_keep_alives_stop() {
     let cluster = Cluster::start(3).await;
     cluster.leader().await;
     let made = execute(&cluster, 1, Action::CreateLease { lease: None, ttl_ms: 1_500, credential: None }).await;
     let Outcome::LeaseCreated { lease, ttl_ms: 1_500 } = made else { panic!("{made:?}") };
     let lease = lease.to_string();
     let granted = execute(&cluster, 2, register("x", "a", &lease, Condition::Free)).await;
-    // This fails only on a machine that stood still for a second and a half.
+    // This fails only if the machine stalls for a second and a half.
     if let Outcome::Granted { .. } = granted {
         let mut sent = Instant::now();
         let mut alive = true;
@@ -151,7 +151,7 @@ async fn keeping_many_leases_alive_writes_nothing_to_the_log() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_new_leader_gives_the_whole_time_again_and_ends_what_nobody_keeps_alive() {
+async fn a_new_leader_restarts_every_ttl_and_ends_abandoned_leases() {
     let mut cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
     for (name, lease) in [("kept", "k"), ("left", "l")] {
@@ -163,7 +163,7 @@ async fn a_new_leader_gives_the_whole_time_again_and_ends_what_nobody_keeps_aliv
     let mut sent = Instant::now();
     let began = Instant::now();
     while holder(&cluster, other, "left").await.is_some() {
-        assert!(began.elapsed() < PATIENCE + Duration::from_millis(2 * TTL_MS), "a dead lease lives on");
+        assert!(began.elapsed() < TIMEOUT + Duration::from_millis(2 * TTL_MS), "a dead lease lives on");
         let sending = Instant::now();
         let kept = surely_keep(&cluster, other, "k").await;
         assert!(kept.is_ok() || sent.elapsed() >= Duration::from_millis(TTL_MS), "ended early: {kept:?}");
@@ -215,7 +215,7 @@ async fn the_entries_of_a_lease_are_shown_with_its_time_and_end_with_its_revocat
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_lost_a_name_is_notified_until_it_has_seen_it_and_nobody_else_renews_its_lease() {
+async fn a_loser_is_notified_until_it_acknowledges_and_nobody_else_renews_its_lease() {
     let cluster = Cluster::start(3).await;
     cluster.leader().await;
     let alice = || Some("alice".parse::<CredentialName>().unwrap());
@@ -242,8 +242,8 @@ async fn who_lost_a_name_is_notified_until_it_has_seen_it_and_nobody_else_renews
     assert_eq!(keep_alive(None, Vec::new()).await.unwrap()[0].clone().unwrap().lost, []);
 }
 
-/// Returns the answer to a keep-alive of a leader that has just been cut off.
-async fn cut_off(flaws: RaftFlaws) -> Result<Kept, CommandFailure> {
+/// Returns how a leader that has just been cut off answers a keep-alive.
+async fn cut_off(flaws: RaftFlaws) -> Result<KeepAliveResult, CommandFailure> {
     let flawed = |config: &mut RaftConfig| config.flaws.keep_alive_without_round = true;
     let sound = |_: &mut RaftConfig| {};
     let cluster = Cluster::start_tuned(3, if flaws.keep_alive_without_round { flawed } else { sound }).await;
@@ -296,7 +296,7 @@ async fn an_expiry_that_another_node_passes_on_is_refused_and_the_lease_lives() 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_planted_haste_ends_a_lease_early() {
+async fn the_planted_early_expiry_ends_a_lease_early() {
     let cluster = Cluster::start_tuned(1, |config| config.flaws.pace = LeasePace::Hasty).await;
     cluster.leader().await;
     execute(&cluster, 1, create("l", 20_000)).await;

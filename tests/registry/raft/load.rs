@@ -19,9 +19,9 @@ use crate::raft::batch::with_meta;
 use crate::raft::cluster::{Cluster, command_call, query_call, register};
 use crate::raft::members::change_members;
 
-const PATIENCE: Duration = Duration::from_secs(60);
-/// The promises are about a release build. Without optimisation the long runs are smaller, and only
-/// show that nothing stands still: this machine would need so long that the cluster elects leaders.
+const TIMEOUT: Duration = Duration::from_secs(60);
+/// The promises are for a release build. Without optimisation the long runs are smaller, and only
+/// show that nothing stalls. At full size they would be slow enough to cause elections.
 const IS_OPTIMISED: bool = !cfg!(debug_assertions);
 const SCALE: usize = if IS_OPTIMISED { 10 } else { 1 };
 
@@ -62,12 +62,12 @@ async fn a_follower_that_is_slower_than_the_clients_gets_a_snapshot_in_place_of_
         let fill = |at: u64| with_meta(&format!("n{at}"), 16_000);
         leader.registry.batch((0..44).map(fill).collect(), &command_call(20_000)).await.unwrap();
         if written % 5 == 0 {
-            leader.take_snapshot((Instant::now() + PATIENCE).into()).await.unwrap();
+            leader.take_snapshot((Instant::now() + TIMEOUT).into()).await.unwrap();
         }
     }
     let began = Instant::now();
     while cluster.whereis(SLOW, "n1", Consistency::Linearizable).await != Ok(Some("a".into())) {
-        assert!(began.elapsed() < PATIENCE, "the follower never catches up");
+        assert!(began.elapsed() < TIMEOUT, "the follower never catches up");
     }
 }
 
@@ -106,8 +106,8 @@ async fn a_follower_that_is_always_behind_answers_reads_while_others_write() {
     }
 }
 
-/// Thousands of calls wait just when an election needs the processor. Each of them once looked for
-/// a leader fifty times a second.
+/// Thousands of calls wait just when an election needs the CPU. Each of them once polled for a
+/// leader fifty times a second.
 #[tokio::test]
 async fn calls_that_wait_for_a_leader_cost_next_to_nothing() {
     const fn ms(ms: u64) -> Duration {
@@ -220,7 +220,7 @@ async fn a_new_follower_gets_a_million_names_while_clients_write() {
     change_members(&cluster, leader, MembershipChange::Add { node: 4, peer }).await.unwrap().unwrap();
     // Refused until the new node has nearly all entries.
     while !matches!(change_members(&cluster, leader, MembershipChange::Promote { node: 4 }).await, Ok(Ok(_))) {
-        assert!(began.elapsed() < 10 * PATIENCE, "the newcomer never catches up");
+        assert!(began.elapsed() < 10 * TIMEOUT, "the newcomer never catches up");
     }
     let (took, more) = (began.elapsed(), written.load(Ordering::Relaxed) - before);
     let rate = more * 1_000 / took.as_millis() as u64;
@@ -231,8 +231,8 @@ async fn a_new_follower_gets_a_million_names_while_clients_write() {
     }
 }
 
-/// Returns the longest time between two acknowledged writes through this node while another node
-/// takes the lead.
+/// Returns the longest gap between two acknowledged writes through this node during a leadership
+/// transfer.
 async fn pause_of_writes(cluster: &Cluster, through: NodeId, to: NodeId) -> Duration {
     let registry = cluster.nodes[&through].registry.clone();
     let writing = tokio::spawn(async move {
@@ -254,7 +254,7 @@ async fn pause_of_writes(cluster: &Cluster, through: NodeId, to: NodeId) -> Dura
 /// the cluster had no leader until the next election.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "long: hands the lead over 20 times"]
-async fn the_lead_goes_to_a_restarted_node_as_fast_as_to_any_other() {
+async fn leadership_moves_to_a_restarted_node_as_fast_as_to_any_other() {
     let mut cluster = Cluster::start_tuned(3, |config| config.timing = Timing::default()).await;
     let through = cluster.leader().await;
     let mut to = through % 3 + 1;

@@ -1,5 +1,5 @@
-//! Log entries that are longer than a value in sled may be. They are written in pieces, and are
-//! complete or do not count.
+//! Log entries that are longer than a sled value may be. They are written in pieces, and count only
+//! when complete.
 
 use std::fs;
 use std::sync::Arc;
@@ -68,7 +68,7 @@ async fn a_purge_of_more_pieces_than_are_deleted_at_once_leaves_no_part_of_an_en
 }
 
 #[tokio::test]
-async fn a_long_entry_is_served_from_disk_when_the_mirror_has_let_it_go() {
+async fn a_long_entry_is_read_from_disk_after_the_mirror_has_evicted_it() {
     let data = directory();
     let fatal = Arc::new(|line: &str| panic!("{line}"));
     let (mut store, _closed) = LogStore::open(data.path(), false, Box::new(Fdatasync), 64 * 1024, fatal).unwrap();
@@ -89,7 +89,7 @@ async fn a_long_entry_is_served_from_disk_when_the_mirror_has_let_it_go() {
 /// A long entry whose write was interrupted is there completely or not at all, and all entries
 /// acknowledged before it are there.
 #[tokio::test]
-async fn a_long_entry_of_which_the_disk_has_only_a_part_never_was() {
+async fn a_partly_written_long_entry_is_discarded() {
     tear("journal", 300_000).await;
     tear("db", journal::LEN + 1).await;
 }
@@ -141,7 +141,7 @@ async fn tear(file: &str, len: usize) {
 
 /// sled may return too little without an error: every missing piece is noticed.
 #[tokio::test]
-async fn a_missing_piece_is_damage_wherever_it_is() {
+async fn any_missing_piece_is_reported_as_damage() {
     let data = directory();
     let store = open(data.path()).unwrap();
     let all = [entry(1, 0), long_entry(1, 1, 300_000), entry(1, 2)];
@@ -166,7 +166,7 @@ async fn a_missing_piece_is_damage_wherever_it_is() {
 
 /// A purge deletes one piece after the other, and may be interrupted between two.
 #[tokio::test]
-async fn a_purged_entry_of_which_some_pieces_are_left_is_no_damage() {
+async fn leftover_pieces_of_a_purged_entry_are_not_damage() {
     let data = directory();
     let store = open(data.path()).unwrap();
     let all_of = (0..4).map(|at| long_entry(1, at, 300_000)).collect::<Vec<_>>();

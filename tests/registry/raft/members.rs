@@ -22,7 +22,7 @@ async fn change(cluster: &Cluster, mut through: NodeId, change: MembershipChange
     }
 }
 
-/// Repeats a change as long as the answer may be another one in a moment.
+/// Retries a change as long as the error may be temporary.
 pub async fn change_members(cluster: &Cluster, through: NodeId, wanted: MembershipChange) -> Outcome {
     let deadline = Instant::now() + Duration::from_secs(30);
     loop {
@@ -116,7 +116,7 @@ async fn a_node_is_added_promoted_and_removed_through_any_node_and_its_id_never_
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_node_has_another_one_removed() {
+async fn a_follower_does_not_forward_the_removal_of_another_node() {
     let cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
     let (follower, victim) = (leader % 3 + 1, (leader + 1) % 3 + 1);
@@ -127,7 +127,7 @@ async fn no_node_has_another_one_removed() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_would_leave_no_majority_in_reach_is_refused_and_a_dead_node_can_be_removed() {
+async fn a_change_that_would_lose_the_majority_is_refused_but_a_dead_node_can_be_removed() {
     let mut cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
     let (dead, live) = (leader % 3 + 1, (leader + 1) % 3 + 1);
@@ -151,7 +151,7 @@ async fn what_would_leave_no_majority_in_reach_is_refused_and_a_dead_node_can_be
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_lead_goes_where_it_is_sent_and_a_leader_that_is_removed_hands_over_first() {
+async fn leadership_moves_to_the_chosen_node_and_a_removed_leader_hands_over_first() {
     let cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
     let (heir, third) = (leader % 3 + 1, (leader + 1) % 3 + 1);
@@ -173,7 +173,7 @@ async fn the_lead_goes_where_it_is_sent_and_a_leader_that_is_removed_hands_over_
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn changes_at_once_through_all_nodes_are_made_one_after_the_other() {
+async fn concurrent_changes_through_all_nodes_are_serialised() {
     let mut cluster = Cluster::start(3).await;
     cluster.leader().await;
     for id in 4..=6 {
@@ -208,7 +208,7 @@ async fn changes_at_once_through_all_nodes_are_made_one_after_the_other() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_change_that_its_leader_did_not_live_to_finish_is_finished_by_the_next() {
+async fn the_next_leader_finishes_an_interrupted_change() {
     for pause_ms in [0, 3, 100] {
         let cluster = Cluster::start(4).await;
         let leader = cluster.leader().await;
@@ -220,15 +220,15 @@ async fn a_change_that_its_leader_did_not_live_to_finish_is_finished_by_the_next
         });
         tokio::time::sleep(Duration::from_millis(pause_ms)).await;
         cluster.sever(leader);
-        // Not requested from the removed node or through it: if the change was made before the cut,
-        // nobody tells that node.
+        // Not requested from or through the removed node: if the change was made before the cut,
+        // that node is never notified.
         let (next, beside) = (others[0], others[1]);
         until("those that stay have another leader", || {
             let seen = [next, beside].map(|node| cluster.nodes[&node].status().leader);
             seen[0] == seen[1] && seen[0].is_some_and(|seen| seen != leader)
         })
         .await;
-        // The change was made or never begun. No half of it stays.
+        // The change was either completed or never begun.
         until("no two majorities are asked any more", || {
             let roster = cluster.nodes[&next].roster().borrow().clone();
             !roster.is_joint()

@@ -43,10 +43,10 @@ async fn answer(
     }
 }
 
-/// The connection for elections is kept, and dies with the peer's process. A lost transfer of the
-/// lead costs the cluster half a second without a leader, because it is sent only once.
+/// The connection for elections is kept open, and dies with the peer's process. A leadership
+/// transfer is sent only once, so losing it leaves the cluster without a leader for half a second.
 #[tokio::test]
-async fn a_transfer_of_the_lead_gets_through_although_the_peer_was_restarted() {
+async fn a_leadership_transfer_reaches_a_restarted_peer() {
     let (one, two) = (links(1).await, links(2).await);
     let mut accepted = two.accept(Purpose::Election);
     tokio::spawn(async move {
@@ -62,10 +62,10 @@ async fn a_transfer_of_the_lead_gets_through_although_the_peer_was_restarted() {
     }
 }
 
-/// A dial takes several round trips. It was once given up and begun again with each heartbeat, and
-/// never ended.
+/// A dial takes several round trips. It was once cancelled and restarted with each heartbeat, and
+/// never finished.
 #[tokio::test]
-async fn a_connection_for_heartbeats_comes_about_although_a_dial_takes_longer_than_one() {
+async fn a_heartbeat_connection_opens_even_if_the_dial_outlasts_a_heartbeat() {
     const HEARTBEAT: Duration = Duration::from_millis(300);
     let (one, two) = (links(1).await, links(2).await);
     let late = InjectedFault { delay: HEARTBEAT * 2 / 3, ..InjectedFault::default() };

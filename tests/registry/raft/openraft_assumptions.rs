@@ -1,5 +1,5 @@
-//! What this project relies on in openraft, and would not notice otherwise. Read this again at
-//! every upgrade.
+//! Behaviour of openraft that this project relies on, and whose change no other test would notice.
+//! Read this again at every upgrade.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -97,7 +97,7 @@ async fn a_note_of_an_earlier_leadership_is_not_appended_under_a_later_one() {
 /// Protocol C3 calls a command "not applied" when openraft names another leader. That is true only
 /// if openraft does so before it appends.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_command_that_is_to_go_to_the_leader_has_not_been_appended() {
+async fn a_command_redirected_to_the_leader_has_not_been_appended() {
     let data = temporary();
     let (raft, mut log) = node(&data).await;
     let command = || Proposal::from_bytes(vec![1; 100].into());
@@ -129,12 +129,12 @@ async fn a_command_that_is_to_go_to_the_leader_has_not_been_appended() {
 /// A peer that votes for everybody and answers heartbeats, but takes entries only once it is
 /// allowed to.
 #[derive(Clone)]
-struct Grudging {
+struct GatedPeer {
     takes_entries: watch::Receiver<bool>,
     is_for_heartbeats: bool,
 }
 
-impl RaftNetworkFactory<TypeConfig> for Grudging {
+impl RaftNetworkFactory<TypeConfig> for GatedPeer {
     type Network = Self;
 
     async fn new_client(&mut self, _: u64, _: &ClusterMember) -> Self {
@@ -146,7 +146,7 @@ impl RaftNetworkFactory<TypeConfig> for Grudging {
     }
 }
 
-impl RaftNetworkV2<TypeConfig> for Grudging {
+impl RaftNetworkV2<TypeConfig> for GatedPeer {
     type SnapshotData = SnapshotData;
 
     async fn append_entries(
@@ -194,7 +194,7 @@ impl RaftNetworkV2<TypeConfig> for Grudging {
 async fn a_new_leaders_reads_wait_for_an_entry_of_its_own_term() {
     let data = temporary();
     let (let_take, takes_entries) = watch::channel(false);
-    let (raft, _log) = node_over(Grudging { takes_entries, is_for_heartbeats: false }, &data).await;
+    let (raft, _log) = node_over(GatedPeer { takes_entries, is_for_heartbeats: false }, &data).await;
     // This node has the former leader's last entry, but does not know that it was committed and
     // acknowledged.
     let members = (1..=2).map(|id| (id, ClusterMember::new(format!("127.0.0.1:{id}")))).collect::<BTreeMap<_, _>>();
@@ -273,8 +273,8 @@ impl RaftLogStorage<TypeConfig> for Panicking {
     }
 }
 
-/// A panic ends openraft's task without a word in its metrics. The node must end as well: nobody
-/// restarts a node that still answers.
+/// A panic ends openraft's task without a trace in its metrics. The node must exit too, because
+/// nobody restarts a node that still answers.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_panic_in_openrafts_task_ends_the_node() {
     let data = temporary();

@@ -39,7 +39,7 @@ fn members(ids: &[NodeId]) -> StoredMembership {
 }
 
 #[test]
-fn what_cannot_be_true_is_refused_and_what_raft_says_is_not() {
+fn impossible_messages_are_refused_and_valid_ones_are_accepted() {
     let own = LogProgress { term: 7, committed: Some(id(6, 20)) };
     let check = |request: RaftRequest| check_request(&request, 2, own).is_ok();
     let leads = Vote::new_committed(7, 2);
@@ -92,7 +92,7 @@ fn an_answer_with_an_absurd_term_is_refused() {
 
 /// The answer is not refused: an honest peer may have the vote from a liar, and needs that term.
 #[test]
-fn of_a_vote_for_the_asking_node_in_a_later_term_only_the_term_counts() {
+fn a_vote_for_the_asking_node_in_a_later_term_only_raises_the_term() {
     let sent = Vote::new_committed(7, 1);
     let (for_peer, for_other) = (Vote::new(9, 2), Vote::new(9, 3));
     for (shown, taken) in
@@ -114,9 +114,9 @@ async fn say(links: &Links, to: NodeId, at: &str, purpose: Purpose, frames: &[Ve
     rpc::decode_response(&answer).unwrap()
 }
 
-/// Each of these messages once ended a node, and most of them at every start again.
+/// Each of these messages once crashed a node, and most of them did so again at every restart.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_cluster_goes_on_and_starts_again_after_what_a_hostile_peer_has_said() {
+async fn a_cluster_keeps_serving_and_restarts_after_hostile_messages() {
     let mut cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
     cluster.register(leader, "before", "a").await.unwrap();
@@ -162,8 +162,8 @@ async fn a_cluster_goes_on_and_starts_again_after_what_a_hostile_peer_has_said()
     }
 }
 
-/// Keep-alives of many callers go to the leader in one request. With very many records the request
-/// was once longer than a frame, and no call came through this node any more.
+/// Keep-alives of many callers go to the leader in one request. With very many records that request
+/// once exceeded a frame, and all calls through this node failed.
 #[tokio::test]
 async fn keep_alives_that_name_very_many_records_go_to_the_leader_in_several_requests() {
     let (one, two) = (links(1).await, links(2).await);

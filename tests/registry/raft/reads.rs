@@ -1,4 +1,5 @@
-//! Which round answers a read: this alone makes many reads linearizable for the price of one.
+//! Read rounds: many reads share one round, and are linearizable only if the right round answers
+//! each.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -7,9 +8,9 @@ use quorate_api::FailureReason;
 use quorate_server::internals::raft::{Rounds, rounds};
 use tokio::sync::watch;
 
-/// Returns rounds that end only when they are allowed to, and that return what was written when
-/// they began. The other values are the number of rounds begun, what is written, and the number of
-/// rounds that may end.
+/// Returns rounds that end only when allowed to, and that return the value written when they began.
+/// Also returns the number of rounds begun, the written value, and the number of rounds that may
+/// end.
 fn gated_rounds() -> (Rounds<u64>, watch::Receiver<u64>, Arc<AtomicU64>, watch::Sender<u64>) {
     let (began, begun) = watch::channel(0);
     let (let_end, may_end) = watch::channel(0);

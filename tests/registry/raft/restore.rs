@@ -1,4 +1,4 @@
-//! A cluster that is made of a backup (protocol C11).
+//! A cluster restored from a backup (protocol C11).
 
 use std::fs::File;
 use std::io::Write;
@@ -42,7 +42,7 @@ fn write(file: &Path, table: Table) {
 
 /// A later release may allow shorter names than the one that wrote the backup.
 #[test]
-fn a_backup_is_read_though_nobody_could_register_its_names_today() {
+fn a_backup_with_names_that_are_now_invalid_is_still_read() {
     let mut table = Table::default();
     table.apply_step(&old_registration().decode().unwrap(), &mut News::default());
     let dir = temporary();
@@ -51,8 +51,8 @@ fn a_backup_is_read_though_nobody_could_register_its_names_today() {
     assert_eq!(backup::read(&file).unwrap().1, table);
 }
 
-/// A backup's checksum shows that it is whole, not that it makes sense: such a file once made a cluster
-/// whose fencing tokens went back, or one that stopped at each start.
+/// A backup's checksum shows that it is complete, not that it is consistent. Such a file once gave
+/// a cluster whose fencing tokens went backwards, or one that crashed at each start.
 #[test]
 fn a_backup_whose_parts_do_not_fit_together_is_refused() {
     let mut table = Table::default();

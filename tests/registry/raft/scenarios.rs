@@ -1,5 +1,5 @@
-//! Runs that break a replicated table which answers from one node's knowledge, or which claims more
-//! about a failed command than it knows.
+//! Scenarios that break a replicated table if it answers from one node's local state, or claims
+//! more about a failed command than it knows.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -75,7 +75,7 @@ async fn refusals_of_a_lagging_node_are_as_new_as_the_call(tune: fn(&mut RaftCon
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lagging_node_refuses_nothing_by_what_it_happens_to_know() {
+async fn a_lagging_node_does_not_refuse_commands_from_its_stale_state() {
     refusals_of_a_lagging_node_are_as_new_as_the_call(|_| {}).await.unwrap();
 }
 
@@ -86,9 +86,9 @@ async fn a_lagging_node_that_reads_locally_is_found_out() {
 }
 
 /// Names that were sent, each with its token or the reason why there is none.
-type Said = Vec<(String, Result<u64, CommandFailure>)>;
+type WriteResults = Vec<(String, Result<u64, CommandFailure>)>;
 
-async fn write_for_a_while(registry: Arc<RaftRegistry>, id: NodeId, until: Instant) -> Said {
+async fn write_for_a_while(registry: Arc<RaftRegistry>, id: NodeId, until: Instant) -> WriteResults {
     let mut results = Vec::new();
     while Instant::now() < until {
         let name = format!("w{id}-{:05}", results.len());
@@ -111,7 +111,7 @@ async fn write_for_a_while(registry: Arc<RaftRegistry>, id: NodeId, until: Insta
 /// Leaders are cut off again and again during writes through every node. Acknowledged names are
 /// there once; names called "not applied" are not there, and do not appear later (protocol C1, C3).
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_said_of_a_command_is_true_while_leaders_are_cut_off() {
+async fn reported_outcomes_are_true_while_leaders_are_cut_off() {
     let cluster = Cluster::start(3).await;
     cluster.leader().await;
     let until = Instant::now() + Duration::from_secs(7);
@@ -151,7 +151,7 @@ async fn what_is_said_of_a_command_is_true_while_leaders_are_cut_off() {
                 assert!(!found.contains(name), "{name} was called not applied");
             }
             Err(CommandFailure::Unknown(FailureReason::Timeout | FailureReason::NoLeader)) => counts[2] += 1,
-            // An unknown outcome needs no bug.
+            // An unknown outcome can happen without a bug.
             Err(CommandFailure::Unknown(reason)) => panic!("{name}: {reason:?}"),
         }
     }
@@ -258,10 +258,10 @@ async fn a_list_and_the_watch_from_its_first_pages_revision_make_the_state() {
     assert_eq!(state, all_names(&cluster.nodes[&3]).await);
 }
 
-/// Such a write once ended the former leader: openraft wanted to apply an entry that the snapshot had
-/// replaced (openraft #2247).
+/// Such a write once ended the former leader: openraft wanted to apply an entry that the snapshot
+/// had replaced (openraft #2247).
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_write_that_a_snapshot_replaces_has_no_outcome_and_its_leader_goes_on() {
+async fn a_write_that_a_snapshot_replaces_is_unknown_and_its_leader_survives() {
     let cluster = Cluster::start_tuned(3, |config| {
         config.snapshot_every = 50;
         config.log_kept = 10;

@@ -1,4 +1,4 @@
-//! Snapshots that arrive in pieces are complete or do not count, whenever they are interrupted.
+//! Snapshots arrive in pieces, and count only when complete, wherever they are interrupted.
 
 use std::path::Path;
 use std::sync::mpsc::channel;
@@ -96,7 +96,7 @@ fn a_snapshot_that_has_arrived_replaces_the_current_one_and_leaves_nothing_of_it
 }
 
 #[test]
-fn what_does_not_arrive_whole_changes_nothing() {
+fn an_incomplete_snapshot_changes_nothing() {
     let data = directory();
     let store = open(data.path());
     let kept = content(300);
@@ -140,7 +140,7 @@ async fn a_snapshot_that_is_being_sent_stays_whole_and_no_newer_one_is_begun() {
     let sent = store.current().unwrap().snapshot;
     assert!(machine.try_create_snapshot_builder(false).await.is_none());
 
-    // Somebody insists: the old one stays until it has been read.
+    // Even if a new snapshot is forced, the old one stays until it has been read.
     store.build(&meta(9), &content(10)).unwrap();
     let read = (0..sent.pieces()).map(|at| sent.piece(at).unwrap().to_vec()).collect::<Vec<_>>();
     assert_eq!(read, pieces(&content(300)));
@@ -244,7 +244,7 @@ fn a_peers_snapshot_does_not_fill_the_disk() {
 
 /// A later release may allow shorter names than the one that accepted an entry.
 #[tokio::test]
-async fn a_name_that_was_committed_is_believed_though_nobody_could_register_it_today() {
+async fn a_committed_name_that_is_now_invalid_is_still_applied() {
     let data = directory();
     let store = open(data.path());
     let (mut machine, _view) = StateMachine::new(store.clone(), None, 10, Arc::default());
@@ -293,8 +293,8 @@ async fn the_current_snapshot_is_named_while_the_next_one_waits_for_the_disk() {
     assert!(!named.expect("the answer waits for the disk").unwrap().unwrap());
 }
 
-/// A batch of sled's waits for all readers of the process, and keeps every other database waiting
-/// meanwhile. The log once stood still while an old snapshot was deleted.
+/// A sled batch waits for all readers in the process, and blocks every other database meanwhile.
+/// The log once stalled while an old snapshot was deleted.
 #[tokio::test]
 async fn old_snapshots_and_entries_are_deleted_while_another_database_is_read() {
     if !in_own_process("raft_snapshots::old_snapshots_and_entries_are_deleted_while_another_database_is_read") {

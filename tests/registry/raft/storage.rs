@@ -66,7 +66,7 @@ pub fn as_killed(path: &Path) -> (TempDir, PathBuf) {
         let (copy, before) = (directory(), written());
         let to = copy.path().join("copy");
         copy_all(path, &to);
-        // A purge may be under way, and no kill leaves a mixture of two moments.
+        // A purge may be under way, and a kill never leaves a mix of two points in time.
         if written() == before {
             return (copy, to);
         }
@@ -334,7 +334,7 @@ async fn a_read_that_begins_before_the_log_has_no_hole_in_it() {
 }
 
 #[tokio::test]
-async fn an_uncommitted_end_is_to_be_recovered_unless_it_is_truncated() {
+async fn an_uncommitted_tail_needs_recovery_unless_it_is_truncated() {
     let data = directory();
     let store = open(data.path()).unwrap();
     store.0.clone().blocking_append(entries(1, 0..10)).await.unwrap();
@@ -346,7 +346,7 @@ async fn an_uncommitted_end_is_to_be_recovered_unless_it_is_truncated() {
 }
 
 #[tokio::test]
-async fn what_a_kill_during_opening_leaves_is_cleared_away() {
+async fn leftovers_of_a_kill_during_opening_are_removed() {
     let data = directory();
     let store = open(data.path()).unwrap();
     store.0.clone().blocking_append(entries(1, 0..10)).await.unwrap();
@@ -358,7 +358,7 @@ async fn what_a_kill_during_opening_leaves_is_cleared_away() {
 }
 
 #[tokio::test]
-async fn a_torn_index_of_sleds_is_made_anew() {
+async fn a_torn_sled_index_is_rebuilt() {
     let data = directory();
     for term in 1..4 {
         let store = open(data.path()).unwrap();
@@ -412,7 +412,7 @@ async fn a_flipped_bit_and_a_hole_are_refused_with_one_line() {
     write_raw(data.path(), 10, flipped);
     let line = refusal(open(data.path()));
     assert!(line.contains("entry 10 on does not match its checksum"), "{line}");
-    // The data is unchanged, for repair.
+    // The data is left unchanged, so that it can be repaired.
     write_raw(data.path(), 10, chunk(10..12));
     assert_eq!(all(&mut open(data.path()).unwrap().0).await, entries(1, 0..14));
 }
@@ -453,7 +453,7 @@ async fn a_torn_database_is_refused_with_one_line_and_left_as_it_is() {
 }
 
 #[test]
-fn another_nodes_clusters_or_versions_directory_is_refused_with_the_mend() {
+fn a_directory_of_another_node_cluster_or_version_is_refused_with_advice() {
     let data = directory();
     let owner = DataOwner { cluster: "blue".into(), node: 1 };
     assert!(!owner.check(data.path()).unwrap());

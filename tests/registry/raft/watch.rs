@@ -82,7 +82,7 @@ async fn every_revision_after_the_position_is_sent_once_and_in_order() {
 }
 
 #[tokio::test]
-async fn a_position_moves_on_although_nothing_that_is_wanted_came() {
+async fn a_position_advances_without_matching_events() {
     let (watches, _leader_status) = node(1005, 5000);
     let watches = WatchSource { progress_period: Duration::from_millis(20), ..watches };
     let mut watch = watches.after(1000, tens()).unwrap();
@@ -104,7 +104,7 @@ async fn a_position_moves_on_although_nothing_that_is_wanted_came() {
 }
 
 #[tokio::test]
-async fn a_long_unwanted_stretch_is_passed_over_to_its_end() {
+async fn a_long_run_of_filtered_events_is_skipped_completely() {
     let (watches, _leader_status) = node(9_999, 20_000);
     let last = Filter { names: vec!["last".parse().unwrap()], ..Filter::default() };
     let mut watch = after(&watches, 0, last).await;
@@ -114,7 +114,7 @@ async fn a_long_unwanted_stretch_is_passed_over_to_its_end() {
 }
 
 #[tokio::test]
-async fn a_reader_that_was_passed_by_gets_an_overflow_and_nothing_else() {
+async fn a_reader_that_falls_too_far_behind_gets_only_an_overflow() {
     let (watches, _leader_status) = node(100, 50);
     let mut watch = after(&watches, 60, Filter::default()).await;
     assert_eq!(revisions(&mut watch, 1).await, [61]);
@@ -151,7 +151,7 @@ async fn a_state_that_was_replaced_is_reported_and_followed() {
 }
 
 #[tokio::test]
-async fn what_is_not_published_is_not_sent() {
+async fn unpublished_events_are_not_sent() {
     let (watches, _leader_status) = node(1, 50);
     let mut watch = after(&watches, 1, Filter::default()).await;
     watches.feed.append([event(2, "early")]);

@@ -14,15 +14,15 @@ use quorate_server::internals::{CommandFailure, Registry, WatchFailure, WatchStr
 
 use crate::raft::cluster::{Cluster, command_call, query_call, register};
 
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 async fn begin(node: &RaftNode, from: WatchFrom, initial: bool) -> Result<Box<dyn WatchStream>, WatchFailure> {
     let watch = WatchRequest { filter: Filter::default(), from, initial };
-    node.registry.watch(watch, Instant::now() + PATIENCE).await
+    node.registry.watch(watch, Instant::now() + TIMEOUT).await
 }
 
 async fn next(watch: &mut Box<dyn WatchStream>) -> Option<WatchMessage> {
-    tokio::time::timeout(PATIENCE, watch.next()).await.expect("a message in time")
+    tokio::time::timeout(TIMEOUT, watch.next()).await.expect("a message in time")
 }
 
 /// Returns the next message that is not about progress.
@@ -203,7 +203,7 @@ async fn the_planted_drop_on_resume_is_found_out() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_state_and_what_changes_after_it_fit_together_under_writes() {
+async fn the_initial_state_and_later_changes_are_consistent_under_writes() {
     let cluster = Cluster::start(1).await;
     cluster.leader().await;
     for at in 0..250 {
@@ -250,7 +250,7 @@ async fn the_state_and_what_changes_after_it_fit_together_under_writes() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_was_acknowledged_before_a_watch_of_now_is_not_sent() {
+async fn a_watch_from_now_does_not_send_earlier_writes() {
     let cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
     for at in 0..10 {
@@ -283,7 +283,7 @@ async fn a_slow_reader_is_cut_off_while_writers_go_on() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_position_is_kept_gone_or_yet_to_come() {
+async fn retained_compacted_and_future_positions_are_distinguished() {
     let cluster = Cluster::start_tuned(1, short_history).await;
     cluster.leader().await;
     for at in 0..100 {
@@ -346,7 +346,7 @@ async fn a_cut_off_nodes_watch_does_not_look_healthy_and_goes_on_after_the_heal(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_is_sent_a_snapshot_tells_its_readers() {
+async fn a_node_that_installs_a_snapshot_notifies_its_readers() {
     let cluster = Cluster::start_tuned(3, |config| {
         config.snapshot_every = 50;
         config.log_kept = 10;
@@ -363,7 +363,7 @@ async fn a_node_that_is_sent_a_snapshot_tells_its_readers() {
     for at in 0..300 {
         cluster.register(through, &format!("n{at}"), "a").await.unwrap();
     }
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     while cluster.nodes[&through].log_extent().purged < Some(10) {
         assert!(Instant::now() < deadline, "{:?}", cluster.nodes[&through].log_extent());
         tokio::time::sleep(Duration::from_millis(20)).await;
@@ -398,7 +398,7 @@ async fn a_node_that_is_sent_a_snapshot_tells_its_readers() {
 /// Each lease ends in one revision with all of its entries. A reader that is cut off after each
 /// message, and resumes elsewhere, sees every end once and completely.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_reader_that_is_cut_off_among_many_ends_never_resumes_behind_a_part_of_one() {
+async fn a_reader_never_resumes_in_the_middle_of_a_leases_end() {
     const LEASES: usize = 10;
     const BOUND: usize = 1_000;
     let cluster = Cluster::start(3).await;

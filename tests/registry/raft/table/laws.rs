@@ -1,4 +1,4 @@
-//! What holds after any steps whatever.
+//! Properties that hold after any sequence of steps.
 
 use std::collections::BTreeSet;
 
@@ -58,7 +58,8 @@ fn action() -> impl Strategy<Value = Action> {
     ]
 }
 
-/// One step, without an id of its own for a lease: it is named by the revision at which one may have begun.
+/// Generates one step. Leases have no chosen id: each is named by a revision at which a lease may
+/// have begun.
 fn step() -> impl Strategy<Value = Step> {
     let number = || vec(1..40_u64, 1..3);
     let command = || {
@@ -103,7 +104,7 @@ proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn the_revision_counts_changes_and_a_refusal_is_none(commands in commands()) {
+    fn the_revision_counts_changes_but_not_refusals(commands in commands()) {
         let mut table = Table::default();
         for command in &commands {
             let before = table.clone();
@@ -131,7 +132,7 @@ proptest! {
     }
 
     #[test]
-    fn what_was_granted_is_what_is_found(commands in commands()) {
+    fn a_lookup_finds_the_entry_that_was_granted(commands in commands()) {
         let mut table = Table::default();
         for command in &commands {
             let outcome = table.apply(command, &mut News::default());
@@ -176,7 +177,7 @@ proptest! {
     }
 
     #[test]
-    fn every_replica_computes_the_same_and_a_copy_of_its_bytes_goes_on_alike(steps in vec(step(), 0..60), cut in 0..60_usize) {
+    fn replicas_and_their_decoded_copies_compute_the_same_state(steps in vec(step(), 0..60), cut in 0..60_usize) {
         let mut one = Table::default();
         let mut other = Table::default();
         for (at, step) in steps.iter().enumerate() {
@@ -230,7 +231,7 @@ proptest! {
     }
 
     #[test]
-    fn what_is_bound_to_a_lease_is_what_names_it_and_nothing_is_bound_to_a_dead_one(steps in vec(step(), 0..60)) {
+    fn a_lease_lists_exactly_its_entries_and_an_ended_lease_has_none(steps in vec(step(), 0..60)) {
         let mut table = Table::default();
         let mut live = BTreeSet::new();
         for step in &steps {
@@ -263,7 +264,7 @@ proptest! {
     }
 }
 
-/// The table as it comes out of a snapshot.
+/// Returns the table after a round trip through a snapshot.
 fn copied(table: Table) -> Table {
     let mut pieces = Vec::new();
     let mut take = |piece| {
@@ -274,7 +275,7 @@ fn copied(table: Table) -> Table {
     snapshot_format::decode::<bytes::Bytes>(pieces.into_iter()).unwrap().table
 }
 
-/// All names, then all members, as a lease lists them.
+/// Returns all names, then all members, in the order in which a lease lists them.
 fn entries(table: &Table) -> Vec<quorate_api::Entry> {
     let page = || Page { limit: 1_000, ..Page::default() };
     let listed = |query| match table.query(&query) {
@@ -321,7 +322,7 @@ fn a_lease_with_very_many_entries_ends_in_several_revisions_at_once() {
 
 /// Protocol C5: no step takes long, and yet nobody sees a half-ended lease.
 #[test]
-fn a_long_lease_is_gone_from_the_first_step_on_and_its_entries_are_released_by_the_next_ones() {
+fn a_large_lease_ends_in_the_first_step_and_later_steps_release_its_entries() {
     let mut table = Table::default();
     done(&mut table, create("l"));
     (0..10).for_each(|member| drop(done(&mut table, join(member, "l"))));
@@ -373,7 +374,7 @@ fn a_lease_that_ended_long_ago_is_forgotten() {
 }
 
 #[test]
-fn of_what_a_lease_lost_the_oldest_is_forgotten_first() {
+fn a_leases_oldest_loss_is_forgotten_first() {
     let mut table = Table::default();
     for lease in ["l", "m"] {
         done(&mut table, create(lease));

@@ -12,7 +12,8 @@ use quorate_server::internals::raft::{LostKey, News, Step, Table};
 
 #[derive(goldenscript::Command)]
 enum ScriptCommand {
-    /// register NAME OWNER [meta=JSON] [lease=ID] [token=T] [unchanged=R] [takeover=true] [present=true] [absent=true]
+    /// register NAME OWNER [meta=JSON] [lease=ID] [token=T] [unchanged=R] [takeover=true]
+    /// [present=true] [absent=true]
     Register {
         name: String,
         owner: String,
