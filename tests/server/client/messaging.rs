@@ -13,7 +13,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 use tokio::time::timeout;
 
-use crate::http::support::{Postbox, Server, reference};
+use crate::http::support::{MemoryMessaging, Server, reference};
 use crate::nodes::{Nodes, free_port};
 
 const SOON: Duration = Duration::from_secs(30);
@@ -43,7 +43,8 @@ fn text(update: InboxUpdate) -> String {
     }
 }
 
-/// Starts a server that gives every caller this answer. Returns its address and the number of calls.
+/// Starts a server that gives every caller this answer. Returns its address and the number of
+/// calls.
 async fn answering(answer: &'static str) -> (SocketAddr, Arc<AtomicUsize>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let (addr, asked) = (listener.local_addr().unwrap(), Arc::new(AtomicUsize::new(0)));
@@ -123,7 +124,7 @@ async fn a_message_is_sent_again_only_if_it_was_certainly_not_sent() {
 
 #[tokio::test]
 async fn an_inbox_continues_at_another_server_after_a_gap() {
-    let post = Arc::new(Postbox::default());
+    let post = Arc::new(MemoryMessaging::default());
     let start = || Server::start(HttpState { messages: post.clone(), ..reference() });
     let servers = [start().await, start().await];
     let urls = servers.each_ref().map(Server::url);
@@ -200,7 +201,8 @@ async fn messages_cross_nodes_and_an_inbox_outlives_its_node() {
     }
 }
 
-/// Sends until an inbox has the message. A node may need a moment to learn of the name or of a peer.
+/// Sends until an inbox has the message. A node may need a moment to learn of the name or of a
+/// peer.
 async fn until_received(send: impl AsyncFn() -> Result<u64, Error>) {
     let begun = std::time::Instant::now();
     loop {

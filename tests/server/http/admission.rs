@@ -1,4 +1,4 @@
-//! Admission: credentials, connections and their timeouts, names of this server, absurd requests.
+//! Admission: credentials, connections and their timeouts, host names, and malformed requests.
 
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::sync::Arc;
@@ -33,7 +33,7 @@ async fn without_a_credential_only_health_and_the_description_are_answered() {
     let server =
         Server::start_with(ServeOptions::default(), router(reference()).with_credentials(credentials.clone())).await;
     let get = async |path: &str, headers: &[(&str, &str)]| raw::send(server.addr, "GET", path, headers, b"").await;
-    // The ap registry here says that it is starting, and anybody may know that.
+    // The `ap` registry here is starting, and any caller may know that.
     for (open, status) in
         [("/", 200), ("/livez", 200), ("/readyz", 503), ("/readyz?mode=cp", 200), ("/openapi.json", 200)]
     {
@@ -65,7 +65,7 @@ async fn without_a_credential_only_health_and_the_description_are_answered() {
     assert_eq!(twice.status, 401);
     let lower = format!("bearer {token}");
     assert_eq!(get("/v1/cp/names", &[("authorization", &lower)]).await.status, 200);
-    // A command that was not let in has surely done nothing.
+    // A command that was not admitted has certainly not been applied.
     let put = raw::send(server.addr, "PUT", "/v1/cp/names/x", &[], br#"{"owner":"o"}"#).await;
     assert_eq!((put.status, put.json()["outcome"].as_str()), (401, Some("not_applied")));
     // A browser asks before it shows anything.
@@ -76,7 +76,8 @@ async fn without_a_credential_only_health_and_the_description_are_answered() {
     assert_eq!(get("/v1/cp/names", &[("Authorization", &format!("Bearer {next}"))]).await.status, 200);
 }
 
-/// Reads until the server closes; how many bytes came. Fails if it does not close soon.
+/// Reads until the server closes the connection, and returns the number of bytes. Panics on
+/// timeout.
 async fn drained(stream: &mut TcpStream) -> usize {
     let mut all = Vec::new();
     let _ = timeout(SOON, stream.read_to_end(&mut all)).await.expect("the server holds the connection");
@@ -94,7 +95,7 @@ fn short_timeouts() -> ServeOptions {
 }
 
 #[tokio::test]
-async fn a_head_that_does_not_come_is_not_waited_for() {
+async fn slow_request_headers_time_out() {
     let server = Server::start_with(short_timeouts(), router(reference())).await;
     for sent in ["", "GET /liv", "GET /livez HTTP/1.1\r\nHost: x\r\n"] {
         let mut stream = TcpStream::connect(server.addr).await.unwrap();
@@ -112,7 +113,7 @@ async fn a_head_that_does_not_come_is_not_waited_for() {
 }
 
 #[tokio::test]
-async fn a_tls_handshake_that_does_not_come_is_not_waited_for() {
+async fn a_stalled_tls_handshake_times_out() {
     let key = rcgen::generate_simple_self_signed(vec!["localhost".to_owned()]).unwrap();
     let provider = Arc::new(tokio_rustls::rustls::crypto::ring::default_provider());
     let config = tokio_rustls::rustls::ServerConfig::builder_with_provider(provider)
@@ -168,7 +169,7 @@ async fn connections_beyond_the_limit_get_429() {
     }
 }
 
-/// An address of this machine that is not a loopback one, if it has any.
+/// Returns a non-loopback address of this machine, if it has one.
 fn own_address() -> Option<IpAddr> {
     let socket = UdpSocket::bind("0.0.0.0:0").unwrap();
     // Sends nothing.
@@ -176,14 +177,14 @@ fn own_address() -> Option<IpAddr> {
     Some(socket.local_addr().unwrap().ip()).filter(|own| !own.is_loopback())
 }
 
-/// The status of a GET for a server of this name.
+/// Returns the status of a GET with this `Host` header.
 async fn get_as(addr: SocketAddr, host: &str, path: &str) -> u16 {
     let request = format!("GET {path} HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n");
     raw::exchange(addr, request.as_bytes()).await.status
 }
 
 #[tokio::test]
-async fn a_web_page_that_has_its_name_pointed_at_this_machine_reads_nothing() {
+async fn a_web_page_reads_nothing_through_dns_rebinding() {
     let mut known = reference();
     known.allow_origins = vec!["https://console.example:8443".to_owned()];
     let server = Server::start_with(ServeOptions::default(), router(known)).await;
@@ -209,7 +210,7 @@ async fn a_web_page_that_has_its_name_pointed_at_this_machine_reads_nothing() {
         assert_eq!(get_as(at, &at.to_string(), "/v1/cp/names").await, 200);
         drop(stop);
     }
-    // With credentials the page has none to show.
+    // If the server requires credentials, the page has none.
     let (_, line) = credential("team");
     let credentials = Arc::new(ArcSwap::from_pointee(Credentials::parse(&line).unwrap()));
     let server = Server::start_with(ServeOptions::default(), router(reference()).with_credentials(credentials)).await;
@@ -217,7 +218,7 @@ async fn a_web_page_that_has_its_name_pointed_at_this_machine_reads_nothing() {
 }
 
 #[tokio::test]
-async fn absurd_heads_are_refused_and_harm_nobody() {
+async fn malformed_headers_are_refused_and_do_not_affect_other_callers() {
     let server = Server::start_with(ServeOptions::default(), router(reference())).await;
     let long = "x".repeat(100_000);
     let many = (0..500).map(|at| format!("h{at}: v\r\n")).collect::<String>();

@@ -1,4 +1,5 @@
-//! What does not fit a script: sizes, odd bytes, the description of the API, the guide's table.
+//! API tests that do not fit a script: sizes, odd bytes, the OpenAPI description, the guide's
+//! table.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -12,7 +13,7 @@ use quorate_server::internals::CommandFailure;
 use quorate_server::internals::http::HttpState;
 
 use super::raw;
-use super::support::{Scripted, Server, Still, reference, state};
+use super::support::{FixedCluster, Scripted, Server, reference, state};
 
 fn register(name: &Name, owner: &str) -> Action {
     Action::Register {
@@ -38,7 +39,7 @@ async fn any_name_comes_through_a_path() {
         let query = Query::Whereis { name: name.clone(), token: Some(entry.token) };
         assert_eq!(caller.query(Mode::Cp, &query, &options).await.unwrap().value, Answer::Entry(entry));
     }
-    // As some would type it: letters of other scripts as they are, a plus as it is.
+    // As some users would type it: non-Latin letters and a plus, not escaped.
     let answer = raw::send(server.addr, "GET", "/v1/cp/names/日本", &[], b"").await;
     assert_eq!(answer.json()["name"], "日本");
     let answer = raw::send(server.addr, "GET", "/v1/names/a+b", &[], b"").await;
@@ -46,7 +47,7 @@ async fn any_name_comes_through_a_path() {
 }
 
 #[tokio::test]
-async fn what_is_too_long_is_refused() {
+async fn oversized_input_is_refused() {
     let server = Server::start(reference()).await;
     let too_long = "\u{1F600}".repeat(128) + "x";
     let path = format!("/v1/cp/names/{}", quote(&too_long));
@@ -62,7 +63,7 @@ async fn what_is_too_long_is_refused() {
     let answer = raw::send(server.addr, "PUT", "/v1/cp/names/a", &[], body.as_bytes()).await;
     assert_eq!((answer.status, answer.code().as_str()), (413, "too_large"));
     assert_eq!(answer.header("connection"), Some("close"));
-    // A client that writes all of it before it reads has its answer, and not a connection that was reset under it.
+    // A client that writes the whole body before it reads gets an answer, not a connection reset.
     let body = vec![b' '; 4 << 20];
     for _ in 0..10 {
         let answer = raw::send(server.addr, "PUT", "/v1/cp/names/a", &[], &body).await;
@@ -78,7 +79,7 @@ async fn what_is_too_long_is_refused() {
 }
 
 #[tokio::test]
-async fn bytes_that_are_no_text_are_refused() {
+async fn invalid_utf8_is_refused() {
     let server = Server::start(reference()).await;
     let answer = raw::send(server.addr, "PUT", "/v1/cp/names/a", &[], b"{\"owner\":\"\xff\"}").await;
     assert_eq!((answer.status, answer.code().as_str()), (400, "malformed"));
@@ -90,7 +91,7 @@ async fn bytes_that_are_no_text_are_refused() {
 }
 
 #[tokio::test]
-async fn curls_own_headers_do() {
+async fn curls_default_headers_are_accepted() {
     let server = Server::start(reference()).await;
     let request = "PUT /v1/cp/names/a HTTP/1.1\r\nHost: localhost\r\nUser-Agent: curl/8\r\nAccept: */*\r\n\
                    Content-Length: 13\r\nContent-Type: application/x-www-form-urlencoded\r\nConnection: close\r\n\r\n\
@@ -99,8 +100,8 @@ async fn curls_own_headers_do() {
 }
 
 #[tokio::test]
-async fn without_enabled_faults_there_are_no_such_paths() {
-    let cluster = Arc::new(Still::new(false));
+async fn fault_routes_do_not_exist_unless_faults_are_enabled() {
+    let cluster = Arc::new(FixedCluster::new(false));
     let server = Server::start(HttpState { cluster, ..reference() }).await;
     for (method, path) in
         [("GET", "/v1/faults"), ("PUT", "/v1/faults"), ("DELETE", "/v1/faults"), ("GET", "/v1/faults/probe")]
@@ -119,7 +120,7 @@ async fn a_caller_who_wants_no_forwarding_is_sent_to_the_leader() {
     let action = register(&"a b".parse().unwrap(), "x");
     for (leader, location) in [
         (Some(2), Some("http://127.0.0.1:7402/v1/cp/names/a%20b?forward=redirect")),
-        // Nobody knows where clients reach this one.
+        // This node's client address is unknown.
         (Some(3), None),
         (None, None),
     ] {
@@ -182,7 +183,7 @@ async fn every_route_is_described_with_the_parameters_that_it_takes() {
     let described = raw::send(server.addr, "GET", "/openapi.json", &[], b"").await.json();
     for (path, item) in described["paths"].as_object().unwrap() {
         for (method, operation) in item.as_object().unwrap().iter().filter(|(key, _)| *key != "parameters") {
-            // Whoever asks for these may add what he likes.
+            // These routes accept any parameters.
             if path == "/livez" || path == "/metrics" {
                 continue;
             }
@@ -228,7 +229,7 @@ async fn every_answer_is_described_by_its_own_status() {
 }
 
 #[test]
-fn the_guides_table_is_the_one_in_force() {
+fn the_guides_status_table_matches_the_code() {
     let printed = printed();
     same_as_golden("status.txt", &printed);
     let guide = std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/http-api.md")).unwrap();

@@ -28,7 +28,7 @@ fn meta() -> impl Strategy<Value = Meta> {
 }
 
 fn lease() -> impl Strategy<Value = Option<LeaseId>> {
-    // Dots alone are no id.
+    // An id cannot consist of dots only.
     option::of("[!-~]{1,20}".prop_filter_map("an id", |text| text.parse().ok()))
 }
 
@@ -44,7 +44,7 @@ pub fn token(mode: Mode) -> BoxedStrategy<Token> {
 pub fn revision(mode: Mode) -> BoxedStrategy<Revision> {
     match mode {
         Mode::Cp => any::<u64>().prop_map(Revision::Cp).boxed(),
-        // None begins with a star: in a condition that alone stands for whatever is there.
+        // None begins with a star, because a lone star in a condition matches any entry.
         Mode::Ap => "[!#-)+-~][!#-~]{0,39}".prop_map(|text| Revision::Ap(text.into())).boxed(),
     }
 }
@@ -90,7 +90,7 @@ fn condition(mode: Mode) -> impl Strategy<Value = Condition> {
     ]
 }
 
-/// A command, and what a registry might say to it.
+/// Generates a command and a possible result.
 pub fn command(mode: Mode) -> impl Strategy<Value = (Action, Result<Reply<Outcome>, CommandFailure>)> {
     let grant = move |name: bool| {
         let hidden = (ident(), token(mode)).prop_map(|(owner, token)| HiddenOwner { owner, token });
@@ -137,7 +137,7 @@ pub fn command(mode: Mode) -> impl Strategy<Value = (Action, Result<Reply<Outcom
     )
 }
 
-/// A query, and what a registry might answer.
+/// Generates a query and a possible answer.
 pub fn query(mode: Mode) -> impl Strategy<Value = (Query, Result<Reply<Answer>, QueryFailure>)> {
     let found = move |name: bool| {
         prop_oneof![entry(mode, name).prop_map(Answer::Entry), refusal(mode, name).prop_map(Answer::Refused),]

@@ -1,4 +1,4 @@
-//! Batches: what goes in, one status each, and what refuses them as a whole.
+//! Batches: their input, one status per command, and errors that reject a whole batch.
 
 use proptest::collection::vec;
 use proptest::prelude::*;
@@ -11,7 +11,7 @@ use super::raw;
 use super::support::{Asked, Scripted, Server, reference, state};
 
 #[tokio::test]
-async fn each_command_has_its_own_status_and_one_refused_stops_none() {
+async fn each_command_has_its_own_status_and_a_refusal_does_not_stop_the_others() {
     let server = Server::start(reference()).await;
     let body = r#"{"commands":[
         {"register":{"name":"a","owner":"x","meta":{"n": 1}}},
@@ -79,7 +79,8 @@ async fn one_malformed_command_refuses_them_all() {
         assert_eq!((answer.status, answer.code().as_str()), (status, code));
     }
     assert_eq!(cp.asked.lock().unwrap().take(), None);
-    // A whole one of the longest length gets there; without an outcome it is not for repeating.
+    // A batch of the maximum length reaches the registry. If its outcome is unknown, it must not be
+    // retried.
     *cp.batched.lock().unwrap() = Err(CommandFailure::Unknown(FailureReason::Timeout));
     let answer = raw::send(server.addr, "POST", "/v1/cp/batch", &[], many(1_000).as_bytes()).await;
     assert_eq!((answer.status, answer.json()["retryable"].as_bool()), (504, Some(false)));
@@ -99,7 +100,7 @@ fn batches_and_their_results_are_read_back_as_they_were_written() {
             let outcome = move |(action, said): (Action, Result<_, _>)| {
                 let ended = matches!(action, Action::Unregister { .. } | Action::Leave { .. });
                 let said = said.map(|reply: quorate_api::Reply<Outcome>| reply.value);
-                // Where nothing was said, something that fits is.
+                // A generated failure is replaced by an outcome that fits.
                 let outcome = said.ok().unwrap_or(if ended {
                     Outcome::Ended(EndTime::Now)
                 } else {
@@ -127,7 +128,7 @@ fn batches_and_their_results_are_read_back_as_they_were_written() {
             runner.run(&commands, check).unwrap();
         }
     };
-    // Strategies of this size take more stack, without optimisation, than a test's thread has.
+    // In a debug build, strategies of this size overflow the stack of a test thread.
     std::thread::Builder::new().stack_size(64 << 20).spawn(test).unwrap().join().unwrap();
     let lease = Action::CreateLease { lease: None, ttl_ms: 1_000, credential: None };
     assert_eq!(batch::commands(&[lease]), None);

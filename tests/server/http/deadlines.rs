@@ -39,7 +39,7 @@ async fn a_registry_that_never_answers_makes_commands_unknown_and_queries_late()
 }
 
 #[tokio::test]
-async fn a_body_that_does_not_come_is_no_reason_to_wait() {
+async fn a_stalled_body_times_out() {
     let server = Server::start(reference()).await;
     let head = "PUT /v1/cp/names/a?timeout_ms=100 HTTP/1.1\r\nHost: x\r\nContent-Length: 50\r\n\r\n{\"owner\"";
     let answer = raw::exchange(server.addr, head.as_bytes()).await;
@@ -62,7 +62,7 @@ async fn a_server_that_says_nothing_leaves_a_command_unknown() {
 }
 
 #[tokio::test]
-async fn nobody_there_means_not_applied() {
+async fn a_refused_connection_means_not_applied() {
     let addr = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
     let caller = Caller::new(&format!("http://{addr}")).unwrap();
     let result = caller.execute(Mode::Cp, &unregister(), &CallOptions::default()).await;
@@ -70,11 +70,12 @@ async fn nobody_there_means_not_applied() {
 }
 
 #[tokio::test]
-async fn a_server_that_dies_over_a_command_leaves_it_unknown() {
+async fn a_server_that_dies_during_a_command_leaves_it_unknown() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let caller = Caller::new(&format!("http://{}", listener.local_addr().unwrap())).unwrap();
     let options = CallOptions::default();
-    // Dies having read the request; then in the middle of its answer; then talks nonsense.
+    // The server dies after reading the request, then in the middle of its answer, and then sends
+    // garbage.
     for answer in [
         "",
         "HTTP/1.1 200 OK\r\nContent-Length: 99\r\n\r\n{\"ended\"",
@@ -103,7 +104,7 @@ async fn a_kept_connection_that_has_died_is_noticed_before_anything_is_sent() {
     caller.execute(Mode::Cp, &unregister(), &CallOptions::default()).await.unwrap();
     let addr = server.addr;
     drop(server);
-    // The listener goes with the server; the kept connection is closed by then too.
+    // The listener closes with the server, and so does the pooled connection.
     for _ in 0..200 {
         if TcpStream::connect(addr).await.is_err() {
             break;
@@ -116,7 +117,7 @@ async fn a_kept_connection_that_has_died_is_noticed_before_anything_is_sent() {
 }
 
 #[tokio::test]
-async fn more_than_so_many_at_once_are_refused_but_for_health_and_healing() {
+async fn requests_beyond_the_limit_are_refused_except_health_checks_and_heals() {
     let server = Server::start(HttpState { max_in_flight: 2, ..silent() }).await;
     let caller = Caller::new(&server.url()).unwrap();
     let options = CallOptions { timeout: Duration::from_millis(500), ..CallOptions::default() };

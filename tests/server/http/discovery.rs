@@ -13,7 +13,7 @@ use super::support::{Scripted, Server, reference, state};
 
 const PATH: &str = "/v1/cp/groups/web/http_sd";
 
-/// Has so many members join, each with this meta.
+/// Joins `count` members, each with this meta.
 async fn join(server: &Server, count: usize, meta: impl Fn(usize) -> serde_json::Value) {
     for first in (0..count).step_by(1_000) {
         let member = |at| json!({"join": {"group": "web", "member": format!("10.0.0.5:{at}"), "meta": meta(at)}});

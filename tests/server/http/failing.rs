@@ -1,5 +1,5 @@
-//! A registry that fails, or never answers, is never taken for one that has nothing: each route says so, with a status that
-//! proxies and generic clients understand, and by the deadline.
+//! A registry that fails or hangs must never look empty. Each route reports the failure by the
+//! deadline, with a status that proxies and generic clients understand.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,7 +21,7 @@ use quorate_server::internals::{
 use super::raw;
 use super::support::{Server, reference, state};
 
-/// Routes that ask neither a registry nor the post nor the cluster for anything that may fail.
+/// Routes that make no fallible call to a registry, to messaging or to the cluster.
 const CANNOT_FAIL: [(&str, &str); 8] = [
     ("GET", "/livez"),
     ("GET", "/metrics"),
@@ -45,7 +45,7 @@ impl Broken {
         }
     }
 
-    /// Of commands, some may have been applied.
+    /// Returns the failure for commands, some of which may have been applied.
     async fn failure(&self) -> CommandFailure {
         match self.reason().await {
             reason @ (FailureReason::Timeout | FailureReason::Internal(_)) => CommandFailure::Unknown(reason),
@@ -167,7 +167,7 @@ fn broken(reason: Option<FailureReason>) -> HttpState {
     HttpState { messages: of(Mode::Cp), cluster: of(Mode::Cp), ..state(of(Mode::Cp), of(Mode::Ap)) }
 }
 
-/// A body that the route takes.
+/// Returns a valid body for the route.
 fn body(method: &str, path: &str) -> &'static str {
     match (method, path) {
         (_, "/v1/cluster/nodes") => r#"{"id":4,"peer":"h:1"}"#,
@@ -181,7 +181,8 @@ fn body(method: &str, path: &str) -> &'static str {
     }
 }
 
-/// Every route that the API describes and that may fail, in both modes: method, path as described, path as asked for.
+/// Returns every described route that may fail, in both modes: the method, the path template, and a
+/// concrete path.
 async fn routes() -> Vec<(String, String, String)> {
     let server = Server::start(reference()).await;
     let described = raw::send(server.addr, "GET", "/openapi.json", &[], b"").await.json();
@@ -212,8 +213,8 @@ async fn routes() -> Vec<(String, String, String)> {
     routes
 }
 
-/// Lists that come out empty when something has gone wrong, errors within a 200, redirections that turn a PUT into a GET: each has
-/// reported to somebody's client that all is well.
+/// Empty lists after an error, errors inside a 200, redirects that turn a PUT into a GET: in other
+/// registries, each of these has made a failure look like success.
 #[tokio::test]
 async fn no_route_passes_a_failure_off_as_an_empty_answer_or_a_success() {
     let routes = routes().await;
@@ -232,9 +233,9 @@ async fn no_route_passes_a_failure_off_as_an_empty_answer_or_a_success() {
         for (method, path, asked) in &routes {
             let answer = raw::send(server.addr, method, asked, &[], body(method, path).as_bytes()).await;
             let status = match path.as_str() {
-                // May have been begun, whatever came in between.
+                // It may have been started, whatever happened since.
                 "/v1/cluster/snapshot" if status != 500 => 504,
-                // Done at once or not at all: what was too late for it was not done.
+                // This is done at once or not at all, so a timeout means that it was not done.
                 "/v1/ap/conflicts/{id}/ack" if status == 504 => 503,
                 _ => status,
             };
@@ -245,7 +246,7 @@ async fn no_route_passes_a_failure_off_as_an_empty_answer_or_a_success() {
 }
 
 #[tokio::test]
-async fn no_route_waits_beyond_its_deadline_for_what_never_answers() {
+async fn no_route_waits_beyond_its_deadline_for_a_silent_registry() {
     let routes = routes().await;
     let server = Server::start(broken(None)).await;
     let ask = |(method, path, asked): &(String, String, String)| {

@@ -1,4 +1,4 @@
-//! Leases over HTTP: what is asked, what is answered, and what is refused before the registry hears of it.
+//! Leases over HTTP: requests, answers, and what is rejected before it reaches the registry.
 
 use std::sync::Arc;
 
@@ -41,7 +41,7 @@ fn record(id: &str) -> ConflictRecord {
 }
 
 #[tokio::test]
-async fn a_lease_is_created_once_and_the_same_again_is_kept_alive() {
+async fn creating_the_same_lease_again_keeps_it_alive() {
     let (server, cp) = scripted().await;
     let created = Outcome::LeaseCreated { lease: "l".parse().unwrap(), ttl_ms: 5_000 };
     *cp.outcome.lock().unwrap() = Ok(reply(created));
@@ -59,7 +59,7 @@ async fn a_lease_is_created_once_and_the_same_again_is_kept_alive() {
     assert_eq!((answer.status, answer.json()["expires_in_ms"].as_u64()), (200, Some(4_321)));
     let keep = KeepAlive { leases: vec!["l".parse().unwrap()], ..KeepAlive::default() };
     assert_eq!(cp.asked.lock().unwrap().take(), Some(Asked::KeepAlive(keep)));
-    // It has ended in between; then nobody can tell.
+    // The lease has ended in between. After that, the keep-alive's outcome is unknown.
     *cp.kept.lock().unwrap() = Ok(reply(vec![Err(Refusal::LeaseExpired)]));
     let answer = send(&server, "POST", "/v1/cp/leases", r#"{"ttl_ms":5000,"lease":"l"}"#).await;
     assert_eq!((answer.status, answer.code().as_str()), (410, "lease_expired"));
@@ -69,7 +69,7 @@ async fn a_lease_is_created_once_and_the_same_again_is_kept_alive() {
 }
 
 #[tokio::test]
-async fn the_creation_of_a_lease_is_refused_for_what_is_wrong_with_it() {
+async fn an_invalid_lease_is_refused_with_the_reason() {
     let (server, cp) = scripted().await;
     for (body, status, code) in [
         ("", 400, "malformed"),
@@ -86,7 +86,7 @@ async fn the_creation_of_a_lease_is_refused_for_what_is_wrong_with_it() {
         assert_eq!(answer.json()["outcome"], "not_applied");
     }
     assert_eq!(cp.asked.lock().unwrap().take(), None);
-    // Without an id of the caller's a second lease might come of it.
+    // Without an id from the caller, a retry might create a second lease.
     *cp.outcome.lock().unwrap() = Err(CommandFailure::Unknown(FailureReason::Timeout));
     let answer = send(&server, "POST", "/v1/cp/leases", r#"{"ttl_ms":5000}"#).await;
     assert_eq!((answer.status, answer.json()["retryable"].as_bool()), (504, Some(false)));
@@ -104,7 +104,7 @@ async fn the_creation_of_a_lease_is_refused_for_what_is_wrong_with_it() {
 }
 
 #[tokio::test]
-async fn a_keep_alive_tells_what_was_lost_until_it_was_seen() {
+async fn a_keep_alive_reports_lost_names_until_they_are_acknowledged() {
     let (server, cp) = scripted().await;
     let lost = KeepAliveReply { expires_in_ms: 7, lost: vec![record("c1"), record("c2")], moved: true };
     *cp.kept.lock().unwrap() = Ok(reply(vec![Ok(lost.clone())]));
@@ -117,7 +117,7 @@ async fn a_keep_alive_tells_what_was_lost_until_it_was_seen() {
     assert_eq!(lease::keep_alive(&seen), br#"{"seen":["c0","c9"]}"#);
     let keep = KeepAlive { leases: vec!["a/b".parse().unwrap()], seen, by: None };
     assert_eq!(cp.asked.lock().unwrap().take(), Some(Asked::KeepAlive(keep)));
-    // It needs no body, and says no more than there is.
+    // A keep-alive needs no body, and its answer omits empty fields.
     *cp.kept.lock().unwrap() = Ok(reply(vec![Ok(kept(7))]));
     let answer = send(&server, "POST", "/v1/cp/leases/l/keepalive", "").await;
     assert_eq!((answer.status, answer.body.as_str()), (200, r#"{"expires_in_ms":7,"lost":[]}"#));
@@ -142,7 +142,7 @@ async fn a_keep_alive_tells_what_was_lost_until_it_was_seen() {
 }
 
 #[tokio::test]
-async fn many_leases_are_kept_alive_each_by_itself() {
+async fn a_bulk_keep_alive_has_one_result_per_lease() {
     let (server, cp) = scripted().await;
     let results = vec![
         Ok(KeepAliveReply { expires_in_ms: 5, lost: vec![record("c1")], moved: true }),
@@ -182,7 +182,7 @@ async fn many_leases_are_kept_alive_each_by_itself() {
 }
 
 #[tokio::test]
-async fn leases_are_looked_at_listed_and_revoked() {
+async fn leases_are_read_listed_and_revoked() {
     let (server, cp) = scripted().await;
     let info = LeaseInfo { lease: "l".parse().unwrap(), ttl_ms: 5_000, credential: None };
     let status = LeaseStatus { info: info.clone(), expires_in_ms: 3, entries: Vec::new(), next: Some("name:x".into()) };

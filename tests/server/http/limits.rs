@@ -37,7 +37,8 @@ fn reply<T>(value: T) -> Reply<T> {
     Reply { value, revision: Revision::Cp(1), provenance: Provenance::default() }
 }
 
-/// A registry whose answer is longer than what the kernel takes for a caller who does not read.
+/// Returns a registry whose answer is too long for the socket buffers of a caller that does not
+/// read.
 pub fn long_list() -> Arc<Scripted> {
     let cp = Scripted::new(Mode::Cp);
     let entries = (0..900).map(entry).collect();
@@ -55,7 +56,7 @@ pub async fn unread(addr: SocketAddr) -> TcpStream {
     stream
 }
 
-/// Begins to register a name, sends this part of the body, and leaves it at that.
+/// Starts a registration, sends this part of the body, and stops.
 async fn begun(addr: SocketAddr, headers: &str, part: &[u8]) -> TcpStream {
     let mut stream = TcpStream::connect(addr).await.unwrap();
     let head = format!("PUT /v1/cp/names/a?timeout_ms=30000 HTTP/1.1\r\nHost: x\r\n{headers}\r\n\r\n");
@@ -73,7 +74,7 @@ async fn until(mut status: impl AsyncFnMut() -> u16, wanted: u16) {
 }
 
 #[tokio::test]
-async fn bodies_count_as_far_as_they_have_come() {
+async fn only_received_body_bytes_count_against_the_limit() {
     let server =
         Server::start_with(ServeOptions::default(), router(HttpState { max_body_bytes: 1 << 20, ..reference() })).await;
     let put = async || raw::send(server.addr, "PUT", "/v1/cp/names/b", &[], OWNER).await;
@@ -87,7 +88,7 @@ async fn bodies_count_as_far_as_they_have_come() {
     until(async || put().await.status, 429).await;
     let refused = put().await;
     assert_eq!((refused.code().as_str(), refused.json()["outcome"].as_str()), ("overloaded", Some("not_applied")));
-    // What has no body passes.
+    // Requests without a body pass.
     assert_eq!(raw::send(server.addr, "GET", "/v1/cluster", &[], b"").await.status, 200);
     drop(slow);
     until(async || put().await.status, 200).await;
@@ -145,7 +146,7 @@ async fn a_caller_who_may_not_write_there_is_refused_before_the_body_comes() {
 }
 
 #[tokio::test]
-async fn queries_are_refused_where_unread_answers_take_the_room() {
+async fn queries_are_refused_while_unread_answers_fill_the_limit() {
     let cp = long_list();
     let max_body_bytes = LONG + LONG / 20;
     let api = router(HttpState { max_body_bytes, ..state(cp.clone(), Scripted::new(Mode::Ap)) });
@@ -154,7 +155,7 @@ async fn queries_are_refused_where_unread_answers_take_the_room() {
     let held = unread(server.addr).await;
     let refused = list().await;
     assert_eq!((refused.status, refused.code().as_str()), (429, "overloaded"));
-    // The answer to a batch may be long: there has to be room for it before anything is done.
+    // A batch's answer may be long, so room for it is reserved before anything is applied.
     let batch = async |len: usize| {
         let body = format!(r#"{{"commands":[{}]}}"#, vec![r#"{"unregister":{"name":"a"}}"#; len].join(","));
         raw::send(server.addr, "POST", "/v1/cp/batch", &[], body.as_bytes()).await

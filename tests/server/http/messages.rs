@@ -24,7 +24,7 @@ async fn a_message_goes_from_its_sender_to_every_inbox() {
     assert_eq!((answer.status, answer.body.as_str()), (200, r#"{"receivers":2}"#));
     for inbox in [&mut one, &mut two] {
         let event = inbox.next().await.unwrap();
-        // As it was sent, digit for digit, without the white space between its parts.
+        // Exactly as it was sent, except for white space.
         let data = r#"{"name":"n","token":"7","message":[1.50,"a\nb",null]}"#;
         assert_eq!((event.event.as_str(), event.data.as_str(), event.id), ("message", data, None));
     }
@@ -34,7 +34,7 @@ async fn a_message_goes_from_its_sender_to_every_inbox() {
 }
 
 #[tokio::test]
-async fn a_message_without_addressee_or_shape_is_refused() {
+async fn a_message_without_a_recipient_or_with_a_malformed_body_is_refused() {
     let server = Server::start(reference()).await;
     let long = format!(r#"{{"message":"{}"}}"#, "x".repeat(64 * 1024));
     let cases = [
@@ -53,7 +53,7 @@ async fn a_message_without_addressee_or_shape_is_refused() {
         assert_eq!(answer.status, status, "{path} {body:.40}: {}", answer.body);
         let problem = answer.json();
         assert_eq!(problem["code"], code);
-        // A message that may be on its way would come twice.
+        // The message may be on its way, so a retry could deliver it twice.
         assert_eq!(problem["outcome"], "not_applied", "{problem}");
     }
     for path in ["/v1/cp/inbox/", "/v1/cp/inbox/a%00b", "/v1/cp/inbox/n?after=1"] {
@@ -65,7 +65,7 @@ async fn a_message_without_addressee_or_shape_is_refused() {
 }
 
 #[tokio::test]
-async fn an_inbox_is_a_stream_among_those_that_are_allowed() {
+async fn an_inbox_counts_against_the_stream_limit() {
     let state = quorate_server::internals::http::HttpState { max_streams: 1, ..reference() };
     let messages = Arc::clone(&state.messages);
     let server = Server::start(state).await;
@@ -73,7 +73,7 @@ async fn an_inbox_is_a_stream_among_those_that_are_allowed() {
     assert_eq!(first.status(), 200);
     let refused = raw::send(server.addr, "GET", "/v1/cp/inbox/b", &[], b"").await;
     assert_eq!((refused.status, refused.json()["code"].as_str()), (429, Some("overloaded")));
-    // A reader that does not read holds up nobody, and is notified of what it has missed.
+    // A reader that does not read blocks nobody, and is notified of the gap.
     for _ in 0..2_000 {
         let text = format!("\"{}\"", "x".repeat(60_000)).into();
         let to = quorate_api::Recipient::Name("a".parse().unwrap());

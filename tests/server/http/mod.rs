@@ -1,4 +1,4 @@
-//! The HTTP API on a real socket, before registries that live in memory.
+//! The HTTP API on a real socket, in front of in-memory registries.
 
 mod admission;
 mod api;

@@ -1,5 +1,5 @@
-//! What callers with a credential may do and see. Each request here names its caller, so that no token
-//! is needed.
+//! Permissions of callers with a credential. Each request here names its caller directly, so no
+//! token is needed.
 
 use axum::body::{Body, to_bytes};
 use axum::http::{Method, Request};
@@ -16,7 +16,7 @@ fn caller(name: &str, read: &[&str], write: &[&str], admin: bool) -> Principal {
     Principal::with(Rights { name: name.parse().unwrap(), read: texts(read), write: texts(write), admin })
 }
 
-/// The status of an answer and its body.
+/// Sends a request, and returns the status and body of the answer.
 async fn send(api: &HttpApi, caller: &Principal, method: Method, path: &str, body: &str) -> (u16, Value) {
     let request = Request::builder().method(method).uri(path).extension(caller.clone());
     let response = api.answer(request.body(Body::from(body.to_owned())).unwrap()).await;
@@ -30,7 +30,7 @@ fn code(answer: &(u16, Value)) -> (u16, &str) {
 }
 
 #[tokio::test]
-async fn names_and_groups_out_of_reach_are_forbidden() {
+async fn names_and_groups_outside_a_credentials_prefixes_are_forbidden() {
     let api = router(reference());
     let team = caller("team", &["shared/"], &["team/"], false);
     let owner = r#"{"owner":"x"}"#;
@@ -104,9 +104,9 @@ async fn lists_show_what_may_be_read_in_whole_pages() {
     assert_eq!((status, page["names"].as_array().unwrap().len(), page["next"].as_str()), (200, 0, None));
 }
 
-/// A lease's id is all that it takes to bind something to it, and to push out what its owner is to hear.
+/// A lease's id is enough to bind entries to it, and to push out its owner's loss notices.
 #[tokio::test]
-async fn others_leases_are_neither_listed_nor_bound_to() {
+async fn leases_of_other_credentials_cannot_be_listed_or_used() {
     let api = router(reference());
     let (team, other, admin) =
         (caller("team", &[], &["team/"], false), caller("other", &[], &["o/"], false), caller("root", &[], &[], true));
@@ -155,7 +155,7 @@ async fn leases_belong_to_the_credential_that_made_them() {
         assert_eq!(send(&api, &team, Method::GET, "/v1/cp/leases/l", "").await.0, expected);
         assert_eq!(send(&api, &admin, Method::GET, "/v1/cp/leases/l", "").await.0, 200);
     }
-    // On whose word the registry acts.
+    // The registry learns which credential made the call.
     let created = Outcome::LeaseCreated { lease: "l".parse().unwrap(), ttl_ms: 5_000 };
     *cp.outcome.lock().unwrap() =
         Ok(Reply { value: created, revision: Revision::Cp(1), provenance: Provenance::default() });

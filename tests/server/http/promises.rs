@@ -1,5 +1,5 @@
-//! What every registry promises, whatever its mode and however it is reached: one suite over the reference, `cp` and `ap`, and over
-//! each of them through the client and HTTP. What a mode promises beyond that has tests of its own.
+//! The promises that every registry keeps. One suite runs against the reference, `cp` and `ap`,
+//! both directly and through the client and HTTP. Promises of a single mode have their own tests.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -33,18 +33,18 @@ trait Subject: Send + Sync {
     async fn query(&self, query: Query) -> Answer;
     async fn batch(&self, actions: Vec<Action>) -> Vec<Outcome>;
     async fn keep_alive(&self, lease: &LeaseId, seen: Vec<RecordId>) -> Result<KeepAliveReply, Refusal>;
-    /// A watch that begins with the state, or after a position.
-    async fn watch(&self, filter: Filter, after: Option<Revision>) -> Box<dyn Following>;
+    /// Opens a watch that begins with the state, or after a position.
+    async fn watch(&self, filter: Filter, after: Option<Revision>) -> Box<dyn SuiteWatch>;
 }
 
 #[async_trait]
-trait Following: Send {
-    /// The next event, with where one may go on after it. Progress is passed over.
-    async fn next(&mut self) -> (Story, Option<Revision>);
+trait SuiteWatch: Send {
+    /// Returns the next event, and the position to resume from after it. Skips progress messages.
+    async fn next(&mut self) -> (SuiteEvent, Option<Revision>);
 }
 
 #[derive(Debug)]
-enum Story {
+enum SuiteEvent {
     State(Vec<Entry>),
     Synced,
     Change(ChangeSet),
@@ -80,7 +80,7 @@ impl Subject for Direct {
         self.0.keep_alive(keep, &command_call()).await.unwrap().value.remove(0)
     }
 
-    async fn watch(&self, filter: Filter, after: Option<Revision>) -> Box<dyn Following> {
+    async fn watch(&self, filter: Filter, after: Option<Revision>) -> Box<dyn SuiteWatch> {
         let initial = after.is_none();
         let watch = WatchRequest { filter, from: after.map_or(WatchFrom::Now, WatchFrom::After), initial };
         Box::new(DirectWatch(self.0.watch(watch, Instant::now() + SOON).await.unwrap()))
@@ -92,14 +92,14 @@ fn command_call() -> CommandOptions {
 }
 
 #[async_trait]
-impl Following for DirectWatch {
-    async fn next(&mut self) -> (Story, Option<Revision>) {
+impl SuiteWatch for DirectWatch {
+    async fn next(&mut self) -> (SuiteEvent, Option<Revision>) {
         loop {
             let message = timeout(SOON, self.0.next()).await.expect("a message").expect("no end");
             let summary = match message.event {
-                WatchEvent::State(entries) => Story::State(entries),
-                WatchEvent::Synced => Story::Synced,
-                WatchEvent::Change(event) => Story::Change(Arc::unwrap_or_clone(event)),
+                WatchEvent::State(entries) => SuiteEvent::State(entries),
+                WatchEvent::Synced => SuiteEvent::Synced,
+                WatchEvent::Change(event) => SuiteEvent::Change(Arc::unwrap_or_clone(event)),
                 WatchEvent::Progress { .. } => continue,
                 other => panic!("{other:?}"),
             };
@@ -139,7 +139,7 @@ impl Subject for Remote {
         self.caller.keep_alive(self.mode(), lease, &seen, &options()).await.unwrap()
     }
 
-    async fn watch(&self, filter: Filter, after: Option<Revision>) -> Box<dyn Following> {
+    async fn watch(&self, filter: Filter, after: Option<Revision>) -> Box<dyn SuiteWatch> {
         let watch = self.client.watch(filter);
         Box::new(RemoteWatch(match after {
             None => watch.with_state(),
@@ -153,14 +153,14 @@ fn options() -> CallOptions {
 }
 
 #[async_trait]
-impl Following for RemoteWatch {
-    async fn next(&mut self) -> (Story, Option<Revision>) {
+impl SuiteWatch for RemoteWatch {
+    async fn next(&mut self) -> (SuiteEvent, Option<Revision>) {
         loop {
             let seen = timeout(SOON, self.0.next()).await.expect("a message").unwrap();
             let summary = match seen {
-                WatchUpdate::State(entries) => Story::State(entries),
-                WatchUpdate::Synced => Story::Synced,
-                WatchUpdate::Change(event) => Story::Change(event),
+                WatchUpdate::State(entries) => SuiteEvent::State(entries),
+                WatchUpdate::Synced => SuiteEvent::Synced,
+                WatchUpdate::Change(event) => SuiteEvent::Change(event),
                 WatchUpdate::Progress { .. } => continue,
                 other => panic!("{other:?}"),
             };
@@ -169,7 +169,7 @@ impl Following for RemoteWatch {
     }
 }
 
-/// Registries that this process runs: a node of each mode, alone, over real links and a real disk.
+/// In-process registries: a single node of each mode, over real links and a real disk.
 struct World {
     cp: RaftNode,
     ap: GossipNode,
@@ -216,7 +216,7 @@ async fn remote(registry: Arc<dyn Registry>) -> Remote {
     Remote { caller: Caller::new(&server.url()).unwrap(), client, _server: server }
 }
 
-/// The suite, but for what takes a clock that goes on.
+/// Runs the whole suite, except for the parts that need a running clock.
 async fn keeps_its_promises(subject: &dyn Subject) {
     a_name_has_one_owner(subject).await;
     a_condition_is_held_or_refused(subject).await;
@@ -312,7 +312,7 @@ async fn lease(subject: &dyn Subject, id: Option<&str>, ttl_ms: u64) -> LeaseId 
     }
 }
 
-/// A token of this mode that nobody was ever given.
+/// Returns a token of this mode that was never issued.
 fn never_issued(mode: Mode) -> Token {
     match mode {
         Mode::Cp => Token::Cp(u64::MAX),
@@ -337,7 +337,7 @@ async fn a_name_has_one_owner(subject: &dyn Subject) {
     );
     let second = granted(subject.execute(register("own", "b", None, Condition::Free)).await);
     assert!(second.token > first.token, "tokens rise");
-    // A copy of the first end that comes late does not touch the successor's grant.
+    // A late duplicate of the first unregistration does not touch the successor's grant.
     assert_eq!(subject.execute(unregister("own", Some(first.token))).await, Outcome::Ended(EndTime::Before));
     assert_eq!(subject.query(whereis("own", None)).await, Answer::Entry(second.clone()));
     match subject.query(whereis("own", Some(first.token))).await {
@@ -358,16 +358,17 @@ async fn a_condition_is_held_or_refused(subject: &dyn Subject) {
     let first = granted(subject.execute(with("a", Condition::Absent)).await);
     let exists = refused(subject.execute(with("a", Condition::Absent)).await);
     assert_eq!(exists, Refusal::NameExists { current: first.clone() });
-    // Hand-over: another owner by the current token, and again when the answer was lost.
+    // Handover: a new owner presents the current token, and retries as if the answer was lost.
     let second = granted(subject.execute(with("b", Condition::Token(first.token))).await);
     assert!(second.token > first.token);
     assert_eq!(held(subject.execute(with("b", Condition::Token(first.token))).await).token, second.token);
     let stale = refused(subject.execute(with("c", Condition::Token(first.token))).await);
     assert_eq!(stale, Refusal::TokenStale { current: Some(second.clone()) });
-    // Compare and set: nobody has changed it since, so another owner may have it by that.
+    // Compare and set: the entry is unchanged, so another owner may take it.
     let third = granted(subject.execute(with("c", Condition::Unchanged(second.revision.clone()))).await);
     assert!(third.token > second.token);
-    // A change of meta by whoever holds it, guarded by the revision: the second writer learns that it was not first.
+    // The holder changes the meta, guarded by the revision. The second writer learns that it was
+    // not first.
     let update = |text: &str, revision: &Revision| Action::Register {
         name: "cond".parse().unwrap(),
         owner: "c".parse().unwrap(),
@@ -423,7 +424,7 @@ async fn what_is_bound_to_a_lease_ends_with_it(subject: &dyn Subject) {
         Refusal::LeaseUnknown
     );
     assert_eq!(subject.keep_alive(&unknown, vec![]).await, Err(Refusal::LeaseUnknown));
-    // Under an id of the client's own the call may be sent again.
+    // With an id that the client chose, the call can be retried.
     let own = lease(subject, Some("own-lease"), 60_000).await;
     let again = Action::CreateLease { lease: Some(own.clone()), ttl_ms: 60_000, credential: None };
     assert_eq!(subject.execute(again).await, Outcome::LeaseHeld { lease: own.clone(), ttl_ms: 60_000 });
@@ -456,7 +457,8 @@ async fn what_is_bound_to_a_lease_ends_with_it(subject: &dyn Subject) {
     assert!(matches!(subject.query(whereis("kept", None)).await, Answer::Entry(_)));
     let members = Query::Members { group: "bound".parse().unwrap(), page: Page::default(), node: None };
     assert_eq!(subject.query(members).await, Answer::Entries { entries: vec![], next: None });
-    // An id of the client's own proves nothing to an `ap` node: it may have come to others, and have ended there or not.
+    // An id that the client chose proves nothing to an `ap` node. Other nodes may know the lease,
+    // and it may or may not have ended there.
     let (again, gone) = match subject.mode() {
         Mode::Cp => (Outcome::Ended(EndTime::Before), Refusal::LeaseExpired),
         Mode::Ap => (Outcome::Refused(Refusal::LeaseUnknown), Refusal::LeaseUnknown),
@@ -464,7 +466,7 @@ async fn what_is_bound_to_a_lease_ends_with_it(subject: &dyn Subject) {
     assert_eq!(subject.execute(revoke).await, again, "revoking again does no harm");
     assert_eq!(subject.keep_alive(&own, vec![]).await, Err(gone.clone()));
     assert_eq!(refused(subject.execute(register("bound", "a", Some(&own), Condition::Free)).await), gone);
-    // Of an id that the registry has chosen every mode knows the end for certain.
+    // If the registry chose the id, every mode knows for certain that the lease has ended.
     let revoke = Action::RevokeLease { lease: chosen.clone(), by: None };
     for ended in [EndTime::Now, EndTime::Before] {
         assert_eq!(subject.execute(revoke.clone()).await, Outcome::Ended(ended));
@@ -495,7 +497,7 @@ async fn a_batch_is_carried_out_in_order(subject: &dyn Subject) {
 }
 
 async fn a_lost_name_is_reported_until_it_is_seen(subject: &dyn Subject) {
-    // In `ap` a takeover is no conflict: what the loser gets is the end of its grant, in the watch.
+    // In `ap` a takeover is not a conflict. The loser only sees the end of its grant, in the watch.
     if subject.mode() == Mode::Ap {
         return;
     }
@@ -512,7 +514,7 @@ async fn a_lost_name_is_reported_until_it_is_seen(subject: &dyn Subject) {
     assert_eq!(subject.keep_alive(&lease, vec![]).await.unwrap().lost, []);
 }
 
-/// What a change is about, in short.
+/// Summarises a change.
 fn short(change: &Change) -> String {
     let text = |entry: &Entry| match &entry.holder {
         Holder::Owner(name, owner) => format!("{name}={owner}"),
@@ -538,11 +540,11 @@ fn why(reason: &EndReason) -> &'static str {
     }
 }
 
-/// The changes of the next events, until this one has come.
-async fn changes_to(watch: &mut Box<dyn Following>, last: &str) -> Vec<String> {
+/// Returns the changes of the next events, up to and including `last`.
+async fn changes_to(watch: &mut Box<dyn SuiteWatch>, last: &str) -> Vec<String> {
     let mut found = Vec::new();
     loop {
-        if let (Story::Change(event), _) = watch.next().await {
+        if let (SuiteEvent::Change(event), _) = watch.next().await {
             found.extend(event.changes.iter().map(short));
         }
         if found.iter().any(|change| change == last) {
@@ -560,9 +562,9 @@ async fn a_watch_tells_everything_in_order(subject: &dyn Subject) {
     let mut state = Vec::new();
     let synced = loop {
         match watch.next().await {
-            (Story::State(entries), _) => state.extend(entries),
-            (Story::Synced, position) => break position.expect("a place to go on from"),
-            (Story::Change(event), _) => panic!("a change before the state: {event:?}"),
+            (SuiteEvent::State(entries), _) => state.extend(entries),
+            (SuiteEvent::Synced, position) => break position.expect("a place to go on from"),
+            (SuiteEvent::Change(event), _) => panic!("a change before the state: {event:?}"),
         }
     };
     assert_eq!(state.iter().map(Entry::holder_text).collect::<Vec<_>>(), ["a"]);
@@ -595,12 +597,13 @@ async fn a_watch_tells_everything_in_order(subject: &dyn Subject) {
     assert_eq!(changes[..3], ["registered seen/1=a", "updated seen/1=a", "joined seen/m"]);
     assert_eq!(in_one, ["ended seen/1=a revoked", "left seen/m revoked"], "{changes:?}");
     assert_eq!(changes[5..], ["registered seen/1=b", "ended seen/1=b given", last]);
-    // Another reader, from the same place: the same events.
+    // A second reader from the same position gets the same events.
     let mut again = subject.watch(filter, Some(synced)).await;
     assert_eq!(changes_to(&mut again, last).await, changes);
 }
 
-/// Protocol C5 and A1–A3, on a clock that goes on: never sooner than its ttl after the last keep-alive was sent, and in the end.
+/// Checks protocol C5 and A1–A3 on a running clock: a lease ends eventually, but no sooner than its
+/// ttl after the last keep-alive was sent.
 async fn a_lease_lives_its_time_and_no_longer(subject: &dyn Subject) {
     let ttl = Duration::from_millis(1_000);
     let lease = lease(subject, None, 1_000).await;
@@ -614,7 +617,7 @@ async fn a_lease_lives_its_time_and_no_longer(subject: &dyn Subject) {
                 assert!(kept.expires_in_ms <= 1_000);
                 sent = now;
             }
-            // A machine that stops for a whole ttl proves nothing.
+            // If the machine stalls for a whole ttl, this proves nothing.
             Err(Refusal::LeaseExpired) if now.duration_since(sent) >= ttl => return,
             Err(other) => panic!("{other:?} after {:?}", now.duration_since(sent)),
         }

@@ -1,4 +1,4 @@
-//! HTTP by hand, byte by byte: what no client library would send.
+//! Hand-written HTTP, for requests that no client library would send.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-/// An answer, taken apart. JSON is without the newline that every such body ends with.
+/// A parsed answer. A JSON body has its trailing newline removed.
 #[derive(Debug)]
 pub struct Answer {
     pub status: u16,
@@ -24,7 +24,7 @@ impl Answer {
         serde_json::from_str(&self.body).unwrap_or_else(|error| panic!("{error}: {}", self.body))
     }
 
-    /// The `code` of a problem; fails unless it is a whole one.
+    /// Returns the `code` of a problem. Panics if the problem is incomplete.
     pub fn code(&self) -> String {
         assert_eq!(self.header("content-type"), Some("application/problem+json"), "{self:?}");
         let problem = self.json();
@@ -34,7 +34,7 @@ impl Answer {
     }
 }
 
-/// Sends bytes as they are and reads one answer, to the end of the connection.
+/// Sends raw bytes, and reads one answer until the connection closes.
 pub async fn exchange(addr: SocketAddr, bytes: &[u8]) -> Answer {
     let mut stream = TcpStream::connect(addr).await.unwrap();
     // The server may answer and close before it has read a body that it does not want.
@@ -50,7 +50,7 @@ pub async fn exchange(addr: SocketAddr, bytes: &[u8]) -> Answer {
     parse(&answer)
 }
 
-/// One request with a body and headers as given, `Host` and `Content-Length` added.
+/// Sends one request with this body and these headers. Adds `Host` and `Content-Length`.
 pub async fn send(addr: SocketAddr, method: &str, path: &str, headers: &[(&str, &str)], body: &[u8]) -> Answer {
     let mut head = format!("{method} {path} HTTP/1.1\r\nHost: {addr}\r\nConnection: close\r\n");
     for (name, value) in headers {

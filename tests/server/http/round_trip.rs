@@ -1,4 +1,4 @@
-//! What the registry says at the server is what the caller hears, for everything that it can say.
+//! Every result that a registry can return reaches the caller unchanged.
 
 use proptest::prelude::*;
 use proptest::test_runner::{Config, TestRunner};
@@ -31,7 +31,8 @@ fn runner() -> TestRunner {
     TestRunner::new(Config { cases: 400, failure_persistence: None, ..Config::default() })
 }
 
-/// Strategies of this size take more stack, without optimisation, than a test's thread has.
+/// Runs a test on a larger stack. In a debug build, strategies of this size overflow a test
+/// thread's.
 fn with_a_large_stack(test: fn()) {
     std::thread::Builder::new().stack_size(64 << 20).spawn(test).unwrap().join().unwrap();
 }

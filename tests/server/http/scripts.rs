@@ -1,4 +1,4 @@
-//! Golden scripts of the API: requests as they are typed, answers as they come.
+//! Golden scripts of the API: requests as a user types them, and their answers.
 
 use std::error::Error;
 use std::path::Path;

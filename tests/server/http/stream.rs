@@ -1,4 +1,4 @@
-//! A reader of server-sent events, by hand: a socket, chunks, and the decoder of the client.
+//! A hand-written reader of server-sent events: a socket, chunks, and the client's decoder.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -9,16 +9,16 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 /// Generous: the machine may be busy.
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
-/// A stream that has begun.
+/// An open stream.
 pub struct Stream {
     socket: TcpStream,
     pub head: String,
-    /// What has come and is not taken apart into chunks yet.
+    /// Received bytes that are not split into chunks yet.
     pending: Vec<u8>,
     pub decoder: Decoder,
-    /// Everything that came, chunks joined.
+    /// The text of all chunks so far.
     pub text: String,
     over: bool,
 }
@@ -37,7 +37,7 @@ impl Stream {
             if let Some(end) = pending.windows(4).position(|four| four == b"\r\n\r\n") {
                 break end;
             }
-            assert!(timeout(PATIENCE, socket.read_buf(&mut pending)).await.unwrap().unwrap() > 0, "closed at once");
+            assert!(timeout(TIMEOUT, socket.read_buf(&mut pending)).await.unwrap().unwrap() > 0, "closed at once");
         };
         let head = String::from_utf8(pending[..end].to_vec()).unwrap().to_ascii_lowercase();
         pending.drain(..end + 4);
@@ -48,7 +48,7 @@ impl Stream {
         self.head.split(' ').nth(1).unwrap().parse().unwrap()
     }
 
-    /// The next event; none at the end of the stream.
+    /// Returns the next event, or none at the end of the stream.
     pub async fn next(&mut self) -> Option<SentEvent> {
         loop {
             if let Some(event) = self.decoder.next_event().unwrap() {
@@ -60,7 +60,7 @@ impl Stream {
         }
     }
 
-    /// Reads one more chunk; false at the end.
+    /// Reads one more chunk. Returns false at the end.
     pub async fn more(&mut self) -> bool {
         loop {
             if let Some(chunk) = self.chunk() {
@@ -69,8 +69,7 @@ impl Stream {
                 self.decoder.push(&chunk);
                 return !self.over;
             }
-            if self.over || timeout(PATIENCE, self.socket.read_buf(&mut self.pending)).await.unwrap().unwrap_or(0) == 0
-            {
+            if self.over || timeout(TIMEOUT, self.socket.read_buf(&mut self.pending)).await.unwrap().unwrap_or(0) == 0 {
                 self.over = true;
                 return false;
             }

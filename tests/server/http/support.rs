@@ -1,4 +1,4 @@
-//! Registries in memory, and a server before them.
+//! In-memory registries, and a server in front of them.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
@@ -31,20 +31,20 @@ pub struct Scripted {
     pub outcome: Mutex<Result<Reply<Outcome>, CommandFailure>>,
     pub answer: Mutex<Result<Reply<Answer>, QueryFailure>>,
     pub batched: Mutex<Result<Reply<Vec<Outcome>>, CommandFailure>>,
-    pub kept: Mutex<Result<Reply<Vec<Kept>>, CommandFailure>>,
-    /// What each of the next watches says; every further one fails.
-    pub watches: Mutex<VecDeque<Result<Telling, WatchFailure>>>,
+    pub kept: Mutex<Result<Reply<Vec<KeepAliveResult>>, CommandFailure>>,
+    /// The messages of each of the next watches. Any further watch fails.
+    pub watches: Mutex<VecDeque<Result<WatchScript, WatchFailure>>>,
     pub asked: Mutex<Option<Asked>>,
 }
 
-/// What became of one lease that was to be kept alive.
-pub type Kept = Result<KeepAliveReply, Refusal>;
+/// The result of one lease's keep-alive.
+pub type KeepAliveResult = Result<KeepAliveReply, Refusal>;
 
-/// What one watch says.
-pub type Telling = mpsc::Receiver<WatchMessage>;
+/// The messages of one watch.
+pub type WatchScript = mpsc::Receiver<WatchMessage>;
 
-/// A watch that says what comes through a channel.
-struct Channel(Telling);
+/// A watch that forwards the messages from a channel.
+struct Channel(WatchScript);
 
 #[async_trait]
 impl WatchStream for Channel {
@@ -169,20 +169,20 @@ impl Registry for Silent {
     }
 }
 
-/// Three nodes of which the second leads, two conflicts, and faults that can be set.
-pub struct Still {
+/// A fixed cluster: three nodes with node 2 as leader, two conflicts, and faults that can be set.
+pub struct FixedCluster {
     pub faults: Option<Mutex<Faults>>,
     acknowledged: Mutex<Vec<String>>,
 }
 
-impl Still {
+impl FixedCluster {
     pub fn new(faults_enabled: bool) -> Self {
         Self { faults: faults_enabled.then(Mutex::default), acknowledged: Mutex::default() }
     }
 }
 
 #[async_trait]
-impl Cluster for Still {
+impl Cluster for FixedCluster {
     fn status(&self) -> ClusterStatus {
         let node = |id: NodeId| NodeStatus {
             id,
@@ -321,14 +321,14 @@ impl Server {
     }
 }
 
-/// Both registries before a still cluster with faults.
+/// Returns a server state with both registries and a fixed cluster that allows faults.
 pub fn state(cp: Arc<dyn Registry>, ap: Arc<dyn Registry>) -> HttpState {
     HttpState {
         node: 1,
-        messages: Arc::new(Postbox::default()),
+        messages: Arc::new(MemoryMessaging::default()),
         cp,
         ap,
-        cluster: Arc::new(Still::new(true)),
+        cluster: Arc::new(FixedCluster::new(true)),
         default_mode: Mode::Cp,
         allow_origins: vec!["https://console.example".to_owned()],
         max_in_flight: MAX_IN_FLIGHT_DEFAULT,
@@ -339,19 +339,19 @@ pub fn state(cp: Arc<dyn Registry>, ap: Arc<dyn Registry>) -> HttpState {
     }
 }
 
-/// An in-memory `cp`, and an `ap` that says that it starts.
+/// Returns a server state with an in-memory `cp`, and an `ap` that is still starting.
 pub fn reference() -> HttpState {
     state(Arc::new(Reference::default()), Scripted::new(Mode::Ap))
 }
 
 /// Messages between inboxes in memory.
 #[derive(Default)]
-pub struct Postbox {
+pub struct MemoryMessaging {
     open: Mutex<Vec<(String, Arc<InboxQueue>)>>,
 }
 
 #[async_trait]
-impl Messaging for Postbox {
+impl Messaging for MemoryMessaging {
     async fn send(
         &self,
         mode: Mode,

@@ -1,4 +1,4 @@
-//! Watches: what a stream says, how it begins, and how it ends.
+//! Watches: the events of a stream, how it begins, and how it ends.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -87,7 +87,7 @@ async fn a_stream_has_the_events_of_the_registry() {
         let read = read_message(Mode::Cp, &event.event, id, &event.data).unwrap();
         assert_eq!(read.as_ref(), Some(message), "{event:?}");
     }
-    // Nothing follows an overflow, whatever the registry would say.
+    // Nothing follows an overflow, whatever the registry sends.
     let _ = senders[0].send(registered("e", 9)).await;
     assert_eq!(stream.next().await, None);
     assert!(stream.text.starts_with("retry: 1000\n\n"), "{}", stream.text);
@@ -111,7 +111,7 @@ async fn a_state_without_entries_is_sent_all_the_same() {
 }
 
 #[tokio::test]
-async fn a_silent_stream_shows_that_it_lives() {
+async fn an_idle_stream_sends_heartbeats() {
     let (server, _, senders) = scripted(1).await;
     let mut stream = Stream::open(server.addr, "/v1/cp/watch", &[]).await;
     while !stream.text.contains("\n:\n\n") {
@@ -122,7 +122,7 @@ async fn a_silent_stream_shows_that_it_lives() {
 }
 
 #[tokio::test]
-async fn what_is_asked_for_is_what_the_registry_hears() {
+async fn watch_parameters_reach_the_registry_unchanged() {
     let (server, cp, _senders) = scripted(6).await;
     let filter = |names: &[&str], name_prefixes: &[&str], groups: &[&str], group_prefixes: &[&str]| Filter {
         names: names.iter().map(|text| text.parse().unwrap()).collect(),
@@ -145,7 +145,7 @@ async fn what_is_asked_for_is_what_the_registry_hears() {
         ),
         ("?after=5", &[], everything.clone(), WatchFrom::After(Revision::Cp(5)), false),
         ("?initial=true&timeout_ms=500", &[], everything.clone(), WatchFrom::Now, true),
-        // As a browser does that connects again.
+        // A browser does this when it reconnects.
         ("?initial=true", last, everything.clone(), resume.clone(), false),
         ("?after=5", last, everything, resume, false),
     ];
@@ -197,7 +197,7 @@ async fn a_watch_that_cannot_begin_is_refused_before_the_stream() {
 }
 
 #[tokio::test]
-async fn a_registry_that_does_not_begin_is_given_up_by_the_deadline_and_a_stream_is_not() {
+async fn the_deadline_applies_to_opening_a_watch_but_not_to_its_stream() {
     let silent = Server::start(state(Arc::new(Silent(Mode::Cp)), Arc::new(Silent(Mode::Ap)))).await;
     let answer = raw::send(silent.addr, "GET", "/v1/ap/watch?timeout_ms=100", &[], b"").await;
     assert_eq!((answer.status, answer.code().as_str()), (504, "timeout"));
@@ -220,7 +220,7 @@ async fn streams_have_permits_of_their_own() {
     let answer = raw::send(server.addr, "GET", "/v1/cp/watch", &[], b"").await;
     assert_eq!((answer.status, answer.code().as_str()), (429, "overloaded"));
     assert_eq!(answer.header("retry-after"), Some("1"));
-    // They take no permits of calls.
+    // Streams do not use the permits of calls.
     assert_eq!(raw::send(server.addr, "GET", "/v1/cluster", &[], b"").await.status, 200);
     // HEAD asks whether one could watch, and holds nothing.
     drop(second);
@@ -238,11 +238,11 @@ async fn streams_have_permits_of_their_own() {
 }
 
 #[tokio::test]
-async fn a_reader_that_stops_reading_holds_up_nobody() {
+async fn a_reader_that_stops_reading_blocks_nobody() {
     let (server, _, senders) = scripted(2).await;
     let lazy = Stream::open(server.addr, "/v1/cp/watch", &[]).await;
     let mut eager = Stream::open(server.addr, "/v1/cp/watch", &[]).await;
-    // As a feed does it: what the lazy one does not take is not waited for.
+    // Like a real feed, this does not wait for the slow reader.
     let mut refused = 0;
     let long = |revision| {
         let meta = format!(r#"{{"long":"{}"}}"#, "x".repeat(8_000)).parse().unwrap();
@@ -257,7 +257,7 @@ async fn a_reader_that_stops_reading_holds_up_nobody() {
             }
         }
     }
-    // The server takes no more than its buffers and the sockets' hold: some MiB of these 24.
+    // The server takes only what fits in its own and the sockets' buffers: a few of these 24 MiB.
     assert!(refused > 500, "only {refused} were not taken");
     drop(lazy);
 }
@@ -278,6 +278,6 @@ async fn a_stopping_server_ends_its_streams_at_once() {
     drop(stop);
     assert_eq!(stream.next().await, None);
     serving.await.unwrap().unwrap();
-    // Sooner than calls in flight would be given up.
+    // Sooner than the timeout for calls in flight.
     assert!(began.elapsed() < Duration::from_secs(4), "{:?}", began.elapsed());
 }
