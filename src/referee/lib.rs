@@ -1,4 +1,46 @@
-//! Referee.
+//! Quorate's referee. It runs one workload under one schedule of faults on several systems, checks
+//! in Jepsen's manner what each of them promised, and shows them side by side.
+//!
+//! This is `quorate compare --systems caspaxos,3pc`, with two models that need no processes:
+//!
+//! ```no_run
+//! use quorate_referee::{
+//!     Comparison, Entrant, FaultPlan, Settings, TestEnvironment, compare, judge, system_named,
+//!     write_report,
+//! };
+//!
+//! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
+//! let out = std::path::PathBuf::from("run");
+//! std::fs::create_dir(&out)?;
+//! let environment = TestEnvironment::new("quorate".into(), out.clone());
+//! let mut entrants = Vec::new();
+//! for name in ["caspaxos", "3pc"] {
+//!     entrants.push(Entrant { system: system_named(name, &environment)?, decides: true });
+//! }
+//! let (seconds, nodes, seed) = (20, 5, 1);
+//! let comparison = Comparison {
+//!     entrants,
+//!     plan: FaultPlan::new(&"halves".parse()?, seconds, nodes, seed)?,
+//!     nodes,
+//!     out: out.clone(),
+//!     settings: Settings::default(),
+//!     skipped: Vec::new(),
+//!     command: "the example".to_owned(),
+//!     started_at: jiff::Timestamp::now().to_string(),
+//!     facts: Vec::new(),
+//! };
+//! let (_stop, stopped) = tokio::sync::watch::channel(false);
+//! let judged = judge(compare(comparison, stopped, &|_, _| {}).await?);
+//! println!("{:?}: {}", judged.verdict(), write_report(&judged, &out)?.display());
+//! # Ok(()) }
+//! ```
+//!
+//! | to | use |
+//! |---|---|
+//! | test a system of your own | implement [`System`], [`Running`] and [`SystemClient`] |
+//! | run systems through faults | [`compare()`], with a [`FaultPlan`] |
+//! | get verdicts, and show them | [`judge`], [`terminal_table`], [`write_report`] |
+//! | check a history in a file for linearizability | [`check_file`] |
 
 mod analysis;
 mod campaign;
@@ -44,6 +86,7 @@ pub mod export {
     pub use crate::formats::export::{edn, edn_of_many, log, registers};
 }
 
+/// For this project's tests and benchmarks. Anything here may change in any release.
 #[doc(hidden)]
 pub mod internals {
     pub use crate::run::history::ANSWER_DROPPED;

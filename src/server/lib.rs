@@ -1,4 +1,28 @@
-//! Server.
+//! One node of Quorate: the registries `cp` (Raft) and `ap` (gossip) behind one HTTP API, and one
+//! port for all traffic between nodes. `quorate serve` is a thin shell around this crate.
+//!
+//! ```no_run
+//! use clap::Parser;
+//! use quorate_server::{Config, RunningNode, ServeArgs};
+//!
+//! #[derive(Parser)]
+//! struct Flags {
+//!     #[command(flatten)]
+//!     serve: ServeArgs,
+//! }
+//!
+//! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
+//! // A cluster of one node.
+//! let flags = Flags::parse_from(["node", "--http", "127.0.0.1:7401", "--data", "node-1"]);
+//! let node = RunningNode::start(Config::try_from(flags.serve)?).await?;
+//! println!("{}", node.greeting());
+//! tokio::signal::ctrl_c().await?;
+//! node.stop().await;
+//! # Ok(()) }
+//! ```
+//!
+//! [`ServeArgs`] has all settings. [`restore`] makes the first node of a new cluster from a backup.
+//! To read the code, begin with `docs/architecture.md` in the repository.
 
 mod cluster;
 mod delivery;
@@ -29,6 +53,7 @@ pub mod identity {
     pub use crate::node::identity::{is_taken, read};
 }
 
+/// For this project's tests and benchmarks. Anything here may change in any release.
 #[doc(hidden)]
 pub mod internals {
     pub use crate::cluster::{Backup, ChangeRefusal, Cluster, MembershipChange, MembershipOutcome};

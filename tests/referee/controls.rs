@@ -1,6 +1,6 @@
 //! Controls: nodes with one planted flaw each, and the promise that convicts each of them in a
 //! whole run. Every checker has its control here, because a checker that convicts nobody proves
-//! nothing. Run them with `cargo test --test referee controls`.
+//! nothing. Run them with `.ci/long controls`.
 
 use quorate_referee::Verdict;
 use quorate_referee::internals::systems::clock;
@@ -22,8 +22,8 @@ fn run(system: &'static [&'static str], faults: &'static str, seed: u64) -> Run 
     Run { systems: system, nodes: 3, seconds: 10, faults, seed }
 }
 
+/// One control is in every run of the tests, so that a referee that convicts nobody cannot land.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "long: a whole comparison"]
 async fn cp_that_reads_locally_is_convicted() {
     convicts(run(&["cp-local-reads"], "halves", 3), &["linearizable-names"]).await;
 }

@@ -49,9 +49,12 @@ fn all_are_right(dir: &Path) -> ResultCount {
 }
 
 #[test]
+#[ignore = "long: other people's histories"]
 fn the_histories_of_porcupine_and_knossos_get_their_verdicts() {
     let Some(corpus) = std::env::var_os("QUORATE_CORPUS") else {
-        skipped("set QUORATE_CORPUS to a directory that holds porcupine/verdicts.tsv and knossos/verdicts.tsv");
+        skipped(
+            "set QUORATE_CORPUS to a directory with a checkout of porcupine and of knossos, each with verdicts.tsv",
+        );
         return;
     };
     for part in ["porcupine", "knossos"] {

@@ -85,8 +85,8 @@ fn a_node_with_a_full_disk_stops_with_one_line_and_loses_nothing() {
     );
 }
 
+/// Long, and still in every run of the tests: nothing else shows that writes reach the disk.
 #[test]
-#[ignore = "long: a whole comparison"]
 fn acknowledged_writes_survive_a_power_cut_of_all_nodes_only_with_fsync() {
     if let Some(why) = disk::missing() {
         return skipped(&why);

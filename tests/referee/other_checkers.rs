@@ -141,6 +141,7 @@ fn written(
 }
 
 #[test]
+#[ignore = "long: other people's checkers"]
 fn porcupine_gives_the_same_verdicts() {
     let porcupine = match Porcupine::build() {
         Ok(porcupine) => porcupine,
@@ -159,6 +160,7 @@ fn porcupine_gives_the_same_verdicts() {
 }
 
 #[test]
+#[ignore = "long: other people's checkers"]
 fn knossos_gives_the_same_verdicts() {
     let Some(source) = std::env::var_os("QUORATE_KNOSSOS") else {
         return skipped("set QUORATE_KNOSSOS to a checkout of jepsen-io/knossos");

@@ -23,6 +23,7 @@ fn run(command: &mut Command) -> Option<Output> {
 }
 
 #[test]
+#[ignore = "long: needs systemd"]
 fn systemd_accepts_the_unit_and_finds_it_hardened() {
     let dir = temporary();
     let unit = dir.path().join("quorate.service");

@@ -236,8 +236,7 @@ impl Run {
         let text = fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join(page)).unwrap();
         let mut count = 0;
         for block in blocks(&text) {
-            // The README's test commands have a comment of their own, for the gate.
-            if !block.comment.starts_with("not run: ") && block.comment != "tests" {
+            if !block.comment.starts_with("not run: ") {
                 count += block.commands.len();
                 self.block(block);
             }

@@ -1,4 +1,4 @@
-//! The gate runs every test, and pages name tests, pages and headings that exist.
+//! The gates run every test, and pages name tests, pages and headings that exist.
 
 use std::path::Path;
 
@@ -28,10 +28,10 @@ fn not_merely_long(source: &str) -> Vec<String> {
     others.map(|(function, _)| function).collect()
 }
 
-/// A project that left its tests of partitions out of the usual run did not notice when they began to fail. Here the long ones
-/// are ignored while somebody works, and the gate runs them all: by the README's two commands, of which none has a filter.
+/// A project that left its partition tests out of the usual run did not notice when they began to
+/// fail. Here `.ci/run` has all tests that are not ignored, and `.ci/long` all that are.
 #[test]
-fn no_test_is_left_out_of_the_gate() {
+fn every_test_is_in_one_of_the_gates() {
     // This file speaks of the attribute.
     let others = all_code().into_iter().filter(|source| !source.file.ends_with("tidy/gate.rs")).collect::<Vec<_>>();
     let found = others.iter().flat_map(|source| not_merely_long(&source.text)).collect::<Vec<_>>();
@@ -41,11 +41,19 @@ fn no_test_is_left_out_of_the_gate() {
     assert_eq!(not_merely_long(planted), ["both_modes_survive"]);
 
     let readme = read("README.md");
-    let block = readme.split_once("<!-- tests -->\n```sh\n").unwrap().1.split_once("```").unwrap().0;
-    let commands = block.lines().map(|line| line.split('#').next().unwrap_or_default().trim());
-    assert_eq!(commands.collect::<Vec<_>>(), ["cargo test", "cargo test -- --ignored --test-threads 2"]);
+    let commands = readme.lines().filter_map(|line| line.split_once("# the tests")).map(|(command, _)| command.trim());
+    assert_eq!(commands.collect::<Vec<_>>(), ["cargo test"]);
     let gate = read(".ci/run");
-    assert!(gate.contains("/^<!-- tests -->$/") && !gate.contains("cargo test"), "the gate has commands of its own");
+    assert!(gate.contains("# the tests") && !gate.contains("cargo test"), "the gate has commands of its own");
+
+    // `cargo test` runs the default members only.
+    let manifest = read("Cargo.toml");
+    let tested = manifest.lines().find(|line| line.starts_with("default-members")).unwrap();
+    for source in others.iter().filter(|source| source.text.contains("#[test]") || source.text.contains("::test]")) {
+        let package = source.file.ancestors().find(|dir| root().join(dir).join("Cargo.toml").exists()).unwrap();
+        let package = package.to_str().unwrap();
+        assert!(package.is_empty() || tested.contains(package), "no gate runs {}", source.file.display());
+    }
 }
 
 /// The tests that a page names, as `file::claim`.

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-use super::{Breach, Source, assert_none, sources};
+use super::{Breach, Source, assert_none, read, sources};
 
 /// The layers of the crates, and which layers of its crate each may import.
 const LAYERS: &[(&str, &[&str])] = &[
@@ -176,6 +176,29 @@ fn cycles(sources: &[Source]) -> BTreeSet<Vec<String>> {
 #[test]
 fn imports_point_downwards() {
     assert_none(sources("src").iter().flat_map(breaches).collect());
+}
+
+/// Returns all packages that a package needs with any feature, by `Cargo.lock`.
+fn dependencies(lock: &str, package: &str) -> BTreeSet<String> {
+    let (mut found, mut open) = (BTreeSet::new(), vec![package.to_owned()]);
+    while let Some(next) = open.pop() {
+        let sections = lock.split("[[package]]\n").filter(|section| section.starts_with(&format!("name = \"{next}\"")));
+        let names = sections.flat_map(str::lines).filter_map(|line| line.strip_prefix(" \"")?.split([' ', '"']).next());
+        open.extend(names.filter(|name| found.insert((*name).to_owned())).map(str::to_owned));
+    }
+    found
+}
+
+#[test]
+fn neither_client_nor_referee_needs_the_server_or_its_libraries() {
+    let lock = read("Cargo.lock");
+    for library in ["quorate-server", "openraft", "sled", "axum", "clap"] {
+        assert!(dependencies(&lock, "quorate").contains(library));
+        for package in ["quorate-api", "quorate-client", "quorate-referee"] {
+            assert!(!dependencies(&lock, package).contains(library), "{package} needs {library}");
+        }
+    }
+    assert!(!dependencies(&lock, "quorate-server").contains("quorate-referee"));
 }
 
 #[test]

@@ -152,8 +152,10 @@ fn every_file_keeps_the_rules() {
 }
 
 #[test]
-fn public_types_have_names_of_their_own() {
-    assert_none(defined_twice(&sources("src")));
+fn public_types_have_names_of_their_own_in_each_crate() {
+    for directory in ["src/api", "src/client", "src/server", "src/referee", "src/cli"] {
+        assert_none(defined_twice(&sources(directory)));
+    }
 }
 
 /// Whatever changes the core does so in a step of the core, after which conflicts are resolved and
@@ -171,9 +173,10 @@ fn the_architecture_page_names_every_directory_and_only_files_that_exist() {
     let named = named_paths(&page).collect::<BTreeSet<_>>();
     let gone = named.iter().filter(|path| !root().join(path).exists()).collect::<Vec<_>>();
     assert_eq!(gone, Vec::<&&str>::new(), "the page names what is gone");
-    let entries = fs::read_dir(root().join("src")).unwrap().map(|entry| entry.unwrap());
-    let directories = entries.filter(|entry| entry.path().is_dir());
-    let names = directories.map(|entry| format!("src/{}/", entry.file_name().to_str().unwrap()));
+    let parents = ["src", "src/api", "src/server", "src/referee"];
+    let entries = parents.iter().flat_map(|parent| fs::read_dir(root().join(parent)).unwrap());
+    let directories = entries.map(|entry| entry.unwrap().path()).filter(|path| path.is_dir());
+    let names = directories.map(|path| format!("{}/", path.strip_prefix(root()).unwrap().display()));
     let missing = names.filter(|name| !named.contains(name.as_str())).collect::<Vec<_>>();
     assert_eq!(missing, Vec::<String>::new(), "the page does not name these");
 }

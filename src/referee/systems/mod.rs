@@ -12,7 +12,7 @@
 //!
 //! - [`mod@quorate`]: our own nodes
 //! - [`external`], [`entry_store`]: what systems by others have in common, nodes and calls;
-//!   [`etcd`], [`zookeeper`], [`erlang`], and [`postgresql`](crate::systems::postgresql), which needs a
+//!   [`etcd`], [`zookeeper`], [`erlang`], and [`postgresql`], which needs a
 //!   client crate
 //! - [`teaching`]: protocols to be read beside their papers
 

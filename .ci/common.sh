@@ -1,0 +1,52 @@
+# What both gates share. They source it from the repository's root.
+
+target=${CARGO_TARGET_DIR:-target}
+# The program that `cargo test` builds, with the planted flaws. With other features, most
+# dependencies would be compiled a second time.
+quorate=$target/debug/quorate
+
+# The output of all tests so far.
+log=$(mktemp)
+trap 'rm -f "$log"' EXIT
+
+step() { printf '\n== %s (%s s so far)\n' "$*" "$SECONDS"; }
+
+# Installs those of these Debian packages that are missing. Without apt-get or root it only says so:
+# a test that lacks a program is then skipped.
+need() {
+    local package missing=() policy=/usr/sbin/policy-rc.d made= status=0
+    for package in "$@"; do
+        [ "$(dpkg-query --show --showformat '${db:Status-Status}' "$package" 2>/dev/null)" = installed ] ||
+            missing+=("$package")
+    done
+    [ ${#missing[@]} != 0 ] || return 0
+    if ! command -v apt-get >/dev/null || [ "$(id -u)" != 0 ]; then
+        echo "Installing takes apt-get and root. Tests may need: ${missing[*]}"
+        return 0
+    fi
+    echo "installing ${missing[*]}"
+    # The tests start their own servers, so no package may start its service.
+    [ -e "$policy" ] || { made=$policy && printf '#!/bin/sh\nexit 101\n' >"$made" && chmod +x "$made"; }
+    apt-get update -qq &&
+        DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends "${missing[@]}" >/dev/null ||
+        status=$?
+    [ -z "$made" ] || rm -f "$made"
+    return "$status"
+}
+
+# Runs a command that runs tests, and keeps its output for `summary`.
+tests() {
+    echo "\$ $*"
+    "$@" 2>&1 </dev/null | tee -a "$log"
+}
+
+# Prints why tests were skipped, one line for each.
+skips() { grep -o 'skipped: .*' "$log" || true; }
+
+# Prints the counts of all tests so far. The harness counts a skipped test as passed.
+summary() {
+    skips
+    awk '/^test result:/ { passed += $4; failed += $6 }
+         /skipped: / { skipped += 1 }
+         END { printf "%d passed, %d failed, %d skipped\n", passed - skipped, failed, skipped }' "$log"
+}
