@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 /// Limit of a check. A clock, if there is one, is the caller's.
 #[derive(Clone, Copy)]
 pub struct Budget<'a> {
-    stop: Option<&'a (dyn Fn() -> bool + Sync)>,
+    pub(super) stop: Option<&'a (dyn Fn() -> bool + Sync)>,
     pub(super) steps: u64,
 }
 
