@@ -486,7 +486,7 @@ fn interrupted(end: EventKind, later: impl Fn(&mut Log)) -> Vec<Fate> {
     log.cut(1_000.0, 5_000.0);
     log.call(0, 1, Whole, 990.0, register("x", "a", "a"), Some((1_100.0, end)));
     later(&mut log);
-    cp(log).interrupted.into_iter().map(|registration| registration.fate).collect()
+    cp(log).interrupted.into_iter().map(|registration| registration.outcome).collect()
 }
 
 #[test]

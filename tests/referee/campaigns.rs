@@ -136,7 +136,7 @@ fn a_schedule_says_what_was_done_to_whom() {
     let schedule: Value = serde_json::from_str(&schedule).unwrap();
     assert_eq!(schedule["format"], 2);
     assert!(
-        schedule["faults"][0]["harm"]["cut"]["links"].as_array().is_some_and(|links| !links.is_empty()),
+        schedule["faults"][0]["action"]["cut"]["links"].as_array().is_some_and(|links| !links.is_empty()),
         "{schedule}"
     );
 }

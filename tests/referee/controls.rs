@@ -105,7 +105,7 @@ async fn ap_that_keeps_no_record_of_a_conflict_is_convicted() {
 async fn ap_that_tells_no_loser_is_convicted() {
     // Long enough for a loser to keep its lease alive until all nodes know, before the next cut.
     let long = Run { seconds: 20, ..run(&["ap-mute-losers"], "halves", 16) };
-    convicts(long, &["losers-told"]).await;
+    convicts(long, &["losers-notified"]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

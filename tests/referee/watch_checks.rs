@@ -281,9 +281,9 @@ fn unwatched(received: Option<(&str, &str)>) -> Log {
 #[test]
 fn a_loser_that_is_never_notified_and_one_that_is_notified_of_anothers_loss_convict() {
     let found = ap(contested(Some(("a", "r"))));
-    assert_eq!(verdict(&found, "losers-told"), Holds, "{:?}", found.loss_notices);
-    assert_eq!(verdict(&ap(contested(None)), "losers-told"), Violated);
-    assert_eq!(verdict(&ap(unwatched(None)), "losers-told"), Violated, "all nodes showed that they knew");
+    assert_eq!(verdict(&found, "losers-notified"), Holds, "{:?}", found.loss_notices);
+    assert_eq!(verdict(&ap(contested(None)), "losers-notified"), Violated);
+    assert_eq!(verdict(&ap(unwatched(None)), "losers-notified"), Violated, "all nodes showed that they knew");
     let mut cut_again = unwatched(None);
     cut_again.cut(2_300.0, 8_000.0);
     assert_eq!(ap(cut_again).loss_notices.owed, 0, "whoever answered may not have known");

@@ -38,7 +38,6 @@ pub struct ConflictFindings {
     /// Losing grants without a record, whose node was killed before a peer had confirmed them.
     pub at_risk: usize,
     /// Nodes that returned their records at the end.
-    #[serde(rename = "told_by")]
     pub reported_by: Vec<NodeId>,
     /// All records, for the page.
     pub list: Vec<ListedRecord>,
@@ -229,7 +228,6 @@ pub struct LossNotices {
     /// Losing grants whose leases were kept alive for long enough after the loss was known.
     pub owed: usize,
     /// Losing grants whose owners were notified.
-    #[serde(rename = "told")]
     pub delivered: usize,
     pub missing: Vec<Evidence>,
     /// Notices to the wrong lease, and notices that differ from the nodes' records.

@@ -16,11 +16,11 @@ pub struct InterruptedRegistration {
     pub name: String,
     pub owner: String,
     #[serde(flatten)]
-    pub fate: Fate,
+    pub outcome: Fate,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-#[serde(tag = "fate", rename_all = "kebab-case")]
+#[serde(tag = "outcome", rename_all = "kebab-case")]
 pub enum Fate {
     /// Some nodes show the owner at the end, and others do not.
     Split { committed: Vec<NodeId>, aborted: Vec<NodeId> },
@@ -40,14 +40,14 @@ pub fn find(timeline: &Timeline) -> Vec<InterruptedRegistration> {
         let under_way = timeline.ops[..begun].iter().filter(|op| op.ended.is_none_or(|at| at >= fault.begin.from));
         found.extend(under_way.filter_map(|op| {
             let What::Register { name, owner, .. } = op.what else { return None };
-            let fate = fate(timeline, fault, op, name, owner)?;
-            Some(InterruptedRegistration { name: name.clone(), owner: owner.clone(), fate })
+            let outcome = outcome_of(timeline, fault, op, name, owner)?;
+            Some(InterruptedRegistration { name: name.clone(), owner: owner.clone(), outcome })
         }));
     }
     found
 }
 
-fn fate(timeline: &Timeline, fault: &RecordedFault, op: &ClientOp, name: &str, owner: &str) -> Option<Fate> {
+fn outcome_of(timeline: &Timeline, fault: &RecordedFault, op: &ClientOp, name: &str, owner: &str) -> Option<Fate> {
     let (committed, aborted) = at_end(timeline, name, owner);
     if !committed.is_empty() && !aborted.is_empty() {
         return Some(Fate::Split { committed, aborted });

@@ -75,7 +75,6 @@ pub struct Findings {
     pub fencing: Fencing,
     pub expiry: Expiry,
     pub watches: WatchFindings,
-    #[serde(rename = "tidings")]
     pub loss_notices: LossNotices,
     pub sessions: Sessions,
     pub sets: Sets,

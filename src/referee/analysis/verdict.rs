@@ -157,7 +157,7 @@ pub fn promises(timeline: &Timeline, found: &Findings) -> Vec<Promise> {
         add("one-record-per-loser", "One conflict record for each loser", true, one_record(timeline, found));
     }
     if promises.records && conflicts && leases && cuts {
-        add("losers-told", "Every loser is notified", true, notices::losers_are_notified(found));
+        add("losers-notified", "Every loser is notified", true, notices::losers_are_notified(found));
     }
     add("tested", "The run tested what it should", true, tested(timeline, found));
     list

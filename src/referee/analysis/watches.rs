@@ -25,7 +25,6 @@ pub struct WatchFindings {
     /// Streams that continued an earlier one.
     pub resumed: usize,
     /// Changes that were reported, to all watchers together.
-    #[serde(rename = "told")]
     pub reported: usize,
     /// Watchers that were up to date before the run ended.
     pub caught_up: usize,

@@ -39,12 +39,12 @@ pub(super) fn interrupted(run: &FinishedRun, found: &Findings) -> Option<String>
     }
     let mut examples = Vec::<&InterruptedRegistration>::new();
     for registration in &found.interrupted {
-        let kind = discriminant(&registration.fate);
-        if examples.iter().all(|known| discriminant(&known.fate) != kind) {
+        let kind = discriminant(&registration.outcome);
+        if examples.iter().all(|known| discriminant(&known.outcome) != kind) {
             examples.push(registration);
         }
     }
-    let sentences = examples.iter().map(|InterruptedRegistration { name, owner, fate }| match fate {
+    let sentences = examples.iter().map(|InterruptedRegistration { name, owner, outcome }| match outcome {
         Fate::Split { committed, aborted } => format!(
             "A cut split the registration of {name} by {owner}: {} committed it, {} aborted it, and they never agreed.",
             servers(committed),

@@ -36,7 +36,7 @@ pub(super) struct NameRows<'a> {
     /// Row for each owner, by first grant.
     owners: Vec<OwnerRow<'a>>,
     more_owners: usize,
-    doubles: Vec<Double>,
+    two_owners: Vec<Double>,
     resolutions: Vec<Resolution<'a>>,
 }
 
@@ -179,7 +179,7 @@ fn rows_of<'a>(
         calls: calls(timeline, name),
         more_owners: owners.len().saturating_sub(OWNERS_MAX),
         owners: owners.into_iter().take(OWNERS_MAX).collect(),
-        doubles: doubles.iter().filter(|(_, of)| *of == name).map(|(double, _)| *double).collect(),
+        two_owners: doubles.iter().filter(|(_, of)| *of == name).map(|(double, _)| *double).collect(),
         resolutions: records
             .map(|record| Resolution {
                 at: resolved_at(timeline, name, &record.loser_token).unwrap_or(ms(record.first_seen)),

@@ -355,7 +355,7 @@ pub struct FaultEvent {
     /// Kind of fault, as in `--faults`.
     pub kind: String,
     /// None in old histories.
-    #[serde(rename = "harm", default, skip_serializing_if = "Option::is_none")]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub action: Option<ActionName>,
     /// False: the fault ends.
     pub begins: bool,

@@ -30,7 +30,7 @@ const LISTED_PROMISES: [&str; 15] = [
     "no-member-twice",
     "watch-exact",
     "watch-at-least-once",
-    "losers-told",
+    "losers-notified",
 ];
 
 impl<'r> Lister<'r> {

@@ -55,7 +55,6 @@ struct Call {
     node: Option<NodeId>,
     from: f64,
     to: Option<f64>,
-    #[serde(rename = "told")]
     text: String,
     events: Vec<Box<RawValue>>,
 }

@@ -36,7 +36,7 @@ function callTable(anomaly) {
     const bar = node("span", { class: call.to === null ? "run open" : "run", style: `left:${left.toFixed(2)}%;width:${Math.max(0, wide).toFixed(2)}%` });
     const culprit = call.at === anomaly.culprit;
     return node("tr", culprit ? { class: "culprit" } : {}, node("td", {}, String(call.process)), node("td", {}, call.node === null ? "" : String(call.node)),
-      node("td", {}, seconds(call.from, 3)), node("td", {}, call.to === null ? "unknown" : seconds(call.to, 3)), node("td", { class: "gantt" }, bar), node("td", {}, culprit ? `▸ ${call.told}` : call.told));
+      node("td", {}, seconds(call.from, 3)), node("td", {}, call.to === null ? "unknown" : seconds(call.to, 3)), node("td", { class: "gantt" }, bar), node("td", {}, culprit ? `▸ ${call.text}` : call.text));
   };
   const head = node("tr", {}, ...["Process", "Node", "From", "To", "When", "Call"].map((text) => node("th", { scope: "col" }, text)));
   return node("div", { class: "scroll" }, node("table", { class: "calls" }, node("thead", {}, head), node("tbody", {}, ...calls.map(row))));

@@ -86,7 +86,7 @@ function notesOf(lanes, cut) {
   const isOwned = lanes.nodes.some((row) => row.some(([from]) => from < healed))
     || lanes.owners.some(({ grants }) => grants.some(({ acked }) => acked !== null && acked < healed));
   const nobody = cut && !isOwned ? [{ from: cut.from_ms, to: healed, kind: "", text: "nobody gets it" }] : [];
-  const doubles = lanes.doubles.map(([from, to, number]) => ({ from, to, kind: "double", text: `two owners, ${duration(to - from)}${chosen.detailed ? ` (#${number})` : ""}` }));
+  const doubles = lanes.two_owners.map(([from, to, number]) => ({ from, to, kind: "double", text: `two owners, ${duration(to - from)}${chosen.detailed ? ` (#${number})` : ""}` }));
   const resolved = lanes.resolutions.map(({ at, winner }) => ({ from: at, to: data.end, kind: "resolved", text: `${clientOf(winner)} keeps it` }));
   // Several losers need the word only once.
   return [...nobody, ...doubles, ...resolved.slice(0, 1)];
@@ -96,7 +96,7 @@ function pictureOf(system, owners) {
   const lanes = lanesOf(system);
   const first = data.systems.map(cutOf).find(Boolean);
   const cut = first && system.faults.find((fault) => fault.id === first.id);
-  const double = lanes?.doubles.reduce((sum, [from, to]) => sum + to - from, 0);
+  const double = lanes?.two_owners.reduce((sum, [from, to]) => sum + to - from, 0);
   const about = !lanes ? `${system.name} has nothing on this name` : `Who owns ${lanes.name} on ${system.name}: ${double ? `two owners at once for ${duration(double)}` : "never two owners at once"}`;
   return {
     from: chosen.from, to: chosen.to, label: about, owners,

@@ -21,7 +21,6 @@ pub struct Fault {
     pub at_ms: u64,
     /// None if the fault outlasts the run.
     pub until_ms: Option<u64>,
-    #[serde(rename = "harm")]
     pub action: FaultAction,
 }
 
