@@ -94,7 +94,7 @@ async fn cp_refuses_and_agrees_where_ap_answers_and_settles() {
     }
     // The price of always answering. It is no failure.
     assert_eq!(verdict_on(ap, "one-owner"), Verdict::Violated);
-    for name in ["leader", "scheduler", "mailer", "cleaner", "leader-2", "scheduler-2", "mailer-2", "cleaner-2"] {
+    for name in ["scheduler", "mailer", "cleaner", "indexer", "scheduler-2", "mailer-2", "cleaner-2", "indexer-2"] {
         assert!(ap.conflicts.list.iter().any(|record| record.name == name), "{name}: {:?}", ap.conflicts);
     }
 }

@@ -75,14 +75,14 @@ async fn systems_that_fared_alike_share_a_clause() {
     assert!(summary.contains(" cp and etcd refused ") && summary.contains(" ap answered everywhere, "), "{summary}");
 }
 
-/// Returns a run of a teaching model in which no side of a cut can register `leader`. If it splits,
+/// Returns a run of a teaching model in which no side of a cut can register `scheduler`. If it splits,
 /// two servers show another name at the end, and three do not.
 fn stopped(system: &str, splits: bool) -> FinishedRun {
     let mut log = Log::default();
     log.cut(1_000.0, 4_000.0);
     for (node, side) in [(1, Minority), (4, Majority)] {
-        log.ok(node, node, side, 1_100.0, 1_101.0, whereis("leader", None));
-        log.call(node, node, side, 1_500.0, register("leader", "left", ""), Some((1_620.0, EventKind::Fail)));
+        log.ok(node, node, side, 1_100.0, 1_101.0, whereis("scheduler", None));
+        log.call(node, node, side, 1_500.0, register("scheduler", "alice", ""), Some((1_620.0, EventKind::Fail)));
     }
     for node in 1..=5 {
         log.view(node, 9_000.0, if splits && node < 3 { &[("job-7", "worker-9", "worker-9")] } else { &[] });
@@ -111,7 +111,7 @@ async fn models_that_refuse_every_write_are_distinguished_and_show_that_nobody_g
         let text = text.as_str().expect("a text");
         assert!(text.contains("teaching model") && text.contains("nobody gets it"), "{text}");
     }
-    assert_eq!(browser.eval("document.getElementById('name').value").await, "leader");
+    assert_eq!(browser.eval("document.getElementById('name').value").await, "scheduler");
     browser.close().await;
 }
 
@@ -127,7 +127,7 @@ async fn the_timeline_needs_nothing_but_its_arguments_and_grows_with_its_data() 
     let new = "Object.getOwnPropertyNames(window).filter((name) => !before.has(name))";
     assert_eq!(browser.eval(new).await, json!(["timeline"]));
     let rows = |to: u32| {
-        let bars = json!([{ "from": 500, "to": to, "owner": "left" }]);
+        let bars = json!([{ "from": 500, "to": to, "owner": "alice" }]);
         json!({ "to": to, "rows": [{ "name": "server 1", "bars": bars }, { "name": "server 2" }] })
     };
     browser.eval(&format!("(window.drawn = timeline(document.querySelector('div'), {}), true)", rows(1_000))).await;

@@ -256,7 +256,7 @@ async fn each_partition_has_names_that_both_sides_registered() {
         });
         // Refused registrations are repeated as long as the fault lasts.
         let first_second = in_force.unwrap().time..in_force.unwrap().time + 1_000_000_000;
-        for role in ["leader", "scheduler", "mailer", "cleaner"] {
+        for role in ["scheduler", "mailer", "cleaner", "indexer"] {
             let name = format!("{role}{suffix}");
             let asked = recorded.events.iter().filter(|event| event.kind == EventKind::Invoke);
             let asked = asked.filter_map(|event| match &event.what {
@@ -265,7 +265,7 @@ async fn each_partition_has_names_that_both_sides_registered() {
                 }
                 _ => None,
             });
-            let sides = BTreeSet::from([("left", Side::Minority), ("right", Side::Majority)]);
+            let sides = BTreeSet::from([("alice", Side::Minority), ("bob", Side::Majority)]);
             assert_eq!(asked.collect::<BTreeSet<_>>(), sides, "{name}");
         }
     }

@@ -107,13 +107,13 @@ fn models_stand_beside_cp_and_ap_and_decide_nothing() {
     ] {
         assert!(words.contains(wanted), "{wanted} is not in\n{printed}");
     }
-    // While the network is cut, each side registers `leader`. After the heal anybody may get it.
+    // While the network is cut, each side registers `scheduler`. After the heal anybody may get it.
     let owners = |system: &str| {
         let history = std::fs::read_to_string(out.join(system).join("history.ndjson")).unwrap();
         let events = history.lines().skip(1).map(|line| serde_json::from_str::<HistoryEvent>(line).unwrap());
         let is_heal = |event: &HistoryEvent| matches!(&event.what, What::Fault(fault) if !fault.begins);
         let granted = events.take_while(|event| !is_heal(event)).filter_map(|event| match event.what {
-            What::Register { name, owner, result: Some(RegisterResult::Granted { .. }), .. } if name == "leader" => {
+            What::Register { name, owner, result: Some(RegisterResult::Granted { .. }), .. } if name == "scheduler" => {
                 Some(owner)
             }
             _ => None,

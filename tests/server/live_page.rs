@@ -59,7 +59,7 @@ async fn a_name_gets_two_owners_behind_a_cut_and_the_loser_is_notified() {
     browser.click("#both").await;
     says(&browser, "now", "In ap it has two owners").await;
     let refusal = text(&browser, "cp-answers").await;
-    assert!(refusal.contains(&format!("left asked server {alone}: ")), "{refusal}");
+    assert!(refusal.contains(&format!("alice asked server {alone}: ")), "{refusal}");
     assert!(refusal.contains("refused, not applied") || refusal.contains("unknown"), "{refusal}");
     assert!(refusal.contains("granted"), "{refusal}");
 
@@ -73,14 +73,14 @@ async fn a_name_gets_two_owners_behind_a_cut_and_the_loser_is_notified() {
     }
 
     browser.click("#heal").await;
-    says(&browser, "ap-answers", "right has lost it to left").await;
+    says(&browser, "ap-answers", "bob has lost it to alice").await;
     says(&browser, "ap-answers", "lost in its next keep-alive").await;
-    says(&browser, "now", "In ap left keeps leader").await;
-    says(&browser, "ap-owners", "left keeps it").await;
+    says(&browser, "now", "In ap alice keeps scheduler").await;
+    says(&browser, "ap-owners", "alice keeps it").await;
     browser.click("[data-list='conflicts']").await;
-    browser.until("document.querySelector('#entries').innerText.startsWith('leader\\tright\\tleft')").await;
+    browser.until("document.querySelector('#entries').innerText.startsWith('scheduler\\tbob\\talice')").await;
     let record = http(dev.port, "GET", "/v1/ap/conflicts", "").unwrap().json();
-    assert_eq!(record["conflicts"][0]["loser"]["owner"], "right");
+    assert_eq!(record["conflicts"][0]["loser"]["owner"], "bob");
 
     // It asks the nodes, where they are killed and started, and nobody else.
     let own = (dev.port - 1..dev.port + 5).map(|port| format!("http://127.0.0.1:{port}/")).collect::<Vec<_>>();
@@ -189,7 +189,7 @@ async fn hostile_names_do_nothing_and_a_phone_shows_everything() {
     for mode in ["cp", "ap"] {
         let commands = json!({ "commands": [
             { "register": { "name": HOSTILE, "owner": HOSTILE } }, { "register": { "name": long, "owner": long } },
-            { "join": { "group": HOSTILE, "member": HOSTILE } }, { "register": { "name": "leader", "owner": HOSTILE } },
+            { "join": { "group": HOSTILE, "member": HOSTILE } }, { "register": { "name": "scheduler", "owner": HOSTILE } },
         ]});
         let answer = http(dev.port, "POST", &format!("/v1/{mode}/batch"), &commands.to_string()).unwrap();
         assert_eq!(answer.status, 200, "{answer:?}");
@@ -204,7 +204,7 @@ async fn hostile_names_do_nothing_and_a_phone_shows_everything() {
     browser.until(&format!("document.querySelector('#entries button')?.innerText === {}", json!(HOSTILE))).await;
     browser.click("#entries button").await;
     browser.until(&format!("view.list === 'members' && el('entries').innerText.includes({})", json!(HOSTILE))).await;
-    // Somebody else's `leader` is not taken away for a demonstration.
+    // Somebody else's `scheduler` is not taken away for a demonstration.
     browser.click("#both").await;
     says(&browser, "cp-answers", "It is <img").await;
     says(&browser, "ap-answers", "It is <img").await;

@@ -19,7 +19,7 @@ function cutInTwo() {
 /** Ends what an earlier round has left behind, and nothing else. */
 async function free(mode, id) {
   const entry = entries.get(`${mode} ${id}`);
-  if (!["left", "right"].includes(entry?.owner)) return;
+  if (!["alice", "bob"].includes(entry?.owner)) return;
   await call(servers.get(id).url, "DELETE", `/v1/${mode}/names/${NAME}?token=${encodeURIComponent(entry.token)}`);
 }
 
@@ -43,10 +43,10 @@ async function registerOnBothSides() {
   if (sides().length < 2) await cutInTwo();
   const standing = sides().map((side) => side.filter((id) => isUp(servers.get(id)))).filter((side) => side.length);
   if (standing.length < 2) return complain("Only one side has a running server. Start another one first.");
-  const [left, right] = [standing[0][0], standing.at(-1)[0]];
-  await Promise.all([free("ap", left), free("ap", right), free("cp", right)]);
+  const [smallSide, largeSide] = [standing[0][0], standing.at(-1)[0]];
+  await Promise.all([free("ap", smallSide), free("ap", largeSide), free("cp", largeSide)]);
   const blank = { cp: null, ap: null, lease: null, isLoser: false, lost: null };
-  players = [{ ...blank, owner: "left", at: left }, { ...blank, owner: "right", at: right }];
+  players = [{ ...blank, owner: "alice", at: smallSide }, { ...blank, owner: "bob", at: largeSide }];
   draw();
   const inAp = async () => {
     for (const player of players) await registerIn("ap", player);

@@ -1,6 +1,6 @@
-// Who owns `leader`, as every node shows it: streams from all nodes, drawn while they come.
+// Who owns `scheduler`, as every node shows it: streams from all nodes, drawn while they come.
 
-const NAME = "leader";
+const NAME = "scheduler";
 const MODES = ["cp", "ap"];
 /** The timelines show at least so much, and go on for so long after the last word. */
 const SHOWN_MIN = 12_000;
@@ -125,7 +125,7 @@ function pictureOf(mode) {
   const notes = notesOf(mode, until, to);
   const cuts = episode.cuts.map((cut) => ({ ...until(cut), text: "no connection" }));
   const label = `Who owns ${NAME} in ${mode}, server by server. ${notes.map(({ text }) => text).join(", ")}`;
-  return { from: -to / 40, to, label, owners: ["left", "right"], rows, cuts, notes };
+  return { from: -to / 40, to, label, owners: ["alice", "bob"], rows, cuts, notes };
 }
 
 function drawOwners() {

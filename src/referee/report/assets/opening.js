@@ -6,7 +6,7 @@ const WRITE = 3;
 const chosen = { name: null, from: 0, to: data.end, detailed: false };
 const lanesOf = (system) => system.names.find((lanes) => lanes.name === chosen.name);
 const ownersOf = (system) => lanesOf(system)?.owners.map((lane) => lane.owner) ?? [];
-/** Returns the client's name: without an answer, `right` asks again as `right-2`. */
+/** Returns the client's name: without an answer, `bob` asks again as `bob-2`. */
 const clientOf = (owner) => {
   const first = owner.replace(/-\d+$/, "");
   return data.systems.some((system) => ownersOf(system).includes(first)) ? first : owner;

@@ -1,7 +1,7 @@
 //! Planned part of the workload, made for the faults of the schedule. Each call is for one node and
 //! one time.
 //!
-//! *Contested names* are new names that `left` and `right` register on the two sides of a partition
+//! *Contested names* are new names that `alice` and `bob` register on the two sides of a partition
 //! as it begins. They read them during the fault and after it, and otherwise leave them alone.
 //! Every second name is under a lease that is kept alive beyond the fault, so that its owner can be
 //! notified of its loss.
@@ -21,7 +21,7 @@ use crate::run::history::{KeepAliveResult, RegisterResult, Side, What};
 use crate::run::system::{Abilities, Completion};
 
 /// Contested names of the first partition. Later partitions add a number.
-const CONTESTED: [&str; 4] = ["leader", "scheduler", "mailer", "cleaner"];
+const CONTESTED: [&str; 4] = ["scheduler", "mailer", "cleaner", "indexer"];
 /// Time between the two registrations of a contested name. The first owner cannot have heard of the
 /// other one, even if a link is cut in one direction only.
 const HEAD_START: Duration = Duration::from_millis(100);
@@ -92,7 +92,7 @@ impl Contest {
             for (k, name) in names.iter().enumerate() {
                 let node = contest.nodes[(fault.id as usize + k) % contest.nodes.len()];
                 let until = fault.at.saturating_sub(before / 3);
-                contest.plan_registration(node, name, "keeper", fault.at - before, until);
+                contest.plan_registration(node, name, "carol", fault.at - before, until);
             }
             contest.kept.insert(fault.id, names);
             if abilities.leases {
@@ -125,10 +125,10 @@ impl Contest {
                 1 => CONTESTED[k].to_owned(),
                 nth => format!("{}-{nth}", CONTESTED[k]),
             };
-            let [left, right] = pair;
+            let [alice, bob] = pair;
             // Each side wins now and then, if neither hears the other.
-            let right_first = k >= 2 && !active.audience(right).contains(&left);
-            for (node, owner, is_first) in [(left, "left", !right_first), (right, "right", right_first)] {
+            let bob_first = k >= 2 && !active.audience(bob).contains(&alice);
+            for (node, owner, is_first) in [(alice, "alice", !bob_first), (bob, "bob", bob_first)] {
                 let at =
                     now + Duration::from_millis(50) * k as u32 + if is_first { Duration::ZERO } else { HEAD_START };
                 match k % 2 == 1 && self.abilities.leases {
@@ -335,7 +335,7 @@ mod tests {
     }
 
     #[test]
-    fn left_and_right_register_each_contested_name_on_their_sides_within_the_first_second() {
+    fn alice_and_bob_register_each_contested_name_on_their_sides_within_the_first_second() {
         let (fault, active) = cut();
         let mut contest = contest();
         made_until(&mut contest, ms(2_400));
@@ -346,9 +346,9 @@ mod tests {
                 sides.insert((name, owner, active.side(node)));
             }
         }
-        let left = CONTESTED.map(|name| (name.to_owned(), "left".to_owned(), Side::Minority));
-        let right = CONTESTED.map(|name| (name.to_owned(), "right".to_owned(), Side::Majority));
-        assert_eq!(sides, left.into_iter().chain(right).collect());
+        let alice = CONTESTED.map(|name| (name.to_owned(), "alice".to_owned(), Side::Minority));
+        let bob = CONTESTED.map(|name| (name.to_owned(), "bob".to_owned(), Side::Majority));
+        assert_eq!(sides, alice.into_iter().chain(bob).collect());
     }
 
     #[test]
@@ -358,7 +358,7 @@ mod tests {
         contest.began(&fault, &active, ms(2_520));
         let next = |contest: &mut Contest, at| {
             std::iter::from_fn(|| contest.next(1, ms(at))).find(|planned| match &planned.what {
-                What::Register { name, .. } => name == "leader",
+                What::Register { name, .. } => name == "scheduler",
                 _ => false,
             })
         };
@@ -368,7 +368,7 @@ mod tests {
         assert_eq!(second.what, first.what);
         contest.learn(1, second, &Completion::Info("timed out".to_owned()), ms(4_000));
         let third = next(&mut contest, 4_500).unwrap();
-        assert!(matches!(&third.what, What::Register { owner, .. } if owner == "left-2"), "{third:?}");
+        assert!(matches!(&third.what, What::Register { owner, .. } if owner == "alice-2"), "{third:?}");
         contest.learn(1, third, &Completion::Fail("no leader".to_owned()), ms(6_900));
         assert_eq!(next(&mut contest, 8_000), None);
     }
@@ -432,8 +432,8 @@ mod tests {
                 partitions += 1;
                 let pairs = &contest.contested[&fault.id];
                 assert_eq!(pairs.len(), CONTESTED.len(), "{planned:?}");
-                for (name, [left, right]) in pairs {
-                    assert!(!active.audience(*left).contains(right), "{planned:?}: {name} at {left} and {right}");
+                for (name, [alice, bob]) in pairs {
+                    assert!(!active.audience(*alice).contains(bob), "{planned:?}: {name} at {alice} and {bob}");
                 }
             }
         }
