@@ -99,7 +99,7 @@ pub mod internals {
     }
 
     pub mod web {
-        pub use crate::web::{STYLE, TIMELINE};
+        pub use crate::web::{STYLE, TIMELINE, bundle};
     }
 }
 

@@ -10,14 +10,14 @@
 use std::path::Path;
 
 use quorate_referee::Side::{Majority, Minority};
-use quorate_referee::internals::MODEL;
+use quorate_referee::internals::{MODEL, web};
 use quorate_referee::{EventKind, Fact, FinishedRun, judge, terminal_table};
 use serde_json::json;
 use test_support::browser::Browser;
 use test_support::temporary;
 
 use crate::history_builder::{CP, Log, register, whereis};
-use crate::page::{ordinary, written};
+use crate::page::{default_report, report_files};
 use crate::synthetic::comparison;
 
 /// Checks that the first sentence and two timelines can be seen without scrolling.
@@ -33,8 +33,8 @@ async fn assert_first_screen_fits(browser: &Browser) {
 async fn the_finished_page_in_docs_shows_the_difference() {
     let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/comparison.html");
     let Some(browser) = Browser::open(&page, &[]).await else { return };
-    browser.as_large_as(1_280, 800).await;
-    browser.emulate("Emulation.setScrollbarsHidden", json!({ "hidden": true })).await;
+    browser.set_viewport(1_280, 800).await;
+    browser.devtools("Emulation.setScrollbarsHidden", json!({ "hidden": true })).await;
     assert_first_screen_fits(&browser).await;
     assert_eq!(browser.console().await, Vec::<String>::new());
     if let Ok(file) = std::env::var("QUORATE_PICTURE") {
@@ -44,14 +44,14 @@ async fn the_finished_page_in_docs_shows_the_difference() {
 }
 
 #[tokio::test]
-async fn the_first_screen_tells_what_happened_and_shows_it_in_both_systems() {
-    let written = ordinary();
-    let Some(browser) = Browser::open(&written.index, &[]).await else { return };
-    browser.as_wide_as(1_280).await;
+async fn the_first_screen_has_the_summary_and_a_timeline_for_each_system() {
+    let files = default_report();
+    let Some(browser) = Browser::open(&files.index, &[]).await else { return };
+    browser.set_width(1_280).await;
     let summary = browser.eval("document.getElementById('opening').textContent").await;
     // Units stay next to their numbers.
     let summary = summary.as_str().expect("a text").replace('\u{a0}', " ");
-    assert_eq!(json!(summary), written.json["summary"]);
+    assert_eq!(json!(summary), files.json["summary"]);
     assert_first_screen_fits(&browser).await;
     // One name and the same cut, but two answers.
     let text = async |system: &str| {
@@ -65,19 +65,19 @@ async fn the_first_screen_tells_what_happened_and_shows_it_in_both_systems() {
 }
 
 #[tokio::test]
-async fn systems_that_fared_alike_share_a_clause() {
+async fn systems_with_the_same_result_share_a_clause_of_the_summary() {
     let mut set = comparison(42);
     let mut again = set.runs[0].clone();
     again.header.system = "etcd".to_owned();
     set.runs.push(again);
-    let written = written(&judge(set));
-    let summary = written.json["summary"].as_str().expect("a text");
+    let files = report_files(&judge(set));
+    let summary = files.json["summary"].as_str().expect("a text");
     assert!(summary.contains(" cp and etcd refused ") && summary.contains(" ap answered everywhere, "), "{summary}");
 }
 
 /// Returns a run of a teaching model in which no side of a cut can register `scheduler`. If it splits,
 /// two servers show another name at the end, and three do not.
-fn stopped(system: &str, splits: bool) -> FinishedRun {
+fn blocked_run(system: &str, splits: bool) -> FinishedRun {
     let mut log = Log::default();
     log.cut(1_000.0, 4_000.0);
     for (node, side) in [(1, Minority), (4, Majority)] {
@@ -94,17 +94,17 @@ fn stopped(system: &str, splits: bool) -> FinishedRun {
 #[tokio::test]
 async fn models_that_refuse_every_write_are_distinguished_and_show_that_nobody_gets_the_name() {
     let mut set = comparison(42);
-    set.runs = vec![stopped("2pc", false), stopped("3pc", true)];
+    set.runs = vec![blocked_run("2pc", false), blocked_run("3pc", true)];
     let judged = judge(set);
-    let written = written(&judged);
+    let files = report_files(&judged);
     assert_eq!(
-        written.json["summary"],
+        files.json["summary"],
         "Five servers, cut in two. 2pc refused every write on both sides, and no name had two owners. \
          3pc refused every write on both sides, and its servers never agreed again on 1 name."
     );
     let terminal = terminal_table(&judged, 120);
     assert_eq!(terminal.matches("teaching model").count(), 2, "{terminal}");
-    let Some(browser) = Browser::open(&written.index, &[]).await else { return };
+    let Some(browser) = Browser::open(&files.index, &[]).await else { return };
     for system in ["2pc", "3pc"] {
         let text = format!("document.querySelector('#owners [data-system=\"{system}\"]').innerText");
         let text = browser.eval(&text).await;
@@ -119,23 +119,25 @@ async fn models_that_refuse_every_write_are_distinguished_and_show_that_nobody_g
 async fn the_timeline_needs_nothing_but_its_arguments_and_grows_with_its_data() {
     let dir = temporary();
     let page = dir.path().join("index.html");
-    let (style, script) = (quorate_referee::internals::web::STYLE, quorate_referee::internals::web::TIMELINE);
+    let (style, script) = (web::STYLE, web::bundle(&[web::TIMELINE]));
     let before = "const before = new Set(Object.getOwnPropertyNames(window));";
     let text = format!("<style>{style}</style><div></div><script>{before}</script><script>{script}</script>");
     std::fs::write(&page, text).unwrap();
     let Some(browser) = Browser::open(&page, &[]).await else { return };
     let new = "Object.getOwnPropertyNames(window).filter((name) => !before.has(name))";
-    assert_eq!(browser.eval(new).await, json!(["timeline"]));
+    assert_eq!(browser.eval(new).await, json!(["createTimeline"]));
     let rows = |to: u32| {
         let bars = json!([{ "from": 500, "to": to, "owner": "alice" }]);
         json!({ "to": to, "rows": [{ "name": "server 1", "bars": bars }, { "name": "server 2" }] })
     };
-    browser.eval(&format!("(window.drawn = timeline(document.querySelector('div'), {}), true)", rows(1_000))).await;
+    browser
+        .eval(&format!("(window.drawn = createTimeline(document.querySelector('div'), {}), true)", rows(1_000)))
+        .await;
     let left = "document.querySelector('.tl-bar').style.left";
     assert_eq!(browser.eval(left).await, json!("50%"));
     browser.eval(&format!("(drawn.update({}), true)", rows(2_000))).await;
     assert_eq!(browser.eval(left).await, json!("25%"));
     assert_eq!(browser.eval("document.querySelector('div').innerText.includes('server 2')").await, json!(true));
-    assert_eq!(browser.complaints().await, Vec::<String>::new());
+    assert_eq!(browser.problems().await, Vec::<String>::new());
     browser.close().await;
 }

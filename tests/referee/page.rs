@@ -17,31 +17,31 @@ use crate::report::judged;
 use crate::synthetic::comparison;
 
 /// Page on disk, with the contents of its `report.json`.
-pub struct Written {
+pub struct ReportFiles {
     _dir: tempfile::TempDir,
     pub index: PathBuf,
     pub json: Value,
 }
 
-pub fn written(judged: &Judged) -> Written {
+pub fn report_files(judged: &Judged) -> ReportFiles {
     let dir = temporary();
     let index = write_report(judged, dir.path()).expect("it is written");
     let json = std::fs::read_to_string(dir.path().join("report.json")).expect("it is there");
-    Written { _dir: dir, index, json: serde_json::from_str(&json).expect("it is JSON") }
+    ReportFiles { _dir: dir, index, json: serde_json::from_str(&json).expect("it is JSON") }
 }
 
-/// Opens everything that the page has folded.
-async fn unfold(browser: &Browser) {
+/// Opens all closed sections of the page.
+async fn open_sections(browser: &Browser) {
     browser.eval("document.querySelectorAll('details.part').forEach((part) => { part.open = true; }), true").await;
-    browser.until("document.querySelectorAll('#panels svg').length > 8").await;
+    browser.wait_until("document.querySelectorAll('#panels svg').length > 8").await;
 }
 
-pub fn ordinary() -> Written {
-    written(judged())
+pub fn default_report() -> ReportFiles {
+    report_files(judged())
 }
 
 /// Replaces the beginning of names.
-fn renamed(run: &mut FinishedRun, from: &str, to: &str) {
+fn rename(run: &mut FinishedRun, from: &str, to: &str) {
     let (from, to) = (json!(from).to_string(), json!(to).to_string());
     let (from, to) = (from.trim_matches('"'), &to[1..to.len() - 1]);
     for event in &mut run.events {
@@ -51,20 +51,18 @@ fn renamed(run: &mut FinishedRun, from: &str, to: &str) {
 }
 
 #[tokio::test]
-async fn the_page_loads_without_an_error_and_asks_nobody_for_anything() {
-    let written = ordinary();
-    let Some(browser) = Browser::open(&written.index, &[]).await else { return };
-    unfold(&browser).await;
-    assert_eq!(browser.complaints().await, Vec::<String>::new());
-    // The control: both kinds of complaint would have been seen.
-    browser
-        .eval("console.error('a planted complaint'), fetch('http://127.0.0.1:9/planted').catch(() => {}), true")
-        .await;
+async fn the_page_loads_without_errors_and_makes_no_requests() {
+    let files = default_report();
+    let Some(browser) = Browser::open(&files.index, &[]).await else { return };
+    open_sections(&browser).await;
+    assert_eq!(browser.problems().await, Vec::<String>::new());
+    // Control: the check sees both console errors and requests.
+    browser.eval("console.error('a planted error'), fetch('http://127.0.0.1:9/planted').catch(() => {}), true").await;
     browser.eval("new Image().src = 'file:///planted.png', true").await;
     tokio::time::sleep(std::time::Duration::from_millis(300)).await;
-    let complaints = browser.complaints().await.join("\n");
-    assert!(complaints.contains("a planted complaint"), "{complaints}");
-    assert!(complaints.contains("planted.png") || complaints.contains("9/planted"), "{complaints}");
+    let problems = browser.problems().await.join("\n");
+    assert!(problems.contains("a planted error"), "{problems}");
+    assert!(problems.contains("planted.png") || problems.contains("9/planted"), "{problems}");
     browser.close().await;
 }
 
@@ -76,14 +74,14 @@ async fn the_verdicts_shown_are_those_of_the_report() {
     ap.promises.one_order = true;
     let judged = judge(set);
     assert!(judged.findings.iter().any(|found| found.verdict == Verdict::Violated));
-    let written = written(&judged);
-    let Some(browser) = Browser::open(&written.index, &[]).await else { return };
+    let files = report_files(&judged);
+    let Some(browser) = Browser::open(&files.index, &[]).await else { return };
     let shown = browser
         .eval(
             "[...document.querySelectorAll('#kept [data-verdict]')].map((e) => [e.dataset.system, e.dataset.verdict])",
         )
         .await;
-    let systems = written.json["systems"].as_array().expect("a list");
+    let systems = files.json["systems"].as_array().expect("a list");
     let mut expected: Vec<Value> = systems.iter().map(|s| json!([s["system"], s["verdict"]])).collect();
     expected.push(json!(["etcd", "skipped"]));
     assert_eq!(shown, Value::Array(expected));
@@ -112,13 +110,13 @@ async fn the_verdicts_shown_are_those_of_the_report() {
 
 #[tokio::test]
 async fn an_anomaly_opens_to_the_calls_that_show_it() {
-    let written = ordinary();
-    let Some(browser) = Browser::open(&written.index, &[]).await else { return };
-    unfold(&browser).await;
+    let files = default_report();
+    let Some(browser) = Browser::open(&files.index, &[]).await else { return };
+    open_sections(&browser).await;
     let row = "#anomalies tr.case[data-kind='not linearizable']";
     browser.click(&format!("{row} button")).await;
     let below = format!("document.querySelector(\"{row}\").nextElementSibling");
-    browser.until(&format!("!{below}.hidden")).await;
+    browser.wait_until(&format!("!{below}.hidden")).await;
     let text = browser.eval(&format!("{below}.innerText")).await;
     let text = text.as_str().expect("a text");
     let key = browser.eval(&format!("document.querySelector(\"{row}\").dataset.key")).await;
@@ -134,17 +132,17 @@ async fn an_anomaly_opens_to_the_calls_that_show_it() {
     }
     assert!(edn.contains(":type :invoke") && edn.contains(":type :ok"), "{edn}");
     // Two owners have the same number as in the timeline.
-    browser.eval("document.getElementById('of-kind').value = 'two owners', true").await;
-    browser.eval("document.getElementById('of-kind').dispatchEvent(new Event('change')), true").await;
-    browser.until("[...document.querySelectorAll('tr.case')].every((r) => r.dataset.kind === 'two owners')").await;
+    browser.eval("document.getElementById('filter-kind').value = 'two owners', true").await;
+    browser.eval("document.getElementById('filter-kind').dispatchEvent(new Event('change')), true").await;
+    browser.wait_until("[...document.querySelectorAll('tr.case')].every((r) => r.dataset.kind === 'two owners')").await;
     browser.click("#anomalies tr.case button").await;
-    browser.click("#anomalies .drill button").await;
+    browser.click("#anomalies .anomaly-details button").await;
     let number =
         browser.eval("document.querySelector('#anomalies tr.case button').textContent.match(/#\\d+/)[0]").await;
     let number = number.as_str().expect("a number");
     browser
-        .until(&format!(
-            "[...document.querySelectorAll('#owners .tl-note.double')].some((t) => t.textContent.includes('{number}'))"
+        .wait_until(&format!(
+            "[...document.querySelectorAll('#owners .tl-note.two-owners')].some((t) => t.textContent.includes('{number}'))"
         ))
         .await;
     browser.close().await;
@@ -152,8 +150,8 @@ async fn an_anomaly_opens_to_the_calls_that_show_it() {
 
 #[tokio::test]
 async fn choosing_a_name_moves_the_timeline() {
-    let written = ordinary();
-    let Some(browser) = Browser::open(&written.index, &[]).await else { return };
+    let files = default_report();
+    let Some(browser) = Browser::open(&files.index, &[]).await else { return };
     let first = browser.eval("document.getElementById('name').value").await;
     let other = browser.eval("[...document.getElementById('name').options].map((o) => o.value).pop()").await;
     assert_ne!(first, other);
@@ -161,50 +159,50 @@ async fn choosing_a_name_moves_the_timeline() {
     let before = browser.eval(drawn).await;
     let select = browser.client.find(Locator::Id("name")).await.expect("the choice");
     select.select_by_value(other.as_str().expect("a name")).await.expect("it is there");
-    browser.until(&format!("{drawn} !== {before}")).await;
+    browser.wait_until(&format!("{drawn} !== {before}")).await;
     let label = browser.eval("document.querySelector('#owners [data-system=\"ap\"] .timeline').ariaLabel").await;
     assert!(label.as_str().expect("a label").contains(other.as_str().unwrap()), "{label}");
     browser.close().await;
 }
 
 #[tokio::test]
-async fn one_line_crosses_all_charts_under_the_pointer_and_by_the_keys() {
-    let written = ordinary();
-    let Some(browser) = Browser::open(&written.index, &[]).await else { return };
-    unfold(&browser).await;
+async fn the_crosshair_follows_the_pointer_and_the_keys_in_all_charts() {
+    let files = default_report();
+    let Some(browser) = Browser::open(&files.index, &[]).await else { return };
+    open_sections(&browser).await;
     let lines =
-        "[...document.querySelectorAll('.cross')].map((l) => l.getAttribute('visibility') + l.getAttribute('x1'))";
+        "[...document.querySelectorAll('.crosshair')].map((l) => l.getAttribute('visibility') + l.getAttribute('x1'))";
     browser.hover("#p-latency .plot").await;
-    browser.until("!document.getElementById('tip').hidden").await;
-    browser.until(&format!("{lines}.length > 8 && new Set({lines}).size === 1")).await;
+    browser.wait_until("!document.getElementById('tooltip').hidden").await;
+    browser.wait_until(&format!("{lines}.length > 8 && new Set({lines}).size === 1")).await;
     let at = browser.eval(lines).await;
     assert!(at[0].as_str().expect("a line").starts_with("visible"), "{at}");
     browser.eval("document.getElementById('panels').focus(), true").await;
     browser.press(&[Key::Right, Key::Right, Key::Right]).await;
-    browser.until(&format!("{lines}[0] !== {}", at[0])).await;
-    browser.until(&format!("new Set({lines}).size === 1")).await;
-    assert!(browser.eval("document.getElementById('tip').textContent").await.as_str().unwrap().contains(" s · "));
+    browser.wait_until(&format!("{lines}[0] !== {}", at[0])).await;
+    browser.wait_until(&format!("new Set({lines}).size === 1")).await;
+    assert!(browser.eval("document.getElementById('tooltip').textContent").await.as_str().unwrap().contains(" s · "));
     browser.press(&[Key::Escape]).await;
-    browser.until("document.getElementById('tip').hidden").await;
+    browser.wait_until("document.getElementById('tooltip').hidden").await;
     // Zooming with the keyboard changes the axis of every chart.
     let ticks = "document.querySelector('#p-latency svg .tick:nth-of-type(2)').textContent";
     let before = browser.eval("document.getElementById('range').textContent").await;
-    client_type(&browser, "+").await;
-    browser.until(&format!("document.getElementById('range').textContent !== {before}")).await;
+    type_text(&browser, "+").await;
+    browser.wait_until(&format!("document.getElementById('range').textContent !== {before}")).await;
     assert!(browser.eval(ticks).await.is_string());
     browser.close().await;
 }
 
-async fn client_type(browser: &Browser, text: &str) {
+async fn type_text(browser: &Browser, text: &str) {
     let active = browser.client.active_element().await.expect("the charts have the focus");
     active.send_keys(text).await.expect("a key");
 }
 
 #[tokio::test]
-async fn everything_that_can_be_pressed_can_be_reached_by_the_tab_key() {
-    let written = ordinary();
-    let Some(browser) = Browser::open(&written.index, &[]).await else { return };
-    unfold(&browser).await;
+async fn the_tab_key_reaches_every_control() {
+    let files = default_report();
+    let Some(browser) = Browser::open(&files.index, &[]).await else { return };
+    open_sections(&browser).await;
     browser.eval("document.activeElement.blur(), window.scrollTo(0, 0), true").await;
     let mut reached = Vec::new();
     for _ in 0..90 {
@@ -214,26 +212,38 @@ async fn everything_that_can_be_pressed_can_be_reached_by_the_tab_key() {
             .await;
         reached.push(at.as_str().unwrap_or_default().to_owned());
     }
-    for id in ["theme", "name", "all-time", "detailed", "SUMMARY", "zoom-in", "panels", "of-system", "of-name", "open"]
-    {
+    for id in [
+        "theme",
+        "name",
+        "all-time",
+        "detailed",
+        "SUMMARY",
+        "zoom-in",
+        "panels",
+        "filter-system",
+        "filter-name",
+        "open",
+    ] {
         assert!(reached.iter().any(|at| at == id), "{id} is not among {reached:?}");
     }
-    // A case can be opened with the keyboard alone.
+    // An anomaly can be opened with the keyboard alone.
     browser.eval("document.querySelector('#anomalies button.open').focus(), true").await;
     browser.press(&[Key::Enter]).await;
-    browser.until("document.querySelector('#anomalies button.open').getAttribute('aria-expanded') === 'true'").await;
+    browser
+        .wait_until("document.querySelector('#anomalies button.open').getAttribute('aria-expanded') === 'true'")
+        .await;
     browser.close().await;
 }
 
 #[tokio::test]
-async fn dark_is_dark_by_the_system_and_by_the_button() {
-    let written = ordinary();
+async fn the_theme_follows_the_system_setting_and_the_button() {
+    let files = default_report();
     let light = "(() => { const [r, g, b] = getComputedStyle(document.body).backgroundColor.match(/\\d+/g); return +r + +g + +b > 382; })()";
     for (arguments, is_light) in [(&[][..], true), (&["--force-dark-mode"][..], false)] {
-        let Some(browser) = Browser::open(&written.index, arguments).await else { return };
+        let Some(browser) = Browser::open(&files.index, arguments).await else { return };
         assert_eq!(browser.eval(light).await, is_light, "{arguments:?}");
         browser.click("#theme").await;
-        browser.until(&format!("{light} === {}", !is_light)).await;
+        browser.wait_until(&format!("{light} === {}", !is_light)).await;
         browser.close().await;
     }
 }
@@ -243,36 +253,36 @@ async fn names_that_are_scripts_are_shown_and_not_run() {
     let hostile = "</script><script>window.ran=1</script><img src=x onerror=window.ran=2>'\"&amp;<!--\u{2028}: it";
     let mut set = comparison(42);
     for run in &mut set.runs {
-        renamed(run, "contested/0", hostile);
-        renamed(run, "app-3", "<b onclick=window.ran=3>app</b>");
+        rename(run, "contested/0", hostile);
+        rename(run, "app-3", "<b onclick=window.ran=3>app</b>");
     }
     set.command = format!("quorate compare --out {hostile}");
     set.skipped[0].why = hostile.to_owned();
-    let written = written(&judge(set));
-    let Some(browser) = Browser::open(&written.index, &[]).await else { return };
-    unfold(&browser).await;
-    browser.eval("chooseName(data.names.find(([name]) => name.includes('onerror'))[0]), true").await;
+    let files = report_files(&judge(set));
+    let Some(browser) = Browser::open(&files.index, &[]).await else { return };
+    open_sections(&browser).await;
+    browser.eval("chooseName(report.names.find(([name]) => name.includes('onerror'))[0]), true").await;
     assert_eq!(browser.eval("document.getElementById('name').selectedOptions[0].text").await, json!(hostile));
     browser.eval("document.querySelectorAll('#anomalies tr.case').forEach((row) => row.click()), true").await;
-    browser.until("document.querySelectorAll('.drill').length > 3").await;
+    browser.wait_until("document.querySelectorAll('.anomaly-details').length > 3").await;
     tokio::time::sleep(std::time::Duration::from_millis(200)).await;
     assert_eq!(browser.eval("window.ran ?? 'nothing'").await, json!("nothing"));
     assert_eq!(browser.eval("document.querySelectorAll('img, b[onclick]').length").await, json!(0));
-    assert_eq!(browser.complaints().await, Vec::<String>::new());
+    assert_eq!(browser.problems().await, Vec::<String>::new());
     browser.close().await;
 }
 
-/// Returns by how many pixels the table of promises is wider than its scrolling box.
+/// A script that returns by how many pixels the table of promises overflows its box.
 const CUT_OFF: &str = "(() => { const t = document.getElementById('promises'); return Math.max(0, t.scrollWidth - t.parentElement.clientWidth); })()";
-/// Returns what is beyond the right edge of the screen, except scrolling lists and charts, which
+/// A script that lists what is beyond the right edge, except scrolling lists and charts, which
 /// clip their contents.
 const BEYOND: &str = "[...document.querySelectorAll('header *, main *')].filter((e) => !e.closest('.scroll.tall, svg') && e.getBoundingClientRect().right > window.innerWidth + 1).map((e) => e.outerHTML.slice(0, 80))";
 
 #[tokio::test]
 async fn nothing_of_a_comparison_is_cut_off_on_any_screen() {
-    let written = ordinary();
-    let Some(browser) = Browser::open(&written.index, &[]).await else { return };
-    unfold(&browser).await;
+    let files = default_report();
+    let Some(browser) = Browser::open(&files.index, &[]).await else { return };
+    open_sections(&browser).await;
     let evidence = "document.querySelectorAll('#promises details')";
     assert!(browser.eval(&format!("{evidence}.length")).await.as_u64() > Some(3));
     for open in [false, true] {
@@ -280,7 +290,7 @@ async fn nothing_of_a_comparison_is_cut_off_on_any_screen() {
         let theme = if open { "dark" } else { "light" };
         browser.eval(&format!("(document.documentElement.dataset.theme = '{theme}', true)")).await;
         for width in [360, 420, 768, 1_024, 1_280, 1_440, 1_920, 2_560] {
-            browser.as_wide_as(width).await;
+            browser.set_width(width).await;
             assert_eq!(browser.eval(CUT_OFF).await, json!(0), "{width} px, evidence open: {open}");
             assert_eq!(browser.eval(BEYOND).await, json!([]), "{width} px, evidence open: {open}");
             let columns =
@@ -294,7 +304,7 @@ async fn nothing_of_a_comparison_is_cut_off_on_any_screen() {
 }
 
 #[tokio::test]
-async fn eleven_systems_stand_side_by_side() {
+async fn eleven_systems_fit_side_by_side() {
     let mut set = comparison(42);
     let names = ["cp", "ap", "cp-stale", "ap-quorum", "etcd-stale", "zookeeper", "erlang-global", "postgresql-2pc"];
     let runs = std::mem::take(&mut set.runs);
@@ -310,48 +320,48 @@ async fn eleven_systems_stand_side_by_side() {
     let skipped = set.skipped[0].clone();
     let more = ["erlang-pg", "postgresql"].map(|system| SkippedSystem { system: system.to_owned(), ..skipped.clone() });
     set.skipped.extend(more);
-    let written = written(&judge(set));
-    let Some(browser) = Browser::open(&written.index, &[]).await else { return };
-    unfold(&browser).await;
+    let files = report_files(&judge(set));
+    let Some(browser) = Browser::open(&files.index, &[]).await else { return };
+    open_sections(&browser).await;
     let heads = "[...document.querySelectorAll('#promises thead th')]";
     assert_eq!(browser.eval(&format!("{heads}.length")).await, json!(12));
     // No column is cut off on a common screen, and none is too narrow to read.
     for width in [1_024, 1_400] {
-        browser.as_wide_as(width).await;
+        browser.set_width(width).await;
         assert_eq!(browser.eval(CUT_OFF).await, json!(0), "{width} px");
         assert_eq!(browser.eval("document.documentElement.scrollWidth <= window.innerWidth").await, json!(true));
         assert_eq!(browser.eval(&format!("{heads}.every((h) => h.clientWidth >= 48)")).await, json!(true));
     }
     // One click shows what a cell has no room for.
     browser.click("#promises td[data-system='ap'][data-promise='one-owner'] button").await;
-    browser.until("!document.getElementById('detail').hidden").await;
+    browser.wait_until("!document.getElementById('detail').hidden").await;
     let detail = browser.eval("document.getElementById('detail').textContent").await;
     assert!(detail.as_str().unwrap().contains("had two owners at once"), "{detail}");
     // Charts of a system can be hidden.
     let rows = "[...document.querySelectorAll('#p-latency .row')].filter((r) => !r.hidden).length";
     assert_eq!(browser.eval(rows).await, json!(8));
     browser.click("#systems button:nth-child(2)").await;
-    browser.until(&format!("{rows} === 7")).await;
+    browser.wait_until(&format!("{rows} === 7")).await;
     browser.close().await;
 }
 
 #[tokio::test]
-async fn a_lease_that_runs_out_has_its_tick_on_the_timeline() {
+async fn the_timeline_marks_when_a_lease_expires() {
     for (ttl_ms, ticks) in [(5_000, 1), (60_000, 0)] {
         let mut log = Log::default();
         log.ok(0, 1, Whole, 100.0, 105.0, create_lease("a", ttl_ms));
         log.ok(0, 1, Whole, 200.0, 205.0, claim("x", "a", "1"));
         log.ok(0, 2, Whole, 1_000.0, 1_005.0, alive("a"));
         for at in (10..120).map(|at| f64::from(at) * 100.0) {
-            let standing = [("x", "a", "1")];
-            log.view(1, at, if at < 6_000.0 { &standing } else { &[] });
+            let held = [("x", "a", "1")];
+            log.view(1, at, if at < 6_000.0 { &held } else { &[] });
         }
         log.ok(1, 2, Whole, 12_000.0, 12_005.0, whereis("x", None));
         let mut set = comparison(42);
         set.runs.truncate(1);
         set.runs[0].events = log.events();
-        let written = written(&judge(set));
-        let Some(browser) = Browser::open(&written.index, &[]).await else { return };
+        let files = report_files(&judge(set));
+        let Some(browser) = Browser::open(&files.index, &[]).await else { return };
         browser.click("#detailed").await;
         let marks = browser.eval("document.querySelector('#owners').textContent").await;
         assert_eq!(marks.as_str().expect("a text").matches('┳').count(), ticks, "{marks}");
@@ -360,15 +370,15 @@ async fn a_lease_that_runs_out_has_its_tick_on_the_timeline() {
 }
 
 #[tokio::test]
-async fn what_is_printed_is_whole_and_fits_the_sheet() {
-    let written = ordinary();
-    let Some(browser) = Browser::open(&written.index, &[]).await else { return };
+async fn the_printed_page_has_its_sections_open_and_cuts_nothing_off() {
+    let files = default_report();
+    let Some(browser) = Browser::open(&files.index, &[]).await else { return };
     let shown = |css: &str| format!("document.querySelector('{css}').checkVisibility()");
     assert_eq!(browser.eval(&shown("#promises")).await, json!(false));
     let pdf = browser.client.print(PrintConfiguration::default()).await.expect("it prints");
     assert!(pdf.starts_with(b"%PDF") && pdf.len() > 20_000, "{}", pdf.len());
     browser.eval("window.dispatchEvent(new Event('beforeprint'))").await;
-    browser.as_printed().await;
+    browser.emulate_print().await;
     for (css, is) in [("#owners", true), ("#promises", true), ("#p-faults svg", true), ("#bar", false)] {
         assert_eq!(browser.eval(&shown(css)).await, is, "{css}");
     }
@@ -379,16 +389,16 @@ async fn what_is_printed_is_whole_and_fits_the_sheet() {
 }
 
 /// Repeats a run several times, one after the other, each time with new names and faults.
-fn repeated(set: &mut RunSet, times: u64) {
+fn repeat_runs(set: &mut RunSet, times: u64) {
     for run in &mut set.runs {
         // Conflicts are reported at the end. Four of five observations are left out, because they
         // are most of the events.
-        let looks = |event: &HistoryEvent| matches!(event.what, What::View(_)) && !event.index.is_multiple_of(5);
+        let is_dropped = |event: &HistoryEvent| matches!(event.what, What::View(_)) && !event.index.is_multiple_of(5);
         let once: Vec<HistoryEvent> =
-            std::mem::take(&mut run.events).into_iter().filter(|event| !looks(event)).collect();
+            std::mem::take(&mut run.events).into_iter().filter(|event| !is_dropped(event)).collect();
         let length = once.iter().map(|event| event.time).max().unwrap_or(0) + 1_000_000;
         let places: HashMap<u64, u64> = once.iter().zip(0..).map(|(event, at)| (event.index, at)).collect();
-        // As text once, because most of it is names.
+        // Serialise once, and replace the names in the text.
         let texts: Vec<String> = once.iter().map(|event| serde_json::to_string(event).expect("it is JSON")).collect();
         for round in 0..times {
             let names = [("service/", format!("service-{round}/")), ("contested/", format!("contested-{round}/"))];
@@ -413,17 +423,17 @@ fn repeated(set: &mut RunSet, times: u64) {
 async fn a_hundred_thousand_calls_make_a_page_of_less_than_5_mb() {
     let mut set = comparison(42);
     let once = judge(set.clone()).findings.iter().map(|found| found.operations).sum::<usize>();
-    repeated(&mut set, (100_000 / once + 1) as u64);
+    repeat_runs(&mut set, (100_000 / once + 1) as u64);
     let judged = judge(set);
     let calls: usize = judged.findings.iter().map(|found| found.operations).sum();
     assert!(calls >= 100_000, "{calls} calls");
-    let written = written(&judged);
-    let size = std::fs::metadata(&written.index).expect("it is there").len();
+    let files = report_files(&judged);
+    let size = std::fs::metadata(&files.index).expect("it is there").len();
     assert!(size < 5 * 1024 * 1024, "{size} bytes");
-    let Some(browser) = Browser::open(&written.index, &[]).await else { return };
-    unfold(&browser).await;
+    let Some(browser) = Browser::open(&files.index, &[]).await else { return };
+    open_sections(&browser).await;
     browser.click("#anomalies tr.case button").await;
-    browser.until("document.querySelectorAll('.drill').length === 1").await;
-    assert_eq!(browser.complaints().await, Vec::<String>::new());
+    browser.wait_until("document.querySelectorAll('.anomaly-details').length === 1").await;
+    assert_eq!(browser.problems().await, Vec::<String>::new());
     browser.close().await;
 }

@@ -15,9 +15,9 @@ pub fn judged() -> &'static Judged {
     &JUDGED
 }
 
-/// Returns the directory in `QUORATE_REPORT_OUT`, so that a person can look at the report, or else
-/// a temporary one.
-fn written(judged: &Judged) -> (String, Value) {
+/// Writes the report, and returns its page and its JSON. Set `QUORATE_REPORT_OUT` to a directory
+/// to look at the report afterwards.
+fn page_and_json(judged: &Judged) -> (String, Value) {
     let temporary = temporary();
     let wanted = std::env::var_os("QUORATE_REPORT_OUT").map(std::path::PathBuf::from);
     let out = wanted.as_deref().unwrap_or(temporary.path());
@@ -48,7 +48,7 @@ fn both_modes_keep_their_promises_in_the_synthetic_run() {
 
 #[test]
 fn the_page_loads_nothing_and_is_small() {
-    let (page, _) = written(judged());
+    let (page, _) = page_and_json(judged());
     assert!(page.len() < 5 * 1024 * 1024, "{} bytes", page.len());
     for load in ["http://", "https://", "src=", "<link", "@import", "url(http", "fetch(", "XMLHttpRequest", "import("] {
         assert!(!page.contains(load), "{load}");
@@ -72,14 +72,14 @@ fn the_data_in_the_page_parses_and_cannot_end_its_element() {
 }
 
 #[test]
-fn report_json_holds_what_the_design_lists() {
-    let (_, json) = written(judged());
+fn report_json_has_the_findings_of_each_system() {
+    let (_, json) = page_and_json(judged());
     assert_eq!(json["format"], 1);
     assert_eq!(json["verdict"], "holds");
     assert!(json["summary"].as_str().is_some_and(|text| text.starts_with("Five servers, ")), "{}", json["summary"]);
     assert_eq!(json["skipped"][0]["system"], "etcd");
     for system in json["systems"].as_array().expect("a list") {
-        for place in [
+        for pointer in [
             "/latency/counts/during/register/ok",
             "/availability/sides/majority/ok",
             "/availability/sides/minority/fail",
@@ -95,7 +95,7 @@ fn report_json_holds_what_the_design_lists() {
             "/convergence/heals/0/agreed_after_ms",
             "/faults/0/state",
         ] {
-            assert!(system.pointer(place).is_some(), "{}: {place}", system["system"]);
+            assert!(system.pointer(pointer).is_some(), "{}: {pointer}", system["system"]);
         }
         assert_eq!(system["faults"][0]["state"], "installed");
         assert!(system["summary"].as_str().is_some_and(|text| text.len() > 80));
@@ -103,7 +103,7 @@ fn report_json_holds_what_the_design_lists() {
 }
 
 #[test]
-fn the_terminal_tells_what_happened_and_fits_its_width() {
+fn the_terminal_output_has_the_summary_and_fits_its_width() {
     // A system that breaks a promise has lines of evidence.
     let mut set = comparison(42);
     set.runs[1].promises.one_order = true;
@@ -130,23 +130,23 @@ fn the_terminal_tells_what_happened_and_fits_its_width() {
 
 #[test]
 fn the_same_runs_make_the_same_report() {
-    let (one, two) = (written(judged()), written(&judge(comparison(42))));
+    let (one, two) = (page_and_json(judged()), page_and_json(&judge(comparison(42))));
     assert!(one.0 == two.0 && one.1 == two.1);
 }
 
 #[test]
-fn the_group_strip_has_what_every_node_showed() {
-    let (page, _) = written(judged());
+fn the_group_chart_has_what_every_node_showed() {
+    let (page, _) = page_and_json(judged());
     let data = data_in(&page);
     assert_eq!(data["groups"], serde_json::json!(["workers"]));
     for system in data["systems"].as_array().expect("a list") {
-        let nodes = system["groups"][0]["nodes"].as_array().expect("lanes");
+        let nodes = system["groups"][0]["nodes"].as_array().expect("rows");
         assert_eq!(nodes.len(), 5);
-        for lane in nodes {
-            let stretches = lane.as_array().expect("stretches");
+        for row in nodes {
+            let stretches = row.as_array().expect("stretches");
             let ends = |at: usize| stretches[at][1].as_f64().expect("a time");
             assert!((1..stretches.len()).all(|at| ends(at - 1) <= stretches[at][0].as_f64().expect("a time")));
-            assert!(stretches.last().expect("it was looked at")[2].as_u64() > Some(0), "{system}");
+            assert!(stretches.last().expect("the node was observed")[2].as_u64() > Some(0), "{system}");
         }
     }
 }

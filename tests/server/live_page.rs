@@ -1,4 +1,4 @@
-//! The live page at `/`, in a real browser before real nodes.
+//! The live page at `/`, in a real browser with real nodes.
 //!
 //! This makes the README's picture again:
 //! `QUORATE_PICTURE=docs/live.png cargo test --test server a_name_gets_two_owners`
@@ -16,18 +16,18 @@ use test_support::{temporary, until};
 use super::dev::{Dev, free_ports};
 use super::nodes::{Nodes, http};
 
-/// Whatever a name, an owner or a member may hold. None of it may run or be taken for markup.
+/// A name, owner or member that the page must neither run nor parse as markup.
 const HOSTILE: &str = "<img src=x onerror=window.ran=1>`${window.ran=2}`";
 
-/// A local cluster with its page open, and all five servers there.
+/// Opens the page of a local cluster, and waits until it shows all five servers.
 async fn open(dev: &Dev) -> Option<Browser> {
     dev.says("Ctrl-C ends the cluster");
     let browser = Browser::visit(&format!("http://127.0.0.1:{}/", dev.port), &[]).await?;
-    browser.until("ids().length === 5 && ids().every((id) => isUp(servers.get(id)))").await;
+    browser.wait_until("serverIds().length === 5 && serverIds().every((id) => isUp(servers.get(id)))").await;
     Some(browser)
 }
 
-fn dev(dir: &tempfile::TempDir) -> Dev {
+fn start_dev(dir: &tempfile::TempDir) -> Dev {
     Dev::start(dir, free_ports(), &[])
 }
 
@@ -36,53 +36,53 @@ async fn text(browser: &Browser, id: &str) -> String {
     text.as_str().unwrap().to_owned()
 }
 
-/// Waits until an element says this.
-async fn says(browser: &Browser, id: &str, what: &str) {
-    browser.until(&format!("document.getElementById({}).innerText.includes({})", json!(id), json!(what))).await;
+/// Waits until an element contains this text.
+async fn wait_for_text(browser: &Browser, id: &str, what: &str) {
+    browser.wait_until(&format!("document.getElementById({}).innerText.includes({})", json!(id), json!(what))).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_name_gets_two_owners_behind_a_cut_and_the_loser_is_notified() {
     let dir = temporary();
-    let dev = dev(&dir);
+    let dev = start_dev(&dir);
     let Some(browser) = open(&dev).await else { return };
-    browser.as_large_as(1_280, 700).await;
-    browser.emulate("Emulation.setScrollbarsHidden", json!({ "hidden": true })).await;
-    let leader = browser.eval("leaderOf()").await.as_u64().unwrap();
+    browser.set_viewport(1_280, 700).await;
+    browser.devtools("Emulation.setScrollbarsHidden", json!({ "hidden": true })).await;
+    let leader = browser.eval("leaderId()").await.as_u64().unwrap();
     let alone = leader % 5 + 1;
     for other in (1..=5).filter(|id| *id != alone) {
         let link = format!("{}-{}", other.min(alone), other.max(alone));
         browser.click(&format!("[data-link='{link}']")).await;
-        browser.until(&format!("isCut({other}, {alone})")).await;
+        browser.wait_until(&format!("isCut({other}, {alone})")).await;
     }
-    says(&browser, "now", &format!("Server {alone} can no longer reach the others")).await;
-    browser.click("#both").await;
-    says(&browser, "now", "In ap it has two owners").await;
+    wait_for_text(&browser, "status", &format!("Server {alone} can no longer reach the others")).await;
+    browser.click("#register").await;
+    wait_for_text(&browser, "status", "In ap it has two owners").await;
     let refusal = text(&browser, "cp-answers").await;
     assert!(refusal.contains(&format!("alice asked server {alone}: ")), "{refusal}");
     assert!(refusal.contains("refused, not applied") || refusal.contains("unknown"), "{refusal}");
     assert!(refusal.contains("granted"), "{refusal}");
 
-    // The red band grows while one watches.
-    let width = "document.querySelector('#ap-owners .double').clientWidth";
+    // The red band grows while the name has two owners.
+    let width = "document.querySelector('#ap-owners .two-owners').clientWidth";
     let before = browser.eval(width).await;
-    browser.until(&format!("{width} > {before} + 150")).await;
-    assert_eq!(browser.eval("document.querySelector('#cp-owners .double')").await, json!(null));
+    browser.wait_until(&format!("{width} > {before} + 150")).await;
+    assert_eq!(browser.eval("document.querySelector('#cp-owners .two-owners')").await, json!(null));
     if let Ok(file) = std::env::var("QUORATE_PICTURE") {
         fs::write(file, browser.client.screenshot().await.unwrap()).unwrap();
     }
 
     browser.click("#heal").await;
-    says(&browser, "ap-answers", "bob has lost it to alice").await;
-    says(&browser, "ap-answers", "lost in its next keep-alive").await;
-    says(&browser, "now", "In ap alice keeps scheduler").await;
-    says(&browser, "ap-owners", "alice keeps it").await;
+    wait_for_text(&browser, "ap-answers", "bob has lost it to alice").await;
+    wait_for_text(&browser, "ap-answers", "lost in its next keep-alive").await;
+    wait_for_text(&browser, "status", "In ap alice keeps scheduler").await;
+    wait_for_text(&browser, "ap-owners", "alice keeps it").await;
     browser.click("[data-list='conflicts']").await;
-    browser.until("document.querySelector('#entries').innerText.startsWith('scheduler\\tbob\\talice')").await;
+    browser.wait_until("document.querySelector('#entries').innerText.startsWith('scheduler\\tbob\\talice')").await;
     let record = http(dev.port, "GET", "/v1/ap/conflicts", "").unwrap().json();
     assert_eq!(record["conflicts"][0]["loser"]["owner"], "bob");
 
-    // It asks the nodes, where they are killed and started, and nobody else.
+    // The page calls only the nodes and the control port.
     let own = (dev.port - 1..dev.port + 5).map(|port| format!("http://127.0.0.1:{port}/")).collect::<Vec<_>>();
     let requests = browser.requests().await;
     assert!(requests.len() > 20, "{requests:?}");
@@ -91,45 +91,45 @@ async fn a_name_gets_two_owners_behind_a_cut_and_the_loser_is_notified() {
     assert_eq!(foreign.collect::<Vec<_>>(), Vec::<&String>::new());
     let console = browser.console().await.join("\n");
     assert!(!console.contains("Security Policy") && !console.contains("Uncaught"), "{console}");
-    // The control: the policy would have stopped it.
+    // Control: the policy blocks any other request.
     browser.eval("fetch('https://example.com/').catch(() => {}), true").await;
-    browser.until("isOld").await;
+    browser.wait_until("isPageStale").await;
     browser.close().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_dragged_line_splits_the_cluster_and_servers_are_killed_and_started() {
     let dir = temporary();
-    let dev = dev(&dir);
+    let dev = start_dev(&dir);
     let Some(browser) = open(&dev).await else { return };
-    let corner = async |x: f64, y: f64| {
+    let point = async |x: f64, y: f64| {
         let script = format!(
-            "(() => {{ const b = el('circle').getBoundingClientRect(); return [b.x + b.width * {x}, b.y + b.height * {y}]; }})()"
+            "(() => {{ const b = byId('circle').getBoundingClientRect(); return [b.x + b.width * {x}, b.y + b.height * {y}]; }})()"
         );
         let at = browser.eval(&script).await;
         (at[0].as_f64().unwrap(), at[1].as_f64().unwrap())
     };
-    // Servers 3 and 4 stand at the bottom.
-    browser.drag(corner(0.02, 0.65).await, corner(0.98, 0.65).await).await;
-    browser.until("JSON.stringify(sides()) === '[[3,4],[1,2,5]]'").await;
+    // Servers 3 and 4 are at the bottom.
+    browser.drag(point(0.02, 0.65).await, point(0.98, 0.65).await).await;
+    browser.wait_until("JSON.stringify(findSides()) === '[[3,4],[1,2,5]]'").await;
     let faults = http(dev.port + 2, "GET", "/v1/faults", "").unwrap().json();
     assert_eq!(faults["peers"].as_object().unwrap().keys().collect::<Vec<_>>(), ["1", "2", "5"]);
-    // The same cut by command line is seen, too, and healed here.
+    // The button also heals a cut that was made by dragging.
     browser.click("#heal").await;
-    browser.until("sides().length === 1").await;
+    browser.wait_until("findSides().length === 1").await;
 
     let is_up = |port| http(port, "GET", "/livez", "").is_ok();
     browser.click("[data-id='2']").await;
     browser.click("#kill").await;
     until("server 2 is gone", || !is_up(dev.port + 1));
-    browser.until("document.querySelector('[data-id=\"2\"]').innerText.includes('killed')").await;
+    browser.wait_until("document.querySelector('[data-id=\"2\"]').innerText.includes('killed')").await;
     browser.click("#restart").await;
     until("server 2 is back", || is_up(dev.port + 1));
-    browser.until("isUp(servers.get(2))").await;
+    browser.wait_until("isUp(servers.get(2))").await;
     browser.click("#pause").await;
-    browser.until("document.querySelector('[data-id=\"2\"]').innerText.includes('paused')").await;
+    browser.wait_until("document.querySelector('[data-id=\"2\"]').innerText.includes('paused')").await;
     browser.click("#resume").await;
-    browser.until("isUp(servers.get(2))").await;
+    browser.wait_until("isUp(servers.get(2))").await;
     browser.close().await;
 }
 
@@ -148,7 +148,7 @@ async fn tab_to(browser: &Browser, css: &str) {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_demonstration_needs_no_mouse() {
     let dir = temporary();
-    let dev = dev(&dir);
+    let dev = start_dev(&dir);
     let Some(browser) = open(&dev).await else { return };
     // Choose two servers, and cut them off together.
     for id in [1, 2] {
@@ -156,20 +156,20 @@ async fn the_demonstration_needs_no_mouse() {
         browser.press(&[Key::Enter]).await;
     }
     browser.eval("document.activeElement.blur(), true").await;
-    tab_to(&browser, "#off").await;
+    tab_to(&browser, "#cut-off").await;
     browser.press(&[Key::Enter]).await;
-    browser.until("JSON.stringify(sides()) === '[[1,2],[3,4,5]]'").await;
+    browser.wait_until("JSON.stringify(findSides()) === '[[1,2],[3,4,5]]'").await;
     browser.eval("document.activeElement.blur(), true").await;
-    tab_to(&browser, "#both").await;
+    tab_to(&browser, "#register").await;
     browser.press(&[Key::Enter]).await;
-    says(&browser, "now", "In ap it has two owners").await;
+    wait_for_text(&browser, "status", "In ap it has two owners").await;
     tab_to(&browser, "#heal").await;
     browser.press(&[Key::Enter]).await;
-    says(&browser, "ap-answers", "has lost it").await;
+    wait_for_text(&browser, "ap-answers", "has lost it").await;
     tab_to(&browser, "[data-link='2-4']").await;
     browser.press(&[Key::Enter]).await;
-    browser.until("isCut(2, 4)").await;
-    // Whoever hears the page instead of seeing it knows what each button is.
+    browser.wait_until("isCut(2, 4)").await;
+    // Every button has a name for screen readers.
     let nameless =
         "[...document.querySelectorAll('button')].filter((b) => !(b.ariaLabel || b.innerText.trim())).length";
     assert_eq!(browser.eval(nameless).await, json!(0));
@@ -181,9 +181,9 @@ async fn the_demonstration_needs_no_mouse() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn hostile_names_do_nothing_and_a_phone_shows_everything() {
+async fn hostile_names_are_not_run_and_the_page_fits_a_phone() {
     let dir = temporary();
-    let dev = dev(&dir);
+    let dev = start_dev(&dir);
     let Some(browser) = open(&dev).await else { return };
     let long = "n".repeat(500);
     for mode in ["cp", "ap"] {
@@ -194,20 +194,22 @@ async fn hostile_names_do_nothing_and_a_phone_shows_everything() {
         let answer = http(dev.port, "POST", &format!("/v1/{mode}/batch"), &commands.to_string()).unwrap();
         assert_eq!(answer.status, 200, "{answer:?}");
     }
-    browser.as_wide_as(360).await;
+    browser.set_width(360).await;
     let fits = "document.documentElement.scrollWidth <= innerWidth";
-    // Out of sight it is not read.
+    // The list loads only when it is near the screen. The click scrolls to it.
     browser.click("[data-list='names']").await;
-    says(&browser, "entries", HOSTILE).await;
+    wait_for_text(&browser, "entries", HOSTILE).await;
     assert_eq!(browser.eval(fits).await, json!(true));
     browser.click("[data-list='groups']").await;
-    browser.until(&format!("document.querySelector('#entries button')?.innerText === {}", json!(HOSTILE))).await;
+    browser.wait_until(&format!("document.querySelector('#entries button')?.innerText === {}", json!(HOSTILE))).await;
     browser.click("#entries button").await;
-    browser.until(&format!("view.list === 'members' && el('entries').innerText.includes({})", json!(HOSTILE))).await;
-    // Somebody else's `scheduler` is not taken away for a demonstration.
-    browser.click("#both").await;
-    says(&browser, "cp-answers", "It is <img").await;
-    says(&browser, "ap-answers", "It is <img").await;
+    browser
+        .wait_until(&format!("listView.list === 'members' && byId('entries').innerText.includes({})", json!(HOSTILE)))
+        .await;
+    // The demonstration does not take `scheduler` from another owner.
+    browser.click("#register").await;
+    wait_for_text(&browser, "cp-answers", "It is <img").await;
+    wait_for_text(&browser, "ap-answers", "It is <img").await;
     assert_eq!(browser.eval(fits).await, json!(true));
     assert_eq!(browser.eval("window.ran ?? document.images.length").await, json!(0));
     browser.close().await;
@@ -215,40 +217,40 @@ async fn hostile_names_do_nothing_and_a_phone_shows_everything() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn without_a_token_the_page_shows_nothing_and_with_one_it_is_the_dashboard() {
-    let grants = Rights { name: "ops".parse().unwrap(), read: vec![], write: vec![], admin: true };
-    let (minted, dir) = (create_credential(&grants), temporary());
+    let rights = Rights { name: "ops".parse().unwrap(), read: vec![], write: vec![], admin: true };
+    let (credential, dir) = (create_credential(&rights), temporary());
     let file = dir.path().join("credentials");
-    fs::write(&file, minted.line).unwrap();
+    fs::write(&file, credential.line).unwrap();
     let nodes = Nodes::start(3, &["--credentials", file.to_str().unwrap()]);
     let url = format!("http://127.0.0.1:{}/", nodes.http_port(1));
     let page = http(nodes.http_port(1), "GET", "/", "").unwrap();
     assert_eq!(page.status, 200);
     let Some(browser) = Browser::visit(&url, &[]).await else { return };
     let enter = async |token: &str| {
-        browser.until("!el('locked').hidden && el('cluster').hidden").await;
+        browser.wait_until("!byId('login').hidden && byId('cluster').hidden").await;
         browser.client.find(Locator::Css("#token")).await.unwrap().send_keys(token).await.unwrap();
         browser.press(&[Key::Enter]).await;
     };
     enter("quorate_wrong").await;
-    says(&browser, "refusal", "does not know that token").await;
-    enter(&minted.token).await;
-    browser.until("!el('cluster').hidden && ids().every((id) => isUp(servers.get(id)))").await;
-    says(&browser, "now", "3 servers, and all of them answer").await;
+    wait_for_text(&browser, "token-error", "does not know that token").await;
+    enter(&credential.token).await;
+    browser.wait_until("!byId('cluster').hidden && serverIds().every((id) => isUp(servers.get(id)))").await;
+    wait_for_text(&browser, "status", "3 servers, and all of them answer").await;
 
     // Nothing can be cut here, so there is no demonstration. Lists have pages, and can be searched.
-    assert_eq!(browser.eval("el('both').checkVisibility()").await, json!(false));
+    assert_eq!(browser.eval("byId('register').checkVisibility()").await, json!(false));
     let register = "Promise.all(Array.from({ length: 45 }, (_, n) => call(location.origin, 'PUT', `/v1/cp/names/n${n}`, { owner: 'o' })))";
     browser.eval(&format!("({register}, true)")).await;
-    says(&browser, "count", "1 to 20").await;
-    browser.click("#following").await;
-    says(&browser, "count", "21 to 40").await;
+    wait_for_text(&browser, "count", "1 to 20").await;
+    browser.click("#next-page").await;
+    wait_for_text(&browser, "count", "21 to 40").await;
     browser.client.find(Locator::Css("#prefix")).await.unwrap().send_keys("n44").await.unwrap();
-    browser.until("el('entries').rows.length === 1").await;
+    browser.wait_until("byId('entries').rows.length === 1").await;
 
-    // The token is in memory alone.
+    // The token is only in memory.
     assert_eq!(browser.eval("localStorage.length + sessionStorage.length + document.cookie.length").await, json!(0));
     browser.client.refresh().await.unwrap();
-    browser.until("!el('locked').hidden && el('cluster').hidden").await;
+    browser.wait_until("!byId('login').hidden && byId('cluster').hidden").await;
     tokio::time::sleep(Duration::from_millis(100)).await;
     browser.close().await;
 }

@@ -15,7 +15,7 @@ use http::Method;
 use serde_json::{Value, json};
 use url::{ParseError, Url};
 
-/// A browser with one page open. Browser and driver end with it, by their ids.
+/// A browser with one page open. Dropping it ends the browser and its driver.
 pub struct Browser {
     driver: Child,
     pub client: Client,
@@ -23,11 +23,11 @@ pub struct Browser {
     _profile: tempfile::TempDir,
 }
 
-/// What Chromium's driver can do and WebDriver has no command for: where, and with what.
+/// A command of Chromium's driver that WebDriver lacks: its path and its body.
 #[derive(Debug)]
-struct Beyond(&'static str, Value);
+struct DriverCommand(&'static str, Value);
 
-impl WebDriverCompatibleCommand for Beyond {
+impl WebDriverCompatibleCommand for DriverCommand {
     fn endpoint(&self, base: &Url, session: Option<&str>) -> Result<Url, ParseError> {
         base.join(&format!("session/{}/{}", session.unwrap_or_default(), self.0))
     }
@@ -37,7 +37,7 @@ impl WebDriverCompatibleCommand for Beyond {
     }
 }
 
-/// Chromium's driver and its port. None: it exited.
+/// Starts Chromium's driver, and returns it with its port. Returns `None` if it exited.
 fn start_driver() -> Option<(Child, u16)> {
     let mut driver = Command::new("chromedriver")
         .arg("--port=0")
@@ -45,7 +45,7 @@ fn start_driver() -> Option<(Child, u16)> {
         .stdout(Stdio::piped())
         .stderr(Stdio::null())
         .spawn()
-        .expect("it was there a moment ago");
+        .expect("chromedriver is installed");
     let mut lines = BufReader::new(driver.stdout.take().expect("a pipe")).lines();
     let started = lines.find_map(|line| line.ok().filter(|line| line.contains("started successfully on port")));
     let Some(started) = started else {
@@ -53,42 +53,42 @@ fn start_driver() -> Option<(Child, u16)> {
         return None;
     };
     let port = started.trim_end_matches('.').rsplit(' ').next().and_then(|port| port.parse().ok()).expect("a port");
-    // Read on, or the driver would stop at a full pipe.
+    // Keep reading, or the driver would block on a full pipe.
     std::thread::spawn(move || lines.for_each(drop));
     Some((driver, port))
 }
 
 impl Browser {
-    /// Opens a file. None, said aloud: this machine has no Chromium or no driver for it.
+    /// Opens a file. Without Chromium or its driver, reports a skipped test and returns `None`.
     pub async fn open(page: &Path, arguments: &[&str]) -> Option<Browser> {
         Self::visit(&format!("file://{}", page.display()), arguments).await
     }
 
     /// Opens a page by its URL.
     pub async fn visit(url: &str, arguments: &[&str]) -> Option<Browser> {
-        let there =
+        let is_installed =
             |program: &str| Command::new(program).arg("--version").output().is_ok_and(|out| out.status.success());
         for (program, package) in [("chromium", "chromium"), ("chromedriver", "chromium-driver")] {
-            if !there(program) {
+            if !is_installed(program) {
                 skipped(&format!("{program} is not installed: apt-get install {package}"));
                 return None;
             }
         }
         let profile = temporary();
-        // It takes a free port of ::1, and exits when 127.0.0.1 has that one in use.
+        // The driver takes a free port of ::1, and exits if that port is in use on 127.0.0.1.
         let (mut driver, port) = (0..10).find_map(|_| start_driver()).expect("chromedriver starts");
         let profile_dir = format!("--user-data-dir={}", profile.path().display());
         let mut args = vec!["--headless=new", "--no-sandbox", "--disable-gpu", "--disable-dev-shm-usage"];
         args.extend(["--no-first-run", "--disable-background-networking", "--window-size=1400,1000", &profile_dir]);
         args.extend(arguments);
-        let wanted = json!({
+        let capabilities = json!({
             "browserName": "chrome",
             "goog:chromeOptions": { "args": args },
             "goog:loggingPrefs": { "browser": "ALL", "performance": "ALL" },
         });
-        let wanted: Capabilities = wanted.as_object().cloned().expect("an object");
+        let capabilities: Capabilities = capabilities.as_object().cloned().expect("an object");
         let connected = ClientBuilder::new(hyper_util::client::legacy::connect::HttpConnector::new())
-            .capabilities(wanted)
+            .capabilities(capabilities)
             .connect(&format!("http://127.0.0.1:{port}"))
             .await;
         let client = match connected {
@@ -109,8 +109,8 @@ impl Browser {
         self.client.execute(&format!("return ({script});"), Vec::new()).await.expect("the script runs")
     }
 
-    /// Waits until it is true: what the page does, it does soon.
-    pub async fn until(&self, script: &str) {
+    /// Waits until the expression is true. Panics after 20 seconds.
+    pub async fn wait_until(&self, script: &str) {
         let deadline = Instant::now() + Duration::from_secs(20);
         while self.eval(script).await != json!(true) {
             assert!(Instant::now() < deadline, "never true: {script}");
@@ -139,7 +139,7 @@ impl Browser {
         self.client.perform_actions(MouseActions::new("mouse".to_owned()).then(to)).await.expect("a move");
     }
 
-    /// Presses the mouse's button at a point of the window, and lets it go at another one.
+    /// Drags the mouse from one point of the window to another.
     pub async fn drag(&self, from: (f64, f64), to: (f64, f64)) {
         let to_point = |(x, y)| PointerAction::MoveTo { duration: Some(Duration::from_millis(100)), x, y };
         let mouse = MouseActions::new("mouse".to_owned())
@@ -151,49 +151,49 @@ impl Browser {
     }
 
     /// Lays the page out as it is printed.
-    pub async fn as_printed(&self) {
-        self.emulate("Emulation.setEmulatedMedia", json!({ "media": "print" })).await;
+    pub async fn emulate_print(&self) {
+        self.devtools("Emulation.setEmulatedMedia", json!({ "media": "print" })).await;
     }
 
-    /// Lays the page out for a screen of so many pixels, which may be narrower than any window.
-    pub async fn as_wide_as(&self, width: u32) {
-        self.as_large_as(width, 900).await;
+    /// Sets the width of the viewport in pixels. It may be narrower than any real window.
+    pub async fn set_width(&self, width: u32) {
+        self.set_viewport(width, 900).await;
     }
 
-    pub async fn as_large_as(&self, width: u32, height: u32) {
+    pub async fn set_viewport(&self, width: u32, height: u32) {
         let screen = json!({ "width": width, "height": height, "deviceScaleFactor": 1, "mobile": false });
-        self.emulate("Emulation.setDeviceMetricsOverride", screen).await;
-        self.until(&format!("window.innerWidth === {width}")).await;
-        // The page draws its charts anew in the frame after that. Until then they have the old width.
+        self.devtools("Emulation.setDeviceMetricsOverride", screen).await;
+        self.wait_until(&format!("window.innerWidth === {width}")).await;
+        // The page redraws its charts in the next frame. Until then they have the old width.
         let drawn = "requestAnimationFrame(() => requestAnimationFrame(() => { window.drawn = true; }))";
         self.eval(&format!("(window.drawn = false, {drawn}, true)")).await;
-        self.until("window.drawn").await;
+        self.wait_until("window.drawn").await;
     }
 
     /// Sends a command of the Chrome DevTools Protocol.
-    pub async fn emulate(&self, command: &str, params: Value) {
+    pub async fn devtools(&self, command: &str, params: Value) {
         let command = json!({ "cmd": command, "params": params });
-        self.client.issue_cmd(Beyond("goog/cdp/execute", command)).await.expect("the driver knows it");
+        self.client.issue_cmd(DriverCommand("goog/cdp/execute", command)).await.expect("the driver knows it");
     }
 
-    async fn log(&self, of: &'static str) -> Vec<Value> {
-        let log = self.client.issue_cmd(Beyond("se/log", json!({ "type": of }))).await.expect("a log");
+    async fn log(&self, kind: &'static str) -> Vec<Value> {
+        let log = self.client.issue_cmd(DriverCommand("se/log", json!({ "type": kind }))).await.expect("a log");
         log.as_array().cloned().expect("a list")
     }
 
-    /// What the console has said since it was last asked.
+    /// Returns the console messages since the last call.
     pub async fn console(&self) -> Vec<String> {
         self.log("browser").await.iter().map(Value::to_string).collect()
     }
 
-    /// The URLs that the page has asked for since this was last called, its own included.
+    /// Returns the URLs that the page has requested since the last call, including its own.
     pub async fn requests(&self) -> Vec<String> {
         let mut found = Vec::new();
         for entry in self.log("performance").await {
             let message: Value = serde_json::from_str(entry["message"].as_str().unwrap_or("null")).expect("JSON");
             let message = &message["message"];
             let document = message["params"]["documentURL"].as_str().unwrap_or_default();
-            // The browser's own first page asks for much.
+            // Ignore the many requests of the browser's start page.
             let is_ours = document.starts_with("file://") || document.starts_with("http://");
             if message["method"] == "Network.requestWillBeSent" && is_ours {
                 found.push(message["params"]["request"]["url"].as_str().unwrap_or_default().to_owned());
@@ -202,8 +202,8 @@ impl Browser {
         found
     }
 
-    /// What a page complained of, and what it asked of anybody but the file that it is.
-    pub async fn complaints(&self) -> Vec<String> {
+    /// Returns the console messages, and the requests for anything but the page's own file.
+    pub async fn problems(&self) -> Vec<String> {
         let mut found = self.console().await;
         let is_foreign = |url: &String| !(url.starts_with("file://") && url.ends_with("/index.html"));
         found.extend(self.requests().await.iter().filter(|url| is_foreign(url)).map(|url| format!("asks for {url}")));
@@ -221,8 +221,8 @@ impl Browser {
         while self.browser.is_some_and(alive) && Instant::now() < deadline {
             std::thread::sleep(Duration::from_millis(50));
         }
-        let left = self.browser.filter(|id| alive(*id)).and_then(rustix::process::Pid::from_raw);
-        if let Some(id) = left {
+        let survivor = self.browser.filter(|id| alive(*id)).and_then(rustix::process::Pid::from_raw);
+        if let Some(id) = survivor {
             let _ = rustix::process::kill_process(id, rustix::process::Signal::KILL);
         }
         let _ = self.driver.kill();

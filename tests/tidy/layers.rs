@@ -25,6 +25,7 @@ const LAYERS: &[(&str, &[&str])] = &[
         "server/node",
         &["registry", "messages", "cluster", "feed", "metrics", "net", "gossip", "raft", "delivery", "http", "panics"],
     ),
+    ("web/bundle", &[]),
     ("referee/web", &[]),
     ("referee/checker", &[]),
     ("referee/run", &[]),

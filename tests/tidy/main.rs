@@ -3,6 +3,7 @@
 
 mod gate;
 mod layers;
+mod scripts;
 mod style;
 
 use std::fs;

@@ -10,7 +10,7 @@ const FILE_LINES_MAX: usize = 700;
 const COMMENT_COLUMNS_MAX: usize = 100;
 /// Words that names were made of before this project used those of its trade. Each is paired with
 /// what to say instead; docs/architecture.md has the glossary.
-const GONE_WORDS: &[(&str, &str)] = &[
+pub const GONE_WORDS: &[(&str, &str)] = &[
     ("adoption", "handover"),
     ("aim", "target"),
     ("belief", "lease validity"),

@@ -23,16 +23,19 @@ use crate::web;
 
 const PAGE: &str = include_str!("assets/page.html");
 const STYLE: &str = include_str!("assets/page.css");
-const SCRIPTS: [&str; 9] = [
-    web::DOM,
-    web::TIMELINE,
-    include_str!("assets/frame.js"),
-    include_str!("assets/opening.js"),
-    include_str!("assets/charts.js"),
-    include_str!("assets/groups.js"),
-    include_str!("assets/verdicts.js"),
+/// Each module imports only from those before it, so this is also the order in which to read them.
+const MODULES: &[&str] = &[
+    include_str!("../../web/dom.js"),
+    include_str!("../../web/format.js"),
+    include_str!("../../web/timeline.js"),
+    include_str!("assets/data.js"),
+    include_str!("assets/first_screen.js"),
     include_str!("assets/anomalies.js"),
-    include_str!("assets/page.js"),
+    include_str!("assets/verdicts.js"),
+    include_str!("assets/chart_frame.js"),
+    include_str!("assets/charts.js"),
+    include_str!("assets/group_chart.js"),
+    include_str!("assets/main.js"),
 ];
 
 pub(super) fn html(judged: &Judged) -> io::Result<String> {
@@ -40,7 +43,7 @@ pub(super) fn html(judged: &Judged) -> io::Result<String> {
     let data = serde_json::to_string(&page_data(judged))?.replace('<', "\\u003c");
     // The data comes last, so that nothing is replaced inside it.
     let frame =
-        PAGE.replacen("/*STYLE*/", &[web::STYLE, STYLE].concat(), 1).replacen("/*SCRIPT*/", &SCRIPTS.join("\n"), 1);
+        PAGE.replacen("/*STYLE*/", &[web::STYLE, STYLE].concat(), 1).replacen("/*SCRIPT*/", &web::bundle(MODULES), 1);
     let (before, after) =
         frame.split_once("/*DATA*/").ok_or_else(|| io::Error::other("the page has no place for data"))?;
     Ok([before, &data, after].concat())

@@ -25,7 +25,7 @@ pub struct LivePage {
 impl LivePage {
     /// Builds the page. `control` is the address at which `quorate dev` kills and starts its nodes.
     pub fn new(control: Option<SocketAddr>) -> Self {
-        let (style, script) = (live_page::STYLES.concat(), live_page::SCRIPTS.join("\n"));
+        let (style, script) = (live_page::STYLES.concat(), live_page::script());
         let hash = |text: &str| BASE64.encode(digest(&SHA256, text.as_bytes()).as_ref());
         // The nodes of a local cluster share an address, and this node may not know all of them
         // yet.

@@ -1,93 +1,107 @@
 // The demonstration: cut the cluster, let both sides register one name, heal, see who loses.
 
+import { call, sleep } from "./api.js";
+import { redraw, showError } from "./display.js";
+import { findSides, isUp, leaderId, serverIds, servers } from "./cluster.js";
+import { setLinks } from "./faults.js";
+import { MODES, NAME, contenders, isEpisodeOver, setContenders, shownEntries } from "./owners.js";
+
 const LEASE_MS = 60_000;
 const ELECTION_MAX = 8_000;
 
-/** The two owners of this round. Empty until they have asked. */
-let players = [];
+/** Cuts these nodes off from all others. Earlier cuts stay. */
+export async function cutOff(side) {
+  await releaseBeforeCut();
+  await setLinks((one, other) => (side.includes(one) !== side.includes(other) ? true : null));
+}
 
-/** Cuts the cluster in two. The leader is on the large side, where it can go on. */
-function cutInTwo() {
-  const nodes = ids();
-  const at = nodes.indexOf(leaderOf() ?? nodes[0]);
+/** Cuts the cluster in two. The Raft leader stays on the large side, so no election is needed. */
+export function cutInTwo() {
+  const nodes = serverIds();
+  const at = nodes.indexOf(leaderId() ?? nodes[0]);
   const others = [...nodes.slice(at + 1), ...nodes.slice(0, at)];
   const size = Math.max(1, Math.floor((nodes.length - 1) / 2));
   const from = Math.floor((others.length - size) / 2);
   return cutOff(others.slice(from, from + size));
 }
 
-/** Ends what an earlier round has left behind, and nothing else. */
-async function free(mode, id) {
-  const entry = entries.get(`${mode} ${id}`);
+/** Unregisters the name if Alice or Bob has it from an earlier round. Other owners keep it. */
+async function releaseName(mode, id) {
+  const entry = shownEntries.get(`${mode} ${id}`);
   if (!["alice", "bob"].includes(entry?.owner)) return;
   await call(servers.get(id).url, "DELETE", `/v1/${mode}/names/${NAME}?token=${encodeURIComponent(entry.token)}`);
 }
 
-/** Gives the name back when the demonstration is over. Others may want it, too. */
-function giveBack() {
-  const first = ids().find((id) => isUp(servers.get(id)));
-  for (const mode of isOver() ? MODES : []) {
-    const token = entries.get(`${mode} ${first}`)?.token;
-    if (token && players.some((player) => player[mode]?.body.token === token)) free(mode, first);
+/** Releases the name when the demonstration is over, because others may want it too. */
+export function releaseAfterEpisode() {
+  const first = serverIds().find((id) => isUp(servers.get(id)));
+  for (const mode of isEpisodeOver() ? MODES : []) {
+    const token = shownEntries.get(`${mode} ${first}`)?.token;
+    if (token && contenders.some((contender) => contender[mode]?.body.token === token)) releaseName(mode, first);
   }
 }
 
-/** Makes the name free before a cut. */
-async function prepare() {
-  if (sides().length > 1) return;
-  const first = ids().find((id) => isUp(servers.get(id)));
-  await Promise.all(MODES.map((mode) => free(mode, first)));
+/** Releases the name, so that both sides can ask for it after the cut. */
+async function releaseBeforeCut() {
+  if (findSides().length > 1) return;
+  const first = serverIds().find((id) => isUp(servers.get(id)));
+  await Promise.all(MODES.map((mode) => releaseName(mode, first)));
 }
 
-async function registerOnBothSides() {
-  if (sides().length < 2) await cutInTwo();
-  const standing = sides().map((side) => side.filter((id) => isUp(servers.get(id)))).filter((side) => side.length);
-  if (standing.length < 2) return complain("Only one side has a running server. Start another one first.");
-  const [smallSide, largeSide] = [standing[0][0], standing.at(-1)[0]];
-  await Promise.all([free("ap", smallSide), free("ap", largeSide), free("cp", largeSide)]);
+export async function registerOnBothSides() {
+  if (findSides().length < 2) await cutInTwo();
+  const runningSides = findSides()
+    .map((side) => side.filter((id) => isUp(servers.get(id))))
+    .filter((side) => side.length);
+  if (runningSides.length < 2) return showError("Only one side has a running server. Start another one first.");
+  const [smallSide, largeSide] = [runningSides[0][0], runningSides.at(-1)[0]];
+  await Promise.all([releaseName("ap", smallSide), releaseName("ap", largeSide), releaseName("cp", largeSide)]);
   const blank = { cp: null, ap: null, lease: null, isLoser: false, lost: null };
-  players = [{ ...blank, owner: "alice", at: smallSide }, { ...blank, owner: "bob", at: largeSide }];
-  draw();
+  setContenders([
+    { ...blank, owner: "alice", at: smallSide },
+    { ...blank, owner: "bob", at: largeSide },
+  ]);
+  redraw();
   const inAp = async () => {
-    for (const player of players) await registerIn("ap", player);
+    for (const contender of contenders) await registerIn("ap", contender);
   };
-  await Promise.all([inAp(), ...players.map((player) => registerIn("cp", player))]);
+  await Promise.all([inAp(), ...contenders.map((contender) => registerIn("cp", contender))]);
 }
 
-async function registerIn(mode, player) {
-  const { url } = servers.get(player.at);
-  const body = { owner: player.owner };
+async function registerIn(mode, contender) {
+  const { url } = servers.get(contender.at);
+  const body = { owner: contender.owner };
   if (mode === "ap") {
     // Its keep-alives will notify the loser.
-    player.lease = (await call(url, "POST", "/v1/ap/leases", { ttl_ms: LEASE_MS })).body.lease;
-    body.lease = player.lease;
+    contender.lease = (await call(url, "POST", "/v1/ap/leases", { ttl_ms: LEASE_MS })).body.lease;
+    body.lease = contender.lease;
   } else {
-    await waitForWord(player.at);
+    await waitForElection(contender.at);
   }
-  player[mode] = await call(url, "PUT", `/v1/${mode}/names/${NAME}?timeout_ms=2000`, body, 3_000);
-  draw();
+  contender[mode] = await call(url, "PUT", `/v1/${mode}/names/${NAME}?timeout_ms=2000`, body, 3_000);
+  redraw();
 }
 
 /** Waits until a node knows whether it has a leader. The large side may have to elect one. */
-async function waitForWord(id) {
-  const side = sides().find((nodes) => nodes.includes(id));
+async function waitForElection(id) {
+  const side = findSides().find((nodes) => nodes.includes(id));
   const deadline = performance.now() + ELECTION_MAX;
   const isReady = async () => (await call(servers.get(id).url, "GET", "/readyz?mode=cp")).ok;
-  while (performance.now() < deadline && (await isReady()) !== side.length * 2 > servers.size) await pause(200);
+  while (performance.now() < deadline && (await isReady()) !== side.length * 2 > servers.size) await sleep(200);
 }
 
-/** Keeps a player's lease alive at any node that answers, and hears what it has lost. */
-async function keepAlive(player) {
-  const server = [player.at, ...ids()].map((id) => servers.get(id)).find(isUp);
+/** Keeps a contender's lease alive at any node that answers. The reply lists lost names. */
+export async function keepAlive(contender) {
+  const server = [contender.at, ...serverIds()].map((id) => servers.get(id)).find(isUp);
   if (!server) return;
-  const { ok, body } = await call(server.url, "POST", `/v1/ap/leases/${player.lease}/keepalive`);
-  if (ok) player.lost = body.lost.find((lost) => lost.name === NAME) ?? player.lost;
-  draw();
+  const { ok, body } = await call(server.url, "POST", `/v1/ap/leases/${contender.lease}/keepalive`);
+  if (ok) contender.lost = body.lost.find((lost) => lost.name === NAME) ?? contender.lost;
+  redraw();
 }
 
-/** A node says that a grant has lost a conflict. */
-function hearOfLoss(entry) {
-  const loser = players.find((player) => entry.lease && player.lease === entry.lease);
+/** Marks the contender whose entry has lost a conflict, and fetches the conflict record. */
+export function onConflictLost(entry) {
+  const loser = contenders.find((contender) => entry.lease && contender.lease === entry.lease);
   if (!loser || loser.isLoser) return;
   loser.isLoser = true;
   keepAlive(loser);

@@ -1,0 +1,66 @@
+// The table of servers, and warnings for the operator.
+
+import { byId, html, setChildren } from "../../web/dom.js";
+import { answeringServers, canCut, isUp, leaderId, serverIds, servers, stateOf, stateSeenByPeers } from "./cluster.js";
+
+/** A slower disk noticeably slows down cp. */
+const SLOW_DISK_MS = 50;
+const FREE_DISK_MIN = 0.05;
+const BEHIND_MAX = 10_000;
+
+/** Whether the Content-Security-Policy has blocked a server that joined after the page loaded. */
+let isPageStale = false;
+document.addEventListener("securitypolicyviolation", () => {
+  isPageStale = true;
+});
+
+/** Formats a number for the user's locale, or returns a dash if there is none. */
+export const formatNumber = (value) => value?.toLocaleString() ?? "–";
+const formatMillis = (value) =>
+  value ? `${value.toLocaleString(undefined, { maximumSignificantDigits: 2 })} ms` : "–";
+
+/** Returns how many log entries a server lacks, according to the leader. */
+const entriesBehind = (id) => servers.get(leaderId())?.status?.nodes.find((member) => member.id === id)?.behind;
+
+/** Returns why another server refuses this one, if any does. */
+const refusalOf = (id) =>
+  answeringServers()
+    .map((server) => server.status.nodes.find((member) => member.id === id)?.refused)
+    .find(Boolean);
+
+export function drawServers() {
+  const rows = serverIds().map((id) => {
+    const server = servers.get(id);
+    const { status } = server;
+    const names = [formatNumber(status?.cp?.names), formatNumber(status?.ap.names)];
+    const cells = [
+      stateOf(server),
+      formatNumber(entriesBehind(id)),
+      formatMillis(status?.disk?.sync_ms),
+      ...names,
+      server.url ?? "–",
+    ];
+    return html("tr", {}, html("th", { scope: "row" }, String(id)), ...cells.map((text) => html("td", {}, text)));
+  });
+  setChildren(byId("servers"), ...rows);
+}
+
+function warningsOf(id) {
+  const server = servers.get(id);
+  const disk = server.status?.disk;
+  const slow = id === leaderId() ? ". This server leads, so every write of cp waits for it" : "";
+  return [
+    // In a demonstration, the circle already shows this.
+    !isUp(server) && !canCut() && `Server ${id} does not answer. Its peers see it as ${stateSeenByPeers(id)}.`,
+    refusalOf(id) && `Server ${id} is refused: ${refusalOf(id)}`,
+    disk?.sync_ms >= SLOW_DISK_MS && `The disk of server ${id} takes ${formatMillis(disk.sync_ms)} for a write${slow}.`,
+    disk && disk.free_bytes < disk.total_bytes * FREE_DISK_MIN && `The disk of server ${id} is nearly full.`,
+    entriesBehind(id) > BEHIND_MAX && `Server ${id} lacks ${formatNumber(entriesBehind(id))} entries of the log.`,
+  ];
+}
+
+/** Returns a sentence for each problem. */
+export function listWarnings() {
+  const stale = isPageStale && "Reload this page to see the servers that have joined since.";
+  return [...serverIds().flatMap(warningsOf), stale].filter(Boolean);
+}
