@@ -127,25 +127,25 @@ pub async fn play(endpoints: &[String]) -> Result<Arc<Record>, Failure> {
     let record = Arc::new(Record::default());
     let client = |urls: &[String]| Client::builder().endpoints(urls).mode(Mode::Cp).build();
     let node = Caller::new(&endpoints[0])?;
-    let left = tokio::spawn(worker(client(&endpoints[..1])?, "left", record.clone()));
-    let old = writes_by(&record, "left", 0).await?;
-    let right = tokio::spawn(worker(client(&endpoints[1..])?, "right", record.clone()));
+    let alice = tokio::spawn(worker(client(&endpoints[..1])?, "alice", record.clone()));
+    let old = writes_by(&record, "alice", 0).await?;
+    let bob = tokio::spawn(worker(client(&endpoints[1..])?, "bob", record.clone()));
 
-    println!("-- the node of left is cut off");
+    println!("-- the node of alice is cut off");
     cut_off(&node, true).await?;
     let before = record.resource.lock().unwrap().written.len();
-    writes_by(&record, "right", before).await?;
+    writes_by(&record, "bob", before).await?;
     // A late write of the first worker arrives.
-    let late = record.resource.lock().unwrap().write(old, "left");
+    let late = record.resource.lock().unwrap().write(old, "alice");
     println!("-- a late write with token {old}: {}", if late { "let through!" } else { "refused" });
 
     println!("-- and healed");
     cut_off(&node, false).await?;
     // The second worker keeps the job.
     let before = record.resource.lock().unwrap().written.len();
-    writes_by(&record, "right", before + 20).await?;
-    left.abort();
-    right.abort();
+    writes_by(&record, "bob", before + 20).await?;
+    alice.abort();
+    bob.abort();
     Ok(record)
 }
 

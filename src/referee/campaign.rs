@@ -16,7 +16,7 @@ use rand::seq::SliceRandom;
 use serde::{Deserialize, Serialize};
 
 use super::analysis::verdict::Verdict;
-use super::report::Judged;
+use super::report::JudgedRuns;
 use crate::run::faults::kinds::{FaultKind, FaultKinds};
 use crate::run::faults::plan::{FaultPlan, SECONDS_MIN};
 
@@ -99,7 +99,7 @@ pub struct SeedResult {
 }
 
 impl SeedResult {
-    pub fn of(seed: u64, faults: Vec<FaultKind>, judged: &Judged) -> Self {
+    pub fn of(seed: u64, faults: Vec<FaultKind>, judged: &JudgedRuns) -> Self {
         let mut line = Self { seed, faults, verdicts: BTreeMap::new(), why: Vec::new() };
         for found in &judged.findings {
             line.verdicts.insert(found.system.clone(), found.verdict.as_str().to_owned());

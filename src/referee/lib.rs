@@ -64,7 +64,7 @@ pub use crate::checker::CheckResult;
 pub use crate::compare::{CompareError, Comparison, Entrant, WARNING, compare};
 pub use crate::formats::{History, HistoryModel, read_history};
 pub use crate::machine::{is_in_memory, machine_facts};
-pub use crate::report::{Judged, judge, terminal_table, write_report};
+pub use crate::report::{JudgedRuns, judge, terminal_table, write_report};
 pub use crate::run::faults::actions::ActionName;
 pub use crate::run::faults::active::BrokenLinks;
 pub use crate::run::faults::kinds::{FaultKind, FaultKinds};
@@ -72,8 +72,8 @@ pub use crate::run::faults::plan::FaultPlan;
 pub use crate::run::faults::schedule::Schedule;
 pub use crate::run::finished::{Bounds, Fact, FinishedRun, RunSet, SkippedSystem};
 pub use crate::run::history::{
-    Conflict, CreateLeaseResult, EndResult, EventKind, FaultEvent, Header, HistoryEvent, Installed, JoinResult,
-    KeepAliveResult, MembersResult, Process, RegisterResult, Side, View, What, WhereisResult,
+    Conflict, CreateLeaseResult, EndResult, EventKind, FaultEvent, FaultState, Header, HistoryEvent, JoinResult,
+    KeepAliveResult, MembersResult, Operation, Process, RegisterResult, Side, View, WhereisResult,
 };
 pub use crate::run::runner::{RunRecord, RunnerError, run};
 pub use crate::run::system::{Abilities, Completion, Promises, Reach, Running, System, SystemClient, Watcher};
@@ -94,7 +94,7 @@ pub mod internals {
     pub use crate::run::workload::recorder::Recorder;
 
     pub mod analysis {
-        pub use crate::analysis::interrupted::Fate;
+        pub use crate::analysis::interrupted::InterruptionOutcome;
         pub use crate::analysis::latency::Phase;
         pub use crate::analysis::lines;
     }

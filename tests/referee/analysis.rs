@@ -1,11 +1,11 @@
 //! Every analysis convicts a history with its fault, and accepts the same history without it.
 
-use quorate_referee::Installed::Installed;
+use quorate_referee::FaultState::Installed;
 use quorate_referee::Side::{Majority, Minority, Whole};
 use quorate_referee::Verdict::{self, Holds, Violated};
 use quorate_referee::internals::LOCKED;
-use quorate_referee::internals::analysis::Fate;
-use quorate_referee::{ActionName, EndResult, EventKind, FaultEvent, Findings, What, analyse};
+use quorate_referee::internals::analysis::InterruptionOutcome;
+use quorate_referee::{ActionName, EndResult, EventKind, FaultEvent, Findings, Operation, analyse};
 
 use crate::history_builder::{
     AP, CP, LEFT, Log, RIGHT, between, join, leave, members, record, register, unregister, whereis,
@@ -178,7 +178,7 @@ fn a_write_that_only_a_killed_node_had_counts_as_at_risk_not_as_lost() {
         let mut log = Log::default();
         log.ok(0, 3, Whole, 990.0, 1_000.0, register("x", "a", "1.3.0.1"));
         let killed = 1_000.0 + killed_after;
-        log.fault("kill", killed, killed + 2_000.0, Vec::new(), vec![3], Installed);
+        log.fault("kill", killed, killed + 2_000.0, Vec::new(), vec![3], FaultState);
         all_show(&mut log, 9_000.0, &[]);
         log
     };
@@ -193,9 +193,9 @@ fn a_write_that_only_a_killed_node_had_counts_as_at_risk_not_as_lost() {
 #[test]
 fn a_node_that_was_cut_off_until_it_died_replicated_nothing() {
     let mut log = Log::default();
-    log.fault("isolate", 500.0, 8_000.0, between(&[3], &[1, 2, 4, 5]), Vec::new(), Installed);
+    log.fault("isolate", 500.0, 8_000.0, between(&[3], &[1, 2, 4, 5]), Vec::new(), FaultState);
     log.ok(0, 3, Minority, 990.0, 1_000.0, register("x", "a", "1.3.0.1"));
-    log.fault("kill", 4_000.0, 6_000.0, Vec::new(), vec![3], Installed);
+    log.fault("kill", 4_000.0, 6_000.0, Vec::new(), vec![3], FaultState);
     all_show(&mut log, 15_000.0, &[]);
     let found = ap(log);
     assert_eq!((found.losses.lost.len(), found.losses.at_risk.len()), (0, 1));
@@ -256,13 +256,13 @@ fn the_token_of_an_ended_grant_does_not_end_a_later_grant() {
         let mut log = Log::default();
         log.ok(0, 1, Whole, 0.0, 5.0, join("g", "m", "1.1.0.1"));
         let mut bare = leave("g", "m", "1.1.0.1");
-        if let What::Leave { token, .. } = &mut bare {
+        if let Operation::Leave { token, .. } = &mut bare {
             *token = None;
         }
         log.ok(1, 1, Whole, 2_000.0, 2_005.0, bare);
         log.ok(2, 2, Whole, 3_000.0, 3_005.0, join("g", "m", "2.2.0.1"));
         let mut last = leave("g", "m", "1.1.0.1");
-        if let What::Leave { result, .. } = &mut last {
+        if let Operation::Leave { result, .. } = &mut last {
             *result = Some(if late { EndResult::Before } else { EndResult::Now });
         }
         log.ok(3, 3, Whole, 28_000.0, 28_005.0, last);
@@ -389,10 +389,10 @@ fn a_younger_grant_may_win_only_if_some_fault_has_skewed_a_clock() {
             lasts: true,
             cut: Vec::new(),
             nodes: vec![3],
-            state: Installed,
+            state: FaultState,
             detail: String::new(),
         };
-        log.nemesis(500.0, What::Fault(fault));
+        log.nemesis(500.0, Operation::Fault(fault));
         let wrong = ap(log).conflicts.wrong;
         assert_eq!(wrong.iter().any(|line| line.contains("before b asked for it")), is_convicted, "{wrong:?}");
     }
@@ -402,7 +402,7 @@ fn a_younger_grant_may_win_only_if_some_fault_has_skewed_a_clock() {
 fn records_are_not_tested_if_all_nodes_were_restarted_after_the_cut() {
     let detail = |killed: Vec<u64>| {
         let mut log = contested(&[], |_| vec![]);
-        log.fault("kill", 7_000.0, 8_000.0, Vec::new(), killed, quorate_referee::Installed::Installed);
+        log.fault("kill", 7_000.0, 8_000.0, Vec::new(), killed, quorate_referee::FaultState::Installed);
         ap(log).promises.into_iter().find(|promise| promise.id == "one-record-per-loser").unwrap().detail
     };
     assert!(detail(vec![1, 2, 3, 4, 5]).contains("all nodes were restarted"));
@@ -411,14 +411,14 @@ fn records_are_not_tested_if_all_nodes_were_restarted_after_the_cut() {
 
 #[test]
 fn an_end_without_a_token_may_have_ended_the_other_of_two_owners() {
-    use quorate_referee::{EndResult, What};
+    use quorate_referee::{EndResult, Operation};
     for has_rival in [true, false] {
         let mut log = Log::default();
         if has_rival {
             log.ok(0, 1, Whole, 2_000.0, 2_002.0, register("x", "a", "2.1.0.1"));
         }
         log.ok(1, 3, Whole, 2_001.0, 2_003.0, register("x", "b", "3.3.0.1"));
-        let end = What::Unregister { name: "x".to_owned(), token: None, result: Some(EndResult::Now) };
+        let end = Operation::Unregister { name: "x".to_owned(), token: None, result: Some(EndResult::Now) };
         log.ok(1, 3, Whole, 2_010.0, 2_012.0, end);
         all_show(&mut log, 12_000.0, &[("x", "b", "3.3.0.1")]);
         assert_eq!(ap(log).losses.resurrected.is_empty(), has_rival);
@@ -429,7 +429,7 @@ fn an_end_without_a_token_may_have_ended_the_other_of_two_owners() {
 fn a_record_that_names_the_wrong_loser_or_winner_is_reported() {
     let blames_winner = record("r2", "x", ("a", "2.1.0.1"), ("b", "3.3.0.1"));
     let found = ap(contested(A_WINS, |_| vec![b_lost("r1"), blames_winner.clone()]));
-    let count = |what: &str| found.conflicts.wrong.iter().filter(|line| line.contains(what)).count();
+    let count = |text: &str| found.conflicts.wrong.iter().filter(|line| line.contains(text)).count();
     assert_eq!(count("but it holds the name at the end"), 1, "{:?}", found.conflicts);
     // b asked later, so the name was not free for it.
     assert_eq!((count("ms before b asked for it"), found.conflicts.wrong.len()), (1, 2));
@@ -481,7 +481,7 @@ fn a_write_that_is_accepted_after_the_heal_was_not_accepted_in_the_partition() {
 
 /// Registers `x` for `a` at node 1 as the network is cut, and returns the outcome. `later` adds
 /// further events.
-fn interrupted(end: EventKind, later: impl Fn(&mut Log)) -> Vec<Fate> {
+fn interrupted(end: EventKind, later: impl Fn(&mut Log)) -> Vec<InterruptionOutcome> {
     let mut log = Log::default();
     log.cut(1_000.0, 5_000.0);
     log.call(0, 1, Whole, 990.0, register("x", "a", "a"), Some((1_100.0, end)));
@@ -498,14 +498,14 @@ fn a_registration_that_only_some_nodes_carried_out_is_split() {
             }
         }
     };
-    let split = Fate::Split { committed: vec![1, 2], aborted: vec![3, 4, 5] };
+    let split = InterruptionOutcome::Split { committed: vec![1, 2], aborted: vec![3, 4, 5] };
     assert_eq!(interrupted(EventKind::Ok, shown_by(&[1, 2])), [split]);
     assert_eq!(interrupted(EventKind::Ok, shown_by(&[1, 2, 3, 4, 5])), []);
 }
 
 #[test]
 fn a_name_is_locked_if_a_node_says_so_and_answers_no_read_of_it() {
-    let fates = |error: &str, answered: &str| {
+    let outcomes = |error: &str, answered: &str| {
         interrupted(EventKind::Fail, |log| {
             log.call(1, 3, Majority, 2_000.0, whereis("x", None), Some((2_600.0, EventKind::Fail)));
             log.set_error(error);
@@ -513,16 +513,16 @@ fn a_name_is_locked_if_a_node_says_so_and_answers_no_read_of_it() {
         })
     };
     let locked = format!("x {LOCKED}");
-    assert_eq!(fates(&locked, "y"), [Fate::Locked { node: 3 }]);
-    assert_eq!(fates(&locked, "x"), []);
-    assert_eq!(fates("no majority of acceptors answered", "y"), []);
+    assert_eq!(outcomes(&locked, "y"), [InterruptionOutcome::Locked { node: 3 }]);
+    assert_eq!(outcomes(&locked, "x"), []);
+    assert_eq!(outcomes("no majority of acceptors answered", "y"), []);
 }
 
 #[test]
 fn a_registration_without_an_answer_is_finished_or_overwritten() {
     let finished = |log: &mut Log| (1..=5).for_each(|node| log.view(node, 6_000.0, &[("x", "a", "a")]));
-    assert_eq!(interrupted(EventKind::Info, finished), [Fate::Finished]);
+    assert_eq!(interrupted(EventKind::Info, finished), [InterruptionOutcome::Finished]);
     let overwritten = |log: &mut Log| log.ok(1, 3, Majority, 2_000.0, 2_005.0, register("x", "b", "b"));
-    assert_eq!(interrupted(EventKind::Info, overwritten), [Fate::Overwritten { by: "b".to_owned() }]);
+    assert_eq!(interrupted(EventKind::Info, overwritten), [InterruptionOutcome::Overwritten { by: "b".to_owned() }]);
     assert_eq!(interrupted(EventKind::Ok, finished), []);
 }

@@ -4,7 +4,7 @@
 use std::path::Path;
 use std::process::{Command, Output};
 
-use quorate_referee::{EventKind, HistoryEvent, Process, RegisterResult, RunSet, What, judge, write_report};
+use quorate_referee::{EventKind, HistoryEvent, Operation, Process, RegisterResult, RunSet, judge, write_report};
 use serde_json::Value;
 use test_support::temporary;
 
@@ -65,7 +65,7 @@ fn a_case_is_convicted_again_by_the_command_that_the_page_gives() {
 fn add_an_innocent_name(set: &mut RunSet, name: &str) {
     let run = set.runs.iter_mut().find(|run| run.header.system == "ap").expect("it ran");
     let granted = |event: &&HistoryEvent| {
-        matches!(event.what, What::Register { result: Some(RegisterResult::Granted { .. }), .. })
+        matches!(event.operation, Operation::Register { result: Some(RegisterResult::Granted { .. }), .. })
             && event.kind == EventKind::Ok
     };
     let answer = run.events.iter().find(granted).expect("something was granted").clone();
@@ -75,7 +75,7 @@ fn add_an_innocent_name(set: &mut RunSet, name: &str) {
         event.index = last.index + 1 + at as u64;
         event.time = last.time + 1 + at as u64;
         event.end_of = (kind == EventKind::Ok).then_some(last.index + 1);
-        if let What::Register { name: of, result, .. } = &mut event.what {
+        if let Operation::Register { name: of, result, .. } = &mut event.operation {
             *of = name.to_owned();
             *result = result.take().filter(|_| kind == EventKind::Ok);
         }

@@ -2,7 +2,7 @@
 //! shows that the faults happened.
 
 use quorate_referee::internals::systems::{clock, disk};
-use quorate_referee::{Installed, Verdict};
+use quorate_referee::{FaultState, Verdict};
 use serde_json::Value;
 use test_support::{skipped, temporary};
 
@@ -13,7 +13,7 @@ async fn keeps_its_promises(run: Run) {
     let (findings, verdict) = run.judged().await;
     for found in &findings {
         for kind in &kinds {
-            let installed = found.faults.iter().any(|f| f.kind == *kind && f.state == Installed::Installed);
+            let installed = found.faults.iter().any(|f| f.kind == *kind && f.state == FaultState::Installed);
             assert!(installed, "{kind}: {:?}", found.faults);
         }
     }

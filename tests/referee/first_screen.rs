@@ -75,8 +75,8 @@ async fn systems_with_the_same_result_share_a_clause_of_the_summary() {
     assert!(summary.contains(" cp and etcd refused ") && summary.contains(" ap answered everywhere, "), "{summary}");
 }
 
-/// Returns a run of a teaching model in which no side of a cut can register `scheduler`. If it splits,
-/// two servers show another name at the end, and three do not.
+/// Returns a run of a teaching model in which no side of a cut can register `scheduler`. If it
+/// splits, two servers show another name at the end, and three do not.
 fn blocked_run(system: &str, splits: bool) -> FinishedRun {
     let mut log = Log::default();
     log.cut(1_000.0, 4_000.0);

@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_referee::{
-    Abilities, ActionName, Bounds, Conflict, CreateLeaseResult, EndResult, EventKind, FaultEvent, FinishedRun, Header,
-    HistoryEvent, Installed, JoinResult, KeepAliveResult, MembersResult, Process, Promises, RegisterResult, Side, View,
-    WatcherEvent, What, WhereisResult,
+    Abilities, ActionName, Bounds, Conflict, CreateLeaseResult, EndResult, EventKind, FaultEvent, FaultState,
+    FinishedRun, Header, HistoryEvent, JoinResult, KeepAliveResult, MembersResult, Operation, Process, Promises,
+    RegisterResult, Side, View, WatcherEvent, WhereisResult,
 };
 
 pub const CP: Promises = Promises { converges: false, ..Promises::LINEARIZABLE };
@@ -27,13 +27,20 @@ pub struct Log {
 }
 
 impl Log {
-    fn push(&mut self, at_us: u64, kind: EventKind, process: Process, what: What, end_of: Option<usize>) -> usize {
+    fn push(
+        &mut self,
+        at_us: u64,
+        kind: EventKind,
+        process: Process,
+        operation: Operation,
+        end_of: Option<usize>,
+    ) -> usize {
         let event = HistoryEvent {
             index: 0,
             time: at_us * 1_000,
             kind,
             process,
-            what,
+            operation,
             node: None,
             side: None,
             error: None,
@@ -44,13 +51,21 @@ impl Log {
     }
 
     /// Adds a client's call to a node. `end` is when and how it ended.
-    pub fn call(&mut self, process: u64, node: u64, side: Side, from: f64, what: What, end: Option<(f64, EventKind)>) {
-        let asked = without_result(&what);
+    pub fn call(
+        &mut self,
+        process: u64,
+        node: u64,
+        side: Side,
+        from: f64,
+        operation: Operation,
+        end: Option<(f64, EventKind)>,
+    ) {
+        let asked = without_result(&operation);
         let at = self.push(micros(from), EventKind::Invoke, Process::Client(process), asked.clone(), None);
         (self.events[at].1.node, self.events[at].1.side) = (Some(node), Some(side));
         if let Some((to, kind)) = end {
-            let what = if kind == EventKind::Ok { what } else { asked };
-            let end = self.push(micros(to), kind, Process::Client(process), what, Some(at));
+            let operation = if kind == EventKind::Ok { operation } else { asked };
+            let end = self.push(micros(to), kind, Process::Client(process), operation, Some(at));
             (self.events[end].1.node, self.events[end].1.side) = (Some(node), Some(side));
             if kind != EventKind::Ok {
                 self.events[end].1.error = Some("504 timeout".to_owned());
@@ -63,20 +78,20 @@ impl Log {
         self.events.last_mut().unwrap().1.error = Some(error.to_owned());
     }
 
-    pub fn ok(&mut self, process: u64, node: u64, side: Side, from: f64, to: f64, what: What) {
-        self.call(process, node, side, from, what, Some((to, EventKind::Ok)));
+    pub fn ok(&mut self, process: u64, node: u64, side: Side, from: f64, to: f64, operation: Operation) {
+        self.call(process, node, side, from, operation, Some((to, EventKind::Ok)));
     }
 
-    pub fn nemesis(&mut self, at: f64, what: What) {
-        self.push(micros(at), EventKind::Info, Process::Nemesis, what, None);
+    pub fn nemesis(&mut self, at: f64, operation: Operation) {
+        self.push(micros(at), EventKind::Info, Process::Nemesis, operation, None);
     }
 
     /// Returns every link between the two sides, in both directions.
     pub fn cut(&mut self, from: f64, to: f64) {
-        self.fault("halves", from, to, between(&LEFT, &RIGHT), Vec::new(), Installed::Installed);
+        self.fault("halves", from, to, between(&LEFT, &RIGHT), Vec::new(), FaultState::Installed);
     }
 
-    pub fn fault(&mut self, kind: &str, from: f64, to: f64, cut: Vec<(u64, u64)>, nodes: Vec<u64>, state: Installed) {
+    pub fn fault(&mut self, kind: &str, from: f64, to: f64, cut: Vec<(u64, u64)>, nodes: Vec<u64>, state: FaultState) {
         self.faults += 1;
         let action = match nodes[..] {
             [] => ActionName::Cut,
@@ -84,7 +99,7 @@ impl Log {
             _ => ActionName::Kill,
         };
         let fault_event = |begins| {
-            What::Fault(FaultEvent {
+            Operation::Fault(FaultEvent {
                 id: self.faults,
                 kind: kind.to_owned(),
                 action,
@@ -97,8 +112,8 @@ impl Log {
             })
         };
         let (begin, end) = (fault_event(true), fault_event(false));
-        for (at, what) in [(from, begin.clone()), (from + 1.0, begin), (to, end.clone()), (to + 1.0, end)] {
-            self.nemesis(at, what);
+        for (at, operation) in [(from, begin.clone()), (from + 1.0, begin), (to, end.clone()), (to + 1.0, end)] {
+            self.nemesis(at, operation);
         }
     }
 
@@ -111,31 +126,31 @@ impl Log {
         let groups = groups.iter().map(|(group, members)| (group.to_string(), set(members)));
         let view = View { node, names: names.collect(), groups: groups.collect(), leader: None };
         let asked = View { node, names: BTreeMap::new(), groups: BTreeMap::new(), leader: None };
-        let begun = self.push(micros(at), EventKind::Invoke, Process::Observer, What::View(asked), None);
-        self.push(micros(at + 1.0), EventKind::Ok, Process::Observer, What::View(view), Some(begun));
+        let begun = self.push(micros(at), EventKind::Invoke, Process::Observer, Operation::View(asked), None);
+        self.push(micros(at + 1.0), EventKind::Ok, Process::Observer, Operation::View(view), Some(begun));
     }
 
     pub fn records(&mut self, node: u64, at: f64, records: &[Conflict]) {
-        let what = What::Conflicts { records: records.to_vec() };
-        let end = self.push(micros(at), EventKind::Ok, Process::Observer, what, None);
+        let operation = Operation::Conflicts { records: records.to_vec() };
+        let end = self.push(micros(at), EventKind::Ok, Process::Observer, operation, None);
         self.events[end].1.node = Some(node);
     }
 
     /// Adds an event of a guarded resource.
     pub fn wrote(&mut self, at: f64, name: &str, owner: &str, token: &str, accepted: bool) {
         let (name, owner, token) = (name.to_owned(), owner.to_owned(), token.to_owned());
-        let what = What::GuardedWrite { name, owner, token, accepted, greatest: None };
-        self.push(micros(at), EventKind::Ok, Process::Resource, what, None);
+        let operation = Operation::GuardedWrite { name, owner, token, accepted, greatest: None };
+        self.push(micros(at), EventKind::Ok, Process::Resource, operation, None);
     }
 
     /// Adds an event that a watcher received from node 1.
     pub fn watched(&mut self, watcher: u64, at: f64, event: WatcherEvent) {
-        let end = self.push(micros(at), EventKind::Ok, Process::Watcher(watcher), What::Watched(event), None);
+        let end = self.push(micros(at), EventKind::Ok, Process::Watcher(watcher), Operation::Watched(event), None);
         self.events[end].1.node = Some(1);
     }
 
     pub fn probe(&mut self, at: f64, as_intended: bool) {
-        self.nemesis(at, What::Probe { reached: BTreeMap::new(), as_intended });
+        self.nemesis(at, Operation::Probe { reached: BTreeMap::new(), as_intended });
     }
 
     pub fn events(mut self) -> Vec<HistoryEvent> {
@@ -186,55 +201,55 @@ pub fn between(left: &[u64], right: &[u64]) -> Vec<(u64, u64)> {
     left.iter().flat_map(|a| right.iter().flat_map(move |b| [(*a, *b), (*b, *a)])).collect()
 }
 
-pub fn register(name: &str, owner: &str, token: &str) -> What {
+pub fn register(name: &str, owner: &str, token: &str) -> Operation {
     let result = Some(RegisterResult::Granted { token: token.to_owned() });
-    What::Register { name: name.to_owned(), owner: owner.to_owned(), lease: None, result }
+    Operation::Register { name: name.to_owned(), owner: owner.to_owned(), lease: None, result }
 }
 
-pub fn create_lease(lease: &str, ttl_ms: u64) -> What {
-    What::CreateLease { lease: lease.to_owned(), ttl_ms, result: Some(CreateLeaseResult::Made) }
+pub fn create_lease(lease: &str, ttl_ms: u64) -> Operation {
+    Operation::CreateLease { lease: lease.to_owned(), ttl_ms, result: Some(CreateLeaseResult::Made) }
 }
 
-pub fn keep_alive(lease: &str, result: KeepAliveResult) -> What {
-    What::KeepAlive { lease: lease.to_owned(), seen: Vec::new(), result: Some(result) }
+pub fn keep_alive(lease: &str, result: KeepAliveResult) -> Operation {
+    Operation::KeepAlive { lease: lease.to_owned(), seen: Vec::new(), result: Some(result) }
 }
 
-pub fn alive(lease: &str) -> What {
+pub fn alive(lease: &str) -> Operation {
     keep_alive(lease, KeepAliveResult::Alive { lost: Vec::new(), moved: false })
 }
 
 /// Registers a name under the lease that has the owner's name.
-pub fn claim(name: &str, owner: &str, token: &str) -> What {
+pub fn claim(name: &str, owner: &str, token: &str) -> Operation {
     let result = Some(RegisterResult::Granted { token: token.to_owned() });
-    What::Register { name: name.to_owned(), owner: owner.to_owned(), lease: Some(owner.to_owned()), result }
+    Operation::Register { name: name.to_owned(), owner: owner.to_owned(), lease: Some(owner.to_owned()), result }
 }
 
-pub fn taken(name: &str, owner: &str, by: &str, token: &str) -> What {
+pub fn taken(name: &str, owner: &str, by: &str, token: &str) -> Operation {
     let result = Some(RegisterResult::Taken { owner: by.to_owned(), token: token.to_owned() });
-    What::Register { name: name.to_owned(), owner: owner.to_owned(), lease: None, result }
+    Operation::Register { name: name.to_owned(), owner: owner.to_owned(), lease: None, result }
 }
 
-pub fn unregister(name: &str, token: &str) -> What {
-    What::Unregister { name: name.to_owned(), token: Some(token.to_owned()), result: Some(EndResult::Now) }
+pub fn unregister(name: &str, token: &str) -> Operation {
+    Operation::Unregister { name: name.to_owned(), token: Some(token.to_owned()), result: Some(EndResult::Now) }
 }
 
-pub fn whereis(name: &str, found: Option<(&str, &str)>) -> What {
+pub fn whereis(name: &str, found: Option<(&str, &str)>) -> Operation {
     let found = WhereisResult { owner: found.map(|f| f.0.to_owned()), token: found.map(|f| f.1.to_owned()) };
-    What::Whereis { name: name.to_owned(), result: Some(found) }
+    Operation::Whereis { name: name.to_owned(), result: Some(found) }
 }
 
-pub fn join(group: &str, member: &str, token: &str) -> What {
+pub fn join(group: &str, member: &str, token: &str) -> Operation {
     let result = Some(JoinResult { token: token.to_owned(), new: true, no_lease: false, revision: token.parse().ok() });
-    What::Join { group: group.to_owned(), member: member.to_owned(), lease: None, result }
+    Operation::Join { group: group.to_owned(), member: member.to_owned(), lease: None, result }
 }
 
-pub fn leave(group: &str, member: &str, token: &str) -> What {
+pub fn leave(group: &str, member: &str, token: &str) -> Operation {
     let result = Some(EndResult::Now);
-    What::Leave { group: group.to_owned(), member: member.to_owned(), token: Some(token.to_owned()), result }
+    Operation::Leave { group: group.to_owned(), member: member.to_owned(), token: Some(token.to_owned()), result }
 }
 
-pub fn members(group: &str, members: &[&str], revision: Option<u64>) -> What {
-    What::Members {
+pub fn members(group: &str, members: &[&str], revision: Option<u64>) -> Operation {
+    Operation::Members {
         group: group.to_owned(),
         result: Some(MembersResult { members: set(members), twice: BTreeSet::new(), revision }),
     }
@@ -245,22 +260,24 @@ pub fn record(id: &str, name: &str, loser: (&str, &str), winner: (&str, &str)) -
     Conflict { id: id.to_owned(), name: name.to_owned(), loser: pair(loser), winner: pair(winner) }
 }
 
-fn without_result(what: &What) -> What {
-    let mut asked = what.clone();
+fn without_result(operation: &Operation) -> Operation {
+    let mut asked = operation.clone();
     match &mut asked {
-        What::Register { result, .. } | What::Renew { result, .. } => *result = None,
-        What::Unregister { result, .. } | What::Leave { result, .. } | What::Revoke { result, .. } => *result = None,
-        What::CreateLease { result, .. } => *result = None,
-        What::KeepAlive { result, .. } => *result = None,
-        What::Whereis { result, .. } => *result = None,
-        What::Join { result, .. } => *result = None,
-        What::Members { result, .. } => *result = None,
-        What::GuardedWrite { .. }
-        | What::Watched(_)
-        | What::Fault(_)
-        | What::Probe { .. }
-        | What::View(_)
-        | What::Conflicts { .. } => {}
+        Operation::Register { result, .. } | Operation::Renew { result, .. } => *result = None,
+        Operation::Unregister { result, .. } | Operation::Leave { result, .. } | Operation::Revoke { result, .. } => {
+            *result = None
+        }
+        Operation::CreateLease { result, .. } => *result = None,
+        Operation::KeepAlive { result, .. } => *result = None,
+        Operation::Whereis { result, .. } => *result = None,
+        Operation::Join { result, .. } => *result = None,
+        Operation::Members { result, .. } => *result = None,
+        Operation::GuardedWrite { .. }
+        | Operation::Watched(_)
+        | Operation::Fault(_)
+        | Operation::Probe { .. }
+        | Operation::View(_)
+        | Operation::Conflicts { .. } => {}
     }
     asked
 }

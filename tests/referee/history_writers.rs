@@ -6,7 +6,8 @@ use quorate_referee::internals::checker::{
     Call, GroupOp, GroupRet, KvOp, KvRet, MutexOp, NameOp, NameRet, RegisterOp, RegisterRet, TokenValue, Txn, TxnPart,
 };
 use quorate_referee::{
-    EndResult, EventKind, Header, HistoryEvent, JoinResult, MembersResult, Process, RegisterResult, What, WhereisResult,
+    EndResult, EventKind, Header, HistoryEvent, JoinResult, MembersResult, Operation, Process, RegisterResult,
+    WhereisResult,
 };
 
 /// Returns the invocations and returns of a history in order, each with whether it is a return.
@@ -112,7 +113,7 @@ fn bare(text: &str) -> String {
     text.trim_matches('"').to_owned()
 }
 
-fn ndjson<O, R>(calls: &[Call<O, R>], what: impl Fn(&Call<O, R>, bool) -> What) -> String {
+fn ndjson<O, R>(calls: &[Call<O, R>], operation: impl Fn(&Call<O, R>, bool) -> Operation) -> String {
     let header = Header {
         format: 1,
         version: "0".to_owned(),
@@ -129,7 +130,7 @@ fn ndjson<O, R>(calls: &[Call<O, R>], what: impl Fn(&Call<O, R>, bool) -> What) 
             time: index as u64 * 1_000,
             kind: if returns { EventKind::Ok } else { EventKind::Invoke },
             process: Process::Client(call.process),
-            what: what(call, returns),
+            operation: operation(call, returns),
             node: None,
             side: None,
             error: None,
@@ -154,7 +155,7 @@ pub fn names_ndjson(calls: &[Call<NameOp, NameRet>]) -> String {
         let name = "n".to_owned();
         let ret = call.result.as_ref().filter(|_| returns);
         match &call.op {
-            NameOp::Register { owner } | NameOp::Takeover { owner } => What::Register {
+            NameOp::Register { owner } | NameOp::Takeover { owner } => Operation::Register {
                 name,
                 owner: owner.to_string(),
                 lease: None,
@@ -167,7 +168,7 @@ pub fn names_ndjson(calls: &[Call<NameOp, NameRet>]) -> String {
                     other => panic!("{other:?} to a register"),
                 }),
             },
-            NameOp::Unregister { token } => What::Unregister {
+            NameOp::Unregister { token } => Operation::Unregister {
                 name,
                 token: token.as_ref().map(|token| format!("{token:?}")),
                 result: ret.map(|ret| match ret {
@@ -179,7 +180,7 @@ pub fn names_ndjson(calls: &[Call<NameOp, NameRet>]) -> String {
                 }),
             },
             NameOp::LeaseEnds { .. } => panic!("no client calls that"),
-            NameOp::Whereis => What::Whereis {
+            NameOp::Whereis => Operation::Whereis {
                 name,
                 result: ret.map(|ret| match ret {
                     NameRet::Found { owner, token } => {
@@ -197,7 +198,7 @@ pub fn groups_ndjson(calls: &[Call<GroupOp, GroupRet>]) -> String {
         let group = "g".to_owned();
         let ret = call.result.as_ref().filter(|_| returns);
         match &call.op {
-            GroupOp::Join { member } => What::Join {
+            GroupOp::Join { member } => Operation::Join {
                 group,
                 member: member.to_string(),
                 lease: None,
@@ -207,7 +208,7 @@ pub fn groups_ndjson(calls: &[Call<GroupOp, GroupRet>]) -> String {
                     other => panic!("{other:?} to a join"),
                 }),
             },
-            GroupOp::Leave { member, token } => What::Leave {
+            GroupOp::Leave { member, token } => Operation::Leave {
                 group,
                 member: member.to_string(),
                 token: token.as_ref().map(|token| format!("{token:?}")),
@@ -220,7 +221,7 @@ pub fn groups_ndjson(calls: &[Call<GroupOp, GroupRet>]) -> String {
                 }),
             },
             GroupOp::LeaseEnds { .. } => panic!("no client calls that"),
-            GroupOp::Members => What::Members {
+            GroupOp::Members => Operation::Members {
                 group,
                 result: ret.map(|ret| match ret {
                     GroupRet::Members { members, revision } => MembersResult {

@@ -4,7 +4,8 @@
 use quorate_referee::Side::Whole;
 use quorate_referee::Verdict::{Holds, Unknown, Violated};
 use quorate_referee::{
-    ChangeKind, ChangeRevision, EndResult, EventKind, Installed, KeepAliveResult, WatchedChange, WatcherEvent, What,
+    ChangeKind, ChangeRevision, EndResult, EventKind, FaultState, KeepAliveResult, Operation, WatchedChange,
+    WatcherEvent,
 };
 
 use crate::analysis::{ap, cp, verdict};
@@ -46,7 +47,7 @@ fn a_name_granted_to_another_before_the_lease_was_due_ended_too_early() {
 fn a_fault_without_an_answered_keep_alive_proves_nothing_unless_all_nodes_were_down() {
     let history = |killed: &[u64]| {
         let mut log = followed(1_600.0);
-        log.fault("kill", 3_000.0, 6_000.0, Vec::new(), killed.to_vec(), Installed::Installed);
+        log.fault("kill", 3_000.0, 6_000.0, Vec::new(), killed.to_vec(), FaultState::Installed);
         cp(log)
     };
     assert_eq!(verdict(&history(&[1, 2]), "no-early-expiry"), Unknown);
@@ -148,7 +149,7 @@ fn a_new_leader_may_give_a_lease_its_full_time_again() {
 fn entries_of_a_revoked_lease_are_gone_once_the_revoke_is_answered() {
     let history = |seen: Option<(&str, &str)>| {
         let mut log = held();
-        let revoke = What::Revoke { lease: "a".to_owned(), result: Some(EndResult::Now) };
+        let revoke = Operation::Revoke { lease: "a".to_owned(), result: Some(EndResult::Now) };
         log.ok(0, 1, Whole, 700.0, 705.0, revoke);
         log.ok(1, 2, Whole, 800.0, 805.0, whereis("x", seen));
         log.ok(1, 2, Whole, 9_000.0, 9_005.0, whereis("x", seen));
@@ -167,8 +168,8 @@ fn members_end_with_their_lease_and_not_before() {
     let history = |at, seen: &[&str]| {
         let mut log = Log::default();
         log.ok(0, 1, Whole, 0.0, 5.0, create_lease("a", 1_000));
-        let What::Join { group, member, result, .. } = join("g", "a", "1") else { unreachable!() };
-        log.ok(0, 1, Whole, 10.0, 15.0, What::Join { group, member, lease: Some("a".to_owned()), result });
+        let Operation::Join { group, member, result, .. } = join("g", "a", "1") else { unreachable!() };
+        log.ok(0, 1, Whole, 10.0, 15.0, Operation::Join { group, member, lease: Some("a".to_owned()), result });
         log.ok(1, 2, Whole, at, at + 5.0, members("g", seen, Some(if seen.is_empty() { 2 } else { 1 })));
         log
     };

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use quorate_referee::internals::ANSWER_DROPPED;
 use quorate_referee::{
-    ActionName, Comparison, Entrant, EventKind, FaultPlan, HistoryEvent, Installed, Process, Side, Verdict, What,
+    ActionName, Comparison, Entrant, EventKind, FaultPlan, FaultState, HistoryEvent, Operation, Process, Side, Verdict,
     compare, judge,
 };
 use test_support::temporary;
@@ -32,7 +32,7 @@ async fn a_core_that_keeps_serving_passes_and_one_that_stalls_is_convicted() {
     assert_eq!(good.verdict, Verdict::Holds, "{}", shown(&good));
     let lasting = good.faults.iter().filter(|fault| fault.to_ms.is_none()).collect::<Vec<_>>();
     assert_eq!(lasting.len(), 2, "{:?}", good.faults);
-    assert!(lasting.iter().all(|fault| fault.state == Installed::Installed));
+    assert!(lasting.iter().all(|fault| fault.state == FaultState::Installed));
     assert_eq!(verdict_on(&dead, "majority-goes-on"), Verdict::Violated, "{}", shown(&dead));
 }
 
@@ -42,7 +42,8 @@ async fn lost_answers_leave_calls_open_and_are_not_violations() {
     let recorded = run_on(&FakeSystem::default(), "drop-response", 8, 3).await.unwrap();
     let lost = recorded.events.iter().filter(|event| event.error.as_deref() == Some(ANSWER_DROPPED));
     let lost = lost.collect::<Vec<&HistoryEvent>>();
-    let kinds = lost.iter().map(|event| (event.what.is_read(), event.kind == EventKind::Info)).collect::<BTreeSet<_>>();
+    let kinds =
+        lost.iter().map(|event| (event.operation.is_read(), event.kind == EventKind::Info)).collect::<BTreeSet<_>>();
     assert_eq!(
         kinds,
         BTreeSet::from([(true, false), (false, true)]),
@@ -63,15 +64,15 @@ async fn overlapping_faults_are_each_started_and_fully_healed() {
     let mut open = BTreeSet::new();
     let mut most = 0;
     for event in &recorded.events {
-        let What::Fault(fault) = &event.what else { continue };
+        let Operation::Fault(fault) = &event.operation else { continue };
         match (fault.state, fault.begins) {
-            (Installed::Installed, true) => assert!(open.insert(fault.id), "{fault:?}"),
-            (Installed::Installed, false) => assert!(open.remove(&fault.id), "{fault:?}"),
+            (FaultState::Installed, true) => assert!(open.insert(fault.id), "{fault:?}"),
+            (FaultState::Installed, false) => assert!(open.remove(&fault.id), "{fault:?}"),
             // Faults that this registry does not support.
-            (Installed::Skipped, _) => {
+            (FaultState::Skipped, _) => {
                 assert!([ActionName::Lose, ActionName::Replace].contains(&fault.action), "{fault:?}")
             }
-            (Installed::Indeterminate, _) => assert_eq!(fault.detail, "under way"),
+            (FaultState::Indeterminate, _) => assert_eq!(fault.detail, "under way"),
         }
         most = most.max(open.len());
     }

@@ -4,7 +4,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use quorate_referee::{
-    Completion, RegisterResult, SystemClient, TestEnvironment, What, WhereisResult, network, system_named,
+    Completion, Operation, RegisterResult, SystemClient, TestEnvironment, WhereisResult, network, system_named,
 };
 use serde_json::Value;
 use test_support::{skipped, temporary};
@@ -165,13 +165,13 @@ fn a_system_that_is_not_installed_is_skipped_with_the_line_that_installs_it() {
 }
 
 async fn register(client: &mut dyn SystemClient, name: &str, owner: &str) -> Completion {
-    let what = What::Register { name: name.to_owned(), owner: owner.to_owned(), lease: None, result: None };
-    client.call(&what, Instant::now() + Duration::from_millis(1_500)).await
+    let operation = Operation::Register { name: name.to_owned(), owner: owner.to_owned(), lease: None, result: None };
+    client.call(&operation, Instant::now() + Duration::from_millis(1_500)).await
 }
 
 fn granted(completion: &Completion) -> Option<&RegisterResult> {
     match completion {
-        Completion::Ok(What::Register { result, .. }) => result.as_ref(),
+        Completion::Ok(Operation::Register { result, .. }) => result.as_ref(),
         _ => None,
     }
 }
@@ -220,10 +220,10 @@ async fn a_coordinator_that_dies_between_the_phases_blocks_its_name_until_it_is_
     }
     let name = blocked.expect("of 200 deaths one comes between the phases");
     let mut client = running.client(other);
-    let asked = What::Whereis { name: name.clone(), result: None };
+    let asked = Operation::Whereis { name: name.clone(), result: None };
     let shown = client.call(&asked, Instant::now() + Duration::from_secs(1)).await;
     let nobody = Some(WhereisResult { owner: None, token: None });
-    assert_eq!(shown, Completion::Ok(What::Whereis { name: name.clone(), result: nobody }));
+    assert_eq!(shown, Completion::Ok(Operation::Whereis { name: name.clone(), result: nobody }));
     assert!(matches!(register(&mut *client, &name, "third").await, Completion::Fail(_)), "it is blocked for good");
 
     running.restart(dies).await.unwrap();

@@ -7,7 +7,9 @@ use fantoccini::Locator;
 use fantoccini::key::Key;
 use fantoccini::wd::PrintConfiguration;
 use quorate_referee::Side::Whole;
-use quorate_referee::{FinishedRun, HistoryEvent, Judged, RunSet, SkippedSystem, Verdict, What, judge, write_report};
+use quorate_referee::{
+    FinishedRun, HistoryEvent, JudgedRuns, Operation, RunSet, SkippedSystem, Verdict, judge, write_report,
+};
 use serde_json::{Value, json};
 use test_support::browser::Browser;
 use test_support::temporary;
@@ -23,7 +25,7 @@ pub struct ReportFiles {
     pub json: Value,
 }
 
-pub fn report_files(judged: &Judged) -> ReportFiles {
+pub fn report_files(judged: &JudgedRuns) -> ReportFiles {
     let dir = temporary();
     let index = write_report(judged, dir.path()).expect("it is written");
     let json = std::fs::read_to_string(dir.path().join("report.json")).expect("it is there");
@@ -393,7 +395,8 @@ fn repeat_runs(set: &mut RunSet, times: u64) {
     for run in &mut set.runs {
         // Conflicts are reported at the end. Four of five observations are left out, because they
         // are most of the events.
-        let is_dropped = |event: &HistoryEvent| matches!(event.what, What::View(_)) && !event.index.is_multiple_of(5);
+        let is_dropped =
+            |event: &HistoryEvent| matches!(event.operation, Operation::View(_)) && !event.index.is_multiple_of(5);
         let once: Vec<HistoryEvent> =
             std::mem::take(&mut run.events).into_iter().filter(|event| !is_dropped(event)).collect();
         let length = once.iter().map(|event| event.time).max().unwrap_or(0) + 1_000_000;
@@ -409,7 +412,7 @@ fn repeat_runs(set: &mut RunSet, times: u64) {
                 event.index = first + places[&event.index];
                 event.time += round * length;
                 event.end_of = event.end_of.and_then(|index| places.get(&index)).map(|at| first + at);
-                if let What::Fault(fault) = &mut event.what {
+                if let Operation::Fault(fault) = &mut event.operation {
                     fault.id += round * 100;
                 }
                 event

@@ -13,8 +13,8 @@ use async_trait::async_trait;
 use quorate_api::NodeId;
 use quorate_referee::{
     Abilities, BrokenLinks, ChangeKind, ChangeRevision, Completion, Conflict, CreateLeaseResult, EndResult, JoinResult,
-    KeepAliveResult, MembersResult, Promises, Reach, RegisterResult, Running, System, SystemClient, View,
-    WatchedChange, Watcher, WatcherEvent, What, WhereisResult,
+    KeepAliveResult, MembersResult, Operation, Promises, Reach, RegisterResult, Running, System, SystemClient, View,
+    WatchedChange, Watcher, WatcherEvent, WhereisResult,
 };
 
 /// How often a stream polls for new changes.
@@ -173,7 +173,7 @@ struct NodeClient {
 
 #[async_trait]
 impl SystemClient for NodeClient {
-    async fn call(&mut self, what: &What, _deadline: Instant) -> Completion {
+    async fn call(&mut self, operation: &Operation, _deadline: Instant) -> Completion {
         let mut state = lock(&self.state);
         if state.stopped.contains(&self.node) {
             return Completion::Fail("the node is stopped".to_owned());
@@ -183,8 +183,8 @@ impl SystemClient for NodeClient {
         }
         let now = Instant::now();
         state.table.expire_leases(now);
-        match state.table.call(what, now) {
-            Some(what) => Completion::Ok(what),
+        match state.table.call(operation, now) {
+            Some(operation) => Completion::Ok(operation),
             None => Completion::Fail("a client makes no such call".to_owned()),
         }
     }
@@ -283,13 +283,13 @@ impl Table {
     }
 
     /// Carries out a call, and returns it with its result. None: clients do not make this call.
-    fn call(&mut self, what: &What, now: Instant) -> Option<What> {
-        let mut what = what.clone();
-        match &mut what {
-            What::Register { name, owner, lease, result } => {
+    fn call(&mut self, operation: &Operation, now: Instant) -> Option<Operation> {
+        let mut operation = operation.clone();
+        match &mut operation {
+            Operation::Register { name, owner, lease, result } => {
                 *result = Some(self.register(name, owner, lease.as_deref()));
             }
-            What::Renew { name, owner, lease, token, result } => {
+            Operation::Renew { name, owner, lease, token, result } => {
                 *result = Some(match self.names.get(name) {
                     _ if !self.is_alive(lease.as_deref()) => RegisterResult::NoLease,
                     Some(grant) if grant.owner == *owner && grant.token.to_string() == *token => {
@@ -298,26 +298,28 @@ impl Table {
                     _ => RegisterResult::Stale,
                 });
             }
-            What::Unregister { name, token, result } => *result = Some(self.unregister(name, token.as_deref())),
-            What::Whereis { name, result } => {
+            Operation::Unregister { name, token, result } => *result = Some(self.unregister(name, token.as_deref())),
+            Operation::Whereis { name, result } => {
                 let grant = self.names.get(name).cloned();
                 let (owner, token) = grant.map(|grant| (grant.owner, grant.token.to_string())).unzip();
                 *result = Some(WhereisResult { owner, token });
             }
-            What::Join { group, member, lease, result } => *result = Some(self.join(group, member, lease.as_deref())),
-            What::Leave { group, member, token, result } => {
+            Operation::Join { group, member, lease, result } => {
+                *result = Some(self.join(group, member, lease.as_deref()))
+            }
+            Operation::Leave { group, member, token, result } => {
                 *result = Some(self.leave(group, member, token.as_deref()));
             }
-            What::Members { group, result } => {
+            Operation::Members { group, result } => {
                 let members = self.groups.get(group).map(|members| members.keys().cloned().collect());
                 let (members, revision) = (members.unwrap_or_default(), Some(self.revision));
                 *result = Some(MembersResult { members, twice: BTreeSet::new(), revision });
             }
-            What::CreateLease { lease, ttl_ms, result } => {
+            Operation::CreateLease { lease, ttl_ms, result } => {
                 *result = Some(self.create_lease(lease, Duration::from_millis(*ttl_ms), now));
             }
-            What::KeepAlive { lease, result, .. } => *result = Some(self.keep_alive(lease, now)),
-            What::Revoke { lease, result } => {
+            Operation::KeepAlive { lease, result, .. } => *result = Some(self.keep_alive(lease, now)),
+            Operation::Revoke { lease, result } => {
                 *result = Some(match self.leases.get(lease).map(|lease| lease.expires_at.is_some()) {
                     None => EndResult::Absent,
                     Some(false) => EndResult::Before,
@@ -327,14 +329,14 @@ impl Table {
                     }
                 });
             }
-            What::GuardedWrite { .. }
-            | What::Watched(_)
-            | What::Fault(_)
-            | What::Probe { .. }
-            | What::View(_)
-            | What::Conflicts { .. } => return None,
+            Operation::GuardedWrite { .. }
+            | Operation::Watched(_)
+            | Operation::Fault(_)
+            | Operation::Probe { .. }
+            | Operation::View(_)
+            | Operation::Conflicts { .. } => return None,
         }
-        Some(what)
+        Some(operation)
     }
 
     /// Returns whether a lease is alive. Entries without a lease never expire.

@@ -3,21 +3,21 @@
 
 use std::sync::LazyLock;
 
-use quorate_referee::{Judged, Verdict, judge, terminal_table, write_report};
+use quorate_referee::{JudgedRuns, Verdict, judge, terminal_table, write_report};
 use serde_json::Value;
 use test_support::temporary;
 
 use crate::synthetic::comparison;
 
 /// The synthetic comparison, judged once for all tests that only read it.
-pub fn judged() -> &'static Judged {
-    static JUDGED: LazyLock<Judged> = LazyLock::new(|| judge(comparison(42)));
+pub fn judged() -> &'static JudgedRuns {
+    static JUDGED: LazyLock<JudgedRuns> = LazyLock::new(|| judge(comparison(42)));
     &JUDGED
 }
 
 /// Writes the report, and returns its page and its JSON. Set `QUORATE_REPORT_OUT` to a directory
 /// to look at the report afterwards.
-fn page_and_json(judged: &Judged) -> (String, Value) {
+fn page_and_json(judged: &JudgedRuns) -> (String, Value) {
     let temporary = temporary();
     let wanted = std::env::var_os("QUORATE_REPORT_OUT").map(std::path::PathBuf::from);
     let out = wanted.as_deref().unwrap_or(temporary.path());

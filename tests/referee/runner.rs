@@ -7,9 +7,9 @@ use std::time::{Duration, Instant};
 use async_trait::async_trait;
 use quorate_api::NodeId;
 use quorate_referee::{
-    Abilities, ActionName, BrokenLinks, Comparison, Completion, Conflict, Entrant, EventKind, FaultPlan, Header,
-    HistoryEvent, Installed, Process, Promises, Reach, RegisterResult, RunRecord, RunnerError, Running, Schedule,
-    Settings, Side, System, SystemClient, Verdict, View, Watcher, What, compare, judge, run, write_report,
+    Abilities, ActionName, BrokenLinks, Comparison, Completion, Conflict, Entrant, EventKind, FaultPlan, FaultState,
+    Header, HistoryEvent, Operation, Process, Promises, Reach, RegisterResult, RunRecord, RunnerError, Running,
+    Schedule, Settings, Side, System, SystemClient, Verdict, View, Watcher, compare, judge, run, write_report,
 };
 use test_support::temporary;
 use tokio::sync::watch;
@@ -153,10 +153,10 @@ struct FakeClient {
 
 #[async_trait]
 impl SystemClient for FakeClient {
-    async fn call(&mut self, what: &What, deadline: Instant) -> Completion {
-        let answer = self.inner.call(what, deadline).await;
-        self.writes += usize::from(!what.is_read());
-        match !what.is_read() && self.writes.is_multiple_of(self.unknown_every) {
+    async fn call(&mut self, operation: &Operation, deadline: Instant) -> Completion {
+        let answer = self.inner.call(operation, deadline).await;
+        self.writes += usize::from(!operation.is_read());
+        match !operation.is_read() && self.writes.is_multiple_of(self.unknown_every) {
             true => Completion::Info("lost".to_owned()),
             false => answer,
         }
@@ -196,9 +196,9 @@ fn assert_well_formed(recorded: &RunRecord) {
     assert!(open.is_empty(), "calls without an end: {open:?}");
 }
 
-fn faults(recorded: &RunRecord) -> Vec<(u64, bool, Installed)> {
-    let faults = recorded.events.iter().filter_map(|event| match &event.what {
-        What::Fault(fault) => Some((fault.id, fault.begins, fault.state)),
+fn faults(recorded: &RunRecord) -> Vec<(u64, bool, FaultState)> {
+    let faults = recorded.events.iter().filter_map(|event| match &event.operation {
+        Operation::Fault(fault) => Some((fault.id, fault.begins, fault.state)),
         _ => None,
     });
     faults.collect()
@@ -215,7 +215,7 @@ async fn a_run_is_a_well_formed_history_that_reads_everything_at_its_end() {
     assert!((700..3_000).contains(&calls), "{calls} calls at 200 a second for 7.2 s");
     let done = faults(&recorded);
     let wanted = [1, 2].map(|id| {
-        let of = |begins| [(id, begins, Installed::Indeterminate), (id, begins, Installed::Installed)];
+        let of = |begins| [(id, begins, FaultState::Indeterminate), (id, begins, FaultState::Installed)];
         [of(true), of(false)].concat()
     });
     assert_eq!(done, wanted.concat());
@@ -228,17 +228,21 @@ async fn a_run_is_a_well_formed_history_that_reads_everything_at_its_end() {
     assert_eq!((side(0), side(1)), (3, 2), "once in the minority, once in the majority");
 
     let last_write = recorded.events.iter().rposition(|event| {
-        matches!(event.process, Process::Client(_)) && event.kind == EventKind::Invoke && !event.what.is_read()
+        matches!(event.process, Process::Client(_)) && event.kind == EventKind::Invoke && !event.operation.is_read()
     });
     let after = &recorded.events[last_write.unwrap()..];
-    let viewed =
-        after.iter().filter(|e| e.kind == EventKind::Ok && matches!(e.what, What::View(_))).filter_map(|e| e.node);
+    let viewed = after
+        .iter()
+        .filter(|e| e.kind == EventKind::Ok && matches!(e.operation, Operation::View(_)))
+        .filter_map(|e| e.node);
     assert_eq!(viewed.collect::<BTreeSet<_>>(), BTreeSet::from([1, 2, 3, 4, 5]));
-    let name = |event: &HistoryEvent| match &event.what {
-        What::Register { name, .. } | What::Unregister { name, .. } | What::Whereis { name, .. } => Some(name.clone()),
+    let name = |event: &HistoryEvent| match &event.operation {
+        Operation::Register { name, .. } | Operation::Unregister { name, .. } | Operation::Whereis { name, .. } => {
+            Some(name.clone())
+        }
         _ => None,
     };
-    let read = after.iter().filter(|e| e.kind == EventKind::Ok && e.what.is_read()).filter_map(name);
+    let read = after.iter().filter(|e| e.kind == EventKind::Ok && e.operation.is_read()).filter_map(name);
     let read = read.collect::<BTreeSet<_>>();
     let used = recorded.events.iter().filter_map(name).collect::<BTreeSet<_>>();
     assert_eq!(used.difference(&read).collect::<Vec<_>>(), Vec::<&String>::new());
@@ -248,9 +252,9 @@ async fn a_run_is_a_well_formed_history_that_reads_everything_at_its_end() {
 async fn each_partition_has_names_that_both_sides_registered() {
     let recorded = run_on(&FakeSystem::default(), "halves", 8, 2).await.unwrap();
     for (fault, suffix) in recorded.schedule.faults.iter().zip(["", "-2"]) {
-        let in_force = recorded.events.iter().find(|event| match &event.what {
-            What::Fault(injected) => {
-                injected.id == fault.id && injected.begins && injected.state == Installed::Installed
+        let in_force = recorded.events.iter().find(|event| match &event.operation {
+            Operation::Fault(injected) => {
+                injected.id == fault.id && injected.begins && injected.state == FaultState::Installed
             }
             _ => false,
         });
@@ -259,8 +263,8 @@ async fn each_partition_has_names_that_both_sides_registered() {
         for role in ["scheduler", "mailer", "cleaner", "indexer"] {
             let name = format!("{role}{suffix}");
             let asked = recorded.events.iter().filter(|event| event.kind == EventKind::Invoke);
-            let asked = asked.filter_map(|event| match &event.what {
-                What::Register { name: of, owner, .. } if *of == name && first_second.contains(&event.time) => {
+            let asked = asked.filter_map(|event| match &event.operation {
+                Operation::Register { name: of, owner, .. } if *of == name && first_second.contains(&event.time) => {
                     Some((owner.as_str(), event.side.unwrap()))
                 }
                 _ => None,
@@ -325,7 +329,7 @@ async fn a_heal_that_fails_at_first_is_tried_again() {
     let fake =
         FakeSystem { cut: |so_far| if so_far == 1 { anyhow::bail!("busy") } else { Ok(()) }, ..FakeSystem::default() };
     let recorded = run_on(&fake, "halves", 8, 7).await.unwrap();
-    assert_eq!(faults(&recorded).last(), Some(&(2, false, Installed::Installed)));
+    assert_eq!(faults(&recorded).last(), Some(&(2, false, FaultState::Installed)));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -334,10 +338,10 @@ async fn a_cut_that_leaks_is_indeterminate() {
     let recorded = run_on(&fake, "halves", 8, 8).await.unwrap();
     for id in [1, 2] {
         let last = faults(&recorded).into_iter().rfind(|(fault, begins, _)| *fault == id && *begins).unwrap();
-        assert_eq!(last.2, Installed::Indeterminate);
+        assert_eq!(last.2, FaultState::Indeterminate);
     }
-    let probed = recorded.events.iter().filter_map(|event| match event.what {
-        What::Probe { as_intended, .. } => Some(as_intended),
+    let probed = recorded.events.iter().filter_map(|event| match event.operation {
+        Operation::Probe { as_intended, .. } => Some(as_intended),
         _ => None,
     });
     // After a heal all links should pass traffic, and they do.
@@ -365,8 +369,8 @@ async fn an_interruption_ends_the_run_at_once_and_stops_the_system() {
 #[ignore = "long: a run of 8 s"]
 async fn a_reference_grants_each_token_once() {
     let recorded = run_on(&Reference, "none", 8, 10).await.unwrap();
-    let granted = recorded.events.iter().filter_map(|event| match &event.what {
-        What::Register { result: Some(RegisterResult::Granted { token }), .. } => Some(token),
+    let granted = recorded.events.iter().filter_map(|event| match &event.operation {
+        Operation::Register { result: Some(RegisterResult::Granted { token }), .. } => Some(token),
         _ => None,
     });
     let granted = granted.collect::<Vec<_>>();
@@ -449,7 +453,7 @@ async fn a_fault_that_a_system_cannot_have_is_skipped_and_says_why() {
     let fake = Comparison { entrants: vec![fake], ..comparison(out.path(), "halves") };
     let judged = judge(compare(fake, stop, &|_, _| {}).await.unwrap());
     let found = &judged.findings[0];
-    assert!(found.faults.iter().all(|fault| fault.state == Installed::Skipped && fault.detail == "needs --net netns"));
+    assert!(found.faults.iter().all(|fault| fault.state == FaultState::Skipped && fault.detail == "needs --net netns"));
     assert_eq!(found.faults.len(), 2);
     let tested = found.promises.iter().find(|promise| promise.id == "tested").unwrap();
     assert_eq!(tested.verdict, Verdict::Unknown);

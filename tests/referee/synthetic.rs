@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_referee::Side::{self, Majority, Minority, Stopped, Whole};
 use quorate_referee::{
-    Conflict, EndResult, EventKind, Fact, FinishedRun, Installed, JoinResult, RegisterResult, RunSet, SkippedSystem,
-    What,
+    Conflict, EndResult, EventKind, Fact, FaultState, FinishedRun, JoinResult, Operation, RegisterResult, RunSet,
+    SkippedSystem,
 };
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -116,7 +116,7 @@ impl World {
         for fault in plan() {
             let others: Vec<u64> = NODES.iter().copied().filter(|n| !fault.minority.contains(n)).collect();
             let cut = if fault.minority.is_empty() { vec![] } else { between(&fault.minority, &others) };
-            self.log.fault(fault.kind, fault.from, fault.to, cut, fault.stopped, Installed::Installed);
+            self.log.fault(fault.kind, fault.from, fault.to, cut, fault.stopped, FaultState::Installed);
         }
         // Each process calls one node repeatedly. Both sides register the contested names early in
         // each cut.
@@ -228,25 +228,25 @@ impl World {
     fn one_call(&mut self, process: u64, node: u64, at: f64) -> f64 {
         self.resolve_conflicts(at);
         let side = Self::side(node, at);
-        let what = self.choose(process, node, at);
+        let operation = self.choose(process, node, at);
         let quick = if self.cp { self.rng.random_range(2.0..9.0) } else { self.rng.random_range(0.2..1.4) };
         if side == Stopped {
-            self.log.call(process, node, side, at, what, Some((at + 0.4, EventKind::Fail)));
+            self.log.call(process, node, side, at, operation, Some((at + 0.4, EventKind::Fail)));
             return at + 50.0;
         }
         let electing = plan().iter().any(|f| f.from - 5.0 <= at && at < f.from + ELECTION_MS);
         if self.cp && (side == Minority || (side == Majority && electing)) {
             let kind = if self.rng.random_bool(0.8) { EventKind::Fail } else { EventKind::Info };
             let end = at + if kind == EventKind::Fail { DEADLINE_MS / 2.0 } else { DEADLINE_MS };
-            self.log.call(process, node, side, at, what, Some((end, kind)));
+            self.log.call(process, node, side, at, operation, Some((end, kind)));
             return end;
         }
-        let what = self.take(what, node, at);
-        self.log.ok(process, node, side, at, at + quick, what);
+        let operation = self.take(operation, node, at);
+        self.log.ok(process, node, side, at, at + quick, operation);
         at + quick
     }
 
-    fn choose(&mut self, process: u64, node: u64, at: f64) -> What {
+    fn choose(&mut self, process: u64, node: u64, at: f64) -> Operation {
         let contest =
             plan().iter().position(|f| !f.minority.is_empty() && f.from + 1_200.0 < at && at < f.from + 2_600.0);
         let owner = format!("app-{process}");
@@ -262,12 +262,12 @@ impl World {
             s.owner == owner && s.ended_at.is_empty() && s.known.contains(&node) && !s.name.starts_with("contested")
         });
         match self.rng.random_range(0..10) {
-            0..=3 => What::Register { name, owner, lease: None, result: None },
+            0..=3 => Operation::Register { name, owner, lease: None, result: None },
             4 | 5 if held.is_some() && contest.is_none() => {
                 let held = held.expect("just seen").clone();
-                What::Unregister { name: held.name, token: Some(held.token), result: None }
+                Operation::Unregister { name: held.name, token: Some(held.token), result: None }
             }
-            6 => What::Join { group: "workers".to_owned(), member: owner, lease: None, result: None },
+            6 => Operation::Join { group: "workers".to_owned(), member: owner, lease: None, result: None },
             7 => members("workers", &[], None),
             _ => whereis(&name, None),
         }
@@ -282,12 +282,12 @@ impl World {
         }
     }
 
-    fn take(&mut self, mut what: What, node: u64, at: f64) -> What {
+    fn take(&mut self, mut operation: Operation, node: u64, at: f64) -> Operation {
         let near = self.near(node, at);
         let shown = self.shown(node);
         let token = self.token(node, at);
-        match &mut what {
-            What::Register { name, owner, result, .. } => {
+        match &mut operation {
+            Operation::Register { name, owner, result, .. } => {
                 *result = Some(match shown.iter().find(|(n, _, _)| n == name) {
                     Some((_, by, token)) if by == owner => RegisterResult::Held { token: token.clone() },
                     Some((_, by, token)) => RegisterResult::Taken { owner: by.clone(), token: token.clone() },
@@ -299,27 +299,27 @@ impl World {
                     }
                 });
             }
-            What::Unregister { token, result, .. } => {
+            Operation::Unregister { token, result, .. } => {
                 let grant = self.grants.iter_mut().find(|s| Some(&s.token) == token.as_ref()).expect("it was held");
                 grant.ended_at = near;
                 *result = Some(EndResult::Now);
             }
-            What::Whereis { name, .. } => {
+            Operation::Whereis { name, .. } => {
                 let found = shown.iter().find(|(n, _, _)| n == name);
-                what = whereis(name, found.map(|(_, owner, token)| (owner.as_str(), token.as_str())));
+                operation = whereis(name, found.map(|(_, owner, token)| (owner.as_str(), token.as_str())));
             }
-            What::Join { member, result, .. } => {
+            Operation::Join { member, result, .. } => {
                 let there = self.joined.entry(0).or_default();
                 let new = !there.contains_key(member);
                 let token = there.entry(member.clone()).or_insert(token).clone();
                 *result = Some(JoinResult { token, new, no_lease: false, revision: None });
             }
-            What::Members { .. } => {
+            Operation::Members { .. } => {
                 let there: Vec<String> = self.joined.values().flat_map(|m| m.keys().cloned()).collect();
-                what = members("workers", &there.iter().map(String::as_str).collect::<Vec<_>>(), None);
+                operation = members("workers", &there.iter().map(String::as_str).collect::<Vec<_>>(), None);
             }
             _ => {}
         }
-        what
+        operation
     }
 }

@@ -5,22 +5,23 @@ use std::time::{Duration, Instant};
 
 use quorate_referee::Verdict::{Holds, Violated};
 use quorate_referee::{
-    BrokenLinks, Completion, Findings, HistoryEvent, RegisterResult, Running, TestEnvironment, What, WhereisResult,
-    system_named,
+    BrokenLinks, Completion, Findings, HistoryEvent, Operation, RegisterResult, Running, TestEnvironment,
+    WhereisResult, system_named,
 };
 use test_support::temporary;
 
 use crate::comparison::{Run, by_program, shown, verdict_on};
 
-async fn call(running: &dyn Running, node: u64, what: What) -> Completion {
-    running.client(node).call(&what, Instant::now() + Duration::from_secs(1)).await
+async fn call(running: &dyn Running, node: u64, operation: Operation) -> Completion {
+    running.client(node).call(&operation, Instant::now() + Duration::from_secs(1)).await
 }
 
 /// Returns "ok" if the name was granted, and "failed" or "unknown".
 async fn register(running: &dyn Running, node: u64, name: &str) -> &'static str {
-    let what = What::Register { name: name.to_owned(), owner: format!("{name}'s"), lease: None, result: None };
-    match call(running, node, what).await {
-        Completion::Ok(What::Register { result: Some(RegisterResult::Granted { .. }), .. }) => "ok",
+    let operation =
+        Operation::Register { name: name.to_owned(), owner: format!("{name}'s"), lease: None, result: None };
+    match call(running, node, operation).await {
+        Completion::Ok(Operation::Register { result: Some(RegisterResult::Granted { .. }), .. }) => "ok",
         Completion::Fail(_) => "failed",
         Completion::Info(_) => "unknown",
         other => panic!("{other:?}"),
@@ -29,8 +30,8 @@ async fn register(running: &dyn Running, node: u64, name: &str) -> &'static str 
 
 /// Returns "held", "free" or "locked".
 async fn whereis(running: &dyn Running, node: u64, name: &str) -> &'static str {
-    match call(running, node, What::Whereis { name: name.to_owned(), result: None }).await {
-        Completion::Ok(What::Whereis { result: Some(WhereisResult { owner: Some(_), .. }), .. }) => "held",
+    match call(running, node, Operation::Whereis { name: name.to_owned(), result: None }).await {
+        Completion::Ok(Operation::Whereis { result: Some(WhereisResult { owner: Some(_), .. }), .. }) => "held",
         Completion::Ok(_) => "free",
         Completion::Fail(why) if why.contains("locked") => "locked",
         other => panic!("{other:?}"),
@@ -111,9 +112,11 @@ fn models_are_shown_beside_cp_and_ap_and_do_not_affect_the_exit_code() {
     let owners = |system: &str| {
         let history = std::fs::read_to_string(out.join(system).join("history.ndjson")).unwrap();
         let events = history.lines().skip(1).map(|line| serde_json::from_str::<HistoryEvent>(line).unwrap());
-        let is_heal = |event: &HistoryEvent| matches!(&event.what, What::Fault(fault) if !fault.begins);
-        let granted = events.take_while(|event| !is_heal(event)).filter_map(|event| match event.what {
-            What::Register { name, owner, result: Some(RegisterResult::Granted { .. }), .. } if name == "scheduler" => {
+        let is_heal = |event: &HistoryEvent| matches!(&event.operation, Operation::Fault(fault) if !fault.begins);
+        let granted = events.take_while(|event| !is_heal(event)).filter_map(|event| match event.operation {
+            Operation::Register { name, owner, result: Some(RegisterResult::Granted { .. }), .. }
+                if name == "scheduler" =>
+            {
                 Some(owner)
             }
             _ => None,

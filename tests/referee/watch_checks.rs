@@ -3,11 +3,13 @@
 
 use std::collections::BTreeSet;
 
-use quorate_referee::Installed::Installed;
+use quorate_referee::FaultState::Installed;
 use quorate_referee::Side::{Majority, Minority, Whole};
 use quorate_referee::Verdict::{Holds, Unknown, Violated};
 use quorate_referee::internals::analysis::lines;
-use quorate_referee::{ChangeKind, ChangeRevision, KeepAliveResult, MembersResult, WatchedChange, WatcherEvent, What};
+use quorate_referee::{
+    ChangeKind, ChangeRevision, KeepAliveResult, MembersResult, Operation, WatchedChange, WatcherEvent,
+};
 
 use crate::analysis::{ap, cp, verdict};
 use crate::history_builder::{
@@ -23,7 +25,7 @@ fn numbered(number: u64, change: WatchedChange) -> WatcherEvent {
     WatcherEvent::Change { revision: ChangeRevision::Number(number), changes: vec![change] }
 }
 
-fn operation(origin: &str, number: u64, change: WatchedChange) -> WatcherEvent {
+fn ap_change(origin: &str, number: u64, change: WatchedChange) -> WatcherEvent {
     let revision = ChangeRevision::Operation { origin: origin.to_owned(), number };
     WatcherEvent::Change { revision, changes: vec![change] }
 }
@@ -159,10 +161,10 @@ fn gossiped(second: &[(f64, WatcherEvent)]) -> Log {
 }
 
 fn every_operation() -> Vec<(f64, WatcherEvent)> {
-    let x = operation("1.a", 1, change(ChangeKind::Registered, "x", "a", "1.1.a.1"));
-    let gone = operation("1.a", 2, change(ChangeKind::Ended, "x", "a", "1.1.a.1"));
-    let y = operation("2.b", 1, change(ChangeKind::Registered, "y", "b", "1.2.b.1"));
-    let z = operation("2.b", 2, change(ChangeKind::Registered, "z", "c", "2.2.b.2"));
+    let x = ap_change("1.a", 1, change(ChangeKind::Registered, "x", "a", "1.1.a.1"));
+    let gone = ap_change("1.a", 2, change(ChangeKind::Ended, "x", "a", "1.1.a.1"));
+    let y = ap_change("2.b", 1, change(ChangeKind::Registered, "y", "b", "1.2.b.1"));
+    let z = ap_change("2.b", 2, change(ChangeKind::Registered, "z", "c", "2.2.b.2"));
     vec![(1_510.0, x), (1_512.0, y), (1_610.0, gone), (1_612.0, z)]
 }
 
@@ -183,7 +185,7 @@ fn a_watcher_may_learn_of_an_owner_from_the_end_of_the_one_before() {
     for (current, expected) in [(Some(("c".to_owned(), "2.2.b.2".to_owned())), Holds), (None, Violated)] {
         let mut received = every_operation();
         received[3].1 =
-            operation("1.a", 3, WatchedChange { current, ..change(ChangeKind::Ended, "z", "d", "1.3.c.1") });
+            ap_change("1.a", 3, WatchedChange { current, ..change(ChangeKind::Ended, "z", "d", "1.3.c.1") });
         assert_eq!(verdict(&ap(gossiped(&received)), "watch-at-least-once"), expected);
     }
 }
@@ -220,8 +222,8 @@ fn after_a_resync(received: &[WatcherEvent], shown: &[&str]) -> Vec<String> {
 #[test]
 fn after_an_ap_resync_only_what_the_watcher_received_since_must_match_the_nodes() {
     let here = |member: &str| change(ChangeKind::Joined, "g", member, "t");
-    let joined = operation("2.b", 2, here("c"));
-    let left = operation("2.b", 3, change(ChangeKind::Left, "g", "b", "t"));
+    let joined = ap_change("2.b", 2, here("c"));
+    let left = ap_change("2.b", 3, change(ChangeKind::Left, "g", "b", "t"));
     let none = Vec::<String>::new();
     let unfinished = [WatcherEvent::Resync, joined.clone()];
     assert_eq!(after_a_resync(&unfinished, &["a", "b", "c"]), none);
@@ -246,7 +248,7 @@ fn watches_that_nobody_resumed_prove_nothing() {
 /// notified.
 fn contested(received: Option<(&str, &str)>) -> Log {
     let mut log = unwatched(received);
-    log.watched(0, 2_100.0, operation("1.a", 9, change(ChangeKind::Conflict, "x", "a", "1.1.a.1")));
+    log.watched(0, 2_100.0, ap_change("1.a", 9, change(ChangeKind::Conflict, "x", "a", "1.1.a.1")));
     log
 }
 
@@ -316,7 +318,7 @@ fn a_conflict_is_expected_in_a_partition_but_not_in_a_cut_that_gossip_routes_aro
     let history = |links: &[(u64, u64)]| {
         let mut log = Log::default();
         let both_ways = links.iter().flat_map(|(a, b)| [(*a, *b), (*b, *a)]).collect();
-        log.fault("ring", 100.0, 3_000.0, both_ways, Vec::new(), Installed);
+        log.fault("ring", 100.0, 3_000.0, both_ways, Vec::new(), FaultState);
         log.ok(0, 1, Majority, 200.0, 205.0, register("x", "a", "1.1.a.1"));
         (1..=5).for_each(|node| log.records(node, 7_000.0 + node as f64, &[]));
         let found = ap(log);
@@ -337,7 +339,7 @@ fn a_member_that_is_listed_twice_convicts_and_lists_are_measured_as_sets() {
         let members = BTreeSet::from(["a".to_owned()]);
         let twice = twice.iter().map(|member| member.to_string()).collect();
         let result = Some(MembersResult { members, twice, revision: None });
-        log.ok(1, 2, Whole, 20.0, 25.0, What::Members { group: "g".to_owned(), result });
+        log.ok(1, 2, Whole, 20.0, 25.0, Operation::Members { group: "g".to_owned(), result });
         ap(log)
     };
     let found = history(&[]);

@@ -35,11 +35,11 @@ async fn of_two_workers_only_one_acts_whatever_the_network_does() {
     let record = singleton::play(&urls(&nodes)).await.unwrap();
     let resource = record.resource.lock().unwrap();
     assert!(resource.refused > 0, "the late write was let through");
-    // The resource saw left, then right, and never left again.
+    // The resource saw alice, then bob, and never alice again.
     let workers = resource.written.iter().map(|(_, worker)| worker.as_str()).collect::<Vec<_>>();
-    let first_right = workers.iter().position(|worker| *worker == "right").unwrap();
-    assert!(workers[..first_right].iter().all(|worker| *worker == "left"));
-    assert!(workers[first_right..].iter().all(|worker| *worker == "right"));
+    let first_bob = workers.iter().position(|worker| *worker == "bob").unwrap();
+    assert!(workers[..first_bob].iter().all(|worker| *worker == "alice"));
+    assert!(workers[first_bob..].iter().all(|worker| *worker == "bob"));
     // By one clock, two workers never acted at the same time.
     let mut shifts = record.shifts.lock().unwrap().clone();
     shifts.sort_by_key(|(_, _, begun, _)| *begun);

@@ -7,9 +7,9 @@ use anyhow::Context;
 use clap::Args;
 use jiff::Timestamp;
 use quorate_referee::{
-    CAMPAIGN_FILE, CampaignLog, CampaignSettings, CompareError, Comparison, FaultKind, FaultKinds, Judged, LogError,
-    RunnerError, SeedCounts, SeedResult, Seeds, Settings, TestEnvironment, compare, is_in_memory, judge, leftovers,
-    network, write_report,
+    CAMPAIGN_FILE, CampaignLog, CampaignSettings, CompareError, Comparison, FaultKind, FaultKinds, JudgedRuns,
+    LogError, RunnerError, SeedCounts, SeedResult, Seeds, Settings, TestEnvironment, compare, is_in_memory, judge,
+    leftovers, network, write_report,
 };
 use quorate_server::number;
 use tokio::sync::watch;
@@ -186,7 +186,7 @@ async fn one(
 }
 
 /// Writes the page of a run in which something was amiss, and removes one in which all is well.
-fn kept(seed: u64, faults: FaultKinds, judged: &Judged, out: &Path) -> anyhow::Result<SeedResult> {
+fn kept(seed: u64, faults: FaultKinds, judged: &JudgedRuns, out: &Path) -> anyhow::Result<SeedResult> {
     let line = SeedResult::of(seed, faults.0, judged);
     if line.holds() {
         fs::remove_dir_all(out)?;

@@ -13,9 +13,9 @@ use clap::Args;
 use indicatif::{ProgressBar, ProgressStyle};
 use jiff::Timestamp;
 use quorate_referee::{
-    CompareError, Comparison, Entrant, Fact, FaultKind, FaultKinds, FaultPlan, Judged, RunnerError, Schedule, Settings,
-    TestEnvironment, Verdict, WARNING, compare, is_in_memory, is_ours, judge, leftovers, machine_facts, network,
-    system_named, terminal_table, write_report,
+    CompareError, Comparison, Entrant, Fact, FaultKind, FaultKinds, FaultPlan, JudgedRuns, RunnerError, Schedule,
+    Settings, TestEnvironment, Verdict, WARNING, compare, is_in_memory, is_ours, judge, leftovers, machine_facts,
+    network, system_named, terminal_table, write_report,
 };
 use quorate_server::number;
 use tokio::sync::watch;
@@ -219,7 +219,7 @@ pub(super) fn facts(out: &Path, net: Net) -> anyhow::Result<Vec<Fact>> {
     Ok(facts)
 }
 
-async fn compare_and_judge(comparison: Comparison, progress: &Progress) -> Result<Judged, CompareError> {
+async fn compare_and_judge(comparison: Comparison, progress: &Progress) -> Result<JudgedRuns, CompareError> {
     let mut stop = interrupted();
     let set = compare(comparison, stop.clone(), &|system, phase| progress.tell(system, phase)).await?;
     progress.tell("all", "checking");

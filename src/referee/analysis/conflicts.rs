@@ -15,7 +15,7 @@ use super::grants::AckedGrant;
 use super::lost::at_risk_from;
 use super::timeline::{ConflictReport, Observation, Timeline, latest_records};
 use crate::run::faults::actions::ActionName;
-use crate::run::history::{Conflict, KeepAliveResult, What};
+use crate::run::history::{Conflict, KeepAliveResult, Operation};
 use crate::run::watched::{ChangeKind, WatcherEvent};
 
 /// Difference in age that the clocks of nodes on one machine cannot hide.
@@ -244,7 +244,7 @@ pub fn find_notices(timeline: &Timeline) -> LossNotices {
         .collect::<BTreeMap<_, _>>();
     let mut notified: BTreeSet<(&str, &str)> = BTreeSet::new();
     for (at, op) in timeline.ops.iter().enumerate() {
-        let What::KeepAlive { lease, result: Some(KeepAliveResult::Alive { lost, .. }), .. } = op.what else {
+        let Operation::KeepAlive { lease, result: Some(KeepAliveResult::Alive { lost, .. }), .. } = op.operation else {
             continue;
         };
         for record in lost {
@@ -270,13 +270,13 @@ pub fn find_notices(timeline: &Timeline) -> LossNotices {
             continue;
         }
         let (loser, at) = (&record.loser.0, ms(since) / 1e3);
-        let what = format!("{loser} lost it before {at:.3} s, kept its lease alive after that, and was never notified");
-        let kept = timeline
-            .ops
-            .iter()
-            .position(|op| op.invoked == first.sent && matches!(op.what, What::KeepAlive { lease, .. } if lease == id));
+        let operation =
+            format!("{loser} lost it before {at:.3} s, kept its lease alive after that, and was never notified");
+        let kept = timeline.ops.iter().position(|op| {
+            op.invoked == first.sent && matches!(op.operation, Operation::KeepAlive { lease, .. } if lease == id)
+        });
         let calls = [grant.op].into_iter().chain(kept).collect::<Vec<_>>();
-        found.missing.push(Evidence::new(&record.name, what, Span { from: since, to: first.acked }, calls));
+        found.missing.push(Evidence::new(&record.name, operation, Span { from: since, to: first.acked }, calls));
     }
     found.wrong.sort_by(|a, b| a.line.cmp(&b.line));
     found.wrong.dedup_by(|a, b| a.line == b.line);
@@ -287,7 +287,7 @@ pub fn find_notices(timeline: &Timeline) -> LossNotices {
 fn first_notices<'a>(timeline: &Timeline<'a>) -> BTreeMap<(&'a str, &'a str), u64> {
     let mut since = BTreeMap::new();
     for event in &timeline.run.events {
-        let What::Watched(WatcherEvent::Change { changes, .. }) = &event.what else { continue };
+        let Operation::Watched(WatcherEvent::Change { changes, .. }) = &event.operation else { continue };
         for change in changes.iter().filter(|change| change.kind == ChangeKind::Conflict) {
             since.entry((change.key.as_str(), change.token.as_str())).or_insert(event.time);
         }
@@ -324,11 +324,12 @@ fn check_notice(
     let unanswered =
         timeline.names.unanswered(&record.name).iter().any(|unanswered| unanswered.owner == record.loser.0);
     if !mine && !unanswered {
-        let what = format!("lease {lease} was notified of the loss of {}, which is not bound to it", record.loser.0);
-        found.wrong.push(Evidence::new(&record.name, what, span, [at]));
+        let operation =
+            format!("lease {lease} was notified of the loss of {}, which is not bound to it", record.loser.0);
+        found.wrong.push(Evidence::new(&record.name, operation, span, [at]));
     }
     if records.get(record.id.as_str()).is_some_and(|other| *other != record) {
-        let what = format!("record {} reached its loser with other contents than the nodes have", record.id);
-        found.wrong.push(Evidence::new(&record.name, what, span, [at]));
+        let operation = format!("record {} reached its loser with other contents than the nodes have", record.id);
+        found.wrong.push(Evidence::new(&record.name, operation, span, [at]));
     }
 }

@@ -11,7 +11,7 @@ use super::faults::{ms, ns};
 use super::grants::AckedGrant;
 use super::ops::ClientOp;
 use super::timeline::Timeline;
-use crate::run::history::{EventKind, ObjectKey, RegisterResult, What};
+use crate::run::history::{EventKind, ObjectKey, Operation, RegisterResult};
 use crate::run::leases::LeaseHistory;
 use crate::run::watched::{ChangeKind, WatcherEvent};
 
@@ -106,7 +106,7 @@ fn how_early(lease: &LeaseHistory, at: u64) -> String {
 fn check_watchers(timeline: &Timeline, found: &mut Expiry) {
     let mut shown: std::collections::BTreeMap<&str, u64> = std::collections::BTreeMap::new();
     for event in &timeline.run.events {
-        let What::Watched(WatcherEvent::Change { changes, .. }) = &event.what else { continue };
+        let Operation::Watched(WatcherEvent::Change { changes, .. }) = &event.operation else { continue };
         for change in changes {
             let expired =
                 matches!(change.kind, ChangeKind::Expired | ChangeKind::LeftExpired | ChangeKind::LeaseExpired);
@@ -169,7 +169,7 @@ fn latest_end(lease: &LeaseHistory, since: u64) -> u64 {
 fn has_moved(timeline: &Timeline, id: &str) -> bool {
     use crate::run::history::KeepAliveResult::Alive;
     timeline.ops.iter().any(
-        |op| matches!(op.what, What::KeepAlive { lease, result: Some(Alive { moved: true, .. }), .. } if lease == id),
+        |op| matches!(op.operation, Operation::KeepAlive { lease, result: Some(Alive { moved: true, .. }), .. } if lease == id),
     )
 }
 
@@ -189,22 +189,22 @@ fn check_successors(timeline: &Timeline, grant: &AckedGrant, found: &mut Expiry)
             && op.acked().is_some_and(|acked| acked < held_until)
             && shown_token(op).is_some_and(|shown| shown != Some(grant.token))
     });
-    let (at, what, call) = match (successor, read) {
+    let (at, operation, call) = match (successor, read) {
         (Some(other), _) => (other.acked, format!("{} was granted {}", other.owner, grant.key), other.op),
         (None, Some((place, op))) => (op.acked().unwrap_or(op.invoked), op.describe(), place),
         (None, None) => return,
     };
-    let why = format!("{} held it under the lease, yet: {what}, {}", grant.owner, how_early(lease, at));
+    let why = format!("{} held it under the lease, yet: {operation}, {}", grant.owner, how_early(lease, at));
     let id = grant.lease.unwrap_or_default();
     found.early.push(MistimedEnd::new(timeline, id, grant.key, at, why, vec![grant.op, call]));
 }
 
 /// Returns the token that a result shows, if any. The inner none means that nobody holds the name.
 fn shown_token<'a>(op: &ClientOp<'a>) -> Option<Option<&'a str>> {
-    match op.what {
-        What::Whereis { result: Some(read), .. } if read.owner.is_none() => Some(None),
-        What::Whereis { result: Some(read), .. } => read.token.as_deref().map(Some),
-        What::Register { result: Some(RegisterResult::Taken { token, .. }), .. } => Some(Some(token)),
+    match op.operation {
+        Operation::Whereis { result: Some(read), .. } if read.owner.is_none() => Some(None),
+        Operation::Whereis { result: Some(read), .. } => read.token.as_deref().map(Some),
+        Operation::Register { result: Some(RegisterResult::Taken { token, .. }), .. } => Some(Some(token)),
         _ => None,
     }
 }
@@ -251,7 +251,7 @@ fn last_disturbance(timeline: &Timeline, until: u64) -> u64 {
 /// Returns whether any keep-alive was answered during a fault.
 pub fn tried_in_faults(timeline: &Timeline) -> bool {
     timeline.run.events.iter().any(|event| {
-        matches!(event.what, What::KeepAlive { .. })
+        matches!(event.operation, Operation::KeepAlive { .. })
             && event.kind == EventKind::Ok
             && timeline.faults.during(event.time)
     })

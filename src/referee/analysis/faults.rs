@@ -8,7 +8,7 @@ use quorate_api::NodeId;
 
 use crate::run::faults::actions::{ActionName, NodeEffect};
 use crate::run::faults::active::audience;
-use crate::run::history::{FaultEvent, HistoryEvent, Installed, What};
+use crate::run::history::{FaultEvent, FaultState, HistoryEvent, Operation};
 
 /// A period, in nanoseconds since the run began.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -47,13 +47,13 @@ pub struct RecordedFault {
     pub nodes: Vec<NodeId>,
     /// Whether the fault was meant to outlast the run.
     pub lasts: bool,
-    pub state: Installed,
+    pub state: FaultState,
     pub detail: String,
     /// From the first event of the beginning until the fault was in force everywhere.
     pub begin: Span,
     /// From the first event of the end until no node felt the fault. None if it never ended.
     pub end: Option<Span>,
-    pub end_state: Installed,
+    pub end_state: FaultState,
     pub end_detail: String,
 }
 
@@ -61,7 +61,7 @@ impl RecordedFault {
     /// Returns the time in which the fault was surely in force everywhere.
     pub fn in_force(&self, run_end: u64) -> Option<Span> {
         let span = Span { from: self.begin.to, to: self.end.map_or(run_end, |end| end.from) };
-        (self.state == Installed::Installed && !span.is_empty()).then_some(span)
+        (self.state == FaultState::Installed && !span.is_empty()).then_some(span)
     }
 
     /// Returns the time in which the fault may have been in force somewhere.
@@ -71,8 +71,8 @@ impl RecordedFault {
 
     /// Returns whether the fault may not have begun, or may not have ended.
     pub fn is_doubtful(&self) -> bool {
-        self.state == Installed::Indeterminate
-            || (self.state == Installed::Installed && self.end_state == Installed::Indeterminate)
+        self.state == FaultState::Indeterminate
+            || (self.state == FaultState::Installed && self.end_state == FaultState::Indeterminate)
     }
 
     /// Returns the details of the beginning and of the end.
@@ -124,7 +124,7 @@ impl RecordedFaults {
         let mut by_id: BTreeMap<u64, RecordedFault> = BTreeMap::new();
         let run_end = events.iter().map(|event| event.time).max().unwrap_or(0);
         for event in events {
-            let What::Fault(fault_event) = &event.what else { continue };
+            let Operation::Fault(fault_event) = &event.operation else { continue };
             if fault_event.begins {
                 begin(&mut by_id, fault_event, event.time);
             } else if let Some(fault) = by_id.get_mut(&fault_event.id) {
@@ -145,7 +145,7 @@ impl RecordedFaults {
 
     /// Returns the faults that were not skipped, so that nodes may have felt them.
     pub fn felt(&self) -> impl Iterator<Item = &RecordedFault> {
-        self.all.iter().filter(|fault| fault.state != Installed::Skipped)
+        self.all.iter().filter(|fault| fault.state != FaultState::Skipped)
     }
 
     /// Returns whether some fault was in force, beginning or ending at that time.
@@ -227,7 +227,7 @@ fn begin(by_id: &mut BTreeMap<u64, RecordedFault>, event: &FaultEvent, time: u64
         detail: String::new(),
         begin: Span { from: time, to: time },
         end: None,
-        end_state: Installed::Installed,
+        end_state: FaultState::Installed,
         end_detail: String::new(),
     });
     // The last event knows how the beginning went.

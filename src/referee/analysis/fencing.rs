@@ -9,7 +9,7 @@ use super::faults::{Span, ms};
 use super::grants::AckedGrant;
 use super::owners::certain_times;
 use super::timeline::Timeline;
-use crate::run::history::What;
+use crate::run::history::Operation;
 use crate::run::workload::resources::TokenOrder;
 
 #[derive(Clone, Debug, Default, Serialize)]
@@ -41,8 +41,9 @@ fn tokens(timeline: &Timeline, name: &str, found: &mut Fencing) {
     let mut owners: BTreeMap<&str, &AckedGrant> = BTreeMap::new();
     for grant in &grants {
         if let Some(other) = owners.insert(grant.token, grant).filter(|other| other.owner != grant.owner) {
-            let what = format!("{} and {} were both granted it with token {}", other.owner, grant.owner, grant.token);
-            found.disordered.push(Evidence::new(name, what, between(other, grant), [other.op, grant.op]));
+            let operation =
+                format!("{} and {} were both granted it with token {}", other.owner, grant.owner, grant.token);
+            found.disordered.push(Evidence::new(name, operation, between(other, grant), [other.op, grant.op]));
         }
     }
     // It is enough to compare with the highest token that was acknowledged before the invocation.
@@ -54,8 +55,8 @@ fn tokens(timeline: &Timeline, name: &str, found: &mut Fencing) {
         if greatest > order {
             let (at, owner, token) = (ms(grant.acked) / 1e3, grant.owner, grant.token);
             let after = format!("after {} with the greater {}", other.owner, other.token);
-            let what = format!("{owner} was granted it at {at:.3} s with token {token}, {after}");
-            found.disordered.push(Evidence::new(name, what, between(other, grant), [other.op, grant.op]));
+            let operation = format!("{owner} was granted it at {at:.3} s with token {token}, {after}");
+            found.disordered.push(Evidence::new(name, operation, between(other, grant), [other.op, grant.op]));
         }
     }
 }
@@ -68,7 +69,7 @@ fn writes(timeline: &Timeline, found: &mut Fencing) {
     // Latest grant behind an accepted write to each resource.
     let mut latest: BTreeMap<&str, &AckedGrant> = BTreeMap::new();
     for event in &timeline.run.events {
-        let What::GuardedWrite { name, owner, token, accepted, greatest } = &event.what else { continue };
+        let Operation::GuardedWrite { name, owner, token, accepted, greatest } = &event.operation else { continue };
         found.writes += 1;
         let of_owner = |grant: &&AckedGrant| grant.owner == owner && grant.token == token;
         let Some(grant) = timeline.names.of(name).iter().find(of_owner) else { continue };
@@ -78,12 +79,12 @@ fn writes(timeline: &Timeline, found: &mut Fencing) {
                 found.accepted += 1;
                 match latest.get(name.as_str()) {
                     Some(later) if later.owner != grant.owner && grant.acked < later.invoked => {
-                        let what = format!(
+                        let operation = format!(
                             "at {at:.3} s {owner} wrote with token {token}, although {}, who was granted it later, had written before",
                             later.owner
                         );
                         let span = Span { from: later.acked, to: event.time };
-                        found.broken.push(Evidence::new(name, what, span, [grant.op, later.op]));
+                        found.broken.push(Evidence::new(name, operation, span, [grant.op, later.op]));
                     }
                     Some(later) if later.acked >= grant.acked => {}
                     _ => drop(latest.insert(name, grant)),
@@ -94,13 +95,13 @@ fn writes(timeline: &Timeline, found: &mut Fencing) {
                 match sure {
                     true => {
                         let after = greatest.as_deref().unwrap_or("none");
-                        let what = format!(
+                        let operation = format!(
                             "at {at:.3} s {owner} was certain to own it, and was refused with token {token} after {after}"
                         );
                         let proof = grant.lease.and_then(|lease| timeline.last_proof(lease, event.time));
                         let calls = [Some(grant.op), proof].into_iter().flatten().collect::<Vec<_>>();
                         let span = Span { from: grant.acked, to: event.time };
-                        found.broken.push(Evidence::new(name, what, span, calls));
+                        found.broken.push(Evidence::new(name, operation, span, calls));
                     }
                     false => found.saves += 1,
                 }

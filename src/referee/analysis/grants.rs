@@ -6,7 +6,7 @@ use quorate_api::NodeId;
 
 use super::faults::Span;
 use super::ops::ClientOp;
-use crate::run::history::{EndResult, RegisterResult, What};
+use crate::run::history::{EndResult, Operation, RegisterResult};
 use crate::run::leases::LeaseHistories;
 
 /// Grant that a client knows of. In a group, the grant is a membership, and the owner a member.
@@ -211,8 +211,8 @@ pub fn collect<'a>(
 ) -> GrantIndex<'a> {
     let mut grants = GrantIndex::default();
     for (at, op) in ops.iter().enumerate().filter(|(_, op)| op.possible()) {
-        match op.what {
-            What::Register { name, owner, result, .. } if of_names => {
+        match op.operation {
+            Operation::Register { name, owner, result, .. } if of_names => {
                 let granted = match result {
                     Some(RegisterResult::Granted { token }) => Some((token.as_str(), true)),
                     Some(RegisterResult::Held { token }) => Some((token.as_str(), false)),
@@ -220,15 +220,15 @@ pub fn collect<'a>(
                 };
                 grants.request(ops, at, name, owner, granted, result.is_some());
             }
-            What::Join { group, member, result, .. } if !of_names => {
+            Operation::Join { group, member, result, .. } if !of_names => {
                 let joined = result.as_ref().filter(|joined| !joined.no_lease);
                 let granted = joined.map(|joined| (joined.token.as_str(), joined.new));
                 grants.request(ops, at, group, member, granted, result.is_some());
             }
-            What::Unregister { name, token, result } if of_names => {
+            Operation::Unregister { name, token, result } if of_names => {
                 grants.end(ending(op, at, name, None, token.as_deref()), result.as_ref());
             }
-            What::Leave { group, member, token, result } if !of_names => {
+            Operation::Leave { group, member, token, result } if !of_names => {
                 let ending = ending(op, at, group, Some(member), token.as_deref());
                 grants.end(GrantEnd { all_of_owner: !one_order, ..ending }, result.as_ref());
             }
@@ -250,8 +250,8 @@ pub fn collect<'a>(
 }
 
 pub fn lease_of<'a>(ops: &[ClientOp<'a>], op: usize) -> Option<&'a str> {
-    match ops[op].what {
-        What::Register { lease, .. } | What::Join { lease, .. } => lease.as_deref(),
+    match ops[op].operation {
+        Operation::Register { lease, .. } | Operation::Join { lease, .. } => lease.as_deref(),
         _ => None,
     }
 }

@@ -8,7 +8,7 @@ use serde::Serialize;
 use super::faults::RecordedFault;
 use super::ops::{ClientOp, OpOutcome};
 use super::timeline::Timeline;
-use crate::run::history::{ObjectKey, What};
+use crate::run::history::{ObjectKey, Operation};
 use crate::run::system::LOCKED;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -16,12 +16,12 @@ pub struct InterruptedRegistration {
     pub name: String,
     pub owner: String,
     #[serde(flatten)]
-    pub outcome: Fate,
+    pub outcome: InterruptionOutcome,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(tag = "outcome", rename_all = "kebab-case")]
-pub enum Fate {
+pub enum InterruptionOutcome {
     /// Some nodes show the owner at the end, and others do not.
     Split { committed: Vec<NodeId>, aborted: Vec<NodeId> },
     /// Until the heal, a node refused to say who has the name, because it was locked.
@@ -39,7 +39,7 @@ pub fn find(timeline: &Timeline) -> Vec<InterruptedRegistration> {
         let begun = timeline.ops.partition_point(|op| op.invoked <= fault.begin.to);
         let under_way = timeline.ops[..begun].iter().filter(|op| op.ended.is_none_or(|at| at >= fault.begin.from));
         found.extend(under_way.filter_map(|op| {
-            let What::Register { name, owner, .. } = op.what else { return None };
+            let Operation::Register { name, owner, .. } = op.operation else { return None };
             let outcome = outcome_of(timeline, fault, op, name, owner)?;
             Some(InterruptedRegistration { name: name.clone(), owner: owner.clone(), outcome })
         }));
@@ -47,23 +47,29 @@ pub fn find(timeline: &Timeline) -> Vec<InterruptedRegistration> {
     found
 }
 
-fn outcome_of(timeline: &Timeline, fault: &RecordedFault, op: &ClientOp, name: &str, owner: &str) -> Option<Fate> {
+fn outcome_of(
+    timeline: &Timeline,
+    fault: &RecordedFault,
+    op: &ClientOp,
+    name: &str,
+    owner: &str,
+) -> Option<InterruptionOutcome> {
     let (committed, aborted) = at_end(timeline, name, owner);
     if !committed.is_empty() && !aborted.is_empty() {
-        return Some(Fate::Split { committed, aborted });
+        return Some(InterruptionOutcome::Split { committed, aborted });
     }
     if let Some(node) = locked_at(timeline, fault, name) {
-        return Some(Fate::Locked { node });
+        return Some(InterruptionOutcome::Locked { node });
     }
     if op.outcome != OpOutcome::Info {
         return None;
     }
     let mut views = timeline.views[timeline.showing(name)].iter();
     if views.any(|seen| seen.view.names.get(name).is_some_and(|held| held.0 == owner)) {
-        return Some(Fate::Finished);
+        return Some(InterruptionOutcome::Finished);
     }
     let next = timeline.names.of(name).iter().find(|grant| grant.acked > op.invoked)?;
-    Some(Fate::Overwritten { by: next.owner.to_owned() })
+    Some(InterruptionOutcome::Overwritten { by: next.owner.to_owned() })
 }
 
 /// Returns the nodes that show this owner at the end, and those that do not.
@@ -82,7 +88,8 @@ fn locked_at(timeline: &Timeline, fault: &RecordedFault, name: &str) -> Option<N
     let span = fault.in_force(timeline.run_end())?;
     let begin = timeline.ops.partition_point(|op| op.invoked < span.from);
     let during = timeline.ops[begin..].iter().take_while(|op| op.invoked < span.to);
-    let reads = during.filter(|op| matches!(op.what, What::Whereis { .. }) && op.ended.is_some_and(|at| at < span.to));
+    let reads = during
+        .filter(|op| matches!(op.operation, Operation::Whereis { .. }) && op.ended.is_some_and(|at| at < span.to));
     let of_name = reads.filter(|op| op.key() == ObjectKey::Name(name));
     let (answered, refused): (Vec<&ClientOp>, Vec<&ClientOp>) = of_name.partition(|op| op.outcome == OpOutcome::Ok);
     let locked = refused.iter().filter(|op| op.error.is_some_and(|error| error.ends_with(LOCKED)));

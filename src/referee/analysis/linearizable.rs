@@ -15,7 +15,7 @@ use crate::checker::groups::{self, GroupCall};
 use crate::checker::names::{self, NameCall};
 use crate::checker::{Budget, CheckResult, Violation};
 use crate::formats::own::{self, MisplacedEvent};
-use crate::run::history::What;
+use crate::run::history::Operation;
 
 /// Steps of each engine for one name or group, so that the verdict is the same on every machine.
 /// They take about a second at worst.
@@ -86,7 +86,9 @@ fn checked(timeline: &Timeline) -> Result<LinearizabilitySummary, MisplacedEvent
     let check_groups =
         |calls: &[GroupCall], ops: &[Option<&ClientOp>]| all(calls, ops, |call| &call.group, groups::check);
     // The result of a keep-alive can show that a lease has ended.
-    let writes = |op: &Option<&ClientOp>| op.is_some_and(|op| op.writes() || matches!(op.what, What::KeepAlive { .. }));
+    let writes = |op: &Option<&ClientOp>| {
+        op.is_some_and(|op| op.writes() || matches!(op.operation, Operation::KeepAlive { .. }))
+    };
     let (name_writes, name_write_ops) = only(&calls.names, &name_ops, writes);
     let (group_writes, group_write_ops) = only(&calls.groups, &group_ops, writes);
     Ok(LinearizabilitySummary {

@@ -48,7 +48,7 @@ use verdict::{Promise, Verdict};
 use watches::WatchFindings;
 
 use crate::run::finished::FinishedRun;
-use crate::run::history::Installed;
+use crate::run::history::FaultState;
 
 #[derive(Clone, Debug, Serialize)]
 pub struct Findings {
@@ -85,7 +85,7 @@ pub struct Findings {
 pub struct FaultFound {
     pub id: u64,
     pub kind: String,
-    pub state: Installed,
+    pub state: FaultState,
     pub detail: String,
     pub from_ms: f64,
     /// None: the fault lasted until the end of the run.

@@ -5,8 +5,8 @@ use std::collections::HashMap;
 use quorate_api::NodeId;
 
 use crate::run::history::{
-    CreateLeaseResult, EndResult, EventKind, HistoryEvent, KeepAliveResult, ObjectKey, Process, RegisterResult, Side,
-    What,
+    CreateLeaseResult, EndResult, EventKind, HistoryEvent, KeepAliveResult, ObjectKey, Operation, Process,
+    RegisterResult, Side,
 };
 
 /// Call of a client, from its invocation to its result.
@@ -22,7 +22,7 @@ pub struct ClientOp<'a> {
     pub ended: Option<u64>,
     pub outcome: OpOutcome,
     /// The call, with its result if the outcome is `Ok`.
-    pub what: &'a What,
+    pub operation: &'a Operation,
     pub error: Option<&'a str>,
 }
 
@@ -61,7 +61,7 @@ pub fn pair(events: &[HistoryEvent]) -> Vec<ClientOp<'_>> {
                 invoked: event.time,
                 ended: None,
                 outcome: OpOutcome::Info,
-                what: &event.what,
+                operation: &event.operation,
                 error: None,
             });
             continue;
@@ -76,7 +76,7 @@ pub fn pair(events: &[HistoryEvent]) -> Vec<ClientOp<'_>> {
             EventKind::Info | EventKind::Invoke => OpOutcome::Info,
         };
         if op.outcome == OpOutcome::Ok {
-            op.what = &event.what;
+            op.operation = &event.operation;
         }
     }
     ops
@@ -94,14 +94,17 @@ impl<'a> ClientOp<'a> {
     }
 
     pub fn f(&self) -> &'static str {
-        event_word(self.what)
+        event_word(self.operation)
     }
 
     pub fn writes(&self) -> bool {
-        match self.what {
+        match self.operation {
             // Nobody else can read what a renewal or a keep-alive changes.
-            What::Renew { .. } | What::KeepAlive { .. } | What::GuardedWrite { .. } | What::Fault(_) => false,
-            what => !what.is_read(),
+            Operation::Renew { .. }
+            | Operation::KeepAlive { .. }
+            | Operation::GuardedWrite { .. }
+            | Operation::Fault(_) => false,
+            operation => !operation.is_read(),
         }
     }
 
@@ -109,32 +112,32 @@ impl<'a> ClientOp<'a> {
     pub fn changes(&self) -> bool {
         let ended = |result: &Option<EndResult>| matches!(result, None | Some(EndResult::Now));
         self.possible()
-            && match self.what {
-                What::Register { result, .. } => matches!(result, None | Some(RegisterResult::Granted { .. })),
-                What::Join { result, .. } => result.as_ref().is_none_or(|joined| joined.new && !joined.no_lease),
-                What::Unregister { result, .. } | What::Leave { result, .. } => ended(result),
+            && match self.operation {
+                Operation::Register { result, .. } => matches!(result, None | Some(RegisterResult::Granted { .. })),
+                Operation::Join { result, .. } => result.as_ref().is_none_or(|joined| joined.new && !joined.no_lease),
+                Operation::Unregister { result, .. } | Operation::Leave { result, .. } => ended(result),
                 // Grants that end with a lease are counted one by one.
                 _ => false,
             }
     }
 
     pub fn key(&self) -> ObjectKey<'a> {
-        self.what.key()
+        self.operation.key()
     }
 
     /// Describes the call in one line.
     pub fn describe(&self) -> String {
-        let mut line = match self.what {
-            What::Register { name, owner, lease, result } => {
+        let mut line = match self.operation {
+            Operation::Register { name, owner, lease, result } => {
                 format!("register {name} for {owner}{}{}", under(lease), registered_as(result))
             }
-            What::Renew { name, owner, lease, token, result } => {
+            Operation::Renew { name, owner, lease, token, result } => {
                 format!("renew {name} for {owner}{} with token {token}{}", under(lease), registered_as(result))
             }
-            What::Unregister { name, token, result } => {
+            Operation::Unregister { name, token, result } => {
                 format!("unregister {name}{}{}", with_token(token), ended_as(result))
             }
-            What::Whereis { name, result } => match result {
+            Operation::Whereis { name, result } => match result {
                 Some(found) => match (&found.owner, &found.token) {
                     (Some(owner), Some(token)) => format!("whereis {name}: {owner}, token {token}"),
                     (Some(owner), None) => format!("whereis {name}: {owner}"),
@@ -142,7 +145,7 @@ impl<'a> ClientOp<'a> {
                 },
                 None => format!("whereis {name}"),
             },
-            What::Join { group, member, lease, result } => {
+            Operation::Join { group, member, lease, result } => {
                 let result = match result {
                     Some(joined) if joined.no_lease => ": the lease has ended".to_owned(),
                     Some(joined) if joined.new => format!(": joined, token {}", joined.token),
@@ -151,7 +154,7 @@ impl<'a> ClientOp<'a> {
                 };
                 format!("join {group} as {member}{}{result}", under(lease))
             }
-            What::CreateLease { lease, ttl_ms, result } => {
+            Operation::CreateLease { lease, ttl_ms, result } => {
                 let result = match result {
                     Some(CreateLeaseResult::Made) => ": it lives",
                     Some(CreateLeaseResult::Refused) => ": the id is not free",
@@ -159,7 +162,7 @@ impl<'a> ClientOp<'a> {
                 };
                 format!("create lease {lease} of {ttl_ms} ms{result}")
             }
-            What::KeepAlive { lease, result, .. } => {
+            Operation::KeepAlive { lease, result, .. } => {
                 let result = match result {
                     Some(KeepAliveResult::Alive { .. }) => ": it lives",
                     Some(KeepAliveResult::Ended) => ": it has ended",
@@ -168,11 +171,11 @@ impl<'a> ClientOp<'a> {
                 };
                 format!("keep lease {lease} alive{result}")
             }
-            What::Revoke { lease, result } => format!("revoke lease {lease}{}", ended_as(result)),
-            What::Leave { group, member, token, result } => {
+            Operation::Revoke { lease, result } => format!("revoke lease {lease}{}", ended_as(result)),
+            Operation::Leave { group, member, token, result } => {
                 format!("leave {group} as {member}{}{}", with_token(token), ended_as(result))
             }
-            What::Members { group, result } => match result {
+            Operation::Members { group, result } => match result {
                 Some(membership) => {
                     let members: Vec<&str> = membership.members.iter().map(String::as_str).collect();
                     let revision = membership.revision.map(|r| format!(" at revision {r}")).unwrap_or_default();
@@ -180,12 +183,12 @@ impl<'a> ClientOp<'a> {
                 }
                 None => format!("members of {group}"),
             },
-            What::GuardedWrite { .. }
-            | What::Watched(_)
-            | What::Fault(_)
-            | What::Probe { .. }
-            | What::View(_)
-            | What::Conflicts { .. } => self.f().to_owned(),
+            Operation::GuardedWrite { .. }
+            | Operation::Watched(_)
+            | Operation::Fault(_)
+            | Operation::Probe { .. }
+            | Operation::View(_)
+            | Operation::Conflicts { .. } => self.f().to_owned(),
         };
         match self.outcome {
             OpOutcome::Ok => {}
@@ -226,23 +229,23 @@ fn ended_as(result: &Option<EndResult>) -> &'static str {
 }
 
 /// Returns the value of `f` in history files.
-pub fn event_word(what: &What) -> &'static str {
-    match what {
-        What::Register { .. } => "register",
-        What::Renew { .. } => "renew",
-        What::Unregister { .. } => "unregister",
-        What::Whereis { .. } => "whereis",
-        What::Join { .. } => "join",
-        What::Leave { .. } => "leave",
-        What::Members { .. } => "members",
-        What::CreateLease { .. } => "create-lease",
-        What::KeepAlive { .. } => "keep-alive",
-        What::Revoke { .. } => "revoke",
-        What::GuardedWrite { .. } => "guarded-write",
-        What::Watched(_) => "watched",
-        What::Fault(_) => "fault",
-        What::Probe { .. } => "probe",
-        What::View(_) => "view",
-        What::Conflicts { .. } => "conflicts",
+pub fn event_word(operation: &Operation) -> &'static str {
+    match operation {
+        Operation::Register { .. } => "register",
+        Operation::Renew { .. } => "renew",
+        Operation::Unregister { .. } => "unregister",
+        Operation::Whereis { .. } => "whereis",
+        Operation::Join { .. } => "join",
+        Operation::Leave { .. } => "leave",
+        Operation::Members { .. } => "members",
+        Operation::CreateLease { .. } => "create-lease",
+        Operation::KeepAlive { .. } => "keep-alive",
+        Operation::Revoke { .. } => "revoke",
+        Operation::GuardedWrite { .. } => "guarded-write",
+        Operation::Watched(_) => "watched",
+        Operation::Fault(_) => "fault",
+        Operation::Probe { .. } => "probe",
+        Operation::View(_) => "view",
+        Operation::Conflicts { .. } => "conflicts",
     }
 }

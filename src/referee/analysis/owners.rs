@@ -16,7 +16,7 @@ use super::faults::{Span, ms};
 use super::grants::{AckedGrant, GrantEnd};
 use super::timeline::{ConflictReport, Observation, Timeline};
 use crate::run::history::RegisterResult::{NoLease, Stale, Taken};
-use crate::run::history::{KeepAliveResult, What};
+use crate::run::history::{KeepAliveResult, Operation};
 
 /// Time in which a name had more than one owner.
 #[derive(Clone, Debug, PartialEq, Serialize)]
@@ -258,12 +258,12 @@ pub fn certain_times(timeline: &Timeline, grant: &AckedGrant) -> Vec<(u64, u64)>
 /// Returns when the owner learned from a result that the grant was lost.
 fn known_lost_at(timeline: &Timeline, grant: &AckedGrant) -> Option<u64> {
     grant.lease?;
-    let answers = timeline.ops.iter().filter(|op| match op.what {
-        What::KeepAlive { lease, result: Some(KeepAliveResult::Alive { lost, .. }), .. } => {
+    let answers = timeline.ops.iter().filter(|op| match op.operation {
+        Operation::KeepAlive { lease, result: Some(KeepAliveResult::Alive { lost, .. }), .. } => {
             Some(lease.as_str()) == grant.lease && lost.iter().any(|record| record.loser.1 == grant.token)
         }
-        What::KeepAlive { lease, result: Some(KeepAliveResult::Ended), .. } => Some(lease.as_str()) == grant.lease,
-        What::Renew { owner, token, result: Some(result), .. } => {
+        Operation::KeepAlive { lease, result: Some(KeepAliveResult::Ended), .. } => Some(lease.as_str()) == grant.lease,
+        Operation::Renew { owner, token, result: Some(result), .. } => {
             owner == grant.owner && token == grant.token && matches!(result, Stale | Taken { .. } | NoLease)
         }
         _ => false,

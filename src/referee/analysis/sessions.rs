@@ -11,7 +11,7 @@ use serde::Serialize;
 use super::grants::AckedGrant;
 use super::ops::ClientOp;
 use super::timeline::Timeline;
-use crate::run::history::{EndResult, RegisterResult, What};
+use crate::run::history::{EndResult, Operation, RegisterResult};
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 pub struct Sessions {
@@ -37,7 +37,7 @@ impl Sessions {
 
 /// A session's knowledge of one name.
 #[derive(Default)]
-struct Known<'a> {
+struct SessionKnowledge<'a> {
     granted: Option<&'a str>,
     ended: Vec<&'a str>,
     read: Option<&'a str>,
@@ -45,7 +45,7 @@ struct Known<'a> {
 
 pub fn find(timeline: &Timeline) -> Sessions {
     let mut found = Sessions::default();
-    let mut sessions: HashMap<(u64, &str), Known> = HashMap::new();
+    let mut sessions: HashMap<(u64, &str), SessionKnowledge> = HashMap::new();
     // Newest grant of each name that each node has shown.
     let mut shown: HashMap<(Option<NodeId>, &str), &AckedGrant> = HashMap::new();
     // For each grant: what its client had read before.
@@ -53,20 +53,20 @@ pub fn find(timeline: &Timeline) -> Sessions {
     let mut by_end = timeline.ops.iter().filter(|op| op.acked().is_some()).collect::<Vec<_>>();
     by_end.sort_by_key(|op| op.acked());
     for op in by_end {
-        match op.what {
-            What::Register { name, result: Some(RegisterResult::Granted { token }), .. } => {
+        match op.operation {
+            Operation::Register { name, result: Some(RegisterResult::Granted { token }), .. } => {
                 let known = sessions.entry((op.process, name)).or_default();
                 if let Some(read) = known.read {
                     after.insert((name, token), read);
                 }
                 known.granted = Some(token);
             }
-            What::Unregister { name, token: Some(token), result: Some(EndResult::Now | EndResult::Before) } => {
+            Operation::Unregister { name, token: Some(token), result: Some(EndResult::Now | EndResult::Before) } => {
                 let known = sessions.entry((op.process, name)).or_default();
                 known.ended.push(token);
                 known.granted = known.granted.filter(|granted| granted != token);
             }
-            What::Whereis { name, result: Some(read) } => {
+            Operation::Whereis { name, result: Some(read) } => {
                 found.reads += 1;
                 let token = read.token.as_deref();
                 let known = sessions.entry((op.process, name)).or_default();
@@ -88,7 +88,7 @@ pub fn find(timeline: &Timeline) -> Sessions {
 }
 
 /// Returns whether the read misses the client's own grant, or shows one that the client had ended.
-fn misses_own(timeline: &Timeline, name: &str, known: &Known, token: Option<&str>, op: &ClientOp) -> bool {
+fn misses_own(timeline: &Timeline, name: &str, known: &SessionKnowledge, token: Option<&str>, op: &ClientOp) -> bool {
     if token.is_some_and(|token| known.ended.contains(&token)) {
         return true;
     }

@@ -9,7 +9,7 @@ use super::Evidence;
 use super::faults::{Span, ms};
 use super::latency::percentiles_ms;
 use super::timeline::Timeline;
-use crate::run::history::What;
+use crate::run::history::Operation;
 
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct Sets {
@@ -33,19 +33,20 @@ pub struct Sets {
 
 pub fn find(timeline: &Timeline) -> Sets {
     let mut found = Sets::default();
-    let lists =
-        timeline.ops.iter().enumerate().filter(|(_, op)| op.acked().is_some()).filter_map(|(at, op)| match op.what {
-            What::Members { group, result: Some(list) } => Some((at, op, group.as_str(), list)),
-            _ => None,
-        });
+    let lists = timeline.ops.iter().enumerate().filter(|(_, op)| op.acked().is_some()).filter_map(|(at, op)| match op
+        .operation
+    {
+        Operation::Members { group, result: Some(list) } => Some((at, op, group.as_str(), list)),
+        _ => None,
+    });
     let lists = lists.collect::<Vec<_>>();
     found.lists = lists.len();
     for (place, op, group, list) in &lists {
         if let Some(member) = list.twice.first() {
             let at = ms(op.invoked) / 1e3;
-            let what = format!("{member} is listed more than once, at {at:.3} s: {}", op.describe());
+            let operation = format!("{member} is listed more than once, at {at:.3} s: {}", op.describe());
             let span = Span { from: op.invoked, to: op.ended.unwrap_or(op.invoked) };
-            found.twice.push(Evidence::new(group, what, span, [*place]));
+            found.twice.push(Evidence::new(group, operation, span, [*place]));
         }
     }
     let mut after = Vec::new();

@@ -10,7 +10,7 @@ use super::grants::{AckedGrant, GrantEnd, GrantIndex};
 use super::latency::percentiles_ms;
 use super::ops::ClientOp;
 use super::timeline::Timeline;
-use crate::run::history::{ObjectKey, What};
+use crate::run::history::{ObjectKey, Operation};
 
 const SHOWN_MAX: usize = 20;
 
@@ -48,13 +48,13 @@ pub fn find(timeline: &Timeline) -> StaleReads {
     let mut ages = Vec::new();
     for (at, op) in timeline.ops.iter().enumerate() {
         let Some(ended) = op.acked() else { continue };
-        let superseded = match op.what {
-            What::Whereis { name, result: Some(read) } => match (&read.owner, &read.token) {
+        let superseded = match op.operation {
+            Operation::Whereis { name, result: Some(read) } => match (&read.owner, &read.token) {
                 (Some(_), Some(token)) => replaced_grant(timeline, name, token, op),
                 (Some(_), None) => None,
                 (None, _) => missed_grant(timeline, &timeline.names, name, None, op, ended),
             },
-            What::Members { group, result: Some(read) } => {
+            Operation::Members { group, result: Some(read) } => {
                 let stays = read.members.iter().filter_map(|member| removal_of(timeline, group, member, op));
                 let members = timeline.groups.of(group).iter().map(|grant| grant.owner);
                 let missing = members.filter(|member| !read.members.contains(*member));

@@ -10,7 +10,7 @@ use super::grants::{self, AckedGrant, GrantIndex};
 use super::ops::{self, ClientOp};
 use crate::run::finished::FinishedRun;
 use crate::run::history::{
-    Conflict, CreateLeaseResult, EventKind, HistoryEvent, KeepAliveResult, ObjectKey, Process, View, What,
+    Conflict, CreateLeaseResult, EventKind, HistoryEvent, KeepAliveResult, ObjectKey, Operation, Process, View,
     WhereisResult,
 };
 use crate::run::leases::{self, LeaseHistories};
@@ -90,7 +90,7 @@ impl<'a> Timeline<'a> {
         }
         let mut reads: HashMap<ObjectKey, Vec<usize>> = HashMap::new();
         for (at, op) in ops.iter().enumerate().filter(|(_, op)| op.acked().is_some()) {
-            if matches!(op.what, What::Whereis { .. } | What::Members { .. }) {
+            if matches!(op.operation, Operation::Whereis { .. } | Operation::Members { .. }) {
                 reads.entry(op.key()).or_default().push(at);
             }
         }
@@ -186,8 +186,8 @@ impl<'a> Timeline<'a> {
         let Some(from) = self.final_from(ObjectKey::Name(name)) else { return Vec::new() };
         let mut last = Latest::default();
         for op in self.last_reads(ObjectKey::Name(name), from) {
-            if let (What::Whereis { result: Some(WhereisResult { owner, token }), .. }, Some(at)) =
-                (op.what, op.acked())
+            if let (Operation::Whereis { result: Some(WhereisResult { owner, token }), .. }, Some(at)) =
+                (op.operation, op.acked())
             {
                 last.add(op.node, op.invoked, FinalOwner { owner: owner.as_deref(), token: token.as_deref(), at });
             }
@@ -206,7 +206,7 @@ impl<'a> Timeline<'a> {
         let Some(from) = self.final_from(ObjectKey::Group(group)) else { return Vec::new() };
         let mut last = Latest::default();
         for op in self.last_reads(ObjectKey::Group(group), from) {
-            if let What::Members { result: Some(found), .. } = op.what {
+            if let Operation::Members { result: Some(found), .. } = op.operation {
                 last.add(op.node, op.invoked, found.members.contains(member));
             }
         }
@@ -248,12 +248,12 @@ impl<'a> Timeline<'a> {
     /// Returns the last acknowledged call by `until` that proves that a lease lived. The lease's
     /// time is counted from this call.
     pub fn last_proof(&self, lease: &str, until: u64) -> Option<usize> {
-        let proves = |what: &What| match what {
-            What::CreateLease { lease: of, result: Some(CreateLeaseResult::Made), .. } => of == lease,
-            What::KeepAlive { lease: of, result: Some(KeepAliveResult::Alive { .. }), .. } => of == lease,
+        let proves = |operation: &Operation| match operation {
+            Operation::CreateLease { lease: of, result: Some(CreateLeaseResult::Made), .. } => of == lease,
+            Operation::KeepAlive { lease: of, result: Some(KeepAliveResult::Alive { .. }), .. } => of == lease,
             _ => false,
         };
-        self.ops.iter().rposition(|op| proves(op.what) && op.acked().is_some_and(|acked| acked <= until))
+        self.ops.iter().rposition(|op| proves(op.operation) && op.acked().is_some_and(|acked| acked <= until))
     }
 }
 
@@ -280,14 +280,14 @@ fn observations(events: &[HistoryEvent]) -> (Vec<Observation<'_>>, Vec<ConflictR
     let mut seen = Vec::new();
     let mut reports = Vec::new();
     for event in events {
-        match (event.kind, &event.what) {
+        match (event.kind, &event.operation) {
             (EventKind::Invoke, _) if event.process == Process::Observer => drop(begun.insert(event.index, event.time)),
-            (EventKind::Ok, What::View(view)) => {
+            (EventKind::Ok, Operation::View(view)) => {
                 // Without its invocation, the view may be as old as the run.
                 let from = event.end_of.and_then(|index| begun.remove(&index)).unwrap_or(0);
                 seen.push(Observation { node: view.node, from, at: event.time, view });
             }
-            (EventKind::Ok, What::Conflicts { records }) => {
+            (EventKind::Ok, Operation::Conflicts { records }) => {
                 reports.extend(event.node.map(|node| ConflictReport { node, at: event.time, records }));
             }
             _ => {}

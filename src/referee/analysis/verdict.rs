@@ -16,7 +16,7 @@ use super::faults::{RecordedFault, Span, ms, ns};
 use super::linearizable::Linearizability;
 use super::ops::{ClientOp, OpOutcome};
 use super::timeline::Timeline;
-use crate::run::history::{ANSWER_DROPPED, Installed, Side, What};
+use crate::run::history::{ANSWER_DROPPED, FaultState, Operation, Side};
 use crate::run::system::Abilities;
 
 /// Verdicts from best to worst.
@@ -254,7 +254,7 @@ fn leaves_time(timeline: &Timeline, fault: &RecordedFault) -> bool {
 /// None: it is not certain that the fault ever was in force.
 fn steady_ns(timeline: &Timeline, fault: &RecordedFault) -> Option<u64> {
     let steady = || fault.in_force(timeline.run_end()).map_or(0, |span| timeline.faults.longest_steady(span));
-    (fault.state == Installed::Installed).then(steady)
+    (fault.state == FaultState::Installed).then(steady)
 }
 
 /// Checks that a minority acknowledges nothing while no fault begins or ends.
@@ -436,7 +436,7 @@ fn leave_somebody(timeline: &Timeline) -> bool {
 /// Checks that the run tested what it should. A run that checked nothing has proved nothing.
 fn tested(timeline: &Timeline, found: &Findings) -> Judgement {
     for kind in &timeline.run.required {
-        let installed = |fault: &&RecordedFault| &fault.kind == kind && fault.state == Installed::Installed;
+        let installed = |fault: &&RecordedFault| &fault.kind == kind && fault.state == FaultState::Installed;
         if !timeline.faults.all.iter().any(|fault| installed(&fault)) {
             let why = timeline.faults.all.iter().find(|fault| &fault.kind == kind).map(|fault| fault.detail.as_str());
             let why = why.filter(|why| !why.is_empty()).map(|why| format!(": {why}")).unwrap_or_default();
@@ -484,7 +484,7 @@ fn tested(timeline: &Timeline, found: &Findings) -> Judgement {
 fn unlike_intended(timeline: &Timeline) -> Option<u64> {
     let mut doubt = None;
     for event in &timeline.run.events {
-        if let What::Probe { as_intended, .. } = event.what {
+        if let Operation::Probe { as_intended, .. } = event.operation {
             doubt = if as_intended { None } else { Some(event.time) };
         }
     }

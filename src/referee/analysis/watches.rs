@@ -16,7 +16,7 @@ use super::Evidence;
 use super::faults::Span;
 use super::latency::percentiles_ms;
 use super::timeline::Timeline;
-use crate::run::history::{HistoryEvent, Process, What};
+use crate::run::history::{HistoryEvent, Operation, Process};
 use crate::run::watched::{ChangeKind, ChangeRevision, WatchedChange, WatcherEvent};
 
 #[derive(Clone, Debug, Default, Serialize)]
@@ -77,14 +77,15 @@ fn check_filters(timeline: &Timeline, streams: &[WatcherStream], found: &mut Wat
         for (at, change) in reported {
             let (key, watcher, span) = (change.key.as_str(), stream.watcher, Span { from: at, to: at });
             if !key.is_empty() && !stream.wants(key) {
-                let what = format!("watcher {watcher} got an event for this key, which it had not asked for");
+                let operation = format!("watcher {watcher} got an event for this key, which it had not asked for");
                 let calls = calls_of(timeline, change.kind, key, &change.token);
-                found.untrue.push(Evidence::new(key, what, span, calls));
+                found.untrue.push(Evidence::new(key, operation, span, calls));
             }
             let new = matches!(change.kind, ChangeKind::Registered | ChangeKind::Joined);
             if new && !asked.contains(&(key, change.owner.as_str())) {
-                let what = format!("watcher {watcher} saw {} as its owner, which nobody ever asked for", change.owner);
-                found.untrue.push(Evidence::new(key, what, span, []));
+                let operation =
+                    format!("watcher {watcher} saw {} as its owner, which nobody ever asked for", change.owner);
+                found.untrue.push(Evidence::new(key, operation, span, []));
             }
         }
     }
@@ -153,7 +154,9 @@ pub enum WatchItem<'a> {
 fn streams_of<'a>(events: &'a [HistoryEvent]) -> Vec<WatcherStream<'a>> {
     let mut streams: BTreeMap<u64, WatcherStream<'a>> = BTreeMap::new();
     for event in events {
-        let (Process::Watcher(watcher), What::Watched(watched)) = (event.process, &event.what) else { continue };
+        let (Process::Watcher(watcher), Operation::Watched(watched)) = (event.process, &event.operation) else {
+            continue;
+        };
         let stream = streams.entry(watcher).or_insert_with(|| WatcherStream { watcher, ..WatcherStream::default() });
         match watched {
             WatcherEvent::Begun { after, prefix } => {
@@ -202,9 +205,9 @@ impl<'a> WatcherStream<'a> {
 
 /// Returns every owner and member that a client ever requested, with its name or group.
 fn requested_holders<'a>(timeline: &Timeline<'a>) -> BTreeSet<(&'a str, &'a str)> {
-    let asked = timeline.ops.iter().filter_map(|op| match op.what {
-        What::Register { name, owner, .. } => Some((name.as_str(), owner.as_str())),
-        What::Join { group, member, .. } => Some((group.as_str(), member.as_str())),
+    let asked = timeline.ops.iter().filter_map(|op| match op.operation {
+        Operation::Register { name, owner, .. } => Some((name.as_str(), owner.as_str())),
+        Operation::Join { group, member, .. } => Some((group.as_str(), member.as_str())),
         _ => None,
     });
     asked.collect()

@@ -29,7 +29,7 @@ pub(super) struct Dfs<'p, 'a, S: Spec> {
     after: Vec<u32>,
     before: Vec<u32>,
     taken: Vec<bool>,
-    path: Vec<Taken>,
+    path: Vec<Decision>,
     at: Node,
     /// Highest number of returns that any order explained.
     furthest: usize,
@@ -45,7 +45,7 @@ struct Node {
     open: OpenSet,
 }
 
-struct Taken {
+struct Decision {
     call: u32,
     /// The index of the chosen state among the call's possible ones. None if no other is left.
     choice: Option<u32>,
@@ -193,7 +193,7 @@ impl<'p, 'a, S: Spec> Dfs<'p, 'a, S> {
                     // An open call without effect is better left out.
                     if state != self.at.state {
                         self.taken[call as usize] = true;
-                        self.path.push(Taken { call, choice: Some(choice), from: self.at });
+                        self.path.push(Decision { call, choice: Some(choice), from: self.at });
                         self.at.state = state;
                         self.at.open = self.sets.with(self.at.open, open);
                         return true;
@@ -212,7 +212,7 @@ impl<'p, 'a, S: Spec> Dfs<'p, 'a, S> {
     }
 
     fn take_returned(&mut self, call: u32, state: u32, choice: Option<u32>) {
-        self.path.push(Taken { call, choice, from: self.at });
+        self.path.push(Decision { call, choice, from: self.at });
         self.taken[call as usize] = true;
         let (before, after) = (self.before[call as usize], self.after[call as usize]);
         self.after[before as usize] = after;
@@ -223,7 +223,7 @@ impl<'p, 'a, S: Spec> Dfs<'p, 'a, S> {
 
     /// Goes back to the last node with something left to try, and returns where to go on.
     fn undo(&mut self) -> Option<Cursor> {
-        while let Some(Taken { call, choice, from }) = self.path.pop() {
+        while let Some(Decision { call, choice, from }) = self.path.pop() {
             self.at = from;
             self.taken[call as usize] = false;
             let open = self.history.call(call).complete == u64::MAX;

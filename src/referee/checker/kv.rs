@@ -23,11 +23,11 @@ use super::spec::Spec;
 pub struct Text {
     fingerprint: u128,
     len: usize,
-    last: Option<Arc<Appended>>,
+    last: Option<Arc<AppendedText>>,
 }
 
-struct Appended {
-    before: Option<Arc<Appended>>,
+struct AppendedText {
+    before: Option<Arc<AppendedText>>,
     text: Arc<str>,
 }
 
@@ -59,7 +59,7 @@ impl Text {
         Self {
             fingerprint: more.bytes().fold(self.fingerprint, continue_fingerprint),
             len: self.len + more.len(),
-            last: Some(Arc::new(Appended { before: self.last.clone(), text: more.clone() })),
+            last: Some(Arc::new(AppendedText { before: self.last.clone(), text: more.clone() })),
         }
     }
 }
@@ -96,7 +96,7 @@ impl fmt::Debug for Text {
     }
 }
 
-impl Drop for Appended {
+impl Drop for AppendedText {
     /// Drops the chain in a loop. Recursion over thousands of links would overflow the stack.
     fn drop(&mut self) {
         let mut at = self.before.take();

@@ -17,12 +17,12 @@ use crate::checker::kv::{KvOp, KvRet, Text};
 use crate::checker::registers::{MutexOp, RegisterOp, RegisterRet, Txn, TxnPart, Value};
 
 /// Value with its key, if the file has one.
-struct Valued<'a> {
+struct KeyedValue<'a> {
     key: Option<Edn<'a>>,
     value: Edn<'a>,
 }
 
-type ClientCall<'a> = LoggedCall<'a, Valued<'a>>;
+type ClientCall<'a> = LoggedCall<'a, KeyedValue<'a>>;
 
 pub(super) fn read(text: &str, model: Option<HistoryModel>) -> Result<RecordedHistory, FormatError> {
     let (events, any_event) = events(text)?;
@@ -45,7 +45,7 @@ pub(super) fn read(text: &str, model: Option<HistoryModel>) -> Result<RecordedHi
 }
 
 /// Returns the clients' events, and whether there are any events at all.
-fn events(text: &str) -> Result<(Vec<LogEvent<'_, Valued<'_>>>, bool), FormatError> {
+fn events(text: &str) -> Result<(Vec<LogEvent<'_, KeyedValue<'_>>>, bool), FormatError> {
     let fail = |error: super::edn::EdnError| FormatError::at(text, error.at, error.message);
     let mut reader = EdnReader::new(text);
     let (mut events, mut any_event, mut inside) = (Vec::new(), false, false);
@@ -66,7 +66,7 @@ fn events(text: &str) -> Result<(Vec<LogEvent<'_, Valued<'_>>>, bool), FormatErr
 }
 
 /// Returns the event of a client, or none if somebody else made it.
-fn event<'a>(text: &str, at: usize, element: Edn<'a>) -> Result<Option<LogEvent<'a, Valued<'a>>>, FormatError> {
+fn event<'a>(text: &str, at: usize, element: Edn<'a>) -> Result<Option<LogEvent<'a, KeyedValue<'a>>>, FormatError> {
     let error = |message: &str| FormatError::at(text, at, message);
     let element = match element {
         Edn::Tagged(_, element) => *element,
@@ -90,7 +90,7 @@ fn event<'a>(text: &str, at: usize, element: Edn<'a>) -> Result<Option<LogEvent<
     let Some(Edn::Keyword(kind)) = kind else { return Err(error("an event has a :type")) };
     let kind = Kind::parse(kind).ok_or_else(|| error("the :type is :invoke, :ok, :fail or :info"))?;
     let Some(Edn::Keyword(f)) = f else { return Err(error("an event has an :f")) };
-    Ok(Some(LogEvent { at, process, kind, f, value: Valued { key, value } }))
+    Ok(Some(LogEvent { at, process, kind, f, value: KeyedValue { key, value } }))
 }
 
 fn model_of(text: &str, calls: &[ClientCall]) -> Result<HistoryModel, FormatError> {
@@ -151,7 +151,7 @@ impl<'a> Calls<'a> {
     }
 
     /// Returns the calls that may have had an effect or a result, each with its answer if one came.
-    fn relevant(&self) -> impl Iterator<Item = (&ClientCall<'a>, Option<(u64, &Valued<'a>)>)> {
+    fn relevant(&self) -> impl Iterator<Item = (&ClientCall<'a>, Option<(u64, &KeyedValue<'a>)>)> {
         self.calls.iter().filter_map(|call| match &call.answer {
             Some(answer) => match answer.kind {
                 Kind::Ok => Some((call, Some((answer.complete, &answer.value)))),
@@ -170,7 +170,7 @@ impl<'a> Calls<'a> {
                 None => false,
             })
             && self.calls.iter().any(|call| call.f != "cas");
-        let split = |valued: &Valued<'a>| -> (Option<String>, Edn<'a>) {
+        let split = |valued: &KeyedValue<'a>| -> (Option<String>, Edn<'a>) {
             match key_and_value(&valued.value) {
                 Some((key, value)) if keyed => (Some(key.to_string()), value.clone()),
                 _ => (valued.key.as_ref().map(Edn::to_string), valued.value.clone()),
@@ -218,7 +218,7 @@ impl<'a> Calls<'a> {
     fn kv(&self) -> Result<Vec<KeyedCall<KvOp, KvRet>>, FormatError> {
         let mut calls = Vec::new();
         for (call, answer) in self.relevant() {
-            let split = |valued: &Valued<'a>| match (&valued.key, key_and_value(&valued.value)) {
+            let split = |valued: &KeyedValue<'a>| match (&valued.key, key_and_value(&valued.value)) {
                 (Some(key), _) => Some((key.to_string(), valued.value.clone())),
                 (None, Some((key, value))) => Some((key.to_string(), value.clone())),
                 (None, None) => None,
@@ -265,7 +265,7 @@ impl<'a> Calls<'a> {
     }
 }
 
-fn timed<O, R>(call: &ClientCall, answer: Option<(u64, &Valued)>, op: O, result: Option<R>) -> Call<O, R> {
+fn timed<O, R>(call: &ClientCall, answer: Option<(u64, &KeyedValue)>, op: O, result: Option<R>) -> Call<O, R> {
     Call { process: call.process, op, invoke: call.invoke, complete: answer.map(|(complete, _)| complete), result }
 }
 

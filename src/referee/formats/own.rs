@@ -13,7 +13,8 @@ use crate::checker::groups::{GroupCall, GroupOp, GroupRet};
 use crate::checker::names::{NameCall, NameOp, NameRet};
 use crate::checker::token::TokenValue;
 use crate::run::history::{
-    EndResult, EventKind, Header, HistoryEvent, JoinResult, MembersResult, Process, RegisterResult, What, WhereisResult,
+    EndResult, EventKind, Header, HistoryEvent, JoinResult, MembersResult, Operation, Process, RegisterResult,
+    WhereisResult,
 };
 use crate::run::leases::{self, LeaseHistory};
 
@@ -102,21 +103,21 @@ pub fn calls(events: &[HistoryEvent]) -> Result<ClientCalls, MisplacedEvent> {
             continue;
         }
         let completion = completions[index].map(|at| (at, &events[at]));
-        let (answered_at, answer) = match completion.map(|(at, event)| (at, event.kind, &event.what)) {
+        let (answered_at, answer) = match completion.map(|(at, event)| (at, event.kind, &event.operation)) {
             Some((_, EventKind::Fail, _)) => continue,
-            Some((at, EventKind::Ok, what)) => (Some(at as u64), Some(what)),
+            Some((at, EventKind::Ok, operation)) => (Some(at as u64), Some(operation)),
             Some((_, EventKind::Info | EventKind::Invoke, _)) | None => (None, None),
         };
         let misplaced = |message: &str| MisplacedEvent {
             index: completion.map_or(index, |(at, _)| at),
             message: message.to_owned(),
         };
-        if is_of_lease(&event.what) || says_nothing(&event.what, answer) {
+        if is_of_lease(&event.operation) || says_nothing(&event.operation, answer) {
             continue;
         }
-        let result =
-            answer.map(|answer| ret(&event.what, answer).ok_or_else(|| misplaced("the answer is not one to the call")));
-        match (op(answer.unwrap_or(&event.what)), result.transpose()?) {
+        let result = answer
+            .map(|answer| ret(&event.operation, answer).ok_or_else(|| misplaced("the answer is not one to the call")));
+        match (op(answer.unwrap_or(&event.operation)), result.transpose()?) {
             (Some(Op::Name(name, op)), result) => {
                 let result = result.map(|ret| match ret {
                     Ret::Name(ret) => Ok(ret),
@@ -144,19 +145,19 @@ pub fn calls(events: &[HistoryEvent]) -> Result<ClientCalls, MisplacedEvent> {
     Ok(calls)
 }
 
-fn is_of_lease(what: &What) -> bool {
-    matches!(what, What::CreateLease { .. } | What::KeepAlive { .. } | What::Revoke { .. })
+fn is_of_lease(operation: &Operation) -> bool {
+    matches!(operation, Operation::CreateLease { .. } | Operation::KeepAlive { .. } | Operation::Revoke { .. })
 }
 
 /// Returns whether the call says nothing, because its lease had ended or a renewal got no answer.
-fn says_nothing(asked: &What, answer: Option<&What>) -> bool {
+fn says_nothing(asked: &Operation, answer: Option<&Operation>) -> bool {
     match answer {
-        Some(What::Register { result, .. } | What::Renew { result, .. }) => {
+        Some(Operation::Register { result, .. } | Operation::Renew { result, .. }) => {
             matches!(result, Some(RegisterResult::NoLease))
         }
-        Some(What::Join { result, .. }) => result.as_ref().is_some_and(|joined| joined.no_lease),
+        Some(Operation::Join { result, .. }) => result.as_ref().is_some_and(|joined| joined.no_lease),
         Some(_) => false,
-        None => matches!(asked, What::Renew { .. }),
+        None => matches!(asked, Operation::Renew { .. }),
     }
 }
 
@@ -174,37 +175,45 @@ fn token(text: &Option<String>) -> Option<TokenValue> {
     text.as_deref().and_then(TokenValue::parse)
 }
 
-fn op(what: &What) -> Option<Op> {
-    Some(match what {
-        What::Register { name, owner, .. } => Op::Name(name.clone(), NameOp::Register { owner: Arc::from(&**owner) }),
-        What::Unregister { name, token: of, .. } => Op::Name(name.clone(), NameOp::Unregister { token: token(of) }),
+fn op(operation: &Operation) -> Option<Op> {
+    Some(match operation {
+        Operation::Register { name, owner, .. } => {
+            Op::Name(name.clone(), NameOp::Register { owner: Arc::from(&**owner) })
+        }
+        Operation::Unregister { name, token: of, .. } => {
+            Op::Name(name.clone(), NameOp::Unregister { token: token(of) })
+        }
         // A failed renewal shows that the grant has ended.
-        What::Renew { name, token: of, result, .. } => match result {
+        Operation::Renew { name, token: of, result, .. } => match result {
             Some(RegisterResult::Stale) => Op::Name(name.clone(), NameOp::Unregister { token: TokenValue::parse(of) }),
             _ => Op::Name(name.clone(), NameOp::Whereis),
         },
-        What::Whereis { name, .. } => Op::Name(name.clone(), NameOp::Whereis),
-        What::Join { group, member, .. } => Op::Group(group.clone(), GroupOp::Join { member: Arc::from(&**member) }),
-        What::Leave { group, member, token: of, .. } => {
+        Operation::Whereis { name, .. } => Op::Name(name.clone(), NameOp::Whereis),
+        Operation::Join { group, member, .. } => {
+            Op::Group(group.clone(), GroupOp::Join { member: Arc::from(&**member) })
+        }
+        Operation::Leave { group, member, token: of, .. } => {
             Op::Group(group.clone(), GroupOp::Leave { member: Arc::from(&**member), token: token(of) })
         }
-        What::Members { group, .. } => Op::Group(group.clone(), GroupOp::Members),
-        What::CreateLease { .. }
-        | What::KeepAlive { .. }
-        | What::Revoke { .. }
-        | What::GuardedWrite { .. }
-        | What::Watched(_)
-        | What::Fault(_)
-        | What::Probe { .. }
-        | What::View(_)
-        | What::Conflicts { .. } => return None,
+        Operation::Members { group, .. } => Op::Group(group.clone(), GroupOp::Members),
+        Operation::CreateLease { .. }
+        | Operation::KeepAlive { .. }
+        | Operation::Revoke { .. }
+        | Operation::GuardedWrite { .. }
+        | Operation::Watched(_)
+        | Operation::Fault(_)
+        | Operation::Probe { .. }
+        | Operation::View(_)
+        | Operation::Conflicts { .. } => return None,
     })
 }
 
 /// Returns the result of a call, or none if the answer belongs to another call.
-fn ret(asked: &What, answer: &What) -> Option<Ret> {
+fn ret(asked: &Operation, answer: &Operation) -> Option<Ret> {
     Some(match (asked, answer) {
-        (What::Register { name, .. }, What::Register { name: same, result: Some(result), .. }) if name == same => {
+        (Operation::Register { name, .. }, Operation::Register { name: same, result: Some(result), .. })
+            if name == same =>
+        {
             Ret::Name(match result {
                 RegisterResult::Granted { token } => NameRet::Granted { token: TokenValue::parse(token) },
                 RegisterResult::Held { token } => NameRet::Held { token: TokenValue::parse(token) },
@@ -214,7 +223,9 @@ fn ret(asked: &What, answer: &What) -> Option<Ret> {
                 RegisterResult::Stale | RegisterResult::NoLease => return None,
             })
         }
-        (What::Renew { name, .. }, What::Renew { name: same, owner, result: Some(result), .. }) if name == same => {
+        (Operation::Renew { name, .. }, Operation::Renew { name: same, owner, result: Some(result), .. })
+            if name == same =>
+        {
             Ret::Name(match result {
                 RegisterResult::Granted { token } | RegisterResult::Held { token } => {
                     NameRet::Found { owner: Arc::from(&**owner), token: TokenValue::parse(token) }
@@ -226,7 +237,9 @@ fn ret(asked: &What, answer: &What) -> Option<Ret> {
                 RegisterResult::NoLease => return None,
             })
         }
-        (What::Unregister { name, .. }, What::Unregister { name: same, result: Some(result), .. }) if name == same => {
+        (Operation::Unregister { name, .. }, Operation::Unregister { name: same, result: Some(result), .. })
+            if name == same =>
+        {
             Ret::Name(match result {
                 EndResult::Now => NameRet::EndedNow,
                 EndResult::Before => NameRet::EndedBefore,
@@ -235,20 +248,22 @@ fn ret(asked: &What, answer: &What) -> Option<Ret> {
             })
         }
         (
-            What::Whereis { name, .. },
-            What::Whereis { name: same, result: Some(WhereisResult { owner, token: shown }) },
+            Operation::Whereis { name, .. },
+            Operation::Whereis { name: same, result: Some(WhereisResult { owner, token: shown }) },
         ) if name == same => Ret::Name(match owner {
             Some(owner) => NameRet::Found { owner: Arc::from(&**owner), token: token(shown) },
             None => NameRet::Nobody,
         }),
         (
-            What::Join { group, .. },
-            What::Join { group: same, result: Some(JoinResult { token, new, no_lease: false, .. }), .. },
+            Operation::Join { group, .. },
+            Operation::Join { group: same, result: Some(JoinResult { token, new, no_lease: false, .. }), .. },
         ) if group == same => {
             let token = TokenValue::parse(token);
             Ret::Group(if *new { GroupRet::Joined { token } } else { GroupRet::Held { token } })
         }
-        (What::Leave { group, .. }, What::Leave { group: same, result: Some(result), .. }) if group == same => {
+        (Operation::Leave { group, .. }, Operation::Leave { group: same, result: Some(result), .. })
+            if group == same =>
+        {
             Ret::Group(match result {
                 EndResult::Now => GroupRet::EndedNow,
                 EndResult::Before => GroupRet::EndedBefore,
@@ -257,8 +272,8 @@ fn ret(asked: &What, answer: &What) -> Option<Ret> {
             })
         }
         (
-            What::Members { group, .. },
-            What::Members { group: same, result: Some(MembersResult { members, revision, .. }) },
+            Operation::Members { group, .. },
+            Operation::Members { group: same, result: Some(MembersResult { members, revision, .. }) },
         ) if group == same => {
             let members = members.iter().map(|member| Arc::from(&**member)).collect();
             Ret::Group(GroupRet::Members { members, revision: *revision })
@@ -311,11 +326,11 @@ fn add_lease_ends(events: &[HistoryEvent], calls: &mut ClientCalls) {
 
 fn bound_by(event: &HistoryEvent) -> Option<Bound<'_>> {
     let Process::Client(_) = event.process else { return None };
-    match &event.what {
-        What::Register { name, owner, lease: Some(lease), .. } => {
+    match &event.operation {
+        Operation::Register { name, owner, lease: Some(lease), .. } => {
             Some(Bound { lease, is_name: true, key: name, owner })
         }
-        What::Join { group, member, lease: Some(lease), .. } => {
+        Operation::Join { group, member, lease: Some(lease), .. } => {
             Some(Bound { lease, is_name: false, key: group, owner: member })
         }
         _ => None,

@@ -1,13 +1,13 @@
 //! Rows of the page's large table: promises and figures.
 
-use super::Judged;
+use super::JudgedRuns;
 use super::opening::Figure;
 use crate::analysis::Findings;
 use crate::analysis::latency::Phase;
 use crate::run::history::Side;
 
 /// Returns the id and title of every promise that any system was checked for.
-pub(super) fn titles(judged: &Judged) -> Vec<(&'static str, &'static str)> {
+pub(super) fn titles(judged: &JudgedRuns) -> Vec<(&'static str, &'static str)> {
     let mut titles: Vec<(&'static str, &'static str)> = Vec::new();
     for found in &judged.findings {
         let mut after = 0;

@@ -6,7 +6,7 @@ use serde::Serialize;
 use serde_json::Value;
 
 use super::opening::Opening;
-use super::{Judged, prose};
+use super::{JudgedRuns, prose};
 use crate::analysis::Findings;
 use crate::analysis::verdict::Verdict;
 use crate::run::finished::{Fact, SkippedSystem};
@@ -46,7 +46,7 @@ struct Bounds {
     confirmation: u128,
 }
 
-pub(super) fn text(judged: &Judged) -> io::Result<String> {
+pub(super) fn text(judged: &JudgedRuns) -> io::Result<String> {
     let set = &judged.set;
     let systems = set.runs.iter().zip(&judged.findings).map(|(run, findings)| System {
         summary: prose::summary(run, findings),

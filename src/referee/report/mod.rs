@@ -27,19 +27,20 @@ use super::analysis::verdict::Verdict;
 use super::analysis::{self, Findings};
 use crate::run::finished::RunSet;
 
-pub struct Judged {
+/// The runs of a comparison, with their verdicts.
+pub struct JudgedRuns {
     pub set: RunSet,
     /// Findings of each run, in the same order.
     pub findings: Vec<Findings>,
 }
 
 /// Analyses all runs, on all threads of the current rayon pool.
-pub fn judge(set: RunSet) -> Judged {
+pub fn judge(set: RunSet) -> JudgedRuns {
     let findings = set.runs.par_iter().map(analysis::analyse).collect();
-    Judged { set, findings }
+    JudgedRuns { set, findings }
 }
 
-impl Judged {
+impl JudgedRuns {
     /// Returns the worst verdict of the systems that decide. None: no such system ran.
     pub fn verdict(&self) -> Option<Verdict> {
         self.findings.iter().filter(|found| found.decides).map(|found| found.verdict).max()
@@ -47,7 +48,7 @@ impl Judged {
 }
 
 /// Writes `index.html` and `report.json` into a directory, and returns the path of the page.
-pub fn write_report(judged: &Judged, out_dir: &Path) -> io::Result<PathBuf> {
+pub fn write_report(judged: &JudgedRuns, out_dir: &Path) -> io::Result<PathBuf> {
     std::fs::write(out_dir.join("report.json"), json::text(judged)?)?;
     let index = out_dir.join("index.html");
     std::fs::write(&index, page::html(judged)?)?;
@@ -56,6 +57,6 @@ pub fn write_report(judged: &Judged, out_dir: &Path) -> io::Result<PathBuf> {
 
 /// Returns the report for a terminal of `width` columns: the run in a few words, three figures for
 /// each system, and broken promises.
-pub fn terminal_table(judged: &Judged, width: u16) -> String {
+pub fn terminal_table(judged: &JudgedRuns, width: u16) -> String {
     table::text(judged, width)
 }

@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 
 use serde::Serialize;
 
-use super::Judged;
+use super::JudgedRuns;
 use crate::analysis::Findings;
 use crate::analysis::verdict::{Verdict, plural};
 use crate::run::faults::kinds::FaultKind;
-use crate::run::history::{Installed, Side};
+use crate::run::history::{FaultState, Side};
 
 /// Number of kinds of fault that are named. If there are more, they are counted.
 const KINDS_NAMED: usize = 3;
@@ -24,24 +24,27 @@ pub(super) struct Opening {
 }
 
 impl Opening {
-    pub fn of(judged: &Judged) -> Self {
-        let felt = |found: &&Findings| found.faults.iter().filter(|fault| fault.state == Installed::Installed).count();
+    pub fn of(judged: &JudgedRuns) -> Self {
+        let felt = |found: &&Findings| found.faults.iter().filter(|fault| fault.state == FaultState::Installed).count();
         let nodes = judged.set.runs.first().map_or(0, |run| run.header.nodes.len());
         let faults = match judged.findings.iter().max_by_key(felt) {
             Some(found) => format!("{}, {}.", servers(nodes), faults(found)),
             None => "Nothing was run.".to_owned(),
         };
-        let mut alike: Vec<(Conduct, Vec<&Findings>)> = Vec::new();
+        let mut alike: Vec<(Behaviour, Vec<&Findings>)> = Vec::new();
         for found in &judged.findings {
-            let conduct = Conduct::of(found);
-            match alike.iter_mut().find(|(other, _)| *other == conduct) {
+            let behaviour = Behaviour::of(found);
+            match alike.iter_mut().find(|(other, _)| *other == behaviour) {
                 Some((_, group)) => group.push(found),
-                None => alike.push((conduct, vec![found])),
+                None => alike.push((behaviour, vec![found])),
             }
         }
         let names =
             |group: &[&Findings]| enumerate(&group.iter().map(|found| found.system.as_str()).collect::<Vec<_>>());
-        Self { faults, systems: alike.iter().map(|(conduct, group)| (names(group), conduct.describe(group))).collect() }
+        Self {
+            faults,
+            systems: alike.iter().map(|(behaviour, group)| (names(group), behaviour.describe(group))).collect(),
+        }
     }
 
     pub fn sentence(&self) -> String {
@@ -60,7 +63,7 @@ fn servers(nodes: usize) -> String {
 
 fn faults(found: &Findings) -> String {
     let mut times: Vec<(FaultKind, usize)> = Vec::new();
-    for fault in found.faults.iter().filter(|fault| fault.state != Installed::Skipped) {
+    for fault in found.faults.iter().filter(|fault| fault.state != FaultState::Skipped) {
         let Some(kind) = FaultKind::ALL.into_iter().find(|kind| kind.as_str() == fault.kind) else { continue };
         match times.iter_mut().find(|(other, _)| *other == kind) {
             Some((_, times)) => *times += 1,
@@ -89,7 +92,7 @@ fn unanswered(found: &Findings) -> Option<f64> {
 
 /// Behaviour of a system in partitions. Systems that behaved alike share a clause.
 #[derive(PartialEq, Eq)]
-struct Conduct {
+struct Behaviour {
     /// The small side refused calls.
     refuses: bool,
     /// Neither side accepted a write.
@@ -101,7 +104,7 @@ struct Conduct {
     splits: bool,
 }
 
-impl Conduct {
+impl Behaviour {
     fn of(found: &Findings) -> Self {
         let changes = &found.availability.changes_in_partitions;
         let pause = found.availability.longest_unavailable_ms.get(&Side::Majority);
@@ -174,7 +177,7 @@ fn percent(of: f64) -> String {
 }
 
 fn longest_double(found: &Findings) -> f64 {
-    found.duplicates.list.iter().map(|double| double.to_ms - double.from_ms).fold(0.0, f64::max)
+    found.duplicates.list.iter().map(|period| period.to_ms - period.from_ms).fold(0.0, f64::max)
 }
 
 pub(super) fn enumerate(words: &[impl AsRef<str>]) -> String {

@@ -9,7 +9,7 @@ use super::about::about;
 use super::anomalies::{self, Anomalies};
 use super::opening::{self, Opening};
 use super::rows::{self, GroupRows, NameRows};
-use super::{Judged, figures, prose};
+use super::{JudgedRuns, figures, prose};
 use crate::analysis::availability::OutcomeCount;
 use crate::analysis::convergence::Point;
 use crate::analysis::faults::ms;
@@ -38,7 +38,7 @@ const MODULES: &[&str] = &[
     include_str!("assets/main.js"),
 ];
 
-pub(super) fn html(judged: &Judged) -> io::Result<String> {
+pub(super) fn html(judged: &JudgedRuns) -> io::Result<String> {
     // Users choose the names, and `</script` or `<!--` would end the data early.
     let data = serde_json::to_string(&page_data(judged))?.replace('<', "\\u003c");
     // The data comes last, so that nothing is replaced inside it.
@@ -125,7 +125,7 @@ struct PromiseLine<'a> {
     evidence: &'a [String],
 }
 
-fn page_data(judged: &Judged) -> Page<'_> {
+fn page_data(judged: &JudgedRuns) -> Page<'_> {
     let set = &judged.set;
     let timelines: Vec<(Timeline, &Findings)> = set.runs.iter().map(Timeline::of).zip(&judged.findings).collect();
     let wanted = rows::choose_names(&timelines);
@@ -182,7 +182,7 @@ fn system<'a>(
         detail: &promise.detail,
         evidence: &promise.evidence,
     });
-    let doubles = rows::number_doubles(found);
+    let two_owners = rows::number_two_owners(found);
     System {
         name: &found.system,
         about: about(&found.system),
@@ -200,9 +200,9 @@ fn system<'a>(
         latency: found.latency.seconds.iter().map(|s| s.map(|q| (q.p50_ms, q.p99_ms, q.max_ms))).collect(),
         divergence: divergence(&found.convergence.divergence),
         heals: found.convergence.heals.iter().map(|heal| (heal.at_ms, heal.agreed_after_ms)).collect(),
-        names: rows::name_rows(timeline, found, wanted, &doubles, rows::MARKS_MAX / systems),
+        names: rows::name_rows(timeline, found, wanted, &two_owners, rows::MARKS_MAX / systems),
         groups: rows::group_rows(timeline, groups, rows::STRETCHES_MAX / systems),
-        anomalies: anomalies::of(run, timeline, found, &doubles, CALLS_BYTES_MAX / systems),
+        anomalies: anomalies::of(run, timeline, found, &two_owners, CALLS_BYTES_MAX / systems),
         facts: &run.facts,
     }
 }

@@ -6,7 +6,7 @@ use quorate_api::NodeId;
 
 use super::opening::enumerate;
 use crate::analysis::Findings;
-use crate::analysis::interrupted::{Fate, InterruptedRegistration};
+use crate::analysis::interrupted::{InterruptedRegistration, InterruptionOutcome};
 use crate::analysis::verdict::{Promise, Verdict, plural};
 use crate::run::finished::FinishedRun;
 use crate::run::history::Side;
@@ -45,18 +45,18 @@ pub(super) fn interrupted(run: &FinishedRun, found: &Findings) -> Option<String>
         }
     }
     let sentences = examples.iter().map(|InterruptedRegistration { name, owner, outcome }| match outcome {
-        Fate::Split { committed, aborted } => format!(
+        InterruptionOutcome::Split { committed, aborted } => format!(
             "A cut split the registration of {name} by {owner}: {} committed it, {} aborted it, and they never agreed.",
             servers(committed),
             servers(aborted)
         ),
-        Fate::Locked { node } => format!(
+        InterruptionOutcome::Locked { node } => format!(
             "A cut left the registration of {name} by {owner} undecided: server {node} kept the name locked until the heal."
         ),
-        Fate::Finished => {
+        InterruptionOutcome::Finished => {
             format!("A cut interrupted the registration of {name} by {owner}, which took effect all the same.")
         }
-        Fate::Overwritten { by } => {
+        InterruptionOutcome::Overwritten { by } => {
             format!("A cut interrupted the registration of {name} by {owner}, and {by} got the name instead.")
         }
     });

@@ -11,7 +11,7 @@ use crate::analysis::grants::{AckedGrant, UnansweredGrant};
 use crate::analysis::ops::{ClientOp, OpOutcome};
 use crate::analysis::owners::{Duplicate, hold_of, withdrawn_at};
 use crate::analysis::timeline::Timeline;
-use crate::run::history::{ObjectKey, Side, What};
+use crate::run::history::{ObjectKey, Operation, Side};
 
 /// Names that a page can hold. The most interesting ones come first.
 const NAMES_MAX: usize = 30;
@@ -36,7 +36,7 @@ pub(super) struct NameRows<'a> {
     /// Row for each owner, by first grant.
     owners: Vec<OwnerRow<'a>>,
     more_owners: usize,
-    two_owners: Vec<Double>,
+    two_owners: Vec<TwoOwners>,
     resolutions: Vec<Resolution<'a>>,
 }
 
@@ -87,13 +87,13 @@ pub(super) fn name_rows<'a>(
     timeline: &Timeline<'a>,
     found: &'a Findings,
     wanted: &[&'a str],
-    doubles: &[(Double, &'a str)],
+    two_owners: &[(TwoOwners, &'a str)],
     marks_max: usize,
 ) -> Vec<NameRows<'a>> {
     let mut left = marks_max;
     let mut rows = Vec::new();
     for name in wanted {
-        let of_name = rows_of(timeline, found, name, doubles);
+        let of_name = rows_of(timeline, found, name, two_owners);
         let marks = of_name.marks();
         if marks == 0 || marks > left {
             continue;
@@ -127,7 +127,7 @@ pub(super) fn choose_names<'a>(timelines: &[(Timeline<'a>, &'a Findings)]) -> Ve
     let mut ranks: BTreeMap<&str, Rank> = BTreeMap::new();
     for (timeline, _) in timelines {
         for op in &timeline.ops {
-            let What::Register { name, .. } = op.what else { continue };
+            let Operation::Register { name, .. } = op.operation else { continue };
             let new = Rank { class: Class::Other, grants: 0, first_requested: u64::MAX };
             let rank = ranks.entry(name).or_insert(new);
             rank.grants = rank.grants.max(timeline.names.of(name).len());
@@ -147,7 +147,7 @@ pub(super) fn choose_names<'a>(timelines: &[(Timeline<'a>, &'a Findings)]) -> Ve
         gone.filter(|case| case.of == "name").for_each(|case| put(&case.key, Class::Wrong));
         let mut wanted: BTreeSet<(Option<Side>, &str)> = BTreeSet::new();
         for op in &timeline.ops {
-            if let What::Register { name, .. } = op.what {
+            if let Operation::Register { name, .. } = op.operation {
                 wanted.insert((op.side, name));
                 if [Side::Minority, Side::Majority].iter().all(|side| wanted.contains(&(Some(*side), name))) {
                     put(name, Class::Wanted);
@@ -166,7 +166,7 @@ fn rows_of<'a>(
     timeline: &Timeline<'a>,
     found: &'a Findings,
     name: &'a str,
-    doubles: &[(Double, &'a str)],
+    two_owners: &[(TwoOwners, &'a str)],
 ) -> NameRows<'a> {
     let mut shown = Vec::new();
     let nodes = timeline.run.header.nodes.iter().map(|node| node_row(timeline, *node, name, &mut shown)).collect();
@@ -179,7 +179,7 @@ fn rows_of<'a>(
         calls: calls(timeline, name),
         more_owners: owners.len().saturating_sub(OWNERS_MAX),
         owners: owners.into_iter().take(OWNERS_MAX).collect(),
-        two_owners: doubles.iter().filter(|(_, of)| *of == name).map(|(double, _)| *double).collect(),
+        two_owners: two_owners.iter().filter(|(_, of)| *of == name).map(|(period, _)| *period).collect(),
         resolutions: records
             .map(|record| Resolution {
                 at: resolved_at(timeline, name, &record.loser_token).unwrap_or(ms(record.first_seen)),
@@ -244,7 +244,7 @@ fn calls(timeline: &Timeline, name: &str) -> Vec<(f64, usize, u8)> {
         .filter(|op| op.key() == ObjectKey::Name(name))
         .filter_map(|op| Some((op, row(op)?)))
         .collect();
-    let what = |op: &ClientOp| {
+    let operation = |op: &ClientOp| {
         let outcome = match op.outcome {
             OpOutcome::Ok => 0,
             OpOutcome::Fail => 1,
@@ -253,7 +253,7 @@ fn calls(timeline: &Timeline, name: &str) -> Vec<(f64, usize, u8)> {
         outcome + if op.writes() { 3 } else { 0 }
     };
     let step = about.len().div_ceil(CALLS_MAX).max(1);
-    about.iter().step_by(step).map(|(op, row)| (ms(op.invoked), *row, what(op))).collect()
+    about.iter().step_by(step).map(|(op, row)| (ms(op.invoked), *row, operation(op))).collect()
 }
 
 fn owner_rows<'a>(timeline: &Timeline<'a>, name: &str) -> Vec<OwnerRow<'a>> {
@@ -368,14 +368,14 @@ pub(super) fn group_rows<'a>(timeline: &Timeline, wanted: &[&'a str], stretches_
 /// A period in which a name had two owners: from, to (milliseconds), its number in the run, and
 /// whether both grants were acknowledged. The timeline and the anomaly list share the numbers.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
-pub(super) struct Double(pub f64, pub f64, pub usize, pub bool);
+pub(super) struct TwoOwners(pub f64, pub f64, pub usize, pub bool);
 
 /// Numbers all such times of a run by their beginning, from 1, each with its name.
-pub(super) fn number_doubles<'f>(found: &'f Findings) -> Vec<(Double, &'f str)> {
+pub(super) fn number_two_owners<'f>(found: &'f Findings) -> Vec<(TwoOwners, &'f str)> {
     let mut list: Vec<&'f Duplicate> = found.duplicates.list.iter().collect();
     list.sort_by(|a, b| a.from_ms.total_cmp(&b.from_ms).then_with(|| a.name.cmp(&b.name)));
     let numbered = |(at, dup): (usize, &'f Duplicate)| {
-        (Double(dup.from_ms, dup.to_ms, at + 1, dup.seen_by_clients), dup.name.as_str())
+        (TwoOwners(dup.from_ms, dup.to_ms, at + 1, dup.seen_by_clients), dup.name.as_str())
     };
     list.into_iter().enumerate().map(numbered).collect()
 }

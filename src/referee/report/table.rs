@@ -4,7 +4,7 @@ use comfy_table::presets::UTF8_FULL_CONDENSED;
 use comfy_table::{Attribute, Cell, Color, ContentArrangement, Table};
 
 use super::opening::{FIGURES, Opening, promises};
-use super::{Judged, prose};
+use super::{JudgedRuns, prose};
 use crate::analysis::verdict::Verdict;
 
 /// Longest line of text, however wide the terminal is.
@@ -13,7 +13,7 @@ const TEXT_MAX: u16 = 100;
 const EVIDENCE_MAX: usize = 3;
 const INDENT: &str = "  ";
 
-pub(super) fn text(judged: &Judged, width: u16) -> String {
+pub(super) fn text(judged: &JudgedRuns, width: u16) -> String {
     let mut table = Table::new();
     table.load_preset(UTF8_FULL_CONDENSED).set_content_arrangement(ContentArrangement::Dynamic).set_width(width);
     table.set_header(["", "Promises"].into_iter().chain(FIGURES.map(|(title, _)| title)));

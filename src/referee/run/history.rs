@@ -40,7 +40,7 @@ pub struct HistoryEvent {
     pub kind: EventKind,
     pub process: Process,
     #[serde(flatten)]
-    pub what: What,
+    pub operation: Operation,
     /// Node that a client's call went to.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node: Option<NodeId>,
@@ -90,10 +90,11 @@ pub enum Side {
     Stopped,
 }
 
-/// Call or other event. Results are absent in an invocation, and present in an `ok` completion.
+/// A call, a fault or an observation: Jepsen's `f` and `value`. Results are absent in an
+/// invocation, and present in an `ok` completion.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "f", content = "value", rename_all = "kebab-case")]
-pub enum What {
+pub enum Operation {
     /// Registers a name if nobody holds it.
     Register {
         name: String,
@@ -204,48 +205,48 @@ pub enum ObjectKey<'a> {
     Other,
 }
 
-impl What {
+impl Operation {
     pub fn key(&self) -> ObjectKey<'_> {
         match self {
-            What::Register { name, .. }
-            | What::Renew { name, .. }
-            | What::Unregister { name, .. }
-            | What::Whereis { name, .. } => ObjectKey::Name(name),
-            What::Join { group, .. } | What::Leave { group, .. } | What::Members { group, .. } => {
+            Operation::Register { name, .. }
+            | Operation::Renew { name, .. }
+            | Operation::Unregister { name, .. }
+            | Operation::Whereis { name, .. } => ObjectKey::Name(name),
+            Operation::Join { group, .. } | Operation::Leave { group, .. } | Operation::Members { group, .. } => {
                 ObjectKey::Group(group)
             }
-            What::CreateLease { .. }
-            | What::KeepAlive { .. }
-            | What::Revoke { .. }
-            | What::GuardedWrite { .. }
-            | What::Watched(_)
-            | What::Fault(_)
-            | What::Probe { .. }
-            | What::View(_)
-            | What::Conflicts { .. } => ObjectKey::Other,
+            Operation::CreateLease { .. }
+            | Operation::KeepAlive { .. }
+            | Operation::Revoke { .. }
+            | Operation::GuardedWrite { .. }
+            | Operation::Watched(_)
+            | Operation::Fault(_)
+            | Operation::Probe { .. }
+            | Operation::View(_)
+            | Operation::Conflicts { .. } => ObjectKey::Other,
         }
     }
 
     /// Returns whether the call only reads. An unanswered read certainly had no effect.
     pub fn is_read(&self) -> bool {
         match self {
-            What::Whereis { .. }
-            | What::Members { .. }
-            | What::Watched(_)
-            | What::View(_)
-            | What::Conflicts { .. }
-            | What::Probe { .. } => true,
+            Operation::Whereis { .. }
+            | Operation::Members { .. }
+            | Operation::Watched(_)
+            | Operation::View(_)
+            | Operation::Conflicts { .. }
+            | Operation::Probe { .. } => true,
             // An unanswered keep-alive may have prolonged the lease.
-            What::Register { .. }
-            | What::Renew { .. }
-            | What::Unregister { .. }
-            | What::Join { .. }
-            | What::Leave { .. }
-            | What::CreateLease { .. }
-            | What::KeepAlive { .. }
-            | What::Revoke { .. }
-            | What::GuardedWrite { .. }
-            | What::Fault(_) => false,
+            Operation::Register { .. }
+            | Operation::Renew { .. }
+            | Operation::Unregister { .. }
+            | Operation::Join { .. }
+            | Operation::Leave { .. }
+            | Operation::CreateLease { .. }
+            | Operation::KeepAlive { .. }
+            | Operation::Revoke { .. }
+            | Operation::GuardedWrite { .. }
+            | Operation::Fault(_) => false,
         }
     }
 }
@@ -365,14 +366,15 @@ pub struct FaultEvent {
     /// Nodes that the fault is about.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub nodes: Vec<NodeId>,
-    pub state: Installed,
+    pub state: FaultState,
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub detail: String,
 }
 
+/// Whether the beginning or the end of a fault has taken effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Installed {
+pub enum FaultState {
     Installed,
     Skipped,
     Indeterminate,

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use super::history::{CreateLeaseResult, EndResult, EventKind, HistoryEvent, KeepAliveResult, Process, What};
+use super::history::{CreateLeaseResult, EndResult, EventKind, HistoryEvent, KeepAliveResult, Operation, Process};
 
 /// Nodes count whole milliseconds, so a lease may end this much too early.
 const ROUNDING_NS: u64 = 1_000_000;
@@ -105,17 +105,17 @@ pub fn of(events: &[HistoryEvent]) -> LeaseHistories<'_> {
 }
 
 fn record_invocation<'a>(leases: &mut LeaseHistories<'a>, at: usize, event: &'a HistoryEvent) {
-    match &event.what {
-        What::CreateLease { lease, ttl_ms, .. } => {
+    match &event.operation {
+        Operation::CreateLease { lease, ttl_ms, .. } => {
             let new = LeaseHistory { ttl_ns: ttl_ms * 1_000_000, created_at: at, ..LeaseHistory::default() };
             leases.entry(lease).or_insert(new);
         }
-        What::Revoke { lease, .. } => {
+        Operation::Revoke { lease, .. } => {
             let lease = leases.entry(lease).or_default();
             lease.revoked.get_or_insert(Revocation { at, invoked: event.time, acked: None });
         }
         // The keep-alive is doubtful until it is answered.
-        What::KeepAlive { lease, .. } => leases.entry(lease).or_default().doubtful.push((event.time, None)),
+        Operation::KeepAlive { lease, .. } => leases.entry(lease).or_default().doubtful.push((event.time, None)),
         _ => {}
     }
 }
@@ -123,13 +123,13 @@ fn record_invocation<'a>(leases: &mut LeaseHistories<'a>, at: usize, event: &'a 
 fn record_result<'a>(leases: &mut LeaseHistories<'a>, events: &'a [HistoryEvent], invoked_at: usize, at: usize) {
     let (asked, answer) = (&events[invoked_at], &events[at]);
     let is_certain = answer.kind != EventKind::Info;
-    match &answer.what {
-        What::CreateLease { lease, result, .. } if answer.kind == EventKind::Ok => {
+    match &answer.operation {
+        Operation::CreateLease { lease, result, .. } if answer.kind == EventKind::Ok => {
             if let (Some(CreateLeaseResult::Made), Some(lease)) = (result, leases.get_mut(lease.as_str())) {
                 lease.proofs.push(Proof { sent: asked.time, acked: answer.time });
             }
         }
-        What::KeepAlive { lease, result, .. } => {
+        Operation::KeepAlive { lease, result, .. } => {
             let Some(lease) = leases.get_mut(lease.as_str()) else { return };
             if is_certain {
                 lease.doubtful.retain(|(sent, _)| *sent != asked.time);
@@ -147,7 +147,7 @@ fn record_result<'a>(leases: &mut LeaseHistories<'a>, events: &'a [HistoryEvent]
                 Some(KeepAliveResult::Unknown) | None => {}
             }
         }
-        What::Revoke { lease, result } => {
+        Operation::Revoke { lease, result } => {
             let Some(lease) = leases.get_mut(lease.as_str()) else { return };
             match (answer.kind, result) {
                 (EventKind::Ok, Some(EndResult::Now | EndResult::Before)) => {

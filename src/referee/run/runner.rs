@@ -69,7 +69,7 @@ pub async fn run(
     let context = Arc::new(create_context(running, system.abilities(), plan, settings));
     let mut tasks = Tasks::default();
     let conducted = tokio::select! {
-        conducted = conduct(&context, plan, system.abilities(), &mut tasks, &name, on_phase) => conducted,
+        conducted = behaviour(&context, plan, system.abilities(), &mut tasks, &name, on_phase) => conducted,
         () = wait_for_stop(&mut stop) => Err(RunnerError::Interrupted),
     };
     tasks.clients.shutdown().await;
@@ -127,7 +127,7 @@ fn create_context(running: Box<dyn Running>, abilities: Abilities, plan: &FaultP
     RunContext::new(running, settings, generator, contest, plan.seed)
 }
 
-async fn conduct(
+async fn behaviour(
     context: &Arc<RunContext>,
     plan: &FaultPlan,
     abilities: Abilities,

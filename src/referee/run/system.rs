@@ -8,7 +8,7 @@ use quorate_api::NodeId;
 
 use super::faults::actions::ActionName;
 use super::faults::active::BrokenLinks;
-use super::history::{Conflict, View, What};
+use super::history::{Conflict, Operation, View};
 use super::watched::WatcherEvent;
 
 /// Peers that answered a node's probes.
@@ -26,7 +26,7 @@ pub struct Reach {
 #[derive(Clone, Debug, PartialEq)]
 pub enum Completion {
     /// The call took effect or was definitely refused. Its result is filled in.
-    Ok(What),
+    Ok(Operation),
     /// The call certainly has no effect, now or later. Unanswered reads are among these.
     Fail(String),
     /// The outcome is unknown.
@@ -37,12 +37,12 @@ pub enum Completion {
 /// redirect.
 #[async_trait]
 pub trait SystemClient: Send {
-    async fn call(&mut self, what: &What, deadline: Instant) -> Completion;
+    async fn call(&mut self, operation: &Operation, deadline: Instant) -> Completion;
 }
 
 /// How a node reacted to changed files, with what was changed and what the node said.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Corrupted {
+pub enum CorruptionOutcome {
     /// The node ended.
     Refused(String),
     /// The node answers clients.
@@ -220,7 +220,7 @@ pub trait Running: Send + Sync {
     }
     /// Changes files of a killed node as the seed says, starts the node, and waits until it answers
     /// clients or ends.
-    async fn corrupt(&self, _node: NodeId, _seed: u64) -> anyhow::Result<Corrupted> {
+    async fn corrupt(&self, _node: NodeId, _seed: u64) -> anyhow::Result<CorruptionOutcome> {
         anyhow::bail!(NOT_DONE)
     }
     /// Returns the state that a node shows, whatever others know.

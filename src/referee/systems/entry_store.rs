@@ -12,7 +12,7 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use super::virtual_process::NodeKilled;
-use crate::run::history::{EndResult, JoinResult, MembersResult, RegisterResult, View, What, WhereisResult};
+use crate::run::history::{EndResult, JoinResult, MembersResult, Operation, RegisterResult, View, WhereisResult};
 use crate::run::system::{Completion, SystemClient};
 
 /// Why a call has no result.
@@ -108,17 +108,21 @@ pub struct StoreClient<S>(pub S);
 
 #[async_trait]
 impl<S: EntryStore> SystemClient for StoreClient<S> {
-    async fn call(&mut self, what: &What, deadline: Instant) -> Completion {
-        completion(what, call(&mut self.0, what, deadline).await)
+    async fn call(&mut self, operation: &Operation, deadline: Instant) -> Completion {
+        completion(operation, call(&mut self.0, operation, deadline).await)
     }
 }
 
 /// Makes one call, and returns it with its result. None: the referee does not make such calls to a
 /// store.
-pub async fn call(store: &mut impl EntryStore, what: &What, deadline: Instant) -> CallResult<Option<What>> {
-    let mut what = what.clone();
-    match &mut what {
-        What::Register { name, owner, result, .. } => {
+pub async fn call(
+    store: &mut impl EntryStore,
+    operation: &Operation,
+    deadline: Instant,
+) -> CallResult<Option<Operation>> {
+    let mut operation = operation.clone();
+    match &mut operation {
+        Operation::Register { name, owner, result, .. } => {
             let entry = store.create(EntryKey::Name(name.clone()), owner, deadline).await?;
             *result = Some(match entry {
                 StoredEntry { is_new: true, token, .. } => RegisterResult::Granted { token },
@@ -126,38 +130,38 @@ pub async fn call(store: &mut impl EntryStore, what: &What, deadline: Instant) -
                 StoredEntry { owner: current, token, .. } => RegisterResult::Taken { owner: current, token },
             });
         }
-        What::Join { group, member, result, .. } => {
+        Operation::Join { group, member, result, .. } => {
             let key = EntryKey::Member { group: group.clone(), member: member.clone() };
             let StoredEntry { is_new, token, revision, .. } = store.create(key, member, deadline).await?;
             *result = Some(JoinResult { token, new: is_new, no_lease: false, revision });
         }
-        What::Unregister { name, token, result } => {
+        Operation::Unregister { name, token, result } => {
             *result = Some(store.remove(EntryKey::Name(name.clone()), token.as_deref(), deadline).await?);
         }
-        What::Leave { group, member, token, result } => {
+        Operation::Leave { group, member, token, result } => {
             let key = EntryKey::Member { group: group.clone(), member: member.clone() };
             *result = Some(store.remove(key, token.as_deref(), deadline).await?);
         }
-        What::Whereis { name, result } => {
+        Operation::Whereis { name, result } => {
             let (owner, token) = store.whereis(name, deadline).await?.unzip();
             *result = Some(WhereisResult { owner, token });
         }
-        What::Members { group, result } => {
+        Operation::Members { group, result } => {
             let (members, revision) = store.members(group, deadline).await?;
             *result = Some(MembersResult { members, twice: BTreeSet::new(), revision });
         }
         _ => return Ok(None),
     }
-    Ok(Some(what))
+    Ok(Some(operation))
 }
 
 /// Returns the result of [`call`] as the history records it.
-pub fn completion(what: &What, result: CallResult<Option<What>>) -> Completion {
+pub fn completion(operation: &Operation, result: CallResult<Option<Operation>>) -> Completion {
     match result {
-        Ok(Some(what)) => Completion::Ok(what),
+        Ok(Some(operation)) => Completion::Ok(operation),
         Ok(None) => Completion::Fail("this system has no such call".to_owned()),
         Err(CallError::NotApplied(why)) => Completion::Fail(why),
-        Err(CallError::Unknown(why)) if what.is_read() => Completion::Fail(why),
+        Err(CallError::Unknown(why)) if operation.is_read() => Completion::Fail(why),
         Err(CallError::Unknown(why)) => Completion::Info(why),
     }
 }

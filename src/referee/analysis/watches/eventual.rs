@@ -18,7 +18,7 @@ use crate::run::watched::{ChangeKind, ChangeRevision, WatchedChange};
 /// Number of calls shown for a wrong state.
 const LAST_CALLS: usize = 8;
 
-type Operation<'a> = (&'a str, u64);
+type OperationId<'a> = (&'a str, u64);
 
 /// State of one key, according to a watcher's events.
 #[derive(Default)]
@@ -66,7 +66,7 @@ pub(super) fn judge(timeline: &Timeline, streams: &[WatcherStream], found: &mut 
 
 fn check_order(timeline: &Timeline, stream: &WatcherStream, found: &mut WatchFindings) {
     let mut greatest: BTreeMap<&str, u64> = BTreeMap::new();
-    let mut reported: BTreeSet<Operation> = BTreeSet::new();
+    let mut reported: BTreeSet<OperationId> = BTreeSet::new();
     for message in &stream.items {
         match message {
             WatchItem::Change { at, revision: ChangeRevision::Operation { origin, number }, changes } => {

@@ -9,7 +9,7 @@ use crate::analysis::lost::GrantCase;
 use crate::analysis::ops::ClientOp;
 use crate::analysis::verdict::{Promise, Verdict};
 use crate::report::prose;
-use crate::report::rows::Double;
+use crate::report::rows::TwoOwners;
 use crate::run::history::ObjectKey;
 
 /// Anomalies listed for each system and kind.
@@ -34,12 +34,12 @@ const LISTED_PROMISES: [&str; 15] = [
 ];
 
 impl<'r> Lister<'r> {
-    pub(super) fn find_all(&mut self, doubles: &[(Double, &str)]) {
+    pub(super) fn find_all(&mut self, two_owners: &[(TwoOwners, &str)]) {
         let found = self.found;
         let (losses, promises) = (&found.losses, self.run.promises);
         let keeps = promises.one_order || promises.converges;
         self.counter_examples();
-        self.doubles(doubles);
+        self.two_owners(two_owners);
         let why = "It was acknowledged, no call could have ended it, and it is not there at the end.";
         self.losses("lost", &losses.lost, keeps, why);
         let why = "The only node known to have it was killed, possibly before another node received it.";
@@ -83,7 +83,7 @@ impl<'r> Lister<'r> {
         }
     }
 
-    fn doubles(&mut self, doubles: &[(Double, &str)]) {
+    fn two_owners(&mut self, two_owners: &[(TwoOwners, &str)]) {
         let (timeline, found) = (self.timeline, self.found);
         let mut list: Vec<_> = found.duplicates.list.iter().collect();
         list.sort_by(|a, b| (b.to_ms - b.from_ms).total_cmp(&(a.to_ms - a.from_ms)));
@@ -105,7 +105,7 @@ impl<'r> Lister<'r> {
                 }
             }
             let owners = dup.owners.iter().cloned().collect::<Vec<_>>().join(" and ");
-            let number = doubles.iter().find(|(double, name)| *name == dup.name && double.0 == dup.from_ms);
+            let number = two_owners.iter().find(|(period, name)| *name == dup.name && period.0 == dup.from_ms);
             self.add(NewAnomaly {
                 kind: "two owners".to_owned(),
                 key: &dup.name,
@@ -114,7 +114,7 @@ impl<'r> Lister<'r> {
                 text: format!("{owners} for {:.0} ms", dup.to_ms - dup.from_ms),
                 why: why.to_owned(),
                 broken: self.run.promises.one_order,
-                number: number.map(|(double, _)| double.2),
+                number: number.map(|(period, _)| period.2),
                 calls,
                 ..NewAnomaly::default()
             });

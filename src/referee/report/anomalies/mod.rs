@@ -10,7 +10,7 @@ use quorate_api::NodeId;
 use serde::Serialize;
 use serde_json::value::RawValue;
 
-use super::rows::Double;
+use super::rows::TwoOwners;
 use crate::analysis::Findings;
 use crate::analysis::faults::ms;
 use crate::analysis::timeline::Timeline;
@@ -64,7 +64,7 @@ pub(super) fn of(
     run: &FinishedRun,
     timeline: &Timeline,
     found: &Findings,
-    doubles: &[(Double, &str)],
+    two_owners: &[(TwoOwners, &str)],
     bytes_max: usize,
 ) -> Anomalies {
     let mut list = Lister {
@@ -76,7 +76,7 @@ pub(super) fn of(
         left: bytes_max,
         made: Anomalies { list: Vec::new(), calls: Vec::new() },
     };
-    list.find_all(doubles);
+    list.find_all(two_owners);
     list.made
 }
 

@@ -15,7 +15,7 @@ use super::membership::{Replace, Transfer};
 use super::partition::Cut;
 use super::process::{Kill, Pause};
 use super::schedule::Fault;
-use crate::run::history::Installed;
+use crate::run::history::FaultState;
 use crate::run::workload::context::RunContext;
 
 /// How long a call to the system under test may take, if there is no special reason to wait.
@@ -50,7 +50,7 @@ pub enum NodeEffect {
 }
 
 /// Whether the action surely succeeded, and details for the history.
-pub(super) type ActionResult = Result<(Installed, String), NemesisError>;
+pub(super) type ActionResult = Result<(FaultState, String), NemesisError>;
 
 macro_rules! actions {
     ($($name:ident),*) => {
@@ -162,11 +162,11 @@ impl NemesisError {
 }
 
 pub(super) fn installed(detail: impl Into<String>) -> ActionResult {
-    Ok((Installed::Installed, detail.into()))
+    Ok((FaultState::Installed, detail.into()))
 }
 
 pub(super) fn uncertain(detail: impl Into<String>) -> ActionResult {
-    Ok((Installed::Indeterminate, detail.into()))
+    Ok((FaultState::Indeterminate, detail.into()))
 }
 
 /// Calls the system for one node after the other, and stops at the first error.

@@ -11,7 +11,7 @@ const SWING_FOR_MS: u64 = 600;
 /// Wall clocks jump, and then swing to and fro.
 pub(super) const SKEW: FaultSpec = FaultSpec::new("skew", "with wrong clocks", Several(jump_and_swing));
 
-fn jump_and_swing(from: u64, until: u64, _: &mut Xoshiro256PlusPlus) -> Vec<Step> {
+fn jump_and_swing(from: u64, until: u64, _: &mut Xoshiro256PlusPlus) -> Vec<FaultStep> {
     let half = from.midpoint(until);
     let swings = [BySeed(|nodes| skew(nodes, -SWING_MS)), BySeed(|nodes| skew(nodes, SWING_MS))].into_iter().cycle();
     let begins = (0..(until - half) / SWING_FOR_MS).map(|swing| half + swing * SWING_FOR_MS);

@@ -3,7 +3,7 @@
 use super::family::*;
 use super::membership::replace;
 use super::process::{RESTART_TIMEOUT, kill, restart};
-use crate::run::system::Corrupted;
+use crate::run::system::CorruptionOutcome;
 
 pub(super) const POWER_CUT: FaultSpec =
     FaultSpec::new("power-cut", "all without power", One(BySeed(|nodes| CutPower { nodes: nodes.all.clone() }.into())));
@@ -91,8 +91,8 @@ impl Action for Corrupt {
         let corrupt = |node| run.running.corrupt(node, self.seed);
         let results = on_each(&self.nodes, "corrupting", RESTART_TIMEOUT, corrupt).await?;
         let details = self.nodes.iter().zip(results).map(|(node, result)| match result {
-            Corrupted::Refused(detail) => detail,
-            Corrupted::Runs(detail) => {
+            CorruptionOutcome::Refused(detail) => detail,
+            CorruptionOutcome::Runs(detail) => {
                 run.active_faults().set_running(*node);
                 detail
             }

@@ -22,28 +22,28 @@ pub struct FaultSpec {
     pub least_ms: u64,
     /// The smallest cluster for which the fault makes sense.
     pub least_nodes: usize,
-    pub(super) steps: Steps,
+    pub(super) steps: FaultSteps,
 }
 
 impl FaultSpec {
-    pub(super) const fn new(name: &'static str, phrase: &'static str, steps: Steps) -> Self {
+    pub(super) const fn new(name: &'static str, phrase: &'static str, steps: FaultSteps) -> Self {
         Self { name, phrase, least_ms: 2_000, least_nodes: 3, steps }
     }
 }
 
 /// The steps of a fault: what it does, and when.
 #[derive(Clone, Copy)]
-pub(super) enum Steps {
+pub(super) enum FaultSteps {
     /// One step, which lasts as long as the fault.
     One(Target),
     /// One step, with another target every second time.
     Alternate([Target; 2]),
     /// Several steps between two times, one after the other or overlapping.
-    Several(fn(u64, u64, &mut Xoshiro256PlusPlus) -> Vec<Step>),
+    Several(fn(u64, u64, &mut Xoshiro256PlusPlus) -> Vec<FaultStep>),
 }
 
 /// A target, and from when until when it is hit. Without an end, the step outlasts the run.
-pub(super) type Step = (Target, u64, Option<u64>);
+pub(super) type FaultStep = (Target, u64, Option<u64>);
 
 macro_rules! fault_kinds {
     ($($kind:ident: $spec:expr,)*) => {
@@ -96,15 +96,15 @@ impl FaultKind {
 
     /// Returns whether one fault of this kind appears in a history as several.
     pub fn has_several_steps(self) -> bool {
-        matches!(self.spec().steps, Steps::Several(_))
+        matches!(self.spec().steps, FaultSteps::Several(_))
     }
 
     /// Returns the steps of a fault between two times; `turn` counts the earlier ones of its kind.
-    pub(super) fn steps(self, turn: usize, from: u64, until: u64, rng: &mut Xoshiro256PlusPlus) -> Vec<Step> {
+    pub(super) fn steps(self, turn: usize, from: u64, until: u64, rng: &mut Xoshiro256PlusPlus) -> Vec<FaultStep> {
         match self.spec().steps {
-            Steps::One(target) => vec![(target, from, Some(until))],
-            Steps::Alternate(targets) => vec![(targets[turn % 2], from, Some(until))],
-            Steps::Several(steps) => steps(from, until, rng),
+            FaultSteps::One(target) => vec![(target, from, Some(until))],
+            FaultSteps::Alternate(targets) => vec![(targets[turn % 2], from, Some(until))],
+            FaultSteps::Several(steps) => steps(from, until, rng),
         }
     }
 
@@ -118,7 +118,7 @@ impl FaultKind {
         self.sample_steps().any(|(.., until)| until.is_none())
     }
 
-    fn sample_steps(self) -> impl Iterator<Item = Step> {
+    fn sample_steps(self) -> impl Iterator<Item = FaultStep> {
         let mut rng = Xoshiro256PlusPlus::seed_from_u64(0);
         [0, 1].into_iter().flat_map(move |turn| self.steps(turn, 0, 10_000, &mut rng))
     }

@@ -21,7 +21,7 @@ pub(super) const CORE_ONLY: FaultSpec = FaultSpec {
 const KILL_ONE: Target = BySeed(|nodes| Kill { nodes: vec![nodes.shuffled[0]] }.into());
 const PAUSE_ANOTHER: Target = BySeed(|nodes| Pause { nodes: vec![nodes.shuffled[1]] }.into());
 
-fn chaos(from: u64, until: u64, rng: &mut Xoshiro256PlusPlus) -> Vec<Step> {
+fn chaos(from: u64, until: u64, rng: &mut Xoshiro256PlusPlus) -> Vec<FaultStep> {
     // Each time varies by a tenth of the whole.
     let mut after = |percent: u64| from + (until - from) * (percent + rng.random_range(0..10)) / 100;
     vec![
@@ -33,7 +33,7 @@ fn chaos(from: u64, until: u64, rng: &mut Xoshiro256PlusPlus) -> Vec<Step> {
     ]
 }
 
-fn core_only(from: u64, until: u64, _: &mut Xoshiro256PlusPlus) -> Vec<Step> {
+fn core_only(from: u64, until: u64, _: &mut Xoshiro256PlusPlus) -> Vec<FaultStep> {
     let repaired = from.midpoint(until);
     // The lasting faults begin a little earlier, so that the cluster is never whole in between.
     let lasting = repaired - 300;

@@ -39,8 +39,8 @@ mod family {
     pub(super) use super::actions::*;
     pub(super) use super::active::DirectedLink;
     pub(super) use super::kinds::FaultSpec;
-    pub(super) use super::kinds::Step;
-    pub(super) use super::kinds::Steps::{Alternate, One, Several};
+    pub(super) use super::kinds::FaultStep;
+    pub(super) use super::kinds::FaultSteps::{Alternate, One, Several};
     pub(super) use super::schedule::Fault;
     pub(super) use super::target::Candidates;
     pub(super) use super::target::Target::{self, ByLeader, BySeed};

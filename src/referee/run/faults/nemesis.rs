@@ -14,7 +14,7 @@ use super::links::set_links;
 use super::plan::{FaultPlan, PlannedFault};
 use super::probes;
 use super::schedule::{FORMAT, Fault, Schedule};
-use crate::run::history::{FaultEvent, Installed, What};
+use crate::run::history::{FaultEvent, FaultState, Operation};
 use crate::run::workload::context::RunContext;
 
 /// How long before a fault the search for the leader begins, and how long after its time it ends.
@@ -91,8 +91,8 @@ async fn find_leader(run: &RunContext, latest: Duration) -> Option<NodeId> {
 }
 
 fn skip(run: &RunContext, fault: &Fault, reason: &str) {
-    record(run, fault, true, Installed::Skipped, reason);
-    record(run, fault, false, Installed::Skipped, reason);
+    record(run, fault, true, FaultState::Skipped, reason);
+    record(run, fault, false, FaultState::Skipped, reason);
 }
 
 /// Returns how late the fault began, or none if it was skipped.
@@ -102,7 +102,7 @@ async fn begin(run: &Arc<RunContext>, fault: &Fault) -> Result<Option<Duration>,
         return Ok(None);
     }
     let delay = run.now().saturating_sub(Duration::from_millis(fault.at_ms));
-    record(run, fault, true, Installed::Indeterminate, "under way");
+    record(run, fault, true, FaultState::Indeterminate, "under way");
     // Calls to a node that is just being stopped must not count as calls to a healthy node.
     run.active_faults().begin(fault);
     let (state, detail) = fault.action.begin(run).await?;
@@ -116,7 +116,7 @@ async fn begin(run: &Arc<RunContext>, fault: &Fault) -> Result<Option<Duration>,
 }
 
 async fn end(run: &Arc<RunContext>, fault: &Fault) -> Result<(), NemesisError> {
-    record(run, fault, false, Installed::Indeterminate, "under way");
+    record(run, fault, false, FaultState::Indeterminate, "under way");
     let (state, detail) = undo(run, fault).await?;
     record(run, fault, false, state, &detail);
     run.contest().ended(fault, run.now());
@@ -124,7 +124,7 @@ async fn end(run: &Arc<RunContext>, fault: &Fault) -> Result<(), NemesisError> {
     Ok(())
 }
 
-async fn undo(run: &Arc<RunContext>, fault: &Fault) -> Result<(Installed, String), NemesisError> {
+async fn undo(run: &Arc<RunContext>, fault: &Fault) -> Result<(FaultState, String), NemesisError> {
     let result = fault.action.end(run, fault).await?;
     run.active_faults().end(fault.id);
     // Nodes that were stopped have forgotten or missed the faults of their links.
@@ -160,12 +160,12 @@ async fn probe_cut(run: &Arc<RunContext>, fault: &Fault, begins: bool, until: Op
     if fault.action.name() == ActionName::Cut
         && let Err(difference) = probes::probe(run, until).await
     {
-        record(run, fault, begins, Installed::Indeterminate, &difference);
+        record(run, fault, begins, FaultState::Indeterminate, &difference);
     }
 }
 
-fn record(run: &RunContext, fault: &Fault, begins: bool, state: Installed, detail: &str) {
-    run.recorder.nemesis(What::Fault(FaultEvent {
+fn record(run: &RunContext, fault: &Fault, begins: bool, state: FaultState, detail: &str) {
+    run.recorder.nemesis(Operation::Fault(FaultEvent {
         id: fault.id,
         kind: fault.kind.to_string(),
         action: fault.action.name(),

@@ -64,7 +64,7 @@ pub(super) const TWO_SIDES: Target = BySeed(|nodes| nodes.separate(&nodes.shuffl
 pub(super) const FLAP: FaultSpec =
     FaultSpec { least_ms: 4_000, ..FaultSpec::new("flap", "cut in two again and again", Several(flap)) };
 
-fn flap(from: u64, until: u64, rng: &mut Xoshiro256PlusPlus) -> Vec<Step> {
+fn flap(from: u64, until: u64, rng: &mut Xoshiro256PlusPlus) -> Vec<FaultStep> {
     let mut steps = Vec::new();
     let mut now = from;
     while now < until {

@@ -8,7 +8,7 @@ use quorate_api::NodeId;
 use tokio::time::sleep;
 
 use super::active::ActiveFaults;
-use crate::run::history::What;
+use crate::run::history::Operation;
 use crate::run::system::Reach;
 use crate::run::workload::context::RunContext;
 use crate::run::workload::observer::at_all;
@@ -46,7 +46,7 @@ pub async fn probe(run: &Arc<RunContext>, until: Option<Instant>) -> Result<(), 
                 Some((node, reach.fully.union(&reach.partly).copied().collect()))
             });
             let reached = reached.collect::<BTreeMap<_, _>>();
-            run.recorder.nemesis(What::Probe { reached, as_intended: differences.is_empty() });
+            run.recorder.nemesis(Operation::Probe { reached, as_intended: differences.is_empty() });
             return if differences.is_empty() { Ok(()) } else { Err(differences.join("; ")) };
         }
         sleep(Duration::from_millis(50)).await;

@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use super::context::{ClientProcess, RunContext};
 use super::holders::{HolderStep, HoldingClient};
-use crate::run::history::What;
+use crate::run::history::Operation;
 use crate::run::system::{Abilities, Completion};
 
 /// Time between two looks for planned calls.
@@ -69,9 +69,9 @@ pub async fn make_random_calls(
             return caller;
         }
         sleep_until(next).await;
-        let what = run.generator().next_call();
-        let completion = run.call(&mut caller, &what).await;
-        run.generator().learn(&what, &completion);
+        let operation = run.generator().next_call();
+        let completion = run.call(&mut caller, &operation).await;
+        run.generator().learn(&operation, &completion);
     }
 }
 
@@ -83,7 +83,7 @@ pub async fn make_planned_calls(run: Arc<RunContext>, mut caller: ClientProcess,
             sleep(PLANNED_PERIOD).await;
             continue;
         };
-        let completion = run.call(&mut caller, &planned.what).await;
+        let completion = run.call(&mut caller, &planned.operation).await;
         run.contest().learn(caller.node, planned, &completion, run.now());
     }
     caller
@@ -103,14 +103,14 @@ pub async fn hold_names(
         match holder.next(run.now()) {
             HolderStep::Wait(long) => sleep(long).await,
             HolderStep::Write { name, owner, token } => run.resources.write(&run.recorder, &name, &owner, &token),
-            HolderStep::Call { what, node } => {
+            HolderStep::Call { operation, node } => {
                 if caller.node != node {
                     caller.node = node;
                     caller.client = run.running.client(node);
                 }
                 let sent = run.now();
-                let completion = run.call(&mut caller, &what).await;
-                holder.learn(&what, &completion, sent, run.now());
+                let completion = run.call(&mut caller, &operation).await;
+                holder.learn(&operation, &completion, sent, run.now());
             }
         }
     }
@@ -130,17 +130,17 @@ pub async fn read_everything(run: &Arc<RunContext>, callers: Vec<ClientProcess>,
     if shares.is_empty() {
         return;
     }
-    for (at, what) in final_reads(run, held).into_iter().enumerate() {
+    for (at, operation) in final_reads(run, held).into_iter().enumerate() {
         let share = at % shares.len();
-        shares[share].1.push_back(what);
+        shares[share].1.push_back(operation);
     }
     let mut tasks = JoinSet::new();
     for (mut caller, reads) in shares {
         let run = run.clone();
         tasks.spawn(async move {
-            for what in reads {
+            for operation in reads {
                 for _ in 0..READ_TRIES {
-                    match run.call(&mut caller, &what).await {
+                    match run.call(&mut caller, &operation).await {
                         Completion::Ok(_) => break,
                         Completion::Fail(_) | Completion::Info(_) => sleep(READ_PAUSE).await,
                     }
@@ -158,13 +158,13 @@ pub struct UsedKeys {
     pub groups: BTreeSet<String>,
 }
 
-fn final_reads(run: &RunContext, held: &UsedKeys) -> Vec<What> {
+fn final_reads(run: &RunContext, held: &UsedKeys) -> Vec<Operation> {
     let mut names = run.contest().used().clone();
     names.extend(held.names.iter().cloned());
     let generator = run.generator();
     let (more, groups) = generator.used();
     names.extend(more.iter().cloned());
-    let names = names.into_iter().map(|name| What::Whereis { name, result: None });
+    let names = names.into_iter().map(|name| Operation::Whereis { name, result: None });
     let groups = groups.union(&held.groups);
-    names.chain(groups.map(|group| What::Members { group: group.clone(), result: None })).collect()
+    names.chain(groups.map(|group| Operation::Members { group: group.clone(), result: None })).collect()
 }

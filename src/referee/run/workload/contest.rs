@@ -17,7 +17,7 @@ use quorate_api::NodeId;
 
 use crate::run::faults::active::ActiveFaults;
 use crate::run::faults::schedule::Fault;
-use crate::run::history::{KeepAliveResult, RegisterResult, Side, What};
+use crate::run::history::{KeepAliveResult, Operation, RegisterResult, Side};
 use crate::run::system::{Abilities, Completion};
 
 /// Contested names of the first partition. Later partitions add a number.
@@ -57,7 +57,7 @@ pub struct Contest {
 
 #[derive(Clone, Debug, PartialEq)]
 pub struct PlannedCall {
-    pub what: What,
+    pub operation: Operation,
     at: Duration,
     /// Time after which the call is not made or repeated any more.
     until: Duration,
@@ -143,8 +143,8 @@ impl Contest {
         let enders = [few.first().or(many.last()), many.first()];
         for (name, node) in self.kept.get(&fault.id).cloned().unwrap_or_default().into_iter().zip(enders) {
             if let (Some(node), Some(token)) = (node, self.tokens.get(&name)) {
-                let what = What::Unregister { name, token: Some(token.clone()), result: None };
-                self.plan(*node, what, part(30), last);
+                let operation = Operation::Unregister { name, token: Some(token.clone()), result: None };
+                self.plan(*node, operation, part(30), last);
             }
         }
     }
@@ -169,10 +169,11 @@ impl Contest {
         due.retain(|planned| planned.until >= now);
         let first = (0..due.len()).filter(|at| due[*at].at <= now).min_by_key(|at| due[*at].at)?;
         let mut planned = due.remove(first);
-        if let What::KeepAlive { lease, seen, .. } = &mut planned.what {
+        if let Operation::KeepAlive { lease, seen, .. } = &mut planned.operation {
             seen.extend(self.seen.get(lease).into_iter().flatten().cloned());
         }
-        if let What::Register { name, .. } | What::Whereis { name, .. } | What::Unregister { name, .. } = &planned.what
+        if let Operation::Register { name, .. } | Operation::Whereis { name, .. } | Operation::Unregister { name, .. } =
+            &planned.operation
         {
             self.used.insert(name.clone());
         }
@@ -181,32 +182,32 @@ impl Contest {
 
     pub fn learn(&mut self, node: NodeId, planned: PlannedCall, completion: &Completion, now: Duration) {
         let again = now + RETRY_AFTER;
-        match (planned.what, completion) {
-            (_, Completion::Ok(What::Register { name, result: Some(RegisterResult::Granted { token }), .. })) => {
+        match (planned.operation, completion) {
+            (_, Completion::Ok(Operation::Register { name, result: Some(RegisterResult::Granted { token }), .. })) => {
                 self.tokens.insert(name.clone(), token.clone());
             }
             (
-                What::KeepAlive { lease, .. },
-                Completion::Ok(What::KeepAlive { result: Some(KeepAliveResult::Alive { lost, .. }), .. }),
+                Operation::KeepAlive { lease, .. },
+                Completion::Ok(Operation::KeepAlive { result: Some(KeepAliveResult::Alive { lost, .. }), .. }),
             ) => {
                 self.seen.entry(lease).or_default().extend(lost.iter().map(|record| record.id.clone()));
             }
-            (what @ What::CreateLease { .. }, Completion::Fail(_)) => {
-                self.plan_after(node, what, again, planned.until, planned.unknown);
+            (operation @ Operation::CreateLease { .. }, Completion::Fail(_)) => {
+                self.plan_after(node, operation, again, planned.until, planned.unknown);
             }
             (
-                what @ What::Register { .. },
-                Completion::Fail(_) | Completion::Ok(What::Register { result: Some(RegisterResult::NoLease), .. }),
-            ) => self.plan_after(node, what, again, planned.until, planned.unknown),
+                operation @ Operation::Register { .. },
+                Completion::Fail(_) | Completion::Ok(Operation::Register { result: Some(RegisterResult::NoLease), .. }),
+            ) => self.plan_after(node, operation, again, planned.until, planned.unknown),
             // Each lease has one owner, so nobody else repeats this call.
-            (What::Register { lease: Some(_), .. }, Completion::Info(_)) => {}
+            (Operation::Register { lease: Some(_), .. }, Completion::Info(_)) => {}
             // The next call has another owner, which shows which of the two took effect.
-            (What::Register { name, owner, .. }, Completion::Info(_)) if planned.unknown < UNKNOWN_MAX => {
-                let what = registration(&name, &format!("{owner}-{}", planned.unknown + 2), None);
-                self.plan_after(node, what, again, planned.until, planned.unknown + 1);
+            (Operation::Register { name, owner, .. }, Completion::Info(_)) if planned.unknown < UNKNOWN_MAX => {
+                let operation = registration(&name, &format!("{owner}-{}", planned.unknown + 2), None);
+                self.plan_after(node, operation, again, planned.until, planned.unknown + 1);
             }
-            (what @ What::Unregister { .. }, Completion::Fail(_)) => {
-                self.plan_after(node, what, again, planned.until, planned.unknown);
+            (operation @ Operation::Unregister { .. }, Completion::Fail(_)) => {
+                self.plan_after(node, operation, again, planned.until, planned.unknown);
             }
             _ => {}
         }
@@ -243,13 +244,13 @@ impl Contest {
         healed: Duration,
     ) {
         let lease = format!("{name}-{owner}");
-        let create = What::CreateLease { lease: lease.clone(), ttl_ms: LEASE_TTL_MS, result: None };
+        let create = Operation::CreateLease { lease: lease.clone(), ttl_ms: LEASE_TTL_MS, result: None };
         self.plan(node, create, at, until);
         self.plan(node, registration(name, owner, Some(&lease)), at + Duration::from_millis(1), until);
         let mut keep_at = at + KEEP_PERIOD;
         while keep_at < healed + KEPT_AFTER {
-            let what = What::KeepAlive { lease: lease.clone(), seen: Vec::new(), result: None };
-            self.plan(node, what, keep_at, keep_at + KEEP_PERIOD);
+            let operation = Operation::KeepAlive { lease: lease.clone(), seen: Vec::new(), result: None };
+            self.plan(node, operation, keep_at, keep_at + KEEP_PERIOD);
             keep_at += KEEP_PERIOD;
         }
     }
@@ -260,36 +261,41 @@ impl Contest {
     fn plan_short_lease(&mut self, fault: u64, node: NodeId, at: Duration) {
         let name = format!("session-{fault}-{node}");
         let until = at + SHORT_LEASE_TIME;
-        let create = What::CreateLease { lease: name.clone(), ttl_ms: SHORT_LEASE_TTL_MS, result: None };
+        let create = Operation::CreateLease { lease: name.clone(), ttl_ms: SHORT_LEASE_TTL_MS, result: None };
         self.plan(node, create, at, at + SHORT_LEASE_PERIOD);
-        let what = registration(&name, "holder", Some(&name));
-        self.plan(node, what, at + Duration::from_millis(1), at + SHORT_LEASE_PERIOD);
+        let operation = registration(&name, "holder", Some(&name));
+        self.plan(node, operation, at + Duration::from_millis(1), at + SHORT_LEASE_PERIOD);
         let mut keep_at = at + SHORT_LEASE_PERIOD;
         while keep_at < until {
-            let what = What::KeepAlive { lease: name.clone(), seen: Vec::new(), result: None };
-            self.plan(node, what, keep_at, keep_at + SHORT_LEASE_PERIOD);
+            let operation = Operation::KeepAlive { lease: name.clone(), seen: Vec::new(), result: None };
+            self.plan(node, operation, keep_at, keep_at + SHORT_LEASE_PERIOD);
             keep_at += SHORT_LEASE_PERIOD;
         }
     }
 
     fn plan_read(&mut self, node: NodeId, name: &str, at: Duration) {
-        let what = What::Whereis { name: name.to_owned(), result: None };
-        self.plan(node, what, at, at + Duration::from_secs(2));
+        let operation = Operation::Whereis { name: name.to_owned(), result: None };
+        self.plan(node, operation, at, at + Duration::from_secs(2));
     }
 
-    fn plan(&mut self, node: NodeId, what: What, at: Duration, until: Duration) {
-        self.plan_after(node, what, at, until, 0);
+    fn plan(&mut self, node: NodeId, operation: Operation, at: Duration, until: Duration) {
+        self.plan_after(node, operation, at, until, 0);
     }
 
-    fn plan_after(&mut self, node: NodeId, what: What, at: Duration, until: Duration, unknown: u32) {
-        self.due.entry(node).or_default().push(PlannedCall { what, at, until, unknown });
+    fn plan_after(&mut self, node: NodeId, operation: Operation, at: Duration, until: Duration, unknown: u32) {
+        self.due.entry(node).or_default().push(PlannedCall { operation, at, until, unknown });
     }
 }
 
 /// Returns the call that registers a name. An owner registers a name once, under one lease at most,
 /// because checkers tell grants apart by their owners.
-fn registration(name: &str, owner: &str, lease: Option<&str>) -> What {
-    What::Register { name: name.to_owned(), owner: owner.to_owned(), lease: lease.map(str::to_owned), result: None }
+fn registration(name: &str, owner: &str, lease: Option<&str>) -> Operation {
+    Operation::Register {
+        name: name.to_owned(),
+        owner: owner.to_owned(),
+        lease: lease.map(str::to_owned),
+        result: None,
+    }
 }
 
 fn suffix(k: usize) -> char {
@@ -342,7 +348,7 @@ mod tests {
         contest.began(&fault, &active, ms(2_520));
         let mut sides = BTreeSet::new();
         for (node, planned) in made_until(&mut contest, ms(3_500)) {
-            if let What::Register { name, owner, .. } = planned.what {
+            if let Operation::Register { name, owner, .. } = planned.operation {
                 sides.insert((name, owner, active.side(node)));
             }
         }
@@ -357,18 +363,18 @@ mod tests {
         let mut contest = contest();
         contest.began(&fault, &active, ms(2_520));
         let next = |contest: &mut Contest, at| {
-            std::iter::from_fn(|| contest.next(1, ms(at))).find(|planned| match &planned.what {
-                What::Register { name, .. } => name == "scheduler",
+            std::iter::from_fn(|| contest.next(1, ms(at))).find(|planned| match &planned.operation {
+                Operation::Register { name, .. } => name == "scheduler",
                 _ => false,
             })
         };
         let first = next(&mut contest, 2_520).unwrap();
         contest.learn(1, first.clone(), &Completion::Fail("no leader".to_owned()), ms(3_000));
         let second = next(&mut contest, 3_500).unwrap();
-        assert_eq!(second.what, first.what);
+        assert_eq!(second.operation, first.operation);
         contest.learn(1, second, &Completion::Info("timed out".to_owned()), ms(4_000));
         let third = next(&mut contest, 4_500).unwrap();
-        assert!(matches!(&third.what, What::Register { owner, .. } if owner == "alice-2"), "{third:?}");
+        assert!(matches!(&third.operation, Operation::Register { owner, .. } if owner == "alice-2"), "{third:?}");
         contest.learn(1, third, &Completion::Fail("no leader".to_owned()), ms(6_900));
         assert_eq!(next(&mut contest, 8_000), None);
     }
@@ -378,19 +384,19 @@ mod tests {
         let (fault, active) = cut();
         let mut contest = contest();
         for (node, planned) in made_until(&mut contest, ms(1_400)) {
-            let What::Register { name, owner, .. } = planned.what.clone() else { panic!("{planned:?}") };
+            let Operation::Register { name, owner, .. } = planned.operation.clone() else { panic!("{planned:?}") };
             let result = Some(RegisterResult::Granted { token: format!("{name}'s") });
             contest.learn(
                 node,
                 planned,
-                &Completion::Ok(What::Register { name, owner, lease: None, result }),
+                &Completion::Ok(Operation::Register { name, owner, lease: None, result }),
                 ms(1_420),
             );
         }
         contest.began(&fault, &active, ms(2_520));
         let mut ended = Vec::new();
         for (node, planned) in made_until(&mut contest, ms(4_100)) {
-            if let What::Unregister { name, token, .. } = planned.what {
+            if let Operation::Unregister { name, token, .. } = planned.operation {
                 assert_eq!(token, Some(format!("{name}'s")));
                 ended.push((name, active.side(node)));
             }

@@ -13,7 +13,7 @@ use super::generator::Generator;
 use super::recorder::Recorder;
 use super::resources::Resources;
 use crate::run::faults::active::ActiveFaults;
-use crate::run::history::{ANSWER_DROPPED, Process, Side, What};
+use crate::run::history::{ANSWER_DROPPED, Operation, Process, Side};
 use crate::run::system::{Completion, Running, SystemClient};
 
 /// Time beyond its deadline after which the referee gives up on a call.
@@ -162,12 +162,12 @@ impl RunContext {
     }
 
     /// Makes and records one call of a client.
-    pub async fn call(&self, caller: &mut ClientProcess, what: &What) -> Completion {
+    pub async fn call(&self, caller: &mut ClientProcess, operation: &Operation) -> Completion {
         let process = Process::Client(caller.process);
-        let invoked = self.recorder.invoke(process, caller.node, self.side(caller.node), what);
+        let invoked = self.recorder.invoke(process, caller.node, self.side(caller.node), operation);
         let deadline = Instant::now() + self.settings.timeout;
-        let answer = tokio::time::timeout_at((deadline + MARGIN).into(), caller.client.call(what, deadline)).await;
-        let nothing_known = |why: &str| match what.is_read() {
+        let answer = tokio::time::timeout_at((deadline + MARGIN).into(), caller.client.call(operation, deadline)).await;
+        let nothing_known = |why: &str| match operation.is_read() {
             true => Completion::Fail(why.to_owned()),
             false => Completion::Info(why.to_owned()),
         };

@@ -10,7 +10,7 @@ use rand::rngs::Xoshiro256PlusPlus;
 use rand::seq::IteratorRandom;
 use rand::{RngExt, SeedableRng};
 
-use crate::run::history::{JoinResult, ObjectKey, What};
+use crate::run::history::{JoinResult, ObjectKey, Operation};
 use crate::run::system::{Abilities, Completion};
 
 const NAMES: usize = 12;
@@ -34,7 +34,7 @@ pub struct Generator {
     groups_made: u64,
     owners_made: u64,
     /// Last calls about names that were replaced.
-    last_calls: VecDeque<What>,
+    last_calls: VecDeque<Operation>,
     names_used: BTreeSet<String>,
     groups_used: BTreeSet<String>,
 }
@@ -79,25 +79,25 @@ impl Generator {
     }
 
     /// Returns the next call. Its result is passed to [`learn`](Self::learn).
-    pub fn next_call(&mut self) -> What {
-        if let Some(what) = self.last_calls.pop_front() {
-            return what;
+    pub fn next_call(&mut self) -> Operation {
+        if let Some(operation) = self.last_calls.pop_front() {
+            return operation;
         }
         let about_name = match (self.abilities.names, self.abilities.groups) {
             (true, true) => self.chance.random_ratio(4, 5),
             (names, _) => names,
         };
-        let what = if about_name { self.name_call() } else { self.group_call() };
-        match what.key() {
+        let operation = if about_name { self.name_call() } else { self.group_call() };
+        match operation.key() {
             ObjectKey::Name(name) => self.names_used.insert(name.to_owned()),
             ObjectKey::Group(group) => self.groups_used.insert(group.to_owned()),
             ObjectKey::Other => false,
         };
-        what
+        operation
     }
 
-    pub fn learn(&mut self, what: &What, completion: &Completion) {
-        let (pool, key) = match what.key() {
+    pub fn learn(&mut self, operation: &Operation, completion: &Completion) {
+        let (pool, key) = match operation.key() {
             ObjectKey::Name(name) => (&mut self.names, name),
             ObjectKey::Group(group) => (&mut self.groups, group),
             ObjectKey::Other => return,
@@ -108,43 +108,45 @@ impl Generator {
         match completion {
             Completion::Info(_) => known.unknown += 1,
             Completion::Fail(_) => {}
-            Completion::Ok(What::Register { result: Some(result), .. }) => {
+            Completion::Ok(Operation::Register { result: Some(result), .. }) => {
                 if let Some(token) = result.token() {
                     known.tokens.insert(String::new(), token.to_owned());
                 }
             }
-            Completion::Ok(What::Join { member, result: Some(JoinResult { token, .. }), .. }) if !token.is_empty() => {
+            Completion::Ok(Operation::Join { member, result: Some(JoinResult { token, .. }), .. })
+                if !token.is_empty() =>
+            {
                 known.tokens.insert(member.clone(), token.clone());
             }
             Completion::Ok(_) => {}
         }
     }
 
-    fn name_call(&mut self) -> What {
+    fn name_call(&mut self) -> Operation {
         let at = self.pick(Pool::Names);
         let name = self.names[at].key.clone();
         let token = self.names[at].tokens.get("").cloned();
         match self.chance.random_range(0..100) {
             0..36 => {
                 self.owners_made += 1;
-                What::Register { name, owner: format!("worker-{}", self.owners_made), lease: None, result: None }
+                Operation::Register { name, owner: format!("worker-{}", self.owners_made), lease: None, result: None }
             }
-            36..54 if token.is_some() => What::Unregister { name, token, result: None },
-            36..60 => What::Unregister { name, token: None, result: None },
-            _ => What::Whereis { name, result: None },
+            36..54 if token.is_some() => Operation::Unregister { name, token, result: None },
+            36..60 => Operation::Unregister { name, token: None, result: None },
+            _ => Operation::Whereis { name, result: None },
         }
     }
 
-    fn group_call(&mut self) -> What {
+    fn group_call(&mut self) -> Operation {
         let at = self.pick(Pool::Groups);
         let group = self.groups[at].key.clone();
         let member = format!("guest-{}", self.chance.random_range(1..=MEMBERS));
         let token = self.groups[at].tokens.get(&member).cloned();
         match self.chance.random_range(0..100) {
-            0..38 => What::Join { group, member, lease: None, result: None },
-            38..52 if token.is_some() => What::Leave { group, member, token, result: None },
-            38..60 => What::Leave { group, member, token: None, result: None },
-            _ => What::Members { group, result: None },
+            0..38 => Operation::Join { group, member, lease: None, result: None },
+            38..52 if token.is_some() => Operation::Leave { group, member, token, result: None },
+            38..60 => Operation::Leave { group, member, token: None, result: None },
+            _ => Operation::Members { group, result: None },
         }
     }
 
@@ -188,7 +190,7 @@ impl Generator {
         // get lost, which the analysis would notice.
         if matches!(pool, Pool::Names) && self.chance.random_ratio(2, 3) {
             let token = old.tokens.get("").cloned();
-            self.last_calls.push_back(What::Unregister { name: old.key, token, result: None });
+            self.last_calls.push_back(Operation::Unregister { name: old.key, token, result: None });
         }
     }
 
@@ -221,22 +223,22 @@ mod tests {
     use crate::run::history::RegisterResult;
 
     /// Makes calls and answers each of them.
-    fn run(seed: u64, calls: usize, answer: impl Fn(&What) -> Completion) -> (Vec<What>, Generator) {
+    fn run(seed: u64, calls: usize, answer: impl Fn(&Operation) -> Completion) -> (Vec<Operation>, Generator) {
         let mut generator = Generator::new(seed, Abilities::ALL);
         let made = (0..calls).map(|_| {
-            let what = generator.next_call();
-            generator.learn(&what, &answer(&what));
-            what
+            let operation = generator.next_call();
+            generator.learn(&operation, &answer(&operation));
+            operation
         });
         (made.collect(), generator)
     }
 
-    fn granted(what: &What) -> Completion {
-        let mut what = what.clone();
-        if let What::Register { result, .. } = &mut what {
+    fn granted(operation: &Operation) -> Completion {
+        let mut operation = operation.clone();
+        if let Operation::Register { result, .. } = &mut operation {
             *result = Some(RegisterResult::Granted { token: "7".to_owned() });
         }
-        Completion::Ok(what)
+        Completion::Ok(operation)
     }
 
     #[test]
@@ -254,8 +256,8 @@ mod tests {
     #[test]
     fn no_two_registrations_share_an_owner() {
         let (calls, _) = run(3, 5_000, granted);
-        let owners = calls.iter().filter_map(|what| match what {
-            What::Register { owner, .. } => Some(owner),
+        let owners = calls.iter().filter_map(|operation| match operation {
+            Operation::Register { owner, .. } => Some(owner),
             _ => None,
         });
         let owners = owners.collect::<Vec<_>>();
@@ -265,12 +267,12 @@ mod tests {
     #[test]
     fn every_kind_of_call_is_made() {
         let (calls, _) = run(4, 2_000, granted);
-        let bare = |what: &What| matches!(what, What::Unregister { token: None, .. });
-        let by_token = |what: &What| matches!(what, What::Unregister { token: Some(_), .. });
+        let bare = |operation: &Operation| matches!(operation, Operation::Unregister { token: None, .. });
+        let by_token = |operation: &Operation| matches!(operation, Operation::Unregister { token: Some(_), .. });
         assert!(calls.iter().any(bare) && calls.iter().any(by_token));
         for word in ["register", "unregister", "whereis", "join", "leave", "members"] {
-            let made = |what: &What| serde_json::to_value(what).unwrap()["f"] == word;
-            assert!(calls.iter().filter(|what| made(what)).count() > 50, "{word}");
+            let made = |operation: &Operation| serde_json::to_value(operation).unwrap()["f"] == word;
+            assert!(calls.iter().filter(|operation| made(operation)).count() > 50, "{word}");
         }
     }
 
@@ -278,8 +280,8 @@ mod tests {
     fn a_name_with_too_many_unknown_outcomes_retires() {
         let (calls, generator) = run(5, 3_000, |_| Completion::Info("timeout".to_owned()));
         let mut per_name = BTreeMap::new();
-        for what in &calls {
-            if let ObjectKey::Name(name) = what.key() {
+        for operation in &calls {
+            if let ObjectKey::Name(name) = operation.key() {
                 *per_name.entry(name).or_insert(0) += 1;
             }
         }
@@ -293,8 +295,8 @@ mod tests {
         let mut generator = Generator::new(6, Abilities::ALL);
         let mut open = BTreeMap::new();
         for _ in 0..1_000 {
-            let what = generator.next_call();
-            *open.entry(format!("{:?}", what.key())).or_insert(0) += 1;
+            let operation = generator.next_call();
+            *open.entry(format!("{:?}", operation.key())).or_insert(0) += 1;
         }
         assert!(open.values().all(|calls| *calls <= OPEN_MAX), "{open:?}");
     }

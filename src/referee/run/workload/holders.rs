@@ -14,7 +14,7 @@ use quorate_api::NodeId;
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt, SeedableRng};
 
-use crate::run::history::{CreateLeaseResult, EndResult, KeepAliveResult, RegisterResult, What};
+use crate::run::history::{CreateLeaseResult, EndResult, KeepAliveResult, Operation, RegisterResult};
 use crate::run::system::{Abilities, Completion};
 
 /// Names that holders compete for at a time.
@@ -40,7 +40,7 @@ pub const PREFIX: &str = "lock-";
 pub enum HolderStep {
     /// Call whose result the holder needs for its next step.
     Call {
-        what: What,
+        operation: Operation,
         node: NodeId,
     },
     /// Write to the resource that the name guards.
@@ -174,7 +174,7 @@ impl HoldingClient {
             stops_at: now + ttl + Duration::from_millis(self.chance.random_range(500..3_000)),
             ending,
         });
-        HolderStep::Call { what: What::CreateLease { lease, ttl_ms, result: None }, node: self.home }
+        HolderStep::Call { operation: Operation::CreateLease { lease, ttl_ms, result: None }, node: self.home }
     }
 
     fn keep_alive(&mut self) -> HolderStep {
@@ -187,7 +187,7 @@ impl HoldingClient {
             false => self.home,
         };
         let (lease, seen) = (held.lease.clone(), held.seen.clone());
-        HolderStep::Call { what: What::KeepAlive { lease, seen, result: None }, node }
+        HolderStep::Call { operation: Operation::KeepAlive { lease, seen, result: None }, node }
     }
 
     /// Returns the next step for one of the names, or for the group.
@@ -200,7 +200,7 @@ impl HoldingClient {
             match &claim.token {
                 None if now >= claim.next_try => {
                     return Some(HolderStep::Call {
-                        what: What::Register { name, owner, lease: Some(lease), result: None },
+                        operation: Operation::Register { name, owner, lease: Some(lease), result: None },
                         node,
                     });
                 }
@@ -212,7 +212,7 @@ impl HoldingClient {
                     claim.next_renewal = now + RENEW_PERIOD;
                     let token = token.clone();
                     return Some(HolderStep::Call {
-                        what: What::Renew { name, owner, lease: Some(lease), token, result: None },
+                        operation: Operation::Renew { name, owner, lease: Some(lease), token, result: None },
                         node,
                     });
                 }
@@ -220,8 +220,8 @@ impl HoldingClient {
             }
         }
         let claim = held.group.as_mut().filter(|claim| claim.token.is_none() && now >= claim.next_try)?;
-        let what = What::Join { group: claim.key.clone(), member: owner, lease: Some(lease), result: None };
-        Some(HolderStep::Call { what, node })
+        let operation = Operation::Join { group: claim.key.clone(), member: owner, lease: Some(lease), result: None };
+        Some(HolderStep::Call { operation, node })
     }
 
     fn stop(&mut self, now: Duration) -> HolderStep {
@@ -244,13 +244,13 @@ impl HoldingClient {
             }
             Ending::Revoke => {
                 self.end(now);
-                HolderStep::Call { what: What::Revoke { lease, result: None }, node }
+                HolderStep::Call { operation: Operation::Revoke { lease, result: None }, node }
             }
             Ending::GiveUp => {
                 match held.names.iter_mut().find_map(|claim| Some((claim.key.clone(), claim.token.take()?))) {
                     Some((name, token)) => {
                         let token = Some(token).filter(|token| !token.is_empty());
-                        HolderStep::Call { what: What::Unregister { name, token, result: None }, node }
+                        HolderStep::Call { operation: Operation::Unregister { name, token, result: None }, node }
                     }
                     None => {
                         self.end(now);
@@ -267,16 +267,16 @@ impl HoldingClient {
     }
 
     /// Takes the result of a call that was sent at `sent`.
-    pub fn learn(&mut self, what: &What, completion: &Completion, sent: Duration, now: Duration) {
+    pub fn learn(&mut self, operation: &Operation, completion: &Completion, sent: Duration, now: Duration) {
         let Some(held) = self.held.as_mut() else { return };
         let answer = match completion {
             Completion::Ok(answer) => answer,
             // The call may have had an effect that nobody knows. The end of the lease removes it.
-            Completion::Info(_) if !matches!(what, What::KeepAlive { .. } | What::Renew { .. }) => {
+            Completion::Info(_) if !matches!(operation, Operation::KeepAlive { .. } | Operation::Renew { .. }) => {
                 return self.end(now);
             }
             Completion::Info(_) | Completion::Fail(_) => {
-                held.failed(what, now);
+                held.failed(operation, now);
                 if !held.made || now > held.certain_until + held.ttl {
                     self.end(now);
                 }
@@ -284,12 +284,12 @@ impl HoldingClient {
             }
         };
         match answer {
-            What::CreateLease { result: Some(CreateLeaseResult::Made), .. } => {
+            Operation::CreateLease { result: Some(CreateLeaseResult::Made), .. } => {
                 held.made = true;
                 held.certain_until = sent + held.ttl;
             }
-            What::CreateLease { .. } => self.end(now),
-            What::KeepAlive { result: Some(KeepAliveResult::Alive { lost, moved }), .. } => {
+            Operation::CreateLease { .. } => self.end(now),
+            Operation::KeepAlive { result: Some(KeepAliveResult::Alive { lost, moved }), .. } => {
                 held.certain_until = sent + held.ttl;
                 held.next_keep = now + held.ttl / 4;
                 for record in lost {
@@ -301,41 +301,43 @@ impl HoldingClient {
                     held.names.iter_mut().chain(&mut held.group).for_each(|claim| claim.token = None);
                 }
             }
-            What::KeepAlive { result: Some(KeepAliveResult::Unknown), .. } if now < held.certain_until + held.ttl => {
+            Operation::KeepAlive { result: Some(KeepAliveResult::Unknown), .. }
+                if now < held.certain_until + held.ttl =>
+            {
                 held.next_keep = now + RETRY_AFTER;
             }
-            What::KeepAlive { .. } => self.end(now),
-            What::Register { name, result: Some(result), .. } => match result {
+            Operation::KeepAlive { .. } => self.end(now),
+            Operation::Register { name, result: Some(result), .. } => match result {
                 RegisterResult::Granted { token } | RegisterResult::Held { token } => held.granted(name, token, now),
-                RegisterResult::Taken { .. } | RegisterResult::Stale => held.failed(what, now),
+                RegisterResult::Taken { .. } | RegisterResult::Stale => held.failed(operation, now),
                 RegisterResult::NoLease => self.end(now),
             },
-            What::Renew { name, result: Some(RegisterResult::Stale | RegisterResult::Taken { .. }), .. } => {
+            Operation::Renew { name, result: Some(RegisterResult::Stale | RegisterResult::Taken { .. }), .. } => {
                 held.names.retain(|claim| claim.key != *name);
             }
-            What::Renew { result: Some(RegisterResult::NoLease), .. } => self.end(now),
-            What::Join { result: Some(joined), .. } => match (joined.no_lease, &mut held.group) {
+            Operation::Renew { result: Some(RegisterResult::NoLease), .. } => self.end(now),
+            Operation::Join { result: Some(joined), .. } => match (joined.no_lease, &mut held.group) {
                 (true, _) => self.end(now),
                 (false, Some(claim)) => claim.token = Some(joined.token.clone()),
                 (false, None) => {}
             },
-            What::Unregister { result: Some(EndResult::Now | EndResult::Before), .. } => {}
+            Operation::Unregister { result: Some(EndResult::Now | EndResult::Before), .. } => {}
             _ => {}
         }
     }
 }
 
 impl HeldLease {
-    fn failed(&mut self, what: &What, now: Duration) {
-        match what {
-            What::KeepAlive { .. } => self.next_keep = now + self.ttl / 8,
-            What::Register { name, .. } => {
+    fn failed(&mut self, operation: &Operation, now: Duration) {
+        match operation {
+            Operation::KeepAlive { .. } => self.next_keep = now + self.ttl / 8,
+            Operation::Register { name, .. } => {
                 self.names
                     .iter_mut()
                     .filter(|claim| claim.key == *name)
                     .for_each(|claim| claim.next_try = now + RETRY_AFTER);
             }
-            What::Join { .. } => self.group.iter_mut().for_each(|claim| claim.next_try = now + RETRY_AFTER),
+            Operation::Join { .. } => self.group.iter_mut().for_each(|claim| claim.next_try = now + RETRY_AFTER),
             _ => {}
         }
     }
@@ -363,15 +365,15 @@ mod tests {
     use super::*;
 
     /// Runs a holder for so many milliseconds, and returns its steps with their times.
-    fn run_holder(ms: u64, answer: impl Fn(&What) -> Completion) -> Vec<(u64, HolderStep)> {
+    fn run_holder(ms: u64, answer: impl Fn(&Operation) -> Completion) -> Vec<(u64, HolderStep)> {
         let mut holder = HoldingClient::new(1, 1, vec![1, 2, 3], Abilities::ALL, 9);
         let (mut at, mut done) = (0, Vec::new());
         while at < ms {
             let now = Duration::from_millis(at);
             let step = holder.next(now);
             match &step {
-                HolderStep::Call { what, .. } => {
-                    holder.learn(what, &answer(what), now, now);
+                HolderStep::Call { operation, .. } => {
+                    holder.learn(operation, &answer(operation), now, now);
                     at += 1;
                 }
                 HolderStep::Write { .. } => {}
@@ -382,25 +384,27 @@ mod tests {
         done
     }
 
-    fn granted(what: &What) -> Completion {
-        let mut what = what.clone();
-        match &mut what {
-            What::CreateLease { result, .. } => *result = Some(CreateLeaseResult::Made),
-            What::KeepAlive { result, .. } => *result = Some(KeepAliveResult::Alive { lost: Vec::new(), moved: false }),
-            What::Register { result, .. } => *result = Some(RegisterResult::Granted { token: "7".to_owned() }),
-            What::Renew { result, .. } => *result = Some(RegisterResult::Held { token: "7".to_owned() }),
-            What::Unregister { result, .. } | What::Revoke { result, .. } => *result = Some(EndResult::Now),
+    fn granted(operation: &Operation) -> Completion {
+        let mut operation = operation.clone();
+        match &mut operation {
+            Operation::CreateLease { result, .. } => *result = Some(CreateLeaseResult::Made),
+            Operation::KeepAlive { result, .. } => {
+                *result = Some(KeepAliveResult::Alive { lost: Vec::new(), moved: false })
+            }
+            Operation::Register { result, .. } => *result = Some(RegisterResult::Granted { token: "7".to_owned() }),
+            Operation::Renew { result, .. } => *result = Some(RegisterResult::Held { token: "7".to_owned() }),
+            Operation::Unregister { result, .. } | Operation::Revoke { result, .. } => *result = Some(EndResult::Now),
             _ => {}
         }
-        Completion::Ok(what)
+        Completion::Ok(operation)
     }
 
     #[test]
     fn a_long_run_makes_every_kind_of_lease_call() {
         let done = run_holder(60_000, granted);
         let called = done.iter().filter_map(|(_, step)| match step {
-            HolderStep::Call { what, .. } => {
-                Some(serde_json::to_value(what).unwrap()["f"].as_str().unwrap().to_owned())
+            HolderStep::Call { operation, .. } => {
+                Some(serde_json::to_value(operation).unwrap()["f"].as_str().unwrap().to_owned())
             }
             _ => None,
         });
@@ -417,7 +421,7 @@ mod tests {
         let last_keep = |until: usize, lease: &str| {
             let kept = done[..until].iter().rev().find_map(|(at, step)| match step {
                 HolderStep::Call {
-                    what: What::KeepAlive { lease: of, .. } | What::CreateLease { lease: of, .. },
+                    operation: Operation::KeepAlive { lease: of, .. } | Operation::CreateLease { lease: of, .. },
                     ..
                 } => (of == lease).then_some(*at),
                 _ => None,
@@ -435,7 +439,7 @@ mod tests {
     fn no_owner_has_two_leases_and_no_lease_two_owners() {
         let mut pairs = BTreeSet::new();
         for (_, step) in run_holder(30_000, granted) {
-            if let HolderStep::Call { what: What::Register { owner, lease, .. }, .. } = step {
+            if let HolderStep::Call { operation: Operation::Register { owner, lease, .. }, .. } = step {
                 pairs.insert((owner, lease.unwrap()));
             }
         }
@@ -444,11 +448,12 @@ mod tests {
 
     #[test]
     fn a_lease_without_answers_is_abandoned() {
-        let done = run_holder(20_000, |what| match what {
-            What::KeepAlive { .. } => Completion::Fail("no leader".to_owned()),
+        let done = run_holder(20_000, |operation| match operation {
+            Operation::KeepAlive { .. } => Completion::Fail("no leader".to_owned()),
             other => granted(other),
         });
-        let created = done.iter().filter(|(_, s)| matches!(s, HolderStep::Call { what: What::CreateLease { .. }, .. }));
+        let created =
+            done.iter().filter(|(_, s)| matches!(s, HolderStep::Call { operation: Operation::CreateLease { .. }, .. }));
         assert!(created.count() > 3);
     }
 }

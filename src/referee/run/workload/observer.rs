@@ -9,7 +9,7 @@ use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval, sleep};
 
 use super::context::RunContext;
-use crate::run::history::{Conflict, Process, View, What};
+use crate::run::history::{Conflict, Operation, Process, View};
 use crate::run::system::Completion;
 
 const OBSERVATION_TIMEOUT: Duration = Duration::from_millis(1_000);
@@ -71,10 +71,10 @@ fn as_set(records: &Option<Vec<Conflict>>) -> BTreeSet<&Conflict> {
 
 async fn observe(run: &RunContext, node: NodeId) -> Option<View> {
     let nothing = View { node, names: BTreeMap::new(), groups: BTreeMap::new(), leader: None };
-    let pending = run.recorder.invoke(Process::Observer, node, run.side(node), &What::View(nothing));
+    let pending = run.recorder.invoke(Process::Observer, node, run.side(node), &Operation::View(nothing));
     match run.running.view(node, Instant::now() + OBSERVATION_TIMEOUT).await {
         Ok(view) => {
-            run.recorder.complete(pending, Completion::Ok(What::View(view.clone())));
+            run.recorder.complete(pending, Completion::Ok(Operation::View(view.clone())));
             Some(view)
         }
         Err(why) => {
@@ -91,14 +91,14 @@ fn all_equal<T: PartialEq>(mut all: impl Iterator<Item = Option<T>>) -> bool {
 }
 
 /// Does the same at every node that is up, at all nodes at once.
-pub async fn at_all<T, F>(run: &Arc<RunContext>, what: impl Fn(Arc<RunContext>, NodeId) -> F) -> Vec<(NodeId, T)>
+pub async fn at_all<T, F>(run: &Arc<RunContext>, operation: impl Fn(Arc<RunContext>, NodeId) -> F) -> Vec<(NodeId, T)>
 where
     T: Send + 'static,
     F: Future<Output = T> + Send + 'static,
 {
     let mut tasks = JoinSet::new();
     for node in run.up() {
-        let done = what(run.clone(), node);
+        let done = operation(run.clone(), node);
         tasks.spawn(async move { (node, done.await) });
     }
     let mut all = tasks.join_all().await;

@@ -8,7 +8,7 @@ use std::time::Instant;
 
 use quorate_api::NodeId;
 
-use crate::run::history::{Conflict, EventKind, Header, HistoryEvent, Process, Side, What};
+use crate::run::history::{Conflict, EventKind, Header, HistoryEvent, Operation, Process, Side};
 use crate::run::system::Completion;
 use crate::run::watched::WatcherEvent;
 
@@ -32,7 +32,7 @@ pub struct PendingCall {
     index: u64,
     process: Process,
     node: NodeId,
-    what: What,
+    operation: Operation,
 }
 
 impl Recorder {
@@ -48,28 +48,28 @@ impl Recorder {
         self.recorded().weight >= WEIGHT_MAX
     }
 
-    pub fn invoke(&self, process: Process, node: NodeId, side: Side, what: &What) -> PendingCall {
+    pub fn invoke(&self, process: Process, node: NodeId, side: Side, operation: &Operation) -> PendingCall {
         let index = self.add(|event| HistoryEvent {
             kind: EventKind::Invoke,
             process,
-            what: what.clone(),
+            operation: operation.clone(),
             node: Some(node),
             side: Some(side),
             ..event
         });
-        PendingCall { index, process, node, what: what.clone() }
+        PendingCall { index, process, node, operation: operation.clone() }
     }
 
     pub fn complete(&self, pending: PendingCall, completion: Completion) {
-        let (kind, what, error) = match completion {
-            Completion::Ok(what) => (EventKind::Ok, what, None),
-            Completion::Fail(error) => (EventKind::Fail, pending.what, Some(error)),
-            Completion::Info(error) => (EventKind::Info, pending.what, Some(error)),
+        let (kind, operation, error) = match completion {
+            Completion::Ok(operation) => (EventKind::Ok, operation, None),
+            Completion::Fail(error) => (EventKind::Fail, pending.operation, Some(error)),
+            Completion::Info(error) => (EventKind::Info, pending.operation, Some(error)),
         };
         self.add(|event| HistoryEvent {
             kind,
             process: pending.process,
-            what,
+            operation,
             node: Some(pending.node),
             error,
             end_of: Some(pending.index),
@@ -77,23 +77,23 @@ impl Recorder {
         });
     }
 
-    pub fn nemesis(&self, what: What) {
-        self.add(|event| HistoryEvent { kind: EventKind::Info, process: Process::Nemesis, what, ..event });
+    pub fn nemesis(&self, operation: Operation) {
+        self.add(|event| HistoryEvent { kind: EventKind::Info, process: Process::Nemesis, operation, ..event });
     }
 
     pub fn watcher(&self, watcher: u64, node: NodeId, event: WatcherEvent) {
-        let (kind, process, what) = (EventKind::Ok, Process::Watcher(watcher), What::Watched(event));
-        self.add(|event| HistoryEvent { kind, process, what, node: Some(node), ..event });
+        let (kind, process, operation) = (EventKind::Ok, Process::Watcher(watcher), Operation::Watched(event));
+        self.add(|event| HistoryEvent { kind, process, operation, node: Some(node), ..event });
     }
 
-    pub fn resource(&self, what: What) {
-        self.add(|event| HistoryEvent { kind: EventKind::Ok, process: Process::Resource, what, ..event });
+    pub fn resource(&self, operation: Operation) {
+        self.add(|event| HistoryEvent { kind: EventKind::Ok, process: Process::Resource, operation, ..event });
     }
 
     pub fn conflicts(&self, node: NodeId, side: Side, records: Vec<Conflict>) {
-        let what = What::Conflicts { records };
+        let operation = Operation::Conflicts { records };
         let (kind, process) = (EventKind::Ok, Process::Observer);
-        self.add(|event| HistoryEvent { kind, process, what, node: Some(node), side: Some(side), ..event });
+        self.add(|event| HistoryEvent { kind, process, operation, node: Some(node), side: Some(side), ..event });
     }
 
     /// Returns all events so far, and begins anew.
@@ -110,13 +110,13 @@ impl Recorder {
             time: u64::try_from(self.began.elapsed().as_nanos()).unwrap_or(u64::MAX),
             kind: EventKind::Info,
             process: Process::Observer,
-            what: What::Conflicts { records: Vec::new() },
+            operation: Operation::Conflicts { records: Vec::new() },
             node: None,
             side: None,
             error: None,
             end_of: None,
         });
-        recorded.weight += weight(&event.what);
+        recorded.weight += weight(&event.operation);
         recorded.events.push(event);
         index
     }
@@ -127,11 +127,11 @@ impl Recorder {
     }
 }
 
-fn weight(what: &What) -> u64 {
-    match what {
-        What::View(view) => 1 + (view.names.len() + view.groups.values().map(|g| g.len()).sum::<usize>()) as u64,
-        What::Conflicts { records } => 1 + records.len() as u64,
-        What::Watched(WatcherEvent::Change { changes, .. }) => 1 + changes.len() as u64,
+fn weight(operation: &Operation) -> u64 {
+    match operation {
+        Operation::View(view) => 1 + (view.names.len() + view.groups.values().map(|g| g.len()).sum::<usize>()) as u64,
+        Operation::Conflicts { records } => 1 + records.len() as u64,
+        Operation::Watched(WatcherEvent::Change { changes, .. }) => 1 + changes.len() as u64,
         _ => 1,
     }
 }

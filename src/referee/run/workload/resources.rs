@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 
 use super::recorder::Recorder;
-use crate::run::history::What;
+use crate::run::history::Operation;
 
 /// One resource for each name. Resources begin without any token.
 #[derive(Default)]
@@ -42,7 +42,7 @@ impl Resources {
             all.insert(name.to_owned(), (order, token.to_owned()));
         }
         // Recorded under the lock, so that the events have the order of the decisions.
-        recorder.resource(What::GuardedWrite {
+        recorder.resource(Operation::GuardedWrite {
             name: name.to_owned(),
             owner: owner.to_owned(),
             token: token.to_owned(),
@@ -69,8 +69,8 @@ mod tests {
         for token in ["5", "5", "7", "6", "7"] {
             resources.write(&recorder, "x", "a", token);
         }
-        let accepted = recorder.take().into_iter().map(|event| match event.what {
-            What::GuardedWrite { accepted, .. } => accepted,
+        let accepted = recorder.take().into_iter().map(|event| match event.operation {
+            Operation::GuardedWrite { accepted, .. } => accepted,
             other => panic!("{other:?}"),
         });
         assert_eq!(accepted.collect::<Vec<_>>(), [true, true, true, false, true]);

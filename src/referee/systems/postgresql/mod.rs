@@ -24,7 +24,7 @@ use tokio::task::JoinSet;
 
 use self::database::{Database, SCHEMA, owner_and_token};
 use self::two_phase::{Coordinator, TwoPhaseStore};
-use crate::run::history::{View, What};
+use crate::run::history::{Operation, View};
 use crate::run::system::{Abilities, Completion, Promises, Running, System, SystemClient};
 use crate::systems::TestEnvironment;
 use crate::systems::entry_store::{CallError, StoreClient, call, completion, view_of_keys};
@@ -254,10 +254,10 @@ struct DatabaseClient {
 
 #[async_trait]
 impl SystemClient for DatabaseClient {
-    async fn call(&mut self, what: &What, deadline: Instant) -> Completion {
-        let result = self.process.run(call(&mut self.database, what, deadline)).await;
+    async fn call(&mut self, operation: &Operation, deadline: Instant) -> Completion {
+        let result = self.process.run(call(&mut self.database, operation, deadline)).await;
         completion(
-            what,
+            operation,
             result.unwrap_or_else(|killed| {
                 self.database.close();
                 Err(CallError::from(killed))

@@ -14,8 +14,8 @@ use quorate_api::{
 use quorate_client::{Call, CallOptions, Caller, CommandError};
 
 use crate::run::history::{
-    Conflict, CreateLeaseResult, EndResult, JoinResult, KeepAliveResult, MembersResult, RegisterResult, View, What,
-    WhereisResult,
+    Conflict, CreateLeaseResult, EndResult, JoinResult, KeepAliveResult, MembersResult, Operation, RegisterResult,
+    View, WhereisResult,
 };
 use crate::run::system::{Completion, SystemClient};
 
@@ -40,14 +40,14 @@ impl RegistryClient {
         Self { caller, mode, guarantees }
     }
 
-    async fn command(&self, what: &What, action: Action, options: &CallOptions) -> Completion {
+    async fn command(&self, operation: &Operation, action: Action, options: &CallOptions) -> Completion {
         match self.caller.call(Call::execute(self.mode, &action), options).await {
             // Too few nodes have the write, and those that have it keep it.
             Ok(Reply { provenance: Provenance { acks: Some((have, wanted)), .. }, .. }) if have < wanted => {
                 Completion::Info(format!("{have} of {wanted} nodes have it"))
             }
-            Ok(reply) => match with_outcome(what, &reply) {
-                Some(what) => Completion::Ok(what),
+            Ok(reply) => match with_outcome(operation, &reply) {
+                Some(operation) => Completion::Ok(operation),
                 // A strange outcome does not prove that nothing was done.
                 None => Completion::Info(format!("an outcome that does not fit the call: {:?}", reply.value)),
             },
@@ -55,10 +55,10 @@ impl RegistryClient {
         }
     }
 
-    async fn query(&self, what: &What, query: Query, options: &CallOptions) -> Completion {
+    async fn query(&self, operation: &Operation, query: Query, options: &CallOptions) -> Completion {
         match self.caller.call(Call::query(self.mode, &query), options).await {
-            Ok(reply) => match with_answer(what, &reply) {
-                Some(what) => Completion::Ok(what),
+            Ok(reply) => match with_answer(operation, &reply) {
+                Some(operation) => Completion::Ok(operation),
                 None => Completion::Fail(format!("an answer that does not fit the question: {:?}", reply.value)),
             },
             Err(cause) => Completion::Fail(cause.to_string()),
@@ -81,7 +81,7 @@ impl RegistryClient {
             Ok(Err(other)) => return Completion::Info(format!("a refusal that does not fit the call: {other:?}")),
             Err(error) => return without_outcome(error),
         };
-        Completion::Ok(What::KeepAlive { lease: lease.to_owned(), seen: seen.to_vec(), result: Some(result) })
+        Completion::Ok(Operation::KeepAlive { lease: lease.to_owned(), seen: seen.to_vec(), result: Some(result) })
     }
 }
 
@@ -94,16 +94,16 @@ fn without_outcome(error: CommandError) -> Completion {
 
 #[async_trait]
 impl SystemClient for RegistryClient {
-    async fn call(&mut self, what: &What, deadline: Instant) -> Completion {
+    async fn call(&mut self, operation: &Operation, deadline: Instant) -> Completion {
         let timeout = deadline.saturating_duration_since(Instant::now());
         let Guarantees { consistency, acks } = self.guarantees;
         let options = CallOptions { timeout, consistency, acks, ..CallOptions::default() };
-        if let What::KeepAlive { lease, seen, .. } = what {
+        if let Operation::KeepAlive { lease, seen, .. } = operation {
             return self.keep_alive(lease, seen, &options).await;
         }
-        match to_request(self.mode, what) {
-            Ok(Request::Command(action)) => self.command(what, action, &options).await,
-            Ok(Request::Query(query)) => self.query(what, query, &options).await,
+        match to_request(self.mode, operation) {
+            Ok(Request::Command(action)) => self.command(operation, action, &options).await,
+            Ok(Request::Query(query)) => self.query(operation, query, &options).await,
             // Nothing was sent.
             Err(why) => Completion::Fail(format!("{why:#}")),
         }
@@ -116,53 +116,55 @@ enum Request {
 }
 
 /// Translates a call into the registry's command or query.
-fn to_request(mode: Mode, what: &What) -> anyhow::Result<Request> {
+fn to_request(mode: Mode, operation: &Operation) -> anyhow::Result<Request> {
     let token = |token: &Option<String>| token.as_deref().map(|token| Token::parse(mode, token)).transpose();
     let lease = |lease: &Option<String>| lease.as_deref().map(str::parse::<LeaseId>).transpose();
     let register = |name: &str, owner: &str, under: &Option<String>, condition: Condition| {
         let (name, owner) = (name.parse()?, owner.parse()?);
         anyhow::Ok(Action::register(name, owner, Meta::empty(), lease(under)?).with_condition(condition))
     };
-    Ok(Request::Command(match what {
-        What::Register { name, owner, lease, .. } => register(name, owner, lease, Condition::Free)?,
-        What::Renew { name, owner, lease, token, .. } => {
+    Ok(Request::Command(match operation {
+        Operation::Register { name, owner, lease, .. } => register(name, owner, lease, Condition::Free)?,
+        Operation::Renew { name, owner, lease, token, .. } => {
             register(name, owner, lease, Condition::Token(Token::parse(mode, token)?))?
         }
-        What::CreateLease { lease, ttl_ms, .. } => {
+        Operation::CreateLease { lease, ttl_ms, .. } => {
             Action::CreateLease { lease: Some(lease.parse()?), ttl_ms: *ttl_ms, credential: None }
         }
-        What::Revoke { lease, .. } => Action::RevokeLease { lease: lease.parse()?, by: None },
-        What::Unregister { name, token: of, .. } => Action::Unregister { name: name.parse()?, token: token(of)? },
-        What::Join { group, member, lease: under, .. } => {
+        Operation::Revoke { lease, .. } => Action::RevokeLease { lease: lease.parse()?, by: None },
+        Operation::Unregister { name, token: of, .. } => Action::Unregister { name: name.parse()?, token: token(of)? },
+        Operation::Join { group, member, lease: under, .. } => {
             let (group, member) = (group.parse()?, member.parse()?);
             Action::Join { group, member, meta: Meta::empty(), lease: lease(under)? }
         }
-        What::Leave { group, member, token: of, .. } => {
+        Operation::Leave { group, member, token: of, .. } => {
             Action::Leave { group: group.parse()?, member: member.parse()?, token: token(of)? }
         }
-        What::Whereis { name, .. } => return Ok(Request::Query(Query::Whereis { name: name.parse()?, token: None })),
-        What::Members { group, .. } => {
+        Operation::Whereis { name, .. } => {
+            return Ok(Request::Query(Query::Whereis { name: name.parse()?, token: None }));
+        }
+        Operation::Members { group, .. } => {
             let (group, page) = (group.parse()?, whole_page(None));
             return Ok(Request::Query(Query::Members { group, page, node: None }));
         }
-        What::KeepAlive { .. }
-        | What::GuardedWrite { .. }
-        | What::Watched(_)
-        | What::Fault(_)
-        | What::Probe { .. }
-        | What::View(_)
-        | What::Conflicts { .. } => bail!("no command and no question"),
+        Operation::KeepAlive { .. }
+        | Operation::GuardedWrite { .. }
+        | Operation::Watched(_)
+        | Operation::Fault(_)
+        | Operation::Probe { .. }
+        | Operation::View(_)
+        | Operation::Conflicts { .. } => bail!("no command and no question"),
     }))
 }
 
 /// Returns the call with its outcome. None: a call of this kind cannot have that outcome.
-fn with_outcome(what: &What, reply: &Reply<Outcome>) -> Option<What> {
-    let (mut what, outcome) = (what.clone(), &reply.value);
-    match &mut what {
-        What::Register { result, .. } | What::Renew { result, .. } => *result = Some(registered(outcome)?),
-        What::Unregister { result, .. } | What::Leave { result, .. } => *result = Some(ended(outcome)?),
-        What::Revoke { result, .. } => *result = Some(revoked(outcome)?),
-        What::CreateLease { result, .. } => {
+fn with_outcome(operation: &Operation, reply: &Reply<Outcome>) -> Option<Operation> {
+    let (mut operation, outcome) = (operation.clone(), &reply.value);
+    match &mut operation {
+        Operation::Register { result, .. } | Operation::Renew { result, .. } => *result = Some(registered(outcome)?),
+        Operation::Unregister { result, .. } | Operation::Leave { result, .. } => *result = Some(ended(outcome)?),
+        Operation::Revoke { result, .. } => *result = Some(revoked(outcome)?),
+        Operation::CreateLease { result, .. } => {
             *result = Some(match outcome {
                 Outcome::LeaseCreated { .. } | Outcome::LeaseHeld { .. } => CreateLeaseResult::Made,
                 Outcome::Refused(Refusal::LeaseTaken | Refusal::LeaseExpired) => CreateLeaseResult::Refused,
@@ -171,7 +173,7 @@ fn with_outcome(what: &What, reply: &Reply<Outcome>) -> Option<What> {
                 }
             });
         }
-        What::Join { result, .. } => {
+        Operation::Join { result, .. } => {
             let (token, new, no_lease) = match outcome {
                 Outcome::Granted { entry, .. } => (entry.token.to_string(), true, false),
                 Outcome::Held { entry } => (entry.token.to_string(), false, false),
@@ -184,7 +186,7 @@ fn with_outcome(what: &What, reply: &Reply<Outcome>) -> Option<What> {
         }
         _ => return None,
     }
-    Some(what)
+    Some(operation)
 }
 
 fn registered(outcome: &Outcome) -> Option<RegisterResult> {
@@ -230,18 +232,18 @@ fn ended(outcome: &Outcome) -> Option<EndResult> {
 }
 
 /// Returns the query with its answer. None: the answer belongs to another kind of query.
-fn with_answer(what: &What, reply: &Reply<Answer>) -> Option<What> {
-    let mut what = what.clone();
-    match (&mut what, &reply.value) {
-        (What::Whereis { result, .. }, Answer::Entry(entry)) => {
+fn with_answer(operation: &Operation, reply: &Reply<Answer>) -> Option<Operation> {
+    let mut operation = operation.clone();
+    match (&mut operation, &reply.value) {
+        (Operation::Whereis { result, .. }, Answer::Entry(entry)) => {
             let (owner, token) = (entry.holder_text().to_owned(), entry.token.to_string());
             *result = Some(WhereisResult { owner: Some(owner), token: Some(token) });
         }
-        (What::Whereis { result, .. }, Answer::Refused(Refusal::NotFound)) => {
+        (Operation::Whereis { result, .. }, Answer::Refused(Refusal::NotFound)) => {
             *result = Some(WhereisResult { owner: None, token: None });
         }
         // All members of a group in the workload fit on one page.
-        (What::Members { result, .. }, Answer::Entries { entries, next: None }) => {
+        (Operation::Members { result, .. }, Answer::Entries { entries, next: None }) => {
             let mut members = BTreeSet::new();
             let all = entries.iter().map(|entry| entry.holder_text().to_owned());
             let twice = all.filter(|member| !members.insert(member.clone())).collect();
@@ -249,7 +251,7 @@ fn with_answer(what: &What, reply: &Reply<Answer>) -> Option<What> {
         }
         _ => return None,
     }
-    Some(what)
+    Some(operation)
 }
 
 fn cp_revision(revision: &Revision) -> Option<u64> {

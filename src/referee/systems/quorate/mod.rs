@@ -31,7 +31,7 @@ use super::{TestEnvironment, clock, disk, network};
 use crate::run::faults::actions::ActionName;
 use crate::run::faults::active::BrokenLinks;
 use crate::run::history::{Conflict, View};
-use crate::run::system::{Abilities, Corrupted, Promises, Reach, Running, System, SystemClient, Watcher};
+use crate::run::system::{Abilities, CorruptionOutcome, Promises, Reach, Running, System, SystemClient, Watcher};
 
 /// Attempts to start a cluster, if other programs take its ports first.
 const STARTS_MAX: usize = 3;
@@ -365,17 +365,17 @@ impl Running for Cluster {
         Ok(last_words)
     }
 
-    async fn corrupt(&self, node: NodeId, seed: u64) -> anyhow::Result<Corrupted> {
+    async fn corrupt(&self, node: NodeId, seed: u64) -> anyhow::Result<CorruptionOutcome> {
         let node = self.node(node)?;
         let damage = disk::damage_file(&node.data_dir(), seed)?;
         node.start(&self.spawner, &self.environment)?;
         // The caller has a timeout for this.
         loop {
             if node.process.check_alive().is_err() {
-                return Ok(Corrupted::Refused(format!("{damage}; it said: {}", node.process.last_log_line())));
+                return Ok(CorruptionOutcome::Refused(format!("{damage}; it said: {}", node.process.last_log_line())));
             }
             if self.is_ready(node).await {
-                return Ok(Corrupted::Runs(format!("{damage}; it serves nevertheless")));
+                return Ok(CorruptionOutcome::Runs(format!("{damage}; it serves nevertheless")));
             }
             sleep(POLL_PERIOD).await;
         }

@@ -19,7 +19,7 @@ use tokio::time::{MissedTickBehavior, interval, sleep, timeout_at};
 
 use super::protocol::{Answer, CallId, Change, Outbox, Protocol, TICK, answered};
 use crate::run::faults::active::{BrokenLinks, DirectedLink};
-use crate::run::history::{Conflict, View, What};
+use crate::run::history::{Conflict, Operation, View};
 use crate::run::system::{Completion, MODEL, Reach, Running, SystemClient};
 
 /// Messages after which a cut can fall: the longest protocol has five in a row.
@@ -277,15 +277,15 @@ struct NodeClient<M> {
 
 #[async_trait]
 impl<M: Send + 'static> SystemClient for NodeClient<M> {
-    async fn call(&mut self, what: &What, deadline: Instant) -> Completion {
-        let Some((name, change)) = Change::of(what) else {
+    async fn call(&mut self, operation: &Operation, deadline: Instant) -> Completion {
+        let Some((name, change)) = Change::of(operation) else {
             return Completion::Fail("the model has names alone".to_owned());
         };
         let (sender, answer) = oneshot::channel();
         lock(&self.network).call(self.node, name, change, sender);
-        let unknown = |why: String| if what.is_read() { Completion::Fail(why) } else { Completion::Info(why) };
+        let unknown = |why: String| if operation.is_read() { Completion::Fail(why) } else { Completion::Info(why) };
         match timeout_at(deadline.into(), answer).await {
-            Ok(Ok(Answer::Done(holder))) => Completion::Ok(answered(what, holder)),
+            Ok(Ok(Answer::Done(holder))) => Completion::Ok(answered(operation, holder)),
             Ok(Ok(Answer::NotDone(why))) => Completion::Fail(why),
             Ok(Ok(Answer::Unknown(why))) => unknown(why),
             Ok(Err(_)) => unknown("the node was killed".to_owned()),

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use quorate_api::NodeId;
 
-use crate::run::history::{EndResult, RegisterResult, What, WhereisResult};
+use crate::run::history::{EndResult, Operation, RegisterResult, WhereisResult};
 
 /// The time between two ticks of a node's clock. Timeouts are counted in ticks.
 pub(super) const TICK: Duration = Duration::from_millis(20);
@@ -28,11 +28,11 @@ pub(super) enum Change {
 
 impl Change {
     /// Returns the name and the change of a client's call. None: the call is not about a name.
-    pub fn of(what: &What) -> Option<(&str, Self)> {
-        match what {
-            What::Register { name, owner, .. } => Some((name, Change::Register(owner.clone()))),
-            What::Unregister { name, token, .. } => Some((name, Change::Unregister(token.clone()))),
-            What::Whereis { name, .. } => Some((name, Change::Whereis)),
+    pub fn of(operation: &Operation) -> Option<(&str, Self)> {
+        match operation {
+            Operation::Register { name, owner, .. } => Some((name, Change::Register(owner.clone()))),
+            Operation::Unregister { name, token, .. } => Some((name, Change::Unregister(token.clone()))),
+            Operation::Whereis { name, .. } => Some((name, Change::Whereis)),
             _ => None,
         }
     }
@@ -48,27 +48,27 @@ impl Change {
 }
 
 /// Returns a client's call with its result, by who held the name before.
-pub(super) fn answered(what: &What, holder: Holder) -> What {
-    let mut what = what.clone();
-    match &mut what {
-        What::Register { owner, result, .. } => {
+pub(super) fn answered(operation: &Operation, holder: Holder) -> Operation {
+    let mut operation = operation.clone();
+    match &mut operation {
+        Operation::Register { owner, result, .. } => {
             *result = Some(match holder {
                 None => RegisterResult::Granted { token: owner.clone() },
                 Some(holder) if holder == *owner => RegisterResult::Held { token: holder },
                 Some(holder) => RegisterResult::Taken { owner: holder.clone(), token: holder },
             });
         }
-        What::Unregister { token, result, .. } => {
+        Operation::Unregister { token, result, .. } => {
             *result = Some(match holder {
                 None if token.is_none() => EndResult::Absent,
                 Some(_) if token.is_none() || *token == holder => EndResult::Now,
                 _ => EndResult::Before,
             });
         }
-        What::Whereis { result, .. } => *result = Some(WhereisResult { owner: holder.clone(), token: holder }),
+        Operation::Whereis { result, .. } => *result = Some(WhereisResult { owner: holder.clone(), token: holder }),
         _ => {}
     }
-    what
+    operation
 }
 
 /// The end of a call.

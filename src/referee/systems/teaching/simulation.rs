@@ -12,7 +12,7 @@ use super::commit::{Phases, Site};
 use super::protocol::{Answer, CallId, Change, Outbox, Protocol, answered};
 use crate::checker::{Budget, CheckResult, names};
 use crate::formats::own;
-use crate::run::history::{EventKind, HistoryEvent, Process, What};
+use crate::run::history::{EventKind, HistoryEvent, Operation, Process};
 
 const NODES: [NodeId; 3] = [1, 2, 3];
 /// Number of calls in one schedule, all about one name.
@@ -27,7 +27,7 @@ struct Simulation<P: Protocol> {
     cut_off: BTreeSet<NodeId>,
     messages: Vec<(NodeId, NodeId, CallId, P::Message)>,
     /// The position of a call is its number.
-    calls: Vec<What>,
+    calls: Vec<Operation>,
     events: Vec<HistoryEvent>,
 }
 
@@ -55,20 +55,20 @@ impl<P: Protocol> Simulation<P> {
         let Outbox { messages, answers } = self.nodes[node as usize - 1].step(act);
         self.messages.extend(messages.into_iter().map(|(to, call, message)| (node, to, call, message)));
         for (call, answer) in answers {
-            let what = &self.calls[call as usize];
-            let (kind, what) = match answer {
-                Answer::Done(holder) => (EventKind::Ok, answered(what, holder)),
-                Answer::NotDone(_) => (EventKind::Fail, what.clone()),
-                Answer::Unknown(_) => (EventKind::Info, what.clone()),
+            let operation = &self.calls[call as usize];
+            let (kind, operation) = match answer {
+                Answer::Done(holder) => (EventKind::Ok, answered(operation, holder)),
+                Answer::NotDone(_) => (EventKind::Fail, operation.clone()),
+                Answer::Unknown(_) => (EventKind::Info, operation.clone()),
             };
-            self.note(call, kind, what);
+            self.note(call, kind, operation);
         }
     }
 
-    fn note(&mut self, call: CallId, kind: EventKind, what: What) {
+    fn note(&mut self, call: CallId, kind: EventKind, operation: Operation) {
         let index = self.events.len() as u64;
         let (process, node, side, error, end_of) = (Process::Client(call), None, None, None, None);
-        self.events.push(HistoryEvent { index, time: index, kind, process, what, node, side, error, end_of });
+        self.events.push(HistoryEvent { index, time: index, kind, process, operation, node, side, error, end_of });
     }
 
     fn call(&mut self) {
@@ -77,14 +77,14 @@ impl<P: Protocol> Simulation<P> {
         if self.calls.len() == CALLS || self.down.contains(&node) {
             return;
         }
-        let what = match self.chance.random_range(0..5) {
-            0 | 1 => What::Register { name, owner: format!("o{call}"), lease: None, result: None },
-            2 => What::Unregister { name, token: None, result: None },
-            _ => What::Whereis { name, result: None },
+        let operation = match self.chance.random_range(0..5) {
+            0 | 1 => Operation::Register { name, owner: format!("o{call}"), lease: None, result: None },
+            2 => Operation::Unregister { name, token: None, result: None },
+            _ => Operation::Whereis { name, result: None },
         };
-        self.calls.push(what.clone());
-        self.note(call, EventKind::Invoke, what.clone());
-        let (name, change) = Change::of(&what).unwrap();
+        self.calls.push(operation.clone());
+        self.note(call, EventKind::Invoke, operation.clone());
+        let (name, change) = Change::of(&operation).unwrap();
         self.step(node, |core, out| core.call(call, name, change, out));
     }
 
