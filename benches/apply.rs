@@ -4,7 +4,7 @@ use std::hint::black_box;
 
 use criterion::{BatchSize, Criterion, Throughput, criterion_group, criterion_main};
 use quorate_api::{Action, Command, Condition, Meta, Name, Page, Query, UnixMillis};
-use quorate_server::internals::raft::{News, Table};
+use quorate_server::internals::raft::{Events, Table};
 
 fn name(at: usize) -> Name {
     format!("services/billing/instance-{at:08}").parse().unwrap()
@@ -24,7 +24,7 @@ fn register(at: usize) -> Command {
 fn filled(names: usize) -> Table {
     let mut table = Table::default();
     for at in 0..names {
-        table.apply(&register(at), &mut News::default());
+        table.apply(&register(at), &mut Events::default());
     }
     table
 }
@@ -39,7 +39,7 @@ fn apply(criterion: &mut Criterion) {
         group.bench_function(format!("register, {names} names, beside a snapshot"), |bencher| {
             bencher.iter_batched_ref(
                 || table.clone(),
-                |table| table.apply(&fresh, &mut News::default()),
+                |table| table.apply(&fresh, &mut Events::default()),
                 BatchSize::SmallInput,
             );
         });
@@ -55,7 +55,7 @@ fn apply(criterion: &mut Criterion) {
         };
         let mut same = table.clone();
         group.bench_function(format!("refused, {names} names"), |bencher| {
-            bencher.iter(|| same.apply(black_box(&taken), &mut News::default()));
+            bencher.iter(|| same.apply(black_box(&taken), &mut Events::default()));
         });
         let mut own = table.clone();
         let mut at = names;
@@ -65,7 +65,7 @@ fn apply(criterion: &mut Criterion) {
                     at += 1;
                     register(at)
                 },
-                |command| own.apply(&command, &mut News::default()),
+                |command| own.apply(&command, &mut Events::default()),
                 BatchSize::SmallInput,
             );
         });

@@ -103,7 +103,7 @@ pub mod internals {
         };
         pub use crate::raft::log::store::{CACHE_BYTES_MAX, CloseSignal, LogStore};
         pub use crate::raft::network::{NetworkFactory, PeerClient};
-        pub use crate::raft::node::watch_over;
+        pub use crate::raft::node::end_node_when_raft_fails;
         pub use crate::raft::propose::note;
         pub use crate::raft::reads::{Rounds, rounds};
         pub use crate::raft::rpc::{LogProgress, RaftRequest, RaftResponse, SmallRequest};
@@ -112,7 +112,7 @@ pub mod internals {
         pub use crate::raft::state_machine::StateMachine;
         pub use crate::raft::step::{LostKey, Step};
         pub use crate::raft::table::{
-            ENDED_KEPT_MAX, LOST_PER_LEASE_MAX, LeaseNews, News, RELEASES_PER_EVENT_MAX, Table,
+            ENDED_KEPT_MAX, Events, LOST_PER_LEASE_MAX, LeaseEvent, RELEASES_PER_EVENT_MAX, Table,
         };
         pub use crate::raft::types::{
             ClusterMember, LogEntry, LogId, Proposal, Raft, RaftMembership, Snapshot, SnapshotMeta, StoredMembership,

@@ -10,7 +10,7 @@ use mimalloc::MiMalloc;
 use quorate_api::{Action, Command, Condition, LeaseId, Meta, UnixMillis};
 use quorate_server::internals::gossip::{Envelope, Message, OpId, Operation, RemoveReason, Run, Stamp, VersionVector};
 use quorate_server::internals::net::{FRAME_LEN_MAX, read_frame};
-use quorate_server::internals::raft::{News, Proposal, SmallRequest, Step, Table, Vote, rpc};
+use quorate_server::internals::raft::{Events, Proposal, SmallRequest, Step, Table, Vote, rpc};
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 
 /// An allocator that records the largest allocation of each thread.
@@ -157,7 +157,7 @@ fn tables() -> Vec<Vec<u8>> {
     let mut table = Table::default();
     let mut take = |action| {
         let command = Command { action, node: 1, at: UnixMillis(7) };
-        table.apply_step(&Step::Command(command), &mut News::default());
+        table.apply_step(&Step::Command(command), &mut Events::default());
     };
     for at in 0..20 {
         let lease: LeaseId = format!("lease-{at}").parse().unwrap();

@@ -10,7 +10,7 @@ use quorate_api::{
     PAGE_LIMIT_MAX, Page, Provenance, Query, Refusal, Reply, Revision, Subject, Token, UnixMillis, WatchEvent,
     WatchFrom, WatchMessage, WatchRequest,
 };
-use quorate_server::internals::raft::{LostKey, News, Step, Table};
+use quorate_server::internals::raft::{Events, LostKey, Step, Table};
 use quorate_server::internals::{
     CommandFailure, CommandOptions, Feed, KeepAlive, QueryFailure, QueryOptions, Reader, Registry, WatchFailure,
     WatchStream,
@@ -37,11 +37,11 @@ impl Reference {
     }
 
     /// Carries out what `work` does with the table, and tells of it.
-    fn with<T>(&self, work: impl FnOnce(&mut Table, &mut News) -> T) -> Reply<T> {
+    fn with<T>(&self, work: impl FnOnce(&mut Table, &mut Events) -> T) -> Reply<T> {
         let mut table = self.table();
-        let mut news = News::default();
-        let value = work(&mut table, &mut news);
-        self.feed.append(news.events);
+        let mut events = Events::default();
+        let value = work(&mut table, &mut events);
+        self.feed.append(events.change_sets);
         self.feed.publish();
         Reply { value, revision: Revision::Cp(table.revision()), provenance: Provenance::default() }
     }
@@ -51,13 +51,13 @@ fn command(action: Action) -> Command {
     Command { action, node: 1, at: UnixMillis(1_600_000_000_000) }
 }
 
-fn carry_out(table: &mut Table, call: &CommandOptions, action: Action, news: &mut News) -> Outcome {
+fn carry_out(table: &mut Table, call: &CommandOptions, action: Action, events: &mut Events) -> Outcome {
     let command = command(action);
     let step = match call.by.clone() {
         Some(by) => Step::CommandBy { by, command },
         None => Step::Command(command),
     };
-    table.apply_step(&step, news).remove(0).outcome
+    table.apply_step(&step, events).remove(0).outcome
 }
 
 #[async_trait]
@@ -74,7 +74,7 @@ impl Registry for Reference {
             }
             action => action,
         };
-        Ok(self.with(|table, news| carry_out(table, call, action, news)))
+        Ok(self.with(|table, events| carry_out(table, call, action, events)))
     }
 
     async fn query(&self, query: Query, call: &QueryOptions) -> Result<Reply<Answer>, QueryFailure> {
@@ -92,7 +92,8 @@ impl Registry for Reference {
     }
 
     async fn batch(&self, actions: Vec<Action>, call: &CommandOptions) -> Result<Reply<Vec<Outcome>>, CommandFailure> {
-        Ok(self.with(|table, news| actions.into_iter().map(|action| carry_out(table, call, action, news)).collect()))
+        Ok(self
+            .with(|table, events| actions.into_iter().map(|action| carry_out(table, call, action, events)).collect()))
     }
 
     async fn keep_alive(
@@ -100,9 +101,9 @@ impl Registry for Reference {
         keep: KeepAlive,
         _: &CommandOptions,
     ) -> Result<Reply<Vec<Result<KeepAliveReply, Refusal>>>, CommandFailure> {
-        Ok(self.with(|table, news| {
+        Ok(self.with(|table, events| {
             let records = keep.seen.iter().filter_map(LostKey::parse).collect();
-            table.apply_step(&Step::Seen { records }, news);
+            table.apply_step(&Step::Seen { records }, events);
             let kept = |lease| {
                 let facts = table.renewable(lease, keep.by.as_ref())?;
                 Ok(KeepAliveReply { expires_in_ms: facts.ttl_ms, lost: table.lost(facts.number), moved: false })

@@ -174,7 +174,7 @@ impl ClockMark {
 }
 
 /// The mark as it was found on disk.
-struct Former {
+struct StoredMark {
     node: NodeId,
     run: u64,
     ahead: u64,
@@ -182,11 +182,11 @@ struct Former {
     wall_ms: u64,
 }
 
-fn parse(text: &str) -> Option<Former> {
+fn parse(text: &str) -> Option<StoredMark> {
     let rest = text.strip_prefix("quorate-clock 2 ")?.strip_suffix('\n')?;
     let mut parts = rest.split(' ').map(|part| u64::from_str_radix(part, 16).ok());
     let mut next = || parts.next().flatten();
-    let former = Former { node: next()?, run: next()?, ahead: next()?, wall_ms: next()? };
+    let former = StoredMark { node: next()?, run: next()?, ahead: next()?, wall_ms: next()? };
     parts.next().is_none().then_some(former)
 }
 

@@ -111,12 +111,12 @@ impl LeaseView<'_> {
         }
     }
 
-    /// Returns whether a command that binds to this lease can stop waiting for news of it.
+    /// Returns whether a command that binds to this lease can stop waiting to learn of it.
     pub fn is_decided(&self, lease: &LeaseId) -> bool {
         self.refusal(lease) != Some(Refusal::LeaseUnknown) || self.contacts.live_peers().is_empty()
     }
 
-    /// Returns whether a keep-alive can stop waiting for news of this lease. Any timer is enough,
+    /// Returns whether a keep-alive can stop waiting to learn of this lease. Any timer is enough,
     /// even one that does not count here.
     pub fn is_known(&self, lease: &LeaseId) -> bool {
         !self.replica.map.timers.of(lease).is_empty() || self.is_decided(lease)
@@ -158,13 +158,13 @@ impl LeaseView<'_> {
         Answer::Leases { leases, next }
     }
 
-    fn heir(&self) -> Option<NodeId> {
+    fn successor(&self) -> Option<NodeId> {
         self.contacts.live_peers().into_iter().find(|node| self.contacts.is_reachable(*node))
     }
 
     /// Returns whether this node has timers, and a peer that could take them over.
     pub fn can_hand_over(&self) -> bool {
-        self.heir().is_some() && !self.own.by_id.is_empty()
+        self.successor().is_some() && !self.own.by_id.is_empty()
     }
 }
 
@@ -385,7 +385,7 @@ impl LeaseHandler<'_> {
 
     /// Asks a peer to take over a batch of this node's timers, because this node is shutting down.
     pub fn hand_over(&mut self, effects: &mut Effects) {
-        let Some(to) = self.view().heir() else { return };
+        let Some(to) = self.view().successor() else { return };
         let mut leases = Vec::new();
         for lease in self.own.by_id.keys().take(TAKE_OVER_LEN_MAX).cloned().collect::<Vec<_>>() {
             let Some(own) = self.own_lease(&lease) else { continue };

@@ -198,7 +198,7 @@ impl GossipNode {
         };
         let _ = timeout(CONFIRM_TIMEOUT, confirmed).await;
         if self.orders.send(MembershipOrder::Leave).await.is_ok() {
-            // The task ends once the peers have been sent the news.
+            // The task ends once the peers have been notified.
             let _ = timeout(Duration::from_millis(100), self.orders.closed()).await;
         }
         self.end();

@@ -70,7 +70,7 @@ pub async fn restore(source: Source<'_>, dir: &Path, node: NodeId, peer: &str) -
     let from = (from, table.revision());
     // Tokens and revisions go on far above the source's: the old cluster may have given out later
     // ones, and none may come again.
-    table.begin_anew();
+    table.skip_revisions();
     let revision = table.revision();
     let cluster = format!("{:016x}", rand::random::<u64>());
     let owner = DataOwner { cluster: cluster.clone(), node };

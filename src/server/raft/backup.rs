@@ -71,7 +71,7 @@ pub enum BackupDefect {
     Checksum,
     Content,
     /// The table contradicts itself.
-    Senseless(&'static str),
+    Inconsistent(&'static str),
 }
 
 impl fmt::Display for BackupDefect {
@@ -82,7 +82,7 @@ impl fmt::Display for BackupDefect {
             BackupDefect::Long => "something was added to it",
             BackupDefect::Checksum => "it does not match its checksum",
             BackupDefect::Content => "it has no table",
-            BackupDefect::Senseless(why) => why,
+            BackupDefect::Inconsistent(why) => why,
         })
     }
 }
@@ -214,7 +214,7 @@ pub fn read(path: &Path) -> Result<(BackupHead, Table), BackupError> {
         | BackupDefect::Long
         | BackupDefect::Checksum
         | BackupDefect::Content
-        | BackupDefect::Senseless(_) => BackupError::Damaged { file: file(), why },
+        | BackupDefect::Inconsistent(_) => BackupError::Damaged { file: file(), why },
     };
     let mut check = BackupCheck::default();
     let head = check.push(&bytes).and_then(|()| check.end()).map_err(unfit)?;
@@ -227,7 +227,7 @@ pub fn read(path: &Path) -> Result<(BackupHead, Table), BackupError> {
     if table.revision() != head.revision || head.term > TERM_MAX {
         return Err(unfit(BackupDefect::Content));
     }
-    table.check().map_err(|why| unfit(BackupDefect::Senseless(why)))?;
+    table.check().map_err(|why| unfit(BackupDefect::Inconsistent(why)))?;
     Ok((head, table))
 }
 
@@ -320,7 +320,7 @@ mod tests {
     use quorate_api::{Action, Command, Meta};
 
     use super::*;
-    use crate::raft::table::News;
+    use crate::raft::table::Events;
 
     fn table() -> Table {
         let mut table = Table::default();
@@ -328,7 +328,7 @@ mod tests {
             let name = format!("name-{at}").parse().unwrap();
             let owner = "owner".parse().unwrap();
             let action = Action::register(name, owner, Meta::empty(), None);
-            table.apply(&Command { action, node: 1, at: UnixMillis(1_600_000_000_000) }, &mut News::default());
+            table.apply(&Command { action, node: 1, at: UnixMillis(1_600_000_000_000) }, &mut Events::default());
         }
         table
     }

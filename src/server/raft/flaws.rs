@@ -13,7 +13,7 @@ use super::log::durable::Barrier;
 use super::state_machine::StateView;
 use super::types::{Proposal, Raft};
 use crate::raft::step::CommandResult;
-use crate::raft::table::{News, Table};
+use crate::raft::table::{Events, Table};
 
 /// The flaws of this node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -151,7 +151,7 @@ impl Speculation {
             // A new leadership begins with what was really applied.
             other => other.insert(Speculative { term, table: view.now().table.clone() }),
         };
-        let applied = speculative.table.apply_step(&step, &mut News::default());
+        let applied = speculative.table.apply_step(&step, &mut Events::default());
         // Under the lock, so that the log has the same order as the early outcomes.
         let _ = raft.client_write_ff(proposal, None).await;
         Ok(applied)

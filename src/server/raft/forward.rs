@@ -82,7 +82,7 @@ pub const NOT_LEADER: CommandFailure = CommandFailure::NotApplied(FailureReason:
 
 /// Returns the failure for a reply to another request. This is a bug, and nothing is known of the
 /// command.
-pub fn another_question() -> CommandFailure {
+pub fn unexpected_reply() -> CommandFailure {
     CommandFailure::Unknown(FailureReason::Internal("the leader answered another question".into()))
 }
 
@@ -111,7 +111,7 @@ type CallBatcher = Batcher<(NodeId, ForwardRequest, Instant), Result<ForwardResu
 struct Connections {
     links: Links,
     contacts: Arc<Contacts>,
-    lines: RwLock<HashMap<NodeId, RpcClient>>,
+    clients: RwLock<HashMap<NodeId, RpcClient>>,
     address: Box<dyn Fn(NodeId) -> Option<String> + Send + Sync>,
 }
 
@@ -123,12 +123,12 @@ impl Forwarder {
         address: impl Fn(NodeId) -> Option<String> + Send + Sync + 'static,
     ) -> Self {
         let connections =
-            Arc::new(Connections { links, contacts, lines: RwLock::default(), address: Box::new(address) });
+            Arc::new(Connections { links, contacts, clients: RwLock::default(), address: Box::new(address) });
         let batcher = |weight_max, pace| {
             let connections = connections.clone();
             let limits =
                 BatchLimits { weight: |(_, request, _): &(_, ForwardRequest, _)| request.weight(), weight_max, pace };
-            Arc::new(Batcher::new(limits, move |calls| connections.clone().pass_on(calls)))
+            Arc::new(Batcher::new(limits, move |calls| connections.clone().forward_all(calls)))
         };
         let (commands, keep_alives) =
             (batcher(COMMANDS_WEIGHT_MAX, None), batcher(IDS_MAX, Some(BatchTimer::new(KEEP_ALIVE_SPACING_MS))));
@@ -169,7 +169,7 @@ impl Forwarder {
 
 impl Connections {
     /// Sends the calls for the same peer in one request.
-    async fn pass_on(
+    async fn forward_all(
         self: Arc<Self>,
         calls: Vec<(NodeId, ForwardRequest, Instant)>,
     ) -> Vec<Result<ForwardResult, RpcError>> {
@@ -194,7 +194,7 @@ impl Connections {
         deadline: Instant,
     ) -> Result<Vec<ForwardResult>, RpcError> {
         let budget_ms = deadline.saturating_duration_since(Instant::now()).as_millis() as u64;
-        let answer = self.line(peer).ask(encode(&(budget_ms, requests)), deadline).await?;
+        let answer = self.client(peer).ask(encode(&(budget_ms, requests)), deadline).await?;
         let results = committed::decode(|| decode::<Vec<ForwardResult>>(&answer));
         results.filter(|results| results.len() == requests.len()).ok_or_else(|| {
             tracing::warn!(peer, "an answer to a forwarded request cannot be read");
@@ -202,24 +202,24 @@ impl Connections {
         })
     }
 
-    fn line(self: &Arc<Self>, peer: NodeId) -> RpcClient {
-        let open = |lines: &HashMap<NodeId, RpcClient>| lines.get(&peer).filter(|line| line.is_open()).cloned();
-        if let Some(line) = open(&self.lines.read().expect("no panic while held")) {
-            return line;
+    fn client(self: &Arc<Self>, peer: NodeId) -> RpcClient {
+        let open = |clients: &HashMap<NodeId, RpcClient>| clients.get(&peer).filter(|client| client.is_open()).cloned();
+        if let Some(client) = open(&self.clients.read().expect("no panic while held")) {
+            return client;
         }
-        let mut lines = self.lines.write().expect("no panic while held");
-        open(&lines).unwrap_or_else(|| {
-            let (line, requests) = rpc::client(QUEUE_LEN_MAX);
-            tokio::spawn(run_line(Arc::downgrade(self), peer, requests));
-            lines.insert(peer, line.clone());
-            line
+        let mut clients = self.clients.write().expect("no panic while held");
+        open(&clients).unwrap_or_else(|| {
+            let (client, requests) = rpc::client(QUEUE_LEN_MAX);
+            tokio::spawn(run_connection(Arc::downgrade(self), peer, requests));
+            clients.insert(peer, client.clone());
+            client
         })
     }
 }
 
 /// Owns the connection to one peer, which is opened for the first request. Ends with the
 /// [`Forwarder`].
-async fn run_line(connections: Weak<Connections>, peer: NodeId, mut requests: RpcQueue) {
+async fn run_connection(connections: Weak<Connections>, peer: NodeId, mut requests: RpcQueue) {
     while requests.wait().await {
         let Some(strong) = connections.upgrade() else { return };
         let (links, contacts, address) = (strong.links.clone(), strong.contacts.clone(), (strong.address)(peer));

@@ -212,7 +212,7 @@ impl Contacts {
 }
 
 /// Whether this node hears a leader. Watchers need to know, because a node that is cut off has no
-/// news either.
+/// events either.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LeaderStatus {
     /// Whether this node reaches a majority that has a leader.
@@ -240,7 +240,7 @@ pub enum StatusChange {
 }
 
 impl LeaderStatusReader {
-    /// For a new watcher, a stall that has already begun is news.
+    /// A new watcher is also notified of a stall that has already begun.
     pub fn new(leader_status: watch::Receiver<LeaderStatus>) -> Self {
         let now = *leader_status.borrow();
         Self { leader_status, reported_stalls: now.stalls - u64::from(now.is_stalled), owes_recovery: false }
@@ -252,7 +252,7 @@ impl LeaderStatusReader {
 
     /// Returns a change that was not reported yet. A stall that ended before it could be reported
     /// is not reported.
-    pub fn news(&mut self) -> Option<StatusChange> {
+    pub fn take_change(&mut self) -> Option<StatusChange> {
         let now = *self.leader_status.borrow_and_update();
         if now.is_stalled && now.stalls > self.reported_stalls {
             self.reported_stalls = now.stalls;
@@ -266,8 +266,8 @@ impl LeaderStatusReader {
         None
     }
 
-    /// Returns when there may be news, or false when the node has stopped. Cancelling loses
-    /// nothing.
+    /// Returns when the status may have changed, or false when the node has stopped. Cancelling
+    /// loses nothing.
     pub async fn changed(&mut self) -> bool {
         self.leader_status.changed().await.is_ok()
     }
@@ -406,18 +406,18 @@ mod tests {
     fn each_stall_and_its_end_are_reported_once() {
         let (sender, leader_status) = watch::channel(LeaderStatus::default());
         let mut reader = LeaderStatusReader::new(leader_status.clone());
-        assert_eq!(reader.news(), None);
+        assert_eq!(reader.take_change(), None);
         sender.send_replace(stalled(true, 1));
-        assert_eq!(reader.news(), Some(StatusChange::Stalled));
-        assert_eq!(reader.news(), None);
+        assert_eq!(reader.take_change(), Some(StatusChange::Stalled));
+        assert_eq!(reader.take_change(), None);
         // A new watcher has to know as well.
-        assert_eq!(LeaderStatusReader::new(leader_status.clone()).news(), Some(StatusChange::Stalled));
+        assert_eq!(LeaderStatusReader::new(leader_status.clone()).take_change(), Some(StatusChange::Stalled));
         sender.send_replace(stalled(false, 1));
-        assert_eq!(LeaderStatusReader::new(leader_status).news(), None);
-        assert_eq!(reader.news(), Some(StatusChange::Recovered));
-        assert_eq!(reader.news(), None);
+        assert_eq!(LeaderStatusReader::new(leader_status).take_change(), None);
+        assert_eq!(reader.take_change(), Some(StatusChange::Recovered));
+        assert_eq!(reader.take_change(), None);
         // Over and back again between two looks: the second stall is reported.
         sender.send_replace(stalled(true, 3));
-        assert_eq!(reader.news(), Some(StatusChange::Stalled));
+        assert_eq!(reader.take_change(), Some(StatusChange::Stalled));
     }
 }

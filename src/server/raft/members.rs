@@ -15,7 +15,7 @@ use openraft::{ChangeMembers, Precondition};
 use quorate_api::{Consistency, FailureReason, NodeId, Role};
 use tokio::time::{Instant, timeout_at};
 
-use super::forward::{ForwardReply, ForwardRequest, another_question};
+use super::forward::{ForwardReply, ForwardRequest, unexpected_reply};
 use super::leadership::KnownLeader;
 use super::registry::RaftRegistry;
 use super::types::{ClusterMember, LogId, Roster, TypeConfig};
@@ -53,7 +53,7 @@ impl RaftRegistry {
         };
         match self.at_leader(ForwardRequest::TransferLead { to }, call).await? {
             ForwardReply::LeadDecided(decision) => Ok(decision),
-            _ => Err(another_question()),
+            _ => Err(unexpected_reply()),
         }
     }
 

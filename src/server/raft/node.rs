@@ -290,7 +290,7 @@ pub async fn start(config: RaftConfig, links: Links) -> Result<RaftNode, RaftSta
     tasks.push(tokio::spawn(detector.run(leader_disconnected)).abort_handle());
     tasks.push(tokio::spawn(trimmer.run()).abort_handle());
     tasks.push(tokio::spawn(forward::serve(forwarded, contacts, answer)).abort_handle());
-    tasks.push(tokio::spawn(watch_over(raft.clone(), config.fatal.clone())).abort_handle());
+    tasks.push(tokio::spawn(end_node_when_raft_fails(raft.clone(), config.fatal.clone())).abort_handle());
     let stopping = stop_on_failure(raft.clone(), registry.view.clone(), registry.leadership.clone());
     tasks.push(tokio::spawn(stopping).abort_handle());
     tasks.push(tokio::spawn(leases.run()).abort_handle());
@@ -383,7 +383,7 @@ async fn begin(raft: Raft, config: RaftConfig) {
 }
 
 /// Ends the node when Raft has ended by itself.
-pub async fn watch_over(raft: Raft, fatal: FatalHandler) {
+pub async fn end_node_when_raft_fails(raft: Raft, fatal: FatalHandler) {
     // These metrics change seldom and end with openraft's task, which publishes the others at every
     // step.
     let mut changes = raft.server_metrics();

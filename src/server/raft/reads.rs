@@ -17,7 +17,7 @@ use tokio::time::{Instant, timeout};
 
 use super::Timing;
 use super::batcher::{BatchLimits, Batcher};
-use super::forward::{ForwardReply, ForwardRequest, Forwarder, another_question};
+use super::forward::{ForwardReply, ForwardRequest, Forwarder, unexpected_reply};
 use super::leadership::{KnownLeader, Leadership};
 use super::state_machine::StateView;
 use super::types::{Raft, TypeConfig};
@@ -105,7 +105,7 @@ impl ReadContext {
             KnownLeader::Other(leader) => {
                 match self.forwarder.ask(leader, &ForwardRequest::ReadIndex, Instant::now() + time_limit).await {
                     Ok(Ok(ForwardReply::Index(index))) => index,
-                    Ok(Ok(_)) => return Err(another_question().into()),
+                    Ok(Ok(_)) => return Err(unexpected_reply().into()),
                     Ok(Err(failure)) => return Err(failure.into()),
                     Err(RpcError::Overloaded) => return Err(FailureReason::Overloaded),
                     Err(RpcError::NotSent | RpcError::Lost) => return Err(FailureReason::NoLeader),

@@ -13,7 +13,7 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, timeout_at};
 
 use super::flaws::{self, Speculation};
-use super::forward::{ForwardReply, ForwardRequest, ForwardResult, Forwarder, NOT_LEADER, another_question};
+use super::forward::{ForwardReply, ForwardRequest, ForwardResult, Forwarder, NOT_LEADER, unexpected_reply};
 use super::leadership::{Contacts, KnownLeader, Leadership};
 use super::lease::keep_alive::{KeepAliveBatcher, LeaseRenewer};
 use super::log::store::LogStore;
@@ -138,7 +138,7 @@ impl RaftRegistry {
         let options = CommandOptions { forward: call.forward, ..CommandOptions::new(call.deadline) };
         let reply = self.at_leader(ForwardRequest::Lease(lease.clone()), &options).await;
         let ForwardReply::Lease { index, left_ms } = reply.map_err(|failure| QueryFailure(failure.into()))? else {
-            return Err(QueryFailure(another_question().into()));
+            return Err(QueryFailure(unexpected_reply().into()));
         };
         let applied = timeout_at(Instant::from_std(call.deadline), self.view.wait_for(index)).await;
         applied.unwrap_or(Err(FailureReason::Timeout)).map(|()| left_ms).map_err(QueryFailure)
@@ -310,7 +310,7 @@ impl Registry for RaftRegistry {
             ForwardReply::KeptAlive { leases, revision } => {
                 Ok(Reply { value: leases, revision: Revision::Cp(revision), provenance: Provenance::default() })
             }
-            _ => Err(another_question()),
+            _ => Err(unexpected_reply()),
         }
     }
 
@@ -385,7 +385,7 @@ impl RaftRegistry {
         let _permit = self.admit(proposal.bytes().len())?;
         match self.at_leader(ForwardRequest::Command { proposal }, call).await? {
             ForwardReply::Applied(results) => Ok(results),
-            _ => Err(another_question()),
+            _ => Err(unexpected_reply()),
         }
     }
 
@@ -424,7 +424,7 @@ impl RaftRegistry {
         let _permit = match &request {
             ForwardRequest::Command { proposal } => {
                 let refused = |why| CommandFailure::NotApplied(FailureReason::Internal(why));
-                proposal.check_passed_on().map_err(refused)?;
+                proposal.check_forwarded().map_err(refused)?;
                 Some(self.admit(proposal.bytes().len())?)
             }
             ForwardRequest::KeepAlive(_) => Some(self.admit(0)?),

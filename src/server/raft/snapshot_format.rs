@@ -201,7 +201,7 @@ mod tests {
     use quorate_api::{Action, Command, UnixMillis};
 
     use super::*;
-    use crate::raft::table::News;
+    use crate::raft::table::Events;
 
     fn content(names: usize) -> SnapshotContent {
         let mut content = SnapshotContent { removed: [7, 9].into(), ..SnapshotContent::default() };
@@ -209,7 +209,7 @@ mod tests {
             let meta = format!("{{\"m\":\"{}\"}}", "x".repeat(at % 500)).parse().unwrap();
             let (name, owner) = (format!("name-{at}").parse().unwrap(), "owner".parse().unwrap());
             let action = Action::register(name, owner, meta, None);
-            content.table.apply(&Command { action, node: 1, at: UnixMillis(0) }, &mut News::default());
+            content.table.apply(&Command { action, node: 1, at: UnixMillis(0) }, &mut Events::default());
         }
         content
     }

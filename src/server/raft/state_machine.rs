@@ -25,7 +25,7 @@ use super::types::{LogEntry, LogId, Roster, Snapshot, SnapshotMeta, StoredMember
 use crate::feed::Feed;
 use crate::panics;
 use crate::raft::step::CommandResult;
-use crate::raft::table::{News, Table};
+use crate::raft::table::{Events, Table};
 
 /// Limits of a batch: entries, and bytes of entries. Readers and clients see a batch once all of it
 /// is applied.
@@ -187,10 +187,10 @@ impl StateMachine {
             durable.wait_for(|next| *next > last).await.map_err(gone)?;
         }
         let mut answers = Vec::with_capacity(batch.len());
-        let (mut news, mut memberships) = (News::default(), Vec::new());
+        let (mut events, mut memberships) = (Events::default(), Vec::new());
         let apply_all = || {
             for (entry, responder) in batch.drain(..) {
-                let results = self.apply_entry(&entry, &mut news)?;
+                let results = self.apply_entry(&entry, &mut events)?;
                 if let EntryPayload::Membership(membership) = entry.payload {
                     memberships.push(StoredMembership::new(Some(entry.log_id), membership));
                 }
@@ -207,18 +207,18 @@ impl StateMachine {
         }
         // Readers first: a client that has the outcome of a write must see the write.
         self.publish();
-        self.events.append(news.events);
+        self.events.append(events.change_sets);
         self.events.publish();
-        self.leases.apply(&news.leases);
+        self.leases.apply(&events.leases);
         answers.into_iter().for_each(|(responder, results)| responder.send(results));
         Ok(())
     }
 
     /// Applies an entry to the table. Returns the results of its commands.
-    fn apply_entry(&mut self, entry: &LogEntry, news: &mut News) -> Result<Vec<CommandResult>, String> {
+    fn apply_entry(&mut self, entry: &LogEntry, events: &mut Events) -> Result<Vec<CommandResult>, String> {
         self.table.lead(entry.log_id.committed_leader_id().term);
         let results = match &entry.payload {
-            EntryPayload::Normal(proposal) => self.table.apply_step(&proposal.decode()?, news),
+            EntryPayload::Normal(proposal) => self.table.apply_step(&proposal.decode()?, events),
             EntryPayload::Blank | EntryPayload::Membership(_) => Vec::new(),
         };
         self.applied = Some(entry.log_id);

@@ -116,7 +116,7 @@ impl Proposal {
 
     /// Checks a step from a peer: only what a client may request gets into the log. A step that
     /// cannot be applied would stop `cp` on every node for good.
-    pub fn check_passed_on(&self) -> Result<(), String> {
+    pub fn check_forwarded(&self) -> Result<(), String> {
         if self.0.len() > STEP_LEN_MAX {
             return Err("the step is too long".to_owned());
         }
@@ -135,7 +135,7 @@ impl Proposal {
             | Step::Aged { .. }
             | Step::Seen { .. }
             | Step::Release { .. } => {
-                return Err("a leader's own notes are not passed on".to_owned());
+                return Err("a leader's own notes are not forwarded".to_owned());
             }
         };
         let endless =
@@ -296,7 +296,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_a_client_may_ask_for_is_passed_on() {
+    fn only_what_a_client_may_ask_for_is_forwarded() {
         let own = [
             Step::Expire { leases: vec![1] },
             Step::KeptAlive { leases: vec![1] },
@@ -304,19 +304,19 @@ mod tests {
             Step::Seen { records: Vec::new() },
             Step::Release { lease: 1, entries_max: 1 },
         ];
-        assert!(own.iter().all(|step| Proposal::encode(step).unwrap().check_passed_on().is_err()));
+        assert!(own.iter().all(|step| Proposal::encode(step).unwrap().check_forwarded().is_err()));
         let lease = |ttl_ms| {
             let action = Action::CreateLease { lease: None, ttl_ms, credential: None };
             Proposal::encode(&Step::Command(Command { action, node: 1, at: UnixMillis(0) })).unwrap()
         };
-        assert_eq!(lease(TTL_MS_MAX).check_passed_on(), Ok(()));
-        assert!(lease(u64::MAX).check_passed_on().is_err());
+        assert_eq!(lease(TTL_MS_MAX).check_forwarded(), Ok(()));
+        assert!(lease(u64::MAX).check_forwarded().is_err());
         // The first bytes are valid, but nothing follows.
         for bytes in [&[][..], &[STEP_VERSION], &[STEP_VERSION, 0], &[STEP_VERSION, 1, 9]] {
-            assert!(Proposal::from_bytes(Bytes::copy_from_slice(bytes)).check_passed_on().is_err(), "{bytes:?}");
+            assert!(Proposal::from_bytes(Bytes::copy_from_slice(bytes)).check_forwarded().is_err(), "{bytes:?}");
         }
         let longer = [lease(1).bytes(), &b"x"[..]].concat();
-        assert!(Proposal::from_bytes(longer.into()).check_passed_on().is_err());
+        assert!(Proposal::from_bytes(longer.into()).check_forwarded().is_err());
     }
 
     fn membership(at: u64, voters: &[&[NodeId]], nodes: &[NodeId]) -> StoredMembership {
@@ -335,7 +335,7 @@ mod tests {
     }
 
     #[test]
-    fn who_leaves_the_membership_is_retired_and_stays_so() {
+    fn a_node_that_leaves_the_membership_is_removed_for_good() {
         let mut roster = Roster::default();
         roster.follow(membership(0, &[&[1, 2, 3]], &[1, 2, 3, 4]));
         assert!(roster.removed.is_empty() && !roster.is_joint());

@@ -137,10 +137,10 @@ enum Stage {
 }
 
 /// The next step of a watch.
-enum Step {
-    Tell(WatchMessage),
+enum WatchStep {
+    Send(WatchMessage),
     /// Looks for more.
-    GoOn,
+    Continue,
     /// Waits, because everything is sent.
     Wait,
     End,
@@ -153,10 +153,10 @@ impl WatchStream for RaftWatch {
         // be cancelled anywhere.
         loop {
             match self.step() {
-                Step::Tell(message) => return Some(message),
+                WatchStep::Send(message) => return Some(message),
                 // Many events that the filter skips must not keep other tasks from running.
-                Step::GoOn => tokio::task::yield_now().await,
-                Step::Wait => tokio::select! {
+                WatchStep::Continue => tokio::task::yield_now().await,
+                WatchStep::Wait => tokio::select! {
                     // The reader holds the history, which therefore never ends. The leader status
                     // ends with the node.
                     () = self.reader.changed() => {}
@@ -165,56 +165,56 @@ impl WatchStream for RaftWatch {
                     },
                     () = tokio::time::sleep_until(self.progress_at) => {}
                 },
-                Step::End => return None,
+                WatchStep::End => return None,
             }
         }
     }
 }
 
 impl RaftWatch {
-    fn step(&mut self) -> Step {
+    fn step(&mut self) -> WatchStep {
         match &mut self.stage {
-            Stage::Ended => return Step::End,
-            Stage::Lost => return Step::Tell(self.resync()),
+            Stage::Ended => return WatchStep::End,
+            Stage::Lost => return WatchStep::Send(self.resync()),
             Stage::State(pages) => {
                 // The changes after the state are gone: better to say so now than after the last
                 // page.
                 if let Err(Gone { replaced: false, .. }) = self.reader.read(0) {
-                    return Step::Tell(self.overflow());
+                    return WatchStep::Send(self.overflow());
                 }
                 if let Some(page) = pages.next_page() {
-                    return Step::Tell(WatchMessage { event: WatchEvent::State(page), position: None });
+                    return WatchStep::Send(WatchMessage { event: WatchEvent::State(page), position: None });
                 }
                 self.stage = Stage::Changes;
                 self.progress_at = Instant::now() + self.progress_period;
-                return Step::Tell(self.message(WatchEvent::Synced));
+                return WatchStep::Send(self.message(WatchEvent::Synced));
             }
             Stage::Changes => {}
         }
-        match self.leader_status.news() {
+        match self.leader_status.take_change() {
             Some(StatusChange::Stalled) => {
-                return Step::Tell(WatchMessage { event: WatchEvent::Stalled, position: None });
+                return WatchStep::Send(WatchMessage { event: WatchEvent::Stalled, position: None });
             }
             // Reported at once, before the period is over.
-            Some(StatusChange::Recovered) => return Step::Tell(self.progress()),
+            Some(StatusChange::Recovered) => return WatchStep::Send(self.progress()),
             None => {}
         }
         if Instant::now() >= self.progress_at {
-            return Step::Tell(self.progress());
+            return WatchStep::Send(self.progress());
         }
         if let Some(wanted) = self.next_wanted() {
-            return Step::Tell(wanted);
+            return WatchStep::Send(wanted);
         }
         // Only published events: a watcher must not know more than a read at this node shows.
         match self.reader.read(TAKEN_LEN_MAX) {
-            Ok(events) if events.is_empty() => Step::Wait,
+            Ok(events) if events.is_empty() => WatchStep::Wait,
             Ok(events) => {
                 self.taken.extend(events);
-                Step::GoOn
+                WatchStep::Continue
             }
             // The state that this reader has followed was replaced.
-            Err(Gone { replaced: true, .. }) => Step::Tell(self.resync()),
-            Err(Gone { replaced: false, .. }) => Step::Tell(self.overflow()),
+            Err(Gone { replaced: true, .. }) => WatchStep::Send(self.resync()),
+            Err(Gone { replaced: false, .. }) => WatchStep::Send(self.overflow()),
         }
     }
 
@@ -306,7 +306,7 @@ impl StatePages {
 
     /// Returns the next page, which is never empty, or none at the end.
     pub fn next_page(&mut self) -> Option<Vec<Entry>> {
-        let mut found = Found::default();
+        let mut found = PageBuilder::default();
         while !found.is_full()
             && let Some(span) = self.rest.pop_front()
         {
@@ -316,7 +316,7 @@ impl StatePages {
     }
 
     /// Takes as much of this range as fits, and puts the rest back.
-    fn take(&mut self, span: Span, found: &mut Found) {
+    fn take(&mut self, span: Span, found: &mut PageBuilder) {
         match span {
             Span::Name(name) => found.take(self.table.name(&name)),
             Span::Names(mut page) => {
@@ -362,12 +362,12 @@ impl StatePages {
 
 /// A page that is being filled.
 #[derive(Default)]
-struct Found {
+struct PageBuilder {
     entries: Vec<Entry>,
     meta_bytes: usize,
 }
 
-impl Found {
+impl PageBuilder {
     fn is_full(&self) -> bool {
         self.room() == 0 || self.meta_bytes >= PAGE_BYTES_MAX
     }
@@ -430,12 +430,12 @@ mod tests {
     use quorate_api::{Action, Command, Meta, UnixMillis};
 
     use super::*;
-    use crate::raft::table::News;
+    use crate::raft::table::Events;
 
     fn table() -> Table {
         let mut table = Table::default();
         let meta = Meta::empty;
-        let mut apply = |action| table.apply(&Command { action, node: 1, at: UnixMillis(0) }, &mut News::default());
+        let mut apply = |action| table.apply(&Command { action, node: 1, at: UnixMillis(0) }, &mut Events::default());
         for at in 0..250 {
             let (name, owner) = (format!("n{at:03}").parse().unwrap(), "o".parse().unwrap());
             apply(Action::register(name, owner, meta(), None));
@@ -478,7 +478,7 @@ mod tests {
         for at in 0..60 {
             let (name, owner) = (format!("n{at:02}").parse().unwrap(), "o".parse().unwrap());
             let action = Action::register(name, owner, meta.clone(), None);
-            table.apply(&Command { action, node: 1, at: UnixMillis(0) }, &mut News::default());
+            table.apply(&Command { action, node: 1, at: UnixMillis(0) }, &mut Events::default());
         }
         let mut pages = StatePages::new(table, &Filter::default());
         let pages = std::iter::from_fn(|| pages.next_page()).collect::<Vec<_>>();

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use proptest::prelude::*;
 use quorate_api::{Action, Command, UnixMillis};
-use quorate_server::internals::raft::{LeaseNews, LeasePace, LeaseTimers, News, Step, Table, TimerState};
+use quorate_server::internals::raft::{Events, LeaseEvent, LeasePace, LeaseTimers, Step, Table, TimerState};
 use tokio::time::Instant;
 
 const TTL_MS: u64 = 5_000;
@@ -84,16 +84,16 @@ impl World {
     }
 
     fn apply(&mut self, step: &Step) {
-        let mut news = News::default();
-        self.table.apply_step(step, &mut news);
-        for news in &news.leases {
-            self.timers.apply(news, self.now());
-            match news {
-                LeaseNews::Began { number, .. } => {
+        let mut events = Events::default();
+        self.table.apply_step(step, &mut events);
+        for event in &events.leases {
+            self.timers.apply(event, self.now());
+            match event {
+                LeaseEvent::Began { number, .. } => {
                     let client = Client { acknowledged_ms: self.now_ms, arrived_ms: self.now_ms };
                     self.clients.insert(*number, client);
                 }
-                LeaseNews::Ended { number } => {
+                LeaseEvent::Ended { number } => {
                     let client = self.clients.remove(number).expect("it lived");
                     if self.now_ms < client.acknowledged_ms + TTL_MS {
                         self.violations.push(format!("lease {number} ended at {}: {client:?}", self.now_ms));
@@ -322,7 +322,7 @@ fn leases_that_run_out_at_one_instant_are_all_gone_a_second_later() {
     table.lead(1);
     for _ in 0..30_000 {
         let action = Action::CreateLease { lease: None, ttl_ms: TTL_MS, credential: None };
-        table.apply_step(&Step::Command(Command { action, node: 1, at: UnixMillis(0) }), &mut News::default());
+        table.apply_step(&Step::Command(Command { action, node: 1, at: UnixMillis(0) }), &mut Events::default());
     }
     let began = Instant::now();
     let mut timers = LeaseTimers::begin(1, table.leases(), began, LeasePace::Right);
@@ -330,11 +330,11 @@ fn leases_that_run_out_at_one_instant_are_all_gone_a_second_later() {
     let (mut look, mut now) = (due, due);
     while table.leases().next().is_some() {
         let looked = now.max(look);
-        let mut news = News::default();
-        table.apply_step(&Step::Expire { leases: timers.due(looked, |_| 0) }, &mut news);
+        let mut events = Events::default();
+        table.apply_step(&Step::Expire { leases: timers.due(looked, |_| 0) }, &mut events);
         // The log takes its time.
         now = looked + Duration::from_millis(20);
-        news.leases.iter().for_each(|news| timers.apply(news, now));
+        events.leases.iter().for_each(|event| timers.apply(event, now));
         look = timers.next_look(looked);
     }
     assert!(now - due <= Duration::from_secs(1), "{:?}", now - due);

@@ -154,12 +154,12 @@ async fn what_would_leave_no_majority_in_reach_is_refused_and_a_dead_node_can_be
 async fn the_lead_goes_where_it_is_sent_and_a_leader_that_is_removed_hands_over_first() {
     let cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
-    let (heir, third) = (leader % 3 + 1, (leader + 1) % 3 + 1);
-    let asked = change_members(&cluster, third, MembershipChange::Lead { node: Some(heir) }).await;
-    assert_eq!(asked, Ok(Ok(MembershipOutcome::Leads { node: heir })));
-    assert_eq!(cluster.leader().await, heir);
-    let asked = change_members(&cluster, heir, MembershipChange::Lead { node: None }).await;
-    assert!(matches!(asked, Ok(Ok(MembershipOutcome::Leads { node })) if node != heir), "{asked:?}");
+    let (successor, third) = (leader % 3 + 1, (leader + 1) % 3 + 1);
+    let asked = change_members(&cluster, third, MembershipChange::Lead { node: Some(successor) }).await;
+    assert_eq!(asked, Ok(Ok(MembershipOutcome::Leads { node: successor })));
+    assert_eq!(cluster.leader().await, successor);
+    let asked = change_members(&cluster, successor, MembershipChange::Lead { node: None }).await;
+    assert!(matches!(asked, Ok(Ok(MembershipOutcome::Leads { node })) if node != successor), "{asked:?}");
 
     let leader = cluster.leader().await;
     let outcome = change_members(&cluster, leader, MembershipChange::Remove { node: leader }).await;

@@ -16,8 +16,8 @@ use openraft::{Config, LinearizerOption, OptionalSend};
 use quorate_server::internals::net::{FaultTable, Links, NodeIdentity, SystemClock, SystemTransport};
 use quorate_server::internals::raft::{
     CACHE_BYTES_MAX, ClusterMember, Contacts, Fdatasync, LogEntry, LogId, LogStore, NOT_LEADER, NetworkFactory,
-    Proposal, Raft, RaftMembership, Snapshot, SnapshotData, SnapshotStore, StateMachine, Step, TypeConfig, Vote, note,
-    watch_over,
+    Proposal, Raft, RaftMembership, Snapshot, SnapshotData, SnapshotStore, StateMachine, Step, TypeConfig, Vote,
+    end_node_when_raft_fails, note,
 };
 use tempfile::TempDir;
 use test_support::temporary;
@@ -281,7 +281,10 @@ async fn a_panic_in_openrafts_task_ends_the_node() {
     let log = log(&data);
     let raft = node_with(network().await, Panicking(log.clone()), log, &data).await;
     let (said, mut heard) = mpsc::unbounded_channel();
-    tokio::spawn(watch_over(raft.clone(), Arc::new(move |line: &str| said.send(line.to_owned()).unwrap())));
+    tokio::spawn(end_node_when_raft_fails(
+        raft.clone(),
+        Arc::new(move |line: &str| said.send(line.to_owned()).unwrap()),
+    ));
     let founded = raft.initialize(BTreeMap::from([(1, ClusterMember::new("127.0.0.1:1"))])).await;
     assert!(founded.is_err(), "the log took an entry");
     let line = tokio::time::timeout(std::time::Duration::from_secs(20), heard.recv()).await.unwrap().unwrap();

@@ -5,7 +5,7 @@ use std::io::Write;
 use std::path::Path;
 
 use quorate_api::{Action, Command, Condition, Meta, UnixMillis};
-use quorate_server::internals::raft::{BackupDraft, BackupError, Fdatasync, News, SnapshotStore, Table, backup};
+use quorate_server::internals::raft::{BackupDraft, BackupError, Events, Fdatasync, SnapshotStore, Table, backup};
 use quorate_server::{Source, restore};
 use serde_json::json;
 use test_support::temporary;
@@ -22,7 +22,7 @@ async fn c11_leases_are_restored_from_a_backup() {
     let mut table = Table::default();
     for (lease, ttl_ms) in [("a", 60_000), ("b", 20_000), ("c", 50_000)] {
         let action = Action::CreateLease { lease: Some(lease.parse().unwrap()), ttl_ms, credential: None };
-        table.apply(&Command { action, node: 1, at: UnixMillis(0) }, &mut News::default());
+        table.apply(&Command { action, node: 1, at: UnixMillis(0) }, &mut Events::default());
     }
     let dir = temporary();
     let (file, data) = (dir.path().join("backup"), dir.path().join("data"));
@@ -44,7 +44,7 @@ fn write(file: &Path, table: Table) {
 #[test]
 fn a_backup_is_read_though_nobody_could_register_its_names_today() {
     let mut table = Table::default();
-    table.apply_step(&old_registration().decode().unwrap(), &mut News::default());
+    table.apply_step(&old_registration().decode().unwrap(), &mut Events::default());
     let dir = temporary();
     let file = dir.path().join("backup");
     write(&file, table.clone());
@@ -65,7 +65,7 @@ fn a_backup_whose_parts_do_not_fit_together_is_refused() {
         Action::CreateLease { lease: Some("m".parse().unwrap()), ttl_ms: 60_000, credential: None },
         Action::RevokeLease { lease: "m".parse().unwrap(), by: None },
     ] {
-        table.apply(&Command { action, node: 1, at: UnixMillis(0) }, &mut News::default());
+        table.apply(&Command { action, node: 1, at: UnixMillis(0) }, &mut Events::default());
     }
     let whole = serde_json::to_value(&table).unwrap();
     assert_eq!(serde_json::from_value::<Table>(whole.clone()).unwrap(), table);

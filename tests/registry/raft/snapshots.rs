@@ -14,7 +14,7 @@ use quorate_api::{Action, Answer, Command, Condition, Holder, Meta, Page, Query,
 use quorate_referee::internals::systems::NodeDisk;
 use quorate_server::internals::raft::backup::read_survivor;
 use quorate_server::internals::raft::{
-    DataOwner, DiskSpace, Fdatasync, LogEntry, LogId, News, Proposal, SledDatabase, SnapshotContent, SnapshotMeta,
+    DataOwner, DiskSpace, Events, Fdatasync, LogEntry, LogId, Proposal, SledDatabase, SnapshotContent, SnapshotMeta,
     SnapshotStore, StateMachine, Step, Vote, snapshot_format,
 };
 
@@ -29,7 +29,7 @@ fn content(names: usize) -> SnapshotContent {
         let meta = format!("{{\"m\":\"{}\"}}", "x".repeat(1_000)).parse::<Meta>().unwrap();
         let (name, owner) = (format!("name-{at}").parse().unwrap(), "owner".parse().unwrap());
         let action = Action::Register { name, owner, meta, lease: None, condition: Condition::Free };
-        content.table.apply(&Command { action, node: 1, at: UnixMillis(0) }, &mut News::default());
+        content.table.apply(&Command { action, node: 1, at: UnixMillis(0) }, &mut Events::default());
     }
     content
 }
@@ -170,7 +170,7 @@ async fn the_same_snapshot_is_not_written_twice() {
 /// openraft ends a node whose snapshot fails, though its log could go on.
 #[tokio::test]
 async fn no_snapshot_is_begun_while_the_disk_has_no_room_for_it() {
-    if !in_own_mounts("raft_snapshots::no_snapshot_is_begun_while_the_disk_has_no_room_for_it") {
+    if !in_own_mounts("raft::snapshots::no_snapshot_is_begun_while_the_disk_has_no_room_for_it") {
         return;
     }
     let parent = directory();
@@ -202,7 +202,7 @@ pub fn old_registration() -> Proposal {
     let step = registration("old_name");
     let bytes = step.bytes().iter().map(|byte| if *byte == b'_' { b'\n' } else { *byte }).collect::<Vec<_>>();
     let old = Proposal::from_bytes(bytes.into());
-    assert!(old.check_passed_on().is_err(), "it is let in today");
+    assert!(old.check_forwarded().is_err(), "it is let in today");
     old
 }
 
@@ -218,7 +218,7 @@ async fn apply(machine: &mut StateMachine, first: u64, proposals: Vec<Proposal>)
 /// Without space for its log, a node ends.
 #[test]
 fn a_peers_snapshot_does_not_fill_the_disk() {
-    if !in_own_mounts("raft_snapshots::a_peers_snapshot_does_not_fill_the_disk") {
+    if !in_own_mounts("raft::snapshots::a_peers_snapshot_does_not_fill_the_disk") {
         return;
     }
     let parent = directory();
@@ -297,7 +297,7 @@ async fn the_current_snapshot_is_named_while_the_next_one_waits_for_the_disk() {
 /// meanwhile. The log once stood still while an old snapshot was deleted.
 #[tokio::test]
 async fn old_snapshots_and_entries_are_deleted_while_another_database_is_read() {
-    if !in_own_process("raft_snapshots::old_snapshots_and_entries_are_deleted_while_another_database_is_read") {
+    if !in_own_process("raft::snapshots::old_snapshots_and_entries_are_deleted_while_another_database_is_read") {
         return;
     }
     let data = directory();

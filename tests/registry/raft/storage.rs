@@ -507,7 +507,7 @@ fn in_process(mut tests: Command, test: &str) -> bool {
 /// Only a running node can shorten a log that has filled its disk.
 #[tokio::test]
 async fn a_log_that_has_filled_its_disk_is_opened_again_and_can_be_purged() {
-    if !in_own_mounts("raft_storage::a_log_that_has_filled_its_disk_is_opened_again_and_can_be_purged") {
+    if !in_own_mounts("raft::storage::a_log_that_has_filled_its_disk_is_opened_again_and_can_be_purged") {
         return;
     }
     let parent = directory();
@@ -535,7 +535,7 @@ async fn a_log_that_has_filled_its_disk_is_opened_again_and_can_be_purged() {
 /// The copy would leave no space for the rest of the start, each time again.
 #[tokio::test]
 async fn a_log_is_not_copied_into_the_last_space_of_its_disk() {
-    if !in_own_mounts("raft_storage::a_log_is_not_copied_into_the_last_space_of_its_disk") {
+    if !in_own_mounts("raft::storage::a_log_is_not_copied_into_the_last_space_of_its_disk") {
         return;
     }
     let parent = directory();

@@ -15,7 +15,7 @@ use tokio::time::Instant;
 
 use crate::raft::flaws::LeasePace;
 use crate::raft::step::{EXPIRE_LEN_MAX, EXPIRE_RELEASES_MAX};
-use crate::raft::table::{LeaseFacts, LeaseNews};
+use crate::raft::table::{LeaseEvent, LeaseFacts};
 
 /// Pause before an expiry that was surely not proposed is tried again.
 pub const RETRY: Duration = Duration::from_millis(200);
@@ -75,12 +75,12 @@ impl LeaseTimers {
     }
 
     /// Notes that a lease began or ended. Duplicates are ignored.
-    pub fn apply(&mut self, news: &LeaseNews, now: Instant) {
-        match *news {
-            LeaseNews::Began { number, .. } if self.leases.contains_key(&number) => {}
-            LeaseNews::Began { number, ttl_ms, .. } => self.insert(number, ttl_ms, now),
+    pub fn apply(&mut self, event: &LeaseEvent, now: Instant) {
+        match *event {
+            LeaseEvent::Began { number, .. } if self.leases.contains_key(&number) => {}
+            LeaseEvent::Began { number, ttl_ms, .. } => self.insert(number, ttl_ms, now),
             // The queue drops the lease when its time comes.
-            LeaseNews::Ended { number } => {
+            LeaseEvent::Ended { number } => {
                 self.leases.remove(&number);
             }
         }
@@ -180,8 +180,8 @@ pub struct LeaseClock {
 enum Phase {
     /// Another node leads, or this node does not know yet that it leads.
     Idle,
-    /// The timers are about to start. The news from the state machine are kept for them.
-    Loading(Vec<LeaseNews>),
+    /// The timers are about to start. The events from the state machine are kept for them.
+    Loading(Vec<LeaseEvent>),
     Leading(LeaseTimers),
 }
 
@@ -197,24 +197,24 @@ impl LeaseClock {
     }
 
     /// Notes what was applied. Call this when readers can see it.
-    pub fn apply(&self, news: &[LeaseNews]) {
-        if news.is_empty() {
+    pub fn apply(&self, events: &[LeaseEvent]) {
+        if events.is_empty() {
             return;
         }
         match &mut *self.phase() {
             Phase::Idle => return,
-            Phase::Loading(missed) => return missed.extend_from_slice(news),
+            Phase::Loading(missed) => return missed.extend_from_slice(events),
             Phase::Leading(timers) => {
                 let now = Instant::now();
-                news.iter().for_each(|news| timers.apply(news, now));
+                events.iter().for_each(|event| timers.apply(event, now));
             }
         }
-        if news.iter().any(|news| matches!(news, LeaseNews::Ended { .. })) {
+        if events.iter().any(|event| matches!(event, LeaseEvent::Ended { .. })) {
             self.changed.send_replace(());
         }
     }
 
-    /// Keeps the news for the timers that will [`start`](Self::start).
+    /// Keeps the events for the timers that will [`start`](Self::start).
     pub fn load(&self) {
         *self.phase() = Phase::Loading(Vec::new());
     }
@@ -224,7 +224,7 @@ impl LeaseClock {
         let mut phase = self.phase();
         let now = Instant::now();
         if let Phase::Loading(missed) = &*phase {
-            missed.iter().for_each(|news| timers.apply(news, now));
+            missed.iter().for_each(|event| timers.apply(event, now));
         }
         *phase = Phase::Leading(timers);
         drop(phase);

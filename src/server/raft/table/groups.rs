@@ -9,7 +9,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::leases::Key;
 use super::packed::{EachEntry, PackedBuilder, PackedMap, group_prefix};
-use super::{Grant, NeverIssued, News, Table};
+use super::{Events, Grant, NeverIssued, Table};
 
 /// Every group with its members.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -125,7 +125,7 @@ impl Table {
         self.groups.get(group, member).filter(|grant| self.leases.shows(grant.lease.as_ref(), key))
     }
 
-    pub(super) fn join(&mut self, group: &Group, member: &Member, new: Grant, news: &mut News) -> Outcome {
+    pub(super) fn join(&mut self, group: &Group, member: &Member, new: Grant, events: &mut Events) -> Outcome {
         if let Some(refusal) = new.lease.as_ref().and_then(|lease| self.leases.refusal(lease)) {
             return Outcome::Refused(refusal);
         }
@@ -143,7 +143,7 @@ impl Table {
                 let grant = Grant { meta: new.meta, lease: new.lease, changed: new.changed, ..grant };
                 let entry = grant.entry(holder);
                 self.groups.insert(group, member, &grant);
-                self.changed(vec![Change::Updated { entry: entry.clone(), previous, current: None }], news);
+                self.changed(vec![Change::Updated { entry: entry.clone(), previous, current: None }], events);
                 Outcome::Held { entry }
             }
             None => {
@@ -153,18 +153,24 @@ impl Table {
                 let entry = new.entry(holder);
                 self.groups.insert(group, member, &new);
                 changes.push(Change::Joined { entry: entry.clone() });
-                self.changed(changes, news);
+                self.changed(changes, events);
                 Outcome::Granted { entry, hides: None }
             }
         }
     }
 
-    pub(super) fn leave(&mut self, group: &Group, member: &Member, token: Option<Token>, news: &mut News) -> Outcome {
+    pub(super) fn leave(
+        &mut self,
+        group: &Group,
+        member: &Member,
+        token: Option<Token>,
+        events: &mut Events,
+    ) -> Outcome {
         let current = self.membership(group, member).map(|grant| grant.token);
         match self.end_time(current, token) {
             Ok(EndTime::Now) => {
                 let change = self.end_member(group, member, EndReason::Given).expect("it has joined");
-                self.changed(vec![change], news);
+                self.changed(vec![change], events);
                 Outcome::Ended(EndTime::Now)
             }
             Ok(EndTime::Before) => Outcome::Ended(EndTime::Before),

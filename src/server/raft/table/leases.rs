@@ -14,7 +14,7 @@ use quorate_api::{
 use serde::{Deserialize, Serialize};
 
 use super::packed::{PackedKey, PackedMap};
-use super::{LeaseNews, News, Table};
+use super::{Events, LeaseEvent, Table};
 use crate::raft::step::EXPIRE_RELEASES_MAX;
 
 /// How many ended leases the table remembers, to tell them from leases that never existed.
@@ -298,7 +298,7 @@ impl Table {
         lease: Option<&LeaseId>,
         ttl_ms: u64,
         credential: Option<&CredentialName>,
-        news: &mut News,
+        events: &mut Events,
     ) -> Outcome {
         let lease = lease.cloned().unwrap_or_else(|| self.free_lease_id());
         if let Some(live) = self.leases.live.get(&lease) {
@@ -307,8 +307,8 @@ impl Table {
         }
         let number = self.revision + 1;
         self.leases.create(lease.clone(), number, ttl_ms, credential.cloned());
-        news.leases.push(LeaseNews::Began { number, ttl_ms, under: self.leases.leadership });
-        self.changed(Vec::new(), news);
+        events.leases.push(LeaseEvent::Began { number, ttl_ms, under: self.leases.leadership });
+        self.changed(Vec::new(), events);
         Outcome::LeaseCreated { lease, ttl_ms }
     }
 
@@ -322,17 +322,17 @@ impl Table {
         lease: &LeaseId,
         by: Option<&CredentialName>,
         release: Release,
-        news: &mut News,
+        events: &mut Events,
     ) -> Outcome {
         match self.leases.live.get(lease) {
             Some(live) if !live.may_change(by) => Outcome::Refused(Refusal::LeaseForeign),
             Some(live) => {
                 let number = live.number;
                 match release {
-                    Release::Now => self.end_lease(number, &EndReason::LeaseRevoked, news),
+                    Release::Now => self.end_lease(number, &EndReason::LeaseRevoked, events),
                     Release::Later => {
-                        let changes = self.begin_ending(number, EndReason::LeaseRevoked, news);
-                        self.changed(changes, news);
+                        let changes = self.begin_ending(number, EndReason::LeaseRevoked, events);
+                        self.changed(changes, events);
                     }
                 }
                 Outcome::Ended(EndTime::Now)
@@ -344,22 +344,22 @@ impl Table {
     }
 
     /// Ends an expired lease, unless it has ended before.
-    pub(super) fn expire(&mut self, number: u64, news: &mut News) {
+    pub(super) fn expire(&mut self, number: u64, events: &mut Events) {
         if self.leases.ids.contains_key(&number) {
-            self.end_lease(number, &EndReason::LeaseExpired, news);
+            self.end_lease(number, &EndReason::LeaseExpired, events);
         }
     }
 
     /// Ends a live lease with its entries.
-    fn end_lease(&mut self, number: u64, reason: &EndReason, news: &mut News) {
-        let mut changes = self.remove_lease(number, reason, news);
+    fn end_lease(&mut self, number: u64, reason: &EndReason, events: &mut Events) {
+        let mut changes = self.remove_lease(number, reason, events);
         for (at, key) in self.leases.release(number, usize::MAX).iter().enumerate() {
             if at > 0 && at.is_multiple_of(RELEASES_PER_EVENT_MAX) {
-                self.changed(std::mem::take(&mut changes), news);
+                self.changed(std::mem::take(&mut changes), events);
             }
             changes.extend(self.end_entry(key, reason.clone()));
         }
-        self.changed(changes, news);
+        self.changed(changes, events);
     }
 
     /// Returns the leases that have ended and still have entries to release.
@@ -373,25 +373,25 @@ impl Table {
     }
 
     /// Removes a live lease and its records, but not its entries.
-    fn remove_lease(&mut self, number: u64, reason: &EndReason, news: &mut News) -> Vec<Change> {
+    fn remove_lease(&mut self, number: u64, reason: &EndReason, events: &mut Events) -> Vec<Change> {
         let lease = self.leases.end(number, self.revision + 1);
         self.lost.forget_lease(number);
-        news.leases.push(LeaseNews::Ended { number });
+        events.leases.push(LeaseEvent::Ended { number });
         Vec::from_iter((*reason == EndReason::LeaseExpired).then_some(Change::LeaseExpired { lease }))
     }
 
     /// Ends a live lease whose entries are released by later steps.
-    fn begin_ending(&mut self, number: u64, reason: EndReason, news: &mut News) -> Vec<Change> {
+    fn begin_ending(&mut self, number: u64, reason: EndReason, events: &mut Events) -> Vec<Change> {
         let lease = self.leases.id(number).expect("it is live");
-        let changes = self.remove_lease(number, &reason, news);
+        let changes = self.remove_lease(number, &reason, events);
         self.leases.ending.0.insert(&number, &(lease, reason));
         changes
     }
 
     /// Releases up to so many entries of an ended lease. A live lease expires first.
-    pub(super) fn release_some(&mut self, number: u64, entries_max: u64, news: &mut News) {
+    pub(super) fn release_some(&mut self, number: u64, entries_max: u64, events: &mut Events) {
         let mut changes = match self.leases.has_number(number) {
-            true => self.begin_ending(number, EndReason::LeaseExpired, news),
+            true => self.begin_ending(number, EndReason::LeaseExpired, events),
             false => Vec::new(),
         };
         let Some((_, reason)) = self.leases.ending.0.get(&number) else { return };
@@ -402,7 +402,7 @@ impl Table {
             self.leases.ending.0.remove(&number);
         }
         if !changes.is_empty() {
-            self.changed(changes, news);
+            self.changed(changes, events);
         }
     }
 

@@ -14,11 +14,11 @@ pub const LOST_PER_LEASE_MAX: usize = 100;
 
 /// Records of grants that were taken or handed over while their lease was live.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Lost {
+pub(super) struct LostRecords {
     records: PackedMap<LostKey, ConflictRecord>,
 }
 
-impl Lost {
+impl LostRecords {
     /// Returns the records of one lease, oldest first.
     pub fn of(&self, lease: u64) -> impl Iterator<Item = (LostKey, ConflictRecord)> {
         // No token is 0.

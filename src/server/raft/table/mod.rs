@@ -23,7 +23,7 @@ use std::slice;
 
 use groups::Groups;
 use leases::{Key, Leases, Release};
-use lost::Lost;
+use lost::LostRecords;
 use packed::PackedMap;
 use quorate_api::{
     Action, Change, ChangeSet, Command, CredentialName, EndTime, Entry, Holder, LeaseId, Meta, Name, NodeId, Outcome,
@@ -38,7 +38,7 @@ pub use lost::LOST_PER_LEASE_MAX;
 
 /// How far a restored table skips its revisions. No cluster makes so many between a backup and its
 /// end.
-pub const ANEW_ABOVE: u64 = 1 << 40;
+pub const RESTORE_REVISION_GAP: u64 = 1 << 40;
 /// The greatest revision of a valid table, far from the end of the numbers.
 const REVISION_MAX: u64 = 1 << 63;
 
@@ -50,7 +50,7 @@ pub struct Table {
     names: PackedMap<Name, (Owner, Grant)>,
     groups: Groups,
     leases: Leases,
-    lost: Lost,
+    lost: LostRecords,
 }
 
 /// One current grant of a name or membership.
@@ -84,15 +84,15 @@ impl Grant {
 
 /// The changes that steps have made, in order.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct News {
+pub struct Events {
     /// One set for each revision, without gaps. A set is empty if no entry changed.
-    pub events: Vec<ChangeSet>,
-    pub leases: Vec<LeaseNews>,
+    pub change_sets: Vec<ChangeSet>,
+    pub leases: Vec<LeaseEvent>,
 }
 
 /// The beginning or end of a lease, for the leader that keeps its time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum LeaseNews {
+pub enum LeaseEvent {
     /// `number` is the revision that created the lease, and `under` the leadership that did.
     Began {
         number: u64,
@@ -123,8 +123,8 @@ impl Table {
 
     /// Makes this the table of a new cluster. Its revisions are greater than all that the old
     /// cluster can have used since.
-    pub fn begin_anew(&mut self) {
-        self.revision += ANEW_ABOVE;
+    pub fn skip_revisions(&mut self) {
+        self.revision += RESTORE_REVISION_GAP;
     }
 
     /// Sets the leadership (the Raft term) of the steps that follow.
@@ -133,57 +133,62 @@ impl Table {
     }
 
     /// Applies one step. Returns the results of its commands in order; a leader's note has none.
-    pub fn apply_step(&mut self, step: &Step, news: &mut News) -> Vec<CommandResult> {
+    pub fn apply_step(&mut self, step: &Step, events: &mut Events) -> Vec<CommandResult> {
         match step {
-            Step::Command(command) => return self.apply_all(None, slice::from_ref(command), news),
-            Step::Batch(commands) => return self.apply_all(None, commands, news),
-            Step::CommandBy { by, command } => return self.apply_all(Some(by), slice::from_ref(command), news),
-            Step::BatchBy { by, commands } => return self.apply_all(Some(by), commands, news),
+            Step::Command(command) => return self.apply_all(None, slice::from_ref(command), events),
+            Step::Batch(commands) => return self.apply_all(None, commands, events),
+            Step::CommandBy { by, command } => return self.apply_all(Some(by), slice::from_ref(command), events),
+            Step::BatchBy { by, commands } => return self.apply_all(Some(by), commands, events),
             Step::Revoke { lease, by } => {
-                let outcome = self.revoke_lease(lease, by.as_ref(), Release::Later, news);
+                let outcome = self.revoke_lease(lease, by.as_ref(), Release::Later, events);
                 return vec![CommandResult { outcome, revision: self.revision }];
             }
-            Step::Expire { leases } => leases.iter().for_each(|number| self.expire(*number, news)),
+            Step::Expire { leases } => leases.iter().for_each(|number| self.expire(*number, events)),
             // Written by earlier releases, which took time from leases at a change of leader.
             Step::KeptAlive { .. } | Step::Aged { .. } => {}
             Step::Seen { records } => records.iter().for_each(|key| self.lost.forget(*key)),
-            Step::Release { lease, entries_max } => self.release_some(*lease, *entries_max, news),
+            Step::Release { lease, entries_max } => self.release_some(*lease, *entries_max, events),
         }
         Vec::new()
     }
 
-    fn apply_all(&mut self, by: Option<&CredentialName>, commands: &[Command], news: &mut News) -> Vec<CommandResult> {
-        let apply = |command| CommandResult { outcome: self.apply_by(by, command, news), revision: self.revision };
+    fn apply_all(
+        &mut self,
+        by: Option<&CredentialName>,
+        commands: &[Command],
+        events: &mut Events,
+    ) -> Vec<CommandResult> {
+        let apply = |command| CommandResult { outcome: self.apply_by(by, command, events), revision: self.revision };
         commands.iter().map(apply).collect()
     }
 
     /// Applies one command. A refused command changes nothing, not even the revision.
-    pub fn apply(&mut self, command: &Command, news: &mut News) -> Outcome {
+    pub fn apply(&mut self, command: &Command, events: &mut Events) -> Outcome {
         match &command.action {
             Action::Register { name, owner, meta, lease, condition } => {
-                self.register(name, owner, self.new_grant(command, meta, lease), condition, news)
+                self.register(name, owner, self.new_grant(command, meta, lease), condition, events)
             }
-            Action::Unregister { name, token } => self.unregister(name, *token, news),
+            Action::Unregister { name, token } => self.unregister(name, *token, events),
             Action::Join { group, member, meta, lease } => {
-                self.join(group, member, self.new_grant(command, meta, lease), news)
+                self.join(group, member, self.new_grant(command, meta, lease), events)
             }
-            Action::Leave { group, member, token } => self.leave(group, member, *token, news),
+            Action::Leave { group, member, token } => self.leave(group, member, *token, events),
             Action::CreateLease { lease, ttl_ms, credential } => {
-                self.create_lease(lease.as_ref(), *ttl_ms, credential.as_ref(), news)
+                self.create_lease(lease.as_ref(), *ttl_ms, credential.as_ref(), events)
             }
-            Action::RevokeLease { lease, by } => self.revoke_lease(lease, by.as_ref(), Release::Now, news),
+            Action::RevokeLease { lease, by } => self.revoke_lease(lease, by.as_ref(), Release::Now, events),
         }
     }
 
     /// Applies the command of a caller, who may bind entries only to leases of this credential.
-    fn apply_by(&mut self, by: Option<&CredentialName>, command: &Command, news: &mut News) -> Outcome {
+    fn apply_by(&mut self, by: Option<&CredentialName>, command: &Command, events: &mut Events) -> Outcome {
         if by.is_some()
             && let Some(lease) = command.action.lease_bound_to()
             && let Err(refusal) = self.renewable(lease, by)
         {
             return Outcome::Refused(refusal);
         }
-        self.apply(command, news)
+        self.apply(command, events)
     }
 
     /// Returns the grant that a command will make if it is not refused.
@@ -213,9 +218,9 @@ impl Table {
     }
 
     /// Counts one revision with these changes.
-    fn changed(&mut self, changes: Vec<Change>, news: &mut News) {
+    fn changed(&mut self, changes: Vec<Change>, events: &mut Events) {
         self.revision += 1;
-        news.events.push(ChangeSet { revision: Revision::Cp(self.revision), changes });
+        events.change_sets.push(ChangeSet { revision: Revision::Cp(self.revision), changes });
     }
 
     /// Checks that the parts of a table from a peer or a backup fit together (protocol T2). The

@@ -5,7 +5,7 @@ use quorate_api::{
 };
 
 use super::leases::Key;
-use super::{Grant, NeverIssued, News, Table};
+use super::{Events, Grant, NeverIssued, Table};
 
 impl Table {
     /// Returns the entry of a name.
@@ -26,7 +26,7 @@ impl Table {
         owner: &Owner,
         new: Grant,
         condition: &Condition,
-        news: &mut News,
+        events: &mut Events,
     ) -> Outcome {
         if let Some(refusal) = new.lease.as_ref().and_then(|lease| self.leases.refusal(lease)) {
             return Outcome::Refused(refusal);
@@ -54,7 +54,7 @@ impl Table {
             let entry = grant.entry(previous.holder.clone());
             self.names.insert(name, &(owner.clone(), grant));
             let previous = Some(Box::new(previous));
-            self.changed(vec![Change::Updated { entry: entry.clone(), previous, current: None }], news);
+            self.changed(vec![Change::Updated { entry: entry.clone(), previous, current: None }], events);
             return Outcome::Held { entry };
         }
         let superseded = match self.others_refusal(name, held.as_ref().map(|(_, grant)| grant), condition) {
@@ -73,7 +73,7 @@ impl Table {
             self.note_lost(previous, &entry);
         }
         changes.push(Change::Registered { entry: entry.clone(), previous, current: None });
-        self.changed(changes, news);
+        self.changed(changes, events);
         Outcome::Granted { entry, hides: None }
     }
 
@@ -110,12 +110,12 @@ impl Table {
         }
     }
 
-    pub(super) fn unregister(&mut self, name: &Name, token: Option<Token>, news: &mut News) -> Outcome {
+    pub(super) fn unregister(&mut self, name: &Name, token: Option<Token>, events: &mut Events) -> Outcome {
         let current = self.held(name).map(|(_, grant)| grant.token);
         match self.end_time(current, token) {
             Ok(EndTime::Now) => {
                 let change = self.end_name(name, EndReason::Given).expect("it is held");
-                self.changed(vec![change], news);
+                self.changed(vec![change], events);
                 Outcome::Ended(EndTime::Now)
             }
             Ok(EndTime::Before) => Outcome::Ended(EndTime::Before),

@@ -54,7 +54,7 @@ impl Table {
                 Err(refusal) => Answer::Refused(refusal),
             },
             Query::Leases { page, of } => {
-                // Leases of others are removed before the page is cut_page, or `next` could name one.
+                // Leases of others are removed before the page is cut, or `next` could name one.
                 let infos = self.lease_infos(page).filter(|info| of.is_none() || info.credential == *of);
                 let (leases, next) = cut_page(infos.map(|info| (info.lease.clone(), Some(info))), page.limit, |_| 0);
                 Answer::Leases { leases, next }

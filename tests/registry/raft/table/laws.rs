@@ -10,7 +10,7 @@ use quorate_api::{
     UnixMillis,
 };
 use quorate_server::internals::raft::{
-    ENDED_KEPT_MAX, LOST_PER_LEASE_MAX, LeaseNews, News, RELEASES_PER_EVENT_MAX, SnapshotContent, Step, Table,
+    ENDED_KEPT_MAX, Events, LOST_PER_LEASE_MAX, LeaseEvent, RELEASES_PER_EVENT_MAX, SnapshotContent, Step, Table,
     snapshot_format,
 };
 
@@ -107,7 +107,7 @@ proptest! {
         let mut table = Table::default();
         for command in &commands {
             let before = table.clone();
-            let outcome = table.apply(command, &mut News::default());
+            let outcome = table.apply(command, &mut Events::default());
             if changes(&outcome, &before, command) {
                 prop_assert_eq!(table.revision(), before.revision() + 1);
             } else {
@@ -121,7 +121,7 @@ proptest! {
         let mut table = Table::default();
         let mut last = 0;
         for command in &commands {
-            if let Outcome::Granted { entry, .. } = table.apply(command, &mut News::default()) {
+            if let Outcome::Granted { entry, .. } = table.apply(command, &mut Events::default()) {
                 let Token::Cp(token) = entry.token else { panic!("{entry:?}") };
                 prop_assert!(token > last);
                 prop_assert_eq!(token, table.revision());
@@ -134,7 +134,7 @@ proptest! {
     fn what_was_granted_is_what_is_found(commands in commands()) {
         let mut table = Table::default();
         for command in &commands {
-            let outcome = table.apply(command, &mut News::default());
+            let outcome = table.apply(command, &mut Events::default());
             let found = match &command.action {
                 Action::Register { name, .. } | Action::Unregister { name, .. } => table.name(name),
                 Action::Join { group, member, .. } | Action::Leave { group, member, .. } => table.member(group, member),
@@ -154,15 +154,15 @@ proptest! {
     fn a_safe_retry_finds_the_first_one_done(commands in commands(), last in action()) {
         let mut table = Table::default();
         for command in &commands {
-            table.apply(command, &mut News::default());
+            table.apply(command, &mut Events::default());
         }
         let last = Command { action: last, node: 1, at: UnixMillis(7) };
-        let first = table.apply(&last, &mut News::default());
+        let first = table.apply(&last, &mut Events::default());
         let between = table.clone();
         if !last.action.retry_is_safe() {
             return Ok(());
         }
-        let second = table.apply(&last, &mut News::default());
+        let second = table.apply(&last, &mut Events::default());
         prop_assert_eq!(&table, &between);
         match (first, second) {
             (Outcome::Granted { entry: first, .. } | Outcome::Held { entry: first }, Outcome::Held { entry: second }) => {
@@ -184,7 +184,7 @@ proptest! {
                 other = copied(other);
                 prop_assert_eq!(&other, &one);
             }
-            prop_assert_eq!(one.apply_step(step, &mut News::default()), other.apply_step(step, &mut News::default()));
+            prop_assert_eq!(one.apply_step(step, &mut Events::default()), other.apply_step(step, &mut Events::default()));
         }
         prop_assert_eq!(&one, &other);
         let bytes = postcard::to_allocvec(&steps).unwrap();
@@ -195,7 +195,7 @@ proptest! {
     fn pages_of_any_length_make_up_the_whole_list(commands in commands(), limit in 1..5_usize) {
         let mut table = Table::default();
         for command in &commands {
-            table.apply(command, &mut News::default());
+            table.apply(command, &mut Events::default());
         }
         let whole = Query::Names { page: Page::default() };
         let Answer::Entries { entries: whole, next: None } = table.query(&whole) else { panic!("one page holds all") };
@@ -218,12 +218,12 @@ proptest! {
         let mut table = Table::default();
         for step in &steps {
             let before = table.clone();
-            let mut news = News::default();
-            table.apply_step(step, &mut news);
-            let counted = news.events.iter().map(|event| event.revision.clone()).collect::<Vec<_>>();
+            let mut events = Events::default();
+            table.apply_step(step, &mut events);
+            let counted = events.change_sets.iter().map(|event| event.revision.clone()).collect::<Vec<_>>();
             let made = (before.revision() + 1..=table.revision()).map(Revision::Cp).collect::<Vec<_>>();
             prop_assert_eq!(counted, made);
-            if news.events.is_empty() {
+            if events.change_sets.is_empty() {
                 prop_assert_eq!(entries(&table), entries(&before));
             }
         }
@@ -234,12 +234,12 @@ proptest! {
         let mut table = Table::default();
         let mut live = BTreeSet::new();
         for step in &steps {
-            let mut news = News::default();
-            table.apply_step(step, &mut news);
-            for news in &news.leases {
-                match news {
-                    LeaseNews::Began { number, .. } => prop_assert!(live.insert(*number)),
-                    LeaseNews::Ended { number } => prop_assert!(live.remove(number)),
+            let mut events = Events::default();
+            table.apply_step(step, &mut events);
+            for event in &events.leases {
+                match event {
+                    LeaseEvent::Began { number, .. } => prop_assert!(live.insert(*number)),
+                    LeaseEvent::Ended { number } => prop_assert!(live.remove(number)),
                 }
             }
             prop_assert_eq!(table.leases().map(|facts| facts.number).collect::<BTreeSet<_>>(), live.clone());
@@ -288,10 +288,10 @@ fn entries(table: &Table) -> Vec<quorate_api::Entry> {
     all
 }
 
-fn done(table: &mut Table, action: Action) -> (Outcome, News) {
-    let mut news = News::default();
-    let outcome = table.apply(&Command { action, node: 1, at: UnixMillis(0) }, &mut news);
-    (outcome, news)
+fn done(table: &mut Table, action: Action) -> (Outcome, Events) {
+    let mut events = Events::default();
+    let outcome = table.apply(&Command { action, node: 1, at: UnixMillis(0) }, &mut events);
+    (outcome, events)
 }
 
 fn create(lease: &str) -> Action {
@@ -311,10 +311,10 @@ fn a_lease_with_very_many_entries_ends_in_several_revisions_at_once() {
         done(&mut table, join(member, "l"));
     }
     let before = table.revision();
-    let mut news = News::default();
-    table.apply_step(&Step::Expire { leases: vec![1] }, &mut news);
+    let mut events = Events::default();
+    table.apply_step(&Step::Expire { leases: vec![1] }, &mut events);
     assert_eq!(table.revision(), before + 3);
-    let lengths = news.events.iter().map(|event| event.changes.len()).collect::<Vec<_>>();
+    let lengths = events.change_sets.iter().map(|event| event.changes.len()).collect::<Vec<_>>();
     assert_eq!(lengths, [RELEASES_PER_EVENT_MAX + 1, RELEASES_PER_EVENT_MAX, 1]);
     assert_eq!(entries(&table), []);
 }
@@ -326,9 +326,12 @@ fn a_long_lease_is_gone_from_the_first_step_on_and_its_entries_are_released_by_t
     done(&mut table, create("l"));
     (0..10).for_each(|member| drop(done(&mut table, join(member, "l"))));
     let release = Step::Release { lease: 1, entries_max: 4 };
-    let mut news = News::default();
-    table.apply_step(&release, &mut news);
-    assert_eq!((news.leases.clone(), news.events[0].changes.len()), (vec![LeaseNews::Ended { number: 1 }], 5));
+    let mut events = Events::default();
+    table.apply_step(&release, &mut events);
+    assert_eq!(
+        (events.leases.clone(), events.change_sets[0].changes.len()),
+        (vec![LeaseEvent::Ended { number: 1 }], 5)
+    );
     let members = |table: &Table| {
         let page = Page { limit: 1_000, ..Page::default() };
         match table.query(&Query::Members { group: "g".parse().unwrap(), page, node: None }) {
@@ -342,15 +345,15 @@ fn a_long_lease_is_gone_from_the_first_step_on_and_its_entries_are_released_by_t
 
     // Its client comes back under the same id: what it registers now is another grant.
     done(&mut table, create("l"));
-    let (outcome, news) = done(&mut table, join(9, "l"));
+    let (outcome, events) = done(&mut table, join(9, "l"));
     assert!(matches!(outcome, Outcome::Granted { .. }), "{outcome:?}");
-    assert!(matches!(news.events[0].changes[..], [Change::Left { .. }, Change::Joined { .. }]), "{news:?}");
+    assert!(matches!(events.change_sets[0].changes[..], [Change::Left { .. }, Change::Joined { .. }]), "{events:?}");
     let mut table = copied(table);
     for left in [4, 1] {
         assert_eq!(table.ending().first(), Some(1));
-        let mut news = News::default();
-        table.apply_step(&release, &mut news);
-        assert_eq!(news.events[0].changes.len(), left);
+        let mut events = Events::default();
+        table.apply_step(&release, &mut events);
+        assert_eq!(events.change_sets[0].changes.len(), left);
     }
     assert!(table.ending().is_empty());
     assert_eq!(members(&table), 1);

@@ -6,7 +6,7 @@ mod script;
 use std::path::Path;
 
 use quorate_api::{Action, Answer, Command, Group, Meta, Page, Query, UnixMillis};
-use quorate_server::internals::raft::{News, Table};
+use quorate_server::internals::raft::{Events, Table};
 use script::Script;
 
 fn run(script: &str) {
@@ -52,7 +52,7 @@ fn one_page_reads_only_a_part_of_a_large_group() {
         let (group, member) = (group.clone(), format!("m{at:05}").parse().unwrap());
         let action = Action::Join { group, member, meta: Meta::empty(), lease: None };
         let node = if at % 10_000 == 1 { 2 } else { 1 };
-        table.apply(&Command { action, node, at: UnixMillis(0) }, &mut News::default());
+        table.apply(&Command { action, node, at: UnixMillis(0) }, &mut Events::default());
     }
     let (mut pages, mut page) = (Vec::new(), Page::default());
     loop {

@@ -8,7 +8,7 @@ use quorate_api::{
     Action, Answer, Change, ChangeSet, Command, Condition, ConflictRecord, EndTime, Entry, Holder, LeaseId, Meta,
     NodeId, Outcome, PAGE_LIMIT_DEFAULT, Page, Query, Refusal, Revision, Token, UnixMillis,
 };
-use quorate_server::internals::raft::{LostKey, News, Step, Table};
+use quorate_server::internals::raft::{Events, LostKey, Step, Table};
 
 #[derive(goldenscript::Command)]
 enum ScriptCommand {
@@ -128,7 +128,7 @@ enum ScriptCommand {
 pub struct Script {
     table: Table,
     node: NodeId,
-    news: News,
+    events: Events,
 }
 
 impl Runner for Script {
@@ -226,7 +226,7 @@ impl Script {
                 "from now on".to_owned()
             }
             ScriptCommand::Events => {
-                let events = std::mem::take(&mut self.news.events);
+                let events = std::mem::take(&mut self.events.change_sets);
                 events.iter().map(event_text).collect::<Vec<_>>().join(" | ")
             }
             ScriptCommand::At(node) => {
@@ -238,14 +238,14 @@ impl Script {
 
     fn apply(&mut self, action: Action) -> String {
         let before = self.table.revision();
-        let outcome = self.table.apply(&Command { action, node: self.node, at: UnixMillis(0) }, &mut self.news);
+        let outcome = self.table.apply(&Command { action, node: self.node, at: UnixMillis(0) }, &mut self.events);
         let after = self.table.revision();
         let step = if before == after { String::new() } else { format!(" [{after}]") };
         outcome_text(&outcome) + &step
     }
 
     fn step(&mut self, step: Step) -> String {
-        assert_eq!(self.table.apply_step(&step, &mut self.news), []);
+        assert_eq!(self.table.apply_step(&step, &mut self.events), []);
         format!("done [{}]", self.table.revision())
     }
 
