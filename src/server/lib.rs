@@ -107,16 +107,15 @@ pub mod internals {
         pub use crate::raft::propose::note;
         pub use crate::raft::reads::{Rounds, rounds};
         pub use crate::raft::rpc::{LogProgress, RaftRequest, RaftResponse, SmallRequest};
-        pub use crate::raft::snapshot::{SnapshotData, SnapshotStore};
+        pub use crate::raft::snapshot::{Snapshot, SnapshotData, SnapshotStore};
         pub use crate::raft::snapshot_format::SnapshotContent;
-        pub use crate::raft::state_machine::StateMachine;
+        pub use crate::raft::state_machine::{Raft, StateMachine};
         pub use crate::raft::step::{LostKey, Step};
         pub use crate::raft::table::{
             ENDED_KEPT_MAX, Events, LOST_PER_LEASE_MAX, LeaseEvent, RELEASES_PER_EVENT_MAX, Table,
         };
         pub use crate::raft::types::{
-            ClusterMember, LogEntry, LogId, Proposal, Raft, RaftMembership, Snapshot, SnapshotMeta, StoredMembership,
-            TypeConfig, Vote,
+            ClusterMember, LogEntry, LogId, Proposal, RaftMembership, SnapshotMeta, StoredMembership, TypeConfig, Vote,
         };
         pub use crate::raft::watch::{RaftWatch, WatchSource};
         pub use crate::raft::{

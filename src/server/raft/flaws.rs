@@ -9,9 +9,10 @@ use openraft::async_runtime::WatchReceiver;
 use quorate_api::{Action, Answer, Condition, Outcome, Query, Refusal, Token};
 use tokio::sync::Mutex;
 
+use super::lease::timers::LeasePace;
 use super::log::durable::Barrier;
-use super::state_machine::StateView;
-use super::types::{Proposal, Raft};
+use super::state_machine::{Raft, StateView};
+use super::types::Proposal;
 use crate::raft::step::CommandResult;
 use crate::raft::table::{Events, Table};
 
@@ -45,27 +46,6 @@ pub struct LostFsync;
 impl Barrier for LostFsync {
     fn sync(&mut self, _: &File) -> io::Result<()> {
         Ok(())
-    }
-}
-
-/// How long a lease lasts by a leader's timers.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum LeasePace {
-    #[default]
-    Right,
-    /// Half its time.
-    Hasty,
-    /// Three times its time.
-    Slow,
-}
-
-impl LeasePace {
-    pub fn of(self, time: Duration) -> Duration {
-        match self {
-            LeasePace::Right => time,
-            LeasePace::Hasty => time / 2,
-            LeasePace::Slow => time * 3,
-        }
     }
 }
 

@@ -13,12 +13,29 @@ use quorate_api::NodeId;
 use tokio::sync::{Mutex, Notify, watch};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until, timeout_at};
 
-use super::Timing;
-use super::types::{Raft, TypeConfig, Vote};
+use super::state_machine::Raft;
+use super::types::{TypeConfig, Vote};
 use crate::net::clock::Clock;
 use crate::net::links::{DialError, Links, Purpose};
 
 pub type ServerMetrics = openraft::alias::WatchReceiverOf<TypeConfig, openraft::metrics::RaftServerMetrics<TypeConfig>>;
+
+/// When a leader counts as lost. With a wider `election_min..election_max`, two candidates at once
+/// are rarer; with shorter times, a new leader comes sooner, and a slow one is replaced needlessly
+/// more often.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Timing {
+    pub heartbeat: Duration,
+    pub election_min: Duration,
+    pub election_max: Duration,
+}
+
+impl Default for Timing {
+    fn default() -> Self {
+        let ms = Duration::from_millis;
+        Self { heartbeat: ms(100), election_min: ms(400), election_max: ms(800) }
+    }
+}
 
 /// The leader, as far as this node knows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -47,7 +47,9 @@ pub mod trim;
 pub mod types;
 pub mod watch;
 
-pub use flaws::{LeasePace, RaftFlaws};
+pub use flaws::RaftFlaws;
+pub use leadership::Timing;
+pub use lease::timers::LeasePace;
 pub use log::durable::RaftStartError;
-pub use node::{RaftConfig, RaftNode, Timing, start};
+pub use node::{RaftConfig, RaftNode, start};
 pub use registry::RaftRegistry;

@@ -20,9 +20,9 @@ use tokio::time::timeout;
 
 use super::leadership::Contacts;
 use super::rpc::{self, RaftResponse, SmallRequest};
-use super::snapshot::{SnapshotData, on_disk};
+use super::snapshot::{Snapshot, SnapshotData, on_disk};
 use super::trim::SlowFollowers;
-use super::types::{ClusterMember, LogId, Snapshot, TypeConfig, Vote};
+use super::types::{ClusterMember, LogId, TypeConfig, Vote};
 use crate::net::link::Link;
 use crate::net::links::{Links, Purpose};
 

@@ -18,7 +18,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 use super::backup::BackupDraft;
 use super::flaws::{LostFsync, RaftFlaws, Speculation, WallClock};
 use super::forward::{self, Forwarder};
-use super::leadership::{Contacts, FailureDetector, LeaderStatus, Leadership, update_leader_status};
+use super::leadership::{Contacts, FailureDetector, LeaderStatus, Leadership, Timing, update_leader_status};
 use super::lease::expiry::LeaseExpiry;
 use super::lease::keep_alive::LeaseRenewer;
 use super::lease::timers::LeaseClock;
@@ -31,9 +31,9 @@ use super::reads::{ReadContext, Reads};
 use super::registry::RaftRegistry;
 use super::rpc::RpcServer;
 use super::snapshot::SnapshotStore;
-use super::state_machine::{StateMachine, StateView};
+use super::state_machine::{Raft, StateMachine, StateView};
 use super::trim::Trimmer;
-use super::types::{ClusterMember, LogId, Raft, Roster};
+use super::types::{ClusterMember, LogId, Roster};
 use super::watch::WatchSource;
 use crate::cluster::Backup;
 use crate::metrics::{Counter, Meter};
@@ -53,23 +53,6 @@ const SNAPSHOT_POLL: Duration = Duration::from_millis(200);
 const BACKUPS_MAX: usize = 4;
 /// Pieces of a backup that are written before the caller takes them.
 const BACKUP_PIECES_AHEAD: usize = 2;
-
-/// When a leader counts as lost. With a wider `election_min..election_max`, two candidates at once
-/// are rarer; with shorter times, a new leader comes sooner, and a slow one is replaced needlessly
-/// more often.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Timing {
-    pub heartbeat: Duration,
-    pub election_min: Duration,
-    pub election_max: Duration,
-}
-
-impl Default for Timing {
-    fn default() -> Self {
-        let ms = Duration::from_millis;
-        Self { heartbeat: ms(100), election_min: ms(400), election_max: ms(800) }
-    }
-}
 
 /// Configuration of a `cp` node.
 #[derive(Clone)]

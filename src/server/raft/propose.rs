@@ -11,7 +11,8 @@ use quorate_api::FailureReason;
 use super::batcher::{BatchLimits, Batcher};
 use super::forward::NOT_LEADER;
 use super::leadership::Leadership;
-use super::types::{COMMANDS_WEIGHT_MAX, Proposal, Raft};
+use super::state_machine::Raft;
+use super::types::{COMMANDS_WEIGHT_MAX, Proposal};
 use crate::raft::step::{CommandResult, Step};
 use crate::registry::CommandFailure;
 

@@ -15,12 +15,11 @@ use openraft::raft::linearizable_read::Linearizer;
 use quorate_api::FailureReason;
 use tokio::time::{Instant, timeout};
 
-use super::Timing;
 use super::batcher::{BatchLimits, Batcher};
 use super::forward::{ForwardReply, ForwardRequest, Forwarder, unexpected_reply};
-use super::leadership::{KnownLeader, Leadership};
-use super::state_machine::StateView;
-use super::types::{Raft, TypeConfig};
+use super::leadership::{KnownLeader, Leadership, Timing};
+use super::state_machine::{Raft, StateView};
+use super::types::TypeConfig;
 use crate::net::rpc::RpcError;
 
 /// A leader's commit index, confirmed for this leadership after the question.

@@ -7,22 +7,21 @@ use std::time::{Duration, Instant as StdInstant};
 use async_trait::async_trait;
 use quorate_api::{
     Action, Answer, BATCH_LEN_MAX, Command, Consistency, EndTime, FailureReason, Holder, KeepAliveReply, LeaseId, Mode,
-    NodeId, Outcome, Provenance, Query, Refusal, Reply, Revision, Token, UnixMillis, WatchRequest,
+    NodeId, Outcome, Provenance, Query, Refusal, Reply, Revision, Token, UnixMillis, WatchFrom, WatchRequest,
 };
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, timeout_at};
 
-use super::flaws::{self, Speculation};
+use super::flaws::{self, RaftFlaws, Speculation};
 use super::forward::{ForwardReply, ForwardRequest, ForwardResult, Forwarder, NOT_LEADER, unexpected_reply};
-use super::leadership::{Contacts, KnownLeader, Leadership};
+use super::leadership::{Contacts, KnownLeader, Leadership, Timing};
 use super::lease::keep_alive::{KeepAliveBatcher, LeaseRenewer};
 use super::log::store::LogStore;
 use super::propose::Proposals;
 use super::reads::Reads;
-use super::state_machine::{PublishedState, StateView};
-use super::types::{Proposal, Raft};
-use super::watch::WatchSource;
-use super::{RaftFlaws, Timing};
+use super::state_machine::{PublishedState, Raft, StateView};
+use super::types::Proposal;
+use super::watch::{RaftWatch, WatchSource};
 use crate::cluster::MembershipChange;
 use crate::net::clock::Clock;
 use crate::net::rpc::RpcError;
@@ -163,8 +162,33 @@ impl RaftRegistry {
         Ok(self.view.now().table.revision())
     }
 
+    async fn begin_watch(&self, watch: WatchRequest, deadline: StdInstant) -> Result<RaftWatch, WatchFailure> {
+        let WatchRequest { filter, from, initial } = watch;
+        match from {
+            WatchFrom::Now => {
+                // Changes that were acknowledged before the call must not appear as new ones.
+                let consistency = Consistency::Linearizable;
+                let call = QueryOptions::new(deadline, consistency);
+                self.catch_up(&call).await.map_err(WatchFailure::Failed)?;
+                let table = self.view.now().table.clone();
+                Ok(self.watches.from_state(table, filter, initial))
+            }
+            WatchFrom::After(revision) => self.watches.after(self.reach_position(&revision, deadline).await?, filter),
+            WatchFrom::Resume(revision) => {
+                Ok(self.watches.resume(self.reach_position(&revision, deadline).await?, filter))
+            }
+        }
+    }
+
+    /// Returns the position once this node has reached it. It may come from a node that was ahead.
+    async fn reach_position(&self, revision: &Revision, deadline: StdInstant) -> Result<u64, WatchFailure> {
+        let position =
+            self.wait_for_revision(revision, Instant::from_std(deadline)).await.map_err(WatchFailure::Failed)?;
+        Ok(if self.flaws.drop_on_resume { self.watches.end() - 1 } else { position })
+    }
+
     /// Waits until this node has applied a revision, and returns its number.
-    pub(super) async fn wait_for_revision(&self, revision: &Revision, deadline: Instant) -> Result<u64, FailureReason> {
+    async fn wait_for_revision(&self, revision: &Revision, deadline: Instant) -> Result<u64, FailureReason> {
         let Revision::Cp(wanted) = revision else {
             return Err(FailureReason::Internal("a revision of the other mode".into()));
         };

@@ -20,8 +20,9 @@ use tokio::sync::{mpsc, watch};
 
 use super::leadership::{Contacts, PeerProcess};
 use super::log::layout::{self, Damage};
-use super::snapshot::{SnapshotDraft, SnapshotStore, on_disk};
-use super::types::{LogEntry, LogId, Raft, RaftMembership, STEP_LEN_MAX, Snapshot, SnapshotMeta, TypeConfig, Vote};
+use super::snapshot::{Snapshot, SnapshotDraft, SnapshotStore, on_disk};
+use super::state_machine::Raft;
+use super::types::{LogEntry, LogId, RaftMembership, STEP_LEN_MAX, SnapshotMeta, TypeConfig, Vote};
 use crate::net::link::Link;
 use crate::panics::contained;
 

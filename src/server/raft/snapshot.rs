@@ -18,7 +18,9 @@ use serde::{Deserialize, Serialize};
 use super::log::durable::{Barrier, DiskSpace, RESERVE_LEN, RaftStartError, SledDatabase};
 use super::log::store::{CloseSignal, LogStore};
 use super::snapshot_format::{self, PIECE_LEN_MAX, SNAPSHOT_VERSION, SnapshotContent};
-use super::types::{Snapshot, SnapshotMeta};
+use super::types::{SnapshotMeta, TypeConfig};
+
+pub type Snapshot = openraft::alias::SnapshotOf<TypeConfig, SnapshotData>;
 
 const CURRENT: &[u8] = b"M:current";
 /// First byte of a piece's key.

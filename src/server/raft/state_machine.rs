@@ -19,13 +19,16 @@ use tokio::time::Instant;
 
 use super::lease::timers::LeaseClock;
 use super::log::cache;
-use super::snapshot::{SnapshotData, SnapshotStore, on_disk};
+use super::snapshot::{Snapshot, SnapshotData, SnapshotStore, on_disk};
 use super::snapshot_format::SnapshotContent;
-use super::types::{LogEntry, LogId, Roster, Snapshot, SnapshotMeta, StoredMembership, TypeConfig};
+use super::types::{LogEntry, LogId, Roster, SnapshotMeta, StoredMembership, TypeConfig};
 use crate::feed::Feed;
 use crate::panics;
 use crate::raft::step::CommandResult;
 use crate::raft::table::{Events, Table};
+
+/// The handle of openraft, which owns the state machine.
+pub type Raft = openraft::Raft<TypeConfig, StateMachine>;
 
 /// Limits of a batch: entries, and bytes of entries. Readers and clients see a batch once all of it
 /// is applied.

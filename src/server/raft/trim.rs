@@ -11,7 +11,8 @@ use tokio::time::interval;
 use super::log::store::LogStore;
 use super::snapshot::SnapshotStore;
 use super::snapshot_format::PIECE_LEN_MAX;
-use super::types::{LogId, Raft};
+use super::state_machine::Raft;
+use super::types::LogId;
 
 /// How often the length of the log is checked.
 const LOOK_PERIOD: Duration = Duration::from_secs(1);

@@ -5,12 +5,10 @@ use std::fmt;
 
 use bytes::Bytes;
 use openraft::BasicNode;
-use openraft::alias::{EntryOf, LogIdOf, SnapshotMetaOf, SnapshotOf, StoredMembershipOf, VoteOf};
+use openraft::alias::{EntryOf, LogIdOf, SnapshotMetaOf, StoredMembershipOf, VoteOf};
 use quorate_api::{Action, BATCH_LEN_MAX, Command, NodeId, TTL_MS_MAX, committed};
 use serde::{Deserialize, Serialize};
 
-use super::snapshot::SnapshotData;
-use super::state_machine::StateMachine;
 use crate::raft::step::{CommandResult, Step};
 
 /// Longest encoded step. A batch from the longest request body (1 MiB) always fits.
@@ -39,14 +37,12 @@ openraft::declare_raft_types!(
         LeaderId = openraft::impls::leader_id_std::LeaderId<Self::Term, Self::NodeId>,
 );
 
-pub type Raft = openraft::Raft<TypeConfig, StateMachine>;
 pub type LogEntry = EntryOf<TypeConfig>;
 pub type LogId = LogIdOf<TypeConfig>;
 pub type Vote = VoteOf<TypeConfig>;
 pub type RaftMembership = openraft::Membership<u64, ClusterMember>;
 pub type StoredMembership = StoredMembershipOf<TypeConfig>;
 pub type SnapshotMeta = SnapshotMetaOf<TypeConfig>;
-pub type Snapshot = SnapshotOf<TypeConfig, SnapshotData>;
 
 /// A step as the log keeps it, encoded once by the node that received the command. Clones share the
 /// bytes.

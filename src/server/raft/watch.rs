@@ -7,21 +7,19 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::time::{Duration, Instant as StdInstant};
+use std::time::Duration;
 
 use async_trait::async_trait;
 use quorate_api::{
-    Answer, ChangeSet, Consistency, Entry, Filter, Group, Holder, Name, Page, Query, Revision, WatchEvent, WatchFrom,
-    WatchMessage, WatchRequest,
+    Answer, ChangeSet, Entry, Filter, Group, Holder, Name, Page, Query, Revision, WatchEvent, WatchMessage,
 };
 use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::leadership::{LeaderStatus, LeaderStatusReader, StatusChange};
-use super::registry::RaftRegistry;
 use crate::feed::{Feed, Gone, Reader};
 use crate::raft::table::Table;
-use crate::registry::{QueryOptions, WatchFailure, WatchStream};
+use crate::registry::{WatchFailure, WatchStream};
 
 /// Most events taken from the history at once, and kept for a reader beside the history.
 const TAKEN_LEN_MAX: usize = 64;
@@ -79,37 +77,6 @@ impl WatchSource {
             progress_at: Instant::now(),
             progress_period: self.progress_period,
         }
-    }
-}
-
-impl RaftRegistry {
-    pub(super) async fn begin_watch(
-        &self,
-        watch: WatchRequest,
-        deadline: StdInstant,
-    ) -> Result<RaftWatch, WatchFailure> {
-        let WatchRequest { filter, from, initial } = watch;
-        match from {
-            WatchFrom::Now => {
-                // Changes that were acknowledged before the call must not appear as new ones.
-                let consistency = Consistency::Linearizable;
-                let call = QueryOptions::new(deadline, consistency);
-                self.catch_up(&call).await.map_err(WatchFailure::Failed)?;
-                let table = self.view.now().table.clone();
-                Ok(self.watches.from_state(table, filter, initial))
-            }
-            WatchFrom::After(revision) => self.watches.after(self.reach_position(&revision, deadline).await?, filter),
-            WatchFrom::Resume(revision) => {
-                Ok(self.watches.resume(self.reach_position(&revision, deadline).await?, filter))
-            }
-        }
-    }
-
-    /// Returns the position once this node has reached it. It may come from a node that was ahead.
-    async fn reach_position(&self, revision: &Revision, deadline: StdInstant) -> Result<u64, WatchFailure> {
-        let position =
-            self.wait_for_revision(revision, Instant::from_std(deadline)).await.map_err(WatchFailure::Failed)?;
-        Ok(if self.flaws.drop_on_resume { self.watches.end() - 1 } else { position })
     }
 }
 

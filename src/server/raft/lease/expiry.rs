@@ -12,14 +12,13 @@ use openraft::async_runtime::WatchReceiver;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::timers::{LeaseClock, LeaseTimers, RETRY};
+use super::timers::{LeaseClock, LeasePace, LeaseTimers, RETRY};
 use crate::metrics::Counter;
-use crate::raft::flaws::{LeasePace, WallClock};
+use crate::raft::flaws::WallClock;
 use crate::raft::leadership::ServerMetrics;
 use crate::raft::propose::note;
-use crate::raft::state_machine::StateView;
+use crate::raft::state_machine::{Raft, StateView};
 use crate::raft::step::{EXPIRE_RELEASES_MAX, Step};
-use crate::raft::types::Raft;
 use crate::registry::CommandFailure;
 
 /// Ends the leases that have run out.

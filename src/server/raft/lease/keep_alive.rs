@@ -21,9 +21,8 @@ use crate::raft::forward::{ForwardReply, ForwardResult, IDS_MAX, KEEP_ALIVE_SPAC
 use crate::raft::leadership::{KnownLeader, Leadership};
 use crate::raft::propose::note;
 use crate::raft::reads::Reads;
-use crate::raft::state_machine::StateView;
+use crate::raft::state_machine::{Raft, StateView};
 use crate::raft::step::{LostKey, Step};
-use crate::raft::types::Raft;
 use crate::registry::{CommandFailure, KeepAlive};
 
 /// Most records in one log entry.

@@ -13,7 +13,6 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::raft::flaws::LeasePace;
 use crate::raft::step::{EXPIRE_LEN_MAX, EXPIRE_RELEASES_MAX};
 use crate::raft::table::{LeaseEvent, LeaseFacts};
 
@@ -24,6 +23,27 @@ const LOOK_PERIOD_MIN: Duration = Duration::from_millis(100);
 /// Longest pause between two looks: shorter than the shortest lease, so that a new lease need not
 /// wake the leader.
 const LOOK_PERIOD_MAX: Duration = Duration::from_millis(500);
+
+/// How long a lease lasts by a leader's timers. Only a planted flaw changes it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum LeasePace {
+    #[default]
+    Right,
+    /// Half its time.
+    Hasty,
+    /// Three times its time.
+    Slow,
+}
+
+impl LeasePace {
+    pub fn of(self, time: Duration) -> Duration {
+        match self {
+            LeasePace::Right => time,
+            LeasePace::Hasty => time / 2,
+            LeasePace::Slow => time * 3,
+        }
+    }
+}
 
 /// The timers of one leadership.
 #[derive(Debug)]
