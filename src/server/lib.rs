@@ -98,9 +98,7 @@ pub mod internals {
         pub use crate::raft::leadership::{Contacts, LeaderStatus};
         pub use crate::raft::lease::timers::{LeaseTimers, TimerState};
         pub use crate::raft::log::durable::{Barrier, DataOwner, DiskSpace, Fdatasync, SledDatabase, update_reserve};
-        pub use crate::raft::log::layout::{
-            ChunkWriter, FORMAT_WITHOUT_JOURNAL, LOG_FORMAT, META, PURGED, VOTE, chunk_key, piece_key,
-        };
+        pub use crate::raft::log::layout::{DATA_FORMAT, JOURNAL, META, PURGED, chunk_key, piece_key};
         pub use crate::raft::log::store::{CACHE_BYTES_MAX, CloseSignal, LogStore};
         pub use crate::raft::network::{NetworkFactory, PeerClient};
         pub use crate::raft::node::end_node_when_raft_fails;
@@ -115,7 +113,8 @@ pub mod internals {
             ENDED_KEPT_MAX, Events, LOST_PER_LEASE_MAX, LeaseEvent, RELEASES_PER_EVENT_MAX, Table,
         };
         pub use crate::raft::types::{
-            ClusterMember, LogEntry, LogId, Proposal, RaftMembership, SnapshotMeta, StoredMembership, TypeConfig, Vote,
+            ClusterMember, LogEntry, LogId, Proposal, RaftMembership, STEP_VERSION, SnapshotMeta, StoredMembership,
+            TypeConfig, Vote,
         };
         pub use crate::raft::watch::{RaftWatch, WatchSource};
         pub use crate::raft::{

@@ -1,4 +1,4 @@
-//! Messages between nodes: a version byte, then postcard.
+//! Messages between nodes, in postcard. The handshake has compared the protocol version.
 
 use std::sync::Arc;
 
@@ -10,7 +10,6 @@ use super::crdt::operation::Operation;
 use super::crdt::state::{MapDelta, StateKey};
 use super::crdt::version_vector::{OpId, Run, VersionVector};
 
-const VERSION: u8 = 4;
 /// The texts of one message's operations, or of a page of a state, in bytes, at most.
 pub const BATCH_BYTES_MAX: usize = 128 << 10;
 
@@ -192,16 +191,12 @@ impl Message {
 
 impl Envelope {
     pub fn encode(&self) -> Vec<u8> {
-        postcard::to_extend(self, vec![VERSION]).expect("a message always encodes")
+        postcard::to_stdvec(self).expect("a message always encodes")
     }
 
-    /// Decodes a message. None: it is not well formed, or of another version.
+    /// Decodes a message. None: it is not well formed.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
-        let (version, body) = bytes.split_first()?;
-        if *version != VERSION {
-            return None;
-        }
-        let (envelope, rest) = postcard::take_from_bytes(body).ok()?;
+        let (envelope, rest) = postcard::take_from_bytes(bytes).ok()?;
         rest.is_empty().then_some(envelope)
     }
 }

@@ -25,7 +25,7 @@ use super::transport::{IncomingStream, ReadHalf, StreamListener, WriteHalf};
 use crate::panics::contained;
 
 /// The version of everything that nodes send to each other.
-pub const PROTOCOL_VERSION: u16 = 4;
+pub const PROTOCOL_VERSION: u16 = 5;
 const MAGIC: [u8; 4] = *b"QRT1";
 /// The longest first frame, which is read before the peer is known.
 const HELLO_LEN_MAX: usize = 1024;

@@ -29,18 +29,14 @@ pub struct StoredIdentity {
     /// The id of this disk: drawn at random when the directory was made.
     pub disk: u64,
     /// The disk ids of the cluster's nodes, as the log has them.
-    #[serde(default)]
     pub known: BTreeMap<NodeId, u64>,
     /// The last known members and their peer addresses.
     pub members: BTreeMap<NodeId, String>,
     /// This node founded the cluster, and initialises the log if the log is still empty.
-    #[serde(default)]
     pub founder: bool,
     /// This node joins the cluster, and is not a member yet.
-    #[serde(default)]
     pub entering: bool,
     /// Nodes that were removed from the cluster. They are refused from the start on.
-    #[serde(default)]
     pub retired: BTreeSet<NodeId>,
 }
 

@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 use super::log::durable::{DataOwner, Fdatasync, RaftStartError};
 use super::log::store::{CACHE_BYTES_MAX, LogStore};
 use super::snapshot::SnapshotStore;
-use super::snapshot_format::{self, SnapshotContent};
+use super::snapshot_format::{self, SNAPSHOT_VERSION, SnapshotContent};
 use super::state_machine::StateMachine;
 use super::types::{ClusterMember, LogId, RaftMembership, SnapshotMeta, StoredMembership, Vote};
 use crate::raft::table::Table;
@@ -180,7 +180,7 @@ impl BackupDraft {
             Ok(())
         })?;
         let head = BackupHead {
-            layout: content.version(),
+            layout: SNAPSHOT_VERSION,
             release: env!("CARGO_PKG_VERSION").to_owned(),
             cluster: cluster.to_owned(),
             revision,
@@ -218,7 +218,7 @@ pub fn read(path: &Path) -> Result<(BackupHead, Table), BackupError> {
     };
     let mut check = BackupCheck::default();
     let head = check.push(&bytes).and_then(|()| check.end()).map_err(unfit)?;
-    if !snapshot_format::is_known(head.layout) {
+    if head.layout != SNAPSHOT_VERSION {
         return Err(BackupError::OtherLayout { file: file(), release: head.release });
     }
     let content = &bytes[bytes.len() - head.len as usize..];

@@ -26,7 +26,6 @@ use crate::net::rpc::{self, LateAnswer, RpcClient, RpcError, RpcQueue};
 use crate::raft::step::CommandResult;
 use crate::registry::{CommandFailure, KeepAlive};
 
-const FORWARD_VERSION: u8 = 7;
 /// Requests to one peer that wait for the connection. More are refused as overload.
 const QUEUE_LEN_MAX: usize = 16 * 1024;
 /// How long keep-alives are gathered if there are many.
@@ -240,14 +239,12 @@ async fn run_connection(connections: Weak<Connections>, peer: NodeId, mut reques
 /// A message has the milliseconds that its answer may take and a list of [`ForwardRequest`]s. The
 /// answer has a [`ForwardResult`] for each.
 pub fn encode<T: Serialize>(message: &T) -> Bytes {
-    postcard::to_extend(message, vec![FORWARD_VERSION]).expect("it can be encoded").into()
+    postcard::to_stdvec(message).expect("it can be encoded").into()
 }
 
-fn decode<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Option<T> {
-    match bytes.split_first() {
-        Some((&FORWARD_VERSION, rest)) => postcard::from_bytes(rest).ok(),
-        _ => None,
-    }
+/// Returns none if the bytes are no such message.
+pub fn decode<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Option<T> {
+    postcard::from_bytes(bytes).ok()
 }
 
 /// Returns how many ids a caller names.

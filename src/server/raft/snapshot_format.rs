@@ -8,13 +8,10 @@ use postcard::{de_flavors, ser_flavors};
 use serde::{Deserialize, Serialize};
 
 use super::types::RemovedNodes;
-use crate::raft::table::{EndingLeases, Table};
+use crate::raft::table::Table;
 
-/// Version of the layout. Version 1 had no leases and no removed nodes.
-pub const SNAPSHOT_VERSION: u8 = 2;
-/// The same layout, followed by the leases that are ending. Used only if there are any, so that
-/// earlier releases can read all other snapshots.
-const VERSION_WITH_ENDING: u8 = 3;
+/// Version of the content's encoding, and its first byte. Other versions are refused.
+pub const SNAPSHOT_VERSION: u8 = 4;
 /// Longest piece: one value in sled, and one frame on the wire.
 pub const PIECE_LEN_MAX: usize = 60 * 1024;
 
@@ -25,48 +22,24 @@ pub struct SnapshotContent {
     pub removed: RemovedNodes,
 }
 
-impl SnapshotContent {
-    /// Returns the version of the layout for this content.
-    pub fn version(&self) -> u8 {
-        if self.table.ending().is_empty() { SNAPSHOT_VERSION } else { VERSION_WITH_ENDING }
-    }
-}
-
-/// Returns whether this release reads that version.
-pub fn is_known(version: u8) -> bool {
-    matches!(version, SNAPSHOT_VERSION | VERSION_WITH_ENDING)
-}
-
 /// Encodes the content in pieces of at most [`PIECE_LEN_MAX`].
 pub fn encode(content: &SnapshotContent, sink: &mut dyn FnMut(Bytes) -> io::Result<()>) -> io::Result<()> {
     let mut failed = None;
-    let pieces = Cutter { sink, failed: &mut failed, current: vec![content.version()] };
-    let ending = content.table.ending();
-    let done = match ending.is_empty() {
-        true => postcard::serialize_with_flavor(content, pieces),
-        false => postcard::serialize_with_flavor(&(content, ending), pieces),
-    };
+    let pieces = Cutter { sink, failed: &mut failed, current: vec![SNAPSHOT_VERSION] };
+    let done = postcard::serialize_with_flavor(content, pieces);
     done.map_err(|e| failed.unwrap_or_else(|| io::Error::other(e)))
 }
 
 /// Decodes what [`encode`] wrote, wherever it is cut into pieces.
 pub fn decode<P: AsRef<[u8]>>(pieces: impl Iterator<Item = io::Result<P>>) -> io::Result<SnapshotContent> {
     let mut joiner = Joiner { pieces, failed: None, current: None, at: 0, gathered: Vec::new() };
-    let version = match joiner.byte() {
-        Ok(version) if is_known(version) => version,
+    match joiner.byte() {
+        Ok(SNAPSHOT_VERSION) => {}
         Ok(_) => return Err(io::Error::other("the snapshot is of another version")),
         Err(e) => return Err(joiner.failed.unwrap_or_else(|| io::Error::other(e))),
-    };
-    let mut deserializer = postcard::Deserializer::from_flavor(joiner);
-    let mut content = SnapshotContent::deserialize(&mut deserializer);
-    if version == VERSION_WITH_ENDING
-        && let Ok(read) = &mut content
-    {
-        match EndingLeases::deserialize(&mut deserializer) {
-            Ok(ending) => read.table.set_ending(ending),
-            Err(e) => content = Err(e),
-        }
     }
+    let mut deserializer = postcard::Deserializer::from_flavor(joiner);
+    let content = SnapshotContent::deserialize(&mut deserializer);
     match (content, deserializer.finalize().map_err(io::Error::other)?) {
         (_, Err(failed)) => Err(failed),
         (Err(e), Ok(_)) => Err(io::Error::other(e)),
@@ -243,7 +216,7 @@ mod tests {
         }
         let longer = [&whole[..], b"x"].concat();
         assert!(decode(longer.chunks(5).map(Ok)).is_err());
-        let other = [&[VERSION_WITH_ENDING + 1], &whole[1..]].concat();
+        let other = [&[SNAPSHOT_VERSION + 1], &whole[1..]].concat();
         assert!(decode(other.chunks(5).map(Ok)).unwrap_err().to_string().contains("another version"));
     }
 

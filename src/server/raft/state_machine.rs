@@ -219,7 +219,6 @@ impl StateMachine {
 
     /// Applies an entry to the table. Returns the results of its commands.
     fn apply_entry(&mut self, entry: &LogEntry, events: &mut Events) -> Result<Vec<CommandResult>, String> {
-        self.table.lead(entry.log_id.committed_leader_id().term);
         let results = match &entry.payload {
             EntryPayload::Normal(proposal) => self.table.apply_step(&proposal.decode()?, events),
             EntryPayload::Blank | EntryPayload::Membership(_) => Vec::new(),

@@ -18,29 +18,6 @@ pub enum Step {
     Command(Command),
     /// Applies commands in order, each with its own revision. After a refused one the others go on.
     Batch(Vec<Command>),
-    /// Ends expired leases with their entries, each in its own revision. At most
-    /// [`EXPIRE_LEN_MAX`].
-    Expire {
-        leases: Vec<u64>,
-    },
-    /// Only earlier releases write this step. It does nothing.
-    KeptAlive {
-        leases: Vec<u64>,
-    },
-    /// Only earlier releases write this step. It does nothing.
-    Aged {
-        ms: u64,
-    },
-    /// Removes records that the clients of their leases have seen.
-    Seen {
-        records: Vec<LostKey>,
-    },
-    /// Ends an expired lease with very many entries, and releases some of them. Repeated until no
-    /// entry is left.
-    Release {
-        lease: u64,
-        entries_max: u64,
-    },
     /// Applies the command of a caller who may bind entries only to leases of this credential.
     CommandBy {
         by: CredentialName,
@@ -55,6 +32,21 @@ pub enum Step {
     Revoke {
         lease: LeaseId,
         by: Option<CredentialName>,
+    },
+    /// Ends expired leases with their entries, each in its own revision. At most
+    /// [`EXPIRE_LEN_MAX`].
+    Expire {
+        leases: Vec<u64>,
+    },
+    /// Ends an expired lease with very many entries, and releases some of them. Repeated until no
+    /// entry is left.
+    Release {
+        lease: u64,
+        entries_max: u64,
+    },
+    /// Removes records that the clients of their leases have seen.
+    Seen {
+        records: Vec<LostKey>,
     },
 }
 

@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use bytes::Bytes;
-use openraft::BasicNode;
 use openraft::alias::{EntryOf, LogIdOf, SnapshotMetaOf, StoredMembershipOf, VoteOf};
 use quorate_api::{Action, BATCH_LEN_MAX, Command, NodeId, TTL_MS_MAX, committed};
 use serde::{Deserialize, Serialize};
@@ -22,11 +21,11 @@ const BYTES_PER_WEIGHT: usize = 256 * 1024 / COMMANDS_WEIGHT_MAX;
 /// First byte of steps with one command or many, without and with the caller's credential.
 const COMMAND: u8 = 0;
 const BATCH: u8 = 1;
-const COMMAND_BY: u8 = 7;
-const BATCH_BY: u8 = 8;
+const COMMAND_BY: u8 = 2;
+const BATCH_BY: u8 = 3;
 
-/// Version of the encoding; others are refused. Version 1 had only single commands.
-const STEP_VERSION: u8 = 2;
+/// Version of a step's encoding, and its first byte. Other versions are refused.
+pub const STEP_VERSION: u8 = 3;
 
 openraft::declare_raft_types!(
     /// openraft's types, filled in. One leader per term, as in the Raft paper.
@@ -126,11 +125,7 @@ impl Proposal {
             Step::Batch(commands) | Step::BatchBy { commands, .. } if commands.len() <= BATCH_LEN_MAX => commands,
             Step::Batch(_) | Step::BatchBy { .. } => return Err("the batch has too many commands".to_owned()),
             Step::Revoke { .. } => Vec::new(),
-            Step::Expire { .. }
-            | Step::KeptAlive { .. }
-            | Step::Aged { .. }
-            | Step::Seen { .. }
-            | Step::Release { .. } => {
+            Step::Expire { .. } | Step::Seen { .. } | Step::Release { .. } => {
                 return Err("a leader's own notes are not forwarded".to_owned());
             }
         };
@@ -172,10 +167,7 @@ impl fmt::Display for Proposal {
 }
 
 /// A member as the log has it.
-///
-/// Encoded as openraft's own node type, with the disk after the address. Older logs have no disk.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(from = "BasicNode", into = "BasicNode")]
 pub struct ClusterMember {
     /// The address for its peers, HOST:PORT.
     pub addr: String,
@@ -187,25 +179,6 @@ pub struct ClusterMember {
 impl ClusterMember {
     pub fn new(addr: impl Into<String>) -> Self {
         Self { addr: addr.into(), disk: None }
-    }
-}
-
-impl From<BasicNode> for ClusterMember {
-    fn from(BasicNode { addr }: BasicNode) -> Self {
-        let parts = addr.split_once('#').and_then(|(addr, disk)| Some((addr, u64::from_str_radix(disk, 16).ok()?)));
-        match parts {
-            Some((addr, disk)) => Self { addr: addr.to_owned(), disk: Some(disk) },
-            None => Self { addr, disk: None },
-        }
-    }
-}
-
-impl From<ClusterMember> for BasicNode {
-    fn from(ClusterMember { addr, disk }: ClusterMember) -> Self {
-        match disk {
-            Some(disk) => Self { addr: format!("{addr}#{disk:x}") },
-            None => Self { addr },
-        }
     }
 }
 
@@ -295,8 +268,6 @@ mod tests {
     fn only_what_a_client_may_ask_for_is_forwarded() {
         let own = [
             Step::Expire { leases: vec![1] },
-            Step::KeptAlive { leases: vec![1] },
-            Step::Aged { ms: 1 },
             Step::Seen { records: Vec::new() },
             Step::Release { lease: 1, entries_max: 1 },
         ];
@@ -319,15 +290,6 @@ mod tests {
         let nodes = nodes.iter().map(|id| (*id, ClusterMember::new(format!("h:{id}")))).collect::<BTreeMap<_, _>>();
         let voters = voters.iter().map(|voters| voters.iter().copied().collect()).collect();
         StoredMembership::new(Some(LogId::new_term_index(1, at)), RaftMembership::new(voters, nodes).unwrap())
-    }
-
-    #[test]
-    fn a_member_is_written_as_before_and_its_disk_comes_back() {
-        let old = postcard::to_stdvec(&BasicNode::new("h:1")).unwrap();
-        assert_eq!(postcard::from_bytes::<ClusterMember>(&old).unwrap(), ClusterMember::new("h:1"));
-        assert_eq!(postcard::to_stdvec(&ClusterMember::new("h:1")).unwrap(), old);
-        let member = ClusterMember { addr: "[::1]:7501".to_owned(), disk: Some(u64::MAX) };
-        assert_eq!(postcard::from_bytes::<ClusterMember>(&postcard::to_stdvec(&member).unwrap()).unwrap(), member);
     }
 
     #[test]

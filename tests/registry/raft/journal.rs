@@ -12,8 +12,7 @@ use openraft::EntryPayload;
 use openraft::entry::RaftEntry;
 use openraft::storage::{RaftLogReader, RaftLogStorage, RaftLogStorageExt};
 use quorate_server::internals::raft::{
-    Barrier, ChunkWriter, FORMAT_WITHOUT_JOURNAL, Fdatasync, LOG_FORMAT, LogEntry, LogId, META, Proposal, SledDatabase,
-    VOTE, Vote, chunk_key, journal,
+    Barrier, DATA_FORMAT, Fdatasync, JOURNAL, LogEntry, LogId, META, Proposal, SledDatabase, Vote, journal,
 };
 use tempfile::TempDir;
 
@@ -55,7 +54,7 @@ const FILES: [&str; 2] = ["db", "journal"];
 impl Crashing {
     fn keep(&self, what: &str, files: [&[u8]; 2]) {
         let directory = directory();
-        for name in ["conf", "witness"] {
+        for name in ["conf", "log-end"] {
             fs::copy(self.path.join(name), directory.path().join(name)).unwrap();
         }
         for (name, content) in FILES.into_iter().zip(files) {
@@ -283,29 +282,17 @@ async fn a_damaged_or_missing_journal_is_refused_with_one_line_and_left_as_it_is
     assert_eq!(all(&mut open_with(&killed, true, Fdatasync).unwrap().0).await, entries(1, 0..3));
 }
 
-/// Writes a log in the first version's format, with everything in sled.
-fn write_without_journal(path: &Path) {
-    let mut chunk = ChunkWriter::default();
-    entries(1, 0..10).iter().for_each(|entry| assert!(chunk.push(entry).is_none()));
-    let mut disk = SledDatabase::open(path, Box::new(Fdatasync)).unwrap();
-    disk.insert(META, vec![FORMAT_WITHOUT_JOURNAL]).unwrap();
-    disk.insert(VOTE, postcard::to_stdvec(&Vote::new(1, 1)).unwrap()).unwrap();
-    disk.insert(&chunk_key(0), chunk.finish().unwrap().1).unwrap();
-    disk.commit().unwrap();
-}
-
+/// Without the generation a start cannot tell which entries only the journal has.
 #[tokio::test]
-async fn a_log_without_a_journal_is_taken_over_and_then_refused_by_older_programs() {
-    let data = directory();
-    write_without_journal(data.path());
-    let mut store = open_with(data.path(), true, Fdatasync).unwrap();
-    assert_eq!(store.0.read_vote().await.unwrap(), Some(Vote::new(1, 1)));
-    store.0.blocking_append(entries(1, 10..12)).await.unwrap();
-    let (_guard, killed) = as_killed(data.path());
-    let mut again = open_with(&killed, true, Fdatasync).unwrap();
-    assert_eq!(all(&mut again.0).await, entries(1, 0..12));
-    close(again);
-    // Earlier releases read only one format.
-    let format = SledDatabase::open(&killed, Box::new(Fdatasync)).unwrap().get(META).unwrap();
-    assert_eq!(format, Some(vec![LOG_FORMAT]));
+async fn a_log_of_another_format_or_without_its_journals_generation_is_refused() {
+    let other_format: fn(&SledDatabase) -> io::Result<()> = |disk| disk.insert(META, vec![DATA_FORMAT - 1]);
+    for (change, why) in [(other_format, "another format"), (|disk| disk.remove(JOURNAL), "beginning")] {
+        let data = directory();
+        close(open(data.path()).unwrap());
+        let mut disk = SledDatabase::open(data.path(), Box::new(Fdatasync)).unwrap();
+        change(&disk).and_then(|()| disk.commit()).unwrap();
+        drop(disk);
+        let line = refusal(open_with(data.path(), true, Fdatasync));
+        assert!(line.contains(why), "{line}");
+    }
 }

@@ -61,8 +61,7 @@ struct World {
 impl World {
     fn new(flaws: Flaws) -> Self {
         let began = Instant::now();
-        let mut table = Table::default();
-        table.lead(1);
+        let table = Table::default();
         let timers = LeaseTimers::begin(1, table.leases(), began, pace(flaws));
         Self {
             began,
@@ -158,7 +157,6 @@ impl World {
         let inherited = self.in_flight.take().filter(|_| inherits);
         self.leadership += 1;
         let first = |world: &mut Self| {
-            world.table.lead(world.leadership);
             world.led_since_ms = world.now_ms;
             let timers = LeaseTimers::begin(world.leadership, world.table.leases(), world.now(), pace(world.flaws));
             let last = std::mem::replace(&mut world.timers, timers);
@@ -238,8 +236,6 @@ fn every_lease_has_its_full_time_again_when_a_leadership_starts() {
     world.create();
     for _ in 0..3 {
         world.pass(TTL_MS - 500);
-        // Notes of an earlier release, which have no effect.
-        world.apply(&Step::Aged { ms: TTL_MS });
         world.elect(None, false);
     }
     world.pass(TTL_MS - 500);
@@ -319,7 +315,6 @@ fn a_planted_haste_is_found() {
 #[test]
 fn leases_that_run_out_at_one_instant_are_all_gone_a_second_later() {
     let mut table = Table::default();
-    table.lead(1);
     for _ in 0..30_000 {
         let action = Action::CreateLease { lease: None, ttl_ms: TTL_MS, credential: None };
         table.apply_step(&Step::Command(Command { action, node: 1, at: UnixMillis(0) }), &mut Events::default());

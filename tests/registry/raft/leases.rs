@@ -190,7 +190,7 @@ async fn a_new_leader_writes_nothing_about_leases_to_the_log() {
     let log = || (cluster.nodes[&leader].status().term, cluster.nodes[&leader].log_extent().last);
     let before = log();
     assert!(surely_keep(&cluster, leader, "kept").await.is_ok());
-    // Earlier releases noted each second how long a leadership had lasted.
+    // Long enough for a leader that would write its timers down once a second.
     tokio::time::sleep(Duration::from_millis(1_500)).await;
     let after = log();
     assert!(after == before || after.0 != before.0, "{before:?}, {after:?}");
@@ -287,7 +287,7 @@ async fn an_expiry_that_another_node_passes_on_is_refused_and_the_lease_lives() 
     let contacts = Arc::new(Contacts::new(Arc::new(SystemClock)));
     let forwarder = Forwarder::new(links, contacts, move |node| addresses.get(&node).cloned());
     let until = tokio::time::Instant::now() + Duration::from_secs(10);
-    for step in [Step::Expire { leases: vec![1] }, Step::Aged { ms: 90_000 }, Step::KeptAlive { leases: vec![1] }] {
+    for step in [Step::Expire { leases: vec![1] }, Step::Release { lease: 1, entries_max: 1 }] {
         let proposal = Proposal::encode(&step).unwrap();
         let reply = forwarder.ask(leader, &ForwardRequest::Command { proposal }, until).await;
         assert!(matches!(reply, Ok(Err(CommandFailure::NotApplied(_)))), "{step:?}: {reply:?}");

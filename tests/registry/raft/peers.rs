@@ -11,7 +11,8 @@ use quorate_server::internals::net::{FRAME_LEN_MAX, Links, Purpose, SystemClock}
 use quorate_server::internals::raft::rpc::{self, check_append, check_request, check_response};
 use quorate_server::internals::raft::{
     ClusterMember, Contacts, ForwardReply, ForwardRequest, Forwarder, LogEntry, LogId, LogProgress, Proposal,
-    RaftMembership, RaftRequest, RaftResponse, SmallRequest, SnapshotMeta, StoredMembership, TypeConfig, Vote, forward,
+    RaftMembership, RaftRequest, RaftResponse, STEP_VERSION, SmallRequest, SnapshotMeta, StoredMembership, TypeConfig,
+    Vote, forward,
 };
 use quorate_server::internals::{CommandFailure, KeepAlive};
 
@@ -147,7 +148,7 @@ async fn a_cluster_goes_on_and_starts_again_after_what_a_hostile_peer_has_said()
     let address = cluster.address(leader);
     let forwarder = Forwarder::new(links.clone(), contacts, move |_| Some(address.clone()));
     // The first bytes are those of a client's command.
-    let proposal = Proposal::from_bytes(vec![2, 0, 9, 9].into());
+    let proposal = Proposal::from_bytes(vec![STEP_VERSION, 0, 9, 9].into());
     let reply = forwarder.ask(leader, &ForwardRequest::Command { proposal }, tokio::time::Instant::now() + SOON).await;
     assert!(matches!(reply, Ok(Err(CommandFailure::NotApplied(_)))), "{reply:?}");
 

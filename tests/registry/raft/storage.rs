@@ -17,8 +17,9 @@ use openraft::type_config::TypeConfigExt;
 use openraft::{EntryPayload, StorageError};
 use quorate_referee::internals::systems::{NodeDisk, disk};
 use quorate_server::internals::raft::{
-    Barrier, CACHE_BYTES_MAX, ChunkWriter, CloseSignal, DataOwner, Fdatasync, LogEntry, LogId, LogStore, LostFsync,
-    Proposal, RaftStartError, SledDatabase, SnapshotStore, StateMachine, TypeConfig, Vote, chunk_key, update_reserve,
+    Barrier, CACHE_BYTES_MAX, ChunkWriter, CloseSignal, DATA_FORMAT, DataOwner, Fdatasync, LogEntry, LogId, LogStore,
+    LostFsync, Proposal, RaftStartError, SledDatabase, SnapshotStore, StateMachine, TypeConfig, Vote, chunk_key,
+    update_reserve,
 };
 use tempfile::TempDir;
 use test_support::temporary;
@@ -465,10 +466,10 @@ fn another_nodes_clusters_or_versions_directory_is_refused_with_the_mend() {
     let other = line(DataOwner { cluster: "green".into(), node: 1 });
     assert!(other.contains("belongs to the cluster \"blue\""), "{other}");
     let file = data.path().join("cp.owner");
-    let text = fs::read_to_string(&file).unwrap().replace("format 1", "format 2");
+    let text = fs::read_to_string(&file).unwrap().replace(&format!("format {DATA_FORMAT}"), "format 0");
     fs::write(&file, text).unwrap();
     let other = line(owner);
-    assert!(other.contains("is of format 2, this program reads format 1"), "{other}");
+    assert!(other.contains(&format!("is of format 0, this program reads format {DATA_FORMAT}")), "{other}");
 }
 
 #[test]

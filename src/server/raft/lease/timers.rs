@@ -98,7 +98,7 @@ impl LeaseTimers {
     pub fn apply(&mut self, event: &LeaseEvent, now: Instant) {
         match *event {
             LeaseEvent::Began { number, .. } if self.leases.contains_key(&number) => {}
-            LeaseEvent::Began { number, ttl_ms, .. } => self.insert(number, ttl_ms, now),
+            LeaseEvent::Began { number, ttl_ms } => self.insert(number, ttl_ms, now),
             // The queue drops the lease when its time comes.
             LeaseEvent::Ended { number } => {
                 self.leases.remove(&number);

@@ -17,13 +17,10 @@ use hdrhistogram::Histogram;
 use quorate_api::NodeId;
 use rustix::fs::{FallocateFlags, fallocate, statvfs};
 
-use super::layout::CHUNK_LEN_MAX;
+use super::layout::{CHUNK_LEN_MAX, DATA_FORMAT};
 use crate::cluster::REPLACE_NODE;
 use crate::metrics::histogram;
 use crate::panics;
-
-/// Version of the data directory's layout. Other versions are refused.
-pub const FORMAT_VERSION: u16 = 1;
 
 /// So large that no leaf of sixteen full values becomes a blob file, which sled never syncs.
 const SEGMENT_LEN: usize = 8 * 1024 * 1024;
@@ -57,7 +54,7 @@ pub enum RaftStartError {
     OtherNode { path: PathBuf, found: NodeId, wanted: NodeId },
     #[error("the data directory {} belongs to the cluster {found:?}, not to {wanted:?}; choose another with --data", path.display())]
     OtherCluster { path: PathBuf, found: String, wanted: String },
-    #[error("the data directory {} is of format {found}, this program reads format {FORMAT_VERSION}; use the version of quorate that wrote it", path.display())]
+    #[error("the data directory {} is of format {found}, this program reads format {DATA_FORMAT}; use the version of quorate that wrote it", path.display())]
     OtherVersion { path: PathBuf, found: String },
     #[error("the data in {} is damaged: {why}; nothing was changed. To go on, {REPLACE_NODE}", path.display())]
     Damaged { path: PathBuf, why: String },
@@ -330,7 +327,7 @@ impl DataOwner {
             |name: &str| lines.next().and_then(|line| line.strip_prefix(name)).map(str::to_owned).ok_or_else(damaged);
         field(OWNER_TITLE)?;
         let format = field("format ")?;
-        if format != FORMAT_VERSION.to_string() {
+        if format != DATA_FORMAT.to_string() {
             return Err(RaftStartError::OtherVersion { path: path(), found: format });
         }
         let cluster = field("cluster ")?;
@@ -348,7 +345,7 @@ impl DataOwner {
     pub fn claim(&self, data: &Path) -> io::Result<()> {
         let new = data.join("cp.owner.new");
         let Self { cluster, node } = self;
-        fs::write(&new, format!("{OWNER_TITLE}\nformat {FORMAT_VERSION}\ncluster {cluster}\nnode {node}\n"))?;
+        fs::write(&new, format!("{OWNER_TITLE}\nformat {DATA_FORMAT}\ncluster {cluster}\nnode {node}\n"))?;
         File::open(&new)?.sync_all()?;
         fs::rename(&new, data.join(OWNER_FILE))?;
         File::open(data)?.sync_all()

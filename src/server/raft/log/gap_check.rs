@@ -17,9 +17,9 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 
 use super::durable::{self, DiskSpace, RESERVE_LEN};
+use super::layout::DATA_FORMAT;
 use crate::raft::types::{LogId, Vote};
 
-const VERSION: u8 = 1;
 /// Length of the file. It is overwritten in one write, shorter than a sector.
 const NOTE_LEN: usize = 128;
 
@@ -79,7 +79,7 @@ impl LogEnd {
 
 fn encode(note: &LogEnd) -> [u8; NOTE_LEN] {
     let mut bytes = [0; NOTE_LEN];
-    bytes[0] = VERSION;
+    bytes[0] = DATA_FORMAT;
     let (content, crc) = bytes.split_at_mut(NOTE_LEN - 4);
     postcard::to_slice(note, &mut content[1..]).expect("a note fits");
     crc.copy_from_slice(&crc32c::crc32c(content).to_le_bytes());
@@ -88,7 +88,7 @@ fn encode(note: &LogEnd) -> [u8; NOTE_LEN] {
 
 fn decode(bytes: &[u8; NOTE_LEN]) -> Option<LogEnd> {
     let (content, crc) = bytes.split_at(NOTE_LEN - 4);
-    if content[0] != VERSION || crc32c::crc32c(content).to_le_bytes() != crc {
+    if content[0] != DATA_FORMAT || crc32c::crc32c(content).to_le_bytes() != crc {
         return None;
     }
     postcard::from_bytes(&content[1..]).ok()

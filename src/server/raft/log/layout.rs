@@ -13,6 +13,9 @@ use openraft::entry::RaftEntry;
 
 use crate::raft::types::{LogEntry, LogId, Proposal};
 
+/// Version of everything that `cp` stores in a data directory. Other versions are refused.
+pub const DATA_FORMAT: u8 = 3;
+
 /// Longest value in sled. Longer ones could become blob files, which sled never syncs.
 pub const CHUNK_LEN_MAX: usize = 64 * 1024;
 
@@ -26,13 +29,10 @@ const CHUNK_PREFIX: u8 = b'L';
 pub const VOTE: &[u8] = b"M:vote";
 pub const PURGED: &[u8] = b"M:purged";
 pub const COMMITTED: &[u8] = b"M:committed";
-/// Key of the log database's format.
+/// Key of the [`DATA_FORMAT`].
 pub const META: &[u8] = b"M:meta";
 /// Key of the [journal](super::journal) generation whose records count.
 pub const JOURNAL: &[u8] = b"M:journal";
-pub const LOG_FORMAT: u8 = 2;
-/// Format of databases that have the whole log, without a journal.
-pub const FORMAT_WITHOUT_JOURNAL: u8 = 1;
 
 const KIND_BLANK: u8 = 0;
 const KIND_COMMAND: u8 = 1;

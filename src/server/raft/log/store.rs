@@ -75,7 +75,7 @@ impl LogStore {
             return Err(RaftStartError::InUse { path: path.to_owned() });
         };
         let before = DatabaseCopy::keep(path).map_err(unusable)?;
-        let (gap_check, note) = GapCheck::open(&path.join("witness")).map_err(unusable)?;
+        let (gap_check, note) = GapCheck::open(&path.join("log-end")).map_err(unusable)?;
         let checked = SledDatabase::open(path, barrier).and_then(|disk| {
             let found = check(&disk, required, note, cache_bytes_max).map_err(damaged)?;
             Ok((disk, found))
@@ -222,14 +222,17 @@ fn check(
     note: Option<LogEnd>,
     cache_bytes_max: usize,
 ) -> Result<(LogCache, Vec<LogEntry>), String> {
-    match disk.get(layout::META).map_err(|e| e.to_string())?.as_deref() {
-        Some([layout::LOG_FORMAT | layout::FORMAT_WITHOUT_JOURNAL]) => {}
+    let get = |key| disk.get(key).map_err(|e| e.to_string());
+    let generation = get(layout::JOURNAL)?;
+    match get(layout::META)?.as_deref() {
+        Some([layout::DATA_FORMAT]) if generation.is_some() => {}
+        // A new log, or one whose first start was interrupted.
+        None if !required && note.is_none() => {}
+        Some([layout::DATA_FORMAT]) | None => return Err("the beginning of the Raft log is missing".into()),
         Some(_) => return Err("its log is of another format".into()),
-        None if required || note.is_some() => return Err("the beginning of the Raft log is missing".into()),
-        None => {}
     }
     let mut cache = load(disk, cache_bytes_max)?;
-    let unfinished = match disk.get(layout::JOURNAL).map_err(|e| e.to_string())? {
+    let unfinished = match generation {
         Some(generation) => journal::read(&journal_of(disk.path()), &generation).map_err(|e| e.to_string())?,
         None => Vec::new(),
     };

@@ -112,9 +112,8 @@ impl LogWriter {
     pub fn begin(&mut self, unfinished: &[LogEntry]) -> io::Result<()> {
         self.add_to_chunk(unfinished);
         self.end_journal()?;
-        // After the new generation: if a crash leaves the old format in place, an older release may
-        // open the log, and finds all entries in sled.
-        self.disk.insert(layout::META, vec![layout::LOG_FORMAT])?;
+        // After the generation: a start refuses a log that has a format and names no journal.
+        self.disk.insert(layout::META, vec![layout::DATA_FORMAT])?;
         self.checkpoint()
     }
 

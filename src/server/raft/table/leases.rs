@@ -21,8 +21,6 @@ use crate::raft::step::EXPIRE_RELEASES_MAX;
 pub const ENDED_KEPT_MAX: usize = 100_000;
 /// The most entries that end in one revision. A lease with more entries takes several revisions.
 pub const RELEASES_PER_EVENT_MAX: usize = EXPIRE_RELEASES_MAX as usize;
-/// The greatest leadership of a valid table. No cluster has so many leaders.
-const LEADERSHIP_MAX: u64 = 1 << 62;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Leases {
@@ -36,12 +34,6 @@ pub(super) struct Leases {
     ended: PackedMap<LeaseId, u64>,
     /// The same leases, by that revision.
     ended_at: PackedMap<u64, LeaseId>,
-    /// The leadership of the steps that are applied now.
-    leadership: u64,
-    /// Written by earlier releases, and read by nobody: snapshots have it.
-    ages: PackedMap<u64, u64>,
-    /// A snapshot has these after the table, if there are any.
-    #[serde(skip)]
     ending: EndingLeases,
 }
 
@@ -52,8 +44,6 @@ struct Lease {
     credential: Option<CredentialName>,
     /// The number of entries that are bound to the lease.
     entries: u64,
-    /// The leadership under which the lease was created.
-    renewed_under: u64,
 }
 
 /// The key of an entry that is bound to a lease.
@@ -135,10 +125,6 @@ impl LeaseFacts {
 }
 
 impl Leases {
-    pub fn lead(&mut self, leadership: u64) {
-        self.leadership = self.leadership.max(leadership);
-    }
-
     pub fn id(&self, number: u64) -> Option<LeaseId> {
         self.ids.get(&number)
     }
@@ -178,10 +164,6 @@ impl Leases {
         }
         if self.live.iter().any(|(_, lease)| lease.ttl_ms > TTL_MS_MAX) {
             return Err("a lease lives too long");
-        }
-        if self.leadership > LEADERSHIP_MAX || self.live.iter().any(|(_, lease)| lease.renewed_under > self.leadership)
-        {
-            return Err("a lease was kept alive by a leader that is still to come");
         }
         let mut bound = BTreeMap::<u64, u64>::new();
         for ((number, key), ()) in self.bound.iter() {
@@ -241,7 +223,7 @@ impl Leases {
             self.ended_at.remove(&at);
         }
         self.ids.insert(&number, &id);
-        self.live.insert(&id, &Lease { number, ttl_ms, credential, entries: 0, renewed_under: self.leadership });
+        self.live.insert(&id, &Lease { number, ttl_ms, credential, entries: 0 });
     }
 
     /// Removes a live lease, but not its entries.
@@ -307,7 +289,7 @@ impl Table {
         }
         let number = self.revision + 1;
         self.leases.create(lease.clone(), number, ttl_ms, credential.cloned());
-        events.leases.push(LeaseEvent::Began { number, ttl_ms, under: self.leases.leadership });
+        events.leases.push(LeaseEvent::Began { number, ttl_ms });
         self.changed(Vec::new(), events);
         Outcome::LeaseCreated { lease, ttl_ms }
     }
@@ -365,11 +347,6 @@ impl Table {
     /// Returns the leases that have ended and still have entries to release.
     pub fn ending(&self) -> &EndingLeases {
         &self.leases.ending
-    }
-
-    /// Restores what a snapshot has after the table.
-    pub fn set_ending(&mut self, ending: EndingLeases) {
-        self.leases.ending = ending;
     }
 
     /// Removes a live lease and its records, but not its entries.

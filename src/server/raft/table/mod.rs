@@ -33,7 +33,7 @@ use serde::{Deserialize, Serialize};
 
 use super::step::{CommandResult, Step};
 
-pub use leases::{ENDED_KEPT_MAX, EndingLeases, LeaseFacts, RELEASES_PER_EVENT_MAX};
+pub use leases::{ENDED_KEPT_MAX, LeaseFacts, RELEASES_PER_EVENT_MAX};
 pub use lost::LOST_PER_LEASE_MAX;
 
 /// How far a restored table skips its revisions. No cluster makes so many between a backup and its
@@ -93,11 +93,10 @@ pub struct Events {
 /// The beginning or end of a lease, for the leader that keeps its time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LeaseEvent {
-    /// `number` is the revision that created the lease, and `under` the leadership that did.
+    /// `number` is the revision that created the lease.
     Began {
         number: u64,
         ttl_ms: u64,
-        under: u64,
     },
     Ended {
         number: u64,
@@ -127,11 +126,6 @@ impl Table {
         self.revision += RESTORE_REVISION_GAP;
     }
 
-    /// Sets the leadership (the Raft term) of the steps that follow.
-    pub fn lead(&mut self, leadership: u64) {
-        self.leases.lead(leadership);
-    }
-
     /// Applies one step. Returns the results of its commands in order; a leader's note has none.
     pub fn apply_step(&mut self, step: &Step, events: &mut Events) -> Vec<CommandResult> {
         match step {
@@ -144,8 +138,6 @@ impl Table {
                 return vec![CommandResult { outcome, revision: self.revision }];
             }
             Step::Expire { leases } => leases.iter().for_each(|number| self.expire(*number, events)),
-            // Written by earlier releases, which took time from leases at a change of leader.
-            Step::KeptAlive { .. } | Step::Aged { .. } => {}
             Step::Seen { records } => records.iter().for_each(|key| self.lost.forget(*key)),
             Step::Release { lease, entries_max } => self.release_some(*lease, *entries_max, events),
         }

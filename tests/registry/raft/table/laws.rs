@@ -68,8 +68,6 @@ fn step() -> impl Strategy<Value = Step> {
         8 => command().prop_map(Step::Command),
         1 => vec(command(), 0..4).prop_map(Step::Batch),
         1 => number().prop_map(|leases| Step::Expire { leases }),
-        1 => number().prop_map(|leases| Step::KeptAlive { leases }),
-        1 => (0..900_u64).prop_map(|ms| Step::Aged { ms }),
         1 => prop_oneof![Just("l"), Just("m")].prop_map(|lease| Step::Revoke { lease: lease.parse().unwrap(), by: None }),
         2 => (1..40_u64, 0..3_u64).prop_map(|(lease, entries_max)| Step::Release { lease, entries_max }),
     ]

@@ -83,11 +83,6 @@ fn lost_names_are_reported_until_the_client_has_seen_them() {
 }
 
 #[test]
-fn old_notes_about_the_age_of_leases_do_nothing() {
-    run("ages.txt");
-}
-
-#[test]
 fn each_revision_is_one_change_set() {
     run("events.txt");
 }

@@ -113,11 +113,7 @@ enum ScriptCommand {
     },
     /// The steps that a leader adds.
     Expire(Vec<String>),
-    Kept(Vec<String>),
-    Aged(u64),
     Seen(String),
-    /// Begins another leadership.
-    Lead(u64),
     /// Shows the changes since the last `events`.
     Events,
     /// Sets the node that takes the following commands.
@@ -212,19 +208,10 @@ impl Script {
                 let leases = self.numbers(&ids)?;
                 self.step(Step::Expire { leases })
             }
-            ScriptCommand::Kept(ids) => {
-                let leases = self.numbers(&ids)?;
-                self.step(Step::KeptAlive { leases })
-            }
-            ScriptCommand::Aged(ms) => self.step(Step::Aged { ms }),
             ScriptCommand::Seen(id) => match LostKey::parse(&id.parse()?) {
                 Some(key) => self.step(Step::Seen { records: vec![key] }),
                 None => "no record's id".to_owned(),
             },
-            ScriptCommand::Lead(leadership) => {
-                self.table.lead(leadership);
-                "from now on".to_owned()
-            }
             ScriptCommand::Events => {
                 let events = std::mem::take(&mut self.events.change_sets);
                 events.iter().map(event_text).collect::<Vec<_>>().join(" | ")
