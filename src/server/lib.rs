@@ -92,21 +92,26 @@ pub mod internals {
     }
 
     pub mod raft {
+        pub use crate::net::handshake::PROTOCOL_VERSION;
         pub use crate::raft::backup::{BackupDraft, BackupError};
+        pub use crate::raft::encoding::Encodable;
         pub use crate::raft::flaws::LostFsync;
         pub use crate::raft::forward::{ForwardReply, ForwardRequest, Forwarder, NOT_LEADER};
         pub use crate::raft::leadership::{Contacts, LeaderStatus};
         pub use crate::raft::lease::timers::{LeaseTimers, TimerState};
         pub use crate::raft::log::durable::{Barrier, DataOwner, DiskSpace, Fdatasync, SledDatabase, update_reserve};
-        pub use crate::raft::log::layout::{DATA_FORMAT, JOURNAL, META, PURGED, chunk_key, piece_key};
+        pub use crate::raft::log::gap_check::{GapCheck, LogEnd};
+        pub use crate::raft::log::journal::Journal;
+        pub use crate::raft::log::layout::{ChunkWriter, DATA_FORMAT, JOURNAL, META, PURGED, chunk_key, piece_key};
         pub use crate::raft::log::store::{CACHE_BYTES_MAX, CloseSignal, LogStore};
+        pub use crate::raft::message::{RaftRequest, RaftResponse, SmallRequest};
         pub use crate::raft::network::{NetworkFactory, PeerClient};
         pub use crate::raft::node::end_node_when_raft_fails;
         pub use crate::raft::propose::note;
         pub use crate::raft::reads::{Rounds, rounds};
-        pub use crate::raft::rpc::{LogProgress, RaftRequest, RaftResponse, SmallRequest};
+        pub use crate::raft::rpc::LogProgress;
         pub use crate::raft::snapshot::{Snapshot, SnapshotData, SnapshotStore};
-        pub use crate::raft::snapshot_format::SnapshotContent;
+        pub use crate::raft::snapshot_format::{SNAPSHOT_VERSION, SnapshotContent};
         pub use crate::raft::state_machine::{Raft, StateMachine};
         pub use crate::raft::step::{LostKey, Step};
         pub use crate::raft::table::{
@@ -126,7 +131,7 @@ pub mod internals {
         }
 
         pub mod forward {
-            pub use crate::raft::forward::{encode, serve};
+            pub use crate::raft::forward::{decode_requests, decode_results, encode_requests, encode_results, serve};
         }
 
         pub mod journal {
@@ -134,10 +139,10 @@ pub mod internals {
         }
 
         pub mod rpc {
-            pub use crate::raft::rpc::{
-                check_append, check_request, check_response, decode_request, decode_response, encode_append,
-                encode_piece, encode_response, encode_small,
+            pub use crate::raft::message::{
+                decode_request, decode_response, encode_append, encode_piece, encode_response, encode_small,
             };
+            pub use crate::raft::rpc::{check_append, check_request, check_response};
         }
 
         pub mod snapshot_format {

@@ -7,6 +7,7 @@ use std::process::{Command, Output};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
+use quorate_server::internals::raft::SNAPSHOT_VERSION;
 use test_support::{skipped, temporary};
 
 use super::nodes::{Nodes, QUORATE, free_port, http, quorate, stderr};
@@ -265,9 +266,9 @@ fn a_backup_may_be_larger_than_the_memory_that_gives_or_takes_it() {
 }
 
 #[test]
-fn a_backup_of_the_first_version_is_restored() {
+fn the_golden_backup_is_restored() {
     let mut nodes = Nodes::unstarted("127.0.0.1", vec![(free_port(), free_port())], &[]);
-    let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden/first-version.backup");
+    let file = test_support::root().join(format!("tests/golden/cp/snapshot-{SNAPSHOT_VERSION}.backup"));
     let done = restore(&file, &nodes.data(0), &["--id", "1", "--peer", &format!("127.0.0.1:{}", nodes.ports[0].1)]);
     assert_eq!(done.status.code(), Some(0), "{}", stderr(&done));
     nodes.restart(0);

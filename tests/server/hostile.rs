@@ -227,7 +227,7 @@ fn votes_and_forwarded_requests() -> BTreeMap<Purpose, Vec<Bytes>> {
         ForwardRequest::Lease(lease()),
     ];
     let forwarded = requests.map(|request| {
-        let request = forward::encode(&(1_000_u64, [request]));
+        let request = forward::encode_requests(1_000, &[&request]);
         [&1_u64.to_le_bytes()[..], &request].concat().into()
     });
     BTreeMap::from([(Purpose::Election, votes), (Purpose::Forward, forwarded.to_vec())])
@@ -281,10 +281,9 @@ async fn answer(mut link: Link, purpose: Purpose, heard: Heard, mut rng: StdRng)
         }
         let vote = Vote::new(number(&mut rng), rng.random_range(1..6));
         let response = match rpc::decode_request(payload) {
-            Ok(RaftRequest::Append(_)) => RaftResponse::Append(match rng.random_range(0..5) {
+            Ok(RaftRequest::Append(_)) => RaftResponse::Append(match rng.random_range(0..4) {
                 0 => AppendEntriesResponse::Conflict,
                 1 => AppendEntriesResponse::HigherVote(vote),
-                2 => AppendEntriesResponse::PartialSuccess(None),
                 _ => AppendEntriesResponse::Success,
             }),
             Ok(RaftRequest::Other(SmallRequest::Vote(_) | SmallRequest::PreVote(_))) => {

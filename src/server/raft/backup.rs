@@ -170,7 +170,7 @@ pub struct BackupDraft {
 
 impl BackupDraft {
     /// Encodes the whole table once, for its length and checksum. Slow for a large table.
-    pub fn new(cluster: &str, table: Table, term: u64, taken_at: UnixMillis) -> io::Result<Self> {
+    pub fn new(release: &str, cluster: &str, table: Table, term: u64, taken_at: UnixMillis) -> io::Result<Self> {
         let revision = table.revision();
         let content = SnapshotContent { table, ..SnapshotContent::default() };
         let (mut len, mut crc) = (0, 0);
@@ -181,7 +181,7 @@ impl BackupDraft {
         })?;
         let head = BackupHead {
             layout: SNAPSHOT_VERSION,
-            release: env!("CARGO_PKG_VERSION").to_owned(),
+            release: release.to_owned(),
             cluster: cluster.to_owned(),
             revision,
             term,
@@ -334,7 +334,7 @@ mod tests {
     }
 
     fn written() -> Vec<u8> {
-        let draft = BackupDraft::new("c", table(), 7, UnixMillis(1)).unwrap();
+        let draft = BackupDraft::new("0.1.0", "c", table(), 7, UnixMillis(1)).unwrap();
         let mut bytes = Vec::new();
         draft.write(&mut |piece| io::Write::write_all(&mut bytes, &piece)).unwrap();
         assert_eq!(bytes.len() as u64, draft.len);

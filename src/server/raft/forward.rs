@@ -193,9 +193,8 @@ impl Connections {
         deadline: Instant,
     ) -> Result<Vec<ForwardResult>, RpcError> {
         let budget_ms = deadline.saturating_duration_since(Instant::now()).as_millis() as u64;
-        let answer = self.client(peer).ask(encode(&(budget_ms, requests)), deadline).await?;
-        let results = committed::decode(|| decode::<Vec<ForwardResult>>(&answer));
-        results.filter(|results| results.len() == requests.len()).ok_or_else(|| {
+        let answer = self.client(peer).ask(encode_requests(budget_ms, requests), deadline).await?;
+        decode_results(&answer).filter(|results| results.len() == requests.len()).ok_or_else(|| {
             tracing::warn!(peer, "an answer to a forwarded request cannot be read");
             RpcError::Lost
         })
@@ -236,15 +235,23 @@ async fn run_connection(connections: Weak<Connections>, peer: NodeId, mut reques
     }
 }
 
-/// A message has the milliseconds that its answer may take and a list of [`ForwardRequest`]s. The
-/// answer has a [`ForwardResult`] for each.
-pub fn encode<T: Serialize>(message: &T) -> Bytes {
-    postcard::to_stdvec(message).expect("it can be encoded").into()
+/// Encodes requests with the milliseconds that their answer may take.
+pub fn encode_requests(budget_ms: u64, requests: &[&ForwardRequest]) -> Bytes {
+    postcard::to_stdvec(&(budget_ms, requests)).expect("requests are plain data").into()
 }
 
-/// Returns none if the bytes are no such message.
-pub fn decode<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Option<T> {
+pub fn decode_requests(bytes: &[u8]) -> Option<(u64, Vec<ForwardRequest>)> {
     postcard::from_bytes(bytes).ok()
+}
+
+/// Encodes an answer, which has a result for each request.
+pub fn encode_results(results: &[ForwardResult]) -> Bytes {
+    postcard::to_stdvec(results).expect("results are plain data").into()
+}
+
+/// Decodes an answer. Its texts are from the leader's table, and are not checked again.
+pub fn decode_results(bytes: &[u8]) -> Option<Vec<ForwardResult>> {
+    committed::decode(|| postcard::from_bytes(bytes).ok())
 }
 
 /// Returns how many ids a caller names.
@@ -260,10 +267,10 @@ where
 {
     let serve_one = move |peer: NodeId, bytes: &[u8]| {
         contacts.heard(peer);
-        let (budget_ms, requests) = decode::<(u64, Vec<ForwardRequest>)>(bytes)?;
+        let (budget_ms, requests) = decode_requests(bytes)?;
         let deadline = Instant::now() + Duration::from_millis(budget_ms);
         let results = join_all(requests.into_iter().map(|request| answer(request, deadline)));
-        Some(async move { encode(&results.await) })
+        Some(async move { encode_results(&results.await) })
     };
     rpc::serve(links, serve_one).await;
 }

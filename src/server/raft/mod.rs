@@ -7,7 +7,7 @@
 //! - [`batcher`]: makes few batches of many calls
 //! - [`propose`]: writes commands to the Raft log
 //! - [`log`]: keeps the log in memory and on disk
-//! - [`network`] and [`rpc`]: send the log to the peers, and take it in there
+//! - [`network`] and [`rpc`]: send the log to the peers in [`message`]s, and take it in there
 //! - [`state_machine`]: applies the log to the [`table`], [`step`] by step
 //!
 //! Beside that way:
@@ -21,17 +21,19 @@
 //! - [`trim`]: when a snapshot is taken and the log is cut
 //! - [`backup`]: the table in a file, and a data directory made from one
 //! - [`node`]: configuration, start, status and stop
-//! - [`types`]: the types that openraft works with
+//! - [`types`]: the types that openraft works with, and their [`encoding`]
 //! - [`flaws`]: planted flaws for the referee's controls
 
 pub mod backup;
 pub mod batcher;
+pub mod encoding;
 pub mod flaws;
 pub mod forward;
 pub mod leadership;
 pub mod lease;
 pub mod log;
 pub mod members;
+pub mod message;
 pub mod network;
 pub mod node;
 pub mod propose;

@@ -19,7 +19,8 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use super::leadership::Contacts;
-use super::rpc::{self, RaftResponse, SmallRequest};
+use super::message::{self, RaftResponse, SmallRequest};
+use super::rpc;
 use super::snapshot::{Snapshot, SnapshotData, on_disk};
 use super::trim::SlowFollowers;
 use super::types::{ClusterMember, LogId, TypeConfig, Vote};
@@ -119,7 +120,7 @@ impl PeerConnection {
             let Some(owed) = self.owed.checked_sub(1) else { return Err(unexpected()) };
             self.owed = owed;
             if owed == 0 {
-                return rpc::decode_response(&bytes).map_err(failed);
+                return message::decode_response(&bytes).map_err(failed);
             }
         }
     }
@@ -234,7 +235,7 @@ impl PeerClient {
     async fn elect(&mut self, request: &SmallRequest, vote: &Vote) -> Result<RaftResponse, CallError> {
         let slow = |_| RPCError::Unreachable(Unreachable::from_string("an earlier election still waits for this peer"));
         let mut connection = timeout(self.election_timeout, self.election.lock()).await.map_err(slow)?;
-        connection.call(&rpc::encode_small(request), vote, self.election_timeout).await
+        connection.call(&message::encode_small(request), vote, self.election_timeout).await
     }
 
     async fn send_snapshot(
@@ -243,13 +244,13 @@ impl PeerClient {
         snapshot: Snapshot,
     ) -> Result<SnapshotResponse<TypeConfig>, CallError> {
         let (pieces, last) = (snapshot.snapshot.pieces(), snapshot.meta.last_log_id);
-        let mut next = rpc::encode_small(&SmallRequest::Snapshot { vote, meta: snapshot.meta, pieces });
+        let mut next = message::encode_small(&SmallRequest::Snapshot { vote, meta: snapshot.meta, pieces });
         for at in 0..pieces {
             let sending = async { self.connection.open().await?.writer.send(&next).await.map_err(failed) };
             let late = |_| RPCError::Unreachable(Unreachable::from_string("the peer does not take the snapshot"));
             timeout(REPLICATION_TIMEOUT, sending).await.map_err(late)??;
             let data = snapshot.snapshot.clone();
-            next = rpc::encode_piece(&on_disk(move || data.piece(at)).await.map_err(failed)?);
+            next = message::encode_piece(&on_disk(move || data.piece(at)).await.map_err(failed)?);
         }
         match self.connection.call(&next, &vote, SNAPSHOT_TIMEOUT).await? {
             RaftResponse::Snapshot(response) => {
@@ -307,7 +308,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
             // openraft then stops sending entries, and purges them.
             return Err(failed("the follower is too far behind"));
         }
-        match self.connection.call(&rpc::encode_append(&rpc), &rpc.vote, time_limit).await? {
+        match self.connection.call(&message::encode_append(&rpc), &rpc.vote, time_limit).await? {
             RaftResponse::Append(AppendEntriesResponse::Conflict)
                 if self.acknowledged.covers(&rpc.vote, rpc.prev_log_id) =>
             {

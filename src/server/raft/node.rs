@@ -491,7 +491,8 @@ impl RaftNode {
         let revision = table.revision();
         let term = self.raft.metrics().borrow_watched().current_term;
         let (cluster, at) = (self.cluster.clone(), UnixMillis(self.registry.clock.wall_ms()));
-        let drafting = spawn_blocking(move || BackupDraft::new(&cluster, table, term, at).map(|draft| (draft, permit)));
+        let draft = move || BackupDraft::new(env!("CARGO_PKG_VERSION"), &cluster, table, term, at);
+        let drafting = spawn_blocking(move || draft().map(|draft| (draft, permit)));
         let (draft, permit) = match timeout_at(deadline.into(), drafting).await {
             Ok(Ok(Ok(drafted))) => drafted,
             Ok(Ok(Err(e))) => return Err(FailureReason::Internal(e.to_string())),

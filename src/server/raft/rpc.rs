@@ -1,155 +1,24 @@
-//! The messages between Raft nodes: their bytes, the checks of what a peer says, and the server
-//! that answers them (protocol T2).
+//! The server that answers the Raft messages of peers, and the checks of what a peer says
+//! (protocol T2).
 //!
 //! A connection carries one request after the other. Each purpose has its own connection, so that
 //! heartbeats and votes do not wait behind a megabyte of log.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use bytes::{Buf, BufMut, Bytes};
 use openraft::EntryPayload;
 use openraft::async_runtime::WatchReceiver;
-use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse,
-    VoteRequest, VoteResponse,
-};
+use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
 use quorate_api::NodeId;
-use serde::{Deserialize, Serialize};
 use tokio::sync::{mpsc, watch};
 
 use super::leadership::{Contacts, PeerProcess};
-use super::log::layout::{self, Damage};
+use super::message::{RaftRequest, RaftResponse, SmallRequest, decode_request, encode_response};
 use super::snapshot::{Snapshot, SnapshotDraft, SnapshotStore, on_disk};
 use super::state_machine::Raft;
 use super::types::{LogEntry, LogId, RaftMembership, STEP_LEN_MAX, SnapshotMeta, TypeConfig, Vote};
 use crate::net::link::Link;
 use crate::panics::contained;
-
-/// Version of the encoding. Messages of other versions are refused.
-pub const RPC_VERSION: u8 = 1;
-
-const KIND_APPEND: u8 = 1;
-const KIND_OTHER: u8 = 2;
-const KIND_PIECE: u8 = 3;
-
-/// A request from one node's Raft to another's.
-pub enum RaftRequest {
-    Append(AppendEntriesRequest<TypeConfig>),
-    Other(SmallRequest),
-    /// The next piece of the snapshot that was announced on this connection. Only the last piece is
-    /// answered.
-    Piece(Bytes),
-}
-
-/// A request without entries.
-#[derive(Serialize, Deserialize)]
-pub enum SmallRequest {
-    Vote(VoteRequest<TypeConfig>),
-    PreVote(VoteRequest<TypeConfig>),
-    Transfer(TransferLeaderRequest<TypeConfig>),
-    /// Announces a snapshot of this many pieces.
-    Snapshot {
-        vote: Vote,
-        meta: SnapshotMeta,
-        pieces: u32,
-    },
-}
-
-#[derive(Serialize, Deserialize)]
-pub enum RaftResponse {
-    Append(AppendEntriesResponse<TypeConfig>),
-    Vote(VoteResponse<TypeConfig>),
-    Transfer(TransferLeaderResponse<TypeConfig>),
-    Snapshot(SnapshotResponse<TypeConfig>),
-    /// There is no answer, for this reason.
-    Refused(String),
-}
-
-#[derive(Serialize, Deserialize)]
-struct AppendHead {
-    vote: Vote,
-    prev: Option<LogId>,
-    commit: Option<LogId>,
-    first: u64,
-    count: u32,
-}
-
-/// Encodes an AppendEntries request. Entries are laid out as on disk, so that a follower's entries
-/// share the bytes of the frame.
-pub fn encode_append(request: &AppendEntriesRequest<TypeConfig>) -> Vec<u8> {
-    let head = AppendHead {
-        vote: request.vote,
-        prev: request.prev_log_id,
-        commit: request.leader_commit,
-        first: request.entries.first().map_or(0, |entry| entry.log_id.index()),
-        count: request.entries.len() as u32,
-    };
-    let mut bytes = postcard::to_extend(&head, vec![RPC_VERSION, KIND_APPEND]).expect("it can be encoded");
-    for entry in &request.entries {
-        let at = bytes.len();
-        bytes.put_u32_le(0);
-        layout::put_entry(entry, &mut bytes);
-        let len = (bytes.len() - at - 4) as u32;
-        bytes[at..at + 4].copy_from_slice(&len.to_le_bytes());
-    }
-    bytes
-}
-
-pub fn encode_small(request: &SmallRequest) -> Vec<u8> {
-    postcard::to_extend(request, vec![RPC_VERSION, KIND_OTHER]).expect("it can be encoded")
-}
-
-pub fn encode_piece(piece: &[u8]) -> Vec<u8> {
-    [&[RPC_VERSION, KIND_PIECE], piece].concat()
-}
-
-pub fn decode_request(mut bytes: Bytes) -> Result<RaftRequest, Damage> {
-    let damage = |e: postcard::Error| Damage(format!("a Raft message cannot be read: {e}"));
-    if bytes.len() < 2 || bytes[0] != RPC_VERSION {
-        return Err(Damage("a Raft message is of another version".into()));
-    }
-    let kind = bytes[1];
-    bytes.advance(2);
-    match kind {
-        KIND_APPEND => {
-            let (head, rest) = postcard::take_from_bytes::<AppendHead>(&bytes).map_err(damage)?;
-            let mut rest = bytes.slice(bytes.len() - rest.len()..);
-            let mut entries = Vec::with_capacity((head.count as usize).min(rest.len() / 13 + 1));
-            for at in 0..u64::from(head.count) {
-                let short = || Damage("a Raft message is cut short".into());
-                let len = if rest.len() < 4 { return Err(short()) } else { rest.get_u32_le() as usize };
-                if rest.len() < len {
-                    return Err(short());
-                }
-                // [`check_append`] notices wrong indexes.
-                entries.push(layout::get_entry(head.first.wrapping_add(at), rest.split_to(len))?);
-            }
-            Ok(RaftRequest::Append(AppendEntriesRequest {
-                vote: head.vote,
-                prev_log_id: head.prev,
-                entries,
-                leader_commit: head.commit,
-            }))
-        }
-        KIND_OTHER => postcard::from_bytes(&bytes).map(RaftRequest::Other).map_err(damage),
-        KIND_PIECE => Ok(RaftRequest::Piece(bytes)),
-        kind => Err(Damage(format!("a Raft message is of an unknown kind, {kind}"))),
-    }
-}
-
-pub fn encode_response(response: &RaftResponse) -> Vec<u8> {
-    postcard::to_extend(response, vec![RPC_VERSION]).expect("it can be encoded")
-}
-
-pub fn decode_response(bytes: &[u8]) -> Result<RaftResponse, Damage> {
-    match bytes.split_first() {
-        Some((&RPC_VERSION, rest)) => {
-            postcard::from_bytes(rest).map_err(|e| Damage(format!("a Raft answer cannot be read: {e}")))
-        }
-        _ => Err(Damage("a Raft answer is of another version".into())),
-    }
-}
 
 /// Answers the Raft messages of peers.
 #[derive(Clone)]
@@ -333,13 +202,11 @@ pub fn check_request(request: &RaftRequest, peer: NodeId, own: LogProgress) -> R
 pub fn check_response(response: &mut RaftResponse, peer: NodeId, sent: &Vote) -> Result<(), String> {
     let vote = match response {
         RaftResponse::Append(AppendEntriesResponse::HigherVote(vote)) => vote,
-        // Our followers take all entries or none.
-        RaftResponse::Append(AppendEntriesResponse::PartialSuccess(_)) => {
-            return Err("it has taken a part of the entries".to_owned());
-        }
         RaftResponse::Vote(answer) => &mut answer.vote,
         RaftResponse::Snapshot(answer) => &mut answer.vote,
         RaftResponse::Append(AppendEntriesResponse::Success | AppendEntriesResponse::Conflict)
+        // No bytes decode to this answer.
+        | RaftResponse::Append(AppendEntriesResponse::PartialSuccess(_))
         | RaftResponse::Transfer(_)
         | RaftResponse::Refused(_) => return Ok(()),
     };
@@ -380,14 +247,10 @@ fn check_payload(entry: &LogEntry) -> Result<(), String> {
     }
 }
 
-/// Checks that each configuration has a voter, and each voter an address.
+/// Checks that there is a set of voters. Decoding has checked that no set is empty, and that each
+/// voter has an address.
 fn check_membership(membership: &RaftMembership) -> Result<(), String> {
-    let voters = membership.get_joint_config().clone();
-    let nodes = membership.nodes().map(|(id, node)| (*id, node.clone())).collect::<BTreeMap<_, _>>();
-    if voters.is_empty() {
-        return Err("a membership without voters".to_owned());
-    }
-    RaftMembership::new(voters, nodes).map(drop).map_err(|e| e.to_string())
+    if membership.get_joint_config().is_empty() { Err("a membership without voters".to_owned()) } else { Ok(()) }
 }
 
 fn check_snapshot(vote: &Vote, meta: &SnapshotMeta, committed: Option<LogId>) -> Result<(), String> {

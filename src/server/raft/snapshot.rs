@@ -15,6 +15,7 @@ use bytes::Bytes;
 use quorate_api::committed;
 use serde::{Deserialize, Serialize};
 
+use super::encoding::as_record;
 use super::log::durable::{Barrier, DiskSpace, RESERVE_LEN, RaftStartError, SledDatabase};
 use super::log::store::{CloseSignal, LogStore};
 use super::snapshot_format::{self, PIECE_LEN_MAX, SNAPSHOT_VERSION, SnapshotContent};
@@ -88,6 +89,7 @@ pub struct SnapshotDraft {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SnapshotRecord {
     id: u64,
+    #[serde(with = "as_record")]
     meta: SnapshotMeta,
     pieces: u32,
     crc: u32,

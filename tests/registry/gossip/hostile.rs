@@ -338,8 +338,6 @@ fn a8_a_process_that_is_still_starting_answers_no_question_about_keys() {
 
 #[test]
 fn t2_no_frame_nests() {
-    let mut frame = Message::Compare { hash: 1 }.straight().encode();
-    frame.truncate(1);
-    frame.extend([1, 3, 1].repeat(100_000));
+    let frame = [1, 3, 1].repeat(100_000);
     assert_eq!(Envelope::decode(&frame), None);
 }

@@ -9,7 +9,7 @@ use openraft::EntryPayload;
 use openraft::entry::RaftEntry;
 use openraft::storage::{RaftLogReader, RaftLogStorage, RaftLogStorageExt};
 use quorate_server::internals::raft::{
-    Fdatasync, LogEntry, LogId, LogStore, PURGED, Proposal, SledDatabase, chunk_key, journal, piece_key,
+    Encodable, Fdatasync, LogEntry, LogId, LogStore, PURGED, Proposal, SledDatabase, chunk_key, journal, piece_key,
 };
 
 use crate::raft::storage::{all, as_killed, close, directory, entries, entry, open, open_with, refusal};
@@ -173,7 +173,7 @@ async fn a_purged_entry_of_which_some_pieces_are_left_is_no_damage() {
     store.0.clone().blocking_append(all_of.clone()).await.unwrap();
     close(store);
     let mut disk = SledDatabase::open(data.path(), Box::new(Fdatasync)).unwrap();
-    disk.insert(PURGED, postcard::to_stdvec(&LogId::new_term_index(1, 1)).unwrap()).unwrap();
+    disk.insert(PURGED, LogId::new_term_index(1, 1).encode()).unwrap();
     disk.remove(&chunk_key(0)).unwrap();
     disk.remove(&piece_key(1, 1)).unwrap();
     disk.commit().unwrap();

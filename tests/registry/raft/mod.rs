@@ -3,6 +3,8 @@
 mod batch;
 mod cluster;
 mod failover;
+mod formats;
+mod golden;
 mod journal;
 mod lease_time;
 mod leases;

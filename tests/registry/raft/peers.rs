@@ -10,9 +10,9 @@ use quorate_api::{Consistency, NodeId, RecordId};
 use quorate_server::internals::net::{FRAME_LEN_MAX, Links, Purpose, SystemClock};
 use quorate_server::internals::raft::rpc::{self, check_append, check_request, check_response};
 use quorate_server::internals::raft::{
-    ClusterMember, Contacts, ForwardReply, ForwardRequest, Forwarder, LogEntry, LogId, LogProgress, Proposal,
-    RaftMembership, RaftRequest, RaftResponse, STEP_VERSION, SmallRequest, SnapshotMeta, StoredMembership, TypeConfig,
-    Vote, forward,
+    ClusterMember, Contacts, Encodable, ForwardReply, ForwardRequest, Forwarder, LogEntry, LogId, LogProgress,
+    Proposal, RaftMembership, RaftRequest, RaftResponse, STEP_VERSION, SmallRequest, SnapshotMeta, StoredMembership,
+    TypeConfig, Vote, forward,
 };
 use quorate_server::internals::{CommandFailure, KeepAlive};
 
@@ -75,6 +75,16 @@ fn what_cannot_be_true_is_refused_and_what_raft_says_is_not() {
     assert!(!snapshot(Some(id(7, 20)), members(&[1, 2])), "another entry than the one committed here");
     assert!(!snapshot(Some(id(7, u64::MAX)), members(&[1, 2])) && !snapshot(None, members(&[1, 2])));
     assert!(!snapshot(Some(id(7, 30)), StoredMembership::default()), "nobody votes");
+}
+
+#[test]
+fn a_membership_with_an_empty_set_of_voters_or_a_voter_without_an_address_is_not_decoded() {
+    let decode = |voters: &[&[NodeId]]| {
+        let members = [(1_u64, ClusterMember::new("h:1"))];
+        RaftMembership::decode(&postcard::to_stdvec(&(voters, &members[..])).unwrap())
+    };
+    assert_eq!(decode(&[&[1]]).as_ref(), Ok(members(&[1]).membership()));
+    assert!(decode(&[&[1], &[]]).is_err() && decode(&[&[1, 2]]).is_err());
 }
 
 #[test]

@@ -36,7 +36,7 @@ async fn c11_leases_are_restored_from_a_backup() {
 
 fn write(file: &Path, table: Table) {
     let mut file = File::create(file).unwrap();
-    let draft = BackupDraft::new("old", table, 3, UnixMillis(0)).unwrap();
+    let draft = BackupDraft::new("0.1.0", "old", table, 3, UnixMillis(0)).unwrap();
     draft.write(&mut |piece| file.write_all(&piece)).unwrap();
 }
 

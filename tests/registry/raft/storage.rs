@@ -501,7 +501,10 @@ fn in_process(mut tests: Command, test: &str) -> bool {
     if std::env::var_os(OWN_PROCESS).is_some() {
         return true;
     }
-    assert!(tests.args(["--exact", test, "--nocapture"]).env(OWN_PROCESS, "1").status().unwrap().success());
+    let ran = tests.args(["--exact", test, "--nocapture"]).env(OWN_PROCESS, "1").output().unwrap();
+    let printed = String::from_utf8_lossy(&ran.stdout) + String::from_utf8_lossy(&ran.stderr);
+    // The harness also succeeds if no test has the name.
+    assert!(ran.status.success() && printed.contains(" 1 passed;"), "{printed}");
     false
 }
 

@@ -18,6 +18,7 @@ use serde::{Deserialize, Serialize};
 
 use super::durable::{self, DiskSpace, RESERVE_LEN};
 use super::layout::DATA_FORMAT;
+use crate::raft::encoding::as_record;
 use crate::raft::types::{LogId, Vote};
 
 /// Length of the file. It is overwritten in one write, shorter than a sector.
@@ -26,7 +27,9 @@ const NOTE_LEN: usize = 128;
 /// The last entry and the vote that the next start must find.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LogEnd {
+    #[serde(with = "as_record")]
     pub last: Option<LogId>,
+    #[serde(with = "as_record")]
     pub vote: Option<Vote>,
 }
 

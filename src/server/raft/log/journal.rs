@@ -22,7 +22,8 @@ use std::path::Path;
 
 use bytes::{Buf, BufMut, Bytes};
 
-use super::layout::{self, Damage};
+use super::layout;
+use crate::raft::encoding::Damage;
 use crate::raft::types::LogEntry;
 
 /// Short, so that handing all entries to sled takes little time. sled also reuses a freed segment

@@ -11,7 +11,8 @@ use bytes::{Buf, BufMut, Bytes};
 use openraft::EntryPayload;
 use openraft::entry::RaftEntry;
 
-use crate::raft::types::{LogEntry, LogId, Proposal};
+use crate::raft::encoding::{Damage, Encodable};
+use crate::raft::types::{LogEntry, LogId, Proposal, RaftMembership};
 
 /// Version of everything that `cp` stores in a data directory. Other versions are refused.
 pub const DATA_FORMAT: u8 = 3;
@@ -38,11 +39,6 @@ const KIND_BLANK: u8 = 0;
 const KIND_COMMAND: u8 = 1;
 const KIND_MEMBERSHIP: u8 = 2;
 
-/// Bytes that are not as they were written.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{0}")]
-pub struct Damage(pub String);
-
 /// Returns the key of the chunk that begins with this index. Keys sort like their indexes.
 pub fn chunk_key(first: u64) -> [u8; 9] {
     let mut key = [CHUNK_PREFIX; 9];
@@ -51,7 +47,7 @@ pub fn chunk_key(first: u64) -> [u8; 9] {
 }
 
 /// Appends an entry: term, kind, content. The reader knows its index from its position.
-pub fn put_entry(entry: &LogEntry, out: &mut Vec<u8>) {
+fn put_entry(entry: &LogEntry, out: &mut Vec<u8>) {
     out.put_u64_le(**entry.log_id.committed_leader_id());
     match &entry.payload {
         EntryPayload::Blank => out.put_u8(KIND_BLANK),
@@ -61,7 +57,7 @@ pub fn put_entry(entry: &LogEntry, out: &mut Vec<u8>) {
         }
         EntryPayload::Membership(membership) => {
             out.put_u8(KIND_MEMBERSHIP);
-            out.put_slice(&postcard::to_stdvec(membership).expect("a membership can be encoded"));
+            out.put_slice(&membership.encode());
         }
     }
 }
@@ -79,7 +75,8 @@ pub fn put_with_length(entry: &LogEntry, out: &mut Vec<u8>) {
 pub fn get_entries(first: u64, mut bytes: Bytes) -> Result<Vec<LogEntry>, Damage> {
     let mut entries = Vec::new();
     while !bytes.is_empty() {
-        let index = first + entries.len() as u64;
+        // A peer may name any first index, and the check of its request refuses a wrong one.
+        let index = first.wrapping_add(entries.len() as u64);
         let len = if bytes.len() < 4 { usize::MAX } else { bytes.get_u32_le() as usize };
         if bytes.len() < len {
             return Err(Damage(format!("entry {index} is cut short")));
@@ -90,7 +87,7 @@ pub fn get_entries(first: u64, mut bytes: Bytes) -> Result<Vec<LogEntry>, Damage
 }
 
 /// Reads an entry that [`put_entry`] wrote. Commands share the given bytes.
-pub fn get_entry(index: u64, mut bytes: Bytes) -> Result<LogEntry, Damage> {
+fn get_entry(index: u64, mut bytes: Bytes) -> Result<LogEntry, Damage> {
     if bytes.len() < 9 {
         return Err(Damage(format!("entry {index} is too short")));
     }
@@ -99,7 +96,7 @@ pub fn get_entry(index: u64, mut bytes: Bytes) -> Result<LogEntry, Damage> {
         KIND_BLANK => EntryPayload::Blank,
         KIND_COMMAND => EntryPayload::Normal(Proposal::from_bytes(bytes)),
         KIND_MEMBERSHIP => EntryPayload::Membership(
-            postcard::from_bytes(&bytes).map_err(|e| Damage(format!("entry {index} holds no membership: {e}")))?,
+            RaftMembership::decode(&bytes).map_err(|e| Damage(format!("entry {index} holds no membership: {e}")))?,
         ),
         kind => return Err(Damage(format!("entry {index} is of an unknown kind, {kind}"))),
     };
@@ -346,17 +343,6 @@ mod tests {
             assert!(read_chunk(first, good[..len].to_vec().into()).is_err(), "cut at {len}");
         }
         assert!(read_chunk(first + 1, good.into()).is_err());
-    }
-
-    /// The bytes on disk outlive this program: a change here needs a new version number.
-    #[test]
-    fn a_chunk_is_laid_out_as_it_was_in_version_1() {
-        let mut writer = ChunkWriter::default();
-        assert_eq!(writer.push(&LogEntry::new(LogId::new_term_index(2, 9), EntryPayload::Blank)), None);
-        assert_eq!(writer.push(&command(10, 3)), None);
-        let (_, bytes) = writer.finish().unwrap();
-        let hex = bytes.iter().map(|b| format!("{b:02x}")).collect::<String>();
-        assert_eq!(hex, "01020000000900000000000000090000000200000000000000000c0000000700000000000000010a0a0a86bf255a");
     }
 
     type Row = (Vec<u8>, Vec<u8>);

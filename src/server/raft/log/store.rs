@@ -12,7 +12,6 @@ use std::time::{Duration, Instant};
 use futures_util::{Stream, stream};
 use openraft::OptionalSend;
 use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
-use serde::de::DeserializeOwned;
 use tokio::sync::{oneshot, watch};
 
 use super::cache::LogCache;
@@ -21,6 +20,7 @@ use super::gap_check::{self, DatabaseCopy, GapCheck, LogEnd};
 use super::journal::{self, Journal};
 use super::layout::{self, ChunkReader, ChunkWriter};
 use super::writer::{FatalHandler, LogOp, LogWriter};
+use crate::raft::encoding::Encodable;
 use crate::raft::types::{LogEntry, LogId, TypeConfig, Vote};
 
 /// Bytes of the log that are kept in memory. A follower that lags more is served from disk.
@@ -291,10 +291,10 @@ fn load(disk: &SledDatabase, cache_bytes_max: usize) -> Result<LogCache, String>
     Ok(cache)
 }
 
-fn value<T: DeserializeOwned>(disk: &SledDatabase, key: &[u8]) -> Result<Option<T>, String> {
+fn value<T: Encodable>(disk: &SledDatabase, key: &[u8]) -> Result<Option<T>, String> {
     let name = String::from_utf8_lossy(key);
     let Some(bytes) = disk.get(key).map_err(|e| e.to_string())? else { return Ok(None) };
-    postcard::from_bytes(&bytes).map(Some).map_err(|e| format!("{name} is unreadable: {e}"))
+    T::decode(&bytes).map(Some).map_err(|e| format!("{name} is unreadable: {e}"))
 }
 
 /// Returns the first index of a range, and the index after its last one.

@@ -20,6 +20,7 @@ use super::durable::{SledDatabase, SyncTimes};
 use super::gap_check::{GapCheck, LogEnd};
 use super::journal::Journal;
 use super::layout::{self, ChunkReader, ChunkWriter, RowKey};
+use crate::raft::encoding::Encodable;
 use crate::raft::types::{LogEntry, LogId, STEP_LEN_MAX, TypeConfig, Vote};
 
 /// Limits of one group commit: entries, and bytes of entries.
@@ -265,7 +266,7 @@ impl LogWriter {
             LogOp::SaveVote { vote, done } => {
                 waiters.push(Waiter::Done(done));
                 self.end_journal()?;
-                self.disk.insert(layout::VOTE, postcard::to_stdvec(&vote).expect("a vote can be encoded"))?;
+                self.disk.insert(layout::VOTE, vote.encode())?;
                 self.vote = Some(vote);
             }
             LogOp::Truncate { after, done } => {
@@ -276,7 +277,7 @@ impl LogWriter {
             LogOp::Purge { upto } => {
                 // Beyond the end, the next entry does not follow the journal's last one.
                 if Some(upto) > self.last { self.end_journal() } else { self.end_chunk() }?;
-                self.disk.insert(layout::PURGED, postcard::to_stdvec(&upto).expect("a log id can be encoded"))?;
+                self.disk.insert(layout::PURGED, upto.encode())?;
                 self.last = self.last.max(Some(upto));
                 self.purge_below = Some(upto.index() + 1);
                 let next = upto.index() + 1;
@@ -333,7 +334,7 @@ impl LogWriter {
         };
         // Entries first: the commit index in sled must never be ahead of its entries.
         self.end_chunk()?;
-        self.disk.insert(layout::COMMITTED, postcard::to_stdvec(&committed).expect("a log id can be encoded"))?;
+        self.disk.insert(layout::COMMITTED, committed.encode())?;
         self.noted_committed = Some(committed);
         Ok(true)
     }

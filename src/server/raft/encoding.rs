@@ -1,0 +1,162 @@
+//! How openraft's values are written to disk and sent to peers.
+//!
+//! openraft is built without its `serde` feature, so none of its types can be encoded by accident.
+//! Each value is copied to a record of this file, and the record is encoded with postcard. So the
+//! bytes change only if we change a record, whatever an update of openraft does to its types.
+//!
+//! postcard writes no names: the order of the fields is the format. `tests/golden/cp/` has the
+//! bytes of every record.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use quorate_api::NodeId;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use super::types::{ClusterMember, LogId, RaftMembership, SnapshotMeta, StoredMembership, Vote};
+
+/// Bytes that are not as they were written.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct Damage(pub String);
+
+impl From<postcard::Error> for Damage {
+    fn from(error: postcard::Error) -> Self {
+        Self(error.to_string())
+    }
+}
+
+/// A value of openraft that has a record.
+pub trait Encodable: Sized {
+    type Record: Serialize + DeserializeOwned;
+
+    fn to_record(&self) -> Self::Record;
+
+    /// Fails if the record contradicts itself: a peer or a damaged disk can make any record.
+    fn from_record(record: Self::Record) -> Result<Self, Damage>;
+
+    fn encode(&self) -> Vec<u8> {
+        postcard::to_stdvec(&self.to_record()).expect("a record is plain data")
+    }
+
+    fn decode(bytes: &[u8]) -> Result<Self, Damage> {
+        Self::from_record(postcard::from_bytes(bytes)?)
+    }
+}
+
+impl<T: Encodable> Encodable for Option<T> {
+    type Record = Option<T::Record>;
+
+    fn to_record(&self) -> Self::Record {
+        self.as_ref().map(T::to_record)
+    }
+
+    fn from_record(record: Self::Record) -> Result<Self, Damage> {
+        record.map(T::from_record).transpose()
+    }
+}
+
+/// Lets a field of our own struct have one of openraft's types: `#[serde(with = "as_record")]`.
+pub mod as_record {
+    use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+    use super::Encodable;
+
+    pub fn serialize<T: Encodable, S: Serializer>(value: &T, serializer: S) -> Result<S::Ok, S::Error> {
+        value.to_record().serialize(serializer)
+    }
+
+    pub fn deserialize<'de, T: Encodable, D: Deserializer<'de>>(deserializer: D) -> Result<T, D::Error> {
+        T::from_record(T::Record::deserialize(deserializer)?).map_err(serde::de::Error::custom)
+    }
+}
+
+#[derive(Serialize, Deserialize)]
+pub struct LogIdRecord {
+    term: u64,
+    index: u64,
+}
+
+impl Encodable for LogId {
+    type Record = LogIdRecord;
+
+    fn to_record(&self) -> LogIdRecord {
+        LogIdRecord { term: self.committed_leader_id().term, index: self.index() }
+    }
+
+    fn from_record(LogIdRecord { term, index }: LogIdRecord) -> Result<Self, Damage> {
+        Ok(Self::new_term_index(term, index))
+    }
+}
+
+#[derive(Serialize, Deserialize)]
+pub struct VoteRecord {
+    term: u64,
+    candidate: NodeId,
+    /// Whether a majority has granted the vote, so that the candidate leads.
+    is_won: bool,
+}
+
+impl Encodable for Vote {
+    type Record = VoteRecord;
+
+    fn to_record(&self) -> VoteRecord {
+        let leader = self.leader_id();
+        VoteRecord { term: leader.term, candidate: leader.voted_for, is_won: self.is_committed() }
+    }
+
+    fn from_record(VoteRecord { term, candidate, is_won }: VoteRecord) -> Result<Self, Damage> {
+        Ok(if is_won { Self::new_committed(term, candidate) } else { Self::new(term, candidate) })
+    }
+}
+
+#[derive(Serialize, Deserialize)]
+pub struct MembershipRecord {
+    /// One set of voters, or two during a change. None before the first membership.
+    voters: Vec<BTreeSet<NodeId>>,
+    /// Voters and learners.
+    members: BTreeMap<NodeId, ClusterMember>,
+}
+
+impl Encodable for RaftMembership {
+    type Record = MembershipRecord;
+
+    fn to_record(&self) -> MembershipRecord {
+        let members = self.nodes().map(|(id, member)| (*id, member.clone())).collect();
+        MembershipRecord { voters: self.get_joint_config().clone(), members }
+    }
+
+    /// Fails for an empty set of voters, and for a voter that is no member.
+    fn from_record(MembershipRecord { voters, members }: MembershipRecord) -> Result<Self, Damage> {
+        Self::new(voters, members).map_err(|e| Damage(e.to_string()))
+    }
+}
+
+#[derive(Serialize, Deserialize)]
+pub struct SnapshotMetaRecord {
+    /// The last entry that the snapshot covers.
+    last: Option<LogIdRecord>,
+    /// The entry that has the membership.
+    membership_at: Option<LogIdRecord>,
+    membership: MembershipRecord,
+}
+
+impl Encodable for SnapshotMeta {
+    type Record = SnapshotMetaRecord;
+
+    fn to_record(&self) -> SnapshotMetaRecord {
+        SnapshotMetaRecord {
+            last: self.last_log_id.to_record(),
+            membership_at: self.last_membership.log_id().to_record(),
+            membership: self.last_membership.membership().to_record(),
+        }
+    }
+
+    fn from_record(record: SnapshotMetaRecord) -> Result<Self, Damage> {
+        let (at, membership) = (Option::from_record(record.membership_at)?, Encodable::from_record(record.membership)?);
+        Ok(Self {
+            last_log_id: Option::from_record(record.last)?,
+            last_membership: StoredMembership::new(at, membership),
+        })
+    }
+}

@@ -1,0 +1,236 @@
+//! The messages between Raft nodes, and their bytes.
+//!
+//! A request is a [`RequestHead`] in postcard. Entries or a piece of a snapshot follow the head, so
+//! that the receiver shares the frame's bytes and copies nothing. An answer is a
+//! [`ResponseRecord`]. No message has a version: the handshake has compared the protocol's.
+
+use bytes::{Buf, Bytes};
+use openraft::raft::{
+    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderError, TransferLeaderRequest,
+    TransferLeaderResponse, VoteRequest, VoteResponse,
+};
+use quorate_api::NodeId;
+use serde::{Deserialize, Serialize};
+
+use super::encoding::{Damage, as_record};
+use super::log::layout;
+use super::types::{LogId, SnapshotMeta, TypeConfig, Vote};
+
+/// A request from one node's Raft to another's.
+#[derive(Debug)]
+pub enum RaftRequest {
+    Append(AppendEntriesRequest<TypeConfig>),
+    Other(SmallRequest),
+    /// The next piece of the snapshot that was announced on this connection. Only the last piece is
+    /// answered.
+    Piece(Bytes),
+}
+
+/// A request without entries.
+#[derive(Debug)]
+pub enum SmallRequest {
+    Vote(VoteRequest<TypeConfig>),
+    PreVote(VoteRequest<TypeConfig>),
+    Transfer(TransferLeaderRequest<TypeConfig>),
+    /// Announces a snapshot of this many pieces.
+    Snapshot {
+        vote: Vote,
+        meta: SnapshotMeta,
+        pieces: u32,
+    },
+}
+
+#[derive(Debug)]
+pub enum RaftResponse {
+    Append(AppendEntriesResponse<TypeConfig>),
+    Vote(VoteResponse<TypeConfig>),
+    Transfer(TransferLeaderResponse<TypeConfig>),
+    Snapshot(SnapshotResponse<TypeConfig>),
+    /// There is no answer, for this reason.
+    Refused(String),
+}
+
+/// The beginning of an encoded request.
+#[derive(Serialize, Deserialize)]
+enum RequestHead {
+    /// The entries from index `first` on follow, laid out as on disk.
+    Append {
+        #[serde(with = "as_record")]
+        vote: Vote,
+        #[serde(with = "as_record")]
+        previous: Option<LogId>,
+        #[serde(with = "as_record")]
+        committed: Option<LogId>,
+        first: u64,
+    },
+    Vote(Candidacy),
+    PreVote(Candidacy),
+    Transfer {
+        #[serde(with = "as_record")]
+        from: Vote,
+        to: NodeId,
+        #[serde(with = "as_record")]
+        last: Option<LogId>,
+    },
+    Snapshot {
+        #[serde(with = "as_record")]
+        vote: Vote,
+        #[serde(with = "as_record")]
+        meta: SnapshotMeta,
+        pieces: u32,
+    },
+    /// The piece follows.
+    Piece,
+}
+
+/// An encoded request for a vote.
+#[derive(Serialize, Deserialize)]
+struct Candidacy {
+    #[serde(with = "as_record")]
+    vote: Vote,
+    #[serde(with = "as_record")]
+    last: Option<LogId>,
+    /// Whether the leader has handed over to the candidate.
+    is_transfer: bool,
+}
+
+impl Candidacy {
+    fn of(request: &VoteRequest<TypeConfig>) -> Self {
+        // Without `..`: a field that openraft adds must not be dropped unnoticed.
+        let VoteRequest { vote, last_log_id, leadership_transfer } = *request;
+        Self { vote, last: last_log_id, is_transfer: leadership_transfer }
+    }
+
+    fn into_request(self) -> VoteRequest<TypeConfig> {
+        VoteRequest { vote: self.vote, last_log_id: self.last, leadership_transfer: self.is_transfer }
+    }
+}
+
+/// An encoded answer. A follower takes all entries or none, so no answer can claim a part of them.
+#[derive(Serialize, Deserialize)]
+enum ResponseRecord {
+    Appended,
+    /// The follower does not have the entry before the first one.
+    Conflict,
+    HigherVote(#[serde(with = "as_record")] Vote),
+    Voted {
+        #[serde(with = "as_record")]
+        vote: Vote,
+        is_granted: bool,
+        #[serde(with = "as_record")]
+        last: Option<LogId>,
+    },
+    Transferred,
+    /// The successor follows another leader.
+    TransferVoteChanged {
+        #[serde(with = "as_record")]
+        expected: Vote,
+        #[serde(with = "as_record")]
+        actual: Vote,
+    },
+    /// The successor's disk lacks entries.
+    TransferLogBehind {
+        #[serde(with = "as_record")]
+        expected: Option<LogId>,
+        #[serde(with = "as_record")]
+        actual: Option<LogId>,
+    },
+    SnapshotInstalled(#[serde(with = "as_record")] Vote),
+    Refused(String),
+}
+
+pub fn encode_append(request: &AppendEntriesRequest<TypeConfig>) -> Vec<u8> {
+    let AppendEntriesRequest { vote, prev_log_id: previous, ref entries, leader_commit: committed } = *request;
+    let first = entries.first().map_or(0, |entry| entry.log_id.index());
+    let mut bytes = encode(&RequestHead::Append { vote, previous, committed, first });
+    entries.iter().for_each(|entry| layout::put_with_length(entry, &mut bytes));
+    bytes
+}
+
+pub fn encode_small(request: &SmallRequest) -> Vec<u8> {
+    encode(&match request {
+        SmallRequest::Vote(request) => RequestHead::Vote(Candidacy::of(request)),
+        SmallRequest::PreVote(request) => RequestHead::PreVote(Candidacy::of(request)),
+        SmallRequest::Transfer(request) => RequestHead::Transfer {
+            from: *request.from_leader(),
+            to: *request.to_node_id(),
+            last: request.last_log_id().copied(),
+        },
+        SmallRequest::Snapshot { vote, meta, pieces } => {
+            RequestHead::Snapshot { vote: *vote, meta: meta.clone(), pieces: *pieces }
+        }
+    })
+}
+
+pub fn encode_piece(piece: &[u8]) -> Vec<u8> {
+    [&encode(&RequestHead::Piece), piece].concat()
+}
+
+pub fn decode_request(mut bytes: Bytes) -> Result<RaftRequest, Damage> {
+    let unreadable = |e| Damage(format!("a Raft message cannot be read: {e}"));
+    let (head, rest) = postcard::take_from_bytes(&bytes).map_err(unreadable)?;
+    bytes.advance(bytes.len() - rest.len());
+    Ok(match head {
+        RequestHead::Append { vote, previous, committed, first } => {
+            let entries = layout::get_entries(first, bytes)?;
+            RaftRequest::Append(AppendEntriesRequest { vote, prev_log_id: previous, entries, leader_commit: committed })
+        }
+        RequestHead::Vote(candidacy) => RaftRequest::Other(SmallRequest::Vote(candidacy.into_request())),
+        RequestHead::PreVote(candidacy) => RaftRequest::Other(SmallRequest::PreVote(candidacy.into_request())),
+        RequestHead::Transfer { from, to, last } => {
+            RaftRequest::Other(SmallRequest::Transfer(TransferLeaderRequest::new(from, to, last)))
+        }
+        RequestHead::Snapshot { vote, meta, pieces } => {
+            RaftRequest::Other(SmallRequest::Snapshot { vote, meta, pieces })
+        }
+        RequestHead::Piece => RaftRequest::Piece(bytes),
+    })
+}
+
+pub fn encode_response(response: &RaftResponse) -> Vec<u8> {
+    encode(&match *response {
+        RaftResponse::Append(AppendEntriesResponse::Success) => ResponseRecord::Appended,
+        RaftResponse::Append(AppendEntriesResponse::Conflict) => ResponseRecord::Conflict,
+        RaftResponse::Append(AppendEntriesResponse::HigherVote(vote)) => ResponseRecord::HigherVote(vote),
+        RaftResponse::Append(AppendEntriesResponse::PartialSuccess(_)) => {
+            ResponseRecord::Refused("only a part of the entries was taken".to_owned())
+        }
+        RaftResponse::Vote(VoteResponse { vote, vote_granted, last_log_id }) => {
+            ResponseRecord::Voted { vote, is_granted: vote_granted, last: last_log_id }
+        }
+        RaftResponse::Transfer(Ok(())) => ResponseRecord::Transferred,
+        RaftResponse::Transfer(Err(TransferLeaderError::VoteChanged { expected, actual })) => {
+            ResponseRecord::TransferVoteChanged { expected, actual }
+        }
+        RaftResponse::Transfer(Err(TransferLeaderError::LogNotFlushed { expected, actual })) => {
+            ResponseRecord::TransferLogBehind { expected, actual }
+        }
+        RaftResponse::Snapshot(SnapshotResponse { vote }) => ResponseRecord::SnapshotInstalled(vote),
+        RaftResponse::Refused(ref why) => ResponseRecord::Refused(why.clone()),
+    })
+}
+
+pub fn decode_response(bytes: &[u8]) -> Result<RaftResponse, Damage> {
+    let record = postcard::from_bytes(bytes).map_err(|e| Damage(format!("a Raft answer cannot be read: {e}")))?;
+    Ok(match record {
+        ResponseRecord::Appended => RaftResponse::Append(AppendEntriesResponse::Success),
+        ResponseRecord::Conflict => RaftResponse::Append(AppendEntriesResponse::Conflict),
+        ResponseRecord::HigherVote(vote) => RaftResponse::Append(AppendEntriesResponse::HigherVote(vote)),
+        ResponseRecord::Voted { vote, is_granted, last } => {
+            RaftResponse::Vote(VoteResponse { vote, vote_granted: is_granted, last_log_id: last })
+        }
+        ResponseRecord::Transferred => RaftResponse::Transfer(Ok(())),
+        ResponseRecord::TransferVoteChanged { expected, actual } => {
+            RaftResponse::Transfer(Err(TransferLeaderError::VoteChanged { expected, actual }))
+        }
+        ResponseRecord::TransferLogBehind { expected, actual } => {
+            RaftResponse::Transfer(Err(TransferLeaderError::LogNotFlushed { expected, actual }))
+        }
+        ResponseRecord::SnapshotInstalled(vote) => RaftResponse::Snapshot(SnapshotResponse { vote }),
+        ResponseRecord::Refused(why) => RaftResponse::Refused(why),
+    })
+}
+
+fn encode(record: &impl Serialize) -> Vec<u8> {
+    postcard::to_stdvec(record).expect("a record is plain data")
+}
