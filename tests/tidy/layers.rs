@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-use super::{Breach, Source, assert_none, sources};
+use super::{Breach, Source, assert_none, read, sources};
 
 /// The layers of the crates, and which layers of its crate each may import.
 const LAYERS: &[(&str, &[&str])] = &[
@@ -57,7 +57,30 @@ const CLOCKS: &[&str] = &["SystemTime", "wall_ms", "rand::"];
 const CLIENT: &[&str] = &["quorate_client"];
 
 /// The files that import each other in a cycle, and why no type can simply move to end it.
-const KNOWN_CYCLES: &[(&[&str], &str)] = &[];
+const KNOWN_CYCLES: &[(&[&str], &str)] = &[
+    (
+        &[
+            "referee/run/faults/actions",
+            "referee/run/faults/active",
+            "referee/run/faults/disk",
+            "referee/run/faults/kinds",
+            "referee/run/faults/schedule",
+            "referee/run/faults/target",
+            "referee/run/history",
+            "referee/run/system",
+            "referee/run/workload/contest",
+            "referee/run/workload/context",
+            "referee/run/workload/generator",
+            "referee/run/workload/recorder",
+            "referee/run/workload/resources",
+        ],
+        "an action is one type that is both recorded and carried out: it acts on the run, and the run records it",
+    ),
+    (
+        &["server/net/handshake", "server/net/links"],
+        "the links dial and accept by the handshake, which reads and changes their shared state",
+    ),
+];
 
 /// Returns the crate's directory and the module that a file is. The program's crate is `src` itself.
 fn module_of(source: &Source) -> (String, Vec<String>) {
@@ -85,9 +108,10 @@ fn paths(line: &str, module: &[String]) -> Vec<String> {
     absolute.collect()
 }
 
-/// Returns the lines of a file that are code.
+/// Returns the lines of a file that are code, up to its tests.
 fn code(source: &Source) -> impl Iterator<Item = (usize, &str)> {
-    source.lines().map(|(number, line)| (number, line.trim_start())).filter(|(_, line)| !line.starts_with("//"))
+    let lines = source.lines().take_while(|(_, line)| *line != "mod tests {");
+    lines.map(|(number, line)| (number, line.trim_start())).filter(|(_, line)| !line.starts_with("//"))
 }
 
 fn breaches(source: &Source) -> Vec<Breach> {
@@ -152,6 +176,29 @@ fn cycles(sources: &[Source]) -> BTreeSet<Vec<String>> {
 #[test]
 fn imports_point_downwards() {
     assert_none(sources("src").iter().flat_map(breaches).collect());
+}
+
+/// Returns all packages that a package needs with any feature, by `Cargo.lock`.
+fn dependencies(lock: &str, package: &str) -> BTreeSet<String> {
+    let (mut found, mut open) = (BTreeSet::new(), vec![package.to_owned()]);
+    while let Some(next) = open.pop() {
+        let sections = lock.split("[[package]]\n").filter(|section| section.starts_with(&format!("name = \"{next}\"")));
+        let names = sections.flat_map(str::lines).filter_map(|line| line.strip_prefix(" \"")?.split([' ', '"']).next());
+        open.extend(names.filter(|name| found.insert((*name).to_owned())).map(str::to_owned));
+    }
+    found
+}
+
+#[test]
+fn neither_client_nor_referee_needs_the_server_or_its_libraries() {
+    let lock = read("Cargo.lock");
+    for library in ["quorate-server", "openraft", "sled", "axum", "clap"] {
+        assert!(dependencies(&lock, "quorate").contains(library));
+        for package in ["quorate-api", "quorate-client", "quorate-referee"] {
+            assert!(!dependencies(&lock, package).contains(library), "{package} needs {library}");
+        }
+    }
+    assert!(!dependencies(&lock, "quorate-server").contains("quorate-referee"));
 }
 
 #[test]

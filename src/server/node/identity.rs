@@ -10,7 +10,6 @@ use quorate_api::NodeId;
 use serde::{Deserialize, Serialize};
 
 use super::config::Config;
-use super::founding::FoundingRecord;
 use crate::cluster::REPLACE_NODE;
 use crate::net::links::Purpose;
 use crate::net::peers::Admission;
@@ -85,6 +84,15 @@ pub enum IdentityError {
 /// Returns whether a directory belongs to a node already.
 pub fn is_taken(dir: &Path) -> bool {
     dir.join(FILE).exists()
+}
+
+/// The record that the founder stores first: the cluster's id, and the addresses and disk ids of
+/// its nodes.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FoundingRecord {
+    pub cluster: String,
+    pub members: BTreeMap<NodeId, String>,
+    pub disks: BTreeMap<NodeId, u64>,
 }
 
 /// The cluster for which a new data directory is made.
@@ -306,7 +314,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_node_bars_no_id() {
+    fn an_unknown_node_does_not_block_an_id() {
         let dir = tempfile::tempdir().unwrap();
         let (identity, _) = open(dir.path(), 1, &members()).unwrap();
         let store = IdentityStore::new(dir.path(), identity);

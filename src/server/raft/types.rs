@@ -265,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_a_client_may_ask_for_is_forwarded() {
+    fn only_client_commands_are_forwarded() {
         let own = [
             Step::Expire { leases: vec![1] },
             Step::Seen { records: Vec::new() },
