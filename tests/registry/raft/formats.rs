@@ -44,7 +44,7 @@ fn id(term: u64, index: u64) -> LogId {
     LogId::new_term_index(term, index)
 }
 
-/// Adds values that are parts of steps, messages or snapshots, in the encoding that they have there.
+/// Adds values that are parts of steps, messages or snapshots, encoded as they are there.
 fn parts<T: Debug + Serialize + DeserializeOwned>(golden: &mut Golden, cases: Vec<(&'static str, T)>) {
     golden.values(cases, |value| postcard::to_stdvec(value).unwrap(), |bytes| postcard::from_bytes(bytes).ok());
 }
