@@ -94,7 +94,7 @@ async fn in_a_partition_cp_stays_consistent_and_ap_stays_available_and_converges
     }
     // This is the price of availability, not a failure.
     assert_eq!(verdict_on(ap, "one-owner"), Verdict::Violated);
-    for name in ["leader", "scheduler", "mailer", "cleaner", "leader-2", "scheduler-2", "mailer-2", "cleaner-2"] {
+    for name in ["scheduler", "mailer", "cleaner", "indexer", "scheduler-2", "mailer-2", "cleaner-2", "indexer-2"] {
         assert!(ap.conflicts.list.iter().any(|record| record.name == name), "{name}: {:?}", ap.conflicts);
     }
 }
