@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 use super::log::durable::{DataOwner, Fdatasync, RaftStartError};
 use super::log::store::{CACHE_BYTES_MAX, LogStore};
 use super::snapshot::SnapshotStore;
-use super::snapshot_format::{self, SnapshotContent};
+use super::snapshot_format::{self, SNAPSHOT_VERSION, SnapshotContent};
 use super::state_machine::StateMachine;
 use super::types::{ClusterMember, LogId, RaftMembership, SnapshotMeta, StoredMembership, Vote};
 use crate::raft::table::Table;
@@ -71,7 +71,7 @@ pub enum BackupDefect {
     Checksum,
     Content,
     /// The table contradicts itself.
-    Senseless(&'static str),
+    Inconsistent(&'static str),
 }
 
 impl fmt::Display for BackupDefect {
@@ -82,7 +82,7 @@ impl fmt::Display for BackupDefect {
             BackupDefect::Long => "something was added to it",
             BackupDefect::Checksum => "it does not match its checksum",
             BackupDefect::Content => "it has no table",
-            BackupDefect::Senseless(why) => why,
+            BackupDefect::Inconsistent(why) => why,
         })
     }
 }
@@ -170,7 +170,7 @@ pub struct BackupDraft {
 
 impl BackupDraft {
     /// Encodes the whole table once, for its length and checksum. Slow for a large table.
-    pub fn new(cluster: &str, table: Table, term: u64, taken_at: UnixMillis) -> io::Result<Self> {
+    pub fn new(release: &str, cluster: &str, table: Table, term: u64, taken_at: UnixMillis) -> io::Result<Self> {
         let revision = table.revision();
         let content = SnapshotContent { table, ..SnapshotContent::default() };
         let (mut len, mut crc) = (0, 0);
@@ -180,8 +180,8 @@ impl BackupDraft {
             Ok(())
         })?;
         let head = BackupHead {
-            layout: content.version(),
-            release: env!("CARGO_PKG_VERSION").to_owned(),
+            layout: SNAPSHOT_VERSION,
+            release: release.to_owned(),
             cluster: cluster.to_owned(),
             revision,
             term,
@@ -214,11 +214,11 @@ pub fn read(path: &Path) -> Result<(BackupHead, Table), BackupError> {
         | BackupDefect::Long
         | BackupDefect::Checksum
         | BackupDefect::Content
-        | BackupDefect::Senseless(_) => BackupError::Damaged { file: file(), why },
+        | BackupDefect::Inconsistent(_) => BackupError::Damaged { file: file(), why },
     };
     let mut check = BackupCheck::default();
     let head = check.push(&bytes).and_then(|()| check.end()).map_err(unfit)?;
-    if !snapshot_format::is_known(head.layout) {
+    if head.layout != SNAPSHOT_VERSION {
         return Err(BackupError::OtherLayout { file: file(), release: head.release });
     }
     let content = &bytes[bytes.len() - head.len as usize..];
@@ -227,7 +227,7 @@ pub fn read(path: &Path) -> Result<(BackupHead, Table), BackupError> {
     if table.revision() != head.revision || head.term > TERM_MAX {
         return Err(unfit(BackupDefect::Content));
     }
-    table.check().map_err(|why| unfit(BackupDefect::Senseless(why)))?;
+    table.check().map_err(|why| unfit(BackupDefect::Inconsistent(why)))?;
     Ok((head, table))
 }
 
@@ -320,7 +320,7 @@ mod tests {
     use quorate_api::{Action, Command, Meta};
 
     use super::*;
-    use crate::raft::table::News;
+    use crate::raft::table::Events;
 
     fn table() -> Table {
         let mut table = Table::default();
@@ -328,13 +328,13 @@ mod tests {
             let name = format!("name-{at}").parse().unwrap();
             let owner = "owner".parse().unwrap();
             let action = Action::register(name, owner, Meta::empty(), None);
-            table.apply(&Command { action, node: 1, at: UnixMillis(1_600_000_000_000) }, &mut News::default());
+            table.apply(&Command { action, node: 1, at: UnixMillis(1_600_000_000_000) }, &mut Events::default());
         }
         table
     }
 
     fn written() -> Vec<u8> {
-        let draft = BackupDraft::new("c", table(), 7, UnixMillis(1)).unwrap();
+        let draft = BackupDraft::new("0.1.0", "c", table(), 7, UnixMillis(1)).unwrap();
         let mut bytes = Vec::new();
         draft.write(&mut |piece| io::Write::write_all(&mut bytes, &piece)).unwrap();
         assert_eq!(bytes.len() as u64, draft.len);

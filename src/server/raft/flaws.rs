@@ -9,11 +9,12 @@ use openraft::async_runtime::WatchReceiver;
 use quorate_api::{Action, Answer, Condition, Outcome, Query, Refusal, Token};
 use tokio::sync::Mutex;
 
+use super::lease::timers::LeasePace;
 use super::log::durable::Barrier;
-use super::state_machine::StateView;
-use super::types::{Proposal, Raft};
+use super::state_machine::{Raft, StateView};
+use super::types::Proposal;
 use crate::raft::step::CommandResult;
-use crate::raft::table::{News, Table};
+use crate::raft::table::{Events, Table};
 
 /// The flaws of this node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -45,27 +46,6 @@ pub struct LostFsync;
 impl Barrier for LostFsync {
     fn sync(&mut self, _: &File) -> io::Result<()> {
         Ok(())
-    }
-}
-
-/// How long a lease lasts by a leader's timers.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum LeasePace {
-    #[default]
-    Right,
-    /// Half its time.
-    Hasty,
-    /// Three times its time.
-    Slow,
-}
-
-impl LeasePace {
-    pub fn of(self, time: Duration) -> Duration {
-        match self {
-            LeasePace::Right => time,
-            LeasePace::Hasty => time / 2,
-            LeasePace::Slow => time * 3,
-        }
     }
 }
 
@@ -151,7 +131,7 @@ impl Speculation {
             // A new leadership begins with what was really applied.
             other => other.insert(Speculative { term, table: view.now().table.clone() }),
         };
-        let applied = speculative.table.apply_step(&step, &mut News::default());
+        let applied = speculative.table.apply_step(&step, &mut Events::default());
         // Under the lock, so that the log has the same order as the early outcomes.
         let _ = raft.client_write_ff(proposal, None).await;
         Ok(applied)

@@ -18,7 +18,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 use super::backup::BackupDraft;
 use super::flaws::{LostFsync, RaftFlaws, Speculation, WallClock};
 use super::forward::{self, Forwarder};
-use super::leadership::{Contacts, FailureDetector, LeaderStatus, Leadership, update_leader_status};
+use super::leadership::{Contacts, FailureDetector, LeaderStatus, Leadership, Timing, update_leader_status};
 use super::lease::expiry::LeaseExpiry;
 use super::lease::keep_alive::LeaseRenewer;
 use super::lease::timers::LeaseClock;
@@ -31,9 +31,9 @@ use super::reads::{ReadContext, Reads};
 use super::registry::RaftRegistry;
 use super::rpc::RpcServer;
 use super::snapshot::SnapshotStore;
-use super::state_machine::{StateMachine, StateView};
+use super::state_machine::{Raft, StateMachine, StateView};
 use super::trim::Trimmer;
-use super::types::{ClusterMember, LogId, Raft, Roster};
+use super::types::{ClusterMember, LogId, Roster};
 use super::watch::WatchSource;
 use crate::cluster::Backup;
 use crate::metrics::{Counter, Meter};
@@ -53,23 +53,6 @@ const SNAPSHOT_POLL: Duration = Duration::from_millis(200);
 const BACKUPS_MAX: usize = 4;
 /// Pieces of a backup that are written before the caller takes them.
 const BACKUP_PIECES_AHEAD: usize = 2;
-
-/// When a leader counts as lost. With a wider `election_min..election_max`, two candidates at once
-/// are rarer; with shorter times, a new leader comes sooner, and a slow one is replaced needlessly
-/// more often.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Timing {
-    pub heartbeat: Duration,
-    pub election_min: Duration,
-    pub election_max: Duration,
-}
-
-impl Default for Timing {
-    fn default() -> Self {
-        let ms = Duration::from_millis;
-        Self { heartbeat: ms(100), election_min: ms(400), election_max: ms(800) }
-    }
-}
 
 /// Configuration of a `cp` node.
 #[derive(Clone)]
@@ -290,7 +273,7 @@ pub async fn start(config: RaftConfig, links: Links) -> Result<RaftNode, RaftSta
     tasks.push(tokio::spawn(detector.run(leader_disconnected)).abort_handle());
     tasks.push(tokio::spawn(trimmer.run()).abort_handle());
     tasks.push(tokio::spawn(forward::serve(forwarded, contacts, answer)).abort_handle());
-    tasks.push(tokio::spawn(watch_over(raft.clone(), config.fatal.clone())).abort_handle());
+    tasks.push(tokio::spawn(end_node_when_raft_fails(raft.clone(), config.fatal.clone())).abort_handle());
     let stopping = stop_on_failure(raft.clone(), registry.view.clone(), registry.leadership.clone());
     tasks.push(tokio::spawn(stopping).abort_handle());
     tasks.push(tokio::spawn(leases.run()).abort_handle());
@@ -383,7 +366,7 @@ async fn begin(raft: Raft, config: RaftConfig) {
 }
 
 /// Ends the node when Raft has ended by itself.
-pub async fn watch_over(raft: Raft, fatal: FatalHandler) {
+pub async fn end_node_when_raft_fails(raft: Raft, fatal: FatalHandler) {
     // These metrics change seldom and end with openraft's task, which publishes the others at every
     // step.
     let mut changes = raft.server_metrics();
@@ -508,7 +491,8 @@ impl RaftNode {
         let revision = table.revision();
         let term = self.raft.metrics().borrow_watched().current_term;
         let (cluster, at) = (self.cluster.clone(), UnixMillis(self.registry.clock.wall_ms()));
-        let drafting = spawn_blocking(move || BackupDraft::new(&cluster, table, term, at).map(|draft| (draft, permit)));
+        let draft = move || BackupDraft::new(env!("CARGO_PKG_VERSION"), &cluster, table, term, at);
+        let drafting = spawn_blocking(move || draft().map(|draft| (draft, permit)));
         let (draft, permit) = match timeout_at(deadline.into(), drafting).await {
             Ok(Ok(Ok(drafted))) => drafted,
             Ok(Ok(Err(e))) => return Err(FailureReason::Internal(e.to_string())),

@@ -15,12 +15,11 @@ use openraft::raft::linearizable_read::Linearizer;
 use quorate_api::FailureReason;
 use tokio::time::{Instant, timeout};
 
-use super::Timing;
 use super::batcher::{BatchLimits, Batcher};
-use super::forward::{ForwardReply, ForwardRequest, Forwarder, another_question};
-use super::leadership::{KnownLeader, Leadership};
-use super::state_machine::StateView;
-use super::types::{Raft, TypeConfig};
+use super::forward::{ForwardReply, ForwardRequest, Forwarder, unexpected_reply};
+use super::leadership::{KnownLeader, Leadership, Timing};
+use super::state_machine::{Raft, StateView};
+use super::types::TypeConfig;
 use crate::net::rpc::RpcError;
 
 /// A leader's commit index, confirmed for this leadership after the question.
@@ -105,7 +104,7 @@ impl ReadContext {
             KnownLeader::Other(leader) => {
                 match self.forwarder.ask(leader, &ForwardRequest::ReadIndex, Instant::now() + time_limit).await {
                     Ok(Ok(ForwardReply::Index(index))) => index,
-                    Ok(Ok(_)) => return Err(another_question().into()),
+                    Ok(Ok(_)) => return Err(unexpected_reply().into()),
                     Ok(Err(failure)) => return Err(failure.into()),
                     Err(RpcError::Overloaded) => return Err(FailureReason::Overloaded),
                     Err(RpcError::NotSent | RpcError::Lost) => return Err(FailureReason::NoLeader),

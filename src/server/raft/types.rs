@@ -4,13 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use bytes::Bytes;
-use openraft::BasicNode;
-use openraft::alias::{EntryOf, LogIdOf, SnapshotMetaOf, SnapshotOf, StoredMembershipOf, VoteOf};
+use openraft::alias::{EntryOf, LogIdOf, SnapshotMetaOf, StoredMembershipOf, VoteOf};
 use quorate_api::{Action, BATCH_LEN_MAX, Command, NodeId, TTL_MS_MAX, committed};
 use serde::{Deserialize, Serialize};
 
-use super::snapshot::SnapshotData;
-use super::state_machine::StateMachine;
 use crate::raft::step::{CommandResult, Step};
 
 /// Longest encoded step. A batch from the longest request body (1 MiB) always fits.
@@ -24,11 +21,11 @@ const BYTES_PER_WEIGHT: usize = 256 * 1024 / COMMANDS_WEIGHT_MAX;
 /// First byte of steps with one command or many, without and with the caller's credential.
 const COMMAND: u8 = 0;
 const BATCH: u8 = 1;
-const COMMAND_BY: u8 = 7;
-const BATCH_BY: u8 = 8;
+const COMMAND_BY: u8 = 2;
+const BATCH_BY: u8 = 3;
 
-/// Version of the encoding; others are refused. Version 1 had only single commands.
-const STEP_VERSION: u8 = 2;
+/// Version of a step's encoding, and its first byte. Other versions are refused.
+pub const STEP_VERSION: u8 = 3;
 
 openraft::declare_raft_types!(
     /// openraft's types, filled in. One leader per term, as in the Raft paper.
@@ -39,14 +36,12 @@ openraft::declare_raft_types!(
         LeaderId = openraft::impls::leader_id_std::LeaderId<Self::Term, Self::NodeId>,
 );
 
-pub type Raft = openraft::Raft<TypeConfig, StateMachine>;
 pub type LogEntry = EntryOf<TypeConfig>;
 pub type LogId = LogIdOf<TypeConfig>;
 pub type Vote = VoteOf<TypeConfig>;
 pub type RaftMembership = openraft::Membership<u64, ClusterMember>;
 pub type StoredMembership = StoredMembershipOf<TypeConfig>;
 pub type SnapshotMeta = SnapshotMetaOf<TypeConfig>;
-pub type Snapshot = SnapshotOf<TypeConfig, SnapshotData>;
 
 /// A step as the log keeps it, encoded once by the node that received the command. Clones share the
 /// bytes.
@@ -116,7 +111,7 @@ impl Proposal {
 
     /// Checks a step from a peer: only what a client may request gets into the log. A step that
     /// cannot be applied would stop `cp` on every node for good.
-    pub fn check_passed_on(&self) -> Result<(), String> {
+    pub fn check_forwarded(&self) -> Result<(), String> {
         if self.0.len() > STEP_LEN_MAX {
             return Err("the step is too long".to_owned());
         }
@@ -130,12 +125,8 @@ impl Proposal {
             Step::Batch(commands) | Step::BatchBy { commands, .. } if commands.len() <= BATCH_LEN_MAX => commands,
             Step::Batch(_) | Step::BatchBy { .. } => return Err("the batch has too many commands".to_owned()),
             Step::Revoke { .. } => Vec::new(),
-            Step::Expire { .. }
-            | Step::KeptAlive { .. }
-            | Step::Aged { .. }
-            | Step::Seen { .. }
-            | Step::Release { .. } => {
-                return Err("a leader's own notes are not passed on".to_owned());
+            Step::Expire { .. } | Step::Seen { .. } | Step::Release { .. } => {
+                return Err("a leader's own notes are not forwarded".to_owned());
             }
         };
         let endless =
@@ -176,10 +167,7 @@ impl fmt::Display for Proposal {
 }
 
 /// A member as the log has it.
-///
-/// Encoded as openraft's own node type, with the disk after the address. Older logs have no disk.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(from = "BasicNode", into = "BasicNode")]
 pub struct ClusterMember {
     /// The address for its peers, HOST:PORT.
     pub addr: String,
@@ -191,25 +179,6 @@ pub struct ClusterMember {
 impl ClusterMember {
     pub fn new(addr: impl Into<String>) -> Self {
         Self { addr: addr.into(), disk: None }
-    }
-}
-
-impl From<BasicNode> for ClusterMember {
-    fn from(BasicNode { addr }: BasicNode) -> Self {
-        let parts = addr.split_once('#').and_then(|(addr, disk)| Some((addr, u64::from_str_radix(disk, 16).ok()?)));
-        match parts {
-            Some((addr, disk)) => Self { addr: addr.to_owned(), disk: Some(disk) },
-            None => Self { addr, disk: None },
-        }
-    }
-}
-
-impl From<ClusterMember> for BasicNode {
-    fn from(ClusterMember { addr, disk }: ClusterMember) -> Self {
-        match disk {
-            Some(disk) => Self { addr: format!("{addr}#{disk:x}") },
-            None => Self { addr },
-        }
     }
 }
 
@@ -299,24 +268,22 @@ mod tests {
     fn only_client_commands_are_forwarded() {
         let own = [
             Step::Expire { leases: vec![1] },
-            Step::KeptAlive { leases: vec![1] },
-            Step::Aged { ms: 1 },
             Step::Seen { records: Vec::new() },
             Step::Release { lease: 1, entries_max: 1 },
         ];
-        assert!(own.iter().all(|step| Proposal::encode(step).unwrap().check_passed_on().is_err()));
+        assert!(own.iter().all(|step| Proposal::encode(step).unwrap().check_forwarded().is_err()));
         let lease = |ttl_ms| {
             let action = Action::CreateLease { lease: None, ttl_ms, credential: None };
             Proposal::encode(&Step::Command(Command { action, node: 1, at: UnixMillis(0) })).unwrap()
         };
-        assert_eq!(lease(TTL_MS_MAX).check_passed_on(), Ok(()));
-        assert!(lease(u64::MAX).check_passed_on().is_err());
+        assert_eq!(lease(TTL_MS_MAX).check_forwarded(), Ok(()));
+        assert!(lease(u64::MAX).check_forwarded().is_err());
         // The first bytes are valid, but nothing follows.
         for bytes in [&[][..], &[STEP_VERSION], &[STEP_VERSION, 0], &[STEP_VERSION, 1, 9]] {
-            assert!(Proposal::from_bytes(Bytes::copy_from_slice(bytes)).check_passed_on().is_err(), "{bytes:?}");
+            assert!(Proposal::from_bytes(Bytes::copy_from_slice(bytes)).check_forwarded().is_err(), "{bytes:?}");
         }
         let longer = [lease(1).bytes(), &b"x"[..]].concat();
-        assert!(Proposal::from_bytes(longer.into()).check_passed_on().is_err());
+        assert!(Proposal::from_bytes(longer.into()).check_forwarded().is_err());
     }
 
     fn membership(at: u64, voters: &[&[NodeId]], nodes: &[NodeId]) -> StoredMembership {
@@ -326,16 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_is_written_as_before_and_its_disk_comes_back() {
-        let old = postcard::to_stdvec(&BasicNode::new("h:1")).unwrap();
-        assert_eq!(postcard::from_bytes::<ClusterMember>(&old).unwrap(), ClusterMember::new("h:1"));
-        assert_eq!(postcard::to_stdvec(&ClusterMember::new("h:1")).unwrap(), old);
-        let member = ClusterMember { addr: "[::1]:7501".to_owned(), disk: Some(u64::MAX) };
-        assert_eq!(postcard::from_bytes::<ClusterMember>(&postcard::to_stdvec(&member).unwrap()).unwrap(), member);
-    }
-
-    #[test]
-    fn a_node_that_leaves_the_membership_stays_retired() {
+    fn a_node_that_leaves_the_membership_is_removed_for_good() {
         let mut roster = Roster::default();
         roster.follow(membership(0, &[&[1, 2, 3]], &[1, 2, 3, 4]));
         assert!(roster.removed.is_empty() && !roster.is_joint());

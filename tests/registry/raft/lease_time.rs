@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use proptest::prelude::*;
 use quorate_api::{Action, Command, UnixMillis};
-use quorate_server::internals::raft::{LeaseNews, LeasePace, LeaseTimers, News, Step, Table, TimerState};
+use quorate_server::internals::raft::{Events, LeaseEvent, LeasePace, LeaseTimers, Step, Table, TimerState};
 use tokio::time::Instant;
 
 const TTL_MS: u64 = 5_000;
@@ -61,8 +61,7 @@ struct World {
 impl World {
     fn new(flaws: Flaws) -> Self {
         let began = Instant::now();
-        let mut table = Table::default();
-        table.lead(1);
+        let table = Table::default();
         let timers = LeaseTimers::begin(1, table.leases(), began, pace(flaws));
         Self {
             began,
@@ -84,16 +83,16 @@ impl World {
     }
 
     fn apply(&mut self, step: &Step) {
-        let mut news = News::default();
-        self.table.apply_step(step, &mut news);
-        for news in &news.leases {
-            self.timers.apply(news, self.now());
-            match news {
-                LeaseNews::Began { number, .. } => {
+        let mut events = Events::default();
+        self.table.apply_step(step, &mut events);
+        for event in &events.leases {
+            self.timers.apply(event, self.now());
+            match event {
+                LeaseEvent::Began { number, .. } => {
                     let client = Client { acknowledged_ms: self.now_ms, arrived_ms: self.now_ms };
                     self.clients.insert(*number, client);
                 }
-                LeaseNews::Ended { number } => {
+                LeaseEvent::Ended { number } => {
                     let client = self.clients.remove(number).expect("it lived");
                     if self.now_ms < client.acknowledged_ms + TTL_MS {
                         self.violations.push(format!("lease {number} ended at {}: {client:?}", self.now_ms));
@@ -158,7 +157,6 @@ impl World {
         let inherited = self.in_flight.take().filter(|_| inherits);
         self.leadership += 1;
         let first = |world: &mut Self| {
-            world.table.lead(world.leadership);
             world.led_since_ms = world.now_ms;
             let timers = LeaseTimers::begin(world.leadership, world.table.leases(), world.now(), pace(world.flaws));
             let last = std::mem::replace(&mut world.timers, timers);
@@ -238,8 +236,6 @@ fn every_lease_has_its_full_time_again_when_a_leadership_starts() {
     world.create();
     for _ in 0..3 {
         world.pass(TTL_MS - 500);
-        // Notes of an earlier release, which have no effect.
-        world.apply(&Step::Aged { ms: TTL_MS });
         world.elect(None, false);
     }
     world.pass(TTL_MS - 500);
@@ -319,10 +315,9 @@ fn a_planted_early_expiry_is_detected() {
 #[test]
 fn leases_that_run_out_at_one_instant_are_all_gone_a_second_later() {
     let mut table = Table::default();
-    table.lead(1);
     for _ in 0..30_000 {
         let action = Action::CreateLease { lease: None, ttl_ms: TTL_MS, credential: None };
-        table.apply_step(&Step::Command(Command { action, node: 1, at: UnixMillis(0) }), &mut News::default());
+        table.apply_step(&Step::Command(Command { action, node: 1, at: UnixMillis(0) }), &mut Events::default());
     }
     let began = Instant::now();
     let mut timers = LeaseTimers::begin(1, table.leases(), began, LeasePace::Right);
@@ -330,11 +325,11 @@ fn leases_that_run_out_at_one_instant_are_all_gone_a_second_later() {
     let (mut look, mut now) = (due, due);
     while table.leases().next().is_some() {
         let looked = now.max(look);
-        let mut news = News::default();
-        table.apply_step(&Step::Expire { leases: timers.due(looked, |_| 0) }, &mut news);
+        let mut events = Events::default();
+        table.apply_step(&Step::Expire { leases: timers.due(looked, |_| 0) }, &mut events);
         // Committing takes time.
         now = looked + Duration::from_millis(20);
-        news.leases.iter().for_each(|news| timers.apply(news, now));
+        events.leases.iter().for_each(|event| timers.apply(event, now));
         look = timers.next_look(looked);
     }
     assert!(now - due <= Duration::from_secs(1), "{:?}", now - due);

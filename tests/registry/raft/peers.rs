@@ -10,8 +10,9 @@ use quorate_api::{Consistency, NodeId, RecordId};
 use quorate_server::internals::net::{FRAME_LEN_MAX, Links, Purpose, SystemClock};
 use quorate_server::internals::raft::rpc::{self, check_append, check_request, check_response};
 use quorate_server::internals::raft::{
-    ClusterMember, Contacts, ForwardReply, ForwardRequest, Forwarder, LogEntry, LogId, LogProgress, Proposal,
-    RaftMembership, RaftRequest, RaftResponse, SmallRequest, SnapshotMeta, StoredMembership, TypeConfig, Vote, forward,
+    ClusterMember, Contacts, Encodable, ForwardReply, ForwardRequest, Forwarder, LogEntry, LogId, LogProgress,
+    Proposal, RaftMembership, RaftRequest, RaftResponse, STEP_VERSION, SmallRequest, SnapshotMeta, StoredMembership,
+    TypeConfig, Vote, forward,
 };
 use quorate_server::internals::{CommandFailure, KeepAlive};
 
@@ -74,6 +75,16 @@ fn impossible_messages_are_refused_and_valid_ones_are_accepted() {
     assert!(!snapshot(Some(id(7, 20)), members(&[1, 2])), "another entry than the one committed here");
     assert!(!snapshot(Some(id(7, u64::MAX)), members(&[1, 2])) && !snapshot(None, members(&[1, 2])));
     assert!(!snapshot(Some(id(7, 30)), StoredMembership::default()), "nobody votes");
+}
+
+#[test]
+fn a_membership_with_an_empty_set_of_voters_or_a_voter_without_an_address_is_not_decoded() {
+    let decode = |voters: &[&[NodeId]]| {
+        let members = [(1_u64, ClusterMember::new("h:1"))];
+        RaftMembership::decode(&postcard::to_stdvec(&(voters, &members[..])).unwrap())
+    };
+    assert_eq!(decode(&[&[1]]).as_ref(), Ok(members(&[1]).membership()));
+    assert!(decode(&[&[1], &[]]).is_err() && decode(&[&[1, 2]]).is_err());
 }
 
 #[test]
@@ -147,7 +158,7 @@ async fn a_cluster_keeps_serving_and_restarts_after_hostile_messages() {
     let address = cluster.address(leader);
     let forwarder = Forwarder::new(links.clone(), contacts, move |_| Some(address.clone()));
     // The first bytes are those of a client's command.
-    let proposal = Proposal::from_bytes(vec![2, 0, 9, 9].into());
+    let proposal = Proposal::from_bytes(vec![STEP_VERSION, 0, 9, 9].into());
     let reply = forwarder.ask(leader, &ForwardRequest::Command { proposal }, tokio::time::Instant::now() + SOON).await;
     assert!(matches!(reply, Ok(Err(CommandFailure::NotApplied(_)))), "{reply:?}");
 

@@ -17,8 +17,9 @@ use openraft::type_config::TypeConfigExt;
 use openraft::{EntryPayload, StorageError};
 use quorate_referee::internals::systems::{NodeDisk, disk};
 use quorate_server::internals::raft::{
-    Barrier, CACHE_BYTES_MAX, ChunkWriter, CloseSignal, DataOwner, Fdatasync, LogEntry, LogId, LogStore, LostFsync,
-    Proposal, RaftStartError, SledDatabase, SnapshotStore, StateMachine, TypeConfig, Vote, chunk_key, update_reserve,
+    Barrier, CACHE_BYTES_MAX, ChunkWriter, CloseSignal, DATA_FORMAT, DataOwner, Fdatasync, LogEntry, LogId, LogStore,
+    LostFsync, Proposal, RaftStartError, SledDatabase, SnapshotStore, StateMachine, TypeConfig, Vote, chunk_key,
+    update_reserve,
 };
 use tempfile::TempDir;
 use test_support::temporary;
@@ -465,10 +466,10 @@ fn a_directory_of_another_node_cluster_or_version_is_refused_with_advice() {
     let other = line(DataOwner { cluster: "green".into(), node: 1 });
     assert!(other.contains("belongs to the cluster \"blue\""), "{other}");
     let file = data.path().join("cp.owner");
-    let text = fs::read_to_string(&file).unwrap().replace("format 1", "format 2");
+    let text = fs::read_to_string(&file).unwrap().replace(&format!("format {DATA_FORMAT}"), "format 0");
     fs::write(&file, text).unwrap();
     let other = line(owner);
-    assert!(other.contains("is of format 2, this program reads format 1"), "{other}");
+    assert!(other.contains(&format!("is of format 0, this program reads format {DATA_FORMAT}")), "{other}");
 }
 
 #[test]
@@ -500,14 +501,17 @@ fn in_process(mut tests: Command, test: &str) -> bool {
     if std::env::var_os(OWN_PROCESS).is_some() {
         return true;
     }
-    assert!(tests.args(["--exact", test, "--nocapture"]).env(OWN_PROCESS, "1").status().unwrap().success());
+    let ran = tests.args(["--exact", test, "--nocapture"]).env(OWN_PROCESS, "1").output().unwrap();
+    let printed = String::from_utf8_lossy(&ran.stdout) + String::from_utf8_lossy(&ran.stderr);
+    // The harness also succeeds if no test has the name.
+    assert!(ran.status.success() && printed.contains(" 1 passed;"), "{printed}");
     false
 }
 
 /// Only a running node can shorten a log that has filled its disk.
 #[tokio::test]
 async fn a_log_that_has_filled_its_disk_is_opened_again_and_can_be_purged() {
-    if !in_own_mounts("raft_storage::a_log_that_has_filled_its_disk_is_opened_again_and_can_be_purged") {
+    if !in_own_mounts("raft::storage::a_log_that_has_filled_its_disk_is_opened_again_and_can_be_purged") {
         return;
     }
     let parent = directory();
@@ -535,7 +539,7 @@ async fn a_log_that_has_filled_its_disk_is_opened_again_and_can_be_purged() {
 /// The copy would leave no space for the rest of the start, each time again.
 #[tokio::test]
 async fn a_log_is_not_copied_into_the_last_space_of_its_disk() {
-    if !in_own_mounts("raft_storage::a_log_is_not_copied_into_the_last_space_of_its_disk") {
+    if !in_own_mounts("raft::storage::a_log_is_not_copied_into_the_last_space_of_its_disk") {
         return;
     }
     let parent = directory();

@@ -12,7 +12,6 @@ use std::time::{Duration, Instant};
 use futures_util::{Stream, stream};
 use openraft::OptionalSend;
 use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
-use serde::de::DeserializeOwned;
 use tokio::sync::{oneshot, watch};
 
 use super::cache::LogCache;
@@ -21,6 +20,7 @@ use super::gap_check::{self, DatabaseCopy, GapCheck, LogEnd};
 use super::journal::{self, Journal};
 use super::layout::{self, ChunkReader, ChunkWriter};
 use super::writer::{FatalHandler, LogOp, LogWriter};
+use crate::raft::encoding::Encodable;
 use crate::raft::types::{LogEntry, LogId, TypeConfig, Vote};
 
 /// Bytes of the log that are kept in memory. A follower that lags more is served from disk.
@@ -75,7 +75,7 @@ impl LogStore {
             return Err(RaftStartError::InUse { path: path.to_owned() });
         };
         let before = DatabaseCopy::keep(path).map_err(unusable)?;
-        let (gap_check, note) = GapCheck::open(&path.join("witness")).map_err(unusable)?;
+        let (gap_check, note) = GapCheck::open(&path.join("log-end")).map_err(unusable)?;
         let checked = SledDatabase::open(path, barrier).and_then(|disk| {
             let found = check(&disk, required, note, cache_bytes_max).map_err(damaged)?;
             Ok((disk, found))
@@ -222,14 +222,17 @@ fn check(
     note: Option<LogEnd>,
     cache_bytes_max: usize,
 ) -> Result<(LogCache, Vec<LogEntry>), String> {
-    match disk.get(layout::META).map_err(|e| e.to_string())?.as_deref() {
-        Some([layout::LOG_FORMAT | layout::FORMAT_WITHOUT_JOURNAL]) => {}
+    let get = |key| disk.get(key).map_err(|e| e.to_string());
+    let generation = get(layout::JOURNAL)?;
+    match get(layout::META)?.as_deref() {
+        Some([layout::DATA_FORMAT]) if generation.is_some() => {}
+        // A new log, or one whose first start was interrupted.
+        None if !required && note.is_none() => {}
+        Some([layout::DATA_FORMAT]) | None => return Err("the beginning of the Raft log is missing".into()),
         Some(_) => return Err("its log is of another format".into()),
-        None if required || note.is_some() => return Err("the beginning of the Raft log is missing".into()),
-        None => {}
     }
     let mut cache = load(disk, cache_bytes_max)?;
-    let unfinished = match disk.get(layout::JOURNAL).map_err(|e| e.to_string())? {
+    let unfinished = match generation {
         Some(generation) => journal::read(&journal_of(disk.path()), &generation).map_err(|e| e.to_string())?,
         None => Vec::new(),
     };
@@ -288,10 +291,10 @@ fn load(disk: &SledDatabase, cache_bytes_max: usize) -> Result<LogCache, String>
     Ok(cache)
 }
 
-fn value<T: DeserializeOwned>(disk: &SledDatabase, key: &[u8]) -> Result<Option<T>, String> {
+fn value<T: Encodable>(disk: &SledDatabase, key: &[u8]) -> Result<Option<T>, String> {
     let name = String::from_utf8_lossy(key);
     let Some(bytes) = disk.get(key).map_err(|e| e.to_string())? else { return Ok(None) };
-    postcard::from_bytes(&bytes).map(Some).map_err(|e| format!("{name} is unreadable: {e}"))
+    T::decode(&bytes).map(Some).map_err(|e| format!("{name} is unreadable: {e}"))
 }
 
 /// Returns the first index of a range, and the index after its last one.

@@ -14,15 +14,13 @@ use quorate_api::{
 use serde::{Deserialize, Serialize};
 
 use super::packed::{PackedKey, PackedMap};
-use super::{LeaseNews, News, Table};
+use super::{Events, LeaseEvent, Table};
 use crate::raft::step::EXPIRE_RELEASES_MAX;
 
 /// How many ended leases the table remembers, to tell them from leases that never existed.
 pub const ENDED_KEPT_MAX: usize = 100_000;
 /// The most entries that end in one revision. A lease with more entries takes several revisions.
 pub const RELEASES_PER_EVENT_MAX: usize = EXPIRE_RELEASES_MAX as usize;
-/// The greatest leadership of a valid table. No cluster has so many leaders.
-const LEADERSHIP_MAX: u64 = 1 << 62;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Leases {
@@ -36,12 +34,6 @@ pub(super) struct Leases {
     ended: PackedMap<LeaseId, u64>,
     /// The same leases, by that revision.
     ended_at: PackedMap<u64, LeaseId>,
-    /// The leadership of the steps that are applied now.
-    leadership: u64,
-    /// Written by earlier releases, and read by nobody: snapshots have it.
-    ages: PackedMap<u64, u64>,
-    /// A snapshot has these after the table, if there are any.
-    #[serde(skip)]
     ending: EndingLeases,
 }
 
@@ -52,8 +44,6 @@ struct Lease {
     credential: Option<CredentialName>,
     /// The number of entries that are bound to the lease.
     entries: u64,
-    /// The leadership under which the lease was created.
-    renewed_under: u64,
 }
 
 /// The key of an entry that is bound to a lease.
@@ -135,10 +125,6 @@ impl LeaseFacts {
 }
 
 impl Leases {
-    pub fn lead(&mut self, leadership: u64) {
-        self.leadership = self.leadership.max(leadership);
-    }
-
     pub fn id(&self, number: u64) -> Option<LeaseId> {
         self.ids.get(&number)
     }
@@ -178,10 +164,6 @@ impl Leases {
         }
         if self.live.iter().any(|(_, lease)| lease.ttl_ms > TTL_MS_MAX) {
             return Err("a lease lives too long");
-        }
-        if self.leadership > LEADERSHIP_MAX || self.live.iter().any(|(_, lease)| lease.renewed_under > self.leadership)
-        {
-            return Err("a lease was kept alive by a leader that is still to come");
         }
         let mut bound = BTreeMap::<u64, u64>::new();
         for ((number, key), ()) in self.bound.iter() {
@@ -241,7 +223,7 @@ impl Leases {
             self.ended_at.remove(&at);
         }
         self.ids.insert(&number, &id);
-        self.live.insert(&id, &Lease { number, ttl_ms, credential, entries: 0, renewed_under: self.leadership });
+        self.live.insert(&id, &Lease { number, ttl_ms, credential, entries: 0 });
     }
 
     /// Removes a live lease, but not its entries.
@@ -298,7 +280,7 @@ impl Table {
         lease: Option<&LeaseId>,
         ttl_ms: u64,
         credential: Option<&CredentialName>,
-        news: &mut News,
+        events: &mut Events,
     ) -> Outcome {
         let lease = lease.cloned().unwrap_or_else(|| self.free_lease_id());
         if let Some(live) = self.leases.live.get(&lease) {
@@ -307,8 +289,8 @@ impl Table {
         }
         let number = self.revision + 1;
         self.leases.create(lease.clone(), number, ttl_ms, credential.cloned());
-        news.leases.push(LeaseNews::Began { number, ttl_ms, under: self.leases.leadership });
-        self.changed(Vec::new(), news);
+        events.leases.push(LeaseEvent::Began { number, ttl_ms });
+        self.changed(Vec::new(), events);
         Outcome::LeaseCreated { lease, ttl_ms }
     }
 
@@ -322,17 +304,17 @@ impl Table {
         lease: &LeaseId,
         by: Option<&CredentialName>,
         release: Release,
-        news: &mut News,
+        events: &mut Events,
     ) -> Outcome {
         match self.leases.live.get(lease) {
             Some(live) if !live.may_change(by) => Outcome::Refused(Refusal::LeaseForeign),
             Some(live) => {
                 let number = live.number;
                 match release {
-                    Release::Now => self.end_lease(number, &EndReason::LeaseRevoked, news),
+                    Release::Now => self.end_lease(number, &EndReason::LeaseRevoked, events),
                     Release::Later => {
-                        let changes = self.begin_ending(number, EndReason::LeaseRevoked, news);
-                        self.changed(changes, news);
+                        let changes = self.begin_ending(number, EndReason::LeaseRevoked, events);
+                        self.changed(changes, events);
                     }
                 }
                 Outcome::Ended(EndTime::Now)
@@ -344,22 +326,22 @@ impl Table {
     }
 
     /// Ends an expired lease, unless it has ended before.
-    pub(super) fn expire(&mut self, number: u64, news: &mut News) {
+    pub(super) fn expire(&mut self, number: u64, events: &mut Events) {
         if self.leases.ids.contains_key(&number) {
-            self.end_lease(number, &EndReason::LeaseExpired, news);
+            self.end_lease(number, &EndReason::LeaseExpired, events);
         }
     }
 
     /// Ends a live lease with its entries.
-    fn end_lease(&mut self, number: u64, reason: &EndReason, news: &mut News) {
-        let mut changes = self.remove_lease(number, reason, news);
+    fn end_lease(&mut self, number: u64, reason: &EndReason, events: &mut Events) {
+        let mut changes = self.remove_lease(number, reason, events);
         for (at, key) in self.leases.release(number, usize::MAX).iter().enumerate() {
             if at > 0 && at.is_multiple_of(RELEASES_PER_EVENT_MAX) {
-                self.changed(std::mem::take(&mut changes), news);
+                self.changed(std::mem::take(&mut changes), events);
             }
             changes.extend(self.end_entry(key, reason.clone()));
         }
-        self.changed(changes, news);
+        self.changed(changes, events);
     }
 
     /// Returns the leases that have ended and still have entries to release.
@@ -367,31 +349,26 @@ impl Table {
         &self.leases.ending
     }
 
-    /// Restores what a snapshot has after the table.
-    pub fn set_ending(&mut self, ending: EndingLeases) {
-        self.leases.ending = ending;
-    }
-
     /// Removes a live lease and its records, but not its entries.
-    fn remove_lease(&mut self, number: u64, reason: &EndReason, news: &mut News) -> Vec<Change> {
+    fn remove_lease(&mut self, number: u64, reason: &EndReason, events: &mut Events) -> Vec<Change> {
         let lease = self.leases.end(number, self.revision + 1);
         self.lost.forget_lease(number);
-        news.leases.push(LeaseNews::Ended { number });
+        events.leases.push(LeaseEvent::Ended { number });
         Vec::from_iter((*reason == EndReason::LeaseExpired).then_some(Change::LeaseExpired { lease }))
     }
 
     /// Ends a live lease whose entries are released by later steps.
-    fn begin_ending(&mut self, number: u64, reason: EndReason, news: &mut News) -> Vec<Change> {
+    fn begin_ending(&mut self, number: u64, reason: EndReason, events: &mut Events) -> Vec<Change> {
         let lease = self.leases.id(number).expect("it is live");
-        let changes = self.remove_lease(number, &reason, news);
+        let changes = self.remove_lease(number, &reason, events);
         self.leases.ending.0.insert(&number, &(lease, reason));
         changes
     }
 
     /// Releases up to so many entries of an ended lease. A live lease expires first.
-    pub(super) fn release_some(&mut self, number: u64, entries_max: u64, news: &mut News) {
+    pub(super) fn release_some(&mut self, number: u64, entries_max: u64, events: &mut Events) {
         let mut changes = match self.leases.has_number(number) {
-            true => self.begin_ending(number, EndReason::LeaseExpired, news),
+            true => self.begin_ending(number, EndReason::LeaseExpired, events),
             false => Vec::new(),
         };
         let Some((_, reason)) = self.leases.ending.0.get(&number) else { return };
@@ -402,7 +379,7 @@ impl Table {
             self.leases.ending.0.remove(&number);
         }
         if !changes.is_empty() {
-            self.changed(changes, news);
+            self.changed(changes, events);
         }
     }
 

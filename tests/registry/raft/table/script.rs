@@ -8,7 +8,7 @@ use quorate_api::{
     Action, Answer, Change, ChangeSet, Command, Condition, ConflictRecord, EndTime, Entry, Holder, LeaseId, Meta,
     NodeId, Outcome, PAGE_LIMIT_DEFAULT, Page, Query, Refusal, Revision, Token, UnixMillis,
 };
-use quorate_server::internals::raft::{LostKey, News, Step, Table};
+use quorate_server::internals::raft::{Events, LostKey, Step, Table};
 
 #[derive(goldenscript::Command)]
 enum ScriptCommand {
@@ -114,11 +114,7 @@ enum ScriptCommand {
     },
     /// The steps that a leader adds.
     Expire(Vec<String>),
-    Kept(Vec<String>),
-    Aged(u64),
     Seen(String),
-    /// Begins another leadership.
-    Lead(u64),
     /// Shows the changes since the last `events`.
     Events,
     /// Sets the node that takes the following commands.
@@ -129,7 +125,7 @@ enum ScriptCommand {
 pub struct Script {
     table: Table,
     node: NodeId,
-    news: News,
+    events: Events,
 }
 
 impl Runner for Script {
@@ -213,21 +209,12 @@ impl Script {
                 let leases = self.numbers(&ids)?;
                 self.step(Step::Expire { leases })
             }
-            ScriptCommand::Kept(ids) => {
-                let leases = self.numbers(&ids)?;
-                self.step(Step::KeptAlive { leases })
-            }
-            ScriptCommand::Aged(ms) => self.step(Step::Aged { ms }),
             ScriptCommand::Seen(id) => match LostKey::parse(&id.parse()?) {
                 Some(key) => self.step(Step::Seen { records: vec![key] }),
                 None => "no record's id".to_owned(),
             },
-            ScriptCommand::Lead(leadership) => {
-                self.table.lead(leadership);
-                "from now on".to_owned()
-            }
             ScriptCommand::Events => {
-                let events = std::mem::take(&mut self.news.events);
+                let events = std::mem::take(&mut self.events.change_sets);
                 events.iter().map(event_text).collect::<Vec<_>>().join(" | ")
             }
             ScriptCommand::At(node) => {
@@ -239,14 +226,14 @@ impl Script {
 
     fn apply(&mut self, action: Action) -> String {
         let before = self.table.revision();
-        let outcome = self.table.apply(&Command { action, node: self.node, at: UnixMillis(0) }, &mut self.news);
+        let outcome = self.table.apply(&Command { action, node: self.node, at: UnixMillis(0) }, &mut self.events);
         let after = self.table.revision();
         let step = if before == after { String::new() } else { format!(" [{after}]") };
         outcome_text(&outcome) + &step
     }
 
     fn step(&mut self, step: Step) -> String {
-        assert_eq!(self.table.apply_step(&step, &mut self.news), []);
+        assert_eq!(self.table.apply_step(&step, &mut self.events), []);
         format!("done [{}]", self.table.revision())
     }
 
