@@ -51,18 +51,18 @@ pub(super) fn run(args: ServeArgs) -> anyhow::Result<Exit> {
         };
         println!("{}", node.greeting());
         match &entry {
-            Some(_) if !node.is_entering() => {
+            Some(_) if !node.is_joining() => {
                 println!("note: this node is in its cluster already: --join is ignored")
             }
-            None if node.is_entering() => println!(
+            None if node.is_joining() => println!(
                 "note: node {} has not joined its cluster yet: start it with --join and the URL of a node that serves",
                 node.id()
             ),
             Some(_) | None => {}
         }
-        let entering = async {
+        let joining = async {
             match &entry {
-                Some(entry) if node.is_entering() => match entry.join(&node).await {
+                Some(entry) if node.is_joining() => match entry.join(&node).await {
                     Ok(()) => std::future::pending().await,
                     Err(why) => why,
                 },
@@ -73,7 +73,7 @@ pub(super) fn run(args: ServeArgs) -> anyhow::Result<Exit> {
             () = stop_signal() => None,
             () = stdin_ended(), if exit_with_stdin => None,
             why = node.removed() => Some(anyhow::anyhow!(why)),
-            why = entering => Some(why),
+            why = joining => Some(why),
         };
         if failed.is_none() {
             // A second signal stops it at once.

@@ -82,5 +82,7 @@ mod tests {
         }
         let output = in_own_process("panics::tests::a_panic_in_one_call_ends_that_call_alone");
         assert_eq!(output.status.code(), Some(0), "{}", String::from_utf8_lossy(&output.stderr));
+        // The harness also succeeds if no test has the name.
+        assert!(String::from_utf8_lossy(&output.stdout).contains(" 1 passed;"));
     }
 }

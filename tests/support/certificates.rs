@@ -15,6 +15,7 @@ pub struct Files {
 }
 
 impl Authority {
+    #[expect(clippy::new_without_default, reason = "each authority has a key of its own")]
     pub fn new() -> Self {
         let mut params = CertificateParams::new(Vec::new()).unwrap();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);

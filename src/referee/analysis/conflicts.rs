@@ -329,7 +329,7 @@ fn check_notice(
         found.wrong.push(Evidence::new(&record.name, operation, span, [at]));
     }
     if records.get(record.id.as_str()).is_some_and(|other| *other != record) {
-        let operation = format!("record {} reached its loser with other contents than the nodes have", record.id);
-        found.wrong.push(Evidence::new(&record.name, operation, span, [at]));
+        let text = format!("record {} reached its loser with other contents than the nodes have", record.id);
+        found.wrong.push(Evidence::new(&record.name, text, span, [at]));
     }
 }

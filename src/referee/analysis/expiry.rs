@@ -189,12 +189,12 @@ fn check_successors(timeline: &Timeline, grant: &AckedGrant, found: &mut Expiry)
             && op.acked().is_some_and(|acked| acked < held_until)
             && shown_token(op).is_some_and(|shown| shown != Some(grant.token))
     });
-    let (at, operation, call) = match (successor, read) {
+    let (at, text, call) = match (successor, read) {
         (Some(other), _) => (other.acked, format!("{} was granted {}", other.owner, grant.key), other.op),
         (None, Some((place, op))) => (op.acked().unwrap_or(op.invoked), op.describe(), place),
         (None, None) => return,
     };
-    let why = format!("{} held it under the lease, yet: {operation}, {}", grant.owner, how_early(lease, at));
+    let why = format!("{} held it under the lease, yet: {text}, {}", grant.owner, how_early(lease, at));
     let id = grant.lease.unwrap_or_default();
     found.early.push(MistimedEnd::new(timeline, id, grant.key, at, why, vec![grant.op, call]));
 }

@@ -55,8 +55,8 @@ fn tokens(timeline: &Timeline, name: &str, found: &mut Fencing) {
         if greatest > order {
             let (at, owner, token) = (ms(grant.acked) / 1e3, grant.owner, grant.token);
             let after = format!("after {} with the greater {}", other.owner, other.token);
-            let operation = format!("{owner} was granted it at {at:.3} s with token {token}, {after}");
-            found.disordered.push(Evidence::new(name, operation, between(other, grant), [other.op, grant.op]));
+            let text = format!("{owner} was granted it at {at:.3} s with token {token}, {after}");
+            found.disordered.push(Evidence::new(name, text, between(other, grant), [other.op, grant.op]));
         }
     }
 }
@@ -79,12 +79,12 @@ fn writes(timeline: &Timeline, found: &mut Fencing) {
                 found.accepted += 1;
                 match latest.get(name.as_str()) {
                     Some(later) if later.owner != grant.owner && grant.acked < later.invoked => {
-                        let operation = format!(
+                        let text = format!(
                             "at {at:.3} s {owner} wrote with token {token}, although {}, who was granted it later, had written before",
                             later.owner
                         );
                         let span = Span { from: later.acked, to: event.time };
-                        found.broken.push(Evidence::new(name, operation, span, [grant.op, later.op]));
+                        found.broken.push(Evidence::new(name, text, span, [grant.op, later.op]));
                     }
                     Some(later) if later.acked >= grant.acked => {}
                     _ => drop(latest.insert(name, grant)),
@@ -95,13 +95,13 @@ fn writes(timeline: &Timeline, found: &mut Fencing) {
                 match sure {
                     true => {
                         let after = greatest.as_deref().unwrap_or("none");
-                        let operation = format!(
+                        let text = format!(
                             "at {at:.3} s {owner} was certain to own it, and was refused with token {token} after {after}"
                         );
                         let proof = grant.lease.and_then(|lease| timeline.last_proof(lease, event.time));
                         let calls = [Some(grant.op), proof].into_iter().flatten().collect::<Vec<_>>();
                         let span = Span { from: grant.acked, to: event.time };
-                        found.broken.push(Evidence::new(name, operation, span, calls));
+                        found.broken.push(Evidence::new(name, text, span, calls));
                     }
                     false => found.saves += 1,
                 }

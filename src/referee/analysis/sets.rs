@@ -44,9 +44,9 @@ pub fn find(timeline: &Timeline) -> Sets {
     for (place, op, group, list) in &lists {
         if let Some(member) = list.twice.first() {
             let at = ms(op.invoked) / 1e3;
-            let operation = format!("{member} is listed more than once, at {at:.3} s: {}", op.describe());
+            let text = format!("{member} is listed more than once, at {at:.3} s: {}", op.describe());
             let span = Span { from: op.invoked, to: op.ended.unwrap_or(op.invoked) };
-            found.twice.push(Evidence::new(group, operation, span, [*place]));
+            found.twice.push(Evidence::new(group, text, span, [*place]));
         }
     }
     let mut after = Vec::new();

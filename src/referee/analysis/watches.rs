@@ -77,14 +77,13 @@ fn check_filters(timeline: &Timeline, streams: &[WatcherStream], found: &mut Wat
         for (at, change) in reported {
             let (key, watcher, span) = (change.key.as_str(), stream.watcher, Span { from: at, to: at });
             if !key.is_empty() && !stream.wants(key) {
-                let operation = format!("watcher {watcher} got an event for this key, which it had not asked for");
+                let text = format!("watcher {watcher} got an event for this key, which it had not asked for");
                 let calls = calls_of(timeline, change.kind, key, &change.token);
-                found.untrue.push(Evidence::new(key, operation, span, calls));
+                found.untrue.push(Evidence::new(key, text, span, calls));
             }
             let new = matches!(change.kind, ChangeKind::Registered | ChangeKind::Joined);
             if new && !asked.contains(&(key, change.owner.as_str())) {
-                let operation =
-                    format!("watcher {watcher} saw {} as its owner, which nobody ever asked for", change.owner);
+                let text = format!("watcher {watcher} saw {} as its owner, which nobody ever asked for", change.owner);
                 found.untrue.push(Evidence::new(key, operation, span, []));
             }
         }

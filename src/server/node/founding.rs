@@ -74,12 +74,12 @@ fn answer(me: &StoredIdentity, claim: Option<String>, peer: NodeId, question: &Q
             )),
         };
     }
-    match me.known.get(&peer) {
-        _ if me.retired.contains(&peer) => Answer::Wait(format!("node {peer} was removed: start it under a new --id")),
+    match me.disks.get(&peer) {
+        _ if me.removed.contains(&peer) => Answer::Wait(format!("node {peer} was removed: start it under a new --id")),
         Some(known) if *known == question.disk => Answer::Member(FoundingRecord {
             cluster: me.cluster.clone(),
             members: me.members.clone(),
-            disks: me.known.clone(),
+            disks: me.disks.clone(),
         }),
         Some(_) => Answer::Wait(empty_disk(peer)),
         None => Answer::Wait(format!(

@@ -28,15 +28,15 @@ pub struct StoredIdentity {
     /// The id of this disk: drawn at random when the directory was made.
     pub disk: u64,
     /// The disk ids of the cluster's nodes, as the log has them.
-    pub known: BTreeMap<NodeId, u64>,
+    pub disks: BTreeMap<NodeId, u64>,
     /// The last known members and their peer addresses.
     pub members: BTreeMap<NodeId, String>,
     /// This node founded the cluster, and initialises the log if the log is still empty.
     pub founder: bool,
     /// This node joins the cluster, and is not a member yet.
-    pub entering: bool,
+    pub joining: bool,
     /// Nodes that were removed from the cluster. They are refused from the start on.
-    pub retired: BTreeSet<NodeId>,
+    pub removed: BTreeSet<NodeId>,
 }
 
 impl StoredIdentity {
@@ -46,11 +46,11 @@ impl StoredIdentity {
             cluster: initial.cluster.clone().unwrap_or_default(),
             node,
             disk: rand::random(),
-            known: BTreeMap::new(),
+            disks: BTreeMap::new(),
             members: initial.members.clone(),
             founder: false,
-            entering: initial.cluster.is_some(),
-            retired: BTreeSet::new(),
+            joining: initial.cluster.is_some(),
+            removed: BTreeSet::new(),
         }
     }
 }
@@ -154,7 +154,7 @@ pub fn open(dir: &Path, node: NodeId, initial: &InitialCluster) -> Result<(Store
             if found.node != node {
                 return Err(IdentityError::AnotherNode { dir: shown(), theirs: found.node, ours: node });
             }
-            if found.retired.contains(&node) {
+            if found.removed.contains(&node) {
                 return Err(IdentityError::Removed { dir: shown(), node });
             }
             // A directory that has become read-only is reported before the node serves.
@@ -176,7 +176,7 @@ pub fn open(dir: &Path, node: NodeId, initial: &InitialCluster) -> Result<(Store
 
 /// Writes the identity into a directory that already has a cluster's data.
 pub fn create(dir: &Path, node: NodeId, initial: &InitialCluster) -> Result<(), IdentityError> {
-    let identity = StoredIdentity { entering: false, ..StoredIdentity::new(node, initial) };
+    let identity = StoredIdentity { joining: false, ..StoredIdentity::new(node, initial) };
     write(dir, &dir.join(FILE), &identity)
         .map_err(|source| IdentityError::Unusable { dir: dir.display().to_string(), source })
 }
@@ -201,7 +201,7 @@ impl IdentityStore {
     /// unknown here may send votes, log entries and snapshots, and nothing else.
     pub fn admission(&self, peer: NodeId, disk: u64, purpose: Purpose) -> Admission {
         let identity = self.identity.lock().expect("no panic while held");
-        match (identity.known.get(&peer), purpose) {
+        match (identity.disks.get(&peer), purpose) {
             (_, Purpose::Founding) => Admission::Guest,
             // With its disk the peer has lost its votes and acknowledged entries.
             (Some(known), _) if *known != disk => Admission::Refused(empty_disk(peer)),
@@ -219,13 +219,13 @@ impl IdentityStore {
         &self,
         members: &BTreeMap<NodeId, String>,
         disks: &BTreeMap<NodeId, u64>,
-        retired: &BTreeSet<NodeId>,
+        removed: &BTreeSet<NodeId>,
     ) {
         let mut identity = self.identity.lock().expect("no panic while held");
         let mut next = StoredIdentity { members: members.clone(), ..identity.clone() };
-        next.retired.extend(retired);
-        next.known.extend(disks);
-        next.known.retain(|node, _| members.contains_key(node));
+        next.removed.extend(removed);
+        next.disks.extend(disks);
+        next.disks.retain(|node, _| members.contains_key(node));
         if next != *identity {
             // A failure is not fatal: the log has the same after the next start.
             self.write(&next);
@@ -237,7 +237,7 @@ impl IdentityStore {
     pub fn set_cluster(&self, record: FoundingRecord, founder: bool) -> Result<(), IdentityError> {
         let mut identity = self.identity.lock().expect("no panic while held");
         let FoundingRecord { cluster, members, disks } = record;
-        let next = StoredIdentity { cluster, members, known: disks, founder, ..identity.clone() };
+        let next = StoredIdentity { cluster, members, disks, founder, ..identity.clone() };
         write(&self.dir, &self.dir.join(FILE), &next)
             .map_err(|source| IdentityError::Unusable { dir: self.dir.display().to_string(), source })?;
         *identity = next;
@@ -248,14 +248,14 @@ impl IdentityStore {
     pub fn set_removed(&self) {
         let mut identity = self.identity.lock().expect("no panic while held");
         let node = identity.node;
-        identity.retired.insert(node);
+        identity.removed.insert(node);
         self.write(&identity);
     }
 
     /// Stores that this node is now a member of the cluster that it joined.
     pub fn set_member(&self) {
         let mut identity = self.identity.lock().expect("no panic while held");
-        identity.entering = false;
+        identity.joining = false;
         self.write(&identity);
     }
 
@@ -338,7 +338,7 @@ mod tests {
         // An older list of removed nodes does not bring node 2 back.
         store.update(&left, &BTreeMap::new(), &BTreeSet::new());
         let (identity, _) = open(dir.path(), 1, &initial).unwrap();
-        assert_eq!((&identity.members, &identity.retired), (&left, &[2].into()));
+        assert_eq!((&identity.members, &identity.removed), (&left, &[2].into()));
         IdentityStore::new(dir.path(), identity).set_removed();
         let refused = open(dir.path(), 1, &initial).unwrap_err();
         assert!(matches!(refused, IdentityError::Removed { node: 1, .. }), "{refused}");

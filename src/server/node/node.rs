@@ -51,7 +51,7 @@ pub struct RunningNode {
     serving: JoinHandle<io::Result<()>>,
     tasks: Vec<AbortHandle>,
     identity: Arc<IdentityStore>,
-    is_entering: bool,
+    is_joining: bool,
     /// The address at which other nodes reach this one.
     advertised: String,
     removed: watch::Receiver<Option<String>>,
@@ -136,8 +136,8 @@ impl RunningNode {
         }
         members.insert(config.id, advertised.clone());
         links.set_addresses(members.iter().filter(|(id, _)| **id != config.id).map(|(id, at)| (*id, at.clone())));
-        let (is_entering, retired) = (identity.entering, identity.retired);
-        links.refuse_removed(retired.iter().copied());
+        let (is_joining, removed_nodes) = (identity.joining, identity.removed);
+        links.refuse_removed(removed_nodes.iter().copied());
         let known = store.clone();
         links.set_admission_rule(Box::new(move |peer, info, purpose| known.admission(peer, info.disk, purpose)));
         let answering = tokio::spawn(founding::answer_all(links.clone(), store.clone())).abort_handle();
@@ -145,8 +145,8 @@ impl RunningNode {
         // Before `ap` writes anything, too: the log may have filled the disk.
         let data = config.data.clone();
         let _ = spawn_blocking(move || update_reserve(&data)).await;
-        let raft = RaftConfig { founds: identity.founder, disks: identity.known, ..raft_config(&config, &members) };
-        let gossip = GossipConfig { removed: retired, is_joining: is_entering, ..gossip_config(&config, &members) };
+        let raft = RaftConfig { founds: identity.founder, disks: identity.disks, ..raft_config(&config, &members) };
+        let gossip = GossipConfig { removed: removed_nodes, is_joining, ..gossip_config(&config, &members) };
         let (raft, gossip) =
             tokio::try_join!(async { raft::start(raft, links.clone()).await.map_err(NodeError::from) }, async {
                 gossip::start(gossip, links.clone()).await.map_err(NodeError::from)
@@ -215,7 +215,7 @@ impl RunningNode {
             serving,
             tasks: [following, answering, monitoring].into_iter().chain(reloading).collect(),
             identity: store,
-            is_entering,
+            is_joining,
             advertised,
             removed: removed_seen,
         })
@@ -231,8 +231,8 @@ impl RunningNode {
     }
 
     /// Returns whether this node joins a cluster, and is not a member yet.
-    pub fn is_entering(&self) -> bool {
-        self.is_entering
+    pub fn is_joining(&self) -> bool {
+        self.is_joining
     }
 
     /// Waits until this node's own log says that it is a member of the cluster that it joins, and
