@@ -270,13 +270,12 @@ pub fn find_notices(timeline: &Timeline) -> LossNotices {
             continue;
         }
         let (loser, at) = (&record.loser.0, ms(since) / 1e3);
-        let operation =
-            format!("{loser} lost it before {at:.3} s, kept its lease alive after that, and was never notified");
+        let text = format!("{loser} lost it before {at:.3} s, kept its lease alive after that, and was never notified");
         let kept = timeline.ops.iter().position(|op| {
             op.invoked == first.sent && matches!(op.operation, Operation::KeepAlive { lease, .. } if lease == id)
         });
         let calls = [grant.op].into_iter().chain(kept).collect::<Vec<_>>();
-        found.missing.push(Evidence::new(&record.name, operation, Span { from: since, to: first.acked }, calls));
+        found.missing.push(Evidence::new(&record.name, text, Span { from: since, to: first.acked }, calls));
     }
     found.wrong.sort_by(|a, b| a.line.cmp(&b.line));
     found.wrong.dedup_by(|a, b| a.line == b.line);
@@ -324,9 +323,8 @@ fn check_notice(
     let unanswered =
         timeline.names.unanswered(&record.name).iter().any(|unanswered| unanswered.owner == record.loser.0);
     if !mine && !unanswered {
-        let operation =
-            format!("lease {lease} was notified of the loss of {}, which is not bound to it", record.loser.0);
-        found.wrong.push(Evidence::new(&record.name, operation, span, [at]));
+        let text = format!("lease {lease} was notified of the loss of {}, which is not bound to it", record.loser.0);
+        found.wrong.push(Evidence::new(&record.name, text, span, [at]));
     }
     if records.get(record.id.as_str()).is_some_and(|other| *other != record) {
         let text = format!("record {} reached its loser with other contents than the nodes have", record.id);

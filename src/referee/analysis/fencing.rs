@@ -41,9 +41,8 @@ fn tokens(timeline: &Timeline, name: &str, found: &mut Fencing) {
     let mut owners: BTreeMap<&str, &AckedGrant> = BTreeMap::new();
     for grant in &grants {
         if let Some(other) = owners.insert(grant.token, grant).filter(|other| other.owner != grant.owner) {
-            let operation =
-                format!("{} and {} were both granted it with token {}", other.owner, grant.owner, grant.token);
-            found.disordered.push(Evidence::new(name, operation, between(other, grant), [other.op, grant.op]));
+            let text = format!("{} and {} were both granted it with token {}", other.owner, grant.owner, grant.token);
+            found.disordered.push(Evidence::new(name, text, between(other, grant), [other.op, grant.op]));
         }
     }
     // It is enough to compare with the highest token that was acknowledged before the invocation.

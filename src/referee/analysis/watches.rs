@@ -84,7 +84,7 @@ fn check_filters(timeline: &Timeline, streams: &[WatcherStream], found: &mut Wat
             let new = matches!(change.kind, ChangeKind::Registered | ChangeKind::Joined);
             if new && !asked.contains(&(key, change.owner.as_str())) {
                 let text = format!("watcher {watcher} saw {} as its owner, which nobody ever asked for", change.owner);
-                found.untrue.push(Evidence::new(key, operation, span, []));
+                found.untrue.push(Evidence::new(key, text, span, []));
             }
         }
     }
