@@ -1,5 +1,7 @@
 //! API.
 
+#![warn(unnameable_types)]
+
 mod model;
 mod wire;
 
@@ -8,8 +10,8 @@ pub use crate::model::command::{Action, BATCH_LEN_MAX, Command, Condition};
 pub use crate::model::entry::{ConflictRecord, Contender, Entry, Holder, UnixMillis};
 pub use crate::model::event::{Change, ChangeSet, EndReason, Filter, Subject, WatchEvent, WatchMessage};
 pub use crate::model::ident::{
-    ApToken, CredentialName, Group, ID_LEN_MAX, IdentError, LeaseId, META_LEN_MAX, Member, Meta, Mode, Name, NodeId,
-    Owner, RecordId, Revision, Token, without_space,
+    ApToken, CredentialName, Group, ID_LEN_MAX, IDENT_LEN_MAX, IdentError, LeaseId, META_LEN_MAX, Member, Meta, Mode,
+    Name, NodeId, Owner, RecordId, Revision, Token, compact_json,
 };
 pub use crate::model::lease::{KEEP_ALIVE_LEN_MAX, KeepAliveReply, LeaseInfo, LeaseStatus, TTL_MS_MAX, TTL_MS_MIN};
 pub use crate::model::message::{InboxMessage, MESSAGE_LEN_MAX, Recipient};
@@ -17,27 +19,32 @@ pub use crate::model::outcome::{EndTime, HiddenOwner, Outcome, Refusal};
 pub use crate::model::query::{
     Answer, GroupCount, PAGE_BYTES_MAX, PAGE_KEYS_MAX, PAGE_LIMIT_DEFAULT, PAGE_LIMIT_MAX, Page, Query, cut_page,
 };
-pub use crate::wire::batch::{BatchBody, BatchResultsBody};
+pub use crate::wire::batch::{BatchBody, BatchResultBody, BatchResultsBody, EndedResultBody, GrantedBody, Malformed};
 pub use crate::wire::body::{
-    EndedBody, GroupsBody, JoinBody, MemberEntry, MembersBody, NameEntry, NamesBody, ProblemBody, RegisterBody,
+    EndedBody, EntryBody, GroupBody, GroupsBody, HiddenBody, JoinBody, MemberEntry, MembersBody, NameEntry, NamesBody,
+    ProblemBody, RegisterBody,
 };
 pub use crate::wire::cluster::{
-    AcknowledgedBody, ConflictBody, ConflictsBody, LeaderBody, MemberBody, NewNodeBody, ReadyBody, RemovedBody,
-    SnapshotBody, TransferBody,
+    AcknowledgedBody, ConflictBody, ConflictsBody, ContenderBody, LeaderBody, MemberBody, NewNodeBody, ReadyBody,
+    RemovedBody, SnapshotBody, TransferBody,
 };
 pub use crate::wire::cluster_status::{
     ApStatus, ClusterStatus, CpStatus, DiskStatus, NodeStatus, PeerState, RejectedStatus, Role,
 };
-pub use crate::wire::discovery::{TargetGroup, Targets};
-pub use crate::wire::event::{ChangesBody, PositionBody, StateBody};
+pub use crate::wire::discovery::{PrometheusTargetGroup, PrometheusTargets};
+pub use crate::wire::error::DecodeError;
+pub use crate::wire::event::{ChangeBody, ChangesBody, PositionBody, StateBody};
 pub use crate::wire::faults::{Faults, LinkFault, PeerFaults, Probe};
+pub use crate::wire::json::NumberText;
 pub use crate::wire::lease::{
-    CreateLeaseBody, KeepAliveBody, KeepAliveEachBody, KeptAliveBody, KeptAliveEachBody, LeaseBody, LeaseStatusBody,
-    LeasesBody,
+    CreateLeaseBody, KeepAliveBody, KeepAliveEachBody, KeepAliveResultBody, KeptAliveBody, KeptAliveEachBody,
+    LeaseBody, LeaseInfoBody, LeaseStatusBody, LeasesBody,
 };
 pub use crate::wire::message::{GapBody, InboxMessageBody, MessageBody, SentBody};
-pub use crate::wire::read::{Garbled, ReceivedProblem};
-pub use crate::wire::status::{Certainty, Code, CodeKind, REDIRECT, Row, TABLE, outcome_status, printed, refusal_code};
+pub use crate::wire::read::ReceivedProblem;
+pub use crate::wire::status::{
+    CODE_TABLE, Certainty, Code, CodeKind, CodeRow, REDIRECT_STATUS, format_code_table, outcome_status, refusal_code,
+};
 pub use crate::wire::write::Problem;
 
 pub mod batch {
@@ -69,7 +76,7 @@ pub mod message {
 }
 
 pub mod path {
-    pub use crate::wire::path::{quote, unquote, unquote_parameter};
+    pub use crate::wire::path::{UnquoteError, quote, unquote, unquote_parameter};
 }
 
 pub mod read {
@@ -77,9 +84,10 @@ pub mod read {
 }
 
 pub mod sse {
-    pub use crate::wire::sse::{Decoder, SentEvent, event};
+    pub use crate::wire::sse::{Decoder, EventTooLong, SentEvent, event};
 }
 
 pub mod write {
-    pub use crate::wire::write::{bytes, ended, entry, groups, join, members, names, problem, register, time};
+    pub use crate::wire::json::{bytes, time};
+    pub use crate::wire::write::{ended, entry, groups, join, members, names, problem, register};
 }

@@ -235,7 +235,7 @@ fn print_change(result: &Result<impl ChangeResult, Error>, format: Format) -> Ex
         Format::Json => {
             let mut problem = Problem::of(code, Some(Certainty::NotApplied));
             problem.detail = Some(detail);
-            problem.retryable = code.is_passing();
+            problem.retryable = code.is_transient();
             print_json(&write::problem(&problem));
         }
     }

@@ -171,7 +171,7 @@ async fn repeat(call: impl AsyncFn() -> Result<(), Error>) -> anyhow::Result<()>
             Err(error) => error,
         };
         if let Some(Cause::Rejected { code, detail }) = error.cause()
-            && !code.is_passing()
+            && !code.is_transient()
         {
             bail!("the cluster does not let this node in: {detail} ({})", code.row().text);
         }

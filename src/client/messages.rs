@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use quorate_api::sse::SentEvent;
 use quorate_api::{
-    CodeKind, GapBody, Garbled, Group, IdentError, InboxMessage, InboxMessageBody, MESSAGE_LEN_MAX, Mode, Name, Owner,
-    Recipient, Token,
+    CodeKind, DecodeError, GapBody, Group, IdentError, InboxMessage, InboxMessageBody, MESSAGE_LEN_MAX, Mode, Name,
+    Owner, Recipient, Token,
 };
 use serde::Serialize;
 use serde_json::value::{RawValue, to_raw_value};
@@ -193,14 +193,14 @@ impl Inbox {
     }
 }
 
-fn read(mode: Mode, event: &SentEvent) -> Result<Option<InboxUpdate>, Garbled> {
+fn read(mode: Mode, event: &SentEvent) -> Result<Option<InboxUpdate>, DecodeError> {
     Ok(Some(match event.event.as_str() {
         "message" => {
             let InboxMessageBody { name, group, token, message } = serde_json::from_str(&event.data)?;
             let to = match (name, group) {
                 (Some(name), None) => Recipient::Name(name.parse()?),
                 (None, Some(group)) => Recipient::Group(group.parse()?),
-                (Some(_), Some(_)) | (None, None) => return Err(Garbled::NoAddress),
+                (Some(_), Some(_)) | (None, None) => return Err(DecodeError::NoRecipient),
             };
             let token = Token::parse(mode, &token)?;
             InboxUpdate::Message(InboxMessage { to, token, text: message.get().into() })

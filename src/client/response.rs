@@ -3,7 +3,7 @@
 
 use hyper::HeaderMap;
 use quorate_api::{
-    Action, Answer, Certainty, Code, FailureReason, Garbled, Mode, Outcome, Provenance, Query, ReceivedProblem,
+    Action, Answer, Certainty, Code, DecodeError, FailureReason, Mode, Outcome, Provenance, Query, ReceivedProblem,
     Refusal, Reply, Revision, header, read,
 };
 use serde::de::DeserializeOwned;
@@ -22,9 +22,9 @@ pub fn outcome(mode: Mode, action: &Action, response: &Response) -> Result<Reply
 pub fn result<T>(
     mode: Mode,
     response: &Response,
-    read: impl FnOnce(&[u8]) -> Result<T, Garbled>,
+    read: impl FnOnce(&[u8]) -> Result<T, DecodeError>,
 ) -> Result<Reply<Result<T, Refusal>>, CommandError> {
-    let garbled = |why: Garbled| CommandError::Unknown(unreadable(response, &why));
+    let garbled = |why: DecodeError| CommandError::Unknown(unreadable(response, &why));
     if response.status < 300 {
         let value = read(&response.body).map_err(garbled)?;
         return reply(mode, response, Ok(value)).map_err(CommandError::Unknown);
@@ -32,7 +32,7 @@ pub fn result<T>(
     let problem = read::problem(mode, &response.body).map_err(garbled)?;
     if let Some(refusal) = read::refusal(mode, &problem).map_err(garbled)? {
         if problem.code.row().status != response.status {
-            return Err(garbled(Garbled::Status(response.status)));
+            return Err(garbled(DecodeError::Status(response.status)));
         }
         return reply(mode, response, Err(refusal)).map_err(CommandError::Unknown);
     }
@@ -41,7 +41,7 @@ pub fn result<T>(
 
 /// Reads the answer to a query.
 pub fn answer(mode: Mode, query: &Query, response: &Response) -> Result<Reply<Answer>, Cause> {
-    let garbled = |why: Garbled| unreadable(response, &why);
+    let garbled = |why: DecodeError| unreadable(response, &why);
     if response.status == 200 {
         let value = read::answer(mode, query, &response.body).map_err(garbled)?;
         return reply(mode, response, value);
@@ -64,7 +64,7 @@ pub fn plain<T: DeserializeOwned>(response: &Response) -> Result<T, Cause> {
 
 /// Reads the result of a change of the cluster. A refusal is [`Cause::Rejected`].
 pub fn change<T: DeserializeOwned>(response: &Response) -> Result<T, CommandError> {
-    let garbled = |why: Garbled| CommandError::Unknown(unreadable(response, &why));
+    let garbled = |why: DecodeError| CommandError::Unknown(unreadable(response, &why));
     if response.status < 300 {
         return serde_json::from_slice(&response.body).map_err(|why| garbled(why.into()));
     }
@@ -151,6 +151,6 @@ fn text<'h>(headers: &'h HeaderMap, name: &str) -> Option<&'h str> {
     headers.get(name)?.to_str().ok()
 }
 
-fn unreadable(response: &Response, why: &Garbled) -> Cause {
+fn unreadable(response: &Response, why: &DecodeError) -> Cause {
     Cause::Garbled(format!("status {}: {why}", response.status))
 }

@@ -335,7 +335,7 @@ fn a_protected_cluster_serves_both_modes_and_refuses_a_foreign_node() {
             http(nodes.http_port(2), "GET", "/v1/cluster", "").map(|answer| answer.json()).unwrap_or_default(),
         );
         let refused = |status: &serde_json::Value, node: usize| status["nodes"][node]["refused"].is_string();
-        if refused(&here, 2) && here["strangers"]["last"].is_string() && refused(&there, 0) {
+        if refused(&here, 2) && here["rejected"]["last"].is_string() && refused(&there, 0) {
             break;
         }
         assert!(begun.elapsed() < SOON, "{here}\n{there}");

@@ -276,12 +276,12 @@ impl FromStr for Meta {
             };
             IdentError::Malformed { what, why }
         })?;
-        Ok(Self::committed(&without_space(text)))
+        Ok(Self::committed(&compact_json(text)))
     }
 }
 
 /// Removes white space between the parts of a JSON text. Numbers keep all digits, keys their order.
-pub fn without_space(json: &str) -> String {
+pub fn compact_json(json: &str) -> String {
     let (mut in_string, mut escaped) = (false, false);
     let kept = json.chars().filter(|c| {
         let keep = in_string || !c.is_ascii_whitespace();

@@ -127,7 +127,7 @@ pub enum Answer {
 }
 
 impl Answer {
-    /// Returns one page of a list of entries, as [`cut`] does.
+    /// Returns one page of a list of entries, as [`cut_page`] does.
     pub fn entries<K: ToString>(list: impl Iterator<Item = (K, Option<Entry>)>, limit: usize) -> Self {
         let (entries, next) = cut_page(list, limit, |entry| entry.meta.size());
         Self::Entries { entries, next }

@@ -6,10 +6,12 @@ use serde::de::{Error, IgnoredAny};
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::value::{RawValue, to_raw_value};
 
-use super::body::{EntryBody, NumberText, ProblemBody, is_false, raw};
-use super::read::{self, Garbled};
+use super::body::{EntryBody, ProblemBody};
+use super::error::DecodeError;
+use super::json::{NumberText, bytes, is_false, raw};
+use super::read;
 use super::status::{Certainty, outcome_status};
-use super::write::{Problem, bytes};
+use super::write::Problem;
 use crate::model::command::{Action, Condition};
 use crate::model::ident::{IdentError, Meta, Mode, Revision, Token};
 use crate::model::outcome::{EndTime, Outcome};
@@ -318,10 +320,10 @@ impl<'a> BatchResultBody<'a> {
 }
 
 /// Reads the answer to a batch of these commands.
-pub fn read_results(mode: Mode, actions: &[Action], body: &[u8]) -> Result<Vec<Outcome>, Garbled> {
+pub fn read_results(mode: Mode, actions: &[Action], body: &[u8]) -> Result<Vec<Outcome>, DecodeError> {
     let BatchResultsBody { results, .. } = serde_json::from_slice(body)?;
     if results.len() != actions.len() {
-        return Err(Garbled::Count { wanted: actions.len(), found: results.len() });
+        return Err(DecodeError::Count { wanted: actions.len(), found: results.len() });
     }
     let outcome = |(action, result): (&Action, BatchResultBody)| {
         let is_grant = matches!(action, Action::Register { .. } | Action::Join { .. });
@@ -331,10 +333,10 @@ pub fn read_results(mode: Mode, actions: &[Action], body: &[u8]) -> Result<Vec<O
             BatchResultBody::Refused(body) => {
                 let status = body.status;
                 let refusal = read::refusal(mode, &read::received(mode, body)?)?;
-                refusal.map(Outcome::Refused).ok_or(Garbled::Status(status))
+                refusal.map(Outcome::Refused).ok_or(DecodeError::Status(status))
             }
             BatchResultBody::Granted(GrantedBody { status, .. })
-            | BatchResultBody::Ended(EndedResultBody { status, .. }) => Err(Garbled::Status(status)),
+            | BatchResultBody::Ended(EndedResultBody { status, .. }) => Err(DecodeError::Status(status)),
         }
     };
     actions.iter().zip(results).map(outcome).collect()

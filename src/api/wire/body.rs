@@ -5,12 +5,13 @@
 use std::borrow::Cow;
 
 use serde::de::{Error, IgnoredAny};
-use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::value::RawValue;
 
-use super::read::Garbled;
+use super::error::DecodeError;
+use super::json::{NumberText, is_false, raw, rfc3339};
 use crate::model::entry::{Entry, Holder, UnixMillis};
-use crate::model::ident::{IdentError, Meta, Mode, Revision, Token};
+use crate::model::ident::Mode;
 use crate::model::outcome::{EndTime, HiddenOwner};
 
 /// The request to register a name.
@@ -178,7 +179,7 @@ impl<'a> EntryBody<'a> {
     }
 
     /// Returns the entry that this body was written from.
-    pub fn entry(&self, mode: Mode) -> Result<Entry, Garbled> {
+    pub fn entry(&self, mode: Mode) -> Result<Entry, DecodeError> {
         let (holder, meta, lease, token, revision, node, since, hidden) = match self {
             Self::Name(body) => {
                 let holder = Holder::Owner(body.name.parse()?, body.owner.parse()?);
@@ -204,7 +205,7 @@ impl<'a> EntryBody<'a> {
     }
 
     /// Returns the owner that the registration hides.
-    pub fn hidden_owner(&self, mode: Mode) -> Result<Option<HiddenOwner>, Garbled> {
+    pub fn hidden_owner(&self, mode: Mode) -> Result<Option<HiddenOwner>, DecodeError> {
         let Self::Name(NameEntry { hides: Some(HiddenBody { owner, token }), .. }) = self else { return Ok(None) };
         Ok(Some(HiddenOwner { owner: owner.parse()?, token: token.token(mode)? }))
     }
@@ -306,84 +307,7 @@ pub struct ProblemBody<'a> {
     pub oldest: Option<NumberText<'a>>,
 }
 
-/// A token or a revision, which JSON has as a string. To write a number allocates nothing.
-#[derive(Debug)]
-pub enum NumberText<'a> {
-    Number(u64),
-    Text(Cow<'a, str>),
-}
-
-impl NumberText<'_> {
-    /// Parses a token of this mode.
-    pub fn token(&self, mode: Mode) -> Result<Token, IdentError> {
-        Token::parse(mode, &self.text())
-    }
-
-    /// Parses a revision of this mode.
-    pub fn revision(&self, mode: Mode) -> Result<Revision, IdentError> {
-        Revision::parse(mode, &self.text())
-    }
-
-    fn text(&self) -> Cow<'_, str> {
-        match self {
-            Self::Number(number) => number.to_string().into(),
-            Self::Text(text) => Cow::Borrowed(text),
-        }
-    }
-}
-
-impl From<&Token> for NumberText<'_> {
-    fn from(token: &Token) -> Self {
-        match token {
-            Token::Cp(number) => Self::Number(*number),
-            Token::Ap(token) => Self::Text(token.text().into()),
-        }
-    }
-}
-
-impl<'a> From<&'a Revision> for NumberText<'a> {
-    fn from(revision: &'a Revision) -> Self {
-        match revision {
-            Revision::Cp(number) => Self::Number(*number),
-            Revision::Ap(text) => Self::Text(Cow::Borrowed(text)),
-        }
-    }
-}
-
-impl Serialize for NumberText<'_> {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        match self {
-            Self::Number(number) => serializer.serialize_str(itoa::Buffer::new().format(*number)),
-            Self::Text(text) => serializer.serialize_str(text),
-        }
-    }
-}
-
-impl<'de> Deserialize<'de> for NumberText<'_> {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        String::deserialize(deserializer).map(|text| Self::Text(text.into()))
-    }
-}
-
-/// Writes and reads times.
-mod rfc3339 {
-    use super::*;
-    use crate::wire::{read, write};
-
-    pub fn serialize<S: Serializer>(at: &UnixMillis, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.collect_str(&write::time(*at))
-    }
-
-    pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<UnixMillis, D::Error> {
-        read::time(&String::deserialize(deserializer)?).map_err(D::Error::custom)
-    }
-}
-
-/// Returns the JSON of a meta as it is kept.
-pub(super) fn raw(meta: &Meta) -> &RawValue {
-    serde_json::from_str(meta.as_str()).expect("a meta is JSON")
-}
-
-pub(super) fn is_false(flag: &bool) -> bool {
-    !flag
+/// Returns the entries that bodies were written from.
+pub(super) fn entries(mode: Mode, bodies: &[EntryBody]) -> Result<Vec<Entry>, DecodeError> {
+    bodies.iter().map(|body| body.entry(mode)).collect()
 }

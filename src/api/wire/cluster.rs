@@ -1,10 +1,9 @@
-//! The JSON bodies of changes to the cluster, and of conflicts. The status of the cluster is
-//! serialised as `cluster::ClusterStatus`.
+//! The JSON bodies of changes to the cluster, and of conflicts.
 
 use serde::{Deserialize, Serialize};
 
-use super::read::{self, Garbled};
-use super::write;
+use super::error::DecodeError;
+use super::json::{parse_time, time};
 use crate::model::entry::{ConflictRecord, Contender};
 use crate::model::ident::{Mode, Token};
 
@@ -103,23 +102,23 @@ impl ConflictBody {
             name: record.name.to_string(),
             loser: contender(&record.loser),
             winner: contender(&record.winner),
-            at: write::time(record.at).to_string(),
+            at: time(record.at).to_string(),
             acknowledged: record.acknowledged,
         }
     }
 
     /// Returns the record that this body was written from.
-    pub fn record(self, mode: Mode) -> Result<ConflictRecord, Garbled> {
+    pub fn record(self, mode: Mode) -> Result<ConflictRecord, DecodeError> {
         let contender = |body: ContenderBody| {
             let token = Token::parse(mode, &body.token)?;
-            Ok::<_, Garbled>(Contender { owner: body.owner.parse()?, token, node: body.node })
+            Ok::<_, DecodeError>(Contender { owner: body.owner.parse()?, token, node: body.node })
         };
         Ok(ConflictRecord {
             id: self.id.parse()?,
             name: self.name.parse()?,
             loser: contender(self.loser)?,
             winner: contender(self.winner)?,
-            at: read::time(&self.at)?,
+            at: parse_time(&self.at)?,
             acknowledged: self.acknowledged,
         })
     }

@@ -23,13 +23,10 @@ pub struct ClusterStatus {
     /// Index of the last log entry applied here.
     pub applied: u64,
     pub committed: u64,
-    #[serde(default)]
     pub cp: CpStatus,
     pub ap: ApStatus,
-    #[serde(default)]
     pub disk: DiskStatus,
     pub nodes: Vec<NodeStatus>,
-    #[serde(default, rename = "strangers")]
     pub rejected: RejectedStatus,
 }
 
@@ -44,7 +41,6 @@ pub struct CpStatus {
     pub log_bytes: u64,
     /// The last log entry in the latest snapshot; null if there is no snapshot.
     pub snapshot: Option<u64>,
-    #[serde(default)]
     pub snapshot_bytes: u64,
 }
 
@@ -54,7 +50,6 @@ pub struct CpStatus {
 pub struct ApStatus {
     pub names: u64,
     pub members: u64,
-    #[serde(default)]
     pub leases: u64,
     /// Equal on two nodes that show the same owners and members.
     pub digest: String,

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde::Serialize;
 use serde_json::value::RawValue;
 
-use super::write::bytes;
+use super::json::bytes;
 use crate::model::ident::{Group, Meta};
 
 const GROUP_LABEL: &str = "__meta_quorate_group";
@@ -17,7 +17,7 @@ const TARGET_GROUP_BYTES: usize = 64;
 /// Targets that have the same labels.
 #[derive(Debug, Serialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-pub struct TargetGroup {
+pub struct PrometheusTargetGroup {
     /// Members, as HOST:PORT.
     targets: Vec<String>,
     /// `__meta_quorate_group`, and `__meta_quorate_meta_KEY` for each key of the members' metas.
@@ -25,12 +25,12 @@ pub struct TargetGroup {
 }
 
 /// The members of one group, gathered by their metas.
-pub struct Targets {
+pub struct PrometheusTargets {
     group: Group,
-    by_meta: BTreeMap<Meta, TargetGroup>,
+    by_meta: BTreeMap<Meta, PrometheusTargetGroup>,
 }
 
-impl Targets {
+impl PrometheusTargets {
     pub fn new(group: Group) -> Self {
         Self { group, by_meta: BTreeMap::new() }
     }
@@ -44,7 +44,7 @@ impl Targets {
         let group = self.by_meta.entry(meta.clone()).or_insert_with(|| {
             let labels = labels(&self.group, meta);
             added += TARGET_GROUP_BYTES + labels.iter().map(|(name, value)| name.len() + value.len()).sum::<usize>();
-            TargetGroup { targets: Vec::new(), labels }
+            PrometheusTargetGroup { targets: Vec::new(), labels }
         });
         group.targets.push(member.to_owned());
         added

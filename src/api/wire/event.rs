@@ -7,11 +7,11 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
-use super::body::{EntryBody, NumberText};
+use super::body::{self, EntryBody};
 use super::cluster::ConflictBody;
-use super::read::{self, Garbled};
+use super::error::DecodeError;
+use super::json::{NumberText, bytes};
 use super::sse;
-use super::write::bytes;
 use crate::model::entry::Entry;
 use crate::model::event::{Change, ChangeSet, EndReason, WatchEvent, WatchMessage};
 use crate::model::ident::{Mode, Revision};
@@ -196,11 +196,16 @@ fn reason_text(reason: &EndReason, given: &'static str) -> &'static str {
 }
 
 /// Reads a message from the fields of its event. None for an event of a later version.
-pub fn read_message(mode: Mode, event: &str, id: Option<&str>, data: &str) -> Result<Option<WatchMessage>, Garbled> {
+pub fn read_message(
+    mode: Mode,
+    event: &str,
+    id: Option<&str>,
+    data: &str,
+) -> Result<Option<WatchMessage>, DecodeError> {
     let event = match event {
         "state" => {
             let StateBody { entries } = serde_json::from_str(data)?;
-            WatchEvent::State(read::entries(mode, &entries)?)
+            WatchEvent::State(body::entries(mode, &entries)?)
         }
         "change" => {
             let ChangesBody { revision, changes } = serde_json::from_str(data)?;
@@ -219,12 +224,12 @@ pub fn read_message(mode: Mode, event: &str, id: Option<&str>, data: &str) -> Re
 }
 
 impl ChangeBody<'_> {
-    fn change(self, mode: Mode) -> Result<Change, Garbled> {
+    fn change(self, mode: Mode) -> Result<Change, DecodeError> {
         let optional = |body: &Option<EntryBody>| body.as_ref().map(|body| body.entry(mode)).transpose();
-        let entry = || optional(&self.entry)?.ok_or(Garbled::NoEntry);
+        let entry = || optional(&self.entry)?.ok_or(DecodeError::NoEntry);
         let previous = || optional(&self.previous).map(|entry| entry.map(Box::new));
         let current = || optional(&self.current).map(|entry| entry.map(Box::new));
-        let unknown = |what: &str| Garbled::Change(what.to_owned());
+        let unknown = |what: &str| DecodeError::Change(what.to_owned());
         Ok(match self.kind.as_ref() {
             "registered" => Change::Registered { entry: entry()?, previous: previous()?, current: current()? },
             "updated" => Change::Updated { entry: entry()?, previous: previous()?, current: current()? },
@@ -239,14 +244,14 @@ impl ChangeBody<'_> {
         })
     }
 
-    fn reason(&self, mode: Mode) -> Result<EndReason, Garbled> {
+    fn reason(&self, mode: Mode) -> Result<EndReason, DecodeError> {
         match (self.reason.as_deref(), &self.winner) {
             (Some(UNREGISTERED | LEFT), _) => Ok(EndReason::Given),
             (Some(TAKEN), _) => Ok(EndReason::Taken),
             (Some(LEASE_EXPIRED), _) => Ok(EndReason::LeaseExpired),
             (Some(LEASE_REVOKED), _) => Ok(EndReason::LeaseRevoked),
             (Some(CONFLICT), Some(winner)) => Ok(EndReason::Conflict { winner: winner.token(mode)? }),
-            (reason, _) => Err(Garbled::Change(format!("reason {reason:?}"))),
+            (reason, _) => Err(DecodeError::Change(format!("reason {reason:?}"))),
         }
     }
 }

@@ -4,11 +4,12 @@ use std::borrow::Cow;
 
 use serde::{Deserialize, Serialize};
 
-use super::body::{EntryBody, NumberText, is_false};
+use super::body::{EntryBody, entries};
 use super::cluster::ConflictBody;
-use super::read::{self, Garbled};
-use super::status::Code;
-use super::write::{Problem, bytes};
+use super::error::DecodeError;
+use super::json::{NumberText, bytes, is_false};
+use super::status::{Code, code_refusal};
+use super::write::Problem;
 use crate::model::ident::{LeaseId, Mode, RecordId, Revision};
 use crate::model::lease::{KeepAliveReply, LeaseInfo, LeaseStatus};
 use crate::model::outcome::Refusal;
@@ -248,30 +249,30 @@ impl KeepAliveResultBody {
         }
     }
 
-    fn read(self, mode: Mode) -> Result<Result<KeepAliveReply, Refusal>, Garbled> {
+    fn read(self, mode: Mode) -> Result<Result<KeepAliveReply, Refusal>, DecodeError> {
         match (self.status, self.expires_in_ms, self.code) {
             (200, Some(expires_in_ms), _) => {
                 let moved = self.moved.unwrap_or(false);
                 KeptAliveBody { expires_in_ms, lost: self.lost.unwrap_or_default(), moved }.read(mode).map(Ok)
             }
             (status, _, Some(code)) => {
-                let code = Code::parse(&code).ok_or(Garbled::Code(code))?;
-                read::code_refusal(code, None)?.map(Err).ok_or(Garbled::Status(status))
+                let code = Code::parse(&code).ok_or(DecodeError::Code(code))?;
+                code_refusal(code, None)?.map(Err).ok_or(DecodeError::Status(status))
             }
-            (status, _, None) => Err(Garbled::Status(status)),
+            (status, _, None) => Err(DecodeError::Status(status)),
         }
     }
 }
 
 impl KeptAliveBody {
-    fn read(self, mode: Mode) -> Result<KeepAliveReply, Garbled> {
+    fn read(self, mode: Mode) -> Result<KeepAliveReply, DecodeError> {
         let lost = self.lost.into_iter().map(|record| record.record(mode)).collect::<Result<_, _>>()?;
         Ok(KeepAliveReply { expires_in_ms: self.expires_in_ms, lost, moved: self.moved })
     }
 }
 
 /// Reads the answer to a keep-alive.
-pub fn read_kept_alive(mode: Mode, body: &[u8]) -> Result<KeepAliveReply, Garbled> {
+pub fn read_kept_alive(mode: Mode, body: &[u8]) -> Result<KeepAliveReply, DecodeError> {
     serde_json::from_slice::<KeptAliveBody>(body)?.read(mode)
 }
 
@@ -280,32 +281,32 @@ pub fn read_kept_alive_each(
     mode: Mode,
     leases: &[LeaseId],
     body: &[u8],
-) -> Result<Vec<Result<KeepAliveReply, Refusal>>, Garbled> {
+) -> Result<Vec<Result<KeepAliveReply, Refusal>>, DecodeError> {
     let KeptAliveEachBody { results } = serde_json::from_slice(body)?;
     if results.len() != leases.len() || results.iter().zip(leases).any(|(of, lease)| of.lease != lease.as_str()) {
-        return Err(Garbled::Count { wanted: leases.len(), found: results.len() });
+        return Err(DecodeError::Count { wanted: leases.len(), found: results.len() });
     }
     results.into_iter().map(|result| result.read(mode)).collect()
 }
 
 /// Reads one page of leases, and where the next page begins.
-pub fn read_list(body: &[u8]) -> Result<(Vec<LeaseInfo>, Option<String>), Garbled> {
+pub fn read_list(body: &[u8]) -> Result<(Vec<LeaseInfo>, Option<String>), DecodeError> {
     let LeasesBody { leases, next, .. } = serde_json::from_slice(body)?;
     let leases = leases.iter().map(|body| info(&body.lease, body.ttl_ms, body.credential.as_deref()));
     Ok((leases.collect::<Result<_, _>>()?, next.map(Into::into)))
 }
 
 /// Reads a lease with a page of its entries.
-pub fn read_status(mode: Mode, body: &[u8]) -> Result<LeaseStatus, Garbled> {
+pub fn read_status(mode: Mode, body: &[u8]) -> Result<LeaseStatus, DecodeError> {
     let body: LeaseStatusBody = serde_json::from_slice(body)?;
     Ok(LeaseStatus {
         info: info(&body.lease, body.ttl_ms, body.credential.as_deref())?,
         expires_in_ms: body.expires_in_ms,
-        entries: read::entries(mode, &body.entries)?,
+        entries: entries(mode, &body.entries)?,
         next: body.next.map(Into::into),
     })
 }
 
-fn info(lease: &str, ttl_ms: u64, credential: Option<&str>) -> Result<LeaseInfo, Garbled> {
+fn info(lease: &str, ttl_ms: u64, credential: Option<&str>) -> Result<LeaseInfo, DecodeError> {
     Ok(LeaseInfo { lease: lease.parse()?, ttl_ms, credential: credential.map(str::parse).transpose()? })
 }

@@ -5,7 +5,7 @@ use std::borrow::Cow;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
-use super::read::Garbled;
+use super::error::DecodeError;
 
 /// A message to send or to publish.
 #[derive(Debug, Serialize, Deserialize)]
@@ -50,7 +50,7 @@ pub struct GapBody {
 }
 
 /// Reads how many inboxes have a message.
-pub fn read_sent(body: &[u8]) -> Result<u64, Garbled> {
+pub fn read_sent(body: &[u8]) -> Result<u64, DecodeError> {
     let SentBody { receivers } = serde_json::from_slice(body)?;
     Ok(receivers)
 }

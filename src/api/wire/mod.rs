@@ -3,8 +3,9 @@
 //! To follow a registration, read in this order:
 //!
 //! - [`body`]: the JSON bodies of names and groups
+//! - [`json`]: the values that all bodies share
 //! - [`mod@write`]: from the model to bodies
-//! - [`read`]: from bodies back to the model
+//! - [`read`]: from bodies back to the model, or to an [`error`]
 //! - [`status`]: error codes, their HTTP statuses, and when to repeat a request
 //!
 //! The others are about one part of the API each:
@@ -20,9 +21,11 @@ pub mod body;
 pub mod cluster;
 pub mod cluster_status;
 pub mod discovery;
+pub mod error;
 pub mod event;
 pub mod faults;
 pub mod header;
+pub mod json;
 pub mod lease;
 pub mod message;
 pub mod path;

@@ -9,7 +9,7 @@ const QUOTED: AsciiSet = NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_')
 
 /// Why a part of a URL cannot be decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Unreadable {
+pub enum UnquoteError {
     #[error("a percent sign has to be followed by two hexadecimal digits")]
     Escape,
     #[error("it is not UTF-8")]
@@ -22,18 +22,18 @@ pub fn quote(text: &str) -> impl std::fmt::Display + '_ {
 }
 
 /// Decodes a path segment.
-pub fn unquote(segment: &str) -> Result<Cow<'_, str>, Unreadable> {
+pub fn unquote(segment: &str) -> Result<Cow<'_, str>, UnquoteError> {
     if !segment.as_bytes().contains(&b'%') {
         return Ok(Cow::Borrowed(segment));
     }
     // The decoder would accept a broken escape as plain text, and two URLs would name one key.
     check_escapes(segment.as_bytes())?;
-    percent_decode_str(segment).decode_utf8().map_err(|_| Unreadable::Utf8)
+    percent_decode_str(segment).decode_utf8().map_err(|_| UnquoteError::Utf8)
 }
 
 /// Decodes the name or value of a query parameter. A `+` is a space there, as HTML forms and most
 /// URL libraries write it.
-pub fn unquote_parameter(text: &str) -> Result<Cow<'_, str>, Unreadable> {
+pub fn unquote_parameter(text: &str) -> Result<Cow<'_, str>, UnquoteError> {
     if !text.as_bytes().contains(&b'+') {
         return unquote(text);
     }
@@ -41,12 +41,12 @@ pub fn unquote_parameter(text: &str) -> Result<Cow<'_, str>, Unreadable> {
     unquote(&spaced).map(|text| Cow::Owned(text.into_owned()))
 }
 
-fn check_escapes(bytes: &[u8]) -> Result<(), Unreadable> {
+fn check_escapes(bytes: &[u8]) -> Result<(), UnquoteError> {
     let mut rest = bytes;
     while let Some(at) = rest.iter().position(|&b| b == b'%') {
         match rest.get(at + 1..at + 3) {
             Some([a, b]) if a.is_ascii_hexdigit() && b.is_ascii_hexdigit() => rest = &rest[at + 3..],
-            _ => return Err(Unreadable::Escape),
+            _ => return Err(UnquoteError::Escape),
         }
     }
     Ok(())
@@ -75,9 +75,9 @@ mod tests {
     #[test]
     fn broken_escapes_and_broken_utf8_are_refused() {
         for broken in ["%", "a%2", "%zz", "%%41", "%+1"] {
-            assert_eq!(unquote(broken), Err(Unreadable::Escape), "{broken}");
+            assert_eq!(unquote(broken), Err(UnquoteError::Escape), "{broken}");
         }
-        assert_eq!(unquote("%ff"), Err(Unreadable::Utf8));
-        assert_eq!(unquote("%c3"), Err(Unreadable::Utf8));
+        assert_eq!(unquote("%ff"), Err(UnquoteError::Utf8));
+        assert_eq!(unquote("%c3"), Err(UnquoteError::Utf8));
     }
 }

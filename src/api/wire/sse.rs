@@ -36,7 +36,7 @@ pub struct SentEvent {
 /// The stream has an event that is longer than the decoder accepts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("an event is longer than {max} bytes")]
-pub struct TooLong {
+pub struct EventTooLong {
     pub max: usize,
 }
 
@@ -72,7 +72,7 @@ impl Decoder {
     }
 
     /// Returns the next complete event, if there is one.
-    pub fn next_event(&mut self) -> Result<Option<SentEvent>, TooLong> {
+    pub fn next_event(&mut self) -> Result<Option<SentEvent>, EventTooLong> {
         let mut begin = 0;
         let found = loop {
             let Some(end) = self.buffer[self.searched..].iter().position(|byte| *byte == b'\n') else { break None };
@@ -87,7 +87,7 @@ impl Decoder {
         self.buffer.drain(..begin);
         self.searched = if found.is_some() { 0 } else { self.buffer.len() };
         if found.is_none() && self.buffer.len() + self.current.data.len() > self.event_len_max {
-            return Err(TooLong { max: self.event_len_max });
+            return Err(EventTooLong { max: self.event_len_max });
         }
         Ok(found)
     }
@@ -156,6 +156,6 @@ mod tests {
         decoder.push(b"data: 0123456789\n");
         assert_eq!(decoder.next_event(), Ok(None));
         decoder.push(b"data: 0");
-        assert_eq!(decoder.next_event(), Err(TooLong { max: 10 }));
+        assert_eq!(decoder.next_event(), Err(EventTooLong { max: 10 }));
     }
 }

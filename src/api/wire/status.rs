@@ -3,6 +3,8 @@
 
 use std::fmt::Write;
 
+use super::error::DecodeError;
+use crate::model::entry::Entry;
 use crate::model::outcome::{Outcome, Refusal};
 
 /// The `code` of a problem body.
@@ -71,7 +73,7 @@ impl Certainty {
     }
 }
 
-/// How a code answers the question whether to send the request again.
+/// Whether a request that got a code can be sent again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum CodeKind {
     /// Refused by the registry. The answer stays the same until an entry changes.
@@ -85,9 +87,9 @@ pub enum CodeKind {
     Failure,
 }
 
-/// One row of the table.
+/// One row of [`CODE_TABLE`]: what an error code means.
 #[derive(Debug)]
-pub struct Row {
+pub struct CodeRow {
     pub code: Code,
     /// `code` in a problem body.
     pub text: &'static str,
@@ -108,13 +110,13 @@ const fn row(
     status: u16,
     unknown: Option<u16>,
     title: &'static str,
-) -> Row {
-    Row { code, text, kind, status, unknown, title }
+) -> CodeRow {
+    CodeRow { code, text, kind, status, unknown, title }
 }
 
-/// The table, in the order of the codes. 429 and 503 always mean "not applied", and 504 always
+/// All error codes, in the order of [`Code`]. 429 and 503 always mean "not applied", and 504 always
 /// "unknown".
-pub static TABLE: &[Row] = {
+pub static CODE_TABLE: &[CodeRow] = {
     use Code::*;
     use CodeKind::*;
     &[
@@ -179,17 +181,17 @@ pub static TABLE: &[Row] = {
 
 impl Code {
     /// Returns the row of this code.
-    pub fn row(self) -> &'static Row {
-        &TABLE[self as usize]
+    pub fn row(self) -> &'static CodeRow {
+        &CODE_TABLE[self as usize]
     }
 
     /// Returns whether the same request may succeed a moment later.
-    pub fn is_passing(self) -> bool {
+    pub fn is_transient(self) -> bool {
         matches!(self.row().kind, CodeKind::Deferral | CodeKind::Failure)
     }
 
     pub fn parse(text: &str) -> Option<Self> {
-        TABLE.iter().find(|row| row.text == text).map(|row| row.code)
+        CODE_TABLE.iter().find(|row| row.text == text).map(|row| row.code)
     }
 
     /// Returns the HTTP status for a command.
@@ -216,7 +218,9 @@ impl Code {
     pub fn certainty(self, status: u16, claim: Option<Certainty>) -> Certainty {
         let row = self.row();
         let fits = match claim {
-            Some(Certainty::NotApplied) => row.status == status || (self == Code::NotLeader && status == REDIRECT),
+            Some(Certainty::NotApplied) => {
+                row.status == status || (self == Code::NotLeader && status == REDIRECT_STATUS)
+            }
             Some(Certainty::Unknown) | None => false,
         };
         if fits { Certainty::NotApplied } else { Certainty::Unknown }
@@ -233,7 +237,7 @@ impl Code {
 }
 
 /// The status of a `not_leader` answer that redirects the caller to the leader.
-pub const REDIRECT: u16 = 307;
+pub const REDIRECT_STATUS: u16 = 307;
 
 /// Returns the code of a refusal.
 pub fn refusal_code(refusal: &Refusal) -> Code {
@@ -250,6 +254,47 @@ pub fn refusal_code(refusal: &Refusal) -> Code {
     }
 }
 
+/// Returns the refusal that a code stands for, if any.
+pub(super) fn code_refusal(code: Code, current: Option<Entry>) -> Result<Option<Refusal>, DecodeError> {
+    Ok(Some(match code {
+        Code::NameTaken => Refusal::NameTaken { current: current.ok_or(DecodeError::NoEntry)? },
+        Code::NotFound => Refusal::NotFound,
+        Code::TokenStale => Refusal::TokenStale { current },
+        Code::RevisionStale => Refusal::RevisionStale { current },
+        Code::NameExists => Refusal::NameExists { current: current.ok_or(DecodeError::NoEntry)? },
+        Code::LeaseUnknown => Refusal::LeaseUnknown,
+        Code::LeaseExpired => Refusal::LeaseExpired,
+        Code::LeaseTaken => Refusal::LeaseTaken,
+        Code::LeaseForeign => Refusal::LeaseForeign,
+        Code::Malformed
+        | Code::NodeUnknown
+        | Code::NodeRemoved
+        | Code::NodeExists
+        | Code::NodeUnreachable
+        | Code::NodeBehind
+        | Code::QuorumAtRisk
+        | Code::CannotLead
+        | Code::ChangeUnderWay
+        | Code::RevisionCompacted
+        | Code::Unauthorized
+        | Code::Forbidden
+        | Code::ForeignOrigin
+        | Code::NoSuchRoute
+        | Code::MethodNotAllowed
+        | Code::BodyLate
+        | Code::TooLarge
+        | Code::WrongShape
+        | Code::Overloaded
+        | Code::NoLeader
+        | Code::NoQuorum
+        | Code::Starting
+        | Code::Behind
+        | Code::NotLeader
+        | Code::Timeout
+        | Code::Internal => return Ok(None),
+    }))
+}
+
 /// Returns the HTTP status of an outcome.
 pub fn outcome_status(outcome: &Outcome) -> u16 {
     match outcome {
@@ -259,10 +304,10 @@ pub fn outcome_status(outcome: &Outcome) -> u16 {
     }
 }
 
-/// Returns the table as the guide prints it.
-pub fn printed() -> String {
+/// Returns the table of codes as text, with one line for each code.
+pub fn format_code_table() -> String {
     let mut text = String::from("code                 status  if unknown  sending it again    meaning\n");
-    for row in TABLE {
+    for row in CODE_TABLE {
         let unknown = match row.unknown {
             Some(status) => status.to_string(),
             None => "-".to_owned(),
@@ -273,7 +318,7 @@ pub fn printed() -> String {
             CodeKind::Failure => "safe / if safe",
         };
         writeln!(text, "{:<20} {:<7} {:<11} {:<19} {}", row.text, row.status, unknown, again, row.title)
-            .expect("a String takes all");
+            .expect("writing to a String cannot fail");
     }
     text
 }
@@ -284,7 +329,7 @@ mod tests {
 
     #[test]
     fn every_code_has_its_own_row_and_is_found_by_its_text() {
-        for (at, row) in TABLE.iter().enumerate() {
+        for (at, row) in CODE_TABLE.iter().enumerate() {
             assert_eq!(row.code as usize, at);
             assert_eq!(row.code.row().code, row.code);
             assert_eq!(Code::parse(row.text), Some(row.code));
@@ -293,7 +338,7 @@ mod tests {
 
     #[test]
     fn a_503_never_hides_an_applied_write_and_a_504_never_claims_certainty() {
-        for row in TABLE {
+        for row in CODE_TABLE {
             assert_ne!(row.status, 504, "{}", row.text);
             assert!(!matches!(row.unknown, Some(429 | 503)), "{}", row.text);
         }

@@ -1,15 +1,11 @@
 //! Writes answers and requests as JSON, straight from what the model has.
 
-use std::fmt::Display;
-
-use jiff::Timestamp;
-use serde::Serialize;
-
 use super::body::{
-    EndedBody, EntryBody, GroupBody, GroupsBody, JoinBody, MembersBody, NamesBody, ProblemBody, RegisterBody, raw,
+    EndedBody, EntryBody, GroupBody, GroupsBody, JoinBody, MembersBody, NamesBody, ProblemBody, RegisterBody,
 };
+use super::json::{bytes, raw};
 use super::status::{Certainty, Code, refusal_code};
-use crate::model::entry::{Entry, UnixMillis};
+use crate::model::entry::Entry;
 use crate::model::ident::{Group, LeaseId, Meta, Mode, NodeId, Owner, Revision};
 use crate::model::outcome::{EndTime, HiddenOwner, Refusal};
 use crate::model::query::GroupCount;
@@ -141,17 +137,4 @@ impl<'a> From<&Problem<'a>> for ProblemBody<'a> {
 /// Writes a problem body.
 pub fn problem(problem: &Problem) -> Vec<u8> {
     bytes(256, &ProblemBody::from(problem))
-}
-
-/// Returns a time in RFC 3339, UTC. Times after the year 9999 are shown as its end.
-pub fn time(at: UnixMillis) -> impl Display {
-    let millis = i64::try_from(at.0).unwrap_or(i64::MAX);
-    Timestamp::from_millisecond(millis).unwrap_or(Timestamp::MAX)
-}
-
-/// Writes a value whose serialisation cannot fail.
-pub fn bytes(capacity: usize, value: &impl Serialize) -> Vec<u8> {
-    let mut buffer = Vec::with_capacity(capacity);
-    serde_json::to_writer(&mut buffer, value).expect("a body has texts and numbers only");
-    buffer
 }

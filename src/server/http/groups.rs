@@ -4,7 +4,7 @@ use axum::body::Body;
 use axum::http::Response;
 use quorate_api::{
     Action, Answer, EndedBody, FailureReason, Group, GroupsBody, JoinBody, MemberEntry, MembersBody, NodeId,
-    PAGE_LIMIT_MAX, Page, Query, Reply, TargetGroup, Targets,
+    PAGE_LIMIT_MAX, Page, PrometheusTargetGroup, PrometheusTargets, Query, Reply,
 };
 
 use super::admission::{Permit, Resource};
@@ -132,7 +132,7 @@ pub async fn list(api: &ModeApi, request: HttpRequest) -> Response<Body> {
     description = "Members that are not HOST:PORT are left out. Prometheus keeps its last targets after an error.",
     params(GroupPath, TimeoutParam, LevelParams, RevisionParam, IncludeParam, ForwardParam),
     responses(
-        (status = 200, description = "The members, those with the same meta together.", body = Vec<TargetGroup>),
+        (status = 200, description = "The members, those with the same meta together.", body = Vec<PrometheusTargetGroup>),
         ListProblems,
     ))]
 pub async fn http_sd(api: &ModeApi, request: HttpRequest) -> Response<Body> {
@@ -162,9 +162,9 @@ async fn all_targets(
     group: Group,
     options: &QueryOptions,
     caller: &Principal,
-) -> Result<Reply<Targets>, QueryFailure> {
+) -> Result<Reply<PrometheusTargets>, QueryFailure> {
     let permit = Permit::new(&api.context.limits, caller);
-    let mut targets = Targets::new(group.clone());
+    let mut targets = PrometheusTargets::new(group.clone());
     let Reply { mut value, revision, provenance } = api.ask(first, options, caller).await?;
     loop {
         let Answer::Entries { entries, next } = value else {

@@ -7,7 +7,7 @@ use axum::http::Response;
 use futures_util::stream::{self, Stream};
 use quorate_api::{
     Certainty, GapBody, InboxMessage, InboxMessageBody, MESSAGE_LEN_MAX, MessageBody, Owner, Recipient, Refusal,
-    SentBody, sse, without_space, write,
+    SentBody, compact_json, sse, write,
 };
 use serde_json::value::RawValue;
 
@@ -63,7 +63,7 @@ async fn send_to(
         if sent.message.get().len() > MESSAGE_LEN_MAX {
             return Err(Rejection::too_large("a message may have 64 KiB at most"));
         }
-        Ok((to, Arc::<str>::from(without_space(sent.message.get()))))
+        Ok((to, Arc::<str>::from(compact_json(sent.message.get()))))
     };
     let ((to, text), options) = match api.read_command(&mut request, &SEND_PARAMS, build).await {
         Ok(read) => read,

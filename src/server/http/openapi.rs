@@ -18,7 +18,7 @@ use utoipa::{IntoResponses, PartialSchema, ToSchema};
 
 pub(super) use self::parameters::*;
 use quorate_api::{
-    Certainty, ChangesBody, Code, GapBody, InboxMessageBody, PositionBody, ProblemBody, REDIRECT, StateBody,
+    Certainty, ChangesBody, Code, GapBody, InboxMessageBody, PositionBody, ProblemBody, REDIRECT_STATUS, StateBody,
 };
 
 use super::ApiContext;
@@ -410,7 +410,7 @@ fn by_status(commands: bool, codes: &[&[Code]]) -> BTreeMap<String, RefOr<Respon
             add(code.query_status(), code);
         }
         if code == Code::NotLeader {
-            add(REDIRECT, code);
+            add(REDIRECT_STATUS, code);
         }
     }
     let problem = ContentBuilder::new().schema(Some(Ref::from_schema_name("ProblemBody"))).build();

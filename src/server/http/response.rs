@@ -13,7 +13,7 @@ use axum::http::{Method, Response, StatusCode, Uri};
 use futures_util::stream::{self, Stream, StreamExt};
 use quorate_api::{
     Answer, Certainty, Code, Entry, FailureReason, Group, IdentError, Mode, NodeId, Outcome, Problem, Provenance,
-    REDIRECT, Refusal, Reply, Revision, header, lease, outcome_status, write,
+    REDIRECT_STATUS, Refusal, Reply, Revision, header, lease, outcome_status, write,
 };
 use tokio::time::timeout;
 
@@ -384,7 +384,7 @@ pub(super) fn failure(
         _ => None,
     };
     if location.is_some() {
-        status = REDIRECT;
+        status = REDIRECT_STATUS;
     }
     let mut response = problem(&Problem {
         status,

@@ -5,7 +5,7 @@
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use quorate_api::{Code, REDIRECT, Row, TABLE};
+use quorate_api::{CODE_TABLE, Code, CodeRow, REDIRECT_STATUS};
 
 /// The last one is for all other methods.
 const METHODS: [&str; 5] = ["GET", "PUT", "POST", "DELETE", "other"];
@@ -45,7 +45,7 @@ impl RequestCounts {
     /// Counts an answer. `route` is its index among those given to [`RequestCounts::new`], and
     /// `code` that of a problem.
     pub fn count(&self, route: Option<usize>, method: &str, status: u16, code: Option<Code>) {
-        let len = SUCCESSES.len() + 3 * TABLE.len();
+        let len = SUCCESSES.len() + 3 * CODE_TABLE.len();
         let (_, methods) = &self.counts[route.map_or(0, |route| route + 1)];
         let method = METHODS.iter().position(|known| *known == method).unwrap_or(METHODS.len() - 1);
         let answers = methods[method].get_or_init(|| (0..len).map(|_| AtomicU64::new(0)).collect());
@@ -60,7 +60,7 @@ impl RequestCounts {
     /// Returns all counts that are not zero.
     pub fn all(&self) -> impl Iterator<Item = RequestCount<'_>> {
         let successes = SUCCESSES.into_iter().map(|status| (status, ""));
-        let labels = successes.chain(TABLE.iter().flat_map(|row| statuses(row).map(|status| (status, row.text))));
+        let labels = successes.chain(CODE_TABLE.iter().flat_map(|row| statuses(row).map(|status| (status, row.text))));
         let labels = labels.collect::<Vec<_>>();
         self.counts
             .iter()
@@ -76,8 +76,8 @@ impl RequestCounts {
 }
 
 /// Returns the statuses of a problem: nothing was applied, the outcome is unknown, see the leader.
-fn statuses(row: &Row) -> [u16; 3] {
-    [row.status, row.unknown.unwrap_or(row.status), REDIRECT]
+fn statuses(row: &CodeRow) -> [u16; 3] {
+    [row.status, row.unknown.unwrap_or(row.status), REDIRECT_STATUS]
 }
 
 #[cfg(test)]

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use quorate_api::path::quote;
 use quorate_api::{
-    Action, Answer, Code, Condition, FailureReason, Meta, Mode, Name, Outcome, Owner, Query, Refusal, printed,
+    Action, Answer, Code, Condition, FailureReason, Meta, Mode, Name, Outcome, Owner, Query, Refusal, format_code_table,
 };
 use quorate_client::{Call, CallOptions, Caller, Cause, CommandError};
 use quorate_server::internals::CommandFailure;
@@ -233,7 +233,7 @@ async fn every_answer_is_described_by_its_own_status() {
 
 #[test]
 fn the_guides_status_table_matches_the_code() {
-    let printed = printed();
+    let printed = format_code_table();
     same_as_golden("status.txt", &printed);
     let guide = std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/http-api.md")).unwrap();
     assert!(guide.contains(&printed), "docs/http-api.md prints another table of statuses");

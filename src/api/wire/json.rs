@@ -1,0 +1,113 @@
+//! The values that all JSON bodies share: tokens and revisions, times, metas.
+
+use std::borrow::Cow;
+use std::fmt::Display;
+
+use jiff::Timestamp;
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use serde_json::value::RawValue;
+
+use crate::model::entry::UnixMillis;
+use crate::model::ident::{IdentError, Meta, Mode, Revision, Token};
+
+/// A token or a revision, which JSON has as a string. To write a number allocates nothing.
+#[derive(Debug)]
+pub enum NumberText<'a> {
+    Number(u64),
+    Text(Cow<'a, str>),
+}
+
+impl NumberText<'_> {
+    /// Parses a token of this mode.
+    pub fn token(&self, mode: Mode) -> Result<Token, IdentError> {
+        Token::parse(mode, &self.text())
+    }
+
+    /// Parses a revision of this mode.
+    pub fn revision(&self, mode: Mode) -> Result<Revision, IdentError> {
+        Revision::parse(mode, &self.text())
+    }
+
+    fn text(&self) -> Cow<'_, str> {
+        match self {
+            Self::Number(number) => number.to_string().into(),
+            Self::Text(text) => Cow::Borrowed(text),
+        }
+    }
+}
+
+impl From<&Token> for NumberText<'_> {
+    fn from(token: &Token) -> Self {
+        match token {
+            Token::Cp(number) => Self::Number(*number),
+            Token::Ap(token) => Self::Text(token.text().into()),
+        }
+    }
+}
+
+impl<'a> From<&'a Revision> for NumberText<'a> {
+    fn from(revision: &'a Revision) -> Self {
+        match revision {
+            Revision::Cp(number) => Self::Number(*number),
+            Revision::Ap(text) => Self::Text(Cow::Borrowed(text)),
+        }
+    }
+}
+
+impl Serialize for NumberText<'_> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        match self {
+            Self::Number(number) => serializer.serialize_str(itoa::Buffer::new().format(*number)),
+            Self::Text(text) => serializer.serialize_str(text),
+        }
+    }
+}
+
+impl<'de> Deserialize<'de> for NumberText<'_> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        String::deserialize(deserializer).map(|text| Self::Text(text.into()))
+    }
+}
+
+/// Returns a time in RFC 3339, UTC. Times after the year 9999 are shown as its end.
+pub fn time(at: UnixMillis) -> impl Display {
+    let millis = i64::try_from(at.0).unwrap_or(i64::MAX);
+    Timestamp::from_millisecond(millis).unwrap_or(Timestamp::MAX)
+}
+
+/// Writes a value whose serialisation cannot fail.
+pub fn bytes(capacity: usize, value: &impl Serialize) -> Vec<u8> {
+    let mut buffer = Vec::with_capacity(capacity);
+    serde_json::to_writer(&mut buffer, value).expect("a body has texts and numbers only");
+    buffer
+}
+
+/// Parses a time in RFC 3339. Times before 1970 become its beginning.
+pub(super) fn parse_time(text: &str) -> Result<UnixMillis, jiff::Error> {
+    let stamp: Timestamp = text.parse()?;
+    Ok(UnixMillis(stamp.as_millisecond().try_into().unwrap_or(0)))
+}
+
+/// Writes and reads times.
+pub(super) mod rfc3339 {
+    use serde::de::Error;
+
+    use super::*;
+
+    pub fn serialize<S: Serializer>(at: &UnixMillis, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_str(&time(*at))
+    }
+
+    pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<UnixMillis, D::Error> {
+        parse_time(&String::deserialize(deserializer)?).map_err(D::Error::custom)
+    }
+}
+
+/// Returns the JSON of a meta as it is kept.
+pub(super) fn raw(meta: &Meta) -> &RawValue {
+    serde_json::from_str(meta.as_str()).expect("a meta is JSON")
+}
+
+pub(super) fn is_false(flag: &bool) -> bool {
+    !flag
+}
