@@ -19,10 +19,9 @@ pub use crate::model::outcome::{EndTime, HiddenOwner, Outcome, Refusal};
 pub use crate::model::query::{
     Answer, GroupCount, PAGE_BYTES_MAX, PAGE_KEYS_MAX, PAGE_LIMIT_DEFAULT, PAGE_LIMIT_MAX, Page, Query, cut_page,
 };
-pub use crate::wire::batch::{BatchBody, BatchResultBody, BatchResultsBody, EndedResultBody, GrantedBody, Malformed};
+pub use crate::wire::batch::{BatchBody, BatchResultBody, BatchResultsBody, EndedResultBody, GrantedBody};
 pub use crate::wire::body::{
-    EndedBody, EntryBody, GroupBody, GroupsBody, HiddenBody, JoinBody, MemberEntry, MembersBody, NameEntry, NamesBody,
-    ProblemBody, RegisterBody,
+    EndedBody, EntryBody, GroupBody, GroupsBody, HiddenBody, MembersBody, NamesBody, ProblemBody,
 };
 pub use crate::wire::cluster::{
     AcknowledgedBody, ConflictBody, ConflictsBody, ContenderBody, LeaderBody, MemberBody, NewNodeBody, ReadyBody,
@@ -31,6 +30,7 @@ pub use crate::wire::cluster::{
 pub use crate::wire::cluster_status::{
     ApStatus, ClusterStatus, CpStatus, DiskStatus, NodeStatus, PeerState, RejectedStatus, Role,
 };
+pub use crate::wire::command::{ConditionFields, IfMatch, InvalidCommand, InvalidCondition, JoinBody, RegisterBody};
 pub use crate::wire::discovery::{PrometheusTargetGroup, PrometheusTargets};
 pub use crate::wire::error::DecodeError;
 pub use crate::wire::event::{ChangeBody, ChangesBody, PositionBody, StateBody};

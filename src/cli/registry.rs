@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use quorate_api::{
-    Action, Condition, Consistency, Group, LeaseId, Member, Meta, Mode, Name, NodeId, Owner, PAGE_LIMIT_DEFAULT,
-    PAGE_LIMIT_MAX, Page, Query, Revision, Token,
+    Action, ConditionFields, Consistency, Group, LeaseId, Member, Meta, Mode, Name, NodeId, Owner, PAGE_LIMIT_DEFAULT,
+    PAGE_LIMIT_MAX, Page, Query,
 };
 use quorate_client::{CallOptions, Client, Election};
 use quorate_server::number;
@@ -295,16 +295,13 @@ fn parse(connect: &Connect, client: &Client, command: RegistryCommand) -> Result
             ParsedCommand::Hold(Box::pin(hold_membership(group, member, meta, ttl, connect.format())))
         }
         RegistryCommand::Register { name, owner, meta, until: UntilArgs { lease, .. }, condition, acks, .. } => {
-            let condition = match condition {
-                ConditionArgs { takeover: true, .. } => Condition::Takeover,
-                ConditionArgs { if_absent: true, .. } => Condition::Absent,
-                ConditionArgs { token: Some(text), .. } => Condition::Token(Token::parse(connect.mode, &text)?),
-                ConditionArgs { if_match: Some(text), .. } if text == "*" => Condition::Present,
-                ConditionArgs { if_match: Some(text), .. } => {
-                    Condition::Unchanged(Revision::parse(connect.mode, &text)?)
-                }
-                _ => Condition::Free,
+            let fields = ConditionFields {
+                takeover: condition.takeover,
+                token: condition.token.as_deref(),
+                if_match: condition.if_match.as_deref().map(Into::into),
+                if_none_match: condition.if_absent.then_some("*"),
             };
+            let condition = fields.parse(connect.mode)?;
             ParsedCommand::Command(Action::register(name, owner, meta, lease).with_condition(condition), write(acks)?)
         }
         RegistryCommand::Unregister { name, token: text, acks, .. } => {

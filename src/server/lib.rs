@@ -37,8 +37,8 @@ mod node;
 mod panics;
 mod raft;
 mod registry;
+mod service;
 
-pub use crate::http::auth::{Rights, create_credential};
 pub use crate::http::message_body;
 pub use crate::node::config::{ClusterToJoin, Config, ConflictPolicy, JoinArgs, LogFormat, ServeArgs};
 pub use crate::node::flags::number;
@@ -48,6 +48,7 @@ pub use crate::node::node::RunningNode;
 pub use crate::node::restore::{Restored, Source, restore};
 pub use crate::panics::end_process_on_panic;
 pub use crate::raft::backup::{BackupCheck, BackupDefect, BackupHead};
+pub use crate::service::{Rights, create_credential};
 
 pub mod identity {
     pub use crate::node::identity::{is_taken, read};
@@ -93,11 +94,11 @@ pub mod internals {
     }
 
     pub mod http {
-        pub use crate::http::auth::{Credentials, Principal};
         pub use crate::http::{
             BODY_BYTES_MAX_DEFAULT, HttpApi, HttpState, MAX_IN_FLIGHT_DEFAULT, MAX_STREAMS_DEFAULT, ServeOptions,
             router, serve, serve_with,
         };
+        pub use crate::service::{Backends, Credentials, Principal, Service, WriteOptions};
     }
 
     pub mod net {

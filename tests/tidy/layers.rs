@@ -20,10 +20,14 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("server/gossip", &["registry", "cluster", "feed", "net", "panics"]),
     ("server/raft", &["registry", "cluster", "feed", "metrics", "net", "panics"]),
     ("server/delivery", &["registry", "messages", "net"]),
-    ("server/http", &["registry", "messages", "cluster", "feed", "metrics", "panics", "live_page"]),
+    ("server/service", &["registry", "messages", "cluster", "metrics"]),
+    ("server/http", &["registry", "messages", "cluster", "service", "metrics", "panics", "live_page"]),
     (
         "server/node",
-        &["registry", "messages", "cluster", "feed", "metrics", "net", "gossip", "raft", "delivery", "http", "panics"],
+        &[
+            "registry", "messages", "cluster", "feed", "metrics", "net", "gossip", "raft", "delivery", "service",
+            "http", "panics",
+        ],
     ),
     ("web/bundle", &[]),
     ("referee/web", &[]),
@@ -48,6 +52,7 @@ const FORBIDDEN_WORDS: &[(&str, &[&str], &str)] = &[
     ("server/raft/state_machine.rs", CLOCKS, "replicas would differ if anything but the log decided"),
     ("server/gossip/crdt/", IO, "it has no I/O"),
     ("server/gossip/crdt/", &["super::super::"], "the replicated state knows no peers and no time"),
+    ("server/http/", UNCHECKED, "a route calls the service, which checks the caller"),
     ("referee/run/", CLIENT, "only a system knows how it is called"),
     ("referee/analysis/", CLIENT, "only a system knows how it is called"),
     ("referee/systems/", &["quorate_client::Client"], "a client that records a history never retries"),
@@ -55,6 +60,9 @@ const FORBIDDEN_WORDS: &[(&str, &[&str], &str)] = &[
 const IO: &[&str] =
     &["tokio::", "axum::", "sled::", "openraft::", "rand::", "SystemTime", "Instant", "std::fs", "std::net"];
 const CLOCKS: &[&str] = &["SystemTime", "wall_ms", "rand::"];
+/// The parts of a node that check no permission, and the ways to make up a caller.
+const UNCHECKED: &[&str] =
+    &["Registry", "Messaging", "dyn Cluster", "Backends", "CommandOptions", "Principal::with", "Credentials"];
 const CLIENT: &[&str] = &["quorate_client"];
 
 /// The files that import each other in a cycle, and why no type can simply move to end it.
@@ -219,6 +227,8 @@ fn a_planted_breach_is_found() {
         ("server/gossip/crdt/map.rs", "use super::super::contacts::Peer;"),
         ("server/http/names.rs", "use crate::{raft, net};"),
         ("server/http/names.rs", "#[cfg(feature = \"flaws\")]"),
+        ("server/http/names.rs", "use crate::registry::Registry;"),
+        ("server/service/calls.rs", "use crate::http::HttpState;"),
         ("server/net/links.rs", "use crate::cluster::Cluster;"),
         ("server/raft/state_machine.rs", "let at = UnixMillis(self.clock.wall_ms());"),
         ("server/attic/x.rs", ""),

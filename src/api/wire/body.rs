@@ -1,11 +1,10 @@
-//! The JSON bodies of names and groups. One definition writes and reads each of them.
+//! The answers about names and groups. One definition writes and reads each of them.
 //!
 //! Tokens, revisions and lease ids are strings, as they exceed 2^53. Times are RFC 3339 in UTC.
 
 use std::borrow::Cow;
 
-use serde::de::{Error, IgnoredAny};
-use serde::{Deserialize, Deserializer, Serialize};
+use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
 use super::error::DecodeError;
@@ -14,62 +13,46 @@ use crate::model::entry::{Entry, Holder, UnixMillis};
 use crate::model::ident::Mode;
 use crate::model::outcome::{EndTime, HiddenOwner};
 
-/// The request to register a name.
+/// A name with its owner, or a group with one member.
+///
+/// A name has `name`, `owner` and `registered_at`. A membership has `group`, `member` and
+/// `joined_at`.
 #[derive(Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-#[serde(deny_unknown_fields)]
-pub struct RegisterBody<'a> {
-    /// An opaque text of 1 to 512 bytes without control characters.
-    #[serde(borrow)]
-    pub owner: Cow<'a, str>,
-    /// A JSON object of at most 16 KiB. `{}` unless given.
-    #[serde(borrow, default)]
-    #[cfg_attr(feature = "openapi", schema(value_type = Option<Object>))]
-    pub meta: Option<&'a RawValue>,
-    /// The lease to bind the entry to.
+pub struct EntryBody<'a> {
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub lease: Option<String>,
-}
-
-/// The request to join a group. It may be omitted.
-#[derive(Debug, Default, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-#[serde(deny_unknown_fields)]
-pub struct JoinBody<'a> {
-    /// A JSON object of at most 16 KiB. `{}` unless given.
-    #[serde(borrow, default)]
-    #[cfg_attr(feature = "openapi", schema(value_type = Option<Object>))]
-    pub meta: Option<&'a RawValue>,
-    /// The lease to bind the membership to.
+    #[cfg_attr(feature = "openapi", schema(nullable = false))]
+    pub name: Option<Cow<'a, str>>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub lease: Option<String>,
-}
-
-/// A name and who holds it.
-#[derive(Debug, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-pub struct NameEntry<'a> {
-    #[serde(borrow)]
-    pub name: Cow<'a, str>,
-    #[serde(borrow)]
-    pub owner: Cow<'a, str>,
+    #[cfg_attr(feature = "openapi", schema(nullable = false))]
+    pub owner: Option<Cow<'a, str>>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(nullable = false))]
+    pub group: Option<Cow<'a, str>>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(nullable = false))]
+    pub member: Option<Cow<'a, str>>,
     #[serde(borrow)]
     #[cfg_attr(feature = "openapi", schema(value_type = Object))]
     pub meta: &'a RawValue,
     /// The lease that the entry ends with.
     pub lease: Option<Cow<'a, str>>,
-    /// The fencing token of this grant.
+    /// The fencing token of this grant, the same from its beginning to its end.
     #[cfg_attr(feature = "openapi", schema(value_type = String))]
     pub token: NumberText<'a>,
     /// When the entry last changed. Its ETag.
     #[cfg_attr(feature = "openapi", schema(value_type = String))]
     pub revision: NumberText<'a>,
-    /// The node at which it was registered.
+    /// The node that made the grant.
     pub node: u64,
     /// By that node's clock.
-    #[serde(with = "rfc3339")]
+    #[serde(default, skip_serializing_if = "Option::is_none", with = "rfc3339")]
     #[cfg_attr(feature = "openapi", schema(value_type = String, format = "date-time"))]
-    pub registered_at: UnixMillis,
+    pub registered_at: Option<UnixMillis>,
+    /// By that node's clock.
+    #[serde(default, skip_serializing_if = "Option::is_none", with = "rfc3339")]
+    #[cfg_attr(feature = "openapi", schema(value_type = String, format = "date-time"))]
+    pub joined_at: Option<UnixMillis>,
     /// `ap`, with `include=hidden` only: this node hides the entry, as it cannot reach the node
     /// that keeps it.
     #[serde(default, skip_serializing_if = "is_false")]
@@ -78,38 +61,6 @@ pub struct NameEntry<'a> {
     /// which this one hides.
     #[serde(borrow, default, skip_serializing_if = "Option::is_none")]
     pub hides: Option<HiddenBody<'a>>,
-}
-
-/// A member of a group.
-#[derive(Debug, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-#[cfg_attr(feature = "openapi", schema(as = Membership))]
-pub struct MemberEntry<'a> {
-    #[serde(borrow)]
-    pub group: Cow<'a, str>,
-    #[serde(borrow)]
-    pub member: Cow<'a, str>,
-    #[serde(borrow)]
-    #[cfg_attr(feature = "openapi", schema(value_type = Object))]
-    pub meta: &'a RawValue,
-    /// The lease that the membership ends with.
-    pub lease: Option<Cow<'a, str>>,
-    /// Identifies this membership, from joining to leaving.
-    #[cfg_attr(feature = "openapi", schema(value_type = String))]
-    pub token: NumberText<'a>,
-    /// When the membership last changed. Its ETag.
-    #[cfg_attr(feature = "openapi", schema(value_type = String))]
-    pub revision: NumberText<'a>,
-    /// The node at which the member joined.
-    pub node: u64,
-    /// By that node's clock.
-    #[serde(with = "rfc3339")]
-    #[cfg_attr(feature = "openapi", schema(value_type = String, format = "date-time"))]
-    pub joined_at: UnixMillis,
-    /// `ap`, with `include=hidden` only: this node hides the entry, as it cannot reach the node
-    /// that keeps it.
-    #[serde(default, skip_serializing_if = "is_false")]
-    pub hidden: bool,
 }
 
 /// A grant that is hidden for now.
@@ -122,91 +73,63 @@ pub struct HiddenBody<'a> {
     pub token: NumberText<'a>,
 }
 
-/// A name with its owner, or a group with one member.
-#[derive(Debug, Serialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-#[serde(untagged)]
-pub enum EntryBody<'a> {
-    Name(NameEntry<'a>),
-    Member(MemberEntry<'a>),
-}
-
-impl<'de: 'a, 'a> Deserialize<'de> for EntryBody<'a> {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        #[derive(Deserialize)]
-        struct Kind {
-            group: Option<IgnoredAny>,
-        }
-        // Two passes, as serde's untagged enums cannot hold raw values.
-        let body = <&'de RawValue>::deserialize(deserializer)?.get();
-        let read = || match serde_json::from_str::<Kind>(body)?.group {
-            Some(_) => serde_json::from_str(body).map(Self::Member),
-            None => serde_json::from_str(body).map(Self::Name),
-        };
-        read().map_err(D::Error::custom)
-    }
-}
-
 impl<'a> From<&'a Entry> for EntryBody<'a> {
     fn from(entry: &'a Entry) -> Self {
-        let (meta, lease) = (raw(&entry.meta), entry.lease.as_ref().map(|lease| lease.as_str().into()));
-        let (token, revision) = (NumberText::from(&entry.token), NumberText::from(&entry.revision));
-        let Entry { node, since, hidden, .. } = *entry;
-        match &entry.holder {
-            Holder::Owner(name, owner) => {
-                let (name, owner) = (name.as_str().into(), owner.as_str().into());
-                let registered_at = since;
-                let hides = None;
-                Self::Name(NameEntry { name, owner, meta, lease, token, revision, node, registered_at, hidden, hides })
-            }
-            Holder::Member(group, member) => {
-                let (group, member) = (group.as_str().into(), member.as_str().into());
-                let joined_at = since;
-                Self::Member(MemberEntry { group, member, meta, lease, token, revision, node, joined_at, hidden })
-            }
-        }
+        Self::granted(entry, None)
     }
 }
 
 impl<'a> EntryBody<'a> {
-    /// Returns the answer to a registration that hides another owner's.
-    pub fn granted(entry: &'a Entry, hidden: Option<&'a HiddenOwner>) -> Self {
-        let mut body = Self::from(entry);
-        if let (Self::Name(name), Some(HiddenOwner { owner, token })) = (&mut body, hidden) {
-            name.hides = Some(HiddenBody { owner: owner.as_str().into(), token: token.into() });
+    /// Returns the answer to a registration, which may hide another owner's.
+    pub fn granted(entry: &'a Entry, hides: Option<&'a HiddenOwner>) -> Self {
+        let (owned, joined) = match &entry.holder {
+            Holder::Owner(name, owner) => (Some((name, owner)), None),
+            Holder::Member(group, member) => (None, Some((group, member))),
+        };
+        let hidden = |of: &'a HiddenOwner| HiddenBody { owner: of.owner.as_str().into(), token: (&of.token).into() };
+        Self {
+            name: owned.map(|(name, _)| name.as_str().into()),
+            owner: owned.map(|(_, owner)| owner.as_str().into()),
+            group: joined.map(|(group, _)| group.as_str().into()),
+            member: joined.map(|(_, member)| member.as_str().into()),
+            meta: raw(&entry.meta),
+            lease: entry.lease.as_ref().map(|lease| lease.as_str().into()),
+            token: (&entry.token).into(),
+            revision: (&entry.revision).into(),
+            node: entry.node,
+            registered_at: owned.and(Some(entry.since)),
+            joined_at: joined.and(Some(entry.since)),
+            hidden: entry.hidden,
+            hides: owned.and(hides).map(hidden),
         }
-        body
     }
 
     /// Returns the entry that this body was written from.
     pub fn entry(&self, mode: Mode) -> Result<Entry, DecodeError> {
-        let (holder, meta, lease, token, revision, node, since, hidden) = match self {
-            Self::Name(body) => {
-                let holder = Holder::Owner(body.name.parse()?, body.owner.parse()?);
-                let NameEntry { meta, lease, token, revision, node, registered_at, hidden, .. } = body;
-                (holder, meta, lease, token, revision, node, registered_at, hidden)
+        let (holder, since) = match self {
+            Self { group: Some(group), member: Some(member), joined_at: Some(since), .. } => {
+                (Holder::Member(group.parse()?, member.parse()?), *since)
             }
-            Self::Member(body) => {
-                let holder = Holder::Member(body.group.parse()?, body.member.parse()?);
-                let MemberEntry { meta, lease, token, revision, node, joined_at, hidden, .. } = body;
-                (holder, meta, lease, token, revision, node, joined_at, hidden)
+            Self { group: None, name: Some(name), owner: Some(owner), registered_at: Some(since), .. } => {
+                (Holder::Owner(name.parse()?, owner.parse()?), *since)
             }
+            _ => return Err(DecodeError::NoHolder),
         };
         Ok(Entry {
             holder,
-            meta: meta.get().parse()?,
-            lease: lease.as_ref().map(|id| id.parse()).transpose()?,
-            token: token.token(mode)?,
-            revision: revision.revision(mode)?,
-            node: *node,
-            since: *since,
-            hidden: *hidden,
+            meta: self.meta.get().parse()?,
+            lease: self.lease.as_ref().map(|id| id.parse()).transpose()?,
+            token: self.token.token(mode)?,
+            revision: self.revision.revision(mode)?,
+            node: self.node,
+            since,
+            hidden: self.hidden,
         })
     }
 
     /// Returns the owner that the registration hides.
     pub fn hidden_owner(&self, mode: Mode) -> Result<Option<HiddenOwner>, DecodeError> {
-        let Self::Name(NameEntry { hides: Some(HiddenBody { owner, token }), .. }) = self else { return Ok(None) };
+        let Some(HiddenBody { owner, token }) = &self.hides else { return Ok(None) };
         Ok(Some(HiddenOwner { owner: owner.parse()?, token: token.token(mode)? }))
     }
 }
@@ -225,7 +148,6 @@ pub struct EndedBody {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct NamesBody<'a> {
     #[serde(borrow)]
-    #[cfg_attr(feature = "openapi", schema(value_type = Vec<NameEntry<'a>>))]
     pub names: Vec<EntryBody<'a>>,
     /// The `after=` of the next page; null at the end.
     pub next: Option<Cow<'a, str>>,
@@ -240,7 +162,6 @@ pub struct MembersBody<'a> {
     #[serde(borrow)]
     pub group: Cow<'a, str>,
     #[serde(borrow)]
-    #[cfg_attr(feature = "openapi", schema(value_type = Vec<MemberEntry<'a>>))]
     pub members: Vec<EntryBody<'a>>,
     /// The `after=` of the next page; null at the end.
     pub next: Option<Cow<'a, str>>,

@@ -17,6 +17,8 @@ pub enum DecodeError {
     Code(String),
     #[error("an entry is missing in the answer")]
     NoEntry,
+    #[error("an entry has name, owner and registered_at, or group, member and joined_at")]
+    NoHolder,
     #[error("{wanted} results are wanted, there are {found}")]
     Count { wanted: usize, found: usize },
     #[error("a message is to one name or one group")]

@@ -88,18 +88,21 @@ pub(super) fn parse_time(text: &str) -> Result<UnixMillis, jiff::Error> {
     Ok(UnixMillis(stamp.as_millisecond().try_into().unwrap_or(0)))
 }
 
-/// Writes and reads times.
+/// Writes and reads a time that may be missing.
 pub(super) mod rfc3339 {
     use serde::de::Error;
 
     use super::*;
 
-    pub fn serialize<S: Serializer>(at: &UnixMillis, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.collect_str(&time(*at))
+    pub fn serialize<S: Serializer>(at: &Option<UnixMillis>, serializer: S) -> Result<S::Ok, S::Error> {
+        match at {
+            Some(at) => serializer.collect_str(&time(*at)),
+            None => serializer.serialize_none(),
+        }
     }
 
-    pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<UnixMillis, D::Error> {
-        parse_time(&String::deserialize(deserializer)?).map_err(D::Error::custom)
+    pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<UnixMillis>, D::Error> {
+        parse_time(&String::deserialize(deserializer)?).map(Some).map_err(D::Error::custom)
     }
 }
 

@@ -2,7 +2,8 @@
 //!
 //! To follow a registration, read in this order:
 //!
-//! - [`body`]: the JSON bodies of names and groups
+//! - [`command`]: the requests that change names and groups
+//! - [`body`]: the answers about names and groups
 //! - [`json`]: the values that all bodies share
 //! - [`mod@write`]: from the model to bodies
 //! - [`read`]: from bodies back to the model, or to an [`error`]
@@ -20,6 +21,7 @@ pub mod batch;
 pub mod body;
 pub mod cluster;
 pub mod cluster_status;
+pub mod command;
 pub mod discovery;
 pub mod error;
 pub mod event;

@@ -1,8 +1,7 @@
 //! Writes answers and requests as JSON, straight from what the model has.
 
-use super::body::{
-    EndedBody, EntryBody, GroupBody, GroupsBody, JoinBody, MembersBody, NamesBody, ProblemBody, RegisterBody,
-};
+use super::body::{EndedBody, EntryBody, GroupBody, GroupsBody, MembersBody, NamesBody, ProblemBody};
+use super::command::{JoinBody, RegisterBody};
 use super::json::{bytes, raw};
 use super::status::{Certainty, Code, refusal_code};
 use crate::model::entry::Entry;
@@ -44,14 +43,14 @@ pub fn groups(groups: &[GroupCount], next: Option<&str>, revision: &Revision) ->
 
 /// Writes the request to register a name.
 pub fn register(owner: &Owner, meta: &Meta, lease: Option<&LeaseId>) -> Vec<u8> {
-    let lease = lease.map(LeaseId::to_string);
+    let lease = lease.map(|id| id.as_str().into());
     let body = RegisterBody { owner: owner.as_str().into(), meta: Some(raw(meta)), lease };
     bytes(64 + meta.size(), &body)
 }
 
 /// Writes the request to join a group.
 pub fn join(meta: &Meta, lease: Option<&LeaseId>) -> Vec<u8> {
-    let body = JoinBody { meta: Some(raw(meta)), lease: lease.map(LeaseId::to_string) };
+    let body = JoinBody { meta: Some(raw(meta)), lease: lease.map(|id| id.as_str().into()) };
     bytes(64 + meta.size(), &body)
 }
 

@@ -2,7 +2,7 @@
 
 use std::net::Ipv4Addr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::Ordering;
 
 use axum::body::{Body, Bytes, to_bytes};
 use axum::http::header::{
@@ -15,8 +15,8 @@ use quorate_api::Code;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
 use super::HttpState;
-use super::auth::Principal;
-use super::response::Rejection;
+use super::rejection::Rejection;
+use crate::service::{Principal, Usage};
 
 /// The default limit for bytes of bodies that a node holds at once.
 pub const BODY_BYTES_MAX_DEFAULT: usize = 256 << 20;
@@ -34,10 +34,6 @@ pub(super) enum Resource {
     /// Bytes of answers that are not sent yet.
     AnswerBytes,
 }
-
-/// The amounts taken of each resource.
-#[derive(Debug, Default)]
-pub(super) struct Usage([AtomicUsize; 3]);
 
 /// The limits of a node, and what all callers together have taken.
 ///
@@ -199,8 +195,7 @@ pub(super) fn is_known_origin(state: &HttpState, origin: &HeaderValue) -> bool {
     let same = |known: &str| known.trim_end_matches('/').eq_ignore_ascii_case(origin);
     let is_node =
         |url: &str| same(url) || (is_loopback(url) && LOOPBACK.iter().any(|name| same(&with_host(url, name))));
-    state.allow_origins.iter().any(|known| same(known))
-        || state.cluster.status().nodes.iter().filter_map(|node| node.http.as_deref()).any(is_node)
+    state.allow_origins.iter().any(|known| same(known)) || state.service.node_urls().any(|(_, url)| is_node(&url))
 }
 
 pub(super) fn foreign_origin() -> Rejection {
@@ -218,7 +213,7 @@ pub(super) fn check_host(state: &HttpState, headers: &HeaderMap) -> Result<(), R
     let same = |url: &str| split_url(url).is_some_and(|(_, known, _)| known.eq_ignore_ascii_case(host));
     if is_local_name(host)
         || state.allow_origins.iter().any(|known| same(known))
-        || state.cluster.status().nodes.iter().filter_map(|node| node.http.as_deref()).any(same)
+        || state.service.node_urls().any(|(_, url)| same(&url))
     {
         return Ok(());
     }

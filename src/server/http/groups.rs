@@ -1,112 +1,91 @@
 //! Groups: join, leave, members, list, and the members as targets for Prometheus.
 
 use axum::body::Body;
-use axum::http::Response;
+use axum::http::Method;
 use quorate_api::{
-    Action, Answer, EndedBody, FailureReason, Group, GroupsBody, JoinBody, MemberEntry, MembersBody, NodeId,
-    PAGE_LIMIT_MAX, Page, PrometheusTargetGroup, PrometheusTargets, Query, Reply,
+    Action, Answer, EndedBody, FailureReason, Group, GroupsBody, JoinBody, MembersBody, NodeId, PAGE_LIMIT_MAX, Page,
+    PrometheusTargetGroup, PrometheusTargets, Query, Reply,
 };
+use utoipa::openapi::schema::Array;
 
 use super::admission::{Permit, Resource};
-use super::auth::Principal;
-use super::mode_api::{CallInput, ModeApi, by_deadline};
-use super::openapi::{
-    AcksParam, EndProblems, EntryProblems, ForwardParam, GroupPath, IncludeParam, JoinProblems, LevelParams,
-    ListProblems, MemberPath, PageParams, PrefixParam, RevisionParam, TimeoutParam,
+use super::openapi::MEMBERSHIP;
+use super::params::{
+    AFTER, ENTRY_OPTIONS, GROUP, Kind, LIMIT, LIST_OPTIONS, MEMBER, PREFIX, Param, TOKEN, WRITE_OPTIONS,
 };
-use super::request::{self, HttpRequest};
-use super::response::{AnswerFormat, Rejection, json};
+use super::request::{HttpRequest, parse_optional_json};
+use super::response::json;
+use super::route::{ENTRY_REFUSALS, FAILURES, HandlerResult, JSON, LEASE_REFUSALS, Route, reference, response};
 use crate::registry::{QueryFailure, QueryOptions};
+use crate::service::Forbidden;
 
-const JOIN_PARAMS: [&str; 3] = ["timeout_ms", "forward", "w"];
-const LEAVE_PARAMS: [&str; 4] = ["token", "timeout_ms", "forward", "w"];
-const MEMBERSHIP_PARAMS: [&str; 7] = ["token", "timeout_ms", "consistency", "r", "min_revision", "include", "forward"];
-const MEMBERS_PARAMS: [&str; 9] =
-    ["limit", "after", "node", "timeout_ms", "consistency", "r", "min_revision", "include", "forward"];
-const LIST_PARAMS: [&str; 8] =
-    ["prefix", "limit", "after", "timeout_ms", "consistency", "r", "min_revision", "forward"];
-const HTTP_SD_PARAMS: [&str; 6] = ["timeout_ms", "consistency", "r", "min_revision", "include", "forward"];
+const NODE: Param = Param::query(
+    "node",
+    Kind::Text,
+    "Only those who joined at this node: an id, or self. Pages may then be short, or empty, before the last one.",
+);
 
-/// Joins a group. Joining again changes only the meta and the lease, and keeps the token.
-#[utoipa::path(put, path = "/groups/{group}/members/{member}", tag = "groups", request_body = Option<JoinBody<'_>>,
-    params(MemberPath, TimeoutParam, ForwardParam, AcksParam),
-    responses(
-        (status = 201, description = "A new membership.", body = MemberEntry, headers(("ETag" = String, description = "The revision of the entry, in double quotes."))),
-        (status = 200, description = "It had joined already.", body = MemberEntry, headers(("ETag" = String, description = "The revision of the entry, in double quotes."))),
-        JoinProblems,
-    ))]
-pub async fn join(api: &ModeApi, request: HttpRequest) -> Response<Body> {
-    api.command(request, &JOIN_PARAMS, membership_to_join).await
+pub fn routes() -> Vec<Route> {
+    let targets = Array::new(reference::<PrometheusTargetGroup>());
+    vec![
+        Route::new(Method::GET, "/groups", |request, _| Box::pin(list(request)))
+            .named("groups", "list_groups", "Lists groups that have members, in byte order, a page at a time.")
+            .params(&[PREFIX, LIMIT, AFTER])
+            .params(LIST_OPTIONS)
+            .answer::<GroupsBody>(200, "One page.")
+            .problems(&[FAILURES]),
+        Route::new(Method::GET, "/groups/{group}/members", |request, _| Box::pin(members(request)))
+            .named("groups", "list_members", "Lists a group's members in byte order, a page at a time.")
+            .description("A group that nobody joined is empty, not missing.")
+            .params(&[GROUP, LIMIT, AFTER, NODE])
+            .params(ENTRY_OPTIONS)
+            .answer::<MembersBody>(200, "One page.")
+            .problems(&[FAILURES]),
+        Route::new(Method::GET, "/groups/{group}/members/{member}", |request, _| Box::pin(membership(request)))
+            .named("groups", "membership", "Returns one membership.")
+            .params(&[GROUP, MEMBER, TOKEN.described("412 unless this is the current membership.")])
+            .params(ENTRY_OPTIONS)
+            .entry(200, MEMBERSHIP, "The membership.")
+            .problems(&[FAILURES, ENTRY_REFUSALS]),
+        Route::new(Method::PUT, "/groups/{group}/members/{member}", |request, body| Box::pin(join(request, body)))
+            .named("groups", "join", "Joins a group.")
+            .description("Joining again changes only the meta and the lease, and keeps the token.")
+            .params(&[GROUP, MEMBER])
+            .params(WRITE_OPTIONS)
+            .optional_body::<JoinBody>()
+            .entry(201, MEMBERSHIP, "A new membership.")
+            .entry(200, MEMBERSHIP, "It had joined already.")
+            .command_problems(&[FAILURES, LEASE_REFUSALS]),
+        Route::new(Method::DELETE, "/groups/{group}/members/{member}", |request, body| Box::pin(leave(request, body)))
+            .named("groups", "leave", "Ends a membership.")
+            .description("With a token, ends only that membership. Without a token, ends the current one.")
+            .params(&[GROUP, MEMBER, TOKEN.described("The membership that is to end.")])
+            .params(WRITE_OPTIONS)
+            .answer::<EndedBody>(200, "Ended, now or before.")
+            .command_problems(&[FAILURES, ENTRY_REFUSALS]),
+        Route::new(Method::GET, "/groups/{group}/http_sd", |request, _| Box::pin(http_sd(request)))
+            .named("groups", "http_sd", "Lists all members of a group for Prometheus' `http_sd_configs`.")
+            .description(
+                "Members that are not HOST:PORT are left out. Prometheus keeps its last targets after an error.",
+            )
+            .params(&[GROUP])
+            .params(ENTRY_OPTIONS)
+            .schema::<PrometheusTargetGroup>()
+            .response(200, response("The members, those with the same meta together.", JSON, targets))
+            .problems(&[FAILURES]),
+    ]
 }
 
-fn membership_to_join(input: &mut CallInput) -> Result<Action, Rejection> {
-    input.request.refuse_conditions()?;
-    let (group, member) = (input.request.segment(2)?, input.request.segment(0)?);
-    let sent: JoinBody = if input.body.is_empty() { JoinBody::default() } else { request::parse_json(&input.body)? };
-    let (meta, lease) = (request::parse_meta(sent.meta)?, request::parse_lease(sent.lease)?);
-    Ok(Action::Join { group, member, meta, lease })
+async fn list(request: &HttpRequest<'_>) -> HandlerResult {
+    let (options, mut params) = request.read_query()?;
+    request.query(Query::Groups { page: params.page()? }, &options).await
 }
 
-/// Ends a membership.
-#[utoipa::path(delete, path = "/groups/{group}/members/{member}", tag = "groups",
-    description = "With a token, ends only that membership. Without a token, ends the current one.",
-    params(
-        MemberPath,
-        ("token" = Option<String>, Query, description = "The membership that is to end."),
-        TimeoutParam, ForwardParam, AcksParam,
-    ),
-    responses(
-        (status = 200, description = "Ended, now or before.", body = EndedBody),
-        EndProblems,
-    ))]
-pub async fn leave(api: &ModeApi, request: HttpRequest) -> Response<Body> {
-    api.command(request, &LEAVE_PARAMS, |input| {
-        input.request.refuse_conditions()?;
-        let (group, member) = (input.request.segment(2)?, input.request.segment(0)?);
-        Ok(Action::Leave { group, member, token: input.token()? })
-    })
-    .await
-}
-
-/// Returns one membership.
-#[utoipa::path(get, path = "/groups/{group}/members/{member}", tag = "groups",
-    params(
-        MemberPath,
-        ("token" = Option<String>, Query, description = "412 unless this is the current membership."),
-        TimeoutParam, LevelParams, RevisionParam, IncludeParam, ForwardParam,
-    ),
-    responses(
-        (status = 200, description = "The membership.", body = MemberEntry, headers(("ETag" = String, description = "The revision of the entry, in double quotes."))),
-        EntryProblems,
-    ))]
-pub async fn membership(api: &ModeApi, request: HttpRequest) -> Response<Body> {
-    api.query(request, &MEMBERSHIP_PARAMS, |input| {
-        let (group, member) = (input.request.segment(2)?, input.request.segment(0)?);
-        Ok((Query::Membership { group, member, token: input.token()? }, AnswerFormat::Plain))
-    })
-    .await
-}
-
-/// Lists a group's members.
-#[utoipa::path(get, path = "/groups/{group}/members", tag = "groups",
-    summary = "Lists a group's members in byte order, a page at a time. A group that nobody joined is empty, not missing.",
-    params(
-        GroupPath, PageParams,
-        ("node" = Option<String>, Query, description = "Only those who joined at this node: an id, or self. Pages may then be short, or empty, before the last one."),
-        TimeoutParam, LevelParams, RevisionParam, IncludeParam, ForwardParam,
-    ),
-    responses(
-        (status = 200, description = "One page.", body = MembersBody),
-        ListProblems,
-    ))]
-pub async fn members(api: &ModeApi, request: HttpRequest) -> Response<Body> {
-    api.query(request, &MEMBERS_PARAMS, |input| {
-        let group: Group = input.request.segment(1)?;
-        let this_node = input.api.context.state.node;
-        let node = input.params.parsed("node", |text| parse_node(text, this_node))?;
-        Ok((Query::Members { group: group.clone(), page: input.page()?, node }, AnswerFormat::Members(group)))
-    })
-    .await
+async fn members(request: &HttpRequest<'_>) -> HandlerResult {
+    let (options, mut params) = request.read_query()?;
+    let group = request.segment(&GROUP)?;
+    let node = params.parsed(&NODE, |text| parse_node(text, request.context.state.node))?;
+    request.query(Query::Members { group, page: params.page()?, node }, &options).await
 }
 
 fn parse_node(text: &str, this_node: NodeId) -> Result<NodeId, &'static str> {
@@ -116,67 +95,60 @@ fn parse_node(text: &str, this_node: NodeId) -> Result<NodeId, &'static str> {
     }
 }
 
-/// Lists groups that have members, in byte order, a page at a time.
-#[utoipa::path(get, path = "/groups", tag = "groups",
-    params(PrefixParam, PageParams, TimeoutParam, LevelParams, RevisionParam, ForwardParam),
-    responses(
-        (status = 200, description = "One page.", body = GroupsBody),
-        ListProblems,
-    ))]
-pub async fn list(api: &ModeApi, request: HttpRequest) -> Response<Body> {
-    api.query(request, &LIST_PARAMS, |input| Ok((Query::Groups { page: input.page()? }, AnswerFormat::Plain))).await
+async fn membership(request: &HttpRequest<'_>) -> HandlerResult {
+    let (options, mut params) = request.read_query()?;
+    let (group, member) = (request.segment(&GROUP)?, request.segment(&MEMBER)?);
+    request.query(Query::Membership { group, member, token: params.token()? }, &options).await
 }
 
-/// Lists all members of a group for Prometheus' `http_sd_configs`.
-#[utoipa::path(get, path = "/groups/{group}/http_sd", tag = "groups",
-    description = "Members that are not HOST:PORT are left out. Prometheus keeps its last targets after an error.",
-    params(GroupPath, TimeoutParam, LevelParams, RevisionParam, IncludeParam, ForwardParam),
-    responses(
-        (status = 200, description = "The members, those with the same meta together.", body = Vec<PrometheusTargetGroup>),
-        ListProblems,
-    ))]
-pub async fn http_sd(api: &ModeApi, request: HttpRequest) -> Response<Body> {
-    let read = api.read_query(&request, &HTTP_SD_PARAMS, |input| {
-        let group = input.request.segment::<Group>(1)?;
-        Ok((members_after(&group, None), group))
-    });
-    let (first, group, options) = match read {
-        Ok(read) => read,
-        Err(rejection) => return api.rejected(&request.method, &rejection),
-    };
-    let targets = all_targets(api, first, group, &options, &request.caller);
-    let result = by_deadline(options.deadline, QueryFailure(FailureReason::Timeout), targets).await;
-    api.found(&request.uri, result, |targets, _| json(200, targets.json()))
+async fn join(request: &HttpRequest<'_>, body: &mut Body) -> HandlerResult {
+    let (options, _, sent) = request.read_command(body).await?;
+    let (group, member) = (request.segment(&GROUP)?, request.segment(&MEMBER)?);
+    request.execute(parse_optional_json::<JoinBody>(&sent)?.action(group, member)?, options).await
 }
 
-fn members_after(group: &Group, after: Option<String>) -> Query {
-    let page = Page { after, limit: PAGE_LIMIT_MAX, ..Page::default() };
-    Query::Members { group: group.clone(), page, node: None }
+async fn leave(request: &HttpRequest<'_>, body: &mut Body) -> HandlerResult {
+    let (options, mut params, _) = request.read_command(body).await?;
+    let (group, member) = (request.segment(&GROUP)?, request.segment(&MEMBER)?);
+    request.execute(Action::Leave { group, member, token: params.token()? }, options).await
+}
+
+async fn http_sd(request: &HttpRequest<'_>) -> HandlerResult {
+    let (options, _) = request.read_query()?;
+    let result = all_targets(request, request.segment(&GROUP)?, &options).await?;
+    Ok(request.found(result, |targets, _| json(200, targets.json())))
 }
 
 /// Reads all pages of a group's members, or fails: Prometheus would drop the targets of a missing
-/// one.
+/// one. The revision is that of the first page.
 async fn all_targets(
-    api: &ModeApi,
-    first: Query,
+    request: &HttpRequest<'_>,
     group: Group,
     options: &QueryOptions,
-    caller: &Principal,
-) -> Result<Reply<PrometheusTargets>, QueryFailure> {
-    let permit = Permit::new(&api.context.limits, caller);
+) -> Result<Result<Reply<PrometheusTargets>, QueryFailure>, Forbidden> {
+    let permit = Permit::new(&request.context.limits, request.caller);
     let mut targets = PrometheusTargets::new(group.clone());
-    let Reply { mut value, revision, provenance } = api.ask(first, options, caller).await?;
+    let (mut first, mut after) = (None, None);
     loop {
+        let page = Page { after, limit: PAGE_LIMIT_MAX, ..Page::default() };
+        let query = Query::Members { group: group.clone(), page, node: None };
+        let Reply { value, revision, provenance } =
+            match request.service().query(request.caller, request.mode, query, options).await? {
+                Ok(reply) => reply,
+                Err(failure) => return Ok(Err(failure)),
+            };
         let Answer::Entries { entries, next } = value else {
-            return Err(QueryFailure(FailureReason::Internal(format!(
-                "an answer that does not fit the question: {value:?}"
-            ))));
+            let what = format!("an answer that does not fit the question: {value:?}");
+            return Ok(Err(QueryFailure(FailureReason::Internal(what))));
         };
         let added = entries.iter().map(|entry| targets.add(entry.holder_text(), &entry.meta)).sum();
         if !permit.take(Resource::AnswerBytes, added) {
-            return Err(QueryFailure(FailureReason::Overloaded));
+            return Ok(Err(QueryFailure(FailureReason::Overloaded)));
         }
-        let Some(next) = next else { return Ok(Reply { value: targets, revision, provenance }) };
-        value = api.ask(members_after(&group, Some(next)), options, caller).await?.value;
+        let (revision, provenance) = first.unwrap_or((revision, provenance));
+        if next.is_none() {
+            return Ok(Ok(Reply { value: targets, revision, provenance }));
+        }
+        (first, after) = (Some((revision, provenance)), next);
     }
 }

@@ -1,115 +1,98 @@
 //! Messages to the owner of a name or the members of a group, and the inboxes where they arrive.
 
-use std::sync::Arc;
-
 use axum::body::Body;
-use axum::http::Response;
+use axum::http::Method;
 use futures_util::stream::{self, Stream};
 use quorate_api::{
-    Certainty, GapBody, InboxMessage, InboxMessageBody, MESSAGE_LEN_MAX, MessageBody, Owner, Recipient, Refusal,
+    Certainty, Code, GapBody, InboxMessage, InboxMessageBody, MESSAGE_LEN_MAX, MessageBody, Recipient, Refusal,
     SentBody, compact_json, sse, write,
 };
 use serde_json::value::RawValue;
 
 use super::admission::StreamKind;
-use super::auth::Principal;
-use super::mode_api::{CallInput, ModeApi};
-use super::openapi::{
-    ForwardParam, GroupPath, InboxEventSchema, InboxProblems, NamePath, OwnerPath, PublishProblems, SendProblems,
-    TimeoutParam,
-};
-use super::request::{self, HttpRequest};
-use super::response::{Rejection, event_stream, json};
-use crate::messages::{Delivery, InboxReader};
+use super::openapi::InboxEventSchema;
+use super::params::{FORWARD, GROUP, IDENT, NAME, Param, TIMEOUT};
+use super::rejection::Rejection;
+use super::request::{HttpRequest, parse_json};
+use super::response::{event_stream, json};
+use super::route::{FAILURES, HandlerResult, Route};
+use crate::messages::Delivery;
+use crate::service::VisibleInbox;
 
-const SEND_PARAMS: [&str; 2] = ["timeout_ms", "forward"];
+const OWNER: Param =
+    Param::path("owner", IDENT, "The owner or member: 1 to 512 bytes without control characters, percent-encoded.");
+const DELIVERY: &str = "It is delivered at most once, to the inboxes that are currently open on any node.";
 
-/// Sends a message to the owner of a name.
-#[utoipa::path(post, path = "/names/{name}/messages", tag = "messages", request_body = MessageBody<'_>,
-    summary = "Sends a message to the owner of the name. It is delivered at most once, to the inboxes that are currently open on any node.",
-    params(NamePath, TimeoutParam, ForwardParam),
-    responses(
-        (status = 200, description = "Sent; perhaps nobody was reading.", body = SentBody),
-        SendProblems,
-    ))]
-pub async fn send(api: &ModeApi, request: HttpRequest) -> Response<Body> {
-    send_to(api, request, |input| Ok(Recipient::Name(input.request.segment(1)?))).await
+pub fn routes() -> Vec<Route> {
+    vec![
+        Route::new(Method::POST, "/names/{name}/messages", |request, body| Box::pin(send(request, body)))
+            .named("messages", "send", "Sends a message to the owner of the name.")
+            .description(DELIVERY)
+            .params(&[NAME, TIMEOUT, FORWARD])
+            .body::<MessageBody>()
+            .answer::<SentBody>(200, "Sent; perhaps nobody was reading.")
+            .command_problems(&[FAILURES, &[Code::NotFound]]),
+        Route::new(Method::POST, "/groups/{group}/messages", |request, body| Box::pin(publish(request, body)))
+            .named("messages", "publish", "Sends a message to every member of the group.")
+            .description(DELIVERY)
+            .params(&[GROUP, TIMEOUT, FORWARD])
+            .body::<MessageBody>()
+            .answer::<SentBody>(200, "Published; perhaps nobody was reading.")
+            .command_problems(&[FAILURES]),
+        Route::new(Method::GET, "/inbox/{owner}", |request, _| Box::pin(inbox(request)))
+            .named("messages", "inbox", "Opens an inbox.")
+            .description(
+                "A stream of what is sent, from now on, to names that this owner holds and to groups that it has \
+                 joined. Every open inbox of an owner gets every message. A reader that is too slow loses messages, \
+                 and gets a `gap` event in their place.",
+            )
+            .params(&[OWNER, TIMEOUT])
+            .events::<InboxEventSchema>("The stream: events `message` (InboxMessageBody) and `gap` (GapBody)."),
+    ]
 }
 
-/// Sends a message to all members of a group.
-#[utoipa::path(post, path = "/groups/{group}/messages", tag = "messages", request_body = MessageBody<'_>,
-    summary = "Sends a message to every member of the group. It is delivered at most once, to the inboxes that are currently open on any node.",
-    params(GroupPath, TimeoutParam, ForwardParam),
-    responses(
-        (status = 200, description = "Published; perhaps nobody was reading.", body = SentBody),
-        PublishProblems,
-    ))]
-pub async fn publish(api: &ModeApi, request: HttpRequest) -> Response<Body> {
-    send_to(api, request, |input| Ok(Recipient::Group(input.request.segment(1)?))).await
+async fn send(request: &HttpRequest<'_>, body: &mut Body) -> HandlerResult {
+    send_to(request, body, || request.segment(&NAME).map(Recipient::Name)).await
+}
+
+async fn publish(request: &HttpRequest<'_>, body: &mut Body) -> HandlerResult {
+    send_to(request, body, || request.segment(&GROUP).map(Recipient::Group)).await
 }
 
 async fn send_to(
-    api: &ModeApi,
-    mut request: HttpRequest,
-    recipient: impl FnOnce(&CallInput) -> Result<Recipient, Rejection>,
-) -> Response<Body> {
-    let build = |input: &mut CallInput| {
-        input.request.refuse_conditions()?;
-        let to = recipient(input)?;
-        if !input.request.caller.may_write(to.key()) {
-            return Err(Rejection::forbidden("write", to.key()));
-        }
-        let sent: MessageBody = request::parse_json(&input.body)?;
-        if sent.message.get().len() > MESSAGE_LEN_MAX {
-            return Err(Rejection::too_large("a message may have 64 KiB at most"));
-        }
-        Ok((to, Arc::<str>::from(compact_json(sent.message.get()))))
-    };
-    let ((to, text), options) = match api.read_command(&mut request, &SEND_PARAMS, build).await {
-        Ok(read) => read,
-        Err(rejection) => return api.rejected(&request.method, &rejection),
-    };
-    let sent = api.send(to, text, &options).await;
-    api.respond(&request.uri, sent, false, |receivers, _| match receivers {
+    request: &HttpRequest<'_>,
+    body: &mut Body,
+    recipient: impl FnOnce() -> Result<Recipient, Rejection>,
+) -> HandlerResult {
+    let (options, _, sent) = request.read_command(body).await?;
+    let to = recipient()?;
+    let MessageBody { message } = parse_json(&sent)?;
+    if message.get().len() > MESSAGE_LEN_MAX {
+        return Err(Rejection::too_large("a message may have 64 KiB at most"));
+    }
+    let text = compact_json(message.get()).into();
+    let result = request.service().send(request.caller, request.mode, to, text, options.deadline).await?;
+    Ok(request.respond(result, false, |receivers, _| match receivers {
         Some(receivers) => json(200, write::bytes(32, &SentBody { receivers: *receivers })),
-        None => api.refused(&Refusal::NotFound, Some(Certainty::NotApplied)),
-    })
+        None => request.refused(&Refusal::NotFound, Some(Certainty::NotApplied)),
+    }))
 }
 
-/// Opens an inbox.
-#[utoipa::path(get, path = "/inbox/{owner}", tag = "messages",
-    summary = "Opens an inbox: a stream of what is sent, from now on, to names that this owner holds and to groups that it has joined.",
-    description = "Every open inbox of an owner gets every message. A reader that is too slow loses messages, and gets a `gap` event in their place.",
-    params(OwnerPath, TimeoutParam),
-    responses(
-        (status = 200, description = "The stream: events `message` (InboxMessageBody) and `gap` (GapBody).", body = InboxEventSchema, content_type = "text/event-stream"),
-        InboxProblems,
-    ))]
-pub async fn inbox(api: &ModeApi, request: HttpRequest) -> Response<Body> {
-    let read = || -> Result<_, Rejection> {
-        request.deadline()?;
-        let owner: Owner = request.segment(0)?;
-        Ok((owner, api.context.streams.acquire(StreamKind::Inbox)?))
-    };
-    let (owner, permit) = match read() {
-        Ok(read) => read,
-        Err(rejection) => return api.rejected(&request.method, &rejection),
-    };
-    let inbox = api.context.state.messages.open(api.mode, owner.as_str());
-    event_stream(api.mode, permit, events(inbox, request.caller))
+async fn inbox(request: &HttpRequest<'_>) -> HandlerResult {
+    request.deadline()?;
+    let owner = request.segment(&OWNER)?;
+    let permit = request.context.streams.acquire(StreamKind::Inbox)?;
+    let inbox = request.service().open_inbox(request.caller, request.mode, &owner)?;
+    Ok(event_stream(permit, events(inbox)))
 }
 
-/// Returns the events of an inbox: messages to names and groups that the caller may read.
-fn events(inbox: InboxReader, caller: Principal) -> impl Stream<Item = Vec<u8>> + Send {
-    stream::unfold((inbox, caller), |(mut inbox, caller)| async move {
-        loop {
-            let event = match inbox.next().await {
-                Delivery::Gap(lost) => sse::event("gap", None, &GapBody { lost }),
-                Delivery::Message(message) if !caller.may_read(message.to.key()) => continue,
-                Delivery::Message(message) => sse::event("message", None, &message_body(&message)),
-            };
-            return Some((event, (inbox, caller)));
-        }
+fn events(inbox: VisibleInbox) -> impl Stream<Item = Vec<u8>> + Send {
+    stream::unfold(inbox, |mut inbox| async move {
+        let event = match inbox.next().await {
+            Delivery::Gap(lost) => sse::event("gap", None, &GapBody { lost }),
+            Delivery::Message(message) => sse::event("message", None, &message_body(&message)),
+        };
+        Some((event, inbox))
     })
 }
 

@@ -1,33 +1,37 @@
 //! The HTTP API. To follow a request, read in this order:
 //!
 //! - [`mod@serve`]: connections and their timeouts, and answers while the node starts
-//! - [`mod@router`]: the table of routes, and the way of a request to its handler
+//! - [`mod@router`]: the table of routes
+//! - [`dispatch`]: the way of a request through admission to its handler
 //! - [`admission`]: web pages that may call, and limits on requests, bytes and streams
-//! - [`auth`]: credentials and the callers that they stand for
-//! - [`request`]: parameters, conditions and body of a request
-//! - [`mode_api`]: calls to the registry of one mode, each with a deadline
-//! - [`permissions`]: what a caller may change and see
-//! - [`response`]: answers, problems and streams, by the table in `wire::status`
+//! - [`auth`]: the caller of a request, by its token
+//! - [`route`], [`params`]: a route and its parameters, declared once for serving and describing
+//! - [`request`], [`rejection`]: path, parameters and body of a request, or why it is refused
+//! - [`calls`]: the steps from a request to the [`Service`] that the routes of a mode share
+//! - [`response`]: answers, problems and streams, by the table of codes
 //! - [`names`], [`groups`], [`leases`], [`batch`], [`watch`], [`messages`]: resources of each mode
 //! - [`cluster`], [`nodes`], [`health`], [`page`]: resources of the node
 //! - [`openapi`]: the description of the API
 
 mod admission;
-pub mod auth;
+mod auth;
 mod batch;
+mod calls;
 mod cluster;
+mod dispatch;
 mod groups;
 mod health;
 mod leases;
 mod messages;
-mod mode_api;
 mod names;
 mod nodes;
 mod openapi;
 mod page;
-mod permissions;
+mod params;
+mod rejection;
 mod request;
 mod response;
+mod route;
 mod router;
 mod serve;
 mod watch;
@@ -37,21 +41,17 @@ use std::sync::Arc;
 
 use axum::body::Bytes;
 use axum::http::HeaderValue;
+use quorate_api::{Mode, NodeId};
 
 pub use self::admission::BODY_BYTES_MAX_DEFAULT;
 use self::admission::{Limits, Streams};
 pub use self::messages::message_body;
 use self::page::LivePage;
-use self::router::Routes;
 pub use self::router::{HttpApi, router};
 pub use self::serve::{ApiSlot, MAX_CONNECTIONS_DEFAULT, ServeOptions, serve, serve_with};
-use quorate_api::{Mode, NodeId};
-
-use crate::cluster::Cluster;
-use crate::messages::Messaging;
-use crate::metrics::Meter;
+use self::watch::ChangeCache;
 use crate::metrics::requests::RequestCounts;
-use crate::registry::Registry;
+use crate::service::Service;
 
 /// The default limit for requests at once.
 pub const MAX_IN_FLIGHT_DEFAULT: usize = 4_096;
@@ -59,14 +59,11 @@ pub const MAX_IN_FLIGHT_DEFAULT: usize = 4_096;
 /// The default limit for streams at once.
 pub const MAX_STREAMS_DEFAULT: usize = 4_096;
 
-/// The registries and the cluster behind the API, and its settings.
+/// The service behind the API, and the settings of the API.
 pub struct HttpState {
     /// This node.
     pub node: NodeId,
-    pub cp: Arc<dyn Registry>,
-    pub ap: Arc<dyn Registry>,
-    pub messages: Arc<dyn Messaging>,
-    pub cluster: Arc<dyn Cluster>,
+    pub service: Service,
     /// The mode of paths without one, such as `/v1/names`.
     pub default_mode: Mode,
     /// Origins of web pages that may call this server, beside the nodes' own: `https://host:port`.
@@ -81,7 +78,6 @@ pub struct HttpState {
     /// Bytes of requests' bodies at once, and as many of unsent answers. Requests that need more
     /// are refused with 429.
     pub max_body_bytes: usize,
-    pub meter: Meter,
 }
 
 /// The state that all routes share.
@@ -92,20 +88,22 @@ struct ApiContext {
     limits: Arc<Limits>,
     page: LivePage,
     requests: Arc<RequestCounts>,
-    routes: Routes,
+    /// For the watches of `cp` and `ap`, by [`Mode`].
+    changes: [Arc<ChangeCache>; 2],
     /// The text of `/openapi.json`.
     description: Bytes,
 }
 
 impl ApiContext {
-    fn new(state: HttpState, routes: Routes, description: Bytes) -> Self {
+    /// `paths` are those of all routes, under which their requests are counted.
+    fn new(state: HttpState, paths: Vec<String>, description: Bytes) -> Self {
         Self {
             node: HeaderValue::from(state.node),
             streams: Streams::new(state.max_streams),
             limits: Limits::new(state.max_in_flight, state.max_body_bytes),
             page: LivePage::new(state.control),
-            requests: Arc::new(RequestCounts::new(routes.paths())),
-            routes,
+            requests: Arc::new(RequestCounts::new(paths)),
+            changes: Mode::ALL.map(|_| Arc::new(ChangeCache::new())),
             description,
             state,
         }

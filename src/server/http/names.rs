@@ -1,101 +1,104 @@
 //! Names: register, whereis, unregister, list.
 
 use axum::body::Body;
-use axum::http::Response;
-use quorate_api::{Action, EndedBody, NameEntry, NamesBody, Query, RegisterBody};
-
-use super::mode_api::{CallInput, ModeApi};
-use super::openapi::{
-    AcksParam, EndProblems, EntryProblems, ForwardParam, IncludeParam, LevelParams, ListProblems, NamePath, PageParams,
-    PrefixParam, RegisterProblems, RevisionParam, TimeoutParam,
+use axum::http::Method;
+use quorate_api::{
+    Action, Code, Condition, ConditionFields, EndedBody, IfMatch, InvalidCondition, NamesBody, Query, RegisterBody,
 };
-use super::request::{self, HttpRequest};
-use super::response::{AnswerFormat, Rejection};
 
-const REGISTER_PARAMS: [&str; 5] = ["takeover", "token", "timeout_ms", "forward", "w"];
-const UNREGISTER_PARAMS: [&str; 4] = ["token", "timeout_ms", "forward", "w"];
-const WHEREIS_PARAMS: [&str; 7] = ["token", "timeout_ms", "consistency", "r", "min_revision", "include", "forward"];
-const LIST_PARAMS: [&str; 9] =
-    ["prefix", "limit", "after", "timeout_ms", "consistency", "r", "min_revision", "include", "forward"];
+use super::openapi::NAME_ENTRY;
+use super::params::{self, AFTER, ENTRY_OPTIONS, Kind, LIMIT, NAME, PREFIX, Param, Params, TOKEN, WRITE_OPTIONS};
+use super::rejection::Rejection;
+use super::request::{HttpRequest, parse_json};
+use super::route::{ENTRY_REFUSALS, FAILURES, HandlerResult, LEASE_REFUSALS, Route};
 
-/// Registers a name.
-#[utoipa::path(put, path = "/names/{name}", tag = "names", request_body = RegisterBody<'_>,
-    description = "Only registers a free name, unless a condition is given. Conditions cannot be combined. If the same owner and lease already hold the name, only its meta changes, and the token stays the same.",
-    params(
-        NamePath,
-        ("takeover" = Option<bool>, Query, description = "Take the name away from its present owner."),
-        ("token" = Option<String>, Query, description = "Only if this is still the current token; with another owner or lease, the name is handed over."),
-        TimeoutParam, ForwardParam, AcksParam,
-        ("if-match" = Option<String>, Header, description = "\"REVISION\": only if the entry is unchanged; *: only if there is one."),
-        ("if-none-match" = Option<String>, Header, description = "*: only if there is no entry."),
-    ),
-    responses(
-        (status = 201, description = "A new grant.", body = NameEntry, headers(("ETag" = String, description = "The revision of the entry, in double quotes."))),
-        (status = 200, description = "The same owner and lease held it already.", body = NameEntry, headers(("ETag" = String, description = "The revision of the entry, in double quotes."))),
-        RegisterProblems,
-    ))]
-pub async fn register(api: &ModeApi, request: HttpRequest) -> Response<Body> {
-    api.command(request, &REGISTER_PARAMS, registration).await
+const TAKEOVER: Param = Param::query("takeover", Kind::Flag, "Take the name away from its present owner.");
+const IF_TOKEN: Param =
+    TOKEN.described("Only if this is still the current token; with another owner or lease, the name is handed over.");
+const IF_MATCH: Param =
+    Param::header("if-match", "\"REVISION\": only if the entry is unchanged; *: only if there is one.");
+const IF_NONE_MATCH: Param = Param::header("if-none-match", "*: only if there is no entry.");
+/// The refusals of a registration whose condition does not hold.
+const CONDITION_REFUSALS: &[Code] = &[Code::NameTaken, Code::TokenStale, Code::RevisionStale, Code::NameExists];
+
+pub fn routes() -> Vec<Route> {
+    vec![
+        Route::new(Method::GET, "/names", |request, _| Box::pin(list(request)))
+            .named("names", "list_names", "Lists names in byte order, a page at a time.")
+            .params(&[PREFIX, LIMIT, AFTER])
+            .params(ENTRY_OPTIONS)
+            .answer::<NamesBody>(200, "One page.")
+            .problems(&[FAILURES]),
+        Route::new(Method::GET, "/names/{name}", |request, _| Box::pin(whereis(request)))
+            .named("names", "whereis", "Returns the owner of a name.")
+            .params(&[NAME, TOKEN])
+            .params(ENTRY_OPTIONS)
+            .entry(200, NAME_ENTRY, "Who holds it.")
+            .problems(&[FAILURES, ENTRY_REFUSALS]),
+        Route::new(Method::PUT, "/names/{name}", |request, body| Box::pin(register(request, body)))
+            .named("names", "register", "Registers a name.")
+            .description(
+                "Only registers a free name, unless a condition is given. Conditions cannot be combined. If the same \
+                 owner and lease already hold the name, only its meta changes, and the token stays the same.",
+            )
+            .params(&[NAME, TAKEOVER, IF_TOKEN])
+            .params(WRITE_OPTIONS)
+            .params(&[IF_MATCH, IF_NONE_MATCH])
+            .body::<RegisterBody>()
+            .entry(201, NAME_ENTRY, "A new grant.")
+            .entry(200, NAME_ENTRY, "The same owner and lease held it already.")
+            .command_problems(&[FAILURES, LEASE_REFUSALS, CONDITION_REFUSALS]),
+        Route::new(Method::DELETE, "/names/{name}", |request, body| Box::pin(unregister(request, body)))
+            .named("names", "unregister", "Ends a registration.")
+            .description("With a token, ends only that grant. Without a token, ends the current one.")
+            .params(&[NAME, TOKEN.described("The grant that is to end.")])
+            .params(WRITE_OPTIONS)
+            .answer::<EndedBody>(200, "Ended, now or before.")
+            .command_problems(&[FAILURES, ENTRY_REFUSALS]),
+    ]
 }
 
-fn registration(input: &mut CallInput) -> Result<Action, Rejection> {
-    let name = input.request.segment(0)?;
-    let condition = input.params.condition(input.api.mode, &input.request.headers)?;
-    let sent: RegisterBody = request::parse_json(&input.body)?;
-    Ok(Action::Register {
-        name,
-        owner: sent.owner.parse().map_err(Rejection::ident)?,
-        meta: request::parse_meta(sent.meta)?,
-        lease: request::parse_lease(sent.lease)?,
-        condition,
+async fn list(request: &HttpRequest<'_>) -> HandlerResult {
+    let (options, mut params) = request.read_query()?;
+    request.query(Query::Names { page: params.page()? }, &options).await
+}
+
+async fn whereis(request: &HttpRequest<'_>) -> HandlerResult {
+    let (options, mut params) = request.read_query()?;
+    request.query(Query::Whereis { name: request.segment(&NAME)?, token: params.token()? }, &options).await
+}
+
+async fn register(request: &HttpRequest<'_>, body: &mut Body) -> HandlerResult {
+    let (options, mut params, sent) = request.read_conditional_command(body).await?;
+    let (name, condition) = (request.segment(&NAME)?, condition(request, &mut params)?);
+    request.execute(parse_json::<RegisterBody>(&sent)?.action(name, condition)?, options).await
+}
+
+async fn unregister(request: &HttpRequest<'_>, body: &mut Body) -> HandlerResult {
+    let (options, mut params, _) = request.read_command(body).await?;
+    request.execute(Action::Unregister { name: request.segment(&NAME)?, token: params.token()? }, options).await
+}
+
+/// Reads the condition of a registration. Errors name the parameters and headers as HTTP has them.
+fn condition(request: &HttpRequest, params: &mut Params) -> Result<Condition, Rejection> {
+    let (takeover, token, tag) = (params.flag(&TAKEOVER)?, params.take(&IF_TOKEN), request.header(&IF_MATCH)?);
+    let token = token.as_deref();
+    let if_match = tag.map(parse_entity_tag).transpose()?;
+    let fields = ConditionFields { takeover, token, if_match, if_none_match: request.header(&IF_NONE_MATCH)? };
+    fields.parse(request.mode).map_err(|error| match error {
+        InvalidCondition::Token(why) => params::invalid(&IF_TOKEN, token.unwrap_or_default(), why),
+        InvalidCondition::IfMatch(why) => Rejection::malformed(format!("If-Match: {}: {why}", tag.unwrap_or_default())),
+        InvalidCondition::IfNoneMatch => Rejection::malformed("If-None-Match takes * alone"),
+        InvalidCondition::Several => {
+            Rejection::malformed("takeover, token, If-Match and If-None-Match exclude one another")
+        }
     })
 }
 
-/// Ends a registration.
-#[utoipa::path(delete, path = "/names/{name}", tag = "names",
-    description = "With a token, ends only that grant. Without a token, ends the current one.",
-    params(
-        NamePath,
-        ("token" = Option<String>, Query, description = "The grant that is to end."),
-        TimeoutParam, ForwardParam, AcksParam,
-    ),
-    responses(
-        (status = 200, description = "Ended, now or before.", body = EndedBody),
-        EndProblems,
-    ))]
-pub async fn unregister(api: &ModeApi, request: HttpRequest) -> Response<Body> {
-    api.command(request, &UNREGISTER_PARAMS, |input| {
-        input.request.refuse_conditions()?;
-        Ok(Action::Unregister { name: input.request.segment(0)?, token: input.token()? })
-    })
-    .await
-}
-
-/// Returns the owner of a name.
-#[utoipa::path(get, path = "/names/{name}", tag = "names",
-    params(
-        NamePath,
-        ("token" = Option<String>, Query, description = "412 unless this is the current grant."),
-        TimeoutParam, LevelParams, RevisionParam, IncludeParam, ForwardParam,
-    ),
-    responses(
-        (status = 200, description = "Who holds it.", body = NameEntry, headers(("ETag" = String, description = "The revision of the entry, in double quotes."))),
-        EntryProblems,
-    ))]
-pub async fn whereis(api: &ModeApi, request: HttpRequest) -> Response<Body> {
-    api.query(request, &WHEREIS_PARAMS, |input| {
-        Ok((Query::Whereis { name: input.request.segment(0)?, token: input.token()? }, AnswerFormat::Plain))
-    })
-    .await
-}
-
-/// Lists names in byte order, a page at a time.
-#[utoipa::path(get, path = "/names", tag = "names",
-    params(PrefixParam, PageParams, TimeoutParam, LevelParams, RevisionParam, IncludeParam, ForwardParam),
-    responses(
-        (status = 200, description = "One page.", body = NamesBody),
-        ListProblems,
-    ))]
-pub async fn list(api: &ModeApi, request: HttpRequest) -> Response<Body> {
-    api.query(request, &LIST_PARAMS, |input| Ok((Query::Names { page: input.page()? }, AnswerFormat::Names))).await
+fn parse_entity_tag(tag: &str) -> Result<IfMatch<'_>, Rejection> {
+    match tag.strip_prefix('"').and_then(|rest| rest.strip_suffix('"')) {
+        None if tag == "*" => Ok(IfMatch::Any),
+        Some(revision) if !revision.contains('"') => Ok(IfMatch::Revision(revision)),
+        _ => Err(Rejection::malformed("If-Match takes * or one strong ETag: a revision in double quotes")),
+    }
 }

@@ -2,165 +2,163 @@
 
 use std::borrow::Cow;
 use std::convert::Infallible;
-use std::time::Instant;
 
 use axum::body::{Body, Bytes};
 use axum::http::header::{CONTENT_LENGTH, HeaderName, HeaderValue};
 use axum::http::{Method, Response};
 use futures_util::stream::{self, StreamExt};
 use quorate_api::{
-    Certainty, Code, FailureReason, LeaderBody, MemberBody, NewNodeBody, NodeId, RemovedBody, Role, SnapshotBody,
-    TransferBody, header, write,
+    Certainty, Code, LeaderBody, MemberBody, NewNodeBody, NodeId, RemovedBody, Role, SnapshotBody, TransferBody,
+    header, write,
 };
+use utoipa::openapi::schema::{KnownFormat, SchemaFormat};
 
-use super::ApiContext;
-use super::mode_api::by_deadline;
-use super::openapi::{
-    AddNodeProblems, BackupProblems, PromoteProblems, RemoveNodeProblems, SnapshotProblems, TimeoutParam,
-    TransferProblems,
-};
-use super::permissions::require_admin;
-use super::request::{self, HttpRequest};
-use super::response::{Rejection, failure, json, node_failure, typed};
+use super::params::{Kind, Param, TIMEOUT};
+use super::rejection::Rejection;
+use super::request::{HttpRequest, parse_json, parse_optional_json, read_body};
+use super::response::{json, node_failure, typed};
+use super::route::{HandlerResult, NODE_FAILURES, Route, response, text_header, text_schema};
 use crate::cluster::{Backup, ChangeRefusal, MembershipChange, MembershipOutcome};
-use crate::registry::{CommandFailure, CommandOptions};
+use crate::registry::CommandFailure;
 
+const NODE: Param = Param::path("id", Kind::Number { max: u64::MAX }, "The node's id.");
+const BINARY: &str = "application/octet-stream";
 /// The longest peer address, in bytes: a host name has 253 at most.
 const PEER_LEN_MAX: usize = 260;
+/// Reasons why the cluster cannot be changed at present, or not through this node.
+const CHANGE_REFUSALS: &[Code] = &[Code::ChangeUnderWay, Code::QuorumAtRisk, Code::NotLeader];
+/// Problems with the node that is to be changed.
+const NODE_REFUSALS: &[Code] = &[Code::NodeUnknown, Code::NodeRemoved];
 
-/// Adds a node as a learner, which gets the log of `cp` and does not vote.
-#[utoipa::path(post, path = "/v1/cluster/nodes", tag = "cluster", request_body = NewNodeBody,
-    summary = "Adds a node, as a learner: it gets the log of `cp`, and does not vote. Safe to repeat.",
-    params(TimeoutParam),
-    responses(
-        (status = 201, description = "Added.", body = MemberBody),
-        (status = 200, description = "It was there already.", body = MemberBody),
-        AddNodeProblems,
-    ))]
-pub async fn add(context: &ApiContext, request: HttpRequest) -> Response<Body> {
-    change(context, request, |_, sent| {
-        let NewNodeBody { id, peer } = request::parse_json(sent)?;
+pub fn routes() -> Vec<Route> {
+    let bytes = text_schema().format(Some(SchemaFormat::KnownFormat(KnownFormat::Binary)));
+    let file = response("The backup file. It can be checked for completeness on its own.", BINARY, bytes);
+    vec![
+        Route::new(Method::POST, "/v1/cluster/nodes", |request, body| Box::pin(add(request, body)))
+            .named(
+                "cluster",
+                "add_node",
+                "Adds a node, as a learner: it gets the log of `cp`, and does not vote. Safe to repeat.",
+            )
+            .params(&[TIMEOUT])
+            .body::<NewNodeBody>()
+            .answer::<MemberBody>(201, "Added.")
+            .answer::<MemberBody>(200, "It was there already.")
+            .command_problems(&[
+                NODE_FAILURES,
+                CHANGE_REFUSALS,
+                &[Code::NodeRemoved, Code::NodeExists, Code::NodeUnreachable],
+            ]),
+        Route::new(Method::POST, "/v1/cluster/nodes/{id}/promote", |request, body| Box::pin(promote(request, body)))
+            .named("cluster", "promote_node", "Gives a learner a vote, once it has caught up. Safe to repeat.")
+            .params(&[NODE, TIMEOUT])
+            .reads_body()
+            .answer::<MemberBody>(200, "It votes.")
+            .command_problems(&[NODE_FAILURES, CHANGE_REFUSALS, NODE_REFUSALS, &[Code::NodeBehind]]),
+        Route::new(Method::DELETE, "/v1/cluster/nodes/{id}", |request, body| Box::pin(remove(request, body)))
+            .named("cluster", "remove_node", "Removes a node for good: its id never returns. Safe to repeat.")
+            .description(
+                "A leader hands over its leadership first. Refused if too few of the remaining voters are reachable.",
+            )
+            .params(&[NODE, TIMEOUT])
+            .answer::<RemovedBody>(200, "It is removed.")
+            .command_problems(&[NODE_FAILURES, CHANGE_REFUSALS, NODE_REFUSALS, &[Code::CannotLead]]),
+        Route::new(Method::POST, "/v1/cluster/transfer-leader", |request, body| Box::pin(transfer(request, body)))
+            .named(
+                "cluster",
+                "transfer_leader",
+                "Makes a voter the leader: the given one, or else the one that is best prepared.",
+            )
+            .params(&[TIMEOUT])
+            .optional_body::<TransferBody>()
+            .answer::<LeaderBody>(200, "Who leads now.")
+            .command_problems(&[NODE_FAILURES, NODE_REFUSALS, &[Code::ChangeUnderWay, Code::CannotLead]]),
+        Route::new(Method::POST, "/v1/cluster/snapshot", |request, _| Box::pin(snapshot(request)))
+            .named(
+                "cluster",
+                "snapshot",
+                "Writes this node's `cp` table to disk now, so that its log can be shortened.",
+            )
+            .params(&[TIMEOUT])
+            .answer::<SnapshotBody>(200, "It is written.")
+            .command_problems(&[NODE_FAILURES]),
+        Route::new(Method::GET, "/v1/cluster/backup", |request, _| Box::pin(backup(request)))
+            .named(
+                "cluster",
+                "backup",
+                "Returns the whole `cp` table at one revision, no older than this call, for `quorate restore`.",
+            )
+            .params(&[TIMEOUT])
+            .response(200, file.header("Quorate-Revision", text_header("The table's revision.")))
+            .problems(&[NODE_FAILURES]),
+    ]
+}
+
+async fn add(request: &HttpRequest<'_>, body: &mut Body) -> HandlerResult {
+    change(request, body, |sent| {
+        let NewNodeBody { id, peer } = parse_json(sent)?;
         Ok(MembershipChange::Add { node: check_id(id)?, peer: check_peer(peer)? })
     })
     .await
 }
 
-/// Gives a learner a vote, once it has caught up. Safe to repeat.
-#[utoipa::path(post, path = "/v1/cluster/nodes/{id}/promote", tag = "cluster",
-    params(
-        ("id" = u64, Path, minimum = 1, description = "The node's id."),
-        TimeoutParam,
-    ),
-    responses(
-        (status = 200, description = "It votes.", body = MemberBody),
-        PromoteProblems,
-    ))]
-pub async fn promote(context: &ApiContext, request: HttpRequest) -> Response<Body> {
-    change(context, request, |path, _| Ok(MembershipChange::Promote { node: path_id(path, 1)? })).await
+async fn promote(request: &HttpRequest<'_>, body: &mut Body) -> HandlerResult {
+    change(request, body, |_| Ok(MembershipChange::Promote { node: path_id(request)? })).await
 }
 
-/// Removes a node for good: its id never returns. Safe to repeat.
-#[utoipa::path(delete, path = "/v1/cluster/nodes/{id}", tag = "cluster",
-    description = "A leader hands over its leadership first. Refused if too few of the remaining voters are reachable.",
-    params(
-        ("id" = u64, Path, minimum = 1, description = "The node's id."),
-        TimeoutParam,
-    ),
-    responses(
-        (status = 200, description = "It is removed.", body = RemovedBody),
-        RemoveNodeProblems,
-    ))]
-pub async fn remove(context: &ApiContext, request: HttpRequest) -> Response<Body> {
-    change(context, request, |path, _| Ok(MembershipChange::Remove { node: path_id(path, 0)? })).await
+async fn remove(request: &HttpRequest<'_>, body: &mut Body) -> HandlerResult {
+    change(request, body, |_| Ok(MembershipChange::Remove { node: path_id(request)? })).await
 }
 
-/// Makes a voter the leader: the given one, or else the one that is best prepared.
-#[utoipa::path(post, path = "/v1/cluster/transfer-leader", tag = "cluster", request_body = Option<TransferBody>,
-    params(TimeoutParam),
-    responses(
-        (status = 200, description = "Who leads now.", body = LeaderBody),
-        TransferProblems,
-    ))]
-pub async fn transfer_leader(context: &ApiContext, request: HttpRequest) -> Response<Body> {
-    change(context, request, |_, sent| {
-        let TransferBody { to } = if sent.is_empty() { TransferBody::default() } else { request::parse_json(sent)? };
+async fn transfer(request: &HttpRequest<'_>, body: &mut Body) -> HandlerResult {
+    change(request, body, |sent| {
+        let TransferBody { to } = parse_optional_json(sent)?;
         Ok(MembershipChange::Lead { node: to.map(check_id).transpose()? })
     })
     .await
 }
 
-/// Writes this node's `cp` table to disk now, so that its log can be shortened.
-#[utoipa::path(post, path = "/v1/cluster/snapshot", tag = "cluster",
-    params(TimeoutParam),
-    responses(
-        (status = 200, description = "It is written.", body = SnapshotBody),
-        SnapshotProblems,
-    ))]
-pub async fn snapshot(context: &ApiContext, request: HttpRequest) -> Response<Body> {
-    let deadline = match admin_deadline(&request) {
-        Ok(deadline) => deadline,
-        Err(rejection) => return rejection.respond(&request.method),
-    };
-    match by_deadline(deadline, FailureReason::Timeout, context.state.cluster.take_snapshot(deadline)).await {
-        Ok(index) => json(200, write::bytes(64, &SnapshotBody { node: context.state.node, index })),
+async fn snapshot(request: &HttpRequest<'_>) -> HandlerResult {
+    Ok(match request.service().take_snapshot(request.caller, request.deadline()?).await? {
+        Ok(index) => json(200, write::bytes(64, &SnapshotBody { node: request.context.state.node, index })),
         // The snapshot may still be written, which does no harm.
-        Err(reason) => failure(context, &request.uri, &reason, Some(Certainty::Unknown), true),
-    }
+        Err(reason) => request.failure(&reason, Some(Certainty::Unknown), true),
+    })
 }
 
-/// Returns the whole `cp` table at one revision, no older than this call, for `quorate restore`.
-#[utoipa::path(get, path = "/v1/cluster/backup", tag = "cluster",
-    params(TimeoutParam),
-    responses(
-        (status = 200, description = "The backup file. It can be checked for completeness on its own.", body = [u8], content_type = "application/octet-stream",
-            headers(("Quorate-Revision" = String, description = "The table's revision."))),
-        BackupProblems,
-    ))]
-pub async fn backup(context: &ApiContext, request: HttpRequest) -> Response<Body> {
-    let deadline = match admin_deadline(&request) {
-        Ok(deadline) => deadline,
-        Err(rejection) => return rejection.respond(&request.method),
-    };
-    match by_deadline(deadline, FailureReason::Timeout, context.state.cluster.backup(deadline)).await {
+async fn backup(request: &HttpRequest<'_>) -> HandlerResult {
+    Ok(match request.service().backup(request.caller, request.deadline()?).await? {
         Ok(Backup { revision, len, mut pieces }) => {
             let pieces = stream::poll_fn(move |cx| pieces.poll_recv(cx)).map(Ok::<_, Infallible>);
-            let mut response = typed(200, "application/octet-stream", Body::from_stream(pieces));
+            let mut response = typed(200, BINARY, Body::from_stream(pieces));
             let headers = response.headers_mut();
             headers.insert(CONTENT_LENGTH, HeaderValue::from(len));
             headers.insert(HeaderName::from_static(header::REVISION), HeaderValue::from(revision));
             response
         }
         Err(reason) => node_failure(&reason),
-    }
+    })
 }
 
-/// Changes the cluster's membership as `read` makes of the path and the body.
+/// Makes the change of the cluster's membership that `read` finds in the request and its body.
 async fn change(
-    context: &ApiContext,
-    mut request: HttpRequest,
-    read: impl FnOnce(&str, &[u8]) -> Result<MembershipChange, Rejection>,
-) -> Response<Body> {
-    let reading = async {
-        let deadline = admin_deadline(&request)?;
-        let sent = match request.method {
-            Method::DELETE => Bytes::new(),
-            _ => request::read_body(&mut request.body, &request.permit, deadline).await?,
-        };
-        Ok::<_, Rejection>((read(request.uri.path(), &sent)?, deadline))
+    request: &HttpRequest<'_>,
+    body: &mut Body,
+    read: impl FnOnce(&[u8]) -> Result<MembershipChange, Rejection>,
+) -> HandlerResult {
+    let deadline = request.deadline()?;
+    request.caller.check_admin()?;
+    let sent = match request.head.method {
+        Method::DELETE => Bytes::new(),
+        _ => read_body(body, request.permit, deadline).await?,
     };
-    let (change, deadline) = match reading.await {
-        Ok(read) => read,
-        Err(rejection) => return rejection.respond(&request.method),
-    };
-    let options = CommandOptions::new(deadline);
-    let late = CommandFailure::Unknown(FailureReason::Timeout);
-    let (reason, certainty) = match by_deadline(deadline, late, context.state.cluster.change(change, &options)).await {
-        Ok(Ok(outcome)) => return answer(outcome),
-        Ok(Err(refusal)) => return refused(&refusal).respond(&request.method),
+    let (reason, certainty) = match request.service().change_membership(request.caller, read(&sent)?, deadline).await? {
+        Ok(Ok(outcome)) => return Ok(answer(outcome)),
+        Ok(Err(refusal)) => return Err(refused(&refusal)),
         Err(CommandFailure::NotApplied(reason)) => (reason, Certainty::NotApplied),
         Err(CommandFailure::Unknown(reason)) => (reason, Certainty::Unknown),
     };
-    failure(context, &request.uri, &reason, Some(certainty), true)
+    Ok(request.failure(&reason, Some(certainty), true))
 }
 
 fn answer(outcome: MembershipOutcome) -> Response<Body> {
@@ -211,16 +209,9 @@ fn refused(refusal: &ChangeRefusal) -> Rejection {
     Rejection { code, detail }
 }
 
-/// Returns the deadline of a call that only admins may make.
-fn admin_deadline(request: &HttpRequest) -> Result<Instant, Rejection> {
-    let deadline = request.deadline()?;
-    require_admin(&request.caller)?;
-    Ok(deadline)
-}
-
 /// Parses a node's id in the path. Only the usual form will do, such as 7 and not +7 or 07.
-fn path_id(path: &str, from_end: usize) -> Result<NodeId, Rejection> {
-    let text = path.rsplit('/').nth(from_end).unwrap_or_default();
+fn path_id(request: &HttpRequest) -> Result<NodeId, Rejection> {
+    let text = request.quoted_segment(&NODE).unwrap_or_default();
     let id = text.parse().ok().filter(|id: &NodeId| id.to_string() == text);
     check_id(id.unwrap_or_default())
 }

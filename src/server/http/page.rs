@@ -11,8 +11,8 @@ use axum::http::{Response, Uri};
 use data_encoding::BASE64;
 use ring::digest::{SHA256, digest};
 
-use super::ApiContext;
 use super::request::HttpRequest;
+use super::route::HandlerResult;
 use crate::live_page;
 
 /// The text of the page, made once.
@@ -43,16 +43,16 @@ impl LivePage {
 }
 
 /// Serves the page to anybody: its text is in every copy of this program.
-pub async fn show(context: &ApiContext, request: HttpRequest) -> Response<Body> {
+pub async fn show(request: &HttpRequest<'_>) -> HandlerResult {
+    let page = &request.context.page;
     let sources = if request.caller.is_admin() {
-        let nodes = context.state.cluster.status().nodes;
-        nodes.iter().filter_map(|node| source(node.http.as_deref()?)).map(|source| format!(" {source}")).collect()
+        request.service().node_urls().filter_map(|(_, url)| source(&url)).map(|source| format!(" {source}")).collect()
     } else {
         // Callers without a token must not learn the nodes' addresses.
         " http: https:".to_owned()
     };
-    let policy = HeaderValue::try_from(context.page.policy.clone() + &sources).expect("addresses are visible ASCII");
-    let mut response = Response::new(Body::from(context.page.text.clone()));
+    let policy = HeaderValue::try_from(page.policy.clone() + &sources).expect("addresses are visible ASCII");
+    let mut response = Response::new(Body::from(page.text.clone()));
     response.headers_mut().extend([
         (CONTENT_TYPE, HeaderValue::from_static("text/html; charset=utf-8")),
         (CONTENT_SECURITY_POLICY, policy),
@@ -61,7 +61,7 @@ pub async fn show(context: &ApiContext, request: HttpRequest) -> Response<Body> 
         (REFERRER_POLICY, HeaderValue::from_static("no-referrer")),
         (CACHE_CONTROL, HeaderValue::from_static("no-store")),
     ]);
-    response
+    Ok(response)
 }
 
 /// Returns a node's address in the form of a policy, which knows no IPv6 addresses.

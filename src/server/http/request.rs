@@ -1,32 +1,24 @@
-//! Parses a request: parameters, conditions, options and the body.
+//! A request as its handler sees it: path, parameters, headers and the body.
 
-use std::borrow::Cow;
-use std::fmt::Display;
 use std::str::FromStr;
 use std::time::{Duration, Instant};
 
 use axum::body::{Body, Bytes};
-use axum::http::header::{HeaderMap, HeaderName, IF_MATCH, IF_NONE_MATCH};
-use axum::http::{Method, Uri};
+use axum::http::request::Parts;
 use http_body_util::{BodyExt, Limited};
 use hyper::body::Body as _;
-use quorate_api::path::{unquote, unquote_parameter};
-use quorate_api::{Condition, Consistency, IdentError, LeaseId, META_LEN_MAX, Meta, Mode, Revision, Token};
+use quorate_api::path::unquote;
+use quorate_api::{IdentError, Mode};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
-use serde_json::value::RawValue;
 use tokio::time::{timeout, timeout_at};
 
+use super::ApiContext;
 use super::admission::{Permit, Resource};
-use super::auth::Principal;
-use super::response::Rejection;
-use crate::registry::{CommandOptions, QueryOptions};
+use super::params::{Param, Params};
+use super::rejection::Rejection;
+use crate::service::{Principal, Service};
 
-/// The time that a call has unless it asks for another.
-const TIMEOUT_DEFAULT: Duration = Duration::from_millis(2_000);
-const TIMEOUT_MAX: Duration = Duration::from_millis(30_000);
-/// More nodes than any cluster has.
-const NODES_MAX: u64 = 1_000;
 /// The longest body, in bytes.
 const BODY_LEN_MAX: usize = 1 << 20;
 /// The part of a refused body that is read and dropped, and the time for it. If a connection is
@@ -35,238 +27,60 @@ const DISCARD_LEN_MAX: usize = 4 << 20;
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// An admitted request, with its caller and its share of this node's resources.
-pub(super) struct HttpRequest {
-    pub method: Method,
-    pub uri: Uri,
-    pub headers: HeaderMap,
-    pub body: Body,
-    pub caller: Principal,
-    pub permit: Permit,
+pub(super) struct HttpRequest<'a> {
+    pub context: &'a ApiContext,
+    pub head: &'a Parts,
+    pub caller: &'a Principal,
+    pub permit: &'a Permit,
+    /// The mode in the path, or else the server's default one.
+    pub mode: Mode,
+    /// The path of the route, such as `/v1/cp/names/{name}`.
+    pub template: &'a str,
+    /// The parameters of the route.
+    pub declared: &'a [Param],
 }
 
-impl HttpRequest {
-    /// Parses a segment of the path, counted from its end: 0 is the last one.
-    pub fn segment<T: FromStr<Err = IdentError>>(&self, from_end: usize) -> Result<T, Rejection> {
-        let quoted = self.uri.path().rsplit('/').nth(from_end).unwrap_or_default();
-        let text = unquote(quoted).map_err(|why| Rejection::malformed(format!("the path cannot be read: {why}")))?;
-        text.parse().map_err(Rejection::ident)
+impl<'a> HttpRequest<'a> {
+    pub fn service(&self) -> &'a Service {
+        &self.context.state.service
     }
 
-    /// Returns the deadline of a call that has no parameter but `timeout_ms`.
+    /// Parses the query. A route that never calls this ignores it.
+    pub fn params(&self) -> Result<Params<'a>, Rejection> {
+        Params::parse(self.head.uri.query(), self.declared, self.mode)
+    }
+
+    /// Returns the deadline of a call that has no query parameter but `timeout_ms`.
     pub fn deadline(&self) -> Result<Instant, Rejection> {
-        Params::parse(self.uri.query(), &["timeout_ms"])?.deadline(Instant::now())
+        self.params()?.deadline()
     }
 
-    /// Refuses `If-Match` and `If-None-Match`, which only registrations know. To ignore them would
-    /// do what the caller meant to prevent.
-    pub fn refuse_conditions(&self) -> Result<(), Rejection> {
-        for name in [IF_MATCH, IF_NONE_MATCH] {
-            if self.headers.contains_key(&name) {
-                return Err(Rejection::malformed(format!("{name} has no meaning here; a grant is named by token=")));
-            }
+    /// Returns a parameter of the path as it was sent, if the route has it.
+    ///
+    /// Routers decode a broken escape as plain text, and two URLs would name one key.
+    pub fn quoted_segment(&self, param: &Param) -> Option<&'a str> {
+        let is_wanted = |part: &str| part.strip_prefix('{').and_then(|rest| rest.strip_suffix('}')) == Some(param.name);
+        let mut segments = self.template.split('/').zip(self.head.uri.path().split('/'));
+        segments.find(|(part, _)| is_wanted(part)).map(|(_, segment)| segment)
+    }
+
+    /// Parses a parameter of the path.
+    pub fn segment<T: FromStr<Err = IdentError>>(&self, param: &Param) -> Result<T, Rejection> {
+        let quoted = self.quoted_segment(param).expect("a handler reads the parameters of its own path");
+        let text = unquote(quoted).map_err(|why| Rejection::malformed(format!("the path cannot be read: {why}")))?;
+        Ok(text.parse()?)
+    }
+
+    /// Returns a header that may be given once, without the space around it.
+    pub fn header(&self, Param { name, .. }: &Param) -> Result<Option<&'a str>, Rejection> {
+        let mut values = self.head.headers.get_all(*name).iter();
+        let value = values.next().map(|value| value.to_str().map(str::trim));
+        match (value, values.next()) {
+            (None, _) => Ok(None),
+            (Some(Ok(text)), None) => Ok(Some(text)),
+            (Some(Err(_)), None) => Err(Rejection::malformed(format!("{name} is not visible ASCII"))),
+            (Some(_), Some(_)) => Err(Rejection::malformed(format!("{name} is given twice"))),
         }
-        Ok(())
-    }
-}
-
-/// The query parameters of a request. Unknown and repeated ones are refused, not ignored.
-pub(super) struct Params<'q> {
-    given: Vec<(&'static str, Cow<'q, str>)>,
-}
-
-impl<'q> Params<'q> {
-    /// Parses a query string in which each known parameter may be given once.
-    pub fn parse(query: Option<&'q str>, known: &[&'static str]) -> Result<Self, Rejection> {
-        Self::parse_repeated(query, known, &[])
-    }
-
-    /// Parses a query string in which some parameters may be repeated.
-    pub fn parse_repeated(
-        query: Option<&'q str>,
-        once: &[&'static str],
-        repeated: &[&'static str],
-    ) -> Result<Self, Rejection> {
-        let mut given: Vec<(&'static str, Cow<'q, str>)> = Vec::new();
-        for pair in query.unwrap_or_default().split('&').filter(|pair| !pair.is_empty()) {
-            let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
-            let unreadable = |why| Rejection::malformed(format!("the parameter {name:?} cannot be read: {why}"));
-            let name = unquote_parameter(name).map_err(unreadable)?;
-            let Some(known) = once.iter().chain(repeated).find(|known| **known == name) else {
-                let known = [once, repeated].concat().join(", ");
-                return Err(Rejection::malformed(format!("there is no parameter {name:?} here; there are: {known}")));
-            };
-            let value = unquote_parameter(value).map_err(unreadable)?;
-            if !repeated.contains(known) && given.iter().any(|(earlier, _)| earlier == known) {
-                return Err(Rejection::malformed(format!("the parameter {known:?} is given twice")));
-            }
-            given.push((known, value));
-        }
-        Ok(Self { given })
-    }
-
-    /// Removes and returns a parameter.
-    pub fn take(&mut self, name: &'static str) -> Option<Cow<'q, str>> {
-        let at = self.given.iter().position(|(given, _)| *given == name)?;
-        Some(self.given.swap_remove(at).1)
-    }
-
-    /// Removes and returns all values of a repeated parameter, in order.
-    pub fn take_all(&mut self, name: &'static str) -> Vec<String> {
-        self.given.extract_if(.., |(given, _)| *given == name).map(|(_, value)| value.into_owned()).collect()
-    }
-
-    /// Removes and parses a parameter.
-    pub fn parsed<T, E: Display>(
-        &mut self,
-        name: &'static str,
-        parse: impl FnOnce(&str) -> Result<T, E>,
-    ) -> Result<Option<T>, Rejection> {
-        self.take(name)
-            .map(|text| parse(&text).map_err(|why| Rejection::malformed(format!("{name}={text}: {why}"))))
-            .transpose()
-    }
-
-    /// Removes and parses a whole number within bounds.
-    pub fn number(&mut self, name: &'static str, min: u64, max: u64) -> Result<Option<u64>, Rejection> {
-        self.parsed(name, |text| match text.parse::<u64>() {
-            Ok(number) if (min..=max).contains(&number) && text.bytes().all(|b| b.is_ascii_digit()) => Ok(number),
-            _ => Err(format!("it has to be a whole number from {min} to {max}")),
-        })
-    }
-
-    /// Removes and parses `true` or `false`, which is the default.
-    pub fn flag(&mut self, name: &'static str) -> Result<bool, Rejection> {
-        match self.take(name).as_deref() {
-            None | Some("false") => Ok(false),
-            Some("true") => Ok(true),
-            Some(_) => Err(Rejection::malformed(format!("{name}= is true or false"))),
-        }
-    }
-
-    /// Returns the deadline of a call that arrived at this time.
-    pub fn deadline(&mut self, arrived: Instant) -> Result<Instant, Rejection> {
-        let timeout = self.number("timeout_ms", 1, TIMEOUT_MAX.as_millis() as u64)?;
-        Ok(arrived + timeout.map_or(TIMEOUT_DEFAULT, Duration::from_millis))
-    }
-
-    /// Reads the options of a command: `timeout_ms`, `forward` (`cp`), `w` (`ap`).
-    pub fn command_options(&mut self, mode: Mode, arrived: Instant) -> Result<CommandOptions, Rejection> {
-        let acks = self.number("w", 1, NODES_MAX)?;
-        if acks.is_some() && mode == Mode::Cp {
-            return Err(Rejection::malformed("w= belongs to ap: cp always waits for a majority"));
-        }
-        Ok(CommandOptions {
-            deadline: self.deadline(arrived)?,
-            forward: self.forward(mode)?,
-            acks: acks.map_or(1, |acks| acks as usize),
-            by: None,
-        })
-    }
-
-    /// Reads the options of a query: `timeout_ms`, `consistency` with `r` (`ap`), `forward` (`cp`),
-    /// `min_revision`, `include` (`ap`).
-    pub fn query_options(&mut self, mode: Mode, arrived: Instant) -> Result<QueryOptions, Rejection> {
-        Ok(QueryOptions {
-            deadline: self.deadline(arrived)?,
-            consistency: self.consistency(mode)?,
-            forward: self.forward(mode)?,
-            min_revision: self.parsed("min_revision", |text| Revision::parse(mode, text))?,
-            include_hidden: self.include_hidden(mode)?,
-        })
-    }
-
-    fn include_hidden(&mut self, mode: Mode) -> Result<bool, Rejection> {
-        match (mode, self.take("include").as_deref()) {
-            (_, None) => Ok(false),
-            (Mode::Ap, Some("hidden")) => Ok(true),
-            (Mode::Ap, Some(_)) => Err(Rejection::malformed("include= can only be hidden")),
-            (Mode::Cp, Some(_)) => Err(Rejection::malformed("include= belongs to ap: cp hides nothing")),
-        }
-    }
-
-    fn consistency(&mut self, mode: Mode) -> Result<Consistency, Rejection> {
-        let level = self.take("consistency");
-        let nodes = self.number("r", 1, NODES_MAX)?.map(|nodes| nodes as usize);
-        match (mode, level.as_deref(), nodes) {
-            (_, None, None) => Ok(Consistency::default_of(mode)),
-            (Mode::Cp, Some("linearizable"), None) => Ok(Consistency::Linearizable),
-            (Mode::Cp, Some("stale"), None) => Ok(Consistency::Stale),
-            (Mode::Ap, Some("local"), None) => Ok(Consistency::Local),
-            (Mode::Ap, Some("quorum"), Some(nodes)) => Ok(Consistency::Quorum(nodes)),
-            (Mode::Cp, _, Some(_)) => Err(Rejection::malformed("r= belongs to ap")),
-            (Mode::Ap, Some("quorum"), None) => {
-                Err(Rejection::malformed("consistency=quorum needs r=, the number of nodes to ask"))
-            }
-            (Mode::Ap, None | Some("local"), Some(_)) => Err(Rejection::malformed("r= needs consistency=quorum")),
-            (Mode::Cp, Some("leader"), None) => Err(Rejection::malformed(
-                "consistency=leader was removed: leave the parameter out, a linearizable read is as fast",
-            )),
-            (Mode::Cp, Some(_), None) => {
-                Err(Rejection::malformed("cp has consistency=linearizable and consistency=stale"))
-            }
-            (Mode::Ap, Some(_), _) => {
-                Err(Rejection::malformed("ap has consistency=local, and consistency=quorum with r="))
-            }
-        }
-    }
-
-    /// Returns whether this node may forward the call to the leader.
-    fn forward(&mut self, mode: Mode) -> Result<bool, Rejection> {
-        match (mode, self.take("forward").as_deref()) {
-            (_, None) => Ok(true),
-            (Mode::Cp, Some("redirect")) => Ok(false),
-            (Mode::Cp, Some(_)) => Err(Rejection::malformed("forward= can only be redirect")),
-            (Mode::Ap, Some(_)) => Err(Rejection::malformed("forward= belongs to cp: ap never passes a call on")),
-        }
-    }
-
-    /// Reads the condition of a registration. There is one at most: `takeover`, `token`, `If-Match`
-    /// or `If-None-Match`.
-    pub fn condition(&mut self, mode: Mode, headers: &HeaderMap) -> Result<Condition, Rejection> {
-        let takeover = self.flag("takeover")?.then_some(Condition::Takeover);
-        let token = self.parsed("token", |text| Token::parse(mode, text))?.map(Condition::Token);
-        let unchanged = single_header(headers, &IF_MATCH)?.map(|tag| if_match(mode, tag)).transpose()?;
-        let absent = single_header(headers, &IF_NONE_MATCH)?.map(if_none_match).transpose()?;
-        let mut conditions = [takeover, token, unchanged, absent].into_iter().flatten();
-        match (conditions.next(), conditions.next()) {
-            (None, _) => Ok(Condition::Free),
-            (Some(condition), None) => Ok(condition),
-            (Some(_), Some(_)) => {
-                Err(Rejection::malformed("takeover, token, If-Match and If-None-Match exclude one another"))
-            }
-        }
-    }
-}
-
-fn single_header<'h>(headers: &'h HeaderMap, name: &HeaderName) -> Result<Option<&'h str>, Rejection> {
-    let mut values = headers.get_all(name).iter();
-    let value = values.next().map(|value| value.to_str().map(str::trim));
-    match (value, values.next()) {
-        (None, _) => Ok(None),
-        (Some(Ok(text)), None) => Ok(Some(text)),
-        (Some(Err(_)), None) => Err(Rejection::malformed(format!("{name} is not visible ASCII"))),
-        (Some(_), Some(_)) => Err(Rejection::malformed(format!("{name} is given twice"))),
-    }
-}
-
-fn if_match(mode: Mode, tag: &str) -> Result<Condition, Rejection> {
-    if tag == "*" {
-        return Ok(Condition::Present);
-    }
-    let revision = tag
-        .strip_prefix('"')
-        .and_then(|rest| rest.strip_suffix('"'))
-        .filter(|revision| !revision.contains('"'))
-        .ok_or_else(|| Rejection::malformed("If-Match takes * or one strong ETag: a revision in double quotes"))?;
-    let revision =
-        Revision::parse(mode, revision).map_err(|why| Rejection::malformed(format!("If-Match: {tag}: {why}")))?;
-    Ok(Condition::Unchanged(revision))
-}
-
-fn if_none_match(tag: &str) -> Result<Condition, Rejection> {
-    match tag {
-        "*" => Ok(Condition::Absent),
-        _ => Err(Rejection::malformed("If-None-Match takes * alone")),
     }
 }
 
@@ -346,41 +160,7 @@ pub(super) fn parse_json<'b, T: Deserialize<'b>>(body: &'b [u8]) -> Result<T, Re
     }
 }
 
-/// Parses a `meta` field. The default is an empty object.
-pub(super) fn parse_meta(raw: Option<&RawValue>) -> Result<Meta, Rejection> {
-    let Some(raw) = raw else { return Ok(Meta::empty()) };
-    if raw.get().len() > META_LEN_MAX {
-        return Err(Rejection::too_large("a meta may have 16 KiB at most"));
-    }
-    raw.get().parse().map_err(|why: IdentError| Rejection::wrong_shape(why.to_string()))
-}
-
-/// Parses a `lease` field.
-pub(super) fn parse_lease(text: Option<String>) -> Result<Option<LeaseId>, Rejection> {
-    text.map(|text| text.parse().map_err(Rejection::ident)).transpose()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn parameters_are_read_once_and_unquoted() {
-        let mut params = Params::parse(Some("prefix=a%2Fb+c&limit=7&&"), &["limit", "prefix"]).ok().unwrap();
-        assert_eq!(params.take("prefix").as_deref(), Some("a/b c"));
-        assert_eq!(params.take("prefix"), None);
-        assert_eq!(params.number("limit", 1, 7).ok().unwrap(), Some(7));
-    }
-
-    #[test]
-    fn unknown_repeated_and_unreadable_parameters_are_refused() {
-        for query in ["x=1", "limit=1&limit=1", "limit=%zz", "%6Cimit=1&limit=2", "Limit=1"] {
-            assert!(Params::parse(Some(query), &["limit"]).is_err(), "{query}");
-        }
-        for number in ["", "0", "8", "+1", "-1", "1.0", "99999999999999999999"] {
-            let query = format!("limit={}", number.replace('+', "%2B"));
-            let mut params = Params::parse(Some(&query), &["limit"]).ok().unwrap();
-            assert!(params.number("limit", 1, 7).is_err(), "{query}");
-        }
-    }
+/// Parses a body that may be omitted.
+pub(super) fn parse_optional_json<'b, T: Deserialize<'b> + Default>(body: &'b [u8]) -> Result<T, Rejection> {
+    if body.is_empty() { Ok(T::default()) } else { parse_json(body) }
 }

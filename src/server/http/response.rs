@@ -1,6 +1,5 @@
-//! Answers, problems and streams: status and headers by the table in `wire::status`.
+//! Answers, problems and streams: status and headers by the table of codes.
 
-use std::borrow::Cow;
 use std::convert::Infallible;
 use std::pin::Pin;
 use std::time::Duration;
@@ -9,21 +8,20 @@ use axum::body::{Body, Bytes};
 use axum::http::header::{
     ALLOW, CACHE_CONTROL, CONNECTION, CONTENT_TYPE, ETAG, HeaderName, HeaderValue, LOCATION, RETRY_AFTER,
 };
+use axum::http::request::Parts;
 use axum::http::{Method, Response, StatusCode, Uri};
 use futures_util::stream::{self, Stream, StreamExt};
 use quorate_api::{
-    Answer, Certainty, Code, Entry, FailureReason, Group, IdentError, Mode, NodeId, Outcome, Problem, Provenance,
-    REDIRECT_STATUS, Refusal, Reply, Revision, header, lease, outcome_status, write,
+    Answer, Certainty, Code, Entry, FailureReason, Group, NodeId, Outcome, Problem, Provenance, REDIRECT_STATUS,
+    Refusal, Reply, Revision, header, lease, outcome_status, write,
 };
 use tokio::time::timeout;
 
-use super::ApiContext;
 use super::admission::StreamPermit;
-use super::mode_api::ModeApi;
+use super::rejection::Rejection;
 use super::request::HttpRequest;
 use crate::registry::{CommandFailure, QueryFailure, WatchFailure};
 
-const MODE: HeaderName = HeaderName::from_static(header::MODE);
 const REVISION: HeaderName = HeaderName::from_static(header::REVISION);
 const PEERS: HeaderName = HeaderName::from_static(header::PEERS);
 const ACKS: HeaderName = HeaderName::from_static(header::ACKS);
@@ -36,47 +34,7 @@ const PREAMBLE: &[u8] = b"retry: 1000\n\n";
 /// A comment, which readers ignore.
 const COMMENT: &[u8] = b":\n\n";
 
-/// The reason why a request is refused before it reaches a registry.
-#[derive(Debug)]
-pub(super) struct Rejection {
-    pub code: Code,
-    pub detail: Cow<'static, str>,
-}
-
 impl Rejection {
-    pub fn malformed(detail: impl Into<Cow<'static, str>>) -> Self {
-        Self { code: Code::Malformed, detail: detail.into() }
-    }
-
-    pub fn ident(error: IdentError) -> Self {
-        Self::malformed(error.to_string())
-    }
-
-    pub fn wrong_shape(detail: impl Into<Cow<'static, str>>) -> Self {
-        Self { code: Code::WrongShape, detail: detail.into() }
-    }
-
-    pub fn forbidden(action: &str, key: &str) -> Self {
-        Self { code: Code::Forbidden, detail: format!("this credential may not {action} {key:?}").into() }
-    }
-
-    pub fn too_large(detail: &'static str) -> Self {
-        Self { code: Code::TooLarge, detail: detail.into() }
-    }
-
-    pub fn overloaded(detail: &'static str) -> Self {
-        Self { code: Code::Overloaded, detail: detail.into() }
-    }
-
-    pub fn body_late() -> Self {
-        Self { code: Code::BodyLate, detail: "nothing was done".into() }
-    }
-
-    /// Rejects a path that exists only where an operator has enabled it.
-    pub fn not_enabled(detail: &'static str) -> Self {
-        Self { code: Code::NoSuchRoute, detail: detail.into() }
-    }
-
     /// Returns the answer to a request of this method.
     pub fn respond(&self, method: &Method) -> Response<Body> {
         let outcome = is_command(method).then_some(Certainty::NotApplied);
@@ -134,7 +92,6 @@ pub(super) fn typed(status: u16, content_type: &'static str, body: impl Into<Bod
 /// The next event is made when the connection has room for it, so that nothing is kept for a slow
 /// reader.
 pub(super) fn event_stream(
-    mode: Mode,
     permit: StreamPermit,
     events: impl Stream<Item = Vec<u8>> + Send + 'static,
 ) -> Response<Body> {
@@ -152,42 +109,26 @@ pub(super) fn event_stream(
     });
     let chunks = stream::once(async { Bytes::from_static(PREAMBLE) }).chain(chunks);
     let mut response = typed(200, "text/event-stream", Body::from_stream(chunks.map(Ok::<_, Infallible>)));
-    let headers = response.headers_mut();
-    headers.insert(MODE, HeaderValue::from_static(mode.as_str()));
-    headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
+    response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
     response
 }
 
-pub(super) fn no_such_route(request: &HttpRequest) -> Response<Body> {
-    let detail = format!("{} is not a path of this API; /openapi.json lists them", request.uri.path());
-    Rejection { code: Code::NoSuchRoute, detail: detail.into() }.respond(&request.method)
+pub(super) fn no_such_route(head: &Parts) -> Response<Body> {
+    let detail = format!("{} is not a path of this API; /openapi.json lists them", head.uri.path());
+    Rejection { code: Code::NoSuchRoute, detail: detail.into() }.respond(&head.method)
 }
 
-pub(super) fn method_not_allowed(request: &HttpRequest, allowed: String) -> Response<Body> {
-    let HttpRequest { method, uri, .. } = request;
+pub(super) fn method_not_allowed(Parts { method, uri, .. }: &Parts, allowed: &HeaderValue) -> Response<Body> {
     let detail = format!("{} does not take {method}; the Allow header lists what it does", uri.path());
     let mut response = Rejection { code: Code::MethodNotAllowed, detail: detail.into() }.respond(method);
-    response.headers_mut().insert(ALLOW, ascii(allowed));
+    response.headers_mut().insert(ALLOW, allowed.clone());
     response
 }
 
-/// The JSON body for the answer to a query.
-pub(super) enum AnswerFormat {
-    Names,
-    Members(Group),
-    /// The only one that fits the answer.
-    Plain,
-}
-
-impl ModeApi {
+impl HttpRequest<'_> {
     /// Returns the answer to a command.
-    pub fn outcome(
-        &self,
-        uri: &Uri,
-        result: Result<Reply<Outcome>, CommandFailure>,
-        retry_is_safe: bool,
-    ) -> Response<Body> {
-        self.respond(uri, result, retry_is_safe, |outcome, _| {
+    pub fn outcome(&self, result: Result<Reply<Outcome>, CommandFailure>, retry_is_safe: bool) -> Response<Body> {
+        self.respond(result, retry_is_safe, |outcome, _| {
             let status = outcome_status(outcome);
             match outcome {
                 Outcome::Granted { entry, hides } => entity(status, entry, write::entry(entry, hides.as_ref())),
@@ -205,7 +146,6 @@ impl ModeApi {
     /// success.
     pub fn respond<T>(
         &self,
-        uri: &Uri,
         result: Result<Reply<T>, CommandFailure>,
         retry_is_safe: bool,
         write: impl FnOnce(&T, &Revision) -> Response<Body>,
@@ -215,42 +155,30 @@ impl ModeApi {
             Err(CommandFailure::NotApplied(reason)) => (reason, Certainty::NotApplied),
             Err(CommandFailure::Unknown(reason)) => (reason, Certainty::Unknown),
         };
-        self.failure(uri, &reason, Some(certainty), retry_is_safe)
+        self.failure(&reason, Some(certainty), retry_is_safe)
     }
 
     pub fn refused(&self, refusal: &Refusal, outcome: Option<Certainty>) -> Response<Body> {
         problem(&Problem::refused(refusal, outcome).of_mode(self.mode))
     }
 
-    /// Returns the answer to a request that is refused before it reaches the registry.
-    pub fn rejected(&self, method: &Method, rejection: &Rejection) -> Response<Body> {
-        self.of_mode(rejection.respond(method))
-    }
-
     /// Returns the answer to a watch that could not begin.
-    pub fn watch_failure(&self, uri: &Uri, failure: &WatchFailure) -> Response<Body> {
+    pub fn watch_failure(&self, failure: &WatchFailure) -> Response<Body> {
         let oldest = match failure {
             WatchFailure::Compacted { oldest } => oldest,
-            WatchFailure::Failed(reason) => return self.failure(uri, reason, None, true),
+            WatchFailure::Failed(reason) => return self.failure(reason, None, true),
         };
-        self.of_mode(problem(&Problem { oldest: Some(oldest), ..Problem::of(Code::RevisionCompacted, None) }))
+        problem(&Problem { oldest: Some(oldest), ..Problem::of(Code::RevisionCompacted, None) })
     }
 
-    /// Returns the answer to a query.
-    pub fn answer(
-        &self,
-        uri: &Uri,
-        format: &AnswerFormat,
-        result: Result<Reply<Answer>, QueryFailure>,
-    ) -> Response<Body> {
-        self.found(uri, result, |answer, revision| match (answer, format) {
+    /// Returns the answer to a query. `group` is the one whose members were asked for.
+    pub fn answer(&self, group: Option<&Group>, result: Result<Reply<Answer>, QueryFailure>) -> Response<Body> {
+        self.found(result, |answer, revision| match (answer, group) {
             (Answer::Entry(entry), _) => entity(200, entry, write::entry(entry, None)),
-            (Answer::Entries { entries, next }, AnswerFormat::Members(group)) => {
+            (Answer::Entries { entries, next }, Some(group)) => {
                 json(200, write::members(group, entries, next.as_deref(), revision))
             }
-            (Answer::Entries { entries, next }, AnswerFormat::Names | AnswerFormat::Plain) => {
-                json(200, write::names(entries, next.as_deref(), revision))
-            }
+            (Answer::Entries { entries, next }, None) => json(200, write::names(entries, next.as_deref(), revision)),
             (Answer::Groups { groups, next }, _) => json(200, write::groups(groups, next.as_deref(), revision)),
             (Answer::Lease(status), _) => json(200, lease::status(status, revision)),
             (Answer::Leases { leases, next }, _) => json(200, lease::list(leases, next.as_deref(), revision)),
@@ -261,18 +189,17 @@ impl ModeApi {
     /// Returns the answer to a query. `write` makes the body of a success.
     pub fn found<T>(
         &self,
-        uri: &Uri,
         result: Result<Reply<T>, QueryFailure>,
         write: impl FnOnce(&T, &Revision) -> Response<Body>,
     ) -> Response<Body> {
         match result {
             Ok(reply) => self.success(&reply, write),
-            Err(QueryFailure(reason)) => self.failure(uri, &reason, None, true),
+            Err(QueryFailure(reason)) => self.failure(&reason, None, true),
         }
     }
 
     fn success<T>(&self, reply: &Reply<T>, write: impl FnOnce(&T, &Revision) -> Response<Body>) -> Response<Body> {
-        let mut response = self.of_mode(write(&reply.value, &reply.revision));
+        let mut response = write(&reply.value, &reply.revision);
         let Provenance { peers, acks, staleness_ms } = &reply.provenance;
         let headers = response.headers_mut();
         headers.insert(REVISION, revision_value(&reply.revision));
@@ -288,19 +215,53 @@ impl ModeApi {
         response
     }
 
-    fn failure(
-        &self,
-        uri: &Uri,
-        reason: &FailureReason,
-        certainty: Option<Certainty>,
-        retry_is_safe: bool,
-    ) -> Response<Body> {
-        self.of_mode(failure(&self.context, uri, reason, certainty, retry_is_safe))
+    /// Returns the answer to a call that failed. `certainty` is none for queries.
+    pub fn failure(&self, reason: &FailureReason, certainty: Option<Certainty>, retry_is_safe: bool) -> Response<Body> {
+        let code = reason_code(reason);
+        let mut status = match certainty {
+            Some(certainty) => code.status(certainty),
+            None => code.query_status(),
+        };
+        let (mut leader, mut applied) = (None, None);
+        match reason {
+            FailureReason::NotLeader { leader: known } => leader = *known,
+            FailureReason::Behind { applied: reached } => applied = Some(reached),
+            FailureReason::Internal(what) => tracing::error!(what, "a call failed"),
+            FailureReason::NoLeader
+            | FailureReason::NoQuorum
+            | FailureReason::Starting
+            | FailureReason::Overloaded
+            | FailureReason::Timeout => {}
+        }
+        let leader_http = leader.and_then(|leader| self.url_of(leader));
+        let location = match &leader_http {
+            Some(base) if certainty != Some(Certainty::Unknown) => location(base, &self.head.uri),
+            _ => None,
+        };
+        if location.is_some() {
+            status = REDIRECT_STATUS;
+        }
+        let mut response = problem(&Problem {
+            status,
+            detail: detail(reason),
+            retryable: code.retryable(certainty.unwrap_or(Certainty::NotApplied), retry_is_safe),
+            leader,
+            leader_http: leader_http.as_deref(),
+            applied,
+            ..Problem::of(code, certainty)
+        });
+        let headers = response.headers_mut();
+        if let Some(location) = location {
+            headers.insert(LOCATION, location);
+        }
+        if let Some(applied) = applied {
+            headers.insert(REVISION, revision_value(applied));
+        }
+        response
     }
 
-    fn of_mode(&self, mut response: Response<Body>) -> Response<Body> {
-        response.headers_mut().insert(MODE, HeaderValue::from_static(self.mode.as_str()));
-        response
+    fn url_of(&self, node: NodeId) -> Option<String> {
+        self.service().node_urls().find(|(id, _)| *id == node).map(|(_, url)| url)
     }
 }
 
@@ -352,61 +313,6 @@ fn number(number: u64) -> HeaderValue {
 
 fn ascii(text: String) -> HeaderValue {
     HeaderValue::from_maybe_shared(Bytes::from(text)).expect("the text is visible ASCII")
-}
-
-/// Returns the answer to a call that failed. `certainty` is none for queries.
-pub(super) fn failure(
-    context: &ApiContext,
-    uri: &Uri,
-    reason: &FailureReason,
-    certainty: Option<Certainty>,
-    retry_is_safe: bool,
-) -> Response<Body> {
-    let code = reason_code(reason);
-    let mut status = match certainty {
-        Some(certainty) => code.status(certainty),
-        None => code.query_status(),
-    };
-    let (mut leader, mut applied) = (None, None);
-    match reason {
-        FailureReason::NotLeader { leader: known } => leader = *known,
-        FailureReason::Behind { applied: reached } => applied = Some(reached),
-        FailureReason::Internal(what) => tracing::error!(what, "a call failed"),
-        FailureReason::NoLeader
-        | FailureReason::NoQuorum
-        | FailureReason::Starting
-        | FailureReason::Overloaded
-        | FailureReason::Timeout => {}
-    }
-    let leader_http = leader.and_then(|leader| url_of(context, leader));
-    let location = match &leader_http {
-        Some(base) if certainty != Some(Certainty::Unknown) => location(base, uri),
-        _ => None,
-    };
-    if location.is_some() {
-        status = REDIRECT_STATUS;
-    }
-    let mut response = problem(&Problem {
-        status,
-        detail: detail(reason),
-        retryable: code.retryable(certainty.unwrap_or(Certainty::NotApplied), retry_is_safe),
-        leader,
-        leader_http: leader_http.as_deref(),
-        applied,
-        ..Problem::of(code, certainty)
-    });
-    let headers = response.headers_mut();
-    if let Some(location) = location {
-        headers.insert(LOCATION, location);
-    }
-    if let Some(applied) = applied {
-        headers.insert(REVISION, revision_value(applied));
-    }
-    response
-}
-
-fn url_of(context: &ApiContext, node: NodeId) -> Option<String> {
-    context.state.cluster.status().nodes.into_iter().find(|known| known.id == node)?.http
 }
 
 /// Returns the answer to a failed query about a node as a whole.

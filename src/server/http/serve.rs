@@ -26,8 +26,9 @@ use tokio_rustls::TlsAcceptor;
 use tokio_rustls::rustls::ServerConfig;
 
 use super::admission::is_unlimited;
+use super::rejection::Rejection;
 use super::request::discard_body;
-use super::response::{Rejection, json};
+use super::response::json;
 use super::router::HttpApi;
 use crate::metrics::Meter;
 use crate::panics::contained;

@@ -2,31 +2,144 @@
 
 use std::str::FromStr;
 use std::sync::{Arc, Mutex};
-use std::time::Instant;
 
-use axum::body::Body;
-use axum::http::Response;
-use axum::http::header::{HeaderMap, HeaderName};
+use axum::http::Method;
 use futures_util::stream::{self, Stream};
 use quorate_api::{
-    ChangeSet, Filter, IdentError, Mode, Revision, WatchEvent, WatchFrom, WatchMessage, WatchRequest, event,
+    ChangeSet, Code, Filter, IdentError, Revision, WatchEvent, WatchFrom, WatchMessage, WatchRequest, event,
 };
 use serde_json::value::RawValue;
 
 use super::admission::StreamKind;
-use super::auth::Principal;
-use super::mode_api::ModeApi;
-use super::openapi::{TimeoutParam, WatchEventSchema, WatchProblems};
-use super::permissions;
-use super::request::{HttpRequest, Params};
-use super::response::{Rejection, event_stream};
-use crate::registry::WatchStream;
+use super::openapi::WatchEventSchema;
+use super::params::{Kind, Param, Params, TIMEOUT};
+use super::rejection::Rejection;
+use super::request::HttpRequest;
+use super::response::event_stream;
+use super::route::{FAILURES, HandlerResult, Route};
+use crate::service::{Principal, VisibleWatch};
 
-const PARAMS: [&str; 3] = ["after", "initial", "timeout_ms"];
-const REPEATED_PARAMS: [&str; 4] = ["name", "name_prefix", "group", "group_prefix"];
-const LAST_EVENT_ID: HeaderName = HeaderName::from_static("last-event-id");
+const AFTER: Param =
+    Param::query("after", Kind::Text, "Resume after this position; 410 revision_compacted if it is gone.");
+const INITIAL: Param = Param::query(
+    "initial",
+    Kind::Flag,
+    "Send the present state first, as `state` events (an empty one if there is nothing) and then `synced`. \
+     Not with after.",
+);
+const NAMES: Param = Param::query("name", Kind::Repeated, "This name. This and the next three may be repeated.");
+const NAME_PREFIXES: Param = Param::query("name_prefix", Kind::Repeated, "Names with this prefix.");
+const GROUPS: Param = Param::query("group", Kind::Repeated, "This group's members.");
+const GROUP_PREFIXES: Param = Param::query("group_prefix", Kind::Repeated, "Members of groups with this prefix.");
+const LAST_EVENT_ID: Param = Param::header(
+    "last-event-id",
+    "Resume after this position. Overrides after and initial. If the position is gone, the first event is resync.",
+);
 /// Names, groups and prefixes in one filter: every event is compared with all of them.
 const FILTER_LEN_MAX: usize = 256;
+
+pub fn routes() -> Vec<Route> {
+    vec![
+        Route::new(Method::GET, "/watch", |request, _| Box::pin(watch(request)))
+            .named(
+                "watch",
+                "watch",
+                "Watches names and groups: a stream of server-sent events, until the caller hangs up.",
+            )
+            .description(
+                "Watches everything unless names, groups or prefixes are given. One `change` is one revision with all \
+                 its changes. You can resume from any `id`, on any node, with `Last-Event-ID` or `after=`. A reader \
+                 that is too slow gets `overflow` and is disconnected. A reader that reads nothing for 30 s is \
+                 disconnected without an event.",
+            )
+            .params(&[AFTER, INITIAL, TIMEOUT, NAMES, NAME_PREFIXES, GROUPS, GROUP_PREFIXES, LAST_EVENT_ID])
+            .events::<WatchEventSchema>(
+                "The stream: events `state` (StateBody), `change` (ChangesBody), and `synced`, `progress`, `stalled`, \
+                 `resync`, `overflow` (PositionBody).",
+            )
+            .problems(&[FAILURES, &[Code::RevisionCompacted]]),
+    ]
+}
+
+async fn watch(request: &HttpRequest<'_>) -> HandlerResult {
+    let mut params = request.params()?;
+    let deadline = params.deadline()?;
+    let wanted = read_watch(request, &mut params)?;
+    if let WatchFrom::After(revision) = &wanted.from {
+        request.check_revision(&AFTER, revision)?;
+    }
+    let permit = request.context.streams.acquire(StreamKind::Watch)?;
+    let (wants_state, changes) = (wanted.initial, request.context.changes[request.mode as usize].clone());
+    Ok(match request.service().watch(request.caller, request.mode, wanted, deadline).await? {
+        Ok(messages) => event_stream(permit, events(messages, wants_state, changes)),
+        Err(failure) => request.watch_failure(&failure),
+    })
+}
+
+fn read_watch(request: &HttpRequest, params: &mut Params) -> Result<WatchRequest, Rejection> {
+    let (after, initial) = (params.revision(&AFTER)?, params.flag(&INITIAL)?);
+    let filter = Filter {
+        names: readable(params.take_all(&NAMES), request.caller)?,
+        name_prefixes: params.take_all(&NAME_PREFIXES),
+        groups: readable(params.take_all(&GROUPS), request.caller)?,
+        group_prefixes: params.take_all(&GROUP_PREFIXES),
+    };
+    let len = filter.names.len() + filter.name_prefixes.len() + filter.groups.len() + filter.group_prefixes.len();
+    if len > FILTER_LEN_MAX {
+        return Err(Rejection::malformed(format!("a watch may ask for {FILTER_LEN_MAX} names, groups and prefixes")));
+    }
+    if after.is_some() && initial {
+        return Err(Rejection::malformed("after and initial exclude one another"));
+    }
+    // A browser that reconnects sends its first URL again, so the position in the header wins.
+    let (from, initial) = match (last_event_id(request)?, after) {
+        (Some(last), _) => (WatchFrom::Resume(last), false),
+        (None, Some(after)) => (WatchFrom::After(after), false),
+        (None, None) => (WatchFrom::Now, initial),
+    };
+    Ok(WatchRequest { filter, from, initial })
+}
+
+/// Parses names or groups. Refuses one that the caller may not read before the watch takes a
+/// stream; the service would refuse it too.
+fn readable<T: FromStr<Err = IdentError>>(texts: Vec<String>, caller: &Principal) -> Result<Vec<T>, Rejection> {
+    let parse = |text: String| {
+        caller.check_read(&text)?;
+        Ok(text.parse()?)
+    };
+    texts.into_iter().map(parse).collect()
+}
+
+fn last_event_id(request: &HttpRequest) -> Result<Option<Revision>, Rejection> {
+    let Some(value) = request.head.headers.get(LAST_EVENT_ID.name) else { return Ok(None) };
+    let text = value.to_str().map_err(|_| Rejection::malformed("Last-Event-ID is not visible ASCII"))?;
+    // Browsers send an empty one if no event had an id.
+    if text.is_empty() {
+        return Ok(None);
+    }
+    Revision::parse(request.mode, text).map(Some).map_err(|why| Rejection::malformed(format!("Last-Event-ID: {why}")))
+}
+
+/// Writes the messages of a watch as events.
+///
+/// If the caller wants the state, there is a `state` event before `synced` even if nothing is
+/// registered: some callers wait for it.
+fn events(messages: VisibleWatch, wants_state: bool, changes: Arc<ChangeCache>) -> impl Stream<Item = Vec<u8>> + Send {
+    stream::unfold(Some((messages, wants_state, changes)), |state| async move {
+        let (mut messages, mut wants_state, changes) = state?;
+        let message = messages.next().await?;
+        let mut sent = match &message.event {
+            WatchEvent::Change(set) => event::change_message(&changes.json(set), message.position.as_ref()),
+            _ => event::message(&message),
+        };
+        if wants_state && message.event == WatchEvent::Synced {
+            let empty = WatchMessage { event: WatchEvent::State(Vec::new()), position: None };
+            sent.splice(0..0, event::message(&empty));
+        }
+        wants_state &= !matches!(message.event, WatchEvent::State(_) | WatchEvent::Synced);
+        Some((sent, (message.event != WatchEvent::Overflow).then_some((messages, wants_state, changes))))
+    })
+}
 
 /// The JSON of the latest changes, so that a thousand watchers of everything do not each write it.
 pub(super) struct ChangeCache {
@@ -60,133 +173,6 @@ impl ChangeCache {
         }
         json
     }
-}
-
-/// Watches names and groups: a stream of server-sent events, until the caller hangs up.
-#[utoipa::path(get, path = "/watch", tag = "watch",
-    description = "Watches everything unless names, groups or prefixes are given. One `change` is one revision with all its changes. You can resume from any `id`, on any node, with `Last-Event-ID` or `after=`. A reader that is too slow gets `overflow` and is disconnected. A reader that reads nothing for 30 s is disconnected without an event.",
-    params(
-        ("name" = Option<Vec<String>>, Query, description = "This name. This and the next three may be repeated."),
-        ("name_prefix" = Option<Vec<String>>, Query, description = "Names with this prefix."),
-        ("group" = Option<Vec<String>>, Query, description = "This group's members."),
-        ("group_prefix" = Option<Vec<String>>, Query, description = "Members of groups with this prefix."),
-        ("after" = Option<String>, Query, description = "Resume after this position; 410 revision_compacted if it is gone."),
-        ("initial" = Option<bool>, Query, description = "Send the present state first, as `state` events (an empty one if there is nothing) and then `synced`. Not with after."),
-        TimeoutParam,
-        ("last-event-id" = Option<String>, Header, description = "Resume after this position. Overrides after and initial. If the position is gone, the first event is resync."),
-    ),
-    responses(
-        (status = 200, description = "The stream: events `state` (StateBody), `change` (ChangesBody), and `synced`, `progress`, `stalled`, `resync`, `overflow` (PositionBody).", body = WatchEventSchema, content_type = "text/event-stream"),
-        WatchProblems,
-    ))]
-pub async fn watch(api: &ModeApi, request: HttpRequest) -> Response<Body> {
-    let arrived = Instant::now();
-    let (wanted, deadline) = match read_watch(api.mode, &request, arrived) {
-        Ok(read) => read,
-        Err(rejection) => return api.rejected(&request.method, &rejection),
-    };
-    if let WatchFrom::After(revision) = &wanted.from
-        && let Err(rejection) = api.check_revision("after", revision)
-    {
-        return api.rejected(&request.method, &rejection);
-    }
-    let permit = match api.context.streams.acquire(StreamKind::Watch) {
-        Ok(permit) => permit,
-        Err(rejection) => return api.rejected(&request.method, &rejection),
-    };
-    let wants_state = wanted.initial;
-    match api.watch(wanted, deadline).await {
-        Ok(messages) => {
-            let events = events(messages, request.caller, wants_state, Arc::clone(&api.changes));
-            event_stream(api.mode, permit, events)
-        }
-        Err(failure) => api.watch_failure(&request.uri, &failure),
-    }
-}
-
-fn read_watch(mode: Mode, request: &HttpRequest, arrived: Instant) -> Result<(WatchRequest, Instant), Rejection> {
-    let mut params = Params::parse_repeated(request.uri.query(), &PARAMS, &REPEATED_PARAMS)?;
-    let deadline = params.deadline(arrived)?;
-    let after = params.parsed("after", |text| Revision::parse(mode, text))?;
-    let initial = params.flag("initial")?;
-    let filter = Filter {
-        names: readable(&mut params, "name", &request.caller)?,
-        name_prefixes: params.take_all("name_prefix"),
-        groups: readable(&mut params, "group", &request.caller)?,
-        group_prefixes: params.take_all("group_prefix"),
-    };
-    let len = filter.names.len() + filter.name_prefixes.len() + filter.groups.len() + filter.group_prefixes.len();
-    if len > FILTER_LEN_MAX {
-        return Err(Rejection::malformed(format!("a watch may ask for {FILTER_LEN_MAX} names, groups and prefixes")));
-    }
-    if after.is_some() && initial {
-        return Err(Rejection::malformed("after and initial exclude one another"));
-    }
-    // A browser that reconnects sends its first URL again, so the position in the header wins.
-    let (from, initial) = match (last_event_id(mode, &request.headers)?, after) {
-        (Some(last), _) => (WatchFrom::Resume(last), false),
-        (None, Some(after)) => (WatchFrom::After(after), false),
-        (None, None) => (WatchFrom::Now, initial),
-    };
-    Ok((WatchRequest { filter, from, initial }, deadline))
-}
-
-/// Parses the names or groups of a parameter. Refuses one that the caller may not read.
-fn readable<T>(params: &mut Params, parameter: &'static str, caller: &Principal) -> Result<Vec<T>, Rejection>
-where
-    T: FromStr<Err = IdentError>,
-{
-    let parse = |text: String| match caller.may_read(&text) {
-        true => text.parse().map_err(Rejection::ident),
-        false => Err(Rejection::forbidden("read", &text)),
-    };
-    params.take_all(parameter).into_iter().map(parse).collect()
-}
-
-fn last_event_id(mode: Mode, headers: &HeaderMap) -> Result<Option<Revision>, Rejection> {
-    let Some(value) = headers.get(LAST_EVENT_ID) else { return Ok(None) };
-    let text = value.to_str().map_err(|_| Rejection::malformed("Last-Event-ID is not visible ASCII"))?;
-    // Browsers send an empty one if no event had an id.
-    if text.is_empty() {
-        return Ok(None);
-    }
-    Revision::parse(mode, text).map(Some).map_err(|why| Rejection::malformed(format!("Last-Event-ID: {why}")))
-}
-
-/// Returns the events of a watch that the caller may see.
-///
-/// If the caller wants the state, there is a `state` event before `synced` even if nothing is
-/// registered: some callers wait for it.
-fn events(
-    messages: Box<dyn WatchStream>,
-    caller: Principal,
-    wants_state: bool,
-    changes: Arc<ChangeCache>,
-) -> impl Stream<Item = Vec<u8>> + Send {
-    stream::unfold(Some((messages, caller, wants_state, changes)), |state| async move {
-        let (mut messages, caller, mut wants_state, changes) = state?;
-        let mut position = None;
-        loop {
-            let mut message = messages.next().await?;
-            // Of changes with one position only the first has it, and the caller may not see that.
-            if let WatchEvent::Change(_) = message.event {
-                position = message.position.take().or(position);
-                message.position.clone_from(&position);
-            }
-            let is_last = message.event == WatchEvent::Overflow;
-            let Some(message) = permissions::visible_message(message, &caller) else { continue };
-            let mut sent = match &message.event {
-                WatchEvent::Change(set) => event::change_message(&changes.json(set), message.position.as_ref()),
-                _ => event::message(&message),
-            };
-            if wants_state && message.event == WatchEvent::Synced {
-                let empty = WatchMessage { event: WatchEvent::State(Vec::new()), position: None };
-                sent.splice(0..0, event::message(&empty));
-            }
-            wants_state &= !matches!(message.event, WatchEvent::State(_) | WatchEvent::Synced);
-            return Some((sent, (!is_last).then_some((messages, caller, wants_state, changes))));
-        }
-    })
 }
 
 #[cfg(test)]

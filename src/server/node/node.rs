@@ -28,6 +28,7 @@ use crate::net::links::{Links, NodeIdentity, NodeInfo};
 use crate::net::transport::{SystemTransport, Transport};
 use crate::raft::log::durable::update_reserve;
 use crate::raft::{self, RaftConfig, RaftNode};
+use crate::service::{Backends, Service};
 
 /// The time that a stopping node gives to the requests under way.
 const REQUESTS_TIMEOUT: Duration = Duration::from_secs(2);
@@ -180,23 +181,21 @@ impl RunningNode {
             Some(_) | None => members.clone(),
         };
         let router = MessageRouter::start(raft.registry.clone(), gossip.registry.clone(), links.clone(), receivers);
-        let mut api = http::router(HttpState {
-            messages: Arc::new(router),
-            cp: raft.registry.clone(),
-            ap: gossip.registry.clone(),
+        let (cp, ap) = (raft.registry.clone(), gossip.registry.clone());
+        let mut service = Service::new(Backends { cp, ap, messages: Arc::new(router), cluster: view, meter });
+        if let Some(credentials) = credentials {
+            service = service.with_credentials(credentials);
+        }
+        let api = http::router(HttpState {
+            service,
             node: config.id,
-            cluster: view,
             default_mode: config.mode,
             allow_origins: config.allowed_origins.clone(),
             max_in_flight: config.max_in_flight,
             max_streams: config.max_streams,
             control: config.control,
             max_body_bytes: config.security.max_body_bytes,
-            meter,
         });
-        if let Some(credentials) = credentials {
-            api = api.with_credentials(credentials);
-        }
         entry.set(api);
         waiting.send_replace(String::new());
         let reloading = reloader.start().map(|task| task.abort_handle());

@@ -18,12 +18,12 @@ use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::{MissedTickBehavior, interval};
 
 use super::flags::number;
-use crate::http::auth::{Credentials, CurrentCredentials};
 use crate::http::{BODY_BYTES_MAX_DEFAULT, MAX_CONNECTIONS_DEFAULT, ServeOptions};
 use crate::metrics::{Certificates, Meter};
 use crate::net::links::PeerSecurity;
 use crate::net::seal::{ClusterKeys, SealFlaws};
 use crate::net::tls::{self, PeerTls, TlsError};
+use crate::service::{Credentials, CurrentCredentials};
 
 /// One credential gets half of this, which is enough for the longest page or batch.
 const BODY_BYTES_MIN: u64 = 8 << 20;

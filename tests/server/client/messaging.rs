@@ -7,13 +7,13 @@ use std::time::Duration;
 
 use quorate_api::{Code, FailureReason, InboxMessage, Mode, Recipient, Refusal};
 use quorate_client::{Cause, Client, Error, Inbox, InboxUpdate};
-use quorate_server::internals::http::HttpState;
+use quorate_server::internals::http::Backends;
 use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 use tokio::time::timeout;
 
-use crate::http::support::{MemoryMessaging, Server, reference};
+use crate::http::support::{MemoryMessaging, Server, reference, reference_backends, state_of};
 use crate::nodes::{Nodes, free_port};
 
 const SOON: Duration = Duration::from_secs(30);
@@ -125,7 +125,7 @@ async fn a_message_is_sent_again_only_if_it_was_certainly_not_sent() {
 #[tokio::test]
 async fn an_inbox_continues_at_another_server_after_a_gap() {
     let post = Arc::new(MemoryMessaging::default());
-    let start = || Server::start(HttpState { messages: post.clone(), ..reference() });
+    let start = || Server::start(state_of(Backends { messages: post.clone(), ..reference_backends() }));
     let servers = [start().await, start().await];
     let urls = servers.each_ref().map(Server::url);
     let mut inbox = client(urls.each_ref().map(String::as_str)).inbox("n").unwrap();

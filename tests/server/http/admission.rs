@@ -15,7 +15,7 @@ use tokio::time::{sleep, timeout};
 
 use super::limits::{LONG, long_list, unread};
 use super::raw;
-use super::support::{Scripted, Server, reference, state};
+use super::support::{Scripted, Server, reference, state, with_credentials};
 
 const SOON: Duration = Duration::from_secs(20);
 
@@ -31,7 +31,7 @@ async fn without_a_credential_only_health_and_the_description_are_answered() {
     let (next, next_line) = credential("next");
     let credentials = Arc::new(ArcSwap::from_pointee(Credentials::parse(&line).unwrap()));
     let server =
-        Server::start_with(ServeOptions::default(), router(reference()).with_credentials(credentials.clone())).await;
+        Server::start_with(ServeOptions::default(), router(with_credentials(reference(), credentials.clone()))).await;
     let get = async |path: &str, headers: &[(&str, &str)]| raw::send(server.addr, "GET", path, headers, b"").await;
     // The `ap` registry here is starting, and any caller may know that.
     for (open, status) in
@@ -213,7 +213,7 @@ async fn a_web_page_reads_nothing_through_dns_rebinding() {
     // If the server requires credentials, the page has none.
     let (_, line) = credential("team");
     let credentials = Arc::new(ArcSwap::from_pointee(Credentials::parse(&line).unwrap()));
-    let server = Server::start_with(ServeOptions::default(), router(reference()).with_credentials(credentials)).await;
+    let server = Server::start_with(ServeOptions::default(), router(with_credentials(reference(), credentials))).await;
     assert_eq!(get_as(server.addr, "registry.example", "/v1/cp/names").await, 401);
 }
 

@@ -10,10 +10,10 @@ use quorate_api::{
 };
 use quorate_client::{Call, CallOptions, Caller, Cause, CommandError};
 use quorate_server::internals::CommandFailure;
-use quorate_server::internals::http::HttpState;
+use quorate_server::internals::http::Backends;
 
 use super::raw;
-use super::support::{FixedCluster, Scripted, Server, reference, state};
+use super::support::{FixedCluster, Scripted, Server, reference, reference_backends, state, state_of};
 
 fn register(name: &Name, owner: &str) -> Action {
     Action::Register {
@@ -102,7 +102,7 @@ async fn curls_default_headers_are_accepted() {
 #[tokio::test]
 async fn fault_routes_do_not_exist_unless_faults_are_enabled() {
     let cluster = Arc::new(FixedCluster::new(false));
-    let server = Server::start(HttpState { cluster, ..reference() }).await;
+    let server = Server::start(state_of(Backends { cluster, ..reference_backends() })).await;
     for (method, path) in
         [("GET", "/v1/faults"), ("PUT", "/v1/faults"), ("DELETE", "/v1/faults"), ("GET", "/v1/faults/probe")]
     {

@@ -12,14 +12,14 @@ use quorate_api::{
     KeepAliveReply, Mode, NodeId, Outcome, Probe, Query, Recipient, RecordId, Refusal, RejectedStatus, Reply, Revision,
     Token, WatchRequest,
 };
-use quorate_server::internals::http::HttpState;
+use quorate_server::internals::http::{Backends, HttpState};
 use quorate_server::internals::{
     Backup, ChangeRefusal, Cluster, CommandFailure, CommandOptions, InboxReader, KeepAlive, MembershipChange,
     MembershipOutcome, Messaging, QueryFailure, QueryOptions, Registry, WatchFailure, WatchStream,
 };
 
 use super::raw;
-use super::support::{Server, reference, state};
+use super::support::{Server, backends, reference, state_of, valid_body};
 
 /// Routes that make no fallible call to a registry, to messaging or to the cluster.
 const CANNOT_FAIL: [(&str, &str); 8] = [
@@ -164,21 +164,7 @@ impl Cluster for Broken {
 
 fn broken(reason: Option<FailureReason>) -> HttpState {
     let of = |mode| Arc::new(Broken(mode, reason.clone()));
-    HttpState { messages: of(Mode::Cp), cluster: of(Mode::Cp), ..state(of(Mode::Cp), of(Mode::Ap)) }
-}
-
-/// Returns a valid body for the route.
-fn body(method: &str, path: &str) -> &'static str {
-    match (method, path) {
-        (_, "/v1/cluster/nodes") => r#"{"id":4,"peer":"h:1"}"#,
-        (_, "/v1/cluster/transfer-leader") => r#"{"to":2}"#,
-        (_, "/v1/{mode}/batch") => r#"{"commands":[{"register":{"name":"a","owner":"x"}}]}"#,
-        (_, "/v1/{mode}/leases") => r#"{"ttl_ms":1000}"#,
-        (_, "/v1/{mode}/leases/keepalive") => r#"{"leases":["1"]}"#,
-        ("PUT", "/v1/{mode}/names/{name}") => r#"{"owner":"x"}"#,
-        (_, path) if path.ends_with("/messages") => r#"{"message":1}"#,
-        _ => "",
-    }
+    state_of(Backends { messages: of(Mode::Cp), cluster: of(Mode::Cp), ..backends(of(Mode::Cp), of(Mode::Ap)) })
 }
 
 /// Returns every described route that may fail, in both modes: the method, the path template, and a
@@ -231,7 +217,7 @@ async fn no_route_passes_a_failure_off_as_an_empty_answer_or_a_success() {
     for (reason, status, code) in reasons {
         let server = Server::start(broken(Some(reason))).await;
         for (method, path, asked) in &routes {
-            let answer = raw::send(server.addr, method, asked, &[], body(method, path).as_bytes()).await;
+            let answer = raw::send(server.addr, method, asked, &[], valid_body(method, path).as_bytes()).await;
             let status = match path.as_str() {
                 // It may have been started, whatever happened since.
                 "/v1/cluster/snapshot" if status != 500 => 504,
@@ -250,7 +236,7 @@ async fn no_route_waits_beyond_its_deadline_for_a_silent_registry() {
     let routes = routes().await;
     let server = Server::start(broken(None)).await;
     let ask = |(method, path, asked): &(String, String, String)| {
-        let (method, body, addr) = (method.clone(), body(method, path).as_bytes(), server.addr);
+        let (method, body, addr) = (method.clone(), valid_body(method, path).as_bytes(), server.addr);
         let asked = format!("{asked}{}timeout_ms=100", if asked.contains('?') { '&' } else { '?' });
         async move {
             let answer = raw::send(addr, &method, &asked, &[], body);

@@ -13,7 +13,7 @@ use tokio::net::{TcpSocket, TcpStream};
 use tokio::time::{sleep, timeout};
 
 use super::raw;
-use super::support::{Scripted, Server, reference, state};
+use super::support::{Scripted, Server, reference, state, with_credentials};
 
 const SOON: Duration = Duration::from_secs(20);
 const OWNER: &[u8] = br#"{"owner":"o"}"#;
@@ -105,7 +105,7 @@ async fn one_credential_gets_half_of_the_requests_and_bytes() {
     let [team, other] = created.map(|created| format!("Bearer {}", created.token));
     let mut state = reference();
     (state.max_in_flight, state.max_body_bytes) = (8, 2 << 20);
-    let api = router(state).with_credentials(credentials);
+    let api = router(with_credentials(state, credentials));
     let server = Server::start_with(ServeOptions::default(), api).await;
     let put = async |bearer: &str| {
         raw::send(server.addr, "PUT", "/v1/cp/names/b", &[("Authorization", bearer)], OWNER).await.status
@@ -134,7 +134,7 @@ async fn a_caller_who_may_not_write_there_is_refused_before_the_body_comes() {
         admin: false,
     });
     let credentials = Arc::new(ArcSwap::from_pointee(Credentials::parse(&created.line).unwrap()));
-    let server = Server::start_with(ServeOptions::default(), router(reference()).with_credentials(credentials)).await;
+    let server = Server::start_with(ServeOptions::default(), router(with_credentials(reference(), credentials))).await;
     for path in ["v1/names/x", "v1/cp/names/x", "v1/cp/groups/x/members/m", "v1/ap/names/names/messages"] {
         let method = if path.ends_with("messages") { "POST" } else { "PUT" };
         let head =

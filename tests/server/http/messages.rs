@@ -2,9 +2,11 @@
 
 use std::sync::Arc;
 
+use quorate_server::internals::http::HttpState;
+
 use super::raw;
 use super::stream::Stream;
-use super::support::{Server, reference};
+use super::support::{Server, reference, reference_backends, state_of};
 
 async fn send(server: &Server, path: &str, body: &str) -> raw::Answer {
     raw::send(server.addr, "POST", path, &[], body.as_bytes()).await
@@ -66,9 +68,9 @@ async fn a_message_without_a_recipient_or_with_a_malformed_body_is_refused() {
 
 #[tokio::test]
 async fn an_inbox_counts_against_the_stream_limit() {
-    let state = quorate_server::internals::http::HttpState { max_streams: 1, ..reference() };
-    let messages = Arc::clone(&state.messages);
-    let server = Server::start(state).await;
+    let backends = reference_backends();
+    let messages = Arc::clone(&backends.messages);
+    let server = Server::start(HttpState { max_streams: 1, ..state_of(backends) }).await;
     let first = Stream::open(server.addr, "/v1/cp/inbox/a", &[]).await;
     assert_eq!(first.status(), 200);
     let refused = raw::send(server.addr, "GET", "/v1/cp/inbox/b", &[], b"").await;

@@ -18,3 +18,4 @@ mod scripts;
 pub mod stream;
 pub mod support;
 mod watch;
+mod without_rights;

@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
+use arc_swap::ArcSwap;
 use async_trait::async_trait;
 use quorate_api::{
     Action, Answer, ApStatus, ApToken, ClusterStatus, ConflictRecord, Contender, CpStatus, DiskStatus, FailureReason,
@@ -13,8 +14,8 @@ use quorate_api::{
     WatchRequest,
 };
 use quorate_server::internals::http::{
-    BODY_BYTES_MAX_DEFAULT, HttpApi, HttpState, MAX_IN_FLIGHT_DEFAULT, MAX_STREAMS_DEFAULT, ServeOptions, router,
-    serve_with,
+    BODY_BYTES_MAX_DEFAULT, Backends, Credentials, HttpApi, HttpState, MAX_IN_FLIGHT_DEFAULT, MAX_STREAMS_DEFAULT,
+    ServeOptions, Service, router, serve_with,
 };
 use quorate_server::internals::{
     Backup, ChangeRefusal, Cluster, CommandFailure, CommandOptions, InboxQueue, InboxReader, KeepAlive,
@@ -321,27 +322,56 @@ impl Server {
     }
 }
 
-/// Returns a server state with both registries and a fixed cluster that allows faults.
-pub fn state(cp: Arc<dyn Registry>, ap: Arc<dyn Registry>) -> HttpState {
+/// Returns both registries with a fixed cluster that allows faults.
+pub fn backends(cp: Arc<dyn Registry>, ap: Arc<dyn Registry>) -> Backends {
+    let (messages, cluster) = (Arc::new(MemoryMessaging::default()), Arc::new(FixedCluster::new(true)));
+    Backends { cp, ap, messages, cluster, meter: Meter::default() }
+}
+
+/// Returns an in-memory `cp`, and an `ap` that is still starting.
+pub fn reference_backends() -> Backends {
+    backends(Arc::new(Reference::default()), Scripted::new(Mode::Ap))
+}
+
+/// Returns a server state with default settings.
+pub fn state_of(backends: Backends) -> HttpState {
     HttpState {
         node: 1,
-        messages: Arc::new(MemoryMessaging::default()),
-        cp,
-        ap,
-        cluster: Arc::new(FixedCluster::new(true)),
+        service: Service::new(backends),
         default_mode: Mode::Cp,
         allow_origins: vec!["https://console.example".to_owned()],
         max_in_flight: MAX_IN_FLIGHT_DEFAULT,
         max_streams: MAX_STREAMS_DEFAULT,
         control: None,
         max_body_bytes: BODY_BYTES_MAX_DEFAULT,
-        meter: Meter::default(),
     }
 }
 
-/// Returns a server state with an in-memory `cp`, and an `ap` that is still starting.
+pub fn state(cp: Arc<dyn Registry>, ap: Arc<dyn Registry>) -> HttpState {
+    state_of(backends(cp, ap))
+}
+
 pub fn reference() -> HttpState {
-    state(Arc::new(Reference::default()), Scripted::new(Mode::Ap))
+    state_of(reference_backends())
+}
+
+/// Returns the state of a server that requires one of these credentials.
+pub fn with_credentials(state: HttpState, credentials: Arc<ArcSwap<Credentials>>) -> HttpState {
+    HttpState { service: state.service.with_credentials(credentials), ..state }
+}
+
+/// Returns a valid body for a route, by its path in `/openapi.json`.
+pub fn valid_body(method: &str, path: &str) -> &'static str {
+    match (method, path) {
+        (_, "/v1/cluster/nodes") => r#"{"id":4,"peer":"h:1"}"#,
+        (_, "/v1/cluster/transfer-leader") => r#"{"to":2}"#,
+        (_, "/v1/{mode}/batch") => r#"{"commands":[{"register":{"name":"a","owner":"x"}}]}"#,
+        (_, "/v1/{mode}/leases") => r#"{"ttl_ms":1000}"#,
+        (_, "/v1/{mode}/leases/keepalive") => r#"{"leases":["1"]}"#,
+        ("PUT", "/v1/{mode}/names/{name}") => r#"{"owner":"x"}"#,
+        (_, path) if path.ends_with("/messages") => r#"{"message":1}"#,
+        _ => "",
+    }
 }
 
 /// Messages between inboxes in memory.

@@ -1,57 +1,59 @@
-//! The permissions of a caller: names and groups with the prefixes of its credential, and the
-//! leases that it has created. Admins, and all callers of a server without credentials, may do
-//! everything.
+//! Leaves out of lists, watches and inboxes what a caller may not read.
 
-use quorate_api::path::unquote;
 use quorate_api::{
-    Action, Answer, ChangeSet, Entry, Mode, PAGE_BYTES_MAX, Page, Query, Refusal, Reply, Subject, WatchEvent,
-    WatchMessage,
+    Answer, ChangeSet, Entry, PAGE_BYTES_MAX, Page, Query, Refusal, Reply, Revision, Subject, WatchEvent, WatchMessage,
 };
 
-use super::auth::Principal;
-use super::request::HttpRequest;
-use super::response::Rejection;
-use crate::registry::{QueryFailure, QueryOptions, Registry};
+use super::principal::Principal;
+use crate::messages::{Delivery, InboxReader};
+use crate::registry::{QueryFailure, QueryOptions, Registry, WatchStream};
 
-/// Refuses callers who are not admins, who alone may change the cluster and its faults.
-pub(super) fn require_admin(caller: &Principal) -> Result<(), Rejection> {
-    match caller.is_admin() {
-        true => Ok(()),
-        false => Err(Rejection::forbidden("change", "the cluster")),
+/// A watch that has only what its caller may read.
+pub struct VisibleWatch {
+    messages: Box<dyn WatchStream>,
+    caller: Principal,
+    /// The position of the changes that were left out since the last message.
+    skipped: Option<Revision>,
+}
+
+impl VisibleWatch {
+    pub(super) fn new(messages: Box<dyn WatchStream>, caller: Principal) -> Self {
+        Self { messages, caller, skipped: None }
+    }
+
+    /// Returns the next message, as [`WatchStream::next`] does.
+    pub async fn next(&mut self) -> Option<WatchMessage> {
+        loop {
+            let mut message = self.messages.next().await?;
+            let skipped = self.skipped.take();
+            // Of changes with one position only the first has it, and the caller may not see that.
+            if let WatchEvent::Change(_) = message.event {
+                message.position = message.position.or(skipped);
+            }
+            match visible_event(message.event, &self.caller) {
+                Some(event) => return Some(WatchMessage { event, position: message.position }),
+                None => self.skipped = message.position,
+            }
+        }
     }
 }
 
-/// Refuses a command by the name or group in its path, so that its body need not be read.
-pub(super) fn check_path(request: &HttpRequest) -> Result<(), Rejection> {
-    // The path begins with `/v1` and perhaps a mode.
-    let segments = request.uri.path().split('/').skip(2);
-    let mut segments = segments.skip_while(|segment| segment.parse::<Mode>().is_ok());
-    let (Some("names" | "groups"), Some(quoted)) = (segments.next(), segments.next()) else { return Ok(()) };
-    match unquote(quoted) {
-        Ok(key) if !request.caller.may_write(&key) => Err(Rejection::forbidden("write", &key)),
-        // The handler refuses what cannot be read.
-        Ok(_) | Err(_) => Ok(()),
+/// An inbox that has only the messages to names and groups that its caller may read.
+pub struct VisibleInbox {
+    pub(super) inbox: InboxReader,
+    pub(super) caller: Principal,
+}
+
+impl VisibleInbox {
+    /// Returns the next message or gap. A cancelled call loses nothing.
+    pub async fn next(&mut self) -> Delivery {
+        loop {
+            match self.inbox.next().await {
+                Delivery::Message(message) if !self.caller.may_read(message.to.key()) => {}
+                delivery => return delivery,
+            }
+        }
     }
-}
-
-pub(super) fn check_action(caller: &Principal, action: &Action) -> Result<(), Rejection> {
-    let key = match action {
-        Action::Register { name, .. } | Action::Unregister { name, .. } => name.as_str(),
-        Action::Join { group, .. } | Action::Leave { group, .. } => group.as_str(),
-        // Only the registry knows who made a lease.
-        Action::CreateLease { .. } | Action::RevokeLease { .. } => return Ok(()),
-    };
-    if caller.may_write(key) { Ok(()) } else { Err(Rejection::forbidden("write", key)) }
-}
-
-/// Refuses a query for something that the caller may not see. Lists are filtered instead.
-pub(super) fn check_query(caller: &Principal, query: &Query) -> Result<(), Rejection> {
-    let key = match query {
-        Query::Whereis { name, .. } => name.as_str(),
-        Query::Membership { group, .. } | Query::Members { group, .. } => group.as_str(),
-        Query::Names { .. } | Query::Groups { .. } | Query::Lease { .. } | Query::Leases { .. } => return Ok(()),
-    };
-    if caller.may_read(key) { Ok(()) } else { Err(Rejection::forbidden("read", key)) }
 }
 
 /// Returns the answer to a query as far as a caller who is no admin may see it.
@@ -74,10 +76,8 @@ pub(super) async fn query(
             return Ok(reply);
         }
     };
-    match caller.readable() {
-        Some(prefixes) => list_readable(registry, page, readable_pages(page, prefixes), list, options).await,
-        None => registry.query(query, options).await,
-    }
+    let pages = readable_pages(page, caller.readable().collect());
+    list_readable(registry, page, pages, list, options).await
 }
 
 fn hide_foreign_lease(answer: &mut Answer, caller: &Principal) {
@@ -95,12 +95,12 @@ fn hide_foreign_lease(answer: &mut Answer, caller: &Principal) {
     }
 }
 
-/// Returns the part of a watch's message that the caller may see, if there is any.
-pub(super) fn visible_message(mut message: WatchMessage, caller: &Principal) -> Option<WatchMessage> {
+/// Returns the part of a watch's event that the caller may see, if there is any.
+fn visible_event(mut event: WatchEvent, caller: &Principal) -> Option<WatchEvent> {
     if caller.is_admin() {
-        return Some(message);
+        return Some(event);
     }
-    match &mut message.event {
+    match &mut event {
         WatchEvent::State(entries) => entries.retain(|entry| may_read(caller, entry)),
         WatchEvent::Change(set) => *set = ChangeSet::part(set, |subject| caller.may_read(key(subject)))?,
         WatchEvent::Synced
@@ -109,7 +109,7 @@ pub(super) fn visible_message(mut message: WatchMessage, caller: &Principal) -> 
         | WatchEvent::Resync
         | WatchEvent::Overflow => {}
     }
-    Some(message)
+    Some(event)
 }
 
 fn may_read(caller: &Principal, entry: &Entry) -> bool {

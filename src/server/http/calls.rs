@@ -1,0 +1,91 @@
+//! The steps that the routes of a mode share: read the options and the body, call the service, and
+//! write the answer.
+
+use axum::body::{Body, Bytes};
+use axum::http::Method;
+use axum::http::header::{IF_MATCH, IF_NONE_MATCH};
+use quorate_api::path::unquote;
+use quorate_api::{Action, Query, Revision};
+
+use super::params::{self, GROUP, MIN_REVISION, NAME, Param, Params};
+use super::rejection::Rejection;
+use super::request::{HttpRequest, read_body, refuse_body};
+use super::route::HandlerResult;
+use crate::registry::QueryOptions;
+use crate::service::WriteOptions;
+
+impl<'a> HttpRequest<'a> {
+    /// Reads a request that may change something: its options, the other parameters, and the body.
+    pub async fn read_conditional_command(
+        &self,
+        body: &mut Body,
+    ) -> Result<(WriteOptions, Params<'a>, Bytes), Rejection> {
+        let mut params = self.params()?;
+        let options = params.write_options()?;
+        let sent = match self.check_key() {
+            Err(forbidden) => return Err(refuse_body(body, forbidden).await),
+            // The body of a DELETE has no meaning.
+            Ok(()) if self.head.method == Method::DELETE => Bytes::new(),
+            Ok(()) => read_body(body, self.permit, options.deadline).await?,
+        };
+        Ok((options, params, sent))
+    }
+
+    /// Reads a command that knows neither `If-Match` nor `If-None-Match`. To ignore them would do
+    /// what the caller meant to prevent.
+    pub async fn read_command(&self, body: &mut Body) -> Result<(WriteOptions, Params<'a>, Bytes), Rejection> {
+        let read = self.read_conditional_command(body).await?;
+        for name in [IF_MATCH, IF_NONE_MATCH] {
+            if self.head.headers.contains_key(&name) {
+                return Err(Rejection::malformed(format!("{name} has no meaning here; a grant is named by token=")));
+            }
+        }
+        Ok(read)
+    }
+
+    /// Refuses a command by the name or group in its path, so that its body takes no memory. The
+    /// service would refuse it too.
+    fn check_key(&self) -> Result<(), Rejection> {
+        if self.caller.is_admin() {
+            return Ok(());
+        }
+        match self.quoted_segment(&NAME).or_else(|| self.quoted_segment(&GROUP)).map(unquote) {
+            Some(Ok(key)) => Ok(self.caller.check_write(&key)?),
+            // The handler refuses what cannot be read.
+            Some(Err(_)) | None => Ok(()),
+        }
+    }
+
+    /// Executes a command, and returns the answer.
+    pub async fn execute(&self, action: Action, options: WriteOptions) -> HandlerResult {
+        let retry_is_safe = action.retry_is_safe();
+        let result = self.service().execute(self.caller, self.mode, action, options).await?;
+        Ok(self.outcome(result, retry_is_safe))
+    }
+
+    /// Reads a request that changes nothing: its options, and the other parameters.
+    pub fn read_query(&self) -> Result<(QueryOptions, Params<'a>), Rejection> {
+        let mut params = self.params()?;
+        let options = params.query_options()?;
+        if let Some(revision) = &options.min_revision {
+            self.check_revision(&MIN_REVISION, revision)?;
+        }
+        Ok((options, params))
+    }
+
+    /// Refuses a revision that the registry has never issued, such as one of the other mode.
+    pub fn check_revision(&self, param: &Param, revision: &Revision) -> Result<(), Rejection> {
+        if self.service().may_have_issued(self.caller, self.mode, revision)? {
+            return Ok(());
+        }
+        let why = format!("not a revision of {}: take one from an answer or event", self.mode);
+        Err(params::invalid(param, &revision.to_string(), why))
+    }
+
+    /// Asks a query, and returns the answer.
+    pub async fn query(&self, query: Query, options: &QueryOptions) -> HandlerResult {
+        let group = if let Query::Members { group, .. } = &query { Some(group.clone()) } else { None };
+        let result = self.service().query(self.caller, self.mode, query, options).await?;
+        Ok(self.answer(group.as_ref(), result))
+    }
+}

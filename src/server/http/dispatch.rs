@@ -1,0 +1,127 @@
+//! The way of a request from admission to its handler, and what every answer gets.
+
+use std::sync::Arc;
+
+use axum::body::{Body, HttpBody};
+use axum::http::header::{ACCESS_CONTROL_REQUEST_METHOD, HeaderName, HeaderValue, ORIGIN};
+use axum::http::request::Parts;
+use axum::http::{Method, Request, Response};
+use quorate_api::{Code, Mode, header};
+
+use super::admission::{self, Permit, Resource};
+use super::params::Param;
+use super::rejection::Rejection;
+use super::request::HttpRequest;
+use super::response::{is_command, method_not_allowed, no_such_route};
+use super::route::Handler;
+use super::{ApiContext, auth};
+use crate::service::Principal;
+
+const MODE: HeaderName = HeaderName::from_static(header::MODE);
+const NODE: HeaderName = HeaderName::from_static(header::NODE);
+/// The longest answer that is not counted: its connection has a buffer of this size anyway.
+const SHORT_ANSWER_LEN: u64 = 4 * 1024;
+
+/// The place that the router sends a request to. Requests without a route have one too, since they
+/// pass admission and are counted like all others.
+pub(super) struct Endpoint {
+    pub context: Arc<ApiContext>,
+    /// The index under which the path's requests are counted. None: there is no such path.
+    pub counter: Option<usize>,
+    pub destination: Destination,
+}
+
+pub(super) enum Destination {
+    Route {
+        handler: Handler,
+        template: String,
+        params: Vec<Param>,
+        /// None for the routes of the node.
+        mode: Option<Mode>,
+    },
+    /// The path has only the methods in this `Allow` header.
+    WrongMethod(HeaderValue),
+    NoRoute,
+}
+
+impl Endpoint {
+    pub async fn answer(&self, request: Request<Body>) -> Response<Body> {
+        let context = &*self.context;
+        let (head, mut body) = request.into_parts();
+        let origin = head.headers.get(ORIGIN);
+        let is_known = origin.is_some_and(|origin| admission::is_known_origin(&context.state, origin));
+        let mut response = match self.admit(&head, is_known) {
+            Ok((caller, permit)) => {
+                let response = self.call(&head, &mut body, &caller, &permit).await;
+                // A batch has reserved room for its answer, which must not count twice.
+                drop(permit);
+                self.limit_answer(response, &head, &caller)
+            }
+            Err(refused) => *refused,
+        };
+        if let Some(origin) = origin.filter(|_| is_known) {
+            admission::share_with(response.headers_mut(), origin);
+        }
+        response.headers_mut().insert(NODE, context.node.clone());
+        let code = response.extensions().get::<Code>().copied();
+        context.requests.count(self.counter, head.method.as_str(), response.status().as_u16(), code);
+        if code == Some(Code::Overloaded) {
+            context.state.service.meter().overloaded.inc();
+        }
+        response
+    }
+
+    /// Identifies the caller of a request and takes a permit, or returns the refusal.
+    fn admit(&self, head: &Parts, origin_is_known: bool) -> Result<(Principal, Permit), Box<Response<Body>>> {
+        let Parts { method, uri, headers, .. } = head;
+        if headers.contains_key(ORIGIN) {
+            if !origin_is_known {
+                return Err(Box::new(admission::foreign_origin().respond(method)));
+            }
+            if method == Method::OPTIONS && headers.contains_key(ACCESS_CONTROL_REQUEST_METHOD) {
+                return Err(Box::new(admission::preflight()));
+            }
+        }
+        let caller = match auth::authenticate(&self.context.state.service, head) {
+            Ok(caller) => caller,
+            Err(_) if auth::is_public(uri.path()) => Principal::unknown(),
+            Err(error) => return Err(Box::new(error.respond(method))),
+        };
+        let permit = Permit::new(&self.context.limits, &caller);
+        match permit.take_or_refuse(Resource::Requests, 1) {
+            Err(rejection) if !admission::is_unlimited(uri.path()) => Err(Box::new(rejection.respond(method))),
+            Ok(()) | Err(_) => Ok((caller, permit)),
+        }
+    }
+
+    async fn call(&self, head: &Parts, body: &mut Body, caller: &Principal, permit: &Permit) -> Response<Body> {
+        let (handler, template, declared, path_mode) = match &self.destination {
+            Destination::Route { handler, template, params, mode } => (handler, template, params, *mode),
+            Destination::WrongMethod(allowed) => return method_not_allowed(head, allowed),
+            Destination::NoRoute => return no_such_route(head),
+        };
+        let mode = path_mode.unwrap_or(self.context.state.default_mode);
+        let request = HttpRequest { context: &self.context, head, caller, permit, mode, template, declared };
+        let mut response = handler(&request, body).await.unwrap_or_else(|rejection| rejection.respond(&head.method));
+        if let Some(mode) = path_mode {
+            response.headers_mut().insert(MODE, HeaderValue::from_static(mode.as_str()));
+        }
+        response
+    }
+
+    /// Counts the bytes of a long answer until it is sent. Refuses a query if there is no room.
+    fn limit_answer(&self, response: Response<Body>, head: &Parts, caller: &Principal) -> Response<Body> {
+        let len = response.body().size_hint().exact();
+        // Public answers share their text, however many callers read it.
+        let Some(len) = len.filter(|len| *len > SHORT_ANSWER_LEN && !auth::is_public(head.uri.path())) else {
+            return response;
+        };
+        let permit = Permit::new(&self.context.limits, caller);
+        // A command may have been applied, so the response must not claim that it was not.
+        if !permit.take(Resource::AnswerBytes, len as usize) && !is_command(&head.method) {
+            return Rejection::overloaded("callers have yet to read other answers; try again in a moment")
+                .respond(&head.method);
+        }
+        permit.attach(response)
+    }
+}

@@ -1,0 +1,166 @@
+//! A route: its method, path, parameters and handler, and what `/openapi.json` says about it.
+
+use std::pin::Pin;
+
+use axum::body::Body;
+use axum::http::{self, Method};
+use quorate_api::Code;
+use utoipa::ToSchema;
+use utoipa::openapi::header::{Header, HeaderBuilder};
+use utoipa::openapi::path::Operation;
+use utoipa::openapi::request_body::RequestBodyBuilder;
+use utoipa::openapi::response::ResponseBuilder;
+use utoipa::openapi::schema::{ObjectBuilder, Schema, Type};
+use utoipa::openapi::{Content, Ref, RefOr, Required};
+
+use super::params::Param;
+use super::rejection::Rejection;
+use super::request::HttpRequest;
+
+pub const JSON: &str = "application/json";
+
+/// Problems with the body of a request.
+const BODY: &[Code] = &[Code::BodyLate, Code::TooLarge, Code::WrongShape];
+/// Failures of a registry.
+pub const FAILURES: &[Code] =
+    &[Code::NoLeader, Code::NoQuorum, Code::Starting, Code::Behind, Code::NotLeader, Code::Timeout];
+/// Failures of a node as a whole.
+pub const NODE_FAILURES: &[Code] = &[Code::NoLeader, Code::NoQuorum, Code::Starting, Code::Timeout];
+/// Refusals of a call that names a lease.
+pub const LEASE_REFUSALS: &[Code] = &[Code::LeaseUnknown, Code::LeaseExpired, Code::LeaseForeign];
+/// Refusals of a call that names an entry.
+pub const ENTRY_REFUSALS: &[Code] = &[Code::NotFound, Code::TokenStale];
+
+pub(super) type HandlerResult = Result<http::Response<Body>, Rejection>;
+
+/// Answers a request, or says why it is refused.
+pub(super) type Handler =
+    for<'a> fn(&'a HttpRequest<'a>, &'a mut Body) -> Pin<Box<dyn Future<Output = HandlerResult> + Send + 'a>>;
+
+/// Schemas by their names.
+pub(super) type Schemas = Vec<(String, RefOr<Schema>)>;
+
+/// One method of one path.
+pub(super) struct Route {
+    pub method: Method,
+    /// With its parameters in braces. The routes of a mode leave out `/v1/{mode}`.
+    pub path: &'static str,
+    pub params: Vec<Param>,
+    pub handler: Handler,
+    /// The texts, the request's body, and the answers below 300.
+    pub operation: Operation,
+    /// The schemas that `operation` refers to.
+    pub schemas: Schemas,
+    /// The problems of this route, beside those that all routes have.
+    pub problems: Vec<Code>,
+    /// Whether a failure may leave the outcome unknown, which has a status of its own.
+    pub may_be_unknown: bool,
+}
+
+impl Route {
+    pub fn new(method: Method, path: &'static str, handler: Handler) -> Self {
+        let (params, schemas, problems) = (Vec::new(), Vec::new(), Vec::new());
+        Self { method, path, params, handler, operation: Operation::new(), schemas, problems, may_be_unknown: false }
+    }
+
+    /// Names the route. Generated clients make a module of the tag, and a function of the id.
+    pub fn named(mut self, tag: &str, id: &str, summary: &str) -> Self {
+        self.operation.tags = Some(vec![tag.to_owned()]);
+        self.operation.operation_id = Some(id.to_owned());
+        self.operation.summary = Some(summary.to_owned());
+        self
+    }
+
+    pub fn description(mut self, text: &str) -> Self {
+        self.operation.description = Some(text.to_owned());
+        self
+    }
+
+    /// Adds parameters. The error about an unknown one lists them in this order.
+    pub fn params(mut self, params: &[Param]) -> Self {
+        self.params.extend(params);
+        self
+    }
+
+    pub fn body<T: ToSchema>(self) -> Self {
+        self.with_body::<T>(Required::True)
+    }
+
+    /// Describes a body that may be omitted. That is not a body that may be `null`.
+    pub fn optional_body<T: ToSchema>(self) -> Self {
+        self.with_body::<T>(Required::False)
+    }
+
+    fn with_body<T: ToSchema>(mut self, required: Required) -> Self {
+        let content = Content::new(Some(reference::<T>()));
+        let body = RequestBodyBuilder::new().content(JSON, content).required(Some(required));
+        self.operation.request_body = Some(body.build().into());
+        self.schema::<T>().reads_body()
+    }
+
+    /// Adds the problems of reading a body.
+    pub fn reads_body(self) -> Self {
+        self.problems(&[BODY])
+    }
+
+    /// Describes an answer with a JSON body.
+    pub fn answer<T: ToSchema>(self, status: u16, description: &str) -> Self {
+        self.schema::<T>().response(status, response(description, JSON, reference::<T>()))
+    }
+
+    /// Describes an answer that is one entry, by the name of its schema.
+    pub fn entry(self, status: u16, schema: &str, description: &str) -> Self {
+        let etag = text_header("The revision of the entry, in double quotes.");
+        self.response(status, response(description, JSON, Ref::from_schema_name(schema)).header("ETag", etag))
+    }
+
+    /// Describes a stream of server-sent events.
+    pub fn events<T: ToSchema>(self, description: &str) -> Self {
+        self.schema::<T>().response(200, response(description, "text/event-stream", reference::<T>()))
+    }
+
+    /// Describes any other answer. The types that it refers to need [`Route::schema`].
+    pub fn response(mut self, status: u16, response: ResponseBuilder) -> Self {
+        self.operation.responses.responses.insert(status.to_string(), response.build().into());
+        self
+    }
+
+    /// Adds the schema of a type to the document.
+    pub fn schema<T: ToSchema>(mut self) -> Self {
+        add_schema::<T>(&mut self.schemas);
+        self
+    }
+
+    /// Adds problems of a call that is either done or not.
+    pub fn problems(mut self, codes: &[&[Code]]) -> Self {
+        self.problems.extend(codes.concat());
+        self
+    }
+
+    /// Adds problems of a command, whose outcome may be unknown.
+    pub fn command_problems(self, codes: &[&[Code]]) -> Self {
+        Self { may_be_unknown: true, ..self.problems(codes) }
+    }
+}
+
+pub(super) fn response(description: &str, content_type: &str, schema: impl Into<RefOr<Schema>>) -> ResponseBuilder {
+    ResponseBuilder::new().description(description).content(content_type, Content::new(Some(schema)))
+}
+
+pub(super) fn reference<T: ToSchema>() -> Ref {
+    Ref::from_schema_name(T::name())
+}
+
+pub(super) fn text_schema() -> ObjectBuilder {
+    ObjectBuilder::new().schema_type(Type::String)
+}
+
+pub(super) fn text_header(description: &str) -> Header {
+    HeaderBuilder::new().schema(Some(text_schema())).description(Some(description)).build()
+}
+
+/// Adds the schema of a type, and those that it refers to.
+pub(super) fn add_schema<T: ToSchema>(schemas: &mut Schemas) {
+    schemas.push((T::name().into_owned(), T::schema()));
+    T::schemas(schemas);
+}

@@ -1,0 +1,164 @@
+//! Calls to the registry of a mode, and messages.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use quorate_api::{
+    Action, Answer, FailureReason, KeepAliveReply, LeaseId, Mode, Outcome, Owner, Query, Recipient, RecordId, Refusal,
+    Reply, Revision, WatchRequest,
+};
+use tokio::time::timeout_at;
+
+use super::principal::{Forbidden, Principal};
+use super::visibility::{self, VisibleInbox, VisibleWatch};
+use super::{Service, by_deadline};
+use crate::registry::{CommandFailure, CommandOptions, KeepAlive, QueryFailure, QueryOptions, WatchFailure};
+
+/// A command without an answer may have been applied.
+const NO_ANSWER: CommandFailure = CommandFailure::Unknown(FailureReason::Timeout);
+
+type CommandResult<T> = Result<Reply<T>, CommandFailure>;
+
+/// The part of [`CommandOptions`] that a caller may choose. Whose leases it may use is not among
+/// them: the service takes that from the credential.
+#[derive(Clone, Copy, Debug)]
+pub struct WriteOptions {
+    pub deadline: Instant,
+    pub forward: bool,
+    pub acks: usize,
+}
+
+impl WriteOptions {
+    fn on_behalf_of(self, caller: &Principal) -> Result<CommandOptions, Forbidden> {
+        let Self { deadline, forward, acks } = self;
+        Ok(CommandOptions { deadline, forward, acks, by: caller.lease_scope()? })
+    }
+}
+
+impl Service {
+    /// Applies one command. The credential in a command about a lease is replaced by the caller's.
+    pub async fn execute(
+        &self,
+        caller: &Principal,
+        mode: Mode,
+        mut action: Action,
+        options: WriteOptions,
+    ) -> Result<CommandResult<Outcome>, Forbidden> {
+        authorize(caller, &mut action)?;
+        let options = options.on_behalf_of(caller)?;
+        let result = by_deadline(options.deadline, NO_ANSWER, self.registry(mode).execute(action, &options));
+        Ok(self.meter().commands.of(mode).time(result).await)
+    }
+
+    /// Applies commands in order, or none if one of them is forbidden.
+    pub async fn batch(
+        &self,
+        caller: &Principal,
+        mode: Mode,
+        mut actions: Vec<Action>,
+        options: WriteOptions,
+    ) -> Result<CommandResult<Vec<Outcome>>, Forbidden> {
+        actions.iter_mut().try_for_each(|action| authorize(caller, action))?;
+        let options = options.on_behalf_of(caller)?;
+        let result = by_deadline(options.deadline, NO_ANSWER, self.registry(mode).batch(actions, &options));
+        Ok(self.meter().commands.of(mode).time(result).await)
+    }
+
+    /// Keeps leases alive. The registry refuses those of other credentials, each on its own.
+    pub async fn keep_alive(
+        &self,
+        caller: &Principal,
+        mode: Mode,
+        leases: Vec<LeaseId>,
+        seen: Vec<RecordId>,
+        options: WriteOptions,
+    ) -> Result<CommandResult<Vec<Result<KeepAliveReply, Refusal>>>, Forbidden> {
+        let options = options.on_behalf_of(caller)?;
+        let keep = KeepAlive { leases, seen, by: options.by.clone() };
+        Ok(by_deadline(options.deadline, NO_ANSWER, self.registry(mode).keep_alive(keep, &options)).await)
+    }
+
+    /// Answers a query with what the caller may see.
+    pub async fn query(
+        &self,
+        caller: &Principal,
+        mode: Mode,
+        mut query: Query,
+        options: &QueryOptions,
+    ) -> Result<Result<Reply<Answer>, QueryFailure>, Forbidden> {
+        caller.check_query(&query)?;
+        if let Query::Leases { of, .. } = &mut query {
+            *of = caller.lease_scope()?.or(of.take());
+        }
+        let answer = match caller.is_admin() {
+            true => self.registry(mode).query(query, options),
+            false => Box::pin(visibility::query(self.registry(mode), query, options, caller)),
+        };
+        let answer = by_deadline(options.deadline, QueryFailure(FailureReason::Timeout), answer);
+        Ok(self.meter().queries.of(mode).time(answer).await)
+    }
+
+    /// Begins a watch. It may name only what the caller may read; prefixes are filtered instead.
+    pub async fn watch(
+        &self,
+        caller: &Principal,
+        mode: Mode,
+        watch: WatchRequest,
+        deadline: Instant,
+    ) -> Result<Result<VisibleWatch, WatchFailure>, Forbidden> {
+        caller.check_known()?;
+        watch.filter.names.iter().try_for_each(|name| caller.check_read(name.as_str()))?;
+        watch.filter.groups.iter().try_for_each(|group| caller.check_read(group.as_str()))?;
+        let late = WatchFailure::Failed(FailureReason::Timeout);
+        let begun = by_deadline(deadline, late, self.registry(mode).watch(watch, deadline)).await;
+        Ok(begun.map(|messages| VisibleWatch::new(messages, caller.clone())))
+    }
+
+    /// Sends a message, and returns the number of inboxes that got it. None: the name has no owner.
+    pub async fn send(
+        &self,
+        caller: &Principal,
+        mode: Mode,
+        to: Recipient,
+        text: Arc<str>,
+        deadline: Instant,
+    ) -> Result<CommandResult<Option<u64>>, Forbidden> {
+        caller.check_write(to.key())?;
+        Ok(by_deadline(deadline, NO_ANSWER, self.backends.messages.send(mode, to, text, deadline)).await)
+    }
+
+    /// Opens an inbox of any owner. Owners have no permissions; names and groups do.
+    pub fn open_inbox(&self, caller: &Principal, mode: Mode, owner: &Owner) -> Result<VisibleInbox, Forbidden> {
+        caller.check_known()?;
+        Ok(VisibleInbox { inbox: self.backends.messages.open(mode, owner.as_str()), caller: caller.clone() })
+    }
+
+    /// Returns whether a registry may have issued a revision. If not, nobody should wait for it.
+    pub fn may_have_issued(&self, caller: &Principal, mode: Mode, revision: &Revision) -> Result<bool, Forbidden> {
+        caller.check_known()?;
+        Ok(self.registry(mode).may_have_issued(revision))
+    }
+
+    /// Checks that this node serves a mode, or both. It takes no caller: load balancers have no
+    /// credential, and the result says nothing about any entry.
+    pub async fn ready(&self, mode: Option<Mode>, deadline: Instant) -> Result<(), FailureReason> {
+        let serves = async {
+            for mode in [Mode::Ap, Mode::Cp].into_iter().filter(|each| mode.is_none_or(|wanted| wanted == *each)) {
+                self.registry(mode).ready(deadline).await?;
+            }
+            Ok(())
+        };
+        timeout_at(deadline.into(), serves).await.unwrap_or(Err(FailureReason::Timeout))
+    }
+}
+
+/// Refuses a command that the caller may not give, and names the caller in one about a lease.
+fn authorize(caller: &Principal, action: &mut Action) -> Result<(), Forbidden> {
+    caller.check_action(action)?;
+    match action {
+        Action::CreateLease { credential, .. } => *credential = caller.name(),
+        Action::RevokeLease { by, .. } => *by = caller.lease_scope()?,
+        Action::Register { .. } | Action::Unregister { .. } | Action::Join { .. } | Action::Leave { .. } => {}
+    }
+    Ok(())
+}

@@ -1,0 +1,171 @@
+//! Credentials, and the callers that they stand for.
+//!
+//! The server's file has one JSON object a line, so that lines can be added and removed by hand.
+//! Empty lines and comments (`#`) are skipped. A name may have two lines with equal rights while
+//! its token is being changed.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use arc_swap::ArcSwap;
+use data_encoding::{HEXLOWER, HEXLOWER_PERMISSIVE};
+use quorate_api::CredentialName;
+use ring::digest::{SHA256, SHA256_OUTPUT_LEN, digest};
+use ring::rand::{SecureRandom, SystemRandom};
+use serde::{Deserialize, Serialize};
+use subtle::{ConditionallySelectable, ConstantTimeEq};
+
+use super::principal::{Principal, Rights};
+
+/// The beginning of every token, by which scanners for leaked secrets find it.
+const TOKEN_PREFIX: &str = "quorate_";
+/// Random bytes in a token: so many that its hash needs neither salt nor a slow function.
+const TOKEN_LEN: usize = 32;
+
+/// Credentials that may be replaced while a server runs.
+pub type CurrentCredentials = Arc<ArcSwap<Credentials>>;
+
+type TokenHash = [u8; SHA256_OUTPUT_LEN];
+
+/// All credentials that a server accepts, by the hashes of their tokens.
+pub struct Credentials {
+    entries: Vec<(TokenHash, Principal)>,
+}
+
+/// The reason why a file of credentials is refused. It names the line but never quotes it: somebody
+/// may have put a token there.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum CredentialsError {
+    #[error("line {line}: not a credential; `quorate credential new NAME` prints one")]
+    Malformed { line: usize },
+    #[error("line {line}: sha256 has to be 64 hexadecimal digits")]
+    NoHash { line: usize },
+    #[error("line {line}: the same token as on an earlier line")]
+    SameToken { line: usize },
+    #[error("line {line}: {name} is listed already, with other rights")]
+    OtherRights { line: usize, name: CredentialName },
+    #[error("no credential in it: with it, nobody could come in")]
+    Empty,
+}
+
+/// A line of the server's file.
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Line {
+    name: CredentialName,
+    sha256: String,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    read: Vec<String>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    write: Vec<String>,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    admin: bool,
+}
+
+/// A new credential: the token for its holder, and the line for the server's file.
+pub struct NewCredential {
+    pub token: String,
+    pub line: String,
+}
+
+/// Creates a credential with a random token.
+pub fn create_credential(rights: &Rights) -> NewCredential {
+    let mut random = [0; TOKEN_LEN];
+    SystemRandom::new().fill(&mut random).expect("the operating system has randomness");
+    let token = format!("{TOKEN_PREFIX}{}", HEXLOWER.encode(&random));
+    let line = Line {
+        name: rights.name.clone(),
+        sha256: HEXLOWER.encode(&hash(token.as_bytes())),
+        read: rights.read.clone(),
+        write: rights.write.clone(),
+        admin: rights.admin,
+    };
+    NewCredential { token, line: serde_json::to_string(&line).expect("a credential is plain data") }
+}
+
+impl Credentials {
+    /// Parses the text of the server's file.
+    pub fn parse(text: &str) -> Result<Self, CredentialsError> {
+        let mut entries = Vec::<(TokenHash, Principal)>::new();
+        let mut names = BTreeMap::<CredentialName, Principal>::new();
+        for (line, text) in text.lines().enumerate().map(|(at, text)| (at + 1, text.trim())) {
+            if text.is_empty() || text.starts_with('#') {
+                continue;
+            }
+            let parsed = serde_json::from_str::<Line>(text).map_err(|_| CredentialsError::Malformed { line })?;
+            let hash = HEXLOWER_PERMISSIVE.decode(parsed.sha256.as_bytes()).ok().and_then(|hash| hash.try_into().ok());
+            let hash: TokenHash = hash.ok_or(CredentialsError::NoHash { line })?;
+            if entries.iter().any(|(known, _)| *known == hash) {
+                return Err(CredentialsError::SameToken { line });
+            }
+            let Line { name, read, write, admin, .. } = parsed;
+            let rights = Rights { name, read, write, admin };
+            let known = names.entry(rights.name.clone()).or_insert_with(|| Principal::with(rights.clone()));
+            if known.rights() != Some(&rights) {
+                return Err(CredentialsError::OtherRights { line, name: rights.name });
+            }
+            entries.push((hash, known.clone()));
+        }
+        if entries.is_empty() { Err(CredentialsError::Empty) } else { Ok(Self { entries }) }
+    }
+
+    /// Returns the holder of a token.
+    pub fn find(&self, token: &[u8]) -> Option<&Principal> {
+        let hash = hash(token);
+        let mut found = u64::MAX;
+        // Compare all hashes to the end, so that the timing reveals nothing about a token.
+        for (at, (known, _)) in self.entries.iter().enumerate() {
+            found.conditional_assign(&(at as u64), known.ct_eq(&hash));
+        }
+        self.entries.get(usize::try_from(found).ok()?).map(|(_, principal)| principal)
+    }
+}
+
+fn hash(token: &[u8]) -> TokenHash {
+    digest(&SHA256, token).as_ref().try_into().expect("SHA-256 has 32 bytes")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn rights(name: &str, write: &str) -> Rights {
+        Rights { name: name.parse().unwrap(), read: vec![], write: vec![write.to_owned()], admin: false }
+    }
+
+    #[test]
+    fn a_token_finds_its_own_rights_and_no_others() {
+        let (team, other) = (create_credential(&rights("team", "team/")), create_credential(&rights("other", "")));
+        let file = format!("# who may come in\n\n{}\n  {}\n", team.line, other.line);
+        assert!(!file.contains(&team.token));
+        let credentials = Credentials::parse(&file).unwrap();
+        let found = credentials.find(team.token.as_bytes()).unwrap();
+        assert_eq!(found.name().unwrap().as_str(), "team");
+        assert!(found.check_write("team/x").is_ok() && found.check_write("x").is_err());
+        assert_eq!(credentials.find(other.token.as_bytes()).unwrap().name().unwrap().as_str(), "other");
+        assert!(credentials.find(b"").is_none() && credentials.find(&team.token.as_bytes()[1..]).is_none());
+        assert_ne!(create_credential(&rights("team", "")).token, create_credential(&rights("team", "")).token);
+    }
+
+    #[test]
+    fn errors_name_the_line_and_never_quote_it() {
+        let line = |write| create_credential(&rights("team", write)).line;
+        let good = line("team/");
+        assert!(Credentials::parse(&format!("{good}\n{}", line("team/"))).is_ok(), "a token that is being changed");
+        let wider = line("");
+        let name = "team".parse().unwrap();
+        for (text, expected) in [
+            (String::new(), CredentialsError::Empty),
+            ("# none".to_owned(), CredentialsError::Empty),
+            (format!("{good}\nquorate_secret"), CredentialsError::Malformed { line: 2 }),
+            (r#"{"name":"a","token":"quorate_secret"}"#.to_owned(), CredentialsError::Malformed { line: 1 }),
+            (r#"{"name":"a","sha256":"quorate_secret"}"#.to_owned(), CredentialsError::NoHash { line: 1 }),
+            (format!("{good}\n{good}"), CredentialsError::SameToken { line: 2 }),
+            (format!("{good}\n{wider}"), CredentialsError::OtherRights { line: 2, name }),
+        ] {
+            let error = Credentials::parse(&text).err().unwrap();
+            assert_eq!(error, expected, "{text}");
+            assert!(!error.to_string().contains("secret"));
+        }
+    }
+}

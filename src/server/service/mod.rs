@@ -1,0 +1,96 @@
+//! The only way from an API to the registries and the cluster. It knows no HTTP.
+//!
+//! A [`Service`] owns them and never hands them out. Each call that reads or changes anything takes
+//! its caller, checks it, and ends by its deadline. So a route cannot forget a permission. A route
+//! may also check early, to refuse a request before it reads the body.
+//!
+//! - [`principal`]: callers and their rights
+//! - [`credentials`]: the tokens that stand for callers
+//! - [`calls`]: commands, queries, keep-alives, watches and messages
+//! - [`visibility`]: the part of a list or a stream that a caller may read
+//! - [`cluster`]: the cluster's status and members, conflicts, faults
+
+mod calls;
+mod cluster;
+mod credentials;
+mod principal;
+mod visibility;
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use quorate_api::Mode;
+use tokio::time::sleep_until;
+
+pub use self::calls::WriteOptions;
+pub use self::credentials::{Credentials, CurrentCredentials, create_credential};
+pub use self::principal::{Forbidden, Principal, Rights, Usage};
+pub use self::visibility::{VisibleInbox, VisibleWatch};
+use crate::cluster::Cluster;
+use crate::messages::Messaging;
+use crate::metrics::Meter;
+use crate::registry::Registry;
+
+/// The time that a call has after its deadline. A registry knows the deadline, and should itself
+/// say by then what it has done.
+const DEADLINE_MARGIN: Duration = Duration::from_millis(250);
+
+/// The parts of a node that a [`Service`] guards.
+pub struct Backends {
+    pub cp: Arc<dyn Registry>,
+    pub ap: Arc<dyn Registry>,
+    pub messages: Arc<dyn Messaging>,
+    pub cluster: Arc<dyn Cluster>,
+    pub meter: Meter,
+}
+
+/// The registries and the cluster of a node, behind the permission check.
+///
+/// Calls return [`Forbidden`] if they were not made, and otherwise their own result.
+pub struct Service {
+    backends: Backends,
+    credentials: Option<CurrentCredentials>,
+}
+
+impl Service {
+    /// Returns a service without credentials, at which anybody may do everything.
+    pub fn new(backends: Backends) -> Self {
+        Self { backends, credentials: None }
+    }
+
+    /// Requires one of these credentials of every caller.
+    pub fn with_credentials(self, credentials: CurrentCredentials) -> Self {
+        Self { credentials: Some(credentials), ..self }
+    }
+
+    /// Returns the caller of all calls, or none if callers need a credential.
+    pub fn anybody(&self) -> Option<Principal> {
+        self.credentials.is_none().then(Principal::anybody)
+    }
+
+    /// Returns the holder of a token.
+    pub fn authenticate(&self, token: &[u8]) -> Option<Principal> {
+        self.credentials.as_ref()?.load().find(token).cloned()
+    }
+
+    pub fn meter(&self) -> &Meter {
+        &self.backends.meter
+    }
+
+    fn registry(&self, mode: Mode) -> &dyn Registry {
+        match mode {
+            Mode::Cp => &*self.backends.cp,
+            Mode::Ap => &*self.backends.ap,
+        }
+    }
+}
+
+/// Returns the result of a call, or `late` if there is none shortly after the deadline.
+async fn by_deadline<T, E>(deadline: Instant, late: E, call: impl Future<Output = Result<T, E>>) -> Result<T, E> {
+    tokio::select! {
+        biased;
+        result = call => result,
+        // Not `timeout_at`, which always makes a timer: most lookups are answered before.
+        () = async { sleep_until((deadline + DEADLINE_MARGIN).into()).await } => Err(late),
+    }
+}

@@ -1,0 +1,182 @@
+//! The caller of a call, and what it may do: names and groups with the prefixes of its credential,
+//! and the leases that it has created. Admins, and all callers of a server without credentials, may
+//! do everything.
+
+use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
+
+use quorate_api::{Action, CredentialName, Query};
+
+/// The rights of a credential. A prefix covers the names and the groups that begin with it; the
+/// empty one covers all.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Rights {
+    pub name: CredentialName,
+    pub read: Vec<String>,
+    pub write: Vec<String>,
+    /// May read and write everything, end all leases, and change the cluster and its faults.
+    pub admin: bool,
+}
+
+/// The caller of a call, by the credential that it has shown.
+#[derive(Clone, Debug)]
+pub struct Principal(Identity);
+
+#[derive(Clone, Debug)]
+enum Identity {
+    /// The server has no credentials.
+    Anybody,
+    /// The caller has shown no valid credential.
+    Unknown,
+    Known(Arc<Account>),
+}
+
+/// A credential's rights, and the resources that all of its requests have taken.
+#[derive(Debug)]
+struct Account {
+    rights: Rights,
+    usage: Usage,
+}
+
+/// The amounts taken of each resource that a node limits.
+#[derive(Debug, Default)]
+pub struct Usage(pub [AtomicUsize; 3]);
+
+/// A call that its caller may not make. Nothing was done.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error("this credential may not {verb} {object:?}")]
+pub struct Forbidden {
+    verb: &'static str,
+    object: String,
+}
+
+impl Principal {
+    /// Returns the caller of a server without credentials, who may do everything.
+    pub(super) fn anybody() -> Self {
+        Self(Identity::Anybody)
+    }
+
+    /// Returns a caller without a valid credential, who may do nothing.
+    pub fn unknown() -> Self {
+        Self(Identity::Unknown)
+    }
+
+    /// Returns the caller with these rights.
+    pub fn with(rights: Rights) -> Self {
+        Self(Identity::Known(Arc::new(Account { rights, usage: Usage::default() })))
+    }
+
+    pub fn is_admin(&self) -> bool {
+        matches!(self.0, Identity::Anybody) || self.rights().is_some_and(|rights| rights.admin)
+    }
+
+    /// Returns the resources that the caller's credential has taken, if it has one.
+    pub fn usage(&self) -> Option<&Usage> {
+        self.account().map(|account| &account.usage)
+    }
+
+    pub(super) fn rights(&self) -> Option<&Rights> {
+        self.account().map(|account| &account.rights)
+    }
+
+    fn account(&self) -> Option<&Account> {
+        match &self.0 {
+            Identity::Known(account) => Some(account),
+            Identity::Anybody | Identity::Unknown => None,
+        }
+    }
+
+    /// Returns the name that the caller's new leases belong to.
+    pub(super) fn name(&self) -> Option<CredentialName> {
+        self.rights().map(|rights| rights.name.clone())
+    }
+
+    /// Returns the name whose leases the caller may use, or none if the caller may use all.
+    pub(super) fn lease_scope(&self) -> Result<Option<CredentialName>, Forbidden> {
+        self.check_known()?;
+        Ok(if self.is_admin() { None } else { self.name() })
+    }
+
+    /// Returns the prefixes that a caller who is no admin may read: also those that it may write.
+    pub(super) fn readable(&self) -> impl Iterator<Item = &str> {
+        self.rights().into_iter().flat_map(|rights| rights.read.iter().chain(&rights.write)).map(String::as_str)
+    }
+
+    pub(super) fn may_read(&self, key: &str) -> bool {
+        self.is_admin() || self.readable().any(|prefix| key.starts_with(prefix))
+    }
+
+    /// Refuses a caller without a valid credential, if the server has credentials.
+    pub(super) fn check_known(&self) -> Result<(), Forbidden> {
+        check(!matches!(self.0, Identity::Unknown), "use", "this server")
+    }
+
+    /// Refuses callers who are not admins, who alone may change the cluster and its faults.
+    pub fn check_admin(&self) -> Result<(), Forbidden> {
+        check(self.is_admin(), "change", "the cluster")
+    }
+
+    /// Refuses a name or group that the caller may not read.
+    pub fn check_read(&self, key: &str) -> Result<(), Forbidden> {
+        check(self.may_read(key), "read", key)
+    }
+
+    /// Refuses a name or group that the caller may not write.
+    pub fn check_write(&self, key: &str) -> Result<(), Forbidden> {
+        let covers = |rights: &Rights| rights.write.iter().any(|prefix| key.starts_with(prefix.as_str()));
+        check(self.is_admin() || self.rights().is_some_and(covers), "write", key)
+    }
+
+    /// Refuses a command by its name or group. Only the registry knows who made a lease.
+    pub fn check_action(&self, action: &Action) -> Result<(), Forbidden> {
+        match action {
+            Action::Register { name, .. } | Action::Unregister { name, .. } => self.check_write(name.as_str()),
+            Action::Join { group, .. } | Action::Leave { group, .. } => self.check_write(group.as_str()),
+            Action::CreateLease { .. } | Action::RevokeLease { .. } => self.check_known(),
+        }
+    }
+
+    /// Refuses a query for something that the caller may not see. Lists are filtered instead.
+    pub(super) fn check_query(&self, query: &Query) -> Result<(), Forbidden> {
+        match query {
+            Query::Whereis { name, .. } => self.check_read(name.as_str()),
+            Query::Membership { group, .. } | Query::Members { group, .. } => self.check_read(group.as_str()),
+            Query::Names { .. } | Query::Groups { .. } | Query::Lease { .. } | Query::Leases { .. } => {
+                self.check_known()
+            }
+        }
+    }
+}
+
+fn check(is_allowed: bool, verb: &'static str, object: &str) -> Result<(), Forbidden> {
+    if is_allowed { Ok(()) } else { Err(Forbidden { verb, object: object.to_owned() }) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn caller(name: &str, admin: bool) -> Principal {
+        let (read, write) = (vec!["shared/".to_owned()], vec!["team/".to_owned()]);
+        Principal::with(Rights { name: name.parse().unwrap(), read, write, admin })
+    }
+
+    #[test]
+    fn a_credential_allows_what_its_prefixes_say_and_no_more() {
+        let team = caller("team", false);
+        assert!(team.may_read("shared/x") && team.may_read("team/x") && team.check_write("team/x").is_ok());
+        assert!(team.check_write("shared/x").is_err() && !team.may_read("tea") && !team.may_read("other"));
+        assert_eq!(team.name(), Some("team".parse().unwrap()));
+        assert_eq!(team.lease_scope(), Ok(team.name()));
+        let admin = caller("root", true);
+        assert!(admin.check_write("other").is_ok() && admin.lease_scope() == Ok(None) && admin.name().is_some());
+        assert!(Principal::anybody().check_write("").is_ok() && Principal::anybody().is_admin());
+    }
+
+    #[test]
+    fn an_unknown_caller_may_do_nothing() {
+        let unknown = Principal::unknown();
+        assert!(!unknown.is_admin() && !unknown.may_read("") && unknown.check_write("").is_err());
+        assert!(unknown.lease_scope().is_err(), "no name would stand for all leases");
+    }
+}
