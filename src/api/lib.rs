@@ -1,4 +1,32 @@
-//! API.
+//! What Quorate's servers and clients share: names, commands, outcomes and events, and their JSON.
+//! Nothing here does I/O or reads a clock. To call a cluster, use `quorate-client`.
+//!
+//! A text is checked once, when it is parsed. After that its type says that it is valid:
+//!
+//! ```
+//! use quorate_api::{Action, Meta, Name, Owner, write};
+//!
+//! let (name, owner) = ("scheduler".parse::<Name>()?, "alice".parse::<Owner>()?);
+//! assert!("".parse::<Name>().is_err());
+//!
+//! // The body of `PUT /v1/cp/names/scheduler`.
+//! assert_eq!(write::register(&owner, &Meta::empty(), None), br#"{"owner":"alice"}"#);
+//!
+//! let action = Action::register(name, owner, Meta::empty(), None);
+//! // Without a lease, a second attempt could register a name that its owner has given up since.
+//! assert!(!action.retry_is_safe());
+//! # Ok::<(), quorate_api::IdentError>(())
+//! ```
+//!
+//! | | |
+//! |---|---|
+//! | a command, and its result | [`Action`], [`Outcome`], [`Refusal`] |
+//! | a query, and its result | [`Query`], [`Answer`], [`Entry`] |
+//! | what a watch reports | [`WatchEvent`], [`Change`] |
+//! | error codes, and their HTTP statuses | [`Code`], [`CODE_TABLE`] |
+//! | JSON | the types whose names end in `Body`, and the modules below |
+//!
+//! The feature `openapi` adds the schemas of the bodies.
 
 #![warn(unnameable_types)]
 
@@ -47,22 +75,27 @@ pub use crate::wire::status::{
 };
 pub use crate::wire::write::Problem;
 
+/// Writes and reads the bodies of batches.
 pub mod batch {
     pub use crate::wire::batch::{commands, read_command, read_results, results};
 }
 
+/// Reads data that a server has checked before it committed it.
 pub mod committed {
     pub use crate::model::committed::decode;
 }
 
+/// Writes and reads the events of a watch.
 pub mod event {
     pub use crate::wire::event::{change_json, change_message, data, event_name, message, read_message};
 }
 
+/// The headers of answers.
 pub mod header {
     pub use crate::wire::header::{ACKS, MODE, NODE, PEERS, REVISION, STALENESS_MS, parse_share};
 }
 
+/// Writes and reads the bodies of leases, and the cursors of their pages.
 pub mod lease {
     pub use crate::model::lease::{cursor, first_after, is_after};
     pub use crate::wire::lease::{
@@ -71,22 +104,27 @@ pub mod lease {
     };
 }
 
+/// Reads the answer to a message.
 pub mod message {
     pub use crate::wire::message::read_sent;
 }
 
+/// Names and ids in URLs.
 pub mod path {
     pub use crate::wire::path::{UnquoteError, quote, unquote, unquote_parameter};
 }
 
+/// Reads the bodies of answers.
 pub mod read {
     pub use crate::wire::read::{answer, outcome, problem, refusal};
 }
 
+/// Server-sent events.
 pub mod sse {
     pub use crate::wire::sse::{Decoder, EventTooLong, SentEvent, event};
 }
 
+/// Writes the bodies of requests and answers.
 pub mod write {
     pub use crate::wire::json::{bytes, time};
     pub use crate::wire::write::{ended, entry, groups, join, members, names, problem, register};

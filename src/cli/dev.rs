@@ -58,7 +58,7 @@ pub(super) struct DevArgs {
 /// Runs the cluster until SIGINT or SIGTERM.
 pub(super) fn run(args: DevArgs) -> anyhow::Result<Exit> {
     let known = known_nodes(&args.data);
-    let removed = known.values().flat_map(|node| &node.retired).copied().collect::<BTreeSet<_>>();
+    let removed = known.values().flat_map(|node| &node.removed).copied().collect::<BTreeSet<_>>();
     let all = (1..=args.nodes).chain(known.keys().copied()).collect::<BTreeSet<_>>();
     let (removed, ids): (Vec<u16>, Vec<u16>) = all.into_iter().partition(|id| removed.contains(&NodeId::from(*id)));
     for id in &removed {
@@ -272,7 +272,7 @@ fn known_nodes(data: &Path) -> BTreeMap<u16, StoredIdentity> {
 }
 
 fn is_removed(data: &Path, id: u16) -> bool {
-    identity::read(data).is_ok_and(|node| node.retired.contains(&NodeId::from(id)))
+    identity::read(data).is_ok_and(|node| node.removed.contains(&NodeId::from(id)))
 }
 
 /// Listens on a port of the loopback interface, which has to be free for UDP too.

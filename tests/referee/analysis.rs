@@ -178,7 +178,7 @@ fn a_write_that_only_a_killed_node_had_counts_as_at_risk_not_as_lost() {
         let mut log = Log::default();
         log.ok(0, 3, Whole, 990.0, 1_000.0, register("x", "a", "1.3.0.1"));
         let killed = 1_000.0 + killed_after;
-        log.fault("kill", killed, killed + 2_000.0, Vec::new(), vec![3], FaultState);
+        log.fault("kill", killed, killed + 2_000.0, Vec::new(), vec![3], Installed);
         all_show(&mut log, 9_000.0, &[]);
         log
     };
@@ -193,9 +193,9 @@ fn a_write_that_only_a_killed_node_had_counts_as_at_risk_not_as_lost() {
 #[test]
 fn a_node_that_was_cut_off_until_it_died_replicated_nothing() {
     let mut log = Log::default();
-    log.fault("isolate", 500.0, 8_000.0, between(&[3], &[1, 2, 4, 5]), Vec::new(), FaultState);
+    log.fault("isolate", 500.0, 8_000.0, between(&[3], &[1, 2, 4, 5]), Vec::new(), Installed);
     log.ok(0, 3, Minority, 990.0, 1_000.0, register("x", "a", "1.3.0.1"));
-    log.fault("kill", 4_000.0, 6_000.0, Vec::new(), vec![3], FaultState);
+    log.fault("kill", 4_000.0, 6_000.0, Vec::new(), vec![3], Installed);
     all_show(&mut log, 15_000.0, &[]);
     let found = ap(log);
     assert_eq!((found.losses.lost.len(), found.losses.at_risk.len()), (0, 1));
@@ -389,7 +389,7 @@ fn a_younger_grant_may_win_only_if_some_fault_has_skewed_a_clock() {
             lasts: true,
             cut: Vec::new(),
             nodes: vec![3],
-            state: FaultState,
+            state: Installed,
             detail: String::new(),
         };
         log.nemesis(500.0, Operation::Fault(fault));

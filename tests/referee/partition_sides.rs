@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quorate_referee::FaultState::{FaultState, Indeterminate, Skipped};
+use quorate_referee::FaultState::{Indeterminate, Installed, Skipped};
 use quorate_referee::Side::{Majority, Minority, Stopped, Whole};
 use quorate_referee::Verdict::{Holds, Unknown, Violated};
 use quorate_referee::{Abilities, EventKind, FinishedRun, analyse};
@@ -71,7 +71,7 @@ fn a_node_that_is_up_and_does_not_answer_breaks_availability_a_stopped_one_does_
     let history = |side, at: f64| {
         let mut log = Log::default();
         log.cut(1_000.0, 9_000.0);
-        log.fault("pause", 10_000.0, 12_000.0, Vec::new(), vec![2], FaultState);
+        log.fault("pause", 10_000.0, 12_000.0, Vec::new(), vec![2], Installed);
         log.ok(0, 1, Minority, 2_000.0, 2_001.0, register("x", "a", "1.1.0.1"));
         log.ok(0, 1, Minority, 2_010.0, 2_011.0, taken("x", "b", "a", "1.1.0.1"));
         log.call(1, 2, side, at, register("y", "b", "2.2.0.1"), Some((at + 500.0, EventKind::Info)));

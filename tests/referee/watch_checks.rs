@@ -318,7 +318,7 @@ fn a_conflict_is_expected_in_a_partition_but_not_in_a_cut_that_gossip_routes_aro
     let history = |links: &[(u64, u64)]| {
         let mut log = Log::default();
         let both_ways = links.iter().flat_map(|(a, b)| [(*a, *b), (*b, *a)]).collect();
-        log.fault("ring", 100.0, 3_000.0, both_ways, Vec::new(), FaultState);
+        log.fault("ring", 100.0, 3_000.0, both_ways, Vec::new(), Installed);
         log.ok(0, 1, Majority, 200.0, 205.0, register("x", "a", "1.1.a.1"));
         (1..=5).for_each(|node| log.records(node, 7_000.0 + node as f64, &[]));
         let found = ap(log);

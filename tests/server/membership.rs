@@ -10,7 +10,7 @@ use quorate_client::Caller;
 use quorate_referee::internals::checker::{Budget, names};
 use quorate_referee::internals::systems::{Guarantees, RegistryClient};
 use quorate_referee::internals::{Recorder, formats};
-use quorate_referee::{CheckResult, Process, Side, SystemClient, What};
+use quorate_referee::{CheckResult, Operation, Process, Side, SystemClient};
 use test_support::until;
 
 use super::nodes::{Nodes, http, quorate, stderr};
@@ -225,17 +225,17 @@ fn work(nodes: &[Arc<Caller>], process: u64, members: &Mutex<Vec<usize>>, stop: 
         // A call with an unknown outcome may still take effect, so its process makes no more calls.
         let process = Process::Client(process + 100 * number);
         let name = format!("n{}", number % 7);
-        let what = match number % 5 {
-            0 => What::Unregister { name, token: None, result: None },
-            1 | 2 => What::Register { name, owner: format!("o{process:?}"), lease: None, result: None },
-            _ => What::Whereis { name, result: None },
+        let operation = match number % 5 {
+            0 => Operation::Unregister { name, token: None, result: None },
+            1 | 2 => Operation::Register { name, owner: format!("o{process:?}"), lease: None, result: None },
+            _ => Operation::Whereis { name, result: None },
         };
         let at = {
             let members = members.lock().unwrap();
             members[(number % members.len() as u64) as usize]
         };
-        let invoked = recorder.invoke(process, at as u64 + 1, Side::Whole, &what);
-        let completion = runtime.block_on(clients[at].call(&what, Instant::now() + Duration::from_secs(1)));
+        let invoked = recorder.invoke(process, at as u64 + 1, Side::Whole, &operation);
+        let completion = runtime.block_on(clients[at].call(&operation, Instant::now() + Duration::from_secs(1)));
         recorder.complete(invoked, completion);
         sleep(Duration::from_millis(2));
     }
