@@ -10,7 +10,8 @@
 //! assert!("".parse::<Name>().is_err());
 //!
 //! // The body of `PUT /v1/cp/names/scheduler`.
-//! assert_eq!(write::register(&owner, &Meta::empty(), None), br#"{"owner":"alice"}"#);
+//! let body = write::register(&owner, &Meta::empty(), None);
+//! assert_eq!(body, br#"{"owner":"alice","meta":{}}"#);
 //!
 //! let action = Action::register(name, owner, Meta::empty(), None);
 //! // Without a lease, a second attempt could register a name that its owner has given up since.

@@ -158,7 +158,7 @@ fn a_joined_node_that_lost_its_disk_does_not_serve_however_often_it_is_started()
     until("all know its disk", || {
         (0..3).all(|at| {
             let identity = fs::read_to_string(nodes.data(at).join("identity.json")).unwrap();
-            serde_json::from_str::<serde_json::Value>(&identity).unwrap()["known"]["4"].is_u64()
+            serde_json::from_str::<serde_json::Value>(&identity).unwrap()["disks"]["4"].is_u64()
         })
     });
     lose_disk(&mut nodes, four);
