@@ -11,7 +11,6 @@ use quorate_client::{Caller, CommandError};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use super::virtual_process::NodeKilled;
 use crate::run::history::{EndResult, JoinResult, MembersResult, Operation, RegisterResult, View, WhereisResult};
 use crate::run::system::{Completion, SystemClient};
 
@@ -48,12 +47,6 @@ impl From<CommandError> for CallError {
             CommandError::NotApplied(cause) => Self::NotApplied(cause.to_string()),
             CommandError::Unknown(cause) => Self::Unknown(cause.to_string()),
         }
-    }
-}
-
-impl From<NodeKilled> for CallError {
-    fn from(killed: NodeKilled) -> Self {
-        Self::Unknown(killed.to_string())
     }
 }
 

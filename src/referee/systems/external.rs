@@ -16,7 +16,6 @@ use tokio::time::sleep;
 use super::environment::{TestEnvironment, create_dir};
 use super::network::{self, Network};
 use super::process::{ChildSpawner, ProcessConfig, ServerProcess};
-use super::virtual_process::NodeState;
 use crate::run::faults::actions::ActionName;
 use crate::run::faults::active::BrokenLinks;
 use crate::run::history::{Conflict, View};
@@ -40,6 +39,14 @@ pub trait ExternalApi: Send + Sync {
     async fn view(&self, node: NodeId, deadline: Instant) -> anyhow::Result<View>;
     /// Passes the state of a node on to its virtual processes.
     async fn set_node_state(&self, _node: NodeId, _state: NodeState) {}
+}
+
+/// The state of a node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum NodeState {
+    Up,
+    Paused,
+    Killed,
 }
 
 /// The nodes of a cluster with their servers. Dropped, it kills the servers and removes their data.

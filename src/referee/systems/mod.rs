@@ -31,7 +31,6 @@ mod postgresql;
 pub mod process;
 pub mod quorate;
 mod teaching;
-pub mod virtual_process;
 pub mod zookeeper;
 
 use std::sync::{Mutex, MutexGuard, PoisonError};

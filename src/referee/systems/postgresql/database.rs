@@ -12,9 +12,9 @@ use tokio_postgres::types::{ToSql, Type};
 use tokio_postgres::{Client, Config, NoTls, Row};
 
 use super::USER;
+use super::virtual_process::VirtualProcess;
 use crate::run::history::EndResult;
 use crate::systems::entry_store::{CallError, CallResult, EntryKey, EntryStore, StoredEntry};
-use crate::systems::virtual_process::VirtualProcess;
 
 /// The table of entries, and the sequence that tokens come from.
 pub const SCHEMA: &str =

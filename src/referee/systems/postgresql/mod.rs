@@ -3,9 +3,11 @@
 //!
 //! - [`database`]: one database and its entries
 //! - [`two_phase`]: changes of several databases at once
+//! - [`virtual_process`]: a client that pauses and dies with its node
 
 mod database;
 mod two_phase;
+mod virtual_process;
 
 use std::collections::BTreeMap;
 use std::fs::{self, OpenOptions};
@@ -24,13 +26,13 @@ use tokio::task::JoinSet;
 
 use self::database::{Database, SCHEMA, owner_and_token};
 use self::two_phase::{Coordinator, TwoPhaseStore};
+use self::virtual_process::VirtualProcess;
 use crate::run::history::{Operation, View};
 use crate::run::system::{Abilities, Completion, Promises, Running, System, SystemClient};
 use crate::systems::TestEnvironment;
 use crate::systems::entry_store::{CallError, StoreClient, call, completion, view_of_keys};
-use crate::systems::external::{ExternalApi, ExternalCluster, ServerSet, SystemUser};
+use crate::systems::external::{ExternalApi, ExternalCluster, NodeState, ServerSet, SystemUser};
 use crate::systems::process::{ProcessConfig, run_tool};
-use crate::systems::virtual_process::{NodeState, VirtualProcess};
 
 /// The superuser of the databases.
 const USER: &str = "quorate";

@@ -18,10 +18,10 @@ use tokio::time::{sleep, timeout_at};
 use tokio_postgres::types::Type;
 
 use super::database::{Database, owner_and_token, parse_token};
+use super::virtual_process::VirtualProcess;
 use crate::run::history::EndResult;
 use crate::systems::entry_store::{CallError, CallResult, EntryKey, EntryStore, StoredEntry};
 use crate::systems::lock;
-use crate::systems::virtual_process::VirtualProcess;
 
 /// The time that a statement waits for the locks of other transactions.
 const LOCK_TIMEOUT_MS: u32 = 700;

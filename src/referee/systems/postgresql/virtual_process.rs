@@ -11,20 +11,20 @@ use quorate_api::NodeId;
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 
-use super::network::Network;
-
-/// The state of a node.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum NodeState {
-    Up,
-    Paused,
-    Killed,
-}
+use crate::systems::entry_store::CallError;
+use crate::systems::external::NodeState;
+use crate::systems::network::Network;
 
 /// The node was killed before the work was done.
 #[derive(Debug, thiserror::Error)]
 #[error("its node was killed")]
 pub struct NodeKilled;
+
+impl From<NodeKilled> for CallError {
+    fn from(killed: NodeKilled) -> Self {
+        Self::Unknown(killed.to_string())
+    }
+}
 
 /// A process at a node that exists only inside the referee, such as a client of a database.
 pub struct VirtualProcess {
