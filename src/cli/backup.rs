@@ -31,7 +31,7 @@ pub(super) struct RestoreArgs {
     #[arg(required_unless_present = "from")]
     file: Option<PathBuf>,
     /// Instead of a backup: the data directory of a stopped node, when a majority of the cluster is
-    /// lost for good
+    /// lost for good. It may lack the latest writes: take the survivor with the highest revision
     #[arg(long, value_name = "DIR", conflicts_with = "file")]
     from: Option<PathBuf>,
     /// The new node's data directory: empty or new
@@ -144,6 +144,12 @@ pub(super) fn run_restore(args: RestoreArgs) -> anyhow::Result<Exit> {
          whose revisions continue from {revision}",
         data.display(),
     );
+    if from.is_some() {
+        eprintln!(
+            "warning: writes that this survivor had not received are lost. If there are other survivors, restore from \
+             each, and keep the one with the highest revision. Stop the old nodes and the holders of their names first."
+        );
+    }
     println!("start it: quorate serve --id {id} --peer {peer} --data {}", data.display());
     println!("add others: quorate serve --id … --data … --join http://…");
     Ok(Exit::Yes)

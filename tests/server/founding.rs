@@ -189,6 +189,7 @@ fn one_survivors_directory_revives_the_cluster_with_all_that_was_acknowledged() 
     let args = ["restore", "--from", from.to_str().unwrap(), "--data", data.to_str().unwrap(), "--peer", &peer];
     let done = quorate(&args);
     assert_eq!(done.status.code(), Some(0), "{}", stderr(&done));
+    assert!(stderr(&done).contains("writes that this survivor had not received are lost"), "{}", stderr(&done));
     revived.restart(0);
     revived.wait_ready(0);
     for at in 0..20 {
@@ -200,7 +201,15 @@ fn one_survivors_directory_revives_the_cluster_with_all_that_was_acknowledged() 
     until("it lives", || http(nodes.http_port(1), "GET", "/v1/cluster", "").is_ok_and(|answer| answer.status == 200));
     let done = quorate(&["restore", "--from", from.to_str().unwrap(), "--data", &format!("{}-2", data.display())]);
     assert_eq!(done.status.code(), Some(3));
-    assert!(stderr(&done).contains("in use"), "{}", stderr(&done));
+    assert!(stderr(&done).contains("is in use: stop its node first"), "{}", stderr(&done));
+
+    // The advice for a damaged survivor does not lead back to the same command.
+    for (at, file) in [(0, "identity.json"), (2, "cp.owner")] {
+        fs::write(nodes.data(at).join(file), "damaged").unwrap();
+        let (from, data) = (nodes.data(at), format!("{}-{file}", data.display()));
+        let error = stderr(&quorate(&["restore", "--from", from.to_str().unwrap(), "--data", &data]));
+        assert!(error.contains("or restore a backup") && !error.contains("cluster remove"), "{error}");
+    }
 }
 
 #[test]

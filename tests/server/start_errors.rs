@@ -95,7 +95,7 @@ fn a_directory_of_another_node_cluster_or_layout_is_refused_and_left_alone() {
 
     let identity = nodes.data(0).join("identity.json");
     let kept = fs::read_to_string(&identity).unwrap();
-    let format = kept.replace("\"format\": 1", "\"format\": 99");
+    let format = kept.replace("\"format\": 2", "\"format\": 99");
     assert_ne!(format, kept);
     fs::write(&identity, format).unwrap();
     let (code, line) = refused(&["--data", &data]);

@@ -15,7 +15,7 @@ use crate::net::links::Purpose;
 use crate::net::peers::Admission;
 
 /// The version of the layout of a data directory.
-const FORMAT: u32 = 1;
+const FORMAT: u32 = 2;
 const FILE: &str = "identity.json";
 
 /// The content of `identity.json`.
@@ -297,6 +297,24 @@ mod tests {
 
     fn members() -> InitialCluster {
         InitialCluster { cluster: None, members: [(1, "a:1".to_owned()), (2, "b:1".to_owned())].into() }
+    }
+
+    /// A directory with other keys and the same format would be called damaged, and its operator
+    /// would be advised to replace a healthy node.
+    #[test]
+    fn the_keys_of_the_file_change_only_with_its_format() {
+        let json = serde_json::to_value(StoredIdentity::new(1, &members())).unwrap();
+        let keys = json.as_object().unwrap().keys().map(String::as_str).collect::<BTreeSet<_>>();
+        assert_eq!(
+            (FORMAT, keys),
+            (
+                2,
+                BTreeSet::from([
+                    "format", "cluster", "node", "disk", "disks", "members", "founder", "joining", "removed"
+                ])
+            ),
+            "raise FORMAT"
+        );
     }
 
     #[test]

@@ -39,6 +39,10 @@ pub enum RestoreError {
     NotEmpty { dir: String },
     #[error("cannot use the directory {dir}: {source}; choose another with --data")]
     Unusable { dir: String, source: io::Error },
+    #[error("{dir} is in use: stop its node first, or choose another survivor with --from")]
+    SurvivorRuns { dir: String },
+    #[error("cannot restore from {dir} ({why}): choose another node's directory with --from, or restore a backup")]
+    SurvivorUnreadable { dir: String, why: String },
     #[error(transparent)]
     Identity(#[from] IdentityError),
     #[error(transparent)]
@@ -61,9 +65,7 @@ pub async fn restore(source: Source<'_>, dir: &Path, node: NodeId, peer: &str) -
             (head.cluster, head.term, table)
         }
         Source::Survivor(data) => {
-            let StoredIdentity { cluster, node, .. } = identity::read(data)?;
-            let owner = DataOwner { cluster: cluster.clone(), node };
-            let Survivor { table, term } = backup::read_survivor(data, &owner).await?;
+            let (cluster, Survivor { table, term }) = read_survivor(data).await?;
             (cluster, term, table)
         }
     };
@@ -79,4 +81,28 @@ pub async fn restore(source: Source<'_>, dir: &Path, node: NodeId, peer: &str) -
     let members = [(node, peer.to_owned())].into();
     identity::create(dir, node, &InitialCluster { cluster: Some(cluster.clone()), members })?;
     Ok(Restored { cluster, from, revision })
+}
+
+/// Reads a stopped node's directory, and the id of its cluster. The errors of a node's start would
+/// send the operator to `--data`, or back to this command.
+async fn read_survivor(data: &Path) -> Result<(String, Survivor), RestoreError> {
+    let dir = || data.display().to_string();
+    let unreadable = |why: String| RestoreError::SurvivorUnreadable { dir: dir(), why };
+    let StoredIdentity { cluster, node, .. } = identity::read(data).map_err(|error| match error {
+        IdentityError::Damaged { why, .. } => unreadable(format!("its identity.json is damaged: {why}")),
+        IdentityError::Missing { .. } => unreadable("it has no identity.json".to_owned()),
+        IdentityError::Unusable { source, .. } => unreadable(source.to_string()),
+        other => other.into(),
+    })?;
+    let survivor = backup::read_survivor(data, &DataOwner { cluster: cluster.clone(), node }).await;
+    let survivor = survivor.map_err(|error| match error {
+        RaftStartError::InUse { .. } => RestoreError::SurvivorRuns { dir: dir() },
+        RaftStartError::Damaged { why, .. } => unreadable(format!("it is damaged: {why}")),
+        RaftStartError::Unusable { source, .. } => unreadable(source.to_string()),
+        RaftStartError::OtherNode { .. } | RaftStartError::OtherCluster { .. } => {
+            unreadable("its files are of different nodes".to_owned())
+        }
+        other @ (RaftStartError::OtherVersion { .. } | RaftStartError::Raft(_)) => other.into(),
+    })?;
+    Ok((cluster, survivor))
 }
