@@ -229,6 +229,10 @@ impl<A: ExternalApi + 'static> Running for ExternalCluster<A> {
     }
 
     async fn set_links(&self, links: &BrokenLinks) -> anyhow::Result<()> {
+        // On loopback no link is ever broken, and the nemesis still repairs them after a kill.
+        if self.servers.network.is_none() && *links == BrokenLinks::default() {
+            return Ok(());
+        }
         self.servers.network()?.set(links).await
     }
 
