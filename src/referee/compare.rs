@@ -5,6 +5,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use serde_json::json;
 use tokio::sync::watch;
 
@@ -61,7 +62,17 @@ pub enum CompareError {
 /// others. `on_progress` is called with the system and the phase as each phase begins.
 ///
 /// When `stop` becomes true, everything ends at once, and nothing is left running.
-pub async fn compare(
+pub fn compare(
+    comparison: Comparison,
+    stop: watch::Receiver<bool>,
+    on_progress: &(dyn Fn(&str, &str) + Sync),
+) -> BoxFuture<'_, Result<RunSet, CompareError>> {
+    // An async fn is compiled in each crate that awaits it: here with the whole workload and all
+    // faults. A boxed future is compiled once, in this crate.
+    Box::pin(run_all(comparison, stop, on_progress))
+}
+
+async fn run_all(
     comparison: Comparison,
     stop: watch::Receiver<bool>,
     on_progress: &(dyn Fn(&str, &str) + Sync),

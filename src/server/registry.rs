@@ -63,7 +63,7 @@ pub struct KeepAlive {
 /// The messages of a watch.
 #[async_trait]
 pub trait WatchStream: Send {
-    /// Returns the next message. None after [`WatchEvent::Overflow`], or when the node stops. A
+    /// Returns the next message. None after an `Overflow` event, or when the node stops. A
     /// cancelled call loses nothing.
     async fn next(&mut self) -> Option<WatchMessage>;
 }

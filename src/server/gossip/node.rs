@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use quorate_api::{ApStatus, ConflictRecord, FailureReason, NodeId, PeerState, RecordId};
 use tokio::sync::mpsc;
 use tokio::task::AbortHandle;
@@ -99,7 +100,12 @@ pub struct GossipNode {
 }
 
 /// Starts the registry. It answers `Starting` until it has asked its peers for their state.
-pub async fn start(config: GossipConfig, links: Links) -> Result<GossipNode, GossipStartError> {
+pub fn start(config: GossipConfig, links: Links) -> BoxFuture<'static, Result<GossipNode, GossipStartError>> {
+    // Boxed, so that it is compiled in this crate alone, and not again in the tests.
+    Box::pin(start_parts(config, links))
+}
+
+async fn start_parts(config: GossipConfig, links: Links) -> Result<GossipNode, GossipStartError> {
     let identity = links.identity().clone();
     // The policy that handshakes compare is the one that grants are ranked by.
     let policy = identity.policy.parse::<RankPolicy>().map_err(GossipStartError::Policy)?;

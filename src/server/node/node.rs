@@ -7,6 +7,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use quorate_api::{Mode, NodeId};
 use tokio::net::TcpListener;
 use tokio::sync::{oneshot, watch};
@@ -77,7 +78,13 @@ pub enum NodeError {
 impl RunningNode {
     /// Starts a node. The node answers its clients from then on, but may still be looking for its
     /// peers.
-    pub async fn start(config: Config) -> Result<Self, NodeError> {
+    pub fn start(config: Config) -> BoxFuture<'static, Result<Self, NodeError>> {
+        // An async fn is compiled in each crate that awaits it, with all that it awaits in turn:
+        // here much of the server. A boxed future is compiled once, in this crate.
+        Box::pin(Self::start_parts(config))
+    }
+
+    async fn start_parts(config: Config) -> Result<Self, NodeError> {
         // The files are checked before anything is made on disk.
         let mut reloader = FileReloader::default();
         let meter = Meter::default();

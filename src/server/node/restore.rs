@@ -4,6 +4,7 @@
 use std::path::Path;
 use std::{fs, io};
 
+use futures_util::future::BoxFuture;
 use quorate_api::NodeId;
 
 use super::identity::{self, IdentityError, InitialCluster, StoredIdentity};
@@ -51,7 +52,17 @@ pub enum RestoreError {
 
 /// Makes `dir` the data directory of the first node of a new cluster. Other nodes reach the node at
 /// `peer`.
-pub async fn restore(source: Source<'_>, dir: &Path, node: NodeId, peer: &str) -> Result<Restored, RestoreError> {
+pub fn restore<'a>(
+    source: Source<'a>,
+    dir: &'a Path,
+    node: NodeId,
+    peer: &'a str,
+) -> BoxFuture<'a, Result<Restored, RestoreError>> {
+    // Boxed, so that it is compiled in this crate alone.
+    Box::pin(make_directory(source, dir, node, peer))
+}
+
+async fn make_directory(source: Source<'_>, dir: &Path, node: NodeId, peer: &str) -> Result<Restored, RestoreError> {
     let shown = || dir.display().to_string();
     match fs::read_dir(dir).map(|mut entries| entries.next().is_none()) {
         Ok(true) => {}

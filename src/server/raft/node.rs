@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{Fatal as RaftFatal, InitializeError, RaftError};
 use openraft::{Config, SnapshotPolicy};
@@ -161,7 +162,12 @@ pub struct RaftNode {
 }
 
 /// Opens the data directory, takes the links of `cp`, and runs.
-pub async fn start(config: RaftConfig, links: Links) -> Result<RaftNode, RaftStartError> {
+pub fn start(config: RaftConfig, links: Links) -> BoxFuture<'static, Result<RaftNode, RaftStartError>> {
+    // Boxed, so that it is compiled in this crate alone, and not again in the tests.
+    Box::pin(start_parts(config, links))
+}
+
+async fn start_parts(config: RaftConfig, links: Links) -> Result<RaftNode, RaftStartError> {
     // Taken at once, so that a peer that connects while the disk is being read waits and is not
     // refused.
     let purposes = [Purpose::Replication, Purpose::Heartbeat, Purpose::Election, Purpose::Snapshot];
