@@ -1,4 +1,4 @@
-//! Reads histories from files. [`read`] recognises the format by the contents.
+//! Reads histories from files. [`read_history`] recognises the format by the contents.
 //!
 //! - [`own`]: Quorate's ndjson
 //! - `jepsen`: EDN files of Jepsen, Knossos and porcupine, read by [`edn`]

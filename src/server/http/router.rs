@@ -1,14 +1,13 @@
 //! The table of routes: finds the endpoint of a request by its path and method.
+//!
+//! It is axum's matcher without axum's router, which allocates for each request: with that, a lookup
+//! in `ap` took an eighth more instructions.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use axum::Router;
 use axum::body::{Body, Bytes, HttpBody};
 use axum::http::{HeaderMap, HeaderValue, Method, Request, Response};
-use axum::routing::{MethodFilter, any};
-use hyper::service::Service as _;
-use hyper_util::service::TowerToHyperService;
 use quorate_api::Mode;
 
 use super::dispatch::{Destination, Endpoint};
@@ -40,30 +39,37 @@ pub fn router(state: HttpState) -> HttpApi {
     }
     let description = openapi::describe(&of_modes, &of_node);
     let context = Arc::new(ApiContext::new(state, paths.keys().cloned().collect(), description));
-    // A plain handler for each endpoint, and no layers or extractors: each of those would allocate
-    // for every request.
-    let endpoint = |counter, destination| {
-        let endpoint = Arc::new(Endpoint { context: context.clone(), counter, destination });
-        move |request: Request<Body>| async move { endpoint.answer(request).await }
-    };
-    let mut router = Router::new().fallback(endpoint(None, Destination::NoRoute));
+    let endpoint = |counter, destination| Endpoint { context: context.clone(), counter, destination };
+    let mut router = matchit::Router::new();
     for (counter, (path, routes)) in paths.iter().enumerate() {
-        // With `fallback` in place of `any`, axum would add `Allow` to refusals and preflights too.
         let allowed = allow_header(routes.iter().map(|(route, _)| &route.method));
-        let mut methods = any(endpoint(Some(counter), Destination::WrongMethod(allowed)));
+        let other = endpoint(Some(counter), Destination::WrongMethod(allowed));
+        let mut methods = Vec::new();
         for (Route { method, handler, params, .. }, mode) in routes {
-            let filter = MethodFilter::try_from(method.clone()).expect("routes have standard methods");
             let route =
                 Destination::Route { handler: *handler, template: path.clone(), params: params.clone(), mode: *mode };
-            methods = methods.on(filter, endpoint(Some(counter), route));
+            methods.push((method.clone(), endpoint(Some(counter), route)));
         }
-        router = router.route(path, methods);
+        router.insert(path, PathEndpoints { methods, other }).expect("no two paths of the API match one request");
     }
-    // Without `with_state`, axum would make a service of the handler for every request.
-    HttpApi { context, router: TowerToHyperService::new(router.with_state(())) }
+    let no_route = Arc::new(endpoint(None, Destination::NoRoute));
+    HttpApi { context, router: Arc::new(router), no_route }
 }
 
-/// Returns the value of the `Allow` header. axum answers HEAD with the handler of GET.
+/// The endpoints of one path.
+struct PathEndpoints {
+    methods: Vec<(Method, Endpoint)>,
+    other: Endpoint,
+}
+
+impl PathEndpoints {
+    /// Returns the endpoint of a method. HEAD has that of GET; the server leaves the body out.
+    fn find(&self, method: &Method) -> &Endpoint {
+        let method = if *method == Method::HEAD { &Method::GET } else { method };
+        self.methods.iter().find(|(known, _)| known == method).map_or(&self.other, |(_, endpoint)| endpoint)
+    }
+}
+
 fn allow_header<'m>(methods: impl Iterator<Item = &'m Method>) -> HeaderValue {
     let names = methods.map(|method| if method == Method::GET { "GET,HEAD" } else { method.as_str() });
     HeaderValue::try_from(names.collect::<Vec<_>>().join(",")).expect("methods are visible ASCII")
@@ -73,7 +79,8 @@ fn allow_header<'m>(methods: impl Iterator<Item = &'m Method>) -> HeaderValue {
 #[derive(Clone)]
 pub struct HttpApi {
     context: Arc<ApiContext>,
-    router: TowerToHyperService<Router>,
+    router: Arc<matchit::Router<PathEndpoints>>,
+    no_route: Arc<Endpoint>,
 }
 
 impl HttpApi {
@@ -83,8 +90,9 @@ impl HttpApi {
         B: HttpBody<Data = Bytes> + Send + 'static,
         B::Error: Into<axum::BoxError>,
     {
-        let Ok(response) = self.router.call(request).await;
-        response
+        let path = self.router.at(request.uri().path()).ok().map(|found| found.value);
+        let endpoint = path.map_or(&*self.no_route, |path| path.find(request.method()));
+        endpoint.answer(request.map(Body::new)).await
     }
 
     pub(super) fn end_streams(&self) {
