@@ -1,7 +1,7 @@
 //! The table of routes: finds the endpoint of a request by its path and method.
 //!
-//! It is axum's matcher without axum's router, which allocates for each request: with that, a lookup
-//! in `ap` took an eighth more instructions.
+//! It is axum's matcher without axum's router, which allocates for each request: with that, a
+//! lookup in `ap` took an eighth more instructions.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
