@@ -325,6 +325,9 @@ async fn a_revoke_of_a_lease_with_very_many_entries_is_answered_after_the_last_o
         let Revision::Cp(revision) = reply.revision else { panic!("of another mode") };
         before = revision;
     }
+    // The node that gets the revoke judges the size by its own table. A follower that is two
+    // batches behind would end the lease in one log entry.
+    registry.ready(command_call(20_000).deadline).await.unwrap();
     let revoke = || Action::RevokeLease { lease: id("l"), by: None };
     let reply = registry.execute(revoke(), &command_call(20_000)).await.unwrap();
     assert_eq!(reply.value, Outcome::Ended(EndTime::Now));
