@@ -184,7 +184,7 @@ async fn singly(cluster: &Cluster, mode: Mode, leases: &Arc<Vec<LeaseId>>) -> u3
         let leases = leases.clone();
         async move {
             caller
-                .call(Call::keep_alive(mode, &leases[at], &[]), &options())
+                .call(Call::keep_alive(mode, &leases[at], &[], &[]), &options())
                 .await
                 .expect("an answer")
                 .expect("it lives");

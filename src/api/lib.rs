@@ -42,7 +42,9 @@ pub use crate::model::ident::{
     ApToken, CredentialName, Group, ID_LEN_MAX, IDENT_LEN_MAX, IdentError, LeaseId, META_LEN_MAX, Member, Meta, Mode,
     Name, NodeId, Owner, RecordId, Revision, Token, compact_json,
 };
-pub use crate::model::lease::{KEEP_ALIVE_LEN_MAX, KeepAliveReply, LeaseInfo, LeaseStatus, TTL_MS_MAX, TTL_MS_MIN};
+pub use crate::model::lease::{
+    KEEP_ALIVE_LEN_MAX, KeepAliveReply, LeaseInfo, LeaseStatus, TTL_MS_MAX, TTL_MS_MIN, TokenDigest,
+};
 pub use crate::model::message::{InboxMessage, MESSAGE_LEN_MAX, Recipient};
 pub use crate::model::outcome::{EndTime, HiddenOwner, Outcome, Refusal};
 pub use crate::model::query::{

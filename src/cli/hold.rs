@@ -5,8 +5,8 @@ use std::fmt::Display;
 use std::time::Duration;
 
 use jiff::SignedDuration;
-use quorate_api::{EndTime, Entry, Member, Meta, TTL_MS_MAX, TTL_MS_MIN, lease, write};
-use quorate_client::{Client, Election, Error, Group};
+use quorate_api::{EndTime, Entry, Holder, Member, Meta, TTL_MS_MAX, TTL_MS_MIN, lease, write};
+use quorate_client::{Client, Election, Error, Group, HeldMembership, LeaseLoss, MembershipStatus};
 
 use super::Exit;
 use super::connect::report;
@@ -44,9 +44,28 @@ pub(super) async fn hold_membership(group: Group, member: Member, meta: Meta, tt
         Err(error) => return report(&error),
     };
     print_held(held.entry(), format);
-    match until_stopped(held.lost()).await {
+    match until_stopped(follow_membership(&held)).await {
         Ok(()) => exit(held.leave().await),
         Err(exit) => exit,
+    }
+}
+
+/// Says what becomes of a membership, until its lease is lost.
+pub(super) async fn follow_membership(held: &HeldMembership) -> LeaseLoss {
+    let Holder::Member(group, member) = &held.entry().holder else { unreachable!("it has joined a group") };
+    let mut status = MembershipStatus::Joined;
+    loop {
+        status = tokio::select! {
+            loss = held.lost() => return loss,
+            status = held.status_after(status) => status,
+        };
+        match status {
+            MembershipStatus::Joined => eprintln!("quorate: {member} has joined {group} again"),
+            MembershipStatus::Missing => eprintln!("quorate: the membership of {member} in {group} was ended or taken"),
+            MembershipStatus::Twin => eprintln!(
+                "quorate: another process has joined {group} as {member}; this one joins again when that one leaves"
+            ),
+        }
     }
 }
 

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use clap::Subcommand;
-use quorate_api::{Action, KEEP_ALIVE_LEN_MAX, KeepAliveReply, LeaseId, Mode, Query, RecordId, Refusal, lease};
+use quorate_api::{Action, KEEP_ALIVE_LEN_MAX, KeepAliveReply, LeaseId, Mode, Query, RecordId, Refusal, Token, lease};
 use quorate_client::Call;
 
 use super::Exit;
@@ -29,6 +29,9 @@ pub(super) enum LeaseCommand {
     Keepalive {
         #[arg(required = true, num_args = 1..=KEEP_ALIVE_LEN_MAX)]
         leases: Vec<LeaseId>,
+        /// Answer "no" unless the lease still holds the entries with these tokens
+        #[arg(long, value_name = "TOKEN,…", value_delimiter = ',')]
+        token: Vec<String>,
         /// Ids of conflict records that you have dealt with
         #[arg(long, value_name = "ID,…", value_delimiter = ',')]
         seen: Vec<RecordId>,
@@ -75,7 +78,19 @@ pub(super) fn run(command: LeaseCommand) -> anyhow::Result<Exit> {
         LeaseCommand::Revoke { lease, connect } => execute(&connect, &Action::RevokeLease { lease, by: None }),
         LeaseCommand::List { page, connect } => query(&connect, &Query::Leases { page: page.into(), of: None }),
         LeaseCommand::Get { lease, page, connect } => query(&connect, &Query::Lease { lease, page: page.into() }),
-        LeaseCommand::Keepalive { leases, seen, connect } => {
+        LeaseCommand::Keepalive { leases, token, seen, connect } if !token.is_empty() => {
+            let [lease] = &leases[..] else { return Ok(super::usage("--token is for one lease: name only that")) };
+            let tokens = match token.iter().map(|text| Token::parse(connect.mode, text)).collect::<Result<Vec<_>, _>>()
+            {
+                Ok(tokens) => tokens,
+                Err(why) => return Ok(super::usage(&format!("--token: {why}"))),
+            };
+            connect.call(
+                async |client| client.call(Call::keep_alive(client.mode(), lease, &tokens, &seen)).await,
+                |result, format| print_keep_alive(lease, result, format),
+            )
+        }
+        LeaseCommand::Keepalive { leases, seen, connect, .. } => {
             let mode = connect.mode;
             connect.call(
                 async |client| client.call(Call::keep_alive_each(client.mode(), &leases, &seen)).await,
@@ -108,15 +123,25 @@ fn print_keep_alives(
         print_json(&lease::kept_alive_each(mode, leases, results));
         return if results.iter().all(Result::is_ok) { Exit::Yes } else { Exit::No };
     }
-    let exits = leases.iter().zip(results).map(|(lease, result)| match result {
-        Ok(reply) => {
-            print(&format!("lease {lease} lives for another {} ms", reply.expires_in_ms));
-            for lost in &reply.lost {
-                print(&format!("lost: {} to {}, record {}", lost.name, lost.winner.owner, lost.id));
-            }
-            Exit::Yes
-        }
-        Err(refusal) => print_refusal(refusal, lease.as_str(), format),
-    });
+    let exits = leases.iter().zip(results).map(|(lease, result)| print_keep_alive(lease, result, format));
     exits.max().unwrap_or(Exit::Yes)
+}
+
+/// Prints the result of one keep-alive. The exit code is "no" if the lease or a token is gone.
+fn print_keep_alive(lease: &LeaseId, result: &Result<KeepAliveReply, Refusal>, format: Format) -> Exit {
+    let reply = match result {
+        Ok(reply) => reply,
+        Err(refusal) => return print_refusal(refusal, lease.as_str(), format),
+    };
+    if format == Format::Json {
+        print_json(&lease::kept_alive(reply));
+    } else {
+        print(&format!("lease {lease} lives for another {} ms", reply.expires_in_ms));
+        reply.ended.iter().for_each(|token| print(&format!("ended: token {token}")));
+        reply.unconfirmed.iter().for_each(|token| print(&format!("not shown at this server: token {token}")));
+        for lost in &reply.lost {
+            print(&format!("lost: {} to {}, record {}", lost.name, lost.winner.owner, lost.id));
+        }
+    }
+    if reply.holds_all() { Exit::Yes } else { Exit::No }
 }

@@ -19,7 +19,7 @@ use tokio::sync::Notify;
 use tokio::time::sleep;
 
 use super::connect::{self, Connect, UsageError};
-use super::hold::parse_ttl;
+use super::hold::{follow_membership, parse_ttl};
 use super::program::{self, ChildProgram};
 
 /// The number of failed checks in a row that takes the program out of its group.
@@ -145,8 +145,7 @@ impl RunArgs {
             let reason = tokio::select! {
                 () = stop.notified() => LeaveReason::Stop,
                 why = self.unhealthy() => LeaveReason::Unhealthy(why),
-                why = held.lost() => LeaveReason::Lost(why.to_string()),
-                () = self.missing(client) => LeaveReason::Lost("somebody else has ended the membership".to_owned()),
+                why = follow_membership(&held) => LeaveReason::Lost(why.to_string()),
             };
             match &reason {
                 LeaveReason::Stop => {}
@@ -184,17 +183,6 @@ impl RunArgs {
                 Ok(()) => failures = 0,
                 Err(why) if failures + 1 == FAILURES_MAX => return why,
                 Err(_) => failures += 1,
-            }
-        }
-    }
-
-    /// Returns when the member is not in the group, although its lease lives: another process had
-    /// joined as the same member and left, such as a second copy that could not open the port.
-    async fn missing(&self, client: &Client) {
-        loop {
-            sleep(self.ttl).await;
-            if let Ok(None) = client.membership(&self.group, &self.member).await {
-                return;
             }
         }
     }

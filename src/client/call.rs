@@ -9,7 +9,7 @@ use quorate_api::path::quote;
 use quorate_api::{
     AcknowledgedBody, Action, Answer, ClusterStatus, ConflictsBody, Faults, KeepAliveReply, LeaderBody, LeaseId,
     MemberBody, MessageBody, Mode, NewNodeBody, NodeId, Outcome, Probe, Query, ReadyBody, Recipient, RecordId, Refusal,
-    RemovedBody, Reply, SnapshotBody, TransferBody, batch, lease, message, write,
+    RemovedBody, Reply, SnapshotBody, Token, TransferBody, batch, lease, message, write,
 };
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -124,17 +124,18 @@ impl<'a> Call<'a, (), ()> {
         )
     }
 
-    /// Keeps a lease alive. `seen` are conflict records that need not be reported again. The time
-    /// in the reply counts from before the call.
+    /// Keeps a lease alive, and asks whether it holds up to 1,000 `tokens`. `seen` are conflict
+    /// records that need not be reported again. The time in the reply counts from before the call.
     pub fn keep_alive(
         mode: Mode,
         id: &'a LeaseId,
+        tokens: &'a [Token],
         seen: &'a [RecordId],
     ) -> Call<'a, Result<KeepAliveReply, Refusal>, CommandError> {
         let path = move || format!("/v1/{mode}/leases/{}/keepalive", quote(id.as_str()));
         let mut call = Call::new(
             Resend::Always,
-            move |options| Ok(request::post(mode, path(), lease::keep_alive(seen), options)),
+            move |options| Ok(request::post(mode, path(), lease::keep_alive(tokens, seen), options)),
             move |response| Ok(response::result(mode, response, |body| lease::read_kept_alive(mode, body))?.value),
         );
         if mode == Mode::Ap {

@@ -5,10 +5,11 @@ use std::time::Duration;
 use quorate_api::{Change, EndTime, Filter, Meta, Name, Owner, Refusal, Revision, Token};
 use tokio::time::{Instant, sleep, timeout_at};
 
+use super::bindings::{EntryState, NameLoss};
 use super::client::Client;
 use super::entries::{GrantedEntry, IntoIdent, ident};
 use super::error::{Cause, Error};
-use super::lease::{Lease, NameLoss};
+use super::lease::{BoundEntry, Lease};
 use super::validity::LeaseLoss;
 use super::watch::{WatchError, WatchUpdate};
 
@@ -48,9 +49,8 @@ pub struct Election {
 /// A name that is held until it is dropped or lost. A dropped name ends with its lease.
 #[derive(Debug)]
 pub struct HeldName {
-    name: Name,
     lease: Lease,
-    granted: GrantedEntry,
+    bound: BoundEntry,
 }
 
 /// Why a held name can no longer be relied on.
@@ -58,8 +58,8 @@ pub struct HeldName {
 pub enum HeldNameLoss {
     #[error("{0}")]
     Lease(LeaseLoss),
-    /// Somebody took the name over, or it lost a conflict after a partition.
-    #[error("the name was taken")]
+    /// The name has ended although the lease lives.
+    #[error("{0}")]
     Taken(Box<NameLoss>),
 }
 
@@ -90,7 +90,7 @@ impl Election {
     pub async fn try_now(&self) -> Result<HeldName, Error> {
         let lease = self.client.lease(self.ttl).await?;
         match self.register(&lease).await {
-            Ok(granted) => Ok(self.held(lease, granted)),
+            Ok(bound) => Ok(HeldName { lease, bound }),
             Err((error, _)) => {
                 // The name may have been granted all the same. If this fails too, it ends with the
                 // lease.
@@ -107,8 +107,8 @@ impl Election {
             match self.client.lease(self.ttl).await {
                 // Without a grant the lease was lost, and the next one is a new candidate.
                 Ok(lease) => {
-                    if let Some(granted) = self.campaign_with(&lease).await? {
-                        return Ok(self.held(lease, granted));
+                    if let Some(bound) = self.campaign_with(&lease).await? {
+                        return Ok(HeldName { lease, bound });
                     }
                 }
                 Err(error) => pause_after(error).await?,
@@ -116,10 +116,10 @@ impl Election {
         }
     }
 
-    async fn campaign_with(&self, lease: &Lease) -> Result<Option<GrantedEntry>, Error> {
+    async fn campaign_with(&self, lease: &Lease) -> Result<Option<BoundEntry>, Error> {
         while lease.is_held() {
             match self.register(lease).await {
-                Ok(granted) => return Ok(Some(granted)),
+                Ok(bound) => return Ok(Some(bound)),
                 Err((error, revision)) => match (error.refusal(), revision) {
                     (Some(Refusal::NameTaken { .. }), Some(revision)) => {
                         tokio::select! {
@@ -135,12 +135,8 @@ impl Election {
         Ok(None)
     }
 
-    fn held(&self, lease: Lease, granted: GrantedEntry) -> HeldName {
-        HeldName { name: self.name.clone(), lease, granted }
-    }
-
     /// Registers the name. A refusal comes with the server's revision.
-    async fn register(&self, lease: &Lease) -> Result<GrantedEntry, (Error, Option<Revision>)> {
+    async fn register(&self, lease: &Lease) -> Result<BoundEntry, (Error, Option<Revision>)> {
         let register = self.client.register(&self.name, &self.owner).meta(&self.meta).lease(lease.id());
         let action = register.action().map_err(|error| (error, None))?;
         lease.bind(action).await
@@ -198,11 +194,15 @@ async fn pause_after(error: Error) -> Result<(), Error> {
 impl HeldName {
     /// Returns the fencing token. A resource that is guarded by the name refuses older tokens.
     pub fn token(&self) -> Token {
-        self.granted.entry.token
+        match *self.bound.state.borrow() {
+            // In `ap` a name that is registered again has a new token.
+            EntryState::Held(token) => token,
+            EntryState::Missing | EntryState::Twin | EntryState::Lost(_) => self.granted().entry.token,
+        }
     }
 
     pub fn granted(&self) -> &GrantedEntry {
-        &self.granted
+        &self.bound.granted
     }
 
     /// Returns the lease of the name. Other entries may be bound to it.
@@ -210,35 +210,29 @@ impl HeldName {
         &self.lease
     }
 
-    /// Returns whether the lease is certainly alive. Ask before each step that two owners must not
-    /// take.
+    /// Returns whether the name can still be relied on. Ask before each step that two owners must
+    /// not take. If somebody ends the name by force, the next keep-alive makes this false.
     pub fn is_held(&self) -> bool {
-        self.lease.is_held()
+        !self.remaining().is_zero()
     }
 
     /// Returns how long the name can be relied on without another keep-alive.
     pub fn remaining(&self) -> Duration {
-        self.lease.remaining()
+        let is_held = matches!(*self.bound.state.borrow(), EntryState::Held(_));
+        if is_held { self.lease.remaining() } else { Duration::ZERO }
     }
 
     /// Waits until the name is lost, or may be. The owner must then stop at once.
     pub async fn lost(&self) -> HeldNameLoss {
+        let mut state = self.bound.state.clone();
         loop {
+            if let EntryState::Lost(loss) = &*state.borrow_and_update() {
+                return HeldNameLoss::Taken(loss.clone());
+            }
             tokio::select! {
                 loss = self.lease.lost() => return HeldNameLoss::Lease(loss),
-                loss = self.lease.next_loss() => {
-                    if self.is_of_this_name(&loss) {
-                        return HeldNameLoss::Taken(Box::new(loss));
-                    }
-                }
+                Ok(()) = state.changed() => {}
             }
-        }
-    }
-
-    fn is_of_this_name(&self, loss: &NameLoss) -> bool {
-        match loss {
-            NameLoss::Record(record) => record.name == self.name,
-            NameLoss::Taken { was, .. } => *was == self.granted.entry.holder,
         }
     }
 

@@ -1,13 +1,15 @@
 //! A group, and a membership that lasts as long as its process.
 
+use std::future::pending;
 use std::time::Duration;
 
 use quorate_api::{EndTime, Entry, Filter, Group as GroupName, Member, Meta};
 
+use super::bindings::{EntryState, MembershipStatus};
 use super::client::Client;
-use super::entries::{GrantedEntry, IntoIdent, ident};
+use super::entries::{IntoIdent, ident};
 use super::error::Error;
-use super::lease::Lease;
+use super::lease::{BoundEntry, Lease};
 use super::validity::LeaseLoss;
 use super::watch::Watch;
 
@@ -34,10 +36,13 @@ pub struct Group {
 }
 
 /// A membership that is kept alive. A dropped membership ends with its lease.
+///
+/// If the member vanishes from the group while the lease lives, it joins again by itself. If another
+/// process joins as the same member, that one has the membership until it leaves.
 #[derive(Debug)]
 pub struct HeldMembership {
     lease: Lease,
-    granted: GrantedEntry,
+    bound: BoundEntry,
 }
 
 impl Group {
@@ -54,9 +59,10 @@ impl Group {
     ) -> Result<HeldMembership, Error> {
         let (member, meta) = (ident::<Member>(member)?, ident::<Meta>(meta)?);
         let lease = self.client.lease(ttl).await?;
-        match lease.join(self.client.join(&self.group, member).meta(meta)).await {
-            Ok(granted) => Ok(HeldMembership { lease, granted }),
-            Err(error) => {
+        let join = self.client.join(&self.group, member).meta(meta).lease(lease.id()).action()?;
+        match lease.bind(join).await {
+            Ok(bound) => Ok(HeldMembership { lease, bound }),
+            Err((error, _)) => {
                 // The call may have been applied all the same. If this fails too, the membership
                 // ends with the lease.
                 let _ = lease.close().await;
@@ -77,8 +83,25 @@ impl Group {
 }
 
 impl HeldMembership {
+    /// Returns the entry as it was when the member first joined.
     pub fn entry(&self) -> &Entry {
-        &self.granted.entry
+        &self.bound.granted.entry
+    }
+
+    /// Waits until the status is another one than `known`, and returns it. The first is `Joined`.
+    pub async fn status_after(&self, known: MembershipStatus) -> MembershipStatus {
+        let status = |state: &EntryState| match state {
+            EntryState::Held(_) => MembershipStatus::Joined,
+            EntryState::Missing | EntryState::Lost(_) => MembershipStatus::Missing,
+            EntryState::Twin => MembershipStatus::Twin,
+        };
+        let mut state = self.bound.state.clone();
+        let changed = state.wait_for(|state| status(state) != known).await.map(|state| status(&state));
+        match changed {
+            Ok(status) => status,
+            // The membership was released.
+            Err(_) => pending().await,
+        }
     }
 
     /// Returns the lease of the membership. Other entries may be bound to it.
@@ -86,7 +109,7 @@ impl HeldMembership {
         &self.lease
     }
 
-    /// Waits until the membership is lost, or may be. Join again then.
+    /// Waits until the lease of the membership is lost, or may be. Join again then.
     pub async fn lost(&self) -> LeaseLoss {
         self.lease.lost().await
     }

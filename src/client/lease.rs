@@ -1,17 +1,17 @@
 //! Leases: the single calls, and a [`Lease`] that keeps itself alive.
 
-use std::collections::{BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use quorate_api::{
-    Action, Answer, Condition, ConflictRecord, EndTime, Entry, Holder, KeepAliveReply, LeaseId, LeaseInfo, LeaseStatus,
-    Mode, Outcome, Page, Query, RecordId, Refusal, Revision,
+    Action, Answer, EndTime, Entry, Holder, KEEP_ALIVE_LEN_MAX, KeepAliveReply, LeaseId, LeaseInfo, LeaseStatus, Mode,
+    Outcome, Page, Query, Refusal, Revision, Token, TokenDigest,
 };
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
 
+use super::bindings::{Bindings, EntryState, NameLoss};
 use super::call::{Call, Resend};
 use super::client::Client;
 use super::entries::{
@@ -21,8 +21,6 @@ use super::entries::{
 use super::error::Error;
 use super::validity::{BootInstant, LeaseLoss, LeaseValidity};
 
-/// How many lost names may wait for the owner to read them. The registry reports the others again.
-const LOSSES_LEN_MAX: usize = 1_000;
 /// The pause after a failed keep-alive is this share of the ttl, within the two bounds.
 const RETRY_SHARE: u32 = 20;
 const RETRY_MIN: Duration = Duration::from_millis(50);
@@ -56,10 +54,10 @@ impl Client {
         Ok(CreatedLease { lease, ttl: Duration::from_millis(ttl_ms), new })
     }
 
-    /// Keeps a lease alive. `seen` are conflict records that need not be reported again. The time
-    /// in the reply counts from before this call.
-    pub async fn keep_alive(&self, lease: &LeaseId, seen: &[RecordId]) -> Result<KeepAliveReply, Error> {
-        self.call(Call::keep_alive(self.mode(), lease, seen)).await?.map_err(Error::refused)
+    /// Keeps a lease alive, and asks whether it still holds up to 1,000 tokens. The time in the
+    /// reply counts from before this call.
+    pub async fn keep_alive(&self, lease: &LeaseId, tokens: &[Token]) -> Result<KeepAliveReply, Error> {
+        self.call(Call::keep_alive(self.mode(), lease, tokens, &[])).await?.map_err(Error::refused)
     }
 
     /// Ends a lease, and everything bound to it.
@@ -102,10 +100,11 @@ impl Client {
             ttl: created.ttl,
             validity: Mutex::new(LeaseValidity::new(sent, created.ttl)),
             loss: watch::Sender::new(None),
-            entries: Mutex::default(),
+            bindings: Mutex::default(),
             name_lost: Notify::new(),
+            renewed: Notify::new(),
         });
-        let task = tokio::spawn(keep_alive(shared.clone()));
+        let task = tokio::spawn(maintain(shared.clone()));
         Ok(Lease { shared, task })
     }
 }
@@ -125,19 +124,21 @@ fn random_id() -> LeaseId {
 ///
 /// [`Lease::is_held`] is right at once, even after the machine has slept. Ask it before each step
 /// that two owners must not take.
+///
+/// An entry can end while its lease lives, and each keep-alive finds that out. A name is then
+/// [lost](Lease::next_loss). A member joins again, as soon as no other process has joined under its
+/// id. So end an entry with [`Lease::release`], and not with [`Client::leave`].
 #[derive(Debug)]
 pub struct Lease {
     shared: Arc<Shared>,
     task: JoinHandle<()>,
 }
 
-/// A name that was lost although its lease is alive.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum NameLoss {
-    /// Somebody took the name over, or it lost a conflict after a partition.
-    Record(ConflictRecord),
-    /// `ap`: the lease has moved to another node, which had given the name to somebody else.
-    Taken { was: Holder, current: Entry },
+/// An entry as it was granted, and what has become of it since.
+#[derive(Debug)]
+pub(super) struct BoundEntry {
+    pub granted: GrantedEntry,
+    pub state: watch::Receiver<EntryState>,
 }
 
 #[derive(Debug)]
@@ -147,21 +148,10 @@ struct Shared {
     ttl: Duration,
     validity: Mutex<LeaseValidity>,
     loss: watch::Sender<Option<LeaseLoss>>,
-    entries: Mutex<BoundEntries>,
+    bindings: Mutex<Bindings>,
     name_lost: Notify,
-}
-
-/// The entries that were bound to a lease, and those of them that were lost.
-#[derive(Debug, Default)]
-struct BoundEntries {
-    /// The command for each entry, to be sent again when the lease moves to another node.
-    actions: Vec<(Holder, Action)>,
-    /// The losses that the owner has not read yet.
-    losses: VecDeque<NameLoss>,
-    /// The records in `losses` or `seen`, so that none is reported twice.
-    reported: BTreeSet<RecordId>,
-    /// The records that the owner has read, until the registry knows this.
-    seen: Vec<RecordId>,
+    /// Notified after each keep-alive that has succeeded.
+    renewed: Notify,
 }
 
 impl Lease {
@@ -190,37 +180,36 @@ impl Lease {
         loss.wait_for(Option::is_some).await.ok().and_then(|loss| *loss).unwrap_or(LeaseLoss::Closed)
     }
 
-    /// Waits for the next name that is lost although the lease is alive. Each is returned at least
-    /// once.
+    /// Waits for the next name that is lost although the lease is alive.
     pub async fn next_loss(&self) -> NameLoss {
         loop {
             let name_lost = self.shared.name_lost.notified();
-            if let Some(loss) = self.shared.take_loss() {
+            if let Some(loss) = self.shared.bindings().take_loss() {
                 return loss;
             }
             name_lost.await;
         }
     }
 
-    /// Sends a registration that ends with this lease. It is repeated if the lease moves to another
-    /// node.
+    /// Registers a name until this lease ends, or the name is [lost](Lease::next_loss).
     pub async fn register(&self, register: RegisterRequest<'_>) -> Result<GrantedEntry, Error> {
-        self.bind(register.lease(self.id()).action()?).await.map_err(|(error, _)| error)
+        self.bind(register.lease(self.id()).action()?).await.map(|bound| bound.granted).map_err(|(error, _)| error)
     }
 
-    /// Joins a group until this lease ends. The call is repeated if the lease moves to another
-    /// node.
+    /// Stays in a group until this lease ends.
     pub async fn join(&self, join: JoinRequest<'_>) -> Result<GrantedEntry, Error> {
-        self.bind(join.lease(self.id()).action()?).await.map_err(|(error, _)| error)
+        self.bind(join.lease(self.id()).action()?).await.map(|bound| bound.granted).map_err(|(error, _)| error)
     }
 
     /// Ends an entry that was registered or joined through this lease.
     pub async fn release(&self, granted: &GrantedEntry) -> Result<EndTime, Error> {
-        self.shared.remove_entry(&granted.entry.holder);
-        let token = granted.entry.token;
-        match &granted.entry.holder {
-            Holder::Owner(name, _) => self.shared.client.unregister(name, token).await,
-            Holder::Member(group, member) => self.shared.client.leave(group, member, token).await,
+        let Entry { holder, token, .. } = &granted.entry;
+        let state = self.shared.bindings().release(holder);
+        match state {
+            Some(EntryState::Held(current)) => self.shared.end(holder, current).await,
+            // In `cp` a twin's membership has the token that this one had.
+            Some(EntryState::Missing | EntryState::Twin) => Ok(EndTime::Before),
+            Some(EntryState::Lost(_)) | None => self.shared.end(holder, *token).await,
         }
     }
 
@@ -233,12 +222,12 @@ impl Lease {
 
     /// Sends a command that binds an entry to this lease. A refusal comes with the server's
     /// revision.
-    pub(super) async fn bind(&self, action: Action) -> Result<GrantedEntry, (Error, Option<Revision>)> {
+    pub(super) async fn bind(&self, action: Action) -> Result<BoundEntry, (Error, Option<Revision>)> {
         let reply = self.shared.client.execute(&action).await.map_err(|error| (error, None))?;
         let revision = reply.revision.clone();
         let granted = granted(reply).map_err(|error| (error, Some(revision)))?;
-        self.shared.add_entry(&granted.entry.holder, action);
-        Ok(granted)
+        let state = self.shared.bindings().bind(&granted.entry, action);
+        Ok(BoundEntry { granted, state })
     }
 }
 
@@ -253,8 +242,8 @@ impl Shared {
         self.validity.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn entries(&self) -> MutexGuard<'_, BoundEntries> {
-        self.entries.lock().unwrap_or_else(PoisonError::into_inner)
+    fn bindings(&self) -> MutexGuard<'_, Bindings> {
+        self.bindings.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns why the lease is lost, if it is, and wakes those who wait for that.
@@ -271,85 +260,114 @@ impl Shared {
         self.check_loss();
     }
 
-    /// Remembers an entry that was bound to the lease.
-    fn add_entry(&self, holder: &Holder, action: Action) {
-        // Without its condition, because a repeated takeover could rob a later owner.
-        let action = action.with_condition(Condition::Free);
-        let mut entries = self.entries();
-        entries.actions.retain(|(known, _)| known != holder);
-        entries.actions.push((holder.clone(), action));
+    /// Returns the client, with calls that end before the lease is lost.
+    fn client_in_time(&self) -> Client {
+        self.client.within(self.client.options().timeout.min(self.validity().remaining(BootInstant::now())))
     }
 
-    fn remove_entry(&self, holder: &Holder) {
-        self.entries().actions.retain(|(known, _)| known != holder);
-    }
-
-    fn take_loss(&self) -> Option<NameLoss> {
-        let mut entries = self.entries();
-        let loss = entries.losses.pop_front()?;
-        if let NameLoss::Record(record) = &loss {
-            entries.seen.push(record.id.clone());
+    /// Keeps the lease alive once. Its time is extended only when every name is known to be held or
+    /// lost (protocol H1).
+    ///
+    /// `checked` are the server's digest and this client's when they last differed although nothing
+    /// was missing: somebody has bound entries to the lease that this client does not know.
+    async fn renew(&self, checked: &mut Option<(TokenDigest, TokenDigest)>) -> Result<(), Error> {
+        let sent = BootInstant::now();
+        let believed = self.bindings().digest();
+        let reply = self.ask(&[]).await?;
+        let digests = (reply.digest, believed);
+        if reply.digest != believed && *checked != Some(digests) {
+            let tokens = self.bindings().tokens();
+            let mut is_complete = TokenDigest::from_iter(&tokens) == believed;
+            for tokens in tokens.chunks(KEEP_ALIVE_LEN_MAX) {
+                let answer = self.ask(tokens).await?;
+                is_complete &= answer.holds_all() && answer.digest == reply.digest;
+            }
+            *checked = is_complete.then_some(digests);
         }
-        Some(loss)
+        self.validity().renew(sent, Duration::from_millis(reply.expires_in_ms));
+        Ok(())
     }
 
-    /// Takes the lost names of a keep-alive's reply. `acknowledged` are the records that the
-    /// keep-alive has sent as seen.
-    fn add_records(&self, lost: Vec<ConflictRecord>, acknowledged: &[RecordId]) {
-        let mut entries = self.entries();
-        entries.seen.retain(|id| !acknowledged.contains(id));
-        for id in acknowledged {
-            entries.reported.remove(id);
+    /// Sends a keep-alive that asks about these tokens, and acts on the answer.
+    async fn ask(&self, tokens: &[Token]) -> Result<KeepAliveReply, Error> {
+        let seen = self.bindings().seen();
+        let call = Call::keep_alive(self.client.mode(), &self.id, tokens, &seen);
+        let reply = self.client_in_time().call(call).await?.map_err(Error::refused)?;
+        let unconfirmed = self.bindings().learn(&reply);
+        self.name_lost.notify_waiters();
+        for (token, register) in unconfirmed {
+            match self.client_in_time().execute(&register).await.and_then(granted) {
+                Ok(granted) => self.bindings().bind_again(granted.entry),
+                Err(error) => {
+                    let Some(Refusal::NameTaken { current }) = error.refusal() else { return Err(error) };
+                    self.bindings().lose_to(token, current.clone());
+                    self.name_lost.notify_waiters();
+                }
+            }
         }
-        for record in lost {
-            if entries.losses.len() >= LOSSES_LEN_MAX
-                || acknowledged.contains(&record.id)
-                || !entries.reported.insert(record.id.clone())
-            {
+        Ok(reply)
+    }
+
+    /// Joins the groups from which members have vanished, and ends grants that nobody works under.
+    async fn repair(&self) -> Result<(), Error> {
+        let missing = self.bindings().missing();
+        for holder in missing {
+            let Holder::Member(group, member) = &holder else { unreachable!("only memberships go missing") };
+            let listed = self.client.membership(group, member).await?;
+            // To join now would take the membership from a twin, which would take it back.
+            if listed.is_some_and(|entry| entry.lease.as_ref() != Some(&self.id)) {
+                self.bindings().leave_to_twin(&holder);
                 continue;
             }
-            let holder = Holder::Owner(record.name.clone(), record.loser.owner.clone());
-            entries.actions.retain(|(known, _)| *known != holder);
-            entries.losses.push_back(NameLoss::Record(record));
+            let Some(join) = self.bindings().join_again(&holder) else { continue };
+            let granted = granted(self.client.execute(&join).await?)?;
+            self.bindings().bind_again(granted.entry);
         }
-        drop(entries);
-        self.name_lost.notify_waiters();
+        loop {
+            let Some((token, holder)) = self.bindings().next_stray() else { return Ok(()) };
+            match self.end(&holder, token).await {
+                Ok(_) | Err(Error::Refused(_)) => self.bindings().forget_stray(token),
+                Err(error) => return Err(error),
+            }
+        }
     }
 
-    /// Takes a name that somebody else has at the lease's new node. Returns false if there is no
-    /// room for it.
-    fn add_taken(&self, was: Holder, current: Entry) -> bool {
-        let mut entries = self.entries();
-        if entries.losses.len() >= LOSSES_LEN_MAX {
-            return false;
+    async fn end(&self, holder: &Holder, token: Token) -> Result<EndTime, Error> {
+        match holder {
+            Holder::Owner(name, _) => self.client.unregister(name, token).await,
+            Holder::Member(group, member) => self.client.leave(group, member, token).await,
         }
-        entries.actions.retain(|(known, _)| *known != was);
-        entries.losses.push_back(NameLoss::Taken { was, current });
-        drop(entries);
-        self.name_lost.notify_waiters();
-        true
+    }
+}
+
+/// Keeps the lease alive and its members in their groups, until the lease is lost.
+async fn maintain(shared: Arc<Shared>) {
+    // Beside the keep-alives, which must not wait for any number of members.
+    let repairs = async {
+        loop {
+            shared.renewed.notified().await;
+            if let Err(error) = shared.repair().await {
+                tracing::debug!(lease = %shared.id, %error, "the entries of a lease were not repaired");
+            }
+        }
+    };
+    tokio::select! {
+        () = keep_alive(&shared) => {}
+        () = repairs => {}
     }
 }
 
 /// Keeps the lease alive until it is lost.
-async fn keep_alive(shared: Arc<Shared>) {
+async fn keep_alive(shared: &Shared) {
     let mut next = shared.validity().next_keep_alive(rand::random());
-    let mut has_moved = false;
-    while sleep_until(&shared, next).await {
-        let sent = BootInstant::now();
-        let timeout = shared.client.options().timeout.min(shared.validity().remaining(sent));
-        let seen = shared.entries().seen.clone();
-        match shared.client.within(timeout).keep_alive(&shared.id, &seen).await {
-            Ok(reply) => {
-                shared.validity().renew(sent, Duration::from_millis(reply.expires_in_ms));
-                shared.add_records(reply.lost, &seen);
+    let mut checked = None;
+    while sleep_until(shared, next).await {
+        match shared.renew(&mut checked).await {
+            Ok(()) => {
                 next = shared.validity().next_keep_alive(rand::random());
-                has_moved |= reply.moved;
-                if has_moved {
-                    has_moved = !bind_again(&shared).await;
-                }
+                shared.renewed.notify_one();
             }
-            Err(error) if has_ended(&shared, &error) => return shared.lose(LeaseLoss::Ended),
+            Err(error) if has_ended(shared, &error) => return shared.lose(LeaseLoss::Ended),
             Err(error) => {
                 tracing::debug!(lease = %shared.id, %error, "a lease was not kept alive");
                 let pause = (shared.ttl / RETRY_SHARE).clamp(RETRY_MIN, RETRY_MAX);
@@ -381,19 +399,4 @@ async fn sleep_until(shared: &Shared, until: BootInstant) -> bool {
         sleep(left.min(remaining).min(SLEEP_MAX)).await;
     }
     false
-}
-
-/// Sends the commands of all bound entries again, because the lease's new node may not know the
-/// entries. Returns whether all were received.
-async fn bind_again(shared: &Shared) -> bool {
-    let actions = shared.entries().actions.clone();
-    let mut all = true;
-    for (holder, action) in actions {
-        let Err(error) = shared.client.execute(&action).await.and_then(granted) else { continue };
-        all &= match error.refusal() {
-            Some(Refusal::NameTaken { current }) => shared.add_taken(holder, current.clone()),
-            Some(_) | None => false,
-        };
-    }
-    all
 }

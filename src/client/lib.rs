@@ -43,8 +43,9 @@ mod messages;
 mod options;
 mod watch;
 
-// How calls are repeated: which server is next, how long a lease can be relied on, and how a stream
-// continues at another server.
+// How calls are repeated: what a lease is believed to hold, which server is next, how a stream
+// continues at another server, and how long a lease can be relied on.
+mod bindings;
 mod failover;
 mod stream;
 mod validity;
@@ -63,6 +64,7 @@ pub use quorate_api::{Change, Consistency, Entry, Filter, Holder, Mode, Page, Re
 
 pub use crate::access::{Access, AccessError, TlsIdentity, UrlError};
 pub use crate::backup::Download;
+pub use crate::bindings::{MembershipStatus, NameLoss};
 pub use crate::call::Call;
 pub use crate::caller::Caller;
 pub use crate::client::{BuildError, Builder, Client};
@@ -70,7 +72,7 @@ pub use crate::election::{Election, HeldName, HeldNameLoss};
 pub use crate::entries::{GrantedEntry, IntoIdent, JoinRequest, ListPage, RegisterRequest};
 pub use crate::error::{CallError, Cause, Causes, CommandError, Error};
 pub use crate::group::{Group, HeldMembership};
-pub use crate::lease::{CreatedLease, Lease, NameLoss};
+pub use crate::lease::{CreatedLease, Lease};
 pub use crate::messages::{Inbox, InboxUpdate};
 pub use crate::options::CallOptions;
 pub use crate::stream::ServerWatch;

@@ -13,6 +13,8 @@ use rustix::time::{ClockId, clock_gettime};
 const MARGIN_SHARE: u32 = 10;
 /// The number of keep-alives within a ttl, so that one or two lost answers do no harm.
 const KEEP_ALIVES: u32 = 3;
+/// The longest time between two keep-alives, and so until a holder finds that an entry has ended.
+const KEEP_ALIVE_PERIOD_MAX: Duration = Duration::from_secs(5);
 
 #[cfg(any(target_os = "linux", target_os = "android"))]
 const CLOCK: ClockId = ClockId::Boottime;
@@ -101,7 +103,7 @@ impl LeaseValidity {
     /// Returns when to send the next keep-alive. `jitter`, between 0 and 1, spreads those of many
     /// clients.
     pub fn next_keep_alive(&self, jitter: f64) -> BootInstant {
-        self.renewed.plus((self.ttl / KEEP_ALIVES).mul_f64(0.8 + 0.2 * jitter))
+        self.renewed.plus((self.ttl / KEEP_ALIVES).min(KEEP_ALIVE_PERIOD_MAX).mul_f64(0.8 + 0.2 * jitter))
     }
 }
 
@@ -147,6 +149,7 @@ mod tests {
         let validity = LeaseValidity::new(at(0), ms(9_000));
         assert!(validity.next_keep_alive(0.0) < validity.next_keep_alive(1.0));
         assert!(validity.next_keep_alive(1.0) <= at(3_000));
+        assert!(LeaseValidity::new(at(0), ms(3_600_000)).next_keep_alive(1.0) <= at(5_000));
     }
 
     /// A keep-alive: the pause before it, the time to the server, and the time back, unless the

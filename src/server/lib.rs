@@ -140,10 +140,8 @@ pub mod internals {
         pub use crate::raft::snapshot::{Snapshot, SnapshotData, SnapshotStore};
         pub use crate::raft::snapshot_format::{SNAPSHOT_VERSION, SnapshotContent};
         pub use crate::raft::state_machine::{Raft, StateMachine};
-        pub use crate::raft::step::{LostKey, Step};
-        pub use crate::raft::table::{
-            ENDED_KEPT_MAX, Events, LOST_PER_LEASE_MAX, LeaseEvent, RELEASES_PER_EVENT_MAX, Table,
-        };
+        pub use crate::raft::step::Step;
+        pub use crate::raft::table::{ENDED_KEPT_MAX, Events, LeaseEvent, RELEASES_PER_EVENT_MAX, Table};
         pub use crate::raft::types::{
             ClusterMember, LogEntry, LogId, Proposal, RaftMembership, STEP_VERSION, SnapshotMeta, StoredMembership,
             TypeConfig, Vote,

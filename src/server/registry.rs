@@ -54,10 +54,19 @@ pub trait Registry: Send + Sync + 'static {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeepAlive {
     pub leases: Vec<LeaseId>,
-    /// Conflict records that the client has seen, and that need not be sent again.
+    /// Tokens that the caller believes the first lease to hold.
+    pub tokens: Vec<Token>,
+    /// `ap`: conflict records that the client has seen, and that need not be sent again.
     pub seen: Vec<RecordId>,
     /// The caller. None: a caller who may keep any lease alive.
     pub by: Option<CredentialName>,
+}
+
+impl KeepAlive {
+    /// Returns each lease with the tokens to check for it.
+    pub fn each(&self) -> impl Iterator<Item = (&LeaseId, &[Token])> {
+        self.leases.iter().enumerate().map(|(at, lease)| (lease, if at == 0 { &self.tokens[..] } else { &[] }))
+    }
 }
 
 /// The messages of a watch.

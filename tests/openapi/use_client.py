@@ -23,7 +23,7 @@ for mode in ["cp", "ap"]:
 
     # These two have no body. If the document said "this or null", the client would fail here.
     kept = expect(keep_alive.sync_detailed(mode, lease, client=client), 200, models.KeptAliveBody)
-    assert 0 < kept.expires_in_ms <= 60_000 and kept.lost == [], kept
+    assert 0 < kept.expires_in_ms <= 60_000 and len(kept.digest) == 16, kept
     joined = expect(join.sync_detailed(mode, "web", "10.0.0.5:80", client=client), 201, models.Membership)
     members = expect(list_members.sync_detailed(mode, "web", client=client), 200, models.MembersBody).members
     assert [(member.member, member.token) for member in members] == [("10.0.0.5:80", joined.token)], members

@@ -215,7 +215,7 @@ pub fn keep_alive(lease: &str, result: KeepAliveResult) -> Operation {
 }
 
 pub fn alive(lease: &str) -> Operation {
-    keep_alive(lease, KeepAliveResult::Alive { lost: Vec::new(), moved: false })
+    keep_alive(lease, KeepAliveResult::Alive { lost: Vec::new(), digest: None })
 }
 
 /// Registers a name under the lease that has the owner's name.

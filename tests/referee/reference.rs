@@ -438,7 +438,7 @@ impl Table {
             Some(Lease { expires_at: None, .. }) => KeepAliveResult::Ended,
             Some(lease) => {
                 lease.expires_at = Some(now + lease.ttl);
-                KeepAliveResult::Alive { lost: Vec::new(), moved: false }
+                KeepAliveResult::Alive { lost: Vec::new(), digest: None }
             }
         }
     }

@@ -271,7 +271,7 @@ fn unwatched(received: Option<(&str, &str)>) -> Log {
     }
     if let Some((lease, id)) = received {
         let lost = vec![record(id, "x", ("a", "1.1.a.1"), ("b", "1.2.b.1"))];
-        log.ok(2, 1, Whole, 6_500.0, 6_505.0, keep_alive(lease, KeepAliveResult::Alive { lost, moved: false }));
+        log.ok(2, 1, Whole, 6_500.0, 6_505.0, keep_alive(lease, KeepAliveResult::Alive { lost, digest: None }));
     }
     for node in 1..=5 {
         log.view(node, 6_000.0 + node as f64, &[("x", "b", "1.2.b.1")]);

@@ -125,11 +125,6 @@ fn a13_a_stopping_node_hands_its_leases_over_and_nothing_is_ever_hidden() {
             let (at, sending) = (1 + round % 2, Instant::now());
             let answer = surely(&nodes, at, "POST", &path, "");
             assert!(answer.status == 200 || sent.elapsed() >= TTL, "{answer:?}");
-            // The first node took the timer over from the stopped node. The other one starts its
-            // own.
-            if answer.status == 200 && at == 1 {
-                assert_ne!(answer.json()["moved"], true, "nothing was handed over: {answer:?}");
-            }
             (round, sent) = (round + 1, sending);
         }
         sleep(Duration::from_millis(20));

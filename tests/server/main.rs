@@ -9,6 +9,7 @@ mod dev;
 mod doc_examples;
 mod durability;
 mod elixir;
+mod ended_entries;
 mod examples;
 mod founding;
 mod health;

@@ -11,7 +11,7 @@ use quorate_api::{
     PAGE_LIMIT_MAX, Page, Provenance, Query, Refusal, Reply, Revision, Subject, Token, UnixMillis, WatchEvent,
     WatchFrom, WatchMessage, WatchRequest,
 };
-use quorate_server::internals::raft::{Events, LostKey, Step, Table};
+use quorate_server::internals::raft::{Events, Step, Table};
 use quorate_server::internals::{
     CommandFailure, CommandOptions, Feed, KeepAlive, QueryFailure, QueryOptions, Reader, Registry, WatchFailure,
     WatchStream,
@@ -102,14 +102,9 @@ impl Registry for Reference {
         keep: KeepAlive,
         _: &CommandOptions,
     ) -> Result<Reply<Vec<Result<KeepAliveReply, Refusal>>>, CommandFailure> {
-        Ok(self.with(|table, events| {
-            let records = keep.seen.iter().filter_map(LostKey::parse).collect();
-            table.apply_step(&Step::Seen { records }, events);
-            let kept = |lease| {
-                let facts = table.renewable(lease, keep.by.as_ref())?;
-                Ok(KeepAliveReply { expires_in_ms: facts.ttl_ms, lost: table.lost(facts.number), moved: false })
-            };
-            keep.leases.iter().map(kept).collect()
+        Ok(self.with(|table, _| {
+            let kept = |(lease, tokens)| Ok(table.keep_alive_reply(&table.renewable(lease, keep.by.as_ref())?, tokens));
+            keep.each().map(kept).collect()
         }))
     }
 

@@ -1,4 +1,4 @@
-//! Registrations and memberships as callers see them, and the records of names that were lost.
+//! Registrations and memberships as callers see them, and the records of conflicts.
 
 use serde::{Deserialize, Serialize};
 
@@ -40,7 +40,7 @@ impl Entry {
     }
 }
 
-/// A grant that has lost its name: in `ap` by a conflict after a partition, in `cp` by a takeover.
+/// `ap`: a grant that has lost its name to another one, which was made without knowing of it.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct ConflictRecord {
     /// The same on all nodes.

@@ -1,17 +1,19 @@
 //! Leases as callers see them, and the pages of their entries.
 
-use std::fmt::Write;
+use std::fmt::{self, Write};
+use std::str::FromStr;
 
+use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 
 use super::entry::{ConflictRecord, Entry, Holder};
-use super::ident::{CredentialName, LeaseId};
+use super::ident::{CredentialName, IdentError, LeaseId, Token};
 
 /// The shortest time to live.
 pub const TTL_MS_MIN: u64 = 1_000;
 /// The longest time to live: a day.
 pub const TTL_MS_MAX: u64 = 86_400_000;
-/// The most leases that one call keeps alive.
+/// The most leases, tokens or conflict records in one keep-alive.
 pub const KEEP_ALIVE_LEN_MAX: usize = 1_000;
 
 /// A live lease, as a list shows it.
@@ -36,16 +38,71 @@ pub struct LeaseStatus {
     pub next: Option<String>,
 }
 
-/// The answer to a keep-alive.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+/// The answer to a keep-alive. It says that the lease lives, and lets the caller find out whether
+/// its entries do (protocol H1).
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeepAliveReply {
     /// The time until the lease expires, from when the caller *sent* the keep-alive.
     pub expires_in_ms: u64,
-    /// Names that this lease no longer holds. Each is repeated until a keep-alive lists it as seen.
+    /// The digest of the tokens that the lease holds.
+    pub digest: TokenDigest,
+    /// The tokens of the request that the lease no longer holds.
+    pub ended: Vec<Token>,
+    /// `ap`: the tokens of the request that this node neither shows nor has seen end.
+    pub unconfirmed: Vec<Token>,
+    /// `ap`: the conflicts that the lease has lost. Each is repeated until a keep-alive lists it as
+    /// seen.
     pub lost: Vec<ConflictRecord>,
-    /// `ap`: another node keeps the lease from now on. That node may not know all entries of the
-    /// lease: register them again.
-    pub moved: bool,
+}
+
+impl KeepAliveReply {
+    /// Returns whether the lease holds every token of the request.
+    pub fn holds_all(&self) -> bool {
+        self.ended.is_empty() && self.unconfirmed.is_empty()
+    }
+}
+
+/// A digest of a set of tokens: the XOR of the first 8 bytes of the SHA-256 of each token's text.
+/// In JSON it is 16 hexadecimal digits. The default is the digest of no tokens.
+///
+/// ```
+/// use quorate_api::{Token, TokenDigest};
+///
+/// let mut digest = TokenDigest::default();
+/// digest.toggle(Token::Cp(7));
+/// assert_eq!(digest.to_string(), "7902699be42c8a8e");
+/// ```
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TokenDigest(u64);
+
+impl TokenDigest {
+    /// Adds a token that is not in the set, or removes one that is.
+    pub fn toggle(&mut self, token: impl fmt::Display) {
+        let hash = digest(&SHA256, token.to_string().as_bytes());
+        self.0 ^= u64::from_be_bytes(*hash.as_ref().first_chunk().expect("a SHA-256 has 32 bytes"));
+    }
+}
+
+impl<T: fmt::Display> FromIterator<T> for TokenDigest {
+    fn from_iter<I: IntoIterator<Item = T>>(tokens: I) -> Self {
+        let mut digest = Self::default();
+        tokens.into_iter().for_each(|token| digest.toggle(token));
+        digest
+    }
+}
+
+impl fmt::Display for TokenDigest {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:016x}", self.0)
+    }
+}
+
+impl FromStr for TokenDigest {
+    type Err = IdentError;
+    fn from_str(text: &str) -> Result<Self, IdentError> {
+        let malformed = IdentError::Malformed { what: "a digest", why: "is 16 hexadecimal digits" };
+        u64::from_str_radix(text, 16).map(Self).map_err(|_| malformed)
+    }
 }
 
 /// Returns the `after` for the entries of a lease that follow this one. Opaque to callers.

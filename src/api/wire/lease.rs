@@ -7,10 +7,10 @@ use serde::{Deserialize, Serialize};
 use super::body::{EntryBody, entries};
 use super::cluster::ConflictBody;
 use super::error::DecodeError;
-use super::json::{NumberText, bytes, is_false};
+use super::json::{NumberText, bytes};
 use super::status::{Code, code_refusal};
 use super::write::Problem;
-use crate::model::ident::{LeaseId, Mode, RecordId, Revision};
+use crate::model::ident::{LeaseId, Mode, RecordId, Revision, Token};
 use crate::model::lease::{KeepAliveReply, LeaseInfo, LeaseStatus};
 use crate::model::outcome::Refusal;
 
@@ -86,9 +86,14 @@ pub struct LeaseStatusBody<'a> {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct KeepAliveBody {
-    /// Ids of conflict records that the owner has seen and that need not be sent again. At most
-    /// 1,000.
-    #[serde(default)]
+    /// Tokens that the caller believes the lease to hold. The answer lists those that it does not.
+    /// At most 1,000.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[cfg_attr(feature = "openapi", schema(max_items = 1_000))]
+    pub tokens: Vec<String>,
+    /// `ap`: ids of conflict records that the owner has seen and that need not be sent again. At
+    /// most 1,000.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[cfg_attr(feature = "openapi", schema(max_items = 1_000))]
     pub seen: Vec<String>,
 }
@@ -108,19 +113,26 @@ pub struct KeepAliveEachBody {
 }
 
 /// A lease that was kept alive.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct KeptAliveBody {
     /// The time until the lease expires unless it is kept alive again, from when the request was
     /// sent.
     pub expires_in_ms: u64,
-    /// Names that this lease no longer holds. Each is repeated until a keep-alive lists it as
+    /// The digest of the tokens that the lease holds: the XOR of the first 8 bytes of the SHA-256
+    /// of each token, as 16 hexadecimal digits. If yours differs, send your `tokens`.
+    pub digest: String,
+    /// The `tokens` of the request that the lease no longer holds.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub ended: Vec<String>,
+    /// `ap`: the `tokens` of the request that this node neither shows nor has seen end. Register
+    /// them again.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub unconfirmed: Vec<String>,
+    /// `ap`: the conflicts that the lease has lost. Each is repeated until a keep-alive lists it as
     /// `seen`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub lost: Vec<ConflictBody>,
-    /// `ap`: true if another node keeps the lease from now on. That node may not know all entries
-    /// of the lease: register them again.
-    #[serde(default, skip_serializing_if = "is_false")]
-    pub moved: bool,
 }
 
 /// The results for many leases, in the order of the request.
@@ -142,10 +154,10 @@ pub struct KeepAliveResultBody {
     pub expires_in_ms: Option<u64>,
     /// With 200.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub lost: Option<Vec<ConflictBody>>,
-    /// With 200, if true.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub moved: Option<bool>,
+    pub digest: Option<String>,
+    /// With 200, if there are any.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub lost: Vec<ConflictBody>,
     /// With any other status: one of the codes of the status table.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub code: Option<String>,
@@ -193,10 +205,10 @@ pub fn status(status: &LeaseStatus, revision: &Revision) -> Vec<u8> {
 }
 
 /// Writes the request to keep one lease alive.
-pub fn keep_alive(seen: &[RecordId]) -> Vec<u8> {
-    match seen {
-        [] => Vec::new(),
-        seen => bytes(64 * (1 + seen.len()), &KeepAliveBody { seen: texts(seen) }),
+pub fn keep_alive(tokens: &[Token], seen: &[RecordId]) -> Vec<u8> {
+    match tokens.len() + seen.len() {
+        0 => Vec::new(),
+        len => bytes(64 * (1 + len), &KeepAliveBody { tokens: texts(tokens), seen: texts(seen) }),
     }
 }
 
@@ -212,8 +224,14 @@ fn texts(ids: &[impl ToString]) -> Vec<String> {
 
 /// Writes the answer to a keep-alive.
 pub fn kept_alive(kept: &KeepAliveReply) -> Vec<u8> {
-    let lost = kept.lost.iter().map(ConflictBody::of).collect();
-    bytes(64, &KeptAliveBody { expires_in_ms: kept.expires_in_ms, lost, moved: kept.moved })
+    let body = KeptAliveBody {
+        expires_in_ms: kept.expires_in_ms,
+        digest: kept.digest.to_string(),
+        ended: texts(&kept.ended),
+        unconfirmed: texts(&kept.unconfirmed),
+        lost: kept.lost.iter().map(ConflictBody::of).collect(),
+    };
+    bytes(64, &body)
 }
 
 /// Writes the answer to a keep-alive of many leases. The results are in the order of the leases.
@@ -230,8 +248,8 @@ impl KeepAliveResultBody {
                 lease,
                 status: 200,
                 expires_in_ms: Some(kept.expires_in_ms),
-                lost: Some(kept.lost.iter().map(ConflictBody::of).collect()),
-                moved: kept.moved.then_some(true),
+                digest: Some(kept.digest.to_string()),
+                lost: kept.lost.iter().map(ConflictBody::of).collect(),
                 ..Self::default()
             },
             Err(refusal) => {
@@ -250,10 +268,9 @@ impl KeepAliveResultBody {
     }
 
     fn read(self, mode: Mode) -> Result<Result<KeepAliveReply, Refusal>, DecodeError> {
-        match (self.status, self.expires_in_ms, self.code) {
-            (200, Some(expires_in_ms), _) => {
-                let moved = self.moved.unwrap_or(false);
-                KeptAliveBody { expires_in_ms, lost: self.lost.unwrap_or_default(), moved }.read(mode).map(Ok)
+        match (self.status, self.expires_in_ms.zip(self.digest), self.code) {
+            (200, Some((expires_in_ms, digest)), _) => {
+                KeptAliveBody { expires_in_ms, digest, lost: self.lost, ..KeptAliveBody::default() }.read(mode).map(Ok)
             }
             (status, _, Some(code)) => {
                 let code = Code::parse(&code).ok_or(DecodeError::Code(code))?;
@@ -266,8 +283,14 @@ impl KeepAliveResultBody {
 
 impl KeptAliveBody {
     fn read(self, mode: Mode) -> Result<KeepAliveReply, DecodeError> {
-        let lost = self.lost.into_iter().map(|record| record.record(mode)).collect::<Result<_, _>>()?;
-        Ok(KeepAliveReply { expires_in_ms: self.expires_in_ms, lost, moved: self.moved })
+        let tokens = |texts: &[String]| texts.iter().map(|text| Token::parse(mode, text)).collect::<Result<_, _>>();
+        Ok(KeepAliveReply {
+            expires_in_ms: self.expires_in_ms,
+            digest: self.digest.parse()?,
+            ended: tokens(&self.ended)?,
+            unconfirmed: tokens(&self.unconfirmed)?,
+            lost: self.lost.into_iter().map(|record| record.record(mode)).collect::<Result<_, _>>()?,
+        })
     }
 }
 

@@ -165,12 +165,16 @@ fn latest_end(lease: &LeaseHistory, since: u64) -> u64 {
     since + lease.ttl_ns + END_DELAY_MAX_NS + SLACK_NS
 }
 
-/// Returns whether a keep-alive moved the lease to another node.
+/// Returns whether a lease was created and kept alive at more than one node.
 fn has_moved(timeline: &Timeline, id: &str) -> bool {
     use crate::run::history::KeepAliveResult::Alive;
-    timeline.ops.iter().any(
-        |op| matches!(op.operation, Operation::KeepAlive { lease, result: Some(Alive { moved: true, .. }), .. } if lease == id),
-    )
+    let calls = timeline.ops.iter().filter(|op| match op.operation {
+        Operation::CreateLease { lease, .. } | Operation::KeepAlive { lease, result: Some(Alive { .. }), .. } => {
+            lease == id
+        }
+        _ => false,
+    });
+    calls.map(|op| op.node).collect::<std::collections::BTreeSet<_>>().len() > 1
 }
 
 /// Checks whether the name was free or somebody else's while the lease certainly lived.

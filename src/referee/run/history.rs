@@ -299,9 +299,9 @@ pub enum KeepAliveResult {
         /// Conflicts that grants of this lease have lost, without those in `seen`.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         lost: Vec<Conflict>,
-        /// Whether another node keeps the lease now, which may not know all of its grants.
-        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-        moved: bool,
+        /// Digest of the tokens that the lease holds at this node, if the system has one.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        digest: Option<String>,
     },
     /// The lease has ended for good.
     Ended,

@@ -8,13 +8,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use quorate_api::{
-    Answer, CredentialName, EndTime, KeepAliveReply, LeaseId, LeaseInfo, LeaseStatus, NodeId, Outcome, Page, Refusal,
-    TTL_MS_MAX, cut_page, lease,
+    Answer, CredentialName, EndTime, KEEP_ALIVE_LEN_MAX, KeepAliveReply, LeaseId, LeaseInfo, LeaseStatus, NodeId,
+    Outcome, Page, Refusal, TTL_MS_MAX, Token, cut_page, lease,
 };
 
 use super::clock::Now;
 use super::contacts::{Contact, PeerContacts};
-use super::crdt::entries;
+use super::crdt::entries::{self, ShownEntry};
 use super::crdt::lease_timers::LeaseTimer;
 use super::crdt::operation::{Operation, RemoveReason, TimerEnd};
 use super::crdt::version_vector::{OpId, Run};
@@ -45,8 +45,6 @@ struct OwnLease {
     timer: OpId,
     /// When this node's timer runs out, unless the lease is kept alive.
     deadline_ms: u64,
-    /// Keep-alives report `moved` until this time, because the first reply may have been lost.
-    moved_until_ms: u64,
     /// The deadline that a peer was asked to take over.
     handed_over_ms: Option<u64>,
 }
@@ -76,6 +74,15 @@ impl OwnLeases {
         }
         expired
     }
+}
+
+/// The answer to "does this lease hold this token?" at one node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum TokenState {
+    Held,
+    Ended,
+    /// The grant has not arrived, or is behind another holder's.
+    Unconfirmed,
 }
 
 /// This node's view of leases.
@@ -120,6 +127,19 @@ impl LeaseView<'_> {
     /// even one that does not count here.
     pub fn is_known(&self, lease: &LeaseId) -> bool {
         !self.replica.map.timers.of(lease).is_empty() || self.is_decided(lease)
+    }
+
+    fn token_state(&self, lease: &LeaseId, token: &Token) -> TokenState {
+        let Token::Ap(token) = token else { return TokenState::Ended };
+        let (map, id) = (&self.replica.map, OpId::of(token));
+        let Some(grant) = map.grants.get(id) else {
+            return if map.version.covers(id) { TokenState::Ended } else { TokenState::Unconfirmed };
+        };
+        if grant.token() != *token || grant.lease.as_ref() != Some(lease) {
+            return TokenState::Ended;
+        }
+        let shown = map.grants.slot(&grant.holder).and_then(|slot| ShownEntry::of(slot, &map.grants.visibility));
+        if shown.is_some_and(|shown| shown.has(token)) { TokenState::Held } else { TokenState::Unconfirmed }
     }
 
     /// Returns a live lease with a page of its entries.
@@ -194,50 +214,60 @@ impl LeaseHandler<'_> {
     /// Keeps leases alive. Each lease succeeds or fails separately.
     pub fn keep_alive(&mut self, keep: &KeepAlive) -> Vec<Result<KeepAliveReply, Refusal>> {
         let seen = keep.seen.iter().filter_map(|record| OpId::parse(record.as_str())).collect::<BTreeSet<_>>();
-        keep.leases.iter().map(|lease| self.keep_one_alive(lease, keep.by.as_ref(), &seen)).collect()
+        // The next call returns further records, once these have been seen.
+        let mut room = KEEP_ALIVE_LEN_MAX;
+        let replies = keep.each().map(|(lease, tokens)| {
+            let expires_in_ms = self.keep_one_alive(lease, keep.by.as_ref(), &seen)?;
+            let (view, map) = (self.view(), &self.replica.map);
+            let those =
+                |state| tokens.iter().copied().filter(|token| view.token_state(lease, token) == state).collect();
+            let (ended, unconfirmed) = (those(TokenState::Ended), those(TokenState::Unconfirmed));
+            let lost = map.records.lost(lease).take(room).map(|record| record.shown()).collect::<Vec<_>>();
+            room -= lost.len();
+            Ok(KeepAliveReply { expires_in_ms, digest: map.grants.digest(lease), ended, unconfirmed, lost })
+        });
+        replies.collect()
     }
 
+    /// Keeps one lease alive, and returns its ttl.
     fn keep_one_alive(
         &mut self,
         lease: &LeaseId,
         by: Option<&CredentialName>,
         seen: &BTreeSet<OpId>,
-    ) -> Result<KeepAliveReply, Refusal> {
+    ) -> Result<u64, Refusal> {
         let Some(terms) = self.view().terms(lease) else {
             return Err(if self.view().has_ended(lease) { Refusal::LeaseExpired } else { Refusal::LeaseUnknown });
         };
         if !may_act(by, &terms) {
             return Err(Refusal::LeaseForeign);
         }
-        let (ttl_ms, now_ms) = (terms.ttl_ms, self.now.ms);
-        let moved_until_ms = self.own_lease(lease).map_or(now_ms + ttl_ms / 4, |own| own.moved_until_ms);
-        self.run_timer(&terms, now_ms + ttl_ms, moved_until_ms);
+        self.run_timer(&terms, self.now.ms + terms.ttl_ms);
         // After the permission check, so that nobody acknowledges the records of another's lease.
         let losers = self.replica.map.records.lost(lease).map(|record| record.loser());
         for loser in losers.filter(|loser| seen.contains(loser)).collect::<Vec<_>>() {
             self.replica.acknowledge(loser, self.now);
         }
-        let lost = self.replica.map.records.lost(lease).map(|record| record.shown()).collect();
-        Ok(KeepAliveReply { expires_in_ms: ttl_ms, lost, moved: now_ms < moved_until_ms })
+        Ok(terms.ttl_ms)
     }
 
     /// Starts a timer for a lease that began elsewhere, or extends it to this deadline.
-    fn run_timer(&mut self, terms: &LeaseTimer, deadline_ms: u64, moved_until_ms: u64) {
+    fn run_timer(&mut self, terms: &LeaseTimer, deadline_ms: u64) {
         if self.own_lease(&terms.lease).is_some() {
             let own = self.own.by_id.get_mut(&terms.lease).expect("it was just there");
             own.deadline_ms = own.deadline_ms.max(deadline_ms);
         } else {
             let stamp = self.replica.next_stamp(self.now);
             let timer = LeaseTimer { id: stamp.id, hlc: stamp.hlc, ..terms.clone() };
-            self.start_timer(timer, deadline_ms, moved_until_ms);
+            self.start_timer(timer, deadline_ms);
         }
     }
 
-    fn start_timer(&mut self, timer: LeaseTimer, deadline_ms: u64, moved_until_ms: u64) {
+    fn start_timer(&mut self, timer: LeaseTimer, deadline_ms: u64) {
         let (lease, id) = (timer.lease.clone(), timer.id);
         self.replica.commit(Operation::StartTimer(Arc::new(timer)));
         self.own.due.insert((deadline_ms, lease.clone()));
-        self.own.by_id.insert(lease, OwnLease { timer: id, deadline_ms, moved_until_ms, handed_over_ms: None });
+        self.own.by_id.insert(lease, OwnLease { timer: id, deadline_ms, handed_over_ms: None });
     }
 
     /// Ends those of the timers that still exist. Other nodes' timers keep their leases alive.
@@ -276,7 +306,7 @@ impl LeaseHandler<'_> {
                 let Some(silence_ms) = self.contacts.silence_ms(run, self.now) else { continue };
                 let until_ms = (self.now.ms + timer.ttl_ms).saturating_sub_signed(silence_ms);
                 if until_ms > self.now.ms {
-                    self.run_timer(&timer, until_ms, self.now.ms);
+                    self.run_timer(&timer, until_ms);
                 }
                 ended.push(timer.id);
             }
@@ -318,7 +348,7 @@ impl LeaseHandler<'_> {
             lease.cloned().unwrap_or_else(|| id.to_string().parse().expect("an operation's id is visible ASCII"));
         let (credential, hlc) = (credential.cloned(), stamp.hlc);
         let timer = LeaseTimer { id, hlc, lease: lease.clone(), ttl_ms, credential, origin: stamp };
-        self.start_timer(timer, self.now.ms + ttl_ms, self.now.ms);
+        self.start_timer(timer, self.now.ms + ttl_ms);
         Executed { outcome: Outcome::LeaseCreated { lease, ttl_ms }, operation: Some(id) }
     }
 
@@ -400,7 +430,7 @@ impl LeaseHandler<'_> {
         let mut taken = Vec::with_capacity(leases.len());
         for (lease, left_ms) in leases {
             if let Some(terms) = self.view().terms(&lease) {
-                self.run_timer(&terms, self.now.ms + left_ms.min(TTL_MS_MAX), self.now.ms);
+                self.run_timer(&terms, self.now.ms + left_ms.min(TTL_MS_MAX));
                 let own = self.own.by_id.get(&lease).and_then(|own| self.replica.map.timers.get(own.timer));
                 taken.extend(own.cloned());
             }

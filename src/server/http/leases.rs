@@ -3,16 +3,17 @@
 use axum::body::Body;
 use axum::http::{Method, Response};
 use quorate_api::{
-    Action, Certainty, Code, CreateLeaseBody, EndedBody, ID_LEN_MAX, KEEP_ALIVE_LEN_MAX, KeepAliveBody,
+    Action, Certainty, Code, CreateLeaseBody, EndedBody, ID_LEN_MAX, IdentError, KEEP_ALIVE_LEN_MAX, KeepAliveBody,
     KeepAliveEachBody, KeepAliveReply, KeptAliveBody, KeptAliveEachBody, LeaseBody, LeaseId, LeaseStatusBody,
-    LeasesBody, Outcome, Query, Refusal, Reply, TTL_MS_MAX, TTL_MS_MIN, lease,
+    LeasesBody, Outcome, Query, Refusal, Reply, TTL_MS_MAX, TTL_MS_MIN, Token, lease,
 };
 
-use super::params::{AFTER, FORWARD, Kind, LIMIT, LIST_OPTIONS, MIN_REVISION, Param, TIMEOUT, WRITE_OPTIONS};
+use super::params::{AFTER, FORWARD, Kind, LIMIT, LIST_OPTIONS, MIN_REVISION, Param, TIMEOUT, TOKEN, WRITE_OPTIONS};
 use super::rejection::Rejection;
 use super::request::{HttpRequest, parse_json, parse_optional_json};
 use super::response::json;
 use super::route::{FAILURES, HandlerResult, LEASE_REFUSALS, Route};
+use crate::registry::KeepAlive;
 use crate::service::WriteOptions;
 
 const LEASE: Param = Param::path(
@@ -20,10 +21,8 @@ const LEASE: Param = Param::path(
     Kind::Ident { len_max: ID_LEN_MAX },
     "The lease's id: 1 to 128 visible ASCII characters, percent-encoded.",
 );
-/// Conflict records that one call can acknowledge, and that one answer can list.
-const SEEN_LEN_MAX: usize = 1_000;
-
-type KeepAliveResult = Result<KeepAliveReply, Refusal>;
+const HELD_TOKEN: Param =
+    TOKEN.described("412 unless the lease still holds this token. The lease is kept alive all the same.");
 
 pub fn routes() -> Vec<Route> {
     vec![
@@ -66,10 +65,14 @@ pub fn routes() -> Vec<Route> {
             .command_problems(&[FAILURES, LEASE_REFUSALS]),
         Route::new(Method::POST, "/leases/{id}/keepalive", |request, body| Box::pin(keep_alive(request, body)))
             .named("leases", "keep_alive", "Keeps a lease alive for another full ttl. Any node accepts this call.")
-            .params(&[LEASE, TIMEOUT, FORWARD])
+            .description(
+                "An entry can end while its lease lives. To find out, pass its `token`, or compare the `digest` \
+                 with that of your own tokens.",
+            )
+            .params(&[LEASE, HELD_TOKEN, TIMEOUT, FORWARD])
             .optional_body::<KeepAliveBody>()
-            .answer::<KeptAliveBody>(200, "It lives.")
-            .command_problems(&[FAILURES, LEASE_REFUSALS]),
+            .answer::<KeptAliveBody>(200, "The lease lives.")
+            .command_problems(&[FAILURES, LEASE_REFUSALS, &[Code::TokenStale]]),
         Route::new(Method::POST, "/leases/keepalive", |request, body| Box::pin(keep_alive_each(request, body)))
             .named(
                 "leases",
@@ -99,10 +102,9 @@ async fn create(request: &HttpRequest<'_>, body: &mut Body) -> HandlerResult {
     match request.service().execute(request.caller, request.mode, action, options).await? {
         // Only a keep-alive reports how long an older lease still lives.
         Ok(Reply { value: Outcome::LeaseHeld { lease, ttl_ms }, .. }) => {
-            renew(request, vec![lease.clone()], &[], options, |results| {
-                one_result(request, results, |kept| lease::created(&lease, ttl_ms, kept.expires_in_ms))
-            })
-            .await
+            let keep = KeepAlive { leases: vec![lease.clone()], ..KeepAlive::default() };
+            renew_one(request, keep, options, |kept| json(200, lease::created(&lease, ttl_ms, kept.expires_in_ms)))
+                .await
         }
         result => Ok(request.outcome(result, retry_is_safe)),
     }
@@ -119,56 +121,58 @@ async fn revoke(request: &HttpRequest<'_>, body: &mut Body) -> HandlerResult {
 }
 
 async fn keep_alive(request: &HttpRequest<'_>, body: &mut Body) -> HandlerResult {
-    let (options, _, sent) = request.read_command(body).await?;
-    let lease = request.segment(&LEASE)?;
-    let KeepAliveBody { seen } = parse_optional_json(&sent)?;
-    renew(request, vec![lease], &seen, options, |results| one_result(request, results, lease::kept_alive)).await
+    let (options, mut params, sent) = request.read_command(body).await?;
+    let KeepAliveBody { tokens, seen } = parse_optional_json(&sent)?;
+    let required = params.token()?;
+    let mut tokens = parse_list("tokens", &tokens, |text| Token::parse(request.mode, text))?;
+    tokens.extend(required);
+    let (leases, seen) = (vec![request.segment(&LEASE)?], parse_list("seen", &seen, str::parse)?);
+    renew_one(request, KeepAlive { leases, tokens, seen, by: None }, options, |kept| {
+        match required.is_some_and(|token| kept.ended.contains(&token) || kept.unconfirmed.contains(&token)) {
+            // Without an outcome: the keep-alive itself was applied.
+            true => request.refused(&Refusal::TokenStale { current: None }, None),
+            false => json(200, lease::kept_alive(kept)),
+        }
+    })
+    .await
 }
 
 async fn keep_alive_each(request: &HttpRequest<'_>, body: &mut Body) -> HandlerResult {
     let (options, _, sent) = request.read_command(body).await?;
     let KeepAliveEachBody { leases, seen } = parse_json(&sent)?;
-    if leases.is_empty() || leases.len() > KEEP_ALIVE_LEN_MAX {
-        return Err(Rejection::malformed(format!("leases has to hold 1 to {KEEP_ALIVE_LEN_MAX} ids")));
+    if leases.is_empty() {
+        return Err(Rejection::malformed("leases has to hold at least one id"));
     }
-    let leases = leases.into_iter().map(|id| id.parse()).collect::<Result<Vec<LeaseId>, _>>()?;
-    let write = |results: &[KeepAliveResult]| json(200, lease::kept_alive_each(request.mode, &leases, results));
-    renew(request, leases.clone(), &seen, options, write).await
+    let leases = parse_list("leases", &leases, str::parse::<LeaseId>)?;
+    let keep =
+        KeepAlive { leases: leases.clone(), seen: parse_list("seen", &seen, str::parse)?, ..KeepAlive::default() };
+    let result = request.service().keep_alive(request.caller, request.mode, keep, options).await?;
+    Ok(request.respond(result, true, |results, _| json(200, lease::kept_alive_each(request.mode, &leases, results))))
 }
 
-/// Keeps leases alive. `seen` has the ids of conflict records, and `write` makes the answer.
-async fn renew(
+/// Parses a list in the body of a keep-alive.
+fn parse_list<T>(
+    field: &str,
+    texts: &[String],
+    parse: impl Fn(&str) -> Result<T, IdentError>,
+) -> Result<Vec<T>, Rejection> {
+    if texts.len() > KEEP_ALIVE_LEN_MAX {
+        return Err(Rejection::malformed(format!("{field} may hold {KEEP_ALIVE_LEN_MAX} items at most")));
+    }
+    Ok(texts.iter().map(|text| parse(text)).collect::<Result<_, _>>()?)
+}
+
+/// Keeps a single lease alive. `answer` makes the answer if the lease lives.
+async fn renew_one(
     request: &HttpRequest<'_>,
-    leases: Vec<LeaseId>,
-    seen: &[String],
+    keep: KeepAlive,
     options: WriteOptions,
-    write: impl FnOnce(&[KeepAliveResult]) -> Response<Body>,
+    answer: impl FnOnce(&KeepAliveReply) -> Response<Body>,
 ) -> HandlerResult {
-    if seen.len() > SEEN_LEN_MAX {
-        return Err(Rejection::malformed(format!("seen may hold {SEEN_LEN_MAX} ids at most")));
-    }
-    let seen = seen.iter().map(|id| id.parse()).collect::<Result<_, _>>()?;
-    let mut result = request.service().keep_alive(request.caller, request.mode, leases, seen, options).await?;
-    if let Ok(reply) = &mut result {
-        // The next call returns further records, once these have been seen.
-        let mut room = SEEN_LEN_MAX;
-        for KeepAliveReply { lost, .. } in reply.value.iter_mut().flatten() {
-            lost.truncate(room);
-            room -= lost.len();
-        }
-    }
-    Ok(request.respond(result, true, |results, _| write(results)))
-}
-
-/// Returns the answer to the keep-alive of a single lease.
-fn one_result(
-    request: &HttpRequest,
-    results: &[KeepAliveResult],
-    write: impl FnOnce(&KeepAliveReply) -> Vec<u8>,
-) -> Response<Body> {
-    match results.first() {
-        Some(Ok(kept)) => json(200, write(kept)),
+    let result = request.service().keep_alive(request.caller, request.mode, keep, options).await?;
+    Ok(request.respond(result, true, |results, _| match results.first() {
+        Some(Ok(kept)) => answer(kept),
         Some(Err(refusal)) => request.refused(refusal, Some(Certainty::NotApplied)),
         None => unreachable!("one result for each lease"),
-    }
+    }))
 }

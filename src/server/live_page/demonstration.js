@@ -95,7 +95,7 @@ export async function keepAlive(contender) {
   const server = [contender.at, ...serverIds()].map((id) => servers.get(id)).find(isUp);
   if (!server) return;
   const { ok, body } = await call(server.url, "POST", `/v1/ap/leases/${contender.lease}/keepalive`);
-  if (ok) contender.lost = body.lost.find((lost) => lost.name === NAME) ?? contender.lost;
+  if (ok) contender.lost = body.lost?.find((lost) => lost.name === NAME) ?? contender.lost;
   redraw();
 }
 

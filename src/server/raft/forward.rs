@@ -256,7 +256,7 @@ pub fn decode_results(bytes: &[u8]) -> Option<Vec<ForwardResult>> {
 
 /// Returns how many ids a caller names.
 pub fn ids_of(keep: &KeepAlive) -> usize {
-    keep.leases.len() + keep.seen.len()
+    keep.leases.len() + keep.tokens.len()
 }
 
 /// Serves the requests of peers, all at the same time. `answer` carries out one.

@@ -205,7 +205,6 @@ async fn start_parts(config: RaftConfig, links: Links) -> Result<RaftNode, RaftS
         timing: config.timing,
     }));
     let renewer = Arc::new(LeaseRenewer {
-        raft: raft.clone(),
         view: view.clone(),
         reads: reads.clone(),
         clock: lease_clock.clone(),

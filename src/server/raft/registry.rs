@@ -25,7 +25,7 @@ use super::watch::{RaftWatch, WatchSource};
 use crate::cluster::MembershipChange;
 use crate::net::clock::Clock;
 use crate::net::rpc::RpcError;
-use crate::raft::step::{CommandResult, LostKey, Step};
+use crate::raft::step::{CommandResult, Step};
 use crate::registry::{
     CommandFailure, CommandOptions, KeepAlive, QueryFailure, QueryOptions, Registry, WatchFailure, WatchStream,
 };
@@ -325,10 +325,9 @@ impl Registry for RaftRegistry {
         mut keep: KeepAlive,
         call: &CommandOptions,
     ) -> Result<Reply<Vec<Result<KeepAliveReply, Refusal>>>, CommandFailure> {
-        // Other ids name no record of this mode.
-        keep.seen.retain(|id| LostKey::parse(id).is_some());
-        let leases = keep.leases.iter().map(|id| id.as_str().len());
-        let len = leases.chain(keep.seen.iter().map(|id| id.as_str().len())).sum();
+        // This mode has no conflict records.
+        keep.seen.clear();
+        let len = keep.leases.iter().map(|id| id.as_str().len()).sum::<usize>() + size_of_val(&keep.tokens[..]);
         let _permit = self.admit(len)?;
         match self.at_leader(ForwardRequest::KeepAlive(keep), call).await? {
             ForwardReply::KeptAlive { leases, revision } => {

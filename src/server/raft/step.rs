@@ -44,17 +44,6 @@ pub enum Step {
         lease: u64,
         entries_max: u64,
     },
-    /// Removes records that the clients of their leases have seen.
-    Seen {
-        records: Vec<LostKey>,
-    },
-}
-
-/// Identifies a lost grant by the number of its lease and its token.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct LostKey {
-    pub lease: u64,
-    pub token: u64,
 }
 
 /// The outcome of one command of a step.

@@ -25,7 +25,7 @@ const COMMAND_BY: u8 = 2;
 const BATCH_BY: u8 = 3;
 
 /// Version of a step's encoding, and its first byte. Other versions are refused.
-pub const STEP_VERSION: u8 = 3;
+pub const STEP_VERSION: u8 = 4;
 
 openraft::declare_raft_types!(
     /// openraft's types, filled in. One leader per term, as in the Raft paper.
@@ -125,7 +125,7 @@ impl Proposal {
             Step::Batch(commands) | Step::BatchBy { commands, .. } if commands.len() <= BATCH_LEN_MAX => commands,
             Step::Batch(_) | Step::BatchBy { .. } => return Err("the batch has too many commands".to_owned()),
             Step::Revoke { .. } => Vec::new(),
-            Step::Expire { .. } | Step::Seen { .. } | Step::Release { .. } => {
+            Step::Expire { .. } | Step::Release { .. } => {
                 return Err("a leader's own notes are not forwarded".to_owned());
             }
         };
@@ -266,11 +266,7 @@ mod tests {
 
     #[test]
     fn only_client_commands_are_forwarded() {
-        let own = [
-            Step::Expire { leases: vec![1] },
-            Step::Seen { records: Vec::new() },
-            Step::Release { lease: 1, entries_max: 1 },
-        ];
+        let own = [Step::Expire { leases: vec![1] }, Step::Release { lease: 1, entries_max: 1 }];
         assert!(own.iter().all(|step| Proposal::encode(step).unwrap().check_forwarded().is_err()));
         let lease = |ttl_ms| {
             let action = Action::CreateLease { lease: None, ttl_ms, credential: None };

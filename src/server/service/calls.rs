@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use quorate_api::{
-    Action, Answer, FailureReason, KeepAliveReply, LeaseId, Mode, Outcome, Owner, Query, Recipient, RecordId, Refusal,
-    Reply, Revision, WatchRequest,
+    Action, Answer, FailureReason, KeepAliveReply, Mode, Outcome, Owner, Query, Recipient, Refusal, Reply, Revision,
+    WatchRequest,
 };
 use tokio::time::timeout_at;
 
@@ -64,17 +64,17 @@ impl Service {
         Ok(self.meter().commands.of(mode).time(result).await)
     }
 
-    /// Keeps leases alive. The registry refuses those of other credentials, each on its own.
+    /// Keeps leases alive. `by` is replaced by the caller's credential, and the registry refuses
+    /// the leases of others, each on its own.
     pub async fn keep_alive(
         &self,
         caller: &Principal,
         mode: Mode,
-        leases: Vec<LeaseId>,
-        seen: Vec<RecordId>,
+        keep: KeepAlive,
         options: WriteOptions,
     ) -> Result<CommandResult<Vec<Result<KeepAliveReply, Refusal>>>, Forbidden> {
         let options = options.on_behalf_of(caller)?;
-        let keep = KeepAlive { leases, seen, by: options.by.clone() };
+        let keep = KeepAlive { by: options.by.clone(), ..keep };
         Ok(by_deadline(options.deadline, NO_ANSWER, self.registry(mode).keep_alive(keep, &options)).await)
     }
 

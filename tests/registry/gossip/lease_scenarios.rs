@@ -1,7 +1,7 @@
 //! The lease scenarios of docs/protocol.md. Each also runs with the planted flaw that it should
 //! detect.
 
-use quorate_api::{Action, EndTime, LeaseId, NodeId, Outcome, Refusal};
+use quorate_api::{Action, EndTime, LeaseId, NodeId, Outcome, Refusal, Token, TokenDigest};
 use quorate_server::internals::KeepAlive;
 use quorate_server::internals::gossip::{GossipFlaws, LeaseFlaw};
 
@@ -47,8 +47,8 @@ fn a2_a_lease_kept_alive_elsewhere_survives_the_death_of_its_node() {
     let lease = bound_lease(&mut world, 3_000, 2);
     world.run(1_000);
     world.kill(1);
-    let kept = world.keep(2, &lease).unwrap();
-    assert!(kept.moved, "the node with its timer does not answer");
+    world.keep(2, &lease).unwrap();
+    assert_eq!(timers(&world, 2, &lease), [1, 2], "the node starts a timer of its own");
     for through in [3, 2, 3, 2, 3] {
         assert_eq!(differs_within(&mut world, 2_000, &[2, 3], "x", Some("o")), None);
         world.keep(through, &lease).unwrap();
@@ -71,7 +71,7 @@ fn stray(flaw: Option<LeaseFlaw>) -> Option<u64> {
     world.cut(&[&[1], &[2, 3]]);
     world.run(3_000);
     world.keep(1, &lease).unwrap();
-    assert!(world.keep(2, &lease).unwrap().moved);
+    world.keep(2, &lease).unwrap();
     let mut differs = None;
     for at in 0..10 {
         world.keep(1, &lease).unwrap_or_else(|refusal| panic!("{refusal:?}"));
@@ -103,7 +103,7 @@ fn a2_two_timers_of_one_lease_expire_independently() {
     world.run(50);
     world.cut(&[&[1], &[2, 3]]);
     world.run(3_000);
-    assert!(world.keep(2, &lease).unwrap().moved);
+    world.keep(2, &lease).unwrap();
     world.run(2_500);
     world.keep(1, &lease).unwrap();
     world.heal();
@@ -164,7 +164,7 @@ fn expiry_of_one_of_two(flaw: Option<LeaseFlaw>) -> bool {
     world.cut(&[&[1], &[2, 3]]);
     world.run(2_000);
     // Node 2 knows of both timers, and its own runs out.
-    assert!(world.keep(2, &lease).unwrap().moved);
+    world.keep(2, &lease).unwrap();
     for _ in 0..8 {
         world.keep(1, &lease).unwrap();
         world.run(1_000);
@@ -331,7 +331,7 @@ fn a6_keep_alives_report_a_loss_until_it_is_acknowledged() {
         assert_eq!(lost[0].winner.owner.as_str(), "first");
     }
     let id = world.keep(3, &second).unwrap().lost[0].id.clone();
-    let keep = KeepAlive { leases: vec![second.clone()], seen: vec![id], by: None };
+    let keep = KeepAlive { leases: vec![second.clone()], seen: vec![id], ..KeepAlive::default() };
     assert!(world.keep_all(3, &keep).remove(0).unwrap().lost.is_empty());
     world.run(50);
     assert!(world.keep(2, &second).unwrap().lost.is_empty());
@@ -355,8 +355,7 @@ fn a13_a_graceful_stop_hands_its_leases_to_a_peer_first() {
     world.kill(1);
     for lease in &leases {
         assert_eq!(timers(&world, 3, lease), [2], "as long as node 1 would have");
-        let kept = world.keep(3, lease).unwrap();
-        assert!(kept.moved, "node 3 has not kept it before");
+        world.keep(3, lease).unwrap();
     }
     assert_eq!(differs_within(&mut world, 3_900, &[2, 3], "x", Some("o")), None);
     world.run(1_100);
@@ -470,4 +469,51 @@ fn a5_a_hidden_name_comes_back_with_its_home_or_when_its_owner_registers_again()
         assert_eq!(world.owners("x"), vec![Some("o".to_owned()); 3]);
         assert_eq!(world.losers(2), ["rival"]);
     }
+}
+
+/// Returns whether a node says of a token that it has ended, and that it is unconfirmed.
+fn ask_about(world: &mut World, node: NodeId, lease: &LeaseId, token: Token) -> (bool, bool) {
+    let keep = KeepAlive { leases: vec![lease.clone()], tokens: vec![token], ..KeepAlive::default() };
+    let reply = world.keep_all(node, &keep).remove(0).unwrap();
+    assert_eq!(reply.digest, TokenDigest::from_iter(reply.holds_all().then_some(token)));
+    (!reply.ended.is_empty(), !reply.unconfirmed.is_empty())
+}
+
+#[test]
+fn h1_a_write_that_died_with_its_node_is_unconfirmed_and_not_ended() {
+    let mut world = calm(3, None);
+    let lease = world.lease(1, 10_000);
+    world.run(50);
+    world.cut(&[&[1], &[2, 3]]);
+    let token = granted(world.register_with(1, "x", "o", &lease)).token;
+    assert_eq!(ask_about(&mut world, 1, &lease, token), (false, false));
+    world.kill(1);
+    assert_eq!(ask_about(&mut world, 2, &lease, token), (false, true));
+    let token = granted(world.register_with(2, "x", "o", &lease)).token;
+    assert_eq!(ask_about(&mut world, 2, &lease, token), (false, false));
+    world.execute(3, unregister("x", Some(token)));
+    world.run(2_000);
+    assert_eq!(ask_about(&mut world, 2, &lease, token), (true, false));
+}
+
+#[test]
+fn h1_a_grant_that_stays_hidden_behind_a_rival_is_unconfirmed() {
+    let mut world = calm(3, None);
+    let lease = world.lease(1, 3_000);
+    let token = granted(world.register_with(1, "x", "a", &lease)).token;
+    world.run(50);
+    world.kill(1);
+    world.cut(&[&[2], &[3]]);
+    for _ in 0..8 {
+        assert_eq!(ask_about(&mut world, 2, &lease, token), (false, false));
+        world.run(1_000);
+    }
+    granted(world.register(3, "x", "b"));
+    world.heal();
+    for _ in 0..8 {
+        world.keep(2, &lease).unwrap();
+        world.run(1_000);
+    }
+    assert_eq!(world.owner(2, "x").unwrap().holder_text(), "b");
+    assert_eq!(ask_about(&mut world, 2, &lease, token), (false, true));
 }

@@ -59,7 +59,15 @@ fn act(world: &mut World, clients: &mut Vec<Client>, rng: &mut StdRng) {
 fn keep(world: &mut World, node: NodeId, client: &mut Client) {
     let sent_ms = world.now_ms;
     match world.keep(node, &client.lease) {
-        Ok(_) => client.kept_ms = sent_ms,
+        Ok(reply) => {
+            client.kept_ms = sent_ms;
+            // The digest is kept up to date change by change. Here it is made from scratch.
+            let grants = &world.nodes[&node].map().grants;
+            let bound = grants.bound_to(&client.lease).map(|id| grants.get(id).unwrap());
+            let shown =
+                bound.filter(|grant| grants.entry(&grant.holder).is_none_or(|entry| entry.holder == grant.holder));
+            assert_eq!(reply.digest, shown.map(|grant| grant.token().text()).collect(), "seed {}", world.seed);
+        }
         Err(Refusal::LeaseExpired) => client.lost = true,
         Err(_) => {}
     }

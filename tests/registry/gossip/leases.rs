@@ -38,7 +38,7 @@ fn entries_of_a_lease_last_for_its_ttl_and_at_most_a_second_longer() {
         world.run(2_000);
         let sent_ms = world.now_ms;
         let kept = world.keep(kept_at, &lease).unwrap();
-        assert_eq!((kept.expires_in_ms, kept.moved, kept.lost.len()), (3_000, kept_at == 2, 0));
+        assert_eq!((kept.expires_in_ms, kept.lost.len()), (3_000, 0));
         while world.now_ms < sent_ms + 3_000 {
             for name in ["x", "y"] {
                 assert_eq!(world.owners(name), all("o", 3), "{} ms after the keep-alive", world.now_ms - sent_ms);
@@ -163,7 +163,7 @@ fn only_a_leases_owner_can_renew_or_revoke_it() {
     world.run(50);
     for node in [1, 2] {
         let mut keep = |lease: &LeaseId, by| {
-            let keep = quorate_server::internals::KeepAlive { leases: vec![lease.clone()], seen: Vec::new(), by };
+            let keep = quorate_server::internals::KeepAlive { leases: vec![lease.clone()], by, ..Default::default() };
             world.keep_all(node, &keep).remove(0).map(|_| ())
         };
         assert_eq!(keep(&lease, name("b")), Err(Refusal::LeaseForeign));

@@ -32,7 +32,7 @@ fn conflict() -> (World, LeaseId) {
 }
 
 fn lost(world: &mut World, node: u64, lease: &LeaseId, seen: &[RecordId]) -> Vec<ConflictRecord> {
-    let keep = KeepAlive { leases: vec![lease.clone()], seen: seen.to_vec(), by: None };
+    let keep = KeepAlive { leases: vec![lease.clone()], seen: seen.to_vec(), ..KeepAlive::default() };
     world.keep_all(node, &keep).remove(0).unwrap().lost
 }
 
@@ -66,6 +66,7 @@ fn a6_only_a_keep_alive_of_the_losing_lease_acknowledges_its_loss() {
     let other = world.lease(1, 60_000);
     world.run(100);
     let keep = |leases: Vec<LeaseId>, by: Option<&str>| KeepAlive {
+        tokens: Vec::new(),
         leases,
         seen: seen.clone(),
         by: by.map(|by| by.parse().unwrap()),

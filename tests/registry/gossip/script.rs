@@ -133,8 +133,7 @@ impl Script {
                             .lost
                             .iter()
                             .map(|record| format!(", lost {} to {}", record.name, record.winner.owner));
-                        let moved = if reply.moved { ", moved" } else { "" };
-                        format!("{} ms left{moved}{}", reply.expires_in_ms, lost.collect::<String>())
+                        format!("{} ms left{}", reply.expires_in_ms, lost.collect::<String>())
                     }
                     Err(refusal) => refusal_text(&refusal),
                 }

@@ -24,9 +24,9 @@ use quorate_api::{
 };
 use quorate_server::internals::raft::{
     BackupDraft, ClusterMember, DATA_FORMAT, DataOwner, Events, Fdatasync, ForwardReply, ForwardRequest, GapCheck,
-    JOURNAL, Journal, LogEnd, LogEntry, LogId, LostKey, PROTOCOL_VERSION, Proposal, RaftMembership, RaftRequest,
-    RaftResponse, SNAPSHOT_VERSION, STEP_VERSION, SledDatabase, SmallRequest, SnapshotContent, SnapshotMeta,
-    SnapshotStore, Step, StoredMembership, Table, Vote, backup, forward, rpc, snapshot_format,
+    JOURNAL, Journal, LogEnd, LogEntry, LogId, PROTOCOL_VERSION, Proposal, RaftMembership, RaftRequest, RaftResponse,
+    SNAPSHOT_VERSION, STEP_VERSION, SledDatabase, SmallRequest, SnapshotContent, SnapshotMeta, SnapshotStore, Step,
+    StoredMembership, Table, Vote, backup, forward, rpc, snapshot_format,
 };
 use quorate_server::internals::{ChangeRefusal, CommandFailure, KeepAlive, MembershipOutcome};
 use serde::Serialize;
@@ -102,7 +102,7 @@ fn table() -> Table {
         register("plain", "b", None),
         join("m", Some("w1")),
         join("n", None),
-        // A handover, which leaves a record for the lease that has lost the name.
+        // A handover, whose grant names the one before.
         register("taken", "c", Some("w1")),
         register("taken", "d", None).with_condition(Condition::Token(Token::Cp(6))),
         create_lease("w2"),
@@ -112,7 +112,7 @@ fn table() -> Table {
     for step in [Step::Batch(commands.map(command).to_vec()), Step::Revoke { lease: text("w2"), by: None }] {
         table.apply_step(&step, &mut Events::default());
     }
-    assert!(table.revision() == 10 && table.lost(1).len() == 1 && !table.ending().is_empty());
+    assert!(table.revision() == 10 && !table.ending().is_empty());
     table
 }
 
@@ -138,7 +138,6 @@ fn steps_have_their_golden_bytes() {
         Revoke => Step::Revoke { lease: text("w1"), by: Some(text("team")) },
         Expire => Step::Expire { leases: vec![5, 300] },
         Release => Step::Release { lease: 5, entries_max: 10_000 },
-        Seen => Step::Seen { records: vec![LostKey { lease: 5, token: 6 }] },
     });
     let decode = |bytes: &[u8]| Proposal::from_bytes(Bytes::copy_from_slice(bytes)).decode().ok();
     golden.values(steps, |step| Proposal::encode(step).unwrap().bytes().to_vec(), decode);
@@ -229,7 +228,12 @@ fn add_raft_responses(golden: &mut Golden) {
 }
 
 fn add_forwarded_calls(golden: &mut Golden) {
-    let keep = KeepAlive { leases: vec![text("w1")], seen: vec![text("5-6")], by: Some(text("team")) };
+    let keep = KeepAlive {
+        leases: vec![text("w1")],
+        tokens: vec![Token::Cp(4)],
+        seen: vec![text("5-6")],
+        by: Some(text("team")),
+    };
     let requests = variants!(ForwardRequest {
         Command => ForwardRequest::Command { proposal: proposal() },
         ReadIndex => ForwardRequest::ReadIndex,
@@ -252,7 +256,13 @@ fn add_forwarded_calls(golden: &mut Golden) {
         at: UnixMillis(9),
         acknowledged: true,
     };
-    let renewed = KeepAliveReply { expires_in_ms: 5_000, lost: vec![lost], moved: false };
+    let renewed = KeepAliveReply {
+        expires_in_ms: 5_000,
+        digest: [2].into_iter().collect(),
+        ended: vec![Token::Cp(4)],
+        unconfirmed: vec![Token::Cp(3)],
+        lost: vec![lost],
+    };
     let applied = table().apply_step(&Step::Command(command(create_lease("w3"))), &mut Events::default());
     let mut replies = variants!(ForwardReply {
         Applied => ForwardReply::Applied(applied),

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use quorate_api::{
     Action, Answer, Condition, Consistency, CredentialName, EndTime, FailureReason, KeepAliveReply, LeaseId,
-    LeaseStatus, NodeId, Outcome, Page, Query, RecordId, Refusal, Revision,
+    LeaseStatus, NodeId, Outcome, Page, Query, Refusal, Revision, Token,
 };
 use quorate_server::internals::net::SystemClock;
 use quorate_server::internals::raft::{
@@ -215,7 +215,7 @@ async fn the_entries_of_a_lease_are_shown_with_its_time_and_end_with_its_revocat
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_loser_is_notified_until_it_acknowledges_and_nobody_else_renews_its_lease() {
+async fn a_holder_finds_a_takeover_at_any_node_and_nobody_else_renews_its_lease() {
     let cluster = Cluster::start(3).await;
     cluster.leader().await;
     let alice = || Some("alice".parse::<CredentialName>().unwrap());
@@ -223,23 +223,16 @@ async fn a_loser_is_notified_until_it_acknowledges_and_nobody_else_renews_its_le
     execute(&cluster, 1, create("m", 60_000)).await;
     execute(&cluster, 1, register("x", "a", "l", Condition::Free)).await;
     execute(&cluster, 2, register("x", "b", "m", Condition::Takeover)).await;
-    let keep_alive = |by: Option<CredentialName>, seen: Vec<RecordId>| {
-        let keep = KeepAlive { leases: vec![id("l"), id("m")], seen, by };
+    let keep_alive = |by: Option<CredentialName>, tokens: Vec<Token>| {
+        let keep = KeepAlive { leases: vec![id("l"), id("m")], tokens, by, ..KeepAlive::default() };
         keep_all(&cluster, 3, keep)
     };
     let foreign = keep_alive(Some("bob".parse().unwrap()), Vec::new()).await.unwrap();
     assert_eq!(foreign, [Err(Refusal::LeaseForeign), Err(Refusal::LeaseForeign)]);
-    let kept = keep_alive(alice(), Vec::new()).await.unwrap();
+    let kept = keep_alive(alice(), vec![Token::Cp(3)]).await.unwrap();
     assert_eq!(kept[1], Err(Refusal::LeaseForeign));
-    let lost = kept[0].clone().unwrap().lost;
-    assert_eq!((lost.len(), lost[0].name.as_str(), lost[0].winner.owner.as_str()), (1, "x", "b"));
-    let record = vec![lost[0].id.clone()];
-    // The record of another lease has no effect.
-    let other = KeepAlive { leases: vec![id("m")], seen: record.clone(), by: None };
-    assert!(keep_all(&cluster, 1, other).await.unwrap()[0].is_ok());
-    assert_eq!(keep_alive(None, Vec::new()).await.unwrap()[0].clone().unwrap().lost, lost);
-    assert_eq!(keep_alive(alice(), record).await.unwrap()[0].clone().unwrap().lost, []);
-    assert_eq!(keep_alive(None, Vec::new()).await.unwrap()[0].clone().unwrap().lost, []);
+    let kept = kept[0].clone().unwrap();
+    assert_eq!((kept.digest, kept.ended), (Default::default(), vec![Token::Cp(3)]));
 }
 
 /// Returns how a leader that has just been cut off answers a keep-alive.

@@ -6,7 +6,7 @@ use std::time::Duration;
 use openraft::EntryPayload;
 use openraft::entry::RaftEntry;
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, VoteRequest, VoteResponse};
-use quorate_api::{Consistency, NodeId, RecordId};
+use quorate_api::{Consistency, LeaseId, NodeId};
 use quorate_server::internals::net::{FRAME_LEN_MAX, Links, Purpose, SystemClock};
 use quorate_server::internals::raft::rpc::{self, check_append, check_request, check_response};
 use quorate_server::internals::raft::{
@@ -180,16 +180,16 @@ async fn keep_alives_that_name_very_many_records_go_to_the_leader_in_several_req
     let (one, two) = (links(1).await, links(2).await);
     let answer = |ask: ForwardRequest, _| {
         let ForwardRequest::KeepAlive(keep) = ask else { panic!("{ask:?}") };
-        std::future::ready(Ok(ForwardReply::KeptAlive { leases: Vec::new(), revision: keep.seen.len() as u64 }))
+        std::future::ready(Ok(ForwardReply::KeptAlive { leases: Vec::new(), revision: keep.leases.len() as u64 }))
     };
     let contacts = Arc::new(Contacts::new(Arc::new(SystemClock)));
     tokio::spawn(forward::serve(two.accept(Purpose::Forward), contacts.clone(), answer));
     let at = two.local_addr().to_string();
     let forwarder = Forwarder::new(one, contacts, move |_| Some(at.clone()));
 
-    let seen = (0..1_000).map(|at| format!("1-{at:0>120}").parse().unwrap()).collect::<Vec<RecordId>>();
+    let leases = (0..1_000).map(|at| format!("1-{at:0>120}").parse().unwrap()).collect::<Vec<LeaseId>>();
     let until = tokio::time::Instant::now() + SOON;
-    let ask = ForwardRequest::KeepAlive(KeepAlive { seen, ..KeepAlive::default() });
+    let ask = ForwardRequest::KeepAlive(KeepAlive { leases, ..KeepAlive::default() });
     let calls = (0..FRAME_LEN_MAX / 120_000 + 20).map(|_| forwarder.ask(2, &ask, until));
     for answered in futures_util::future::join_all(calls).await {
         assert!(matches!(answered, Ok(Ok(ForwardReply::KeptAlive { revision: 1_000, .. }))), "{answered:?}");

@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
-use quorate_api::{EndTime, Mode, Page, Refusal};
-use quorate_client::{Client, Election, Group, HeldNameLoss, LeaseLoss, NameLoss};
+use futures_util::future::join_all;
+use quorate_api::{EndTime, Holder, Mode, Page, Refusal};
+use quorate_client::{Client, Election, Group, HeldNameLoss, LeaseLoss, MembershipStatus, NameLoss};
 use tokio::time::timeout;
 
 use crate::nodes::Nodes;
@@ -42,14 +43,82 @@ async fn a_name_has_one_holder_and_the_next_candidate_gets_it_at_once() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_owner_is_informed_when_its_name_is_taken_over() {
+async fn a_holder_finds_out_whatever_has_ended_its_name() {
     let nodes = Nodes::start(1, &[]);
-    let client = client(&nodes, Mode::Cp);
-    let held = Election::new(&client, "leader", "a").unwrap().ttl(Duration::from_secs(3)).campaign().await.unwrap();
-    client.register("leader", "thief").takeover().send().await.unwrap();
-    let lost = timeout(SOON, held.lost()).await.unwrap();
-    let HeldNameLoss::Taken(loss) = lost else { panic!("{lost:?}") };
-    assert!(matches!(*loss, NameLoss::Record(record) if record.winner.owner.as_str() == "thief"));
+    let cases = Mode::ALL.into_iter().flat_map(|mode| ["takeover", "unregister", "again"].map(|way| (mode, way)));
+    let cases = cases.map(async |(mode, way)| {
+        let client = client(&nodes, mode);
+        // Before the first keep-alive, so that no answer ever shows the name.
+        let held = Election::new(&client, way, "a").unwrap().ttl(TTL).campaign().await.unwrap();
+        match way {
+            "takeover" => drop(client.register(way, "thief").takeover().send().await.unwrap()),
+            _ => drop(client.unregister(way, None).await.unwrap()),
+        }
+        if way == "again" {
+            // The same owner under the same lease, but not the grant whose token the holder has.
+            client.register(way, "a").lease(held.lease().id()).send().await.unwrap();
+        }
+        let ended = HeldNameLoss::Taken(Box::new(NameLoss::Ended { was: held.granted().entry.holder.clone() }));
+        assert_eq!(timeout(SOON, held.lost()).await, Ok(ended.clone()), "{mode} {way}");
+        assert_eq!(held.lost().await, ended, "a loss is final");
+        assert!(!held.is_held() && held.remaining().is_zero() && held.lease().is_held(), "{mode} {way}");
+    });
+    join_all(cases).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn one_ended_name_among_thousands_is_found_and_the_others_stay() {
+    let nodes = Nodes::start(1, &[]);
+    let cases = Mode::ALL.map(async |mode| {
+        let client = client(&nodes, mode);
+        let lease = client.lease(TTL).await.unwrap();
+        // The client does not know this one, so the digests never agree.
+        client.register("foreign", "a").lease(lease.id()).send().await.unwrap();
+        let names = (0..1_200).map(|at| format!("n{at}")).collect::<Vec<_>>();
+        let mut granted = Vec::new();
+        for names in names.chunks(50) {
+            granted
+                .extend(join_all(names.iter().map(|name| lease.register(client.register(name.as_str(), "a")))).await);
+        }
+        lease.release(granted[0].as_ref().unwrap()).await.unwrap();
+        for name in ["n1199", "n7"] {
+            client.unregister(name, None).await.unwrap();
+            let was = Holder::Owner(name.parse().unwrap(), "a".parse().unwrap());
+            assert_eq!(timeout(SOON, lease.next_loss()).await, Ok(NameLoss::Ended { was }));
+        }
+        assert!(lease.is_held());
+        assert_eq!((client.whereis("n0").await, client.whereis("n7").await), (Ok(None), Ok(None)));
+    });
+    join_all(cases).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn twins_do_not_fight_and_the_one_that_stays_joins_again() {
+    let nodes = Nodes::start(1, &[]);
+    let cases = Mode::ALL.map(async |mode| {
+        let client = client(&nodes, mode);
+        let (room, ttl) = (Group::new(&client, "room").unwrap(), Duration::from_secs(3));
+        let listed = async || client.membership("room", "alice").await.unwrap();
+        let first = room.join("alice", r#"{"tab":1}"#, ttl).await.unwrap();
+        let second = room.join("alice", r#"{"tab":2}"#, ttl).await.unwrap();
+        let status = async |known| timeout(SOON, first.status_after(known)).await.unwrap();
+        let mut known = MembershipStatus::Joined;
+        while known != MembershipStatus::Twin {
+            known = status(known).await;
+        }
+        assert!(timeout(ttl, second.status_after(MembershipStatus::Joined)).await.is_err(), "{mode}: they fight");
+        assert_eq!(listed().await.unwrap().revision, second.entry().revision);
+        second.leave().await.unwrap();
+        assert_eq!(status(known).await, MembershipStatus::Joined);
+        assert_eq!(listed().await.unwrap().meta.as_str(), r#"{"tab":1}"#);
+
+        // A twin that waits takes nothing with it when it leaves.
+        let third = room.join("alice", "{}", ttl).await.unwrap();
+        status(MembershipStatus::Joined).await;
+        first.leave().await.unwrap();
+        assert_eq!(listed().await.unwrap().lease.as_ref(), Some(third.lease().id()));
+    });
+    join_all(cases).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

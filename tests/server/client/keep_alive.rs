@@ -38,8 +38,9 @@ fn entry(owner: &str) -> Entry {
     }
 }
 
-fn kept(lost: Vec<ConflictRecord>, moved: bool) -> Result<KeepAliveReply, Refusal> {
-    Ok(KeepAliveReply { expires_in_ms: TTL.as_millis() as u64, lost, moved })
+/// Returns the answer for a lease that holds nothing.
+fn kept() -> KeepAliveReply {
+    KeepAliveReply { expires_in_ms: TTL.as_millis() as u64, ..KeepAliveReply::default() }
 }
 
 async fn server(registry: &Arc<Scripted>) -> Server {
@@ -88,7 +89,7 @@ async fn a_lease_without_keep_alives_is_lost_and_stays_lost() {
     assert!(lease.is_held() && lease.remaining() <= TTL);
     assert_eq!(timeout(SOON, lease.lost()).await, Ok(LeaseLoss::Unrenewed));
     assert!(!lease.is_held() && lease.remaining().is_zero());
-    says(&registry, kept(Vec::new(), false));
+    says(&registry, Ok(kept()));
     sleep(Duration::from_millis(50)).await;
     assert!(!lease.is_held());
 }
@@ -109,7 +110,7 @@ async fn a_server_that_does_not_know_an_ap_lease_does_not_end_it() {
     let (unaware, aware) = (Scripted::new(Mode::Ap), Scripted::new(Mode::Ap));
     let servers = [server(&unaware).await, server(&aware).await];
     says(&unaware, Err(Refusal::LeaseUnknown));
-    says(&aware, kept(Vec::new(), false));
+    says(&aware, Ok(kept()));
     let lease = lease(&unaware, &[&servers[0], &servers[1]]).await;
     asked(&aware, |asked| matches!(asked, Asked::KeepAlive(keep) if keep.leases[0] == *lease.id())).await;
     assert!(lease.is_held());
@@ -118,34 +119,45 @@ async fn a_server_that_does_not_know_an_ap_lease_does_not_end_it() {
     assert_eq!(timeout(SOON, lease.lost()).await, Ok(LeaseLoss::Unrenewed));
 }
 
-#[tokio::test]
-async fn entries_are_registered_again_when_their_lease_moves() {
-    let registry = Scripted::new(Mode::Ap);
-    let server = server(&registry).await;
-    says(&registry, kept(Vec::new(), false));
-    let lease = lease(&registry, &[&server]).await;
+/// Returns a lease that has taken `billing` over for `a`, with token 5.
+async fn lease_with_name(registry: &Arc<Scripted>, server: &Server) -> Lease {
+    says(registry, Ok(KeepAliveReply { digest: [token(5)].into_iter().collect(), ..kept() }));
+    let lease = lease(registry, &[server]).await;
     let client = Client::builder().endpoints([server.url()]).mode(Mode::Ap).build().unwrap();
-    does(&registry, Outcome::Granted { entry: entry("a"), hides: None });
+    does(registry, Outcome::Granted { entry: entry("a"), hides: None });
     lease.register(client.register("billing", "a").takeover()).await.unwrap();
-    *registry.asked.lock().unwrap() = None;
-    says(&registry, kept(Vec::new(), true));
-    // Somebody else has the name at the other node. The client reports this, and does not repeat
-    // the takeover.
-    does(&registry, Outcome::Refused(Refusal::NameTaken { current: entry("b") }));
-    let loss = timeout(SOON, lease.next_loss()).await.unwrap();
-    assert_eq!(loss, NameLoss::Taken { was: entry("a").holder, current: entry("b") });
-    let again = registry.asked.lock().unwrap().clone();
-    let Some(Asked::Command(Action::Register { owner, condition, lease: bound, .. })) = again else {
-        // The next keep-alive has come since. The loss shows that the registration was repeated.
-        return;
-    };
-    assert_eq!((owner.as_str(), condition, bound.as_ref()), ("a", Condition::Free, Some(lease.id())));
+    lease
 }
 
 #[tokio::test]
-async fn a_lost_name_is_reported_until_the_owner_has_read_it() {
+async fn an_unconfirmed_name_is_registered_again_and_lost_if_somebody_else_has_it() {
     let registry = Scripted::new(Mode::Ap);
     let server = server(&registry).await;
+    let lease = lease_with_name(&registry, &server).await;
+    does(&registry, Outcome::Refused(Refusal::NameTaken { current: entry("b") }));
+    says(&registry, Ok(KeepAliveReply { unconfirmed: vec![token(5)], ..kept() }));
+    let loss = timeout(SOON, lease.next_loss()).await.unwrap();
+    assert_eq!(loss, NameLoss::Taken { was: entry("a").holder, current: entry("b") });
+}
+
+#[tokio::test]
+async fn keep_alives_extend_nothing_while_a_name_is_in_doubt() {
+    let registry = Scripted::new(Mode::Ap);
+    let server = server(&registry).await;
+    let lease = lease_with_name(&registry, &server).await;
+    *registry.outcome.lock().unwrap() = Err(CommandFailure::Unknown(FailureReason::Timeout));
+    says(&registry, Ok(KeepAliveReply { unconfirmed: vec![token(5)], ..kept() }));
+    // The takeover is not repeated.
+    asked(&registry, |asked| matches!(asked, Asked::Command(Action::Register { condition: Condition::Free, .. })))
+        .await;
+    assert_eq!(timeout(SOON, lease.lost()).await, Ok(LeaseLoss::Unrenewed));
+}
+
+#[tokio::test]
+async fn a_lost_conflict_is_reported_once_and_acknowledged() {
+    let registry = Scripted::new(Mode::Ap);
+    let server = server(&registry).await;
+    let lease = lease_with_name(&registry, &server).await;
     let contender = |owner: &str| Contender { owner: owner.parse().unwrap(), token: token(5), node: 1 };
     let record = ConflictRecord {
         id: "c1".parse().unwrap(),
@@ -155,18 +167,14 @@ async fn a_lost_name_is_reported_until_the_owner_has_read_it() {
         at: UnixMillis(1_600_000_000_000),
         acknowledged: false,
     };
-    says(&registry, kept(vec![record.clone()], false));
-    let lease = lease(&registry, &[&server]).await;
+    says(&registry, Ok(KeepAliveReply { lost: vec![record.clone()], ..kept() }));
     let seen = |seen: &[&str]| {
         let seen = seen.iter().map(|id| id.parse().unwrap()).collect::<Vec<_>>();
         move |asked: &Asked| matches!(asked, Asked::KeepAlive(keep) if keep.seen == seen)
     };
-    // The owner has not read the loss yet, so it is not acknowledged.
-    asked(&registry, seen(&[])).await;
-    assert_eq!(timeout(SOON, lease.next_loss()).await, Ok(NameLoss::Record(record)));
+    assert_eq!(timeout(SOON, lease.next_loss()).await, Ok(NameLoss::Conflict(record)));
     asked(&registry, seen(&["c1"])).await;
-    // Once it is acknowledged, the loss is not reported again.
-    says(&registry, kept(Vec::new(), false));
+    says(&registry, Ok(kept()));
     asked(&registry, seen(&[])).await;
     assert!(timeout(Duration::from_millis(100), lease.next_loss()).await.is_err());
     assert!(lease.is_held());
@@ -176,7 +184,7 @@ async fn a_lost_name_is_reported_until_the_owner_has_read_it() {
 async fn a_closed_lease_is_revoked() {
     let registry = Scripted::new(Mode::Cp);
     let server = server(&registry).await;
-    says(&registry, kept(Vec::new(), false));
+    says(&registry, Ok(kept()));
     let lease = lease(&registry, &[&server]).await;
     let id = lease.id().clone();
     does(&registry, Outcome::Ended(EndTime::Now));
@@ -191,9 +199,9 @@ async fn many_leases_are_kept_alive_in_one_call() {
     let server = server(&registry).await;
     let client = Client::builder().endpoints([server.url()]).build().unwrap();
     let leases = ["l1", "l2"].map(|id| id.parse().unwrap());
-    let results = vec![kept(Vec::new(), false), Err(Refusal::LeaseExpired)];
+    let results = vec![Ok(kept()), Err(Refusal::LeaseExpired)];
     *registry.kept.lock().unwrap() = Ok(reply(Mode::Cp, results.clone()));
     assert_eq!(client.call(Call::keep_alive_each(client.mode(), &leases, &[])).await, Ok(results));
-    let wanted = KeepAlive { leases: leases.to_vec(), seen: Vec::new(), by: None };
+    let wanted = KeepAlive { leases: leases.to_vec(), ..KeepAlive::default() };
     assert_eq!(*registry.asked.lock().unwrap(), Some(Asked::KeepAlive(wanted)));
 }

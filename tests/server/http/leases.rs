@@ -25,7 +25,7 @@ async fn send(server: &Server, method: &str, path: &str, body: &str) -> Http {
 }
 
 fn kept(expires_in_ms: u64) -> KeepAliveReply {
-    KeepAliveReply { expires_in_ms, lost: Vec::new(), moved: false }
+    KeepAliveReply { expires_in_ms, ..KeepAliveReply::default() }
 }
 
 fn record(id: &str) -> ConflictRecord {
@@ -104,23 +104,34 @@ async fn an_invalid_lease_is_refused_with_the_reason() {
 }
 
 #[tokio::test]
-async fn a_keep_alive_reports_lost_names_until_they_are_acknowledged() {
+async fn a_keep_alive_has_a_digest_and_lists_what_the_lease_has_lost() {
     let (server, cp) = scripted().await;
-    let lost = KeepAliveReply { expires_in_ms: 7, lost: vec![record("c1"), record("c2")], moved: true };
+    let lost = KeepAliveReply {
+        expires_in_ms: 7,
+        digest: [7].into_iter().collect(),
+        ended: vec![Token::Cp(8)],
+        unconfirmed: vec![Token::Cp(9)],
+        lost: vec![record("c1"), record("c2")],
+    };
     *cp.kept.lock().unwrap() = Ok(reply(vec![Ok(lost.clone())]));
-    let answer = send(&server, "POST", "/v1/cp/leases/a%2Fb/keepalive", r#"{"seen":["c0","c9"]}"#).await;
+    let answer = send(&server, "POST", "/v1/cp/leases/a%2Fb/keepalive", r#"{"tokens":["8"],"seen":["c0","c9"]}"#).await;
     assert_eq!(answer.status, 200);
     assert_eq!(lease::read_kept_alive(Mode::Cp, answer.body.as_bytes()).unwrap(), lost);
-    assert_eq!(answer.json()["moved"], true);
+    assert_eq!(answer.json()["digest"], "7902699be42c8a8e");
     assert_eq!(answer.json()["lost"][0]["winner"]["token"], "2");
     let seen: Vec<RecordId> = vec!["c0".parse().unwrap(), "c9".parse().unwrap()];
-    assert_eq!(lease::keep_alive(&seen), br#"{"seen":["c0","c9"]}"#);
-    let keep = KeepAlive { leases: vec!["a/b".parse().unwrap()], seen, by: None };
+    assert_eq!(lease::keep_alive(&[Token::Cp(8)], &seen), br#"{"tokens":["8"],"seen":["c0","c9"]}"#);
+    let keep = KeepAlive { leases: vec!["a/b".parse().unwrap()], tokens: vec![Token::Cp(8)], seen, by: None };
     assert_eq!(cp.asked.lock().unwrap().take(), Some(Asked::KeepAlive(keep)));
+    // A script names its token, and needs only the status.
+    for (token, status) in [("7", 200), ("8", 412), ("9", 412), ("x", 400)] {
+        let answer = send(&server, "POST", &format!("/v1/cp/leases/l/keepalive?token={token}"), "").await;
+        assert_eq!(answer.status, status, "{token}");
+    }
     // A keep-alive needs no body, and its answer omits empty fields.
     *cp.kept.lock().unwrap() = Ok(reply(vec![Ok(kept(7))]));
     let answer = send(&server, "POST", "/v1/cp/leases/l/keepalive", "").await;
-    assert_eq!((answer.status, answer.body.as_str()), (200, r#"{"expires_in_ms":7,"lost":[]}"#));
+    assert_eq!((answer.status, answer.body.as_str()), (200, r#"{"expires_in_ms":7,"digest":"0000000000000000"}"#));
 
     for (refusal, status, code) in [
         (Refusal::LeaseUnknown, 404, "lease_unknown"),
@@ -145,7 +156,7 @@ async fn a_keep_alive_reports_lost_names_until_they_are_acknowledged() {
 async fn a_bulk_keep_alive_has_one_result_per_lease() {
     let (server, cp) = scripted().await;
     let results = vec![
-        Ok(KeepAliveReply { expires_in_ms: 5, lost: vec![record("c1")], moved: true }),
+        Ok(KeepAliveReply { lost: vec![record("c1")], digest: [7].into_iter().collect(), ..kept(5) }),
         Err(Refusal::LeaseExpired),
         Err(Refusal::LeaseUnknown),
     ];

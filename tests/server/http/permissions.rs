@@ -159,7 +159,7 @@ async fn leases_belong_to_the_credential_that_made_them() {
     let created = Outcome::LeaseCreated { lease: "l".parse().unwrap(), ttl_ms: 5_000 };
     *cp.outcome.lock().unwrap() =
         Ok(Reply { value: created, revision: Revision::Cp(1), provenance: Provenance::default() });
-    let kept = KeepAliveReply { expires_in_ms: 1, lost: Vec::new(), moved: false };
+    let kept = KeepAliveReply { expires_in_ms: 1, ..KeepAliveReply::default() };
     *cp.kept.lock().unwrap() =
         Ok(Reply { value: vec![Ok(kept)], revision: Revision::Cp(1), provenance: Provenance::default() });
     for (caller, name, by) in [(&team, "team", Some("team")), (&admin, "root", None)] {
@@ -171,7 +171,7 @@ async fn leases_belong_to_the_credential_that_made_them() {
         let revoke = Action::RevokeLease { lease: "l".parse().unwrap(), by: Clone::clone(&by) };
         assert_eq!(cp.asked.lock().unwrap().take(), Some(Asked::Command(revoke)));
         send(&api, caller, Method::POST, "/v1/cp/leases/l/keepalive", "").await;
-        let keep = KeepAlive { leases: vec!["l".parse().unwrap()], seen: Vec::new(), by };
+        let keep = KeepAlive { leases: vec!["l".parse().unwrap()], by, ..KeepAlive::default() };
         assert_eq!(cp.asked.lock().unwrap().take(), Some(Asked::KeepAlive(keep)));
     }
 }

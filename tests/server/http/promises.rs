@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use async_trait::async_trait;
 use quorate_api::{
     Action, Answer, Change, ChangeSet, Condition, Consistency, EndReason, EndTime, Entry, Filter, Holder,
-    KeepAliveReply, LeaseId, Meta, Mode, Outcome, Page, Query, RecordId, Refusal, Revision, Token, WatchEvent,
+    KeepAliveReply, LeaseId, Meta, Mode, Outcome, Page, Query, Refusal, Revision, Token, TokenDigest, WatchEvent,
     WatchFrom, WatchRequest,
 };
 use quorate_client::{Call, CallOptions, Caller, Client, Watch as ClientWatch, WatchUpdate};
@@ -32,7 +32,7 @@ trait Subject: Send + Sync {
     async fn execute(&self, action: Action) -> Outcome;
     async fn query(&self, query: Query) -> Answer;
     async fn batch(&self, actions: Vec<Action>) -> Vec<Outcome>;
-    async fn keep_alive(&self, lease: &LeaseId, seen: Vec<RecordId>) -> Result<KeepAliveReply, Refusal>;
+    async fn keep_alive(&self, lease: &LeaseId, tokens: Vec<Token>) -> Result<KeepAliveReply, Refusal>;
     /// Opens a watch that begins with the state, or after a position.
     async fn watch(&self, filter: Filter, after: Option<Revision>) -> Box<dyn SuiteWatch>;
 }
@@ -75,8 +75,8 @@ impl Subject for Direct {
         self.0.batch(actions, &command_call()).await.unwrap().value
     }
 
-    async fn keep_alive(&self, lease: &LeaseId, seen: Vec<RecordId>) -> Result<KeepAliveReply, Refusal> {
-        let keep = KeepAlive { leases: vec![lease.clone()], seen, by: None };
+    async fn keep_alive(&self, lease: &LeaseId, tokens: Vec<Token>) -> Result<KeepAliveReply, Refusal> {
+        let keep = KeepAlive { leases: vec![lease.clone()], tokens, ..KeepAlive::default() };
         self.0.keep_alive(keep, &command_call()).await.unwrap().value.remove(0)
     }
 
@@ -135,8 +135,8 @@ impl Subject for Remote {
         self.caller.call(Call::batch(self.mode(), &actions), &options()).await.unwrap().value
     }
 
-    async fn keep_alive(&self, lease: &LeaseId, seen: Vec<RecordId>) -> Result<KeepAliveReply, Refusal> {
-        self.caller.call(Call::keep_alive(self.mode(), lease, &seen), &options()).await.unwrap()
+    async fn keep_alive(&self, lease: &LeaseId, tokens: Vec<Token>) -> Result<KeepAliveReply, Refusal> {
+        self.caller.call(Call::keep_alive(self.mode(), lease, &tokens, &[]), &options()).await.unwrap()
     }
 
     async fn watch(&self, filter: Filter, after: Option<Revision>) -> Box<dyn SuiteWatch> {
@@ -223,7 +223,7 @@ async fn keeps_its_promises(subject: &dyn Subject) {
     a_group_has_its_members(subject).await;
     what_is_bound_to_a_lease_ends_with_it(subject).await;
     a_batch_is_carried_out_in_order(subject).await;
-    a_lost_name_is_reported_until_it_is_seen(subject).await;
+    a_keep_alive_shows_every_entry_that_has_ended(subject).await;
     a_watch_tells_everything_in_order(subject).await;
 }
 
@@ -436,7 +436,7 @@ async fn what_is_bound_to_a_lease_ends_with_it(subject: &dyn Subject) {
     granted(subject.execute(register("kept", "a", Some(&chosen), Condition::Free)).await);
     granted(subject.execute(join("bound", "a", Some(&own))).await);
     let kept = subject.keep_alive(&own, vec![]).await.unwrap();
-    assert!(kept.expires_in_ms <= 60_000 && kept.expires_in_ms > 0 && kept.lost.is_empty() && !kept.moved);
+    assert!(kept.expires_in_ms <= 60_000 && kept.expires_in_ms > 0 && kept.lost.is_empty());
     match subject.query(Query::Lease { lease: own.clone(), page: Page::default() }).await {
         Answer::Lease(status) => {
             assert_eq!((status.info.lease.clone(), status.info.ttl_ms), (own.clone(), 60_000));
@@ -496,22 +496,17 @@ async fn a_batch_is_carried_out_in_order(subject: &dyn Subject) {
     assert_eq!(subject.query(whereis("batch/1", None)).await, Answer::Entry(third));
 }
 
-async fn a_lost_name_is_reported_until_it_is_seen(subject: &dyn Subject) {
-    // In `ap` a takeover is not a conflict. The loser only sees the end of its grant, in the watch.
-    if subject.mode() == Mode::Ap {
-        return;
-    }
+async fn a_keep_alive_shows_every_entry_that_has_ended(subject: &dyn Subject) {
     let lease = lease(subject, None, 60_000).await;
-    let loser = granted(subject.execute(register("lost", "a", Some(&lease), Condition::Free)).await);
-    let winner = granted(subject.execute(register("lost", "b", None, Condition::Takeover)).await);
-    for _ in 0..2 {
-        let kept = subject.keep_alive(&lease, vec![]).await.unwrap();
-        let [record] = &kept.lost[..] else { panic!("{kept:?}") };
-        assert_eq!((record.loser.token, record.winner.token), (loser.token, winner.token));
+    let mut tokens = Vec::new();
+    for name in ["held/kept", "held/taken", "held/ended"] {
+        tokens.push(granted(subject.execute(register(name, "a", Some(&lease), Condition::Free)).await).token);
     }
-    let seen = subject.keep_alive(&lease, vec![]).await.unwrap().lost.into_iter().map(|record| record.id).collect();
-    assert_eq!(subject.keep_alive(&lease, seen).await.unwrap().lost, []);
-    assert_eq!(subject.keep_alive(&lease, vec![]).await.unwrap().lost, []);
+    assert_eq!(subject.keep_alive(&lease, vec![]).await.unwrap().digest, TokenDigest::from_iter(&tokens));
+    granted(subject.execute(register("held/taken", "b", None, Condition::Takeover)).await);
+    subject.execute(Action::Unregister { name: "held/ended".parse().unwrap(), token: None }).await;
+    let kept = subject.keep_alive(&lease, tokens.clone()).await.unwrap();
+    assert_eq!((kept.digest, &kept.ended[..]), (TokenDigest::from_iter(&tokens[..1]), &tokens[1..]));
 }
 
 /// Summarises a change.

@@ -37,7 +37,7 @@ fn open_route(method: &str, path: &str) -> Option<Option<Asked>> {
         ("POST", "/leases") => Asked::Command(Action::CreateLease { lease: None, ttl_ms: 1_000, credential: nobody }),
         ("DELETE", "/leases/{id}") => Asked::Command(Action::RevokeLease { lease, by: nobody }),
         ("POST", "/leases/keepalive" | "/leases/{id}/keepalive") => {
-            Asked::KeepAlive(KeepAlive { leases: vec![lease], seen: Vec::new(), by: nobody })
+            Asked::KeepAlive(KeepAlive { leases: vec![lease], by: nobody, ..KeepAlive::default() })
         }
         _ => return None,
     }))

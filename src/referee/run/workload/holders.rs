@@ -10,7 +10,7 @@
 
 use std::time::Duration;
 
-use quorate_api::NodeId;
+use quorate_api::{NodeId, TokenDigest};
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt, SeedableRng};
 
@@ -289,15 +289,16 @@ impl HoldingClient {
                 held.certain_until = sent + held.ttl;
             }
             Operation::CreateLease { .. } => self.end(now),
-            Operation::KeepAlive { result: Some(KeepAliveResult::Alive { lost, moved }), .. } => {
+            Operation::KeepAlive { result: Some(KeepAliveResult::Alive { lost, digest }), .. } => {
                 held.certain_until = sent + held.ttl;
                 held.next_keep = now + held.ttl / 4;
                 for record in lost {
                     held.seen.push(record.id.clone());
                     held.names.retain(|claim| claim.token.as_ref() != Some(&record.loser.1));
                 }
-                if *moved {
-                    // The node that keeps the lease now may not know its grants.
+                let tokens = held.names.iter().chain(&held.group).filter_map(|claim| claim.token.as_ref());
+                if digest.as_ref().is_some_and(|digest| *digest != TokenDigest::from_iter(tokens).to_string()) {
+                    // This node does not show what the holder believes it has.
                     held.names.iter_mut().chain(&mut held.group).for_each(|claim| claim.token = None);
                 }
             }
@@ -389,7 +390,7 @@ mod tests {
         match &mut operation {
             Operation::CreateLease { result, .. } => *result = Some(CreateLeaseResult::Made),
             Operation::KeepAlive { result, .. } => {
-                *result = Some(KeepAliveResult::Alive { lost: Vec::new(), moved: false })
+                *result = Some(KeepAliveResult::Alive { lost: Vec::new(), digest: None })
             }
             Operation::Register { result, .. } => *result = Some(RegisterResult::Granted { token: "7".to_owned() }),
             Operation::Renew { result, .. } => *result = Some(RegisterResult::Held { token: "7".to_owned() }),

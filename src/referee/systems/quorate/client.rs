@@ -72,10 +72,11 @@ impl RegistryClient {
             // Nothing was sent.
             (Err(why), _) | (_, Err(why)) => return Completion::Fail(why.to_string()),
         };
-        let result = match self.caller.call(Call::keep_alive(self.mode, &id, &records), options).await {
-            Ok(Ok(reply)) => {
-                KeepAliveResult::Alive { lost: reply.lost.into_iter().map(to_conflict).collect(), moved: reply.moved }
-            }
+        let result = match self.caller.call(Call::keep_alive(self.mode, &id, &[], &records), options).await {
+            Ok(Ok(reply)) => KeepAliveResult::Alive {
+                lost: reply.lost.into_iter().map(to_conflict).collect(),
+                digest: Some(reply.digest.to_string()),
+            },
             Ok(Err(Refusal::LeaseExpired)) => KeepAliveResult::Ended,
             Ok(Err(Refusal::LeaseUnknown)) => KeepAliveResult::Unknown,
             Ok(Err(other)) => return Completion::Info(format!("a refusal that does not fit the call: {other:?}")),

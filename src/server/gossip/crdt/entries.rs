@@ -1,8 +1,10 @@
 //! The grants of one key, and the entry that this node shows for it.
 
+use std::sync::Arc;
+
 use quorate_api::{ApToken, Entry, Holder, Revision, Token};
 
-use super::operation::CurrentGrant;
+use super::operation::{CurrentGrant, Grant};
 use super::version_vector::{OpId, Stamp};
 use super::visibility::Visibility;
 
@@ -41,6 +43,13 @@ impl GrantSlot {
     pub(super) fn recount(&mut self, visibility: &Visibility) {
         let shown = self.shown(visibility).map(|held| held.grant.id);
         self.counted = self.held.iter().position(|held| Some(held.grant.id) == shown).map(|at| at as u32);
+    }
+
+    /// Returns the grants with a lease, but for those behind another holder's counted grant.
+    pub(super) fn unbeaten(&self) -> Vec<Arc<Grant>> {
+        let winner = self.counted().map(|held| &held.grant.holder);
+        let leased = self.held.iter().map(|held| &held.grant).filter(|grant| grant.lease.is_some());
+        leased.filter(|grant| winner.is_none_or(|winner| *winner == grant.holder)).cloned().collect()
     }
 
     pub(super) fn is_contested(&self) -> bool {

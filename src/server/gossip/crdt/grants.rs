@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::sync::Arc;
 
-use quorate_api::{Entry, Group, Holder, LeaseId, Member, Name, NodeId, lease};
+use quorate_api::{Entry, Group, Holder, LeaseId, Member, Name, NodeId, Token, TokenDigest, lease};
 
 use super::change_log::{ChangeLog, GrantChange};
 use super::entries::{GrantSlot, ShownEntry};
@@ -31,6 +31,16 @@ pub struct GroupMembers {
     pub shown: u64,
 }
 
+/// The grants that are bound to one lease.
+#[derive(Clone, Debug, Default)]
+struct BoundGrants {
+    /// In the order in which they are listed.
+    all: BTreeSet<(Holder, OpId)>,
+    /// The digest of those that are not behind another holder's grant. These are the ones that this
+    /// node shows while the lease lives.
+    digest: TokenDigest,
+}
+
 #[derive(Clone, Debug, Default)]
 pub struct GrantTable {
     pub visibility: Visibility,
@@ -40,8 +50,7 @@ pub struct GrantTable {
     names: BTreeMap<Name, GrantSlot>,
     groups: BTreeMap<Group, GroupMembers>,
     by_run: BTreeMap<Run, BTreeMap<u64, Arc<Grant>>>,
-    /// The grants that are bound to each lease, in the order in which they are listed.
-    by_lease: BTreeMap<LeaseId, BTreeSet<(Holder, OpId)>>,
+    by_lease: BTreeMap<LeaseId, BoundGrants>,
     /// Leases with grants and without timers, each with the operation that created it, if known.
     pub(super) orphaned: BTreeMap<LeaseId, Option<OpId>>,
     /// Names with several owners that have changed since they were last taken.
@@ -104,7 +113,12 @@ impl GrantTable {
 
     /// Returns the ids of the grants that are bound to a lease.
     pub fn bound_to(&self, lease: &LeaseId) -> impl Iterator<Item = OpId> {
-        self.by_lease.get(lease).into_iter().flatten().map(|(_, id)| *id)
+        self.by_lease.get(lease).into_iter().flat_map(|bound| &bound.all).map(|(_, id)| *id)
+    }
+
+    /// Returns the digest of the tokens that a live lease holds here (protocol H1).
+    pub fn digest(&self, lease: &LeaseId) -> TokenDigest {
+        self.by_lease.get(lease).map(|bound| bound.digest).unwrap_or_default()
     }
 
     /// Returns the grants that are bound to a lease, after the one that a [cursor](lease::cursor)
@@ -113,7 +127,7 @@ impl GrantTable {
         let least = OpId { run: Run { node: 0, bits: 0 }, number: 0 };
         let first = cursor.and_then(lease::first_after).map(|holder| (holder, least));
         let first = first.as_ref().map_or(Bound::Unbounded, Bound::Included);
-        let bound = self.by_lease.get(lease).map(|all| all.range((first, Bound::Unbounded)));
+        let bound = self.by_lease.get(lease).map(|bound| bound.all.range((first, Bound::Unbounded)));
         let is_after = move |holder| cursor.is_none_or(|cursor| lease::is_after(holder, cursor).unwrap_or(true));
         let bound = bound.into_iter().flatten().skip_while(move |(holder, _)| !is_after(holder));
         bound.filter_map(|(_, id)| self.current(*id))
@@ -146,7 +160,7 @@ impl GrantTable {
         let former = self.by_run.entry(grant.id.run).or_default().insert(grant.id.number, Arc::clone(&grant));
         assert!(former.is_none(), "a grant is added once");
         if let Some(lease) = &grant.lease {
-            self.by_lease.entry(lease.clone()).or_default().insert((grant.holder.clone(), grant.id));
+            self.by_lease.entry(lease.clone()).or_default().all.insert((grant.holder.clone(), grant.id));
             if self.visibility.lease(lease).is_none() {
                 self.orphaned.entry(lease.clone()).or_default();
             }
@@ -171,8 +185,8 @@ impl GrantTable {
         if let Some(lease) = &grant.lease
             && let Some(bound) = self.by_lease.get_mut(lease)
         {
-            bound.remove(&(grant.holder.clone(), id));
-            if bound.is_empty() {
+            bound.all.remove(&(grant.holder.clone(), id));
+            if bound.all.is_empty() {
                 self.by_lease.remove(lease);
                 self.orphaned.remove(lease);
                 self.revoked.remove(lease);
@@ -245,7 +259,8 @@ impl GrantTable {
     pub fn recount_some(&mut self) {
         while self.budget != Some(0) {
             if let Some((lease, after)) = self.stale_leases.pop_first() {
-                let next = self.by_lease.get(&lease).and_then(|all| all.range((after, Bound::Unbounded)).next());
+                let next =
+                    self.by_lease.get(&lease).and_then(|bound| bound.all.range((after, Bound::Unbounded)).next());
                 let Some(next) = next.cloned() else { continue };
                 self.recount(&next.0);
                 self.stale_leases.insert(lease, Bound::Excluded(next));
@@ -276,7 +291,7 @@ impl GrantTable {
         !self.changed_contested.is_empty()
     }
 
-    /// Changes the slot of a key, and with it the totals and the contested names.
+    /// Changes the slot of a key, and with it the totals, the digests and the contested names.
     fn change_slot(&mut self, holder: &Holder, change: impl FnOnce(&mut GrantSlot)) {
         let slot = match holder {
             Holder::Owner(name, _) => self.names.entry(name.clone()).or_default(),
@@ -289,10 +304,19 @@ impl GrantTable {
             self.change_log.push(GrantChange::ViewChanged { before: slot.counted().cloned(), after });
         }
         let before = slot.counted().map(fingerprint);
+        let were_unbeaten = slot.unbeaten();
         change(slot);
         slot.recount(&self.visibility);
         let after = slot.counted().map(fingerprint);
         let (is_contested, is_empty) = (slot.is_contested(), slot.held.is_empty());
+        let unbeaten = slot.unbeaten();
+        if unbeaten != were_unbeaten {
+            // A grant that is in both lists is toggled twice.
+            for grant in were_unbeaten.iter().chain(&unbeaten) {
+                let bound = grant.lease.as_ref().and_then(|lease| self.by_lease.get_mut(lease));
+                bound.into_iter().for_each(|bound| bound.digest.toggle(Token::Ap(grant.token())));
+            }
+        }
         self.count(holder, before, after, is_contested);
         match holder {
             _ if !is_empty => {}

@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_api::{FailureReason, KeepAliveReply, LeaseId};
+use quorate_api::{FailureReason, LeaseId, Token};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout, timeout_at};
 
@@ -19,17 +19,10 @@ use crate::raft::RaftFlaws;
 use crate::raft::batcher::{BatchLimits, Batcher};
 use crate::raft::forward::{ForwardReply, ForwardResult, IDS_MAX, KEEP_ALIVE_SPACING_MS, NOT_LEADER, ids_of};
 use crate::raft::leadership::{KnownLeader, Leadership};
-use crate::raft::propose::note;
 use crate::raft::reads::Reads;
-use crate::raft::state_machine::{Raft, StateView};
-use crate::raft::step::{LostKey, Step};
+use crate::raft::state_machine::StateView;
 use crate::registry::{CommandFailure, KeepAlive};
 
-/// Most records in one log entry.
-const NOTE_LEN_MAX: usize = 1_000;
-/// Most records of lost names in the replies of one round. The others follow with the next
-/// keep-alive.
-const LOST_LEN_MAX: usize = 1_000;
 /// Longest pause before a waiting call looks again.
 const POLL_PERIOD: Duration = Duration::from_millis(20);
 
@@ -38,7 +31,6 @@ pub type KeepAliveBatcher = Batcher<(KeepAlive, Instant), ForwardResult>;
 
 /// Renews leases while this node leads.
 pub struct LeaseRenewer {
-    pub raft: Raft,
     pub view: StateView,
     pub reads: Arc<Reads>,
     pub clock: Arc<LeaseClock>,
@@ -51,8 +43,6 @@ struct Round {
     leadership: u64,
     /// The leases whose deadline was moved.
     moved: BTreeSet<u64>,
-    /// Records that the owner of their lease has seen.
-    seen: Vec<LostKey>,
     /// Whether the expiry of a lease is under way, so that the round has to wait.
     expiring: bool,
 }
@@ -110,20 +100,16 @@ impl LeaseRenewer {
         self.clock.timers(|timers| {
             let now = Instant::now();
             let leadership = timers.leadership();
-            let mut round = Round { leadership, moved: BTreeSet::new(), seen: Vec::new(), expiring: false };
+            let mut round = Round { leadership, moved: BTreeSet::new(), expiring: false };
             for caller in callers {
                 let live = caller.leases.iter().filter_map(|id| state.table.renewable(id, caller.by.as_ref()).ok());
-                let mut own = Vec::new();
                 for facts in live {
                     match timers.renew(facts.number, now) {
-                        TimerState::Running => own.push(facts.number),
+                        TimerState::Running => _ = round.moved.insert(facts.number),
                         TimerState::Expiring => round.expiring = true,
                         TimerState::Unknown => {}
                     }
                 }
-                let keys = caller.seen.iter().filter_map(LostKey::parse);
-                round.seen.extend(keys.filter(|key| own.contains(&key.lease) && state.table.has_lost(*key)));
-                round.moved.extend(own);
             }
             round
         })
@@ -136,13 +122,7 @@ impl LeaseRenewer {
             let read = self.reads.leaders_index().await?;
             self.view.wait_for(read.index).await.map(|()| read)
         };
-        let (read, noted) = tokio::join!(reading, self.note_seen(round));
-        match noted {
-            Ok(()) => {}
-            Err(CommandFailure::NotApplied(FailureReason::NoQuorum)) => return Ok(false),
-            Err(failure) => return Err(failure),
-        }
-        match read {
+        match reading.await {
             Ok(read) if read.leadership == round.leadership => Ok(true),
             // The majority confirmed another leadership, so these timers are over, or about to be.
             Ok(_) | Err(FailureReason::NotLeader { .. }) => Err(NOT_LEADER),
@@ -151,21 +131,13 @@ impl LeaseRenewer {
         }
     }
 
-    async fn note_seen(&self, round: &Round) -> Result<(), CommandFailure> {
-        for records in round.seen.chunks(NOTE_LEN_MAX) {
-            note(&self.raft, round.leadership, &Step::Seen { records: records.to_vec() }).await?;
-        }
-        Ok(())
-    }
-
     /// Returns the replies, if the deadlines of all existing leases were moved. None means that the
     /// round has to be repeated.
     fn replies(&self, round: &Round, callers: &[KeepAlive]) -> Option<Vec<ForwardReply>> {
         let state = self.view.now();
         let revision = state.table.revision();
-        let mut lost_count = 0;
         let replies = self.clock.timers_of(round.leadership, |timers| {
-            let mut renewed = |id: &LeaseId, caller: &KeepAlive| {
+            let renewed = |(id, tokens): (&LeaseId, &[Token]), caller: &KeepAlive| {
                 let facts = match state.table.renewable(id, caller.by.as_ref()) {
                     Ok(facts) => facts,
                     Err(refusal) => return Some(Err(refusal)),
@@ -174,13 +146,10 @@ impl LeaseRenewer {
                 if !round.moved.contains(&facts.number) || !(is_running || self.flaws.keep_alive_without_round) {
                     return None;
                 }
-                let mut lost = state.table.lost(facts.number);
-                lost.truncate(LOST_LEN_MAX - lost_count);
-                lost_count += lost.len();
-                Some(Ok(KeepAliveReply { expires_in_ms: facts.ttl_ms, lost, moved: false }))
+                Some(Ok(state.table.keep_alive_reply(&facts, tokens)))
             };
             let reply = |caller: &KeepAlive| {
-                let leases = caller.leases.iter().map(|id| renewed(id, caller)).collect::<Option<_>>()?;
+                let leases = caller.each().map(|lease| renewed(lease, caller)).collect::<Option<_>>()?;
                 Some(ForwardReply::KeptAlive { leases, revision })
             };
             callers.iter().map(reply).collect::<Option<_>>()

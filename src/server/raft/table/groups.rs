@@ -137,10 +137,10 @@ impl Table {
             }
             // The same member under another lease is the same membership.
             Some(grant) => {
-                self.unbind(grant.lease.as_ref(), key());
-                self.bind(new.lease.as_ref(), key());
+                self.leases.unbind(&grant, key());
                 let previous = Some(Box::new(grant.entry(holder.clone())));
                 let grant = Grant { meta: new.meta, lease: new.lease, changed: new.changed, ..grant };
+                self.leases.bind(&grant, key());
                 let entry = grant.entry(holder);
                 self.groups.insert(group, member, &grant);
                 self.changed(vec![Change::Updated { entry: entry.clone(), previous, current: None }], events);
@@ -149,7 +149,7 @@ impl Table {
             None => {
                 let mut changes = Vec::with_capacity(1);
                 changes.extend(self.clear(&key()));
-                self.bind(new.lease.as_ref(), key());
+                self.leases.bind(&new, key());
                 let entry = new.entry(holder);
                 self.groups.insert(group, member, &new);
                 changes.push(Change::Joined { entry: entry.clone() });
@@ -184,7 +184,7 @@ impl Table {
     /// Removes a membership. The caller counts the revision.
     pub(super) fn end_member(&mut self, group: &Group, member: &Member, reason: EndReason) -> Option<Change> {
         let grant = self.groups.remove(group, member)?;
-        self.unbind(grant.lease.as_ref(), Key::Member(group.clone(), member.clone()));
+        self.leases.unbind(&grant, Key::Member(group.clone(), member.clone()));
         let entry = grant.entry(Holder::Member(group.clone(), member.clone()));
         Some(Change::Left { entry, reason })
     }

@@ -8,13 +8,13 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use quorate_api::{
-    Change, CredentialName, EndReason, EndTime, Group, LeaseId, LeaseInfo, Member, Name, Outcome, Page, Refusal,
-    TTL_MS_MAX,
+    Change, CredentialName, EndReason, EndTime, Group, KeepAliveReply, LeaseId, LeaseInfo, Member, Name, Outcome, Page,
+    Refusal, TTL_MS_MAX, Token, TokenDigest,
 };
 use serde::{Deserialize, Serialize};
 
 use super::packed::{PackedKey, PackedMap};
-use super::{Events, LeaseEvent, Table};
+use super::{Events, Grant, LeaseEvent, Table};
 use crate::raft::step::EXPIRE_RELEASES_MAX;
 
 /// How many ended leases the table remembers, to tell them from leases that never existed.
@@ -30,6 +30,8 @@ pub(super) struct Leases {
     /// and never in the map.
     #[serde(with = "super::packed::keys")]
     bound: PackedMap<(u64, Option<Key>), ()>,
+    /// The number of the lease of each of these entries, by the entry's token.
+    tokens: PackedMap<u64, u64>,
     /// Ended leases with the revision of their end.
     ended: PackedMap<LeaseId, u64>,
     /// The same leases, by that revision.
@@ -44,6 +46,8 @@ struct Lease {
     credential: Option<CredentialName>,
     /// The number of entries that are bound to the lease.
     entries: u64,
+    /// The digest of their tokens.
+    digest: TokenDigest,
 }
 
 /// The key of an entry that is bound to a lease.
@@ -115,6 +119,8 @@ pub struct LeaseFacts {
     pub ttl_ms: u64,
     /// The number of entries that end with the lease.
     pub entries: u64,
+    /// The digest of their tokens.
+    pub digest: TokenDigest,
 }
 
 impl LeaseFacts {
@@ -137,9 +143,12 @@ impl Leases {
         self.ids.contains_key(&number)
     }
 
-    /// Returns whether an ended lease still has this entry.
-    pub fn binds_ended(&self, key: &Key) -> bool {
-        self.ending.0.iter().any(|(number, _)| self.bound.contains_key(&(number, Some(key.clone()))))
+    /// Returns whether the lease with this id, live or ending, has this entry and its token.
+    pub fn binds_grant(&self, lease: &LeaseId, key: Key, token: u64) -> bool {
+        self.tokens.get(&token).is_some_and(|number| {
+            let id = self.ids.get(&number).or_else(|| self.ending.0.get(&number).map(|(id, _)| id));
+            id.as_ref() == Some(lease) && self.bound.contains_key(&(number, Some(key)))
+        })
     }
 
     /// Returns whether a live lease has this entry.
@@ -177,6 +186,12 @@ impl Leases {
         if !bound.keys().all(is_known) || !self.live.iter().all(|(_, lease)| counted(lease)) {
             return Err("a lease and its entries do not fit together");
         }
+        let mut digests = BTreeMap::<u64, TokenDigest>::new();
+        self.tokens.iter().for_each(|(token, number)| digests.entry(number).or_default().toggle(token));
+        let has_digest = |lease: Lease| lease.digest == digests.get(&lease.number).copied().unwrap_or_default();
+        if self.tokens.len() != self.bound.len() || !self.live.iter().all(|(_, lease)| has_digest(lease)) {
+            return Err("a lease and its tokens do not fit together");
+        }
         let has_ended = |at: u64, id: &LeaseId| self.ended.get(id) == Some(at) && !self.live.contains_key(id);
         if self.ended.len() != self.ended_at.len() || !self.ended_at.iter().all(|(at, id)| has_ended(at, &id)) {
             return Err("a lease has ended and has not");
@@ -194,21 +209,31 @@ impl Leases {
     }
 
     fn facts(&self, lease: &Lease) -> LeaseFacts {
-        LeaseFacts { number: lease.number, ttl_ms: lease.ttl_ms, entries: lease.entries }
+        LeaseFacts { number: lease.number, ttl_ms: lease.ttl_ms, entries: lease.entries, digest: lease.digest }
     }
 
-    pub fn bind(&mut self, id: &LeaseId, key: Key) {
-        let lease = self.live.get(id).expect("only live leases are bound to");
-        if self.bound.insert(&(lease.number, Some(key)), &()).is_none() {
-            self.live.insert(id, &Lease { entries: lease.entries + 1, ..lease });
-        }
+    /// Binds a new grant to its lease, if it has one.
+    pub fn bind(&mut self, grant: &Grant, key: Key) {
+        let Some(id) = &grant.lease else { return };
+        let mut lease = self.live.get(id).expect("only live leases are bound to");
+        let former = self.bound.insert(&(lease.number, Some(key)), &());
+        debug_assert!(former.is_none(), "the grant before this one was unbound");
+        self.tokens.insert(&grant.token, &lease.number);
+        lease.entries += 1;
+        lease.digest.toggle(grant.token);
+        self.live.insert(id, &lease);
     }
 
-    pub fn unbind(&mut self, id: &LeaseId, key: Key) {
+    /// Unbinds a grant from its lease, if it has one.
+    pub fn unbind(&mut self, grant: &Grant, key: Key) {
+        let Some(id) = &grant.lease else { return };
+        self.tokens.remove(&grant.token);
         // When the lease itself ends, it is removed first.
-        let Some(lease) = self.live.get(id) else { return };
+        let Some(mut lease) = self.live.get(id) else { return };
         if self.bound.remove(&(lease.number, Some(key))).is_some() {
-            self.live.insert(id, &Lease { entries: lease.entries - 1, ..lease });
+            lease.entries -= 1;
+            lease.digest.toggle(grant.token);
+            self.live.insert(id, &lease);
         }
     }
 
@@ -223,7 +248,7 @@ impl Leases {
             self.ended_at.remove(&at);
         }
         self.ids.insert(&number, &id);
-        self.live.insert(&id, &Lease { number, ttl_ms, credential, entries: 0 });
+        self.live.insert(&id, &Lease { number, ttl_ms, credential, entries: 0, digest: TokenDigest::default() });
     }
 
     /// Removes a live lease, but not its entries.
@@ -349,10 +374,9 @@ impl Table {
         &self.leases.ending
     }
 
-    /// Removes a live lease and its records, but not its entries.
+    /// Removes a live lease, but not its entries.
     fn remove_lease(&mut self, number: u64, reason: &EndReason, events: &mut Events) -> Vec<Change> {
         let lease = self.leases.end(number, self.revision + 1);
-        self.lost.forget_lease(number);
         events.leases.push(LeaseEvent::Ended { number });
         Vec::from_iter((*reason == EndReason::LeaseExpired).then_some(Change::LeaseExpired { lease }))
     }
@@ -403,6 +427,14 @@ impl Table {
             Some(_) => Err(Refusal::LeaseForeign),
             None => Err(self.leases.refusal(lease).expect("it is not live")),
         }
+    }
+
+    /// Returns the answer to a keep-alive of a live lease that asks about these tokens.
+    pub fn keep_alive_reply(&self, lease: &LeaseFacts, tokens: &[Token]) -> KeepAliveReply {
+        let holds =
+            |token: &Token| matches!(token, Token::Cp(token) if self.leases.tokens.get(token) == Some(lease.number));
+        let ended = tokens.iter().copied().filter(|token| !holds(token)).collect();
+        KeepAliveReply { expires_in_ms: lease.ttl_ms, digest: lease.digest, ended, ..KeepAliveReply::default() }
     }
 
     /// Returns the live lease with this number.

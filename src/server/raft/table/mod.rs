@@ -7,13 +7,11 @@
 //! - this file: steps, grants, the changes that a step reports, and the check of a foreign table
 //! - [`names`], [`groups`]: registering and joining
 //! - [`leases`]: which entries end with which lease
-//! - [`lost`]: records of names that leases have lost
 //! - [`queries`]: answers to queries
 //! - [`packed`], [`rows`]: the maps that hold all this
 
 mod groups;
 mod leases;
-mod lost;
 mod names;
 mod packed;
 mod queries;
@@ -23,7 +21,6 @@ use std::slice;
 
 use groups::Groups;
 use leases::{Key, Leases, Release};
-use lost::LostRecords;
 use packed::PackedMap;
 use quorate_api::{
     Action, Change, ChangeSet, Command, CredentialName, EndTime, Entry, Holder, LeaseId, Meta, Name, NodeId, Outcome,
@@ -34,7 +31,6 @@ use serde::{Deserialize, Serialize};
 use super::step::{CommandResult, Step};
 
 pub use leases::{ENDED_KEPT_MAX, LeaseFacts, RELEASES_PER_EVENT_MAX};
-pub use lost::LOST_PER_LEASE_MAX;
 
 /// How far a restored table skips its revisions. No cluster makes so many between a backup and its
 /// end.
@@ -50,7 +46,6 @@ pub struct Table {
     names: PackedMap<Name, (Owner, Grant)>,
     groups: Groups,
     leases: Leases,
-    lost: LostRecords,
 }
 
 /// One current grant of a name or membership.
@@ -138,7 +133,6 @@ impl Table {
                 return vec![CommandResult { outcome, revision: self.revision }];
             }
             Step::Expire { leases } => leases.iter().for_each(|number| self.expire(*number, events)),
-            Step::Seen { records } => records.iter().for_each(|key| self.lost.forget(*key)),
             Step::Release { lease, entries_max } => self.release_some(*lease, *entries_max, events),
         }
         Vec::new()
@@ -222,9 +216,6 @@ impl Table {
             return Err("its revision is too large");
         }
         self.leases.check(self.revision)?;
-        if !self.lost.leases().all(|lease| self.leases.has_number(lease)) {
-            return Err("a record names a lease that does not live");
-        }
         let names = self.names.iter().map(|(name, (_, grant))| (grant, Key::Name(name)));
         let members = self.groups.all().map(|(group, member, grant)| (grant, Key::Member(group, member)));
         let mut leased = 0;
@@ -233,7 +224,7 @@ impl Table {
                 return Err("a grant is younger than the table");
             }
             if let Some(lease) = &grant.lease {
-                if !self.leases.binds(lease, key.clone()) && !self.leases.binds_ended(&key) {
+                if !self.leases.binds_grant(lease, key, grant.token) {
                     return Err("a grant is not bound to its lease");
                 }
                 leased += 1;

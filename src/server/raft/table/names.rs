@@ -1,7 +1,7 @@
 //! Registering and unregistering names.
 
 use quorate_api::{
-    Change, Condition, EndReason, EndTime, Entry, Holder, LeaseId, Name, Outcome, Owner, Refusal, Revision, Token,
+    Change, Condition, EndReason, EndTime, Entry, Holder, Name, Outcome, Owner, Refusal, Revision, Token,
 };
 
 use super::leases::Key;
@@ -67,11 +67,6 @@ impl Table {
         let mut changes = Vec::with_capacity(1);
         changes.extend(self.clear(&Key::Name(name.clone())));
         let previous = self.replace(name, owner, grant).map(Box::new);
-        if let Some(previous) = &previous
-            && (previous.lease != entry.lease || previous.holder != entry.holder)
-        {
-            self.note_lost(previous, &entry);
-        }
         changes.push(Change::Registered { entry: entry.clone(), previous, current: None });
         self.changed(changes, events);
         Outcome::Granted { entry, hides: None }
@@ -129,30 +124,18 @@ impl Table {
     /// Removes the grant of a name. The caller counts the revision.
     pub(super) fn end_name(&mut self, name: &Name, reason: EndReason) -> Option<Change> {
         let (owner, grant) = self.names.remove(name)?;
-        self.unbind(grant.lease.as_ref(), Key::Name(name.clone()));
+        self.leases.unbind(&grant, Key::Name(name.clone()));
         let entry = grant.entry(Holder::Owner(name.clone(), owner));
         Some(Change::Ended { entry, reason, current: None })
     }
 
     fn replace(&mut self, name: &Name, owner: &Owner, grant: Grant) -> Option<Entry> {
-        let lease = grant.lease.clone();
-        let previous = self.names.insert(name, &(owner.clone(), grant));
+        let granted = (owner.clone(), grant);
+        let previous = self.names.insert(name, &granted);
         if let Some((_, previous)) = &previous {
-            self.unbind(previous.lease.as_ref(), Key::Name(name.clone()));
+            self.leases.unbind(previous, Key::Name(name.clone()));
         }
-        self.bind(lease.as_ref(), Key::Name(name.clone()));
+        self.leases.bind(&granted.1, Key::Name(name.clone()));
         previous.map(|(owner, grant)| grant.entry(Holder::Owner(name.clone(), owner)))
-    }
-
-    pub(super) fn bind(&mut self, lease: Option<&LeaseId>, key: Key) {
-        if let Some(lease) = lease {
-            self.leases.bind(lease, key);
-        }
-    }
-
-    pub(super) fn unbind(&mut self, lease: Option<&LeaseId>, key: Key) {
-        if let Some(lease) = lease {
-            self.leases.unbind(lease, key);
-        }
     }
 }

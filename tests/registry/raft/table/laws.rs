@@ -10,8 +10,7 @@ use quorate_api::{
     UnixMillis,
 };
 use quorate_server::internals::raft::{
-    ENDED_KEPT_MAX, Events, LOST_PER_LEASE_MAX, LeaseEvent, RELEASES_PER_EVENT_MAX, SnapshotContent, Step, Table,
-    snapshot_format,
+    ENDED_KEPT_MAX, Events, LeaseEvent, RELEASES_PER_EVENT_MAX, SnapshotContent, Step, Table, snapshot_format,
 };
 
 fn action() -> impl Strategy<Value = Action> {
@@ -372,27 +371,4 @@ fn a_lease_that_ended_long_ago_is_forgotten() {
     assert_eq!(refused(0, &table), Refusal::LeaseUnknown);
     assert_eq!(refused(1, &table), Refusal::LeaseExpired);
     assert_eq!(refused(ENDED_KEPT_MAX, &table), Refusal::LeaseExpired);
-}
-
-#[test]
-fn a_leases_oldest_loss_is_forgotten_first() {
-    let mut table = Table::default();
-    for lease in ["l", "m"] {
-        done(&mut table, create(lease));
-    }
-    for at in 0..2 * (LOST_PER_LEASE_MAX + 5) {
-        let (owner, lease) = if at % 2 == 0 { ("a", "l") } else { ("b", "m") };
-        let register = Action::Register {
-            name: "n".parse().unwrap(),
-            owner: owner.parse().unwrap(),
-            meta: "{}".parse().unwrap(),
-            lease: Some(lease.parse().unwrap()),
-            condition: Condition::Takeover,
-        };
-        done(&mut table, register);
-    }
-    let lost = table.lost(1);
-    assert_eq!(lost.len(), LOST_PER_LEASE_MAX);
-    assert!(lost.windows(2).all(|pair| pair[0].loser.token < pair[1].loser.token));
-    assert_eq!(lost.last().unwrap().winner.token, Token::Cp(table.revision()));
 }

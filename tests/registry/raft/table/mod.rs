@@ -78,8 +78,8 @@ fn all_entries_of_a_lease_end_in_one_revision() {
 }
 
 #[test]
-fn lost_names_are_reported_until_the_client_has_seen_them() {
-    run("lost.txt");
+fn a_lease_holds_the_tokens_of_its_entries_and_no_others() {
+    run("tokens.txt");
 }
 
 #[test]

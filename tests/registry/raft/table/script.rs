@@ -5,10 +5,10 @@ use std::fmt::Write as _;
 
 use goldenscript::{Command as Line, Context, Runner};
 use quorate_api::{
-    Action, Answer, Change, ChangeSet, Command, Condition, ConflictRecord, EndTime, Entry, Holder, LeaseId, Meta,
-    NodeId, Outcome, PAGE_LIMIT_DEFAULT, Page, Query, Refusal, Revision, Token, UnixMillis,
+    Action, Answer, Change, ChangeSet, Command, Condition, EndTime, Entry, Holder, LeaseId, Meta, NodeId, Outcome,
+    PAGE_LIMIT_DEFAULT, Page, Query, Refusal, Revision, Token, TokenDigest, UnixMillis,
 };
-use quorate_server::internals::raft::{Events, LostKey, Step, Table};
+use quorate_server::internals::raft::{Events, Step, Table};
 
 #[derive(goldenscript::Command)]
 enum ScriptCommand {
@@ -114,7 +114,6 @@ enum ScriptCommand {
     },
     /// The steps that a leader adds.
     Expire(Vec<String>),
-    Seen(String),
     /// Shows the changes since the last `events`.
     Events,
     /// Sets the node that takes the following commands.
@@ -198,9 +197,12 @@ impl Script {
                 let by = by.map(|by| by.parse()).transpose()?;
                 match self.table.renewable(&id.parse()?, by.as_ref()) {
                     Ok(facts) => {
-                        let lost = self.table.lost(facts.number).iter().map(record_text).collect::<Vec<_>>();
-                        let lost = if lost.is_empty() { String::new() } else { format!(", lost {}", lost.join("; ")) };
-                        format!("lease {} may be renewed, {} ms left{lost}", facts.number, facts.ttl_ms)
+                        let issued = (1..=self.table.revision()).map(Token::Cp).collect::<Vec<_>>();
+                        let reply = self.table.keep_alive_reply(&facts, &issued);
+                        let held = issued.iter().filter(|token| !reply.ended.contains(token));
+                        assert_eq!(reply.digest, TokenDigest::from_iter(held.clone()));
+                        let held = held.map(|token| format!(", holds token {token}")).collect::<String>();
+                        format!("lease {} may be renewed, {} ms left{held}", facts.number, facts.ttl_ms)
                     }
                     Err(refusal) => refusal_text(&refusal),
                 }
@@ -209,10 +211,6 @@ impl Script {
                 let leases = self.numbers(&ids)?;
                 self.step(Step::Expire { leases })
             }
-            ScriptCommand::Seen(id) => match LostKey::parse(&id.parse()?) {
-                Some(key) => self.step(Step::Seen { records: vec![key] }),
-                None => "no record's id".to_owned(),
-            },
             ScriptCommand::Events => {
                 let events = std::mem::take(&mut self.events.change_sets);
                 events.iter().map(event_text).collect::<Vec<_>>().join(" | ")
@@ -305,11 +303,6 @@ fn key_text(entry: &Entry) -> String {
         Holder::Owner(name, owner) => format!("{name} of {owner}"),
         Holder::Member(group, member) => format!("{member} in {group}"),
     }
-}
-
-fn record_text(record: &ConflictRecord) -> String {
-    let (loser, winner) = (&record.loser, &record.winner);
-    format!("{} ({}, by token {}) to {} (token {})", record.name, record.id, loser.token, winner.owner, winner.token)
 }
 
 fn event_text(event: &ChangeSet) -> String {

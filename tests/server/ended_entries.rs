@@ -1,0 +1,102 @@
+//! Commands that hold an entry find out when it ends, although their lease lives.
+
+use std::fs::{self, File};
+use std::process::{Child, Command, Stdio};
+
+use tempfile::TempDir;
+use test_support::{temporary, until};
+
+use super::cli;
+use super::nodes::{Nodes, QUORATE};
+
+/// A command that runs until it loses its entry, or is killed with the test.
+struct Holding {
+    child: Child,
+    dir: TempDir,
+}
+
+impl Holding {
+    fn start(port: u16, mode: &str, args: &[&str]) -> Self {
+        let dir = temporary();
+        let output = File::create(dir.path().join("output")).unwrap();
+        let mut command = Command::new(QUORATE);
+        command.args(args).env("QUORATE_MODE", mode).env("QUORATE_ENDPOINTS", format!("http://127.0.0.1:{port}"));
+        command.stdin(Stdio::null()).stdout(output.try_clone().unwrap()).stderr(output);
+        Self { child: command.spawn().unwrap(), dir }
+    }
+
+    fn prints(&self, text: &str) {
+        let printed = || fs::read_to_string(self.dir.path().join("output")).unwrap();
+        until(&format!("it prints \"{text}\""), || printed().contains(text));
+    }
+
+    fn ends_with(&mut self, code: i32) {
+        until("it has ended", || self.child.try_wait().unwrap().is_some());
+        assert_eq!(self.child.wait().unwrap().code(), Some(code));
+    }
+}
+
+impl Drop for Holding {
+    fn drop(&mut self) {
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+    }
+}
+
+fn succeeds(port: u16, mode: &str, args: &[&str]) -> bool {
+    cli::run(port, &[args, &["--mode", mode]].concat()).status.success()
+}
+
+#[test]
+fn lock_and_register_stop_when_their_name_is_ended_by_force() {
+    let nodes = Nodes::start(1, &[]);
+    let port = nodes.http_port(0);
+    let mut all = Vec::new();
+    for mode in ["cp", "ap"] {
+        for force in [&["unregister"][..], &["register", "--owner", "thief", "--takeover"]] {
+            let [locked, registered] = ["lock", "register"].map(|command| format!("{command}-{}", force[0]));
+            let lock = Holding::start(port, mode, &["lock", &locked, "--ttl", "4s", "--", "sleep", "1000"]);
+            let register = Holding::start(port, mode, &["register", &registered, "--owner", "a", "--ttl", "4s"]);
+            for name in [&locked, &registered] {
+                until("the name is held", || succeeds(port, mode, &["whereis", name]));
+                assert!(succeeds(port, mode, &[force, &[name]].concat()));
+            }
+            all.extend([(lock, 2), (register, 1)]);
+        }
+    }
+    for (mut holding, code) in all {
+        holding.prints("the name was taken over or unregistered");
+        holding.ends_with(code);
+    }
+}
+
+#[test]
+fn join_and_run_join_again_when_their_member_has_vanished() {
+    let nodes = Nodes::start(1, &[]);
+    let port = nodes.http_port(0);
+    let mut all = Vec::new();
+    for mode in ["cp", "ap"] {
+        let join = Holding::start(port, mode, &["join", "web", "a:1", "--ttl", "4s"]);
+        let run = ["run", "--group", "web", "--member", "b:1", "--ttl", "4s", "--", "sleep", "1000"];
+        for (holding, member) in [(join, "a:1"), (Holding::start(port, mode, &run), "b:1")] {
+            until("the member was there", || succeeds(port, mode, &["leave", "web", member]));
+            all.push((holding, mode, member));
+        }
+    }
+    for (holding, mode, member) in all {
+        holding.prints(&format!("{member} has joined web again"));
+        assert!(cli::stdout(&cli::run(port, &["members", "web", "--mode", mode])).contains(member));
+    }
+}
+
+#[test]
+fn a_keep_alive_with_a_token_says_no_once_the_name_has_ended() {
+    let nodes = Nodes::start(1, &[]);
+    let succeeds = |args: &[&str]| succeeds(nodes.http_port(0), "cp", args);
+    assert!(succeeds(&["lease", "create", "--id", "l"]));
+    assert!(succeeds(&["register", "job", "--owner", "a", "--lease", "l"]));
+    assert!(succeeds(&["lease", "keepalive", "l", "--token", "2"]));
+    assert!(succeeds(&["unregister", "job"]));
+    assert!(!succeeds(&["lease", "keepalive", "l", "--token", "2"]));
+    assert!(succeeds(&["lease", "keepalive", "l"]));
+}
