@@ -316,7 +316,7 @@ fn the_page_of_security_works_as_printed() {
 
 #[test]
 fn the_page_of_the_python_client_works_as_printed() {
-    on_fresh_cluster("docs/python-client.md", 2);
+    on_fresh_cluster("docs/python-client.md", 3);
 }
 
 #[test]

@@ -8,7 +8,7 @@ use test_support::certificates::Authority;
 use test_support::temporary;
 
 use super::doc_examples::lacks;
-use super::nodes::{Nodes, stderr};
+use super::nodes::{Nodes, QUORATE, stderr};
 use super::security::{SingleNode, new_credential};
 
 /// Returns the command that runs the Python client's tests, or none if Python is missing.
@@ -21,6 +21,7 @@ fn python(endpoints: &str) -> Option<Command> {
         .args(["-m", "unittest", "--verbose"])
         .current_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("clients/python"))
         .env("QUORATE_ENDPOINTS", endpoints)
+        .env("QUORATE_PROGRAM", QUORATE)
         // Write nothing into the source tree.
         .env("PYTHONDONTWRITEBYTECODE", "1")
         .stdin(Stdio::null());
@@ -56,6 +57,7 @@ fn the_python_client_shows_its_token_and_certificate() {
     let node = SingleNode::start(dir, &[&flags[..], &["--credentials", credentials.to_str().unwrap()]].concat());
     let Some(mut tests) = python(&format!("https://localhost:{}", node.port)) else { return };
     tests.env("QUORATE_TLS_ROOTS", ca).env("QUORATE_TLS_CERT", &own.cert).env("QUORATE_TLS_KEY", &own.key);
-    tests.env("QUORATE_CREDENTIAL", token).args(["-k", "owner", "-k", "member"]);
+    tests.env("QUORATE_CREDENTIAL", token).args(["-k", "has_one_owner", "-k", "RegistryTest.test_a_member"]);
+    tests.args(["-k", "verified_by_its_name"]);
     passes(tests);
 }

@@ -9,7 +9,7 @@ from .client import Client
 from .election import Election, Leader
 from .entry import Change, Entry, Event
 from .errors import Error, LeaseLost, NoAnswer, NotApplied, OutcomeUnknown, Refused
-from .group import Group, Membership
+from .group import Group, GroupWatch, Membership
 from .lease import Lease, end_process
 from .watch import Watch
 
@@ -21,6 +21,7 @@ __all__ = [
     "Error",
     "Event",
     "Group",
+    "GroupWatch",
     "Leader",
     "Lease",
     "LeaseLost",

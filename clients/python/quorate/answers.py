@@ -15,6 +15,8 @@ TITLES = {
     "connection_lost": "The connection broke.",
     "unreadable": "Cannot read the answer.",
 }
+#: The exceptions from reading an answer of another shape.
+UNREADABLE = (ValueError, KeyError, TypeError, AttributeError, RecursionError)
 
 
 def problem(request: Request, answer: Answer, endpoint: str) -> Error:
@@ -23,7 +25,7 @@ def problem(request: Request, answer: Answer, endpoint: str) -> Error:
         body = json.loads(answer.body)
         said = (body["code"], body["title"], body.get("detail", ""), endpoint, body["retryable"])
         current = Entry.read(body["current"]) if body.get("current") else None
-    except (ValueError, KeyError, TypeError):
+    except UNREADABLE:
         # A proxy's answer, for example, proves nothing.
         broken = Broken("unreadable", f"status {answer.status}: is this a Quorate server?", True)
         return failure(request, broken, endpoint)

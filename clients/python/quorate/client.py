@@ -2,20 +2,22 @@
 
 from __future__ import annotations
 
-import itertools
 import json
-import random
+import math
 import time
+from collections import Counter
 from collections.abc import Iterable, Iterator
 from typing import Any, Callable, TypeVar
 
-from .answers import failure, problem, weight
-from .connection import Broken, Endpoint, Request, segment, tls_context
+from .answers import TITLES, UNREADABLE, failure, problem, weight
+from .connection import Broken, Endpoint, Origin, Request, segment, tls_context
 from .election import Election
-from .entry import Entry, Meta, Token
+from .endpoints import Endpoints
+from .entry import Entry, Meta, Token, member_path, name_path
 from .errors import Error, LeaseLost, Refused
 from .group import Group
 from .lease import Lease
+from .validity import now
 from .watch import Watch
 
 T = TypeVar("T")
@@ -43,7 +45,8 @@ class Client:
         tls_key: str | None = None,
     ) -> None:
         """`endpoints`: `http://HOST:PORT` or `https://HOST:PORT`, several separated by commas.
-        `credential` is a token, and the other three are PEM files."""
+        Every address of a HOST counts as a server. `credential` is a token, and the other three
+        are PEM files."""
         if mode not in ("cp", "ap"):
             raise ValueError(f"mode is 'cp' or 'ap', not {mode!r}")
         urls = endpoints.split(",") if isinstance(endpoints, str) else list(endpoints)
@@ -54,14 +57,15 @@ class Client:
         urls = [url.strip() if "://" in url else f"{scheme}://{url.strip()}" for url in urls]
         is_secure = any(url.startswith("https:") for url in urls)
         tls = tls_context(tls_roots, tls_cert, tls_key) if is_secure else None
-        self.endpoints = [Endpoint(url, tls, headers) for url in urls]
+        self.endpoints = Endpoints(Origin.parse(url, tls, headers) for url in urls)
         self.mode = mode
         self.timeout = timeout
-        #: The place of the server that answered last.
-        self.preferred = 0
+        #: The leases that are being kept alive.
+        self.leases: set[Lease] = set()
 
     def __repr__(self) -> str:
-        return f"Client({','.join(server.url for server in self.endpoints)!r}, mode={self.mode!r})"
+        urls = ",".join(host.origin.url for host in self.endpoints.hosts)
+        return f"Client({urls!r}, mode={self.mode!r})"
 
     def register(
         self,
@@ -73,24 +77,29 @@ class Client:
     ) -> Entry:
         """Registers a name until it is unregistered. `Lease.register` does it for as long as this
         process lives."""
-        path = f"names/{segment(name)}" + ("?takeover=true" if takeover else "")
+        path = name_path(name) + ("?takeover=true" if takeover else "")
         body = {"owner": owner, "meta": meta or {}}
         return self.call(Request("PUT", path, body, is_repeatable=False), Entry.read)
 
     def whereis(self, name: str) -> Entry | None:
         """Returns the entry of a name, if it has an owner."""
-        try:
-            return self.call(Request("GET", f"names/{segment(name)}"), Entry.read)
-        except Refused as error:
-            if error.code == "not_found":
-                return None
-            raise
+        return self.get(name_path(name))
 
     def unregister(self, name: str, token: Token) -> bool:
         """Ends the registration with this token, and never a later one. Returns false if it had
-        ended before."""
-        request = Request("DELETE", f"names/{segment(name)}?token={token}")
-        return self.call(request, lambda body: bool(body["ended"] == "now"))
+        ended before. If a lease of this client holds the name, the lease goes on without it."""
+        return self._release(name_path(name), token)
+
+    def leave(self, group: str, member: str, token: Token) -> bool:
+        """Ends a membership, as `unregister` ends a registration."""
+        return self._release(member_path(group, member), token)
+
+    def _release(self, path: str, token: Token) -> bool:
+        for lease in self.leases.copy():
+            binding = lease._forget(path, token)
+            if binding:
+                token = binding.entry.token
+        return self.end(path, token)
 
     def names(self, prefix: str = "") -> Iterator[Entry]:
         """Lists the names that begin with `prefix`, in byte order."""
@@ -138,6 +147,20 @@ class Client:
         ]
         return Watch(self, wanted, initial, position)
 
+    def get(self, path: str) -> Entry | None:
+        """Returns the entry at a path, if there is one."""
+        try:
+            return self.call(Request("GET", path), Entry.read)
+        except Refused as error:
+            if error.code == "not_found":
+                return None
+            raise
+
+    def end(self, path: str, token: Token) -> bool:
+        """Ends the entry at a path. Returns false if it had ended before."""
+        request = Request("DELETE", f"{path}?token={token}")
+        return self.call(request, lambda body: bool(body["ended"] == "now"))
+
     def pages(self, path: str, key: str) -> Iterator[Entry]:
         """Asks for one page of a list after the other."""
 
@@ -152,24 +175,36 @@ class Client:
 
     def call(self, request: Request, read: Callable[[Any], T], timeout: float | None = None) -> T:
         """Sends a request to one server after the other, until one gives an answer that counts.
-        `read` takes its JSON apart."""
-        deadline = time.monotonic() + (self.timeout if timeout is None else timeout)
-        failed: dict[int, Error] = {}
-        at = self.preferred
-        for tries in itertools.count(1):
+        `read` takes its JSON apart. `timeout` can only shorten the client's."""
+        return self.call_timed(request, read, timeout)[0]
+
+    def call_timed(
+        self, request: Request, read: Callable[[Any], T], timeout: float | None = None
+    ) -> tuple[T, float]:
+        """Does what `call` does, and also returns when the try that was answered began."""
+        deadline = time.monotonic() + min(self.timeout, math.inf if timeout is None else timeout)
+        failed: dict[Endpoint, Error] = {}
+        tries: Counter[Endpoint] = Counter()
+        while True:
+            at = self.endpoints.pick(tries, deadline)
+            sent = now()
             try:
-                value = self._ask(self.endpoints[at], request, read, deadline)
-                self.preferred = at
-                return value
+                value = self._ask(at, request, read, deadline)
+                self.endpoints.mark_answered(at)
+                return value, sent
             except Error as error:
-                if isinstance(error, Refused) and not error.retryable:
-                    raise
+                if isinstance(error, Refused):
+                    if not error.retryable:
+                        self.endpoints.mark_answered(at)
+                        raise
+                elif error.retryable or error.code in TITLES or error.outcome == "unknown":
+                    self.endpoints.mark_failed(at)
                 failed[at] = max(failed.get(at, error), error, key=weight)
-                wait = self.pause(tries)
+                tries[at] += 1
+                wait = self.endpoints.pause(tries)
                 if not error.retryable or time.monotonic() + wait >= deadline:
                     break
             time.sleep(wait)
-            at = (at + 1) % len(self.endpoints)
         # Once one try may have been applied, the whole call may have been.
         first, *others = sorted(failed.values(), key=weight, reverse=True)
         first.others = tuple(others)
@@ -179,34 +214,25 @@ class Client:
         self, endpoint: Endpoint, request: Request, read: Callable[[Any], T], deadline: float
     ) -> T:
         """Sends a request to one server."""
-        now = time.monotonic()
-        left = deadline - now
-        # A silent server must not use up the time in which another one would answer. But what may
-        # not be sent twice has all the time there is, once it is sent.
-        share = left / 2 if len(self.endpoints) > 1 and left > 0.2 else left
-        whole = share if request.is_repeatable else left
+        share = self.endpoints.share(deadline)
+        # What may not be sent twice has all the time there is, once it is sent.
+        whole = share if request.is_repeatable else deadline
         try:
-            path = self.path(request.path, whole)
-            answer = endpoint.send(request, path, now + share, now + whole)
+            path = self.path(request.path, whole - time.monotonic())
+            answer = endpoint.send(request, path, share, whole)
         except Broken as broken:
-            raise failure(request, broken, endpoint.url) from None
+            raise failure(request, broken, endpoint.name) from None
         if answer.status >= 300:
-            raise problem(request, answer, endpoint.url)
+            raise problem(request, answer, endpoint.name)
         try:
             return read(json.loads(answer.body))
-        except (ValueError, KeyError, TypeError) as error:
+        except UNREADABLE as error:
             unreadable = Broken("unreadable", f"status {answer.status}: {error!r}", True)
-            raise failure(request, unreadable, endpoint.url) from None
+            raise failure(request, unreadable, endpoint.name) from None
 
     def path(self, path: str, timeout: float) -> str:
-        """Completes a path. The server gets a slightly shorter timeout than the client, so the client
-        still gets its answer."""
+        """Completes a path. The server gets a slightly shorter timeout than the client, so the
+        client still gets its answer."""
         timeout_ms = int(1000 * min(timeout - min(timeout / 10, 0.1), SERVER_TIMEOUT_MAX))
         separator = "&" if "?" in path else "?"
         return f"/v1/{self.mode}/{path}{separator}timeout_ms={max(timeout_ms, 1)}"
-
-    def pause(self, tries: int) -> float:
-        """Returns the pause after so many tries: none until every server was asked, then longer
-        ones. They are random, so that clients that have lost one server do not meet at the next."""
-        rounds = tries // len(self.endpoints)
-        return min(0.01 * 2 ** min(rounds, 16), 0.5) * random.uniform(0.5, 1) if rounds else 0.0

@@ -1,4 +1,4 @@
-"""HTTP connections to one server. Every exchange ends by its deadline."""
+"""HTTP connections to one address. Every exchange ends by its deadline."""
 
 from __future__ import annotations
 
@@ -8,10 +8,8 @@ import http.client
 import json
 import math
 import os
-import queue
 import socket
 import ssl
-import threading
 import time
 from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
@@ -20,7 +18,7 @@ from urllib.parse import quote, urlsplit
 #: The server closes a connection that is idle for 30 s, and might do so just when it is used.
 IDLE_MAX = 10.0
 #: A stream is given up after so much silence. The server sends something every 5 s.
-QUIET_MAX = 20.0
+QUIET_MAX = 8.0
 
 
 class Request(NamedTuple):
@@ -57,9 +55,10 @@ class _Timed:
     """A socket that reads until a deadline, however slowly the bytes come."""
 
     deadline = math.inf
+    quiet_max = math.inf
 
     def recv_into(self, *args: Any) -> Any:
-        left = self.deadline - time.monotonic()
+        left = min(self.deadline - time.monotonic(), self.quiet_max)
         if left <= 0:
             raise socket.timeout
         self.settimeout(left)  # type: ignore[attr-defined]
@@ -87,22 +86,49 @@ def tls_context(roots: str | None, cert: str | None, key: str | None) -> ssl.SSL
     return context
 
 
-class Endpoint:
-    """One server, and the connections to it that no call uses. Any thread may use it."""
+class Origin(NamedTuple):
+    """A URL that the user gave, and what every connection to it needs."""
 
-    def __init__(self, url: str, tls: ssl.SSLContext | None, headers: Mapping[str, str]) -> None:
-        self._process = os.getpid()
-        self._idle: collections.deque[tuple[http.client.HTTPConnection, float]]
-        self._idle = collections.deque()
+    url: str
+    host: str
+    port: int
+    tls: ssl.SSLContext | None
+    headers: Mapping[str, str]
+
+    @classmethod
+    def parse(cls, url: str, tls: ssl.SSLContext | None, headers: Mapping[str, str]) -> Origin:
         parts = urlsplit(url)
         is_address = parts.path in ("", "/") and not parts.query and "@" not in parts.netloc
         if parts.scheme not in ("http", "https") or not parts.hostname or not is_address:
             raise ValueError(f"{url!r} is not http://HOST:PORT or https://HOST:PORT")
-        self.url = f"{parts.scheme}://{parts.netloc}"
-        self._host = parts.hostname
-        self._port = parts.port or (443 if parts.scheme == "https" else 80)
-        self._tls = tls if parts.scheme == "https" else None
-        self._headers = headers
+        is_secure = parts.scheme == "https"
+        port = parts.port or (443 if is_secure else 80)
+        url = f"{parts.scheme}://{parts.netloc}"
+        return cls(url, parts.hostname, port, tls if is_secure else None, headers)
+
+
+class Address(NamedTuple):
+    """An address as the resolver returns it."""
+
+    family: int
+    place: tuple[Any, ...]
+
+
+class Endpoint:
+    """One address of a URL, and the connections to it that no call uses. Any thread may use it."""
+
+    def __init__(self, origin: Origin, address: Address | None) -> None:
+        self._process = os.getpid()
+        self._idle: collections.deque[tuple[http.client.HTTPConnection, float]]
+        self._idle = collections.deque()
+        self.origin = origin
+        self.address = address
+        #: The reason why there is no address.
+        self.lookup_error = "no answer from DNS"
+        #: The place in the order of `Endpoints`: the lowest is asked first.
+        self.rank = 0
+        is_named = address and address.place[0] != origin.host
+        self.name = f"{origin.url} ({address.place[0]})" if address and is_named else origin.url
 
     def __del__(self) -> None:
         self._hang_up()
@@ -122,18 +148,18 @@ class Endpoint:
         is_stream: bool = False,
     ) -> Answer:
         """Sends a request and reads its answer."""
+        body = None if request.body is None else encode(request.body)
         connection = self._take() or self._connect(connect_by)
         sock: Any = connection.sock
         with _closed_if_broken(connection):
             sock.deadline = deadline
             sock.settimeout(max(deadline - time.monotonic(), 0.001))
-            body = None if request.body is None else json.dumps(request.body).encode()
-            headers = {**self._headers, **request.headers}
+            headers = {**self.origin.headers, **request.headers}
             connection.request(request.method, path, body, headers)
             response = connection.getresponse()
             said: Any = response.headers
             if is_stream and response.status == 200:
-                events = EventStream(connection, response)
+                events = EventStream(connection, sock, response)
                 return Answer(response.status, said, b"", events)
             answer = Answer(response.status, said, response.read())
         if connection.sock:
@@ -156,16 +182,24 @@ class Endpoint:
             connection.close()
 
     def _connect(self, deadline: float) -> http.client.HTTPConnection:
+        _, host, port, tls, _ = self.origin
+        if not self.address:
+            raise Broken("unreachable", f"cannot look up {host!r}: {self.lookup_error}", False)
         try:
-            sock: socket.socket = _PlainSocket(fileno=_dial(self._host, self._port, deadline))
-            # Requests are written whole: waiting to fill a segment would only delay them.
-            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            if self._tls:
+            with contextlib.ExitStack() as unless_connected:
+                sock: socket.socket = _PlainSocket(self.address.family)
+                unless_connected.enter_context(sock)
+                # Requests are written whole: waiting to fill a segment would only delay them.
+                sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
                 sock.settimeout(max(deadline - time.monotonic(), 0.001))
-                sock = self._tls.wrap_socket(sock, server_hostname=self._host)
-        except (OSError, UnicodeError, RuntimeError) as error:
+                sock.connect(self.address.place)
+                if tls:
+                    sock.settimeout(max(deadline - time.monotonic(), 0.001))
+                    sock = tls.wrap_socket(sock, server_hostname=host)
+                unless_connected.pop_all()
+        except (OSError, UnicodeError) as error:
             raise _broken(error, False) from None
-        connection = http.client.HTTPConnection(self._host, self._port)
+        connection = http.client.HTTPConnection(host, port)
         connection.sock = sock
         return connection
 
@@ -174,18 +208,20 @@ class EventStream:
     """An answer of server-sent events."""
 
     def __init__(
-        self, connection: http.client.HTTPConnection, response: http.client.HTTPResponse
+        self, connection: http.client.HTTPConnection, sock: Any, response: http.client.HTTPResponse
     ) -> None:
         self._connection = connection
-        self._sock: Any = connection.sock
+        # After `Connection: close`, as proxies send it, the connection has let go of its socket.
+        self._sock = sock
+        self._sock.quiet_max = QUIET_MAX
         self._response = response
 
     def read(self, deadline: float) -> tuple[str, str | None, str]:
         """Returns the next event: what it is called, its id, and its data."""
         event: dict[str, str] = {}
+        self._sock.deadline = deadline
         with _closed_if_broken(self._connection):
             while True:
-                self._sock.deadline = min(deadline, time.monotonic() + QUIET_MAX)
                 line = self._response.readline()
                 if not line:
                     raise ConnectionError("the server ended the stream")
@@ -203,33 +239,12 @@ class EventStream:
 
     def __del__(self) -> None:
         # Not before: another thread may still read.
+        self._response.close()
         self._connection.close()
 
 
-def _dial(host: str, port: int, deadline: float) -> int:
-    """Opens a connection, and returns its file descriptor. A thread does it: the system's resolver
-    knows no deadline, and a client that is cut off may wait long for it."""
-    found: queue.SimpleQueue[socket.socket | Exception] = queue.SimpleQueue()
-
-    def dial() -> None:
-        try:
-            left = max(deadline - time.monotonic(), 0.001)
-            found.put(socket.create_connection((host, port), left))
-        except (OSError, UnicodeError) as error:
-            found.put(error)
-
-    threading.Thread(target=dial, daemon=True).start()
-    try:
-        sock = found.get(timeout=max(deadline - time.monotonic(), 0))
-    except queue.Empty:
-        raise socket.timeout from None
-    if isinstance(sock, Exception):
-        raise sock
-    return sock.detach()
-
-
 def _is_open(sock: socket.socket) -> bool:
-    """Returns whether an idle connection can be used: there is nothing to read, not even its end."""
+    """Returns whether an idle connection can be used: it has nothing to read, not even its end."""
     try:
         sock.settimeout(0)
         sock.recv(1)
@@ -260,6 +275,8 @@ def _broken(error: Exception, is_sent: bool) -> Broken:
         code, detail = "timed_out", ""
     elif isinstance(error, ConnectionRefusedError):
         detail += ": is a server running there?"
+    elif isinstance(error, ssl.SSLCertVerificationError) and "mismatch" in detail:
+        detail += ": use a name that the server's certificate lists"
     elif isinstance(error, ssl.SSLCertVerificationError):
         detail += ": pass the CA certificate of the server as tls_roots"
     elif isinstance(error, ssl.SSLError) and not is_sent:
@@ -267,6 +284,12 @@ def _broken(error: Exception, is_sent: bool) -> Broken:
     elif isinstance(error, http.client.HTTPException) and not isinstance(error, OSError):
         code, detail = "unreadable", "it is not HTTP: if the server speaks TLS, use https://"
     return Broken(code, detail, is_sent)
+
+
+def encode(body: Mapping[str, Any]) -> bytes:
+    """Writes JSON without padding, so that a meta that was read still fits when it is written."""
+    text = json.dumps(body, ensure_ascii=False, separators=(",", ":"))
+    return text.encode(errors="backslashreplace")
 
 
 def segment(text: str) -> str:

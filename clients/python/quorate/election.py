@@ -2,22 +2,28 @@
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import math
 import random
 import time
+from collections.abc import Iterator
 from typing import TYPE_CHECKING, Callable
 
-from .entry import Entry, Meta, Token
+from .aio import Block, Stop
+from .background import log
+from .entry import Entry, Meta, Token, name_path
 from .errors import Error, LeaseLost, Refused
-from .lease import Lease
+from .lease import Lease, name_lost
 
 if TYPE_CHECKING:
     from types import TracebackType
 
+    from .bindings import Binding
     from .client import Client
 
-log = logging.getLogger("quorate")
+#: A candidate that has waited so many seconds says why.
+SILENT_MAX = 1.0
 #: A candidate that hears nothing for so long asks again: a watch may be behind in `ap`.
 ASK_AGAIN = 30.0
 #: What may set a name free.
@@ -27,16 +33,27 @@ FREEING = {"ended", "hidden", "conflict"}
 class Leader(Lease):
     """The lease of a process that holds a name."""
 
-    entry: Entry
+    _name: str
+    _binding: Binding
+
+    @property
+    def entry(self) -> Entry:
+        """The entry of the name."""
+        return self._binding.entry
 
     @property
     def token(self) -> Token:
         """The fencing token. In `cp` it is greater than that of every holder before."""
         return self.entry.token
 
+    def _on_release(self, binding: Binding) -> None:
+        if binding.entry.name == self._name:
+            self._lose(name_lost(self._name, "was unregistered by this process"))
+
 
 class Election:
-    """A candidate for a name, for one `with` block at a time.
+    """A candidate for a name, for one `with` or `async with` block at a time. Candidates that
+    wait are not served in order.
 
     Give each candidate an owner of its own: after a partition, `ap` lets one owner keep the name on
     both sides.
@@ -57,51 +74,119 @@ class Election:
         self._ttl = ttl
         self._meta = meta
         self._on_lost = on_lost
-        self._leader: Leader | None = None
+        self._is_in_use = False
+        self._leader: Leader
+        self._block: Block[Leader]
 
     def __repr__(self) -> str:
         return f"<Election {self.name!r}, owner {self.owner!r}>"
 
     def try_now(self) -> Leader:
         """Holds the name now, or raises `Refused` with the `current` entry."""
-        leader = Leader(self._client, self._ttl)
-        try:
-            leader.entry = leader.register(self.name, self.owner, meta=self._meta)
-        except BaseException:
-            # What was perhaps granted is given up.
-            leader.close()
-            raise
-        if self._on_lost:
-            leader.when_lost(self._on_lost)
-        return leader
+        return self._hand_over(self._try(math.inf))
 
     def campaign(self, timeout: float | None = None) -> Leader:
         """Waits until the name can be held, and holds it. While no server can help, it goes on
         trying. Raises `TimeoutError` after `timeout` seconds."""
-        deadline = time.monotonic() + (math.inf if timeout is None else timeout)
-        reason = ""
-        while True:
-            try:
-                return self.try_now()
-            except Refused as error:
-                if error.code == "name_taken":
-                    self._wait_until_free(error.position, deadline)
-                elif error.code not in ("lease_unknown", "lease_expired"):
-                    raise
-            except Error as error:
-                if not error.retryable:
-                    raise
-                if error.code != reason:
-                    reason = error.code
-                    log.warning("%r waits until a server can help: %s", self, error)
-                time.sleep(random.uniform(0.1, 0.4))
-            if time.monotonic() >= deadline:
-                raise TimeoutError(f"{self.name!r} was not free within {timeout} s")
+        return self._hand_over(self._campaign(Stop(), timeout))
 
-    def _wait_until_free(self, position: str | None, deadline: float) -> None:
+    def __enter__(self) -> Leader:
+        with self._entering():
+            self._leader = self.campaign()
+            return self._leader
+
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        trace: TracebackType | None,
+    ) -> None:
+        self._is_in_use = False
+        self._leader.__exit__(kind, error, trace)
+
+    async def __aenter__(self) -> Leader:
+        with self._entering():
+            while True:
+                self._block = Block(self._campaign)
+                self._leader = await self._block.enter()
+                # The name may have been won and lost while the loop was blocked.
+                if self._leader.valid:
+                    self._leader.when_lost(self._block.cancel_body)
+                    return self._hand_over(self._leader)
+                await self._block.exit(None)
+
+    async def __aexit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        trace: TracebackType | None,
+    ) -> None:
+        self._is_in_use = False
+        lost = self._leader.lost
+        is_own_cancellation = await self._block.exit(error)
+        if lost and lost.code != "lease_closed" and (error is None or is_own_cancellation):
+            raise lost from None
+
+    @contextlib.contextmanager
+    def _entering(self) -> Iterator[None]:
+        if self._is_in_use:
+            raise RuntimeError("this election is in use: create one for each block")
+        self._is_in_use = True
+        try:
+            yield
+        except BaseException:
+            self._is_in_use = False
+            raise
+
+    def _hand_over(self, leader: Leader) -> Leader:
+        if self._on_lost:
+            leader.when_lost(self._on_lost)
+        return leader
+
+    def _try(self, deadline: float) -> Leader:
+        leader = Leader(self._client, self._ttl, deadline - time.monotonic())
+        try:
+            leader._name = self.name
+            path, body = name_path(self.name), leader._body(self._meta, owner=self.owner)
+            leader._bind(path, body, deadline - time.monotonic())
+            leader._binding = leader._bound.by_path[path]
+            leader.check()
+        except BaseException:
+            # What was perhaps granted is given up.
+            leader._close_soon()
+            raise
+        return leader
+
+    def _campaign(self, stop: Stop, timeout: float | None = None) -> Leader:
+        deadline = time.monotonic() + (math.inf if timeout is None else timeout)
+        say_at = time.monotonic() + SILENT_MAX
+        said, reason = "", ""
+        while not stop.wait():
+            try:
+                # With a timeout of 0 there is still one try.
+                return self._try(deadline if timeout else math.inf)
+            except Error as raised:
+                error = raised
+            is_lease_gone = error.code in ("lease_unknown", "lease_expired", "name_lost")
+            if not (error.current or error.retryable or is_lease_gone):
+                raise error
+            reason = f"{error.current.owner!r} has the name" if error.current else str(error)
+            is_silent = time.monotonic() < say_at
+            if not is_silent and error.code != said:
+                said = error.code
+                log(logging.WARNING, f"{self!r} waits: {reason}")
+            if isinstance(error, Refused) and error.current:
+                until = say_at if is_silent else time.monotonic() + ASK_AGAIN
+                self._wait_until_free(stop, error.position, min(deadline, until))
+            else:
+                stop.wait(min(random.uniform(0.1, 0.4), deadline - time.monotonic()))
+            if time.monotonic() >= deadline:
+                break
+        raise TimeoutError(f"{self.name!r} was not free within {timeout} s: {reason}")
+
+    def _wait_until_free(self, stop: Stop, position: str | None, until: float) -> None:
         """Waits until the name may be free. Nothing that has changed since `position` is missed."""
-        until = min(deadline, time.monotonic() + ASK_AGAIN)
-        with self._client.watch(names=[self.name], position=position) as watch:
+        with stop.closes(self._client.watch(names=[self.name], position=position)) as watch:
             while True:
                 event = watch.next(until - time.monotonic())
                 if (
@@ -110,19 +195,3 @@ class Election:
                     or FREEING & {change.kind for change in event.changes}
                 ):
                     return
-
-    def __enter__(self) -> Leader:
-        if self._leader:
-            raise RuntimeError("this election is in use: create one for each block")
-        self._leader = self.campaign()
-        return self._leader
-
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> None:
-        leader, self._leader = self._leader, None
-        if leader:
-            leader.__exit__(kind, error, trace)

@@ -6,6 +6,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, Union
 
+from .connection import segment
+
 #: Names one grant. In `cp` a number that grows with each grant; in `ap` an opaque text.
 Token = Union[int, str]
 #: A JSON object that is kept with an entry.
@@ -54,14 +56,18 @@ class Change:
     entry: Entry | None
     #: The current entry after the change, if the server sent it.
     current: Entry | None
-    #: All that the HTTP API says of the change.
+    #: All that the HTTP API says of the change, with tokens as in `Entry`.
     data: Mapping[str, Any] = field(hash=False, repr=False)
 
     @classmethod
     def read(cls, body: Mapping[str, Any]) -> Change:
         """Reads a change of the HTTP API."""
         entry, current = body.get("entry"), body.get("current")
-        return cls(body["kind"], entry and Entry.read(entry), current and Entry.read(current), body)
+        data = dict(body)
+        for key, part in body.items():
+            if isinstance(part, dict) and "token" in part:
+                data[key] = {**part, "token": read_token(part["token"])}
+        return cls(body["kind"], entry and Entry.read(entry), current and Entry.read(current), data)
 
 
 @dataclass(frozen=True)
@@ -76,6 +82,14 @@ class Event:
     kind: str
     entries: tuple[Entry, ...] = ()
     changes: tuple[Change, ...] = ()
+
+
+def name_path(name: str) -> str:
+    return f"names/{segment(name)}"
+
+
+def member_path(group: str, member: str) -> str:
+    return f"groups/{segment(group)}/members/{segment(member)}"
 
 
 def read_token(text: str) -> Token:

@@ -36,9 +36,12 @@ class Error(Exception):
         self.retryable = retryable
 
     def __str__(self) -> str:
-        place = f"{self.endpoint}: " if self.endpoint else ""
-        reason = " ".join(filter(None, [self.title, self.detail]))
-        return "; ".join([place + reason, *map(str, self.others)])
+        places: dict[str, list[str]] = {}
+        for error in (self, *self.others):
+            is_repeated = error.detail.lower().rstrip(".") in error.title.lower()
+            reason = error.title if is_repeated else f"{error.title} {error.detail}"
+            places.setdefault(reason, []).extend(filter(None, [error.endpoint]))
+        return "; ".join(f"{', '.join(at)}: {why}" if at else why for why, at in places.items())
 
 
 class Refused(Error):
@@ -64,4 +67,7 @@ class NoAnswer(Error):
 
 
 class LeaseLost(Error):
-    """A lease is no longer valid: another process may hold what was bound to it."""
+    """A lease is no longer valid: another process may hold what was bound to it.
+
+    `code` is `name_lost` if one of its names was unregistered, taken over or lost in a conflict.
+    """

@@ -4,20 +4,25 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Iterator
+from collections.abc import AsyncIterator
 from typing import TYPE_CHECKING
 
+from . import aio
+from .background import log
+from .bindings import Binding
 from .connection import segment
-from .entry import Entry, Meta
+from .entry import Entry, Meta, member_path
 from .errors import Error, LeaseLost
-from .lease import Lease
+from .lease import Lease, closed
 
 if TYPE_CHECKING:
     from .client import Client
+    from .watch import Watch
 
 #: The pause before a member that has lost its lease tries once more to join.
 RETRY = 1.0
-log = logging.getLogger("quorate")
+#: A membership that needs a block says so if none has begun after so many seconds.
+UNUSED_MAX = 1.0
 
 
 class Group:
@@ -32,36 +37,67 @@ class Group:
 
     def join(self, member: str, *, meta: Meta | None = None, ttl: float = 10.0) -> Membership:
         """Joins, and stays in the group until the membership is closed. If this process dies or is
-        cut off, the member leaves after `ttl` seconds."""
+        cut off, the member leaves after `ttl` seconds.
+
+        In a thread that runs an event loop this call must not wait. There the member joins when
+        the `async with` or `with` block begins.
+        """
         return Membership(self._client, self.name, member, meta, ttl)
 
     def members(self) -> list[Entry]:
         """Returns all members, in byte order."""
         return list(self._client.pages(f"groups/{segment(self.name)}/members?", "members"))
 
-    def watch(self) -> Iterator[list[Entry]]:
+    def watch(self) -> GroupWatch:
         """Returns the members now, and again after each change."""
-        here: dict[str, Entry] = {}
-        shown: list[Entry] | None = None
-        with self._client.watch(groups=[self.name], initial=True) as watch:
-            for event in watch:
-                if event.kind == "resync":
-                    here = {}
-                for entry in event.entries:
-                    here[entry.member] = entry
-                for change in event.changes:
-                    if change.kind in ("left", "hidden") and change.entry:
-                        here.pop(change.entry.member, None)
-                    elif change.entry:
-                        here[change.entry.member] = change.current or change.entry
-                members = [here[member] for member in sorted(here, key=str.encode)]
-                if event.kind in ("synced", "change") and members != shown:
-                    shown = members
-                    yield members
+        return GroupWatch(self._client.watch(groups=[self.name], initial=True))
+
+
+class GroupWatch:
+    """The members of a group, now and after each change. Iterate with `for` or `async for`."""
+
+    def __init__(self, watch: Watch) -> None:
+        self._watch = watch
+        #: Each entry comes with the text of its meta, because `1 == True` would hide a change.
+        self._here: dict[str, tuple[Entry, str]] = {}
+        self._shown: dict[str, tuple[Entry, str]] | None = None
+
+    def __iter__(self) -> GroupWatch:
+        return self
+
+    def __aiter__(self) -> AsyncIterator[list[Entry]]:
+        return aio.iterate(lambda: next(self, None), self.close)
+
+    def __next__(self) -> list[Entry]:
+        for event in self._watch:
+            if event.kind == "resync":
+                self._here = {}
+            for entry in event.entries:
+                self._put(entry)
+            for change in event.changes:
+                if change.entry and change.kind in ("left", "hidden") and not change.current:
+                    self._here.pop(change.entry.member, None)
+                elif change.entry:
+                    self._put(change.current or change.entry)
+            if event.kind in ("synced", "change") and self._here != self._shown:
+                self._shown = dict(self._here)
+                return [self._here[member][0] for member in sorted(self._here)]
+        raise StopIteration
+
+    def close(self) -> None:
+        """Ends the watch, also for another thread that waits."""
+        self._watch.close()
+
+    def _put(self, entry: Entry) -> None:
+        self._here[entry.member] = entry, repr(entry.meta)
 
 
 class Membership:
-    """A member that stays in its group until it is closed. If its lease is lost, it joins again."""
+    """A member that stays in its group until it is closed. If its lease is lost, it joins again.
+
+    Of twins, two processes with one member id, the later one has the entry. When that one leaves,
+    the other one joins again.
+    """
 
     def __init__(
         self, client: Client, group: str, member: str, meta: Meta | None, ttl: float
@@ -71,8 +107,15 @@ class Membership:
         self._client = client
         self._meta = meta
         self._ttl = ttl
+        self._is_started = False
         self._is_closed = False
-        self._join()
+        self._lease: Lease | None = None
+        self._block: aio.Block[Membership]
+        loop = aio.running_loop()
+        if loop:
+            loop.call_later(UNUSED_MAX, self._warn_if_unused)
+        else:
+            self._start()
 
     def __repr__(self) -> str:
         return f"<Membership of {self.member!r} in {self.group!r}>"
@@ -80,24 +123,56 @@ class Membership:
     def close(self) -> None:
         """Leaves the group."""
         self._is_closed = True
-        self._lease.close()
+        if self._lease:
+            self._lease.close()
 
     def __enter__(self) -> Membership:
-        return self
+        return self._start()
 
     def __exit__(self, *_: object) -> None:
         self.close()
 
-    def _join(self) -> None:
-        self._lease = Lease(self._client, self._ttl)
-        try:
-            self._lease.join(self.group, self.member, meta=self._meta)
-        except BaseException:
-            self._lease.close()
-            raise
-        self._lease.when_lost(self._join_again)
+    async def __aenter__(self) -> Membership:
+        self._block = aio.Block(lambda _: self._start())
+        return await self._block.enter()
+
+    async def __aexit__(self, _: object, error: BaseException | None, __: object) -> None:
+        await self._block.exit(error)
+
+    def _warn_if_unused(self) -> None:
+        if not self._is_started and not self._is_closed:
+            advice = "under an event loop, write `async with group.join(...):`"
+            log(logging.WARNING, f"{self!r} has not joined: {advice}")
+
+    def _start(self) -> Membership:
         if self._is_closed:
-            self._lease.close()
+            raise RuntimeError("this membership has ended: call join() for each block")
+        if not self._is_started:
+            self._is_started = True
+            try:
+                self._join()
+            except BaseException:
+                self._is_closed = True
+                raise
+        return self
+
+    def _join(self) -> None:
+        path, former = member_path(self.group, self.member), self._lease
+        lease = _MemberLease(self._client, self._ttl)
+        try:
+            body = lease._body(self._meta)
+            entry = self._client.get(path) if former else None
+            if former and entry and entry.lease != former.id:
+                lease.wait_for_twin(Binding(path, body, entry))
+            else:
+                lease._bind(path, body)
+        except BaseException:
+            lease._close_soon()
+            raise
+        self._lease = lease
+        lease.when_lost(self._join_again)
+        if self._is_closed:
+            lease.close()
 
     def _join_again(self, _: LeaseLost) -> None:
         reason = ""
@@ -107,5 +182,17 @@ class Membership:
             except Error as error:
                 if error.code != reason:
                     reason = error.code
-                    log.warning("%r has not joined again yet: %s", self, error)
+                    log(logging.WARNING, f"{self!r} has not joined again yet: {error}")
                 time.sleep(RETRY)
+
+
+class _MemberLease(Lease):
+    """The lease of one membership."""
+
+    def wait_for_twin(self, binding: Binding) -> None:
+        """Joins once the twin has left."""
+        with self._changed:
+            self._bound.by_path[binding.path] = binding
+
+    def _on_release(self, binding: Binding) -> None:
+        self._lose(closed())

@@ -14,6 +14,8 @@ import time
 TRUSTED = 0.9
 #: Keep-alives within one ttl, so that one or two may be lost.
 KEEP_ALIVES = 3
+#: The longest time between two keep-alives, and so until a holder hears that its name was ended.
+KEEP_ALIVE_PERIOD_MAX = 5.0
 
 
 def now() -> float:
@@ -38,10 +40,6 @@ class Validity:
         """Takes in that a keep-alive was acknowledged, which was sent then."""
         self._until = max(self._until, sent + TRUSTED * expires_in)
         self.sent = max(self.sent, sent)
-
-    def end(self) -> None:
-        """Ends it now."""
-        self._is_over = True
 
     def remaining(self, at: float) -> float:
         """Returns how many seconds are left if no keep-alive comes through any more."""

@@ -2,27 +2,29 @@
 
 from __future__ import annotations
 
-import collections
 import json
 import logging
 import math
 import time
+from collections import Counter, deque
+from collections.abc import AsyncIterator
 from typing import TYPE_CHECKING, Any
 from urllib.parse import urlencode
 
-from .answers import problem
-from .connection import Broken, EventStream, Request
+from . import aio
+from .answers import UNREADABLE, failure, problem
+from .background import log
+from .connection import Broken, Endpoint, EventStream, Request
 from .entry import Change, Entry, Event
 
 if TYPE_CHECKING:
     from .client import Client
 
-log = logging.getLogger("quorate")
 KINDS = ("state", "synced", "change", "progress", "stalled", "resync")
 
 
 class Watch:
-    """The events of some names and groups, in order. Iterate over it.
+    """The events of some names and groups, in order. Iterate with `for` or `async for`.
 
     When a server is gone, too slow or cut off, the watch continues at the next one where it was. In
     `cp` every change comes once. In `ap` a change may come again. If changes were missed, `resync`
@@ -34,25 +36,28 @@ class Watch:
     def __init__(
         self, client: Client, wanted: list[tuple[str, str]], initial: bool, position: str | None
     ) -> None:
-        #: Another watch can continue here.
+        #: An opaque text. Another watch can continue here.
         self.position = position
         self._client = client
         self._wanted = wanted
         self._initial = initial
         self._has_state = not initial
-        self._at = client.preferred
-        self._tries = 0
+        self._at: Endpoint
+        self._tries: Counter[Endpoint] = Counter()
         self._open_at = 0.0
         self._is_stalled = False
         self._is_closed = False
         self._stream: EventStream | None = None
-        self._events: collections.deque[Event] = collections.deque()
+        self._events: deque[Event] = deque()
 
     def __repr__(self) -> str:
         return f"<Watch {urlencode(self._wanted) or 'everything'}, position {self.position}>"
 
     def __iter__(self) -> Watch:
         return self
+
+    def __aiter__(self) -> AsyncIterator[Event]:
+        return aio.iterate(self.next, self.close)
 
     def __next__(self) -> Event:
         event = self.next()
@@ -73,16 +78,23 @@ class Watch:
             if now < self._open_at:
                 time.sleep(min(deadline, self._open_at) - now)
                 continue
+            stream = self._stream
             try:
-                if self._stream:
-                    self._take_in(*self._stream.read(deadline))
+                if stream:
+                    self._take_in(*stream.read(deadline))
                 else:
                     self._open(min(deadline, now + self._client.timeout))
             except Broken as broken:
-                is_server_to_blame = time.monotonic() < deadline
                 self._break_off()
-                if is_server_to_blame:
-                    self._turn_to_next(f"{broken.code} {broken.detail}")
+                if self._is_closed:
+                    break
+                if time.monotonic() < deadline:
+                    self._turn_to_next(str(failure(Request("GET", ""), broken, self._at.name)))
+                elif not stream:
+                    # A reader whose timeouts are all short must get past a silent server, too.
+                    self._tries[self._at] += 1
+        # Another thread may have closed the watch while this one opened a stream.
+        self._hang_up()
         return None
 
     def close(self) -> None:
@@ -98,7 +110,8 @@ class Watch:
 
     def _open(self, deadline: float) -> None:
         """Asks a server for the stream."""
-        endpoint = self._client.endpoints[self._at]
+        endpoint = self._at = self._client.endpoints.pick(self._tries, deadline)
+        deadline = self._client.endpoints.share(deadline)
         wanted = [*self._wanted] if self._has_state else [*self._wanted, ("initial", "true")]
         is_resumed = self._has_state and self.position
         headers = {"Last-Event-ID": self.position or ""} if is_resumed else {}
@@ -107,10 +120,10 @@ class Watch:
         answer = endpoint.send(request, path, deadline, deadline, is_stream=True)
         self._stream = answer.events
         if not self._stream:
-            error = problem(request, answer, endpoint.url)
+            error = problem(request, answer, endpoint.name)
             if not error.retryable:
                 raise error
-            self._turn_to_next(error.title)
+            self._turn_to_next(str(error))
 
     def _take_in(self, kind: str, position: str | None, data: str) -> None:
         """Takes in an event of the stream."""
@@ -124,7 +137,7 @@ class Watch:
             body = json.loads(data)
             entries = tuple(map(Entry.read, body.get("entries", ())))
             event = Event(kind, entries, tuple(map(Change.read, body.get("changes", ()))))
-        except (ValueError, KeyError, TypeError) as error:
+        except UNREADABLE as error:
             raise Broken("unreadable", repr(error), True) from None
         self.position = position or self.position
         if kind == "stalled":
@@ -140,8 +153,8 @@ class Watch:
             self._events.append(event)
             self._has_state = self._has_state or kind == "synced"
             if kind != "state" and body.get("quorum", True):
-                self._tries, self._is_stalled = 0, False
-                self._client.preferred = self._at
+                self._tries, self._is_stalled = Counter(), False
+                self._client.endpoints.mark_answered(self._at)
 
     def _hang_up(self) -> None:
         stream, self._stream = self._stream, None
@@ -165,14 +178,14 @@ class Watch:
         """Says once that changes may arrive late."""
         if not self._is_stalled:
             self._is_stalled = True
-            log.warning("%r: changes may arrive late: %s", self, reason)
+            log(logging.WARNING, f"{self!r}: changes may arrive late: {reason}")
             self._events.append(Event("stalled"))
 
     def _turn_to_next(self, reason: str) -> None:
         """Turns to the next server, after a pause if all were asked."""
-        servers = len(self._client.endpoints)
-        self._at = (self._at + 1) % servers
-        self._tries += 1
-        self._open_at = time.monotonic() + self._client.pause(self._tries)
-        if self._tries >= servers:
+        self._client.endpoints.mark_failed(self._at)
+        self._tries[self._at] += 1
+        pause = self._client.endpoints.pause(self._tries)
+        self._open_at = time.monotonic() + pause
+        if pause:
             self._stall(reason)

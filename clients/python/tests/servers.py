@@ -1,19 +1,35 @@
 """What the tests talk to: a real cluster, servers that misbehave, and a network that can be cut."""
 
+import json
 import os
+import signal
 import socket
+import subprocess
+import sys
 import threading
 import time
 import unittest
+import urllib.request
 import uuid
 
 import quorate
 
 SOON = 30.0
+TTL = 2
 ACCESS = ["credential", "tls_roots", "tls_cert", "tls_key"]
 
 
-class ClusterTest(unittest.TestCase):
+class WaitingTest(unittest.TestCase):
+    """Tests that wait for conditions."""
+
+    def until(self, what, is_so):
+        deadline = time.monotonic() + SOON
+        while not is_so():
+            self.assertLess(time.monotonic(), deadline, what)
+            time.sleep(0.02)
+
+
+class ClusterTest(WaitingTest):
     """Tests against a running cluster."""
 
     def setUp(self):
@@ -35,11 +51,42 @@ class ClusterTest(unittest.TestCase):
             self.addCleanup(proxy.cut)
         return proxies
 
-    def until(self, what, is_so):
-        deadline = time.monotonic() + SOON
-        while not is_so():
-            self.assertLess(time.monotonic(), deadline, what)
-            time.sleep(0.02)
+    def process(self, program, urls, ttl=TTL, stderr=subprocess.PIPE):
+        """Runs a program with the endpoints, the name and the ttl as its arguments."""
+        process = subprocess.Popen(
+            [sys.executable, "-c", program, ",".join(urls), self.name, str(ttl)],
+            stdout=subprocess.PIPE,
+            stderr=stderr,
+            text=True,
+            # A background job inherits an ignored SIGINT, and Python then leaves it ignored.
+            preexec_fn=lambda: signal.signal(signal.SIGINT, signal.SIG_DFL),
+        )
+        self.addCleanup(process.communicate)
+        self.addCleanup(process.kill)
+        return process
+
+    def cut_off_first_server(self):
+        """Cuts the first server off from the others. Returns the function that heals the cut."""
+
+        def put(peers):
+            body = json.dumps({"peers": peers}).encode()
+            request = urllib.request.Request(f"{self.urls[0]}/v1/faults", body, method="PUT")
+            urllib.request.urlopen(request).close()
+
+        with urllib.request.urlopen(f"{self.urls[0]}/v1/cluster") as answer:
+            cluster = json.load(answer)
+        others = [str(node["id"]) for node in cluster["nodes"] if node["id"] != cluster["node"]]
+        put(dict.fromkeys(others, {"incoming": {"drop": True}, "outgoing": {"drop": True}}))
+        self.addCleanup(put, {})
+        return lambda: put({})
+
+    def keep_alives(self, lease, count):
+        """Waits until so many more keep-alives have extended a lease."""
+        for _ in range(count):
+            sent = lease._validity.sent
+            self.until(
+                "a keep-alive", lambda sent=sent: lease.check() or lease._validity.sent > sent
+            )
 
 
 class Server:
@@ -80,6 +127,11 @@ class Server:
         self._listener.close()
 
 
+def address(url):
+    host, port = url.rsplit("/", 1)[-1].split(":")
+    return host, int(port)
+
+
 def says(status, body, headers=""):
     """An answer of a server that goes on serving."""
 
@@ -95,8 +147,7 @@ class Proxy:
     """Passes on what clients and one server say to each other, until it is frozen or cut."""
 
     def __init__(self, url):
-        host, port = url.rsplit("/", 1)[-1].split(":")
-        self._target = host, int(port)
+        self._target = address(url)
         self._passes = threading.Event()
         self._passes.set()
         self._listener = socket.create_server(("127.0.0.1", 0))
@@ -105,8 +156,12 @@ class Proxy:
         threading.Thread(target=self._accept, daemon=True).start()
 
     def freeze(self):
-        """Silently drops all traffic from now on."""
+        """Silently holds all traffic back from now on."""
         self._passes.clear()
+
+    def thaw(self):
+        """Passes on what was held back, and all that follows."""
+        self._passes.set()
 
     def cut(self):
         """Closes all connections, and takes no others."""

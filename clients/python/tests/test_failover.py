@@ -89,6 +89,23 @@ class FailoverTest(unittest.TestCase):
         for server in self.servers:
             self.assertIn(server.url, str(caught.exception))
 
+    def test_an_error_says_each_thing_once(self):
+        title = "This node is starting and does not serve yet."
+        no = {"title": title, "detail": "this node is starting", "code": "starting"}
+        starting = says(503, json.dumps({**no, "retryable": True}))
+        with self.assertRaises(quorate.NoAnswer) as caught:
+            self.client(starting, starting, timeout=1).whereis("x")
+        self.assertEqual(str(caught.exception).count("starting"), 1, caught.exception)
+
+    def test_a_stream_may_end_with_its_connection_as_behind_a_proxy(self):
+        def streams(connection):
+            connection.sendall(b"HTTP/1.0 200 OK\r\n\r\nevent: progress\nid: 6-9f\ndata: {}\n\n")
+            time.sleep(60)
+
+        with self.client(streams).watch() as watch:
+            self.assertEqual((watch.next(30).kind, watch.position), ("progress", "6-9f"))
+            self.assertIsNone(watch.next(0.1))
+
     def test_a_closed_connection_is_not_used_again(self):
         def answers_once(connection):
             GOOD(connection)

@@ -1,10 +1,10 @@
 """A holder stops before its name is granted to anybody else, whatever happens to it."""
 
+import contextlib
 import json
+import logging
 import os
 import signal
-import subprocess
-import sys
 import threading
 import time
 import urllib.request
@@ -13,9 +13,8 @@ import quorate
 from quorate.connection import Request
 from quorate.validity import now
 
-from .servers import SOON, ClusterTest
+from .servers import SOON, TTL, ClusterTest
 
-TTL = 2
 #: Prints the token, and once the lease is lost, when it was valid for the last time.
 HOLDER = """
 import sys, time, quorate
@@ -41,19 +40,6 @@ with election as leader:
 
 
 class HoldingTest(ClusterTest):
-    def process(self, program, urls, ttl=TTL):
-        process = subprocess.Popen(
-            [sys.executable, "-c", program, ",".join(urls), self.name, str(ttl)],
-            stdout=subprocess.PIPE,
-            stderr=subprocess.PIPE,
-            text=True,
-            # A background job inherits an ignored SIGINT, and Python then leaves it ignored.
-            preexec_fn=lambda: signal.signal(signal.SIGINT, signal.SIG_DFL),
-        )
-        self.addCleanup(process.communicate)
-        self.addCleanup(process.kill)
-        return process
-
     def granted_to_another(self):
         """Waits until another candidate holds the name. Returns when that was, and its token."""
         with self.client().election(self.name, owner="second", ttl=TTL) as leader:
@@ -110,8 +96,8 @@ class HoldingTest(ClusterTest):
                 self.client().register(self.name, "thief", takeover=True)
                 while leader.valid:
                     time.sleep(0.01)
-        self.assertEqual(caught.exception.code, "name_taken")
-        self.assertIn("thief", str(caught.exception))
+        self.assertEqual(caught.exception.code, "name_lost")
+        self.assertIn(self.name, str(caught.exception))
         self.assertEqual(self.client().whereis(self.name).owner, "thief")
         # Another error in the block is not hidden.
         with self.assertRaises(ZeroDivisionError):
@@ -121,21 +107,18 @@ class HoldingTest(ClusterTest):
                 1 / 0
 
     def test_the_loser_of_a_conflict_is_notified(self):
-        faults = {"incoming": {"drop": True}, "outgoing": {"drop": True}}
-        cluster = json.load(urllib.request.urlopen(f"{self.urls[0]}/v1/cluster"))
-        others = [str(node["id"]) for node in cluster["nodes"] if node["id"] != cluster["node"]]
-        self.faults(dict.fromkeys(others, faults))
-        self.addCleanup(self.faults, {})
+        heal = self.cut_off_first_server()
         first, second = [self.client("ap", [url]) for url in self.urls[:2]]
         one, two = [
             client.election(self.name, owner, ttl=5).campaign()
             for client, owner in [(first, "a"), (second, "b")]
         ]
-        self.faults({})
+        heal()
         self.until("one of them lost", lambda: not (one.valid and two.valid))
         [loser] = [leader for leader in [one, two] if not leader.valid]
-        self.assertEqual(loser.lost.code, "name_taken")
+        self.assertEqual(loser.lost.code, "name_lost")
         [winner] = [leader for leader in [one, two] if leader.valid]
+        self.assertIn(f"taken by {winner.entry.owner!r}", str(loser.lost))
         self.assertEqual(first.whereis(self.name).token, winner.token)
         self.until("the loser has seen it", self.conflict_is_acknowledged)
         one.close()
@@ -148,11 +131,76 @@ class HoldingTest(ClusterTest):
             True
         ]
 
-    def faults(self, peers):
-        """Puts these faults in force at the first server."""
-        body = json.dumps({"peers": peers}).encode()
-        request = urllib.request.Request(f"{self.urls[0]}/v1/faults", body, method="PUT")
-        urllib.request.urlopen(request).close()
+    def full_pipe(self):
+        """Returns a pipe that nobody reads, and that takes no more."""
+        reader, writer = os.pipe()
+        self.addCleanup(os.close, reader)
+        self.addCleanup(os.close, writer)
+        os.set_blocking(writer, False)
+        for size in [4096, 1]:
+            with contextlib.suppress(BlockingIOError):
+                while True:
+                    os.write(writer, bytes(size))
+        os.set_blocking(writer, True)
+        return writer
+
+    def test_a_process_ends_in_time_although_it_cannot_say_why(self):
+        reader, unread = os.pipe()
+        os.close(reader)
+        self.addCleanup(os.close, unread)
+        for what, stderr in [("full", self.full_pipe()), ("closed", unread)]:
+            with self.subTest(what):
+                proxies = self.proxies()
+                process = self.process(STUCK, [proxy.url for proxy in proxies], stderr=stderr)
+                process.stdout.readline()
+                for proxy in proxies:
+                    proxy.freeze()
+                self.granted_to_another()
+                self.assertEqual(process.poll(), 2)
+
+    def test_a_full_stderr_keeps_no_process_from_ending(self):
+        process = self.process(HOLDER, self.urls, stderr=self.full_pipe())
+        self.client().unregister(self.name, int(process.stdout.readline()))
+        self.assertEqual(process.wait(SOON), 0)
+
+    def test_a_blocked_log_delays_neither_keep_alives_nor_the_notice_of_a_loss(self):
+        blocked, free = threading.Event(), threading.Event()
+        handler, logger = logging.Handler(), logging.getLogger("quorate")
+        handler.emit = lambda _: blocked.set() or free.wait(2 * SOON)
+        logger.addHandler(handler)
+        self.addCleanup(logger.removeHandler, handler)
+        self.addCleanup(logger.setLevel, logger.level)
+        self.addCleanup(free.set)
+        logger.setLevel(logging.INFO)
+        lost, proxy = [], self.proxies()[0]
+        client = self.client(urls=[proxy.url])
+        leader = client.election(self.name, "first", ttl=4, on_lost=lost.append).campaign()
+        # A keep-alive fails, and that is logged.
+        client.timeout = 0.2
+        proxy.freeze()
+        self.assertTrue(blocked.wait(SOON))
+        client.timeout = 10
+        proxy.thaw()
+        self.keep_alives(leader, 1)
+        self.client().unregister(self.name, leader.token)
+        self.until("on_lost was called", lambda: lost)
+        self.assertEqual((leader.valid, lost[0].code), (False, "name_lost"))
+
+    def test_a_candidate_says_why_it_waits(self):
+        with self.client().election(self.name, "first"):
+            self.assertIn(
+                "waits: 'first' has the name", self.process(HOLDER, self.urls).stderr.readline()
+            )
+        line = self.process(HOLDER, ["http://127.0.0.1:1"]).stderr.readline()
+        self.assertIn("waits: http://127.0.0.1:1: No connection.", line)
+
+    def test_a_campaign_ends_by_its_timeout_although_no_server_answers(self):
+        proxy = self.proxies()[0]
+        proxy.freeze()
+        begun = time.monotonic()
+        with self.assertRaisesRegex(TimeoutError, "Timed out"):
+            self.client(urls=[proxy.url]).election(self.name, "first").campaign(timeout=0.3)
+        self.assertLess(time.monotonic() - begun, 5)
 
     def test_ctrl_c_gives_the_name_up_at_once(self):
         first = self.process(STUCK, self.urls, ttl=600)

@@ -1,12 +1,18 @@
 """Names, groups and watches on a real cluster."""
 
+import json
+import os
+import socket
+import subprocess
+import tempfile
 import threading
 import time
+import urllib.request
 
 import quorate
 from quorate.connection import Request
 
-from .servers import ClusterTest
+from .servers import SOON, ClusterTest
 
 
 class RegistryTest(ClusterTest):
@@ -99,6 +105,59 @@ class RegistryTest(ClusterTest):
         self.assertEqual(watch.next().kind, "progress")
         threading.Timer(0.2, watch.close).start()
         self.assertEqual([*watch], [])
+
+    def test_tokens_of_cp_are_integers_wherever_they_appear(self):
+        client = self.client()
+        with client.watch(names=[self.name]) as watch:
+            watch.next()
+            entry = client.register(self.name, "a", meta={"token": "1"})
+            [change] = watch.next().changes
+        tokens = [entry.token, change.entry.token, change.data["entry"]["token"]]
+        self.assertEqual([type(token) for token in tokens], [int] * 3)
+        self.assertEqual(change.data["entry"]["meta"], {"token": "1"})
+
+    def test_odd_metas_are_read_written_and_watched(self):
+        metas = [
+            '{"a":1}',
+            '{"a":true}',
+            '{\r\n"a":\n\n"\u2028\x85\\u0000\\n\\ndata: x","a":-0.0,"":{"token":7}}',
+            '{"a":%s}' % ("[" * 20 + "18446744073709551615" + "]" * 20),
+            '{"a":"%s"}' % ("é" * 8000),
+        ]
+        client = self.client()
+        seen = client.group(self.name).watch()
+        timer = threading.Timer(SOON, seen.close)
+        timer.start()
+        self.addCleanup(timer.cancel)
+        self.assertEqual(next(seen), [])
+        url = f"{self.urls[0]}/v1/cp/groups/{self.name.replace('/', '%2F')}/members/a"
+        for meta in metas:
+            body = f'{{"meta":{meta}}}'.encode()
+            urllib.request.urlopen(urllib.request.Request(url, body, method="PUT")).close()
+            for [entry] in [next(seen), client.group(self.name).members()]:
+                self.assertEqual(repr(entry.meta), repr(json.loads(meta)))
+            client.register(self.name, "a", meta=entry.meta)
+
+    def test_a_group_is_seen_right_after_its_cluster_was_built_anew(self):
+        if "QUORATE_PROGRAM" not in os.environ:
+            self.skipTest("QUORATE_PROGRAM does not name the program quorate")
+        with socket.create_server(("127.0.0.1", 0)) as listener:
+            http = f"127.0.0.1:{listener.getsockname()[1]}"
+        client = quorate.Client(http, timeout=SOON)
+        seen = client.group("web").watch()
+        timer = threading.Timer(2 * SOON, seen.close)
+        timer.start()
+        self.addCleanup(timer.cancel)
+        # The second cluster is ahead of the watch, and the third one is behind.
+        for members in [["a", "b"], ["c", "d", "e", "f"], ["g"]]:
+            with tempfile.TemporaryDirectory() as data:
+                command = [os.environ["QUORATE_PROGRAM"], "serve", "--exit-with-stdin"]
+                command += ["--http", http, "--peer", "127.0.0.1:0", "--data", data]
+                quiet = {"stdout": subprocess.DEVNULL, "stderr": subprocess.DEVNULL}
+                with subprocess.Popen(command, stdin=subprocess.PIPE, **quiet):
+                    for member in members:
+                        client.call(Request("PUT", f"groups/web/members/{member}"), bool)
+                    self.assertEqual([entry.member for entry in next(seen)], members)
 
     def test_a_candidate_can_stop_waiting(self):
         election = self.client().election(self.name, owner="a")

@@ -1,0 +1,87 @@
+"""Work that no caller may wait for: writing the log, and giving up what nobody wants any more."""
+
+from __future__ import annotations
+
+import atexit
+import contextlib
+import logging
+import os
+import queue
+import sys
+import threading
+import time
+from typing import Callable, Union
+
+#: The longest that the end of the process waits for this work, in seconds.
+EXIT_TIMEOUT = 1.0
+#: Further lines are dropped while so many wait for a blocked handler.
+LINES_MAX = 1000
+
+#: A queue of log lines. An event in it is set once the lines before it are written.
+Lines = queue.SimpleQueue[Union[tuple[int, str], threading.Event]]
+
+_logger = logging.getLogger("quorate")
+#: The lines that wait, by process: a forked process lacks its parent's thread.
+_lines: dict[int, Lines] = {}
+_finishing: set[threading.Thread] = set()
+
+
+def start(name: str, function: Callable[[], object]) -> threading.Thread:
+    """Calls a function in a thread that does not keep the process alive."""
+    thread = threading.Thread(target=function, name=f"quorate {name}", daemon=True)
+    thread.start()
+    return thread
+
+
+def finish_before_exit(thread: threading.Thread) -> None:
+    """Lets the end of the process wait a little for a thread that gives something up."""
+    _finishing.difference_update([done for done in _finishing.copy() if not done.is_alive()])
+    _finishing.add(thread)
+
+
+def log(level: int, text: str) -> None:
+    """Logs a line without waiting. A handler may block for ever, as on a full pipe, and that must
+    stop neither keep-alives nor the notice of a loss."""
+    new: Lines = queue.SimpleQueue()
+    lines = _lines.setdefault(os.getpid(), new)
+    if lines is new:
+        try:
+            start("log", lambda: _write(lines))
+        except RuntimeError:
+            del _lines[os.getpid()]
+    if lines.qsize() < LINES_MAX:
+        lines.put((level, text))
+
+
+def write_to_stderr(text: str) -> None:
+    """Writes a line, and holds no lock meanwhile: Python needs those of `logging` and `sys.stderr`
+    to exit."""
+    # If the process began without standard error, descriptor 2 is some other file.
+    if sys.__stderr__:
+        with contextlib.suppress(OSError, ValueError):
+            os.write(sys.__stderr__.fileno(), f"quorate: {text}\n".encode(errors="replace"))
+
+
+def _write(lines: Lines) -> None:
+    while True:
+        line = lines.get()
+        if isinstance(line, threading.Event):
+            line.set()
+            continue
+        level, text = line
+        with contextlib.suppress(Exception):
+            if _logger.hasHandlers() or sys.stderr is not sys.__stderr__:
+                _logger.log(level, "%s", text)
+            elif level >= logging.WARNING and _logger.isEnabledFor(level):
+                write_to_stderr(text)
+
+
+@atexit.register
+def _finish() -> None:
+    deadline = time.monotonic() + EXIT_TIMEOUT
+    while time.monotonic() < deadline and any(thread.is_alive() for thread in _finishing.copy()):
+        time.sleep(0.005)
+    if os.getpid() in _lines:
+        written = threading.Event()
+        _lines[os.getpid()].put(written)
+        written.wait(deadline - time.monotonic())

@@ -1,0 +1,209 @@
+"""Wherever a task is cancelled, no leader and no member stays behind."""
+
+import asyncio
+import contextlib
+import signal
+import sys
+import threading
+import time
+
+import quorate
+
+from .servers import SOON, TTL, ClusterTest
+
+#: Longer than a test waits: whatever ends in time was given up.
+LONG = 600
+#: Is in a group, and leads as soon as it can.
+PROGRAM = """
+import asyncio, sys, quorate
+urls, name, ttl = sys.argv[1:]
+async def main():
+    client = quorate.Client(urls, timeout=60)
+    async with client.group(name).join("a", ttl=float(ttl)):
+        print("joined", flush=True)
+        async with client.election(name, "a", ttl=float(ttl)):
+            print("leading", flush=True)
+            async for _ in client.group(name).watch():
+                pass
+"""
+RUN = "asyncio.run(main())"
+#: Cancels no task after Ctrl-C.
+RUN_BY_HAND = "asyncio.new_event_loop().run_until_complete(main())"
+
+
+def threads():
+    return {thread for thread in threading.enumerate() if thread.name == "quorate block"}
+
+
+class AsyncioTest(ClusterTest):
+    def blocks(self, client):
+        """Returns a function for each kind of block."""
+        return [
+            lambda: client.election(self.name, "a", ttl=LONG),
+            lambda: client.group(self.name).join("a", ttl=LONG),
+        ]
+
+    def held(self):
+        client = self.client()
+        return [*client.names(self.name), *client.group(self.name).members()]
+
+    def assert_nothing_stays(self):
+        self.until("the threads have ended", lambda: not threads())
+        self.until("nothing is held", lambda: not self.held())
+
+    def test_a_block_holds_until_it_ends(self):
+        async def main():
+            client = self.client()
+            room = client.group(self.name)
+            seen = room.watch().__aiter__()
+            self.assertEqual(await seen.__anext__(), [])
+            async with room.join("a"), client.election(self.name, "a") as leader:
+                self.assertEqual(self.held(), [leader.entry, *await seen.__anext__()])
+            self.assertFalse(leader.valid)
+            self.assertEqual(self.held(), [])
+            self.assertEqual(await seen.__anext__(), [])
+            with self.assertRaisesRegex(quorate.Error, "malformed"):
+                async with client.election("..", "a"):
+                    pass
+
+        asyncio.run(main())
+
+    def test_a_candidate_that_gave_up_does_not_win_later(self):
+        async def lead():
+            async with self.client().election(self.name, "b", ttl=LONG):
+                self.fail("two leaders")
+
+        with self.client().election(self.name, "a"):
+            with self.assertRaises(asyncio.TimeoutError):
+                asyncio.run(asyncio.wait_for(lead(), 1.5))
+            begun = time.monotonic()
+            self.until("the thread has ended", lambda: not threads())
+            self.assertLess(time.monotonic() - begun, 10)
+        self.assert_nothing_stays()
+
+    def test_a_task_may_be_cancelled_at_any_step(self):
+        async def hold(block):
+            async with block():
+                await asyncio.sleep(0)
+
+        async def main(block):
+            # The loop takes steps only as they are counted here, and the threads run between them.
+            for steps in range(1000):
+                task = asyncio.ensure_future(hold(block))
+                for _ in range(steps):
+                    time.sleep(0.02)
+                    await asyncio.sleep(0)
+                if task.done():
+                    return task.result()
+                while not task.done():
+                    task.cancel()
+                    await asyncio.sleep(0)
+                self.assertTrue(task.cancelled())
+                self.assert_nothing_stays()
+
+        for block in self.blocks(self.client()):
+            asyncio.run(main(block))
+
+    def test_silent_servers_block_no_loop_and_late_answers_leave_nothing(self):
+        async def hold(block):
+            async with block():
+                self.fail("no server has answered")
+
+        async def main():
+            both = asyncio.gather(*map(hold, self.blocks(self.client(urls=[proxy.url]))))
+            with self.assertRaises(asyncio.TimeoutError):
+                await asyncio.wait_for(both, 0.2)
+
+        proxy = self.proxies()[0]
+        proxy.freeze()
+        begun = time.monotonic()
+        asyncio.run(main())
+        self.assertLess(time.monotonic() - begun, 5)
+        proxy.thaw()
+        self.assert_nothing_stays()
+
+    def test_a_closed_loop_leaves_nothing(self):
+        async def hold(block, entered):
+            async with block():
+                entered.set_result(None)
+                await asyncio.sleep(LONG)
+
+        for block in self.blocks(self.client()):
+            loop = asyncio.new_event_loop()
+            loop.set_exception_handler(lambda *_: None)
+            entered = loop.create_future()
+            task = loop.create_task(hold(block, entered))
+            loop.run_until_complete(entered)
+            loop.close()
+            self.assert_nothing_stays()
+            self.assertFalse(task.done())
+
+    def test_a_loss_cancels_the_body_even_if_that_swallows_a_cancellation(self):
+        async def main():
+            with self.assertRaises(quorate.LeaseLost):
+                async with self.client().election(self.name, "a", ttl=TTL) as leader:
+                    self.client().unregister(self.name, leader.token)
+                    with contextlib.suppress(asyncio.CancelledError):
+                        await asyncio.sleep(SOON)
+                    await asyncio.sleep(SOON)
+                    self.fail("the body goes on")
+            # The task itself is not cancelled.
+            await asyncio.sleep(1.1)
+            if sys.version_info >= (3, 11):
+                self.assertEqual(asyncio.current_task().cancelling(), 0)
+
+        asyncio.run(main())
+
+    def test_a_cancellation_from_outside_is_not_taken_for_the_loss(self):
+        async def main():
+            client = self.client()
+            async with client.election(self.name, "a") as leader:
+                client.unregister(self.name, leader.token)
+                try:
+                    await asyncio.sleep(SOON)
+                finally:
+                    asyncio.current_task().cancel()
+                    await asyncio.sleep(SOON)
+
+        # Earlier versions do not count cancellations.
+        is_counted = sys.version_info >= (3, 11)
+        with self.assertRaises(asyncio.CancelledError if is_counted else quorate.LeaseLost):
+            asyncio.run(main())
+
+    def test_a_blocked_loop_keeps_its_name_and_still_hears_of_a_loss(self):
+        async def main():
+            lost = []
+            election = self.client().election(self.name, "a", ttl=TTL, on_lost=lost.append)
+            async with election as leader:
+                self.keep_alives(leader, 2)
+                self.client().unregister(self.name, leader.token)
+                self.until("on_lost was called", lambda: lost)
+
+        with self.assertRaises(quorate.LeaseLost):
+            asyncio.run(main())
+
+    def test_a_join_without_a_block_says_that_it_needs_one(self):
+        program = "import asyncio, sys, quorate\nasync def main():\n"
+        program += " quorate.Client(sys.argv[1]).group(sys.argv[2]).join('a')\n"
+        program += f" await asyncio.sleep({SOON})\n{RUN}"
+        self.assertIn("async with", self.process(program, self.urls).stderr.readline())
+
+    def test_ctrl_c_gives_everything_up_and_ends_the_process(self):
+        for run in [RUN, RUN_BY_HAND]:
+            with self.subTest(run):
+                leading = self.process(PROGRAM + run, self.urls, ttl=LONG)
+                self.assertEqual([leading.stdout.readline() for _ in "12"][1], "leading\n")
+                waiting = self.process(PROGRAM + run, self.urls, ttl=LONG)
+                waiting.stdout.readline()
+                for process in [waiting, leading]:
+                    process.send_signal(signal.SIGINT)
+                    self.assertIn("KeyboardInterrupt", process.communicate(timeout=10)[1])
+                self.assertEqual(self.held(), [])
+
+    def test_ctrl_c_ends_the_process_although_no_server_answers(self):
+        proxy = self.proxies()[0]
+        process = self.process(PROGRAM + RUN, [proxy.url], ttl=LONG)
+        self.assertEqual([process.stdout.readline() for _ in "12"][1], "leading\n")
+        proxy.freeze()
+        process.send_signal(signal.SIGINT)
+        self.assertIn("KeyboardInterrupt", process.communicate(timeout=15)[1])

@@ -1,0 +1,181 @@
+"""A holder finds out whatever ended its entry, and a member that has vanished joins again."""
+
+import json
+import unittest
+
+import quorate
+from quorate.bindings import digest
+from quorate.connection import Request
+
+from .servers import SOON, TTL, ClusterTest, Server, WaitingTest, says
+
+MODES = ["cp", "ap"]
+
+
+class DigestTest(unittest.TestCase):
+    def test_it_is_that_of_the_http_api(self):
+        self.assertEqual(digest(7), 0x7902699BE42C8A8E)
+
+
+class BindingsTest(ClusterTest):
+    def clients(self):
+        """Returns two clients of each mode, which share nothing but their server."""
+        return [
+            (self.client(mode, self.urls[:1]), self.client(mode, self.urls[:1])) for mode in MODES
+        ]
+
+    def lease(self, client, ttl=TTL):
+        lease = client.lease(ttl)
+        self.addCleanup(lease.close)
+        return lease
+
+    def test_a_holder_finds_out_whatever_ended_its_name(self):
+        ways = {
+            "unregister": lambda _, other, entry: other.unregister(entry.name, entry.token),
+            "takeover": lambda _, other, entry: other.register(entry.name, "b", takeover=True),
+            "same owner": lambda _, other, entry: other.register(entry.name, "a", takeover=True),
+            "own client": lambda own, _, entry: own.unregister(entry.name, entry.token),
+        }
+        leaders = {}
+        for own, other in self.clients():
+            for way, end in ways.items():
+                # The name ends before the first keep-alive.
+                leader = own.election(f"{self.name}/{way}", "a", ttl=TTL).try_now()
+                end(own, other, leader.entry)
+                leaders[own.mode, way] = leader
+        for case, leader in leaders.items():
+            with self.subTest(case):
+                self.assertEqual(getattr(leader.wait_lost(SOON), "code", None), "name_lost")
+
+    def test_registering_again_hides_no_loss(self):
+        for own, other in self.clients():
+            lease = self.lease(own)
+            other.unregister(self.name, lease.register(self.name, "a").token)
+            lease.register(self.name, "a")
+            self.assertEqual(getattr(lease.wait_lost(SOON), "code", None), "name_lost")
+
+    def test_a_loss_among_more_tokens_than_one_keep_alive_takes_is_found(self):
+        own, other = self.clients()[1]
+        lease = self.lease(own, ttl=10)
+        entries = [lease.register(f"{self.name}/{at}", "a") for at in range(1001)]
+        other.unregister(entries[-1].name, entries[-1].token)
+        self.assertIn("/1000'", str(lease.wait_lost(SOON)))
+
+    def test_what_was_released_stays_away_and_the_lease_goes_on(self):
+        for own, other in self.clients():
+            with self.subTest(own.mode), own.lease(TTL) as lease:
+                names = [lease.register(f"{self.name}/{at}", "a") for at in range(3)]
+                members = [lease.join(self.name, str(at)) for at in range(3)]
+                self.assertTrue(lease.release(names[0]) and lease.release(members[0]))
+                self.assertFalse(lease.release(names[0]) or lease.release(members[0]))
+                self.assertTrue(own.unregister(names[1].name, names[1].token))
+                self.assertTrue(own.leave(self.name, "1", members[1].token))
+                taken = other.register(names[1].name, "b")
+                self.keep_alives(lease, 2)
+                self.assertEqual([*other.names(self.name)], [taken, names[2]])
+                self.assertEqual(other.group(self.name).members(), members[2:])
+
+    def test_a_lease_that_holds_more_than_is_known_still_notices_a_loss(self):
+        own, other = self.clients()[0]
+        lease = self.lease(own)
+        entry = lease.register(self.name, "a")
+        body = {"owner": "a", "lease": lease.id}
+        other.call(Request("PUT", f"names/{lease.id}", body), bool)
+        self.keep_alives(lease, 2)
+        other.unregister(self.name, entry.token)
+        self.assertEqual(getattr(lease.wait_lost(SOON), "code", None), "name_lost")
+
+    def test_a_member_that_was_removed_joins_again(self):
+        for own, other in self.clients():
+            room = other.group(self.name)
+            with self.subTest(own.mode), own.group(self.name).join("a", meta={"x": 1}, ttl=TTL):
+                [entry] = room.members()
+                self.assertTrue(other.leave(self.name, "a", entry.token))
+                self.until("the member is back", room.members)
+                [back] = room.members()
+                self.assertEqual((back.lease, back.meta), (entry.lease, {"x": 1}))
+
+    def test_twins_do_not_fight_and_the_one_that_stays_is_in_the_group(self):
+        for own, other in self.clients():
+            room = own.group(self.name)
+            with self.subTest(own.mode), room.join("a", meta={"tab": 1}, ttl=TTL) as first:
+                with other.group(self.name).join("a", meta={"tab": 2}, ttl=TTL):
+                    second = room.members()
+                    self.keep_alives(first._lease, 2)
+                    self.assertEqual(room.members(), second)
+                    # A new lease is no reason to take the membership, either.
+                    former = first._lease
+                    other.call(Request("DELETE", f"leases/{former.id}"), bool)
+                    self.until("a new lease", lambda: first._lease is not former)
+                    self.assertEqual(room.members(), second)
+                self.until("the first is back", room.members)
+                self.assertEqual(room.members()[0].meta, {"tab": 1})
+
+    def test_a_twin_that_leaves_ends_only_its_own_membership(self):
+        for own, other in self.clients():
+            first = self.lease(own)
+            entry = first.join(self.name, "a")
+            second = self.lease(other).join(self.name, "a")
+            self.assertFalse(first.release(entry))
+            first.close()
+            self.assertEqual(own.group(self.name).members(), [second])
+
+
+class UnconfirmedTest(WaitingTest):
+    """In `ap` a registration may die with its server. This server has never seen token "first"."""
+
+    def holder(self, register_again):
+        self.holds = "first"
+
+        def answer(connection):
+            request = self.server.requests[-1]
+            if request.startswith("PUT") and self.holds == "first":
+                self.holds = None
+                return self.grants("first")(connection)
+            if request.startswith("PUT"):
+                return register_again(connection)
+            body = {"lease": "l", "expires_in_ms": 1000 * TTL, "ended": []}
+            body["digest"] = f"{digest(self.holds):016x}"
+            body["unconfirmed"] = ["first"] if '"first"' in request else []
+            return says(200, json.dumps(body))(connection)
+
+        self.server = Server(answer)
+        self.addCleanup(self.server.close)
+        leader = quorate.Client(self.server.url, mode="ap").election("x", "a", ttl=TTL).try_now()
+        self.addCleanup(leader.close)
+        return leader
+
+    def entry(self, owner, token):
+        entry = {"name": "x", "owner": owner, "meta": {}, "lease": "l", "registered_at": "now"}
+        return {**entry, "token": token}
+
+    def grants(self, token):
+        return says(201, json.dumps(self.entry("a", token)))
+
+    def test_the_name_is_registered_again(self):
+        def grants(connection):
+            self.holds = "second"
+            return self.grants("second")(connection)
+
+        leader = self.holder(grants)
+        self.assertIsNone(leader.wait_lost(TTL))
+        self.assertEqual(leader.token, "second")
+
+    def test_the_name_is_lost_if_another_has_it(self):
+        taken = {"title": "", "code": "name_taken", "retryable": False}
+        body = json.dumps({**taken, "current": self.entry("b", "other")})
+        leader = self.holder(says(409, body, "quorate-revision: 9\r\n"))
+        self.assertIn("taken by 'b'", str(leader.wait_lost(SOON)))
+
+    def test_keep_alives_extend_nothing_while_the_name_is_in_doubt(self):
+        leader = self.holder(says(503, ""))
+        self.assertEqual(getattr(leader.wait_lost(SOON), "code", None), "lease_expired")
+
+    def test_a_name_that_is_released_while_it_is_registered_again_is_ended_again(self):
+        def releases(connection):
+            leader.release(leader.entry)
+            return self.grants("second")(connection)
+
+        leader = self.holder(releases)
+        delete = "DELETE /v1/ap/names/x?token=second"
+        self.until(delete, lambda: any(delete in request for request in self.server.requests))
