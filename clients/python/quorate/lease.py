@@ -194,7 +194,8 @@ class Lease:
             self._lost = lost
             self._changed.notify_all()
         if lost.code != "lease_closed" and self._logs_loss:
-            log(logging.WARNING, f"{self._subject()}: {lost}")
+            subject = "" if lost.code == "name_lost" else f"{self._subject()}: "
+            log(logging.WARNING, f"{subject}{lost}")
 
     def _body(self, meta: Meta | None, **fields: str) -> Mapping[str, Any]:
         """Returns the body that binds an entry. It is a copy, as the caller may change its meta."""
