@@ -96,15 +96,16 @@ class Block(Generic[Held]):
     async def exit(self, error: BaseException | None) -> bool:
         """Gives up what is held. Returns true if `error` is this block's own cancellation."""
         self._give_up()
-        is_cancelled = isinstance(error, asyncio.CancelledError)
-        is_own = is_cancelled and self._cancels > 0
+        is_own = isinstance(error, asyncio.CancelledError) and self._cancels > 0
         if sys.version_info >= (3, 11):
             for _ in range(self._cancels):
                 self._task.uncancel()
             is_own = is_own and self._task.cancelling() <= self._earlier_cancels
         # A coroutine that is being destroyed must not wait.
         if not isinstance(error, GeneratorExit):
-            timeout = background.EXIT_TIMEOUT if is_cancelled else None
+            # Cancellation, Ctrl-C and `sys.exit` do not wait long for a silent server.
+            is_urgent = error is not None and not isinstance(error, Exception)
+            timeout = background.EXIT_TIMEOUT if is_urgent else None
             await asyncio.wait([self._closed.future], timeout=timeout)
         return is_own
 

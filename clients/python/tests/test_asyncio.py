@@ -201,9 +201,20 @@ class AsyncioTest(ClusterTest):
                 self.assertEqual(self.held(), [])
 
     def test_ctrl_c_ends_the_process_although_no_server_answers(self):
-        proxy = self.proxies()[0]
-        process = self.process(PROGRAM + RUN, [proxy.url], ttl=LONG)
-        self.assertEqual([process.stdout.readline() for _ in "12"][1], "leading\n")
-        proxy.freeze()
-        process.send_signal(signal.SIGINT)
-        self.assertIn("KeyboardInterrupt", process.communicate(timeout=15)[1])
+        # Before Python 3.11, Ctrl-C may raise its exception inside of the body.
+        inside = """
+import signal
+signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGINT])
+def interrupted(*_):
+    signal.sigwait([signal.SIGINT])
+    raise KeyboardInterrupt
+quorate.Group.watch = interrupted
+"""
+        for program in [PROGRAM, PROGRAM + inside]:
+            self.name += "x"
+            proxy = self.proxies()[0]
+            process = self.process(program + RUN, [proxy.url], ttl=LONG)
+            self.assertEqual([process.stdout.readline() for _ in "12"][1], "leading\n")
+            proxy.freeze()
+            process.send_signal(signal.SIGINT)
+            self.assertIn("KeyboardInterrupt", process.communicate(timeout=15)[1])
