@@ -17,6 +17,6 @@ defmodule Quorate.MixProject do
   end
 
   def application do
-    [extra_applications: [:logger, :ssl] ++ if(@json == :jiffy, do: [:jiffy], else: [])]
+    [extra_applications: [:logger, :crypto, :ssl] ++ if(@json == :jiffy, do: [:jiffy], else: [])]
   end
 end

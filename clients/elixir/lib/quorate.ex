@@ -4,35 +4,42 @@ defmodule Quorate do
 
       children = [
         {Quorate, endpoints: ["http://10.0.0.1:7401", "http://10.0.0.2:7401"]},
-        {Cart, name: {:via, Quorate, "cart-17"}}
+        {Quorate.Singleton, name: "scheduler", child: Scheduler}
       ]
 
-  `{:via, Quorate, name}` is used like `{:via, :global, name}`. See `Quorate.Singleton` for a process
-  that has to run on one node at a time.
+  Start these on every node. One node runs `Scheduler`, and all can call it as
+  `{:via, Quorate, "scheduler"}`. Such a name is used like `{:via, :global, name}`; see `t:key/0`.
+
+  Do not put a process with a `:via` name directly under a supervisor on every node. Its start fails
+  on all nodes but one, and their supervisors give up. Use `Quorate.Singleton`, or
+  `restart: :temporary` under a `DynamicSupervisor`.
 
   ## When a name is lost
 
   A process has its name as long as it lives, except:
 
-  - `cp` and `ap`: this BEAM node reaches no server that can renew the name, for eight tenths of the
-    `:ttl`. The registry gives the name to nobody else before the whole `:ttl` has passed.
-  - `ap`: both sides of a partition had registered the name, and the other side won.
-  - `cp`: somebody took the name over.
+  - This BEAM node reaches no server that can renew the name, for eight tenths of the `:ttl`. The
+    registry gives the name to nobody else before the whole `:ttl` has passed.
+  - Somebody unregisters the name, takes it over or revokes its lease. In `ap` also: both sides of a
+    partition had registered the name, and the other side won. The next renewal finds that out,
+    within a quarter of the `:ttl` and 5 s at most. Until then two processes may work.
 
   The process is then stopped with the reason `{:quorate, :name_lost, name, winner}`, which its
-  supervisor sees. `winner` is a `t:owner/0`, or `nil` if there is none yet. A process that traps exits
-  gets this reason as a message, and is killed a tenth of the `:ttl` later.
+  supervisor sees. `winner` is a `t:owner/0`, or `nil` if none is known. A process that traps exits
+  gets this reason as a message, and is killed a tenth of the `:ttl` later (5 s at most). So are the
+  processes that it has started with a link, and theirs.
 
   ## Options
 
-  - `:endpoints`: the servers. If one cannot answer, the next one is asked.
+  - `:endpoints`: the servers, as URLs or `"host:port"`, which means https if `:ssl` is given. Each
+    address of a host counts as a server. If one cannot answer, the next one is asked.
   - `:mode`: `:cp` (default) or `:ap`.
   - `:ttl`: how long a name outlives its BEAM node, in ms; 10,000 by default. If only the process
     dies, its name goes at once.
   - `:timeout`: the deadline of each call, in ms; 2,000 by default.
   - `:credential`: the token for servers that require one.
   - `:ssl`: options of `:ssl.connect/3` for https, such as `cacertfile: "ca.crt"`.
-  - `:name`: for a second client, such as one in the other mode: an atom. Use it in the key, as in
+  - `:name`: for a second client, such as one in the other mode: an alias. Use it in the key, as in
     `{:via, Quorate, {MyClient, "cart-17"}}` and `Quorate.members({MyClient, "room-7"})`.
 
   ## When no server can answer
@@ -42,10 +49,17 @@ defmodule Quorate do
   a `:via` name; for a supervisor that is an error like any other.
   """
 
-  alias Quorate.{Client, Entry, Keeper, Owner, Watcher}
+  alias Quorate.{Client, Entry, Keeper, Name, Owner, Watcher}
 
-  @typedoc "A name or a group, of the default client or of another one."
-  @type key :: String.t() | {client :: atom, String.t()}
+  @typedoc """
+  A name or a group: a string, an atom, an integer, or a tuple or list of those. The registry knows
+  `:leader` and `{:cart, 17}` as the strings `":leader"` and `"{:cart, 17}"`.
+
+  A pair that begins with an alias is `{client, name}`: `{Discovery, "web"}` is `"web"` at the client
+  `Discovery`. For the name `{Cart, 17}` at the default client, write `{Quorate, {Cart, 17}}`.
+  """
+  @type key :: name | {client :: module, name}
+  @type name :: String.t() | atom | integer | tuple | list
 
   @typedoc """
   A process, or the string by which the registry knows it: not a process, or one on a BEAM node that
@@ -64,9 +78,9 @@ defmodule Quorate do
   @doc "Registers a process of this BEAM node. Returns `:no` if the name is taken. For `:via`."
   @spec register_name(key, pid) :: :yes | :no
   def register_name(key, pid) when node(pid) == node() do
-    {config, name} = split(key)
+    {config, name, text} = split(key)
 
-    with {:ok, entry} <- Entry.claim(config, Entry.new({:name, name}, pid)),
+    with {:ok, entry} <- Entry.claim(config, %Entry{key: {:name, text}, pid: pid, name: name}),
          :ok <- Keeper.keep(config.name, entry) do
       :yes
     else
@@ -75,14 +89,28 @@ defmodule Quorate do
     end
   end
 
-  @doc "Ends the registration of a process of this BEAM node. For `:via`."
+  def register_name(key, pid) when is_pid(pid) do
+    raise ArgumentError,
+          "#{inspect(pid)} runs on #{node(pid)}, and only that node can stop it in a partition. " <>
+            "Register it there: :erpc.call(node(pid), Quorate, :register_name, [#{inspect(key)}, pid])"
+  end
+
+  @doc """
+  Ends the registration of a process of this BEAM node, and does nothing to that of another node.
+  The process goes on, unless a `Quorate.Singleton` runs it. For `:via`.
+  """
   @spec unregister_name(key) :: :ok
   def unregister_name(key) do
-    {config, name} = split(key)
+    {config, _, name} = split(key)
     forget(config, {:name, name})
   end
 
-  @doc "Returns the process with this name, or `:undefined`. For `:via`."
+  @doc """
+  Returns the process with this name, or `:undefined`. For `:via`.
+
+  If a BEAM node dies, its processes keep their names for up to the `:ttl`, and this returns their
+  pids: nobody can tell a dead node from one that is cut off and still works.
+  """
   @spec whereis_name(key) :: pid | :undefined
   def whereis_name(key) do
     owner = owner(key)
@@ -101,22 +129,25 @@ defmodule Quorate do
   @doc "Returns who has this name, or `nil`."
   @spec owner(key) :: owner | nil
   def owner(key) do
-    {config, name} = split(key)
+    {config, _, name} = split(key)
     config |> Entry.owner(name) |> result()
   end
 
   @doc """
   Returns the fencing token of a name, if a process of this BEAM node certainly has it now.
 
-  Each registration has a greater token than the one before (in `cp`). Send it with every write, and
-  let your storage refuse smaller tokens than it has seen: a process that was asleep does not know
-  at once that it has lost its name.
+  In `cp` it is an integer, and each registration has a greater one than the one before. Read it once
+  when the process starts, and send it with every write. Let your storage refuse all but integers,
+  and smaller ones than it has seen: a process that was asleep does not know at once that it has lost
+  its name. In `ap` the token is a string without an order, and no fence.
   """
-  @spec token(key) :: String.t() | nil
+  @spec token(key) :: pos_integer | String.t() | nil
   def token(key) do
-    {config, name} = split(key)
-    entry = Keeper.find(config.name, {:name, name})
-    if entry && Keeper.remaining(config, entry) > 0, do: entry.token
+    {config, _, text} = split(key)
+    entry = Keeper.find(config.name, {:name, text})
+
+    if entry && Keeper.held?(config, entry),
+      do: if(config.mode == :cp, do: String.to_integer(entry.token), else: entry.token)
   end
 
   @doc """
@@ -124,20 +155,20 @@ defmodule Quorate do
 
   Options: `:meta`, a map that the others see, and `:member`, a string to be listed as instead of the
   pid, such as `"10.0.0.5:4000"`. Join again to change the meta.
+
+  If the membership ends in another way, the next renewal joins again. Processes that join with the
+  same `:member` are listed once, with the meta of the last one. If that one leaves, the next renewal
+  of another one brings the member back.
   """
   @spec join(key, meta: map, member: String.t()) :: :ok
   def join(key, options \\ []) do
-    {config, group} = split(key)
+    {config, _, group} = split(key)
     options = Keyword.validate!(options, meta: %{}, member: Owner.text(self()))
-    key = {:member, group, options[:member]}
+    key = {:member, group, options[:member], self()}
 
-    entry =
-      case Keeper.find(config.name, key) do
-        %{pid: pid, state: :held} = entry when pid == self() -> %{entry | meta: options[:meta]}
-        _ -> Entry.new(key, self(), options[:meta])
-      end
+    entry = Keeper.find(config.name, key) || %Entry{key: key, pid: self()}
 
-    with {:ok, entry} <- Entry.claim(config, entry),
+    with {:ok, entry} <- Entry.claim(config, %{entry | meta: options[:meta]}),
          :ok <- Keeper.keep(config.name, entry) do
       :ok
     else
@@ -145,17 +176,20 @@ defmodule Quorate do
     end
   end
 
-  @doc "Takes the calling process, or the member of this BEAM node with that string, out of a group."
+  @doc """
+  Takes the calling process out of a group. If it has not joined as `member`, takes out the processes
+  of this BEAM node that have.
+  """
   @spec leave(key, String.t()) :: :ok
   def leave(key, member \\ Owner.text(self())) do
-    {config, group} = split(key)
-    forget(config, {:member, group, member})
+    {config, _, group} = split(key)
+    forget(config, {:member, group, member, self()})
   end
 
   @doc "Returns the members of a group, each with its meta."
   @spec members(key) :: [{owner, map}]
   def members(key) do
-    {config, group} = split(key)
+    {config, _, group} = split(key)
     config |> Entry.members(group) |> result()
   end
 
@@ -167,24 +201,20 @@ defmodule Quorate do
   """
   @spec watch(:owner | :members, key) :: {:ok, pid}
   def watch(subject, key) when subject in [:owner, :members] do
-    {config, name} = split(key)
+    {config, _, name} = split(key)
     Watcher.start_link(config, subject, key, name)
   end
 
   defp forget(config, key) do
-    entry = Keeper.forget(config.name, key)
-    if entry, do: Entry.release(config, entry), else: :ok
+    config.name |> Keeper.forget(key) |> Enum.each(&Entry.release(config, &1))
   end
 
-  defp split({client, name}) when is_atom(client) and is_binary(name),
-    do: {Client.config(client), name}
-
-  defp split(name) when is_binary(name), do: {Client.config(__MODULE__), name}
-
-  defp split(other) do
-    raise ArgumentError,
-          "a Quorate name is a string, or {client, string} for another client than the default one; " <>
-            "got: #{inspect(other)}"
+  # Returns the config of the client, the name, and the text that the registry has for the name.
+  @doc false
+  def split(key) do
+    is_pair = match?({_, _}, key) and Name.client?(elem(key, 0))
+    {client, name} = if is_pair, do: key, else: {__MODULE__, key}
+    {Client.config(client), name, Name.text(name)}
   end
 
   defp result({:ok, value}), do: value

@@ -36,6 +36,14 @@ defmodule GroupsTest do
     end
   end
 
+  test "no number in a meta spoils a list" do
+    zeros = String.duplicate("0", 320)
+    text = ~s({"a":[1#{zeros}e-20,0e999,1e-999,0.#{zeros}1e321,-0.5,7],"b":"0e999\\"0e999"})
+
+    assert Quorate.JSON.decode(text) ==
+             {:ok, %{"a" => [1.0e300, 0.0, 0.0, 1.0, -0.5, 7], "b" => ~s(0e999"0e999)}}
+  end
+
   test "a watch goes on at another server, and a group may have thousands of members", %{
     name: name
   } do

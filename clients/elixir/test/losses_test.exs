@@ -35,10 +35,29 @@ defmodule LossesTest do
     Task.await_many(ends, 60_000)
   end
 
-  test "cp: an owner whose name is taken over is stopped and learns who took it", %{name: name} do
-    {:ok, pid} = Holder.start({client(:cp), name})
-    assert Cluster.quorate(["register", name, "--owner", "thief", "--takeover"]) =~ "thief's"
-    assert {_, {:quorate, :name_lost, ^name, "thief"}} = await_end(pid)
+  test "ap: a name that the next server has never seen is registered there", %{name: name} do
+    on_exit(fn -> Cluster.quorate(["heal"]) end)
+    wires = for server <- 1..2, do: Wire.start_link(Cluster.port(server))
+    client = client(:ap, endpoints: Enum.map(wires, &elem(&1, 0)), ttl: 10_000)
+    config = Quorate.Client.config(client)
+    at_second = {client(:ap, endpoints: [Cluster.url(2)]), name}
+    {:ok, pid} = Agent.start_link(fn -> nil end)
+
+    # The second server hears of the lease, but not of the name.
+    entry = %Quorate.Entry{key: {:name, name}, pid: pid, name: name, renewed: Quorate.Clock.now()}
+
+    {:ok, 201, %{"lease" => lease}} =
+      Quorate.Client.call(config, "POST", "/leases?w=5&", %{ttl_ms: 10_000})
+
+    assert Cluster.quorate(["cut", "1"]) =~ "cut node 1"
+    {:ok, entry} = Quorate.Entry.claim(config, %{entry | lease: lease})
+    assert Quorate.owner(at_second) == nil
+    Wire.cut(hd(wires))
+    :ok = Quorate.Keeper.keep(client, entry)
+
+    until(fn -> Quorate.owner(at_second) == pid end)
+    until(fn -> Quorate.token({client, name}) not in [nil, entry.token] end)
+    Quorate.unregister_name({client, name})
   end
 
   test "with a cut between two BEAM nodes, ap has two owners until the heal, and cp has one", %{
@@ -46,12 +65,12 @@ defmodule LossesTest do
   } do
     on_exit(fn -> Cluster.quorate(["heal"]) end)
     [small, large] = for servers <- [[1], [2, 3, 4, 5]], do: Enum.map(servers, &Cluster.url/1)
-    {_, left} = Cluster.start_node(name: :ap, mode: :ap, endpoints: small, ttl: 5_000)
-    {_, right} = Cluster.start_node(name: :ap, mode: :ap, endpoints: large, ttl: 5_000)
+    {_, left} = Cluster.start_node(name: AP, mode: :ap, endpoints: small, ttl: 5_000)
+    {_, right} = Cluster.start_node(name: AP, mode: :ap, endpoints: large, ttl: 5_000)
 
     for {node, urls} <- [{left, small}, {right, large}] do
       {:ok, _} =
-        :erpc.call(node, Cluster, :start_client, [[name: :cp, endpoints: urls, ttl: 5_000]])
+        :erpc.call(node, Cluster, :start_client, [[name: CP, endpoints: urls, ttl: 5_000]])
     end
 
     # Else the loser would know the winner by its string alone.
@@ -66,12 +85,12 @@ defmodule LossesTest do
       end
     end
 
-    {:ok, cp} = until(fn -> with {:error, _} <- start.(right, :cp), do: nil end)
-    assert {:error, {:quorate, :unavailable, why}} = start.(left, :cp)
+    {:ok, cp} = until(fn -> with {:error, _} <- start.(right, CP), do: nil end)
+    assert {:error, {:quorate, :unavailable, why}} = start.(left, CP)
     assert why =~ "majority"
 
-    {:ok, one} = start.(left, :ap)
-    {:ok, two} = start.(right, :ap)
+    {:ok, one} = start.(left, AP)
+    {:ok, two} = start.(right, AP)
     monitors = for pid <- [one, two], into: %{}, do: {Process.monitor(pid), pid}
     refute_receive {:DOWN, _, _, _, _}, 6_000
 
@@ -80,10 +99,10 @@ defmodule LossesTest do
     assert monitors[monitor] == loser and winner in [one, two] and winner != loser
 
     until(fn ->
-      Enum.all?([left, right], &(:erpc.call(&1, Quorate, :owner, [{:ap, name}]) == winner))
+      Enum.all?([left, right], &(:erpc.call(&1, Quorate, :owner, [{AP, name}]) == winner))
     end)
 
     until(fn -> Cluster.quorate(["conflicts"], :ap) =~ ~r/#{Regex.escape(name)}.* yes/ end)
-    assert :erpc.call(left, Quorate, :owner, [{:cp, name}]) == cp
+    assert :erpc.call(left, Quorate, :owner, [{CP, name}]) == cp
   end
 end

@@ -92,6 +92,10 @@ defmodule NamesTest do
             "x@y/1.2.3.4",
             "x@y/1.2.3",
             "/...",
+            "tcp/10.0.0.5",
+            "nonode@nohost/1.0.0.7",
+            # Another life of this node, with the random number of this one.
+            String.replace(Quorate.Owner.text(self()), ~r/\d+(\.\d+)$/, "7\\1"),
             "#{node()}/99999999999999.0.0.0"
           ]) do
       name = "#{name}#{at}"
@@ -102,16 +106,57 @@ defmodule NamesTest do
     end
   end
 
+  test "atoms and tuples are names, and different terms are different names" do
+    client = client(:cp)
+
+    names = [
+      :leader,
+      "leader",
+      {:cart, 17},
+      {:cart, "17"},
+      {Cart, 17},
+      [1, <<0, 255>>],
+      {"a\", \"b"},
+      {"a", "b"}
+    ]
+
+    for name <- names do
+      {:ok, pid} = Holder.start({client, name})
+      assert GenServer.whereis({:via, Quorate, {client, name}}) == pid
+    end
+
+    assert Cluster.quorate(["whereis", ~s({:cart, "17"})]) =~ "#{node()}"
+    monitor = Process.monitor(Quorate.whereis_name({client, {:cart, 17}}))
+    Cluster.quorate(["unregister", "{:cart, 17}"])
+    assert_receive {:DOWN, ^monitor, _, _, {:quorate, :name_lost, {:cart, 17}, nil}}, 30_000
+  end
+
+  test "a process of another node is refused, and the advice works", %{name: name} do
+    key = {client(:cp), name}
+    endpoints = "localhost:#{Cluster.port(1)}, localhost:#{Cluster.port(2)}"
+    {_, there} = Cluster.start_node(name: elem(key, 0), endpoints: endpoints)
+    pid = Node.spawn(there, Process, :sleep, [:infinity])
+    error = assert_raise ArgumentError, fn -> Quorate.register_name(key, pid) end
+    [_, advice] = String.split(error.message, "there: ")
+    assert {:yes, _} = Code.eval_string(advice, pid: pid)
+    assert Quorate.whereis_name(key) == pid
+  end
+
   test "errors say how to fix the mistake", %{name: name} do
     assert_raise ArgumentError, ~r/add {Quorate, name: Nobody, endpoints/, fn ->
       Quorate.owner({Nobody, name})
     end
 
-    assert_raise ArgumentError, ~r/a string/, fn -> Quorate.whereis_name(:scheduler) end
+    client = client(:cp)
+
+    assert_raise ArgumentError, ~r/strings, atoms/, fn ->
+      Quorate.owner({client, {:cart, %{}}})
+    end
+
     Process.flag(:trap_exit, true)
 
     assert {:error, {%ArgumentError{message: message}, _}} =
-             Quorate.start_link(endpoints: "localhost:7401")
+             Quorate.start_link(endpoints: "localhost:7401/v1")
 
     assert message =~ ~s(["http://10.0.0.1:7401"])
     assert {:error, {%ArgumentError{}, _}} = Quorate.start_link(endpoint: "http://localhost:7401")

@@ -39,6 +39,30 @@ defmodule PagesTest do
     run(blocks)
   end
 
+  test "the fence of the page refuses every former leader, also from 9 to 10" do
+    [block] =
+      for [_, _, "defmodule Storage" <> _ = block] <- blocks("elixir-client.md"), do: block
+
+    {{:module, storage, _, _}, _} = Code.eval_string(String.replace(block, "Storage", "Fence"))
+    start_supervised!(storage)
+    port = Cluster.free_port()
+    Server.start(port)
+    Cluster.until(fn -> Process.whereis(Quorate) == nil end)
+    start_supervised!({Quorate, endpoints: ["localhost:#{port}"]})
+
+    tokens =
+      Enum.reduce(1..5, [], fn _, former ->
+        :yes = Quorate.register_name({:cart, "17"}, self())
+        token = Quorate.token({:cart, "17"})
+        assert storage.write(token, "new") == :ok
+        for old <- [nil | former], do: assert(storage.write(old, "old") == {:error, :stale})
+        Quorate.unregister_name({:cart, "17"})
+        [token | former]
+      end)
+
+    assert Enum.min(tokens) < 10 and Enum.max(tokens) >= 10
+  end
+
   defp run(blocks) do
     Enum.reduce(blocks, [], fn
       ["takes a moment", language, block], binding ->

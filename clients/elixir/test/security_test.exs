@@ -3,14 +3,7 @@ defmodule SecurityTest do
 
   # A node with a certificate for localhost and one credential. It ends with the test.
   defp start_server do
-    dir =
-      Path.join(
-        System.tmp_dir!(),
-        "quorate-#{System.unique_integer([:positive])}-#{System.pid()}"
-      )
-
-    File.mkdir_p!(dir)
-    on_exit(fn -> File.rm_rf!(dir) end)
+    dir = Server.directory()
     [http, peer] = for _ <- 1..2, do: Cluster.free_port()
     program = System.get_env("QUORATE", "quorate")
 
@@ -24,7 +17,7 @@ defmodule SecurityTest do
       --credentials credentials --data data --http 127.0.0.1:#{http} --peer 127.0.0.1:#{peer} 2>log
     """
 
-    port = Port.open({:spawn_executable, "/bin/sh"}, [:binary, args: ["-c", script], cd: dir])
+    port = Server.shell(script, dir)
     assert_receive {^port, {:data, _}}, 30_000
     [token | _] = File.read!(Path.join(dir, "new")) |> String.split("\n")
     {"https://localhost:#{http}", Path.join(dir, "ca"), token}
@@ -58,5 +51,15 @@ defmodule SecurityTest do
     key = {client(:cp, Keyword.merge(options, ssl: [], timeout: 500)), "billing/worker"}
     assert {:quorate, :unavailable, why} = catch_exit(Quorate.owner(key))
     assert why =~ "unknown_ca" or why =~ "bad_cert" or why =~ "selfsigned"
+
+    # The same address, under a name that the certificate does not have.
+    :inet_db.add_host({127, 0, 0, 1}, [~c"other.localhost"])
+    other = String.replace(url, "https://", "other.")
+
+    key =
+      {client(:cp, Keyword.merge(options, endpoints: [other], timeout: 1_000)), "billing/worker"}
+
+    assert {:quorate, :unavailable, why} = catch_exit(Quorate.owner(key))
+    assert why =~ "hostname_check_failed"
   end
 end

@@ -1,9 +1,10 @@
 defmodule Quorate.Client do
   @moduledoc false
-  # Calls to the servers of one cluster. If one server cannot answer, the next one is asked, until
-  # the call's deadline. Every call that is sent here may be repeated.
+  # Calls to the servers of one cluster. If one server cannot answer, or is silent for a while, the
+  # next one is asked, until the call's deadline. The silent one may still answer: it may only be
+  # slow. So every call that is sent here must be safe to repeat.
 
-  alias Quorate.{HTTP, JSON}
+  alias Quorate.{HTTP, JSON, Name, Servers}
 
   @options [
     :endpoints,
@@ -15,30 +16,38 @@ defmodule Quorate.Client do
     ssl: []
   ]
   @pause_max 500
+  @silence_max 1_000
+  # Servers refuse a longer `timeout_ms`.
+  @server_timeout_max 30_000
+  # Host names are looked up again after this time, and sooner while calls fail.
+  @lookup_age 5_000
+  @lookup_age_failing 1_000
 
   @doc "Checks the options of a client, and makes it known to the functions that use it."
   def publish(options) do
     config = options |> Keyword.validate!(@options) |> Map.new()
-    endpoints = List.wrap(config[:endpoints])
+    scheme = if config.ssl == [], do: "http", else: "https"
+    endpoints = config[:endpoints] |> List.wrap() |> Enum.flat_map(&endpoints(&1, scheme))
 
-    unless endpoints != [] and Enum.all?(endpoints, &(&1 =~ ~r{^https?://[^/]+/?$})),
+    unless endpoints != [] and Enum.all?(endpoints),
       do: invalid("endpoints", ~s(a list such as ["http://10.0.0.1:7401"]), config[:endpoints])
 
+    Name.client?(config.name) || invalid("name", "an alias such as Discovery", config.name)
     config.mode in [:ap, :cp] || invalid("mode", ":ap or :cp", config.mode)
     config.ttl in 1_000..86_400_000 || invalid("ttl", "1000 to 86400000 ms", config.ttl)
-    has_tls = Enum.any?(endpoints, &String.starts_with?(&1, "https"))
-
-    config =
-      Map.merge(config, %{
-        endpoints: endpoints |> Enum.map(&String.trim_trailing(&1, "/")) |> List.to_tuple(),
-        ssl: if(has_tls, do: ssl(config.ssl), else: []),
-        # The server that has answered last is asked first.
-        good: :atomics.new(1, [])
-      })
-
+    config.timeout in 1..86_400_000 || invalid("timeout", "1 to 86400000 ms", config.timeout)
+    ssl = if Enum.any?(endpoints, & &1.tls), do: ssl(config.ssl), else: []
+    config = Map.merge(%{config | ssl: ssl}, Servers.new(endpoints))
+    Servers.refresh(config, 0)
     :persistent_term.put({Quorate, config.name}, config)
-    config
+    # A persistent term is not copied into each process that gets it.
+    config(config.name)
   end
+
+  defp endpoints(text, scheme) when is_binary(text),
+    do: text |> String.split([",", " "], trim: true) |> Enum.map(&Servers.endpoint(&1, scheme))
+
+  defp endpoints(_, _), do: [nil]
 
   defp invalid(option, wanted, given) do
     raise ArgumentError, "Quorate: #{option} has to be #{wanted}, not #{inspect(given)}"
@@ -54,10 +63,18 @@ defmodule Quorate.Client do
 
   @doc "Returns the config of a client."
   def config(name) do
-    :persistent_term.get({Quorate, name}, nil) ||
-      raise ArgumentError,
-            "no Quorate client #{inspect(name)} is running: " <>
-              "add {Quorate, name: #{inspect(name)}, endpoints: [...]} to your supervisor's children"
+    :persistent_term.get({Quorate, name}, nil) || raise ArgumentError, not_running(name)
+  end
+
+  defp not_running(Quorate) do
+    "no Quorate client is running: add {Quorate, endpoints: [...]} to your supervisor's children"
+  end
+
+  defp not_running(name) do
+    name = inspect(name)
+
+    "no Quorate client #{name} is running: add {Quorate, name: #{name}, endpoints: [...]} to " <>
+      "your supervisor's children. If {#{name}, ...} is the name itself, write {Quorate, {#{name}, ...}}"
   end
 
   @doc """
@@ -65,38 +82,101 @@ defmodule Quorate.Client do
   where another parameter may follow.
   """
   def call(config, method, path, body \\ nil, timeout \\ nil) do
-    request = {method, path, if(body, do: JSON.encode(body), else: "")}
-    deadline = System.monotonic_time(:millisecond) + (timeout || config.timeout)
-    try_servers(config, request, deadline, 1, %{})
+    timeout = timeout || config.timeout
+
+    call = %{
+      config: config,
+      request: {method, path, if(body, do: JSON.encode(body), else: "")},
+      timeout: timeout,
+      deadline: System.monotonic_time(:millisecond) + timeout,
+      # By server: the requests that are under way, how many there were, and why the last failed.
+      running: [],
+      tries: %{},
+      failures: %{}
+    }
+
+    # The requests end with this process, so no late answer reaches the caller's mailbox.
+    {_, monitor} = spawn_monitor(fn -> exit({:shutdown, start(call)}) end)
+
+    receive do
+      {:DOWN, ^monitor, _, _, {:shutdown, result}} -> result
+      {:DOWN, ^monitor, _, _, reason} -> exit(reason)
+    end
   end
 
-  defp try_servers(config, {method, path, body} = request, deadline, tries, failures) do
-    count = tuple_size(config.endpoints)
-    at = :atomics.get(config.good, 1)
-    server = elem(config.endpoints, at)
-    began = System.monotonic_time(:millisecond)
-    left = max(deadline - began, 1)
-    # A silent server must not use up the time in which another one would have answered.
-    timeout = if count > 1 and left > 200, do: div(left, 2), else: left
+  defp start(call) do
+    Servers.refresh(call.config, @lookup_age)
+    ask_next(call)
+  end
+
+  defp ask_next(call) do
+    case idle_servers(call) do
+      # A lookup may bring another address.
+      [] ->
+        await(call, if(call.running == [], do: 10, else: 100))
+
+      [server | others] ->
+        ask(call, server)
+        # The first server probably works, so it gets a third of the time. The rest is shared.
+        shares = if call.tries == %{}, do: 3, else: length(others) + 1
+        tries = Map.update(call.tries, server, 1, &(&1 + 1))
+        call = %{call | running: [server | call.running], tries: tries}
+        await(call, min(div(time_left(call), shares), @silence_max))
+    end
+  end
+
+  defp idle_servers(call),
+    do: Enum.sort_by(Servers.list(call.config) -- call.running, &Map.get(call.tries, &1, 0))
+
+  defp ask(%{config: config, request: {method, path, body}} = call, server) do
+    {parent, timeout} = {self(), max(time_left(call), 1)}
     # Shorter, so that the server's answer arrives in time.
-    server_timeout = max(div(timeout * 9, 10), 1)
+    server_timeout = div(timeout * 9, 10) |> max(1) |> min(@server_timeout_max)
     path = "#{path}timeout_ms=#{server_timeout}"
 
-    with {:error, why} <- judge(HTTP.request(config, server, method, path, body, timeout)) do
-      # Another process may have moved on to the next server already.
-      :atomics.compare_exchange(config.good, 1, at, rem(at + 1, count))
-      # The last try may have had only a millisecond. Its timeout must not hide an earlier reason.
-      timed_out = System.monotonic_time(:millisecond) - began >= server_timeout
-      failures = Map.update(failures, server, why, &if(timed_out, do: &1, else: why))
-      pause = pause(div(tries, count))
+    spawn_link(fn ->
+      send(parent, {server, judge(HTTP.request(config, server, method, path, body, timeout))})
+    end)
+  end
 
-      if System.monotonic_time(:millisecond) + pause < deadline do
-        Process.sleep(pause)
-        try_servers(config, request, deadline, tries + 1, failures)
-      else
-        {:error, Enum.map_join(failures, "; ", fn {server, why} -> "#{server}: #{why}" end)}
-      end
+  defp await(call, time) do
+    receive do
+      {server, {:error, why}} ->
+        # The last try may have had only a moment. Its timeout must not hide an earlier reason.
+        is_late = time_left(call) <= div(call.timeout, 10)
+        failures = Map.update(call.failures, server, why, &if(is_late, do: &1, else: why))
+        call = %{call | running: call.running -- [server], failures: failures}
+        next = List.first(idle_servers(call))
+        await(call, pause(Map.get(call.tries, next, 0)))
+
+      {server, answer} ->
+        Servers.prefer(call.config, server)
+        answer
+    after
+      min(time, time_left(call)) ->
+        if time_left(call) > 0 do
+          Servers.refresh(call.config, @lookup_age_failing)
+          ask_next(call)
+        else
+          {:error, why_failed(call)}
+        end
     end
+  end
+
+  defp time_left(call), do: max(call.deadline - System.monotonic_time(:millisecond), 0)
+
+  defp why_failed(call) do
+    silent = Map.new(call.running, &{&1, "no answer within #{call.timeout} ms"})
+
+    failures =
+      for {server, why} <- Map.merge(silent, call.failures),
+          do: "#{Servers.describe(server)}: #{why}"
+
+    unresolved =
+      for endpoint <- Servers.unresolved(call.config),
+          do: "#{endpoint.url}: found no address for #{endpoint.name}"
+
+    Enum.join(failures ++ unresolved, "; ")
   end
 
   # None in the first round over the servers.
@@ -109,14 +189,18 @@ defmodule Quorate.Client do
       {:ok, %{"retryable" => true} = problem} -> {:error, describe(problem)}
       {:ok, problem} when status >= 500 -> {:error, describe(problem)}
       {:ok, body} -> {:ok, status, body}
-      :error -> {:error, "the answer is not JSON: is this a Quorate server?"}
+      :error -> {:error, "the answer (#{status}) is not JSON: is this a Quorate server?"}
     end
   end
 
   defp judge(error), do: error
 
-  @doc "Says what a refusal says."
-  def describe(%{"title" => title, "detail" => detail}), do: "#{title} (#{detail})"
-  def describe(%{"title" => title}), do: title
-  def describe(other), do: "unexpected answer: #{inspect(other)}"
+  @doc "Turns the result of a call that has not succeeded into `{:error, {kind, why}}`."
+  def failure({:ok, _status, problem}), do: {:error, {:refused, describe(problem)}}
+  def failure({:error, why}) when is_binary(why), do: {:error, {:unavailable, why}}
+  def failure({:error, {_, _}} = error), do: error
+
+  defp describe(%{"title" => title, "detail" => detail}), do: "#{title} (#{detail})"
+  defp describe(%{"title" => title}), do: title
+  defp describe(other), do: "unexpected answer: #{inspect(other)}"
 end

@@ -1,15 +1,26 @@
 defmodule Quorate.Entry do
   @moduledoc false
   # The names and memberships of this BEAM's processes, and how they are registered. Each is bound to
-  # a lease of its own, so that whatever goes wrong, it ends once nobody renews that lease.
+  # a lease of its own, so that whatever goes wrong, it ends once nobody renews that lease. And
+  # revoking that lease never ends what another process has registered or joined since.
 
   alias Quorate.{Client, Clock, Owner}
 
-  defstruct [:key, :pid, :owner, :lease, :token, :renewed, meta: %{}, state: :held, records: []]
+  # `name`: the term that the user knows the name by. `token`: nil for a name that is lost, and for
+  # a member that is absent or a twin's. `digest`: an answer to a keep-alive that proves the token.
+  # `renewed`: when the last such keep-alive was sent. `records`: conflicts to acknowledge.
+  defstruct [:key, :pid, :name, :lease, :token, :digest, :renewed, :guard, :monitor] ++
+              [meta: %{}, records: []]
 
-  @doc "Makes an entry for `{:name, name}` or `{:member, group, member}`."
-  def new(key, pid, meta \\ %{}) do
-    %__MODULE__{key: key, pid: pid, owner: Owner.text(pid), meta: meta}
+  @doc "Returns whether the key is `{:name, name}`, and not `{:member, group, member, pid}`."
+  def name?(entry), do: elem(entry.key, 0) == :name
+
+  @doc "Sets the token, and the digest of a lease that holds just this token."
+  def with_token(entry, nil), do: %{entry | token: nil, digest: nil}
+
+  def with_token(entry, token) do
+    <<digest::binary-size(8), _::binary>> = :crypto.hash(:sha256, token)
+    %{entry | token: token, digest: Base.encode16(digest, case: :lower)}
   end
 
   @doc """
@@ -23,23 +34,28 @@ defmodule Quorate.Entry do
       {:ok, 201, %{"lease" => lease}} ->
         entry = %{entry | lease: lease, renewed: renewed}
 
-        with other when elem(other, 0) != :ok <- claim(config, entry) do
+        with other when elem(other, 0) != :ok <- put(config, entry, "") do
           # What was perhaps registered is not kept. Nobody has to wait for that.
           spawn(fn -> release(config, entry) end)
           other
         end
 
       other ->
-        failure(other)
+        Client.failure(other)
     end
   end
 
-  def claim(config, entry), do: put(config, entry, "")
+  def claim(config, entry) do
+    # A member whose lease has ended gets a new one.
+    with {:error, {:refused, _}} = error <- put(config, entry, "") do
+      if name?(entry), do: error, else: claim(config, %{entry | lease: nil})
+    end
+  end
 
   defp put(config, entry, condition) do
     case Client.call(config, "PUT", path(entry.key) <> "?" <> condition, body(entry)) do
       {:ok, status, %{"token" => token}} when status in [200, 201] ->
-        {:ok, %{entry | token: token, state: :held}}
+        {:ok, with_token(entry, token)}
 
       {:ok, 409, %{"code" => "name_taken", "current" => %{"owner" => owner, "token" => token}}} ->
         # A process of this BEAM that has died is replaced at once, so that it can be restarted.
@@ -53,14 +69,16 @@ defmodule Quorate.Entry do
         put(config, entry, "")
 
       other ->
-        failure(other)
+        Client.failure(other)
     end
   end
 
-  defp body(%{key: {:name, _}} = entry), do: %{owner: entry.owner, lease: entry.lease}
+  defp body(%{key: {:name, _}} = entry), do: %{owner: Owner.text(entry.pid), lease: entry.lease}
   defp body(entry), do: %{meta: entry.meta, lease: entry.lease}
 
   @doc "Ends an entry. If no server answers, it ends with its lease."
+  def release(_, %{lease: nil}), do: :ok
+
   def release(config, entry) do
     path = "/leases/#{encode(entry.lease)}"
     # Else the conflict would be listed as one that the loser has not heard of.
@@ -75,8 +93,17 @@ defmodule Quorate.Entry do
   def owner(config, name) do
     case Client.call(config, "GET", path({:name, name}) <> "?") do
       {:ok, 200, %{"owner" => owner}} -> {:ok, Owner.parse(owner)}
-      {:ok, 404, _} -> {:ok, nil}
-      other -> failure(other)
+      {:ok, 404, %{"code" => "not_found"}} -> {:ok, nil}
+      other -> Client.failure(other)
+    end
+  end
+
+  @doc "Returns `{:ok, true}` if the entry's member is in its group, but not by the entry's lease."
+  def twin?(config, entry) do
+    case Client.call(config, "GET", path(entry.key) <> "?") do
+      {:ok, 200, %{"lease" => lease}} -> {:ok, lease == nil or lease != entry.lease}
+      {:ok, 404, %{"code" => "not_found"}} -> {:ok, false}
+      other -> Client.failure(other)
     end
   end
 
@@ -94,16 +121,12 @@ defmodule Quorate.Entry do
 
       {:ok, page ++ rest}
     else
-      other -> failure(other)
+      other -> Client.failure(other)
     end
   end
 
-  defp failure({:ok, _status, problem}), do: {:error, {:refused, Client.describe(problem)}}
-  defp failure({:error, why}) when is_binary(why), do: {:error, {:unavailable, why}}
-  defp failure(error), do: error
-
   defp path({:name, name}), do: "/names/#{encode(name)}"
-  defp path({:member, group, member}), do: "/groups/#{encode(group)}/members/#{encode(member)}"
+  defp path({:member, group, member, _}), do: "/groups/#{encode(group)}/members/#{encode(member)}"
 
   def encode(text), do: URI.encode(text, &URI.char_unreserved?/1)
 end

@@ -34,19 +34,20 @@ defmodule Quorate.HTTP do
 
   @doc "Sends a request. Its answer comes from the stream `{module, socket}` that this returns."
   def open(config, server, method, path, body, timeout) do
-    %{scheme: scheme, host: host, port: port, authority: authority} = URI.parse(server)
-    options = [:binary, active: false, nodelay: true, send_timeout: timeout]
+    family = if tuple_size(server.address) == 8, do: :inet6, else: :inet
+    options = [:binary, family, active: false, nodelay: true, send_timeout: timeout]
 
     {module, options} =
-      if scheme == "https", do: {:ssl, options ++ config.ssl}, else: {:gen_tcp, options}
+      if server.tls, do: {:ssl, options ++ ssl(config, server)}, else: {:gen_tcp, options}
 
     request = [
-      [method, " /v1/", to_string(config.mode), path, " HTTP/1.0\r\nhost: ", authority, "\r\n"],
+      [method, " /v1/", to_string(config.mode), path, " HTTP/1.0\r\n"],
+      ["host: ", server.authority, "\r\n"],
       if(config.credential, do: ["authorization: Bearer ", config.credential, "\r\n"], else: []),
       ["content-length: ", to_string(byte_size(body)), "\r\n\r\n", body]
     ]
 
-    with {:ok, socket} <- module.connect(address(host), port, options, timeout) do
+    with {:ok, socket} <- module.connect(server.address, server.port, options, timeout) do
       with {:error, reason} <- module.send(socket, request) do
         module.close(socket)
         {:error, reason}
@@ -62,12 +63,9 @@ defmodule Quorate.HTTP do
 
   def close({module, socket}), do: module.close(socket)
 
-  defp address(host) do
-    host = String.to_charlist(host)
+  defp ssl(config, %{name: nil}), do: config.ssl
 
-    case :inet.parse_address(host) do
-      {:ok, address} -> address
-      {:error, _} -> host
-    end
-  end
+  # The connection goes to an address, but the certificate has to be for the name.
+  defp ssl(config, %{name: name}),
+    do: Keyword.put_new(config.ssl, :server_name_indication, :string.trim(name, :trailing, ~c"."))
 end

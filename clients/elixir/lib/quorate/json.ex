@@ -20,8 +20,26 @@ defmodule Quorate.JSON do
 
   @doc "Returns `{:ok, term}`, or `:error` if the text is not JSON."
   def decode(text) do
+    # The libraries refuse some valid numbers, such as `0e999`. One meta must not spoil a list.
+    with :error <- try_decode(text),
+         do:
+           ~r/"(?:[^"\\]++|\\.)*+"|-?\d++[.eE][\d.eE+-]++/
+           |> Regex.replace(text, &plain/1)
+           |> try_decode()
+  end
+
+  defp try_decode(text) do
     {:ok, decode!(text)}
   catch
     _, _ -> :error
+  end
+
+  defp plain("\"" <> _ = string), do: string
+
+  defp plain(number) do
+    number = if number =~ ".", do: number, else: String.replace(number, ["e", "E"], ".0e")
+    number |> String.to_float() |> Float.to_string()
+  rescue
+    ArgumentError -> "null"
   end
 end

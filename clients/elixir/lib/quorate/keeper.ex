@@ -1,45 +1,45 @@
 defmodule Quorate.Keeper do
   @moduledoc false
-  # Has the leases of a client's entries renewed, and stops a process before its name can be given to
-  # another one. Requests run in tasks, so that a slow server delays nothing here.
+  # Knows the entries of a client, has their leases renewed, and releases them when their processes
+  # end. Requests run in tasks, so that a slow server delays nothing here. Each name has a
+  # `Quorate.Guard`, which stops its process.
 
   use GenServer, shutdown: 10_000
-  require Logger
-  alias Quorate.{Client, Clock, Entry, Renewal}
+  alias Quorate.{Client, Entry, Guard, Log, Renewal}
 
   def start_link(options) do
     GenServer.start_link(__MODULE__, options, name: Keyword.get(options, :name, Quorate))
   end
 
-  @doc "Keeps an entry from now on: `:ok`, or `{:taken, pid}` if another process here has the name."
+  @doc """
+  Keeps an entry from now on. Returns `:ok`, `{:taken, pid}` if another process here has the name,
+  or an error if the registration has taken so long that the name is not certain any more.
+  """
   def keep(client, entry), do: GenServer.call(client, {:keep, entry})
 
   @doc "Returns the entry with this key, or `nil`."
   def find(client, key), do: GenServer.call(client, {:find, key})
 
-  @doc "Forgets the entry with this key, and returns it for the caller to release."
+  @doc """
+  Forgets the entry with this key, and returns a list for the caller to release. If that process is
+  not the member, forgets the memberships of all processes with its id.
+  """
   def forget(client, key), do: GenServer.call(client, {:forget, key})
 
-  @doc "Returns for how many ms an entry is certainly held if no renewal comes through any more."
-  def remaining(config, entry, now \\ Clock.now())
-  def remaining(_, %{state: {:stopped, _}}, _), do: 0
-
-  # A tenth of the ttl is for the process to stop, and one for a clock that is slower than the
-  # server's.
-  def remaining(config, entry, now), do: div(config.ttl * 8, 10) - Clock.since(entry.renewed, now)
-
-  defp time_to_stop(config), do: min(div(config.ttl, 10), 5_000)
+  @doc "Returns whether an entry is a membership, or a name that is certainly held."
+  def held?(config, entry) do
+    not Entry.name?(entry) or (entry.token != nil and Guard.remaining(config, entry.renewed) > 0)
+  end
 
   @impl true
   def init(options) do
     Process.flag(:trap_exit, true)
     config = Client.publish(options)
     send(self(), :renew)
-    send(self(), :check)
-    # `pids`: the monitor and the keys of each process. `renewer` and `releaser`: the tasks.
-    # `released`: entries for the next releaser.
-    state = %{config: config, entries: %{}, pids: %{}, renewer: nil, releaser: nil, released: []}
-    {:ok, state}
+    # `monitors`: the key of each entry's monitor. `releaser`: the task that releases entries.
+    # `released`: entries for the next releaser. `failing`: the last renewal has failed.
+    state = %{config: config, entries: %{}, monitors: %{}, releaser: nil, released: []}
+    {:ok, Map.put(state, :failing, false)}
   end
 
   @impl true
@@ -47,69 +47,85 @@ defmodule Quorate.Keeper do
     known = state.entries[key]
 
     cond do
-      known == nil -> {:reply, :ok, add(state, entry)}
-      known.lease == entry.lease -> {:reply, :ok, put(state, entry)}
-      has_name?(known, pid) -> {:reply, {:taken, known.pid}, release(state, entry)}
-      true -> {:reply, :ok, state |> drop(known) |> add(entry)}
+      not held?(state.config, entry) ->
+        why = "the registration took most of the :ttl of #{state.config.ttl} ms; set a longer one"
+        {:reply, {:error, {:unavailable, why}}, release(state, entry)}
+
+      known == nil ->
+        {:reply, :ok, add(state, entry)}
+
+      known.lease == entry.lease ->
+        {:reply, :ok, put(state, %{entry | monitor: known.monitor})}
+
+      known.pid != pid and Process.alive?(known.pid) ->
+        {:reply, {:taken, known.pid}, release(state, entry)}
+
+      true ->
+        {:reply, :ok, state |> drop(known) |> add(entry)}
     end
   end
 
   def handle_call({:find, key}, _from, state), do: {:reply, state.entries[key], state}
 
   def handle_call({:forget, key}, _from, state) do
-    entry = state.entries[key]
-    {:reply, entry, if(entry, do: remove(state, entry), else: state)}
+    entries =
+      case {state.entries[key], key} do
+        {nil, {:member, group, member, _}} ->
+          for {{:member, ^group, ^member, _}, entry} <- state.entries, do: entry
+
+        {entry, _} ->
+          List.wrap(entry)
+      end
+
+    {:reply, entries, Enum.reduce(entries, state, &remove(&2, &1))}
   end
 
-  defp has_name?(%{key: {:name, _}, pid: pid}, other), do: pid != other and Process.alive?(pid)
-  defp has_name?(_member, _), do: false
-
+  # Renewals may overlap, so that one that hangs does not delay the next.
   @impl true
-  def handle_info(:renew, state) do
-    entries = for {_, entry} <- state.entries, not match?({:stopped, _}, entry.state), do: entry
-    {:ok, pid} = Task.start_link(Renewal, :run, [state.config, entries, self()])
-    {:noreply, %{state | renewer: pid}}
-  end
-
-  def handle_info({:EXIT, pid, _}, %{renewer: pid} = state) do
-    pause = round(state.config.ttl / 4 * (0.8 + 0.2 * :rand.uniform()))
+  def handle_info(:renew, %{config: config} = state) do
+    pause = round(Renewal.interval(config) * (0.8 + 0.2 * :rand.uniform()))
     Process.send_after(self(), :renew, pause)
+    held = for {_, entry} <- state.entries, held?(config, entry), do: entry
+
+    for entries <- Enum.chunk_every(held, 1_000),
+        do: Task.start_link(Renewal, :run, [config, entries, self()])
+
     {:noreply, state}
   end
 
-  def handle_info({:EXIT, pid, _}, %{releaser: pid} = state) do
-    {:noreply, start_releaser(%{state | releaser: nil})}
-  end
+  def handle_info({:renewal, result}, state) do
+    case {result, state.failing} do
+      {{:error, why}, false} -> Log.write(:warning, fn -> "cannot renew leases: #{why}" end)
+      {:ok, true} -> Log.write(:info, fn -> "leases are renewed again" end)
+      _ -> nil
+    end
 
-  # The end of a process with a name, which `:DOWN` is for.
-  def handle_info({:EXIT, _, _}, state), do: {:noreply, state}
-
-  def handle_info({:DOWN, _, :process, pid, _}, state) do
-    {_, keys} = Map.get(state.pids, pid, {nil, []})
-    {:noreply, Enum.reduce(keys, state, &drop(&2, &2.entries[&1]))}
+    {:noreply, %{state | failing: result != :ok}}
   end
 
   def handle_info({:outcomes, outcomes}, state) do
     {:noreply, Enum.reduce(outcomes, state, &learn/2)}
   end
 
-  def handle_info(:check, %{config: config} = state) do
-    now = Clock.now()
-    names = for {{:name, _}, entry} <- state.entries, do: {remaining(config, entry, now), entry}
-    {late, held} = Enum.split_with(names, fn {left, _} -> left <= 0 end)
-    state = Enum.reduce(late, state, fn {_, entry}, state -> stop(state, entry, nil) end)
-    next = Enum.min([1_000, time_to_stop(config) | Enum.map(held, &elem(&1, 0))])
-    Process.send_after(self(), :check, next)
-    {:noreply, state}
+  def handle_info({:EXIT, pid, _}, %{releaser: pid} = state) do
+    {:noreply, start_releaser(%{state | releaser: nil})}
+  end
+
+  def handle_info({:EXIT, _renewal, _}, state), do: {:noreply, state}
+
+  def handle_info({:DOWN, monitor, :process, _, _}, state) do
+    entry = state.entries[state.monitors[monitor]]
+    # The process is dead already, unless somebody has killed its guard.
+    Process.exit(entry.pid, :kill)
+    {:noreply, drop(state, entry)}
   end
 
   @impl true
   def terminate(_reason, %{config: config} = state) do
     # Nobody renews the leases any more. Names are released when their processes have stopped.
-    names = for {{:name, _}, entry} <- state.entries, do: entry
-    Enum.each(names, &stop(state, &1, nil))
-    begun = Clock.now()
-    for entry <- names, do: await_end(entry.pid, time_to_stop(config) - Clock.since(begun))
+    guards = for {_, %{guard: guard}} <- state.entries, guard, do: guard
+    Enum.each(guards, &Guard.stop(&1, nil, "its client has ended"))
+    Enum.each(guards, &await_end(&1, :infinity))
     if state.releaser, do: await_end(state.releaser, config.timeout)
     release_all(config, state.released ++ Map.values(state.entries))
   end
@@ -120,67 +136,63 @@ defmodule Quorate.Keeper do
     receive do
       {:DOWN, ^monitor, _, _, _} -> :ok
     after
-      max(timeout, 0) -> Process.exit(pid, :kill)
+      timeout -> Process.exit(pid, :kill)
     end
   end
 
-  # Takes in an outcome of a renewal. Meanwhile the entry may have ended, or got another lease.
-  defp learn({%{key: key, lease: lease}, outcome}, state) do
-    case {state.entries[key], outcome} do
-      {%{state: {:stopped, _}}, _} -> state
-      {%{state: :ended}, {:claimed, new}} -> put(state, new)
-      {%{lease: ^lease} = entry, _} -> learn(state, entry, outcome)
-      {_, {:claimed, new}} -> release(state, new)
-      _ -> state
+  # Takes in an outcome of a renewal, unless the entry has ended or changed meanwhile.
+  defp learn({asked, outcome}, state) do
+    entry = state.entries[asked.key]
+    fields = [:lease, :token, :meta]
+
+    if entry && held?(state.config, entry) && Map.take(entry, fields) == Map.take(asked, fields),
+      do: learn(state, entry, outcome),
+      else: discard(state, entry, outcome)
+  end
+
+  defp learn(state, entry, {:renewed, sent}) do
+    renewed = max(entry.renewed, sent)
+    if entry.guard, do: Guard.renew(entry.guard, renewed)
+    put(state, %{entry | renewed: renewed})
+  end
+
+  defp learn(state, entry, {:changed, new}) do
+    entry = Map.merge(entry, Map.take(new, [:lease, :token, :digest]))
+    learn(state, entry, {:renewed, new.renewed})
+  end
+
+  defp learn(state, entry, {:lost, winner, records}) do
+    Guard.stop(entry.guard, winner, "the registry has ended its registration")
+    put(state, %{Entry.with_token(entry, nil) | records: records})
+  end
+
+  # A renewal has joined again for a process that has left or joined anew meanwhile.
+  defp discard(state, entry, {:changed, %{key: {:member, _, _, _}, token: token} = new})
+       when token != nil do
+    cond do
+      entry == nil or entry.lease != new.lease -> release(state, new)
+      # The old meta may have been written last.
+      entry.meta != new.meta -> put(state, Entry.with_token(entry, nil))
+      true -> state
     end
   end
 
-  defp learn(state, entry, {:renewed, at}), do: put(state, %{entry | renewed: at})
-  defp learn(state, entry, {:moved, at}), do: put(state, %{entry | renewed: at, state: :moved})
-  defp learn(state, entry, {:claimed, new}), do: put(state, %{new | renewed: entry.renewed})
-  # The process stays in its group, so it joins again.
-  defp learn(state, %{key: {:member, _, _}} = entry, _), do: put(state, %{entry | state: :ended})
-  defp learn(state, entry, :ended), do: stop(state, entry, nil)
-  defp learn(state, entry, {:lost, by, records}), do: stop(state, %{entry | records: records}, by)
+  defp discard(state, _, _), do: state
 
-  # Asks a process to stop. A process that traps exits is killed if it goes on.
-  defp stop(%{config: config} = state, %{state: {:stopped, at}} = entry, _) do
-    is_late = Clock.since(entry.renewed) >= div(config.ttl * 9, 10)
-    if is_late or Clock.since(at) >= time_to_stop(config), do: Process.exit(entry.pid, :kill)
-    state
-  end
-
-  defp stop(state, %{key: {:name, name}, pid: pid} = entry, winner) do
-    why =
-      if winner, do: "#{inspect(winner)} has it now", else: "its lease is not renewed any more"
-
-    Logger.warning("Quorate: #{inspect(pid)} is stopped, as it has lost #{inspect(name)}: #{why}")
-    Process.exit(pid, {:quorate, :name_lost, name, winner})
-    put(state, %{entry | state: {:stopped, Clock.now()}})
-  end
-
-  defp add(state, %{key: key, pid: pid} = entry) do
-    # If this process is killed, nobody else would stop that one.
-    if elem(key, 0) == :name, do: Process.link(pid)
-    {monitor, keys} = state.pids[pid] || {Process.monitor(pid), []}
-    put(%{state | pids: Map.put(state.pids, pid, {monitor, [key | keys]})}, entry)
+  defp add(state, entry) do
+    guard = if Entry.name?(entry), do: Guard.start(state.config, entry)
+    monitor = Process.monitor(guard || entry.pid)
+    state = %{state | monitors: Map.put(state.monitors, monitor, entry.key)}
+    put(state, %{entry | guard: guard, monitor: monitor})
   end
 
   defp put(state, entry), do: %{state | entries: Map.put(state.entries, entry.key, entry)}
 
-  defp remove(state, %{key: key, pid: pid}) do
-    pids =
-      case state.pids[pid] do
-        {monitor, [^key]} ->
-          Process.demonitor(monitor, [:flush])
-          Process.unlink(pid)
-          Map.delete(state.pids, pid)
-
-        {monitor, keys} ->
-          Map.put(state.pids, pid, {monitor, List.delete(keys, key)})
-      end
-
-    %{state | entries: Map.delete(state.entries, key), pids: pids}
+  defp remove(state, entry) do
+    Process.demonitor(entry.monitor, [:flush])
+    if entry.guard, do: Guard.dismiss(entry.guard)
+    monitors = Map.delete(state.monitors, entry.monitor)
+    %{state | entries: Map.delete(state.entries, entry.key), monitors: monitors}
   end
 
   defp drop(state, entry), do: state |> remove(entry) |> release(entry)

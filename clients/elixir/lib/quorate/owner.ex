@@ -23,40 +23,31 @@ defmodule Quorate.Owner do
   this BEAM node has never been connected to that one.
   """
   def parse(text) do
-    with [node, numbers] <- String.split(text, "/"),
-         [id, serial, creation, run] <- numbers |> String.split(".") |> Enum.map(&number/1),
-         {:ok, pid} <- pid(node, id, serial, creation) do
+    # Anybody may have written the text: `tcp/10.0.0.5` is no process, although `:tcp` is an atom.
+    with [_, node | numbers] <- Regex.run(~r{^([^/@]+@[^/@]+)/(\d+)\.(\d+)\.(\d+)\.(\d+)$}, text),
+         [id, serial, creation, run] = Enum.map(numbers, &String.to_integer/1),
+         true <- byte_size(node) < 256 and Enum.max([id, serial, creation]) < 2 ** 32 do
+      pid = pid(node, id, serial, creation)
+
       cond do
-        node(pid) != node() -> pid
+        node(pid) != node() and node != "nonode@nohost" -> pid
         run != run() -> text
         true -> if Process.alive?(pid), do: pid
       end
     else
       _ -> text
     end
+  rescue
+    # An unknown node, numbers that no pid has, or a pid from before this node's last start.
+    ArgumentError -> text
   end
 
   defp run, do: :persistent_term.get(__MODULE__)
 
-  defp number(text) do
-    case Integer.parse(text) do
-      {number, ""} when number >= 0 -> number
-      _ -> :error
-    end
-  end
-
   # Erlang's external format (NEW_PID_EXT). `:safe`: a writer to the registry must not be able
   # to fill the table of atoms.
-  defp pid(node, id, serial, creation)
-       when is_integer(id) and is_integer(serial) and is_integer(creation) and
-              byte_size(node) < 256 do
+  defp pid(node, id, serial, creation) do
     node = <<119, byte_size(node), node::binary>>
-
-    {:ok,
-     :erlang.binary_to_term(<<131, 88, node::binary, id::32, serial::32, creation::32>>, [:safe])}
-  rescue
-    ArgumentError -> :error
+    :erlang.binary_to_term(<<131, 88, node::binary, id::32, serial::32, creation::32>>, [:safe])
   end
-
-  defp pid(_, _, _, _), do: :error
 end

@@ -1,71 +1,140 @@
 defmodule Quorate.Renewal do
   @moduledoc false
-  # One round of renewals, in a task of `Quorate.Keeper`.
+  # One renewal of up to 1,000 entries, in a task of `Quorate.Keeper`. That is one request, unless
+  # the digest in an answer says that a lease does not hold what its entry believes.
 
   alias Quorate.{Client, Clock, Entry, Owner}
 
-  @doc """
-  Renews the leases of all entries, and registers again what a server may not know.
+  # The loser is still working while this client asks who has won.
+  @winner_timeout 500
 
-  The keeper gets `{:outcomes, [{entry, outcome}]}`. An outcome is `{:renewed, sent}`, `{:moved,
-  sent}`, `{:lost, winner, records}`, `:ended` or `{:claimed, entry}`. Without one nothing is known.
+  @doc "Returns the longest time between two renewals, in ms."
+  def interval(config), do: min(div(config.ttl, 4), 5_000)
+
+  @doc """
+  Renews the leases of the entries, and checks those that may have ended.
+
+  The keeper gets `{:renewal, :ok | {:error, why}}`, and `{:outcomes, [{entry, outcome}]}`. Without
+  an outcome nothing is known about an entry. An outcome is one of:
+
+  - `{:renewed, sent}`: the lease holds what the entry believes.
+  - `{:changed, entry}`: the entry has another token, digest or lease now.
+  - `{:lost, winner, records}`: the name has ended for good.
   """
   def run(config, entries, keeper) do
-    {ended, leased} = Enum.split_with(entries, &(&1.state == :ended))
-    begun = Clock.now()
+    sent = Clock.now()
+    {leased, unleased} = Enum.split_with(entries, & &1.lease)
 
-    moved =
-      leased
-      |> Enum.chunk_every(1_000)
-      |> Task.async_stream(&renew(config, &1), max_concurrency: 16, timeout: :infinity)
-      |> Enum.flat_map(fn {:ok, outcomes} ->
-        send(keeper, {:outcomes, outcomes})
-        for {entry, {:moved, _}} <- outcomes, do: entry
-      end)
+    outcomes =
+      for {entry, result} <- keep_alive(config, leased, keeper),
+          outcome = judge(config, entry, result, sent),
+          do: {entry, outcome}
 
-    # The next round goes on with the rest.
-    config = %{config | timeout: div(config.ttl, 30)}
+    {doubts, outcomes} = Enum.split_with(outcomes, &(elem(&1, 1) in [:differs, :expired]))
+    send(keeper, {:outcomes, outcomes})
 
-    claims = moved ++ Enum.map(ended, &%{&1 | lease: nil})
+    # Names come first. The next renewal goes on with the rest, which must not always be the same.
+    answered = Clock.now()
 
-    for entry <- claims, Clock.since(begun) < div(config.ttl, 6) do
-      case Entry.claim(config, entry) do
-        {:ok, claimed} -> send(keeper, {:outcomes, [{entry, {:claimed, claimed}}]})
-        {:taken, winner} -> send(keeper, {:outcomes, [{entry, {:lost, winner, []}}]})
-        {:error, _} -> nil
-      end
-    end
+    (doubts ++ Enum.map(unleased, &{&1, :expired}))
+    |> Enum.shuffle()
+    |> Enum.sort_by(fn {entry, _} -> not Entry.name?(entry) end)
+    |> Stream.take_while(fn _ -> Clock.since(answered) < interval(config) end)
+    |> Task.async_stream(
+      fn {entry, doubt} ->
+        outcome = check(config, entry, doubt, sent)
+        if outcome, do: send(keeper, {:outcomes, [{entry, outcome}]})
+      end,
+      max_concurrency: 16,
+      ordered: false,
+      timeout: :infinity
+    )
+    |> Stream.run()
   end
 
-  defp renew(config, entries) do
-    sent = Clock.now()
+  defp keep_alive(_, [], _), do: []
+
+  defp keep_alive(config, entries, keeper) do
     body = %{leases: Enum.map(entries, & &1.lease)}
 
-    # Server after server is tried for as long as this helps.
-    case Client.call(config, "POST", "/leases/keepalive?", body, div(config.ttl, 2)) do
+    case Client.call(config, "POST", "/leases/keepalive?", body, 2 * interval(config)) do
       {:ok, 200, %{"results" => results}} ->
-        for {entry, result} <- Enum.zip(entries, results),
-            outcome = outcome(config, entry, result, sent),
-            do: {entry, outcome}
+        send(keeper, {:renewal, :ok})
+        Enum.zip(entries, results)
 
-      _ ->
+      other ->
+        {:error, {_, why}} = Client.failure(other)
+        send(keeper, {:renewal, {:error, why}})
         []
     end
   end
 
-  defp outcome(_, %{key: {:name, _}}, %{"status" => 200, "lost" => [record | _] = records}, _) do
-    {:lost, Owner.parse(record["winner"]["owner"]), Enum.map(records, & &1["id"])}
+  defp judge(_, entry, %{"status" => 200, "digest" => digest} = result, sent) do
+    conflict(entry, result) || if(digest == entry.digest, do: {:renewed, sent}, else: :differs)
   end
-
-  # Another server keeps the lease from now on, and may not know what is bound to it.
-  defp outcome(_, _, %{"status" => 200, "moved" => true}, sent), do: {:moved, sent}
-  defp outcome(_, %{state: :moved}, %{"status" => 200}, sent), do: {:moved, sent}
-  defp outcome(_, _, %{"status" => 200}, sent), do: {:renewed, sent}
 
   # `ap`: that server has not heard of the lease yet, or all servers were restarted.
-  defp outcome(config, entry, %{"retryable" => true}, sent) do
-    if Clock.since(entry.renewed, sent) > config.ttl, do: :ended
+  defp judge(config, entry, %{"retryable" => true}, sent) do
+    if Clock.since(entry.renewed, sent) > config.ttl, do: expired(entry)
   end
 
-  defp outcome(_, _, _, _), do: :ended
+  defp judge(_, entry, _, _), do: expired(entry)
+
+  defp expired(entry), do: if(Entry.name?(entry), do: {:lost, nil, []}, else: :expired)
+
+  defp conflict(entry, result) do
+    records = Map.get(result, "lost", [])
+    record = Enum.find(records, &(&1["loser"]["token"] == entry.token))
+    if record, do: {:lost, Owner.parse(record["winner"]["owner"]), Enum.map(records, & &1["id"])}
+  end
+
+  defp check(config, entry, :expired, _sent), do: rejoin(config, %{entry | lease: nil})
+
+  defp check(config, %{token: nil} = entry, :differs, sent),
+    do: rejoin(config, %{entry | renewed: sent})
+
+  defp check(config, entry, :differs, sent) do
+    path = "/leases/#{Entry.encode(entry.lease)}/keepalive?"
+    entry = %{entry | renewed: sent}
+
+    case Client.call(config, "POST", path, %{tokens: [entry.token]}) do
+      {:ok, 200, %{"digest" => digest} = result} ->
+        cond do
+          # The lease holds more than this entry, for instance a repeated write. Do not ask again.
+          !result["ended"] and !result["unconfirmed"] -> {:changed, %{entry | digest: digest}}
+          not Entry.name?(entry) -> rejoin(config, entry)
+          result["ended"] -> conflict(entry, result) || {:lost, winner(config, entry), []}
+          true -> register_again(config, entry)
+        end
+
+      _ ->
+        nil
+    end
+  end
+
+  defp winner(config, %{key: {:name, name}}) do
+    case Entry.owner(%{config | timeout: min(div(config.ttl, 10), @winner_timeout)}, name) do
+      {:ok, owner} -> owner
+      {:error, _} -> nil
+    end
+  end
+
+  defp register_again(config, entry) do
+    case Entry.claim(config, entry) do
+      {:ok, entry} -> {:changed, entry}
+      {:taken, winner} -> {:lost, winner, []}
+      {:error, _} -> nil
+    end
+  end
+
+  # A twin is another process with the same member id. If each took the membership back from the
+  # other, they would never stop. So the entry waits without a token until the member is absent.
+  defp rejoin(config, entry) do
+    with {:ok, false} <- Entry.twin?(config, entry),
+         {:ok, entry} <- Entry.claim(config, entry) do
+      {:changed, entry}
+    else
+      _ -> {:changed, Entry.with_token(entry, nil)}
+    end
+  end
 end

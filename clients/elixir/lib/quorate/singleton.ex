@@ -14,9 +14,13 @@ defmodule Quorate.Singleton do
 
   If the process loses its name, `Quorate.Singleton` waits for the name again. If the process ends
   for any other reason, `Quorate.Singleton` ends with the same one, and its supervisor decides.
+
+  While it waits, it logs why: who has the name, or why no server answers. Those that wait are not
+  served in order: whoever asks first after the name is free gets it.
   """
 
   use GenServer, shutdown: 10_000
+  alias Quorate.{Guard, Keeper, Log}
 
   # Another look, in case a server did not say that the name is free.
   @look_again 30_000
@@ -44,7 +48,10 @@ defmodule Quorate.Singleton do
 
     child = Supervisor.child_spec({module, [name: {:via, Quorate, name}] ++ arguments}, [])
     {:ok, watcher} = Quorate.watch(:owner, name)
-    state = %{name: name, start: child.start, pid: nil, watcher: watcher, owner: nil, timer: nil}
+
+    # `guard`: the monitor of the child's guard. `logged`: the last reason to wait that was logged.
+    state = %{name: name, start: child.start, watcher: watcher}
+    state = Map.merge(state, %{pid: nil, guard: nil, owner: nil, timer: nil, logged: nil})
     {:ok, state, {:continue, :start}}
   end
 
@@ -54,13 +61,11 @@ defmodule Quorate.Singleton do
   defp start(%{start: {module, function, arguments}} = state) do
     case apply(module, function, arguments) do
       {:ok, pid} ->
-        state = %{state | pid: pid}
-        unnamed = "#{inspect(module)} has to pass its option :name on to GenServer.start_link/3"
-        if Quorate.token(state.name), do: {:noreply, state}, else: {:stop, unnamed, state}
+        started(%{state | pid: pid, logged: nil}, module)
 
       # If no owner has been seen, that one has registered a moment ago and may be gone as soon.
       {:error, {:already_started, _}} ->
-        wait(state, if(state.owner, do: @look_again, else: @retry))
+        state |> log_owner() |> wait(if(state.owner, do: @look_again, else: @retry))
 
       {:error, reason} ->
         failed(reason, state)
@@ -72,7 +77,21 @@ defmodule Quorate.Singleton do
     :exit, reason -> failed(reason, state)
   end
 
-  defp failed({:quorate, :unavailable, _}, state), do: wait(state, @retry)
+  defp started(%{pid: pid} = state, module) do
+    {config, _, text} = Quorate.split(state.name)
+    unnamed = "#{inspect(module)} has to pass its option :name on to GenServer.start_link/3"
+
+    case Keeper.find(config.name, {:name, text}) do
+      %{pid: ^pid, guard: guard} -> {:noreply, %{state | guard: Process.monitor(guard)}}
+      _ -> if Process.alive?(pid), do: {:stop, unnamed, state}, else: {:noreply, state}
+    end
+  end
+
+  defp failed({:quorate, :unavailable, why}, state),
+    do: state |> log(:unavailable, :warning, "no server can answer: #{why}") |> wait(@retry)
+
+  # The name was lost while the child was still starting.
+  defp failed({:quorate, :name_lost, _, _}, state), do: wait(state, @retry)
   defp failed(reason, state), do: {:stop, reason, state}
 
   defp wait(state, time) do
@@ -80,12 +99,47 @@ defmodule Quorate.Singleton do
     {:noreply, %{state | timer: Process.send_after(self(), :start, time)}}
   end
 
-  @impl true
-  def handle_info({:EXIT, pid, {:quorate, :name_lost, _, _}}, %{pid: pid} = state),
-    do: start(%{state | pid: nil})
+  defp log_owner(%{owner: nil} = state), do: state
 
-  def handle_info({:EXIT, pid, reason}, %{pid: pid} = state),
-    do: {:stop, reason, %{state | pid: nil}}
+  defp log_owner(%{owner: owner} = state) do
+    where = if is_pid(owner), do: " on #{node(owner)}"
+    log(state, owner, :info, "#{inspect(owner)}#{where} has it")
+  end
+
+  defp log(%{logged: reason} = state, reason, _, _), do: state
+
+  defp log(%{name: name} = state, reason, level, text) do
+    Log.write(level, fn -> "the singleton waits for #{inspect(name)}: #{text}" end)
+    %{state | logged: reason}
+  end
+
+  # A child that was killed does not say why. Its guard does, and ends after the child's workers.
+  @impl true
+  def handle_info({:EXIT, pid, reason}, %{pid: pid, guard: guard} = state) do
+    guard_reason = guard && receive(do: ({:DOWN, ^guard, _, _, reason} -> reason))
+    state = %{state | pid: nil, guard: nil}
+
+    if guard_reason == :name_lost or match?({:quorate, :name_lost, _, _}, reason),
+      do: start(state),
+      else: {:stop, reason, state}
+  end
+
+  def handle_info({:DOWN, guard, _, _, reason}, %{guard: guard, pid: pid} = state) do
+    cond do
+      reason == :name_lost ->
+        start(%{state | pid: nil, guard: nil})
+
+      # Somebody has called `Quorate.unregister_name/1`. The child must not run without the name.
+      Process.alive?(pid) ->
+        {config, name, _} = Quorate.split(state.name)
+        child = %{pid: pid, keeper: Process.whereis(config.name), ttl: config.ttl}
+        Guard.stop_tree(child, {:quorate, :name_lost, name, nil}, Guard.time_to_stop(config))
+        start(%{state | pid: nil, guard: nil})
+
+      true ->
+        {:noreply, %{state | guard: nil}}
+    end
+  end
 
   def handle_info({:EXIT, pid, reason}, %{watcher: pid} = state), do: {:stop, reason, state}
   # A process that did not get the name.
@@ -93,7 +147,12 @@ defmodule Quorate.Singleton do
 
   def handle_info({:quorate, :owner, _, owner}, state) do
     state = %{state | owner: owner}
-    if owner == nil and state.pid == nil, do: start(state), else: {:noreply, state}
+
+    cond do
+      state.pid -> {:noreply, state}
+      owner -> {:noreply, log_owner(state)}
+      true -> start(state)
+    end
   end
 
   def handle_info(:start, %{pid: nil} = state), do: start(state)

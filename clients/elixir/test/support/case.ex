@@ -17,7 +17,7 @@ defmodule Case do
 
   @doc "Starts a client with a short ttl, and returns its name."
   def client(mode, options \\ []) do
-    name = :"client_#{System.unique_integer([:positive])}"
+    name = Module.concat(["Client#{System.unique_integer([:positive])}"])
     defaults = [name: name, mode: mode, endpoints: Cluster.urls(), ttl: @ttl]
     options = Keyword.merge(defaults, options)
     start_supervised!({Quorate, options})

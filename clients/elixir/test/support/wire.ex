@@ -1,33 +1,42 @@
 defmodule Wire do
   @moduledoc "A connection to a server that can be cut, so that nothing passes any more."
 
-  def start_link(port) do
-    {:ok, listener} = :gen_tcp.listen(0, [:binary, active: false, ip: {127, 0, 0, 1}])
+  @doc "Options: `:ip` and `:port` to listen on; `:report_to` gets `{:request, text}`."
+  def start_link(port, options \\ []) do
+    ip = Keyword.get(options, :ip, {127, 0, 0, 1})
+    listen = [:binary, active: false, ip: ip, backlog: 100]
+    {:ok, listener} = :gen_tcp.listen(Keyword.get(options, :port, 0), listen)
     {:ok, here} = :inet.port(listener)
     cut = :atomics.new(1, [])
-    pid = spawn_link(fn -> accept(listener, port, cut) end)
+    pid = spawn_link(fn -> accept(listener, port, cut, options[:report_to]) end)
     :ok = :gen_tcp.controlling_process(listener, pid)
     {"http://127.0.0.1:#{here}", cut}
+  end
+
+  def has_ipv6? do
+    case :gen_tcp.listen(0, ip: {0, 0, 0, 0, 0, 0, 0, 1}) do
+      {:ok, listener} -> :gen_tcp.close(listener) == :ok
+      {:error, _} -> false
+    end
   end
 
   def cut({_url, cut}), do: :atomics.put(cut, 1, 1)
   def heal({_url, cut}), do: :atomics.put(cut, 1, 0)
 
-  defp accept(listener, port, cut) do
+  defp accept(listener, port, cut, report_to) do
     {:ok, client} = :gen_tcp.accept(listener)
     {:ok, server} = :gen_tcp.connect({127, 0, 0, 1}, port, [:binary, active: false])
-
-    for {from, to} <- [{client, server}, {server, client}],
-        do: spawn_link(fn -> pump(from, to, cut) end)
-
-    accept(listener, port, cut)
+    spawn_link(fn -> pump(client, server, cut, report_to) end)
+    spawn_link(fn -> pump(server, client, cut, nil) end)
+    accept(listener, port, cut, report_to)
   end
 
-  defp pump(from, to, cut) do
+  defp pump(from, to, cut, report_to) do
     case :gen_tcp.recv(from, 0) do
       {:ok, data} ->
+        if report_to, do: send(report_to, {:request, data})
         if :atomics.get(cut, 1) == 0, do: :gen_tcp.send(to, data)
-        pump(from, to, cut)
+        pump(from, to, cut, nil)
 
       {:error, _} ->
         :gen_tcp.close(to)

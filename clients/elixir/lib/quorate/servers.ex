@@ -1,0 +1,112 @@
+defmodule Quorate.Servers do
+  @moduledoc false
+  # The servers of a client: one for each address of each endpoint. Host names are looked up in the
+  # background, so a slow or failed lookup delays no call that has an address to go to.
+
+  @families [:inet, :inet6]
+  @lookup_timeout 10_000
+
+  @doc "Parses a URL without a path, which may lack its scheme. Returns `nil` for anything else."
+  def endpoint(text, scheme) do
+    url = String.trim_trailing(if(text =~ "://", do: text, else: "#{scheme}://#{text}"), "/")
+
+    with [_, authority] <- Regex.run(~r{^https?://([^/?#@]+)$}, url),
+         {:ok, %{scheme: scheme, host: host, port: port}} <- URI.new(url),
+         true <- host not in [nil, ""] and port in 1..65_535 do
+      host = String.to_charlist(host)
+
+      {address, name} =
+        case :inet.parse_strict_address(host) do
+          {:ok, address} -> {address, nil}
+          {:error, _} -> {nil, host}
+        end
+
+      %{
+        url: url,
+        tls: scheme == "https",
+        authority: authority,
+        name: name,
+        address: address,
+        port: port
+      }
+    else
+      _ -> nil
+    end
+  end
+
+  @doc "Returns the fields that this module needs in a config."
+  def new(endpoints) do
+    looked_up = :atomics.new(1, [])
+    :atomics.put(looked_up, 1, -(2 ** 62))
+
+    # `first`: the hash of the server to ask first. `seed` spreads clients over a name's addresses.
+    %{endpoints: endpoints, first: :atomics.new(1, []), looked_up: looked_up, seed: make_ref()}
+  end
+
+  @doc "Returns the servers in the order in which to ask them."
+  def list(config) do
+    servers = Enum.flat_map(config.endpoints, &of_endpoint(config, &1))
+    first = :atomics.get(config.first, 1)
+    {before, rest} = Enum.split_while(servers, &(hash(&1) != first))
+    rest ++ before
+  end
+
+  defp of_endpoint(config, %{address: nil} = endpoint) do
+    for address <- Enum.sort_by(addresses(endpoint.name), &:erlang.phash2({config.seed, &1})),
+        do: %{endpoint | address: address}
+  end
+
+  defp of_endpoint(_, server), do: [server]
+
+  # Old addresses count only while no lookup succeeds: the servers may outlive DNS.
+  defp addresses(name) do
+    lookups = Enum.map(@families, &last_lookup(name, &1))
+    found = for {:ok, addresses} <- lookups, address <- addresses, do: address
+    if found == [], do: Enum.flat_map(lookups, &elem(&1, 1)), else: found
+  end
+
+  defp last_lookup(name, family),
+    do: :persistent_term.get({__MODULE__, name, family}, {:error, []})
+
+  @doc "Returns a config whose calls go to this server alone, and do not move other calls."
+  def only(config, server), do: Map.merge(config, new([server]))
+
+  @doc "Returns the endpoints that have no address."
+  def unresolved(config), do: Enum.filter(config.endpoints, &(of_endpoint(config, &1) == []))
+
+  @doc "Makes later calls begin with this server."
+  def prefer(config, server), do: :atomics.put(config.first, 1, hash(server))
+
+  @doc "Makes later calls begin with the server after this one, unless they have moved on already."
+  def avoid(config, server) do
+    with [^server, next | _] <- list(config), do: prefer(config, next)
+  end
+
+  defp hash(server), do: :erlang.phash2({server.url, server.address}, 2 ** 32) + 1
+
+  @doc "Starts to look up the host names, unless that was done in the last `age` ms."
+  def refresh(config, age) do
+    {last, now} = {:atomics.get(config.looked_up, 1), System.monotonic_time(:millisecond)}
+    names = for %{address: nil, name: name} <- config.endpoints, uniq: true, do: name
+
+    if names != [] and now - last >= age and
+         :atomics.compare_exchange(config.looked_up, 1, last, now) == :ok do
+      for name <- names, family <- @families, do: spawn(fn -> look_up(name, family) end)
+    end
+  end
+
+  # Sorted, because each change of a persistent term makes all processes scan their heaps.
+  defp look_up(name, family) do
+    lookup =
+      case :inet.getaddrs(name, family, @lookup_timeout) do
+        {:ok, addresses} -> {:ok, addresses |> Enum.uniq() |> Enum.sort()}
+        {:error, _} -> {:error, elem(last_lookup(name, family), 1)}
+      end
+
+    :persistent_term.put({__MODULE__, name, family}, lookup)
+  end
+
+  @doc "Names a server in a message."
+  def describe(%{name: nil} = server), do: server.url
+  def describe(server), do: "#{server.url} (#{:inet.ntoa(server.address)})"
+end

@@ -1,0 +1,120 @@
+defmodule NetworkTest do
+  use Case, async: true
+
+  # Servers without credentials refuse host names that they do not know, but not `*.localhost`.
+  defp host(addresses) do
+    host = ~c"registry-#{System.unique_integer([:positive])}.localhost"
+    Enum.each(addresses, &:inet_db.add_host(&1, [host]))
+    on_exit(fn -> Enum.each(addresses, &:inet_db.del_host/1) end)
+    host
+  end
+
+  defp listen(ip, port, options \\ []) do
+    {:ok, listener} = :gen_tcp.listen(port, [:binary, active: false, ip: ip] ++ options)
+    listener
+  end
+
+  # The kernel drops packets to a port whose backlog is full.
+  defp drop_packets(ip, port) do
+    listen(ip, port, backlog: 0)
+    until(fn -> :gen_tcp.connect(ip, port, [], 100) == {:error, :timeout} end)
+  end
+
+  defp answer_503(listener) do
+    with {:ok, socket} <- :gen_tcp.accept(listener) do
+      :gen_tcp.recv(socket, 0)
+      :gen_tcp.send(socket, "HTTP/1.1 503 No\r\n\r\n<html>")
+      :gen_tcp.close(socket)
+      answer_503(listener)
+    end
+  end
+
+  test "calls and watches find the one address of a name that works", %{name: name} do
+    port = Cluster.free_port()
+    [silent, frozen, failing, refusing] = bad = for last <- 1..4, do: {127, 0, 1, last}
+    drop_packets(silent, port)
+    listen(frozen, port, backlog: 100)
+    listener = listen(failing, port)
+    spawn_link(fn -> answer_503(listener) end)
+    assert :gen_tcp.connect(refusing, port, []) == {:error, :econnrefused}
+    # IPv6 is asked last. Without it, the order is random.
+    good = if Wire.has_ipv6?(), do: {0, 0, 0, 0, 0, 0, 0, 1}, else: {127, 0, 1, 5}
+    Wire.start_link(Cluster.port(1), ip: good, port: port)
+    endpoints = ["#{host([good | bad])}:#{port}"]
+
+    watched = {client(:cp, endpoints: endpoints, timeout: 5_000), name}
+    {:ok, _} = Quorate.watch(:owner, watched)
+    key = {client(:cp, endpoints: endpoints, timeout: 5_000, ttl: 10_000), name}
+    assert Quorate.owner(key) == nil
+    assert_receive {:quorate, :owner, _, nil}, 10_000
+    {:ok, pid} = Holder.start(key)
+    assert_receive {:quorate, :owner, _, ^pid}, 10_000
+  end
+
+  test "a name is looked up again, and a holder moves to its new address", %{name: name} do
+    {port, old, new} = {Cluster.free_port(), {127, 0, 2, 1}, {127, 0, 2, 2}}
+    wire = Wire.start_link(Cluster.port(1), ip: old, port: port)
+    Wire.start_link(Cluster.port(2), ip: new, port: port)
+    host = host([old])
+    key = {client(:cp, endpoints: ["#{host}:#{port}"]), name}
+    {:ok, pid} = Holder.start(key)
+    monitor = Process.monitor(pid)
+    :inet_db.add_host(new, [host])
+    :inet_db.del_host(old)
+    Wire.cut(wire)
+    refute_receive {:DOWN, ^monitor, _, _, _}, 4_500
+    assert Quorate.owner(key) == pid
+  end
+
+  test "a name without an address is reported", %{name: name} do
+    key = {client(:cp, endpoints: ["nowhere.invalid:7401"], timeout: 200), name}
+    assert {:quorate, :unavailable, why} = catch_exit(Quorate.owner(key))
+    assert why == "http://nowhere.invalid:7401: found no address for nowhere.invalid"
+  end
+
+  @nginx System.find_executable("nginx") || System.find_executable("/usr/sbin/nginx")
+  @tag skip: @nginx == nil && "nginx is not installed"
+  test "a watch works through a default nginx", %{name: name} do
+    {dir, port} = {Server.directory(), Cluster.free_port()}
+    paths = for kind <- ~w(client_body proxy fastcgi uwsgi scgi), do: "#{kind}_temp_path #{kind};"
+
+    File.write!(Path.join(dir, "nginx.conf"), """
+    daemon off; master_process off; pid pid; events {}
+    http {
+      access_log off; #{paths}
+      server { listen 127.0.0.1:#{port}; location / { proxy_pass #{Cluster.url(1)}; } }
+    }
+    """)
+
+    Server.shell("#{@nginx} -p . -e log -c nginx.conf & read _; kill $!", dir)
+    until(fn -> Server.listens?(port) end)
+    {url, _} = Wire.start_link(port, report_to: self())
+    key = {client(:cp, endpoints: [url]), name}
+    {:ok, _} = Quorate.watch(:owner, key)
+    assert_receive {:quorate, :owner, _, nil}, 30_000
+    assert_receive {:request, "GET /v1/cp/watch" <> _}, 30_000
+    {:ok, pid} = Holder.start(key)
+    assert_receive {:quorate, :owner, _, ^pid}, 30_000
+    # The stream has brought the change, and not a new attempt to open it.
+    refute_receive {:request, "GET /v1/cp/watch" <> _}
+  end
+
+  test "a watcher is right after the cluster was built anew" do
+    port = Cluster.free_port()
+    server = Server.start(port)
+    for at <- 1..3, do: Server.quorate(port, ["join", "web", "old#{at}"])
+    {:ok, _} = Quorate.watch(:members, {client(:cp, endpoints: [Server.url(port)]), "web"})
+    assert_receive {:quorate, :members, _, [_, _, _]}, 30_000
+    Port.close(server)
+    until(fn -> not Server.listens?(port) end)
+    Server.start(port)
+    Server.quorate(port, ["join", "web", "new"])
+    assert_receive {:quorate, :members, _, [{"new", _}]}, 30_000
+  end
+
+  test "a watch ends with the process that has started it", %{name: name} do
+    key = {client(:cp), name}
+    {:ok, watcher} = Task.await(Task.async(fn -> Quorate.watch(:owner, key) end))
+    await_end(watcher)
+  end
+end
