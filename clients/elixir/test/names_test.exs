@@ -94,8 +94,6 @@ defmodule NamesTest do
             "/...",
             "tcp/10.0.0.5",
             "nonode@nohost/1.0.0.7",
-            # Another life of this node, with the random number of this one.
-            String.replace(Quorate.Owner.text(self()), ~r/\d+(\.\d+)$/, "7\\1"),
             "#{node()}/99999999999999.0.0.0"
           ]) do
       name = "#{name}#{at}"

@@ -38,7 +38,7 @@ defmodule Quorate.Owner do
       _ -> text
     end
   rescue
-    # An unknown node, numbers that no pid has, or a pid from before this node's last start.
+    # An unknown node, or numbers that no pid has.
     ArgumentError -> text
   end
 

@@ -25,6 +25,7 @@ defmodule Quorate.Singleton do
   # Another look, in case a server did not say that the name is free.
   @look_again 30_000
   @retry 1_000
+  @shutdown_timeout 5_000
 
   @doc false
   def child_spec(options) do
@@ -77,6 +78,11 @@ defmodule Quorate.Singleton do
     :exit, reason -> failed(reason, state)
   end
 
+  defp start_again(state) do
+    owner = if state.owner != state.pid, do: state.owner
+    start(%{state | pid: nil, guard: nil, owner: owner})
+  end
+
   defp started(%{pid: pid} = state, module) do
     {config, _, text} = Quorate.split(state.name)
     unnamed = "#{inspect(module)} has to pass its option :name on to GenServer.start_link/3"
@@ -117,24 +123,22 @@ defmodule Quorate.Singleton do
   @impl true
   def handle_info({:EXIT, pid, reason}, %{pid: pid, guard: guard} = state) do
     guard_reason = guard && receive(do: ({:DOWN, ^guard, _, _, reason} -> reason))
-    state = %{state | pid: nil, guard: nil}
 
     if guard_reason == :name_lost or match?({:quorate, :name_lost, _, _}, reason),
-      do: start(state),
-      else: {:stop, reason, state}
+      do: start_again(state),
+      else: {:stop, reason, %{state | pid: nil}}
   end
 
   def handle_info({:DOWN, guard, _, _, reason}, %{guard: guard, pid: pid} = state) do
     cond do
       reason == :name_lost ->
-        start(%{state | pid: nil, guard: nil})
+        start_again(state)
 
       # Somebody has called `Quorate.unregister_name/1`. The child must not run without the name.
       Process.alive?(pid) ->
         {config, name, _} = Quorate.split(state.name)
-        child = %{pid: pid, keeper: Process.whereis(config.name), ttl: config.ttl}
-        Guard.stop_tree(child, {:quorate, :name_lost, name, nil}, Guard.time_to_stop(config))
-        start(%{state | pid: nil, guard: nil})
+        stop_child(state, {:quorate, :name_lost, name, nil}, Guard.time_to_stop(config))
+        start_again(state)
 
       true ->
         {:noreply, %{state | guard: nil}}
@@ -161,13 +165,11 @@ defmodule Quorate.Singleton do
   @impl true
   def terminate(_, %{pid: nil}), do: :ok
 
-  def terminate(_, %{pid: pid}) do
-    Process.exit(pid, :shutdown)
+  def terminate(_, state), do: stop_child(state, :shutdown, @shutdown_timeout)
 
-    receive do
-      {:EXIT, ^pid, _} -> :ok
-    after
-      5_000 -> Process.exit(pid, :kill)
-    end
+  defp stop_child(state, reason, time) do
+    {config, _, _} = Quorate.split(state.name)
+    child = %{pid: state.pid, keeper: Process.whereis(config.name), ttl: config.ttl}
+    Guard.stop_tree(child, reason, time)
   end
 end
