@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use clap::Args;
 use quorate_api::{Code, FailureReason, Mode, Token};
-use quorate_client::{Builder, Cause, Client, Error};
+use quorate_client::{Builder, Cause, Causes, Client, Error};
 use quorate_server::number;
 
 use super::Exit;
@@ -163,28 +163,45 @@ pub(super) fn report(error: &Error) -> Exit {
 /// Prints an error as [`report`] does. `without_majority` is what the user can do if no server
 /// reaches a majority.
 pub(super) fn report_with(error: &Error, without_majority: &str) -> Exit {
+    let (text, exit) = explain(error, without_majority);
+    eprintln!("quorate: {text}");
+    exit
+}
+
+/// Returns the text and the exit code of [`report_with`].
+pub(super) fn explain(error: &Error, without_majority: &str) -> (String, Exit) {
     let (what, causes, exit) = match error {
         Error::NotApplied(causes) => ("not applied", causes, Exit::NotDone),
         Error::Unanswered(causes) => ("no answer", causes, Exit::NotDone),
         Error::Unknown(causes) => ("unknown, perhaps applied", causes, Exit::Unknown),
-        Error::Refused(_) | Error::Invalid(_) => {
-            eprintln!("quorate: {error}");
-            return if error.refusal().is_some() { Exit::No } else { Exit::Usage };
-        }
+        Error::Refused(_) => return (error.to_string(), Exit::No),
+        Error::Invalid(_) => return (error.to_string(), Exit::Usage),
     };
     let advice = match exit {
         Exit::Unknown => "check whether it was applied before you repeat it",
         _ => advice(causes.first(), without_majority),
     };
-    for (index, (server, cause)) in causes.by_server().iter().enumerate() {
-        let cause = cause.to_string();
-        match (index, advice) {
-            (0, "") => eprintln!("quorate: {what}: {server}: {cause}"),
-            (0, _) => eprintln!("quorate: {what}: {server}: {}; {advice}", cause.trim_end_matches('.')),
-            _ => eprintln!("  {server}: {cause}"),
+    (format!("{what}: {}", by_server(causes, advice)), exit)
+}
+
+/// Says why a call has failed that this program repeats by itself.
+pub(super) fn explain_wait(error: &Error) -> String {
+    match error {
+        Error::NotApplied(causes) | Error::Unanswered(causes) | Error::Unknown(causes) => {
+            by_server(causes, advice(causes.first(), ""))
         }
+        Error::Refused(_) | Error::Invalid(_) => error.to_string(),
     }
-    exit
+}
+
+/// Returns a line for each server, with the advice in the first one.
+fn by_server(causes: &Causes, advice: &str) -> String {
+    let lines = causes.by_server().iter().enumerate().map(|(index, (server, cause))| match (index, advice) {
+        (0, "") => format!("{server}: {cause}"),
+        (0, _) => format!("{server}: {}; {advice}", cause.to_string().trim_end_matches('.')),
+        _ => format!("\n  {server}: {cause}"),
+    });
+    lines.collect()
 }
 
 /// Returns what the user can do, if the cause does not say so itself.

@@ -1,32 +1,36 @@
 //! `quorate lock`: runs a command while a name is held, and no longer.
 //!
-//! Without keep-alives, the command gets SIGTERM when a fifth of the ttl is left. It gets SIGKILL
-//! when the lease can no longer be relied on, before the registry gives the name to anybody else.
-//! Both signals also go to the processes that the command has started.
+//! Without keep-alives, the command and its descendants get SIGTERM when a fifth of the ttl is
+//! left. They get SIGKILL when the lease can no longer be relied on, before the registry gives the
+//! name to anybody else. The guard of [`program`] sends both. This file only moves its deadline.
 
-use std::process::ExitCode;
+#![deny(clippy::print_stderr, clippy::print_stdout)]
+
+use std::pin::pin;
+use std::process::{ExitCode, ExitStatus};
 use std::time::Duration;
 
 use clap::Args;
-use quorate_api::{Meta, Name, Owner, Refusal};
-use quorate_client::{Election, Error, HeldName, HeldNameLoss};
-use rustix::process::Signal;
-use tokio::sync::mpsc;
-use tokio::time::{sleep, timeout};
+use quorate_api::{Meta, Mode, Name, Owner, Refusal};
+use quorate_client::{BootInstant, Client, Election, Error, HeldName, LeaseLoss};
+use quorate_server::STDERR;
+use tokio::time::{MissedTickBehavior, interval};
 
 use super::Exit;
-use super::connect::{Connect, UsageError, report};
+use super::connect::{Connect, UsageError, explain, explain_wait};
 use super::hold::parse_ttl;
-use super::program::{self, ChildProgram};
+use super::program::{self, ChildProgram, Deadline, ProgramEnd, SignalRelay};
 
 /// The share of the ttl that is left for the command when it gets SIGTERM.
 const STOP_SHARE: u32 = 5;
+/// How often the guard gets the deadline within one ttl.
+const EXTENSIONS: u32 = 50;
 
 #[derive(Args, Debug)]
 #[command(
     after_help = "Exit codes: those of the command (128 + N if signal N ended it). If quorate itself fails, standard error has a \
     line that begins with \"quorate: \": 1 the name is taken (with --no-wait), 2 the name was lost and the command stopped, \
-    3 the name could not be registered, 64 usage, 126 the command cannot be run, 127 there is no such command."
+    3 the name could not be registered or the guard process failed, 64 usage, 126 the command cannot be run, 127 there is no such command."
 )]
 pub(super) struct LockArgs {
     name: Name,
@@ -54,36 +58,81 @@ pub(super) fn run(args: LockArgs) -> anyhow::Result<ExitCode> {
         Ok(client) => client,
         Err(UsageError(why)) => return Ok(super::usage(&why).into()),
     };
-    super::runtime()?.block_on(async {
-        let owner = args.owner.clone().unwrap_or_else(default_owner);
-        let election = Election::new(&client, &args.name, &owner)?.ttl(args.ttl).meta(args.meta.clone());
-        let mut signals = program::signals()?;
-        let held = tokio::select! {
-            held = hold(&election, args.no_wait) => held,
-            Some(signal) = signals.recv() => return Ok(program::signalled(signal)),
-        };
-        match held {
-            Ok(held) => run_command(held, &args, &mut signals).await,
-            Err(error) => {
-                if let Some(Refusal::NameTaken { current }) = error.refusal() {
-                    eprintln!("quorate: {} is {}'s, token {}", args.name, current.holder_text(), current.token);
-                    return Ok(Exit::No.into());
-                }
-                Ok(report(&error).into())
-            }
-        }
-    })
+    let mut signals = SignalRelay::start()?;
+    if args.connect.mode == Mode::Ap {
+        STDERR.line("warning: in ap two commands can hold a name at once, even without a partition; use --mode cp");
+    }
+    let runtime = super::runtime()?;
+    let ended = runtime.block_on(hold_and_run(&args, &client, &mut signals));
+    // Otherwise the runtime would wait for a DNS lookup that hangs.
+    runtime.shutdown_background();
+    Ok(ended?.map_or_else(ExitCode::from, program::exit_as))
 }
 
-async fn hold(election: &Election, no_wait: bool) -> Result<HeldName, Error> {
-    let error = match election.try_now().await {
-        Err(error) if !no_wait => error,
-        held => return held,
+/// Returns the status of the command, or this program's own exit code after it has said why.
+async fn hold_and_run(
+    args: &LockArgs,
+    client: &Client,
+    signals: &mut SignalRelay,
+) -> anyhow::Result<Result<ExitStatus, Exit>> {
+    let owner = args.owner.clone().unwrap_or_else(default_owner);
+    let election = Election::new(client, &args.name, &owner)?.ttl(args.ttl).meta(args.meta.clone());
+    let mut holding = pin!(hold(&election, args.no_wait));
+    let held = loop {
+        tokio::select! {
+            biased;
+            Some(signal) = signals.next() => signal.take_default_action(),
+            held = &mut holding => break held,
+        }
     };
-    if let Some(Refusal::NameTaken { current }) = error.refusal() {
-        eprintln!("waiting for {}, held by {}", election.name(), current.holder_text());
+    let held = match held {
+        Ok(held) => held,
+        Err(error) => {
+            let (why, exit) = match error.refusal() {
+                Some(Refusal::NameTaken { current }) => {
+                    (format!("{} is {}'s, token {}", args.name, current.holder_text(), current.token), Exit::No)
+                }
+                _ => explain(&error, ""),
+            };
+            STDERR.last_line(&format!("quorate: {why}"));
+            return Ok(Err(exit));
+        }
+    };
+    let (end, why) = run_command(&held, args, signals).await?;
+    if end.status().is_none() {
+        STDERR.last_line(&format!("quorate: {why}; the command was stopped"));
     }
-    election.campaign().await
+    // While a process of the command remains, others wait at least for the end of the lease.
+    if !end.has_survivors
+        && held.is_held()
+        && let Err(error) = held.resign().await
+        && end.status().is_some()
+    {
+        STDERR.last_line(&format!("quorate: the name was not given up and will end with its lease: {error}"));
+    }
+    Ok(end.status().ok_or(Exit::Unknown))
+}
+
+/// Gets the name. Says why it waits, once for each holder and once for each outage.
+async fn hold(election: &Election, no_wait: bool) -> Result<HeldName, Error> {
+    if no_wait {
+        return election.try_now().await;
+    }
+    let (name, mut reported) = (election.name(), None);
+    let report = |error: &Error| {
+        let holder = match error.refusal() {
+            Some(Refusal::NameTaken { current }) => Some(current.holder_text().to_owned()),
+            _ => None,
+        };
+        if reported.as_ref() != Some(&holder) {
+            STDERR.line(&match &holder {
+                Some(holder) => format!("waiting for {name}, held by {holder}"),
+                None => format!("waiting for {name}, which no server can grant now: {}", explain_wait(error)),
+            });
+            reported = Some(holder);
+        }
+    };
+    election.campaign_reporting(report).await
 }
 
 /// Returns the host and process id, which tell others where to find the holder.
@@ -93,91 +142,40 @@ fn default_owner() -> Owner {
     owner.parse().unwrap_or_else(|_| std::process::id().to_string().parse().expect("digits make an owner"))
 }
 
-/// Runs the command to its end, or stops it before somebody else can have the name.
+/// Runs the command until it and its descendants have ended. Also returns why the guard has stopped
+/// them, in case it has.
 async fn run_command(
-    held: HeldName,
+    held: &HeldName,
     args: &LockArgs,
-    signals: &mut mpsc::Receiver<Signal>,
-) -> anyhow::Result<ExitCode> {
+    signals: &mut SignalRelay,
+) -> anyhow::Result<(ProgramEnd, String)> {
     let token = ("QUORATE_FENCING_TOKEN", held.token().to_string());
-    let mut program = match ChildProgram::start(&args.command, Some(token)) {
-        Ok(program) => program,
-        Err(code) => {
-            // Others need not wait for the name. If this fails, it ends with its lease.
-            let _ = held.resign().await;
-            return Ok(code);
-        }
-    };
-    let stop_time = held.lease().ttl() / STOP_SHARE;
-    let why = loop {
-        tokio::select! {
-            code = program.ended() => return finish(held, &program, code?).await,
-            Some(signal) = signals.recv() => program.signal(signal),
-            () = until_left(&held, stop_time) => break None,
-            lost = held.lost() => break Some(lost),
-        }
-    };
-    stop(held, &mut program, stop_time, why).await
-}
-
-/// Waits until the name can be relied on for no more than this time.
-async fn until_left(held: &HeldName, stop_time: Duration) {
+    let mut program = ChildProgram::start(&args.command, Some(token), Some(deadline(held)), signals).await?;
+    let mut extensions = interval(held.lease().ttl() / EXTENSIONS);
+    extensions.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let (mut lost, mut why) = (pin!(held.lost()), None);
     loop {
-        let left = held.remaining();
-        if left <= stop_time {
-            return;
-        }
-        // In short steps, because timers stand still while the machine sleeps.
-        sleep((left - stop_time).min(Duration::from_secs(1))).await;
-    }
-}
-
-/// Asks the command to end, and kills it when no time is left.
-async fn stop(
-    held: HeldName,
-    program: &mut ChildProgram,
-    stop_time: Duration,
-    why: Option<HeldNameLoss>,
-) -> anyhow::Result<ExitCode> {
-    match &why {
-        Some(why) => eprintln!("quorate: {why}; the command is stopped"),
-        None => {
-            eprintln!(
-                "quorate: the lease could not be renewed; the command is stopped before somebody else can have the name"
-            )
-        }
-    }
-    program.signal(Signal::TERM);
-    let time_is_up = async {
-        match why {
-            // Somebody else has the name already, so the command only needs time to end well.
-            Some(HeldNameLoss::Taken(_)) => sleep(stop_time).await,
-            Some(HeldNameLoss::Lease(_)) => {}
-            // A later keep-alive does not save the command: it already got SIGTERM.
-            None => {
-                let _ = timeout(stop_time, held.lost()).await;
+        tokio::select! {
+            end = program.ended() => {
+                let why = why.unwrap_or_else(|| LeaseLoss::Unrenewed.to_string());
+                return Ok((end?, why));
+            }
+            Some(signal) = signals.next() => program.signal(signal),
+            // A lost lease has no time left, which would take away the command's time to end well.
+            _ = extensions.tick(), if why.is_none() => if held.is_held() {
+                program.extend(deadline(held));
+            },
+            loss = &mut lost, if why.is_none() => {
+                program.stop();
+                why = Some(loss.to_string());
             }
         }
-    };
-    tokio::select! {
-        _ = program.ended() => {}
-        () = time_is_up => {}
     }
-    // The first process may have ended before the others of its group.
-    program.signal(Signal::KILL);
-    program.ended().await?;
-    if held.is_held() {
-        // Others need not wait for the name. If this fails, it ends with its lease.
-        let _ = held.resign().await;
-    }
-    Ok(Exit::Unknown.into())
 }
 
-async fn finish(held: HeldName, program: &ChildProgram, code: ExitCode) -> anyhow::Result<ExitCode> {
-    // Processes that the command has left behind must not continue without the name.
-    program.signal(Signal::KILL);
-    if let Err(error) = held.resign().await {
-        eprintln!("quorate: the name was not given up and will end with its lease: {error}");
-    }
-    Ok(code)
+fn deadline(held: &HeldName) -> Deadline {
+    // The clock is read first, so a pause between the two readings only makes the deadline earlier.
+    let now = BootInstant::now();
+    let left = held.remaining();
+    Deadline { terminate_at: now.plus(left.saturating_sub(held.lease().ttl() / STOP_SHARE)), kill_at: now.plus(left) }
 }

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use quorate_server::LogFormat;
+use quorate_server::{LogFormat, STDERR};
 use tracing::field::{Field, Visit};
 use tracing::{Event, Level, Metadata, Subscriber, error, info, warn};
 use tracing_subscriber::filter::FilterExt;
@@ -35,7 +35,7 @@ const SUMMARY: &str = "quorate::repeated";
 /// Starts logging. Without `RUST_LOG` a node logs events, and other commands log warnings.
 pub fn start(node: Option<LogFormat>) {
     let wanted = |usual| EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new(usual));
-    let lines = fmt::layer().with_writer(std::io::stderr).with_ansi(false);
+    let lines = fmt::layer().with_writer(|| &STDERR).with_ansi(false);
     let Some(format) = node else {
         return tracing_subscriber::registry().with(lines.with_filter(wanted(WARNINGS))).init();
     };

@@ -36,9 +36,11 @@ mod watch;
 
 use std::io::Write;
 use std::process::ExitCode;
+use std::time::Duration;
 
 use clap::{Args, CommandFactory, FromArgMatches, Parser, Subcommand};
 use clap_complete::Shell;
+use quorate_server::{LogQueue, STDERR, STDOUT};
 
 /// The exit codes of all commands.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -148,6 +150,13 @@ fn command_line() -> clap::Command {
 
 /// Runs the command line of this process.
 pub fn main() -> ExitCode {
+    if let Some(code) = program::run_helper() {
+        return code;
+    }
+    // First of all, because parsing takes time.
+    if std::env::args_os().nth(1).is_some_and(|command| command == "serve") {
+        serve::ignore_sighup();
+    }
     let parsed = command_line().try_get_matches().and_then(|matches| Cli::from_arg_matches(&matches));
     let cli = match parsed {
         Ok(cli) => cli,
@@ -164,7 +173,22 @@ pub fn main() -> ExitCode {
         Command::Serve(args) => Some(args.log_format),
         _ => None,
     });
-    let done = match cli.command {
+    // A supervisor waits for the end of these commands, also when the reader of their log is stuck.
+    let timeout = match cli.command {
+        Command::Serve(_) | Command::Lock(_) | Command::Run(_) => LogQueue::EXIT_TIMEOUT,
+        _ => Duration::MAX,
+    };
+    let code = run_command(cli.command).unwrap_or_else(|e| {
+        STDERR.last_line(&format!("quorate: {}", in_one_line(&e)));
+        Exit::NotDone.into()
+    });
+    STDOUT.flush(timeout);
+    STDERR.flush(timeout);
+    code
+}
+
+fn run_command(command: Command) -> anyhow::Result<ExitCode> {
+    let done = match command {
         Command::Serve(args) => serve::run(*args),
         Command::Health(args) => health::run(args),
         Command::Dev(args) => dev::run(args),
@@ -179,25 +203,15 @@ pub fn main() -> ExitCode {
         Command::Conflicts(args) => conflicts::run(args),
         Command::Cluster(args) => cluster::run(args),
         Command::Completions(args) => Ok(print_completions(&args)),
-        Command::Lock(args) => match lock::run(args) {
-            Ok(code) => return code,
-            Err(error) => Err(error),
-        },
-        Command::Run(args) => match run::run(args) {
-            Ok(code) => return code,
-            Err(error) => Err(error),
-        },
+        Command::Lock(args) => return lock::run(args),
+        Command::Run(args) => return run::run(args),
         Command::Credential(command) => Ok(credential::run(command)),
         Command::Backup(args) => backup::backup(args),
         Command::Restore(args) => backup::run_restore(args),
         #[cfg(feature = "referee")]
         Command::Referee(command) => referee::run(command),
     };
-    let exit = done.unwrap_or_else(|e| {
-        eprintln!("quorate: {}", in_one_line(&e));
-        Exit::NotDone
-    });
-    exit.into()
+    done.map(ExitCode::from)
 }
 
 /// Joins an error and its causes, without causes that the error itself repeats.
@@ -211,7 +225,7 @@ fn in_one_line(error: &anyhow::Error) -> String {
 
 /// Prints what is wrong with the arguments.
 fn usage(why: &str) -> Exit {
-    eprintln!("quorate: {why}");
+    STDERR.last_line(&format!("quorate: {why}"));
     Exit::Usage
 }
 

@@ -3,24 +3,28 @@
 //! It leaves before it is asked to end, so that no client is sent to a server that is stopping. The
 //! registry is never a reason to stop it.
 
+#![deny(clippy::print_stderr, clippy::print_stdout)]
+
+use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::future::pending;
 use std::pin::pin;
 use std::process::ExitCode;
 use std::time::Duration;
 
+use anyhow::Context;
 use clap::Args;
 use hyper::Uri;
 use jiff::SignedDuration;
 use quorate_api::{Group, Member, Meta};
 use quorate_client::{Access, Caller, Client};
-use rustix::process::Signal;
+use quorate_server::STDERR;
 use tokio::sync::Notify;
 use tokio::time::sleep;
 
 use super::connect::{self, Connect, UsageError};
 use super::hold::parse_ttl;
-use super::program::{self, ChildProgram};
+use super::program::{self, ChildProgram, SignalRelay};
 
 /// The number of failed checks in a row that takes the program out of its group.
 const FAILURES_MAX: u32 = 3;
@@ -31,8 +35,8 @@ const RETRY: Duration = Duration::from_secs(1);
 
 #[derive(Args, Debug)]
 #[command(
-    after_help = "Exit codes: those of the command (128 + N if signal N ended it), 64 usage, 126 the command cannot be run, \
-    127 there is no such command."
+    after_help = "Exit codes: those of the command (128 + N if signal N ended it), 3 the guard process failed, 64 usage, \
+    126 the command cannot be run, 127 there is no such command."
 )]
 pub struct RunArgs {
     /// The group to join
@@ -66,12 +70,10 @@ pub fn run(args: RunArgs) -> anyhow::Result<ExitCode> {
         Ok(client) => client,
         Err(UsageError(why)) => return Ok(super::usage(&why).into()),
     };
-    super::runtime()?.block_on(async {
-        let mut signals = program::signals()?;
-        let mut program = match ChildProgram::start(&args.command, None) {
-            Ok(program) => program,
-            Err(code) => return Ok(code),
-        };
+    let mut signals = SignalRelay::start()?;
+    let runtime = super::runtime()?;
+    let end = runtime.block_on(async {
+        let mut program = ChildProgram::start(&args.command, None, None, &signals).await?;
         let stop = Notify::new();
         let mut membership = pin!(args.keep_membership(&client, &stop));
         let mut is_over = false;
@@ -79,15 +81,15 @@ pub fn run(args: RunArgs) -> anyhow::Result<ExitCode> {
         let mut held_back = None;
         loop {
             tokio::select! {
-                code = program.ended() => {
+                end = program.ended() => {
                     stop.notify_one();
                     if !is_over {
                         membership.await;
                     }
-                    return Ok(code?);
+                    return end;
                 }
-                Some(signal) = signals.recv() => match signal {
-                    Signal::INT | Signal::TERM | Signal::QUIT if !is_over && held_back.is_none() => {
+                Some(signal) = signals.next() => match signal {
+                    signal if signal.asks_to_end() && !is_over && held_back.is_none() => {
                         held_back = Some(signal);
                         stop.notify_one();
                     }
@@ -100,7 +102,10 @@ pub fn run(args: RunArgs) -> anyhow::Result<ExitCode> {
                 }
             }
         }
-    })
+    });
+    // Otherwise the runtime would wait for a DNS lookup that hangs.
+    runtime.shutdown_background();
+    Ok(program::exit_as(end?.status().context("the guard process has stopped the program")?))
 }
 
 /// Why a program is to be no member any more, or is none.
@@ -130,8 +135,10 @@ impl RunArgs {
                 Ok(held) => held,
                 Err(error) => {
                     if !is_reported {
-                        connect::report(&error);
-                        eprintln!("quorate: the program goes on, and {member} joins {group} as soon as it can");
+                        STDERR.line(&format!("quorate: {}", connect::explain_wait(&error)));
+                        STDERR.line(&format!(
+                            "quorate: the program goes on, and {member} joins {group} as soon as it can"
+                        ));
                         is_reported = true;
                     }
                     tokio::select! {
@@ -140,7 +147,7 @@ impl RunArgs {
                     }
                 }
             };
-            eprintln!("quorate: {member} has joined {group}");
+            STDERR.line(&format!("quorate: {member} has joined {group}"));
             is_reported = false;
             let reason = tokio::select! {
                 () = stop.notified() => LeaveReason::Stop,
@@ -150,15 +157,17 @@ impl RunArgs {
             };
             match &reason {
                 LeaveReason::Stop => {}
-                LeaveReason::Unhealthy(why) => eprintln!("quorate: {member} leaves {group}: {why}"),
+                LeaveReason::Unhealthy(why) => STDERR.line(&format!("quorate: {member} leaves {group}: {why}")),
                 LeaveReason::Lost(why) => {
-                    eprintln!("quorate: {why}; the program goes on, and {member} joins {group} again");
+                    STDERR.line(&format!("quorate: {why}; the program goes on, and {member} joins {group} again"));
                     is_reported = true;
                     continue;
                 }
             }
             if let Err(error) = held.leave().await {
-                eprintln!("quorate: {member} could not leave {group}, and is a member for up to {ttl:?}: {error}");
+                STDERR.line(&format!(
+                    "quorate: {member} could not leave {group}, and is a member for up to {ttl:?}: {error}"
+                ));
             }
             if let LeaveReason::Stop = reason {
                 return;
@@ -166,10 +175,14 @@ impl RunArgs {
         }
     }
 
-    /// Returns when a check succeeds.
+    /// Returns when a check succeeds. Says why it waits, once for each reason.
     async fn healthy(&self) {
         let Some(check) = &self.check else { return };
-        while check.carry_out(self.check_period).await.is_err() {
+        let mut reported = BTreeSet::new();
+        while let Err(why) = check.carry_out(self.check_period).await {
+            if reported.insert(why.clone()) {
+                STDERR.line(&format!("quorate: {} joins {} once its check succeeds: {why}", self.member, self.group));
+            }
             sleep(self.check_period.min(JOINING_PERIOD)).await;
         }
     }
@@ -226,9 +239,9 @@ impl HealthCheck {
         let Self { server, path, access } = self;
         // A new connection each time: a program that takes no more is not healthy.
         let caller = Caller::with_access(server, access).map_err(|why| why.to_string())?;
-        match caller.get(path, timeout).await {
-            Ok((200..400, _)) => Ok(()),
-            Ok((status, _)) => Err(format!("{server}{path} answers {status}")),
+        match caller.status(path, timeout).await {
+            Ok(200..400) => Ok(()),
+            Ok(status) => Err(format!("{server}{path} answers {status}")),
             Err(why) => Err(format!("{server}{path}: {why}")),
         }
     }

@@ -1,11 +1,15 @@
 //! `quorate serve`: runs one node, and lets it join its cluster.
 
+#![deny(clippy::print_stderr, clippy::print_stdout)]
+
 use std::time::Duration;
 
 use anyhow::{Context, bail};
 use quorate_api::{ClusterStatus, NodeId};
 use quorate_client::{Builder, Call, Cause, Client, Error};
-use quorate_server::{ClusterToJoin, Config, JoinArgs, RunningNode, ServeArgs, end_process_on_panic, identity};
+use quorate_server::{
+    ClusterToJoin, Config, JoinArgs, RunningNode, STDERR, STDOUT, ServeArgs, end_process_on_panic, identity,
+};
 use tokio::io::AsyncReadExt;
 use tokio::time::{Instant, sleep};
 
@@ -18,6 +22,12 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 const LOG_AFTER: Duration = Duration::from_secs(5);
 /// The pause after a call that failed.
 const RETRY_PAUSE: Duration = Duration::from_millis(300);
+
+/// Keeps SIGHUP from ending this process. A node that has files to read again listens for it later.
+pub(super) fn ignore_sighup() {
+    // SAFETY: no handler is installed.
+    unsafe { libc::signal(libc::SIGHUP, libc::SIG_IGN) };
+}
 
 /// Runs a node until SIGINT or SIGTERM, or until it was removed from its cluster.
 pub(super) fn run(args: ServeArgs) -> anyhow::Result<Exit> {
@@ -40,7 +50,7 @@ pub(super) fn run(args: ServeArgs) -> anyhow::Result<Exit> {
             None => {}
         }
         for warning in config.security.warnings(config.http, config.peer) {
-            eprintln!("warning: {warning}");
+            STDERR.line(&format!("warning: {warning}"));
         }
         // This may take long, because a cluster is founded once all its nodes were started.
         let node = tokio::select! {
@@ -49,15 +59,15 @@ pub(super) fn run(args: ServeArgs) -> anyhow::Result<Exit> {
             () = stop_signal() => return Ok(Exit::Yes),
             () = stdin_ended(), if exit_with_stdin => return Ok(Exit::Yes),
         };
-        println!("{}", node.greeting());
+        STDOUT.line(&node.greeting());
         match &entry {
             Some(_) if !node.is_joining() => {
-                println!("note: this node is in its cluster already: --join is ignored")
+                STDOUT.line("note: this node is in its cluster already: --join is ignored")
             }
-            None if node.is_joining() => println!(
+            None if node.is_joining() => STDOUT.line(&format!(
                 "note: node {} has not joined its cluster yet: start it with --join and the URL of a node that serves",
                 node.id()
-            ),
+            )),
             Some(_) | None => {}
         }
         let joining = async {
@@ -148,7 +158,8 @@ impl ClusterEntry {
             repeat(async || client.call(Call::promote_node(id)).await.map(|_| ())).await?;
         }
         node.become_member().await.map_err(anyhow::Error::msg)?;
-        println!("node {id} has joined the cluster as a {}", if self.is_voter { "voter" } else { "learner" });
+        let role = if self.is_voter { "voter" } else { "learner" };
+        STDOUT.line(&format!("node {id} has joined the cluster as a {role}"));
         Ok(())
     }
 

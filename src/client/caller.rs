@@ -108,6 +108,14 @@ impl Caller {
         Ok((response.status, response.body))
     }
 
+    /// Gets a path as it is, over a new connection. Returns the status, and reads no body.
+    pub async fn status(&self, path: &str, timeout: Duration) -> Result<u16, Cause> {
+        let deadline = Instant::now() + timeout;
+        let request = self.http(PreparedRequest::get(path.to_owned())).map_err(Cause::from_command_error)?;
+        let status = async { self.connect(deadline).await?.status(request).await };
+        timeout_at(deadline, status).await.unwrap_or(Err(Cause::TimedOut))
+    }
+
     /// Posts JSON to a server of another API. Returns the status and the body.
     pub async fn post(
         &self,

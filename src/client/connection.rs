@@ -107,6 +107,13 @@ impl Connection {
         result
     }
 
+    /// Sends one request, and closes the connection as soon as the status is known.
+    pub async fn status(mut self, request: Request<Full<Bytes>>) -> Result<u16, Cause> {
+        let sending = self.sender.try_send_request(request);
+        let head = async { sending.await.map_err(|error| cause(error.error())) };
+        Ok(drive(&mut self.driver, &mut false, head, |cause| cause).await?.status().as_u16())
+    }
+
     /// Sends one request whose response may be a stream.
     pub async fn start(mut self, request: Request<Full<Bytes>>) -> Result<ResponseStart, Cause> {
         let sending = self.sender.try_send_request(request);

@@ -103,32 +103,43 @@ impl Election {
     /// Waits until this candidate has the name, also while no server can be reached. Fails only if
     /// waiting cannot help.
     pub async fn campaign(&self) -> Result<HeldName, Error> {
+        self.campaign_reporting(|_| {}).await
+    }
+
+    /// Campaigns, and calls `on_wait` with the reason before each wait: the name is taken, or no
+    /// server can grant it.
+    pub async fn campaign_reporting(&self, mut on_wait: impl FnMut(&Error)) -> Result<HeldName, Error> {
         loop {
             match self.client.lease(self.ttl).await {
                 // Without a grant the lease was lost, and the next one is a new candidate.
                 Ok(lease) => {
-                    if let Some(granted) = self.campaign_with(&lease).await? {
+                    if let Some(granted) = self.campaign_with(&lease, &mut on_wait).await? {
                         return Ok(self.held(lease, granted));
                     }
                 }
-                Err(error) => pause_after(error).await?,
+                Err(error) => pause_after(error, &mut on_wait).await?,
             }
         }
     }
 
-    async fn campaign_with(&self, lease: &Lease) -> Result<Option<GrantedEntry>, Error> {
+    async fn campaign_with(
+        &self,
+        lease: &Lease,
+        on_wait: &mut impl FnMut(&Error),
+    ) -> Result<Option<GrantedEntry>, Error> {
         while lease.is_held() {
             match self.register(lease).await {
                 Ok(granted) => return Ok(Some(granted)),
                 Err((error, revision)) => match (error.refusal(), revision) {
                     (Some(Refusal::NameTaken { .. }), Some(revision)) => {
+                        on_wait(&error);
                         tokio::select! {
                             waited = self.wait_until_free(revision) => waited?,
                             _ = lease.lost() => {}
                         }
                     }
                     (Some(Refusal::LeaseExpired | Refusal::LeaseUnknown), _) => return Ok(None),
-                    _ => pause_after(error).await?,
+                    _ => pause_after(error, on_wait).await?,
                 },
             }
         }
@@ -185,9 +196,10 @@ fn may_be_free(update: &WatchUpdate) -> bool {
 }
 
 /// Pauses before the next try, or returns an error that waiting cannot fix.
-async fn pause_after(error: Error) -> Result<(), Error> {
+async fn pause_after(error: Error, on_wait: &mut impl FnMut(&Error)) -> Result<(), Error> {
     match &error {
         Error::NotApplied(causes) | Error::Unknown(causes) if !matches!(causes.first(), Cause::Rejected { .. }) => {
+            on_wait(&error);
             sleep(RETRY_PAUSE.mul_f64(rand::random_range(0.5..1.5))).await;
             Ok(())
         }

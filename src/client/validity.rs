@@ -7,6 +7,7 @@
 use std::time::Duration;
 
 use rustix::time::{ClockId, clock_gettime};
+use serde::{Deserialize, Serialize};
 
 /// The share of the ttl that a client does not use. Its clock may run a tenth slower than the
 /// server's.
@@ -20,8 +21,9 @@ const CLOCK: ClockId = ClockId::Boottime;
 #[cfg(not(any(target_os = "linux", target_os = "android")))]
 const CLOCK: ClockId = ClockId::Monotonic;
 
-/// An instant of a clock that also runs while the machine sleeps, and never goes back.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+/// An instant of a clock that also runs while the machine sleeps, and never goes back. All
+/// processes of a machine share the clock.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct BootInstant(Duration);
 
 impl BootInstant {
@@ -33,6 +35,11 @@ impl BootInstant {
     /// Returns the time that has passed since an earlier instant.
     pub fn since(self, earlier: BootInstant) -> Duration {
         self.0.saturating_sub(earlier.0)
+    }
+
+    /// Returns the reading of the clock, as the system's timers take it.
+    pub fn since_boot(self) -> Duration {
+        self.0
     }
 
     pub fn plus(self, time: Duration) -> Self {

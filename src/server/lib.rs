@@ -24,12 +24,16 @@
 //! [`ServeArgs`] has all settings. [`restore`] makes the first node of a new cluster from a backup.
 //! To read the code, begin with `docs/architecture.md` in the repository.
 
+// These macros wait for the reader of the output. `log_queue` does not.
+#![cfg_attr(not(test), deny(clippy::print_stderr, clippy::print_stdout))]
+
 mod cluster;
 mod delivery;
 mod feed;
 mod gossip;
 mod http;
 mod live_page;
+mod log_queue;
 mod messages;
 mod metrics;
 mod net;
@@ -40,6 +44,7 @@ mod registry;
 mod service;
 
 pub use crate::http::message_body;
+pub use crate::log_queue::{LogQueue, STDERR, STDOUT};
 pub use crate::node::config::{ClusterToJoin, Config, ConflictPolicy, JoinArgs, LogFormat, ServeArgs};
 pub use crate::node::flags::number;
 pub use crate::node::identity::StoredIdentity;

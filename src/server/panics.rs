@@ -4,12 +4,15 @@
 //! restart it. So a panic ends the process, unless the work was for one caller or one peer, or the
 //! node can go on without its result.
 
+use std::backtrace::{Backtrace, BacktraceStatus};
 use std::future::Future;
 use std::panic::{self, AssertUnwindSafe};
-use std::process;
+use std::{process, thread};
+
+use crate::log_queue::{LogQueue, STDERR};
 
 /// The exit code of a node that cannot go on.
-pub const EXIT_FAILED: i32 = 3;
+const EXIT_FAILED: i32 = 3;
 
 tokio::task_local! {
     static CONTAINED: ();
@@ -33,19 +36,31 @@ pub fn catch<T>(work: impl FnOnce() -> T) -> Result<T, String> {
 
 /// Ends the process with one line at every panic from now on, except in [`contained`] work.
 pub fn end_process_on_panic() {
-    let usual = panic::take_hook();
-    panic::set_hook(Box::new(move |info| {
-        usual(info);
-        if CONTAINED.try_with(|()| ()).is_err() {
-            eprintln!("quorate: this is a bug, please report the lines above; this node stops, start it again");
-            process::exit(EXIT_FAILED);
+    // The usual hook would wait for the reader of standard error.
+    panic::set_hook(Box::new(|info| {
+        let mut report = format!("thread '{}' {info}", thread::current().name().unwrap_or("<unnamed>"));
+        let backtrace = Backtrace::capture();
+        if backtrace.status() == BacktraceStatus::Captured {
+            report += &format!("\n{backtrace}");
         }
+        if CONTAINED.try_with(|()| ()).is_ok() {
+            return STDERR.line(&report);
+        }
+        STDERR.last_line(&report);
+        end_process("this is a bug, please report the lines above; this node stops, start it again");
     }));
+}
+
+/// Ends the process with one line, also if nobody reads that line.
+pub fn end_process(why: &str) -> ! {
+    STDERR.last_line(&format!("quorate: {why}"));
+    STDERR.flush(LogQueue::EXIT_TIMEOUT);
+    process::exit(EXIT_FAILED)
 }
 
 #[cfg(test)]
 mod tests {
-    use std::process::{Command, Output};
+    use std::process::{Command, Output, Stdio};
 
     use super::*;
 
@@ -69,6 +84,22 @@ mod tests {
         assert_eq!(output.status.code(), Some(EXIT_FAILED));
         let said = String::from_utf8_lossy(&output.stderr);
         assert_eq!(said.lines().filter(|line| line.starts_with("quorate: ")).count(), 1, "{said}");
+    }
+
+    #[test]
+    fn a_panic_ends_the_process_although_nobody_reads_its_output() {
+        if std::env::var_os(CHILD).is_some() {
+            end_process_on_panic();
+            panic!("{}", "more than a pipe holds ".repeat(10_000));
+        }
+        let name = "panics::tests::a_panic_ends_the_process_although_nobody_reads_its_output";
+        let mut command = Command::new(std::env::current_exe().unwrap());
+        command.args(["--exact", name, "--nocapture"]).env(CHILD, "1").stdout(Stdio::null()).stderr(Stdio::piped());
+        let mut child = command.spawn().unwrap();
+        let _unread = child.stderr.take();
+        let (sender, ended) = std::sync::mpsc::channel();
+        thread::spawn(move || sender.send(child.wait().unwrap().code()));
+        assert_eq!(ended.recv_timeout(std::time::Duration::from_secs(40)), Ok(Some(EXIT_FAILED)));
     }
 
     #[tokio::test]

@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::io::{BufRead, BufReader};
+use std::os::unix::process::ExitStatusExt;
 use std::path::Path;
 use std::process::{Child, Command, Output, Stdio};
 use std::thread::sleep;
@@ -12,7 +13,7 @@ use test_support::{temporary, until};
 
 use super::nodes::{Nodes, QUORATE, free_port, http, stderr};
 
-fn lock(ports: &[u16], args: &[&str], script: &str) -> Command {
+pub fn lock(ports: &[u16], args: &[&str], script: &str) -> Command {
     let urls = ports.iter().map(|port| format!("http://127.0.0.1:{port}")).collect::<Vec<_>>();
     let mut command = Command::new(QUORATE);
     command.arg("lock").args(args).args(["--", "sh", "-c", script]);
@@ -29,7 +30,7 @@ fn has(file: &Path) -> bool {
     fs::metadata(file).is_ok_and(|data| data.len() > 0)
 }
 
-fn cut_off(nodes: &Nodes, at: usize) {
+pub fn cut_off(nodes: &Nodes, at: usize) {
     let peers = (0..nodes.ports.len()).filter(|peer| *peer != at);
     let peers =
         peers.map(|peer| format!("\"{}\":{{\"incoming\":{{\"drop\":true}},\"outgoing\":{{\"drop\":true}}}}", peer + 1));
@@ -97,7 +98,7 @@ fn the_exit_code_is_that_of_the_command_or_says_why_it_did_not_run() {
         (output.status.code().unwrap(), stderr(&output), String::from_utf8_lossy(&output.stdout).trim().to_owned())
     };
     assert_eq!(code(&[port], &["x"], "exit 7").0, 7);
-    assert_eq!(code(&[port], &["x"], "kill -9 $$").0, 137);
+    assert_eq!(lock(&[port], &["x"], "kill -9 $$").status().unwrap().signal(), Some(9));
     // The command gets the token of its grant, and the owner has the host and process id.
     let script = format!("echo $QUORATE_FENCING_TOKEN; {QUORATE} whereis x --json");
     let (ok, _, printed) = code(&[port], &["x", "--meta", "{\"why\":\"backup\"}"], &script);
@@ -107,6 +108,8 @@ fn the_exit_code_is_that_of_the_command_or_says_why_it_did_not_run() {
     assert_eq!(entry["token"], token);
     assert_eq!(entry["meta"]["why"], "backup");
     assert!(entry["owner"].as_str().unwrap().contains('/'));
+
+    assert!(code(&[port], &["x", "--mode", "ap"], "exit 0").1.starts_with("warning: in ap two commands"));
 
     let nowhere = [free_port()];
     let (not_done, why, _) = code(&nowhere, &["x", "--no-wait", "--timeout-ms", "500"], "exit 0");
@@ -141,6 +144,28 @@ fn the_exit_code_is_that_of_the_command_or_says_why_it_did_not_run() {
     assert_eq!(ended(holder).status.code(), Some(9));
     assert_eq!(ended(waiting).status.code(), Some(0));
     assert_eq!(code(&[port], &["x", "--no-wait"], "exit 0").0, 0);
+}
+
+#[test]
+fn a_lock_says_once_that_it_reaches_no_server_and_then_who_has_the_name() {
+    let (mut nodes, dir) = (Nodes::start(1, &[]), temporary());
+    let (port, log) = (nodes.http_port(0), dir.path().join("log"));
+    assert_eq!(http(port, "PUT", "/v1/cp/names/x", r#"{"owner":"me"}"#).unwrap().status, 201);
+    nodes.kill(0);
+    let mut command = lock(&[port], &["x", "--timeout-ms", "300"], "exit 0");
+    let waiting = command.stderr(fs::File::create(&log).unwrap()).spawn().unwrap();
+    until("it says why it waits", || has(&log));
+    // Time for more attempts.
+    sleep(Duration::from_secs(1));
+    nodes.restart(0);
+    let said = || fs::read_to_string(&log).unwrap();
+    until("it names the holder", || said().contains("held by me"));
+    let said = said();
+    let lines = said.lines().collect::<Vec<_>>();
+    assert!(lines[0].contains(&format!("{port}: no connection")) && lines[0].contains("check --endpoints"), "{said}");
+    assert_eq!(lines[1], "waiting for x, held by me");
+    until("the name is free", || http(port, "DELETE", "/v1/cp/names/x", "").unwrap().status != 503);
+    assert_eq!(ended(waiting).status.code(), Some(0));
 }
 
 #[cfg(target_os = "linux")]

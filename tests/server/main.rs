@@ -1,6 +1,10 @@
 //! End-to-end tests of the server: real processes, real sockets, a real disk.
 
+#[cfg(target_os = "linux")]
+mod as_if_alone;
 mod backup;
+#[cfg(target_os = "linux")]
+mod bad_day;
 mod cli;
 mod cli_streams;
 mod client;
@@ -13,12 +17,18 @@ mod examples;
 mod founding;
 mod health;
 mod hidden_entries;
+#[cfg(target_os = "linux")]
+mod holders;
 mod hostile;
 mod http;
 mod large_pages;
 mod lease_nodes;
 mod live_page;
 mod lock;
+#[cfg(target_os = "linux")]
+mod lock_guard;
+#[cfg(target_os = "linux")]
+mod lock_recipes;
 mod membership;
 mod messages;
 mod metrics;
@@ -28,4 +38,6 @@ mod run;
 mod secure_join;
 mod security;
 mod start_errors;
+#[cfg(target_os = "linux")]
+mod stuck_log;
 mod watches;

@@ -201,6 +201,11 @@ impl Nodes {
         self.children[at] = Some(child);
     }
 
+    /// Starts a node whose standard output and standard error go elsewhere.
+    pub fn restart_with_output(&mut self, at: usize, output: &dyn Fn() -> Stdio) {
+        self.children[at] = Some(self.command(at).stdout(output()).stderr(output()).spawn().unwrap());
+    }
+
     /// Sends SIGKILL, and waits until the process is gone.
     pub fn kill(&mut self, at: usize) {
         if let Some(mut child) = self.children[at].take() {

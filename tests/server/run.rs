@@ -4,6 +4,7 @@
 use std::fs;
 use std::io::{Read, Write};
 use std::net::TcpListener;
+use std::os::unix::process::ExitStatusExt;
 use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU16, Ordering};
@@ -29,9 +30,10 @@ impl Run {
         kill_process(Pid::from_child(&self.0), signal).unwrap();
     }
 
-    /// Waits for its end. Returns its exit code, and what it and the program printed.
+    /// Waits for its end. Returns its code as a shell has it, and what it and the program printed.
     fn ended(mut self) -> (i32, String) {
-        let code = self.0.wait().unwrap().code().unwrap();
+        let status = self.0.wait().unwrap();
+        let code = status.code().unwrap_or_else(|| 128 + status.signal().unwrap());
         let mut printed = String::new();
         self.0.stdout.take().unwrap().read_to_string(&mut printed).unwrap();
         self.0.stderr.take().unwrap().read_to_string(&mut printed).unwrap();
@@ -52,7 +54,8 @@ fn is_member(port: u16) -> bool {
     cli::stdout(&members).contains("10.0.0.5:80")
 }
 
-/// Answers HTTP requests with a status that can be changed. Returns its URL.
+/// Answers HTTP requests with a status that can be changed, and a body that never ends. Returns
+/// its URL.
 fn health(status: &Arc<AtomicU16>) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let url = format!("http://{}/health?deep=1", listener.local_addr().unwrap());
@@ -63,7 +66,8 @@ fn health(status: &Arc<AtomicU16>) -> String {
             let len = stream.read(&mut request).unwrap_or(0);
             assert!(request[..len].starts_with(b"GET /health?deep=1 HTTP/1.1\r\n"));
             let status = status.load(Ordering::Relaxed);
-            let _ = write!(stream, "HTTP/1.1 {status} So\r\nContent-Length: 0\r\nConnection: close\r\n\r\n");
+            let _ = write!(stream, "HTTP/1.1 {status} So\r\nConnection: close\r\n\r\nand so on");
+            let _ = stream.read_to_end(&mut Vec::new());
         }
     });
     url
@@ -88,6 +92,8 @@ fn a_program_is_in_its_group_while_its_check_succeeds() {
     let (code, printed) = run.ended();
     assert_eq!(code, 128 + 15);
     assert_eq!(printed.matches("10.0.0.5:80 has joined web").count(), 2, "{printed}");
+    let waits = format!("quorate: 10.0.0.5:80 joins web once its check succeeds: {url} answers 503\n");
+    assert_eq!(printed.matches(&waits).count(), 1, "{printed}");
     assert!(printed.contains(&format!("quorate: 10.0.0.5:80 leaves web: {url} answers 500")), "{printed}");
 }
 

@@ -16,6 +16,7 @@ use rustix::time::{ClockId, clock_gettime};
 use super::histogram::Histogram;
 use super::requests::RequestCounts;
 use super::{ByMode, Meter};
+use crate::log_queue::STDERR;
 
 pub use prometheus_client::encoding::prometheus_text::CONTENT_TYPE;
 
@@ -154,6 +155,8 @@ impl Scrape {
     }
 
     fn process(&self, page: &mut Page) -> fmt::Result {
+        let help = "Log lines that were dropped, because standard error was full or closed";
+        page.counter("quorate_log_lines_dropped", help, STDERR.dropped())?;
         let name = "process_start_time_seconds";
         page.timestamp(name, "When this process began", self.meter.started_at.get())?;
         let memory = resident_bytes().map(|bytes| (NONE, bytes));

@@ -307,8 +307,7 @@ impl FileReloader {
         Ok(current)
     }
 
-    /// Checks the files until the returned task is aborted. None: there are no files, and SIGHUP
-    /// ends the process as usual.
+    /// Checks the files until the returned task is aborted. None: there are no files.
     pub(super) fn start(mut self) -> Option<JoinHandle<()>> {
         if self.items.is_empty() {
             return None;

@@ -40,7 +40,7 @@ use crate::cluster::Backup;
 use crate::metrics::{Counter, Meter};
 use crate::net::clock::{Clock, SystemClock};
 use crate::net::links::{Links, Purpose};
-use crate::panics::EXIT_FAILED;
+use crate::panics::end_process;
 use crate::registry::QueryOptions;
 
 /// How long a stopping node waits for its disk.
@@ -108,10 +108,7 @@ impl RaftConfig {
             watch_history: 100_000,
             watch_progress: Duration::from_secs(15),
             clock: Arc::new(SystemClock),
-            fatal: Arc::new(|line| {
-                eprintln!("quorate: {line}");
-                std::process::exit(EXIT_FAILED);
-            }),
+            fatal: Arc::new(|line| end_process(line)),
             flaws: RaftFlaws::default(),
         }
     }

@@ -1,0 +1,156 @@
+//! The descendants of this process: how they are found, reaped and killed.
+//!
+//! On Linux an orphan becomes a child of this process. So no descendant can leave the tree, and
+//! this process has descendants exactly as long as it has children. Elsewhere orphans get away.
+
+use std::collections::HashMap;
+use std::ffi::c_int;
+use std::io;
+use std::os::unix::process::ExitStatusExt;
+use std::process::ExitStatus;
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use libc::pid_t;
+use rustix::process::{Pid, WaitId, WaitIdOptions, waitid};
+
+use super::signals;
+
+/// If no process has ended for this long after SIGKILL, the others cannot be killed.
+const KILL_TIMEOUT: Duration = Duration::from_secs(2);
+const KILL_PAUSE: Duration = Duration::from_millis(2);
+/// How many children are reaped between two searches for descendants.
+const REAPED_MAX: usize = 1_000;
+/// How many ids after that of an ended child are tried as its successor.
+const SUCCESSORS: pid_t = 64;
+
+/// The result of asking for news of the children.
+pub enum ChildEvent {
+    Changed(pid_t, ExitStatus),
+    NoChange,
+    NoChildren,
+}
+
+/// Makes this process the parent of its descendants when they become orphans.
+pub fn adopt_orphans() -> io::Result<()> {
+    #[cfg(target_os = "linux")]
+    rustix::process::set_child_subreaper(Some(rustix::process::getpid()))?;
+    Ok(())
+}
+
+/// Makes the kernel kill this process when the thread that started it ends.
+pub fn die_with_parent() -> io::Result<()> {
+    #[cfg(target_os = "linux")]
+    rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::KILL))?;
+    Ok(())
+}
+
+/// Returns the group of a process, or with 0 of this one. A group from outside the namespace is 0.
+pub fn group_of(pid: pid_t) -> pid_t {
+    // SAFETY: the call touches no memory.
+    unsafe { libc::getpgid(pid) }
+}
+
+/// Reaps a child that has ended, without waiting. The flags of `waitpid` add other changes.
+pub fn next_event(flags: c_int) -> ChildEvent {
+    let mut status = 0;
+    // SAFETY: the call only writes the status.
+    match unsafe { libc::waitpid(-1, &mut status, libc::WNOHANG | flags) } {
+        0 => ChildEvent::NoChange,
+        -1 => ChildEvent::NoChildren,
+        pid => ChildEvent::Changed(pid, ExitStatus::from_raw(status)),
+    }
+}
+
+pub fn has_children() -> bool {
+    has_child(WaitId::All)
+}
+
+fn has_child(id: WaitId<'_>) -> bool {
+    waitid(id, WaitIdOptions::EXITED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT).is_ok()
+}
+
+/// Kills and reaps all descendants. Returns false if some cannot be killed.
+pub fn kill_all() -> bool {
+    let mut last_end = Instant::now();
+    while last_end.elapsed() < KILL_TIMEOUT {
+        for pid in list() {
+            signals::send(pid, libc::SIGKILL);
+        }
+        for _ in 0..REAPED_MAX {
+            match next_event(0) {
+                ChildEvent::Changed(pid, _) => {
+                    kill_successors(pid);
+                    last_end = Instant::now();
+                }
+                ChildEvent::NoChange => break,
+                ChildEvent::NoChildren => return true,
+            }
+        }
+        sleep(KILL_PAUSE);
+    }
+    false
+}
+
+/// Kills the children that were started just after an ended one. A process that forks and exits in
+/// a loop has a new id before any list is complete, but that id is among the next ones.
+fn kill_successors(ended: pid_t) {
+    for pid in ended + 1..=ended + SUCCESSORS {
+        if Pid::from_raw(pid).is_some_and(|pid| has_child(WaitId::Pid(pid))) {
+            signals::send(pid, libc::SIGKILL);
+        }
+    }
+}
+
+/// Returns the descendants of a process, given each process with its parent. Parents come first, so
+/// that a script gets its signal before it sees its child end and runs the next line.
+fn below(root: pid_t, parents: impl Iterator<Item = (pid_t, pid_t)>) -> Vec<pid_t> {
+    let mut children = HashMap::<pid_t, Vec<pid_t>>::new();
+    for (pid, parent) in parents {
+        children.entry(parent).or_default().push(pid);
+    }
+    let mut found = children.remove(&root).unwrap_or_default();
+    let mut next = 0;
+    while let Some(pid) = found.get(next) {
+        found.extend(children.remove(pid).unwrap_or_default());
+        next += 1;
+    }
+    found
+}
+
+/// Returns the descendants of this process, parents first.
+#[cfg(target_os = "linux")]
+pub fn list() -> Vec<pid_t> {
+    use std::fs;
+    // The name of a process is in these files, and can have any bytes.
+    let read = |path: String| fs::read(path).ok().map(|text| String::from_utf8_lossy(&text).into_owned());
+    let parent = |pid: pid_t| {
+        let stat = read(format!("/proc/{pid}/stat"))?;
+        Some((pid, stat.rsplit_once(')')?.1.split_whitespace().nth(1)?.parse().ok()?))
+    };
+    // A process has one id in each namespace, from that of /proc down to its own.
+    let ids = |process: &str| -> Option<Vec<pid_t>> {
+        let status = read(format!("/proc/{process}/status"))?;
+        let line = |name| status.lines().find_map(|line| line.strip_prefix(name));
+        line("NSpid:").or_else(|| line("Pid:"))?.split_whitespace().map(|id| id.parse().ok()).collect()
+    };
+    let Some(own) = ids("self") else { return Vec::new() };
+    let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
+    let found = below(own[0], entries.filter_map(|entry| parent(entry.file_name().to_str()?.parse().ok()?)));
+    match own.len() - 1 {
+        0 => found,
+        // /proc belongs to an outer namespace, and its ids mean other processes here.
+        depth => found.iter().filter_map(|pid| ids(&pid.to_string())?.get(depth).copied()).collect(),
+    }
+}
+
+#[cfg(not(target_os = "linux"))]
+pub fn list() -> Vec<pid_t> {
+    let table = std::process::Command::new("ps").args(["-A", "-o", "pid=", "-o", "ppid="]).output();
+    let table = String::from_utf8(table.map(|table| table.stdout).unwrap_or_default()).unwrap_or_default();
+    let parents = table.lines().filter_map(|line| {
+        let mut ids = line.split_whitespace().map(str::parse);
+        Some((ids.next()?.ok()?, ids.next()?.ok()?))
+    });
+    below(std::process::id() as pid_t, parents)
+}

@@ -1,0 +1,204 @@
+//! A command that `lock` or `run` runs for its user, as if the user had started it directly.
+//!
+//! ```text
+//! quorate ─┬─ program-guard ── the command ── its descendants
+//!          └─ signal-probe
+//! ```
+//!
+//! The command stays in the process group of `quorate`. So the terminal, pipelines and job control
+//! need no help. Only the guard leaves the group, and survives whatever is done to it.
+//!
+//! - this file: the side of `quorate`
+//! - [`guard`]: the process that knows the deadline, and ends the command
+//! - [`descendants`]: finds, reaps and kills processes
+//! - [`relay`]: receives the signals for the command
+//! - [`probe`]: the process that finds out whether the command has a signal already
+//! - [`signals`], [`descriptors`]: system calls, and what the command inherits
+
+#![deny(clippy::print_stderr, clippy::print_stdout)]
+
+mod descendants;
+mod descriptors;
+mod guard;
+mod probe;
+mod relay;
+mod signals;
+
+use std::ffi::OsString;
+use std::fs::File;
+use std::io;
+use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::unix::process::{CommandExt, ExitStatusExt};
+use std::path::PathBuf;
+use std::process::{Command, ExitCode, ExitStatus, Stdio};
+
+use anyhow::Context;
+use quorate_server::{LogQueue, STDERR};
+use rustix::process::{Pid, test_kill_process_group};
+use rustix::termios::{tcgetpgrp, tcsetpgrp};
+use tokio::io::{AsyncBufReadExt, BufReader, Lines};
+use tokio::net::UnixStream;
+
+pub use self::guard::{Deadline, ProgramEnd};
+use self::guard::{Order, Report, Setup};
+pub use self::relay::{ReceivedSignal, SignalRelay};
+use super::Exit;
+
+/// The variables with which the command could act as this program.
+const SECRETS: [&str; 3] = ["QUORATE_CREDENTIAL", "QUORATE_TLS_KEY", "QUORATE_TLS_CERT"];
+
+/// A running command. If this value is dropped, the guard kills the command.
+pub struct ChildProgram {
+    reports: Lines<BufReader<UnixStream>>,
+    /// The same socket. It does not block.
+    orders: std::os::unix::net::UnixStream,
+    children: relay::Children,
+    /// The terminal, if this process was in its foreground at the start.
+    terminal: Option<File>,
+}
+
+impl ChildProgram {
+    /// Starts a command with one more variable, if given. A command that cannot be run says so
+    /// itself, and ends with the code that a shell has for it.
+    pub async fn start(
+        command: &[OsString],
+        variable: Option<(&str, String)>,
+        deadline: Option<Deadline>,
+        relay: &SignalRelay,
+    ) -> anyhow::Result<Self> {
+        // If the guard is killed, its descendants come to this process.
+        descendants::adopt_orphans()?;
+        let (mut orders, theirs) = std::os::unix::net::UnixStream::pair()?;
+        let mut process = helper(guard::NAME);
+        process.arg(theirs.as_raw_fd().to_string()).envs(variable);
+        descriptors::pass_on(&mut process, theirs.into());
+        relay.children().spawn(process).context("cannot start the guard process")?;
+        let setup = Setup { command: command.to_vec(), signals: relay.inherited().clone(), deadline };
+        guard::send(&mut orders, &setup).context("the guard process has ended")?;
+        orders.set_nonblocking(true)?;
+        let reports = BufReader::new(UnixStream::from_std(orders.try_clone()?)?).lines();
+        let mut program = Self { reports, orders, children: relay.children().clone(), terminal: own_terminal() };
+        anyhow::ensure!(matches!(program.report().await, Some(Report::Ready)), "the guard cannot start a process");
+
+        // Standard error stays, for this program's own lines.
+        descriptors::close_inherited(&[libc::STDIN_FILENO, libc::STDOUT_FILENO]);
+        // The command's process exists by now, so it gets every signal that the probe gets.
+        let (questions, theirs) = std::os::unix::net::UnixStream::pair()?;
+        let mut process = helper(probe::NAME);
+        process.stdin(OwnedFd::from(theirs)).stderr(Stdio::null());
+        die_with_parent(&mut process);
+        let pid = relay.children().spawn(process).context("cannot start the signal probe")?;
+        relay.use_probe(probe::Probe::new(pid, questions));
+        program.order(&Order::Start);
+        Ok(program)
+    }
+
+    /// Waits until the command and all its descendants have ended. May be cancelled.
+    pub async fn ended(&mut self) -> anyhow::Result<ProgramEnd> {
+        let end = match self.report().await {
+            Some(Report::Ended(end)) => {
+                self.children.end_helpers();
+                Ok(end)
+            }
+            Some(Report::Ready) | None => {
+                self.children.kill_descendants();
+                Err(anyhow::anyhow!("the guard process was killed, so the command was killed, too"))
+            }
+        };
+        self.reclaim_terminal();
+        if end.as_ref().is_ok_and(|end| end.has_survivors) {
+            STDERR.line("quorate: some processes of the command cannot be killed: another user's, or hung in I/O");
+        }
+        end
+    }
+
+    /// Passes a signal on, unless the command has got it already.
+    pub fn signal(&mut self, signal: ReceivedSignal) {
+        self.order(&Order::Signal { number: signal.number, reached_group: signal.reached_group });
+    }
+
+    /// Moves the deadline. That does not save a command that has got SIGTERM already.
+    pub fn extend(&mut self, deadline: Deadline) {
+        self.order(&Order::Extend(deadline));
+    }
+
+    /// Ends the command and its descendants now.
+    pub fn stop(&mut self) {
+        self.order(&Order::Stop);
+    }
+
+    fn order(&mut self, order: &Order) {
+        // `ended` notices a guard that is gone. One that does not read keeps its earlier deadline.
+        let _ = guard::send(&mut self.orders, order);
+    }
+
+    /// Returns none if the guard is gone.
+    async fn report(&mut self) -> Option<Report> {
+        serde_json::from_str(&self.reports.next_line().await.ok()??).ok()
+    }
+
+    /// Takes the terminal back from a command that has taken it and was killed, such as a shell.
+    fn reclaim_terminal(&self) {
+        if let (Some(terminal), Some(own)) = (&self.terminal, own_group())
+            && tcgetpgrp(terminal).is_ok_and(|foreground| test_kill_process_group(foreground).is_err())
+        {
+            let _ = tcsetpgrp(terminal, own);
+        }
+    }
+}
+
+/// Returns none if the group's leader is outside of this process's namespace.
+fn own_group() -> Option<Pid> {
+    Pid::from_raw(descendants::group_of(0))
+}
+
+fn own_terminal() -> Option<File> {
+    File::open("/dev/tty").ok().filter(|terminal| tcgetpgrp(terminal).is_ok_and(|group| Some(group) == own_group()))
+}
+
+/// Returns a command that runs this program under another name. The name does not contain
+/// "quorate", so that `pkill -9 quorate` leaves the guard to do its work.
+fn helper(name: &str) -> Command {
+    // This path also works after an upgrade has replaced the file.
+    let path = Some(PathBuf::from("/proc/self/exe")).filter(|path| path.exists());
+    let path = path.or_else(|| std::env::current_exe().ok()).or_else(|| std::env::args_os().next().map(PathBuf::from));
+    let mut process = Command::new(path.unwrap_or_default());
+    process.arg0(name);
+    for secret in SECRETS {
+        process.env_remove(secret);
+    }
+    process
+}
+
+/// Runs the guard or the probe, if this process was started as one.
+pub fn run_helper() -> Option<ExitCode> {
+    let name = std::env::args_os().next()?;
+    let run: fn() -> io::Result<()> = match name.to_str()? {
+        guard::NAME => guard::run,
+        probe::NAME => probe::run,
+        _ => return None,
+    };
+    #[cfg(target_os = "linux")]
+    if let Ok(name) = std::ffi::CString::new(name.as_encoded_bytes()) {
+        // SAFETY: the kernel copies the string. `ps` would show "exe" otherwise.
+        unsafe { libc::prctl(libc::PR_SET_NAME, name.as_ptr()) };
+    }
+    Some(if run().is_ok() { Exit::Yes } else { Exit::NotDone }.into())
+}
+
+/// Ends this process as the command has ended. A shell leaves a loop after Ctrl-C, and systemd
+/// takes a stop for clean, only if the signal itself has ended the process.
+pub fn exit_as(status: ExitStatus) -> ExitCode {
+    if let Some(signal) = status.signal() {
+        STDERR.flush(LogQueue::EXIT_TIMEOUT);
+        signals::die_of(signal);
+    }
+    ExitCode::from(status.code().unwrap_or_default() as u8)
+}
+
+/// Makes the kernel kill the child when the thread that started it ends. Only Linux can do that.
+pub fn die_with_parent(command: &mut Command) {
+    // SAFETY: between fork and exec the closure makes one system call and touches no memory of the
+    // parent.
+    unsafe { command.pre_exec(descendants::die_with_parent) };
+}

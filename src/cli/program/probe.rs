@@ -1,0 +1,82 @@
+//! The signal probe: a process that says whether a signal went to `quorate` alone.
+//!
+//! Ctrl-C, `kill %1` and systemd signal many processes at once, the command among them. Passed on,
+//! such a signal would arrive twice, and many programs take a second one as an order to end without
+//! cleanup. A signal does not say to whom else it went. But nobody signals the probe by its id, and
+//! it is in the same group: a signal that it has got has also reached the command.
+
+use std::ffi::c_int;
+use std::io::{self, ErrorKind, Read, Write};
+use std::os::fd::AsFd;
+use std::os::unix::net::UnixStream;
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use super::signals::{self, SignalSet};
+
+pub const NAME: &str = "signal-probe";
+/// The time for a sender that signals one process after the other, as systemd does.
+const SENDER_TIME: Duration = Duration::from_millis(20);
+/// A probe that does not answer in this time is taken to be stopped.
+const ANSWER_TIMEOUT: Duration = Duration::from_millis(500);
+/// A signal that nobody has asked about for this long must not hide a later one.
+const MEMORY: Duration = Duration::from_secs(1);
+
+/// The connection to a probe. A question is the number of a signal, and the answer is 1 or 0.
+pub struct Probe {
+    pid: libc::pid_t,
+    socket: UnixStream,
+}
+
+impl Probe {
+    pub fn new(pid: libc::pid_t, socket: UnixStream) -> Self {
+        Self { pid, socket }
+    }
+
+    /// Returns whether the probe has got a signal that this process has just got.
+    pub fn has_got(&self, number: c_int) -> bool {
+        let ask = || self.ask(number).unwrap_or(false);
+        ask() || {
+            sleep(SENDER_TIME);
+            ask()
+        }
+    }
+
+    fn ask(&self, number: c_int) -> io::Result<bool> {
+        let (mut socket, mut answer) = (&self.socket, [0]);
+        socket.set_read_timeout(Some(ANSWER_TIMEOUT))?;
+        socket.write_all(&[number as u8])?;
+        let mut was_stopped = false;
+        loop {
+            match socket.read_exact(&mut answer) {
+                Ok(()) => return Ok(answer == [1] && !(was_stopped && number == libc::SIGCONT)),
+                Err(error) if error.kind() == ErrorKind::WouldBlock => {
+                    signals::send(self.pid, libc::SIGCONT);
+                    was_stopped = true;
+                }
+                Err(error) => return Err(error),
+            }
+        }
+    }
+}
+
+/// Answers questions on standard input, until it is closed.
+pub fn run() -> io::Result<()> {
+    let mut socket = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
+    socket.set_read_timeout(Some(MEMORY))?;
+    let mut got = Vec::<(c_int, Instant)>::new();
+    loop {
+        let mut question = [0];
+        let asked = socket.read_exact(&mut question);
+        got.retain(|(_, at)| at.elapsed() < MEMORY);
+        got.extend(std::iter::from_fn(|| SignalSet::all().take()).map(|number| (number, Instant::now())));
+        match asked {
+            Ok(()) => {
+                let found = got.iter().position(|(number, _)| *number == c_int::from(question[0]));
+                socket.write_all(&[u8::from(found.map(|at| got.remove(at)).is_some())])?;
+            }
+            Err(error) if error.kind() == ErrorKind::WouldBlock => {}
+            Err(error) => return Err(error),
+        }
+    }
+}

@@ -1,0 +1,151 @@
+//! The thread that receives all signals for `quorate`, and reaps its children.
+
+use std::ffi::c_int;
+use std::io;
+use std::process::Command;
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::thread;
+
+use libc::pid_t;
+use rustix::process::{Pid, WaitOptions, waitpid};
+use tokio::sync::mpsc;
+
+use super::descendants::{self, ChildEvent};
+use super::probe::Probe;
+use super::signals::{self, InheritedSignals, STOPS, SignalSet};
+
+/// Further signals wait in the kernel.
+const QUEUED_MAX: usize = 64;
+/// The kernel merges pending signals with the same number, up to this one. It counts the others.
+const MERGED_MAX: c_int = 31;
+
+/// A signal that this process has received.
+#[derive(Clone, Copy, Debug)]
+pub struct ReceivedSignal {
+    pub(super) number: c_int,
+    /// True if the signal went to the whole process group.
+    pub(super) reached_group: bool,
+    /// True if this program was started with the signal ignored. The command may still handle it.
+    is_ignored: bool,
+}
+
+impl ReceivedSignal {
+    pub fn asks_to_end(self) -> bool {
+        !self.is_ignored && matches!(self.number, libc::SIGINT | libc::SIGTERM | libc::SIGQUIT)
+    }
+
+    /// Does what the signal does to any process, for the time before there is a command.
+    pub fn take_default_action(self) {
+        match self.number {
+            _ if self.is_ignored => {}
+            libc::SIGCONT | libc::SIGURG | libc::SIGWINCH => {}
+            stop if STOPS.contains(&stop) => signals::raise(stop),
+            fatal => signals::die_of(fatal),
+        }
+    }
+}
+
+/// The signals that come to this process.
+pub struct SignalRelay {
+    received: mpsc::Receiver<ReceivedSignal>,
+    inherited: InheritedSignals,
+    probe: Arc<OnceLock<Probe>>,
+    children: Children,
+}
+
+impl SignalRelay {
+    /// Takes over all signals. No other thread may exist yet, because it would not block them.
+    pub fn start() -> io::Result<Self> {
+        let (sender, received) = mpsc::channel(QUEUED_MAX);
+        let inherited = InheritedSignals::block_all();
+        let relay = Self { received, inherited, probe: Arc::default(), children: Children::default() };
+        let (inherited, probe, children) = (relay.inherited.clone(), relay.probe.clone(), relay.children.clone());
+        thread::Builder::new().name("signals".to_owned()).spawn(move || {
+            loop {
+                children.reap();
+                let number = SignalSet::all().wait();
+                if number == libc::SIGCHLD {
+                    continue;
+                }
+                let reached_group = probe.get().is_some_and(|probe| probe.has_got(number));
+                if reached_group && number <= MERGED_MAX {
+                    // The probe has got a quick repetition as one signal.
+                    SignalSet::of(&[number]).take();
+                }
+                let signal = ReceivedSignal { number, reached_group, is_ignored: inherited.ignores(number) };
+                if !is_cancelled(number) && sender.blocking_send(signal).is_err() {
+                    return;
+                }
+            }
+        })?;
+        Ok(relay)
+    }
+
+    pub async fn next(&mut self) -> Option<ReceivedSignal> {
+        self.received.recv().await
+    }
+
+    pub(super) fn inherited(&self) -> &InheritedSignals {
+        &self.inherited
+    }
+
+    pub(super) fn children(&self) -> &Children {
+        &self.children
+    }
+
+    pub(super) fn use_probe(&self, probe: Probe) {
+        assert!(self.probe.set(probe).is_ok(), "a process runs one command");
+    }
+}
+
+/// Returns whether a later signal has undone this one. A Ctrl-Z that is passed on only after `fg`
+/// would stop the command again.
+fn is_cancelled(number: c_int) -> bool {
+    let pending = SignalSet::pending();
+    match number {
+        libc::SIGCONT => STOPS.iter().any(|stop| pending.contains(*stop)),
+        _ => STOPS.contains(&number) && pending.contains(libc::SIGCONT),
+    }
+}
+
+/// The children of this process: its helpers, and orphans if it is process 1. Only the holder of
+/// the lock reaps, so the id of a listed helper is never that of another process.
+#[derive(Clone, Default)]
+pub struct Children {
+    helpers: Arc<Mutex<Vec<pid_t>>>,
+}
+
+impl Children {
+    fn helpers(&self) -> MutexGuard<'_, Vec<pid_t>> {
+        self.helpers.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub fn spawn(&self, mut helper: Command) -> io::Result<pid_t> {
+        let mut helpers = self.helpers();
+        let pid = helper.spawn()?.id() as pid_t;
+        helpers.push(pid);
+        Ok(pid)
+    }
+
+    /// Ends the helpers, so that this process leaves no orphans.
+    pub fn end_helpers(&self) {
+        for pid in self.helpers().drain(..) {
+            signals::send(pid, libc::SIGKILL);
+            let _ = waitpid(Pid::from_raw(pid), WaitOptions::empty());
+        }
+    }
+
+    pub fn kill_descendants(&self) {
+        let mut helpers = self.helpers();
+        descendants::kill_all();
+        helpers.clear();
+    }
+
+    fn reap(&self) {
+        loop {
+            let mut helpers = self.helpers();
+            let ChildEvent::Changed(pid, _) = descendants::next_event(0) else { return };
+            helpers.retain(|helper| *helper != pid);
+        }
+    }
+}

@@ -1,0 +1,137 @@
+//! Standard error and standard output for threads that must not wait (protocol T9).
+
+use std::collections::VecDeque;
+use std::io;
+use std::os::fd::AsFd;
+use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
+use std::thread;
+use std::time::Duration;
+
+use rustix::io::Errno;
+
+/// How much may wait for a reader.
+const QUEUED_BYTES_MAX: usize = 1 << 20;
+/// The pause after a write to a full pipe that another process has made non-blocking.
+const RETRY_PAUSE: Duration = Duration::from_millis(20);
+
+pub static STDERR: LogQueue = LogQueue::new(|text| write_all(io::stderr(), text));
+pub static STDOUT: LogQueue = LogQueue::new(|text| write_all(io::stdout(), text));
+
+/// Lines that a thread of their own writes. Always true:
+///
+/// - Only that thread waits for the reader, and it holds no lock while it does. A stuck log shipper
+///   would otherwise stop every thread that logs, and with them the heartbeats.
+/// - A line that does not fit, or cannot be written, is dropped and counted. A warning gives the
+///   number once the output works again.
+pub struct LogQueue {
+    write: fn(&[u8]) -> io::Result<()>,
+    state: Mutex<State>,
+    changed: Condvar,
+}
+
+struct State {
+    lines: VecDeque<Vec<u8>>,
+    /// Includes the line that is being written.
+    bytes: usize,
+    dropped: u64,
+    /// The number of dropped lines that a warning has reported.
+    reported: u64,
+    has_thread: bool,
+}
+
+impl LogQueue {
+    /// How long a process that ends waits for the reader of its last lines.
+    pub const EXIT_TIMEOUT: Duration = Duration::from_secs(1);
+
+    const fn new(write: fn(&[u8]) -> io::Result<()>) -> Self {
+        let state = State { lines: VecDeque::new(), bytes: 0, dropped: 0, reported: 0, has_thread: false };
+        Self { write, state: Mutex::new(state), changed: Condvar::new() }
+    }
+
+    /// Queues a line, or drops it if the queue is full.
+    pub fn line(&'static self, text: &str) {
+        self.push(format!("{text}\n").into_bytes(), QUEUED_BYTES_MAX);
+    }
+
+    /// Queues the line that says why the process ends, also if the queue is full.
+    pub fn last_line(&'static self, text: &str) {
+        self.push(format!("{text}\n").into_bytes(), usize::MAX);
+    }
+
+    /// Waits until all lines are written, but no longer than the timeout.
+    pub fn flush(&self, timeout: Duration) {
+        drop(self.changed.wait_timeout_while(self.state(), timeout, |state| state.has_thread && state.bytes > 0));
+    }
+
+    /// Returns the number of lines that were dropped since the process began.
+    pub fn dropped(&self) -> u64 {
+        self.state().dropped
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn push(&'static self, line: Vec<u8>, bytes_max: usize) {
+        let mut state = self.state();
+        if state.bytes + line.len() > bytes_max {
+            state.dropped += 1;
+            return;
+        }
+        state.bytes += line.len();
+        state.lines.push_back(line);
+        // If the system has no thread to give, the next line asks again.
+        state.has_thread =
+            state.has_thread || thread::Builder::new().name("log".to_owned()).spawn(|| self.write_lines()).is_ok();
+        self.changed.notify_all();
+    }
+
+    fn write_lines(&self) {
+        loop {
+            let waited = self.changed.wait_while(self.state(), |state| state.lines.is_empty());
+            let Some(line) = waited.unwrap_or_else(PoisonError::into_inner).lines.pop_front() else { continue };
+            match (self.write)(&line) {
+                Ok(()) => self.report_dropped(),
+                Err(_) => self.state().dropped += 1,
+            }
+            self.state().bytes -= line.len();
+            self.changed.notify_all();
+        }
+    }
+
+    /// Logs how many lines were dropped, once there is room for that line.
+    fn report_dropped(&self) {
+        let mut state = self.state();
+        let count = state.dropped - state.reported;
+        if count > 0 && state.bytes < QUEUED_BYTES_MAX / 2 {
+            state.reported = state.dropped;
+            drop(state);
+            tracing::warn!("{count} log lines were dropped: check the program or disk that takes the log");
+        }
+    }
+}
+
+/// Takes whole lines, one with each write.
+impl io::Write for &'static LogQueue {
+    fn write(&mut self, line: &[u8]) -> io::Result<usize> {
+        self.push(line.to_vec(), QUEUED_BYTES_MAX);
+        Ok(line.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// Writes without the lock of the standard library, which a blocked write would keep.
+fn write_all(to: impl AsFd, mut text: &[u8]) -> io::Result<()> {
+    while !text.is_empty() {
+        match rustix::io::write(&to, text) {
+            Ok(written) => text = &text[written..],
+            Err(Errno::INTR) => {}
+            Err(Errno::AGAIN) => thread::sleep(RETRY_PAUSE),
+            Err(error) => return Err(error.into()),
+        }
+    }
+    Ok(())
+}

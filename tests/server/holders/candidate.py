@@ -1,0 +1,19 @@
+"""A candidate that appends its token to a file while it leads."""
+
+import os
+import time
+
+import quorate
+
+client = quorate.Client(os.environ["QUORATE_ENDPOINTS"])
+tokens = os.open(os.environ["HOLDERS_FILE"], os.O_WRONLY | os.O_APPEND)
+# The planted flaw: a leader that never asks whether it still leads.
+is_careless = "HOLDERS_FLAW" in os.environ
+while True:
+    try:
+        with client.election("job", owner="python", ttl=float(os.environ["HOLDERS_TTL"])) as leader:
+            while is_careless or leader.valid:
+                os.write(tokens, f"{leader.token} Python\n".encode())
+                time.sleep(0.02)
+    except quorate.Error:
+        time.sleep(0.1)

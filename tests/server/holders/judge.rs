@@ -1,0 +1,38 @@
+//! The judge of the file of tokens: no old token follows a newer one.
+
+use std::ops::Range;
+
+/// A part of the file in which the docs allow two holders to overlap.
+#[derive(Debug)]
+pub struct Allowance {
+    pub bytes: Range<usize>,
+    /// How many lines with an old token may be there.
+    pub lines: usize,
+}
+
+/// Returns the token and the program of a line.
+pub fn parse(line: &str) -> (u64, &str) {
+    let parsed = line.trim_end().split_once(' ').and_then(|(token, program)| Some((token.parse().ok()?, program)));
+    parsed.unwrap_or_else(|| panic!("not a token and a program: {line:?}"))
+}
+
+/// Returns the number of old tokens that were allowed, or describes the first one that is not.
+pub fn judge(file: &str, allowances: &mut [Allowance]) -> Result<usize, String> {
+    let (mut offset, mut newest, mut allowed) = (0, (0, ""), 0);
+    for line in file.split_inclusive('\n').filter(|line| line.ends_with('\n')) {
+        let (token, program) = parse(line);
+        if token > newest.0 {
+            newest = (token, program);
+        } else if (token, program) != newest {
+            let covers = |allowance: &&mut Allowance| allowance.bytes.contains(&offset) && allowance.lines > 0;
+            // Two programs with one token are never allowed.
+            match allowances.iter_mut().find(covers).filter(|_| token < newest.0) {
+                Some(allowance) => allowance.lines -= 1,
+                None => return Err(format!("at byte {offset}, {program} works with token {token} after {newest:?}")),
+            }
+            allowed += 1;
+        }
+        offset += line.len();
+    }
+    Ok(allowed)
+}

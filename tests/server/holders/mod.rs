@@ -1,0 +1,317 @@
+//! One job, one holder: real programs under `lock` and each client's election, through faults.
+//!
+//! - [`candidates`]: the programs, which append their tokens to one file
+//! - this file: the faults, and the progress that is required during and after each
+//! - [`judge`]: the verdict on the file
+//!
+//! `QUORATE_HOLDERS_SECONDS` sets the length, and `QUORATE_HOLDERS_SEED` the order of the faults.
+
+mod candidates;
+mod judge;
+
+use std::fs;
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+use rand::SeedableRng;
+use rand::rngs::StdRng;
+use rand::seq::{IndexedRandom, SliceRandom};
+use rustix::process::{Pid, Signal, kill_process};
+use test_support::until;
+
+use self::candidates::{Candidate, Program, TTL};
+use self::judge::{Allowance, judge, parse};
+use super::bad_day::LogPipe;
+use super::doc_examples::lacks;
+use super::lock::cut_off;
+use super::nodes::{Nodes, free_port, http};
+
+const PROGRAMS: [Program; 4] = [Program::Lock, Program::Rust, Program::Python, Program::Elixir];
+const SERVERS: usize = 3;
+/// The time for a round trip and for the scheduler of a busy machine.
+const SLACK: Duration = Duration::from_millis(700);
+/// The time between SIGTERM and SIGKILL after a forced end, by docs/cli.md.
+const STOP_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// A fault that costs the holder its name.
+#[derive(Clone, Copy, Debug)]
+enum HolderFault {
+    Kill,
+    Cut,
+    CutWithFullOutput,
+    Pause,
+    Unregister,
+    Takeover,
+}
+
+const HOLDER_FAULTS: [HolderFault; 6] = {
+    use HolderFault::*;
+    [Kill, Cut, CutWithFullOutput, Pause, Unregister, Takeover]
+};
+
+/// A fault of the servers. All but the last two hit the Raft leader.
+#[derive(Clone, Copy, Debug)]
+enum ServerFault {
+    Kill,
+    Cut,
+    PauseWithFullLogs,
+    HangingDisk,
+    SlowDisks,
+    KillAll,
+}
+
+const SERVER_FAULTS: [ServerFault; 6] = {
+    use ServerFault::*;
+    [Kill, Cut, PauseWithFullLogs, HangingDisk, SlowDisks, KillAll]
+};
+
+/// A cluster, its candidates, and their file.
+struct Run {
+    candidates: Vec<Candidate>,
+    nodes: Nodes,
+    logs: Vec<LogPipe>,
+    file: PathBuf,
+    allowances: Vec<Allowance>,
+    random: StdRng,
+}
+
+impl Run {
+    fn start(programs: &[Program], has_flaw: bool, seed: u64) -> Self {
+        let ports = (0..SERVERS).map(|_| (free_port(), free_port())).collect();
+        let mut nodes = Nodes::unstarted("127.0.0.1", ports, &["--enable-faults"]);
+        let logs = (0..SERVERS).map(|_| LogPipe::open()).collect::<Vec<_>>();
+        (0..SERVERS).for_each(|at| nodes.restart_with_output(at, &|| logs[at].stdio()));
+        (0..SERVERS).for_each(|at| nodes.wait_ready(at));
+        let file = nodes.dir.path().join("tokens");
+        fs::write(&file, "").unwrap();
+        let servers = (0..SERVERS).map(|at| nodes.http_port(at)).collect::<Vec<_>>();
+        let candidates = programs.iter().map(|program| Candidate::start(*program, &servers, &file, has_flaw)).collect();
+        Self { candidates, nodes, logs, file, allowances: Vec::new(), random: StdRng::seed_from_u64(seed) }
+    }
+
+    fn len(&self) -> usize {
+        fs::metadata(&self.file).unwrap().len() as usize
+    }
+
+    fn pass(&mut self, time: Duration) {
+        let begun = Instant::now();
+        until("the time is over", || {
+            self.candidates.iter_mut().for_each(Candidate::restart_if_ended);
+            begun.elapsed() >= time
+        });
+    }
+
+    /// Waits until a program writes a line with a token above this one. Returns the token and the
+    /// candidate.
+    fn wait_for_work(&mut self, above: u64) -> (u64, usize) {
+        let (from, mut found) = (self.len(), None);
+        until("somebody works", || {
+            self.candidates.iter_mut().for_each(Candidate::restart_if_ended);
+            let text = fs::read_to_string(&self.file).unwrap();
+            let lines = text[from..].split_inclusive('\n').skip(1).filter(|line| line.ends_with('\n'));
+            found = lines.map(parse).max().filter(|(token, _)| *token > above).map(|(token, name)| {
+                (token, self.candidates.iter().position(|it| format!("{:?}", it.program) == name).unwrap())
+            });
+            found.is_some()
+        });
+        found.unwrap()
+    }
+
+    /// Lets time pass, and allows so many old tokens from an offset until then.
+    fn allow(&mut self, from: usize, time: Duration, lines: usize) {
+        self.pass(time);
+        self.allowances.push(Allowance { bytes: from..self.len(), lines });
+    }
+
+    /// Sends a request to one server after the other, until it succeeds.
+    fn call(&self, method: &str, path: &str, body: &str) -> serde_json::Value {
+        let (mut servers, mut answer) = ((0..SERVERS).cycle(), None);
+        until(&format!("{method} {path} succeeds"), || {
+            let port = self.nodes.http_port(servers.next().unwrap());
+            answer = http(port, method, path, body).ok().filter(|answer| answer.status < 300 || answer.status == 404);
+            answer.is_some()
+        });
+        answer.unwrap().json()
+    }
+
+    /// Takes the name from the holder by the next fault of its program. Only the next candidate
+    /// reaches the servers meanwhile, so that each program has its turn.
+    fn disturb_holder(&mut self, fault_of: impl FnOnce(Program) -> HolderFault) {
+        let (token, at) = self.wait_for_work(0);
+        let (program, next) = (self.candidates[at].program, (at + 1) % self.candidates.len());
+        let fault = fault_of(program);
+        println!("byte {}: {fault:?} of {program:?}, token {token}", self.len());
+        for (index, candidate) in self.candidates.iter().enumerate() {
+            candidate.network.set_cut(index != at && index != next);
+        }
+        let (holder, from) = (&self.candidates[at], self.len());
+        // A worker under `lock` must end without any help from its process group.
+        let is_alone = program == Program::Lock && *[true, false].choose(&mut self.random).unwrap();
+        let signal = |signal| if is_alone { holder.job.signal(signal) } else { holder.job.signal_group(signal) };
+        let forced_overlap = TTL / 3 + SLACK + if program == Program::Lock { STOP_TIMEOUT } else { Duration::ZERO };
+        match fault {
+            HolderFault::Kill => {
+                signal(Signal::KILL);
+                holder.network.set_cut(true);
+            }
+            HolderFault::Cut => holder.network.set_cut(true),
+            HolderFault::CutWithFullOutput => {
+                holder.output.block();
+                holder.network.set_cut(true);
+            }
+            HolderFault::Pause => signal(Signal::STOP),
+            HolderFault::Unregister => {
+                self.call("DELETE", "/v1/cp/names/job", "");
+                self.allow(from, forced_overlap, usize::MAX);
+            }
+            HolderFault::Takeover => {
+                self.call("PUT", "/v1/cp/names/job?takeover=true", r#"{"owner":"operator"}"#);
+                self.call("DELETE", "/v1/cp/names/job", "");
+                self.allow(from, forced_overlap, usize::MAX);
+            }
+        }
+        self.wait_for_work(token);
+        self.pass(SLACK);
+        let from = self.len();
+        for candidate in &self.candidates {
+            candidate.network.set_cut(false);
+            candidate.output.unblock();
+            candidate.job.signal_group(Signal::CONT);
+        }
+        // A frozen client may finish the step that it has checked. A BEAM runs for a moment.
+        let lines = match (fault, program) {
+            (HolderFault::Pause, Program::Rust | Program::Python) => 1,
+            (HolderFault::Pause, Program::Elixir) => usize::MAX,
+            _ => 0,
+        };
+        self.allow(from, SLACK, lines);
+    }
+
+    fn disturb_servers(&mut self, fault: ServerFault) {
+        let mut leader = None;
+        until("a server leads", || {
+            leader = self.call("GET", "/v1/cluster", "")["leader"].as_u64();
+            leader.is_some()
+        });
+        let leader = leader.unwrap() as usize - 1;
+        println!("byte {}: {fault:?} of the servers; node {} leads", self.len(), leader + 1);
+        let signal = |nodes: &Nodes, signal| kill_process(Pid::from_raw(nodes.pid(leader) as i32).unwrap(), signal);
+        let set_faults = |at, body: &str| {
+            let answer = http(self.nodes.http_port(at), "PUT", "/v1/faults", body).unwrap();
+            assert_eq!(answer.status, 200, "{}", answer.body);
+        };
+        match fault {
+            ServerFault::Kill => self.nodes.kill(leader),
+            ServerFault::Cut => cut_off(&self.nodes, leader),
+            ServerFault::PauseWithFullLogs => {
+                self.logs.iter().for_each(LogPipe::block);
+                signal(&self.nodes, Signal::STOP).unwrap();
+            }
+            ServerFault::HangingDisk => set_faults(leader, r#"{"disk":{"hang":true}}"#),
+            ServerFault::SlowDisks => (0..SERVERS).for_each(|at| set_faults(at, r#"{"disk":{"sync_delay_ms":300}}"#)),
+            ServerFault::KillAll => self.nodes.kill_all(),
+        }
+        let has_majority = !matches!(fault, ServerFault::KillAll);
+        if has_majority {
+            // Keep-alives write nothing, so only this call meets the disk.
+            let path = format!("/v1/cp/names/write-{}", self.len());
+            self.call("PUT", &path, r#"{"owner":"operator"}"#);
+        }
+        // After one ttl only a holder that reaches a working cluster can be at work.
+        self.pass(TTL);
+        if has_majority {
+            self.wait_for_work(0);
+        }
+        for (at, log) in self.logs.iter().enumerate() {
+            log.unblock();
+            if self.nodes.has_ended(at) {
+                assert!(matches!(fault, ServerFault::Kill | ServerFault::KillAll), "{}", log.text());
+                self.nodes.restart_with_output(at, &|| log.stdio());
+            }
+        }
+        signal(&self.nodes, Signal::CONT).unwrap();
+        for at in 0..SERVERS {
+            let port = self.nodes.http_port(at);
+            until("the faults end", || http(port, "DELETE", "/v1/faults", "").is_ok_and(|answer| answer.status < 300));
+        }
+        (0..SERVERS).for_each(|at| self.nodes.wait_ready(at));
+    }
+
+    fn verdict(&mut self) -> Result<usize, String> {
+        judge(&fs::read_to_string(&self.file).unwrap(), &mut self.allowances)
+    }
+}
+
+impl Drop for Run {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            for candidate in &self.candidates {
+                println!("{:?} has printed:\n{}", candidate.program, candidate.output.text());
+            }
+            self.logs.iter().for_each(|log| println!("a node has printed:\n{}", log.text()));
+        }
+    }
+}
+
+fn variable(name: &str) -> Option<u64> {
+    std::env::var(name).ok().map(|text| text.parse().unwrap_or_else(|_| panic!("{name} must be a number")))
+}
+
+/// Returns all faults in random order, again and again.
+fn shuffled<T: Copy>(mut faults: [T; 6], seed: u64) -> impl Iterator<Item = T> {
+    let mut random = StdRng::seed_from_u64(seed);
+    std::iter::repeat_with(move || {
+        faults.shuffle(&mut random);
+        faults
+    })
+    .flatten()
+}
+
+#[test]
+#[ignore = "long: three minutes of faults"]
+fn no_old_token_follows_a_newer_one() {
+    candidates::run_rust_candidate_if_asked();
+    if lacks("python3") || lacks("elixir") {
+        return;
+    }
+    let seed = variable("QUORATE_HOLDERS_SEED").unwrap_or_else(|| u64::from(rand::random::<u32>()));
+    let length = Duration::from_secs(variable("QUORATE_HOLDERS_SECONDS").unwrap_or(180));
+    println!("QUORATE_HOLDERS_SEED={seed}");
+    let mut run = Run::start(&PROGRAMS, false, seed);
+    // In six rounds each program meets each fault, and so do the servers.
+    let mut holder_faults = PROGRAMS.map(|program| shuffled(HOLDER_FAULTS, seed.wrapping_add(1 + program as u64)));
+    let begun = Instant::now();
+    for server_fault in shuffled(SERVER_FAULTS, seed).take_while(|_| begun.elapsed() < length) {
+        for _ in PROGRAMS {
+            run.disturb_holder(|program| holder_faults[program as usize].next().unwrap());
+        }
+        run.disturb_servers(server_fault);
+    }
+    run.wait_for_work(0);
+    let allowed = run.verdict().unwrap();
+    let text = fs::read_to_string(&run.file).unwrap();
+    for program in PROGRAMS {
+        let lines = text.matches(&format!(" {program:?}\n")).count();
+        println!("{program:?} has written {lines} lines");
+        assert!(lines > 0, "{program:?} never had the name");
+    }
+    println!("{allowed} old tokens came after forced ends and pauses, within the documented times");
+}
+
+#[test]
+#[ignore = "long: waits for leases to end"]
+fn a_leader_that_never_asks_whether_it_leads_is_convicted() {
+    if lacks("python3") {
+        return;
+    }
+    // Neither allowance may hide the flaw.
+    for fault in [HolderFault::Cut, HolderFault::Pause, HolderFault::Unregister] {
+        let mut run = Run::start(&[Program::Python, Program::Lock], true, 0);
+        while run.wait_for_work(0).1 != 0 {
+            run.disturb_holder(|_| HolderFault::Cut);
+        }
+        run.disturb_holder(|_| fault);
+        let verdict = run.verdict();
+        assert!(verdict.as_ref().is_err_and(|why| why.contains("Python works")), "{fault:?}: {verdict:?}");
+    }
+}
