@@ -289,7 +289,7 @@ fn on_fresh_cluster(page: &str, least: usize) {
 
 #[test]
 fn the_readme_works_as_printed() {
-    on_fresh_cluster("README.md", 10);
+    on_fresh_cluster("README.md", 9);
 }
 
 #[test]

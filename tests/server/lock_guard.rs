@@ -17,7 +17,7 @@ use super::nodes::{Nodes, stderr};
 const WORKERS: &str = r#"
 trap '' TERM HUP
 echo $PPID > guard
-work='while echo $0 >> beats; do sleep 0.05; done'
+work='while [ -e guard ]; do echo $0 >> beats; sleep 0.05; done'
 sh -c "$work" child &
 setsid sh -c "$work" session &
 (setsid nohup sh -c "$work" orphan > /dev/null 2>&1 &)
@@ -138,8 +138,7 @@ fn a_process_that_changes_its_id_all_the_time_is_killed() {
         return;
     }
     let nodes = Nodes::start(1, &[]);
-    let rest =
-        r#"perl -MPOSIX -e 'while (open F, ">>beats") { print F "fork\n"; close F; exit if fork; setsid }'; wait"#;
+    let rest = r#"perl -MPOSIX -e 'while (-e "guard") { open F, ">>beats"; print F "fork\n"; close F; exit if fork; setsid }'; wait"#;
     let holder = Holder::start(nodes.http_port(0), "job", rest, Stdio::null);
     until("it forks", || read(holder.dir.path(), "beats").matches("fork").count() > 20);
     holder.job.signal(Signal::KILL);

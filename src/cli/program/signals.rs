@@ -6,7 +6,7 @@
 use std::ffi::c_int;
 use std::mem::zeroed;
 use std::ops::RangeInclusive;
-use std::ptr::{null, null_mut};
+use std::ptr;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use rustix::process::{Resource, Rlimit, setrlimit};
@@ -81,7 +81,7 @@ impl SignalSet {
     /// Takes one of these signals, if one is pending.
     #[cfg(target_os = "linux")]
     pub fn take(&self) -> Option<c_int> {
-        Some(unsafe { libc::sigtimedwait(&self.0, null_mut(), &zeroed()) }).filter(|number| *number > 0)
+        Some(unsafe { libc::sigtimedwait(&self.0, ptr::null_mut(), &zeroed()) }).filter(|number| *number > 0)
     }
 
     #[cfg(not(target_os = "linux"))]
@@ -129,7 +129,7 @@ fn is_ignored(number: c_int) -> bool {
     // SAFETY: the call only fills the structure, for which zeros are valid.
     unsafe {
         let mut action = zeroed::<libc::sigaction>();
-        libc::sigaction(number, null(), &mut action) == 0 && action.sa_sigaction == libc::SIG_IGN
+        libc::sigaction(number, ptr::null(), &mut action) == 0 && action.sa_sigaction == libc::SIG_IGN
     }
 }
 

@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 /// A part of the file in which the docs allow two holders to overlap.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Allowance {
     pub bytes: Range<usize>,
     /// How many lines with an old token may be there.
@@ -17,7 +17,7 @@ pub fn parse(line: &str) -> (u64, &str) {
 }
 
 /// Returns the number of old tokens that were allowed, or describes the first one that is not.
-pub fn judge(file: &str, allowances: &mut [Allowance]) -> Result<usize, String> {
+pub fn judge(file: &str, mut allowances: Vec<Allowance>) -> Result<usize, String> {
     let (mut offset, mut newest, mut allowed) = (0, (0, ""), 0);
     for line in file.split_inclusive('\n').filter(|line| line.ends_with('\n')) {
         let (token, program) = parse(line);

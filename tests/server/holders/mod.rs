@@ -237,8 +237,8 @@ impl Run {
         (0..SERVERS).for_each(|at| self.nodes.wait_ready(at));
     }
 
-    fn verdict(&mut self) -> Result<usize, String> {
-        judge(&fs::read_to_string(&self.file).unwrap(), &mut self.allowances)
+    fn verdict(&self) -> Result<usize, String> {
+        judge(&fs::read_to_string(&self.file).unwrap(), self.allowances.clone())
     }
 }
 
@@ -284,6 +284,7 @@ fn no_old_token_follows_a_newer_one() {
     for server_fault in shuffled(SERVER_FAULTS, seed).take_while(|_| begun.elapsed() < length) {
         for _ in PROGRAMS {
             run.disturb_holder(|program| holder_faults[program as usize].next().unwrap());
+            run.verdict().unwrap();
         }
         run.disturb_servers(server_fault);
     }
