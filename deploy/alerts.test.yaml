@@ -39,6 +39,7 @@ tests:
       - {series: 'quorate_command_duration_seconds_bucket{instance="slow",mode="cp",le="1"}', values: '0x40'}
       - {series: 'quorate_command_duration_seconds_bucket{instance="slow",mode="cp",le="2.5"}', values: '0+100x40'}
       - {series: 'quorate_command_duration_seconds_bucket{instance="slow",mode="cp",le="+Inf"}', values: '0+100x40'}
+      - {series: 'quorate_disk_stalled_seconds{instance="hanging"}', values: '0+30x40'}
       - {series: 'quorate_disk_free_bytes{instance="full"}', values: '10x40'}
       - {series: 'quorate_disk_size_bytes{instance="full"}', values: '100x40'}
       - {series: 'quorate_cp_behind_entries{instance="leader",peer="2"}', values: '50000x40'}
@@ -56,6 +57,7 @@ tests:
           - {labels: '{alertname="QuorateManyElections",instance="elections"}', value: 1}
           - {labels: '{alertname="QuorateSlowDisk",instance="slow"}', value: 1}
           - {labels: '{alertname="QuorateSlowWrites",instance="slow"}', value: 1}
+          - {labels: '{alertname="QuorateDiskHangs",instance="hanging"}', value: 1}
           - {labels: '{alertname="QuorateDiskNearlyFull",instance="full"}', value: 1}
           - {labels: '{alertname="QuorateNodeBehind",instance="leader"}', value: 1}
           - {labels: '{alertname="QuorateOverload",instance="busy"}', value: 1}

@@ -41,6 +41,13 @@ groups:
           summary: "The disk of {{ $labels.instance }} takes {{ $value | humanizeDuration }} for a log write"
           description: If this node leads, each cp write waits for it. Let another node lead with "quorate cluster transfer", then check the disk.
 
+      - alert: QuorateDiskHangs
+        expr: quorate_disk_stalled_seconds > 10
+        labels: {severity: warning}
+        annotations:
+          summary: "The disk of {{ $labels.instance }} has not answered for {{ $value | humanizeDuration }}"
+          description: The node stores nothing of cp, and does not count for a majority. Check the disk, or replace the node.
+
       - alert: QuorateDiskNearlyFull
         expr: quorate_disk_free_bytes / quorate_disk_size_bytes < 0.15
         for: 5m

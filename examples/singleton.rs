@@ -10,7 +10,6 @@
 //! cargo run --example singleton
 //! ```
 
-use std::collections::BTreeMap;
 use std::error::Error;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -109,7 +108,7 @@ async fn writes_by(record: &Record, me: &str, after: usize) -> Result<Token, Fai
 
 /// Cuts a node off from all its peers, or heals it.
 async fn cut_off(node: &Caller, cut: bool) -> Result<(), Failure> {
-    let mut faults = Faults { peers: BTreeMap::new() };
+    let mut faults = Faults::default();
     let cluster = node.call(Call::cluster(), &CallOptions::within(TIMEOUT)).await?;
     for peer in cluster.nodes.iter().filter(|peer| cut && peer.id != cluster.node) {
         let mut links = PeerFaults::default();

@@ -152,7 +152,10 @@ fn print_cluster(status: &ClusterStatus, format: Format) -> Exit {
         vec![
             node.id.to_string(),
             node.role.as_str().to_owned(),
-            node.state.as_str().to_owned(),
+            match node.disk_stalled_ms {
+                Some(ms) => format!("{}, disk stalled for {:.1} s", node.state.as_str(), ms as f64 / 1e3),
+                None => node.state.as_str().to_owned(),
+            },
             node.behind.map_or_else(|| "-".to_owned(), |entries| entries.to_string()),
             node.peer.clone(),
             node.http.clone().unwrap_or_default(),

@@ -176,7 +176,7 @@ async fn set_links(nodes: &[NodeBody], cut_off_from: impl Fn(u16) -> BTreeSet<u1
     for node in nodes.iter().filter(|node| node.condition == ProcessState::Running) {
         let peers = cut_off_from(node.node).into_iter();
         let cut = |peer| (NodeId::from(peer), PeerFaults { outgoing: dropped, incoming: dropped });
-        let faults = Faults { peers: peers.map(cut).collect::<BTreeMap<_, _>>() };
+        let faults = Faults { peers: peers.map(cut).collect::<BTreeMap<_, _>>(), ..Faults::default() };
         let set = Caller::new(&node.url)?.call(Call::set_faults(&faults), &CallOptions::within(ANSWER_MAX)).await;
         set.with_context(|| format!("node {} did not take the change", node.node))?;
         reached += 1;

@@ -131,7 +131,7 @@ pub mod internals {
         pub use crate::raft::log::journal::Journal;
         pub use crate::raft::log::layout::{ChunkWriter, DATA_FORMAT, JOURNAL, META, PURGED, chunk_key, piece_key};
         pub use crate::raft::log::store::{CACHE_BYTES_MAX, CloseSignal, LogStore};
-        pub use crate::raft::message::{RaftRequest, RaftResponse, SmallRequest};
+        pub use crate::raft::message::{LeaderReport, RaftRequest, RaftResponse, SmallRequest};
         pub use crate::raft::network::{NetworkFactory, PeerClient};
         pub use crate::raft::node::end_node_when_raft_fails;
         pub use crate::raft::propose::note;
@@ -167,7 +167,8 @@ pub mod internals {
 
         pub mod rpc {
             pub use crate::raft::message::{
-                decode_request, decode_response, encode_append, encode_piece, encode_response, encode_small,
+                decode_request, decode_response, encode_append, encode_heartbeat, encode_piece, encode_response,
+                encode_small,
             };
             pub use crate::raft::rpc::{check_append, check_request, check_response};
         }

@@ -4,8 +4,8 @@ use std::time::Instant;
 
 use async_trait::async_trait;
 use quorate_api::{
-    Action, Answer, Consistency, CredentialName, FailureReason, Holder, KeepAliveReply, LeaseId, Mode, Outcome, Query,
-    RecordId, Refusal, Reply, Revision, Token, WatchMessage, WatchRequest,
+    Action, Answer, Consistency, CredentialName, FailureReason, Holder, KeepAliveReply, LeaseId, Meta, Mode, Outcome,
+    Query, RecordId, Refusal, Reply, Revision, Token, WatchMessage, WatchRequest,
 };
 use serde::{Deserialize, Serialize};
 
@@ -137,6 +137,30 @@ impl From<CommandFailure> for FailureReason {
     fn from(failure: CommandFailure) -> Self {
         match failure {
             CommandFailure::NotApplied(reason) | CommandFailure::Unknown(reason) => reason,
+        }
+    }
+}
+
+/// The bytes of metas in the refusals of one batch: a short command may be refused with a long
+/// meta.
+pub const REFUSED_META_LEN_MAX: usize = 1 << 20;
+
+/// Empties the metas of a batch's refusals beyond [`REFUSED_META_LEN_MAX`].
+pub fn limit_refused_metas<'a>(outcomes: impl IntoIterator<Item = &'a mut Outcome>) {
+    let mut len = 0;
+    for outcome in outcomes {
+        let Outcome::Refused(
+            Refusal::NameTaken { current }
+            | Refusal::NameExists { current }
+            | Refusal::TokenStale { current: Some(current) }
+            | Refusal::RevisionStale { current: Some(current) },
+        ) = outcome
+        else {
+            continue;
+        };
+        len += current.meta.size();
+        if len > REFUSED_META_LEN_MAX {
+            current.meta = Meta::empty();
         }
     }
 }

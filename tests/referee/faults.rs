@@ -56,6 +56,13 @@ async fn a_node_with_corrupt_files_does_not_spread_the_damage() {
     keeps_its_promises(Run { systems: &["cp"], nodes: 3, seconds: 10, faults: "corrupt", seed: 35 }).await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long: a whole comparison"]
+async fn both_modes_keep_their_promises_while_disks_hang_or_are_slow() {
+    let faults = "disk-hang,disk-slow";
+    keeps_its_promises(Run { systems: &["cp", "ap"], nodes: 5, seconds: 32, faults, seed: 38 }).await;
+}
+
 fn all_installed(found: &Value) {
     let faults = found["faults"].as_array().unwrap();
     assert!(!faults.is_empty() && faults.iter().all(|fault| fault["state"] == "installed"), "{faults:?}");

@@ -256,7 +256,7 @@ fn is_fair(purpose: Purpose, payload: &[u8]) -> bool {
         Purpose::Operations | Purpose::Sync => Envelope::decode(payload).is_some(),
         Purpose::Replication | Purpose::Heartbeat | Purpose::Election | Purpose::Snapshot => {
             match rpc::decode_request(Bytes::copy_from_slice(payload)) {
-                Ok(RaftRequest::Append(append)) => !leads(&append.vote),
+                Ok(RaftRequest::Append(append) | RaftRequest::Heartbeat(append, _)) => !leads(&append.vote),
                 Ok(RaftRequest::Other(SmallRequest::Snapshot { vote, .. })) => !leads(&vote),
                 Ok(RaftRequest::Other(SmallRequest::Transfer(transfer))) => !leads(transfer.from_leader()),
                 Ok(RaftRequest::Other(SmallRequest::Vote(_) | SmallRequest::PreVote(_)) | RaftRequest::Piece(_)) => {
@@ -282,11 +282,16 @@ async fn answer(mut link: Link, purpose: Purpose, heard: Payloads, mut rng: StdR
         }
         let vote = Vote::new(number(&mut rng), rng.random_range(1..6));
         let response = match rpc::decode_request(payload) {
-            Ok(RaftRequest::Append(_)) => RaftResponse::Append(match rng.random_range(0..4) {
-                0 => AppendEntriesResponse::Conflict,
-                1 => AppendEntriesResponse::HigherVote(vote),
-                _ => AppendEntriesResponse::Success,
-            }),
+            Ok(RaftRequest::Heartbeat(..)) if rng.random_bool(0.2) => {
+                RaftResponse::Alive { stall_ms: number(&mut rng) }
+            }
+            Ok(RaftRequest::Append(_) | RaftRequest::Heartbeat(..)) => {
+                RaftResponse::Append(match rng.random_range(0..4) {
+                    0 => AppendEntriesResponse::Conflict,
+                    1 => AppendEntriesResponse::HigherVote(vote),
+                    _ => AppendEntriesResponse::Success,
+                })
+            }
             Ok(RaftRequest::Other(SmallRequest::Vote(_) | SmallRequest::PreVote(_))) => {
                 RaftResponse::Vote(VoteResponse::new(vote, None, rng.random_bool(0.5)))
             }

@@ -15,6 +15,7 @@ mod health;
 mod hidden_entries;
 mod hostile;
 mod http;
+mod ill_nodes;
 mod large_pages;
 mod lease_nodes;
 mod live_page;

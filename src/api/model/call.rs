@@ -50,8 +50,8 @@ pub struct Reply<T> {
 pub struct Provenance {
     /// `ap`: how many of the known peers are reachable.
     pub peers: Option<(usize, usize)>,
-    /// The time since this node last heard from all peers (`ap`) or from the leader (`stale`
-    /// reads).
+    /// The time since this node last heard from all peers (`ap`), or had everything that was
+    /// committed (`stale` reads).
     pub staleness_ms: Option<u64>,
     /// Writes with more than one ack: how many nodes have the write, of how many asked for.
     pub acks: Option<(usize, usize)>,

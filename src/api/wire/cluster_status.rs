@@ -87,6 +87,10 @@ pub struct NodeStatus {
     pub state: PeerState,
     /// How many log entries the node is behind. Null if the answering node is not the leader.
     pub behind: Option<u64>,
+    /// How long the node's disk has been busy with one write, if that is more than two election
+    /// timeouts. A disk that hangs shows only once something is written to `cp`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub disk_stalled_ms: Option<u64>,
     /// Why the last handshake with the node was refused, if it was.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub refused: Option<String>,

@@ -1,4 +1,4 @@
-//! The bodies of `/v1/faults`: faults that a test injects between nodes.
+//! The bodies of `/v1/faults`: faults that a test injects between nodes, and at a node's disk.
 
 use std::collections::BTreeMap;
 
@@ -6,13 +6,35 @@ use serde::{Deserialize, Serialize};
 
 use crate::model::ident::NodeId;
 
-/// The faults that are injected at a node, for each peer.
+/// The faults that are injected at a node: for each peer, and for its disk.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct Faults {
     #[serde(default)]
     pub peers: BTreeMap<NodeId, PeerFaults>,
+    #[serde(default, skip_serializing_if = "DiskFault::is_none")]
+    pub disk: DiskFault,
+}
+
+/// The fault of a node's disk. It holds back each sync of the log and the snapshots of `cp`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct DiskFault {
+    /// Makes each sync wait until the fault ends.
+    #[serde(default)]
+    pub hang: bool,
+    /// At most 60,000.
+    #[serde(default)]
+    #[cfg_attr(feature = "openapi", schema(maximum = 60_000))]
+    pub sync_delay_ms: u64,
+}
+
+impl DiskFault {
+    fn is_none(&self) -> bool {
+        *self == Self::default()
+    }
 }
 
 /// The faults between a node and one peer.

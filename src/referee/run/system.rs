@@ -218,6 +218,10 @@ pub trait Running: Send + Sync {
     async fn empty_disk(&self, _node: NodeId) -> anyhow::Result<String> {
         anyhow::bail!(NOT_DONE)
     }
+    /// Makes a node's disk hang or slow, or ends that.
+    async fn set_disk(&self, _node: NodeId, _fault: quorate_api::DiskFault) -> anyhow::Result<()> {
+        anyhow::bail!(NOT_DONE)
+    }
     /// Changes files of a killed node as the seed says, starts the node, and waits until it answers
     /// clients or ends.
     async fn corrupt(&self, _node: NodeId, _seed: u64) -> anyhow::Result<CorruptionOutcome> {

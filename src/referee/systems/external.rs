@@ -224,6 +224,8 @@ impl<A: ExternalApi + 'static> Running for ExternalCluster<A> {
             | ActionName::Replace
             | ActionName::Transfer
             | ActionName::FillDisk
+            | ActionName::HangDisk
+            | ActionName::SlowDisk
             | ActionName::Corrupt => Some(format!("the referee cannot do this to it: {action}")),
         }
     }

@@ -3,8 +3,8 @@
 //! The core is behind one read-write lock, which is never held across an await.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::time::Duration;
 
 use quorate_api::{ChangeSet, NodeId, PeerState};
@@ -49,7 +49,8 @@ pub struct GossipRuntime {
     mark: Mutex<ClockMark>,
     /// Up to here times may be given out: the mark on disk is no lower.
     durable: AtomicU64,
-    is_marking: AtomicBool,
+    /// When the write of the mark began, if one is under way.
+    marking_since: Mutex<Option<Instant>>,
 }
 
 /// The connections to a peer. They are closed when this is dropped.
@@ -94,7 +95,7 @@ impl GossipRuntime {
             peer_states: Mutex::default(),
             mark: Mutex::new(mark),
             durable,
-            is_marking: AtomicBool::new(false),
+            marking_since: Mutex::default(),
         }
     }
 
@@ -180,30 +181,41 @@ impl GossipRuntime {
     }
 }
 
+/// How long calls wait for one write of the clock's mark.
+const MARK_TIMEOUT: Duration = Duration::from_millis(500);
+
 /// The clock's mark on disk.
 impl GossipRuntime {
     /// Returns once the mark is no lower than this time: nearly always at once, for it is set
-    /// ahead.
+    /// ahead. `ap` always answers, so a disk that hangs is treated like one that fails.
     pub async fn make_durable(self: &Arc<Self>, time: u64) {
-        if time <= self.durable.load(Ordering::Acquire) {
-            return;
-        }
-        let runtime = Arc::clone(self);
-        if let Err(error) = tokio::task::spawn_blocking(move || runtime.raise_mark(time)).await {
-            tracing::error!("the clock mark was not set: {error}");
+        while time > self.durable.load(Ordering::Acquire) {
+            self.keep_mark_ahead(time);
+            if self.marking_since().is_some_and(|since| since.elapsed() >= MARK_TIMEOUT) {
+                return;
+            }
+            tokio::time::sleep(Duration::from_millis(1)).await;
         }
     }
 
     /// Sets the mark ahead if it is time to. Does not wait for the disk.
     pub fn keep_mark_ahead(self: &Arc<Self>, time: u64) {
-        let is_due = clock::is_due(time, self.durable.load(Ordering::Acquire));
-        if is_due && !self.is_marking.swap(true, Ordering::AcqRel) {
+        if !clock::is_due(time, self.durable.load(Ordering::Acquire)) {
+            return;
+        }
+        let mut since = self.marking_since();
+        if since.is_none() {
+            *since = Some(Instant::now());
             let runtime = Arc::clone(self);
             tokio::task::spawn_blocking(move || {
                 runtime.raise_mark(time);
-                runtime.is_marking.store(false, Ordering::Release);
+                *runtime.marking_since() = None;
             });
         }
+    }
+
+    fn marking_since(&self) -> MutexGuard<'_, Option<Instant>> {
+        self.marking_since.lock().expect("no panic while held")
     }
 
     fn raise_mark(&self, time: u64) {

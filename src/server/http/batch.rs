@@ -2,7 +2,7 @@
 
 use axum::body::{Body, Bytes};
 use axum::http::Method;
-use quorate_api::{Action, BATCH_LEN_MAX, BatchBody, BatchResultsBody, META_LEN_MAX, Meta, Outcome, Refusal, batch};
+use quorate_api::{Action, BATCH_LEN_MAX, BatchBody, BatchResultsBody, META_LEN_MAX, batch};
 
 use super::admission::Resource;
 use super::params::WRITE_OPTIONS;
@@ -10,10 +10,7 @@ use super::rejection::Rejection;
 use super::request::{HttpRequest, parse_json};
 use super::response::json;
 use super::route::{FAILURES, HandlerResult, Route};
-
-/// The bytes of metas in the refusals of one batch: a short command may be refused with a long
-/// meta.
-const REFUSED_META_LEN_MAX: usize = 1 << 20;
+use crate::registry::{REFUSED_META_LEN_MAX, limit_refused_metas};
 
 pub fn routes() -> Vec<Route> {
     vec![
@@ -36,7 +33,7 @@ async fn apply(request: &HttpRequest<'_>, body: &mut Body) -> HandlerResult {
     let actions = actions(request, sent)?;
     let mut result = request.service().batch(request.caller, request.mode, actions, options).await?;
     if let Ok(reply) = &mut result {
-        limit_metas(&mut reply.value);
+        limit_refused_metas(&mut reply.value);
     }
     // Never safe to retry: a command of the batch may have ended what another had registered.
     Ok(request.respond(result, false, |outcomes, revision| json(200, batch::results(outcomes, revision))))
@@ -59,24 +56,4 @@ fn actions(request: &HttpRequest, sent: Bytes) -> Result<Vec<Action>, Rejection>
     let refused = (actions.len() * META_LEN_MAX).min(REFUSED_META_LEN_MAX);
     request.permit.take_or_refuse(Resource::AnswerBytes, sent.len() + refused)?;
     Ok(actions)
-}
-
-/// Empties the metas of refusals beyond the limit.
-fn limit_metas(outcomes: &mut [Outcome]) {
-    let mut len = 0;
-    for outcome in outcomes {
-        let Outcome::Refused(
-            Refusal::NameTaken { current }
-            | Refusal::NameExists { current }
-            | Refusal::TokenStale { current: Some(current) }
-            | Refusal::RevisionStale { current: Some(current) },
-        ) = outcome
-        else {
-            continue;
-        };
-        len += current.meta.size();
-        if len > REFUSED_META_LEN_MAX {
-            current.meta = Meta::empty();
-        }
-    }
 }

@@ -140,6 +140,9 @@ fn put_in_force(request: &HttpRequest, faults: &Faults) -> HandlerResult {
 }
 
 fn check_faults(faults: &Faults) -> Result<(), Rejection> {
+    if faults.disk.sync_delay_ms > DELAY_MS_MAX {
+        return Err(Rejection::wrong_shape("sync_delay_ms is 60,000 at most"));
+    }
     let links = faults.peers.values().flat_map(|faults| [&faults.outgoing, &faults.incoming]);
     for LinkFault { drop: _, delay_ms, loss } in links {
         if !(0.0..=1.0).contains(loss) {

@@ -103,7 +103,8 @@ fn operation(route: &Route, has_mode: bool) -> Operation {
             (
                 is_reply,
                 "Quorate-Staleness-Ms",
-                "`ap` and `stale`: milliseconds since this node heard from all peers, or from the leader.",
+                "`ap`: milliseconds since this node heard from all peers. `stale`: since it had everything that was \
+                 committed, or 2147483647 if it has not caught up since its start.",
             ),
         ];
         for (_, name, description) in headers.into_iter().filter(|(has_it, ..)| *has_it) {

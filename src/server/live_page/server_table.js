@@ -48,12 +48,14 @@ export function drawServers() {
 function warningsOf(id) {
   const server = servers.get(id);
   const disk = server.status?.disk;
+  const isStalled = server.status?.nodes.find((member) => member.id === id)?.disk_stalled_ms;
   const slow = id === leaderId() ? ". This server leads, so every write of cp waits for it" : "";
   return [
     // In a demonstration, the circle already shows this.
     !isUp(server) && !canCut() && `Server ${id} does not answer. Its peers see it as ${stateSeenByPeers(id)}.`,
     refusalOf(id) && `Server ${id} is refused: ${refusalOf(id)}`,
     disk?.sync_ms >= SLOW_DISK_MS && `The disk of server ${id} takes ${formatMillis(disk.sync_ms)} for a write${slow}.`,
+    isStalled && `The disk of server ${id} does not answer.`,
     disk && disk.free_bytes < disk.total_bytes * FREE_DISK_MIN && `The disk of server ${id} is nearly full.`,
     entriesBehind(id) > BEHIND_MAX && `Server ${id} lacks ${formatNumber(entriesBehind(id))} entries of the log.`,
   ];

@@ -104,6 +104,9 @@ impl Scrape {
         let Self { status: ClusterStatus { cp, disk, .. }, meter, .. } = self;
         let help = "How long it took to make log entries durable (fdatasync); every cp write waits for it";
         page.histograms("quorate_cp_log_sync_duration_seconds", help, [(NONE, &*meter.log_syncs)])?;
+        let me = self.status.nodes.iter().find(|node| node.id == self.status.node);
+        let stalled = me.and_then(|me| me.disk_stalled_ms).unwrap_or(0) / 1_000;
+        page.gauge("quorate_disk_stalled_seconds", "How long the present write to the Raft log has taken", stalled)?;
         page.gauge("quorate_cp_log_bytes", "Size of the Raft log on disk", cp.log_bytes)?;
         let snapshot = cp.snapshot.map(|index| (NONE, index));
         page.gauges("quorate_cp_snapshot_index", "The last log entry in the latest snapshot", snapshot)?;

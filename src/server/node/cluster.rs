@@ -53,6 +53,7 @@ impl Cluster for NodeView {
                 None => PeerState::Unknown,
             },
             behind: member.behind,
+            disk_stalled_ms: member.disk_stall.map(|stall| stall.as_millis() as u64),
             refused: refusals.of(*id).map(str::to_owned),
         });
         ClusterStatus {
@@ -119,7 +120,7 @@ impl Cluster for NodeView {
                 Direction::Incoming => faults.incoming = fault,
             }
         }
-        Some(Faults { peers })
+        Some(Faults { peers, disk: self.raft.disk_fault() })
     }
 
     fn set_faults(&self, faults: Faults) -> bool {
@@ -137,6 +138,7 @@ impl Cluster for NodeView {
                 ((peer, Direction::Incoming), injected(faults.incoming)),
             ]
         };
+        self.raft.set_disk_fault(faults.disk);
         self.links.faults().set(faults.peers.into_iter().flat_map(both));
         true
     }

@@ -55,8 +55,8 @@ pub struct ServeArgs {
     /// How long the ap names of an unreachable node stay visible: longer than a restart takes
     #[arg(long, env = "QUORATE_DOWN_AFTER_MS", value_name = "MS", default_value_t = 30_000)]
     pub down_after_ms: u64,
-    /// How long a follower waits for its leader before it starts an election: this long to twice as
-    /// long
+    /// How long a follower waits for its leader before it starts an election: two to four times
+    /// this long. It should exceed the round trip between nodes
     #[arg(long, env = "QUORATE_ELECTION_TIMEOUT_MS", value_name = "MS", default_value_t = 400, value_parser = number::<u64>(100..=60_000))]
     pub election_timeout_ms: u64,
     /// How long a node with an empty disk waits for a cluster that knows it before it founds one
@@ -82,7 +82,8 @@ pub struct ServeArgs {
     /// The form of the log on standard error; RUST_LOG says what is logged (warn, info, …)
     #[arg(long, env = "QUORATE_LOG_FORMAT", value_enum, default_value_t = LogFormat::Text)]
     pub log_format: LogFormat,
-    /// Let anyone who reaches this node cut its links with /v1/faults; for tests and demonstrations
+    /// Let anyone who reaches this node cut its links and stall its disk with /v1/faults; for
+    /// tests and demonstrations
     #[arg(long, env = "QUORATE_ENABLE_FAULTS")]
     pub enable_faults: bool,
     /// Where `quorate dev` kills and starts this node, for its live page

@@ -21,7 +21,8 @@ use crate::net::link::{from_payload, to_payload};
 use crate::net::links::{DialError, Links, Purpose};
 use crate::panics::contained;
 
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
+/// The time for a dial and a question, which take five round trips with TLS.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 /// The pause between two rounds of questions.
 const PAUSE: Duration = Duration::from_millis(50);
 const PAUSE_REFUSED: Duration = Duration::from_millis(500);

@@ -12,6 +12,7 @@ use tokio::time::{MissedTickBehavior, interval};
 use super::cluster::NodeView;
 use crate::cluster::Cluster;
 use crate::metrics::{self, Meter};
+use crate::raft::leadership::DISK_TIMEOUT;
 
 const CHECK_PERIOD: Duration = Duration::from_secs(1);
 /// The median of the latest log writes from which on a disk counts as slow. It counts as fast again
@@ -39,6 +40,8 @@ struct LastCheck {
     without_quorum: u32,
     silent: BTreeMap<NodeId, Silence>,
     disk_is_slow: bool,
+    /// The nodes whose disk hangs.
+    hanging: BTreeSet<NodeId>,
     /// None before the first check.
     snapshot: Option<Option<u64>>,
     overloaded: u64,
@@ -62,6 +65,8 @@ enum Event {
     Up { node: NodeId, seconds: u32 },
     SlowDisk { ms: f64, slowest_ms: f64 },
     FastDisk,
+    HangingDisk { node: NodeId },
+    DiskBack { node: NodeId },
     Snapshot { entry: u64, bytes: u64 },
     Overload { refused: u64 },
 }
@@ -94,6 +99,8 @@ impl Monitor {
                     | Event::Up { .. }
                     | Event::SlowDisk { .. }
                     | Event::FastDisk
+                    | Event::HangingDisk { .. }
+                    | Event::DiskBack { .. }
                     | Event::Overload { .. } => {}
                 }
                 event.log(&self.data);
@@ -109,6 +116,7 @@ impl LastCheck {
         let mut events = Vec::new();
         self.compare_peers(&status.nodes, &mut events);
         self.compare_leader(status, &mut events);
+        self.compare_disks(status, &mut events);
         if let (Some(ms), Some(slowest_ms)) = (status.disk.sync_ms, status.disk.sync_ms_max) {
             match self.disk_is_slow {
                 false if ms >= SLOW_MS => events.push(Event::SlowDisk { ms, slowest_ms }),
@@ -152,6 +160,20 @@ impl LastCheck {
         }
         let known = nodes.iter().map(|node| node.id).collect::<BTreeSet<_>>();
         self.silent.retain(|id, _| known.contains(id));
+    }
+
+    fn compare_disks(&mut self, status: &ClusterStatus, events: &mut Vec<Event>) {
+        for NodeStatus { id, state, disk_stalled_ms, .. } in &status.nodes {
+            // Only a leader reports the disks of other nodes, and only while they answer it.
+            let is_known = *state == PeerState::Me || (*state == PeerState::Alive && status.leader.is_some());
+            match disk_stalled_ms.map(Duration::from_millis) {
+                Some(stall) if stall >= DISK_TIMEOUT && self.hanging.insert(*id) => {
+                    events.push(Event::HangingDisk { node: *id });
+                }
+                None if is_known && self.hanging.remove(id) => events.push(Event::DiskBack { node: *id }),
+                Some(_) | None => {}
+            }
+        }
     }
 
     fn compare_leader(&mut self, status: &ClusterStatus, events: &mut Vec<Event>) {
@@ -210,6 +232,11 @@ impl Event {
                  check the disk, or let another node lead: quorate cluster transfer"
             ),
             Event::FastDisk => info!("the disk of {data} is fast again"),
+            Event::HangingDisk { node } => warn!(
+                "the disk of node {node} hangs: that node stores nothing of cp, and does not count for a majority; \
+                 check the disk, or replace the node: quorate cluster remove {node}"
+            ),
+            Event::DiskBack { node } => info!("the disk of node {node} answers again"),
             Event::Snapshot { entry, bytes } => info!(entry, bytes, "a snapshot of the cp table is on disk"),
             Event::Overload { refused } => warn!(
                 refused,
@@ -235,6 +262,7 @@ mod tests {
             role: Role::Voter,
             state,
             behind: None,
+            disk_stalled_ms: None,
             refused: None,
         };
         ClusterStatus {

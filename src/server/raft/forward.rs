@@ -12,7 +12,7 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use quorate_api::{FailureReason, KeepAliveReply, LeaseId, NodeId, Refusal, committed};
 use serde::{Deserialize, Serialize};
-use tokio::sync::mpsc;
+use tokio::sync::{Semaphore, mpsc};
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::batcher::{BatchLimits, Batcher};
@@ -34,8 +34,14 @@ pub const KEEP_ALIVE_SPACING_MS: u64 = 50;
 /// at most [`ID_LEN_MAX`](quorate_api::ID_LEN_MAX) bytes, so that a request stays far below
 /// a frame's length.
 pub const IDS_MAX: usize = 10_000;
-/// How long a dial may take.
-const DIAL_TIMEOUT: Duration = Duration::from_millis(500);
+/// How long a dial may take. With TLS it has four round trips.
+const DIAL_TIMEOUT: Duration = Duration::from_millis(1_500);
+/// The results of a batch are at most as long as this many results with the longest meta: 1 MiB of
+/// metas, and about as much for the rest. So the answer to one request stays far below a frame.
+const BATCH_RESULTS_WEIGHT_MAX: usize = 128;
+/// Weight of the results that all forwarded batches may wait for. The leader closes a connection on
+/// which too many bytes wait, and the calls of all callers would end as unknown.
+const BATCH_RESULTS_UNDER_WAY_MAX: usize = 16 * BATCH_RESULTS_WEIGHT_MAX;
 
 /// A request to the leader.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -86,13 +92,28 @@ pub fn unexpected_reply() -> CommandFailure {
 }
 
 impl ForwardRequest {
+    /// Returns whether it does no harm if the request is carried out twice.
+    pub fn is_repeatable(&self) -> bool {
+        match self {
+            ForwardRequest::ReadIndex | ForwardRequest::KeepAlive(_) | ForwardRequest::Lease(_) => true,
+            ForwardRequest::Command { .. } | ForwardRequest::TransferLead { .. } => false,
+        }
+    }
+
     /// Returns how much this request counts towards [`COMMANDS_WEIGHT_MAX`] or [`IDS_MAX`].
     fn weight(&self) -> usize {
         match self {
-            ForwardRequest::Command { proposal } => proposal.weight(),
+            ForwardRequest::Command { proposal } => proposal.weight().max(self.batch_results_weight()),
             ForwardRequest::KeepAlive(keep) => ids_of(keep),
             ForwardRequest::ReadIndex | ForwardRequest::TransferLead { .. } | ForwardRequest::Lease(_) => 1,
         }
+    }
+
+    /// Returns the weight of the answer to a batch, and 0 for other requests. A short command may
+    /// be refused with a long meta.
+    fn batch_results_weight(&self) -> usize {
+        let ForwardRequest::Command { proposal } = self else { return 0 };
+        proposal.batch_len().map_or(0, |len| len.min(BATCH_RESULTS_WEIGHT_MAX))
     }
 }
 
@@ -102,6 +123,7 @@ pub struct Forwarder {
     connections: Arc<Connections>,
     commands: Arc<CallBatcher>,
     keep_alives: Arc<CallBatcher>,
+    batch_results: Arc<Semaphore>,
 }
 
 /// Gathers calls into requests: to which peer, what, and until when.
@@ -131,7 +153,12 @@ impl Forwarder {
         };
         let (commands, keep_alives) =
             (batcher(COMMANDS_WEIGHT_MAX, None), batcher(IDS_MAX, Some(BatchTimer::new(KEEP_ALIVE_SPACING_MS))));
-        Self { connections, commands, keep_alives }
+        Self {
+            connections,
+            commands,
+            keep_alives,
+            batch_results: Arc::new(Semaphore::new(BATCH_RESULTS_UNDER_WAY_MAX)),
+        }
     }
 
     /// Sends a request to this peer, and returns its answer.
@@ -147,6 +174,14 @@ impl Forwarder {
             ForwardRequest::ReadIndex | ForwardRequest::TransferLead { .. } | ForwardRequest::Lease(_) => {
                 let results = self.connections.ask(peer, &[request], deadline).await?;
                 return results.into_iter().next().ok_or(RpcError::Lost);
+            }
+        };
+        let _permit = match request.batch_results_weight() as u32 {
+            0 => None,
+            weight => {
+                // The other half of the time is for the answer.
+                let half = deadline.saturating_duration_since(Instant::now()) / 2;
+                Some(timeout(half, self.batch_results.acquire_many(weight)).await.map_err(|_| RpcError::Overloaded)?)
             }
         };
         match timeout_at(deadline, batcher.call((peer, request.clone(), deadline))).await {

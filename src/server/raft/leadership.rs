@@ -1,24 +1,28 @@
-//! Tracks the leader and this node's contact with a majority, and starts an election when the
-//! leader's process ends.
+//! Tracks the leader and this node's contact with a majority.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::future::pending;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, RwLock};
+use std::sync::{Arc, MutexGuard, RwLock};
 use std::time::Duration;
 
 use openraft::ServerState;
 use openraft::async_runtime::WatchReceiver;
-use openraft::raft::TransferLeaderRequest;
 use quorate_api::NodeId;
 use tokio::sync::{Mutex, Notify, watch};
-use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until, timeout_at};
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until};
 
-use super::state_machine::Raft;
-use super::types::{TypeConfig, Vote};
+use super::message::LeaderReport;
+use super::staleness::Freshness;
+use super::state_machine::{Raft, StateView};
+use super::types::{LogId, TypeConfig, Vote};
 use crate::net::clock::Clock;
-use crate::net::links::{DialError, Links, Purpose};
 
 pub type ServerMetrics = openraft::alias::WatchReceiverOf<TypeConfig, openraft::metrics::RaftServerMetrics<TypeConfig>>;
+type Metrics = openraft::alias::WatchReceiverOf<TypeConfig, openraft::RaftMetrics<TypeConfig>>;
+
+/// The time after which a disk that has not finished a write counts as hanging.
+pub const DISK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// When a leader counts as lost. With a wider `election_min..election_max`, two candidates at once
 /// are rarer; with shorter times, a new leader comes sooner, and a slow one is replaced needlessly
@@ -37,6 +41,20 @@ impl Default for Timing {
     }
 }
 
+impl Timing {
+    /// Returns the most time that an election gets. A voter answers when its vote is on disk.
+    pub fn election_limit(&self) -> Duration {
+        DISK_TIMEOUT.max(self.election_max * 2)
+    }
+}
+
+/// A node that has won an election, and its term.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ElectedLeader {
+    pub term: u64,
+    pub node: NodeId,
+}
+
 /// The leader, as far as this node knows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum KnownLeader {
@@ -47,9 +65,14 @@ pub enum KnownLeader {
 }
 
 /// One node's knowledge of the leader.
+///
+/// Another node's leadership is known from its messages, and not from openraft. openraft does
+/// nothing while it saves a vote, and a node whose disk hangs would never learn who leads.
 pub struct Leadership {
     node: NodeId,
     metrics: ServerMetrics,
+    progress: Metrics,
+    view: StateView,
     contacts: Arc<Contacts>,
     timing: Timing,
     /// Whether Raft has stopped, although the node has not. Its last metrics do not say so.
@@ -60,9 +83,10 @@ pub struct Leadership {
 }
 
 impl Leadership {
-    pub fn new(node: NodeId, raft: &Raft, contacts: Arc<Contacts>, timing: Timing) -> Self {
+    pub fn new(node: NodeId, raft: &Raft, view: StateView, contacts: Arc<Contacts>, timing: Timing) -> Self {
         let (has_stopped, looking, changed) = (AtomicBool::new(false), Mutex::default(), Notify::new());
-        Self { node, metrics: raft.server_metrics(), contacts, timing, has_stopped, looking, changed }
+        let (metrics, progress) = (raft.server_metrics(), raft.metrics());
+        Self { node, metrics, progress, view, contacts, timing, has_stopped, looking, changed }
     }
 
     /// Notes that Raft has stopped: from now on this node knows no leader and no majority.
@@ -74,26 +98,41 @@ impl Leadership {
         self.has_stopped.load(Ordering::Relaxed)
     }
 
-    pub fn leader(&self) -> KnownLeader {
-        if self.has_stopped() {
-            return KnownLeader::Nobody;
-        }
+    /// Returns the last leader that this node knows, unless an election has begun since.
+    pub fn latest(&self) -> Option<ElectedLeader> {
         let metrics = self.metrics.borrow_watched();
-        match metrics.current_leader {
-            Some(leader) if leader == self.node && metrics.state == ServerState::Leader => KnownLeader::ThisNode,
-            // The network would keep requests to an unreachable leader and deliver them when nobody
-            // expects them any more. It is better to wait for another leader.
-            Some(leader) if leader != self.node && self.contacts.leader_silence() < self.timing.election_max => {
-                KnownLeader::Other(leader)
-            }
-            Some(_) | None => KnownLeader::Nobody,
+        let (term, heard) = (metrics.vote.leader_id().term, self.contacts.leader());
+        let leads = metrics.state == ServerState::Leader && metrics.current_leader == Some(self.node);
+        match heard {
+            _ if self.has_stopped() => None,
+            Some(leader) if leader.node != self.node && leader.term >= term => Some(leader),
+            Some(_) | None => leads.then_some(ElectedLeader { term, node: self.node }),
         }
+    }
+
+    pub fn leader(&self) -> KnownLeader {
+        self.current().0
     }
 
     /// Returns the leader and the term. If both are the same later, nobody else has led meanwhile.
     pub fn current(&self) -> (KnownLeader, u64) {
-        let term = self.metrics.borrow_watched().vote.leader_id().term;
-        (self.leader(), term)
+        match self.latest() {
+            Some(ElectedLeader { term, node }) if node == self.node => (KnownLeader::ThisNode, term),
+            // The network would keep requests to an unreachable leader and deliver them when nobody
+            // expects them any more. It is better to wait for another leader.
+            Some(ElectedLeader { term, node }) if self.contacts.leader_silence() < self.timing.election_max => {
+                (KnownLeader::Other(node), term)
+            }
+            Some(_) | None => (KnownLeader::Nobody, 0),
+        }
+    }
+
+    /// Returns once this node knows a leader of a later term.
+    pub async fn replaced(&self, term: u64) {
+        let mut leaders = self.contacts.leader.subscribe();
+        if leaders.wait_for(|leader| leader.is_some_and(|leader| leader.term > term)).await.is_err() {
+            pending().await
+        }
     }
 
     /// Returns whether this node, directly or through a leader, has reached a majority within two
@@ -103,32 +142,51 @@ impl Leadership {
             return false;
         }
         let window = self.timing.election_max * 2;
-        let membership = self.metrics.borrow_watched().membership_config.clone();
-        if self.contacts.leader_silence() < window && self.metrics.borrow_watched().state != ServerState::Leader {
-            return true;
-        }
-        membership.membership().get_joint_config().iter().all(|voters| {
-            let near = voters.iter().filter(|id| **id == self.node || self.contacts.silence(**id) < window).count();
-            near * 2 > voters.len()
-        })
+        (self.contacts.leader_silence() < window && self.leader() != KnownLeader::ThisNode)
+            || self.majority_silence(|peer| self.contacts.silence(peer)) < window
     }
 
-    /// Returns how old this node's state may be: the time since it last heard the leader.
-    pub fn staleness(&self) -> Duration {
-        if self.has_stopped() || self.metrics.borrow_watched().state != ServerState::Leader {
-            return self.contacts.leader_silence();
-        }
-        // A leader's state is as new as the last answer of a majority.
+    /// Returns whether a majority has lately accepted this node as its leader. Other frames do not
+    /// count: a peer that asks for votes is heard, too.
+    pub fn has_majority(&self) -> bool {
+        self.majority_silence(|peer| self.contacts.follower_silence(peer)) < self.timing.election_max
+    }
+
+    /// Returns the time within which a majority has spoken, this node included.
+    fn majority_silence(&self, silence: impl Fn(NodeId) -> Duration) -> Duration {
         let membership = self.metrics.borrow_watched().membership_config.clone();
-        let quorum_silence = |voters: &BTreeSet<NodeId>| {
-            let mut silences = voters
-                .iter()
-                .map(|id| if *id == self.node { Duration::ZERO } else { self.contacts.silence(*id) })
-                .collect::<Vec<_>>();
+        let of = |voters: &BTreeSet<NodeId>| {
+            let silences = voters.iter().map(|id| if *id == self.node { Duration::ZERO } else { silence(*id) });
+            let mut silences = silences.collect::<Vec<_>>();
             silences.sort_unstable();
             silences.get(voters.len() / 2).copied().unwrap_or_default()
         };
-        membership.membership().get_joint_config().iter().map(quorum_silence).max().unwrap_or_default()
+        membership.membership().get_joint_config().iter().map(of).max().unwrap_or_default()
+    }
+
+    /// Writes the report for the next heartbeats. Returns false if this node does not lead.
+    pub fn prepare_heartbeat(&self, own_stall: Duration) -> bool {
+        let (KnownLeader::ThisNode, term) = self.current() else { return false };
+        self.contacts.note_leader(ElectedLeader { term, node: self.node });
+        let mut stalls = self.contacts.follower_stalls(self.timing.election_max * 2);
+        stalls.push((self.node, own_stall));
+        stalls.retain(|(_, stall)| *stall >= self.timing.election_max);
+        let stalls_ms = stalls.into_iter().map(|(node, stall)| (node, stall.as_millis() as u64)).collect();
+        self.contacts.set_report(LeaderReport { has_majority: self.has_majority(), stalls_ms });
+        true
+    }
+
+    /// Returns how old this node's state may be. None means that it has not caught up with a leader
+    /// since it started.
+    pub fn staleness(&self) -> Option<Duration> {
+        if let (KnownLeader::ThisNode, term) = self.current() {
+            let committed = self.progress.borrow_watched().cluster_committed;
+            // A leader's commit index is as new as the last answer of a majority.
+            let age = self.majority_silence(|peer| self.contacts.follower_silence(peer));
+            self.contacts.heard_commit(term, committed, age);
+        }
+        let fresh_at = self.contacts.state().freshness.fresh_at(self.view.now().next_index())?;
+        Some(self.contacts.clock.now().saturating_duration_since(fresh_at))
     }
 
     /// Returns the address of a member, or none for other nodes.
@@ -148,18 +206,18 @@ impl Leadership {
         let until = match tried {
             KnownLeader::Nobody => until,
             // A new leader may write as soon as a majority has answered it once.
-            KnownLeader::ThisNode if self.staleness() < self.timing.election_max => {
-                until.min(Instant::now() + POLL_PERIOD)
-            }
+            KnownLeader::ThisNode if self.has_majority() => until.min(Instant::now() + POLL_PERIOD),
             KnownLeader::ThisNode | KnownLeader::Other(_) => until.min(Instant::now() + self.timing.heartbeat),
         };
         let look = async {
             let _looking = self.looking.lock().await;
             let mut metrics = self.metrics.clone();
             metrics.borrow_and_update();
+            let mut leaders = self.contacts.leader.subscribe();
             while (self.leader(), self.has_quorum()) == before {
                 tokio::select! {
                     Ok(()) = metrics.changed() => {}
+                    Ok(()) = leaders.changed() => {}
                     () = sleep(POLL_PERIOD) => {}
                 }
             }
@@ -179,13 +237,34 @@ pub struct Contacts {
     clock: Arc<dyn Clock>,
     began: Instant,
     peers: RwLock<BTreeMap<NodeId, AtomicU64>>,
-    leader: AtomicU64,
+    /// The leader with the highest term so far, perhaps this node.
+    leader: watch::Sender<Option<ElectedLeader>>,
+    leader_heard_ms: AtomicU64,
+    state: std::sync::Mutex<ContactState>,
+}
+
+#[derive(Default)]
+struct ContactState {
+    /// When each peer last accepted this node as its leader.
+    followed_ms: BTreeMap<NodeId, u64>,
+    /// How long each follower's disk had been busy when it last answered a heartbeat.
+    stalls: BTreeMap<NodeId, Duration>,
+    /// The report that this node sends as the leader, or else the last one that it has received.
+    report: LeaderReport,
+    freshness: Freshness,
+    /// How often this node has granted a pre-vote to a candidate that goes before it.
+    ways_given: u64,
 }
 
 impl Contacts {
     pub fn new(clock: Arc<dyn Clock>) -> Self {
         let began = clock.now();
-        Self { clock, began, peers: RwLock::default(), leader: AtomicU64::new(0) }
+        let (peers, leader, leader_heard_ms, state) = Default::default();
+        Self { clock, began, peers, leader, leader_heard_ms, state }
+    }
+
+    fn state(&self) -> MutexGuard<'_, ContactState> {
+        self.state.lock().expect("no panic while held")
     }
 
     /// Notes a frame from this peer.
@@ -198,9 +277,77 @@ impl Contacts {
         self.peers.write().expect("no panic while held").insert(peer, AtomicU64::new(now));
     }
 
-    /// Notes that a leader's AppendEntries request was accepted.
-    pub fn heard_leader(&self) {
-        self.leader.store(self.now_ms(), Ordering::Relaxed);
+    /// Notes a message from the leader with this vote. Returns false if a later leader is known.
+    pub fn heard_leader(&self, vote: &Vote) -> bool {
+        let leader = ElectedLeader { term: vote.leader_id().term, node: vote.leader_id().voted_for };
+        let is_latest = self.leader().is_none_or(|known| known.term <= leader.term);
+        if is_latest {
+            // First, so that those who wait for a leader do not find a silent one.
+            self.leader_heard_ms.store(self.now_ms(), Ordering::Relaxed);
+            self.note_leader(leader);
+        }
+        is_latest
+    }
+
+    fn note_leader(&self, leader: ElectedLeader) {
+        self.leader.send_if_modified(|known| {
+            known.is_none_or(|known| known.term <= leader.term) && known.replace(leader) != Some(leader)
+        });
+    }
+
+    /// Returns the leader with the highest term so far.
+    pub fn leader(&self) -> Option<ElectedLeader> {
+        *self.leader.borrow()
+    }
+
+    /// Notes the commit index that the leader of this term had so long ago.
+    pub fn heard_commit(&self, term: u64, committed: Option<LogId>, age: Duration) {
+        // Until it has committed an entry of its own, a leader does not know what is committed.
+        if let Some(committed) = committed.filter(|committed| committed.committed_leader_id().term == term)
+            && let Some(at) = self.clock.now().checked_sub(age)
+        {
+            self.state().freshness.note(committed.index(), at);
+        }
+    }
+
+    /// Notes that a peer has accepted this node as its leader, by a vote or an answer.
+    pub fn heard_follower(&self, peer: NodeId) {
+        let now = self.now_ms();
+        self.state().followed_ms.insert(peer, now);
+    }
+
+    /// Notes how long a follower's disk has been busy with one write.
+    pub fn heard_stall(&self, peer: NodeId, stall: Duration) {
+        self.state().stalls.insert(peer, stall);
+    }
+
+    fn follower_silence(&self, peer: NodeId) -> Duration {
+        let followed_ms = self.state().followed_ms.get(&peer).copied();
+        followed_ms.map_or(Duration::MAX, |then_ms| self.since(then_ms))
+    }
+
+    /// Returns the stalls of the followers that have answered within this time.
+    fn follower_stalls(&self, within: Duration) -> Vec<(NodeId, Duration)> {
+        let stalls = self.state().stalls.clone();
+        stalls.into_iter().filter(|(peer, _)| self.follower_silence(*peer) < within).collect()
+    }
+
+    /// Makes this node's pre-votes under way fail. Over a long distance the requests of two
+    /// candidates cross, and both would stand and split the votes.
+    pub fn give_way(&self) {
+        self.state().ways_given += 1;
+    }
+
+    pub fn ways_given(&self) -> u64 {
+        self.state().ways_given
+    }
+
+    pub fn report(&self) -> LeaderReport {
+        self.state().report.clone()
+    }
+
+    pub fn set_report(&self, report: LeaderReport) {
+        self.state().report = report;
     }
 
     /// Returns how long this peer has been silent.
@@ -216,7 +363,7 @@ impl Contacts {
 
     /// Returns how long every leader has been silent.
     pub fn leader_silence(&self) -> Duration {
-        self.since(self.leader.load(Ordering::Relaxed))
+        self.since(self.leader_heard_ms.load(Ordering::Relaxed))
     }
 
     fn since(&self, then_ms: u64) -> Duration {
@@ -234,7 +381,7 @@ impl Contacts {
 pub struct LeaderStatus {
     /// Whether this node reaches a majority that has a leader.
     pub has_quorum: bool,
-    /// Whether no leader was heard for two election timeouts.
+    /// Whether this node has not caught up with a leader for two election timeouts.
     pub is_stalled: bool,
     /// How many times this node has stalled so far, the present time included.
     pub stalls: u64,
@@ -250,7 +397,7 @@ pub struct LeaderStatusReader {
 /// A change of the leader status that a watcher needs to know.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StatusChange {
-    /// No leader has been heard for two election timeouts.
+    /// This node has not caught up with a leader for two election timeouts.
     Stalled,
     /// The stall that was reported is over.
     Recovered,
@@ -298,116 +445,16 @@ pub async fn update_leader_status(
 ) {
     let mut ticks = interval(timing.election_min / 2);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let began = Instant::now();
     loop {
         ticks.tick().await;
-        let is_stalled = leadership.staleness() >= timing.election_max * 2;
+        let is_stalled = leadership.staleness().unwrap_or(began.elapsed()) >= timing.election_max * 2;
         let has_quorum = !is_stalled && leadership.has_quorum();
         leader_status.send_if_modified(|status| {
             let stalls = status.stalls + u64::from(is_stalled && !status.is_stalled);
             let now = LeaderStatus { has_quorum, is_stalled, stalls };
             std::mem::replace(status, now) != now
         });
-    }
-}
-
-/// Pause before a port that neither refuses nor answers is dialled again: its process may be
-/// ending.
-const DIAL_AGAIN: Duration = Duration::from_millis(5);
-
-/// One run of a node.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct PeerProcess {
-    pub node: NodeId,
-    pub run: u64,
-}
-
-/// Finds out that the leader is gone, and starts an election before openraft would (protocol C13).
-pub struct FailureDetector {
-    pub node: NodeId,
-    pub raft: Raft,
-    pub links: Links,
-    pub leadership: Arc<Leadership>,
-    pub timing: Timing,
-}
-
-impl FailureDetector {
-    /// Checks each leader that closes a connection or falls silent. Runs until the node stops.
-    pub async fn run(self, mut disconnected: watch::Receiver<Option<PeerProcess>>) {
-        // A leader is checked only at the beginning of its silence.
-        let suspect = self.timing.election_min * 3 / 2..self.timing.election_min * 5 / 2;
-        loop {
-            let pause = suspect.start.saturating_sub(self.silence()).max(self.timing.heartbeat);
-            let closed = match timeout_at(Instant::now() + pause, disconnected.changed()).await {
-                Ok(Ok(())) => *disconnected.borrow_and_update(),
-                Ok(Err(_)) => return,
-                Err(_) => None,
-            };
-            let vote = self.raft.server_metrics().borrow_watched().vote;
-            let leader = vote.leader_id().voted_for;
-            let run = closed.filter(|closed| closed.node == leader).map(|closed| closed.run);
-            let is_suspect = leader != self.node && (run.is_some() || suspect.contains(&self.silence()));
-            if vote.is_committed() && is_suspect && self.is_gone(leader, run).await {
-                tracing::info!(leader, "the leader does not answer: an election begins");
-                self.replace(leader, vote).await;
-            }
-        }
-    }
-
-    fn silence(&self) -> Duration {
-        self.leadership.contacts.leader_silence()
-    }
-
-    /// Returns whether nobody answers at the leader's port, or another run than this one does. A
-    /// leader that is only busy still shakes hands.
-    async fn is_gone(&self, leader: NodeId, run: Option<u64>) -> bool {
-        let Some(address) = self.leadership.address(leader) else { return false };
-        let until = Instant::now() + self.timing.election_min;
-        loop {
-            match timeout_at(until, self.links.dial(leader, &address, Purpose::Probe)).await {
-                Ok(Ok(link)) => return run.is_some_and(|run| link.peer_run != run),
-                Ok(Err(DialError::Unreachable(e))) if e.kind() == std::io::ErrorKind::ConnectionRefused => return true,
-                Ok(Err(DialError::Unreachable(_))) => sleep(DIAL_AGAIN).await,
-                Ok(Err(DialError::Refused(_))) => return false,
-                Err(_) => return self.silence() >= self.timing.election_max,
-            }
-        }
-    }
-
-    /// Stands for election until there is a new leader, for one election timeout at most.
-    async fn replace(&self, leader: NodeId, old: Vote) {
-        // After the leader's last message openraft refuses its vote for a while, unless the leader
-        // hands over. This message names the leader itself as its successor, and so only ends that
-        // time.
-        let hand_over = TransferLeaderRequest::new(old, leader, None);
-        let is_over = self.silence() >= self.timing.election_max;
-        if !is_over && !matches!(self.raft.handle_transfer_leader(hand_over).await, Ok(Ok(()))) {
-            return;
-        }
-        let until = Instant::now() + self.timing.election_max;
-        let (mut pause, mut seen) = (self.election_delay(leader), old);
-        while Instant::now() + pause < until {
-            sleep(pause).await;
-            // Not from the metrics: they show a vote only after it is on disk.
-            let Ok(vote) = self.raft.with_raft_state(|state| *state.vote_ref()).await else { return };
-            if (vote.is_committed() && vote != old) || (is_over && self.silence() < self.timing.election_max) {
-                return;
-            }
-            // A new vote means that an election is under way, which another one would only disturb.
-            if vote == seen {
-                // With a pre-vote: if this node is wrong, the others refuse, and nothing changes.
-                let _ = self.raft.trigger().elect(true).await;
-            }
-            seen = vote;
-            pause = self.timing.heartbeat.mul_f64(1.0 + rand::random::<f64>());
-        }
-    }
-
-    /// Returns how long this node lets those with lower ids go first: candidates that begin
-    /// together split the votes.
-    fn election_delay(&self, leader: NodeId) -> Duration {
-        let membership = self.raft.server_metrics().borrow_watched().membership_config.clone();
-        let before = membership.membership().voter_ids().filter(|id| *id < self.node && *id != leader).count();
-        self.timing.heartbeat / 4 * before as u32
     }
 }
 

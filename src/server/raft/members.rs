@@ -16,7 +16,7 @@ use quorate_api::{Consistency, FailureReason, NodeId, Role};
 use tokio::time::{Instant, timeout_at};
 
 use super::forward::{ForwardReply, ForwardRequest, unexpected_reply};
-use super::leadership::KnownLeader;
+use super::leadership::{DISK_TIMEOUT, KnownLeader};
 use super::registry::RaftRegistry;
 use super::types::{ClusterMember, LogId, Roster, TypeConfig};
 use crate::cluster::{ChangeRefusal, MembershipChange, MembershipOutcome};
@@ -70,9 +70,7 @@ impl RaftRegistry {
         // From the first proposal on, something may have happened.
         let mut proposed = false;
         loop {
-            let call =
-                QueryOptions { forward: false, ..QueryOptions::new(deadline.into_std(), Consistency::Linearizable) };
-            match self.catch_up(&call).await {
+            match self.catch_up_roster(deadline).await {
                 Ok(()) => {}
                 Err(FailureReason::NotLeader { .. }) if proposed => return Err(Unknown(FailureReason::NoLeader)),
                 Err(why) => return Err(if proposed { Unknown(why) } else { NotApplied(why) }),
@@ -110,6 +108,18 @@ impl RaftRegistry {
             }
             tokio::time::sleep(POLL_PERIOD).await;
         }
+    }
+
+    /// Returns once this node's roster is as new as the call. Waits for the disk only while the
+    /// members change: a leader whose disk hangs must be able to hand over.
+    async fn catch_up_roster(&self, deadline: Instant) -> Result<(), FailureReason> {
+        let leads = matches!(timeout_at(deadline, self.reads.leaders_index()).await, Ok(Ok(_)));
+        let last = *self.raft.server_metrics().borrow_watched().membership_config.log_id();
+        if leads && *self.view.roster().borrow().membership.log_id() == last {
+            return Ok(());
+        }
+        let call = QueryOptions::new(deadline.into_std(), Consistency::Linearizable);
+        self.catch_up(&QueryOptions { forward: false, ..call }).await
     }
 
     /// Proposes a change of the membership with this log id, if it is still the last one. The
@@ -229,9 +239,19 @@ impl RaftRegistry {
         }
     }
 
-    /// Returns whether a node was heard lately.
+    /// Returns whether a node was heard lately, and its disk does not hang.
     fn is_in_reach(&self, node: NodeId) -> bool {
-        node == self.node || self.contacts.silence(node) < self.timing.election_max * 2
+        let was_heard = node == self.node || self.contacts.silence(node) < self.timing.election_max * 2;
+        was_heard && self.disk_stall(node) < Some(DISK_TIMEOUT)
+    }
+
+    /// Returns how long a node's disk has been busy with one write, if that is unusually long.
+    pub(super) fn disk_stall(&self, node: NodeId) -> Option<Duration> {
+        if node == self.node {
+            return Some(self.log.stall()).filter(|stall| *stall >= self.timing.election_max);
+        }
+        let stall_ms = self.contacts.report().stalls_ms.get(&node).copied();
+        stall_ms.filter(|_| self.leadership.leader() != KnownLeader::Nobody).map(Duration::from_millis)
     }
 
     /// Returns the index of the first entry that a node lacks, as far as this leader knows.
@@ -256,7 +276,7 @@ impl RaftRegistry {
     /// Returns the voter that would be the best next leader.
     fn best_successor(&self, roster: &Roster) -> Option<NodeId> {
         let others = roster.voters().into_iter().filter(|voter| *voter != self.node && self.is_prepared(*voter));
-        others.min_by_key(|voter| self.lag(*voter))
+        others.min_by_key(|voter| (self.lag(*voter), self.disk_stall(*voter)))
     }
 }
 

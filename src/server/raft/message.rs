@@ -4,6 +4,8 @@
 //! that the receiver shares the frame's bytes and copies nothing. An answer is a
 //! [`ResponseRecord`]. No message has a version: the handshake has compared the protocol's.
 
+use std::collections::BTreeMap;
+
 use bytes::{Buf, Bytes};
 use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderError, TransferLeaderRequest,
@@ -20,13 +22,24 @@ use super::types::{LogId, SnapshotMeta, TypeConfig, Vote};
 #[derive(Debug)]
 pub enum RaftRequest {
     Append(AppendEntriesRequest<TypeConfig>),
+    /// A request without entries, which is answered even if the follower's disk hangs.
+    Heartbeat(AppendEntriesRequest<TypeConfig>, LeaderReport),
     Other(SmallRequest),
     /// The next piece of the snapshot that was announced on this connection. Only the last piece is
     /// answered.
     Piece(Bytes),
 }
 
-/// A request without entries.
+/// What a heartbeat says about the cluster.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LeaderReport {
+    /// Whether a majority answers the leader. If not, the leader must not hold back an election.
+    pub has_majority: bool,
+    /// The members whose disk has long been busy with one write, and for how many milliseconds.
+    pub stalls_ms: BTreeMap<NodeId, u64>,
+}
+
+/// A request of an election, or the announcement of a snapshot.
 #[derive(Debug)]
 pub enum SmallRequest {
     Vote(VoteRequest<TypeConfig>),
@@ -48,6 +61,11 @@ pub enum RaftResponse {
     Snapshot(SnapshotResponse<TypeConfig>),
     /// There is no answer, for this reason.
     Refused(String),
+    /// The answer to a heartbeat that openraft has not answered: the follower has not voted in a
+    /// later term, and its disk has been busy with one write for this long.
+    Alive {
+        stall_ms: u64,
+    },
 }
 
 /// The beginning of an encoded request.
@@ -81,6 +99,15 @@ enum RequestHead {
     },
     /// The piece follows.
     Piece,
+    Heartbeat {
+        #[serde(with = "as_record")]
+        vote: Vote,
+        #[serde(with = "as_record")]
+        previous: Option<LogId>,
+        #[serde(with = "as_record")]
+        committed: Option<LogId>,
+        report: LeaderReport,
+    },
 }
 
 /// An encoded request for a vote.
@@ -137,6 +164,14 @@ enum ResponseRecord {
     },
     SnapshotInstalled(#[serde(with = "as_record")] Vote),
     Refused(String),
+    Alive {
+        stall_ms: u64,
+    },
+}
+
+pub fn encode_heartbeat(request: &AppendEntriesRequest<TypeConfig>, report: LeaderReport) -> Vec<u8> {
+    let AppendEntriesRequest { vote, prev_log_id: previous, entries: _, leader_commit: committed } = *request;
+    encode(&RequestHead::Heartbeat { vote, previous, committed, report })
 }
 
 pub fn encode_append(request: &AppendEntriesRequest<TypeConfig>) -> Vec<u8> {
@@ -175,6 +210,11 @@ pub fn decode_request(mut bytes: Bytes) -> Result<RaftRequest, Damage> {
             let entries = layout::get_entries(first, bytes)?;
             RaftRequest::Append(AppendEntriesRequest { vote, prev_log_id: previous, entries, leader_commit: committed })
         }
+        RequestHead::Heartbeat { vote, previous, committed, report } => {
+            let request =
+                AppendEntriesRequest { vote, prev_log_id: previous, entries: Vec::new(), leader_commit: committed };
+            RaftRequest::Heartbeat(request, report)
+        }
         RequestHead::Vote(candidacy) => RaftRequest::Other(SmallRequest::Vote(candidacy.into_request())),
         RequestHead::PreVote(candidacy) => RaftRequest::Other(SmallRequest::PreVote(candidacy.into_request())),
         RequestHead::Transfer { from, to, last } => {
@@ -207,6 +247,7 @@ pub fn encode_response(response: &RaftResponse) -> Vec<u8> {
         }
         RaftResponse::Snapshot(SnapshotResponse { vote }) => ResponseRecord::SnapshotInstalled(vote),
         RaftResponse::Refused(ref why) => ResponseRecord::Refused(why.clone()),
+        RaftResponse::Alive { stall_ms } => ResponseRecord::Alive { stall_ms },
     })
 }
 
@@ -228,6 +269,7 @@ pub fn decode_response(bytes: &[u8]) -> Result<RaftResponse, Damage> {
         }
         ResponseRecord::SnapshotInstalled(vote) => RaftResponse::Snapshot(SnapshotResponse { vote }),
         ResponseRecord::Refused(why) => RaftResponse::Refused(why),
+        ResponseRecord::Alive { stall_ms } => RaftResponse::Alive { stall_ms },
     })
 }
 

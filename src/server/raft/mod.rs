@@ -16,6 +16,9 @@
 //! - [`watch`]: changes as they happen
 //! - [`lease`]: keeps leases alive and ends them
 //! - [`leadership`]: who leads, and whether this node hears the leader
+//! - [`election`]: when this node stands for election, and when it refuses its vote
+//! - [`heartbeat`]: the leader's heartbeats, and when it resigns
+//! - [`staleness`]: how old this node's state may be
 //! - [`members`]: adds and removes nodes
 //! - [`snapshot`] and [`snapshot_format`]: the whole table on disk
 //! - [`trim`]: when a snapshot is taken and the log is cut
@@ -26,9 +29,11 @@
 
 pub mod backup;
 pub mod batcher;
+pub mod election;
 pub mod encoding;
 pub mod flaws;
 pub mod forward;
+pub mod heartbeat;
 pub mod leadership;
 pub mod lease;
 pub mod log;
@@ -42,6 +47,7 @@ pub mod registry;
 pub mod rpc;
 pub mod snapshot;
 pub mod snapshot_format;
+pub mod staleness;
 pub mod state_machine;
 pub mod step;
 pub mod table;

@@ -18,7 +18,7 @@ use tokio::sync::Mutex;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use super::leadership::Contacts;
+use super::leadership::{Contacts, DISK_TIMEOUT};
 use super::message::{self, RaftResponse, SmallRequest};
 use super::rpc;
 use super::snapshot::{Snapshot, SnapshotData, on_disk};
@@ -29,13 +29,13 @@ use crate::net::links::{Links, Purpose};
 
 /// Longer than a slow `fdatasync` takes: a follower answers when the entries are on its disk. With
 /// a shorter timeout, a slow disk would look like a dead peer and be sent everything again.
-const REPLICATION_TIMEOUT: Duration = Duration::from_secs(2);
+const REPLICATION_TIMEOUT: Duration = DISK_TIMEOUT;
 /// A follower answers when the snapshot is on its disk.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time after which a dial is given up and begun again.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
 /// Abandoned requests that may still be answered. With more of them the connection is opened anew.
-const OWED_MAX: u32 = 8;
+const OWED_MAX: u32 = 1;
 /// Time that a new commit index waits for entries to travel with.
 const COMMIT_DELAY: Duration = Duration::from_millis(1);
 /// Commit indexes that are sent at once, at the start and after one has waited in vain.
@@ -69,6 +69,10 @@ impl PeerConnection {
 
     /// Sends a request under this vote, and returns the answer. Cancelling loses only the answer.
     async fn call(&mut self, request: &[u8], vote: &Vote, time_limit: Duration) -> Result<RaftResponse, CallError> {
+        if self.owed > OWED_MAX {
+            self.link = None;
+        }
+        self.begin_dial();
         // An older connection may have died with the peer's last run. Snapshots are not sent again:
         // on a new connection their first pieces would be missing.
         let perhaps_dead = self.link.is_some() && self.purpose != Purpose::Snapshot;
@@ -91,12 +95,7 @@ impl PeerConnection {
                 self.link = None;
                 Err(e)
             }
-            Err(_) => {
-                if self.owed > OWED_MAX {
-                    self.link = None;
-                }
-                Err(RPCError::Unreachable(Unreachable::from_string(format!("no answer within {time_limit:?}"))))
-            }
+            Err(_) => Err(RPCError::Unreachable(Unreachable::from_string(format!("no answer within {time_limit:?}")))),
         }
     }
 
@@ -125,15 +124,24 @@ impl PeerConnection {
         }
     }
 
+    /// Begins a dial, unless there is a connection or a dial is under way.
+    fn begin_dial(&mut self) {
+        // The error of a dial that nobody waited for says nothing about the present.
+        if let Some(Ok(Ok(link))) = self.dialling.try_join_next() {
+            (self.link, self.owed) = (Some(std::sync::Mutex::new(link)), 0);
+        }
+        if self.link.is_none() && self.dialling.is_empty() {
+            let (links, peer, addr, purpose) = (self.links.clone(), self.peer, self.addr.clone(), self.purpose);
+            self.dialling.spawn(async move {
+                let dialled = timeout(DIAL_TIMEOUT, links.dial(peer, &addr, purpose)).await;
+                dialled.map_err(|e| e.to_string())?.map_err(|e| e.to_string())
+            });
+        }
+    }
+
     async fn open(&mut self) -> Result<&mut Link, CallError> {
+        self.begin_dial();
         if self.link.is_none() {
-            if self.dialling.is_empty() {
-                let (links, peer, addr, purpose) = (self.links.clone(), self.peer, self.addr.clone(), self.purpose);
-                self.dialling.spawn(async move {
-                    let dialled = timeout(DIAL_TIMEOUT, links.dial(peer, &addr, purpose)).await;
-                    dialled.map_err(|e| e.to_string())?.map_err(|e| e.to_string())
-                });
-            }
             let dialled = self.dialling.join_next().await.expect("a dial is under way");
             let link = dialled.unwrap_or_else(|e| Err(e.to_string()));
             let link = link.map_err(|why| RPCError::Unreachable(Unreachable::from_string(why)))?;
@@ -164,13 +172,29 @@ impl AcknowledgedEntry {
     }
 }
 
+/// The connections to one peer that all its clients share: openraft makes a new client for every
+/// election and every leadership.
+struct SharedConnections {
+    addr: String,
+    election: Mutex<PeerConnection>,
+    heartbeat: Mutex<PeerConnection>,
+}
+
+impl SharedConnections {
+    /// Dials for heartbeats while this node is still a candidate. A dial takes several round trips,
+    /// and voters that hear nothing of the winner for so long elect another one.
+    fn prepare_to_lead(&self) {
+        if let Ok(mut heartbeat) = self.heartbeat.try_lock() {
+            heartbeat.begin_dial();
+        }
+    }
+}
+
 /// Makes openraft's connections.
 pub struct NetworkFactory {
     links: Links,
     contacts: Arc<Contacts>,
-    /// One connection for each peer, shared by all clients: openraft makes a new client for every
-    /// election.
-    elections: HashMap<NodeId, (String, Arc<Mutex<PeerConnection>>)>,
+    shared: HashMap<NodeId, Arc<SharedConnections>>,
     acknowledged: HashMap<NodeId, AcknowledgedEntry>,
     slow_followers: Arc<SlowFollowers>,
     election_timeout: Duration,
@@ -178,8 +202,8 @@ pub struct NetworkFactory {
 
 impl NetworkFactory {
     pub fn new(links: Links, contacts: Arc<Contacts>, election_timeout: Duration) -> Self {
-        let (elections, acknowledged, slow_followers) = Default::default();
-        Self { links, contacts, elections, acknowledged, slow_followers, election_timeout }
+        let (shared, acknowledged, slow_followers) = Default::default();
+        Self { links, contacts, shared, acknowledged, slow_followers, election_timeout }
     }
 
     /// Returns the record of followers that get a snapshot in place of the log.
@@ -188,19 +212,17 @@ impl NetworkFactory {
     }
 
     fn client(&mut self, peer: NodeId, node: &ClusterMember, purpose: Purpose) -> PeerClient {
-        let known = self.elections.get(&peer).filter(|(addr, _)| *addr == node.addr);
-        let election = match known {
-            Some((_, connection)) => connection.clone(),
-            None => {
-                let connection = Arc::new(Mutex::new(PeerConnection::new(self, peer, &node.addr, Purpose::Election)));
-                self.elections.insert(peer, (node.addr.clone(), connection.clone()));
-                connection
-            }
-        };
+        let known = self.shared.get(&peer).filter(|shared| shared.addr == node.addr).cloned();
+        let shared = known.unwrap_or_else(|| {
+            let new = |purpose| Mutex::new(PeerConnection::new(self, peer, &node.addr, purpose));
+            let (election, heartbeat) = (new(Purpose::Election), new(Purpose::Heartbeat));
+            Arc::new(SharedConnections { addr: node.addr.clone(), election, heartbeat })
+        });
+        self.shared.insert(peer, shared.clone());
         let connection = PeerConnection::new(self, peer, &node.addr, purpose);
         let acknowledged = self.acknowledged.entry(peer).or_default().clone();
         let (slow_followers, election_timeout) = (self.slow_followers.clone(), self.election_timeout);
-        PeerClient { connection, election, acknowledged, slow_followers, election_timeout }
+        PeerClient { connection, shared, acknowledged, slow_followers, election_timeout }
     }
 }
 
@@ -220,22 +242,38 @@ impl RaftNetworkFactory<TypeConfig> for NetworkFactory {
     }
 }
 
-/// openraft's client for one peer and purpose. Votes and transfers have a connection of their own.
+/// openraft's client for one peer and purpose. Elections and heartbeats use shared connections.
 pub struct PeerClient {
     connection: PeerConnection,
-    election: Arc<Mutex<PeerConnection>>,
+    shared: Arc<SharedConnections>,
     acknowledged: AcknowledgedEntry,
     slow_followers: Arc<SlowFollowers>,
     election_timeout: Duration,
 }
 
 impl PeerClient {
-    /// Sends an election message. A peer that does not answer within one election timeout has not
-    /// voted.
-    async fn elect(&mut self, request: &SmallRequest, vote: &Vote) -> Result<RaftResponse, CallError> {
-        let slow = |_| RPCError::Unreachable(Unreachable::from_string("an earlier election still waits for this peer"));
-        let mut connection = timeout(self.election_timeout, self.election.lock()).await.map_err(slow)?;
-        connection.call(&message::encode_small(request), vote, self.election_timeout).await
+    /// Sends a message whose answer waits for the peer's disk. openraft limits the whole call.
+    async fn elect(
+        &mut self,
+        request: &SmallRequest,
+        vote: &Vote,
+        option: RPCOption,
+    ) -> Result<RaftResponse, CallError> {
+        self.shared.election.lock().await.call(&message::encode_small(request), vote, option.hard_ttl()).await
+    }
+
+    /// Sends a heartbeat, and notes what the answer says about the peer's disk.
+    async fn heartbeat(&mut self, rpc: &Append, option: RPCOption) -> Result<RaftResponse, CallError> {
+        let (contacts, peer) = (self.connection.contacts.clone(), self.connection.peer);
+        let mut connection = self.shared.heartbeat.lock().await;
+        let request = message::encode_heartbeat(rpc, contacts.report());
+        let (response, stall_ms) = match connection.call(&request, &rpc.vote, option.hard_ttl()).await? {
+            // openraft takes the answer to a heartbeat only as proof that it leads.
+            RaftResponse::Alive { stall_ms } => (RaftResponse::Append(AppendEntriesResponse::Success), stall_ms),
+            response => (response, 0),
+        };
+        contacts.heard_stall(peer, Duration::from_millis(stall_ms));
+        Ok(response)
     }
 
     async fn send_snapshot(
@@ -298,23 +336,26 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         rpc: Append,
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<TypeConfig>, CallError> {
-        let time_limit = match self.connection.purpose {
-            Purpose::Heartbeat => option.hard_ttl(),
-            _ => REPLICATION_TIMEOUT,
-        };
         rpc::check_append(&rpc).map_err(failed)?;
         if !rpc.entries.is_empty() && self.slow_followers.includes(rpc.prev_log_id) {
             tracing::warn!(peer = self.connection.peer, "takes the log more slowly than it grows: it gets a snapshot");
             // openraft then stops sending entries, and purges them.
             return Err(failed("the follower is too far behind"));
         }
-        match self.connection.call(&message::encode_append(&rpc), &rpc.vote, time_limit).await? {
+        let response = match self.connection.purpose {
+            Purpose::Heartbeat => self.heartbeat(&rpc, option).await?,
+            _ => self.connection.call(&message::encode_append(&rpc), &rpc.vote, REPLICATION_TIMEOUT).await?,
+        };
+        match response {
             RaftResponse::Append(AppendEntriesResponse::Conflict)
                 if self.acknowledged.covers(&rpc.vote, rpc.prev_log_id) =>
             {
                 Err(failed("the peer's log has gone back behind what it has acknowledged".to_owned()))
             }
             RaftResponse::Append(response) => {
+                if !matches!(response, AppendEntriesResponse::HigherVote(_)) {
+                    self.connection.contacts.heard_follower(self.connection.peer);
+                }
                 if response.is_success() {
                     self.acknowledged.note(&rpc.vote, rpc.entries.last().map(|entry| entry.log_id).or(rpc.prev_log_id));
                 }
@@ -335,11 +376,17 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
     async fn vote(
         &mut self,
         rpc: VoteRequest<TypeConfig>,
-        _: RPCOption,
+        option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, CallError> {
         let vote = rpc.vote;
-        match self.elect(&SmallRequest::Vote(rpc), &vote).await? {
-            RaftResponse::Vote(response) => Ok(response),
+        self.shared.prepare_to_lead();
+        match self.elect(&SmallRequest::Vote(rpc), &vote, option).await? {
+            RaftResponse::Vote(response) => {
+                if response.vote_granted {
+                    self.connection.contacts.heard_follower(self.connection.peer);
+                }
+                Ok(response)
+            }
             _ => Err(unexpected()),
         }
     }
@@ -350,7 +397,14 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         _: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, CallError> {
         let vote = rpc.vote;
-        match self.elect(&SmallRequest::PreVote(rpc), &vote).await? {
+        self.shared.prepare_to_lead();
+        // Pre-votes are repeated. In a queue they would delay the vote that follows them.
+        let busy = |_| RPCError::Unreachable(Unreachable::from_string("an earlier request still waits for this peer"));
+        let mut connection = self.shared.election.try_lock().map_err(busy)?;
+        let ways_given = self.connection.contacts.ways_given();
+        let request = message::encode_small(&SmallRequest::PreVote(rpc));
+        match connection.call(&request, &vote, self.election_timeout).await? {
+            _ if self.connection.contacts.ways_given() != ways_given => Err(failed("another candidate goes first")),
             RaftResponse::Vote(response) => Ok(response),
             _ => Err(unexpected()),
         }
@@ -359,10 +413,10 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
     async fn transfer_leader(
         &mut self,
         req: TransferLeaderRequest<TypeConfig>,
-        _: RPCOption,
+        option: RPCOption,
     ) -> Result<TransferLeaderResponse<TypeConfig>, CallError> {
         let vote = *req.from_leader();
-        match self.elect(&SmallRequest::Transfer(req), &vote).await? {
+        match self.elect(&SmallRequest::Transfer(req), &vote, option).await? {
             RaftResponse::Transfer(response) => Ok(response),
             _ => Err(unexpected()),
         }

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,24 +11,26 @@ use futures_util::future::BoxFuture;
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{Fatal as RaftFatal, InitializeError, RaftError};
 use openraft::{Config, SnapshotPolicy};
-use quorate_api::{Consistency, CpStatus, DiskStatus, FailureReason, NodeId, Role, UnixMillis};
+use quorate_api::{Consistency, CpStatus, DiskFault, DiskStatus, FailureReason, NodeId, Role, UnixMillis};
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::task::{AbortHandle, spawn_blocking};
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::backup::BackupDraft;
+use super::election::Elector;
 use super::flaws::{LostFsync, RaftFlaws, Speculation, WallClock};
 use super::forward::{self, Forwarder};
-use super::leadership::{Contacts, FailureDetector, LeaderStatus, Leadership, Timing, update_leader_status};
+use super::leadership::{Contacts, LeaderStatus, Leadership, Timing, update_leader_status};
 use super::lease::expiry::LeaseExpiry;
 use super::lease::keep_alive::LeaseRenewer;
 use super::lease::timers::LeaseClock;
 use super::log::durable::{Barrier, DataOwner, DiskSpace, Fdatasync, RaftStartError};
+use super::log::fault::DiskFaultSwitch;
 use super::log::store::{CACHE_BYTES_MAX, CloseSignal, LogStore};
 use super::log::writer::FatalHandler;
 use super::network::NetworkFactory;
 use super::propose::proposals;
-use super::reads::{ReadContext, Reads};
+use super::reads::{ReadContext, Reads, check_disk};
 use super::registry::RaftRegistry;
 use super::rpc::RpcServer;
 use super::snapshot::SnapshotStore;
@@ -45,6 +47,9 @@ use crate::registry::QueryOptions;
 
 /// How long a stopping node waits for its disk.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Pause between two looks at the space on the disk.
+const USAGE_PERIOD: Duration = Duration::from_secs(1);
 
 /// Pause before a snapshot is requested again while there is none.
 const SNAPSHOT_POLL: Duration = Duration::from_millis(200);
@@ -137,6 +142,35 @@ pub struct MemberStatus {
     pub role: Role,
     /// Log entries that the member lacks, if this node leads.
     pub behind: Option<u64>,
+    /// How long the member's disk has been busy with one write, if that is unusually long.
+    pub disk_stall: Option<Duration>,
+}
+
+/// The length of the log's file, and the space on its disk.
+#[derive(Clone, Copy, Debug, Default)]
+struct DiskUsage {
+    log_bytes: u64,
+    space: DiskSpace,
+}
+
+impl DiskUsage {
+    /// Asks the file system, away from the threads that serve requests: the question may hang.
+    async fn of(data_dir: &Path) -> Self {
+        let data_dir = data_dir.to_owned();
+        let measure = move || {
+            let log_bytes = fs::metadata(data_dir.join("raft/db")).map_or(0, |log| log.len());
+            Self { log_bytes, space: DiskSpace::of(&data_dir) }
+        };
+        spawn_blocking(measure).await.unwrap_or_default()
+    }
+
+    /// Keeps the usage up to date until the task is cancelled.
+    async fn update(data_dir: PathBuf, usage: watch::Sender<Self>) {
+        loop {
+            sleep(USAGE_PERIOD).await;
+            usage.send_replace(Self::of(&data_dir).await);
+        }
+    }
 }
 
 /// Indexes of the last purged entry, of the last one in the snapshot, and of the last one of all.
@@ -151,7 +185,8 @@ pub struct LogExtent {
 pub struct RaftNode {
     pub registry: Arc<RaftRegistry>,
     cluster: String,
-    data_dir: PathBuf,
+    usage: watch::Receiver<DiskUsage>,
+    disk_fault: DiskFaultSwitch,
     raft: Raft,
     tasks: Vec<AbortHandle>,
     closed: CloseSignal,
@@ -174,8 +209,9 @@ async fn start_parts(config: RaftConfig, links: Links) -> Result<RaftNode, RaftS
     let incoming = purposes.map(|purpose| links.accept(purpose));
     let forwarded = links.accept(Purpose::Forward);
 
-    let data_dir = config.data_dir.clone();
-    let (log, closed, snapshots) = open(&config, &links).await?;
+    let disk_fault = DiskFaultSwitch::default();
+    let (log, closed, snapshots) = open(&config, &links, disk_fault.clone()).await?;
+    let (new_usage, usage) = watch::channel(DiskUsage::of(&config.data_dir).await);
     let snapshots_closed = snapshots.when_closed();
     let pristine = log.is_pristine();
     let raft_config = openraft_config(&config, links.identity().cluster.clone())?;
@@ -194,7 +230,7 @@ async fn start_parts(config: RaftConfig, links: Links) -> Result<RaftNode, RaftS
             other => RaftStartError::Raft(other.to_string()),
         })?;
 
-    let leadership = Arc::new(Leadership::new(config.node, &raft, contacts.clone(), config.timing));
+    let leadership = Arc::new(Leadership::new(config.node, &raft, view.clone(), contacts.clone(), config.timing));
     let addresses = leadership.clone();
     let forwarder = Forwarder::new(links.clone(), contacts.clone(), move |node| addresses.address(node));
     let reads = Arc::new(Reads::new(ReadContext {
@@ -202,6 +238,7 @@ async fn start_parts(config: RaftConfig, links: Links) -> Result<RaftNode, RaftS
         leadership: leadership.clone(),
         forwarder: forwarder.clone(),
         view: view.clone(),
+        log: log.clone(),
         timing: config.timing,
     }));
     let renewer = Arc::new(LeaseRenewer {
@@ -260,14 +297,17 @@ async fn start_parts(config: RaftConfig, links: Links) -> Result<RaftNode, RaftS
         slow_followers,
     };
     let (disconnected, leader_disconnected) = watch::channel(None);
-    let server =
-        RpcServer { raft: raft.clone(), contacts: contacts.clone(), snapshots: snapshots.clone(), disconnected };
-    let detector = FailureDetector {
-        node: config.node,
+    let (log, leadership) = (registry.log.clone(), registry.leadership.clone());
+    let elector = Elector::new(raft.clone(), log.clone(), links.clone(), leadership, contacts.clone(), config.timing);
+    let elector = Arc::new(elector);
+    let server = RpcServer {
         raft: raft.clone(),
-        links: links.clone(),
-        leadership: registry.leadership.clone(),
+        log,
+        elector: elector.clone(),
+        contacts: contacts.clone(),
         timing: config.timing,
+        snapshots: snapshots.clone(),
+        disconnected,
     };
     let mut tasks = incoming.map(|links| tokio::spawn(server.clone().serve(links)).abort_handle()).to_vec();
     let answering = registry.clone();
@@ -276,7 +316,10 @@ async fn start_parts(config: RaftConfig, links: Links) -> Result<RaftNode, RaftS
         async move { registry.answer_peer(ask, deadline).await }
     };
     tasks.push(updating_status);
-    tasks.push(tokio::spawn(detector.run(leader_disconnected)).abort_handle());
+    tasks.push(tokio::spawn(elector.run(leader_disconnected)).abort_handle());
+    tasks.push(tokio::spawn(registry.clone().send_heartbeats()).abort_handle());
+    tasks.push(tokio::spawn(registry.clone().resign_when_disk_lags()).abort_handle());
+    tasks.push(tokio::spawn(DiskUsage::update(config.data_dir.clone(), new_usage)).abort_handle());
     tasks.push(tokio::spawn(trimmer.run()).abort_handle());
     tasks.push(tokio::spawn(forward::serve(forwarded, contacts, answer)).abort_handle());
     tasks.push(tokio::spawn(end_node_when_raft_fails(raft.clone(), config.fatal.clone())).abort_handle());
@@ -292,7 +335,8 @@ async fn start_parts(config: RaftConfig, links: Links) -> Result<RaftNode, RaftS
     Ok(RaftNode {
         registry,
         cluster,
-        data_dir,
+        usage,
+        disk_fault,
         raft,
         tasks,
         closed,
@@ -306,6 +350,7 @@ async fn start_parts(config: RaftConfig, links: Links) -> Result<RaftNode, RaftS
 async fn open(
     config: &RaftConfig,
     links: &Links,
+    fault: DiskFaultSwitch,
 ) -> Result<(LogStore, CloseSignal, Arc<SnapshotStore>), RaftStartError> {
     let (data, fatal) = (config.data_dir.clone(), config.fatal.clone());
     let barrier: fn() -> Box<dyn Barrier> = match config.flaws.lost_fsync {
@@ -317,8 +362,9 @@ async fn open(
         let unusable = |source| RaftStartError::Unusable { path: data.clone(), source };
         std::fs::create_dir_all(&data).map_err(unusable)?;
         let required = owner.check(&data)?;
-        let snapshots = SnapshotStore::open(&data.join("snap"), required, Box::new(Fdatasync))?;
-        let (log, closed) = LogStore::open(&data.join("raft"), required, barrier(), CACHE_BYTES_MAX, fatal)?;
+        let snapshots = SnapshotStore::open(&data.join("snap"), required, fault.wrap(Box::new(Fdatasync)))?;
+        let (log, closed) =
+            LogStore::open(&data.join("raft"), required, fault.wrap(barrier()), CACHE_BYTES_MAX, fatal)?;
         snapshots.check_log(&log)?;
         if !required {
             owner.claim(&data).map_err(unusable)?;
@@ -333,15 +379,15 @@ fn openraft_config(config: &RaftConfig, cluster_name: String) -> Result<Config, 
     let timing = &config.timing;
     let raft = Config {
         cluster_name,
-        heartbeat_interval: ms(timing.heartbeat),
-        election_timeout_min: ms(timing.election_min),
-        election_timeout_max: ms(timing.election_max),
-        enable_pre_vote: Some(true),
+        // We send heartbeats and stand for election ourselves, see `heartbeat` and `election`. So
+        // these times only say how long openraft waits for the answer to a heartbeat or a vote.
+        enable_tick: false,
+        heartbeat_interval: ms(timing.election_max * 3 / 2),
+        election_timeout_min: ms(timing.election_limit()),
+        election_timeout_max: ms(timing.election_limit()) + 1,
         // If its disk had lost something, a restarted leader that continued in its old term could
         // fork the history.
         enable_leader_restore: Some(false),
-        // A leader that has lost its majority must not hold back the others (openraft #2080).
-        quorum_loss_probe_interval: Some(2 * ms(timing.election_max)),
         max_payload_entries: 1024,
         install_snapshot_timeout: 10_000,
         // The trimmer decides when.
@@ -400,21 +446,24 @@ impl RaftNode {
         let metrics = self.raft.metrics().borrow_watched().clone();
         let membership = metrics.membership_config.membership();
         let quorum = self.registry.leadership.has_quorum();
-        let leader = metrics.current_leader.filter(|_| quorum);
+        let latest = self.registry.leadership.latest();
+        let leader = latest.map(|leader| leader.node).filter(|_| quorum);
         let role = |id: &NodeId| match () {
             () if leader == Some(*id) => Role::Leader,
             () if membership.voter_ids().any(|voter| voter == *id) => Role::Voter,
             () => Role::Learner,
         };
         let index = |id: Option<LogId>| id.map_or(0, |id| id.index());
+        let leads = latest.is_some_and(|leader| leader.node == self.registry.node);
         let members = membership.nodes().map(|(id, node)| {
-            let behind = metrics.replication.is_some().then(|| self.registry.lag(*id));
-            (*id, MemberStatus { peer: node.addr.clone(), role: role(id), behind })
+            let behind = leads.then(|| self.registry.lag(*id));
+            let disk_stall = self.registry.disk_stall(*id);
+            (*id, MemberStatus { peer: node.addr.clone(), role: role(id), behind, disk_stall })
         });
         RaftStatus {
             leader,
             quorum,
-            term: metrics.current_term,
+            term: latest.map_or(0, |leader| leader.term).max(metrics.current_term),
             applied: index(metrics.last_applied),
             committed: index(metrics.local_committed),
             members: members.collect(),
@@ -428,7 +477,7 @@ impl RaftNode {
             names: table.names_len(),
             members: table.members_len(),
             leases: table.leases_len(),
-            log_bytes: fs::metadata(self.data_dir.join("raft/db")).map_or(0, |log| log.len()),
+            log_bytes: self.usage.borrow().log_bytes,
             snapshot: self.log_extent().snapshot,
             snapshot_bytes: self.snapshots.size(),
         }
@@ -441,7 +490,7 @@ impl RaftNode {
     }
 
     pub fn disk_status(&self) -> DiskStatus {
-        let DiskSpace { free, total } = DiskSpace::of(&self.data_dir);
+        let DiskSpace { free, total } = self.usage.borrow().space;
         let times = self.registry.log.sync_times().summary();
         let ms = |time: Duration| time.as_micros() as f64 / 1e3;
         DiskStatus {
@@ -450,6 +499,15 @@ impl RaftNode {
             free_bytes: free,
             total_bytes: total,
         }
+    }
+
+    /// Returns the fault that a test has put on this node's disk.
+    pub fn disk_fault(&self) -> DiskFault {
+        self.disk_fault.get()
+    }
+
+    pub fn set_disk_fault(&self, fault: DiskFault) {
+        self.disk_fault.set(fault);
     }
 
     /// Returns the voters of each configuration in the last membership of this node's log, applied
@@ -522,17 +580,20 @@ impl RaftNode {
         LogExtent { purged: index(metrics.purged), snapshot: index(metrics.snapshot), last: metrics.last_log_index }
     }
 
-    /// Stops taking part. On return the data directory is free, unless a call is still under way.
+    /// Stops taking part. On return the data directory is free, unless a call is still under way or
+    /// the disk hangs.
     pub async fn stop(self) {
         self.tasks.iter().for_each(AbortHandle::abort);
-        let _ = self.raft.shutdown().await;
         let Self { registry, raft, snapshots, closed, snapshots_closed, .. } = self;
+        // Everything that was acknowledged is on disk, so nothing is lost without this wait.
+        let time_limit = if check_disk(&registry.log).is_ok() { CLOSE_TIMEOUT } else { Duration::ZERO };
+        let until = Instant::now() + time_limit;
+        let _ = timeout_at(until, raft.shutdown()).await;
         drop((registry, raft, snapshots));
         // A snapshot under way is finished first.
-        let closing = tokio::task::spawn_blocking(move || {
-            closed.wait(CLOSE_TIMEOUT);
-            if let Some(closed) = snapshots_closed {
-                closed.wait(CLOSE_TIMEOUT);
+        let closing = spawn_blocking(move || {
+            for closed in [Some(closed), snapshots_closed].into_iter().flatten() {
+                closed.wait(until - Instant::now());
             }
         });
         let _ = closing.await;

@@ -14,7 +14,7 @@ use super::leadership::Leadership;
 use super::state_machine::Raft;
 use super::types::{COMMANDS_WEIGHT_MAX, Proposal};
 use crate::raft::step::{CommandResult, Step};
-use crate::registry::CommandFailure;
+use crate::registry::{CommandFailure, limit_refused_metas};
 
 /// The results of a step's commands, or one failure for all.
 type StepResult = Result<Vec<CommandResult>, CommandFailure>;
@@ -39,13 +39,18 @@ pub fn proposals(raft: Raft, leadership: Arc<Leadership>) -> Proposals {
 
 /// Proposes one log entry, and waits until it is applied.
 async fn propose(raft: &Raft, leadership: &Leadership, step: Proposal) -> StepResult {
+    let refused = |reason| match reason {
+        // The majority has just stopped answering, and may be back in a moment.
+        ForwardReason::LeaseExpired if leadership.has_quorum() => NOT_LEADER,
+        reason => not_appended(reason),
+    };
+    // openraft would go on appending for seconds, and each outcome would be unknown.
+    if !leadership.has_majority() {
+        return Err(refused(ForwardReason::LeaseExpired));
+    }
     match raft.client_write(step).await {
         Ok(response) => Ok(response.data),
-        Err(RaftError::APIError(ClientWriteError::ForwardToLeader(forward))) => Err(match forward.reason {
-            // The leader's lease has just run out, and may be renewed in a moment.
-            ForwardReason::LeaseExpired if leadership.has_quorum() => NOT_LEADER,
-            reason => not_appended(reason),
-        }),
+        Err(RaftError::APIError(ClientWriteError::ForwardToLeader(forward))) => Err(refused(forward.reason)),
         // Another leader discarded the entry, and may still have it, or this node is stopping. The
         // outcome will never be known, which is no bug.
         Err(e) => {
@@ -59,7 +64,12 @@ async fn propose(raft: &Raft, leadership: &Leadership, step: Proposal) -> StepRe
 fn share(proposed: StepResult, callers: usize) -> Vec<StepResult> {
     match proposed {
         Ok(results) if callers > 1 => results.into_iter().map(|result| Ok(vec![result])).collect(),
-        proposed => vec![proposed; callers],
+        Ok(mut results) => {
+            // Before they are encoded for a follower, together with the results of other callers.
+            limit_refused_metas(results.iter_mut().map(|result| &mut result.outcome));
+            vec![Ok(results)]
+        }
+        Err(failure) => vec![Err(failure); callers],
     }
 }
 

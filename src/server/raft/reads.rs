@@ -13,11 +13,12 @@ use openraft::LinearizerOption;
 use openraft::errors::{LinearizableReadError, RaftError};
 use openraft::raft::linearizable_read::Linearizer;
 use quorate_api::FailureReason;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::batcher::{BatchLimits, Batcher};
 use super::forward::{ForwardReply, ForwardRequest, Forwarder, unexpected_reply};
-use super::leadership::{KnownLeader, Leadership, Timing};
+use super::leadership::{DISK_TIMEOUT, KnownLeader, Leadership, Timing};
+use super::log::store::LogStore;
 use super::state_machine::{Raft, StateView};
 use super::types::TypeConfig;
 use crate::net::rpc::RpcError;
@@ -68,6 +69,7 @@ pub struct ReadContext {
     pub leadership: Arc<Leadership>,
     pub forwarder: Forwarder,
     pub view: StateView,
+    pub log: LogStore,
     pub timing: Timing,
 }
 
@@ -97,12 +99,21 @@ impl Reads {
 
 impl ReadContext {
     async fn serve(self) -> Result<(), FailureReason> {
-        let time_limit = self.timing.election_max;
         let leadership = self.leadership.current();
         let index = match leadership.0 {
             KnownLeader::ThisNode => self.leaders_index().await?.index,
             KnownLeader::Other(leader) => {
-                match self.forwarder.ask(leader, &ForwardRequest::ReadIndex, Instant::now() + time_limit).await {
+                let asking = self.forwarder.ask(
+                    leader,
+                    &ForwardRequest::ReadIndex,
+                    Instant::now() + self.timing.election_limit(),
+                );
+                let answer = tokio::select! {
+                    biased;
+                    answer = asking => answer,
+                    () = self.leader_lost(leadership) => Err(RpcError::Lost),
+                };
+                match answer {
                     Ok(Ok(ForwardReply::Index(index))) => index,
                     Ok(Ok(_)) => return Err(unexpected_reply().into()),
                     Ok(Err(failure)) => return Err(failure.into()),
@@ -113,7 +124,10 @@ impl ReadContext {
             KnownLeader::Nobody => return Err(FailureReason::NoLeader),
         };
         loop {
-            match timeout(time_limit, self.view.wait_for(index)).await {
+            if self.view.now().next_index() <= index {
+                check_disk(&self.log)?;
+            }
+            match timeout(self.timing.heartbeat, self.view.wait_for(index)).await {
                 Ok(applied) => return applied,
                 // This node is behind. A new index would be even further ahead.
                 Err(_) if self.leadership.current() == leadership && self.leadership.has_quorum() => {}
@@ -123,8 +137,16 @@ impl ReadContext {
         }
     }
 
+    /// Returns once this leader is silent or replaced.
+    async fn leader_lost(&self, leadership: (KnownLeader, u64)) {
+        while self.leadership.current() == leadership {
+            sleep(self.timing.heartbeat / 4).await;
+        }
+    }
+
     async fn leaders_index(&self) -> Result<ReadIndex, FailureReason> {
-        let time_limit = self.timing.election_max;
+        // A round waits for the heartbeats under way, and then for its own.
+        let time_limit = self.timing.election_max * 3 / 2;
         // Nobody has answered this leader for so long that each round would only end with its
         // timeout.
         if !self.leadership.has_quorum() {
@@ -141,4 +163,12 @@ impl ReadContext {
             Err(RaftError::Fatal(e)) => Err(FailureReason::Internal(e.to_string())),
         }
     }
+}
+
+/// Fails if this node's disk hangs. The node applies nothing then, so it is no use to wait.
+pub fn check_disk(log: &LogStore) -> Result<(), FailureReason> {
+    if log.stall() < DISK_TIMEOUT {
+        return Ok(());
+    }
+    Err(FailureReason::Internal("this node's disk hangs: ask another node, and check the disk".into()))
 }

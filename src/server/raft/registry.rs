@@ -10,7 +10,7 @@ use quorate_api::{
     NodeId, Outcome, Provenance, Query, Refusal, Reply, Revision, Token, UnixMillis, WatchFrom, WatchRequest,
 };
 use tokio::sync::{Semaphore, SemaphorePermit};
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, sleep, timeout_at};
 
 use super::flaws::{self, RaftFlaws, Speculation};
 use super::forward::{ForwardReply, ForwardRequest, ForwardResult, Forwarder, NOT_LEADER, unexpected_reply};
@@ -18,7 +18,7 @@ use super::leadership::{Contacts, KnownLeader, Leadership, Timing};
 use super::lease::keep_alive::{KeepAliveBatcher, LeaseRenewer};
 use super::log::store::LogStore;
 use super::propose::Proposals;
-use super::reads::Reads;
+use super::reads::{Reads, check_disk};
 use super::state_machine::{PublishedState, Raft, StateView};
 use super::types::Proposal;
 use super::watch::{RaftWatch, WatchSource};
@@ -40,6 +40,9 @@ const COMMAND_UNIT: usize = 4 * 1024;
 const FORWARDS_MAX: u32 = 10;
 /// First pause between two forwards. Each pause is longer by as much.
 const PAUSE: Duration = Duration::from_millis(20);
+
+/// The staleness of a node that has not caught up since it started: more than any caller accepts.
+const STALENESS_UNKNOWN_MS: u64 = i32::MAX as u64;
 
 /// One node's side of the `cp` registry.
 pub struct RaftRegistry {
@@ -93,7 +96,7 @@ impl RaftRegistry {
         let began = Instant::now();
         let retry_until = began + deadline.saturating_duration_since(began) / 2;
         loop {
-            let target = self.leadership.leader();
+            let (target, term) = self.leadership.current();
             if !call.forward
                 && let KnownLeader::Other(leader) = target
             {
@@ -114,6 +117,9 @@ impl RaftRegistry {
                     | FailureReason::Internal(_)),
                 )) => return Err(why),
                 Err(_) => return Err(FailureReason::Timeout),
+            }
+            if self.leadership.current().1 > term {
+                continue;
             }
             if !self.leadership.has_quorum() {
                 return Err(self.no_quorum());
@@ -270,7 +276,8 @@ impl Registry for RaftRegistry {
                 }
                 // Before the state is taken, which may then be newer than this says, but never
                 // older.
-                provenance.staleness_ms = Some(self.leadership.staleness().as_millis() as u64);
+                let staleness_ms = self.leadership.staleness().map(|staleness| staleness.as_millis() as u64);
+                provenance.staleness_ms = Some(staleness_ms.unwrap_or(STALENESS_UNKNOWN_MS));
             }
             Consistency::Local | Consistency::Quorum(_) => {
                 return Err(QueryFailure(FailureReason::Internal("a consistency of the other mode".into())));
@@ -353,6 +360,7 @@ impl Registry for RaftRegistry {
     }
 
     async fn ready(&self, deadline: StdInstant) -> Result<(), FailureReason> {
+        check_disk(&self.log)?;
         self.catch_up(&QueryOptions::new(deadline, Consistency::Linearizable)).await
     }
 }
@@ -364,43 +372,72 @@ impl RaftRegistry {
         let deadline = Instant::from_std(call.deadline);
         let began = Instant::now();
         let retry_until = began + deadline.saturating_duration_since(began) / 2;
-        let mut forwards = 0;
-        loop {
-            let (target, mut until) = (self.leadership.leader(), retry_until);
-            let result = match target {
-                KnownLeader::ThisNode => Some(self.answer(request.clone(), deadline).await),
-                KnownLeader::Other(leader) if !call.forward => {
-                    return Err(NotApplied(FailureReason::NotLeader { leader: Some(leader) }));
-                }
-                KnownLeader::Other(leader) => match self.forwarder.ask(leader, &request, deadline).await {
-                    Ok(Err(NotApplied(FailureReason::NotLeader { .. }))) => {
-                        forwards += 1;
-                        if forwards == FORWARDS_MAX {
-                            return Err(NotApplied(FailureReason::NoLeader));
-                        }
-                        until = until.min(Instant::now() + PAUSE * forwards);
-                        None
+        let (mut forwards, mut was_lost) = (0, false);
+        let reason = loop {
+            let ((target, term), mut until) = (self.leadership.current(), retry_until);
+            if let (KnownLeader::Other(leader), false) = (target, call.forward) {
+                break FailureReason::NotLeader { leader: Some(leader) };
+            }
+            match self.ask(target, term, &request, deadline).await {
+                Ok(Err(NotApplied(FailureReason::NotLeader { .. }))) if target != KnownLeader::ThisNode => {
+                    forwards += 1;
+                    if forwards == FORWARDS_MAX {
+                        break FailureReason::NoLeader;
                     }
-                    Ok(result) => Some(result),
-                    Err(RpcError::NotSent) => None,
-                    Err(RpcError::Overloaded) => return Err(NotApplied(FailureReason::Overloaded)),
-                    // The connection broke, or there was no answer by the deadline.
-                    Err(RpcError::Lost) if Instant::now() < deadline => return Err(Unknown(FailureReason::NoLeader)),
-                    Err(RpcError::Lost) => return Err(Unknown(FailureReason::Timeout)),
-                },
-                KnownLeader::Nobody => None,
-            };
-            match result {
-                Some(Err(NotApplied(FailureReason::NotLeader { .. }))) | None => {}
-                Some(result) => return result,
+                    until = until.min(Instant::now() + PAUSE * forwards);
+                }
+                Ok(Err(NotApplied(FailureReason::NotLeader { .. }))) | Err(RpcError::NotSent) => {}
+                Ok(Err(NotApplied(reason))) => break reason,
+                Ok(result) => return result,
+                Err(RpcError::Overloaded) => break FailureReason::Overloaded,
+                Err(RpcError::Lost) if Instant::now() >= deadline => return Err(Unknown(FailureReason::Timeout)),
+                // The connection broke, or the leader was replaced.
+                Err(RpcError::Lost) if request.is_repeatable() => was_lost = true,
+                Err(RpcError::Lost) => return Err(Unknown(FailureReason::NoLeader)),
+            }
+            if self.leadership.current().1 > term && Instant::now() < deadline {
+                continue;
             }
             if !self.leadership.has_quorum() {
-                return Err(NotApplied(self.no_quorum()));
+                break self.no_quorum();
             }
             if Instant::now() >= retry_until {
-                return Err(NotApplied(FailureReason::NoLeader));
+                break FailureReason::NoLeader;
             }
             self.leadership.wait(target, until).await;
+        };
+        Err(if was_lost { Unknown(reason) } else { NotApplied(reason) })
+    }
+
+    /// Asks the leader of this term once. Gives up when another one leads: the old leader may be
+    /// frozen, or wait for a disk that hangs (protocol C3).
+    async fn ask(
+        &self,
+        target: KnownLeader,
+        term: u64,
+        request: &ForwardRequest,
+        deadline: Instant,
+    ) -> Result<ForwardResult, RpcError> {
+        let asking = async {
+            match target {
+                KnownLeader::ThisNode => Ok(self.answer(request.clone(), deadline).await),
+                KnownLeader::Other(leader) => self.forwarder.ask(leader, request, deadline).await,
+                KnownLeader::Nobody => Err(RpcError::NotSent),
+            }
+        };
+        let replaced = async {
+            self.leadership.replaced(term).await;
+            // A leader that has handed over still answers, and then the outcome is known.
+            match request {
+                ForwardRequest::Command { .. } => sleep(self.timing.election_min / 2).await,
+                ForwardRequest::TransferLead { .. } => sleep(self.timing.election_max).await,
+                ForwardRequest::ReadIndex | ForwardRequest::KeepAlive(_) | ForwardRequest::Lease(_) => {}
+            }
+        };
+        tokio::select! {
+            biased;
+            answer = asking => answer,
+            () = replaced => Err(RpcError::Lost),
         }
     }
 

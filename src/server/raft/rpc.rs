@@ -5,26 +5,36 @@
 //! heartbeats and votes do not wait behind a megabyte of log.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use openraft::EntryPayload;
 use openraft::async_runtime::WatchReceiver;
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
 use quorate_api::NodeId;
 use tokio::sync::{mpsc, watch};
+use tokio::time::timeout;
 
-use super::leadership::{Contacts, PeerProcess};
-use super::message::{RaftRequest, RaftResponse, SmallRequest, decode_request, encode_response};
+use super::election::{Elector, PeerProcess};
+use super::leadership::{Contacts, DISK_TIMEOUT, Timing};
+use super::log::store::LogStore;
+use super::message::{LeaderReport, RaftRequest, RaftResponse, SmallRequest, decode_request, encode_response};
 use super::snapshot::{Snapshot, SnapshotDraft, SnapshotStore, on_disk};
 use super::state_machine::Raft;
 use super::types::{LogEntry, LogId, RaftMembership, STEP_LEN_MAX, SnapshotMeta, TypeConfig, Vote};
 use crate::net::link::Link;
 use crate::panics::contained;
 
+/// How long a heartbeat waits for openraft, which answers when all entries are on disk.
+const HEARTBEAT_WAIT: Duration = Duration::from_millis(20);
+
 /// Answers the Raft messages of peers.
 #[derive(Clone)]
 pub struct RpcServer {
     pub raft: Raft,
+    pub log: LogStore,
+    pub elector: Arc<Elector>,
     pub contacts: Arc<Contacts>,
+    pub timing: Timing,
     /// Receives the leader's snapshots.
     pub snapshots: Arc<SnapshotStore>,
     /// The leader that closed a connection last.
@@ -44,7 +54,7 @@ impl RpcServer {
     async fn serve_until_closed(self, link: Link) {
         let peer = PeerProcess { node: link.peer, run: link.peer_run };
         self.serve_link(link).await;
-        if self.raft.server_metrics().borrow_watched().current_leader == Some(peer.node) {
+        if self.contacts.leader().is_some_and(|leader| leader.node == peer.node) {
             self.disconnected.send_replace(Some(peer));
         }
     }
@@ -82,21 +92,19 @@ impl RpcServer {
     async fn answer(&self, request: RaftRequest, incoming: &mut Option<IncomingSnapshot>) -> Option<RaftResponse> {
         let refused = |e: &dyn std::fmt::Display| RaftResponse::Refused(e.to_string());
         Some(match request {
-            RaftRequest::Append(request) => match self.raft.append_entries(request).await {
-                Ok(response) => {
-                    if !matches!(response, AppendEntriesResponse::HigherVote(_)) {
-                        self.contacts.heard_leader();
-                    }
-                    RaftResponse::Append(response)
+            RaftRequest::Heartbeat(request, report) => self.heartbeat(request, report).await,
+            // Each request would wait, with its connection and its entries, until the disk is back.
+            _ if self.log.stall() >= DISK_TIMEOUT => refused(&"this node's disk hangs"),
+            RaftRequest::Append(request) => {
+                if self.later_vote(&request.vote).is_none() {
+                    self.heard_leader(&request);
                 }
-                Err(e) => refused(&e),
-            },
+                self.raft.append_entries(request).await.map_or_else(|e| refused(&e), RaftResponse::Append)
+            }
             RaftRequest::Other(SmallRequest::Vote(request)) => {
-                self.raft.vote(request).await.map_or_else(|e| refused(&e), RaftResponse::Vote)
+                self.elector.vote(request).await.map_or_else(RaftResponse::Refused, RaftResponse::Vote)
             }
-            RaftRequest::Other(SmallRequest::PreVote(request)) => {
-                self.raft.pre_vote(request).await.map_or_else(|e| refused(&e), RaftResponse::Vote)
-            }
+            RaftRequest::Other(SmallRequest::PreVote(request)) => RaftResponse::Vote(self.elector.pre_vote(&request)),
             RaftRequest::Other(SmallRequest::Transfer(request)) => {
                 self.raft.handle_transfer_leader(request).await.map_or_else(|e| refused(&e), RaftResponse::Transfer)
             }
@@ -127,6 +135,40 @@ impl RpcServer {
         })
     }
 
+    /// Answers a heartbeat without waiting for the disk (protocol C14).
+    async fn heartbeat(&self, request: AppendEntriesRequest<TypeConfig>, report: LeaderReport) -> RaftResponse {
+        // Reads rely on this check. A vote counts only once it is stored, so no later leader has
+        // been elected with this node's help.
+        if let Some(later) = self.later_vote(&request.vote) {
+            return RaftResponse::Append(AppendEntriesResponse::HigherVote(later));
+        }
+        // openraft gives up this node's candidacy at each heartbeat that it gets.
+        if report.has_majority && self.heard_leader(&request) {
+            self.contacts.set_report(report);
+            // Heartbeats would pile up in front of a disk that hangs.
+            if self.log.stall() < self.timing.election_max
+                && let Ok(answer) = timeout(HEARTBEAT_WAIT, self.raft.append_entries(request)).await
+            {
+                return answer.map_or_else(|e| RaftResponse::Refused(e.to_string()), RaftResponse::Append);
+            }
+        }
+        RaftResponse::Alive { stall_ms: self.log.stall().as_millis() as u64 }
+    }
+
+    /// Returns this node's stored vote, if it is of a later term than this one.
+    fn later_vote(&self, vote: &Vote) -> Option<Vote> {
+        self.log.stored_vote().filter(|stored| stored.leader_id().term > vote.leader_id().term)
+    }
+
+    /// Notes a leader's request. Returns false if a later leader is known.
+    fn heard_leader(&self, request: &AppendEntriesRequest<TypeConfig>) -> bool {
+        let is_latest = self.contacts.heard_leader(&request.vote);
+        if is_latest {
+            self.contacts.heard_commit(request.vote.leader_id().term, request.leader_commit, Duration::ZERO);
+        }
+        is_latest
+    }
+
     /// Installs a snapshot that is complete. Returns none if pieces are missing.
     async fn install_if_complete(
         &self,
@@ -144,7 +186,6 @@ impl RpcServer {
         };
         Some(match self.raft.install_full_snapshot(arrived.vote, snapshot).await {
             Ok(response) => {
-                self.contacts.heard_leader();
                 // The leader need not wait until the old snapshot is deleted.
                 let snapshots = self.snapshots.clone();
                 drop(tokio::task::spawn_blocking(move || snapshots.delete_garbage()));
@@ -179,7 +220,7 @@ pub struct LogProgress {
 /// task, and a term near the end of the numbers would prevent all later elections.
 pub fn check_request(request: &RaftRequest, peer: NodeId, own: LogProgress) -> Result<(), String> {
     match request {
-        RaftRequest::Append(append) => {
+        RaftRequest::Append(append) | RaftRequest::Heartbeat(append, _) => {
             check_vote(&append.vote, true, peer, own.term)?;
             check_append(append)
         }
@@ -208,6 +249,7 @@ pub fn check_response(response: &mut RaftResponse, peer: NodeId, sent: &Vote) ->
         // No bytes decode to this answer.
         | RaftResponse::Append(AppendEntriesResponse::PartialSuccess(_))
         | RaftResponse::Transfer(_)
+        | RaftResponse::Alive { .. }
         | RaftResponse::Refused(_) => return Ok(()),
     };
     let (term, own) = (vote.leader_id().term, sent.leader_id());

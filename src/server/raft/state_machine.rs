@@ -283,7 +283,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             return None;
         }
         // A snapshot that fails ends this node, but without one the log can go on.
-        let lacks_room = !self.snapshots.has_room();
+        let snapshots = self.snapshots.clone();
+        let lacks_room = !on_disk(move || Ok(snapshots.has_room())).await.unwrap_or(false);
         if lacks_room && !self.lacks_room {
             tracing::warn!("the disk has no room for a snapshot: until it has, the Raft log only grows");
         }

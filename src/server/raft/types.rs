@@ -60,6 +60,16 @@ impl Proposal {
         1 + self.0.len() / BYTES_PER_WEIGHT
     }
 
+    /// Returns the number of commands if this is a batch, without decoding them.
+    pub fn batch_len(&self) -> Option<usize> {
+        let (kind, content) = self.0.get(1..)?.split_first()?;
+        match *kind {
+            BATCH => postcard::take_from_bytes(content).ok().map(|(len, _)| len),
+            BATCH_BY => postcard::take_from_bytes::<(&str, usize)>(content).ok().map(|((_, len), _)| len),
+            _ => None,
+        }
+    }
+
     /// Joins neighbouring single commands with the same credential. Returns each step with its
     /// number of proposals.
     pub fn join(proposals: &[Self]) -> Vec<(Self, usize)> {
@@ -261,6 +271,8 @@ mod tests {
             (batch_by("a", vec![command(3), command(4)]), 2),
             (batch_by("b", vec![command(5), command(6)]), 2),
         ];
+        let counts = joined.iter().map(|(step, _)| step.batch_len()).collect::<Vec<_>>();
+        assert_eq!(counts, [Some(300), Some(1), None, Some(2), Some(2)]);
         assert_eq!(joined, expected.map(|(step, count)| (Proposal::encode(&step).unwrap(), count)));
     }
 

@@ -119,8 +119,8 @@ async fn one_follower_that_suspects_the_leader_cannot_depose_it() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_that_is_cut_off_is_replaced_before_openraft_would_begin() {
-    // openraft waits for both timeouts, one after the other: twelve seconds at least.
+async fn a_leader_that_is_cut_off_is_replaced_sooner_than_one_that_is_busy() {
+    // A busy leader has both timeouts, one after the other: twelve seconds at least.
     let cluster = Cluster::start_tuned(3, |config| {
         let (election_min, election_max) = (Duration::from_secs(4), Duration::from_secs(8));
         config.timing = Timing { election_min, election_max, ..timing() };

@@ -24,9 +24,9 @@ use quorate_api::{
 };
 use quorate_server::internals::raft::{
     BackupDraft, ClusterMember, DATA_FORMAT, DataOwner, Events, Fdatasync, ForwardReply, ForwardRequest, GapCheck,
-    JOURNAL, Journal, LogEnd, LogEntry, LogId, LostKey, PROTOCOL_VERSION, Proposal, RaftMembership, RaftRequest,
-    RaftResponse, SNAPSHOT_VERSION, STEP_VERSION, SledDatabase, SmallRequest, SnapshotContent, SnapshotMeta,
-    SnapshotStore, Step, StoredMembership, Table, Vote, backup, forward, rpc, snapshot_format,
+    JOURNAL, Journal, LeaderReport, LogEnd, LogEntry, LogId, LostKey, PROTOCOL_VERSION, Proposal, RaftMembership,
+    RaftRequest, RaftResponse, SNAPSHOT_VERSION, STEP_VERSION, SledDatabase, SmallRequest, SnapshotContent,
+    SnapshotMeta, SnapshotStore, Step, StoredMembership, Table, Vote, backup, forward, rpc, snapshot_format,
 };
 use quorate_server::internals::{ChangeRefusal, CommandFailure, KeepAlive, MembershipOutcome};
 use serde::Serialize;
@@ -188,11 +188,15 @@ fn add_raft_requests(golden: &mut Golden) {
     };
     let mut requests = variants!(RaftRequest {
         Append => append(None, log_entries()),
+        Heartbeat => RaftRequest::Heartbeat(
+            AppendEntriesRequest { vote, prev_log_id: Some(id(7, 300)), entries: Vec::new(), leader_commit: Some(id(6, 1)) },
+            LeaderReport { has_majority: true, stalls_ms: [(3, 900)].into() },
+        ),
         Other => RaftRequest::Other(SmallRequest::Vote(VoteRequest::new(Vote::new(1, 3), None))),
         Piece => RaftRequest::Piece(encode_snapshot(&SnapshotContent::default()).into()),
     });
     requests.push(("a later entry", append(Some(id(5, 1)), log_entries().split_off(2))));
-    requests.push(("a heartbeat", append(Some(id(7, 300)), Vec::new())));
+    requests.push(("a commit index alone", append(Some(id(7, 300)), Vec::new())));
     let small = variants!(SmallRequest {
         Vote => SmallRequest::Vote(candidacy(true)),
         PreVote => SmallRequest::PreVote(candidacy(false)),
@@ -202,6 +206,7 @@ fn add_raft_requests(golden: &mut Golden) {
     requests.extend(small.into_iter().map(|(label, request)| (label, RaftRequest::Other(request))));
     let encode = |request: &RaftRequest| match request {
         RaftRequest::Append(append) => rpc::encode_append(append),
+        RaftRequest::Heartbeat(append, report) => rpc::encode_heartbeat(append, report.clone()),
         RaftRequest::Other(small) => rpc::encode_small(small),
         RaftRequest::Piece(piece) => rpc::encode_piece(piece),
     };
@@ -216,6 +221,7 @@ fn add_raft_responses(golden: &mut Golden) {
         Transfer => RaftResponse::Transfer(Ok(())),
         Snapshot => RaftResponse::Snapshot(SnapshotResponse::new(vote)),
         Refused => RaftResponse::Refused("why".to_owned()),
+        Alive => RaftResponse::Alive { stall_ms: 900 },
     });
     let behind = TransferLeaderError::LogNotFlushed { expected: Some(id(7, 300)), actual: Some(id(6, 200)) };
     let changed = TransferLeaderError::VoteChanged { expected: vote, actual: later };

@@ -192,6 +192,7 @@ impl Cluster for FixedCluster {
             role: if id == 2 { Role::Leader } else { Role::Voter },
             state: if id == 1 { PeerState::Me } else { PeerState::Alive },
             behind: None,
+            disk_stalled_ms: None,
             refused: None,
         };
         ClusterStatus {

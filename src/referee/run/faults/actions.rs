@@ -9,7 +9,7 @@ use tokio::time::timeout;
 
 use super::active::DirectedLink;
 use super::clock::Skew;
-use super::disk::{Corrupt, CutPower, FillDisk};
+use super::disk::{Corrupt, CutPower, FillDisk, HangDisk, SlowDisk};
 use super::links::{Delay, DropAnswers, Lose};
 use super::membership::{Replace, Transfer};
 use super::partition::Cut;
@@ -111,7 +111,22 @@ macro_rules! actions {
     };
 }
 
-actions!(Cut, Lose, Delay, DropAnswers, Kill, CutPower, Pause, Skew, Replace, Transfer, FillDisk, Corrupt);
+actions!(
+    Cut,
+    Lose,
+    Delay,
+    DropAnswers,
+    Kill,
+    CutPower,
+    Pause,
+    Skew,
+    Replace,
+    Transfer,
+    FillDisk,
+    HangDisk,
+    SlowDisk,
+    Corrupt
+);
 
 impl FaultAction {
     /// Returns the links that the action concerns; none if it concerns nodes.
@@ -126,6 +141,8 @@ impl FaultAction {
             | Self::Replace(_)
             | Self::Transfer(_)
             | Self::FillDisk(_)
+            | Self::HangDisk(_)
+            | Self::SlowDisk(_)
             | Self::Corrupt(_) => &[],
         }
     }

@@ -1,4 +1,6 @@
-//! Disks that lose unsynced data, are full, or are damaged.
+//! Disks that lose unsynced data, are full, are damaged, hang, or are slow.
+
+use quorate_api::DiskFault;
 
 use super::family::*;
 use super::membership::replace;
@@ -22,6 +24,33 @@ pub(super) const CORRUPT: FaultSpec = FaultSpec::new(
     "one with a damaged disk",
     One(ByLeader(|nodes, _, others| Corrupt { nodes: vec![others[0]], seed: nodes.seed }.into())),
 );
+
+/// The leader's disk hangs, and every second time the disks of a whole minority with the leader.
+pub(super) const DISK_HANG: FaultSpec = FaultSpec {
+    least_ms: 4_000,
+    ..FaultSpec::new(
+        "disk-hang",
+        "the leader's disk hanging",
+        Alternate([
+            ByLeader(|_, leader, _| HangDisk { nodes: vec![leader] }.into()),
+            ByLeader(|nodes, leader, others| HangDisk { nodes: nodes.minority_with(leader, others) }.into()),
+        ]),
+    )
+};
+
+/// The leader's disk is so slow that it has to resign. Every second time all disks are slow, and
+/// still fast enough for the clients' deadlines.
+pub(super) const DISK_SLOW: FaultSpec = FaultSpec {
+    least_ms: 4_000,
+    ..FaultSpec::new(
+        "disk-slow",
+        "with slow disks",
+        Alternate([
+            ByLeader(|_, leader, _| SlowDisk { nodes: vec![leader], ms: 1_500 }.into()),
+            BySeed(|nodes| SlowDisk { nodes: nodes.all.clone(), ms: 200 }.into()),
+        ]),
+    )
+};
 
 /// SIGKILL and the loss of all unsynced data, and later a start on what is left.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -106,4 +135,55 @@ impl Action for Corrupt {
         let ended = self.nodes.iter().copied().filter(has_ended).collect::<Vec<_>>();
         replace(run, &ended).await
     }
+}
+
+/// Syncs that wait until the fault ends.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HangDisk {
+    pub nodes: Vec<NodeId>,
+}
+
+impl Action for HangDisk {
+    const EFFECT: NodeEffect = NodeEffect::Runs;
+
+    fn nodes(&self) -> Vec<NodeId> {
+        self.nodes.clone()
+    }
+
+    async fn begin(&self, run: &RunContext) -> ActionResult {
+        set_disks(run, &self.nodes, DiskFault { hang: true, ..DiskFault::default() }).await
+    }
+
+    async fn end(&self, run: &RunContext, _: &Fault) -> ActionResult {
+        set_disks(run, &self.nodes, DiskFault::default()).await
+    }
+}
+
+/// Syncs that take so many milliseconds longer.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SlowDisk {
+    pub nodes: Vec<NodeId>,
+    pub ms: u32,
+}
+
+impl Action for SlowDisk {
+    const EFFECT: NodeEffect = NodeEffect::Runs;
+
+    fn nodes(&self) -> Vec<NodeId> {
+        self.nodes.clone()
+    }
+
+    async fn begin(&self, run: &RunContext) -> ActionResult {
+        set_disks(run, &self.nodes, DiskFault { sync_delay_ms: self.ms.into(), ..DiskFault::default() }).await
+    }
+
+    async fn end(&self, run: &RunContext, _: &Fault) -> ActionResult {
+        set_disks(run, &self.nodes, DiskFault::default()).await
+    }
+}
+
+async fn set_disks(run: &RunContext, nodes: &[NodeId], fault: DiskFault) -> ActionResult {
+    // A node may take the faults of its links and its disk in one call.
+    let _turn = run.turn.lock().await;
+    on_all(nodes, "setting the disk of", TIMEOUT, |node| run.running.set_disk(node, fault)).await
 }

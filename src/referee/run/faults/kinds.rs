@@ -84,6 +84,8 @@ fault_kinds! {
     Membership: membership::MEMBERSHIP,
     Transfer: membership::TRANSFER,
     DiskFull: disk::DISK_FULL,
+    DiskHang: disk::DISK_HANG,
+    DiskSlow: disk::DISK_SLOW,
     Corrupt: disk::CORRUPT,
     Chaos: mixed::CHAOS,
     CoreOnly: mixed::CORE_ONLY,

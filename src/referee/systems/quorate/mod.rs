@@ -12,13 +12,13 @@ mod node;
 mod watch;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, anyhow, bail};
 use async_trait::async_trait;
-use quorate_api::{Consistency, Faults, LinkFault, Mode, NodeId, PeerState};
+use quorate_api::{Consistency, DiskFault, Faults, LinkFault, Mode, NodeId, PeerState};
 use quorate_client::{Call, CallOptions, Caller};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
@@ -27,7 +27,7 @@ use self::client::{Guarantees, RegistryClient};
 use self::node::Node;
 use super::environment::create_dir;
 use super::process::{ChildSpawner, stop_all};
-use super::{TestEnvironment, clock, disk, network};
+use super::{TestEnvironment, clock, disk, lock, network};
 use crate::run::faults::actions::ActionName;
 use crate::run::faults::active::BrokenLinks;
 use crate::run::history::{Conflict, View};
@@ -95,9 +95,7 @@ impl Quorate {
         let addrs = self.environment.addresses(&(1..=count as NodeId).collect::<Vec<_>>(), &PORTS)?;
         let members = addrs.iter().map(|(id, at)| format!("{id}={}", at[1])).collect::<Vec<_>>().join(",");
         let mut flags = self.flaw.map_or(Vec::new(), |flaw| vec!["--flaw".to_owned(), flaw.to_owned()]);
-        if self.environment.network.is_none() {
-            flags.push("--enable-faults".to_owned());
-        }
+        flags.push("--enable-faults".to_owned());
         let mut cluster = Cluster {
             mode: self.mode,
             guarantees: self.setting.guarantees(count),
@@ -105,6 +103,7 @@ impl Quorate {
             spawner: ChildSpawner::new()?,
             environment: self.environment.clone(),
             next_member: AtomicU64::new(count as NodeId + 1),
+            disk_faults: Mutex::default(),
         };
         for (id, at) in addrs {
             let node = Node::new(id, (at[0], at[1]), &members, flags.clone(), &self.environment)?;
@@ -157,6 +156,8 @@ struct Cluster {
     environment: TestEnvironment,
     /// The id of the next new member. Ids are never used again.
     next_member: AtomicU64,
+    /// The faults of disks. A node takes all its faults in one call, so each call repeats them.
+    disk_faults: Mutex<BTreeMap<NodeId, DiskFault>>,
 }
 
 impl Cluster {
@@ -276,7 +277,8 @@ impl Running for Cluster {
         }
         let faults = self.link_faults(links);
         let replies = self.call_all(|node, caller| {
-            let wanted = faults.get(&node).cloned().unwrap_or_default();
+            let disk = lock(&self.disk_faults).get(&node).copied().unwrap_or_default();
+            let wanted = Faults { disk, ..faults.get(&node).cloned().unwrap_or_default() };
             async move { (caller.call(Call::set_faults(&wanted), &CallOptions::within(ANSWER_TIMEOUT)).await, wanted) }
         });
         for (node, (reply, wanted)) in replies.await {
@@ -363,6 +365,17 @@ impl Running for Cluster {
         node.process.kill()?;
         node.disk()?.empty()?;
         Ok(last_words)
+    }
+
+    async fn set_disk(&self, node: NodeId, fault: DiskFault) -> anyhow::Result<()> {
+        lock(&self.disk_faults).insert(node, fault);
+        let (caller, options) = (&self.node(node)?.caller, CallOptions::within(ANSWER_TIMEOUT));
+        let wanted = Faults { disk: fault, ..caller.call(Call::faults(), &options).await? };
+        let in_force = caller.call(Call::set_faults(&wanted), &options).await?;
+        if in_force != wanted {
+            bail!("it has put {in_force:?} in force, not {wanted:?}");
+        }
+        Ok(())
     }
 
     async fn corrupt(&self, node: NodeId, seed: u64) -> anyhow::Result<CorruptionOutcome> {

@@ -361,6 +361,8 @@ const MICROS_MAX: u64 = 600_000_000;
 pub struct SyncTimes {
     all: Arc<histogram::Histogram>,
     recent: Mutex<Recent>,
+    /// Start of the work that the log's thread is doing. Any write or read of it may hang.
+    busy_since: Mutex<Option<Instant>>,
 }
 
 struct Recent {
@@ -382,7 +384,7 @@ impl Default for SyncTimes {
     fn default() -> Self {
         let empty = Histogram::new_with_max(MICROS_MAX, 2).expect("the bounds are in order");
         let recent = Recent { began: Instant::now(), present: empty.clone(), former: empty, under_way: None };
-        Self { all: Arc::default(), recent: Mutex::new(recent) }
+        Self { all: Arc::default(), recent: Mutex::new(recent), busy_since: Mutex::default() }
     }
 }
 
@@ -398,6 +400,16 @@ impl SyncTimes {
         recent.present.saturating_record(micros(ended - began));
         self.all.record(ended - began);
         result
+    }
+
+    /// Notes that the log's thread begins a piece of work, or has finished it.
+    pub fn set_busy(&self, is_busy: bool) {
+        *self.busy_since.lock().expect("no panic while held") = is_busy.then(Instant::now);
+    }
+
+    /// Returns how long the log's thread has been busy with its present work.
+    pub fn stall(&self) -> Duration {
+        self.busy_since.lock().expect("no panic while held").map_or(Duration::ZERO, |since| since.elapsed())
     }
 
     /// Returns the times of all syncs so far.

@@ -7,9 +7,11 @@
 //! - [`layout`]: keys and values in sled
 //! - [`durable`]: a sled database whose commits survive a power cut
 //! - [`gap_check`]: notices at the start when the end of the log is missing
+//! - [`fault`]: makes the disk hang or slow, for tests
 
 pub mod cache;
 pub mod durable;
+pub mod fault;
 pub mod gap_check;
 pub mod journal;
 pub mod layout;

@@ -37,6 +37,21 @@ pub struct LogStore {
     durable: watch::Receiver<u64>,
     recovery: Arc<Mutex<Option<u64>>>,
     sync_times: Arc<SyncTimes>,
+    vote_progress: Arc<Mutex<VoteProgress>>,
+}
+
+/// How far this node's latest vote has come. openraft shows nothing while it saves a vote.
+#[derive(Clone, Copy, Debug, Default)]
+pub enum VoteProgress {
+    /// The vote is the one that the node started with.
+    #[default]
+    Unchanged,
+    Saving(Vote),
+    Saved {
+        vote: Vote,
+        at: Instant,
+        took: Duration,
+    },
 }
 
 /// Signal that a database has been closed, after the last user of its store was dropped.
@@ -126,7 +141,7 @@ impl LogStore {
         before.discard().map_err(unusable)?;
         std::thread::Builder::new().name("raft-io".into()).spawn(move || io.run()).map_err(unusable)?;
         let recovery = Arc::new(Mutex::new(recovery));
-        let store = Self { cache, queue, durable: durable_seen, recovery, sync_times };
+        let store = Self { cache, queue, durable: durable_seen, recovery, sync_times, vote_progress: Arc::default() };
         Ok((store, CloseSignal::new(when_closed)))
     }
 
@@ -137,6 +152,29 @@ impl LogStore {
 
     pub fn sync_times(&self) -> &SyncTimes {
         &self.sync_times
+    }
+
+    /// Returns how long the disk has been busy with its present write, or zero if it is idle.
+    pub fn stall(&self) -> Duration {
+        self.sync_times.stall()
+    }
+
+    /// Returns the vote whose term and candidate are on disk. openraft acts on no later one.
+    pub fn stored_vote(&self) -> Option<Vote> {
+        self.cache().vote
+    }
+
+    pub fn vote_progress(&self) -> VoteProgress {
+        *self.vote_progress.lock().expect("no panic while held")
+    }
+
+    fn set_vote_progress(&self, progress: VoteProgress) {
+        *self.vote_progress.lock().expect("no panic while held") = progress;
+    }
+
+    /// Returns the id of the last entry, whether or not it is on disk.
+    pub fn last(&self) -> Option<LogId> {
+        self.cache().last()
     }
 
     /// Returns the last index that this node may have applied before its restart. Reads wait until
@@ -371,10 +409,19 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
-        let (done, saved) = oneshot::channel();
-        self.send(LogOp::SaveVote { vote: *vote, done })?;
-        saved.await.map_err(|_| log_closed())??;
+        let began = Instant::now();
+        if self.stored_vote().is_some_and(|stored| stored.leader_id() == vote.leader_id()) {
+            // The promise is on disk, and only the news that the candidate has won is not. That is
+            // safe to lose, and the winner would be silent for a whole sync.
+            self.send(LogOp::SaveVote { vote: *vote, done: None })?;
+        } else {
+            self.set_vote_progress(VoteProgress::Saving(*vote));
+            let (done, saved) = oneshot::channel();
+            self.send(LogOp::SaveVote { vote: *vote, done: Some(done) })?;
+            saved.await.map_err(|_| log_closed())??;
+        }
         self.cache().vote = Some(*vote);
+        self.set_vote_progress(VoteProgress::Saved { vote: *vote, at: Instant::now(), took: began.elapsed() });
         Ok(())
     }
 

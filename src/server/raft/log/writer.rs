@@ -45,9 +45,10 @@ pub enum LogOp {
         entries: Vec<LogEntry>,
         flushed: IOFlushed<TypeConfig>,
     },
+    /// Without `done`, the vote becomes durable with the next commit.
     SaveVote {
         vote: Vote,
-        done: oneshot::Sender<io::Result<()>>,
+        done: Option<oneshot::Sender<io::Result<()>>>,
     },
     /// Drops the entries after this one.
     Truncate {
@@ -126,6 +127,7 @@ impl LogWriter {
                 None => self.queue.recv().map_err(|_| RecvTimeoutError::Disconnected),
                 Some(time) => self.queue.recv_timeout(time),
             };
+            self.sync_times.set_busy(true);
             let result = match first {
                 Ok(op) => {
                     idle_after = Some(COMMITTED_IDLE);
@@ -134,6 +136,7 @@ impl LogWriter {
                 Err(RecvTimeoutError::Timeout) => self.idle(&mut idle_after),
                 Err(RecvTimeoutError::Disconnected) => break,
             };
+            self.sync_times.set_busy(false);
             if let Err(e) = result {
                 (self.fatal)(&format!(
                     "cannot write the Raft log in {}: {e}; this node stops, since nothing can be promised any more",
@@ -264,7 +267,7 @@ impl LogWriter {
                 self.add_to_chunk(&entries);
             }
             LogOp::SaveVote { vote, done } => {
-                waiters.push(Waiter::Done(done));
+                waiters.extend(done.map(Waiter::Done));
                 self.end_journal()?;
                 self.disk.insert(layout::VOTE, vote.encode())?;
                 self.vote = Some(vote);

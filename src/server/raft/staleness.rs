@@ -1,0 +1,62 @@
+//! How old a node's state may be (protocol C8).
+
+use std::collections::VecDeque;
+
+use tokio::time::Instant;
+
+/// Commit indexes that wait to be applied. Beyond that the latest one is replaced, which only makes
+/// the state look older.
+const MARKS_MAX: usize = 64;
+
+/// The last time at which this node's state lacked nothing that was committed.
+///
+/// To hear the leader is not enough: a node that is behind, or whose disk hangs, hears it too. So a
+/// commit index counts once it is applied, and as of the time when it was heard.
+#[derive(Debug, Default)]
+pub struct Freshness {
+    /// Commit indexes that are not applied yet, in rising order, each with its time.
+    marks: VecDeque<(u64, Instant)>,
+    fresh_at: Option<Instant>,
+}
+
+impl Freshness {
+    /// Notes that nothing beyond this index was committed at this time.
+    pub fn note(&mut self, committed: u64, at: Instant) {
+        match self.marks.back() {
+            Some((last, _)) if committed < *last => return,
+            Some((last, _)) if committed == *last || self.marks.len() == MARKS_MAX => drop(self.marks.pop_back()),
+            Some(_) | None => {}
+        }
+        self.marks.push_back((committed, at));
+    }
+
+    /// Returns that time for a state that has applied all entries before `next`. None means that
+    /// the node has not caught up since it started.
+    pub fn fresh_at(&mut self, next: u64) -> Option<Instant> {
+        while let Some((_, at)) = self.marks.front().copied().filter(|(committed, _)| *committed < next) {
+            self.marks.pop_front();
+            self.fresh_at = self.fresh_at.max(Some(at));
+        }
+        self.fresh_at
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    #[test]
+    fn a_state_is_as_old_as_the_last_commit_index_that_it_has_applied() {
+        let began = Instant::now();
+        let at = |seconds| began + Duration::from_secs(seconds);
+        let mut freshness = Freshness::default();
+        assert_eq!(freshness.fresh_at(100), None);
+        (1..=1_000).for_each(|second| freshness.note(10 * second, at(second)));
+        assert_eq!(freshness.fresh_at(10), None);
+        assert_eq!(freshness.fresh_at(35), Some(at(3)));
+        assert_eq!(freshness.fresh_at(10_000), Some(at(MARKS_MAX as u64 - 1)));
+        assert_eq!(freshness.fresh_at(10_001), Some(at(1_000)));
+    }
+}
