@@ -447,7 +447,8 @@ impl RaftNode {
         let membership = metrics.membership_config.membership();
         let quorum = self.registry.leadership.has_quorum();
         let latest = self.registry.leadership.latest();
-        let leader = latest.map(|leader| leader.node).filter(|_| quorum);
+        // A new node hears the leader before its log has any members, and cannot reach it yet.
+        let leader = latest.map(|leader| leader.node).filter(|leader| quorum && membership.get_node(leader).is_some());
         let role = |id: &NodeId| match () {
             () if leader == Some(*id) => Role::Leader,
             () if membership.voter_ids().any(|voter| voter == *id) => Role::Voter,
