@@ -22,6 +22,7 @@ mod hidden_entries;
 mod holders;
 mod hostile;
 mod http;
+mod ill_nodes;
 mod large_pages;
 mod lease_nodes;
 mod live_page;
