@@ -13,6 +13,8 @@ version: "3.8"
 x-node: &node
   image: ${QUORATE_IMAGE:-quorate}
   restart: unless-stopped
+  # Docker restarts a node whatever its exit code. So a removed node says why it has ended, and stays, as unhealthy.
+  command: [serve, --idle-when-removed]
   read_only: true
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]

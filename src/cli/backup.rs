@@ -9,7 +9,7 @@ use anyhow::Context;
 use clap::Args;
 use quorate_api::{Mode, NodeId};
 use quorate_client::{Cause, Client, Download, Error};
-use quorate_server::{BackupCheck, BackupDefect, BackupHead, Restored, Source, number, restore};
+use quorate_server::{BackupCheck, BackupDefect, BackupHead, RESTORED_REVISION_MAX, Restored, Source, number, restore};
 
 use super::Exit;
 use super::connect::{self, Servers, UsageError};
@@ -31,7 +31,8 @@ pub(super) struct RestoreArgs {
     #[arg(required_unless_present = "from")]
     file: Option<PathBuf>,
     /// Instead of a backup: the data directory of a stopped node, when a majority of the cluster is
-    /// lost for good. It may lack the latest writes: take the survivor with the highest revision
+    /// lost for good. It is only read. It may lack the latest writes: take the survivor with the
+    /// highest revision
     #[arg(long, value_name = "DIR", conflicts_with = "file")]
     from: Option<PathBuf>,
     /// The new node's data directory: empty or new
@@ -43,6 +44,10 @@ pub(super) struct RestoreArgs {
     /// The address at which other nodes will reach it
     #[arg(long, env = "QUORATE_ADVERTISE_PEER", value_name = "HOST:PORT", default_value = "127.0.0.1:7501")]
     peer: String,
+    /// Give out only revisions and tokens above this one, which has to be greater than all that
+    /// were ever given out [default: the clock in microseconds]
+    #[arg(long, value_name = "N", value_parser = number::<u64>(0..=RESTORED_REVISION_MAX))]
+    revision_above: Option<u64>,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -56,6 +61,7 @@ enum BackupError {
 }
 
 pub(super) fn backup(args: BackupArgs) -> anyhow::Result<Exit> {
+    super::keep_files_private();
     let client = match &args.file {
         None if io::stdout().is_terminal() => {
             Err(UsageError("a backup is binary: name a FILE for it, or redirect standard output".to_owned()))
@@ -95,7 +101,9 @@ async fn save(download: Download, file: &Path) -> Result<(u64, BackupHead), Back
     let mut name = file.file_name().unwrap_or_default().to_owned();
     name.push(".part");
     let mut part = PartialFile { path: file.with_file_name(name), is_complete: false };
-    let mut new = fs::File::create(&part.path).map_err(write_error)?;
+    // What an interrupted backup has left may be readable by others.
+    let _ = fs::remove_file(&part.path);
+    let mut new = fs::File::create_new(&part.path).map_err(write_error)?;
     let copied = copy(download, &mut new, &file.display().to_string()).await?;
     new.sync_all().and_then(|()| fs::rename(&part.path, file)).map_err(write_error)?;
     part.is_complete = true;
@@ -131,14 +139,15 @@ async fn copy(mut download: Download, to: &mut dyn Write, name: &str) -> Result<
 }
 
 pub(super) fn run_restore(args: RestoreArgs) -> anyhow::Result<Exit> {
-    let RestoreArgs { file, from, data, id, peer } = args;
+    super::keep_files_private();
+    let RestoreArgs { file, from, data, id, peer, revision_above } = args;
     let source = match (&file, &from) {
         (Some(file), _) => Source::Backup(file),
         (None, Some(from)) => Source::Survivor(from),
         (None, None) => unreachable!("one of the two is required"),
     };
-    let Restored { cluster, from: (old, old_revision), revision } =
-        super::runtime()?.block_on(restore(source, &data, id, &peer))?;
+    let Restored { cluster, from: (old, old_revision), revision, longest_ttl } =
+        super::runtime()?.block_on(restore(source, &data, id, &peer, revision_above))?;
     println!(
         "{} has the data of cluster {old} at revision {old_revision}; it is node {id} of the new cluster {cluster}, \
          whose revisions continue from {revision}",
@@ -147,10 +156,16 @@ pub(super) fn run_restore(args: RestoreArgs) -> anyhow::Result<Exit> {
     if from.is_some() {
         eprintln!(
             "warning: writes that this survivor had not received are lost. If there are other survivors, restore from \
-             each, and keep the one with the highest revision. Stop the old nodes and the holders of their names first."
+             each, and keep the one whose data was at the highest revision."
         );
     }
-    println!("start it: quorate serve --id {id} --peer {peer} --data {}", data.display());
+    let longest = longest_ttl.map(|ttl| format!(" ({} s in this table)", ttl.as_millis().div_ceil(1_000)));
+    println!(
+        "first stop all nodes of the old cluster, and wait for the longest ttl of its leases{}: until then its holders \
+         may still work",
+        longest.unwrap_or_default()
+    );
+    println!("then start it: quorate serve --id {id} --peer {peer} --data {}", data.display());
     println!("add others: quorate serve --id … --data … --join http://…");
     Ok(Exit::Yes)
 }

@@ -51,6 +51,8 @@ pub enum Exit {
     Unknown = 2,
     /// Certainly not done, no server reached, or the referee failed.
     NotDone = 3,
+    /// The node was removed from its cluster: it is useless to start it again.
+    Removed = 4,
     Usage = 64,
 }
 
@@ -221,6 +223,12 @@ fn print_completions(args: &CompletionsArgs) -> Exit {
     // A reader that hangs up ends the printing, not the command.
     let _ = std::io::stdout().lock().write_all(&completions);
     Exit::Yes
+}
+
+/// Makes the files and directories that this process creates from now on its user's alone. sled
+/// creates files of its own, and takes no mode for them.
+fn keep_files_private() {
+    rustix::process::umask(rustix::fs::Mode::RWXG | rustix::fs::Mode::RWXO);
 }
 
 fn runtime() -> std::io::Result<tokio::runtime::Runtime> {

@@ -1,9 +1,10 @@
 //! `quorate serve`: runs one node, and lets it join its cluster.
 
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
-use quorate_api::{ClusterStatus, NodeId};
+use quorate_api::{ClusterStatus, Code, NodeId};
 use quorate_client::{Builder, Call, Cause, Client, Error};
 use quorate_server::{ClusterToJoin, Config, JoinArgs, RunningNode, ServeArgs, end_process_on_panic, identity};
 use tokio::io::AsyncReadExt;
@@ -19,8 +20,14 @@ const LOG_AFTER: Duration = Duration::from_secs(5);
 /// The pause after a call that failed.
 const RETRY_PAUSE: Duration = Duration::from_millis(300);
 
+/// The end of a node that was removed from its cluster, with one line for its operator.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+struct RemovedError(String);
+
 /// Runs a node until SIGINT or SIGTERM, or until it was removed from its cluster.
 pub(super) fn run(args: ServeArgs) -> anyhow::Result<Exit> {
+    let idle_when_removed = args.idle_when_removed;
     let parsed = ClusterEntry::new(&args.join).and_then(|entry| Ok((entry, Config::try_from(args)?)));
     let (entry, mut config) = match parsed {
         Ok(parsed) => parsed,
@@ -28,6 +35,7 @@ pub(super) fn run(args: ServeArgs) -> anyhow::Result<Exit> {
     };
     end_process_on_panic();
     raise_descriptor_limit();
+    super::keep_files_private();
     let runtime = super::runtime()?;
     let done = runtime.block_on(async {
         let (exit_with_stdin, drain) = (config.exit_with_stdin, config.drain);
@@ -45,7 +53,10 @@ pub(super) fn run(args: ServeArgs) -> anyhow::Result<Exit> {
         // This may take long, because a cluster is founded once all its nodes were started.
         let node = tokio::select! {
             biased;
-            node = RunningNode::start(config) => node?,
+            node = RunningNode::start(config) => match node {
+                Err(error) if error.is_removed() => bail!(RemovedError(error.to_string())),
+                node => node?,
+            },
             () = stop_signal() => return Ok(Exit::Yes),
             () = stdin_ended(), if exit_with_stdin => return Ok(Exit::Yes),
         };
@@ -72,7 +83,7 @@ pub(super) fn run(args: ServeArgs) -> anyhow::Result<Exit> {
         let failed = tokio::select! {
             () = stop_signal() => None,
             () = stdin_ended(), if exit_with_stdin => None,
-            why = node.removed() => Some(anyhow::anyhow!(why)),
+            why = node.removed() => Some(RemovedError(why).into()),
             why = joining => Some(why),
         };
         if failed.is_none() {
@@ -88,6 +99,16 @@ pub(super) fn run(args: ServeArgs) -> anyhow::Result<Exit> {
             Some(why) => Err(why),
         }
     });
+    let done = match done {
+        Err(error) if error.is::<RemovedError>() => {
+            eprintln!("quorate: {error}");
+            if idle_when_removed {
+                runtime.block_on(stop_signal());
+            }
+            Ok(Exit::Removed)
+        }
+        other => other,
+    };
     // Otherwise the runtime would wait for the thread that still reads standard input.
     runtime.shutdown_background();
     done
@@ -129,6 +150,13 @@ impl ClusterEntry {
             && own != known.peer
         {
             bail!("node {id} is at {} already: give this node an --id that was never used", known.peer);
+        }
+        // Such an address leads to the machine that dials it.
+        let ip = |peer: &str| peer.parse::<SocketAddr>().ok().map(|peer| peer.ip());
+        if !ip(own).is_some_and(|ip| ip.is_loopback())
+            && let Some(node) = cluster.nodes.iter().find(|node| ip(&node.peer).is_some_and(|ip| ip.is_unspecified()))
+        {
+            bail!("node {} gives {} as its address: start that node with --advertise-peer first", node.id, node.peer);
         }
         let members = cluster.nodes.into_iter().map(|node| (node.id, node.peer)).collect();
         Ok(ClusterToJoin { cluster: cluster.cluster, members })
@@ -173,12 +201,13 @@ async fn repeat(call: impl AsyncFn() -> Result<(), Error>) -> anyhow::Result<()>
         if let Some(Cause::Rejected { code, detail }) = error.cause()
             && !code.is_transient()
         {
-            bail!("the cluster does not let this node in: {detail} ({})", code.row().text);
+            let why = format!("the cluster does not let this node in: {detail} ({})", code.row().text);
+            return Err(if *code == Code::NodeRemoved { RemovedError(why).into() } else { anyhow::Error::msg(why) });
         }
         let why = error.to_string();
         // A new node always lacks a part of the log at first, which is not worth a line.
         if began.elapsed() > LOG_AFTER && logged.as_ref() != Some(&why) {
-            tracing::info!("not in the cluster yet: {why}");
+            tracing::warn!("not in the cluster yet: {why}");
             logged = Some(why);
         }
         sleep(RETRY_PAUSE).await;

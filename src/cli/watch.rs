@@ -4,7 +4,9 @@ use std::io::{self, Write};
 use std::sync::Arc;
 
 use clap::Args;
-use quorate_api::{Change, ChangeSet, EndReason, Entry, Filter, Group, Holder, Name, Revision, WatchEvent, event};
+use quorate_api::{
+    Change, ChangeSet, EndReason, Entry, Filter, Group, Holder, Name, Position, Revision, WatchEvent, event,
+};
 use quorate_client::{Cause, Error, Watch, WatchError, WatchUpdate};
 use quorate_server::number;
 use serde::Serialize;
@@ -55,7 +57,7 @@ pub(super) fn run(args: WatchArgs) -> anyhow::Result<Exit> {
 
 fn watch(args: WatchArgs) -> Result<Watch, UsageError> {
     let client = args.connect.client()?;
-    let after = args.after.map(|text| Revision::parse(args.connect.mode, &text)).transpose()?;
+    let after = args.after.map(|text| Position::parse(args.connect.mode, &text)).transpose()?;
     let (names, name_prefixes) = (args.names, args.name_prefixes);
     let watch = client.watch(Filter { names, name_prefixes, groups: args.groups, group_prefixes: args.group_prefixes });
     Ok(match after {
@@ -101,7 +103,7 @@ pub(super) fn interruption(cause: &Cause) -> String {
 
 /// Returns an update as JSON, with the position after it. An interruption is no event of the API,
 /// and goes to standard error.
-fn json_lines(update: &WatchUpdate, position: Option<&Revision>) -> Vec<String> {
+fn json_lines(update: &WatchUpdate, position: Option<&Position>) -> Vec<String> {
     #[derive(Serialize)]
     struct Line<'a> {
         event: &'a str,
@@ -120,7 +122,7 @@ fn json_lines(update: &WatchUpdate, position: Option<&Revision>) -> Vec<String> 
     };
     let data = String::from_utf8(event::data(&watch_event, position)).expect("JSON is UTF-8");
     let data = RawValue::from_string(data).expect("what was written as JSON is JSON");
-    let line = Line { event: event::event_name(&watch_event), position: position.map(Revision::to_string), data };
+    let line = Line { event: event::event_name(&watch_event), position: position.map(Position::to_string), data };
     vec![serde_json::to_string(&line).expect("a line of texts is JSON")]
 }
 

@@ -59,7 +59,7 @@ mod response;
 
 /// All types of the API. Those that most programs need are also exported here.
 pub use quorate_api as api;
-pub use quorate_api::{Change, Consistency, Entry, Filter, Holder, Mode, Page, Refusal, Revision, Token};
+pub use quorate_api::{Change, Consistency, Entry, Filter, Holder, Mode, Page, Position, Refusal, Revision, Token};
 
 pub use crate::access::{Access, AccessError, TlsIdentity, UrlError};
 pub use crate::backup::Download;

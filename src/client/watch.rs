@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use quorate_api::{
-    ChangeSet, Code, CodeKind, Entry, Filter, Revision, WatchEvent, WatchFrom, WatchMessage, WatchRequest,
+    ChangeSet, Code, CodeKind, Entry, Filter, Position, WatchEvent, WatchFrom, WatchMessage, WatchRequest,
 };
 
 use super::client::Client;
@@ -37,9 +37,9 @@ pub enum WatchUpdate {
 /// Why a watch has ended for good.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum WatchError {
-    /// The history does not go back to the revision that was asked for.
+    /// The history does not go back to the position that was asked for, or is another cluster's.
     #[error("the history no longer reaches back to {after}")]
-    Compacted { after: Revision },
+    Compacted { after: Position },
     /// The server rejects the watch.
     #[error("{0}")]
     Rejected(Causes),
@@ -86,23 +86,23 @@ impl Watch {
 
     /// Begins after the revision of a list or another answer. If the history does not go back that
     /// far, the watch fails with [`WatchError::Compacted`].
-    pub fn after(mut self, revision: Revision) -> Self {
-        self.from = WatchFrom::After(revision);
+    pub fn after(mut self, revision: impl Into<Position>) -> Self {
+        self.from = WatchFrom::After(revision.into());
         self
     }
 
-    /// Continues after the position of another watch. If the history does not go back that far, the
-    /// watch begins with [`WatchUpdate::Resync`].
-    pub fn resume(mut self, position: Revision) -> Self {
-        self.from = WatchFrom::Resume(position);
+    /// Continues after the position of another watch. If the history does not go back that far, or
+    /// the position is another cluster's, the watch begins with [`WatchUpdate::Resync`].
+    pub fn resume(mut self, position: impl Into<Position>) -> Self {
+        self.from = WatchFrom::Resume(position.into());
         self
     }
 
     /// Returns the position after the last update, at which another watch could continue.
-    pub fn position(&self) -> Option<&Revision> {
+    pub fn position(&self) -> Option<&Position> {
         match &self.from {
             WatchFrom::Now => None,
-            WatchFrom::After(revision) | WatchFrom::Resume(revision) => Some(revision),
+            WatchFrom::After(position) | WatchFrom::Resume(position) => Some(position),
         }
     }
 

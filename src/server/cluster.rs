@@ -11,11 +11,6 @@ use tokio::sync::mpsc;
 
 use crate::registry::{CommandFailure, CommandOptions};
 
-/// What to do about a node whose directory is lost or damaged. An earlier copy of the directory is
-/// no cure: the node would forget writes that it has acknowledged since, and they could be lost.
-pub const REPLACE_NODE: &str = "remove the node with `quorate cluster remove`, and start it with a new --id, an empty \
-    --data and --join instead of --cluster. If no majority of the nodes is left, see `quorate restore --help`";
-
 /// The calls to a node that are not about a registry.
 #[async_trait]
 pub trait Cluster: Send + Sync + 'static {
@@ -24,6 +19,11 @@ pub trait Cluster: Send + Sync + 'static {
     /// Returns why a majority of the peers refuses this node, if so. Its writes would reach nobody.
     fn refused(&self) -> Option<String> {
         None
+    }
+
+    /// Returns whether this node joins the cluster, and does not have its role yet.
+    fn is_joining(&self) -> bool {
+        false
     }
 
     /// Changes the leader of the cluster through any node, or the members through the leader. Every

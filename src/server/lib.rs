@@ -45,7 +45,7 @@ pub use crate::node::flags::number;
 pub use crate::node::identity::StoredIdentity;
 pub use crate::node::memory::purge_in_background;
 pub use crate::node::node::RunningNode;
-pub use crate::node::restore::{Restored, Source, restore};
+pub use crate::node::restore::{RESTORED_REVISION_MAX, Restored, Source, restore};
 pub use crate::panics::end_process_on_panic;
 pub use crate::raft::backup::{BackupCheck, BackupDefect, BackupHead};
 pub use crate::service::{Rights, create_credential};

@@ -4,8 +4,8 @@ use std::time::Instant;
 
 use async_trait::async_trait;
 use quorate_api::{
-    Action, Answer, Consistency, CredentialName, FailureReason, Holder, KeepAliveReply, LeaseId, Mode, Outcome, Query,
-    RecordId, Refusal, Reply, Revision, Token, WatchMessage, WatchRequest,
+    Action, Answer, Consistency, CredentialName, FailureReason, Holder, KeepAliveReply, LeaseId, Mode, Outcome,
+    Position, Query, RecordId, Refusal, Reply, Revision, Token, WatchMessage, WatchRequest,
 };
 use serde::{Deserialize, Serialize};
 
@@ -107,7 +107,7 @@ pub struct QueryOptions {
     pub forward: bool,
     /// The revision that this node must have applied. Otherwise the query fails with
     /// [`FailureReason::Behind`].
-    pub min_revision: Option<Revision>,
+    pub min_revision: Option<Position>,
     /// `ap`: whether the answer has entries that this node hides, as it cannot reach the nodes that
     /// keep them.
     pub include_hidden: bool,

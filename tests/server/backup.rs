@@ -2,6 +2,7 @@
 
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
+use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::{Command, Output};
 use std::thread::sleep;
@@ -133,6 +134,51 @@ fn restore_refuses_a_damaged_backup_or_a_used_directory_and_leaves_nothing() {
         assert_eq!(done.status.code(), Some(3), "{}", stderr(&done));
         assert!(stderr(&done).contains("is not empty: restore into an empty directory"), "{}", stderr(&done));
         assert_eq!(super::nodes::listing(&taken).len(), before);
+    }
+}
+
+#[test]
+fn c11_tokens_rise_across_restores_of_one_backup_and_of_a_restored_cluster() {
+    let dir = temporary();
+    let (first, later) = (dir.path().join("first"), dir.path().join("later"));
+    let original = Nodes::start(1, &[]);
+    let mut last = token(original.http_port(0), "n", "a");
+    take(&original, 0, &first);
+    let future = 5_000_000_000_000_000_u64.to_string();
+    let restores = [(&first, &[][..]), (&first, &[]), (&later, &[]), (&first, &["--revision-above", &future])];
+    for (round, (file, flags)) in restores.into_iter().enumerate() {
+        let mut nodes = Nodes::unstarted("127.0.0.1", vec![(free_port(), free_port())], &[]);
+        let done = restore(file, &nodes.data(0), flags);
+        assert_eq!(done.status.code(), Some(0), "{}", stderr(&done));
+        nodes.restart(0);
+        nodes.wait_ready(0);
+        let next = token(nodes.http_port(0), &format!("n{round}"), "a");
+        assert!(last < next && next < 1 << 53, "{last}, then {next}");
+        last = next;
+        take(&nodes, 0, &later);
+    }
+    // The clock is behind the last backup.
+    let data = dir.path().join("data");
+    for flags in [&[][..], &["--revision-above", &future]] {
+        let done = restore(&later, &data, flags);
+        assert!(stderr(&done).contains("or pass --revision-above") && !data.exists(), "{}", stderr(&done));
+    }
+    assert!(restore(&later, &data, &["--revision-above", &last.to_string()]).status.success());
+}
+
+#[test]
+fn data_and_backups_are_private_and_a_new_volume_counts_as_empty() {
+    let nodes = Nodes::start(1, &[]);
+    let dir = temporary();
+    let (file, volume) = (dir.path().join("backup"), dir.path().join("volume"));
+    take(&nodes, 0, &file);
+    std::fs::create_dir_all(volume.join("lost+found")).unwrap();
+    let done = restore(&file, &volume, &[]);
+    assert_eq!(done.status.code(), Some(0), "{}", stderr(&done));
+    let mode = |path: &Path| std::fs::metadata(path).unwrap().permissions().mode() & 0o777;
+    assert_eq!([mode(&file), mode(&nodes.data(0)), mode(&volume.join("raft"))], [0o600, 0o700, 0o700]);
+    for (file, _) in [super::nodes::listing(&nodes.data(0)), super::nodes::listing(&volume)].concat() {
+        assert_eq!(mode(&file), 0o600, "{}", file.display());
     }
 }
 

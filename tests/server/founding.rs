@@ -3,6 +3,7 @@
 
 use std::fs;
 use std::net::TcpListener;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::thread::sleep;
 use std::time::Duration;
@@ -14,7 +15,8 @@ use quorate_server::internals::net::{
 };
 use test_support::until;
 
-use super::nodes::{Nodes, free_port, http, quorate, stderr};
+use super::http::stream::Stream;
+use super::nodes::{Nodes, free_port, http, listing, quorate, stderr};
 
 /// Longer than a node needs to found a cluster, or to conclude that it was removed.
 const A_WHILE: Duration = Duration::from_secs(3);
@@ -83,6 +85,12 @@ fn machines_that_are_replaced_one_by_one_stop_at_the_first_and_nothing_is_lost()
     waits(&nodes, 2, "remove the node with `quorate cluster remove`, and start it with a new --id");
     // A write to that node would reach no other node.
     assert_eq!(http(nodes.http_port(2), "PUT", "/v1/ap/names/ghost", r#"{"owner":"o"}"#).unwrap().status, 503);
+    let why = "node 3 has come back with an empty disk";
+    until("every log says why", || (0..3).all(|at| nodes.log(at).contains(why)));
+    let status = http(nodes.http_port(0), "GET", "/v1/cluster", "").unwrap().json();
+    assert!(status["nodes"][2]["refused"].as_str().is_some_and(|line| line.contains(why)), "{status}");
+    let metrics = http(nodes.http_port(2), "GET", "/metrics", "").unwrap();
+    assert!(metrics.status == 200 && metrics.body.contains("\nquorate_cp_has_quorum 0"), "{metrics:?}");
     until("the others serve", || http(nodes.http_port(0), "GET", "/readyz", "").unwrap().status == 200);
     assert_eq!(owner(&nodes, 1, "kept", "linearizable"), 200);
 
@@ -106,10 +114,29 @@ fn a_cluster_is_founded_when_all_listed_nodes_are_there_with_one_list() {
     let port = std::mem::replace(&mut nodes.ports[1].1, free_port());
     nodes.restart(2);
     waits(&nodes, 0, "different --cluster lists");
+    until("every log says why", || (0..3).all(|at| nodes.log(at).contains("different --cluster lists")));
     nodes.kill(2);
     nodes.ports[1].1 = port;
     nodes.restart(2);
     (0..3).for_each(|at| nodes.wait_ready(at));
+}
+
+#[tokio::test]
+async fn the_metrics_of_a_waiting_node_need_a_token_too() {
+    let dir = test_support::temporary();
+    let file = dir.path().join("credentials");
+    let made = String::from_utf8(quorate(&["credential", "new", "prometheus"]).stdout).unwrap();
+    let (token, line) = made.split_once('\n').unwrap();
+    fs::write(&file, line).unwrap();
+    let ports = (0..2).map(|_| (free_port(), free_port())).collect();
+    let mut nodes = Nodes::unstarted("127.0.0.1", ports, &["--credentials", file.to_str().unwrap()]);
+    nodes.restart(0);
+    waits(&nodes, 0, "no answer from node 2");
+    assert_eq!(http(nodes.http_port(0), "GET", "/metrics", "").unwrap().status, 401);
+    for (token, status) in [("wrong", 401), (token, 200)] {
+        let (addr, bearer) = (([127, 0, 0, 1], nodes.http_port(0)).into(), format!("Bearer {token}"));
+        assert_eq!(Stream::open(addr, "/metrics", &[("Authorization", &bearer)]).await.status(), status);
+    }
 }
 
 #[test]
@@ -187,8 +214,16 @@ fn one_survivors_directory_revives_the_cluster_with_all_that_was_acknowledged() 
     let (from, data) = (nodes.data(1), revived.data(0));
     let peer = format!("127.0.0.1:{}", revived.ports[0].1);
     let args = ["restore", "--from", from.to_str().unwrap(), "--data", data.to_str().unwrap(), "--peer", &peer];
+    let contents = || {
+        let read = |(file, _): (PathBuf, u64)| {
+            (fs::read(&file).unwrap(), fs::metadata(&file).unwrap().modified().unwrap(), file)
+        };
+        listing(&from).into_iter().map(read).collect::<Vec<_>>()
+    };
+    let before = contents();
     let done = quorate(&args);
     assert_eq!(done.status.code(), Some(0), "{}", stderr(&done));
+    assert!(contents() == before, "the survivor's directory has changed");
     assert!(stderr(&done).contains("writes that this survivor had not received are lost"), "{}", stderr(&done));
     revived.restart(0);
     revived.wait_ready(0);

@@ -418,7 +418,7 @@ fn no_hostile_caller_outsider_or_member_crashes_or_stalls_a_node() {
         Links::bind(Arc::new(SystemTransport), me, "127.0.0.1:0".parse().unwrap(), FaultTable::new(seed)).await.unwrap()
     });
     let at = member.local_addr().to_string();
-    member.set_own_info(NodeInfo { disk: 44, http: String::new(), peer: at.clone() });
+    member.set_own_info(NodeInfo { disk: 44, peer: at.clone(), ..NodeInfo::default() });
     let body = format!(r#"{{"id":{LIAR},"peer":"{at}"}}"#);
     let added = http.iter().any(|port| {
         // Only the leader does it.

@@ -23,6 +23,7 @@ mod membership;
 mod messages;
 mod metrics;
 mod nodes;
+mod old_copies;
 mod python;
 mod run;
 mod secure_join;

@@ -1,5 +1,6 @@
 //! Membership changes with real processes, from an empty directory to permanent removal.
 
+use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::thread::sleep;
@@ -13,7 +14,7 @@ use quorate_referee::internals::{Recorder, formats};
 use quorate_referee::{CheckResult, Operation, Process, Side, SystemClient};
 use test_support::until;
 
-use super::nodes::{Nodes, http, quorate, stderr};
+use super::nodes::{Nodes, QUORATE, free_port, http, quorate, stderr};
 
 /// Returns the roles of all nodes, as one node sees them.
 fn roles(nodes: &Nodes, at: usize) -> Vec<(u64, String, String)> {
@@ -75,7 +76,7 @@ fn a_node_joins_both_registries_is_removed_for_good_and_never_returns() {
 
     remove(&nodes, 2, 4);
     let ended = nodes.wait_ended(four);
-    assert_eq!(ended.code(), Some(3), "{}", nodes.log(four));
+    assert_eq!(ended.code(), Some(4), "{}", nodes.log(four));
     assert!(nodes.log(four).contains("node 4 was removed from this cluster, which is final"), "{}", nodes.log(four));
     assert!(http(nodes.http_port(four), "GET", "/readyz", "").is_err());
     agree_on(&nodes, &[0, 1, 2], &[1, 2, 3]);
@@ -85,11 +86,11 @@ fn a_node_joins_both_registries_is_removed_for_good_and_never_returns() {
 
     // Nor does it start again, on its own disk or on an empty one.
     nodes.restart(four);
-    assert_eq!(nodes.wait_ended(four).code(), Some(3));
+    assert_eq!(nodes.wait_ended(four).code(), Some(4));
     assert!(nodes.log(four).contains("node 4 was removed from its cluster"), "{}", nodes.log(four));
     std::fs::remove_dir_all(nodes.data(four)).unwrap();
     nodes.restart(four);
-    assert_eq!(nodes.wait_ended(four).code(), Some(3));
+    assert_eq!(nodes.wait_ended(four).code(), Some(4));
     assert_eq!(nodes.log(four).matches("quorate: ").count(), 3, "a line each time: {}", nodes.log(four));
 
     // Not even after all others were restarted.
@@ -114,7 +115,7 @@ fn a_node_that_was_away_when_it_was_removed_is_refused_by_every_node_with_one_li
     remove(&nodes, 0, 3);
     agree_on(&nodes, &[0, 1], &[1, 2]);
     nodes.restart(2);
-    assert_eq!(nodes.wait_ended(2).code(), Some(3), "{}", nodes.log(2));
+    assert_eq!(nodes.wait_ended(2).code(), Some(4), "{}", nodes.log(2));
     let line = "node 3 was removed from this cluster, which is final";
     assert!(nodes.log(2).contains(line), "{}", nodes.log(2));
     assert!(nodes.log(0).contains(line) || nodes.log(1).contains(line), "{}{}", nodes.log(0), nodes.log(1));
@@ -154,6 +155,79 @@ fn a_joining_node_serves_ap_only_once_it_is_admitted_and_has_the_whole_state() {
             true
         }
     });
+}
+
+#[test]
+fn a_joining_node_is_ready_only_when_it_has_a_vote() {
+    // Node 2 is added by hand, so that it stays a learner for as long as this test likes.
+    let mut nodes = Nodes::start(1, &[]);
+    let two = nodes.reserve();
+    let (port, peer) = (nodes.http_port(two), format!("127.0.0.1:{}", nodes.ports[two].1));
+    let identity = serde_json::json!({
+        "cluster": http(nodes.http_port(0), "GET", "/v1/cluster", "").unwrap().json()["cluster"],
+        "node": 2, "disk": 7, "founder": false, "joining": true,
+    });
+    let first = std::fs::read(nodes.data(0).join("identity.json")).unwrap();
+    let mut stored = serde_json::from_slice::<serde_json::Value>(&first).unwrap();
+    stored.as_object_mut().unwrap().extend(identity.as_object().unwrap().clone());
+    std::fs::create_dir(nodes.data(two)).unwrap();
+    std::fs::write(nodes.data(two).join("identity.json"), stored.to_string()).unwrap();
+    // Nothing listens at the port of a reserved node, so its own calls to join fail.
+    let nobody = nodes.reserve();
+    nodes.start_joiner(two, nobody, &[]);
+    let add = format!(r#"{{"id":2,"peer":"{peer}"}}"#);
+    until("it is added", || nodes.change(0, "POST", "/v1/cluster/nodes", &add).unwrap().status == 201);
+    until("it reads", || http(port, "GET", "/v1/cp/names", "").unwrap().status == 200);
+    for path in ["/readyz", "/readyz?mode=cp"] {
+        let answer = http(port, "GET", path, "").unwrap();
+        assert!(answer.status == 503 && answer.body.contains("has no vote"), "{answer:?}");
+    }
+    until("it is promoted", || nodes.change(0, "POST", "/v1/cluster/nodes/2/promote", "").unwrap().status == 200);
+    nodes.wait_ready(two);
+    let learner = nodes.join(0, &["--learner"]);
+    nodes.wait_ready(learner);
+}
+
+#[test]
+fn a_removed_node_can_stay_idle_for_a_supervisor_that_would_restart_it() {
+    let mut nodes = Nodes::start(1, &[]);
+    let two = nodes.join(0, &["--idle-when-removed"]);
+    nodes.wait_ready(two);
+    remove(&nodes, 0, 2);
+    for starts in 1..=2 {
+        until("it says why", || nodes.log(two).matches("quorate: node 2 was removed").count() == starts);
+        sleep(Duration::from_millis(300));
+        assert!(!nodes.has_ended(two) && http(nodes.http_port(two), "GET", "/livez", "").is_err());
+        nodes.kill(two);
+        nodes.restart(two);
+    }
+}
+
+#[test]
+fn a_node_that_listens_on_all_addresses_advertises_the_host_that_its_peers_dial() {
+    let mut nodes = Nodes::unstarted("localhost", vec![(free_port(), free_port())], &[]);
+    nodes.http_host = "0.0.0.0";
+    nodes.restart(0);
+    nodes.wait_ready(0);
+    let status = http(nodes.http_port(0), "GET", "/v1/cluster", "").unwrap().json();
+    assert_eq!(status["nodes"][0]["http"], format!("http://localhost:{}", nodes.http_port(0)));
+}
+
+#[test]
+fn a_node_does_not_join_a_node_that_has_no_address() {
+    let (dir, port) = (test_support::temporary(), free_port());
+    let mut lone = Command::new(QUORATE);
+    lone.args(["serve", "--exit-with-stdin", "--found-after-ms", "0", "--peer", "0.0.0.0:0", "--http"]);
+    lone.arg(format!("0.0.0.0:{port}")).arg("--data").arg(dir.path().join("1"));
+    let mut lone = lone.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
+    until("it serves", || http(port, "GET", "/readyz", "").is_ok_and(|answer| answer.status == 200));
+    assert!(http(port, "GET", "/v1/cluster", "").unwrap().json()["nodes"][0]["http"].is_null());
+    let (data, url) = (dir.path().join("2"), format!("http://127.0.0.1:{port}"));
+    let far = ["--id", "2", "--advertise-peer", "192.0.2.1:7501", "--join", &url];
+    let done = quorate(&[&["serve", "--exit-with-stdin", "--data", data.to_str().unwrap()][..], &far].concat());
+    assert!(stderr(&done).contains("start that node with --advertise-peer first"), "{}", stderr(&done));
+    // This closes its standard input.
+    lone.wait().unwrap();
 }
 
 #[test]

@@ -74,6 +74,8 @@ pub struct Nodes {
     extra: Vec<String>,
     /// The nodes' environment variables. `{id}` is replaced by a node's id.
     pub environment: Vec<(&'static str, String)>,
+    /// The address on which nodes listen for clients.
+    pub http_host: &'static str,
     /// The host name by which nodes reach each other.
     host: &'static str,
     /// The number of founding nodes. Later nodes joined through another node, perhaps with extra
@@ -111,6 +113,7 @@ impl Nodes {
             children: (0..count).map(|_| None).collect(),
             extra,
             environment: Vec::new(),
+            http_host: "127.0.0.1",
             host,
             founders: count,
             joiners: Vec::new(),
@@ -133,7 +136,7 @@ impl Nodes {
         let mut command = Command::new(QUORATE);
         command
             .args(["serve", "--exit-with-stdin", "--id", &(at + 1).to_string()])
-            .args(["--http", &format!("127.0.0.1:{http}"), "--peer", &format!("127.0.0.1:{peer}")])
+            .args(["--http", &format!("{}:{http}", self.http_host), "--peer", &format!("127.0.0.1:{peer}")])
             .arg("--data")
             .arg(self.data(at))
             // A flag that differs between nodes has a placeholder for the id.

@@ -95,7 +95,7 @@ fn a_directory_of_another_node_cluster_or_layout_is_refused_and_left_alone() {
 
     let identity = nodes.data(0).join("identity.json");
     let kept = fs::read_to_string(&identity).unwrap();
-    let format = kept.replace("\"format\": 2", "\"format\": 99");
+    let format = kept.replace("\"format\": 3", "\"format\": 99");
     assert_ne!(format, kept);
     fs::write(&identity, format).unwrap();
     let (code, line) = refused(&["--data", &data]);
@@ -142,6 +142,17 @@ fn a_damaged_log_stops_the_node_with_a_line_and_nothing_is_wiped() {
     assert_eq!(code, 3, "{line}");
     assert_eq!(line.matches(&data).count(), 1, "the directory is named once: {line}");
     assert!(db.exists());
+}
+
+#[test]
+fn a_node_whose_journal_and_log_end_are_overwritten_does_not_start_without_its_writes() {
+    let (mut nodes, _) = used();
+    for file in ["raft/journal", "raft/log-end"].map(|file| nodes.data(0).join(file)) {
+        fs::write(&file, vec![0; fs::read(&file).unwrap().len()]).unwrap();
+    }
+    nodes.restart(0);
+    assert_eq!(nodes.wait_ended(0).code(), Some(3));
+    assert!(nodes.log(0).contains("log-end is unreadable"), "{}", nodes.log(0));
 }
 
 #[test]

@@ -4,6 +4,9 @@
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::{Duration, Instant};
 
+use quorate_client::{Client, Filter, WatchUpdate};
+use tokio::time::timeout;
+
 use super::http::stream::Stream;
 use super::nodes::{Nodes, http};
 
@@ -102,8 +105,59 @@ async fn a_short_history_is_distinguished_from_a_long_one() {
     assert_eq!((gone.status, gone.json()["code"].as_str()), (410, Some("revision_compacted")), "{gone:?}");
     let mut stream = open(&nodes, 0, "/v1/cp/watch", &[("Last-Event-ID", "5")]).await;
     let event = stream.next().await.unwrap();
-    assert_eq!((event.event.as_str(), event.id.as_deref()), ("resync", Some("30")));
+    assert_eq!((event.event.as_str(), event.data.as_str()), ("resync", r#"{"revision":"30"}"#));
     let mut reader = Reader::default();
     reader.read(&mut open(&nodes, 0, "/v1/cp/watch?after=20", &[]).await, 10).await;
     assert_eq!(reader.revisions, (21..=30).collect::<Vec<_>>());
+}
+
+/// Returns the id of the first event of a watch.
+async fn present_position(nodes: &Nodes, mode: &str) -> String {
+    let mut stream = open(nodes, 0, &format!("/v1/{mode}/watch"), &[]).await;
+    loop {
+        if let Some(id) = stream.next().await.unwrap().id {
+            return id;
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn c10_a_position_of_another_cluster_is_answered_with_resync() {
+    let (old, new) = (Nodes::start(1, &[]), Nodes::start(1, &[]));
+    (0..5).for_each(|at| register(&old, 0, &format!("old{at}")));
+    assert_eq!(http(old.http_port(0), "PUT", "/v1/ap/names/old", r#"{"owner":"a"}"#).unwrap().status, 201);
+    let (position, ap_position) = (present_position(&old, "cp").await, present_position(&old, "ap").await);
+    let mut ap = open(&new, 0, "/v1/ap/watch", &[("Last-Event-ID", &ap_position)]).await;
+    let status = |nodes: &Nodes, path: String| http(nodes.http_port(0), "GET", &path, "").unwrap().status;
+    // The new cluster is behind the position, and then ahead of it.
+    for (count, positions) in [(2, vec![position.as_str(), "5"]), (9, vec![position.as_str()])] {
+        (0..count).for_each(|at| register(&new, 0, &format!("new{at}")));
+        for position in positions {
+            let mut stream = open(&new, 0, "/v1/cp/watch", &[("Last-Event-ID", position)]).await;
+            assert_eq!(stream.next().await.unwrap().event, "resync", "{position} at {count}");
+            assert_eq!(status(&new, format!("/v1/cp/watch?after={position}")), 410);
+        }
+        assert_eq!(status(&new, format!("/v1/cp/names?min_revision={position}")), 503);
+    }
+    assert_eq!(status(&old, format!("/v1/cp/names?min_revision={position}")), 200);
+    assert_eq!(ap.next().await.unwrap().event, "resync");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_client_that_watches_from_a_list_notices_a_cluster_that_was_built_anew() {
+    let (mut old, new) = (Nodes::start(1, &[]), Nodes::start(1, &[]));
+    register(&old, 0, "old");
+    (0..3).for_each(|at| register(&new, 0, &format!("new{at}")));
+    let urls = [&old, &new].map(|nodes| format!("http://127.0.0.1:{}", nodes.http_port(0)));
+    let client = Client::builder().endpoints(&urls).build().unwrap();
+    let mut watch = client.watch(Filter::default()).after(quorate_api::Revision::Cp(1));
+    let mut next = async || timeout(Duration::from_secs(20), watch.next()).await.unwrap().unwrap();
+    while !matches!(next().await, WatchUpdate::Progress { .. }) {}
+    old.kill(0);
+    loop {
+        match next().await {
+            WatchUpdate::Resync => break,
+            update => assert!(!matches!(update, WatchUpdate::Change(_)), "{update:?}"),
+        }
+    }
 }

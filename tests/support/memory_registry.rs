@@ -8,8 +8,8 @@ use std::time::Instant;
 use async_trait::async_trait;
 use quorate_api::{
     Action, Answer, ChangeSet, Command, Entry, FailureReason, Filter, Holder, KeepAliveReply, Mode, Outcome,
-    PAGE_LIMIT_MAX, Page, Provenance, Query, Refusal, Reply, Revision, Subject, Token, UnixMillis, WatchEvent,
-    WatchFrom, WatchMessage, WatchRequest,
+    PAGE_LIMIT_MAX, Page, Position, Provenance, Query, Refusal, Reply, Revision, Subject, Token, UnixMillis,
+    WatchEvent, WatchFrom, WatchMessage, WatchRequest,
 };
 use quorate_server::internals::raft::{Events, LostKey, Step, Table};
 use quorate_server::internals::{
@@ -84,7 +84,7 @@ impl Registry for Reference {
         }
         let table = self.table();
         let revision = Revision::Cp(table.revision());
-        match &call.min_revision {
+        match call.min_revision.as_ref().map(|position| &position.revision) {
             Some(Revision::Cp(least)) if *least > table.revision() => {
                 Err(QueryFailure(FailureReason::Behind { applied: revision }))
             }
@@ -118,7 +118,10 @@ impl Registry for Reference {
         let (first, next) = self.feed.bounds();
         let next = match watch.from {
             WatchFrom::Now => next,
-            WatchFrom::After(Revision::Cp(after)) | WatchFrom::Resume(Revision::Cp(after)) if after + 1 >= first => {
+            WatchFrom::After(Position { revision: Revision::Cp(after), .. })
+            | WatchFrom::Resume(Position { revision: Revision::Cp(after), .. })
+                if after + 1 >= first =>
+            {
                 after + 1
             }
             WatchFrom::After(_) | WatchFrom::Resume(_) => {
@@ -128,7 +131,10 @@ impl Registry for Reference {
         let mut waiting = Vec::new();
         if watch.initial {
             waiting.push(WatchMessage { event: WatchEvent::State(all(&table, &watch.filter)), position: None });
-            waiting.push(WatchMessage { event: WatchEvent::Synced, position: Some(Revision::Cp(table.revision())) });
+            waiting.push(WatchMessage {
+                event: WatchEvent::Synced,
+                position: Some(Revision::Cp(table.revision()).into()),
+            });
             waiting.reverse();
         }
         let mut reader = self.feed.reader(&watch.filter);
@@ -187,7 +193,7 @@ impl WatchStream for MemoryWatch {
             match events.first() {
                 Some(event) => {
                     if let Some(event) = self.filter.apply(event) {
-                        let position = Some(event.revision.clone());
+                        let position = Some(event.revision.clone().into());
                         return Some(WatchMessage { event: WatchEvent::Change(event), position });
                     }
                 }

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::event::Filter;
-use super::ident::{Mode, NodeId, Revision};
+use super::ident::{Mode, NodeId, Position, Revision};
 
 /// The consistency level of a read. The first two are for `cp`, the others for `ap`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -99,7 +99,7 @@ pub struct WatchRequest {
 pub enum WatchFrom {
     Now,
     /// After that position. If it is gone, the watch fails with `compacted`.
-    After(Revision),
+    After(Position),
     /// After that position. If it is gone, the watch begins with a `resync` event.
-    Resume(Revision),
+    Resume(Position),
 }

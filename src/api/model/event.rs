@@ -5,7 +5,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::entry::{ConflictRecord, Entry, Holder};
-use super::ident::{Group, LeaseId, Name, Revision, Token};
+use super::ident::{Group, LeaseId, Name, Position, Revision, Token};
 
 /// All that changed at one revision.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -136,7 +136,7 @@ impl Change {
 pub struct WatchMessage {
     pub event: WatchEvent,
     /// The position to resume from after this message, on any node. None: unchanged.
-    pub position: Option<Revision>,
+    pub position: Option<Position>,
 }
 
 /// An event of a watch.

@@ -454,9 +454,57 @@ impl fmt::Display for Revision {
     }
 }
 
+/// The place from which a watch continues: the `id` of an event, or a plain revision. In headers
+/// and URLs it is an opaque string.
+///
+/// Every `cp` cluster counts its revisions from 1, so its events name the cluster too. The
+/// revisions of `ap` name random runs, which no other cluster has.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct Position {
+    pub revision: Revision,
+    /// A hash of the cluster's id. None: the revision counts for any cluster.
+    pub cluster: Option<u32>,
+}
+
+impl Position {
+    /// Parses a position of this mode.
+    pub fn parse(mode: Mode, text: &str) -> Result<Self, IdentError> {
+        let Some((revision, cluster)) = text.split_once('-').filter(|_| mode == Mode::Cp) else {
+            return Revision::parse(mode, text).map(Self::from);
+        };
+        let revision = Revision::parse(mode, revision)?;
+        let cluster = u32::from_str_radix(cluster, 16).ok().filter(|parsed| format!("{parsed:08x}") == cluster);
+        let malformed = IdentError::Malformed { what: "a position", why: "is a revision, or the id of an event" };
+        Ok(Self { revision, cluster: Some(cluster.ok_or(malformed)?) })
+    }
+}
+
+impl From<Revision> for Position {
+    fn from(revision: Revision) -> Self {
+        Self { revision, cluster: None }
+    }
+}
+
+impl fmt::Display for Position {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}", self.revision)?;
+        self.cluster.map_or(Ok(()), |cluster| write!(f, "-{cluster:08x}"))
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_position_is_read_as_it_was_written() {
+        for (mode, text) in [(Mode::Cp, "7"), (Mode::Cp, "7-00000abc"), (Mode::Ap, "7-abc")] {
+            assert_eq!(Position::parse(mode, text).unwrap().to_string(), text);
+        }
+        for text in ["", "-1", "7-", "7-abc", "7-+0000abc", "x-00000abc"] {
+            assert!(Position::parse(Mode::Cp, text).is_err(), "{text}");
+        }
+    }
 
     #[test]
     fn a_token_is_written_in_hexadecimal() {

@@ -14,7 +14,7 @@ use super::json::{NumberText, bytes};
 use super::sse;
 use crate::model::entry::Entry;
 use crate::model::event::{Change, ChangeSet, EndReason, WatchEvent, WatchMessage};
-use crate::model::ident::{Mode, Revision};
+use crate::model::ident::{Mode, Position};
 
 /// `event: change`: all that changed at one revision.
 #[derive(Debug, Serialize, Deserialize)]
@@ -76,7 +76,7 @@ pub struct StateBody<'a> {
 #[derive(Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct PositionBody {
-    /// The position to resume from, if there is one.
+    /// The revision that the watch has reached, if known. To resume, use the `id` of the event.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub revision: Option<String>,
     /// `cp`, with `progress`: whether the node reaches a majority of the cluster.
@@ -96,12 +96,12 @@ pub fn change_json(set: &ChangeSet) -> Arc<RawValue> {
 }
 
 /// Writes a change whose `data:` is this JSON.
-pub fn change_message(data: &RawValue, position: Option<&Revision>) -> Vec<u8> {
+pub fn change_message(data: &RawValue, position: Option<&Position>) -> Vec<u8> {
     sse::event("change", position, data)
 }
 
 /// Writes the `data:` of a message alone.
-pub fn data(event: &WatchEvent, position: Option<&Revision>) -> Vec<u8> {
+pub fn data(event: &WatchEvent, position: Option<&Position>) -> Vec<u8> {
     bytes(512, &DataBody::of(event, position))
 }
 
@@ -127,8 +127,9 @@ enum DataBody<'a> {
 }
 
 impl<'a> DataBody<'a> {
-    fn of(event: &'a WatchEvent, position: Option<&Revision>) -> Self {
-        let at = |quorum| Self::Position(PositionBody { revision: position.map(Revision::to_string), quorum });
+    fn of(event: &'a WatchEvent, position: Option<&Position>) -> Self {
+        let revision = || position.map(|position| position.revision.to_string());
+        let at = |quorum| Self::Position(PositionBody { revision: revision(), quorum });
         match event {
             WatchEvent::State(entries) => Self::State(StateBody { entries: entries.iter().map(Into::into).collect() }),
             WatchEvent::Change(set) => Self::Changes(set.as_ref().into()),
@@ -219,7 +220,7 @@ pub fn read_message(
         "overflow" => WatchEvent::Overflow,
         _ => return Ok(None),
     };
-    let position = id.map(|id| Revision::parse(mode, id)).transpose()?;
+    let position = id.map(|id| Position::parse(mode, id)).transpose()?;
     Ok(Some(WatchMessage { event, position }))
 }
 

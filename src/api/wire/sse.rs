@@ -2,10 +2,10 @@
 
 use serde::Serialize;
 
-use crate::model::ident::Revision;
+use crate::model::ident::Position;
 
 /// Writes one event with the empty line that ends it.
-pub fn event(name: &str, id: Option<&Revision>, data: &(impl Serialize + ?Sized)) -> Vec<u8> {
+pub fn event(name: &str, id: Option<&Position>, data: &(impl Serialize + ?Sized)) -> Vec<u8> {
     let mut text = Vec::with_capacity(512);
     text.extend_from_slice(b"event: ");
     text.extend_from_slice(name.as_bytes());

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 
 use quorate_api::NodeId;
 
-use crate::cluster::REPLACE_NODE;
+use crate::net::links::REPLACE_NODE;
 
 /// The time as the core gets it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -100,8 +100,8 @@ impl Registry for GossipRegistry {
         if !self.runtime.view().is_serving() {
             return Err(QueryFailure(FailureReason::Starting));
         }
-        if let Some(revision) = &call.min_revision {
-            self.await_revision(revision, call.deadline).await?;
+        if let Some(position) = &call.min_revision {
+            self.await_revision(&position.revision, call.deadline).await?;
         }
         // Levels of `cp` are refused before they get here.
         if let Consistency::Quorum(nodes @ 2..) = call.consistency {

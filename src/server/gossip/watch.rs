@@ -9,7 +9,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use quorate_api::{ChangeSet, FailureReason, Filter, Revision, WatchEvent, WatchFrom, WatchMessage, WatchRequest};
+use quorate_api::{
+    ChangeSet, FailureReason, Filter, Position, Revision, WatchEvent, WatchFrom, WatchMessage, WatchRequest,
+};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 
@@ -78,8 +80,8 @@ pub async fn begin(
     let (stage, position) = match &request.from {
         WatchFrom::Now if request.initial => (Stage::Scanning { scan: EntryScan::new(&request.filter), next }, &now),
         WatchFrom::Now => (Stage::Following(next), &now),
-        WatchFrom::After(revision) => (after(runtime, revision, until).await?, revision),
-        WatchFrom::Resume(revision) => (resume(runtime, revision), revision),
+        WatchFrom::After(Position { revision, .. }) => (after(runtime, revision, until).await?, revision),
+        WatchFrom::Resume(Position { revision, .. }) => (resume(runtime, revision), revision),
     };
     let run = runtime.view().run();
     let mut watch = GossipWatch {
@@ -143,7 +145,7 @@ impl GossipWatch {
         if let Some(position) = &position {
             (self.position, self.positioned, self.has_changed) = (position.clone(), Instant::now(), false);
         }
-        self.pending.push_back(WatchMessage { event, position });
+        self.pending.push_back(WatchMessage { event, position: position.map(Position::from) });
     }
 
     /// Notifies the watcher that its position is gone, and continues from the present.
@@ -164,7 +166,8 @@ impl GossipWatch {
         // No event has the number 0, so that position leads to a resync.
         let position = position.unwrap_or_else(|| watch_cursor::local(self.run, next.unwrap_or(0)));
         let position = (std::mem::replace(&mut self.position, position.clone()) != position).then_some(position);
-        self.pending.push_back(WatchMessage { event: WatchEvent::Change(event), position });
+        self.pending
+            .push_back(WatchMessage { event: WatchEvent::Change(event), position: position.map(Position::from) });
         self.has_changed = true;
     }
 

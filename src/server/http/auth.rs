@@ -3,7 +3,7 @@
 use axum::body::Body;
 use axum::http::header::{AUTHORIZATION, HeaderValue, WWW_AUTHENTICATE};
 use axum::http::request::Parts;
-use axum::http::{Method, Response};
+use axum::http::{HeaderMap, Method, Response};
 use quorate_api::Code;
 
 use super::rejection::Rejection;
@@ -17,7 +17,12 @@ pub(super) fn authenticate(service: &Service, head: &Parts) -> Result<Principal,
         // Code that calls this API within the process may have named the caller.
         return Ok(head.extensions.get::<Principal>().cloned().unwrap_or(anybody));
     }
-    let mut values = head.headers.get_all(AUTHORIZATION).iter();
+    service.authenticate(bearer_token(&head.headers)?).ok_or(AuthError::Invalid)
+}
+
+/// Returns the token that a request shows.
+pub(super) fn bearer_token(headers: &HeaderMap) -> Result<&[u8], AuthError> {
+    let mut values = headers.get_all(AUTHORIZATION).iter();
     let (value, None) = (values.next().ok_or(AuthError::Missing)?, values.next()) else {
         return Err(AuthError::Invalid);
     };
@@ -25,7 +30,7 @@ pub(super) fn authenticate(service: &Service, head: &Parts) -> Result<Principal,
     if !scheme.eq_ignore_ascii_case(BEARER) {
         return Err(AuthError::Invalid);
     }
-    service.authenticate(token.trim_ascii()).ok_or(AuthError::Invalid)
+    Ok(token.trim_ascii())
 }
 
 /// The reason why a request has no known caller.

@@ -67,8 +67,8 @@ impl<'a> HttpRequest<'a> {
     pub fn read_query(&self) -> Result<(QueryOptions, Params<'a>), Rejection> {
         let mut params = self.params()?;
         let options = params.query_options()?;
-        if let Some(revision) = &options.min_revision {
-            self.check_revision(&MIN_REVISION, revision)?;
+        if let Some(position) = &options.min_revision {
+            self.check_revision(&MIN_REVISION, &position.revision)?;
         }
         Ok((options, params))
     }

@@ -1,21 +1,24 @@
 //! The node's health, and its metrics for Prometheus.
 
-use axum::http::Method;
-use quorate_api::{Code, Mode, ReadyBody, write};
+use axum::body::Body;
+use axum::http::{HeaderMap, Method, Response};
+use quorate_api::{Code, FailureReason, Mode, ReadyBody, write};
 
 use super::admission::{Resource, StreamKind};
+use super::auth::{AuthError, bearer_token};
 use super::params::{Kind, Param, TIMEOUT};
 use super::rejection::Rejection;
 use super::request::HttpRequest;
 use super::response::{json, node_failure, typed};
 use super::route::{HandlerResult, NODE_FAILURES, Route, response, text_schema};
-use crate::metrics::exposition::{CONTENT_TYPE, HttpLoad, Scrape};
+use crate::metrics::exposition::{CONTENT_TYPE, HttpLoad, Scrape, WaitingScrape};
+use crate::service::WaitingService;
 
 const MODE: Param = Param::query(
     "mode",
     Kind::Text,
-    "cp: this node reaches a majority and has applied what was committed. ap: it has its state, and no majority of \
-     its peers refuses it. Without a mode: both.",
+    "cp: this node has joined, reaches a majority and has applied what was committed. ap: it has its state, and no \
+     majority of its peers refuses it. Without a mode: both.",
 );
 
 pub fn routes() -> Vec<Route> {
@@ -43,13 +46,24 @@ pub fn routes() -> Vec<Route> {
 async fn readyz(request: &HttpRequest<'_>) -> HandlerResult {
     let mut params = request.params()?;
     let (deadline, mode) = (params.deadline()?, params.parsed(&MODE, str::parse::<Mode>)?);
+    let service = request.service();
+    let not_ready = |why: String| Err(Rejection { code: Code::Starting, detail: why.into() });
     if mode != Some(Mode::Cp)
-        && let Some(why) = request.service().refused_by_peers()
+        && let Some(why) = service.refused_by_peers()
     {
-        return Err(Rejection { code: Code::Starting, detail: why.into() });
+        return not_ready(why);
     }
-    match request.service().ready(mode, deadline).await {
+    // Whoever waits for this answer turns the next machine off, and then needs this node's vote.
+    if mode != Some(Mode::Ap) && service.is_joining() {
+        let why = "this node has not joined its cluster yet, and has no vote: its log says what it waits for";
+        return not_ready(service.any_refusal().unwrap_or_else(|| why.to_owned()));
+    }
+    match service.ready(mode, deadline).await {
         Ok(()) => ready(request),
+        // A refusal is the likely cause of these, and says what to do.
+        Err(reason @ (FailureReason::NoLeader | FailureReason::NoQuorum | FailureReason::Timeout)) => {
+            service.any_refusal().map_or_else(|| Ok(node_failure(&reason)), not_ready)
+        }
         Err(reason) => Ok(node_failure(&reason)),
     }
 }
@@ -80,4 +94,13 @@ async fn metrics(request: &HttpRequest<'_>) -> HandlerResult {
         load,
     };
     Ok(typed(200, CONTENT_TYPE, scrape.text()))
+}
+
+/// Answers `/metrics` at a node that has no API yet.
+pub(super) fn waiting_metrics(service: &WaitingService, headers: &HeaderMap) -> Response<Body> {
+    let token = bearer_token(headers);
+    match service.meter(token.as_ref().ok().copied()) {
+        Some(meter) => typed(200, CONTENT_TYPE, WaitingScrape(meter.clone()).text()),
+        None => token.err().unwrap_or(AuthError::Invalid).respond(&Method::GET),
+    }
 }

@@ -6,7 +6,7 @@ use std::fmt::Display;
 use std::time::{Duration, Instant};
 
 use quorate_api::path::unquote_parameter;
-use quorate_api::{Consistency, IDENT_LEN_MAX, Mode, PAGE_LIMIT_DEFAULT, PAGE_LIMIT_MAX, Page, Revision, Token};
+use quorate_api::{Consistency, IDENT_LEN_MAX, Mode, PAGE_LIMIT_DEFAULT, PAGE_LIMIT_MAX, Page, Position, Token};
 
 use super::rejection::Rejection;
 use crate::registry::QueryOptions;
@@ -185,9 +185,9 @@ impl<'q> Params<'q> {
         }
     }
 
-    pub fn revision(&mut self, param: &Param) -> Result<Option<Revision>, Rejection> {
+    pub fn position(&mut self, param: &Param) -> Result<Option<Position>, Rejection> {
         let mode = self.mode;
-        self.parsed(param, |text| Revision::parse(mode, text))
+        self.parsed(param, |text| Position::parse(mode, text))
     }
 
     pub fn token(&mut self) -> Result<Option<Token>, Rejection> {
@@ -229,7 +229,7 @@ impl<'q> Params<'q> {
             deadline: self.deadline()?,
             consistency: self.consistency()?,
             forward: self.forward()?,
-            min_revision: self.revision(&MIN_REVISION)?,
+            min_revision: self.position(&MIN_REVISION)?,
             include_hidden: self.include_hidden()?,
         })
     }

@@ -26,12 +26,14 @@ use tokio_rustls::TlsAcceptor;
 use tokio_rustls::rustls::ServerConfig;
 
 use super::admission::is_unlimited;
+use super::health::waiting_metrics;
 use super::rejection::Rejection;
 use super::request::discard_body;
 use super::response::json;
 use super::router::HttpApi;
 use crate::metrics::Meter;
 use crate::panics::contained;
+use crate::service::WaitingService;
 
 /// The default limit for connections at once.
 pub const MAX_CONNECTIONS_DEFAULT: usize = 16_384;
@@ -207,19 +209,20 @@ fn ends_one_connection(error: &io::Error) -> bool {
 
 /// A slot for the API of a node that is still starting. Clones share it.
 ///
-/// Until the API is there, the node answers that it lives and why it does not serve. Before the
-/// node stops, `/readyz` alone says so.
+/// Until the API is there, the node answers that it lives, why it does not serve, and `/metrics`.
+/// Before the node stops, `/readyz` alone says so.
 #[derive(Clone)]
 pub struct ApiSlot {
     node: NodeId,
     /// The reason why the node does not serve, in one line. Empty while the node serves.
     waiting: watch::Receiver<String>,
+    service: Arc<WaitingService>,
     api: Arc<OnceLock<HttpApi>>,
 }
 
 impl ApiSlot {
-    pub fn new(node: NodeId, waiting: watch::Receiver<String>) -> Self {
-        Self { node, waiting, api: Arc::default() }
+    pub fn new(node: NodeId, waiting: watch::Receiver<String>, service: WaitingService) -> Self {
+        Self { node, waiting, service: Arc::new(service), api: Arc::default() }
     }
 
     /// Fills the slot. All further requests go to the API.
@@ -249,6 +252,9 @@ impl ApiSlot {
         if request.uri().path() == "/livez" {
             return json(200, write::bytes(32, &ReadyBody { node: self.node, ready: true }));
         }
+        if request.uri().path() == "/metrics" {
+            return waiting_metrics(&self.service, request.headers());
+        }
         self.not_serving(&request)
     }
 
@@ -266,7 +272,7 @@ impl ApiSlot {
 
 impl From<HttpApi> for ApiSlot {
     fn from(api: HttpApi) -> Self {
-        let slot = Self::new(0, watch::Sender::default().subscribe());
+        let slot = Self::new(0, watch::Sender::default().subscribe(), WaitingService::default());
         slot.set(api);
         slot
     }

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 use axum::http::Method;
 use futures_util::stream::{self, Stream};
 use quorate_api::{
-    ChangeSet, Code, Filter, IdentError, Revision, WatchEvent, WatchFrom, WatchMessage, WatchRequest, event,
+    ChangeSet, Code, Filter, IdentError, Position, WatchEvent, WatchFrom, WatchMessage, WatchRequest, event,
 };
 use serde_json::value::RawValue;
 
@@ -19,8 +19,11 @@ use super::response::event_stream;
 use super::route::{FAILURES, HandlerResult, Route};
 use crate::service::{Principal, VisibleWatch};
 
-const AFTER: Param =
-    Param::query("after", Kind::Text, "Resume after this position; 410 revision_compacted if it is gone.");
+const AFTER: Param = Param::query(
+    "after",
+    Kind::Text,
+    "Resume after this position; 410 revision_compacted if it is gone, or of another cluster.",
+);
 const INITIAL: Param = Param::query(
     "initial",
     Kind::Flag,
@@ -65,8 +68,8 @@ async fn watch(request: &HttpRequest<'_>) -> HandlerResult {
     let mut params = request.params()?;
     let deadline = params.deadline()?;
     let wanted = read_watch(request, &mut params)?;
-    if let WatchFrom::After(revision) = &wanted.from {
-        request.check_revision(&AFTER, revision)?;
+    if let WatchFrom::After(position) = &wanted.from {
+        request.check_revision(&AFTER, &position.revision)?;
     }
     let permit = request.context.streams.acquire(StreamKind::Watch)?;
     let (wants_state, changes) = (wanted.initial, request.context.changes[request.mode as usize].clone());
@@ -77,7 +80,7 @@ async fn watch(request: &HttpRequest<'_>) -> HandlerResult {
 }
 
 fn read_watch(request: &HttpRequest, params: &mut Params) -> Result<WatchRequest, Rejection> {
-    let (after, initial) = (params.revision(&AFTER)?, params.flag(&INITIAL)?);
+    let (after, initial) = (params.position(&AFTER)?, params.flag(&INITIAL)?);
     let filter = Filter {
         names: readable(params.take_all(&NAMES), request.caller)?,
         name_prefixes: params.take_all(&NAME_PREFIXES),
@@ -110,14 +113,14 @@ fn readable<T: FromStr<Err = IdentError>>(texts: Vec<String>, caller: &Principal
     texts.into_iter().map(parse).collect()
 }
 
-fn last_event_id(request: &HttpRequest) -> Result<Option<Revision>, Rejection> {
+fn last_event_id(request: &HttpRequest) -> Result<Option<Position>, Rejection> {
     let Some(value) = request.head.headers.get(LAST_EVENT_ID.name) else { return Ok(None) };
     let text = value.to_str().map_err(|_| Rejection::malformed("Last-Event-ID is not visible ASCII"))?;
     // Browsers send an empty one if no event had an id.
     if text.is_empty() {
         return Ok(None);
     }
-    Revision::parse(request.mode, text).map(Some).map_err(|why| Rejection::malformed(format!("Last-Event-ID: {why}")))
+    Position::parse(request.mode, text).map(Some).map_err(|why| Rejection::malformed(format!("Last-Event-ID: {why}")))
 }
 
 /// Writes the messages of a watch as events.
@@ -177,6 +180,8 @@ impl ChangeCache {
 
 #[cfg(test)]
 mod tests {
+    use quorate_api::Revision;
+
     use super::*;
 
     #[test]

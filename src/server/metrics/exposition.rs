@@ -44,18 +44,13 @@ pub struct HttpLoad {
 impl Scrape {
     /// Returns the metrics in Prometheus' text format.
     pub fn text(self) -> String {
-        let mut registry = Registry::default();
-        registry.register_collector(Box::new(self));
-        let mut text = String::with_capacity(32 * 1024);
-        encode(&mut text, &registry).expect("writing to a String cannot fail");
-        text
+        text_of(self)
     }
 
     fn cluster(&self, page: &mut Page) -> fmt::Result {
         let Self { status, meter, .. } = self;
         let leads = status.leader == Some(status.node);
-        page.gauges("quorate_build_info", "The version of this node", [([("version", &status.version)], 1)])?;
-        page.gauge("quorate_cp_has_quorum", "1 while this node reaches a majority of the voters", status.quorum)?;
+        overview(page, &status.version, status.quorum)?;
         page.gauge("quorate_cp_has_leader", "1 while this node knows a leader", status.leader.is_some())?;
         page.gauge("quorate_cp_is_leader", "1 while this node leads", leads)?;
         page.gauge("quorate_cp_term", "Raft's term: each election raises it", status.term)?;
@@ -152,14 +147,6 @@ impl Scrape {
         let help = "When the first certificate in a file ends; the label is the flag that names the file";
         page.gauges("quorate_certificate_expiry_timestamp_seconds", help, ends)
     }
-
-    fn process(&self, page: &mut Page) -> fmt::Result {
-        let name = "process_start_time_seconds";
-        page.timestamp(name, "When this process began", self.meter.started_at.get())?;
-        let memory = resident_bytes().map(|bytes| (NONE, bytes));
-        page.gauges("process_resident_memory_bytes", "Memory of this process", memory)?;
-        page.counters("process_cpu_seconds", "Processor time of this process", [(NONE, cpu_seconds())])
-    }
 }
 
 impl Collector for Scrape {
@@ -169,8 +156,47 @@ impl Collector for Scrape {
         self.registries(&mut page)?;
         self.disk(&mut page)?;
         self.http(&mut page)?;
-        self.process(&mut page)
+        process(&mut page, &self.meter)
     }
+}
+
+/// The metrics of a node that waits for its cluster. It reaches no majority, so that alert fires.
+#[derive(Debug)]
+pub struct WaitingScrape(pub Meter);
+
+impl WaitingScrape {
+    /// Returns the metrics in Prometheus' text format.
+    pub fn text(self) -> String {
+        text_of(self)
+    }
+}
+
+impl Collector for WaitingScrape {
+    fn encode(&self, encoder: DescriptorEncoder) -> fmt::Result {
+        let mut page = Page(encoder);
+        overview(&mut page, env!("CARGO_PKG_VERSION"), false)?;
+        process(&mut page, &self.0)
+    }
+}
+
+fn text_of(collector: impl Collector) -> String {
+    let mut registry = Registry::default();
+    registry.register_collector(Box::new(collector));
+    let mut text = String::with_capacity(32 * 1024);
+    encode(&mut text, &registry).expect("writing to a String cannot fail");
+    text
+}
+
+fn overview(page: &mut Page, version: &str, has_quorum: bool) -> fmt::Result {
+    page.gauges("quorate_build_info", "The version of this node", [([("version", version)], 1)])?;
+    page.gauge("quorate_cp_has_quorum", "1 while this node reaches a majority of the voters", has_quorum)
+}
+
+fn process(page: &mut Page, meter: &Meter) -> fmt::Result {
+    page.timestamp("process_start_time_seconds", "When this process began", meter.started_at.get())?;
+    let memory = resident_bytes().map(|bytes| (NONE, bytes));
+    page.gauges("process_resident_memory_bytes", "Memory of this process", memory)?;
+    page.counters("process_cpu_seconds", "Processor time of this process", [(NONE, cpu_seconds())])
 }
 
 /// Returns the processor time that this process has used, in seconds.

@@ -52,6 +52,8 @@ pub struct Hello {
     pub to: NodeId,
     pub purpose: Purpose,
     pub info: NodeInfo,
+    /// The last start that the node has heard from the other one (protocol T9).
+    known_start: Option<u64>,
     /// Proves that the node has the cluster's key, if there is one.
     proof: Option<KeyProof>,
 }
@@ -63,6 +65,8 @@ pub enum HelloReply {
         run: u64,
         info: NodeInfo,
         proof: Option<KeyProof>,
+        /// The directory of the accepting node has the start that the [`Hello`] names.
+        has_start: bool,
     },
     /// Refused, with one line for the operator of the dialling node.
     Refused {
@@ -70,11 +74,14 @@ pub enum HelloReply {
         /// The dialling node was removed from this cluster for good.
         removed: bool,
     },
+    /// Asks whether the directory of the dialling node has this start. That node answers with a
+    /// `bool`, and gets another reply.
+    HasStart(u64),
 }
 
 impl Hello {
     pub fn new(from: NodeIdentity, to: NodeId, purpose: Purpose, info: NodeInfo) -> Self {
-        Self { magic: MAGIC, version: PROTOCOL_VERSION, from, to, purpose, info, proof: None }
+        Self { magic: MAGIC, version: PROTOCOL_VERSION, from, to, purpose, info, known_start: None, proof: None }
     }
 
     /// Returns what the dialling node proves. Only the owner of its certificate can use the proof.
@@ -143,19 +150,28 @@ pub(super) async fn dial(
 ) -> Result<Link, DialError> {
     let (certificate, reader, mut writer) = dial_tls(shared, to, stream).await?;
     let mut hello = Hello::new(shared.identity.clone(), to, purpose, shared.own_info());
+    hello.known_start = shared.last_start(to, purpose);
     hello.proof = shared.prove(&hello.statement());
     send_message(&mut writer, &hello).await?;
     let mut reader = shared.reader(to, purpose, reader, BytesMut::with_capacity(64 * 1024));
     // A peer that rejects this node's certificate says so only now: TLS 1.3 sends that with the
     // first data.
     let reply = reader.recv().await.map_err(|e| dial_error(shared, to, e))?;
-    match from_payload::<HelloReply>(&reply)? {
-        HelloReply::Accepted { run, info, proof } => {
+    let mut reply = from_payload::<HelloReply>(&reply)?;
+    if let HelloReply::HasStart(start) = reply {
+        send_message(&mut writer, &shared.has_start(start)).await?;
+        reply = from_payload(&reader.recv().await?)?;
+    }
+    match reply {
+        HelloReply::HasStart(_) => Err(invalid("the peer asks for a second start".to_owned()).into()),
+        HelloReply::Accepted { run, info, proof, has_start } => {
             let mismatch = certificate_mismatch(to, certificate.as_ref())
                 .or_else(|| shared.key_mismatch(to, &hello.reply_statement(run, &info), proof));
             let admission = match mismatch {
                 Some(why) => Admission::Refused(why),
-                None => shared.admission(to, &info, purpose),
+                None => {
+                    shared.admit_start(shared.admission(to, &info, purpose), to, &info, hello.known_start, has_start)?
+                }
             };
             if let Admission::Refused(why) = admission {
                 shared.refusals.add_by_me(to, &why);
@@ -164,7 +180,7 @@ pub(super) async fn dial(
             shared.datagrams.add_run(to, run);
             shared.set_info(to, info);
             shared.refusals.clear(to);
-            Ok(Link { peer: to, peer_run: run, reader, writer: shared.writer(to, purpose, writer) })
+            Ok(shared.link(to, run, purpose, reader, writer))
         }
         HelloReply::Refused { why, removed } => {
             // Such refusals can end this node's membership, so they have to come from the peer
@@ -285,6 +301,16 @@ async fn accept(shared: &Shared, stream: IncomingStream) -> io::Result<()> {
         Some(why) => Admission::Refused(why),
         None => wait_for_admission(shared, &hello).await,
     };
+    let known = shared.last_start(peer, hello.purpose).filter(|_| !matches!(admission, Admission::Refused(_)));
+    let has_known = match known {
+        // This costs a round trip, only in the first handshakes after a start.
+        Some(known) if hello.info.start.is_some_and(|start| start != known) => {
+            send_message(&mut writer, &HelloReply::HasStart(known)).await?;
+            from_payload(&read_frame(&mut reader, &mut buffer, HELLO_LEN_MAX).await?)?
+        }
+        Some(_) | None => true,
+    };
+    let admission = shared.admit_start(admission, peer, &hello.info, known, has_known)?;
     if let Admission::Refused(why) = admission {
         shared.refusals.add_by_me(peer, &why);
         return refuse(&mut writer, why, is_removed).await;
@@ -306,11 +332,11 @@ async fn accept(shared: &Shared, stream: IncomingStream) -> io::Result<()> {
     if member.is_some() {
         shared.set_caller_info(peer, hello.info);
     }
-    send_message(&mut writer, &HelloReply::Accepted { run: me.run, info, proof }).await?;
+    let has_start = hello.known_start.is_none_or(|start| shared.has_start(start));
+    send_message(&mut writer, &HelloReply::Accepted { run: me.run, info, proof, has_start }).await?;
     let replaced = shared.incoming.add(place, member, hello.purpose);
     let reader = shared.reader(peer, hello.purpose, reader, buffer).until(replaced);
-    let link = Link { peer, peer_run: hello.from.run, reader, writer: shared.writer(peer, hello.purpose, writer) };
-    let _ = acceptor.send(link).await;
+    let _ = acceptor.send(shared.link(peer, hello.from.run, hello.purpose, reader, writer)).await;
     Ok(())
 }
 

@@ -61,6 +61,9 @@ pub struct NodeInfo {
     /// Drawn at random when the data directory was made: another number means that the node has
     /// lost its data.
     pub disk: u64,
+    /// The id of this start, which the data directory has (protocol T9). None: there is no
+    /// directory.
+    pub start: Option<u64>,
     /// The URL for clients, or empty.
     pub http: String,
     /// The HOST:PORT for peers, or empty.

@@ -14,7 +14,7 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::fault::{Direction, FaultEffect, FaultTable};
-use super::peers::RemovedNodes;
+use super::peers::LinkGuard;
 use super::transport::{ReadHalf, WriteHalf};
 
 /// The longest payload of a frame: room for the answer to a batch whose every command was refused,
@@ -104,7 +104,7 @@ pub struct LinkReader {
     /// Notified when a later connection takes the place of this one.
     replaced: Arc<Notify>,
     faults: FaultTable,
-    removed: RemovedNodes,
+    guard: LinkGuard,
     /// A frame that was read, and that a fault holds back until this time.
     held: Option<(Bytes, Instant)>,
 }
@@ -117,14 +117,18 @@ impl LinkReader {
         buffer: BytesMut,
         len_max: usize,
         faults: FaultTable,
-        removed: RemovedNodes,
+        guard: LinkGuard,
     ) -> Self {
-        Self { peer, reader, buffer, len_max, replaced: Arc::default(), faults, removed, held: None }
+        Self { peer, reader, buffer, len_max, replaced: Arc::default(), faults, guard, held: None }
     }
 
     /// Reads no more frames after this notification.
     pub(super) fn until(self, replaced: Arc<Notify>) -> Self {
         Self { replaced, ..self }
+    }
+
+    pub(super) fn guarded_by(self, guard: LinkGuard) -> Self {
+        Self { guard, ..self }
     }
 
     /// Returns the next payload, or `UnexpectedEof` when the peer has closed the connection. After
@@ -136,7 +140,7 @@ impl LinkReader {
                 payload = read_frame(&mut self.reader, &mut self.buffer, self.len_max) => payload?,
                 () = self.replaced.notified() => return Err(io::ErrorKind::ConnectionAborted.into()),
             };
-            self.removed.check(self.peer)?;
+            self.guard.check(self.peer)?;
             let now = Instant::now();
             let due = match self.faults.effect(self.peer, Direction::Incoming) {
                 FaultEffect::Pass => return Ok(payload),
@@ -156,7 +160,7 @@ impl LinkReader {
 pub struct LinkWriter {
     peer: NodeId,
     faults: FaultTable,
-    removed: RemovedNodes,
+    guard: LinkGuard,
     /// None while a task sends the held frames, and after a write was cancelled.
     writer: Option<WriteHalf>,
     held: Arc<Mutex<HeldFrames>>,
@@ -175,8 +179,8 @@ struct HeldFrames {
 }
 
 impl LinkWriter {
-    pub(super) fn new(peer: NodeId, writer: WriteHalf, faults: FaultTable, removed: RemovedNodes) -> Self {
-        Self { peer, faults, removed, writer: Some(writer), held: Arc::default(), out: BytesMut::new() }
+    pub(super) fn new(peer: NodeId, writer: WriteHalf, faults: FaultTable, guard: LinkGuard) -> Self {
+        Self { peer, faults, guard, writer: Some(writer), held: Arc::default(), out: BytesMut::new() }
     }
 
     /// Hands one frame to the kernel. After an error, or if this is cancelled, the peer cannot have
@@ -198,7 +202,7 @@ impl LinkWriter {
     }
 
     async fn flush(&mut self) -> io::Result<()> {
-        self.removed.check(self.peer)?;
+        self.guard.check(self.peer)?;
         if self.writer.is_none() {
             let mut held = self.held.lock().expect("no panic while held");
             if !held.is_draining {

@@ -21,7 +21,8 @@ use super::fault::{Direction, FaultTable};
 use super::handshake;
 use super::link::{FRAME_LEN_MAX, Link, LinkReader, LinkWriter};
 use super::peers::{
-    Admission, AdmissionRule, RefusalLog, Refusals, RejectedConnections, RejectedTraffic, RemovedNodes,
+    Admission, AdmissionRule, LinkGuard, OpenLinks, RefusalLog, Refusals, RejectedConnections, RejectedTraffic,
+    RemovedNodes,
 };
 use super::seal::{ClusterKeys, KeyProof, SealFlaws, Sealer};
 use super::tls::PeerTls;
@@ -29,6 +30,11 @@ use super::transport::{BoundAddress, ReadHalf, Transport, WriteHalf};
 
 pub use super::identity::{NodeIdentity, NodeInfo, Purpose};
 pub use super::peers::LEAVE_TIMEOUT;
+
+/// The advice for a node whose directory is lost or damaged. An earlier copy of the directory is no
+/// cure: the node would forget writes that it has acknowledged since, and they could be lost.
+pub const REPLACE_NODE: &str = "remove the node with `quorate cluster remove`, and start it with a new --id, an empty \
+    --data and --join instead of --cluster. If no majority of the nodes is left, see `quorate restore --help`";
 
 /// Accepted connections that wait for their receiver. More wait in the kernel.
 const ACCEPTED_MAX: usize = 64;
@@ -53,7 +59,8 @@ pub(super) struct Shared {
     infos: Mutex<BTreeMap<NodeId, NodeInfo>>,
     /// Addresses at which peers are dialled instead of those that the log has.
     addresses: Arc<Mutex<BTreeMap<NodeId, String>>>,
-    rule: OnceLock<AdmissionRule>,
+    rule: OnceLock<Arc<dyn AdmissionRule>>,
+    open: OpenLinks,
     /// Notified when the rule may decide otherwise than before.
     pub(super) members_changed: watch::Sender<()>,
     pub(super) tls: Option<Arc<ArcSwap<PeerTls>>>,
@@ -143,6 +150,7 @@ impl Links {
             infos: Mutex::default(),
             addresses,
             rule: OnceLock::new(),
+            open: OpenLinks::default(),
             members_changed: watch::Sender::default(),
             tls,
             keys,
@@ -224,7 +232,7 @@ impl Links {
     }
 
     /// Sets the rule by which peers are admitted. May be called once, before any traffic.
-    pub fn set_admission_rule(&self, rule: AdmissionRule) {
+    pub fn set_admission_rule(&self, rule: Arc<dyn AdmissionRule>) {
         assert!(self.shared.rule.set(rule).is_ok(), "one rule, set once");
     }
 
@@ -251,6 +259,23 @@ impl Links {
             // The node dials again at once, and learns from the refusals that it has to stop.
             self.shared.incoming.close(node, Purpose::Sync);
         }
+    }
+
+    /// Refuses a peer for good, with one line for both operators, and ends its connections
+    /// (protocol T9).
+    pub fn refuse(&self, peer: NodeId, why: &str) {
+        if let Some(rule) = self.shared.rule.get() {
+            rule.refuse(peer, why);
+        }
+        self.note_refusal(peer, why);
+        self.shared.open.end(peer);
+        // The peer dials again at once, and learns why.
+        self.shared.incoming.close(peer, Purpose::Sync);
+    }
+
+    /// Logs and shows why this node does not talk to a peer, until a dial of the peer succeeds.
+    pub fn note_refusal(&self, peer: NodeId, why: &str) {
+        self.shared.refusals.add_by_me(peer, why);
     }
 
     /// Returns the last info from each node that this node has shaken hands with, and its own.
@@ -292,11 +317,15 @@ impl Shared {
 
     pub(super) fn reader(&self, peer: NodeId, purpose: Purpose, reader: ReadHalf, buffer: BytesMut) -> LinkReader {
         let len_max = if purpose.is_brief() { BRIEF_LEN_MAX } else { FRAME_LEN_MAX };
-        LinkReader::new(peer, reader, buffer, len_max, self.faults.clone(), self.removed.for_purpose(purpose))
+        let guard = LinkGuard::new(self.removed.for_purpose(purpose));
+        LinkReader::new(peer, reader, buffer, len_max, self.faults.clone(), guard)
     }
 
-    pub(super) fn writer(&self, peer: NodeId, purpose: Purpose, writer: WriteHalf) -> LinkWriter {
-        LinkWriter::new(peer, writer, self.faults.clone(), self.removed.for_purpose(purpose))
+    /// Makes a link of a connection whose handshake has succeeded.
+    pub(super) fn link(&self, peer: NodeId, run: u64, purpose: Purpose, reader: LinkReader, writer: WriteHalf) -> Link {
+        let guard = self.open.guard(peer, self.removed.for_purpose(purpose));
+        let writer = LinkWriter::new(peer, writer, self.faults.clone(), guard.clone());
+        Link { peer, peer_run: run, reader: reader.guarded_by(guard), writer }
     }
 
     /// Proves that this node has the cluster's key. None: the cluster has none.
@@ -320,7 +349,48 @@ impl Shared {
     }
 
     pub(super) fn admission(&self, peer: NodeId, info: &NodeInfo, purpose: Purpose) -> Admission {
-        self.rule.get().map_or(Admission::Member, |rule| rule(peer, info, purpose))
+        self.rule.get().map_or(Admission::Member, |rule| rule.admission(peer, info.disk, purpose))
+    }
+
+    /// Returns whether this node's directory has the id of a start.
+    pub(super) fn has_start(&self, start: u64) -> bool {
+        self.rule.get().is_none_or(|rule| rule.has_start(start))
+    }
+
+    /// Returns the start that a peer's directory must have. Anybody may ask for the cluster.
+    pub(super) fn last_start(&self, peer: NodeId, purpose: Purpose) -> Option<u64> {
+        self.rule.get().filter(|_| purpose != Purpose::Founding)?.last_start(peer)
+    }
+
+    /// Completes the admission of a peer, which has said whether its directory has the start
+    /// `known` (protocol T9).
+    pub(super) fn admit_start(
+        &self,
+        admission: Admission,
+        peer: NodeId,
+        info: &NodeInfo,
+        known: Option<u64>,
+        has_known: bool,
+    ) -> io::Result<Admission> {
+        let is_checked = match admission {
+            Admission::Member => true,
+            // No start of an unknown node is noted: anybody could bar its id.
+            Admission::Guest | Admission::Later => known.is_some(),
+            Admission::Refused(_) => false,
+        };
+        let (true, Some(rule), Some(start)) = (is_checked, self.rule.get(), info.start) else { return Ok(admission) };
+        if !has_known {
+            return Ok(Admission::Refused(older_copy(peer)));
+        }
+        // Two copies of a directory have the same past. Only the first one to answer continues it.
+        if !rule.note_start(peer, known, start) {
+            return Err(io::Error::other(format!("another process has spoken as node {peer} meanwhile")));
+        }
+        if known.is_some_and(|known| known != start) {
+            // The process before this one may still run, on another copy.
+            self.open.end(peer);
+        }
+        Ok(admission)
     }
 }
 
@@ -381,6 +451,14 @@ impl IncomingLinks {
 pub fn removed_from_cluster(node: NodeId) -> String {
     format!(
         "node {node} was removed from this cluster, which is final: start it anew, under a new id and with an empty --data"
+    )
+}
+
+/// Returns the line for the operator of a node whose directory has gone back in time.
+pub fn older_copy(node: NodeId) -> String {
+    format!(
+        "node {node} runs on an older copy of its data directory and no longer knows what it has acknowledged: \
+         {REPLACE_NODE}"
     )
 }
 

@@ -11,11 +11,27 @@ use quorate_api::NodeId;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::identity::{NodeInfo, Purpose};
+use super::identity::Purpose;
 
-/// Decides whether a peer is admitted, by its id, its disk, and the purpose of the connection
-/// (protocol T1).
-pub type AdmissionRule = Box<dyn Fn(NodeId, &NodeInfo, Purpose) -> Admission + Send + Sync>;
+/// The part of a handshake that needs the data directory. No method waits for the disk.
+pub trait AdmissionRule: Send + Sync {
+    /// Decides whether a peer is admitted, by its id, its disk, and the purpose of the connection
+    /// (protocol T1).
+    fn admission(&self, peer: NodeId, disk: u64, purpose: Purpose) -> Admission;
+
+    /// Returns whether this node's directory has the id of a start (protocol T9).
+    fn has_start(&self, start: u64) -> bool;
+
+    /// Returns the last start that this node has heard from a peer.
+    fn last_start(&self, peer: NodeId) -> Option<u64>;
+
+    /// Notes the start of a peer whose directory has the start `known`. Returns false, and notes
+    /// nothing, if a third start was heard meanwhile.
+    fn note_start(&self, peer: NodeId, known: Option<u64>, start: u64) -> bool;
+
+    /// Refuses a peer from now on, with one line for both operators.
+    fn refuse(&self, peer: NodeId, why: &str);
+}
 
 /// The decision of an [`AdmissionRule`].
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -177,6 +193,49 @@ impl RemovedNodes {
         match self.contains(node) {
             false => Ok(()),
             true => Err(io::Error::new(io::ErrorKind::ConnectionAborted, format!("node {node} was removed"))),
+        }
+    }
+}
+
+/// The reasons for which an open connection ends with its next frame.
+#[derive(Clone)]
+pub(super) struct LinkGuard {
+    removed: RemovedNodes,
+    is_ended: Arc<AtomicBool>,
+}
+
+impl LinkGuard {
+    /// Returns the guard for a handshake, which only a removal ends.
+    pub(super) fn new(removed: RemovedNodes) -> Self {
+        Self { removed, is_ended: Arc::default() }
+    }
+
+    /// Fails if the connection has ended.
+    pub(super) fn check(&self, peer: NodeId) -> io::Result<()> {
+        match self.is_ended.load(Ordering::Relaxed) {
+            false => self.removed.check(peer),
+            true => Err(io::Error::new(io::ErrorKind::ConnectionAborted, format!("node {peer} has to dial again"))),
+        }
+    }
+}
+
+/// The open connections of each peer, which can be ended together.
+#[derive(Default)]
+pub(super) struct OpenLinks(Mutex<BTreeMap<NodeId, Arc<AtomicBool>>>);
+
+impl OpenLinks {
+    /// Returns the guard for a new connection.
+    pub(super) fn guard(&self, peer: NodeId, removed: RemovedNodes) -> LinkGuard {
+        let mut peers = self.0.lock().expect("no panic while held");
+        // Anybody can claim any id, so only ids with a connection are kept.
+        peers.retain(|_, is_ended| Arc::strong_count(is_ended) > 1);
+        LinkGuard { removed, is_ended: peers.entry(peer).or_default().clone() }
+    }
+
+    /// Ends the connections that are open now.
+    pub(super) fn end(&self, peer: NodeId) {
+        if let Some(is_ended) = self.0.lock().expect("no panic while held").remove(&peer) {
+            is_ended.store(true, Ordering::Relaxed);
         }
     }
 }

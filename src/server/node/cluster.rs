@@ -13,13 +13,13 @@ use quorate_api::{
 };
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use super::identity::IdentityStore;
 use crate::cluster::{Backup, ChangeRefusal, Cluster, MembershipChange, MembershipOutcome};
 use crate::gossip::GossipNode;
 use crate::net::fault::{Direction, InjectedFault};
-use crate::net::links::{Links, removed_from_cluster};
+use crate::net::links::{Links, Purpose, removed_from_cluster};
 use crate::raft::RaftNode;
 use crate::raft::types::Roster;
 use crate::registry::{CommandFailure, CommandOptions};
@@ -29,6 +29,9 @@ pub struct NodeView {
     pub links: Links,
     pub raft: Arc<RaftNode>,
     pub gossip: Arc<GossipNode>,
+    pub identity: Arc<IdentityStore>,
+    /// This node joins without a vote.
+    pub is_learner: bool,
     pub faults_enabled: bool,
 }
 
@@ -79,6 +82,11 @@ impl Cluster for NodeView {
 
     fn refused(&self) -> Option<String> {
         refused_by_majority(&self.links, self.raft.status().members.into_keys())
+    }
+
+    fn is_joining(&self) -> bool {
+        let me = self.links.identity().node;
+        self.identity.is_joining() && !self.raft.roster().borrow().has_joined(me, self.is_learner)
     }
 
     async fn change(
@@ -171,6 +179,21 @@ pub fn refused_by_majority(links: &Links, members: impl Iterator<Item = NodeId>)
     let mut refusing = peers.iter().filter_map(|peer| refusals.by_peers.get(peer));
     let why = refusing.next()?.why.clone();
     ((1 + refusing.count()) * 2 > peers.len()).then_some(why)
+}
+
+/// The time between two dials of a member that this node has refused, and for each dial.
+const REDIAL_PERIOD: Duration = Duration::from_secs(2);
+
+/// Dials the members that this node has refused, until the task is aborted. A second process with a
+/// member's id may have caused the refusal, which is shown until a dial succeeds.
+pub async fn redial_refused(links: Links, identity: Arc<IdentityStore>) {
+    loop {
+        sleep(REDIAL_PERIOD).await;
+        let refused = links.refusals().borrow().by_me.clone();
+        for (peer, address) in identity.current().members.into_iter().filter(|(id, _)| refused.contains_key(id)) {
+            let _ = timeout(REDIAL_PERIOD, links.dial(peer, &address, Purpose::Probe)).await;
+        }
+    }
 }
 
 /// The period in which refusals are compared with the voters, if no new refusals come.

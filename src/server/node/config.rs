@@ -29,8 +29,8 @@ pub struct ServeArgs {
     /// The address to listen on for other nodes, over TCP and UDP
     #[arg(long, env = "QUORATE_PEER", value_name = "ADDR", default_value = "127.0.0.1:7501")]
     pub peer: SocketAddr,
-    /// The URL at which clients reach this node, if it differs from --http (behind NAT, or with
-    /// --http 0.0.0.0:…)
+    /// The URL at which clients reach this node [default: --http; with 0.0.0.0, the host at which
+    /// other nodes reach it]
     #[arg(long, env = "QUORATE_ADVERTISE_HTTP", value_name = "URL")]
     pub advertise_http: Option<String>,
     /// The address at which other nodes reach this node, if it differs from --peer
@@ -65,6 +65,10 @@ pub struct ServeArgs {
     /// How long /readyz answers 503 before this node stops: time for load balancers to go elsewhere
     #[arg(long, env = "QUORATE_DRAIN_MS", value_name = "MS", default_value_t = 0)]
     pub drain_ms: u64,
+    /// After this node was removed from its cluster, do nothing until it is stopped, instead of
+    /// exiting with code 4: for supervisors that restart it whatever the code
+    #[arg(long, env = "QUORATE_IDLE_WHEN_REMOVED")]
+    pub idle_when_removed: bool,
     /// Events kept in memory for each registry, so that watches can resume
     #[arg(long, env = "QUORATE_WATCH_HISTORY", value_name = "N", default_value_t = 100_000, value_parser = number::<u32>(1..=u64::MAX))]
     pub watch_history: u32,
@@ -256,6 +260,8 @@ pub struct Config {
     pub advertise_peer: Option<String>,
     /// The cluster that this node joins, if its data directory is empty.
     pub joining: Option<ClusterToJoin>,
+    /// This node joins without a vote.
+    pub is_learner: bool,
     pub mode: Mode,
     pub conflicts: ConflictPolicy,
     pub down_after: Duration,
@@ -338,6 +344,7 @@ impl TryFrom<ServeArgs> for Config {
             members,
             advertise_peer: args.advertise_peer,
             joining: None,
+            is_learner: args.join.learner,
             mode: args.mode,
             conflicts: args.conflicts,
             down_after: Duration::from_millis(args.down_after_ms),

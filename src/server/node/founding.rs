@@ -16,9 +16,8 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::identity::{FoundingRecord, IdentityStore, StoredIdentity, empty_disk};
-use crate::cluster::REPLACE_NODE;
 use crate::net::link::{from_payload, to_payload};
-use crate::net::links::{DialError, Links, Purpose};
+use crate::net::links::{DialError, Links, Purpose, REPLACE_NODE};
 use crate::panics::contained;
 
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
@@ -54,10 +53,17 @@ pub async fn answer_all(links: Links, identity: Arc<IdentityStore>) {
     let mut accepted = links.accept(Purpose::Founding);
     let mut answering = JoinSet::new();
     while let Some(mut link) = accepted.recv().await {
-        let (identity, claim) = (identity.clone(), claim(&links));
+        let (links, identity, claim) = (links.clone(), identity.clone(), claim(&links));
         answering.spawn(contained(timeout(ANSWER_TIMEOUT, async move {
             let question = from_payload::<Question>(&link.reader.recv().await?)?;
-            let answer = answer(&identity.current(), claim, link.peer, &question);
+            let me = identity.current();
+            let answer = answer(&me, claim, link.peer, &question);
+            // A node that waits itself logs the reason as its own.
+            if let Answer::Wait(why) = &answer
+                && !me.cluster.is_empty()
+            {
+                links.note_refusal(link.peer, why);
+            }
             link.writer.send(&to_payload(&answer)).await
         })));
         while answering.try_join_next().is_some() {}
@@ -117,7 +123,7 @@ pub async fn found(
     let mut answering = JoinSet::new();
     answering.spawn(answer_all(links.clone(), identity.clone()));
     let lowest = me.members.keys().next() == Some(&me.node);
-    let began = Instant::now();
+    let (began, mut logged) = (Instant::now(), String::new());
     loop {
         let (why, pause) = match ask_all(links, &me).await {
             RoundResult::Member(record) => return (record, false),
@@ -135,9 +141,10 @@ pub async fn found(
             RoundResult::Silent(nodes) => (format!("no answer from {nodes} of --cluster yet"), PAUSE),
             RoundResult::Refused(why) => (why, PAUSE_REFUSED),
         };
-        let is_new = waiting.send_if_modified(|known| std::mem::replace(known, why.clone()) != why);
-        if is_new && began.elapsed() > LOG_AFTER {
+        waiting.send_replace(why.clone());
+        if why != logged && began.elapsed() > LOG_AFTER {
             tracing::warn!("this node does not serve yet: {why}");
+            logged = why;
         }
         sleep(pause).await;
     }

@@ -4,18 +4,19 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use quorate_api::NodeId;
 use serde::{Deserialize, Serialize};
+use tokio::sync::Notify;
+use tokio::task::spawn_blocking;
 
 use super::config::Config;
-use crate::cluster::REPLACE_NODE;
-use crate::net::links::Purpose;
-use crate::net::peers::Admission;
+use crate::net::links::{Purpose, REPLACE_NODE};
+use crate::net::peers::{Admission, AdmissionRule};
 
 /// The version of the layout of a data directory.
-const FORMAT: u32 = 2;
+const FORMAT: u32 = 3;
 const FILE: &str = "identity.json";
 
 /// The content of `identity.json`.
@@ -37,6 +38,10 @@ pub struct StoredIdentity {
     pub joining: bool,
     /// Nodes that were removed from the cluster. They are refused from the start on.
     pub removed: BTreeSet<NodeId>,
+    /// The last start that this node has heard from each peer itself (protocol T9).
+    last_starts: BTreeMap<NodeId, u64>,
+    /// Peers that this node refuses for good, and why.
+    refused: BTreeMap<NodeId, String>,
 }
 
 impl StoredIdentity {
@@ -51,6 +56,8 @@ impl StoredIdentity {
             founder: false,
             joining: initial.cluster.is_some(),
             removed: BTreeSet::new(),
+            last_starts: BTreeMap::new(),
+            refused: BTreeMap::new(),
         }
     }
 }
@@ -181,36 +188,35 @@ pub fn create(dir: &Path, node: NodeId, initial: &InitialCluster) -> Result<(), 
         .map_err(|source| IdentityError::Unusable { dir: dir.display().to_string(), source })
 }
 
-/// The stored identity of a running node, with the members, disks and removed nodes of its cluster.
+/// The stored identity of a running node, with what the node knows of its peers.
+///
+/// The identity is never locked while the disk is written: a disk that hangs must not hold up
+/// handshakes.
 pub struct IdentityStore {
     dir: PathBuf,
     identity: Mutex<StoredIdentity>,
+    /// The ids of all starts from this directory.
+    starts: Vec<u64>,
+    /// Locked while the file is written, so that no older content replaces a newer one.
+    writing: Mutex<()>,
+    /// Notified of changes that nobody waits for.
+    changed: Notify,
 }
 
 impl IdentityStore {
-    pub fn new(dir: &Path, identity: StoredIdentity) -> Self {
-        Self { dir: dir.to_owned(), identity: Mutex::new(identity) }
+    pub fn new(dir: &Path, identity: StoredIdentity, starts: Vec<u64>) -> Self {
+        let (writing, changed) = Default::default();
+        Self { dir: dir.to_owned(), identity: Mutex::new(identity), starts, writing, changed }
     }
 
     /// Returns a copy of the identity.
     pub fn current(&self) -> StoredIdentity {
-        self.identity.lock().expect("no panic while held").clone()
+        self.identity().clone()
     }
 
-    /// Decides whether a peer with the cluster's id is admitted (protocol T1). Nodes that are
-    /// unknown here may send votes, log entries and snapshots, and nothing else.
-    pub fn admission(&self, peer: NodeId, disk: u64, purpose: Purpose) -> Admission {
-        let identity = self.identity.lock().expect("no panic while held");
-        match (identity.disks.get(&peer), purpose) {
-            (_, Purpose::Founding) => Admission::Guest,
-            // With its disk the peer has lost its votes and acknowledged entries.
-            (Some(known), _) if *known != disk => Admission::Refused(empty_disk(peer)),
-            _ if identity.members.contains_key(&peer) => Admission::Member,
-            (_, Purpose::Replication | Purpose::Heartbeat | Purpose::Election | Purpose::Snapshot | Purpose::Probe) => {
-                Admission::Guest
-            }
-            (_, Purpose::Forward | Purpose::Operations | Purpose::Sync | Purpose::Messages) => Admission::Later,
-        }
+    /// Returns whether this node joins its cluster, and is not a member yet.
+    pub fn is_joining(&self) -> bool {
+        self.identity().joining
     }
 
     /// Stores the members, their disks and the removed nodes, as the log has them. A node that is
@@ -221,48 +227,108 @@ impl IdentityStore {
         disks: &BTreeMap<NodeId, u64>,
         removed: &BTreeSet<NodeId>,
     ) {
-        let mut identity = self.identity.lock().expect("no panic while held");
+        let mut identity = self.identity();
         let mut next = StoredIdentity { members: members.clone(), ..identity.clone() };
         next.removed.extend(removed);
         next.disks.extend(disks);
         next.disks.retain(|node, _| members.contains_key(node));
+        // Not by the members: a log that is applied again begins with those of long ago.
+        next.last_starts.retain(|node, _| !removed.contains(node));
+        next.refused.retain(|node, _| !removed.contains(node));
         if next != *identity {
-            // A failure is not fatal: the log has the same after the next start.
-            self.write(&next);
             *identity = next;
+            drop(identity);
+            // A failure is not fatal: the log has the same after the next start.
+            self.write_or_log();
         }
     }
 
     /// Stores the cluster that was founded. The node serves only after that.
     pub fn set_cluster(&self, record: FoundingRecord, founder: bool) -> Result<(), IdentityError> {
-        let mut identity = self.identity.lock().expect("no panic while held");
         let FoundingRecord { cluster, members, disks } = record;
-        let next = StoredIdentity { cluster, members, disks, founder, ..identity.clone() };
+        let next = StoredIdentity { cluster, members, disks, founder, ..self.current() };
+        // No peer may hear of the cluster before it is on disk. Nothing else writes until then.
         write(&self.dir, &self.dir.join(FILE), &next)
             .map_err(|source| IdentityError::Unusable { dir: self.dir.display().to_string(), source })?;
-        *identity = next;
+        *self.identity() = next;
         Ok(())
     }
 
     /// Stores that this node was removed from its cluster, so that it never starts again.
     pub fn set_removed(&self) {
-        let mut identity = self.identity.lock().expect("no panic while held");
-        let node = identity.node;
-        identity.removed.insert(node);
-        self.write(&identity);
+        let node = self.identity().node;
+        self.identity().removed.insert(node);
+        self.write_or_log();
     }
 
     /// Stores that this node is now a member of the cluster that it joined.
     pub fn set_member(&self) {
-        let mut identity = self.identity.lock().expect("no panic while held");
-        identity.joining = false;
-        self.write(&identity);
+        self.identity().joining = false;
+        self.write_or_log();
     }
 
-    fn write(&self, identity: &StoredIdentity) {
+    /// Writes the changes that handshakes have made, until the task is aborted.
+    pub async fn write_in_background(self: Arc<Self>) {
+        loop {
+            self.changed.notified().await;
+            let store = self.clone();
+            let _ = spawn_blocking(move || store.write_or_log()).await;
+        }
+    }
+
+    fn write_or_log(&self) {
+        let _writing = self.writing.lock().expect("no panic while held");
         let path = self.dir.join(FILE);
-        if let Err(e) = write(&self.dir, &path, identity) {
+        if let Err(e) = write(&self.dir, &path, &self.current()) {
             tracing::error!("cannot write {}: {e}", path.display());
+        }
+    }
+
+    fn identity(&self) -> MutexGuard<'_, StoredIdentity> {
+        self.identity.lock().expect("no panic while held")
+    }
+}
+
+impl AdmissionRule for IdentityStore {
+    /// Admits nodes that are unknown here for votes, log entries and snapshots, and nothing else.
+    fn admission(&self, peer: NodeId, disk: u64, purpose: Purpose) -> Admission {
+        let identity = self.identity();
+        match (identity.disks.get(&peer), purpose) {
+            (_, Purpose::Founding) => Admission::Guest,
+            // With its disk the peer has lost its votes and acknowledged entries.
+            (Some(known), _) if *known != disk => Admission::Refused(empty_disk(peer)),
+            _ if identity.refused.contains_key(&peer) => Admission::Refused(identity.refused[&peer].clone()),
+            _ if identity.members.contains_key(&peer) => Admission::Member,
+            (_, Purpose::Replication | Purpose::Heartbeat | Purpose::Election | Purpose::Snapshot | Purpose::Probe) => {
+                Admission::Guest
+            }
+            (_, Purpose::Forward | Purpose::Operations | Purpose::Sync | Purpose::Messages) => Admission::Later,
+        }
+    }
+
+    fn has_start(&self, start: u64) -> bool {
+        self.starts.contains(&start)
+    }
+
+    fn last_start(&self, peer: NodeId) -> Option<u64> {
+        self.identity().last_starts.get(&peer).copied()
+    }
+
+    fn note_start(&self, peer: NodeId, known: Option<u64>, start: u64) -> bool {
+        let mut identity = self.identity();
+        let last = identity.last_starts.get(&peer).copied();
+        if last == known && last != Some(start) {
+            identity.last_starts.insert(peer, start);
+            self.changed.notify_one();
+        }
+        last == known || last == Some(start)
+    }
+
+    fn refuse(&self, peer: NodeId, why: &str) {
+        let mut identity = self.identity();
+        // Anybody with the cluster's id can pose as an unknown node, and must not bar its id.
+        if identity.members.contains_key(&peer) && identity.refused.insert(peer, why.to_owned()).is_none() {
+            self.changed.notify_one();
         }
     }
 }
@@ -308,9 +374,19 @@ mod tests {
         assert_eq!(
             (FORMAT, keys),
             (
-                2,
+                3,
                 BTreeSet::from([
-                    "format", "cluster", "node", "disk", "disks", "members", "founder", "joining", "removed"
+                    "format",
+                    "cluster",
+                    "node",
+                    "disk",
+                    "disks",
+                    "members",
+                    "founder",
+                    "joining",
+                    "removed",
+                    "last_starts",
+                    "refused"
                 ])
             ),
             "raise FORMAT"
@@ -321,21 +397,51 @@ mod tests {
     fn a_known_node_with_another_disk_is_refused_also_after_a_restart() {
         let dir = tempfile::tempdir().unwrap();
         let (identity, _) = open(dir.path(), 1, &members()).unwrap();
-        let store = IdentityStore::new(dir.path(), identity);
+        let store = IdentityStore::new(dir.path(), identity, Vec::new());
         store.update(&members().members, &[(2, 77)].into(), &BTreeSet::new());
         for _ in 0..2 {
             let (identity, _) = open(dir.path(), 1, &members()).unwrap();
-            let store = IdentityStore::new(dir.path(), identity);
+            let store = IdentityStore::new(dir.path(), identity, Vec::new());
             assert_eq!(store.admission(2, 77, Purpose::Election), Admission::Member);
             assert_eq!(store.admission(2, 78, Purpose::Election), Admission::Refused(empty_disk(2)));
         }
     }
 
     #[test]
+    fn of_two_copies_that_start_together_only_one_is_admitted() {
+        let dir = tempfile::tempdir().unwrap();
+        let (identity, _) = open(dir.path(), 1, &members()).unwrap();
+        let store = IdentityStore::new(dir.path(), identity, Vec::new());
+        assert!(store.note_start(2, None, 10));
+        // Both were asked for start 10, over two connections each.
+        assert_eq!([11, 12, 11, 12].map(|start| store.note_start(2, Some(10), start)), [true, false, true, false]);
+        assert_eq!(store.last_start(2), Some(11));
+    }
+
+    #[test]
+    fn a_write_that_hangs_holds_up_no_handshake() {
+        let dir = tempfile::tempdir().unwrap();
+        let (identity, _) = open(dir.path(), 1, &members()).unwrap();
+        let store = Arc::new(IdentityStore::new(dir.path(), identity, Vec::new()));
+        // A pipe cannot be opened for writing before it has a reader.
+        let pipe = dir.path().join("identity.new");
+        assert!(std::process::Command::new("mkfifo").arg(&pipe).status().unwrap().success());
+        let hanging = store.clone();
+        let writer = std::thread::spawn(move || hanging.update(&members().members, &[(2, 77)].into(), &[].into()));
+        while store.writing.try_lock().is_ok() {
+            std::thread::yield_now();
+        }
+        assert_eq!(store.admission(2, 77, Purpose::Election), Admission::Member);
+        assert!(store.note_start(2, None, 10));
+        fs::read(pipe).unwrap();
+        writer.join().unwrap();
+    }
+
+    #[test]
     fn an_unknown_node_does_not_block_an_id() {
         let dir = tempfile::tempdir().unwrap();
         let (identity, _) = open(dir.path(), 1, &members()).unwrap();
-        let store = IdentityStore::new(dir.path(), identity);
+        let store = IdentityStore::new(dir.path(), identity, Vec::new());
         // This node may have been away while node 4 was added.
         assert_eq!(store.admission(4, 66, Purpose::Election), Admission::Guest);
         assert_eq!(store.admission(4, 66, Purpose::Forward), Admission::Later);
@@ -350,14 +456,14 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let initial = InitialCluster { cluster: Some("blue".to_owned()), ..members() };
         let (identity, _) = open(dir.path(), 1, &initial).unwrap();
-        let store = IdentityStore::new(dir.path(), identity);
+        let store = IdentityStore::new(dir.path(), identity, Vec::new());
         let left = [(1, "a:1".to_owned()), (3, "c:1".to_owned())].into();
         store.update(&left, &BTreeMap::new(), &[2].into());
         // An older list of removed nodes does not bring node 2 back.
         store.update(&left, &BTreeMap::new(), &BTreeSet::new());
         let (identity, _) = open(dir.path(), 1, &initial).unwrap();
         assert_eq!((&identity.members, &identity.removed), (&left, &[2].into()));
-        IdentityStore::new(dir.path(), identity).set_removed();
+        IdentityStore::new(dir.path(), identity, Vec::new()).set_removed();
         let refused = open(dir.path(), 1, &initial).unwrap_err();
         assert!(matches!(refused, IdentityError::Removed { node: 1, .. }), "{refused}");
     }

@@ -6,6 +6,7 @@
 //! - [`security`]: certificates, credentials and keys, which are read again when they change
 //! - [`node`]: the start and the stop
 //! - [`identity`]: the data directory's node and cluster
+//! - [`starts`]: the ids by which peers tell the directory from an older copy
 //! - [`founding`]: how a node with an empty disk gets its cluster
 //! - [`restore`]: a new cluster from a backup
 //! - [`cluster`]: the node's view of its cluster, and how it follows changes
@@ -23,3 +24,4 @@ mod monitor;
 pub mod node;
 pub mod restore;
 pub mod security;
+mod starts;

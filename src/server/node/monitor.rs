@@ -132,7 +132,7 @@ impl LastCheck {
     }
 
     fn compare_peers(&mut self, nodes: &[NodeStatus], events: &mut Vec<Event>) {
-        for NodeStatus { id, peer, state, .. } in nodes {
+        for NodeStatus { id, peer, state, refused, .. } in nodes {
             match state {
                 PeerState::Me | PeerState::Suspect => {}
                 PeerState::Alive => {
@@ -143,7 +143,9 @@ impl LastCheck {
                 PeerState::Down | PeerState::Unknown => {
                     let silence = self.silent.entry(*id).or_default();
                     silence.checks += 1;
-                    if !silence.is_logged && (*state == PeerState::Down || silence.checks >= CHECKS_UNTIL_DOWN) {
+                    let is_down = *state == PeerState::Down || silence.checks >= CHECKS_UNTIL_DOWN;
+                    // A refusal has its own line, with the true cause.
+                    if is_down && !silence.is_logged && refused.is_none() {
                         silence.is_logged = true;
                         events.push(Event::Down { node: *id, peer: peer.clone() });
                     }

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::future::pending;
 use std::io;
 use std::net::SocketAddr;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,12 +15,13 @@ use tokio::sync::{oneshot, watch};
 use tokio::task::{AbortHandle, JoinHandle, spawn_blocking};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::cluster::{Follower, NodeView, refused_by_majority};
+use super::cluster::{Follower, NodeView, redial_refused, refused_by_majority};
 use super::config::{Config, Flaw, leads_to};
 use super::founding;
 use super::identity::{self, IdentityError, IdentityStore, InitialCluster, StoredIdentity};
 use super::monitor::Monitor;
 use super::security::FileReloader;
+use super::starts::StartsFile;
 use crate::delivery::MessageRouter;
 use crate::gossip::{self, GossipConfig, GossipNode};
 use crate::http::{self, ApiSlot, HttpState};
@@ -28,8 +30,9 @@ use crate::net::fault::FaultTable;
 use crate::net::links::{Links, NodeIdentity, NodeInfo};
 use crate::net::transport::{SystemTransport, Transport};
 use crate::raft::log::durable::update_reserve;
-use crate::raft::{self, RaftConfig, RaftNode};
-use crate::service::{Backends, Service};
+use crate::raft::types::Roster;
+use crate::raft::{self, RaftConfig, RaftNode, RaftStartError};
+use crate::service::{Backends, Service, WaitingService};
 
 /// The time that a stopping node gives to the requests under way.
 const REQUESTS_TIMEOUT: Duration = Duration::from_secs(2);
@@ -53,7 +56,11 @@ pub struct RunningNode {
     serving: JoinHandle<io::Result<()>>,
     tasks: Vec<AbortHandle>,
     identity: Arc<IdentityStore>,
+    /// Keeps other processes away from the data directory.
+    _starts: StartsFile,
     is_joining: bool,
+    /// This node joins without a vote.
+    is_learner: bool,
     /// The address at which other nodes reach this one.
     advertised: String,
     removed: watch::Receiver<Option<String>>,
@@ -73,6 +80,13 @@ pub enum NodeError {
     Raft(#[from] raft::RaftStartError),
     #[error("ap cannot start: {0}")]
     Gossip(#[from] gossip::GossipStartError),
+}
+
+impl NodeError {
+    /// Returns whether the node was removed from its cluster, so that it will never start again.
+    pub fn is_removed(&self) -> bool {
+        matches!(self, Self::Identity(IdentityError::Removed { .. }))
+    }
 }
 
 impl RunningNode {
@@ -101,7 +115,7 @@ impl RunningNode {
 
         // From now on, responses say what this node is waiting for.
         let (waiting, waiting_seen) = watch::channel("this node is starting".to_owned());
-        let entry = ApiSlot::new(config.id, waiting_seen);
+        let entry = ApiSlot::new(config.id, waiting_seen, WaitingService::new(meter.clone(), credentials.clone()));
         let (stop_http, stopped) = oneshot::channel::<()>();
         let serving = tokio::spawn(http::serve_with(terms, listener, entry.clone(), async {
             let _ = stopped.await;
@@ -109,16 +123,18 @@ impl RunningNode {
 
         let advertised = advertised(&config, &identity, bound.at);
         let scheme = config.security.http_scheme();
-        let url = config.advertise_http.clone().unwrap_or_else(|| format!("{scheme}://{http}"));
-        let info = NodeInfo { disk: identity.disk, http: url, peer: advertised.clone() };
+        let url = config.advertise_http.clone().or_else(|| default_url(scheme, http, &advertised)).unwrap_or_default();
+        let run = rand::random();
+        let (starts_file, starts) = add_start(config.data.clone(), run).await?;
+        let info = NodeInfo { disk: identity.disk, start: Some(run), http: url, peer: advertised.clone() };
         let me = NodeIdentity {
             cluster: identity.cluster.clone(),
             node: config.id,
-            run: rand::random(),
+            run,
             policy: config.conflicts.as_str().to_owned(),
         };
         let faults = FaultTable::new(me.run);
-        let store = Arc::new(IdentityStore::new(&config.data, identity));
+        let store = Arc::new(IdentityStore::new(&config.data, identity, starts));
         if me.cluster.is_empty() {
             let (me, bound, security) = (me.clone(), bound.clone(), peer_security.clone());
             let links = Links::new(transport.clone(), bound, me, faults.clone(), security);
@@ -129,6 +145,8 @@ impl RunningNode {
         }
         let identity = store.current();
         let me = NodeIdentity { cluster: identity.cluster.clone(), ..me };
+        // Peers may be dialling already. None is accepted before the links know whom to refuse.
+        let accepting = bound.streams.clone().lock_owned().await;
         let links = Links::new(transport, bound, me, faults, peer_security);
         links.set_own_info(info);
         let mut notices = Vec::new();
@@ -146,13 +164,12 @@ impl RunningNode {
         links.set_addresses(members.iter().filter(|(id, _)| **id != config.id).map(|(id, at)| (*id, at.clone())));
         let (is_joining, removed_nodes) = (identity.joining, identity.removed);
         links.refuse_removed(removed_nodes.iter().copied());
-        let known = store.clone();
-        links.set_admission_rule(Box::new(move |peer, info, purpose| known.admission(peer, info.disk, purpose)));
+        links.set_admission_rule(store.clone());
+        drop(accepting);
+        let storing = tokio::spawn(store.clone().write_in_background()).abort_handle();
+        let redialling = tokio::spawn(redial_refused(links.clone(), store.clone())).abort_handle();
         let answering = tokio::spawn(founding::answer_all(links.clone(), store.clone())).abort_handle();
 
-        // Before `ap` writes anything, too: the log may have filled the disk.
-        let data = config.data.clone();
-        let _ = spawn_blocking(move || update_reserve(&data)).await;
         let raft = RaftConfig { founds: identity.founder, disks: identity.disks, ..raft_config(&config, &members) };
         let gossip = GossipConfig { removed: removed_nodes, is_joining, ..gossip_config(&config, &members) };
         let (raft, gossip) =
@@ -176,6 +193,8 @@ impl RunningNode {
             links: links.clone(),
             raft: raft.clone(),
             gossip: gossip.clone(),
+            identity: store.clone(),
+            is_learner: config.is_learner,
             faults_enabled: config.faults_enabled,
         });
         let meter = raft.metered(meter);
@@ -219,9 +238,11 @@ impl RunningNode {
             waiting,
             stop_http,
             serving,
-            tasks: [following, answering, monitoring].into_iter().chain(reloading).collect(),
+            tasks: [following, answering, monitoring, storing, redialling].into_iter().chain(reloading).collect(),
             identity: store,
+            _starts: starts_file,
             is_joining,
+            is_learner: config.is_learner,
             advertised,
             removed: removed_seen,
         })
@@ -241,8 +262,8 @@ impl RunningNode {
         self.is_joining
     }
 
-    /// Waits until this node's own log says that it is a member of the cluster that it joins, and
-    /// stores that. Fails with one line if the cluster knows this node with another disk.
+    /// Waits until this node's own log says that it has joined its cluster, and stores that. Fails
+    /// with one line if the cluster knows this node with another disk.
     pub async fn become_member(&self) -> Result<(), String> {
         let mut rosters = self.raft.roster();
         let mut refusals = self.links.refusals();
@@ -257,8 +278,9 @@ impl RunningNode {
                 }
             }
         };
+        let has_joined = |roster: &Arc<Roster>| roster.has_joined(self.id, self.is_learner);
         tokio::select! {
-            Ok(_) = rosters.wait_for(|roster| roster.members().contains_key(&self.id)) => {}
+            Ok(_) = rosters.wait_for(has_joined) => {}
             why = refused => return Err(why),
         }
         let identity = self.identity.clone();
@@ -319,6 +341,31 @@ fn advertised(config: &Config, identity: &StoredIdentity, at: SocketAddr) -> Str
     let listed = config.members.get(&config.id).or(identity.members.get(&config.id));
     let address = config.advertise_peer.as_ref().or(listed.filter(|listed| leads_to(listed, at)));
     address.cloned().unwrap_or_else(|| at.to_string())
+}
+
+/// Returns the URL of a node without `--advertise-http`. A node that listens on all addresses is
+/// reached at the host that its peers dial, if that is known.
+fn default_url(scheme: &str, http: SocketAddr, advertised_peer: &str) -> Option<String> {
+    if !http.ip().is_unspecified() {
+        return Some(format!("{scheme}://{http}"));
+    }
+    let is_known = !advertised_peer.parse::<SocketAddr>().is_ok_and(|peer| peer.ip().is_unspecified());
+    let (host, _) = advertised_peer.rsplit_once(':').filter(|_| is_known)?;
+    Some(format!("{scheme}://{host}:{}", http.port()))
+}
+
+/// Locks the data directory, and adds this start to its list. Returns the lock and the list.
+async fn add_start(data: PathBuf, start: u64) -> Result<(StartsFile, Vec<u64>), RaftStartError> {
+    let adding = spawn_blocking(move || {
+        let unusable = |source| RaftStartError::Unusable { path: data.clone(), source };
+        let locked = StartsFile::lock(&data).map_err(unusable)?;
+        let mut file = locked.ok_or_else(|| RaftStartError::InUse { path: data.clone() })?;
+        // Before anything is written: the log may have filled the disk.
+        update_reserve(&data);
+        let starts = file.add(start).map_err(unusable)?;
+        Ok((file, starts))
+    });
+    adding.await.map_err(|e| RaftStartError::Raft(e.to_string()))?
 }
 
 fn raft_config(config: &Config, members: &BTreeMap<NodeId, String>) -> RaftConfig {

@@ -1,7 +1,9 @@
 //! The restore of a cluster, offline: a new data directory with the table of a backup, or of the
 //! last node that is left.
 
+use std::fs::{File, TryLockError};
 use std::path::Path;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use std::{fs, io};
 
 use futures_util::future::BoxFuture;
@@ -11,6 +13,12 @@ use super::identity::{self, IdentityError, InitialCluster, StoredIdentity};
 use crate::raft::RaftStartError;
 use crate::raft::backup::{self, BackupError, Survivor};
 use crate::raft::log::durable::DataOwner;
+
+/// The greatest revision that a restore continues from. Doubles are exact up to 2^53, and that
+/// leaves room for 7 * 10^12 changes.
+pub const RESTORED_REVISION_MAX: u64 = 9_000_000_000_000_000;
+/// The directory, within the new one, in which a survivor's files are opened.
+const SURVIVOR_COPY: &str = "survivor";
 
 /// The source of a new cluster's table.
 pub enum Source<'a> {
@@ -29,6 +37,8 @@ pub struct Restored {
     pub from: (String, u64),
     /// The first revision of the new cluster.
     pub revision: u64,
+    /// The longest ttl of the leases in the table.
+    pub longest_ttl: Option<Duration>,
 }
 
 /// The reason for which nothing was restored: one line with the way to fix it.
@@ -44,6 +54,12 @@ pub enum RestoreError {
     SurvivorRuns { dir: String },
     #[error("cannot restore from {dir} ({why}): choose another node's directory with --from, or restore a backup")]
     SurvivorUnreadable { dir: String, why: String },
+    #[error(
+        "this machine's clock is behind the source, whose revision is {revision}, so tokens could be given out twice: \
+         set the clock, or pass --revision-above with a number that is greater than that revision and than every \
+         token given out since"
+    )]
+    ClockBehind { revision: u64 },
     #[error(transparent)]
     Identity(#[from] IdentityError),
     #[error(transparent)]
@@ -51,52 +67,82 @@ pub enum RestoreError {
 }
 
 /// Makes `dir` the data directory of the first node of a new cluster. Other nodes reach the node at
-/// `peer`.
+/// `peer`. Its revisions continue from the clock, or from `revision_above` if that is greater
+/// (protocol C11).
 pub fn restore<'a>(
     source: Source<'a>,
     dir: &'a Path,
     node: NodeId,
     peer: &'a str,
+    revision_above: Option<u64>,
 ) -> BoxFuture<'a, Result<Restored, RestoreError>> {
     // Boxed, so that it is compiled in this crate alone.
-    Box::pin(make_directory(source, dir, node, peer))
+    Box::pin(make_directory(source, dir, node, peer, revision_above))
 }
 
-async fn make_directory(source: Source<'_>, dir: &Path, node: NodeId, peer: &str) -> Result<Restored, RestoreError> {
+async fn make_directory(
+    source: Source<'_>,
+    dir: &Path,
+    node: NodeId,
+    peer: &str,
+    revision_above: Option<u64>,
+) -> Result<Restored, RestoreError> {
     let shown = || dir.display().to_string();
-    match fs::read_dir(dir).map(|mut entries| entries.next().is_none()) {
+    // A new volume has this directory.
+    let is_unused = |entry: io::Result<fs::DirEntry>| entry.is_ok_and(|entry| entry.file_name() == "lost+found");
+    match fs::read_dir(dir).map(|mut entries| entries.all(is_unused)) {
         Ok(true) => {}
         Ok(false) => return Err(RestoreError::NotEmpty { dir: shown() }),
         Err(e) if e.kind() == io::ErrorKind::NotFound => {}
         Err(source) => return Err(RestoreError::Unusable { dir: shown(), source }),
     }
-    let (from, term, mut table) = match source {
+    let (from, term, written_at, mut table) = match source {
         Source::Backup(file) => {
             let (head, table) = backup::read(file)?;
-            (head.cluster, head.term, table)
+            (head.cluster, head.term, UNIX_EPOCH.checked_add(Duration::from_millis(head.taken_at.0)), table)
         }
         Source::Survivor(data) => {
-            let (cluster, Survivor { table, term }) = read_survivor(data).await?;
-            (cluster, term, table)
+            let (cluster, Survivor { table, term }) = read_survivor(data, dir).await?;
+            let written_at = fs::metadata(data.join("raft/journal")).and_then(|journal| journal.modified());
+            (cluster, term, written_at.ok(), table)
         }
     };
     let from = (from, table.revision());
-    // Tokens and revisions go on far above the source's: the old cluster may have given out later
-    // ones, and none may come again.
-    table.skip_revisions();
-    let revision = table.revision();
+    let revision = first_revision(SystemTime::now(), written_at, table.revision(), revision_above)?;
+    table.skip_to(revision);
+    let longest_ttl = table.leases().map(|lease| Duration::from_millis(lease.ttl_ms)).max();
     let cluster = format!("{:016x}", rand::random::<u64>());
     let owner = DataOwner { cluster: cluster.clone(), node };
     backup::restore(dir, &owner, peer, table, term + 1).await?;
     // The identity comes last: a directory without one, from an unfinished restore, is refused.
     let members = [(node, peer.to_owned())].into();
     identity::create(dir, node, &InitialCluster { cluster: Some(cluster.clone()), members })?;
-    Ok(Restored { cluster, from, revision })
+    Ok(Restored { cluster, from, revision, longest_ttl })
+}
+
+/// Returns the revision from which a new cluster continues. No cluster makes a change every
+/// microsecond, so the clock is ahead of all that came from this source before.
+fn first_revision(
+    now: SystemTime,
+    written_at: Option<SystemTime>,
+    revision: u64,
+    above: Option<u64>,
+) -> Result<u64, RestoreError> {
+    let micros = now.duration_since(UNIX_EPOCH).map_or(0, |since| since.as_micros() as u64);
+    let is_clock_ahead = micros > revision && written_at.is_none_or(|at| at <= now);
+    match above.filter(|above| *above >= revision) {
+        Some(above) => Ok(above.max(micros)),
+        None if is_clock_ahead => Ok(micros),
+        None => Err(RestoreError::ClockBehind { revision }),
+    }
 }
 
 /// Reads a stopped node's directory, and the id of its cluster. The errors of a node's start would
 /// send the operator to `--data`, or back to this command.
-async fn read_survivor(data: &Path) -> Result<(String, Survivor), RestoreError> {
+///
+/// sled writes to whatever it opens, and this may be the last copy of the data. So the files are
+/// copied into the directory `new` first.
+async fn read_survivor(data: &Path, new: &Path) -> Result<(String, Survivor), RestoreError> {
     let dir = || data.display().to_string();
     let unreadable = |why: String| RestoreError::SurvivorUnreadable { dir: dir(), why };
     let StoredIdentity { cluster, node, .. } = identity::read(data).map_err(|error| match error {
@@ -105,10 +151,19 @@ async fn read_survivor(data: &Path) -> Result<(String, Survivor), RestoreError> 
         IdentityError::Unusable { source, .. } => unreadable(source.to_string()),
         other => other.into(),
     })?;
-    let survivor = backup::read_survivor(data, &DataOwner { cluster: cluster.clone(), node }).await;
+    let owner = DataOwner { cluster: cluster.clone(), node };
+    let (copy, is_new) = (new.join(SURVIVOR_COPY), !new.exists());
+    let unusable = |source| RestoreError::Unusable { dir: new.display().to_string(), source };
+    fs::create_dir_all(&copy).map_err(unusable)?;
+    let survivor = match copy_survivor(data, &copy, &owner) {
+        Ok(()) => backup::read_survivor(&copy, &owner).await,
+        Err(error) => Err(error),
+    };
+    fs::remove_dir_all(if is_new { new } else { &copy }).map_err(unusable)?;
     let survivor = survivor.map_err(|error| match error {
         RaftStartError::InUse { .. } => RestoreError::SurvivorRuns { dir: dir() },
         RaftStartError::Damaged { why, .. } => unreadable(format!("it is damaged: {why}")),
+        RaftStartError::Unusable { source, .. } if source.kind() == io::ErrorKind::StorageFull => unusable(source),
         RaftStartError::Unusable { source, .. } => unreadable(source.to_string()),
         RaftStartError::OtherNode { .. } | RaftStartError::OtherCluster { .. } => {
             unreadable("its files are of different nodes".to_owned())
@@ -116,4 +171,47 @@ async fn read_survivor(data: &Path) -> Result<(String, Survivor), RestoreError> 
         other @ (RaftStartError::OtherVersion { .. } | RaftStartError::Raft(_)) => other.into(),
     })?;
     Ok((cluster, survivor))
+}
+
+/// Copies the log and the snapshot of a node, unless the node runs.
+fn copy_survivor(data: &Path, copy: &Path, owner: &DataOwner) -> Result<(), RaftStartError> {
+    let unusable = |source| RaftStartError::Unusable { path: data.to_owned(), source };
+    // Held until all is copied. If the file is missing, no node holds it.
+    let lock = File::open(data.join("raft/lock"));
+    if let Ok(Err(TryLockError::WouldBlock)) = lock.as_ref().map(File::try_lock_shared) {
+        return Err(RaftStartError::InUse { path: data.to_owned() });
+    }
+    if owner.check(data)? {
+        ["raft", "snap"].iter().try_for_each(|part| copy_all(&data.join(part), &copy.join(part))).map_err(unusable)?;
+        owner.claim(copy).map_err(unusable)?;
+    }
+    Ok(())
+}
+
+/// Copies a file or a directory, without its permissions: the source may be read-only.
+fn copy_all(from: &Path, to: &Path) -> io::Result<()> {
+    if !from.is_dir() {
+        return io::copy(&mut File::open(from)?, &mut File::create(to)?).map(drop);
+    }
+    fs::create_dir(to)?;
+    fs::read_dir(from)?.try_for_each(|entry| {
+        let name = entry?.file_name();
+        copy_all(&from.join(&name), &to.join(&name))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn c11_a_clock_behind_the_source_is_not_trusted() {
+        let at = |micros| UNIX_EPOCH + Duration::from_micros(micros);
+        let first = |now, revision, above| first_revision(at(now), Some(at(500)), revision, above).ok();
+        assert_eq!(first(900, 7, None), Some(900));
+        assert_eq!([first(900, 7, Some(800)), first(900, 7, Some(1_000))], [Some(900), Some(1_000)]);
+        // Behind the time of the source, and behind its revision.
+        assert_eq!([first(400, 7, None), first(900, 950, None), first(900, 950, Some(940))], [None; 3]);
+        assert_eq!([first(400, 7, Some(1_000)), first(900, 950, Some(1_000))], [Some(1_000); 2]);
+    }
 }

@@ -25,7 +25,7 @@ use super::snapshot::{Snapshot, SnapshotData, on_disk};
 use super::trim::SlowFollowers;
 use super::types::{ClusterMember, LogId, TypeConfig, Vote};
 use crate::net::link::Link;
-use crate::net::links::{Links, Purpose};
+use crate::net::links::{Links, Purpose, older_copy};
 
 /// Longer than a slow `fdatasync` takes: a follower answers when the entries are on its disk. With
 /// a shorter timeout, a slow disk would look like a dead peer and be sent everything again.
@@ -308,10 +308,11 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
             // openraft then stops sending entries, and purges them.
             return Err(failed("the follower is too far behind"));
         }
+        // Before the request: the peer may get the entry over another connection after it answered.
+        let was_acknowledged = self.acknowledged.covers(&rpc.vote, rpc.prev_log_id);
         match self.connection.call(&message::encode_append(&rpc), &rpc.vote, time_limit).await? {
-            RaftResponse::Append(AppendEntriesResponse::Conflict)
-                if self.acknowledged.covers(&rpc.vote, rpc.prev_log_id) =>
-            {
+            RaftResponse::Append(AppendEntriesResponse::Conflict) if was_acknowledged => {
+                self.connection.links.refuse(self.connection.peer, &older_copy(self.connection.peer));
                 Err(failed("the peer's log has gone back behind what it has acknowledged".to_owned()))
             }
             RaftResponse::Append(response) => {

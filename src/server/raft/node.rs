@@ -35,7 +35,7 @@ use super::snapshot::SnapshotStore;
 use super::state_machine::{Raft, StateMachine, StateView};
 use super::trim::Trimmer;
 use super::types::{ClusterMember, LogId, Roster};
-use super::watch::WatchSource;
+use super::watch::{WatchSource, cluster_hash};
 use crate::cluster::Backup;
 use crate::metrics::{Counter, Meter};
 use crate::net::clock::{Clock, SystemClock};
@@ -215,6 +215,7 @@ async fn start_parts(config: RaftConfig, links: Links) -> Result<RaftNode, RaftS
     // Watches end when this channel closes.
     let (leader_status, leader_status_seen) = tokio::sync::watch::channel(LeaderStatus::default());
     let watches = WatchSource {
+        cluster: cluster_hash(&cluster),
         feed: view.events().clone(),
         leader_status: leader_status_seen,
         progress_period: config.watch_progress,
@@ -260,8 +261,13 @@ async fn start_parts(config: RaftConfig, links: Links) -> Result<RaftNode, RaftS
         slow_followers,
     };
     let (disconnected, leader_disconnected) = watch::channel(None);
-    let server =
-        RpcServer { raft: raft.clone(), contacts: contacts.clone(), snapshots: snapshots.clone(), disconnected };
+    let server = RpcServer {
+        raft: raft.clone(),
+        links: links.clone(),
+        contacts: contacts.clone(),
+        snapshots: snapshots.clone(),
+        disconnected,
+    };
     let detector = FailureDetector {
         node: config.node,
         raft: raft.clone(),

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant as StdInstant};
 use async_trait::async_trait;
 use quorate_api::{
     Action, Answer, BATCH_LEN_MAX, Command, Consistency, EndTime, FailureReason, Holder, KeepAliveReply, LeaseId, Mode,
-    NodeId, Outcome, Provenance, Query, Refusal, Reply, Revision, Token, UnixMillis, WatchFrom, WatchRequest,
+    NodeId, Outcome, Position, Provenance, Query, Refusal, Reply, Revision, Token, UnixMillis, WatchFrom, WatchRequest,
 };
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, timeout_at};
@@ -173,29 +173,44 @@ impl RaftRegistry {
                 let table = self.view.now().table.clone();
                 Ok(self.watches.from_state(table, filter, initial))
             }
-            WatchFrom::After(revision) => self.watches.after(self.reach_position(&revision, deadline).await?, filter),
-            WatchFrom::Resume(revision) => {
-                Ok(self.watches.resume(self.reach_position(&revision, deadline).await?, filter))
-            }
+            WatchFrom::After(position) => match self.reach_position(&position, deadline).await? {
+                Some(revision) => self.watches.after(revision, filter),
+                None => Err(self.watches.compacted()),
+            },
+            WatchFrom::Resume(position) => Ok(match self.reach_position(&position, deadline).await? {
+                Some(revision) => self.watches.resume(revision, filter),
+                None => self.watches.lost(filter),
+            }),
         }
     }
 
-    /// Returns the position once this node has reached it. It may come from a node that was ahead.
-    async fn reach_position(&self, revision: &Revision, deadline: StdInstant) -> Result<u64, WatchFailure> {
-        let position =
-            self.wait_for_revision(revision, Instant::from_std(deadline)).await.map_err(WatchFailure::Failed)?;
-        Ok(if self.flaws.drop_on_resume { self.watches.end() - 1 } else { position })
+    /// Returns the revision of a position once this node has reached it: it may come from a node
+    /// that was ahead. Returns none if this cluster has never been there (protocol C10).
+    async fn reach_position(&self, position: &Position, deadline: StdInstant) -> Result<Option<u64>, WatchFailure> {
+        let is_ahead =
+            || matches!(position.revision, Revision::Cp(wanted) if wanted > self.view.now().table.revision());
+        let call = QueryOptions::new(deadline, Consistency::Linearizable);
+        if self.watches.is_foreign(position) || (is_ahead() && self.catch_up(&call).await.is_ok() && is_ahead()) {
+            return Ok(None);
+        }
+        let revision =
+            self.wait_for_revision(position, Instant::from_std(deadline)).await.map_err(WatchFailure::Failed)?;
+        Ok(Some(if self.flaws.drop_on_resume { self.watches.end() - 1 } else { revision }))
     }
 
-    /// Waits until this node has applied a revision, and returns its number.
-    async fn wait_for_revision(&self, revision: &Revision, deadline: Instant) -> Result<u64, FailureReason> {
-        let Revision::Cp(wanted) = revision else {
+    /// Waits until this node has applied the revision of a position, and returns its number.
+    async fn wait_for_revision(&self, position: &Position, deadline: Instant) -> Result<u64, FailureReason> {
+        let Revision::Cp(wanted) = &position.revision else {
             return Err(FailureReason::Internal("a revision of the other mode".into()));
         };
+        let behind = || FailureReason::Behind { applied: Revision::Cp(self.view.now().table.revision()) };
+        if self.watches.is_foreign(position) {
+            return Err(behind());
+        }
         let is_reached = |state: &PublishedState| state.table.revision() >= *wanted;
         match timeout_at(deadline, self.view.wait_until(is_reached)).await {
             Ok(reached) => reached.map(|()| *wanted),
-            Err(_) => Err(FailureReason::Behind { applied: Revision::Cp(self.view.now().table.revision()) }),
+            Err(_) => Err(behind()),
         }
     }
 }
@@ -276,8 +291,8 @@ impl Registry for RaftRegistry {
                 return Err(QueryFailure(FailureReason::Internal("a consistency of the other mode".into())));
             }
         }
-        if let Some(revision) = &call.min_revision {
-            self.wait_for_revision(revision, Instant::from_std(call.deadline)).await.map_err(QueryFailure)?;
+        if let Some(position) = &call.min_revision {
+            self.wait_for_revision(position, Instant::from_std(call.deadline)).await.map_err(QueryFailure)?;
         }
         let state = self.view.now();
         let revision = Revision::Cp(state.table.revision());

@@ -4,6 +4,7 @@
 //! A connection carries one request after the other. Each purpose has its own connection, so that
 //! heartbeats and votes do not wait behind a megabyte of log.
 
+use std::cmp::Ordering;
 use std::sync::Arc;
 
 use openraft::EntryPayload;
@@ -18,12 +19,14 @@ use super::snapshot::{Snapshot, SnapshotDraft, SnapshotStore, on_disk};
 use super::state_machine::Raft;
 use super::types::{LogEntry, LogId, RaftMembership, STEP_LEN_MAX, SnapshotMeta, TypeConfig, Vote};
 use crate::net::link::Link;
+use crate::net::links::Links;
 use crate::panics::contained;
 
 /// Answers the Raft messages of peers.
 #[derive(Clone)]
 pub struct RpcServer {
     pub raft: Raft,
+    pub links: Links,
     pub contacts: Arc<Contacts>,
     /// Receives the leader's snapshots.
     pub snapshots: Arc<SnapshotStore>,
@@ -58,7 +61,11 @@ impl RpcServer {
                 Ok(request) => request,
                 Err(e) => return tracing::warn!(peer = link.peer, "{e}"),
             };
-            let response = match check_request(&request, link.peer, self.progress()) {
+            let own = self.progress();
+            let response = match check_request(&request, link.peer, own) {
+                Ok(()) if self.lacks_committed(&request, own).await => {
+                    return self.links.refuse(link.peer, &lost_writes(link.peer, self.links.identity().node));
+                }
                 Ok(()) => self.answer(request, &mut incoming).await,
                 Err(why) => {
                     tracing::warn!(peer = link.peer, "a Raft message is refused: {why}");
@@ -76,6 +83,21 @@ impl RpcServer {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
         LogProgress { term: metrics.current_term, committed: metrics.local_committed }
+    }
+
+    /// Returns whether a leader's log lacks an entry that this node knows to be committed
+    /// (protocol T9). openraft would take the two logs for equal.
+    async fn lacks_committed(&self, request: &RaftRequest, own: LogProgress) -> bool {
+        let (RaftRequest::Append(append), Some(committed)) = (request, own.committed) else { return false };
+        let entries = append.entries.iter().map(|entry| entry.log_id);
+        let mut named = entries.chain(append.prev_log_id).chain(append.leader_commit);
+        if !named.any(|entry| contradicts(entry, committed)) {
+            return false;
+        }
+        // A deposed leader may lack anything. Not by the metrics: they show a vote only after it is
+        // on disk.
+        let term = self.raft.with_raft_state(|state| state.vote_ref().leader_id().term).await;
+        term.is_ok_and(|term| append.vote.leader_id().term >= term)
     }
 
     /// Returns none if there is nothing to answer yet.
@@ -153,6 +175,24 @@ impl RpcServer {
             Err(e) => RaftResponse::Refused(e.to_string()),
         })
     }
+}
+
+/// Returns whether no log can have both entries.
+fn contradicts(entry: LogId, committed: LogId) -> bool {
+    match entry.index().cmp(&committed.index()) {
+        Ordering::Less => term(entry) > term(committed),
+        Ordering::Equal => term(entry) != term(committed),
+        Ordering::Greater => term(entry) < term(committed),
+    }
+}
+
+/// Returns the line for the operators of a leader that lacks committed entries, and of this node.
+fn lost_writes(leader: NodeId, me: NodeId) -> String {
+    format!(
+        "node {leader} was elected without writes that node {me} has as acknowledged, so some node runs on an older \
+         copy of its data directory. To keep those writes, stop all nodes and use `quorate restore --from` with the \
+         directory of node {me}. To keep the writes since then instead, use `quorate cluster remove {me}`"
+    )
 }
 
 /// A snapshot of which pieces are still to come.

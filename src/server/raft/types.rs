@@ -227,6 +227,12 @@ impl Roster {
         self.membership.membership().voter_ids().collect()
     }
 
+    /// Returns whether a node has joined: as a learner, or else with a vote that counts without the
+    /// configuration before.
+    pub fn has_joined(&self, node: NodeId, is_learner: bool) -> bool {
+        if is_learner { self.address(node).is_some() } else { self.voters().contains(&node) && !self.is_joint() }
+    }
+
     /// Returns whether a change from one configuration to another is under way.
     pub fn is_joint(&self) -> bool {
         self.membership.membership().get_joint_config().len() > 1

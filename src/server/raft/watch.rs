@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use quorate_api::{
-    Answer, ChangeSet, Entry, Filter, Group, Holder, Name, Page, Query, Revision, WatchEvent, WatchMessage,
+    Answer, ChangeSet, Entry, Filter, Group, Holder, Name, Page, Position, Query, Revision, WatchEvent, WatchMessage,
 };
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -27,13 +27,27 @@ const TAKEN_LEN_MAX: usize = 64;
 /// The parts of a node that watches read from.
 #[derive(Clone)]
 pub struct WatchSource {
+    /// The [`cluster_hash`] in this cluster's positions.
+    pub cluster: u32,
     pub feed: Feed<ChangeSet>,
     pub leader_status: watch::Receiver<LeaderStatus>,
     /// Time between two progress messages.
     pub progress_period: Duration,
 }
 
+/// Returns the number that stands for a cluster in positions. Any caller sees it, while the id
+/// itself helps to pass as a peer.
+pub fn cluster_hash(cluster: &str) -> u32 {
+    let hash = ring::digest::digest(&ring::digest::SHA256, cluster.as_bytes());
+    u32::from_be_bytes(*hash.as_ref().first_chunk().expect("a hash has 32 bytes"))
+}
+
 impl WatchSource {
+    /// Returns whether a position is another cluster's.
+    pub fn is_foreign(&self, position: &Position) -> bool {
+        position.cluster.is_some_and(|cluster| cluster != self.cluster)
+    }
+
     /// Watches the changes after this table, which `initial` sends first.
     pub fn from_state(&self, table: Table, filter: Filter, initial: bool) -> RaftWatch {
         let next = table.revision() + 1;
@@ -45,16 +59,25 @@ impl WatchSource {
     /// history begins later.
     pub fn after(&self, revision: u64, filter: Filter) -> Result<RaftWatch, WatchFailure> {
         let next = revision.saturating_add(1);
-        let (first, _) = self.feed.bounds();
-        if next < first {
-            return Err(WatchFailure::Compacted { oldest: Revision::Cp(first - 1) });
+        if next < self.feed.bounds().0 {
+            return Err(self.compacted());
         }
         Ok(self.watch(filter, next, Stage::Changes))
     }
 
     /// Watches the changes after this revision. If they are gone, the first message says so.
     pub fn resume(&self, revision: u64, filter: Filter) -> RaftWatch {
-        self.after(revision, filter.clone()).unwrap_or_else(|_| self.watch(filter, 0, Stage::Lost))
+        self.after(revision, filter.clone()).unwrap_or_else(|_| self.lost(filter))
+    }
+
+    /// Returns the failure for a position that the history does not have.
+    pub fn compacted(&self) -> WatchFailure {
+        WatchFailure::Compacted { oldest: Revision::Cp(self.feed.bounds().0 - 1) }
+    }
+
+    /// Watches the changes from now on, after a message that the history lacks the position.
+    pub fn lost(&self, filter: Filter) -> RaftWatch {
+        self.watch(filter, 0, Stage::Lost)
     }
 
     /// Returns the number of the next event.
@@ -66,6 +89,7 @@ impl WatchSource {
         let mut reader = self.feed.reader(&filter);
         reader.seek(next);
         RaftWatch {
+            cluster: self.cluster,
             feed: self.feed.clone(),
             reader,
             leader_status: LeaderStatusReader::new(self.leader_status.clone()),
@@ -82,6 +106,7 @@ impl WatchSource {
 
 /// One watch.
 pub struct RaftWatch {
+    cluster: u32,
     feed: Feed<ChangeSet>,
     reader: Reader,
     leader_status: LeaderStatusReader,
@@ -202,7 +227,8 @@ impl RaftWatch {
     }
 
     fn message(&self, event: WatchEvent) -> WatchMessage {
-        WatchMessage { event, position: Some(Revision::Cp(self.position())) }
+        let position = Position { revision: Revision::Cp(self.position()), cluster: Some(self.cluster) };
+        WatchMessage { event, position: Some(position) }
     }
 
     fn progress(&mut self) -> WatchMessage {

@@ -32,6 +32,16 @@ impl Service {
         self.backends.cluster.refused()
     }
 
+    /// Returns why this node and some member refuse each other, if so. It takes no caller either.
+    pub fn any_refusal(&self) -> Option<String> {
+        self.backends.cluster.status().nodes.into_iter().find_map(|node| node.refused)
+    }
+
+    /// Returns whether this node joins the cluster, and does not have its role yet.
+    pub fn is_joining(&self) -> bool {
+        self.backends.cluster.is_joining()
+    }
+
     /// Changes the members or the leader.
     pub async fn change_membership(
         &self,

@@ -1,7 +1,7 @@
 //! Leaves out of lists, watches and inboxes what a caller may not read.
 
 use quorate_api::{
-    Answer, ChangeSet, Entry, PAGE_BYTES_MAX, Page, Query, Refusal, Reply, Revision, Subject, WatchEvent, WatchMessage,
+    Answer, ChangeSet, Entry, PAGE_BYTES_MAX, Page, Position, Query, Refusal, Reply, Subject, WatchEvent, WatchMessage,
 };
 
 use super::principal::Principal;
@@ -13,7 +13,7 @@ pub struct VisibleWatch {
     messages: Box<dyn WatchStream>,
     caller: Principal,
     /// The position of the changes that were left out since the last message.
-    skipped: Option<Revision>,
+    skipped: Option<Position>,
 }
 
 impl VisibleWatch {

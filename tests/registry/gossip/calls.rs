@@ -107,7 +107,7 @@ async fn a11_a_read_of_a_revision_that_has_not_arrived_fails_with_the_current_on
     cluster.cut(&[&[1], &[2]]);
     let ahead = cluster.execute(1, register("x", "o"), 1).await.revision;
     let call = |revision: Revision, timeout| QueryOptions {
-        min_revision: Some(revision),
+        min_revision: Some(revision.into()),
         ..QueryOptions::new(Instant::now() + timeout, Consistency::Local)
     };
     let registry = &cluster.nodes[&2].gossip.registry;

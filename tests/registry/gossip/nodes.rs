@@ -345,14 +345,14 @@ async fn a_quorum_read_does_not_return_an_entry_that_one_node_has_removed() {
     assert!(next.is_some(), "there are more");
     // A caller that has a revision can wait for it.
     let call = |deadline| QueryOptions {
-        min_revision: Some(reply.revision.clone()),
+        min_revision: Some(reply.revision.clone().into()),
         ..QueryOptions::new(deadline, Consistency::Local)
     };
     let registry = &cluster.nodes[&3].gossip.registry;
     let waited = registry.query(whereis("b"), &call(soon())).await.unwrap();
     assert_eq!(waited.value, Answer::Refused(Refusal::NotFound));
     let never = Revision::Ap("1.2.3.4".into());
-    let call = QueryOptions { min_revision: Some(never), ..call(Instant::now() + Duration::from_millis(50)) };
+    let call = QueryOptions { min_revision: Some(never.into()), ..call(Instant::now() + Duration::from_millis(50)) };
     assert!(matches!(registry.query(whereis("b"), &call).await, Err(QueryFailure(FailureReason::Behind { .. }))));
 }
 

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use quorate_api::{Change, EndReason, Filter, Revision, WatchEvent, WatchFrom, WatchMessage, WatchRequest};
+use quorate_api::{Change, EndReason, Filter, Position, Revision, WatchEvent, WatchFrom, WatchMessage, WatchRequest};
 use quorate_server::internals::gossip::GossipFlaws;
 use quorate_server::internals::{Registry, WatchFailure, WatchStream};
 
@@ -24,7 +24,7 @@ async fn next(reader: &mut Reader) -> WatchMessage {
 
 /// Reads up to and including this owner. Returns the owners as `owner@name` in order of arrival,
 /// and the last position.
-async fn owners_until(reader: &mut Reader, last: &str) -> (Vec<String>, Option<Revision>) {
+async fn owners_until(reader: &mut Reader, last: &str) -> (Vec<String>, Option<Position>) {
     let (mut owners, mut position) = (Vec::new(), None);
     loop {
         let message = next(reader).await;
@@ -41,7 +41,7 @@ async fn owners_until(reader: &mut Reader, last: &str) -> (Vec<String>, Option<R
     }
 }
 
-async fn position(reader: &mut Reader) -> Revision {
+async fn position(reader: &mut Reader) -> Position {
     loop {
         if let Some(position) = next(reader).await.position {
             return position;
@@ -135,7 +135,7 @@ async fn a_position_that_is_gone_is_refused_or_answered_by_a_resync() {
         cluster.execute(1, register(&format!("n{at}"), "o"), 2).await;
     }
     for nonsense in ["nonsense", "1.2.3.4", "local:1.2.3"] {
-        let from = |revision: &str| Revision::Ap(revision.into());
+        let from = |revision: &str| Position::from(Revision::Ap(revision.into()));
         let refused = watch(&cluster, 1, WatchFrom::After(from(nonsense))).await;
         assert!(matches!(refused, Err(WatchFailure::Compacted { .. })), "{nonsense}");
         let mut reader = watch(&cluster, 1, WatchFrom::Resume(from(nonsense))).await.unwrap();
@@ -214,7 +214,9 @@ async fn a10_every_kind_of_position_is_accepted_as_after() {
     granted(cluster.register(1, "second", "o").await);
     let between = owners_until(&mut reader, "first").await.1.unwrap();
     let registry = &cluster.nodes[&2].gossip.registry;
-    assert!(registry.may_have_issued(&between) && registry.may_have_issued(&Revision::Ap("local:1.2.3".into())));
+    assert!(
+        registry.may_have_issued(&between.revision) && registry.may_have_issued(&Revision::Ap("local:1.2.3".into()))
+    );
     owners_until(&mut watch(&cluster, 2, WatchFrom::After(between)).await.unwrap(), "second").await;
 }
 

@@ -365,10 +365,11 @@ async fn a_read_waits_for_the_requested_revision_or_reports_the_current_one() {
     let reply = registry.execute(register("x", "a"), &command_call(2_000)).await.unwrap();
     let query = || Query::Whereis { name: "x".parse().unwrap(), token: None };
     for node in cluster.nodes.values() {
-        let call = QueryOptions { min_revision: Some(reply.revision.clone()), ..query_call(Consistency::Stale, 2_000) };
+        let call =
+            QueryOptions { min_revision: Some(reply.revision.clone().into()), ..query_call(Consistency::Stale, 2_000) };
         assert!(matches!(node.registry.query(query(), &call).await.unwrap().value, Answer::Entry(_)));
     }
-    let call = QueryOptions { min_revision: Some(Revision::Cp(7)), ..query_call(Consistency::Stale, 200) };
+    let call = QueryOptions { min_revision: Some(Revision::Cp(7).into()), ..query_call(Consistency::Stale, 200) };
     let answer = registry.query(query(), &call).await.map(|reply| reply.value);
     assert_eq!(answer, Err(QueryFailure(FailureReason::Behind { applied: Revision::Cp(1) })));
 }

@@ -232,7 +232,7 @@ async fn a_list_and_the_watch_from_its_first_pages_revision_make_the_state() {
     assert_eq!(state.keys().filter(|name| name.starts_with("kept")).count(), 60);
     writing.await.unwrap();
     let (_, _, last) = page(&cluster.nodes[&2], &Page::default()).await;
-    let from = WatchFrom::After(Revision::Cp(first.unwrap()));
+    let from = WatchFrom::After(Revision::Cp(first.unwrap()).into());
     let watch = WatchRequest { filter: Filter::default(), from, initial: false };
     let deadline = Instant::now() + Duration::from_secs(20);
     let mut watch = cluster.nodes[&2].registry.watch(watch, deadline).await.unwrap();

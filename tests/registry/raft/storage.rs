@@ -347,6 +347,18 @@ async fn an_uncommitted_tail_needs_recovery_unless_it_is_truncated() {
 }
 
 #[tokio::test]
+async fn t9_committed_entries_are_never_truncated() {
+    let data = directory();
+    let (mut store, _closed) = open(data.path()).unwrap();
+    store.blocking_append(entries(1, 0..10)).await.unwrap();
+    store.save_committed(Some(LogId::new_term_index(1, 6))).await.unwrap();
+    let refused = store.truncate_after(Some(LogId::new_term_index(1, 5))).await.unwrap_err();
+    assert!(refused.to_string().contains("the leader lacks committed entries"), "{refused}");
+    store.truncate_after(Some(LogId::new_term_index(1, 6))).await.unwrap();
+    assert_eq!(all(&mut store).await, entries(1, 0..7));
+}
+
+#[tokio::test]
 async fn leftovers_of_a_kill_during_opening_are_removed() {
     let data = directory();
     let store = open(data.path()).unwrap();

@@ -5,12 +5,13 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use quorate_api::{
-    Change, ChangeSet, Entry, Filter, Holder, Meta, Revision, Token, UnixMillis, WatchEvent, WatchMessage,
+    Change, ChangeSet, Entry, Filter, Holder, Meta, Position, Revision, Token, UnixMillis, WatchEvent, WatchMessage,
 };
 use quorate_server::internals::raft::{LeaderStatus, RaftWatch, Table, WatchSource};
 use quorate_server::internals::{Feed, WatchFailure, WatchStream};
 use tokio::sync::watch;
 
+const CLUSTER: u32 = 7;
 const LONG: Duration = Duration::from_secs(3600);
 
 fn event(revision: u64, name: &str) -> ChangeSet {
@@ -33,7 +34,7 @@ fn event(revision: u64, name: &str) -> ChangeSet {
 fn node(revisions: u64, kept: usize) -> (WatchSource, watch::Sender<LeaderStatus>) {
     let feed = Feed::new(1, kept);
     let (leader_status, seen) = watch::channel(LeaderStatus { has_quorum: true, ..LeaderStatus::default() });
-    let watches = WatchSource { feed, leader_status: seen, progress_period: LONG };
+    let watches = WatchSource { cluster: CLUSTER, feed, leader_status: seen, progress_period: LONG };
     publish(&watches, 1..=revisions);
     (watches, leader_status)
 }
@@ -41,6 +42,10 @@ fn node(revisions: u64, kept: usize) -> (WatchSource, watch::Sender<LeaderStatus
 fn publish(watches: &WatchSource, revisions: std::ops::RangeInclusive<u64>) {
     watches.feed.append(revisions.map(|revision| event(revision, if revision % 10 == 0 { "ten" } else { "other" })));
     watches.feed.publish();
+}
+
+fn at(revision: u64) -> Option<Position> {
+    Some(Position { revision: Revision::Cp(revision), cluster: Some(CLUSTER) })
 }
 
 fn tens() -> Filter {
@@ -51,7 +56,7 @@ fn tens() -> Filter {
 async fn after(watches: &WatchSource, position: u64, filter: Filter) -> RaftWatch {
     let mut watch = watches.after(position, filter).unwrap();
     let progress = WatchEvent::Progress { quorum: Some(true) };
-    assert_eq!(watch.next().await, Some(WatchMessage { event: progress, position: Some(Revision::Cp(position)) }));
+    assert_eq!(watch.next().await, Some(WatchMessage { event: progress, position: at(position) }));
     watch
 }
 
@@ -64,8 +69,8 @@ async fn revisions(watch: &mut RaftWatch, count: usize) -> Vec<u64> {
     while all.len() < count {
         let message = watch.next().await.unwrap();
         let WatchEvent::Change(event) = message.event else { panic!("{message:?}") };
-        assert_eq!(message.position, Some(event.revision.clone()));
         let &Revision::Cp(revision) = &event.revision else { panic!("{event:?}") };
+        assert_eq!(message.position, at(revision));
         all.push(revision);
     }
     all
@@ -89,7 +94,7 @@ async fn a_position_advances_without_matching_events() {
     loop {
         let message = watch.next().await.unwrap();
         assert_eq!(message.event, WatchEvent::Progress { quorum: Some(true) });
-        if message.position == Some(Revision::Cp(1005)) {
+        if message.position == at(1005) {
             break;
         }
     }
@@ -134,7 +139,7 @@ async fn a_position_that_is_gone_is_refused_or_reported() {
     assert!(watches.after(50, tens()).is_ok());
     let mut watch = watches.resume(10, Filter::default());
     let message = watch.next().await.unwrap();
-    assert_eq!(message, WatchMessage { event: WatchEvent::Resync, position: Some(Revision::Cp(100)) });
+    assert_eq!(message, WatchMessage { event: WatchEvent::Resync, position: at(100) });
     publish(&watches, 101..=101);
     assert_eq!(revisions(&mut watch, 1).await, [101]);
 }
@@ -145,7 +150,7 @@ async fn a_state_that_was_replaced_is_reported_and_followed() {
     let mut behind = after(&watches, 80, Filter::default()).await;
     watches.feed.restart(501);
     let message = behind.next().await.unwrap();
-    assert_eq!(message, WatchMessage { event: WatchEvent::Resync, position: Some(Revision::Cp(500)) });
+    assert_eq!(message, WatchMessage { event: WatchEvent::Resync, position: at(500) });
     publish(&watches, 501..=502);
     assert_eq!(revisions(&mut behind, 2).await, [501, 502]);
 }

@@ -88,7 +88,7 @@ struct Reader {
 
 impl Reader {
     async fn watch(&self, node: &RaftNode) -> Box<dyn WatchStream> {
-        begin(node, WatchFrom::After(Revision::Cp(self.position)), false).await.unwrap()
+        begin(node, WatchFrom::After(Revision::Cp(self.position).into()), false).await.unwrap()
     }
 
     fn take(&mut self, message: WatchMessage) {
@@ -98,7 +98,7 @@ impl Reader {
             other => panic!("{other:?} at {}", self.position),
         }
         if let Some(position) = message.position {
-            self.position = number(&position);
+            self.position = number(&position.revision);
         }
     }
 
@@ -231,7 +231,7 @@ async fn the_initial_state_and_later_changes_are_consistent_under_writes() {
                 state.extend(page.into_iter().map(|entry| (entry.holder.clone(), entry)));
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
-            WatchEvent::Synced => break number(&message.position.unwrap()),
+            WatchEvent::Synced => break number(&message.position.unwrap().revision),
             other => panic!("{other:?}"),
         }
     };
@@ -261,7 +261,7 @@ async fn a_watch_from_now_does_not_send_earlier_writes() {
         let mut watch = begin(&cluster.nodes[&through], WatchFrom::Now, false).await.unwrap();
         let message = next(&mut watch).await.unwrap();
         assert!(matches!(message.event, WatchEvent::Progress { .. }), "{message:?}");
-        assert!(number(&message.position.unwrap()) >= acknowledged);
+        assert!(number(&message.position.unwrap().revision) >= acknowledged);
     }
 }
 
@@ -290,30 +290,30 @@ async fn retained_compacted_and_future_positions_are_distinguished() {
         cluster.register(1, &format!("n{at}"), "a").await.unwrap();
     }
     let node = &cluster.nodes[&1];
-    let after = |revision| begin(node, WatchFrom::After(Revision::Cp(revision)), false);
+    let after = |revision| begin(node, WatchFrom::After(Revision::Cp(revision).into()), false);
     assert_eq!(after(49).await.err(), Some(WatchFailure::Compacted { oldest: Revision::Cp(50) }));
     let mut kept = after(50).await.unwrap();
     let received = next_news(&mut kept).await;
     assert!(matches!(&received, WatchEvent::Change(event) if event.revision == Revision::Cp(51)), "{received:?}");
-    let mut gone = begin(node, WatchFrom::Resume(Revision::Cp(3)), false).await.unwrap();
+    let mut gone = begin(node, WatchFrom::Resume(Revision::Cp(3).into()), false).await.unwrap();
     let message = next(&mut gone).await.unwrap();
-    assert_eq!(message, WatchMessage { event: WatchEvent::Resync, position: Some(Revision::Cp(100)) });
+    assert_eq!((message.event, number(&message.position.unwrap().revision)), (WatchEvent::Resync, 100));
 
-    let watch = WatchRequest { filter: Filter::default(), from: WatchFrom::After(Revision::Cp(101)), initial: false };
-    let early = node.registry.watch(watch, Instant::now() + Duration::from_millis(200)).await;
-    let behind = WatchFailure::Failed(FailureReason::Behind { applied: Revision::Cp(100) });
-    assert_eq!(early.err(), Some(behind));
-    let registry = node.registry.clone();
-    let writing = tokio::spawn(async move {
-        tokio::time::sleep(Duration::from_millis(100)).await;
-        for name in ["late", "later"] {
-            registry.execute(register(name, "a"), &command_call(5_000)).await.unwrap();
-        }
-    });
-    let mut late = after(101).await.unwrap();
-    let received = next_news(&mut late).await;
-    assert!(matches!(&received, WatchEvent::Change(event) if event.revision == Revision::Cp(102)), "{received:?}");
-    writing.await.unwrap();
+    // The cluster has never been there, so the revision is another cluster's.
+    assert_eq!(after(101).await.err(), Some(WatchFailure::Compacted { oldest: Revision::Cp(50) }));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn c10_a_node_that_lags_does_not_take_a_position_for_another_clusters() {
+    let cluster = Cluster::start(3).await;
+    let leader = cluster.leader().await;
+    let cut = leader % 3 + 1;
+    cluster.cut(&[cut]);
+    let ahead =
+        cluster.nodes[&leader].registry.execute(register("n", "a"), &command_call(20_000)).await.unwrap().revision;
+    let watch = WatchRequest { filter: Filter::default(), from: WatchFrom::After(ahead.into()), initial: false };
+    let early = cluster.nodes[&cut].registry.watch(watch, Instant::now() + Duration::from_millis(200)).await;
+    assert_eq!(early.err(), Some(WatchFailure::Failed(FailureReason::Behind { applied: Revision::Cp(0) })));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -374,7 +374,7 @@ async fn a_node_that_installs_a_snapshot_notifies_its_readers() {
         let message = next(&mut watch).await.unwrap();
         match message.event {
             WatchEvent::Stalled | WatchEvent::Progress { .. } => {}
-            WatchEvent::Resync => break number(&message.position.unwrap()),
+            WatchEvent::Resync => break number(&message.position.unwrap().revision),
             // Already on its way when the link was cut.
             WatchEvent::Change(event) if number(&event.revision) == due => due += 1,
             other => panic!("{other:?}"),
@@ -391,7 +391,7 @@ async fn a_node_that_installs_a_snapshot_notifies_its_readers() {
         );
     }
     // Changes before a state that was received as a snapshot are not in the history.
-    let gone = begin(&cluster.nodes[&cut], WatchFrom::After(Revision::Cp(1)), false).await;
+    let gone = begin(&cluster.nodes[&cut], WatchFrom::After(Revision::Cp(1).into()), false).await;
     assert!(matches!(gone.err(), Some(WatchFailure::Compacted { oldest }) if number(&oldest) > 1));
 }
 
@@ -424,7 +424,7 @@ async fn a_reader_never_resumes_in_the_middle_of_a_leases_end() {
     }
     for at in 0..LEASES {
         let node = &cluster.nodes[&(at as u64 % 3 + 1)];
-        let mut watch = begin(node, WatchFrom::Resume(Revision::Cp(position)), false).await.unwrap();
+        let mut watch = begin(node, WatchFrom::Resume(Revision::Cp(position).into()), false).await.unwrap();
         let (event, next_position) = loop {
             let message = next(&mut watch).await.unwrap();
             match message.event {
@@ -440,7 +440,7 @@ async fn a_reader_never_resumes_in_the_middle_of_a_leases_end() {
             Change::Left { entry: Entry { holder: Holder::Member(left, _), .. }, reason: EndReason::LeaseRevoked }
                 if *left == group
         )));
-        assert_eq!(number(&next_position), position + 1);
+        assert_eq!(number(&next_position.revision), position + 1);
         position += 1;
     }
 }

@@ -51,7 +51,7 @@ impl TwoServers {
 }
 
 fn at(event: WatchEvent, revision: u64) -> WatchMessage {
-    WatchMessage { event, position: Some(Revision::Cp(revision)) }
+    WatchMessage { event, position: Some(Revision::Cp(revision).into()) }
 }
 
 fn nowhere(event: WatchEvent) -> WatchMessage {
@@ -95,8 +95,8 @@ async fn a_watch_continues_at_another_server_after_its_last_update() {
         [WatchUpdate::Progress { quorum: Some(true) }, WatchUpdate::Change(change(5)), WatchUpdate::Change(change(6))]
     );
     assert_eq!(two.asked(0), (WatchFrom::Now, false));
-    assert_eq!(two.asked(1), (WatchFrom::Resume(Revision::Cp(5)), false));
-    assert_eq!(watch.position(), Some(&Revision::Cp(6)));
+    assert_eq!(two.asked(1), (WatchFrom::Resume(Revision::Cp(5).into()), false));
+    assert_eq!(watch.position(), Some(&Revision::Cp(6).into()));
 }
 
 #[tokio::test]
@@ -130,7 +130,7 @@ async fn a_compacted_position_is_reported_and_the_state_is_read_again_if_wanted(
     two.script(0, vec![at(WatchEvent::Resync, 9), changed(10)]);
     let mut watch = two.client.watch(Filter::default()).resume(Revision::Cp(3));
     assert_eq!(updates(&mut watch, 2).await, [WatchUpdate::Resync, WatchUpdate::Change(change(10))]);
-    assert_eq!(two.asked(0), (WatchFrom::Resume(Revision::Cp(3)), false));
+    assert_eq!(two.asked(0), (WatchFrom::Resume(Revision::Cp(3).into()), false));
 }
 
 #[tokio::test]
@@ -150,7 +150,7 @@ async fn a_slow_reader_continues_where_it_was() {
     two.script(1, vec![changed(6)]);
     let mut watch = two.client.watch(Filter::default());
     assert_eq!(updates(&mut watch, 2).await, [WatchUpdate::Change(change(5)), WatchUpdate::Change(change(6))]);
-    assert_eq!(two.asked(1), (WatchFrom::Resume(Revision::Cp(5)), false));
+    assert_eq!(two.asked(1), (WatchFrom::Resume(Revision::Cp(5).into()), false));
 }
 
 #[tokio::test]
@@ -172,7 +172,7 @@ async fn a_watch_after_a_compacted_revision_fails() {
     two.refuses(0, WatchFailure::Compacted { oldest: Revision::Cp(7) });
     let mut watch = two.client.watch(Filter::default()).after(Revision::Cp(3));
     let ended = timeout(SOON, watch.next()).await.unwrap();
-    assert_eq!(ended, Err(WatchError::Compacted { after: Revision::Cp(3) }));
+    assert_eq!(ended, Err(WatchError::Compacted { after: Revision::Cp(3).into() }));
 }
 
 #[tokio::test]

@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 use async_trait::async_trait;
 use quorate_api::{
     Action, Answer, Change, ChangeSet, Condition, Consistency, EndReason, EndTime, Entry, Filter, Holder,
-    KeepAliveReply, LeaseId, Meta, Mode, Outcome, Page, Query, RecordId, Refusal, Revision, Token, WatchEvent,
-    WatchFrom, WatchRequest,
+    KeepAliveReply, LeaseId, Meta, Mode, Outcome, Page, Position, Query, RecordId, Refusal, Revision, Token,
+    WatchEvent, WatchFrom, WatchRequest,
 };
 use quorate_client::{Call, CallOptions, Caller, Client, Watch as ClientWatch, WatchUpdate};
 use quorate_server::internals::gossip::{self, GossipConfig, GossipNode};
@@ -34,13 +34,13 @@ trait Subject: Send + Sync {
     async fn batch(&self, actions: Vec<Action>) -> Vec<Outcome>;
     async fn keep_alive(&self, lease: &LeaseId, seen: Vec<RecordId>) -> Result<KeepAliveReply, Refusal>;
     /// Opens a watch that begins with the state, or after a position.
-    async fn watch(&self, filter: Filter, after: Option<Revision>) -> Box<dyn SuiteWatch>;
+    async fn watch(&self, filter: Filter, after: Option<Position>) -> Box<dyn SuiteWatch>;
 }
 
 #[async_trait]
 trait SuiteWatch: Send {
     /// Returns the next event, and the position to resume from after it. Skips progress messages.
-    async fn next(&mut self) -> (SuiteEvent, Option<Revision>);
+    async fn next(&mut self) -> (SuiteEvent, Option<Position>);
 }
 
 #[derive(Debug)]
@@ -80,7 +80,7 @@ impl Subject for Direct {
         self.0.keep_alive(keep, &command_call()).await.unwrap().value.remove(0)
     }
 
-    async fn watch(&self, filter: Filter, after: Option<Revision>) -> Box<dyn SuiteWatch> {
+    async fn watch(&self, filter: Filter, after: Option<Position>) -> Box<dyn SuiteWatch> {
         let initial = after.is_none();
         let watch = WatchRequest { filter, from: after.map_or(WatchFrom::Now, WatchFrom::After), initial };
         Box::new(DirectWatch(self.0.watch(watch, Instant::now() + SOON).await.unwrap()))
@@ -93,7 +93,7 @@ fn command_call() -> CommandOptions {
 
 #[async_trait]
 impl SuiteWatch for DirectWatch {
-    async fn next(&mut self) -> (SuiteEvent, Option<Revision>) {
+    async fn next(&mut self) -> (SuiteEvent, Option<Position>) {
         loop {
             let message = timeout(SOON, self.0.next()).await.expect("a message").expect("no end");
             let summary = match message.event {
@@ -139,7 +139,7 @@ impl Subject for Remote {
         self.caller.call(Call::keep_alive(self.mode(), lease, &seen), &options()).await.unwrap()
     }
 
-    async fn watch(&self, filter: Filter, after: Option<Revision>) -> Box<dyn SuiteWatch> {
+    async fn watch(&self, filter: Filter, after: Option<Position>) -> Box<dyn SuiteWatch> {
         let watch = self.client.watch(filter);
         Box::new(RemoteWatch(match after {
             None => watch.with_state(),
@@ -154,7 +154,7 @@ fn options() -> CallOptions {
 
 #[async_trait]
 impl SuiteWatch for RemoteWatch {
-    async fn next(&mut self) -> (SuiteEvent, Option<Revision>) {
+    async fn next(&mut self) -> (SuiteEvent, Option<Position>) {
         loop {
             let seen = timeout(SOON, self.0.next()).await.expect("a message").unwrap();
             let summary = match seen {

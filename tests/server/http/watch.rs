@@ -33,11 +33,11 @@ fn entry(name: &str, revision: u64) -> Entry {
 fn registered(name: &str, revision: u64) -> WatchMessage {
     let change = Change::Registered { entry: entry(name, revision), previous: None, current: None };
     let event = ChangeSet { revision: Revision::Cp(revision), changes: vec![change] };
-    WatchMessage { event: WatchEvent::Change(Arc::new(event)), position: Some(Revision::Cp(revision)) }
+    WatchMessage { event: WatchEvent::Change(Arc::new(event)), position: Some(Revision::Cp(revision).into()) }
 }
 
 fn message(event: WatchEvent, position: Option<u64>) -> WatchMessage {
-    WatchMessage { event, position: position.map(Revision::Cp) }
+    WatchMessage { event, position: position.map(|revision| Revision::Cp(revision).into()) }
 }
 
 /// Starts a server whose next watches of `cp` send what comes through these channels.
@@ -131,7 +131,7 @@ async fn watch_parameters_reach_the_registry_unchanged() {
         group_prefixes: group_prefixes.iter().map(|text| (*text).to_owned()).collect(),
     };
     let everything = Filter::default();
-    let resume = WatchFrom::Resume(Revision::Cp(7));
+    let resume = WatchFrom::Resume(Revision::Cp(7).into());
     let last: &[(&str, &str)] = &[("Last-Event-ID", "7")];
     type Headers<'a> = &'a [(&'a str, &'a str)];
     let cases: [(&str, Headers, Filter, WatchFrom, bool); 6] = [
@@ -143,7 +143,7 @@ async fn watch_parameters_reach_the_registry_unchanged() {
             WatchFrom::Now,
             false,
         ),
-        ("?after=5", &[], everything.clone(), WatchFrom::After(Revision::Cp(5)), false),
+        ("?after=5", &[], everything.clone(), WatchFrom::After(Revision::Cp(5).into()), false),
         ("?initial=true&timeout_ms=500", &[], everything.clone(), WatchFrom::Now, true),
         // A browser does this when it reconnects.
         ("?initial=true", last, everything.clone(), resume.clone(), false),

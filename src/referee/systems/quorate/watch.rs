@@ -6,7 +6,8 @@ use std::time::{Duration, Instant};
 use anyhow::Context;
 use async_trait::async_trait;
 use quorate_api::{
-    Change, ChangeSet, EndReason, Entry, Filter, Holder, Mode, Revision, Token, WatchEvent, WatchFrom, WatchRequest,
+    Change, ChangeSet, EndReason, Entry, Filter, Holder, Mode, Position, Revision, Token, WatchEvent, WatchFrom,
+    WatchRequest,
 };
 use quorate_client::{Caller, ServerWatch};
 
@@ -26,7 +27,7 @@ pub(super) async fn open(
 ) -> anyhow::Result<Box<dyn Watcher>> {
     let from = match after {
         None => WatchFrom::Now,
-        Some(position) => WatchFrom::Resume(Revision::parse(mode, position)?),
+        Some(position) => WatchFrom::Resume(Position::parse(mode, position)?),
     };
     let prefixes = prefix.map(|prefix| vec![prefix.to_owned()]).unwrap_or_default();
     let filter = Filter { name_prefixes: prefixes.clone(), group_prefixes: prefixes, ..Filter::default() };
@@ -68,8 +69,11 @@ impl Watcher for RegistryWatcher {
             Ok(message) => message,
             Err(why) => return Some(self.end(why.to_string())),
         };
-        let position = message.position.map(|position| position.to_string());
-        let revision = || position.as_deref().and_then(|position| position.parse().ok());
+        let position = message.position.as_ref().map(Position::to_string);
+        let revision = || match message.position.as_ref()?.revision {
+            Revision::Cp(revision) => Some(revision),
+            Revision::Ap(_) => None,
+        };
         let watched = match message.event {
             WatchEvent::Change(changes) => change_set(self.mode, Arc::unwrap_or_clone(changes)),
             WatchEvent::Progress { .. } | WatchEvent::Synced => WatcherEvent::Progress { revision: revision() },

@@ -18,8 +18,8 @@ use quorate_api::NodeId;
 use rustix::fs::{FallocateFlags, fallocate, statvfs};
 
 use super::layout::{CHUNK_LEN_MAX, DATA_FORMAT};
-use crate::cluster::REPLACE_NODE;
 use crate::metrics::histogram;
+use crate::net::links::REPLACE_NODE;
 use crate::panics;
 
 /// So large that no leaf of sixteen full values becomes a blob file, which sled never syncs.

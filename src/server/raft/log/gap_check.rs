@@ -35,7 +35,7 @@ pub struct LogEnd {
 
 pub struct GapCheck {
     file: File,
-    noted: LogEnd,
+    noted: Option<LogEnd>,
 }
 
 impl GapCheck {
@@ -44,21 +44,21 @@ impl GapCheck {
         let file = File::options().read(true).write(true).create(true).truncate(false).open(path)?;
         let mut bytes = [0; NOTE_LEN];
         let note = file.read_exact_at(&mut bytes, 0).ok().and_then(|()| decode(&bytes));
-        Ok((Self { file, noted: note.unwrap_or_default() }, note))
+        Ok((Self { file, noted: note }, note))
     }
 
     /// Writes down what has just become durable.
     pub fn note(&mut self, note: LogEnd) -> io::Result<()> {
-        if note != self.noted {
+        if Some(note) != self.noted {
             self.file.write_all_at(&encode(&note), 0)?;
-            self.noted = note;
+            self.noted = Some(note);
         }
         Ok(())
     }
 
-    /// Takes a promise back before the log does. After a power cut in between, the file must not
-    /// claim more than there is.
-    pub fn take_back(&mut self, note: LogEnd) -> io::Result<()> {
+    /// Writes a note that survives a power cut: the first one, which every start requires, or one
+    /// that takes a promise back before the log does.
+    pub fn note_durably(&mut self, note: LogEnd) -> io::Result<()> {
         self.note(note)?;
         self.file.sync_data()
     }

@@ -123,6 +123,9 @@ impl LogStore {
             closed: Some(closed),
         };
         io.begin(&unfinished).map_err(unusable)?;
+        if note.is_none() {
+            io.gap_check.note_durably(LogEnd { last, vote }).map_err(unusable)?;
+        }
         before.discard().map_err(unusable)?;
         std::thread::Builder::new().name("raft-io".into()).spawn(move || io.run()).map_err(unusable)?;
         let recovery = Arc::new(Mutex::new(recovery));
@@ -240,6 +243,7 @@ fn check(
     let found = LogEnd { last: cache.last(), vote: cache.vote };
     match note.and_then(|note| note.missing(&found)) {
         Some(missing) => Err(missing),
+        None if required && note.is_none() => Err("its file log-end is unreadable, so entries may be missing".into()),
         None => Ok((cache, unfinished)),
     }
 }
@@ -404,6 +408,14 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn truncate_after(&mut self, last_log_id: Option<LogId>) -> io::Result<()> {
+        let committed = self.cache().committed.map(|committed| committed.index());
+        if committed > last_log_id.map(|last| last.index()) {
+            // This may be the last copy of those entries (protocol T9).
+            return Err(io::Error::other(
+                "the leader lacks committed entries, so some node runs on an older copy of its data directory. To keep \
+                 the entries, stop all nodes and use `quorate restore --from` with this node's directory",
+            ));
+        }
         self.cache().truncate_after(last_log_id);
         if let Some(recovery) = &mut *self.recovery.lock().expect("no panic while held") {
             *recovery = (*recovery).min(last_log_id.map_or(0, |last| last.index()));

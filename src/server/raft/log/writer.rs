@@ -341,7 +341,7 @@ impl LogWriter {
 
     fn truncate(&mut self, after: Option<LogId>) -> io::Result<()> {
         // The durable vote: the gap check must not demand one that is still in the queue.
-        self.gap_check.take_back(LogEnd { last: after, vote: self.durable_vote })?;
+        self.gap_check.note_durably(LogEnd { last: after, vote: self.durable_vote })?;
         let keep = after.map_or(0, |after| after.index() + 1);
         let mut batch = sled::Batch::default();
         // The chunk with the last kept entry is rewritten without its end. A chunk in pieces has

@@ -36,9 +36,6 @@ use super::step::{CommandResult, Step};
 pub use leases::{ENDED_KEPT_MAX, LeaseFacts, RELEASES_PER_EVENT_MAX};
 pub use lost::LOST_PER_LEASE_MAX;
 
-/// How far a restored table skips its revisions. No cluster makes so many between a backup and its
-/// end.
-pub const RESTORE_REVISION_GAP: u64 = 1 << 40;
 /// The greatest revision of a valid table, far from the end of the numbers.
 const REVISION_MAX: u64 = 1 << 63;
 
@@ -120,10 +117,10 @@ impl Table {
         self.leases.live_len()
     }
 
-    /// Makes this the table of a new cluster. Its revisions are greater than all that the old
-    /// cluster can have used since.
-    pub fn skip_revisions(&mut self) {
-        self.revision += RESTORE_REVISION_GAP;
+    /// Continues the revisions from a greater one, for a new cluster.
+    pub fn skip_to(&mut self, revision: u64) {
+        assert!(revision >= self.revision, "revisions never go back");
+        self.revision = revision;
     }
 
     /// Applies one step. Returns the results of its commands in order; a leader's note has none.
