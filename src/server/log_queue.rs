@@ -1,4 +1,4 @@
-//! Standard error and standard output for threads that must not wait (protocol T9).
+//! Standard error and standard output for threads that must not wait (protocol H3).
 
 use std::collections::VecDeque;
 use std::io;

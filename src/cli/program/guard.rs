@@ -1,5 +1,5 @@
 //! The guard: the parent of the command, which ends it in time whatever happens to `quorate`
-//! (protocol T9).
+//! (protocol H3).
 
 use std::ffi::{OsString, c_int};
 use std::io::{self, BufRead, BufReader, ErrorKind, PipeWriter, Read, Write};

@@ -25,7 +25,7 @@ use super::snapshot::{Snapshot, SnapshotData, on_disk};
 use super::trim::SlowFollowers;
 use super::types::{ClusterMember, LogId, TypeConfig, Vote};
 use crate::net::link::Link;
-use crate::net::links::{Links, Purpose};
+use crate::net::links::{Links, Purpose, older_copy};
 
 /// Longer than a slow `fdatasync` takes: a follower answers when the entries are on its disk. With
 /// a shorter timeout, a slow disk would look like a dead peer and be sent everything again.
@@ -342,21 +342,23 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
             // openraft then stops sending entries, and purges them.
             return Err(failed("the follower is too far behind"));
         }
+        // Before the request: the peer may get the entry over another connection after it answered.
+        let was_acknowledged = self.acknowledged.covers(&rpc.vote, rpc.prev_log_id);
         let response = match self.connection.purpose {
             Purpose::Heartbeat => self.heartbeat(&rpc, option).await?,
             _ => self.connection.call(&message::encode_append(&rpc), &rpc.vote, REPLICATION_TIMEOUT).await?,
         };
         match response {
-            RaftResponse::Append(AppendEntriesResponse::Conflict)
-                if self.acknowledged.covers(&rpc.vote, rpc.prev_log_id) =>
-            {
+            RaftResponse::Append(AppendEntriesResponse::Conflict) if was_acknowledged => {
+                self.connection.links.refuse(self.connection.peer, &older_copy(self.connection.peer));
                 Err(failed("the peer's log has gone back behind what it has acknowledged".to_owned()))
             }
             RaftResponse::Append(response) => {
                 if !matches!(response, AppendEntriesResponse::HigherVote(_)) {
                     self.connection.contacts.heard_follower(self.connection.peer);
                 }
-                if response.is_success() {
+                // A heartbeat is also answered without a look at the log.
+                if response.is_success() && self.connection.purpose != Purpose::Heartbeat {
                     self.acknowledged.note(&rpc.vote, rpc.entries.last().map(|entry| entry.log_id).or(rpc.prev_log_id));
                 }
                 Ok(response)

@@ -37,7 +37,7 @@ use super::snapshot::SnapshotStore;
 use super::state_machine::{Raft, StateMachine, StateView};
 use super::trim::Trimmer;
 use super::types::{ClusterMember, LogId, Roster};
-use super::watch::WatchSource;
+use super::watch::{WatchSource, cluster_hash};
 use crate::cluster::Backup;
 use crate::metrics::{Counter, Meter};
 use crate::net::clock::{Clock, SystemClock};
@@ -248,6 +248,7 @@ async fn start_parts(config: RaftConfig, links: Links) -> Result<RaftNode, RaftS
     // Watches end when this channel closes.
     let (leader_status, leader_status_seen) = tokio::sync::watch::channel(LeaderStatus::default());
     let watches = WatchSource {
+        cluster: cluster_hash(&cluster),
         feed: view.events().clone(),
         leader_status: leader_status_seen,
         progress_period: config.watch_progress,
@@ -297,6 +298,7 @@ async fn start_parts(config: RaftConfig, links: Links) -> Result<RaftNode, RaftS
     let elector = Elector::new(raft.clone(), log.clone(), links.clone(), leadership, contacts.clone(), config.timing);
     let elector = Arc::new(elector);
     let server = RpcServer {
+        links: links.clone(),
         raft: raft.clone(),
         log,
         elector: elector.clone(),

@@ -4,6 +4,7 @@
 //! A connection carries one request after the other. Each purpose has its own connection, so that
 //! heartbeats and votes do not wait behind a megabyte of log.
 
+use std::cmp::Ordering;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,13 +16,14 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::timeout;
 
 use super::election::{Elector, PeerProcess};
-use super::leadership::{Contacts, DISK_TIMEOUT, Timing};
+use super::leadership::{Contacts, DISK_TIMEOUT, ElectedLeader, Timing};
 use super::log::store::LogStore;
 use super::message::{LeaderReport, RaftRequest, RaftResponse, SmallRequest, decode_request, encode_response};
 use super::snapshot::{Snapshot, SnapshotDraft, SnapshotStore, on_disk};
 use super::state_machine::Raft;
 use super::types::{LogEntry, LogId, RaftMembership, STEP_LEN_MAX, SnapshotMeta, TypeConfig, Vote};
 use crate::net::link::Link;
+use crate::net::links::Links;
 use crate::panics::contained;
 
 /// How long a heartbeat waits for openraft, which answers when all entries are on disk.
@@ -33,6 +35,7 @@ pub struct RpcServer {
     pub raft: Raft,
     pub log: LogStore,
     pub elector: Arc<Elector>,
+    pub links: Links,
     pub contacts: Arc<Contacts>,
     pub timing: Timing,
     /// Receives the leader's snapshots.
@@ -68,7 +71,11 @@ impl RpcServer {
                 Ok(request) => request,
                 Err(e) => return tracing::warn!(peer = link.peer, "{e}"),
             };
-            let response = match check_request(&request, link.peer, self.progress()) {
+            let own = self.progress();
+            let response = match check_request(&request, link.peer, own) {
+                Ok(()) if self.lacks_committed(&request, own) => {
+                    return self.links.refuse(link.peer, &lost_writes(link.peer, self.links.identity().node));
+                }
                 Ok(()) => self.answer(request, &mut incoming).await,
                 Err(why) => {
                     tracing::warn!(peer = link.peer, "a Raft message is refused: {why}");
@@ -86,6 +93,20 @@ impl RpcServer {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
         LogProgress { term: metrics.current_term, committed: metrics.local_committed }
+    }
+
+    /// Returns whether a leader's log lacks an entry that this node knows to be committed
+    /// (protocol T9). openraft would take the two logs for equal.
+    fn lacks_committed(&self, request: &RaftRequest, own: LogProgress) -> bool {
+        let (RaftRequest::Append(append) | RaftRequest::Heartbeat(append, _), Some(committed)) = (request, own.committed) else { return false };
+        let entries = append.entries.iter().map(|entry| entry.log_id);
+        let mut named = entries.chain(append.prev_log_id).chain(append.leader_commit);
+        // A deposed leader may lack anything. A later leader is heard before its vote is on disk.
+        let is_deposed = || {
+            let is_later = |leader: ElectedLeader| leader.term > append.vote.leader_id().term;
+            self.contacts.leader().is_some_and(is_later) || self.later_vote(&append.vote).is_some()
+        };
+        named.any(|entry| contradicts(entry, committed)) && !is_deposed()
     }
 
     /// Returns none if there is nothing to answer yet.
@@ -194,6 +215,24 @@ impl RpcServer {
             Err(e) => RaftResponse::Refused(e.to_string()),
         })
     }
+}
+
+/// Returns whether no log can have both entries.
+fn contradicts(entry: LogId, committed: LogId) -> bool {
+    match entry.index().cmp(&committed.index()) {
+        Ordering::Less => term(entry) > term(committed),
+        Ordering::Equal => term(entry) != term(committed),
+        Ordering::Greater => term(entry) < term(committed),
+    }
+}
+
+/// Returns the line for the operators of a leader that lacks committed entries, and of this node.
+fn lost_writes(leader: NodeId, me: NodeId) -> String {
+    format!(
+        "node {leader} was elected without writes that node {me} has as acknowledged, so some node runs on an older \
+         copy of its data directory. To keep those writes, stop all nodes and use `quorate restore --from` with the \
+         directory of node {me}. To keep the writes since then instead, use `quorate cluster remove {me}`"
+    )
 }
 
 /// A snapshot of which pieces are still to come.
