@@ -21,6 +21,7 @@ tests:
       - {series: 'quorate_peer_refused{instance="a",peer="2"}', values: '0x40'}
       - {series: 'quorate_ap_conflicts{instance="a"}', values: '7x40'}
       - {series: 'quorate_certificate_expiry_timestamp_seconds{instance="a",file="tls-cert"}', values: '7776000x40'}
+      - {series: 'quorate_reload_failed{instance="a",file="tls-cert"}', values: '0x10 1 0x29'}
     promql_expr_test:
       - {expr: 'count(ALERTS) or vector(0)', eval_time: 15m, exp_samples: [{labels: '{}', value: 0}]}
 
@@ -46,6 +47,7 @@ tests:
       - {series: 'quorate_peer_refused{instance="refused",peer="2"}', values: '1x40'}
       - {series: 'quorate_ap_conflicts{instance="conflicts"}', values: '0x20 1x20'}
       - {series: 'quorate_certificate_expiry_timestamp_seconds{instance="old",file="tls-cert"}', values: '86400x40'}
+      - {series: 'quorate_reload_failed{instance="typo",file="credentials"}', values: '1x40'}
     promql_expr_test:
       - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
         eval_time: 15m
@@ -62,3 +64,4 @@ tests:
           - {labels: '{alertname="QuoratePeerRefused",instance="refused"}', value: 1}
           - {labels: '{alertname="QuorateConflicts",instance="conflicts"}', value: 1}
           - {labels: '{alertname="QuorateCertificateEnds",instance="old"}', value: 1}
+          - {labels: '{alertname="QuorateReloadFailed",instance="typo"}', value: 1}

@@ -93,3 +93,11 @@ groups:
         annotations:
           summary: "The certificate in --{{ $labels.file }} of {{ $labels.instance }} ends in {{ $value | humanizeDuration }}"
           description: Replace the file. The node reads it again by itself.
+
+      - alert: QuorateReloadFailed
+        expr: quorate_reload_failed == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} cannot use the file of --{{ $labels.file }} as it is now"
+          description: Its log says why. Until you repair the file, a token or certificate that you meant to replace may still count.

@@ -40,7 +40,7 @@ pub use crate::model::entry::{ConflictRecord, Contender, Entry, Holder, UnixMill
 pub use crate::model::event::{Change, ChangeSet, EndReason, Filter, Subject, WatchEvent, WatchMessage};
 pub use crate::model::ident::{
     ApToken, CredentialName, Group, ID_LEN_MAX, IDENT_LEN_MAX, IdentError, LeaseId, META_LEN_MAX, Member, Meta, Mode,
-    Name, NodeId, Owner, RecordId, Revision, Token, compact_json,
+    Name, NodeId, Owner, RecordId, Revision, Token, portable_json,
 };
 pub use crate::model::lease::{KEEP_ALIVE_LEN_MAX, KeepAliveReply, LeaseInfo, LeaseStatus, TTL_MS_MAX, TTL_MS_MIN};
 pub use crate::model::message::{InboxMessage, MESSAGE_LEN_MAX, Recipient};

@@ -104,6 +104,7 @@ fn cause(mode: Mode, problem: ReceivedProblem) -> Cause {
         | Code::Unauthorized
         | Code::Forbidden
         | Code::ForeignOrigin
+        | Code::UnknownHost
         | Code::NoSuchRoute
         | Code::MethodNotAllowed
         | Code::BodyLate

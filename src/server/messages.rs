@@ -62,12 +62,23 @@ pub struct InboxQueue {
 struct Waiting {
     deliveries: VecDeque<Delivery>,
     bytes: usize,
+    /// The recipients whose messages the reader may have. None: all.
+    filter: Option<RecipientFilter>,
 }
+
+type RecipientFilter = Box<dyn Fn(&Recipient) -> bool + Send>;
 
 impl InboxReader {
     pub fn new() -> (Self, Arc<InboxQueue>) {
         let queue = Arc::<InboxQueue>::default();
         (Self { queue: queue.clone() }, queue)
+    }
+
+    /// Limits a new inbox to some recipients. Other messages take no room, leave no gap, and their
+    /// senders do not count this inbox.
+    pub fn only(self, filter: impl Fn(&Recipient) -> bool + Send + 'static) -> Self {
+        *self.queue.waiting() = Waiting { filter: Some(Box::new(filter)), ..Waiting::default() };
+        self
     }
 
     /// Returns the next message. A cancelled call loses nothing.
@@ -82,9 +93,13 @@ impl InboxReader {
 }
 
 impl InboxQueue {
-    /// Adds a message. Returns false if there is no room, and the reader gets a gap instead.
+    /// Adds a message. Returns false if the reader may not have it, or if there is no room: then
+    /// the reader gets a gap instead.
     pub fn put(&self, message: &Arc<InboxMessage>) -> bool {
         let mut waiting = self.waiting();
+        if waiting.filter.as_ref().is_some_and(|filter| !filter(&message.to)) {
+            return false;
+        }
         let fits = waiting.deliveries.len() < INBOX_LEN_MAX && waiting.bytes + message.text.len() <= INBOX_BYTES_MAX;
         match waiting.deliveries.back_mut() {
             _ if fits => {

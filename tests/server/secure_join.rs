@@ -134,7 +134,7 @@ fn join_and_backup_use_credentials_and_tls_roots_like_every_other_command() {
     let (clear, locked) = (at.replace("https", "http"), secured.by("boss", &at, &["whereis", "x"]));
     assert_eq!(locked.status.code(), Some(0), "{}", stderr(&locked));
     let message = stderr(&secured.by("boss", &clear, &["whereis", "x", "--timeout-ms", "500"]));
-    assert!(message.contains("if the server speaks TLS, use https://"), "{message}");
+    assert!(message.contains("this server speaks TLS: use https://"), "{message}");
 
     let file = secured.file("backup");
     let done = secured.by("boss", &urls, &["backup", &file]);

@@ -122,14 +122,15 @@ async fn certificates_are_renewed_while_a_node_runs() {
     rustix::process::kill_process(pid, rustix::process::Signal::HUP).unwrap();
     until(async || node.log().contains("stays in force").then_some(())).await;
     assert_eq!(livez(node.port, &connector).await.unwrap().1, second);
-    // A client that trusts another authority fails, and so does plain HTTP.
+    // A client that trusts another authority fails, and plain HTTP gets an answer that says why.
     let distrustful = tls(&Authority::new().file(node.dir.path(), "other"), None);
     assert!(livez(node.port, &distrustful).await.is_err());
     let mut plain = TcpStream::connect(("127.0.0.1", node.port)).await.unwrap();
     plain.write_all(b"GET /livez HTTP/1.1\r\nHost: localhost\r\n\r\n").await.unwrap();
     let mut answer = Vec::new();
     let _ = timeout(SOON, plain.read_to_end(&mut answer)).await.unwrap();
-    assert!(!answer.starts_with(b"HTTP"), "{answer:?}");
+    let answer = String::from_utf8_lossy(&answer);
+    assert!(answer.starts_with("HTTP/1.1 400") && answer.contains("use https://"), "{answer}");
 }
 
 #[tokio::test]

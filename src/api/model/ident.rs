@@ -266,32 +266,70 @@ impl FromStr for Meta {
         if text == Self::EMPTY {
             return Ok(Self::empty());
         }
-        // Every reader must be able to parse the meta, so it is parsed as a whole here.
-        let _: serde_json::Map<String, serde_json::Value> = serde_json::from_str(text).map_err(|_| {
-            let why = match serde_json::from_str::<serde::de::IgnoredAny>(text) {
-                Ok(_) if text.trim_start().starts_with('{') => {
-                    "may have no number that is too large for a double, and 127 nested objects and arrays at most"
-                }
-                Ok(_) | Err(_) => "has to be a JSON object",
-            };
-            IdentError::Malformed { what, why }
-        })?;
-        Ok(Self::committed(&compact_json(text)))
+        if !text.trim_start().starts_with('{') || serde_json::from_str::<serde::de::IgnoredAny>(text).is_err() {
+            return Err(IdentError::Malformed { what, why: "has to be a JSON object" });
+        }
+        Ok(Self::committed(&portable_json(what, text)?))
     }
 }
 
-/// Removes white space between the parts of a JSON text. Numbers keep all digits, keys their order.
-pub fn compact_json(json: &str) -> String {
-    let (mut in_string, mut escaped) = (false, false);
-    let kept = json.chars().filter(|c| {
-        let keep = in_string || !c.is_ascii_whitespace();
-        if *c == '"' && !escaped {
-            in_string = !in_string;
+/// The most objects and arrays within each other. Answers add up to six levels, and common parsers
+/// stop at 64.
+const JSON_DEPTH_MAX: usize = 32;
+/// The most characters of a number, and of one with an exponent. Python refuses long integers, and
+/// jiffy computes long numbers with an exponent in a way that overflows.
+const NUMBER_LEN_MAX: usize = 100;
+const EXPONENT_NUMBER_LEN_MAX: usize = 30;
+
+/// Checks that common parsers can read a JSON text, since one bad entry would spoil every list and
+/// stream that has it. Returns the text without white space. Numbers keep all digits, keys their
+/// order.
+pub fn portable_json(what: &'static str, json: &str) -> Result<String, IdentError> {
+    let refuse = |why| Err(IdentError::Malformed { what, why });
+    let mut compact = String::with_capacity(json.len());
+    let (mut rest, mut depth) = (json.trim_ascii_start(), 0_usize);
+    while let Some(first) = rest.chars().next() {
+        let (token, after) = rest.split_at(token_len(first, rest));
+        match first {
+            '{' | '[' if depth == JSON_DEPTH_MAX => return refuse("may have 32 levels of objects and arrays at most"),
+            '{' | '[' => depth += 1,
+            '}' | ']' => depth = depth.saturating_sub(1),
+            '-' | '0'..='9' if !is_portable_number(token) => {
+                return refuse(
+                    "has a number that is too large for a double, or longer than 100 characters (30 with an \
+                     exponent): send it as a string",
+                );
+            }
+            _ => {}
         }
-        escaped = in_string && *c == '\\' && !escaped;
-        keep
-    });
-    kept.collect()
+        compact.push_str(token);
+        rest = after.trim_ascii_start();
+    }
+    match serde_json::from_str::<serde_json::Value>(json) {
+        Ok(_) => Ok(compact),
+        Err(_) => refuse("has something that JSON parsers refuse, such as half a surrogate pair (\\ud800)"),
+    }
+}
+
+/// Returns the length of the string, number or single character at the beginning of a JSON text.
+fn token_len(first: char, text: &str) -> usize {
+    let mut escaped = false;
+    let ends_string = |byte: u8| {
+        let ends = byte == b'"' && !escaped;
+        escaped = byte == b'\\' && !escaped;
+        ends
+    };
+    let len = match first {
+        '"' => text.bytes().skip(1).position(ends_string).map(|inner| inner + 2),
+        '-' | '0'..='9' => text.bytes().position(|byte| !byte.is_ascii_digit() && !b"+-.eE".contains(&byte)),
+        _ => Some(first.len_utf8()),
+    };
+    len.unwrap_or(text.len())
+}
+
+fn is_portable_number(number: &str) -> bool {
+    let len_max = if number.contains(['e', 'E']) { EXPONENT_NUMBER_LEN_MAX } else { NUMBER_LEN_MAX };
+    number.len() <= len_max && number.parse::<f64>().is_ok_and(f64::is_finite)
 }
 
 /// One of the two registries.
@@ -429,6 +467,13 @@ pub enum Revision {
 }
 
 impl Revision {
+    pub fn mode(&self) -> Mode {
+        match self {
+            Revision::Cp(_) => Mode::Cp,
+            Revision::Ap(_) => Mode::Ap,
+        }
+    }
+
     /// Parses a revision of this mode.
     pub fn parse(mode: Mode, text: &str) -> Result<Self, IdentError> {
         let what = "a revision";

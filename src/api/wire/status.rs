@@ -34,6 +34,7 @@ pub enum Code {
     Unauthorized,
     Forbidden,
     ForeignOrigin,
+    UnknownHost,
     NoSuchRoute,
     MethodNotAllowed,
     BodyLate,
@@ -163,6 +164,7 @@ pub static CODE_TABLE: &[CodeRow] = {
             None,
             "Web pages from that origin may not call this server.",
         ),
+        row(UnknownHost, "unknown_host", Rejection, 403, None, "This server does not answer to that host name."),
         row(NoSuchRoute, "no_such_route", Rejection, 404, None, "There is no such path."),
         row(MethodNotAllowed, "method_not_allowed", Rejection, 405, None, "The path does not support this method."),
         row(BodyLate, "body_late", Deferral, 408, None, "The request body did not arrive in time."),
@@ -279,6 +281,7 @@ pub(super) fn code_refusal(code: Code, current: Option<Entry>) -> Result<Option<
         | Code::Unauthorized
         | Code::Forbidden
         | Code::ForeignOrigin
+        | Code::UnknownHost
         | Code::NoSuchRoute
         | Code::MethodNotAllowed
         | Code::BodyLate

@@ -9,7 +9,7 @@ use axum::http::header::{
     ACCESS_CONTROL_ALLOW_HEADERS, ACCESS_CONTROL_ALLOW_METHODS, ACCESS_CONTROL_ALLOW_ORIGIN,
     ACCESS_CONTROL_EXPOSE_HEADERS, ACCESS_CONTROL_MAX_AGE, HOST, HeaderMap, HeaderValue, VARY,
 };
-use axum::http::{Response, StatusCode};
+use axum::http::{Response, StatusCode, Uri};
 use futures_util::FutureExt;
 use quorate_api::Code;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
@@ -206,21 +206,33 @@ pub(super) fn foreign_origin() -> Rejection {
 /// Refuses a Host that is no name of this server.
 ///
 /// The owner of a web page may point the page's own name at this machine (DNS rebinding). The
-/// browser then sends no `Origin`, and lets the page read the answers.
-pub(super) fn check_host(state: &HttpState, headers: &HeaderMap) -> Result<(), Rejection> {
-    let host = headers.get(HOST).and_then(|host| host.to_str().ok());
-    let Some(host) = host.map(without_port) else { return Ok(()) };
-    let same = |url: &str| split_url(url).is_some_and(|(_, known, _)| known.eq_ignore_ascii_case(host));
+/// browser then sends no `Origin`, and lets the page read the answers. Health and metrics have no
+/// entries in them, and probes ask for them under any name.
+pub(super) fn check_host(state: &HttpState, uri: &Uri, headers: &HeaderMap) -> Result<(), Rejection> {
+    let host = uri.host().or_else(|| headers.get(HOST)?.to_str().ok().map(without_port));
+    let Some(host) = host.map(|host| host.trim_end_matches('.')) else { return Ok(()) };
+    let is_in = |url: &str| split_url(url).is_some_and(|(_, known, _)| is_same_name(known, host));
     if is_local_name(host)
-        || state.allow_origins.iter().any(|known| same(known))
-        || state.service.node_urls().any(|(_, url)| same(&url))
+        || matches!(uri.path(), "/livez" | "/readyz" | "/metrics")
+        || state.allow_hosts.iter().any(|allowed| covers(allowed, host))
+        || state.service.node_urls().any(|(_, url)| is_in(&url))
     {
         return Ok(());
     }
-    let detail = format!(
-        "this server does not go by the name {host:?}: start it with --advertise-http, --allow-origin or --credentials"
-    );
-    Err(Rejection { code: Code::ForeignOrigin, detail: detail.into() })
+    let detail = format!("if {host} is a name of this server, start the server with --allow-host {host}");
+    Err(Rejection { code: Code::UnknownHost, detail: detail.into() })
+}
+
+/// Returns whether a value of `--allow-host` covers a host name.
+fn covers(allowed: &str, host: &str) -> bool {
+    match allowed.strip_prefix('.') {
+        Some(domain) => host.match_indices('.').any(|(dot, _)| is_same_name(domain, &host[dot + 1..])),
+        None => allowed == "*" || is_same_name(allowed, host),
+    }
+}
+
+fn is_same_name(known: &str, host: &str) -> bool {
+    known.trim_end_matches('.').eq_ignore_ascii_case(host)
 }
 
 /// Answers a browser that asks, before a request, whether it may send it.
@@ -247,7 +259,6 @@ pub(super) fn share_with(headers: &mut HeaderMap, origin: &HeaderValue) {
 /// Returns whether nobody else can have pointed a name at this machine: addresses, `localhost` and
 /// names of one word.
 fn is_local_name(host: &str) -> bool {
-    let host = host.trim_end_matches('.');
     !host.contains('.')
         || host.parse::<Ipv4Addr>().is_ok()
         || host.starts_with('[')

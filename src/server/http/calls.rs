@@ -9,7 +9,7 @@ use quorate_api::{Action, Query, Revision};
 
 use super::params::{self, GROUP, MIN_REVISION, NAME, Param, Params};
 use super::rejection::Rejection;
-use super::request::{HttpRequest, read_body, refuse_body};
+use super::request::HttpRequest;
 use super::route::HandlerResult;
 use crate::registry::QueryOptions;
 use crate::service::WriteOptions;
@@ -22,11 +22,11 @@ impl<'a> HttpRequest<'a> {
     ) -> Result<(WriteOptions, Params<'a>, Bytes), Rejection> {
         let mut params = self.params()?;
         let options = params.write_options()?;
-        let sent = match self.check_key() {
-            Err(forbidden) => return Err(refuse_body(body, forbidden).await),
+        self.check_key()?;
+        let sent = match self.head.method {
             // The body of a DELETE has no meaning.
-            Ok(()) if self.head.method == Method::DELETE => Bytes::new(),
-            Ok(()) => read_body(body, self.permit, options.deadline).await?,
+            Method::DELETE => Bytes::new(),
+            _ => self.read_body(body, options.deadline).await?,
         };
         Ok((options, params, sent))
     }

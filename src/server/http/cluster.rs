@@ -11,7 +11,7 @@ use utoipa::openapi::schema::ObjectBuilder;
 
 use super::params::{AFTER, Kind, LIMIT, Param, TIMEOUT};
 use super::rejection::Rejection;
-use super::request::{HttpRequest, parse_json, read_body};
+use super::request::{HttpRequest, parse_json};
 use super::response::{json, node_failure};
 use super::route::{HandlerResult, JSON, Route, reference, response};
 
@@ -111,7 +111,7 @@ async fn set_faults(request: &HttpRequest<'_>, body: &mut Body) -> HandlerResult
     faults_in_force(request)?;
     let deadline = request.deadline()?;
     request.caller.check_admin()?;
-    let faults = parse_json(&read_body(body, request.permit, deadline).await?)?;
+    let faults = parse_json(&request.read_body(body, deadline).await?)?;
     check_faults(&faults)?;
     put_in_force(request, &faults)
 }

@@ -12,7 +12,7 @@ use super::admission::{self, Permit, Resource};
 use super::params::Param;
 use super::rejection::Rejection;
 use super::request::HttpRequest;
-use super::response::{is_command, method_not_allowed, no_such_route};
+use super::response::{discard_body, is_command, method_not_allowed, no_such_route};
 use super::route::Handler;
 use super::{ApiContext, auth};
 use crate::service::Principal;
@@ -59,6 +59,7 @@ impl Endpoint {
             }
             Err(refused) => *refused,
         };
+        discard_body(&head, &mut body, &mut response).await;
         if let Some(origin) = origin.filter(|_| is_known) {
             admission::share_with(response.headers_mut(), origin);
         }

@@ -5,7 +5,7 @@ use axum::http::Method;
 use futures_util::stream::{self, Stream};
 use quorate_api::{
     Certainty, Code, GapBody, InboxMessage, InboxMessageBody, MESSAGE_LEN_MAX, MessageBody, Recipient, Refusal,
-    SentBody, compact_json, sse, write,
+    SentBody, portable_json, sse, write,
 };
 use serde_json::value::RawValue;
 
@@ -14,10 +14,9 @@ use super::openapi::InboxEventSchema;
 use super::params::{FORWARD, GROUP, IDENT, NAME, Param, TIMEOUT};
 use super::rejection::Rejection;
 use super::request::{HttpRequest, parse_json};
-use super::response::{event_stream, json};
+use super::response::json;
 use super::route::{FAILURES, HandlerResult, Route};
-use crate::messages::Delivery;
-use crate::service::VisibleInbox;
+use crate::messages::{Delivery, InboxReader};
 
 const OWNER: Param =
     Param::path("owner", IDENT, "The owner or member: 1 to 512 bytes without control characters, percent-encoded.");
@@ -70,7 +69,7 @@ async fn send_to(
     if message.get().len() > MESSAGE_LEN_MAX {
         return Err(Rejection::too_large("a message may have 64 KiB at most"));
     }
-    let text = compact_json(message.get()).into();
+    let text = portable_json("a message", message.get()).map_err(|why| Rejection::wrong_shape(why.to_string()))?.into();
     let result = request.service().send(request.caller, request.mode, to, text, options.deadline).await?;
     Ok(request.respond(result, false, |receivers, _| match receivers {
         Some(receivers) => json(200, write::bytes(32, &SentBody { receivers: *receivers })),
@@ -83,10 +82,10 @@ async fn inbox(request: &HttpRequest<'_>) -> HandlerResult {
     let owner = request.segment(&OWNER)?;
     let permit = request.context.streams.acquire(StreamKind::Inbox)?;
     let inbox = request.service().open_inbox(request.caller, request.mode, &owner)?;
-    Ok(event_stream(permit, events(inbox)))
+    Ok(request.event_stream(permit, events(inbox)))
 }
 
-fn events(inbox: VisibleInbox) -> impl Stream<Item = Vec<u8>> + Send {
+fn events(inbox: InboxReader) -> impl Stream<Item = Vec<u8>> + Send {
     stream::unfold(inbox, |mut inbox| async move {
         let event = match inbox.next().await {
             Delivery::Gap(lost) => sse::event("gap", None, &GapBody { lost }),

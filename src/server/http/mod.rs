@@ -1,6 +1,7 @@
 //! The HTTP API. To follow a request, read in this order:
 //!
 //! - [`mod@serve`]: connections and their timeouts, and answers while the node starts
+//! - [`socket`]: the timeouts of a connection's socket, and how it is closed
 //! - [`mod@router`]: the table of routes
 //! - [`dispatch`]: the way of a request through admission to its handler
 //! - [`admission`]: web pages that may call, and limits on requests, bytes and streams
@@ -34,6 +35,7 @@ mod response;
 mod route;
 mod router;
 mod serve;
+mod socket;
 mod watch;
 
 use std::net::SocketAddr;
@@ -68,6 +70,9 @@ pub struct HttpState {
     pub default_mode: Mode,
     /// Origins of web pages that may call this server, beside the nodes' own: `https://host:port`.
     pub allow_origins: Vec<String>,
+    /// Host names of this server, beside the nodes' own. `.example` stands for all names below it,
+    /// and `*` for any name.
+    pub allow_hosts: Vec<String>,
     /// Requests at once. More are refused with 429, except for health checks and the healing of
     /// faults.
     pub max_in_flight: usize,

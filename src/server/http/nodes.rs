@@ -2,6 +2,7 @@
 
 use std::borrow::Cow;
 use std::convert::Infallible;
+use std::sync::Arc;
 
 use axum::body::{Body, Bytes};
 use axum::http::header::{CONTENT_LENGTH, HeaderName, HeaderValue};
@@ -15,8 +16,8 @@ use utoipa::openapi::schema::{KnownFormat, SchemaFormat};
 
 use super::params::{Kind, Param, TIMEOUT};
 use super::rejection::Rejection;
-use super::request::{HttpRequest, parse_json, parse_optional_json, read_body};
-use super::response::{json, node_failure, typed};
+use super::request::{HttpRequest, parse_json, parse_optional_json};
+use super::response::{json, node_failure};
 use super::route::{HandlerResult, NODE_FAILURES, Route, response, text_header, text_schema};
 use crate::cluster::{Backup, ChangeRefusal, MembershipChange, MembershipOutcome};
 use crate::registry::CommandFailure;
@@ -130,7 +131,7 @@ async fn backup(request: &HttpRequest<'_>) -> HandlerResult {
     Ok(match request.service().backup(request.caller, request.deadline()?).await? {
         Ok(Backup { revision, len, mut pieces }) => {
             let pieces = stream::poll_fn(move |cx| pieces.poll_recv(cx)).map(Ok::<_, Infallible>);
-            let mut response = typed(200, BINARY, Body::from_stream(pieces));
+            let mut response = request.stream(BINARY, Body::from_stream(pieces), Arc::default());
             let headers = response.headers_mut();
             headers.insert(CONTENT_LENGTH, HeaderValue::from(len));
             headers.insert(HeaderName::from_static(header::REVISION), HeaderValue::from(revision));
@@ -150,7 +151,7 @@ async fn change(
     request.caller.check_admin()?;
     let sent = match request.head.method {
         Method::DELETE => Bytes::new(),
-        _ => read_body(body, request.permit, deadline).await?,
+        _ => request.read_body(body, deadline).await?,
     };
     let (reason, certainty) = match request.service().change_membership(request.caller, read(&sent)?, deadline).await? {
         Ok(Ok(outcome)) => return Ok(answer(outcome)),

@@ -30,8 +30,15 @@ pub const MEMBERSHIP: &str = "Membership";
 const BEARER: &str = "bearer";
 const MODE: Param = Param::path("mode", Kind::OneOf(&["cp", "ap"]), "Which of the two registries.");
 /// Problems of every route: those of admission.
-const ADMISSION: &[Code] =
-    &[Code::Malformed, Code::Unauthorized, Code::Forbidden, Code::ForeignOrigin, Code::Overloaded, Code::Internal];
+const ADMISSION: &[Code] = &[
+    Code::Malformed,
+    Code::Unauthorized,
+    Code::Forbidden,
+    Code::ForeignOrigin,
+    Code::UnknownHost,
+    Code::Overloaded,
+    Code::Internal,
+];
 
 /// Serves the description to anybody.
 pub async fn show(request: &HttpRequest<'_>) -> HandlerResult {

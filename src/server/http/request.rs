@@ -1,17 +1,17 @@
 //! A request as its handler sees it: path, parameters, headers and the body.
 
 use std::str::FromStr;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use axum::body::{Body, Bytes};
 use axum::http::request::Parts;
-use http_body_util::{BodyExt, Limited};
+use http_body_util::BodyExt;
 use hyper::body::Body as _;
 use quorate_api::path::unquote;
-use quorate_api::{IdentError, Mode};
+use quorate_api::{Code, IdentError, Mode};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
-use tokio::time::{timeout, timeout_at};
+use tokio::time::timeout_at;
 
 use super::ApiContext;
 use super::admission::{Permit, Resource};
@@ -20,11 +20,7 @@ use super::rejection::Rejection;
 use crate::service::{Principal, Service};
 
 /// The longest body, in bytes.
-const BODY_LEN_MAX: usize = 1 << 20;
-/// The part of a refused body that is read and dropped, and the time for it. If a connection is
-/// closed with unread bytes, its peer gets a reset instead of the answer (RFC 9112, 9.6).
-const DISCARD_LEN_MAX: usize = 4 << 20;
-const DISCARD_TIMEOUT: Duration = Duration::from_secs(1);
+pub(super) const BODY_LEN_MAX: usize = 1 << 20;
 
 /// An admitted request, with its caller and its share of this node's resources.
 pub(super) struct HttpRequest<'a> {
@@ -82,17 +78,21 @@ impl<'a> HttpRequest<'a> {
             (Some(_), Some(_)) => Err(Rejection::malformed(format!("{name} is given twice"))),
         }
     }
-}
 
-/// Reads the whole body. Its bytes count against the permit as they arrive, until the request ends.
-pub(super) async fn read_body(body: &mut Body, permit: &Permit, deadline: Instant) -> Result<Bytes, Rejection> {
-    if body.size_hint().lower() > BODY_LEN_MAX as u64 {
-        return Err(refuse_body(body, too_large()).await);
-    }
-    match timeout_at(deadline.into(), collect_body(body, permit)).await {
-        Ok(Ok(whole)) => Ok(whole),
-        Ok(Err(rejection)) => Err(refuse_body(body, rejection).await),
-        Err(_) => Err(Rejection::body_late()),
+    /// Reads the whole body. Its bytes count against the permit as they arrive, until the request
+    /// ends.
+    pub async fn read_body(&self, body: &mut Body, deadline: Instant) -> Result<Bytes, Rejection> {
+        if body.size_hint().lower() > BODY_LEN_MAX as u64 {
+            return Err(too_large());
+        }
+        let whole = timeout_at(deadline.into(), collect_body(body, self.permit)).await;
+        let whole = whole.map_err(|_| Rejection::body_late())??;
+        // A caller may hold its body back until its token is revoked.
+        if self.service().is_revoked(self.caller) {
+            let detail = "the token was revoked or changed before the body arrived; nothing was done";
+            return Err(Rejection { code: Code::BodyLate, detail: detail.into() });
+        }
+        Ok(whole)
     }
 }
 
@@ -116,26 +116,6 @@ async fn collect_body(body: &mut Body, permit: &Permit) -> Result<Bytes, Rejecti
 
 fn too_large() -> Rejection {
     Rejection::too_large("a body may have 1 MiB at most")
-}
-
-/// Discards the rest of a body, then returns the reason for which the request is refused.
-pub(super) async fn refuse_body(body: &mut Body, rejection: Rejection) -> Rejection {
-    discard_body(body).await;
-    rejection
-}
-
-/// Reads and drops a body, within limits of length and time.
-pub(super) async fn discard_body<B>(body: &mut B)
-where
-    B: hyper::body::Body + Unpin,
-    B::Error: Into<axum::BoxError>,
-{
-    if body.size_hint().lower() <= DISCARD_LEN_MAX as u64 {
-        let mut rest = Limited::new(body, DISCARD_LEN_MAX);
-        let discarding = timeout(DISCARD_TIMEOUT, async { while let Some(Ok(_)) = rest.frame().await {} });
-        // Boxed, or every request would carry the space for a future that few need.
-        let _ = Box::pin(discarding).await;
-    }
 }
 
 /// Parses a body that has to be a JSON object, whatever its Content-Type says.

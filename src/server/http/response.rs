@@ -2,33 +2,44 @@
 
 use std::convert::Infallible;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::{Body, Bytes};
 use axum::http::header::{
-    ALLOW, CACHE_CONTROL, CONNECTION, CONTENT_TYPE, ETAG, HeaderName, HeaderValue, LOCATION, RETRY_AFTER,
+    ALLOW, CACHE_CONTROL, CONNECTION, CONTENT_TYPE, ETAG, EXPECT, HeaderName, HeaderValue, LOCATION, RETRY_AFTER,
 };
 use axum::http::request::Parts;
 use axum::http::{Method, Response, StatusCode, Uri};
+use futures_util::FutureExt;
 use futures_util::stream::{self, Stream, StreamExt};
+use http_body_util::{BodyExt, Limited};
 use quorate_api::{
     Answer, Certainty, Code, Entry, FailureReason, Group, NodeId, Outcome, Problem, Provenance, REDIRECT_STATUS,
     Refusal, Reply, Revision, header, lease, outcome_status, write,
 };
+use tokio::sync::Notify;
 use tokio::time::timeout;
 
 use super::admission::StreamPermit;
 use super::rejection::Rejection;
-use super::request::HttpRequest;
+use super::request::{BODY_LEN_MAX, HttpRequest};
 use crate::registry::{CommandFailure, QueryFailure, WatchFailure};
+use crate::service::Revocation;
 
 const REVISION: HeaderName = HeaderName::from_static(header::REVISION);
 const PEERS: HeaderName = HeaderName::from_static(header::PEERS);
 const ACKS: HeaderName = HeaderName::from_static(header::ACKS);
 const STALENESS_MS: HeaderName = HeaderName::from_static(header::STALENESS_MS);
+/// Without this header, nginx holds events back until its buffer is full.
+const PROXY_BUFFERING: HeaderName = HeaderName::from_static("x-accel-buffering");
 
+/// The time for a body that nobody has read to arrive, so that its connection can be used again.
+const DISCARD_TIMEOUT: Duration = Duration::from_millis(100);
 /// The longest silence of a stream, so that both sides notice when the other one is gone.
 const HEARTBEAT: Duration = Duration::from_secs(5);
+/// The first pause between two comments that probe a reader. It doubles up to [`HEARTBEAT`].
+const PROBE_PAUSE: Duration = Duration::from_millis(5);
 /// The beginning of a stream: the time after which a browser reconnects, in milliseconds.
 const PREAMBLE: &[u8] = b"retry: 1000\n\n";
 /// A comment, which readers ignore.
@@ -45,7 +56,7 @@ impl Rejection {
         });
         if matches!(self.code, Code::BodyLate | Code::TooLarge) {
             // The rest of the body is not waited for.
-            response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+            close_after(&mut response);
         }
         response
     }
@@ -87,30 +98,88 @@ pub(super) fn typed(status: u16, content_type: &'static str, body: impl Into<Bod
     response
 }
 
-/// Returns a stream of server-sent events. It ends after the last event, or when the server stops.
-///
-/// The next event is made when the connection has room for it, so that nothing is kept for a slow
-/// reader.
-pub(super) fn event_stream(
-    permit: StreamPermit,
-    events: impl Stream<Item = Vec<u8>> + Send + 'static,
-) -> Response<Body> {
-    let state: (StreamPermit, Pin<Box<dyn Stream<Item = Vec<u8>> + Send>>) = (permit, Box::pin(events));
-    let chunks = stream::unfold(state, |(mut permit, mut events)| async move {
-        let chunk = tokio::select! {
-            biased;
-            () = permit.ended() => return None,
-            event = timeout(HEARTBEAT, events.next()) => match event {
-                Ok(event) => Bytes::from(event?),
-                Err(_) => Bytes::from_static(COMMENT),
-            },
-        };
-        Some((chunk, (permit, events)))
-    });
-    let chunks = stream::once(async { Bytes::from_static(PREAMBLE) }).chain(chunks);
-    let mut response = typed(200, "text/event-stream", Body::from_stream(chunks.map(Ok::<_, Infallible>)));
-    response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
-    response
+/// Lets the connection end after this answer.
+pub(super) fn close_after(response: &mut Response<Body>) {
+    response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+}
+
+/// Drops what is left of a request's body. If that takes long, the answer says that the connection
+/// ends: the next request could only come after the body.
+pub(super) async fn discard_body<B>(head: &Parts, body: &mut B, response: &mut Response<Body>)
+where
+    B: hyper::body::Body + Unpin,
+    B::Error: Into<axum::BoxError>,
+{
+    if body.is_end_stream() || response.headers().contains_key(CONNECTION) {
+        return;
+    }
+    let mut rest = Limited::new(body, BODY_LEN_MAX);
+    let discard = async {
+        while let Some(frame) = rest.frame().await {
+            frame.ok()?;
+        }
+        Some(())
+    };
+    let is_whole = match head.headers.contains_key(EXPECT) {
+        // To wait for the body would ask the caller to send it.
+        true => discard.now_or_never().flatten().is_some(),
+        // Boxed, or every request would carry the space for a future that few need.
+        false => matches!(Box::pin(timeout(DISCARD_TIMEOUT, discard)).await, Ok(Some(()))),
+    };
+    if !is_whole {
+        close_after(response);
+    }
+}
+
+/// The part of a stream that its connection watches over. It is an extension of the response.
+#[derive(Clone)]
+pub(super) struct StreamHandle {
+    pub revocation: Revocation,
+    /// Asks the stream to send something soon, as its reader has closed its side. Only a write
+    /// shows whether the reader has gone, or still reads.
+    pub probe: Arc<Notify>,
+}
+
+impl HttpRequest<'_> {
+    /// Returns an answer that is sent piece by piece. It is cut off if its token is revoked.
+    pub fn stream(&self, content_type: &'static str, body: Body, probe: Arc<Notify>) -> Response<Body> {
+        let mut response = typed(200, content_type, body);
+        response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
+        response.headers_mut().insert(PROXY_BUFFERING, HeaderValue::from_static("no"));
+        close_after(&mut response);
+        response.extensions_mut().insert(StreamHandle { revocation: self.service().revocation(self.caller), probe });
+        response
+    }
+
+    /// Returns a stream of server-sent events. It ends after the last event, or when the server
+    /// stops.
+    ///
+    /// The next event is made when the connection has room for it, so that nothing is kept for a
+    /// slow reader.
+    pub fn event_stream(
+        &self,
+        permit: StreamPermit,
+        events: impl Stream<Item = Vec<u8>> + Send + 'static,
+    ) -> Response<Body> {
+        let probe = Arc::new(Notify::new());
+        let events: Pin<Box<dyn Stream<Item = Vec<u8>> + Send>> = Box::pin(events);
+        let state = (permit, events, probe.clone(), HEARTBEAT);
+        let chunks = stream::unfold(state, |(mut permit, mut events, probe, silence)| async move {
+            let (comment, longer) = (Bytes::from_static(COMMENT), HEARTBEAT.min(silence * 2));
+            let (chunk, silence) = tokio::select! {
+                biased;
+                () = permit.ended() => return None,
+                event = timeout(silence, events.next()) => match event {
+                    Ok(event) => (Bytes::from(event?), silence),
+                    Err(_) => (comment, longer),
+                },
+                () = probe.notified() => (comment, PROBE_PAUSE),
+            };
+            Some((chunk, (permit, events, probe, silence)))
+        });
+        let chunks = stream::once(async { Bytes::from_static(PREAMBLE) }).chain(chunks);
+        self.stream("text/event-stream", Body::from_stream(chunks.map(Ok::<_, Infallible>)), probe)
+    }
 }
 
 pub(super) fn no_such_route(head: &Parts) -> Response<Body> {

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use axum::body::{Body, Bytes, HttpBody};
-use axum::http::{HeaderMap, HeaderValue, Method, Request, Response};
+use axum::http::{HeaderMap, HeaderValue, Method, Request, Response, Uri};
 use quorate_api::Mode;
 
 use super::dispatch::{Destination, Endpoint};
@@ -101,10 +101,10 @@ impl HttpApi {
 
     /// Refuses a Host that is no name of this server. With credentials every name will do: a
     /// foreign web page has none.
-    pub(super) fn check_host(&self, headers: &HeaderMap) -> Result<(), Rejection> {
+    pub(super) fn check_host(&self, uri: &Uri, headers: &HeaderMap) -> Result<(), Rejection> {
         match self.context.state.service.anybody() {
             None => Ok(()),
-            Some(_) => admission::check_host(&self.context.state, headers),
+            Some(_) => admission::check_host(&self.context.state, uri, headers),
         }
     }
 }

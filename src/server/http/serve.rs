@@ -1,35 +1,34 @@
 //! Connections: accepted until shutdown begins, then drained.
 
+use std::collections::VecDeque;
 use std::convert::Infallible;
-use std::future::Future;
-use std::io::{self, IoSlice};
-use std::pin::{Pin, pin};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
-use std::task::{Context, Poll};
+use std::future::{Future, pending};
+use std::io;
+use std::pin::pin;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use axum::body::Body;
 use axum::http::{Request, Response};
 use hyper::body::Incoming;
-use hyper::rt::{Sleep, Timer};
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use quorate_api::{Code, NodeId, ReadyBody, write};
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::watch;
-use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::sync::{SetOnce, watch};
+use tokio::task::{AbortHandle, JoinSet};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::rustls::ServerConfig;
 
 use super::admission::is_unlimited;
 use super::rejection::Rejection;
-use super::request::discard_body;
-use super::response::json;
+use super::response::{StreamHandle, close_after, discard_body, json};
 use super::router::HttpApi;
+use super::socket::{IdleTimer, Socket, WriteTimeout};
 use crate::metrics::Meter;
 use crate::panics::contained;
 
@@ -41,12 +40,12 @@ const HEAD_LEN_MAX: usize = 32 * 1024;
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 /// The pause after the process has run out of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
-/// Connections beyond the limit, for health checks alone: a busy node must not look dead.
-const SPARE_CONNECTIONS: usize = 256;
+const SPARE_CONNECTIONS_DEFAULT: usize = 256;
 const SPARE_TIMEOUT: Duration = Duration::from_secs(1);
-/// The bytes that a slow caller has to read within the timeout, or else the whole answer. If any
-/// progress would do, a byte now and then would hold a long answer in memory.
-const PORTION_LEN: usize = 64 * 1024;
+/// The time that a spare connection has for certain, however many others wait.
+const SPARE_TIME_MIN: Duration = Duration::from_millis(100);
+/// The answer to a caller that begins with HTTP/2. hyper has none.
+const NO_HTTP_2: &[u8] = b"HTTP/1.1 505 HTTP Version Not Supported\r\nconnection: close\r\ncontent-length: 0\r\n\r\n";
 
 /// Limits and timeouts of connections.
 #[derive(Clone)]
@@ -55,6 +54,9 @@ pub struct ServeOptions {
     pub tls: Option<Arc<ArcSwap<ServerConfig>>>,
     /// Connections at once. On more, all requests but health checks are answered with 429.
     pub max_connections: usize,
+    /// Connections beyond the limit, for health checks and for the 429: a busy node must not look
+    /// dead. At least one.
+    pub spare_connections: usize,
     pub handshake_timeout: Duration,
     /// The time for the whole head of a request, and between requests.
     pub head_timeout: Duration,
@@ -68,6 +70,7 @@ impl Default for ServeOptions {
         Self {
             tls: None,
             max_connections: MAX_CONNECTIONS_DEFAULT,
+            spare_connections: SPARE_CONNECTIONS_DEFAULT,
             handshake_timeout: Duration::from_secs(10),
             head_timeout: Duration::from_secs(30),
             answer_timeout: Duration::from_secs(30),
@@ -98,28 +101,35 @@ pub async fn serve_with(
     let options = Arc::new(options);
     let (stop, stopping) = watch::channel(false);
     let (mut connections, mut spare) = (JoinSet::new(), JoinSet::new());
+    // The spare connections, oldest first, each with the time from which it may be closed.
+    let mut spare_queue = VecDeque::<(Instant, AbortHandle)>::new();
     options.meter.connections_max.set(options.max_connections as i64);
     loop {
         options.meter.connections.set((connections.len() + spare.len()) as i64);
+        let has_room = connections.len() < options.max_connections;
+        let is_full = !has_room && spare.len() >= options.spare_connections;
+        let oldest = spare_queue.front().map(|(until, _)| *until);
         tokio::select! {
             biased;
             () = &mut shutdown => break,
             Some(_) = connections.join_next(), if !connections.is_empty() => {}
-            Some(_) = spare.join_next(), if !spare.is_empty() => {}
-            accepted = listener.accept() => match accepted {
-                Ok((stream, _)) if connections.len() < options.max_connections => {
-                    let kind = ConnectionKind { spare: false, without_tls: options.tls.is_none() };
-                    let connection = serve_stream(stream, kind, api.clone(), options.clone(), stopping.clone());
+            Some(_) = spare.join_next(), if !spare.is_empty() => spare_queue.retain(|(_, task)| !task.is_finished()),
+            // New callers wait in the listener's queue meanwhile. Idle ones must not keep them out.
+            () = async { sleep_until(oldest.unwrap_or_else(Instant::now)).await }, if is_full => {
+                if let Some((_, task)) = spare_queue.pop_front() {
+                    task.abort();
+                }
+                spare.join_next().await;
+            }
+            accepted = listener.accept(), if !is_full => match accepted {
+                Ok((stream, _)) if has_room => {
+                    let connection = serve_stream(stream, false, api.clone(), options.clone(), stopping.clone());
                     connections.spawn(contained(connection));
                 }
-                Ok((stream, _)) if spare.len() < SPARE_CONNECTIONS => {
+                Ok((stream, _)) => {
                     options.meter.connections_refused.inc();
-                    let kind = ConnectionKind { spare: true, without_tls: options.tls.is_none() };
-                    let connection = serve_stream(stream, kind, api.clone(), spare_options.clone(), stopping.clone());
-                    spare.spawn(contained(connection));
-                }
-                Ok(_) => {
-                    options.meter.connections_refused.inc();
+                    let connection = serve_stream(stream, true, api.clone(), spare_options.clone(), stopping.clone());
+                    spare_queue.push_back((Instant::now() + SPARE_TIME_MIN, spare.spawn(contained(connection))));
                 }
                 Err(error) if ends_one_connection(&error) => {}
                 Err(error) => {
@@ -143,61 +153,132 @@ pub async fn serve_with(
 /// The properties of a connection that decide which requests it may carry.
 #[derive(Clone, Copy, Debug)]
 struct ConnectionKind {
-    /// One of [`SPARE_CONNECTIONS`].
+    /// One of [`ServeOptions::spare_connections`].
     spare: bool,
-    /// No certificate proves the server's name to a browser.
-    without_tls: bool,
+    encryption: Encryption,
 }
 
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Encryption {
+    Tls,
+    /// No certificate proves the server's name to a browser.
+    Plain,
+    /// The server requires TLS, and the caller has begun without.
+    Missing,
+}
+
+/// Serves one connection, and closes it.
 async fn serve_stream(
     stream: TcpStream,
-    kind: ConnectionKind,
+    spare: bool,
     api: ApiSlot,
     options: Arc<ServeOptions>,
     mut stopping: watch::Receiver<bool>,
 ) {
-    // Answers are written whole: waiting to fill a segment would only delay them.
-    let _ = stream.set_nodelay(true);
-    let stream = WriteTimeout::new(stream, options.answer_timeout);
-    let Some(tls) = &options.tls else { return serve_http(stream, kind, api, &options, stopping).await };
-    let acceptor = TlsAcceptor::from(tls.load_full());
-    let handshake = timeout(options.handshake_timeout, acceptor.accept(stream));
-    let done = tokio::select! {
-        done = handshake => done,
-        _ = stopping.wait_for(|stop| *stop) => return,
+    let socket = Socket::new(stream);
+    // A stream is the last answer on its connection.
+    let last_answer = SetOnce::new();
+    let connection = HttpConnection { spare, api: &api, options: &options, last_answer: &last_answer };
+    let is_cut_off = tokio::select! {
+        biased;
+        () = until_cut_off(&socket, &last_answer) => true,
+        () = connection.serve(&socket, stopping.clone()) => false,
     };
-    // A failed handshake is the caller's fault, and a TLS alert has said why.
-    if let Ok(Ok(stream)) = done {
-        serve_http(stream, kind, api, &options, stopping).await;
+    if is_cut_off {
+        return socket.reset();
+    }
+    tokio::select! {
+        biased;
+        _ = timeout(options.head_timeout, socket.linger()) => {}
+        _ = stopping.wait_for(|stop| *stop) => {}
     }
 }
 
-/// Answers requests until one side closes the connection.
-async fn serve_http<S>(
-    stream: S,
-    kind: ConnectionKind,
-    api: ApiSlot,
-    options: &ServeOptions,
-    mut stopping: watch::Receiver<bool>,
-) where
-    S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
-{
-    let api = &api;
-    let service = service_fn(|request| async move { Ok::<_, Infallible>(api.answer(request, kind).await) });
-    let mut server = http1::Builder::new();
-    server
-        .timer(IdleTimer::new(options.head_timeout))
-        .header_read_timeout(options.head_timeout)
-        .max_buf_size(HEAD_LEN_MAX);
-    server.keep_alive(!kind.spare);
-    let mut connection = pin!(server.serve_connection(TokioIo::new(stream), service));
-    // An error here is the caller's fault: it hung up, or did not speak HTTP.
+/// Returns when the connection carries a stream whose token is revoked, or whose reader is gone.
+///
+/// The stream cannot see to that itself: hyper does not poll it while its reader is slow.
+async fn until_cut_off(socket: &Socket, last_answer: &SetOnce<StreamHandle>) {
+    let stream = last_answer.wait().await;
+    let broken = async {
+        while socket.discard().await? {}
+        stream.probe.notify_one();
+        pending::<io::Result<()>>().await
+    };
     tokio::select! {
-        _ = &mut connection => return,
-        _ = stopping.wait_for(|stop| *stop) => {}
+        () = stream.revocation.wait() => {}
+        _ = broken => {}
     }
-    connection.as_mut().graceful_shutdown();
-    let _ = connection.await;
+}
+
+/// The parts that answer the requests of one connection.
+struct HttpConnection<'a> {
+    spare: bool,
+    api: &'a ApiSlot,
+    options: &'a ServeOptions,
+    last_answer: &'a SetOnce<StreamHandle>,
+}
+
+impl HttpConnection<'_> {
+    /// Makes the TLS handshake if there is one, and answers requests.
+    async fn serve(&self, socket: &Socket, mut stopping: watch::Receiver<bool>) {
+        let plain = || WriteTimeout::new(socket, self.options.answer_timeout);
+        let Some(tls) = &self.options.tls else { return self.serve_http(plain(), Encryption::Plain, stopping).await };
+        let handshake = async {
+            match socket.speaks_tls().await? {
+                true => TlsAcceptor::from(tls.load_full()).accept(plain()).await.map(Some),
+                false => Ok(None),
+            }
+        };
+        let done = tokio::select! {
+            done = timeout(self.options.handshake_timeout, handshake) => done,
+            _ = stopping.wait_for(|stop| *stop) => return,
+        };
+        match done {
+            Ok(Ok(Some(stream))) => self.serve_http(stream, Encryption::Tls, stopping).await,
+            Ok(Ok(None)) => self.serve_http(plain(), Encryption::Missing, stopping).await,
+            // A failed handshake is the caller's fault, and a TLS alert has said why.
+            Ok(Err(_)) | Err(_) => {}
+        }
+    }
+
+    /// Answers requests until one side closes the connection.
+    async fn serve_http<S>(&self, mut stream: S, encryption: Encryption, mut stopping: watch::Receiver<bool>)
+    where
+        S: AsyncRead + AsyncWrite + Send + Unpin,
+    {
+        let (api, last_answer, kind) = (self.api, self.last_answer, ConnectionKind { spare: self.spare, encryption });
+        let service = service_fn(|request| async move {
+            let mut response = api.answer(request, kind).await;
+            if let Some(stream) = response.extensions_mut().remove::<StreamHandle>() {
+                let _ = last_answer.set(stream);
+            }
+            Ok::<_, Infallible>(response)
+        });
+        let mut server = http1::Builder::new();
+        server
+            .timer(IdleTimer::new(self.options.head_timeout))
+            .header_read_timeout(self.options.head_timeout)
+            .max_buf_size(HEAD_LEN_MAX)
+            // Tools like `nc` close their side after the request, and then read the answer.
+            .half_close(true)
+            .keep_alive(!self.spare && encryption != Encryption::Missing);
+        let served = {
+            let mut connection = pin!(server.serve_connection(TokioIo::new(&mut stream), service));
+            let stopped = async { drop(stopping.wait_for(|stop| *stop).await) };
+            tokio::select! {
+                biased;
+                served = &mut connection => served,
+                () = stopped => {
+                    connection.as_mut().graceful_shutdown();
+                    connection.await
+                }
+            }
+        };
+        // Any other error is the caller's fault too: it hung up, or hyper has answered 400.
+        if served.is_err_and(|error| error.is_parse_version_h2()) && stream.write_all(NO_HTTP_2).await.is_ok() {
+            let _ = stream.shutdown().await;
+        }
+    }
 }
 
 fn ends_one_connection(error: &io::Error) -> bool {
@@ -228,28 +309,45 @@ impl ApiSlot {
     }
 
     async fn answer(&self, request: Request<Incoming>, kind: ConnectionKind) -> Response<Body> {
+        let mut response = match self.api_for(&request, kind) {
+            Ok(api) => api.answer(request).await,
+            Err(mut response) => {
+                let (head, mut body) = request.into_parts();
+                discard_body(&head, &mut body, &mut response).await;
+                *response
+            }
+        };
+        // A pooled connection to a stopping node would break in the middle of a later call.
+        if !self.waiting.borrow().is_empty() {
+            close_after(&mut response);
+        }
+        response
+    }
+
+    /// Returns the API, or else the answer to a request that does not get there.
+    fn api_for(&self, request: &Request<Incoming>, kind: ConnectionKind) -> Result<&HttpApi, Box<Response<Body>>> {
+        let refuse = |rejection: Rejection| Box::new(rejection.respond(request.method()));
+        if kind.encryption == Encryption::Missing {
+            return Err(refuse(Rejection::malformed("this server speaks TLS: use https://")));
+        }
         if kind.spare && !is_unlimited(request.uri().path()) {
-            let (parts, mut body) = request.into_parts();
-            discard_body(&mut body).await;
             let detail = "this node holds as many connections as it may; nothing was begun";
-            return Rejection::overloaded(detail).respond(&parts.method);
+            return Err(refuse(Rejection::overloaded(detail)));
         }
         if let Some(api) = self.api.get() {
-            if kind.without_tls
-                && let Err(rejection) = api.check_host(request.headers())
-            {
-                return rejection.respond(request.method());
+            if kind.encryption == Encryption::Plain {
+                api.check_host(request.uri(), request.headers()).map_err(refuse)?;
             }
             // Load balancers leave a stopping node while it still answers calls.
             if request.uri().path() == "/readyz" && !self.waiting.borrow().is_empty() {
-                return self.not_serving(&request);
+                return Err(Box::new(self.not_serving(request)));
             }
-            return api.answer(request).await;
+            return Ok(api);
         }
         if request.uri().path() == "/livez" {
-            return json(200, write::bytes(32, &ReadyBody { node: self.node, ready: true }));
+            return Err(Box::new(json(200, write::bytes(32, &ReadyBody { node: self.node, ready: true }))));
         }
-        self.not_serving(&request)
+        Err(Box::new(self.not_serving(request)))
     }
 
     fn not_serving(&self, request: &Request<Incoming>) -> Response<Body> {
@@ -269,157 +367,5 @@ impl From<HttpApi> for ApiSlot {
         let slot = Self::new(0, watch::Sender::default().subscribe());
         slot.set(api);
         slot
-    }
-}
-
-type SharedSleep = Arc<Mutex<Pin<Box<tokio::time::Sleep>>>>;
-
-/// A timer for hyper that a connection uses again for each request.
-///
-/// hyper starts and drops a timer with every request. To postpone a running one costs next to
-/// nothing.
-struct IdleTimer(SharedSleep);
-
-struct IdleSleep(SharedSleep);
-
-impl IdleTimer {
-    fn new(timeout: Duration) -> Self {
-        Self(Arc::new(Mutex::new(Box::pin(sleep(timeout)))))
-    }
-}
-
-impl Timer for IdleTimer {
-    fn sleep(&self, duration: Duration) -> Pin<Box<dyn Sleep>> {
-        self.sleep_until(std::time::Instant::now() + duration)
-    }
-
-    fn sleep_until(&self, deadline: std::time::Instant) -> Pin<Box<dyn Sleep>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).as_mut().reset(deadline.into());
-        Box::pin(IdleSleep(self.0.clone()))
-    }
-}
-
-impl Future for IdleSleep {
-    type Output = ();
-
-    fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).as_mut().poll(cx)
-    }
-}
-
-impl Sleep for IdleSleep {}
-
-/// A stream whose writes fail with `TimedOut` when the other side reads too slowly. No library asks
-/// for a minimum of bytes.
-struct WriteTimeout<S> {
-    stream: S,
-    timeout: Duration,
-    /// Present while the other side does not keep up.
-    waiting: Option<SlowWrite>,
-}
-
-struct SlowWrite {
-    deadline: Pin<Box<tokio::time::Sleep>>,
-    written: usize,
-}
-
-impl<S> WriteTimeout<S> {
-    fn new(stream: S, timeout: Duration) -> Self {
-        Self { stream, timeout, waiting: None }
-    }
-
-    /// Passes on the result of a write, unless the time for its portion is up.
-    fn check(&mut self, result: Poll<io::Result<usize>>, cx: &mut Context<'_>) -> Poll<io::Result<usize>> {
-        match (&result, &mut self.waiting) {
-            (Poll::Ready(_), None) | (Poll::Ready(Err(_)), Some(_)) => return result,
-            (Poll::Ready(Ok(written)), Some(waiting)) => {
-                waiting.written += written;
-                if waiting.written >= PORTION_LEN {
-                    waiting.written = 0;
-                    waiting.deadline.as_mut().reset(Instant::now() + self.timeout);
-                    return result;
-                }
-            }
-            (Poll::Pending, _) => {}
-        }
-        let timeout = self.timeout;
-        let waiting = self.waiting.get_or_insert_with(|| SlowWrite { deadline: Box::pin(sleep(timeout)), written: 0 });
-        match waiting.deadline.as_mut().poll(cx) {
-            Poll::Ready(()) => Poll::Ready(Err(io::ErrorKind::TimedOut.into())),
-            Poll::Pending => result,
-        }
-    }
-}
-
-impl<S: AsyncRead + Unpin> AsyncRead for WriteTimeout<S> {
-    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_read(cx, buffer)
-    }
-}
-
-impl<S: AsyncWrite + Unpin> AsyncWrite for WriteTimeout<S> {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        let result = Pin::new(&mut self.stream).poll_write(cx, bytes);
-        self.check(result, cx)
-    }
-
-    fn poll_write_vectored(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        slices: &[IoSlice<'_>],
-    ) -> Poll<io::Result<usize>> {
-        let result = Pin::new(&mut self.stream).poll_write_vectored(cx, slices);
-        self.check(result, cx)
-    }
-
-    fn is_write_vectored(&self) -> bool {
-        self.stream.is_write_vectored()
-    }
-
-    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let result = Pin::new(&mut self.stream).poll_flush(cx);
-        // The kernel has everything: the other side has caught up.
-        if result.is_ready() {
-            self.waiting = None;
-        }
-        result
-    }
-
-    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_shutdown(cx)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use tokio::io::{AsyncReadExt, AsyncWriteExt, duplex};
-
-    /// Returns whether a long answer is written whole to a reader that pauses after so many bytes.
-    async fn is_written(portion: usize) -> bool {
-        let timeout = Duration::from_millis(1_500);
-        let (ours, mut theirs) = duplex(8 * 1024);
-        let mut ours = WriteTimeout::new(ours, timeout);
-        let reading = tokio::spawn(async move {
-            let mut buffer = vec![0; portion];
-            loop {
-                sleep(timeout / 10).await;
-                if portion > 0 && theirs.read_exact(&mut buffer).await.is_err() {
-                    return;
-                }
-            }
-        });
-        let began = Instant::now();
-        let written = ours.write_all(&[7; 4 * PORTION_LEN]).await;
-        // The timeout is for each portion: the whole answer takes longer.
-        assert!(began.elapsed() >= timeout);
-        reading.abort();
-        written.is_ok()
-    }
-
-    #[tokio::test]
-    async fn a_stopped_or_slow_reader_is_disconnected_and_a_fast_one_is_not() {
-        let written = tokio::join!(is_written(0), is_written(1), is_written(PORTION_LEN / 4));
-        assert_eq!(written, (false, false, true));
     }
 }

@@ -15,7 +15,6 @@ use super::openapi::WatchEventSchema;
 use super::params::{Kind, Param, Params, TIMEOUT};
 use super::rejection::Rejection;
 use super::request::HttpRequest;
-use super::response::event_stream;
 use super::route::{FAILURES, HandlerResult, Route};
 use crate::service::{Principal, VisibleWatch};
 
@@ -71,7 +70,7 @@ async fn watch(request: &HttpRequest<'_>) -> HandlerResult {
     let permit = request.context.streams.acquire(StreamKind::Watch)?;
     let (wants_state, changes) = (wanted.initial, request.context.changes[request.mode as usize].clone());
     Ok(match request.service().watch(request.caller, request.mode, wanted, deadline).await? {
-        Ok(messages) => event_stream(permit, events(messages, wants_state, changes)),
+        Ok(messages) => request.event_stream(permit, events(messages, wants_state, changes)),
         Err(failure) => request.watch_failure(&failure),
     })
 }

@@ -15,7 +15,7 @@ use rustix::time::{ClockId, clock_gettime};
 
 use super::histogram::Histogram;
 use super::requests::RequestCounts;
-use super::{ByMode, Meter};
+use super::{ByMode, Meter, descriptor_limit};
 
 pub use prometheus_client::encoding::prometheus_text::CONTENT_TYPE;
 
@@ -134,7 +134,11 @@ impl Scrape {
         page.gauge("quorate_http_requests_in_flight", "Requests that are being handled", load.requests)?;
         page.gauge("quorate_http_requests_in_flight_limit", "--max-in-flight", load.requests_max)?;
         page.gauge("quorate_http_connections", "Open connections of clients", meter.connections.get())?;
-        page.gauge("quorate_http_connections_limit", "--max-connections", meter.connections_max.get())?;
+        page.gauge(
+            "quorate_http_connections_limit",
+            "--max-connections, or what the limit of open files allows",
+            meter.connections_max.get(),
+        )?;
         let help = "Connections beyond the limit: they got 429, or an answer on the node's health";
         page.counter("quorate_http_connections_refused", help, meter.connections_refused.get())?;
         let streams = [("watch", load.watches), ("inbox", load.inboxes)].map(|(kind, open)| ([("kind", kind)], open));
@@ -148,6 +152,9 @@ impl Scrape {
             held,
         )?;
         page.gauge("quorate_http_body_bytes_limit", "--max-body-bytes, for requests and for answers", load.bytes_max)?;
+        let failed = meter.reload_failures.all().into_iter().map(|(file, failed)| ([("file", file)], failed));
+        let help = "1 while a file has changed and cannot be used; the label is the flag that names the file";
+        page.gauges("quorate_reload_failed", help, failed)?;
         let ends = meter.certificates.all().into_iter().map(|(file, ends_at)| ([("file", file)], ends_at));
         let help = "When the first certificate in a file ends; the label is the flag that names the file";
         page.gauges("quorate_certificate_expiry_timestamp_seconds", help, ends)
@@ -158,6 +165,13 @@ impl Scrape {
         page.timestamp(name, "When this process began", self.meter.started_at.get())?;
         let memory = resident_bytes().map(|bytes| (NONE, bytes));
         page.gauges("process_resident_memory_bytes", "Memory of this process", memory)?;
+        let open = fs::read_dir("/proc/self/fd").ok().map(|all| (NONE, all.count()));
+        page.gauges("process_open_fds", "Open files and sockets", open)?;
+        page.gauges(
+            "process_max_fds",
+            "The limit of open files and sockets",
+            descriptor_limit().map(|max| (NONE, max)),
+        )?;
         page.counters("process_cpu_seconds", "Processor time of this process", [(NONE, cpu_seconds())])
     }
 }

@@ -41,7 +41,10 @@ pub struct Meter {
     pub leader_changed_at: Gauge,
     pub snapshot_taken_at: Gauge,
     pub started_at: Gauge,
-    pub certificates: Certificates,
+    /// When the first certificate of a file expires, in seconds since 1970.
+    pub certificates: FileGauges,
+    /// 1 while a file has changed and cannot be used.
+    pub reload_failures: FileGauges,
 }
 
 /// A histogram for each mode.
@@ -57,19 +60,23 @@ impl ByMode {
     }
 }
 
-/// Expiry times of this node's certificates in seconds since 1970, by the flag of their file.
+/// A number for each of this node's files, by the flag that names the file.
 #[derive(Clone, Debug, Default)]
-pub struct Certificates(Arc<Mutex<BTreeMap<&'static str, u64>>>);
+pub struct FileGauges(Arc<Mutex<BTreeMap<&'static str, u64>>>);
 
-impl Certificates {
-    /// Sets the time when the first certificate of a file expires.
-    pub fn note(&self, flag: &'static str, ends_at: u64) {
-        self.0.lock().expect("no panic while held").insert(flag, ends_at);
+impl FileGauges {
+    pub fn note(&self, flag: &'static str, value: u64) {
+        self.0.lock().expect("no panic while held").insert(flag, value);
     }
 
     pub fn all(&self) -> BTreeMap<&'static str, u64> {
         self.0.lock().expect("no panic while held").clone()
     }
+}
+
+/// Returns how many files and sockets this process may have open, if there is a limit.
+pub fn descriptor_limit() -> Option<u64> {
+    rustix::process::getrlimit(rustix::process::Resource::Nofile).current
 }
 
 /// Returns the time in seconds since 1970.

@@ -10,7 +10,7 @@ use std::time::Duration;
 use clap::{Args, ValueEnum};
 use quorate_api::{Mode, NodeId};
 
-use super::flags::number;
+use super::flags::{host_pattern, number};
 use super::security::{Security, SecurityArgs};
 
 /// Long enough for a running cluster to find a lost node again, since its members dial every
@@ -77,6 +77,10 @@ pub struct ServeArgs {
     /// A web origin whose pages may call this node (repeat for more)
     #[arg(long, env = "QUORATE_ALLOW_ORIGIN", value_name = "ORIGIN", value_delimiter = ',')]
     pub allow_origin: Vec<String>,
+    /// A host name of this node, if it has neither TLS nor credentials (repeat for more).
+    /// .example.com stands for all names below it, and * for any name
+    #[arg(long, env = "QUORATE_ALLOW_HOST", value_name = "NAME", value_delimiter = ',', value_parser = host_pattern)]
+    pub allow_host: Vec<String>,
     #[command(flatten)]
     pub security: SecurityArgs,
     /// The form of the log on standard error; RUST_LOG says what is logged (warn, info, …)
@@ -270,6 +274,7 @@ pub struct Config {
     pub max_in_flight: usize,
     pub max_streams: usize,
     pub allowed_origins: Vec<String>,
+    pub allowed_hosts: Vec<String>,
     pub security: Security,
     pub faults_enabled: bool,
     /// The address at which `quorate dev` kills and starts this node.
@@ -348,6 +353,7 @@ impl TryFrom<ServeArgs> for Config {
             max_in_flight: args.max_in_flight as usize,
             max_streams: args.max_streams as usize,
             allowed_origins: args.allow_origin,
+            allowed_hosts: args.allow_host,
             security,
             faults_enabled: args.enable_faults,
             control: args.control,

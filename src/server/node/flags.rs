@@ -15,3 +15,14 @@ pub fn number<T: TryFrom<u64> + 'static>(
         })
     }
 }
+
+/// Parses a value of `--allow-host`. `*.example` means the same as `.example`.
+pub fn host_pattern(text: &str) -> Result<String, String> {
+    let text = text.trim();
+    let pattern = text.strip_prefix('*').filter(|rest| rest.starts_with('.')).unwrap_or(text);
+    let is_name = pattern.bytes().all(|b| b.is_ascii_alphanumeric() || b"-._".contains(&b));
+    match pattern == "*" || (is_name && !pattern.trim_matches('.').is_empty()) {
+        true => Ok(pattern.to_owned()),
+        false => Err("expected a name without scheme or port, such as registry.example.com or .example.com".to_owned()),
+    }
+}

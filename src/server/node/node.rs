@@ -86,8 +86,8 @@ impl RunningNode {
 
     async fn start_parts(config: Config) -> Result<Self, NodeError> {
         // The files are checked before anything is made on disk.
-        let mut reloader = FileReloader::default();
         let meter = Meter::default();
+        let mut reloader = FileReloader::new(&meter);
         meter.started_at.set(metrics::now());
         let (terms, credentials) = config.security.open_http(&mut reloader, &meter).map_err(NodeError::Security)?;
         let peer_security =
@@ -109,7 +109,8 @@ impl RunningNode {
 
         let advertised = advertised(&config, &identity, bound.at);
         let scheme = config.security.http_scheme();
-        let url = config.advertise_http.clone().unwrap_or_else(|| format!("{scheme}://{http}"));
+        let url =
+            config.advertise_http.clone().unwrap_or_else(|| format!("{scheme}://{}", reached_at(http, &advertised)));
         let info = NodeInfo { disk: identity.disk, http: url, peer: advertised.clone() };
         let me = NodeIdentity {
             cluster: identity.cluster.clone(),
@@ -198,6 +199,7 @@ impl RunningNode {
             node: config.id,
             default_mode: config.mode,
             allow_origins: config.allowed_origins.clone(),
+            allow_hosts: config.allowed_hosts.clone(),
             max_in_flight: config.max_in_flight,
             max_streams: config.max_streams,
             control: config.control,
@@ -287,10 +289,13 @@ impl RunningNode {
         }
     }
 
-    /// Answers `/readyz` with 503 from now on, and goes on serving for this time.
+    /// Answers `/readyz` with 503 from now on, transfers the leadership, and goes on serving for
+    /// this time. Each answer closes its connection.
     pub async fn drain(&self, time: Duration) {
         self.waiting.send_replace("this node is about to stop".to_owned());
-        sleep(time).await;
+        if !time.is_zero() {
+            tokio::join!(sleep(time), self.raft.registry.resign(Instant::now() + RESIGN_TIMEOUT));
+        }
     }
 
     /// Transfers the leadership, finishes the requests under way, and stops.
@@ -319,6 +324,15 @@ fn advertised(config: &Config, identity: &StoredIdentity, at: SocketAddr) -> Str
     let listed = config.members.get(&config.id).or(identity.members.get(&config.id));
     let address = config.advertise_peer.as_ref().or(listed.filter(|listed| leads_to(listed, at)));
     address.cloned().unwrap_or_else(|| at.to_string())
+}
+
+/// Returns the HOST:PORT at which clients reach a listener. One that listens on all addresses is
+/// reached at the host by which its peers know it.
+fn reached_at(http: SocketAddr, peer: &str) -> String {
+    match peer.rsplit_once(':') {
+        Some((host, _)) if http.ip().is_unspecified() => format!("{host}:{}", http.port()),
+        Some(_) | None => http.to_string(),
+    }
 }
 
 fn raft_config(config: &Config, members: &BTreeMap<NodeId, String>) -> RaftConfig {
@@ -369,4 +383,16 @@ fn listen_error(what: &'static str, flag: &str, at: SocketAddr, source: io::Erro
         _ => format!("choose another {flag}"),
     };
     NodeError::Listen { what, at, source, advice }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_listener_on_all_addresses_is_advertised_under_the_host_that_peers_know() {
+        assert_eq!(reached_at("0.0.0.0:7401".parse().unwrap(), "node-1:7501"), "node-1:7401");
+        assert_eq!(reached_at("[::]:7401".parse().unwrap(), "[fd00::1]:7501"), "[fd00::1]:7401");
+        assert_eq!(reached_at("10.0.0.1:7401".parse().unwrap(), "node-1:7501"), "10.0.0.1:7401");
+    }
 }

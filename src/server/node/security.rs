@@ -19,7 +19,7 @@ use tokio::time::{MissedTickBehavior, interval};
 
 use super::flags::number;
 use crate::http::{BODY_BYTES_MAX_DEFAULT, MAX_CONNECTIONS_DEFAULT, ServeOptions};
-use crate::metrics::{Certificates, Meter};
+use crate::metrics::{FileGauges, Meter, descriptor_limit};
 use crate::net::links::PeerSecurity;
 use crate::net::seal::{ClusterKeys, SealFlaws};
 use crate::net::tls::{self, PeerTls, TlsError};
@@ -27,6 +27,9 @@ use crate::service::{Credentials, CurrentCredentials};
 
 /// One credential gets half of this, which is enough for the longest page or batch.
 const BODY_BYTES_MIN: u64 = 8 << 20;
+/// The file descriptors that ordinary connections of clients leave free: half for spare
+/// connections, half for peers and files.
+const DESCRIPTORS_RESERVED: usize = 512;
 
 /// The flags of `quorate serve` for certificates, credentials and limits.
 #[derive(Args, Clone, Debug)]
@@ -58,7 +61,8 @@ pub struct SecurityArgs {
     /// the old one as a second line
     #[arg(long, env = "QUORATE_CLUSTER_KEY_FILE", value_name = "FILE")]
     pub cluster_key_file: Option<PathBuf>,
-    /// Client connections at once; more are answered 429 and closed
+    /// Client connections at once, or fewer if the limit of open files is low; more are answered
+    /// 429 and closed
     #[arg(long, env = "QUORATE_MAX_CONNECTIONS", value_name = "N", default_value_t = MAX_CONNECTIONS_DEFAULT as u32, value_parser = number::<u32>(1..=u64::MAX))]
     pub max_connections: u32,
     /// Bytes of request bodies under way at once, and of answers that are not sent yet; requests
@@ -178,7 +182,23 @@ impl Security {
                 "every user of this machine can pose as a node at {peer}, and so do what --credentials forbids: {advice}"
             ));
         }
+        if let (allowed, _) = self.connection_limits()
+            && allowed < self.max_connections
+        {
+            let needed = self.max_connections + DESCRIPTORS_RESERVED;
+            warnings.push(format!(
+                "the limit of open files leaves room for {allowed} client connections: raise it to {needed} \
+                 (ulimit -n, LimitNOFILE=), or pass --max-connections {allowed}"
+            ));
+        }
         warnings
+    }
+
+    /// Returns how many ordinary and spare connections fit into the limit of open files.
+    fn connection_limits(&self) -> (usize, usize) {
+        let limit = descriptor_limit().and_then(|limit| usize::try_from(limit).ok()).unwrap_or(usize::MAX);
+        let reserved = DESCRIPTORS_RESERVED.min(limit / 2);
+        (self.max_connections.min(limit - reserved), (reserved / 2).max(1))
     }
 
     /// Reads the files for connections between nodes.
@@ -191,12 +211,12 @@ impl Security {
         let Some(PeerSecurityFiles { cert, key, ca, cluster_key }) = self.peers.clone() else { return Ok(None) };
         let files = vec![cert.clone(), key.clone(), ca.clone()];
         let expiries = meter.certificates.clone();
-        let tls = reloader.add(files, move || {
+        let tls = reloader.add("peer-cert", files, move || {
             let read = PeerTls::read(&cert, &key, &ca, me)?;
             note_expiry(&expiries, [("peer-cert", Some(&cert)), ("peer-ca", Some(&ca))]);
             Ok::<_, TlsError>(read)
         });
-        let keys = reloader.add(vec![cluster_key.clone()], move || {
+        let keys = reloader.add("cluster-key-file", vec![cluster_key.clone()], move || {
             let text = std::fs::read_to_string(&cluster_key).map_err(|e| e.to_string());
             let keys = text.and_then(|text| ClusterKeys::parse(&text).map_err(|e| e.to_string()));
             keys.map_err(|why| format!("--cluster-key-file {}: {why}", cluster_key.display()))
@@ -211,8 +231,9 @@ impl Security {
         reloader: &mut FileReloader,
         meter: &Meter,
     ) -> Result<(ServeOptions, Option<CurrentCredentials>), String> {
+        let (max_connections, spare_connections) = self.connection_limits();
         let mut terms =
-            ServeOptions { max_connections: self.max_connections, meter: meter.clone(), ..ServeOptions::default() };
+            ServeOptions { max_connections, spare_connections, meter: meter.clone(), ..ServeOptions::default() };
         if let Some(HttpTlsFiles { cert, key, client_ca }) = self.http_tls.clone() {
             let files = [&cert, &key].into_iter().chain(&client_ca).cloned().collect();
             let expiries = meter.certificates.clone();
@@ -221,21 +242,27 @@ impl Security {
                 note_expiry(&expiries, [("tls-cert", Some(&cert)), ("tls-client-ca", client_ca.as_ref())]);
                 Ok::<_, TlsError>(read)
             };
-            terms.tls = Some(reloader.add(files, read).map_err(|e| format!("TLS for clients: {e}"))?);
+            terms.tls = Some(reloader.add("tls-cert", files, read).map_err(|e| format!("TLS for clients: {e}"))?);
         }
         let credentials = match self.credentials.clone() {
             None => None,
-            Some(file) => Some(reloader.add(vec![file.clone()], move || {
-                let named = |why: String| format!("--credentials {}: {why}", file.display());
-                let text = std::fs::read_to_string(&file).map_err(|e| named(e.to_string()))?;
-                Credentials::parse(&text).map_err(|e| named(e.to_string()))
-            })?),
+            Some(file) => {
+                let from = file.clone();
+                let text = move || std::fs::read(&from).map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
+                let (same_text, name) = (text.clone(), file.display().to_string());
+                let read = move || {
+                    let named = |why: String| format!("--credentials {name}: {why}");
+                    Credentials::parse(&text().map_err(|e| named(e.to_string()))?).map_err(|e| named(e.to_string()))
+                };
+                let salvage = move || Credentials::salvage(&same_text().ok()?);
+                Some(reloader.add_with_salvage("credentials", vec![file], read, salvage)?)
+            }
         };
         Ok((terms, credentials))
     }
 }
 
-fn note_expiry(certificates: &Certificates, files: [(&'static str, Option<&PathBuf>); 2]) {
+fn note_expiry(certificates: &FileGauges, files: [(&'static str, Option<&PathBuf>); 2]) {
     for (flag, file) in files {
         if let Some(expires_at) = file.and_then(|file| tls::expiry(file)) {
             certificates.note(flag, expires_at);
@@ -247,8 +274,9 @@ fn note_expiry(certificates: &Certificates, files: [(&'static str, Option<&PathB
 const CHECK_PERIOD: Duration = Duration::from_secs(1);
 
 /// Reads files again when they have changed.
-#[derive(Default)]
 pub(super) struct FileReloader {
+    /// 1 for files that cannot be used as they are now.
+    failures: FileGauges,
     items: Vec<Box<dyn FnMut(Trigger) + Send>>,
 }
 
@@ -264,45 +292,70 @@ enum Trigger {
 type Stamp = Option<(u64, u64, i64, i64)>;
 
 impl FileReloader {
-    /// Reads files, and reads them again whenever they have changed. If the new content is
-    /// unusable, a line is logged and the old content stays in force.
-    fn add<T, E>(
+    pub(super) fn new(meter: &Meter) -> Self {
+        Self { failures: meter.reload_failures.clone(), items: Vec::new() }
+    }
+
+    /// Reads the files of a flag, and reads them again whenever they have changed. If the new
+    /// content is unusable, a line is logged and the old content stays in force.
+    fn add<T: Send + Sync + 'static, E: Display>(
         &mut self,
+        flag: &'static str,
         files: Vec<PathBuf>,
         read: impl Fn() -> Result<T, E> + Send + 'static,
-    ) -> Result<Arc<ArcSwap<T>>, E>
-    where
-        T: Send + Sync + 'static,
-        E: Display,
-    {
+    ) -> Result<Arc<ArcSwap<T>>, E> {
+        self.add_with_salvage(flag, files, read, || None)
+    }
+
+    /// Like [`FileReloader::add`], but what `salvage` finds in unusable files replaces the old
+    /// content.
+    fn add_with_salvage<T: Send + Sync + 'static, E: Display>(
+        &mut self,
+        flag: &'static str,
+        files: Vec<PathBuf>,
+        read: impl Fn() -> Result<T, E> + Send + 'static,
+        salvage: impl Fn() -> Option<T> + Send + 'static,
+    ) -> Result<Arc<ArcSwap<T>>, E> {
         // The stamps come first, so that a change during the read is seen at the next check.
         let mut last_stamps = stamps(&files);
         let current = Arc::new(ArcSwap::from_pointee(read()?));
-        let reloaded = current.clone();
-        let mut last_error = None;
+        let (reloaded, failures) = (current.clone(), self.failures.clone());
+        failures.note(flag, 0);
+        let (mut last_error, mut is_salvaged) = (None, false);
         self.items.push(Box::new(move |trigger| {
             let stamps = stamps(&files);
+            let has_changed = stamps != last_stamps;
             // After an error each check reads again: a new certificate may come shortly before its
             // key.
-            if stamps == last_stamps && last_error.is_none() && trigger == Trigger::Timer {
+            if !has_changed && last_error.is_none() && trigger == Trigger::Timer {
                 return;
             }
             last_stamps = stamps;
+            is_salvaged &= !has_changed;
+            let names = files.iter().map(|file| file.display().to_string()).collect::<Vec<_>>().join(", ");
             match read() {
                 Ok(value) => {
                     reloaded.store(Arc::new(value));
                     last_error = None;
-                    let files = files.iter().map(|file| file.display().to_string()).collect::<Vec<_>>();
-                    tracing::info!("read again: {}", files.join(", "));
+                    tracing::info!("read again: {names}");
                 }
                 Err(e) => {
                     let why = e.to_string();
-                    if last_error.as_ref() != Some(&why) {
+                    // A file that has just changed may be half written.
+                    if !has_changed
+                        && !is_salvaged
+                        && let Some(value) = salvage()
+                    {
+                        reloaded.store(Arc::new(value));
+                        is_salvaged = true;
+                        tracing::error!("{why}; only the good lines of that file count from now on");
+                    } else if last_error.as_ref() != Some(&why) {
                         tracing::error!("{why}; what was read before stays in force");
-                        last_error = Some(why);
                     }
+                    last_error = Some(why);
                 }
             }
+            failures.note(flag, last_error.is_some().into());
         }));
         Ok(current)
     }
@@ -369,10 +422,10 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("number");
         std::fs::write(&file, "1").unwrap();
-        let mut reloader = FileReloader::default();
+        let mut reloader = FileReloader::new(&Meter::default());
         let from = file.clone();
         let number = reloader
-            .add(vec![file.clone()], move || {
+            .add("number", vec![file.clone()], move || {
                 let text = std::fs::read_to_string(&from).map_err(|e| e.to_string())?;
                 text.parse::<u64>().map_err(|e| e.to_string())
             })

@@ -10,8 +10,9 @@ use quorate_api::{
 use tokio::time::timeout_at;
 
 use super::principal::{Forbidden, Principal};
-use super::visibility::{self, VisibleInbox, VisibleWatch};
+use super::visibility::{self, VisibleWatch};
 use super::{Service, by_deadline};
+use crate::messages::InboxReader;
 use crate::registry::{CommandFailure, CommandOptions, KeepAlive, QueryFailure, QueryOptions, WatchFailure};
 
 /// A command without an answer may have been applied.
@@ -128,9 +129,10 @@ impl Service {
     }
 
     /// Opens an inbox of any owner. Owners have no permissions; names and groups do.
-    pub fn open_inbox(&self, caller: &Principal, mode: Mode, owner: &Owner) -> Result<VisibleInbox, Forbidden> {
+    pub fn open_inbox(&self, caller: &Principal, mode: Mode, owner: &Owner) -> Result<InboxReader, Forbidden> {
         caller.check_known()?;
-        Ok(VisibleInbox { inbox: self.backends.messages.open(mode, owner.as_str()), caller: caller.clone() })
+        let caller = caller.clone();
+        Ok(self.backends.messages.open(mode, owner.as_str()).only(move |to| caller.may_read(to.key())))
     }
 
     /// Returns whether a registry may have issued a revision. If not, nobody should wait for it.

@@ -5,17 +5,19 @@
 //! its token is being changed.
 
 use std::collections::BTreeMap;
+use std::future::pending;
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
 use data_encoding::{HEXLOWER, HEXLOWER_PERMISSIVE};
 use quorate_api::CredentialName;
-use ring::digest::{SHA256, SHA256_OUTPUT_LEN, digest};
+use ring::digest::{SHA256, digest};
 use ring::rand::{SecureRandom, SystemRandom};
 use serde::{Deserialize, Serialize};
 use subtle::{ConditionallySelectable, ConstantTimeEq};
+use tokio::sync::watch;
 
-use super::principal::{Principal, Rights};
+use super::principal::{Principal, Rights, TokenHash};
 
 /// The beginning of every token, by which scanners for leaked secrets find it.
 const TOKEN_PREFIX: &str = "quorate_";
@@ -25,11 +27,31 @@ const TOKEN_LEN: usize = 32;
 /// Credentials that may be replaced while a server runs.
 pub type CurrentCredentials = Arc<ArcSwap<Credentials>>;
 
-type TokenHash = [u8; SHA256_OUTPUT_LEN];
-
 /// All credentials that a server accepts, by the hashes of their tokens.
 pub struct Credentials {
     entries: Vec<(TokenHash, Principal)>,
+    /// Never sends. Its receivers wake up when these credentials are replaced, and so dropped.
+    replaced: watch::Sender<()>,
+}
+
+/// The end of a caller's rights, which a stream waits for.
+#[derive(Clone)]
+pub struct Revocation {
+    pub(super) credentials: Option<CurrentCredentials>,
+    pub(super) caller: Principal,
+}
+
+impl Revocation {
+    /// Waits until the caller's token is gone, or has other rights.
+    pub async fn wait(&self) {
+        let Some(credentials) = &self.credentials else { return pending().await };
+        let if_valid = |current: &Credentials| current.has(&self.caller).then(|| current.replaced.subscribe());
+        loop {
+            // The credentials must not be held while this waits, or they would never be dropped.
+            let Some(mut replaced) = if_valid(&credentials.load()) else { return };
+            let _ = replaced.changed().await;
+        }
+    }
 }
 
 /// The reason why a file of credentials is refused. It names the line but never quotes it: somebody
@@ -86,12 +108,26 @@ pub fn create_credential(rights: &Rights) -> NewCredential {
 impl Credentials {
     /// Parses the text of the server's file.
     pub fn parse(text: &str) -> Result<Self, CredentialsError> {
+        match Self::parse_lines(text) {
+            (_, Some(error)) => Err(error),
+            (credentials, None) if credentials.entries.is_empty() => Err(CredentialsError::Empty),
+            (credentials, None) => Ok(credentials),
+        }
+    }
+
+    /// Returns the good lines of a text that [`Credentials::parse`] refuses, so that a mistake in
+    /// one line does not keep a deleted token alive. None: it has only bad lines, and so is most
+    /// likely another file.
+    pub fn salvage(text: &str) -> Option<Self> {
+        let (credentials, error) = Self::parse_lines(text);
+        (error.is_none() || !credentials.entries.is_empty()).then_some(credentials)
+    }
+
+    /// Returns the good lines, and the error of the first bad one.
+    fn parse_lines(text: &str) -> (Self, Option<CredentialsError>) {
         let mut entries = Vec::<(TokenHash, Principal)>::new();
         let mut names = BTreeMap::<CredentialName, Principal>::new();
-        for (line, text) in text.lines().enumerate().map(|(at, text)| (at + 1, text.trim())) {
-            if text.is_empty() || text.starts_with('#') {
-                continue;
-            }
+        let mut add = |line: usize, text: &str| {
             let parsed = serde_json::from_str::<Line>(text).map_err(|_| CredentialsError::Malformed { line })?;
             let hash = HEXLOWER_PERMISSIVE.decode(parsed.sha256.as_bytes()).ok().and_then(|hash| hash.try_into().ok());
             let hash: TokenHash = hash.ok_or(CredentialsError::NoHash { line })?;
@@ -104,9 +140,21 @@ impl Credentials {
             if known.rights() != Some(&rights) {
                 return Err(CredentialsError::OtherRights { line, name: rights.name });
             }
-            entries.push((hash, known.clone()));
+            entries.push((hash, known.holding(hash)));
+            Ok(())
+        };
+        let mut first_error = None;
+        for (at, text) in text.lines().map(str::trim).enumerate() {
+            if !text.is_empty() && !text.starts_with('#') {
+                first_error = first_error.or(add(at + 1, text).err());
+            }
         }
-        if entries.is_empty() { Err(CredentialsError::Empty) } else { Ok(Self { entries }) }
+        (Self { entries, replaced: watch::Sender::new(()) }, first_error)
+    }
+
+    /// Returns whether a caller's token is here, with the same rights.
+    pub(super) fn has(&self, caller: &Principal) -> bool {
+        self.entries.iter().any(|(hash, known)| caller.token() == Some(hash) && caller.rights() == known.rights())
     }
 
     /// Returns the holder of a token.
@@ -145,6 +193,15 @@ mod tests {
         assert_eq!(credentials.find(other.token.as_bytes()).unwrap().name().unwrap().as_str(), "other");
         assert!(credentials.find(b"").is_none() && credentials.find(&team.token.as_bytes()[1..]).is_none());
         assert_ne!(create_credential(&rights("team", "")).token, create_credential(&rights("team", "")).token);
+    }
+
+    #[test]
+    fn the_good_lines_of_a_bad_file_count_unless_there_are_only_bad_ones() {
+        let team = create_credential(&rights("team", "team/"));
+        let salvaged = Credentials::salvage(&format!("oops\n{}\n", team.line)).unwrap();
+        assert!(salvaged.find(team.token.as_bytes()).is_some());
+        assert!(Credentials::salvage("# the last token is gone").unwrap().entries.is_empty());
+        assert!(Credentials::salvage("another file").is_none());
     }
 
     #[test]

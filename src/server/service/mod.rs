@@ -23,9 +23,9 @@ use quorate_api::Mode;
 use tokio::time::sleep_until;
 
 pub use self::calls::WriteOptions;
-pub use self::credentials::{Credentials, CurrentCredentials, create_credential};
+pub use self::credentials::{Credentials, CurrentCredentials, Revocation, create_credential};
 pub use self::principal::{Forbidden, Principal, Rights, Usage};
-pub use self::visibility::{VisibleInbox, VisibleWatch};
+pub use self::visibility::VisibleWatch;
 use crate::cluster::Cluster;
 use crate::messages::Messaging;
 use crate::metrics::Meter;
@@ -71,6 +71,16 @@ impl Service {
     /// Returns the holder of a token.
     pub fn authenticate(&self, token: &[u8]) -> Option<Principal> {
         self.credentials.as_ref()?.load().find(token).cloned()
+    }
+
+    /// Returns whether the caller's token has been revoked, or has other rights by now.
+    pub fn is_revoked(&self, caller: &Principal) -> bool {
+        self.credentials.as_ref().is_some_and(|credentials| !credentials.load().has(caller))
+    }
+
+    /// Returns the means to wait until [`Service::is_revoked`] is true.
+    pub fn revocation(&self, caller: &Principal) -> Revocation {
+        Revocation { credentials: self.credentials.clone(), caller: caller.clone() }
     }
 
     pub fn meter(&self) -> &Meter {

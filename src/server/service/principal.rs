@@ -31,12 +31,16 @@ enum Identity {
     Known(Arc<Account>),
 }
 
-/// A credential's rights, and the resources that all of its requests have taken.
+/// A token's rights, and the resources that all requests of its credential have taken.
 #[derive(Debug)]
 struct Account {
     rights: Rights,
-    usage: Usage,
+    usage: Arc<Usage>,
+    /// None for a caller that code within the process has named.
+    token: Option<TokenHash>,
 }
+
+pub(super) type TokenHash = [u8; 32];
 
 /// The amounts taken of each resource that a node limits.
 #[derive(Debug, Default)]
@@ -63,7 +67,17 @@ impl Principal {
 
     /// Returns the caller with these rights.
     pub fn with(rights: Rights) -> Self {
-        Self(Identity::Known(Arc::new(Account { rights, usage: Usage::default() })))
+        Self(Identity::Known(Arc::new(Account { rights, usage: Arc::default(), token: None })))
+    }
+
+    /// Returns the same caller as the holder of a token. The two share their usage.
+    pub(super) fn holding(&self, token: TokenHash) -> Self {
+        let Some(Account { rights, usage, .. }) = self.account() else { return self.clone() };
+        Self(Identity::Known(Arc::new(Account { rights: rights.clone(), usage: usage.clone(), token: Some(token) })))
+    }
+
+    pub(super) fn token(&self) -> Option<&TokenHash> {
+        self.account()?.token.as_ref()
     }
 
     pub fn is_admin(&self) -> bool {
@@ -72,7 +86,7 @@ impl Principal {
 
     /// Returns the resources that the caller's credential has taken, if it has one.
     pub fn usage(&self) -> Option<&Usage> {
-        self.account().map(|account| &account.usage)
+        self.account().map(|account| &*account.usage)
     }
 
     pub(super) fn rights(&self) -> Option<&Rights> {

@@ -1,11 +1,10 @@
-//! Leaves out of lists, watches and inboxes what a caller may not read.
+//! Leaves out of lists and watches what a caller may not read.
 
 use quorate_api::{
     Answer, ChangeSet, Entry, PAGE_BYTES_MAX, Page, Query, Refusal, Reply, Revision, Subject, WatchEvent, WatchMessage,
 };
 
 use super::principal::Principal;
-use crate::messages::{Delivery, InboxReader};
 use crate::registry::{QueryFailure, QueryOptions, Registry, WatchStream};
 
 /// A watch that has only what its caller may read.
@@ -33,24 +32,6 @@ impl VisibleWatch {
             match visible_event(message.event, &self.caller) {
                 Some(event) => return Some(WatchMessage { event, position: message.position }),
                 None => self.skipped = message.position,
-            }
-        }
-    }
-}
-
-/// An inbox that has only the messages to names and groups that its caller may read.
-pub struct VisibleInbox {
-    pub(super) inbox: InboxReader,
-    pub(super) caller: Principal,
-}
-
-impl VisibleInbox {
-    /// Returns the next message or gap. A cancelled call loses nothing.
-    pub async fn next(&mut self) -> Delivery {
-        loop {
-            match self.inbox.next().await {
-                Delivery::Message(message) if !self.caller.may_read(message.to.key()) => {}
-                delivery => return delivery,
             }
         }
     }

@@ -186,7 +186,8 @@ async fn get_as(addr: SocketAddr, host: &str, path: &str) -> u16 {
 #[tokio::test]
 async fn a_web_page_reads_nothing_through_dns_rebinding() {
     let mut known = reference();
-    known.allow_origins = vec!["https://console.example:8443".to_owned()];
+    known.allow_origins = vec!["https://evil.example".to_owned()];
+    known.allow_hosts = vec!["console.example".to_owned()];
     let server = Server::start_with(ServeOptions::default(), router(known)).await;
     let port = server.addr.port();
     for host in ["evil.example", "127.0.0.1.evil.example", "localhost.evil.example", "EVIL.example."] {

@@ -138,8 +138,10 @@ async fn requests_beyond_the_limit_are_refused_except_health_checks_and_heals() 
     );
     assert!(matches!(one, Err(CommandError::Unknown(_))), "{one:?}");
     assert!(matches!(two, Err(CommandError::Unknown(_))), "{two:?}");
-    // Their permits are free again.
-    assert_eq!(raw::send(server.addr, "GET", "/v1/cluster", &[], b"").await.status, 200);
+    // Their permits are free again by their deadlines. A caller that has hung up looks like one
+    // that has only closed its side, and still waits for its answer.
+    let is_free = async { while raw::send(server.addr, "GET", "/v1/cluster", &[], b"").await.status != 200 {} };
+    tokio::time::timeout(Duration::from_secs(5), is_free).await.unwrap();
 }
 
 #[tokio::test]

@@ -91,3 +91,33 @@ async fn an_inbox_counts_against_the_stream_limit() {
         }
     }
 }
+
+#[tokio::test]
+async fn metas_and_messages_that_would_break_a_reader_are_refused() {
+    let server = Server::start(reference()).await;
+    let nested = |levels: usize| format!("{}1{}", "[".repeat(levels), "]".repeat(levels));
+    let good = ["5e-324", "-1.7976931348623157e308", &"9".repeat(100), r#""\ud83d\ude00 \" \\""#, &nested(31)]
+        .map(str::to_owned);
+    let bad = [
+        format!("1{}e-20", "0".repeat(320)),
+        format!("0e{}", "9".repeat(40)),
+        "9".repeat(101),
+        "1e999".to_owned(),
+        "1.7976931348623159e308".to_owned(),
+        r#""\ud800""#.to_owned(),
+        r#"{"\udc00":1}"#.to_owned(),
+        r#"{"$serde_json::private::RawValue":"x"}"#.to_owned(),
+        nested(32),
+    ];
+    // What a string has in it is neither a number nor a level.
+    let text = format!("\"{} 1e999\"", "[".repeat(200));
+    let cases = good.iter().chain([&text]).map(|value| (value, 200)).chain(bad.iter().map(|value| (value, 422)));
+    raw::send(server.addr, "PUT", "/v1/cp/groups/g/members/m", &[], b"").await;
+    for (value, status) in cases {
+        for (method, path, key) in [("PUT", "members/m", "meta"), ("POST", "messages", "message")] {
+            let body = format!(r#"{{"{key}":{{"a":{value}}}}}"#);
+            let answer = raw::send(server.addr, method, &format!("/v1/cp/groups/g/{path}"), &[], body.as_bytes()).await;
+            assert_eq!(answer.status, status, "{key} {value}: {}", answer.body);
+        }
+    }
+}

@@ -340,6 +340,7 @@ pub fn state_of(backends: Backends) -> HttpState {
         service: Service::new(backends),
         default_mode: Mode::Cp,
         allow_origins: vec!["https://console.example".to_owned()],
+        allow_hosts: Vec::new(),
         max_in_flight: MAX_IN_FLIGHT_DEFAULT,
         max_streams: MAX_STREAMS_DEFAULT,
         control: None,

@@ -1,0 +1,253 @@
+//! The socket of a connection: its timeouts, and the ways in which it ends.
+
+use std::future::poll_fn;
+use std::io::{self, IoSlice};
+use std::net::Shutdown;
+use std::pin::Pin;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use hyper::rt::{Sleep, Timer};
+use socket2::SockRef;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::net::TcpStream;
+use tokio::time::{Instant, sleep, timeout};
+
+/// The bytes that a slow caller has to read within the timeout, or else the whole answer. If any
+/// progress would do, a byte now and then would hold a long answer in memory.
+const PORTION_LEN: usize = 64 * 1024;
+/// How long a caller may be silent before a connection that has its last answer is closed.
+const LINGER_TIMEOUT: Duration = Duration::from_secs(1);
+/// The first byte that a TLS client sends.
+const TLS_HANDSHAKE: u8 = 0x16;
+
+/// A socket that hyper uses by reference, so that the connection's task can watch and end it. Only
+/// that task takes the lock.
+pub(super) struct Socket(Mutex<TcpStream>);
+
+impl Socket {
+    pub fn new(stream: TcpStream) -> Self {
+        // Answers are written whole: waiting to fill a segment would only delay them.
+        let _ = stream.set_nodelay(true);
+        Self(Mutex::new(stream))
+    }
+
+    /// Waits for the first byte, and returns whether it begins a TLS handshake.
+    pub async fn speaks_tls(&self) -> io::Result<bool> {
+        let mut first = [0];
+        poll_fn(|cx| self.stream().poll_peek(cx, &mut ReadBuf::new(&mut first))).await?;
+        Ok(first == [TLS_HANDSHAKE])
+    }
+
+    /// Drops the next bytes that arrive. Returns false if the caller sends no more.
+    pub async fn discard(&self) -> io::Result<bool> {
+        poll_fn(|cx| {
+            let mut bytes = [0; 16 * 1024];
+            let mut buffer = ReadBuf::new(&mut bytes);
+            ready!(Pin::new(&mut *self.stream()).poll_read(cx, &mut buffer))?;
+            Poll::Ready(Ok(!buffer.filled().is_empty()))
+        })
+        .await
+    }
+
+    /// Sends no more, and waits until the caller does the same. If a socket is closed with unread
+    /// bytes, the caller gets a reset instead of its answer (RFC 9112, 9.6).
+    pub async fn linger(&self) {
+        let _ = SockRef::from(&*self.stream()).shutdown(Shutdown::Write);
+        while let Ok(Ok(true)) = timeout(LINGER_TIMEOUT, self.discard()).await {}
+    }
+
+    /// Closes the socket, and drops what the kernel has not sent yet.
+    pub fn reset(self) {
+        let _ = SockRef::from(&*self.stream()).set_linger(Some(Duration::ZERO));
+    }
+
+    fn stream(&self) -> MutexGuard<'_, TcpStream> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl AsyncRead for &Socket {
+    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut *self.stream()).poll_read(cx, buffer)
+    }
+}
+
+impl AsyncWrite for &Socket {
+    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        Pin::new(&mut *self.stream()).poll_write(cx, bytes)
+    }
+
+    fn poll_write_vectored(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        slices: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut *self.stream()).poll_write_vectored(cx, slices)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        true
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut *self.stream()).poll_shutdown(cx)
+    }
+}
+
+type SharedSleep = Arc<Mutex<Pin<Box<tokio::time::Sleep>>>>;
+
+/// A timer for hyper that a connection uses again for each request.
+///
+/// hyper starts and drops a timer with every request. To postpone a running one costs next to
+/// nothing.
+pub(super) struct IdleTimer(SharedSleep);
+
+struct IdleSleep(SharedSleep);
+
+impl IdleTimer {
+    pub fn new(timeout: Duration) -> Self {
+        Self(Arc::new(Mutex::new(Box::pin(sleep(timeout)))))
+    }
+}
+
+impl Timer for IdleTimer {
+    fn sleep(&self, duration: Duration) -> Pin<Box<dyn Sleep>> {
+        self.sleep_until(std::time::Instant::now() + duration)
+    }
+
+    fn sleep_until(&self, deadline: std::time::Instant) -> Pin<Box<dyn Sleep>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).as_mut().reset(deadline.into());
+        Box::pin(IdleSleep(self.0.clone()))
+    }
+}
+
+impl Future for IdleSleep {
+    type Output = ();
+
+    fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).as_mut().poll(cx)
+    }
+}
+
+impl Sleep for IdleSleep {}
+
+/// A stream whose writes fail with `TimedOut` when the other side reads too slowly. No library asks
+/// for a minimum of bytes.
+pub(super) struct WriteTimeout<S> {
+    stream: S,
+    timeout: Duration,
+    /// Present while the other side does not keep up.
+    waiting: Option<SlowWrite>,
+}
+
+struct SlowWrite {
+    deadline: Pin<Box<tokio::time::Sleep>>,
+    written: usize,
+}
+
+impl<S> WriteTimeout<S> {
+    pub fn new(stream: S, timeout: Duration) -> Self {
+        Self { stream, timeout, waiting: None }
+    }
+
+    /// Passes on the result of a write, unless the time for its portion is up.
+    fn check(&mut self, result: Poll<io::Result<usize>>, cx: &mut Context<'_>) -> Poll<io::Result<usize>> {
+        match (&result, &mut self.waiting) {
+            (Poll::Ready(_), None) | (Poll::Ready(Err(_)), Some(_)) => return result,
+            (Poll::Ready(Ok(written)), Some(waiting)) => {
+                waiting.written += written;
+                if waiting.written >= PORTION_LEN {
+                    waiting.written = 0;
+                    waiting.deadline.as_mut().reset(Instant::now() + self.timeout);
+                    return result;
+                }
+            }
+            (Poll::Pending, _) => {}
+        }
+        let timeout = self.timeout;
+        let waiting = self.waiting.get_or_insert_with(|| SlowWrite { deadline: Box::pin(sleep(timeout)), written: 0 });
+        match waiting.deadline.as_mut().poll(cx) {
+            Poll::Ready(()) => Poll::Ready(Err(io::ErrorKind::TimedOut.into())),
+            Poll::Pending => result,
+        }
+    }
+}
+
+impl<S: AsyncRead + Unpin> AsyncRead for WriteTimeout<S> {
+    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_read(cx, buffer)
+    }
+}
+
+impl<S: AsyncWrite + Unpin> AsyncWrite for WriteTimeout<S> {
+    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        let result = Pin::new(&mut self.stream).poll_write(cx, bytes);
+        self.check(result, cx)
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        slices: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        let result = Pin::new(&mut self.stream).poll_write_vectored(cx, slices);
+        self.check(result, cx)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.stream.is_write_vectored()
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let result = Pin::new(&mut self.stream).poll_flush(cx);
+        // The kernel has everything: the other side has caught up.
+        if result.is_ready() {
+            self.waiting = None;
+        }
+        result
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_shutdown(cx)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tokio::io::{AsyncReadExt, AsyncWriteExt, duplex};
+
+    /// Returns whether a long answer is written whole to a reader that pauses after so many bytes.
+    async fn is_written(portion: usize) -> bool {
+        let timeout = Duration::from_millis(1_500);
+        let (ours, mut theirs) = duplex(8 * 1024);
+        let mut ours = WriteTimeout::new(ours, timeout);
+        let reading = tokio::spawn(async move {
+            let mut buffer = vec![0; portion];
+            loop {
+                sleep(timeout / 10).await;
+                if portion > 0 && theirs.read_exact(&mut buffer).await.is_err() {
+                    return;
+                }
+            }
+        });
+        let began = Instant::now();
+        let written = ours.write_all(&[7; 4 * PORTION_LEN]).await;
+        // The timeout is for each portion: the whole answer takes longer.
+        assert!(began.elapsed() >= timeout);
+        reading.abort();
+        written.is_ok()
+    }
+
+    #[tokio::test]
+    async fn a_stopped_or_slow_reader_is_disconnected_and_a_fast_one_is_not() {
+        let written = tokio::join!(is_written(0), is_written(1), is_written(PORTION_LEN / 4));
+        assert_eq!(written, (false, false, true));
+    }
+}

@@ -1,0 +1,148 @@
+//! Tokens that are revoked or changed while they are in use.
+
+use std::fs;
+use std::io::{Read, Write};
+use std::net::{SocketAddr, TcpStream};
+use std::path::PathBuf;
+
+use quorate_server::{Rights, create_credential};
+use serde_json::json;
+use test_support::{temporary, until};
+
+use super::http::raw;
+use super::http::stream::Stream;
+use super::nodes::Nodes;
+
+/// A token as the value of an `Authorization` header, and its line for the file.
+struct Credential {
+    bearer: String,
+    line: String,
+}
+
+fn credential(name: &str, read: &[&str], admin: bool) -> Credential {
+    let read = read.iter().map(|prefix| (*prefix).to_owned()).collect();
+    let created = create_credential(&Rights { name: name.parse().unwrap(), read, write: vec![], admin });
+    Credential { bearer: format!("Bearer {}", created.token), line: created.line }
+}
+
+/// A node that requires tokens.
+struct Guarded {
+    addr: SocketAddr,
+    file: PathBuf,
+    nodes: Nodes,
+    _dir: tempfile::TempDir,
+}
+
+impl Guarded {
+    fn start(lines: &[&str]) -> Self {
+        let dir = temporary();
+        let file = dir.path().join("credentials");
+        fs::write(&file, lines.join("\n")).unwrap();
+        let nodes = Nodes::start(1, &["--credentials", file.to_str().unwrap()]);
+        Self { addr: ([127, 0, 0, 1], nodes.http_port(0)).into(), file, nodes, _dir: dir }
+    }
+
+    fn rewrite(&self, lines: &[&str]) {
+        let new = self.file.with_extension("new");
+        fs::write(&new, lines.join("\n")).unwrap();
+        fs::rename(new, &self.file).unwrap();
+    }
+
+    async fn call(&self, by: &Credential, method: &str, path: &str, body: &str) -> raw::Answer {
+        raw::send(self.addr, method, path, &[("Authorization", &by.bearer)], body.as_bytes()).await
+    }
+
+    /// Sends the head of a request. `call` is its method and path.
+    fn begin(&self, by: &Credential, call: &str, length: usize) -> TcpStream {
+        let mut socket = TcpStream::connect(self.addr).unwrap();
+        let headers = format!("Host: x\r\nConnection: close\r\nAuthorization: {}", by.bearer);
+        write!(socket, "{call} HTTP/1.1\r\n{headers}\r\nContent-Length: {length}\r\n\r\n").unwrap();
+        socket
+    }
+
+    /// Opens a stream, and reads no more than its status.
+    fn unread(&self, by: &Credential, path: &str) -> TcpStream {
+        let mut socket = self.begin(by, &format!("GET {path}"), 0);
+        let mut status = [0; 12];
+        socket.read_exact(&mut status).unwrap();
+        assert_eq!(&status, b"HTTP/1.1 200", "{path}");
+        socket
+    }
+
+    fn reload_failed(&self, by: &Credential, value: u8) -> bool {
+        let mut metrics = String::new();
+        self.begin(by, "GET /metrics", 0).read_to_string(&mut metrics).unwrap();
+        metrics.contains(&format!("quorate_reload_failed{{file=\"credentials\"}} {value}"))
+    }
+}
+
+fn is_reset(socket: &TcpStream) -> bool {
+    socket.take_error().unwrap().is_some()
+}
+
+#[tokio::test]
+async fn a_revoked_or_changed_token_loses_its_streams_and_an_unchanged_one_keeps_them() {
+    // Two tokens of one name, as during a rotation.
+    let (boss, stolen) = (credential("boss", &[], true), credential("boss", &[], true));
+    let narrowed = credential("team", &["old"], false);
+    let node = Guarded::start(&[&boss.line, &stolen.line, &narrowed.line]);
+    let paths = ["/v1/cp/watch?name=n", "/v1/ap/watch?name=n", "/v1/cp/inbox/o"];
+    let mut kept = Vec::new();
+    for path in paths {
+        kept.push(Stream::open(node.addr, path, &[("Authorization", &boss.bearer)]).await);
+    }
+    let mut doomed = Vec::from(paths.map(|path| node.unread(&stolen, path)));
+    doomed.extend(["/v1/cp/watch", "/v1/ap/watch", "/v1/ap/inbox/o"].map(|path| node.unread(&narrowed, path)));
+    // These two have more to send than their sockets take.
+    doomed.push(node.unread(&stolen, "/v1/cp/watch"));
+    for batch in 0..8 {
+        let meta = json!({ "m": "x".repeat(16_000) });
+        let register = |at| json!({ "register": { "name": format!("{batch}-{at}"), "owner": "o", "meta": meta } });
+        let body = json!({ "commands": (0..60).map(register).collect::<Vec<_>>() }).to_string();
+        assert_eq!(node.call(&boss, "POST", "/v1/cp/batch?timeout_ms=30000", &body).await.status, 200);
+    }
+    doomed.push(node.unread(&stolen, "/v1/cluster/backup?timeout_ms=30000"));
+    let owner = r#"{"owner":"o"}"#;
+    let mut held_back = node.begin(&stolen, "PUT /v1/cp/names/late?timeout_ms=30000", owner.len());
+    assert!(!doomed.iter().any(is_reset));
+
+    node.rewrite(&[&boss.line, &narrowed.line.replace("old", "new")]);
+    for (at, socket) in doomed.iter().enumerate() {
+        until(&format!("stream {at} is cut off"), || is_reset(socket));
+    }
+    held_back.write_all(owner.as_bytes()).unwrap();
+    assert!(held_back.read(&mut [0]).is_ok());
+    assert_eq!(node.call(&boss, "GET", "/v1/cp/names/late", "").await.status, 404);
+    for mode in ["cp", "ap"] {
+        assert_eq!(node.call(&boss, "PUT", &format!("/v1/{mode}/names/n"), owner).await.status, 201);
+    }
+    node.call(&boss, "POST", "/v1/cp/names/n/messages", r#"{"message":1}"#).await;
+    for (stream, wanted) in kept.iter_mut().zip(["change", "change", "message"]) {
+        while stream.next().await.expect("the stream goes on").event != wanted {}
+    }
+}
+
+#[tokio::test]
+async fn a_bad_line_shows_in_a_metric_and_does_not_cancel_a_revocation() {
+    let (boss, stolen) = (credential("boss", &[], true), credential("team", &[""], false));
+    let node = Guarded::start(&[&boss.line, &stolen.line]);
+    let (kept, doomed) = (node.unread(&boss, "/v1/cp/watch"), node.unread(&stolen, "/v1/cp/watch"));
+    assert!(node.reload_failed(&boss, 0));
+    node.rewrite(&["{oops", &boss.line]);
+    until("the stream is cut off", || is_reset(&doomed));
+    assert_eq!(node.call(&stolen, "GET", "/v1/cluster", "").await.status, 401);
+    assert!(node.reload_failed(&boss, 1) && !is_reset(&kept));
+    until("the log names the line", || node.nodes.log(0).contains("line 1: not a credential"));
+    node.rewrite(&[&boss.line]);
+    until("the metric is 0 again", || node.reload_failed(&boss, 0));
+}
+
+#[tokio::test]
+async fn an_inbox_that_may_not_have_a_message_is_not_counted_as_a_receiver() {
+    let (boss, nobody) = (credential("boss", &[], true), credential("nobody", &[], false));
+    let node = Guarded::start(&[&boss.line, &nobody.line]);
+    let _inboxes = [&boss, &nobody].map(|by| node.unread(by, "/v1/ap/inbox/o"));
+    node.call(&boss, "PUT", "/v1/ap/names/n", r#"{"owner":"o"}"#).await;
+    let sent = node.call(&boss, "POST", "/v1/ap/names/n/messages", r#"{"message":1}"#).await;
+    assert_eq!(sent.json(), json!({ "receivers": 1 }));
+}
