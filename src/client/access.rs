@@ -2,6 +2,7 @@
 //! the server and the client are.
 
 use std::fmt;
+use std::net::SocketAddr;
 use std::sync::Arc;
 
 use hyper::Uri;
@@ -12,6 +13,8 @@ use tokio_rustls::rustls::crypto::{CryptoProvider, ring, verify_tls12_signature,
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use tokio_rustls::rustls::{ClientConfig, ConfigBuilder, DigitallySignedStruct, RootCertStore, SignatureScheme};
+
+use super::addresses::Host;
 
 /// The credential for servers, and the certificates that verify them. By default there is no
 /// credential, and no server at `https://` is trusted.
@@ -154,8 +157,9 @@ pub enum UrlError {
 #[derive(Clone, Debug)]
 pub(super) struct Endpoint {
     pub url: String,
-    /// The address to connect to, as `HOST:PORT`.
-    pub host: String,
+    pub host: Host,
+    /// The one address of the host to connect to. None: whichever accepts first.
+    pub address: Option<SocketAddr>,
     /// The value of the `Host` header.
     pub authority: HeaderValue,
     pub tls: Option<Tls>,
@@ -185,6 +189,10 @@ impl Endpoint {
         if uri.path().len() > 1 || uri.query().is_some() || authority.as_str().contains('@') {
             return Err(bad());
         }
+        // Otherwise a port that is no number would count as none.
+        if authority.port().is_none() && authority.as_str() != authority.host() {
+            return Err(bad());
+        }
         let scheme = match uri.scheme_str() {
             Some(scheme) => scheme,
             None if authority.port().is_none() => return Err(bad()),
@@ -204,7 +212,8 @@ impl Endpoint {
         };
         Ok(Self {
             url: format!("{scheme}://{authority}"),
-            host: format!("{}:{}", authority.host(), authority.port_u16().unwrap_or(port)),
+            host: Host::new(&format!("{}:{}", authority.host(), authority.port_u16().unwrap_or(port))),
+            address: None,
             authority: HeaderValue::from_str(authority.as_str()).map_err(|_| bad())?,
             tls,
             credential: access.credential.clone(),
@@ -245,9 +254,9 @@ mod tests {
         let known =
             [("http://a:7401", "a:7401"), ("http://[::1]:1/", "[::1]:1"), ("http://a", "a:80"), ("a:7401", "a:7401")];
         for (url, host) in known {
-            assert_eq!(Endpoint::parse(url, &Access::default()).unwrap().host, host);
+            assert_eq!(&*Endpoint::parse(url, &Access::default()).unwrap().host.name, host);
         }
-        for url in ["here", "a:7401/v1", "ftp://a", "http://u:p@a", "http://a/v1", "http://a?x=1", ""] {
+        for url in ["here", "a:7401/v1", "ftp://a", "http://u:p@a", "http://a/v1", "http://a?x=1", "http://a:x", ""] {
             assert!(matches!(Endpoint::parse(url, &Access::default()), Err(UrlError::Malformed { .. })), "{url:?}");
         }
         assert!(matches!(Endpoint::parse("https://a", &Access::default()), Err(UrlError::NoRoots { .. })));

@@ -1,6 +1,7 @@
 //! One request to one server, with one deadline. Nothing is repeated, so that a
 //! recorded history says what happened to each single call.
 
+use std::net::SocketAddr;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
@@ -13,6 +14,7 @@ use serde::Serialize;
 use tokio::time::{Instant, timeout_at};
 
 use super::access::{Access, Endpoint, UrlError};
+use super::addresses::Host;
 use super::call::{Call, Target};
 use super::connection::{Connection, Response, ResponseStart};
 use super::error::{CallError, Cause, CommandError};
@@ -40,6 +42,16 @@ impl Caller {
     /// Returns the server's URL.
     pub fn url(&self) -> &str {
         &self.endpoint.url
+    }
+
+    pub(super) fn host(&self) -> &Host {
+        &self.endpoint.host
+    }
+
+    /// Returns a client of one address of this server's name. The `Host` header and the name in the
+    /// certificate stay the same.
+    pub(super) fn at_address(&self, address: SocketAddr) -> Self {
+        Self { endpoint: Endpoint { address: Some(address), ..self.endpoint.clone() }, idle: Mutex::default() }
     }
 
     /// Sends a call once, and says what is known of it. Only a change of the members may go on to
@@ -194,6 +206,11 @@ impl Caller {
             true => Ok(connection),
             false => Err(Cause::Unreachable("the connection was closed at once".to_owned())),
         }
+    }
+
+    /// Returns whether a connection is idle that had an answer within the last seconds.
+    pub(super) fn has_answered_lately(&self) -> bool {
+        self.idle.lock().unwrap_or_else(PoisonError::into_inner).last().is_some_and(Connection::is_fresh)
     }
 
     fn take_idle(&self) -> Option<Connection> {

@@ -8,7 +8,7 @@ use quorate_api::{Action, Answer, Consistency, Mode, Outcome, Query, Reply, Revi
 use super::access::{Access, AccessError, TlsIdentity, UrlError};
 use super::call::{Call, Resend};
 use super::caller::Caller;
-use super::error::{CallError, Error};
+use super::error::{CallError, CommandError, Error};
 use super::failover::{Attempt, Servers};
 use super::options::CallOptions;
 
@@ -63,7 +63,7 @@ pub enum BuildError {
 
 impl Builder {
     /// Adds servers of one cluster: `http://HOST:PORT` or `https://HOST:PORT`. The first is asked
-    /// first.
+    /// first. If a name has several addresses, each of them counts as a server.
     pub fn endpoints<T: Into<String>>(mut self, urls: impl IntoIterator<Item = T>) -> Self {
         self.endpoints.extend(urls.into_iter().map(Into::into));
         self
@@ -205,17 +205,21 @@ impl Client {
     }
 
     /// Makes attempts at one server after another, until a result is final or time is up.
-    pub(super) async fn ask_servers<'s, T, E: CallError, F: Future<Output = Result<T, E>>>(
-        &'s self,
+    pub(super) async fn ask_servers<T, E: CallError, F: Future<Output = Result<T, E>>>(
+        &self,
         resend: Resend,
         is_final: fn(&T) -> bool,
-        attempt: impl Fn(&'s Caller, CallOptions) -> F,
+        attempt: impl Fn(Arc<Caller>, CallOptions) -> F,
     ) -> Result<T, Error> {
         let mut attempts = self.servers.attempts(self.options.timeout, resend, self.once);
         loop {
-            let Attempt { caller, timeout, connect_timeout } = attempts.next();
-            let options = CallOptions { timeout, connect_timeout, ..self.options.clone() };
-            let result = attempt(caller, options).await.map_err(E::into_command_error);
+            let result = match attempts.next().await {
+                Ok(Attempt { caller, timeout, connect_timeout }) => {
+                    let options = CallOptions { timeout, connect_timeout, ..self.options.clone() };
+                    attempt(caller, options).await.map_err(E::into_command_error)
+                }
+                Err(cause) => Err(CommandError::NotApplied(cause)),
+            };
             if result.as_ref().is_ok_and(|outcome| !is_final(outcome)) && attempts.next_server().await {
                 continue;
             }

@@ -20,6 +20,7 @@ use tokio::time::Instant;
 use tokio_rustls::{TlsConnector, rustls};
 
 use super::access::Endpoint;
+use super::addresses::connect_to_any;
 use super::error::Cause;
 
 /// How long a connection may be idle. The server closes its side after 30 s, and a request that
@@ -55,7 +56,11 @@ impl Connection {
     /// Connects to a server.
     pub async fn open(to: &Endpoint) -> Result<Self, Cause> {
         let unreachable = |error: &dyn Display| Cause::Unreachable(error.to_string());
-        let stream = TcpStream::connect(&to.host).await.map_err(|error| unreachable(&error))?;
+        let stream = match to.address {
+            Some(address) => TcpStream::connect(address).await,
+            None => connect_to_any(&to.host.addresses().await.map_err(Cause::Unreachable)?).await,
+        };
+        let stream = stream.map_err(|error| unreachable(&error))?;
         // Requests are written whole: waiting to fill a segment would only delay them.
         let _ = stream.set_nodelay(true);
         let stream: Pin<Box<dyn Stream>> = match &to.tls {
@@ -72,9 +77,14 @@ impl Connection {
         Ok(Self { sender, driver, last_used: Instant::now() })
     }
 
+    /// Returns whether the connection has been idle for so short a time that it may be used again.
+    pub fn is_fresh(&self) -> bool {
+        self.last_used.elapsed() <= IDLE_MAX
+    }
+
     /// Returns whether a request can be sent. The server may have closed the connection meanwhile.
     pub async fn is_ready(&mut self) -> bool {
-        if self.last_used.elapsed() > IDLE_MAX {
+        if !self.is_fresh() {
             return false;
         }
         poll_fn(|cx| {
@@ -196,7 +206,7 @@ fn is_not_tls(error: &io::Error) -> bool {
 fn cause(error: &hyper::Error) -> Cause {
     use std::error::Error;
     match error.source() {
-        // A server that expects TLS answers plain HTTP with an alert, which is not HTTP.
+        // A proxy that expects TLS may answer plain HTTP with an alert, which is not HTTP.
         _ if error.is_parse() => Cause::Garbled("it is not HTTP: if the server speaks TLS, use https://".to_owned()),
         Some(source) => Cause::Lost(format!("{error}: {source}")),
         None => Cause::Lost(error.to_string()),

@@ -2,11 +2,12 @@
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use quorate_api::CodeKind;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout_at};
 
 use super::call::Resend;
 use super::caller::Caller;
@@ -18,31 +19,80 @@ const PAUSE_MAX: Duration = Duration::from_millis(500);
 /// An attempt with less time than this gets all of it.
 const SPLIT_MIN: Duration = Duration::from_millis(100);
 
-/// The servers of one cluster, and which of them answered last.
+/// The servers of one cluster, and which of them answered last. Each address of an endpoint's name
+/// is a server.
 #[derive(Debug)]
 pub(super) struct Servers {
-    callers: Vec<Caller>,
-    last_good: AtomicUsize,
+    endpoints: Vec<NamedServers>,
+    last_good: Mutex<Position>,
+}
+
+/// The servers behind one endpoint.
+#[derive(Debug)]
+struct NamedServers {
+    named: Caller,
+    /// A client of each address that has been used, with its connections.
+    by_address: Mutex<BTreeMap<SocketAddr, Arc<Caller>>>,
+}
+
+/// The place of a server among all. When the addresses of a name change it may come to mean another
+/// server, which does no harm: the order only saves time.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Position {
+    endpoint: usize,
+    address: usize,
 }
 
 impl Servers {
     pub fn new(callers: Vec<Caller>) -> Self {
         assert!(!callers.is_empty(), "a client without a server");
-        Self { callers, last_good: AtomicUsize::new(0) }
+        let endpoints = callers.into_iter().map(|named| NamedServers { named, by_address: Mutex::default() });
+        Self { endpoints: endpoints.collect(), last_good: Mutex::default() }
     }
 
-    pub fn callers(&self) -> &[Caller] {
-        &self.callers
+    /// Returns the number of servers, as far as names have been looked up.
+    pub fn count(&self) -> usize {
+        self.endpoints.iter().map(|endpoint| endpoint.named.host().address_count()).sum()
     }
 
-    /// Returns the index of the server that the next call is sent to first.
-    pub fn last_good(&self) -> usize {
-        // Relaxed, because any server will do: the order only saves time.
-        self.last_good.load(Ordering::Relaxed)
+    /// Returns a client of the server at a position. Its name has to be looked up by the deadline.
+    pub async fn caller(&self, at: Position, deadline: Instant) -> Result<Arc<Caller>, Cause> {
+        let NamedServers { named, by_address } = &self.endpoints[at.endpoint];
+        let found = timeout_at(deadline, named.host().addresses()).await;
+        let found = found.unwrap_or_else(|_| Err("the lookup of the name timed out".to_owned()));
+        let addresses = found.map_err(Cause::Unreachable)?;
+        let address = addresses[at.address % addresses.len()];
+        let mut callers = by_address.lock().unwrap_or_else(PoisonError::into_inner);
+        callers.retain(|known, _| addresses.contains(known));
+        Ok(callers.entry(address).or_insert_with(|| Arc::new(named.at_address(address))).clone())
     }
 
-    pub fn remember(&self, index: usize) {
-        self.last_good.store(index, Ordering::Relaxed);
+    /// Returns the URL of a server for messages, with its address if the name has several.
+    pub fn describe(&self, at: Position) -> String {
+        let named = &self.endpoints[at.endpoint].named;
+        match &*named.host().known() {
+            [] | [_] => named.url().to_owned(),
+            several => format!("{} at {}", named.url(), several[at.address % several.len()].ip()),
+        }
+    }
+
+    /// Returns the server to ask after this one has failed.
+    pub fn after(&self, failed: Position) -> Position {
+        let host = self.endpoints[failed.endpoint].named.host();
+        host.refresh_after_failure();
+        match failed.address + 1 {
+            address if address < host.address_count() => Position { address, ..failed },
+            _ => Position { endpoint: (failed.endpoint + 1) % self.endpoints.len(), address: 0 },
+        }
+    }
+
+    /// Returns the server that the next call is sent to first.
+    pub fn last_good(&self) -> Position {
+        *self.last_good.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub fn remember(&self, at: Position) {
+        *self.last_good.lock().unwrap_or_else(PoisonError::into_inner) = at;
     }
 
     /// Begins the attempts of one call. With `once`, no server is asked a second time.
@@ -52,9 +102,9 @@ impl Servers {
             deadline: Instant::now() + timeout,
             resend,
             once,
-            index: self.last_good(),
-            backoff: Backoff::new(self.callers.len()),
-            failures: BTreeMap::new(),
+            at: self.last_good(),
+            backoff: Backoff::default(),
+            failures: Vec::new(),
         }
     }
 }
@@ -66,10 +116,10 @@ pub(super) struct Attempts<'s> {
     deadline: Instant,
     resend: Resend,
     once: bool,
-    index: usize,
+    at: Position,
     backoff: Backoff,
-    /// The most important failure of each server, by the server's index.
-    failures: BTreeMap<usize, Failure>,
+    /// The most important failure of each server, in the order in which they were asked.
+    failures: Vec<(String, Failure)>,
 }
 
 #[derive(Debug)]
@@ -94,22 +144,36 @@ impl Failure {
 }
 
 /// A server to ask, and how long that may take.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Attempt<'s> {
-    pub caller: &'s Caller,
+#[derive(Clone, Debug)]
+pub(super) struct Attempt {
+    pub caller: Arc<Caller>,
     pub timeout: Duration,
     pub connect_timeout: Duration,
 }
 
-impl<'s> Attempts<'s> {
-    /// Returns the next attempt to make.
-    pub fn next(&self) -> Attempt<'s> {
-        let left = self.deadline.saturating_duration_since(Instant::now());
-        // A silent server must not use up the time in which another one would have answered.
-        let share = if self.servers.callers.len() > 1 && left > 2 * SPLIT_MIN { left / 2 } else { left };
+impl Attempts<'_> {
+    /// Returns the next attempt to make, or why the server cannot be asked.
+    pub async fn next(&self) -> Result<Attempt, Cause> {
+        let caller = self.servers.caller(self.at, Instant::now() + self.share()).await?;
+        // A frozen server still accepts connections, and would leave the outcome unknown.
+        if self.resend == Resend::IfNotApplied && self.servers.count() > 1 && !caller.has_answered_lately() {
+            caller.get("/livez", self.share()).await?;
+        }
+        let share = self.share();
         // A call that must not be sent twice keeps all the time once it is sent.
-        let timeout = if self.resend == Resend::IfNotApplied { left } else { share };
-        Attempt { caller: &self.servers.callers[self.index], timeout, connect_timeout: share }
+        let timeout = if self.resend == Resend::IfNotApplied { self.left() } else { share };
+        Ok(Attempt { caller, timeout, connect_timeout: share })
+    }
+
+    fn left(&self) -> Duration {
+        self.deadline.saturating_duration_since(Instant::now())
+    }
+
+    /// Returns the time for one server. A silent one must not use up the time in which another one
+    /// would have answered.
+    fn share(&self) -> Duration {
+        let left = self.left();
+        if self.servers.count() > 1 && left > 2 * SPLIT_MIN { left / 2 } else { left }
     }
 
     /// Takes the result of an attempt. Returns the result of the whole call, or none if another
@@ -117,7 +181,7 @@ impl<'s> Attempts<'s> {
     pub async fn finish<T>(&mut self, result: Result<T, CommandError>) -> Option<Result<T, Error>> {
         let failure = match result {
             Ok(value) => {
-                self.servers.remember(self.index);
+                self.servers.remember(self.at);
                 return Some(Ok(value));
             }
             Err(CommandError::NotApplied(cause)) => Failure { may_be_applied: false, cause },
@@ -128,40 +192,44 @@ impl<'s> Attempts<'s> {
             Resend::Always => true,
             Resend::UntilRejected => !matches!(failure.cause, Cause::Rejected { .. }),
         } && is_temporary(&failure.cause);
-        match self.failures.get(&self.index) {
-            Some(known) if known.rank() > failure.rank() => {}
-            _ => drop(self.failures.insert(self.index, failure)),
+        let is_silent = failure.cause == Cause::TimedOut;
+        let server = self.servers.describe(self.at);
+        // The last attempt is cut short by the deadline, and explains less than an earlier one.
+        let is_last = self.left().is_zero();
+        match self.failures.iter_mut().find(|(known, _)| *known == server) {
+            Some((_, known)) if known.rank() > failure.rank() || (is_last && known.rank() == failure.rank()) => {}
+            Some((_, known)) => *known = failure,
+            None => self.failures.push((server, failure)),
         }
         if may_resend && self.next_server().await {
             return None;
+        }
+        // Otherwise calls that cannot be sent twice would all go to a frozen server.
+        if is_silent && self.servers.last_good() == self.at {
+            self.servers.remember(self.servers.after(self.at));
         }
         Some(Err(self.error()))
     }
 
     /// Combines the failures: if one attempt may have been applied, so may the call (protocol C3).
     fn error(&mut self) -> Error {
-        let mut failures = std::mem::take(&mut self.failures).into_iter().collect::<Vec<_>>();
+        let mut failures = std::mem::take(&mut self.failures);
         failures.sort_by_key(|(_, failure)| Reverse(failure.rank()));
         let may_be_applied = failures.iter().any(|(_, failure)| failure.may_be_applied);
-        let url = |index: usize| self.servers.callers[index].url().to_owned();
-        let causes = failures.into_iter().map(|(index, failure)| (url(index), failure.cause)).collect();
-        let causes = Causes::of_all(causes);
+        let causes = Causes::of_all(failures.into_iter().map(|(server, failure)| (server, failure.cause)).collect());
         if may_be_applied { Error::Unknown(causes) } else { Error::NotApplied(causes) }
     }
 
     /// Turns to the next server, after a pause if all were asked. Returns false if no time or no
     /// server is left.
     pub async fn next_server(&mut self) -> bool {
-        let pause = self.backoff.next();
-        if self.once && self.backoff.all_were_asked() {
-            return false;
-        }
-        let left = self.deadline.saturating_duration_since(Instant::now());
-        if pause >= left {
+        let count = self.servers.count();
+        let pause = self.backoff.next(count);
+        if (self.once && self.backoff.all_were_asked(count)) || pause >= self.left() {
             return false;
         }
         sleep(pause).await;
-        self.index = (self.index + 1) % self.servers.callers.len();
+        self.at = self.servers.after(self.at);
         true
     }
 }
@@ -179,21 +247,16 @@ fn is_temporary(cause: &Cause) -> bool {
 
 /// The pauses between attempts: none until every server was asked, then longer ones each round.
 /// They are random, so that the clients of a lost server do not all reach the next one at once.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Backoff {
-    servers: usize,
     attempts: usize,
 }
 
 impl Backoff {
-    pub fn new(servers: usize) -> Self {
-        Self { servers, attempts: 0 }
-    }
-
     /// Counts a failed attempt, and returns the pause before the next one.
-    pub fn next(&mut self) -> Duration {
+    pub fn next(&mut self, servers: usize) -> Duration {
         self.attempts += 1;
-        match (self.attempts / self.servers) as u32 {
+        match (self.attempts / servers) as u32 {
             0 => Duration::ZERO,
             round => {
                 let longest = PAUSE_MAX.min(PAUSE_MIN.saturating_mul(1 << (round - 1).min(16)));
@@ -203,8 +266,8 @@ impl Backoff {
     }
 
     /// Returns whether every server was asked since the last success.
-    pub fn all_were_asked(&self) -> bool {
-        self.attempts >= self.servers
+    pub fn all_were_asked(&self, servers: usize) -> bool {
+        self.attempts >= servers
     }
 
     /// Begins anew after a success.
@@ -216,6 +279,8 @@ impl Backoff {
 #[cfg(test)]
 mod tests {
     use quorate_api::{Code, FailureReason};
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    use tokio::net::TcpListener;
 
     use super::*;
 
@@ -318,7 +383,15 @@ mod tests {
         let mut attempts = servers.attempts(LONG, Resend::Always, false);
         assert_eq!(attempts.finish::<()>(not_applied()).await, None);
         assert_eq!(attempts.finish(Ok(())).await, Some(Ok(())));
-        assert_eq!(servers.last_good(), 1);
+        assert_eq!(servers.last_good().endpoint, 1);
+    }
+
+    #[tokio::test]
+    async fn after_a_silent_server_the_next_call_begins_at_another() {
+        let servers = servers(3);
+        let silent = Err(CommandError::Unknown(Cause::TimedOut));
+        assert_eq!(kind(servers.attempts(LONG, Resend::IfNotApplied, false).finish(silent).await), Some("unknown"));
+        assert_eq!(servers.last_good().endpoint, 1);
     }
 
     #[tokio::test]
@@ -330,21 +403,33 @@ mod tests {
         assert_eq!(kind(attempts.finish(not_applied()).await), Some("not applied"));
     }
 
-    #[test]
-    fn a_silent_server_does_not_use_up_the_time_of_the_others() {
-        let (all, half) = (Duration::from_secs(8), Duration::from_secs(4));
-        let several = servers(3);
-        let attempt = several.attempts(all, Resend::Always, false).next();
+    #[tokio::test]
+    async fn a_silent_server_does_not_use_up_the_time_of_the_others() {
+        let (all, half) = (Duration::from_secs(60), Duration::from_secs(30));
+        let attempt = servers(3).attempts(all, Resend::Always, false).next().await.unwrap();
         assert!(attempt.timeout <= half && attempt.connect_timeout <= half);
-        let attempt = several.attempts(all, Resend::IfNotApplied, false).next();
+        assert!(servers(1).attempts(all, Resend::Always, false).next().await.unwrap().timeout > half);
+
+        // A call that cannot be sent twice gets all the time, but only at a server that answers.
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = format!("http://{}", listener.local_addr().unwrap());
+        let several = Servers::new([&url, &url].map(|url| Caller::new(url).unwrap()).into());
+        let answer = async {
+            let (mut socket, _) = listener.accept().await.unwrap();
+            assert!(socket.read(&mut [0; 1024]).await.unwrap() > 0);
+            socket.write_all(b"HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: 0\r\n\r\n").await.unwrap();
+        };
+        let attempts = several.attempts(all, Resend::IfNotApplied, false);
+        let attempt = tokio::join!(attempts.next(), answer).0.unwrap();
         assert!(attempt.timeout > half && attempt.connect_timeout <= half);
-        assert!(servers(1).attempts(all, Resend::Always, false).next().timeout > half);
+        several.remember(several.after(several.last_good()));
+        assert!(several.attempts(SPLIT_MIN, Resend::IfNotApplied, false).next().await.is_err());
     }
 
     #[test]
     fn pauses_come_after_whole_rounds_and_grow_to_a_bound() {
-        let mut backoff = Backoff::new(3);
-        let pauses = (0..300).map(|_| backoff.next()).collect::<Vec<_>>();
+        let mut backoff = Backoff::default();
+        let pauses = (0..300).map(|_| backoff.next(3)).collect::<Vec<_>>();
         assert!(pauses[0].is_zero() && pauses[1].is_zero() && !pauses[2].is_zero());
         assert!(pauses.iter().all(|pause| *pause <= PAUSE_MAX) && pauses[299] >= PAUSE_MAX / 2);
     }

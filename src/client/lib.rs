@@ -51,6 +51,7 @@ mod validity;
 
 // One call to one server.
 mod access;
+mod addresses;
 mod call;
 mod caller;
 mod connection;

@@ -11,7 +11,7 @@ use super::caller::Caller;
 use super::client::Client;
 use super::connection::{ResponseStart, StreamBody};
 use super::error::{Cause, Causes};
-use super::failover::Backoff;
+use super::failover::{Backoff, Position};
 use super::request::{self, PreparedRequest};
 use super::response;
 
@@ -101,8 +101,8 @@ impl ServerWatch {
 pub(super) struct FailoverStream {
     client: Client,
     event_len_max: usize,
-    /// The index of the server that has the stream, or is asked next.
-    server: usize,
+    /// The server that has the stream, or is asked next.
+    server: Position,
     backoff: Backoff,
     stream: Option<EventStream>,
     /// When the next server may be asked.
@@ -119,7 +119,7 @@ impl FailoverStream {
             client: client.clone(),
             event_len_max,
             server: servers.last_good(),
-            backoff: Backoff::new(servers.callers().len()),
+            backoff: Backoff::default(),
             stream: None,
             not_before: Instant::now(),
             reported: false,
@@ -137,9 +137,10 @@ impl FailoverStream {
     /// Opens the stream at the present server. May be cancelled without loss.
     pub async fn open(&mut self, prepared: PreparedRequest) -> Result<(), Cause> {
         sleep_until(self.not_before).await;
-        let caller = &self.client.servers().callers()[self.server];
-        let (mode, timeout) = (self.client.mode(), self.client.options().timeout);
-        self.stream = Some(EventStream::open(caller, mode, prepared, timeout, self.event_len_max).await?);
+        let (mode, deadline) = (self.client.mode(), Instant::now() + self.client.options().timeout);
+        let caller = self.client.servers().caller(self.server, deadline).await?;
+        let timeout = deadline.saturating_duration_since(Instant::now());
+        self.stream = Some(EventStream::open(&caller, mode, prepared, timeout, self.event_len_max).await?);
         Ok(())
     }
 
@@ -154,7 +155,7 @@ impl FailoverStream {
 
     /// Names the present server as the source of an error.
     pub fn causes(&self, cause: Cause) -> Causes {
-        Causes::of(self.client.servers().callers()[self.server].url(), cause)
+        Causes::of(self.client.servers().describe(self.server), cause)
     }
 
     /// Ends an interruption, because the server has sent something. The next one is reported again.
@@ -180,13 +181,13 @@ impl FailoverStream {
     /// Turns to the next server, which may be asked after a pause if all of them failed.
     pub fn change_server(&mut self) {
         self.stream = None;
-        self.server = (self.server + 1) % self.client.servers().callers().len();
-        self.not_before = Instant::now() + self.backoff.next();
+        self.server = self.client.servers().after(self.server);
+        self.not_before = Instant::now() + self.backoff.next(self.client.servers().count());
     }
 
     /// Returns whether to report an interruption: once, and only after every server has failed.
     pub fn report_interruption(&mut self) -> bool {
-        let report = self.backoff.all_were_asked() && !self.reported;
+        let report = self.backoff.all_were_asked(self.client.servers().count()) && !self.reported;
         self.reported |= report;
         report
     }

@@ -169,7 +169,7 @@ impl Watch {
             WatchEvent::Stalled => {
                 self.ready.push_back(WatchUpdate::Stalled);
                 // Perhaps only this server is cut off.
-                if self.stream.client().servers().callers().len() > 1 {
+                if self.stream.client().servers().count() > 1 {
                     self.change_server();
                 }
             }

@@ -1,5 +1,6 @@
 //! End-to-end tests of the server: real processes, real sockets, a real disk.
 
+mod addresses;
 mod backup;
 mod cli;
 mod cli_streams;

@@ -1,6 +1,6 @@
 //! Streams and datagrams between addresses, and the addresses of host names.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::io;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -97,25 +97,43 @@ impl Transport for SystemTransport {
         }
     }
 
-    async fn connect(&self, to: &str) -> io::Result<(ReadHalf, WriteHalf)> {
-        let to = tokio::net::lookup_host(to).await?.collect::<Arc<[_]>>();
+    async fn connect(&self, name: &str) -> io::Result<(ReadHalf, WriteHalf)> {
+        let mut addresses = addresses_of(name).await?;
         let mut attempts = JoinSet::new();
         loop {
             if attempts.len() == CONNECT_ATTEMPTS_MAX {
                 attempts.shutdown().await;
             }
-            let to = to.clone();
+            let to = addresses.clone();
+            // The first address may be silent, so the next attempt begins with another one.
+            addresses.rotate_left(1);
             attempts.spawn(async move { TcpStream::connect(&to[..]).await });
             if let Ok(Some(connected)) = timeout(NEXT_ATTEMPT_AFTER, attempts.join_next()).await {
-                return split(connected.map_err(io::Error::other)??);
+                let stream = connected.map_err(io::Error::other)??;
+                let mut reached = REACHED.lock().unwrap_or_else(PoisonError::into_inner);
+                if addresses.len() > 1 && (reached.len() < NAMES_MAX || reached.contains_key(name)) {
+                    reached.insert(name.to_owned(), stream.peer_addr()?);
+                }
+                return split(stream);
             }
         }
     }
 
     async fn resolve(&self, to: &str) -> io::Result<SocketAddr> {
-        let mut found = tokio::net::lookup_host(to).await?;
-        found.next().ok_or_else(|| no_address(to))
+        Ok(addresses_of(to).await?[0])
     }
+}
+
+/// The address at which a stream last reached each name that has several. Datagrams go there too,
+/// since they cannot find out which address works.
+static REACHED: Mutex<BTreeMap<String, SocketAddr>> = Mutex::new(BTreeMap::new());
+
+/// Returns the addresses of a HOST:PORT, at least one. The one that was last reached comes first.
+async fn addresses_of(name: &str) -> io::Result<Vec<SocketAddr>> {
+    let mut addresses = tokio::net::lookup_host(name).await?.collect::<Vec<_>>();
+    let reached = REACHED.lock().unwrap_or_else(PoisonError::into_inner).get(name).copied();
+    addresses.sort_by_key(|address| Some(*address) != reached);
+    if addresses.is_empty() { Err(no_address(name)) } else { Ok(addresses) }
 }
 
 fn no_address(name: &str) -> io::Error {

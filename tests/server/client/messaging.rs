@@ -18,6 +18,8 @@ use crate::nodes::{Nodes, free_port};
 
 const SOON: Duration = Duration::from_secs(30);
 
+pub const LIVES: &[u8] = b"HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: 0\r\n\r\n";
+
 fn client<'a>(urls: impl IntoIterator<Item = &'a str>) -> Client {
     Client::builder().endpoints(urls).timeout(SOON).build().unwrap()
 }
@@ -43,15 +45,20 @@ fn text(update: InboxUpdate) -> String {
     }
 }
 
-/// Starts a server that gives every caller this answer. Returns its address and the number of
-/// calls.
+/// Starts a server that lives, and gives every call this answer. Returns its address and the number
+/// of calls.
 async fn answering(answer: &'static str) -> (SocketAddr, Arc<AtomicUsize>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let (addr, asked) = (listener.local_addr().unwrap(), Arc::new(AtomicUsize::new(0)));
     let count = asked.clone();
     tokio::spawn(async move {
         while let Ok((mut stream, _)) = listener.accept().await {
-            let _ = stream.read(&mut [0; 4_096]).await;
+            let mut request = [0; 4_096];
+            let _ = stream.read(&mut request).await;
+            if request.starts_with(b"GET /livez") {
+                let _ = stream.write_all(LIVES).await;
+                continue;
+            }
             count.fetch_add(1, Ordering::Relaxed);
             let _ = stream.write_all(answer.as_bytes()).await;
         }

@@ -7,6 +7,7 @@ use quorate_api::{Action, Condition, Consistency, EndTime, Meta, Mode, Page, Ref
 use quorate_client::{Call, Cause, Client, Error};
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, ExtendedKeyUsagePurpose, IsCa, KeyPair};
 use tokio::io::copy_bidirectional;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::rustls::crypto::ring;
@@ -14,6 +15,7 @@ use tokio_rustls::rustls::pki_types::PrivateKeyDer;
 use tokio_rustls::rustls::server::WebPkiClientVerifier;
 use tokio_rustls::rustls::{RootCertStore, ServerConfig};
 
+use super::messaging::LIVES;
 use crate::nodes::{Nodes, free_port};
 
 /// The timeout of calls, long enough for a slow machine.
@@ -93,12 +95,19 @@ async fn every_call_ends_by_its_deadline_and_a_silent_server_does_not_block_it()
         "{unknown:?}"
     );
     assert_eq!(alone.whereis("y").await.unwrap_err().cause(), Some(&Cause::TimedOut));
-    // A takeover is not safe to repeat, so the next server does not get it.
-    let unsafe_both = client([silent_url].into_iter().chain(urls(&nodes)), Mode::Cp).within(Duration::from_millis(600));
+    // A takeover is not safe to repeat. If a server freezes once it has got it, no other gets it.
+    let freezing = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let freezing_url = format!("http://{}", freezing.local_addr().unwrap());
+    let unsafe_both = client([freezing_url].into_iter().chain(urls(&nodes)), Mode::Cp).within(Duration::from_secs(2));
+    let answer_once = async {
+        let (mut socket, _) = freezing.accept().await.unwrap();
+        assert!(socket.read(&mut [0; 1_024]).await.unwrap() > 0);
+        socket.write_all(LIVES).await.unwrap();
+    };
     let words = ("z".parse().unwrap(), "a".parse().unwrap(), Meta::empty());
     let takeover =
         Action::Register { name: words.0, owner: words.1, meta: words.2, lease: None, condition: Condition::Takeover };
-    let unknown = unsafe_both.execute(&takeover).await;
+    let (unknown, ()) = tokio::join!(unsafe_both.execute(&takeover), answer_once);
     assert!(matches!(unknown, Err(Error::Unknown(_))), "{unknown:?}");
     assert_eq!(both.whereis("z").await, Ok(None));
     let nobody = client([format!("http://127.0.0.1:{}", free_port())], Mode::Cp).within(Duration::from_millis(600));

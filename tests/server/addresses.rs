@@ -1,0 +1,191 @@
+//! Names with several addresses, of which some do not work. A resolver of the test's own is loaded
+//! into the program.
+#![cfg(target_os = "linux")]
+
+use std::fs;
+use std::io::{BufRead, BufReader};
+use std::net::{TcpListener, TcpStream};
+use std::path::PathBuf;
+use std::process::{Command, Output, Stdio};
+use std::time::{Duration, Instant};
+
+use test_support::certificates::Authority;
+use test_support::{skipped, temporary, until};
+
+use super::cli::stdout;
+use super::nodes::{Nodes, QUORATE, free_port, http, stderr};
+use super::security::SingleNode;
+
+/// Gives the name `registry` the addresses in the file named by ADDRESSES, or hangs.
+const RESOLVER: &str = r#"
+#define _GNU_SOURCE
+#include <dlfcn.h>
+#include <netdb.h>
+#include <stdio.h>
+#include <stdlib.h>
+#include <string.h>
+#include <unistd.h>
+typedef int lookup(const char *, const char *, const struct addrinfo *, struct addrinfo **);
+int getaddrinfo(const char *name, const char *port, const struct addrinfo *hints, struct addrinfo **found) {
+    lookup *real = (lookup *)dlsym(RTLD_NEXT, "getaddrinfo");
+    if (!name || strcmp(name, "registry") != 0) return real(name, port, hints, found);
+    FILE *file = fopen(getenv("ADDRESSES"), "r");
+    struct addrinfo **end = found;
+    for (char address[64]; fscanf(file, "%63s", address) == 1;) {
+        if (strcmp(address, "hang") == 0) sleep(60);
+        if (real(address, port, hints, end) == 0) while (*end) end = &(*end)->ai_next;
+    }
+    fclose(file);
+    return end == found ? EAI_NONAME : 0;
+}
+"#;
+
+struct Resolver(tempfile::TempDir);
+
+impl Resolver {
+    fn build() -> Option<Self> {
+        let resolver = Self(temporary());
+        fs::write(resolver.file("resolver.c"), RESOLVER).unwrap();
+        let mut compiler = Command::new("cc");
+        compiler.current_dir(resolver.0.path()).args(["-shared", "-fPIC", "-o", "resolver.so", "resolver.c", "-ldl"]);
+        let Ok(built) = compiler.output() else {
+            skipped("no C compiler is here");
+            return None;
+        };
+        assert!(built.status.success(), "{}", stderr(&built));
+        Some(resolver)
+    }
+
+    fn file(&self, name: &str) -> PathBuf {
+        self.0.path().join(name)
+    }
+
+    fn set(&self, addresses: &str) {
+        fs::write(self.file("new"), addresses).unwrap();
+        fs::rename(self.file("new"), self.file("addresses")).unwrap();
+    }
+
+    fn environment(&self) -> Vec<(&'static str, String)> {
+        let path = |name| self.file(name).display().to_string();
+        vec![("LD_PRELOAD", path("resolver.so")), ("ADDRESSES", path("addresses"))]
+    }
+
+    fn command(&self, endpoints: &str, args: &[&str]) -> Command {
+        let mut command = Command::new(QUORATE);
+        command.args(args).envs(self.environment()).env("QUORATE_ENDPOINTS", endpoints).stdin(Stdio::null());
+        command
+    }
+
+    fn run(&self, endpoints: &str, args: &[&str]) -> Output {
+        self.command(endpoints, args).output().unwrap()
+    }
+}
+
+/// Returns a listener whose queue is full, so that packets to it vanish, and what fills the queue.
+fn black_hole(ip: &str, port: u16) -> (TcpListener, Vec<TcpStream>) {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build().unwrap();
+    let _inside = runtime.enter();
+    let (socket, address) = (tokio::net::TcpSocket::new_v4().unwrap(), format!("{ip}:{port}").parse().unwrap());
+    socket.bind(address).unwrap();
+    let listener = socket.listen(1).unwrap().into_std().unwrap();
+    let queued = std::iter::from_fn(|| TcpStream::connect_timeout(&address, Duration::from_millis(200)).ok());
+    (listener, queued.collect())
+}
+
+#[test]
+fn a_call_goes_on_to_the_next_address_of_a_name_whatever_is_wrong_with_the_first() {
+    let Some(resolver) = Resolver::build() else { return };
+    let nodes = Nodes::start(1, &[]);
+    let port = nodes.http_port(0);
+    let _silent = black_hole("127.0.0.2", port);
+    let _frozen = TcpListener::bind(("127.0.0.3", port)).unwrap();
+    // This node waits for a peer, and answers 503. It ends with its standard input.
+    let (at, peer) = (format!("127.0.0.4:{port}"), format!("127.0.0.1:{}", free_port()));
+    let cluster = format!("1={peer},2=127.0.0.1:{}", free_port());
+    let mut serve = Command::new(QUORATE);
+    serve.args(["serve", "--exit-with-stdin", "--http", &at, "--peer", &peer, "--cluster", &cluster, "--data"]);
+    let mut waiting = serve.arg(resolver.file("data")).stdin(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
+    until("the waiting node listens", || TcpStream::connect(&at).is_ok());
+
+    let url = format!("http://registry:{port}");
+    for first in ["127.0.0.2", "127.0.0.3", "127.0.0.4", "::1"] {
+        resolver.set(&format!("{first} 127.0.0.1"));
+        let done = resolver.run(&url, &["register", "a", "--owner", "o", "--timeout-ms", "3000"]);
+        assert!(done.status.success(), "{first}: {}", stderr(&done));
+    }
+    resolver.set("127.0.0.5 127.0.0.4");
+    let failed = stderr(&resolver.run(&url, &["whereis", "a", "--timeout-ms", "1000"]));
+    assert!(failed.contains("at 127.0.0.5: no connection") && failed.contains("at 127.0.0.4: This node"), "{failed}");
+
+    // A health check has no failover, and still finds the address that accepts.
+    resolver.set("127.0.0.2 127.0.0.1");
+    let member = format!("until {QUORATE} members web | grep m:1; do sleep 0.1; done");
+    let run = ["run", "--group", "web", "--member", "m:1", "--check", &format!("{url}/livez"), "--"];
+    let direct = format!("http://127.0.0.1:{port}");
+    let done = resolver.run(&direct, &[&run[..], &["timeout", "20", "sh", "-c", &member]].concat());
+    assert!(done.status.success(), "{}", stderr(&done));
+    waiting.wait().unwrap();
+}
+
+#[test]
+fn a_watch_follows_a_name_to_its_new_address() {
+    let Some(resolver) = Resolver::build() else { return };
+    let nodes = Nodes::start(1, &[]);
+    let port = nodes.http_port(0);
+    http(port, "PUT", "/v1/cp/names/found", r#"{"owner":"o"}"#).unwrap();
+    resolver.set("127.0.0.2");
+    let old = TcpListener::bind(("127.0.0.2", port)).unwrap();
+    let mut watch = resolver.command(&format!("http://registry:{port}"), &["watch", "--initial"]);
+    let output = resolver.file("output");
+    let mut watch = watch.stdout(fs::File::create(&output).unwrap()).stderr(Stdio::null()).spawn().unwrap();
+    assert!(BufReader::new(old.accept().unwrap().0).lines().next().is_some());
+    resolver.set("127.0.0.1");
+    let followed = std::panic::catch_unwind(|| {
+        until("the watch has the state", || fs::read_to_string(&output).unwrap().contains("found"));
+    });
+    watch.kill().unwrap();
+    watch.wait().unwrap();
+    followed.unwrap();
+}
+
+#[test]
+fn a_lookup_that_hangs_ends_with_the_deadline() {
+    let Some(resolver) = Resolver::build() else { return };
+    resolver.set("hang");
+    let began = Instant::now();
+    let failed = resolver.run("http://registry:1", &["whereis", "a", "--timeout-ms", "300"]);
+    assert!(began.elapsed() < Duration::from_secs(30), "the program waited for the resolver");
+    assert!(stderr(&failed).contains("the lookup of the name timed out"), "{}", stderr(&failed));
+}
+
+#[test]
+fn the_certificate_at_each_address_is_verified_against_the_name() {
+    let Some(resolver) = Resolver::build() else { return };
+    resolver.set("127.0.0.2 127.0.0.1");
+    let authority = Authority::new();
+    let ca = authority.file(resolver.0.path(), "ca").display().to_string();
+    for (name, expected) in [("registry", "none"), ("127.0.0.1", "not valid for name")] {
+        let files = authority.issue(resolver.0.path(), name, name);
+        let node = SingleNode::start(temporary(), &["--tls-cert", &files.cert, "--tls-key", &files.key]);
+        until(expected, || {
+            let args = ["names", "--mode", "ap", "--tls-roots", &ca, "--timeout-ms", "500"];
+            let done = resolver.run(&format!("https://registry:{}", node.port), &args);
+            (stdout(&done) + &stderr(&done)).contains(expected)
+        });
+    }
+}
+
+#[test]
+fn nodes_find_each_other_although_the_first_address_of_their_name_is_silent() {
+    let Some(resolver) = Resolver::build() else { return };
+    resolver.set("127.0.0.2 127.0.0.1");
+    let mut nodes = Nodes::unstarted("registry", vec![(free_port(), free_port()), (free_port(), free_port())], &[]);
+    let _silent = nodes.ports.iter().map(|(_, peer)| black_hole("127.0.0.2", *peer)).collect::<Vec<_>>();
+    nodes.environment = resolver.environment();
+    (0..2).for_each(|at| nodes.restart(at));
+    (0..2).for_each(|at| nodes.wait_ready(at));
+    // Only datagrams show that a peer is alive.
+    until("node 1 sees node 2 alive", || {
+        http(nodes.http_port(0), "GET", "/v1/cluster", "").unwrap().json()["nodes"][1]["state"] == "alive"
+    });
+}
