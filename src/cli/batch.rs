@@ -45,7 +45,8 @@ fn print_outcomes(actions: &[Action], reply: &Reply<Vec<Outcome>>, format: Forma
         let refused = reply.value.iter().any(|outcome| matches!(outcome, Outcome::Refused(_)));
         return if refused { Exit::No } else { Exit::Yes };
     }
-    let exits = actions.iter().zip(&reply.value).map(|(action, outcome)| print_outcome_text(action, outcome));
+    let mode = reply.revision.mode();
+    let exits = actions.iter().zip(&reply.value).map(|(action, outcome)| print_outcome_text(action, outcome, mode));
     let exit = exits.max().unwrap_or(Exit::Yes);
     print_provenance(&reply.provenance);
     exit

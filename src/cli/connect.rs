@@ -9,6 +9,7 @@ use quorate_client::{Builder, Cause, Client, Error};
 use quorate_server::number;
 
 use super::Exit;
+use super::control::first_port;
 use super::output::Format;
 
 #[derive(Args, Clone, Debug)]
@@ -34,7 +35,7 @@ pub(super) struct Servers {
         env = "QUORATE_ENDPOINTS",
         value_name = "URL,…",
         value_delimiter = ',',
-        default_value = "http://127.0.0.1:7401"
+        default_values_t = [format!("http://127.0.0.1:{}", first_port())]
     )]
     endpoints: Vec<String>,
     /// A file with your access token (or set QUORATE_CREDENTIAL to the token)

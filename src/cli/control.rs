@@ -18,6 +18,15 @@ use super::supervise::{ProcessState, Supervised};
 
 /// The control port lies so far below the first node's.
 pub const PORT_BELOW: u16 = 1;
+/// The default port of the first node.
+pub(super) const HTTP_PORT: u16 = 7401;
+/// The variable with the first node's port, for `quorate dev` and the commands on its cluster.
+pub(super) const PORT_VARIABLE: &str = "QUORATE_DEV_PORT";
+
+/// Returns the port of the first node, which commands ask by default, as the user has written it.
+pub(super) fn first_port() -> String {
+    std::env::var(PORT_VARIABLE).ok().filter(|port| !port.is_empty()).unwrap_or_else(|| HTTP_PORT.to_string())
+}
 
 /// The nodes of a local cluster, by their ids.
 pub type LocalNodes = BTreeMap<u16, ControlledNode>;

@@ -17,7 +17,7 @@ use quorate_server::{ConflictPolicy, StoredIdentity, identity, number};
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 use tokio::time::sleep;
 
-use super::control::{self, ControlledNode, LocalNodes, PORT_BELOW};
+use super::control::{self, ControlledNode, HTTP_PORT, LocalNodes, PORT_BELOW, PORT_VARIABLE};
 use super::serve::stop_signal;
 use super::supervise::{Program, Supervised};
 use super::{Exit, logging};
@@ -31,17 +31,14 @@ const ANSWER_MAX: Duration = Duration::from_secs(1);
 /// The distance between the port for clients and the port for other nodes.
 const PEER_PORT_OFFSET: u16 = 100;
 const NODES_MAX: u16 = 15;
-/// The default port of the first node.
-pub(super) const HTTP_PORT: u16 = 7401;
-/// The variable with the first node's port, for `quorate dev` and the commands on its cluster.
-pub(super) const PORT_VARIABLE: &str = "QUORATE_DEV_PORT";
 
 #[derive(Args)]
 pub(super) struct DevArgs {
     /// Number of nodes; if there are more than last time, the new ones join
     #[arg(long, default_value_t = 5, value_parser = number::<u16>(1..=NODES_MAX.into()))]
     nodes: u16,
-    /// The first node's HTTP port; the others follow. The ports for nodes are 100 higher
+    /// The first node's HTTP port; the others follow. The ports for nodes are 100 higher, and the
+    /// port below this one is for `quorate kill` and the like
     #[arg(long, env = PORT_VARIABLE, default_value_t = HTTP_PORT, value_parser = number::<u16>(2..=65_400))]
     http_port: u16,
     /// The directory for the nodes' data
@@ -72,10 +69,10 @@ pub(super) fn run(args: DevArgs) -> anyhow::Result<Exit> {
     ensure!(!ids.is_empty(), "no node of this cluster is left: choose another --data than {}", args.data.display());
     let control = args.control();
     for port in ids.iter().flat_map(|id| [args.port(*id), args.port(*id) + PEER_PORT_OFFSET]) {
-        bind(port)?;
+        bind(port, "")?;
     }
     // Open from now on, so that a command that comes while the nodes start is not refused.
-    let listener = bind(control)?;
+    let listener = bind(control, " (the one below --http-port, for `quorate kill` and the like)")?;
     let (failed, mut failures) = unbounded_channel();
     let node = |id: &u16| LocalNode::new(&args, *id, &ids, &known, failed.clone());
     // New nodes start later, because they can only join through a node that serves.
@@ -275,10 +272,11 @@ fn is_removed(data: &Path, id: u16) -> bool {
     identity::read(data).is_ok_and(|node| node.removed.contains(&NodeId::from(id)))
 }
 
-/// Listens on a port of the loopback interface, which has to be free for UDP too.
-fn bind(port: u16) -> anyhow::Result<TcpListener> {
+/// Listens on a port of the loopback interface, which has to be free for UDP too. `purpose`
+/// follows the port in an error.
+fn bind(port: u16, purpose: &str) -> anyhow::Result<TcpListener> {
     let address = (Ipv4Addr::LOCALHOST, port);
     UdpSocket::bind(address).and_then(|_| TcpListener::bind(address)).with_context(|| {
-        format!("cannot use port {port}: stop what listens there (another quorate dev?) or choose another --http-port")
+        format!("cannot use port {port}{purpose}: stop what listens there (another quorate dev?) or choose another --http-port")
     })
 }

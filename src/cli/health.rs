@@ -13,6 +13,7 @@ use tokio::time::sleep;
 
 use super::Exit;
 use super::connect::{self, UsageError};
+use super::control::{HTTP_PORT, first_port};
 
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_PERIOD: Duration = Duration::from_millis(200);
@@ -30,7 +31,7 @@ pub(super) struct HealthArgs {
     #[arg(long, value_name = "SECONDS", default_value_t = 0, value_parser = number::<u64>(0..=86_400))]
     wait: u64,
     /// The node's --http
-    #[arg(long, env = "QUORATE_HTTP", value_name = "ADDR", default_value = "127.0.0.1:7401")]
+    #[arg(long, env = "QUORATE_HTTP", value_name = "ADDR", default_value_t = default_address())]
     http: SocketAddr,
     /// The node's --tls-cert; the node is then asked over https
     #[arg(long, env = "QUORATE_TLS_CERT", value_name = "FILE")]
@@ -101,6 +102,10 @@ impl HealthArgs {
         let reason = [title, detail.unwrap_or_default()].join(" ");
         Err(format!("the node at {at} does not serve: {}", reason.trim()))
     }
+}
+
+fn default_address() -> SocketAddr {
+    (Ipv4Addr::LOCALHOST, first_port().parse().unwrap_or(HTTP_PORT)).into()
 }
 
 /// Returns the address at which this machine reaches a listener, which may listen on all addresses.

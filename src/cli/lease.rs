@@ -9,7 +9,7 @@ use quorate_client::Call;
 use super::Exit;
 use super::connect::{self, Connect};
 use super::hold::{hold_lease, parse_ttl};
-use super::output::{Format, print, print_answer, print_json, print_outcome, print_refusal};
+use super::output::{Format, print, print_answer, print_json, print_outcome, print_refusal_in};
 use super::registry::PartArgs;
 
 #[derive(Subcommand, Debug)]
@@ -116,7 +116,7 @@ fn print_keep_alives(
             }
             Exit::Yes
         }
-        Err(refusal) => print_refusal(refusal, lease.as_str(), format),
+        Err(refusal) => print_refusal_in(mode, refusal, lease.as_str(), format),
     });
     exits.max().unwrap_or(Exit::Yes)
 }

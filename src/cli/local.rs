@@ -12,25 +12,24 @@ use quorate_client::{Call, CallOptions, Caller};
 use quorate_server::number;
 
 use super::Exit;
-use super::control::{NodeAction, NodeBody, PORT_BELOW};
-use super::dev::{HTTP_PORT, PORT_VARIABLE};
+use super::control::{HTTP_PORT, NodeAction, NodeBody, PORT_BELOW, PORT_VARIABLE};
 use super::supervise::ProcessState;
 
 const ANSWER_MAX: Duration = Duration::from_secs(2);
 
 #[derive(Subcommand)]
 pub enum LocalCommand {
-    /// Cuts the network of the local cluster: `cut 1`, or `cut 1,2 3,4,5`
+    /// Cuts the network of the local cluster: `cut 1`, `cut leader`, or `cut 1,2 3,4,5`
     Cut(CutArgs),
     /// Heals every cut of the local cluster
     Heal(HealArgs),
-    /// Kills a node of the local cluster; it stays down
+    /// Kills nodes of the local cluster; they stay down
     Kill(NodeArgs),
-    /// Pauses a node of the local cluster
+    /// Pauses nodes of the local cluster
     Pause(NodeArgs),
-    /// Resumes a paused node
+    /// Resumes paused nodes
     Resume(NodeArgs),
-    /// Starts a node of the local cluster again
+    /// Starts nodes of the local cluster again
     Restart(NodeArgs),
 }
 
@@ -46,7 +45,7 @@ pub struct LocalCluster {
 pub struct CutArgs {
     /// The sides, as lists of nodes: `1,2 3,4,5`. One side alone is cut off from all other nodes
     #[arg(required = true, value_name = "NODES")]
-    sides: Vec<Side>,
+    sides: Vec<NodeList>,
     #[command(flatten)]
     cluster: LocalCluster,
 }
@@ -59,23 +58,61 @@ pub struct HealArgs {
 
 #[derive(Args)]
 pub struct NodeArgs {
-    /// The node's id
-    node: u16,
+    /// The nodes: their ids, `leader` or `all`
+    #[arg(required = true, value_name = "NODES")]
+    nodes: Vec<NodeList>,
     #[command(flatten)]
     cluster: LocalCluster,
 }
 
-/// Nodes that still reach each other.
+/// Nodes as the user names them.
 #[derive(Clone, Debug)]
-struct Side(BTreeSet<u16>);
+enum NodeList {
+    Ids(BTreeSet<u16>),
+    Leader,
+    All,
+}
 
-impl FromStr for Side {
-    type Err = String;
+impl FromStr for NodeList {
+    type Err = &'static str;
 
-    fn from_str(text: &str) -> Result<Self, String> {
-        let ids = text.split(',').map(str::parse).collect::<Result<_, _>>();
-        ids.map(Side).map_err(|_| "give node ids with commas between them, such as 1,2".to_owned())
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        match text {
+            "leader" => Ok(Self::Leader),
+            "all" => Ok(Self::All),
+            _ => {
+                let ids = text.split(',').map(str::parse).collect::<Result<_, _>>();
+                ids.map(Self::Ids).map_err(|_| "give node ids such as 1 or 1,2, or `leader`, or `all`")
+            }
+        }
     }
+}
+
+impl NodeList {
+    /// Returns the ids of these nodes, which all exist.
+    async fn ids(&self, nodes: &[NodeBody]) -> anyhow::Result<BTreeSet<u16>> {
+        let all = nodes.iter().map(|node| node.node).collect::<BTreeSet<_>>();
+        match self {
+            Self::Ids(ids) => match ids.difference(&all).next() {
+                Some(node) => bail!("there is no node {node}: this cluster has {}", listed(&all)),
+                None => Ok(ids.clone()),
+            },
+            Self::Leader => Ok([leader(nodes).await?].into()),
+            Self::All => Ok(all),
+        }
+    }
+}
+
+/// Returns the node that leads `cp`. Behind a cut an earlier leader may not know of the later one.
+async fn leader(nodes: &[NodeBody]) -> anyhow::Result<u16> {
+    let mut leaders = BTreeMap::new();
+    for node in nodes.iter().filter(|node| node.condition == ProcessState::Running) {
+        let status = Caller::new(&node.url)?.call(Call::cluster(), &CallOptions::within(ANSWER_MAX)).await;
+        if let Some(status) = status.ok().filter(|status| status.leader == Some(status.node)) {
+            leaders.insert(status.term, node.node);
+        }
+    }
+    leaders.into_values().next_back().context("no running node leads: name a node by its id, see quorate cluster")
 }
 
 pub fn run(command: LocalCommand) -> anyhow::Result<Exit> {
@@ -96,7 +133,11 @@ pub fn run(command: LocalCommand) -> anyhow::Result<Exit> {
 /// Cuts the network between the sides. An earlier cut is healed.
 async fn cut(args: CutArgs) -> anyhow::Result<String> {
     let nodes = args.cluster.nodes().await?;
-    let sides = with_the_rest(args.sides, &nodes)?;
+    let mut sides = Vec::new();
+    for side in &args.sides {
+        sides.push(side.ids(&nodes).await?);
+    }
+    let sides = with_the_rest(sides, &nodes)?;
     set_links(&nodes, |node| {
         let Some(own) = sides.iter().find(|side| side.contains(&node)) else { return BTreeSet::new() };
         sides.iter().filter(|side| *side != own).flatten().copied().collect()
@@ -111,13 +152,19 @@ async fn heal(cluster: &LocalCluster) -> anyhow::Result<String> {
     Ok("all nodes reach each other again".to_owned())
 }
 
-/// Does something to one node's process.
+/// Does something to the processes of nodes.
 async fn act(args: &NodeArgs, action: NodeAction) -> anyhow::Result<String> {
-    let path = format!("/nodes/{}/{}", args.node, action.as_str());
-    let answer = args.cluster.control()?.post(&path, &(), ANSWER_MAX).await;
-    let (status, body) = answer.with_context(|| args.cluster.unreachable())?;
-    ensure!(status == 200, "{}", String::from_utf8_lossy(&body));
-    Ok(action.done_to(args.node))
+    let nodes = args.cluster.nodes().await?;
+    let mut ids = BTreeSet::new();
+    for list in &args.nodes {
+        ids.extend(list.ids(&nodes).await?);
+    }
+    for id in &ids {
+        let answer = args.cluster.control()?.post(&format!("/nodes/{id}/{}", action.as_str()), &(), ANSWER_MAX).await;
+        let (status, body) = answer.with_context(|| args.cluster.unreachable())?;
+        ensure!(status == 200, "{}", String::from_utf8_lossy(&body));
+    }
+    Ok(ids.into_iter().map(|id| action.done_to(id)).collect::<Vec<_>>().join("\n"))
 }
 
 impl LocalCluster {
@@ -143,12 +190,10 @@ impl LocalCluster {
 }
 
 /// Returns the sides of a cut. Of one side alone, the other one is the rest of the cluster.
-fn with_the_rest(sides: Vec<Side>, nodes: &[NodeBody]) -> anyhow::Result<Vec<BTreeSet<u16>>> {
+fn with_the_rest(mut sides: Vec<BTreeSet<u16>>, nodes: &[NodeBody]) -> anyhow::Result<Vec<BTreeSet<u16>>> {
     let all = nodes.iter().map(|node| node.node).collect::<BTreeSet<_>>();
-    let mut sides = sides.into_iter().map(|Side(side)| side).collect::<Vec<_>>();
     let mut seen = BTreeSet::new();
     for node in sides.iter().flatten() {
-        ensure!(all.contains(node), "there is no node {node}: this cluster has {}", listed(&all));
         ensure!(seen.insert(*node), "node {node} cannot be on two sides");
     }
     if sides.len() == 1 {

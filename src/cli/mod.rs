@@ -100,6 +100,7 @@ enum Command {
     /// Checks whether the node on this machine is alive, or ready
     Health(health::HealthArgs),
     /// Shows the cluster, or adds and removes nodes
+    #[command(alias = "status")]
     Cluster(cluster::ClusterArgs),
     /// Saves the whole cp table in a file
     Backup(backup::BackupArgs),

@@ -4,8 +4,8 @@ use std::io::Write;
 
 use comfy_table::{Table, presets};
 use quorate_api::{
-    Action, Answer, EndTime, Entry, Holder, LeaseInfo, Outcome, Problem, Provenance, Query, Refusal, Reply, lease,
-    write,
+    Action, Answer, EndTime, Entry, Holder, LeaseInfo, Mode, Outcome, Problem, Provenance, Query, Refusal, Reply,
+    lease, write,
 };
 
 use super::Exit;
@@ -30,7 +30,7 @@ pub(super) fn print_outcome(action: &Action, reply: &Reply<Outcome>, format: For
     if format == Format::Json {
         return print_outcome_json(action, &reply.value);
     }
-    let exit = print_outcome_text(action, &reply.value);
+    let exit = print_outcome_text(action, &reply.value, reply.revision.mode());
     if exit == Exit::Yes {
         print_provenance(&reply.provenance);
     }
@@ -50,7 +50,7 @@ fn print_outcome_json(action: &Action, outcome: &Outcome) -> Exit {
     Exit::Yes
 }
 
-pub(super) fn print_outcome_text(action: &Action, outcome: &Outcome) -> Exit {
+pub(super) fn print_outcome_text(action: &Action, outcome: &Outcome, mode: Mode) -> Exit {
     match outcome {
         Outcome::Granted { entry, hides } => {
             print(&format!("{}, token {}", describe(entry), entry.token));
@@ -67,7 +67,7 @@ pub(super) fn print_outcome_text(action: &Action, outcome: &Outcome) -> Exit {
         Outcome::Ended(EndTime::Now) => print("ended"),
         Outcome::Ended(EndTime::Before) => print("ended before; nothing was done"),
         Outcome::Refused(refusal) => {
-            let exit = print_refusal(refusal, subject(action, refusal), Format::Text);
+            let exit = print_refusal_in(mode, refusal, subject(action, refusal), Format::Text);
             if let (Refusal::NameTaken { current }, Action::Register { name, owner, .. }) = (refusal, action)
                 && matches!(&current.holder, Holder::Owner(_, holder) if holder == owner)
             {
@@ -81,15 +81,36 @@ pub(super) fn print_outcome_text(action: &Action, outcome: &Outcome) -> Exit {
 
 /// Prints the answer to a query.
 pub(super) fn print_answer(query: &Query, reply: &Reply<Answer>, format: Format) -> Exit {
+    let mode = reply.revision.mode();
     match (&reply.value, format) {
-        (Answer::Refused(refusal), _) => return print_refusal(refusal, query_subject(query), format),
+        (Answer::Refused(refusal), _) => return print_refusal_in(mode, refusal, query_subject(query), format),
         (answer, Format::Json) => print_answer_json(query, answer, reply),
         (answer, Format::Text) => {
-            print_answer_text(answer);
+            match is_empty_list(answer) {
+                true => print(&format!("none {}", which_registry(mode))),
+                false => print_answer_text(answer),
+            }
             print_provenance(&reply.provenance);
         }
     }
     Exit::Yes
+}
+
+fn is_empty_list(answer: &Answer) -> bool {
+    match answer {
+        Answer::Entries { entries, next } => entries.is_empty() && next.is_none(),
+        Answer::Groups { groups, next } => groups.is_empty() && next.is_none(),
+        Answer::Leases { leases, next } => leases.is_empty() && next.is_none(),
+        Answer::Entry(_) | Answer::Lease(_) | Answer::Refused(_) => false,
+    }
+}
+
+/// Names the registry in which nothing was found. What the user looks for may be in the other one.
+fn which_registry(mode: Mode) -> &'static str {
+    match mode {
+        Mode::Cp => "(in cp; --mode ap asks the other registry)",
+        Mode::Ap => "(in ap; --mode cp asks the other registry)",
+    }
 }
 
 fn print_answer_json(query: &Query, answer: &Answer, reply: &Reply<Answer>) {
@@ -191,6 +212,16 @@ fn query_subject(query: &Query) -> &str {
         Query::Members { group, .. } => group.as_str(),
         Query::Lease { lease, .. } => lease.as_str(),
         Query::Names { .. } | Query::Groups { .. } | Query::Leases { .. } => "",
+    }
+}
+
+/// Prints a refusal, and names the registry if something is missing there.
+pub(super) fn print_refusal_in(mode: Mode, refusal: &Refusal, subject: &str, format: Format) -> Exit {
+    match refusal {
+        Refusal::NotFound | Refusal::LeaseUnknown => {
+            print_refusal(refusal, &format!("{subject} {}", which_registry(mode)), format)
+        }
+        _ => print_refusal(refusal, subject, format),
     }
 }
 

@@ -45,7 +45,8 @@ fn commands_on_names_and_groups_have_reliable_exit_codes() {
         let leased = at(&["register", "billing", "--owner", "a", "--lease", "shift"]);
         expect(one, &leased, 1, "the lease differs: unregister billing first, or add --takeover");
         expect(one, &at(&["whereis", "billing"]), 0, "a");
-        expect(one, &at(&["whereis", "nobody"]), 1, "not found");
+        expect(one, &at(&["whereis", "nobody"]), 1, &format!("not found: nobody (in {mode};"));
+        expect(one, &at(&["members", "nobody"]), 0, &format!("none (in {mode};"));
         expect(one, &at(&["register", "leased", "--owner", "a", "--lease", "77"]), 1, "lease unknown: 77");
         expect(one, &at(&["join", "cameras", "cam-1", "--meta", "{\"room\":\"b2\"}"]), 0, "cam-1 is in cameras");
         expect(one, &at(&["members", "cameras"]), 0, "b2");

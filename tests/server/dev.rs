@@ -177,6 +177,18 @@ fn a_local_cluster_is_cut_healed_killed_paused_and_restarted_by_command() {
     until("node 3 is another process", || !runs(process));
     until("node 3 serves again", || run(port + 2, &["whereis", "x"]).status.code() == Some(0));
 
+    // Nodes can be named by their role, and several at once.
+    assert!(local(&["pause", "leader"], 0).contains("is paused"));
+    assert_eq!(local(&["resume", "all"], 0).lines().count(), 3);
+    assert_eq!(local(&["resume", "1", "3"], 0), "node 1 is running again\nnode 3 is running again\n");
+    expect(port, &["kill", "first", "--http-port", &first], 64, "or `leader`, or `all`");
+    // The variable that moves the cluster also moves the commands that ask it.
+    for command in ["status", "names", "health"] {
+        let mut asking = Command::new(QUORATE);
+        asking.arg(command).env("QUORATE_DEV_PORT", &first).env_remove("QUORATE_ENDPOINTS");
+        until(command, || asking.output().unwrap().status.success());
+    }
+
     local(&["kill", "9"], 3);
     local(&["cut", "1,2,3"], 3);
     local(&["cut", "1", "1,2"], 3);
