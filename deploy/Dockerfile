@@ -3,8 +3,14 @@
 #   cargo rustc --locked --profile dist --no-default-features --package quorate --bin quorate -- -C target-feature=+crt-static
 #   docker build --tag quorate --file deploy/Dockerfile target/dist
 #
+FROM scratch AS empty
+WORKDIR /data
+
 FROM scratch
 COPY quorate /quorate
+# A new volume takes its owner from this directory. Give a mounted directory to the same user: chown 65532:65532 DIR
+COPY --from=empty --chown=65532:65532 /data /data
+USER 65532:65532
 # What must survive lies there: give it a volume on a real disk.
 ENV QUORATE_DATA=/data \
     QUORATE_HTTP=0.0.0.0:7401 \

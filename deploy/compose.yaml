@@ -1,6 +1,6 @@
 # Five nodes in containers, each with a volume of its own: two may be lost and cp goes on.
 #
-#   docker build --tag quorate --file deploy/Dockerfile target/release      (see deploy/Dockerfile)
+#   docker build --tag quorate --file deploy/Dockerfile target/dist      (see deploy/Dockerfile)
 #   docker-compose --file deploy/compose.yaml --project-name quorate up --detach
 #   docker exec quorate_node-1_1 /quorate cluster
 #   docker network disconnect quorate_peers quorate_node-1_1                cuts node 1 off

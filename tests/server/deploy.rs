@@ -195,6 +195,11 @@ fn five_containers_survive_a_partition_made_by_the_engine() {
     for node in 1..=5 {
         project.until(node, &["names"], "");
     }
+    // The nodes have written to their volumes, so their user owns them.
+    assert_eq!(
+        project.expect(&["inspect", "--format", "{{.Config.User}}", &project.container(1)]).trim(),
+        "65532:65532"
+    );
     project.until(1, &["register", "before", "--owner", "o"], "o");
     for node in [1, 2] {
         project.expect(&["network", "disconnect", &project.network(), &project.container(node)]);

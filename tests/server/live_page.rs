@@ -234,7 +234,13 @@ async fn without_a_token_the_page_shows_nothing_and_with_one_it_is_the_dashboard
     enter("quorate_wrong").await;
     wait_for_text(&browser, "token-error", "does not know that token").await;
     enter(&credential.token).await;
-    browser.wait_until("!byId('cluster').hidden && serverIds().every((id) => isUp(servers.get(id)))").await;
+    // The other nodes name their own addresses, so they get no request until the user agrees.
+    wait_for_text(&browser, "consent", &format!("http://127.0.0.1:{}", nodes.http_port(2))).await;
+    wait_for_text(&browser, "status", "3 servers, and all of them are alive").await;
+    let requests = browser.requests().await;
+    assert!(requests.iter().all(|asked| asked.starts_with(&url) || asked.starts_with("data:")), "{requests:?}");
+    browser.click("#send-token").await;
+    browser.wait_until("byId('consent').hidden && serverIds().every((id) => isUp(servers.get(id)))").await;
     wait_for_text(&browser, "status", "3 servers, and all of them answer").await;
 
     // Nothing can be cut here, so there is no demonstration. Lists have pages, and can be searched.
@@ -252,5 +258,18 @@ async fn without_a_token_the_page_shows_nothing_and_with_one_it_is_the_dashboard
     browser.client.refresh().await.unwrap();
     browser.wait_until("!byId('login').hidden && byId('cluster').hidden").await;
     tokio::time::sleep(Duration::from_millis(100)).await;
+    browser.close().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn through_one_published_port_the_page_tells_unreachable_servers_from_dead_ones() {
+    let mut nodes = Nodes::start(3, &["--advertise-http", "http://127.0.0.{id}:1"]);
+    let Some(browser) = Browser::visit(&format!("http://127.0.0.1:{}/", nodes.http_port(0)), &[]).await else { return };
+    wait_for_text(&browser, "status", "3 servers, and all of them are alive").await;
+    wait_for_text(&browser, "hint", "Your browser cannot reach servers 2 and 3").await;
+    assert!(!text(&browser, "warnings").await.contains("does not answer"));
+    nodes.kill(2);
+    wait_for_text(&browser, "status", "1 of 3 servers cannot be reached").await;
+    wait_for_text(&browser, "warnings", "Server 3 does not answer").await;
     browser.close().await;
 }

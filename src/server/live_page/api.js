@@ -2,13 +2,34 @@
 
 /** The user's access token. It is stored nowhere else. */
 let accessToken = "";
+/** The origins that may get the token. A node names its own URL, and may have been taken over. */
+const trustedOrigins = new Set([location.origin]);
 const NO_ANSWER = { title: "The server does not answer.", outcome: "unknown" };
 
 export const sleep = (ms) =>
   new Promise((resolve) => {
     setTimeout(resolve, ms);
   });
-const authHeaders = () => (accessToken ? { Authorization: `Bearer ${accessToken}` } : {});
+
+/** Returns the origin of a URL, or null if it has none. */
+export function originOf(url) {
+  try {
+    const { origin, protocol } = new URL(url);
+    return ["http:", "https:"].includes(protocol) ? origin : null;
+  } catch {
+    return null;
+  }
+}
+
+/** Returns whether the user has yet to allow that the token is sent to this URL. */
+export const needsConsent = (url) => Boolean(accessToken) && !trustedOrigins.has(originOf(url));
+export const trustOrigin = (origin) => trustedOrigins.add(origin);
+
+/** Sends a request. This is the only place where the token leaves the page. */
+function send(url, options) {
+  const headers = accessToken && !needsConsent(url) ? { Authorization: `Bearer ${accessToken}` } : {};
+  return fetch(url, { ...options, headers, cache: "no-store", redirect: "error" });
+}
 
 export function setAccessToken(token) {
   accessToken = token;
@@ -16,10 +37,10 @@ export function setAccessToken(token) {
 
 /** Sends a call to one node. The status is 0 if no answer came. */
 export async function call(url, method, path, body, timeout = 1500) {
-  const options = { method, headers: authHeaders(), cache: "no-store", signal: AbortSignal.timeout(timeout) };
+  const options = { method, signal: AbortSignal.timeout(timeout) };
   if (body) options.body = JSON.stringify(body);
   try {
-    const response = await fetch(url + path, options);
+    const response = await send(url + path, options);
     return { ok: response.ok, status: response.status, body: await response.json() };
   } catch {
     return { ok: false, status: 0, body: NO_ANSWER };
@@ -28,7 +49,7 @@ export async function call(url, method, path, body, timeout = 1500) {
 
 /** Reads a stream of events until it ends. EventSource could not send a token. */
 export async function readEvents(url, path, signal, onEvent) {
-  const response = await fetch(url + path, { headers: authHeaders(), cache: "no-store", signal });
+  const response = await send(url + path, { signal });
   if (!response.ok) return;
   const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
   try {

@@ -1,7 +1,7 @@
 // The state of the cluster. The browser polls each node directly, because during a cut no node
 // knows the state of all the others.
 
-import { call } from "./api.js";
+import { call, needsConsent, originOf } from "./api.js";
 
 /** The URL at which `quorate dev` kills, pauses and starts nodes. Empty on other clusters. */
 export const controlUrl = document.documentElement.dataset.control;
@@ -46,17 +46,22 @@ function updateMembers(statuses, home) {
     if (!servers.has(id)) servers.set(id, { id, url: null, status: null, faults: null, misses: 0 });
     const server = servers.get(id);
     if (id === home) server.home = true;
-    server.url = server.home ? location.origin : (http ?? server.url);
+    server.url = server.home ? location.origin : (originOf(http) ?? server.url);
   }
   if (members.size) for (const id of serverIds()) if (!members.has(id)) servers.delete(id);
 }
 
 async function pollServer(server) {
-  if (!server.url) return 0;
+  if (!server.url || needsConsent(server.url)) {
+    server.status = null;
+    return 0;
+  }
   const faults = server.faults === false ? null : call(server.url, "GET", "/v1/faults");
   const status = await call(server.url, "GET", "/v1/cluster");
-  server.misses = status.ok ? 0 : server.misses + 1;
-  if (status.ok) server.status = status.body;
+  // From this browser, the address of one node may lead to another one.
+  const isOwn = status.ok && (server.home || status.body.node === server.id);
+  server.misses = isOwn ? 0 : server.misses + 1;
+  if (isOwn) server.status = status.body;
   else if (status.status || server.misses >= MISSES_MAX) server.status = null;
   const found = await faults;
   if (found?.ok) server.faults = found.body.peers;
@@ -77,6 +82,12 @@ export function stateSeenByPeers(id) {
   const states = answeringServers().map((server) => server.status.nodes.find((member) => member.id === id)?.state);
   return ["alive", "suspect", "down"].find((state) => states.includes(state)) ?? "unknown";
 }
+
+/** Returns whether a node lives according to its peers, but gives this page no answer. */
+export const isOutOfSight = (server) => !controlUrl && !server.status && stateSeenByPeers(server.id) === "alive";
+
+/** Returns the nodes that the page does not ask until the user lets it send them the token. */
+export const serversAwaitingConsent = () => [...servers.values()].filter(({ url }) => url && needsConsent(url));
 
 /** Returns the label for a node's state. */
 export function stateOf(server) {

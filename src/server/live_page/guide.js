@@ -8,11 +8,13 @@ import {
   findSides,
   formatServers,
   isCut,
+  isOutOfSight,
   isUp,
   leaderId,
   serverIds,
   serverPairs,
   servers,
+  serversAwaitingConsent,
 } from "./cluster.js";
 import { MODES, NAME, contenders, currentBar, episode, isOngoing } from "./owners.js";
 import { listWarnings } from "./server_table.js";
@@ -67,8 +69,14 @@ function describeCluster() {
   const leader = leaderId();
   const leads = leader ? `Server ${leader} leads.` : "No server leads.";
   if (!answeringServers().length) return ["No server answers.", "This page continues as soon as one does."];
+  const all = plural(servers.size, "server");
+  const unseen = off.filter((id) => isOutOfSight(servers.get(id)));
+  if (unseen.length) {
+    const lost = off.length - unseen.length;
+    const status = lost ? `${lost} of ${all} cannot be reached.` : `${all}, and all of them are alive.`;
+    return [`${status} ${leads}`, describeUnseen(unseen)];
+  }
   if (!canCut()) {
-    const all = plural(servers.size, "server");
     return [
       off.length ? `${off.length} of ${all} cannot be reached. ${leads}` : `${all}, and all of them answer. ${leads}`,
       "",
@@ -95,6 +103,16 @@ function describeCluster() {
   if (winner) return describeResolution(winner, leader);
   const hint = "Cut the cluster in two: press the button, or drag a line across the circle.";
   return [`${servers.size} servers, and all of them reach each other. ${leads}`, hint, "cut"];
+}
+
+/** Says why the page knows these servers only from their peers. */
+function describeUnseen(unseen) {
+  const unreached = unseen.filter((id) => !serversAwaitingConsent().includes(servers.get(id)));
+  if (!unreached.length) return "";
+  return (
+    `Your browser cannot reach ${formatServers(unreached)}, so this page shows what the others report. ` +
+    "For more, give each server an `--advertise-http` that your browser reaches, and this page's address as `--allow-origin`."
+  );
 }
 
 function describePartition() {

@@ -1,9 +1,18 @@
 // Starts the page: connects the buttons, polls the cluster and redraws.
 
 import { byId } from "../../web/dom.js";
-import { setAccessToken } from "./api.js";
+import { setAccessToken, trustOrigin } from "./api.js";
 import { onRedraw } from "./display.js";
-import { canCut, controlUrl, formatServers, pollCluster, serverIds, servers, stateOf } from "./cluster.js";
+import {
+  canCut,
+  controlUrl,
+  formatServers,
+  pollCluster,
+  serverIds,
+  servers,
+  serversAwaitingConsent,
+  stateOf,
+} from "./cluster.js";
 import { controlServers, healAll } from "./faults.js";
 import { closeStreams, contenders, drawOwners, episode, isEpisodeOver, openStreams, recordOwners } from "./owners.js";
 import {
@@ -25,6 +34,8 @@ const FRAME_PERIOD = 100;
 
 /** The ids of the buttons whose action is still running. */
 const busyButtons = new Set();
+/** The origins that the question about the token names. A click allows these and no others. */
+let askedOrigins = [];
 
 function drawPage() {
   drawCircle();
@@ -33,6 +44,19 @@ function drawPage() {
   drawAnswers();
   drawGuide(busyButtons);
   drawServers();
+  drawConsent();
+}
+
+function drawConsent() {
+  askedOrigins = [...new Set(serversAwaitingConsent().map(({ url }) => url))];
+  byId("consent").hidden = !askedOrigins.length;
+  byId("consent-question").textContent =
+    `The other servers say that they are at ${askedOrigins.join(", ")}. If these addresses are yours, this page can ask them too.`;
+}
+
+function giveConsent() {
+  askedOrigins.forEach(trustOrigin);
+  return refresh();
 }
 
 function drawSelection() {
@@ -99,6 +123,7 @@ function start() {
   onPress("cut", cutInTwo);
   onPress("register", registerOnBothSides);
   onPress("heal", healAll);
+  onPress("send-token", giveConsent);
   onPress("cut-off", () => cutOff([...selected]));
   for (const action of ["kill", "pause", "resume", "restart"])
     onPress(action, () => controlServers(action, [...selected]));

@@ -1,7 +1,17 @@
 // The table of servers, and warnings for the operator.
 
 import { byId, html, setChildren } from "../../web/dom.js";
-import { answeringServers, canCut, isUp, leaderId, serverIds, servers, stateOf, stateSeenByPeers } from "./cluster.js";
+import {
+  answeringServers,
+  canCut,
+  isOutOfSight,
+  isUp,
+  leaderId,
+  serverIds,
+  servers,
+  stateOf,
+  stateSeenByPeers,
+} from "./cluster.js";
 
 /** A slower disk noticeably slows down cp. */
 const SLOW_DISK_MS = 50;
@@ -49,9 +59,10 @@ function warningsOf(id) {
   const server = servers.get(id);
   const disk = server.status?.disk;
   const slow = id === leaderId() ? ". This server leads, so every write of cp waits for it" : "";
+  // In a demonstration, the circle already shows this.
+  const isSilent = !isUp(server) && !isOutOfSight(server) && !canCut();
   return [
-    // In a demonstration, the circle already shows this.
-    !isUp(server) && !canCut() && `Server ${id} does not answer. Its peers see it as ${stateSeenByPeers(id)}.`,
+    isSilent && `Server ${id} does not answer. Its peers see it as ${stateSeenByPeers(id)}.`,
     refusalOf(id) && `Server ${id} is refused: ${refusalOf(id)}`,
     disk?.sync_ms >= SLOW_DISK_MS && `The disk of server ${id} takes ${formatMillis(disk.sync_ms)} for a write${slow}.`,
     disk && disk.free_bytes < disk.total_bytes * FREE_DISK_MIN && `The disk of server ${id} is nearly full.`,
