@@ -7,6 +7,7 @@ use std::time::Duration;
 use jiff::SignedDuration;
 use quorate_api::{EndTime, Entry, Holder, Member, Meta, TTL_MS_MAX, TTL_MS_MIN, lease, write};
 use quorate_client::{Client, Election, Error, Group, HeldMembership, LeaseLoss, MembershipStatus};
+use quorate_server::STDERR;
 
 use super::Exit;
 use super::connect::report;
@@ -60,11 +61,13 @@ pub(super) async fn follow_membership(held: &HeldMembership) -> LeaseLoss {
             status = held.status_after(status) => status,
         };
         match status {
-            MembershipStatus::Joined => eprintln!("quorate: {member} has joined {group} again"),
-            MembershipStatus::Missing => eprintln!("quorate: the membership of {member} in {group} was ended or taken"),
-            MembershipStatus::Twin => eprintln!(
+            MembershipStatus::Joined => STDERR.line(&format!("quorate: {member} has joined {group} again")),
+            MembershipStatus::Missing => {
+                STDERR.line(&format!("quorate: the membership of {member} in {group} was ended or taken"))
+            }
+            MembershipStatus::Twin => STDERR.line(&format!(
                 "quorate: another process has joined {group} as {member}; this one joins again when that one leaves"
-            ),
+            )),
         }
     }
 }
@@ -97,7 +100,7 @@ fn print_held(entry: &Entry, format: Format) {
 async fn until_stopped(lost: impl Future<Output: Display>) -> Result<(), Exit> {
     tokio::select! {
         why = lost => {
-            eprintln!("quorate: {why}");
+            STDERR.last_line(&format!("quorate: {why}"));
             Err(Exit::No)
         }
         () = stop_signal() => Ok(()),

@@ -9,7 +9,7 @@ use quorate_client::Call;
 use super::Exit;
 use super::connect::{self, Connect};
 use super::hold::{hold_lease, parse_ttl};
-use super::output::{Format, print, print_answer, print_json, print_outcome, print_refusal};
+use super::output::{Format, print, print_answer, print_json, print_outcome, print_refusal_in};
 use super::registry::PartArgs;
 
 #[derive(Subcommand, Debug)]
@@ -87,7 +87,7 @@ pub(super) fn run(command: LeaseCommand) -> anyhow::Result<Exit> {
             };
             connect.call(
                 async |client| client.call(Call::keep_alive(client.mode(), lease, &tokens, &seen)).await,
-                |result, format| print_keep_alive(lease, result, format),
+                |result, format| print_keep_alive(connect.mode, lease, result, format),
             )
         }
         LeaseCommand::Keepalive { leases, seen, connect, .. } => {
@@ -123,15 +123,15 @@ fn print_keep_alives(
         print_json(&lease::kept_alive_each(mode, leases, results));
         return if results.iter().all(Result::is_ok) { Exit::Yes } else { Exit::No };
     }
-    let exits = leases.iter().zip(results).map(|(lease, result)| print_keep_alive(lease, result, format));
+    let exits = leases.iter().zip(results).map(|(lease, result)| print_keep_alive(mode, lease, result, format));
     exits.max().unwrap_or(Exit::Yes)
 }
 
 /// Prints the result of one keep-alive. The exit code is "no" if the lease or a token is gone.
-fn print_keep_alive(lease: &LeaseId, result: &Result<KeepAliveReply, Refusal>, format: Format) -> Exit {
+fn print_keep_alive(mode: Mode, lease: &LeaseId, result: &Result<KeepAliveReply, Refusal>, format: Format) -> Exit {
     let reply = match result {
         Ok(reply) => reply,
-        Err(refusal) => return print_refusal(refusal, lease.as_str(), format),
+        Err(refusal) => return print_refusal_in(mode, refusal, lease.as_str(), format),
     };
     if format == Format::Json {
         print_json(&lease::kept_alive(reply));

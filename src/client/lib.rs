@@ -52,6 +52,7 @@ mod validity;
 
 // One call to one server.
 mod access;
+mod addresses;
 mod call;
 mod caller;
 mod connection;

@@ -1,5 +1,6 @@
 //! End-to-end tests of the server: real processes, real sockets, a real disk.
 
+mod addresses;
 #[cfg(target_os = "linux")]
 mod as_if_alone;
 mod backup;
@@ -8,6 +9,7 @@ mod bad_day;
 mod cli;
 mod cli_streams;
 mod client;
+mod connections;
 mod deploy;
 mod dev;
 mod doc_examples;
@@ -36,7 +38,9 @@ mod messages;
 mod metrics;
 mod nodes;
 mod old_copies;
+mod proxies;
 mod python;
+mod revocation;
 mod run;
 mod secure_join;
 mod security;

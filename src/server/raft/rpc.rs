@@ -98,7 +98,11 @@ impl RpcServer {
     /// Returns whether a leader's log lacks an entry that this node knows to be committed
     /// (protocol T9). openraft would take the two logs for equal.
     fn lacks_committed(&self, request: &RaftRequest, own: LogProgress) -> bool {
-        let (RaftRequest::Append(append) | RaftRequest::Heartbeat(append, _), Some(committed)) = (request, own.committed) else { return false };
+        let (RaftRequest::Append(append) | RaftRequest::Heartbeat(append, _), Some(committed)) =
+            (request, own.committed)
+        else {
+            return false;
+        };
         let entries = append.entries.iter().map(|entry| entry.log_id);
         let mut named = entries.chain(append.prev_log_id).chain(append.leader_commit);
         // A deposed leader may lack anything. A later leader is heard before its vote is on disk.

@@ -24,9 +24,9 @@ use quorate_api::{
 };
 use quorate_server::internals::raft::{
     BackupDraft, ClusterMember, DATA_FORMAT, DataOwner, Events, Fdatasync, ForwardReply, ForwardRequest, GapCheck,
-    JOURNAL, Journal, LeaderReport, LogEnd, LogEntry, LogId, PROTOCOL_VERSION, Proposal, RaftMembership,
-    RaftRequest, RaftResponse, SNAPSHOT_VERSION, STEP_VERSION, SledDatabase, SmallRequest, SnapshotContent,
-    SnapshotMeta, SnapshotStore, Step, StoredMembership, Table, Vote, backup, forward, rpc, snapshot_format,
+    JOURNAL, Journal, LeaderReport, LogEnd, LogEntry, LogId, PROTOCOL_VERSION, Proposal, RaftMembership, RaftRequest,
+    RaftResponse, SNAPSHOT_VERSION, STEP_VERSION, SledDatabase, SmallRequest, SnapshotContent, SnapshotMeta,
+    SnapshotStore, Step, StoredMembership, Table, Vote, backup, forward, rpc, snapshot_format,
 };
 use quorate_server::internals::{ChangeRefusal, CommandFailure, KeepAlive, MembershipOutcome};
 use serde::Serialize;

@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 use async_trait::async_trait;
 use quorate_api::{
     Action, Answer, Change, ChangeSet, Condition, Consistency, EndReason, EndTime, Entry, Filter, Holder,
-    KeepAliveReply, LeaseId, Meta, Mode, Outcome, Page, Position, Query, Refusal, Revision, Token, TokenDigest, WatchEvent,
-    WatchFrom, WatchRequest,
+    KeepAliveReply, LeaseId, Meta, Mode, Outcome, Page, Position, Query, Refusal, Revision, Token, TokenDigest,
+    WatchEvent, WatchFrom, WatchRequest,
 };
 use quorate_client::{Call, CallOptions, Caller, Client, Watch as ClientWatch, WatchUpdate};
 use quorate_server::internals::gossip::{self, GossipConfig, GossipNode};
