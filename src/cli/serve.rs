@@ -111,7 +111,7 @@ pub(super) fn run(args: ServeArgs) -> anyhow::Result<Exit> {
     });
     let done = match done {
         Err(error) if error.is::<RemovedError>() => {
-            eprintln!("quorate: {error}");
+            STDERR.line(&format!("quorate: {error}"));
             if idle_when_removed {
                 runtime.block_on(stop_signal());
             }

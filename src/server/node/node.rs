@@ -428,8 +428,10 @@ mod tests {
 
     #[test]
     fn a_listener_on_all_addresses_is_advertised_under_the_host_that_peers_know() {
-        assert_eq!(reached_at("0.0.0.0:7401".parse().unwrap(), "node-1:7501"), "node-1:7401");
-        assert_eq!(reached_at("[::]:7401".parse().unwrap(), "[fd00::1]:7501"), "[fd00::1]:7401");
-        assert_eq!(reached_at("10.0.0.1:7401".parse().unwrap(), "node-1:7501"), "10.0.0.1:7401");
+        let url = |http: &str, peer| default_url("http", http.parse().unwrap(), peer);
+        assert_eq!(url("0.0.0.0:7401", "node-1:7501").unwrap(), "http://node-1:7401");
+        assert_eq!(url("[::]:7401", "[fd00::1]:7501").unwrap(), "http://[fd00::1]:7401");
+        assert_eq!(url("10.0.0.1:7401", "node-1:7501").unwrap(), "http://10.0.0.1:7401");
+        assert_eq!(url("0.0.0.0:7401", "0.0.0.0:7501"), None);
     }
 }
