@@ -1,18 +1,27 @@
 //! `register --ttl`, `join --ttl` and `lease hold`: entries and leases that last until the command
 //! ends.
+//!
+//! Nothing here waits for the reader of the output: that would stop the keep-alives.
+
+#![deny(clippy::print_stderr, clippy::print_stdout)]
 
 use std::fmt::Display;
+use std::pin::pin;
 use std::time::Duration;
 
 use jiff::SignedDuration;
 use quorate_api::{EndTime, Entry, Holder, Member, Meta, TTL_MS_MAX, TTL_MS_MIN, lease, write};
 use quorate_client::{Client, Election, Error, Group, HeldMembership, LeaseLoss, MembershipStatus};
-use quorate_server::STDERR;
+use quorate_server::{STDERR, STDOUT};
+use tokio::time::sleep;
 
 use super::Exit;
-use super::connect::report;
-use super::output::{Format, describe, print, print_json, print_refusal};
+use super::connect::{explain, explain_wait};
+use super::output::{Format, describe, print_refusal};
 use super::serve::stop_signal;
+
+/// The mean pause before another attempt to join.
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 /// Parses a time that a lease can last, such as `10s` or `1m 30s`.
 pub(super) fn parse_ttl(text: &str) -> Result<Duration, String> {
@@ -40,15 +49,39 @@ pub(super) async fn hold_name(election: Election, format: Format) -> Exit {
 
 /// Stays in a group until a signal comes.
 pub(super) async fn hold_membership(group: Group, member: Member, meta: Meta, ttl: Duration, format: Format) -> Exit {
-    let held = match group.join(&member, &meta, ttl).await {
+    let mut held = match group.join(&member, &meta, ttl).await {
         Ok(held) => held,
         Err(error) => return report(&error),
     };
     print_held(held.entry(), format);
-    match until_stopped(follow_membership(&held)).await {
-        Ok(()) => exit(held.leave().await),
-        Err(exit) => exit,
+    let mut stop = pin!(stop_signal());
+    loop {
+        tokio::select! {
+            why = follow_membership(&held) => STDERR.line(&format!("quorate: {why}; {member} joins again")),
+            () = &mut stop => return exit(held.leave().await),
+        }
+        let mut is_reported = false;
+        held = loop {
+            // Never given up half way: who has perhaps joined has to leave.
+            match group.join(&member, &meta, ttl).await {
+                Ok(held) => break held,
+                Err(error) if !std::mem::replace(&mut is_reported, true) => {
+                    STDERR.line(&format!("quorate: {member} joins as soon as it can: {}", explain_wait(&error)));
+                }
+                Err(_) => {}
+            }
+            tokio::select! {
+                () = pause_before_joining() => {}
+                () = &mut stop => return Exit::Yes,
+            }
+        };
+        print_held(held.entry(), format);
     }
+}
+
+/// Waits after a failed attempt to join. The members of a whole fleet must not try in step.
+pub(super) async fn pause_before_joining() {
+    sleep(RETRY_PAUSE.mul_f64(rand::random_range(0.5..1.5))).await;
 }
 
 /// Says what becomes of a membership, until its lease is lost.
@@ -81,7 +114,7 @@ pub(super) async fn hold_lease(client: Client, ttl: Duration, format: Format) ->
     let (id, ttl_ms) = (lease.id(), lease.ttl().as_millis() as u64);
     match format {
         Format::Json => print_json(&lease::created(id, ttl_ms, ttl_ms)),
-        Format::Text => print(&format!("lease {id}, {ttl_ms} ms")),
+        Format::Text => STDOUT.line(&format!("lease {id}, {ttl_ms} ms")),
     }
     match until_stopped(lease.lost()).await {
         Ok(()) => exit(lease.close().await),
@@ -92,7 +125,7 @@ pub(super) async fn hold_lease(client: Client, ttl: Duration, format: Format) ->
 fn print_held(entry: &Entry, format: Format) {
     match format {
         Format::Json => print_json(&write::entry(entry, None)),
-        Format::Text => print(&format!("{}, token {}, until this command ends", describe(entry), entry.token)),
+        Format::Text => STDOUT.line(&format!("{}, token {}, until this command ends", describe(entry), entry.token)),
     }
 }
 
@@ -105,6 +138,16 @@ async fn until_stopped(lost: impl Future<Output: Display>) -> Result<(), Exit> {
         }
         () = stop_signal() => Ok(()),
     }
+}
+
+fn print_json(json: &[u8]) {
+    STDOUT.line(&String::from_utf8_lossy(json));
+}
+
+fn report(error: &Error) -> Exit {
+    let (why, exit) = explain(error, "");
+    STDERR.last_line(&format!("quorate: {why}"));
+    exit
 }
 
 fn exit(ended: Result<EndTime, Error>) -> Exit {

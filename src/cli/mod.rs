@@ -36,7 +36,6 @@ mod watch;
 
 use std::io::Write;
 use std::process::ExitCode;
-use std::time::Duration;
 
 use clap::{Args, CommandFactory, FromArgMatches, Parser, Subcommand};
 use clap_complete::Shell;
@@ -176,17 +175,13 @@ pub fn main() -> ExitCode {
         Command::Serve(args) => Some(args.log_format),
         _ => None,
     });
-    // A supervisor waits for the end of these commands, also when the reader of their log is stuck.
-    let timeout = match cli.command {
-        Command::Serve(_) | Command::Lock(_) | Command::Run(_) => LogQueue::EXIT_TIMEOUT,
-        _ => Duration::MAX,
-    };
     let code = run_command(cli.command).unwrap_or_else(|e| {
         STDERR.last_line(&format!("quorate: {}", in_one_line(&e)));
         Exit::NotDone.into()
     });
-    STDOUT.flush(timeout);
-    STDERR.flush(timeout);
+    // A script or supervisor waits for the end, also when the reader of the output is stuck.
+    STDOUT.flush(LogQueue::EXIT_TIMEOUT);
+    STDERR.flush(LogQueue::EXIT_TIMEOUT);
     code
 }
 

@@ -23,15 +23,13 @@ use tokio::sync::Notify;
 use tokio::time::sleep;
 
 use super::connect::{self, Connect, UsageError};
-use super::hold::{follow_membership, parse_ttl};
+use super::hold::{follow_membership, parse_ttl, pause_before_joining};
 use super::program::{self, ChildProgram, SignalRelay};
 
 /// The number of failed checks in a row that takes the program out of its group.
 const FAILURES_MAX: u32 = 3;
 /// How often a program is checked at least that is not in its group yet.
 const JOINING_PERIOD: Duration = Duration::from_secs(1);
-/// About the pause before another attempt to join.
-const RETRY: Duration = Duration::from_secs(1);
 
 #[derive(Args, Debug)]
 #[command(
@@ -143,7 +141,7 @@ impl RunArgs {
                     }
                     tokio::select! {
                         () = stop.notified() => return,
-                        () = sleep(RETRY.mul_f64(rand::random_range(0.5..1.5))) => continue,
+                        () = pause_before_joining() => continue,
                     }
                 }
             };

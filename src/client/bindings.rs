@@ -153,7 +153,7 @@ impl Bindings {
 
     /// Returns the next grant to end. It is returned again until [`Bindings::forget_stray`].
     pub fn next_stray(&mut self) -> Option<(Token, Holder)> {
-        // In `ap` any token of a holder ends all its grants, also one that the owner has made since.
+        // In `ap` any token of a holder ends all its grants, also those made since.
         self.strays.retain(|_, holder| !self.entries.contains_key(holder));
         self.strays.first_key_value().map(|(token, holder)| (*token, holder.clone()))
     }

@@ -37,8 +37,8 @@ pub struct Group {
 
 /// A membership that is kept alive. A dropped membership ends with its lease.
 ///
-/// If the member vanishes from the group while the lease lives, it joins again by itself. If another
-/// process joins as the same member, that one has the membership until it leaves.
+/// If the member vanishes from the group while the lease lives, it joins again by itself. If
+/// another process joins as the same member, that one has the membership until it leaves.
 #[derive(Debug)]
 pub struct HeldMembership {
     lease: Lease,

@@ -6,8 +6,9 @@ use std::process::{Child, Command, Stdio};
 use tempfile::TempDir;
 use test_support::{temporary, until};
 
+use super::bad_day::LogPipe;
 use super::cli;
-use super::nodes::{Nodes, QUORATE};
+use super::nodes::{Nodes, QUORATE, http};
 
 /// A command that runs until it loses its entry, or is killed with the test.
 struct Holding {
@@ -99,4 +100,33 @@ fn a_keep_alive_with_a_token_says_no_once_the_name_has_ended() {
     assert!(succeeds(&["unregister", "job"]));
     assert!(!succeeds(&["lease", "keepalive", "l", "--token", "2"]));
     assert!(succeeds(&["lease", "keepalive", "l"]));
+}
+
+#[test]
+fn join_comes_back_with_a_new_lease() {
+    let nodes = Nodes::start(1, &[]);
+    let port = nodes.http_port(0);
+    let _join = Holding::start(port, "cp", &["join", "web", "a:1", "--ttl", "4s"]);
+    let lease = || {
+        let member = http(port, "GET", "/v1/cp/groups/web/members/a:1", "").unwrap();
+        member.json()["lease"].as_str().map(str::to_owned)
+    };
+    until("it has joined", || lease().is_some());
+    let first = lease().unwrap();
+    assert!(succeeds(port, "cp", &["lease", "revoke", &first]));
+    until("it has joined again", || lease().is_some_and(|lease| lease != first));
+}
+
+#[test]
+fn register_ends_after_a_loss_although_nobody_reads_its_output() {
+    let nodes = Nodes::start(1, &[]);
+    let port = nodes.http_port(0);
+    let full = LogPipe::stuck();
+    let mut command = Command::new(QUORATE);
+    command.args(["register", "job", "--owner", "a", "--ttl", "4s", "--mode", "cp"]);
+    command.args(["--endpoints", &format!("http://127.0.0.1:{port}")]);
+    let child = command.stdout(full.stdio()).stderr(full.stdio()).spawn().unwrap();
+    let mut register = Holding { child, dir: temporary() };
+    until("the name was held", || succeeds(port, "cp", &["unregister", "job"]));
+    register.ends_with(1);
 }
