@@ -1,5 +1,7 @@
 //! Backups of the `cp` table.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use hyper::Method;
 use quorate_api::Mode;
@@ -11,6 +13,9 @@ use super::connection::{ResponseStart, StreamBody};
 use super::error::{Cause, Error};
 use super::stream::SILENCE_MAX;
 use super::{request, response};
+
+/// How long a server has to show that it lives.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Client {
     /// Begins a backup of the whole `cp` table, as it is now or later.
@@ -33,6 +38,8 @@ impl Client {
             Resend::Always,
             |_| true,
             |caller, options| async move {
+                // The long timeout is for a large table, and not for a server that is frozen.
+                caller.get("/livez", options.timeout.min(PROBE_TIMEOUT)).await?;
                 let prepared = request::plain(Method::GET, "/v1/cluster/backup?", None::<&()>, options.timeout);
                 match caller.stream(prepared, options.timeout).await? {
                     ResponseStart::Stream(body) => Ok(Download { body }),

@@ -196,15 +196,17 @@ fn a_backup_skips_an_unreachable_server_without_waiting() {
     assert!(done.stdout.starts_with(b"QRTBKUP1"));
 }
 
-/// Starts a server that sends these bytes to every caller and hangs up.
+/// Starts a server that sends these bytes as its backup and hangs up.
 fn serving(answer: Vec<u8>) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
     std::thread::spawn(move || {
         for stream in listener.incoming() {
             let mut stream = stream.unwrap();
-            let _ = stream.read(&mut [0; 4_096]);
-            let _ = stream.write_all(&answer);
+            let mut request = [0; 4_096];
+            let _ = stream.read(&mut request);
+            let lives = b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\nConnection: close\r\n\r\n";
+            let _ = stream.write_all(if request.starts_with(b"GET /livez") { lives } else { &answer });
         }
     });
     url
@@ -326,4 +328,15 @@ fn the_golden_backup_is_restored() {
     assert_eq!(http(port, "GET", "/v1/cp/groups/workers/members/m", "").unwrap().status, 200);
     assert_eq!(http(port, "DELETE", "/v1/cp/leases/w1", "").unwrap().status, 200);
     assert_eq!(names(port)[0]["name"], "plain");
+}
+
+#[test]
+fn a_backup_does_not_give_a_frozen_server_half_of_its_long_timeout() {
+    let (nodes, dir) = (Nodes::start(1, &[]), temporary());
+    let frozen = TcpListener::bind("127.0.0.1:0").unwrap();
+    let endpoints = format!("http://{},http://127.0.0.1:{}", frozen.local_addr().unwrap(), nodes.http_port(0));
+    let began = Instant::now();
+    let output = quorate(&["backup", dir.path().join("backup").to_str().unwrap(), "--endpoints", &endpoints]);
+    assert!(output.status.success(), "{}", stderr(&output));
+    assert!(began.elapsed().as_secs() < 15, "{:?}", began.elapsed());
 }

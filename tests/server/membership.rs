@@ -1,7 +1,7 @@
 //! Membership changes with real processes, from an empty directory to permanent removal.
 
 use std::process::{Command, Stdio};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -11,7 +11,7 @@ use quorate_client::Caller;
 use quorate_referee::internals::checker::{Budget, names};
 use quorate_referee::internals::systems::{Guarantees, RegistryClient};
 use quorate_referee::internals::{Recorder, formats};
-use quorate_referee::{CheckResult, Operation, Process, Side, SystemClient};
+use quorate_referee::{CheckResult, Completion, Operation, Process, Side, SystemClient};
 use test_support::until;
 
 use super::nodes::{Nodes, QUORATE, free_port, http, quorate, stderr};
@@ -287,7 +287,14 @@ fn a_stopped_or_killed_leader_is_replaced_at_once_and_names_are_resolved_at_each
 }
 
 /// Makes sequential calls to one node, on a few contended names.
-fn work(nodes: &[Arc<Caller>], process: u64, members: &Mutex<Vec<usize>>, stop: &AtomicBool, recorder: &Recorder) {
+fn work(
+    nodes: &[Arc<Caller>],
+    process: u64,
+    members: &Mutex<Vec<usize>>,
+    stop: &AtomicBool,
+    recorder: &Recorder,
+    done: &AtomicUsize,
+) {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let mut clients = nodes
         .iter()
@@ -310,6 +317,7 @@ fn work(nodes: &[Arc<Caller>], process: u64, members: &Mutex<Vec<usize>>, stop: 
         };
         let invoked = recorder.invoke(process, at as u64 + 1, Side::Whole, &operation);
         let completion = runtime.block_on(clients[at].call(&operation, Instant::now() + Duration::from_secs(1)));
+        done.fetch_add(matches!(completion, Completion::Ok(_)).into(), Ordering::Relaxed);
         recorder.complete(invoked, completion);
         sleep(Duration::from_millis(2));
     }
@@ -325,18 +333,22 @@ fn a_cluster_grows_from_3_to_5_and_shrinks_to_3_under_load_and_its_history_is_li
     });
     let callers = callers.collect::<Vec<_>>();
     let (recorder, stop) = (Recorder::start(), AtomicBool::new(false));
-    let members = Mutex::new(vec![0, 1, 2]);
+    let (members, done) = (Mutex::new(vec![0, 1, 2]), AtomicUsize::new(0));
+    let more_calls = || {
+        let before = done.load(Ordering::Relaxed);
+        test_support::until("more calls have succeeded", || done.load(Ordering::Relaxed) > before + 300);
+    };
     std::thread::scope(|scope| {
         for process in 1..=4 {
-            let (callers, members, recorder, stop) = (&callers, &members, &recorder, &stop);
-            scope.spawn(move || work(callers, process, members, stop, recorder));
+            let (callers, members, recorder, stop, done) = (&callers, &members, &recorder, &stop, &done);
+            scope.spawn(move || work(callers, process, members, stop, recorder, done));
         }
         let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
             nodes.start_joiner(four, 0, &[]);
             nodes.start_joiner(five, 1, &[]);
             agree_on(&nodes, &[0, 1, 2, four, five], &[1, 2, 3, 4, 5]);
             *members.lock().unwrap() = vec![0, 1, 2, four, five];
-            sleep(Duration::from_secs(1));
+            more_calls();
             // One node dies and is replaced by an existing one. Another, perhaps the leader, is
             // removed gracefully.
             nodes.kill(0);
@@ -345,7 +357,7 @@ fn a_cluster_grows_from_3_to_5_and_shrinks_to_3_under_load_and_its_history_is_li
             nodes.wait_ended(1);
             *members.lock().unwrap() = vec![2, four, five];
             agree_on(&nodes, &[2, four, five], &[3, 4, 5]);
-            sleep(Duration::from_secs(1));
+            more_calls();
         }));
         stop.store(true, Ordering::Relaxed);
         if let Err(why) = result {

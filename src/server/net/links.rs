@@ -457,8 +457,8 @@ pub fn removed_from_cluster(node: NodeId) -> String {
 /// Returns the line for the operator of a node whose directory has gone back in time.
 pub fn older_copy(node: NodeId) -> String {
     format!(
-        "node {node} runs on an older copy of its data directory and no longer knows what it has acknowledged: \
-         {REPLACE_NODE}"
+        "node {node} runs on an older copy of its data directory, or has run on one, and may no longer know what it \
+         has acknowledged: {REPLACE_NODE}"
     )
 }
 

@@ -217,9 +217,13 @@ impl Event {
             }
             Event::QuorumLost { silent } => {
                 let silent = silent.iter().map(NodeId::to_string).collect::<Vec<_>>().join(", ");
+                let suspects = match silent.as_str() {
+                    "" => "the disks and logs of the other nodes".to_owned(),
+                    silent => format!("the nodes that do not answer ({silent})"),
+                };
                 warn!(
                     "this node cannot reach a majority of the cluster: cp refuses calls here, ap goes on; \
-                     check the nodes that do not answer ({silent}), and the network"
+                     check {suspects}, and the network"
                 );
             }
             Event::QuorumBack { seconds } => info!(seconds, "this node reaches a majority of the cluster again"),

@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::future::pending;
 use std::io;
 use std::net::SocketAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -125,7 +126,8 @@ impl RunningNode {
         let scheme = config.security.http_scheme();
         let url = config.advertise_http.clone().or_else(|| default_url(scheme, http, &advertised)).unwrap_or_default();
         let run = rand::random();
-        let (starts_file, starts) = add_start(config.data.clone(), run).await?;
+        let (starts_file, starts) =
+            waiting_for_disk(add_start(config.data.clone(), run), &config.data, &waiting).await?;
         let info = NodeInfo { disk: identity.disk, start: Some(run), http: url, peer: advertised.clone() };
         let me = NodeIdentity {
             cluster: identity.cluster.clone(),
@@ -172,10 +174,9 @@ impl RunningNode {
 
         let raft = RaftConfig { founds: identity.founder, disks: identity.disks, ..raft_config(&config, &members) };
         let gossip = GossipConfig { removed: removed_nodes, is_joining, ..gossip_config(&config, &members) };
-        let (raft, gossip) =
-            tokio::try_join!(async { raft::start(raft, links.clone()).await.map_err(NodeError::from) }, async {
-                gossip::start(gossip, links.clone()).await.map_err(NodeError::from)
-            },)?;
+        let raft = async { raft::start(raft, links.clone()).await.map_err(NodeError::from) };
+        let gossip = async { gossip::start(gossip, links.clone()).await.map_err(NodeError::from) };
+        let (raft, gossip) = waiting_for_disk(async { tokio::try_join!(raft, gossip) }, &config.data, &waiting).await?;
         let (raft, gossip) = (Arc::new(raft), Arc::new(gossip));
 
         let (removed, removed_seen) = watch::channel(None);
@@ -356,6 +357,25 @@ fn default_url(scheme: &str, http: SocketAddr, advertised_peer: &str) -> Option<
     let is_known = !advertised_peer.parse::<SocketAddr>().is_ok_and(|peer| peer.ip().is_unspecified());
     let (host, _) = advertised_peer.rsplit_once(':').filter(|_| is_known)?;
     Some(format!("{scheme}://{host}:{}", http.port()))
+}
+
+/// Does a part of the start that needs only the disk. If that takes long, the log and `/readyz` say
+/// so.
+async fn waiting_for_disk<T>(work: impl Future<Output = T>, data: &Path, waiting: &watch::Sender<String>) -> T {
+    const SILENCE_MAX: Duration = Duration::from_secs(5);
+    let mut work = pin!(work);
+    if let Ok(done) = timeout(SILENCE_MAX, &mut work).await {
+        return done;
+    }
+    let why = format!(
+        "this node is still reading or writing {}: unless it has much data, check whether that disk hangs",
+        data.display()
+    );
+    tracing::warn!("{why}");
+    let before = waiting.send_replace(why);
+    let done = work.await;
+    waiting.send_replace(before);
+    done
 }
 
 /// Locks the data directory, and adds this start to its list. Returns the lock and the list.

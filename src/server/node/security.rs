@@ -350,7 +350,7 @@ impl FileReloader {
                         is_salvaged = true;
                         tracing::error!("{why}; only the good lines of that file count from now on");
                     } else if last_error.as_ref() != Some(&why) {
-                        tracing::error!("{why}; what was read before stays in force");
+                        tracing::error!("{why}; what was read before stays in force for now");
                     }
                     last_error = Some(why);
                 }

@@ -352,15 +352,16 @@ fn plan(change: &MembershipChange, roster: &Roster, leader: &RaftRegistry) -> Pl
             if !voters.contains(node) {
                 return Plan::Propose(ChangeMembers::RemoveNodes([*node].into()), changed);
             }
-            if let Some(refusal) = quorum_risk(voters.iter().copied().filter(|voter| voter != node), leader) {
-                return refuse(refusal);
+            // The next leader judges the risk. It may reach a voter that refuses this one (T9).
+            if *node == leader.node
+                && let Some(successor) = leader.best_successor(roster)
+            {
+                return Plan::TransferLead(successor);
             }
-            if *node != leader.node {
-                return Plan::Propose(ChangeMembers::RemoveVoters([*node].into()), changed);
-            }
-            match leader.best_successor(roster) {
-                Some(successor) => Plan::TransferLead(successor),
-                None => refuse(ChangeRefusal::CannotLead { node: None }),
+            match quorum_risk(voters.iter().copied().filter(|voter| voter != node), leader) {
+                Some(refusal) => refuse(refusal),
+                None if *node == leader.node => refuse(ChangeRefusal::CannotLead { node: None }),
+                None => Plan::Propose(ChangeMembers::RemoveVoters([*node].into()), changed),
             }
         }
         MembershipChange::Lead { node: Some(node) } if *node == leader.node => {
