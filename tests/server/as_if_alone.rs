@@ -121,6 +121,17 @@ struct Terminal {
 }
 
 impl Terminal {
+    fn open(nodes: &Nodes, dir: &Path) -> Self {
+        fs::write(dir.join("echo"), "echo listening; while read line; do echo \"got $line\"; done").unwrap();
+        let mut command = program("script", nodes);
+        command.args(["-qc", "PS1='prompt> ' exec bash --norc --noediting +o history -ib", "/dev/null"]);
+        let screen = LogPipe::open();
+        let job = Job::start(command.current_dir(dir).stdin(Stdio::piped()).stdout(screen.stdio()));
+        let mut terminal = Self { job, screen, seen: 0 };
+        terminal.expect("", "prompt> ");
+        terminal
+    }
+
     /// Types keys, and waits for a text. A typed line is echoed, so it must not contain the text.
     fn expect(&mut self, keys: &str, text: &str) {
         self.job.0.stdin.as_mut().unwrap().write_all(keys.as_bytes()).unwrap();
@@ -141,14 +152,8 @@ fn the_terminal_and_job_control_work_as_without_quorate() {
         return;
     }
     let (nodes, dir) = (Nodes::start(1, &[]), temporary());
-    fs::write(dir.path().join("echo"), "echo listening; while read line; do echo \"got $line\"; done").unwrap();
     for wrapper in WRAPPERS {
-        let mut command = program("script", &nodes);
-        command.args(["-qc", "PS1='prompt> ' exec bash --norc --noediting +o history -ib", "/dev/null"]);
-        let screen = LogPipe::open();
-        let job = Job::start(command.current_dir(&dir).stdin(Stdio::piped()).stdout(screen.stdio()));
-        let mut terminal = Terminal { job, screen, seen: 0 };
-        terminal.expect("", "prompt> ");
+        let mut terminal = Terminal::open(&nodes, dir.path());
         // A script can read after the command, also if that took the terminal and was killed.
         terminal.expect(&format!("sh -c '{wrapper} true; . ./echo'\n"), "listening");
         terminal.expect("one\n", "got one");
@@ -170,5 +175,31 @@ fn the_terminal_and_job_control_work_as_without_quorate() {
         terminal.expect(&format!("bash -c 'while :; do {wrapper} sh echo; done'\n"), "listening");
         terminal.expect("\x03", "prompt> ");
         terminal.expect("echo code $?\n", "code 130");
+    }
+}
+
+#[test]
+fn a_command_that_makes_its_own_process_group_keeps_the_terminal() {
+    if lacks("script") || lacks("bash") || lacks("perl") {
+        return;
+    }
+    let (nodes, dir) = (Nodes::start(1, &[]), temporary());
+    for wrapper in WRAPPERS {
+        let mut terminal = Terminal::open(&nodes, dir.path());
+        // The reader is a child of the command, or the command itself.
+        for leader in ["timeout 60", "perl -e 'setpgrp; exec @ARGV'"] {
+            terminal.expect(&format!("{wrapper} {leader} sh echo\n"), "listening");
+            terminal.expect("one\n", "got one");
+            terminal.expect("\x1a", "Stopped");
+            terminal.expect("fg\ntwo\n", "got two");
+            terminal.expect("\x03", "prompt> ");
+        }
+        // A pager keeps the terminal, and Ctrl-Z still stops the whole job.
+        let pipeline = "timeout 60 sh -c 'sleep 0.3; echo; exec sleep 60' | (read begun; sh echo < /dev/tty)";
+        terminal.expect(&format!("{wrapper} {pipeline}\n"), "listening");
+        terminal.expect("three\n", "got three");
+        terminal.expect("\x1a", "Stopped");
+        terminal.expect("fg\nfour\n", "got four");
+        terminal.expect("\x03", "prompt> ");
     }
 }

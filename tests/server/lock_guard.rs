@@ -123,6 +123,21 @@ fn all_descendants_end_in_time_when_lock_is_cut_off_and_cannot_write() {
 }
 
 #[test]
+fn a_killed_guard_takes_the_command_along_but_not_what_was_started_before_lock() {
+    let (nodes, dir) = (Nodes::start(1, &[]), temporary());
+    let bystander = "(until [ -e go ] || [ ! -e here ]; do sleep 0.05; done; echo alive > bystander)";
+    let script = format!(r#"touch here; {bystander} & exec "$0" lock job -- sh -c "$1""#);
+    let killer = "setsid sleep 30 & echo $! > worker; kill -9 $PPID; wait";
+    let mut command = Command::new("sh");
+    command.args(["-c", &script, super::nodes::QUORATE, killer]).current_dir(&dir).stderr(Stdio::null());
+    command.env("QUORATE_ENDPOINTS", format!("127.0.0.1:{}", nodes.http_port(0)));
+    assert_eq!(Job::start(&mut command).ended().code(), Some(3));
+    assert!(rustix::process::test_kill_process(pid(dir.path(), "worker")).is_err());
+    fs::write(dir.path().join("go"), "").unwrap();
+    until("the bystander goes on", || read(dir.path(), "bystander") == "alive\n");
+}
+
+#[test]
 fn what_a_command_leaves_behind_ends_before_the_name_is_given_up() {
     let nodes = Nodes::start(1, &[]);
     let rest = "until [ -e done ]; do sleep 0.05; done; exit 7";

@@ -66,21 +66,32 @@ pub fn has_children() -> bool {
     has_child(WaitId::All)
 }
 
+fn is_child(pid: pid_t) -> bool {
+    Pid::from_raw(pid).is_some_and(|pid| has_child(WaitId::Pid(pid)))
+}
+
 fn has_child(id: WaitId<'_>) -> bool {
     waitid(id, WaitIdOptions::EXITED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT).is_ok()
 }
 
-/// Kills and reaps all descendants. Returns false if some cannot be killed.
-pub fn kill_all() -> bool {
+/// Kills and reaps all descendants but the spared ones and theirs. Returns false if some cannot be
+/// killed.
+pub fn kill_all(spared: &mut Vec<pid_t>) -> bool {
     let mut last_end = Instant::now();
     while last_end.elapsed() < KILL_TIMEOUT {
-        for pid in list() {
+        let found = list_without(spared);
+        // A child is listed until it is reaped, so an empty list has missed no descendant.
+        if found.is_empty() && !spared.is_empty() {
+            return true;
+        }
+        for pid in found {
             signals::send(pid, libc::SIGKILL);
         }
         for _ in 0..REAPED_MAX {
             match next_event(0) {
                 ChildEvent::Changed(pid, _) => {
-                    kill_successors(pid);
+                    spared.retain(|spared| *spared != pid);
+                    kill_successors(pid, spared);
                     last_end = Instant::now();
                 }
                 ChildEvent::NoChange => break,
@@ -94,12 +105,23 @@ pub fn kill_all() -> bool {
 
 /// Kills the children that were started just after an ended one. A process that forks and exits in
 /// a loop has a new id before any list is complete, but that id is among the next ones.
-fn kill_successors(ended: pid_t) {
-    for pid in ended + 1..=ended + SUCCESSORS {
-        if Pid::from_raw(pid).is_some_and(|pid| has_child(WaitId::Pid(pid))) {
+fn kill_successors(ended: pid_t, spared: &[pid_t]) {
+    for pid in (ended + 1..=ended + SUCCESSORS).filter(|pid| !spared.contains(pid)) {
+        if is_child(pid) {
             signals::send(pid, libc::SIGKILL);
         }
     }
+}
+
+/// Returns the descendants of this process, parents first.
+pub fn list() -> Vec<pid_t> {
+    list_without(&[])
+}
+
+/// Returns the children of this process.
+pub fn children() -> Vec<pid_t> {
+    let found = if has_children() { list() } else { Vec::new() };
+    found.into_iter().filter(|pid| is_child(*pid)).collect()
 }
 
 /// Returns the descendants of a process, given each process with its parent. Parents come first, so
@@ -118,9 +140,9 @@ fn below(root: pid_t, parents: impl Iterator<Item = (pid_t, pid_t)>) -> Vec<pid_
     found
 }
 
-/// Returns the descendants of this process, parents first.
+/// Returns the descendants of this process, without some children and their descendants.
 #[cfg(target_os = "linux")]
-pub fn list() -> Vec<pid_t> {
+fn list_without(spared: &[pid_t]) -> Vec<pid_t> {
     use std::fs;
     // The name of a process is in these files, and can have any bytes.
     let read = |path: String| fs::read(path).ok().map(|text| String::from_utf8_lossy(&text).into_owned());
@@ -136,21 +158,24 @@ pub fn list() -> Vec<pid_t> {
     };
     let Some(own) = ids("self") else { return Vec::new() };
     let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
-    let found = below(own[0], entries.filter_map(|entry| parent(entry.file_name().to_str()?.parse().ok()?)));
-    match own.len() - 1 {
-        0 => found,
+    let local = |pid: pid_t| match own.len() - 1 {
+        0 => Some(pid),
         // /proc belongs to an outer namespace, and its ids mean other processes here.
-        depth => found.iter().filter_map(|pid| ids(&pid.to_string())?.get(depth).copied()).collect(),
-    }
+        depth => ids(&pid.to_string())?.get(depth).copied(),
+    };
+    let parents = entries.filter_map(|entry| parent(entry.file_name().to_str()?.parse().ok()?));
+    let is_spared = |pid| local(pid).is_some_and(|pid| spared.contains(&pid));
+    let parents = parents.filter(|(pid, parent)| *parent != own[0] || !is_spared(*pid));
+    below(own[0], parents).into_iter().filter_map(local).collect()
 }
 
 #[cfg(not(target_os = "linux"))]
-pub fn list() -> Vec<pid_t> {
+fn list_without(spared: &[pid_t]) -> Vec<pid_t> {
     let table = std::process::Command::new("ps").args(["-A", "-o", "pid=", "-o", "ppid="]).output();
     let table = String::from_utf8(table.map(|table| table.stdout).unwrap_or_default()).unwrap_or_default();
     let parents = table.lines().filter_map(|line| {
         let mut ids = line.split_whitespace().map(str::parse);
         Some((ids.next()?.ok()?, ids.next()?.ok()?))
     });
-    below(std::process::id() as pid_t, parents)
+    below(std::process::id() as pid_t, parents.filter(|(pid, _)| !spared.contains(pid)))
 }

@@ -18,12 +18,15 @@ use serde::{Deserialize, Serialize};
 use super::descendants::{self, ChildEvent};
 use super::descriptors;
 use super::signals::{self, InheritedSignals};
+use super::terminal::{self, JobTerminal};
 
 pub const NAME: &str = "program-guard";
 /// The time between SIGTERM and SIGKILL for processes that the command has left behind.
 const LEFTOVER_TIMEOUT: Duration = Duration::from_secs(2);
 /// The same after [`Order::Stop`]. It is short, because somebody else may be working already.
 const STOP_TIMEOUT: Duration = Duration::from_secs(1);
+/// How often the guard looks at the terminal. No event says that a command has made a group.
+const TERMINAL_PERIOD: Duration = Duration::from_millis(100);
 
 /// The instants at which the command and its descendants get SIGTERM and SIGKILL. They are
 /// absolute, so a message that is late gives no extra time.
@@ -89,7 +92,7 @@ pub fn run() -> io::Result<()> {
     let (parent, group) = (parent_id(), descendants::group_of(0));
     descendants::adopt_orphans()?;
     let (command, start) = fork_command(&setup, parent)?;
-    rustix::process::setsid()?;
+    let terminal = terminal::leave_group()?;
     descriptors::close_inherited(&[libc::STDIN_FILENO, libc::STDOUT_FILENO, libc::STDERR_FILENO]);
     socket.set_nonblocking(true)?;
     let alarm = alarm::Alarm::new(&socket)?;
@@ -99,6 +102,7 @@ pub fn run() -> io::Result<()> {
         line: Vec::new(),
         parent,
         group,
+        terminal,
         command: Some(command),
         start: Some(start),
         is_suspended: false,
@@ -161,6 +165,7 @@ struct Guard<'s> {
     parent: u32,
     /// The process group of `quorate`.
     group: pid_t,
+    terminal: Option<JobTerminal>,
     /// None once the command is reaped, because its id may then be another process's.
     command: Option<pid_t>,
     start: Option<PipeWriter>,
@@ -180,7 +185,7 @@ impl Guard<'_> {
             self.read_orders();
             if is_due(self.kill_at) {
                 self.command.into_iter().for_each(|command| signals::send(command, libc::SIGKILL));
-                return descendants::kill_all();
+                return descendants::kill_all(&mut Vec::new());
             }
             if is_due(self.terminate_at) {
                 self.terminate();
@@ -189,7 +194,13 @@ impl Guard<'_> {
             match descendants::next_event(libc::WUNTRACED | libc::WCONTINUED) {
                 ChildEvent::Changed(pid, status) if Some(pid) == self.command => self.on_command_changed(status),
                 ChildEvent::Changed(..) => {}
-                ChildEvent::NoChange => alarm.wait(self.terminate_at.into_iter().chain(self.kill_at).min()),
+                ChildEvent::NoChange => {
+                    if !self.is_suspended {
+                        self.continue_in_foreground();
+                    }
+                    let look_at = self.terminal.as_ref().map(|_| BootInstant::now().plus(TERMINAL_PERIOD));
+                    alarm.wait([self.terminate_at, self.kill_at, look_at].into_iter().flatten().min());
+                }
                 ChildEvent::NoChildren => return true,
             }
         }
@@ -231,15 +242,34 @@ impl Guard<'_> {
     fn pass_on(&self, number: c_int, reached_group: bool) {
         // `quorate` also gets SIGCONT from the guard, after the command has got its own.
         let Some(command) = self.command.filter(|_| number != libc::SIGCONT || self.is_suspended) else { return };
+        if number == libc::SIGCONT && self.continue_in_foreground() {
+            return;
+        }
         match descendants::group_of(command) {
             group if reached_group && group == self.group => {}
-            // The command has made a group of its own, as `timeout` does.
-            group if reached_group && group == command => signals::send(-group, number),
+            // The command has made a group of its own, as `timeout` does. Ctrl-Z stops all of it.
+            group if group == command && (reached_group || number == libc::SIGCONT) => signals::send(-group, number),
             _ => signals::send(command, number),
         }
     }
 
+    /// Lets the terminal follow the command into a group of its own, and continues what was stopped
+    /// for using it too early. Returns false if there is nothing to do.
+    fn continue_in_foreground(&self) -> bool {
+        let (Some(terminal), Some(command), false) = (&self.terminal, self.command, self.is_ending) else {
+            return false;
+        };
+        let is_handed = terminal.hand_to(command);
+        if is_handed {
+            signals::send(-command, libc::SIGCONT);
+        }
+        is_handed
+    }
+
     fn on_command_changed(&mut self, status: ExitStatus) {
+        if matches!(status.stopped_signal(), Some(libc::SIGTTIN | libc::SIGTTOU)) && self.continue_in_foreground() {
+            return;
+        }
         self.set_suspended(status.stopped_signal().is_some());
         if status.stopped_signal().is_some() || status.continued() {
             return;

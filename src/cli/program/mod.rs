@@ -13,6 +13,7 @@
 //! - [`descendants`]: finds, reaps and kills processes
 //! - [`relay`]: receives the signals for the command
 //! - [`probe`]: the process that finds out whether the command has a signal already
+//! - [`terminal`]: helps a command that leaves the group by itself
 //! - [`signals`], [`descriptors`]: system calls, and what the command inherits
 
 #![deny(clippy::print_stderr, clippy::print_stdout)]
@@ -23,6 +24,7 @@ mod guard;
 mod probe;
 mod relay;
 mod signals;
+mod terminal;
 
 use std::ffi::OsString;
 use std::fs::File;
@@ -68,6 +70,7 @@ impl ChildProgram {
     ) -> anyhow::Result<Self> {
         // If the guard is killed, its descendants come to this process.
         descendants::adopt_orphans()?;
+        relay.children().note_inherited();
         let (mut orders, theirs) = std::os::unix::net::UnixStream::pair()?;
         let mut process = helper(guard::NAME);
         process.arg(theirs.as_raw_fd().to_string()).envs(variable);

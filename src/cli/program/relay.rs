@@ -113,11 +113,23 @@ fn is_cancelled(number: c_int) -> bool {
 #[derive(Clone, Default)]
 pub struct Children {
     helpers: Arc<Mutex<Vec<pid_t>>>,
+    /// The children of a script that has ended with `exec quorate`. They are not the command's.
+    inherited: Arc<Mutex<Vec<pid_t>>>,
 }
 
 impl Children {
     fn helpers(&self) -> MutexGuard<'_, Vec<pid_t>> {
         self.helpers.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn inherited(&self) -> MutexGuard<'_, Vec<pid_t>> {
+        self.inherited.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Notes the children that exist before the command does.
+    pub fn note_inherited(&self) {
+        let _no_reaping = self.helpers();
+        *self.inherited() = descendants::children();
     }
 
     pub fn spawn(&self, mut helper: Command) -> io::Result<pid_t> {
@@ -137,7 +149,7 @@ impl Children {
 
     pub fn kill_descendants(&self) {
         let mut helpers = self.helpers();
-        descendants::kill_all();
+        descendants::kill_all(&mut self.inherited());
         helpers.clear();
     }
 
@@ -146,6 +158,7 @@ impl Children {
             let mut helpers = self.helpers();
             let ChildEvent::Changed(pid, _) = descendants::next_event(0) else { return };
             helpers.retain(|helper| *helper != pid);
+            self.inherited().retain(|child| *child != pid);
         }
     }
 }
