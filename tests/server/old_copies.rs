@@ -225,6 +225,8 @@ fn t9_a_refused_copy_can_be_removed_although_it_leads() {
     nodes.restart(other);
     nodes.restart(copied);
     wait_refused(&nodes, leader, copied, OLDER_COPY);
+    // For its first four election timeouts a node takes every peer to be in reach.
+    std::thread::sleep(std::time::Duration::from_secs(2));
     let cluster = |args: &[&str]| {
         let through = format!("http://127.0.0.1:{}", nodes.http_port(other));
         quorate(&[&["cluster"], args, &["--endpoints", &through]].concat()).status.success()

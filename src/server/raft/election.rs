@@ -46,7 +46,7 @@ pub struct Elector {
     ended_term: AtomicU64,
 }
 
-/// What a node is waiting for.
+/// A node's place in the course of an election.
 #[derive(Clone, Copy, Debug)]
 enum ElectionPhase {
     /// It has neither heard a leader nor voted since it started.

@@ -381,7 +381,7 @@ impl Contacts {
 pub struct LeaderStatus {
     /// Whether this node reaches a majority that has a leader.
     pub has_quorum: bool,
-    /// Whether this node has not caught up with a leader for two election timeouts.
+    /// True if this node has not caught up with a leader for two election timeouts.
     pub is_stalled: bool,
     /// How many times this node has stalled so far, the present time included.
     pub stalls: u64,

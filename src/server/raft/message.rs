@@ -30,10 +30,10 @@ pub enum RaftRequest {
     Piece(Bytes),
 }
 
-/// What a heartbeat says about the cluster.
+/// The leader's view of the cluster, which each heartbeat carries.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LeaderReport {
-    /// Whether a majority answers the leader. If not, the leader must not hold back an election.
+    /// True if a majority answers the leader. If not, the leader must not hold back an election.
     pub has_majority: bool,
     /// The members whose disk has long been busy with one write, and for how many milliseconds.
     pub stalls_ms: BTreeMap<NodeId, u64>,
