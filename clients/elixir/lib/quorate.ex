@@ -29,13 +29,16 @@ defmodule Quorate do
   gets this reason as a message, and is killed a tenth of the `:ttl` later (5 s at most). So are the
   processes that it has started with a link, and theirs.
 
+  If the process ends by itself, those get the same time before the name is free. The client
+  looks at the links about once a second, so it can miss a process that was started just before.
+
   ## Options
 
   - `:endpoints`: the servers, as URLs or `"host:port"`, which means https if `:ssl` is given. Each
     address of a host counts as a server. If one cannot answer, the next one is asked.
   - `:mode`: `:cp` (default) or `:ap`.
   - `:ttl`: how long a name outlives its BEAM node, in ms; 10,000 by default. If only the process
-    dies, its name goes at once.
+    dies, its name goes as soon as its linked processes have ended.
   - `:timeout`: the deadline of each call, in ms; 2,000 by default.
   - `:credential`: the token for servers that require one.
   - `:ssl`: options of `:ssl.connect/3` for https, such as `cacertfile: "ca.crt"`.

@@ -4,7 +4,7 @@ defmodule Quorate.Entry do
   # a lease of its own, so that whatever goes wrong, it ends once nobody renews that lease. And
   # revoking that lease never ends what another process has registered or joined since.
 
-  alias Quorate.{Client, Clock, Owner}
+  alias Quorate.{Client, Clock, Keeper, Owner}
 
   # `name`: the term that the user knows the name by. `token`: nil for a name that is lost, and for
   # a member that is absent or a twin's. `digest`: an answer to a keep-alive that proves the token.
@@ -58,10 +58,14 @@ defmodule Quorate.Entry do
         {:ok, with_token(entry, token)}
 
       {:ok, 409, %{"code" => "name_taken", "current" => %{"owner" => owner, "token" => token}}} ->
-        # A process of this BEAM that has died is replaced at once, so that it can be restarted.
+        # A process of this BEAM that has died is replaced, so that it can be restarted.
         case Owner.parse(owner) do
-          nil when condition == "" -> put(config, entry, "token=#{encode(token)}&")
-          owner -> {:taken, owner}
+          nil when condition == "" ->
+            Keeper.await_workers(config.name, entry.key)
+            put(config, entry, "token=#{encode(token)}&")
+
+          owner ->
+            {:taken, owner}
         end
 
       # That process's name has ended in the meantime.

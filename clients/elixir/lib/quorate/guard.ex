@@ -5,12 +5,19 @@ defmodule Quorate.Guard do
   # - The guard knows the deadline itself. A keeper that is busy, suspended or dead cannot delay it.
   # - It makes no request and never waits for a log.
   # - It stops the linked descendants too: the workers of a supervisor may trap exits and be busy.
+  # - It stops them also if the process ends by itself. A dead process has no links, so the guard
+  #   remembers them. A process's `:parent` does not say whether there was a link, and tracing would
+  #   lock debuggers out.
   # - It ends after all that it has stopped. The keeper releases the name only then.
 
   alias Quorate.{Clock, Log}
 
   # Timers stand still while the machine sleeps, so the guard looks at the clock this often.
   @check_interval 1_000
+  # Pauses between two looks at the links. The first are short: most workers start in `init/1`.
+  @first_look 10
+  @look_interval 1_000
+  @close_look_interval 100
 
   @doc """
   Starts a guard for the calling keeper. It exits with `:name_lost` if it has stopped the process,
@@ -18,6 +25,7 @@ defmodule Quorate.Guard do
   """
   def start(config, entry) do
     guard = %{ttl: config.ttl, keeper: self(), pid: entry.pid, name: entry.name}
+    guard = Map.merge(guard, %{workers: [], look_interval: @look_interval})
     renewed = entry.renewed
     Process.spawn(fn -> run(guard, renewed) end, priority: :high)
   end
@@ -31,6 +39,9 @@ defmodule Quorate.Guard do
   @doc "Ends the guard and lets the process go on, unless it is being stopped already."
   def dismiss(guard), do: send(guard, :dismiss)
 
+  @doc "Tells a guard the workers that its process has now, and has it look more often from now on."
+  def follow(guard, process), do: send(guard, {:follow, tl(tree(process, [process.pid]))})
+
   @doc """
   Returns for how many ms a name is certainly held if no renewal comes through any more. A tenth of
   the ttl is for the process to stop, and one for a clock that is slower than the server's.
@@ -43,6 +54,7 @@ defmodule Quorate.Guard do
   defp run(guard, renewed) do
     Process.monitor(guard.keeper)
     Process.monitor(guard.pid)
+    Process.send_after(self(), {:look, @first_look}, @first_look)
     watch(guard, renewed)
   end
 
@@ -51,7 +63,10 @@ defmodule Quorate.Guard do
       {:renew, sent} -> watch(guard, sent)
       {:stop, winner, why} -> lose(guard, renewed, winner, why)
       :dismiss -> :ok
-      {:DOWN, _, _, ^pid, _} -> :ok
+      {:look, pause} -> guard |> look(pause) |> watch(renewed)
+      {:seen, workers, pause} -> guard |> remember(workers, pause) |> watch(renewed)
+      {:follow, workers} -> guard |> look_closely(workers) |> watch(renewed)
+      {:DOWN, _, _, ^pid, _} -> stop_workers(guard, renewed)
       {:DOWN, _, _, _keeper, _} -> lose(guard, renewed, nil, "its client has ended")
     after
       guard |> remaining(renewed) |> min(@check_interval) |> max(0) ->
@@ -61,9 +76,45 @@ defmodule Quorate.Guard do
     end
   end
 
+  defp look(%{pid: pid, keeper: keeper} = guard, pause) do
+    caller = self()
+
+    spawn(fn ->
+      [_ | workers] = descend([pid], MapSet.new([keeper, pid]))
+      # If the process has died meanwhile, the list may be too short.
+      if Process.alive?(pid), do: send(caller, {:seen, workers, pause})
+    end)
+
+    guard
+  end
+
+  # A ms for each worker keeps the cost of a big tree low.
+  defp remember(guard, workers, pause) do
+    pause = (4 * pause) |> min(guard.look_interval) |> max(length(workers))
+    Process.send_after(self(), {:look, pause}, pause)
+    %{guard | workers: workers}
+  end
+
+  defp look_closely(guard, workers) do
+    %{guard | workers: Enum.uniq(guard.workers ++ workers), look_interval: @close_look_interval}
+  end
+
+  defp stop_workers(%{workers: []}, _renewed), do: :ok
+
+  defp stop_workers(%{pid: pid, name: name} = guard, renewed) do
+    with [_ | _] = killed <- stop_tree(guard, :shutdown, time_left(guard, renewed)) do
+      Log.write(:warning, fn ->
+        "#{inspect(pid)} had #{inspect(name)} and has ended; " <>
+          "its linked processes #{inspect(killed)} went on and were killed"
+      end)
+    end
+  end
+
+  defp time_left(guard, renewed),
+    do: min(time_to_stop(guard), div(guard.ttl * 9, 10) - Clock.since(renewed))
+
   defp lose(%{pid: pid, name: name} = guard, renewed, winner, why) do
-    time = min(time_to_stop(guard), div(guard.ttl * 9, 10) - Clock.since(renewed))
-    stop_tree(guard, {:quorate, :name_lost, name, winner}, time)
+    stop_tree(guard, {:quorate, :name_lost, name, winner}, time_left(guard, renewed))
 
     Log.write(:warning, fn ->
       now = if winner, do: "; #{inspect(winner)} has it now"
@@ -73,16 +124,20 @@ defmodule Quorate.Guard do
     exit(:name_lost)
   end
 
-  @doc "Sends an exit signal to `pid`. Kills what is left of it and its descendants after `time` ms."
-  def stop_tree(%{pid: pid, keeper: _, ttl: _} = guard, reason, time) do
+  @doc """
+  Sends an exit signal to `pid`. Kills what is left of it, the `workers` and their descendants after
+  `time` ms, and returns those.
+  """
+  def stop_tree(%{pid: pid, workers: workers, keeper: _, ttl: _} = guard, reason, time) do
     deadline = System.monotonic_time(:millisecond) + time
-    pids = tree(guard, [pid])
+    pids = tree(guard, [pid | workers])
     Process.exit(pid, reason)
 
     # A supervisor may have started new children meanwhile.
     pids = tree(guard, Enum.reject(pids, &ended?(&1, deadline)))
     Enum.each(pids, &Process.exit(&1, :kill))
-    Enum.all?(pids, &ended?(&1, deadline + time_to_stop(guard)))
+    Enum.each(pids, &ended?(&1, deadline + time_to_stop(guard)))
+    pids
   end
 
   defp ended?(pid, deadline) do

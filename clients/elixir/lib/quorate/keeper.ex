@@ -20,6 +20,12 @@ defmodule Quorate.Keeper do
   @doc "Returns the entry with this key, or `nil`."
   def find(client, key), do: GenServer.call(client, {:find, key})
 
+  @doc "Waits until the guard has stopped the workers, if the process with this name has died."
+  def await_workers(client, key) do
+    entry = find(client, key)
+    if entry && not Process.alive?(entry.pid), do: await_end(entry.guard, :infinity)
+  end
+
   @doc """
   Forgets the entry with this key, and returns a list for the caller to release. If that process is
   not the member, forgets the memberships of all processes with its id.

@@ -50,7 +50,7 @@ defmodule Quorate.Singleton do
     child = Supervisor.child_spec({module, [name: {:via, Quorate, name}] ++ arguments}, [])
     {:ok, watcher} = Quorate.watch(:owner, name)
 
-    # `guard`: the monitor of the child's guard. `logged`: the last reason to wait that was logged.
+    # `guard`: the child's guard. `logged`: the last reason to wait that was logged.
     state = %{name: name, start: child.start, watcher: watcher}
     state = Map.merge(state, %{pid: nil, guard: nil, owner: nil, timer: nil, logged: nil})
     {:ok, state, {:continue, :start}}
@@ -88,8 +88,13 @@ defmodule Quorate.Singleton do
     unnamed = "#{inspect(module)} has to pass its option :name on to GenServer.start_link/3"
 
     case Keeper.find(config.name, {:name, text}) do
-      %{pid: ^pid, guard: guard} -> {:noreply, %{state | guard: Process.monitor(guard)}}
-      _ -> if Process.alive?(pid), do: {:stop, unnamed, state}, else: {:noreply, state}
+      %{pid: ^pid, guard: guard} ->
+        Process.monitor(guard)
+        Guard.follow(guard, child(state))
+        {:noreply, %{state | guard: guard}}
+
+      _ ->
+        if Process.alive?(pid), do: {:stop, unnamed, state}, else: {:noreply, state}
     end
   end
 
@@ -122,14 +127,14 @@ defmodule Quorate.Singleton do
   # A child that was killed does not say why. Its guard does, and ends after the child's workers.
   @impl true
   def handle_info({:EXIT, pid, reason}, %{pid: pid, guard: guard} = state) do
-    guard_reason = guard && receive(do: ({:DOWN, ^guard, _, _, reason} -> reason))
+    guard_reason = guard && receive(do: ({:DOWN, _, _, ^guard, reason} -> reason))
 
     if guard_reason == :name_lost or match?({:quorate, :name_lost, _, _}, reason),
       do: start_again(state),
       else: {:stop, reason, %{state | pid: nil}}
   end
 
-  def handle_info({:DOWN, guard, _, _, reason}, %{guard: guard, pid: pid} = state) do
+  def handle_info({:DOWN, _, _, guard, reason}, %{guard: guard, pid: pid} = state) do
     cond do
       reason == :name_lost ->
         start_again(state)
@@ -168,8 +173,12 @@ defmodule Quorate.Singleton do
   def terminate(_, state), do: stop_child(state, :shutdown, @shutdown_timeout)
 
   defp stop_child(state, reason, time) do
+    if state.guard, do: Guard.follow(state.guard, child(state))
+    Guard.stop_tree(child(state), reason, time)
+  end
+
+  defp child(state) do
     {config, _, _} = Quorate.split(state.name)
-    child = %{pid: state.pid, keeper: Process.whereis(config.name), ttl: config.ttl}
-    Guard.stop_tree(child, reason, time)
+    %{pid: state.pid, workers: [], keeper: Process.whereis(config.name), ttl: config.ttl}
   end
 end
