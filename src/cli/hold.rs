@@ -62,11 +62,12 @@ pub(super) async fn hold_membership(group: Group, member: Member, meta: Meta, tt
         }
         let mut is_reported = false;
         held = loop {
-            // Never given up half way: who has perhaps joined has to leave.
+            // A stop does not cancel this call: the member may have joined, and then has to leave.
             match group.join(&member, &meta, ttl).await {
                 Ok(held) => break held,
-                Err(error) if !std::mem::replace(&mut is_reported, true) => {
+                Err(error) if !is_reported => {
                     STDERR.line(&format!("quorate: {member} joins as soon as it can: {}", explain_wait(&error)));
+                    is_reported = true;
                 }
                 Err(_) => {}
             }

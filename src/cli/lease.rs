@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use clap::Subcommand;
-use quorate_api::{Action, KEEP_ALIVE_LEN_MAX, KeepAliveReply, LeaseId, Mode, Query, RecordId, Refusal, Token, lease};
+use quorate_api::{Action, KEEP_ALIVE_LEN_MAX, KeepAliveReply, LeaseId, Mode, Query, RecordId, Refusal, lease};
 use quorate_client::Call;
 
 use super::Exit;
-use super::connect::{self, Connect};
+use super::connect::{self, Connect, UsageError};
 use super::hold::{hold_lease, parse_ttl};
 use super::output::{Format, print, print_answer, print_json, print_outcome, print_refusal_in};
 use super::registry::PartArgs;
@@ -80,10 +80,10 @@ pub(super) fn run(command: LeaseCommand) -> anyhow::Result<Exit> {
         LeaseCommand::Get { lease, page, connect } => query(&connect, &Query::Lease { lease, page: page.into() }),
         LeaseCommand::Keepalive { leases, token, seen, connect } if !token.is_empty() => {
             let [lease] = &leases[..] else { return Ok(super::usage("--token is for one lease: name only that")) };
-            let tokens = match token.iter().map(|text| Token::parse(connect.mode, text)).collect::<Result<Vec<_>, _>>()
-            {
+            let parsed = token.iter().filter_map(|text| connect.token(Some(text)).transpose());
+            let tokens = match parsed.collect::<Result<Vec<_>, _>>() {
                 Ok(tokens) => tokens,
-                Err(why) => return Ok(super::usage(&format!("--token: {why}"))),
+                Err(UsageError(why)) => return Ok(super::usage(&format!("--token: {why}"))),
             };
             connect.call(
                 async |client| client.call(Call::keep_alive(client.mode(), lease, &tokens, &seen)).await,

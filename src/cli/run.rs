@@ -128,7 +128,7 @@ impl RunArgs {
                 () = stop.notified() => return,
                 () = self.healthy() => {}
             }
-            // Never given up half way: who has perhaps joined has to leave.
+            // A stop does not cancel this call: the member may have joined, and then has to leave.
             let held = match joined.join(member, &self.meta, *ttl).await {
                 Ok(held) => held,
                 Err(error) => {

@@ -53,7 +53,7 @@ async fn readyz(request: &HttpRequest<'_>) -> HandlerResult {
     {
         return not_ready(why);
     }
-    // Whoever waits for this answer turns the next machine off, and then needs this node's vote.
+    // After this answer an operator turns the next machine off, and then needs this node's vote.
     if mode != Some(Mode::Ap) && service.is_joining() {
         let why = "this node has not joined its cluster yet, and has no vote: its log says what it waits for";
         return not_ready(service.any_refusal().unwrap_or_else(|| why.to_owned()));
