@@ -1,7 +1,7 @@
 //! Runs many short comparisons: the library side of `quorate campaign`.
 //!
 //! The result of each seed is appended to one file, from which an interrupted campaign continues.
-//! Runs are only kept if something was wrong in them.
+//! Runs are only kept if something was wrong in them, or if the user asks for all.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, OpenOptions};
@@ -94,15 +94,19 @@ pub struct SeedResult {
     pub faults: Vec<FaultKind>,
     /// By system: `holds`, `unknown` or `violated`. Empty: the referee could not finish.
     pub verdicts: BTreeMap<String, String>,
+    /// Systems whose verdicts do not decide the result of the campaign.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub others: BTreeSet<String>,
     /// Problems, one on each line.
     pub why: Vec<String>,
 }
 
 impl SeedResult {
     pub fn of(seed: u64, faults: Vec<FaultKind>, judged: &JudgedRuns) -> Self {
-        let mut line = Self { seed, faults, verdicts: BTreeMap::new(), why: Vec::new() };
+        let mut line = Self { seed, faults, verdicts: BTreeMap::new(), others: BTreeSet::new(), why: Vec::new() };
         for found in &judged.findings {
             line.verdicts.insert(found.system.clone(), found.verdict.as_str().to_owned());
+            line.others.extend((!found.decides).then(|| found.system.clone()));
             let amiss = found.promises.iter().filter(|promise| promise.counts() && promise.verdict != Verdict::Holds);
             for promise in amiss {
                 let first = promise.evidence.first().map(|line| format!(" ({line})")).unwrap_or_default();
@@ -114,7 +118,7 @@ impl SeedResult {
     }
 
     pub fn failed(seed: u64, faults: Vec<FaultKind>, why: String) -> Self {
-        Self { seed, faults, verdicts: BTreeMap::new(), why: vec![why] }
+        Self { seed, faults, verdicts: BTreeMap::new(), others: BTreeSet::new(), why: vec![why] }
     }
 
     /// Returns whether every verdict is `holds`.
@@ -136,7 +140,8 @@ impl SeedCounts {
     pub fn of<'a>(lines: impl IntoIterator<Item = &'a SeedResult>) -> Self {
         let mut counts = Self::default();
         for line in lines {
-            let has = |verdict: Verdict| line.verdicts.values().any(|of| of == verdict.as_str());
+            let deciding = || line.verdicts.iter().filter(|(system, _)| !line.others.contains(*system));
+            let has = |verdict: Verdict| deciding().any(|(_, of)| of == verdict.as_str());
             match () {
                 () if line.verdicts.is_empty() => counts.failed += 1,
                 () if has(Verdict::Violated) => counts.violated += 1,
@@ -236,7 +241,7 @@ mod tests {
 
     fn line(seed: u64, verdict: &str) -> SeedResult {
         let verdicts = BTreeMap::from([("cp".to_owned(), verdict.to_owned())]);
-        SeedResult { seed, faults: Vec::new(), verdicts, why: Vec::new() }
+        SeedResult { seed, faults: Vec::new(), verdicts, others: BTreeSet::new(), why: Vec::new() }
     }
 
     #[test]
@@ -279,6 +284,15 @@ mod tests {
         let lines = [line(1, "holds"), line(2, "violated"), mixed, failed];
         assert_eq!(SeedCounts::of(&lines), SeedCounts { held: 1, violated: 1, unknown: 1, failed: 1 });
         assert_eq!(lines.map(|line| line.holds()), [true, false, false, false]);
+    }
+
+    #[test]
+    fn a_verdict_on_another_system_is_not_counted_but_keeps_its_run() {
+        let mut mixed = line(1, "holds");
+        mixed.verdicts.insert("etcd".to_owned(), "violated".to_owned());
+        mixed.others.insert("etcd".to_owned());
+        assert_eq!(SeedCounts::of([&mixed]), SeedCounts { held: 1, ..SeedCounts::default() });
+        assert!(!mixed.holds());
     }
 
     #[test]

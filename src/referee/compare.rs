@@ -1,4 +1,4 @@
-//! Runs several systems under one resolved schedule: the library side of `quorate compare`.
+//! Runs several systems under one schedule of faults: the library side of `quorate compare`.
 
 use std::fs;
 use std::io;
@@ -28,7 +28,7 @@ pub struct Comparison {
     /// Systems in the order of the report.
     pub entrants: Vec<Entrant>,
     pub skipped: Vec<SkippedSystem>,
-    /// The first run chooses the targets, unless another comparison has done so.
+    /// The faults, which each run aims at its own leader.
     pub plan: FaultPlan,
     pub nodes: usize,
     pub settings: Settings,
@@ -58,8 +58,8 @@ pub enum CompareError {
     Died(tokio::task::JoinError),
 }
 
-/// Runs all systems, one after the other. The first one with a leader fixes the schedule for the
-/// others. `on_progress` is called with the system and the phase as each phase begins.
+/// Runs all systems, one after the other. Those without a leader get the same nodes as the first
+/// one with a leader. `on_progress` is called with the system and the phase as each phase begins.
 ///
 /// When `stop` becomes true, everything ends at once, and nothing is left running.
 pub fn compare(
@@ -78,10 +78,9 @@ async fn run_all(
     on_progress: &(dyn Fn(&str, &str) + Sync),
 ) -> Result<RunSet, CompareError> {
     let mut order = (0..comparison.entrants.len()).collect::<Vec<_>>();
-    // The first run looks up the leader, so a system that has one goes first.
     order.sort_by_key(|at| {
         let entrant = &comparison.entrants[*at];
-        (!entrant.system.promises().linearizable, !entrant.decides)
+        (!entrant.system.abilities().leader, !entrant.decides)
     });
     let mut plan = comparison.plan.clone();
     let (mut runs, mut skipped, mut schedule) = (Vec::new(), comparison.skipped, None);

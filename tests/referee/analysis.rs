@@ -382,6 +382,7 @@ fn a_younger_grant_may_win_only_if_some_fault_has_skewed_a_clock() {
         let a_lost = record("r1", "x", ("a", "2.1.0.1"), ("b", "3.3.0.1"));
         let mut log = contested(&[("x", "b", "3.3.0.1")], |_| vec![a_lost.clone()]);
         let fault = FaultEvent {
+            leader: None,
             id: 9,
             kind: "a-new-kind".to_owned(),
             action,

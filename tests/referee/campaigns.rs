@@ -10,10 +10,6 @@ fn quorate(args: &[&str], dir: &Path) -> Output {
     Command::new(env!("CARGO_BIN_EXE_quorate")).args(args).current_dir(dir).output().unwrap()
 }
 
-fn directory() -> tempfile::TempDir {
-    temporary()
-}
-
 fn printed(done: &Output) -> String {
     format!("{}{}", String::from_utf8_lossy(&done.stdout), String::from_utf8_lossy(&done.stderr))
 }
@@ -21,7 +17,7 @@ fn printed(done: &Output) -> String {
 #[test]
 #[ignore = "long: two runs of 8 s"]
 fn a_passing_campaign_keeps_only_its_counts_and_repeats_no_seed() {
-    let dir = directory();
+    let dir = temporary();
     let args = ["campaign", "--systems", "cp", "--nodes", "3", "--faults", "halves,kill", "--faults-per-run", "1"];
     let args = [&args[..], &["--seconds-per-system", "8", "--seeds", "1..2", "--out", "c"]].concat();
     let first = quorate(&args, dir.path());
@@ -42,7 +38,7 @@ fn a_passing_campaign_keeps_only_its_counts_and_repeats_no_seed() {
 #[test]
 #[ignore = "long: a campaign and a comparison"]
 fn a_campaign_convicts_a_planted_flaw_and_keeps_what_replays_it() {
-    let dir = directory();
+    let dir = temporary();
     let args = ["campaign", "--systems", "ap-never-resolves", "--nodes", "3", "--faults", "halves", "--seeds", "5..5"];
     let done = quorate(&[&args[..], &["--seconds-per-system", "10", "--out", "c"]].concat(), dir.path());
     assert_eq!(done.status.code(), Some(1), "{}", printed(&done));
@@ -62,13 +58,28 @@ fn a_campaign_convicts_a_planted_flaw_and_keeps_what_replays_it() {
 }
 
 #[test]
+#[ignore = "long: two runs of 8 s"]
+fn a_campaign_keeps_passing_seeds_if_asked_and_other_systems_do_not_decide_it() {
+    let dir = temporary();
+    let args = ["campaign", "--nodes", "3", "--faults", "halves", "--seconds-per-system", "8", "--seeds", "1..1"];
+    let other = quorate(&[&args[..], &["--systems", "3pc", "--out", "other"]].concat(), dir.path());
+    assert!(printed(&other).contains("seed 1: halves: 3pc violated"), "{}", printed(&other));
+    assert_eq!(other.status.code(), Some(0), "{}", printed(&other));
+
+    let kept = quorate(&[&args[..], &["--systems", "ap", "--keep", "--out", "kept"]].concat(), dir.path());
+    assert!(printed(&kept).contains("seed 1: halves: ap holds"), "{}", printed(&kept));
+    let again = quorate(&["check", "kept/seed-1"], dir.path());
+    assert_eq!(again.status.code(), Some(0), "{}", printed(&again));
+}
+
+#[test]
 fn an_invalid_schedule_is_refused_before_anything_starts() {
-    let dir = directory();
+    let dir = temporary();
     std::fs::write(dir.path().join("old.json"), r#"{"format":1,"seed":1,"nodes":[1],"length_ms":8000,"faults":[]}"#)
         .unwrap();
     let cases = [
         (&["--schedule", "none.json"][..], "cannot read none.json"),
-        (&["--schedule", "old.json"], "old.json: its format is 1; this version reads 2"),
+        (&["--schedule", "old.json"], "old.json: its format is 1; this version reads 3"),
         (&["--schedule", "old.json", "--faults", "kill"], "cannot be used with"),
     ];
     for (args, wanted) in cases {
@@ -83,7 +94,7 @@ fn an_invalid_schedule_is_refused_before_anything_starts() {
 fn a_killed_run_leaves_only_data_and_clean_removes_it() {
     use std::io::{BufRead, BufReader};
 
-    let dir = directory();
+    let dir = temporary();
     // With every feature that this machine offers: namespaces, disks.
     let (net, faults) = match quorate_referee::network::missing() {
         Some(why) => {
@@ -128,13 +139,13 @@ fn a_killed_run_leaves_only_data_and_clean_removes_it() {
 
 #[test]
 fn a_schedule_records_each_fault_and_its_targets() {
-    let dir = directory();
+    let dir = temporary();
     let args = ["compare", "--systems", "cp", "--seconds-per-system", "8", "--seed", "5", "--out", "run"];
     let done = quorate(&args, dir.path());
     assert_eq!(done.status.code(), Some(0), "{}", printed(&done));
     let schedule = std::fs::read_to_string(dir.path().join("run/schedule.json")).unwrap();
     let schedule: Value = serde_json::from_str(&schedule).unwrap();
-    assert_eq!(schedule["format"], 2);
+    assert_eq!(schedule["format"], 3);
     assert!(
         schedule["faults"][0]["action"]["cut"]["links"].as_array().is_some_and(|links| !links.is_empty()),
         "{schedule}"

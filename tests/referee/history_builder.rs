@@ -13,7 +13,7 @@ pub const AP: Promises = Promises { available: true, converges: true, records: t
 
 /// Abilities of systems with only names, groups and conflicts.
 pub const PLAIN: Abilities =
-    Abilities { names: true, groups: true, tokens: false, leases: false, watch: false, conflicts: true };
+    Abilities { names: true, groups: true, tokens: false, leases: false, watch: false, conflicts: true, leader: false };
 
 /// The two sides of the partition in most histories here.
 pub const LEFT: [u64; 2] = [1, 2];
@@ -100,6 +100,7 @@ impl Log {
         };
         let fault_event = |begins| {
             Operation::Fault(FaultEvent {
+                leader: None,
                 id: self.faults,
                 kind: kind.to_owned(),
                 action,

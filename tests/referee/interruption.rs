@@ -50,14 +50,10 @@ fn assert_all_gone(out: &Path, but: u32) {
     }
 }
 
-fn directory() -> tempfile::TempDir {
-    temporary()
-}
-
 #[cfg(target_os = "linux")]
 #[test]
 fn no_node_outlives_a_killed_comparison_not_even_a_paused_one() {
-    let dir = directory();
+    let dir = temporary();
     let out = dir.path().join("killed");
     let mut child = started(&out, "pause", "pause");
     std::thread::sleep(Duration::from_millis(300));
@@ -70,7 +66,7 @@ fn no_node_outlives_a_killed_comparison_not_even_a_paused_one() {
 #[cfg(target_os = "linux")]
 #[test]
 fn an_interrupted_comparison_stops_and_removes_everything() {
-    let dir = directory();
+    let dir = temporary();
     let out = dir.path().join("interrupted");
     let mut child = started(&out, "halves", "halves");
     assert_eq!(working_in(&out, child.id()).len(), 3);
@@ -84,7 +80,7 @@ fn an_interrupted_comparison_stops_and_removes_everything() {
 
 #[test]
 fn an_impossible_comparison_is_refused_in_one_line_before_anything_starts() {
-    let dir = directory();
+    let dir = temporary();
     let taken = dir.path().join("taken");
     std::fs::create_dir(&taken).unwrap();
     std::fs::write(taken.join("report.json"), "{}").unwrap();
@@ -124,7 +120,7 @@ fn a_directory_in_memory_is_refused() {
 
 #[test]
 fn a_comparison_prints_a_table_and_the_pages_path() {
-    let dir = directory();
+    let dir = temporary();
     let args = ["--systems", "cp", "--seconds-per-system", "8", "--seed", "5", "--out", "run"];
     let done = compare(&args).current_dir(dir.path()).output().unwrap();
     let (shown, error) = (String::from_utf8_lossy(&done.stdout), String::from_utf8_lossy(&done.stderr));

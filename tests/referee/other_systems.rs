@@ -95,10 +95,10 @@ fn global_has_two_owners_until_somebody_dials_again_and_then_kills_one() {
 
 #[test]
 #[ignore = "long: other people's systems"]
-fn pg_answers_everywhere_and_stays_apart_after_the_heal() {
+fn pg_stays_apart_after_the_heal_and_loses_nothing() {
     let Some(report) = through_halves("erlang-pg", "12") else { return };
     let found = of(&report, "erlang-pg");
-    assert_eq!(verdict(found, "all-answer"), "holds", "{}", found["promises"]);
+    assert_eq!(verdict(found, "nothing-lost"), "holds", "{}", found["promises"]);
     assert_eq!(verdict(found, "agreement"), "violated", "{}", found["promises"]);
     // The system has no names, so the report does not mention them.
     assert_eq!(verdict(found, "linearizable-names"), "none");

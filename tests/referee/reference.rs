@@ -39,7 +39,7 @@ impl System for Reference {
     }
 
     fn abilities(&self) -> Abilities {
-        Abilities { conflicts: false, ..Abilities::ALL }
+        Abilities { conflicts: false, leader: false, ..Abilities::ALL }
     }
 
     async fn start(&self, nodes: usize, _seed: u64) -> anyhow::Result<Box<dyn Running>> {
@@ -98,14 +98,6 @@ impl Running for Cluster {
 
     fn client(&self, node: NodeId) -> Box<dyn SystemClient> {
         Box::new(NodeClient { state: self.0.clone(), node })
-    }
-
-    fn has_leader(&self) -> bool {
-        false
-    }
-
-    async fn leader(&self) -> Option<NodeId> {
-        None
     }
 
     async fn set_links(&self, links: &BrokenLinks) -> anyhow::Result<()> {

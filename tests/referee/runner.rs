@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
@@ -20,20 +21,22 @@ use crate::reference::Reference;
 pub struct FakeSystem {
     /// Result of cutting links.
     pub cut: fn(cuts_so_far: usize) -> anyhow::Result<()>,
-    /// Whether the nodes claim to reach all others even when they are cut off.
-    pub leaks: bool,
+    /// Number of probes in which a node claims to reach all others even when it is cut off.
+    pub leaks: usize,
     /// Every n-th write gets no answer.
     pub unknown_every: usize,
     pub stopped: std::sync::Arc<Mutex<bool>>,
     pub missing: Option<&'static str>,
     /// Why links cannot be cut at all.
     pub uncuttable: Option<&'static str>,
+    /// The node that the cluster names as its leader.
+    pub leader: Option<NodeId>,
 }
 
 impl Default for FakeSystem {
     fn default() -> Self {
         let (stopped, unknown_every) = (Default::default(), usize::MAX);
-        Self { cut: |_| Ok(()), leaks: false, unknown_every, stopped, missing: None, uncuttable: None }
+        Self { cut: |_| Ok(()), leaks: 0, unknown_every, stopped, missing: None, uncuttable: None, leader: Some(2) }
     }
 }
 
@@ -48,7 +51,7 @@ impl System for FakeSystem {
     }
 
     fn abilities(&self) -> Abilities {
-        Reference.abilities()
+        Abilities { leader: true, ..Reference.abilities() }
     }
 
     fn missing(&self) -> Option<String> {
@@ -57,20 +60,21 @@ impl System for FakeSystem {
 
     async fn start(&self, nodes: usize, seed: u64) -> anyhow::Result<Box<dyn Running>> {
         let inner = Reference.start(nodes, seed).await?;
-        let (cut, leaks, unknown_every) = (self.cut, self.leaks, self.unknown_every);
-        let (stopped, uncuttable) = (self.stopped.clone(), self.uncuttable);
-        Ok(Box::new(RunningFake { inner, cut, leaks, unknown_every, cuts: Mutex::new(0), stopped, uncuttable }))
+        let (cut, leaks, unknown_every) = (self.cut, AtomicUsize::new(self.leaks), self.unknown_every);
+        let (stopped, uncuttable, leader) = (self.stopped.clone(), self.uncuttable, self.leader);
+        Ok(Box::new(RunningFake { inner, cut, leaks, unknown_every, cuts: Mutex::new(0), stopped, uncuttable, leader }))
     }
 }
 
 struct RunningFake {
     inner: Box<dyn Running>,
     cut: fn(usize) -> anyhow::Result<()>,
-    leaks: bool,
+    leaks: AtomicUsize,
     unknown_every: usize,
     cuts: Mutex<usize>,
     stopped: std::sync::Arc<Mutex<bool>>,
     uncuttable: Option<&'static str>,
+    leader: Option<NodeId>,
 }
 
 impl Drop for RunningFake {
@@ -87,11 +91,8 @@ impl Running for RunningFake {
     fn client(&self, node: NodeId) -> Box<dyn SystemClient> {
         Box::new(FakeClient { inner: self.inner.client(node), unknown_every: self.unknown_every, writes: 0 })
     }
-    fn has_leader(&self) -> bool {
-        true
-    }
     async fn leader(&self) -> Option<NodeId> {
-        Some(2)
+        self.leader
     }
     fn cannot(&self, action: ActionName) -> Option<String> {
         let uncuttable = self.uncuttable.filter(|_| action == ActionName::Cut).map(str::to_owned);
@@ -107,7 +108,7 @@ impl Running for RunningFake {
         self.inner.set_links(links).await
     }
     async fn reached(&self, node: NodeId, deadline: Instant) -> anyhow::Result<Reach> {
-        if self.leaks {
+        if self.leaks.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1)).is_ok() {
             let fully = self.nodes().into_iter().filter(|peer| *peer != node).collect();
             return Ok(Reach { fully, ..Reach::default() });
         }
@@ -304,15 +305,28 @@ async fn stopped_nodes_are_marked_and_come_back() {
     assert_eq!(recorded.events.iter().rev().find_map(|event| event.side), Some(Side::Whole));
 }
 
+/// Returns the leader and the nodes of each fault that was installed.
+fn targets(recorded: &RunRecord) -> Vec<(Option<NodeId>, Vec<NodeId>)> {
+    let installed = recorded.events.iter().filter_map(|event| match &event.operation {
+        Operation::Fault(fault) if fault.begins && fault.state == FaultState::Installed => Some(fault),
+        _ => None,
+    });
+    installed.map(|fault| (fault.leader, fault.nodes.clone())).collect()
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "long: two runs of 8 s"]
-async fn a_second_system_gets_exactly_the_same_faults() {
-    let first = run_on(&FakeSystem::default(), "halves", 8, 5).await.unwrap();
+async fn a_repeated_schedule_hits_each_systems_own_leader_and_otherwise_the_same_nodes() {
+    let first = run_on(&FakeSystem::default(), "pause", 8, 5).await.unwrap();
+    assert_eq!(targets(&first), [(Some(2), vec![2]), (Some(2), vec![2])]);
     let (_keep, stop) = watch::channel(false);
     let plan = first.schedule.clone().into();
-    let second = run(&Reference, &plan, 5, Settings::default(), stop, &|_| {}).await.unwrap();
-    assert_eq!(first.schedule, second.schedule);
-    assert_eq!(first.header.schedule, second.header.schedule);
+    let [other, undecided] = [Some(5), None].map(|leader| FakeSystem { leader, ..FakeSystem::default() });
+    let repeat = async |system: &dyn System| run(system, &plan, 5, Settings::default(), stop.clone(), &|_| {}).await;
+    let runs = tokio::try_join!(repeat(&other), repeat(&undecided), repeat(&Reference)).unwrap();
+    for (recorded, leader, node) in [(runs.0, Some(5), 5), (runs.1, None, 2), (runs.2, None, 2)] {
+        assert_eq!(targets(&recorded), [(leader, vec![node]), (leader, vec![node])]);
+        assert_eq!(recorded.header.schedule, first.header.schedule);
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -334,7 +348,7 @@ async fn a_heal_that_fails_at_first_is_tried_again() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cut_that_leaks_is_indeterminate() {
-    let fake = FakeSystem { leaks: true, ..FakeSystem::default() };
+    let fake = FakeSystem { leaks: usize::MAX, ..FakeSystem::default() };
     let recorded = run_on(&fake, "halves", 8, 8).await.unwrap();
     for id in [1, 2] {
         let last = faults(&recorded).into_iter().rfind(|(fault, begins, _)| *fault == id && *begins).unwrap();
@@ -346,6 +360,17 @@ async fn a_cut_that_leaks_is_indeterminate() {
     });
     // After a heal all links should pass traffic, and they do.
     assert_eq!(probed.collect::<Vec<_>>(), [false, true, false, true]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_cut_that_leaks_at_first_is_in_force_only_from_the_probe_that_confirms_it() {
+    let recorded = run_on(&FakeSystem { leaks: 5, ..FakeSystem::default() }, "halves", 8, 8).await.unwrap();
+    let probe = recorded.events.iter().position(|event| matches!(event.operation, Operation::Probe { .. }));
+    let is_installed = |event: &HistoryEvent| match &event.operation {
+        Operation::Fault(fault) => fault.id == 1 && fault.begins && fault.state == FaultState::Installed,
+        _ => false,
+    };
+    assert!(recorded.events.iter().rposition(is_installed) > probe);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -420,7 +445,7 @@ async fn a_comparison_of_a_system_without_flaw_passes_and_leaves_schedule_histor
 async fn a_fault_that_had_no_effect_is_not_a_pass() {
     let out = temporary();
     let (_keep, stop) = watch::channel(false);
-    let leaky = Entrant { system: Box::new(FakeSystem { leaks: true, ..FakeSystem::default() }), decides: true };
+    let leaky = Entrant { system: Box::new(FakeSystem { leaks: usize::MAX, ..FakeSystem::default() }), decides: true };
     let leaky = Comparison { entrants: vec![leaky], ..comparison(out.path(), "halves") };
     let judged = judge(compare(leaky, stop, &|_, _| {}).await.unwrap());
     assert_eq!(judged.verdict(), Some(Verdict::Unknown));

@@ -8,8 +8,8 @@ use clap::Args;
 use jiff::Timestamp;
 use quorate_referee::{
     CAMPAIGN_FILE, CampaignLog, CampaignSettings, CompareError, Comparison, FaultKind, FaultKinds, JudgedRuns,
-    LogError, RunnerError, SeedCounts, SeedResult, Seeds, Settings, TestEnvironment, compare, is_in_memory, judge,
-    leftovers, network, write_report,
+    LogError, RunnerError, SeedCounts, SeedResult, Seeds, Settings, TestEnvironment, compare, is_in_memory, is_ours,
+    judge, leftovers, network, write_report,
 };
 use quorate_server::number;
 use tokio::sync::watch;
@@ -46,7 +46,10 @@ pub struct CampaignArgs {
     /// Calls per second to each system, all clients together
     #[arg(long, value_name = "OPS", default_value_t = 200, value_parser = number::<u32>(1..=5_000))]
     rate: u32,
-    /// The directory for failed runs; on a real disk
+    /// Keep the run of every seed, so that `quorate check` can judge it again later
+    #[arg(long)]
+    keep: bool,
+    /// The directory for the runs that are kept; on a real disk
     #[arg(long, value_name = "DIR", default_value = "quorate-campaign")]
     out: PathBuf,
 }
@@ -116,6 +119,10 @@ async fn all(
         tell(&line);
         log.add(line)?;
     }
+    let others = args.systems.iter().filter(|system| !is_ours(system)).map(String::as_str).collect::<Vec<_>>();
+    if !others.is_empty() {
+        println!("Verdicts on other systems are not counted: {}", others.join(", "));
+    }
     let counts = SeedCounts::of(log.lines.iter().filter(|line| args.seeds.0.contains(&line.seed)));
     println!(
         "{} held, {} violated, {} unknown, {} not finished; {}",
@@ -175,7 +182,7 @@ async fn one(
         Err(why) => Err(why),
     };
     let line = match judged {
-        Ok(judged) => kept(seed, faults, &judged, &out)?,
+        Ok(judged) => kept(seed, faults, &judged, &out, args.keep)?,
         Err(CompareError::Runner(RunnerError::Interrupted)) => {
             fs::remove_dir_all(&out)?;
             return Ok(None);
@@ -185,10 +192,10 @@ async fn one(
     Ok(Some(line))
 }
 
-/// Writes the page of a run in which something was amiss, and removes one in which all is well.
-fn kept(seed: u64, faults: FaultKinds, judged: &JudgedRuns, out: &Path) -> anyhow::Result<SeedResult> {
+/// Writes the page of a run that is kept. A run in which all is well is removed, unless `keep`.
+fn kept(seed: u64, faults: FaultKinds, judged: &JudgedRuns, out: &Path, keep: bool) -> anyhow::Result<SeedResult> {
     let line = SeedResult::of(seed, faults.0, judged);
-    if line.holds() {
+    if line.holds() && !keep {
         fs::remove_dir_all(out)?;
     } else {
         write_report(judged, out)?;

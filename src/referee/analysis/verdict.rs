@@ -112,7 +112,7 @@ pub fn promises(timeline: &Timeline, found: &Findings) -> Vec<Promise> {
         add("linearizable-groups", "Groups are linearizable", promises.linearizable, groups);
     }
     add("linearizable-writes", "Writes are linearizable", promises.one_order, linearizable(&found.writes, "key"));
-    let Abilities { names, groups, tokens, leases, watch, conflicts } = abilities;
+    let Abilities { names, groups, tokens, leases, watch, conflicts, .. } = abilities;
     if names {
         add("one-owner", "Never two owners at once", promises.one_order, one_owner(found));
         let title = "Never two owners who can be certain";

@@ -366,6 +366,10 @@ pub struct FaultEvent {
     /// Nodes that the fault is about.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub nodes: Vec<NodeId>,
+    /// Node that led just before the fault, or before its first step. None: the system has no
+    /// leader, or none was found.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub leader: Option<NodeId>,
     pub state: FaultState,
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub detail: String,
@@ -382,6 +386,9 @@ pub enum FaultState {
 
 /// Error of a call whose answer a fault dropped on its way to the client. No system can help that.
 pub const ANSWER_DROPPED: &str = "the answer was lost on its way to the client";
+
+/// Beginning of the error of a call whose answer the system's API does not allow for that call.
+pub const MISFIT: &str = "the answer does not fit the call";
 
 /// State that one node shows.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -159,7 +159,7 @@ async fn behaviour(
     for caller in planned {
         tasks.clients.spawn(clients::make_planned_calls(context.clone(), caller, end));
     }
-    let carried_out = carry_out(context, plan, on_phase).await;
+    let carried_out = carry_out(context, plan, abilities.leader, on_phase).await;
     // Also after a failure, so that nothing stays cut or paused.
     let lifted = end_all(context).await;
     let nemesis = |why| RunnerError::Nemesis { system: name(), why };

@@ -116,14 +116,24 @@ pub struct Abilities {
     pub watch: bool,
     /// [`Running::conflicts`], and `lost` in the results of keep-alives.
     pub conflicts: bool,
+    /// [`Running::leader`]: one node leads when all is well, and faults are aimed by it.
+    pub leader: bool,
 }
 
 impl Abilities {
-    const NONE: Self =
-        Self { names: false, groups: false, tokens: false, leases: false, watch: false, conflicts: false };
+    const NONE: Self = Self {
+        names: false,
+        groups: false,
+        tokens: false,
+        leases: false,
+        watch: false,
+        conflicts: false,
+        leader: false,
+    };
     pub const NAMES: Self = Self { names: true, ..Self::NONE };
     pub const GROUPS: Self = Self { groups: true, ..Self::NONE };
-    pub const ALL: Self = Self { names: true, groups: true, tokens: true, leases: true, watch: true, conflicts: true };
+    pub const ALL: Self =
+        Self { names: true, groups: true, tokens: true, leases: true, watch: true, conflicts: true, leader: true };
 }
 
 /// Stream of changes from one node.
@@ -161,10 +171,11 @@ pub trait Running: Send + Sync {
     async fn facts(&self) -> Vec<(&'static str, String)> {
         Vec::new()
     }
-    /// Returns whether the system has a leader when all is well.
-    fn has_leader(&self) -> bool;
-    /// Returns the leader as most nodes see it now. None: there is none, or no such thing.
-    async fn leader(&self) -> Option<NodeId>;
+    /// Returns the leader as most nodes see it now, if there is one. Only for systems with
+    /// [`Abilities::leader`].
+    async fn leader(&self) -> Option<NodeId> {
+        None
+    }
     /// Returns why an action is impossible here and what would help. The fault is skipped then.
     fn cannot(&self, action: ActionName) -> Option<String> {
         match action {

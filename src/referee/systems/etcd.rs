@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use anyhow::bail;
 use async_trait::async_trait;
 use data_encoding::BASE64;
+use futures_util::future::join_all;
 use quorate_api::NodeId;
 use quorate_client::Caller;
 use serde::Deserialize;
@@ -84,7 +85,7 @@ impl System for Etcd {
     }
 
     fn abilities(&self) -> Abilities {
-        Abilities { groups: true, tokens: true, ..Abilities::NAMES }
+        Abilities { groups: true, tokens: true, leader: true, ..Abilities::NAMES }
     }
 
     fn missing(&self) -> Option<String> {
@@ -145,17 +146,11 @@ impl ExternalApi for EtcdApi {
         vec![("program", format!("etcd {version}, its usual settings, fsync on")), ("reads", reads.to_owned())]
     }
 
-    fn has_leader(&self) -> bool {
-        true
-    }
-
     /// Returns the leader that a majority of all members follows.
     async fn leader(&self, running: &[NodeId]) -> Option<NodeId> {
         let mut votes = BTreeMap::<String, usize>::new();
-        for node in running {
-            if let Ok(status) = self.status(*node).await {
-                *votes.entry(status.leader).or_default() += 1;
-            }
+        for status in join_all(running.iter().map(|node| self.status(*node))).await.into_iter().flatten() {
+            *votes.entry(status.leader).or_default() += 1;
         }
         let (leader, _) = votes.into_iter().find(|(_, votes)| votes * 2 > self.members.len())?;
         self.members.iter().find(|(_, member)| member.id.get() == Some(&leader)).map(|(node, _)| *node)

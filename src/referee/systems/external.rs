@@ -33,9 +33,10 @@ pub trait ExternalApi: Send + Sync {
     async fn check_ready(&self, node: NodeId) -> anyhow::Result<()>;
     /// Returns program, version and unusual settings.
     async fn facts(&self) -> Vec<(&'static str, String)>;
-    fn has_leader(&self) -> bool;
-    /// Asks the nodes whose servers run for the leader.
-    async fn leader(&self, running: &[NodeId]) -> Option<NodeId>;
+    /// Asks the nodes whose servers run for the leader, if the system has one.
+    async fn leader(&self, _running: &[NodeId]) -> Option<NodeId> {
+        None
+    }
     async fn view(&self, node: NodeId, deadline: Instant) -> anyhow::Result<View>;
     /// Passes the state of a node on to its virtual processes.
     async fn set_node_state(&self, _node: NodeId, _state: NodeState) {}
@@ -201,10 +202,6 @@ impl<A: ExternalApi + 'static> Running for ExternalCluster<A> {
         self.api.facts().await
     }
 
-    fn has_leader(&self) -> bool {
-        self.api.has_leader()
-    }
-
     async fn leader(&self) -> Option<NodeId> {
         let nodes = self.servers.nodes.iter().copied();
         self.api.leader(&nodes.filter(|node| self.servers.is_running(*node)).collect::<Vec<_>>()).await
@@ -231,10 +228,6 @@ impl<A: ExternalApi + 'static> Running for ExternalCluster<A> {
     }
 
     async fn set_links(&self, links: &BrokenLinks) -> anyhow::Result<()> {
-        // On loopback no link is ever broken, and the nemesis still repairs them after a kill.
-        if self.servers.network.is_none() && *links == BrokenLinks::default() {
-            return Ok(());
-        }
         self.servers.network()?.set(links).await
     }
 

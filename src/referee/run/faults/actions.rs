@@ -147,6 +147,30 @@ impl FaultAction {
         }
     }
 
+    /// Gives all nodes new numbers. Lists are sorted afterwards, so that equal actions look equal.
+    pub(super) fn renumber(&mut self, new: impl Fn(NodeId) -> NodeId) {
+        fn replace<T: Copy + Ord>(items: &mut [T], new: impl Fn(T) -> T) {
+            items.iter_mut().for_each(|item| *item = new(*item));
+            items.sort_unstable();
+        }
+        match self {
+            Self::Cut(Cut { links }) | Self::Lose(Lose { links, .. }) | Self::Delay(Delay { links, .. }) => {
+                replace(links, |(from, to)| (new(from), new(to)));
+            }
+            Self::DropAnswers(DropAnswers { nodes, .. })
+            | Self::Kill(Kill { nodes })
+            | Self::CutPower(CutPower { nodes })
+            | Self::Pause(Pause { nodes })
+            | Self::Replace(Replace { nodes })
+            | Self::FillDisk(FillDisk { nodes })
+            | Self::HangDisk(HangDisk { nodes })
+            | Self::SlowDisk(SlowDisk { nodes, .. })
+            | Self::Corrupt(Corrupt { nodes, .. }) => replace(nodes, new),
+            Self::Skew(Skew { offsets_ms }) => replace(offsets_ms, |(node, offset_ms)| (new(node), offset_ms)),
+            Self::Transfer(Transfer { to }) => *to = new(*to),
+        }
+    }
+
     /// Returns the links that carry nothing while the action lasts.
     pub fn cut(&self) -> &[DirectedLink] {
         if self.name() == ActionName::Cut { self.links() } else { &[] }

@@ -172,7 +172,7 @@ mod tests {
     use super::*;
 
     fn fault(id: u64, action: impl Into<FaultAction>) -> Fault {
-        Fault { id, group: id, kind: FaultKind::Chaos, at_ms: 0, until_ms: Some(1), action: action.into() }
+        Fault { id, group: id, kind: FaultKind::Chaos, at_ms: 0, until_ms: Some(1), leader: 1, action: action.into() }
     }
 
     fn active(nodes: u64, actions: Vec<FaultAction>) -> ActiveFaults {

@@ -112,7 +112,7 @@ impl FaultKind {
 
     /// Returns the names of all actions that faults of this kind consist of.
     pub fn actions(self) -> Vec<ActionName> {
-        self.sample_steps().map(|(target, ..)| target.choose(0, &[1, 2, 3, 4, 5], None).name()).collect()
+        self.sample_steps().map(|(target, ..)| target.choose(0, &[1, 2, 3, 4, 5], 1).name()).collect()
     }
 
     /// Returns whether a step of this kind never ends, so that the fault must be the last of a run.

@@ -6,7 +6,7 @@
 //! - [`actions`]: the list of all actions, and what every action must define
 //! - [`target`]: how a fault chooses the nodes and links that it hits
 //! - [`plan`]: which fault comes when
-//! - [`nemesis`]: carries out a plan; [`probes`] checks the links
+//! - [`nemesis`]: aims a plan at a system's leader and carries it out; [`probes`] checks the links
 //! - [`active`]: the faults that are in force now
 //! - [`schedule`]: the faults of a run as a file, from which another run can repeat them
 //!

@@ -1,9 +1,14 @@
 //! Carries out a plan: each fault at its time, several at once where they overlap. The history gets
 //! an event whenever something becomes known about a fault.
+//!
+//! A fault is certainly in force from the last event of its beginning, if that says `installed`, to
+//! the first event of its end. It may be in force from its first event to its last.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use futures_util::future::try_join_all;
 use quorate_api::NodeId;
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 use tokio::task::JoinSet;
@@ -11,8 +16,8 @@ use tokio::time::{sleep, sleep_until};
 
 use super::actions::{ActionName, NemesisError, NodeEffect};
 use super::links::set_links;
-use super::plan::{FaultPlan, PlannedFault};
-use super::probes;
+use super::plan::FaultPlan;
+use super::probes::{self, ProbedCut};
 use super::schedule::{FORMAT, Fault, Schedule};
 use crate::run::history::{FaultEvent, FaultState, Operation};
 use crate::run::workload::context::RunContext;
@@ -23,17 +28,20 @@ const LEADER_AFTER: Duration = Duration::from_millis(1_000);
 /// How long to wait for a node that another fault has stopped.
 const UP_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Begins and ends all faults of the plan, and returns them with their targets. Faults without an
+/// Begins and ends all faults of the plan, and returns them as they were aimed. Faults without an
 /// end are still in force then. `report` gets the name of each phase.
 pub async fn carry_out(
     run: &Arc<RunContext>,
     plan: &FaultPlan,
+    has_leader: bool,
     report: &(dyn Fn(&str) + Sync),
 ) -> Result<Schedule, NemesisError> {
     let (phases, mut new_phases) = unbounded_channel();
+    let mut groups = BTreeMap::<u64, Vec<Fault>>::new();
+    plan.faults.iter().for_each(|fault| groups.entry(fault.group).or_default().push(fault.clone()));
     let mut tasks = JoinSet::new();
-    for fault in plan.faults.iter().cloned() {
-        tasks.spawn(carry_out_one(run.clone(), fault, plan.seed, phases.clone()));
+    for steps in groups.into_values() {
+        tasks.spawn(carry_out_steps(run.clone(), steps, has_leader, phases.clone()));
     }
     drop(phases);
     let mut faults = Vec::new();
@@ -41,7 +49,7 @@ pub async fn carry_out(
         tokio::select! {
             Some(phase) = new_phases.recv() => report(phase),
             done = tasks.join_next() => match done {
-                Some(Ok(fault)) => faults.push(fault?),
+                Some(Ok(steps)) => faults.extend(steps?),
                 Some(Err(panic)) => return Err(NemesisError::new("a fault", panic.into())),
                 None => break,
             },
@@ -52,83 +60,129 @@ pub async fn carry_out(
     Ok(Schedule { format: FORMAT, seed: plan.seed, nodes, length_ms, faults })
 }
 
-async fn carry_out_one(
+/// Aims all steps of one fault at the system's own leader, and carries them out. The leader is
+/// looked up once, because the steps must agree on their nodes. Without one they stay as planned.
+async fn carry_out_steps(
     run: Arc<RunContext>,
-    planned: PlannedFault,
-    seed: u64,
+    mut steps: Vec<Fault>,
+    has_leader: bool,
     phases: UnboundedSender<&'static str>,
-) -> Result<Fault, NemesisError> {
-    let mut leader = None;
-    if planned.needs_leader() {
-        sleep_until(run.instant(planned.at().saturating_sub(LEADER_BEFORE))).await;
-        leader = find_leader(&run, planned.at() + LEADER_AFTER).await;
+) -> Result<Vec<Fault>, NemesisError> {
+    let first = steps.iter().map(Fault::at).min().unwrap_or_default();
+    let leader = if has_leader { find_leader(&run, first).await } else { None };
+    if let Some(leader) = leader {
+        steps = steps.iter().map(|step| step.aimed_at(leader, run.running.nodes().len())).collect();
     }
-    let fault = planned.resolve(seed, &run.running.nodes(), leader);
-    sleep_until(run.instant(planned.at())).await;
-    if let Some(reason) = run.running.cannot(fault.action.name()) {
-        skip(&run, &fault, &reason);
-        return Ok(fault);
-    }
-    let _ = phases.send(fault.kind.as_str());
-    let Some(delay) = begin(&run, &fault).await? else { return Ok(fault) };
-    if let Some(until) = planned.until() {
-        // A fault that had to wait for another one lasts as long as planned.
-        sleep_until(run.instant(until + delay)).await;
-        end(&run, &fault).await?;
-        let _ = phases.send("healed");
-    }
-    Ok(fault)
+    try_join_all(steps.iter().map(|fault| Injection { run: &run, fault, leader }.carry_out(&phases))).await?;
+    Ok(steps)
 }
 
-/// Returns the leader, and waits for one if need be: otherwise the fault would hit a random node.
-async fn find_leader(run: &RunContext, latest: Duration) -> Option<NodeId> {
+/// Returns the leader at a time of the run, and waits a little if there is none.
+async fn find_leader(run: &RunContext, at: Duration) -> Option<NodeId> {
+    sleep_until(run.instant(at.saturating_sub(LEADER_BEFORE))).await;
     loop {
         match run.running.leader().await {
-            None if run.running.has_leader() && run.now() < latest => sleep(Duration::from_millis(50)).await,
+            None if run.now() < at + LEADER_AFTER => sleep(Duration::from_millis(50)).await,
             leader => return leader,
         }
     }
 }
 
-fn skip(run: &RunContext, fault: &Fault, reason: &str) {
-    record(run, fault, true, FaultState::Skipped, reason);
-    record(run, fault, false, FaultState::Skipped, reason);
+/// One step of a fault in one run.
+#[derive(Clone, Copy)]
+struct Injection<'a> {
+    run: &'a Arc<RunContext>,
+    fault: &'a Fault,
+    /// The leader that was found.
+    leader: Option<NodeId>,
 }
 
-/// Returns how late the fault began, or none if it was skipped.
-async fn begin(run: &Arc<RunContext>, fault: &Fault) -> Result<Option<Duration>, NemesisError> {
-    if let Some(node) = wait_until_up(run, fault).await {
-        skip(run, fault, &format!("node {node} was stopped already"));
-        return Ok(None);
+impl Injection<'_> {
+    async fn carry_out(self, phases: &UnboundedSender<&'static str>) -> Result<(), NemesisError> {
+        let Self { run, fault, .. } = self;
+        sleep_until(run.instant(fault.at())).await;
+        if let Some(reason) = run.running.cannot(fault.action.name()) {
+            self.skip(&reason);
+            return Ok(());
+        }
+        let _ = phases.send(fault.kind.as_str());
+        if let Some(node) = wait_until_up(run, fault).await {
+            self.skip(&format!("server {node} was stopped already"));
+            return Ok(());
+        }
+        // A fault that had to wait lasts as long as planned.
+        let delay = run.now().saturating_sub(fault.at());
+        let until = fault.until().map(|until| run.instant(until + delay));
+        self.begin(until.map(Into::into)).await?;
+        if let Some(until) = until {
+            sleep_until(until).await;
+            self.end().await?;
+            let _ = phases.send("healed");
+        }
+        Ok(())
     }
-    let delay = run.now().saturating_sub(Duration::from_millis(fault.at_ms));
-    record(run, fault, true, FaultState::Indeterminate, "under way");
-    // Calls to a node that is just being stopped must not count as calls to a healthy node.
-    run.active_faults().begin(fault);
-    let (state, detail) = fault.action.begin(run).await?;
-    record(run, fault, true, state, &detail);
-    let active = run.active_faults().clone();
-    run.contest().began(fault, &active, run.now());
-    // A short fault is probed for as long as it lasts.
-    let until = fault.until_ms.map(|until| run.instant(Duration::from_millis(until) + delay).into_std());
-    probe_cut(run, fault, true, until).await;
-    Ok(Some(delay))
-}
 
-async fn end(run: &Arc<RunContext>, fault: &Fault) -> Result<(), NemesisError> {
-    record(run, fault, false, FaultState::Indeterminate, "under way");
-    let (state, detail) = undo(run, fault).await?;
-    record(run, fault, false, state, &detail);
-    run.contest().ended(fault, run.now());
-    probe_cut(run, fault, false, None).await;
-    Ok(())
+    fn skip(self, reason: &str) {
+        self.record(true, FaultState::Skipped, reason);
+        self.record(false, FaultState::Skipped, reason);
+    }
+
+    async fn begin(self, until: Option<Instant>) -> Result<(), NemesisError> {
+        let Self { run, fault, .. } = self;
+        self.record(true, FaultState::Indeterminate, "under way");
+        // Calls to a node that is just being stopped must not count as calls to a healthy node.
+        run.active_faults().begin(fault);
+        let (state, detail) = fault.action.begin(run).await?;
+        self.record(true, state, &detail);
+        let active = run.active_faults().clone();
+        run.contest().began(fault, &active, run.now());
+        if fault.action.name() == ActionName::Cut {
+            // A short fault is probed for as long as it lasts.
+            match probes::probe(run, fault.action.cut(), until).await {
+                Ok(ProbedCut::Held) => {}
+                Ok(ProbedCut::Leaked) => self.record(true, state, "the links let probes through at first"),
+                Err(difference) => self.record(true, FaultState::Indeterminate, &difference),
+            }
+        }
+        Ok(())
+    }
+
+    async fn end(self) -> Result<(), NemesisError> {
+        let Self { run, fault, .. } = self;
+        self.record(false, FaultState::Indeterminate, "under way");
+        let (state, detail) = undo(run, fault).await?;
+        self.record(false, state, &detail);
+        run.contest().ended(fault, run.now());
+        if fault.action.name() == ActionName::Cut
+            && let Err(difference) = probes::probe(run, &[], None).await
+        {
+            self.record(false, FaultState::Indeterminate, &difference);
+        }
+        Ok(())
+    }
+
+    fn record(self, begins: bool, state: FaultState, detail: &str) {
+        let Self { run, fault, leader } = self;
+        run.recorder.nemesis(Operation::Fault(FaultEvent {
+            id: fault.id,
+            kind: fault.kind.to_string(),
+            action: fault.action.name(),
+            begins,
+            lasts: fault.until_ms.is_none(),
+            cut: fault.action.cut().to_vec(),
+            nodes: fault.action.nodes(),
+            leader,
+            state,
+            detail: detail.to_owned(),
+        }));
+    }
 }
 
 async fn undo(run: &Arc<RunContext>, fault: &Fault) -> Result<(FaultState, String), NemesisError> {
     let result = fault.action.end(run, fault).await?;
     run.active_faults().end(fault.id);
     // Nodes that were stopped have forgotten or missed the faults of their links.
-    if fault.action.name().effect() >= NodeEffect::Pauses {
+    if fault.action.name().effect() >= NodeEffect::Pauses && run.running.cannot(ActionName::Cut).is_none() {
         set_links(run, "setting the links of nodes that came back").await?;
     }
     Ok(result)
@@ -153,27 +207,4 @@ async fn wait_until_up(run: &RunContext, fault: &Fault) -> Option<NodeId> {
         }
         sleep(Duration::from_millis(20)).await;
     }
-}
-
-/// Checks the links after a cut began or ended.
-async fn probe_cut(run: &Arc<RunContext>, fault: &Fault, begins: bool, until: Option<Instant>) {
-    if fault.action.name() == ActionName::Cut
-        && let Err(difference) = probes::probe(run, until).await
-    {
-        record(run, fault, begins, FaultState::Indeterminate, &difference);
-    }
-}
-
-fn record(run: &RunContext, fault: &Fault, begins: bool, state: FaultState, detail: &str) {
-    run.recorder.nemesis(Operation::Fault(FaultEvent {
-        id: fault.id,
-        kind: fault.kind.to_string(),
-        action: fault.action.name(),
-        begins,
-        lasts: fault.until_ms.is_none(),
-        cut: fault.action.cut().to_vec(),
-        nodes: fault.action.nodes(),
-        state,
-        detail: detail.to_owned(),
-    }));
 }

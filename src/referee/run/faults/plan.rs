@@ -1,16 +1,14 @@
-//! The schedule of faults. Most targets are chosen only when the fault begins.
+//! Decides from a seed which fault comes when, and which nodes it hits relative to the leader.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use quorate_api::NodeId;
-use rand::SeedableRng;
 use rand::rngs::Xoshiro256PlusPlus;
+use rand::{RngExt, SeedableRng};
 
-use super::actions::FaultAction;
 use super::kinds::{FaultKind, FaultKinds};
 use super::schedule::{Fault, Schedule};
-use super::target::Target;
 
 /// The shortest run that has room for a fault and some calm before and after it.
 pub const SECONDS_MIN: u64 = 8;
@@ -24,29 +22,7 @@ pub struct FaultPlan {
     pub nodes: usize,
     /// The time from the first call of the run to the last one.
     pub length_ms: u64,
-    pub faults: Vec<PlannedFault>,
-}
-
-/// A fault that is to come.
-#[derive(Clone, Debug)]
-pub struct PlannedFault {
-    /// 1, 2, …
-    pub id: u64,
-    /// The id of the first step of the same fault.
-    pub group: u64,
-    pub kind: FaultKind,
-    /// Milliseconds since the run began.
-    pub at_ms: u64,
-    /// None if the fault outlasts the run.
-    pub until_ms: Option<u64>,
-    choice: Choice,
-}
-
-/// The action of a planned fault.
-#[derive(Clone, Debug)]
-enum Choice {
-    Open(Target),
-    Made(FaultAction),
+    pub faults: Vec<Fault>,
 }
 
 impl FaultPlan {
@@ -73,7 +49,7 @@ impl FaultPlan {
         }
         let fits = |n: &usize| *n == least || Timing::of(seconds, *n).fault_ms >= least_ms * SPARE_TIME;
         let count = (least..).take_while(fits).last().unwrap_or(least);
-        Ok(plan(faults(kinds, Timing::of(seconds, count), count, seed)))
+        Ok(plan(faults(kinds, Timing::of(seconds, count), count, nodes, seed)))
     }
 
     pub fn length(&self) -> Duration {
@@ -82,7 +58,7 @@ impl FaultPlan {
 
     /// Returns the time of the shortest fault, from its first step to its last.
     pub fn shortest_ms(&self) -> Option<u64> {
-        let length = |first: &PlannedFault| {
+        let length = |first: &Fault| {
             let steps = self.faults.iter().filter(|fault| fault.group == first.id);
             Some(steps.filter_map(|step| step.until_ms).max()?.saturating_sub(first.at_ms))
         };
@@ -93,41 +69,8 @@ impl FaultPlan {
 /// Repeats the faults of another run.
 impl From<Schedule> for FaultPlan {
     fn from(schedule: Schedule) -> Self {
-        let planned = |Fault { id, group, kind, at_ms, until_ms, action }| PlannedFault {
-            id,
-            group,
-            kind,
-            at_ms,
-            until_ms,
-            choice: Choice::Made(action),
-        };
-        let faults = schedule.faults.into_iter().map(planned).collect();
-        Self { seed: schedule.seed, nodes: schedule.nodes.len(), length_ms: schedule.length_ms, faults }
-    }
-}
-
-impl PlannedFault {
-    pub fn at(&self) -> Duration {
-        Duration::from_millis(self.at_ms)
-    }
-
-    pub fn until(&self) -> Option<Duration> {
-        self.until_ms.map(Duration::from_millis)
-    }
-
-    /// Returns whether the choice of the target depends on who leads.
-    pub fn needs_leader(&self) -> bool {
-        matches!(self.choice, Choice::Open(Target::ByLeader(_)))
-    }
-
-    /// Chooses the target, unless that was done before. All steps of a fault choose the same nodes.
-    pub fn resolve(&self, seed: u64, nodes: &[NodeId], leader: Option<NodeId>) -> Fault {
-        let action = match &self.choice {
-            Choice::Open(target) => target.choose(seed ^ self.group.wrapping_mul(0x9e37_79b9_7f4a_7c15), nodes, leader),
-            Choice::Made(action) => action.clone(),
-        };
-        let Self { id, group, kind, at_ms, until_ms, .. } = *self;
-        Fault { id, group, kind, at_ms, until_ms, action }
+        let Schedule { seed, nodes, length_ms, faults, .. } = schedule;
+        Self { seed, nodes: nodes.len(), length_ms, faults }
     }
 }
 
@@ -143,7 +86,8 @@ fn least_count(kinds: &FaultKinds) -> usize {
 }
 
 /// Lets the kinds take turns.
-fn faults(kinds: &FaultKinds, timing: Timing, count: usize, seed: u64) -> Vec<PlannedFault> {
+fn faults(kinds: &FaultKinds, timing: Timing, count: usize, nodes: usize, seed: u64) -> Vec<Fault> {
+    let nodes = (1..=nodes as NodeId).collect::<Vec<_>>();
     let (last, turning): (Vec<FaultKind>, Vec<_>) = kinds.0.iter().partition(|kind| kind.outlasts_run());
     // The second round begins with `halves`, which must come twice.
     let mut again = turning.clone();
@@ -156,9 +100,12 @@ fn faults(kinds: &FaultKinds, timing: Timing, count: usize, seed: u64) -> Vec<Pl
         let turn = earlier.entry(kind).or_default();
         let group = faults.len() as u64 + 1;
         let mut rng = Xoshiro256PlusPlus::seed_from_u64(seed ^ group.wrapping_mul(0x2545_f491_4f6c_dd1d));
-        for (target, at_ms, until_ms) in kind.steps(*turn, from, from + timing.fault_ms, &mut rng) {
-            let (id, choice) = (faults.len() as u64 + 1, Choice::Open(target));
-            faults.push(PlannedFault { id, group, kind, at_ms, until_ms, choice });
+        let steps = kind.steps(*turn, from, from + timing.fault_ms, &mut rng);
+        // All steps of a fault choose the same nodes.
+        let (choice, leader) = (rng.random(), nodes[rng.random_range(0..nodes.len())]);
+        for (target, at_ms, until_ms) in steps {
+            let (id, action) = (faults.len() as u64 + 1, target.choose(choice, &nodes, leader));
+            faults.push(Fault { id, group, kind, at_ms, until_ms, leader, action });
         }
         *turn += 1;
     }

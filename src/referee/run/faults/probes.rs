@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use quorate_api::NodeId;
 use tokio::time::sleep;
 
-use super::active::ActiveFaults;
+use super::active::{ActiveFaults, DirectedLink};
 use crate::run::history::Operation;
 use crate::run::system::Reach;
 use crate::run::workload::context::RunContext;
@@ -18,9 +18,18 @@ const PROBE_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// How long links may take to change. After a partition, nodes have much to exchange.
 const CHANGE_TIMEOUT: Duration = Duration::from_millis(2_000);
 
-/// Tries all links until they are as they should be, but hardly longer than `until`. The error
-/// lists the differences that are left.
-pub async fn probe(run: &Arc<RunContext>, until: Option<Instant>) -> Result<(), String> {
+/// The state of a cut until the probes found all links as they should be.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ProbedCut {
+    Held,
+    /// An earlier probe got through the cut, so the cut is certain only from now on.
+    Leaked,
+}
+
+/// Tries all links until they are as they should be, but hardly longer than `until`. `cut` has the
+/// links that were just cut. The error lists the differences that are left.
+pub async fn probe(run: &Arc<RunContext>, cut: &[DirectedLink], until: Option<Instant>) -> Result<ProbedCut, String> {
+    let mut probed = ProbedCut::Held;
     let latest = Instant::now() + CHANGE_TIMEOUT;
     let end = until.map_or(latest, |until| until.min(latest));
     loop {
@@ -28,10 +37,13 @@ pub async fn probe(run: &Arc<RunContext>, until: Option<Instant>) -> Result<(), 
         let try_links =
             |run: Arc<RunContext>, node| async move { run.running.reached(node, Instant::now() + PROBE_TIMEOUT).await };
         let answers = at_all(run, try_links).await;
+        if answers.iter().any(|(node, reach)| reach.as_ref().is_ok_and(|reach| crosses(cut, *node, reach))) {
+            probed = ProbedCut::Leaked;
+        }
         if *run.active_faults() != active {
             // Another fault began or ended, and its own probe will cover all links.
             if Instant::now() >= latest {
-                return Ok(());
+                return Ok(probed);
             }
             continue;
         }
@@ -47,10 +59,16 @@ pub async fn probe(run: &Arc<RunContext>, until: Option<Instant>) -> Result<(), 
             });
             let reached = reached.collect::<BTreeMap<_, _>>();
             run.recorder.nemesis(Operation::Probe { reached, as_intended: differences.is_empty() });
-            return if differences.is_empty() { Ok(()) } else { Err(differences.join("; ")) };
+            return if differences.is_empty() { Ok(probed) } else { Err(differences.join("; ")) };
         }
         sleep(Duration::from_millis(50)).await;
     }
+}
+
+/// Returns whether a node's probe got through one of these links.
+fn crosses(cut: &[DirectedLink], node: NodeId, reach: &Reach) -> bool {
+    let mut heard_by = reach.fully.iter().chain(&reach.partly).chain(reach.heard_by.iter().flatten());
+    heard_by.any(|peer| cut.contains(&(node, *peer)))
 }
 
 /// Compares the peers that a node reaches with those that it should reach.

@@ -2,6 +2,7 @@
 //! repeat them, on any system.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use quorate_api::NodeId;
 use serde::{Deserialize, Serialize};
@@ -21,10 +22,30 @@ pub struct Fault {
     pub at_ms: u64,
     /// None if the fault outlasts the run.
     pub until_ms: Option<u64>,
+    /// The node that the action takes for the leader when the first step begins.
+    pub leader: NodeId,
     pub action: FaultAction,
 }
 
-/// The content of `schedule.json`. Two runs are comparable if their schedules are equal.
+impl Fault {
+    pub fn at(&self) -> Duration {
+        Duration::from_millis(self.at_ms)
+    }
+
+    pub fn until(&self) -> Option<Duration> {
+        self.until_ms.map(Duration::from_millis)
+    }
+
+    /// Returns the same fault for a cluster of `nodes` with another leader. All node numbers rotate
+    /// by the same amount, so the result does not depend on which leaders the fault had before.
+    pub fn aimed_at(&self, leader: NodeId, nodes: usize) -> Self {
+        let (mut action, count) = (self.action.clone(), nodes as NodeId);
+        action.renumber(|node| (node + leader + count - self.leader - 1) % count + 1);
+        Self { leader, action, ..*self }
+    }
+}
+
+/// The content of `schedule.json`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Schedule {
     /// Always [`FORMAT`].
@@ -36,7 +57,7 @@ pub struct Schedule {
 }
 
 /// The only format of `schedule.json` that is read.
-pub const FORMAT: u32 = 2;
+pub const FORMAT: u32 = 3;
 
 /// The length of the longest run.
 pub const LENGTH_MS_MAX: u64 = 600_000;
@@ -71,7 +92,8 @@ impl Schedule {
                 return wrong("the id is there twice");
             }
             let ends = fault.action.links().iter().flat_map(|(from, to)| [*from, *to]);
-            if let Some(node) = fault.action.nodes().into_iter().chain(ends).find(|node| !self.nodes.contains(node)) {
+            let mut named = fault.action.nodes().into_iter().chain(ends).chain([fault.leader]);
+            if let Some(node) = named.find(|node| !self.nodes.contains(node)) {
                 return wrong(&format!("there is no node {node}"));
             }
             if fault.until_ms.is_some_and(|until| until < fault.at_ms) || fault.at_ms > self.length_ms {
@@ -90,10 +112,13 @@ impl Schedule {
         Ok(())
     }
 
-    /// Returns a hash that is equal for equal schedules.
+    /// Returns a hash that is equal for comparable runs: those with the same faults at the same
+    /// times, relative to their leaders.
     pub fn hash(&self) -> String {
+        let faults = self.faults.iter().map(|fault| fault.aimed_at(1, self.nodes.len())).collect();
+        let relative = Self { faults, nodes: self.nodes.clone(), ..*self };
         // FNV-1a: good against accidents, not against forgers.
-        let text = serde_json::to_vec(self).expect("numbers and fixed words are JSON");
+        let text = serde_json::to_vec(&relative).expect("numbers and fixed words are JSON");
         let hash = text.iter().fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| {
             (hash ^ u64::from(*byte)).wrapping_mul(0x0000_0100_0000_01b3)
         });
@@ -122,7 +147,7 @@ mod tests {
             seed: 7,
             nodes: NODES.to_vec(),
             length_ms: plan.length_ms,
-            faults: plan.faults.iter().map(|fault| fault.resolve(7, &NODES, Some(leader))).collect(),
+            faults: plan.faults.iter().map(|fault| fault.aimed_at(leader, NODES.len())).collect(),
         }
     }
 
@@ -131,8 +156,34 @@ mod tests {
         let text = serde_json::to_string(&with_every_kind(1)).unwrap();
         assert_eq!(Schedule::read(&text).unwrap(), with_every_kind(1));
         assert_eq!(with_every_kind(1).kinds(), FaultKind::ALL);
-        assert_eq!(with_every_kind(1).hash(), with_every_kind(1).hash());
-        assert_ne!(with_every_kind(1).hash(), with_every_kind(2).hash());
+    }
+
+    #[test]
+    fn schedules_that_differ_only_in_their_leaders_have_the_same_hash() {
+        let mut other = with_every_kind(2);
+        assert_ne!(with_every_kind(1), other);
+        assert_eq!(with_every_kind(1).hash(), other.hash());
+        // The same nodes under another leader are another fault.
+        other.faults[0].leader = 3;
+        assert_ne!(with_every_kind(1).hash(), other.hash());
+    }
+
+    #[test]
+    fn every_fault_treats_each_leader_alike() {
+        let meets = |fault: &Fault| {
+            let links = fault.action.links();
+            let outgoing = links.iter().filter(|(from, _)| *from == fault.leader).count();
+            let incoming = links.iter().filter(|(_, to)| *to == fault.leader).count();
+            (fault.action.nodes().contains(&fault.leader), outgoing, incoming)
+        };
+        for leader in NODES {
+            for (first, second) in with_every_kind(3).faults.iter().zip(with_every_kind(leader).faults) {
+                assert_eq!((second.leader, meets(&second)), (leader, meets(first)), "{first:?}");
+                assert_eq!(first.aimed_at(leader, NODES.len()), second);
+                assert_eq!(second.action.stops(leader), first.action.stops(3));
+                assert!(second.kind != FaultKind::Pause || second.action.stops(leader));
+            }
+        }
     }
 
     #[test]
@@ -146,7 +197,7 @@ mod tests {
         let cases = [
             ("{", "not JSON"),
             ("{}", "has no format"),
-            (&good.replace("\"format\":2", "\"format\":1"), "its format is 1; this version reads 2"),
+            (&good.replace("\"format\":3", "\"format\":1"), "its format is 1; this version reads 3"),
             (&json(&with_six_nodes), "there is no node 6"),
             (&json(&backwards), "ends before it begins"),
             (&good.replace("\"nodes\":[1,2,3,4,5],\"length", "\"nodes\":[1,3],\"length"), "not 1, 2, …"),

@@ -30,14 +30,11 @@ pub(super) struct Candidates {
 }
 
 impl Target {
-    /// Chooses what to hit. Without a known leader, the seed chooses a node in its place.
-    pub fn choose(self, seed: u64, nodes: &[NodeId], leader: Option<NodeId>) -> FaultAction {
+    /// Chooses what to hit.
+    pub fn choose(self, seed: u64, nodes: &[NodeId], leader: NodeId) -> FaultAction {
         let mut rng = Xoshiro256PlusPlus::seed_from_u64(seed);
-        // Drawn even if a leader is known: the seed must choose the same other nodes either way.
-        let substitute = nodes[rng.random_range(0..nodes.len())];
         let mut shuffled = nodes.to_vec();
         shuffled.shuffle(&mut rng);
-        let leader = leader.filter(|leader| nodes.contains(leader)).unwrap_or(substitute);
         let others = shuffled.iter().copied().filter(|node| *node != leader).collect::<Vec<_>>();
         let minority = (nodes.len() - 1) / 2;
         let candidates = Candidates { all: nodes.to_vec(), shuffled, minority, seed: rng.random() };
@@ -85,9 +82,9 @@ mod tests {
     fn begin(kind: FaultKind, turn: usize, step: usize, nodes: u64, leader: NodeId, seed: u64) -> ActiveFaults {
         let nodes = (1..=nodes).collect::<Vec<_>>();
         let steps = kind.steps(turn, 0, 10_000, &mut Xoshiro256PlusPlus::seed_from_u64(seed));
-        let action = steps[step].0.choose(seed, &nodes, Some(leader));
+        let action = steps[step].0.choose(seed, &nodes, leader);
         let mut active = ActiveFaults::new(nodes);
-        active.begin(&Fault { id: 1, group: 1, kind, at_ms: 0, until_ms: Some(1), action });
+        active.begin(&Fault { id: 1, group: 1, kind, at_ms: 0, until_ms: Some(1), leader, action });
         active
     }
 

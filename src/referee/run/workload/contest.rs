@@ -316,7 +316,8 @@ mod tests {
     fn cut() -> (Fault, ActiveFaults) {
         let links = [1, 2].into_iter().flat_map(|a| [3, 4, 5].into_iter().flat_map(move |b| [(a, b), (b, a)]));
         let action = Cut { links: links.collect() }.into();
-        let fault = Fault { id: 1, group: 1, kind: FaultKind::Halves, at_ms: 2_500, until_ms: Some(7_000), action };
+        let fault =
+            Fault { id: 1, group: 1, kind: FaultKind::Halves, at_ms: 2_500, until_ms: Some(7_000), leader: 1, action };
         let mut active = ActiveFaults::new(vec![1, 2, 3, 4, 5]);
         active.begin(&fault);
         (fault, active)
@@ -423,7 +424,7 @@ mod tests {
             let mut active = ActiveFaults::new(nodes.clone());
             let mut contest = Contest::new(nodes.clone(), Abilities::ALL, &[]);
             for (at, begins, planned) in moments {
-                let fault = planned.resolve(seed, &nodes, Some(seed % 5 + 1));
+                let fault = planned.aimed_at(seed % 5 + 1, nodes.len());
                 if !begins {
                     active.end(fault.id);
                     continue;

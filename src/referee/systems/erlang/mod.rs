@@ -128,9 +128,10 @@ impl System for Erlang {
     }
 
     /// Returns what the documentation promises. `global`: each change updates the tables of all
-    /// nodes. `pg`: membership is eventually consistent, and to join is a local matter.
+    /// nodes. `pg`: membership is eventually consistent. `pg` answers at once, but this is no
+    /// promise here: the workload also removes members of other nodes, which `pg` does not offer.
     fn promises(&self) -> Promises {
-        Promises { available: self.settings.registry == OtpRegistry::Pg, converges: true, ..Promises::NONE }
+        Promises { converges: true, ..Promises::NONE }
     }
 
     /// Returns abilities without tokens: process ids do not rise from one registration to the next,
@@ -257,14 +258,6 @@ impl ExternalApi for ErlangApi {
         facts
     }
 
-    fn has_leader(&self) -> bool {
-        false
-    }
-
-    async fn leader(&self, _running: &[NodeId]) -> Option<NodeId> {
-        None
-    }
-
     async fn view(&self, node: NodeId, deadline: Instant) -> anyhow::Result<View> {
         let reply: ViewReply = call(&self.callers[&node], "/view", deadline).await?;
         let owner = |process: &String| owner_of(&self.owners, process);
@@ -332,23 +325,25 @@ impl EntryStore for ErlangStore {
     async fn remove(&mut self, key: EntryKey, token: Option<&str>, deadline: Instant) -> CallResult<EndResult> {
         let was_removed = match key {
             EntryKey::Name(name) => {
-                // `global` removes whatever process has the name, so a token can only be compared
-                // before.
-                if token.is_some() && self.registered(&name, deadline).await?.as_deref() != token {
-                    return Ok(EndResult::Before);
-                }
-                let path = format!("/unregister?name={}", quote(&name));
+                let only = token.map(|token| format!("&process={}", quote(token))).unwrap_or_default();
+                let path = format!("/unregister?name={}{only}", quote(&name));
                 self.call::<ProcessReply>(&path, deadline).await?.process.is_some()
             }
             EntryKey::Member { group, member } => {
-                // All processes of the member that this node knows, at whatever node they run.
-                let mut processes = self.member_processes(&group, deadline).await?;
+                // The processes of the member that this node knows, at whatever node they run.
+                let mut processes = self.member_processes(&group, deadline).await.map_err(CallError::before_change)?;
                 processes.retain(|process| owner_of(&self.owners, process) == member);
+                processes.retain(|process| token.is_none_or(|token| token == process));
                 let path = format!("/leave?group={}&processes={}", quote(&group), quote(&processes.join(",")));
                 self.call::<LeaveReply>(&path, deadline).await?.left > 0
             }
         };
-        Ok(if was_removed { EndResult::Now } else { EndResult::Absent })
+        Ok(match (was_removed, token) {
+            (true, _) => EndResult::Now,
+            (false, None) => EndResult::Absent,
+            // This node does not know the process. That is no end: other nodes may still show it.
+            (false, Some(_)) => EndResult::Never,
+        })
     }
 
     async fn whereis(&mut self, name: &str, deadline: Instant) -> CallResult<Option<(String, String)>> {

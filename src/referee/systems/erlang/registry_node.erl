@@ -84,10 +84,13 @@ call(<<"/register">>, #{<<"name">> := Name, <<"process">> := Process}) ->
         yes -> #{is_new => true, process => Process};
         no -> #{is_new => false, process => name_of(global:whereis_name(Name))}
     end;
-call(<<"/unregister">>, #{<<"name">> := Name}) ->
+%% `global` removes whatever process has the name, so a wanted process can only be compared before.
+call(<<"/unregister">>, #{<<"name">> := Name} = Query) ->
     Process = name_of(global:whereis_name(Name)),
-    _ = global:unregister_name(Name),
-    #{process => Process};
+    case Process =/= null andalso maps:get(<<"process">>, Query, Process) =:= Process of
+        true -> _ = global:unregister_name(Name), #{process => Process};
+        false -> #{process => null}
+    end;
 call(<<"/whereis">>, #{<<"name">> := Name}) ->
     #{process => name_of(global:whereis_name(Name))};
 call(<<"/join">>, #{<<"group">> := Group, <<"member">> := Member, <<"process">> := Process}) ->
@@ -111,7 +114,21 @@ call(<<"/view">>, _) ->
 leave(Group, Pid) when node(Pid) =:= node() ->
     ets:match_delete(members, {{Group, '_'}, name_of(Pid)}),
     pg:leave(Group, Pid);
-leave(_, Pid) -> exit(Pid, kill).
+%% The signal may be lost in a cut. Without a confirmation the call fails, and its outcome is unknown.
+leave(Group, Pid) ->
+    Monitor = monitor(process, Pid),
+    exit(Pid, kill),
+    receive
+        {'DOWN', Monitor, _, _, noconnection} -> error(kill_not_confirmed);
+        {'DOWN', Monitor, _, _, _} -> wait_until_gone(Group, Pid)
+    after 250 -> demonitor(Monitor, [flush]), error(kill_not_confirmed)
+    end.
+
+wait_until_gone(Group, Pid) ->
+    case lists:member(Pid, pg:get_members(Group)) of
+        true -> timer:sleep(1), wait_until_gone(Group, Pid);
+        false -> ok
+    end.
 
 %% ---- processes that own names and join groups
 

@@ -127,7 +127,8 @@ impl System for PostgreSql {
     }
 
     fn abilities(&self) -> Abilities {
-        Abilities { groups: true, tokens: true, ..Abilities::NAMES }
+        // A single database takes the place of a leader.
+        Abilities { groups: true, tokens: true, leader: !self.is_two_phase, ..Abilities::NAMES }
     }
 
     fn missing(&self) -> Option<String> {
@@ -227,12 +228,8 @@ impl ExternalApi for PostgreSqlApi {
         vec![("program", format!("PostgreSQL {version}, fsync on")), ("databases", databases)]
     }
 
-    fn has_leader(&self) -> bool {
-        self.databases.len() == 1
-    }
-
     async fn leader(&self, running: &[NodeId]) -> Option<NodeId> {
-        running.first().copied().filter(|node| *node == 1 && self.has_leader())
+        running.first().copied().filter(|node| *node == 1)
     }
 
     async fn view(&self, node: NodeId, deadline: Instant) -> anyhow::Result<View> {

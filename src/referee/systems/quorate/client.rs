@@ -1,21 +1,23 @@
 //! The referee's calls to one of our nodes. One call is one request, and never claims more
-//! certainty than its answer gives.
+//! certainty than its answer gives. An answer that the API does not allow for the call is not
+//! repaired: it is recorded as an error that begins with [`MISFIT`].
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Debug;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, bail};
+use anyhow::{Context, anyhow, bail, ensure};
 use async_trait::async_trait;
 use quorate_api::{
     Action, Answer, Condition, ConflictRecord, Consistency, Contender, EndTime, Entry, Group, Holder, LeaseId, Meta,
-    Mode, NodeId, Outcome, PAGE_LIMIT_MAX, Page, Provenance, Query, RecordId, Refusal, Reply, Revision, Token,
+    Mode, NodeId, Outcome, PAGE_LIMIT_MAX, Page, Query, RecordId, Refusal, Reply, Revision, Token,
 };
-use quorate_client::{Call, CallOptions, Caller, CommandError};
+use quorate_client::{Call, CallOptions, Caller, Cause, CommandError};
 
 use crate::run::history::{
-    Conflict, CreateLeaseResult, EndResult, JoinResult, KeepAliveResult, MembersResult, Operation, RegisterResult,
-    View, WhereisResult,
+    Conflict, CreateLeaseResult, EndResult, JoinResult, KeepAliveResult, MISFIT, MembersResult, Operation,
+    RegisterResult, View, WhereisResult,
 };
 use crate::run::system::{Completion, SystemClient};
 
@@ -42,26 +44,21 @@ impl RegistryClient {
 
     async fn command(&self, operation: &Operation, action: Action, options: &CallOptions) -> Completion {
         match self.caller.call(Call::execute(self.mode, &action), options).await {
-            // Too few nodes have the write, and those that have it keep it.
-            Ok(Reply { provenance: Provenance { acks: Some((have, wanted)), .. }, .. }) if have < wanted => {
-                Completion::Info(format!("{have} of {wanted} nodes have it"))
-            }
-            Ok(reply) => match with_outcome(operation, &reply) {
-                Some(operation) => Completion::Ok(operation),
-                // A strange outcome does not prove that nothing was done.
-                None => Completion::Info(format!("an outcome that does not fit the call: {:?}", reply.value)),
-            },
+            Ok(reply) => to_completion(operation, &reply),
             Err(error) => without_outcome(error),
         }
     }
 
     async fn query(&self, operation: &Operation, query: Query, options: &CallOptions) -> Completion {
         match self.caller.call(Call::query(self.mode, &query), options).await {
+            Ok(Reply { value: Answer::Entries { entries, next: Some(_) }, .. }) if entries.len() == PAGE_LIMIT_MAX => {
+                Completion::Fail("the group has more members than one page holds".to_owned())
+            }
             Ok(reply) => match with_answer(operation, &reply) {
                 Some(operation) => Completion::Ok(operation),
-                None => Completion::Fail(format!("an answer that does not fit the question: {:?}", reply.value)),
+                None => Completion::Fail(misfit(&reply.value)),
             },
-            Err(cause) => Completion::Fail(cause.to_string()),
+            Err(cause) => Completion::Fail(describe(cause)),
         }
     }
 
@@ -79,17 +76,81 @@ impl RegistryClient {
             },
             Ok(Err(Refusal::LeaseExpired)) => KeepAliveResult::Ended,
             Ok(Err(Refusal::LeaseUnknown)) => KeepAliveResult::Unknown,
-            Ok(Err(other)) => return Completion::Info(format!("a refusal that does not fit the call: {other:?}")),
+            Ok(Err(other)) => return Completion::Info(misfit(other)),
             Err(error) => return without_outcome(error),
         };
         Completion::Ok(Operation::KeepAlive { lease: lease.to_owned(), seen: seen.to_vec(), result: Some(result) })
     }
 }
 
+fn to_completion(operation: &Operation, reply: &Reply<Outcome>) -> Completion {
+    // A strange outcome does not prove that nothing was done.
+    let Some(answered) = with_outcome(operation, reply) else { return Completion::Info(misfit(&reply.value)) };
+    // Such a command wrote nothing that others could confirm, so it always has one ack.
+    let wrote_nothing = matches!(reply.value, Outcome::Refused(_) | Outcome::Ended(EndTime::Before));
+    match reply.provenance.acks {
+        // Too few nodes have the write, and those that have it keep it (protocol A8).
+        Some((have, wanted)) if have < wanted && !wrote_nothing => {
+            Completion::Info(format!("{have} of {wanted} servers have it"))
+        }
+        _ => Completion::Ok(answered),
+    }
+}
+
 fn without_outcome(error: CommandError) -> Completion {
     match error {
-        CommandError::NotApplied(cause) => Completion::Fail(cause.to_string()),
-        CommandError::Unknown(cause) => Completion::Info(cause.to_string()),
+        CommandError::NotApplied(cause) => Completion::Fail(describe(cause)),
+        CommandError::Unknown(cause) => Completion::Info(describe(cause)),
+    }
+}
+
+fn misfit(answer: impl Debug) -> String {
+    format!("{MISFIT}: {answer:?}")
+}
+
+fn describe(cause: Cause) -> String {
+    match cause {
+        Cause::Garbled(why) => format!("{MISFIT}: {why}"),
+        other => other.to_string(),
+    }
+}
+
+/// Returns whether an entry belongs to this name.
+fn has_name(entry: &Entry, name: &str) -> bool {
+    matches!(&entry.holder, Holder::Owner(of, _) if of.as_str() == name)
+}
+
+/// Returns whether an entry is a member of this group.
+fn has_group(entry: &Entry, group: &str) -> bool {
+    matches!(&entry.holder, Holder::Member(of, _) if of.as_str() == group)
+}
+
+/// Returns whether an outcome is about the name, owner, member or lease of its call.
+fn is_about(outcome: &Outcome, operation: &Operation) -> bool {
+    match (outcome, operation) {
+        (
+            Outcome::Granted { entry, .. } | Outcome::Held { entry },
+            Operation::Register { name, owner, .. } | Operation::Renew { name, owner, .. },
+        ) => has_name(entry, name) && entry.holder_text() == owner,
+        (Outcome::Granted { entry, .. } | Outcome::Held { entry }, Operation::Join { group, member, .. }) => {
+            has_group(entry, group) && entry.holder_text() == member
+        }
+        (
+            Outcome::Refused(Refusal::NameTaken { current }),
+            Operation::Register { name, .. } | Operation::Renew { name, .. },
+        ) => has_name(current, name),
+        // The call named no token.
+        (
+            Outcome::Refused(Refusal::TokenStale { .. }),
+            Operation::Register { .. }
+            | Operation::Unregister { token: None, .. }
+            | Operation::Leave { token: None, .. },
+        ) => false,
+        (
+            Outcome::LeaseCreated { lease, ttl_ms } | Outcome::LeaseHeld { lease, ttl_ms },
+            Operation::CreateLease { lease: wanted, ttl_ms: wanted_ms, .. },
+        ) => lease.as_str() == wanted && ttl_ms == wanted_ms,
+        _ => true,
     }
 }
 
@@ -158,8 +219,11 @@ fn to_request(mode: Mode, operation: &Operation) -> anyhow::Result<Request> {
     }))
 }
 
-/// Returns the call with its outcome. None: a call of this kind cannot have that outcome.
+/// Returns the call with its outcome. None: this call cannot have that outcome.
 fn with_outcome(operation: &Operation, reply: &Reply<Outcome>) -> Option<Operation> {
+    if !is_about(&reply.value, operation) {
+        return None;
+    }
     let (mut operation, outcome) = (operation.clone(), &reply.value);
     match &mut operation {
         Operation::Register { result, .. } | Operation::Renew { result, .. } => *result = Some(registered(outcome)?),
@@ -232,19 +296,20 @@ fn ended(outcome: &Outcome) -> Option<EndResult> {
     }
 }
 
-/// Returns the query with its answer. None: the answer belongs to another kind of query.
+/// Returns the query with its answer. None: the answer belongs to another query.
 fn with_answer(operation: &Operation, reply: &Reply<Answer>) -> Option<Operation> {
     let mut operation = operation.clone();
     match (&mut operation, &reply.value) {
-        (Operation::Whereis { result, .. }, Answer::Entry(entry)) => {
+        (Operation::Whereis { name, result }, Answer::Entry(entry)) if has_name(entry, name) => {
             let (owner, token) = (entry.holder_text().to_owned(), entry.token.to_string());
             *result = Some(WhereisResult { owner: Some(owner), token: Some(token) });
         }
         (Operation::Whereis { result, .. }, Answer::Refused(Refusal::NotFound)) => {
             *result = Some(WhereisResult { owner: None, token: None });
         }
-        // All members of a group in the workload fit on one page.
-        (Operation::Members { result, .. }, Answer::Entries { entries, next: None }) => {
+        (Operation::Members { group, result }, Answer::Entries { entries, next: None })
+            if entries.iter().all(|entry| has_group(entry, group)) =>
+        {
             let mut members = BTreeSet::new();
             let all = entries.iter().map(|entry| entry.holder_text().to_owned());
             let twice = all.filter(|member| !members.insert(member.clone())).collect();
@@ -271,14 +336,17 @@ pub(super) async fn read_view(caller: &Caller, mode: Mode, node: NodeId, deadlin
     let reader = Reader { caller, mode, deadline };
     let mut names = BTreeMap::new();
     for entry in reader.entries(|page| Query::Names { page }).await? {
-        if let Holder::Owner(name, owner) = entry.holder {
-            names.insert(name.into(), (owner.into(), entry.token.to_string()));
-        }
+        let Holder::Owner(name, owner) = &entry.holder else { bail!(misfit(entry)) };
+        let earlier = names.insert(name.to_string(), (owner.to_string(), entry.token.to_string()));
+        ensure!(earlier.is_none(), "{MISFIT}: the list of names has {name} twice");
     }
     let mut groups = BTreeMap::new();
     for group in reader.groups().await? {
         let members = |page| Query::Members { group: group.clone(), page, node: None };
         let members = reader.entries(members).await?;
+        if let Some(stranger) = members.iter().find(|entry| !has_group(entry, group.as_str())) {
+            bail!(misfit(stranger));
+        }
         let members = members.iter().map(|entry| entry.holder_text().to_owned()).collect::<BTreeSet<_>>();
         groups.insert(group.clone().into(), members);
     }
@@ -361,11 +429,60 @@ impl Reader<'_> {
         };
         let timeout = time_left(self.deadline)?;
         let options = CallOptions { timeout, consistency: Some(consistency), ..CallOptions::default() };
-        Ok(self.caller.call(Call::query(self.mode, &query), &options).await?.value)
+        let reply = self.caller.call(Call::query(self.mode, &query), &options).await;
+        Ok(reply.map_err(|cause| anyhow!(describe(cause)))?.value)
     }
 }
 
 /// Returns the time until a deadline, or an error if it has passed.
 fn time_left(deadline: Instant) -> anyhow::Result<Duration> {
     deadline.checked_duration_since(Instant::now()).filter(|left| !left.is_zero()).context("timed out")
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_api::{Provenance, read};
+
+    use super::*;
+
+    fn register(name: &str, owner: &str) -> Operation {
+        Operation::Register { name: name.to_owned(), owner: owner.to_owned(), lease: None, result: None }
+    }
+
+    /// Returns alice's entry for the name `job`.
+    fn entry() -> Entry {
+        let body = br#"{"name":"job","owner":"alice","meta":{},"lease":null,"token":"1","revision":"1","node":1,
+            "registered_at":"2026-12-17T11:17:04.102Z"}"#;
+        let query = Query::Whereis { name: "job".parse().unwrap(), token: None };
+        let Ok(Answer::Entry(entry)) = read::answer(Mode::Cp, &query, body) else { panic!("no entry") };
+        entry
+    }
+
+    fn reply<T>(value: T, acks: Option<(usize, usize)>) -> Reply<T> {
+        Reply { value, revision: Revision::Cp(1), provenance: Provenance { acks, peers: None, staleness_ms: None } }
+    }
+
+    #[test]
+    fn too_few_acks_make_a_write_unknown_but_not_a_refusal() {
+        let with_one_ack = |operation, outcome| to_completion(&operation, &reply(outcome, Some((1, 2))));
+        let unregister = || Operation::Unregister { name: "job".to_owned(), token: Some("1".to_owned()), result: None };
+        let taken = Outcome::Refused(Refusal::NameTaken { current: entry() });
+        assert!(matches!(with_one_ack(register("job", "bob"), taken), Completion::Ok(_)));
+        assert!(matches!(with_one_ack(unregister(), Outcome::Ended(EndTime::Before)), Completion::Ok(_)));
+        assert!(matches!(with_one_ack(unregister(), Outcome::Ended(EndTime::Now)), Completion::Info(_)));
+        let granted = Outcome::Granted { entry: entry(), hides: None };
+        assert!(matches!(with_one_ack(register("job", "alice"), granted), Completion::Info(_)));
+    }
+
+    #[test]
+    fn an_answer_about_another_name_or_owner_is_not_repaired() {
+        let held = reply(Outcome::Held { entry: entry() }, None);
+        assert!(matches!(to_completion(&register("job", "alice"), &held), Completion::Ok(_)));
+        for other in [register("job", "bob"), register("other", "alice")] {
+            assert!(matches!(to_completion(&other, &held), Completion::Info(why) if why.starts_with(MISFIT)));
+        }
+        let whereis = |name: &str| Operation::Whereis { name: name.to_owned(), result: None };
+        let found = reply(Answer::Entry(entry()), None);
+        assert!(with_answer(&whereis("job"), &found).is_some() && with_answer(&whereis("other"), &found).is_none());
+    }
 }

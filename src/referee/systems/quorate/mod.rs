@@ -127,7 +127,7 @@ impl System for Quorate {
 
     fn abilities(&self) -> Abilities {
         // In `cp` a name is lost only by a takeover, which is no conflict.
-        Abilities { conflicts: self.mode == Mode::Ap, ..Abilities::ALL }
+        Abilities { conflicts: self.mode == Mode::Ap, leader: self.mode == Mode::Cp, ..Abilities::ALL }
     }
 
     async fn start(&self, nodes: usize, _seed: u64) -> anyhow::Result<Box<dyn Running>> {
@@ -254,12 +254,8 @@ impl Running for Cluster {
         Box::new(RegistryClient::new(self.nodes[&node].caller.clone(), self.mode, self.guarantees))
     }
 
-    fn has_leader(&self) -> bool {
-        self.mode == Mode::Cp
-    }
-
     async fn leader(&self) -> Option<NodeId> {
-        if self.has_leader() { self.cp_leader().await } else { None }
+        self.cp_leader().await
     }
 
     fn cannot(&self, action: ActionName) -> Option<String> {

@@ -196,14 +196,6 @@ impl<P: Protocol> Running for Cluster<P> {
         vec![(MODEL, format!("{}; in memory, not for use", self.about))]
     }
 
-    fn has_leader(&self) -> bool {
-        false
-    }
-
-    async fn leader(&self) -> Option<NodeId> {
-        None
-    }
-
     /// Returns when the cut has met its registrations, or there were too few.
     async fn set_links(&self, links: &BrokenLinks) -> anyhow::Result<()> {
         {

@@ -62,7 +62,8 @@ pub(super) fn answered(operation: &Operation, holder: Holder) -> Operation {
             *result = Some(match holder {
                 None if token.is_none() => EndResult::Absent,
                 Some(_) if token.is_none() || *token == holder => EndResult::Now,
-                _ => EndResult::Before,
+                // A node cannot tell a grant that has ended from one that it never saw.
+                _ => EndResult::Never,
             });
         }
         Operation::Whereis { result, .. } => *result = Some(WhereisResult { owner: holder.clone(), token: holder }),

@@ -18,6 +18,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
 use async_trait::async_trait;
+use futures_util::future::join_all;
 use quorate_api::NodeId;
 
 use self::jute::{JuteReply, JuteRequest, NODE_EXISTS};
@@ -102,7 +103,7 @@ impl System for Zookeeper {
     }
 
     fn abilities(&self) -> Abilities {
-        Abilities { groups: true, tokens: true, ..Abilities::NAMES }
+        Abilities { groups: true, tokens: true, leader: true, ..Abilities::NAMES }
     }
 
     fn missing(&self) -> Option<String> {
@@ -185,18 +186,14 @@ impl ExternalApi for ZookeeperApi {
         vec![("program", format!("ZooKeeper {version}, {settings}")), ("reads", "sync, then get".to_owned())]
     }
 
-    fn has_leader(&self) -> bool {
-        true
-    }
-
+    /// Returns the only server that says that it leads. A former leader says so until it times out.
     async fn leader(&self, running: &[NodeId]) -> Option<NodeId> {
-        for node in running {
-            let status = four_letters(self.servers[node].addr, "srvr", Instant::now() + ANSWER_TIMEOUT).await;
-            if status.is_ok_and(|status| status.contains("Mode: leader")) {
-                return Some(*node);
-            }
-        }
-        None
+        let deadline = Instant::now() + ANSWER_TIMEOUT;
+        let statuses =
+            join_all(running.iter().map(|node| four_letters(self.servers[node].addr, "srvr", deadline))).await;
+        let leads = |status: &anyhow::Result<String>| status.as_ref().is_ok_and(|text| text.contains("Mode: leader"));
+        let mut leaders = running.iter().zip(statuses).filter(|(_, status)| leads(status)).map(|(node, _)| *node);
+        leaders.next().filter(|_| leaders.next().is_none())
     }
 
     async fn view(&self, node: NodeId, deadline: Instant) -> anyhow::Result<View> {

@@ -110,7 +110,8 @@ impl ZookeeperStore {
         let counter = self.call_synced(&paths.counter, counter, deadline).await?;
         match (counter, self.current(&paths.entry, deadline).await?) {
             (JuteReply::Stat(stat), Some((_, current))) if current == token => Ok(Some(stat.version)),
-            _ => Ok(None),
+            (JuteReply::Stat(_) | JuteReply::Refused(NO_NODE), _) => Ok(None),
+            (other, _) => Err(CallError::unexpected(other)),
         }
     }
 }
