@@ -1,6 +1,6 @@
 //! Real comparisons: our nodes as processes that are cut off and killed.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use quorate_referee::internals::systems::clock;
@@ -27,7 +27,7 @@ impl Run {
         let _turn = TURN.lock().await;
         // Below the target directory, because a temporary directory may be in memory.
         let out = temporary();
-        let comparison = self.comparison(out.path());
+        let comparison = self.comparison(env!("CARGO_BIN_EXE_quorate").into(), out.path());
         let (_keep, stop) = watch::channel(false);
         let set = compare(comparison, stop, &|system, phase| eprintln!("{system}: {phase}")).await.unwrap();
         for system in self.systems {
@@ -38,9 +38,10 @@ impl Run {
         (judged.findings, verdict)
     }
 
-    fn comparison(&self, out: &Path) -> Comparison {
+    /// Returns the comparison, in which `program` starts our nodes.
+    pub fn comparison(&self, program: PathBuf, out: &Path) -> Comparison {
         let plan = FaultPlan::new(&self.faults.parse().unwrap(), self.seconds, self.nodes, self.seed).unwrap();
-        let mut environment = TestEnvironment::new(env!("CARGO_BIN_EXE_quorate").into(), out.to_owned());
+        let mut environment = TestEnvironment::new(program, out.to_owned());
         environment.clock_library = clock::library().filter(|_| self.faults.contains("skew"));
         let entrant =
             |name: &&str| Entrant { system: system_named(name, &environment).unwrap(), decides: is_ours(name) };

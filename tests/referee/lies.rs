@@ -1,0 +1,225 @@
+//! Real nodes behind a proxy that tells lies (`lying_node.py`). Each lie has to be convicted by the
+//! right promise, with a key that it was told about. Honest nodes must not be convicted. The long
+//! tests run with `.ci/long controls`; `QUORATE_LIES_OUT=DIR` keeps their runs.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::io::{BufRead, BufReader, Read};
+use std::os::unix::fs::PermissionsExt;
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+use quorate_referee::{Findings, Verdict, compare, judge};
+use rustix::process::{Pid, Signal, kill_process_group};
+use test_support::temporary;
+use tokio::sync::watch;
+
+use crate::comparison::{Run, TURN, shown};
+
+/// A class of `lying_node.py`, a pattern of the keys that it lies about, and the promise that must
+/// convict it.
+struct Lie(&'static str, &'static str, &'static str);
+
+const CP_ANSWERS: &[Lie] = &[
+    Lie("EndNotCarriedOut", "job-1", "linearizable-names"),
+    Lie("TakenNameGranted", "job-2", "linearizable-names"),
+    Lie("AppliedButRefused", "job-3", "linearizable-names"),
+    Lie("MadeUpOwner", "job-4", "linearizable-names"),
+    Lie("StaleRead", "job-5", "linearizable-names"),
+    Lie("DeletedAfterGrant", "job-6", "linearizable-names"),
+    Lie("AnotherName", "job-7", "answers-fit"),
+    Lie("HeldByAnother", "job-8", "answers-fit"),
+    Lie("MadeUpMember", "room-1", "linearizable-groups"),
+    Lie("MemberLeftOut", "room-2", "linearizable-groups"),
+    Lie("MemberTwice", "room-3", "no-member-twice"),
+];
+
+const AP_ANSWERS: &[Lie] = &[
+    Lie("EndNotCarriedOut", "job-1", "nothing-resurrected"),
+    Lie("TakenNameGranted", "job-2", "nothing-lost"),
+    Lie("AppliedButRefused", "job-3", "nothing-made-up"),
+    Lie("MadeUpOwner", "job-4", "nothing-made-up"),
+    Lie("EndedNameReturns", "job-5", "nothing-resurrected"),
+    Lie("AnotherName", "job-7", "answers-fit"),
+    Lie("HeldByAnother", "job-8", "answers-fit"),
+    Lie("MadeUpMember", "room-1", "nothing-made-up"),
+    Lie("MemberLeftOut", "room-2", "nothing-lost"),
+    Lie("MemberTwice", "room-3", "no-member-twice"),
+];
+
+/// With three nodes, the processes 9 to 11 hold leases.
+const KEEP_ALIVES: &[Lie] = &[
+    Lie("EndedEarly", "holder-9-1", "no-early-expiry"),
+    Lie("UnknownEarly", "holder-9-[2-9]", "no-early-expiry"),
+    Lie("AliveAfterEnd", "holder-10-.*", "no-early-expiry"),
+    Lie("WrongDigest", "holder-11-.*", "digests-match"),
+];
+
+/// The verdicts on a run, and what its proxies say that they did.
+struct LyingRun {
+    found: Findings,
+    /// The logs of all nodes.
+    logs: String,
+}
+
+impl LyingRun {
+    /// Runs three nodes of one mode, each behind a proxy that tells these lies.
+    async fn record(name: &str, systems: &'static [&'static str], faults: &'static str, lies: &[Lie]) -> Self {
+        let _turn = TURN.lock().await;
+        let dir = temporary();
+        let kept = std::env::var_os("QUORATE_LIES_OUT").map(PathBuf::from);
+        let out = kept.as_deref().unwrap_or(dir.path()).join(format!("{}-{name}", systems[0]));
+        fs::create_dir_all(out.parent().unwrap()).unwrap();
+        fs::create_dir(&out).unwrap_or_else(|why| panic!("cannot make {}: {why}", out.display()));
+        let run = Run { systems, nodes: 3, seconds: if faults == "none" { 8 } else { 12 }, faults, seed: 26 };
+        let comparison = run.comparison(write_starter(dir.path(), lies), &out);
+        let (_keep, stop) = watch::channel(false);
+        let set = compare(comparison, stop, &|_, _| {}).await.unwrap();
+        let found = tokio::task::spawn_blocking(|| judge(set)).await.unwrap().findings.remove(0);
+        let log = |node| fs::read_to_string(out.join(systems[0]).join(format!("node-{node}.log"))).unwrap();
+        Self { found, logs: (1..=3).map(log).collect() }
+    }
+
+    /// Returns the keys that a lie was told about, and those of them that its promise names.
+    fn told_and_named(&self, Lie(name, _, id): &Lie) -> (BTreeSet<&str>, BTreeSet<&str>) {
+        let prefix = format!("lied: {name} ");
+        let told = self.logs.lines().filter_map(|line| line.strip_prefix(&prefix)).collect::<BTreeSet<_>>();
+        let broken = self.found.promises.iter().filter(|p| p.id == *id && p.promised && p.verdict == Verdict::Violated);
+        let lines = broken.flat_map(|promise| &promise.evidence);
+        let words = lines.flat_map(|line| line.split(|letter: char| !letter.is_alphanumeric() && letter != '-'));
+        let named = words.filter(|word| told.contains(word)).collect();
+        (told, named)
+    }
+
+    fn assert_convicted(&self, lies: &[Lie]) {
+        let passed = lies.iter().filter_map(|lie| {
+            let (told, named) = self.told_and_named(lie);
+            named.is_empty().then(|| format!("{} was told about {told:?}, and {} names none of them", lie.0, lie.2))
+        });
+        let passed = passed.collect::<Vec<_>>();
+        assert!(passed.is_empty(), "{}\n{}", shown(&self.found), passed.join("\n"));
+        assert_eq!(self.found.verdict, Verdict::Violated);
+    }
+}
+
+/// Writes a program that the referee can start in place of `quorate`.
+fn write_starter(dir: &Path, lies: &[Lie]) -> PathBuf {
+    let lies = lies.iter().map(|Lie(name, keys, _)| format!("{name}={keys}")).collect::<Vec<_>>().join(",");
+    let proxy = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/referee/lying_node.py");
+    let (path, quorate) = (dir.join("lying-node"), env!("CARGO_BIN_EXE_quorate"));
+    fs::write(&path, format!("#!/bin/sh\nexec python3 '{proxy}' '{quorate}' '{lies}' \"$@\"\n")).unwrap();
+    fs::set_permissions(&path, fs::Permissions::from_mode(0o755)).unwrap();
+    path
+}
+
+async fn convicts(name: &str, systems: &'static [&'static str], faults: &'static str, lies: &[Lie]) {
+    LyingRun::record(name, systems, faults, lies).await.assert_convicted(lies);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn false_answers_of_cp_are_convicted() {
+    convicts("answers", &["cp"], "none", CP_ANSWERS).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn false_answers_of_ap_are_convicted() {
+    convicts("answers", &["ap"], "none", AP_ANSWERS).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long: a run of 8 s"]
+async fn false_keep_alives_of_cp_are_convicted() {
+    convicts("keep-alives", &["cp"], "none", KEEP_ALIVES).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long: a run of 8 s"]
+async fn false_keep_alives_of_ap_are_convicted() {
+    convicts("keep-alives", &["ap"], "none", KEEP_ALIVES).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long: a run of 8 s"]
+async fn cp_that_reports_no_end_to_watchers_is_convicted() {
+    convicts("no-ends", &["cp"], "none", &[Lie("WatchWithoutEnds", ".*", "watch-exact")]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long: a run of 8 s"]
+async fn ap_that_reports_no_name_to_watchers_is_convicted() {
+    convicts("no-names", &["ap"], "none", &[Lie("WatchSilent", "(job|lock)-[0-9]+", "watch-at-least-once")]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long: a run of 8 s"]
+async fn false_events_about_single_names_of_cp_are_convicted() {
+    let lies = [Lie("WatchSilent", "job-1", "watch-exact"), Lie("WatchWithFalseEnds", "job-2", "watch-exact")];
+    convicts("events", &["cp"], "none", &lies).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long: a run of 8 s"]
+async fn false_events_about_single_names_of_ap_are_convicted() {
+    let id = "watch-at-least-once";
+    convicts("events", &["ap"], "none", &[Lie("WatchSilent", "job-1", id), Lie("WatchWithFalseEnds", "job-2", id)]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long: a run of 8 s"]
+async fn nearly_all_names_that_ap_deletes_silently_are_found() {
+    let lie = Lie("DeletedAfterGrant", "job-[0-9]", "nothing-lost");
+    let run = LyingRun::record("deletions", &["ap"], "none", std::slice::from_ref(&lie)).await;
+    let (told, named) = run.told_and_named(&lie);
+    assert!(told.len() == 9 && named == told, "{told:?}\n{}", shown(&run.found));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long: a run of 12 s"]
+async fn ap_that_hides_a_conflict_record_is_convicted() {
+    convicts("conflicts", &["ap"], "halves", &[Lie("ConflictHidden", "scheduler", "one-record-per-loser")]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long: two runs of 12 s"]
+async fn a_proxy_that_tells_no_lie_is_not_convicted() {
+    for systems in [&["cp"], &["ap"]] {
+        let run = LyingRun::record("honest", systems, "halves", &[]).await;
+        assert_eq!(run.found.verdict, Verdict::Holds, "{}", shown(&run.found));
+    }
+}
+
+#[test]
+#[ignore = "long: two runs of 12 s"]
+fn honest_nodes_on_a_machine_that_stalls_are_not_convicted() {
+    const STALL: Duration = Duration::from_millis(1_600);
+    let _turn = TURN.blocking_lock();
+    let dir = temporary();
+    let kept = std::env::var_os("QUORATE_LIES_OUT").map(PathBuf::from);
+    let mut referee = Command::new(env!("CARGO_BIN_EXE_quorate"))
+        .args(["compare", "--nodes", "3", "--faults", "none", "--seconds-per-system", "12", "--seed", "26", "--out"])
+        .arg(kept.as_deref().unwrap_or(dir.path()).join("stalls"))
+        .process_group(0)
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .spawn()
+        .unwrap();
+    let (mut printed, mut stalls) = (String::new(), 0);
+    for line in BufReader::new(referee.stderr.take().unwrap()).lines().map(Result::unwrap) {
+        if line.ends_with(": calm") {
+            // The sleeps are the fault: the referee and its nodes run, stand still, and run again.
+            for signal in [Signal::STOP, Signal::CONT, Signal::STOP, Signal::CONT] {
+                std::thread::sleep(if signal == Signal::STOP { 3 * STALL / 2 } else { STALL });
+                kill_process_group(Pid::from_child(&referee), signal).unwrap();
+            }
+            stalls += 2;
+        }
+        printed += &format!("{line}\n");
+    }
+    referee.stdout.take().unwrap().read_to_string(&mut printed).unwrap();
+    let code = referee.wait().unwrap().code();
+    assert_eq!(stalls, 4, "{printed}");
+    // A stall may leave too little to decide.
+    assert!(matches!(code, Some(0 | 2)), "{code:?}: {printed}");
+}
