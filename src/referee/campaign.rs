@@ -15,8 +15,8 @@ use rand::rngs::Xoshiro256PlusPlus;
 use rand::seq::SliceRandom;
 use serde::{Deserialize, Serialize};
 
-use super::analysis::verdict::Verdict;
 use super::report::JudgedRuns;
+use crate::promises::Verdict;
 use crate::run::faults::kinds::{FaultKind, FaultKinds};
 use crate::run::faults::plan::{FaultPlan, SECONDS_MIN};
 
@@ -103,9 +103,10 @@ impl SeedResult {
         let mut line = Self { seed, faults, verdicts: BTreeMap::new(), why: Vec::new() };
         for found in &judged.findings {
             line.verdicts.insert(found.system.clone(), found.verdict.as_str().to_owned());
+            line.why.extend(found.doubts.iter().map(|doubt| format!("{}: {doubt}", found.system)));
             let amiss = found.promises.iter().filter(|promise| promise.counts() && promise.verdict != Verdict::Holds);
             for promise in amiss {
-                let first = promise.evidence.first().map(|line| format!(" ({line})")).unwrap_or_default();
+                let first = promise.violations.first().map(|line| format!(" ({line})")).unwrap_or_default();
                 let what = format!("{}: {} {}", found.system, promise.id, promise.verdict.as_str());
                 line.why.push(format!("{what}: {}{first}", promise.detail));
             }

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use super::analysis::linearizable;
 use super::analysis::ops::{self, ClientOp};
-use super::checker::{Budget, CheckResult, Violation};
+use super::checker::{Budget, CheckResult, Counterexample};
 use super::formats::{self, FormatError, History, HistoryModel, own};
 use crate::run::history::Process;
 
@@ -96,7 +96,7 @@ pub fn check_file(file: &Path, options: &CheckOptions) -> Result<CheckResult, Ch
 }
 
 /// Explains a violation in Quorate's own history as the page of a comparison does.
-fn in_words(text: &str, violation: &Violation) -> Option<String> {
+fn in_words(text: &str, violation: &Counterexample) -> Option<String> {
     let events = own::events(text).ok()?;
     let answer = events.get(violation.at as usize)?;
     let calls = ops::pair(&events);

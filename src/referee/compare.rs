@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use serde_json::json;
+use serde_json::{Value, json};
 use tokio::sync::watch;
 
 use super::formats::{export, own};
@@ -16,7 +16,7 @@ use crate::run::finished::{Bounds, Fact, FinishedRun, RunSet, SkippedSystem};
 use crate::run::runner::{self, RunRecord, RunnerError};
 use crate::run::system::System;
 use crate::run::workload::context::Settings;
-use crate::run::workload::recorder;
+use crate::saved::{self, HISTORY_FILE};
 
 /// Name of facts about problems of the referee's own work.
 pub const WARNING: &str = "the referee warns";
@@ -84,13 +84,27 @@ async fn run_all(
         (!entrant.system.promises().linearizable, !entrant.decides)
     });
     let mut plan = comparison.plan.clone();
-    let (mut runs, mut skipped, mut schedule) = (Vec::new(), comparison.skipped, None);
+    let systems: Vec<String> = comparison.entrants.iter().map(|entrant| entrant.system.name().to_owned()).collect();
+    let mut set = RunSet {
+        version: env!("CARGO_PKG_VERSION").to_owned(),
+        seed: comparison.plan.seed,
+        command: comparison.command,
+        started_at: comparison.started_at,
+        schedule: Value::Null,
+        facts: comparison.facts,
+        runs: Vec::new(),
+        skipped: comparison.skipped,
+    };
     for at in order {
         let entrant = &comparison.entrants[at];
         let name = entrant.system.name();
-        let mut skip = |why: String| skipped.push(SkippedSystem { system: name.to_owned(), why });
+        // Each history lists the systems that were skipped.
+        let mut skip = |why: String| {
+            set.skipped.push(SkippedSystem { system: name.to_owned(), why });
+            set.runs.iter().try_for_each(|run| write_history(&comparison.out, run, &set, &systems))
+        };
         if let Some(why) = entrant.system.missing() {
-            skip(why);
+            skip(why)?;
             continue;
         }
         let (nodes, settings) = (comparison.nodes, comparison.settings);
@@ -99,30 +113,22 @@ async fn run_all(
             Ok(recorded) => recorded,
             // If a system that does not decide cannot run here, the others still can.
             Err(why @ (RunnerError::Start { .. } | RunnerError::Nemesis { .. })) if !entrant.decides => {
-                skip(why.to_string());
+                skip(why.to_string())?;
                 continue;
             }
             Err(why) => return Err(why.into()),
         };
-        if schedule.is_none() {
+        if set.schedule.is_null() {
             write_schedule(&comparison.out, &recorded.schedule)?;
             plan = recorded.schedule.clone().into();
-            schedule = Some(json!(recorded.schedule));
+            set.schedule = json!(recorded.schedule);
         }
-        write_history(&comparison.out, &recorded)?;
-        runs.push((at, finished_run(entrant, &comparison.plan, recorded)));
+        let run = finished_run(entrant, &comparison.plan, recorded);
+        write_history(&comparison.out, &run, &set, &systems)?;
+        set.runs.push(run);
     }
-    runs.sort_by_key(|(at, _)| *at);
-    Ok(RunSet {
-        version: env!("CARGO_PKG_VERSION").to_owned(),
-        seed: comparison.plan.seed,
-        command: comparison.command,
-        started_at: comparison.started_at,
-        schedule: schedule.unwrap_or_default(),
-        facts: comparison.facts,
-        runs: runs.into_iter().map(|(_, run)| run).collect(),
-        skipped,
-    })
+    set.runs.sort_by_key(|run| systems.iter().position(|system| *system == run.header.system));
+    Ok(set)
 }
 
 fn finished_run(entrant: &Entrant, plan: &FaultPlan, recorded: RunRecord) -> FinishedRun {
@@ -160,14 +166,14 @@ fn write_schedule(out: &Path, schedule: &Schedule) -> Result<(), CompareError> {
     fs::write(&path, text + "\n").map_err(|error| CompareError::Unwritable { path, error })
 }
 
-fn write_history(out: &Path, recorded: &RunRecord) -> Result<(), CompareError> {
-    let dir = out.join(&recorded.header.system);
-    let path = dir.join("history.ndjson");
+fn write_history(out: &Path, run: &FinishedRun, set: &RunSet, systems: &[String]) -> Result<(), CompareError> {
+    let dir = out.join(&run.header.system);
+    let path = dir.join(HISTORY_FILE);
     fs::create_dir_all(&dir)
-        .and_then(|()| recorder::write(&path, &recorded.header, &recorded.events))
+        .and_then(|()| saved::write_history(&path, run, set, systems))
         .map_err(|error| CompareError::Unwritable { path, error })?;
     // If the history cannot be read as calls, the analysis reports an unknown verdict.
-    let Ok(calls) = own::calls(&recorded.events) else { return Ok(()) };
+    let Ok(calls) = own::calls(&run.events) else { return Ok(()) };
     let path = dir.join("history.edn");
     fs::write(&path, export::edn_of_many(&export::registers(&calls.names)))
         .map_err(|error| CompareError::Unwritable { path, error })

@@ -40,6 +40,7 @@
 //! | test a system of your own | implement [`System`], [`Running`] and [`SystemClient`] |
 //! | run systems through faults | [`compare()`], with a [`FaultPlan`] |
 //! | get verdicts, and show them | [`judge`], [`terminal_table`], [`write_report`] |
+//! | judge a saved run again | [`read_runs`] |
 //! | check a history in a file for linearizability | [`check_file`] |
 
 mod analysis;
@@ -49,13 +50,14 @@ mod checker;
 mod compare;
 mod formats;
 mod machine;
+mod promises;
 mod report;
 mod run;
+mod saved;
 mod systems;
 mod web;
 
-pub use crate::analysis::verdict::{Promise, Verdict, plural};
-pub use crate::analysis::{Findings, analyse};
+pub use crate::analysis::words::plural;
 pub use crate::campaign::{CAMPAIGN_FILE, CampaignLog, CampaignSettings, LogError, SeedCounts, SeedResult, Seeds};
 pub use crate::check::{
     CheckError, CheckOptions, ComparedResult, ResultCount, ResultKind, check_file, compare_results, read_expected,
@@ -64,7 +66,8 @@ pub use crate::checker::CheckResult;
 pub use crate::compare::{CompareError, Comparison, Entrant, WARNING, compare};
 pub use crate::formats::{History, HistoryModel, read_history};
 pub use crate::machine::{is_in_memory, machine_facts};
-pub use crate::report::{JudgedRuns, judge, terminal_table, write_report};
+pub use crate::promises::{JudgedPromise, Verdict, Violation};
+pub use crate::report::{Findings, JudgedRuns, analyse, judge, terminal_table, write_report};
 pub use crate::run::faults::actions::ActionName;
 pub use crate::run::faults::active::BrokenLinks;
 pub use crate::run::faults::kinds::{FaultKind, FaultKinds};
@@ -79,6 +82,7 @@ pub use crate::run::runner::{RunRecord, RunnerError, run};
 pub use crate::run::system::{Abilities, Completion, Promises, Reach, Running, System, SystemClient, Watcher};
 pub use crate::run::watched::{ChangeKind, ChangeRevision, WatchedChange, WatcherEvent};
 pub use crate::run::workload::context::Settings;
+pub use crate::saved::{ReadError, read_runs};
 pub use crate::systems::leftovers::CleanError;
 pub use crate::systems::{TestEnvironment, is_ours, system_named};
 
@@ -92,6 +96,7 @@ pub mod internals {
     pub use crate::run::history::ANSWER_DROPPED;
     pub use crate::run::system::{LOCKED, MODEL};
     pub use crate::run::workload::recorder::Recorder;
+    pub use crate::saved::write_history;
 
     pub mod analysis {
         pub use crate::analysis::interrupted::InterruptionOutcome;
@@ -107,7 +112,7 @@ pub mod internals {
             MultiRegisterSpec, MutexOp, MutexSpec, RegisterOp, RegisterRet, RegisterSpec, Txn, TxnPart, Value,
         };
         pub use crate::checker::token::TokenValue;
-        pub use crate::checker::{Budget, Call, Engines, Spec, Violation, check, check_with};
+        pub use crate::checker::{Budget, Call, Counterexample, Engines, Spec, check, check_with};
 
         pub mod names {
             pub use crate::checker::names::check;

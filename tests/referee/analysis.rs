@@ -47,9 +47,8 @@ fn a_read_that_misses_an_acknowledged_name_is_not_linearizable() {
     let found = cp(history(None));
     assert_eq!(verdict(&found, "linearizable-names"), Violated);
     assert_eq!(found.verdict, Violated);
-    let example = &found.names.counter_examples[0];
-    assert_eq!(example.key, "x");
-    assert!(example.calls.iter().any(|call| call.culprit && call.call == "whereis x: nobody"), "{example:?}");
+    let violation = &found.promise("linearizable-names").unwrap().violations[0];
+    assert_eq!(violation.to_string(), "x: whereis x: nobody, but the calls before it leave only this: a (token 1)");
 }
 
 #[test]

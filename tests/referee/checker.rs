@@ -77,7 +77,7 @@ where
     counted
 }
 
-fn calls_known<O: Debug, R: Debug>(calls: &[Call<O, R>], violation: &checker::Violation) -> bool {
+fn calls_known<O: Debug, R: Debug>(calls: &[Call<O, R>], violation: &checker::Counterexample) -> bool {
     violation.calls.contains(&violation.call)
         && violation.calls.is_sorted_by_key(|&index| calls[index].invoke)
         && calls[violation.call].complete == Some(violation.at)

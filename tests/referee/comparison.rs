@@ -70,10 +70,10 @@ pub fn by_program(out: &Path, args: &[&str]) -> (Option<i32>, Value, String) {
 }
 
 pub fn shown(found: &Findings) -> String {
-    let line = |p: &quorate_referee::Promise| {
-        format!("{} promised={} {:?}: {} {:#?}", p.id, p.promised, p.verdict, p.detail, p.evidence)
+    let line = |p: &quorate_referee::JudgedPromise| {
+        format!("{} promised={} {:?}: {} {:#?}", p.id, p.promised, p.verdict, p.detail, p.evidence())
     };
-    format!("{}\n{}", found.system, found.promises.iter().map(line).collect::<Vec<_>>().join("\n"))
+    format!("{} {:?}\n{}", found.system, found.doubts, found.promises.iter().map(line).collect::<Vec<_>>().join("\n"))
 }
 
 pub fn verdict_on(found: &Findings, id: &str) -> Verdict {

@@ -167,7 +167,9 @@ impl Log {
         events
     }
 
-    pub fn run(self, system: &str, promises: Promises) -> FinishedRun {
+    pub fn run(mut self, system: &str, promises: Promises) -> FinishedRun {
+        let last = self.events.iter().map(|(at_us, ..)| *at_us).max().unwrap_or(0);
+        self.push(last, EventKind::Info, Process::Nemesis, Operation::End, None);
         FinishedRun {
             header: Header {
                 format: 1,
@@ -276,6 +278,8 @@ fn without_result(operation: &Operation) -> Operation {
         | Operation::Watched(_)
         | Operation::Fault(_)
         | Operation::Probe { .. }
+        | Operation::Stall { .. }
+        | Operation::End
         | Operation::View(_)
         | Operation::Conflicts { .. } => {}
     }

@@ -1,4 +1,4 @@
-//! Leases, tokens, certainty and sessions: every analysis convicts a history with its fault, and
+//! Leases, tokens and certainty: every analysis convicts a history with its fault, and
 //! accepts the same history without it.
 
 use quorate_referee::Side::Whole;
@@ -156,7 +156,7 @@ fn entries_of_a_revoked_lease_are_gone_once_the_revoke_is_answered() {
         log
     };
     let found = cp(history(None));
-    assert_eq!(verdict(&found, "linearizable-names"), Holds, "{:?}", found.names);
+    assert_eq!(verdict(&found, "linearizable-names"), Holds, "{:?}", found.promises);
     assert_eq!(verdict(&found, "nothing-lost"), Unknown, "it was ended");
     let found = cp(history(Some(("a", "1"))));
     assert_eq!(verdict(&found, "linearizable-names"), Violated);
@@ -225,32 +225,4 @@ fn fencing_must_stop_a_stale_owners_write_but_not_the_current_owners() {
     // The promise still applies, but this run did not test it. That is not a failure.
     let promise = untried.promises.iter().find(|promise| promise.id == "stale-owners-fenced").unwrap();
     assert!(promise.promised && !promise.tested && !promise.counts());
-}
-
-#[test]
-fn a_client_that_misses_its_own_write_or_reads_backwards_is_an_anomaly() {
-    let mut log = Log::default();
-    log.ok(0, 1, Whole, 0.0, 5.0, register("x", "a", "1"));
-    log.ok(0, 1, Whole, 10.0, 15.0, whereis("x", None));
-    log.ok(0, 1, Whole, 20.0, 25.0, unregister("x", "1"));
-    log.ok(1, 2, Whole, 30.0, 35.0, register("x", "b", "2"));
-    log.ok(2, 2, Whole, 40.0, 45.0, whereis("x", Some(("b", "2"))));
-    log.ok(2, 2, Whole, 50.0, 55.0, whereis("x", Some(("a", "1"))));
-    let sessions = ap(log).sessions;
-    assert_eq!((sessions.reads, sessions.read_your_writes, sessions.monotonic_reads), (3, 1, 1));
-    assert_eq!(sessions.monotonic_writes, 0, "two clients wrote");
-    assert_eq!(sessions.per_10_000(1), 3_333.3);
-}
-
-#[test]
-fn a_node_that_shows_a_clients_writes_in_the_wrong_order_is_an_anomaly() {
-    let mut log = Log::default();
-    log.ok(0, 1, Whole, 0.0, 5.0, register("x", "a", "1"));
-    log.ok(0, 1, Whole, 6.0, 7.0, whereis("x", Some(("a", "1"))));
-    log.ok(0, 1, Whole, 10.0, 15.0, unregister("x", "1"));
-    log.ok(0, 1, Whole, 20.0, 25.0, register("x", "b", "2"));
-    log.ok(1, 2, Whole, 40.0, 45.0, whereis("x", Some(("b", "2"))));
-    log.ok(2, 2, Whole, 50.0, 55.0, whereis("x", Some(("a", "1"))));
-    let sessions = ap(log).sessions;
-    assert_eq!((sessions.monotonic_writes, sessions.writes_follow_reads), (1, 1));
 }

@@ -146,7 +146,7 @@ fn on_loopback_the_links_of_others_are_not_cut_and_the_report_says_so() {
         assert_eq!(fault["state"], "skipped");
         assert!(fault["detail"].as_str().unwrap().contains("needs --net netns"), "{fault}");
     }
-    assert_eq!(verdict(found, "tested"), "unknown");
+    assert!(found["doubts"][0].as_str().unwrap().contains("never installed"), "{}", found["doubts"]);
 }
 
 #[test]

@@ -151,7 +151,7 @@ fn a_required_fault_that_was_skipped_or_doubtful_makes_the_verdict_unknown() {
         let mut log = small_clean_run();
         log.fault("pause", 5_200.0, 5_300.0, Vec::new(), vec![1], state);
         let found = analyse(&required(log, &["halves", "pause"]));
-        assert_eq!(verdict(&found, "tested"), Unknown, "{state:?}");
+        assert!(found.doubts[0].starts_with("the fault pause was never installed"), "{:?}", found.doubts);
         assert_eq!(found.verdict, Unknown);
     }
     assert_eq!(analyse(&required(small_clean_run(), &["halves", "kill"])).verdict, Unknown);
@@ -161,14 +161,14 @@ fn a_required_fault_that_was_skipped_or_doubtful_makes_the_verdict_unknown() {
 fn a_cut_that_the_probe_does_not_confirm_makes_the_verdict_unknown() {
     let mut log = small_clean_run();
     log.probe(1_100.0, false);
-    assert_eq!(verdict(&cp(log), "tested"), Unknown);
+    assert_eq!(cp(log).doubts, ["the probe at 1.100 s found links that were not as the schedule wants them"]);
 }
 
 #[test]
 fn a_kind_of_call_never_answered_in_a_fault_makes_the_verdict_unknown() {
     let mut log = small_clean_run();
     log.ok(0, 3, Whole, 8_000.0, 8_001.0, whereis("y", Some(("b", "4"))));
-    assert_eq!(verdict(&cp(log), "tested"), Unknown);
+    assert_eq!(cp(log).doubts, ["no whereis was answered during a fault"]);
 }
 
 #[test]

@@ -333,6 +333,8 @@ impl Table {
             | Operation::Watched(_)
             | Operation::Fault(_)
             | Operation::Probe { .. }
+            | Operation::Stall { .. }
+            | Operation::End
             | Operation::View(_)
             | Operation::Conflicts { .. } => return None,
         }

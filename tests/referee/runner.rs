@@ -455,7 +455,6 @@ async fn a_fault_that_a_system_cannot_have_is_skipped_and_says_why() {
     let found = &judged.findings[0];
     assert!(found.faults.iter().all(|fault| fault.state == FaultState::Skipped && fault.detail == "needs --net netns"));
     assert_eq!(found.faults.len(), 2);
-    let tested = found.promises.iter().find(|promise| promise.id == "tested").unwrap();
-    assert_eq!(tested.verdict, Verdict::Unknown);
-    assert!(tested.detail.contains("needs --net netns"), "{}", tested.detail);
+    assert_eq!(found.verdict, Verdict::Unknown);
+    assert_eq!(found.doubts, ["the fault halves was never installed: needs --net netns"]);
 }

@@ -1,20 +1,14 @@
 //! Watch events, loss notices and lists: every analysis convicts a history with its fault, and
 //! accepts the same history without it.
 
-use std::collections::BTreeSet;
-
 use quorate_referee::FaultState::Installed;
 use quorate_referee::Side::{Majority, Minority, Whole};
 use quorate_referee::Verdict::{Holds, Unknown, Violated};
 use quorate_referee::internals::analysis::lines;
-use quorate_referee::{
-    ChangeKind, ChangeRevision, KeepAliveResult, MembersResult, Operation, WatchedChange, WatcherEvent,
-};
+use quorate_referee::{ChangeKind, ChangeRevision, KeepAliveResult, WatchedChange, WatcherEvent};
 
 use crate::analysis::{ap, cp, verdict};
-use crate::history_builder::{
-    Log, alive, claim, create_lease, join, keep_alive, members, record, register, unregister,
-};
+use crate::history_builder::{Log, alive, claim, create_lease, join, keep_alive, record, register, unregister};
 
 fn change(kind: ChangeKind, key: &str, owner: &str, token: &str) -> WatchedChange {
     let (key, owner, token) = (key.to_owned(), owner.to_owned(), token.to_owned());
@@ -328,23 +322,4 @@ fn a_conflict_is_expected_in_a_partition_but_not_in_a_cut_that_gossip_routes_aro
     // In a ring, each node reaches its neighbours.
     assert_eq!(history(&[(1, 3), (2, 4), (3, 5), (4, 1), (5, 2)]), (Unknown, false));
     assert_eq!(history(&[(1, 2), (1, 3), (1, 4), (1, 5)]), (Unknown, true));
-}
-
-#[test]
-fn a_member_that_is_listed_twice_convicts_and_lists_are_measured_as_sets() {
-    let history = |twice: &[&str]| {
-        let mut log = Log::default();
-        log.ok(0, 1, Whole, 0.0, 5.0, join("g", "a", "1"));
-        log.ok(1, 2, Whole, 10.0, 15.0, members("g", &[], None));
-        let members = BTreeSet::from(["a".to_owned()]);
-        let twice = twice.iter().map(|member| member.to_string()).collect();
-        let result = Some(MembersResult { members, twice, revision: None });
-        log.ok(1, 2, Whole, 20.0, 25.0, Operation::Members { group: "g".to_owned(), result });
-        ap(log)
-    };
-    let found = history(&[]);
-    assert_eq!(verdict(&found, "no-member-twice"), Holds);
-    let sets = &found.sets;
-    assert_eq!((sets.members, sets.stable, sets.stale, sets.stable_after_max_ms), (1, 1, 1, 5.0));
-    assert_eq!(verdict(&history(&["a"]), "no-member-twice"), Violated);
 }

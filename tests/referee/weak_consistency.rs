@@ -28,7 +28,6 @@ async fn read_and_write_quorums_do_not_make_gossip_linearizable() {
     // such a name, conflict records are not tested.
     assert_ne!(verdict, Some(Verdict::Violated), "{}", shown(found));
     assert_eq!(verdict_on(found, "linearizable-names"), Verdict::Violated, "{}", shown(found));
-    assert!(!found.names.counter_examples.is_empty());
     // A node that cannot reach the majority answers nothing.
     assert_eq!(verdict_on(found, "all-answer"), Verdict::Violated);
 }

@@ -36,11 +36,13 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("referee/run", &[]),
     ("referee/machine", &["run"]),
     ("referee/formats", &["checker", "run"]),
+    ("referee/saved", &["run", "formats"]),
     ("referee/analysis", &["checker", "run", "formats"]),
-    ("referee/report", &["checker", "run", "formats", "analysis", "web"]),
+    ("referee/promises", &["run", "saved", "analysis"]),
+    ("referee/report", &["checker", "run", "formats", "analysis", "promises", "web"]),
     ("referee/check", &["checker", "run", "formats", "analysis"]),
-    ("referee/compare", &["run", "formats", "analysis", "report", "machine"]),
-    ("referee/campaign", &["run", "analysis", "report", "compare"]),
+    ("referee/compare", &["run", "formats", "saved"]),
+    ("referee/campaign", &["run", "promises", "report"]),
     ("referee/systems", &["checker", "run", "formats", "report"]),
 ];
 /// The crates whose files are one layer.

@@ -1,19 +1,25 @@
-//! `quorate check`: checks whether histories in files are linearizable.
+//! `quorate check`: judges a saved run again, or checks whether histories are linearizable.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use quorate_referee::{
     CheckError, CheckOptions, CheckResult, ComparedResult, HistoryModel, ResultCount, ResultKind, check_file,
-    compare_results, read_expected,
+    compare_results, judge, read_expected, read_runs, write_report,
 };
 use quorate_server::number;
 use rayon::prelude::*;
 
+use super::compare::print_report;
 use crate::cli::Exit;
 
-/// Checks whether histories are linearizable. Prints a line for each: FILE, a tab, and
-/// linearizable, not-linearizable or unknown.
+/// Judges a saved run again, or checks whether histories are linearizable.
+///
+/// For the directory of a comparison, or of one system in it: judges every promise from the
+/// histories, prints the table and writes the page again. The exit code is that of compare.
+///
+/// For files: prints a line for each, with FILE, a tab, and linearizable, not-linearizable or
+/// unknown.
 ///
 /// Reads Quorate's ndjson, Jepsen's and Knossos' EDN, and porcupine's logs, whatever the files are
 /// called. Exit codes: 0 all linearizable (with --expect: all as expected), 1 some not, 2 cannot
@@ -33,15 +39,19 @@ pub struct CheckArgs {
     /// Number of threads [default: one for each processor]
     #[arg(long, value_name = "N", value_parser = number::<u16>(1..=u64::MAX))]
     jobs: Option<u16>,
-    /// Explain on standard error why a history is not linearizable, or unknown
+    /// Write the page and report.json of a run into this directory [default: the run's]
+    #[arg(long, value_name = "DIR", conflicts_with_all = ["expect", "model", "key"])]
+    out: Option<PathBuf>,
+    /// Explain on standard error why a history is not linearizable, or what each promise of a run
+    /// has found
     #[arg(long)]
     explain: bool,
     /// A list of expected verdicts (tab-separated: name, expected, perhaps model); prints how many
     /// are right, wrong and unknown
     #[arg(long, value_name = "VERDICTS.TSV", requires = "paths")]
     expect: Option<PathBuf>,
-    /// Histories; with --expect, the directory of the histories in the list
-    #[arg(value_name = "FILE", required = true)]
+    /// The directory of a run, or histories; with --expect, the directory of those in the list
+    #[arg(value_name = "RUN|FILE", required = true)]
     paths: Vec<PathBuf>,
 }
 
@@ -66,8 +76,46 @@ pub(super) fn run(args: &CheckArgs) -> Exit {
             };
             expect(list, dir, &options, args.explain)
         }
-        None => files(&args.paths, &options, args.explain),
+        None => match &args.paths[..] {
+            [dir] if dir.is_dir() && (args.model.is_some() || args.key.is_some()) => crate::cli::usage(&format!(
+                "--model and --key are for files, such as {}",
+                dir.join("SYSTEM/history.ndjson").display()
+            )),
+            [dir] if dir.is_dir() => judge_again(dir, args.out.as_deref().unwrap_or(dir), args.explain),
+            paths if paths.iter().any(|path| path.is_dir()) => {
+                crate::cli::usage("name one run's directory, or only files")
+            }
+            _ if args.out.is_some() => crate::cli::usage("--out is for the directory of a run: a file has no page"),
+            paths => files(paths, &options, args.explain),
+        },
     })
+}
+
+fn judge_again(dir: &Path, out: &Path, explain: bool) -> Exit {
+    let judged = match read_runs(dir) {
+        Ok(runs) => judge(runs),
+        Err(error) => {
+            eprintln!("quorate: {error}");
+            return Exit::NotDone;
+        }
+    };
+    for found in judged.findings.iter().filter(|_| explain) {
+        for promise in &found.promises {
+            let (verdict, not) = (promise.verdict.as_str(), if promise.promised { "" } else { " (not promised)" });
+            eprintln!("{}: {}: {verdict}{not}: {}", found.system, promise.id, promise.detail);
+            promise.evidence().iter().filter(|_| promise.promised).for_each(|line| eprintln!("  {line}"));
+        }
+    }
+    match std::fs::create_dir_all(out).and_then(|()| write_report(&judged, out)) {
+        Ok(page) => print_report(&judged, &page),
+        Err(error) => {
+            eprintln!(
+                "quorate: cannot write the page to {}: {error}. Choose another directory with --out",
+                out.display()
+            );
+            Exit::NotDone
+        }
+    }
 }
 
 fn files(paths: &[PathBuf], options: &CheckOptions, explain: bool) -> Exit {

@@ -15,12 +15,15 @@ use jiff::Timestamp;
 use quorate_referee::{
     CompareError, Comparison, Entrant, Fact, FaultKind, FaultKinds, FaultPlan, JudgedRuns, RunnerError, Schedule,
     Settings, TestEnvironment, Verdict, WARNING, compare, is_in_memory, is_ours, judge, leftovers, machine_facts,
-    network, system_named, terminal_table, write_report,
+    network, plural, system_named, terminal_table, write_report,
 };
 use quorate_server::number;
 use tokio::sync::watch;
 
 use crate::cli::{Exit, usage};
+
+/// Shortest stall of the machine that is worth a line in the terminal.
+const STALL_TOLD_MS: f64 = 250.0;
 
 #[derive(Args, Clone, Debug)]
 pub struct CompareArgs {
@@ -166,28 +169,38 @@ fn run_in(
                 .context(format!("the referee could not finish; what there is lies in {}", out.display())));
         }
     };
-    let page = write_report(&judged, out).with_context(|| format!("cannot write the report to {}", out.display()))?;
     progress.finish();
-    println!("{}", terminal_table(&judged, width()));
-    for run in &judged.set.runs {
-        for fact in run.facts.iter().filter(|fact| fact.what == WARNING) {
-            eprintln!("quorate: {}: {}", run.header.system, fact.value);
-        }
-    }
-    println!("The timeline, and every promise, figure and call, are in this page:");
-    println!("{}", std::path::absolute(&page).unwrap_or(page.clone()).display());
+    let page = write_report(&judged, out).with_context(|| format!("cannot write the report to {}", out.display()))?;
+    let exit = print_report(&judged, &page);
     if args.open {
         open(&page);
     }
-    if judged.set.runs.is_empty() {
-        // Nothing ran, so nothing is known.
-        return Ok(Exit::Unknown);
+    Ok(exit)
+}
+
+/// Prints the table and the page's path, and returns the exit code of the verdicts.
+pub(super) fn print_report(judged: &JudgedRuns, page: &Path) -> Exit {
+    println!("{}", terminal_table(judged, width()));
+    for (run, found) in judged.set.runs.iter().zip(&judged.findings) {
+        for fact in run.facts.iter().filter(|fact| fact.what == WARNING) {
+            eprintln!("quorate: {}: {}", found.system, fact.value);
+        }
+        let longest = found.stalls_ms.iter().map(|(from, to)| to - from).fold(0.0, f64::max);
+        if longest >= STALL_TOLD_MS {
+            let stalls =
+                format!("the machine stalled {}, for up to {longest:.0} ms", plural(found.stalls_ms.len(), "time"));
+            eprintln!("quorate: {}: {stalls}; no promise is broken by what was late for that", found.system);
+        }
     }
-    Ok(match judged.verdict() {
+    println!("The timeline, and every promise, figure and call, are in this page:");
+    println!("{}", std::path::absolute(page).as_deref().unwrap_or(page).display());
+    match judged.verdict() {
+        // Nothing ran, so nothing is known.
+        None if judged.set.runs.is_empty() => Exit::Unknown,
         Some(Verdict::Holds) | None => Exit::Yes,
         Some(Verdict::Violated) => Exit::No,
         Some(Verdict::Unknown) => Exit::Unknown,
-    })
+    }
 }
 
 /// Returns the faults that the run will meet.

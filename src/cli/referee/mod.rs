@@ -16,7 +16,7 @@ pub enum RefereeCommand {
     Compare(compare::CompareArgs),
     /// Runs many short comparisons, and keeps those that failed
     Campaign(campaign::CampaignArgs),
-    /// Checks whether recorded histories are linearizable
+    /// Judges a saved run again, or checks whether histories are linearizable
     Check(check::CheckArgs),
     /// Exports a recorded history for Knossos or porcupine to check
     Export(export::ExportArgs),

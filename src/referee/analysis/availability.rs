@@ -21,8 +21,6 @@ pub struct Availability {
     pub longest_unavailable_ms: BTreeMap<Side, f64>,
     /// Longest time between two acknowledged writes around each fault.
     pub write_gaps: Vec<WriteGap>,
-    /// Unanswered calls to nodes that were up, at most twenty.
-    pub unanswered: Vec<String>,
     /// Calls during faults to nodes that were up.
     pub in_faults: OutcomeCount,
     /// Changes of names and groups that clients requested while a partition was in force, by side.
@@ -34,16 +32,6 @@ pub struct OutcomeCount {
     pub ok: usize,
     pub fail: usize,
     pub info: usize,
-}
-
-impl Availability {
-    pub fn total(&self) -> OutcomeCount {
-        self.sides.values().fold(OutcomeCount::default(), |sum, side| OutcomeCount {
-            ok: sum.ok + side.ok,
-            fail: sum.fail + side.fail,
-            info: sum.info + side.info,
-        })
-    }
 }
 
 impl OutcomeCount {
@@ -79,8 +67,6 @@ pub struct WriteGap {
     pub from_ms: f64,
 }
 
-const SHOWN_MAX: usize = 20;
-
 pub fn find(timeline: &Timeline) -> Availability {
     let mut found = Availability::default();
     let counted: Vec<&ClientOp> = timeline.ops.iter().filter(|op| counts(timeline, op)).collect();
@@ -93,12 +79,6 @@ pub fn find(timeline: &Timeline) -> Availability {
         found.seconds[second].sides.entry(side).or_default().add(op.outcome);
         if side != Side::Whole {
             found.in_faults.add(op.outcome);
-        }
-        if op.outcome != OpOutcome::Ok && found.unanswered.len() < SHOWN_MAX {
-            let at = ms(op.invoked) / 1e3;
-            let why = op.error.unwrap_or("no answer");
-            let node = op.node.map(|node| format!(" on node {node}")).unwrap_or_default();
-            found.unanswered.push(format!("{at:.3} s{node}: {} ({why})", op.describe()));
         }
     }
     for side in [Side::Whole, Side::Majority, Side::Minority] {
@@ -130,7 +110,7 @@ fn changes_in_partitions(timeline: &Timeline, counted: &[&ClientOp]) -> BTreeMap
 }
 
 /// Returns whether the call's node was there to answer.
-fn counts(timeline: &Timeline, op: &ClientOp) -> bool {
+pub fn counts(timeline: &Timeline, op: &ClientOp) -> bool {
     if op.side == Some(Side::Stopped) || op.error == Some(ANSWER_DROPPED) {
         return false;
     }

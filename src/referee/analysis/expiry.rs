@@ -11,7 +11,7 @@ use super::faults::{ms, ns};
 use super::grants::AckedGrant;
 use super::ops::ClientOp;
 use super::timeline::Timeline;
-use crate::run::history::{EventKind, ObjectKey, Operation, RegisterResult};
+use crate::run::history::{ObjectKey, Operation, RegisterResult};
 use crate::run::leases::LeaseHistory;
 use crate::run::watched::{ChangeKind, WatcherEvent};
 
@@ -250,13 +250,4 @@ fn last_disturbance(timeline: &Timeline, until: u64) -> u64 {
         }
     }
     faults.chain([changed]).max().unwrap_or(0)
-}
-
-/// Returns whether any keep-alive was answered during a fault.
-pub fn tried_in_faults(timeline: &Timeline) -> bool {
-    timeline.run.events.iter().any(|event| {
-        matches!(event.operation, Operation::KeepAlive { .. })
-            && event.kind == EventKind::Ok
-            && timeline.faults.during(event.time)
-    })
 }

@@ -10,6 +10,9 @@ use crate::run::faults::actions::{ActionName, NodeEffect};
 use crate::run::faults::active::audience;
 use crate::run::history::{FaultEvent, FaultState, HistoryEvent, Operation};
 
+/// Time after which clients have certainly tried a write on each side of a cut.
+pub const TRIED_NS: u64 = 1_000_000_000;
+
 /// A period, in nanoseconds since the run began.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Span {
@@ -18,6 +21,10 @@ pub struct Span {
 }
 
 impl Span {
+    pub fn at(time: u64) -> Span {
+        Span { from: time, to: time }
+    }
+
     /// Returns the common part of two spans, unless it is empty.
     pub fn meet(self, other: Span) -> Option<Span> {
         let both = Span { from: self.from.max(other.from), to: self.to.min(other.to) };
@@ -148,6 +155,21 @@ impl RecordedFaults {
         self.all.iter().filter(|fault| fault.state != FaultState::Skipped)
     }
 
+    /// Returns whether some fault left nodes up that could have answered.
+    pub fn leave_somebody(&self, nodes: usize) -> bool {
+        self.felt().any(|fault| !fault.stops() || fault.nodes.len() < nodes)
+    }
+
+    /// Returns whether the fault was in force for longer than `ns` while no other fault began or
+    /// ended, or may have been.
+    pub fn is_steady_for(&self, fault: &RecordedFault, ns: u64) -> bool {
+        match fault.state {
+            FaultState::Installed => fault.in_force(self.run_end).is_some_and(|span| self.longest_steady(span) > ns),
+            FaultState::Indeterminate => true,
+            FaultState::Skipped => false,
+        }
+    }
+
     /// Returns whether some fault was in force, beginning or ending at that time.
     pub fn during(&self, at: u64) -> bool {
         self.felt().any(|fault| fault.felt(self.run_end).touches(Span { from: at, to: at }))
@@ -159,7 +181,7 @@ impl RecordedFaults {
     }
 
     /// Returns the longest time within the span in which no fault began or ended.
-    pub fn longest_steady(&self, span: Span) -> u64 {
+    fn longest_steady(&self, span: Span) -> u64 {
         let changes = self.felt().flat_map(|fault| [Some(fault.begin), fault.end]).flatten();
         let mut changes = changes.filter_map(|change| change.meet(span)).collect::<Vec<_>>();
         changes.sort_unstable();

@@ -4,6 +4,7 @@ use std::collections::HashMap;
 
 use quorate_api::NodeId;
 
+use super::faults::Span;
 use crate::run::history::{
     CreateLeaseResult, EndResult, EventKind, HistoryEvent, KeepAliveResult, ObjectKey, Operation, Process,
     RegisterResult, Side,
@@ -88,6 +89,11 @@ impl<'a> ClientOp<'a> {
         self.ended.filter(|_| self.outcome == OpOutcome::Ok)
     }
 
+    /// Returns the time in which the client waited. Without an end, that is for ever.
+    pub fn span(&self) -> Span {
+        Span { from: self.invoked, to: self.ended.unwrap_or(u64::MAX) }
+    }
+
     /// Returns whether the call may have had an effect, or may have one later.
     pub fn possible(&self) -> bool {
         self.outcome != OpOutcome::Fail
@@ -123,6 +129,11 @@ impl<'a> ClientOp<'a> {
 
     pub fn key(&self) -> ObjectKey<'a> {
         self.operation.key()
+    }
+
+    /// Names the call's node in a sentence.
+    pub fn server(&self) -> String {
+        self.node.map_or("a server".to_owned(), |node| format!("server {node}"))
     }
 
     /// Describes the call in one line.
@@ -187,13 +198,15 @@ impl<'a> ClientOp<'a> {
             | Operation::Watched(_)
             | Operation::Fault(_)
             | Operation::Probe { .. }
+            | Operation::Stall { .. }
+            | Operation::End
             | Operation::View(_)
             | Operation::Conflicts { .. } => self.f().to_owned(),
         };
         match self.outcome {
             OpOutcome::Ok => {}
-            OpOutcome::Fail => line.push_str(": failed, surely without effect"),
-            OpOutcome::Info => line.push_str(": no answer, perhaps applied"),
+            OpOutcome::Fail => line.push_str(": refused, not applied"),
+            OpOutcome::Info => line.push_str(": unknown, perhaps applied"),
         }
         line
     }
@@ -245,6 +258,8 @@ pub fn event_word(operation: &Operation) -> &'static str {
         Operation::Watched(_) => "watched",
         Operation::Fault(_) => "fault",
         Operation::Probe { .. } => "probe",
+        Operation::Stall { .. } => "stall",
+        Operation::End => "end",
         Operation::View(_) => "view",
         Operation::Conflicts { .. } => "conflicts",
     }

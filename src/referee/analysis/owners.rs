@@ -29,6 +29,8 @@ pub struct Duplicate {
     pub seen_by_clients: bool,
     /// Whether two nodes showed the owners.
     pub seen_by_nodes: bool,
+    #[serde(skip)]
+    pub span: Span,
 }
 
 #[derive(Clone, Debug, Default, Serialize)]
@@ -36,6 +38,8 @@ pub struct Duplicates {
     /// Sum over all names: one name with two owners for one second counts as one.
     pub seconds: f64,
     pub names: usize,
+    /// Names that two different owners asked for, or were shown to have.
+    pub judged: usize,
     /// By name, then by time.
     pub list: Vec<Duplicate>,
 }
@@ -53,8 +57,20 @@ pub fn find_duplicates(timeline: &Timeline) -> Duplicates {
     names.extend(timeline.views.iter().flat_map(|seen| seen.view.names.keys().map(String::as_str)));
     let list: Vec<Duplicate> = names.into_iter().flat_map(|name| duplicates_of(timeline, name)).collect();
     let seconds = list.iter().fold(0.0, |sum, found| sum + (found.to_ms - found.from_ms) / 1e3);
-    let names = list.iter().map(|found| found.name.as_str()).collect::<BTreeSet<_>>().len();
-    Duplicates { seconds: (seconds * 1e3).round() / 1e3, names, list }
+    let mut names: BTreeSet<&str> = list.iter().map(|found| found.name.as_str()).collect();
+    let with_two = names.len();
+    names.extend(wanted_by_two(timeline));
+    Duplicates { seconds: (seconds * 1e3).round() / 1e3, names: with_two, judged: names.len(), list }
+}
+
+/// Returns the names that somebody was granted, and somebody else asked for.
+fn wanted_by_two<'a>(timeline: &Timeline<'a>) -> impl Iterator<Item = &'a str> {
+    timeline.ops.iter().filter_map(|op| match op.operation {
+        Operation::Register { name, owner, .. } => {
+            timeline.names.of(name).iter().any(|grant| grant.owner != owner).then_some(name.as_str())
+        }
+        _ => None,
+    })
 }
 
 fn duplicates_of(timeline: &Timeline, name: &str) -> Vec<Duplicate> {
@@ -98,6 +114,7 @@ fn merge(name: &str, mut found: Vec<(Span, BTreeSet<String>, bool)>) -> Vec<Dupl
             owners,
             seen_by_clients,
             seen_by_nodes,
+            span,
         })
         .collect()
 }

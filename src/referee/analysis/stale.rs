@@ -2,17 +2,13 @@
 //!
 //! Some systems promise that there are none. For the others the number is only measured.
 
-use quorate_api::NodeId;
 use serde::Serialize;
 
-use super::faults::ms;
 use super::grants::{AckedGrant, GrantEnd, GrantIndex};
 use super::latency::percentiles_ms;
 use super::ops::ClientOp;
 use super::timeline::Timeline;
-use crate::run::history::{ObjectKey, Operation};
-
-const SHOWN_MAX: usize = 20;
+use crate::run::history::Operation;
 
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct StaleReads {
@@ -21,23 +17,18 @@ pub struct StaleReads {
     pub age_p50_ms: f64,
     pub age_p99_ms: f64,
     pub age_max_ms: f64,
-    /// The most outdated reads, at most twenty.
+    #[serde(skip)]
     pub list: Vec<StaleRead>,
 }
 
-#[derive(Clone, Debug, PartialEq, Serialize)]
+#[derive(Clone, Debug, PartialEq)]
 pub struct StaleRead {
-    pub key: String,
-    pub process: u64,
-    pub node: Option<NodeId>,
-    pub at_ms: f64,
-    /// Time from the replacement of the shown state to the read's invocation.
-    pub age_ms: f64,
-    pub read: String,
-    pub superseded_by: String,
-    /// Indexes of both calls in [`Timeline::ops`].
-    #[serde(skip)]
-    pub calls: [usize; 2],
+    /// Index in [`Timeline::ops`].
+    pub read: usize,
+    /// Index of the call that had replaced what the read shows.
+    pub write: usize,
+    /// Nanoseconds from the acknowledgement of the write to the read's invocation.
+    pub age: u64,
 }
 
 /// When a state was replaced, and the index of the call that replaced it.
@@ -68,24 +59,10 @@ pub fn find(timeline: &Timeline) -> StaleReads {
         let Some((since, by)) = superseded else { continue };
         let age = op.invoked - since;
         ages.push(age);
-        found.list.push(StaleRead {
-            key: match op.key() {
-                ObjectKey::Name(key) | ObjectKey::Group(key) => key.to_owned(),
-                ObjectKey::Other => String::new(),
-            },
-            process: op.process,
-            node: op.node,
-            at_ms: ms(op.invoked),
-            age_ms: ms(age),
-            read: op.describe(),
-            superseded_by: timeline.ops[by].describe(),
-            calls: [by, at],
-        });
+        found.list.push(StaleRead { read: at, write: by, age });
     }
     found.stale = ages.len();
     (found.age_p50_ms, found.age_p99_ms, found.age_max_ms) = percentiles_ms(ages);
-    found.list.sort_by(|a, b| b.age_ms.total_cmp(&a.age_ms));
-    found.list.truncate(SHOWN_MAX);
     found
 }
 

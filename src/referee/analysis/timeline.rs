@@ -8,6 +8,7 @@ use quorate_api::NodeId;
 use super::faults::RecordedFaults;
 use super::grants::{self, AckedGrant, GrantIndex};
 use super::ops::{self, ClientOp};
+use super::stalls::Stalls;
 use crate::run::finished::FinishedRun;
 use crate::run::history::{
     Conflict, CreateLeaseResult, EventKind, HistoryEvent, KeepAliveResult, ObjectKey, Operation, Process, View,
@@ -24,6 +25,7 @@ pub struct Timeline<'a> {
     /// By invocation.
     pub ops: Vec<ClientOp<'a>>,
     pub faults: RecordedFaults,
+    pub stalls: Stalls,
     /// In the order in which the observations ended.
     pub views: Vec<Observation<'a>>,
     pub reports: Vec<ConflictReport<'a>>,
@@ -107,6 +109,7 @@ impl<'a> Timeline<'a> {
             run,
             ops,
             faults,
+            stalls: Stalls::of(&run.events),
             views,
             reports,
             names,

@@ -46,7 +46,7 @@ pub use spec::Spec;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CheckResult {
     Linearizable,
-    NotLinearizable(Box<Violation>),
+    NotLinearizable(Box<Counterexample>),
     /// The check could not decide, for this reason: there were no calls, or the budget ran out.
     Unknown(String),
 }
@@ -56,7 +56,7 @@ impl CheckResult {
         *self == CheckResult::Linearizable
     }
 
-    pub fn violation(&self) -> Option<&Violation> {
+    pub fn violation(&self) -> Option<&Counterexample> {
         match self {
             CheckResult::NotLinearizable(violation) => Some(violation),
             CheckResult::Linearizable | CheckResult::Unknown(_) => None,
@@ -67,7 +67,7 @@ impl CheckResult {
 /// Proof that a history is not linearizable. The same history always gives the same violation,
 /// whichever engine finds it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Violation {
+pub struct Counterexample {
     /// Key of the object, if the history was split by key.
     pub key: Option<String>,
     /// Call whose return is the first event that no order explains.
@@ -84,10 +84,10 @@ pub struct Violation {
     pub reason: String,
 }
 
-/// Number of states that a [`Violation`] lists at most.
+/// Number of states that a [`Counterexample`] lists at most.
 pub const STATES_SHOWN_MAX: usize = 16;
 
-impl fmt::Display for Violation {
+impl fmt::Display for Counterexample {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if let Some(key) = &self.key {
             write!(f, "{key}: ")?;

@@ -12,7 +12,7 @@ use super::frontier::{Frontier, Unexplained};
 use super::history::{Call, ObjectHistory};
 use super::minimise;
 use super::spec::Spec;
-use super::{CheckResult, Violation};
+use super::{CheckResult, Counterexample};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Engines {
@@ -86,7 +86,7 @@ fn describe<S: Spec>(
     calls: &[&Call<S::Op, S::Ret>],
     call: u32,
     known: Option<Unexplained<S::State>>,
-) -> Violation {
+) -> Counterexample {
     let explanation = minimise::explain(spec, history, call, known);
     let culprit = history.call(explanation.culprit);
     let called = calls[culprit.index as usize];
@@ -100,7 +100,7 @@ fn describe<S: Spec>(
         states if explanation.states_complete => format!("the state can only have been one of {}", states.join(", ")),
         states => format!("no possible state explains it, among them {}", states.join(", ")),
     };
-    Violation {
+    Counterexample {
         key: None,
         call: culprit.index as usize,
         at: culprit.complete,

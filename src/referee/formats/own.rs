@@ -203,6 +203,8 @@ fn op(operation: &Operation) -> Option<Op> {
         | Operation::Watched(_)
         | Operation::Fault(_)
         | Operation::Probe { .. }
+        | Operation::Stall { .. }
+        | Operation::End
         | Operation::View(_)
         | Operation::Conflicts { .. } => return None,
     })

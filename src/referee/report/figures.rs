@@ -1,8 +1,8 @@
 //! Rows of the page's large table: promises and figures.
 
 use super::JudgedRuns;
+use super::findings::Findings;
 use super::opening::Figure;
-use crate::analysis::Findings;
 use crate::analysis::latency::Phase;
 use crate::run::history::Side;
 
@@ -25,53 +25,16 @@ pub(super) fn titles(judged: &JudgedRuns) -> Vec<(&'static str, &'static str)> {
 }
 
 /// Figures that are measured on every system, and promised by none.
-pub(super) const FIGURES: [(&str, Figure); 15] = [
+pub(super) const FIGURES: [(&str, Figure); 11] = [
     ("Answered, majority side", |found| answered(found, Side::Majority)),
     ("Answered, minority side", |found| answered(found, Side::Minority)),
     ("Answered, no fault", |found| answered(found, Side::Whole)),
     ("Two owners, seconds in sum", |found| Some(format!("{:.1}", found.duplicates.seconds))),
-    ("Two certain owners, times", |found| {
-        (found.certainties.owners > 0).then(|| found.certainties.overlaps.len().to_string())
-    }),
-    ("Former owners' writes stopped", |found| {
-        let fencing = &found.fencing;
-        (fencing.writes > 0).then(|| format!("{} of {}", fencing.saves, fencing.writes))
-    }),
     ("Leases seen to end after they were due", |found| {
-        let expiry = &found.expiry;
-        let (p50, max) = (expiry.shown_after_p50_ms, expiry.shown_after_max_ms);
-        (max > 0.0).then(|| format!("{p50:.0} ms, at most {max:.0} ms"))
+        found.watch_delays.expiry.map(|delay| format!("{:.0} ms, at most {:.0} ms", delay.p50_ms, delay.max_ms))
     }),
     ("Watchers notified after, p50 / p99", |found| {
-        let watches = &found.watches;
-        (watches.reported > 0).then(|| format!("{:.1} / {:.1} ms", watches.lag_p50_ms, watches.lag_p99_ms))
-    }),
-    (
-        "Session anomalies per 10,000 reads: own writes missed / going back / writes out of order / before what was read",
-        |found| {
-            let sessions = &found.sessions;
-            let kinds = [
-                sessions.read_your_writes,
-                sessions.monotonic_reads,
-                sessions.monotonic_writes,
-                sessions.writes_follow_reads,
-            ];
-            (sessions.reads > 0).then(|| kinds.map(|kind| sessions.per_10_000(kind).to_string()).join(" / "))
-        },
-    ),
-    ("Memberships that nobody ended", |found| {
-        let sets = &found.sets;
-        (sets.members > 0).then(|| match (sets.lost, sets.never_read, sets.stale) {
-            (0, 0, 0) => format!("{} in every list", sets.stable),
-            (lost, unread, _) => {
-                let after =
-                    format!("after {:.0} / {:.0} ms (p50 / p99)", sets.stable_after_p50_ms, sets.stable_after_p99_ms);
-                let stable = format!("{} of {} in every list {after}", sets.stable, sets.members);
-                let others = [(lost, "gone from the last lists"), (unread, "in no list")];
-                let others = others.iter().filter(|(n, _)| *n > 0).map(|(n, what)| format!(", {n} {what}"));
-                stable + &others.collect::<String>()
-            }
-        })
+        found.watch_delays.registration.map(|delay| format!("{:.1} / {:.1} ms", delay.p50_ms, delay.p99_ms))
     }),
     ("Stale reads", |found| {
         let stale = &found.stale_reads;

@@ -5,11 +5,11 @@ use std::io;
 use serde::Serialize;
 use serde_json::Value;
 
+use super::findings::Findings;
 use super::opening::Opening;
 use super::{JudgedRuns, prose};
-use crate::analysis::Findings;
-use crate::analysis::verdict::Verdict;
-use crate::run::finished::{Fact, SkippedSystem};
+use crate::promises::Verdict;
+use crate::run::finished::{Bounds, Fact, SkippedSystem};
 
 #[derive(Serialize)]
 struct Report<'a> {
@@ -39,24 +39,13 @@ struct System<'a> {
     findings: &'a Findings,
 }
 
-#[derive(Serialize)]
-struct Bounds {
-    election: u128,
-    convergence: u128,
-    confirmation: u128,
-}
-
 pub(super) fn text(judged: &JudgedRuns) -> io::Result<String> {
     let set = &judged.set;
     let systems = set.runs.iter().zip(&judged.findings).map(|(run, findings)| System {
         summary: prose::summary(run, findings),
         nodes: &run.header.nodes,
         schedule_hash: &run.header.schedule,
-        bounds_ms: Bounds {
-            election: run.bounds.election.as_millis(),
-            convergence: run.bounds.convergence.as_millis(),
-            confirmation: run.bounds.confirmation.as_millis(),
-        },
+        bounds_ms: run.bounds,
         facts: &run.facts,
         findings,
     });

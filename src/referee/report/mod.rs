@@ -1,6 +1,6 @@
 //! Shows a comparison: a table in the terminal, `report.json`, and one page that opens offline.
 //!
-//! - [`judge`] analyses all runs once
+//! - [`judge`] analyses all runs once, and `findings` has the results of one
 //! - `opening`, `prose`, `figures`: the run in a few words, a paragraph on each system, the rows of
 //!   the large table
 //! - `table`: the terminal's part
@@ -11,6 +11,7 @@
 pub mod about;
 mod anomalies;
 mod figures;
+mod findings;
 mod json;
 mod opening;
 mod page;
@@ -23,8 +24,8 @@ use std::path::{Path, PathBuf};
 
 use rayon::prelude::*;
 
-use super::analysis::verdict::Verdict;
-use super::analysis::{self, Findings};
+pub use self::findings::{Findings, analyse};
+use crate::promises::Verdict;
 use crate::run::finished::RunSet;
 
 /// The runs of a comparison, with their verdicts.
@@ -36,7 +37,7 @@ pub struct JudgedRuns {
 
 /// Analyses all runs, on all threads of the current rayon pool.
 pub fn judge(set: RunSet) -> JudgedRuns {
-    let findings = set.runs.par_iter().map(analysis::analyse).collect();
+    let findings = set.runs.par_iter().map(analyse).collect();
     JudgedRuns { set, findings }
 }
 

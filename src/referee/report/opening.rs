@@ -5,8 +5,9 @@ use std::collections::BTreeMap;
 use serde::Serialize;
 
 use super::JudgedRuns;
-use crate::analysis::Findings;
-use crate::analysis::verdict::{Verdict, plural};
+use super::findings::Findings;
+use crate::analysis::words::plural;
+use crate::promises::Verdict;
 use crate::run::faults::kinds::FaultKind;
 use crate::run::history::{FaultState, Side};
 
@@ -122,7 +123,7 @@ impl Behaviour {
     fn describe(&self, group: &[&Findings]) -> String {
         let answers = self.answers(group);
         // Systems without names have nothing more to show.
-        if group.iter().all(|found| found.names.checked == 0) {
+        if group.iter().all(|found| !found.has_names()) {
             return answers;
         }
         let up_to = if group.len() > 1 { "up to " } else { "" };
@@ -202,7 +203,7 @@ pub(super) const FIGURES: [(&str, Figure); 3] = [
         Some(format!("{} / {}", accepted(Side::Minority)?, accepted(Side::Majority)?))
     }),
     ("Names with two owners", |found| {
-        (found.names.checked > 0).then(|| match found.duplicates.names {
+        found.has_names().then(|| match found.duplicates.names {
             0 => "none".to_owned(),
             n => format!("{n}, up to {:.1} s", longest_double(found) / 1e3),
         })

@@ -7,6 +7,7 @@ use serde::Serialize;
 
 use super::about::about;
 use super::anomalies::{self, Anomalies};
+use super::findings::{FaultFound, Findings};
 use super::opening::{self, Opening};
 use super::rows::{self, GroupRows, NameRows};
 use super::{JudgedRuns, figures, prose};
@@ -15,8 +16,7 @@ use crate::analysis::convergence::Point;
 use crate::analysis::faults::ms;
 use crate::analysis::ops::{ClientOp, OpOutcome};
 use crate::analysis::timeline::Timeline;
-use crate::analysis::verdict::Verdict;
-use crate::analysis::{FaultFound, Findings};
+use crate::promises::{JudgedPromise, Verdict};
 use crate::run::finished::{Fact, FinishedRun, SkippedSystem};
 use crate::run::history::Side;
 use crate::web;
@@ -95,7 +95,8 @@ struct System<'a> {
     headline: String,
     summary: String,
     nodes: &'a [u64],
-    promises: Vec<PromiseLine<'a>>,
+    promises: &'a [JudgedPromise],
+    doubts: &'a [String],
     faults: &'a [FaultFound],
     /// Nodes that said they lead: node, from, to.
     leaders: Vec<(NodeId, f64, f64)>,
@@ -115,16 +116,6 @@ struct System<'a> {
     facts: &'a [Fact],
 }
 
-#[derive(Serialize)]
-struct PromiseLine<'a> {
-    id: &'a str,
-    promised: bool,
-    tested: bool,
-    verdict: Verdict,
-    detail: &'a str,
-    evidence: &'a [String],
-}
-
 fn page_data(judged: &JudgedRuns) -> Page<'_> {
     let set = &judged.set;
     let timelines: Vec<(Timeline, &Findings)> = set.runs.iter().map(Timeline::of).zip(&judged.findings).collect();
@@ -132,7 +123,7 @@ fn page_data(judged: &JudgedRuns) -> Page<'_> {
     let groups = rows::choose_groups(timelines.iter().map(|(timeline, _)| timeline));
     let contested = |name: &str| {
         judged.findings.iter().any(|found| {
-            found.conflicts.contested.iter().any(|other| other == name)
+            found.conflicts.list.iter().any(|record| record.name == name)
                 || found.duplicates.list.iter().any(|dup| dup.name == name)
         })
     };
@@ -174,14 +165,6 @@ fn system<'a>(
     groups: &[&'a str],
     systems: usize,
 ) -> System<'a> {
-    let promises = found.promises.iter().map(|promise| PromiseLine {
-        id: promise.id,
-        promised: promise.promised,
-        tested: promise.tested,
-        verdict: promise.verdict,
-        detail: &promise.detail,
-        evidence: &promise.evidence,
-    });
     let two_owners = rows::number_two_owners(found);
     System {
         name: &found.system,
@@ -192,7 +175,8 @@ fn system<'a>(
         headline: prose::headline(found),
         summary: prose::summary(run, found),
         nodes: &run.header.nodes,
-        promises: promises.collect(),
+        promises: &found.promises,
+        doubts: &found.doubts,
         faults: &found.faults,
         leaders: leaders(timeline),
         silent: run.header.nodes.iter().map(|node| silent(timeline, *node)).collect(),

@@ -4,10 +4,11 @@ use std::mem::discriminant;
 
 use quorate_api::NodeId;
 
+use super::findings::Findings;
 use super::opening::enumerate;
-use crate::analysis::Findings;
 use crate::analysis::interrupted::{InterruptedRegistration, InterruptionOutcome};
-use crate::analysis::verdict::{Promise, Verdict, plural};
+use crate::analysis::words::plural;
+use crate::promises::{JudgedPromise, Verdict};
 use crate::run::finished::FinishedRun;
 use crate::run::history::Side;
 use crate::run::system::MODEL;
@@ -16,14 +17,17 @@ use crate::run::system::MODEL;
 pub(super) fn headline(found: &Findings) -> String {
     let of = |verdict| found.promises.iter().filter(move |promise| promise.counts() && promise.verdict == verdict);
     // Titles are sentences of their own.
-    let quoted = |promise: &Promise| format!("“{}”", promise.title);
+    let quoted = |promise: &JudgedPromise| format!("“{}”", promise.title);
     let titles = |verdict| of(verdict).map(quoted).collect::<Vec<_>>().join(", ");
     match found.verdict {
         Verdict::Holds => "kept every promise".to_owned(),
         Verdict::Violated => {
             format!("broke {}: {}", plural(of(Verdict::Violated).count(), "promise"), titles(Verdict::Violated))
         }
-        Verdict::Unknown => format!("cannot tell: {}", titles(Verdict::Unknown)),
+        Verdict::Unknown => {
+            let reasons = found.doubts.iter().cloned().chain(of(Verdict::Unknown).map(quoted));
+            format!("cannot tell: {}", reasons.collect::<Vec<_>>().join("; "))
+        }
     }
 }
 
@@ -80,11 +84,7 @@ pub(super) fn summary(run: &FinishedRun, found: &Findings) -> String {
     sentences.extend(sides(found));
     sentences.extend(owners(found));
     sentences.extend(after_heal(run, found));
-    sentences.extend(machine(run, found));
     sentences.extend(interrupted(run, found));
-    sentences.extend(losses(found));
-    sentences.extend(leases(found));
-    sentences.extend(watches(found));
     sentences.push(match found.verdict {
         Verdict::Holds => "It kept every promise it makes.".to_owned(),
         Verdict::Violated | Verdict::Unknown => capital(&format!("{}.", headline(found))),
@@ -117,7 +117,7 @@ fn sides(found: &Findings) -> Option<String> {
 
 fn owners(found: &Findings) -> Option<String> {
     // Systems without names have no owners.
-    (found.names.checked > 0).then(|| match found.duplicates.names {
+    found.has_names().then(|| match found.duplicates.names {
         0 => "No name ever had two owners.".to_owned(),
         n => {
             let longest = found.duplicates.list.iter().map(|dup| dup.to_ms - dup.from_ms).fold(0.0, f64::max) / 1e3;
@@ -132,100 +132,13 @@ fn after_heal(run: &FinishedRun, found: &Findings) -> Option<String> {
     }
     let heals = &found.convergence.heals;
     let agreed = heals.iter().filter(|heal| heal.agreed_after_ms.is_some()).count();
-    let mut text = match found.convergence.slowest_ms() {
+    let text = match found.convergence.slowest_ms() {
         Some(slowest) if agreed == heals.len() => {
             format!("After each heal all nodes agreed again, at the latest {:.1} s later", slowest / 1e3)
         }
         _ => format!("After {agreed} of {} all nodes were seen to agree again", plural(heals.len(), "heal")),
     };
-    let conflicts = &found.conflicts;
-    if conflicts.losing_grants > 0 || conflicts.records > 0 {
-        let losers = plural(conflicts.losing_grants, "losing grant");
-        let records = match (conflicts.missing.len(), conflicts.duplicate.len() + conflicts.wrong.len()) {
-            (0, 0) => "each with exactly one conflict record".to_owned(),
-            (missing, wrong) => format!("{missing} without a record and {wrong} with a wrong one"),
-        };
-        text.push_str(&format!("; {losers}, {records}"));
-    }
     Some(text + ".")
-}
-
-fn machine(run: &FinishedRun, found: &Findings) -> Option<String> {
-    let not = found.names.not_linearizable.len() + found.groups.not_linearizable.len();
-    let all = found.names.checked + found.groups.checked;
-    match (not, run.promises.linearizable) {
-        _ if all == 0 => None,
-        (0, _) if found.names.unknown.is_empty() && found.groups.unknown.is_empty() => {
-            Some("Every answer can be explained by a single machine taking one call at a time.".to_owned())
-        }
-        (0, _) => None,
-        (_, true) => {
-            Some(format!("The answers on {not} of {all} names and groups cannot be explained by a single machine."))
-        }
-        (_, false) => Some(format!(
-            "It does not promise to be linearizable, and is not: the answers on {not} of {all} names and groups cannot be \
-             explained by a single machine."
-        )),
-    }
-}
-
-fn losses(found: &Findings) -> Option<String> {
-    let mut text = Vec::new();
-    if !found.losses.lost.is_empty() {
-        text.push(format!("{} lost", plural(found.losses.lost.len(), "acknowledged grant")));
-    }
-    if !found.losses.at_risk.is_empty() {
-        let n = plural(found.losses.at_risk.len(), "grant");
-        text.push(format!("{n} gone with a killed node before a peer had confirmed it, which no promise covers"));
-    }
-    if !found.losses.resurrected.is_empty() {
-        text.push(format!("{} came back", plural(found.losses.resurrected.len(), "ended grant")));
-    }
-    (!text.is_empty()).then(|| capital(&format!("{}.", text.join("; "))))
-}
-
-fn leases(found: &Findings) -> Option<String> {
-    let expiry = &found.expiry;
-    if expiry.leases == 0 {
-        return None;
-    }
-    let mut text = match expiry.early.len() {
-        0 => format!("None of {} ended before its time", plural(expiry.leases, "lease")),
-        early => format!("{} of {} ended before their time", early, plural(expiry.leases, "lease")),
-    };
-    match found.certainties.overlaps.len() {
-        0 => text.push_str(", and no two owners were certain of one name at once"),
-        n => text.push_str(&format!(", and {} two owners were certain of one name at once", times(n))),
-    }
-    match (found.fencing.saves, found.fencing.broken.len()) {
-        (0, 0) => {}
-        (saves, 0) => {
-            text.push_str(&format!("; {} by former owners stopped by their tokens", plural(saves, "late write")));
-        }
-        (_, broken) => text.push_str(&format!("; {} wrongly accepted or refused", plural(broken, "guarded write"))),
-    }
-    Some(text + ".")
-}
-
-fn times(n: usize) -> String {
-    match n {
-        1 => "once".to_owned(),
-        n => format!("{n} times"),
-    }
-}
-
-fn watches(found: &Findings) -> Option<String> {
-    let watches = &found.watches;
-    if watches.reported == 0 {
-        return None;
-    }
-    let wrong = watches.missed.len() + watches.disordered.len() + watches.untrue.len() + watches.wrong_at_end.len();
-    let watchers = plural(watches.watchers, "watcher");
-    Some(match (wrong, watches.repeated.len()) {
-        (0, 0) => format!("{watchers} saw every change, across {} reconnects to other nodes.", watches.resumed),
-        (0, _) => format!("{watchers} saw every change, some of them twice."),
-        (wrong, _) => format!("{watchers} received {} wrongly or not at all.", plural(wrong, "change")),
-    })
 }
 
 pub(super) fn capital(text: &str) -> String {

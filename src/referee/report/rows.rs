@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use quorate_api::NodeId;
 use serde::Serialize;
 
-use crate::analysis::Findings;
+use super::findings::Findings;
 use crate::analysis::faults::ms;
 use crate::analysis::grants::{AckedGrant, UnansweredGrant};
 use crate::analysis::ops::{ClientOp, OpOutcome};
@@ -141,10 +141,8 @@ pub(super) fn choose_names<'a>(timelines: &[(Timeline<'a>, &'a Findings)]) -> Ve
     };
     for (timeline, found) in timelines {
         found.duplicates.list.iter().for_each(|duplicate| put(&duplicate.name, Class::TwoOwners));
-        found.conflicts.contested.iter().for_each(|name| put(name, Class::TwoOwners));
-        found.names.not_linearizable.iter().for_each(|name| put(name, Class::Wrong));
-        let gone = found.losses.lost.iter().chain(&found.losses.resurrected);
-        gone.filter(|case| case.of == "name").for_each(|case| put(&case.key, Class::Wrong));
+        found.conflicts.list.iter().for_each(|record| put(&record.name, Class::TwoOwners));
+        found.promises.iter().flat_map(|promise| promise.keys()).for_each(|name| put(name, Class::Wrong));
         let mut wanted: BTreeSet<(Option<Side>, &str)> = BTreeSet::new();
         for op in &timeline.ops {
             if let Operation::Register { name, .. } = op.operation {

@@ -5,7 +5,7 @@ use comfy_table::{Attribute, Cell, Color, ContentArrangement, Table};
 
 use super::opening::{FIGURES, Opening, promises};
 use super::{JudgedRuns, prose};
-use crate::analysis::verdict::Verdict;
+use crate::promises::Verdict;
 
 /// Longest line of text, however wide the terminal is.
 const TEXT_MAX: u16 = 100;
@@ -43,7 +43,7 @@ pub(super) fn text(judged: &JudgedRuns, width: u16) -> String {
         lines.push(wrap(&format!("{}: {}", found.system, prose::headline(found)), text_width));
         for promise in found.promises.iter().filter(|promise| promise.counts() && promise.verdict == Verdict::Violated)
         {
-            let evidence = promise.evidence.iter().take(EVIDENCE_MAX);
+            let evidence = promise.violations.iter().take(EVIDENCE_MAX);
             let evidence = evidence.map(|line| wrap(&format!("{}: {line}", promise.title), text_width - INDENT.len()));
             lines.extend(evidence.map(|text| format!("{INDENT}{}", text.replace('\n', &format!("\n{INDENT}")))));
         }

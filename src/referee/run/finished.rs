@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::history::{Header, HistoryEvent};
@@ -36,6 +36,7 @@ pub struct RunSet {
 ///   fault is in force, or lifted, on all nodes, and says how that went.
 /// - After the last heal and the last write, clients read every name and group, and every node is
 ///   observed at least once.
+/// - An event's `index` is its position, and times never go back.
 #[derive(Clone, Debug)]
 pub struct FinishedRun {
     pub header: Header,
@@ -51,7 +52,7 @@ pub struct FinishedRun {
     pub facts: Vec<Fact>,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Fact {
     pub what: String,
     pub value: String,
@@ -64,15 +65,16 @@ impl Fact {
 }
 
 /// System that was requested and not run.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SkippedSystem {
     pub system: String,
     /// Reason in one line. If a feature or program is missing, the line has the command for it.
     pub why: String,
 }
 
-/// Times after which a promise counts as broken.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// Times after which a promise counts as broken. JSON has them in milliseconds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "BoundsMs", into = "BoundsMs")]
 pub struct Bounds {
     /// From the beginning of a fault until the majority has a leader and serves writes.
     pub election: Duration,
@@ -89,5 +91,28 @@ impl Default for Bounds {
             convergence: Duration::from_secs(5),
             confirmation: Duration::from_secs(1),
         }
+    }
+}
+
+#[derive(Serialize, Deserialize)]
+struct BoundsMs {
+    election: u32,
+    convergence: u32,
+    confirmation: u32,
+}
+
+impl From<BoundsMs> for Bounds {
+    fn from(BoundsMs { election, convergence, confirmation }: BoundsMs) -> Self {
+        let [election, convergence, confirmation] =
+            [election, convergence, confirmation].map(|ms| Duration::from_millis(ms.into()));
+        Self { election, convergence, confirmation }
+    }
+}
+
+impl From<Bounds> for BoundsMs {
+    fn from(Bounds { election, convergence, confirmation }: Bounds) -> Self {
+        let [election, convergence, confirmation] =
+            [election, convergence, confirmation].map(|bound| u32::try_from(bound.as_millis()).unwrap_or(u32::MAX));
+        Self { election, convergence, confirmation }
     }
 }

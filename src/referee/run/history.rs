@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use super::faults::actions::ActionName;
 use super::watched::WatcherEvent;
 
-/// First line of a history file.
+/// Identity of a run. The first line of a history file begins with it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Header {
     pub format: u32,
@@ -67,7 +67,7 @@ pub enum EventKind {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Process {
     Client(u64),
-    /// Causes faults.
+    /// The referee itself, which causes faults.
     Nemesis,
     /// Observes every node's own view. Its reads are not checked for linearizability.
     Observer,
@@ -196,6 +196,13 @@ pub enum Operation {
     Conflicts {
         records: Vec<Conflict>,
     },
+    /// The referee itself did not run from `since` (nanoseconds of the run) until this event. The
+    /// machine was overloaded or suspended, so the nodes may not have run either.
+    Stall {
+        since: u64,
+    },
+    /// Last event of a run. A history without it was cut short.
+    End,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -203,6 +210,16 @@ pub enum ObjectKey<'a> {
     Name(&'a str),
     Group(&'a str),
     Other,
+}
+
+impl<'a> ObjectKey<'a> {
+    /// Returns the name or group. Empty for any other key.
+    pub fn as_str(self) -> &'a str {
+        match self {
+            ObjectKey::Name(key) | ObjectKey::Group(key) => key,
+            ObjectKey::Other => "",
+        }
+    }
 }
 
 impl Operation {
@@ -222,6 +239,8 @@ impl Operation {
             | Operation::Watched(_)
             | Operation::Fault(_)
             | Operation::Probe { .. }
+            | Operation::Stall { .. }
+            | Operation::End
             | Operation::View(_)
             | Operation::Conflicts { .. } => ObjectKey::Other,
         }
@@ -235,7 +254,9 @@ impl Operation {
             | Operation::Watched(_)
             | Operation::View(_)
             | Operation::Conflicts { .. }
-            | Operation::Probe { .. } => true,
+            | Operation::Probe { .. }
+            | Operation::Stall { .. }
+            | Operation::End => true,
             // An unanswered keep-alive may have prolonged the lease.
             Operation::Register { .. }
             | Operation::Renew { .. }

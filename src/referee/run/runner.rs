@@ -10,7 +10,7 @@ use super::faults::actions::NemesisError;
 use super::faults::nemesis::{carry_out, end_all};
 use super::faults::plan::FaultPlan;
 use super::faults::schedule::Schedule;
-use super::history::{Header, HistoryEvent};
+use super::history::{Header, HistoryEvent, Operation};
 use super::system::{Abilities, Running, System};
 use super::workload::clients::{self, RunClients, UsedKeys};
 use super::workload::contest::{Contest, ExpectedFault};
@@ -76,7 +76,9 @@ pub async fn run(
     tasks.holders.shutdown().await;
     tasks.watchers.shutdown().await;
     tasks.observers.shutdown().await;
+    tasks.stalls.shutdown().await;
     let (schedule, mut warnings) = conducted?;
+    context.recorder.nemesis(Operation::End);
     let header = Header {
         format: 1,
         version: env!("CARGO_PKG_VERSION").to_owned(),
@@ -106,6 +108,7 @@ struct Tasks {
     holders: JoinSet<(ClientProcess, Vec<String>, Vec<String>)>,
     watchers: JoinSet<()>,
     observers: JoinSet<()>,
+    stalls: JoinSet<()>,
 }
 
 fn create_context(running: Box<dyn Running>, abilities: Abilities, plan: &FaultPlan, settings: Settings) -> RunContext {
@@ -139,7 +142,7 @@ async fn behaviour(
     for node in context.running.nodes() {
         tasks.observers.spawn(observer::observe_forever(context.clone(), node));
     }
-    tasks.observers.spawn(context.clone().watch_lateness());
+    tasks.stalls.spawn(context.clone().record_stalls());
     // The last tenth of the run is for the final reads.
     let end = plan.length() - (plan.length() / 10).min(Duration::from_millis(1_500));
     let RunClients { random, planned, holding } = clients::create_clients(context, abilities);
@@ -193,14 +196,6 @@ async fn behaviour(
     if !agreed {
         let within = context.settings.agree_within.as_secs();
         warnings.push(format!("its nodes did not show the same within {within} s of the last call"));
-    }
-    let late = context.lateness();
-    if late * 4 > context.settings.timeout {
-        let late = late.as_millis();
-        warnings.push(format!(
-            "the machine was so busy that the referee itself stalled for up to {late} ms: calls may have missed their \
-             deadlines for that alone"
-        ));
     }
     Ok((schedule, warnings))
 }

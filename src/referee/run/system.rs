@@ -5,6 +5,7 @@ use std::time::Instant;
 
 use async_trait::async_trait;
 use quorate_api::NodeId;
+use serde::{Deserialize, Serialize};
 
 use super::faults::actions::ActionName;
 use super::faults::active::BrokenLinks;
@@ -59,7 +60,7 @@ pub const LOCKED: &str = "is locked: this site voted yes and does not know the o
 const NOT_DONE: &str = "the referee cannot do this to it";
 
 /// Promises of a system, on which its verdict depends. Everything is measured on every system.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Promises {
     /// All results, also those of reads, are as if one machine took one call at a time.
     pub linearizable: bool,
@@ -100,7 +101,7 @@ impl Promises {
 
 /// Abilities of a system. Calls that it lacks are left out of its workload, and are blank in the
 /// report, never zero.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Abilities {
     /// Register, unregister and whereis.
     pub names: bool,

@@ -21,6 +21,8 @@ const MARGIN: Duration = Duration::from_millis(500);
 
 /// Time between two checks of whether the referee itself is late.
 const TICK: Duration = Duration::from_millis(20);
+/// Lateness from which on the history has a stall. The bounds of all promises allow for less.
+const STALL: Duration = Duration::from_millis(100);
 
 /// Settings of a run, which are the same for all systems.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -53,8 +55,6 @@ pub struct RunContext {
     pub running: Box<dyn Running>,
     pub recorder: Recorder,
     pub settings: Settings,
-    /// Longest time by which the referee itself was late, in milliseconds.
-    lateness_ms: AtomicU64,
     /// Held while links or clocks are set.
     pub turn: tokio::sync::Mutex<()>,
     active_faults: Mutex<ActiveFaults>,
@@ -78,22 +78,9 @@ impl RunContext {
         let active_faults = Mutex::new(ActiveFaults::new(running.nodes()));
         let chance = Mutex::new(Xoshiro256PlusPlus::seed_from_u64(seed));
         let (generator, contest) = (Mutex::new(generator), Mutex::new(contest));
-        let lateness_ms = AtomicU64::new(0);
         let (recorder, turn, dropped) = (Recorder::start(), tokio::sync::Mutex::default(), AtomicU64::new(0));
         let resources = Resources::default();
-        Self {
-            running,
-            recorder,
-            settings,
-            lateness_ms,
-            turn,
-            active_faults,
-            chance,
-            dropped,
-            generator,
-            contest,
-            resources,
-        }
+        Self { running, recorder, settings, turn, active_faults, chance, dropped, generator, contest, resources }
     }
 
     /// Returns the faults in force. Locks are held for a few lines and never across an await, and a
@@ -138,18 +125,16 @@ impl RunContext {
         percent > 0 && self.chance.lock().unwrap_or_else(PoisonError::into_inner).random_ratio(percent.into(), 100)
     }
 
-    /// Measures how late the referee's own timers are, until the task ends.
-    pub async fn watch_lateness(self: Arc<Self>) {
+    /// Records each time in which the referee itself did not run, until the task ends.
+    pub async fn record_stalls(self: Arc<Self>) {
+        let mut ran = self.now();
         loop {
-            let wanted = tokio::time::Instant::now() + TICK;
-            tokio::time::sleep_until(wanted).await;
-            let late = u64::try_from(wanted.elapsed().as_millis()).unwrap_or(u64::MAX);
-            self.lateness_ms.fetch_max(late, Ordering::Relaxed);
+            tokio::time::sleep(TICK).await;
+            let since = std::mem::replace(&mut ran, self.now());
+            if ran - since >= TICK + STALL {
+                self.recorder.nemesis(Operation::Stall { since: since.as_nanos() as u64 });
+            }
         }
-    }
-
-    pub fn lateness(&self) -> Duration {
-        Duration::from_millis(self.lateness_ms.load(Ordering::Relaxed))
     }
 
     pub fn now(&self) -> Duration {

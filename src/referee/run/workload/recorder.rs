@@ -1,14 +1,11 @@
 //! Records events in the order of one clock.
 
-use std::fs::File;
-use std::io::{self, BufWriter, Write};
-use std::path::Path;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
 use quorate_api::NodeId;
 
-use crate::run::history::{Conflict, EventKind, Header, HistoryEvent, Operation, Process, Side};
+use crate::run::history::{Conflict, EventKind, HistoryEvent, Operation, Process, Side};
 use crate::run::system::Completion;
 use crate::run::watched::WatcherEvent;
 
@@ -134,16 +131,4 @@ fn weight(operation: &Operation) -> u64 {
         Operation::Watched(WatcherEvent::Change { changes, .. }) => 1 + changes.len() as u64,
         _ => 1,
     }
-}
-
-/// Writes a history as ndjson: the header, then one event on each line.
-pub fn write(path: &Path, header: &Header, events: &[HistoryEvent]) -> io::Result<()> {
-    let mut file = BufWriter::new(File::create(path)?);
-    serde_json::to_writer(&mut file, header)?;
-    file.write_all(b"\n")?;
-    for event in events {
-        serde_json::to_writer(&mut file, event)?;
-        file.write_all(b"\n")?;
-    }
-    file.into_inner().map_err(io::IntoInnerError::into_error)?.sync_all()
 }

@@ -153,6 +153,8 @@ fn to_request(mode: Mode, operation: &Operation) -> anyhow::Result<Request> {
         | Operation::Watched(_)
         | Operation::Fault(_)
         | Operation::Probe { .. }
+        | Operation::Stall { .. }
+        | Operation::End
         | Operation::View(_)
         | Operation::Conflicts { .. } => bail!("no command and no question"),
     }))

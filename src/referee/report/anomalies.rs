@@ -1,8 +1,4 @@
-//! Anomalies, which no single machine would cause, with the calls that show them.
-//!
-//! `cases` finds them kind by kind. This file writes out their calls, as far as there is room.
-
-mod cases;
+//! The violations that the page lists, with the calls that show them, as far as there is room.
 
 use std::collections::HashMap;
 
@@ -10,13 +6,16 @@ use quorate_api::NodeId;
 use serde::Serialize;
 use serde_json::value::RawValue;
 
+use super::findings::Findings;
 use super::rows::TwoOwners;
-use crate::analysis::Findings;
 use crate::analysis::faults::ms;
 use crate::analysis::timeline::Timeline;
+use crate::promises::{JudgedPromise, Violation};
 use crate::run::finished::FinishedRun;
 use crate::run::history::{EventKind, HistoryEvent, Process};
 
+/// Violations listed for each system and promise.
+const LISTED_MAX: usize = 20;
 const CALLS_MAX: usize = 12;
 
 #[derive(Serialize)]
@@ -70,13 +69,20 @@ pub(super) fn of(
     let mut list = Lister {
         run,
         timeline,
-        found,
         ends: ends(&run.events),
         cited: HashMap::new(),
         left: bytes_max,
         made: Anomalies { list: Vec::new(), calls: Vec::new() },
     };
-    list.find_all(two_owners);
+    for promise in &found.promises {
+        for violation in promise.violations.iter().take(LISTED_MAX) {
+            let is_this =
+                |(period, name): &&(TwoOwners, &str)| *name == violation.key && period.0 == ms(violation.span.from);
+            let number =
+                two_owners.iter().find(is_this).filter(|_| promise.id == "one-owner").map(|(period, _)| period.2);
+            list.add(promise, violation, number);
+        }
+    }
     list.made
 }
 
@@ -98,7 +104,6 @@ fn ends(events: &[HistoryEvent]) -> HashMap<u64, (usize, Option<usize>)> {
 struct Lister<'r> {
     run: &'r FinishedRun,
     timeline: &'r Timeline<'r>,
-    found: &'r Findings,
     ends: HashMap<u64, (usize, Option<usize>)>,
     /// Indexes in `made.calls` of the calls that are there already, by their indexes in the run.
     cited: HashMap<usize, usize>,
@@ -106,34 +111,29 @@ struct Lister<'r> {
     made: Anomalies,
 }
 
-/// Anomaly before its calls are written out.
-#[derive(Default)]
-struct NewAnomaly<'r> {
-    kind: String,
-    key: &'r str,
-    /// Milliseconds. Both are zero if the time is unknown.
-    from: f64,
-    to: f64,
-    text: String,
-    why: String,
-    broken: bool,
-    number: Option<usize>,
-    calls: Vec<usize>,
-    culprit: Option<usize>,
-}
-
 impl Lister<'_> {
-    fn add(&mut self, mut found: NewAnomaly) {
-        found.calls.sort_unstable();
-        found.calls.dedup();
-        let wanted = found.calls.len();
-        let calls: Vec<usize> = found.calls.into_iter().take(CALLS_MAX).filter_map(|op| self.cite(op)).collect();
-        let check = self.check(found.key);
-        let culprit = found.culprit.and_then(|op| self.cited.get(&op).copied());
-        let cut = calls.len() < wanted;
-        let NewAnomaly { kind, key, from, to, text, why, broken, number, .. } = found;
-        let key = key.to_owned();
-        self.made.list.push(Anomaly { kind, key, from, to, text, why, broken, number, calls, culprit, cut, check });
+    fn add(&mut self, promise: &JudgedPromise, violation: &Violation, number: Option<usize>) {
+        let mut wanted = violation.calls.clone();
+        wanted.sort_unstable();
+        wanted.dedup();
+        let calls: Vec<usize> = wanted.iter().take(CALLS_MAX).filter_map(|op| self.cite(*op)).collect();
+        let system = &self.run.header.system;
+        let is_of_checker = matches!(promise.id, "linearizable-names" | "linearizable-groups");
+        self.made.list.push(Anomaly {
+            kind: promise.title.to_owned(),
+            key: violation.key.clone(),
+            from: ms(violation.span.from),
+            to: ms(violation.span.to),
+            text: violation.text.clone(),
+            why: promise.rule.to_owned(),
+            broken: promise.promised,
+            number,
+            culprit: violation.culprit.and_then(|op| self.cited.get(&op).copied()),
+            cut: calls.len() < wanted.len(),
+            calls,
+            check: is_of_checker
+                .then(|| format!("quorate check --explain --key={} {system}/history.ndjson", quote(&violation.key))),
+        });
     }
 
     /// Returns the call's index in `made.calls`, or none if the page has no room for it.
@@ -159,14 +159,6 @@ impl Lister<'_> {
         });
         self.cited.insert(op, place);
         Some(place)
-    }
-
-    /// Returns the command only if it comes to the same finding.
-    fn check(&self, key: &str) -> Option<String> {
-        let not = |found: &[String]| found.iter().any(|other| other == key);
-        let convicts = not(&self.found.names.not_linearizable) || not(&self.found.groups.not_linearizable);
-        let system = &self.run.header.system;
-        convicts.then(|| format!("quorate check --explain --key={} {system}/history.ndjson", quote(key)))
     }
 }
 

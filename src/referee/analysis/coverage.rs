@@ -1,0 +1,60 @@
+//! Reasons why a run proves less than it should. They are about the referee's work, and no promise
+//! of the system. With any of them the run's verdict is at best unknown.
+
+use std::collections::BTreeSet;
+
+use super::ops::{ClientOp, OpOutcome};
+use super::timeline::Timeline;
+use super::words::{plural, seconds};
+use crate::run::history::{FaultState, Operation, Side};
+
+/// Returns each reason in one line.
+pub fn doubts(timeline: &Timeline) -> Vec<String> {
+    let mut doubts = Vec::new();
+    if timeline.run.events.last().is_none_or(|last| last.operation != Operation::End) {
+        doubts.push(format!("the history stops at {}, before the end of the run", seconds(timeline.run_end())));
+    }
+    doubts.extend(timeline.run.required.iter().filter_map(|kind| never_in_force(timeline, kind)));
+    let doubtful = timeline.faults.all.iter().filter(|fault| fault.is_doubtful()).count();
+    if doubtful > 0 {
+        doubts.push(format!("it is not certain that {} took hold", plural(doubtful, "fault")));
+    }
+    if let Some(at) = failed_probe(timeline) {
+        doubts.push(format!("the probe at {} found links that were not as the schedule wants them", seconds(at)));
+    }
+    if timeline.ops.is_empty() {
+        doubts.push("no client called".to_owned());
+    }
+    let unanswered = never_answered_in_faults(timeline);
+    if !unanswered.is_empty() {
+        doubts.push(format!("no {} was answered during a fault", unanswered.join(", ")));
+    }
+    doubts
+}
+
+fn never_in_force(timeline: &Timeline, kind: &str) -> Option<String> {
+    let of_kind = || timeline.faults.all.iter().filter(|fault| fault.kind == kind);
+    if of_kind().any(|fault| fault.state == FaultState::Installed) {
+        return None;
+    }
+    let why = of_kind().find(|fault| !fault.detail.is_empty()).map(|fault| format!(": {}", fault.detail));
+    Some(format!("the fault {kind} was never installed{}", why.unwrap_or_default()))
+}
+
+/// Returns the time of a failed probe, if no later probe succeeded.
+fn failed_probe(timeline: &Timeline) -> Option<u64> {
+    let last = timeline.run.events.iter().rfind(|event| matches!(event.operation, Operation::Probe { .. }))?;
+    matches!(last.operation, Operation::Probe { as_intended: false, .. }).then_some(last.time)
+}
+
+/// Returns the kinds of call that were made, but never answered while a fault was in force.
+fn never_answered_in_faults(timeline: &Timeline) -> Vec<&'static str> {
+    if !timeline.faults.leave_somebody(timeline.run.header.nodes.len()) {
+        return Vec::new();
+    }
+    let in_fault = |op: &&ClientOp| op.outcome == OpOutcome::Ok && op.side.is_some_and(|side| side != Side::Whole);
+    let answered: BTreeSet<&str> = timeline.ops.iter().filter(in_fault).map(ClientOp::f).collect();
+    let made: BTreeSet<&str> = timeline.ops.iter().map(ClientOp::f).collect();
+    // Clients revoke and renew only every few seconds, so not during every fault.
+    made.into_iter().filter(|f| !answered.contains(f) && !matches!(*f, "revoke" | "renew")).collect()
+}

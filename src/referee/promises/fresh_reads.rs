@@ -1,0 +1,33 @@
+//! No read is stale. Linearizability implies this, but names one read for each key and not all.
+
+use super::{Judgement, Promise, Violation};
+use crate::analysis::faults::ms;
+use crate::analysis::stale::{self, StaleRead};
+use crate::analysis::timeline::Timeline;
+
+pub const PROMISE: Promise = Promise {
+    id: "fresh-reads",
+    title: "No read is stale",
+    rule: "A read never shows what a write had replaced whose acknowledgement came before the read began.",
+    case: ("read", "reads"),
+    applies: |_| true,
+    promised: |promises| promises.linearizable,
+    judge,
+};
+
+fn judge(timeline: &Timeline) -> Judgement {
+    let found = stale::find(timeline);
+    let violation = |StaleRead { read, write, age }: &StaleRead| {
+        let (shown, written) = (timeline.ops[*read].describe(), timeline.ops[*write].describe());
+        let text = format!("“{shown}” began {:.1} ms after the answer to “{written}”", ms(*age));
+        Violation::of_call(timeline, *read, text, [*write])
+    };
+    Judgement::new(found.reads, found.list.iter().map(violation).collect())
+}
+
+#[cfg(test)]
+pub mod tests {
+    use crate::promises::mutations::Mutation;
+
+    pub const MUTATIONS: &[Mutation] = &[];
+}

@@ -1,0 +1,99 @@
+//! A majority of nodes that reach each other goes on acknowledging writes.
+
+use std::collections::BTreeMap;
+
+use quorate_api::NodeId;
+
+use super::{Judgement, Promise, Violation};
+use crate::analysis::faults::{RecordedFault, Span, ms, ns};
+use crate::analysis::ops::{ClientOp, OpOutcome};
+use crate::analysis::timeline::Timeline;
+use crate::analysis::words::seconds;
+use crate::run::history::{ANSWER_DROPPED, Side};
+
+pub const PROMISE: Promise = Promise {
+    id: "majority-goes-on",
+    title: "The large side goes on",
+    rule: "From one election after a fault begins, at least half of the servers on the large side acknowledge at least half of their writes.",
+    case: ("fault", "faults"),
+    applies: |run| run.promises.majority,
+    promised: |promises| promises.majority,
+    judge,
+};
+
+/// Unanswered writes that a violation shows.
+const CALLS_SHOWN: usize = 5;
+
+fn judge(timeline: &Timeline) -> Judgement {
+    let election = ns(timeline.run.bounds.election);
+    let faults: Vec<_> = timeline.faults.all.iter().filter(|fault| leaves_majority(timeline, fault)).collect();
+    let (mut judgement, mut tried, mut acked) = (Judgement::default(), 0, 0);
+    for fault in &faults {
+        let Some(span) = fault.in_force(timeline.run_end()) else { continue };
+        let writes: Vec<_> = timeline.ops.iter().enumerate().filter(|(_, op)| is_owed(timeline, op, span)).collect();
+        // Nodes count, not writes. A node that reaches a majority but not the leader, as in a ring,
+        // refuses at once, and so more often than others acknowledge.
+        let mut by_node = BTreeMap::<Option<NodeId>, (usize, usize)>::new();
+        for (_, op) in &writes {
+            let (ok, all) = by_node.entry(op.node).or_default();
+            *ok += usize::from(op.outcome == OpOutcome::Ok);
+            *all += 1;
+        }
+        if by_node.is_empty() {
+            continue;
+        }
+        let (ok, all) = (by_node.values().map(|(ok, _)| ok).sum::<usize>(), writes.len());
+        (acked, tried) = (acked + ok, tried + all);
+        let going_on = by_node.values().filter(|(ok, all)| ok * 2 >= *all).count();
+        judgement.add((going_on * 2 < by_node.len()).then(|| {
+            let (kind, from) = (&fault.kind, seconds(span.from));
+            let text =
+                format!("during {kind}, from {from}, the large side acknowledged {ok} of {all} writes that it owed");
+            let failed = writes.iter().filter(|(_, op)| op.outcome != OpOutcome::Ok).map(|(call, _)| *call);
+            Violation::new("", text, span, failed.take(CALLS_SHOWN))
+        }));
+    }
+    let after = format!("{:.1} s", ms(election) / 1e3);
+    match (faults.len(), judgement.cases) {
+        (0, _) => judgement.no_occasion = Some(format!("no fault left a majority for more than {after}")),
+        (_, 0) => judgement.doubt = Some(format!("no write was tried {after} after a fault or a stall of the machine")),
+        _ => {
+            judgement.note =
+                Some(format!("{acked} of {tried} writes acknowledged, leaving out the first {after} of each"))
+        }
+    }
+    judgement
+}
+
+/// Returns whether the call is a write on the large side while the fault was in force, after the
+/// nodes had time for an election.
+fn is_owed(timeline: &Timeline, op: &ClientOp, in_force: Span) -> bool {
+    let since = op.invoked.saturating_sub(ns(timeline.run.bounds.election));
+    let calm = Span { from: since + 1, to: op.span().to.saturating_sub(1) };
+    op.side == Some(Side::Majority)
+        && op.writes()
+        && op.error != Some(ANSWER_DROPPED)
+        && since >= in_force.from
+        && op.span().to <= in_force.to
+        && timeline.faults.steady(calm)
+        // A stall delays an election, and may cause one.
+        && (op.outcome == OpOutcome::Ok || !timeline.stalls.touch(calm))
+}
+
+/// Returns whether the fault lasted long enough, and left enough nodes, that the others had to
+/// elect a leader and go on.
+fn leaves_majority(timeline: &Timeline, fault: &RecordedFault) -> bool {
+    let nodes = timeline.run.header.nodes.len();
+    let left = nodes.saturating_sub(if fault.stops() { fault.nodes.len() } else { 0 });
+    // If all links are cut, no node reaches another.
+    timeline.faults.is_steady_for(fault, ns(timeline.run.bounds.election))
+        && left * 2 > nodes
+        && fault.cut.len() < nodes * (nodes - 1)
+}
+
+#[cfg(test)]
+pub mod tests {
+    use crate::promises::mutations::Mutation;
+
+    pub const MUTATIONS: &[Mutation] = &[];
+}

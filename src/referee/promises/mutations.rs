@@ -1,0 +1,209 @@
+//! Tests each promise on small changes of real histories.
+//!
+//! A mutation looks for its place in the history, so the histories can be recorded anew with the
+//! command in their first line. Each mutation is tried at several places: three, or
+//! `QUORATE_MUTATIONS`. `QUORATE_RUN` names the directory of another comparison to try them on.
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::sync::LazyLock;
+
+use quorate_api::NodeId;
+use rand::SeedableRng;
+use rand::rngs::Xoshiro256PlusPlus;
+use rand::seq::IteratorRandom;
+
+use super::{ALL, Promise, Verdict};
+use crate::analysis::faults::Span;
+use crate::analysis::ops::ClientOp;
+use crate::analysis::timeline::Timeline;
+use crate::run::finished::{FinishedRun, RunSet};
+use crate::run::history::{EventKind, HistoryEvent, Operation, Process, Side, View};
+use crate::saved::{read_runs, renumber};
+
+pub const MS: u64 = 1_000_000;
+pub const SECOND: u64 = 1_000 * MS;
+
+static RUNS: LazyLock<RunSet> = LazyLock::new(|| {
+    let ours = || PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../../tests/runs");
+    read_runs(&std::env::var_os("QUORATE_RUN").map_or_else(ours, PathBuf::from)).unwrap()
+});
+static TIMELINES: LazyLock<Vec<Timeline>> = LazyLock::new(|| RUNS.runs.iter().map(Timeline::of).collect());
+
+/// Changes a history, given its unchanged timeline. Returns the key that the change is about, or
+/// none if the history has no place for it.
+type Change = fn(&Timeline, &mut Edit) -> Option<String>;
+
+pub struct Mutation {
+    expected: Expected,
+    /// Systems whose histories are changed, separated by commas.
+    systems: &'static str,
+    what: &'static str,
+    change: Change,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Expected {
+    Convicted,
+    Harmless,
+    Unknown,
+}
+
+impl Mutation {
+    /// The promise must find a violation about the key.
+    pub const fn convicted(systems: &'static str, what: &'static str, change: Change) -> Self {
+        Self { expected: Expected::Convicted, systems, what, change }
+    }
+
+    /// The promise must still hold.
+    pub const fn harmless(systems: &'static str, what: &'static str, change: Change) -> Self {
+        Self { expected: Expected::Harmless, systems, what, change }
+    }
+
+    /// The change removes what the promise needs, so the verdict must be unknown.
+    pub const fn unknown(systems: &'static str, what: &'static str, change: Change) -> Self {
+        Self { expected: Expected::Unknown, systems, what, change }
+    }
+}
+
+/// A copy of a history that is being changed. Until the end, every event keeps its position, so the
+/// indexes of the unchanged timeline stay right. Then the events are sorted by time.
+pub struct Edit {
+    pub events: Vec<HistoryEvent>,
+    removed: BTreeSet<u64>,
+    chance: Xoshiro256PlusPlus,
+}
+
+impl Edit {
+    /// Chooses one of the places for a change.
+    pub fn pick<T>(&mut self, places: impl IntoIterator<Item = T>) -> Option<T> {
+        places.into_iter().choose(&mut self.chance)
+    }
+
+    /// Returns the event that completes a call.
+    pub fn answer(&mut self, op: &ClientOp) -> &mut HistoryEvent {
+        self.events[op.index as usize..].iter_mut().find(|event| event.end_of == Some(op.index)).unwrap()
+    }
+
+    /// Takes a call's result away: it was refused (`Fail`), or its outcome is unknown (`Info`).
+    pub fn unanswer(&mut self, op: &ClientOp, kind: EventKind) {
+        let asked = self.events[op.index as usize].operation.clone();
+        let answer = self.answer(op);
+        (answer.kind, answer.operation, answer.error) = (kind, asked, Some("timed out".to_owned()));
+    }
+
+    /// Removes the events that match, with their invocations and completions.
+    pub fn remove(&mut self, unwanted: impl Fn(&HistoryEvent) -> bool) {
+        for event in &self.events {
+            if unwanted(event) || event.end_of.is_some_and(|invoked| self.removed.contains(&invoked)) {
+                self.removed.extend([event.index].into_iter().chain(event.end_of));
+            }
+        }
+    }
+
+    /// Adds an event that is neither a call nor its answer.
+    pub fn add(
+        &mut self,
+        time: u64,
+        process: Process,
+        node: Option<NodeId>,
+        operation: Operation,
+    ) -> &mut HistoryEvent {
+        let (index, kind) = (self.events.len() as u64, EventKind::Ok);
+        let (side, error, end_of) = (None, None, None);
+        self.events.push(HistoryEvent { index, time, kind, process, operation, node, side, error, end_of });
+        self.events.last_mut().unwrap()
+    }
+
+    /// Adds an answered call of a new client, which takes a microsecond. `operation` has its
+    /// result.
+    pub fn call(&mut self, time: u64, node: NodeId, operation: Operation) {
+        let process = Process::Client(1_000_000 + self.events.len() as u64);
+        let asked = self.add(time, process, Some(node), operation.clone());
+        (asked.kind, asked.side) = (EventKind::Invoke, Some(Side::Whole));
+        let invoked = asked.index;
+        self.add(time + 1_000, process, Some(node), operation).end_of = Some(invoked);
+    }
+
+    pub fn stall(&mut self, span: Span) {
+        self.add(span.to, Process::Nemesis, None, Operation::Stall { since: span.from }).kind = EventKind::Info;
+    }
+
+    /// Returns the views that nodes showed within the span.
+    pub fn views(&mut self, span: Span) -> impl Iterator<Item = &mut View> {
+        let within = move |event: &&mut HistoryEvent| event.kind == EventKind::Ok && span.touches(Span::at(event.time));
+        self.events.iter_mut().filter(within).filter_map(|event| match &mut event.operation {
+            Operation::View(view) => Some(view),
+            _ => None,
+        })
+    }
+
+    fn finish(mut self) -> Vec<HistoryEvent> {
+        self.events.retain(|event| !self.removed.contains(&event.index));
+        self.events.sort_by_key(|event| event.time);
+        renumber(&mut self.events);
+        self.events
+    }
+}
+
+/// Checks that the promise holds on the real histories, and is right about each mutation.
+pub fn check(promise: &Promise, table: &[Mutation]) {
+    for expected in [Expected::Convicted, Expected::Harmless] {
+        let has = table.iter().any(|mutation| mutation.expected == expected);
+        assert!(has, "the table of {} has no mutation of the kind {expected:?}", promise.id);
+    }
+    let places = std::env::var("QUORATE_MUTATIONS").map_or(3, |places| places.parse().unwrap());
+    let mut wrong = Vec::new();
+    for system in table.iter().flat_map(|mutation| mutation.systems.split(',')).collect::<BTreeSet<_>>() {
+        let real = TIMELINES.iter().find(|real| real.run.header.system == system).unwrap();
+        let before = promise.on(real);
+        assert_eq!(before.verdict, Verdict::Holds, "{system}, unchanged: {} {:#?}", before.detail, before.evidence());
+        for mutation in table.iter().filter(|mutation| mutation.systems.split(',').any(|other| other == system)) {
+            let errors = (0..places).filter_map(|place| try_at(promise, mutation, real, place).err());
+            wrong.extend(errors.map(|error| format!("{system}: {}: {error}", mutation.what)));
+        }
+    }
+    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+}
+
+fn try_at(promise: &Promise, mutation: &Mutation, real: &Timeline, place: u64) -> Result<(), String> {
+    let chance = Xoshiro256PlusPlus::seed_from_u64(place);
+    let mut edit = Edit { events: real.run.events.clone(), removed: BTreeSet::new(), chance };
+    let key = (mutation.change)(real, &mut edit).ok_or("the history has no place for it")?;
+    let run = with_events(real.run, edit.finish());
+    if run.events == real.run.events {
+        return Err("it changes nothing".to_owned());
+    }
+    let judged = promise.on(&Timeline::of(&run));
+    let is_right = match mutation.expected {
+        Expected::Convicted => judged.violations.iter().any(|violation| violation.key == key),
+        Expected::Harmless => judged.verdict == Verdict::Holds,
+        Expected::Unknown => judged.verdict == Verdict::Unknown,
+    };
+    let found =
+        || format!("expected {:?} on {key:?}, found {}: {:?}", mutation.expected, judged.detail, judged.evidence());
+    if is_right { Ok(()) } else { Err(found()) }
+}
+
+fn with_events(run: &FinishedRun, events: Vec<HistoryEvent>) -> FinishedRun {
+    let (header, required) = (run.header.clone(), run.required.clone());
+    FinishedRun { header, events, required, facts: Vec::new(), ..*run }
+}
+
+#[test]
+fn no_promise_holds_in_a_history_without_events() {
+    for run in &RUNS.runs {
+        let empty = with_events(run, Vec::new());
+        for judged in super::judge_all(&Timeline::of(&empty)) {
+            assert_eq!((judged.verdict, judged.cases), (Verdict::Unknown, 0), "{}", judged.id);
+        }
+    }
+}
+
+#[test]
+fn every_promise_has_an_id_of_its_own_and_a_title_that_fits_the_page() {
+    assert_eq!(ALL.iter().map(|promise| promise.id).collect::<BTreeSet<_>>().len(), ALL.len());
+    for promise in ALL {
+        assert!(promise.title.chars().count() <= 40 && promise.rule.ends_with('.'), "{}", promise.id);
+    }
+}

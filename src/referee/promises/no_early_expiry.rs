@@ -1,0 +1,33 @@
+//! TO BE WRITTEN.
+
+use super::{Judgement, Promise};
+use crate::analysis::timeline::Timeline;
+
+pub const PROMISE: Promise = Promise {
+    id: "no-early-expiry",
+    title: "No lease ends before its time",
+    rule: "To be written.",
+    case: ("lease", "leases"),
+    applies: |run| run.abilities.leases,
+    promised: |promises| promises.lease_lives,
+    judge,
+};
+
+fn judge(timeline: &Timeline) -> Judgement {
+    let found = crate::analysis::expiry::find(timeline);
+    Judgement::new(
+        found.ran_out,
+        found
+            .early
+            .iter()
+            .map(|c| super::Violation::new(&c.key, &c.why, crate::analysis::faults::Span::at(0), []))
+            .collect(),
+    )
+}
+
+#[cfg(test)]
+pub mod tests {
+    use crate::promises::mutations::Mutation;
+
+    pub const MUTATIONS: &[Mutation] = &[];
+}

@@ -1,0 +1,38 @@
+//! A list of members is a set.
+
+use super::{Judgement, Promise, Violation};
+use crate::analysis::timeline::Timeline;
+use crate::analysis::words::seconds;
+use crate::run::history::Operation;
+
+pub const PROMISE: Promise = Promise {
+    id: "no-member-twice",
+    title: "No member is listed twice",
+    rule: "A list of the members of a group has each member once, however often it has joined.",
+    case: ("list", "lists"),
+    applies: |run| run.abilities.groups,
+    promised: |_| true,
+    judge,
+};
+
+fn judge(timeline: &Timeline) -> Judgement {
+    let mut judgement = Judgement::default();
+    for (call, op) in timeline.ops.iter().enumerate().filter(|(_, op)| op.acked().is_some()) {
+        let Operation::Members { result: Some(list), .. } = op.operation else { continue };
+        // An empty list cannot break the promise.
+        if !list.members.is_empty() {
+            judgement.add(list.twice.first().map(|member| {
+                let text = format!("the list at {} has {member} more than once", seconds(op.invoked));
+                Violation::of_call(timeline, call, text, [])
+            }));
+        }
+    }
+    judgement
+}
+
+#[cfg(test)]
+pub mod tests {
+    use crate::promises::mutations::Mutation;
+
+    pub const MUTATIONS: &[Mutation] = &[];
+}

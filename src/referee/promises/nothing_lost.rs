@@ -1,0 +1,33 @@
+//! TO BE WRITTEN.
+
+use super::{Judgement, Promise};
+use crate::analysis::timeline::Timeline;
+
+pub const PROMISE: Promise = Promise {
+    id: "nothing-lost",
+    title: "Nothing acknowledged is lost",
+    rule: "To be written.",
+    case: ("grant", "grants"),
+    applies: |_| true,
+    promised: |promises| promises.one_order || promises.converges,
+    judge,
+};
+
+fn judge(timeline: &Timeline) -> Judgement {
+    let found = crate::analysis::lost::find(timeline);
+    Judgement::new(
+        found.judged,
+        found
+            .lost
+            .iter()
+            .map(|c| super::Violation::new(&c.key, &c.why, crate::analysis::faults::Span::at(0), []))
+            .collect(),
+    )
+}
+
+#[cfg(test)]
+pub mod tests {
+    use crate::promises::mutations::Mutation;
+
+    pub const MUTATIONS: &[Mutation] = &[];
+}

@@ -1,0 +1,33 @@
+//! TO BE WRITTEN.
+
+use super::{Judgement, Promise};
+use crate::analysis::timeline::Timeline;
+
+pub const PROMISE: Promise = Promise {
+    id: "watch-exact",
+    title: "A watch has each change once, in order",
+    rule: "To be written.",
+    case: ("change", "changes"),
+    applies: |run| run.abilities.watch && run.promises.one_order,
+    promised: |promises| promises.one_order,
+    judge,
+};
+
+fn judge(timeline: &Timeline) -> Judgement {
+    let w = crate::analysis::watches::find(timeline);
+    Judgement::new(
+        w.reported,
+        [w.missed, w.disordered, w.untrue, w.wrong_at_end, w.repeated]
+            .concat()
+            .iter()
+            .map(|e| super::Violation::new(&e.key, e.what(), e.span, e.calls.clone()))
+            .collect(),
+    )
+}
+
+#[cfg(test)]
+pub mod tests {
+    use crate::promises::mutations::Mutation;
+
+    pub const MUTATIONS: &[Mutation] = &[];
+}

@@ -1,0 +1,124 @@
+//! All that is known about one run: the verdict on each promise, and the figures.
+
+use quorate_api::NodeId;
+use serde::Serialize;
+
+use crate::analysis::availability::{self, Availability};
+use crate::analysis::conflicts::{self, ConflictFindings};
+use crate::analysis::convergence::{self, Convergence};
+use crate::analysis::coverage;
+use crate::analysis::delays::{self, WatchDelays};
+use crate::analysis::faults::ms;
+use crate::analysis::interrupted::{self, InterruptedRegistration};
+use crate::analysis::latency::{self, Latency};
+use crate::analysis::owners::{self, Duplicates};
+use crate::analysis::stale::{self, StaleReads};
+use crate::analysis::timeline::Timeline;
+use crate::promises::{self, JudgedPromise, Verdict};
+use crate::run::finished::FinishedRun;
+use crate::run::history::FaultState;
+
+#[derive(Clone, Debug, Serialize)]
+pub struct Findings {
+    pub system: String,
+    /// Whether the verdict counts for the comparison's exit code.
+    pub decides: bool,
+    /// Worst verdict on the promises that count. With `doubts` it is at best unknown.
+    pub verdict: Verdict,
+    pub promises: Vec<JudgedPromise>,
+    /// Reasons why the run proves less than it should, such as a fault that never took hold.
+    pub doubts: Vec<String>,
+    /// Number of clients' calls.
+    pub operations: usize,
+    pub faults: Vec<FaultFound>,
+    /// Times in which the machine stood still: from, to.
+    pub stalls_ms: Vec<(f64, f64)>,
+    pub duplicates: Duplicates,
+    pub stale_reads: StaleReads,
+    pub conflicts: ConflictFindings,
+    pub convergence: Convergence,
+    pub availability: Availability,
+    pub latency: Latency,
+    pub watch_delays: WatchDelays,
+    pub interrupted: Vec<InterruptedRegistration>,
+
+    // LEGACY (ap)
+    pub losses: crate::analysis::lost::Losses,
+    pub loss_notices: conflicts::LossNotices,
+
+    // LEGACY (watch)
+    pub certainties: owners::Certainties,
+    pub fencing: crate::analysis::fencing::Fencing,
+    pub expiry: crate::analysis::expiry::Expiry,
+    pub watches: crate::analysis::watches::WatchFindings,
+}
+
+#[derive(Clone, Debug, Serialize)]
+pub struct FaultFound {
+    pub id: u64,
+    pub kind: String,
+    pub state: FaultState,
+    pub detail: String,
+    pub from_ms: f64,
+    /// None: the fault lasted until the end of the run.
+    pub to_ms: Option<f64>,
+    pub cut: Vec<(NodeId, NodeId)>,
+    pub nodes: Vec<NodeId>,
+}
+
+impl Findings {
+    /// Returns the promise with that id. None: the system lacks what the promise is about.
+    pub fn promise(&self, id: &str) -> Option<&JudgedPromise> {
+        self.promises.iter().find(|promise| promise.id == id)
+    }
+
+    pub fn has_names(&self) -> bool {
+        self.promise("one-owner").is_some()
+    }
+}
+
+/// Judges every promise of a run, and measures it.
+pub fn analyse(run: &FinishedRun) -> Findings {
+    let timeline = Timeline::of(run);
+    let (promises, doubts) = (promises::judge_all(&timeline), coverage::doubts(&timeline));
+    let worst = promises.iter().filter(|promise| promise.counts()).map(|promise| promise.verdict).max();
+    let at_best = if doubts.is_empty() { Verdict::Holds } else { Verdict::Unknown };
+    let faults = timeline.faults.all.iter().map(|fault| FaultFound {
+        id: fault.id,
+        kind: fault.kind.clone(),
+        state: fault.state,
+        detail: fault.details(),
+        from_ms: ms(fault.begin.from),
+        to_ms: fault.end.map(|end| ms(end.to)),
+        cut: fault.cut.clone(),
+        nodes: fault.nodes.clone(),
+    });
+    Findings {
+        system: run.header.system.clone(),
+        decides: run.decides,
+        verdict: worst.unwrap_or(Verdict::Unknown).max(at_best),
+        promises,
+        doubts,
+        operations: timeline.ops.len(),
+        faults: faults.collect(),
+        stalls_ms: timeline.stalls.all().iter().map(|stall| (ms(stall.from), ms(stall.to))).collect(),
+        duplicates: owners::find_duplicates(&timeline),
+        stale_reads: stale::find(&timeline),
+        conflicts: conflicts::find(&timeline),
+        convergence: convergence::find(&timeline),
+        availability: availability::find(&timeline),
+        latency: latency::find(&timeline),
+        watch_delays: delays::find(&timeline),
+        interrupted: interrupted::find(&timeline),
+
+        // LEGACY (ap)
+        losses: crate::analysis::lost::find(&timeline),
+        loss_notices: conflicts::find_notices(&timeline),
+
+        // LEGACY (watch)
+        certainties: owners::find_certainties(&timeline),
+        fencing: crate::analysis::fencing::find(&timeline),
+        expiry: crate::analysis::expiry::find(&timeline),
+        watches: crate::analysis::watches::find(&timeline),
+    }
+}
