@@ -86,10 +86,8 @@ impl LyingRun {
     fn told_and_named(&self, Lie(name, _, id): &Lie) -> (BTreeSet<&str>, BTreeSet<&str>) {
         let prefix = format!("lied: {name} ");
         let told = self.logs.lines().filter_map(|line| line.strip_prefix(&prefix)).collect::<BTreeSet<_>>();
-        let broken = self.found.promises.iter().filter(|p| p.id == *id && p.promised && p.verdict == Verdict::Violated);
-        let lines = broken.flat_map(|promise| &promise.evidence);
-        let words = lines.flat_map(|line| line.split(|letter: char| !letter.is_alphanumeric() && letter != '-'));
-        let named = words.filter(|word| told.contains(word)).collect();
+        let promises = self.found.promises.iter().filter(|promise| promise.id == *id && promise.counts());
+        let named = promises.flat_map(|promise| promise.keys()).filter(|key| told.contains(key)).collect();
         (told, named)
     }
 
@@ -149,7 +147,7 @@ async fn cp_that_reports_no_end_to_watchers_is_convicted() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "long: a run of 8 s"]
 async fn ap_that_reports_no_name_to_watchers_is_convicted() {
-    convicts("no-names", &["ap"], "none", &[Lie("WatchSilent", "(job|lock)-[0-9]+", "watch-at-least-once")]).await;
+    convicts("no-names", &["ap"], "none", &[Lie("WatchSilent", "(job|lock)-[0-9]+", "watch-view")]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -162,7 +160,7 @@ async fn false_events_about_single_names_of_cp_are_convicted() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "long: a run of 8 s"]
 async fn false_events_about_single_names_of_ap_are_convicted() {
-    let id = "watch-at-least-once";
+    let id = "watch-view";
     convicts("events", &["ap"], "none", &[Lie("WatchSilent", "job-1", id), Lie("WatchWithFalseEnds", "job-2", id)]).await;
 }
 

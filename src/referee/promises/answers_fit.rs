@@ -1,0 +1,77 @@
+//! An answer is one that the API allows for its call. The client decides that, because a history
+//! has no room for an answer about another key.
+
+use super::{Judgement, Promise, Violation};
+use crate::analysis::faults::Span;
+use crate::analysis::timeline::Timeline;
+use crate::analysis::words::seconds;
+use crate::run::history::{MISFIT, Operation, Process};
+
+pub const PROMISE: Promise = Promise {
+    id: "answers-fit",
+    title: "Every answer fits its call",
+    rule: "An answer can be read, is one that the API allows for the call, and is about the name, owner, group, member \
+           or lease that the call named.",
+    case: ("answer", "answers"),
+    // The referee does not know every answer that other systems may give.
+    applies: |run| run.decides,
+    promised: |_| true,
+    judge,
+};
+
+fn judge(timeline: &Timeline) -> Judgement {
+    let mut judgement = Judgement::default();
+    for (call, op) in timeline.ops.iter().enumerate() {
+        if let Some(error) = op.error.filter(|error| error.starts_with(MISFIT)) {
+            let text = format!("{} at {}: {error}", op.f(), seconds(op.invoked));
+            let mut violation = Violation::of_call(timeline, call, text, []);
+            if let Operation::CreateLease { lease, .. }
+            | Operation::KeepAlive { lease, .. }
+            | Operation::Revoke { lease, .. } = op.operation
+            {
+                violation.key.clone_from(lease);
+            }
+            judgement.add(Some(violation));
+        } else if op.acked().is_some() {
+            judgement.add(None);
+        }
+    }
+    for event in timeline.run.events.iter().filter(|event| event.process == Process::Observer) {
+        if let Some(error) = event.error.as_ref().filter(|error| error.starts_with(MISFIT)) {
+            let text = format!("a list at {}: {error}", seconds(event.time));
+            judgement.add(Some(Violation::new("", text, Span::at(event.time), [])));
+        }
+    }
+    judgement
+}
+
+#[cfg(test)]
+pub mod tests {
+    use super::*;
+    use crate::promises::mutations::{Edit, Mutation};
+    use crate::run::history::EventKind;
+
+    fn fail_read(timeline: &Timeline, edit: &mut Edit, error: &str) -> Option<String> {
+        let reads = timeline.ops.iter().filter(|op| matches!(op.operation, Operation::Whereis { result: Some(_), .. }));
+        let op = edit.pick(reads)?;
+        edit.unanswer(op, EventKind::Fail);
+        edit.answer(op).error = Some(error.to_owned());
+        Some(op.key().as_str().to_owned())
+    }
+
+    pub const MUTATIONS: &[Mutation] = &[
+        Mutation::convicted("cp,ap", "a read is answered for another name", |timeline, edit| {
+            fail_read(timeline, edit, &format!("{MISFIT}: another name"))
+        }),
+        Mutation::convicted("cp,ap", "a list has a name twice", |_, edit| {
+            let is_view = |at: &usize| {
+                edit.events[*at].kind == EventKind::Ok && matches!(edit.events[*at].operation, Operation::View(_))
+            };
+            let views: Vec<usize> = (0..edit.events.len()).filter(is_view).collect();
+            let at = edit.pick(views)?;
+            (edit.events[at].kind, edit.events[at].error) = (EventKind::Fail, Some(format!("{MISFIT}: twice")));
+            Some(String::new())
+        }),
+        Mutation::harmless("cp,ap", "a read times out", |timeline, edit| fail_read(timeline, edit, "timed out")),
+    ];
+}
