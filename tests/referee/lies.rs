@@ -161,7 +161,8 @@ async fn false_events_about_single_names_of_cp_are_convicted() {
 #[ignore = "long: a run of 8 s"]
 async fn false_events_about_single_names_of_ap_are_convicted() {
     let id = "watch-view";
-    convicts("events", &["ap"], "none", &[Lie("WatchSilent", "job-1", id), Lie("WatchWithFalseEnds", "job-2", id)]).await;
+    convicts("events", &["ap"], "none", &[Lie("WatchSilent", "job-1", id), Lie("WatchWithFalseEnds", "job-2", id)])
+        .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
