@@ -67,18 +67,24 @@ struct LyingRun {
 impl LyingRun {
     /// Runs three nodes of one mode, each behind a proxy that tells these lies.
     async fn record(name: &str, systems: &'static [&'static str], faults: &'static str, lies: &[Lie]) -> Self {
+        let seconds = if faults == "none" { 8 } else { 12 };
+        let short = Self::of(name, Run { systems, nodes: 3, seconds, faults, seed: 26 }, lies).await;
+        if lies.iter().all(|lie| !short.told_and_named(lie).0.is_empty()) {
+            return short;
+        }
+        // On a busy machine there may be so few calls that some lie has no occasion.
+        Self::of(&format!("{name}-longer"), Run { systems, nodes: 3, seconds: 3 * seconds, faults, seed: 26 }, lies).await
+    }
+
+    async fn of(name: &str, run: Run, lies: &[Lie]) -> Self {
         let _turn = TURN.lock().await;
-        let dir = temporary();
-        let kept = std::env::var_os("QUORATE_LIES_OUT").map(PathBuf::from);
-        let out = kept.as_deref().unwrap_or(dir.path()).join(format!("{}-{name}", systems[0]));
-        fs::create_dir_all(out.parent().unwrap()).unwrap();
-        fs::create_dir(&out).unwrap_or_else(|why| panic!("cannot make {}: {why}", out.display()));
-        let run = Run { systems, nodes: 3, seconds: if faults == "none" { 8 } else { 12 }, faults, seed: 26 };
+        let (dir, system) = (temporary(), run.systems[0]);
+        let out = out_dir(dir.path(), &format!("{system}-{name}"));
         let comparison = run.comparison(write_starter(dir.path(), lies), &out);
         let (_keep, stop) = watch::channel(false);
         let set = compare(comparison, stop, &|_, _| {}).await.unwrap();
         let found = tokio::task::spawn_blocking(|| judge(set)).await.unwrap().findings.remove(0);
-        let log = |node| fs::read_to_string(out.join(systems[0]).join(format!("node-{node}.log"))).unwrap();
+        let log = |node| fs::read_to_string(out.join(system).join(format!("node-{node}.log"))).unwrap();
         Self { found, logs: (1..=3).map(log).collect() }
     }
 
@@ -100,6 +106,14 @@ impl LyingRun {
         assert!(passed.is_empty(), "{}\n{}", shown(&self.found), passed.join("\n"));
         assert_eq!(self.found.verdict, Verdict::Violated);
     }
+}
+
+/// Makes the directory of a run: a temporary one, unless the runs are to be kept.
+fn out_dir(temporary: &Path, name: &str) -> PathBuf {
+    let out = std::env::var_os("QUORATE_LIES_OUT").map_or_else(|| temporary.to_owned(), PathBuf::from).join(name);
+    assert!(!out.exists(), "{} exists already: remove it, or choose another QUORATE_LIES_OUT", out.display());
+    fs::create_dir_all(&out).unwrap();
+    out
 }
 
 /// Writes a program that the referee can start in place of `quorate`.
@@ -195,10 +209,9 @@ fn honest_nodes_on_a_machine_that_stalls_are_not_convicted() {
     const STALL: Duration = Duration::from_millis(1_600);
     let _turn = TURN.blocking_lock();
     let dir = temporary();
-    let kept = std::env::var_os("QUORATE_LIES_OUT").map(PathBuf::from);
     let mut referee = Command::new(env!("CARGO_BIN_EXE_quorate"))
         .args(["compare", "--nodes", "3", "--faults", "none", "--seconds-per-system", "12", "--seed", "26", "--out"])
-        .arg(kept.as_deref().unwrap_or(dir.path()).join("stalls"))
+        .arg(out_dir(dir.path(), "stalls"))
         .process_group(0)
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())

@@ -171,9 +171,9 @@ class StaleRead(Lie):
     routes = ("GET names/*",)
 
     def instead_of(self, honest, request):
-        if honest.status == 200:
+        if honest.status in (200, 404):
             first = self.memory.setdefault(request.key, honest)
-            return first if first.body["token"] != honest.body["token"] else None
+            return first if first.body.get("token") != honest.body.get("token") else None
 
 
 class EndedNameReturns(Lie):
@@ -365,6 +365,10 @@ def head_of(status, headers):
 
 class Server(http.server.ThreadingHTTPServer):
     request_queue_size = 256
+
+    def handle_error(self, request, address):
+        if not isinstance(sys.exc_info()[1], ConnectionError):
+            super().handle_error(request, address)
 
 
 def free_port():
