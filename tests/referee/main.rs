@@ -22,6 +22,7 @@ mod partition_sides;
 mod reference;
 mod report;
 mod runner;
+mod saved_runs;
 mod synthetic;
 mod teaching;
 mod watch_checks;

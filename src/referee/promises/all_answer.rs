@@ -44,7 +44,39 @@ fn judge(timeline: &Timeline) -> Judgement {
 
 #[cfg(test)]
 pub mod tests {
-    use crate::promises::mutations::Mutation;
+    use crate::analysis::ops::ClientOp;
+    use crate::analysis::timeline::Timeline;
+    use crate::promises::mutations::{Edit, Mutation};
+    use crate::run::history::{ANSWER_DROPPED, EventKind, Side};
 
-    pub const MUTATIONS: &[Mutation] = &[];
+    /// Takes the result of a call on that side away, at a time when the machine ran.
+    fn unanswer<'t>(real: &'t Timeline, edit: &mut Edit, side: Side, kind: EventKind) -> Option<&'t ClientOp<'t>> {
+        let calm = |op: &&ClientOp| real.faults.steady(op.span()) && !real.stalls.touch(op.span());
+        let op = edit.pick(real.ops.iter().filter(|op| op.side == Some(side) && op.acked().is_some()).filter(calm))?;
+        edit.unanswer(op, kind);
+        Some(op)
+    }
+
+    pub const MUTATIONS: &[Mutation] = &[
+        Mutation::convicted("ap", "the small side refuses one call", |real, edit| {
+            Some(unanswer(real, edit, Side::Minority, EventKind::Fail)?.key().as_str().into())
+        }),
+        Mutation::convicted("ap", "one call times out without any fault", |real, edit| {
+            Some(unanswer(real, edit, Side::Whole, EventKind::Info)?.key().as_str().into())
+        }),
+        Mutation::harmless("ap", "a call times out while the machine stalls", |real, edit| {
+            let op = unanswer(real, edit, Side::Whole, EventKind::Info)?;
+            edit.stall(op.span());
+            Some(String::new())
+        }),
+        Mutation::harmless("ap", "a fault drops an answer", |real, edit| {
+            let op = unanswer(real, edit, Side::Majority, EventKind::Info)?;
+            edit.answer(op).error = Some(ANSWER_DROPPED.into());
+            Some(String::new())
+        }),
+        Mutation::unknown("ap", "nobody calls during a fault", |_, edit| {
+            edit.remove(|event| event.side.is_some_and(|side| side != Side::Whole));
+            Some(String::new())
+        }),
+    ];
 }

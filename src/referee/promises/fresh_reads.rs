@@ -27,7 +27,27 @@ fn judge(timeline: &Timeline) -> Judgement {
 
 #[cfg(test)]
 pub mod tests {
+    use crate::promises::linearizable_groups::tests::MISSED_MEMBER;
+    use crate::promises::linearizable_names::tests::{
+        EARLY_READ, ENDED_GRANT, LOST_ANSWER, MISSED_GRANT, ended, whereis,
+    };
     use crate::promises::mutations::Mutation;
 
-    pub const MUTATIONS: &[Mutation] = &[];
+    pub const MUTATIONS: &[Mutation] = &[
+        MISSED_GRANT,
+        ENDED_GRANT,
+        MISSED_MEMBER,
+        EARLY_READ,
+        LOST_ANSWER,
+        Mutation::harmless("cp", "a read shows a grant just before its end is answered", |real, edit| {
+            let (grant, _) = ended(real, edit)?;
+            let first_end = real.names.given_up_at(grant)?;
+            edit.call(first_end, 1, whereis(grant, true));
+            Some(grant.key.into())
+        }),
+        Mutation::unknown("cp", "nobody reads", |_, edit| {
+            edit.remove(|event| event.operation.is_read());
+            Some(String::new())
+        }),
+    ];
 }

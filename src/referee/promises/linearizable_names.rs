@@ -38,7 +38,75 @@ pub fn judge_keys(timeline: &Timeline, scope: Scope) -> Judgement {
 
 #[cfg(test)]
 pub mod tests {
-    use crate::promises::mutations::Mutation;
+    use crate::analysis::grants::AckedGrant;
+    use crate::analysis::timeline::Timeline;
+    use crate::promises::mutations::{Edit, MS, Mutation};
+    use crate::run::history::{EventKind, ObjectKey, Operation, RegisterResult, WhereisResult};
 
-    pub const MUTATIONS: &[Mutation] = &[];
+    /// Chooses a grant that nothing can have ended in the millisecond after its answer.
+    pub fn standing<'t>(real: &'t Timeline, edit: &mut Edit) -> Option<&'t AckedGrant<'t>> {
+        edit.pick(real.names.all().filter(|grant| real.names.surely_held(grant, real.run_end()).len() > MS))
+    }
+
+    /// Chooses a grant and the time at which a call had certainly ended it.
+    pub fn ended<'t>(real: &'t Timeline, edit: &mut Edit) -> Option<(&'t AckedGrant<'t>, u64)> {
+        edit.pick(real.names.all().filter_map(|grant| Some((grant, real.names.ended_by(grant).next()?.acked?))))
+    }
+
+    /// Returns a read of the grant's name, which shows the grant or nobody.
+    pub fn whereis(grant: &AckedGrant, shows: bool) -> Operation {
+        let (owner, token) = shows.then(|| (grant.owner.to_owned(), grant.token.to_owned())).unzip();
+        Operation::Whereis { name: grant.key.to_owned(), result: Some(WhereisResult { owner, token }) }
+    }
+
+    pub fn register_intruder(name: &str, result: RegisterResult) -> Operation {
+        Operation::Register { name: name.to_owned(), owner: "intruder".to_owned(), lease: None, result: Some(result) }
+    }
+
+    pub const SECOND_GRANT: Mutation = Mutation::convicted("cp", "a name that is taken is granted", |real, edit| {
+        let grant = standing(real, edit)?;
+        edit.call(grant.acked + 1, 1, register_intruder(grant.key, RegisterResult::Granted { token: "999999".into() }));
+        Some(grant.key.into())
+    });
+    pub const MISSED_GRANT: Mutation = Mutation::convicted("cp", "a read misses a grant", |real, edit| {
+        let grant = standing(real, edit)?;
+        edit.call(grant.acked + 1, 1, whereis(grant, false));
+        Some(grant.key.into())
+    });
+    pub const ENDED_GRANT: Mutation = Mutation::convicted("cp", "a read shows an ended grant", |real, edit| {
+        let (grant, ended) = ended(real, edit)?;
+        edit.call(ended + 1, 1, whereis(grant, true));
+        Some(grant.key.into())
+    });
+    pub const EARLY_READ: Mutation =
+        Mutation::harmless("cp", "a read shows a grant before its answer", |real, edit| {
+            let grant = edit.pick(real.names.all().filter(|grant| grant.fresh && is_alone(real, grant)))?;
+            edit.call(grant.acked - 2_000, 1, whereis(grant, true));
+            Some(grant.key.into())
+        });
+    pub const LOST_ANSWER: Mutation = Mutation::harmless("cp", "the answer to a grant is lost", |real, edit| {
+        let grant = standing(real, edit)?;
+        edit.unanswer(&real.ops[grant.op], EventKind::Info);
+        Some(grant.key.into())
+    });
+
+    /// Returns whether no other call about the name was under way during the grant's call.
+    fn is_alone(real: &Timeline, grant: &AckedGrant) -> bool {
+        let others = real.ops.iter().filter(|op| op.key() == ObjectKey::Name(grant.key));
+        others.filter(|op| op.span().touches(real.ops[grant.op].span())).count() == 1
+    }
+
+    pub const MUTATIONS: &[Mutation] = &[
+        SECOND_GRANT,
+        MISSED_GRANT,
+        ENDED_GRANT,
+        Mutation::convicted("cp", "a write that was refused is applied", |real, edit| {
+            let grant = standing(real, edit)?;
+            edit.unanswer(&real.ops[grant.op], EventKind::Fail);
+            edit.call(grant.acked + 1, 1, whereis(grant, true));
+            Some(grant.key.into())
+        }),
+        EARLY_READ,
+        LOST_ANSWER,
+    ];
 }

@@ -21,7 +21,25 @@ fn judge(timeline: &Timeline) -> Judgement {
 
 #[cfg(test)]
 pub mod tests {
+    use crate::promises::linearizable_groups::tests::SECOND_JOIN;
+    use crate::promises::linearizable_names::tests::{LOST_ANSWER, SECOND_GRANT, ended, register_intruder, whereis};
     use crate::promises::mutations::Mutation;
+    use crate::run::history::RegisterResult;
 
-    pub const MUTATIONS: &[Mutation] = &[];
+    pub const MUTATIONS: &[Mutation] = &[
+        SECOND_GRANT,
+        SECOND_JOIN,
+        Mutation::convicted("cp", "a name is taken by a grant that has ended", |real, edit| {
+            let (grant, ended) = ended(real, edit)?;
+            let taken = RegisterResult::Taken { owner: grant.owner.into(), token: grant.token.into() };
+            edit.call(ended + 1, 1, register_intruder(grant.key, taken));
+            Some(grant.key.into())
+        }),
+        Mutation::harmless("cp", "a read shows an ended grant", |real, edit| {
+            let (grant, ended) = ended(real, edit)?;
+            edit.call(ended + 1, 1, whereis(grant, true));
+            Some(grant.key.into())
+        }),
+        LOST_ANSWER,
+    ];
 }

@@ -93,7 +93,42 @@ fn leaves_majority(timeline: &Timeline, fault: &RecordedFault) -> bool {
 
 #[cfg(test)]
 pub mod tests {
-    use crate::promises::mutations::Mutation;
+    use crate::analysis::faults::Span;
+    use crate::analysis::timeline::Timeline;
+    use crate::promises::mutations::{Edit, Mutation, SECOND};
+    use crate::run::history::{EventKind, Side};
 
-    pub const MUTATIONS: &[Mutation] = &[];
+    fn in_force(real: &Timeline, edit: &mut Edit) -> Option<Span> {
+        edit.pick(real.faults.all.iter().filter_map(|fault| fault.in_force(real.run_end())))
+    }
+
+    fn unanswer_large_side(real: &Timeline, edit: &mut Edit, span: Span, kind: EventKind) -> Option<String> {
+        let calls = real.ops.iter().filter(|op| op.side == Some(Side::Majority) && span.touches(Span::at(op.invoked)));
+        calls.for_each(|op| edit.unanswer(op, kind));
+        Some(String::new())
+    }
+
+    pub const MUTATIONS: &[Mutation] = &[
+        Mutation::convicted("cp", "the large side refuses everything during one fault", |real, edit| {
+            let span = in_force(real, edit)?;
+            unanswer_large_side(real, edit, span, EventKind::Fail)
+        }),
+        Mutation::convicted("cp", "the large side answers for a second, and then times out", |real, edit| {
+            let span = in_force(real, edit)?;
+            unanswer_large_side(real, edit, Span { from: span.from + SECOND, ..span }, EventKind::Info)
+        }),
+        Mutation::harmless("cp", "an election takes two seconds", |real, edit| {
+            let span = in_force(real, edit)?;
+            unanswer_large_side(real, edit, Span { to: span.from + 2 * SECOND, ..span }, EventKind::Fail)
+        }),
+        Mutation::harmless("cp", "the machine stalls during one fault", |real, edit| {
+            let span = in_force(real, edit)?;
+            edit.stall(Span { from: span.from + SECOND, to: span.from + 2 * SECOND });
+            unanswer_large_side(real, edit, span, EventKind::Info)
+        }),
+        Mutation::unknown("cp", "nobody calls the large side", |_, edit| {
+            edit.remove(|event| event.side == Some(Side::Majority));
+            Some(String::new())
+        }),
+    ];
 }

@@ -50,7 +50,52 @@ fn leaves_minority(timeline: &Timeline, fault: &RecordedFault) -> bool {
 
 #[cfg(test)]
 pub mod tests {
-    use crate::promises::mutations::Mutation;
+    use crate::analysis::ops::{ClientOp, OpOutcome};
+    use crate::analysis::timeline::Timeline;
+    use crate::promises::mutations::{Edit, MS, Mutation};
+    use crate::run::history::{EventKind, Operation, Process, RegisterResult, Side};
 
-    pub const MUTATIONS: &[Mutation] = &[];
+    /// Chooses a refused registration on a small side, and returns it with the time of the heal.
+    fn refused<'t>(real: &'t Timeline, edit: &mut Edit) -> Option<(&'t ClientOp<'t>, u64)> {
+        let cuts = real.faults.all.iter().filter(|fault| !fault.cut.is_empty());
+        let cut = edit.pick(cuts.filter_map(|fault| fault.in_force(real.run_end())))?;
+        let within = real.ops.iter().filter(|op| cut.from < op.invoked && op.span().to < cut.to);
+        let registrations = within.filter(|op| matches!(op.operation, Operation::Register { .. }));
+        let op =
+            edit.pick(registrations.filter(|op| op.side == Some(Side::Minority) && op.outcome == OpOutcome::Fail))?;
+        Some((op, cut.to))
+    }
+
+    fn answer(edit: &mut Edit, op: &ClientOp, with: RegisterResult) -> Option<String> {
+        let answer = edit.answer(op);
+        let Operation::Register { name, result, .. } = &mut answer.operation else { return None };
+        (answer.kind, answer.error, *result) = (EventKind::Ok, None, Some(with));
+        Some(name.clone())
+    }
+
+    pub const MUTATIONS: &[Mutation] = &[
+        Mutation::convicted("cp", "the small side grants a name", |real, edit| {
+            let (op, _) = refused(real, edit)?;
+            answer(edit, op, RegisterResult::Granted { token: "999999".into() })
+        }),
+        Mutation::convicted("cp", "the small side says that a name is taken", |real, edit| {
+            let (op, _) = refused(real, edit)?;
+            answer(edit, op, RegisterResult::Taken { owner: "somebody".into(), token: "1".into() })
+        }),
+        Mutation::harmless("cp", "a write waits, and is granted after the heal", |real, edit| {
+            let (op, healed) = refused(real, edit)?;
+            edit.remove(|event| event.process == Process::Client(op.process) && event.time > op.span().to);
+            edit.answer(op).time = healed + MS;
+            answer(edit, op, RegisterResult::Granted { token: "999999".into() })
+        }),
+        Mutation::harmless("cp", "a write on the small side has an unknown outcome", |real, edit| {
+            let (op, _) = refused(real, edit)?;
+            edit.unanswer(op, EventKind::Info);
+            Some(String::new())
+        }),
+        Mutation::unknown("cp", "nobody calls the small side", |_, edit| {
+            edit.remove(|event| event.side == Some(Side::Minority));
+            Some(String::new())
+        }),
+    ];
 }

@@ -32,7 +32,26 @@ fn judge(timeline: &Timeline) -> Judgement {
 
 #[cfg(test)]
 pub mod tests {
+    use crate::promises::linearizable_groups::tests::{change_list, list};
     use crate::promises::mutations::Mutation;
+    use crate::run::history::Operation;
 
-    pub const MUTATIONS: &[Mutation] = &[];
+    pub const MUTATIONS: &[Mutation] = &[
+        Mutation::convicted("cp,ap", "a list has a member twice", |real, edit| {
+            let op = list(real, edit)?;
+            change_list(edit, op, |list| list.twice.extend(list.members.first().cloned()))
+        }),
+        Mutation::harmless("cp,ap", "a list has one more member", |real, edit| {
+            let op = list(real, edit)?;
+            change_list(edit, op, |list| list.members.extend(["newcomer".to_owned()]))
+        }),
+        Mutation::unknown("cp,ap", "all lists are empty", |_, edit| {
+            for event in &mut edit.events {
+                if let Operation::Members { result: Some(list), .. } = &mut event.operation {
+                    list.members.clear();
+                }
+            }
+            Some(String::new())
+        }),
+    ];
 }

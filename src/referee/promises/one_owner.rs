@@ -38,7 +38,39 @@ fn violation(timeline: &Timeline, duplicate: &Duplicate) -> Violation {
 
 #[cfg(test)]
 pub mod tests {
-    use crate::promises::mutations::Mutation;
+    use crate::analysis::faults::Span;
+    use crate::promises::linearizable_names::tests::{LOST_ANSWER, SECOND_GRANT, ended, register_intruder};
+    use crate::promises::mutations::{Mutation, SECOND};
+    use crate::run::history::{Operation, RegisterResult};
 
-    pub const MUTATIONS: &[Mutation] = &[];
+    pub const MUTATIONS: &[Mutation] = &[
+        SECOND_GRANT,
+        Mutation::convicted("cp", "one server shows another owner", |real, edit| {
+            let at_end = real.views.last()?.at - SECOND;
+            let stays = real.names.all().filter(|grant| grant.acked < at_end && real.names.may_end_at(grant).is_none());
+            let grant = edit.pick(stays.filter(|grant| real.names.endings(grant.key).is_empty()))?;
+            for view in edit.views(Span { from: at_end, to: real.run_end() }).filter(|view| view.node == 1) {
+                view.names.insert(grant.key.into(), ("intruder".into(), "999999".into()));
+            }
+            Some(grant.key.into())
+        }),
+        Mutation::harmless("cp", "a server that lags still shows an ended grant", |real, edit| {
+            let (grant, ended) = ended(real, edit)?;
+            for view in edit.views(Span { from: ended, to: real.run_end() }).filter(|view| view.node == 1) {
+                view.names.insert(grant.key.into(), (grant.owner.into(), grant.token.into()));
+            }
+            Some(grant.key.into())
+        }),
+        Mutation::harmless("cp", "another owner is refused", |real, edit| {
+            let grant = edit.pick(real.names.all())?;
+            let taken = RegisterResult::Taken { owner: grant.owner.into(), token: grant.token.into() };
+            edit.call(grant.acked + 1, 1, register_intruder(grant.key, taken));
+            Some(grant.key.into())
+        }),
+        LOST_ANSWER,
+        Mutation::unknown("cp", "nobody registers, and no server is observed", |_, edit| {
+            edit.remove(|event| matches!(event.operation, Operation::Register { .. } | Operation::View(_)));
+            Some(String::new())
+        }),
+    ];
 }
