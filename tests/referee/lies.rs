@@ -1,5 +1,5 @@
 //! Real nodes behind a proxy that tells lies (`lying_node.py`). Each lie has to be convicted by the
-//! right promise, with a key that it was told about. Honest nodes must not be convicted. The long
+//! right promise, with a key that the proxy lied about. Honest nodes must not be convicted. The long
 //! tests run with `.ci/long controls`; `QUORATE_LIES_OUT=DIR` keeps their runs.
 
 use std::collections::BTreeSet;
@@ -69,11 +69,12 @@ impl LyingRun {
     async fn record(name: &str, systems: &'static [&'static str], faults: &'static str, lies: &[Lie]) -> Self {
         let seconds = if faults == "none" { 8 } else { 12 };
         let short = Self::of(name, Run { systems, nodes: 3, seconds, faults, seed: 26 }, lies).await;
-        if lies.iter().all(|lie| !short.told_and_named(lie).0.is_empty()) {
+        if lies.iter().all(|lie| !short.lied_and_named(lie).0.is_empty()) {
             return short;
         }
         // On a busy machine there may be so few calls that some lie has no occasion.
-        Self::of(&format!("{name}-longer"), Run { systems, nodes: 3, seconds: 3 * seconds, faults, seed: 26 }, lies).await
+        Self::of(&format!("{name}-longer"), Run { systems, nodes: 3, seconds: 3 * seconds, faults, seed: 26 }, lies)
+            .await
     }
 
     async fn of(name: &str, run: Run, lies: &[Lie]) -> Self {
@@ -88,19 +89,19 @@ impl LyingRun {
         Self { found, logs: (1..=3).map(log).collect() }
     }
 
-    /// Returns the keys that a lie was told about, and those of them that its promise names.
-    fn told_and_named(&self, Lie(name, _, id): &Lie) -> (BTreeSet<&str>, BTreeSet<&str>) {
+    /// Returns the keys that the proxy lied about in this way, and those of them that its promise names.
+    fn lied_and_named(&self, Lie(name, _, id): &Lie) -> (BTreeSet<&str>, BTreeSet<&str>) {
         let prefix = format!("lied: {name} ");
-        let told = self.logs.lines().filter_map(|line| line.strip_prefix(&prefix)).collect::<BTreeSet<_>>();
+        let lied = self.logs.lines().filter_map(|line| line.strip_prefix(&prefix)).collect::<BTreeSet<_>>();
         let promises = self.found.promises.iter().filter(|promise| promise.id == *id && promise.counts());
-        let named = promises.flat_map(|promise| promise.keys()).filter(|key| told.contains(key)).collect();
-        (told, named)
+        let named = promises.flat_map(|promise| promise.keys()).filter(|key| lied.contains(key)).collect();
+        (lied, named)
     }
 
     fn assert_convicted(&self, lies: &[Lie]) {
         let passed = lies.iter().filter_map(|lie| {
-            let (told, named) = self.told_and_named(lie);
-            named.is_empty().then(|| format!("{} was told about {told:?}, and {} names none of them", lie.0, lie.2))
+            let (lied, named) = self.lied_and_named(lie);
+            named.is_empty().then(|| format!("{} was about {lied:?}, and {} names none of them", lie.0, lie.2))
         });
         let passed = passed.collect::<Vec<_>>();
         assert!(passed.is_empty(), "{}\n{}", shown(&self.found), passed.join("\n"));
@@ -153,6 +154,14 @@ async fn false_keep_alives_of_ap_are_convicted() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long: two runs of 8 s"]
+async fn a_keep_alive_that_revives_an_ended_lease_is_convicted() {
+    for systems in [&["cp"], &["ap"]] {
+        convicts("revivals", systems, "none", &[Lie("EndedLeaseAlive", "holder-.*", "no-late-expiry")]).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "long: a run of 8 s"]
 async fn cp_that_reports_no_end_to_watchers_is_convicted() {
     convicts("no-ends", &["cp"], "none", &[Lie("WatchWithoutEnds", ".*", "watch-exact")]).await;
@@ -167,7 +176,11 @@ async fn ap_that_reports_no_name_to_watchers_is_convicted() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "long: a run of 8 s"]
 async fn false_events_about_single_names_of_cp_are_convicted() {
-    let lies = [Lie("WatchSilent", "job-1", "watch-exact"), Lie("WatchWithFalseEnds", "job-2", "watch-exact")];
+    let lies = [
+        Lie("WatchSilent", "job-1", "watch-exact"),
+        Lie("WatchWithFalseEnds", "job-2", "watch-exact"),
+        Lie("WatchWithFalseOwners", "job-3", "watch-exact"),
+    ];
     convicts("events", &["cp"], "none", &lies).await;
 }
 
@@ -175,8 +188,17 @@ async fn false_events_about_single_names_of_cp_are_convicted() {
 #[ignore = "long: a run of 8 s"]
 async fn false_events_about_single_names_of_ap_are_convicted() {
     let id = "watch-view";
-    convicts("events", &["ap"], "none", &[Lie("WatchSilent", "job-1", id), Lie("WatchWithFalseEnds", "job-2", id)])
-        .await;
+    convicts(
+        "events",
+        &["ap"],
+        "none",
+        &[
+            Lie("WatchSilent", "job-1", id),
+            Lie("WatchWithFalseEnds", "job-2", id),
+            Lie("WatchWithFalseOwners", "job-3", id),
+        ],
+    )
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -184,8 +206,8 @@ async fn false_events_about_single_names_of_ap_are_convicted() {
 async fn nearly_all_names_that_ap_deletes_silently_are_found() {
     let lie = Lie("DeletedAfterGrant", "job-[0-9]", "nothing-lost");
     let run = LyingRun::record("deletions", &["ap"], "none", std::slice::from_ref(&lie)).await;
-    let (told, named) = run.told_and_named(&lie);
-    assert!(told.len() == 9 && named == told, "{told:?}\n{}", shown(&run.found));
+    let (lied, named) = run.lied_and_named(&lie);
+    assert!(lied.len() == 9 && named == lied, "{lied:?}\n{}", shown(&run.found));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -69,7 +69,7 @@ class Lie:
     def is_about(self, key):
         return key is not None and self.pattern.fullmatch(key) is not None
 
-    def told(self, key):
+    def log(self, key):
         os.write(2, f"lied: {type(self).__name__} {key}\n".encode())
 
     def call(self, request):
@@ -77,7 +77,7 @@ class Lie:
         honest = ask(request)
         false = self.instead_of(honest, request)
         if false:
-            self.told(request.key)
+            self.log(request.key)
         return false or honest
 
     def instead_of(self, honest, request):
@@ -98,7 +98,7 @@ class EndNotCarriedOut(Lie):
         shown = ask(Request("GET", request.path, {}))
         if shown.status != 200 or request.query.get("token", shown.body["token"]) != shown.body["token"]:
             return ask(request)
-        self.told(request.key)
+        self.log(request.key)
         return shown.but(200, {"ended": "now"})
 
 
@@ -193,11 +193,11 @@ class EndedNameReturns(Lie):
                 continue
             if request.route == "GET names/*" and request.key == name and response.status in (200, 404):
                 response.status, response.body = 200, entry
-                self.told(name)
+                self.log(name)
             if request.route == "GET names" and response.status == 200:
                 others = [other for other in response.body["names"] if other["name"] != name]
                 response.body["names"] = sorted(others + [entry], key=operator.itemgetter("name"))
-                self.told(name)
+                self.log(name)
 
 
 class MemberLie(Lie):
@@ -257,8 +257,14 @@ class AliveAfterEnd(KeepAliveLie):
             self.memory[request.key] = {"expires_in_ms": lease.body["ttl_ms"], "digest": f"{digest:016x}"}
         if request.key not in self.memory:
             return ask(request)
-        self.told(request.key)
+        self.log(request.key)
         return lease.but(200, self.memory[request.key])
+
+
+class EndedLeaseAlive(KeepAliveLie):
+    def instead_of(self, honest, request):
+        if honest.status in (404, 410):
+            return honest.but(200, {"expires_in_ms": 1000, "digest": "0" * 16})
 
 
 class ConflictHidden(Lie):
@@ -266,12 +272,12 @@ class ConflictHidden(Lie):
         if request.route == "GET conflicts" and response.status == 200:
             for record in [record for record in response.body["conflicts"] if self.is_about(record["name"])]:
                 response.body["conflicts"].remove(record)
-                self.told(record["name"])
+                self.log(record["name"])
 
 
 class WatchSilent(Lie):
     def report(self, change):
-        self.told(key_of(change))
+        self.log(key_of(change))
         return []
 
 
@@ -284,8 +290,16 @@ class WatchWithFalseEnds(Lie):
     def report(self, change):
         if change["kind"] != "registered":
             return [change]
-        self.told(key_of(change))
+        self.log(key_of(change))
         return [change, {"kind": "ended", "reason": "unregistered", "entry": change["entry"]}]
+
+
+class WatchWithFalseOwners(Lie):
+    def report(self, change):
+        if change["kind"] != "registered":
+            return [change]
+        self.log(key_of(change))
+        return [{**change, "entry": {**change["entry"], "owner": "mallory"}}]
 
 
 def key_of(change):
