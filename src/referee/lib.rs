@@ -80,7 +80,7 @@ pub use crate::run::history::{
 };
 pub use crate::run::runner::{RunRecord, RunnerError, run};
 pub use crate::run::system::{Abilities, Completion, Promises, Reach, Running, System, SystemClient, Watcher};
-pub use crate::run::watched::{ChangeKind, ChangeRevision, WatchedChange, WatcherEvent};
+pub use crate::run::watched::{ChangeKind, WatchedChange, WatcherEvent};
 pub use crate::run::workload::context::Settings;
 pub use crate::saved::{ReadError, read_runs};
 pub use crate::systems::leftovers::CleanError;

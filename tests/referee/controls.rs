@@ -111,7 +111,7 @@ async fn ap_that_notifies_no_loser_is_convicted() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "long: a whole comparison"]
 async fn ap_whose_resumed_watch_skips_events_is_convicted() {
-    convicts(run(&["ap-drops-on-resume"], "none", 17), &["watch-at-least-once"]).await;
+    convicts(run(&["ap-drops-on-resume"], "none", 17), &["watch-view"]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -12,7 +12,7 @@ use anyhow::ensure;
 use async_trait::async_trait;
 use quorate_api::NodeId;
 use quorate_referee::{
-    Abilities, BrokenLinks, ChangeKind, ChangeRevision, Completion, Conflict, CreateLeaseResult, EndResult, JoinResult,
+    Abilities, BrokenLinks, ChangeKind, Completion, Conflict, CreateLeaseResult, EndResult, JoinResult,
     KeepAliveResult, MembersResult, Operation, Promises, Reach, RegisterResult, Running, System, SystemClient, View,
     WatchedChange, Watcher, WatcherEvent, WhereisResult,
 };
@@ -156,9 +156,11 @@ impl Running for Cluster {
     ) -> anyhow::Result<Box<dyn Watcher>> {
         let state = self.state();
         ensure!(!state.stopped.contains(&node), "the node is stopped");
+        let first = after.is_none().then(|| state.table.state(prefix.unwrap_or_default()));
         let after = after.map_or(Ok(state.table.revision), str::parse)?;
+        let first = Some(first.unwrap_or(WatcherEvent::Progress { revision: Some(after) }));
         let (stops, prefix) = (state.stops_of(node), prefix.unwrap_or_default().to_owned());
-        Ok(Box::new(ChangeStream { state: self.0.clone(), node, prefix, after, stops }))
+        Ok(Box::new(ChangeStream { state: self.0.clone(), node, prefix, first, after, stops }))
     }
 
     async fn stop(self: Box<Self>) -> anyhow::Result<()> {
@@ -194,6 +196,8 @@ struct ChangeStream {
     state: Arc<Mutex<State>>,
     node: NodeId,
     prefix: String,
+    /// The state or the position that the stream begins with, until it was returned.
+    first: Option<WatcherEvent>,
     /// The revision of the last change that was returned.
     after: u64,
     /// The node's stop count when the stream began. Another stop ends the stream.
@@ -205,10 +209,10 @@ impl ChangeStream {
     fn next_changes(&mut self, table: &Table) -> Option<(WatcherEvent, Option<String>)> {
         for (revision, changes) in table.changes_after(self.after) {
             self.after = *revision;
-            let changes = changes.iter().filter(|change| change.key.starts_with(&self.prefix)).cloned();
-            let changes = changes.collect::<Vec<_>>();
-            if !changes.is_empty() {
-                let watched = WatcherEvent::Change { revision: ChangeRevision::Number(*revision), changes };
+            let is_wanted = |change: &WatchedChange| change.key.starts_with(&self.prefix);
+            if changes.iter().any(is_wanted) {
+                let changes = changes.iter().filter(|change| change.key.is_empty() || is_wanted(change));
+                let watched = WatcherEvent::Change { revision: Some(*revision), changes: changes.cloned().collect() };
                 return Some((watched, Some(revision.to_string())));
             }
         }
@@ -218,19 +222,20 @@ impl ChangeStream {
 
 #[async_trait]
 impl Watcher for ChangeStream {
-    async fn next(&mut self) -> Option<(WatcherEvent, Option<String>)> {
+    async fn next(&mut self) -> (WatcherEvent, Option<String>) {
+        if let Some(first) = self.first.take() {
+            return (first, Some(self.after.to_string()));
+        }
         let shared = self.state.clone();
         loop {
             {
                 let mut state = lock(&shared);
                 if state.stops_of(self.node) != self.stops {
-                    return None;
+                    return (WatcherEvent::Ended { why: "the node was stopped".to_owned() }, None);
                 }
                 state.table.expire_leases(Instant::now());
-                if state.has_majority(self.node)
-                    && let Some(next) = self.next_changes(&state.table)
-                {
-                    return Some(next);
+                if let Some(next) = self.next_changes(&state.table) {
+                    return next;
                 }
             }
             tokio::time::sleep(POLL_PERIOD).await;
@@ -250,6 +255,7 @@ struct Table {
 
 #[derive(Clone)]
 struct Grant {
+    of_group: bool,
     owner: String,
     /// The revision that created the grant.
     token: u64,
@@ -265,6 +271,13 @@ struct Lease {
 impl Table {
     fn changes_after(&self, revision: u64) -> &[(u64, Vec<WatchedChange>)] {
         &self.changes[self.changes.partition_point(|(at, _)| *at <= revision)..]
+    }
+
+    fn state(&self, prefix: &str) -> WatcherEvent {
+        let members = self.groups.iter().flat_map(|(group, members)| members.values().map(move |grant| (group, grant)));
+        let wanted = self.names.iter().chain(members).filter(|(key, _)| key.starts_with(prefix));
+        let entries = wanted.map(|(key, grant)| change(ChangeKind::Granted, key, grant)).collect();
+        WatcherEvent::State { revision: Some(self.revision), entries }
     }
 
     fn view(&self, node: NodeId) -> View {
@@ -353,10 +366,10 @@ impl Table {
     }
 
     /// Creates a grant, whose token is the next revision, and records the change.
-    fn grant(&mut self, kind: ChangeKind, key: &str, owner: &str, lease: Option<&str>) -> Grant {
+    fn grant(&mut self, of_group: bool, key: &str, owner: &str, lease: Option<&str>) -> Grant {
         let (token, lease) = (self.revision + 1, lease.map(str::to_owned));
-        let grant = Grant { owner: owner.to_owned(), token, lease };
-        self.record(vec![change(kind, key, &grant)]);
+        let grant = Grant { of_group, owner: owner.to_owned(), token, lease };
+        self.record(vec![change(ChangeKind::Granted, key, &grant)]);
         grant
     }
 
@@ -370,7 +383,7 @@ impl Table {
             }
             Some(grant) => RegisterResult::Taken { owner: grant.owner.clone(), token: grant.token.to_string() },
             None => {
-                let grant = self.grant(ChangeKind::Registered, name, owner, lease);
+                let grant = self.grant(false, name, owner, lease);
                 let token = grant.token.to_string();
                 self.names.insert(name.to_owned(), grant);
                 RegisterResult::Granted { token }
@@ -394,7 +407,7 @@ impl Table {
         }
         let current = self.groups.get(group).and_then(|members| members.get(member)).map(|grant| grant.token);
         let token = current.unwrap_or_else(|| {
-            let grant = self.grant(ChangeKind::Joined, group, member, lease);
+            let grant = self.grant(true, group, member, lease);
             let token = grant.token;
             self.groups.entry(group.to_owned()).or_default().insert(member.to_owned(), grant);
             token
@@ -408,7 +421,7 @@ impl Table {
         if result == EndResult::Now
             && let Some(grant) = self.groups.get_mut(group).and_then(|members| members.remove(member))
         {
-            self.record(vec![change(ChangeKind::Left, group, &grant)]);
+            self.record(vec![change(ChangeKind::Ended, group, &grant)]);
         }
         result
     }
@@ -449,26 +462,17 @@ impl Table {
     fn end_lease(&mut self, id: &str, expired: bool) {
         let Some(lease) = self.leases.get_mut(id) else { return };
         lease.expires_at = None;
-        let (name_kind, member_kind) = match expired {
-            true => (ChangeKind::Expired, ChangeKind::LeftExpired),
-            false => (ChangeKind::Ended, ChangeKind::Left),
-        };
+        let kind = if expired { ChangeKind::Expired } else { ChangeKind::Revoked };
         let is_bound = |grant: &Grant| grant.lease.as_deref() == Some(id);
         let names = self.names.extract_if(.., |_, grant| is_bound(grant));
-        let mut changes = names.map(|(name, grant)| change(name_kind, &name, &grant)).collect::<Vec<_>>();
+        let mut changes = names.map(|(name, grant)| change(kind, &name, &grant)).collect::<Vec<_>>();
         for (group, members) in &mut self.groups {
             let members = members.extract_if(.., |_, grant| is_bound(grant));
-            changes.extend(members.map(|(_, grant)| change(member_kind, group, &grant)));
+            changes.extend(members.map(|(_, grant)| change(kind, group, &grant)));
         }
         if expired {
-            changes.push(WatchedChange {
-                kind: ChangeKind::LeaseExpired,
-                key: String::new(),
-                owner: String::new(),
-                token: String::new(),
-                lease: Some(id.to_owned()),
-                current: None,
-            });
+            changes
+                .push(WatchedChange { lease: Some(id.to_owned()), ..WatchedChange::of_kind(ChangeKind::LeaseExpired) });
         }
         if !changes.is_empty() {
             self.record(changes);
@@ -478,6 +482,6 @@ impl Table {
 
 fn change(kind: ChangeKind, key: &str, grant: &Grant) -> WatchedChange {
     let (owner, token) = (grant.owner.clone(), grant.token.to_string());
-    let current = (kind == ChangeKind::Registered).then(|| (owner.clone(), token.clone()));
-    WatchedChange { kind, key: key.to_owned(), owner, token, lease: grant.lease.clone(), current }
+    let (of_group, lease) = (grant.of_group, grant.lease.clone());
+    WatchedChange { kind, key: key.to_owned(), of_group, owner, token, lease, current: None }
 }

@@ -7,7 +7,7 @@ use serde::Serialize;
 use super::latency::percentiles_ms;
 use super::timeline::Timeline;
 use crate::run::history::Operation;
-use crate::run::watched::{ChangeKind, ChangeRevision, WatcherEvent};
+use crate::run::watched::{ChangeKind, WatcherEvent};
 
 #[derive(Clone, Debug, Serialize)]
 pub struct WatchDelays {
@@ -39,14 +39,14 @@ pub fn find(timeline: &Timeline) -> WatchDelays {
     let acked: HashMap<_, _> = grants.map(|grant| ((grant.key, grant.token), grant.acked)).collect();
     let (mut registrations, mut expiries, mut reported) = (Vec::new(), Vec::new(), HashSet::new());
     for event in &timeline.run.events {
-        let Operation::Watched(WatcherEvent::Change { revision, changes }) = &event.operation else { continue };
+        let Operation::Watched(WatcherEvent::Change { changes, .. }) = &event.operation else { continue };
         for change in changes {
             match change.kind {
-                ChangeKind::Registered if *revision != ChangeRevision::Local => {
+                ChangeKind::Granted if !change.of_group => {
                     let since = acked.get(&(change.key.as_str(), change.token.as_str()));
                     registrations.extend(since.map(|acked| event.time.saturating_sub(*acked)));
                 }
-                ChangeKind::Expired | ChangeKind::LeftExpired | ChangeKind::LeaseExpired => {
+                ChangeKind::Expired | ChangeKind::LeaseExpired => {
                     let first = change.lease.as_deref().filter(|id| reported.insert(*id));
                     let lease = first.and_then(|id| timeline.leases.get(id));
                     let ran_out = lease.filter(|lease| !lease.proofs.is_empty() && lease.revoked.is_none());

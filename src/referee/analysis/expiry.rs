@@ -108,8 +108,7 @@ fn check_watchers(timeline: &Timeline, found: &mut Expiry) {
     for event in &timeline.run.events {
         let Operation::Watched(WatcherEvent::Change { changes, .. }) = &event.operation else { continue };
         for change in changes {
-            let expired =
-                matches!(change.kind, ChangeKind::Expired | ChangeKind::LeftExpired | ChangeKind::LeaseExpired);
+            let expired = matches!(change.kind, ChangeKind::Expired | ChangeKind::LeaseExpired);
             let Some(id) = change.lease.as_deref().filter(|_| expired) else { continue };
             let Some(lease) = timeline.leases.get(id) else { continue };
             if shown.contains_key(id) {

@@ -26,7 +26,6 @@ pub mod owners;
 pub mod stale;
 pub mod stalls;
 pub mod timeline;
-pub mod watches;
 pub mod words;
 
 use faults::Span;

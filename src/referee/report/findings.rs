@@ -50,7 +50,6 @@ pub struct Findings {
     pub certainties: owners::Certainties,
     pub fencing: crate::analysis::fencing::Fencing,
     pub expiry: crate::analysis::expiry::Expiry,
-    pub watches: crate::analysis::watches::WatchFindings,
 }
 
 #[derive(Clone, Debug, Serialize)]
@@ -119,6 +118,5 @@ pub fn analyse(run: &FinishedRun) -> Findings {
         certainties: owners::find_certainties(&timeline),
         fencing: crate::analysis::fencing::find(&timeline),
         expiry: crate::analysis::expiry::find(&timeline),
-        watches: crate::analysis::watches::find(&timeline),
     }
 }

@@ -131,10 +131,10 @@ impl Abilities {
 #[async_trait]
 pub trait Watcher: Send {
     /// Returns the next event, and the position from which a stream at any node can continue after
-    /// it, if the position has changed. Returns none when the stream ends.
+    /// it, if the position has changed. The last event is [`WatcherEvent::Ended`].
     ///
     /// The call can be cancelled without loss.
-    async fn next(&mut self) -> Option<(WatcherEvent, Option<String>)>;
+    async fn next(&mut self) -> (WatcherEvent, Option<String>);
 }
 
 /// System that can be tested.
@@ -232,8 +232,8 @@ pub trait Running: Send + Sync {
     async fn view(&self, node: NodeId, deadline: Instant) -> anyhow::Result<View>;
     /// Returns the conflict records of a node. None: the system has no such records.
     async fn conflicts(&self, node: NodeId, deadline: Instant) -> anyhow::Result<Option<Vec<Conflict>>>;
-    /// Watches a node, after the position of an earlier stream or from now on. With a prefix, only
-    /// names and groups that begin with it are reported.
+    /// Watches a node, after the position of an earlier stream or with the state. With a prefix,
+    /// only names and groups that begin with it are reported.
     async fn watch(
         &self,
         _node: NodeId,

@@ -1,11 +1,16 @@
 //! Events of watchers, as a history records them.
 
+use std::time::Duration;
+
 use serde::{Deserialize, Serialize};
+
+/// Time without a change after which a watcher has got all that its node had to send.
+pub const QUIET: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "event", rename_all = "kebab-case")]
 pub enum WatcherEvent {
-    /// A stream begins after that position. None: it reports what changes from now on.
+    /// A stream begins after that position. None: it begins with the state.
     Begun {
         #[serde(default, skip_serializing_if = "Option::is_none")]
         after: Option<String>,
@@ -13,9 +18,17 @@ pub enum WatcherEvent {
         #[serde(default, skip_serializing_if = "Option::is_none")]
         prefix: Option<String>,
     },
+    /// All entries that the watcher asks for, each as if it had just been granted.
+    State {
+        /// None, here and below: the system does not number its changes.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        revision: Option<u64>,
+        entries: Vec<WatchedChange>,
+    },
     /// All changes of one revision.
     Change {
-        revision: ChangeRevision,
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        revision: Option<u64>,
         changes: Vec<WatchedChange>,
     },
     /// Everything up to that revision was reported.
@@ -25,27 +38,14 @@ pub enum WatcherEvent {
     },
     /// The node cannot reach a leader, so changes may not be reported.
     Stalled,
-    /// Changes between the requested position and the next events are not reported.
+    /// Changes were missed. The watcher ends the stream, and begins the next one with the state.
     Resync,
     /// The reader was too slow, and the stream ends.
     Overflow,
-    Ended {
-        why: String,
-    },
-    /// Nothing more came after the last call of the run, so everything was reported.
+    /// The stream has broken, or the watcher has ended it.
+    Ended { why: String },
+    /// No change came for [`QUIET`] after the last call of the run. The stream ends.
     CaughtUp,
-}
-
-/// Number of a change, as far as the system has one.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub enum ChangeRevision {
-    /// One counter for all changes.
-    Number(u64),
-    /// Counter of one origin's operations.
-    Operation { origin: String, number: u64 },
-    /// Change of the node's own view, which has no comparable number.
-    Local,
 }
 
 /// Change of a name, group or lease.
@@ -55,6 +55,9 @@ pub struct WatchedChange {
     /// Name or group. Empty for a lease.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub key: String,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub of_group: bool,
+    /// Owner or member.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub owner: String,
     #[serde(default, skip_serializing_if = "String::is_empty")]
@@ -62,24 +65,33 @@ pub struct WatchedChange {
     /// Lease that the grant belongs to, or that ended.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lease: Option<String>,
-    /// For names: the present holder, as the node sees it.
+    /// Owner and token that the node shows for the name now, if the event says so.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub current: Option<(String, String)>,
+}
+
+impl WatchedChange {
+    /// Creates a change that is about no name and no group.
+    pub fn of_kind(kind: ChangeKind) -> Self {
+        let (key, owner, token) = Default::default();
+        Self { kind, key, of_group: false, owner, token, lease: None, current: None }
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum ChangeKind {
-    Registered,
+    /// A name was registered, or a member has joined.
+    Granted,
     Updated,
-    /// Somebody ended the grant of a name.
+    /// A client ended the grant: the name was unregistered, or the member has left.
     Ended,
-    /// The grant of a name ended with its lease, which ran out.
+    /// The grant ended with its lease, which ran out.
     Expired,
-    Joined,
-    Left,
-    /// A membership ended with its lease, which ran out.
-    LeftExpired,
+    /// The grant ended with its lease, which a client revoked.
+    Revoked,
+    /// The grant ended in favour of another one, by a takeover or in a conflict.
+    Replaced,
     LeaseExpired,
     Conflict,
     /// The node no longer shows a grant, or shows it again. The grant has neither ended nor begun.
@@ -88,12 +100,13 @@ pub enum ChangeKind {
 }
 
 impl ChangeKind {
-    /// Returns whether the change leaves a grant in place. Changes without a grant do not.
-    pub fn stands(self) -> bool {
-        matches!(self, ChangeKind::Registered | ChangeKind::Joined | ChangeKind::Updated | ChangeKind::Shown)
+    /// Returns whether the change ends a grant for good.
+    pub fn ends(self) -> bool {
+        matches!(self, ChangeKind::Ended | ChangeKind::Expired | ChangeKind::Revoked | ChangeKind::Replaced)
     }
 
-    pub fn is_of_group(self) -> bool {
-        matches!(self, ChangeKind::Joined | ChangeKind::Left | ChangeKind::LeftExpired)
+    /// Returns whether the change says that a lease has run out.
+    pub fn is_expiry(self) -> bool {
+        matches!(self, ChangeKind::Expired | ChangeKind::LeaseExpired)
     }
 }

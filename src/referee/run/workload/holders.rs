@@ -5,6 +5,9 @@
 //! the lease run out, revokes it, or gives up its names. If the lease ran out, the client writes
 //! again long after that, like a process that was asleep, and its token must stop it.
 //!
+//! Now and then the client plays an operator, and ends one of its own entries by force. It goes on
+//! believing in the entry, until the digest of a keep-alive shows the loss (protocol H1).
+//!
 //! The same seed and the same results at the same times lead to the same calls. Each lease has an
 //! owner of its own, so that the end of a lease shows whose grants ended.
 
@@ -84,6 +87,8 @@ struct HeldLease {
     /// When the client stops keeping the lease, and how.
     stops_at: Duration,
     ending: Ending,
+    /// When an operator ends one of the entries.
+    loses_at: Option<Duration>,
 }
 
 struct Claim {
@@ -140,7 +145,22 @@ impl HoldingClient {
         if now >= held.next_keep {
             return self.keep_alive();
         }
-        self.act(now).unwrap_or(HolderStep::Wait(IDLE))
+        self.end_by_force(now).or_else(|| self.act(now)).unwrap_or(HolderStep::Wait(IDLE))
+    }
+
+    /// Ends a name of the lease, or else its membership, if that is due. The claim keeps its token.
+    fn end_by_force(&mut self, now: Duration) -> Option<HolderStep> {
+        let held = self.held.as_mut().filter(|_| self.abilities.tokens)?;
+        held.loses_at.take_if(|at| *at <= now)?;
+        let entry = |claim: &Claim| claim.token.is_some().then(|| (claim.key.clone(), claim.token.clone()));
+        let operation = match held.names.iter().find_map(entry) {
+            Some((name, token)) => Operation::Unregister { name, token, result: None },
+            None => {
+                let (group, token) = held.group.as_ref().and_then(entry)?;
+                Operation::Leave { group, member: held.lease.clone(), token, result: None }
+            }
+        };
+        Some(HolderStep::Call { operation, node: self.home })
     }
 
     fn begin(&mut self, now: Duration) -> HolderStep {
@@ -173,6 +193,7 @@ impl HoldingClient {
             seen: Vec::new(),
             stops_at: now + ttl + Duration::from_millis(self.chance.random_range(500..3_000)),
             ending,
+            loses_at: self.chance.random_ratio(1, 3).then_some(now + ttl / 2),
         });
         HolderStep::Call { operation: Operation::CreateLease { lease, ttl_ms, result: None }, node: self.home }
     }

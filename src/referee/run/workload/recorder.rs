@@ -128,7 +128,9 @@ fn weight(operation: &Operation) -> u64 {
     match operation {
         Operation::View(view) => 1 + (view.names.len() + view.groups.values().map(|g| g.len()).sum::<usize>()) as u64,
         Operation::Conflicts { records } => 1 + records.len() as u64,
-        Operation::Watched(WatcherEvent::Change { changes, .. }) => 1 + changes.len() as u64,
+        Operation::Watched(WatcherEvent::Change { changes, .. } | WatcherEvent::State { entries: changes, .. }) => {
+            1 + changes.len() as u64
+        }
         _ => 1,
     }
 }

@@ -1,4 +1,4 @@
-//! Watches changes beside the workload. Each watcher reads one stream after the other, at one node
+//! Watches changes beside the workload. Each watcher begins with the state. Then it reads one stream
 //! after the other, and each stream continues where the last one ended.
 
 use std::sync::Arc;
@@ -10,18 +10,21 @@ use tokio::time::{sleep, sleep_until, timeout};
 
 use super::context::RunContext;
 use crate::run::system::Watcher;
-use crate::run::watched::WatcherEvent;
+use crate::run::watched::{QUIET, WatcherEvent};
 
-/// Time before a watcher moves to another node, so that positions are carried from node to node.
-const STREAM_TIME: Duration = Duration::from_millis(3_500);
+/// Time before a watcher ends a stream, so that positions are carried from stream to stream.
+const STREAM_TIME: Duration = Duration::from_millis(2_600);
+/// Time that each further watcher stays longer, so that not all of them are away at once.
+const STAGGER: Duration = Duration::from_millis(250);
 const BEGIN_TIMEOUT: Duration = Duration::from_millis(800);
 /// Time between two streams, long enough that changes can be missed.
 const PAUSE: Duration = Duration::from_millis(400);
 /// Time that a slow watcher takes for each event.
 const SLOW_READ_TIME: Duration = Duration::from_millis(10);
-/// Time without events, after the last call, before a watcher counts as up to date.
-const QUIET: Duration = Duration::from_millis(700);
-/// Time for catching up. An `ap` node needs five seconds to say that it lacks a position.
+/// Time for a stream's first event. An `ap` node needs five seconds to say that it lacks a
+/// position, and the next node would need as long.
+const FIRST_EVENT_TIMEOUT: Duration = Duration::from_secs(7);
+/// Time for catching up after the last call.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(9);
 
 #[derive(Clone, Debug)]
@@ -46,115 +49,96 @@ pub fn for_nodes(nodes: &[NodeId], prefix: &str) -> Vec<WatcherSettings> {
 }
 
 /// Watches until `finish` becomes true and everything was reported.
-pub async fn follow(run: Arc<RunContext>, watcher: WatcherSettings, mut finish: watch::Receiver<bool>) {
-    let mut at = StreamPosition { node: watcher.node, position: None };
-    while !*finish.borrow_and_update() {
-        let Some(mut stream) = begin(&run, &watcher, &at).await else {
-            at.node = next_of(&run.up(), at.node);
-            sleep(PAUSE).await;
-            continue;
+pub async fn follow(run: Arc<RunContext>, settings: WatcherSettings, finish: watch::Receiver<bool>) {
+    let mut streams = settings.id;
+    let mut watcher = RunWatcher { node: settings.node, run, settings, position: None, finish, finished: None };
+    while watcher.finished().is_none_or(|at| at.elapsed() < CATCH_UP_TIMEOUT) {
+        let last = match watcher.begin().await {
+            Some(stream) => watcher.read(stream).await,
+            None => None,
         };
-        let until = Instant::now() + STREAM_TIME;
-        let mut has_events = false;
-        loop {
-            // A stream without any event may be about to say that its position is gone. It would
-            // say the same on every other node.
-            let until = if has_events { until } else { until + STREAM_TIME };
-            tokio::select! {
-                // Without a position, the watcher cannot continue elsewhere.
-                () = sleep_until(until.into()), if at.position.is_some() => break,
-                _ = finish.changed() => break,
-                event = stream.next() => {
-                    has_events = true;
-                    if !record_event(&run, &watcher, &mut at, event) {
-                        break;
-                    }
-                }
+        streams += 1;
+        match last {
+            Some(WatcherEvent::CaughtUp) => return,
+            Some(WatcherEvent::Resync) => {
+                watcher.position = None;
+                continue;
             }
-            if watcher.slow {
+            // Every third stream continues at the same node, where `ap` has to know the position.
+            Some(_) if streams.is_multiple_of(3) => {}
+            Some(_) | None => watcher.node = next_of(&watcher.run.up(), watcher.node),
+        }
+        sleep(PAUSE).await;
+    }
+}
+
+struct RunWatcher {
+    run: Arc<RunContext>,
+    settings: WatcherSettings,
+    node: NodeId,
+    position: Option<String>,
+    finish: watch::Receiver<bool>,
+    /// When the watcher learned that the last call was made.
+    finished: Option<Instant>,
+}
+
+impl RunWatcher {
+    fn finished(&mut self) -> Option<Instant> {
+        if *self.finish.borrow_and_update() {
+            self.finished.get_or_insert_with(Instant::now);
+        }
+        self.finished
+    }
+
+    async fn begin(&self) -> Option<Box<dyn Watcher>> {
+        if !self.run.active_faults().is_up(self.node) {
+            return None;
+        }
+        let (after, prefix) = (self.position.as_deref(), self.settings.prefix.as_deref());
+        let asked = self.run.running.watch(self.node, after, prefix, Instant::now() + BEGIN_TIMEOUT);
+        let stream = timeout(BEGIN_TIMEOUT, asked).await.ok()?.ok()?;
+        self.record(WatcherEvent::Begun { after: self.position.clone(), prefix: self.settings.prefix.clone() });
+        Some(stream)
+    }
+
+    /// Records a stream, and returns its last event. None: the node is of no use at present.
+    async fn read(&mut self, mut stream: Box<dyn Watcher>) -> Option<WatcherEvent> {
+        let began = Instant::now();
+        let mut last_change: Option<Instant> = None;
+        let leave = || WatcherEvent::Ended { why: "the watcher moves on".to_owned() };
+        loop {
+            let (until, at_the_end) = match (self.finished(), last_change) {
+                // A node that is cut off for good never gets the last changes.
+                (Some(_), _) if !self.run.core().contains(&self.node) => (began, leave()),
+                (Some(finished), _) if finished.elapsed() > CATCH_UP_TIMEOUT => (began, leave()),
+                (_, None) => (began + FIRST_EVENT_TIMEOUT, leave()),
+                (Some(finished), Some(last)) => (finished.max(last) + QUIET, WatcherEvent::CaughtUp),
+                (None, Some(_)) => (began + STREAM_TIME + STAGGER * self.settings.id as u32, leave()),
+            };
+            let (event, position) = tokio::select! {
+                () = sleep_until(until.into()) => (at_the_end, None),
+                Ok(()) = self.finish.changed() => continue,
+                event = stream.next() => event,
+            };
+            self.record(event.clone());
+            self.position = position.or(self.position.take());
+            match event {
+                WatcherEvent::State { .. } | WatcherEvent::Change { .. } => last_change = Some(Instant::now()),
+                WatcherEvent::Progress { .. } => last_change = last_change.or(Some(Instant::now())),
+                WatcherEvent::Begun { .. } => {}
+                WatcherEvent::Stalled => return None,
+                WatcherEvent::Resync | WatcherEvent::CaughtUp => return Some(event),
+                WatcherEvent::Overflow | WatcherEvent::Ended { .. } => return last_change.map(|_| event),
+            }
+            if self.settings.slow {
                 sleep(SLOW_READ_TIME).await;
             }
         }
-        at.node = next_of(&run.up(), at.node);
-        sleep(PAUSE).await;
     }
-    catch_up(&run, &watcher, &mut at).await;
-}
 
-struct StreamPosition {
-    node: NodeId,
-    position: Option<String>,
-}
-
-/// Reads one more stream at a core node until nothing comes any more.
-async fn catch_up(run: &RunContext, watcher: &WatcherSettings, at: &mut StreamPosition) {
-    let until = Instant::now() + CATCH_UP_TIMEOUT;
-    let core = run.core();
-    if !core.contains(&at.node) {
-        at.node = next_of(&core, at.node);
+    fn record(&self, event: WatcherEvent) {
+        self.run.recorder.watcher(self.settings.id, self.node, event);
     }
-    while Instant::now() < until {
-        if let Some(mut stream) = begin(run, watcher, at).await {
-            // Until its first event, a stream may be far from its position.
-            let mut quiet = CATCH_UP_TIMEOUT;
-            loop {
-                match timeout(quiet, stream.next()).await {
-                    Ok(event) => {
-                        quiet = QUIET;
-                        if !record_event(run, watcher, at, event) {
-                            break;
-                        }
-                    }
-                    Err(_) if quiet > QUIET => return,
-                    Err(_) => {
-                        run.recorder.watcher(watcher.id, at.node, WatcherEvent::CaughtUp);
-                        return;
-                    }
-                }
-                if Instant::now() >= until {
-                    return;
-                }
-            }
-        }
-        at.node = next_of(&core, at.node);
-        sleep(PAUSE).await;
-    }
-}
-
-async fn begin(run: &RunContext, watcher: &WatcherSettings, at: &StreamPosition) -> Option<Box<dyn Watcher>> {
-    if !run.active_faults().is_up(at.node) {
-        return None;
-    }
-    let (after, prefix) = (at.position.as_deref(), watcher.prefix.as_deref());
-    let begun = WatcherEvent::Begun { after: at.position.clone(), prefix: watcher.prefix.clone() };
-    let asked = run.running.watch(at.node, after, prefix, Instant::now() + BEGIN_TIMEOUT);
-    match timeout(BEGIN_TIMEOUT, asked).await {
-        Ok(Ok(stream)) => {
-            run.recorder.watcher(watcher.id, at.node, begun);
-            Some(stream)
-        }
-        Ok(Err(_)) | Err(_) => None,
-    }
-}
-
-/// Records an event, and returns whether the stream continues.
-fn record_event(
-    run: &RunContext,
-    watcher: &WatcherSettings,
-    at: &mut StreamPosition,
-    event: Option<(WatcherEvent, Option<String>)>,
-) -> bool {
-    let Some((event, position)) = event else { return false };
-    let goes_on = match event {
-        WatcherEvent::Change { .. } | WatcherEvent::Progress { .. } | WatcherEvent::Resync => true,
-        WatcherEvent::Stalled | WatcherEvent::Overflow | WatcherEvent::Ended { .. } => false,
-        WatcherEvent::Begun { .. } | WatcherEvent::CaughtUp => true,
-    };
-    run.recorder.watcher(watcher.id, at.node, event);
-    if position.is_some() {
-        at.position = position;
-    }
-    goes_on
 }
 
 fn next_of(nodes: &[NodeId], after: NodeId) -> NodeId {
