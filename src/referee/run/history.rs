@@ -246,6 +246,19 @@ impl Operation {
         }
     }
 
+    /// Returns the lease that the call is about, or binds its grant to.
+    pub fn lease(&self) -> Option<&str> {
+        match self {
+            Operation::Register { lease, .. } | Operation::Renew { lease, .. } | Operation::Join { lease, .. } => {
+                lease.as_deref()
+            }
+            Operation::CreateLease { lease, .. }
+            | Operation::KeepAlive { lease, .. }
+            | Operation::Revoke { lease, .. } => Some(lease),
+            _ => None,
+        }
+    }
+
     /// Returns whether the call only reads. An unanswered read certainly had no effect.
     pub fn is_read(&self) -> bool {
         match self {

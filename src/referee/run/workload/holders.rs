@@ -6,7 +6,8 @@
 //! again long after that, like a process that was asleep, and its token must stop it.
 //!
 //! Now and then the client plays an operator, and ends one of its own entries by force. It goes on
-//! believing in the entry, until the digest of a keep-alive shows the loss (protocol H1).
+//! believing in the entry, until the digest of a keep-alive shows the loss (protocol H1). It also
+//! tries to use leases that are over, which must not bring them back.
 //!
 //! The same seed and the same results at the same times lead to the same calls. Each lease has an
 //! owner of its own, so that the end of a lease shows whose grants ended.
@@ -67,6 +68,8 @@ pub struct HoldingClient {
     rest_until: Duration,
     /// Writes of sleepers, with the times at which they wake.
     sleepers: Vec<(Duration, String, String, String)>,
+    /// Calls under leases that are over, with the times at which they are due.
+    late_calls: Vec<(Duration, Operation)>,
     /// Names and groups of all calls so far.
     used: (Vec<String>, Vec<String>),
 }
@@ -120,6 +123,7 @@ impl HoldingClient {
             held: None,
             rest_until: Duration::ZERO,
             sleepers: Vec::new(),
+            late_calls: Vec::new(),
             used: (Vec::new(), Vec::new()),
         }
     }
@@ -132,6 +136,9 @@ impl HoldingClient {
         if let Some(at) = self.sleepers.iter().position(|(wakes, ..)| *wakes <= now) {
             let (_, name, owner, token) = self.sleepers.swap_remove(at);
             return HolderStep::Write { name, owner, token };
+        }
+        if let Some(at) = self.late_calls.iter().position(|(due, _)| *due <= now) {
+            return HolderStep::Call { operation: self.late_calls.remove(at).1, node: self.home };
         }
         let Some(held) = &self.held else {
             return match self.rest_until <= now {
@@ -260,6 +267,10 @@ impl HoldingClient {
                 if self.abilities.tokens {
                     self.sleepers.extend(asleep);
                 }
+                // Where nodes can disagree about a lease, this could revive it without its entries.
+                if !self.abilities.conflicts && self.leases_made.is_multiple_of(2) {
+                    self.late_calls.push((wake(2), Operation::KeepAlive { lease, seen: Vec::new(), result: None }));
+                }
                 self.end(now);
                 HolderStep::Wait(IDLE)
             }
@@ -289,7 +300,17 @@ impl HoldingClient {
 
     /// Takes the result of a call that was sent at `sent`.
     pub fn learn(&mut self, operation: &Operation, completion: &Completion, sent: Duration, now: Duration) {
-        let Some(held) = self.held.as_mut() else { return };
+        if let Completion::Ok(Operation::Revoke { lease, result: Some(EndResult::Now) }) = completion {
+            let join = |group: &String| {
+                let (group, member, lease) = (group.clone(), lease.clone(), Some(lease.clone()));
+                Operation::Join { group, member, lease, result: None }
+            };
+            let keep_alive = Operation::KeepAlive { lease: lease.clone(), seen: Vec::new(), result: None };
+            let calls = self.used.1.last().map(join).into_iter().chain([keep_alive]);
+            self.late_calls.extend(calls.map(|call| (now, call)));
+        }
+        let is_about = |held: &&mut HeldLease| operation.lease().is_none_or(|lease| lease == held.lease);
+        let Some(held) = self.held.as_mut().filter(is_about) else { return };
         let answer = match completion {
             Completion::Ok(answer) => answer,
             // The call may have had an effect that nobody knows. The end of the lease removes it.
