@@ -78,7 +78,7 @@ pub struct Promises {
     /// Grants under a lease last at least for its time to live after the sending of the last
     /// answered keep-alive.
     pub lease_lives: bool,
-    /// Grants under a lease end at most a second after that, while there is a leader.
+    /// Grants under a lease end at most a second after that, as far as faults allow.
     pub lease_ends: bool,
 }
 

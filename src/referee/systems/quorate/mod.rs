@@ -68,8 +68,8 @@ impl ClientSetting {
     }
 
     fn promises(self, mode: Mode) -> Promises {
-        let gossip = Promises { converges: true, records: true, lease_lives: true, ..Promises::NONE };
         let with_leases = |promises| Promises { lease_lives: true, lease_ends: true, ..promises };
+        let gossip = with_leases(Promises { converges: true, records: true, ..Promises::NONE });
         match (mode, self) {
             (Mode::Cp, Self::Default | Self::Quorums) => with_leases(Promises::LINEARIZABLE),
             (Mode::Cp, Self::StaleReads) => with_leases(Promises::CONSENSUS),
