@@ -5,6 +5,10 @@
 //! the lease run out, revokes it, or gives up its names. If the lease ran out, the client writes
 //! again long after that, like a process that was asleep, and its token must stop it.
 //!
+//! Now and then the client plays an operator, and ends one of its own entries by force. It goes on
+//! believing in the entry, until the digest of a keep-alive shows the loss (protocol H1). It also
+//! tries to use leases that are over, which must not bring them back.
+//!
 //! The same seed and the same results at the same times lead to the same calls. Each lease has an
 //! owner of its own, so that the end of a lease shows whose grants ended.
 
@@ -64,6 +68,8 @@ pub struct HoldingClient {
     rest_until: Duration,
     /// Writes of sleepers, with the times at which they wake.
     sleepers: Vec<(Duration, String, String, String)>,
+    /// Calls under leases that are over, with the times at which they are due.
+    late_calls: Vec<(Duration, Operation)>,
     /// Names and groups of all calls so far.
     used: (Vec<String>, Vec<String>),
 }
@@ -84,6 +90,8 @@ struct HeldLease {
     /// When the client stops keeping the lease, and how.
     stops_at: Duration,
     ending: Ending,
+    /// When an operator ends one of the entries.
+    loses_at: Option<Duration>,
 }
 
 struct Claim {
@@ -115,6 +123,7 @@ impl HoldingClient {
             held: None,
             rest_until: Duration::ZERO,
             sleepers: Vec::new(),
+            late_calls: Vec::new(),
             used: (Vec::new(), Vec::new()),
         }
     }
@@ -128,6 +137,9 @@ impl HoldingClient {
             let (_, name, owner, token) = self.sleepers.swap_remove(at);
             return HolderStep::Write { name, owner, token };
         }
+        if let Some(at) = self.late_calls.iter().position(|(due, _)| *due <= now) {
+            return HolderStep::Call { operation: self.late_calls.remove(at).1, node: self.home };
+        }
         let Some(held) = &self.held else {
             return match self.rest_until <= now {
                 true => self.begin(now),
@@ -140,7 +152,22 @@ impl HoldingClient {
         if now >= held.next_keep {
             return self.keep_alive();
         }
-        self.act(now).unwrap_or(HolderStep::Wait(IDLE))
+        self.end_by_force(now).or_else(|| self.act(now)).unwrap_or(HolderStep::Wait(IDLE))
+    }
+
+    /// Ends a name of the lease, or else its membership, if that is due. The claim keeps its token.
+    fn end_by_force(&mut self, now: Duration) -> Option<HolderStep> {
+        let held = self.held.as_mut().filter(|_| self.abilities.tokens)?;
+        held.loses_at.take_if(|at| *at <= now)?;
+        let entry = |claim: &Claim| claim.token.is_some().then(|| (claim.key.clone(), claim.token.clone()));
+        let operation = match held.names.iter().find_map(entry) {
+            Some((name, token)) => Operation::Unregister { name, token, result: None },
+            None => {
+                let (group, token) = held.group.as_ref().and_then(entry)?;
+                Operation::Leave { group, member: held.lease.clone(), token, result: None }
+            }
+        };
+        Some(HolderStep::Call { operation, node: self.home })
     }
 
     fn begin(&mut self, now: Duration) -> HolderStep {
@@ -173,6 +200,7 @@ impl HoldingClient {
             seen: Vec::new(),
             stops_at: now + ttl + Duration::from_millis(self.chance.random_range(500..3_000)),
             ending,
+            loses_at: self.chance.random_ratio(1, 3).then_some(now + ttl / 2),
         });
         HolderStep::Call { operation: Operation::CreateLease { lease, ttl_ms, result: None }, node: self.home }
     }
@@ -239,6 +267,10 @@ impl HoldingClient {
                 if self.abilities.tokens {
                     self.sleepers.extend(asleep);
                 }
+                // Where nodes can disagree about a lease, this could revive it without its entries.
+                if !self.abilities.conflicts && self.leases_made.is_multiple_of(2) {
+                    self.late_calls.push((wake(2), Operation::KeepAlive { lease, seen: Vec::new(), result: None }));
+                }
                 self.end(now);
                 HolderStep::Wait(IDLE)
             }
@@ -268,7 +300,17 @@ impl HoldingClient {
 
     /// Takes the result of a call that was sent at `sent`.
     pub fn learn(&mut self, operation: &Operation, completion: &Completion, sent: Duration, now: Duration) {
-        let Some(held) = self.held.as_mut() else { return };
+        if let Completion::Ok(Operation::Revoke { lease, result: Some(EndResult::Now) }) = completion {
+            let join = |group: &String| {
+                let (group, member, lease) = (group.clone(), lease.clone(), Some(lease.clone()));
+                Operation::Join { group, member, lease, result: None }
+            };
+            let keep_alive = Operation::KeepAlive { lease: lease.clone(), seen: Vec::new(), result: None };
+            let calls = self.used.1.last().map(join).into_iter().chain([keep_alive]);
+            self.late_calls.extend(calls.map(|call| (now, call)));
+        }
+        let is_about = |held: &&mut HeldLease| operation.lease().is_none_or(|lease| lease == held.lease);
+        let Some(held) = self.held.as_mut().filter(is_about) else { return };
         let answer = match completion {
             Completion::Ok(answer) => answer,
             // The call may have had an effect that nobody knows. The end of the lease removes it.
