@@ -1,7 +1,7 @@
 //! The small side of a cut acknowledges no write.
 
 use super::{Judgement, Promise, Violation};
-use crate::analysis::faults::{RecordedFault, TRIED_NS};
+use crate::analysis::faults::{RecordedFault, Span, TRIED_NS};
 use crate::analysis::ops::OpOutcome;
 use crate::analysis::timeline::Timeline;
 use crate::analysis::words::seconds;
@@ -17,16 +17,20 @@ pub const PROMISE: Promise = Promise {
     judge,
 };
 
+/// Time in which a node that does not wait for a majority would have answered.
+const ANSWER_NS: u64 = 100_000_000;
+
 fn judge(timeline: &Timeline) -> Judgement {
     let (mut judgement, mut refused, mut unknown) = (Judgement::default(), 0, 0);
     for (call, op) in timeline.ops.iter().enumerate() {
         // While a fault begins or ends, a node may be on either side.
-        if op.side != Some(Side::Minority) || !op.writes() || !timeline.faults.steady(op.span()) {
+        let first_moments = Span { from: op.invoked, to: op.span().to.min(op.invoked + ANSWER_NS) };
+        if op.side != Some(Side::Minority) || !op.writes() || !timeline.faults.steady(first_moments) {
             continue;
         }
         refused += usize::from(op.outcome == OpOutcome::Fail);
         unknown += usize::from(op.outcome == OpOutcome::Info);
-        judgement.add(op.acked().map(|acked| {
+        judgement.add(op.acked().filter(|_| timeline.faults.steady(op.span())).map(|acked| {
             let text = format!("{} answered at {} without a majority: {}", op.server(), seconds(acked), op.describe());
             Violation::of_call(timeline, call, text, [])
         }));
