@@ -39,12 +39,13 @@ fn stale_name(mut calls: Vec<NameCall>) -> Vec<NameCall> {
     let owner = || std::sync::Arc::from("late");
     let token = || Some(TokenValue::Number(1 << 60));
     let mut add = |op, ret, at| {
-        let call = Call { process: 1 << 40, op, invoke: end + at, complete: Some(end + at + 1), result: Some(ret) };
+        let call = Call { process: 1 << 40, op, invoke: end + at, complete: Some(end + at + 1), result: ret };
         calls.push(NameCall { name: name.clone(), call });
     };
-    add(NameOp::Takeover { owner: owner() }, NameRet::Granted { token: token() }, 1);
-    add(NameOp::Unregister { token: token() }, NameRet::EndedNow, 3);
-    add(NameOp::Whereis, NameRet::Found { owner: owner(), token: token() }, 5);
+    add(NameOp::Unregister { token: None }, None, 1);
+    add(NameOp::Register { owner: owner() }, Some(NameRet::Granted { token: token() }), 3);
+    add(NameOp::Unregister { token: token() }, Some(NameRet::EndedNow), 5);
+    add(NameOp::Whereis, Some(NameRet::Found { owner: owner(), token: token() }), 7);
     calls
 }
 

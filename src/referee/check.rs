@@ -1,18 +1,22 @@
 //! Checks histories in files: the library side of `quorate check`.
 
 use std::fmt;
-use std::io;
+use std::fs::File;
+use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use super::analysis::linearizable;
 use super::analysis::ops::{self, ClientOp};
 use super::checker::{Budget, CheckResult, Violation};
-use super::formats::{self, FormatError, History, HistoryModel, own};
+use super::formats::{self, CheckedHistory, FormatError, History, HistoryModel, InitialValue, own};
 use crate::run::history::Process;
 
 /// Time for one file, unless the caller sets another.
 pub const BUDGET_DEFAULT: Duration = Duration::from_secs(10);
+
+/// Size of the largest file that is read. Its calls need several times as much memory.
+const FILE_BYTES_MAX: u64 = 512 << 20;
 
 #[derive(Clone, Debug)]
 pub struct CheckOptions {
@@ -20,13 +24,15 @@ pub struct CheckOptions {
     pub model: Option<HistoryModel>,
     /// Name, group or key whose calls alone are checked.
     pub key: Option<String>,
+    /// Value that registers begin with. None: nil or 0, whichever explains the history.
+    pub initial: Option<InitialValue>,
     /// Time for the search in one file, after which the result is `Unknown`.
     pub budget: Duration,
 }
 
 impl Default for CheckOptions {
     fn default() -> Self {
-        Self { model: None, key: None, budget: BUDGET_DEFAULT }
+        Self { model: None, key: None, initial: None, budget: BUDGET_DEFAULT }
     }
 }
 
@@ -39,6 +45,8 @@ pub enum CheckError {
     Malformed { file: PathBuf, error: FormatError },
     #[error("{}: no call is about {key:?}", file.display())]
     NoSuchKey { file: PathBuf, key: String },
+    #[error("{}: this history is not about registers. Leave out --initial", file.display())]
+    NoRegisters { file: PathBuf },
 }
 
 /// Kind of a [`CheckResult`], as the command line writes it.
@@ -75,24 +83,32 @@ impl fmt::Display for ResultKind {
     }
 }
 
-pub fn check_file(file: &Path, options: &CheckOptions) -> Result<CheckResult, CheckError> {
+pub fn check_file(file: &Path, options: &CheckOptions) -> Result<CheckedHistory, CheckError> {
     let text = read_text(file)?;
-    let mut recorded = formats::read_history(&text, options.model)
+    let mut history = formats::read_history(&text, options.model)
         .map_err(|error| CheckError::Malformed { file: file.to_owned(), error })?;
-    if let Some(key) = &options.key {
-        recorded.only(key);
-        if recorded.history.is_empty() {
-            return Err(CheckError::NoSuchKey { file: file.to_owned(), key: key.clone() });
-        }
-    }
-    let deadline = Instant::now() + options.budget;
-    let mut verdict = recorded.check(&Budget::until(&|| Instant::now() >= deadline));
-    if let (CheckResult::NotLinearizable(violation), History::Own { .. }) = (&mut verdict, &recorded.history)
-        && let Some(reason) = in_words(&text, violation)
+    if let Some(key) = &options.key
+        && !history.only(key)
     {
-        violation.reason = reason;
+        return Err(CheckError::NoSuchKey { file: file.to_owned(), key: key.clone() });
     }
-    Ok(verdict)
+    if options.initial.is_some() && !history.takes_initial_value() {
+        return Err(CheckError::NoRegisters { file: file.to_owned() });
+    }
+    let began = Instant::now();
+    let mut checked = history.check(options.initial.as_ref(), &Budget::until(&|| began.elapsed() >= options.budget));
+    match (&mut checked.result, &history) {
+        (CheckResult::NotLinearizable(violation), History::Own { .. }) => {
+            if let Some(reason) = in_words(&text, violation) {
+                violation.reason = reason;
+            }
+        }
+        (CheckResult::Unknown(why), History::Own { .. } | History::Jepsen(_)) if began.elapsed() >= options.budget => {
+            why.push_str(". Allow more time with --budget SECONDS");
+        }
+        (_, _) => {}
+    }
+    Ok(checked)
 }
 
 /// Explains a violation in Quorate's own history as the page of a comparison does.
@@ -105,14 +121,34 @@ fn in_words(text: &str, violation: &Violation) -> Option<String> {
     Some(linearizable::reason(calls.iter().find(is_culprit)?, &violation.states_before))
 }
 
-/// Reads a file. Text that is not UTF-8 counts as malformed, so that the error has a line.
+/// Reads a file as text. Bytes that are not UTF-8 are replaced: a log may quote anything.
 fn read_text(file: &Path) -> Result<String, CheckError> {
-    let bytes = std::fs::read(file).map_err(|error| CheckError::Unreadable { file: file.to_owned(), error })?;
-    String::from_utf8(bytes).map_err(|error| {
-        let good = error.utf8_error().valid_up_to();
-        let line = 1 + error.as_bytes()[..good].iter().filter(|&&byte| byte == b'\n').count();
-        CheckError::Malformed { file: file.to_owned(), error: FormatError::new(line, "this is not UTF-8") }
-    })
+    let unreadable = |error| CheckError::Unreadable { file: file.to_owned(), error };
+    let refused = |advice: &str| Err(unreadable(io::Error::other(advice)));
+    if file.is_dir() {
+        return refused("this is a directory. Give the history.edn or history.ndjson in it");
+    }
+    let mut bytes = Vec::new();
+    File::open(file).and_then(|file| file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes)).map_err(unreadable)?;
+    match bytes[..] {
+        [0x1f, 0x8b, ..] | [b'P', b'K', 3, 4, ..] | [0x28, 0xb5, 0x2f, 0xfd, ..] | [0xfd, b'7', b'z', ..] => {
+            refused("this file is compressed. Unpack it first")
+        }
+        [0xff, 0xfe, ..] | [0xfe, 0xff, ..] => refused("this is UTF-16. Convert it with `iconv -f UTF-16 -t UTF-8`"),
+        _ if is_binary(&bytes) => refused(
+            "this is not text. In place of Jepsen's test.fressian or test.jepsen, give the history.edn beside it",
+        ),
+        _ if bytes.len() as u64 > FILE_BYTES_MAX => {
+            refused("this file is larger than 512 MiB. Check the history of each key by itself")
+        }
+        _ => Ok(String::from_utf8_lossy(bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&bytes)).into_owned()),
+    }
+}
+
+/// Returns whether the first line has bytes that no text has.
+fn is_binary(bytes: &[u8]) -> bool {
+    let line = bytes.iter().take(256).take_while(|&&byte| byte != b'\n');
+    line.clone().any(|&byte| byte < b'\t') || line.take(1).any(|&byte| byte >= 0x80 && byte != 0xef)
 }
 
 /// Result for a file, next to the expected one.
@@ -194,6 +230,6 @@ pub fn compare_results(expected: &ExpectedResult, dir: &Path, options: &CheckOpt
     ComparedResult {
         file: expected.file.clone(),
         expected: expected.verdict,
-        found: check_file(&dir.join(&expected.file), &options),
+        found: check_file(&dir.join(&expected.file), &options).map(|checked| checked.result),
     }
 }

@@ -62,7 +62,7 @@ pub use crate::check::{
 };
 pub use crate::checker::CheckResult;
 pub use crate::compare::{CompareError, Comparison, Entrant, WARNING, compare};
-pub use crate::formats::{History, HistoryModel, read_history};
+pub use crate::formats::{CheckedHistory, History, HistoryModel, InitialValue, JepsenHistory, read_history};
 pub use crate::machine::{is_in_memory, machine_facts};
 pub use crate::report::{JudgedRuns, judge, terminal_table, write_report};
 pub use crate::run::faults::actions::ActionName;

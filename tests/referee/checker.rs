@@ -121,7 +121,11 @@ fn kv_stores_are_judged_as_brute_force_judges_them() {
 
 #[test]
 fn transactions_are_judged_as_brute_force_judges_them() {
-    agree_with_brute_force(|_| ToyRegisters::default(), generated_histories::as_txns, |_| MultiRegisterSpec);
+    agree_with_brute_force(
+        |_| ToyRegisters::default(),
+        generated_histories::as_txns,
+        |_| MultiRegisterSpec::beginning_with(Value::Int(0)),
+    );
 }
 
 #[test]
@@ -256,7 +260,7 @@ fn a_grant_seen_only_after_it_was_ended_by_its_token_had_been_issued() {
 #[test]
 fn a_history_without_calls_is_unknown() {
     assert!(matches!(names(&[]), CheckResult::Unknown(_)));
-    assert!(matches!(checker::check(&RegisterSpec::default(), &[], &Budget::unlimited()), CheckResult::Unknown(_)));
+    assert!(matches!(checker::check(&RegisterSpec::of(&[]), &[], &Budget::unlimited()), CheckResult::Unknown(_)));
 }
 
 #[test]

@@ -97,20 +97,15 @@ pub fn txn_edn(calls: &[Call<Txn, ()>]) -> String {
             .iter()
             .map(|part| match part {
                 TxnPart::Read(key, Some(value)) if answered => {
-                    format!("[:read {} {value:?}]", bare(&format!("{key:?}")))
+                    format!("[:read {key:?} {value:?}]")
                 }
-                TxnPart::Read(key, _) => format!("[:read {} nil]", bare(&format!("{key:?}"))),
-                TxnPart::Write(key, value) => format!("[:write {} {value:?}]", bare(&format!("{key:?}"))),
+                TxnPart::Read(key, _) => format!("[:read {key:?} nil]"),
+                TxnPart::Write(key, value) => format!("[:write {key:?} {value:?}]"),
             })
             .collect();
         format!(":value [{}]", parts.join(" "))
     };
     edn(calls, |call| ("txn", value(&call.op, false), value(&call.op, true)))
-}
-
-/// Keyword, which the checker keeps as a text.
-fn bare(text: &str) -> String {
-    text.trim_matches('"').to_owned()
 }
 
 fn ndjson<O, R>(calls: &[Call<O, R>], operation: impl Fn(&Call<O, R>, bool) -> Operation) -> String {
@@ -155,7 +150,7 @@ pub fn names_ndjson(calls: &[Call<NameOp, NameRet>]) -> String {
         let name = "n".to_owned();
         let ret = call.result.as_ref().filter(|_| returns);
         match &call.op {
-            NameOp::Register { owner } | NameOp::Takeover { owner } => Operation::Register {
+            NameOp::Register { owner } => Operation::Register {
                 name,
                 owner: owner.to_string(),
                 lease: None,

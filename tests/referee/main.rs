@@ -12,6 +12,7 @@ mod first_screen;
 mod history_builder;
 mod history_writers;
 mod interruption;
+mod jepsen_files;
 mod lease_checks;
 mod namespaces;
 mod nemesis;

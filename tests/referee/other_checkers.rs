@@ -26,7 +26,7 @@ fn name_history(seed: u64, calls: usize, flawed: bool) -> Vec<NameCall> {
 }
 
 fn verdict_on(text: &str) -> CheckResult {
-    read_history(text, None).unwrap().check(&Budget::unlimited())
+    read_history(text, None).unwrap().check(None, &Budget::unlimited()).result
 }
 
 /// One history in every format.
@@ -102,9 +102,7 @@ fn many_names_in_one_file_are_checked_separately() {
 #[test]
 fn the_command_writes_one_file_per_name_that_check_can_read() {
     let dir = tempfile::tempdir().unwrap();
-    let create_only = |calls: &[NameCall]| !calls.iter().any(|call| matches!(call.call.op, NameOp::Takeover { .. }));
-    let calls = (0..).map(|seed| name_history(seed, 12, false)).find(|calls| create_only(calls)).unwrap();
-    let calls = calls.into_iter().map(|call| call.call).collect::<Vec<_>>();
+    let calls = name_history(0, 12, false).into_iter().map(|call| call.call).collect::<Vec<_>>();
     let history = dir.path().join("history.ndjson");
     fs::write(&history, history_writers::names_ndjson(&calls)).unwrap();
     let quorate = |args: &[&str]| Command::new(env!("CARGO_BIN_EXE_quorate")).args(args).output().unwrap();

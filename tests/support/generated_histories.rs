@@ -359,8 +359,7 @@ impl Toy for ToyName {
             (_, count) => self.issued[count - 1 - rng.below(count.min(3))],
         };
         match rng.below(20) {
-            0..7 => NameOp::Register { owner },
-            7..9 => NameOp::Takeover { owner },
+            0..9 => NameOp::Register { owner },
             9..13 => NameOp::Unregister { token: Some(TokenValue::Number(known(rng))) },
             13..14 => NameOp::Unregister { token: None },
             _ => NameOp::Whereis,
@@ -370,11 +369,11 @@ impl Toy for ToyName {
     fn take(&mut self, op: &NameOp) -> Option<NameRet> {
         let number = |token: u64| Some(TokenValue::Number(token));
         Some(match (op, self.holder.clone()) {
-            (NameOp::Register { owner } | NameOp::Takeover { owner }, Some((holder, token))) if *owner == holder => {
+            (NameOp::Register { owner }, Some((holder, token))) if *owner == holder => {
                 NameRet::Held { token: number(token) }
             }
             (NameOp::Register { .. }, Some((owner, token))) => NameRet::Taken { owner, token: number(token) },
-            (NameOp::Register { owner }, None) | (NameOp::Takeover { owner }, _) => self.grant(owner),
+            (NameOp::Register { owner }, None) => self.grant(owner),
             (NameOp::Unregister { token: None }, None) | (NameOp::Whereis, None) => NameRet::Nobody,
             (NameOp::Unregister { token: None }, Some(_)) => {
                 self.holder = None;

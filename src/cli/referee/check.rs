@@ -4,8 +4,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use quorate_referee::{
-    CheckError, CheckOptions, CheckResult, ComparedResult, HistoryModel, ResultCount, ResultKind, check_file,
-    compare_results, read_expected,
+    CheckError, CheckOptions, CheckResult, CheckedHistory, ComparedResult, HistoryModel, InitialValue, ResultCount,
+    ResultKind, check_file, compare_results, read_expected,
 };
 use quorate_server::number;
 use rayon::prelude::*;
@@ -15,9 +15,9 @@ use crate::cli::Exit;
 /// Checks whether histories are linearizable. Prints a line for each: FILE, a tab, and
 /// linearizable, not-linearizable or unknown.
 ///
-/// Reads Quorate's ndjson, Jepsen's and Knossos' EDN, and porcupine's logs, whatever the files are
-/// called. Exit codes: 0 all linearizable (with --expect: all as expected), 1 some not, 2 cannot
-/// tell, 3 a file could not be read.
+/// Reads Quorate's ndjson, and Jepsen's history.edn, history.txt and jepsen.log, whatever the files
+/// are called. Exit codes: 0 all linearizable (with --expect: all as expected), 1 some not, 2
+/// cannot tell, 3 a file could not be read.
 #[derive(Debug, clap::Args)]
 pub struct CheckArgs {
     /// The kind of object, if the file does not say: names, groups, register, cas-register,
@@ -27,13 +27,16 @@ pub struct CheckArgs {
     /// Check only the calls on this name, group or key
     #[arg(long, value_name = "KEY", conflicts_with = "expect")]
     key: Option<String>,
+    /// The value that registers begin with, as the history writes it [default: nil or 0]
+    #[arg(long, value_name = "VALUE", allow_negative_numbers = true)]
+    initial: Option<InitialValue>,
     /// Give up on a file after this many seconds; its verdict is then unknown
     #[arg(long, value_name = "SECONDS", default_value = "10", value_parser = seconds)]
     budget: Duration,
     /// Number of threads [default: one for each processor]
     #[arg(long, value_name = "N", value_parser = number::<u16>(1..=u64::MAX))]
     jobs: Option<u16>,
-    /// Explain on standard error why a history is not linearizable, or unknown
+    /// Explain on standard error why a history is not linearizable
     #[arg(long)]
     explain: bool,
     /// A list of expected verdicts (tab-separated: name, expected, perhaps model); prints how many
@@ -51,7 +54,8 @@ fn seconds(text: &str) -> Result<Duration, String> {
 }
 
 pub(super) fn run(args: &CheckArgs) -> Exit {
-    let options = CheckOptions { model: args.model, key: args.key.clone(), budget: args.budget };
+    let options =
+        CheckOptions { model: args.model, key: args.key.clone(), initial: args.initial.clone(), budget: args.budget };
     let pool = match rayon::ThreadPoolBuilder::new().num_threads(args.jobs.map_or(0, usize::from)).build() {
         Ok(pool) => pool,
         Err(error) => {
@@ -75,10 +79,11 @@ fn files(paths: &[PathBuf], options: &CheckOptions, explain: bool) -> Exit {
     // One file after the other, because the check of one file uses all threads.
     for path in paths {
         let code = match check_file(path, options) {
-            Ok(verdict) => {
+            Ok(CheckedHistory { result: verdict, note }) => {
                 println!("{}\t{}", path.display(), ResultKind::of(&verdict));
-                if explain {
-                    print_reason(&path.display().to_string(), &verdict);
+                print_reason(&path.display().to_string(), &verdict, explain);
+                if let Some(note) = note {
+                    eprintln!("{}: {note}", path.display());
                 }
                 match verdict {
                     CheckResult::Linearizable => Exit::Yes,
@@ -128,9 +133,7 @@ fn expect(list: &std::path::Path, dir: &std::path::Path, options: &CheckOptions,
                 if found != compared.expected {
                     println!("{}\t{found}\texpected {}", compared.file, compared.expected);
                 }
-                if explain {
-                    print_reason(&compared.file, verdict);
-                }
+                print_reason(&compared.file, verdict, explain);
             }
         }
     }
@@ -143,10 +146,10 @@ fn expect(list: &std::path::Path, dir: &std::path::Path, options: &CheckOptions,
     }
 }
 
-fn print_reason(file: &str, verdict: &CheckResult) {
+fn print_reason(file: &str, verdict: &CheckResult, explain: bool) {
     match verdict {
-        CheckResult::Linearizable => {}
-        CheckResult::NotLinearizable(violation) => eprintln!("{file}: {violation}"),
+        CheckResult::NotLinearizable(violation) if explain => eprintln!("{file}: {violation}"),
+        CheckResult::Linearizable | CheckResult::NotLinearizable(_) => {}
         CheckResult::Unknown(why) => eprintln!("{file}: {why}"),
     }
 }

@@ -38,7 +38,11 @@ pub(super) fn run(args: &ExportArgs) -> anyhow::Result<Exit> {
     let text = fs::read_to_string(&args.history).with_context(|| format!("cannot read {shown}"))?;
     let recorded =
         read_history(&text, Some(HistoryModel::Names)).with_context(|| format!("{shown} is no history of names"))?;
-    let History::Own { names, .. } = recorded.history else { bail!("{shown} is no history of names") };
+    let names = match recorded {
+        History::Own { names, .. } => names,
+        History::Incomplete(error) => bail!("{shown}: {error}"),
+        History::Jepsen(_) => bail!("{shown} is no history of names"),
+    };
     fs::create_dir_all(&args.out).with_context(|| format!("cannot make {}", args.out.display()))?;
     let registers = export::registers(&names);
     for (name, calls) in &registers {

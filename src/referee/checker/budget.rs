@@ -2,6 +2,10 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
+/// Memory for the states, steps and sets of open calls that one engine remembers.
+pub(super) const REMEMBERED_BYTES_MAX: usize = 500_000_000;
+pub(super) const OUT_OF_MEMORY: &str = "the memory allowed for the search ran out";
+
 /// Limit of a check. A clock, if there is one, is the caller's.
 #[derive(Clone, Copy)]
 pub struct Budget<'a> {

@@ -27,6 +27,7 @@ pub(super) struct CachedSpec<'p, 'a, S: Spec> {
     steps: HashMap<(u32, u32), Next, FastHash>,
     many: Vec<u32>,
     scratch: Vec<S::State>,
+    heap_bytes: usize,
 }
 
 impl<'p, 'a, S: Spec> CachedSpec<'p, 'a, S> {
@@ -39,6 +40,7 @@ impl<'p, 'a, S: Spec> CachedSpec<'p, 'a, S> {
             steps: HashMap::default(),
             many: Vec::new(),
             scratch: Vec::new(),
+            heap_bytes: 0,
         }
     }
 
@@ -46,9 +48,16 @@ impl<'p, 'a, S: Spec> CachedSpec<'p, 'a, S> {
         let next = self.states.len() as u32;
         let states = &mut self.states;
         *self.number_of.entry(state).or_insert_with_key(|state| {
+            self.heap_bytes += self.spec.heap_bytes(state);
             states.push(state.clone());
             next
         })
+    }
+
+    /// Estimates the memory of the states and steps so far.
+    pub fn bytes(&self) -> usize {
+        let steps = self.steps.len() * size_of::<((u32, u32), Next)>();
+        self.heap_bytes + 2 * self.states.len() * size_of::<S::State>() + steps
     }
 
     /// Returns all states so far, by number.

@@ -6,7 +6,7 @@
 //! section 4). The set of taken calls is a Zobrist hash, so that a step costs the same however long
 //! the history is.
 
-use super::budget::{SearchOutcome, StepCounter};
+use super::budget::{OUT_OF_MEMORY, REMEMBERED_BYTES_MAX, SearchOutcome, StepCounter};
 use super::cached_spec::{CachedSpec, Next};
 use super::hash::zobrist_key;
 use super::history::{NONE, ObjectHistory};
@@ -98,6 +98,9 @@ impl<'p, 'a, S: Spec> Dfs<'p, 'a, S> {
             if let Some(why) = counter.step() {
                 return SearchOutcome::Stopped(why);
             }
+            if self.seen.len() > MEMO_LEN_MAX || self.spec_cache.bytes() + self.sets.bytes() > REMEMBERED_BYTES_MAX {
+                return SearchOutcome::Stopped(OUT_OF_MEMORY);
+            }
             self.skip_explained();
             self.take_reads();
             self.furthest = self.furthest.max(self.at.explained);
@@ -106,9 +109,6 @@ impl<'p, 'a, S: Spec> Dfs<'p, 'a, S> {
             }
             let key = self.at.hash ^ zobrist_key(u64::from(self.at.state) * 2 + 1);
             let fresh = self.seen.insert(&self.sets, [key as u64, (key >> 64) as u64], self.at.open);
-            if self.seen.len() > MEMO_LEN_MAX {
-                return SearchOutcome::Stopped("the memory allowed for the search ran out");
-            }
             let mut cursor = fresh.then(|| Cursor::Returned(self.after[self.history.calls.len()], 0));
             loop {
                 if let Some(cursor) = cursor

@@ -8,7 +8,7 @@
 
 use std::collections::{HashMap, VecDeque};
 
-use super::budget::{SearchOutcome, StepCounter};
+use super::budget::{OUT_OF_MEMORY, REMEMBERED_BYTES_MAX, SearchOutcome, StepCounter};
 use super::cached_spec::{CachedSpec, Next};
 use super::hash::FastHash;
 use super::history::{NONE, ObjectHistory};
@@ -62,6 +62,8 @@ pub(super) struct Frontier<'p, 'a, S: Spec> {
     pending: Slots,
     pending_reads: Slots,
     opens: Vec<OpenClass>,
+    /// Index into `opens`, by class.
+    open_classes: HashMap<u32, usize, FastHash>,
     configurations: Vec<(Key, OpenSet)>,
     reached: SmallestSets<Key>,
     survivors: SmallestSets<Key>,
@@ -86,6 +88,7 @@ impl<'p, 'a, S: Spec> Frontier<'p, 'a, S> {
             pending: 0,
             pending_reads: 0,
             opens: Vec::new(),
+            open_classes: HashMap::default(),
             configurations,
             reached: SmallestSets::new(),
             survivors: SmallestSets::new(),
@@ -163,10 +166,11 @@ impl<'p, 'a, S: Spec> Frontier<'p, 'a, S> {
 
     fn admit_open(&mut self, call: u32, position: u32) {
         let class = self.history.call(call).class;
-        match self.opens.iter_mut().find(|open| open.class == class) {
-            Some(open) => open.positions.push(position),
-            None => self.opens.push(OpenClass { class, positions: vec![position] }),
+        let at = *self.open_classes.entry(class).or_insert(self.opens.len());
+        if at == self.opens.len() {
+            self.opens.push(OpenClass { class, positions: Vec::new() });
         }
+        self.opens[at].positions.push(position);
     }
 
     fn release(&mut self, slot: usize) {
@@ -197,12 +201,12 @@ impl<'p, 'a, S: Spec> Frontier<'p, 'a, S> {
             if let Some(why) = counter.step() {
                 return Some(why);
             }
-            if self.reached.len() + self.survivors.len() > CONFIGURATIONS_MAX {
-                return Some("the memory allowed for the search ran out");
-            }
             // A subset of these open calls may have been found since.
             if self.reached.holds(key, open) {
                 self.expand(key, open, slot, counter);
+            }
+            if self.is_full() {
+                return Some(OUT_OF_MEMORY);
             }
         }
         let configurations = &mut self.configurations;
@@ -210,7 +214,13 @@ impl<'p, 'a, S: Spec> Frontier<'p, 'a, S> {
         None
     }
 
-    /// Adds every configuration that one more call leads to.
+    /// Returns whether the search has used up its memory. Once true, it stays true for this return.
+    fn is_full(&self) -> bool {
+        self.reached.len() + self.survivors.len() > CONFIGURATIONS_MAX
+            || self.spec_cache.bytes() + self.sets.bytes() > REMEMBERED_BYTES_MAX
+    }
+
+    /// Adds every configuration that one more call leads to, unless the memory runs out.
     fn expand(&mut self, key: Key, open: OpenSet, slot: Slots, counter: &mut StepCounter) {
         let mut rest = self.pending & !self.pending_reads & !key.taken;
         while rest != 0 {
@@ -223,10 +233,16 @@ impl<'p, 'a, S: Spec> Frontier<'p, 'a, S> {
             counter.steps += 1;
         }
         for ghost in 0..self.ghosts.len() {
+            if self.is_full() {
+                return;
+            }
             self.follow(key, self.ghosts[ghost], open, slot, false);
             counter.steps += 1;
         }
         for at in 0..self.opens.len() {
+            if self.is_full() {
+                return;
+            }
             let OpenClass { class, positions } = &self.opens[at];
             let class = *class;
             let position = positions.iter().copied().find(|&position| !self.sets.contains(open, position));

@@ -145,8 +145,8 @@ where
                     violation.calls.iter_mut().for_each(|call| *call = indexes[*call]);
                     CheckResult::NotLinearizable(violation)
                 }
-                CheckResult::Unknown(why) => CheckResult::Unknown(format!("{key}: {why}")),
-                CheckResult::Linearizable => CheckResult::Linearizable,
+                CheckResult::Unknown(why) if parts.len() > 1 => CheckResult::Unknown(format!("{key}: {why}")),
+                result @ (CheckResult::Linearizable | CheckResult::Unknown(_)) => result,
             }
         })
         .collect();

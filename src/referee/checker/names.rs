@@ -25,10 +25,6 @@ pub enum NameOp {
     Register {
         owner: Arc<str>,
     },
-    /// Registers the name, even if another owner holds it.
-    Takeover {
-        owner: Arc<str>,
-    },
     /// Ends the grant with this token, or any grant if there is no token.
     Unregister {
         token: Option<TokenValue>,
@@ -86,12 +82,12 @@ impl NameSpec {
         for call in calls {
             match (&call.op, &call.result) {
                 (_, Some(NameRet::Taken { owner, .. } | NameRet::Found { owner, .. }))
-                | (NameOp::Register { owner } | NameOp::Takeover { owner }, Some(NameRet::Held { .. })) => {
+                | (NameOp::Register { owner }, Some(NameRet::Held { .. })) => {
                     seen.insert(owner.clone());
                 }
                 (_, _) => {}
             }
-            let (NameOp::Register { owner } | NameOp::Takeover { owner }) = &call.op else { continue };
+            let NameOp::Register { owner } = &call.op else { continue };
             match &call.result {
                 Some(NameRet::Granted { token }) => tokens.record(owner, token.as_ref()),
                 None => tokens.record(owner, None),
@@ -179,13 +175,11 @@ impl NameSpec {
         }
     }
 
-    fn register(&self, state: &NameState, owner: &Arc<str>, takeover: bool, ret: &NameRet) -> Option<NameState> {
+    fn register(&self, state: &NameState, owner: &Arc<str>, ret: &NameRet) -> Option<NameState> {
         match ret {
-            NameRet::Granted { token } if takeover || state.holder.is_none() => {
-                self.grant(state, owner, token.as_ref())
-            }
+            NameRet::Granted { token } if state.holder.is_none() => self.grant(state, owner, token.as_ref()),
             NameRet::Held { token } => self.show_owner(state, owner, token.as_ref()),
-            NameRet::Taken { owner: other, token } if !takeover => self.show_owner(state, other, token.as_ref()),
+            NameRet::Taken { owner: other, token } => self.show_owner(state, other, token.as_ref()),
             _ => None,
         }
     }
@@ -218,8 +212,7 @@ impl Spec for NameSpec {
 
     fn step(&self, state: &NameState, op: &NameOp, ret: Option<&NameRet>, next: &mut Vec<NameState>) {
         let found = match (op, ret) {
-            (NameOp::Register { owner }, Some(ret)) => self.register(state, owner, false, ret),
-            (NameOp::Takeover { owner }, Some(ret)) => self.register(state, owner, true, ret),
+            (NameOp::Register { owner }, Some(ret)) => self.register(state, owner, ret),
             (NameOp::Unregister { token }, Some(ret)) => self.unregister(state, token.as_ref(), ret),
             (NameOp::Whereis, Some(NameRet::Nobody)) => state.holder.is_none().then(|| state.clone()),
             (NameOp::Whereis, Some(NameRet::Found { owner, token })) => self.show_owner(state, owner, token.as_ref()),
@@ -230,42 +223,31 @@ impl Spec for NameSpec {
             (NameOp::Whereis | NameOp::LeaseEnds { .. }, Some(_)) | (NameOp::LeaseEnds { .. }, None) => None,
             // The call had its effect, or it was refused.
             (NameOp::Register { owner }, None) if state.holder.is_none() => self.grant(state, owner, None),
-            (NameOp::Takeover { owner }, None) if state.holder.as_ref().is_none_or(|holder| holder.owner != *owner) => {
-                self.grant(state, owner, None)
-            }
             (NameOp::Unregister { token }, None) => {
                 next.push(state.clone());
                 self.show_token(state, token.as_ref()).map(|state| state.without_holder())
             }
-            (NameOp::Register { .. } | NameOp::Takeover { .. } | NameOp::Whereis, None) => Some(state.clone()),
+            (NameOp::Register { .. } | NameOp::Whereis, None) => Some(state.clone()),
         };
         next.extend(found);
     }
 
     fn is_read_only(&self, op: &NameOp, ret: Option<&NameRet>) -> bool {
         match (op, ret) {
-            (NameOp::Register { owner } | NameOp::Takeover { owner }, Some(NameRet::Held { token })) => {
-                self.tokens.is_known(owner, token.as_ref())
-            }
+            (NameOp::Register { owner }, Some(NameRet::Held { token })) => self.tokens.is_known(owner, token.as_ref()),
             (_, Some(NameRet::Taken { owner, token } | NameRet::Found { owner, token })) => {
                 self.tokens.is_known(owner, token.as_ref())
             }
             (_, Some(NameRet::EndedBefore | NameRet::NeverIssued | NameRet::Nobody)) | (NameOp::Whereis, None) => true,
-            (_, Some(_))
-            | (
-                NameOp::Register { .. }
-                | NameOp::Takeover { .. }
-                | NameOp::Unregister { .. }
-                | NameOp::LeaseEnds { .. },
-                None,
-            ) => false,
+            (_, Some(_)) | (NameOp::Register { .. } | NameOp::Unregister { .. } | NameOp::LeaseEnds { .. }, None) => {
+                false
+            }
         }
     }
 
     fn class(&self, op: &NameOp, ret: Option<&NameRet>) -> Option<u32> {
         match (op, ret) {
             (NameOp::Register { owner }, None) if !self.seen.contains(owner) => Some(0),
-            (NameOp::Takeover { owner }, None) if !self.seen.contains(owner) => Some(1),
             (_, _) => None,
         }
     }

@@ -25,6 +25,11 @@ impl OpenSets {
         Self { sets: vec![empty.clone()], number_of: HashMap::from_iter([(empty, EMPTY)]), with: HashMap::default() }
     }
 
+    /// Estimates the memory of the sets so far. Each has a bit for every open call, twice.
+    pub fn bytes(&self) -> usize {
+        2 * self.sets.len() * size_of_val(&*self.sets[0])
+    }
+
     pub fn contains(&self, set: OpenSet, element: u32) -> bool {
         self.sets[set as usize][element as usize / 64] & (1 << (element % 64)) != 0
     }

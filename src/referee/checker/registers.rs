@@ -13,6 +13,7 @@ use super::spec::Spec;
 pub enum Value {
     Nil,
     Int(i64),
+    /// Any other value, in one spelling of EDN. A string has its quotes.
     Text(Arc<str>),
 }
 
@@ -21,7 +22,7 @@ impl fmt::Debug for Value {
         match self {
             Value::Nil => f.write_str("nil"),
             Value::Int(number) => write!(f, "{number}"),
-            Value::Text(text) => write!(f, "{text:?}"),
+            Value::Text(text) => f.write_str(text),
         }
     }
 }
@@ -58,15 +59,18 @@ impl fmt::Debug for RegisterState {
     }
 }
 
-/// Specification of a register that begins as nil. Values that no call read or compared with
-/// explain nothing, so all of them are one state.
-#[derive(Clone, Debug, Default)]
+/// Specification of a register. Values that no call read or compared with explain nothing, so all
+/// of them are one state.
+#[derive(Clone, Debug)]
 pub struct RegisterSpec {
     /// Values that calls read or compared with.
     seen: HashSet<Value, FastHash>,
+    /// Values that the register may begin with, at least one.
+    initial: Vec<Value>,
 }
 
 impl RegisterSpec {
+    /// Creates the specification of a register that begins as nil.
     pub fn of(calls: &[&Call<RegisterOp, RegisterRet>]) -> Self {
         let mut seen = HashSet::default();
         for call in calls {
@@ -79,7 +83,12 @@ impl RegisterSpec {
                 (RegisterOp::Read | RegisterOp::Write(_), _) => {}
             }
         }
-        Self { seen }
+        Self { seen, initial: vec![Value::Nil] }
+    }
+
+    /// Lets the register begin with any one of these values.
+    pub fn beginning_with(self, initial: Vec<Value>) -> Self {
+        Self { initial, ..self }
     }
 
     fn state(&self, value: &Value) -> RegisterState {
@@ -93,7 +102,7 @@ impl Spec for RegisterSpec {
     type Ret = RegisterRet;
 
     fn initial_states(&self) -> Vec<RegisterState> {
-        vec![self.state(&Value::Nil)]
+        self.initial.iter().map(|value| self.state(value)).collect()
     }
 
     fn step(&self, state: &RegisterState, op: &RegisterOp, ret: Option<&RegisterRet>, next: &mut Vec<RegisterState>) {
@@ -146,19 +155,37 @@ pub struct Txn(pub Vec<TxnPart>);
 /// State of all registers. Those that were never written hold the value that all began with.
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub struct Registers {
-    beginning: Value,
+    /// None: it is unknown, and fits every read.
+    beginning: Option<Value>,
     written: Arc<BTreeMap<Value, Value>>,
 }
 
 impl fmt::Debug for Registers {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:?}, the rest {:?}", self.written, self.beginning)
+        match &self.beginning {
+            Some(beginning) => write!(f, "{:?}, the rest {beginning:?}", self.written),
+            None => write!(f, "{:?}", self.written),
+        }
     }
 }
 
 /// Specification of several registers. A transaction reads and writes all of its parts at once.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct MultiRegisterSpec;
+#[derive(Clone, Debug)]
+pub struct MultiRegisterSpec {
+    initial: Registers,
+}
+
+impl MultiRegisterSpec {
+    pub fn beginning_with(value: Value) -> Self {
+        Self { initial: Registers { beginning: Some(value), written: Arc::default() } }
+    }
+
+    /// Creates a specification in which only some initial values are known. Other registers can be
+    /// read as anything until they are written, so a violation holds however they begin.
+    pub fn partly_known(values: BTreeMap<Value, Value>) -> Self {
+        Self { initial: Registers { beginning: None, written: Arc::new(values) } }
+    }
+}
 
 impl Spec for MultiRegisterSpec {
     type State = Registers;
@@ -167,8 +194,7 @@ impl Spec for MultiRegisterSpec {
     type Ret = ();
 
     fn initial_states(&self) -> Vec<Registers> {
-        // Histories do not say how registers begin. Knossos begins with 0, others with nil.
-        [Value::Int(0), Value::Nil].map(|beginning| Registers { beginning, written: Arc::default() }).into()
+        vec![self.initial.clone()]
     }
 
     fn step(&self, state: &Registers, op: &Txn, _: Option<&()>, next: &mut Vec<Registers>) {
@@ -176,8 +202,11 @@ impl Spec for MultiRegisterSpec {
         for part in &op.0 {
             match part {
                 TxnPart::Read(_, None) => {}
-                TxnPart::Read(key, Some(value)) if after.written.get(key).unwrap_or(&after.beginning) == value => {}
-                TxnPart::Read(_, Some(_)) => return,
+                TxnPart::Read(key, Some(value)) => {
+                    if after.written.get(key).or(after.beginning.as_ref()).is_some_and(|held| held != value) {
+                        return;
+                    }
+                }
                 TxnPart::Write(key, value) => {
                     Arc::make_mut(&mut after.written).insert(key.clone(), value.clone());
                 }
@@ -188,6 +217,11 @@ impl Spec for MultiRegisterSpec {
 
     fn is_read_only(&self, op: &Txn, _: Option<&()>) -> bool {
         op.0.iter().all(|part| matches!(part, TxnPart::Read(..)))
+    }
+
+    fn heap_bytes(&self, state: &Registers) -> usize {
+        // The nodes of a tree are about two thirds full.
+        state.written.len() * 3 * size_of::<Value>()
     }
 }
 

@@ -32,6 +32,12 @@ pub trait Spec: Clone + Sync {
         None
     }
 
+    /// Estimates the memory that a state points to, so that a search over large states can stop
+    /// before the machine is full.
+    fn heap_bytes(&self, _state: &Self::State) -> usize {
+        0
+    }
+
     /// Returns the specification without shortcuts that rely on later calls, for explaining a part
     /// of a history. None: there are no such shortcuts.
     fn without_shortcuts(&self) -> Option<Self> {

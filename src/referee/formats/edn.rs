@@ -1,5 +1,6 @@
 //! Reads EDN (extensible data notation, github.com/edn-format/edn) as far as histories need it:
-//! everything but the meaning of tags. Texts are borrowed from the input where possible.
+//! everything but the meaning of tags, and what else Clojure prints. Texts are borrowed from the
+//! input where possible.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -31,30 +32,34 @@ pub struct EdnError {
 
 /// Limit of nesting, so that a file of a million brackets does not overflow the stack.
 const DEPTH_MAX: usize = 100;
+/// Limit of the parts of one element. In memory a part is up to 20 times as large as in the file.
+const PARTS_MAX: usize = 2_000_000;
 
 pub struct EdnReader<'a> {
     text: &'a str,
     at: usize,
+    parts: usize,
 }
 
 impl<'a> EdnReader<'a> {
     pub fn new(text: &'a str) -> Self {
-        Self { text, at: 0 }
+        Self { text, at: 0, parts: 0 }
     }
 
     /// Returns the next element and the position of its first byte, or none at the end.
     pub fn next_element(&mut self) -> Result<Option<(usize, Edn<'a>)>, EdnError> {
-        self.skip_space()?;
+        self.skip_space(0)?;
         if self.at == self.text.len() {
             return Ok(None);
         }
         let at = self.at;
+        self.parts = 0;
         Ok(Some((at, self.element(0)?)))
     }
 
     /// Enters a list or vector if one comes next, until [`close`](Self::close).
     pub fn open(&mut self) -> Result<bool, EdnError> {
-        self.skip_space()?;
+        self.skip_space(0)?;
         let opens = matches!(self.peek(), Some(b'[' | b'('));
         if opens {
             self.at += 1;
@@ -64,7 +69,7 @@ impl<'a> EdnReader<'a> {
 
     /// Leaves the list or vector if it ends here.
     pub fn close(&mut self) -> Result<bool, EdnError> {
-        self.skip_space()?;
+        self.skip_space(0)?;
         let closes = matches!(self.peek(), Some(b']' | b')'));
         if closes {
             self.at += 1;
@@ -72,8 +77,13 @@ impl<'a> EdnReader<'a> {
         Ok(closes)
     }
 
+    /// Returns the text that has not been read.
+    pub fn rest(&self) -> &'a str {
+        &self.text[self.at..]
+    }
+
     /// Creates an error at the present position.
-    pub fn error(&self, message: impl Into<String>) -> EdnError {
+    fn error(&self, message: impl Into<String>) -> EdnError {
         EdnError { at: self.at, message: message.into() }
     }
 
@@ -82,7 +92,8 @@ impl<'a> EdnReader<'a> {
     }
 
     /// Skips white space, commas, comments and discarded elements.
-    fn skip_space(&mut self) -> Result<(), EdnError> {
+    fn skip_space(&mut self, depth: usize) -> Result<(), EdnError> {
+        let mut discards = 0_usize;
         loop {
             match self.peek() {
                 Some(b' ' | b'\t' | b'\r' | b'\n' | b',' | 0x0c) => self.at += 1,
@@ -92,10 +103,13 @@ impl<'a> EdnReader<'a> {
                 }
                 Some(b'#') if self.text[self.at..].starts_with("#_") => {
                     self.at += 2;
-                    self.skip_space()?;
-                    self.element(0)?;
+                    discards += 1;
                 }
-                _ => return Ok(()),
+                _ if discards == 0 => return Ok(()),
+                _ => {
+                    self.element(depth)?;
+                    discards -= 1;
+                }
             }
         }
     }
@@ -104,8 +118,12 @@ impl<'a> EdnReader<'a> {
         if depth > DEPTH_MAX {
             return Err(self.error(format!("elements are nested more than {DEPTH_MAX} deep")));
         }
+        self.parts += 1;
+        if self.parts > PARTS_MAX {
+            return Err(self.error(format!("an element has more than {PARTS_MAX} parts")));
+        }
         match self.peek() {
-            None => Err(self.error("the file ends in the middle of an element")),
+            None => Err(self.error("the text ends in the middle of an element")),
             Some(b'[') => Ok(Edn::Sequence(self.until(b']', depth)?)),
             Some(b'(') => Ok(Edn::Sequence(self.until(b')', depth)?)),
             Some(b'{') => self.map(depth),
@@ -125,7 +143,7 @@ impl<'a> EdnReader<'a> {
         self.at += 1;
         let mut elements = Vec::new();
         loop {
-            self.skip_space()?;
+            self.skip_space(depth + 1)?;
             match self.peek() {
                 None => return Err(EdnError { at: start, message: "a bracket is opened and never closed".to_owned() }),
                 Some(byte) if byte == end => {
@@ -153,19 +171,35 @@ impl<'a> EdnReader<'a> {
 
     fn dispatch(&mut self, depth: usize) -> Result<Edn<'a>, EdnError> {
         self.at += 1;
-        if self.peek() == Some(b'{') {
-            return Ok(Edn::Set(self.until(b'}', depth)?));
+        let start = self.at - 1;
+        match self.peek() {
+            Some(b'{') => return Ok(Edn::Set(self.until(b'}', depth)?)),
+            // A regular expression.
+            Some(b'"') => return Ok(Edn::Tagged("", Box::new(self.string()?))),
+            Some(b'<') => return self.old_object(start),
+            _ => {}
         }
         let tag = self.word(0);
         if tag.is_empty() {
             return Err(self.error("nothing follows a #"));
         }
-        // ##Inf, ##NaN
-        if let Some(symbolic) = tag.strip_prefix('#') {
-            return Ok(Edn::Symbol(symbolic));
+        // ##Inf, ##NaN, #'a/var
+        if tag.starts_with(['#', '\'']) {
+            return Ok(Edn::Symbol(&self.text[start..self.at]));
         }
-        self.skip_space()?;
+        self.skip_space(depth + 1)?;
         Ok(Edn::Tagged(tag, Box::new(self.element(depth + 1)?)))
+    }
+
+    /// Reads `#<Class text>`, as Clojure printed objects before version 1.7.
+    fn old_object(&mut self, start: usize) -> Result<Edn<'a>, EdnError> {
+        let mut open = 0;
+        let end = self.rest().bytes().take_while(|&byte| byte != b'\n').position(|byte| {
+            open += i64::from(byte == b'<') - i64::from(byte == b'>');
+            open == 0
+        });
+        self.at += 1 + end.ok_or_else(|| self.error("a #< is never closed"))?;
+        Ok(Edn::Tagged("object", Box::new(Edn::Symbol(&self.text[start..self.at]))))
     }
 
     fn string(&mut self) -> Result<Edn<'a>, EdnError> {
@@ -189,33 +223,7 @@ impl<'a> EdnReader<'a> {
         }
         let raw = &self.text[from..self.at];
         self.at += 1;
-        Ok(Edn::Text(if escaped { Cow::Owned(self.unescape(raw, start)?) } else { Cow::Borrowed(raw) }))
-    }
-
-    fn unescape(&self, raw: &str, at: usize) -> Result<String, EdnError> {
-        let mut text = String::with_capacity(raw.len());
-        let mut chars = raw.chars();
-        while let Some(char) = chars.next() {
-            if char != '\\' {
-                text.push(char);
-                continue;
-            }
-            let escaped = match chars.next() {
-                Some('n') => Some('\n'),
-                Some('t') => Some('\t'),
-                Some('r') => Some('\r'),
-                Some('b') => Some('\u{8}'),
-                Some('f') => Some('\u{c}'),
-                Some('u') => {
-                    let digits: String = chars.by_ref().take(4).collect();
-                    u32::from_str_radix(&digits, 16).ok().and_then(char::from_u32)
-                }
-                other @ Some('"' | '\\') => other,
-                Some(_) | None => None,
-            };
-            text.push(escaped.ok_or_else(|| EdnError { at, message: "a string holds an unknown escape".to_owned() })?);
-        }
-        Ok(text)
+        Ok(Edn::Text(if escaped { Cow::Owned(unescape(raw)) } else { Cow::Borrowed(raw) }))
     }
 
     /// Returns the characters up to the next delimiter, at least `least` of them.
@@ -245,7 +253,7 @@ impl<'a> EdnReader<'a> {
         let digits = word.strip_prefix(['+', '-']).unwrap_or(word);
         if digits.starts_with(|first: char| first.is_ascii_digit()) {
             let number = word.strip_suffix('N').unwrap_or(word);
-            return Ok(number.parse().map_or(Edn::Number(word), Edn::Int));
+            return Ok(number.parse().map_or(Edn::Number(number), Edn::Int));
         }
         Ok(match word {
             "nil" => Edn::Nil,
@@ -257,7 +265,53 @@ impl<'a> EdnReader<'a> {
     }
 }
 
+/// Returns the text of a string. An escape that stands for no character is kept as it is.
+fn unescape(mut raw: &str) -> String {
+    let mut text = String::with_capacity(raw.len());
+    while let Some((before, after)) = raw.split_once('\\') {
+        let code = after.get(1..5).and_then(|digits| u32::from_str_radix(digits, 16).ok());
+        let (char, len) = match (after.bytes().next(), code.and_then(char::from_u32)) {
+            (Some(b'n'), _) => ('\n', 1),
+            (Some(b't'), _) => ('\t', 1),
+            (Some(b'r'), _) => ('\r', 1),
+            (Some(b'b'), _) => ('\u{8}', 1),
+            (Some(b'f'), _) => ('\u{c}', 1),
+            (Some(byte @ (b'"' | b'\\')), _) => (char::from(byte), 1),
+            (Some(b'u'), Some(char)) => (char, 5),
+            (_, _) => ('\\', 0),
+        };
+        text.push_str(before);
+        text.push(char);
+        raw = &after[len..];
+    }
+    text + raw
+}
+
 impl<'a> Edn<'a> {
+    /// Returns the element without its tags: the map of a record, for example.
+    pub fn untagged(&self) -> &Edn<'a> {
+        match self {
+            Edn::Tagged(_, element) => element.untagged(),
+            element => element,
+        }
+    }
+
+    /// Returns whether the print does not show the value: it has the address of an object, a part
+    /// that the printer left out, or bytes that were not UTF-8.
+    pub fn is_opaque(&self) -> bool {
+        match self {
+            Edn::Nil | Edn::Bool(_) | Edn::Int(_) => false,
+            Edn::Symbol("...") | Edn::Tagged("object", _) => true,
+            Edn::Text(text) => text.contains(char::REPLACEMENT_CHARACTER),
+            Edn::Number(word) | Edn::Char(word) | Edn::Keyword(word) | Edn::Symbol(word) => {
+                word.contains(char::REPLACEMENT_CHARACTER)
+            }
+            Edn::Sequence(elements) | Edn::Set(elements) => elements.iter().any(Edn::is_opaque),
+            Edn::Map(entries) => entries.iter().any(|(key, value)| key.is_opaque() || value.is_opaque()),
+            Edn::Tagged(_, element) => element.is_opaque(),
+        }
+    }
+
     /// Returns the value of a keyword, if this is a map that has it.
     pub fn get(&self, keyword: &str) -> Option<&Edn<'a>> {
         match self {
@@ -270,12 +324,10 @@ impl<'a> Edn<'a> {
 impl fmt::Display for Edn<'_> {
     /// Writes EDN in one spelling, so that equal elements have equal texts.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fn list(f: &mut fmt::Formatter<'_>, open: &str, elements: &[Edn], close: &str) -> fmt::Result {
-            f.write_str(open)?;
-            for (index, element) in elements.iter().enumerate() {
-                write!(f, "{}{element}", if index == 0 { "" } else { " " })?;
-            }
-            f.write_str(close)
+        fn sorted(texts: impl Iterator<Item = String>, separator: &str) -> String {
+            let mut texts: Vec<String> = texts.collect();
+            texts.sort_unstable();
+            texts.join(separator)
         }
         match self {
             Edn::Nil => f.write_str("nil"),
@@ -285,14 +337,16 @@ impl fmt::Display for Edn<'_> {
             Edn::Text(text) => write!(f, "{text:?}"),
             Edn::Char(word) => write!(f, "\\{word}"),
             Edn::Keyword(word) => write!(f, ":{word}"),
-            Edn::Sequence(elements) => list(f, "[", elements, "]"),
-            Edn::Set(elements) => list(f, "#{", elements, "}"),
-            Edn::Map(entries) => {
-                f.write_str("{")?;
-                for (index, (key, value)) in entries.iter().enumerate() {
-                    write!(f, "{}{key} {value}", if index == 0 { "" } else { ", " })?;
+            Edn::Sequence(elements) => {
+                f.write_str("[")?;
+                for (index, element) in elements.iter().enumerate() {
+                    write!(f, "{}{element}", if index == 0 { "" } else { " " })?;
                 }
-                f.write_str("}")
+                f.write_str("]")
+            }
+            Edn::Set(elements) => write!(f, "#{{{}}}", sorted(elements.iter().map(Edn::to_string), " ")),
+            Edn::Map(entries) => {
+                write!(f, "{{{}}}", sorted(entries.iter().map(|(key, value)| format!("{key} {value}")), ", "))
             }
             Edn::Tagged(tag, element) => write!(f, "#{tag} {element}"),
         }

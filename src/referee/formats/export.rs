@@ -183,10 +183,10 @@ impl<'a> GrantNumbers<'a> {
                 }
             }
             match (&call.op, &call.result) {
-                (NameOp::Register { .. } | NameOp::Takeover { .. }, Some(NameRet::Granted { token: Some(token) })) => {
+                (NameOp::Register { .. }, Some(NameRet::Granted { token: Some(token) })) => {
                     granted.insert(text(token));
                 }
-                (NameOp::Register { owner } | NameOp::Takeover { owner }, None) => {
+                (NameOp::Register { owner }, None) => {
                     // If there are several such calls, nobody can tell which one made the grant.
                     if numbers.open.insert(owner, None).is_some() {
                         numbers.ambiguous.insert(owner);
@@ -205,9 +205,7 @@ impl<'a> GrantNumbers<'a> {
         }
         for call in calls {
             let open = match (&call.op, &call.result) {
-                (NameOp::Register { owner } | NameOp::Takeover { owner }, None) => {
-                    Some((owner, numbers.open[&**owner]))
-                }
+                (NameOp::Register { owner }, None) => Some((owner, numbers.open[&**owner])),
                 (_, _) => None,
             };
             for holder in holders(call).into_iter().chain(open) {
@@ -255,16 +253,10 @@ impl<'a> GrantNumbers<'a> {
             (NameOp::Register { owner }, Some(NameRet::Granted { token })) => {
                 done(RegisterOp::Cas(nobody(), self.number((owner, token.as_ref()))))
             }
-            (NameOp::Takeover { owner }, Some(NameRet::Granted { token })) => {
-                done(RegisterOp::Write(self.number((owner, token.as_ref()))))
-            }
             (NameOp::Register { owner }, None) => {
                 (RegisterOp::Cas(nobody(), self.number((owner, self.open[&**owner]))), None)
             }
-            (NameOp::Takeover { owner }, None) => (RegisterOp::Write(self.number((owner, self.open[&**owner]))), None),
-            (NameOp::Register { owner } | NameOp::Takeover { owner }, Some(NameRet::Held { token })) => {
-                read(self.number((owner, token.as_ref())))
-            }
+            (NameOp::Register { owner }, Some(NameRet::Held { token })) => read(self.number((owner, token.as_ref()))),
             (NameOp::Unregister { token }, Some(NameRet::EndedNow)) => done(ends(token)),
             (NameOp::Unregister { token: Some(token) }, Some(NameRet::EndedBefore | NameRet::NeverIssued)) => {
                 // If a number stands for several grants, another one may be the present one.
@@ -289,10 +281,9 @@ impl<'a> GrantNumbers<'a> {
 /// Returns the owners that a call's result shows.
 fn holders(call: &Call<NameOp, NameRet>) -> Vec<Holder<'_>> {
     match (&call.op, &call.result) {
-        (
-            NameOp::Register { owner } | NameOp::Takeover { owner },
-            Some(NameRet::Granted { token } | NameRet::Held { token }),
-        ) => vec![(owner, token.as_ref())],
+        (NameOp::Register { owner }, Some(NameRet::Granted { token } | NameRet::Held { token })) => {
+            vec![(owner, token.as_ref())]
+        }
         (_, Some(NameRet::Taken { owner, token } | NameRet::Found { owner, token })) => vec![(owner, token.as_ref())],
         (_, _) => Vec::new(),
     }

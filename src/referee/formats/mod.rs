@@ -1,14 +1,12 @@
 //! Reads histories from files. [`read_history`] recognises the format by the contents.
 //!
 //! - [`own`]: Quorate's ndjson
-//! - `jepsen`: EDN files of Jepsen, Knossos and porcupine, read by [`edn`]
-//! - `etcd_log`: Jepsen's log lines of 2014, as porcupine keeps them
+//! - `jepsen`: the files of Jepsen, Maelstrom, Knossos and porcupine, with values in [`edn`]
 //! - [`export`]: writes names for other checkers
 //!
-//! Failed calls had no effect and are left out. Calls with an unknown outcome never return.
+//! A history is read in full or not at all, so that no verdict rests on a part of a file.
 
 pub mod edn;
-mod etcd_log;
 pub mod export;
 mod jepsen;
 pub mod own;
@@ -16,11 +14,11 @@ pub mod own;
 use std::fmt;
 use std::str::FromStr;
 
+pub use jepsen::{InitialValue, JepsenHistory};
+
 use super::checker::groups::GroupCall;
-use super::checker::kv::{KvOp, KvRet, KvSpec};
 use super::checker::names::NameCall;
-use super::checker::registers::{MultiRegisterSpec, MutexOp, MutexSpec, RegisterOp, RegisterRet, RegisterSpec, Txn};
-use super::checker::{self, Budget, Call, CheckResult};
+use super::checker::{self, Budget, CheckResult};
 
 /// Kind of object that a history is about.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -98,108 +96,80 @@ fn line_of(text: &str, byte: usize) -> usize {
     1 + text.as_bytes()[..byte.min(text.len())].iter().filter(|&&byte| byte == b'\n').count()
 }
 
-/// Call about one of many objects.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct KeyedCall<O, R> {
-    pub key: String,
-    pub call: Call<O, R>,
-}
-
-/// Calls of a file, by kind of object.
+/// Calls of a file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum History {
-    /// With and without compare-and-set.
-    Register(Vec<KeyedCall<RegisterOp, RegisterRet>>),
-    MultiRegister(Vec<Call<Txn, ()>>),
-    Kv(Vec<KeyedCall<KvOp, KvRet>>),
-    Mutex(Vec<Call<MutexOp, ()>>),
     Own {
         names: Vec<NameCall>,
         groups: Vec<GroupCall>,
     },
+    Jepsen(JepsenHistory),
+    /// History with a line that could not be used. Its result is unknown.
+    Incomplete(FormatError),
+}
+
+/// Result for a history, and what its reader must know to trust it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct CheckedHistory {
+    pub result: CheckResult,
+    pub note: Option<String>,
+}
+
+impl From<CheckResult> for CheckedHistory {
+    fn from(result: CheckResult) -> Self {
+        Self { result, note: None }
+    }
+}
+
+/// Reads a history. It is an error if the text is no history at all, or none of `model`.
+///
+/// `model` replaces the model that the operations' names suggest.
+pub fn read_history(text: &str, model: Option<HistoryModel>) -> Result<History, FormatError> {
+    if text.trim_start().strip_prefix('{').is_some_and(|rest| rest.trim_start().starts_with(['"', '}'])) {
+        own::read(text, model)
+    } else {
+        jepsen::read(text, model)
+    }
 }
 
 impl History {
-    /// Returns whether no call may have had an effect or a result.
-    pub fn is_empty(&self) -> bool {
+    /// Keeps only the calls about one name, group or key. Returns false if there are none.
+    pub fn only(&mut self, key: &str) -> bool {
         match self {
-            History::Register(calls) => calls.is_empty(),
-            History::MultiRegister(calls) => calls.is_empty(),
-            History::Kv(calls) => calls.is_empty(),
-            History::Mutex(calls) => calls.is_empty(),
-            History::Own { names, groups } => names.is_empty() && groups.is_empty(),
-        }
-    }
-}
-
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct RecordedHistory {
-    pub history: History,
-    /// Whether the file has any events. All of its calls may have failed.
-    pub any_event: bool,
-}
-
-/// Reads a history. An empty file is a history without events.
-///
-/// `model` replaces the model that the operations' names suggest.
-pub fn read_history(text: &str, model: Option<HistoryModel>) -> Result<RecordedHistory, FormatError> {
-    let start = text.trim_start_matches(['\u{feff}', ' ', '\t', '\r', '\n']);
-    if start.is_empty() {
-        return Ok(RecordedHistory { history: History::Register(Vec::new()), any_event: false });
-    }
-    if start.strip_prefix('{').is_some_and(|rest| rest.trim_start().starts_with(['"', '}'])) {
-        return own::read(text, model);
-    }
-    // A log line may begin with anything.
-    if etcd_log::is_one(text) {
-        return etcd_log::read(text, model);
-    }
-    if start.starts_with(['{', '[', '(', ';', '#']) {
-        return jepsen::read(text, model);
-    }
-    Err(FormatError::new(1, "this is neither EDN nor ndjson nor a log of jepsen.util"))
-}
-
-impl RecordedHistory {
-    /// Keeps only the calls about one name, group or key.
-    pub fn only(&mut self, key: &str) {
-        match &mut self.history {
-            History::Register(calls) => calls.retain(|call| call.key == key),
-            History::MultiRegister(calls) => calls.clear(),
-            History::Kv(calls) => calls.retain(|call| call.key == key),
-            History::Mutex(calls) => calls.clear(),
             History::Own { names, groups } => {
                 names.retain(|call| call.name == key);
                 groups.retain(|call| call.group == key);
+                !names.is_empty() || !groups.is_empty()
             }
+            History::Jepsen(history) => history.only(key),
+            History::Incomplete(_) => true,
         }
     }
 
-    /// Checks whether the history is linearizable. The result for no events is `Unknown`.
-    pub fn check(&self, budget: &Budget) -> CheckResult {
-        if !self.any_event {
-            return CheckResult::Unknown("the file records nothing".to_owned());
+    /// Returns false if the history is about objects whose beginning cannot be chosen.
+    pub fn takes_initial_value(&self) -> bool {
+        match self {
+            History::Own { .. } => false,
+            History::Jepsen(history) => history.has_registers(),
+            History::Incomplete(_) => true,
         }
-        // Without any effect or result, the events fit every object.
-        if self.history.is_empty() {
-            return CheckResult::Linearizable;
-        }
-        match &self.history {
-            History::Register(calls) => checker::check_keys(
-                calls,
-                |keyed| (&keyed.key, &keyed.call),
-                |_, calls| RegisterSpec::of(calls),
-                budget,
-            ),
-            History::MultiRegister(calls) => checker::check(&MultiRegisterSpec, calls, budget),
-            History::Kv(calls) => {
-                checker::check_keys(calls, |keyed| (&keyed.key, &keyed.call), |_, calls| KvSpec::of(calls), budget)
+    }
+
+    /// Checks whether the history is linearizable. Without an answered call the result is unknown.
+    pub fn check(&self, initial: Option<&InitialValue>, budget: &Budget) -> CheckedHistory {
+        match self {
+            History::Own { names, groups } => {
+                let mut completions =
+                    names.iter().map(|named| named.call.complete).chain(groups.iter().map(|named| named.call.complete));
+                if completions.all(|complete| complete.is_none()) {
+                    return CheckResult::Unknown("no call was answered, so nothing was checked".to_owned()).into();
+                }
+                let names = (!names.is_empty()).then(|| checker::names::check(names, budget));
+                let groups = (!groups.is_empty()).then(|| checker::groups::check(groups, budget));
+                checker::worst(names.into_iter().chain(groups)).into()
             }
-            History::Mutex(calls) => checker::check(&MutexSpec, calls, budget),
-            History::Own { names, groups } => checker::worst([
-                if names.is_empty() { CheckResult::Linearizable } else { checker::names::check(names, budget) },
-                if groups.is_empty() { CheckResult::Linearizable } else { checker::groups::check(groups, budget) },
-            ]),
+            History::Jepsen(history) => history.check(initial, budget),
+            History::Incomplete(error) => CheckResult::Unknown(error.to_string()).into(),
         }
     }
 }

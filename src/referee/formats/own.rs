@@ -7,7 +7,7 @@
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
-use super::{FormatError, History, HistoryModel, RecordedHistory};
+use super::{FormatError, History, HistoryModel};
 use crate::checker::Call;
 use crate::checker::groups::{GroupCall, GroupOp, GroupRet};
 use crate::checker::names::{NameCall, NameOp, NameRet};
@@ -19,7 +19,7 @@ use crate::run::history::{
 use crate::run::leases::{self, LeaseHistory};
 
 /// Reads a file: the header, then one event on each line.
-pub(super) fn read(text: &str, model: Option<HistoryModel>) -> Result<RecordedHistory, FormatError> {
+pub(super) fn read(text: &str, model: Option<HistoryModel>) -> Result<History, FormatError> {
     let (names, groups) = match model {
         None => (true, true),
         Some(HistoryModel::Names) => (true, false),
@@ -28,18 +28,27 @@ pub(super) fn read(text: &str, model: Option<HistoryModel>) -> Result<RecordedHi
             return Err(FormatError::new(1, format!("an ndjson history is about names and groups, not {other}")));
         }
     };
-    let events = events(text)?;
-    let calls = calls(&events).map_err(|MisplacedEvent { index, message }| {
-        let line = text.lines().enumerate().filter(|(_, line)| line.contains("\"type\"")).nth(index);
-        FormatError::new(line.map_or(1, |(line, _)| line + 1), message)
-    })?;
-    let history = History::Own {
-        names: if names { calls.names } else { Vec::new() },
-        groups: if groups { calls.groups } else { Vec::new() },
-    };
-    // A run whose clients did nothing has checked nothing.
-    let any_event = !history.is_empty();
-    Ok(RecordedHistory { history, any_event })
+    let calls = events(text).and_then(|events| {
+        // It stands for bytes that were not UTF-8, which may have made two names one.
+        if let Some(at) = text.find(char::REPLACEMENT_CHARACTER) {
+            return Err(FormatError::at(text, at, "this is not UTF-8"));
+        }
+        calls(&events).map_err(|MisplacedEvent { index, message }| {
+            let line = text.lines().enumerate().filter(|(_, line)| line.contains("\"type\"")).nth(index);
+            FormatError::new(line.map_or(1, |(line, _)| line + 1), message)
+        })
+    });
+    match calls {
+        Ok(calls) => Ok(History::Own {
+            names: if names { calls.names } else { Vec::new() },
+            groups: if groups { calls.groups } else { Vec::new() },
+        }),
+        // Only the first line shows that the file is a history.
+        Err(error) if error.line == 1 => Err(error),
+        Err(FormatError { line, message }) => {
+            Ok(History::Incomplete(FormatError::new(line, format!("{message}. Mend or remove this line"))))
+        }
+    }
 }
 
 pub fn events(text: &str) -> Result<Vec<HistoryEvent>, FormatError> {

@@ -1,0 +1,214 @@
+//! Checks a history of Jepsen, and explains the result with the file's own lines.
+//!
+//! A history does not say how its registers begin. Tests begin with nil or with 0, the same for all
+//! keys, so a history that either explains is linearizable. One that no initial values explain is
+//! not. Between the two the result is unknown: a strange first value may be the test's own, or a
+//! bug.
+
+use std::collections::{BTreeMap, HashMap};
+use std::str::FromStr;
+
+use super::objects::{self, FailedWrites, KeyedCall, ObjectCalls};
+use super::{CallLog, Kind, short};
+use crate::checker::kv::KvSpec;
+use crate::checker::registers::{
+    MultiRegisterSpec, MutexSpec, RegisterOp, RegisterRet, RegisterSpec, Txn, TxnPart, Value,
+};
+use crate::checker::{self, Budget, Call, CheckResult, STATES_SHOWN_MAX, Spec};
+use crate::formats::CheckedHistory;
+use crate::formats::edn::EdnReader;
+
+/// Value that every register holds before the first call. It is written as in EDN.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct InitialValue(Value);
+
+impl FromStr for InitialValue {
+    type Err = String;
+    fn from_str(text: &str) -> Result<Self, String> {
+        let mut reader = EdnReader::new(text);
+        match (reader.next_element(), reader.next_element()) {
+            (Ok(Some((_, element))), Ok(None)) => Ok(Self(objects::value(&element))),
+            _ => Err("expected one value as the history writes it, such as nil, 0 or '\"a\"'".to_owned()),
+        }
+    }
+}
+
+const ZERO: Value = Value::Int(0);
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct JepsenHistory {
+    objects: ObjectCalls,
+    /// Line and words of each completion that can be a violation, by its time.
+    completions: HashMap<u64, (usize, String)>,
+    first_line: usize,
+}
+
+impl JepsenHistory {
+    pub(super) fn new(objects: ObjectCalls, log: &CallLog) -> Self {
+        let completions = log.calls.iter().filter_map(|call| {
+            let (kind, (at, event)) = match call.ended(Kind::Ok) {
+                Some(ok) => ("ok", ok),
+                None => ("fail", call.ended(Kind::Fail).filter(|_| log.failed_cas_is_mismatch)?),
+            };
+            let words = short(format_args!("process {} :{kind} :{} {}", event.process, event.f, event.value));
+            Some((at, (event.line, words)))
+        });
+        let first_line = log.calls.first().map_or(1, |call| call.invocation.line);
+        Self { objects, completions: completions.collect(), first_line }
+    }
+
+    /// Keeps only the calls about one key, and returns whether there are any.
+    pub(in crate::formats) fn only(&mut self, key: &str) -> bool {
+        fn retain<O, R>(calls: &mut Vec<KeyedCall<O, R>>, key: &str) -> bool {
+            // A shell takes the quotes of a string away.
+            let spellings = [key.to_owned(), format!("{key:?}"), format!(":{key}")];
+            let key = spellings.iter().find(|key| calls.iter().any(|call| call.key == **key));
+            calls.retain(|call| Some(&call.key) == key);
+            key.is_some()
+        }
+        match &mut self.objects {
+            ObjectCalls::Register(calls, _) => retain(calls, key),
+            ObjectCalls::MultiRegister(calls) => retain(calls, key),
+            ObjectCalls::Kv(calls) => retain(calls, key),
+            ObjectCalls::Mutex(calls) => retain(calls, key),
+        }
+    }
+
+    pub(in crate::formats) fn has_registers(&self) -> bool {
+        matches!(self.objects, ObjectCalls::Register(..) | ObjectCalls::MultiRegister(_))
+    }
+
+    pub(in crate::formats) fn check(&self, initial: Option<&InitialValue>, budget: &Budget) -> CheckedHistory {
+        let (calls, answered) = match &self.objects {
+            ObjectCalls::Register(calls, _) => count(calls),
+            ObjectCalls::MultiRegister(calls) => count(calls),
+            ObjectCalls::Kv(calls) => count(calls),
+            ObjectCalls::Mutex(calls) => count(calls),
+        };
+        let noted = |note: &str| CheckedHistory { result: CheckResult::Linearizable, note: Some(note.to_owned()) };
+        if calls == 0 {
+            return noted("every call failed, so this history says nothing about the system");
+        }
+        if answered == 0 {
+            let line = self.first_line;
+            let why = format!("line {line}: no call from here on ends with :ok, so nothing was checked");
+            return CheckResult::Unknown(why).into();
+        }
+        let first_try = self.check_from(Some(initial.map_or(&Value::Nil, |initial| &initial.0)), budget);
+        let Some(unexplained) = first_try.violation().filter(|_| initial.is_none() && self.may_begin_otherwise())
+        else {
+            return first_try.into();
+        };
+        match self.check_from(None, budget) {
+            CheckResult::Linearizable if self.check_from(Some(&ZERO), budget).is_linearizable() => {
+                noted("assumed that registers begin with 0. If they begin empty, pass --initial nil")
+            }
+            CheckResult::Linearizable => CheckResult::Unknown(format!(
+                "the verdict depends on how registers begin. Say how with --initial VALUE. With nil: {unexplained}"
+            ))
+            .into(),
+            result @ (CheckResult::NotLinearizable(_) | CheckResult::Unknown(_)) => result.into(),
+        }
+    }
+
+    /// Returns whether another initial value than nil can change the result.
+    fn may_begin_otherwise(&self) -> bool {
+        let ObjectCalls::Register(calls, failed) = &self.objects else { return self.has_registers() };
+        let mut by_key = BTreeMap::<&str, Vec<_>>::new();
+        calls.iter().for_each(|keyed| by_key.entry(&keyed.key).or_default().push(&keyed.call));
+        by_key.iter().any(|(key, calls)| possible_initial_values(key, calls, failed).len() > 1)
+    }
+
+    /// Checks with registers that begin with `initial`. With none, each may begin with any value.
+    fn check_from(&self, initial: Option<&Value>, budget: &Budget) -> CheckResult {
+        let mut result = match &self.objects {
+            ObjectCalls::Register(calls, failed) => by_key(calls, budget, |key, calls| {
+                let values = match initial {
+                    Some(value) => vec![value.clone()],
+                    None => possible_initial_values(key, calls, failed),
+                };
+                RegisterSpec::of(calls).beginning_with(values)
+            }),
+            ObjectCalls::MultiRegister(calls) => by_key(calls, budget, |_, calls| match initial {
+                Some(value) => MultiRegisterSpec::beginning_with(value.clone()),
+                None => MultiRegisterSpec::partly_known(certain_initial_values(calls)),
+            }),
+            ObjectCalls::Kv(calls) => by_key(calls, budget, |_, calls| KvSpec::of(calls)),
+            ObjectCalls::Mutex(calls) => by_key(calls, budget, |_, _| MutexSpec),
+        };
+        match &mut result {
+            CheckResult::NotLinearizable(found) => {
+                found.key = found.key.take().filter(|key| !key.is_empty()).map(|key| format!("key {}", short(key)));
+                if let Some((line, words)) = self.completions.get(&found.at) {
+                    let states = found.states_before.iter().map(short).collect::<Vec<_>>();
+                    found.reason = if (1..STATES_SHOWN_MAX).contains(&states.len()) {
+                        format!("line {line}: {words}, but the state can only have been {}", states.join(" or "))
+                    } else {
+                        format!("line {line}: {words}, but no order of the calls explains it")
+                    };
+                }
+            }
+            CheckResult::Linearizable | CheckResult::Unknown(_) => {}
+        }
+        result
+    }
+}
+
+/// Returns the number of calls, and of those that returned.
+fn count<O, R>(calls: &[KeyedCall<O, R>]) -> (usize, usize) {
+    (calls.len(), calls.iter().filter(|keyed| keyed.call.complete.is_some()).count())
+}
+
+fn by_key<S: Spec>(
+    calls: &[KeyedCall<S::Op, S::Ret>],
+    budget: &Budget,
+    spec: impl Fn(&str, &[&Call<S::Op, S::Ret>]) -> S + Sync,
+) -> CheckResult {
+    checker::check_keys(calls, |keyed| (&keyed.key, &keyed.call), |key, calls| spec(key, calls), budget)
+}
+
+/// Returns nil, and the values that calls may have found before the first write took effect.
+///
+/// A value other than 0 does not count if a failed write brought it up before it was found. That is
+/// a known bug, an aborted read.
+fn possible_initial_values(key: &str, calls: &[&Call<RegisterOp, RegisterRet>], failed: &FailedWrites) -> Vec<Value> {
+    let writes = calls.iter().filter(|call| call.result == Some(RegisterRet::Done));
+    let written = writes.filter_map(|call| call.complete).min().unwrap_or(u64::MAX);
+    let found = calls.iter().filter(|call| call.invoke <= written).filter_map(|call| {
+        let ((RegisterOp::Read, Some(RegisterRet::Read(value)))
+        | (RegisterOp::Cas(value, _), Some(RegisterRet::Done) | None)) = (&call.op, &call.result)
+        else {
+            return None;
+        };
+        let offered = failed.get(&(key.to_owned(), value.clone()));
+        let is_aborted_read = offered.is_some_and(|at| *at < call.complete.unwrap_or(call.invoke));
+        (*value == ZERO || !is_aborted_read).then(|| value.clone())
+    });
+    let mut values: Vec<Value> = found.chain([Value::Nil]).collect();
+    values.sort();
+    values.dedup();
+    values
+}
+
+/// Returns the values that transactions read before any write of their keys was invoked.
+fn certain_initial_values(calls: &[&Call<Txn, ()>]) -> BTreeMap<Value, Value> {
+    let mut first_writes = HashMap::new();
+    for call in calls {
+        for part in &call.op.0 {
+            if let TxnPart::Write(key, _) = part {
+                first_writes.entry(key).or_insert(call.invoke);
+            }
+        }
+    }
+    let mut values = BTreeMap::new();
+    for call in calls {
+        for part in &call.op.0 {
+            if let (TxnPart::Read(key, Some(value)), Some(complete)) = (part, call.complete)
+                && first_writes.get(key).is_none_or(|written| complete < *written)
+            {
+                values.entry(key.clone()).or_insert_with(|| value.clone());
+            }
+        }
+    }
+    values
+}

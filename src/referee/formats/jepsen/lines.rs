@@ -1,0 +1,155 @@
+//! Reads events that are lines: `PROCESS :TYPE :F VALUE`, and perhaps an error, with tabs or spaces
+//! between them. `history.txt` has nothing else. In a log they are the messages of one logger:
+//!
+//! ```text
+//! INFO  jepsen.util - 0 :ok :read 1
+//! INFO [2020-01-02 03:04:05,678] jepsen worker 0 - jepsen.util 0 :ok :read 1
+//! 2024-01-02 03:04:05,678{GMT} INFO [jepsen worker 0] jepsen.print: 0 :ok :read 1
+//! ```
+//!
+//! A call that failed had no effect and shows nothing. Logs of the first form are the exception, as
+//! porcupine reads them: a `:cas` that failed without an error found another value. That is taken
+//! only from a log in which nothing else fails without an error.
+
+use super::{CallLog, Kind, LogEvent, is_nemesis};
+use crate::formats::FormatError;
+use crate::formats::edn::{Edn, EdnReader};
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum LineFormat {
+    Table,
+    Log,
+}
+
+/// Returns the format, or none if the text has no trace of either.
+pub(super) fn recognise(text: &str) -> Option<LineFormat> {
+    if text.lines().filter_map(message).any(|message| Columns::of(message).is_some()) {
+        Some(LineFormat::Log)
+    } else if text.lines().any(|line| Columns::of(line).is_some()) {
+        Some(LineFormat::Table)
+    } else {
+        // A run that ended before its first call.
+        [" jepsen.core: ", " jepsen.core - "].iter().any(|logger| text.contains(logger)).then_some(LineFormat::Log)
+    }
+}
+
+pub(super) fn read<'a>(text: &'a str, format: LineFormat, log: &mut CallLog<'a>) -> Result<(), FormatError> {
+    let mut only_cas_fails_plainly = true;
+    // An error may go on for many lines.
+    let mut in_error = false;
+    // After the last event, a log may repeat events in its analysis, or begin another run.
+    let mut must_be_last: Option<FormatError> = None;
+    let mut last_event = 0;
+    for (number, line) in (1..).zip(text.lines()).filter(|(_, line)| !line.trim().is_empty()) {
+        let error = |message: &str| FormatError::new(number, format!("{message}. Mend or remove this line"));
+        let said = if format == LineFormat::Log { message(line) } else { Some(line) };
+        let Some(said) = said else {
+            if line.contains("\t:invoke\t") || line.contains("\t:ok\t") || Columns::of(line).is_some() {
+                must_be_last.get_or_insert(error("this event is not from jepsen.util or jepsen.print"));
+            } else if last_event > 0 && RUN_BEGINS.iter().any(|words| line.contains(words)) {
+                must_be_last.get_or_insert(FormatError::new(number, "a second run begins. Check each run by itself"));
+            }
+            continue;
+        };
+        let Some(columns) = Columns::of(said) else {
+            if resembles_event(said) || (format == LineFormat::Table && !in_error) {
+                return Err(error("expected a process, and then :invoke, :ok, :fail or :info"));
+            }
+            continue;
+        };
+        if let Some(error) = must_be_last {
+            return Err(error);
+        }
+        last_event = number;
+        if is_nemesis(columns.process) {
+            in_error = true;
+            continue;
+        }
+        let (event, has_error) = columns.event(number).map_err(|message| error(&message))?;
+        in_error = has_error;
+        if event.kind == Kind::Fail && !has_error && !matches!(event.value, Edn::Keyword(_)) {
+            only_cas_fails_plainly &= event.f == "cas";
+        }
+        only_cas_fails_plainly &= line.starts_with(OLD_LOG) && !(event.kind == Kind::Fail && has_error);
+        log.push(event)?;
+    }
+    log.failed_cas_is_mismatch = only_cas_fails_plainly;
+    torn_end(text, format, last_event).map_or(Ok(()), Err)
+}
+
+const OLD_LOG: &str = "INFO  jepsen.util - ";
+const RUN_BEGINS: [&str; 2] = ["Running test", "Relative time begins now"];
+
+/// Returns an error if the last line has no newline, and may be only a part of an event. A value
+/// counts as cut off if a longer one in the file begins with it: `1` may have been `12`.
+fn torn_end(text: &str, format: LineFormat, last_event: usize) -> Option<FormatError> {
+    let (before, last) = text.rsplit_once('\n').filter(|(_, last)| !last.trim().is_empty())?;
+    let number = before.matches('\n').count() + 2;
+    let torn = if number == last_event {
+        let end = last.rsplit(char::is_whitespace).next().filter(|end| !end.is_empty())?;
+        let events = before.lines().filter_map(|line| Columns::of(message(line).unwrap_or(line)));
+        let mut words = events.flat_map(|columns| word(columns.rest).1.split([' ', '\t', '[', ']']));
+        words.any(|word| word.len() > end.len() && word.starts_with(end))
+    } else {
+        format == LineFormat::Log && number == last_event + 1 && !last.contains(" jepsen.core")
+    };
+    torn.then(|| FormatError::new(number, "the last line may be cut off. Remove it, or end it with a newline"))
+}
+
+/// Returns the message of a log line, if it is from a logger that writes events.
+fn message(line: &str) -> Option<&str> {
+    let after = ["jepsen.util", "jepsen.print"].iter().find_map(|logger| Some(line.split_once(logger)?.1))?;
+    let message = [" - ", ": ", " "].iter().find_map(|separator| after.strip_prefix(separator))?;
+    // Some versions put the time first, as in `[ 123 ] `.
+    Some(message.strip_prefix("[ ").and_then(|rest| rest.split_once(" ] ")).map_or(message, |(_, rest)| rest))
+}
+
+/// Returns the first word of a text, and the rest.
+fn word(text: &str) -> (&str, &str) {
+    let text = text.trim_start();
+    text.split_once(char::is_whitespace).unwrap_or((text, ""))
+}
+
+/// Returns whether a text that is no event may be a damaged one.
+fn resembles_event(text: &str) -> bool {
+    let (first, rest) = word(text);
+    let is_type = |word: &str| word.strip_prefix(':').and_then(Kind::parse).is_some();
+    first.parse::<u64>().is_ok() || text.contains("\t:") || is_type(first) || rest.trim_start().starts_with(":invoke")
+}
+
+struct Columns<'a> {
+    process: &'a str,
+    kind: Kind,
+    rest: &'a str,
+}
+
+impl<'a> Columns<'a> {
+    fn of(text: &'a str) -> Option<Self> {
+        // Between tabs, the name of a process may have spaces.
+        let (process, rest) = text.split_once('\t').filter(|(first, _)| !first.contains(" :")).unwrap_or(word(text));
+        let (kind, rest) = word(rest);
+        let (process, kind) = (process.trim(), Kind::parse(kind.strip_prefix(':')?)?);
+        // The line of a map, as in `{:type :ok`, is no event.
+        let in_map = process.ends_with(":type");
+        (!process.is_empty() && !in_map).then_some(Self { process, kind, rest })
+    }
+
+    /// Returns the event, and whether an error follows it.
+    fn event(self, line: usize) -> Result<(LogEvent<'a>, bool), String> {
+        let mut reader = EdnReader::new(self.rest);
+        let mut next = || reader.next_element().map(|found| found.map(|(_, element)| element));
+        let (Ok(Some(Edn::Keyword(f))), value) = (next(), next()) else {
+            return Err("expected an operation such as :read after the type".to_owned());
+        };
+        let value = value.map_err(|error| error.message)?.ok_or("the value is missing")?;
+        let error = reader.rest().trim_end();
+        if matches!(self.kind, Kind::Invoke | Kind::Ok) && !error.is_empty() && !error.starts_with('\t') {
+            return Err("more than one value follows the operation".to_owned());
+        }
+        if error.contains("\t:invoke\t") || error.contains("\t:ok\t") {
+            return Err("two events are on one line".to_owned());
+        }
+        let event = LogEvent { line, process: self.process.to_owned(), kind: self.kind, f, key: None, value };
+        Ok((event, !error.is_empty()))
+    }
+}

@@ -1,0 +1,306 @@
+//! Turns logged calls into those of a model, with the key of their object.
+//!
+//! Failed calls had no effect and are left out. Calls with an unknown outcome never return.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use super::{CallLog, Kind, LogEvent, LoggedCall, short};
+use crate::checker::Call;
+use crate::checker::kv::{KvOp, KvRet, Text};
+use crate::checker::registers::{MutexOp, RegisterOp, RegisterRet, Txn, TxnPart, Value};
+use crate::formats::edn::Edn;
+use crate::formats::{FormatError, HistoryModel};
+
+/// Call about one of many objects. The key is EDN, and empty if there is only one object.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct KeyedCall<O, R> {
+    pub key: String,
+    pub call: Call<O, R>,
+}
+
+/// Time at which a write of a value to a key, which then failed, was first invoked.
+pub(super) type FailedWrites = HashMap<(String, Value), u64>;
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum ObjectCalls {
+    /// With and without compare-and-set.
+    Register(Vec<KeyedCall<RegisterOp, RegisterRet>>, FailedWrites),
+    MultiRegister(Vec<KeyedCall<Txn, ()>>),
+    Kv(Vec<KeyedCall<KvOp, KvRet>>),
+    Mutex(Vec<KeyedCall<MutexOp, ()>>),
+}
+
+/// Returns the calls as those of `model`, or else of the model that their operations suggest.
+pub(super) fn of(log: &CallLog, model: Option<HistoryModel>) -> Result<ObjectCalls, FormatError> {
+    let invocations = || log.calls.iter().map(|call| &call.invocation);
+    let model = model.or_else(|| invocations().find_map(model_of)).unwrap_or(HistoryModel::CasRegister);
+    let operations: &[&str] = match model {
+        HistoryModel::Register => &["read", "write"],
+        HistoryModel::CasRegister => &["read", "write", "cas"],
+        HistoryModel::MultiRegister => &["txn", "read", "write"],
+        HistoryModel::Kv => &["get", "put", "append"],
+        HistoryModel::Mutex => &["acquire", "release"],
+        HistoryModel::Names | HistoryModel::Groups => &[],
+    };
+    if let Some(event) = invocations().find(|event| !operations.contains(&event.f)) {
+        let (f, known) = (short(event.f), operations.join(", :"));
+        let advice = "Choose another --model, or remove these calls if they change nothing";
+        return Err(event.error(format!("a {model} has no operation :{f}, only :{known}. {advice}")));
+    }
+    let reader = CallReader { log, has_keys: has_keys(log, model)? };
+    Ok(match model {
+        HistoryModel::MultiRegister => ObjectCalls::MultiRegister(reader.calls(txn)?),
+        HistoryModel::Kv => ObjectCalls::Kv(reader.calls(kv)?),
+        HistoryModel::Mutex => ObjectCalls::Mutex(reader.calls(mutex)?),
+        HistoryModel::Register | HistoryModel::CasRegister | HistoryModel::Names | HistoryModel::Groups => {
+            ObjectCalls::Register(reader.calls(register)?, reader.failed_writes())
+        }
+    })
+}
+
+/// Returns the model that an invocation belongs to, unless a register may have it.
+fn model_of(event: &LogEvent) -> Option<HistoryModel> {
+    let is_txn = |value: &Edn| {
+        matches!(value, Edn::Sequence(parts)
+            if matches!(parts.first(), Some(Edn::Sequence(part))
+                if matches!(part[..], [Edn::Keyword("r" | "read" | "w" | "write" | "append"), _, _])))
+    };
+    let inner = tuple(&event.value).map(|(_, value)| value);
+    match event.f {
+        "acquire" | "release" => Some(HistoryModel::Mutex),
+        "get" | "put" | "append" => Some(HistoryModel::Kv),
+        "txn" => Some(HistoryModel::MultiRegister),
+        "read" | "write" if is_txn(&event.value) || inner.is_some_and(is_txn) => Some(HistoryModel::MultiRegister),
+        _ => None,
+    }
+}
+
+/// Returns the parts of a pair, such as the `[key value]` of `jepsen.independent`.
+fn tuple<'e, 'a>(element: &'e Edn<'a>) -> Option<(&'e Edn<'a>, &'e Edn<'a>)> {
+    match element {
+        Edn::Sequence(pair) if pair.len() == 2 => Some((&pair[0], &pair[1])),
+        Edn::Tagged(_, record) => tuple(record).or_else(|| record.get("key").zip(record.get("value"))),
+        _ => None,
+    }
+}
+
+/// Returns whether the values are `[key value]`. All invocations that show it must agree.
+fn has_keys(log: &CallLog, model: HistoryModel) -> Result<bool, FormatError> {
+    let is_sequence = |element: &Edn| matches!(element, Edn::Sequence(_));
+    let shows = |event: &LogEvent| {
+        let Some((first, second)) = tuple(&event.value).filter(|_| event.key.is_none()) else { return Some(false) };
+        match (model, event.f) {
+            (HistoryModel::MultiRegister, _) => {
+                Some(matches!(second, Edn::Sequence(parts) if parts.iter().all(is_sequence)))
+            }
+            // A register may hold pairs.
+            (_, "write") => None,
+            (_, "cas") if tuple(second).is_none() => Some(false),
+            (_, "cas") if is_sequence(first) || *first == Edn::Nil => None,
+            (_, _) => Some(true),
+        }
+    };
+    let invocations = || log.calls.iter().map(|call| &call.invocation);
+    let mut shown = invocations().filter_map(|event| Some((shows(event)?, event)));
+    let Some((has_keys, first)) = shown.next() else {
+        // Writes alone are linearizable in both readings.
+        return invocations().find(|event| event.f == "cas").map_or(Ok(true), |event| {
+            Err(event.error("this may be [key [old new]], or [old new] of pairs. Give each event a :key"))
+        });
+    };
+    match shown.find(|(other, _)| *other != has_keys) {
+        None => Ok(has_keys),
+        Some((_, event)) => Err(event.error(format!(
+            "of this call and that of line {}, only one has [key value]. Give a key to all calls or to none",
+            first.line
+        ))),
+    }
+}
+
+/// Value of an event, without its key.
+#[derive(Clone, Copy)]
+struct Operand<'e, 'a> {
+    event: &'e LogEvent<'a>,
+    element: &'e Edn<'a>,
+}
+
+impl Operand<'_, '_> {
+    fn expected(self, what: &str) -> FormatError {
+        let (f, found) = (self.event.f, short(&self.event.value));
+        self.event.error(format!("expected {what} for :{f}, found {found}. Mend or remove this call"))
+    }
+
+    /// Returns a part of the operand as a value that can be compared.
+    fn value(self, part: &Edn) -> Result<Value, FormatError> {
+        if part.is_opaque() { Err(self.expected("a value that is printed in full")) } else { Ok(value(part)) }
+    }
+}
+
+pub(super) fn value(element: &Edn) -> Value {
+    match element {
+        Edn::Nil => Value::Nil,
+        Edn::Int(number) => Value::Int(*number),
+        other => Value::Text(Arc::from(other.to_string())),
+    }
+}
+
+/// Operation and result of a call, made from its invocation and, if it was `:ok`, its completion.
+type Converted<O, R> = Result<(O, Option<R>), FormatError>;
+
+struct CallReader<'l, 'a> {
+    log: &'l CallLog<'a>,
+    has_keys: bool,
+}
+
+impl<'l, 'a> CallReader<'l, 'a> {
+    fn split(&self, event: &'l LogEvent<'a>) -> Result<(Option<String>, Operand<'l, 'a>), FormatError> {
+        let whole = Operand { event, element: &event.value };
+        if !self.has_keys {
+            return Ok((event.key.as_ref().map(Edn::to_string), whole));
+        }
+        let (key, element) = tuple(&event.value).ok_or_else(|| whole.expected("[key value]"))?;
+        whole.value(key)?;
+        Ok((Some(key.to_string()), Operand { event, element }))
+    }
+
+    fn calls<O, R: FailedCas>(
+        &self,
+        convert: impl Fn(Operand<'l, 'a>, Option<Operand<'l, 'a>>) -> Converted<O, R>,
+    ) -> Result<Vec<KeyedCall<O, R>>, FormatError> {
+        let mut calls = Vec::new();
+        for logged in &self.log.calls {
+            let mismatch = self.mismatch(logged);
+            if logged.ended(Kind::Fail).is_some() && mismatch.is_none() {
+                continue;
+            }
+            let (key, asked) = self.split(&logged.invocation)?;
+            if logged.invocation.key.is_some() != self.log.calls[0].invocation.key.is_some() {
+                return Err(logged.invocation.error("only some calls have a :key. Give one to all calls or to none"));
+            }
+            let ok = logged.ended(Kind::Ok);
+            let answer = match ok {
+                // Some clients answer a write with nothing.
+                Some((_, event)) if event.value == Edn::Nil && !is_read(event.f) => Some(Operand { event, ..asked }),
+                Some((_, event)) => match self.split(event)? {
+                    (Some(other), answer) if Some(&other) != key.as_ref() => {
+                        return Err(answer.expected("the key of the invocation"));
+                    }
+                    (_, answer) => Some(answer),
+                },
+                None => None,
+            };
+            let (op, result) = convert(asked, answer)?;
+            let (complete, result) = match mismatch {
+                Some(at) => (Some(at), R::MISMATCH),
+                None => (ok.map(|(at, _)| at), result),
+            };
+            let call = Call { process: logged.process, op, invoke: logged.invoked_at, complete, result };
+            calls.push(KeyedCall { key: key.unwrap_or_default(), call });
+        }
+        Ok(calls)
+    }
+
+    /// Returns the time of the completion, if the call is a `:cas` that found another value.
+    fn mismatch(&self, call: &LoggedCall) -> Option<u64> {
+        let (at, failed) = call.ended(Kind::Fail)?;
+        (self.log.failed_cas_is_mismatch && failed.f == "cas" && failed.value == call.invocation.value).then_some(at)
+    }
+
+    fn failed_writes(&self) -> FailedWrites {
+        let mut writes = FailedWrites::new();
+        for call in
+            self.log.calls.iter().filter(|call| call.invocation.f == "write" && call.ended(Kind::Fail).is_some())
+        {
+            if let Ok((key, written)) = self.split(&call.invocation) {
+                writes.entry((key.unwrap_or_default(), value(written.element))).or_insert(call.invoked_at);
+            }
+        }
+        writes
+    }
+}
+
+/// Result of a model, which may be that of a compare-and-set that found another value.
+trait FailedCas: Sized {
+    const MISMATCH: Option<Self> = None;
+}
+
+impl FailedCas for RegisterRet {
+    const MISMATCH: Option<Self> = Some(RegisterRet::Mismatch);
+}
+
+impl FailedCas for KvRet {}
+
+impl FailedCas for () {}
+
+fn is_read(f: &str) -> bool {
+    matches!(f, "read" | "get" | "txn")
+}
+
+/// Returns what a call wrote. If only its completion says so, that counts, as it does for Knossos.
+fn written<'e, 'a>(asked: Operand<'e, 'a>, answer: Option<Operand<'e, 'a>>) -> Result<Operand<'e, 'a>, FormatError> {
+    match answer {
+        Some(answer) if *asked.element == Edn::Nil => Ok(answer),
+        Some(answer) if *answer.element != Edn::Nil && value(answer.element) != value(asked.element) => {
+            Err(answer.expected("the value of the invocation"))
+        }
+        Some(_) | None => Ok(asked),
+    }
+}
+
+fn register<'e, 'a>(asked: Operand<'e, 'a>, answer: Option<Operand<'e, 'a>>) -> Converted<RegisterOp, RegisterRet> {
+    if asked.event.f == "read" {
+        let read = answer.map(|answer| answer.value(answer.element)).transpose()?;
+        return Ok((RegisterOp::Read, read.map(RegisterRet::Read)));
+    }
+    let operand = written(asked, answer)?;
+    let op = if asked.event.f == "cas" {
+        let (old, new) = tuple(operand.element).ok_or_else(|| operand.expected("[old new]"))?;
+        RegisterOp::Cas(operand.value(old)?, operand.value(new)?)
+    } else {
+        RegisterOp::Write(operand.value(operand.element)?)
+    };
+    Ok((op, answer.map(|_| RegisterRet::Done)))
+}
+
+fn txn<'e, 'a>(asked: Operand<'e, 'a>, answer: Option<Operand<'e, 'a>>) -> Converted<Txn, ()> {
+    // The answer has the results of reads.
+    let operand = answer.unwrap_or(asked);
+    let expected = || operand.expected("a vector of [:r key value] and [:w key value]");
+    let Edn::Sequence(parts) = operand.element else { return Err(expected()) };
+    let parts = parts.iter().map(|part| {
+        let Edn::Sequence(part) = part else { return Err(expected()) };
+        match &part[..] {
+            [Edn::Keyword("read" | "r"), key, read] => {
+                Ok(TxnPart::Read(operand.value(key)?, answer.map(|_| operand.value(read)).transpose()?))
+            }
+            [Edn::Keyword("write" | "w"), key, new] => Ok(TxnPart::Write(operand.value(key)?, operand.value(new)?)),
+            [Edn::Keyword("append"), ..] => Err(operand.event.error("lists have no model here. Check them with Elle")),
+            _ => Err(expected()),
+        }
+    });
+    let parts = parts.collect::<Result<Vec<_>, _>>()?;
+    if matches!(asked.element, Edn::Sequence(invoked) if invoked.len() > parts.len()) {
+        return Err(operand.expected("all parts of the invocation"));
+    }
+    Ok((Txn(parts), answer.map(|_| ())))
+}
+
+fn kv<'e, 'a>(asked: Operand<'e, 'a>, answer: Option<Operand<'e, 'a>>) -> Converted<KvOp, KvRet> {
+    let text = |operand: Operand| match operand.element {
+        Edn::Text(text) if !operand.element.is_opaque() => Ok(Arc::<str>::from(&**text)),
+        Edn::Nil => Ok(Arc::from("")),
+        Edn::Int(number) => Ok(Arc::from(number.to_string())),
+        _ => Err(operand.expected("a string")),
+    };
+    let op = match asked.event.f {
+        "get" => return Ok((KvOp::Get, answer.map(text).transpose()?.map(|got| KvRet::Got(Text::new(&got))))),
+        "put" => KvOp::Put(text(written(asked, answer)?)?),
+        _ => KvOp::Append(text(written(asked, answer)?)?),
+    };
+    Ok((op, answer.map(|_| KvRet::Done)))
+}
+
+fn mutex<'e, 'a>(asked: Operand<'e, 'a>, answer: Option<Operand<'e, 'a>>) -> Converted<MutexOp, ()> {
+    Ok((if asked.event.f == "acquire" { MutexOp::Acquire } else { MutexOp::Release }, answer.map(|_| ())))
+}
