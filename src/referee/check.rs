@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use super::analysis::linearizable;
 use super::analysis::ops::{self, ClientOp};
-use super::checker::{Budget, CheckResult, Violation};
+use super::checker::{Budget, CheckResult, OUT_OF_BUDGET, Violation};
 use super::formats::{self, CheckedHistory, FormatError, History, HistoryModel, InitialValue, own};
 use crate::run::history::Process;
 
@@ -103,7 +103,7 @@ pub fn check_file(file: &Path, options: &CheckOptions) -> Result<CheckedHistory,
                 violation.reason = reason;
             }
         }
-        (CheckResult::Unknown(why), History::Own { .. } | History::Jepsen(_)) if began.elapsed() >= options.budget => {
+        (CheckResult::Unknown(why), _) if why.ends_with(OUT_OF_BUDGET) => {
             why.push_str(". Allow more time with --budget SECONDS");
         }
         (_, _) => {}

@@ -13,7 +13,8 @@ const BAD: ResultKind = ResultKind::NotLinearizable;
 const UNKNOWN: ResultKind = ResultKind::Unknown;
 
 /// Files in `tests/corpus/forms`. Each is linearizable, and only its last read returns 42.
-const FORMS: [&str; 6] = ["records.edn", "vector.edn", "history.txt", "spaces.txt", "jepsen.log", "console.log"];
+const FORMS: [&str; 7] =
+    ["records.edn", "vector.edn", "rows.edn", "history.txt", "spaces.txt", "jepsen.log", "console.log"];
 
 fn corpus(name: &str) -> String {
     std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/corpus").join(name)).unwrap()
@@ -183,13 +184,14 @@ fn whatever_cannot_be_used_makes_the_verdict_unknown_and_names_the_line() {
         (calls("write 1 => info"), 1),
         // If the call was left out, the read would be a violation.
         (calls("write 1; add 1; read nil => 2"), 3),
-        (calls("write 1; cas 3"), 4),
+        (calls("write 1; cas 3"), 3),
         (calls("write 1; write 2 => 3"), 4),
         (calls("write 1; write #object[Foo 0x1 \"\"]"), 3),
         (calls("read [1 nil]; read nil"), 3),
         (calls("read [1 nil] => [2 nil]"), 2),
         (calls("read [1 nil] => 5"), 2),
         (calls("cas [[1 2] [3 4]]"), 1),
+        (calls("acquire [:a 1]; acquire [:b 2]"), 1),
         (calls("txn [[:append 1 2]]"), 2),
         (calls("txn [[:w 1 2] [:r 1 nil]] => [[:w 1 2]]"), 2),
         (format!("[{}", edn("")), 2),
@@ -209,7 +211,8 @@ fn whatever_cannot_be_used_makes_the_verdict_unknown_and_names_the_line() {
         (log("jepsen.util: 1 :okay :read 2\n"), 3),
         (log("jepsen.util: 1 :invoke :cas [1\n"), 3),
         (log("jepsen.ut"), 3),
-        (log("other.logger: 1\t:invoke\t:write\t2\njepsen.util: 0 :invoke :read nil\n"), 3),
+        (log("other.logger: 1\t:invoke\t:write\t2\n"), 3),
+        (log("jepsen.core: Waiting\n1 :invoke :write 2\njepsen.util: 0 :invoke :read nil\n"), 4),
         (log("jepsen.core: Running test\njepsen.util: 0 :invoke :read nil\n"), 3),
         (own[..own.len() - 9].to_owned(), own.lines().count()),
     ];
@@ -265,6 +268,7 @@ fn no_nesting_or_size_ends_the_process() {
 }
 
 #[test]
+#[ignore = "long: fills a gigabyte"]
 fn a_search_over_large_states_stops_before_the_memory_is_full() {
     let writes: Vec<String> = (0..6_000).map(|key| format!("txn [[:w {key} 1]]")).collect();
     let (code, printed) = command(calls(&writes.join("; ")), &["--budget", "600"]);

@@ -5,7 +5,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use quorate_referee::internals::checker::{Budget, NameCall, NameOp, RegisterRet, names};
+use quorate_referee::internals::checker::{Budget, NameCall, RegisterRet, names};
 use quorate_referee::{CheckResult, ResultKind, export, read_history};
 use test_support::generated_histories::{self, FLAWS, SeededRng, Shape, ToyName};
 use test_support::porcupine::Porcupine;

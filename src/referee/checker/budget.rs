@@ -4,6 +4,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 /// Memory for the states, steps and sets of open calls that one engine remembers.
 pub(super) const REMEMBERED_BYTES_MAX: usize = 500_000_000;
+/// End of the reason for an unknown result that a larger budget may decide.
+pub const OUT_OF_BUDGET: &str = "the budget ran out";
 pub(super) const OUT_OF_MEMORY: &str = "the memory allowed for the search ran out";
 
 /// Limit of a check. A clock, if there is one, is the caller's.
@@ -65,7 +67,7 @@ impl<'a> StepCounter<'a> {
         if self.cancelled.is_some_and(|cancelled| cancelled.load(Ordering::Relaxed)) {
             Some("cancelled")
         } else if self.steps >= self.budget.steps || self.budget.stop.is_some_and(|stop| stop()) {
-            Some("the budget ran out")
+            Some(OUT_OF_BUDGET)
         } else {
             None
         }

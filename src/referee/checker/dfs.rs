@@ -15,6 +15,8 @@ use super::spec::Spec;
 
 /// Number of positions that are remembered, at about 50 bytes each.
 const MEMO_LEN_MAX: usize = 10_000_000;
+/// Reads are cheap to try, but thousands of pending ones must not outlast the budget.
+const READS_PER_STEP: u64 = 64;
 
 /// Search that can be stopped, and continued by calling [`run`](Dfs::run) again.
 pub(super) struct Dfs<'p, 'a, S: Spec> {
@@ -102,7 +104,7 @@ impl<'p, 'a, S: Spec> Dfs<'p, 'a, S> {
                 return SearchOutcome::Stopped(OUT_OF_MEMORY);
             }
             self.skip_explained();
-            self.take_reads();
+            counter.steps += self.take_reads() / READS_PER_STEP;
             self.furthest = self.furthest.max(self.at.explained);
             if self.at.explained == self.history.returns.len() {
                 return SearchOutcome::Explained;
@@ -141,8 +143,9 @@ impl<'p, 'a, S: Spec> Dfs<'p, 'a, S> {
         }
     }
 
-    /// Takes every read that fits the state, which can only help.
-    fn take_reads(&mut self) {
+    /// Takes every read that fits the state, which can only help. Returns how many calls it tried.
+    fn take_reads(&mut self) -> u64 {
+        let mut tried = 0;
         let end = self.history.calls.len() as u32;
         let mut call = self.after[end as usize];
         let mut limit = self.limit();
@@ -155,7 +158,9 @@ impl<'p, 'a, S: Spec> Dfs<'p, 'a, S> {
                 limit = self.limit();
             }
             call = next;
+            tried += 1;
         }
+        tried
     }
 
     /// Takes the first call at or after the cursor that the state allows, and returns whether there

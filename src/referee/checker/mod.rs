@@ -37,7 +37,7 @@ use std::fmt;
 
 use rayon::prelude::*;
 
-pub use budget::Budget;
+pub use budget::{Budget, OUT_OF_BUDGET};
 pub use history::Call;
 pub use race::Engines;
 pub use spec::Spec;

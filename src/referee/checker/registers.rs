@@ -87,7 +87,9 @@ impl RegisterSpec {
     }
 
     /// Lets the register begin with any one of these values.
-    pub fn beginning_with(self, initial: Vec<Value>) -> Self {
+    pub fn beginning_with(mut self, initial: Vec<Value>) -> Self {
+        // Explanations then show them by name.
+        self.seen.extend(initial.iter().cloned());
         Self { initial, ..self }
     }
 

@@ -1,8 +1,8 @@
 //! Checks a history of Jepsen, and explains the result with the file's own lines.
 //!
-//! A history does not say how its registers begin. Tests begin with nil or with 0, the same for all
-//! keys, so a history that either explains is linearizable. One that no initial values explain is
-//! not. Between the two the result is unknown: a strange first value may be the test's own, or a
+//! A history does not say how its registers begin. Most tests begin with nil or with 0, the same
+//! for all keys, so a history that either explains is linearizable. One that no initial values
+//! explain is not. Between the two the result is unknown: another value may be the test's own, or a
 //! bug.
 
 use std::collections::{BTreeMap, HashMap};
@@ -136,19 +136,16 @@ impl JepsenHistory {
             ObjectCalls::Kv(calls) => by_key(calls, budget, |_, calls| KvSpec::of(calls)),
             ObjectCalls::Mutex(calls) => by_key(calls, budget, |_, _| MutexSpec),
         };
-        match &mut result {
-            CheckResult::NotLinearizable(found) => {
-                found.key = found.key.take().filter(|key| !key.is_empty()).map(|key| format!("key {}", short(key)));
-                if let Some((line, words)) = self.completions.get(&found.at) {
-                    let states = found.states_before.iter().map(short).collect::<Vec<_>>();
-                    found.reason = if (1..STATES_SHOWN_MAX).contains(&states.len()) {
-                        format!("line {line}: {words}, but the state can only have been {}", states.join(" or "))
-                    } else {
-                        format!("line {line}: {words}, but no order of the calls explains it")
-                    };
-                }
+        if let CheckResult::NotLinearizable(found) = &mut result {
+            found.key = found.key.take().filter(|key| !key.is_empty()).map(|key| format!("key {}", short(key)));
+            if let Some((line, words)) = self.completions.get(&found.at) {
+                let states = found.states_before.iter().map(short).collect::<Vec<_>>();
+                found.reason = if (1..STATES_SHOWN_MAX).contains(&states.len()) {
+                    format!("line {line}: {words}, but the state can only have been {}", states.join(" or "))
+                } else {
+                    format!("line {line}: {words}, but no order of the calls explains it")
+                };
             }
-            CheckResult::Linearizable | CheckResult::Unknown(_) => {}
         }
         result
     }

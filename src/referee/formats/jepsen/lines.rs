@@ -9,7 +9,7 @@
 //!
 //! A call that failed had no effect and shows nothing. Logs of the first form are the exception, as
 //! porcupine reads them: a `:cas` that failed without an error found another value. That is taken
-//! only from a log in which nothing else fails without an error.
+//! only from a log that has no error column, and in which nothing else fails without a reason.
 
 use super::{CallLog, Kind, LogEvent, is_nemesis};
 use crate::formats::FormatError;
@@ -29,7 +29,7 @@ pub(super) fn recognise(text: &str) -> Option<LineFormat> {
         Some(LineFormat::Table)
     } else {
         // A run that ended before its first call.
-        [" jepsen.core: ", " jepsen.core - "].iter().any(|logger| text.contains(logger)).then_some(LineFormat::Log)
+        text.lines().any(|line| line.contains("INFO") && line.contains(" jepsen.")).then_some(LineFormat::Log)
     }
 }
 
@@ -39,16 +39,21 @@ pub(super) fn read<'a>(text: &'a str, format: LineFormat, log: &mut CallLog<'a>)
     let mut in_error = false;
     // After the last event, a log may repeat events in its analysis, or begin another run.
     let mut must_be_last: Option<FormatError> = None;
-    let mut last_event = 0;
+    let (mut last_event, mut may_have_ended) = (0, false);
     for (number, line) in (1..).zip(text.lines()).filter(|(_, line)| !line.trim().is_empty()) {
         let error = |message: &str| FormatError::new(number, format!("{message}. Mend or remove this line"));
-        let said = if format == LineFormat::Log { message(line) } else { Some(line) };
+        let said = if format == LineFormat::Log { message(line) } else { Some(without_brackets(line)) };
         let Some(said) = said else {
             if line.contains("\t:invoke\t") || line.contains("\t:ok\t") || Columns::of(line).is_some() {
-                must_be_last.get_or_insert(error("this event is not from jepsen.util or jepsen.print"));
+                let stray = error("this event is not from jepsen.util or jepsen.print");
+                if !may_have_ended {
+                    return Err(stray);
+                }
+                must_be_last.get_or_insert(stray);
             } else if last_event > 0 && RUN_BEGINS.iter().any(|words| line.contains(words)) {
                 must_be_last.get_or_insert(FormatError::new(number, "a second run begins. Check each run by itself"));
             }
+            may_have_ended |= line.contains("jepsen.core");
             continue;
         };
         let Some(columns) = Columns::of(said) else {
@@ -60,17 +65,17 @@ pub(super) fn read<'a>(text: &'a str, format: LineFormat, log: &mut CallLog<'a>)
         if let Some(error) = must_be_last {
             return Err(error);
         }
-        last_event = number;
+        (last_event, may_have_ended) = (number, false);
         if is_nemesis(columns.process) {
             in_error = true;
             continue;
         }
         let (event, has_error) = columns.event(number).map_err(|message| error(&message))?;
         in_error = has_error;
-        if event.kind == Kind::Fail && !has_error && !matches!(event.value, Edn::Keyword(_)) {
-            only_cas_fails_plainly &= event.f == "cas";
-        }
-        only_cas_fails_plainly &= line.starts_with(OLD_LOG) && !(event.kind == Kind::Fail && has_error);
+        // Old logs have the error in place of the value.
+        let has_reason = matches!(event.value, Edn::Keyword(_));
+        let other_failure = event.kind == Kind::Fail && (has_error || event.f != "cas" && !has_reason);
+        only_cas_fails_plainly &= line.starts_with(OLD_LOG) && !other_failure;
         log.push(event)?;
     }
     log.failed_cas_is_mismatch = only_cas_fails_plainly;
@@ -102,6 +107,11 @@ fn message(line: &str) -> Option<&str> {
     let message = [" - ", ": ", " "].iter().find_map(|separator| after.strip_prefix(separator))?;
     // Some versions put the time first, as in `[ 123 ] `.
     Some(message.strip_prefix("[ ").and_then(|rest| rest.split_once(" ] ")).map_or(message, |(_, rest)| rest))
+}
+
+/// Returns the inside of `[0 :ok :read 1]`, as old examples of Knossos write an event.
+fn without_brackets(line: &str) -> &str {
+    line.trim().strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).unwrap_or(line)
 }
 
 /// Returns the first word of a text, and the rest.

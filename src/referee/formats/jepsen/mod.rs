@@ -136,7 +136,7 @@ impl<'a> CallLog<'a> {
             (_, None) => format!("completes :{}, but has invoked nothing", short(event.f)),
         };
         let process = short(&event.process);
-        Err(event.error(format!("process {process} {problem}. Check the whole history of one run")))
+        Err(event.error(format!("process {process} {problem}. Check one whole run, or remove this event")))
     }
 }
 

@@ -94,7 +94,8 @@ fn has_keys(log: &CallLog, model: HistoryModel) -> Result<bool, FormatError> {
             (HistoryModel::MultiRegister, _) => {
                 Some(matches!(second, Edn::Sequence(parts) if parts.iter().all(is_sequence)))
             }
-            // A register may hold pairs.
+            // A register may hold pairs, and a lock's value may name its holder.
+            (HistoryModel::Mutex, _) if *second != Edn::Nil => None,
             (_, "write") => None,
             (_, "cas") if tuple(second).is_none() => Some(false),
             (_, "cas") if is_sequence(first) || *first == Edn::Nil => None,
@@ -105,8 +106,8 @@ fn has_keys(log: &CallLog, model: HistoryModel) -> Result<bool, FormatError> {
     let mut shown = invocations().filter_map(|event| Some((shows(event)?, event)));
     let Some((has_keys, first)) = shown.next() else {
         // Writes alone are linearizable in both readings.
-        return invocations().find(|event| event.f == "cas").map_or(Ok(true), |event| {
-            Err(event.error("this may be [key [old new]], or [old new] of pairs. Give each event a :key"))
+        return invocations().find(|event| event.f != "write").map_or(Ok(true), |event| {
+            Err(event.error("this pair may be [key value], or a value. Give each event a :key"))
         });
     };
     match shown.find(|(other, _)| *other != has_keys) {
