@@ -1,3 +1,61 @@
+// Draws who owned a name over time, for both pages.
+
+/** Returns the colour of the owner at this place in a timeline's `owners`. */
+export const nthOwnerColour = (nth) => `var(--owner-${nth % 6})`;
+
+/** The least distance between two labels, in pixels. */
+const LABEL_GAP = 6;
+/** A timeline of fewer pixels has fewer times on its axis. */
+const NARROW_TIMELINE = 520;
+
+/**
+ * Measures the labels of a track. Returns a function that moves them to the left, until each is
+ * whole and none covers another. The last label always shows. Others are hidden if they would end
+ * up far from their time.
+ */
+function fitLabels(track) {
+  const bounds = track.getBoundingClientRect();
+  const labels = [...track.querySelectorAll(".tl-text")].map((label) => [label, label.getBoundingClientRect()]);
+  labels.sort(([, a], [, b]) => b.left - a.left);
+  // These tracks have no name, so a label may use the room of the names.
+  const leftmost = track.parentElement.getBoundingClientRect().left;
+  return () => {
+    let end = bounds.right;
+    for (const [label, { left, width }] of labels) {
+      const moved = Math.min(left, end - width);
+      label.hidden = end < bounds.right && (moved < leftmost || left - moved > 2 * width);
+      label.style.translate = `${moved - left}px`;
+      if (!label.hidden) end = moved - LABEL_GAP;
+    }
+  };
+}
+
+/**
+ * Measures the labels of a track's bars. Returns a function that hides those that do not fit. The
+ * label of the last bar always shows: if that bar is too short, after it, or else before it.
+ */
+function fitBarLabels(track) {
+  const bounds = track.getBoundingClientRect();
+  const labels = [...track.querySelectorAll(".tl-text")].map((label) => ({
+    label,
+    width: label.getBoundingClientRect().width,
+    box: label.parentElement.getBoundingClientRect(),
+  }));
+  labels.sort((a, b) => b.box.right - a.box.right || b.box.left - a.box.left);
+  return () => {
+    let end = bounds.right;
+    for (const [nth, { label, width, box }] of labels.entries()) {
+      if (box.left + width <= Math.min(box.right, end)) continue;
+      label.hidden = nth > 0;
+      if (label.hidden) continue;
+      const left = box.right + width <= bounds.right ? box.right : Math.max(bounds.left, box.left - width);
+      label.classList.add("beside");
+      label.style.translate = `${left - box.left}px`;
+      end = left;
+    }
+  };
+}
+
 /**
  * Draws who owned a name into `container`, one row for each server. It reads only its arguments.
  *
@@ -14,6 +72,8 @@
  *     marks      [{ at, sign, title }]
  *   cuts       [{ from, to, text }]; the text is written on a line between the first two sides
  *   notes      [{ from, to, text, kind }] above the rows; kind: "two-owners" or "resolved"
+ *
+ * No label is cut off, at any width. A bar that is too short for its text has it as its tooltip.
  */
 export function createTimeline(container, data) {
   const state = { from: 0, to: 1, label: "", owners: [], rows: [], cuts: [], notes: [] };
@@ -34,11 +94,12 @@ export function createTimeline(container, data) {
   };
   const colourOf = (owner) => {
     if (!colours.includes(owner)) colours.push(owner);
-    return `var(--owner-${colours.indexOf(owner) % 6})`;
+    return nthOwnerColour(colours.indexOf(owner));
   };
+  const labelled = (kind, text) => (text ? div(kind, div("text", text)) : div(kind));
 
   const bar = ({ from, to, owner, kind = "", text = owner ?? "", title = text }) => {
-    const element = place(div(`bar ${kind}`, kind === "uncertain" ? "" : text), from, to);
+    const element = place(labelled(`bar ${kind}`, kind === "uncertain" ? "" : text), from, to);
     if (owner) element.style.setProperty("--owner", colourOf(owner));
     element.title = title;
     return element;
@@ -51,9 +112,9 @@ export function createTimeline(container, data) {
   const row = (kind, side, name, ...children) =>
     div(`row ${kind}`, div("side", side), div("name", name), div("track", ...children));
 
-  /** Returns the times on the axis: at most eight steps of 1, 2 or 5 times a power of ten. */
+  /** Returns the times on the axis: a few steps of 1, 2 or 5 times a power of ten. */
   const ticks = () => {
-    const stepMin = (state.to - state.from) / 8;
+    const stepMin = (state.to - state.from) / (container.clientWidth < NARROW_TIMELINE ? 5 : 8);
     const power = 10 ** Math.floor(Math.log10(stepMin));
     const step = [1, 2, 5, 10].map((n) => n * power).find((n) => n >= stepMin);
     const first = Math.ceil(state.from / step);
@@ -72,18 +133,19 @@ export function createTimeline(container, data) {
     const sides = [...new Set(state.rows.map(({ side }) => side))];
     const cutLines = cuts
       .filter((cut) => cut.text)
-      .map((cut) => place(div("cut-line", div("cut-label", cut.text)), cut.from, cut.to));
+      .map((cut) => place(labelled("cut-line", cut.text), cut.from, cut.to));
     const rows = sides.flatMap((side, nth) => [
       ...(nth ? [row("gap", "", "", ...(nth === 1 ? cutLines : []))] : []),
       ...state.rows
         .filter((item) => item.side === side)
         .map(({ name, bars = [], marks = [] }, at) => {
           const visibleMarks = marks.filter((item) => isVisible({ from: item.at, to: item.at }));
-          return row("", at ? "" : (side ?? ""), name, ...bars.filter(isVisible).map(bar), ...visibleMarks.map(mark));
+          const items = [...bars.filter(isVisible).map(bar), ...visibleMarks.map(mark)];
+          return row("bars", at ? "" : (side ?? ""), name, ...items);
         }),
     ]);
-    const above = notes.map(({ from, to, text, kind }) => place(div(`note ${kind}`, div("text", text)), from, to));
-    const below = tickTimes.map((time) => place(div("tick", `${time / 1000} s`), time));
+    const above = notes.map(({ from, to, text, kind = "" }) => place(labelled(`note ${kind}`, text), from, to));
+    const below = tickTimes.map((time) => place(labelled("tick", `${time / 1000} s`), time));
     container.replaceChildren(
       background,
       ...(notes.length ? [row("above", "", "", ...above)] : []),
@@ -91,6 +153,9 @@ export function createTimeline(container, data) {
       row("below", "", "", ...below),
     );
     container.setAttribute("aria-label", state.label);
+    // All tracks are measured before any label moves, so that the browser lays them out once.
+    const fit = (track) => (track.matches(".bars > *") ? fitBarLabels(track) : fitLabels(track));
+    for (const move of [...container.querySelectorAll(".tl-track")].map(fit)) move();
   };
 
   const update = (changes) => {
@@ -101,5 +166,10 @@ export function createTimeline(container, data) {
   container.classList.add("timeline");
   container.setAttribute("role", "img");
   update(data);
+  let width = container.clientWidth;
+  new ResizeObserver(() => {
+    if (width !== container.clientWidth) draw();
+    width = container.clientWidth;
+  }).observe(container);
   return { update };
 }

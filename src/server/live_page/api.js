@@ -35,6 +35,9 @@ export function setAccessToken(token) {
   accessToken = token;
 }
 
+/** Returns why a call failed. The API says "node" where this page says "server". */
+export const reasonOf = ({ title }) => title?.replace(/\bnode(s?)\b/g, "server$1");
+
 /** Sends a call to one node. The status is 0 if no answer came. */
 export async function call(url, method, path, body, timeout = 1500) {
   const options = { method, signal: AbortSignal.timeout(timeout) };

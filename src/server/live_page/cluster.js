@@ -2,6 +2,7 @@
 // knows the state of all the others.
 
 import { call, needsConsent, originOf } from "./api.js";
+import { redraw } from "./display.js";
 
 /** The URL at which `quorate dev` kills, pauses and starts nodes. Empty on other clusters. */
 export const controlUrl = document.documentElement.dataset.control;
@@ -12,12 +13,18 @@ const MISSES_MAX = 2;
 export const servers = new Map();
 
 export const canCut = () => [...servers.values()].some((server) => server.faults);
-export const answeringServers = () => [...servers.values()].filter((server) => server.status);
-/** Returns the Raft leader. A node that reports itself as the leader is preferred. */
-export const leaderId = () => {
-  const self = answeringServers().find(({ id, status }) => status.leader === id);
-  return (self ?? answeringServers().find(({ status }) => status.leader))?.status.leader;
-};
+/** Returns whether a node answers. A killed or paused one does not, whatever it said last. */
+export const isUp = (server) => Boolean(server.status) && !["down", "paused"].includes(server.condition);
+export const answeringServers = () => [...servers.values()].filter(isUp);
+
+/** Returns the Raft leader of the latest term, unless it has stopped or lost its majority. */
+export function leaderId() {
+  const statuses = answeringServers().map((server) => server.status);
+  const id = statuses.filter(({ leader }) => leader).sort((a, b) => b.term - a.term)[0]?.leader;
+  const server = servers.get(id);
+  return server && (stateOf(server) === "leads" || isOutOfSight(server)) ? id : undefined;
+}
+
 export const serverIds = () => [...servers.keys()].sort((a, b) => a - b);
 export const formatServers = (nodes) => {
   const text = [...nodes]
@@ -56,6 +63,7 @@ async function pollServer(server) {
     server.status = null;
     return 0;
   }
+  const known = server.faults;
   const faults = server.faults === false ? null : call(server.url, "GET", "/v1/faults");
   const status = await call(server.url, "GET", "/v1/cluster");
   // From this browser, the address of one node may lead to another one.
@@ -64,6 +72,8 @@ async function pollServer(server) {
   if (isOwn) server.status = status.body;
   else if (status.status || server.misses >= MISSES_MAX) server.status = null;
   const found = await faults;
+  // This page has changed the links meanwhile, so the answer may be older than what it knows.
+  if (server.faults !== known) return status.status;
   if (found?.ok) server.faults = found.body.peers;
   else if (found?.status === 404) server.faults = false;
   return status.status;
@@ -73,7 +83,12 @@ async function pollControl() {
   if (!controlUrl) return;
   const answer = await call(controlUrl, "GET", "/nodes");
   for (const { node: id, condition } of answer.ok ? answer.body : []) {
-    if (servers.has(id)) servers.get(id).condition = condition;
+    const server = servers.get(id);
+    if (!server) continue;
+    const hasChanged = server.condition && server.condition !== condition;
+    server.condition = condition;
+    // The rest of the poll waits for a paused node until its call times out.
+    if (hasChanged) redraw();
   }
 }
 
@@ -93,14 +108,35 @@ export const serversAwaitingConsent = () => [...servers.values()].filter(({ url 
 export function stateOf(server) {
   if (server.condition === "down") return "killed";
   if (server.condition === "paused") return "paused";
-  if (!server.status) return stateSeenByPeers(server.id);
-  const { leader, quorum } = server.status;
+  if (!server.status) return controlUrl ? "no answer" : stateSeenByPeers(server.id);
+  if (!reachesMajority(server)) return "no majority";
+  const { leader } = server.status;
   if (leader === server.id) return "leads";
-  // A follower trusts its leader, which may have lost the others.
-  return quorum && servers.get(leader)?.status?.quorum !== false ? "follows" : "no majority";
+  // A follower names its leader for a while after that one has stopped or lost the others.
+  const named = servers.get(leader);
+  if (!named || !reaches(server, leader)) return "no leader";
+  return !isUp(named) || (named.status.quorum && reachesMajority(named)) ? "follows" : "no leader";
 }
 
-export const isUp = (server) => Boolean(server.status) && !["killed", "paused"].includes(stateOf(server));
+/** Returns whether a node can talk to another one directly, as Raft needs it. */
+function reaches(server, id) {
+  const other = servers.get(id);
+  if (other === server) return true;
+  if (!other || isCut(server.id, id)) return false;
+  // Only `quorate dev` knows every fault. Elsewhere the node's own view is all there is.
+  if (controlUrl) return other.condition === "running";
+  return server.status.quorum || server.status.nodes.find((member) => member.id === id)?.state === "alive";
+}
+
+/** Returns whether a node that answers reaches a majority: directly, or through its leader. */
+export function reachesMajority(server) {
+  const isEnough = (one) => {
+    const voters = one.status.nodes.filter(({ role }) => role !== "learner");
+    return voters.filter(({ id }) => reaches(one, id)).length * 2 > voters.length;
+  };
+  const leader = servers.get(server.status.leader);
+  return isEnough(server) || Boolean(leader && isUp(leader) && reaches(server, leader.id) && isEnough(leader));
+}
 
 /** Returns whether a link is cut. Either end may have the fault. */
 export function isCut(one, other) {
@@ -120,19 +156,33 @@ export const serverPairs = () =>
       .map((other) => [one, other]),
   );
 
-/** Returns the groups of nodes that still reach each other, the smallest first. */
-export function findSides() {
-  const remaining = new Set(serverIds());
+/** Returns the groups into which the cut links divide these nodes. */
+function connectedGroups(nodes) {
+  const remaining = new Set(nodes);
   const found = [];
   for (const first of remaining) {
-    const side = [first];
+    const group = [first];
     remaining.delete(first);
-    for (const id of side) {
+    for (const id of group) {
       const reached = [...remaining].filter((other) => !isCut(id, other));
-      side.push(...reached);
+      group.push(...reached);
       reached.forEach((other) => remaining.delete(other));
     }
-    found.push(side.sort((a, b) => a - b));
+    found.push(group);
   }
-  return found.sort((a, b) => a.length - b.length);
+  return found;
+}
+
+/**
+ * Returns the sides of the cluster, the smallest first. A node that does not run joins no two
+ * sides, although its links may be open: it belongs to the first side that it has a link to.
+ */
+export function findSides() {
+  const running = connectedGroups(serverIds().filter((id) => isUp(servers.get(id))));
+  const off = serverIds().filter((id) => !isUp(servers.get(id)));
+  const sideOf = (id) => running.find((side) => side.some((other) => !isCut(id, other)));
+  const sides = running.map((side) => [...side, ...off.filter((id) => sideOf(id) === side)]);
+  return [...sides, ...connectedGroups(off.filter((id) => !sideOf(id)))]
+    .map((side) => side.sort((a, b) => a - b))
+    .sort((a, b) => a.length - b.length || a[0] - b[0]);
 }

@@ -53,7 +53,7 @@ export async function registerOnBothSides() {
   const runningSides = findSides()
     .map((side) => side.filter((id) => isUp(servers.get(id))))
     .filter((side) => side.length);
-  if (runningSides.length < 2) return showError("Only one side has a running server. Start another one first.");
+  if (runningSides.length < 2) return showError("Each side needs a running server. Start or resume one first.");
   const [smallSide, largeSide] = [runningSides[0][0], runningSides.at(-1)[0]];
   await Promise.all([releaseName("ap", smallSide), releaseName("ap", largeSide), releaseName("cp", largeSide)]);
   const blank = { cp: null, ap: null, lease: null, isLoser: false, lost: null };
@@ -85,9 +85,10 @@ async function registerIn(mode, contender) {
 /** Waits until a node knows whether it has a leader. The large side may have to elect one. */
 async function waitForElection(id) {
   const side = findSides().find((nodes) => nodes.includes(id));
+  const hasMajority = side.filter((other) => isUp(servers.get(other))).length * 2 > servers.size;
   const deadline = performance.now() + ELECTION_MAX;
   const isReady = async () => (await call(servers.get(id).url, "GET", "/readyz?mode=cp")).ok;
-  while (performance.now() < deadline && (await isReady()) !== side.length * 2 > servers.size) await sleep(200);
+  while (performance.now() < deadline && (await isReady()) !== hasMajority) await sleep(200);
 }
 
 /** Keeps a contender's lease alive at any node that answers. The reply lists lost names. */

@@ -1,8 +1,8 @@
 // Injects faults: cuts and heals links, and kills, pauses and starts nodes.
 
-import { call } from "./api.js";
+import { call, reasonOf } from "./api.js";
 import { redraw, showError } from "./display.js";
-import { controlUrl, isCut, isUp, pollCluster, serverIds, servers } from "./cluster.js";
+import { controlUrl, formatServers, isCut, isUp, pollCluster, serverIds, servers } from "./cluster.js";
 
 const DROP = { drop: true, delay_ms: 0, loss: 0 };
 
@@ -11,6 +11,7 @@ const DROP = { drop: true, delay_ms: 0, loss: 0 };
  * null to leave it. Both ends drop messages, so that a cut holds while one end restarts.
  */
 export async function setLinks(shouldCut) {
+  const changed = new Map();
   const updateServer = async (server) => {
     const { ok, body } = await call(server.url, "GET", "/v1/faults");
     if (!ok) return;
@@ -21,10 +22,12 @@ export async function setLinks(shouldCut) {
       if (cut === false) delete peers[peer];
     }
     const answer = await call(server.url, "PUT", "/v1/faults", { peers });
-    if (answer.ok) server.faults = answer.body.peers;
-    else showError(`Server ${server.id} refused the change: ${answer.body.title}`);
+    if (answer.ok) changed.set(server, answer.body.peers);
+    else showError(`Server ${server.id} has not confirmed the change. ${reasonOf(answer.body)}`);
   };
   await Promise.all([...servers.values()].filter((server) => server.faults && isUp(server)).map(updateServer));
+  // All at once, so that no half of a cut is drawn.
+  for (const [server, peers] of changed) server.faults = peers;
   redraw();
 }
 
@@ -33,7 +36,12 @@ export const toggleLink = (one, other) => {
   return setLinks((a, b) => (a === one && b === other ? cut : null));
 };
 
-export const healAll = () => setLinks(() => false);
+export async function healAll() {
+  await setLinks(() => false);
+  const keepsCuts = ({ condition, faults }) => condition === "paused" && Object.keys(faults ?? {}).length;
+  const paused = serverIds().filter((id) => keepsCuts(servers.get(id)));
+  if (paused.length) showError(`A paused server keeps its cuts. Resume ${formatServers(paused)}, and heal again.`);
+}
 
 /** Kills, pauses, resumes or restarts nodes. */
 export async function controlServers(action, nodes) {

@@ -2,6 +2,7 @@
 
 import { byId, html, setChildren } from "../../web/dom.js";
 import { plural } from "../../web/format.js";
+import { reasonOf } from "./api.js";
 import {
   answeringServers,
   canCut,
@@ -11,12 +12,14 @@ import {
   isOutOfSight,
   isUp,
   leaderId,
+  reachesMajority,
   serverIds,
   serverPairs,
   servers,
   serversAwaitingConsent,
+  stateOf,
 } from "./cluster.js";
-import { MODES, NAME, contenders, currentBar, episode, isOngoing } from "./owners.js";
+import { MODES, NAME, contenders, episode, ownerTag, ownersShown, shownEntries } from "./owners.js";
 import { listWarnings } from "./server_table.js";
 
 /** What each mode does. Shown until somebody asks for the name. */
@@ -27,34 +30,42 @@ const MODE_SUMMARIES = {
 
 /** Turns each part of a text that is in backticks into a `code` element. */
 const withCode = (text) => text.split("`").map((part, at) => (at % 2 ? html("code", {}, part) : part));
+/** Returns the children for a text, or for a list of texts and elements. */
+const childrenOf = (...parts) =>
+  parts.flat(Infinity).flatMap((part) => (typeof part === "string" ? withCode(part) : part));
+/** Returns "a", "a and b", or "a, b and c", as a list of these items and the words between them. */
+const listOf = (items) => items.flatMap((item, at) => [at ? (at === items.length - 1 ? " and " : ", ") : "", item]);
 export const capitalize = (text) => text[0].toUpperCase() + text.slice(1);
 
 /** Returns a sign and a text for the answer that one contender got in one mode. */
 function describeAnswer(contender, mode) {
   const answer = contender[mode];
-  const owner = html("b", {}, contender.owner);
+  const owner = ownerTag(contender.owner);
   const asked = [owner, ` asked server ${contender.at}: `];
-  if (!answer) return ["…", ...asked, "waiting for the answer"];
-  if (mode === "ap" && contender.isLoser) return ["✗", owner, ...withCode(describeLoss(contender))];
-  if (answer.ok) return ["✓", ...asked, "granted"];
-  const { title, outcome, current } = answer.body;
-  if (outcome === "unknown") {
-    return ["?", ...asked, "unknown. No majority answered in time; it may or may not have been applied."];
-  }
-  return ["✗", ...asked, "refused, not applied. ", current ? `It is ${current.owner}'s.` : title];
+  if (!answer) return ["…", asked, "waiting for the answer"];
+  if (mode === "ap" && (contender.isLoser || contender.lost)) return ["✗", owner, describeLoss(contender)];
+  if (answer.ok) return ["✓", asked, "granted"];
+  const { outcome, current } = answer.body;
+  if (outcome === "unknown") return ["?", asked, `unknown, it may have been applied. ${reasonOf(answer.body)}`];
+  const reason = current ? [ownerTag(current.owner), " had it."] : reasonOf(answer.body);
+  return ["✗", asked, "refused, not applied. ", reason];
 }
 
-function describeLoss({ lost }) {
-  const notice = "It was notified by the event `ended` with the reason `conflict`";
-  if (!lost) return ` has lost it. ${notice}.`;
-  return ` has lost it to ${lost.winner.owner}. ${notice}, \`lost\` in its next keep-alive, and a conflict record.`;
+function describeLoss({ isLoser, lost }) {
+  const notices = [
+    isLoser && "the event `ended` with the reason `conflict`",
+    ...(lost ? ["`lost` in its next keep-alive", "a conflict record"] : []),
+  ];
+  const winner = lost ? [" to ", ownerTag(lost.winner.owner)] : "";
+  return [" has lost it", winner, ". It was notified by ", listOf(notices.filter(Boolean)), "."];
 }
 
 export function drawAnswers() {
   for (const mode of MODES) {
     const lines = contenders.map((contender) => {
       const [sign, ...parts] = describeAnswer(contender, mode);
-      return html("li", { "data-sign": sign }, html("span", { class: "sign" }, sign), html("span", {}, ...parts));
+      const text = html("span", {}, ...childrenOf(parts));
+      return html("li", { "data-sign": sign }, html("span", { class: "sign" }, sign), text);
     });
     setChildren(
       byId(`${mode}-answers`),
@@ -63,7 +74,10 @@ export function drawAnswers() {
   }
 }
 
-/** Returns the status, a hint on what to try next, and the id of the button for that. */
+/**
+ * Returns the status, a hint on what to try next, and the id of the button for that. Each sentence
+ * comes from what the servers show now, and never from what the demonstration usually leads to.
+ */
 function describeCluster() {
   const off = serverIds().filter((id) => !isUp(servers.get(id)));
   const leader = leaderId();
@@ -77,32 +91,38 @@ function describeCluster() {
     return [`${status} ${leads}`, describeUnseen(unseen)];
   }
   if (!canCut()) {
-    return [
-      off.length ? `${off.length} of ${all} cannot be reached. ${leads}` : `${all}, and all of them answer. ${leads}`,
-      "",
-    ];
+    const answer = servers.size > 1 ? "all of them answer" : "it answers";
+    return [off.length ? `${off.length} of ${all} cannot be reached. ${leads}` : `${all}, and ${answer}. ${leads}`, ""];
   }
   if (servers.size < 2) return ["One server alone has no links to cut.", "Start more: `quorate dev --nodes 5`"];
   if (findSides().length > 1) return describePartition();
-  if (isOngoing(episode.twoOwners.ap)) {
-    return ["The servers reach each other again, and compare what they have granted.", ""];
-  }
-  if (off.length) {
-    const [are, them] = off.length > 1 ? ["are", "them"] : ["is", "it"];
-    return [
-      `${capitalize(formatServers(off))} ${are} off. ${leads}`,
-      `Choose ${them} in the circle, and press "Start again".`,
-    ];
-  }
+  if (ownersShown("ap").length > 1) return [[describeAp(`\`${NAME}\``), " The servers have yet to agree on one."], ""];
+  if (off.length) return describeOff(off, leads);
   const links = serverPairs().filter((pair) => isCut(...pair)).length;
   if (links) {
-    const status = `${plural(links, "link")} cut, and still one cluster: the other servers pass everything on.`;
-    return [status, "Cut more links, or drag a line across the circle.", "cut"];
+    const modes = "In ap, other servers pass changes on. In cp, a server needs its own link to the leader.";
+    return [`${plural(links, "link")} cut. ${modes}`, "Cut more links, or drag a line across the circle.", "cut"];
   }
-  const winner = episode.twoOwners.ap.at(-1)?.winner;
-  if (winner) return describeResolution(winner, leader);
+  if (episode.conflict) return describeResolution(episode.conflict.winner, leader);
   const hint = "Cut the cluster in two: press the button, or drag a line across the circle.";
-  return [`${servers.size} servers, and all of them reach each other. ${leads}`, hint, "cut"];
+  return [`${all}, and no link is cut. ${leads}`, hint, "cut"];
+}
+
+/** Says why each of these servers does not answer, and how to get it back. */
+function describeOff(off, leads) {
+  const inState = (state) => off.filter((id) => stateOf(servers.get(id)) === state);
+  const [killed, paused] = [inState("killed"), inState("paused")];
+  const silent = off.filter((id) => !killed.includes(id) && !paused.includes(id));
+  const say = (nodes, one, many) =>
+    nodes.length ? `${capitalize(formatServers(nodes))} ${nodes.length > 1 ? many : one}. ` : "";
+  const status = [
+    say(killed, "was killed", "were killed"),
+    say(paused, "is paused", "are paused"),
+    say(silent, "does not answer", "do not answer"),
+    leads,
+  ];
+  const [nodes, button] = killed.length ? [killed, "Start again"] : [paused, "Resume"];
+  return [status, nodes.length ? `Choose ${formatServers(nodes)} in the circle, and press "${button}".` : ""];
 }
 
 /** Says why the page knows these servers only from their peers. */
@@ -116,32 +136,54 @@ function describeUnseen(unseen) {
 }
 
 function describePartition() {
-  const hasTwoOwners = isOngoing(episode.twoOwners.ap);
-  if (contenders.some((contender) => !contender.cp || !contender.ap))
-    return [`Both sides ask for the name \`${NAME}\`.`, ""];
+  const hasTwoOwners = ownersShown("ap").length > 1;
+  if (contenders.some((contender) => !contender.cp || !contender.ap)) {
+    return [[listOf(contenders.map(({ owner }) => ownerTag(owner))), ` ask for the name \`${NAME}\`.`], ""];
+  }
   if (!contenders.length && !hasTwoOwners) {
     const status = `${capitalize(formatServers(findSides()[0]))} can no longer reach the others.`;
     return [status, `Now let somebody on each side ask for the name \`${NAME}\`.`, "register"];
   }
-  const inCp = new Set([...servers.values()].map((server) => currentBar("cp", server).owner).filter(Boolean));
-  const granted = inCp.size ? `${[...inCp].join(" and ")} alone` : "nobody: no side has a majority";
-  const cp = inCp.size || contenders.length ? `cp has granted \`${NAME}\` to ${granted}. ` : "";
-  const ap = hasTwoOwners ? `In ap ${cp ? "it" : `\`${NAME}\``} has two owners, and neither knows of the other.` : "";
-  return [cp + ap, hasTwoOwners ? "Heal the cut, and see who loses." : "Heal the cut.", "heal"];
+  const cp = describeCp();
+  const status = [cp.text, describeAp(cp.namesIt ? "it" : `\`${NAME}\``)];
+  return [status, hasTwoOwners ? "Heal the cut, and see who loses." : "Heal the cut.", "heal"];
+}
+
+/** Says who owns the name in cp, according to the leader. Other servers may lag. */
+function describeCp() {
+  if (!answeringServers().some(reachesMajority)) return { text: "In cp, no server reaches a majority. " };
+  const leader = leaderId();
+  if (!leader) return { text: "In cp, no server leads yet. " };
+  if (!shownEntries.has(`cp ${leader}`)) return { text: "" };
+  const entry = shownEntries.get(`cp ${leader}`);
+  const owner = entry ? ["one owner: ", ownerTag(entry.owner)] : "no owner";
+  return { text: [`In cp, \`${NAME}\` has `, owner, ". "], namesIt: true };
+}
+
+/** Says which owners the servers show in ap. `subject` is the name, or a word for it. */
+function describeAp(subject) {
+  const owners = ownersShown("ap").sort();
+  if (!owners.length) return `In ap, no running server shows an owner of ${subject}.`;
+  const count = ["one owner", "two owners"][owners.length - 1] ?? `${owners.length} owners`;
+  return [`In ap, ${subject} has ${count}: `, listOf(owners.map(ownerTag)), "."];
 }
 
 function describeResolution(winner, leader) {
   const loser = contenders.find((contender) => contender.isLoser);
-  const notice = loser ? `, and ${loser.owner} was notified that it has lost` : "";
-  const kept = `In ap ${winner} keeps \`${NAME}\`${notice}. In cp there was no conflict to resolve.`;
-  return [kept, `Once more? Drag a line that leaves server ${leader}, which leads, on the small side.`, "cut"];
+  const notice = loser ? [", and ", ownerTag(loser.owner), " was notified that it has lost"] : "";
+  const ap = ["In ap, ", ownerTag(winner), ` has won \`${NAME}\``, notice];
+  const hint =
+    leader && servers.size > 2
+      ? `Once more? Drag a line that leaves server ${leader}, which leads, on the small side.`
+      : "Once more?";
+  return [[ap, ". In cp there was no conflict to resolve."], hint, "cut"];
 }
 
 /** Draws the status, the hint, the warnings and the three buttons. */
 export function drawGuide(busyIds) {
   const [status, hint, step] = describeCluster();
-  setChildren(byId("status"), ...withCode(status));
-  setChildren(byId("hint"), ...withCode(hint));
+  setChildren(byId("status"), ...childrenOf(status));
+  setChildren(byId("hint"), ...childrenOf(hint));
   setChildren(byId("warnings"), ...listWarnings().map((text) => html("li", {}, text)));
   const isWhole = !serverPairs().some((pair) => isCut(...pair));
   const disabled = { cut: findSides().length > 1 || servers.size < 2, register: servers.size < 2, heal: isWhole };

@@ -2,7 +2,7 @@
 
 import { byId, html, setChildren } from "../../web/dom.js";
 import { formatSeconds } from "../../web/format.js";
-import { call } from "./api.js";
+import { call, reasonOf } from "./api.js";
 import { isUp, servers } from "./cluster.js";
 import { formatNumber } from "./server_table.js";
 
@@ -55,12 +55,13 @@ export async function drawList() {
   if (listView.mode === "cp") query.set("consistency", "stale");
   const { ok, body } = await call(server.url, "GET", `/v1/${listView.mode}/${listView.path}?${query}`);
   // The user may have chosen another list meanwhile.
-  if (listView === requested)
-    drawEntries(ok ? body[listView.list] : [], body, server.status?.[listView.mode]?.[listView.path]);
+  if (listView === requested) drawEntries(server, ok ? body[listView.list] : [], body);
 }
 
-/** Draws one page. `total` is the length of the whole list, if it is known. */
-function drawEntries(found, { next, title }, total) {
+/** Draws one page, and names the server that it is from: during a cut, others may differ. */
+function drawEntries(server, found, body) {
+  const { next } = body;
+  const total = server.status?.[listView.mode]?.[listView.path];
   const { columns, cells, opens } = LISTS[listView.list];
   const cell = (entry) => (text, at) =>
     html("td", {}, opens && !at ? groupButton(text, opens(entry)) : formatNumber(text));
@@ -68,7 +69,7 @@ function drawEntries(found, { next, title }, total) {
   setChildren(byId("entries"), ...found.map((entry) => html("tr", {}, ...cells(entry).map(cell(entry)))));
   const first = (listView.pages.length - 1) * PAGE_LEN + 1;
   const range = `${formatNumber(first)} to ${formatNumber(first + found.length - 1)}${total && !listView.prefix ? ` of ${formatNumber(total)}` : ""}`;
-  byId("count").textContent = title ?? (found.length ? range : "Nothing here.");
+  byId("count").textContent = `Server ${server.id}: ${reasonOf(body) ?? (found.length ? range : "nothing here")}`;
   byId("next-page").disabled = !next;
   byId("next-page").dataset.after = next ?? "";
   byId("previous-page").disabled = listView.pages.length < 2;

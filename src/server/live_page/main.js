@@ -14,7 +14,7 @@ import {
   stateOf,
 } from "./cluster.js";
 import { controlServers, healAll } from "./faults.js";
-import { closeStreams, contenders, drawOwners, episode, isEpisodeOver, openStreams, recordOwners } from "./owners.js";
+import { closeStreams, contenders, episode, isEpisodeOver, openStreams, recordOwners } from "./owners.js";
 import {
   cutInTwo,
   cutOff,
@@ -64,6 +64,9 @@ function drawSelection() {
   const states = [...selected].map((id) => stateOf(servers.get(id)));
   const isOff = (state) => ["killed", "paused"].includes(state);
   byId("selection").hidden = !selected.size || !canCut();
+  byId("click-hint").hidden = selected.size > 0 || !canCut();
+  byId("click-hint").textContent =
+    `Click a server to ${controlUrl ? "kill it, pause it or " : ""}cut it off. Click a link to cut it.`;
   byId("selected-servers").textContent = `${capitalize(formatServers([...selected]))}:`;
   byId("cut-off").hidden = selected.size === servers.size;
   for (const id of ["kill", "pause"]) byId(id).hidden = !controlUrl || states.every(isOff);
@@ -104,9 +107,17 @@ function onPress(id, action) {
   });
 }
 
-/** Moves the timelines, from the cut until shortly after the conflict ends. */
+/** Moves the timelines while an episode lasts. */
 function animate() {
-  if (!document.hidden && episode.began !== null && !isEpisodeOver()) drawOwners();
+  if (!document.hidden && episode.began !== null && !isEpisodeOver()) recordOwners();
+}
+
+/** Closes the watches while the page is hidden, because a browser allows few connections. */
+function onVisibilityChange() {
+  if (!canCut()) return;
+  if (document.hidden) closeStreams();
+  else openStreams(onConflictLost);
+  recordOwners();
 }
 
 function submitToken(event) {
@@ -130,9 +141,7 @@ function start() {
   setUpDragging();
   setUpLists();
   byId("token-form").addEventListener("submit", submitToken);
-  document.addEventListener("visibilitychange", () =>
-    document.hidden ? closeStreams() : canCut() && openStreams(onConflictLost),
-  );
+  document.addEventListener("visibilitychange", onVisibilityChange);
   setInterval(animate, FRAME_PERIOD);
   setInterval(
     () => contenders.filter((contender) => contender.ap?.ok && !contender.lost && !isEpisodeOver()).forEach(keepAlive),
