@@ -32,21 +32,22 @@ function fitLabels(track) {
 
 /**
  * Measures the labels of a track's bars. Returns a function that hides those that do not fit. The
- * label of the last bar always shows: if that bar is too short, after it, or else before it.
+ * label of a bar that still lasts always shows: if the bar is too short, after it, or before it.
  */
 function fitBarLabels(track) {
   const bounds = track.getBoundingClientRect();
   const labels = [...track.querySelectorAll(".tl-text")].map((label) => ({
     label,
+    lasts: label.parentElement.classList.contains("lasts"),
     width: label.getBoundingClientRect().width,
     box: label.parentElement.getBoundingClientRect(),
   }));
-  labels.sort((a, b) => b.box.right - a.box.right || b.box.left - a.box.left);
+  labels.sort((a, b) => b.lasts - a.lasts || b.box.left - a.box.left);
   return () => {
     let end = bounds.right;
-    for (const [nth, { label, width, box }] of labels.entries()) {
+    for (const [nth, { label, lasts, width, box }] of labels.entries()) {
       if (box.left + width <= Math.min(box.right, end)) continue;
-      label.hidden = nth > 0;
+      label.hidden = nth > 0 || !lasts;
       if (label.hidden) continue;
       const left = box.right + width <= bounds.right ? box.right : Math.max(bounds.left, box.left - width);
       label.classList.add("beside");
@@ -64,6 +65,7 @@ function fitBarLabels(track) {
  *
  * Times are in milliseconds.
  *   from, to   the visible range
+ *   now        the present, if it is before `to`; a bar that reaches it still lasts
  *   label      describes the picture for screen readers
  *   owners     in the order of their colours, so that timelines agree; other owners are appended
  *   rows       [{ name, side, bars, marks }]; rows of one side are adjacent
@@ -100,6 +102,7 @@ export function createTimeline(container, data) {
 
   const bar = ({ from, to, owner, kind = "", text = owner ?? "", title = text }) => {
     const element = place(labelled(`bar ${kind}`, kind === "uncertain" ? "" : text), from, to);
+    element.classList.toggle("lasts", to >= (state.now ?? state.to));
     if (owner) element.style.setProperty("--owner", colourOf(owner));
     element.title = title;
     return element;

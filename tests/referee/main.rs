@@ -24,5 +24,6 @@ mod report;
 mod runner;
 mod synthetic;
 mod teaching;
+mod timeline_labels;
 mod watch_checks;
 mod weak_consistency;

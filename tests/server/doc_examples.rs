@@ -292,6 +292,29 @@ fn the_readme_works_as_printed() {
     on_fresh_cluster("README.md", 9);
 }
 
+/// The commands take minutes and need root, so each stops at its last check before the run: its
+/// `--out` is in use. `tests/referee/other_systems.rs` and `teaching.rs` run the systems.
+#[test]
+fn the_commands_for_the_claims_of_the_talk_name_flags_and_systems_that_exist() {
+    let used = temporary();
+    fs::write(used.path().join("file"), "").unwrap();
+    let is_accepted = |command: &str| {
+        let args = command.split_once(" compare ").unwrap().1.replace("netns", "loopback");
+        let mut compare = Command::new(QUORATE);
+        let done = compare.arg("compare").args(args.split(' ')).arg("--out").arg(used.path()).output().unwrap();
+        String::from_utf8_lossy(&done.stderr).contains("already exists and is not empty")
+    };
+    let readme = fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("README.md")).unwrap();
+    let cells = readme.lines().filter(|line| line.starts_with('|')).flat_map(|line| line.split('`'));
+    let commands = cells.filter(|cell| cell.contains(" compare --")).collect::<Vec<_>>();
+    assert_eq!(commands.len(), 5, "{commands:?}");
+    for command in commands {
+        assert!(is_accepted(command), "{command}");
+        assert_eq!(command.starts_with("sudo "), command.contains("--net netns"), "{command}");
+    }
+    assert!(!is_accepted("quorate compare --systems 2pc,4pc") && !is_accepted("quorate compare --system 2pc"));
+}
+
 #[test]
 fn the_page_of_the_http_api_works_as_printed() {
     on_fresh_cluster("docs/http-api.md", 15);

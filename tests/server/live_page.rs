@@ -1,7 +1,7 @@
 //! The live page at `/`, in a real browser with real nodes.
 //!
 //! This makes the README's picture again:
-//! `QUORATE_PICTURE=docs/live.png cargo test --test server a_name_gets_two_owners`
+//! `QUORATE_PICTURE=docs/live.png cargo test --test server the_page_says_only`
 
 use std::fs;
 use std::time::Duration;
@@ -24,6 +24,7 @@ async fn open(dev: &Dev) -> Option<Browser> {
     dev.says("Ctrl-C ends the cluster");
     let browser = Browser::visit(&format!("http://127.0.0.1:{}/", dev.port), &[]).await?;
     browser.wait_until("serverIds().length === 5 && serverIds().every((id) => isUp(servers.get(id)))").await;
+    browser.wait_until("leaderId() > 0").await;
     Some(browser)
 }
 
@@ -47,7 +48,6 @@ async fn a_name_gets_two_owners_behind_a_cut_and_the_loser_is_notified() {
     let dev = start_dev(&dir);
     let Some(browser) = open(&dev).await else { return };
     browser.set_viewport(1_280, 700).await;
-    browser.devtools("Emulation.setScrollbarsHidden", json!({ "hidden": true })).await;
     let leader = browser.eval("leaderId()").await.as_u64().unwrap();
     let alone = leader % 5 + 1;
     for other in (1..=5).filter(|id| *id != alone) {
@@ -57,26 +57,30 @@ async fn a_name_gets_two_owners_behind_a_cut_and_the_loser_is_notified() {
     }
     wait_for_text(&browser, "status", &format!("Server {alone} can no longer reach the others")).await;
     browser.click("#register").await;
-    wait_for_text(&browser, "status", "In ap it has two owners").await;
+    wait_for_text(&browser, "status", "In ap, it has two owners: alice and bob").await;
+    wait_for_text(&browser, "status", "In cp, scheduler has one owner: bob").await;
     let refusal = text(&browser, "cp-answers").await;
     assert!(refusal.contains(&format!("alice asked server {alone}: ")), "{refusal}");
     assert!(refusal.contains("refused, not applied") || refusal.contains("unknown"), "{refusal}");
     assert!(refusal.contains("granted"), "{refusal}");
 
     // The red band grows while the name has two owners.
-    let width = "document.querySelector('#ap-owners .two-owners').clientWidth";
-    let before = browser.eval(width).await;
-    browser.wait_until(&format!("{width} > {before} + 150")).await;
+    browser.wait_until("document.querySelector('#ap-owners .two-owners')?.clientWidth > 250").await;
     assert_eq!(browser.eval("document.querySelector('#cp-owners .two-owners')").await, json!(null));
-    if let Ok(file) = std::env::var("QUORATE_PICTURE") {
-        fs::write(file, browser.client.screenshot().await.unwrap()).unwrap();
-    }
 
+    // On a phone, the circle, the buttons and the band are on one screen.
+    browser.set_viewport(390, 700).await;
+    let band = browser.eval("document.querySelector('.two-owners').getBoundingClientRect().bottom + scrollY").await;
+    assert!(band.as_f64() < Some(700.0), "{band}");
     browser.click("#heal").await;
     wait_for_text(&browser, "ap-answers", "bob has lost it to alice").await;
     wait_for_text(&browser, "ap-answers", "lost in its next keep-alive").await;
-    wait_for_text(&browser, "status", "In ap alice keeps scheduler").await;
+    wait_for_text(&browser, "status", "In ap, alice has won scheduler").await;
     wait_for_text(&browser, "ap-owners", "alice keeps it").await;
+    for width in [320, 390, 880, 1_280] {
+        browser.set_width(width).await;
+        assert_eq!(browser.broken_labels().await, Vec::<String>::new(), "at {width} pixels");
+    }
     browser.click("[data-list='conflicts']").await;
     browser.wait_until("document.querySelector('#entries').innerText.startsWith('scheduler\\tbob\\talice')").await;
     let record = http(dev.port, "GET", "/v1/ap/conflicts", "").unwrap().json();
@@ -133,6 +137,85 @@ async fn a_dragged_line_splits_the_cluster_and_servers_are_killed_and_started() 
     browser.close().await;
 }
 
+/// Kills, pauses, resumes or restarts a server, as `quorate kill` does: without the page.
+fn control(dev: &Dev, action: &str, id: u16) {
+    assert_eq!(http(dev.port - 1, "POST", &format!("/nodes/{id}/{action}"), "").unwrap().status, 200);
+}
+
+/// Waits until a server's row ends with a bar of this text, in both timelines.
+async fn wait_for_bars(browser: &Browser, id: u16, text: &str) {
+    let rows =
+        format!("[...document.querySelectorAll('.tl-row')].filter((row) => row.innerText.includes('server {id}'))");
+    let ends = format!("{rows}.map((row) => row.querySelector('.lasts')?.innerText).join()");
+    browser.wait_until(&format!("{ends} === '{text},{text}'")).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_killed_or_paused_server_shows_no_owner_also_without_a_cut() {
+    let dir = temporary();
+    let dev = start_dev(&dir);
+    let Some(browser) = open(&dev).await else { return };
+    for mode in ["cp", "ap"] {
+        let register = || http(dev.port, "PUT", &format!("/v1/{mode}/names/scheduler"), r#"{"owner":"carol"}"#);
+        until("carol has the name", || register().is_ok_and(|answer| answer.status < 300));
+    }
+    wait_for_bars(&browser, 2, "carol").await;
+    // The timelines have stopped, and have to start again.
+    browser.wait_until("isEpisodeOver()").await;
+    control(&dev, "kill", 2);
+    control(&dev, "pause", 3);
+    wait_for_bars(&browser, 2, "killed").await;
+    wait_for_bars(&browser, 3, "paused").await;
+    wait_for_bars(&browser, 4, "carol").await;
+    wait_for_text(&browser, "status", "Server 2 was killed. Server 3 is paused.").await;
+    control(&dev, "restart", 2);
+    wait_for_text(&browser, "hint", "Choose server 3 in the circle, and press \"Resume\"").await;
+    control(&dev, "resume", 3);
+    for id in [2, 3] {
+        wait_for_bars(&browser, id, "carol").await;
+    }
+    browser.close().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_page_says_only_what_the_servers_show_when_a_round_goes_another_way() {
+    let dir = temporary();
+    let dev = start_dev(&dir);
+    let Some(browser) = open(&dev).await else { return };
+    browser.set_viewport(1_280, 700).await;
+    browser.devtools("Emulation.setScrollbarsHidden", json!({ "hidden": true })).await;
+    browser.click("#register").await;
+    wait_for_text(&browser, "status", "In cp, scheduler has one owner: bob").await;
+    wait_for_text(&browser, "status", "In ap, it has two owners").await;
+    if let Ok(file) = std::env::var("QUORATE_PICTURE") {
+        browser.wait_until("document.querySelector('.two-owners').clientWidth > 250").await;
+        fs::write(file, browser.client.screenshot().await.unwrap()).unwrap();
+    }
+    let [small, large]: [Vec<u16>; 2] = serde_json::from_value(browser.eval("findSides()").await).unwrap();
+
+    // The large side has a majority, and the name is free there.
+    let token = browser.eval("contenders[1].cp.body.token").await;
+    let path = format!("/v1/cp/names/scheduler?token={}", token.as_str().unwrap());
+    until("bob gives the name up", || {
+        http(dev.port + large[0] - 1, "DELETE", &path, "").is_ok_and(|a| a.status == 200)
+    });
+    wait_for_text(&browser, "status", "In cp, scheduler has no owner").await;
+
+    // One owner is left, but it has won no conflict.
+    for id in &small {
+        control(&dev, "kill", *id);
+    }
+    wait_for_text(&browser, "status", "has one owner: bob").await;
+    assert!(!text(&browser, "ap-owners").await.contains("keeps it"));
+
+    // No link between two killed servers is cut, and still they do not join the sides.
+    control(&dev, "kill", large[0]);
+    wait_for_text(&browser, "status", "In cp, no server reaches a majority").await;
+    assert_eq!(browser.eval("findSides()").await, json!([small, large]));
+    assert_eq!(browser.eval("leaderId() ?? null").await, json!(null));
+    browser.close().await;
+}
+
 /// Presses the tab key until an element has the focus.
 async fn tab_to(browser: &Browser, css: &str) {
     let is_there = format!("document.activeElement.matches({})", json!(css));
@@ -162,7 +245,7 @@ async fn the_demonstration_needs_no_mouse() {
     browser.eval("document.activeElement.blur(), true").await;
     tab_to(&browser, "#register").await;
     browser.press(&[Key::Enter]).await;
-    wait_for_text(&browser, "status", "In ap it has two owners").await;
+    wait_for_text(&browser, "status", "In ap, it has two owners").await;
     tab_to(&browser, "#heal").await;
     browser.press(&[Key::Enter]).await;
     wait_for_text(&browser, "ap-answers", "has lost it").await;
@@ -208,8 +291,8 @@ async fn hostile_names_are_not_run_and_the_page_fits_a_phone() {
         .await;
     // The demonstration does not take `scheduler` from another owner.
     browser.click("#register").await;
-    wait_for_text(&browser, "cp-answers", "It is <img").await;
-    wait_for_text(&browser, "ap-answers", "It is <img").await;
+    wait_for_text(&browser, "cp-answers", &format!("{HOSTILE} had it")).await;
+    wait_for_text(&browser, "ap-answers", &format!("{HOSTILE} had it")).await;
     assert_eq!(browser.eval(fits).await, json!(true));
     assert_eq!(browser.eval("window.ran ?? document.images.length").await, json!(0));
     browser.close().await;

@@ -170,6 +170,11 @@ impl Browser {
         self.wait_until("window.drawn").await;
     }
 
+    /// Returns the labels of the page's timelines that are cut off, or that cover each other.
+    pub async fn broken_labels(&self) -> Vec<String> {
+        serde_json::from_value(self.eval(include_str!("broken_labels.js")).await).expect("a list of texts")
+    }
+
     /// Sends a command of the Chrome DevTools Protocol.
     pub async fn devtools(&self, command: &str, params: Value) {
         let command = json!({ "cmd": command, "params": params });

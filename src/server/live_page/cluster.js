@@ -13,8 +13,9 @@ const MISSES_MAX = 2;
 export const servers = new Map();
 
 export const canCut = () => [...servers.values()].some((server) => server.faults);
+const isStopped = (server) => ["down", "paused"].includes(server.condition);
 /** Returns whether a node answers. A killed or paused one does not, whatever it said last. */
-export const isUp = (server) => Boolean(server.status) && !["down", "paused"].includes(server.condition);
+export const isUp = (server) => Boolean(server.status) && !isStopped(server);
 export const answeringServers = () => [...servers.values()].filter(isUp);
 
 /** Returns the Raft leader of the latest term, unless it has stopped or lost its majority. */
@@ -124,7 +125,7 @@ function reaches(server, id) {
   if (other === server) return true;
   if (!other || isCut(server.id, id)) return false;
   // Only `quorate dev` knows every fault. Elsewhere the node's own view is all there is.
-  if (controlUrl) return other.condition === "running";
+  if (controlUrl) return !isStopped(other);
   return server.status.quorum || server.status.nodes.find((member) => member.id === id)?.state === "alive";
 }
 

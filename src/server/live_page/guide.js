@@ -145,7 +145,7 @@ function describePartition() {
     return [status, `Now let somebody on each side ask for the name \`${NAME}\`.`, "register"];
   }
   const cp = describeCp();
-  const status = [cp.text, describeAp(cp.namesIt ? "it" : `\`${NAME}\``)];
+  const status = [cp.text, html("br"), describeAp(cp.namesIt ? "it" : `\`${NAME}\``)];
   return [status, hasTwoOwners ? "Heal the cut, and see who loses." : "Heal the cut.", "heal"];
 }
 

@@ -20,7 +20,7 @@ const newEpisode = (began) => ({ began, ended: null, cuts: [], rows: new Map(), 
 
 /**
  * The data of the timelines. An episode begins with a cut, or when a still picture would be wrong:
- * a server stops, refuses, or shows a new owner. It ends shortly after all is well again.
+ * a server stops, has no leader, or shows a new owner. It ends shortly after all is well again.
  *
  * `twoOwners` and `conflict` are about ap. Servers of cp may differ too, but only because one of
  * them lags: it would not answer with the old owner.
@@ -105,8 +105,8 @@ function currentBar(mode, server) {
   const state = stateOf(server);
   if (document.hidden) return { kind: "silent", text: "not watched" };
   if (!isUp(server)) return { kind: "silent", text: ["killed", "paused"].includes(state) ? state : "no answer" };
-  if (mode === "cp" && state === "no majority") return { kind: "silent", text: "refuses" };
-  if (mode === "cp" && state === "no leader") return { kind: "silent", text: state };
+  // Not "refuses": a call that arrives just after the cut may end with an unknown outcome.
+  if (mode === "cp" && ["no majority", "no leader"].includes(state)) return { kind: "silent", text: state };
   return { owner: shownEntries.get(`${mode} ${server.id}`)?.owner };
 }
 
@@ -198,7 +198,8 @@ function timelineData(mode) {
   const cuts = episode.cuts.map((cut) => ({ ...closed(cut), text: cut === mainCut ? "no connection" : "" }));
   const label = `Who owns ${NAME} in ${mode}, server by server. ${notes.map(({ text }) => text).join(", ")}`;
   // An empty note reserves the space, so that the layout does not jump.
-  return { from: -to / 40, to, label, owners: knownOwners, rows, cuts, notes: [{ from: 0, to, text: "" }, ...notes] };
+  notes.unshift({ from: 0, to, text: "" });
+  return { from: -to / 40, to, now, label, owners: knownOwners, rows, cuts, notes };
 }
 
 function drawOwners() {
