@@ -9,32 +9,44 @@ const LABEL_GAP = 6;
 const NARROW_TIMELINE = 520;
 
 /**
- * Measures the labels of a track. Returns a function that moves them to the left, until each is
- * whole and none covers another. The last label always shows. Others are hidden if they would end
- * up far from their time.
+ * Measures the labels of a track. Returns a function that moves them until each is whole and none
+ * covers another. The last label always shows. Others are hidden if there is no room near their
+ * time.
  */
-function fitLabels(track) {
-  const bounds = track.getBoundingClientRect();
-  const labels = [...track.querySelectorAll(".tl-text")].map((label) => [label, label.getBoundingClientRect()]);
-  labels.sort(([, a], [, b]) => b.left - a.left);
+const fitLabels = (track) => {
   // These tracks have no name, so a label may use the room of the names.
-  const leftmost = track.parentElement.getBoundingClientRect().left;
+  const bounds = track.parentElement.getBoundingClientRect();
+  const labels = [...track.querySelectorAll(".tl-text")].map((label) => {
+    const { left, width } = label.getBoundingClientRect();
+    return { label, left, width };
+  });
+  // The last label comes first, also among labels at the same place.
+  labels.sort((a, b) => a.left - b.left).reverse();
   return () => {
-    let end = bounds.right;
-    for (const [label, { left, width }] of labels) {
+    const shown = [];
+    let [end, room] = [bounds.right, bounds.width];
+    for (const { label, left, width } of labels) {
       const moved = Math.min(left, end - width);
-      label.hidden = end < bounds.right && (moved < leftmost || left - moved > 2 * width);
-      label.style.translate = `${moved - left}px`;
-      if (!label.hidden) end = moved - LABEL_GAP;
+      label.hidden = shown.length > 0 && (width > room || left - moved > 2 * width);
+      if (label.hidden) continue;
+      shown.unshift({ label, left, width, moved });
+      [end, room] = [moved - LABEL_GAP, room - width - LABEL_GAP];
+    }
+    // Labels that were pushed out on the left push the others back.
+    let leftmost = bounds.left;
+    for (const { label, left, width, moved } of shown) {
+      leftmost = Math.max(leftmost, moved);
+      label.style.translate = `${leftmost - left}px`;
+      leftmost += width + LABEL_GAP;
     }
   };
-}
+};
 
 /**
  * Measures the labels of a track's bars. Returns a function that hides those that do not fit. The
  * label of a bar that still lasts always shows: if the bar is too short, after it, or before it.
  */
-function fitBarLabels(track) {
+const fitBarLabels = (track) => {
   const bounds = track.getBoundingClientRect();
   const labels = [...track.querySelectorAll(".tl-text")].map((label) => ({
     label,
@@ -55,7 +67,7 @@ function fitBarLabels(track) {
       end = left;
     }
   };
-}
+};
 
 /**
  * Draws who owned a name into `container`, one row for each server. It reads only its arguments.
