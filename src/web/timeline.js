@@ -1,3 +1,74 @@
+// Draws who owned a name over time, for both pages.
+
+/** Returns the colour of the owner at this place in a timeline's `owners`. */
+export const nthOwnerColour = (nth) => `var(--owner-${nth % 6})`;
+
+/** The least distance between two labels, in pixels. */
+const LABEL_GAP = 6;
+/** A timeline of fewer pixels has fewer times on its axis. */
+const NARROW_TIMELINE = 520;
+
+/**
+ * Measures the labels of a track. Returns a function that moves them until each is whole and none
+ * covers another. The last label always shows. Others are hidden if there is no room near their
+ * time.
+ */
+const fitLabels = (track) => {
+  // These tracks have no name, so a label may use the room of the names.
+  const bounds = track.parentElement.getBoundingClientRect();
+  const labels = [...track.querySelectorAll(".tl-text")].map((label) => {
+    const { left, width } = label.getBoundingClientRect();
+    return { label, left, width };
+  });
+  // The last label comes first, also among labels at the same place.
+  labels.sort((a, b) => a.left - b.left).reverse();
+  return () => {
+    const shown = [];
+    let [end, room] = [bounds.right, bounds.width];
+    for (const { label, left, width } of labels) {
+      const moved = Math.min(left, end - width);
+      label.hidden = shown.length > 0 && (width > room || left - moved > 2 * width);
+      if (label.hidden) continue;
+      shown.unshift({ label, left, width, moved });
+      [end, room] = [moved - LABEL_GAP, room - width - LABEL_GAP];
+    }
+    // Labels that were pushed out on the left push the others back.
+    let leftmost = bounds.left;
+    for (const { label, left, width, moved } of shown) {
+      leftmost = Math.max(leftmost, moved);
+      label.style.translate = `${leftmost - left}px`;
+      leftmost += width + LABEL_GAP;
+    }
+  };
+};
+
+/**
+ * Measures the labels of a track's bars. Returns a function that hides those that do not fit. The
+ * label of a bar that still lasts always shows: if the bar is too short, after it, or before it.
+ */
+const fitBarLabels = (track) => {
+  const bounds = track.getBoundingClientRect();
+  const labels = [...track.querySelectorAll(".tl-text")].map((label) => ({
+    label,
+    lasts: label.parentElement.classList.contains("lasts"),
+    width: label.getBoundingClientRect().width,
+    box: label.parentElement.getBoundingClientRect(),
+  }));
+  labels.sort((a, b) => b.lasts - a.lasts || b.box.left - a.box.left);
+  return () => {
+    let end = bounds.right;
+    for (const [nth, { label, lasts, width, box }] of labels.entries()) {
+      if (box.left + width <= Math.min(box.right, end)) continue;
+      label.hidden = nth > 0 || !lasts;
+      if (label.hidden) continue;
+      const left = box.right + width <= bounds.right ? box.right : Math.max(bounds.left, box.left - width);
+      label.classList.add("beside");
+      label.style.translate = `${left - box.left}px`;
+      end = left;
+    }
+  };
+};
+
 /**
  * Draws who owned a name into `container`, one row for each server. It reads only its arguments.
  *
@@ -6,6 +77,7 @@
  *
  * Times are in milliseconds.
  *   from, to   the visible range
+ *   now        the present, if it is before `to`; a bar that reaches it still lasts
  *   label      describes the picture for screen readers
  *   owners     in the order of their colours, so that timelines agree; other owners are appended
  *   rows       [{ name, side, bars, marks }]; rows of one side are adjacent
@@ -14,6 +86,8 @@
  *     marks      [{ at, sign, title }]
  *   cuts       [{ from, to, text }]; the text is written on a line between the first two sides
  *   notes      [{ from, to, text, kind }] above the rows; kind: "two-owners" or "resolved"
+ *
+ * No label is cut off, at any width. A bar that is too short for its text has it as its tooltip.
  */
 export function createTimeline(container, data) {
   const state = { from: 0, to: 1, label: "", owners: [], rows: [], cuts: [], notes: [] };
@@ -34,11 +108,13 @@ export function createTimeline(container, data) {
   };
   const colourOf = (owner) => {
     if (!colours.includes(owner)) colours.push(owner);
-    return `var(--owner-${colours.indexOf(owner) % 6})`;
+    return nthOwnerColour(colours.indexOf(owner));
   };
+  const labelled = (kind, text) => (text ? div(kind, div("text", text)) : div(kind));
 
   const bar = ({ from, to, owner, kind = "", text = owner ?? "", title = text }) => {
-    const element = place(div(`bar ${kind}`, kind === "uncertain" ? "" : text), from, to);
+    const element = place(labelled(`bar ${kind}`, kind === "uncertain" ? "" : text), from, to);
+    element.classList.toggle("lasts", to >= (state.now ?? state.to));
     if (owner) element.style.setProperty("--owner", colourOf(owner));
     element.title = title;
     return element;
@@ -51,9 +127,9 @@ export function createTimeline(container, data) {
   const row = (kind, side, name, ...children) =>
     div(`row ${kind}`, div("side", side), div("name", name), div("track", ...children));
 
-  /** Returns the times on the axis: at most eight steps of 1, 2 or 5 times a power of ten. */
+  /** Returns the times on the axis: a few steps of 1, 2 or 5 times a power of ten. */
   const ticks = () => {
-    const stepMin = (state.to - state.from) / 8;
+    const stepMin = (state.to - state.from) / (container.clientWidth < NARROW_TIMELINE ? 5 : 8);
     const power = 10 ** Math.floor(Math.log10(stepMin));
     const step = [1, 2, 5, 10].map((n) => n * power).find((n) => n >= stepMin);
     const first = Math.ceil(state.from / step);
@@ -72,18 +148,19 @@ export function createTimeline(container, data) {
     const sides = [...new Set(state.rows.map(({ side }) => side))];
     const cutLines = cuts
       .filter((cut) => cut.text)
-      .map((cut) => place(div("cut-line", div("cut-label", cut.text)), cut.from, cut.to));
+      .map((cut) => place(labelled("cut-line", cut.text), cut.from, cut.to));
     const rows = sides.flatMap((side, nth) => [
       ...(nth ? [row("gap", "", "", ...(nth === 1 ? cutLines : []))] : []),
       ...state.rows
         .filter((item) => item.side === side)
         .map(({ name, bars = [], marks = [] }, at) => {
           const visibleMarks = marks.filter((item) => isVisible({ from: item.at, to: item.at }));
-          return row("", at ? "" : (side ?? ""), name, ...bars.filter(isVisible).map(bar), ...visibleMarks.map(mark));
+          const items = [...bars.filter(isVisible).map(bar), ...visibleMarks.map(mark)];
+          return row("bars", at ? "" : (side ?? ""), name, ...items);
         }),
     ]);
-    const above = notes.map(({ from, to, text, kind }) => place(div(`note ${kind}`, div("text", text)), from, to));
-    const below = tickTimes.map((time) => place(div("tick", `${time / 1000} s`), time));
+    const above = notes.map(({ from, to, text, kind = "" }) => place(labelled(`note ${kind}`, text), from, to));
+    const below = tickTimes.map((time) => place(labelled("tick", `${time / 1000} s`), time));
     container.replaceChildren(
       background,
       ...(notes.length ? [row("above", "", "", ...above)] : []),
@@ -91,6 +168,9 @@ export function createTimeline(container, data) {
       row("below", "", "", ...below),
     );
     container.setAttribute("aria-label", state.label);
+    // All tracks are measured before any label moves, so that the browser lays them out once.
+    const fit = (track) => (track.matches(".bars > *") ? fitBarLabels(track) : fitLabels(track));
+    for (const move of [...container.querySelectorAll(".tl-track")].map(fit)) move();
   };
 
   const update = (changes) => {
@@ -101,5 +181,10 @@ export function createTimeline(container, data) {
   container.classList.add("timeline");
   container.setAttribute("role", "img");
   update(data);
+  let width = container.clientWidth;
+  new ResizeObserver(() => {
+    if (width !== container.clientWidth) draw();
+    width = container.clientWidth;
+  }).observe(container);
   return { update };
 }

@@ -26,4 +26,5 @@ mod runner;
 mod saved_runs;
 mod synthetic;
 mod teaching;
+mod timeline_labels;
 mod weak_consistency;
