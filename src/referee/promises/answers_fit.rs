@@ -5,7 +5,7 @@ use super::{Judgement, Promise, Violation};
 use crate::analysis::faults::Span;
 use crate::analysis::timeline::Timeline;
 use crate::analysis::words::seconds;
-use crate::run::history::{MISFIT, Operation, Process};
+use crate::run::history::{MISFIT, Process};
 
 pub const PROMISE: Promise = Promise {
     id: "answers-fit",
@@ -25,11 +25,8 @@ fn judge(timeline: &Timeline) -> Judgement {
         if let Some(error) = op.error.filter(|error| error.starts_with(MISFIT)) {
             let text = format!("{} at {}: {error}", op.f(), seconds(op.invoked));
             let mut violation = Violation::of_call(timeline, call, text, []);
-            if let Operation::CreateLease { lease, .. }
-            | Operation::KeepAlive { lease, .. }
-            | Operation::Revoke { lease, .. } = op.operation
-            {
-                violation.key.clone_from(lease);
+            if violation.key.is_empty() {
+                violation.key = op.operation.lease().unwrap_or_default().to_owned();
             }
             judgement.add(Some(violation));
         } else if op.acked().is_some() {
@@ -49,7 +46,7 @@ fn judge(timeline: &Timeline) -> Judgement {
 pub mod tests {
     use super::*;
     use crate::promises::mutations::{Edit, Mutation};
-    use crate::run::history::EventKind;
+    use crate::run::history::{EventKind, Operation};
 
     fn fail_read(timeline: &Timeline, edit: &mut Edit, error: &str) -> Option<String> {
         let reads = timeline.ops.iter().filter(|op| matches!(op.operation, Operation::Whereis { result: Some(_), .. }));
