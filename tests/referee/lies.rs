@@ -156,7 +156,7 @@ async fn false_keep_alives_of_ap_are_convicted() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "long: two runs of 8 s"]
 async fn a_keep_alive_that_revives_an_ended_lease_is_convicted() {
-    let lies = [Lie("EndedLeaseAlive", "holder-.*", "no-late-expiry")];
+    let lies = [Lie("EndedLeaseAlive", "holder-.*", "no-lease-revives")];
     let cp = LyingRun::record("revivals", &["cp"], "none", &lies).await;
     let ap = LyingRun::record("revivals", &["ap"], "none", &lies).await;
     cp.assert_convicted(&lies);
