@@ -1,6 +1,6 @@
 //! Real nodes behind a proxy that tells lies (`lying_node.py`). Each lie has to be convicted by the
-//! right promise, with a key that the proxy lied about. Honest nodes must not be convicted. The long
-//! tests run with `.ci/long controls`; `QUORATE_LIES_OUT=DIR` keeps their runs.
+//! right promise, with a key that the proxy lied about. Honest nodes must not be convicted. The
+//! long tests run with `.ci/long controls`; `QUORATE_LIES_OUT=DIR` keeps their runs.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -89,7 +89,7 @@ impl LyingRun {
         Self { found, logs: (1..=3).map(log).collect() }
     }
 
-    /// Returns the keys that the proxy lied about in this way, and those of them that its promise names.
+    /// Returns the keys that this lie was about, and those of them that its promise names.
     fn lied_and_named(&self, Lie(name, _, id): &Lie) -> (BTreeSet<&str>, BTreeSet<&str>) {
         let prefix = format!("lied: {name} ");
         let lied = self.logs.lines().filter_map(|line| line.strip_prefix(&prefix)).collect::<BTreeSet<_>>();
