@@ -1,19 +1,21 @@
 //! Every analysis convicts a history with its fault, and accepts the same history without it.
 
-use quorate_referee::FaultState::Installed;
-use quorate_referee::Side::{Majority, Minority, Whole};
+use quorate_referee::Side::{Majority, Whole};
 use quorate_referee::Verdict::{self, Holds, Violated};
 use quorate_referee::internals::LOCKED;
 use quorate_referee::internals::analysis::InterruptionOutcome;
-use quorate_referee::{ActionName, EndResult, EventKind, FaultEvent, Findings, Operation, analyse};
+use quorate_referee::{EventKind, Findings, analyse};
 
-use crate::history_builder::{
-    AP, CP, LEFT, Log, RIGHT, between, join, leave, members, record, register, unregister, whereis,
-};
+use crate::history_builder::{AP, CP, Log, join, leave, members, record, register, unregister, whereis};
 
 pub fn verdict(found: &Findings, id: &str) -> Verdict {
     let promise = found.promises.iter().find(|promise| promise.id == id);
     promise.unwrap_or_else(|| panic!("{id} is not among {:?}", found.promises)).verdict
+}
+
+/// Returns the violations of a promise in words.
+pub fn violations(found: &Findings, id: &str) -> Vec<String> {
+    found.promise(id).unwrap().evidence()
 }
 
 pub fn cp(log: Log) -> Findings {
@@ -25,7 +27,7 @@ pub fn ap(log: Log) -> Findings {
 }
 
 /// Makes all nodes show the same from `at` on, twice.
-fn all_show(log: &mut Log, at: f64, names: &[(&str, &str, &str)]) {
+pub fn all_show(log: &mut Log, at: f64, names: &[(&str, &str, &str)]) {
     for round in 0..2 {
         for node in 1..=5 {
             log.view(node, at + round as f64 * 100.0 + node as f64, names);
@@ -134,148 +136,6 @@ fn two_nodes_that_show_different_owners_prove_a_grant_whose_reply_was_lost() {
     assert_eq!((found.duplicates.list[0].from_ms, found.duplicates.list[0].to_ms), (401.0, 900.0));
 }
 
-// --- lost and resurrected
-
-#[test]
-fn an_acknowledged_name_that_is_gone_at_the_end_is_lost() {
-    let history = |last: &[(&str, &str, &str)]| {
-        let mut log = Log::default();
-        log.ok(0, 1, Whole, 0.0, 5.0, register("x", "a", "1"));
-        log.ok(0, 1, Whole, 6.0, 9.0, register("y", "b", "2"));
-        log.call(0, 1, Whole, 10.0, unregister("y", "2"), Some((19.0, EventKind::Info)));
-        all_show(&mut log, 5_000.0, last);
-        log
-    };
-    assert_eq!(verdict(&cp(history(&[("x", "a", "1")])), "nothing-lost"), Holds, "y may have been ended");
-    for promises in [CP, AP] {
-        let found = analyse(&history(&[]).run("either", promises));
-        assert_eq!(verdict(&found, "nothing-lost"), Violated);
-        assert_eq!(found.losses.lost.len(), 1);
-        assert_eq!(found.losses.lost[0].key, "x");
-    }
-}
-
-#[test]
-fn a_member_that_never_left_and_is_gone_is_lost() {
-    let history = |last: &[&str]| {
-        let mut log = Log::default();
-        log.ok(0, 1, Whole, 0.0, 5.0, join("g", "a", "1"));
-        for node in 1..=5 {
-            log.full_view(node, 5_000.0 + node as f64, &[], &[("g", last)]);
-        }
-        log
-    };
-    assert_eq!(verdict(&ap(history(&["a"])), "nothing-lost"), Holds);
-    assert_eq!(verdict(&ap(history(&[])), "nothing-lost"), Violated);
-}
-
-#[test]
-fn a_write_that_only_a_killed_node_had_counts_as_at_risk_not_as_lost() {
-    // Node 3 accepts a grant at 1,000 ms and is killed so many milliseconds later. The grant does
-    // not come back.
-    let history = |killed_after: f64| {
-        let mut log = Log::default();
-        log.ok(0, 3, Whole, 990.0, 1_000.0, register("x", "a", "1.3.0.1"));
-        let killed = 1_000.0 + killed_after;
-        log.fault("kill", killed, killed + 2_000.0, Vec::new(), vec![3], Installed);
-        all_show(&mut log, 9_000.0, &[]);
-        log
-    };
-    let at_once = ap(history(50.0));
-    assert_eq!((at_once.losses.lost.len(), at_once.losses.at_risk.len()), (0, 1));
-    let later = ap(history(1_500.0));
-    assert_eq!((later.losses.lost.len(), later.losses.at_risk.len()), (1, 0), "a peer had confirmed it by then");
-    let cp = cp(history(50.0));
-    assert_eq!(cp.losses.lost.len(), 1, "acknowledged by cp is on disk at a majority");
-}
-
-#[test]
-fn a_node_that_was_cut_off_until_it_died_replicated_nothing() {
-    let mut log = Log::default();
-    log.fault("isolate", 500.0, 8_000.0, between(&[3], &[1, 2, 4, 5]), Vec::new(), Installed);
-    log.ok(0, 3, Minority, 990.0, 1_000.0, register("x", "a", "1.3.0.1"));
-    log.fault("kill", 4_000.0, 6_000.0, Vec::new(), vec![3], Installed);
-    all_show(&mut log, 15_000.0, &[]);
-    let found = ap(log);
-    assert_eq!((found.losses.lost.len(), found.losses.at_risk.len()), (0, 1));
-}
-
-#[test]
-fn a_name_that_was_ended_and_is_there_at_the_end_has_come_back() {
-    let history = |last: &[(&str, &str, &str)]| {
-        let mut log = Log::default();
-        log.ok(0, 1, Whole, 0.0, 5.0, register("x", "a", "1.1.0.1"));
-        log.ok(0, 1, Whole, 10.0, 15.0, unregister("x", "1.1.0.1"));
-        all_show(&mut log, 5_000.0, last);
-        log
-    };
-    assert_eq!(verdict(&ap(history(&[])), "nothing-resurrected"), Holds);
-    assert_eq!(verdict(&ap(history(&[("x", "a", "2.1.0.9")])), "nothing-resurrected"), Holds, "another grant");
-    assert_eq!(verdict(&ap(history(&[("x", "a", "1.1.0.1")])), "nothing-resurrected"), Violated);
-}
-
-#[test]
-fn a_member_that_left_and_is_there_at_the_end_has_come_back_unless_it_joined_again() {
-    let history = |again: bool| {
-        let mut log = Log::default();
-        log.ok(0, 1, Whole, 0.0, 5.0, join("g", "a", "1.1.0.1"));
-        log.ok(0, 1, Whole, 10.0, 15.0, leave("g", "a", "1.1.0.1"));
-        if again {
-            log.call(1, 2, Whole, 20.0, join("g", "a", "2.2.0.1"), None);
-        }
-        for node in 1..=5 {
-            log.full_view(node, 5_000.0 + node as f64, &[], &[("g", &["a"])]);
-        }
-        log
-    };
-    assert_eq!(verdict(&ap(history(false)), "nothing-resurrected"), Violated);
-    assert_ne!(verdict(&ap(history(true)), "nothing-resurrected"), Violated);
-}
-
-#[test]
-fn a_leave_with_an_unknown_token_does_not_end_the_members_other_grant() {
-    // Nodes 3 and 1, on two sides of a cut, each let m join. Then node 3 is asked to end node 1's
-    // grant, which it does not know.
-    let mut log = Log::default();
-    log.cut(1_000.0, 5_000.0);
-    log.ok(0, 3, Majority, 2_000.0, 2_001.0, join("g", "m", "1.3.0.1"));
-    log.ok(1, 1, Minority, 2_100.0, 2_101.0, join("g", "m", "2.1.0.1"));
-    log.ok(2, 3, Majority, 4_900.0, 4_901.0, leave("g", "m", "2.1.0.1"));
-    for node in 1..=5 {
-        log.full_view(node, 15_000.0 + node as f64, &[], &[("g", &["m"])]);
-    }
-    assert_ne!(verdict(&ap(log), "nothing-resurrected"), Violated);
-}
-
-#[test]
-fn the_token_of_an_ended_grant_does_not_end_a_later_grant() {
-    // Found by a campaign: m leaves without a token, joins again, and a last call leaves with the
-    // first token.
-    let history = |late: bool| {
-        let mut log = Log::default();
-        log.ok(0, 1, Whole, 0.0, 5.0, join("g", "m", "1.1.0.1"));
-        let mut bare = leave("g", "m", "1.1.0.1");
-        if let Operation::Leave { token, .. } = &mut bare {
-            *token = None;
-        }
-        log.ok(1, 1, Whole, 2_000.0, 2_005.0, bare);
-        log.ok(2, 2, Whole, 3_000.0, 3_005.0, join("g", "m", "2.2.0.1"));
-        let mut last = leave("g", "m", "1.1.0.1");
-        if let Operation::Leave { result, .. } = &mut last {
-            *result = Some(if late { EndResult::Before } else { EndResult::Now });
-        }
-        log.ok(3, 3, Whole, 28_000.0, 28_005.0, last);
-        for node in 1..=5 {
-            log.full_view(node, 45_000.0 + node as f64, &[], &[("g", &["m"])]);
-        }
-        log
-    };
-    for judge in [ap, cp] {
-        assert_ne!(verdict(&judge(history(true)), "nothing-resurrected"), Violated);
-        assert_eq!(verdict(&judge(history(false)), "nothing-resurrected"), Violated, "it ended all that stood");
-    }
-}
-
 #[test]
 fn a_loser_that_no_view_shows_held_the_name_until_its_node_was_observed() {
     let mut log = Log::default();
@@ -315,155 +175,7 @@ fn a_list_without_a_member_that_had_joined_is_stale() {
     assert_eq!((found.stale_reads.reads, found.stale_reads.stale), (3, 2));
 }
 
-// --- convergence and conflicts
-
-/// Registers a name on both sides of a cut from 1 to 5 s. Afterwards all nodes show `after` and
-/// have `records`.
-fn contested(after: &[(&str, &str, &str)], records: impl Fn(u64) -> Vec<quorate_referee::Conflict>) -> Log {
-    let mut log = Log::default();
-    log.cut(1_000.0, 5_000.0);
-    log.ok(0, 1, Minority, 2_000.0, 2_002.0, register("x", "a", "2.1.0.1"));
-    log.ok(1, 3, Majority, 2_100.0, 2_102.0, register("x", "b", "3.3.0.1"));
-    for at in [3_100.0, 3_600.0, 4_100.0, 4_600.0] {
-        for node in LEFT {
-            log.view(node, at + node as f64, &[("x", "a", "2.1.0.1")]);
-        }
-        for node in RIGHT {
-            log.view(node, at + node as f64, &[("x", "b", "3.3.0.1")]);
-        }
-    }
-    all_show(&mut log, 5_400.0, after);
-    all_show(&mut log, 12_000.0, after);
-    for node in 1..=5 {
-        log.records(node, 12_500.0, &records(node));
-    }
-    log
-}
-
-const A_WINS: &[(&str, &str, &str)] = &[("x", "a", "2.1.0.1")];
-
-fn b_lost(id: &str) -> quorate_referee::Conflict {
-    record(id, "x", ("b", "3.3.0.1"), ("a", "2.1.0.1"))
-}
-
-#[test]
-fn a_resolved_conflict_is_clean_and_its_duplicate_owners_end_with_it() {
-    let found = ap(contested(A_WINS, |_| vec![b_lost("r1")]));
-    assert_eq!(verdict(&found, "one-record-per-loser"), Holds, "{:?}", found.conflicts);
-    assert_eq!(verdict(&found, "agreement"), Holds);
-    assert_eq!(found.convergence.heals[0].agreed_after_ms, Some(405.0), "{:?}", found.convergence.heals);
-    assert_eq!(found.conflicts.losing_grants, 1);
-    assert!(found.losses.lost.is_empty(), "a grant that lost a conflict is not lost");
-    let duplicate = &found.duplicates.list[0];
-    assert_eq!(duplicate.from_ms, 2_102.0);
-    assert!((4_600.0..=5_410.0).contains(&duplicate.to_ms), "{duplicate:?}");
-    let most = found.convergence.divergence.iter().map(|point| point.distinct_views).max();
-    assert_eq!(most, Some(2));
-}
-
-#[test]
-fn a_loser_without_a_record_with_two_or_with_one_that_differs_between_nodes_is_convicted() {
-    let missing = ap(contested(A_WINS, |_| vec![]));
-    assert_eq!(verdict(&missing, "one-record-per-loser"), Violated);
-    assert_eq!(missing.conflicts.missing.len(), 1);
-    let twice = ap(contested(A_WINS, |_| vec![b_lost("r1"), b_lost("r2")]));
-    assert_eq!(twice.conflicts.duplicate.len(), 1);
-    let here_only = ap(contested(A_WINS, |node| if node == 4 { vec![] } else { vec![b_lost("r1")] }));
-    assert_eq!(here_only.conflicts.wrong.len(), 1, "{:?}", here_only.conflicts);
-    assert_eq!(verdict(&here_only, "one-record-per-loser"), Violated);
-    let own_ids = ap(contested(A_WINS, |node| vec![b_lost(if node < 3 { "r1" } else { "r2" })]));
-    assert_eq!(verdict(&own_ids, "one-record-per-loser"), Violated);
-}
-
-#[test]
-fn a_younger_grant_may_win_only_if_some_fault_has_skewed_a_clock() {
-    for (action, is_convicted) in [(ActionName::Delay, true), (ActionName::Skew, false)] {
-        let a_lost = record("r1", "x", ("a", "2.1.0.1"), ("b", "3.3.0.1"));
-        let mut log = contested(&[("x", "b", "3.3.0.1")], |_| vec![a_lost.clone()]);
-        let fault = FaultEvent {
-            id: 9,
-            kind: "a-new-kind".to_owned(),
-            action,
-            begins: true,
-            lasts: true,
-            cut: Vec::new(),
-            nodes: vec![3],
-            state: Installed,
-            detail: String::new(),
-        };
-        log.nemesis(500.0, Operation::Fault(fault));
-        let wrong = ap(log).conflicts.wrong;
-        assert_eq!(wrong.iter().any(|line| line.contains("before b asked for it")), is_convicted, "{wrong:?}");
-    }
-}
-
-#[test]
-fn records_are_not_tested_if_all_nodes_were_restarted_after_the_cut() {
-    let detail = |killed: Vec<u64>| {
-        let mut log = contested(&[], |_| vec![]);
-        log.fault("kill", 7_000.0, 8_000.0, Vec::new(), killed, quorate_referee::FaultState::Installed);
-        ap(log).promises.into_iter().find(|promise| promise.id == "one-record-per-loser").unwrap().detail
-    };
-    assert!(detail(vec![1, 2, 3, 4, 5]).contains("all nodes were restarted"));
-    assert!(detail(vec![1]).contains("no name was granted"));
-}
-
-#[test]
-fn an_end_without_a_token_may_have_ended_the_other_of_two_owners() {
-    use quorate_referee::{EndResult, Operation};
-    for has_rival in [true, false] {
-        let mut log = Log::default();
-        if has_rival {
-            log.ok(0, 1, Whole, 2_000.0, 2_002.0, register("x", "a", "2.1.0.1"));
-        }
-        log.ok(1, 3, Whole, 2_001.0, 2_003.0, register("x", "b", "3.3.0.1"));
-        let end = Operation::Unregister { name: "x".to_owned(), token: None, result: Some(EndResult::Now) };
-        log.ok(1, 3, Whole, 2_010.0, 2_012.0, end);
-        all_show(&mut log, 12_000.0, &[("x", "b", "3.3.0.1")]);
-        assert_eq!(ap(log).losses.resurrected.is_empty(), has_rival);
-    }
-}
-
-#[test]
-fn a_record_that_names_the_wrong_loser_or_winner_is_reported() {
-    let blames_winner = record("r2", "x", ("a", "2.1.0.1"), ("b", "3.3.0.1"));
-    let found = ap(contested(A_WINS, |_| vec![b_lost("r1"), blames_winner.clone()]));
-    let count = |text: &str| found.conflicts.wrong.iter().filter(|line| line.contains(text)).count();
-    assert_eq!(count("but it holds the name at the end"), 1, "{:?}", found.conflicts);
-    // b asked later, so the name was not free for it.
-    assert_eq!((count("ms before b asked for it"), found.conflicts.wrong.len()), (1, 2));
-    let stranger = record("r1", "x", ("b", "3.3.0.1"), ("z", "9.9.0.9"));
-    let found = ap(contested(A_WINS, |_| vec![stranger.clone()]));
-    assert_eq!(found.conflicts.wrong.len(), 1, "{:?}", found.conflicts);
-}
-
-#[test]
-fn nodes_that_never_agree_after_a_heal_are_convicted() {
-    let mut log = contested(A_WINS, |_| vec![b_lost("r1")]);
-    for at in [12_900.0, 13_900.0] {
-        for node in 1..=5 {
-            let shows = if node == 5 { &[("x", "b", "3.3.0.1")] } else { A_WINS };
-            log.view(node, at + node as f64, shows);
-        }
-    }
-    let found = ap(log);
-    assert_eq!(verdict(&found, "agreement"), Violated);
-    assert_eq!(found.convergence.differing_at_end, ["x"]);
-}
-
-#[test]
-fn a_write_that_is_still_spreading_is_not_a_disagreement() {
-    let mut log = Log::default();
-    log.cut(1_000.0, 2_000.0);
-    log.ok(0, 1, Whole, 7_990.0, 8_000.0, register("x", "a", "1.1.0.1"));
-    for node in 1..=5 {
-        log.view(node, 8_000.0 + node as f64, if node < 3 { &[("x", "a", "1.1.0.1")] } else { &[] });
-    }
-    all_show(&mut log, 9_500.0, &[("x", "a", "1.1.0.1")]);
-    let found = ap(log);
-    assert!(found.convergence.divergence.iter().all(|point| point.differing_keys == 0));
-    assert_eq!(verdict(&found, "agreement"), Holds);
-}
+// --- availability
 
 #[test]
 fn a_write_that_is_accepted_after_the_heal_was_not_accepted_in_the_partition() {

@@ -43,7 +43,7 @@ fn both_modes_keep_their_promises_in_the_synthetic_run() {
     assert_eq!(judged.verdict(), Some(Verdict::Holds));
     let [cp, ap] = &judged.findings[..] else { panic!("two systems") };
     assert_eq!(cp.duplicates.names, 0);
-    assert!(ap.duplicates.names > 0 && ap.conflicts.losing_grants > 0);
+    assert!(ap.duplicates.names > 0 && ap.conflicts.records > 0);
 }
 
 #[test]
@@ -88,8 +88,6 @@ fn report_json_has_the_findings_of_each_system() {
             "/names/linearizable",
             "/groups/linearizable",
             "/duplicates/seconds",
-            "/losses/lost",
-            "/losses/resurrected",
             "/stale_reads/stale",
             "/conflicts/records",
             "/convergence/heals/0/agreed_after_ms",

@@ -150,7 +150,7 @@ async fn without_a_cut_every_model_keeps_the_promises_of_cp() {
         for id in ["linearizable-names", "one-owner", "nothing-lost", "agreement"] {
             assert_eq!(verdict_on(&found, id), Holds, "{id}: {}", shown(&found));
         }
-        assert_eq!((found.duplicates.names, found.conflicts.losing_grants, found.interrupted.len()), (0, 0, 0));
+        assert_eq!((found.duplicates.names, found.conflicts.records, found.interrupted.len()), (0, 0, 0));
     }
 }
 

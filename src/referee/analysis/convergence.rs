@@ -4,12 +4,11 @@
 //! client wrote to it shortly before the oldest of the views.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::time::Duration;
 
 use quorate_api::NodeId;
 use serde::Serialize;
 
-use super::faults::{RecordedFault, Span, ms, ns};
+use super::faults::{RecordedFault, Span, ms};
 use super::timeline::{Observation, Timeline};
 use crate::run::history::ObjectKey;
 
@@ -192,11 +191,5 @@ impl Convergence {
     /// Returns the longest time that a heal took to end in agreement.
     pub fn slowest_ms(&self) -> Option<f64> {
         self.heals.iter().filter_map(|heal| heal.agreed_after_ms).max_by(f64::total_cmp)
-    }
-
-    /// Returns the heals after which nodes still differed later than `bound`.
-    pub fn failures(&self, bound: Duration) -> Vec<&Heal> {
-        let bound_ms = ms(ns(bound));
-        self.heals.iter().filter(|heal| heal.differed_until_ms.is_some_and(|until| until > bound_ms)).collect()
     }
 }

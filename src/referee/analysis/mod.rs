@@ -2,6 +2,8 @@
 //!
 //! - [`timeline`]: puts a run in order once, with its calls ([`ops`]), [`grants`], [`faults`] and
 //!   [`stalls`]
+//! - [`sightings`], [`propagation`], [`knowledge`]: what nodes showed of each entry, how fast news
+//!   travels, and so what each node certainly knew
 //! - [`linearizable`], [`owners`], [`stale`], [`conflicts`], [`convergence`]: what promises and
 //!   figures share
 //! - [`availability`], [`latency`], [`delays`]: what is only measured
@@ -18,11 +20,13 @@ pub mod faults;
 pub mod fencing;
 pub mod grants;
 pub mod interrupted;
+pub mod knowledge;
 pub mod latency;
 pub mod linearizable;
-pub mod lost;
 pub mod ops;
 pub mod owners;
+pub mod propagation;
+pub mod sightings;
 pub mod stale;
 pub mod stalls;
 pub mod timeline;

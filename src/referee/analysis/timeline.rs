@@ -41,8 +41,6 @@ pub struct Timeline<'a> {
     showing: HashMap<&'a str, Range<usize>>,
     /// Names and tokens of grants that lost a conflict, according to any node.
     losers: HashSet<(&'a str, &'a str)>,
-    /// Keys whose last change may be the end of a lease.
-    ends_with_lease: BTreeSet<ObjectKey<'a>>,
 }
 
 /// Owner of a name at the end, according to a node's view or a client's read.
@@ -120,14 +118,10 @@ impl<'a> Timeline<'a> {
             reads,
             showing,
             losers,
-            ends_with_lease: BTreeSet::new(),
         };
         for (key, _, until) in timeline.expiries() {
             let last = timeline.last_write.entry(key).or_insert(0);
-            if until > *last {
-                *last = until;
-                timeline.ends_with_lease.insert(key);
-            }
+            *last = until.max(*last);
         }
         timeline
     }
@@ -177,12 +171,6 @@ impl<'a> Timeline<'a> {
         Some(self.last_write.get(&key).copied().unwrap_or(0).max(healed))
     }
 
-    /// Returns whether the key's last change may be the end of a lease. Nobody waits for that, so
-    /// the final state may be unknown.
-    pub fn ends_with_lease(&self, key: ObjectKey) -> bool {
-        self.ends_with_lease.contains(&key)
-    }
-
     /// Returns the owner of a name by the last read or view of each core node, if that began after
     /// the last write and the last heal.
     pub fn final_owners(&self, name: &str) -> Vec<FinalOwner<'_>> {
@@ -203,23 +191,6 @@ impl<'a> Timeline<'a> {
         last.all()
     }
 
-    /// Returns for each last view or read of a group whether it has the member, like
-    /// [`final_owners`](Self::final_owners).
-    pub fn last_members(&self, group: &str, member: &str) -> Vec<bool> {
-        let Some(from) = self.final_from(ObjectKey::Group(group)) else { return Vec::new() };
-        let mut last = Latest::default();
-        for op in self.last_reads(ObjectKey::Group(group), from) {
-            if let Operation::Members { result: Some(found), .. } = op.operation {
-                last.add(op.node, op.invoked, found.members.contains(member));
-            }
-        }
-        for seen in self.views_from(from).filter(|seen| self.in_core(seen.node)) {
-            let there = seen.view.groups.get(group).is_some_and(|members| members.contains(member));
-            last.add(Some(seen.node), seen.from, there);
-        }
-        last.all()
-    }
-
     /// Returns the answered reads of the key at core nodes that began at `from` or later.
     fn last_reads<'s>(&'s self, key: ObjectKey<'s>, from: u64) -> impl Iterator<Item = &'s ClientOp<'a>> {
         let of_key = self.reads.get(&key).map_or(&[][..], Vec::as_slice);
@@ -229,7 +200,7 @@ impl<'a> Timeline<'a> {
     }
 
     /// Returns the observations that began at `from` or later.
-    pub fn views_from(&self, from: u64) -> impl Iterator<Item = &Observation<'a>> {
+    pub fn views_from(&self, from: u64) -> impl Iterator<Item = &Observation<'a>> + Clone {
         // Observations are sorted by their ends, and none ended before it began.
         self.views[self.views.partition_point(|seen| seen.at < from)..].iter().filter(move |seen| seen.from >= from)
     }

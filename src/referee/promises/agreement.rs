@@ -1,30 +1,153 @@
-//! TO BE WRITTEN.
+//! Servers that hear each other show the same, but for what is on its way.
 
-use super::{Judgement, Promise};
+use std::collections::BTreeSet;
+
+use super::{Judgement, Promise, Violation};
+use crate::analysis::faults::Span;
+use crate::analysis::knowledge::last_views;
+use crate::analysis::propagation::Propagation;
+use crate::analysis::sightings::{EntryHistory, Shown, Sighting, Sightings};
 use crate::analysis::timeline::Timeline;
+use crate::analysis::words::{plural, seconds};
 
 pub const PROMISE: Promise = Promise {
     id: "agreement",
     title: "All servers agree after the heal",
-    rule: "To be written.",
-    case: ("comparison", "comparisons"),
+    rule: "Two servers never show different things of a name or a member for longer than news takes: a second, five \
+           seconds with consensus, and until five seconds after a fault. Stalls of the machine do not count.",
+    case: ("name or member", "names and members"),
     applies: |_| true,
     promised: |promises| promises.converges,
     judge,
 };
 
 fn judge(timeline: &Timeline) -> Judgement {
-    let found = crate::analysis::convergence::find(timeline);
-    let late = found.failures(timeline.run.bounds.convergence).into_iter().flat_map(|heal| &heal.differing);
-    let keys = late
-        .chain(&found.differing_at_end)
-        .map(|key| super::Violation::new(key, "differs", crate::analysis::faults::Span::at(0), []));
-    Judgement::new(found.divergence.len(), keys.collect())
+    let (sightings, propagation) = (Sightings::of(timeline), Propagation::of(timeline));
+    let (mut judgement, mut undecided) = (Judgement::default(), BTreeSet::new());
+    for entry in sightings.entries() {
+        if let Some(violation) = first_difference(timeline, &propagation, entry) {
+            judgement.add(Some(violation));
+            continue;
+        }
+        let is_used = !entry.grants.is_empty() || entry.sightings.iter().any(|seen| seen.shown != Shown::Nobody);
+        let Some(last) = last_views(timeline, &sightings, entry).filter(|last| last.len() > 1 && is_used) else {
+            continue;
+        };
+        match last.iter().all(|seen| seen.shown == last[0].shown) {
+            true => judgement.add(None),
+            // Nobody waits for the end of a lease, so it may fall between the last views.
+            false if entry.grants.iter().any(|grant| grant.lease.is_some()) && agreed_before(&last) => {}
+            false => drop(undecided.insert(entry.key)),
+        }
+    }
+    judgement.doubt = match undecided.first() {
+        Some(key) => {
+            let keys = plural(undecided.len(), "key");
+            Some(format!("the run ended before the bound while the servers differed on {keys}, such as {key}"))
+        }
+        None => (judgement.cases == 0).then(|| "not all servers were observed after the last heal".to_owned()),
+    };
+    judgement
+}
+
+/// Returns whether the servers differ only because some have dropped the entry in their last view.
+fn agreed_before(last: &[&Sighting]) -> bool {
+    last.iter().all(|seen| seen.shown != Shown::Nobody || seen.looks().len() == 1)
+}
+
+/// Finds two series of views that differ for too long.
+fn first_difference(timeline: &Timeline, propagation: &Propagation, entry: &EntryHistory) -> Option<Violation> {
+    let steady = entry.sightings.iter().filter(|seen| seen.witness.is_some() && seen.looks().len() > 1);
+    let steady: Vec<&Sighting> =
+        steady.filter(|seen| propagation.settled(seen.first().to) < seen.last().from).collect();
+    // Between two views a call may have changed the entry, and the next one changed it back.
+    let calls = entry.grants.iter().map(|grant| grant.call).chain(entry.ends.iter().map(|end| end.call));
+    let mut changes: Vec<u64> =
+        calls.map(|call| timeline.ops[call].ended.unwrap_or(timeline.ops[call].invoked)).collect();
+    changes.sort_unstable();
+    let pairs =
+        steady.iter().enumerate().flat_map(|(at, one)| steady[at + 1..].iter().map(move |other| (*one, *other)));
+    let differences = pairs.filter(|(one, other)| one.shown != other.shown).filter_map(|(one, other)| {
+        let both = Span { from: one.first().to.max(other.first().to), to: one.last().from.min(other.last().from) };
+        let starts = [both.from].into_iter().chain(changes.iter().copied().filter(|at| both.touches(Span::at(*at))));
+        let late = starts.filter_map(|from| {
+            let due = propagation.settled(from);
+            let looks = [one.after(due)?, other.after(due)?];
+            let span = Span { from, to: looks[0].to.max(looks[1].to) };
+            let is_changed = changes.iter().any(|at| from < *at && *at <= span.to);
+            (!is_changed && propagation.is_calm(Span { from: due + 1, to: span.to }, &[one.node, other.node]))
+                .then_some((span, one, other, looks))
+        });
+        late.min_by_key(|(span, ..)| span.to)
+    });
+    let (span, one, other, looks) = differences.min_by_key(|(span, ..)| span.to)?;
+    let (one, other) = (entry.report(timeline, one, looks[0]), entry.report(timeline, other, looks[1]));
+    let text = format!("{one} and {other}; they had differed so since {}", seconds(span.from));
+    let grants = entry.grants.iter().filter(|grant| grant.span.from <= span.from).map(|grant| grant.call);
+    let ends = entry.ends.iter().filter(|end| end.span.from <= span.from).map(|end| end.call);
+    Some(Violation::new(entry.key, text, span, grants.max().into_iter().chain(ends.max())))
 }
 
 #[cfg(test)]
 pub mod tests {
-    use crate::promises::mutations::Mutation;
+    use super::*;
+    use crate::analysis::grants::AckedGrant;
+    use crate::promises::entry_edits::*;
+    use crate::promises::mutations::{Edit, Mutation, SECOND};
+    use crate::run::history::Operation;
 
-    pub const MUTATIONS: &[Mutation] = &[];
+    /// Lets one server lack a name from the last views on, while the referee goes on watching.
+    fn lacks_to_the_end(real: &Timeline, edit: &mut Edit) -> Option<String> {
+        let (grant, node) = (stays(real, edit)?, *edit.pick(&real.run.header.nodes)?);
+        watch_longer(real, edit);
+        hide_name(edit, grant.key, &[node], Span { from: real.run_end(), to: u64::MAX })
+    }
+
+    pub const MUTATIONS: &[Mutation] = &[
+        Mutation::convicted("cp,ap", "one server lacks a name to the end", lacks_to_the_end),
+        Mutation::convicted("cp,ap", "one server has another token to the end", |real, edit| {
+            let grant = AckedGrant { token: "999999", ..stays(real, edit)?.clone() };
+            watch_longer(real, edit);
+            show_name(edit, &grant, &[1], Span { from: grant.acked, to: u64::MAX })
+        }),
+        Mutation::convicted("cp,ap", "one server has one more member to the end", |real, edit| {
+            let grant = AckedGrant { owner: "ghost", ..edit.pick(real.groups.all())?.clone() };
+            watch_longer(real, edit);
+            set_member(edit, &grant, true, &[1], Span { from: grant.acked, to: u64::MAX })
+        }),
+        Mutation::convicted("ap", "without any fault, one server lacks a name for three seconds", |real, edit| {
+            let grant = stays(real, edit)?;
+            watch_longer(real, edit);
+            edit.remove(|event| matches!(event.operation, Operation::Fault(_)));
+            hide_name(
+                edit,
+                grant.key,
+                &[1],
+                Span { from: real.run_end() + 7 * SECOND, to: real.run_end() + 10 * SECOND },
+            )
+        }),
+        Mutation::harmless("cp,ap", "one server lacks a name for two seconds after a heal", |real, edit| {
+            let (grant, healed) = (stays(real, edit)?, real.faults.last_heal()?);
+            watch_longer(real, edit);
+            hide_name(edit, grant.key, &[1], Span { from: healed, to: healed + 2 * SECOND });
+            Some(grant.key.into())
+        }),
+        Mutation::harmless("cp,ap", "one server lacks a name while the machine stalls", |real, edit| {
+            let (grant, end) = (stays(real, edit)?, real.run_end());
+            watch_longer(real, edit);
+            edit.stall(Span { from: end + SECOND, to: end + 9 * SECOND });
+            hide_name(edit, grant.key, &[1], Span { from: end, to: end + 9 * SECOND })
+        }),
+        Mutation::unknown("cp,ap", "the servers differ in their last views only", |real, edit| {
+            let (grant, last) = (stays(real, edit)?, real.views.last()?);
+            hide_name(edit, grant.key, &[last.node], Span::at(last.at))
+        }),
+        Mutation::unknown("cp,ap", "one server is not observed after the last heal", |real, edit| {
+            let healed = real.faults.last_heal()?;
+            edit.remove(|event| {
+                event.time > healed && matches!(&event.operation, Operation::View(view) if view.node == 1)
+            });
+            Some(String::new())
+        }),
+    ];
 }

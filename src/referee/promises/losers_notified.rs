@@ -1,36 +1,256 @@
-//! TO BE WRITTEN.
+//! The owner of a grant under a lease learns from its keep-alives that it has lost (protocol A6).
 
-use super::{Judgement, Promise};
-use crate::analysis::timeline::Timeline;
+use std::collections::{BTreeMap, HashMap};
+
+use quorate_api::NodeId;
+
+use super::{Judgement, Promise, Violation};
+use crate::analysis::faults::{Span, ns};
+use crate::analysis::grants::{AckedGrant, lease_of};
+use crate::analysis::propagation::Propagation;
+use crate::analysis::timeline::{Observation, Timeline};
+use crate::analysis::words::{plural, seconds};
+use crate::run::history::{Conflict, KeepAliveResult, Operation};
+use crate::run::watched::{ChangeKind, WatcherEvent};
 
 pub const PROMISE: Promise = Promise {
     id: "losers-notified",
     title: "Every loser is notified",
-    rule: "To be written.",
+    rule: "A server that knows of a lost conflict reports it in every answer to a keep-alive of the loser's lease, until \
+           the loser has acknowledged it. No other lease is notified.",
     case: ("loser", "losers"),
     applies: |run| run.promises.records && run.abilities.conflicts && run.abilities.leases,
     promised: |promises| promises.records,
     judge,
 };
 
+/// Proof that a node had a loser's record at some time of a span.
+struct RecordAt {
+    node: NodeId,
+    by: Span,
+    /// True: the node told the loser. False: it told a watcher.
+    is_notice: bool,
+}
+
 fn judge(timeline: &Timeline) -> Judgement {
-    let found = crate::analysis::conflicts::find_notices(timeline);
-    Judgement {
-        no_occasion: Some("no loser".into()),
-        ..Judgement::new(
-            found.owed,
-            [found.missing, found.wrong]
-                .concat()
-                .iter()
-                .map(|e| super::Violation::new(&e.key, e.what(), e.span, e.calls.clone()))
-                .collect(),
-        )
+    let propagation = Propagation::of(timeline);
+    let reported = timeline.reports.iter().flat_map(|report| report.records);
+    let records: BTreeMap<&str, &Conflict> = reported.map(|record| (record.id.as_str(), record)).collect();
+    let (mut judgement, mut unjudged) = (Judgement::default(), 0);
+    let mut keep_alives: HashMap<&str, Vec<usize>> = HashMap::new();
+    let mut had = conflict_events(timeline);
+    let mut misled = BTreeMap::new();
+    for (call, op) in timeline.ops.iter().enumerate() {
+        let Operation::KeepAlive { lease, .. } = op.operation else { continue };
+        keep_alives.entry(lease).or_default().push(call);
+        for record in lost(op.operation).unwrap_or_default() {
+            had.entry(&record.loser.1).or_default().extend(op.node.map(|node| RecordAt {
+                node,
+                by: op.span(),
+                is_notice: true,
+            }));
+            if let Some(text) = untruth(timeline, lease, record, &records) {
+                let violation = Violation { key: record.name.clone(), ..Violation::of_call(timeline, call, text, []) };
+                misled.entry((lease, &record.id)).or_insert(violation);
+            }
+        }
+    }
+    misled.into_values().for_each(|violation| judgement.add(Some(violation)));
+    for record in records.values() {
+        let Some(grant) = timeline.grant(&record.name, &record.loser.1) else { continue };
+        let Some(lease) = grant.lease else { continue };
+        let calls = keep_alives.get(lease).map_or(&[][..], Vec::as_slice);
+        let had = had.get(grant.token).map_or(&[][..], Vec::as_slice);
+        match check_loser(timeline, &propagation, record, grant, calls, had) {
+            Some(violation) => judgement.add(violation),
+            None => unjudged += 1,
+        }
+    }
+    judgement.no_occasion = Some("no grant lost a conflict while its lease was kept alive".to_owned());
+    judgement.note = (unjudged > 0).then(|| {
+        format!("not judged: {} without a keep-alive at a server that had to know", plural(unjudged, "loser"))
+    });
+    judgement
+}
+
+/// Returns the losses in the answer to a keep-alive. None: the answer is not that the lease lives.
+fn lost(operation: &Operation) -> Option<&[Conflict]> {
+    match operation {
+        Operation::KeepAlive { result: Some(KeepAliveResult::Alive { lost, .. }), .. } => Some(lost),
+        _ => None,
+    }
+}
+
+/// Returns the loser's violation, if it has one. None: no keep-alive had to report the loss.
+fn check_loser(
+    timeline: &Timeline,
+    propagation: &Propagation,
+    record: &Conflict,
+    grant: &AckedGrant,
+    keep_alives: &[usize],
+    had: &[RecordAt],
+) -> Option<Option<Violation>> {
+    let acknowledges = |call: &usize| matches!(timeline.ops[*call].operation, Operation::KeepAlive { seen, .. } if seen.contains(&record.id));
+    let reports =
+        |call: usize| lost(timeline.ops[call].operation).map(|lost| lost.iter().any(|lost| lost.id == record.id));
+    let dropped_at = dropped_everywhere_at(timeline, grant);
+    let (mut is_judged, mut is_acknowledged) = (false, false);
+    for call in keep_alives.iter().copied() {
+        is_acknowledged |= acknowledges(&call);
+        let op = &timeline.ops[call];
+        let (Some(is_reported), Some(node)) = (reports(call), op.node) else { continue };
+        // After the acknowledgement, a keep-alive is a case only if silence would have come out
+        // without the notice.
+        let knew = had.iter().filter(|had| !is_acknowledged || !had.is_notice).filter(
+            |RecordAt { node: other, by, .. }| {
+                let until_answer = Span { from: by.from, to: op.span().to };
+                let is_same_process = *other == node && !timeline.faults.stopped_within(node, until_answer);
+                let is_due = propagation.due(*other, by.to, node, 0).is_some_and(|due| due < op.invoked)
+                    && propagation.is_calm(op.span(), &[node]);
+                by.to < op.invoked && (is_same_process || is_due)
+            },
+        );
+        // A watch begins with the present state, so no watcher may have had the event.
+        let all_knew = dropped_at.filter(|at| {
+            timeline.stalls.after(*at, ns(timeline.run.bounds.confirmation)) < op.invoked
+                && timeline.faults.steady(Span { from: *at, to: op.span().to })
+                && !timeline.faults.during(*at)
+        });
+        let Some(since) = knew.map(|had| had.by.to).chain(all_knew).min() else { continue };
+        if !is_reported && !is_acknowledged {
+            let (loser, since_text, at) = (&record.loser.0, seconds(since), seconds(op.invoked));
+            let text = format!(
+                "{loser} had lost it by {since_text}, yet {} did not say so to a keep-alive at {at}",
+                op.server()
+            );
+            return Some(Some(Violation {
+                key: record.name.clone(),
+                ..Violation::of_call(timeline, call, text, [grant.op])
+            }));
+        }
+        is_judged = true;
+    }
+    is_judged.then_some(None)
+}
+
+/// Returns the nodes whose watchers got the event of a loss, and when, by the loser's token.
+fn conflict_events<'t>(timeline: &Timeline<'t>) -> HashMap<&'t str, Vec<RecordAt>> {
+    let mut had: HashMap<&str, Vec<RecordAt>> = HashMap::new();
+    for event in &timeline.run.events {
+        let Operation::Watched(WatcherEvent::Change { changes, .. }) = &event.operation else { continue };
+        // A slow watcher may read what a process sent before it was killed.
+        let Some(node) = event.node.filter(|node| !timeline.faults.stopped_within(*node, Span::at(event.time))) else {
+            continue;
+        };
+        for change in changes.iter().filter(|change| change.kind == ChangeKind::Conflict) {
+            had.entry(&change.token).or_default().push(RecordAt { node, by: Span::at(event.time), is_notice: false });
+        }
+    }
+    had
+}
+
+/// Returns when all nodes had been observed after the losing grant was last shown.
+fn dropped_everywhere_at(timeline: &Timeline, grant: &AckedGrant) -> Option<u64> {
+    let shows = |seen: &&Observation| seen.view.names.get(grant.key).is_some_and(|(_, token)| token == grant.token);
+    let last = timeline.views[timeline.showing(grant.key)].iter().filter(shows).map(|seen| seen.at).max()?;
+    let mut looked_at = BTreeMap::new();
+    for seen in timeline.views_from(last) {
+        looked_at.entry(seen.node).or_insert(seen.at);
+        if looked_at.len() == timeline.run.header.nodes.len() {
+            return looked_at.into_values().max();
+        }
+    }
+    None
+}
+
+/// Returns what is untrue in a notice to the lease, if anything is.
+fn untruth(timeline: &Timeline, lease: &str, notice: &Conflict, records: &BTreeMap<&str, &Conflict>) -> Option<String> {
+    let (name, (loser, token)) = (&notice.name, &notice.loser);
+    let acked =
+        timeline.names.of(name).iter().filter(|grant| grant.token == token).map(|grant| (grant.owner, grant.op));
+    let unanswered = timeline.names.unanswered(name).iter().map(|grant| (grant.owner, grant.op));
+    if !acked.chain(unanswered).any(|(owner, call)| owner == loser && lease_of(&timeline.ops, call) == Some(lease)) {
+        return Some(format!(
+            "lease {lease} was notified of the loss of {loser} (token {token}), which is not bound to it"
+        ));
+    }
+    // Of two records that were written at once the earlier one stays, and it may name another winner.
+    let differs =
+        records.get(notice.id.as_str()).is_some_and(|record| (&record.name, &record.loser) != (name, &notice.loser));
+    let is_rival = |owner: &str| owner == notice.winner.0 && owner != loser;
+    let acked = timeline.names.of(name).iter().any(|grant| is_rival(grant.owner) && grant.token == notice.winner.1);
+    let is_asked = acked || timeline.names.unanswered(name).iter().any(|grant| is_rival(grant.owner));
+    match (differs, is_asked) {
+        (true, _) => {
+            Some(format!("record {} reached lease {lease} with another loser than the servers have", notice.id))
+        }
+        (_, false) => Some(format!("{loser} was told that it lost to {}, who had no such grant", notice.winner.0)),
+        _ => None,
     }
 }
 
 #[cfg(test)]
 pub mod tests {
-    use crate::promises::mutations::Mutation;
+    use super::*;
+    use crate::promises::entry_edits::*;
+    use crate::promises::mutations::{Edit, Mutation, SECOND};
+    use crate::run::history::EventKind;
 
-    pub const MUTATIONS: &[Mutation] = &[];
+    fn keep_alive(lease: &str, seen: Vec<String>, lost: Vec<Conflict>) -> Operation {
+        Operation::KeepAlive { lease: lease.into(), seen, result: Some(KeepAliveResult::Alive { lost, digest: None }) }
+    }
+
+    /// Chooses a notice, and returns its lease, its node, the time of its answer and its record.
+    fn notice<'t>(real: &'t Timeline<'t>, edit: &mut Edit) -> Option<(&'t str, NodeId, u64, &'t Conflict)> {
+        let (op, record) = edit.pick(notices(real))?;
+        let Operation::KeepAlive { lease, .. } = op.operation else { return None };
+        Some((lease, op.node?, op.ended?, record))
+    }
+
+    pub const MUTATIONS: &[Mutation] = &[
+        Mutation::convicted("ap", "a loser is never notified", |real, edit| {
+            let (lease, node, _, record) = notice(real, edit)?;
+            for event in &mut edit.events {
+                if let Operation::KeepAlive { seen, result, .. } = &mut event.operation {
+                    seen.retain(|id| *id != record.id);
+                    if let Some(KeepAliveResult::Alive { lost, .. }) = result {
+                        lost.retain(|lost| lost != record);
+                    }
+                }
+            }
+            edit.call(real.run_end() + SECOND, node, keep_alive(lease, Vec::new(), Vec::new()));
+            Some(record.name.clone())
+        }),
+        Mutation::convicted("ap", "a notice is not repeated, although it was not acknowledged", |real, edit| {
+            let (lease, node, at, record) = notice(real, edit)?;
+            edit.call(at + 1, node, keep_alive(lease, Vec::new(), Vec::new()));
+            Some(record.name.clone())
+        }),
+        Mutation::convicted("ap", "another lease is notified", |real, edit| {
+            let (_, node, at, record) = notice(real, edit)?;
+            edit.call(at + 1, node, keep_alive("bystander", Vec::new(), vec![record.clone()]));
+            Some(record.name.clone())
+        }),
+        Mutation::convicted("ap", "a notice names a winner that never registered", |real, edit| {
+            let (lease, node, at, record) = notice(real, edit)?;
+            let untrue = Conflict { winner: ("intruder".into(), "9".into()), ..record.clone() };
+            edit.call(at + 1, node, keep_alive(lease, Vec::new(), vec![untrue]));
+            Some(record.name.clone())
+        }),
+        Mutation::harmless("ap", "a notice is repeated", |real, edit| {
+            let (op, record) = edit.pick(notices(real))?;
+            edit.call(op.ended? + 1, op.node?, op.operation.clone());
+            Some(record.name.clone())
+        }),
+        Mutation::harmless("ap", "the answer with a notice is lost", |real, edit| {
+            let (op, record) = edit.pick(notices(real))?;
+            edit.unanswer(op, EventKind::Info);
+            edit.call(op.ended? + 1, op.node?, op.operation.clone());
+            Some(record.name.clone())
+        }),
+        Mutation::unknown("ap", "no lease is kept alive", |_, edit| {
+            edit.remove(|event| matches!(event.operation, Operation::KeepAlive { .. }));
+            Some(String::new())
+        }),
+    ];
 }

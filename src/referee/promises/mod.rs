@@ -3,9 +3,12 @@
 //!
 //! - `judgement`: what a promise finds in a run, and how that becomes a verdict
 //! - `mutations`: the test of each promise, on the real histories in `tests/runs`
+//! - `entry_edits`: places and changes that several of these tests share
 //!
 //! To add a promise, write a file with a `PROMISE` and a `tests::MUTATIONS`, and name it below.
 
+#[cfg(test)]
+mod entry_edits;
 mod judgement;
 #[cfg(test)]
 mod mutations;
@@ -49,6 +52,8 @@ promises! {
     all_answer,
     nothing_lost,
     nothing_resurrected,
+    nothing_invented,
+    never_goes_back,
     no_member_twice,
     agreement,
     one_record_per_loser,

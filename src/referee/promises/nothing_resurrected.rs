@@ -1,33 +1,204 @@
-//! TO BE WRITTEN.
+//! A grant that has ended stays ended, at every server that knows of its end.
 
-use super::{Judgement, Promise};
+use std::collections::BTreeMap;
+
+use super::{Judgement, Promise, Violation};
+use crate::analysis::faults::Span;
+use crate::analysis::knowledge::{Knowledge, KnownSince};
+use crate::analysis::propagation::Propagation;
+use crate::analysis::sightings::{Shown, Sightings};
 use crate::analysis::timeline::Timeline;
+use crate::analysis::words::plural;
 
 pub const PROMISE: Promise = Promise {
     id: "nothing-resurrected",
     title: "Nothing ended comes back",
-    rule: "To be written.",
+    rule: "A server that has ended a grant, has dropped it, or has had the time to learn of its end, never shows it \
+           again in a view or an answer. A server that was restarted has to learn anew.",
     case: ("ended grant", "ended grants"),
     applies: |_| true,
     promised: |promises| promises.one_order || promises.converges,
     judge,
 };
 
+/// Sighting that only grants can explain which are gone at its witness.
+struct Comeback {
+    witness: usize,
+    sighting: usize,
+    look: Span,
+    gone: KnownSince,
+}
+
 fn judge(timeline: &Timeline) -> Judgement {
-    let found = crate::analysis::lost::find(timeline);
-    Judgement::new(
-        found.ended_judged,
-        found
-            .resurrected
-            .iter()
-            .map(|c| super::Violation::new(&c.key, &c.why, crate::analysis::faults::Span::at(0), []))
-            .collect(),
-    )
+    let (sightings, propagation) = (Sightings::of(timeline), Propagation::of(timeline));
+    let (mut judgement, mut unjudged) = (Judgement::default(), 0);
+    for entry in sightings.entries() {
+        let knowledge = Knowledge::of(timeline, &sightings, &propagation, entry);
+        let comebacks = comebacks(&knowledge);
+        for grant in 0..entry.grants.len() {
+            match comebacks.get(&grant) {
+                Some(comeback) => judgement.add(Some(violation(timeline, &knowledge, grant, comeback))),
+                None if would_be_seen(&knowledge, grant) => judgement.add(None),
+                None => unjudged += usize::from(!knowledge.gone(grant).is_empty()),
+            }
+        }
+    }
+    judgement.note = (unjudged > 0).then(|| {
+        format!(
+            "not judged: {} not looked at again, or of members that may have joined again",
+            plural(unjudged, "ended grant")
+        )
+    });
+    judgement
+}
+
+/// Returns the first comeback of each grant. A list has no tokens, so a member's comeback is that
+/// of its grant which ended last.
+fn comebacks(knowledge: &Knowledge) -> BTreeMap<usize, Comeback> {
+    let (entry, mut first) = (knowledge.entry, BTreeMap::<usize, Comeback>::new());
+    for (sighting, seen) in entry.sightings.iter().enumerate() {
+        let Some(witness) = seen.witness else { continue };
+        let candidates = knowledge.candidates(sighting);
+        let mut last: Option<(usize, KnownSince)> = None;
+        for (nth, grant) in candidates.iter().enumerate() {
+            let Some(gone) = knowledge.gone(*grant).get(&witness) else { break };
+            let (grant, gone) = last.filter(|(_, last)| last.at > gone.at).unwrap_or((*grant, *gone));
+            last = Some((grant, gone));
+            let next = candidates.get(nth + 1).map_or(u64::MAX, |next| entry.grants[*next].span.from);
+            let Some(look) = seen.after(gone.at).filter(|look| look.to < next) else { continue };
+            if first.get(&grant).is_none_or(|first| look < first.look) {
+                first.insert(grant, Comeback { witness, sighting, look, gone });
+            }
+        }
+    }
+    first
+}
+
+/// Returns whether some sighting would have been a violation, had it shown the grant.
+fn would_be_seen(knowledge: &Knowledge, grant: usize) -> bool {
+    let entry = knowledge.entry;
+    knowledge.gone(grant).iter().any(|(witness, gone)| {
+        let looks =
+            knowledge.seen_by(*witness).filter(|(_, seen)| matches!(seen.shown, Shown::Nobody | Shown::Holder(..)));
+        looks.flat_map(|(_, seen)| [seen.after(gone.at), Some(seen.last())]).flatten().any(|look| {
+            let explains = |other: usize| {
+                entry.grants[other].span.from <= look.to && !knowledge.is_gone(other, *witness, look.from)
+            };
+            gone.at < look.from && (entry.member.is_none() || !(0..entry.grants.len()).any(explains))
+        })
+    })
+}
+
+fn violation(timeline: &Timeline, knowledge: &Knowledge, grant: usize, comeback: &Comeback) -> Violation {
+    let (entry, (reason, from)) = (knowledge.entry, knowledge.reason(comeback.witness, comeback.gone));
+    let seen = &entry.sightings[comeback.sighting];
+    let shown = entry.report(timeline, seen, comeback.look);
+    let text = format!("{} had ended: {reason}, yet {shown}", entry.describe(grant));
+    let calls = [Some(entry.grants[grant].call), knowledge.call_of(comeback.gone), seen.call].into_iter().flatten();
+    Violation { culprit: seen.call, ..Violation::new(entry.key, text, Span { from, to: comeback.look.to }, calls) }
 }
 
 #[cfg(test)]
 pub mod tests {
-    use crate::promises::mutations::Mutation;
+    use super::*;
+    use crate::analysis::grants::AckedGrant;
+    use crate::promises::entry_edits::*;
+    use crate::promises::mutations::{MS, Mutation, SECOND};
+    use crate::run::history::{EndResult, EventKind, Operation, RegisterResult};
 
-    pub const MUTATIONS: &[Mutation] = &[];
+    pub const MUTATIONS: &[Mutation] = &[
+        Mutation::convicted("cp,ap", "an ended name comes back for five seconds", |real, edit| {
+            let (grant, _, at) = ended_after_it_was_shown(real, edit, &real.names, shows_name)?;
+            show_name(edit, grant, &real.run.header.nodes, Span { from: at + 2 * SECOND, to: at + 7 * SECOND })
+        }),
+        Mutation::convicted("cp,ap", "an ended name is back in one view", |real, edit| {
+            let (grant, node, at) = ended_after_it_was_shown(real, edit, &real.names, shows_name)?;
+            let seen = edit.pick(real.views_from(at + 2 * SECOND).filter(|seen| seen.node == node))?;
+            show_name(edit, grant, &[node], Span::at(seen.at))
+        }),
+        Mutation::convicted("cp,ap", "an ended name never goes away at one server", |real, edit| {
+            let (grant, _, at) = ended(real, edit, &real.names)?;
+            let node = edit.pick(never_killed(real))?;
+            watch_longer(real, edit);
+            show_name(edit, grant, &[node], Span { from: at, to: u64::MAX })
+        }),
+        Mutation::convicted("cp,ap", "a server that has just ended a grant answers with it", |real, edit| {
+            let (grant, node, at) = ended(real, edit, &real.names)?;
+            let taken = RegisterResult::Taken { owner: grant.owner.into(), token: grant.token.into() };
+            edit.call(at + 1, node, register(grant.key, "latecomer", taken));
+            Some(grant.key.into())
+        }),
+        Mutation::convicted("cp,ap", "a member that has left is back in one view", |real, edit| {
+            let (grant, node, at) = ended_after_it_was_shown(real, edit, &real.groups, shows_member)?;
+            let again = |event: &crate::run::history::HistoryEvent| matches!(&event.operation, Operation::Join { group, member, .. } if group == grant.key && member == grant.owner);
+            let asked = real.ops[grant.op].index;
+            edit.remove(|event| again(event) && event.index != asked && event.end_of != Some(asked));
+            set_member(edit, grant, false, &[node], Span { from: at, to: u64::MAX });
+            let seen = edit.pick(real.views_from(at + 2 * SECOND).filter(|seen| seen.node == node))?;
+            set_member(edit, grant, true, &[node], Span::at(seen.at))
+        }),
+        Mutation::convicted(
+            "cp,ap",
+            "a server answers “not found” for a name that it goes on showing",
+            |real, edit| {
+                let grant = stays(real, edit)?;
+                edit.call(grant.acked + MS, grant.node?, unregister(grant.key, None, EndResult::Absent));
+                edit.call(grant.acked + 2 * MS, grant.node?, whereis(grant.key, Some(grant)));
+                Some(grant.key.into())
+            },
+        ),
+        Mutation::convicted("cp,ap", "an unregister without a token ends nothing, long after a rival", |real, edit| {
+            let (node, at) = (edit.pick(never_killed(real))?, real.run_end() + 10 * SECOND);
+            let granted = |token: &str| RegisterResult::Granted { token: token.into() };
+            edit.call(at, node, register("reused", "first", granted("999998")));
+            edit.call(at + MS, node, unregister("reused", Some("999998"), EndResult::Now));
+            edit.call(at + 2 * MS, node, register("reused", "second", granted("999999")));
+            edit.call(at + 3 * MS, node, unregister("reused", None, EndResult::Now));
+            let taken = RegisterResult::Taken { owner: "second".into(), token: "999999".into() };
+            edit.call(at + 4 * MS, node, register("reused", "third", taken));
+            Some("reused".into())
+        }),
+        Mutation::harmless("ap", "an unregister without a token ends a rival whose answer was lost", |real, edit| {
+            let (nodes, at) = (&real.run.header.nodes, real.run_end() + 10 * SECOND);
+            let rival = Operation::Register { name: "reused".into(), owner: "first".into(), lease: None, result: None };
+            edit.call(at, nodes[0], rival);
+            edit.events.last_mut()?.kind = EventKind::Info;
+            edit.call(at + MS, nodes[1], register("reused", "second", RegisterResult::Granted { token: "9".into() }));
+            edit.call(at + 2 * MS, nodes[1], unregister("reused", None, EndResult::Now));
+            let taken = RegisterResult::Taken { owner: "second".into(), token: "9".into() };
+            edit.call(at + 3 * MS, nodes[1], register("reused", "third", taken));
+            Some("reused".into())
+        }),
+        Mutation::harmless("ap", "the other side of a cut still shows an ended name", |real, edit| {
+            let (grant, cut, (here, there)) = kept_in_cut(real, edit)?;
+            let later = Span { from: cut.from, to: u64::MAX };
+            edit.remove(|event| event.time > cut.from && event.operation.key().as_str() == grant.key);
+            edit.call(cut.from + MS, there, unregister(grant.key, Some(grant.token), EndResult::Now));
+            hide_name(edit, grant.key, &real.run.header.nodes, later);
+            show_name(edit, grant, &[here], cut)
+        }),
+        Mutation::harmless(
+            "ap",
+            "a server that never knew a name says that it had ended, another shows it",
+            |real, edit| {
+                let (nodes, at) = (&real.run.header.nodes, real.run_end() + 10 * SECOND);
+                edit.call(at, nodes[0], register("unknown", "first", RegisterResult::Granted { token: "9".into() }));
+                edit.call(at + MS, nodes[1], unregister("unknown", Some("9"), EndResult::Before));
+                let taken = RegisterResult::Taken { owner: "first".into(), token: "9".into() };
+                edit.call(at + 10 * SECOND, nodes[0], register("unknown", "second", taken));
+                Some("unknown".into())
+            },
+        ),
+        Mutation::harmless("cp,ap", "an unregister has an unknown outcome", |real, edit| {
+            let (grant, ..): (&AckedGrant, _, _) = ended(real, edit, &real.names)?;
+            edit.unanswer(&real.ops[real.names.ended_by(grant).next()?.op], EventKind::Info);
+            Some(grant.key.into())
+        }),
+        Mutation::unknown("cp,ap", "nobody looks at a name after its end", |real, edit| {
+            let (grant, ..) = ended(real, edit, &real.names)?;
+            let kept = [grant.op, real.names.ended_by(grant).next()?.op].map(|call| real.ops[call].index);
+            edit.remove(|event| !kept.contains(&event.end_of.unwrap_or(event.index)));
+            Some(String::new())
+        }),
+    ];
 }

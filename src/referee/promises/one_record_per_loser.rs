@@ -1,30 +1,327 @@
-//! TO BE WRITTEN.
+//! Each grant that loses a conflict has one record, which is true and the same on every server
+//! (protocol A6).
 
-use super::{Judgement, Promise};
-use crate::analysis::timeline::Timeline;
+use std::collections::{BTreeMap, BTreeSet};
+
+use quorate_api::NodeId;
+
+use super::{Judgement, Promise, Violation};
+use crate::analysis::faults::{RecordedFault, Span, TRIED_NS, ms};
+use crate::analysis::knowledge::{Basis, Knowledge, last_views};
+use crate::analysis::propagation::Propagation;
+use crate::analysis::sightings::{EntryHistory, Shown, Sightings};
+use crate::analysis::timeline::{Timeline, latest_records};
+use crate::analysis::words::{plural, seconds};
+use crate::run::history::{Conflict, KeepAliveResult, Operation};
 
 pub const PROMISE: Promise = Promise {
     id: "one-record-per-loser",
     title: "One conflict record for each loser",
-    rule: "To be written.",
+    rule: "A grant that gives way to another owner's has exactly one conflict record, the same on every server. A record \
+           names two grants that may have stood at the same time, and the older one has won.",
     case: ("losing grant", "losing grants"),
     applies: |run| run.promises.records,
     promised: |promises| promises.records,
     judge,
 };
 
+/// Records of one name by the loser's token, with the core nodes that have each at the end.
+type NameRecords<'t> = BTreeMap<&'t str, BTreeMap<&'t Conflict, Vec<NodeId>>>;
+
 fn judge(timeline: &Timeline) -> Judgement {
-    let c = crate::analysis::conflicts::find(timeline);
-    let wrong = [c.missing, c.duplicate, c.wrong]
-        .concat()
-        .into_iter()
-        .map(|line| super::Violation::new("", line, crate::analysis::faults::Span::at(0), []));
-    Judgement { no_occasion: Some("no conflict".into()), ..Judgement::new(c.losing_grants, wrong.collect()) }
+    let (sightings, propagation) = (Sightings::of(timeline), Propagation::of(timeline));
+    let mut by_node = latest_records(&timeline.reports);
+    by_node.retain(|node, _| timeline.in_core(*node));
+    let reported_at = timeline.reports.iter().map(|report| report.at).min().unwrap_or(0);
+    let (mut records, mut notices) = (BTreeMap::<&str, NameRecords>::new(), BTreeMap::<&str, Vec<_>>::new());
+    for (node, record) in by_node.iter().flat_map(|(node, records)| records.iter().map(move |record| (*node, *record)))
+    {
+        records
+            .entry(&record.name)
+            .or_default()
+            .entry(&record.loser.1)
+            .or_default()
+            .entry(record)
+            .or_default()
+            .push(node);
+    }
+    for (call, op) in timeline.ops.iter().enumerate() {
+        if let Operation::KeepAlive { result: Some(KeepAliveResult::Alive { lost, .. }), .. } = op.operation {
+            lost.iter()
+                .for_each(|record| notices.entry(&record.name).or_default().push((record.loser.1.as_str(), call)));
+        }
+    }
+    let reporters: Vec<NodeId> = by_node.keys().copied().collect();
+    let is_complete = !reporters.is_empty() && reporters.len() == timeline.core().len();
+    // A record may be on its way, unless the referee has waited for it.
+    let last_change = timeline.ops.iter().filter(|op| op.changes()).map(|op| op.ended.unwrap_or(op.invoked)).max();
+    let has_waited = propagation.settled(last_change.unwrap_or(0)) < reported_at;
+    let (mut judgement, mut spreading) = (Judgement::default(), 0);
+    let (no_records, no_entry) = (NameRecords::new(), EntryHistory::default());
+    let entries = sightings.entries().filter(|entry| entry.member.is_none() && entry.grants.len() > 1);
+    for name in entries.map(|entry| entry.key).chain(records.keys().copied()).collect::<BTreeSet<_>>() {
+        let entry = sightings.name(name).unwrap_or(&no_entry);
+        let knowledge = Knowledge::of(timeline, &sightings, &propagation, entry);
+        let last = last_views(timeline, &sightings, entry).unwrap_or_default();
+        let at_end = last.first().map(|first| first.shown).filter(|shown| last.iter().all(|seen| seen.shown == *shown));
+        let records = records.get(name).unwrap_or(&no_records);
+        let contest = NameContest { timeline, propagation: &propagation, knowledge, records, at_end };
+        for versions in records.values() {
+            let Some(record) = versions.keys().next() else { continue };
+            let unequal = difference(versions, &reporters);
+            spreading += usize::from(unequal.is_some() && !has_waited);
+            let why = versions.keys().find_map(|record| contest.untruth(record)).or(unequal.filter(|_| has_waited));
+            judgement.add(why.map(|why| {
+                let calls =
+                    [&record.winner, &record.loser].map(|party| contest.grant(party).map(|at| entry.grants[at].call));
+                let from = calls.iter().flatten().map(|call| timeline.ops[*call].invoked).min().unwrap_or(reported_at);
+                let text = format!("the record that {} lost to {} {why}", record.loser.0, record.winner.0);
+                Violation::new(name, text, Span { from, to: reported_at }, calls.into_iter().flatten())
+            }));
+        }
+        let notices = notices.get(name).map_or(&[][..], Vec::as_slice);
+        for grant in (0..entry.grants.len()).filter(|_| is_complete) {
+            if let Some(violation) = contest.loss_without_record(grant, notices) {
+                judgement.add(Some(violation));
+            }
+        }
+    }
+    judgement.doubt = match (is_complete, spreading) {
+        (false, _) => Some("not every server reported its conflict records".to_owned()),
+        (true, 0) => (judgement.cases == 0).then(|| "no name was granted on both sides of a cut".to_owned()),
+        (true, _) => Some(format!("the run ended before the bound while {} differed", plural(spreading, "record"))),
+    };
+    judgement.no_occasion = no_occasion(timeline);
+    judgement.note =
+        (judgement.cases > 0).then(|| "a grant that ended before it met its rival has not lost".to_owned());
+    judgement
+}
+
+/// Returns why a flawless run of this schedule may end without a record.
+fn no_occasion(timeline: &Timeline) -> Option<String> {
+    let (faults, nodes) = (&timeline.faults, &timeline.run.header.nodes);
+    // In a ring or over a bridge, each node soon learns what every other one does.
+    let parts = |fault: &&RecordedFault| fault.separates(nodes) && faults.is_steady_for(fault, TRIED_NS);
+    let parted = faults.all.iter().filter(parts).map(|cut| cut.begin.from).max();
+    let kills_all = faults.felt().filter(|fault| fault.kills() && fault.nodes.len() >= nodes.len());
+    match (parted, kills_all.map(|fault| fault.begin.from).max()) {
+        (None, _) => Some("no cut kept two servers from learning of each other's names".to_owned()),
+        (parted, emptied) if parted < emptied => {
+            Some("all servers were restarted after the last cut, and forgot their records".to_owned())
+        }
+        _ => None,
+    }
+}
+
+/// Returns how the servers differ about one loser's record, if they do.
+fn difference(versions: &BTreeMap<&Conflict, Vec<NodeId>>, reporters: &[NodeId]) -> Option<String> {
+    let list = |items: Vec<String>| items.join(", ");
+    let without = reporters.iter().filter(|node| !versions.values().any(|nodes| nodes.contains(node)));
+    let without: Vec<String> = without.map(|node| format!("server {node}")).collect();
+    let ids: BTreeSet<String> = versions.keys().map(|record| record.id.clone()).collect();
+    match (ids.len(), versions.len()) {
+        (2.., _) => Some(format!("is not the only one of that grant: it has {}", list(ids.into_iter().collect()))),
+        (_, 2..) => Some("reads differently on different servers".to_owned()),
+        _ => (!without.is_empty()).then(|| format!("is missing on {}", list(without))),
+    }
+}
+
+/// The grants and records of one name.
+struct NameContest<'t> {
+    timeline: &'t Timeline<'t>,
+    propagation: &'t Propagation<'t>,
+    knowledge: Knowledge<'t>,
+    records: &'t NameRecords<'t>,
+    /// State that all servers show at the end, if they agree.
+    at_end: Option<Shown<'t>>,
+}
+
+impl NameContest<'_> {
+    /// Returns the grant that a record names. Of several without an answer it is the first.
+    fn grant(&self, (owner, token): &(String, String)) -> Option<usize> {
+        self.knowledge.entry.candidates(Shown::Holder(owner, Some(token))).first().copied()
+    }
+
+    /// Returns what is untrue in the record, if anything is.
+    fn untruth(&self, record: &Conflict) -> Option<String> {
+        let (knowledge, grants) = (&self.knowledge, &self.knowledge.entry.grants);
+        let (Some(loser), Some(winner)) = (self.grant(&record.loser), self.grant(&record.winner)) else {
+            let (owner, token) = if self.grant(&record.loser).is_none() { &record.loser } else { &record.winner };
+            return Some(format!("names a grant that no call can have made: {owner} (token {token})"));
+        };
+        let never_met = |one: usize, other: usize| {
+            grants[other].token.is_some() && knowledge.is_gone_everywhere(one, grants[other].span.from)
+        };
+        if record.loser.0 == record.winner.0 {
+            Some("has one owner as loser and winner".to_owned())
+        } else if grants[loser].token.is_some() && !knowledge.may_outrank(winner, loser) {
+            let by = ms(grants[winner].span.from - grants[loser].span.to);
+            Some(format!("takes the name from an owner who had it {by:.0} ms before {} asked for it", record.winner.0))
+        } else if grants[winner].token.is_some() && (never_met(winner, loser) || never_met(loser, winner)) {
+            Some("names two grants of which one had ended everywhere before the other was asked for".to_owned())
+        } else if self.at_end == Some(Shown::Holder(&record.loser.0, Some(&record.loser.1))) {
+            Some("names a loser that holds the name at the end".to_owned())
+        } else if self.is_in_circle(record) {
+            Some("is part of a circle, in which each grant lost to the next".to_owned())
+        } else {
+            None
+        }
+    }
+
+    fn is_in_circle(&self, record: &Conflict) -> bool {
+        let beaten_by = |token: &&str| Some(self.records.get(*token)?.keys().next()?.winner.1.as_str());
+        let winners = std::iter::successors(Some(record.winner.1.as_str()), beaten_by);
+        winners.take(self.records.len() + 1).any(|token| token == record.loser.1)
+    }
+
+    /// Returns the violation of a grant that has certainly lost, and has no record at the end.
+    fn loss_without_record(&self, grant: usize, notices: &[(&str, usize)]) -> Option<Violation> {
+        let (entry, made) = (self.knowledge.entry, &self.knowledge.entry.grants[grant]);
+        let token = made.token.filter(|token| !self.records.contains_key(token))?;
+        let told = notices.iter().filter(|(loser, _)| *loser == token).find_map(|(_, call)| {
+            let op = &self.timeline.ops[*call];
+            let text = format!("{} told {} at {} that it had lost", op.server(), made.owner, seconds(op.span().to));
+            self.is_kept(op.node?, op.span().to).then_some((text, op.span().to, Some(*call)))
+        });
+        let (proof, to, call) = told.or_else(|| self.gave_way(grant))?;
+        let text = format!("{} has no conflict record, although {proof}", entry.describe(grant));
+        Some(Violation::new(entry.key, text, Span { from: made.span.from, to }, [made.call].into_iter().chain(call)))
+    }
+
+    /// Finds a sighting of a rival in the grant's place, after which the grant cannot have come back
+    /// or ended otherwise. Returns it in words, with its time and its call.
+    fn gave_way(&self, grant: usize) -> Option<(String, u64, Option<usize>)> {
+        let (knowledge, entry) = (&self.knowledge, self.knowledge.entry);
+        let made = &entry.grants[grant];
+        let sightings = knowledge.known(grant).iter().flat_map(|(witness, known)| {
+            knowledge.seen_by(*witness).filter_map(move |(at, seen)| Some((*witness, at, seen, seen.after(known.at)?)))
+        });
+        let mut behind = sightings.filter(|(_, at, seen, look)| {
+            seen.is_own && matches!(seen.shown, Shown::Holder(..)) && knowledge.may_be_behind(grant, *at, *look)
+        });
+        let (_, _, seen, look) = behind.find(|(witness, at, seen, look)| {
+            let excused = knowledge.excused_from(grant, seen.node, None);
+            let gone = knowledge.gone(grant).get(witness);
+            let was_withdrawn = gone.is_some_and(|gone| matches!(gone.basis, Basis::Sighting(..)) && gone.at < excused);
+            // Only a winner whose server is in reach withdraws others (protocol A5).
+            let homes = knowledge.candidates(*at).iter().map(|rival| entry.grants[*rival].home);
+            let can_win = homes.chain([made.home, seen.node]).all(|node| self.timeline.in_core(node));
+            let is_final = seen.is_last_view() && self.at_end == Some(seen.shown) && seen.last().to < excused;
+            let due = self.propagation.settled(self.propagation.settled(look.to));
+            let has_lasted = seen.after(due).is_some_and(|late| late.to < excused);
+            // The grant's home writes the record, and may take it along when it is killed.
+            let is_kept = self.is_kept(seen.node, look.to) && self.is_kept(made.home, made.span.to.min(look.to));
+            look.to < excused && is_kept && (was_withdrawn || (can_win && (is_final || has_lasted)))
+        })?;
+        Some((format!("{} in its place", entry.report(self.timeline, seen, look)), look.to, seen.call))
+    }
+
+    fn is_kept(&self, node: NodeId, at: u64) -> bool {
+        self.propagation.kept_until(node, at) == u64::MAX
+    }
 }
 
 #[cfg(test)]
 pub mod tests {
-    use crate::promises::mutations::Mutation;
+    use super::*;
+    use crate::analysis::grants::AckedGrant;
+    use crate::promises::entry_edits::*;
+    use crate::promises::mutations::{Edit, MS, Mutation, SECOND};
+    use crate::run::history::RegisterResult;
 
-    pub const MUTATIONS: &[Mutation] = &[];
+    /// Changes the records of each server, which reports them after the referee has waited.
+    fn change(edit: &mut Edit, about: &Conflict, change: impl Fn(NodeId, &mut Vec<Conflict>)) -> Option<String> {
+        for event in &mut edit.events {
+            if let (Operation::Conflicts { records }, Some(node)) = (&mut event.operation, event.node) {
+                event.time += 10 * SECOND;
+                change(node, records);
+            }
+        }
+        Some(about.name.clone())
+    }
+
+    fn replace(edit: &mut Edit, old: &Conflict, new: Conflict) -> Option<String> {
+        change(edit, old, |_, records| {
+            records.iter_mut().filter(|record| *record == old).for_each(|old| *old = new.clone())
+        })
+    }
+
+    fn any<'t>(real: &'t Timeline<'t>, edit: &mut Edit) -> Option<&'t Conflict> {
+        edit.pick(real.reports.first()?.records)
+    }
+
+    /// Chooses the record of a loser that was granted long after its winner, and that nobody ended.
+    fn contested<'t>(real: &'t Timeline<'t>, edit: &mut Edit) -> Option<&'t Conflict> {
+        edit.pick(real.reports.first()?.records.iter().filter(|record| {
+            let [loser, winner] = [&record.loser, &record.winner].map(|party| real.grant(&record.name, &party.1));
+            loser.zip(winner).is_some_and(|(loser, winner)| {
+                let stay = [loser, winner].iter().all(|grant| real.names.may_end_at(grant).is_none());
+                stay && winner.acked + 10 * MS < loser.invoked
+                    && never_killed(real).any(|node| loser.node == Some(node))
+            })
+        }))
+    }
+
+    pub const MUTATIONS: &[Mutation] = &[
+        Mutation::convicted("ap", "a loser has no record", |real, edit| {
+            let record = contested(real, edit)?;
+            change(edit, record, |_, records| records.retain(|other| other != record))
+        }),
+        Mutation::convicted("ap", "a loser was notified, and its record is gone", |real, edit| {
+            let (_, record) =
+                edit.pick(notices(real).filter(|(op, _)| never_killed(real).any(|node| op.node == Some(node))))?;
+            change(edit, record, |_, records| records.retain(|other| other != record))
+        }),
+        Mutation::convicted("ap", "two servers grant a name without a cut, and keep no record", |real, edit| {
+            let (nodes, at) = (&real.run.header.nodes, real.run_end() + SECOND / 2);
+            let granted = |token: &str| RegisterResult::Granted { token: token.into() };
+            edit.call(at, nodes[0], register("raced", "first", granted("8")));
+            edit.call(at, nodes[1], register("raced", "second", granted("9")));
+            watch_longer(real, edit);
+            let winner = AckedGrant { key: "raced", owner: "first", token: "8", ..real.names.all().next()?.clone() };
+            show_name(edit, &winner, nodes, Span { from: at, to: u64::MAX })
+        }),
+        Mutation::convicted("ap", "one server lacks a record", |real, edit| {
+            let record = any(real, edit)?;
+            change(edit, record, |node, records| records.retain(|other| node != 1 || other != record))
+        }),
+        Mutation::convicted("ap", "a loser has two records", |real, edit| {
+            let record = any(real, edit)?;
+            change(edit, record, |_, records| records.push(Conflict { id: "second".into(), ..record.clone() }))
+        }),
+        Mutation::convicted("ap", "a record has loser and winner the wrong way round", |real, edit| {
+            let old = contested(real, edit)?;
+            replace(edit, old, Conflict { loser: old.winner.clone(), winner: old.loser.clone(), ..old.clone() })
+        }),
+        Mutation::convicted("ap", "a record names a winner that never registered", |real, edit| {
+            let old = any(real, edit)?;
+            replace(edit, old, Conflict { winner: ("intruder".into(), old.winner.1.clone()), ..old.clone() })
+        }),
+        Mutation::convicted("ap", "a record is about a name that nobody registered", |real, edit| {
+            let ghost = Conflict { id: "ghost".into(), name: "ghost".into(), ..any(real, edit)?.clone() };
+            change(edit, &ghost, |_, records| records.push(ghost.clone()))
+        }),
+        Mutation::harmless("ap", "the answer to a loser's registration is lost", |real, edit| {
+            let record = contested(real, edit)?;
+            edit.unanswer(
+                &real.ops[real.grant(&record.name, &record.loser.1)?.op],
+                crate::run::history::EventKind::Info,
+            );
+            Some(record.name.clone())
+        }),
+        Mutation::harmless("ap", "a loser without a record was unregistered before it met its rival", |real, edit| {
+            let record = contested(real, edit)?;
+            let loser = real.grant(&record.name, &record.loser.1)?;
+            edit.call(
+                loser.acked + 1,
+                loser.node?,
+                unregister(loser.key, Some(loser.token), crate::run::history::EndResult::Now),
+            );
+            change(edit, record, |_, records| records.retain(|other| other != record))
+        }),
+        Mutation::unknown("ap", "one server does not report its records", |_, edit| {
+            edit.remove(|event| event.node == Some(1) && matches!(event.operation, Operation::Conflicts { .. }));
+            Some(String::new())
+        }),
+    ];
 }

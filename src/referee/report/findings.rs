@@ -42,10 +42,6 @@ pub struct Findings {
     pub watch_delays: WatchDelays,
     pub interrupted: Vec<InterruptedRegistration>,
 
-    // LEGACY (ap)
-    pub losses: crate::analysis::lost::Losses,
-    pub loss_notices: conflicts::LossNotices,
-
     // LEGACY (watch)
     pub certainties: owners::Certainties,
     pub fencing: crate::analysis::fencing::Fencing,
@@ -110,10 +106,6 @@ pub fn analyse(run: &FinishedRun) -> Findings {
         latency: latency::find(&timeline),
         watch_delays: delays::find(&timeline),
         interrupted: interrupted::find(&timeline),
-
-        // LEGACY (ap)
-        losses: crate::analysis::lost::find(&timeline),
-        loss_notices: conflicts::find_notices(&timeline),
 
         // LEGACY (watch)
         certainties: owners::find_certainties(&timeline),

@@ -2,6 +2,8 @@
 
 use std::collections::{BTreeMap, HashMap};
 
+use quorate_api::NodeId;
+
 use super::history::{CreateLeaseResult, EndResult, EventKind, HistoryEvent, KeepAliveResult, Operation, Process};
 
 /// Nodes count whole milliseconds, so a lease may end this much too early.
@@ -31,6 +33,7 @@ pub struct LeaseHistory {
 pub struct Proof {
     pub sent: u64,
     pub acked: u64,
+    pub node: Option<NodeId>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -126,7 +129,7 @@ fn record_result<'a>(leases: &mut LeaseHistories<'a>, events: &'a [HistoryEvent]
     match &answer.operation {
         Operation::CreateLease { lease, result, .. } if answer.kind == EventKind::Ok => {
             if let (Some(CreateLeaseResult::Made), Some(lease)) = (result, leases.get_mut(lease.as_str())) {
-                lease.proofs.push(Proof { sent: asked.time, acked: answer.time });
+                lease.proofs.push(Proof { sent: asked.time, acked: answer.time, node: asked.node });
             }
         }
         Operation::KeepAlive { lease, result, .. } => {
@@ -138,7 +141,7 @@ fn record_result<'a>(leases: &mut LeaseHistories<'a>, events: &'a [HistoryEvent]
             }
             match result {
                 Some(KeepAliveResult::Alive { .. }) => {
-                    lease.proofs.push(Proof { sent: asked.time, acked: answer.time });
+                    lease.proofs.push(Proof { sent: asked.time, acked: answer.time, node: asked.node });
                 }
                 Some(KeepAliveResult::Ended) => {
                     let reported = ReportedEnd { invoked_at, sent: asked.time, at, time: answer.time };

@@ -67,6 +67,9 @@ pub struct Promises {
     /// The results of writes are so, whatever reads show, and a name never has two owners.
     /// Linearizable systems promise this too.
     pub one_order: bool,
+    /// A node's own reads never go back, not even after a restart. Tokens are revisions.
+    #[serde(default)]
+    pub monotonic_reads: bool,
     /// Nodes that are a majority and reach each other go on.
     pub majority: bool,
     /// Every node that is up answers all calls, cut off or not.
@@ -86,6 +89,7 @@ impl Promises {
     pub const NONE: Self = Self {
         linearizable: false,
         one_order: false,
+        monotonic_reads: false,
         majority: false,
         available: false,
         converges: false,

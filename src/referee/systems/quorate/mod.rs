@@ -69,10 +69,10 @@ impl ClientSetting {
 
     fn promises(self, mode: Mode) -> Promises {
         let gossip = Promises { converges: true, records: true, lease_lives: true, ..Promises::NONE };
-        let with_leases = |promises| Promises { lease_lives: true, lease_ends: true, ..promises };
+        let raft = |promises| Promises { monotonic_reads: true, lease_lives: true, lease_ends: true, ..promises };
         match (mode, self) {
-            (Mode::Cp, Self::Default | Self::Quorums) => with_leases(Promises::LINEARIZABLE),
-            (Mode::Cp, Self::StaleReads) => with_leases(Promises::CONSENSUS),
+            (Mode::Cp, Self::Default | Self::Quorums) => raft(Promises::LINEARIZABLE),
+            (Mode::Cp, Self::StaleReads) => raft(Promises::CONSENSUS),
             // A call that needs a majority is not answered on every side of a cut.
             (Mode::Ap, Self::Quorums) => gossip,
             (Mode::Ap, Self::Default | Self::StaleReads) => Promises { available: true, ..gossip },

@@ -1,0 +1,423 @@
+//! What each witness certainly knew of the grants of one entry, and what may excuse it for not
+//! showing one.
+//!
+//! Always true: once a witness *knows* a grant, it has the grant or has seen it end. Once the grant
+//! is *gone* there, it has ended for good. A grant that is hidden (protocol A1), or behind an older
+//! one (A4), is not gone.
+
+use std::collections::BTreeMap;
+
+use quorate_api::NodeId;
+
+use super::faults::{RecordedFault, Span};
+use super::propagation::Propagation;
+use super::sightings::{CLUSTER, EndRequest, EndTarget, EntryHistory, GrantRequest, Shown, Sighting, Sightings};
+use super::timeline::Timeline;
+use super::words::seconds;
+use crate::run::faults::actions::ActionName;
+use crate::run::leases::LeaseHistory;
+
+/// Difference in age that the clocks of nodes on one machine cannot hide.
+const CLOCKS_NS: u64 = 5_000_000;
+
+/// Time from which a witness certainly knows something, and why.
+#[derive(Clone, Copy, Debug)]
+pub struct KnownSince {
+    pub at: u64,
+    pub basis: Basis,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub enum Basis {
+    /// The witness showed it: the sighting's place in the entry, and the look.
+    Sighting(usize, Span),
+    /// The witness answered this call, which ended the grant.
+    Answer(usize),
+    /// This call was answered elsewhere, and the witness has had the time to learn of it.
+    Due(usize),
+}
+
+pub struct Knowledge<'t> {
+    pub entry: &'t EntryHistory<'t>,
+    timeline: &'t Timeline<'t>,
+    sightings: &'t Sightings<'t>,
+    propagation: &'t Propagation<'t>,
+    /// By grant and witness.
+    known: Vec<BTreeMap<usize, KnownSince>>,
+    gone: Vec<BTreeMap<usize, KnownSince>>,
+    /// By grant and node: the time from which its lease or the absence of its home may hide it.
+    hidden: Vec<BTreeMap<NodeId, u64>>,
+    /// By sighting: the grants that it can be of.
+    candidates: Vec<Vec<usize>>,
+    /// By witness: its sightings.
+    seen_by: Vec<Vec<usize>>,
+    /// Beginning of the core nodes' last views, if they agree on the entry after the last heal.
+    final_from: Option<u64>,
+}
+
+impl<'t> Knowledge<'t> {
+    pub fn of(
+        timeline: &'t Timeline<'t>,
+        sightings: &'t Sightings<'t>,
+        propagation: &'t Propagation<'t>,
+        entry: &'t EntryHistory<'t>,
+    ) -> Self {
+        let mut seen_by = vec![Vec::new(); sightings.witnesses.len()];
+        for (at, seen) in entry.sightings.iter().enumerate() {
+            if let Some(witness) = seen.witness {
+                seen_by[witness].push(at);
+            }
+        }
+        let hidden = entry.grants.iter().map(|grant| {
+            timeline
+                .run
+                .header
+                .nodes
+                .iter()
+                .map(|node| (*node, hidden_from(timeline, propagation, grant, *node)))
+                .collect()
+        });
+        let last =
+            last_views(timeline, sightings, entry).filter(|last| last.iter().all(|seen| seen.shown == last[0].shown));
+        let mut knowledge = Self {
+            entry,
+            timeline,
+            sightings,
+            propagation,
+            known: vec![BTreeMap::new(); entry.grants.len()],
+            gone: vec![BTreeMap::new(); entry.grants.len()],
+            hidden: hidden.collect(),
+            candidates: entry.sightings.iter().map(|seen| entry.candidates(seen.shown)).collect(),
+            seen_by,
+            final_from: last.and_then(|last| last.iter().map(|seen| seen.last().from).min()),
+        };
+        for (at, grant) in entry.grants.iter().enumerate().filter(|(_, grant)| grant.is_acked) {
+            for (witness, since) in knowledge.spread(grant.home, grant.span.to, grant.call) {
+                note(&mut knowledge.known[at], witness, since);
+            }
+        }
+        // That one grant is gone can tell which other one a list shows, or a call has ended.
+        while knowledge.learn_from_holders() | knowledge.learn_from_absences() | knowledge.learn_from_ends() {}
+        knowledge
+    }
+
+    /// Returns the witnesses that know the grant.
+    pub fn known(&self, grant: usize) -> &BTreeMap<usize, KnownSince> {
+        &self.known[grant]
+    }
+
+    /// Returns the witnesses at which the grant is gone.
+    pub fn gone(&self, grant: usize) -> &BTreeMap<usize, KnownSince> {
+        &self.gone[grant]
+    }
+
+    pub fn is_gone(&self, grant: usize, witness: usize, before: u64) -> bool {
+        self.gone[grant].get(&witness).is_some_and(|gone| gone.at < before)
+    }
+
+    /// Returns whether the grant had ended at every node before that time.
+    pub fn is_gone_everywhere(&self, grant: usize, before: u64) -> bool {
+        let witness = |node: &NodeId| self.sightings.witness(*node, Span::at(before));
+        let mut nodes = self.timeline.run.header.nodes.iter();
+        nodes.all(|node| witness(node).is_some_and(|witness| self.is_gone(grant, witness, before)))
+    }
+
+    pub fn candidates(&self, sighting: usize) -> &[usize] {
+        &self.candidates[sighting]
+    }
+
+    /// Returns the witness's sightings with their places.
+    pub fn seen_by(&self, witness: usize) -> impl Iterator<Item = (usize, &'t Sighting<'t>)> {
+        let entry = self.entry;
+        self.seen_by[witness].iter().map(move |at| (*at, &entry.sightings[*at]))
+    }
+
+    /// Returns whether the sighting says that its node does not show the grant.
+    pub fn lacks(&self, grant: usize, seen: &Sighting) -> bool {
+        let grant = &self.entry.grants[grant];
+        match seen.shown {
+            Shown::Nobody => true,
+            // Without one order, grants of one owner coexist and are listed once (protocol A7).
+            Shown::Holder(owner, token) => {
+                let is_other = token.zip(grant.token).is_some_and(|(shown, own)| shown != own);
+                owner != grant.owner || (is_other && self.timeline.one_order())
+            }
+            Shown::Somebody => false,
+            Shown::Not(token) | Shown::Ended(token) => grant.token == Some(token),
+        }
+    }
+
+    /// Returns whether the node may have the grant behind a rival's, although the sighting lacks it.
+    pub fn may_be_behind(&self, grant: usize, sighting: usize, look: Span) -> bool {
+        let seen = &self.entry.sightings[sighting];
+        match seen.shown {
+            Shown::Holder(..) => self.candidates[sighting].iter().any(|rival| self.may_outrank(*rival, grant)),
+            Shown::Not(_) => self
+                .rivals(grant, seen.node, look.to)
+                .any(|rival| seen.witness.is_none_or(|witness| !self.is_gone(rival, witness, look.from))),
+            Shown::Nobody | Shown::Somebody | Shown::Ended(_) => false,
+        }
+    }
+
+    /// Returns the grants of other owners that may outrank this one, and may have reached the node.
+    pub fn rivals(&self, grant: usize, node: NodeId, by: u64) -> impl Iterator<Item = usize> {
+        (0..self.entry.grants.len()).filter(move |at| {
+            let rival = &self.entry.grants[*at];
+            self.may_outrank(*at, grant) && self.propagation.earliest(rival.home, node, rival.span.from) <= by
+        })
+    }
+
+    /// Returns whether the rival may win a conflict with the grant. In a system with conflict
+    /// records the older one wins (protocol A4), by the clocks of their nodes.
+    pub fn may_outrank(&self, rival: usize, grant: usize) -> bool {
+        let (rival, grant) = (&self.entry.grants[rival], &self.entry.grants[grant]);
+        let is_skewed = || {
+            let mut faults = self.timeline.faults.felt();
+            faults.any(|fault| fault.action == ActionName::Skew && fault.begin.from <= rival.span.to)
+        };
+        let may_be_older = rival.span.from <= grant.span.to.saturating_add(CLOCKS_NS);
+        !self.timeline.one_order()
+            && rival.owner != grant.owner
+            && (may_be_older || !self.timeline.run.promises.records || is_skewed())
+    }
+
+    /// Returns the time from which the node need not show the grant for a reason other than a
+    /// rival: a call, its lease, or the absence of its home. A call does not excuse its own answer.
+    pub fn excused_from(&self, grant: usize, node: NodeId, answering: Option<usize>) -> u64 {
+        let made = &self.entry.grants[grant];
+        let ends = self.entry.ends.iter().filter(|end| Some(end.call) != answering && self.may_end(end, made));
+        let arrivals = ends.map(|end| self.propagation.earliest(end.node, node, end.span.from));
+        arrivals.fold(self.hidden_from(grant, node), u64::min)
+    }
+
+    fn hidden_from(&self, grant: usize, node: NodeId) -> u64 {
+        self.hidden[grant].get(&node).copied().unwrap_or(0)
+    }
+
+    fn may_end(&self, end: &EndRequest, grant: &GrantRequest) -> bool {
+        let may_know = self.propagation.earliest(grant.home, end.node, grant.span.from) <= end.span.to;
+        match end.target {
+            EndTarget::Holder => may_know,
+            EndTarget::Token(token) if grant.token.is_none_or(|own| own == token) => grant.span.from <= end.span.to,
+            // Such a system compares first, and then removes whatever is there.
+            EndTarget::Token(_) if !self.timeline.run.abilities.tokens => may_know,
+            // Any token of an owner ends all its grants that the node knows (protocol A7).
+            EndTarget::Token(token) => {
+                let named = self.entry.grants.iter().find(|other| other.token == Some(token));
+                !self.timeline.one_order() && may_know && named.is_none_or(|named| named.owner == grant.owner)
+            }
+            // The lease's own history has its revocations.
+            EndTarget::Lease(_) => false,
+        }
+    }
+
+    /// Returns when each witness must know of a call that `node` answered at `at`.
+    fn spread(&self, node: NodeId, at: u64, call: usize) -> Vec<(usize, KnownSince)> {
+        let propagation = self.propagation;
+        // If all nodes show the same at the end, each shows what any of them knows.
+        let at_end = self.final_from.filter(|from| at < *from && !propagation.drops_with_contact());
+        let at_end = at_end.filter(|_| propagation.kept_until(node, at) == u64::MAX).map(|from| from - 1);
+        let running = self.sightings.witnesses.iter().enumerate().filter(|(_, witness)| witness.span.to > at);
+        let due = running.filter_map(|(place, witness)| {
+            let to = witness.node?;
+            let at_end = at_end.filter(|_| witness.span.to == u64::MAX && self.timeline.in_core(to));
+            let at = propagation.due(node, at, to, witness.span.from).into_iter().chain(at_end).min()?;
+            Some((place, KnownSince { at, basis: Basis::Due(call) }))
+        });
+        due.collect()
+    }
+
+    /// Notes the grants that a witness has shown. Returns whether that was news.
+    fn learn_from_holders(&mut self) -> bool {
+        let (entry, mut is_news) = (self.entry, false);
+        for (at, seen) in entry.sightings.iter().enumerate().filter(|(_, seen)| seen.is_own) {
+            let (Some(witness), Shown::Holder(..), look) = (seen.witness, seen.shown, seen.first()) else { continue };
+            let may_stand =
+                |grant: &usize| entry.grants[*grant].span.from <= look.to && !self.is_gone(*grant, witness, look.from);
+            let standing: Vec<usize> = self.candidates[at].iter().copied().filter(may_stand).collect();
+            if let [grant] = standing[..] {
+                is_news |=
+                    note(&mut self.known[grant], witness, KnownSince { at: look.to, basis: Basis::Sighting(at, look) });
+            }
+        }
+        is_news
+    }
+
+    /// Notes the grants that a witness knew and no longer showed. Returns whether that was news.
+    fn learn_from_absences(&mut self) -> bool {
+        let (entry, mut is_news) = (self.entry, false);
+        for grant in 0..entry.grants.len() {
+            for (at, seen) in entry.sightings.iter().enumerate().filter(|(_, seen)| seen.is_own) {
+                let Some(witness) = seen.witness.filter(|_| self.lacks(grant, seen)) else { continue };
+                if self.is_gone(grant, witness, seen.first().to) {
+                    continue;
+                }
+                let look = match seen.shown {
+                    Shown::Ended(_) => Some(seen.first()),
+                    _ => self.known[grant].get(&witness).and_then(|known| self.proof_of_end(grant, at, known.at)),
+                };
+                if let Some(look) = look {
+                    is_news |= note(
+                        &mut self.gone[grant],
+                        witness,
+                        KnownSince { at: look.to, basis: Basis::Sighting(at, look) },
+                    );
+                }
+            }
+        }
+        is_news
+    }
+
+    /// Returns a look after `known` at which the grant was neither hidden nor behind a rival's.
+    fn proof_of_end(&self, grant: usize, sighting: usize, known: u64) -> Option<Span> {
+        let seen = &self.entry.sightings[sighting];
+        let plain = seen.after(known).filter(|look| !self.may_be_hidden(grant, seen.node, *look));
+        let expired = || {
+            // A lease that a node has seen run out returns only by a keep-alive, or after a fault.
+            let made = &self.entry.grants[grant];
+            let lease = self.timeline.leases.get(made.lease?)?;
+            let touched = lease.last_touched();
+            let look = seen.after(known.max(self.propagation.settled(touched)))?;
+            self.propagation.is_calm(Span { from: touched, to: look.to }, &[made.home, seen.node]).then_some(look)
+        };
+        plain.or_else(expired).filter(|look| !self.may_be_behind(grant, sighting, *look))
+    }
+
+    fn may_be_hidden(&self, grant: usize, node: NodeId, look: Span) -> bool {
+        !self.timeline.one_order() && self.hidden_from(grant, node) <= look.to
+    }
+
+    /// Notes the grants that calls have certainly ended. Returns whether that was news.
+    fn learn_from_ends(&mut self) -> bool {
+        let (entry, mut is_news) = (self.entry, false);
+        for end in entry.ends.iter().filter(|end| end.is_acked) {
+            let Some(witness) = end.witness else { continue };
+            for grant in 0..entry.grants.len() {
+                if self.is_gone(grant, witness, end.span.to) || !self.certainly_ends(end, witness, grant) {
+                    continue;
+                }
+                let answer = KnownSince { at: end.span.to, basis: Basis::Answer(end.call) };
+                for (witness, since) in
+                    self.spread(end.node, end.span.to, end.call).into_iter().chain([(witness, answer)])
+                {
+                    is_news |= note(&mut self.gone[grant], witness, since);
+                }
+            }
+        }
+        is_news
+    }
+
+    /// Returns whether the grant is gone at the witness once it has answered the call.
+    fn certainly_ends(&self, end: &EndRequest, witness: usize, grant: usize) -> bool {
+        let (grants, made) = (&self.entry.grants, &self.entry.grants[grant]);
+        let knows = |grant: usize| self.known[grant].get(&witness).is_some_and(|known| known.at < end.span.from);
+        match end.target {
+            EndTarget::Token(token) if made.token == Some(token) => made.span.from <= end.span.to,
+            EndTarget::Token(token) => {
+                let is_sibling =
+                    |at: usize| grants[at].token == Some(token) && grants[at].owner == made.owner && knows(at);
+                knows(grant) && (0..grants.len()).any(is_sibling)
+            }
+            EndTarget::Lease(lease) => made.lease == Some(lease) && knows(grant),
+            // The call ends the owner that its node shows. That may be a rival who still stands.
+            EndTarget::Holder => {
+                knows(grant)
+                    && !self.may_be_hidden(grant, end.node, end.span)
+                    && self
+                        .rivals(grant, end.node, end.span.to)
+                        .all(|rival| self.is_gone(rival, witness, end.span.from))
+            }
+        }
+    }
+
+    /// Returns the call that a piece of knowledge rests on, if it rests on one.
+    pub fn call_of(&self, since: KnownSince) -> Option<usize> {
+        match since.basis {
+            Basis::Sighting(at, _) => self.entry.sightings[at].call,
+            Basis::Answer(call) | Basis::Due(call) => Some(call),
+        }
+    }
+
+    /// Returns a clause that says why the witness knows something, and when the reason began.
+    pub fn reason(&self, witness: usize, since: KnownSince) -> (String, u64) {
+        match since.basis {
+            Basis::Sighting(at, look) => (self.entry.report(self.timeline, &self.entry.sightings[at], look), look.from),
+            Basis::Answer(call) | Basis::Due(call) => {
+                let op = &self.timeline.ops[call];
+                let at = seconds(op.span().to);
+                let mut text = format!("{} answered “{}” at {at}", op.server(), op.describe());
+                if let (Basis::Due(_), Some(node)) = (since.basis, self.sightings.witnesses[witness].node) {
+                    text += &format!(", and server {node} had had the time to learn that");
+                }
+                (text, op.invoked)
+            }
+        }
+    }
+}
+
+/// Returns what the last view of each core node shows of the entry. None: some node was not
+/// observed after the last heal.
+pub fn last_views<'t>(
+    timeline: &Timeline,
+    sightings: &Sightings,
+    entry: &'t EntryHistory<'t>,
+) -> Option<Vec<&'t Sighting<'t>>> {
+    let healed = timeline.faults.last_heal()?;
+    let is_last_process = |witness: usize| witness != CLUSTER && sightings.witnesses[witness].span.to == u64::MAX;
+    let last = entry.sightings.iter().filter(|seen| seen.is_last_view() && seen.witness.is_some_and(is_last_process));
+    let last: Vec<_> = last.filter(|seen| timeline.in_core(seen.node) && seen.last().from >= healed).collect();
+    (!last.is_empty() && last.len() == timeline.core().len()).then_some(last)
+}
+
+/// Keeps the earlier of two times for the witness. Returns whether that is the new one.
+fn note(times: &mut BTreeMap<usize, KnownSince>, witness: usize, since: KnownSince) -> bool {
+    let is_earlier = times.get(&witness).is_none_or(|noted| since.at < noted.at);
+    if is_earlier {
+        times.insert(witness, since);
+    }
+    is_earlier
+}
+
+/// Returns the time from which the grant's lease, or else the absence of its home, may keep the
+/// node from showing it.
+fn hidden_from(timeline: &Timeline, propagation: &Propagation, grant: &GrantRequest, node: NodeId) -> u64 {
+    let Some(id) = grant.lease else {
+        let made = grant.span.from;
+        return propagation.hidden_from(grant.home, made, node).min(propagation.removed_at(grant.home, made));
+    };
+    match timeline.leases.get(id) {
+        Some(lease) if timeline.one_order() => lease.may_end(),
+        Some(lease) => lease.may_end().min(known_alive_until(timeline, propagation, lease, grant.home, node)),
+        None => 0,
+    }
+}
+
+/// Returns the time until which the node certainly knows without a break that the lease lives. It
+/// need not hear of keep-alives at other nodes in time, unless all is calm (protocol A2).
+fn known_alive_until(
+    timeline: &Timeline,
+    propagation: &Propagation,
+    lease: &LeaseHistory,
+    home: NodeId,
+    node: NodeId,
+) -> u64 {
+    let mut until: Option<u64> = None;
+    for proof in &lease.proofs {
+        if until.is_some_and(|until| proof.acked > until) {
+            break;
+        }
+        let lasts = Span { from: proof.sent, to: proof.sent + lease.ttl_ns };
+        let on_its_way = Span { from: proof.sent, to: until.unwrap_or(proof.acked) };
+        let kills =
+            |fault: &RecordedFault| fault.kills() && fault.nodes.contains(&node) && fault.felt(u64::MAX).touches(lasts);
+        let counts = match proof.node {
+            Some(at) if at == node && at == home => !timeline.faults.felt().any(kills),
+            Some(at) => propagation.is_calm(on_its_way, &[at, home, node]) && !timeline.stalls.touch(on_its_way),
+            None => false,
+        };
+        if counts {
+            until = until.max(Some(lasts.to.saturating_sub(CLOCKS_NS)));
+        }
+    }
+    until.unwrap_or(0)
+}

@@ -1,0 +1,165 @@
+//! When news of a write can have reached another node at the earliest, and when it must have.
+//!
+//! Without one order of writes, a node accepts a write alone and keeps it in memory. Its peers have
+//! the write within the bound `confirmation` (protocol A8). After a fault they have until the bound
+//! `convergence` has passed. No bound runs while the machine stalls.
+
+use std::collections::BTreeSet;
+
+use quorate_api::NodeId;
+
+use super::faults::{RecordedFault, Span, ns};
+use super::timeline::Timeline;
+use crate::run::faults::actions::ActionName;
+use crate::run::faults::active::audience;
+
+/// Time for which a node may be out of reach before its grants without a lease are hidden: the
+/// default of `--down-after-ms` (protocol A1).
+const DOWN_AFTER_NS: u64 = 30_000_000_000;
+
+/// Facts about a run's faults that say how news travels.
+pub struct Propagation<'t> {
+    timeline: &'t Timeline<'t>,
+    /// Times in which nodes need not hear each other, sorted and apart. Each lasts until the bound
+    /// after its last fault.
+    disturbances: Vec<Span>,
+    /// Times in which nodes may have lost their memory, or left the core for good.
+    losses: Vec<(NodeId, Span)>,
+    /// Beginnings of the disturbances in which every node may have lost its memory.
+    wipes: Vec<u64>,
+    /// Cuts that were certainly in force, with the pairs of nodes between which nothing got through.
+    cuts: Vec<(Span, BTreeSet<(NodeId, NodeId)>)>,
+    /// Beginning of the first fault that was meant to outlast the run.
+    lasting_from: u64,
+}
+
+impl<'t> Propagation<'t> {
+    pub fn of(timeline: &'t Timeline<'t>) -> Self {
+        let (faults, nodes) = (&timeline.faults, &timeline.run.header.nodes);
+        let lasting = faults.felt().filter(|fault| fault.lasts);
+        let lasting_from = lasting.map(|fault| fault.begin.from).min().unwrap_or(u64::MAX);
+        let kills = faults.felt().filter(|fault| fault.kills());
+        let kills = kills.flat_map(|fault| fault.nodes.iter().map(move |node| (*node, fault.felt(u64::MAX))));
+        let outside = nodes.iter().filter(|node| !timeline.in_core(**node));
+        let losses: Vec<_> =
+            kills.chain(outside.map(|node| (*node, Span { from: lasting_from, to: u64::MAX }))).collect();
+        let disturbances = disturbances(timeline);
+        let loses = |node: NodeId, within: Span| losses.iter().any(|(of, span)| *of == node && span.touches(within));
+        let wipes = disturbances.iter().filter(|span| nodes.iter().all(|node| loses(*node, **span)));
+        let wipes = wipes.map(|span| span.from).collect();
+        // With one order, an answer is not of the node that gives it.
+        let cuts =
+            faults.felt().filter(|_| !timeline.one_order()).filter_map(|fault| certain_cut(timeline, fault)).collect();
+        Self { timeline, disturbances, losses, wipes, cuts, lasting_from }
+    }
+
+    /// Returns the earliest time at which `to` can learn of what `from` does at `at`.
+    pub fn earliest(&self, from: NodeId, to: NodeId, at: u64) -> u64 {
+        let cuts = self.cuts.iter().filter(|(_, apart)| apart.contains(&(from, to)));
+        cuts.fold(at, |at, (cut, _)| if cut.touches(Span::at(at)) { cut.to } else { at })
+    }
+
+    /// Returns when all core nodes must agree on what happened by `at`.
+    pub fn settled(&self, at: u64) -> u64 {
+        let (bounds, stalls) = (self.timeline.run.bounds, &self.timeline.stalls);
+        // With consensus, a follower applies a write only once its own disk has it.
+        let is_slow = self.timeline.one_order() || at >= self.lasting_from;
+        let end = stalls.after(at, ns(if is_slow { bounds.convergence } else { bounds.confirmation }));
+        let met = self.disturbances_from(at).iter().take_while(|span| span.from <= end);
+        met.map(|span| span.to).fold(end, u64::max)
+    }
+
+    /// Returns when `to`, which has been running since `started`, must know what `from` knew at
+    /// `at`. None: the system does not promise that it ever will.
+    pub fn due(&self, from: NodeId, at: u64, to: NodeId, started: u64) -> Option<u64> {
+        let due = self.settled(at.max(started));
+        let is_promised = match self.drops_with_contact() {
+            true => self.is_calm(Span { from: 0, to: due }, &[]),
+            false => self.kept_until(from, at) > due,
+        };
+        (is_promised && (due < self.lasting_from || self.timeline.in_core(to))).then_some(due)
+    }
+
+    /// Returns the time until which a running node certainly remembers what `node` knew at `at`.
+    pub fn kept_until(&self, node: NodeId, at: u64) -> u64 {
+        if self.timeline.one_order() {
+            return u64::MAX;
+        }
+        let alone = Span { from: at, to: self.settled(at) };
+        let own = self.losses.iter().filter(|(of, span)| *of == node && span.touches(alone)).map(|(_, span)| span.from);
+        own.chain(self.wipes.iter().copied().filter(|from| *from > alone.to)).min().unwrap_or(u64::MAX)
+    }
+
+    /// Returns whether these nodes certainly heard each other all through the span.
+    pub fn is_calm(&self, span: Span, nodes: &[NodeId]) -> bool {
+        self.disturbances_from(span.from).first().is_none_or(|next| next.from > span.to)
+            && (span.to < self.lasting_from || nodes.iter().all(|node| self.timeline.in_core(*node)))
+    }
+
+    /// Returns the time from which `node` may stop showing a grant without a lease, which `home`
+    /// made at `made`, for the reason that `home` is away (protocol A1).
+    pub fn hidden_from(&self, home: NodeId, made: u64, node: NodeId) -> u64 {
+        if self.timeline.one_order() || node == home {
+            return u64::MAX;
+        }
+        let timeout = if self.drops_with_contact() { 0 } else { DOWN_AFTER_NS };
+        let long = self.disturbances_from(made).iter().filter(|span| span.len() >= timeout).map(|span| span.from);
+        let is_apart = !self.timeline.in_core(home) || !self.timeline.in_core(node);
+        let lasting = self.disturbances_from(self.lasting_from).first().filter(|_| is_apart).map(|span| span.from);
+        long.chain(lasting).min().map_or(u64::MAX, |from| from + timeout)
+    }
+
+    /// Returns when `home` was removed from the cluster after `made`, which ends its grants without
+    /// a lease.
+    pub fn removed_at(&self, home: NodeId, made: u64) -> u64 {
+        let removals = self.timeline.faults.felt().filter(|fault| fault.removes() && fault.nodes.contains(&home));
+        let later = removals.map(|fault| fault.felt(u64::MAX)).filter(|span| span.to >= made);
+        later.map(|span| span.from).min().filter(|_| !self.timeline.one_order()).unwrap_or(u64::MAX)
+    }
+
+    /// Returns whether an entry lives by the contact to its node, as in Erlang. That is how a system
+    /// without consensus and without leases gets rid of the entries of the dead.
+    pub fn drops_with_contact(&self) -> bool {
+        !self.timeline.one_order() && !self.timeline.run.abilities.leases
+    }
+
+    fn disturbances_from(&self, at: u64) -> &[Span] {
+        &self.disturbances[self.disturbances.partition_point(|span| span.to < at)..]
+    }
+}
+
+fn disturbances(timeline: &Timeline) -> Vec<Span> {
+    let bounds = timeline.run.bounds;
+    let disturbs = |fault: &&RecordedFault| !matches!(fault.action, ActionName::DropAnswers | ActionName::Skew);
+    let faults = timeline.faults.felt().filter(disturbs);
+    let faults = faults.map(|fault| if fault.lasts { fault.begin } else { fault.felt(u64::MAX) });
+    // After a long stall, nodes may take each other for dead.
+    let stalls = timeline.stalls.all().iter().copied().filter(|stall| stall.len() >= ns(bounds.confirmation));
+    let mut spans: Vec<Span> = faults.chain(stalls).collect();
+    spans.sort_unstable();
+    let mut merged: Vec<Span> = Vec::new();
+    for Span { from, to } in spans {
+        let to = timeline.stalls.after(to, ns(bounds.convergence));
+        match merged.last_mut() {
+            Some(last) if from <= last.to => last.to = last.to.max(to),
+            _ => merged.push(Span { from, to }),
+        }
+    }
+    merged
+}
+
+fn certain_cut(timeline: &Timeline, fault: &RecordedFault) -> Option<(Span, BTreeSet<(NodeId, NodeId)>)> {
+    let (span, nodes) = (fault.in_force(timeline.run_end())?, &timeline.run.header.nodes);
+    // A node that was stopped meanwhile gets its links cut only after it has woken up.
+    if fault.cut.is_empty() || nodes.iter().any(|node| timeline.faults.stopped_within(*node, span)) {
+        return None;
+    }
+    let heard_by = |from: NodeId| -> BTreeSet<NodeId> {
+        nodes.iter().copied().filter(|to| !fault.cut.contains(&(from, *to))).collect()
+    };
+    let apart = nodes.iter().flat_map(|from| {
+        let reached = audience(*from, heard_by);
+        nodes.iter().filter(move |to| !reached.contains(to)).map(move |to| (*from, *to))
+    });
+    Some((span, apart.collect()))
+}

@@ -1,0 +1,480 @@
+//! Everything that nodes showed of each name and each member of a group, and the calls that asked
+//! for it.
+//!
+//! A view or an answer is a *sighting*: it says what one node showed of one entry at some time
+//! within a span. Always true: a sighting claims no more than its answer proves.
+
+use std::collections::{BTreeMap, HashMap};
+use std::ops::Range;
+use std::rc::Rc;
+
+use quorate_api::NodeId;
+
+use super::faults::Span;
+use super::ops::ClientOp;
+use super::timeline::{Observation, Timeline};
+use super::words::seconds;
+use crate::run::history::{ANSWER_DROPPED, EndResult, Operation, RegisterResult};
+
+/// Place among the witnesses of the cluster as a whole.
+pub const CLUSTER: usize = 0;
+
+/// One memory that must not contradict itself: a node's process from its start to its end, or, for
+/// answers that have one order, the cluster.
+#[derive(Clone, Copy, Debug)]
+pub struct Witness {
+    /// None: the cluster.
+    pub node: Option<NodeId>,
+    pub span: Span,
+}
+
+/// State of an entry, as far as a sighting tells.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Shown<'a> {
+    Nobody,
+    /// Owner or member, with the token if the sighting has one.
+    Holder(&'a str, Option<&'a str>),
+    /// Some holder, whom the answer does not name.
+    Somebody,
+    /// Anything but the grant with this token.
+    Not(&'a str),
+    /// The node knows that the grant with this token has ended.
+    Ended(&'a str),
+}
+
+/// One answer, or a series of views of one witness that all show the same of the entry.
+#[derive(Clone, Debug)]
+pub struct Sighting<'a> {
+    pub node: NodeId,
+    /// None: the node was being killed or restarted, so it is unknown which process answered.
+    pub witness: Option<usize>,
+    pub shown: Shown<'a>,
+    /// None: views.
+    pub call: Option<usize>,
+    /// False: the answer may include what other nodes know, and the witness does not yet.
+    pub is_own: bool,
+    looks: Rc<[Span]>,
+    range: Range<usize>,
+}
+
+/// Register or join that made a grant, or may have.
+#[derive(Clone, Debug)]
+pub struct GrantRequest<'a> {
+    pub call: usize,
+    pub home: NodeId,
+    pub owner: &'a str,
+    /// From the answer, or else from the sightings.
+    pub token: Option<&'a str>,
+    pub lease: Option<&'a str>,
+    /// Time in which the grant was made, if it was.
+    pub span: Span,
+    pub is_acked: bool,
+}
+
+/// Unregister, leave or revoke that ended a grant, or may have.
+#[derive(Clone, Debug)]
+pub struct EndRequest<'a> {
+    pub call: usize,
+    pub node: NodeId,
+    pub witness: Option<usize>,
+    pub target: EndTarget<'a>,
+    /// Time in which the call took effect, if it did.
+    pub span: Span,
+    pub is_acked: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum EndTarget<'a> {
+    /// Whomever the node shows.
+    Holder,
+    Token(&'a str),
+    Lease(&'a str),
+}
+
+/// All that is known of a name, or of one member of a group.
+#[derive(Clone, Debug, Default)]
+pub struct EntryHistory<'a> {
+    /// Name or group.
+    pub key: &'a str,
+    pub member: Option<&'a str>,
+    /// By invocation.
+    pub grants: Vec<GrantRequest<'a>>,
+    pub ends: Vec<EndRequest<'a>>,
+    pub sightings: Vec<Sighting<'a>>,
+}
+
+/// A name, or a group with a member.
+type EntryId<'a> = (&'a str, Option<&'a str>);
+
+pub struct Sightings<'a> {
+    pub witnesses: Vec<Witness>,
+    entries: BTreeMap<EntryId<'a>, EntryHistory<'a>>,
+    timeline: &'a Timeline<'a>,
+}
+
+impl<'a> Sightings<'a> {
+    pub fn of(timeline: &'a Timeline<'a>) -> Self {
+        let mut all = Self { witnesses: witnesses(timeline), entries: BTreeMap::new(), timeline };
+        (0..timeline.ops.len()).for_each(|call| all.add_call(call));
+        let series = all.add_views();
+        // Only now are all entries known that a list or a view can lack.
+        all.add_lists_and_revocations();
+        for entry in all.entries.values_mut() {
+            series.iter().for_each(|series| series.add_to(entry));
+            entry.learn_tokens();
+        }
+        all
+    }
+
+    pub fn entries(&self) -> impl Iterator<Item = &EntryHistory<'a>> {
+        self.entries.values()
+    }
+
+    pub fn name(&self, name: &'a str) -> Option<&EntryHistory<'a>> {
+        self.entries.get(&(name, None))
+    }
+
+    /// Returns the process that ran at the node all through the span.
+    pub fn witness(&self, node: NodeId, span: Span) -> Option<usize> {
+        let covers = |witness: &Witness| witness.span.from <= span.from && span.to <= witness.span.to;
+        self.witnesses.iter().position(|witness| witness.node == Some(node) && covers(witness))
+    }
+
+    fn entry(&mut self, (key, member): EntryId<'a>) -> &mut EntryHistory<'a> {
+        self.entries.entry((key, member)).or_insert_with(|| EntryHistory { key, member, ..EntryHistory::default() })
+    }
+
+    fn witness_of(&self, op: &ClientOp) -> Option<usize> {
+        let promises = self.timeline.run.promises;
+        let is_ordered = if op.operation.is_read() { promises.linearizable } else { promises.one_order };
+        if is_ordered { Some(CLUSTER) } else { self.witness(op.node?, op.span()) }
+    }
+
+    fn see(&mut self, id: EntryId<'a>, call: usize, shown: Shown<'a>) {
+        let (op, promises) = (&self.timeline.ops[call], self.timeline.run.promises);
+        // A read that may fail for lack of peers may also have asked them.
+        let is_own = !op.operation.is_read() || promises.one_order || promises.available;
+        let (node, witness, looks) = (op.node.unwrap_or_default(), self.witness_of(op), Rc::from([op.span()]));
+        self.entry(id).sightings.push(Sighting { node, witness, shown, call: Some(call), is_own, looks, range: 0..1 });
+    }
+
+    fn add_call(&mut self, call: usize) {
+        let op = self.timeline.ops[call];
+        match op.operation {
+            _ if !op.possible() => {}
+            Operation::Register { name, owner, lease, result } => {
+                self.add_register((name, None), call, owner, lease.as_deref(), result.as_ref());
+            }
+            Operation::Renew { name, token, result: Some(RegisterResult::Stale), .. } => {
+                self.see((name, None), call, Shown::Not(token));
+            }
+            Operation::Renew { name, owner, lease, result: Some(result), .. } => {
+                self.add_register((name, None), call, owner, lease.as_deref(), Some(result));
+            }
+            Operation::Join { group, member, lease, result } => {
+                let id = (group.as_str(), Some(member.as_str()));
+                match result {
+                    None => self.add_grant(id, call, member, lease.as_deref(), None),
+                    Some(joined) if joined.no_lease => {}
+                    Some(joined) => self.add_holder(id, call, member, lease.as_deref(), &joined.token, joined.new),
+                }
+            }
+            Operation::Unregister { name, token, result } => {
+                self.add_end((name, None), call, token.as_deref(), result.as_ref());
+            }
+            Operation::Leave { group, member, token, result } => {
+                // Without tokens, a leave removes the member, whichever join it came from.
+                let token = token.as_deref().filter(|_| self.timeline.run.abilities.tokens);
+                self.add_end((group, Some(member)), call, token, result.as_ref());
+            }
+            Operation::Whereis { name, result: Some(found) } => {
+                let shown = found.owner.as_deref().map(|owner| holder(owner, found.token.as_deref().unwrap_or("")));
+                self.see((name, None), call, shown.unwrap_or(Shown::Nobody));
+            }
+            Operation::Members { group, result: Some(found) } => {
+                for member in &found.members {
+                    self.entry((group, Some(member)));
+                }
+            }
+            _ => {}
+        }
+    }
+
+    fn add_register(
+        &mut self,
+        id: EntryId<'a>,
+        call: usize,
+        owner: &'a str,
+        lease: Option<&'a str>,
+        result: Option<&'a RegisterResult>,
+    ) {
+        match result {
+            None => self.add_grant(id, call, owner, lease, None),
+            Some(RegisterResult::Granted { token }) => self.add_holder(id, call, owner, lease, token, true),
+            Some(RegisterResult::Held { token }) => self.add_holder(id, call, owner, lease, token, false),
+            Some(RegisterResult::Taken { owner, token }) => self.see(id, call, holder(owner, token)),
+            Some(RegisterResult::Stale | RegisterResult::NoLease) => {}
+        }
+    }
+
+    /// Adds the answer that the caller holds the entry.
+    fn add_holder(
+        &mut self,
+        id: EntryId<'a>,
+        call: usize,
+        owner: &'a str,
+        lease: Option<&'a str>,
+        token: &'a str,
+        is_new: bool,
+    ) {
+        if is_new {
+            self.add_grant(id, call, owner, lease, Some(token));
+            // A renewal, and a join under another lease, replace what is there.
+            let operation = self.timeline.ops[call].operation;
+            if matches!(operation, Operation::Register { .. } | Operation::Join { lease: None, .. }) {
+                self.see(id, call, Shown::Nobody);
+            }
+        }
+        self.see(id, call, holder(owner, token));
+    }
+
+    /// Adds a grant. `token` is none if the call has no answer.
+    fn add_grant(
+        &mut self,
+        id: EntryId<'a>,
+        call: usize,
+        owner: &'a str,
+        lease: Option<&'a str>,
+        token: Option<&'a str>,
+    ) {
+        let op = &self.timeline.ops[call];
+        let (home, span, is_acked) = (op.node.unwrap_or_default(), effect_span(op), token.is_some());
+        let token = token.filter(|token| !token.is_empty());
+        self.entry(id).grants.push(GrantRequest { call, home, owner, token, lease, span, is_acked });
+    }
+
+    fn add_end(&mut self, id: EntryId<'a>, call: usize, token: Option<&'a str>, result: Option<&EndResult>) {
+        match (result, token) {
+            (Some(EndResult::Now), None) => self.see(id, call, Shown::Somebody),
+            (Some(EndResult::Absent), _) => self.see(id, call, Shown::Nobody),
+            (Some(EndResult::Before), Some(token)) if self.timeline.run.abilities.tokens => {
+                self.see(id, call, Shown::Ended(token));
+            }
+            (Some(EndResult::Before | EndResult::Never), Some(token)) => self.see(id, call, Shown::Not(token)),
+            (Some(EndResult::Now | EndResult::Before | EndResult::Never) | None, _) => {}
+        }
+        if matches!(result, None | Some(EndResult::Now)) {
+            let end = self.end_request(call, token.map_or(EndTarget::Holder, EndTarget::Token));
+            self.entry(id).ends.push(end);
+        }
+    }
+
+    fn end_request(&self, call: usize, target: EndTarget<'a>) -> EndRequest<'a> {
+        let op = &self.timeline.ops[call];
+        let (node, witness) = (op.node.unwrap_or_default(), self.witness_of(op));
+        EndRequest { call, node, witness, target, span: effect_span(op), is_acked: op.acked().is_some() }
+    }
+
+    fn add_lists_and_revocations(&mut self) {
+        let timeline = self.timeline;
+        let mut bound: HashMap<&str, Vec<EntryId>> = HashMap::new();
+        for (id, entry) in &self.entries {
+            entry
+                .grants
+                .iter()
+                .filter_map(|grant| grant.lease)
+                .for_each(|lease| bound.entry(lease).or_default().push(*id));
+        }
+        for (call, op) in timeline.ops.iter().enumerate() {
+            match op.operation {
+                Operation::Members { group, result: Some(found) } => {
+                    let known = self.entries.range((group.as_str(), Some(""))..).map(|(id, _)| *id);
+                    let known: Vec<EntryId> = known.take_while(|id| id.0 == group).collect();
+                    for id in known {
+                        let member = id.1.filter(|member| found.members.contains(*member));
+                        self.see(id, call, member.map_or(Shown::Nobody, |member| Shown::Holder(member, None)));
+                    }
+                }
+                Operation::Revoke { lease, result: Some(EndResult::Now) } => {
+                    let end = self.end_request(call, EndTarget::Lease(lease));
+                    for id in bound.get(lease.as_str()).into_iter().flatten() {
+                        self.entry(*id).ends.push(end.clone());
+                    }
+                }
+                _ => {}
+            }
+        }
+    }
+
+    /// Sorts the views by witness, and adds the entries that only views have.
+    fn add_views(&mut self) -> Vec<ViewSeries<'a>> {
+        let timeline = self.timeline;
+        let mut by_witness: BTreeMap<(NodeId, Option<usize>), Vec<&Observation>> = BTreeMap::new();
+        for seen in &timeline.views {
+            let witness = self.witness(seen.node, Span { from: seen.from, to: seen.at });
+            by_witness.entry((seen.node, witness)).or_default().push(seen);
+        }
+        let series = by_witness.into_iter().map(|((node, witness), views)| ViewSeries::of(node, witness, &views));
+        let series: Vec<ViewSeries> = series.collect();
+        for id in series.iter().flat_map(|series| series.showing.keys()) {
+            self.entry(*id);
+        }
+        series
+    }
+}
+
+/// The views of one witness.
+struct ViewSeries<'a> {
+    node: NodeId,
+    witness: Option<usize>,
+    looks: Rc<[Span]>,
+    /// For each entry, the ranges of views that show one holder.
+    showing: HashMap<EntryId<'a>, Vec<(Range<usize>, Shown<'a>)>>,
+}
+
+impl<'a> ViewSeries<'a> {
+    fn of(node: NodeId, witness: Option<usize>, views: &[&Observation<'a>]) -> Self {
+        let mut showing: HashMap<EntryId, Vec<(Range<usize>, Shown)>> = HashMap::new();
+        for (at, seen) in views.iter().enumerate() {
+            let names =
+                seen.view.names.iter().map(|(name, (owner, token))| ((name.as_str(), None), holder(owner, token)));
+            let members = seen.view.groups.iter().flat_map(|(group, members)| {
+                members.iter().map(move |member| ((group.as_str(), Some(member.as_str())), Shown::Holder(member, None)))
+            });
+            for (id, shown) in names.chain(members) {
+                let ranges = showing.entry(id).or_default();
+                match ranges.last_mut() {
+                    Some((range, same)) if range.end == at && *same == shown => range.end += 1,
+                    _ => ranges.push((at..at + 1, shown)),
+                }
+            }
+        }
+        let looks = views.iter().map(|seen| Span { from: seen.from, to: seen.at }).collect();
+        Self { node, witness, looks, showing }
+    }
+
+    fn add_to(&self, entry: &mut EntryHistory<'a>) {
+        let id = (entry.key, entry.member);
+        let mut add = |range: Range<usize>, shown| {
+            let (node, witness, looks) = (self.node, self.witness, self.looks.clone());
+            if !range.is_empty() {
+                entry.sightings.push(Sighting { node, witness, shown, call: None, is_own: true, looks, range });
+            }
+        };
+        let mut next = 0;
+        for (range, shown) in self.showing.get(&id).into_iter().flatten() {
+            add(next..range.start, Shown::Nobody);
+            add(range.clone(), *shown);
+            next = range.end;
+        }
+        add(next..self.looks.len(), Shown::Nobody);
+    }
+}
+
+impl<'a> EntryHistory<'a> {
+    /// Returns the grants that a sighting can be of, whenever they were asked for.
+    pub fn candidates(&self, shown: Shown) -> Vec<usize> {
+        let those = |fits: &dyn Fn(&GrantRequest) -> bool| -> Vec<usize> {
+            (0..self.grants.len()).filter(|at| fits(&self.grants[*at])).collect()
+        };
+        match shown {
+            Shown::Somebody => those(&|_| true),
+            Shown::Holder(owner, None) => those(&|grant| grant.owner == owner),
+            Shown::Holder(owner, token) => match those(&|grant| grant.owner == owner && grant.token == token) {
+                none if none.is_empty() => those(&|grant| grant.owner == owner && grant.token.is_none()),
+                exact => exact,
+            },
+            Shown::Nobody | Shown::Not(_) | Shown::Ended(_) => Vec::new(),
+        }
+    }
+
+    /// Gives a grant without an answer the token with which it was shown, where only one can be meant.
+    fn learn_tokens(&mut self) {
+        if self.grants.iter().all(|grant| grant.token.is_some()) {
+            return;
+        }
+        let mut shown: Vec<(Span, Shown)> = self.sightings.iter().map(|seen| (seen.first(), seen.shown)).collect();
+        shown.sort_by_key(|(look, _)| look.to);
+        for (look, shown) in shown {
+            let Shown::Holder(_, token @ Some(_)) = shown else { continue };
+            let mut asked = self.candidates(shown);
+            asked.retain(|at| self.grants[*at].span.from <= look.to);
+            if let [only] = asked[..] {
+                self.grants[only].token = token;
+            }
+        }
+    }
+
+    /// Names a grant in a sentence.
+    pub fn describe(&self, grant: usize) -> String {
+        let GrantRequest { owner, token, .. } = self.grants[grant];
+        let token = token.filter(|token| *token != owner).map(|token| format!(" (token {token})")).unwrap_or_default();
+        format!("the {} of {owner}{token}", if self.member.is_some() { "membership" } else { "grant" })
+    }
+
+    /// Returns a clause that says what the node showed.
+    pub fn report(&self, timeline: &Timeline, seen: &Sighting, look: Span) -> String {
+        let (node, at) = (seen.node, seconds(look.to));
+        match (seen.call, seen.shown, self.member) {
+            (Some(call), ..) => format!("server {node} answered “{}” at {at}", timeline.ops[call].describe()),
+            (None, Shown::Holder(owner, Some(token)), _) => {
+                format!("server {node} showed {owner} (token {token}) at {at}")
+            }
+            (None, Shown::Holder(owner, None), _) => format!("server {node} showed {owner} at {at}"),
+            (None, _, Some(member)) => format!("server {node} did not show {member} at {at}"),
+            (None, _, None) => format!("server {node} showed no owner at {at}"),
+        }
+    }
+}
+
+impl Sighting<'_> {
+    pub fn looks(&self) -> &[Span] {
+        &self.looks[self.range.clone()]
+    }
+
+    pub fn first(&self) -> Span {
+        self.looks[self.range.start]
+    }
+
+    pub fn last(&self) -> Span {
+        self.looks[self.range.end - 1]
+    }
+
+    /// Returns the first look that began after that time.
+    pub fn after(&self, time: u64) -> Option<Span> {
+        let looks = self.looks();
+        looks.get(looks.partition_point(|look| look.from <= time)).copied()
+    }
+
+    /// Returns whether the sighting is of the last view of its witness.
+    pub fn is_last_view(&self) -> bool {
+        self.call.is_none() && self.range.end == self.looks.len()
+    }
+}
+
+fn holder<'a>(owner: &'a str, token: &'a str) -> Shown<'a> {
+    Shown::Holder(owner, Some(token).filter(|token| !token.is_empty()))
+}
+
+/// Returns the time in which a call can have taken effect. Without an answer that is for ever,
+/// unless the referee itself has dropped the answer.
+fn effect_span(op: &ClientOp) -> Span {
+    let is_over = op.acked().is_some() || op.error == Some(ANSWER_DROPPED);
+    if is_over { op.span() } else { Span { from: op.invoked, to: u64::MAX } }
+}
+
+/// Returns the cluster, and each node's processes between the faults that kill them.
+fn witnesses(timeline: &Timeline) -> Vec<Witness> {
+    let mut all = vec![Witness { node: None, span: Span { from: 0, to: u64::MAX } }];
+    for node in &timeline.run.header.nodes {
+        let kills = timeline.faults.felt().filter(|fault| fault.kills() && fault.nodes.contains(node));
+        let mut from = 0;
+        for kill in kills.map(|fault| fault.felt(u64::MAX)).chain([Span::at(u64::MAX)]) {
+            if from < kill.from {
+                all.push(Witness { node: Some(*node), span: Span { from, to: kill.from } });
+            }
+            from = from.max(kill.to);
+        }
+    }
+    all
+}

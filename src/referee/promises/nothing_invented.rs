@@ -1,0 +1,152 @@
+//! Whatever a server shows, some client has asked for.
+
+use std::collections::{BTreeMap, HashMap};
+
+use super::{Judgement, Promise, Violation};
+use crate::analysis::faults::Span;
+use crate::analysis::sightings::{EntryHistory, Shown, Sighting, Sightings};
+use crate::analysis::timeline::Timeline;
+use crate::run::history::Operation;
+
+pub const PROMISE: Promise = Promise {
+    id: "nothing-invented",
+    title: "Nothing is made up",
+    rule: "Every owner and member in a view or an answer was asked for by a call that had begun and was not refused, \
+           and has the token of that call. No token is given out twice.",
+    case: ("shown grant", "shown grants"),
+    applies: |_| true,
+    promised: |_| true,
+    judge,
+};
+
+fn judge(timeline: &Timeline) -> Judgement {
+    let sightings = Sightings::of(timeline);
+    let mut judgement = Judgement::default();
+    let mut tokens: HashMap<&str, usize> = HashMap::new();
+    for entry in sightings.entries() {
+        // If the first sighting of a grant has an explanation, all have.
+        let mut first: BTreeMap<Option<(&str, Option<&str>)>, &Sighting> = BTreeMap::new();
+        for seen in &entry.sightings {
+            let holder = match seen.shown {
+                Shown::Holder(owner, token) => Some((owner, token)),
+                Shown::Somebody => None,
+                Shown::Nobody | Shown::Not(_) | Shown::Ended(_) => continue,
+            };
+            let known = first.entry(holder).or_insert(seen);
+            if seen.first().to < known.first().to {
+                *known = seen;
+            }
+        }
+        for (holder, seen) in first {
+            let violation = unexplained(timeline, entry, seen);
+            if violation.is_some() || holder.is_some() {
+                judgement.add(violation);
+            }
+        }
+        for grant in entry.grants.iter().filter(|_| timeline.run.abilities.tokens) {
+            let Some(token) = grant.token else { continue };
+            if let Some(other) = tokens.insert(token, grant.call) {
+                let [earlier, later] = [other.min(grant.call), other.max(grant.call)];
+                let [one, two] = [earlier, later].map(|call| timeline.ops[call].describe());
+                let text = format!("token {token} names two grants: “{one}” and “{two}”");
+                judgement.violations.push(Violation::of_call(timeline, later, text, [earlier]));
+            }
+        }
+    }
+    judgement
+}
+
+fn unexplained(timeline: &Timeline, entry: &EntryHistory, seen: &Sighting) -> Option<Violation> {
+    let look = seen.first();
+    if entry.candidates(seen.shown).iter().any(|grant| entry.grants[*grant].span.from <= look.to) {
+        return None;
+    }
+    let owner = if let Shown::Holder(owner, _) = seen.shown { Some(owner) } else { entry.member };
+    let asks = |operation: &Operation| match (operation, entry.member) {
+        (Operation::Register { name, owner: asker, .. }, None) => name == entry.key && Some(asker.as_str()) == owner,
+        (Operation::Join { group, member, .. }, Some(_)) => group == entry.key && Some(member.as_str()) == owner,
+        _ => false,
+    };
+    let begun = &timeline.ops[..timeline.ops.partition_point(|op| op.invoked <= look.to)];
+    let asked = (0..begun.len()).rfind(|call| Some(*call) != seen.call && asks(begun[*call].operation));
+    let why = match asked {
+        Some(call) => {
+            format!("no call can have made that grant; the last one that asked was “{}”", begun[call].describe())
+        }
+        None => "no call can have made that grant".to_owned(),
+    };
+    let text = format!("{}, but {why}", entry.report(timeline, seen, look));
+    let span = Span { from: asked.map_or(look.from, |call| begun[call].invoked.min(look.from)), to: look.to };
+    Some(Violation { culprit: seen.call, ..Violation::new(entry.key, text, span, asked.into_iter().chain(seen.call)) })
+}
+
+#[cfg(test)]
+pub mod tests {
+    use super::*;
+    use crate::analysis::grants::AckedGrant;
+    use crate::promises::entry_edits::*;
+    use crate::promises::mutations::Mutation;
+    use crate::run::history::{EndResult, EventKind, RegisterResult};
+
+    pub const MUTATIONS: &[Mutation] = &[
+        Mutation::convicted("cp,ap", "a registration is refused, and applied", |real, edit| {
+            let grant = stays(real, edit)?;
+            edit.unanswer(&real.ops[grant.op], EventKind::Fail);
+            Some(grant.key.into())
+        }),
+        Mutation::convicted("cp,ap", "a registration is answered with “taken”, and applied", |real, edit| {
+            let grant = stays(real, edit)?;
+            let taken = RegisterResult::Taken { owner: grant.owner.into(), token: grant.token.into() };
+            edit.call(grant.acked + 1, 1, register(grant.key, "intruder", taken));
+            let intruder = AckedGrant { owner: "intruder", token: "999999", ..grant.clone() };
+            show_name(edit, &intruder, &[1], Span { from: grant.acked + 1, to: u64::MAX })
+        }),
+        Mutation::convicted("cp,ap", "one view has a name that nobody has asked for", |real, edit| {
+            let (seen, grant) = (edit.pick(&real.views)?, edit.pick(real.names.all())?);
+            show_name(edit, &AckedGrant { key: "ghost", ..grant.clone() }, &[seen.node], Span::at(seen.at))
+        }),
+        Mutation::convicted("cp,ap", "one view has a member that never joined", |real, edit| {
+            let (seen, grant) = (edit.pick(&real.views)?, edit.pick(real.groups.all())?);
+            set_member(edit, &AckedGrant { owner: "ghost", ..grant.clone() }, true, &[seen.node], Span::at(seen.at))
+        }),
+        Mutation::convicted("cp,ap", "a lookup has the right owner with another token", |real, edit| {
+            let grant = stays(real, edit)?;
+            edit.call(grant.acked + 1, 1, whereis(grant.key, Some(&AckedGrant { token: "999999", ..grant.clone() })));
+            Some(grant.key.into())
+        }),
+        Mutation::convicted("cp,ap", "a lookup has the right token with another owner", |real, edit| {
+            let grant = stays(real, edit)?;
+            edit.call(grant.acked + 1, 1, whereis(grant.key, Some(&AckedGrant { owner: "intruder", ..grant.clone() })));
+            Some(grant.key.into())
+        }),
+        Mutation::convicted("cp,ap", "a lookup has a grant before it was asked for", |real, edit| {
+            let grant = stays(real, edit)?;
+            edit.call(grant.invoked - 2_000, 1, whereis(grant.key, Some(grant)));
+            Some(grant.key.into())
+        }),
+        Mutation::convicted("cp,ap", "an unregister ends a name that nobody has asked for", |real, edit| {
+            edit.call(real.run_end() / 2, 1, unregister("ghost", None, EndResult::Now));
+            Some("ghost".into())
+        }),
+        Mutation::convicted("cp,ap", "a token is given out twice", |real, edit| {
+            let token = edit.pick(real.names.all())?.token.into();
+            edit.call(real.run_end(), 1, register("twin", "intruder", RegisterResult::Granted { token }));
+            Some("twin".into())
+        }),
+        Mutation::harmless("cp,ap", "a registration with an unknown outcome is applied", |real, edit| {
+            let grant = stays(real, edit)?;
+            edit.unanswer(&real.ops[grant.op], EventKind::Info);
+            Some(grant.key.into())
+        }),
+        Mutation::harmless("cp,ap", "a join with an unknown outcome is applied", |real, edit| {
+            let grant = edit.pick(real.groups.all().filter(|grant| grant.fresh))?;
+            edit.unanswer(&real.ops[grant.op], EventKind::Info);
+            Some(grant.key.into())
+        }),
+        Mutation::harmless("cp,ap", "a lookup has a grant before its answer", |real, edit| {
+            let grant = stays(real, edit)?;
+            edit.call(grant.invoked + 1, 1, whereis(grant.key, Some(grant)));
+            Some(grant.key.into())
+        }),
+    ];
+}
