@@ -73,6 +73,7 @@ fn a_younger_grant_may_win_only_if_some_fault_has_skewed_a_clock() {
         let a_lost = record("r1", "x", ("a", "2.1.0.1"), ("b", "3.3.0.1"));
         let mut log = contested(&[("x", "b", "3.3.0.1")], |_| vec![a_lost.clone()]);
         let fault = FaultEvent {
+            leader: None,
             id: 9,
             kind: "a-new-kind".to_owned(),
             action,
@@ -162,12 +163,8 @@ fn a_write_that_is_still_spreading_is_not_a_disagreement() {
 fn watched(notified: Option<&str>) -> Log {
     let mut log = unwatched(notified);
     let (key, owner, token) = ("x".into(), "a".into(), "1.1.a.1".into());
-    let change = WatchedChange { kind: ChangeKind::Conflict, key, owner, token, lease: None, current: None };
-    log.watched(
-        0,
-        2_100.0,
-        WatcherEvent::Change { revision: quorate_referee::ChangeRevision::Local, changes: vec![change] },
-    );
+    let change = WatchedChange { key, owner, token, ..WatchedChange::of_kind(ChangeKind::Conflict) };
+    log.watched(0, 2_100.0, WatcherEvent::Change { revision: None, changes: vec![change] });
     log
 }
 

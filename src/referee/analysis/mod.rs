@@ -30,7 +30,6 @@ pub mod sightings;
 pub mod stale;
 pub mod stalls;
 pub mod timeline;
-pub mod watches;
 pub mod words;
 
 use faults::Span;

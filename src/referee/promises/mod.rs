@@ -50,6 +50,7 @@ promises! {
     minority_refuses,
     majority_goes_on,
     all_answer,
+    answers_fit,
     nothing_lost,
     nothing_resurrected,
     nothing_invented,
@@ -60,6 +61,7 @@ promises! {
     losers_notified,
     no_early_expiry,
     no_late_expiry,
+    digests_match,
     watch_exact,
     watch_view,
 }

@@ -81,7 +81,7 @@ pub struct Promises {
     /// Grants under a lease last at least for its time to live after the sending of the last
     /// answered keep-alive.
     pub lease_lives: bool,
-    /// Grants under a lease end at most a second after that, while there is a leader.
+    /// Grants under a lease end at most a second after that, as far as faults allow.
     pub lease_ends: bool,
 }
 
@@ -121,24 +121,35 @@ pub struct Abilities {
     pub watch: bool,
     /// [`Running::conflicts`], and `lost` in the results of keep-alives.
     pub conflicts: bool,
+    /// [`Running::leader`]: one node leads when all is well, and faults are aimed by it.
+    #[serde(default)]
+    pub leader: bool,
 }
 
 impl Abilities {
-    const NONE: Self =
-        Self { names: false, groups: false, tokens: false, leases: false, watch: false, conflicts: false };
+    const NONE: Self = Self {
+        names: false,
+        groups: false,
+        tokens: false,
+        leases: false,
+        watch: false,
+        conflicts: false,
+        leader: false,
+    };
     pub const NAMES: Self = Self { names: true, ..Self::NONE };
     pub const GROUPS: Self = Self { groups: true, ..Self::NONE };
-    pub const ALL: Self = Self { names: true, groups: true, tokens: true, leases: true, watch: true, conflicts: true };
+    pub const ALL: Self =
+        Self { names: true, groups: true, tokens: true, leases: true, watch: true, conflicts: true, leader: true };
 }
 
 /// Stream of changes from one node.
 #[async_trait]
 pub trait Watcher: Send {
     /// Returns the next event, and the position from which a stream at any node can continue after
-    /// it, if the position has changed. Returns none when the stream ends.
+    /// it, if the position has changed. The last event is [`WatcherEvent::Ended`].
     ///
     /// The call can be cancelled without loss.
-    async fn next(&mut self) -> Option<(WatcherEvent, Option<String>)>;
+    async fn next(&mut self) -> (WatcherEvent, Option<String>);
 }
 
 /// System that can be tested.
@@ -166,10 +177,11 @@ pub trait Running: Send + Sync {
     async fn facts(&self) -> Vec<(&'static str, String)> {
         Vec::new()
     }
-    /// Returns whether the system has a leader when all is well.
-    fn has_leader(&self) -> bool;
-    /// Returns the leader as most nodes see it now. None: there is none, or no such thing.
-    async fn leader(&self) -> Option<NodeId>;
+    /// Returns the leader as most nodes see it now, if there is one. Only for systems with
+    /// [`Abilities::leader`].
+    async fn leader(&self) -> Option<NodeId> {
+        None
+    }
     /// Returns why an action is impossible here and what would help. The fault is skipped then.
     fn cannot(&self, action: ActionName) -> Option<String> {
         match action {
@@ -236,8 +248,8 @@ pub trait Running: Send + Sync {
     async fn view(&self, node: NodeId, deadline: Instant) -> anyhow::Result<View>;
     /// Returns the conflict records of a node. None: the system has no such records.
     async fn conflicts(&self, node: NodeId, deadline: Instant) -> anyhow::Result<Option<Vec<Conflict>>>;
-    /// Watches a node, after the position of an earlier stream or from now on. With a prefix, only
-    /// names and groups that begin with it are reported.
+    /// Watches a node, after the position of an earlier stream or with the state. With a prefix,
+    /// only names and groups that begin with it are reported.
     async fn watch(
         &self,
         _node: NodeId,
