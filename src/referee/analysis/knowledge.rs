@@ -199,8 +199,6 @@ impl<'t> Knowledge<'t> {
         match end.target {
             EndTarget::Holder => may_know,
             EndTarget::Token(token) if grant.token.is_none_or(|own| own == token) => grant.span.from <= end.span.to,
-            // Such a system compares first, and then removes whatever is there.
-            EndTarget::Token(_) if !self.timeline.run.abilities.tokens => may_know,
             // Any token of an owner ends all its grants that the node knows (protocol A7).
             EndTarget::Token(token) => {
                 let named = self.entry.grants.iter().find(|other| other.token == Some(token));
@@ -316,7 +314,7 @@ impl<'t> Knowledge<'t> {
             EndTarget::Token(token) => {
                 let is_sibling =
                     |at: usize| grants[at].token == Some(token) && grants[at].owner == made.owner && knows(at);
-                knows(grant) && (0..grants.len()).any(is_sibling)
+                self.timeline.run.abilities.tokens && knows(grant) && (0..grants.len()).any(is_sibling)
             }
             EndTarget::Lease(lease) => made.lease == Some(lease) && knows(grant),
             // The call ends the owner that its node shows. That may be a rival who still stands.
@@ -381,10 +379,7 @@ fn note(times: &mut BTreeMap<usize, KnownSince>, witness: usize, since: KnownSin
 /// Returns the time from which the grant's lease, or else the absence of its home, may keep the
 /// node from showing it.
 fn hidden_from(timeline: &Timeline, propagation: &Propagation, grant: &GrantRequest, node: NodeId) -> u64 {
-    let Some(id) = grant.lease else {
-        let made = grant.span.from;
-        return propagation.hidden_from(grant.home, made, node).min(propagation.removed_at(grant.home, made));
-    };
+    let Some(id) = grant.lease else { return propagation.hidden_from(grant.home, grant.span.from, node) };
     match timeline.leases.get(id) {
         Some(lease) if timeline.one_order() => lease.may_end(),
         Some(lease) => lease.may_end().min(known_alive_until(timeline, propagation, lease, grant.home, node)),

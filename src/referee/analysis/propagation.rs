@@ -99,22 +99,25 @@ impl<'t> Propagation<'t> {
     /// Returns the time from which `node` may stop showing a grant without a lease, which `home`
     /// made at `made`, for the reason that `home` is away (protocol A1).
     pub fn hidden_from(&self, home: NodeId, made: u64, node: NodeId) -> u64 {
-        if self.timeline.one_order() || node == home {
-            return u64::MAX;
-        }
         let timeout = if self.drops_with_contact() { 0 } else { DOWN_AFTER_NS };
-        let long = self.disturbances_from(made).iter().filter(|span| span.len() >= timeout).map(|span| span.from);
-        let is_apart = !self.timeline.in_core(home) || !self.timeline.in_core(node);
-        let lasting = self.disturbances_from(self.lasting_from).first().filter(|_| is_apart).map(|span| span.from);
-        long.chain(lasting).min().map_or(u64::MAX, |from| from + timeout)
+        let long = self.disturbances_from(made).iter().find(|span| span.len() >= timeout);
+        let for_a_while = long.filter(|_| !self.timeline.one_order() && node != home).map(|span| span.from + timeout);
+        for_a_while.unwrap_or(u64::MAX).min(self.given_up_from(home, made, node))
     }
 
-    /// Returns when `home` was removed from the cluster after `made`, which ends its grants without
-    /// a lease.
-    pub fn removed_at(&self, home: NodeId, made: u64) -> u64 {
+    /// Returns the same as [`hidden_from`](Self::hidden_from) for a home that never comes back.
+    /// Each node gives it up by its own clock.
+    pub fn given_up_from(&self, home: NodeId, made: u64, node: NodeId) -> u64 {
+        let is_apart = node != home && !(self.timeline.in_core(home) && self.timeline.in_core(node));
+        let left = self.removed_at(home, made).into_iter().chain(is_apart.then_some(self.lasting_from)).min();
+        let away = left.filter(|_| !self.timeline.one_order()).and_then(|left| self.disturbances_from(left).first());
+        away.map_or(u64::MAX, |span| span.from + DOWN_AFTER_NS)
+    }
+
+    /// Returns when the member that ran at `home` at `made` was removed from the cluster.
+    pub fn removed_at(&self, home: NodeId, made: u64) -> Option<u64> {
         let removals = self.timeline.faults.felt().filter(|fault| fault.removes() && fault.nodes.contains(&home));
-        let later = removals.map(|fault| fault.felt(u64::MAX)).filter(|span| span.to >= made);
-        later.map(|span| span.from).min().filter(|_| !self.timeline.one_order()).unwrap_or(u64::MAX)
+        removals.map(|fault| fault.felt(u64::MAX)).filter(|span| span.to >= made).map(|span| span.from).min()
     }
 
     /// Returns whether an entry lives by the contact to its node, as in Erlang. That is how a system
@@ -150,16 +153,14 @@ fn disturbances(timeline: &Timeline) -> Vec<Span> {
 
 fn certain_cut(timeline: &Timeline, fault: &RecordedFault) -> Option<(Span, BTreeSet<(NodeId, NodeId)>)> {
     let (span, nodes) = (fault.in_force(timeline.run_end())?, &timeline.run.header.nodes);
-    // A node that was stopped meanwhile gets its links cut only after it has woken up.
-    if fault.cut.is_empty() || nodes.iter().any(|node| timeline.faults.stopped_within(*node, span)) {
-        return None;
-    }
-    let heard_by = |from: NodeId| -> BTreeSet<NodeId> {
-        nodes.iter().copied().filter(|to| !fault.cut.contains(&(from, *to))).collect()
-    };
+    // Both ends cut a link, but a node that was stopped does so only after it has woken up.
+    let was_stopped = |node: NodeId| timeline.faults.stopped_within(node, span);
+    let is_cut = |from: NodeId, to: NodeId| fault.cut.contains(&(from, to)) && !(was_stopped(from) && was_stopped(to));
+    let heard_by =
+        |from: NodeId| -> BTreeSet<NodeId> { nodes.iter().copied().filter(|to| !is_cut(from, *to)).collect() };
     let apart = nodes.iter().flat_map(|from| {
         let reached = audience(*from, heard_by);
         nodes.iter().filter(move |to| !reached.contains(to)).map(move |to| (*from, *to))
     });
-    Some((span, apart.collect()))
+    Some((span, apart.collect::<BTreeSet<_>>())).filter(|(_, apart)| !apart.is_empty())
 }

@@ -176,6 +176,13 @@ impl<'a> Sightings<'a> {
                 match result {
                     None => self.add_grant(id, call, member, lease.as_deref(), None),
                     Some(joined) if joined.no_lease => {}
+                    // In Erlang's `pg`, “new” only says that the member had not joined at this node.
+                    Some(joined) if !self.timeline.run.abilities.tokens => {
+                        if joined.new {
+                            self.add_grant(id, call, member, None, Some(&joined.token));
+                            self.see(id, call, holder(member, &joined.token));
+                        }
+                    }
                     Some(joined) => self.add_holder(id, call, member, lease.as_deref(), &joined.token, joined.new),
                 }
             }
@@ -183,9 +190,7 @@ impl<'a> Sightings<'a> {
                 self.add_end((name, None), call, token.as_deref(), result.as_ref());
             }
             Operation::Leave { group, member, token, result } => {
-                // Without tokens, a leave removes the member, whichever join it came from.
-                let token = token.as_deref().filter(|_| self.timeline.run.abilities.tokens);
-                self.add_end((group, Some(member)), call, token, result.as_ref());
+                self.add_end((group, Some(member)), call, token.as_deref(), result.as_ref());
             }
             Operation::Whereis { name, result: Some(found) } => {
                 let shown = found.owner.as_deref().map(|owner| holder(owner, found.token.as_deref().unwrap_or("")));
@@ -257,10 +262,8 @@ impl<'a> Sightings<'a> {
         match (result, token) {
             (Some(EndResult::Now), None) => self.see(id, call, Shown::Somebody),
             (Some(EndResult::Absent), _) => self.see(id, call, Shown::Nobody),
-            (Some(EndResult::Before), Some(token)) if self.timeline.run.abilities.tokens => {
-                self.see(id, call, Shown::Ended(token));
-            }
-            (Some(EndResult::Before | EndResult::Never), Some(token)) => self.see(id, call, Shown::Not(token)),
+            (Some(EndResult::Before), Some(token)) => self.see(id, call, Shown::Ended(token)),
+            (Some(EndResult::Never), Some(token)) => self.see(id, call, Shown::Not(token)),
             (Some(EndResult::Now | EndResult::Before | EndResult::Never) | None, _) => {}
         }
         if matches!(result, None | Some(EndResult::Now)) {

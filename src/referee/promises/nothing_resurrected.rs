@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use super::{Judgement, Promise, Violation};
 use crate::analysis::faults::Span;
-use crate::analysis::knowledge::{Knowledge, KnownSince};
+use crate::analysis::knowledge::{Basis, Knowledge, KnownSince};
 use crate::analysis::propagation::Propagation;
 use crate::analysis::sightings::{Shown, Sightings};
 use crate::analysis::timeline::Timeline;
@@ -66,6 +66,13 @@ fn comebacks(knowledge: &Knowledge) -> BTreeMap<usize, Comeback> {
             last = Some((grant, gone));
             let next = candidates.get(nth + 1).map_or(u64::MAX, |next| entry.grants[*next].span.from);
             let Some(look) = seen.after(gone.at).filter(|look| look.to < next) else { continue };
+            // If nothing can have ended the grant, two servers merely differ about it.
+            if let Basis::Sighting(without, at) = gone.basis
+                && entry.sightings[without].node != seen.node
+                && at.to < knowledge.excused_from(grant, seen.node, None)
+            {
+                continue;
+            }
             if first.get(&grant).is_none_or(|first| look < first.look) {
                 first.insert(grant, Comeback { witness, sighting, look, gone });
             }
@@ -93,7 +100,10 @@ fn violation(timeline: &Timeline, knowledge: &Knowledge, grant: usize, comeback:
     let (entry, (reason, from)) = (knowledge.entry, knowledge.reason(comeback.witness, comeback.gone));
     let seen = &entry.sightings[comeback.sighting];
     let shown = entry.report(timeline, seen, comeback.look);
-    let text = format!("{} had ended: {reason}, yet {shown}", entry.describe(grant));
+    let text = match comeback.gone.basis {
+        Basis::Sighting(..) => format!("{} was gone and came back: {reason}, and then {shown}", entry.describe(grant)),
+        Basis::Answer(_) | Basis::Due(_) => format!("{} had ended: {reason}, yet {shown}", entry.describe(grant)),
+    };
     let calls = [Some(entry.grants[grant].call), knowledge.call_of(comeback.gone), seen.call].into_iter().flatten();
     Violation { culprit: seen.call, ..Violation::new(entry.key, text, Span { from, to: comeback.look.to }, calls) }
 }

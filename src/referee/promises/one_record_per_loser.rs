@@ -9,7 +9,7 @@ use super::{Judgement, Promise, Violation};
 use crate::analysis::faults::{RecordedFault, Span, TRIED_NS, ms};
 use crate::analysis::knowledge::{Basis, Knowledge, last_views};
 use crate::analysis::propagation::Propagation;
-use crate::analysis::sightings::{EntryHistory, Shown, Sightings};
+use crate::analysis::sightings::{EntryHistory, GrantRequest, Shown, Sightings};
 use crate::analysis::timeline::{Timeline, latest_records};
 use crate::analysis::words::{plural, seconds};
 use crate::run::history::{Conflict, KeepAliveResult, Operation};
@@ -204,8 +204,11 @@ impl NameContest<'_> {
             let gone = knowledge.gone(grant).get(witness);
             let was_withdrawn = gone.is_some_and(|gone| matches!(gone.basis, Basis::Sighting(..)) && gone.at < excused);
             // Only a winner whose server is in reach withdraws others (protocol A5).
-            let homes = knowledge.candidates(*at).iter().map(|rival| entry.grants[*rival].home);
-            let can_win = homes.chain([made.home, seen.node]).all(|node| self.timeline.in_core(node));
+            let is_in_reach = |grant: &usize| {
+                let GrantRequest { home, span, .. } = entry.grants[*grant];
+                self.timeline.in_core(home) && self.propagation.removed_at(home, span.from).is_none()
+            };
+            let can_win = self.timeline.in_core(seen.node) && knowledge.candidates(*at).iter().all(is_in_reach);
             let is_final = seen.is_last_view() && self.at_end == Some(seen.shown) && seen.last().to < excused;
             let due = self.propagation.settled(self.propagation.settled(look.to));
             let has_lasted = seen.after(due).is_some_and(|late| late.to < excused);
