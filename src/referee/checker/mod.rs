@@ -37,7 +37,7 @@ use std::fmt;
 
 use rayon::prelude::*;
 
-pub use budget::Budget;
+pub use budget::{Budget, OUT_OF_BUDGET};
 pub use history::Call;
 pub use race::Engines;
 pub use spec::Spec;
@@ -145,8 +145,8 @@ where
                     violation.calls.iter_mut().for_each(|call| *call = indexes[*call]);
                     CheckResult::NotLinearizable(violation)
                 }
-                CheckResult::Unknown(why) => CheckResult::Unknown(format!("{key}: {why}")),
-                CheckResult::Linearizable => CheckResult::Linearizable,
+                CheckResult::Unknown(why) if parts.len() > 1 => CheckResult::Unknown(format!("{key}: {why}")),
+                result @ (CheckResult::Linearizable | CheckResult::Unknown(_)) => result,
             }
         })
         .collect();
