@@ -56,15 +56,15 @@ fn a_resolved_conflict_is_clean_and_its_duplicate_owners_end_with_it() {
 
 #[test]
 fn a_loser_without_a_record_with_two_or_with_one_that_differs_between_nodes_is_convicted() {
-    let told = |log: Log| violations(&ap(log), RECORDS).join("\n");
+    let wrong = |log: Log| violations(&ap(log), RECORDS).join("\n");
     assert!(
-        told(contested(A_WINS, |_| vec![])).starts_with("x: the grant of b (token 3.3.0.1) has no conflict record")
+        wrong(contested(A_WINS, |_| vec![])).starts_with("x: the grant of b (token 3.3.0.1) has no conflict record")
     );
     let twice = "x: the record that b lost to a is not the only one of that grant: it has r1, r2";
-    assert_eq!(told(contested(A_WINS, |_| vec![b_lost("r1"), b_lost("r2")])), twice);
-    assert_eq!(told(contested(A_WINS, |node| vec![b_lost(if node < 3 { "r1" } else { "r2" })])), twice);
+    assert_eq!(wrong(contested(A_WINS, |_| vec![b_lost("r1"), b_lost("r2")])), twice);
+    assert_eq!(wrong(contested(A_WINS, |node| vec![b_lost(if node < 3 { "r1" } else { "r2" })])), twice);
     let not_here = contested(A_WINS, |node| if node == 4 { vec![] } else { vec![b_lost("r1")] });
-    assert_eq!(told(not_here), "x: the record that b lost to a is missing on server 4");
+    assert_eq!(wrong(not_here), "x: the record that b lost to a is missing on server 4");
 }
 
 #[test]
@@ -87,6 +87,21 @@ fn a_younger_grant_may_win_only_if_some_fault_has_skewed_a_clock() {
         log.nemesis(500.0, Operation::Fault(fault));
         let wrong = violations(&ap(log), RECORDS);
         assert_eq!(wrong.iter().any(|line| line.contains("before b asked for it")), is_convicted, "{wrong:?}");
+    }
+}
+
+#[test]
+fn a_winner_whose_server_was_removed_leaves_its_rival_without_a_record() {
+    for (removed, expected) in [(1, Unknown), (2, Violated)] {
+        let mut log = contested(A_WINS, |_| vec![]);
+        for (at, begins) in [(4_700.0, true), (5_100.0, false)] {
+            let (kind, action, nodes) = ("membership".to_owned(), ActionName::Replace, vec![removed]);
+            let (leader, cut, detail) = Default::default();
+            let fault =
+                FaultEvent { leader, id: 9, kind, action, begins, lasts: false, cut, nodes, state: Installed, detail };
+            log.nemesis(at, Operation::Fault(fault));
+        }
+        assert_eq!(verdict(&ap(log), RECORDS), expected);
     }
 }
 
@@ -184,8 +199,8 @@ fn unwatched(notified: Option<&str>) -> Log {
     for at in [1_000.0, 2_500.0, 4_000.0, 6_000.0] {
         for (process, node, lease) in [(0, 1, "a"), (1, 3, "b")] {
             let notice = keep_alive(lease, KeepAliveResult::Alive { lost: vec![lost.clone()], digest: None });
-            let is_told = at > 2_000.0 && notified == Some(lease);
-            log.ok(process, node, Whole, at, at + 5.0, if is_told { notice } else { alive(lease) });
+            let is_notified = at > 2_000.0 && notified == Some(lease);
+            log.ok(process, node, Whole, at, at + 5.0, if is_notified { notice } else { alive(lease) });
         }
     }
     for node in 1..=5 {

@@ -213,7 +213,7 @@ fn only_the_other_side_of_a_cut_may_hide_a_name_whose_lease_is_kept_alive() {
 }
 
 #[test]
-fn a_loss_is_told_in_one_sentence_with_its_calls() {
+fn a_loss_is_reported_in_one_sentence_with_its_calls() {
     let mut log = Log::default();
     log.ok(0, 1, Whole, 0.0, 5.0, register("x", "a", "1.1.0.1"));
     log.ok(1, 1, Whole, 10.0, 15.0, whereis("x", None));

@@ -1,9 +1,9 @@
-//! What each witness certainly knew of the grants of one entry, and what may excuse it for not
+//! What each viewpoint certainly knew of the grants of one entry, and what may excuse it for not
 //! showing one.
 //!
-//! Always true: once a witness *knows* a grant, it has the grant or has seen it end. Once the grant
-//! is *gone* there, it has ended for good. A grant that is hidden (protocol A1), or behind an older
-//! one (A4), is not gone.
+//! Always true: once a viewpoint *knows* a grant, it has the grant or has seen it end. Once the
+//! grant is *gone* there, it has ended for good. A grant that is hidden (protocol A1), or behind an
+//! older one (A4), is not gone.
 
 use std::collections::BTreeMap;
 
@@ -20,7 +20,7 @@ use crate::run::leases::LeaseHistory;
 /// Difference in age that the clocks of nodes on one machine cannot hide.
 const CLOCKS_NS: u64 = 5_000_000;
 
-/// Time from which a witness certainly knows something, and why.
+/// Time from which a viewpoint certainly knows something, and why.
 #[derive(Clone, Copy, Debug)]
 pub struct KnownSince {
     pub at: u64,
@@ -29,11 +29,11 @@ pub struct KnownSince {
 
 #[derive(Clone, Copy, Debug)]
 pub enum Basis {
-    /// The witness showed it: the sighting's place in the entry, and the look.
+    /// The viewpoint showed it: the sighting's place in the entry, and the look.
     Sighting(usize, Span),
-    /// The witness answered this call, which ended the grant.
+    /// The viewpoint answered this call, which ended the grant.
     Answer(usize),
-    /// This call was answered elsewhere, and the witness has had the time to learn of it.
+    /// This call was answered elsewhere, and the viewpoint has had the time to learn of it.
     Due(usize),
 }
 
@@ -42,14 +42,14 @@ pub struct Knowledge<'t> {
     timeline: &'t Timeline<'t>,
     sightings: &'t Sightings<'t>,
     propagation: &'t Propagation<'t>,
-    /// By grant and witness.
+    /// By grant and viewpoint.
     known: Vec<BTreeMap<usize, KnownSince>>,
     gone: Vec<BTreeMap<usize, KnownSince>>,
     /// By grant and node: the time from which its lease or the absence of its home may hide it.
     hidden: Vec<BTreeMap<NodeId, u64>>,
     /// By sighting: the grants that it can be of.
     candidates: Vec<Vec<usize>>,
-    /// By witness: its sightings.
+    /// By viewpoint: its sightings.
     seen_by: Vec<Vec<usize>>,
     /// Beginning of the core nodes' last views, if they agree on the entry after the last heal.
     final_from: Option<u64>,
@@ -62,10 +62,10 @@ impl<'t> Knowledge<'t> {
         propagation: &'t Propagation<'t>,
         entry: &'t EntryHistory<'t>,
     ) -> Self {
-        let mut seen_by = vec![Vec::new(); sightings.witnesses.len()];
+        let mut seen_by = vec![Vec::new(); sightings.viewpoints.len()];
         for (at, seen) in entry.sightings.iter().enumerate() {
-            if let Some(witness) = seen.witness {
-                seen_by[witness].push(at);
+            if let Some(viewpoint) = seen.viewpoint {
+                seen_by[viewpoint].push(at);
             }
         }
         let hidden = entry.grants.iter().map(|grant| {
@@ -92,8 +92,8 @@ impl<'t> Knowledge<'t> {
             final_from: last.and_then(|last| last.iter().map(|seen| seen.last().from).min()),
         };
         for (at, grant) in entry.grants.iter().enumerate().filter(|(_, grant)| grant.is_acked) {
-            for (witness, since) in knowledge.spread(grant.home, grant.span.to, grant.call) {
-                note(&mut knowledge.known[at], witness, since);
+            for (viewpoint, since) in knowledge.spread(grant.home, grant.span.to, grant.call) {
+                note(&mut knowledge.known[at], viewpoint, since);
             }
         }
         // That one grant is gone can tell which other one a list shows, or a call has ended.
@@ -101,35 +101,35 @@ impl<'t> Knowledge<'t> {
         knowledge
     }
 
-    /// Returns the witnesses that know the grant.
+    /// Returns the viewpoints that know the grant.
     pub fn known(&self, grant: usize) -> &BTreeMap<usize, KnownSince> {
         &self.known[grant]
     }
 
-    /// Returns the witnesses at which the grant is gone.
+    /// Returns the viewpoints at which the grant is gone.
     pub fn gone(&self, grant: usize) -> &BTreeMap<usize, KnownSince> {
         &self.gone[grant]
     }
 
-    pub fn is_gone(&self, grant: usize, witness: usize, before: u64) -> bool {
-        self.gone[grant].get(&witness).is_some_and(|gone| gone.at < before)
+    pub fn is_gone(&self, grant: usize, viewpoint: usize, before: u64) -> bool {
+        self.gone[grant].get(&viewpoint).is_some_and(|gone| gone.at < before)
     }
 
     /// Returns whether the grant had ended at every node before that time.
     pub fn is_gone_everywhere(&self, grant: usize, before: u64) -> bool {
-        let witness = |node: &NodeId| self.sightings.witness(*node, Span::at(before));
+        let viewpoint = |node: &NodeId| self.sightings.viewpoint(*node, Span::at(before));
         let mut nodes = self.timeline.run.header.nodes.iter();
-        nodes.all(|node| witness(node).is_some_and(|witness| self.is_gone(grant, witness, before)))
+        nodes.all(|node| viewpoint(node).is_some_and(|viewpoint| self.is_gone(grant, viewpoint, before)))
     }
 
     pub fn candidates(&self, sighting: usize) -> &[usize] {
         &self.candidates[sighting]
     }
 
-    /// Returns the witness's sightings with their places.
-    pub fn seen_by(&self, witness: usize) -> impl Iterator<Item = (usize, &'t Sighting<'t>)> {
+    /// Returns the viewpoint's sightings with their places.
+    pub fn seen_by(&self, viewpoint: usize) -> impl Iterator<Item = (usize, &'t Sighting<'t>)> {
         let entry = self.entry;
-        self.seen_by[witness].iter().map(move |at| (*at, &entry.sightings[*at]))
+        self.seen_by[viewpoint].iter().map(move |at| (*at, &entry.sightings[*at]))
     }
 
     /// Returns whether the sighting says that its node does not show the grant.
@@ -147,14 +147,14 @@ impl<'t> Knowledge<'t> {
         }
     }
 
-    /// Returns whether the node may have the grant behind a rival's, although the sighting lacks it.
+    /// Returns whether the sighting may lack the grant only because a rival's is in front of it.
     pub fn may_be_behind(&self, grant: usize, sighting: usize, look: Span) -> bool {
         let seen = &self.entry.sightings[sighting];
         match seen.shown {
             Shown::Holder(..) => self.candidates[sighting].iter().any(|rival| self.may_outrank(*rival, grant)),
             Shown::Not(_) => self
                 .rivals(grant, seen.node, look.to)
-                .any(|rival| seen.witness.is_none_or(|witness| !self.is_gone(rival, witness, look.from))),
+                .any(|rival| seen.viewpoint.is_none_or(|viewpoint| !self.is_gone(rival, viewpoint, look.from))),
             Shown::Nobody | Shown::Somebody | Shown::Ended(_) => false,
         }
     }
@@ -209,55 +209,61 @@ impl<'t> Knowledge<'t> {
         }
     }
 
-    /// Returns when each witness must know of a call that `node` answered at `at`.
+    /// Returns when each viewpoint must know of a call that `node` answered at `at`.
     fn spread(&self, node: NodeId, at: u64, call: usize) -> Vec<(usize, KnownSince)> {
         let propagation = self.propagation;
         // If all nodes show the same at the end, each shows what any of them knows.
         let at_end = self.final_from.filter(|from| at < *from && !propagation.drops_with_contact());
         let at_end = at_end.filter(|_| propagation.kept_until(node, at) == u64::MAX).map(|from| from - 1);
-        let running = self.sightings.witnesses.iter().enumerate().filter(|(_, witness)| witness.span.to > at);
-        let due = running.filter_map(|(place, witness)| {
-            let to = witness.node?;
-            let at_end = at_end.filter(|_| witness.span.to == u64::MAX && self.timeline.in_core(to));
-            let at = propagation.due(node, at, to, witness.span.from).into_iter().chain(at_end).min()?;
+        let running = self.sightings.viewpoints.iter().enumerate().filter(|(_, viewpoint)| viewpoint.span.to > at);
+        let due = running.filter_map(|(place, viewpoint)| {
+            let to = viewpoint.node?;
+            let at_end = at_end.filter(|_| viewpoint.span.to == u64::MAX && self.timeline.in_core(to));
+            let at = propagation.due(node, at, to, viewpoint.span.from).into_iter().chain(at_end).min()?;
             Some((place, KnownSince { at, basis: Basis::Due(call) }))
         });
         due.collect()
     }
 
-    /// Notes the grants that a witness has shown. Returns whether that was news.
+    /// Notes the grants that a viewpoint has shown. Returns whether that was news.
     fn learn_from_holders(&mut self) -> bool {
         let (entry, mut is_news) = (self.entry, false);
         for (at, seen) in entry.sightings.iter().enumerate().filter(|(_, seen)| seen.is_own) {
-            let (Some(witness), Shown::Holder(..), look) = (seen.witness, seen.shown, seen.first()) else { continue };
-            let may_stand =
-                |grant: &usize| entry.grants[*grant].span.from <= look.to && !self.is_gone(*grant, witness, look.from);
+            let (Some(viewpoint), Shown::Holder(..), look) = (seen.viewpoint, seen.shown, seen.first()) else {
+                continue;
+            };
+            let may_stand = |grant: &usize| {
+                entry.grants[*grant].span.from <= look.to && !self.is_gone(*grant, viewpoint, look.from)
+            };
             let standing: Vec<usize> = self.candidates[at].iter().copied().filter(may_stand).collect();
             if let [grant] = standing[..] {
-                is_news |=
-                    note(&mut self.known[grant], witness, KnownSince { at: look.to, basis: Basis::Sighting(at, look) });
+                is_news |= note(
+                    &mut self.known[grant],
+                    viewpoint,
+                    KnownSince { at: look.to, basis: Basis::Sighting(at, look) },
+                );
             }
         }
         is_news
     }
 
-    /// Notes the grants that a witness knew and no longer showed. Returns whether that was news.
+    /// Notes the grants that a viewpoint knew and no longer showed. Returns whether that was news.
     fn learn_from_absences(&mut self) -> bool {
         let (entry, mut is_news) = (self.entry, false);
         for grant in 0..entry.grants.len() {
             for (at, seen) in entry.sightings.iter().enumerate().filter(|(_, seen)| seen.is_own) {
-                let Some(witness) = seen.witness.filter(|_| self.lacks(grant, seen)) else { continue };
-                if self.is_gone(grant, witness, seen.first().to) {
+                let Some(viewpoint) = seen.viewpoint.filter(|_| self.lacks(grant, seen)) else { continue };
+                if self.is_gone(grant, viewpoint, seen.first().to) {
                     continue;
                 }
                 let look = match seen.shown {
                     Shown::Ended(_) => Some(seen.first()),
-                    _ => self.known[grant].get(&witness).and_then(|known| self.proof_of_end(grant, at, known.at)),
+                    _ => self.known[grant].get(&viewpoint).and_then(|known| self.proof_of_end(grant, at, known.at)),
                 };
                 if let Some(look) = look {
                     is_news |= note(
                         &mut self.gone[grant],
-                        witness,
+                        viewpoint,
                         KnownSince { at: look.to, basis: Basis::Sighting(at, look) },
                     );
                 }
@@ -289,26 +295,26 @@ impl<'t> Knowledge<'t> {
     fn learn_from_ends(&mut self) -> bool {
         let (entry, mut is_news) = (self.entry, false);
         for end in entry.ends.iter().filter(|end| end.is_acked) {
-            let Some(witness) = end.witness else { continue };
+            let Some(viewpoint) = end.viewpoint else { continue };
             for grant in 0..entry.grants.len() {
-                if self.is_gone(grant, witness, end.span.to) || !self.certainly_ends(end, witness, grant) {
+                if self.is_gone(grant, viewpoint, end.span.to) || !self.certainly_ends(end, viewpoint, grant) {
                     continue;
                 }
                 let answer = KnownSince { at: end.span.to, basis: Basis::Answer(end.call) };
-                for (witness, since) in
-                    self.spread(end.node, end.span.to, end.call).into_iter().chain([(witness, answer)])
+                for (viewpoint, since) in
+                    self.spread(end.node, end.span.to, end.call).into_iter().chain([(viewpoint, answer)])
                 {
-                    is_news |= note(&mut self.gone[grant], witness, since);
+                    is_news |= note(&mut self.gone[grant], viewpoint, since);
                 }
             }
         }
         is_news
     }
 
-    /// Returns whether the grant is gone at the witness once it has answered the call.
-    fn certainly_ends(&self, end: &EndRequest, witness: usize, grant: usize) -> bool {
+    /// Returns whether the grant is gone at the viewpoint once it has answered the call.
+    fn certainly_ends(&self, end: &EndRequest, viewpoint: usize, grant: usize) -> bool {
         let (grants, made) = (&self.entry.grants, &self.entry.grants[grant]);
-        let knows = |grant: usize| self.known[grant].get(&witness).is_some_and(|known| known.at < end.span.from);
+        let knows = |grant: usize| self.known[grant].get(&viewpoint).is_some_and(|known| known.at < end.span.from);
         match end.target {
             EndTarget::Token(token) if made.token == Some(token) => made.span.from <= end.span.to,
             EndTarget::Token(token) => {
@@ -323,7 +329,7 @@ impl<'t> Knowledge<'t> {
                     && !self.may_be_hidden(grant, end.node, end.span)
                     && self
                         .rivals(grant, end.node, end.span.to)
-                        .all(|rival| self.is_gone(rival, witness, end.span.from))
+                        .all(|rival| self.is_gone(rival, viewpoint, end.span.from))
             }
         }
     }
@@ -336,15 +342,15 @@ impl<'t> Knowledge<'t> {
         }
     }
 
-    /// Returns a clause that says why the witness knows something, and when the reason began.
-    pub fn reason(&self, witness: usize, since: KnownSince) -> (String, u64) {
+    /// Returns a clause that says why the viewpoint knows something, and when the reason began.
+    pub fn reason(&self, viewpoint: usize, since: KnownSince) -> (String, u64) {
         match since.basis {
             Basis::Sighting(at, look) => (self.entry.report(self.timeline, &self.entry.sightings[at], look), look.from),
             Basis::Answer(call) | Basis::Due(call) => {
                 let op = &self.timeline.ops[call];
                 let at = seconds(op.span().to);
                 let mut text = format!("{} answered “{}” at {at}", op.server(), op.describe());
-                if let (Basis::Due(_), Some(node)) = (since.basis, self.sightings.witnesses[witness].node) {
+                if let (Basis::Due(_), Some(node)) = (since.basis, self.sightings.viewpoints[viewpoint].node) {
                     text += &format!(", and server {node} had had the time to learn that");
                 }
                 (text, op.invoked)
@@ -361,17 +367,18 @@ pub fn last_views<'t>(
     entry: &'t EntryHistory<'t>,
 ) -> Option<Vec<&'t Sighting<'t>>> {
     let healed = timeline.faults.last_heal()?;
-    let is_last_process = |witness: usize| witness != CLUSTER && sightings.witnesses[witness].span.to == u64::MAX;
-    let last = entry.sightings.iter().filter(|seen| seen.is_last_view() && seen.witness.is_some_and(is_last_process));
+    let is_last_process =
+        |viewpoint: usize| viewpoint != CLUSTER && sightings.viewpoints[viewpoint].span.to == u64::MAX;
+    let last = entry.sightings.iter().filter(|seen| seen.is_last_view() && seen.viewpoint.is_some_and(is_last_process));
     let last: Vec<_> = last.filter(|seen| timeline.in_core(seen.node) && seen.last().from >= healed).collect();
     (!last.is_empty() && last.len() == timeline.core().len()).then_some(last)
 }
 
-/// Keeps the earlier of two times for the witness. Returns whether that is the new one.
-fn note(times: &mut BTreeMap<usize, KnownSince>, witness: usize, since: KnownSince) -> bool {
-    let is_earlier = times.get(&witness).is_none_or(|noted| since.at < noted.at);
+/// Keeps the earlier of two times for the viewpoint. Returns whether that is the new one.
+fn note(times: &mut BTreeMap<usize, KnownSince>, viewpoint: usize, since: KnownSince) -> bool {
+    let is_earlier = times.get(&viewpoint).is_none_or(|noted| since.at < noted.at);
     if is_earlier {
-        times.insert(witness, since);
+        times.insert(viewpoint, since);
     }
     is_earlier
 }

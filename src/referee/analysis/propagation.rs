@@ -27,7 +27,7 @@ pub struct Propagation<'t> {
     losses: Vec<(NodeId, Span)>,
     /// Beginnings of the disturbances in which every node may have lost its memory.
     wipes: Vec<u64>,
-    /// Cuts that were certainly in force, with the pairs of nodes between which nothing got through.
+    /// Cuts that were certainly in force, with the pairs of nodes that they kept apart.
     cuts: Vec<(Span, BTreeSet<(NodeId, NodeId)>)>,
     /// Beginning of the first fault that was meant to outlast the run.
     lasting_from: u64,
@@ -120,8 +120,8 @@ impl<'t> Propagation<'t> {
         removals.map(|fault| fault.felt(u64::MAX)).filter(|span| span.to >= made).map(|span| span.from).min()
     }
 
-    /// Returns whether an entry lives by the contact to its node, as in Erlang. That is how a system
-    /// without consensus and without leases gets rid of the entries of the dead.
+    /// Returns whether an entry lives by the contact to its node, as in Erlang. Without consensus
+    /// and without leases, that is how a system gets rid of the entries of the dead.
     pub fn drops_with_contact(&self) -> bool {
         !self.timeline.one_order() && !self.timeline.run.abilities.leases
     }

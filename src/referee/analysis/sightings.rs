@@ -16,13 +16,13 @@ use super::timeline::{Observation, Timeline};
 use super::words::seconds;
 use crate::run::history::{ANSWER_DROPPED, EndResult, Operation, RegisterResult};
 
-/// Place among the witnesses of the cluster as a whole.
+/// Place among the viewpoints of the cluster as a whole.
 pub const CLUSTER: usize = 0;
 
 /// One memory that must not contradict itself: a node's process from its start to its end, or, for
 /// answers that have one order, the cluster.
 #[derive(Clone, Copy, Debug)]
-pub struct Witness {
+pub struct Viewpoint {
     /// None: the cluster.
     pub node: Option<NodeId>,
     pub span: Span,
@@ -42,16 +42,16 @@ pub enum Shown<'a> {
     Ended(&'a str),
 }
 
-/// One answer, or a series of views of one witness that all show the same of the entry.
+/// One answer, or a series of views of one viewpoint that all show the same of the entry.
 #[derive(Clone, Debug)]
 pub struct Sighting<'a> {
     pub node: NodeId,
     /// None: the node was being killed or restarted, so it is unknown which process answered.
-    pub witness: Option<usize>,
+    pub viewpoint: Option<usize>,
     pub shown: Shown<'a>,
     /// None: views.
     pub call: Option<usize>,
-    /// False: the answer may include what other nodes know, and the witness does not yet.
+    /// False: the answer may include what other nodes know, and the viewpoint does not yet.
     pub is_own: bool,
     looks: Rc<[Span]>,
     range: Range<usize>,
@@ -76,7 +76,7 @@ pub struct GrantRequest<'a> {
 pub struct EndRequest<'a> {
     pub call: usize,
     pub node: NodeId,
-    pub witness: Option<usize>,
+    pub viewpoint: Option<usize>,
     pub target: EndTarget<'a>,
     /// Time in which the call took effect, if it did.
     pub span: Span,
@@ -107,14 +107,14 @@ pub struct EntryHistory<'a> {
 type EntryId<'a> = (&'a str, Option<&'a str>);
 
 pub struct Sightings<'a> {
-    pub witnesses: Vec<Witness>,
+    pub viewpoints: Vec<Viewpoint>,
     entries: BTreeMap<EntryId<'a>, EntryHistory<'a>>,
     timeline: &'a Timeline<'a>,
 }
 
 impl<'a> Sightings<'a> {
     pub fn of(timeline: &'a Timeline<'a>) -> Self {
-        let mut all = Self { witnesses: witnesses(timeline), entries: BTreeMap::new(), timeline };
+        let mut all = Self { viewpoints: viewpoints(timeline), entries: BTreeMap::new(), timeline };
         (0..timeline.ops.len()).for_each(|call| all.add_call(call));
         let series = all.add_views();
         // Only now are all entries known that a list or a view can lack.
@@ -135,27 +135,35 @@ impl<'a> Sightings<'a> {
     }
 
     /// Returns the process that ran at the node all through the span.
-    pub fn witness(&self, node: NodeId, span: Span) -> Option<usize> {
-        let covers = |witness: &Witness| witness.span.from <= span.from && span.to <= witness.span.to;
-        self.witnesses.iter().position(|witness| witness.node == Some(node) && covers(witness))
+    pub fn viewpoint(&self, node: NodeId, span: Span) -> Option<usize> {
+        let covers = |viewpoint: &Viewpoint| viewpoint.span.from <= span.from && span.to <= viewpoint.span.to;
+        self.viewpoints.iter().position(|viewpoint| viewpoint.node == Some(node) && covers(viewpoint))
     }
 
     fn entry(&mut self, (key, member): EntryId<'a>) -> &mut EntryHistory<'a> {
         self.entries.entry((key, member)).or_insert_with(|| EntryHistory { key, member, ..EntryHistory::default() })
     }
 
-    fn witness_of(&self, op: &ClientOp) -> Option<usize> {
+    fn viewpoint_of(&self, op: &ClientOp) -> Option<usize> {
         let promises = self.timeline.run.promises;
         let is_ordered = if op.operation.is_read() { promises.linearizable } else { promises.one_order };
-        if is_ordered { Some(CLUSTER) } else { self.witness(op.node?, op.span()) }
+        if is_ordered { Some(CLUSTER) } else { self.viewpoint(op.node?, op.span()) }
     }
 
     fn see(&mut self, id: EntryId<'a>, call: usize, shown: Shown<'a>) {
         let (op, promises) = (&self.timeline.ops[call], self.timeline.run.promises);
         // A read that may fail for lack of peers may also have asked them.
         let is_own = !op.operation.is_read() || promises.one_order || promises.available;
-        let (node, witness, looks) = (op.node.unwrap_or_default(), self.witness_of(op), Rc::from([op.span()]));
-        self.entry(id).sightings.push(Sighting { node, witness, shown, call: Some(call), is_own, looks, range: 0..1 });
+        let (node, viewpoint, looks) = (op.node.unwrap_or_default(), self.viewpoint_of(op), Rc::from([op.span()]));
+        self.entry(id).sightings.push(Sighting {
+            node,
+            viewpoint,
+            shown,
+            call: Some(call),
+            is_own,
+            looks,
+            range: 0..1,
+        });
     }
 
     fn add_call(&mut self, call: usize) {
@@ -176,7 +184,7 @@ impl<'a> Sightings<'a> {
                 match result {
                     None => self.add_grant(id, call, member, lease.as_deref(), None),
                     Some(joined) if joined.no_lease => {}
-                    // In Erlang's `pg`, “new” only says that the member had not joined at this node.
+                    // In Erlang's `pg`, “new” only says that the member had not joined here.
                     Some(joined) if !self.timeline.run.abilities.tokens => {
                         if joined.new {
                             self.add_grant(id, call, member, None, Some(&joined.token));
@@ -274,8 +282,8 @@ impl<'a> Sightings<'a> {
 
     fn end_request(&self, call: usize, target: EndTarget<'a>) -> EndRequest<'a> {
         let op = &self.timeline.ops[call];
-        let (node, witness) = (op.node.unwrap_or_default(), self.witness_of(op));
-        EndRequest { call, node, witness, target, span: effect_span(op), is_acked: op.acked().is_some() }
+        let (node, viewpoint) = (op.node.unwrap_or_default(), self.viewpoint_of(op));
+        EndRequest { call, node, viewpoint, target, span: effect_span(op), is_acked: op.acked().is_some() }
     }
 
     fn add_lists_and_revocations(&mut self) {
@@ -309,15 +317,15 @@ impl<'a> Sightings<'a> {
         }
     }
 
-    /// Sorts the views by witness, and adds the entries that only views have.
+    /// Sorts the views by viewpoint, and adds the entries that only views have.
     fn add_views(&mut self) -> Vec<ViewSeries<'a>> {
         let timeline = self.timeline;
-        let mut by_witness: BTreeMap<(NodeId, Option<usize>), Vec<&Observation>> = BTreeMap::new();
+        let mut by_viewpoint: BTreeMap<(NodeId, Option<usize>), Vec<&Observation>> = BTreeMap::new();
         for seen in &timeline.views {
-            let witness = self.witness(seen.node, Span { from: seen.from, to: seen.at });
-            by_witness.entry((seen.node, witness)).or_default().push(seen);
+            let viewpoint = self.viewpoint(seen.node, Span { from: seen.from, to: seen.at });
+            by_viewpoint.entry((seen.node, viewpoint)).or_default().push(seen);
         }
-        let series = by_witness.into_iter().map(|((node, witness), views)| ViewSeries::of(node, witness, &views));
+        let series = by_viewpoint.into_iter().map(|((node, viewpoint), views)| ViewSeries::of(node, viewpoint, &views));
         let series: Vec<ViewSeries> = series.collect();
         for id in series.iter().flat_map(|series| series.showing.keys()) {
             self.entry(*id);
@@ -326,17 +334,17 @@ impl<'a> Sightings<'a> {
     }
 }
 
-/// The views of one witness.
+/// The views of one viewpoint.
 struct ViewSeries<'a> {
     node: NodeId,
-    witness: Option<usize>,
+    viewpoint: Option<usize>,
     looks: Rc<[Span]>,
     /// For each entry, the ranges of views that show one holder.
     showing: HashMap<EntryId<'a>, Vec<(Range<usize>, Shown<'a>)>>,
 }
 
 impl<'a> ViewSeries<'a> {
-    fn of(node: NodeId, witness: Option<usize>, views: &[&Observation<'a>]) -> Self {
+    fn of(node: NodeId, viewpoint: Option<usize>, views: &[&Observation<'a>]) -> Self {
         let mut showing: HashMap<EntryId, Vec<(Range<usize>, Shown)>> = HashMap::new();
         for (at, seen) in views.iter().enumerate() {
             let names =
@@ -353,15 +361,15 @@ impl<'a> ViewSeries<'a> {
             }
         }
         let looks = views.iter().map(|seen| Span { from: seen.from, to: seen.at }).collect();
-        Self { node, witness, looks, showing }
+        Self { node, viewpoint, looks, showing }
     }
 
     fn add_to(&self, entry: &mut EntryHistory<'a>) {
         let id = (entry.key, entry.member);
         let mut add = |range: Range<usize>, shown| {
-            let (node, witness, looks) = (self.node, self.witness, self.looks.clone());
+            let (node, viewpoint, looks) = (self.node, self.viewpoint, self.looks.clone());
             if !range.is_empty() {
-                entry.sightings.push(Sighting { node, witness, shown, call: None, is_own: true, looks, range });
+                entry.sightings.push(Sighting { node, viewpoint, shown, call: None, is_own: true, looks, range });
             }
         };
         let mut next = 0;
@@ -391,7 +399,7 @@ impl<'a> EntryHistory<'a> {
         }
     }
 
-    /// Gives a grant without an answer the token with which it was shown, where only one can be meant.
+    /// Gives a grant without an answer the token that it was shown with, if no other can be meant.
     fn learn_tokens(&mut self) {
         if self.grants.iter().all(|grant| grant.token.is_some()) {
             return;
@@ -449,7 +457,7 @@ impl Sighting<'_> {
         looks.get(looks.partition_point(|look| look.from <= time)).copied()
     }
 
-    /// Returns whether the sighting is of the last view of its witness.
+    /// Returns whether the sighting is of the last view of its viewpoint.
     pub fn is_last_view(&self) -> bool {
         self.call.is_none() && self.range.end == self.looks.len()
     }
@@ -467,14 +475,14 @@ fn effect_span(op: &ClientOp) -> Span {
 }
 
 /// Returns the cluster, and each node's processes between the faults that kill them.
-fn witnesses(timeline: &Timeline) -> Vec<Witness> {
-    let mut all = vec![Witness { node: None, span: Span { from: 0, to: u64::MAX } }];
+fn viewpoints(timeline: &Timeline) -> Vec<Viewpoint> {
+    let mut all = vec![Viewpoint { node: None, span: Span { from: 0, to: u64::MAX } }];
     for node in &timeline.run.header.nodes {
         let kills = timeline.faults.felt().filter(|fault| fault.kills() && fault.nodes.contains(node));
         let mut from = 0;
         for kill in kills.map(|fault| fault.felt(u64::MAX)).chain([Span::at(u64::MAX)]) {
             if from < kill.from {
-                all.push(Witness { node: Some(*node), span: Span { from, to: kill.from } });
+                all.push(Viewpoint { node: Some(*node), span: Span { from, to: kill.from } });
             }
             from = from.max(kill.to);
         }

@@ -63,7 +63,7 @@ fn may_give_up(propagation: &Propagation, entry: &EntryHistory, seen: &Sighting,
 
 /// Finds two series of views that differ for too long.
 fn first_difference(timeline: &Timeline, propagation: &Propagation, entry: &EntryHistory) -> Option<Violation> {
-    let steady = entry.sightings.iter().filter(|seen| seen.witness.is_some() && seen.looks().len() > 1);
+    let steady = entry.sightings.iter().filter(|seen| seen.viewpoint.is_some() && seen.looks().len() > 1);
     let steady: Vec<&Sighting> =
         steady.filter(|seen| propagation.settled(seen.first().to) < seen.last().from).collect();
     // Between two views a call may have changed the entry, and the next one changed it back.

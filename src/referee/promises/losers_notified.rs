@@ -28,7 +28,7 @@ pub const PROMISE: Promise = Promise {
 struct RecordAt {
     node: NodeId,
     by: Span,
-    /// True: the node told the loser. False: it told a watcher.
+    /// True: the node notified the loser. False: it sent an event to a watcher.
     is_notice: bool,
 }
 
@@ -174,7 +174,7 @@ fn untruth(timeline: &Timeline, lease: &str, notice: &Conflict, records: &BTreeM
             "lease {lease} was notified of the loss of {loser} (token {token}), which is not bound to it"
         ));
     }
-    // Of two records that were written at once the earlier one stays, and it may name another winner.
+    // Of two records written at once the earlier one stays, and it may name another winner.
     let differs =
         records.get(notice.id.as_str()).is_some_and(|record| (&record.name, &record.loser) != (name, &notice.loser));
     let is_rival = |owner: &str| owner == notice.winner.0 && owner != loser;

@@ -72,7 +72,7 @@ impl NodeProgress {
     }
 
     fn is_own(&self, seen: &Sighting) -> bool {
-        seen.node == self.node && seen.witness != Some(CLUSTER)
+        seen.node == self.node && seen.viewpoint != Some(CLUSTER)
     }
 
     /// Returns the node's stale lists of members, with their revisions.

@@ -63,8 +63,8 @@ impl LossFinder<'_> {
     fn find(&self, knowledge: &Knowledge, grant: usize) -> Option<Option<Violation>> {
         let (mut is_judged, mut first) = (false, None::<(Span, usize, KnownSince, usize)>);
         let mut excused: BTreeMap<NodeId, u64> = BTreeMap::new();
-        for (witness, known) in knowledge.known(grant) {
-            for (at, seen) in knowledge.seen_by(*witness) {
+        for (viewpoint, known) in knowledge.known(grant) {
+            for (at, seen) in knowledge.seen_by(*viewpoint) {
                 let Some(look) = seen.after(known.at) else { continue };
                 let lacks = knowledge.lacks(grant, seen);
                 let excused = match seen.shown {
@@ -80,13 +80,13 @@ impl LossFinder<'_> {
                 }
                 is_judged = true;
                 if lacks && !knowledge.may_be_behind(grant, at, look) && first.is_none_or(|first| look < first.0) {
-                    first = Some((look, *witness, *known, at));
+                    first = Some((look, *viewpoint, *known, at));
                 }
             }
         }
         is_judged.then(|| {
-            let (look, witness, known, at) = first?;
-            let (entry, (reason, from)) = (knowledge.entry, knowledge.reason(witness, known));
+            let (look, viewpoint, known, at) = first?;
+            let (entry, (reason, from)) = (knowledge.entry, knowledge.reason(viewpoint, known));
             let (seen, grant_text) = (&entry.sightings[at], entry.describe(grant));
             let shown = entry.report(self.timeline, seen, look);
             let text = format!("{reason}, yet {shown}, when nothing can have ended {grant_text}");
@@ -97,12 +97,12 @@ impl LossFinder<'_> {
         })
     }
 
-    /// Returns whether a witness that knew the grant ended it by its token. Had the grant been
+    /// Returns whether a viewpoint that knew the grant ended it by its token. Had the grant been
     /// lost, the answer would have been that it had ended before.
     fn was_there_at_its_end(&self, knowledge: &Knowledge, grant: usize) -> bool {
         let Some(token) = knowledge.entry.grants[grant].token else { return false };
         knowledge.entry.ends.iter().filter(|end| end.is_acked && end.target == EndTarget::Token(token)).any(|end| {
-            let known = end.witness.and_then(|witness| knowledge.known(grant).get(&witness));
+            let known = end.viewpoint.and_then(|viewpoint| knowledge.known(grant).get(&viewpoint));
             known.is_some_and(|known| known.at < end.span.from)
                 && end.span.to < knowledge.excused_from(grant, end.node, Some(end.call))
                 && !self.may_have_lost(knowledge, grant, end.node, end.span.to, true)
@@ -152,7 +152,7 @@ pub mod tests {
         }))
     }
 
-    /// Chooses a grant of a name, and a time just after its answer at which nothing can have ended it.
+    /// Chooses a grant, and a time just after its answer at which nothing can have ended it.
     fn just_granted<'t>(real: &'t Timeline<'t>, edit: &mut Edit) -> Option<(&'t AckedGrant<'t>, NodeId, u64)> {
         let stands = |grant: &&AckedGrant| {
             real.names.may_end_at(grant).is_some_and(|end| end > grant.acked + 20 * MS)

@@ -6,9 +6,9 @@ use super::{Judgement, Promise, Violation};
 use crate::analysis::faults::Span;
 use crate::analysis::knowledge::{Basis, Knowledge, KnownSince};
 use crate::analysis::propagation::Propagation;
-use crate::analysis::sightings::{Shown, Sightings};
+use crate::analysis::sightings::{CLUSTER, EndTarget, Shown, Sightings};
 use crate::analysis::timeline::Timeline;
-use crate::analysis::words::plural;
+use crate::analysis::words::{plural, seconds};
 
 pub const PROMISE: Promise = Promise {
     id: "nothing-resurrected",
@@ -21,9 +21,9 @@ pub const PROMISE: Promise = Promise {
     judge,
 };
 
-/// Sighting that only grants can explain which are gone at its witness.
+/// Sighting that only grants can explain which are gone at its viewpoint.
 struct Comeback {
-    witness: usize,
+    viewpoint: usize,
     sighting: usize,
     look: Span,
     gone: KnownSince,
@@ -36,8 +36,9 @@ fn judge(timeline: &Timeline) -> Judgement {
         let knowledge = Knowledge::of(timeline, &sightings, &propagation, entry);
         let comebacks = comebacks(&knowledge);
         for grant in 0..entry.grants.len() {
-            match comebacks.get(&grant) {
-                Some(comeback) => judgement.add(Some(violation(timeline, &knowledge, grant, comeback))),
+            let comeback = comebacks.get(&grant).map(|comeback| violation(timeline, &knowledge, grant, comeback));
+            match comeback.or_else(|| ended_again(timeline, &knowledge, grant)) {
+                found @ Some(_) => judgement.add(found),
                 None if would_be_seen(&knowledge, grant) => judgement.add(None),
                 None => unjudged += usize::from(!knowledge.gone(grant).is_empty()),
             }
@@ -57,11 +58,11 @@ fn judge(timeline: &Timeline) -> Judgement {
 fn comebacks(knowledge: &Knowledge) -> BTreeMap<usize, Comeback> {
     let (entry, mut first) = (knowledge.entry, BTreeMap::<usize, Comeback>::new());
     for (sighting, seen) in entry.sightings.iter().enumerate() {
-        let Some(witness) = seen.witness else { continue };
+        let Some(viewpoint) = seen.viewpoint else { continue };
         let candidates = knowledge.candidates(sighting);
         let mut last: Option<(usize, KnownSince)> = None;
         for (nth, grant) in candidates.iter().enumerate() {
-            let Some(gone) = knowledge.gone(*grant).get(&witness) else { break };
+            let Some(gone) = knowledge.gone(*grant).get(&viewpoint) else { break };
             let (grant, gone) = last.filter(|(_, last)| last.at > gone.at).unwrap_or((*grant, *gone));
             last = Some((grant, gone));
             let next = candidates.get(nth + 1).map_or(u64::MAX, |next| entry.grants[*next].span.from);
@@ -74,22 +75,39 @@ fn comebacks(knowledge: &Knowledge) -> BTreeMap<usize, Comeback> {
                 continue;
             }
             if first.get(&grant).is_none_or(|first| look < first.look) {
-                first.insert(grant, Comeback { witness, sighting, look, gone });
+                first.insert(grant, Comeback { viewpoint, sighting, look, gone });
             }
         }
     }
     first
 }
 
+/// Finds the answer that a call has ended the grant now, from a node that had seen it come and go.
+/// A grant whose lease has run out is exempt: it may be kept out of sight until it is collected.
+fn ended_again(timeline: &Timeline, knowledge: &Knowledge, grant: usize) -> Option<Violation> {
+    let (entry, made) = (knowledge.entry, &knowledge.entry.grants[grant]);
+    let target = EndTarget::Token(made.token.filter(|_| made.lease.is_none())?);
+    entry.ends.iter().filter(|end| end.is_acked && end.target == target).find_map(|end| {
+        let viewpoint = end.viewpoint.filter(|viewpoint| *viewpoint != CLUSTER)?;
+        let (known, gone) = (knowledge.known(grant).get(&viewpoint)?, knowledge.gone(grant).get(&viewpoint)?);
+        (known.at.max(gone.at) < end.span.from).then(|| {
+            let ((reason, _), op) = (knowledge.reason(viewpoint, *gone), &timeline.ops[end.call]);
+            let again = format!("{} answered “{}” at {}", op.server(), op.describe(), seconds(end.span.to));
+            let text = format!("{} ended twice: {reason}, and then {again}", entry.describe(grant));
+            Violation::of_call(timeline, end.call, text, [made.call].into_iter().chain(knowledge.call_of(*gone)))
+        })
+    })
+}
+
 /// Returns whether some sighting would have been a violation, had it shown the grant.
 fn would_be_seen(knowledge: &Knowledge, grant: usize) -> bool {
     let entry = knowledge.entry;
-    knowledge.gone(grant).iter().any(|(witness, gone)| {
+    knowledge.gone(grant).iter().any(|(viewpoint, gone)| {
         let looks =
-            knowledge.seen_by(*witness).filter(|(_, seen)| matches!(seen.shown, Shown::Nobody | Shown::Holder(..)));
+            knowledge.seen_by(*viewpoint).filter(|(_, seen)| matches!(seen.shown, Shown::Nobody | Shown::Holder(..)));
         looks.flat_map(|(_, seen)| [seen.after(gone.at), Some(seen.last())]).flatten().any(|look| {
             let explains = |other: usize| {
-                entry.grants[other].span.from <= look.to && !knowledge.is_gone(other, *witness, look.from)
+                entry.grants[other].span.from <= look.to && !knowledge.is_gone(other, *viewpoint, look.from)
             };
             gone.at < look.from && (entry.member.is_none() || !(0..entry.grants.len()).any(explains))
         })
@@ -97,7 +115,7 @@ fn would_be_seen(knowledge: &Knowledge, grant: usize) -> bool {
 }
 
 fn violation(timeline: &Timeline, knowledge: &Knowledge, grant: usize, comeback: &Comeback) -> Violation {
-    let (entry, (reason, from)) = (knowledge.entry, knowledge.reason(comeback.witness, comeback.gone));
+    let (entry, (reason, from)) = (knowledge.entry, knowledge.reason(comeback.viewpoint, comeback.gone));
     let seen = &entry.sightings[comeback.sighting];
     let shown = entry.report(timeline, seen, comeback.look);
     let text = match comeback.gone.basis {
@@ -136,6 +154,11 @@ pub mod tests {
             let (grant, node, at) = ended(real, edit, &real.names)?;
             let taken = RegisterResult::Taken { owner: grant.owner.into(), token: grant.token.into() };
             edit.call(at + 1, node, register(grant.key, "latecomer", taken));
+            Some(grant.key.into())
+        }),
+        Mutation::convicted("ap", "a server ends a grant twice", |real, edit| {
+            let (grant, node, at) = ended_after_it_was_shown(real, edit, &real.names, shows_name)?;
+            edit.call(at + 1, node, unregister(grant.key, Some(grant.token), EndResult::Now));
             Some(grant.key.into())
         }),
         Mutation::convicted("cp,ap", "a member that has left is back in one view", |real, edit| {

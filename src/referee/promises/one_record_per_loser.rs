@@ -178,30 +178,32 @@ impl NameContest<'_> {
     fn loss_without_record(&self, grant: usize, notices: &[(&str, usize)]) -> Option<Violation> {
         let (entry, made) = (self.knowledge.entry, &self.knowledge.entry.grants[grant]);
         let token = made.token.filter(|token| !self.records.contains_key(token))?;
-        let told = notices.iter().filter(|(loser, _)| *loser == token).find_map(|(_, call)| {
+        let notified = notices.iter().filter(|(loser, _)| *loser == token).find_map(|(_, call)| {
             let op = &self.timeline.ops[*call];
             let text = format!("{} told {} at {} that it had lost", op.server(), made.owner, seconds(op.span().to));
             self.is_kept(op.node?, op.span().to).then_some((text, op.span().to, Some(*call)))
         });
-        let (proof, to, call) = told.or_else(|| self.gave_way(grant))?;
+        let (proof, to, call) = notified.or_else(|| self.gave_way(grant))?;
         let text = format!("{} has no conflict record, although {proof}", entry.describe(grant));
         Some(Violation::new(entry.key, text, Span { from: made.span.from, to }, [made.call].into_iter().chain(call)))
     }
 
-    /// Finds a sighting of a rival in the grant's place, after which the grant cannot have come back
-    /// or ended otherwise. Returns it in words, with its time and its call.
+    /// Finds a sighting of a rival in the grant's place, after which the grant can only have been
+    /// withdrawn. Returns the sighting in words, with its time and its call.
     fn gave_way(&self, grant: usize) -> Option<(String, u64, Option<usize>)> {
         let (knowledge, entry) = (&self.knowledge, self.knowledge.entry);
         let made = &entry.grants[grant];
-        let sightings = knowledge.known(grant).iter().flat_map(|(witness, known)| {
-            knowledge.seen_by(*witness).filter_map(move |(at, seen)| Some((*witness, at, seen, seen.after(known.at)?)))
+        let sightings = knowledge.known(grant).iter().flat_map(|(viewpoint, known)| {
+            knowledge
+                .seen_by(*viewpoint)
+                .filter_map(move |(at, seen)| Some((*viewpoint, at, seen, seen.after(known.at)?)))
         });
         let mut behind = sightings.filter(|(_, at, seen, look)| {
             seen.is_own && matches!(seen.shown, Shown::Holder(..)) && knowledge.may_be_behind(grant, *at, *look)
         });
-        let (_, _, seen, look) = behind.find(|(witness, at, seen, look)| {
+        let (_, _, seen, look) = behind.find(|(viewpoint, at, seen, look)| {
             let excused = knowledge.excused_from(grant, seen.node, None);
-            let gone = knowledge.gone(grant).get(witness);
+            let gone = knowledge.gone(grant).get(viewpoint);
             let was_withdrawn = gone.is_some_and(|gone| matches!(gone.basis, Basis::Sighting(..)) && gone.at < excused);
             // Only a winner whose server is in reach withdraws others (protocol A5).
             let is_in_reach = |grant: &usize| {
