@@ -94,7 +94,7 @@ impl NodeProgress {
     fn check_lists(&self, timeline: &Timeline) -> Vec<Violation> {
         let behind = self.lists(timeline).filter_map(|(call, revision)| {
             let op = &timeline.ops[call];
-            let (at, reached) = self.reaching(revision + 1).filter(|(at, _)| *at < op.invoked)?;
+            let (at, reached) = self.reaching(revision.checked_add(1)?).filter(|(at, _)| *at < op.invoked)?;
             let (node, at, answer) = (self.node, seconds(at), op.describe());
             let text = format!("server {node} had shown revision {reached} by {at}, yet answered later “{answer}”");
             Some(Violation::of_call(timeline, call, text, []))

@@ -155,7 +155,7 @@ impl NameContest<'_> {
         if record.loser.0 == record.winner.0 {
             Some("has one owner as loser and winner".to_owned())
         } else if grants[loser].token.is_some() && !knowledge.may_outrank(winner, loser) {
-            let by = ms(grants[winner].span.from - grants[loser].span.to);
+            let by = ms(grants[winner].span.from.saturating_sub(grants[loser].span.to));
             Some(format!("takes the name from an owner who had it {by:.0} ms before {} asked for it", record.winner.0))
         } else if grants[winner].token.is_some() && (never_met(winner, loser) || never_met(loser, winner)) {
             Some("names two grants of which one had ended everywhere before the other was asked for".to_owned())
