@@ -140,7 +140,11 @@ pub mod tests {
         grants: &'t GrantIndex<'t>,
         shows: fn(&View, &AckedGrant) -> bool,
     ) -> Option<(&'t AckedGrant<'t>, &'t Observation<'t>)> {
-        let is_only = |grant: &AckedGrant| grants.of(grant.key).iter().filter(|g| g.owner == grant.owner).count() == 1;
+        // A list has no tokens, so after another join it may show that one's grant, which may end.
+        let is_only = |grant: &AckedGrant| {
+            grants.of(grant.key).iter().filter(|other| other.owner == grant.owner).count() == 1
+                && grants.unanswered(grant.key).iter().all(|other| other.owner != grant.owner)
+        };
         let plain =
             grants.all().filter(|grant| grant.lease.is_none() && !real.is_recorded_loser(grant) && is_only(grant));
         edit.pick(plain.flat_map(|grant| {
