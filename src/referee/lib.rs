@@ -99,8 +99,8 @@ pub mod internals {
     pub use crate::saved::write_history;
 
     pub mod analysis {
+        pub use crate::analysis::availability::Period;
         pub use crate::analysis::interrupted::InterruptionOutcome;
-        pub use crate::analysis::latency::Phase;
         pub use crate::analysis::lines;
     }
 

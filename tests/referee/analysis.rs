@@ -465,17 +465,6 @@ fn a_write_that_is_still_spreading_is_not_a_disagreement() {
     assert_eq!(verdict(&found, "agreement"), Holds);
 }
 
-#[test]
-fn a_write_that_is_accepted_after_the_heal_was_not_accepted_in_the_partition() {
-    let mut log = Log::default();
-    log.cut(1_000.0, 5_000.0);
-    log.ok(0, 3, Majority, 2_000.0, 2_005.0, register("x", "a", "a"));
-    log.ok(0, 3, Majority, 4_900.0, 5_100.0, register("y", "b", "b"));
-    log.call(1, 3, Majority, 4_900.0, register("z", "c", "c"), Some((5_100.0, EventKind::Fail)));
-    let changes = cp(log).availability.changes_in_partitions[&Majority];
-    assert_eq!((changes.ok, changes.fail), (1, 1));
-}
-
 // --- interrupted registrations
 
 /// Registers `x` for `a` at node 1 as the network is cut, and returns the outcome. `later` adds

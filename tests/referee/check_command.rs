@@ -4,22 +4,19 @@
 use std::path::Path;
 use std::process::{Command, Output};
 
+use quorate_referee::internals::write_history;
 use quorate_referee::{EventKind, HistoryEvent, Operation, Process, RegisterResult, RunSet, judge, write_report};
 use serde_json::Value;
 use test_support::temporary;
 
-use crate::report::data_in;
-use crate::synthetic::comparison;
+use crate::report::{comparison, data_in};
 
 /// Writes a report with its histories, as a comparison does, and returns the page's data.
 fn written(set: RunSet, dir: &Path) -> Value {
     for run in &set.runs {
         let system = dir.join(&run.header.system);
         std::fs::create_dir(&system).expect("a directory");
-        let header = serde_json::to_string(&run.header).expect("it is JSON");
-        let events = run.events.iter().map(|event| serde_json::to_string(event).expect("it is JSON"));
-        let lines: Vec<String> = [header].into_iter().chain(events).collect();
-        std::fs::write(system.join("history.ndjson"), lines.join("\n") + "\n").expect("it is written");
+        write_history(&system.join("history.ndjson"), run, &set, &[]).expect("it is written");
     }
     let index = write_report(&judge(set), dir).expect("it is written");
     let page = std::fs::read_to_string(index).expect("it is there");
@@ -35,14 +32,15 @@ fn check(dir: &Path, key: &str, system: &str) -> Output {
 #[test]
 fn a_case_is_convicted_again_by_the_command_that_the_page_gives() {
     let dir = temporary();
-    let page = written(comparison(42), dir.path());
+    let page = written(comparison(), dir.path());
     let cases = page["systems"].as_array().expect("a list").iter();
     let cases = cases.flat_map(|system| system["anomalies"]["list"].as_array().expect("a list"));
     let mut given: Vec<&str> = cases.filter_map(|case| case["check"].as_str()).collect();
     given.sort_unstable();
     given.dedup();
-    assert!(given.len() > 2, "{given:?}");
-    for command in given.iter().take(3) {
+    assert!(given.len() > 2 && given.contains(&"quorate check --explain ."), "{given:?}");
+    let of_keys = given.iter().filter(|command| command.contains("--key=")).take(3);
+    for command in of_keys.chain([&"quorate check --explain ."]) {
         // As a person would do it: in a shell, in the page's directory.
         let words = command.strip_prefix("quorate ").expect("our own command");
         let line = format!("exec \"$QUORATE\" {words}");
@@ -53,10 +51,16 @@ fn a_case_is_convicted_again_by_the_command_that_the_page_gives() {
             .output()
             .expect("it runs");
         let (out, why) = (String::from_utf8_lossy(&done.stdout), String::from_utf8_lossy(&done.stderr));
+        if !command.contains("--key=") {
+            // No anomaly of these runs breaks a promise that its system makes.
+            assert_eq!(done.status.code(), Some(0), "{command}: {out}{why}");
+            assert!(why.contains("ap: one-owner: violated (not promised): "), "{command}: {why}");
+            continue;
+        }
         assert_eq!(done.status.code(), Some(1), "{command}: {out}{why}");
         assert_eq!(out, "ap/history.ndjson\tnot-linearizable\n", "{command}");
         assert!(why.starts_with("ap/history.ndjson: "), "{command} does not say why: {why}");
-        assert!(why.contains("could be the case") && !why.contains(" { "), "not in the words of the page: {why}");
+        assert!(!why.contains(" { "), "not in the words of the page: {why}");
     }
 }
 
@@ -86,12 +90,15 @@ fn add_an_innocent_name(set: &mut RunSet, name: &str) {
 #[test]
 fn a_single_key_can_be_checked() {
     let dir = temporary();
-    let mut set = comparison(42);
+    let mut set = comparison();
     add_an_innocent_name(&mut set, "alone");
     written(set, dir.path());
     let report = std::fs::read_to_string(dir.path().join("report.json")).expect("it is there");
     let report: Value = serde_json::from_str(&report).expect("it is JSON");
-    let convicted = report["systems"][1]["names"]["not_linearizable"][0].as_str().expect("a name");
+    let promise = &report["systems"][1]["promises"][0];
+    assert_eq!(promise["id"], "linearizable-names");
+    let convicted = promise["keys"].as_array().expect("a list").iter().find(|key| *key == "scheduler");
+    let convicted = convicted.and_then(Value::as_str).expect("both sides granted it");
     let code = |key, system| check(dir.path(), key, system).status.code();
     assert_eq!(code(convicted, "ap"), Some(1));
     // The same file, which other names convict; and the same name in another file.

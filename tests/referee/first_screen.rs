@@ -18,15 +18,14 @@ use test_support::temporary;
 
 use crate::history_builder::{CP, Log, register, whereis};
 use crate::page::{default_report, report_files};
-use crate::synthetic::comparison;
+use crate::report::comparison;
 
-/// Checks that the first sentence and two timelines can be seen without scrolling.
+/// Checks that the first sentence, two timelines and the figures can be seen without scrolling.
 async fn assert_first_screen_fits(browser: &Browser) {
-    let ends =
-        "[...document.querySelectorAll('#opening, #owners .timeline')].map((e) => e.getBoundingClientRect().bottom)";
+    let ends = "[...document.querySelectorAll('#opening, #owners .timeline, #first-figures')].map((e) => e.getBoundingClientRect().bottom)";
     let ends = browser.eval(ends).await;
     let ends = ends.as_array().expect("a list");
-    assert!(ends.len() == 3 && ends.iter().all(|end| end.as_f64() <= Some(800.0)), "{ends:?}");
+    assert!(ends.len() == 4 && ends.iter().all(|end| end.as_f64() <= Some(800.0)), "{ends:?}");
 }
 
 #[tokio::test]
@@ -61,18 +60,33 @@ async fn the_first_screen_has_the_summary_and_a_timeline_for_each_system() {
     let (cp, ap) = (text("cp").await, text("ap").await);
     assert!(cp.contains("refuses without a majority") && cp.contains("no connection"), "{cp}");
     assert!(!cp.contains("two owners,") && ap.contains("two owners,"), "{cp}\n{ap}");
+    // Both hold different lists of members, but only clients of `ap` get them.
+    assert!(cp.contains("members differ, ") && cp.contains("the small side serves no list"), "{cp}");
+    assert!(ap.contains("members differ, ") && !ap.contains("serves no list"), "{ap}");
+    // Over the whole run, rows have sides only if these are the same in every cut.
+    browser.eval("report.systems[0].faults.findLast((fault) => fault.cut.length).small_side = [3]").await;
+    browser.eval("report.systems[0].faults[0].small_side = [2]").await;
+    browser
+        .eval("report.systems[1].faults.filter((fault) => fault.cut.length).map((cut) => (cut.small_side = [1]))")
+        .await;
+    browser.click("#all-time").await;
+    let (cp, ap) = (text("cp").await, text("ap").await);
+    assert!(!cp.contains("large side") && ap.contains("large side"), "{cp}\n{ap}");
     browser.close().await;
 }
 
 #[tokio::test]
 async fn systems_with_the_same_result_share_a_clause_of_the_summary() {
-    let mut set = comparison(42);
+    let mut set = comparison();
     let mut again = set.runs[0].clone();
     again.header.system = "etcd".to_owned();
     set.runs.push(again);
     let files = report_files(&judge(set));
     let summary = files.json["summary"].as_str().expect("a text");
-    assert!(summary.contains(" cp and etcd refused ") && summary.contains(" ap answered everywhere, "), "{summary}");
+    assert!(
+        summary.contains(" cp and etcd served no call ") && summary.contains(" ap answered every call "),
+        "{summary}"
+    );
 }
 
 /// Returns a run of a teaching model in which no side of a cut can register `scheduler`. If it
@@ -93,14 +107,15 @@ fn blocked_run(system: &str, splits: bool) -> FinishedRun {
 
 #[tokio::test]
 async fn models_that_refuse_every_write_are_distinguished_and_show_that_nobody_gets_the_name() {
-    let mut set = comparison(42);
+    let mut set = comparison();
     set.runs = vec![blocked_run("2pc", false), blocked_run("3pc", true)];
     let judged = judge(set);
     let files = report_files(&judged);
     assert_eq!(
         files.json["summary"],
-        "Five servers, cut in two. 2pc refused every write on both sides, and no name had two owners. \
-         3pc refused every write on both sides, and its servers never agreed again on 1 name."
+        "Five servers, cut in two. 2pc acknowledged no write on either side, and no name had two owners. \
+         3pc acknowledged no write on either side, no name had two owners, and 1 name or group still differed between \
+         servers at the end."
     );
     let terminal = terminal_table(&judged, 120);
     assert_eq!(terminal.matches("teaching model").count(), 2, "{terminal}");

@@ -7,16 +7,13 @@ use fantoccini::Locator;
 use fantoccini::key::Key;
 use fantoccini::wd::PrintConfiguration;
 use quorate_referee::Side::Whole;
-use quorate_referee::{
-    FinishedRun, HistoryEvent, JudgedRuns, Operation, RunSet, SkippedSystem, Verdict, judge, write_report,
-};
+use quorate_referee::{FinishedRun, HistoryEvent, JudgedRuns, Operation, RunSet, Verdict, judge, write_report};
 use serde_json::{Value, json};
 use test_support::browser::Browser;
 use test_support::temporary;
 
 use crate::history_builder::{Log, alive, claim, create_lease, whereis};
-use crate::report::judged;
-use crate::synthetic::comparison;
+use crate::report::{comparison, judged};
 
 /// Page on disk, with the contents of its `report.json`.
 pub struct ReportFiles {
@@ -70,7 +67,7 @@ async fn the_page_loads_without_errors_and_makes_no_requests() {
 
 #[tokio::test]
 async fn the_verdicts_shown_are_those_of_the_report() {
-    let mut set = comparison(42);
+    let mut set = comparison();
     // A system that breaks a promise, so that the verdicts differ.
     let ap = set.runs.iter_mut().find(|run| run.header.system == "ap").expect("it ran");
     ap.promises.one_order = true;
@@ -92,19 +89,14 @@ async fn the_verdicts_shown_are_those_of_the_report() {
             let (name, id) = (system["system"].as_str().unwrap(), promise["id"].as_str().unwrap());
             let cell = format!("document.querySelector('td[data-system=\"{name}\"][data-promise=\"{id}\"]')");
             assert_eq!(browser.eval(&format!("{cell}.dataset.verdict")).await, promise["verdict"], "{name}: {id}");
-            let mark = browser.eval(&format!("{cell}.querySelector('.mark').textContent")).await;
-            if promise["promised"] == true && promise["tested"] == false {
-                assert_eq!(mark, "–", "{name}: {id}");
-            } else if promise["promised"] == true {
-                let expected = match promise["verdict"].as_str() {
-                    Some("holds") => "✓",
-                    Some("violated") => "✗",
-                    _ => "?",
-                };
-                assert_eq!(mark, expected, "{name}: {id}");
-            } else {
-                assert_ne!(mark, "✓", "{name}: {id} is not promised, and so not kept");
-            }
+            let state = match (promise["promised"] == true, promise["verdict"].as_str().expect("a verdict")) {
+                _ if promise["tested"] == false => "untested".to_owned(),
+                (true, verdict) => verdict.to_owned(),
+                (false, "unknown") => "untested".to_owned(),
+                (false, verdict) => format!("unpromised-{verdict}"),
+            };
+            let mark = browser.eval(&format!("{cell}.querySelector('.mark').className")).await;
+            assert_eq!(mark, format!("mark {state}"), "{name}: {id}");
         }
     }
     browser.close().await;
@@ -115,7 +107,8 @@ async fn an_anomaly_opens_to_the_calls_that_show_it() {
     let files = default_report();
     let Some(browser) = Browser::open(&files.index, &[]).await else { return };
     open_sections(&browser).await;
-    let row = "#anomalies tr.case[data-kind='not linearizable']";
+    let title = |id: &str| judged().findings[1].promise(id).expect("it is judged").title;
+    let row = format!("#anomalies tr.case[data-kind='{}']", title("linearizable-names"));
     browser.click(&format!("{row} button")).await;
     let below = format!("document.querySelector(\"{row}\").nextElementSibling");
     browser.wait_until(&format!("!{below}.hidden")).await;
@@ -123,7 +116,7 @@ async fn an_anomaly_opens_to_the_calls_that_show_it() {
     let text = text.as_str().expect("a text");
     let key = browser.eval(&format!("document.querySelector(\"{row}\").dataset.key")).await;
     let key = key.as_str().expect("a name");
-    assert!(text.contains("Why: ") && text.contains("▸ "), "{text}");
+    assert!(text.contains("The promise: ") && text.contains("▸ "), "{text}");
     assert!(text.contains(&format!("quorate check --explain --key={key} ap/history.ndjson")), "{text}");
     let edn = browser.eval(&format!("{below}.querySelector('.edn').textContent")).await;
     let edn = edn.as_str().expect("a text");
@@ -134,13 +127,12 @@ async fn an_anomaly_opens_to_the_calls_that_show_it() {
     }
     assert!(edn.contains(":type :invoke") && edn.contains(":type :ok"), "{edn}");
     // Two owners have the same number as in the timeline.
-    browser.eval("document.getElementById('filter-kind').value = 'two owners', true").await;
-    browser.eval("document.getElementById('filter-kind').dispatchEvent(new Event('change')), true").await;
-    browser.wait_until("[...document.querySelectorAll('tr.case')].every((r) => r.dataset.kind === 'two owners')").await;
-    browser.click("#anomalies tr.case button").await;
+    browser.eval(&format!("(filterAnomalies('ap', '{}'), true)", title("one-owner"))).await;
+    let shown =
+        "[...document.querySelectorAll('tr.case')].find((row) => report.names.some(([n]) => n === row.dataset.key))";
+    browser.eval(&format!("({shown}.click(), true)")).await;
     browser.click("#anomalies .anomaly-details button").await;
-    let number =
-        browser.eval("document.querySelector('#anomalies tr.case button').textContent.match(/#\\d+/)[0]").await;
+    let number = browser.eval(&format!("{shown}.textContent.match(/#\\d+/)[0]")).await;
     let number = number.as_str().expect("a number");
     browser
         .wait_until(&format!(
@@ -207,7 +199,7 @@ async fn the_tab_key_reaches_every_control() {
     open_sections(&browser).await;
     browser.eval("document.activeElement.blur(), window.scrollTo(0, 0), true").await;
     let mut reached = Vec::new();
-    for _ in 0..90 {
+    for _ in 0..120 {
         browser.press(&[Key::Tab]).await;
         let at = browser
             .eval("document.activeElement.id || document.activeElement.className || document.activeElement.tagName")
@@ -253,10 +245,10 @@ async fn the_theme_follows_the_system_setting_and_the_button() {
 #[tokio::test]
 async fn names_that_are_scripts_are_shown_and_not_run() {
     let hostile = "</script><script>window.ran=1</script><img src=x onerror=window.ran=2>'\"&amp;<!--\u{2028}: it";
-    let mut set = comparison(42);
+    let mut set = comparison();
     for run in &mut set.runs {
-        rename(run, "contested/0", hostile);
-        rename(run, "app-3", "<b onclick=window.ran=3>app</b>");
+        rename(run, "scheduler", hostile);
+        rename(run, "alice", "<b onclick=window.ran=3>app</b>");
     }
     set.command = format!("quorate compare --out {hostile}");
     set.skipped[0].why = hostile.to_owned();
@@ -285,48 +277,82 @@ async fn nothing_of_a_comparison_is_cut_off_on_any_screen() {
     let files = default_report();
     let Some(browser) = Browser::open(&files.index, &[]).await else { return };
     open_sections(&browser).await;
-    let evidence = "document.querySelectorAll('#promises details')";
-    assert!(browser.eval(&format!("{evidence}.length")).await.as_u64() > Some(3));
     for open in [false, true] {
-        browser.eval(&format!("{evidence}.forEach((one) => {{ one.open = {open}; }}), true")).await;
+        if open {
+            browser.click("#promises td[data-system='ap'][data-promise='one-owner'] button").await;
+        }
         let theme = if open { "dark" } else { "light" };
         browser.eval(&format!("(document.documentElement.dataset.theme = '{theme}', true)")).await;
         for width in [360, 420, 768, 1_024, 1_280, 1_440, 1_920, 2_560] {
             browser.set_width(width).await;
             assert_eq!(browser.eval(CUT_OFF).await, json!(0), "{width} px, evidence open: {open}");
             assert_eq!(browser.eval(BEYOND).await, json!([]), "{width} px, evidence open: {open}");
-            let columns =
-                "[...document.querySelectorAll('#promises thead th:not(.skipped)')].map((h) => h.clientWidth)";
-            let columns = browser.eval(columns).await;
-            let columns = columns.as_array().expect("a list");
-            assert!(columns.len() == 3 && columns.iter().all(|width| width.as_u64() >= Some(80)), "{columns:?}");
         }
     }
     browser.close().await;
 }
 
+/// A script that returns the height of the promises with their heading, legend and details.
+const PROMISES_HEIGHT: &str = "document.getElementById('promise-screen').getBoundingClientRect().bottom - document.querySelector('#d-promises > summary').getBoundingClientRect().top";
+
+#[tokio::test]
+async fn the_promises_fit_on_one_screen_with_their_legend_and_evidence() {
+    let files = default_report();
+    let Some(browser) = Browser::open(&files.index, &[]).await else { return };
+    browser.set_viewport(1_280, 720).await;
+    open_sections(&browser).await;
+    browser.click("#promises td[data-system='ap'][data-promise='fresh-reads'] button").await;
+    let height = browser.eval(PROMISES_HEIGHT).await;
+    assert!(height.as_f64() <= Some(720.0), "{height}");
+    let unexplained = "[...document.querySelectorAll('#promises .mark')].filter((m) => !document.querySelector(`#legend [class='${m.className}']`)).length";
+    assert_eq!(browser.eval(unexplained).await, json!(0));
+    // A count is that of the run, not that of the sample on the page.
+    let stale = judged().findings[1].promise("fresh-reads").expect("it is judged");
+    let all: usize = judged().findings.iter().flat_map(|found| &found.promises).map(|p| p.violations.len()).sum();
+    let text = async |id: &str| browser.eval(&format!("document.getElementById('{id}').textContent")).await.to_string();
+    let detail = text("detail").await;
+    assert!(
+        detail.contains(stale.rule) && detail.contains(&format!("The first 20 of {}:", stale.violations.len())),
+        "{detail}"
+    );
+    assert!(text("anomalies-found").await.starts_with(&format!("\"{all} found, none against a promise")));
+    browser.click("#detail button").await;
+    assert!(text("anomaly-count").await.ends_with(&format!(" 20 of {}\"", stale.violations.len())));
+    browser.close().await;
+}
+
+#[tokio::test]
+async fn the_page_says_server_and_small_side() {
+    let files = default_report();
+    let Some(browser) = Browser::open(&files.index, &[]).await else { return };
+    open_sections(&browser).await;
+    // The run's facts have a command and file names.
+    let text = "[...document.querySelectorAll('main > :not(#d-run)')].map((part) => part.textContent).join(' ')";
+    let others = format!("{text}.match(/.{{0,30}}\\b(nodes?|minority|majority side)\\b.{{0,30}}/gi)");
+    assert_eq!(browser.eval(&others).await, Value::Null);
+    browser.close().await;
+}
+
 #[tokio::test]
 async fn eleven_systems_fit_side_by_side() {
-    let mut set = comparison(42);
-    let names = ["cp", "ap", "cp-stale", "ap-quorum", "etcd-stale", "zookeeper", "erlang-global", "postgresql-2pc"];
+    let mut set = comparison();
+    let names =
+        "cp ap cp-stale ap-quorum etcd-stale zookeeper erlang-global postgresql-2pc erlang-pg postgresql caspaxos";
     let runs = std::mem::take(&mut set.runs);
     set.runs = names
-        .iter()
+        .split(' ')
         .enumerate()
         .map(|(at, name)| {
             let mut run = runs[at % 2].clone();
-            run.header.system = (*name).to_owned();
+            run.header.system = name.to_owned();
             run
         })
         .collect();
-    let skipped = set.skipped[0].clone();
-    let more = ["erlang-pg", "postgresql"].map(|system| SkippedSystem { system: system.to_owned(), ..skipped.clone() });
-    set.skipped.extend(more);
     let files = report_files(&judge(set));
     let Some(browser) = Browser::open(&files.index, &[]).await else { return };
     open_sections(&browser).await;
     let heads = "[...document.querySelectorAll('#promises thead th')]";
-    assert_eq!(browser.eval(&format!("{heads}.length")).await, json!(12));
+    assert_eq!(browser.eval(&format!("{heads}.length")).await, json!(11));
     // No column is cut off on a common screen, and none is too narrow to read.
     for width in [1_024, 1_400] {
         browser.set_width(width).await;
@@ -338,12 +364,12 @@ async fn eleven_systems_fit_side_by_side() {
     browser.click("#promises td[data-system='ap'][data-promise='one-owner'] button").await;
     browser.wait_until("!document.getElementById('detail').hidden").await;
     let detail = browser.eval("document.getElementById('detail').textContent").await;
-    assert!(detail.as_str().unwrap().contains("had two owners at once"), "{detail}");
+    assert!(detail.as_str().unwrap().contains("not promised, and did not hold"), "{detail}");
     // Charts of a system can be hidden.
     let rows = "[...document.querySelectorAll('#p-latency .row')].filter((r) => !r.hidden).length";
-    assert_eq!(browser.eval(rows).await, json!(8));
+    assert_eq!(browser.eval(rows).await, json!(11));
     browser.click("#systems button:nth-child(2)").await;
-    browser.wait_until(&format!("{rows} === 7")).await;
+    browser.wait_until(&format!("{rows} === 10")).await;
     browser.close().await;
 }
 
@@ -359,7 +385,7 @@ async fn the_timeline_marks_when_a_lease_expires() {
             log.view(1, at, if at < 6_000.0 { &held } else { &[] });
         }
         log.ok(1, 2, Whole, 12_000.0, 12_005.0, whereis("x", None));
-        let mut set = comparison(42);
+        let mut set = comparison();
         set.runs.truncate(1);
         set.runs[0].events = log.events();
         let files = report_files(&judge(set));
@@ -395,8 +421,11 @@ fn repeat_runs(set: &mut RunSet, times: u64) {
     for run in &mut set.runs {
         // Conflicts are reported at the end. Four of five observations are left out, because they
         // are most of the events.
-        let is_dropped =
-            |event: &HistoryEvent| matches!(event.operation, Operation::View(_)) && !event.index.is_multiple_of(5);
+        let is_dropped = |event: &HistoryEvent| match event.operation {
+            Operation::View(_) => !event.end_of.unwrap_or(event.index).is_multiple_of(5),
+            Operation::Stall { .. } => true,
+            _ => false,
+        };
         let once: Vec<HistoryEvent> =
             std::mem::take(&mut run.events).into_iter().filter(|event| !is_dropped(event)).collect();
         let length = once.iter().map(|event| event.time).max().unwrap_or(0) + 1_000_000;
@@ -404,10 +433,11 @@ fn repeat_runs(set: &mut RunSet, times: u64) {
         // Serialise once, and replace the names in the text.
         let texts: Vec<String> = once.iter().map(|event| serde_json::to_string(event).expect("it is JSON")).collect();
         for round in 0..times {
-            let names = [("service/", format!("service-{round}/")), ("contested/", format!("contested-{round}/"))];
+            let names = ["job-", "lock-", "room-", "holder-", "scheduler", "mailer", "cleaner", "indexer"];
+            let names = names.map(|name| (format!("\"{name}"), format!("\"{round}/{name}")));
             let first = run.events.len() as u64;
             run.events.extend(texts.iter().map(|text| {
-                let text = names.iter().fold(text.clone(), |text, (from, to)| text.replace(from, to));
+                let text = names.iter().fold(text.clone(), |text, (from, to)| text.replace(from.as_str(), to));
                 let mut event: HistoryEvent = serde_json::from_str(&text).expect("it is still an event");
                 event.index = first + places[&event.index];
                 event.time += round * length;
@@ -424,7 +454,7 @@ fn repeat_runs(set: &mut RunSet, times: u64) {
 #[tokio::test]
 #[ignore = "long: judges a hundred thousand calls"]
 async fn a_hundred_thousand_calls_make_a_page_of_less_than_5_mb() {
-    let mut set = comparison(42);
+    let mut set = comparison();
     let once = judge(set.clone()).findings.iter().map(|found| found.operations).sum::<usize>();
     repeat_runs(&mut set, (100_000 / once + 1) as u64);
     let judged = judge(set);

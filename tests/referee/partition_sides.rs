@@ -5,10 +5,11 @@ use std::time::Duration;
 use quorate_referee::FaultState::{Indeterminate, Installed, Skipped};
 use quorate_referee::Side::{Majority, Minority, Stopped, Whole};
 use quorate_referee::Verdict::{Holds, Unknown, Violated};
+use quorate_referee::internals::analysis::Period;
 use quorate_referee::{Abilities, EventKind, FinishedRun, analyse};
 
 use crate::analysis::{ap, cp, verdict};
-use crate::history_builder::{CP, Log, PLAIN, join, register, taken, unregister, whereis};
+use crate::history_builder::{CP, Log, PLAIN, between, join, register, taken, unregister, whereis};
 
 // --- sides of a partition
 
@@ -82,9 +83,66 @@ fn a_node_that_is_up_and_does_not_answer_breaks_availability_a_stopped_one_does_
     assert_eq!(verdict(&caught, "all-answer"), Holds, "it was paused before it could answer");
     let silent = ap(history(Minority, 4_000.0));
     assert_eq!(verdict(&silent, "all-answer"), Violated);
-    let minority = silent.availability.sides[&Minority];
-    assert_eq!((minority.ok, minority.info), (2, 1), "a definite refusal is an answer");
-    assert_eq!(silent.availability.longest_unavailable_ms[&Minority], 500.0);
+    let small = silent.availability.of(Period::SmallSide).calls;
+    assert_eq!((small.answered, small.unknown), (2, 1), "“taken” is an answer");
+}
+
+#[test]
+fn a_side_has_only_the_calls_that_lay_wholly_within_the_cut() {
+    let mut log = Log::default();
+    // The cut is being installed from 1,000 to 1,001 ms.
+    log.cut(1_000.0, 5_000.0);
+    log.ok(0, 1, Minority, 1_000.2, 1_000.6, register("early", "a", "1"));
+    log.call(0, 1, Minority, 2_000.0, register("x", "a", "2"), Some((2_001.0, EventKind::Fail)));
+    log.ok(0, 1, Minority, 4_900.0, 5_100.0, register("late", "a", "3"));
+    let found = cp(log).availability;
+    let (small, changing) = (found.of(Period::SmallSide).writes, found.of(Period::Changing).writes);
+    assert_eq!((small.answered, small.all(), changing.answered), (0, 1, 2));
+}
+
+#[test]
+fn a_fault_that_leaves_every_node_a_majority_has_no_large_side() {
+    let mut log = Log::default();
+    log.fault("bridge", 1_000.0, 5_000.0, between(&[1, 2], &[4, 5]), Vec::new(), Installed);
+    log.ok(0, 1, Majority, 2_000.0, 2_001.0, register("x", "a", "1"));
+    assert_eq!(cp(log).availability.periods.into_keys().collect::<Vec<_>>(), [Period::OtherFault]);
+}
+
+#[test]
+fn a_call_that_timed_out_is_not_refused_and_a_read_is_never_unknown() {
+    let mut log = Log::default();
+    log.cut(1_000.0, 5_000.0);
+    for (process, (operation, kind, error)) in (0..).zip([
+        (whereis("x", None), EventKind::Fail, "No leader is known, or it cannot be reached."),
+        (whereis("x", None), EventKind::Fail, "Timed out before the result was known."),
+        (register("x", "a", "1"), EventKind::Fail, "no connection: Connection refused"),
+        (register("x", "b", "2"), EventKind::Fail, "no connection: timed out"),
+        (register("x", "c", "3"), EventKind::Info, "timed out"),
+    ]) {
+        log.call(process, 1, Minority, 2_000.0, operation, Some((3_000.0, kind)));
+        log.set_error(error);
+    }
+    let small = cp(log).availability.of(Period::SmallSide).calls;
+    assert_eq!((small.answered, small.refused, small.no_answer, small.unknown), (0, 2, 2, 1));
+}
+
+#[test]
+fn servers_disagree_about_members_only_while_their_views_keep_differing() {
+    let mut log = Log::default();
+    for round in 0..10 {
+        let at = f64::from(round) * 250.0;
+        // Node 2 is one view behind once, which may be a write between the two views. Later it lacks
+        // a member for four views, while its list is as long as the other.
+        let behind: &[&str] = match round {
+            1 => &["a"],
+            4..8 => &["a", "c"],
+            _ => &["a", "b"],
+        };
+        log.full_view(1, at, &[], &[("g", &["a", "b"])]);
+        log.full_view(2, at, &[], &[("g", behind)]);
+    }
+    let found = analyse(&log.run("ap", CP)).member_disagreements.expect("it has groups");
+    assert_eq!(found.iter().map(|period| (period.from_ms, period.to_ms)).collect::<Vec<_>>(), [(1_001.0, 1_750.0)]);
 }
 
 #[test]
@@ -100,17 +158,17 @@ fn the_pause_of_writes_around_a_fault_is_measured() {
 }
 
 #[test]
-fn latency_is_reported_by_phase_and_call() {
+fn the_latency_without_faults_is_of_all_calls_that_met_none() {
     let mut log = Log::default();
-    log.ok(0, 1, Whole, 0.0, 4.0, register("x", "a", "1"));
+    log.ok(0, 1, Whole, 0.0, 600.0, register("x", "a", "1"));
     log.cut(1_000.0, 2_000.0);
-    log.ok(0, 3, Majority, 1_500.0, 1_540.0, whereis("x", Some(("a", "1"))));
-    let found = cp(log);
-    use quorate_referee::internals::analysis::Phase::{Before, During};
-    let close = |measured: f64, wanted: f64| (measured - wanted).abs() < wanted / 500.0;
-    assert!(close(found.latency.by_phase[&Before]["register"].max_ms, 4.0));
-    assert!(close(found.latency.by_phase[&During]["whereis"].p50_ms, 40.0));
-    assert_eq!(found.latency.seconds.len(), 3);
+    log.ok(0, 3, Whole, 990.0, 1_030.0, whereis("x", Some(("a", "1"))));
+    log.ok(0, 3, Whole, 2_100.0, 2_104.0, whereis("x", Some(("a", "1"))));
+    log.ok(0, 3, Whole, 2_200.0, 2_204.0, whereis("x", Some(("a", "1"))));
+    let latency = cp(log).latency;
+    assert_eq!(latency.no_fault.map(|times| (times.count, times.p50_ms)), Some((3, 4.0)));
+    assert_eq!(latency.in_faults.map(|times| (times.count, times.p50_ms)), Some((1, 40.0)));
+    assert_eq!(latency.seconds.len(), 3);
 }
 
 // --- a run that checked nothing proves nothing

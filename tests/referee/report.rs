@@ -1,26 +1,34 @@
-//! The report of a synthetic comparison: one file that needs nothing else, and the same findings in
-//! three forms.
+//! The report of the real comparison in `tests/runs`: one file that needs nothing else, and the same
+//! findings in three forms.
 
+use std::path::Path;
 use std::sync::LazyLock;
 
-use quorate_referee::{JudgedRuns, Verdict, judge, terminal_table, write_report};
+use quorate_referee::{
+    FaultState, JudgedRuns, Operation, RunSet, SkippedSystem, Verdict, judge, read_runs, terminal_table, write_report,
+};
 use serde_json::Value;
 use test_support::temporary;
 
-use crate::synthetic::comparison;
+pub const RUNS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/runs");
 
-/// The synthetic comparison, judged once for all tests that only read it.
+/// Returns the runs of `cp` and `ap`, beside a system that was skipped.
+pub fn comparison() -> RunSet {
+    let mut set = read_runs(Path::new(RUNS)).expect("the runs can be read");
+    set.skipped.push(SkippedSystem { system: "etcd".to_owned(), why: "it is not installed".to_owned() });
+    set
+}
+
+/// The comparison, judged once for all tests that only read it.
 pub fn judged() -> &'static JudgedRuns {
-    static JUDGED: LazyLock<JudgedRuns> = LazyLock::new(|| judge(comparison(42)));
+    static JUDGED: LazyLock<JudgedRuns> = LazyLock::new(|| judge(comparison()));
     &JUDGED
 }
 
-/// Writes the report, and returns its page and its JSON. Set `QUORATE_REPORT_OUT` to a directory
-/// to look at the report afterwards.
-fn page_and_json(judged: &JudgedRuns) -> (String, Value) {
+/// Writes the report, and returns its page and its JSON.
+pub fn page_and_json(judged: &JudgedRuns) -> (String, Value) {
     let temporary = temporary();
-    let wanted = std::env::var_os("QUORATE_REPORT_OUT").map(std::path::PathBuf::from);
-    let out = wanted.as_deref().unwrap_or(temporary.path());
+    let out = temporary.path();
     let index = write_report(judged, out).expect("it is written");
     assert_eq!(index, out.join("index.html"));
     let json = std::fs::read_to_string(out.join("report.json")).expect("it is there");
@@ -34,16 +42,9 @@ pub fn data_in(page: &str) -> Value {
     serde_json::from_str(data).expect("it is JSON")
 }
 
-#[test]
-fn both_modes_keep_their_promises_in_the_synthetic_run() {
-    let judged = judged();
-    for found in &judged.findings {
-        assert_eq!(found.verdict, Verdict::Holds, "{}: {:#?}", found.system, found.promises);
-    }
-    assert_eq!(judged.verdict(), Some(Verdict::Holds));
-    let [cp, ap] = &judged.findings[..] else { panic!("two systems") };
-    assert_eq!(cp.duplicates.names, 0);
-    assert!(ap.duplicates.names > 0 && ap.conflicts.losing_grants > 0);
+/// Returns the terminal's report in one line.
+pub fn terminal_words(judged: &JudgedRuns) -> String {
+    terminal_table(judged, 250).split_whitespace().collect::<Vec<_>>().join(" ")
 }
 
 #[test]
@@ -60,7 +61,7 @@ fn the_page_loads_nothing_and_is_small() {
 
 #[test]
 fn the_data_in_the_page_parses_and_cannot_end_its_element() {
-    let mut set = comparison(1);
+    let mut set = comparison();
     set.command = "quorate compare --out '</script><!--'".to_owned();
     let temporary = temporary();
     let index = write_report(&judge(set), temporary.path()).expect("it is written");
@@ -68,7 +69,7 @@ fn the_data_in_the_page_parses_and_cannot_end_its_element() {
     let data = data_in(&page);
     assert_eq!(data["command"], "quorate compare --out '</script><!--'");
     assert_eq!(data["systems"].as_array().map(Vec::len), Some(2));
-    assert!(data["names"].as_array().is_some_and(|names| names[0][0].as_str().unwrap().starts_with("contested/")));
+    assert_eq!(data["names"][0][0], "scheduler");
 }
 
 #[test]
@@ -76,22 +77,16 @@ fn report_json_has_the_findings_of_each_system() {
     let (_, json) = page_and_json(judged());
     assert_eq!(json["format"], 1);
     assert_eq!(json["verdict"], "holds");
-    assert!(json["summary"].as_str().is_some_and(|text| text.starts_with("Five servers, ")), "{}", json["summary"]);
     assert_eq!(json["skipped"][0]["system"], "etcd");
     for system in json["systems"].as_array().expect("a list") {
         for pointer in [
-            "/latency/counts/during/register/ok",
-            "/availability/sides/majority/ok",
-            "/availability/sides/minority/fail",
+            "/promises/0/cases",
+            "/availability/periods/large_side/writes/answered",
+            "/availability/periods/small_side/calls/refused",
             "/availability/write_gaps/0/gap_ms",
-            "/latency/by_phase/before/register/p99_ms",
-            "/names/linearizable",
-            "/groups/linearizable",
-            "/duplicates/seconds",
-            "/losses/lost",
-            "/losses/resurrected",
-            "/stale_reads/stale",
-            "/conflicts/records",
+            "/latency/no_fault_by_call/register/p99_ms",
+            "/duplicates/list",
+            "/member_disagreements/0/group",
             "/convergence/heals/0/agreed_after_ms",
             "/faults/0/state",
         ] {
@@ -105,23 +100,17 @@ fn report_json_has_the_findings_of_each_system() {
 #[test]
 fn the_terminal_output_has_the_summary_and_fits_its_width() {
     // A system that breaks a promise has lines of evidence.
-    let mut set = comparison(42);
+    let mut set = comparison();
     set.runs[1].promises.one_order = true;
     let judged = judge(set);
     for width in [60, 80, 120] {
         let text = terminal_table(&judged, width);
         let flat = text.split_whitespace().collect::<Vec<_>>().join(" ");
         assert!(
-            flat.starts_with("Five servers, cut in two twice, a minority killed and the leader paused. cp refused ")
+            flat.starts_with("Three servers, cut in two twice and a minority killed. cp served no call "),
+            "{text}"
         );
-        for words in [
-            "and no name had two owners. ap answered everywhere, and ",
-            "kept",
-            "none",
-            "ap: broke ",
-            "Never two owners at once: contested/",
-            "etcd: skipped",
-        ] {
+        for words in ["ap: broke ", "Never two owners at once: these are the first 3 of ", "etcd: skipped"] {
             assert!(flat.contains(words), "{words} is not in\n{text}");
         }
         assert!(text.lines().all(|line| line.chars().count() <= width.into()), "{text}");
@@ -130,7 +119,7 @@ fn the_terminal_output_has_the_summary_and_fits_its_width() {
 
 #[test]
 fn the_same_runs_make_the_same_report() {
-    let (one, two) = (page_and_json(judged()), page_and_json(&judge(comparison(42))));
+    let (one, two) = (page_and_json(judged()), page_and_json(&judge(comparison())));
     assert!(one.0 == two.0 && one.1 == two.1);
 }
 
@@ -138,15 +127,50 @@ fn the_same_runs_make_the_same_report() {
 fn the_group_chart_has_what_every_node_showed() {
     let (page, _) = page_and_json(judged());
     let data = data_in(&page);
-    assert_eq!(data["groups"], serde_json::json!(["workers"]));
     for system in data["systems"].as_array().expect("a list") {
         let nodes = system["groups"][0]["nodes"].as_array().expect("rows");
-        assert_eq!(nodes.len(), 5);
+        assert_eq!(nodes.len(), 3);
         for row in nodes {
             let stretches = row.as_array().expect("stretches");
             let ends = |at: usize| stretches[at][1].as_f64().expect("a time");
             assert!((1..stretches.len()).all(|at| ends(at - 1) <= stretches[at][0].as_f64().expect("a time")));
-            assert!(stretches.last().expect("the node was observed")[2].as_u64() > Some(0), "{system}");
+            assert!(stretches.iter().any(|stretch| stretch[2].as_u64() > Some(0)), "{row}");
         }
     }
+}
+
+#[test]
+fn a_system_that_met_fewer_faults_is_not_said_to_have_met_all() {
+    for (state, spared, words) in [
+        (FaultState::Skipped, &["halves", "kill"][..], " ap met none of these faults, answered "),
+        (FaultState::Skipped, &["halves"], " ap met only 1 of these 3 faults, answered "),
+        (FaultState::Indeterminate, &["halves"], " ap met only 1 of these 3 faults for certain, answered "),
+    ] {
+        let mut set = comparison();
+        for event in &mut set.runs[1].events {
+            if let Operation::Fault(fault) = &mut event.operation
+                && spared.contains(&fault.kind.as_str())
+            {
+                fault.state = state;
+            }
+        }
+        let judged = judge(set);
+        let text = terminal_words(&judged);
+        assert!(text.contains(words) && text.contains("run in doubt"), "{text}");
+        assert_ne!(judged.findings[1].verdict, Verdict::Holds);
+        let (page, _) = page_and_json(&judged);
+        assert_eq!(data_in(&page)["first_figures"][0]["values"][1], Value::Null, "ap had no small side");
+    }
+}
+
+#[test]
+fn promises_that_were_not_tested_are_counted_beside_those_that_were_kept() {
+    let mut judged = judge(RunSet { runs: comparison().runs[..1].to_vec(), ..comparison() });
+    judged.findings[0].promises.retain(|promise| promise.counts());
+    let all = judged.findings[0].promises.len();
+    assert!(terminal_words(&judged).contains(&format!("✓ all {all} kept")));
+    judged.findings[0].promises[0].tested = false;
+    assert!(terminal_words(&judged).contains(&format!("✓ {} kept, 1 not tested", all - 1)));
+    let (page, _) = page_and_json(&judged);
+    assert_eq!(data_in(&page)["systems"][0]["headline"], "kept every promise that the run tested; it did not test 1");
 }

@@ -98,11 +98,11 @@ fn models_are_shown_beside_cp_and_ap_and_do_not_affect_the_exit_code() {
     // In the terminal, lines can break between any two words.
     let words = printed.split_whitespace().collect::<Vec<_>>().join(" ");
     for wanted in [
-        " cp refused ",
-        " ap answered everywhere, and ",
-        " of the calls on the small side, went on at once on the large side, and no name had two owners. 2pc refused ",
-        " 2pc refused every write on both sides, and no name had two owners.",
-        " 3pc refused every write on both sides, and its servers never agreed again on ",
+        " cp and caspaxos served no call on the small side, and no name had two owners.",
+        " ap answered every call, ",
+        " 2pc acknowledged no write on either side, and no name had two owners.",
+        " 3pc acknowledged no write on either side, ",
+        " still differed between servers at the end.",
         " 2pc: A cut left the registration of ",
         " 3pc: A cut split the registration of ",
     ] {

@@ -39,7 +39,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("referee/saved", &["run", "formats"]),
     ("referee/analysis", &["checker", "run", "formats"]),
     ("referee/promises", &["run", "saved", "analysis"]),
-    ("referee/report", &["checker", "run", "formats", "analysis", "promises", "web"]),
+    ("referee/report", &["checker", "run", "formats", "saved", "analysis", "promises", "web"]),
     ("referee/check", &["checker", "run", "formats", "analysis"]),
     ("referee/compare", &["run", "formats", "saved"]),
     ("referee/campaign", &["run", "promises", "report"]),

@@ -1,62 +1,113 @@
-//! Availability: the answered calls, by time and by side of a cut. A definite refusal is an answer.
+//! Availability: how calls ended, on each side of a cut and second by second.
 //!
-//! Calls to stopped nodes do not count, nor do calls while their node was stopped or started.
+//! Always true: every call is in exactly one [`Period`], and has exactly one [`ClientOutcome`]. So
+//! the counts add up to the calls of the run.
 
 use std::collections::BTreeMap;
 
+use quorate_api::NodeId;
 use serde::Serialize;
 
-use super::faults::{Span, ms};
-use super::ops::{ClientOp, OpOutcome};
+use super::faults::{RecordedFault, Span, ms};
+use super::ops::{ClientOp, ClientOutcome, OpOutcome};
 use super::timeline::Timeline;
-use crate::run::history::{ANSWER_DROPPED, ObjectKey, Side};
+use crate::run::history::{ANSWER_DROPPED, ObjectKey, Operation, Side};
 
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct Availability {
-    /// Calls of the whole run, by side.
-    pub sides: BTreeMap<Side, OutcomeCount>,
-    /// Calls of each second of the run, by their invocations.
+    /// Only periods in which there were calls.
+    pub periods: BTreeMap<Period, PeriodCounts>,
+    /// Calls of each second by their invocations, without those that are not counted.
     pub seconds: Vec<Second>,
-    /// Longest time from an unanswered call to the next answered one, by side.
-    pub longest_unavailable_ms: BTreeMap<Side, f64>,
     /// Longest time between two acknowledged writes around each fault.
     pub write_gaps: Vec<WriteGap>,
-    /// Calls during faults to nodes that were up.
-    pub in_faults: OutcomeCount,
-    /// Changes of names and groups that clients requested while a partition was in force, by side.
-    pub changes_in_partitions: BTreeMap<Side, OutcomeCount>,
+}
+
+/// State of the cluster, and of a call's node, from the call's invocation to its end.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Period {
+    NoFault,
+    /// A cut was certainly in force, and the node could not reach a majority.
+    SmallSide,
+    /// A cut with a small side was certainly in force, and the node could reach a majority.
+    LargeSide,
+    /// A fault without a small side was certainly in force, such as a kill or a ring.
+    OtherFault,
+    /// A fault began or ended, or may not have taken hold. Nobody knows which links worked.
+    Changing,
+    /// The node was stopped, or the referee dropped the answer. No system can help that.
+    NotCounted,
+}
+
+impl Period {
+    pub fn of(timeline: &Timeline, op: &ClientOp) -> Self {
+        let (faults, end, span) = (&timeline.faults, timeline.run_end(), op.span());
+        if !counts(timeline, op) {
+            return Period::NotCounted;
+        }
+        let met: Vec<&RecordedFault> = faults.felt().filter(|fault| fault.felt(end).touches(span)).collect();
+        let covers =
+            |fault: &&RecordedFault| fault.in_force(end).is_some_and(|of| of.from <= span.from && span.to <= of.to);
+        let has_sides = |fault: &&RecordedFault| !small_side(fault, &timeline.run.header.nodes).is_empty();
+        match op.side {
+            _ if met.is_empty() => Period::NoFault,
+            _ if !met.iter().all(covers) => Period::Changing,
+            Some(Side::Minority) if met.iter().any(has_sides) => Period::SmallSide,
+            Some(Side::Majority) if met.iter().any(has_sides) => Period::LargeSide,
+            _ => Period::OtherFault,
+        }
+    }
+}
+
+/// Returns the nodes that a fault's cut leaves without a majority that they reach both ways.
+pub fn small_side(fault: &RecordedFault, nodes: &[NodeId]) -> Vec<NodeId> {
+    let is_cut = |a: NodeId, b: NodeId| fault.cut.contains(&(a, b)) || fault.cut.contains(&(b, a));
+    let reached = |node: NodeId| nodes.iter().filter(|peer| !is_cut(node, **peer)).count();
+    nodes.iter().copied().filter(|node| reached(*node) * 2 <= nodes.len()).collect()
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct OutcomeCount {
-    pub ok: usize,
-    pub fail: usize,
-    pub info: usize,
+    pub answered: usize,
+    pub refused: usize,
+    pub unknown: usize,
+    pub no_answer: usize,
 }
 
 impl OutcomeCount {
-    pub fn add(&mut self, outcome: OpOutcome) {
-        match outcome {
-            OpOutcome::Ok => self.ok += 1,
-            OpOutcome::Fail => self.fail += 1,
-            OpOutcome::Info => self.info += 1,
+    pub fn add(&mut self, op: &ClientOp) {
+        match ClientOutcome::of(op) {
+            ClientOutcome::Answered => self.answered += 1,
+            ClientOutcome::Refused => self.refused += 1,
+            ClientOutcome::Unknown => self.unknown += 1,
+            ClientOutcome::NoAnswer => self.no_answer += 1,
         }
     }
 
     pub fn all(&self) -> usize {
-        self.ok + self.fail + self.info
+        self.answered + self.refused + self.unknown + self.no_answer
     }
 
-    /// Returns the percentage of answered calls. None: there were no calls.
-    pub fn percent(&self) -> Option<f64> {
-        (self.all() > 0).then(|| (self.ok as f64 * 10_000.0 / self.all() as f64).floor() / 100.0)
+    /// Returns whether there were calls, and none of them was answered.
+    pub fn is_none_of_some(&self) -> bool {
+        self.answered == 0 && self.all() > 0
     }
 }
 
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
+pub struct PeriodCounts {
+    pub calls: OutcomeCount,
+    /// Writes, without those that found nothing to change: "taken" needs no agreement.
+    pub writes: OutcomeCount,
+    /// Reads of a group's members.
+    pub member_reads: OutcomeCount,
+}
+
+#[derive(Clone, Copy, Debug, Default, Serialize)]
 pub struct Second {
-    pub second: u64,
-    pub sides: BTreeMap<Side, OutcomeCount>,
+    pub small_side: OutcomeCount,
+    pub others: OutcomeCount,
 }
 
 #[derive(Clone, Debug, Serialize)]
@@ -67,46 +118,42 @@ pub struct WriteGap {
     pub from_ms: f64,
 }
 
-pub fn find(timeline: &Timeline) -> Availability {
-    let mut found = Availability::default();
-    let counted: Vec<&ClientOp> = timeline.ops.iter().filter(|op| counts(timeline, op)).collect();
-    let last = timeline.run_end() / 1_000_000_000;
-    found.seconds = (0..=last).map(|second| Second { second, sides: BTreeMap::new() }).collect();
-    for op in &counted {
-        let side = op.side.unwrap_or(Side::Whole);
-        found.sides.entry(side).or_default().add(op.outcome);
-        let second = (op.invoked / 1_000_000_000) as usize;
-        found.seconds[second].sides.entry(side).or_default().add(op.outcome);
-        if side != Side::Whole {
-            found.in_faults.add(op.outcome);
-        }
+impl Availability {
+    pub fn of(&self, period: Period) -> PeriodCounts {
+        self.periods.get(&period).copied().unwrap_or_default()
     }
-    for side in [Side::Whole, Side::Majority, Side::Minority] {
-        let of_side: Vec<&ClientOp> =
-            counted.iter().copied().filter(|op| op.side.unwrap_or(Side::Whole) == side).collect();
-        if !of_side.is_empty() {
-            found.longest_unavailable_ms.insert(side, ms(longest_unavailable(timeline, &of_side)));
-        }
+
+    /// Returns whether clients asked the small side for members, and never got a list.
+    pub fn small_side_serves_no_list(&self) -> bool {
+        self.of(Period::SmallSide).member_reads.is_none_of_some()
     }
-    found.write_gaps = write_gaps(timeline);
-    found.changes_in_partitions = changes_in_partitions(timeline, &counted);
-    found
 }
 
-fn changes_in_partitions(timeline: &Timeline, counted: &[&ClientOp]) -> BTreeMap<Side, OutcomeCount> {
-    let partitions = timeline.faults.felt().filter(|fault| !fault.cut.is_empty());
-    let partitions = partitions.filter_map(|fault| fault.in_force(timeline.run_end())).collect::<Vec<_>>();
-    let mut changes = BTreeMap::<Side, OutcomeCount>::new();
-    for op in counted.iter().filter(|op| op.key() != ObjectKey::Other && op.writes()) {
-        // A write that was accepted after the heal may have needed the heal.
-        let until = op.acked().unwrap_or(op.invoked);
-        let is_during = partitions.iter().any(|span| span.from <= op.invoked && until < span.to);
-        // An answer such as "taken" changes nothing, and needs no agreement.
-        if let Some(side) = op.side.filter(|_| is_during && (op.changes() || op.outcome != OpOutcome::Ok)) {
-            changes.entry(side).or_default().add(op.outcome);
+pub fn find(timeline: &Timeline) -> Availability {
+    let mut periods = BTreeMap::<Period, PeriodCounts>::new();
+    let mut seconds = vec![Second::default(); (timeline.run_end() / 1_000_000_000) as usize + 1];
+    for op in &timeline.ops {
+        let period = Period::of(timeline, op);
+        let of_period = periods.entry(period).or_default();
+        of_period.calls.add(op);
+        if is_write(op) {
+            of_period.writes.add(op);
+        }
+        if matches!(op.operation, Operation::Members { .. }) {
+            of_period.member_reads.add(op);
+        }
+        let second = &mut seconds[(op.invoked / 1_000_000_000) as usize];
+        match period {
+            Period::SmallSide => second.small_side.add(op),
+            Period::NotCounted => {}
+            Period::NoFault | Period::LargeSide | Period::OtherFault | Period::Changing => second.others.add(op),
         }
     }
-    changes
+    Availability { periods, seconds, write_gaps: write_gaps(timeline) }
+}
+
+fn is_write(op: &ClientOp) -> bool {
+    op.writes() && (op.outcome != OpOutcome::Ok || op.changes() || op.key() == ObjectKey::Other)
 }
 
 /// Returns whether the call's node was there to answer.
@@ -118,40 +165,14 @@ pub fn counts(timeline: &Timeline, op: &ClientOp) -> bool {
     op.outcome == OpOutcome::Ok || !op.node.is_some_and(|node| timeline.faults.stopped_within(node, span))
 }
 
-fn longest_unavailable(timeline: &Timeline, ops: &[&ClientOp]) -> u64 {
-    let mut longest = 0;
-    let mut since: Option<(u64, u64)> = None;
-    for op in ops {
-        let ended = op.ended.unwrap_or_else(|| timeline.run_end());
-        match (op.outcome, since) {
-            // A call can be answered before earlier ones have given up.
-            (OpOutcome::Ok, Some((from, _))) => {
-                longest = longest.max(ended.min(op.invoked.max(from)) - from);
-                since = None;
-            }
-            (OpOutcome::Ok, None) => {}
-            (OpOutcome::Fail | OpOutcome::Info, None) => since = Some((op.invoked, ended)),
-            (OpOutcome::Fail | OpOutcome::Info, Some((from, to))) => {
-                // Calls during another fault begin a new gap.
-                if op.invoked > to.saturating_add(2_000_000_000) {
-                    longest = longest.max(to - from);
-                    since = Some((op.invoked, ended));
-                } else {
-                    since = Some((from, to.max(ended)));
-                }
-            }
-        }
-    }
-    since.map_or(longest, |(from, to)| longest.max(to - from))
-}
-
 fn write_gaps(timeline: &Timeline) -> Vec<WriteGap> {
-    let mut acks: Vec<u64> = timeline.ops.iter().filter(|op| op.writes()).filter_map(ClientOp::acked).collect();
+    let mut acks: Vec<u64> = timeline.ops.iter().filter(|op| is_write(op)).filter_map(ClientOp::acked).collect();
+    // If writes never go on, the gap lasts until the last one was tried.
+    acks.extend(timeline.ops.iter().rfind(|op| is_write(op)).map(|op| op.invoked));
     acks.sort_unstable();
     let felt = timeline.faults.felt();
     felt.filter_map(|fault| {
         let span = fault.felt(timeline.run_end());
-        // The time before the first write and after the last one is no gap.
         let met = acks.windows(2).filter(|pair| pair[1] > span.from && pair[0] < span.to);
         let widest = met.max_by_key(|pair| pair[1] - pair[0])?;
         Some(WriteGap {

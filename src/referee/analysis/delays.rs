@@ -4,7 +4,7 @@ use std::collections::{HashMap, HashSet};
 
 use serde::Serialize;
 
-use super::latency::percentiles_ms;
+use super::latency::Quantiles;
 use super::timeline::Timeline;
 use crate::run::history::Operation;
 use crate::run::watched::{ChangeKind, ChangeRevision, WatcherEvent};
@@ -12,26 +12,9 @@ use crate::run::watched::{ChangeKind, ChangeRevision, WatcherEvent};
 #[derive(Clone, Debug, Serialize)]
 pub struct WatchDelays {
     /// From the acknowledgement of a name until each watcher's event. Zero if the event came first.
-    pub registration: Option<Delays>,
+    pub registration: Option<Quantiles>,
     /// From a lease's earliest possible end until the first watcher's event.
-    pub expiry: Option<Delays>,
-}
-
-#[derive(Clone, Copy, Debug, Serialize)]
-pub struct Delays {
-    pub count: usize,
-    pub p50_ms: f64,
-    pub p99_ms: f64,
-    pub max_ms: f64,
-}
-
-impl Delays {
-    /// Returns none if no event came: nothing was measured then.
-    fn of(times: Vec<u64>) -> Option<Self> {
-        let count = times.len();
-        let (p50_ms, p99_ms, max_ms) = percentiles_ms(times);
-        (count > 0).then_some(Self { count, p50_ms, p99_ms, max_ms })
-    }
+    pub expiry: Option<Quantiles>,
 }
 
 pub fn find(timeline: &Timeline) -> WatchDelays {
@@ -56,5 +39,5 @@ pub fn find(timeline: &Timeline) -> WatchDelays {
             }
         }
     }
-    WatchDelays { registration: Delays::of(registrations), expiry: Delays::of(expiries) }
+    WatchDelays { registration: Quantiles::of(registrations), expiry: Quantiles::of(expiries) }
 }

@@ -69,7 +69,7 @@ fn outcome_of(
         return Some(InterruptionOutcome::Finished);
     }
     let next = timeline.names.of(name).iter().find(|grant| grant.acked > op.invoked)?;
-    Some(InterruptionOutcome::Overwritten { by: next.owner.to_owned() })
+    (next.owner != owner).then(|| InterruptionOutcome::Overwritten { by: next.owner.to_owned() })
 }
 
 /// Returns the nodes that show this owner at the end, and those that do not.

@@ -4,7 +4,7 @@
 //!   [`stalls`]
 //! - [`linearizable`], [`owners`], [`stale`], [`conflicts`], [`convergence`]: what promises and
 //!   figures share
-//! - [`availability`], [`latency`], [`delays`]: what is only measured
+//! - [`availability`], [`latency`], [`delays`], [`member_lists`]: what is only measured
 //! - [`interrupted`]: what a partition did to registrations, for the teaching models
 //! - [`coverage`]: whether the run tested what it should
 
@@ -21,6 +21,7 @@ pub mod interrupted;
 pub mod latency;
 pub mod linearizable;
 pub mod lost;
+pub mod member_lists;
 pub mod ops;
 pub mod owners;
 pub mod stale;

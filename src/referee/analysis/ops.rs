@@ -3,11 +3,12 @@
 use std::collections::HashMap;
 
 use quorate_api::NodeId;
+use serde::Serialize;
 
 use super::faults::Span;
 use crate::run::history::{
-    CreateLeaseResult, EndResult, EventKind, HistoryEvent, KeepAliveResult, ObjectKey, Operation, Process,
-    RegisterResult, Side,
+    ANSWER_DROPPED, CreateLeaseResult, EndResult, EventKind, HistoryEvent, KeepAliveResult, ObjectKey, Operation,
+    Process, RegisterResult, Side,
 };
 
 /// Call of a client, from its invocation to its result.
@@ -44,6 +45,38 @@ impl OpOutcome {
             OpOutcome::Info => "info",
         }
     }
+}
+
+/// End of a call, in the words of the report.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ClientOutcome {
+    /// The call has a result. "Taken" and "not found" are results.
+    Answered,
+    /// The node said no, or refused the connection. The call was certainly not applied.
+    Refused,
+    /// The call may have been applied.
+    Unknown,
+    /// The call timed out or lost its connection, and changed nothing. Most of these are reads.
+    NoAnswer,
+}
+
+impl ClientOutcome {
+    pub fn of(op: &ClientOp) -> Self {
+        match op.outcome {
+            OpOutcome::Ok => Self::Answered,
+            OpOutcome::Info if op.operation.is_read() => Self::NoAnswer,
+            OpOutcome::Info => Self::Unknown,
+            OpOutcome::Fail if op.error.is_some_and(means_no_answer) => Self::NoAnswer,
+            OpOutcome::Fail => Self::Refused,
+        }
+    }
+}
+
+/// Knows an error by the words that [`Completion::Fail`](crate::Completion::Fail) asks for.
+fn means_no_answer(error: &str) -> bool {
+    let lower = error.to_lowercase();
+    error == ANSWER_DROPPED || lower.contains("timed out") || lower.contains("connection lost")
 }
 
 /// Returns the clients' calls by invocation. A call that never returned is `Info`.
@@ -203,10 +236,11 @@ impl<'a> ClientOp<'a> {
             | Operation::View(_)
             | Operation::Conflicts { .. } => self.f().to_owned(),
         };
-        match self.outcome {
-            OpOutcome::Ok => {}
-            OpOutcome::Fail => line.push_str(": refused, not applied"),
-            OpOutcome::Info => line.push_str(": unknown, perhaps applied"),
+        match ClientOutcome::of(self) {
+            ClientOutcome::Answered => {}
+            ClientOutcome::Refused => line.push_str(": refused, not applied"),
+            ClientOutcome::Unknown => line.push_str(": unknown, perhaps applied"),
+            ClientOutcome::NoAnswer => line.push_str(": got no answer"),
         }
         line
     }

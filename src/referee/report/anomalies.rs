@@ -9,10 +9,12 @@ use serde_json::value::RawValue;
 use super::findings::Findings;
 use super::rows::TwoOwners;
 use crate::analysis::faults::ms;
+use crate::analysis::ops::ClientOutcome;
 use crate::analysis::timeline::Timeline;
 use crate::promises::{JudgedPromise, Violation};
 use crate::run::finished::FinishedRun;
 use crate::run::history::{EventKind, HistoryEvent, Process};
+use crate::saved::HISTORY_FILE;
 
 /// Violations listed for each system and promise.
 const LISTED_MAX: usize = 20;
@@ -44,8 +46,8 @@ struct Anomaly {
     culprit: Option<usize>,
     /// Whether the page had no room for more calls.
     cut: bool,
-    /// Command that finds the anomaly again, if the calls alone prove it.
-    check: Option<String>,
+    /// Command that finds the anomaly again, in the directory of the run.
+    check: String,
 }
 
 #[derive(Serialize)]
@@ -53,6 +55,7 @@ struct Call {
     process: u64,
     node: Option<NodeId>,
     from: f64,
+    /// None: the call may take effect at any later time.
     to: Option<f64>,
     text: String,
     events: Vec<Box<RawValue>>,
@@ -117,7 +120,7 @@ impl Lister<'_> {
         wanted.sort_unstable();
         wanted.dedup();
         let calls: Vec<usize> = wanted.iter().take(CALLS_MAX).filter_map(|op| self.cite(*op)).collect();
-        let system = &self.run.header.system;
+        let history = format!("{}/{HISTORY_FILE}", self.run.header.system);
         let is_of_checker = matches!(promise.id, "linearizable-names" | "linearizable-groups");
         self.made.list.push(Anomaly {
             kind: promise.title.to_owned(),
@@ -131,8 +134,10 @@ impl Lister<'_> {
             culprit: violation.culprit.and_then(|op| self.cited.get(&op).copied()),
             cut: calls.len() < wanted.len(),
             calls,
-            check: is_of_checker
-                .then(|| format!("quorate check --explain --key={} {system}/history.ndjson", quote(&violation.key))),
+            check: match is_of_checker {
+                true => format!("quorate check --explain --key={} {}", quote(&violation.key), quote(&history)),
+                false => "quorate check --explain .".to_owned(),
+            },
         });
     }
 
@@ -153,7 +158,7 @@ impl Lister<'_> {
             process: of.process,
             node: of.node,
             from: ms(of.invoked),
-            to: of.acked().map(ms),
+            to: of.ended.filter(|_| ClientOutcome::of(of) != ClientOutcome::Unknown).map(ms),
             text,
             events,
         });

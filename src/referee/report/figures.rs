@@ -1,65 +1,217 @@
-//! Rows of the page's large table: promises and figures.
+//! Figures that are measured on every system, and promised by none.
+//!
+//! Always true: each figure is worded here alone, for the terminal and the page. The test
+//! `tests/referee/figures.rs` counts each one again from the history, and fails for a new one.
+
+use serde::Serialize;
 
 use super::JudgedRuns;
 use super::findings::Findings;
-use super::opening::Figure;
-use crate::analysis::latency::Phase;
-use crate::run::history::Side;
+use crate::analysis::availability::{OutcomeCount, Period};
+use crate::analysis::latency::Quantiles;
+use crate::analysis::words::plural;
 
-/// Returns the id and title of every promise that any system was checked for.
-pub(super) fn titles(judged: &JudgedRuns) -> Vec<(&'static str, &'static str)> {
-    let mut titles: Vec<(&'static str, &'static str)> = Vec::new();
-    for found in &judged.findings {
-        let mut after = 0;
-        for promise in &found.promises {
-            match titles.iter().position(|(id, _)| *id == promise.id) {
-                Some(at) => after = at + 1,
-                None => {
-                    titles.insert(after, (promise.id, promise.title));
-                    after += 1;
-                }
-            }
-        }
-    }
-    titles
+pub(super) struct Figure {
+    title: &'static str,
+    /// Exactly what is counted.
+    rule: &'static str,
+    /// Returns none if the system or the run has nothing to measure.
+    measure: fn(&Findings) -> Option<Measured>,
 }
 
-/// Figures that are measured on every system, and promised by none.
-pub(super) const FIGURES: [(&str, Figure); 11] = [
-    ("Answered, majority side", |found| answered(found, Side::Majority)),
-    ("Answered, minority side", |found| answered(found, Side::Minority)),
-    ("Answered, no fault", |found| answered(found, Side::Whole)),
-    ("Two owners, seconds in sum", |found| Some(format!("{:.1}", found.duplicates.seconds))),
-    ("Leases seen to end after they were due", |found| {
-        found.watch_delays.expiry.map(|delay| format!("{:.0} ms, at most {:.0} ms", delay.p50_ms, delay.max_ms))
-    }),
-    ("Watchers notified after, p50 / p99", |found| {
-        found.watch_delays.registration.map(|delay| format!("{:.1} / {:.1} ms", delay.p50_ms, delay.p99_ms))
-    }),
-    ("Stale reads", |found| {
-        let stale = &found.stale_reads;
-        Some(match stale.stale {
-            0 => format!("0 of {}", stale.reads),
-            n => format!("{n} of {}, up to {:.1} s old", stale.reads, stale.age_max_ms / 1e3),
-        })
-    }),
-    ("Agreement after the heals, slowest", |found| {
-        found.convergence.slowest_ms().map(|slowest| format!("{slowest:.0} ms"))
-    }),
-    ("Longest pause of writes", |found| {
-        let gaps = found.availability.write_gaps.iter().map(|gap| gap.gap_ms);
-        gaps.max_by(f64::total_cmp).map(|gap| format!("{gap:.0} ms"))
-    }),
-    ("Latency without faults, p50 / p99", |found| latency(found, &[Phase::Before, Phase::After])),
-    ("Latency during faults, p50 / p99", |found| latency(found, &[Phase::During])),
+#[derive(Serialize)]
+pub(super) struct Measured {
+    pub value: String,
+    /// Smaller words below the value. May be empty.
+    pub note: String,
+}
+
+#[derive(Serialize)]
+pub(super) struct FigureRow {
+    pub title: &'static str,
+    rule: &'static str,
+    /// In the order of the systems.
+    pub values: Vec<Option<Measured>>,
+}
+
+/// Measures all systems, and leaves out the figures that none of them has.
+pub(super) fn rows(judged: &JudgedRuns, figures: &[Figure]) -> Vec<FigureRow> {
+    let row = |Figure { title, rule, measure }: &Figure| FigureRow {
+        title,
+        rule,
+        values: judged.findings.iter().map(measure).collect(),
+    };
+    figures.iter().map(row).filter(|row| row.values.iter().any(Option::is_some)).collect()
+}
+
+/// Figures of the first screen and the terminal.
+pub(super) const FIRST: &[Figure] = &[
+    Figure {
+        title: "Writes acknowledged, small side",
+        rule: "Writes that began and ended while a cut was certainly in force, at servers without a majority. Answers that change nothing, such as “taken”, are left out.",
+        measure: |found| outcomes(found.availability.of(Period::SmallSide).writes),
+    },
+    Figure {
+        title: "Writes acknowledged, large side",
+        rule: "The same at servers with a majority, from the first moment of the cut. So an election counts here, although the promises allow time for it.",
+        measure: |found| outcomes(found.availability.of(Period::LargeSide).writes),
+    },
+    Figure {
+        title: "Writes acknowledged, faults without sides",
+        rule: "The same during faults that leave no small side, such as a kill, at the servers that were up.",
+        measure: |found| outcomes(found.availability.of(Period::OtherFault).writes),
+    },
+    Figure {
+        title: "Names with two owners",
+        rule: "Names that had two owners at once, and the longest such time. The promises count each time, so a name may count there more than once.",
+        measure: |found| match longest_with_two_owners(found) {
+            _ if !found.has_names() => None,
+            None => measured("none", ""),
+            Some(longest) => measured(found.duplicates.names, format!("for up to {}", duration(longest))),
+        },
+    },
+    Figure {
+        title: "Servers disagree about members",
+        rule: "The longest time in which one server’s own list of a group had a member that another’s lacked. Servers are observed a few times a second, so the true time is a little longer. A server that refuses reads holds its old list, but no client gets it.",
+        measure: disagreement,
+    },
+    Figure {
+        title: "Median call, no fault",
+        rule: "Of all answered calls that met no fault.",
+        measure: |found| {
+            let Quantiles { count, p50_ms, .. } = found.latency.no_fault?;
+            measured(duration(p50_ms), format!("of {}", plural(count, "answered call")))
+        },
+    },
 ];
 
-fn answered(found: &Findings, side: Side) -> Option<String> {
-    let count = found.availability.sides.get(&side)?;
-    Some(format!("{:.1} % of {}", count.percent()?, count.all()))
+/// Figures that only the page's large table has. The first six add up to all calls.
+pub(super) const MORE: &[Figure] = &[
+    Figure {
+        title: "Calls answered, no fault",
+        rule: "Reads, writes and keep-alives before, between and after the faults. “Taken” and “not found” are answers.",
+        measure: |found| calls(found, Period::NoFault),
+    },
+    Figure {
+        title: "Calls answered, small side",
+        rule: "Calls that began and ended while a cut was certainly in force, at servers without a majority.",
+        measure: |found| calls(found, Period::SmallSide),
+    },
+    Figure {
+        title: "Calls answered, large side",
+        rule: "The same at servers with a majority.",
+        measure: |found| calls(found, Period::LargeSide),
+    },
+    Figure {
+        title: "Calls answered, faults without sides",
+        rule: "The same during faults that leave no small side.",
+        measure: |found| calls(found, Period::OtherFault),
+    },
+    Figure {
+        title: "Calls answered, as faults changed",
+        rule: "Calls under way while a fault began or ended, or may not have taken hold. They count for no side.",
+        measure: |found| calls(found, Period::Changing),
+    },
+    Figure {
+        title: "Calls not counted",
+        rule: "Their server was killed or paused, or the referee dropped the answer.",
+        measure: |found| measured(found.availability.periods.get(&Period::NotCounted)?.calls.all(), ""),
+    },
+    Figure {
+        title: "Longest pause of writes",
+        rule: "The longest time around a fault in which no server acknowledged a write.",
+        measure: |found| measured(duration(longest(found.availability.write_gaps.iter().map(|gap| gap.gap_ms))?), ""),
+    },
+    Figure {
+        title: "Conflict records",
+        rule: "Different records that the servers had at the end. An owner that gave its name up before the heal lost nothing, and gets no record.",
+        measure: |found| match found.conflict_records? {
+            count if count.records == 0 => measured("none", ""),
+            count => measured(count.records, format!("for {}", plural(count.names, "name"))),
+        },
+    },
+    Figure {
+        title: "Latency, no fault",
+        rule: "Of all answered calls that met no fault.",
+        measure: |found| quantiles(found.latency.no_fault?, "call"),
+    },
+    Figure {
+        title: "Latency, during faults",
+        rule: "Of all other answered calls. A call without an answer has no latency.",
+        measure: |found| quantiles(found.latency.in_faults?, "call"),
+    },
+    Figure {
+        title: "Watchers learn of a new name",
+        rule: "From the acknowledgement to each event that came, faults included. Zero if the event came first.",
+        measure: |found| quantiles(found.watch_delays.registration?, "event"),
+    },
+    Figure {
+        title: "Watchers learn that a lease ran out",
+        rule: "From its earliest possible end to the first event, if one came.",
+        measure: |found| quantiles(found.watch_delays.expiry?, "lease"),
+    },
+    Figure {
+        title: "Stalls of the machine",
+        rule: "Times in which the referee itself did not run. No promise counts them against a system, but the figures include them.",
+        measure: |found| measured(found.stalls_ms.len(), format!("for up to {}", duration(longest_stall(found)?))),
+    },
+];
+
+fn measured(value: impl ToString, note: impl ToString) -> Option<Measured> {
+    Some(Measured { value: value.to_string(), note: note.to_string() })
 }
 
-fn latency(found: &Findings, phases: &[Phase]) -> Option<String> {
-    let quantiles = phases.iter().find_map(|phase| found.latency.phases.get(phase))?;
-    Some(format!("{:.1} / {:.1} ms", quantiles.p50_ms, quantiles.p99_ms))
+fn calls(found: &Findings, period: Period) -> Option<Measured> {
+    outcomes(found.availability.of(period).calls)
+}
+
+fn outcomes(count: OutcomeCount) -> Option<Measured> {
+    measured(format!("{} of {}", count.answered, count.all()), failures(count)).filter(|_| count.all() > 0)
+}
+
+/// Lists how the calls without a result ended: "535 refused, 16 unknown".
+pub(super) fn failures(count: OutcomeCount) -> String {
+    let kinds = [(count.refused, "refused"), (count.unknown, "unknown"), (count.no_answer, "got no answer")];
+    kinds.iter().filter(|(n, _)| *n > 0).map(|(n, words)| format!("{n} {words}")).collect::<Vec<_>>().join(", ")
+}
+
+fn disagreement(found: &Findings) -> Option<Measured> {
+    found.member_disagreements.as_ref()?;
+    let Some(longest) = longest_disagreement(found) else { return measured("never seen", "") };
+    let reads = found.availability.of(Period::SmallSide).member_reads;
+    let note = match reads.all() {
+        0 => String::new(),
+        all => format!("small side served {} of {}", reads.answered, plural(all, "list")),
+    };
+    measured(format!("up to {}", duration(longest)), note)
+}
+
+fn quantiles(Quantiles { count, p50_ms, p99_ms, .. }: Quantiles, noun: &str) -> Option<Measured> {
+    let note = format!("99th percentile {}, of {}", duration(p99_ms), plural(count, noun));
+    measured(format!("median {}", duration(p50_ms)), note)
+}
+
+fn longest(times: impl Iterator<Item = f64>) -> Option<f64> {
+    times.max_by(f64::total_cmp)
+}
+
+pub(super) fn longest_with_two_owners(found: &Findings) -> Option<f64> {
+    longest(found.duplicates.list.iter().map(|period| period.to_ms - period.from_ms))
+}
+
+pub(super) fn longest_disagreement(found: &Findings) -> Option<f64> {
+    longest(found.member_disagreements.iter().flatten().map(|period| period.to_ms - period.from_ms))
+}
+
+pub(super) fn longest_stall(found: &Findings) -> Option<f64> {
+    longest(found.stalls_ms.iter().map(|(from, to)| to - from))
+}
+
+/// Writes a time that is given in milliseconds: `0.4 ms`, `63 ms`, `4.6 s`.
+pub(super) fn duration(ms: f64) -> String {
+    match ms {
+        ..10.0 => format!("{ms:.1} ms"),
+        ..1_000.0 => format!("{ms:.0} ms"),
+        _ => format!("{:.1} s", ms / 1e3),
+    }
 }

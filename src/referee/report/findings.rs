@@ -1,5 +1,7 @@
 //! All that is known about one run: the verdict on each promise, and the figures.
 
+use std::collections::BTreeSet;
+
 use quorate_api::NodeId;
 use serde::Serialize;
 
@@ -11,6 +13,7 @@ use crate::analysis::delays::{self, WatchDelays};
 use crate::analysis::faults::ms;
 use crate::analysis::interrupted::{self, InterruptedRegistration};
 use crate::analysis::latency::{self, Latency};
+use crate::analysis::member_lists::{self, MemberDisagreement};
 use crate::analysis::owners::{self, Duplicates};
 use crate::analysis::stale::{self, StaleReads};
 use crate::analysis::timeline::Timeline;
@@ -37,6 +40,10 @@ pub struct Findings {
     pub stale_reads: StaleReads,
     pub conflicts: ConflictFindings,
     pub convergence: Convergence,
+    /// None: the system has no groups, or no two nodes were observed.
+    pub member_disagreements: Option<Vec<MemberDisagreement>>,
+    /// None: no node was asked for its conflict records.
+    pub conflict_records: Option<RecordCount>,
     pub availability: Availability,
     pub latency: Latency,
     pub watch_delays: WatchDelays,
@@ -63,7 +70,18 @@ pub struct FaultFound {
     /// None: the fault lasted until the end of the run.
     pub to_ms: Option<f64>,
     pub cut: Vec<(NodeId, NodeId)>,
+    /// Nodes that the cut leaves without a majority.
+    pub small_side: Vec<NodeId>,
     pub nodes: Vec<NodeId>,
+    /// Whether `nodes` were killed or paused.
+    pub stops: bool,
+}
+
+/// Different conflict records that any node returned, and the names that they are about.
+#[derive(Clone, Copy, Debug, Serialize)]
+pub struct RecordCount {
+    pub records: usize,
+    pub names: usize,
 }
 
 impl Findings {
@@ -75,6 +93,18 @@ impl Findings {
     pub fn has_names(&self) -> bool {
         self.promise("one-owner").is_some()
     }
+}
+
+fn has_member_lists(timeline: &Timeline) -> bool {
+    timeline.run.abilities.groups && timeline.views.windows(2).any(|pair| pair[0].node != pair[1].node)
+}
+
+fn count_records(timeline: &Timeline) -> Option<RecordCount> {
+    let all = || timeline.reports.iter().flat_map(|report| report.records);
+    (!timeline.reports.is_empty()).then(|| RecordCount {
+        records: all().map(|record| &record.id).collect::<BTreeSet<_>>().len(),
+        names: all().map(|record| &record.name).collect::<BTreeSet<_>>().len(),
+    })
 }
 
 /// Judges every promise of a run, and measures it.
@@ -91,7 +121,9 @@ pub fn analyse(run: &FinishedRun) -> Findings {
         from_ms: ms(fault.begin.from),
         to_ms: fault.end.map(|end| ms(end.to)),
         cut: fault.cut.clone(),
+        small_side: availability::small_side(fault, &run.header.nodes),
         nodes: fault.nodes.clone(),
+        stops: fault.stops(),
     });
     Findings {
         system: run.header.system.clone(),
@@ -106,6 +138,8 @@ pub fn analyse(run: &FinishedRun) -> Findings {
         stale_reads: stale::find(&timeline),
         conflicts: conflicts::find(&timeline),
         convergence: convergence::find(&timeline),
+        member_disagreements: has_member_lists(&timeline).then(|| member_lists::find(&timeline)),
+        conflict_records: count_records(&timeline),
         availability: availability::find(&timeline),
         latency: latency::find(&timeline),
         watch_delays: delays::find(&timeline),

@@ -1,4 +1,4 @@
-//! Writes `report.json`, format 1, for scripts. Within a format, fields are only added.
+//! Writes `report.json` for scripts.
 
 use std::io;
 
@@ -31,7 +31,7 @@ struct Report<'a> {
 struct System<'a> {
     summary: String,
     nodes: &'a [u64],
-    /// Systems with equal hashes were put through the same faults.
+    /// Systems with equal hashes ran under one schedule. `faults` says what each one met.
     schedule_hash: &'a str,
     bounds_ms: Bounds,
     facts: &'a [Fact],

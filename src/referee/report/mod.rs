@@ -1,8 +1,8 @@
 //! Shows a comparison: a table in the terminal, `report.json`, and one page that opens offline.
 //!
 //! - [`judge`] analyses all runs once, and `findings` has the results of one
-//! - `opening`, `prose`, `figures`: the run in a few words, a paragraph on each system, the rows of
-//!   the large table
+//! - `opening`, `prose`, `figures`: the run in a few words, each system's verdict in words, and
+//!   every figure with its rule
 //! - `table`: the terminal's part
 //! - `json`: `report.json`, for scripts
 //! - `page`: `index.html` and its data, with `rows` (who owned a name, who was in a group) and
@@ -56,8 +56,8 @@ pub fn write_report(judged: &JudgedRuns, out_dir: &Path) -> io::Result<PathBuf> 
     Ok(index)
 }
 
-/// Returns the report for a terminal of `width` columns: the run in a few words, three figures for
-/// each system, and broken promises.
+/// Returns the report for a terminal of `width` columns: the run in a few words, its first
+/// figures, and broken promises.
 pub fn terminal_table(judged: &JudgedRuns, width: u16) -> String {
     table::text(judged, width)
 }

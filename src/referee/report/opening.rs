@@ -1,50 +1,44 @@
-//! First screen of the page and the terminal: the run in a few words and figures.
-
-use std::collections::BTreeMap;
+//! First sentences of the page and the terminal: what was done, and how each system took it.
 
 use serde::Serialize;
 
 use super::JudgedRuns;
-use super::findings::Findings;
+use super::figures::{duration, longest_disagreement, longest_with_two_owners};
+use super::findings::{FaultFound, Findings};
+use crate::analysis::availability::Period;
 use crate::analysis::words::plural;
-use crate::promises::Verdict;
 use crate::run::faults::kinds::FaultKind;
-use crate::run::history::{FaultState, Side};
+use crate::run::history::FaultState;
 
 /// Number of kinds of fault that are named. If there are more, they are counted.
 const KINDS_NAMED: usize = 3;
-/// Time without answers on the large side of a cut that a reader would notice.
-const PAUSE_MS: f64 = 400.0;
 
 #[derive(Debug, PartialEq, Eq, Serialize)]
 pub(super) struct Opening {
     /// A description of the faults.
     pub faults: String,
-    /// Names of systems with the same outcome, and that outcome.
+    /// Names of the systems of which the same words are true, and these words.
     pub systems: Vec<(String, String)>,
 }
 
 impl Opening {
+    /// Describes the faults of the system that met most, and says so of each one that met fewer.
     pub fn of(judged: &JudgedRuns) -> Self {
-        let felt = |found: &&Findings| found.faults.iter().filter(|fault| fault.state == FaultState::Installed).count();
-        let nodes = judged.set.runs.first().map_or(0, |run| run.header.nodes.len());
-        let faults = match judged.findings.iter().max_by_key(felt) {
-            Some(found) => format!("{}, {}.", servers(nodes), faults(found)),
-            None => "Nothing was run.".to_owned(),
+        let runs = judged.set.runs.iter().zip(&judged.findings);
+        let Some((run, most)) = runs.max_by_key(|(_, found)| (installed(found).count(), is_touched(found))) else {
+            return Self { faults: "Nothing was run.".to_owned(), systems: Vec::new() };
         };
-        let mut alike: Vec<(Behaviour, Vec<&Findings>)> = Vec::new();
+        let mut alike: Vec<(Vec<&str>, String)> = Vec::new();
         for found in &judged.findings {
-            let behaviour = Behaviour::of(found);
-            match alike.iter_mut().find(|(other, _)| *other == behaviour) {
-                Some((_, group)) => group.push(found),
-                None => alike.push((behaviour, vec![found])),
+            let words = format!("{}{}", fewer_faults(found, most), behaviour(found));
+            match alike.iter_mut().find(|(_, other)| *other == words) {
+                Some((names, _)) => names.push(&found.system),
+                None => alike.push((vec![&found.system], words)),
             }
         }
-        let names =
-            |group: &[&Findings]| enumerate(&group.iter().map(|found| found.system.as_str()).collect::<Vec<_>>());
         Self {
-            faults,
-            systems: alike.iter().map(|(behaviour, group)| (names(group), behaviour.describe(group))).collect(),
+            faults: format!("{}, {}.", servers(run.header.nodes.len()), faults(most)),
+            systems: alike.into_iter().map(|(names, words)| (enumerate(&names), words)).collect(),
         }
     }
 
@@ -62,9 +56,17 @@ fn servers(nodes: usize) -> String {
     }
 }
 
+fn installed(found: &Findings) -> impl Iterator<Item = &FaultFound> {
+    found.faults.iter().filter(|fault| fault.state == FaultState::Installed)
+}
+
+fn is_touched(found: &Findings) -> bool {
+    found.faults.iter().any(|fault| fault.state != FaultState::Skipped)
+}
+
 fn faults(found: &Findings) -> String {
     let mut times: Vec<(FaultKind, usize)> = Vec::new();
-    for fault in found.faults.iter().filter(|fault| fault.state != FaultState::Skipped) {
+    for fault in installed(found) {
         let Some(kind) = FaultKind::ALL.into_iter().find(|kind| kind.as_str() == fault.kind) else { continue };
         match times.iter_mut().find(|(other, _)| *other == kind) {
             Some((_, times)) => *times += 1,
@@ -72,10 +74,11 @@ fn faults(found: &Findings) -> String {
         }
     }
     if times.is_empty() {
-        return "left in peace".to_owned();
+        return if is_touched(found) { "with faults that may not have taken hold" } else { "without faults" }
+            .to_owned();
     }
     if times.len() > KINDS_NAMED {
-        return format!("put through {} of {} kinds", plural(found.faults.len(), "fault"), times.len());
+        return format!("put through {} of {} kinds", plural(installed(found).count(), "fault"), times.len());
     }
     let phrases = times.into_iter().map(|(kind, times)| match times {
         n if n == 1 || kind.has_several_steps() => kind.spec().phrase.to_owned(),
@@ -85,100 +88,64 @@ fn faults(found: &Findings) -> String {
     enumerate(&phrases.collect::<Vec<_>>())
 }
 
-/// Returns the percentage of unanswered calls on the smaller side of a partition, if there was one.
-fn unanswered(found: &Findings) -> Option<f64> {
-    let count = found.availability.sides.get(&Side::Minority)?;
-    (count.all() > 0).then(|| (count.fail + count.info) as f64 * 100.0 / count.all() as f64)
-}
-
-/// Behaviour of a system in partitions. Systems that behaved alike share a clause.
-#[derive(PartialEq, Eq)]
-struct Behaviour {
-    /// The small side refused calls.
-    refuses: bool,
-    /// Neither side accepted a write.
-    stops: bool,
-    /// The small side refused calls, and the large side went on without a pause.
-    goes_on: bool,
-    two_owners: bool,
-    /// The servers disagree at the end.
-    splits: bool,
-}
-
-impl Behaviour {
-    fn of(found: &Findings) -> Self {
-        let changes = &found.availability.changes_in_partitions;
-        let pause = found.availability.longest_unavailable_ms.get(&Side::Majority);
-        let refuses = unanswered(found) > Some(0.0);
-        let stops = changes.contains_key(&Side::Majority) && changes.values().all(|count| count.ok == 0);
-        Self {
-            refuses,
-            stops,
-            goes_on: refuses && !stops && pause.is_some_and(|pause| *pause < PAUSE_MS),
-            two_owners: found.duplicates.names > 0,
-            splits: !found.convergence.differing_at_end.is_empty(),
-        }
-    }
-
-    fn describe(&self, group: &[&Findings]) -> String {
-        let answers = self.answers(group);
-        // Systems without names have nothing more to show.
-        if group.iter().all(|found| !found.has_names()) {
-            return answers;
-        }
-        let up_to = if group.len() > 1 { "up to " } else { "" };
-        let most = |count: fn(&Findings) -> usize| group.iter().map(|found| count(found)).max().unwrap_or(0);
-        if self.two_owners {
-            let names = plural(most(|found| found.duplicates.names), "name");
-            let longest = group.iter().map(|found| longest_double(found)).fold(0.0, f64::max) / 1e3;
-            format!("{answers}, and {up_to}{names} had two owners for up to {longest:.1} s")
-        } else if self.splits {
-            let names = plural(most(|found| found.convergence.differing_at_end.len()), "name");
-            format!("{answers}, and its servers never agreed again on {up_to}{names}")
-        } else {
-            format!("{answers}, and no name had two owners")
-        }
-    }
-
-    fn answers(&self, group: &[&Findings]) -> String {
-        let shares = group.iter().filter_map(|found| unanswered(found)).collect::<Vec<_>>();
-        if shares.is_empty() {
-            return answered_in_faults(group);
-        }
-        if self.stops {
-            return "refused every write on both sides".to_owned();
-        }
-        if !self.refuses {
-            return "answered everywhere".to_owned();
-        }
-        let (least, most) = (shares.iter().copied().fold(100.0, f64::min), shares.iter().copied().fold(0.0, f64::max));
-        let share = match (percent(least), percent(most)) {
-            (least, most) if least == most => most,
-            (least, most) => format!("{} to {most}", least.trim_end_matches(" %")),
-        };
-        let large_side = if self.goes_on { ", went on at once on the large side" } else { "" };
-        format!("refused {share} of the calls on the small side{large_side}")
+/// Returns the words that keep a reader from thinking that `found` met the faults of `most`.
+fn fewer_faults(found: &Findings, most: &Findings) -> String {
+    let met = installed(most).filter(|fault| installed(found).any(|own| own.id == fault.id)).count();
+    let is_unsure = found.faults.iter().any(|fault| fault.state == FaultState::Indeterminate);
+    let for_certain = if is_unsure { " for certain" } else { "" };
+    match (met, installed(most).count()) {
+        (met, all) if met == all => String::new(),
+        (0, _) => format!("met none of these faults{for_certain}, "),
+        (met, all) => format!("met only {met} of these {all} faults{for_certain}, "),
     }
 }
 
-fn answered_in_faults(group: &[&Findings]) -> String {
-    let counts = group.iter().map(|found| found.availability.in_faults);
-    match counts.filter_map(|count| count.percent()).fold(100.0, f64::min) {
-        all if all >= 100.0 => "answered every call".to_owned(),
-        least => format!("answered {} of the calls during the faults", percent(least)),
+/// Describes what clients got from a system, in words that follow its name.
+pub(super) fn behaviour(found: &Findings) -> String {
+    let mut clauses = vec![answers(found)];
+    if found.has_names() {
+        clauses.push(match longest_with_two_owners(found) {
+            Some(longest) => {
+                format!("{} had two owners for up to {}", plural(found.duplicates.names, "name"), duration(longest))
+            }
+            None => "no name had two owners".to_owned(),
+        });
+    }
+    // An old list that no client gets is not worth the first sentence. The table has it.
+    let is_hidden = found.availability.small_side_serves_no_list();
+    if let Some(longest) = longest_disagreement(found).filter(|_| !is_hidden) {
+        clauses.push(format!("servers disagreed about a group’s members for up to {}", duration(longest)));
+    }
+    match found.convergence.differing_at_end.len() {
+        0 => {}
+        1 => clauses.push("1 name or group still differed between servers at the end".to_owned()),
+        n => clauses.push(format!("{n} names or groups still differed between servers at the end")),
+    }
+    match &clauses[..] {
+        [first @ .., last] if !first.is_empty() => format!("{}, and {last}", first.join(", ")),
+        _ => clauses.concat(),
     }
 }
 
-/// Rounds a percentage, but never to all or nothing.
-fn percent(of: f64) -> String {
-    match of {
-        p if p <= 0.0 || p >= 100.0 => format!("{p:.0} %"),
-        p => format!("{:.0} %", p.clamp(1.0, 99.0)),
+fn answers(found: &Findings) -> String {
+    let of = |period| found.availability.of(period);
+    let (small, large, not_counted) = (of(Period::SmallSide), of(Period::LargeSide), of(Period::NotCounted).calls);
+    let all = found.availability.periods.values().map(|counts| counts.calls.all() - counts.calls.answered);
+    let excused = not_counted.all() - not_counted.answered;
+    let were_up = if excused > 0 { " to servers that were up" } else { "" };
+    match all.sum::<usize>() - excused {
+        _ if found.operations == not_counted.all() => format!("got no call{were_up}"),
+        0 => format!("answered every call{were_up}"),
+        _ if small.writes.is_none_of_some() && large.writes.is_none_of_some() => {
+            "acknowledged no write on either side".to_owned()
+        }
+        _ if small.calls.is_none_of_some() => "served no call on the small side".to_owned(),
+        _ if small.writes.is_none_of_some() => "acknowledged no write on the small side".to_owned(),
+        failed => {
+            let calls = found.operations - not_counted.all();
+            format!("answered {} of {}{were_up}", calls - failed, plural(calls, "call"))
+        }
     }
-}
-
-fn longest_double(found: &Findings) -> f64 {
-    found.duplicates.list.iter().map(|period| period.to_ms - period.from_ms).fold(0.0, f64::max)
 }
 
 pub(super) fn enumerate(words: &[impl AsRef<str>]) -> String {
@@ -189,41 +156,5 @@ pub(super) fn enumerate(words: &[impl AsRef<str>]) -> String {
             let first = first.iter().map(AsRef::as_ref).collect::<Vec<_>>();
             format!("{} and {}", first.join(", "), last.as_ref())
         }
-    }
-}
-
-/// Returns what a table shows for a system.
-pub(super) type Figure = fn(&Findings) -> Option<String>;
-
-/// Three figures in which systems differ most.
-pub(super) const FIGURES: [(&str, Figure); 3] = [
-    ("Writes accepted, small / large side", |found| {
-        let changes = &found.availability.changes_in_partitions;
-        let accepted = |side| changes.get(&side)?.percent().map(percent);
-        Some(format!("{} / {}", accepted(Side::Minority)?, accepted(Side::Majority)?))
-    }),
-    ("Names with two owners", |found| {
-        found.has_names().then(|| match found.duplicates.names {
-            0 => "none".to_owned(),
-            n => format!("{n}, up to {:.1} s", longest_double(found) / 1e3),
-        })
-    }),
-    ("Half of the calls took at most", |found| {
-        let quantiles = found.latency.phases.values().next()?;
-        Some(format!("{:.1} ms", quantiles.p50_ms))
-    }),
-];
-
-/// Counts the promises that a system kept, with the sign of the worst verdict: `✓ all 20 kept`.
-pub(super) fn promises(found: &Findings) -> String {
-    let mut counts: BTreeMap<Verdict, usize> = BTreeMap::new();
-    for promise in found.promises.iter().filter(|promise| promise.counts()) {
-        *counts.entry(promise.verdict).or_default() += 1;
-    }
-    let all = counts.values().sum::<usize>();
-    match (counts.get(&Verdict::Violated), counts.get(&Verdict::Unknown)) {
-        (Some(broken), _) => format!("✗ {broken} of {all} broken"),
-        (None, Some(unknown)) => format!("? {unknown} of {all} unclear"),
-        (None, None) => format!("✓ all {all} kept"),
     }
 }

@@ -7,18 +7,19 @@ use serde::Serialize;
 
 use super::about::about;
 use super::anomalies::{self, Anomalies};
+use super::figures::FigureRow;
 use super::findings::{FaultFound, Findings};
-use super::opening::{self, Opening};
+use super::opening::Opening;
 use super::rows::{self, GroupRows, NameRows};
 use super::{JudgedRuns, figures, prose};
-use crate::analysis::availability::OutcomeCount;
+use crate::analysis::availability::{self, OutcomeCount, Second};
 use crate::analysis::convergence::Point;
 use crate::analysis::faults::ms;
-use crate::analysis::ops::{ClientOp, OpOutcome};
+use crate::analysis::member_lists::{self, MemberDisagreement};
+use crate::analysis::ops::ClientOp;
 use crate::analysis::timeline::Timeline;
 use crate::promises::{JudgedPromise, Verdict};
 use crate::run::finished::{Fact, FinishedRun, SkippedSystem};
-use crate::run::history::Side;
 use crate::web;
 
 const PAGE: &str = include_str!("assets/page.html");
@@ -80,12 +81,6 @@ struct Page<'a> {
 }
 
 #[derive(Serialize)]
-struct FigureRow {
-    title: &'static str,
-    values: Vec<Option<String>>,
-}
-
-#[derive(Serialize)]
 struct System<'a> {
     name: &'a str,
     about: &'static str,
@@ -93,17 +88,16 @@ struct System<'a> {
     verdict: Verdict,
     kept: String,
     headline: String,
-    summary: String,
+    notes: Vec<String>,
     nodes: &'a [u64],
     promises: &'a [JudgedPromise],
-    doubts: &'a [String],
     faults: &'a [FaultFound],
+    stalls: &'a [(f64, f64)],
     /// Nodes that said they lead: node, from, to.
     leaders: Vec<(NodeId, f64, f64)>,
     /// Times without any answered call, for each node in the order of `nodes`.
-    silent: Vec<Vec<(f64, f64)>>,
-    /// For each second and the sides whole, majority, minority: ok, fail, info.
-    availability: Vec<[[usize; 3]; 3]>,
+    silent: Vec<Vec<Silence>>,
+    availability: &'a [Second],
     /// For each second: p50, p99 and the slowest, in milliseconds.
     latency: Vec<Option<(f64, f64, f64)>>,
     /// Time, distinct views, differing keys.
@@ -112,8 +106,20 @@ struct System<'a> {
     heals: Vec<(f64, Option<f64>)>,
     names: Vec<NameRows<'a>>,
     groups: Vec<GroupRows<'a>>,
+    /// Disagreements about the members of `Page::groups`. None: the system has no groups.
+    disagreements: Option<Vec<&'a MemberDisagreement>>,
+    small_side_serves_no_list: bool,
     anomalies: Anomalies,
     facts: &'a [Fact],
+}
+
+/// Time in which a node was up and answered no call.
+#[derive(Serialize)]
+struct Silence {
+    from: f64,
+    to: f64,
+    /// Ends of its calls, in words.
+    calls: String,
 }
 
 fn page_data(judged: &JudgedRuns) -> Page<'_> {
@@ -127,25 +133,18 @@ fn page_data(judged: &JudgedRuns) -> Page<'_> {
                 || found.duplicates.list.iter().any(|dup| dup.name == name)
         })
     };
-    let figures = |figures: &[(&'static str, opening::Figure)]| {
-        let row = |(title, figure): &(&'static str, opening::Figure)| {
-            let values = judged.findings.iter().map(figure).collect();
-            FigureRow { title, values }
-        };
-        figures.iter().map(row).collect()
-    };
     Page {
         version: &set.version,
         seed: set.seed,
         command: &set.command,
         started_at: &set.started_at,
         opening: Opening::of(judged),
-        first_figures: figures(&opening::FIGURES),
+        first_figures: figures::rows(judged, figures::FIRST),
         end: timelines.iter().map(|(timeline, _)| ms(timeline.run_end())).fold(1.0, f64::max),
         facts: &set.facts,
         skipped: &set.skipped,
-        rows: figures::titles(judged),
-        figures: figures(&figures::FIGURES),
+        rows: titles(judged),
+        figures: figures::rows(judged, figures::MORE),
         names: wanted.iter().map(|name| (*name, contested(name))).collect(),
         systems: set
             .runs
@@ -171,32 +170,45 @@ fn system<'a>(
         about: about(&found.system),
         decides: found.decides,
         verdict: found.verdict,
-        kept: opening::promises(found),
+        kept: prose::promise_counts(found),
         headline: prose::headline(found),
-        summary: prose::summary(run, found),
+        notes: prose::notes(run, found),
         nodes: &run.header.nodes,
         promises: &found.promises,
-        doubts: &found.doubts,
         faults: &found.faults,
+        stalls: &found.stalls_ms,
         leaders: leaders(timeline),
         silent: run.header.nodes.iter().map(|node| silent(timeline, *node)).collect(),
-        availability: availability(found),
+        availability: &found.availability.seconds,
         latency: found.latency.seconds.iter().map(|s| s.map(|q| (q.p50_ms, q.p99_ms, q.max_ms))).collect(),
         divergence: divergence(&found.convergence.divergence),
         heals: found.convergence.heals.iter().map(|heal| (heal.at_ms, heal.agreed_after_ms)).collect(),
         names: rows::name_rows(timeline, found, wanted, &two_owners, rows::MARKS_MAX / systems),
         groups: rows::group_rows(timeline, groups, rows::STRETCHES_MAX / systems),
+        disagreements: (found.member_disagreements.as_ref())
+            .map(|all| all.iter().filter(|period| groups.contains(&period.group.as_str())).collect()),
+        small_side_serves_no_list: found.availability.small_side_serves_no_list(),
         anomalies: anomalies::of(run, timeline, found, &two_owners, CALLS_BYTES_MAX / systems),
         facts: &run.facts,
     }
 }
 
-fn availability(found: &Findings) -> Vec<[[usize; 3]; 3]> {
-    let of = |count: Option<&OutcomeCount>| count.map_or([0; 3], |count| [count.ok, count.fail, count.info]);
-    let seconds = found.availability.seconds.iter();
-    seconds
-        .map(|second| [Side::Whole, Side::Majority, Side::Minority].map(|side| of(second.sides.get(&side))))
-        .collect()
+/// Returns the id and title of every promise that any system was checked for.
+fn titles(judged: &JudgedRuns) -> Vec<(&'static str, &'static str)> {
+    let mut titles: Vec<(&'static str, &'static str)> = Vec::new();
+    for found in &judged.findings {
+        let mut after = 0;
+        for promise in &found.promises {
+            match titles.iter().position(|(id, _)| *id == promise.id) {
+                Some(at) => after = at + 1,
+                None => {
+                    titles.insert(after, (promise.id, promise.title));
+                    after += 1;
+                }
+            }
+        }
+    }
+    titles
 }
 
 /// Returns the changes of the divergence, or the worst of each stretch if there are too many.
@@ -214,36 +226,38 @@ fn divergence(points: &[Point]) -> Vec<(f64, usize, usize)> {
     steps
 }
 
-/// Returns when each node said that it leads.
+/// Returns when each node said in every view that it leads. So two that overlap said it at once.
 fn leaders(timeline: &Timeline) -> Vec<(NodeId, f64, f64)> {
     let mut list = Vec::new();
     for node in &timeline.run.header.nodes {
-        let mut open: Option<(u64, u64)> = None;
-        for seen in timeline.views.iter().filter(|seen| seen.node == *node) {
-            if seen.view.leader == Some(*node) {
-                open = Some((open.map_or(seen.at, |(from, _)| from), seen.at));
-            } else if let Some((from, _)) = open.take() {
-                list.push((*node, ms(from), ms(seen.at)));
-            }
+        for views in member_lists::unbroken_views(timeline, *node) {
+            let spans = member_lists::spans_where(&views, |seen| seen.view.leader == Some(*node));
+            list.extend(spans.iter().map(|span| (*node, ms(span.from), ms(span.to))));
         }
-        list.extend(open.map(|(from, last)| (*node, ms(from), ms(last))));
     }
     list.sort_by(|a, b| a.1.total_cmp(&b.1));
     list
 }
 
-/// Returns when a node that ran answered none of its calls.
-fn silent(timeline: &Timeline, node: NodeId) -> Vec<(f64, f64)> {
-    let calls = || timeline.ops.iter().filter(|op| op.node == Some(node) && op.side != Some(Side::Stopped));
-    let mut answers = calls().filter_map(ClientOp::acked).chain([0, timeline.run_end()]).collect::<Vec<_>>();
+/// Returns when a node that was up answered none of its calls: from the first call that failed
+/// until the last one had, or until the next answer.
+fn silent(timeline: &Timeline, node: NodeId) -> Vec<Silence> {
+    let calls: Vec<&ClientOp> = timeline.ops.iter().filter(|op| op.node == Some(node)).collect();
+    let mut answers: Vec<u64> = calls.iter().filter_map(|op| op.acked()).chain([0, timeline.run_end()]).collect();
     answers.sort_unstable();
-    let long = answers.windows(2).filter(|pair| pair[1] - pair[0] > SILENT_NS);
-    let from = |pair: &[u64]| {
-        let unanswered = |op: &&ClientOp| op.outcome != OpOutcome::Ok && pair[0] <= op.invoked && op.invoked < pair[1];
-        let mut asked = calls().filter(unanswered).map(|op| op.invoked);
-        let first = asked.next()?;
+    let silence = |pair: &[u64]| {
+        let from = |at: u64| calls.partition_point(|op| op.invoked < at);
+        let between = calls[from(pair[0])..from(pair[1])].iter();
+        let failed: Vec<_> = between.filter(|op| op.acked().is_none() && availability::counts(timeline, op)).collect();
+        let mut count = OutcomeCount::default();
+        failed.iter().for_each(|op| count.add(op));
+        let (first, last) = (failed.first()?.invoked, failed.iter().map(|op| op.span().to).max()?);
         // A single call may have been lost.
-        asked.nth(UNANSWERED - 2).map(|_| (ms(first), ms(pair[1])))
+        (failed.len() >= UNANSWERED).then(|| Silence {
+            from: ms(first),
+            to: ms(last.min(pair[1])),
+            calls: figures::failures(count),
+        })
     };
-    long.filter_map(from).collect()
+    answers.windows(2).filter(|pair| pair[1] - pair[0] > SILENT_NS).filter_map(silence).collect()
 }

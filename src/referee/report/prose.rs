@@ -1,34 +1,78 @@
-//! Describes the findings in plain English, with one paragraph for each system.
+//! Words on one system's verdict, and on what else a reader should know about its run.
 
 use std::mem::discriminant;
 
 use quorate_api::NodeId;
 
+use super::figures::{duration, longest_stall};
 use super::findings::Findings;
-use super::opening::enumerate;
+use super::opening::{behaviour, enumerate};
 use crate::analysis::interrupted::{InterruptedRegistration, InterruptionOutcome};
 use crate::analysis::words::plural;
 use crate::promises::{JudgedPromise, Verdict};
 use crate::run::finished::FinishedRun;
-use crate::run::history::Side;
 use crate::run::system::MODEL;
+
+/// Returns the promises that count, and have this verdict.
+pub(super) fn with_verdict(found: &Findings, verdict: Verdict) -> impl Iterator<Item = &JudgedPromise> {
+    found.promises.iter().filter(move |promise| promise.counts() && promise.verdict == verdict)
+}
+
+fn not_tested(found: &Findings) -> usize {
+    found.promises.iter().filter(|promise| promise.promised && !promise.tested).count()
+}
+
+/// Counts a system's promises, after the sign of its verdict: `✓ 18 kept, 2 not tested`.
+pub(super) fn promise_counts(found: &Findings) -> String {
+    let of = |verdict| with_verdict(found, verdict).count();
+    let counts = [
+        (of(Verdict::Violated), "broken"),
+        (of(Verdict::Unknown), "unknown"),
+        (of(Verdict::Holds), "kept"),
+        (not_tested(found), "not tested"),
+    ];
+    let mut parts: Vec<String> = counts.iter().filter(|(n, _)| *n > 0).map(|(n, word)| format!("{n} {word}")).collect();
+    if !found.doubts.is_empty() {
+        parts.push("run in doubt".to_owned());
+    }
+    let sign = match found.verdict {
+        Verdict::Holds if parts.len() == 1 => "✓ all",
+        Verdict::Holds => "✓",
+        Verdict::Unknown if parts.is_empty() => return "no promise made".to_owned(),
+        Verdict::Unknown => "?",
+        Verdict::Violated => "✗",
+    };
+    format!("{sign} {}", parts.join(", "))
+}
 
 /// Describes the verdict in a few words.
 pub(super) fn headline(found: &Findings) -> String {
-    let of = |verdict| found.promises.iter().filter(move |promise| promise.counts() && promise.verdict == verdict);
     // Titles are sentences of their own.
-    let quoted = |promise: &JudgedPromise| format!("“{}”", promise.title);
-    let titles = |verdict| of(verdict).map(quoted).collect::<Vec<_>>().join(", ");
-    match found.verdict {
-        Verdict::Holds => "kept every promise".to_owned(),
-        Verdict::Violated => {
-            format!("broke {}: {}", plural(of(Verdict::Violated).count(), "promise"), titles(Verdict::Violated))
+    let titles = |verdict| with_verdict(found, verdict).map(|promise| format!("“{}”", promise.title));
+    match (found.verdict, not_tested(found)) {
+        (Verdict::Holds, 0) => "kept every promise".to_owned(),
+        (Verdict::Holds, n) => format!("kept every promise that the run tested; it did not test {n}"),
+        (Verdict::Violated, _) => {
+            let broken: Vec<String> = titles(Verdict::Violated).collect();
+            format!("broke {}: {}", plural(broken.len(), "promise"), broken.join(", "))
         }
-        Verdict::Unknown => {
-            let reasons = found.doubts.iter().cloned().chain(of(Verdict::Unknown).map(quoted));
-            format!("cannot tell: {}", reasons.collect::<Vec<_>>().join("; "))
+        (Verdict::Unknown, _) => {
+            let reasons: Vec<String> = found.doubts.iter().cloned().chain(titles(Verdict::Unknown)).collect();
+            let none = "it makes no promise that the run tested".to_owned();
+            format!("cannot tell: {}", if reasons.is_empty() { none } else { reasons.join("; ") })
         }
     }
+}
+
+/// Returns sentences on the run that no promise and no headline has.
+pub(super) fn notes(run: &FinishedRun, found: &Findings) -> Vec<String> {
+    let doubts = (found.verdict == Verdict::Violated && !found.doubts.is_empty())
+        .then(|| format!("The run may have missed more: {}.", found.doubts.join("; ")));
+    let stalls = longest_stall(found).map(|longest| {
+        let times = plural(found.stalls_ms.len(), "time");
+        format!("The machine stalled {times}, for up to {}. The figures include that.", duration(longest))
+    });
+    [doubts, stalls, interrupted(run, found)].into_iter().flatten().collect()
 }
 
 pub(super) fn is_teaching_model(run: &FinishedRun) -> bool {
@@ -37,7 +81,7 @@ pub(super) fn is_teaching_model(run: &FinishedRun) -> bool {
 
 /// Describes what partitions did to registrations of a teaching model, with an example of each
 /// kind.
-pub(super) fn interrupted(run: &FinishedRun, found: &Findings) -> Option<String> {
+fn interrupted(run: &FinishedRun, found: &Findings) -> Option<String> {
     if !is_teaching_model(run) {
         return None;
     }
@@ -50,12 +94,12 @@ pub(super) fn interrupted(run: &FinishedRun, found: &Findings) -> Option<String>
     }
     let sentences = examples.iter().map(|InterruptedRegistration { name, owner, outcome }| match outcome {
         InterruptionOutcome::Split { committed, aborted } => format!(
-            "A cut split the registration of {name} by {owner}: {} committed it, {} aborted it, and they never agreed.",
+            "A cut split the registration of {name} by {owner}: {} committed it, {} aborted it, and they still differed at the end.",
             servers(committed),
             servers(aborted)
         ),
         InterruptionOutcome::Locked { node } => format!(
-            "A cut left the registration of {name} by {owner} undecided: server {node} kept the name locked until the heal."
+            "A cut left the registration of {name} by {owner} undecided: server {node} had the name locked, and served no read of it during the cut."
         ),
         InterruptionOutcome::Finished => {
             format!("A cut interrupted the registration of {name} by {owner}, which took effect all the same.")
@@ -73,75 +117,8 @@ fn servers(nodes: &[NodeId]) -> String {
     format!("server{} {}", if ids.len() == 1 { "" } else { "s" }, enumerate(&ids))
 }
 
+/// Says in one paragraph what the opening, the headline and the notes say about a system.
 pub(super) fn summary(run: &FinishedRun, found: &Findings) -> String {
-    let mut sentences = vec![format!(
-        "{}{} got {} during a run with {}.",
-        found.system,
-        if is_teaching_model(run) { ", a teaching model," } else { "" },
-        plural(found.operations, "call"),
-        plural(found.faults.len(), "fault")
-    )];
-    sentences.extend(sides(found));
-    sentences.extend(owners(found));
-    sentences.extend(after_heal(run, found));
-    sentences.extend(interrupted(run, found));
-    sentences.push(match found.verdict {
-        Verdict::Holds => "It kept every promise it makes.".to_owned(),
-        Verdict::Violated | Verdict::Unknown => capital(&format!("{}.", headline(found))),
-    });
-    sentences.join(" ")
-}
-
-fn sides(found: &Findings) -> Option<String> {
-    let percent = |side| found.availability.sides.get(&side).and_then(|count| count.percent());
-    let text = |percent: f64| match percent {
-        p if p >= 100.0 => "every call".to_owned(),
-        p if p <= 0.0 => "no call".to_owned(),
-        p => format!("{p:.1} % of the calls"),
-    };
-    match (percent(Side::Majority), percent(Side::Minority)) {
-        (Some(majority), Some(minority)) if majority >= 100.0 && minority >= 100.0 => {
-            Some("During the faults every node that was up answered every call, on both sides.".to_owned())
-        }
-        (Some(majority), Some(minority)) => Some(format!(
-            "During the faults the majority side answered {}, the minority side {}.",
-            text(majority),
-            text(minority)
-        )),
-        (Some(majority), None) => {
-            Some(format!("During the faults the nodes that were up answered {}.", text(majority)))
-        }
-        (None, _) => None,
-    }
-}
-
-fn owners(found: &Findings) -> Option<String> {
-    // Systems without names have no owners.
-    found.has_names().then(|| match found.duplicates.names {
-        0 => "No name ever had two owners.".to_owned(),
-        n => {
-            let longest = found.duplicates.list.iter().map(|dup| dup.to_ms - dup.from_ms).fold(0.0, f64::max) / 1e3;
-            format!("{} had two owners at once, for up to {longest:.1} s.", capital(&plural(n, "name")))
-        }
-    })
-}
-
-fn after_heal(run: &FinishedRun, found: &Findings) -> Option<String> {
-    if !run.promises.converges || found.convergence.heals.is_empty() {
-        return None;
-    }
-    let heals = &found.convergence.heals;
-    let agreed = heals.iter().filter(|heal| heal.agreed_after_ms.is_some()).count();
-    let text = match found.convergence.slowest_ms() {
-        Some(slowest) if agreed == heals.len() => {
-            format!("After each heal all nodes agreed again, at the latest {:.1} s later", slowest / 1e3)
-        }
-        _ => format!("After {agreed} of {} all nodes were seen to agree again", plural(heals.len(), "heal")),
-    };
-    Some(text + ".")
-}
-
-pub(super) fn capital(text: &str) -> String {
-    let mut chars = text.chars();
-    chars.next().map(|first| first.to_uppercase().chain(chars).collect()).unwrap_or_default()
+    let first = format!("{} {}. Verdict: {}.", found.system, behaviour(found), headline(found));
+    [first].into_iter().chain(notes(run, found)).collect::<Vec<_>>().join(" ")
 }

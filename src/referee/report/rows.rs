@@ -8,7 +8,8 @@ use serde::Serialize;
 use super::findings::Findings;
 use crate::analysis::faults::ms;
 use crate::analysis::grants::{AckedGrant, UnansweredGrant};
-use crate::analysis::ops::{ClientOp, OpOutcome};
+use crate::analysis::ops::ClientOp;
+use crate::analysis::ops::ClientOutcome;
 use crate::analysis::owners::{Duplicate, hold_of, withdrawn_at};
 use crate::analysis::timeline::Timeline;
 use crate::run::history::{ObjectKey, Operation, Side};
@@ -30,9 +31,10 @@ pub(super) struct NameRows<'a> {
     shown: Vec<(&'a str, &'a str)>,
     /// Row for each node, in the order of the run's nodes: from, to, index in `shown`.
     nodes: Vec<Vec<(f64, f64, usize)>>,
-    /// Calls about the name: time, index of the node, and kind. The kind is 0 for answered, 1 for
-    /// refused, 2 for unknown, and 3 more for a write.
-    calls: Vec<(f64, usize, u8)>,
+    /// Calls about the name: time, index of the node, outcome, and whether the call is a read.
+    calls: Vec<(f64, usize, ClientOutcome, bool)>,
+    /// Number of all calls about the name.
+    calls_made: usize,
     /// Row for each owner, by first grant.
     owners: Vec<OwnerRow<'a>>,
     more_owners: usize,
@@ -175,6 +177,7 @@ fn rows_of<'a>(
         nodes,
         shown,
         calls: calls(timeline, name),
+        calls_made: timeline.ops.iter().filter(|op| op.key() == ObjectKey::Name(name)).count(),
         more_owners: owners.len().saturating_sub(OWNERS_MAX),
         owners: owners.into_iter().take(OWNERS_MAX).collect(),
         two_owners: two_owners.iter().filter(|(_, of)| *of == name).map(|(period, _)| *period).collect(),
@@ -233,7 +236,7 @@ fn index_of<'a>(shown: &mut Vec<(&'a str, &'a str)>, grant: (&'a str, &'a str)) 
     })
 }
 
-fn calls(timeline: &Timeline, name: &str) -> Vec<(f64, usize, u8)> {
+fn calls(timeline: &Timeline, name: &str) -> Vec<(f64, usize, ClientOutcome, bool)> {
     let nodes = &timeline.run.header.nodes;
     let row = |op: &ClientOp| nodes.iter().position(|node| Some(*node) == op.node);
     let about: Vec<(&ClientOp, usize)> = timeline
@@ -242,16 +245,12 @@ fn calls(timeline: &Timeline, name: &str) -> Vec<(f64, usize, u8)> {
         .filter(|op| op.key() == ObjectKey::Name(name))
         .filter_map(|op| Some((op, row(op)?)))
         .collect();
-    let operation = |op: &ClientOp| {
-        let outcome = match op.outcome {
-            OpOutcome::Ok => 0,
-            OpOutcome::Fail => 1,
-            OpOutcome::Info => 2,
-        };
-        outcome + if op.writes() { 3 } else { 0 }
-    };
     let step = about.len().div_ceil(CALLS_MAX).max(1);
-    about.iter().step_by(step).map(|(op, row)| (ms(op.invoked), *row, operation(op))).collect()
+    about
+        .iter()
+        .step_by(step)
+        .map(|(op, row)| (ms(op.invoked), *row, ClientOutcome::of(op), op.operation.is_read()))
+        .collect()
 }
 
 fn owner_rows<'a>(timeline: &Timeline<'a>, name: &str) -> Vec<OwnerRow<'a>> {

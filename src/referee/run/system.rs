@@ -29,6 +29,9 @@ pub enum Completion {
     /// The call took effect or was definitely refused. Its result is filled in.
     Ok(Operation),
     /// The call certainly has no effect, now or later. Unanswered reads are among these.
+    ///
+    /// If no answer came, the error says "timed out" or "connection lost". The report counts every
+    /// other failure as refused.
     Fail(String),
     /// The outcome is unknown.
     Info(String),

@@ -1,11 +1,14 @@
 // The list of anomalies. Each one expands to the calls that prove it.
 
 import { byId, html } from "../../../web/dom.js";
-import { formatSeconds, plural } from "../../../web/format.js";
+import { formatSeconds } from "../../../web/format.js";
 import { chartView, report } from "./data.js";
 import { chooseName, chooseTime, selection } from "./first_screen.js";
 
 const ANOMALIES = report.systems.flatMap((system) => system.anomalies.list.map((anomaly) => ({ system, ...anomaly })));
+/** Counts a system's anomalies, listed or not, against the promises that `isWanted` chooses. */
+export const anomalyCount = (system, isWanted = () => true) =>
+  system.promises.filter(isWanted).reduce((sum, promise) => sum + promise.violations, 0);
 const kindOf = (a) => (a.number === null ? a.kind : `${a.kind} #${a.number}`);
 
 /** Writes a JSON value in EDN. Keys become keywords where possible, and else stay strings. */
@@ -69,7 +72,7 @@ function callTable(anomaly) {
   const head = html(
     "tr",
     {},
-    ...["Process", "Node", "From", "To", "When", "Call"].map((text) => html("th", { scope: "col" }, text)),
+    ...["Client", "Server", "From", "To", "When", "Call"].map((text) => html("th", { scope: "col" }, text)),
   );
   return html(
     "div",
@@ -79,7 +82,7 @@ function callTable(anomaly) {
 }
 
 function anomalyDetails(anomaly) {
-  const parts = [html("p", {}, html("b", {}, "Why: "), anomaly.why)];
+  const parts = [html("p", {}, html("b", {}, "The promise: "), anomaly.why)];
   const known = report.names.some(([name]) => name === anomaly.key);
   if (known) {
     const showButton = html("button", { type: "button" }, "Show in the timeline");
@@ -115,10 +118,8 @@ function anomalyDetails(anomaly) {
         `Not all calls are shown here; the rest are in ${anomaly.system.name}/history.ndjson.`,
       ),
     );
-  const command = anomaly.check ?? report.command;
-  const intro = anomaly.check
-    ? "To check it again, run this in the page's directory:"
-    : "No single history proves this. To run the comparison again:";
+  const command = anomaly.check;
+  const intro = "To judge it again, run this in the directory of the run:";
   parts.push(html("p", {}, intro), html("div", { class: "command" }, html("code", {}, command), copyButton(command)));
   return html("div", { class: "anomaly-details" }, ...parts);
 }
@@ -133,7 +134,7 @@ function anomalyRows(a) {
   const button = html(
     "button",
     { type: "button", class: "open", "aria-expanded": "false" },
-    a.broken ? `✗ ${kindOf(a)}` : kindOf(a),
+    a.broken ? `✗ ${kindOf(a)}` : `${kindOf(a)} (not promised)`,
   );
   const row = html(
     "tr",
@@ -168,10 +169,15 @@ export function drawAnomalies() {
   const head = html(
     "tr",
     {},
-    ...["Kind", "System", "Name or group", "When", "What"].map((text) => html("th", { scope: "col" }, text)),
+    ...["Promise", "System", "Name or group", "When", "What"].map((text) => html("th", { scope: "col" }, text)),
   );
   byId("anomalies").replaceChildren(html("thead", {}, head), html("tbody", {}, ...list.flatMap(anomalyRows)));
-  byId("anomaly-count").textContent = list.length ? plural(list.length, "line") : "none";
+  const isWanted = (promise) => (!kind || promise.title === kind) && (!byId("filter-broken").checked || promise.promised);
+  const found = report.systems
+    .filter((other) => !system || other.name === system)
+    .reduce((sum, other) => sum + anomalyCount(other, isWanted), 0);
+  const shown = name || byId("filter-time").checked ? "" : "the first of each promise, ";
+  byId("anomaly-count").textContent = list.length === found ? `all ${found}` : `${shown}${list.length} of ${found}`;
 }
 
 export function filterAnomalies(system, kind) {
@@ -183,11 +189,16 @@ export function filterAnomalies(system, kind) {
 }
 
 export function setUpAnomalies() {
-  byId("anomalies-found").textContent = ANOMALIES.length ? `${ANOMALIES.length} found` : "none found";
+  const count = (isWanted) => report.systems.reduce((sum, system) => sum + anomalyCount(system, isWanted), 0);
+  const [found, broken] = [count(), count((promise) => promise.promised)];
+  const listed = ANOMALIES.length < found ? `; ${ANOMALIES.length} are listed` : "";
+  byId("anomalies-found").textContent = found
+    ? `${found} found, ${broken || "none"} against a promise that the system makes${listed}`
+    : "none found";
   const addOptions = (select, values, allLabel) =>
     select.append(html("option", { value: "" }, allLabel), ...values.map((value) => html("option", { value }, value)));
   addOptions(byId("filter-system"), [...new Set(ANOMALIES.map((a) => a.system.name))], "all systems");
-  addOptions(byId("filter-kind"), [...new Set(ANOMALIES.map((a) => a.kind))], "all kinds");
+  addOptions(byId("filter-kind"), [...new Set(ANOMALIES.map((a) => a.kind))], "all promises");
   for (const id of ["filter-system", "filter-kind", "filter-broken", "filter-time"])
     byId(id).addEventListener("change", drawAnomalies);
   byId("filter-name").addEventListener("input", drawAnomalies);

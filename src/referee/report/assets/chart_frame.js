@@ -11,7 +11,7 @@ const charts = [];
 export const scaled = (height) => (isCompact ? Math.round(height * 0.62) : height);
 
 /** Returns the margins. They are the same for all charts, so that the axes line up. */
-const margins = () => ({ left: window.innerWidth < 720 ? 58 : 84, right: 10 });
+const margins = () => ({ left: window.innerWidth < 720 ? 66 : 84, right: 10 });
 
 export function addSvg(parent, tag, attributes, text) {
   const created = document.createElementNS(SVG_NAMESPACE, tag);
@@ -87,7 +87,7 @@ export function drawCharts() {
       : `${formatSeconds(chartView.from)} to ${formatSeconds(chartView.to)}`;
 }
 
-/** Draws the faults behind a chart. */
+/** Draws the faults and the machine's stalls behind a chart. */
 function drawFaultBands(chart) {
   for (const fault of chart.system.faults) {
     if (fault.state === "skipped") continue;
@@ -100,7 +100,7 @@ function drawFaultBands(chart) {
       width: Math.max(1, to - from),
       height: chart.plotHeight,
     });
-    if (fault.nodes.length)
+    if (fault.stops)
       addSvg(chart.area, "rect", {
         class: "band-stop",
         x: from,
@@ -111,6 +111,9 @@ function drawFaultBands(chart) {
     for (const x of [from, to])
       addSvg(chart.area, "line", { class: "band-edge", x1: x, x2: x, y1: 0, y2: chart.plotHeight });
   }
+  const stall = ([from, to]) => rectPath(chart.x(from), 0, chart.x(to) - chart.x(from), chart.plotHeight);
+  // The stalls of one system's run say nothing about the others.
+  if (!chart.isShared) addSvg(chart.area, "path", { class: "stall", d: chart.system.stalls.map(stall).join("") });
 }
 
 /** Shortens a text to the given width, or returns nothing if hardly anything fits. */

@@ -2,7 +2,7 @@
 
 import { byId } from "../../../web/dom.js";
 import { formatDuration, formatSeconds, plural } from "../../../web/format.js";
-import { faultTitle, isCompact, report } from "./data.js";
+import { faultTitle, isCompact, report, serverList } from "./data.js";
 import { addChart, addSvg, rectPath, scaled, truncate } from "./chart_frame.js";
 
 /** Returns the sides of a cut, such as `["1 2", "3 4 5"]`, or null if they overlap. */
@@ -50,7 +50,7 @@ export function addFaultCharts() {
       for (const fault of system.faults) {
         const [from, to] = [chart.x(fault.from_ms), chart.x(fault.to_ms ?? report.end)];
         const y = 4 + rowOf.get(fault) * 44;
-        const kind = fault.state !== "installed" ? fault.state : fault.nodes.length ? "stop" : "cut";
+        const kind = fault.state !== "installed" ? fault.state : fault.stops ? "stop" : "cut";
         const g = addSvg(chart.area, "g", { class: `fault ${kind}` });
         addSvg(g, "rect", { x: from, y, width: Math.max(2, to - from), height: 38, rx: 5 });
         if (kind === "stop")
@@ -59,7 +59,7 @@ export function addFaultCharts() {
         const room = to - left - 5;
         const sides = fault.cut.length ? sidesOf(fault, system.nodes) : null;
         const state = fault.state === "installed" ? "" : ` (${fault.state})`;
-        const small = fault.nodes.length ? `node ${fault.nodes.join(", ")}` : sides ? sides.join(" | ") : fault.detail;
+        const small = fault.nodes.length ? serverList(fault.nodes) : sides ? sides.join(" | ") : fault.detail;
         addSvg(g, "text", { x: left, y: y + 16 }, truncate(fault.kind + state, room, 6.6));
         addSvg(g, "text", { x: left, y: y + 31, class: "small" }, truncate(small, room, 6));
       }
@@ -80,7 +80,7 @@ export function addFaultCharts() {
     const chart = addChart(
       byId("p-faults"),
       system,
-      plural(system.nodes.length, "node"),
+      plural(system.nodes.length, "server"),
       Math.max(1, rowEnds.length) * 44 + 4,
       paint,
       describe,
@@ -103,6 +103,10 @@ export function addLeaderCharts() {
       rowEnds[at] = to;
       return at;
     });
+    const overlaps = system.leaders.flatMap(([, , to], n) =>
+      system.leaders.slice(n + 1).map(([, since, until]) => Math.min(to, until) - since),
+    );
+    const longest = Math.max(0, ...overlaps);
     const paint = (chart) =>
       system.leaders.forEach(([id, from, to], n) => {
         const [a, b] = [chart.x(from), chart.x(to)];
@@ -119,91 +123,82 @@ export function addLeaderCharts() {
           chart.area,
           "text",
           { class: "leader-text", x: left, y: 16 + rowOf[n] * 22 },
-          truncate(`node ${id}`, Math.min(b, chart.width) - left),
+          truncate(`server ${id}`, Math.min(b, chart.width) - left),
         );
       });
     const describe = (t) =>
       system.leaders
         .filter(([, from, to]) => from <= t && t <= to)
-        .map(([id]) => `node ${id} reports itself as the leader`);
+        .map(([id]) => `server ${id} reports itself as the leader`);
     addChart(
       byId("p-leaders"),
       system,
-      null,
+      longest ? `two at once for up to ${formatDuration(longest)}` : null,
       rowEnds.length * 22 + 4,
       paint,
       describe,
       () =>
-        `Leaders of ${system.name}: ${system.leaders.map(([id, from]) => `node ${id} from ${formatSeconds(from)}`).join("; ")}`,
+        `Leaders of ${system.name}: ${system.leaders.map(([id, from]) => `server ${id} from ${formatSeconds(from)}`).join("; ")}`,
     );
   }
 }
 
+const OUTCOMES = ["answered", "refused", "unknown", "no_answer"];
+const outcomesInWords = (count) => OUTCOMES.map((kind) => `${count(kind)} ${kind.replace("_", " ")}`).join(", ");
+
 export function addAvailabilityCharts() {
-  const tallest = (sides) =>
-    Math.max(
-      1,
-      ...report.systems.flatMap((system) =>
-        system.availability.map((second) => sides(second).reduce((a, b) => a + b, 0)),
-      ),
-    );
-  const upper = ([whole, majority]) => whole.map((n, i) => n + majority[i]);
-  const lower = ([, , minority]) => minority;
-  const [up, down] = [tallest(upper), tallest(lower)];
+  const total = (counts) => OUTCOMES.reduce((sum, kind) => sum + counts[kind], 0);
+  const tallest = (side) =>
+    Math.max(1, ...report.systems.flatMap((system) => system.availability.map((second) => total(second[side]))));
+  const [up, down] = [tallest("others"), tallest("small_side")];
   const height = scaled(132);
   for (const system of report.systems) {
     const paint = (chart) => {
       const scale = (height - 8) / (up + down);
       const base = 4 + up * scale;
-      const paths = { ok: "", fail: "", info: "" };
+      const paths = Object.fromEntries(OUTCOMES.map((kind) => [kind, ""]));
       system.availability.forEach((second, at) => {
         const [x, next] = [chart.x(at * 1000), chart.x((at + 1) * 1000)];
         if (next < 0 || x > chart.width) return;
         const gap = next - x > 4 ? 1 : 0;
         const column = (counts, sign) => {
           let y = base;
-          ["ok", "fail", "info"].forEach((kind, i) => {
-            const barHeight = counts[i] * scale;
+          OUTCOMES.forEach((kind) => {
+            const barHeight = counts[kind] * scale;
             if (!barHeight) return;
             paths[kind] += rectPath(x + gap, sign > 0 ? y - barHeight : y, Math.max(1, next - x - 2 * gap), barHeight);
             y -= sign * barHeight;
           });
         };
-        column(upper(second), 1);
-        column(lower(second), -1);
+        column(second.others, 1);
+        column(second.small_side, -1);
       });
-      for (const kind of ["ok", "fail", "info"])
-        if (paths[kind]) addSvg(chart.area, "path", { class: kind, d: paths[kind] });
+      for (const kind of OUTCOMES)
+        if (paths[kind]) addSvg(chart.area, "path", { class: `calls-${kind}`, d: paths[kind] });
       addSvg(chart.svg, "line", { class: "base", x1: chart.left, x2: chart.left + chart.width, y1: base, y2: base });
       addSvg(chart.svg, "text", { x: chart.left - 8, y: 14, "text-anchor": "end", class: "tick" }, `${up}/s`);
       addSvg(
         chart.svg,
         "text",
         { x: chart.left - 8, y: base - 5, "text-anchor": "end", class: "legend-text" },
-        "majority",
+        "others",
       );
       addSvg(
         chart.svg,
         "text",
         { x: chart.left - 8, y: base + 13, "text-anchor": "end", class: "legend-text" },
-        "minority",
+        "small side",
       );
     };
     const describe = (t) => {
       const second = system.availability[Math.floor(t / 1000)];
       if (!second) return [];
-      const line = (title, [ok, fail, info]) =>
-        ok + fail + info ? `${title}: ${ok} answered, ${fail} refused, ${info} unknown` : null;
-      return [
-        line("whole cluster", second[0]),
-        line("majority side", second[1]),
-        line("minority side", second[2]),
-      ].filter(Boolean);
+      const line = (title, counts) => (total(counts) ? [`${title}: ${outcomesInWords((kind) => counts[kind])}`] : []);
+      return [...line("small side", second.small_side), ...line("others", second.others)];
     };
     const label = () => {
-      const sum = (side) =>
-        system.availability.reduce((all, second) => all.map((n, i) => n + second[side][i]), [0, 0, 0]);
-      return `Availability of ${system.name}: majority side ${sum(1).join(", ")}, minority side ${sum(2).join(", ")} (answered, refused, unknown)`;
+      const sum = (side) => outcomesInWords((kind) => system.availability.reduce((n, one) => n + one[side][kind], 0));
+      return `Availability of ${system.name}: small side ${sum("small_side")}; others ${sum("others")}`;
     };
     addChart(byId("p-availability"), system, null, height, paint, describe, label);
   }
@@ -325,7 +320,7 @@ export function addDivergenceCharts() {
       return at
         ? [
             at[1] === 1
-              ? "all nodes show the same"
+              ? "all servers show the same"
               : `${at[1]} different views; they differ on ${plural(at[2], "name or group", "names or groups")}`,
           ]
         : [];
@@ -338,7 +333,7 @@ export function addDivergenceCharts() {
       paint,
       describe,
       () =>
-        `Different views among the nodes of ${system.name}, over time; at most ${Math.max(1, ...system.divergence.map((d) => d[1]))}`,
+        `Different views among the servers of ${system.name}, over time; at most ${Math.max(1, ...system.divergence.map((d) => d[1]))}`,
     );
   }
 }

@@ -13,14 +13,12 @@ export const isCompact = report.systems.length + report.skipped.length > ROOMY_S
 
 export const isTeachingModel = (system) => system.facts.some((fact) => fact.what === "teaching model");
 
-/** Returns whether a cut leaves a node without a majority. */
-export function isMinority(fault, nodes, of) {
-  const blocked = (peer) => fault.cut.some(([a, b]) => (a === of && b === peer) || (a === peer && b === of));
-  return fault.cut.length > 0 && nodes.filter((peer) => peer === of || !blocked(peer)).length * 2 <= nodes.length;
-}
+export const faultEnd = (fault) => fault.to_ms ?? report.end;
+export const feltFaults = (system) => system.faults.filter((fault) => fault.state !== "skipped");
+export const serverList = (ids) => `${ids.length === 1 ? "server" : "servers"} ${ids.join(", ")}`;
 
 export function faultTitle(fault) {
   const state = fault.state === "installed" ? "" : ` (${fault.state})`;
-  const nodeList = fault.nodes.length ? ` node ${fault.nodes.join(", ")}` : "";
+  const nodeList = fault.nodes.length ? ` ${serverList(fault.nodes)}` : "";
   return `${fault.kind}${nodeList}${state}`;
 }

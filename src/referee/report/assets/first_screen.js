@@ -1,12 +1,11 @@
-// The first screen: a summary, who owned one name in every system, and three figures.
+// The first screen: a summary, who owned one name in every system, and the first figures.
 
 import { byId, html } from "../../../web/dom.js";
 import { formatDuration, formatSeconds } from "../../../web/format.js";
 import { createTimeline } from "../../../web/timeline.js";
-import { isMinority, isTeachingModel, report } from "./data.js";
+import { faultEnd, feltFaults, isTeachingModel, report, serverList } from "./data.js";
 
-/** Calls of this kind and above are writes. See `NameRows::calls` in `report/rows.rs`. */
-const FIRST_WRITE_KIND = 3;
+const CALL_SIGNS = { refused: "×", unknown: "◇", no_answer: "○" };
 /** The name whose owners are shown, the time range, and whether details are shown. */
 export const selection = { name: null, from: 0, to: report.end, detailed: false };
 const nameRowsOf = (system) => system.names.find((nameRows) => nameRows.name === selection.name);
@@ -19,6 +18,12 @@ const clientOf = (owner) => {
 /** Keeps units on the line of their numbers. */
 const withNoBreakUnits = (text) => text.replace(/(\d) (%|s\b|ms\b)/g, "$1\u00a0$2");
 
+/** Returns the cell of a figure: its value, and smaller words below it. */
+export function figureCell(measured, attributes) {
+  if (!measured) return html("td", attributes, html("span", { class: "aside" }, "–"));
+  return html("td", attributes, measured.value, html("small", {}, measured.note));
+}
+
 export function showSummary() {
   const { faults, systems } = report.opening;
   byId("opening").replaceChildren(
@@ -30,80 +35,123 @@ export function showSummary() {
     "tr",
     {},
     html("td"),
-    ...report.first_figures.map(({ title }) => html("th", { scope: "col" }, title)),
+    ...report.first_figures.map(({ title, rule }) => html("th", { scope: "col", title: rule }, title)),
   );
   const rows = report.systems.map((system, at) =>
     html(
       "tr",
       {},
       html("th", { scope: "row" }, system.name),
-      ...report.first_figures.map(({ values }) => html("td", {}, withNoBreakUnits(values[at] ?? "–"))),
+      ...report.first_figures.map(({ title, values }) => figureCell(values[at], { "data-title": title })),
     ),
   );
   byId("first-figures").append(html("thead", {}, head), html("tbody", {}, ...rows));
 }
 
-/** Returns the cut in which the chosen name was first requested. */
-function cutOf(system) {
-  const first = nameRowsOf(system)?.calls.find(([, , kind]) => kind >= FIRST_WRITE_KIND)?.[0];
-  return system.faults.find(
-    (fault) => fault.cut.length && fault.from_ms <= first && first <= (fault.to_ms ?? report.end),
-  );
+const cutsOf = (system) => feltFaults(system).filter((fault) => fault.cut.length);
+
+/** Returns the cut in which the chosen name was first requested. Without names: the first cut. */
+function firstCutOf(system) {
+  if (!selection.name) return cutsOf(system)[0];
+  const first = nameRowsOf(system)?.calls.find(([, , , isRead]) => !isRead)?.[0];
+  return cutsOf(system).find((fault) => fault.from_ms <= first && first <= faultEnd(fault));
 }
 
-/** Returns a range around that cut, up to the next fault. Without a cut, returns the whole run. */
+/** Returns a range around that cut, between the other faults. Without a cut: the whole run. */
 function rangeAroundCut() {
-  const system = report.systems.find(cutOf);
+  const system = report.systems.find(firstCutOf);
   if (!system) return [0, report.end];
-  const { from_ms: from, to_ms: to } = cutOf(system);
-  const healed = to ?? report.end;
-  const next = system.faults.map((fault) => fault.from_ms).filter((other) => other > healed);
-  return [from - (healed - from) / 4, Math.min(healed + (healed - from) * 0.8, ...next)];
+  const cut = firstCutOf(system);
+  const [from, healed] = [cut.from_ms, faultEnd(cut)];
+  const others = report.systems.flatMap(feltFaults).filter((fault) => fault.id !== cut.id);
+  const before = others.map(faultEnd).filter((other) => other < from);
+  const next = others.map((fault) => fault.from_ms).filter((other) => other > healed);
+  return [Math.max(from - (healed - from) / 4, ...before), Math.min(healed + (healed - from) * 0.8, ...next)];
+}
+
+const visibleCuts = (system) =>
+  cutsOf(system).filter((fault) => fault.from_ms < selection.to && faultEnd(fault) > selection.from);
+
+/** Returns the visible cut, if its sides are those of all visible cuts. Only then rows have sides. */
+function cutWithSides(system) {
+  const [cut, ...others] = visibleCuts(system);
+  const isAlike = (other) => String(other.small_side) === String(cut.small_side);
+  return cut?.small_side.length && others.every(isAlike) ? cut : null;
+}
+
+/** Returns the bars of what a server showed, split where it answered no call. */
+function ownerBars(id, shown, nameRows, silences) {
+  return shown.flatMap(([from, to, which]) => {
+    const [owner, token] = nameRows.shown[which];
+    const inside = silences.flatMap((silence) => [silence.from, silence.to]).filter((at) => from < at && at < to);
+    const edges = [from, ...inside, to];
+    return edges.slice(1).map((until, at) => {
+      const since = edges[at];
+      const when = `${owner}, token ${token}, from ${formatSeconds(since, 2)} to ${formatSeconds(until, 2)}`;
+      const bar = { from: since, to: until, owner: clientOf(owner), title: `server ${id} shows ${when}` };
+      const silence = silences.find((other) => other.from <= since && until <= other.to);
+      if (!silence) return bar;
+      const title = `the own view of server ${id} has ${when}. It may be stale, and no client gets it: ${silence.calls}`;
+      return { ...bar, kind: "unserved", text: `${bar.owner}: own view, not served`, title };
+    });
+  });
 }
 
 function serverRows(system, nameRows, cut) {
   const rows = system.nodes.map((id, at) => {
-    const off = system.faults.filter((fault) => fault.state !== "skipped" && fault.nodes.includes(id));
-    const onLargeSide = cut && !isMinority(cut, system.nodes, id);
-    // The large side can have a leader, and refuses calls until it has elected one.
-    const elects = (from) =>
-      onLargeSide &&
-      system.leaders.length &&
-      !system.leaders.some(
-        ([leader, since, until]) => !isMinority(cut, system.nodes, leader) && since <= from && from <= until,
-      );
-    const bars = [
-      ...off.map((fault) => ({ from: fault.from_ms, to: fault.to_ms ?? report.end, kind: "silent", text: fault.kind })),
-      ...system.silent[at].map(([from, to]) => ({
-        from,
-        to,
-        kind: "silent",
-        text: elects(from) ? "no leader yet" : "refuses",
-      })),
-      ...(nameRows?.nodes[at] ?? []).map(([from, to, which]) => {
-        const [owner, token] = nameRows.shown[which];
-        return {
-          from,
-          to,
-          owner: clientOf(owner),
-          title: `server ${id} shows ${owner}, token ${token}, from ${formatSeconds(from, 2)} to ${formatSeconds(to, 2)}`,
-        };
-      }),
-    ];
+    const isSmall = cut?.small_side.includes(id);
+    // The large side can have a leader, and serves nothing until it has elected one.
+    const elects = ({ from, to }) =>
+      cut &&
+      !isSmall &&
+      from < faultEnd(cut) &&
+      to > cut.from_ms &&
+      system.leaders.some(([leader, since]) => !cut.small_side.includes(leader) && from < since && since < to + 1000);
+    const silent = system.silent[at].map((silence) => ({
+      ...silence,
+      kind: "silent",
+      text: elects(silence) ? "election" : silence.calls,
+      title: `server ${id} serves no call: ${silence.calls}`,
+    }));
+    const stopped = feltFaults(system)
+      .filter((fault) => fault.stops && fault.nodes.includes(id))
+      .map((fault) => ({ from: fault.from_ms, to: faultEnd(fault), kind: "silent", text: `stopped: ${fault.kind}` }));
+    const bars = [...silent, ...ownerBars(id, nameRows?.nodes[at] ?? [], nameRows, system.silent[at]), ...stopped];
     const marks = selection.detailed && nameRows ? nameRows.calls.filter(([, row]) => row === at).map(callMark) : [];
-    return { name: `server ${id}`, side: cut ? (onLargeSide ? "large side" : "small side") : "", bars, marks };
+    return { name: `server ${id}`, side: cut ? (isSmall ? "small side" : "large side") : "", bars, marks };
   });
-  // The smaller side comes first.
+  // The small side comes first.
   return rows.sort((a, b) => b.side.localeCompare(a.side));
 }
 
-function callMark([at, , kind]) {
-  const outcome = ["answered", "refused", "unknown"][kind % 3];
+function callMark([at, , outcome, isRead]) {
   return {
     at,
-    sign: outcome === "answered" ? (kind < FIRST_WRITE_KIND ? "·" : "│") : outcome === "refused" ? "×" : "◇",
-    title: `${kind < FIRST_WRITE_KIND ? "read" : "write"}, ${outcome}, at ${formatSeconds(at, 2)}`,
+    sign: CALL_SIGNS[outcome] ?? (isRead ? "·" : "│"),
+    title: `${isRead ? "read" : "write"} at ${formatSeconds(at, 2)}: ${outcome.replace("_", " ")}`,
   };
+}
+
+/** Returns a row that names the small side of each visible cut, if the servers' rows cannot. */
+function smallSideRows(system, cut) {
+  const bars = visibleCuts(system)
+    .filter((fault) => !cut && fault.small_side.length)
+    .map((fault) => ({ from: fault.from_ms, to: faultEnd(fault), kind: "plain", text: serverList(fault.small_side) }));
+  return bars.length ? [{ name: "small side", side: "", bars }] : [];
+}
+
+/** Returns a row with the times in which the servers' lists of the busiest group differed. */
+function memberRows(system) {
+  const [group] = report.groups;
+  if (!group || !system.disagreements) return [];
+  const periods = system.disagreements.filter((period) => period.group === group);
+  const bars = periods.map(({ from_ms: from, to_ms: to }) => {
+    const isAround = (fault) => fault.small_side.length && fault.from_ms < to && faultEnd(fault) > from;
+    const isHidden = system.small_side_serves_no_list && cutsOf(system).some(isAround);
+    const text = `members differ, ${formatDuration(to - from)}${isHidden ? "; the small side serves no list" : ""}`;
+    return { from, to, kind: isHidden ? "differ unserved" : "differ", text, title: `${group}: ${text}` };
+  });
+  return [{ name: group, side: "group", bars }];
 }
 
 /** Returns when each client could know that it holds the name: certainly, or perhaps. */
@@ -131,24 +179,25 @@ function clientRows(nameRows) {
       .map((grant) => ({ at: grant.due, sign: "┳", title: "its lease runs out, unless it is kept alive" }));
     const ends = grants
       .filter((grant) => ["lost", "gone"].includes(grant.end))
-      .map((grant) => ({ at: grant.until, sign: "✗", title: grant.end }));
+      .map((grant) => ({ at: grant.until, sign: "✗", title: "the name is taken away" }));
     return { name: owner, side: "clients", bars: bars.filter((bar) => bar.to > bar.from), marks: [...due, ...ends] };
   });
 }
 
 function notesOf(nameRows, cut) {
-  const healed = cut?.to_ms ?? report.end;
+  const healed = cut ? faultEnd(cut) : report.end;
   const isOwned =
     nameRows.nodes.some((row) => row.some(([from]) => from < healed)) ||
     nameRows.owners.some(({ grants }) => grants.some(({ acked }) => acked !== null && acked < healed));
-  const nobody = cut && !isOwned ? [{ from: cut.from_ms, to: healed, kind: "", text: "nobody gets it" }] : [];
+  const nobody = cut && nameRows.calls.length && !isOwned ? [{ from: cut.from_ms, to: healed, kind: "", text: "nobody gets it" }] : [];
   const twoOwners = nameRows.two_owners.map(([from, to, number]) => ({
     from,
     to,
     kind: "two-owners",
     text: `two owners, ${formatDuration(to - from)}${selection.detailed ? ` (#${number})` : ""}`,
   }));
-  const resolved = nameRows.resolutions.map(({ at, winner }) => ({
+  const hasLost = (owner) => nameRows.resolutions.some(({ loser }) => loser === owner);
+  const resolved = nameRows.resolutions.filter(({ winner }) => !hasLost(winner)).map(({ at, winner }) => ({
     from: at,
     to: report.end,
     kind: "resolved",
@@ -160,34 +209,40 @@ function notesOf(nameRows, cut) {
 
 function timelineData(system, owners) {
   const nameRows = nameRowsOf(system);
-  const first = report.systems.map(cutOf).find(Boolean);
-  const cut = first && system.faults.find((fault) => fault.id === first.id);
+  const cut = cutWithSides(system);
   const twoOwnersMs = nameRows?.two_owners.reduce((sum, [from, to]) => sum + to - from, 0);
   const description = !nameRows
-    ? `${system.name} has no data for this name`
+    ? `The servers of ${system.name} over time`
     : `Who owns ${nameRows.name} on ${system.name}: ${twoOwnersMs ? `two owners at once for ${formatDuration(twoOwnersMs)}` : "never two owners at once"}`;
+  const isOneWay = (fault) => fault.cut.some(([a, b]) => !fault.cut.some(([c, d]) => c === b && d === a));
+  const noData = { from: selection.from, to: selection.to, kind: "", text: "No data for this name." };
   return {
     from: selection.from,
     to: selection.to,
     label: description,
     owners,
-    rows: [...serverRows(system, nameRows, cut), ...(selection.detailed && nameRows ? clientRows(nameRows) : [])],
-    cuts: system.faults
-      .filter((fault) => fault.cut.length && fault.state !== "skipped")
-      .map((fault) => ({
-        from: fault.from_ms,
-        to: fault.to_ms ?? report.end,
-        text: fault === cut ? "no connection" : "",
-      })),
-    notes: nameRows
-      ? notesOf(nameRows, cut)
-      : [{ from: selection.from, to: selection.to, kind: "", text: "No data for this name." }],
+    rows: [
+      ...smallSideRows(system, cut),
+      ...serverRows(system, nameRows, cut),
+      ...memberRows(system),
+      ...(selection.detailed && nameRows ? clientRows(nameRows) : []),
+    ],
+    cuts: visibleCuts(system).map((fault) => ({
+      from: fault.from_ms,
+      to: faultEnd(fault),
+      text: !cut ? "" : isOneWay(fault) ? "one way only" : "no connection",
+    })),
+    notes: nameRows ? notesOf(nameRows, firstCutOf(system)) : selection.name ? [noData] : [],
   };
 }
 
 const timelines = new Map();
 
 function drawTimelines() {
+  const sampled = report.systems.filter((system) => nameRowsOf(system)?.calls_made > nameRowsOf(system)?.calls.length);
+  const share = (system) => `${system.name}: ${nameRowsOf(system).calls.length} of ${nameRowsOf(system).calls_made}`;
+  byId("calls-shown").textContent = sampled.length ? `(not all calls are drawn; ${sampled.map(share).join(", ")})` : "";
+  byId("owners-key").hidden = !selection.detailed;
   const owners = [...new Set(report.systems.flatMap(ownersOf).map(clientOf))].sort();
   for (const system of report.systems) {
     const data = timelineData(system, owners);
@@ -227,7 +282,7 @@ export function setUpNames() {
     list.length ? html("optgroup", { label }, ...list.map(([name]) => html("option", { value: name }, name))) : "";
   byId("name").append(
     group(
-      "two owners",
+      "two owners, or a conflict record",
       report.names.filter(([, isContested]) => isContested),
     ),
     group(
@@ -243,6 +298,7 @@ export function setUpNames() {
   byId("all-time").addEventListener("change", () =>
     chooseTime(...(byId("all-time").checked ? [0, report.end] : rangeAroundCut())),
   );
-  if (report.names.length) chooseName(report.names[0][0]);
-  else byId("ownership").remove();
+  for (const control of document.querySelectorAll(".of-names")) control.hidden = !report.names.length;
+  if (report.names.length || report.groups.length) chooseName(report.names[0]?.[0] ?? null);
+  else byId("ownership").hidden = true;
 }

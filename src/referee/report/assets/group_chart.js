@@ -1,4 +1,4 @@
-// The chart of one group: how many members each node shows over time.
+// The chart of one group: how many members each server shows over time.
 
 import { byId, html } from "../../../web/dom.js";
 import { plural } from "../../../web/format.js";
@@ -35,7 +35,7 @@ export function addGroupCharts() {
           chart.svg,
           "text",
           { x: chart.left - 8, y: rowY(at) + ROW_HEIGHT - 8 + (isCompact ? 3 : 0), "text-anchor": "end" },
-          `node ${id}`,
+          `server ${id}`,
         );
         addSvg(chart.area, "rect", {
           class: "track",
@@ -60,6 +60,12 @@ export function addGroupCharts() {
       );
       for (const [members, d] of paths)
         addSvg(chart.area, "path", { class: "members", d, "fill-opacity": (0.06 + 0.6 * (members / most)).toFixed(3) });
+      const stretch = (from, to, y, height) => rectPath(chart.x(from), y, chart.x(to) - chart.x(from), height);
+      const silent = system.silent.flatMap((row, at) => row.map(({ from, to }) => stretch(from, to, rowY(at), ROW_HEIGHT)));
+      addSvg(chart.area, "path", { class: "unserved", d: silent.join("") });
+      const differing = (system.disagreements ?? []).filter((period) => period.group === chartView.group);
+      const line = differing.map((period) => stretch(period.from_ms, period.to_ms, rowY(system.nodes.length) - 3, 3));
+      addSvg(chart.area, "path", { class: "differ", d: line.join("") });
       for (const [x, y, members] of labels)
         addSvg(chart.area, "text", { class: "members-text", x, y, "text-anchor": "middle" }, String(members));
       if (!groupRows)
@@ -67,17 +73,19 @@ export function addGroupCharts() {
           chart.area,
           "text",
           { x: 8, y: rowY(0) + ROW_HEIGHT - 8 },
-          "no node showed this group here, or the page has no room for it",
+          "no server showed this group here, or the page has no room for it",
         );
     };
     const describe = (t) =>
       system.nodes.map((id, at) => {
         const found = groupRowsOf(system)?.nodes[at].find(([from, to]) => from <= t && t <= to);
-        return `node ${id}: ${found ? plural(found[2], "member") : "not observed"}`;
+        const isSilent = system.silent[at].some(({ from, to }) => from <= t && t <= to);
+        if (!found) return `server ${id}: not observed`;
+        return `server ${id}: ${plural(found[2], "member")}${isSilent ? " in its own view, not served" : ""}`;
       });
     const label = () => {
       const last = (groupRowsOf(system)?.nodes ?? []).map((stretches) => stretches[stretches.length - 1]?.[2] ?? 0);
-      return `Members of ${chartView.group} on ${system.name}: in the end ${last.length ? last.join(", ") : "none"}, node by node`;
+      return `Members of ${chartView.group} on ${system.name}: in the end ${last.length ? last.join(", ") : "none"}, server by server`;
     };
     addChart(byId("p-groups"), system, null, rowY(system.nodes.length), paint, describe, label);
   }

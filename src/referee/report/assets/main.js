@@ -4,7 +4,7 @@ import { byId, html } from "../../../web/dom.js";
 import { chartView, report } from "./data.js";
 import { setUpNames, showSummary } from "./first_screen.js";
 import { copyButton, setUpAnomalies } from "./anomalies.js";
-import { showKeptCounts, showPromiseTable, showSystemCards } from "./verdicts.js";
+import { showFigureTable, showKeptCounts, showPromiseTable, showSystemCards } from "./verdicts.js";
 import { drawCharts, hideTooltip, setUpPointer, showRange, zoom } from "./chart_frame.js";
 import {
   addAvailabilityCharts,
@@ -88,6 +88,7 @@ setUpNames();
 showKeptCounts();
 showPromiseTable();
 showSystemCards();
+showFigureTable();
 setUpControls();
 addFaultCharts();
 addLeaderCharts();

@@ -1,12 +1,27 @@
-// Table of promises and figures, and a paragraph on each system.
+// The table of promises with its legend, each system's verdict, and the table of figures.
 
 import { byId, html } from "../../../web/dom.js";
 import { plural } from "../../../web/format.js";
 import { isCompact, isTeachingModel, report } from "./data.js";
-import { filterAnomalies } from "./anomalies.js";
+import { figureCell } from "./first_screen.js";
+import { anomalyCount, filterAnomalies } from "./anomalies.js";
 
-const MARKS = { holds: "✓", violated: "✗", unknown: "?" };
-const VERDICT_TEXTS = { holds: "kept", violated: "broken", unknown: "cannot tell" };
+/** Sign and words for each state of a promise, in the order of the legend. */
+const STATES = {
+  holds: ["✓", "kept"],
+  violated: ["✗", "broken"],
+  unknown: ["?", "unknown: too little was seen"],
+  untested: ["–", "not tested in this run"],
+  "unpromised-violated": ["✗", "not promised, and did not hold"],
+  "unpromised-holds": ["✓", "not promised, but held here"],
+};
+
+function stateOf({ promised, tested, verdict }) {
+  if (!tested || (!promised && verdict === "unknown")) return "untested";
+  return promised ? verdict : `unpromised-${verdict}`;
+}
+
+const markOf = (state) => html("span", { class: `mark ${state}`, "aria-hidden": "true" }, STATES[state][0]);
 
 /** Shows how many promises each system kept. This is visible while the section is closed. */
 export function showKeptCounts() {
@@ -25,155 +40,100 @@ export function showKeptCounts() {
 }
 
 export function showSystemCards() {
-  report.systems.forEach((system, at) => {
-    const title = html("h3", {}, system.name, html("small", {}, `${MARKS[system.verdict]} ${system.headline}`));
-    const kind = isTeachingModel(system) ? "A teaching model" : "A third-party system";
-    const note = system.decides
-      ? null
-      : html("p", { class: "note" }, `${kind}: its verdict is shown and decides nothing.`);
-    const found = system.anomalies.list.length;
-    const more = found ? html("button", { type: "button" }, `${plural(found, "anomaly", "anomalies")} below`) : null;
+  for (const system of report.systems) {
+    const kind = isTeachingModel(system) ? "A teaching model" : "Not one of Quorate’s modes";
+    const notes = [...system.notes, ...(system.decides ? [] : [`${kind}: its verdict does not decide the exit code.`])];
+    const found = anomalyCount(system);
+    const more = found ? html("button", { type: "button" }, plural(found, "anomaly", "anomalies")) : null;
     more?.addEventListener("click", () => filterAnomalies(system.name, ""));
-    byId("verdicts").append(
-      html(
-        "article",
-        { class: `card ${system.verdict}`, id: `card-${at}` },
-        title,
-        html("p", {}, system.summary),
-        note,
-        more,
-      ),
-    );
-  });
-  for (const skipped of report.skipped) {
-    byId("verdicts").append(
-      html(
-        "article",
-        { class: "card grey" },
-        html("h3", {}, skipped.system, html("small", {}, "– not run")),
-        html("p", {}, skipped.why),
-      ),
-    );
+    const title = html("h3", {}, system.name, html("small", {}, system.headline));
+    const paragraphs = notes.map((note) => html("p", {}, note));
+    byId("verdicts").append(html("article", { class: `card ${system.verdict}` }, title, ...paragraphs, more));
+  }
+  for (const { system, why } of report.skipped) {
+    const title = html("h3", {}, system, html("small", {}, "not run"));
+    byId("verdicts").append(html("article", { class: "card" }, title, html("p", {}, why)));
   }
 }
 
-/** Describes in words whether a promise was kept. */
-function describePromise({ promised, tested, verdict }) {
-  if (promised) return tested ? VERDICT_TEXTS[verdict] : "promised, not tested in this run";
-  return { holds: "holds, not promised", violated: "does not hold, not promised", unknown: "not promised" }[verdict];
-}
-
-/** Shows the details that do not fit into a cell. */
-function showDetail(title, system, promise) {
+/** Shows a promise's rule, and what the run found of it. */
+function showDetail(system, promise, button) {
   const panel = byId("detail");
-  const lines = promise.evidence.map((line) => html("li", {}, line));
-  const anomaliesButton = html("button", { type: "button" }, `Anomalies of ${system.name}`);
-  anomaliesButton.addEventListener("click", () => filterAnomalies(system.name, ""));
-  const close = html("button", { type: "button" }, "Close");
-  close.addEventListener("click", () => {
-    panel.hidden = true;
+  const choose = (chosen) => {
+    for (const other of byId("promises").querySelectorAll("button")) other.ariaPressed = String(other === chosen);
+    panel.hidden = !chosen;
+  };
+  const action = (text, act) => {
+    const created = html("button", { type: "button" }, text);
+    created.addEventListener("click", act);
+    return created;
+  };
+  const { title, rule, detail, evidence, violations } = promise;
+  const state = stateOf(promise);
+  const words = state === "untested" && !promise.promised ? "not promised, and not decided" : STATES[state][1];
+  const heading = evidence.length < violations ? `The first ${evidence.length} of ${violations}:` : "";
+  const close = action("Close", () => {
+    choose(null);
+    button.focus();
   });
   panel.replaceChildren(
     html("h3", {}, `${system.name}: ${title}`),
-    html("p", {}, html("b", {}, describePromise(promise)), `: ${promise.detail}`),
-    lines.length ? html("ul", {}, ...lines) : "",
-    system.anomalies.list.length ? anomaliesButton : "",
-    close,
+    html("p", { class: "rule" }, rule),
+    html("p", {}, markOf(state), " ", html("b", {}, words), `: ${detail}`),
+    html("p", {}, violations ? action("Show the calls", () => filterAnomalies(system.name, title)) : null, close),
+    heading && html("p", {}, heading),
+    html("ol", {}, ...evidence.map((line) => html("li", {}, line))),
   );
-  panel.hidden = false;
-  panel.scrollIntoView({ block: "nearest" });
+  choose(button);
+  panel.scrollTop = 0;
 }
 
-function promiseCell(title, system, promise) {
-  if (!promise)
-    return html("td", { class: "grey" }, html("span", { class: "aside" }, isCompact ? "" : "not applicable"));
-  const isJudged = promise.promised && promise.tested;
-  const className = isJudged ? promise.verdict : "plain";
-  const sign = isJudged
-    ? MARKS[promise.verdict]
-    : promise.promised
-      ? "–"
-      : { holds: "○", violated: "●", unknown: "–" }[promise.verdict];
-  const label = describePromise(promise);
-  const attributes = {
-    "data-system": system.name,
-    "data-promise": promise.id,
-    "data-verdict": promise.verdict,
-    "data-promised": String(promise.promised),
-  };
-  if (isCompact) {
-    const button = html(
-      "button",
-      {
-        type: "button",
-        class: `mark ${className}`,
-        title: promise.detail,
-        "aria-label": `${system.name}: ${title}: ${label}`,
-      },
-      sign,
-    );
-    button.addEventListener("click", () => showDetail(title, system, promise));
-    return html("td", attributes, button);
-  }
-  const mark = html("span", { class: `mark ${className}`, role: "img", "aria-label": label }, sign);
-  const plain = isJudged ? null : html("span", { class: "aside" }, ` (${label})`);
-  const shown = promise.evidence.length
-    ? html(
-        "details",
-        {},
-        html("summary", {}, `evidence (${promise.evidence.length})`),
-        ...promise.evidence.map((line) => html("div", {}, line)),
-      )
-    : null;
-  return html("td", attributes, mark, ` ${promise.detail}`, plain, shown);
+function promiseCell(system, promise) {
+  if (!promise) return html("td");
+  const { id, title, verdict, cases, violations, detail } = promise;
+  const state = stateOf(promise);
+  const count = violations ? `${violations} in ${cases}` : cases ? String(cases) : "";
+  const label = `${system.name}: ${title}: ${STATES[state][1]}; ${detail}`;
+  const attributes = { type: "button", title: detail, "aria-label": label, "aria-pressed": "false" };
+  const button = html("button", attributes, markOf(state), html("span", { class: "count" }, count));
+  button.addEventListener("click", () => showDetail(system, promise, button));
+  return html("td", { "data-system": system.name, "data-promise": id, "data-verdict": verdict }, button);
+}
+
+/** Returns a row of the systems' names, which break at their hyphens and not inside a word. */
+function systemHeads() {
+  const breakable = (name) => name.split(/(?<=-)/).flatMap((part, at) => (at ? [html("wbr"), part] : [part]));
+  const heads = report.systems.map((system) => html("th", { scope: "col" }, ...breakable(system.name)));
+  return html("thead", {}, html("tr", {}, html("td"), ...heads));
 }
 
 export function showPromiseTable() {
-  const skippedCells = () => report.skipped.map(() => html("td", { class: "grey skipped" }));
-  // Names break at their hyphens, not inside a word.
-  const breakable = (name) => name.split(/(?<=-)/).flatMap((part, at) => (at ? [html("wbr"), part] : [part]));
-  const title = (name) => html("th", { scope: "col" }, html("span", {}, ...breakable(name)));
-  const head = html(
-    "tr",
-    {},
-    html("th", { scope: "col" }, "Promise"),
-    ...report.systems.map((system) => title(system.name)),
-    ...report.skipped.map((system) =>
-      html(
-        "th",
-        { scope: "col", class: "aside skipped", title: system.why },
-        html("span", {}, ...breakable(system.system)),
-      ),
+  const rows = report.rows.map(([id, title]) => {
+    const promises = report.systems.map((system) => system.promises.find((promise) => promise.id === id));
+    const cells = report.systems.map((system, at) => promiseCell(system, promises[at]));
+    return html("tr", {}, html("th", { scope: "row", title: promises.find(Boolean).rule }, title), ...cells);
+  });
+  document.documentElement.style.setProperty("--systems", report.systems.length);
+  byId("promises").append(systemHeads(), html("tbody", {}, ...rows));
+  byId("legend").append(
+    ...Object.entries(STATES).map(([state, [, words]]) => html("span", {}, markOf(state), ` ${words}`)),
+    html(
+      "p",
+      {},
+      html("span", { class: "count" }, "Numbers are the cases judged; “3 in 40” is 3 violations in 40 cases. "),
+      "Empty: the system has no such thing. Choose a mark for its rule and evidence.",
     ),
   );
-  const promises = report.rows.map(([id, title]) =>
+}
+
+export function showFigureTable() {
+  const rows = [...report.first_figures, ...report.figures].map(({ title, rule, values }) =>
     html(
       "tr",
       {},
-      html("th", { scope: "row" }, title),
-      ...report.systems.map((system) =>
-        promiseCell(
-          title,
-          system,
-          system.promises.find((p) => p.id === id),
-        ),
-      ),
-      ...skippedCells(),
+      html("th", { scope: "row" }, title, html("small", {}, rule)),
+      ...values.map((value) => figureCell(value)),
     ),
   );
-  const figures = report.figures.map(({ title, values }) =>
-    html(
-      "tr",
-      {},
-      html("th", { scope: "row" }, title),
-      ...values.map((value) => (value === null ? html("td", { class: "grey" }) : html("td", {}, value))),
-      ...skippedCells(),
-    ),
-  );
-  byId("promises").style.setProperty("--systems", report.systems.length);
-  byId("promises").append(
-    html("thead", {}, head),
-    html("tbody", {}, ...promises),
-    html("tbody", { class: "figures" }, ...figures),
-  );
+  byId("figures").append(systemHeads(), html("tbody", {}, ...rows));
 }

@@ -156,7 +156,7 @@ impl RunContext {
             true => Completion::Fail(why.to_owned()),
             false => Completion::Info(why.to_owned()),
         };
-        let mut completion = answer.unwrap_or_else(|_| nothing_known("the client never returned"));
+        let mut completion = answer.unwrap_or_else(|_| nothing_known("timed out: the client never returned"));
         if matches!(completion, Completion::Ok(_)) && self.drops_answer(caller.node) {
             self.dropped.fetch_add(1, Ordering::Relaxed);
             completion = nothing_known(ANSWER_DROPPED);

@@ -80,7 +80,9 @@ impl Database {
             Ok(Err(error)) => error,
             Err(_) => return Err(CallError::Unknown("timed out".to_owned())),
         };
-        let Some(answer) = error.as_db_error() else { return Err(CallError::Unknown(error.to_string())) };
+        let Some(answer) = error.as_db_error() else {
+            return Err(CallError::Unknown(format!("connection lost: {error}")));
+        };
         let (code, why) = (answer.code().code(), format!("{}: {}", answer.code().code(), answer.message()));
         // Broken connections, a server that shuts down, and "statement completion unknown".
         if code.starts_with("08") || code.starts_with("57P") || code == "40003" {

@@ -288,8 +288,8 @@ impl<M: Send + 'static> SystemClient for NodeClient<M> {
             Ok(Ok(Answer::Done(holder))) => Completion::Ok(answered(operation, holder)),
             Ok(Ok(Answer::NotDone(why))) => Completion::Fail(why),
             Ok(Ok(Answer::Unknown(why))) => unknown(why),
-            Ok(Err(_)) => unknown("the node was killed".to_owned()),
-            Err(_) => unknown("timeout".to_owned()),
+            Ok(Err(_)) => unknown("connection lost: the node was killed".to_owned()),
+            Err(_) => unknown("timed out".to_owned()),
         }
     }
 }

@@ -52,7 +52,7 @@ impl Session {
             anyhow::Ok(replies)
         };
         let replies = timeout_at(deadline.into(), exchange).await.unwrap_or_else(|_| Err(timeout()));
-        let replies = replies.map_err(|why| CallError::Unknown(format!("{why:#}")))?;
+        let replies = replies.map_err(|why| CallError::Unknown(format!("connection lost: {why:#}")))?;
         // A stream with unread replies is dropped instead.
         self.stream = Some(stream);
         Ok(replies)

@@ -1,0 +1,98 @@
+//! Times in which nodes held different lists of a group's members, by their own views.
+//!
+//! Nodes are observed one after another while clients write, so two single views that differ prove
+//! nothing. A time counts only while one node had a member in every view, and another node lacked
+//! it in every view. So each time is too short by up to two periods of the observer.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use quorate_api::NodeId;
+use serde::Serialize;
+
+use super::faults::{Span, ms};
+use super::timeline::{Observation, Timeline};
+
+/// Time between two views of a node in which it counts as not observed.
+const HOLE_NS: u64 = 2_000_000_000;
+
+/// Unbroken time in which nodes disagreed about some member of a group.
+#[derive(Clone, Debug, PartialEq, Serialize)]
+pub struct MemberDisagreement {
+    pub group: String,
+    pub from_ms: f64,
+    pub to_ms: f64,
+}
+
+/// Returns the disagreements by group, then by time.
+pub fn find(timeline: &Timeline) -> Vec<MemberDisagreement> {
+    let series: Vec<Vec<&Observation>> =
+        timeline.run.header.nodes.iter().flat_map(|node| unbroken_views(timeline, *node)).collect();
+    let mut spans = BTreeMap::<&str, Vec<Span>>::new();
+    for views in &series {
+        for (group, member, had) in memberships(views) {
+            // A node's own series has the member all the time, and its other series lie outside.
+            for others in &series {
+                let first = others.partition_point(|seen| seen.at <= had.from).saturating_sub(1);
+                let last = (others.partition_point(|seen| seen.from < had.to) + 1).min(others.len());
+                let lacked = spans_where(&others[first..last.max(first)], |seen| !has(seen, group, member));
+                spans.entry(group).or_default().extend(lacked.into_iter().filter_map(|lacked| lacked.meet(had)));
+            }
+        }
+    }
+    let of_group = |(group, spans): (&str, Vec<Span>)| {
+        let found =
+            |span: Span| MemberDisagreement { group: group.to_owned(), from_ms: ms(span.from), to_ms: ms(span.to) };
+        merged(spans).into_iter().map(found).collect::<Vec<_>>()
+    };
+    spans.into_iter().flat_map(of_group).collect()
+}
+
+/// Returns a node's views, in series between which it was stopped or not observed.
+pub fn unbroken_views<'t, 'a>(timeline: &'t Timeline<'a>, node: NodeId) -> Vec<Vec<&'t Observation<'a>>> {
+    let views: Vec<&Observation> = timeline.views.iter().filter(|seen| seen.node == node).collect();
+    let series = views.chunk_by(|one, next| {
+        let between = Span { from: one.at, to: next.at };
+        between.len() <= HOLE_NS && !timeline.faults.stopped_within(node, between)
+    });
+    series.map(<[_]>::to_vec).collect()
+}
+
+/// Returns the times in which something was true of every view in a row: from the end of the first
+/// view to the beginning of the last.
+pub fn spans_where(views: &[&Observation], is_true: impl Fn(&Observation) -> bool) -> Vec<Span> {
+    let rows = views.split(|seen| !is_true(seen));
+    let spans = rows.filter_map(|row| Some(Span { from: row.first()?.at, to: row.last()?.from }));
+    spans.filter(|span| !span.is_empty()).collect()
+}
+
+fn has(seen: &Observation, group: &str, member: &str) -> bool {
+    seen.view.groups.get(group).is_some_and(|members| members.contains(member))
+}
+
+/// Returns each group and member with each time in which every view had it.
+fn memberships<'a>(views: &[&Observation<'a>]) -> Vec<(&'a str, &'a str, Span)> {
+    let (mut open, mut closed) = (BTreeMap::<(&str, &str), Span>::new(), Vec::new());
+    for seen in views {
+        let groups = seen.view.groups.iter();
+        let now: BTreeSet<(&str, &str)> =
+            groups.flat_map(|(group, members)| members.iter().map(move |m| (group.as_str(), m.as_str()))).collect();
+        closed.extend(open.extract_if(.., |key, _| !now.contains(key)));
+        for key in now {
+            open.entry(key).or_insert(Span::at(seen.at)).to = seen.from;
+        }
+    }
+    let all = closed.into_iter().chain(open).filter(|(_, span)| !span.is_empty());
+    all.map(|((group, member), span)| (group, member, span)).collect()
+}
+
+fn merged(mut spans: Vec<Span>) -> Vec<Span> {
+    spans.sort_unstable();
+    spans.dedup_by(|next, last| {
+        let overlaps = next.from <= last.to;
+        if overlaps {
+            last.to = last.to.max(next.to);
+        }
+        overlaps
+    });
+    spans
+}

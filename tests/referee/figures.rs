@@ -1,0 +1,382 @@
+//! Counts every figure of the report again, from the histories in `tests/runs` as plain JSON.
+//!
+//! Nothing here uses the referee's analysis, and nothing is meant to be fast. It is enough for these
+//! runs, whose faults do not overlap. A figure that has no count here fails the test.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use quorate_referee::terminal_table;
+use serde_json::{Value, json};
+
+use crate::report::{RUNS, data_in, judged, page_and_json};
+
+const MS: f64 = 1e6;
+
+struct History {
+    events: Vec<Value>,
+    calls: Vec<Call>,
+    faults: Vec<Fault>,
+    /// This system's part of `report.json`.
+    report: Value,
+}
+
+struct Call {
+    f: String,
+    value: Value,
+    from: u64,
+    to: u64,
+    node: u64,
+    /// "answered", "refused", "unknown" or "got no answer".
+    end: &'static str,
+}
+
+struct Fault {
+    /// Times of its four events: it begins, is in force, begins to end, has ended.
+    times: Vec<u64>,
+    small_side: Vec<u64>,
+    killed: Vec<u64>,
+}
+
+fn number(value: &Value) -> u64 {
+    value.as_u64().expect("a number")
+}
+
+fn text(value: &Value) -> &str {
+    value.as_str().unwrap_or_default()
+}
+
+fn list(value: &Value) -> &[Value] {
+    value.as_array().map_or(&[], Vec::as_slice)
+}
+
+impl History {
+    fn read(report: &Value) -> Self {
+        let lines = std::fs::read_to_string(format!("{RUNS}/{}/history.ndjson", text(&report["system"]))).unwrap();
+        let events: Vec<Value> = lines.lines().skip(1).map(|line| serde_json::from_str(line).unwrap()).collect();
+        let ends = events.iter().filter(|event| event["process"].is_u64() && event["type"] != "invoke");
+        let call = |end: &Value| Call {
+            f: text(&end["f"]).to_owned(),
+            value: end["value"].clone(),
+            from: number(&events[number(&end["end_of"]) as usize]["time"]),
+            to: number(&end["time"]),
+            node: number(&end["node"]),
+            end: match (text(&end["type"]), text(&end["error"]).to_lowercase()) {
+                ("ok", _) => "answered",
+                ("info", _) => "unknown",
+                (_, error) if error.contains("timed out") || error.contains("connection lost") => "got no answer",
+                _ => "refused",
+            },
+        };
+        let mut faults = BTreeMap::new();
+        for event in events.iter().filter(|event| event["f"] == "fault") {
+            let (value, nodes) = (&event["value"], list(&report["nodes"]));
+            let lost_peers = |node: &Value| list(&value["cut"]).iter().filter(|link| link[0] == *node).count();
+            let small_side = nodes.iter().filter(|node| lost_peers(node) * 2 >= nodes.len()).map(number).collect();
+            let killed = list(&value["nodes"]).iter().map(number).collect();
+            let fault = faults.entry(number(&value["id"])).or_insert(Fault { times: Vec::new(), small_side, killed });
+            fault.times.push(number(&event["time"]));
+        }
+        assert!(faults.values().all(|fault| fault.times.len() == 4));
+        Self { calls: ends.map(call).collect(), faults: faults.into_values().collect(), events, report: report.clone() }
+    }
+
+    fn period(&self, call: &Call) -> &'static str {
+        let met = self.faults.iter().find(|fault| fault.times[0] <= call.to && call.from <= fault.times[3]);
+        let Some(Fault { times, small_side, killed }) = met else { return "no fault" };
+        match () {
+            _ if killed.contains(&call.node) && (call.end != "answered" || call.from >= times[0]) => "not counted",
+            _ if call.from < times[1] || call.to > times[2] => "as faults changed",
+            _ if small_side.is_empty() => "faults without sides",
+            _ if small_side.contains(&call.node) => "small side",
+            _ => "large side",
+        }
+    }
+
+    fn calls_of(&self, period: &str) -> Vec<&Call> {
+        self.calls.iter().filter(|call| self.period(call) == period).collect()
+    }
+
+    /// Returns how long each answered call took.
+    fn latency(&self, in_faults: bool) -> Vec<u64> {
+        let calls = self.calls.iter().filter(|call| (self.period(call) != "no fault") == in_faults);
+        calls.filter(|call| call.end == "answered").map(|call| call.to - call.from).collect()
+    }
+
+    fn of_kind(&self, f: &str) -> Vec<&Value> {
+        self.events.iter().filter(|event| event["f"] == f && event["type"] != "invoke").collect()
+    }
+
+    /// Returns each change that a watcher got, with its time.
+    fn changes(&self) -> Vec<(u64, &Value)> {
+        let events = self.of_kind("watched").into_iter();
+        events
+            .flat_map(|event| list(&event["value"]["changes"]).iter().map(|one| (number(&event["time"]), one)))
+            .collect()
+    }
+
+    fn grants(&self) -> impl Iterator<Item = &Call> {
+        self.calls.iter().filter(|call| call.f == "register" && call.value["result"]["granted"].is_object())
+    }
+
+    fn longest_pause(&self) -> u64 {
+        let writes = self.calls.iter().filter(|call| is_write(call) && call.end == "answered");
+        let acks: Vec<u64> = writes.map(|call| call.to).collect();
+        let in_fault = |pair: &&[u64]| self.faults.iter().any(|f| pair[1] > f.times[0] && pair[0] < f.times[3]);
+        acks.windows(2).filter(in_fault).map(|pair| pair[1] - pair[0]).max().expect("writes")
+    }
+
+    fn name_delays(&self) -> Vec<u64> {
+        let delay = |(at, change): (u64, &Value)| {
+            let is_it = |call: &&Call| call.value["result"]["granted"]["token"] == change["token"];
+            let grant = self.grants().filter(|call| call.value["name"] == change["key"]).find(is_it)?;
+            Some(at.saturating_sub(grant.to))
+        };
+        self.changes().into_iter().filter(|(_, change)| change["kind"] == "granted").filter_map(delay).collect()
+    }
+
+    fn expiry_delays(&self) -> Vec<u64> {
+        let changes = self.changes();
+        let delay = |made: &Call| {
+            let lease = &made.value["lease"];
+            let of_lease = || self.calls.iter().filter(|call| call.value["lease"] == *lease);
+            let may_revoke = |call: &Call| {
+                call.f == "revoke"
+                    && (call.end == "unknown" || ["now", "before"].contains(&text(&call.value["result"])))
+            };
+            let proofs =
+                of_lease().filter(|call| call.value["result"] == "made" || call.value["result"]["alive"].is_object());
+            // A node rounds the time to live to milliseconds.
+            let due = proofs.map(|call| call.from).max()? + (number(&made.value["ttl_ms"]) - 1) * 1_000_000;
+            let (at, _) =
+                changes.iter().find(|(_, one)| one["lease"] == *lease && text(&one["kind"]).ends_with("expired"))?;
+            (!of_lease().any(may_revoke)).then(|| at.saturating_sub(due))
+        };
+        let mut made: Vec<&Call> = self.calls.iter().filter(|call| call.f == "create-lease").collect();
+        made.sort_by_key(|call| text(&call.value["lease"]));
+        made.dedup_by_key(|call| text(&call.value["lease"]));
+        made.into_iter().filter_map(delay).collect()
+    }
+
+    /// Asks between any two events of the observer which members each node had and lacked.
+    fn longest_disagreement(&self) -> Option<f64> {
+        let views = self.of_kind("view").into_iter().filter(|view| view["type"] == "ok");
+        let mut by_node = BTreeMap::<u64, Vec<(u64, u64, &Value)>>::new();
+        for view in views {
+            let from = number(&self.events[number(&view["end_of"]) as usize]["time"]);
+            by_node.entry(number(&view["node"])).or_default().push((
+                from,
+                number(&view["time"]),
+                &view["value"]["groups"],
+            ));
+        }
+        let mut edges: Vec<u64> = by_node.values().flatten().flat_map(|(from, to, _)| [*from, *to]).collect();
+        edges.sort_unstable();
+        let groups = by_node.values().flatten().flat_map(|(.., groups)| groups.as_object().expect("groups").keys());
+        let (mut since, mut longest) = (BTreeMap::from_iter(groups.map(|group| (group, None))), None);
+        for pair in edges.windows(2).filter(|pair| pair[0] < pair[1]) {
+            // For each node: the views from the last that ended before to the first that began after.
+            let around = by_node.iter().filter_map(|(node, views)| {
+                let first = views.iter().rposition(|(_, to, _)| *to <= pair[0])?;
+                let last = views.iter().position(|(from, ..)| *from >= pair[1])?;
+                let was_killed =
+                    |f: &Fault| f.killed.contains(node) && f.times[0] <= views[last].1 && views[first].1 <= f.times[3];
+                (!self.faults.iter().any(was_killed)).then(|| &views[first..=last])
+            });
+            let around: Vec<_> = around.collect();
+            for (group, since) in &mut since {
+                let all = |views: &[(u64, u64, &Value)], member: &Value, is_there: bool| {
+                    views.iter().all(|(.., groups)| list(&groups[*group]).contains(member) == is_there)
+                };
+                let differ = around.iter().any(|one| {
+                    let mut had = list(&one[0].2[*group]).iter().filter(|member| all(one, member, true));
+                    had.any(|member| around.iter().any(|other| all(other, member, false)))
+                });
+                *since = differ.then(|| since.unwrap_or(pair[0]));
+                longest = longest.max(since.map(|since| pair[1] - since));
+            }
+        }
+        longest.map(|ns| ns as f64 / MS)
+    }
+
+    /// Returns the number of names with two owners, and the longest time. The rules of the promise
+    /// are not repeated here. Its list must have only names with two grants, and every name that
+    /// two sides of a cut granted for good.
+    fn two_owners(&self) -> Option<(usize, f64)> {
+        let periods = list(&self.report["duplicates"]["list"]);
+        let names: BTreeSet<&str> = periods.iter().map(|period| text(&period["name"])).collect();
+        let ms = |value: &Value| value.as_f64().expect("a time");
+        for period in periods {
+            let asked = self.calls.iter().filter(|call| call.f == "register" && call.value["name"] == period["name"]);
+            let before = asked.filter(|call| call.end != "refused" && call.from as f64 / MS <= ms(&period["from_ms"]));
+            assert!(before.map(|call| text(&call.value["owner"])).collect::<BTreeSet<_>>().len() > 1, "{period}");
+        }
+        for small in self.grants().filter(|call| self.period(call) == "small side") {
+            let of_name = || self.calls.iter().filter(|call| call.value["name"] == small.value["name"]);
+            let is_for_good = of_name().all(|call| call.f != "unregister" && call.value["lease"].is_null());
+            let is_rival =
+                |call: &Call| call.value["name"] == small.value["name"] && call.value["owner"] != small.value["owner"];
+            assert!(!(is_for_good && self.grants().any(is_rival)) || names.contains(text(&small.value["name"])));
+        }
+        let times = periods.iter().map(|period| ms(&period["to_ms"]) - ms(&period["from_ms"]));
+        Some((names.len(), times.max_by(f64::total_cmp)?))
+    }
+
+    /// Returns the value and the note of a figure.
+    fn figure(&self, title: &str) -> Option<(String, String)> {
+        let alone = |value: String| Some((value, String::new()));
+        if let Some(period) = title.strip_prefix("Calls answered, ") {
+            return outcomes(self.calls_of(period));
+        }
+        if let Some(period) = title.strip_prefix("Writes acknowledged, ") {
+            return outcomes(self.calls_of(period).into_iter().filter(|call| is_write(call)).collect());
+        }
+        match title {
+            "Calls not counted" => alone(self.calls_of("not counted").len().to_string()),
+            "Names with two owners" => match self.two_owners() {
+                Some((names, longest)) => Some((names.to_string(), format!("for up to {}", time(longest)))),
+                None => alone("none".to_owned()),
+            },
+            "Servers disagree about members" => {
+                let reads: Vec<&Call> =
+                    self.calls_of("small side").into_iter().filter(|call| call.f == "members").collect();
+                let note = format!("small side served {} lists", outcomes(reads)?.0);
+                Some((format!("up to {}", time(self.longest_disagreement()?)), note))
+            }
+            "Median call, no fault" => {
+                let times = self.latency(false);
+                Some((percentile(&times, 50), format!("of {} answered calls", times.len())))
+            }
+            "Longest pause of writes" => alone(time(self.longest_pause() as f64 / MS)),
+            "Conflict records" => {
+                let reports = self.of_kind("conflicts");
+                let records: Vec<&Value> = reports.iter().flat_map(|event| list(&event["value"]["records"])).collect();
+                let different =
+                    |field: &str| records.iter().map(|record| text(&record[field])).collect::<BTreeSet<_>>().len();
+                match records.len() {
+                    _ if reports.is_empty() => None,
+                    0 => alone("none".to_owned()),
+                    _ => Some((different("id").to_string(), format!("for {} names", different("name")))),
+                }
+            }
+            "Latency, no fault" => quantiles(&self.latency(false), "call"),
+            "Latency, during faults" => quantiles(&self.latency(true), "call"),
+            "Watchers learn of a new name" => quantiles(&self.name_delays(), "event"),
+            "Watchers learn that a lease ran out" => quantiles(&self.expiry_delays(), "lease"),
+            "Stalls of the machine" => {
+                let stalls = self.of_kind("stall");
+                let longest =
+                    stalls.iter().map(|stall| number(&stall["time"]) - number(&stall["value"]["since"])).max()?;
+                Some((stalls.len().to_string(), format!("for up to {}", time(longest as f64 / MS))))
+            }
+            _ => panic!("the figure “{title}” is not counted again: add it to this match"),
+        }
+    }
+}
+
+fn is_write(call: &Call) -> bool {
+    let result = &call.value["result"];
+    match call.f.as_str() {
+        "create-lease" | "revoke" => true,
+        "register" | "unregister" | "join" | "leave" => {
+            call.end != "answered"
+                || result["granted"].is_object()
+                || result == "now"
+                || (result["new"] == true && result["no_lease"] != true)
+        }
+        _ => false,
+    }
+}
+
+fn outcomes(calls: Vec<&Call>) -> Option<(String, String)> {
+    let count = |end: &str| calls.iter().filter(|call| call.end == end).count();
+    let failures = ["refused", "unknown", "got no answer"].into_iter().filter(|end| count(end) > 0);
+    let note = failures.map(|end| format!("{} {end}", count(end))).collect::<Vec<_>>().join(", ");
+    (!calls.is_empty()).then(|| (format!("{} of {}", count("answered"), calls.len()), note))
+}
+
+/// Returns the least time that this share of the times does not exceed.
+fn percentile(times: &[u64], percent: usize) -> String {
+    let is_enough = |time: &&u64| times.iter().filter(|other| other <= time).count() * 100 >= times.len() * percent;
+    time((*times.iter().filter(is_enough).min().expect("times") as f64 / 1e3).round() / 1e3)
+}
+
+fn quantiles(times: &[u64], noun: &str) -> Option<(String, String)> {
+    let of = format!("{} {noun}{}", times.len(), if times.len() == 1 { "" } else { "s" });
+    (!times.is_empty()).then(|| {
+        (format!("median {}", percentile(times, 50)), format!("99th percentile {}, of {of}", percentile(times, 99)))
+    })
+}
+
+fn time(ms: f64) -> String {
+    match ms {
+        ..10.0 => format!("{ms:.1} ms"),
+        ..1_000.0 => format!("{ms:.0} ms"),
+        _ => format!("{:.1} s", ms / 1e3),
+    }
+}
+
+/// Returns the page's data, and the history of each system.
+fn page_and_histories() -> (Value, Vec<History>) {
+    let (page, report) = page_and_json(judged());
+    (data_in(&page), list(&report["systems"]).iter().map(History::read).collect())
+}
+
+#[test]
+fn every_figure_of_the_page_and_the_terminal_is_that_of_the_history() {
+    let (page, histories) = page_and_histories();
+    let terminal = terminal_table(judged(), 250);
+    let cells: Vec<Vec<&str>> = terminal.lines().map(|line| line.split(['│', '┆']).map(str::trim).collect()).collect();
+    assert!(list(&page["first_figures"]).len() == 6 && list(&page["figures"]).len() >= 12, "a figure is missing");
+    for row in list(&page["first_figures"]).iter().chain(list(&page["figures"])) {
+        let title = text(&row["title"]);
+        for (at, history) in histories.iter().enumerate() {
+            let counted = history.figure(title).map(|(value, note)| json!({ "value": value, "note": note }));
+            assert_eq!(row["values"][at], json!(counted), "{title}, {}", history.report["system"]);
+            if list(&page["first_figures"]).contains(row) {
+                let line = cells.iter().position(|line| line.get(1) == Some(&title)).expect("the terminal has it");
+                let cell = |line: usize| cells[line].get(2 + at).copied().unwrap_or_default();
+                assert_eq!(json!({ "value": cell(line), "note": cell(line + 1) }), json!(counted), "{terminal}");
+            }
+        }
+    }
+}
+
+#[test]
+fn the_opening_is_true_of_the_history() {
+    let (_, report) = page_and_json(judged());
+    let [cp, ap] = &list(&report["systems"]).iter().map(History::read).collect::<Vec<_>>()[..] else { panic!("two") };
+    for history in [cp, ap] {
+        let kinds: Vec<bool> = history.faults.iter().map(|fault| fault.killed.is_empty()).collect();
+        assert_eq!((kinds, list(&history.report["nodes"]).len()), (vec![true, false, true], 3));
+    }
+    assert!(cp.calls_of("small side").iter().all(|call| call.end != "answered") && cp.two_owners().is_none());
+    assert!(ap.calls.iter().all(|call| call.end == "answered" || ap.period(call) == "not counted"));
+    let (names, longest) = ap.two_owners().expect("both sides granted names");
+    let opening = format!(
+        "Three servers, cut in two twice and a minority killed. cp served no call on the small side, and no name had two \
+         owners. ap answered every call to servers that were up, {names} names had two owners for up to {}, and servers \
+         disagreed about a group’s members for up to {}.",
+        time(longest),
+        time(ap.longest_disagreement().expect("both sides took members"))
+    );
+    assert_eq!(report["summary"], opening);
+    assert!(terminal_table(judged(), 100).replace('\n', " ").starts_with(&opening));
+}
+
+#[test]
+fn the_calls_of_all_periods_and_of_all_seconds_add_up() {
+    let (page, histories) = page_and_histories();
+    for (system, history) in list(&page["systems"]).iter().zip(&histories) {
+        assert_eq!(history.report["operations"], history.calls.len());
+        let drawn = |side: &str| -> u64 {
+            let counts =
+                list(&system["availability"]).iter().flat_map(|second| second[side].as_object().unwrap().values());
+            counts.map(number).sum()
+        };
+        let (small, not_counted) = (history.calls_of("small side").len(), history.calls_of("not counted").len());
+        assert_eq!(
+            [drawn("small_side"), drawn("others")],
+            [small, history.calls.len() - small - not_counted].map(|n| n as u64)
+        );
+    }
+}
