@@ -24,5 +24,6 @@ mod reference;
 mod report;
 mod runner;
 mod teaching;
+mod timeline_labels;
 mod watch_checks;
 mod weak_consistency;
