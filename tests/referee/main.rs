@@ -23,6 +23,7 @@ mod partition_sides;
 mod reference;
 mod report;
 mod runner;
+mod saved_runs;
 mod teaching;
 mod timeline_labels;
 mod watch_checks;
