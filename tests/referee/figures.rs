@@ -1,7 +1,7 @@
 //! Counts every figure of the report again, from the histories in `tests/runs` as plain JSON.
 //!
-//! Nothing here uses the referee's analysis, and nothing is meant to be fast. It is enough for these
-//! runs, whose faults do not overlap. A figure that has no count here fails the test.
+//! Nothing here uses the referee's analysis, and nothing is meant to be fast. It is enough for
+//! these runs, whose faults do not overlap. A figure that has no count here fails the test.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -98,7 +98,10 @@ impl History {
 
     /// Returns how long each answered call took.
     fn latency(&self, in_faults: bool) -> Vec<u64> {
-        let calls = self.calls.iter().filter(|call| (self.period(call) != "no fault") == in_faults);
+        let calls = self
+            .calls
+            .iter()
+            .filter(|call| (self.period(call) != "no fault") == in_faults && self.period(call) != "not counted");
         calls.filter(|call| call.end == "answered").map(|call| call.to - call.from).collect()
     }
 
@@ -174,7 +177,7 @@ impl History {
         let groups = by_node.values().flatten().flat_map(|(.., groups)| groups.as_object().expect("groups").keys());
         let (mut since, mut longest) = (BTreeMap::from_iter(groups.map(|group| (group, None))), None);
         for pair in edges.windows(2).filter(|pair| pair[0] < pair[1]) {
-            // For each node: the views from the last that ended before to the first that began after.
+            // For each node: from the last view that ended before, to the first that began after.
             let around = by_node.iter().filter_map(|(node, views)| {
                 let first = views.iter().rposition(|(_, to, _)| *to <= pair[0])?;
                 let last = views.iter().position(|(from, ..)| *from >= pair[1])?;
@@ -239,7 +242,14 @@ impl History {
             "Servers disagree about members" => {
                 let reads: Vec<&Call> =
                     self.calls_of("small side").into_iter().filter(|call| call.f == "members").collect();
-                let note = format!("small side served {} lists", outcomes(reads)?.0);
+                let note = match reads.iter().filter(|call| call.end == "answered").count() {
+                    0 => "small side served no list".to_owned(),
+                    served => format!(
+                        "small side served {served} of {} list{}",
+                        reads.len(),
+                        if reads.len() == 1 { "" } else { "s" }
+                    ),
+                };
                 Some((format!("up to {}", time(self.longest_disagreement()?)), note))
             }
             "Median call, no fault" => {
@@ -355,7 +365,7 @@ fn the_opening_is_true_of_the_history() {
     let opening = format!(
         "Three servers, cut in two twice and a minority killed. cp served no call on the small side, and no name had two \
          owners. ap answered every call to servers that were up, {names} names had two owners for up to {}, and servers \
-         disagreed about a group’s members for up to {}.",
+         disagreed about group members for up to {}.",
         time(longest),
         time(ap.longest_disagreement().expect("both sides took members"))
     );

@@ -61,8 +61,13 @@ async fn the_first_screen_has_the_summary_and_a_timeline_for_each_system() {
     assert!(cp.contains("refuses without a majority") && cp.contains("no connection"), "{cp}");
     assert!(!cp.contains("two owners,") && ap.contains("two owners,"), "{cp}\n{ap}");
     // Both hold different lists of members, but only clients of `ap` get them.
-    assert!(cp.contains("members differ, ") && cp.contains("the small side serves no list"), "{cp}");
-    assert!(ap.contains("members differ, ") && !ap.contains("serves no list"), "{ap}");
+    let lists = async |system: &str| {
+        let bars = format!("[...document.querySelectorAll('#owners [data-system=\"{system}\"] .differ')]");
+        browser.eval(&format!("{bars}.map((bar) => bar.title)")).await.to_string()
+    };
+    let (cp, ap) = (lists("cp").await, lists("ap").await);
+    assert!(cp.contains("lists differ for ") && cp.contains("the small side serves none"), "{cp}");
+    assert!(ap.contains("lists differ for ") && !ap.contains("serves none"), "{ap}");
     // Over the whole run, rows have sides only if these are the same in every cut.
     browser.eval("report.systems[0].faults.findLast((fault) => fault.cut.length).small_side = [3]").await;
     browser.eval("report.systems[0].faults[0].small_side = [2]").await;

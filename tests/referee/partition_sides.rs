@@ -131,8 +131,8 @@ fn servers_disagree_about_members_only_while_their_views_keep_differing() {
     let mut log = Log::default();
     for round in 0..10 {
         let at = f64::from(round) * 250.0;
-        // Node 2 is one view behind once, which may be a write between the two views. Later it lacks
-        // a member for four views, while its list is as long as the other.
+        // Node 2 is one view behind once, which may be a write between the two views. Later it
+        // lacks a member for four views, while its list is as long as the other.
         let behind: &[&str] = match round {
             1 => &["a"],
             4..8 => &["a", "c"],

@@ -1,5 +1,5 @@
-//! The report of the real comparison in `tests/runs`: one file that needs nothing else, and the same
-//! findings in three forms.
+//! The report of the real comparison in `tests/runs`: one file that needs nothing else, and the
+//! same findings in three forms.
 
 use std::path::Path;
 use std::sync::LazyLock;
@@ -172,5 +172,5 @@ fn promises_that_were_not_tested_are_counted_beside_those_that_were_kept() {
     judged.findings[0].promises[0].tested = false;
     assert!(terminal_words(&judged).contains(&format!("✓ {} kept, 1 not tested", all - 1)));
     let (page, _) = page_and_json(&judged);
-    assert_eq!(data_in(&page)["systems"][0]["headline"], "kept every promise that the run tested; it did not test 1");
+    assert_eq!(data_in(&page)["systems"][0]["headline"], "kept every promise that was tested (1 not tested)");
 }

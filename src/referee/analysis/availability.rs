@@ -123,9 +123,10 @@ impl Availability {
         self.periods.get(&period).copied().unwrap_or_default()
     }
 
-    /// Returns whether clients asked the small side for members, and never got a list.
+    /// Returns whether the small side failed every read of members, or every call of any kind.
     pub fn small_side_serves_no_list(&self) -> bool {
-        self.of(Period::SmallSide).member_reads.is_none_of_some()
+        let small = self.of(Period::SmallSide);
+        small.member_reads.is_none_of_some() || small.calls.is_none_of_some()
     }
 }
 

@@ -32,7 +32,7 @@ pub struct Latency {
     pub no_fault: Option<Quantiles>,
     /// The same calls, by their kind.
     pub no_fault_by_call: BTreeMap<&'static str, Quantiles>,
-    /// All other calls.
+    /// All other calls at nodes that were up.
     pub in_faults: Option<Quantiles>,
     /// By the second of the invocation.
     pub seconds: Vec<Option<Quantiles>>,
@@ -45,6 +45,7 @@ pub fn find(timeline: &Timeline) -> Latency {
         let Some(took) = op.acked().map(|acked| acked - op.invoked) else { continue };
         match Period::of(timeline, op) {
             Period::NoFault => by_call.entry(op.f()).or_default().push(took),
+            Period::NotCounted => {}
             _ => in_faults.push(took),
         }
         seconds[(op.invoked / 1_000_000_000) as usize].push(took);

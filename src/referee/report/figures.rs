@@ -63,7 +63,7 @@ pub(super) const FIRST: &[Figure] = &[
     },
     Figure {
         title: "Names with two owners",
-        rule: "Names that had two owners at once, and the longest such time. The promises count each time, so a name may count there more than once.",
+        rule: "Names that had two owners at once, by what clients were granted or by the servers’ own views, and the longest such time. The promises count each time, so a name may count there more than once.",
         measure: |found| match longest_with_two_owners(found) {
             _ if !found.has_names() => None,
             None => measured("none", ""),
@@ -114,7 +114,7 @@ pub(super) const MORE: &[Figure] = &[
     },
     Figure {
         title: "Calls not counted",
-        rule: "Their server was killed or paused, or the referee dropped the answer.",
+        rule: "Their server was killed, paused or starting again, or the referee dropped the answer.",
         measure: |found| measured(found.availability.periods.get(&Period::NotCounted)?.calls.all(), ""),
     },
     Figure {
@@ -124,7 +124,7 @@ pub(super) const MORE: &[Figure] = &[
     },
     Figure {
         title: "Conflict records",
-        rule: "Different records that the servers had at the end. An owner that gave its name up before the heal lost nothing, and gets no record.",
+        rule: "Different records that the servers had at the end. An owner that gave its name up in time lost nothing, and needs no record. The promises count only the losers that they can judge.",
         measure: |found| match found.conflict_records? {
             count if count.records == 0 => measured("none", ""),
             count => measured(count.records, format!("for {}", plural(count.names, "name"))),
@@ -137,7 +137,7 @@ pub(super) const MORE: &[Figure] = &[
     },
     Figure {
         title: "Latency, during faults",
-        rule: "Of all other answered calls. A call without an answer has no latency.",
+        rule: "Of all other answered calls that are counted above. A call without an answer has no latency.",
         measure: |found| quantiles(found.latency.in_faults?, "call"),
     },
     Figure {
@@ -180,6 +180,7 @@ fn disagreement(found: &Findings) -> Option<Measured> {
     let Some(longest) = longest_disagreement(found) else { return measured("never seen", "") };
     let reads = found.availability.of(Period::SmallSide).member_reads;
     let note = match reads.all() {
+        _ if found.availability.small_side_serves_no_list() => "small side served no list".to_owned(),
         0 => String::new(),
         all => format!("small side served {} of {}", reads.answered, plural(all, "list")),
     };

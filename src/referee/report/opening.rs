@@ -114,12 +114,16 @@ pub(super) fn behaviour(found: &Findings) -> String {
     // An old list that no client gets is not worth the first sentence. The table has it.
     let is_hidden = found.availability.small_side_serves_no_list();
     if let Some(longest) = longest_disagreement(found).filter(|_| !is_hidden) {
-        clauses.push(format!("servers disagreed about a group’s members for up to {}", duration(longest)));
+        clauses.push(format!("servers disagreed about group members for up to {}", duration(longest)));
     }
-    match found.convergence.differing_at_end.len() {
-        0 => {}
-        1 => clauses.push("1 name or group still differed between servers at the end".to_owned()),
-        n => clauses.push(format!("{n} names or groups still differed between servers at the end")),
+    if let differing @ 1.. = found.convergence.differing_at_end.len() {
+        let keys = match (found.has_names(), found.member_disagreements.is_some()) {
+            (true, true) if differing > 1 => format!("{differing} names or groups"),
+            (true, true) => "1 name or group".to_owned(),
+            (true, false) => plural(differing, "name"),
+            (false, _) => plural(differing, "group"),
+        };
+        clauses.push(format!("{keys} still differed between servers at the end"));
     }
     match &clauses[..] {
         [first @ .., last] if !first.is_empty() => format!("{}, and {last}", first.join(", ")),

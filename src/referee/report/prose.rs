@@ -51,7 +51,7 @@ pub(super) fn headline(found: &Findings) -> String {
     let titles = |verdict| with_verdict(found, verdict).map(|promise| format!("“{}”", promise.title));
     match (found.verdict, not_tested(found)) {
         (Verdict::Holds, 0) => "kept every promise".to_owned(),
-        (Verdict::Holds, n) => format!("kept every promise that the run tested; it did not test {n}"),
+        (Verdict::Holds, n) => format!("kept every promise that was tested ({n} not tested)"),
         (Verdict::Violated, _) => {
             let broken: Vec<String> = titles(Verdict::Violated).collect();
             format!("broke {}: {}", plural(broken.len(), "promise"), broken.join(", "))

@@ -195,7 +195,7 @@ async fn behaviour(
     let mut warnings = Vec::new();
     if !agreed {
         let within = context.settings.agree_within.as_secs();
-        warnings.push(format!("its nodes did not show the same within {within} s of the last call"));
+        warnings.push(format!("its servers did not show the same within {within} s of the last call"));
     }
     Ok((schedule, warnings))
 }

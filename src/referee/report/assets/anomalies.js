@@ -176,7 +176,7 @@ export function drawAnomalies() {
   const found = report.systems
     .filter((other) => !system || other.name === system)
     .reduce((sum, other) => sum + anomalyCount(other, isWanted), 0);
-  const shown = name || byId("filter-time").checked ? "" : "the first of each promise, ";
+  const shown = name || byId("filter-time").checked ? "" : kind && system ? "the first " : "the first few of each promise: ";
   byId("anomaly-count").textContent = list.length === found ? `all ${found}` : `${shown}${list.length} of ${found}`;
 }
 

@@ -5,6 +5,8 @@ import { formatDuration, formatSeconds } from "../../../web/format.js";
 import { createTimeline } from "../../../web/timeline.js";
 import { faultEnd, feltFaults, isTeachingModel, report, serverList } from "./data.js";
 
+/** Calls that a fault makes fail may begin this long before it. */
+const EARLY_MS = 200;
 const CALL_SIGNS = { refused: "×", unknown: "◇", no_answer: "○" };
 /** The name whose owners are shown, the time range, and whether details are shown. */
 export const selection = { name: null, from: 0, to: report.end, detailed: false };
@@ -21,14 +23,14 @@ const withNoBreakUnits = (text) => text.replace(/(\d) (%|s\b|ms\b)/g, "$1\u00a0$
 /** Returns the cell of a figure: its value, and smaller words below it. */
 export function figureCell(measured, attributes) {
   if (!measured) return html("td", attributes, html("span", { class: "aside" }, "–"));
-  return html("td", attributes, measured.value, html("small", {}, measured.note));
+  return html("td", attributes, measured.value, html("small", {}, withNoBreakUnits(measured.note)));
 }
 
 export function showSummary() {
   const { faults, systems } = report.opening;
   byId("opening").replaceChildren(
     faults,
-    ...systems.flatMap(([names, result]) => [" ", html("b", {}, names), ` ${withNoBreakUnits(result)}.`]),
+    ...systems.map(([names, result]) => html("span", {}, " ", html("b", {}, names), ` ${withNoBreakUnits(result)}.`)),
   );
   document.title = `Quorate: ${faults}`;
   const head = html(
@@ -65,18 +67,24 @@ function rangeAroundCut() {
   const [from, healed] = [cut.from_ms, faultEnd(cut)];
   const others = report.systems.flatMap(feltFaults).filter((fault) => fault.id !== cut.id);
   const before = others.map(faultEnd).filter((other) => other < from);
-  const next = others.map((fault) => fault.from_ms).filter((other) => other > healed);
+  const next = others.map((fault) => fault.from_ms - EARLY_MS).filter((other) => other > healed);
   return [Math.max(from - (healed - from) / 4, ...before), Math.min(healed + (healed - from) * 0.8, ...next)];
 }
 
 const visibleCuts = (system) =>
   cutsOf(system).filter((fault) => fault.from_ms < selection.to && faultEnd(fault) > selection.from);
 
-/** Returns the visible cut, if its sides are those of all visible cuts. Only then rows have sides. */
+/** Returns a visible cut, if all visible cuts have its sides. Only then do rows have sides. */
 function cutWithSides(system) {
   const [cut, ...others] = visibleCuts(system);
   const isAlike = (other) => String(other.small_side) === String(cut.small_side);
   return cut?.small_side.length && others.every(isAlike) ? cut : null;
+}
+
+/** Returns the first text for which a bar has room, roughly, or else the last. */
+function fittingText(from, to, ...texts) {
+  const share = (Math.min(to, selection.to) - Math.max(from, selection.from)) / (selection.to - selection.from);
+  return texts.find((text) => text.length * 7.5 + 10 < share * byId("owners").clientWidth * 0.8) ?? texts.at(-1);
 }
 
 /** Returns the bars of what a server showed, split where it answered no call. */
@@ -92,7 +100,8 @@ function ownerBars(id, shown, nameRows, silences) {
       const silence = silences.find((other) => other.from <= since && until <= other.to);
       if (!silence) return bar;
       const title = `the own view of server ${id} has ${when}. It may be stale, and no client gets it: ${silence.calls}`;
-      return { ...bar, kind: "unserved", text: `${bar.owner}: own view, not served`, title };
+      const text = fittingText(since, until, `${bar.owner}: own view, not served`, "not served");
+      return { ...bar, kind: "unserved", text, title };
     });
   });
 }
@@ -107,10 +116,12 @@ function serverRows(system, nameRows, cut) {
       from < faultEnd(cut) &&
       to > cut.from_ms &&
       system.leaders.some(([leader, since]) => !cut.small_side.includes(leader) && from < since && since < to + 1000);
+    const words = (silence) => (elects(silence) ? ["no leader yet", "election"] : [silence.calls, "no service"]);
     const silent = system.silent[at].map((silence) => ({
       ...silence,
       kind: "silent",
-      text: elects(silence) ? "election" : silence.calls,
+      // The marks of calls need the room.
+      text: selection.detailed ? "" : fittingText(silence.from, silence.to, ...words(silence)),
       title: `server ${id} serves no call: ${silence.calls}`,
     }));
     const stopped = feltFaults(system)
@@ -148,10 +159,12 @@ function memberRows(system) {
   const bars = periods.map(({ from_ms: from, to_ms: to }) => {
     const isAround = (fault) => fault.small_side.length && fault.from_ms < to && faultEnd(fault) > from;
     const isHidden = system.small_side_serves_no_list && cutsOf(system).some(isAround);
-    const text = `members differ, ${formatDuration(to - from)}${isHidden ? "; the small side serves no list" : ""}`;
-    return { from, to, kind: isHidden ? "differ unserved" : "differ", text, title: `${group}: ${text}` };
+    const length = formatDuration(to - from);
+    const title = `lists differ for ${length}${isHidden ? "; the small side serves none" : ""}`;
+    const text = fittingText(from, to, title, `lists differ for ${length}`, `differ, ${length}`, length);
+    return { from, to, kind: isHidden ? "differ unserved" : "differ", text, title };
   });
-  return [{ name: group, side: "group", bars }];
+  return [{ name: group, side: "members of", bars }];
 }
 
 /** Returns when each client could know that it holds the name: certainly, or perhaps. */
@@ -215,7 +228,8 @@ function timelineData(system, owners) {
     ? `The servers of ${system.name} over time`
     : `Who owns ${nameRows.name} on ${system.name}: ${twoOwnersMs ? `two owners at once for ${formatDuration(twoOwnersMs)}` : "never two owners at once"}`;
   const isOneWay = (fault) => fault.cut.some(([a, b]) => !fault.cut.some(([c, d]) => c === b && d === a));
-  const noData = { from: selection.from, to: selection.to, kind: "", text: "No data for this name." };
+  const hasNames = system.promises.some((promise) => promise.id === "one-owner");
+  const noData = { from: selection.from, to: selection.to, kind: "", text: hasNames ? "No data for this name." : "It has no names." };
   return {
     from: selection.from,
     to: selection.to,
@@ -290,6 +304,7 @@ export function setUpNames() {
       report.names.filter(([, isContested]) => !isContested),
     ),
   );
+  window.addEventListener("resize", drawTimelines);
   byId("name").addEventListener("change", () => chooseName(byId("name").value));
   byId("detailed").addEventListener("change", () => {
     selection.detailed = byId("detailed").checked;

@@ -44,7 +44,9 @@ export function showSystemCards() {
     const kind = isTeachingModel(system) ? "A teaching model" : "Not one of Quorate’s modes";
     const notes = [...system.notes, ...(system.decides ? [] : [`${kind}: its verdict does not decide the exit code.`])];
     const found = anomalyCount(system);
-    const more = found ? html("button", { type: "button" }, plural(found, "anomaly", "anomalies")) : null;
+    const broken = anomalyCount(system, (promise) => promise.promised);
+    const counts = `${plural(found, "anomaly", "anomalies")}, ${broken || "none"} against its promises`;
+    const more = found ? html("button", { type: "button" }, counts) : null;
     more?.addEventListener("click", () => filterAnomalies(system.name, ""));
     const title = html("h3", {}, system.name, html("small", {}, system.headline));
     const paragraphs = notes.map((note) => html("p", {}, note));
