@@ -47,6 +47,7 @@ promises! {
     minority_refuses,
     majority_goes_on,
     all_answer,
+    answers_fit,
     nothing_lost,
     nothing_resurrected,
     no_member_twice,
@@ -55,6 +56,7 @@ promises! {
     losers_notified,
     no_early_expiry,
     no_late_expiry,
+    digests_match,
     watch_exact,
     watch_view,
 }

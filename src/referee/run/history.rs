@@ -246,6 +246,19 @@ impl Operation {
         }
     }
 
+    /// Returns the lease that the call is about, or binds its grant to.
+    pub fn lease(&self) -> Option<&str> {
+        match self {
+            Operation::Register { lease, .. } | Operation::Renew { lease, .. } | Operation::Join { lease, .. } => {
+                lease.as_deref()
+            }
+            Operation::CreateLease { lease, .. }
+            | Operation::KeepAlive { lease, .. }
+            | Operation::Revoke { lease, .. } => Some(lease),
+            _ => None,
+        }
+    }
+
     /// Returns whether the call only reads. An unanswered read certainly had no effect.
     pub fn is_read(&self) -> bool {
         match self {
@@ -387,6 +400,10 @@ pub struct FaultEvent {
     /// Nodes that the fault is about.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub nodes: Vec<NodeId>,
+    /// Node that led just before the fault, or before its first step. None: the system has no
+    /// leader, or none was found.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub leader: Option<NodeId>,
     pub state: FaultState,
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub detail: String,
@@ -403,6 +420,9 @@ pub enum FaultState {
 
 /// Error of a call whose answer a fault dropped on its way to the client. No system can help that.
 pub const ANSWER_DROPPED: &str = "the answer was lost on its way to the client";
+
+/// Beginning of the error of a call whose answer the system's API does not allow for that call.
+pub const MISFIT: &str = "the answer does not fit the call";
 
 /// State that one node shows.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
