@@ -174,3 +174,16 @@ fn promises_that_were_not_tested_are_counted_beside_those_that_were_kept() {
     let (page, _) = page_and_json(&judged);
     assert_eq!(data_in(&page)["systems"][0]["headline"], "kept every promise that was tested (1 not tested)");
 }
+
+#[test]
+fn a_system_without_a_leader_is_not_said_to_have_lost_it() {
+    let mut set = comparison();
+    for event in set.runs.iter_mut().flat_map(|run| &mut run.events) {
+        if let Operation::Fault(fault) = &mut event.operation {
+            fault.kind = fault.kind.replace("halves", "isolate-leader");
+        }
+    }
+    assert!(terminal_words(&judge(set.clone())).starts_with("Three servers, one of them cut off twice "));
+    set.runs.truncate(1);
+    assert!(terminal_words(&judge(set)).starts_with("Three servers, the leader cut off twice "));
+}

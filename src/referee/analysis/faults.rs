@@ -52,6 +52,8 @@ pub struct RecordedFault {
     pub action: ActionName,
     pub cut: Vec<(NodeId, NodeId)>,
     pub nodes: Vec<NodeId>,
+    /// Node that led just before the fault, if the system has a leader and it was found.
+    pub leader: Option<NodeId>,
     /// Whether the fault was meant to outlast the run.
     pub lasts: bool,
     pub state: FaultState,
@@ -244,6 +246,7 @@ fn begin(by_id: &mut BTreeMap<u64, RecordedFault>, event: &FaultEvent, time: u64
         action: event.action,
         cut: Vec::new(),
         nodes: Vec::new(),
+        leader: event.leader,
         lasts: event.lasts,
         state: event.state,
         detail: String::new(),

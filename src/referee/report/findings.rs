@@ -74,6 +74,8 @@ pub struct FaultFound {
     pub nodes: Vec<NodeId>,
     /// Whether `nodes` were killed or paused.
     pub stops: bool,
+    /// Node that led just before the fault. None: there is no leader, or none was found.
+    pub leader: Option<NodeId>,
 }
 
 /// Different conflict records that any node returned, and the names that they are about.
@@ -123,6 +125,7 @@ pub fn analyse(run: &FinishedRun) -> Findings {
         small_side: availability::small_side(fault, &run.header.nodes),
         nodes: fault.nodes.clone(),
         stops: fault.stops(),
+        leader: fault.leader,
     });
     Findings {
         system: run.header.system.clone(),

@@ -37,7 +37,7 @@ impl Opening {
             }
         }
         Self {
-            faults: format!("{}, {}.", servers(run.header.nodes.len()), faults(most)),
+            faults: format!("{}, {}.", servers(run.header.nodes.len()), faults(most, &judged.findings)),
             systems: alike.into_iter().map(|(names, words)| (enumerate(&names), words)).collect(),
         }
     }
@@ -64,7 +64,7 @@ fn is_touched(found: &Findings) -> bool {
     found.faults.iter().any(|fault| fault.state != FaultState::Skipped)
 }
 
-fn faults(found: &Findings) -> String {
+fn faults(found: &Findings, all: &[Findings]) -> String {
     let mut times: Vec<(FaultKind, usize)> = Vec::new();
     for fault in installed(found) {
         let Some(kind) = FaultKind::ALL.into_iter().find(|kind| kind.as_str() == fault.kind) else { continue };
@@ -80,10 +80,18 @@ fn faults(found: &Findings) -> String {
     if times.len() > KINDS_NAMED {
         return format!("put through {} of {} kinds", plural(installed(found).count(), "fault"), times.len());
     }
-    let phrases = times.into_iter().map(|(kind, times)| match times {
-        n if n == 1 || kind.has_several_steps() => kind.spec().phrase.to_owned(),
-        2 => format!("{} twice", kind.spec().phrase),
-        n => format!("{} {n} times", kind.spec().phrase),
+    let phrases = times.into_iter().map(|(kind, times)| {
+        // The sentence is about all systems, also those without a leader.
+        let mut of_kind = all.iter().flat_map(installed).filter(|fault| fault.kind == kind.as_str());
+        let phrase = match of_kind.all(|fault| fault.leader.is_some()) {
+            true => kind.spec().phrase.to_owned(),
+            false => kind.spec().phrase.replace("the leader's", "one").replace("the leader", "one of them"),
+        };
+        match times {
+            n if n == 1 || kind.has_several_steps() => phrase,
+            2 => format!("{phrase} twice"),
+            n => format!("{phrase} {n} times"),
+        }
     });
     enumerate(&phrases.collect::<Vec<_>>())
 }

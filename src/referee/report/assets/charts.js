@@ -21,7 +21,7 @@ function groupByFaults() {
   for (const system of report.systems) {
     const systems = JSON.stringify([
       system.nodes,
-      system.faults.map((fault) => [fault.kind, fault.state, fault.cut, fault.nodes, Math.round(fault.from_ms / 500)]),
+      system.faults.map((fault) => [fault.kind, fault.state, fault.cut, fault.nodes, fault.leader, Math.round(fault.from_ms / 500)]),
     ]);
     groups.set(systems, [...(groups.get(systems) || []), system]);
   }
@@ -72,6 +72,7 @@ export function addFaultCharts() {
           return [
             sides ? `sides: ${sides.join(" | ")}` : null,
             fault.cut.length && !sides ? `${fault.cut.length} links cut` : null,
+            fault.leader === null ? null : `server ${fault.leader} led before the fault`,
             fault.detail || null,
           ].filter(Boolean);
         });
