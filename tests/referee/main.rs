@@ -13,6 +13,7 @@ mod first_screen;
 mod history_builder;
 mod history_writers;
 mod interruption;
+mod jepsen_files;
 mod lies;
 mod namespaces;
 mod nemesis;
