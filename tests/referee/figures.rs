@@ -26,6 +26,8 @@ struct Call {
     from: u64,
     to: u64,
     node: u64,
+    /// Whether the node was stopped when the call began.
+    was_stopped: bool,
     /// "answered", "refused", "unknown" or "got no answer".
     end: &'static str,
 }
@@ -60,6 +62,7 @@ impl History {
             from: number(&events[number(&end["end_of"]) as usize]["time"]),
             to: number(&end["time"]),
             node: number(&end["node"]),
+            was_stopped: events[number(&end["end_of"]) as usize]["side"] == "stopped",
             end: match (text(&end["type"]), text(&end["error"]).to_lowercase()) {
                 ("ok", _) => "answered",
                 ("info", _) => "unknown",
@@ -84,7 +87,7 @@ impl History {
         let met = self.faults.iter().find(|fault| fault.times[0] <= call.to && call.from <= fault.times[3]);
         let Some(Fault { times, small_side, killed }) = met else { return "no fault" };
         match () {
-            _ if killed.contains(&call.node) && (call.end != "answered" || call.from >= times[0]) => "not counted",
+            _ if call.was_stopped || (killed.contains(&call.node) && call.end != "answered") => "not counted",
             _ if call.from < times[1] || call.to > times[2] => "as faults changed",
             _ if small_side.is_empty() => "faults without sides",
             _ if small_side.contains(&call.node) => "small side",

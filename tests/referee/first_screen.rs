@@ -9,9 +9,9 @@
 
 use std::path::Path;
 
-use quorate_referee::Side::{Majority, Minority};
+use quorate_referee::Side::{Majority, Minority, Whole};
 use quorate_referee::internals::{MODEL, web};
-use quorate_referee::{EventKind, Fact, FinishedRun, judge, terminal_table};
+use quorate_referee::{EventKind, Fact, FinishedRun, RunSet, judge, terminal_table};
 use serde_json::json;
 use test_support::browser::Browser;
 use test_support::temporary;
@@ -132,6 +132,20 @@ async fn models_that_refuse_every_write_are_distinguished_and_show_that_nobody_g
         assert!(text.contains("teaching model") && text.contains("nobody gets it"), "{text}");
     }
     assert_eq!(browser.eval("document.getElementById('name').value").await, "scheduler");
+    browser.close().await;
+}
+
+#[tokio::test]
+async fn the_page_opens_on_two_owners_even_if_they_came_long_after_the_cut() {
+    let mut log = Log::default();
+    log.cut(1_000.0, 2_000.0);
+    log.call(1, 1, Minority, 1_500.0, register("scheduler", "alice", ""), Some((1_600.0, EventKind::Fail)));
+    log.ok(1, 1, Whole, 8_000.0, 8_001.0, register("scheduler", "alice", "1"));
+    log.ok(2, 4, Whole, 8_100.0, 8_101.0, register("scheduler", "bob", "2"));
+    log.ok(2, 4, Whole, 9_000.0, 9_001.0, whereis("scheduler", Some(("bob", "2"))));
+    let files = report_files(&judge(RunSet { runs: vec![log.run("global", CP)], ..comparison() }));
+    let Some(browser) = Browser::open(&files.index, &[]).await else { return };
+    assert_eq!(browser.eval("document.getElementById('owners').innerText.includes('two owners')").await, json!(true));
     browser.close().await;
 }
 

@@ -131,7 +131,7 @@ async fn an_anomaly_opens_to_the_calls_that_show_it() {
     let shown =
         "[...document.querySelectorAll('tr.case')].find((row) => report.names.some(([n]) => n === row.dataset.key))";
     browser.eval(&format!("({shown}.click(), true)")).await;
-    browser.click("#anomalies .anomaly-details button").await;
+    browser.eval("(document.querySelector('#anomalies .anomaly-details button').click(), true)").await;
     let number = browser.eval(&format!("{shown}.textContent.match(/#\\d+/)[0]")).await;
     let number = number.as_str().expect("a number");
     browser
@@ -326,8 +326,9 @@ async fn the_page_says_server_and_small_side() {
     let files = default_report();
     let Some(browser) = Browser::open(&files.index, &[]).await else { return };
     open_sections(&browser).await;
-    // The run's facts have a command and file names.
-    let text = "[...document.querySelectorAll('main > :not(#d-run)')].map((part) => part.textContent).join(' ')";
+    // The run's facts have a command, and anomalies quote the servers' own errors.
+    let text =
+        "[...document.querySelectorAll('main > :not(#d-run, #d-anomalies)')].map((part) => part.textContent).join(' ')";
     let others = format!("{text}.match(/.{{0,30}}\\b(nodes?|minority|majority side)\\b.{{0,30}}/gi)");
     assert_eq!(browser.eval(&others).await, Value::Null);
     browser.close().await;

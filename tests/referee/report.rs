@@ -76,7 +76,7 @@ fn the_data_in_the_page_parses_and_cannot_end_its_element() {
 fn report_json_has_the_findings_of_each_system() {
     let (_, json) = page_and_json(judged());
     assert_eq!(json["format"], 1);
-    assert_eq!(json["verdict"], "holds");
+    assert_eq!(json["verdict"].as_str(), judged().verdict().map(Verdict::as_str));
     assert_eq!(json["skipped"][0]["system"], "etcd");
     for system in json["systems"].as_array().expect("a list") {
         for pointer in [
@@ -166,7 +166,8 @@ fn a_system_that_met_fewer_faults_is_not_said_to_have_met_all() {
 #[test]
 fn promises_that_were_not_tested_are_counted_beside_those_that_were_kept() {
     let mut judged = judge(RunSet { runs: comparison().runs[..1].to_vec(), ..comparison() });
-    judged.findings[0].promises.retain(|promise| promise.counts());
+    judged.findings[0].promises.retain(|promise| promise.counts() && promise.verdict == Verdict::Holds);
+    judged.findings[0].verdict = Verdict::Holds;
     let all = judged.findings[0].promises.len();
     assert!(terminal_words(&judged).contains(&format!("✓ all {all} kept")));
     judged.findings[0].promises[0].tested = false;

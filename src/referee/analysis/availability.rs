@@ -169,7 +169,7 @@ pub fn counts(timeline: &Timeline, op: &ClientOp) -> bool {
 fn write_gaps(timeline: &Timeline) -> Vec<WriteGap> {
     let mut acks: Vec<u64> = timeline.ops.iter().filter(|op| is_write(op)).filter_map(ClientOp::acked).collect();
     // If writes never go on, the gap lasts until the last one was tried.
-    acks.extend(timeline.ops.iter().rfind(|op| is_write(op)).map(|op| op.invoked));
+    acks.extend(timeline.ops.iter().rfind(|op| is_write(op)).filter(|op| op.acked().is_none()).map(|op| op.invoked));
     acks.sort_unstable();
     let felt = timeline.faults.felt();
     felt.filter_map(|fault| {

@@ -48,12 +48,12 @@ pub(super) fn rows(judged: &JudgedRuns, figures: &[Figure]) -> Vec<FigureRow> {
 pub(super) const FIRST: &[Figure] = &[
     Figure {
         title: "Writes acknowledged, small side",
-        rule: "Writes that began and ended while a cut was certainly in force, at servers without a majority. Answers that change nothing, such as “taken”, are left out.",
+        rule: "Writes that began and ended while a cut was certainly in force, at servers without a majority. Answers that change nothing, such as “taken”, are left out. The promises also judge writes that ended after the heal.",
         measure: |found| outcomes(found.availability.of(Period::SmallSide).writes),
     },
     Figure {
         title: "Writes acknowledged, large side",
-        rule: "The same at servers with a majority, from the first moment of the cut. So an election counts here, although the promises allow time for it.",
+        rule: "The same at servers with a majority, as soon as the cut was certainly in force. So an election may count here, although the promises leave its time out.",
         measure: |found| outcomes(found.availability.of(Period::LargeSide).writes),
     },
     Figure {

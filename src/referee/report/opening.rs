@@ -152,6 +152,8 @@ fn answers(found: &Findings) -> String {
             "acknowledged no write on either side".to_owned()
         }
         _ if small.calls.is_none_of_some() => "served no call on the small side".to_owned(),
+        // One database may happen to stand on the small side.
+        _ if large.calls.is_none_of_some() => "served no call on the large side".to_owned(),
         _ if small.writes.is_none_of_some() => "acknowledged no write on the small side".to_owned(),
         failed => {
             let calls = found.operations - not_counted.all();

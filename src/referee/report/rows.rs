@@ -117,6 +117,7 @@ struct Rank {
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Class {
+    TwoOwnersInCut,
     TwoOwners,
     Wrong,
     /// Both sides of a cut wanted the name.
@@ -142,7 +143,11 @@ pub(super) fn choose_names<'a>(timelines: &[(Timeline<'a>, &'a Findings)]) -> Ve
         }
     };
     for (timeline, found) in timelines {
-        found.duplicates.list.iter().for_each(|duplicate| put(&duplicate.name, Class::TwoOwners));
+        for duplicate in &found.duplicates.list {
+            let mut cuts = timeline.faults.felt().filter(|fault| !fault.cut.is_empty());
+            let in_cut = cuts.any(|fault| fault.felt(timeline.run_end()).touches(duplicate.span));
+            put(&duplicate.name, if in_cut { Class::TwoOwnersInCut } else { Class::TwoOwners });
+        }
         found.conflicts.list.iter().for_each(|record| put(&record.name, Class::TwoOwners));
         found.promises.iter().flat_map(|promise| promise.keys()).for_each(|name| put(name, Class::Wrong));
         let mut wanted: BTreeSet<(Option<Side>, &str)> = BTreeSet::new();

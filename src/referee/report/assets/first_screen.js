@@ -59,7 +59,10 @@ function firstCutOf(system) {
   return cutsOf(system).find((fault) => fault.from_ms <= first && first <= faultEnd(fault));
 }
 
-/** Returns a range around that cut, between the other faults. Without a cut: the whole run. */
+/**
+ * Returns a range around that cut, between the other faults. Returns the whole run if there is no
+ * such cut, or if the name had two owners only at other times.
+ */
 function rangeAroundCut() {
   const system = report.systems.find(firstCutOf);
   if (!system) return [0, report.end];
@@ -68,7 +71,11 @@ function rangeAroundCut() {
   const others = report.systems.flatMap(feltFaults).filter((fault) => fault.id !== cut.id);
   const before = others.map(faultEnd).filter((other) => other < from);
   const next = others.map((fault) => fault.from_ms - EARLY_MS).filter((other) => other > healed);
-  return [Math.max(from - (healed - from) / 4, ...before), Math.min(healed + (healed - from) * 0.8, ...next)];
+  const since = Math.max(from - (healed - from) / 4, ...before);
+  const until = Math.min(healed + (healed - from) * 0.8, ...next);
+  const twoOwners = report.systems.flatMap((other) => nameRowsOf(other)?.two_owners ?? []);
+  const showsThem = !twoOwners.length || twoOwners.some(([begins, ends]) => begins < until && ends > since);
+  return showsThem ? [since, until] : [0, report.end];
 }
 
 const visibleCuts = (system) =>
