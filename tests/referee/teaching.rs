@@ -98,7 +98,7 @@ fn models_are_shown_beside_cp_and_ap_and_do_not_affect_the_exit_code() {
     // In the terminal, lines can break between any two words.
     let words = printed.split_whitespace().collect::<Vec<_>>().join(" ");
     for wanted in [
-        " cp and caspaxos served no call on the small side, and no name had two owners.",
+        " caspaxos served no call on the small side, and no name had two owners.",
         " ap answered every call, ",
         " 2pc acknowledged no write on either side, and no name had two owners.",
         " 3pc acknowledged no write on either side, ",

@@ -14,6 +14,8 @@ use super::timeline::{Observation, Timeline};
 
 /// Time between two views of a node in which it counts as not observed.
 const HOLE_NS: u64 = 2_000_000_000;
+/// Shortest disagreement that is listed. A shorter one says only when the views were taken.
+const SHORTEST_NS: u64 = 200_000_000;
 
 /// Unbroken time in which nodes disagreed about some member of a group.
 #[derive(Clone, Debug, PartialEq, Serialize)]
@@ -42,7 +44,7 @@ pub fn find(timeline: &Timeline) -> Vec<MemberDisagreement> {
     let of_group = |(group, spans): (&str, Vec<Span>)| {
         let found =
             |span: Span| MemberDisagreement { group: group.to_owned(), from_ms: ms(span.from), to_ms: ms(span.to) };
-        merged(spans).into_iter().map(found).collect::<Vec<_>>()
+        merged(spans).into_iter().filter(|span| span.len() >= SHORTEST_NS).map(found).collect::<Vec<_>>()
     };
     spans.into_iter().flat_map(of_group).collect()
 }

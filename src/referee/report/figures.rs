@@ -72,7 +72,7 @@ pub(super) const FIRST: &[Figure] = &[
     },
     Figure {
         title: "Servers disagree about members",
-        rule: "The longest time in which one server’s own list of a group had a member that another’s lacked. Servers are observed a few times a second, so the true time is a little longer. A server that refuses reads holds its old list, but no client gets it.",
+        rule: "The longest time in which one server’s own list of a group had a member that another’s lacked. Servers are observed a few times a second, so short times are missed, and the true time can be half a second longer. A server that refuses reads holds its old list, but no client gets it.",
         measure: disagreement,
     },
     Figure {
@@ -177,7 +177,7 @@ pub(super) fn failures(count: OutcomeCount) -> String {
 
 fn disagreement(found: &Findings) -> Option<Measured> {
     found.member_disagreements.as_ref()?;
-    let Some(longest) = longest_disagreement(found) else { return measured("never seen", "") };
+    let Some(longest) = longest_disagreement(found) else { return measured("none seen", "") };
     let reads = found.availability.of(Period::SmallSide).member_reads;
     let note = match reads.all() {
         _ if found.availability.small_side_serves_no_list() => "small side served no list".to_owned(),

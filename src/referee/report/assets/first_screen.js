@@ -94,14 +94,15 @@ function fittingText(from, to, ...texts) {
   return texts.find((text) => text.length * 7.5 + 10 < share * byId("owners").clientWidth * 0.8) ?? texts.at(-1);
 }
 
-/** Returns the bars of what a server showed, split where it answered no call. */
-function ownerBars(id, shown, nameRows, silences) {
+/** Returns the bars of what a server showed, split where it answered no call or was stopped. */
+function ownerBars(id, shown, nameRows, silences, stops) {
   return shown.flatMap(([from, to, which]) => {
     const [owner, token] = nameRows.shown[which];
-    const inside = silences.flatMap((silence) => [silence.from, silence.to]).filter((at) => from < at && at < to);
-    const edges = [from, ...inside, to];
-    return edges.slice(1).map((until, at) => {
+    const inside = [...silences, ...stops].flatMap((bar) => [bar.from, bar.to]).filter((at) => from < at && at < to);
+    const edges = [from, ...inside.sort((a, b) => a - b), to];
+    return edges.slice(1).flatMap((until, at) => {
       const since = edges[at];
+      if (stops.some((stop) => stop.from <= since && until <= stop.to)) return [];
       const when = `${owner}, token ${token}, from ${formatSeconds(since, 2)} to ${formatSeconds(until, 2)}`;
       const bar = { from: since, to: until, owner: clientOf(owner), title: `server ${id} shows ${when}` };
       const silence = silences.find((other) => other.from <= since && until <= other.to);
@@ -123,18 +124,21 @@ function serverRows(system, nameRows, cut) {
       from < faultEnd(cut) &&
       to > cut.from_ms &&
       system.leaders.some(([leader, since]) => !cut.small_side.includes(leader) && from < since && since < to + 1000);
-    const words = (silence) => (elects(silence) ? ["no leader yet", "election"] : [silence.calls, "no service"]);
-    const silent = system.silent[at].map((silence) => ({
-      ...silence,
-      kind: "silent",
-      // The marks of calls need the room.
-      text: selection.detailed ? "" : fittingText(silence.from, silence.to, ...words(silence)),
-      title: `server ${id} serves no call: ${silence.calls}`,
-    }));
     const stopped = feltFaults(system)
       .filter((fault) => fault.stops && fault.nodes.includes(id))
       .map((fault) => ({ from: fault.from_ms, to: faultEnd(fault), kind: "silent", text: `stopped: ${fault.kind}` }));
-    const bars = [...silent, ...ownerBars(id, nameRows?.nodes[at] ?? [], nameRows, system.silent[at]), ...stopped];
+    const owned = ownerBars(id, nameRows?.nodes[at] ?? [], nameRows, system.silent[at], stopped);
+    const silent = system.silent[at].map((silence) => {
+      const words = elects(silence) ? ["no leader yet", "election"] : [silence.calls, "no service"];
+      // An owner's bar covers this one, and so do the marks of calls.
+      const covered = owned.find((bar) => bar.from < silence.to && bar.to > silence.from);
+      const text = covered
+        ? fittingText(silence.from, covered.from, ...words, "")
+        : fittingText(silence.from, silence.to, ...words);
+      const title = `server ${id} serves no call: ${silence.calls}`;
+      return { ...silence, kind: "silent", text: selection.detailed ? "" : text, title };
+    });
+    const bars = [...silent, ...owned, ...stopped];
     const marks = selection.detailed && nameRows ? nameRows.calls.filter(([, row]) => row === at).map(callMark) : [];
     return { name: `server ${id}`, side: cut ? (isSmall ? "small side" : "large side") : "", bars, marks };
   });
@@ -171,7 +175,9 @@ function memberRows(system) {
     const text = fittingText(from, to, title, `lists differ for ${length}`, `differ, ${length}`, length);
     return { from, to, kind: isHidden ? "differ unserved" : "differ", text, title };
   });
-  return [{ name: group, side: "members of", bars }];
+  const none = { from: selection.from, to: selection.to, kind: "plain", text: "no difference seen" };
+  const isVisible = bars.some((bar) => bar.from < selection.to && bar.to > selection.from);
+  return [{ name: group, side: "members of", bars: isVisible ? bars : [none] }];
 }
 
 /** Returns when each client could know that it holds the name: certainly, or perhaps. */
