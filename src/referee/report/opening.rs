@@ -83,8 +83,9 @@ fn faults(found: &Findings, all: &[Findings]) -> String {
     let phrases = times.into_iter().map(|(kind, times)| {
         // The sentence is about all systems, also those without a leader.
         let mut of_kind = all.iter().flat_map(installed).filter(|fault| fault.kind == kind.as_str());
-        let phrase = match kind == FaultKind::Transfer || of_kind.all(|fault| fault.leader.is_some()) {
+        let phrase = match of_kind.all(|fault| fault.leader.is_some()) {
             true => kind.spec().phrase.to_owned(),
+            false if kind == FaultKind::Transfer => "any leader changed".to_owned(),
             false => kind.spec().phrase.replace("the leader's", "one").replace("the leader", "one of them"),
         };
         match times {
