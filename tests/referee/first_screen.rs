@@ -9,24 +9,23 @@
 
 use std::path::Path;
 
-use quorate_referee::Side::{Majority, Minority};
+use quorate_referee::Side::{Majority, Minority, Whole};
 use quorate_referee::internals::{MODEL, web};
-use quorate_referee::{EventKind, Fact, FinishedRun, judge, terminal_table};
+use quorate_referee::{EventKind, Fact, FinishedRun, RunSet, judge, terminal_table};
 use serde_json::json;
 use test_support::browser::Browser;
 use test_support::temporary;
 
 use crate::history_builder::{CP, Log, register, whereis};
 use crate::page::{default_report, report_files};
-use crate::synthetic::comparison;
+use crate::report::comparison;
 
-/// Checks that the first sentence and two timelines can be seen without scrolling.
+/// Checks that the first sentence, two timelines and the figures can be seen without scrolling.
 async fn assert_first_screen_fits(browser: &Browser) {
-    let ends =
-        "[...document.querySelectorAll('#opening, #owners .timeline')].map((e) => e.getBoundingClientRect().bottom)";
+    let ends = "[...document.querySelectorAll('#opening, #owners .timeline, #first-figures')].map((e) => e.getBoundingClientRect().bottom)";
     let ends = browser.eval(ends).await;
     let ends = ends.as_array().expect("a list");
-    assert!(ends.len() == 3 && ends.iter().all(|end| end.as_f64() <= Some(800.0)), "{ends:?}");
+    assert!(ends.len() == 4 && ends.iter().all(|end| end.as_f64() <= Some(800.0)), "{ends:?}");
 }
 
 #[tokio::test]
@@ -61,18 +60,38 @@ async fn the_first_screen_has_the_summary_and_a_timeline_for_each_system() {
     let (cp, ap) = (text("cp").await, text("ap").await);
     assert!(cp.contains("refuses without a majority") && cp.contains("no connection"), "{cp}");
     assert!(!cp.contains("two owners,") && ap.contains("two owners,"), "{cp}\n{ap}");
+    // Both hold different lists of members, but only clients of `ap` get them.
+    let lists = async |system: &str| {
+        let bars = format!("[...document.querySelectorAll('#owners [data-system=\"{system}\"] .differ')]");
+        browser.eval(&format!("{bars}.map((bar) => bar.title)")).await.to_string()
+    };
+    let (cp, ap) = (lists("cp").await, lists("ap").await);
+    assert!(cp.contains("lists differ for ") && cp.contains("the small side serves none"), "{cp}");
+    assert!(ap.contains("lists differ for ") && !ap.contains("serves none"), "{ap}");
+    // Over the whole run, rows have sides only if these are the same in every cut.
+    browser.eval("report.systems[0].faults.findLast((fault) => fault.cut.length).small_side = [3]").await;
+    browser.eval("report.systems[0].faults[0].small_side = [2]").await;
+    browser
+        .eval("report.systems[1].faults.filter((fault) => fault.cut.length).map((cut) => (cut.small_side = [1]))")
+        .await;
+    browser.click("#all-time").await;
+    let (cp, ap) = (text("cp").await, text("ap").await);
+    assert!(!cp.contains("large side") && ap.contains("large side"), "{cp}\n{ap}");
     browser.close().await;
 }
 
 #[tokio::test]
 async fn systems_with_the_same_result_share_a_clause_of_the_summary() {
-    let mut set = comparison(42);
+    let mut set = comparison();
     let mut again = set.runs[0].clone();
     again.header.system = "etcd".to_owned();
     set.runs.push(again);
     let files = report_files(&judge(set));
     let summary = files.json["summary"].as_str().expect("a text");
-    assert!(summary.contains(" cp and etcd refused ") && summary.contains(" ap answered everywhere, "), "{summary}");
+    assert!(
+        summary.contains(" cp and etcd served no call ") && summary.contains(" ap answered every call "),
+        "{summary}"
+    );
 }
 
 /// Returns a run of a teaching model in which no side of a cut can register `scheduler`. If it
@@ -93,14 +112,15 @@ fn blocked_run(system: &str, splits: bool) -> FinishedRun {
 
 #[tokio::test]
 async fn models_that_refuse_every_write_are_distinguished_and_show_that_nobody_gets_the_name() {
-    let mut set = comparison(42);
+    let mut set = comparison();
     set.runs = vec![blocked_run("2pc", false), blocked_run("3pc", true)];
     let judged = judge(set);
     let files = report_files(&judged);
     assert_eq!(
         files.json["summary"],
-        "Five servers, cut in two. 2pc refused every write on both sides, and no name had two owners. \
-         3pc refused every write on both sides, and its servers never agreed again on 1 name."
+        "Five servers, cut in two. 2pc acknowledged no write on either side, and no name had two owners. \
+         3pc acknowledged no write on either side, no name had two owners, and 1 name or group still differed between \
+         servers at the end."
     );
     let terminal = terminal_table(&judged, 120);
     assert_eq!(terminal.matches("teaching model").count(), 2, "{terminal}");
@@ -112,6 +132,20 @@ async fn models_that_refuse_every_write_are_distinguished_and_show_that_nobody_g
         assert!(text.contains("teaching model") && text.contains("nobody gets it"), "{text}");
     }
     assert_eq!(browser.eval("document.getElementById('name').value").await, "scheduler");
+    browser.close().await;
+}
+
+#[tokio::test]
+async fn the_page_opens_on_two_owners_even_if_they_came_long_after_the_cut() {
+    let mut log = Log::default();
+    log.cut(1_000.0, 2_000.0);
+    log.call(1, 1, Minority, 1_500.0, register("scheduler", "alice", ""), Some((1_600.0, EventKind::Fail)));
+    log.ok(1, 1, Whole, 8_000.0, 8_001.0, register("scheduler", "alice", "1"));
+    log.ok(2, 4, Whole, 8_100.0, 8_101.0, register("scheduler", "bob", "2"));
+    log.ok(2, 4, Whole, 9_000.0, 9_001.0, whereis("scheduler", Some(("bob", "2"))));
+    let files = report_files(&judge(RunSet { runs: vec![log.run("global", CP)], ..comparison() }));
+    let Some(browser) = Browser::open(&files.index, &[]).await else { return };
+    assert_eq!(browser.eval("document.getElementById('owners').innerText.includes('two owners')").await, json!(true));
     browser.close().await;
 }
 

@@ -8,7 +8,8 @@ use serde::Serialize;
 use super::findings::Findings;
 use crate::analysis::faults::ms;
 use crate::analysis::grants::{AckedGrant, UnansweredGrant};
-use crate::analysis::ops::{ClientOp, OpOutcome};
+use crate::analysis::ops::ClientOp;
+use crate::analysis::ops::ClientOutcome;
 use crate::analysis::owners::{Duplicate, hold_of, withdrawn_at};
 use crate::analysis::timeline::Timeline;
 use crate::run::history::{ObjectKey, Operation, Side};
@@ -30,9 +31,10 @@ pub(super) struct NameRows<'a> {
     shown: Vec<(&'a str, &'a str)>,
     /// Row for each node, in the order of the run's nodes: from, to, index in `shown`.
     nodes: Vec<Vec<(f64, f64, usize)>>,
-    /// Calls about the name: time, index of the node, and kind. The kind is 0 for answered, 1 for
-    /// refused, 2 for unknown, and 3 more for a write.
-    calls: Vec<(f64, usize, u8)>,
+    /// Calls about the name: time, index of the node, outcome, and whether the call is a read.
+    calls: Vec<(f64, usize, ClientOutcome, bool)>,
+    /// Number of all calls about the name.
+    calls_made: usize,
     /// Row for each owner, by first grant.
     owners: Vec<OwnerRow<'a>>,
     more_owners: usize,
@@ -115,6 +117,7 @@ struct Rank {
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Class {
+    TwoOwnersInCut,
     TwoOwners,
     Wrong,
     /// Both sides of a cut wanted the name.
@@ -140,7 +143,11 @@ pub(super) fn choose_names<'a>(timelines: &[(Timeline<'a>, &'a Findings)]) -> Ve
         }
     };
     for (timeline, found) in timelines {
-        found.duplicates.list.iter().for_each(|duplicate| put(&duplicate.name, Class::TwoOwners));
+        for duplicate in &found.duplicates.list {
+            let mut cuts = timeline.faults.felt().filter(|fault| !fault.cut.is_empty());
+            let in_cut = cuts.any(|fault| fault.felt(timeline.run_end()).touches(duplicate.span));
+            put(&duplicate.name, if in_cut { Class::TwoOwnersInCut } else { Class::TwoOwners });
+        }
         found.conflicts.list.iter().for_each(|record| put(&record.name, Class::TwoOwners));
         found.promises.iter().flat_map(|promise| promise.keys()).for_each(|name| put(name, Class::Wrong));
         let mut wanted: BTreeSet<(Option<Side>, &str)> = BTreeSet::new();
@@ -175,6 +182,7 @@ fn rows_of<'a>(
         nodes,
         shown,
         calls: calls(timeline, name),
+        calls_made: timeline.ops.iter().filter(|op| op.key() == ObjectKey::Name(name)).count(),
         more_owners: owners.len().saturating_sub(OWNERS_MAX),
         owners: owners.into_iter().take(OWNERS_MAX).collect(),
         two_owners: two_owners.iter().filter(|(_, of)| *of == name).map(|(period, _)| *period).collect(),
@@ -233,7 +241,7 @@ fn index_of<'a>(shown: &mut Vec<(&'a str, &'a str)>, grant: (&'a str, &'a str)) 
     })
 }
 
-fn calls(timeline: &Timeline, name: &str) -> Vec<(f64, usize, u8)> {
+fn calls(timeline: &Timeline, name: &str) -> Vec<(f64, usize, ClientOutcome, bool)> {
     let nodes = &timeline.run.header.nodes;
     let row = |op: &ClientOp| nodes.iter().position(|node| Some(*node) == op.node);
     let about: Vec<(&ClientOp, usize)> = timeline
@@ -242,16 +250,12 @@ fn calls(timeline: &Timeline, name: &str) -> Vec<(f64, usize, u8)> {
         .filter(|op| op.key() == ObjectKey::Name(name))
         .filter_map(|op| Some((op, row(op)?)))
         .collect();
-    let operation = |op: &ClientOp| {
-        let outcome = match op.outcome {
-            OpOutcome::Ok => 0,
-            OpOutcome::Fail => 1,
-            OpOutcome::Info => 2,
-        };
-        outcome + if op.writes() { 3 } else { 0 }
-    };
     let step = about.len().div_ceil(CALLS_MAX).max(1);
-    about.iter().step_by(step).map(|(op, row)| (ms(op.invoked), *row, operation(op))).collect()
+    about
+        .iter()
+        .step_by(step)
+        .map(|(op, row)| (ms(op.invoked), *row, ClientOutcome::of(op), op.operation.is_read()))
+        .collect()
 }
 
 fn owner_rows<'a>(timeline: &Timeline<'a>, name: &str) -> Vec<OwnerRow<'a>> {
