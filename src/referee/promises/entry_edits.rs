@@ -3,7 +3,7 @@
 
 use quorate_api::NodeId;
 
-use super::mutations::{Edit, MS, SECOND};
+use super::mutations::{Edit, SECOND};
 use crate::analysis::faults::Span;
 use crate::analysis::grants::{AckedGrant, GrantIndex};
 use crate::analysis::ops::ClientOp;
@@ -28,6 +28,12 @@ pub fn shows_member(view: &View, grant: &AckedGrant) -> bool {
 
 pub fn is_only_grant(real: &Timeline, grant: &AckedGrant) -> bool {
     real.names.of(grant.key).len() == 1 && real.names.unanswered(grant.key).is_empty()
+}
+
+/// Returns whether no other call asked for the same. A list has no tokens to tell two joins apart.
+pub fn is_only_of_its_owner(grants: &GrantIndex, grant: &AckedGrant) -> bool {
+    grants.of(grant.key).iter().filter(|other| other.owner == grant.owner).count() == 1
+        && grants.unanswered(grant.key).iter().all(|other| other.owner != grant.owner)
 }
 
 /// Returns the grants of names that nobody ended, and that the last view shows.
@@ -61,22 +67,15 @@ pub fn kept_in_cut<'t>(
 
 /// Returns the grants that a node which is never killed has ended by their tokens, with the node
 /// and the time of its answer.
-fn endings<'t>(
-    real: &'t Timeline<'t>,
-    grants: &'t GrantIndex<'t>,
-) -> impl Iterator<Item = (&'t AckedGrant<'t>, NodeId, u64)> {
-    grants.all().filter(|grant| grant.fresh && grant.lease.is_none()).filter_map(move |grant| {
-        let end = grants.ended_by(grant).next().filter(|end| !end.came_late)?;
+fn endings<'t>(real: &'t Timeline<'t>) -> impl Iterator<Item = (&'t AckedGrant<'t>, NodeId, u64)> {
+    real.names.all().filter(|grant| grant.fresh && grant.lease.is_none()).filter_map(move |grant| {
+        let end = real.names.ended_by(grant).next().filter(|end| !end.came_late)?;
         Some((grant, never_killed(real).find(|node| end.node == Some(*node))?, end.acked?))
     })
 }
 
-pub fn ended<'t>(
-    real: &'t Timeline<'t>,
-    edit: &mut Edit,
-    grants: &'t GrantIndex<'t>,
-) -> Option<(&'t AckedGrant<'t>, NodeId, u64)> {
-    edit.pick(endings(real, grants))
+pub fn ended<'t>(real: &'t Timeline<'t>, edit: &mut Edit) -> Option<(&'t AckedGrant<'t>, NodeId, u64)> {
+    edit.pick(endings(real))
 }
 
 /// Chooses as [`ended`] does, among the grants that the node has shown, and that ended well before
@@ -84,13 +83,11 @@ pub fn ended<'t>(
 pub fn ended_after_it_was_shown<'t>(
     real: &'t Timeline<'t>,
     edit: &mut Edit,
-    grants: &'t GrantIndex<'t>,
-    shows: fn(&View, &AckedGrant) -> bool,
 ) -> Option<(&'t AckedGrant<'t>, NodeId, u64)> {
     let last = real.views.last()?.from;
-    edit.pick(endings(real, grants).filter(|(grant, node, at)| {
+    edit.pick(endings(real).filter(|(grant, node, at)| {
         let mut before = real.views_from(grant.acked).filter(|seen| seen.node == *node && seen.at < *at);
-        at + 3 * SECOND < last && before.any(|seen| shows(seen.view, grant))
+        at + 3 * SECOND < last && before.any(|seen| shows_name(seen.view, grant))
     }))
 }
 
@@ -110,16 +107,22 @@ pub fn notices<'t>(real: &'t Timeline<'t>) -> impl Iterator<Item = (&'t ClientOp
     })
 }
 
+/// Adds a view that takes a microsecond.
+pub fn observe(edit: &mut Edit, at: u64, view: View) {
+    let node = Some(view.node);
+    let asked = edit.add(at, Process::Observer, node, Operation::View(view.clone()));
+    asked.kind = EventKind::Invoke;
+    let asked = asked.index;
+    edit.add(at + 1_000, Process::Observer, node, Operation::View(view)).end_of = Some(asked);
+}
+
 /// Repeats each node's last view for twelve seconds, as the referee goes on watching nodes that
 /// differ.
 pub fn watch_longer(real: &Timeline, edit: &mut Edit) {
     for node in &real.run.header.nodes {
         let Some(last) = real.views.iter().rfind(|seen| seen.node == *node) else { continue };
         for at in (1..=24).map(|nth| real.run_end() + nth * SECOND / 2) {
-            let asked = edit.add(at, Process::Observer, Some(*node), Operation::View(last.view.clone()));
-            asked.kind = EventKind::Invoke;
-            let asked = asked.index;
-            edit.add(at + MS, Process::Observer, Some(*node), Operation::View(last.view.clone())).end_of = Some(asked);
+            observe(edit, at, last.view.clone());
         }
     }
 }

@@ -140,13 +140,9 @@ pub mod tests {
         grants: &'t GrantIndex<'t>,
         shows: fn(&View, &AckedGrant) -> bool,
     ) -> Option<(&'t AckedGrant<'t>, &'t Observation<'t>)> {
-        // A list has no tokens, so after another join it may show that one's grant, which may end.
-        let is_only = |grant: &AckedGrant| {
-            grants.of(grant.key).iter().filter(|other| other.owner == grant.owner).count() == 1
-                && grants.unanswered(grant.key).iter().all(|other| other.owner != grant.owner)
-        };
-        let plain =
-            grants.all().filter(|grant| grant.lease.is_none() && !real.is_recorded_loser(grant) && is_only(grant));
+        let plain = grants.all().filter(|grant| {
+            grant.lease.is_none() && !real.is_recorded_loser(grant) && is_only_of_its_owner(grants, grant)
+        });
         edit.pick(plain.flat_map(|grant| {
             let until = grants.may_end_at(grant).unwrap_or(u64::MAX);
             let stood = real.views_from(grant.acked).filter(move |seen| seen.at < until && shows(seen.view, grant));
@@ -240,11 +236,10 @@ pub mod tests {
             Some(grant.key.into())
         }),
         Mutation::harmless("cp,ap", "a restarted server shows nothing at first", |real, edit| {
-            let (_, first) = around_restart(real)?;
-            edit.views(Span::at(first.at)).for_each(|view| (view.names, view.groups) = Default::default());
-            let before =
-                |event: &crate::run::history::HistoryEvent| event.node == Some(first.node) && event.time < first.at;
-            edit.remove(|event| before(event) && matches!(event.operation, Operation::Whereis { .. }));
+            let kill = real.faults.felt().find(|fault| fault.kills())?;
+            let (node, started) = (*kill.nodes.first()?, kill.end?.to);
+            let (names, groups) = Default::default();
+            observe(edit, started + 1, View { node, names, groups, leader: None });
             Some(String::new())
         }),
         Mutation::unknown("cp,ap", "nobody looks at a name after its grant", |real, edit| {

@@ -136,39 +136,42 @@ pub mod tests {
 
     pub const MUTATIONS: &[Mutation] = &[
         Mutation::convicted("cp,ap", "an ended name comes back for five seconds", |real, edit| {
-            let (grant, _, at) = ended_after_it_was_shown(real, edit, &real.names, shows_name)?;
+            let (grant, _, at) = ended_after_it_was_shown(real, edit)?;
             show_name(edit, grant, &real.run.header.nodes, Span { from: at + 2 * SECOND, to: at + 7 * SECOND })
         }),
         Mutation::convicted("cp,ap", "an ended name is back in one view", |real, edit| {
-            let (grant, node, at) = ended_after_it_was_shown(real, edit, &real.names, shows_name)?;
+            let (grant, node, at) = ended_after_it_was_shown(real, edit)?;
             let seen = edit.pick(real.views_from(at + 2 * SECOND).filter(|seen| seen.node == node))?;
             show_name(edit, grant, &[node], Span::at(seen.at))
         }),
         Mutation::convicted("cp,ap", "an ended name never goes away at one server", |real, edit| {
-            let (grant, _, at) = ended(real, edit, &real.names)?;
+            let (grant, _, at) = ended(real, edit)?;
             let node = edit.pick(never_killed(real))?;
             watch_longer(real, edit);
             show_name(edit, grant, &[node], Span { from: at, to: u64::MAX })
         }),
         Mutation::convicted("cp,ap", "a server that has just ended a grant answers with it", |real, edit| {
-            let (grant, node, at) = ended(real, edit, &real.names)?;
+            let (grant, node, at) = ended(real, edit)?;
             let taken = RegisterResult::Taken { owner: grant.owner.into(), token: grant.token.into() };
             edit.call(at + 1, node, register(grant.key, "latecomer", taken));
             Some(grant.key.into())
         }),
         Mutation::convicted("ap", "a server ends a grant twice", |real, edit| {
-            let (grant, node, at) = ended_after_it_was_shown(real, edit, &real.names, shows_name)?;
+            let (grant, node, at) = ended_after_it_was_shown(real, edit)?;
             edit.call(at + 1, node, unregister(grant.key, Some(grant.token), EndResult::Now));
             Some(grant.key.into())
         }),
         Mutation::convicted("cp,ap", "a member that has left is back in one view", |real, edit| {
-            let (grant, node, at) = ended_after_it_was_shown(real, edit, &real.groups, shows_member)?;
-            let again = |event: &crate::run::history::HistoryEvent| matches!(&event.operation, Operation::Join { group, member, .. } if group == grant.key && member == grant.owner);
-            let asked = real.ops[grant.op].index;
-            edit.remove(|event| again(event) && event.index != asked && event.end_of != Some(asked));
-            set_member(edit, grant, false, &[node], Span { from: at, to: u64::MAX });
-            let seen = edit.pick(real.views_from(at + 2 * SECOND).filter(|seen| seen.node == node))?;
-            set_member(edit, grant, true, &[node], Span::at(seen.at))
+            let once =
+                real.groups.all().filter(|grant| grant.lease.is_none() && is_only_of_its_owner(&real.groups, grant));
+            let (grant, seen) = edit.pick(once.flat_map(|grant| {
+                never_killed(real).filter_map(move |node| {
+                    let views = real.views.iter().filter(|seen| seen.node == node);
+                    let shown = views.skip_while(|seen| !shows_member(seen.view, grant));
+                    Some((grant, shown.filter(|seen| !shows_member(seen.view, grant)).nth(1)?))
+                })
+            }))?;
+            set_member(edit, grant, true, &[seen.node], Span::at(seen.at))
         }),
         Mutation::convicted(
             "cp,ap",
@@ -223,12 +226,12 @@ pub mod tests {
             },
         ),
         Mutation::harmless("cp,ap", "an unregister has an unknown outcome", |real, edit| {
-            let (grant, ..): (&AckedGrant, _, _) = ended(real, edit, &real.names)?;
+            let (grant, ..): (&AckedGrant, _, _) = ended(real, edit)?;
             edit.unanswer(&real.ops[real.names.ended_by(grant).next()?.op], EventKind::Info);
             Some(grant.key.into())
         }),
         Mutation::unknown("cp,ap", "nobody looks at a name after its end", |real, edit| {
-            let (grant, ..) = ended(real, edit, &real.names)?;
+            let (grant, ..) = ended(real, edit)?;
             let kept = [grant.op, real.names.ended_by(grant).next()?.op].map(|call| real.ops[call].index);
             edit.remove(|event| !kept.contains(&event.end_of.unwrap_or(event.index)));
             Some(String::new())
