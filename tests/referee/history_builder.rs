@@ -137,13 +137,6 @@ impl Log {
         self.events[end].1.node = Some(node);
     }
 
-    /// Adds an event of a guarded resource.
-    pub fn wrote(&mut self, at: f64, name: &str, owner: &str, token: &str, accepted: bool) {
-        let (name, owner, token) = (name.to_owned(), owner.to_owned(), token.to_owned());
-        let operation = Operation::GuardedWrite { name, owner, token, accepted, greatest: None };
-        self.push(micros(at), EventKind::Ok, Process::Resource, operation, None);
-    }
-
     /// Adds an event that a watcher received from node 1.
     pub fn watched(&mut self, watcher: u64, at: f64, event: WatcherEvent) {
         let end = self.push(micros(at), EventKind::Ok, Process::Watcher(watcher), Operation::Watched(event), None);

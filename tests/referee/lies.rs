@@ -157,7 +157,7 @@ async fn false_keep_alives_of_ap_are_convicted() {
 #[ignore = "long: two runs of 8 s"]
 async fn a_keep_alive_that_revives_an_ended_lease_is_convicted() {
     for systems in [&["cp"], &["ap"]] {
-        convicts("revivals", systems, "none", &[Lie("EndedLeaseAlive", "holder-.*", "no-late-expiry")]).await;
+        convicts("revivals", systems, "none", &[Lie("EndedLeaseAlive", "holder-.*", "no-lease-revives")]).await;
     }
 }
 

@@ -13,6 +13,7 @@ mod history_builder;
 mod history_writers;
 mod interruption;
 mod jepsen_files;
+mod lease_checks;
 mod lies;
 mod namespaces;
 mod nemesis;

@@ -4,6 +4,7 @@
 //!   [`stalls`]
 //! - [`linearizable`], [`owners`], [`stale`], [`conflicts`], [`convergence`]: what promises and
 //!   figures share
+//! - [`horizons`], [`leased`], [`watches`]: what the promises about leases and watches share
 //! - [`availability`], [`latency`], [`delays`]: what is only measured
 //! - [`interrupted`]: what a partition did to registrations, for the teaching models
 //! - [`coverage`]: whether the run tested what it should
@@ -13,12 +14,12 @@ pub mod conflicts;
 pub mod convergence;
 pub mod coverage;
 pub mod delays;
-pub mod expiry;
 pub mod faults;
-pub mod fencing;
 pub mod grants;
+pub mod horizons;
 pub mod interrupted;
 pub mod latency;
+pub mod leased;
 pub mod linearizable;
 pub mod lost;
 pub mod ops;
@@ -26,6 +27,7 @@ pub mod owners;
 pub mod stale;
 pub mod stalls;
 pub mod timeline;
+pub mod watches;
 pub mod words;
 
 use faults::Span;

@@ -3,10 +3,6 @@
 //! Clients and nodes count as evidence. Clients: two were granted the name, and neither has begun
 //! to give it up. Nodes: two show different owners, and neither owner has begun to give it up, so a
 //! lagging node proves nothing.
-//!
-//! A lock must also never have two owners that are both *certain* to hold it, by the results they
-//! have. A client that cannot reach the registry stops being certain when its lease may have run
-//! out.
 
 use std::collections::BTreeSet;
 
@@ -15,8 +11,7 @@ use serde::Serialize;
 use super::faults::{Span, ms};
 use super::grants::{AckedGrant, GrantEnd};
 use super::timeline::{ConflictReport, Observation, Timeline};
-use crate::run::history::RegisterResult::{NoLease, Stale, Taken};
-use crate::run::history::{KeepAliveResult, Operation};
+use crate::run::history::Operation;
 
 /// Time in which a name had more than one owner.
 #[derive(Clone, Debug, PartialEq, Serialize)]
@@ -213,77 +208,4 @@ fn given_up_at(timeline: &Timeline, name: &str, owner: &str, token: &str) -> u64
             given_up.chain(of_owner.filter_map(|unanswered| unanswered.lease_ends)).min().unwrap_or(u64::MAX)
         }
     }
-}
-
-#[derive(Clone, Debug, Default, Serialize)]
-pub struct Certainties {
-    /// Grants whose owners were certain for some time.
-    pub owners: usize,
-    pub overlaps: Vec<Overlap>,
-}
-
-#[derive(Clone, Debug, PartialEq, Serialize)]
-pub struct Overlap {
-    pub name: String,
-    pub owners: (String, String),
-    pub from_ms: f64,
-    pub to_ms: f64,
-    /// Calls that made both certain, as indexes in [`Timeline::ops`].
-    #[serde(skip)]
-    pub calls: Vec<usize>,
-}
-
-pub fn find_certainties(timeline: &Timeline) -> Certainties {
-    let mut found = Certainties::default();
-    for name in timeline.names.keys() {
-        let mut stretches: Vec<(u64, u64, &AckedGrant)> = Vec::new();
-        for grant in timeline.names.of(name) {
-            let of_grant = certain_times(timeline, grant);
-            found.owners += usize::from(!of_grant.is_empty());
-            stretches.extend(of_grant.into_iter().map(|(from, to)| (from, to, grant)));
-        }
-        stretches.sort_by_key(|(from, to, grant)| (*from, *to, grant.owner));
-        for (at, (from, to, grant)) in stretches.iter().enumerate() {
-            for (other_from, other_to, later) in stretches[at + 1..].iter().take_while(|(f, ..)| f < to) {
-                let (from, to) = (*from.max(other_from), *to.min(other_to));
-                if grant.owner != later.owner && from < to {
-                    let owners = (grant.owner.to_owned(), later.owner.to_owned());
-                    let (from_ms, to_ms) = (ms(from), ms(to));
-                    let proof = |grant: &AckedGrant| grant.lease.and_then(|lease| timeline.last_proof(lease, from));
-                    let calls = [Some(grant.op), Some(later.op), proof(grant), proof(later)];
-                    let calls = calls.into_iter().flatten().collect();
-                    found.overlaps.push(Overlap { name: name.to_owned(), owners, from_ms, to_ms, calls });
-                }
-            }
-        }
-    }
-    found
-}
-
-/// Returns when the owner could be certain to hold the grant.
-pub fn certain_times(timeline: &Timeline, grant: &AckedGrant) -> Vec<(u64, u64)> {
-    let known_lost = known_lost_at(timeline, grant);
-    let end = timeline.names.given_up_at(grant).unwrap_or(timeline.run_end()).min(known_lost.unwrap_or(u64::MAX));
-    let within = |(from, to): (u64, u64)| (from.max(grant.acked), to.min(end));
-    let of_lease = match grant.lease.and_then(|lease| timeline.leases.get(lease)) {
-        Some(lease) => lease.certain(),
-        None => vec![(grant.acked, end)],
-    };
-    of_lease.into_iter().map(within).filter(|(from, to)| from < to).collect()
-}
-
-/// Returns when the owner learned from a result that the grant was lost.
-fn known_lost_at(timeline: &Timeline, grant: &AckedGrant) -> Option<u64> {
-    grant.lease?;
-    let answers = timeline.ops.iter().filter(|op| match op.operation {
-        Operation::KeepAlive { lease, result: Some(KeepAliveResult::Alive { lost, .. }), .. } => {
-            Some(lease.as_str()) == grant.lease && lost.iter().any(|record| record.loser.1 == grant.token)
-        }
-        Operation::KeepAlive { lease, result: Some(KeepAliveResult::Ended), .. } => Some(lease.as_str()) == grant.lease,
-        Operation::Renew { owner, token, result: Some(result), .. } => {
-            owner == grant.owner && token == grant.token && matches!(result, Stale | Taken { .. } | NoLease)
-        }
-        _ => false,
-    });
-    answers.filter_map(|op| op.acked()).min()
 }

@@ -10,10 +10,7 @@ use super::grants::{self, AckedGrant, GrantIndex};
 use super::ops::{self, ClientOp};
 use super::stalls::Stalls;
 use crate::run::finished::FinishedRun;
-use crate::run::history::{
-    Conflict, CreateLeaseResult, EventKind, HistoryEvent, KeepAliveResult, ObjectKey, Operation, Process, View,
-    WhereisResult,
-};
+use crate::run::history::{Conflict, EventKind, HistoryEvent, ObjectKey, Operation, Process, View, WhereisResult};
 use crate::run::leases::{self, LeaseHistories};
 
 /// Time after the latest possible end of a lease in which its grants may still be shown.
@@ -246,17 +243,6 @@ impl<'a> Timeline<'a> {
     /// Returns whether some node has a conflict record of the grant's loss.
     pub fn is_recorded_loser(&self, grant: &AckedGrant) -> bool {
         self.losers.contains(&(grant.key, grant.token))
-    }
-
-    /// Returns the last acknowledged call by `until` that proves that a lease lived. The lease's
-    /// time is counted from this call.
-    pub fn last_proof(&self, lease: &str, until: u64) -> Option<usize> {
-        let proves = |operation: &Operation| match operation {
-            Operation::CreateLease { lease: of, result: Some(CreateLeaseResult::Made), .. } => of == lease,
-            Operation::KeepAlive { lease: of, result: Some(KeepAliveResult::Alive { .. }), .. } => of == lease,
-            _ => false,
-        };
-        self.ops.iter().rposition(|op| proves(op.operation) && op.acked().is_some_and(|acked| acked <= until))
     }
 }
 

@@ -1,152 +1,216 @@
-//! The digest in the answer to a keep-alive is that of the tokens that the lease holds. An owner
-//! learns from it that a name was taken away.
-
-use std::collections::BTreeMap;
+//! The answer to a keep-alive has the digest of the tokens that the lease holds (protocol H1). It
+//! is the only way in which a holder learns that somebody has ended one of its entries.
 
 use quorate_api::TokenDigest;
 
 use super::{Judgement, Promise, Violation};
-use crate::analysis::ops::{ClientOp, OpOutcome};
+use crate::analysis::faults::Span;
+use crate::analysis::horizons::{Horizons, was_killed};
+use crate::analysis::leased::{self, LeasedGrant, UsedLease};
+use crate::analysis::ops::ClientOp;
 use crate::analysis::timeline::Timeline;
-use crate::analysis::words::seconds;
-use crate::run::history::{EndResult, KeepAliveResult, Operation, RegisterResult};
-
-/// Tokens in doubt up to which every choice of them is tried.
-const DOUBTFUL_MAX: usize = 10;
+use crate::analysis::words::{plural, seconds};
+use crate::run::history::{KeepAliveResult, Operation};
 
 pub const PROMISE: Promise = Promise {
     id: "digests-match",
     title: "A keep-alive says what its lease holds",
-    rule: "The digest of a keep-alive is made of tokens that were granted under its lease. With one order of writes, it \
-           has each that no call can have ended, and none that a call has ended.",
+    rule: "The digest in the answer to a keep-alive is that of the tokens which the lease holds: none that has ended, and all others. Without consensus these are the entries that the server shows just before and after.",
     case: ("keep-alive", "keep-alives"),
-    applies: |run| run.abilities.leases,
+    applies: |run| run.abilities.leases && run.abilities.tokens,
     promised: |_| true,
     judge,
 };
 
+/// Grants of one lease that may or may not be in a digest, at most. Each doubles the search.
+const DOUBTFUL_MAX: usize = 8;
+/// Time between two views of a node in which a lease cannot come and go: the shortest ttl.
+const VIEWS_APART_NS: u64 = 1_000_000_000;
+
 fn judge(timeline: &Timeline) -> Judgement {
-    let mut requests = BTreeMap::<&str, Vec<usize>>::new();
-    for (call, op) in timeline.ops.iter().enumerate().filter(|(_, op)| op.possible()) {
-        if let Operation::Register { lease: Some(lease), .. }
-        | Operation::Renew { lease: Some(lease), .. }
-        | Operation::Join { lease: Some(lease), .. } = op.operation
-        {
-            requests.entry(lease).or_default().push(call);
+    let horizons = Horizons::of(timeline);
+    let (mut judgement, mut after_loss, mut open) = (Judgement::default(), 0, 0);
+    for lease in leased::all(timeline).values() {
+        for (call, op) in lease.calls.iter().filter(|(_, op)| !lease.may_be_revoked(op.span().to, None)) {
+            let Operation::KeepAlive { result: Some(KeepAliveResult::Alive { digest: Some(digest), .. }), .. } =
+                op.operation
+            else {
+                continue;
+            };
+            let asked = lease.grants.iter().filter(|leased| leased.grant.invoked < op.span().to);
+            let states: Vec<_> = asked.map(|leased| (leased, is_held(timeline, &horizons, leased, op))).collect();
+            let tokens =
+                |state| states.iter().filter(move |(_, is)| *is == state).map(|(leased, _)| leased.grant.token);
+            let doubtful: Vec<&str> = tokens(None).collect();
+            if has_unknown_token(lease, op) || doubtful.len() > DOUBTFUL_MAX {
+                open += 1;
+                continue;
+            }
+            // Returns whether the digest is right, if that token is counted the other way round.
+            let fits = |wrong: Option<&str>| {
+                (0..1 << doubtful.len()).any(|choice: u32| {
+                    let chosen = doubtful.iter().enumerate().filter(|(at, _)| (choice >> at) & 1 == 1);
+                    let mut made = TokenDigest::from_iter(tokens(Some(true)).chain(chosen.map(|(_, token)| *token)));
+                    wrong.into_iter().for_each(|token| made.toggle(token));
+                    made.to_string() == *digest
+                })
+            };
+            if fits(None) {
+                match doubtful.is_empty() {
+                    true => judgement.add(None),
+                    false => open += 1,
+                }
+                after_loss += usize::from(doubtful.is_empty() && tokens(Some(false)).next().is_some());
+                continue;
+            }
+            let wrong = states.iter().find(|(leased, _)| fits(Some(leased.grant.token)));
+            judgement.add(Some(violation(timeline, lease, *call, wrong.copied())));
         }
     }
-    let mut judgement = Judgement::default();
-    let mut has_digests = false;
-    for (call, op) in timeline.ops.iter().enumerate() {
-        let Some((lease, digest)) = digest_of(op) else { continue };
-        has_digests = true;
-        let earlier = requests.get(lease).into_iter().flatten().copied();
-        let earlier: Vec<usize> = earlier.filter(|call| timeline.ops[*call].invoked <= op.span().to).collect();
-        let Some((held, doubtful)) = tokens_at(timeline, op, &earlier) else { continue };
-        let fits = |choice: usize| {
-            let chosen = doubtful.iter().enumerate().filter(|(at, _)| choice >> at & 1 == 1).map(|(_, token)| token);
-            TokenDigest::from_iter(held.iter().chain(chosen)).to_string() == digest
-        };
-        judgement.add((!(0..1 << doubtful.len()).any(fits)).then(|| {
-            let (at, held, doubtful) = (seconds(op.invoked), held.join(", "), doubtful.join(", "));
-            let text = format!(
-                "the keep-alive at {at} has the digest {digest}, which is not that of the tokens that the lease \
-                 certainly held ({held}) with any of those that it may have held ({doubtful})"
-            );
-            Violation { key: lease.to_owned(), ..Violation::of_call(timeline, call, text, earlier) }
-        }));
-    }
-    judgement.no_occasion = (!has_digests).then(|| "no answer had a digest".to_owned());
+    judgement.no_occasion = (open == 0).then(|| "no answer had a digest".to_owned());
+    let left_out = plural(open, "keep-alive");
+    judgement.note = Some(format!("{after_loss} came after a loss; left out: {left_out} while an entry was in doubt"));
     judgement
 }
 
-fn digest_of<'a>(op: &ClientOp<'a>) -> Option<(&'a str, &'a str)> {
-    match op.operation {
-        Operation::KeepAlive { lease, result: Some(KeepAliveResult::Alive { digest: Some(digest), .. }), .. } => {
-            Some((lease, digest))
+/// Returns whether a call without an answer may have bound a grant to the lease.
+fn has_unknown_token(lease: &UsedLease, keep_alive: &ClientOp) -> bool {
+    let binds = |op: &ClientOp| matches!(op.operation, Operation::Register { .. } | Operation::Join { .. });
+    let mut earlier = lease.calls.iter().filter(|(_, op)| op.invoked < keep_alive.span().to);
+    earlier.any(|(_, op)| binds(op) && op.possible() && op.acked().is_none())
+}
+
+/// Returns whether the lease held the grant at the keep-alive's node. None: that is not certain.
+fn is_held(timeline: &Timeline, horizons: &Horizons, leased: &LeasedGrant, keep_alive: &ClientOp) -> Option<bool> {
+    let (grant, span, node) = (leased.grant, keep_alive.span(), keep_alive.node?);
+    let grants = if leased.of_group { &timeline.groups } else { &timeline.names };
+    let is_restarted = |from: u64| was_killed(timeline, node, Span { from, to: span.to });
+    let is_gone = grants.ended_by(grant).any(|end| {
+        let is_known = timeline.one_order() || (end.node == Some(node) && !is_restarted(end.invoked));
+        is_known && end.acked.is_some_and(|acked| acked < span.from) && timeline.ops[end.op].operation.lease().is_none()
+    });
+    if is_gone {
+        return Some(false);
+    }
+    if timeline.one_order() {
+        return (grant.acked < span.from && span.to < leased.given_up).then_some(true);
+    }
+    let (Some(before), Some(after)) = horizons.around(node, span) else { return None };
+    let (before, after) = (before.seen, after.seen);
+    let both = Span { from: before.from, to: after.at };
+    let is_steady = both.len() < VIEWS_APART_NS && both.to < leased.given_up && !was_killed(timeline, node, both);
+    match (leased.is_in(before.view), leased.is_in(after.view)) {
+        _ if !is_steady || !leased.is_distinct => None,
+        (true, true) => Some(true),
+        // Elsewhere the grant can have come and gone between the views.
+        (false, false) if grant.node == Some(node) && grant.acked < both.from && !leased.of_group => {
+            let lease = timeline.leases.get(grant.lease?)?;
+            lease.revoked.is_none_or(|revoked| both.to < revoked.invoked).then_some(false)
         }
         _ => None,
     }
 }
 
-/// Returns the tokens that a lease certainly held during a keep-alive, and those that it may have
-/// held. `requests` are the calls under the lease. None: a token is unknown, or too many in doubt.
-fn tokens_at(timeline: &Timeline, keep: &ClientOp, requests: &[usize]) -> Option<(Vec<String>, Vec<String>)> {
-    let mut first_grants = BTreeMap::<&str, &ClientOp>::new();
-    for op in requests.iter().map(|call| &timeline.ops[*call]) {
-        if op.outcome == OpOutcome::Info {
-            return None;
-        }
-        if let Some(token) = granted_token(op) {
-            first_grants.entry(token).or_insert(op);
-        }
-    }
-    let (mut held, mut doubtful) = (Vec::new(), Vec::new());
-    for (token, grant) in first_grants {
-        let ends = timeline.ops.iter().take_while(|op| op.invoked <= keep.span().to);
-        let ends: Vec<_> = ends.filter_map(|op| Some((op, end_of(op, grant, token)?))).collect();
-        let has_ended = ends.iter().any(|(op, is_certain)| *is_certain && op.span().to < keep.invoked);
-        match timeline.run.promises.one_order {
-            true if has_ended => {}
-            true if ends.is_empty() && grant.span().to < keep.invoked => held.push(token.to_owned()),
-            // Without one order, a server may not know a grant yet, or hide it.
-            _ => doubtful.push(token.to_owned()),
-        }
-    }
-    (doubtful.len() <= DOUBTFUL_MAX).then_some((held, doubtful))
-}
-
-fn granted_token<'a>(op: &ClientOp<'a>) -> Option<&'a str> {
-    match op.operation {
-        Operation::Register { result, .. } | Operation::Renew { result, .. } => match result.as_ref()? {
-            RegisterResult::Granted { token } | RegisterResult::Held { token } => Some(token),
-            RegisterResult::Taken { .. } | RegisterResult::Stale | RegisterResult::NoLease => None,
-        },
-        Operation::Join { result: Some(joined), .. } if !joined.no_lease => Some(&joined.token),
-        _ => None,
-    }
-}
-
-/// Returns none if a call cannot have ended a grant, and otherwise whether it certainly has.
-fn end_of(op: &ClientOp, grant: &ClientOp, granted: &str) -> Option<bool> {
-    let (Operation::Unregister { token, result, .. } | Operation::Leave { token, result, .. }) = op.operation else {
-        return None;
+/// `wrong` is the one grant that explains the digest, with whether the lease held it.
+fn violation(
+    timeline: &Timeline,
+    lease: &UsedLease,
+    call: usize,
+    wrong: Option<(&LeasedGrant, Option<bool>)>,
+) -> Violation {
+    let (op, id) = (&timeline.ops[call], lease.id);
+    let (key, what) = match wrong {
+        Some((leased, Some(true))) => (leased.grant.key, format!("lacks token {}, which it held", leased.grant.token)),
+        Some((leased, _)) => (leased.grant.key, format!("has token {}, which it had lost", leased.grant.token)),
+        None => (id, "is not that of the tokens which it held".to_owned()),
     };
-    let may_end = op.possible() && op.key() == grant.key() && token.as_ref().is_none_or(|token| token == granted);
-    may_end.then_some(token.is_some() && *result == Some(EndResult::Now))
+    let text = format!("the digest that {} gave lease {id} at {} {what}", op.server(), seconds(op.span().to));
+    let concerned = lease.grants.iter().filter(|leased| leased.grant.key == key && leased.grant.invoked < op.invoked);
+    let calls = concerned.flat_map(|leased| {
+        let grants = if leased.of_group { &timeline.groups } else { &timeline.names };
+        let ends = grants.endings_of(leased.grant).filter(|end| end.invoked < op.invoked);
+        ends.map(|end| end.op).chain([leased.grant.op]).collect::<Vec<_>>()
+    });
+    Violation { key: key.to_owned(), ..Violation::of_call(timeline, call, text, calls) }
 }
 
 #[cfg(test)]
 pub mod tests {
-    use super::*;
+    use quorate_api::TokenDigest;
+
+    use crate::analysis::grants::AckedGrant;
+    use crate::analysis::ops::ClientOp;
+    use crate::analysis::timeline::Timeline;
     use crate::promises::mutations::{Edit, Mutation};
-    use crate::run::history::EventKind;
+    use crate::promises::no_early_expiry::tests::all_that_ran_out;
+    use crate::run::history::{EventKind, KeepAliveResult, Operation};
 
-    const EMPTY: &str = "0000000000000000";
+    fn is_alive(op: &ClientOp) -> bool {
+        matches!(op.operation, Operation::KeepAlive { result: Some(KeepAliveResult::Alive { .. }), .. })
+    }
 
-    /// Changes the digest of a keep-alive of a lease that holds something and never lost an answer.
-    fn set_digest(timeline: &Timeline, edit: &mut Edit, new: &str) -> Option<String> {
-        let is_clear = |op: &&ClientOp| timeline.faults.before_first(op.span().to);
-        let keeps = timeline.ops.iter().filter(is_clear).filter_map(|op| Some((op, digest_of(op)?)));
-        let (op, (lease, _)) = edit.pick(keeps.filter(|(_, (_, digest))| *digest != EMPTY))?;
-        if let Operation::KeepAlive { result: Some(KeepAliveResult::Alive { digest, .. }), .. } =
+    /// Returns the answered keep-alives of a lease whose other calls all have answers.
+    fn keep_alives<'a>(real: &'a Timeline, lease: Option<&'a str>) -> Vec<&'a ClientOp<'a>> {
+        let calls = || real.ops.iter().filter(|op| lease.is_some() && op.operation.lease() == lease);
+        let is_answered = calls().all(|op| op.acked().is_some());
+        calls().filter(|op| is_answered && is_alive(op)).collect()
+    }
+
+    /// Adds a token to the digest of a keep-alive, or takes it out.
+    fn toggle(edit: &mut Edit, op: &ClientOp, token: &str) -> Option<()> {
+        let Operation::KeepAlive { result: Some(KeepAliveResult::Alive { digest: Some(text), .. }), .. } =
             &mut edit.answer(op).operation
-        {
-            *digest = Some(new.to_owned());
-        }
-        Some(lease.to_owned())
+        else {
+            return None;
+        };
+        let mut digest: TokenDigest = text.parse().ok()?;
+        digest.toggle(token);
+        *text = digest.to_string();
+        Some(())
+    }
+
+    /// Chooses a grant that was ended by force, with the call and the next keep-alive at its node.
+    fn forced<'a>(real: &'a Timeline, edit: &mut Edit) -> Option<(&'a AckedGrant<'a>, usize, &'a ClientOp<'a>)> {
+        let places = [&real.names, &real.groups].into_iter().flat_map(|grants| {
+            grants.all().filter_map(move |grant| {
+                let end = grants.ended_by(grant).find(|end| real.ops[end.op].operation.lease().is_none())?;
+                let next = keep_alives(real, grant.lease).into_iter().find(|op| op.invoked > end.invoked)?;
+                (next.node == end.node).then_some((grant, end.op, next))
+            })
+        });
+        edit.pick(places)
     }
 
     pub const MUTATIONS: &[Mutation] = &[
-        Mutation::convicted("cp,ap", "a digest is made up", |timeline, edit| {
-            set_digest(timeline, edit, "0123456789abcdef")
+        Mutation::convicted("cp,ap", "a digest hides the loss of an entry", |real, edit| {
+            let (grant, _, next) = forced(real, edit)?;
+            toggle(edit, next, grant.token)?;
+            Some(grant.key.into())
         }),
-        Mutation::convicted("cp", "a digest lacks the tokens", |timeline, edit| set_digest(timeline, edit, EMPTY)),
-        Mutation::harmless("ap", "a server has not got the grants", |timeline, edit| set_digest(timeline, edit, EMPTY)),
-        Mutation::harmless("cp,ap", "the answer to a join is lost", |timeline, edit| {
-            let joins = timeline.ops.iter().filter(|op| matches!(op.operation, Operation::Join { lease: Some(_), .. }));
-            let op = edit.pick(joins.filter(|op| op.acked().is_some()))?;
-            edit.unanswer(op, EventKind::Info);
+        Mutation::convicted("cp,ap", "digests lack a membership that the lease holds", |real, edit| {
+            let is_kept = |grant: &AckedGrant| {
+                let later = keep_alives(real, grant.lease).into_iter().filter(|op| op.invoked > grant.acked);
+                later.filter(|op| op.node == grant.node).count() > 2
+            };
+            let (grant, _) = edit.pick(all_that_ran_out(real, true).filter(|(grant, _)| is_kept(grant)))?;
+            for op in keep_alives(real, grant.lease).into_iter().filter(|op| op.invoked > grant.acked) {
+                toggle(edit, op, grant.token)?;
+            }
+            Some(grant.key.into())
+        }),
+        Mutation::convicted("cp,ap", "a digest has a token that nobody was given", |real, edit| {
+            let op = edit.pick(real.leases.keys().flat_map(|lease| keep_alives(real, Some(*lease))))?;
+            toggle(edit, op, "0")?;
+            op.operation.lease().map(Into::into)
+        }),
+        Mutation::harmless("cp,ap", "an end without an answer has not arrived yet", |real, edit| {
+            let (grant, end, next) = forced(real, edit)?;
+            edit.unanswer(&real.ops[end], EventKind::Info);
+            toggle(edit, next, grant.token)?;
+            Some(grant.key.into())
+        }),
+        Mutation::unknown("cp,ap", "no keep-alive is answered", |real, edit| {
+            real.ops.iter().filter(|op| is_alive(op)).for_each(|op| edit.unanswer(op, EventKind::Info));
             Some(String::new())
         }),
     ];

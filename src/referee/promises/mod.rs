@@ -56,6 +56,7 @@ promises! {
     losers_notified,
     no_early_expiry,
     no_late_expiry,
+    no_lease_revives,
     digests_match,
     watch_exact,
     watch_view,

@@ -1,33 +1,351 @@
-//! TO BE WRITTEN.
+//! A lease that nobody keeps alive ends in time, with all its entries (protocol C5, A2).
+//!
+//! Each lease gets a deadline. Whatever certainly shows the state of a later time must be without
+//! the lease. A node or a watcher that lags shows an earlier time, and so proves nothing.
 
-use super::{Judgement, Promise};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+
+use quorate_api::NodeId;
+
+use super::{Judgement, Promise, Violation};
+use crate::analysis::faults::{Span, ms, ns};
+use crate::analysis::horizons::{DatedView, Horizons, fresh_grants, is_calm, was_killed};
+use crate::analysis::leased::{self, UsedLease, prolongs, says_alive};
 use crate::analysis::timeline::Timeline;
+use crate::analysis::watches::{WatchedSlot, watchers};
+use crate::analysis::words::{plural, seconds};
+use crate::run::faults::actions::ActionName;
+use crate::run::history::{Operation, RegisterResult};
+use crate::run::watched::{ChangeKind, WatcherEvent};
 
 pub const PROMISE: Promise = Promise {
     id: "no-late-expiry",
     title: "Leases end in time",
-    rule: "To be written.",
-    case: ("lease", "leases"),
+    rule: "A second after its time to live, a lease and its entries are gone from every answer, view and watch that shows so late a state. The time counts from the last keep-alive, answered or not. With consensus it begins again with each leader. Without, it begins again when a server that had a keep-alive was stopped.",
+    case: ("lease that ran out", "leases that ran out"),
     applies: |run| run.abilities.leases,
     promised: |promises| promises.lease_ends,
     judge,
 };
 
+/// Time beyond the time to live: the promised second, and what a busy machine adds without a stall.
+const DELAY_NS: u64 = 1_300_000_000;
+/// Time without an acknowledged write in which a leader can have been elected again, unseen.
+const ELECTION_NS: u64 = 500_000_000;
+
+/// Lease with the time by which it must have ended.
+struct DueLease<'t> {
+    lease: &'t UsedLease<'t>,
+    deadline: u64,
+    /// Whether anything shows the state after the deadline.
+    is_seen: bool,
+    /// The first violation for each key.
+    found: BTreeMap<&'t str, Violation>,
+}
+
 fn judge(timeline: &Timeline) -> Judgement {
-    let found = crate::analysis::expiry::find(timeline);
-    Judgement::new(
-        found.ran_out,
-        found
-            .late
-            .iter()
-            .map(|c| super::Violation::new(&c.key, &c.why, crate::analysis::faults::Span::at(0), []))
-            .collect(),
-    )
+    let (leases, elections) = (leased::all(timeline), elections(timeline));
+    let mut due = BTreeMap::new();
+    for (id, lease) in &leases {
+        let deadline = deadline(timeline, lease, &elections);
+        due.insert(*id, DueLease { lease, deadline, is_seen: false, found: BTreeMap::new() });
+    }
+    let horizons = Horizons::of(timeline);
+    due.values_mut().for_each(|due| check_views(timeline, &horizons, due));
+    if timeline.one_order() {
+        check_answers(timeline, &mut due);
+        check_watchers(timeline, &mut due);
+    }
+    let (mut judgement, mut unseen) = (Judgement::default(), 0);
+    for DueLease { lease, is_seen, found, .. } in due.into_values() {
+        let had_entries = lease.grants.iter().any(|leased| leased.given_up == u64::MAX);
+        let ran_out = had_entries && !lease.may_be_revoked(u64::MAX, None);
+        judgement.cases += usize::from((ran_out && is_seen) || !found.is_empty());
+        unseen += usize::from(ran_out && !is_seen);
+        judgement.violations.extend(found.into_values());
+    }
+    judgement.note = (unseen > 0).then(|| format!("left out: {} not seen after the deadline", plural(unseen, "lease")));
+    judgement.no_occasion = Some("the run and its faults left no lease the time to run out".to_owned());
+    judgement
+}
+
+/// Returns the times in which a leadership may have begun, or no leader could commit.
+fn elections(timeline: &Timeline) -> Vec<Span> {
+    let mut spans = Vec::new();
+    let (mut named, mut leader) = (HashMap::new(), None);
+    for seen in &timeline.views {
+        let is_news = named.insert(seen.node, seen.view.leader) != Some(seen.view.leader);
+        // A node that returns learns of the present leader. That is no election.
+        if is_news && seen.view.leader.is_some_and(|new| leader.replace(new) != Some(new) || new == seen.node) {
+            spans.push(Span { from: seen.from.saturating_sub(ELECTION_NS), to: seen.at });
+        }
+    }
+    // A leader that cannot commit may still answer reads and keep-alives (protocol C15).
+    let mut acks: Vec<u64> = timeline.ops.iter().filter(|op| op.writes()).filter_map(|op| op.acked()).collect();
+    acks.sort_unstable();
+    spans.extend(acks.windows(2).map(|pair| Span { from: pair[0], to: pair[1] }).filter(|gap| gap.len() > ELECTION_NS));
+    // After the last write, nothing shows whether a fault has cost the leader.
+    let last = acks.last().copied().unwrap_or(0);
+    let election = ns(timeline.run.bounds.election);
+    for fault in timeline.faults.felt() {
+        let felt = fault.felt(timeline.run_end());
+        if felt.to >= last {
+            spans.push(Span { from: last, to: felt.to + election });
+        }
+        match fault.action {
+            // The lead can go there and back between two views.
+            ActionName::Transfer => spans.extend([fault.begin].into_iter().chain(fault.end)),
+            // An expiry waits for the disks, too.
+            ActionName::HangDisk | ActionName::SlowDisk => spans.push(felt),
+            _ => {}
+        }
+    }
+    spans.extend(timeline.stalls.all().iter().filter(|stall| stall.to > last && stall.len() > ELECTION_NS));
+    spans
+}
+
+/// Returns the time by which the lease must have ended.
+fn deadline(timeline: &Timeline, lease: &UsedLease, elections: &[Span]) -> u64 {
+    let faults = || timeline.faults.felt().map(|fault| (fault, fault.felt(timeline.run_end())));
+    let mut restarts = Vec::new();
+    for (_, op) in lease.calls.iter().filter(|(_, op)| prolongs(op) && says_alive(op) != Some(false)) {
+        let mut span = op.span();
+        // A call without an answer can wait in a socket until the fault is over.
+        if op.acked().is_none() {
+            let held = faults().filter(|(_, felt)| felt.touches(op.span())).map(|(_, felt)| felt.to + ELECTION_NS);
+            span.to = held.fold(span.to, u64::max);
+        }
+        restarts.push(span);
+    }
+    if timeline.one_order() {
+        restarts.extend(elections);
+    } else {
+        // A node takes any keep-alive while it knows some timer, which a cut can hide the end of.
+        restarts.iter_mut().for_each(|span| span.from = 0);
+        let nodes = timer_nodes(lease);
+        let stops = faults().filter(|(fault, _)| fault.stops() && fault.nodes.iter().any(|node| nodes.contains(node)));
+        restarts.extend(stops.map(|(_, felt)| felt));
+    }
+    restarts.sort_unstable();
+    let after = |since: u64| timeline.stalls.after(since, lease.history.ttl_ns + DELAY_NS);
+    let created = lease.calls.first().map_or(0, |(_, op)| op.invoked);
+    restarts.iter().fold(after(created), |end, span| if span.from <= end { end.max(after(span.to)) } else { end })
+}
+
+/// Returns the nodes that may have a timer for the lease, where each node has its own.
+fn timer_nodes(lease: &UsedLease) -> BTreeSet<NodeId> {
+    lease.calls.iter().filter(|(_, op)| prolongs(op) && op.possible()).filter_map(|(_, op)| op.node).collect()
+}
+
+impl<'t> DueLease<'t> {
+    /// Notes that something showed the lease or its entry at `at`. `how` is a clause.
+    fn convict(&mut self, timeline: &Timeline, key: &'t str, how: String, at: u64, call: Option<usize>) {
+        let (lease, proof) = (self.lease, self.lease.last_proof(self.deadline));
+        let since = proof.map_or(0, |proof| timeline.ops[proof].invoked);
+        let (id, ttl, deadline) = (lease.id, ms(lease.history.ttl_ns), seconds(self.deadline));
+        let text = format!("{how} at {}, but lease {id} of {ttl:.0} ms had to end by {deadline}", seconds(at));
+        let made = lease.grants.iter().filter(|leased| leased.grant.key == key).map(|leased| leased.grant.op);
+        let violation = Violation::new(key, text, Span { from: since, to: at }, made.chain(proof).chain(call));
+        self.found.entry(key).or_insert(Violation { culprit: call, ..violation });
+    }
+}
+
+/// Checks each node's first view of the state after the deadline.
+fn check_views(timeline: &Timeline, horizons: &Horizons, due: &mut DueLease) {
+    let (lease, deadline, nodes) = (due.lease, due.deadline, timer_nodes(due.lease));
+    let created = lease.calls.first().map_or(0, |(_, op)| op.invoked);
+    let is_late = |view: &&DatedView| {
+        if timeline.one_order() {
+            return view.includes.values().any(|time| *time > deadline);
+        }
+        let (seen, life) = (view.seen, Span { from: created, to: view.seen.at });
+        let has_end = |node: &NodeId| {
+            let includes = if *node == seen.node { seen.from } else { view.includes_of(*node) };
+            includes > deadline && !was_killed(timeline, *node, life)
+        };
+        let spread = Span { from: seen.from.saturating_sub(ns(timeline.run.bounds.confirmation)), to: seen.at };
+        nodes.iter().all(has_end) || (spread.from > deadline && is_calm(timeline, spread))
+    };
+    for seen in horizons.after(deadline).filter_map(|views| views.iter().find(is_late)).map(|view| view.seen) {
+        due.is_seen = true;
+        for (slot, owner) in entries(lease) {
+            let is_shown = match slot.member {
+                Some(member) => seen.view.groups.get(slot.key).is_some_and(|members| members.contains(member)),
+                None => seen.view.names.get(slot.key).is_some_and(|(shown, _)| shown == owner),
+            };
+            if is_shown {
+                due.convict(timeline, slot.key, format!("server {} still showed {owner}", seen.node), seen.at, None);
+            }
+        }
+    }
+}
+
+/// Returns all that was asked for under the lease, answered or not. No owner has two leases.
+fn entries<'t>(lease: &UsedLease<'t>) -> BTreeSet<(WatchedSlot<'t>, &'t str)> {
+    let asked = lease.calls.iter().filter_map(|(_, op)| match op.operation {
+        Operation::Register { name, owner, .. } => Some((WatchedSlot { key: name, member: None }, owner.as_str())),
+        Operation::Join { group, member, .. } => {
+            Some((WatchedSlot { key: group, member: Some(member) }, member.as_str()))
+        }
+        _ => None,
+    });
+    asked.collect()
+}
+
+/// Checks the answers that have to show the latest state.
+fn check_answers<'t>(timeline: &'t Timeline, due: &mut BTreeMap<&'t str, DueLease<'t>>) {
+    let mut by_key: HashMap<&str, BTreeMap<&str, &str>> = HashMap::new();
+    for (id, due) in due.iter() {
+        for (slot, owner) in entries(due.lease) {
+            by_key.entry(slot.key).or_default().insert(owner, *id);
+        }
+    }
+    for (call, op) in timeline.ops.iter().enumerate() {
+        let how = || format!("{} answered “{}”", op.server(), op.describe());
+        let own = op.operation.lease().and_then(|id| due.get_mut(id));
+        if let Some(due) = own.filter(|due| op.invoked > due.deadline && says_alive(op) == Some(true)) {
+            due.convict(timeline, due.lease.key_of(op), how(), op.span().to, Some(call));
+        }
+        let shown: Vec<&str> = match op.operation {
+            operation if operation.is_read() && !timeline.run.promises.linearizable => continue,
+            Operation::Whereis { result: Some(found), .. } => found.owner.as_deref().into_iter().collect(),
+            Operation::Members { result: Some(found), .. } => found.members.iter().map(String::as_str).collect(),
+            Operation::Register { result: Some(RegisterResult::Taken { owner, .. }), .. } => vec![owner.as_str()],
+            _ => continue,
+        };
+        let key = op.key().as_str();
+        for (owner, id) in by_key.get(key).into_iter().flatten() {
+            let Some(due) = due.get_mut(id).filter(|due| op.invoked > due.deadline) else { continue };
+            due.is_seen = true;
+            if shown.contains(owner) {
+                due.convict(timeline, key, how(), op.span().to, Some(call));
+            }
+        }
+    }
+}
+
+/// Finds watchers that have no notice of an entry's end when they get a grant from after the
+/// deadline.
+fn check_watchers<'t>(timeline: &'t Timeline, due: &mut BTreeMap<&'t str, DueLease<'t>>) {
+    let grants = fresh_grants(timeline);
+    for watcher in watchers(timeline) {
+        let mut standing = BTreeMap::new();
+        for received in &watcher.events {
+            let changes = match received.event {
+                WatcherEvent::State { entries, .. } => {
+                    standing.clear();
+                    entries
+                }
+                WatcherEvent::Change { changes, .. } => changes,
+                _ => continue,
+            };
+            let mut includes = 0;
+            for change in changes {
+                if change.kind != ChangeKind::Granted {
+                    standing.remove(&WatchedSlot::of(change));
+                    continue;
+                }
+                let grant = grants.get(&(change.key.as_str(), change.token.as_str()));
+                includes = grant.map_or(0, |grant| grant.invoked).max(includes);
+                standing.extend(change.lease.as_deref().map(|id| (WatchedSlot::of(change), (id, &change.owner))));
+            }
+            standing.retain(|slot, (id, owner)| {
+                let Some(due) = due.get_mut(*id).filter(|due| includes > due.deadline) else { return true };
+                due.convict(
+                    timeline,
+                    slot.key,
+                    format!("{watcher} had no notice of the end of {owner}"),
+                    received.at,
+                    None,
+                );
+                false
+            });
+        }
+    }
 }
 
 #[cfg(test)]
 pub mod tests {
-    use crate::promises::mutations::Mutation;
+    use crate::analysis::faults::Span;
+    use crate::analysis::grants::AckedGrant;
+    use crate::analysis::timeline::Timeline;
+    use crate::promises::mutations::{Edit, Mutation, SECOND};
+    use crate::promises::no_early_expiry::tests::{all_that_ran_out, keep_alive};
+    use crate::promises::watch_exact::tests::drop_changes;
+    use crate::run::history::{EventKind, KeepAliveResult, Operation, View};
 
-    pub const MUTATIONS: &[Mutation] = &[];
+    /// Chooses an entry whose lease ran out long before the last call. Returns the time since.
+    fn overdue<'a>(real: &'a Timeline, edit: &mut Edit, of_group: bool) -> Option<(&'a AckedGrant<'a>, Span)> {
+        let last_call = real.names.all().map(|grant| grant.invoked).max()?;
+        let places = all_that_ran_out(real, of_group).map(|(grant, lease)| (grant, lease.due()));
+        let (grant, due) = edit.pick(places.filter(|(grant, due)| {
+            let life = Span { from: grant.invoked, to: due + 2 * SECOND };
+            let is_killed = real.faults.felt().any(|fault| fault.kills() && fault.felt(life.to).touches(life));
+            due + 5 * SECOND < last_call && !is_killed
+        }))?;
+        Some((grant, Span { from: due, to: u64::MAX }))
+    }
+
+    fn show(view: &mut View, grant: &AckedGrant, of_group: bool) {
+        match of_group {
+            true => drop(view.groups.entry(grant.key.into()).or_default().insert(grant.owner.into())),
+            false => drop(view.names.insert(grant.key.into(), (grant.owner.into(), grant.token.into()))),
+        }
+    }
+
+    fn stay(real: &Timeline, edit: &mut Edit, of_group: bool) -> Option<String> {
+        let (grant, after) = overdue(real, edit, of_group)?;
+        edit.views(after).for_each(|view| show(view, grant, of_group));
+        Some(grant.key.into())
+    }
+
+    /// Shows all members for so long after their leases were due. Returns the group of one whose
+    /// lease ran out after the last fault.
+    fn linger(real: &Timeline, edit: &mut Edit, time: u64) -> Option<String> {
+        for (grant, lease) in all_that_ran_out(real, true) {
+            edit.views(Span { from: lease.due(), to: lease.due() + time }).for_each(|view| show(view, grant, true));
+        }
+        let healed = real.faults.last_heal()?;
+        let after_heal = all_that_ran_out(real, true).filter(|(_, lease)| lease.due() > healed);
+        Some(after_heal.min_by_key(|(_, lease)| lease.due())?.0.key.into())
+    }
+
+    pub const MUTATIONS: &[Mutation] = &[
+        Mutation::convicted("cp,ap", "a name stays in the views", |real, edit| stay(real, edit, false)),
+        Mutation::convicted("cp,ap", "a member stays in the views", |real, edit| stay(real, edit, true)),
+        Mutation::convicted("cp,ap", "members stay two seconds too long", |real, edit| linger(real, edit, 3 * SECOND)),
+        Mutation::convicted("cp", "no watcher gets an expiry", |real, edit| {
+            let (grant, _) = overdue(real, edit, true)?;
+            drop_changes(edit, None, |change| change.kind.is_expiry());
+            Some(grant.key.into())
+        }),
+        Mutation::convicted("cp", "a keep-alive finds a lease alive long after its time", |real, edit| {
+            let (grant, _) = overdue(real, edit, true)?;
+            let alive = KeepAliveResult::Alive { lost: Vec::new(), digest: None };
+            edit.call(real.run_end(), 1, keep_alive(grant.lease?, alive));
+            grant.lease.map(Into::into)
+        }),
+        Mutation::harmless("cp,ap", "members stay for the allowed second", |real, edit| linger(real, edit, SECOND)),
+        Mutation::harmless("cp,ap", "a member stays while keep-alives get no answer", |real, edit| {
+            let (grant, after) = overdue(real, edit, true)?;
+            for at in (after.from..real.run_end()).step_by(SECOND as usize) {
+                let unanswered = Operation::KeepAlive { lease: grant.lease?.into(), seen: Vec::new(), result: None };
+                edit.call(at, 1, unanswered);
+                edit.events.last_mut()?.kind = EventKind::Info;
+            }
+            edit.views(after).for_each(|view| show(view, grant, true));
+            Some(grant.key.into())
+        }),
+        Mutation::harmless("cp,ap", "a member stays while the machine stalls", |real, edit| {
+            let (grant, after) = overdue(real, edit, true)?;
+            let stall = Span { from: after.from, to: after.from + 3 * SECOND };
+            edit.stall(stall);
+            edit.views(stall).for_each(|view| show(view, grant, true));
+            Some(grant.key.into())
+        }),
+        Mutation::unknown("cp,ap", "nobody looks after the leases", |_, edit| {
+            edit.remove(|event| event.operation.is_read() || matches!(event.operation, Operation::Register { .. }));
+            Some(String::new())
+        }),
+    ];
 }

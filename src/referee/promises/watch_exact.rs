@@ -1,25 +1,640 @@
-//! TO BE WRITTEN.
+//! With one order of writes, a watcher gets every change once and in order (protocol C1, C10).
+//!
+//! The calls say what a watcher is owed, so a change that no watcher gets is missed too. The token
+//! of a grant is its revision. The revision of an end is not in its answer, but it lies between the
+//! tokens that were granted before the call and after it.
 
-use super::{Judgement, Promise};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+
+use super::{Judgement, Promise, Violation};
+use crate::analysis::faults::{Span, ns};
+use crate::analysis::grants::{AckedGrant, GrantEnd};
+use crate::analysis::horizons::{Horizons, was_killed};
+use crate::analysis::leased;
 use crate::analysis::timeline::Timeline;
+use crate::analysis::watches::{WatchedSlot, WatcherLog, describe, key_of, watchers};
+use crate::analysis::words::{plural, seconds};
+use crate::run::history::{EndResult, Operation};
+use crate::run::watched::{ChangeKind, QUIET, WatchedChange, WatcherEvent};
 
 pub const PROMISE: Promise = Promise {
     id: "watch-exact",
     title: "A watch has each change once, in order",
-    rule: "To be written.",
+    rule: "A watcher begins with a true state. Then every grant and every end of the keys that it asks for reaches it once, in order, with the right owner, token and reason, wherever it continues. It gets nothing that did not happen, and the entries of a lease end in one event.",
     case: ("change", "changes"),
     applies: |run| run.abilities.watch && run.promises.one_order,
     promised: |promises| promises.one_order,
     judge,
 };
 
-fn judge(_: &Timeline) -> Judgement {
-    Judgement::default()
+/// Events of a watcher from one state until the next, over any number of streams.
+struct Segment<'t> {
+    watcher: &'t WatcherLog<'t>,
+    /// When the state came, and its revision.
+    began: u64,
+    from: u64,
+    state: &'t [WatchedChange],
+    /// Time, revision and changes of each event that came in order.
+    events: Vec<(u64, u64, &'t [WatchedChange])>,
+    /// Revision up to which the watcher should have everything, and since when.
+    position: u64,
+    until: u64,
+    /// Time before which everything has reached the watcher, because nothing more came.
+    caught_up: Option<u64>,
+}
+
+/// Bounds for revisions, by the tokens of acknowledged grants.
+struct Revisions {
+    /// By the time of the answer: the greatest token so far.
+    acked: Vec<(u64, u64)>,
+    /// By the time of the invocation: the least token from then on.
+    invoked: Vec<(u64, u64)>,
+}
+
+/// What the calls, the views and all watchers together say has happened.
+struct Truth<'t> {
+    timeline: &'t Timeline<'t>,
+    revisions: Revisions,
+    /// Acknowledged grants with their revisions.
+    grants: Vec<(u64, WatchedSlot<'t>, &'t AckedGrant<'t>)>,
+    /// Calls that were answered `now`: those with a token first, then by their answers.
+    ends: Vec<(WatchedSlot<'t>, &'t GrantEnd<'t>)>,
+    /// By key and token: when a grant under a lease was known to be over.
+    over: HashMap<(&'t str, &'t str), u64>,
+    /// By revision: the changes that some watcher got, with that watcher.
+    reported: BTreeMap<u64, Vec<(&'t WatchedChange, u64)>>,
+    /// By key and token: the first revision that was reported to end the grant.
+    ended: HashMap<(&'t str, &'t str), u64>,
+}
+
+fn judge(timeline: &Timeline) -> Judgement {
+    let (watchers, mut judgement) = (watchers(timeline), Judgement::default());
+    let segments: Vec<Segment> = watchers.iter().flat_map(|log| segments(timeline, log, &mut judgement)).collect();
+    let truth = Truth::of(timeline, &segments);
+    for segment in &segments {
+        let mut check = SegmentCheck { truth: &truth, segment, judgement: &mut judgement, convicted: HashSet::new() };
+        check.state();
+        let standing = check.replay();
+        check.owed(&standing);
+    }
+    let (continued, resyncs) = resumptions(timeline, &watchers);
+    if continued <= resyncs {
+        judgement.doubt = Some("too few streams continued where the last one had ended".to_owned());
+    }
+    let streams = plural(continued, "stream");
+    judgement.note = Some(format!("{streams} continued at a position, and {resyncs} lost it without a restart"));
+    judgement
+}
+
+/// Counts the streams that continued an earlier one, and those that said `resync` although their
+/// node had never lost its history. A node that always says so would owe nothing.
+fn resumptions(timeline: &Timeline, watchers: &[WatcherLog]) -> (usize, usize) {
+    let (mut continued, mut resyncs) = (0, 0);
+    for pair in watchers.iter().flat_map(|watcher| watcher.events.windows(2)) {
+        match (pair[0].event, pair[1].event) {
+            (_, WatcherEvent::Resync) if was_killed(timeline, pair[1].node, Span { from: 0, to: pair[1].at }) => {}
+            (_, WatcherEvent::Resync) => resyncs += 1,
+            (
+                WatcherEvent::Begun { after: Some(_), .. },
+                WatcherEvent::Progress { .. } | WatcherEvent::Change { .. },
+            ) => {
+                continued += 1;
+            }
+            _ => {}
+        }
+    }
+    (continued, resyncs)
+}
+
+/// Splits a watcher's events at each state, and convicts those that are out of order.
+fn segments<'t>(timeline: &Timeline, watcher: &'t WatcherLog<'t>, judgement: &mut Judgement) -> Vec<Segment<'t>> {
+    let mut all: Vec<Segment> = Vec::new();
+    for received in &watcher.events {
+        let at = received.at;
+        if let WatcherEvent::State { revision: Some(from), entries } = received.event {
+            let (from, state, events) = (*from, entries.as_slice(), Vec::new());
+            all.push(Segment { watcher, began: at, from, state, events, position: from, until: at, caught_up: None });
+        }
+        let Some(segment) = all.last_mut() else { continue };
+        match received.event {
+            WatcherEvent::Change { revision: Some(revision), changes } if *revision > segment.position => {
+                segment.events.push((at, *revision, changes));
+                (segment.position, segment.until) = (*revision, at);
+            }
+            WatcherEvent::Change { revision, changes } => {
+                let (revision, position) = (revision.unwrap_or(0), segment.position);
+                for change in changes {
+                    let got = format!("{watcher} got {} as revision {revision} at {}", describe(change), seconds(at));
+                    let text = format!("{got}, when it had been told of everything up to {position}");
+                    let calls = WatchedSlot::of(change).calls(timeline, &change.token);
+                    judgement.add(Some(Violation::new(
+                        key_of(change),
+                        text,
+                        Span { from: segment.until, to: at },
+                        calls,
+                    )));
+                }
+            }
+            WatcherEvent::Progress { revision: Some(revision) } if *revision > segment.position => {
+                (segment.position, segment.until) = (*revision, at);
+            }
+            WatcherEvent::CaughtUp => {
+                let quiet = Span { from: at.saturating_sub(ns(QUIET)), to: at };
+                if !timeline.stalls.touch(quiet) {
+                    (segment.caught_up, segment.until) = (Some(quiet.from), at);
+                }
+            }
+            _ => {}
+        }
+    }
+    all
+}
+
+impl Revisions {
+    fn of(grants: &[(u64, WatchedSlot, &AckedGrant)]) -> Self {
+        let mut acked: Vec<_> = grants.iter().map(|(token, _, grant)| (grant.acked, *token)).collect();
+        let mut invoked: Vec<_> = grants.iter().map(|(token, _, grant)| (grant.invoked, *token)).collect();
+        acked.sort_unstable();
+        invoked.sort_unstable();
+        (1..acked.len()).for_each(|at| acked[at].1 = acked[at].1.max(acked[at - 1].1));
+        (1..invoked.len()).rev().for_each(|at| invoked[at - 1].1 = invoked[at - 1].1.min(invoked[at].1));
+        Self { acked, invoked }
+    }
+
+    /// Returns the least revision that a call can have which was sent at that time.
+    fn least(&self, sent: u64) -> u64 {
+        self.acked[..self.acked.partition_point(|(at, _)| *at < sent)].last().map_or(0, |(_, token)| *token) + 1
+    }
+
+    /// Returns the greatest revision that anything can have which had happened by that time.
+    fn greatest(&self, by: u64) -> u64 {
+        let later = self.invoked.get(self.invoked.partition_point(|(at, _)| *at <= by));
+        later.map_or(u64::MAX, |(_, token)| token.saturating_sub(1))
+    }
+}
+
+impl<'t> Truth<'t> {
+    fn of(timeline: &'t Timeline<'t>, segments: &[Segment<'t>]) -> Self {
+        let (mut grants, mut ends) = (Vec::new(), Vec::new());
+        for (index, of_group) in [(&timeline.names, false), (&timeline.groups, true)] {
+            for grant in index.all().filter(|grant| grant.fresh) {
+                let slot = WatchedSlot { key: grant.key, member: of_group.then_some(grant.owner) };
+                grants.extend(grant.token.parse::<u64>().map(|token| (token, slot, grant)));
+            }
+            let keys: BTreeSet<&str> = index.keys().chain(index.all_unanswered().map(|asked| asked.key)).collect();
+            for end in keys.into_iter().flat_map(|key| index.endings(key)) {
+                if let Operation::Unregister { result, .. } | Operation::Leave { result, .. } =
+                    timeline.ops[end.op].operation
+                    && *result == Some(EndResult::Now)
+                {
+                    ends.push((WatchedSlot { key: end.key, member: end.owner.filter(|_| of_group) }, end));
+                }
+            }
+        }
+        ends.sort_by_key(|(_, end)| (end.token.is_none(), end.acked));
+        let (horizons, mut over) = (Horizons::of(timeline), HashMap::new());
+        for lease in leased::all(timeline).values() {
+            let revoked = lease.history.revoked.and_then(|revoked| Some(revoked.acked?.1));
+            let answered = revoked.into_iter().chain(lease.history.reported_ended.map(|ended| ended.time)).min();
+            for leased in &lease.grants {
+                let seen = leased.last_seen(timeline, &horizons).into_iter().map(|[_, next]| next.at);
+                over.extend(seen.chain(answered).min().map(|at| ((leased.grant.key, leased.grant.token), at)));
+            }
+        }
+        let (mut reported, mut ended) = (BTreeMap::<u64, Vec<(&WatchedChange, u64)>>::new(), HashMap::new());
+        for segment in segments {
+            for (_, revision, changes) in &segment.events {
+                let known = reported.entry(*revision).or_default();
+                for change in changes.iter().filter(|change| !change.key.is_empty()) {
+                    if !known.iter().any(|(other, _)| *other == change) {
+                        known.push((change, segment.watcher.id));
+                    }
+                    if change.kind.ends() {
+                        ended.entry((change.key.as_str(), change.token.as_str())).or_insert(*revision);
+                    }
+                }
+            }
+        }
+        Self { timeline, revisions: Revisions::of(&grants), grants, ends, over, reported, ended }
+    }
+
+    /// Returns whether the calls leave room for this end at that revision and time.
+    fn explains_end(&self, change: &WatchedChange, revision: u64, at: u64) -> bool {
+        let (timeline, slot) = (self.timeline, WatchedSlot::of(change));
+        let lease = change.lease.as_deref().and_then(|id| timeline.leases.get(id));
+        let has_revision = |sent: u64, acked: Option<u64>| {
+            let greatest = acked.map_or(u64::MAX, |acked| self.revisions.greatest(acked));
+            sent < at && (self.revisions.least(sent)..=greatest).contains(&revision)
+        };
+        let revoked = lease.and_then(|lease| lease.revoked);
+        match change.kind {
+            ChangeKind::Ended => slot.grants(timeline).endings(slot.key).iter().any(|end| {
+                let is_meant = end.owner == slot.member && end.token.is_none_or(|token| token == change.token);
+                let is_call = timeline.ops[end.op].operation.lease().is_none();
+                is_call && is_meant && !end.came_late && has_revision(end.invoked, end.acked)
+            }),
+            ChangeKind::Revoked => {
+                revoked.is_some_and(|revoked| has_revision(revoked.invoked, revoked.acked.map(|(_, acked)| acked)))
+            }
+            ChangeKind::Expired | ChangeKind::LeaseExpired => {
+                let answer =
+                    revoked.and_then(|revoked| revoked.acked).map(|(at, _)| &timeline.run.events[at].operation);
+                let was_revoked = matches!(answer, Some(Operation::Revoke { result: Some(EndResult::Now), .. }));
+                !was_revoked && lease.is_some_and(|lease| lease.due() <= at)
+            }
+            // No call of the workload takes a name over or changes a meta.
+            _ => false,
+        }
+    }
+}
+
+struct SegmentCheck<'t, 'j> {
+    truth: &'t Truth<'t>,
+    segment: &'t Segment<'t>,
+    judgement: &'j mut Judgement,
+    /// Keys and tokens. One wrong event shows in several ways, and is reported once.
+    convicted: HashSet<(&'t str, &'t str)>,
+}
+
+impl<'t> SegmentCheck<'t, '_> {
+    /// Adds a violation about a grant. `text` follows the watcher's name.
+    fn convict(&mut self, slot: WatchedSlot<'t>, token: &'t str, span: Span, text: String) {
+        if self.convicted.insert((slot.key, token)) {
+            let (text, calls) = (format!("{} {text}", self.segment.watcher), slot.calls(self.truth.timeline, token));
+            self.judgement.violations.push(Violation::new(slot.key, text, span, calls));
+        }
+    }
+
+    /// Adds the violation of a change that had happened at that time and never came.
+    fn missed(&mut self, slot: WatchedSlot<'t>, token: &'t str, since: u64, what: String) {
+        self.judgement.cases += usize::from(!self.convicted.contains(&(slot.key, token)));
+        let span = Span { from: since, to: self.segment.until.max(since) };
+        self.convict(slot, token, span, format!("never got {what}"));
+    }
+
+    /// Returns whether the segment has to include everything that had happened by that time.
+    fn reaches(&self, by: u64) -> bool {
+        let segment = self.segment;
+        self.truth.revisions.greatest(by) <= segment.position || segment.caught_up.is_some_and(|at| by <= at)
+    }
+
+    /// Checks that the state has the grants of its revision, and no others.
+    fn state(&mut self) {
+        let (truth, segment) = (self.truth, self.segment);
+        let (timeline, span) = (truth.timeline, Span::at(segment.began));
+        let got = format!("got a state of revision {} at {}", segment.from, seconds(segment.began));
+        self.judgement.cases += segment.state.len();
+        for entry in segment.state {
+            let slot = WatchedSlot::of(entry);
+            let grants = slot.grants(timeline);
+            let is_answered = grants.of(slot.key).iter().filter(|grant| grant.token == entry.token).any(|grant| {
+                let ends = grants.endings_of(grant).filter(|end| end.token.is_some() || end.invoked > grant.acked);
+                ends.filter_map(|end| end.acked).any(|acked| truth.revisions.greatest(acked) <= segment.from)
+            });
+            let is_reported =
+                truth.ended.get(&(slot.key, entry.token.as_str())).is_some_and(|end| *end <= segment.from);
+            let is_later = entry.token.parse::<u64>().is_ok_and(|token| token > segment.from);
+            let why = segment.watcher.cannot_get(timeline, entry);
+            let why = why.or((is_answered || is_reported).then_some("that grant had ended"));
+            if let Some(why) = why.or(is_later.then_some("that grant came later")) {
+                self.convict(
+                    slot,
+                    &entry.token,
+                    span,
+                    format!("{got} with {} (token {}), but {why}", entry.owner, entry.token),
+                );
+            }
+        }
+        let has: HashSet<_> = segment.state.iter().map(|entry| (entry.key.as_str(), entry.token.as_str())).collect();
+        let made =
+            truth.grants.iter().filter(|(token, slot, _)| *token <= segment.from && segment.watcher.wants(slot.key));
+        for (_, slot, grant) in made.filter(|(_, _, grant)| !has.contains(&(grant.key, grant.token))) {
+            let stands = match truth.ended.get(&(grant.key, grant.token)) {
+                Some(end) => *end > segment.from,
+                None => slot.grants(timeline).may_end_at(grant).is_none_or(|at| at > segment.began),
+            };
+            if stands {
+                self.convict(
+                    *slot,
+                    grant.token,
+                    span,
+                    format!("{got} without {} (token {})", grant.owner, grant.token),
+                );
+            }
+        }
+    }
+
+    /// Applies the events, and checks that each of them can have happened. Returns what is left.
+    fn replay(&mut self) -> BTreeMap<WatchedSlot<'t>, &'t WatchedChange> {
+        let (truth, segment) = (self.truth, self.segment);
+        let mut standing: BTreeMap<_, _> = segment.state.iter().map(|entry| (WatchedSlot::of(entry), entry)).collect();
+        for &(at, revision, changes) in &segment.events {
+            self.judgement.cases += changes.len();
+            let got = |change| format!("got {} as revision {revision} at {}", describe(change), seconds(at));
+            for change in changes {
+                let slot = WatchedSlot::of(change);
+                let mut why = segment.watcher.cannot_get(truth.timeline, change);
+                if change.kind == ChangeKind::Granted {
+                    why = why
+                        .or((change.token != revision.to_string()).then_some("a token is the revision of its grant"));
+                    if let Some(former) = standing.insert(slot, change) {
+                        let text =
+                            format!("{}, but never the end of {} (token {})", got(change), former.owner, former.token);
+                        self.convict(slot, &former.token, Span::at(at), text);
+                    }
+                } else {
+                    why = why.or((!truth.explains_end(change, revision, at)).then_some("nothing can have caused that"));
+                    let had =
+                        !change.kind.ends() || standing.remove(&slot).is_some_and(|had| had.token == change.token);
+                    why = why.or((!had).then_some("it did not have that grant"));
+                }
+                if let Some(why) = why {
+                    let slot = WatchedSlot { key: key_of(change), ..slot };
+                    self.convict(slot, &change.token, Span::at(at), format!("{}, but {why}", got(change)));
+                }
+            }
+            for change in changes.iter().filter(|change| change.kind.is_expiry() || change.kind == ChangeKind::Revoked)
+            {
+                for (slot, entry) in
+                    standing.iter().filter(|(_, entry)| entry.lease.is_some() && entry.lease == change.lease)
+                {
+                    let text = format!("{}, without the end of {} (token {})", got(change), entry.owner, entry.token);
+                    self.convict(*slot, &entry.token, Span::at(at), text);
+                }
+                let is_announced =
+                    |other: &WatchedChange| other.kind == ChangeKind::LeaseExpired && other.lease == change.lease;
+                if change.kind.is_expiry() && !changes.iter().any(is_announced) {
+                    let text = format!("{}, without the expiry of its lease", got(change));
+                    self.convict(WatchedSlot::of(change), &change.token, Span::at(at), text);
+                }
+            }
+        }
+        standing
+    }
+
+    /// Checks that each change has come which is known to lie within the segment.
+    fn owed(&mut self, standing: &BTreeMap<WatchedSlot<'t>, &'t WatchedChange>) {
+        let (truth, segment) = (self.truth, self.segment);
+        let event = |revision: u64| {
+            let at = segment.events.binary_search_by_key(&revision, |(_, revision, _)| *revision);
+            at.map_or(&[][..], |at| segment.events[at].2)
+        };
+        for (token, slot, grant) in &truth.grants {
+            let is_owed = *token > segment.from && (*token <= segment.position || self.reaches(grant.acked));
+            let is_it = |change: &WatchedChange| change.kind == ChangeKind::Granted && WatchedSlot::of(change) == *slot;
+            if is_owed && segment.watcher.wants(slot.key) && !event(*token).iter().any(is_it) {
+                self.missed(*slot, grant.token, grant.acked, format!("the grant to {} (token {token})", grant.owner));
+            }
+        }
+        let mut unused: HashMap<WatchedSlot, Vec<(u64, &str)>> = HashMap::new();
+        for (_, revision, changes) in &segment.events {
+            for change in changes.iter().filter(|change| change.kind == ChangeKind::Ended) {
+                unused.entry(WatchedSlot::of(change)).or_default().push((*revision, &change.token));
+            }
+        }
+        // Each event answers for one call. In this order, no call takes one that another needs.
+        for (slot, end) in truth.ends.iter().filter(|(slot, _)| segment.watcher.wants(slot.key)) {
+            let acked = end.acked.unwrap_or(u64::MAX);
+            let range = truth.revisions.least(end.invoked)..=truth.revisions.greatest(acked);
+            if (*range.start() <= segment.from && end.invoked < segment.began) || !self.reaches(acked) {
+                continue;
+            }
+            let events = unused.entry(*slot).or_default();
+            let fits =
+                |(revision, token): &(u64, &str)| range.contains(revision) && end.token.is_none_or(|of| of == *token);
+            if let Some(at) = events.iter().position(fits) {
+                events.remove(at);
+                continue;
+            }
+            let is_before =
+                |grant: &&AckedGrant| grant.invoked < acked && slot.member.is_none_or(|own| own == grant.owner);
+            let last = slot.grants(truth.timeline).of(slot.key).iter().rfind(is_before);
+            let what = format!("the event of “{}” at {}", truth.timeline.ops[end.op].describe(), seconds(acked));
+            self.missed(*slot, end.token.or(last.map(|grant| grant.token)).unwrap_or_default(), acked, what);
+        }
+        for (slot, entry) in standing {
+            if let Some(&by) = truth.over.get(&(slot.key, entry.token.as_str())).filter(|by| self.reaches(**by)) {
+                let what =
+                    format!("the end of {} (token {}), which had come by {}", entry.owner, entry.token, seconds(by));
+                self.missed(*slot, &entry.token, by, what);
+            }
+        }
+        let within =
+            truth.reported.range(segment.from.saturating_add(1)..).take_while(|(at, _)| **at <= segment.position);
+        for (revision, changes) in within {
+            for &(change, other) in changes.iter().filter(|(change, _)| segment.watcher.wants(&change.key)) {
+                if !event(*revision).contains(change) {
+                    let what = format!("{}, which watcher {other} got as revision {revision}", describe(change));
+                    let next = segment.events.get(segment.events.partition_point(|(_, next, _)| next < revision));
+                    self.missed(
+                        WatchedSlot::of(change),
+                        &change.token,
+                        next.map_or(segment.until, |next| next.0),
+                        what,
+                    );
+                }
+            }
+        }
+    }
 }
 
 #[cfg(test)]
 pub mod tests {
-    use crate::promises::mutations::Mutation;
+    use crate::analysis::timeline::Timeline;
+    use crate::promises::mutations::{Edit, Mutation};
+    use crate::run::history::{EventKind, HistoryEvent, Operation, Process};
+    use crate::run::watched::{ChangeKind, WatchedChange, WatcherEvent};
 
-    pub const MUTATIONS: &[Mutation] = &[];
+    fn changes_of(event: &HistoryEvent) -> &[WatchedChange] {
+        match &event.operation {
+            Operation::Watched(WatcherEvent::Change { changes, .. }) => changes,
+            _ => &[],
+        }
+    }
+
+    /// Changes the list of changes in each event of one watcher, or of all. Empty events go.
+    pub fn rewrite(edit: &mut Edit, watcher: Option<Process>, change: impl Fn(&mut Vec<WatchedChange>)) {
+        for event in edit.events.iter_mut().filter(|event| watcher.is_none_or(|watcher| watcher == event.process)) {
+            if let Operation::Watched(WatcherEvent::Change { changes, .. }) = &mut event.operation {
+                change(changes);
+            }
+        }
+        edit.remove(|event| {
+            matches!(&event.operation, Operation::Watched(WatcherEvent::Change { changes, .. }) if changes.is_empty())
+        });
+    }
+
+    pub fn drop_changes(edit: &mut Edit, watcher: Option<Process>, is_dropped: impl Fn(&WatchedChange) -> bool) {
+        rewrite(edit, watcher, |changes| changes.retain(|change| !is_dropped(change)));
+    }
+
+    /// Chooses a change that fits, with its event. The watcher's next event is a change, too.
+    pub fn pick_change<'a>(
+        real: &Timeline<'a>,
+        edit: &mut Edit,
+        fits: impl Fn(&WatchedChange) -> bool,
+    ) -> Option<(&'a HistoryEvent, &'a WatchedChange)> {
+        let events = real.run.events.iter().filter(|event| !changes_of(event).is_empty());
+        let events = events.filter(|event| next_of(real, event).is_some_and(|next| !changes_of(next).is_empty()));
+        let changes = events.flat_map(|event| changes_of(event).iter().map(move |change| (event, change)));
+        edit.pick(changes.filter(|(_, change)| !change.key.is_empty() && fits(change)))
+    }
+
+    fn next_of<'a>(real: &Timeline<'a>, event: &HistoryEvent) -> Option<&'a HistoryEvent> {
+        real.run.events[event.index as usize + 1..].iter().find(|next| next.process == event.process)
+    }
+
+    /// Keeps a change of that kind from all watchers.
+    fn withhold(real: &Timeline, edit: &mut Edit, kind: ChangeKind, of_group: bool) -> Option<String> {
+        // An end whose call has no answer need not have happened.
+        let is_answered =
+            |key: &str| real.ops.iter().all(|op| op.key().as_str() != key || !op.possible() || op.acked().is_some());
+        let fits = |change: &WatchedChange| change.kind == kind && change.of_group == of_group;
+        let (_, change) =
+            pick_change(real, edit, |change| fits(change) && (change.lease.is_some() || is_answered(&change.key)))?;
+        drop_changes(edit, None, |other| other == change);
+        Some(change.key.clone())
+    }
+
+    /// Tells all watchers something else in place of a change of that kind.
+    fn falsify(real: &Timeline, edit: &mut Edit, kind: ChangeKind, lie: fn(&mut WatchedChange)) -> Option<String> {
+        let (_, change) = pick_change(real, edit, |change| change.kind == kind)?;
+        rewrite(edit, None, |changes| changes.iter_mut().filter(|other| *other == change).for_each(lie));
+        Some(change.key.clone())
+    }
+
+    fn tell(edit: &mut Edit, after: &HistoryEvent, nanoseconds: u64, event: WatcherEvent) {
+        edit.add(after.time + nanoseconds, after.process, after.node, Operation::Watched(event));
+    }
+
+    fn revision_of(event: &HistoryEvent) -> Option<u64> {
+        let Operation::Watched(WatcherEvent::Change { revision, .. }) = event.operation else { return None };
+        revision
+    }
+
+    /// Gives a watcher a resync and a state, made of its own events, after one of its grants.
+    fn resync(real: &Timeline, edit: &mut Edit, lie: fn(&mut Vec<WatchedChange>, &WatchedChange)) -> Option<String> {
+        let (event, granted) = pick_change(real, edit, |change| change.kind == ChangeKind::Granted)?;
+        let mut entries = Vec::new();
+        for earlier in real.run.events[..=event.index as usize].iter().filter(|other| other.process == event.process) {
+            if let Operation::Watched(WatcherEvent::State { entries: state, .. }) = &earlier.operation {
+                entries.clone_from(state);
+            }
+            for change in changes_of(earlier) {
+                entries.retain(|entry: &WatchedChange| entry.token != change.token);
+                entries.extend((change.kind == ChangeKind::Granted).then(|| change.clone()));
+            }
+        }
+        lie(&mut entries, granted);
+        tell(edit, event, 1, WatcherEvent::Resync);
+        tell(edit, event, 2, WatcherEvent::State { revision: revision_of(event), entries });
+        Some(granted.key.clone())
+    }
+
+    pub const MUTATIONS: &[Mutation] = &[
+        Mutation::convicted("cp", "no watcher gets a registration", |real, edit| {
+            withhold(real, edit, ChangeKind::Granted, false)
+        }),
+        Mutation::convicted("cp", "no watcher gets a join", |real, edit| {
+            withhold(real, edit, ChangeKind::Granted, true)
+        }),
+        Mutation::convicted("cp", "no watcher gets the end of a name", |real, edit| {
+            withhold(real, edit, ChangeKind::Ended, false)
+        }),
+        Mutation::convicted("cp", "no watcher gets a leave", |real, edit| {
+            withhold(real, edit, ChangeKind::Ended, true)
+        }),
+        Mutation::convicted("cp", "an expiry lacks one of its entries", |real, edit| {
+            withhold(real, edit, ChangeKind::Expired, true)
+        }),
+        Mutation::convicted("cp", "no watcher gets a revocation", |real, edit| {
+            withhold(real, edit, ChangeKind::Revoked, true)
+        }),
+        Mutation::convicted("cp", "no watcher gets any expiry", |real, edit| {
+            let (_, change) = pick_change(real, edit, |change| change.kind == ChangeKind::Expired && change.of_group)?;
+            drop_changes(edit, None, |change| change.kind.is_expiry());
+            Some(change.key.clone())
+        }),
+        Mutation::convicted("cp", "one watcher misses a revision", |real, edit| {
+            let (event, change) = pick_change(real, edit, |_| true)?;
+            edit.remove(|other| other.index == event.index);
+            Some(change.key.clone())
+        }),
+        Mutation::convicted("cp", "a revision comes twice", |real, edit| {
+            let (event, change) = pick_change(real, edit, |_| true)?;
+            edit.add(event.time + 1, event.process, event.node, event.operation.clone());
+            Some(change.key.clone())
+        }),
+        Mutation::convicted("cp", "two revisions change places", |real, edit| {
+            let (event, change) = pick_change(real, edit, |_| true)?;
+            edit.events[event.index as usize].time = next_of(real, event)?.time + 1;
+            Some(change.key.clone())
+        }),
+        Mutation::convicted("cp", "progress is reported too early", |real, edit| {
+            let (event, _) = pick_change(real, edit, |_| true)?;
+            let next = next_of(real, event)?;
+            tell(edit, event, 1, WatcherEvent::Progress { revision: revision_of(next) });
+            changes_of(next).last().map(|change| super::key_of(change).into())
+        }),
+        Mutation::convicted("cp", "a grant has another owner", |real, edit| {
+            falsify(real, edit, ChangeKind::Granted, |change| change.owner.push('x'))
+        }),
+        Mutation::convicted("cp", "an end has another token", |real, edit| {
+            falsify(real, edit, ChangeKind::Ended, |change| change.token.push('0'))
+        }),
+        Mutation::convicted("cp", "a revocation is called an expiry", |real, edit| {
+            falsify(real, edit, ChangeKind::Revoked, |change| change.kind = ChangeKind::Expired)
+        }),
+        Mutation::convicted("cp", "all watchers get an end that nobody has asked for", |real, edit| {
+            let is_kept = |change: &WatchedChange| {
+                let grant = real.grant(&change.key, &change.token);
+                grant.is_some_and(|grant| real.names.given_up_at(grant).is_none())
+            };
+            let (_, granted) = pick_change(real, edit, |change| change.kind == ChangeKind::Granted && is_kept(change))?;
+            let end = WatchedChange { kind: ChangeKind::Ended, ..granted.clone() };
+            rewrite(edit, None, |changes| changes.extend(changes.contains(granted).then(|| end.clone())));
+            Some(granted.key.clone())
+        }),
+        Mutation::convicted("cp", "a watcher gets keys that it has not asked for", |real, edit| {
+            let (event, change) = pick_change(real, edit, |_| true)?;
+            for other in edit.events.iter_mut().filter(|other| other.process == event.process) {
+                if let Operation::Watched(WatcherEvent::Begun { prefix, .. }) = &mut other.operation {
+                    *prefix = Some("other-".into());
+                }
+            }
+            Some(change.key.clone())
+        }),
+        Mutation::convicted("cp", "the state after a resync lacks a grant", |real, edit| {
+            resync(real, edit, |entries, granted| entries.retain(|entry| entry != granted))
+        }),
+        Mutation::convicted("cp", "the state after a resync has a grant that nobody made", |real, edit| {
+            resync(real, edit, |entries, granted| {
+                entries.push(WatchedChange { owner: "ghost".into(), ..granted.clone() })
+            })
+        }),
+        Mutation::harmless("cp", "a watcher gets a resync and a true state", |real, edit| {
+            resync(real, edit, |_, _| ())
+        }),
+        Mutation::harmless("cp", "a watcher stops reading", |real, edit| {
+            let (event, _) = pick_change(real, edit, |_| true)?;
+            edit.remove(|other| other.process == event.process && other.index >= event.index);
+            Some(String::new())
+        }),
+        Mutation::harmless("cp", "no write about a key is answered", |real, edit| {
+            let (_, change) = pick_change(real, edit, |_| true)?;
+            for op in
+                real.ops.iter().filter(|op| op.key().as_str() == change.key && op.writes() && op.acked().is_some())
+            {
+                edit.unanswer(op, EventKind::Info);
+            }
+            Some(change.key.clone())
+        }),
+        Mutation::unknown("cp", "every stream that should continue begins with resync", |real, edit| {
+            let is_resumed = |event: &&HistoryEvent| {
+                matches!(event.operation, Operation::Watched(WatcherEvent::Begun { after: Some(_), .. }))
+            };
+            real.run.events.iter().filter(is_resumed).for_each(|event| tell(edit, event, 1, WatcherEvent::Resync));
+            Some(String::new())
+        }),
+    ];
 }

@@ -1,25 +1,316 @@
-//! TO BE WRITTEN.
+//! A watcher that applies its events has what its node shows, in either mode and at any time.
+//!
+//! Each view of a node is compared with the watchers that are attached to it. Events take time. So
+//! what the view has for a name or a member must be what the watcher had when the view began, or
+//! what one of the next events gave it. Those events are all there when the watcher gets a grant
+//! that was asked for after the view, or when its stream has been silent for a while.
 
-use super::{Judgement, Promise};
-use crate::analysis::timeline::Timeline;
+use std::collections::{BTreeMap, HashMap, HashSet};
+
+use super::{Judgement, Promise, Violation};
+use crate::analysis::faults::{Span, ns};
+use crate::analysis::grants::AckedGrant;
+use crate::analysis::horizons::fresh_grants;
+use crate::analysis::timeline::{Observation, Timeline};
+use crate::analysis::watches::{ReceivedEvent, WatchedSlot, WatcherLog, describe, watchers};
+use crate::analysis::words::{plural, seconds};
+use crate::run::history::View;
+use crate::run::watched::{ChangeKind, QUIET, WatchedChange, WatcherEvent};
 
 pub const PROMISE: Promise = Promise {
     id: "watch-view",
     title: "A watcher has what its server shows",
-    rule: "To be written.",
-    case: ("change", "changes"),
+    rule: "A watcher that applies its events to the state that it began with has the names and members that its server shows, each time that the server is observed. An event may be late, until a later grant has reached the watcher or the stream has been silent for a second. No event is about a grant that nobody asked for.",
+    case: ("view", "views"),
     applies: |run| run.abilities.watch,
     promised: |_| true,
     judge,
 };
 
-fn judge(_: &Timeline) -> Judgement {
-    Judgement::default()
+/// Time by which a grant's event may overtake others, as when a node sends what a watcher missed.
+const OVERTAKING_NS: u64 = 250_000_000;
+
+/// Owner and token of a name. A member has no token, because views have none.
+type Holding<'a> = (&'a str, &'a str);
+type Entries<'a> = BTreeMap<WatchedSlot<'a>, Holding<'a>>;
+
+struct WatcherCheck<'t> {
+    timeline: &'t Timeline<'t>,
+    grants: &'t HashMap<(&'t str, &'t str), &'t AckedGrant<'t>>,
+    watcher: &'t WatcherLog<'t>,
+    /// None: the watcher waits for a state.
+    entries: Option<Entries<'t>>,
+    /// A difference that lasts is reported once.
+    convicted: HashSet<(WatchedSlot<'t>, Option<Holding<'t>>, Option<Holding<'t>>)>,
+}
+
+fn judge(timeline: &Timeline) -> Judgement {
+    let (grants, watchers) = (fresh_grants(timeline), watchers(timeline));
+    let (mut judgement, mut open) = (Judgement::default(), 0);
+    for watcher in &watchers {
+        let mut check = WatcherCheck { timeline, grants: &grants, watcher, entries: None, convicted: HashSet::new() };
+        for stream in watcher.events.chunk_by(|_, next| !matches!(next.event, WatcherEvent::Begun { .. })) {
+            open += check.stream(stream, &mut judgement);
+        }
+    }
+    judgement.note = (open > 0).then(|| format!("left out: {} just before a stream ended", plural(open, "view")));
+    judgement
+}
+
+/// Returns what the name or member of a change is after it. None: the change is about neither.
+/// This is all that a user knows of events.
+fn effect(change: &WatchedChange) -> Option<(WatchedSlot<'_>, Option<Holding<'_>>)> {
+    let current = change.current.as_ref().map(|(owner, token)| (owner.as_str(), token.as_str()));
+    let holding = match change.kind {
+        ChangeKind::LeaseExpired | ChangeKind::Conflict => return None,
+        ChangeKind::Granted | ChangeKind::Updated | ChangeKind::Shown => {
+            current.or(Some((&change.owner, &change.token)))
+        }
+        ChangeKind::Ended | ChangeKind::Expired | ChangeKind::Revoked | ChangeKind::Replaced | ChangeKind::Hidden => {
+            current
+        }
+    };
+    Some((WatchedSlot::of(change), holding.map(|(owner, token)| (owner, if change.of_group { "" } else { token }))))
+}
+
+fn changes_of<'a>(received: &ReceivedEvent<'a>) -> &'a [WatchedChange] {
+    match received.event {
+        WatcherEvent::Change { changes, .. } | WatcherEvent::State { entries: changes, .. } => changes,
+        _ => &[],
+    }
+}
+
+impl<'t> WatcherCheck<'t> {
+    /// Applies one stream, and compares its node's views. Returns how many of them came too late.
+    fn stream(&mut self, stream: &[ReceivedEvent<'t>], judgement: &mut Judgement) -> usize {
+        let (node, end) = (stream[0].node, stream[stream.len() - 1].at);
+        // Until its first event, a node may be waiting for what the watcher has seen elsewhere.
+        let begins = |received: &&ReceivedEvent| match received.event {
+            WatcherEvent::State { .. } => true,
+            WatcherEvent::Change { .. } | WatcherEvent::Progress { .. } => self.entries.is_some(),
+            _ => false,
+        };
+        let from = stream.iter().find(begins).map_or(u64::MAX, |first| first.at);
+        let views = self.timeline.views_from(from).take_while(|seen| seen.at < end).filter(|seen| seen.node == node);
+        let (mut rest, mut open) = (stream, 0);
+        for seen in views {
+            let (earlier, later) = rest.split_at(rest.partition_point(|received| received.at <= seen.from));
+            earlier.iter().for_each(|received| self.apply(received, judgement));
+            rest = later;
+            match self.delivered(seen, later) {
+                Some(last) => self.compare(seen, &later[..=last], judgement),
+                None => open += 1,
+            }
+        }
+        rest.iter().for_each(|received| self.apply(received, judgement));
+        open
+    }
+
+    fn apply(&mut self, received: &ReceivedEvent<'t>, judgement: &mut Judgement) {
+        match received.event {
+            WatcherEvent::State { .. } => self.entries = Some(Entries::new()),
+            WatcherEvent::Resync => self.entries = None,
+            _ => {}
+        }
+        for change in changes_of(received) {
+            let Some((slot, holding)) = effect(change) else { continue };
+            if let Some(why) = self.watcher.cannot_get(self.timeline, change)
+                && self.convicted.insert((slot, None, holding))
+            {
+                let text = format!("{} got {} at {}, but {why}", self.watcher, describe(change), seconds(received.at));
+                let calls = slot.calls(self.timeline, &change.token);
+                judgement.add(Some(Violation::new(slot.key, text, Span::at(received.at), calls)));
+            }
+            match (&mut self.entries, holding) {
+                (Some(entries), Some(holding)) => drop(entries.insert(slot, holding)),
+                (Some(entries), None) => drop(entries.remove(&slot)),
+                (None, _) => {}
+            }
+        }
+    }
+
+    /// Returns the place of an event with which everything in the view had to have arrived.
+    fn delivered(&self, seen: &Observation, later: &[ReceivedEvent]) -> Option<usize> {
+        let timeline = self.timeline;
+        let is_newer = |change: &WatchedChange| {
+            let grant = self.grants.get(&(change.key.as_str(), change.token.as_str()));
+            grant.is_some_and(|grant| grant.invoked > seen.at + OVERTAKING_NS)
+        };
+        let mut since = seen.at;
+        later.iter().position(|received| {
+            let silence = Span { from: since, to: timeline.stalls.after(since, ns(QUIET)) };
+            if !changes_of(received).is_empty() {
+                since = since.max(received.at);
+            }
+            changes_of(received).iter().any(is_newer)
+                || (received.at >= silence.to && !timeline.faults.stopped_within(seen.node, silence))
+        })
+    }
+
+    /// Compares a view with the watcher's entries, and with what the next events make of them.
+    fn compare(&mut self, seen: &Observation<'t>, next: &[ReceivedEvent<'t>], judgement: &mut Judgement) {
+        let Some(entries) = &self.entries else { return };
+        let View { names, groups, .. } = seen.view;
+        let show = |slot: &WatchedSlot<'t>| match slot.member {
+            Some(member) => groups.get(slot.key)?.contains(member).then_some((member, "")),
+            None => names.get(slot.key).map(|(owner, token)| (owner.as_str(), token.as_str())),
+        };
+        let members =
+            groups.iter().flat_map(|(key, members)| members.iter().map(move |member| (key, Some(member.as_str()))));
+        let slots = names.keys().map(|key| (key, None)).chain(members).map(|(key, member)| WatchedSlot { key, member });
+        let lacking = slots.filter(|slot| !entries.contains_key(slot)).map(|slot| (slot, None));
+        let both = entries.iter().map(|(slot, had)| (*slot, Some(*had))).chain(lacking);
+        let watcher = self.watcher;
+        let coming: HashSet<_> = next.iter().flat_map(changes_of).filter_map(effect).collect();
+        judgement.cases += 1;
+        for (slot, had) in both.filter(|(slot, _)| watcher.wants(slot.key)) {
+            let shown = show(&slot);
+            if shown != had && !coming.contains(&(slot, shown)) && self.convicted.insert((slot, shown, had)) {
+                let span = Span { from: seen.from, to: next[next.len() - 1].at };
+                judgement.violations.push(self.violation(seen, slot, [shown, had], span));
+            }
+        }
+    }
+
+    fn violation(&self, seen: &Observation, slot: WatchedSlot, both: [Option<Holding>; 2], span: Span) -> Violation {
+        let [shown, had] = both.map(|holding| match (holding, slot.member) {
+            (Some(_), Some(member)) => format!("the member {member}"),
+            (None, Some(member)) => format!("no member {member}"),
+            (Some((owner, token)), None) => format!("{owner} (token {token})"),
+            (None, None) => "no owner".to_owned(),
+        });
+        let (node, at, watcher, until) = (seen.node, seconds(seen.at), self.watcher, seconds(span.to));
+        let text = format!(
+            "server {node} showed {shown} at {at}, but its {watcher} had {had}, and no event said so by {until}"
+        );
+        let grants = slot.grants(self.timeline).of(slot.key);
+        let last = grants.iter().rfind(|grant| slot.member == Some(grant.owner) && grant.invoked < seen.at);
+        let tokens = both.into_iter().flatten().map(|(_, token)| token).chain(last.map(|grant| grant.token));
+        let calls = tokens.flat_map(|token| slot.calls(self.timeline, token));
+        Violation::new(slot.key, text, span, calls.filter(|call| self.timeline.ops[*call].invoked < span.to))
+    }
 }
 
 #[cfg(test)]
 pub mod tests {
-    use crate::promises::mutations::Mutation;
+    use super::changes_of;
+    use crate::analysis::faults::Span;
+    use crate::analysis::timeline::Timeline;
+    use crate::analysis::watches::{ReceivedEvent, WatchedSlot, watchers};
+    use crate::promises::mutations::{Edit, MS, Mutation, SECOND};
+    use crate::promises::watch_exact::tests::{drop_changes, pick_change, rewrite};
+    use crate::run::history::{Operation, Process};
+    use crate::run::watched::{ChangeKind, WatchedChange, WatcherEvent};
 
-    pub const MUTATIONS: &[Mutation] = &[];
+    /// Chooses a change that is the only one of its name or member for a second before and after,
+    /// in the middle of a stream that gets another new name after that.
+    fn lasting<'a>(
+        real: &Timeline<'a>,
+        edit: &mut Edit,
+        fits: impl Fn(&WatchedChange) -> bool,
+    ) -> Option<((Process, ReceivedEvent<'a>), &'a WatchedChange)> {
+        let mut places = Vec::new();
+        for watcher in watchers(real) {
+            for stream in watcher.events.chunk_by(|_, next| !matches!(next.event, WatcherEvent::Begun { .. })) {
+                let changes = || {
+                    stream
+                        .iter()
+                        .flat_map(|received| changes_of(received).iter().map(move |change| (*received, change)))
+                };
+                for (received, change) in changes().filter(|(_, change)| {
+                    fits(change) && change.current.as_ref().is_none_or(|now| now.1 == change.token)
+                }) {
+                    let around = Span { from: received.at.saturating_sub(SECOND), to: received.at + SECOND };
+                    let near = changes().filter(|(other, _)| around.touches(Span::at(other.at)));
+                    let is_alone =
+                        near.filter(|(_, other)| WatchedSlot::of(other) == WatchedSlot::of(change)).count() == 1;
+                    let Some(seen) = real.views_from(received.at).find(|seen| seen.node == received.node) else {
+                        continue;
+                    };
+                    let mut later = changes()
+                        .filter_map(|(other, change)| Some((other.at, real.grant(&change.key, &change.token)?)));
+                    let goes_on =
+                        later.any(|(at, grant)| grant.fresh && grant.invoked > seen.at + 300 * MS && at < around.to);
+                    if is_alone && goes_on && stream[0].at < around.from {
+                        places.push(((Process::Watcher(watcher.id), received), change));
+                    }
+                }
+            }
+        }
+        edit.pick(places)
+    }
+
+    /// Keeps one lasting change from one watcher.
+    fn withhold(real: &Timeline, edit: &mut Edit, ends: bool, of_group: bool) -> Option<String> {
+        let is_kind = |kind: ChangeKind| {
+            if ends { matches!(kind, ChangeKind::Ended | ChangeKind::Expired) } else { kind == ChangeKind::Granted }
+        };
+        let ((watcher, _), change) = lasting(real, edit, |change| is_kind(change.kind) && change.of_group == of_group)?;
+        drop_changes(edit, Some(watcher), |other| other == change);
+        Some(change.key.clone())
+    }
+
+    pub const MUTATIONS: &[Mutation] = &[
+        Mutation::convicted("cp,ap", "a watcher misses a registration", |real, edit| {
+            withhold(real, edit, false, false)
+        }),
+        Mutation::convicted("cp,ap", "a watcher misses the end of a name", |real, edit| {
+            withhold(real, edit, true, false)
+        }),
+        Mutation::convicted("cp,ap", "a watcher misses a join", |real, edit| withhold(real, edit, false, true)),
+        Mutation::convicted("cp,ap", "a watcher misses a leave", |real, edit| withhold(real, edit, true, true)),
+        Mutation::convicted("cp,ap", "no event is about a name", |real, edit| {
+            let (_, change) = lasting(real, edit, |change| change.kind == ChangeKind::Granted && !change.of_group)?;
+            drop_changes(edit, None, |change| !change.of_group);
+            Some(change.key.clone())
+        }),
+        Mutation::convicted("cp,ap", "no change is ever sent", |real, edit| {
+            let (_, change) = lasting(real, edit, |change| change.kind == ChangeKind::Granted && !change.of_group)?;
+            drop_changes(edit, None, |_| true);
+            Some(change.key.clone())
+        }),
+        Mutation::convicted("cp,ap", "watchers are told of an end that no view has", |real, edit| {
+            let (_, granted) = lasting(real, edit, |change| change.kind == ChangeKind::Granted)?;
+            let end = WatchedChange { kind: ChangeKind::Ended, current: None, ..granted.clone() };
+            rewrite(edit, None, |changes| changes.extend(changes.contains(granted).then(|| end.clone())));
+            Some(granted.key.clone())
+        }),
+        Mutation::convicted("cp,ap", "an event has an owner that nobody asked for", |real, edit| {
+            let (_, change) = pick_change(real, edit, |change| change.kind == ChangeKind::Granted)?;
+            rewrite(edit, None, |changes| {
+                changes.iter_mut().filter(|other| *other == change).for_each(|other| other.owner.push('x'))
+            });
+            Some(change.key.clone())
+        }),
+        Mutation::convicted("cp,ap", "the state after a resync is empty", |real, edit| {
+            let ((process, received), change) = lasting(real, edit, |change| change.kind == ChangeKind::Granted)?;
+            for event in [WatcherEvent::Resync, WatcherEvent::State { revision: None, entries: Vec::new() }] {
+                edit.add(received.at + 1, process, Some(received.node), Operation::Watched(event));
+            }
+            Some(change.key.clone())
+        }),
+        Mutation::harmless("cp,ap", "every change comes twice", |_, edit| {
+            rewrite(edit, None, |changes| changes.extend(changes.clone()));
+            Some(String::new())
+        }),
+        Mutation::harmless("cp,ap", "a watcher reads ever more slowly, until it is seconds behind", |real, edit| {
+            let watcher = Process::Watcher(edit.pick(watchers(real))?.id);
+            edit.remove(|event| event.process == watcher && event.time > 2 * SECOND);
+            edit.events.iter_mut().filter(|event| event.process == watcher).for_each(|event| event.time *= 2);
+            Some(String::new())
+        }),
+        Mutation::harmless("ap", "a watcher learns of an owner from the `current` of an end", |real, edit| {
+            let (_, granted) = lasting(real, edit, |change| change.kind == ChangeKind::Granted && !change.of_group)?;
+            let current = Some((granted.owner.clone(), granted.token.clone()));
+            let end = WatchedChange { kind: ChangeKind::Replaced, current, ..granted.clone() };
+            rewrite(edit, None, |changes| {
+                changes.iter_mut().filter(|other| *other == granted).for_each(|other| other.clone_from(&end))
+            });
+            Some(granted.key.clone())
+        }),
+        Mutation::unknown("cp,ap", "no watcher gets a state", |_, edit| {
+            edit.remove(|event| matches!(event.operation, Operation::Watched(WatcherEvent::State { .. })));
+            Some(String::new())
+        }),
+    ];
 }

@@ -45,11 +45,6 @@ pub struct Findings {
     // LEGACY (ap)
     pub losses: crate::analysis::lost::Losses,
     pub loss_notices: conflicts::LossNotices,
-
-    // LEGACY (watch)
-    pub certainties: owners::Certainties,
-    pub fencing: crate::analysis::fencing::Fencing,
-    pub expiry: crate::analysis::expiry::Expiry,
 }
 
 #[derive(Clone, Debug, Serialize)]
@@ -113,10 +108,5 @@ pub fn analyse(run: &FinishedRun) -> Findings {
         // LEGACY (ap)
         losses: crate::analysis::lost::find(&timeline),
         loss_notices: conflicts::find_notices(&timeline),
-
-        // LEGACY (watch)
-        certainties: owners::find_certainties(&timeline),
-        fencing: crate::analysis::fencing::find(&timeline),
-        expiry: crate::analysis::expiry::find(&timeline),
     }
 }

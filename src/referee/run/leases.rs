@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, HashMap};
 use super::history::{CreateLeaseResult, EndResult, EventKind, HistoryEvent, KeepAliveResult, Operation, Process};
 
 /// Nodes count whole milliseconds, so a lease may end this much too early.
-const ROUNDING_NS: u64 = 1_000_000;
+pub const ROUNDING_NS: u64 = 1_000_000;
 
 pub type LeaseHistories<'a> = BTreeMap<&'a str, LeaseHistory>;
 

@@ -1,5 +1,5 @@
-//! Watches changes beside the workload. Each watcher begins with the state. Then it reads one stream
-//! after the other, and each stream continues where the last one ended.
+//! Watches changes beside the workload. Each watcher begins with the state. Then it reads one
+//! stream after the other, and each stream continues where the last one ended.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

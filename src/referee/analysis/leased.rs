@@ -1,0 +1,188 @@
+//! Each lease with its calls and grants, for the promises about leases and their holders.
+
+use std::collections::BTreeMap;
+
+use quorate_api::NodeId;
+
+use super::faults::{Span, ns};
+use super::grants::AckedGrant;
+use super::horizons::{Horizons, is_calm, was_killed};
+use super::ops::ClientOp;
+use super::timeline::{Observation, Timeline};
+use crate::run::history::{
+    CreateLeaseResult, EndResult, HistoryEvent, KeepAliveResult, Operation, RegisterResult, View,
+};
+use crate::run::leases::{LeaseHistory, ROUNDING_NS};
+use crate::run::watched::{WatchedChange, WatcherEvent};
+
+pub struct UsedLease<'t> {
+    timeline: &'t Timeline<'t>,
+    pub id: &'t str,
+    pub history: &'t LeaseHistory,
+    /// Calls about the lease or under it, by invocation, with their places among all calls.
+    pub calls: Vec<(usize, &'t ClientOp<'t>)>,
+    /// Names first, then memberships.
+    pub grants: Vec<LeasedGrant<'t>>,
+    /// Events that say that the lease has run out, each with the change that says so.
+    pub expiries: Vec<(&'t HistoryEvent, &'t WatchedChange)>,
+}
+
+#[derive(Clone, Copy)]
+pub struct LeasedGrant<'t> {
+    pub grant: &'t AckedGrant<'t>,
+    pub of_group: bool,
+    /// Earliest time at which a call other than a revocation may have ended the grant.
+    pub given_up: u64,
+    /// Whether a view can tell this grant from all others. Views have no tokens of members.
+    pub is_distinct: bool,
+}
+
+/// Returns the leases whose creation is in the history.
+pub fn all<'t>(timeline: &'t Timeline) -> BTreeMap<&'t str, UsedLease<'t>> {
+    let created = timeline.leases.iter().filter(|(_, history)| history.ttl_ns > 0);
+    let new = |id, history| UsedLease { timeline, id, history, calls: vec![], grants: vec![], expiries: vec![] };
+    let mut leases: BTreeMap<_, _> = created.map(|(id, history)| (*id, new(*id, history))).collect();
+    for (call, op) in timeline.ops.iter().enumerate() {
+        if let Some(lease) = op.operation.lease().and_then(|id| leases.get_mut(id)) {
+            lease.calls.push((call, op));
+        }
+    }
+    for (index, of_group) in [(&timeline.names, false), (&timeline.groups, true)] {
+        for grant in index.all() {
+            let Some(lease) = grant.lease.and_then(|id| leases.get_mut(id)) else { continue };
+            let ends = index.endings_of(grant).filter(|end| timeline.ops[end.op].operation.lease().is_none());
+            let given_up = ends.map(|end| end.invoked).min().unwrap_or(u64::MAX);
+            let is_distinct = !of_group || index.of(grant.key).iter().filter(|g| g.owner == grant.owner).count() == 1;
+            lease.grants.push(LeasedGrant { grant, of_group, given_up, is_distinct });
+        }
+    }
+    for event in &timeline.run.events {
+        let Operation::Watched(WatcherEvent::Change { changes, .. }) = &event.operation else { continue };
+        for change in changes.iter().filter(|change| change.kind.is_expiry()) {
+            if let Some(lease) = change.lease.as_deref().and_then(|id| leases.get_mut(id)) {
+                lease.expiries.push((event, change));
+            }
+        }
+    }
+    leases
+}
+
+/// Returns whether the call's answer says that its lease lives. None: it says neither.
+pub fn says_alive(op: &ClientOp) -> Option<bool> {
+    match op.operation {
+        Operation::KeepAlive { result: Some(result), .. } => Some(matches!(result, KeepAliveResult::Alive { .. })),
+        Operation::Revoke { result: Some(result), .. } => Some(*result == EndResult::Now),
+        Operation::Join { result: Some(joined), .. } => Some(!joined.no_lease),
+        Operation::Register { result: Some(result), .. } | Operation::Renew { result: Some(result), .. } => {
+            match result {
+                RegisterResult::Granted { .. } | RegisterResult::Held { .. } => Some(true),
+                RegisterResult::NoLease => Some(false),
+                RegisterResult::Taken { .. } | RegisterResult::Stale => None,
+            }
+        }
+        _ => None,
+    }
+}
+
+/// Returns whether the call starts the lease's time, if it arrives.
+pub fn prolongs(op: &ClientOp) -> bool {
+    matches!(op.operation, Operation::CreateLease { .. } | Operation::KeepAlive { .. })
+}
+
+fn proves(op: &ClientOp) -> bool {
+    matches!(
+        op.operation,
+        Operation::CreateLease { result: Some(CreateLeaseResult::Made), .. }
+            | Operation::KeepAlive { result: Some(KeepAliveResult::Alive { .. }), .. }
+    )
+}
+
+impl<'t> UsedLease<'t> {
+    /// Returns the key of a violation that a call under the lease shows.
+    pub fn key_of(&self, op: &ClientOp<'t>) -> &'t str {
+        Some(op.key().as_str()).filter(|key| !key.is_empty()).unwrap_or(self.id)
+    }
+
+    /// Returns the last call by that time which proves that the lease lived.
+    pub fn last_proof(&self, until: u64) -> Option<usize> {
+        let is_known = |op: &ClientOp| proves(op) && op.span().to <= until;
+        self.calls.iter().rfind(|(_, op)| is_known(op)).map(|(call, _)| *call)
+    }
+
+    /// Returns whether a revocation may have arrived by that time. `except` is a call to leave out.
+    pub fn may_be_revoked(&self, by: u64, except: Option<usize>) -> bool {
+        let revokes = |op: &ClientOp| matches!(op.operation, Operation::Revoke { .. }) && op.possible();
+        self.calls.iter().any(|(call, op)| Some(*call) != except && revokes(op) && op.invoked <= by)
+    }
+
+    /// Returns the call because of which the lease must live at the node during the span, unless it
+    /// is revoked. Without a node: the call because of which it must live somewhere.
+    ///
+    /// Without one order, a node goes by its own timer (protocol A2). It knows of the timers of
+    /// others only if nothing is in the way, and never of a lease that it has seen run out.
+    pub fn must_live(&self, node: Option<NodeId>, span: Span) -> Option<usize> {
+        let timeline = self.timeline;
+        let until = |op: &ClientOp| (op.invoked + self.history.ttl_ns).saturating_sub(ROUNDING_NS);
+        let Some(node) = node.filter(|_| !timeline.one_order()) else {
+            return self.last_proof(span.from).filter(|call| span.to < until(&timeline.ops[*call]));
+        };
+        let (first, created) = *self.calls.first().filter(|(_, op)| proves(op) && op.span().to <= span.from)?;
+        let life = Span { from: created.invoked, to: span.to };
+        let is_own = created.node == Some(node) && !was_killed(timeline, node, life);
+        let has_heard = is_own || created.span().to + ns(timeline.run.bounds.confirmation) <= span.from;
+        let knows_all = has_heard && is_calm(timeline, life);
+        let mut last = (first, created);
+        for (call, op) in self.calls.iter().filter(|(_, op)| proves(op) && op.span().to <= span.from) {
+            if (knows_all || op.node == Some(node)) && op.span().to < until(last.1) {
+                last = (*call, *op);
+            }
+        }
+        ((is_own || knows_all) && span.to < until(last.1)).then_some(last.0)
+    }
+
+    /// Returns when the owner could be certain to hold the grant, by the answers that it had.
+    fn certain(&self, grant: &AckedGrant) -> Vec<Span> {
+        let tells_of_loss = |op: &ClientOp| match op.operation {
+            Operation::KeepAlive { result: Some(KeepAliveResult::Alive { lost, .. }), .. } => {
+                lost.iter().any(|record| record.loser.1 == grant.token)
+            }
+            Operation::KeepAlive { result, .. } => *result == Some(KeepAliveResult::Ended),
+            Operation::Renew { name, token, result: Some(result), .. } => {
+                name == grant.key && token == grant.token && !matches!(result, RegisterResult::Held { .. })
+            }
+            _ => false,
+        };
+        let lost = self.calls.iter().filter(|(_, op)| tells_of_loss(op)).map(|(_, op)| op.span().to);
+        let end = lost.chain(self.timeline.names.given_up_at(grant)).fold(self.timeline.run_end(), u64::min);
+        let held = Span { from: grant.acked, to: end };
+        self.history.certain().into_iter().filter_map(|(from, to)| held.meet(Span { from, to })).collect()
+    }
+}
+
+impl LeasedGrant<'_> {
+    pub fn is_in(&self, view: &View) -> bool {
+        let AckedGrant { key, owner, token, .. } = *self.grant;
+        match self.of_group {
+            true => view.groups.get(key).is_some_and(|members| members.contains(owner)),
+            false => view.names.get(key).is_some_and(|shown| shown.0 == owner && shown.1 == token),
+        }
+    }
+
+    /// Returns for each node its last view with the grant and its next one, by the same process.
+    pub fn last_seen<'h>(&self, timeline: &Timeline, horizons: &Horizons<'h>) -> Vec<[&'h Observation<'h>; 2]> {
+        let pairs = horizons.after(self.grant.invoked).filter(|_| self.is_distinct).filter_map(|views| {
+            let first = views.iter().position(|view| self.is_in(view.seen.view))?;
+            let next = first + views[first..].iter().position(|view| !self.is_in(view.seen.view))?;
+            Some([views[next - 1].seen, views[next].seen])
+        });
+        pairs.filter(|[with, next]| !was_killed(timeline, with.node, Span { from: with.from, to: next.at })).collect()
+    }
+}
+
+/// Returns when the owner of a name could be certain to hold it, with or without a lease.
+pub fn certain(timeline: &Timeline, leases: &BTreeMap<&str, UsedLease>, grant: &AckedGrant) -> Vec<Span> {
+    match grant.lease.and_then(|id| leases.get(id)) {
+        Some(lease) => lease.certain(grant),
+        None => Vec::from_iter(Some(timeline.names.surely_held(grant, timeline.run_end())).filter(|s| !s.is_empty())),
+    }
+}

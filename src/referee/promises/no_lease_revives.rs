@@ -1,0 +1,158 @@
+//! A lease that has ended stays ended: nothing keeps it alive, and nothing is granted under it.
+
+use std::collections::BTreeSet;
+
+use super::{Judgement, Promise, Violation};
+use crate::analysis::faults::Span;
+use crate::analysis::horizons::{Horizons, was_killed};
+use crate::analysis::leased::{self, UsedLease, prolongs, says_alive};
+use crate::analysis::ops::ClientOp;
+use crate::analysis::timeline::Timeline;
+use crate::analysis::words::{plural, seconds};
+use crate::run::history::{EndResult, KeepAliveResult, Operation};
+
+pub const PROMISE: Promise = Promise {
+    id: "no-lease-revives",
+    title: "A lease that has ended stays ended",
+    rule: "Once a revocation, a keep-alive or an event has said that a lease is over, no later call finds it alive or gets a grant under it. Without consensus this binds the server that answered the revocation, if it had heard of all keep-alives.",
+    case: ("call under an ended lease", "calls under ended leases"),
+    applies: |run| run.abilities.leases,
+    promised: |promises| promises.lease_ends,
+    judge,
+};
+
+fn judge(timeline: &Timeline) -> Judgement {
+    let horizons = Horizons::of(timeline);
+    let (mut judgement, mut excused) = (Judgement::default(), 0);
+    for lease in leased::all(timeline).values() {
+        let answered = lease.calls.iter().find(|(_, op)| says_ended(op)).copied();
+        // Without one order, a node reports an expiry while another one may still have a timer.
+        let reported = lease.expiries.first().map(|(event, _)| event.time).filter(|_| timeline.one_order());
+        let Some(ended) = answered.map(|(_, end)| end.span().to).into_iter().chain(reported).min() else { continue };
+        let answered = answered.filter(|(_, end)| end.span().to == ended);
+        for (call, op) in lease.calls.iter().filter(|(_, op)| op.invoked > ended) {
+            let Some(is_alive) = says_alive(op) else { continue };
+            if !timeline.one_order() && !answered.is_some_and(|(_, end)| binds(timeline, &horizons, lease, end, op)) {
+                excused += 1;
+                continue;
+            }
+            judgement.add(is_alive.then(|| {
+                let before = match answered {
+                    Some((_, end)) => format!("{} had answered “{}”", end.server(), end.describe()),
+                    None => "a watcher had got the lease's expiry".to_owned(),
+                };
+                let (server, answer, at) = (op.server(), op.describe(), seconds(op.span().to));
+                let text = format!("{server} answered “{answer}” at {at}, but {before} at {}", seconds(ended));
+                let calls = answered.map(|(end, _)| end).into_iter().chain([*call]);
+                let span = Span { from: ended, to: op.span().to };
+                Violation { culprit: Some(*call), ..Violation::new(lease.key_of(op), text, span, calls) }
+            }));
+        }
+    }
+    judgement.no_occasion = Some("no server that had to know of an end was asked".to_owned());
+    let left_out = || format!("left out: {} that another server's timer may explain", plural(excused, "call"));
+    judgement.note = (excused > 0).then(left_out);
+    judgement
+}
+
+fn says_ended(op: &ClientOp) -> bool {
+    matches!(
+        op.operation,
+        Operation::KeepAlive { result: Some(KeepAliveResult::Ended), .. }
+            | Operation::Revoke { result: Some(EndResult::Now | EndResult::Before), .. }
+    )
+}
+
+/// Returns whether an end binds a later call without one order. A revocation ends the timers that
+/// its node knows (protocol A2). One that arrives later revives the lease.
+fn binds(timeline: &Timeline, horizons: &Horizons, lease: &UsedLease, end: &ClientOp, later: &ClientOp) -> bool {
+    let Some(node) = end.node.filter(|node| later.node == Some(*node)) else { return false };
+    let timers = lease.calls.iter().map(|(_, op)| *op).filter(|op| prolongs(op) && op.possible());
+    let timers: Vec<&ClientOp> = timers.filter(|op| op.invoked < later.span().to).collect();
+    let life = Span { from: lease.calls[0].1.invoked, to: later.span().to };
+    let nodes: BTreeSet<_> = timers.iter().filter_map(|op| op.node).chain([node]).collect();
+    let (before, _) = horizons.around(node, end.span());
+    let is_known = |op: &&ClientOp| {
+        let heard = op.node.zip(before).map_or(0, |(other, view)| view.includes_of(other));
+        op.node == Some(node) || op.acked().is_some_and(|acked| acked < heard)
+    };
+    // A node that is restarted makes new timers for its old ones.
+    timers.iter().all(is_known) && !nodes.iter().any(|node| was_killed(timeline, *node, life))
+}
+
+#[cfg(test)]
+pub mod tests {
+    use quorate_api::NodeId;
+
+    use crate::analysis::faults::Span;
+    use crate::analysis::timeline::Timeline;
+    use crate::promises::mutations::{Edit, Mutation};
+    use crate::promises::no_early_expiry::tests::{join, keep_alive};
+    use crate::run::history::{EndResult, KeepAliveResult, Operation};
+    use crate::run::watched::WatcherEvent;
+
+    const ALIVE: KeepAliveResult = KeepAliveResult::Alive { lost: Vec::new(), digest: None };
+
+    /// Revokes a lease just after its creation. Returns it with its node, another node, and a time
+    /// after the answer.
+    fn revoke<'a>(real: &'a Timeline, edit: &mut Edit) -> Option<(&'a str, NodeId, NodeId, u64)> {
+        let made = real.leases.iter().filter(|(_, lease)| !lease.proofs.is_empty());
+        let made = made.map(|(id, lease)| (*id, real.run.events[lease.created_at].node.unwrap(), lease.proofs[0]));
+        let (id, node, proof) = edit.pick(made.filter(|(_, node, proof)| {
+            !real.faults.stopped_within(*node, Span { from: proof.sent, to: proof.acked + 10_000 })
+        }))?;
+        let created = real.leases[id].created_at as u64;
+        edit.remove(|event| {
+            event.operation.lease() == Some(id) && event.index != created && event.end_of != Some(created)
+        });
+        edit.call(proof.acked + 1, node, Operation::Revoke { lease: id.into(), result: Some(EndResult::Now) });
+        let other = real.run.header.nodes.iter().find(|other| **other != node)?;
+        Some((id, node, *other, proof.acked + 2_000))
+    }
+
+    fn keep_elsewhere(real: &Timeline, edit: &mut Edit) -> Option<String> {
+        let (lease, node, other, at) = revoke(real, edit)?;
+        edit.call(at, other, keep_alive(lease, ALIVE));
+        edit.call(at + 2_000, node, keep_alive(lease, ALIVE));
+        // So that something is left to judge.
+        let (another, node, _, at) = revoke(real, edit)?;
+        edit.call(at - 500, node, keep_alive(another, KeepAliveResult::Unknown));
+        Some(lease.into())
+    }
+
+    pub const MUTATIONS: &[Mutation] = &[
+        Mutation::convicted("cp,ap", "a revoked lease is kept alive", |real, edit| {
+            let (lease, node, _, at) = revoke(real, edit)?;
+            edit.call(at, node, keep_alive(lease, ALIVE));
+            Some(lease.into())
+        }),
+        Mutation::convicted("cp,ap", "a member joins under a revoked lease", |real, edit| {
+            let (lease, node, _, at) = revoke(real, edit)?;
+            edit.call(at, node, join(lease, false));
+            Some("new-group".into())
+        }),
+        Mutation::convicted("cp", "another node keeps a revoked lease alive", keep_elsewhere),
+        Mutation::convicted("cp", "a lease is kept alive after the event of its expiry", |real, edit| {
+            let expiries = real.run.events.iter().filter_map(|event| match &event.operation {
+                Operation::Watched(WatcherEvent::Change { changes, .. }) => {
+                    Some((event.time, changes.iter().find(|change| change.kind.is_expiry())?.lease.as_deref()?))
+                }
+                _ => None,
+            });
+            let (at, lease) = edit.pick(expiries)?;
+            edit.call(at + 1, 1, keep_alive(lease, ALIVE));
+            Some(lease.into())
+        }),
+        Mutation::harmless("ap", "a node that has not heard of the revocation revives the lease", keep_elsewhere),
+        Mutation::harmless("cp,ap", "a revoked lease is not known", |real, edit| {
+            let (lease, node, _, at) = revoke(real, edit)?;
+            edit.call(at, node, keep_alive(lease, KeepAliveResult::Unknown));
+            Some(lease.into())
+        }),
+        Mutation::unknown("cp,ap", "no lease is used after its creation", |_, edit| {
+            let is_creation = |operation: &Operation| matches!(operation, Operation::CreateLease { .. });
+            edit.remove(|event| event.operation.lease().is_some() && !is_creation(&event.operation));
+            Some(String::new())
+        }),
+    ];
+}

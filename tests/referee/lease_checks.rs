@@ -1,0 +1,122 @@
+//! Leases in small histories, with exact times. The promises about leases have their tables of
+//! mutations, too.
+
+use quorate_referee::Side::Whole;
+use quorate_referee::Verdict::{Holds, Violated};
+use quorate_referee::{EndResult, EventKind, FaultState, Operation};
+
+use crate::analysis::{cp, verdict};
+use crate::history_builder::{Log, alive, claim, create_lease, join, members, register, taken, whereis};
+
+/// Lets `a` hold `x` under a lease of 1,000 ms. Its last keep-alive is at 500 ms, so it can run out
+/// at 1,500 ms.
+fn held() -> Log {
+    let mut log = Log::default();
+    log.ok(0, 1, Whole, 0.0, 5.0, create_lease("a", 1_000));
+    log.ok(0, 1, Whole, 10.0, 15.0, claim("x", "a", "1"));
+    log.ok(0, 1, Whole, 500.0, 505.0, alive("a"));
+    log
+}
+
+/// Like `held`, and another owner is granted the name at `at`.
+fn followed(at: f64) -> Log {
+    let mut log = held();
+    log.ok(1, 2, Whole, at, at + 5.0, register("x", "b", "2"));
+    log.ok(1, 2, Whole, 9_000.0, 9_005.0, whereis("x", Some(("b", "2"))));
+    log
+}
+
+#[test]
+fn a_name_granted_to_another_before_the_lease_was_due_ended_too_early() {
+    let found = cp(followed(1_600.0));
+    assert_eq!(verdict(&found, "no-early-expiry"), Holds);
+    assert_eq!(verdict(&found, "linearizable-names"), Holds);
+    let found = cp(followed(1_200.0));
+    assert_eq!(verdict(&found, "no-early-expiry"), Violated);
+    assert_eq!(verdict(&found, "linearizable-names"), Violated, "no machine ends a lease before its time");
+    assert_eq!(verdict(&found, "one-certain-owner"), Violated);
+    assert_eq!(verdict(&found, "one-owner"), Violated);
+}
+
+#[test]
+fn an_entry_may_stay_for_a_second_after_the_ttl_counted_from_any_keep_alive() {
+    let history = |unanswered: bool, seen_at| {
+        let mut log = held();
+        if unanswered {
+            log.call(0, 1, Whole, 1_400.0, alive("a"), Some((2_400.0, EventKind::Info)));
+        }
+        // Other writes show that the leader can commit.
+        for n in 1..80 {
+            let at = f64::from(n) * 100.0;
+            log.ok(2, 3, Whole, at, at + 5.0, register(&format!("other-{n}"), "c", "9"));
+        }
+        log.ok(1, 2, Whole, seen_at, seen_at + 5.0, taken("x", "b", "a", "1"));
+        log.ok(1, 2, Whole, 9_000.0, 9_005.0, whereis("x", None));
+        verdict(&cp(log), "no-late-expiry")
+    };
+    assert_eq!([history(false, 2_500.0), history(false, 2_900.0)], [Holds, Violated]);
+    assert_eq!([history(true, 4_400.0), history(true, 4_800.0)], [Holds, Violated]);
+}
+
+#[test]
+fn a_lease_has_its_whole_ttl_again_after_a_time_in_which_nothing_was_committed() {
+    let mut log = held();
+    log.ok(2, 3, Whole, 2_000.0, 2_005.0, register("other", "c", "9"));
+    log.ok(1, 2, Whole, 3_900.0, 3_905.0, whereis("x", Some(("a", "1"))));
+    log.ok(1, 2, Whole, 9_000.0, 9_005.0, whereis("x", None));
+    assert_eq!(verdict(&cp(log), "no-late-expiry"), Holds);
+}
+
+#[test]
+fn a_lease_whose_reply_was_lost_has_no_known_deadline() {
+    let mut log = Log::default();
+    log.call(0, 1, Whole, 0.0, create_lease("a", 1_000), Some((1_000.0, EventKind::Info)));
+    log.fault("pause", 0.0, 7_000.0, Vec::new(), vec![1], FaultState::Installed);
+    for n in 1..80 {
+        let at = f64::from(n) * 100.0;
+        log.ok(2, 3, Whole, at, at + 5.0, register(&format!("other-{n}"), "c", "9"));
+    }
+    // The creation has waited for its node to wake up.
+    log.ok(1, 2, Whole, 7_500.0, 7_505.0, alive("a"));
+    assert_ne!(verdict(&cp(log), "no-late-expiry"), Violated);
+}
+
+#[test]
+fn entries_of_a_revoked_lease_are_gone_once_the_revoke_is_answered() {
+    let history = |seen: Option<(&str, &str)>| {
+        let mut log = held();
+        let revoke = Operation::Revoke { lease: "a".to_owned(), result: Some(EndResult::Now) };
+        log.ok(0, 1, Whole, 700.0, 705.0, revoke);
+        log.ok(1, 2, Whole, 800.0, 805.0, whereis("x", seen));
+        log.ok(1, 2, Whole, 9_000.0, 9_005.0, whereis("x", seen));
+        log
+    };
+    let found = cp(history(None));
+    assert_eq!(verdict(&found, "linearizable-names"), Holds, "{:?}", found.promises);
+    let found = cp(history(Some(("a", "1"))));
+    assert_eq!(verdict(&found, "linearizable-names"), Violated);
+}
+
+#[test]
+fn members_end_with_their_lease_and_not_before() {
+    let history = |at, seen: &[&str]| {
+        let mut log = Log::default();
+        log.ok(0, 1, Whole, 0.0, 5.0, create_lease("a", 1_000));
+        let Operation::Join { group, member, result, .. } = join("g", "a", "1") else { unreachable!() };
+        log.ok(0, 1, Whole, 10.0, 15.0, Operation::Join { group, member, lease: Some("a".to_owned()), result });
+        log.ok(1, 2, Whole, at, at + 5.0, members("g", seen, Some(if seen.is_empty() { 2 } else { 1 })));
+        log
+    };
+    assert_eq!(verdict(&cp(history(500.0, &["a"])), "linearizable-groups"), Holds);
+    assert_eq!(verdict(&cp(history(500.0, &[])), "linearizable-groups"), Violated);
+    assert_eq!(verdict(&cp(history(1_500.0, &[])), "linearizable-groups"), Holds);
+}
+
+#[test]
+fn a_client_is_certain_only_while_its_lease_surely_lives() {
+    let mut log = followed(1_600.0);
+    // The owner cannot be certain from 1,500 ms on. At 2,000 ms it learns that the lease lives.
+    log.ok(0, 1, Whole, 1_990.0, 2_000.0, alive("a"));
+    let evidence = cp(log).promise("one-certain-owner").unwrap().evidence();
+    assert_eq!(evidence, ["x: a and b were both sure to own it from 2.000 s to 2.990 s"]);
+}
