@@ -101,7 +101,6 @@ pub mod internals {
     pub mod analysis {
         pub use crate::analysis::availability::Period;
         pub use crate::analysis::interrupted::InterruptionOutcome;
-        pub use crate::analysis::lines;
     }
 
     pub mod checker {

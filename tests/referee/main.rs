@@ -15,6 +15,7 @@ mod history_builder;
 mod history_writers;
 mod interruption;
 mod jepsen_files;
+mod lease_checks;
 mod lies;
 mod lost_and_back;
 mod namespaces;

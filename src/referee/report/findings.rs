@@ -48,11 +48,6 @@ pub struct Findings {
     pub latency: Latency,
     pub watch_delays: WatchDelays,
     pub interrupted: Vec<InterruptedRegistration>,
-
-    // LEGACY (watch)
-    pub certainties: owners::Certainties,
-    pub fencing: crate::analysis::fencing::Fencing,
-    pub expiry: crate::analysis::expiry::Expiry,
 }
 
 #[derive(Clone, Debug, Serialize)]
@@ -142,10 +137,5 @@ pub fn analyse(run: &FinishedRun) -> Findings {
         latency: latency::find(&timeline),
         watch_delays: delays::find(&timeline),
         interrupted: interrupted::find(&timeline),
-
-        // LEGACY (watch)
-        certainties: owners::find_certainties(&timeline),
-        fencing: crate::analysis::fencing::find(&timeline),
-        expiry: crate::analysis::expiry::find(&timeline),
     }
 }

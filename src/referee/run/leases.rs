@@ -7,7 +7,7 @@ use quorate_api::NodeId;
 use super::history::{CreateLeaseResult, EndResult, EventKind, HistoryEvent, KeepAliveResult, Operation, Process};
 
 /// Nodes count whole milliseconds, so a lease may end this much too early.
-const ROUNDING_NS: u64 = 1_000_000;
+pub const ROUNDING_NS: u64 = 1_000_000;
 
 pub type LeaseHistories<'a> = BTreeMap<&'a str, LeaseHistory>;
 

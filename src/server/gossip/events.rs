@@ -128,11 +128,15 @@ fn add_granted(
     let taken = removed(changes, find_late);
     let current = map.grants.entry(&grant.holder).map(Box::new);
     let entry = entries::of_grant(&held);
+    // A grant can arrive before its lease counts here. A watcher must not keep it as the holder.
+    let is_hidden = current.is_none() && map.grants.get(grant.id).is_some();
+    let hidden = is_hidden.then(|| Change::Hidden { entry: entry.clone() });
     match &grant.holder {
         Holder::Owner(..) => {
             events.extend(taken.iter().map(|taken| end(map, taken, EndReason::Taken)));
             let previous = taken.iter().min_by_key(|held| Rank::of(policy, &held.grant)).map(entries::of_grant);
             events.push(Change::Registered { entry, previous: previous.map(Box::new), current });
+            events.extend(hidden);
         }
         // Joining again with another lease moves the membership: nobody has left.
         Holder::Member(..) if !taken.is_empty() => events.extend(taken.iter().map(|taken| Change::Updated {
@@ -140,12 +144,7 @@ fn add_granted(
             previous: Some(Box::new(entries::of_grant(taken))),
             current: current.clone(),
         })),
-        Holder::Member(..) => {
-            events.push(Change::Joined { entry: entry.clone() });
-            if current.is_none() && map.grants.get(grant.id).is_some() {
-                events.push(Change::Hidden { entry });
-            }
-        }
+        Holder::Member(..) => events.extend([Change::Joined { entry }].into_iter().chain(hidden)),
     }
     if changes.contains(&GrantChange::RemovedBefore) {
         events.push(end(map, &held, EndReason::Given));
