@@ -23,7 +23,7 @@ use tokio::sync::watch;
 use crate::cli::{Exit, usage};
 
 /// Shortest stall of the machine that is worth a line in the terminal.
-const STALL_TOLD_MS: f64 = 250.0;
+const STALL_SHOWN_MS: f64 = 250.0;
 
 #[derive(Args, Clone, Debug)]
 pub struct CompareArgs {
@@ -186,7 +186,7 @@ pub(super) fn print_report(judged: &JudgedRuns, page: &Path) -> Exit {
             eprintln!("quorate: {}: {}", found.system, fact.value);
         }
         let longest = found.stalls_ms.iter().map(|(from, to)| to - from).fold(0.0, f64::max);
-        if longest >= STALL_TOLD_MS {
+        if longest >= STALL_SHOWN_MS {
             let stalls =
                 format!("the machine stalled {}, for up to {longest:.0} ms", plural(found.stalls_ms.len(), "time"));
             eprintln!("quorate: {}: {stalls}; no promise is broken by what was late for that", found.system);

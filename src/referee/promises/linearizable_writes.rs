@@ -1,4 +1,4 @@
-//! Writes are linearizable, whatever reads show: the promise of a Raft whose followers answer reads.
+//! Writes are linearizable, whatever reads show. A Raft whose followers answer reads promises this.
 
 use super::linearizable_names::judge_keys;
 use super::{Judgement, Promise};

@@ -71,7 +71,6 @@ pub struct Promises {
     /// Linearizable systems promise this too.
     pub one_order: bool,
     /// A node's own reads never go back, not even after a restart. Tokens are revisions.
-    #[serde(default)]
     pub monotonic_reads: bool,
     /// Nodes that are a majority and reach each other go on.
     pub majority: bool,
