@@ -9,7 +9,7 @@ use quorate_referee::internals::analysis::Period;
 use quorate_referee::{Abilities, EventKind, FinishedRun, analyse};
 
 use crate::analysis::{ap, cp, verdict};
-use crate::history_builder::{CP, Log, PLAIN, between, join, register, taken, unregister, whereis};
+use crate::history_builder::{CP, Log, PLAIN, between, join, members, register, taken, unregister, whereis};
 
 // --- sides of a partition
 
@@ -184,6 +184,8 @@ fn small_clean_run() -> Log {
     log.ok(0, 3, Majority, 4_010.0, 4_014.0, join("g", "n", "5"));
     log.ok(0, 3, Majority, 4_020.0, 4_024.0, register("z", "b", "6"));
     log.ok(0, 3, Majority, 4_030.0, 4_034.0, unregister("z", "6"));
+    log.ok(0, 3, Majority, 4_040.0, 4_044.0, taken("y", "c", "b", "4"));
+    log.ok(0, 3, Majority, 4_050.0, 4_054.0, whereis("y", Some(("b", "4"))));
     for round in [6_000.0, 7_000.0] {
         for node in 1..=5 {
             log.full_view(node, round + node as f64, &[("y", "b", "4")], &[("g", &["m", "n"])]);
@@ -225,8 +227,8 @@ fn a_cut_that_the_probe_does_not_confirm_makes_the_verdict_unknown() {
 #[test]
 fn a_kind_of_call_never_answered_in_a_fault_makes_the_verdict_unknown() {
     let mut log = small_clean_run();
-    log.ok(0, 3, Whole, 8_000.0, 8_001.0, whereis("y", Some(("b", "4"))));
-    assert_eq!(cp(log).doubts, ["no whereis was answered during a fault"]);
+    log.ok(0, 3, Whole, 8_000.0, 8_001.0, members("g", &["m", "n"], None));
+    assert_eq!(cp(log).doubts, ["no call of the kind members was answered during a fault"]);
 }
 
 #[test]

@@ -27,7 +27,7 @@ pub fn doubts(timeline: &Timeline) -> Vec<String> {
     }
     let unanswered = never_answered_in_faults(timeline);
     if !unanswered.is_empty() {
-        doubts.push(format!("no {} was answered during a fault", unanswered.join(", ")));
+        doubts.push(format!("no call of the kind {} was answered during a fault", unanswered.join(" or ")));
     }
     doubts
 }

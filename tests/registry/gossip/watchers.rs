@@ -150,7 +150,8 @@ impl Watcher {
         match change {
             Change::Registered { entry, current, .. } => {
                 self.granted.insert(entry.token);
-                self.stands(entry, current.as_deref());
+                // A user takes a registration for the owner, unless the event names another one.
+                self.stands(entry, current.as_deref().or(Some(entry)));
             }
             Change::Updated { entry, previous, current } => {
                 self.granted.insert(entry.token);
