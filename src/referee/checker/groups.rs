@@ -155,7 +155,7 @@ impl GroupSpec {
                 .filter(|_| is_empty_between(&self.lists, state.revision, *revision)),
             // The lowest possible revision leaves most room for the others.
             Some(TokenValue::Word(_)) | None => {
-                let next = state.revision + 1;
+                let next = state.revision.saturating_add(1);
                 (!self.tokens.numbers.contains(&next)).then_some(next)
             }
         }

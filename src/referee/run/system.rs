@@ -124,7 +124,6 @@ pub struct Abilities {
     /// [`Running::conflicts`], and `lost` in the results of keep-alives.
     pub conflicts: bool,
     /// [`Running::leader`]: one node leads when all is well, and faults are aimed by it.
-    #[serde(default)]
     pub leader: bool,
 }
 
