@@ -143,20 +143,21 @@ fn finished_run(entrant: &Entrant, plan: &FaultPlan, recorded: RunRecord) -> Fin
         decides: entrant.decides,
         events: recorded.events,
         required,
-        bounds: bounds(plan),
+        bounds: bounds(plan, entrant.system.election_bound()),
         facts,
     }
 }
 
 /// Returns the bounds of a run. In a short run the majority has less time to elect a leader, so
-/// that some time is left in which it is judged.
-fn bounds(plan: &FaultPlan) -> Bounds {
+/// that some time is left in which it is judged, unless the system has a bound of its own.
+fn bounds(plan: &FaultPlan, election: Option<Duration>) -> Bounds {
     let usual = Bounds::default();
     let spans = plan.faults.iter().filter_map(|fault| Some(fault.until()? - fault.at()));
     // Shorter faults judge nobody.
     let shortest = spans.filter(|span| *span >= SHORTEST_JUDGED).min();
     let judged = shortest.map(|span| span - Duration::from_millis(500));
-    Bounds { election: judged.map_or(usual.election, |judged| judged.min(usual.election)), ..usual }
+    let shortened = judged.map_or(usual.election, |judged| judged.min(usual.election));
+    Bounds { election: election.unwrap_or(shortened), ..usual }
 }
 
 fn write_schedule(out: &Path, schedule: &Schedule) -> Result<(), CompareError> {

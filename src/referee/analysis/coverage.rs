@@ -22,6 +22,10 @@ pub fn doubts(timeline: &Timeline) -> Vec<String> {
     if let Some(at) = failed_probe(timeline) {
         doubts.push(format!("the probe at {} found links that were not as the schedule wants them", seconds(at)));
     }
+    let stalled = timeline.stalls.all().iter().fold(0, |sum, stall| stall.len().saturating_add(sum));
+    if stalled > timeline.run_end() / 2 {
+        doubts.push("the machine stalled for more than half of the run".to_owned());
+    }
     if timeline.ops.is_empty() {
         doubts.push("no client called".to_owned());
     }

@@ -45,6 +45,13 @@ impl<'t> Horizons<'t> {
         self.0.values().map(move |views| &views[views.partition_point(|view| view.seen.at <= time)..])
     }
 
+    /// Returns the node's views that lie within the span.
+    pub fn within(&self, node: NodeId, span: Span) -> &[DatedView<'t>] {
+        let views = self.0.get(&node).map_or(&[][..], Vec::as_slice);
+        let views = &views[views.partition_point(|view| view.seen.from < span.from)..];
+        &views[..views.partition_point(|view| view.seen.at <= span.to)]
+    }
+
     /// Returns the node's last view that ended before the span, and its first that began after it.
     pub fn around(&self, node: NodeId, span: Span) -> (Option<&DatedView<'t>>, Option<&DatedView<'t>>) {
         let views = self.0.get(&node).map_or(&[][..], Vec::as_slice);

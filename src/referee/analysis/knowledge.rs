@@ -218,8 +218,10 @@ impl<'t> Knowledge<'t> {
         let running = self.sightings.viewpoints.iter().enumerate().filter(|(_, viewpoint)| viewpoint.span.to > at);
         let due = running.filter_map(|(place, viewpoint)| {
             let to = viewpoint.node?;
+            let caught_up = propagation.caught_up(node, at, to, viewpoint.span);
             let at_end = at_end.filter(|_| viewpoint.span.to == u64::MAX && self.timeline.in_core(to));
-            let at = propagation.due(node, at, to, viewpoint.span.from).into_iter().chain(at_end).min()?;
+            let at =
+                propagation.due(node, at, to, viewpoint.span.from).into_iter().chain(caught_up).chain(at_end).min()?;
             Some((place, KnownSince { at, basis: Basis::Due(call) }))
         });
         due.collect()

@@ -101,5 +101,10 @@ pub fn reason(culprit: &ClientOp, states_before: &[String]) -> String {
         [] => "and no order of the calls before it explains that".to_owned(),
         states => format!("but the calls before it leave only this: {}", states.join(", or ")),
     };
-    format!("{}, {states}", culprit.describe())
+    // The states do not show their revisions.
+    let revision = match culprit.operation {
+        Operation::Members { result: Some(list), .. } if list.revision.is_some() => "; the revision has to fit, too",
+        _ => "",
+    };
+    format!("{}, {states}{revision}", culprit.describe())
 }

@@ -9,6 +9,7 @@ use std::collections::BTreeSet;
 use quorate_api::NodeId;
 
 use super::faults::{RecordedFault, Span, ns};
+use super::horizons::{Horizons, was_killed};
 use super::timeline::Timeline;
 use crate::run::faults::actions::ActionName;
 use crate::run::faults::active::audience;
@@ -20,6 +21,7 @@ const DOWN_AFTER_NS: u64 = 30_000_000_000;
 /// Facts about a run's faults that say how news travels.
 pub struct Propagation<'t> {
     timeline: &'t Timeline<'t>,
+    horizons: Horizons<'t>,
     /// Times in which nodes need not hear each other, sorted and apart. Each lasts until the bound
     /// after its last fault.
     disturbances: Vec<Span>,
@@ -50,7 +52,7 @@ impl<'t> Propagation<'t> {
         // With one order, an answer is not of the node that gives it.
         let cuts =
             faults.felt().filter(|_| !timeline.one_order()).filter_map(|fault| certain_cut(timeline, fault)).collect();
-        Self { timeline, disturbances, losses, wipes, cuts, lasting_from }
+        Self { timeline, horizons: Horizons::of(timeline), disturbances, losses, wipes, cuts, lasting_from }
     }
 
     /// Returns the earliest time at which `to` can learn of what `from` does at `at`.
@@ -78,6 +80,22 @@ impl<'t> Propagation<'t> {
             false => self.kept_until(from, at) > due,
         };
         (is_promised && (due < self.lasting_from || self.timeline.in_core(to))).then_some(due)
+    }
+
+    /// Returns when the process that ran at `to` through `life` certainly had what `from` did at
+    /// `at`, because it had shown a later grant of the same process. This needs no bound, so it
+    /// also works between faults that follow each other closely.
+    pub fn caught_up(&self, from: NodeId, at: u64, to: NodeId, life: Span) -> Option<u64> {
+        // Only our own gossip is known to apply each process's writes in order.
+        if !self.timeline.run.promises.records {
+            return None;
+        }
+        let views = self.horizons.within(to, life);
+        // The first such view may fall into the merge of a state, which takes several steps.
+        let [first, next, ..] = &views[views.partition_point(|view| view.includes_of(from) <= at)..] else {
+            return None;
+        };
+        (!was_killed(self.timeline, from, Span { from: at, to: first.includes_of(from) })).then_some(next.seen.from)
     }
 
     /// Returns the time until which a running node certainly remembers what `node` knew at `at`.

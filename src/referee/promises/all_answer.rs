@@ -24,7 +24,7 @@ fn judge(timeline: &Timeline) -> Judgement {
         if op.ended.is_none() {
             continue;
         }
-        if op.outcome != OpOutcome::Ok && timeline.stalls.touch(op.span()) {
+        if timeline.stalls.touch(op.span()) {
             stalled += 1;
             continue;
         }

@@ -67,7 +67,7 @@ fn judge(timeline: &Timeline) -> Judgement {
             judgement.add(Some(violation(timeline, lease, *call, wrong.copied())));
         }
     }
-    judgement.no_occasion = (open == 0).then(|| "no answer had a digest".to_owned());
+    judgement.doubt = (judgement.cases + open == 0).then(|| "no answer had a digest".to_owned());
     let left_out = plural(open, "keep-alive");
     judgement.note = Some(format!("{after_loss} came after a loss; left out: {left_out} while an entry was in doubt"));
     judgement

@@ -37,7 +37,7 @@ pub fn is_only_of_its_owner(grants: &GrantIndex, grant: &AckedGrant) -> bool {
 }
 
 /// Returns the grants of names that nobody ended, and that the last view shows.
-fn staying<'t>(real: &'t Timeline<'t>) -> impl Iterator<Item = &'t AckedGrant<'t>> {
+pub fn staying<'t>(real: &'t Timeline<'t>) -> impl Iterator<Item = &'t AckedGrant<'t>> {
     real.names.all().filter(|grant| {
         grant.fresh
             && grant.lease.is_none()
@@ -67,7 +67,7 @@ pub fn kept_in_cut<'t>(
 
 /// Returns the grants that a node which is never killed has ended by their tokens, with the node
 /// and the time of its answer.
-fn endings<'t>(real: &'t Timeline<'t>) -> impl Iterator<Item = (&'t AckedGrant<'t>, NodeId, u64)> {
+pub fn endings<'t>(real: &'t Timeline<'t>) -> impl Iterator<Item = (&'t AckedGrant<'t>, NodeId, u64)> {
     real.names.all().filter(|grant| grant.fresh && grant.lease.is_none()).filter_map(move |grant| {
         let end = real.names.ended_by(grant).next().filter(|end| !end.came_late)?;
         Some((grant, never_killed(real).find(|node| end.node == Some(*node))?, end.acked?))

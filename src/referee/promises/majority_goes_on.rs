@@ -40,6 +40,11 @@ fn judge(timeline: &Timeline) -> Judgement {
             *all += 1;
         }
         if by_node.is_empty() {
+            // Writes that ended only after the heal had begun are not owed. Earlier ones can show
+            // that the side went on.
+            let is_within = |op: &&ClientOp| span.from <= op.invoked && op.span().to <= span.to;
+            let last = timeline.ops.iter().rfind(|op| op.side == Some(Side::Majority) && op.writes() && is_within(op));
+            judgement.cases += usize::from(last.is_some_and(|op| op.outcome == OpOutcome::Ok));
             continue;
         }
         let (ok, all) = (by_node.values().map(|(ok, _)| ok).sum::<usize>(), writes.len());
@@ -48,7 +53,7 @@ fn judge(timeline: &Timeline) -> Judgement {
         judgement.add((going_on * 2 < by_node.len()).then(|| {
             let (kind, from) = (&fault.kind, seconds(span.from));
             let text =
-                format!("during {kind}, from {from}, the large side acknowledged {ok} of {all} writes that it owed");
+                format!("during {kind}, from {from}, the large side had {:.1} s for an election, and then acknowledged {ok} of {all} writes", ms(election) / 1e3);
             let failed = writes.iter().filter(|(_, op)| op.outcome != OpOutcome::Ok).map(|(call, _)| *call);
             Violation::new("", text, span, failed.take(CALLS_SHOWN))
         }));
@@ -56,7 +61,10 @@ fn judge(timeline: &Timeline) -> Judgement {
     let after = format!("{:.1} s", ms(election) / 1e3);
     match (faults.len(), judgement.cases) {
         (0, _) => judgement.no_occasion = Some(format!("no fault left a majority for more than {after}")),
-        (_, 0) => judgement.doubt = Some(format!("no write was tried {after} after a fault or a stall of the machine")),
+        (_, 0) => {
+            judgement.doubt =
+                Some(format!("no write both began {after} after a fault or a stall, and ended before the heal"))
+        }
         _ => {
             judgement.note =
                 Some(format!("{acked} of {tried} writes acknowledged, leaving out the first {after} of each"))

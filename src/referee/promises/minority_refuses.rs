@@ -12,8 +12,8 @@ pub const PROMISE: Promise = Promise {
     title: "The small side acknowledges no write",
     rule: "A server that reaches no majority answers no write, from the moment when the cut is in force until the heal begins.",
     case: ("write on a small side", "writes on a small side"),
-    applies: |run| run.promises.majority,
-    promised: |promises| promises.majority,
+    applies: |run| run.promises.quorum_writes,
+    promised: |promises| promises.quorum_writes,
     judge,
 };
 
@@ -25,7 +25,9 @@ fn judge(timeline: &Timeline) -> Judgement {
     for (call, op) in timeline.ops.iter().enumerate() {
         // While a fault begins or ends, a node may be on either side.
         let first_moments = Span { from: op.invoked, to: op.span().to.min(op.invoked + ANSWER_NS) };
-        if op.side != Some(Side::Minority) || !op.writes() || !timeline.faults.steady(first_moments) {
+        // Without one order, a node may say "taken" by itself.
+        let needs_majority = if timeline.one_order() { op.writes() } else { op.changes() };
+        if op.side != Some(Side::Minority) || !needs_majority || !timeline.faults.steady(first_moments) {
             continue;
         }
         refused += usize::from(op.outcome == OpOutcome::Fail);

@@ -49,6 +49,7 @@ promises! {
     stale_owners_fenced,
     minority_refuses,
     majority_goes_on,
+    serves_again,
     all_answer,
     answers_fit,
     nothing_lost,

@@ -165,6 +165,12 @@ pub mod tests {
     }
 
     pub const MUTATIONS: &[Mutation] = &[
+        Mutation::convicted("ap", "a restarted server never gets a name back until the next heal", |real, edit| {
+            let (last, first) = around_restart(real)?;
+            let grant =
+                edit.pick(staying(real).filter(|grant| grant.acked < last.from && is_only_grant(real, grant)))?;
+            hide_name(edit, grant.key, &[first.node], Span { from: first.from, to: real.faults.last_heal()? })
+        }),
         Mutation::convicted("cp,ap", "one view lacks a name that the view before had", |real, edit| {
             let (grant, seen) = shown_twice(real, edit, &real.names, shows_name)?;
             hide_name(edit, grant.key, &[seen.node], Span::at(seen.at))

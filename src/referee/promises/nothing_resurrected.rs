@@ -135,6 +135,12 @@ pub mod tests {
     use crate::run::history::{EndResult, EventKind, Operation, RegisterResult};
 
     pub const MUTATIONS: &[Mutation] = &[
+        Mutation::convicted("ap", "a restarted server shows a name again that had ended long before", |real, edit| {
+            let (last, first) = around_restart(real)?;
+            let (grant, ..) = edit.pick(endings(real).filter(|(_, _, at)| *at < last.from))?;
+            let healed = real.faults.last_heal()?;
+            show_name(edit, grant, &[first.node], Span { from: healed, to: healed + SECOND })
+        }),
         Mutation::convicted("cp,ap", "an ended name comes back for five seconds", |real, edit| {
             let (grant, _, at) = ended_after_it_was_shown(real, edit)?;
             show_name(edit, grant, &real.run.header.nodes, Span { from: at + 2 * SECOND, to: at + 7 * SECOND })

@@ -13,6 +13,7 @@ use crate::analysis::sightings::{EntryHistory, GrantRequest, Shown, Sightings};
 use crate::analysis::timeline::{Timeline, latest_records};
 use crate::analysis::words::{plural, seconds};
 use crate::run::history::{Conflict, KeepAliveResult, Operation};
+use crate::run::watched::{ChangeKind, WatcherEvent};
 
 pub const PROMISE: Promise = Promise {
     id: "one-record-per-loser",
@@ -33,7 +34,7 @@ fn judge(timeline: &Timeline) -> Judgement {
     let mut by_node = latest_records(&timeline.reports);
     by_node.retain(|node, _| timeline.in_core(*node));
     let reported_at = timeline.reports.iter().map(|report| report.at).min().unwrap_or(0);
-    let (mut records, mut notices) = (BTreeMap::<&str, NameRecords>::new(), BTreeMap::<&str, Vec<_>>::new());
+    let (mut records, notices) = (BTreeMap::<&str, NameRecords>::new(), loss_notices(timeline));
     for (node, record) in by_node.iter().flat_map(|(node, records)| records.iter().map(move |record| (*node, *record)))
     {
         records
@@ -45,18 +46,12 @@ fn judge(timeline: &Timeline) -> Judgement {
             .or_default()
             .push(node);
     }
-    for (call, op) in timeline.ops.iter().enumerate() {
-        if let Operation::KeepAlive { result: Some(KeepAliveResult::Alive { lost, .. }), .. } = op.operation {
-            lost.iter()
-                .for_each(|record| notices.entry(&record.name).or_default().push((record.loser.1.as_str(), call)));
-        }
-    }
     let reporters: Vec<NodeId> = by_node.keys().copied().collect();
     let is_complete = !reporters.is_empty() && reporters.len() == timeline.core().len();
     // A record may be on its way, unless the referee has waited for it.
     let last_change = timeline.ops.iter().filter(|op| op.changes()).map(|op| op.ended.unwrap_or(op.invoked)).max();
     let has_waited = propagation.settled(last_change.unwrap_or(0)) < reported_at;
-    let (mut judgement, mut spreading) = (Judgement::default(), 0);
+    let (mut judgement, mut spreading, mut ids) = (Judgement::default(), 0, BTreeMap::new());
     let (no_records, no_entry) = (NameRecords::new(), EntryHistory::default());
     let entries = sightings.entries().filter(|entry| entry.member.is_none() && entry.grants.len() > 1);
     for name in entries.map(|entry| entry.key).chain(records.keys().copied()).collect::<BTreeSet<_>>() {
@@ -70,7 +65,13 @@ fn judge(timeline: &Timeline) -> Judgement {
             let Some(record) = versions.keys().next() else { continue };
             let unequal = difference(versions, &reporters);
             spreading += usize::from(unequal.is_some() && !has_waited);
-            let why = versions.keys().find_map(|record| contest.untruth(record)).or(unequal.filter(|_| has_waited));
+            let shares_id =
+                ids.insert(&record.id, record).map(|other| format!("has the id of a record of {}", other.name));
+            let why = versions
+                .keys()
+                .find_map(|record| contest.untruth(record))
+                .or(shares_id)
+                .or(unequal.filter(|_| has_waited));
             judgement.add(why.map(|why| {
                 let calls =
                     [&record.winner, &record.loser].map(|party| contest.grant(party).map(|at| entry.grants[at].call));
@@ -95,6 +96,40 @@ fn judge(timeline: &Timeline) -> Judgement {
     judgement.note =
         (judgement.cases > 0).then(|| "a grant that ended before it met its rival has not lost".to_owned());
     judgement
+}
+
+/// An answer or event in which a node says that a grant has lost a conflict.
+struct LossNotice<'t> {
+    token: &'t str,
+    node: NodeId,
+    at: u64,
+    /// The keep-alive. None: a watcher got the notice.
+    call: Option<usize>,
+}
+
+/// Returns the notices of each name.
+fn loss_notices<'t>(timeline: &'t Timeline) -> BTreeMap<&'t str, Vec<LossNotice<'t>>> {
+    let mut notices = BTreeMap::<&str, Vec<_>>::new();
+    for (call, op) in timeline.ops.iter().enumerate() {
+        let Operation::KeepAlive { result: Some(KeepAliveResult::Alive { lost, .. }), .. } = op.operation else {
+            continue;
+        };
+        for Conflict { name, loser: (_, token), .. } in lost {
+            let notice = LossNotice { token, node: op.node.unwrap_or_default(), at: op.span().to, call: Some(call) };
+            notices.entry(name).or_default().push(notice);
+        }
+    }
+    for event in &timeline.run.events {
+        let Operation::Watched(WatcherEvent::Change { changes, .. }) = &event.operation else { continue };
+        // No call of the workload takes a name over.
+        for change in changes.iter().filter(|change| matches!(change.kind, ChangeKind::Replaced | ChangeKind::Conflict))
+        {
+            let notice =
+                LossNotice { token: &change.token, node: event.node.unwrap_or_default(), at: event.time, call: None };
+            notices.entry(&change.key).or_default().push(notice);
+        }
+    }
+    notices
 }
 
 /// Returns why a flawless run of this schedule may end without a record.
@@ -175,13 +210,13 @@ impl NameContest<'_> {
     }
 
     /// Returns the violation of a grant that has certainly lost, and has no record at the end.
-    fn loss_without_record(&self, grant: usize, notices: &[(&str, usize)]) -> Option<Violation> {
+    fn loss_without_record(&self, grant: usize, notices: &[LossNotice]) -> Option<Violation> {
         let (entry, made) = (self.knowledge.entry, &self.knowledge.entry.grants[grant]);
         let token = made.token.filter(|token| !self.records.contains_key(token))?;
-        let notified = notices.iter().filter(|(loser, _)| *loser == token).find_map(|(_, call)| {
-            let op = &self.timeline.ops[*call];
-            let text = format!("{} told {} at {} that it had lost", op.server(), made.owner, seconds(op.span().to));
-            self.is_kept(op.node?, op.span().to).then_some((text, op.span().to, Some(*call)))
+        let notice = notices.iter().find(|notice| notice.token == token && self.is_kept(notice.node, notice.at));
+        let notified = notice.map(|&LossNotice { node, at, call, .. }| {
+            let whom = if call.is_some() { made.owner } else { "a watcher" };
+            (format!("server {node} told {whom} at {} that it had lost", seconds(at)), at, call)
         });
         let (proof, to, call) = notified.or_else(|| self.gave_way(grant))?;
         let text = format!("{} has no conflict record, although {proof}", entry.describe(grant));
@@ -277,6 +312,22 @@ pub mod tests {
                 edit.pick(notices(real).filter(|(op, _)| never_killed(real).any(|node| op.node == Some(node))))?;
             change(edit, record, |_, records| records.retain(|other| other != record))
         }),
+        Mutation::convicted("ap", "a loser with a lease has no record, and is never notified", |real, edit| {
+            let (_, record) =
+                edit.pick(notices(real).filter(|(op, _)| never_killed(real).any(|node| op.node == Some(node))))?;
+            for event in &mut edit.events {
+                if let Operation::KeepAlive { result: Some(KeepAliveResult::Alive { lost, .. }), .. } =
+                    &mut event.operation
+                {
+                    lost.retain(|other| other != record);
+                }
+            }
+            change(edit, record, |_, records| records.retain(|other| other != record))
+        }),
+        Mutation::convicted("ap", "all records have one id", |real, edit| {
+            let last = real.reports.first()?.records.iter().max_by_key(|record| &record.name)?;
+            change(edit, last, |_, records| records.iter_mut().for_each(|record| record.id = "same".into()))
+        }),
         Mutation::convicted("ap", "two servers grant a name without a cut, and keep no record", |real, edit| {
             let (nodes, at) = (&real.run.header.nodes, real.run_end() + SECOND / 2);
             let granted = |token: &str| RegisterResult::Granted { token: token.into() };
@@ -317,6 +368,7 @@ pub mod tests {
         Mutation::harmless("ap", "a loser without a record was unregistered before it met its rival", |real, edit| {
             let record = contested(real, edit)?;
             let loser = real.grant(&record.name, &record.loser.1)?;
+            edit.remove(|event| matches!(event.operation, Operation::Watched(_)));
             edit.call(
                 loser.acked + 1,
                 loser.node?,

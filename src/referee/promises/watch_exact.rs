@@ -163,7 +163,9 @@ impl Revisions {
 
     /// Returns the least revision that a call can have which was sent at that time.
     fn least(&self, sent: u64) -> u64 {
-        self.acked[..self.acked.partition_point(|(at, _)| *at < sent)].last().map_or(0, |(_, token)| *token) + 1
+        self.acked[..self.acked.partition_point(|(at, _)| *at < sent)]
+            .last()
+            .map_or(1, |(_, token)| token.saturating_add(1))
     }
 
     /// Returns the greatest revision that anything can have which had happened by that time.

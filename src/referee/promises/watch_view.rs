@@ -114,7 +114,7 @@ impl<'t> WatcherCheck<'t> {
         }
         for change in changes_of(received) {
             let Some((slot, holding)) = effect(change) else { continue };
-            if let Some(why) = self.watcher.cannot_get(self.timeline, change)
+            if let Some(why) = self.watcher.cannot_get(self.timeline, change).or(self.false_end(received, change))
                 && self.convicted.insert((slot, None, holding))
             {
                 let text = format!("{} got {} at {}, but {why}", self.watcher, describe(change), seconds(received.at));
@@ -127,6 +127,18 @@ impl<'t> WatcherCheck<'t> {
                 (None, _) => {}
             }
         }
+    }
+
+    /// Returns why the change cannot be an end, as a clause. A false end and a new beginning can
+    /// both fall between two views.
+    fn false_end(&self, received: &ReceivedEvent, change: &WatchedChange) -> Option<&'static str> {
+        let (timeline, slot) = (self.timeline, WatchedSlot::of(change));
+        let grant = self.grants.get(&(slot.key, change.token.as_str())).filter(|_| change.kind == ChangeKind::Ended)?;
+        let next = timeline.views_from(received.at).find(|seen| seen.node == received.node)?.view;
+        // A view has no tokens of members, so it may show a later join.
+        let is_shown = slot.member.is_none() && next.names.get(slot.key)?.1 == change.token;
+        let stands = slot.grants(timeline).may_end_at(grant).is_none_or(|end| received.at < end);
+        (is_shown && stands).then_some("nobody had ended it, and the server went on showing it")
     }
 
     /// Returns the place of an event with which everything in the view had to have arrived.
@@ -251,6 +263,18 @@ pub mod tests {
     }
 
     pub const MUTATIONS: &[Mutation] = &[
+        Mutation::convicted("cp,ap", "a name is said to end and to begin again between two views", |real, edit| {
+            let stays = |change: &WatchedChange| {
+                let grant = real.grant(&change.key, &change.token).filter(|_| change.kind == ChangeKind::Granted);
+                grant.is_some_and(|grant| real.names.may_end_at(grant).is_none() && !real.is_recorded_loser(grant))
+            };
+            let ((watcher, received), change) = lasting(real, edit, stays)?;
+            let changes =
+                vec![WatchedChange { kind: ChangeKind::Ended, current: None, ..change.clone() }, change.clone()];
+            let event = Operation::Watched(WatcherEvent::Change { revision: None, changes });
+            edit.add(received.at + 1, watcher, Some(received.node), event);
+            Some(change.key.clone())
+        }),
         Mutation::convicted("cp,ap", "a watcher misses a registration", |real, edit| {
             withhold(real, edit, false, false)
         }),

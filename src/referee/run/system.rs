@@ -1,7 +1,7 @@
 //! Interface to a system under test: how to call it, and how to cause faults in it.
 
 use std::collections::BTreeSet;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
 use quorate_api::NodeId;
@@ -72,6 +72,8 @@ pub struct Promises {
     pub one_order: bool,
     /// A node's own reads never go back, not even after a restart. Tokens are revisions.
     pub monotonic_reads: bool,
+    /// A change is acknowledged only when a majority of the nodes has it.
+    pub quorum_writes: bool,
     /// Nodes that are a majority and reach each other go on.
     pub majority: bool,
     /// Every node that is up answers all calls, cut off or not.
@@ -92,6 +94,7 @@ impl Promises {
         linearizable: false,
         one_order: false,
         monotonic_reads: false,
+        quorum_writes: false,
         majority: false,
         available: false,
         converges: false,
@@ -100,7 +103,8 @@ impl Promises {
         lease_ends: false,
     };
     /// One order of writes that a majority agrees on. Reads may lag behind.
-    pub const CONSENSUS: Self = Self { one_order: true, majority: true, converges: true, ..Self::NONE };
+    pub const CONSENSUS: Self =
+        Self { one_order: true, quorum_writes: true, majority: true, converges: true, ..Self::NONE };
     /// The same, with linearizable reads.
     pub const LINEARIZABLE: Self = Self { linearizable: true, ..Self::CONSENSUS };
 }
@@ -160,6 +164,11 @@ pub trait System: Send + Sync {
     fn name(&self) -> &str;
     fn promises(&self) -> Promises;
     fn abilities(&self) -> Abilities;
+    /// Returns the time that the system's own timeouts need to replace a lost leader. None: 2.5 s,
+    /// or less in a run whose faults are short.
+    fn election_bound(&self) -> Option<Duration> {
+        None
+    }
     /// Returns what this machine lacks to run the system, with a command that helps. The system is
     /// then left out.
     fn missing(&self) -> Option<String> {

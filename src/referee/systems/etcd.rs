@@ -84,6 +84,11 @@ impl System for Etcd {
         if self.is_serializable { Promises::CONSENSUS } else { Promises::LINEARIZABLE }
     }
 
+    fn election_bound(&self) -> Option<Duration> {
+        // An election begins after one to two seconds, and a split vote takes as long again.
+        Some(Duration::from_secs(5))
+    }
+
     fn abilities(&self) -> Abilities {
         Abilities { groups: true, tokens: true, leader: true, ..Abilities::NAMES }
     }

@@ -75,7 +75,7 @@ impl ClientSetting {
             (Mode::Cp, Self::Default | Self::Quorums) => raft(Promises::LINEARIZABLE),
             (Mode::Cp, Self::StaleReads) => raft(Promises::CONSENSUS),
             // A call that needs a majority is not answered on every side of a cut.
-            (Mode::Ap, Self::Quorums) => gossip,
+            (Mode::Ap, Self::Quorums) => Promises { quorum_writes: true, ..gossip },
             (Mode::Ap, Self::Default | Self::StaleReads) => Promises { available: true, ..gossip },
         }
     }

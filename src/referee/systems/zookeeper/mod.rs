@@ -102,6 +102,11 @@ impl System for Zookeeper {
         Promises::CONSENSUS
     }
 
+    fn election_bound(&self) -> Option<Duration> {
+        // Followers notice the loss after the sync limit. They need as long to elect, and to sync.
+        Some(Duration::from_millis((3 * SYNC_LIMIT * TICK_MS).into()))
+    }
+
     fn abilities(&self) -> Abilities {
         Abilities { groups: true, tokens: true, leader: true, ..Abilities::NAMES }
     }

@@ -1,0 +1,110 @@
+//! Without a fault every node serves, so also after a heal.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use quorate_api::NodeId;
+
+use super::{Judgement, Promise, Violation};
+use crate::analysis::faults::{Span, ns};
+use crate::analysis::ops::OpOutcome;
+use crate::analysis::timeline::Timeline;
+use crate::analysis::words::{plural, seconds};
+use crate::run::history::Side;
+
+pub const PROMISE: Promise = Promise {
+    id: "serves-again",
+    title: "Every server serves after the heal",
+    rule: "While no fault is in force, no server leaves all its writes, or all its reads, without a result for five \
+           seconds, or for the time of an election if that is longer.",
+    case: ("server", "servers"),
+    applies: |_| true,
+    promised: |promises| promises.majority || promises.available,
+    judge,
+};
+
+/// Failed calls that make an outage. Fewer may be bad luck.
+const CALLS_MIN: usize = 3;
+
+/// Calls of one kind that failed at one node, one after the other and without any fault.
+struct Outage {
+    span: Span,
+    calls: Vec<usize>,
+}
+
+fn judge(timeline: &Timeline) -> Judgement {
+    let bounds = timeline.run.bounds;
+    let lasts = |outage: &Outage, bound| {
+        let last = outage.calls.last().map_or(0, |call| timeline.ops[*call].invoked);
+        outage.calls.len() >= CALLS_MIN && last > timeline.stalls.after(outage.span.from, ns(bound))
+    };
+    // By node, and by whether the calls write.
+    let mut open: BTreeMap<(NodeId, bool), Outage> = BTreeMap::new();
+    let (mut called, mut found) = (BTreeSet::new(), BTreeMap::new());
+    for (call, op) in timeline.ops.iter().enumerate().filter(|(_, op)| op.ended.is_some()) {
+        let Some(node) = op.node.filter(|_| op.writes() || op.operation.is_read()) else { continue };
+        let (id, span) = ((node, op.writes()), op.span());
+        let is_calm = op.side == Some(Side::Whole) && timeline.faults.steady(span);
+        called.extend(is_calm.then_some(node));
+        let before = open.remove(&id).filter(|outage| timeline.faults.steady(Span { to: span.to, ..outage.span }));
+        if !is_calm || op.outcome == OpOutcome::Ok {
+            continue;
+        }
+        let mut outage = before.unwrap_or(Outage { span, calls: Vec::new() });
+        outage.span.to = span.to;
+        outage.calls.push(call);
+        if lasts(&outage, bounds.convergence.max(bounds.election)) {
+            found.entry(id).or_insert_with(|| {
+                let text = format!("{} gave no result although no fault was in force", describe(id, &outage));
+                Violation::new("", text, outage.span, outage.calls.iter().copied().take(CALLS_MIN).chain([call]))
+            });
+        }
+        open.insert(id, outage);
+    }
+    let mut judgement = Judgement::new(called.len(), found.into_values().collect());
+    let at_end = open.iter().find(|(_, outage)| lasts(outage, bounds.election));
+    judgement.doubt = at_end.map(|(id, outage)| format!("the last {} gave no result", describe(*id, outage)));
+    judgement
+}
+
+fn describe((node, writes): (NodeId, bool), outage: &Outage) -> String {
+    let calls = plural(outage.calls.len(), if writes { "write" } else { "read" });
+    format!("{calls} at server {node} from {} to {}", seconds(outage.span.from), seconds(outage.span.to))
+}
+
+#[cfg(test)]
+pub mod tests {
+    use crate::analysis::faults::Span;
+    use crate::analysis::timeline::Timeline;
+    use crate::promises::entry_edits::whereis;
+    use crate::promises::mutations::{Edit, Mutation, SECOND};
+    use crate::run::history::EventKind;
+
+    /// Adds a refused read at one node for each of that many seconds after the run.
+    fn refuse(real: &Timeline, edit: &mut Edit, seconds: u64) -> Option<String> {
+        let node = *edit.pick(&real.run.header.nodes)?;
+        for second in 0..=seconds {
+            edit.call(real.run_end() + second * SECOND, node, whereis("job-1", None));
+            edit.events.last_mut()?.kind = EventKind::Fail;
+        }
+        Some(String::new())
+    }
+
+    pub const MUTATIONS: &[Mutation] = &[
+        Mutation::convicted("cp,ap", "one server refuses all reads for six seconds", |real, edit| {
+            refuse(real, edit, 6)
+        }),
+        Mutation::unknown("cp", "a server refuses the last reads for three seconds", |real, edit| {
+            refuse(real, edit, 3)
+        }),
+        Mutation::harmless("cp", "no server answers in the second after the last heal", |real, edit| {
+            let healed = real.faults.last_heal()?;
+            let calls = real.ops.iter().filter(|op| (healed..healed + SECOND).contains(&op.invoked));
+            calls.for_each(|op| edit.unanswer(op, EventKind::Info));
+            Some(String::new())
+        }),
+        Mutation::harmless("cp,ap", "one server refuses all reads while the machine stalls", |real, edit| {
+            edit.stall(Span { from: real.run_end(), to: real.run_end() + 5 * SECOND });
+            refuse(real, edit, 6)
+        }),
+    ];
+}
