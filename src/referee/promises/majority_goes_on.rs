@@ -52,8 +52,11 @@ fn judge(timeline: &Timeline) -> Judgement {
         let going_on = by_node.values().filter(|(ok, all)| ok * 2 >= *all).count();
         judgement.add((going_on * 2 < by_node.len()).then(|| {
             let (kind, from) = (&fault.kind, seconds(span.from));
-            let text =
-                format!("during {kind}, from {from}, the large side had {:.1} s for an election, and then acknowledged {ok} of {all} writes", ms(election) / 1e3);
+            let bound = ms(election) / 1e3;
+            let text = format!(
+                "during {kind}, from {from}, the large side had {bound:.1} s for an election, and then acknowledged {ok} \
+                 of {all} writes"
+            );
             let failed = writes.iter().filter(|(_, op)| op.outcome != OpOutcome::Ok).map(|(call, _)| *call);
             Violation::new("", text, span, failed.take(CALLS_SHOWN))
         }));

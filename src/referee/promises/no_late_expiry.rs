@@ -299,15 +299,14 @@ pub mod tests {
         Some(grant.key.into())
     }
 
-    /// Shows all members for so long after their leases were due. Returns the group of one whose
-    /// lease ran out after the last fault.
+    /// Shows all members for so long after their leases were due. Returns the group in which
+    /// most leases ran out: an election can excuse some of them.
     fn linger(real: &Timeline, edit: &mut Edit, time: u64) -> Option<String> {
         for (grant, lease) in all_that_ran_out(real, true) {
             edit.views(Span { from: lease.due(), to: lease.due() + time }).for_each(|view| show(view, grant, true));
         }
-        let healed = real.faults.last_heal()?;
-        let after_heal = all_that_ran_out(real, true).filter(|(_, lease)| lease.due() > healed);
-        Some(after_heal.min_by_key(|(_, lease)| lease.due())?.0.key.into())
+        let groups = || all_that_ran_out(real, true).map(|(grant, _)| grant.key);
+        groups().max_by_key(|group| groups().filter(|other| other == group).count()).map(Into::into)
     }
 
     pub const MUTATIONS: &[Mutation] = &[
