@@ -188,7 +188,7 @@ impl<'a> GrantIndex<'a> {
                 .reported_ended
                 .map(|reported| (reported.invoked_at, lease.may_end().min(reported.time), reported.time));
             ended.extend(revoked.into_iter().chain(reported).filter_map(|(at, invoked, acked)| {
-                let op = ops.iter().position(|op| op.index == at as u64)?;
+                let op = ops.binary_search_by_key(&(at as u64), |op| op.index).ok()?;
                 let (owner, token) = (Some(grant.owner), Some(grant.token));
                 let (key, node, acked) = (grant.key, ops[op].node, Some(acked));
                 Some(GrantEnd { key, owner, token, all_of_owner: false, came_late: false, node, op, invoked, acked })

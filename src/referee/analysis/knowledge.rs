@@ -211,15 +211,15 @@ impl<'t> Knowledge<'t> {
 
     /// Returns when each viewpoint must know of a call that `node` answered at `at`.
     fn spread(&self, node: NodeId, at: u64, call: usize) -> Vec<(usize, KnownSince)> {
-        let propagation = self.propagation;
+        let (propagation, kept_until) = (self.propagation, self.propagation.kept_until(node, at));
         // If all nodes show the same at the end, each shows what any of them knows.
         let at_end = self.final_from.filter(|from| at < *from && !propagation.drops_with_contact());
-        let at_end = at_end.filter(|_| propagation.kept_until(node, at) == u64::MAX).map(|from| from - 1);
+        let at_end = at_end.filter(|_| kept_until == u64::MAX).map(|from| from - 1);
         let running = self.sightings.viewpoints.iter().enumerate().filter(|(_, viewpoint)| viewpoint.span.to > at);
         let due = running.filter_map(|(place, viewpoint)| {
             let to = viewpoint.node?;
             let at_end = at_end.filter(|_| viewpoint.span.to == u64::MAX && self.timeline.in_core(to));
-            let at = propagation.due(node, at, to, viewpoint.span.from).into_iter().chain(at_end).min()?;
+            let at = propagation.due(at, kept_until, to, viewpoint.span.from).into_iter().chain(at_end).min()?;
             Some((place, KnownSince { at, basis: Basis::Due(call) }))
         });
         due.collect()

@@ -10,7 +10,7 @@ use super::horizons::{Horizons, is_calm, was_killed};
 use super::ops::ClientOp;
 use super::timeline::{Observation, Timeline};
 use crate::run::history::{
-    CreateLeaseResult, EndResult, HistoryEvent, KeepAliveResult, Operation, RegisterResult, View,
+    CreateLeaseResult, EndResult, HistoryEvent, KeepAliveResult, ObjectKey, Operation, RegisterResult, View,
 };
 use crate::run::leases::{LeaseHistory, ROUNDING_NS};
 use crate::run::watched::{WatchedChange, WatcherEvent};
@@ -159,7 +159,11 @@ impl<'t> UsedLease<'t> {
     }
 }
 
-impl LeasedGrant<'_> {
+impl<'t> LeasedGrant<'t> {
+    pub fn key(&self) -> ObjectKey<'t> {
+        if self.of_group { ObjectKey::Group(self.grant.key) } else { ObjectKey::Name(self.grant.key) }
+    }
+
     pub fn is_in(&self, view: &View) -> bool {
         let AckedGrant { key, owner, token, .. } = *self.grant;
         match self.of_group {
@@ -170,8 +174,10 @@ impl LeasedGrant<'_> {
 
     /// Returns for each node its last view with the grant and its next one, by the same process.
     pub fn last_seen<'h>(&self, timeline: &Timeline, horizons: &Horizons<'h>) -> Vec<[&'h Observation<'h>; 2]> {
+        let Some(last_shown) = timeline.last_shown(self.key()) else { return Vec::new() };
         let pairs = horizons.after(self.grant.invoked).filter(|_| self.is_distinct).filter_map(|views| {
-            let first = views.iter().position(|view| self.is_in(view.seen.view))?;
+            let mut with_key = views.iter().take_while(|view| view.seen.at <= last_shown);
+            let first = with_key.position(|view| self.is_in(view.seen.view))?;
             let next = first + views[first..].iter().position(|view| !self.is_in(view.seen.view))?;
             Some([views[next - 1].seen, views[next].seen])
         });

@@ -30,10 +30,12 @@ pub fn find(timeline: &Timeline) -> Vec<MemberDisagreement> {
     let series: Vec<Vec<&Observation>> =
         timeline.run.header.nodes.iter().flat_map(|node| unbroken_views(timeline, *node)).collect();
     let mut spans = BTreeMap::<&str, Vec<Span>>::new();
+    let lasts = |views: &[&Observation]| Span { from: views[0].at, to: views[views.len() - 1].at };
     for views in &series {
+        let concurrent: Vec<_> = series.iter().filter(|others| lasts(others).touches(lasts(views))).collect();
         for (group, member, had) in memberships(views) {
-            // A node's own series has the member all the time, and its other series lie outside.
-            for others in &series {
+            // A node's own series has the member all the time.
+            for others in &concurrent {
                 let first = others.partition_point(|seen| seen.at <= had.from).saturating_sub(1);
                 let last = (others.partition_point(|seen| seen.from < had.to) + 1).min(others.len());
                 let lacked = spans_where(&others[first..last.max(first)], |seen| !has(seen, group, member));

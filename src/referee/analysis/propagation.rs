@@ -55,8 +55,12 @@ impl<'t> Propagation<'t> {
 
     /// Returns the earliest time at which `to` can learn of what `from` does at `at`.
     pub fn earliest(&self, from: NodeId, to: NodeId, at: u64) -> u64 {
-        let cuts = self.cuts.iter().filter(|(_, apart)| apart.contains(&(from, to)));
-        cuts.fold(at, |at, (cut, _)| if cut.touches(Span::at(at)) { cut.to } else { at })
+        self.cuts.iter().fold(
+            at,
+            |at, (cut, apart)| {
+                if cut.touches(Span::at(at)) && apart.contains(&(from, to)) { cut.to } else { at }
+            },
+        )
     }
 
     /// Returns when all core nodes must agree on what happened by `at`.
@@ -69,13 +73,14 @@ impl<'t> Propagation<'t> {
         met.map(|span| span.to).fold(end, u64::max)
     }
 
-    /// Returns when `to`, which has been running since `started`, must know what `from` knew at
-    /// `at`. None: the system does not promise that it ever will.
-    pub fn due(&self, from: NodeId, at: u64, to: NodeId, started: u64) -> Option<u64> {
+    /// Returns when `to`, which has been running since `started`, must know what a node knew at
+    /// `at`. `kept_until` is [that node's](Self::kept_until), which is the same for all who learn.
+    /// None: the system does not promise that `to` ever will.
+    pub fn due(&self, at: u64, kept_until: u64, to: NodeId, started: u64) -> Option<u64> {
         let due = self.settled(at.max(started));
         let is_promised = match self.drops_with_contact() {
             true => self.is_calm(Span { from: 0, to: due }, &[]),
-            false => self.kept_until(from, at) > due,
+            false => kept_until > due,
         };
         (is_promised && (due < self.lasting_from || self.timeline.in_core(to))).then_some(due)
     }

@@ -107,6 +107,7 @@ pub struct EntryHistory<'a> {
 type EntryId<'a> = (&'a str, Option<&'a str>);
 
 pub struct Sightings<'a> {
+    /// The cluster, then by the order of the run's nodes, then by time.
     pub viewpoints: Vec<Viewpoint>,
     entries: BTreeMap<EntryId<'a>, EntryHistory<'a>>,
     timeline: &'a Timeline<'a>,
@@ -136,8 +137,11 @@ impl<'a> Sightings<'a> {
 
     /// Returns the process that ran at the node all through the span.
     pub fn viewpoint(&self, node: NodeId, span: Span) -> Option<usize> {
-        let covers = |viewpoint: &Viewpoint| viewpoint.span.from <= span.from && span.to <= viewpoint.span.to;
-        self.viewpoints.iter().position(|viewpoint| viewpoint.node == Some(node) && covers(viewpoint))
+        let place = |node: Option<NodeId>| self.timeline.run.header.nodes.iter().position(|of| Some(*of) == node);
+        let wanted = (place(Some(node)), span.to);
+        let at = self.viewpoints.partition_point(|viewpoint| (place(viewpoint.node), viewpoint.span.to) < wanted);
+        let viewpoint = self.viewpoints.get(at)?;
+        (viewpoint.node == Some(node) && viewpoint.span.from <= span.from).then_some(at)
     }
 
     fn entry(&mut self, (key, member): EntryId<'a>) -> &mut EntryHistory<'a> {

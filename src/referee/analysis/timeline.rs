@@ -34,8 +34,8 @@ pub struct Timeline<'a> {
     last_write: BTreeMap<ObjectKey<'a>, u64>,
     /// Answered reads of each name and group, as indexes in `ops`.
     reads: HashMap<ObjectKey<'a>, Vec<usize>>,
-    /// Range of `views` that includes all observations of a name.
-    showing: HashMap<&'a str, Range<usize>>,
+    /// Range of `views` that includes all observations of a name or group.
+    showing: HashMap<ObjectKey<'a>, Range<usize>>,
     /// Names and tokens of grants that lost a conflict, according to any node.
     losers: HashSet<(&'a str, &'a str)>,
 }
@@ -91,10 +91,11 @@ impl<'a> Timeline<'a> {
                 reads.entry(op.key()).or_default().push(at);
             }
         }
-        let mut showing: HashMap<&str, Range<usize>> = HashMap::new();
+        let mut showing: HashMap<ObjectKey, Range<usize>> = HashMap::new();
         for (at, seen) in views.iter().enumerate() {
-            for name in seen.view.names.keys() {
-                showing.entry(name).or_insert(at..at).end = at + 1;
+            let names = seen.view.names.keys().map(|name| ObjectKey::Name(name));
+            for key in names.chain(seen.view.groups.keys().map(|group| ObjectKey::Group(group))) {
+                showing.entry(key).or_insert(at..at).end = at + 1;
             }
         }
         let records = reports.iter().flat_map(|report| report.records);
@@ -204,7 +205,16 @@ impl<'a> Timeline<'a> {
 
     /// Returns a range of `views` outside of which no observation has the name.
     pub fn showing(&self, name: &str) -> Range<usize> {
-        self.showing.get(name).cloned().unwrap_or(0..0)
+        self.showing_key(ObjectKey::Name(name))
+    }
+
+    /// Returns the end of the last observation that has the name or group.
+    pub fn last_shown(&self, key: ObjectKey) -> Option<u64> {
+        self.views[self.showing_key(key)].last().map(|seen| seen.at)
+    }
+
+    fn showing_key(&self, key: ObjectKey) -> Range<usize> {
+        self.showing.get(&key).cloned().unwrap_or(0..0)
     }
 
     pub fn grant(&self, name: &str, token: &str) -> Option<&AckedGrant<'a>> {

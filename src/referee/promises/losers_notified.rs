@@ -105,7 +105,8 @@ fn check_loser(
             |RecordAt { node: other, by, .. }| {
                 let until_answer = Span { from: by.from, to: op.span().to };
                 let is_same_process = *other == node && !timeline.faults.stopped_within(node, until_answer);
-                let is_due = propagation.due(*other, by.to, node, 0).is_some_and(|due| due < op.invoked)
+                let kept_until = propagation.kept_until(*other, by.to);
+                let is_due = propagation.due(by.to, kept_until, node, 0).is_some_and(|due| due < op.invoked)
                     && propagation.is_calm(op.span(), &[node]);
                 by.to < op.invoked && (is_same_process || is_due)
             },

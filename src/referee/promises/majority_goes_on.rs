@@ -30,7 +30,9 @@ fn judge(timeline: &Timeline) -> Judgement {
     let (mut judgement, mut tried, mut acked) = (Judgement::default(), 0, 0);
     for fault in &faults {
         let Some(span) = fault.in_force(timeline.run_end()) else { continue };
-        let writes: Vec<_> = timeline.ops.iter().enumerate().filter(|(_, op)| is_owed(timeline, op, span)).collect();
+        let first = timeline.ops.partition_point(|op| op.invoked < span.from);
+        let during = (first..).zip(&timeline.ops[first..]).take_while(|(_, op)| op.invoked <= span.to);
+        let writes: Vec<_> = during.filter(|(_, op)| is_owed(timeline, op, span)).collect();
         // Nodes count, not writes. A node that reaches a majority but not the leader, as in a ring,
         // refuses at once, and so more often than others acknowledge.
         let mut by_node = BTreeMap::<Option<NodeId>, (usize, usize)>::new();

@@ -50,9 +50,8 @@ fn judge(timeline: &Timeline) -> Judgement {
     for lease in leased::all(timeline).values() {
         let mut looks: Vec<Look> = answers(lease).chain(events(lease)).collect();
         for leased in &lease.grants {
-            let key =
-                if leased.of_group { ObjectKey::Group(leased.grant.key) } else { ObjectKey::Name(leased.grant.key) };
-            let of_entry = views(timeline, &horizons, leased).into_iter().chain(reads(timeline, &by_key[&key], leased));
+            let of_entry =
+                views(timeline, &horizons, leased).into_iter().chain(reads(timeline, &by_key[&leased.key()], leased));
             looks.extend(of_entry.filter(|look| look.span.to < leased.given_up));
         }
         looks.sort_by_key(|look| look.span.to);
