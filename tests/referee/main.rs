@@ -17,6 +17,7 @@ mod interruption;
 mod jepsen_files;
 mod lease_checks;
 mod lies;
+mod long_run;
 mod lost_and_back;
 mod namespaces;
 mod nemesis;

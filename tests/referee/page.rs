@@ -1,18 +1,18 @@
 //! The page as a reader sees it: in Chromium, with nothing but the file.
 
-use std::collections::HashMap;
 use std::path::PathBuf;
 
 use fantoccini::Locator;
 use fantoccini::key::Key;
 use fantoccini::wd::PrintConfiguration;
 use quorate_referee::Side::Whole;
-use quorate_referee::{FinishedRun, HistoryEvent, JudgedRuns, Operation, RunSet, Verdict, judge, write_report};
+use quorate_referee::{FinishedRun, JudgedRuns, Verdict, judge, write_report};
 use serde_json::{Value, json};
 use test_support::browser::Browser;
 use test_support::temporary;
 
 use crate::history_builder::{Log, alive, claim, create_lease, whereis};
+use crate::long_run::repeat;
 use crate::report::{comparison, judged};
 
 /// Page on disk, with the contents of its `report.json`.
@@ -417,48 +417,16 @@ async fn the_printed_page_has_its_sections_open_and_cuts_nothing_off() {
     browser.close().await;
 }
 
-/// Repeats a run several times, one after the other, each time with new names and faults.
-fn repeat_runs(set: &mut RunSet, times: u64) {
-    for run in &mut set.runs {
-        // Conflicts are reported at the end. Four of five observations are left out, because they
-        // are most of the events.
-        let is_dropped = |event: &HistoryEvent| match event.operation {
-            Operation::View(_) => !event.end_of.unwrap_or(event.index).is_multiple_of(5),
-            Operation::Stall { .. } => true,
-            _ => false,
-        };
-        let once: Vec<HistoryEvent> =
-            std::mem::take(&mut run.events).into_iter().filter(|event| !is_dropped(event)).collect();
-        let length = once.iter().map(|event| event.time).max().unwrap_or(0) + 1_000_000;
-        let places: HashMap<u64, u64> = once.iter().zip(0..).map(|(event, at)| (event.index, at)).collect();
-        // Serialise once, and replace the names in the text.
-        let texts: Vec<String> = once.iter().map(|event| serde_json::to_string(event).expect("it is JSON")).collect();
-        for round in 0..times {
-            let names = ["job-", "lock-", "room-", "holder-", "scheduler", "mailer", "cleaner", "indexer"];
-            let names = names.map(|name| (format!("\"{name}"), format!("\"{round}/{name}")));
-            let first = run.events.len() as u64;
-            run.events.extend(texts.iter().map(|text| {
-                let text = names.iter().fold(text.clone(), |text, (from, to)| text.replace(from.as_str(), to));
-                let mut event: HistoryEvent = serde_json::from_str(&text).expect("it is still an event");
-                event.index = first + places[&event.index];
-                event.time += round * length;
-                event.end_of = event.end_of.and_then(|index| places.get(&index)).map(|at| first + at);
-                if let Operation::Fault(fault) = &mut event.operation {
-                    fault.id += round * 100;
-                }
-                event
-            }));
-        }
-    }
-}
-
 #[tokio::test]
 #[ignore = "long: judges a hundred thousand calls"]
 async fn a_hundred_thousand_calls_make_a_page_of_less_than_5_mb() {
     let mut set = comparison();
     let once = judge(set.clone()).findings.iter().map(|found| found.operations).sum::<usize>();
-    repeat_runs(&mut set, (100_000 / once + 1) as u64);
+    set.runs.iter_mut().for_each(|run| repeat(run, (100_000 / once + 1) as u64));
     let judged = judge(set);
+    let promises = judged.findings.iter().flat_map(|found| &found.promises);
+    let broken = promises.filter(|promise| promise.promised).filter_map(|promise| promise.violations.first());
+    assert_eq!(broken.map(ToString::to_string).collect::<Vec<_>>(), Vec::<String>::new());
     let calls: usize = judged.findings.iter().map(|found| found.operations).sum();
     assert!(calls >= 100_000, "{calls} calls");
     let files = report_files(&judged);
