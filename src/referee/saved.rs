@@ -58,6 +58,8 @@ pub enum ReadError {
         dir.display()
     )]
     NoRun { dir: PathBuf },
+    #[error("this directory is not from `quorate compare`. Check its history: quorate check {}", file.display())]
+    OfJepsen { file: PathBuf },
     #[error("{} and {} are of different comparisons: check their directories one by one", one.display(), other.display())]
     Mixed { one: PathBuf, other: PathBuf },
 }
@@ -97,7 +99,7 @@ pub fn write_history(path: &Path, run: &FinishedRun, set: &RunSet, systems: &[St
 pub fn read_runs(dir: &Path) -> Result<RunSet, ReadError> {
     let is_of_one_system = dir.join(HISTORY_FILE).exists();
     let paths = if is_of_one_system { vec![dir.join(HISTORY_FILE)] } else { histories_in(dir)? };
-    let Some((first, others)) = paths.split_first() else { return Err(ReadError::NoRun { dir: dir.to_owned() }) };
+    let Some((first, others)) = paths.split_first() else { return Err(no_run(dir)) };
     let (run, shared) = read_history(first)?;
     let (version, seed) = (run.header.version.clone(), run.header.seed);
     let mut runs = vec![run];
@@ -119,6 +121,16 @@ pub fn read_runs(dir: &Path) -> Result<RunSet, ReadError> {
         }
     }
     Ok(RunSet { version, seed, command, started_at, schedule, facts, runs, skipped })
+}
+
+/// Returns the error for a directory without a run, which names a history of Jepsen if it has one.
+fn no_run(dir: &Path) -> ReadError {
+    let names = ["history.edn", "history.txt", "jepsen.log"];
+    // In Jepsen's store, `latest` links to the last run.
+    let mut files = [dir.to_owned(), dir.join("latest")].into_iter().flat_map(|dir| names.map(|name| dir.join(name)));
+    files
+        .find(|file| file.is_file())
+        .map_or_else(|| ReadError::NoRun { dir: dir.to_owned() }, |file| ReadError::OfJepsen { file })
 }
 
 fn histories_in(dir: &Path) -> Result<Vec<PathBuf>, ReadError> {

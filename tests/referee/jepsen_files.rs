@@ -98,7 +98,7 @@ fn values_are_equal_as_they_are_in_clojure() {
         ("write #{1 2}; read nil => #{2 1}", GOOD),
         ("write {:a 1 :b 2}; read nil => {:b 2, :a 1}", GOOD),
         ("write [1 2]; cas [[1 2] [3 4]]; read nil => (3 4)", GOOD),
-        ("write [1 2]; write [3 4]; read nil => [1 2]", BAD),
+        ("write [1 2]; write [1 4]; read nil => [1 2]", BAD),
         ("write :a; read nil => \":a\"", BAD),
         ("write 1; read nil => \"1\"", BAD),
         ("write 1; read nil => nil", BAD),
@@ -120,6 +120,87 @@ fn independent_keys_are_checked_separately() {
     let (code, printed) = command(&text, &["--explain", "--key", "a"]);
     assert!(code == Some(1) && printed.starts_with(why), "{printed}");
     assert_eq!(command(&text, &["--key", "b"]).0, Some(0));
+}
+
+#[test]
+fn where_values_may_name_keys_a_verdict_needs_both_readings() {
+    all_get_their_verdicts(&[
+        ("write [1 1]; write [2 2]; read nil => [1 1]", UNKNOWN),
+        ("write [1 1]; write [2 2]; read nil => info; read nil => [1 1]", UNKNOWN),
+        ("write [1 1]; write [2 2]; read nil => [2 2]", GOOD),
+        ("write [1 1]; write [2 2]; read nil => [1 2]", BAD),
+        ("write [1 1]; cas [[1 1] [2 2]]; read nil => [1 1]", BAD),
+        ("acquire :a; acquire :b", UNKNOWN),
+        ("acquire :a; release :b", UNKNOWN),
+        ("acquire :a; acquire :b; release nil", UNKNOWN),
+        ("acquire :a => 7; release :a; acquire :b => 8", GOOD),
+        ("acquire :a; acquire :b; acquire :a", BAD),
+    ]);
+    // The advice works.
+    let locks = calls("acquire :a; acquire :b");
+    let (_, printed) = command(&locks, &[]);
+    assert!(printed.contains("--key") && printed.contains("the same :key") && printed.contains("line 4"), "{printed}");
+    assert_eq!(command(&locks, &["--key", "a"]).0, Some(0));
+    assert_eq!(verdict(&locks.replace(":value", ":key 0 :value")), BAD);
+}
+
+#[test]
+fn an_explanation_names_the_values_and_the_lines_that_wrote_them() {
+    let cases = [
+        ("write 1; write 2; read nil => 1", "2 (written in line 4)"),
+        ("write 1; write 2; read nil => 2; read nil => 1", "2 (written in line 4)"),
+        ("write 1; write 3; write 4 => fail; write 2; read nil => 1; write 5", "2 (written in line 8)"),
+        ("write 1; write 3 => info; write 2; read nil => 1", "2 (written in line 6) or 3"),
+        ("write [1 1]; cas [1 [1 2]]; write [2 3]; read [1 nil] => [1 1]", "2 (written in line 4)"),
+    ];
+    for (short, states) in cases {
+        let result = checked(&calls(short), None).result;
+        let reason = &result.violation().expect(short).reason;
+        assert!(reason.ends_with(&format!("can only have been {states}")), "{short}: {reason}");
+    }
+}
+
+#[test]
+fn a_log_does_not_pass_because_the_line_that_convicts_it_is_damaged() {
+    let prefix = "2020-01-01 10:00:00,123{GMT}\tINFO\t[jepsen worker 1] jepsen.util: ";
+    let log = |fourth: &str, end: &str| {
+        let events = ["0\t:invoke\t:write\t1", "0\t:ok\t:write\t1", "1\t:invoke\t:read\tnil"];
+        let before = events.map(|event| format!("{prefix}{event}\n")).concat();
+        format!("{before}{fourth}{prefix}2\t:invoke\t:write\t3\n{prefix}2\t:ok\t:write\t3\n{end}")
+    };
+    let is_unknown_at = |text: String, line: usize| {
+        let result = checked(&text, None).result;
+        let says_line = matches!(&result, CheckResult::Unknown(why) if why.starts_with(&format!("line {line}: ")));
+        assert!(says_line, "{text}: {result:?}");
+    };
+    let whole = format!("{prefix}1\t:ok\t:read\t2\n");
+    let complete = "INFO jepsen.core: Run complete, writing\n";
+    assert_eq!(verdict(&log(&whole, complete)), BAD);
+    for cut in "2020-".len()..whole.len() - 2 {
+        is_unknown_at(log(&format!("{}\n", &whole[..cut]), ""), 4);
+    }
+    for damaged in ["k\t:read\t2\n", "k :read 2\n", "til: 1 :ok :read 2\n", "\0\0\0\n", &prefix[..50]] {
+        is_unknown_at(log(damaged, ""), 4);
+    }
+    // Nothing is left of the line. Only the end of the run shows that it is missing.
+    is_unknown_at(log("", complete), 3);
+    assert_eq!(verdict(&log("", "")), GOOD);
+    assert_eq!(verdict(&log("WARN jepsen.core: Process 1 indeterminate\n", complete)), GOOD);
+}
+
+#[test]
+fn advice_names_a_model_or_a_file_only_if_it_fits() {
+    let (_, printed) = command(calls("add 1; read nil => #{1}"), &[]);
+    assert!(printed.contains("No model has") && !printed.contains("--model"), "{printed}");
+    let (_, printed) = command(calls("cas [nil 1]"), &["--model", "register"]);
+    assert!(printed.contains("Pass --model cas-register"), "{printed}");
+
+    let dir = temporary();
+    let file = dir.path().join("history.edn");
+    std::fs::write(&file, calls("write 1")).unwrap();
+    let done = Command::new(env!("CARGO_BIN_EXE_quorate")).arg("check").arg(dir.path()).output().unwrap();
+    let printed = String::from_utf8_lossy(&done.stderr);
+    assert!(done.status.code() == Some(3) && printed.contains(&format!("check {}", file.display())), "{printed}");
 }
 
 #[test]

@@ -83,7 +83,7 @@ pub(super) fn run(args: &CheckArgs) -> Exit {
         None => match &args.paths[..] {
             [dir] if dir.is_dir() && (args.model.is_some() || args.key.is_some() || args.initial.is_some()) => {
                 crate::cli::usage(&format!(
-                    "--model, --key and --initial are for files, such as {}",
+                    "--model, --key and --initial are for files, such as Jepsen's history.edn or {}",
                     dir.join("SYSTEM/history.ndjson").display()
                 ))
             }

@@ -93,7 +93,8 @@ impl RegisterSpec {
         Self { initial, ..self }
     }
 
-    fn state(&self, value: &Value) -> RegisterState {
+    /// Returns the state after a write of this value.
+    pub fn state(&self, value: &Value) -> RegisterState {
         if self.seen.contains(value) { RegisterState::Value(value.clone()) } else { RegisterState::Unseen }
     }
 }

@@ -4,6 +4,8 @@
 //! for all keys, so a history that either explains is linearizable. One that no initial values
 //! explain is not. Between the two the result is unknown: another value may be the test's own, or a
 //! bug.
+//!
+//! Nor does it always say whether its values name keys. Then both readings must agree.
 
 use std::collections::{BTreeMap, HashMap};
 use std::str::FromStr;
@@ -12,9 +14,9 @@ use super::objects::{self, FailedWrites, KeyedCall, ObjectCalls};
 use super::{CallLog, Kind, short};
 use crate::checker::kv::KvSpec;
 use crate::checker::registers::{
-    MultiRegisterSpec, MutexSpec, RegisterOp, RegisterRet, RegisterSpec, Txn, TxnPart, Value,
+    MultiRegisterSpec, MutexSpec, RegisterOp, RegisterRet, RegisterSpec, RegisterState, Txn, TxnPart, Value,
 };
-use crate::checker::{self, Budget, Call, CheckResult, STATES_SHOWN_MAX, Spec};
+use crate::checker::{self, Budget, Call, CheckResult, Counterexample, STATES_SHOWN_MAX, Spec};
 use crate::formats::CheckedHistory;
 use crate::formats::edn::EdnReader;
 
@@ -38,13 +40,15 @@ const ZERO: Value = Value::Int(0);
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct JepsenHistory {
     objects: ObjectCalls,
+    /// Second reading, if the values of what seems one object may name several.
+    with_keys: Option<Box<JepsenHistory>>,
     /// Line and words of each completion that can be a violation, by its time.
     completions: HashMap<u64, (usize, String)>,
     first_line: usize,
 }
 
 impl JepsenHistory {
-    pub(super) fn new(objects: ObjectCalls, log: &CallLog) -> Self {
+    pub(super) fn new(objects: ObjectCalls, with_keys: Option<ObjectCalls>, log: &CallLog) -> Self {
         let completions = log.calls.iter().filter_map(|call| {
             let (kind, (at, event)) = match call.ended(Kind::Ok) {
                 Some(ok) => ("ok", ok),
@@ -54,7 +58,8 @@ impl JepsenHistory {
             Some((at, (event.line, words)))
         });
         let first_line = log.calls.first().map_or(1, |call| call.invocation.line);
-        Self { objects, completions: completions.collect(), first_line }
+        let with_keys = with_keys.map(|objects| Box::new(Self::new(objects, None, log)));
+        Self { objects, with_keys, completions: completions.collect(), first_line }
     }
 
     /// Keeps only the calls about one key, and returns whether there are any.
@@ -65,6 +70,10 @@ impl JepsenHistory {
             let key = spellings.iter().find(|key| calls.iter().any(|call| call.key == **key));
             calls.retain(|call| Some(&call.key) == key);
             key.is_some()
+        }
+        // To ask for a key is to say that there are keys.
+        if let Some(with_keys) = self.with_keys.take() {
+            *self = *with_keys;
         }
         match &mut self.objects {
             ObjectCalls::Register(calls, _) => retain(calls, key),
@@ -79,6 +88,26 @@ impl JepsenHistory {
     }
 
     pub(in crate::formats) fn check(&self, initial: Option<&InitialValue>, budget: &Budget) -> CheckedHistory {
+        let as_one = self.check_reading(initial, budget);
+        let Some(with_keys) = &self.with_keys else { return as_one };
+        let (reading, found) = match (&as_one.result, with_keys.check_reading(initial, budget).result) {
+            (CheckResult::NotLinearizable(found), CheckResult::Linearizable | CheckResult::Unknown(_)) => {
+                ("Without keys", found.to_string())
+            }
+            (CheckResult::Linearizable, CheckResult::NotLinearizable(found)) => ("With keys", found.to_string()),
+            (CheckResult::Linearizable, unknown @ CheckResult::Unknown(_)) => return unknown.into(),
+            (CheckResult::Linearizable, CheckResult::Linearizable)
+            | (CheckResult::NotLinearizable(_), CheckResult::NotLinearizable(_))
+            | (CheckResult::Unknown(_), _) => return as_one,
+        };
+        CheckResult::Unknown(format!(
+            "the verdict depends on whether the values name keys. If they do, check each with --key. If not, give all \
+             events the same :key. {reading}: {found}"
+        ))
+        .into()
+    }
+
+    fn check_reading(&self, initial: Option<&InitialValue>, budget: &Budget) -> CheckedHistory {
         let (calls, answered) = match &self.objects {
             ObjectCalls::Register(calls, _) => count(calls),
             ObjectCalls::MultiRegister(calls) => count(calls),
@@ -137,18 +166,66 @@ impl JepsenHistory {
             ObjectCalls::Mutex(calls) => by_key(calls, budget, |_, _| MutexSpec),
         };
         if let CheckResult::NotLinearizable(found) = &mut result {
-            found.key = found.key.take().filter(|key| !key.is_empty()).map(|key| format!("key {}", short(key)));
             if let Some((line, words)) = self.completions.get(&found.at) {
-                let states = found.states_before.iter().map(short).collect::<Vec<_>>();
+                let states = self.states_before(found);
                 found.reason = if (1..STATES_SHOWN_MAX).contains(&states.len()) {
                     format!("line {line}: {words}, but the state can only have been {}", states.join(" or "))
                 } else {
                     format!("line {line}: {words}, but no order of the calls explains it")
                 };
             }
+            found.key = found.key.take().filter(|key| !key.is_empty()).map(|key| format!("key {}", short(key)));
         }
         result
     }
+
+    /// Returns the states before a violation in words, for a register with the lines of the writes.
+    ///
+    /// The search has one state for all values that nobody read. Each such value that may not have
+    /// been overwritten is named in its place.
+    fn states_before(&self, found: &Counterexample) -> Vec<String> {
+        let calls: Vec<_> = match &self.objects {
+            ObjectCalls::Register(calls, _) if found.states_before.len() < STATES_SHOWN_MAX => {
+                let key = found.key.as_deref().unwrap_or_default();
+                calls.iter().filter(|keyed| keyed.key == key).map(|keyed| &keyed.call).collect()
+            }
+            _ => return found.states_before.iter().map(short).collect(),
+        };
+        let (spec, unseen) = (RegisterSpec::of(&calls), format!("{:?}", RegisterState::Unseen));
+        let mut states: BTreeMap<_, _> = found
+            .states_before
+            .iter()
+            .filter(|state| **state != unseen)
+            .map(|state| (state.clone(), Vec::new()))
+            .collect();
+        let has_unseen = found.states_before.contains(&unseen);
+        for (value, complete) in last_writes(&calls, found.at) {
+            let state = format!("{value:?}");
+            if states.contains_key(&state) || has_unseen && spec.state(value) == RegisterState::Unseen {
+                states.entry(state).or_default().push(complete);
+            }
+        }
+        let in_words = |(state, writes): (String, Vec<Option<u64>>)| {
+            let only_write = if let [Some(at)] = writes[..] { self.completions.get(&at) } else { None };
+            let written = only_write.map(|(line, _)| format!(" (written in line {line})"));
+            short(state) + &written.unwrap_or_default()
+        };
+        states.into_iter().map(in_words).collect()
+    }
+}
+
+/// Returns the writes that may be the last before a time: their values, and when they returned if
+/// that was before.
+fn last_writes<'c>(calls: &[&'c Call<RegisterOp, RegisterRet>], at: u64) -> Vec<(&'c Value, Option<u64>)> {
+    let writes = calls.iter().copied().filter(|call| call.invoke < at).filter_map(|call| match &call.op {
+        RegisterOp::Write(value) | RegisterOp::Cas(_, value) if call.result != Some(RegisterRet::Mismatch) => {
+            Some((value, call.invoke, call.complete.filter(|complete| *complete < at)))
+        }
+        RegisterOp::Read | RegisterOp::Write(_) | RegisterOp::Cas(..) => None,
+    });
+    let latest = writes.clone().filter_map(|(_, invoke, complete)| complete.map(|_| invoke)).max().unwrap_or(0);
+    let last = writes.filter(|(_, _, complete)| complete.is_none_or(|complete| complete > latest));
+    last.map(|(value, _, complete)| (value, complete)).collect()
 }
 
 /// Returns the number of calls, and of those that returned.

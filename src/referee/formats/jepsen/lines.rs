@@ -7,9 +7,14 @@
 //! 2024-01-02 03:04:05,678{GMT} INFO [jepsen worker 0] jepsen.print: 0 :ok :read 1
 //! ```
 //!
+//! Other lines of a log are skipped, unless they look like a part of an event. A log of a complete
+//! run must also account for every call: with a completion, or by saying that its process crashed.
+//!
 //! A call that failed had no effect and shows nothing. Logs of the first form are the exception, as
 //! porcupine reads them: a `:cas` that failed without an error found another value. That is taken
 //! only from a log that has no error column, and in which nothing else fails without a reason.
+
+use std::collections::HashSet;
 
 use super::{CallLog, Kind, LogEvent, is_nemesis};
 use crate::formats::FormatError;
@@ -39,13 +44,15 @@ pub(super) fn read<'a>(text: &'a str, format: LineFormat, log: &mut CallLog<'a>)
     let mut in_error = false;
     // After the last event, a log may repeat events in its analysis, or begin another run.
     let mut must_be_last: Option<FormatError> = None;
-    let (mut last_event, mut may_have_ended) = (0, false);
+    let (mut last_event, mut may_have_ended, mut is_complete) = (0, false, false);
+    let mut crashed = HashSet::new();
+    let prefix = event_prefix(text);
     for (number, line) in (1..).zip(text.lines()).filter(|(_, line)| !line.trim().is_empty()) {
         let error = |message: &str| FormatError::new(number, format!("{message}. Mend or remove this line"));
         let said = if format == LineFormat::Log { message(line) } else { Some(without_brackets(line)) };
-        let Some(said) = said else {
-            if line.contains("\t:invoke\t") || line.contains("\t:ok\t") || Columns::of(line).is_some() {
-                let stray = error("this event is not from jepsen.util or jepsen.print");
+        let Some(said) = said.filter(|said| format == LineFormat::Table || !said.trim().is_empty()) else {
+            if Columns::of(line).is_some() || is_end_of_event(line) || is_beginning_of(&prefix, line) {
+                let stray = error("this may be a damaged event, or one that is not from jepsen.util or jepsen.print");
                 if !may_have_ended {
                     return Err(stray);
                 }
@@ -53,7 +60,9 @@ pub(super) fn read<'a>(text: &'a str, format: LineFormat, log: &mut CallLog<'a>)
             } else if last_event > 0 && RUN_BEGINS.iter().any(|words| line.contains(words)) {
                 must_be_last.get_or_insert(FormatError::new(number, "a second run begins. Check each run by itself"));
             }
+            crashed.extend(crashed_process(line));
             may_have_ended |= line.contains("jepsen.core");
+            is_complete |= line.contains("jepsen.core") && RUN_IS_COMPLETE.iter().any(|words| line.contains(words));
             continue;
         };
         let Some(columns) = Columns::of(said) else {
@@ -65,7 +74,10 @@ pub(super) fn read<'a>(text: &'a str, format: LineFormat, log: &mut CallLog<'a>)
         if let Some(error) = must_be_last {
             return Err(error);
         }
-        (last_event, may_have_ended) = (number, false);
+        if format == LineFormat::Log && line[..line.len() - said.len()].matches("INFO").count() > 1 {
+            return Err(error("this event follows the beginning of a line that is cut off"));
+        }
+        (last_event, may_have_ended, is_complete) = (number, false, false);
         if is_nemesis(columns.process) {
             in_error = true;
             continue;
@@ -78,12 +90,56 @@ pub(super) fn read<'a>(text: &'a str, format: LineFormat, log: &mut CallLog<'a>)
         only_cas_fails_plainly &= line.starts_with(OLD_LOG) && !other_failure;
         log.push(event)?;
     }
+    let lost = log.calls.iter().find(|call| call.completion.is_none() && !crashed.contains(&*call.invocation.process));
+    // What looked like an event of the analysis may be the lost completion, too.
+    if let Some(call) = lost.filter(|_| is_complete || must_be_last.is_some()) {
+        let advice = "Check the run's history.edn, or add the lost line";
+        return Err(call.invocation.error(format!("the run ended, but this call has no completion. {advice}")));
+    }
     log.failed_cas_is_mismatch = only_cas_fails_plainly;
     torn_end(text, format, last_event).map_or(Ok(()), Err)
 }
 
 const OLD_LOG: &str = "INFO  jepsen.util - ";
 const RUN_BEGINS: [&str; 2] = ["Running test", "Relative time begins now"];
+const RUN_IS_COMPLETE: [&str; 2] = ["Run complete", "Analyzing"];
+
+/// Returns the process of a line such as `Process 4 crashed`. Its call has no completion in a log.
+fn crashed_process(line: &str) -> Option<&str> {
+    let (process, rest) = word(line.split_once("Process ")?.1);
+    (rest.starts_with("crashed") || rest.starts_with("indeterminate")).then_some(process)
+}
+
+/// Returns a text without its digits, in which the prefixes of a log's events differ.
+fn shape(text: &str) -> impl Iterator<Item = char> {
+    text.chars().filter(|char| !char.is_ascii_digit())
+}
+
+/// Returns what a log writes before the first event of a client.
+fn event_prefix(text: &str) -> String {
+    let prefix = text.lines().find_map(|line| {
+        let said = message(line)?;
+        (!is_nemesis(Columns::of(said)?.process)).then(|| &line[..line.len() - said.len()])
+    });
+    shape(prefix.unwrap_or_default()).collect()
+}
+
+/// Returns whether a line breaks off within the prefix of an event.
+fn is_beginning_of(prefix: &str, line: &str) -> bool {
+    let mut expected = prefix.chars();
+    shape(line).next().is_some() && shape(line).all(|char| expected.next() == Some(char))
+}
+
+/// Returns whether a line may be an event whose beginning is lost or damaged.
+fn is_end_of_event(line: &str) -> bool {
+    const TYPES: [&str; 4] = [":invoke", ":ok", ":fail", ":info"];
+    let words: Vec<&str> = line.split_whitespace().collect();
+    let is_event =
+        |words: &[&str]| words[0].parse::<u64>().is_ok() && TYPES.contains(&words[1]) && words[2].starts_with(':');
+    let begins_in_type = matches!(words[..], [first, f, ..]
+        if f.starts_with(':') && TYPES.iter().any(|kind| kind.ends_with(first)));
+    line.contains("\t:") || begins_in_type || words.windows(3).any(is_event)
+}
 
 /// Returns an error if the last line has no newline, and may be only a part of an event. A value
 /// counts as cut off if a longer one in the file begins with it: `1` may have been `12`.

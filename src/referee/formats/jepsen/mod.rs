@@ -32,14 +32,21 @@ pub(super) fn read(text: &str, model: Option<HistoryModel>) -> Result<History, F
     if let Some(model @ (HistoryModel::Names | HistoryModel::Groups)) = model {
         return Err(FormatError::new(1, format!("histories of {model} are read from ndjson. Leave out --model")));
     }
-    let history = read.and_then(|()| {
+    let history = without_nul(text).and(read).and_then(|()| {
         if log.calls.is_empty() {
             let last = text.lines().count().max(1);
             return Err(FormatError::new(last, "the file ends without any call of a client, so nothing was checked"));
         }
-        Ok(JepsenHistory::new(objects::of(&log, model)?, &log))
+        let (objects, with_keys) = objects::of(&log, model)?;
+        Ok(JepsenHistory::new(objects, with_keys, &log))
     });
     Ok(history.map_or_else(History::Incomplete, History::Jepsen))
+}
+
+/// Returns an error at the first NUL. A crash leaves them in place of any number of events.
+fn without_nul(text: &str) -> Result<(), FormatError> {
+    let message = "NUL bytes may stand for lost events. Check another copy of the history, or mend this line";
+    text.find('\0').map_or(Ok(()), |at| Err(FormatError::at(text, at, message)))
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -32,31 +32,70 @@ pub(super) enum ObjectCalls {
 }
 
 /// Returns the calls as those of `model`, or else of the model that their operations suggest.
-pub(super) fn of(log: &CallLog, model: Option<HistoryModel>) -> Result<ObjectCalls, FormatError> {
+///
+/// If the calls seem to be about one object, but their values may also name several, that reading
+/// is returned as the second.
+pub(super) fn of(
+    log: &CallLog,
+    model: Option<HistoryModel>,
+) -> Result<(ObjectCalls, Option<ObjectCalls>), FormatError> {
     let invocations = || log.calls.iter().map(|call| &call.invocation);
     let model = model.or_else(|| invocations().find_map(model_of)).unwrap_or(HistoryModel::CasRegister);
-    let operations: &[&str] = match model {
+    if let Some(event) = invocations().find(|event| !operations(model).contains(&event.f)) {
+        let (f, known) = (short(event.f), operations(model).join(", :"));
+        let fits = |other: &HistoryModel| invocations().all(|event| operations(*other).contains(&event.f));
+        let advice = match HistoryModel::ALL.into_iter().find(fits) {
+            Some(other) => format!("Pass --model {other}"),
+            None => "No model has all operations of this file. Use another checker, or remove these calls if they \
+                     change nothing"
+                .to_owned(),
+        };
+        return Err(event.error(format!("a {model} has no operation :{f}, only :{known}. {advice}")));
+    }
+    let read = |keys| CallReader { log, keys }.objects(model);
+    if has_keys(log, model)? {
+        return Ok((read(KeyPlace::Pair)?, None));
+    }
+    let objects = read(KeyPlace::Field)?;
+    let with_keys = match objects {
+        _ if invocations().any(|event| event.key.is_some()) => None,
+        // Reads that are invoked with nil show no key, but their results may.
+        ObjectCalls::Register(..) if pairs_are_alike(log) => read(KeyPlace::Pair).ok(),
+        ObjectCalls::Mutex(_) if may_name_locks(log)? => Some(read(KeyPlace::Value)?),
+        ObjectCalls::Register(..) | ObjectCalls::Mutex(_) | ObjectCalls::MultiRegister(_) | ObjectCalls::Kv(_) => None,
+    };
+    Ok((objects, with_keys))
+}
+
+fn operations(model: HistoryModel) -> &'static [&'static str] {
+    match model {
         HistoryModel::Register => &["read", "write"],
         HistoryModel::CasRegister => &["read", "write", "cas"],
         HistoryModel::MultiRegister => &["txn", "read", "write"],
         HistoryModel::Kv => &["get", "put", "append"],
         HistoryModel::Mutex => &["acquire", "release"],
         HistoryModel::Names | HistoryModel::Groups => &[],
-    };
-    if let Some(event) = invocations().find(|event| !operations.contains(&event.f)) {
-        let (f, known) = (short(event.f), operations.join(", :"));
-        let advice = "Choose another --model, or remove these calls if they change nothing";
-        return Err(event.error(format!("a {model} has no operation :{f}, only :{known}. {advice}")));
     }
-    let reader = CallReader { log, has_keys: has_keys(log, model)? };
-    Ok(match model {
-        HistoryModel::MultiRegister => ObjectCalls::MultiRegister(reader.calls(txn)?),
-        HistoryModel::Kv => ObjectCalls::Kv(reader.calls(kv)?),
-        HistoryModel::Mutex => ObjectCalls::Mutex(reader.calls(mutex)?),
-        HistoryModel::Register | HistoryModel::CasRegister | HistoryModel::Names | HistoryModel::Groups => {
-            ObjectCalls::Register(reader.calls(register)?, reader.failed_writes())
+}
+
+/// Returns whether the first parts of all pairs may be keys. A register that holds pairs gives
+/// itself away with `:write [1 2]` beside `:cas [[1 2] [3 4]]`, or with `:cas [nil [1 2]]`.
+fn pairs_are_alike(log: &CallLog) -> bool {
+    let firsts = || log.calls.iter().filter_map(|call| Some(tuple(&call.invocation.value)?.0));
+    firsts().all(|first| tuple(first).is_some()) || firsts().all(|first| tuple(first).is_none() && *first != Edn::Nil)
+}
+
+/// Returns whether the calls on a lock have different values, which may name holders or locks.
+fn may_name_locks(log: &CallLog) -> Result<bool, FormatError> {
+    let invocations = || log.calls.iter().map(|call| &call.invocation);
+    let mut names = invocations().map(|event| &event.value).filter(|name| **name != Edn::Nil);
+    let differ = names.next().is_some_and(|first| names.any(|name| name != first));
+    match invocations().find(|event| differ && event.value == Edn::Nil) {
+        Some(event) => {
+            Err(event.error("other calls may name their lock, but this one does not. Give each event a :key"))
         }
-    })
+        None => Ok(differ),
+    }
 }
 
 /// Returns the model that an invocation belongs to, unless a register may have it.
@@ -149,16 +188,40 @@ pub(super) fn value(element: &Edn) -> Value {
 /// Operation and result of a call, made from its invocation and, if it was `:ok`, its completion.
 type Converted<O, R> = Result<(O, Option<R>), FormatError>;
 
+/// Place of the key in an event.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum KeyPlace {
+    /// Field `:key`. Without it there is only one object.
+    Field,
+    /// First part of `[key value]`.
+    Pair,
+    /// Whole value of the invocation.
+    Value,
+}
+
 struct CallReader<'l, 'a> {
     log: &'l CallLog<'a>,
-    has_keys: bool,
+    keys: KeyPlace,
 }
 
 impl<'l, 'a> CallReader<'l, 'a> {
+    fn objects(&self, model: HistoryModel) -> Result<ObjectCalls, FormatError> {
+        Ok(match model {
+            HistoryModel::MultiRegister => ObjectCalls::MultiRegister(self.calls(txn)?),
+            HistoryModel::Kv => ObjectCalls::Kv(self.calls(kv)?),
+            HistoryModel::Mutex => ObjectCalls::Mutex(self.calls(mutex)?),
+            HistoryModel::Register | HistoryModel::CasRegister | HistoryModel::Names | HistoryModel::Groups => {
+                ObjectCalls::Register(self.calls(register)?, self.failed_writes())
+            }
+        })
+    }
+
     fn split(&self, event: &'l LogEvent<'a>) -> Result<(Option<String>, Operand<'l, 'a>), FormatError> {
         let whole = Operand { event, element: &event.value };
-        if !self.has_keys {
-            return Ok((event.key.as_ref().map(Edn::to_string), whole));
+        match self.keys {
+            KeyPlace::Field => return Ok((event.key.as_ref().map(Edn::to_string), whole)),
+            KeyPlace::Value => return Ok((Some(event.value.to_string()), whole)),
+            KeyPlace::Pair => {}
         }
         let (key, element) = tuple(&event.value).ok_or_else(|| whole.expected("[key value]"))?;
         whole.value(key)?;
@@ -175,16 +238,22 @@ impl<'l, 'a> CallReader<'l, 'a> {
             if logged.ended(Kind::Fail).is_some() && mismatch.is_none() {
                 continue;
             }
-            let (key, asked) = self.split(&logged.invocation)?;
+            let ok = logged.ended(Kind::Ok);
+            let lacks_key =
+                self.keys == KeyPlace::Pair && logged.invocation.f == "read" && logged.invocation.value == Edn::Nil;
+            let (key, asked) = match ok {
+                Some((_, completion)) if lacks_key => self.split(completion)?,
+                None if lacks_key => continue,
+                Some(_) | None => self.split(&logged.invocation)?,
+            };
             if logged.invocation.key.is_some() != self.log.calls[0].invocation.key.is_some() {
                 return Err(logged.invocation.error("only some calls have a :key. Give one to all calls or to none"));
             }
-            let ok = logged.ended(Kind::Ok);
             let answer = match ok {
                 // Some clients answer a write with nothing.
                 Some((_, event)) if event.value == Edn::Nil && !is_read(event.f) => Some(Operand { event, ..asked }),
                 Some((_, event)) => match self.split(event)? {
-                    (Some(other), answer) if Some(&other) != key.as_ref() => {
+                    (Some(other), answer) if self.keys != KeyPlace::Value && Some(&other) != key.as_ref() => {
                         return Err(answer.expected("the key of the invocation"));
                     }
                     (_, answer) => Some(answer),
