@@ -234,7 +234,17 @@ impl History {
             return outcomes(self.calls_of(period));
         }
         if let Some(period) = title.strip_prefix("Writes acknowledged, ") {
-            return outcomes(self.calls_of(period).into_iter().filter(|call| is_write(call)).collect());
+            let writes: Vec<&Call> = self.calls_of(period).into_iter().filter(|call| is_write(call)).collect();
+            let has_acked = |Fault { times, small_side, .. }: &Fault| {
+                let inside = writes.iter().filter(|call| times[1] <= call.from && call.to <= times[2]);
+                inside.map(|call| call.end == "answered").max().filter(|_| !small_side.is_empty())
+            };
+            let cuts: Vec<bool> = self.faults.iter().filter_map(has_acked).collect();
+            let (value, note) = outcomes(writes)?;
+            return Some(match cuts.iter().filter(|has_acked| !**has_acked).count() {
+                none if none == 0 || none == cuts.len() => (value, note),
+                none => (value, format!("none in {none} of {} cuts; {note}", cuts.len())),
+            });
         }
         match title {
             "Calls not counted" => alone(self.calls_of("not counted").len().to_string()),
@@ -246,6 +256,7 @@ impl History {
                 let reads: Vec<&Call> =
                     self.calls_of("small side").into_iter().filter(|call| call.f == "members").collect();
                 let note = match reads.iter().filter(|call| call.end == "answered").count() {
+                    _ if self.report["system"] == "cp" => "no client got an old list".to_owned(),
                     0 => "small side served no list".to_owned(),
                     served => format!(
                         "small side served {served} of {} list{}",
@@ -366,14 +377,17 @@ fn the_opening_is_true_of_the_history() {
     assert!(ap.calls.iter().all(|call| call.end == "answered" || ap.period(call) == "not counted"));
     let (names, longest) = ap.two_owners().expect("both sides granted names");
     let opening = format!(
-        "Three servers, cut in two twice and a minority killed. cp served no call on the small side, and no name had two \
+        "Three servers, cut in two twice, and a minority killed. cp served no call on the small side, and no name had two \
          owners. ap answered every call to servers that were up, {names} names had two owners for up to {}, and servers \
          disagreed about group members for up to {}.",
         time(longest),
         time(ap.longest_disagreement().expect("both sides took members"))
     );
     assert_eq!(report["summary"], opening);
-    assert!(terminal_table(judged(), 100).replace('\n', " ").starts_with(&opening));
+    let terminal = terminal_table(judged(), 100);
+    assert!(terminal.replace('\n', " ").starts_with(&opening));
+    let row = terminal.lines().find(|line| line.contains("This run was")).expect("a row");
+    assert_eq!(row.split(['│', '┆']).map(str::trim).collect::<Vec<_>>()[2..4], ["linearizable", "not linearizable"]);
 }
 
 #[test]

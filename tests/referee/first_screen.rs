@@ -66,8 +66,8 @@ async fn the_first_screen_has_the_summary_and_a_timeline_for_each_system() {
         browser.eval(&format!("{bars}.map((bar) => bar.title)")).await.to_string()
     };
     let (cp, ap) = (lists("cp").await, lists("ap").await);
-    assert!(cp.contains("lists differ for ") && cp.contains("the small side serves none"), "{cp}");
-    assert!(ap.contains("lists differ for ") && !ap.contains("serves none"), "{ap}");
+    assert!(cp.contains("lists differ for ") && cp.contains("no client gets an old one"), "{cp}");
+    assert!(ap.contains("lists differ for ") && !ap.contains(';'), "{ap}");
     // Over the whole run, rows have sides only if these are the same in every cut.
     browser.eval("report.systems[0].faults.findLast((fault) => fault.cut.length).small_side = [3]").await;
     browser.eval("report.systems[0].faults[0].small_side = [2]").await;
@@ -133,6 +133,19 @@ async fn models_that_refuse_every_write_are_distinguished_and_show_that_nobody_g
     }
     assert_eq!(browser.eval("document.getElementById('name').value").await, "scheduler");
     browser.close().await;
+}
+
+#[test]
+fn a_side_that_acknowledged_nothing_in_one_of_two_cuts_is_named() {
+    let mut log = Log::default();
+    log.cut(1_000.0, 2_000.0);
+    log.call(4, 4, Majority, 1_500.0, register("scheduler", "bob", ""), Some((1_600.0, EventKind::Fail)));
+    log.cut(3_000.0, 4_000.0);
+    log.ok(4, 4, Majority, 3_500.0, 3_501.0, register("scheduler", "bob", "1"));
+    let terminal = terminal_table(&judge(RunSet { runs: vec![log.run("database", CP)], ..comparison() }), 120);
+    for words in ["acknowledged no write on the large side in 1 of 2 cuts", "none in 1 of 2 cuts; 1 refused"] {
+        assert!(terminal.replace('\n', " ").contains(words), "{terminal}");
+    }
 }
 
 #[tokio::test]

@@ -125,7 +125,7 @@ fn a_comparison_prints_a_table_and_the_pages_path() {
     let done = compare(&args).current_dir(dir.path()).output().unwrap();
     let (shown, error) = (String::from_utf8_lossy(&done.stdout), String::from_utf8_lossy(&done.stderr));
     assert_eq!(done.status.code(), Some(0), "{shown}{error}");
-    assert!(shown.starts_with("Five servers, cut in two twice. cp refused "), "{shown}");
+    assert!(shown.starts_with("Five servers, cut in two twice. cp "), "{shown}");
     let page = std::path::absolute(dir.path().join("run/index.html")).unwrap();
     assert_eq!(shown.lines().last(), page.to_str(), "{shown}");
     let report = std::fs::read_to_string(dir.path().join("run/report.json")).unwrap();

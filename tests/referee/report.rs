@@ -107,7 +107,7 @@ fn the_terminal_output_has_the_summary_and_fits_its_width() {
         let text = terminal_table(&judged, width);
         let flat = text.split_whitespace().collect::<Vec<_>>().join(" ");
         assert!(
-            flat.starts_with("Three servers, cut in two twice and a minority killed. cp served no call "),
+            flat.starts_with("Three servers, cut in two twice, and a minority killed. cp served no call "),
             "{text}"
         );
         for words in ["ap: broke ", "Never two owners at once: these are the first 3 of ", "etcd: skipped"] {

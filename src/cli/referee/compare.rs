@@ -226,7 +226,9 @@ pub(super) fn facts(out: &Path, net: Net) -> anyhow::Result<Vec<Fact>> {
     let mut facts = facts.with_context(|| format!("cannot measure the disk under {}", out.display()))?;
     let cutter = match net {
         Net::Loopback => "by the servers themselves, below gossip, Raft and forwarding alike",
-        Net::Netns => "by the kernel: each node in a network namespace of its own, its packets dropped at the receiver",
+        Net::Netns => {
+            "by the kernel: each server in a network namespace of its own, its packets dropped at the receiver"
+        }
     };
     facts.push(Fact::new("links are cut", cutter));
     Ok(facts)

@@ -17,6 +17,8 @@ use crate::run::history::{ANSWER_DROPPED, ObjectKey, Operation, Side};
 pub struct Availability {
     /// Only periods in which there were calls.
     pub periods: BTreeMap<Period, PeriodCounts>,
+    /// Calls whose answers the referee dropped. They are among those that are not counted.
+    pub dropped: usize,
     /// Calls of each second by their invocations, without those that are not counted.
     pub seconds: Vec<Second>,
     /// Longest time between two acknowledged writes around each fault.
@@ -102,6 +104,10 @@ pub struct PeriodCounts {
     pub writes: OutcomeCount,
     /// Reads of a group's members.
     pub member_reads: OutcomeCount,
+    /// Cuts in which this side was asked to write. Zero for a period that is no side.
+    pub cuts: usize,
+    /// Those in which it acknowledged nothing. Blocked clients make few calls, so sums hide these.
+    pub cuts_without_ack: usize,
 }
 
 #[derive(Clone, Copy, Debug, Default, Serialize)]
@@ -133,12 +139,19 @@ impl Availability {
 pub fn find(timeline: &Timeline) -> Availability {
     let mut periods = BTreeMap::<Period, PeriodCounts>::new();
     let mut seconds = vec![Second::default(); (timeline.run_end() / 1_000_000_000) as usize + 1];
+    let mut has_acked = BTreeMap::<(Period, u64), bool>::new();
     for op in &timeline.ops {
         let period = Period::of(timeline, op);
         let of_period = periods.entry(period).or_default();
         of_period.calls.add(op);
         if is_write(op) {
             of_period.writes.add(op);
+        }
+        if is_write(op) && matches!(period, Period::SmallSide | Period::LargeSide) {
+            let cuts = timeline.faults.felt().filter(|fault| !fault.cut.is_empty());
+            for cut in cuts.filter(|cut| cut.felt(timeline.run_end()).touches(op.span())) {
+                *has_acked.entry((period, cut.id)).or_default() |= op.acked().is_some();
+            }
         }
         if matches!(op.operation, Operation::Members { .. }) {
             of_period.member_reads.add(op);
@@ -150,7 +163,13 @@ pub fn find(timeline: &Timeline) -> Availability {
             Period::NoFault | Period::LargeSide | Period::OtherFault | Period::Changing => second.others.add(op),
         }
     }
-    Availability { periods, seconds, write_gaps: write_gaps(timeline) }
+    for ((side, _), has_acked) in has_acked {
+        let of_side = periods.entry(side).or_default();
+        of_side.cuts += 1;
+        of_side.cuts_without_ack += usize::from(!has_acked);
+    }
+    let dropped = timeline.ops.iter().filter(|op| op.error == Some(ANSWER_DROPPED)).count();
+    Availability { periods, dropped, seconds, write_gaps: write_gaps(timeline) }
 }
 
 fn is_write(op: &ClientOp) -> bool {

@@ -3,13 +3,19 @@
 //! Always true: each figure is worded here alone, for the terminal and the page. The test
 //! `tests/referee/figures.rs` counts each one again from the history, and fails for a new one.
 
+use std::collections::BTreeSet;
+
 use serde::Serialize;
 
 use super::JudgedRuns;
 use super::findings::Findings;
-use crate::analysis::availability::{OutcomeCount, Period};
+use crate::analysis::availability::{OutcomeCount, Period, PeriodCounts};
 use crate::analysis::latency::Quantiles;
 use crate::analysis::words::plural;
+
+/// Time before the last observation within which a difference counts as seen until the end.
+const LAST_VIEWS_MS: f64 = 2_000.0;
+const UNTIL_THE_END: &str = "until the end";
 
 pub(super) struct Figure {
     title: &'static str,
@@ -49,12 +55,12 @@ pub(super) const FIRST: &[Figure] = &[
     Figure {
         title: "Writes acknowledged, small side",
         rule: "Writes that began and ended while a cut was certainly in force, at servers without a majority. Answers that change nothing, such as “taken”, are left out. The promises also judge writes that ended after the heal.",
-        measure: |found| outcomes(found.availability.of(Period::SmallSide).writes),
+        measure: |found| writes_of_side(found.availability.of(Period::SmallSide)),
     },
     Figure {
         title: "Writes acknowledged, large side",
         rule: "The same at servers with a majority, as soon as the cut was certainly in force. So an election may count here, although the promises leave its time out.",
-        measure: |found| outcomes(found.availability.of(Period::LargeSide).writes),
+        measure: |found| writes_of_side(found.availability.of(Period::LargeSide)),
     },
     Figure {
         title: "Writes acknowledged, faults without sides",
@@ -64,15 +70,15 @@ pub(super) const FIRST: &[Figure] = &[
     Figure {
         title: "Names with two owners",
         rule: "Names that had two owners at once, by what clients were granted or by the servers’ own views, and the longest such time. The promises count each time, so a name may count there more than once.",
-        measure: |found| match longest_with_two_owners(found) {
+        measure: |found| match time_with_two_owners(found) {
             _ if !found.has_names() => None,
             None => measured("none", ""),
-            Some(longest) => measured(found.duplicates.names, format!("for up to {}", duration(longest))),
+            Some(time) => measured(found.duplicates.names, time),
         },
     },
     Figure {
         title: "Servers disagree about members",
-        rule: "The longest time in which one server’s own list of a group had a member that another’s lacked. Servers are observed a few times a second, so short times are missed, and the true time can be half a second longer. A server that refuses reads holds its old list, but no client gets it.",
+        rule: "The longest time in which one server’s own list of a group had a member that another’s lacked. Servers are observed a few times a second, so short times are missed, and the true time can be half a second longer. If reads are linearizable, or a server refuses them, no client gets its old list.",
         measure: disagreement,
     },
     Figure {
@@ -169,6 +175,19 @@ fn outcomes(count: OutcomeCount) -> Option<Measured> {
     measured(format!("{} of {}", count.answered, count.all()), failures(count)).filter(|_| count.all() > 0)
 }
 
+fn writes_of_side(side: PeriodCounts) -> Option<Measured> {
+    let Measured { value, note } = outcomes(side.writes)?;
+    match some_cuts_without_ack(side) {
+        Some(cuts) => measured(value, format!("none in {cuts}; {note}")),
+        None => measured(value, note),
+    }
+}
+
+/// Returns "1 of 2 cuts" if a side acknowledged writes in some cuts, and none in these.
+pub(super) fn some_cuts_without_ack(side: PeriodCounts) -> Option<String> {
+    (1..side.cuts).contains(&side.cuts_without_ack).then(|| format!("{} of {} cuts", side.cuts_without_ack, side.cuts))
+}
+
 /// Lists how the calls without a result ended: "535 refused, 16 unknown".
 pub(super) fn failures(count: OutcomeCount) -> String {
     let kinds = [(count.refused, "refused"), (count.unknown, "unknown"), (count.no_answer, "got no answer")];
@@ -177,14 +196,15 @@ pub(super) fn failures(count: OutcomeCount) -> String {
 
 fn disagreement(found: &Findings) -> Option<Measured> {
     found.member_disagreements.as_ref()?;
-    let Some(longest) = longest_disagreement(found) else { return measured("none seen", "") };
+    let Some(time) = time_of_disagreement(found) else { return measured("none seen", "") };
     let reads = found.availability.of(Period::SmallSide).member_reads;
     let note = match reads.all() {
+        _ if found.serves_no_old_list() => "no client got an old list".to_owned(),
         _ if found.availability.small_side_serves_no_list() => "small side served no list".to_owned(),
         0 => String::new(),
         all => format!("small side served {} of {}", reads.answered, plural(all, "list")),
     };
-    measured(format!("up to {}", duration(longest)), note)
+    measured(time.trim_start_matches("for "), note)
 }
 
 fn quantiles(Quantiles { count, p50_ms, p99_ms, .. }: Quantiles, noun: &str) -> Option<Measured> {
@@ -196,12 +216,33 @@ fn longest(times: impl Iterator<Item = f64>) -> Option<f64> {
     times.max_by(f64::total_cmp)
 }
 
-pub(super) fn longest_with_two_owners(found: &Findings) -> Option<f64> {
-    longest(found.duplicates.list.iter().map(|period| period.to_ms - period.from_ms))
+/// Returns whether a time in which a name or group was wrong ended only because the run did.
+fn lasts_until_the_end(found: &Findings, key: &str, to_ms: f64) -> bool {
+    let differs = found.convergence.differing_at_end.iter().any(|other| other == key);
+    let slack = if differs { LAST_VIEWS_MS } else { 0.0 };
+    found.convergence.divergence.last().is_some_and(|last| to_ms + slack >= last.at_ms)
 }
 
-pub(super) fn longest_disagreement(found: &Findings) -> Option<f64> {
-    longest(found.member_disagreements.iter().flatten().map(|period| period.to_ms - period.from_ms))
+/// Says how long names had two owners: "for up to 3.7 s", "until the end".
+pub(super) fn time_with_two_owners(found: &Findings) -> Option<String> {
+    let periods = &found.duplicates.list;
+    let longest = longest(periods.iter().map(|period| period.to_ms - period.from_ms))?;
+    let lasting = periods.iter().filter(|period| lasts_until_the_end(found, &period.name, period.to_ms));
+    Some(match lasting.map(|period| &period.name).collect::<BTreeSet<_>>().len() {
+        0 => format!("for up to {}", duration(longest)),
+        all if all == found.duplicates.names => UNTIL_THE_END.to_owned(),
+        some => format!("({some} of them {UNTIL_THE_END})"),
+    })
+}
+
+/// Says in the same words how long servers disagreed about members.
+pub(super) fn time_of_disagreement(found: &Findings) -> Option<String> {
+    let periods = found.member_disagreements.as_ref()?;
+    let longest = longest(periods.iter().map(|period| period.to_ms - period.from_ms))?;
+    Some(match periods.iter().any(|period| lasts_until_the_end(found, &period.group, period.to_ms)) {
+        true => UNTIL_THE_END.to_owned(),
+        false => format!("for up to {}", duration(longest)),
+    })
 }
 
 pub(super) fn longest_stall(found: &Findings) -> Option<f64> {

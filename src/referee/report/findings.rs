@@ -85,6 +85,12 @@ impl Findings {
     pub fn has_names(&self) -> bool {
         self.promise("one-owner").is_some()
     }
+
+    /// Returns whether linearizable reads of members were promised and found. Then servers whose
+    /// own lists differ only lag behind, and no client gets an old list.
+    pub fn serves_no_old_list(&self) -> bool {
+        self.promise("linearizable-groups").is_some_and(|promise| promise.counts() && promise.verdict == Verdict::Holds)
+    }
 }
 
 fn has_member_lists(timeline: &Timeline) -> bool {

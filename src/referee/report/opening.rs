@@ -3,7 +3,7 @@
 use serde::Serialize;
 
 use super::JudgedRuns;
-use super::figures::{duration, longest_disagreement, longest_with_two_owners};
+use super::figures::{some_cuts_without_ack, time_of_disagreement, time_with_two_owners};
 use super::findings::{FaultFound, Findings};
 use crate::analysis::availability::Period;
 use crate::analysis::words::plural;
@@ -85,7 +85,7 @@ fn faults(found: &Findings, all: &[Findings]) -> String {
         let mut of_kind = all.iter().flat_map(installed).filter(|fault| fault.kind == kind.as_str());
         let phrase = match of_kind.all(|fault| fault.leader.is_some()) {
             true => kind.spec().phrase.to_owned(),
-            false if kind == FaultKind::Transfer => "any leader changed".to_owned(),
+            false if kind == FaultKind::Transfer => "leaders (if any) changed".to_owned(),
             false => kind.spec().phrase.replace("the leader's", "one").replace("the leader", "one of them"),
         };
         match times {
@@ -94,7 +94,7 @@ fn faults(found: &Findings, all: &[Findings]) -> String {
             n => format!("{phrase} {n} times"),
         }
     });
-    enumerate(&phrases.collect::<Vec<_>>())
+    join_clauses(&phrases.collect::<Vec<_>>())
 }
 
 /// Returns the words that keep a reader from thinking that `found` met the faults of `most`.
@@ -111,19 +111,17 @@ fn fewer_faults(found: &Findings, most: &Findings) -> String {
 
 /// Describes what clients got from a system, in words that follow its name.
 pub(super) fn behaviour(found: &Findings) -> String {
-    let mut clauses = vec![answers(found)];
+    let mut clauses: Vec<String> = [answers(found)].into_iter().chain(outages(found)).collect();
     if found.has_names() {
-        clauses.push(match longest_with_two_owners(found) {
-            Some(longest) => {
-                format!("{} had two owners for up to {}", plural(found.duplicates.names, "name"), duration(longest))
-            }
+        clauses.push(match time_with_two_owners(found) {
+            Some(time) => format!("{} had two owners {time}", plural(found.duplicates.names, "name")),
             None => "no name had two owners".to_owned(),
         });
     }
     // An old list that no client gets is not worth the first sentence. The table has it.
-    let is_hidden = found.availability.small_side_serves_no_list();
-    if let Some(longest) = longest_disagreement(found).filter(|_| !is_hidden) {
-        clauses.push(format!("servers disagreed about group members for up to {}", duration(longest)));
+    let is_hidden = found.serves_no_old_list() || found.availability.small_side_serves_no_list();
+    if let Some(time) = time_of_disagreement(found).filter(|_| !is_hidden) {
+        clauses.push(format!("servers disagreed about group members {time}"));
     }
     if let differing @ 1.. = found.convergence.differing_at_end.len() {
         let keys = match (found.has_names(), found.member_disagreements.is_some()) {
@@ -134,10 +132,24 @@ pub(super) fn behaviour(found: &Findings) -> String {
         };
         clauses.push(format!("{keys} still differed between servers at the end"));
     }
-    match &clauses[..] {
+    join_clauses(&clauses)
+}
+
+/// Joins phrases that are too long for a bare "and".
+fn join_clauses(clauses: &[String]) -> String {
+    match clauses {
         [first @ .., last] if !first.is_empty() => format!("{}, and {last}", first.join(", ")),
         _ => clauses.concat(),
     }
+}
+
+/// Names the sides that acknowledged no write in some of the cuts.
+fn outages(found: &Findings) -> Option<String> {
+    let of =
+        |(side, name)| Some(format!("on the {name} side in {}", some_cuts_without_ack(found.availability.of(side))?));
+    let sides: Vec<String> =
+        [(Period::SmallSide, "small"), (Period::LargeSide, "large")].into_iter().filter_map(of).collect();
+    (!sides.is_empty()).then(|| format!("acknowledged no write {}", sides.join(" and ")))
 }
 
 fn answers(found: &Findings) -> String {
@@ -145,10 +157,15 @@ fn answers(found: &Findings) -> String {
     let (small, large, not_counted) = (of(Period::SmallSide), of(Period::LargeSide), of(Period::NotCounted).calls);
     let all = found.availability.periods.values().map(|counts| counts.calls.all() - counts.calls.answered);
     let excused = not_counted.all() - not_counted.answered;
-    let were_up = if excused > 0 { " to servers that were up" } else { "" };
+    let dropped = found.availability.dropped;
+    let were_up = if excused > dropped { " to servers that were up" } else { "" };
+    let but_dropped = match dropped {
+        0 => String::new(),
+        dropped => format!(" (not counting {} that the referee dropped)", plural(dropped, "answer")),
+    };
     match all.sum::<usize>() - excused {
         _ if found.operations == not_counted.all() => format!("got no call{were_up}"),
-        0 => format!("answered every call{were_up}"),
+        0 => format!("answered every call{were_up}{but_dropped}"),
         _ if small.writes.is_none_of_some() && large.writes.is_none_of_some() => {
             "acknowledged no write on either side".to_owned()
         }
@@ -156,9 +173,10 @@ fn answers(found: &Findings) -> String {
         // One database may happen to stand on the small side.
         _ if large.calls.is_none_of_some() => "served no call on the large side".to_owned(),
         _ if small.writes.is_none_of_some() => "acknowledged no write on the small side".to_owned(),
+        _ if large.writes.is_none_of_some() => "acknowledged no write on the large side".to_owned(),
         failed => {
             let calls = found.operations - not_counted.all();
-            format!("answered {} of {}{were_up}", calls - failed, plural(calls, "call"))
+            format!("answered {} of {}{were_up}{but_dropped}", calls - failed, plural(calls, "call"))
         }
     }
 }

@@ -109,6 +109,7 @@ struct System<'a> {
     /// Disagreements about the members of `Page::groups`. None: the system has no groups.
     disagreements: Option<Vec<&'a MemberDisagreement>>,
     small_side_serves_no_list: bool,
+    serves_no_old_list: bool,
     anomalies: Anomalies,
     facts: &'a [Fact],
 }
@@ -188,6 +189,7 @@ fn system<'a>(
         disagreements: (found.member_disagreements.as_ref())
             .map(|all| all.iter().filter(|period| groups.contains(&period.group.as_str())).collect()),
         small_side_serves_no_list: found.availability.small_side_serves_no_list(),
+        serves_no_old_list: found.serves_no_old_list(),
         anomalies: anomalies::of(run, timeline, found, &two_owners, CALLS_BYTES_MAX / systems),
         facts: &run.facts,
     }

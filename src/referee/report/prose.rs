@@ -45,6 +45,19 @@ pub(super) fn promise_counts(found: &Findings) -> String {
     format!("{sign} {}", parts.join(", "))
 }
 
+/// Says whether all reads and writes of a run were linearizable, promised or not.
+pub(super) fn linearizability(found: &Findings) -> &'static str {
+    let promises = ["linearizable-names", "linearizable-groups"].into_iter().filter_map(|id| found.promise(id));
+    let worst = promises.filter(|promise| promise.tested).max_by_key(|promise| promise.verdict);
+    match worst.map(|promise| (promise.verdict, promise.promised)) {
+        Some((Verdict::Holds, true)) => "linearizable",
+        Some((Verdict::Holds, false)) => "linearizable\nnot promised",
+        Some((Verdict::Violated, true)) => "not linearizable",
+        Some((Verdict::Violated, false)) => "not linearizable\nnot promised",
+        Some((Verdict::Unknown, _)) | None => "perhaps linearizable",
+    }
+}
+
 /// Describes the verdict in a few words.
 pub(super) fn headline(found: &Findings) -> String {
     // Titles are sentences of their own.

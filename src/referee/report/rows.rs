@@ -119,9 +119,13 @@ struct Rank {
 enum Class {
     TwoOwnersInCut,
     TwoOwners,
-    Wrong,
+    DiffersAtEnd,
+    /// The name shows that a promise was broken.
+    Broken,
     /// Both sides of a cut wanted the name.
     Wanted,
+    /// The name contradicts something that the system does not promise, as any refused call does.
+    NotPromised,
     Other,
 }
 
@@ -149,7 +153,11 @@ pub(super) fn choose_names<'a>(timelines: &[(Timeline<'a>, &'a Findings)]) -> Ve
             put(&duplicate.name, if in_cut { Class::TwoOwnersInCut } else { Class::TwoOwners });
         }
         found.conflicts.list.iter().for_each(|record| put(&record.name, Class::TwoOwners));
-        found.promises.iter().flat_map(|promise| promise.keys()).for_each(|name| put(name, Class::Wrong));
+        found.convergence.differing_at_end.iter().for_each(|name| put(name, Class::DiffersAtEnd));
+        for promise in &found.promises {
+            let class = if promise.promised { Class::Broken } else { Class::NotPromised };
+            promise.keys().into_iter().for_each(|name| put(name, class));
+        }
         let mut wanted: BTreeSet<(Option<Side>, &str)> = BTreeSet::new();
         for op in &timeline.ops {
             if let Operation::Register { name, .. } = op.operation {

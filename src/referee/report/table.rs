@@ -59,6 +59,9 @@ fn table(judged: &JudgedRuns, rows: &[FigureRow], systems: Range<usize>, width: 
         })
     });
     table.add_row([Cell::new("Promises")].into_iter().chain(promises));
+    table.add_row(
+        ["This run was"].into_iter().chain(judged.findings[systems.clone()].iter().map(prose::linearizability)),
+    );
     for row in rows {
         let values = row.values[systems.clone()].iter().map(|measured| match measured {
             Some(Measured { value, note }) => format!("{value}\n{note}").trim_end().to_owned(),

@@ -169,11 +169,12 @@ function memberRows(system) {
   const periods = system.disagreements.filter((period) => period.group === group);
   const bars = periods.map(({ from_ms: from, to_ms: to }) => {
     const isAround = (fault) => fault.small_side.length && fault.from_ms < to && faultEnd(fault) > from;
-    const isHidden = system.small_side_serves_no_list && cutsOf(system).some(isAround);
+    const isUnserved = system.small_side_serves_no_list && cutsOf(system).some(isAround);
+    const why = system.serves_no_old_list ? "; no client gets an old one" : isUnserved ? "; the small side serves none" : "";
     const length = formatDuration(to - from);
-    const title = `lists differ for ${length}${isHidden ? "; the small side serves none" : ""}`;
+    const title = `lists differ for ${length}${why}`;
     const text = fittingText(from, to, title, `lists differ for ${length}`, `differ, ${length}`, length);
-    return { from, to, kind: isHidden ? "differ unserved" : "differ", text, title };
+    return { from, to, kind: why ? "differ unserved" : "differ", text, title };
   });
   const none = { from: selection.from, to: selection.to, kind: "plain", text: "no difference seen" };
   const isVisible = bars.some((bar) => bar.from < selection.to && bar.to > selection.from);

@@ -65,7 +65,7 @@ export function addGroupCharts() {
       addSvg(chart.area, "path", { class: "unserved", d: silent.join("") });
       const differing = (system.disagreements ?? []).filter((period) => period.group === chartView.group);
       const line = differing.map((period) => stretch(period.from_ms, period.to_ms, rowY(system.nodes.length) - 3, 3));
-      addSvg(chart.area, "path", { class: "differ", d: line.join("") });
+      addSvg(chart.area, "path", { class: system.serves_no_old_list ? "lagging" : "differ", d: line.join("") });
       for (const [x, y, members] of labels)
         addSvg(chart.area, "text", { class: "members-text", x, y, "text-anchor": "middle" }, String(members));
       if (!groupRows)

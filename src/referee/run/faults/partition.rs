@@ -39,7 +39,8 @@ fn ring(nodes: &Candidates) -> FaultAction {
 }
 
 /// Two sides that only one node sees both of.
-pub(super) const BRIDGE: FaultSpec = FaultSpec::new("bridge", "cut in two but for one of them", One(BySeed(bridge)));
+pub(super) const BRIDGE: FaultSpec =
+    FaultSpec::new("bridge", "cut in two (one server reaches both sides)", One(BySeed(bridge)));
 
 fn bridge(nodes: &Candidates) -> FaultAction {
     let bridge = nodes.shuffled[0];
@@ -62,7 +63,7 @@ pub(super) const TWO_SIDES: Target = BySeed(|nodes| nodes.separate(&nodes.shuffl
 
 /// Two sides, cut and healed again and again.
 pub(super) const FLAP: FaultSpec =
-    FaultSpec { least_ms: 4_000, ..FaultSpec::new("flap", "cut in two again and again", Several(flap)) };
+    FaultSpec { least_ms: 4_000, ..FaultSpec::new("flap", "with a cut that comes and goes", Several(flap)) };
 
 fn flap(from: u64, until: u64, rng: &mut Xoshiro256PlusPlus) -> Vec<FaultStep> {
     let mut steps = Vec::new();

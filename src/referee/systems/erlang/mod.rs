@@ -250,7 +250,7 @@ impl ExternalApi for ErlangApi {
         let mut facts = vec![
             ("program", format!("Erlang/OTP {version}, {times}")),
             ("prevent_overlapping_partitions", self.settings.prevents_overlap.to_string()),
-            ("who dials nodes that were lost", redials),
+            ("who dials servers that were lost", redials),
         ];
         if self.settings.registry == OtpRegistry::Global {
             facts.push(("processes killed by a conflict", killed.to_string()));

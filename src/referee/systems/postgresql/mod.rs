@@ -222,8 +222,8 @@ impl ExternalApi for PostgreSqlApi {
     async fn facts(&self) -> Vec<(&'static str, String)> {
         let version = self.version.get().map_or("of unknown version", String::as_str);
         let databases = match self.databases.len() {
-            1 => "one, at node 1; a client of it at every node".to_owned(),
-            n => format!("{n}, at the nodes 1 to {n}; a coordinator at every node"),
+            1 => "one, at server 1; a client of it at every server".to_owned(),
+            n => format!("{n}, at the servers 1 to {n}; a coordinator at every server"),
         };
         vec![("program", format!("PostgreSQL {version}, fsync on")), ("databases", databases)]
     }

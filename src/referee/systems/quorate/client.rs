@@ -3,7 +3,6 @@
 //! repaired: it is recorded as an error that begins with [`MISFIT`].
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt::Debug;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -14,6 +13,7 @@ use quorate_api::{
     Mode, NodeId, Outcome, PAGE_LIMIT_MAX, Page, Query, RecordId, Refusal, Reply, Revision, Token,
 };
 use quorate_client::{Call, CallOptions, Caller, Cause, CommandError};
+use serde::Serialize;
 
 use crate::run::history::{
     Conflict, CreateLeaseResult, EndResult, JoinResult, KeepAliveResult, MISFIT, MembersResult, Operation,
@@ -104,8 +104,8 @@ fn without_outcome(error: CommandError) -> Completion {
     }
 }
 
-fn misfit(answer: impl Debug) -> String {
-    format!("{MISFIT}: {answer:?}")
+fn misfit(answer: impl Serialize) -> String {
+    format!("{MISFIT}: {}", serde_json::to_string(&answer).unwrap_or_default())
 }
 
 fn describe(cause: Cause) -> String {

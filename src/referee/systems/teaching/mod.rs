@@ -43,7 +43,7 @@ pub(super) const MODELS: [Model; 3] = [
     },
     Model {
         name: "2pc",
-        about: "two-phase commit: all nodes have to vote yes, and wait for the outcome",
+        about: "two-phase commit: all servers have to vote yes, and wait for the outcome",
         kind: Kind::Commit(Phases::Two),
     },
     Model {
