@@ -184,7 +184,7 @@ fn a_system_without_a_leader_is_not_said_to_have_lost_it() {
             fault.kind = fault.kind.replace("halves", "isolate-leader");
         }
     }
-    assert!(terminal_words(&judge(set.clone())).starts_with("Three servers, one of them cut off twice "));
+    assert!(terminal_words(&judge(set.clone())).starts_with("Three servers, one of them cut off twice, "));
     set.runs.truncate(1);
-    assert!(terminal_words(&judge(set)).starts_with("Three servers, the leader cut off twice "));
+    assert!(terminal_words(&judge(set)).starts_with("Three servers, the leader cut off twice, "));
 }
