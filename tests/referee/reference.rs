@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::ensure;
 use async_trait::async_trait;
-use quorate_api::NodeId;
+use quorate_api::{NodeId, TokenDigest};
 use quorate_referee::{
     Abilities, BrokenLinks, ChangeKind, Completion, Conflict, CreateLeaseResult, EndResult, JoinResult,
     KeepAliveResult, MembersResult, Operation, Promises, Reach, RegisterResult, Running, System, SystemClient, View,
@@ -445,7 +445,9 @@ impl Table {
             Some(Lease { expires_at: None, .. }) => KeepAliveResult::Ended,
             Some(lease) => {
                 lease.expires_at = Some(now + lease.ttl);
-                KeepAliveResult::Alive { lost: Vec::new(), digest: None }
+                let grants = self.names.values().chain(self.groups.values().flat_map(BTreeMap::values));
+                let held = grants.filter(|grant| grant.lease.as_deref() == Some(id)).map(|grant| grant.token);
+                KeepAliveResult::Alive { lost: Vec::new(), digest: Some(TokenDigest::from_iter(held).to_string()) }
             }
         }
     }
