@@ -220,8 +220,13 @@ impl Run {
         let begun = Instant::now();
         loop {
             let output = fs::read_to_string(&stream.output).unwrap();
-            // More may follow.
-            let output = output.split_inclusive('\n').take(stream.printed.output.lines().count()).collect::<String>();
+            // A node's log and its output have no order between them. More may follow.
+            let is_shown = |line: &&str| !line.contains(" INFO ") || stream.printed.output.contains(" INFO ");
+            let output = output
+                .split_inclusive('\n')
+                .filter(is_shown)
+                .take(stream.printed.output.lines().count())
+                .collect::<String>();
             match self.difference(stream.line, &stream.printed, &output, "none") {
                 Some(difference) if begun.elapsed() > SOON => return difference,
                 Some(_) => sleep(POLL_PERIOD),

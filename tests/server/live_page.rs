@@ -64,8 +64,11 @@ async fn a_name_gets_two_owners_behind_a_cut_and_the_loser_is_notified() {
     assert!(refusal.contains("refused, not applied") || refusal.contains("unknown"), "{refusal}");
     assert!(refusal.contains("granted"), "{refusal}");
 
-    // The red band grows while the name has two owners.
-    browser.wait_until("document.querySelector('#ap-owners .two-owners')?.clientWidth > 250").await;
+    // The red band grows while the name has two owners. Its share of the axis depends on how long
+    // the cuts took, so no width is certain.
+    let width = "document.querySelector('#ap-owners .two-owners')?.clientWidth";
+    browser.wait_until(&format!("{width} > 0")).await;
+    browser.wait_until(&format!("{width} > {}", browser.eval(width).await)).await;
     assert_eq!(browser.eval("document.querySelector('#cp-owners .two-owners')").await, json!(null));
 
     // On a phone, the circle, the buttons and the band are on one screen.

@@ -27,7 +27,7 @@ const STALL_SHOWN_MS: f64 = 250.0;
 
 #[derive(Args, Clone, Debug)]
 pub struct CompareArgs {
-    /// The systems to compare, separated by commas: cp, ap, cp-stale, ap-quorum, reference; and
+    /// The systems to compare, separated by commas: cp, ap, cp-stale, ap-quorum; and
     /// other software: etcd, etcd-stale, zookeeper, erlang-global, erlang-global-overlap,
     /// erlang-global-redial, erlang-pg, postgresql, postgresql-2pc; and teaching models: caspaxos
     /// (a majority decides, nobody leads), 2pc (all vote, and wait for the outcome), 3pc (nobody
