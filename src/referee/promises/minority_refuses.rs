@@ -12,8 +12,8 @@ pub const PROMISE: Promise = Promise {
     title: "The small side acknowledges no write",
     rule: "A server that reaches no majority answers no write, from the moment when the cut is in force until the heal begins.",
     case: ("write on a small side", "writes on a small side"),
-    applies: |run| run.promises.quorum_writes,
-    promised: |promises| promises.quorum_writes,
+    applies: |run| run.promises.majority || run.promises.quorum_writes,
+    promised: |promises| promises.majority || promises.quorum_writes,
     judge,
 };
 

@@ -72,7 +72,7 @@ pub struct Promises {
     pub one_order: bool,
     /// A node's own reads never go back, not even after a restart. Tokens are revisions.
     pub monotonic_reads: bool,
-    /// A change is acknowledged only when a majority of the nodes has it.
+    /// Without consensus, a change is acknowledged only when a majority of the nodes has it.
     pub quorum_writes: bool,
     /// Nodes that are a majority and reach each other go on.
     pub majority: bool,
@@ -103,8 +103,7 @@ impl Promises {
         lease_ends: false,
     };
     /// One order of writes that a majority agrees on. Reads may lag behind.
-    pub const CONSENSUS: Self =
-        Self { one_order: true, quorum_writes: true, majority: true, converges: true, ..Self::NONE };
+    pub const CONSENSUS: Self = Self { one_order: true, majority: true, converges: true, ..Self::NONE };
     /// The same, with linearizable reads.
     pub const LINEARIZABLE: Self = Self { linearizable: true, ..Self::CONSENSUS };
 }
