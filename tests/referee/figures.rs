@@ -26,7 +26,7 @@ struct Call {
     from: u64,
     to: u64,
     node: u64,
-    /// Whether the node was stopped when the call began.
+    /// True if the node was stopped when the call began.
     was_stopped: bool,
     /// "answered", "refused", "unknown" or "got no answer".
     end: &'static str,

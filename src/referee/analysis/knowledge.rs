@@ -1,5 +1,4 @@
-//! What each viewpoint certainly knew of the grants of one entry, and what may excuse it for not
-//! showing one.
+//! The grants of one entry that each viewpoint certainly knew, and its excuses for not showing one.
 //!
 //! Always true: once a viewpoint *knows* a grant, it has the grant or has seen it end. Once the
 //! grant is *gone* there, it has ended for good. A grant that is hidden (protocol A1), or behind an
@@ -9,7 +8,8 @@ use std::collections::BTreeMap;
 
 use quorate_api::NodeId;
 
-use super::faults::{RecordedFault, Span};
+use super::faults::Span;
+use super::horizons::was_killed;
 use super::propagation::Propagation;
 use super::sightings::{CLUSTER, EndRequest, EndTarget, EntryHistory, GrantRequest, Shown, Sighting, Sightings};
 use super::timeline::Timeline;
@@ -416,10 +416,8 @@ fn known_alive_until(
         }
         let lasts = Span { from: proof.sent, to: proof.sent + lease.ttl_ns };
         let on_its_way = Span { from: proof.sent, to: until.unwrap_or(proof.acked) };
-        let kills =
-            |fault: &RecordedFault| fault.kills() && fault.nodes.contains(&node) && fault.felt(u64::MAX).touches(lasts);
         let counts = match proof.node {
-            Some(at) if at == node && at == home => !timeline.faults.felt().any(kills),
+            Some(at) if at == node && at == home => !was_killed(timeline, node, lasts),
             Some(at) => propagation.is_calm(on_its_way, &[at, home, node]) && !timeline.stalls.touch(on_its_way),
             None => false,
         };

@@ -33,7 +33,7 @@ pub struct LeasedGrant<'t> {
     pub of_group: bool,
     /// Earliest time at which a call other than a revocation may have ended the grant.
     pub given_up: u64,
-    /// Whether a view can tell this grant from all others. Views have no tokens of members.
+    /// True if a view can tell this grant from all others. Views have no tokens of members.
     pub is_distinct: bool,
 }
 

@@ -37,7 +37,7 @@ const ELECTION_NS: u64 = 500_000_000;
 struct DueLease<'t> {
     lease: &'t UsedLease<'t>,
     deadline: u64,
-    /// Whether anything shows the state after the deadline.
+    /// True if anything shows the state after the deadline.
     is_seen: bool,
     /// The first violation for each key.
     found: BTreeMap<&'t str, Violation>,

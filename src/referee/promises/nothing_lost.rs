@@ -54,7 +54,7 @@ struct LossFinder<'t> {
     propagation: &'t Propagation<'t>,
     /// Names with the owners that have lost them, by any conflict record.
     losers: HashSet<(&'t str, &'t str)>,
-    /// Whether the system keeps conflict records, and all of them are known.
+    /// True if the system keeps conflict records, and all of them are known.
     has_records: bool,
 }
 

@@ -51,7 +51,7 @@ struct Revisions {
     invoked: Vec<(u64, u64)>,
 }
 
-/// What the calls, the views and all watchers together say has happened.
+/// The changes that happened, by the calls, the views and all watchers together.
 struct Truth<'t> {
     timeline: &'t Timeline<'t>,
     revisions: Revisions,

@@ -24,7 +24,7 @@ use crate::run::history::FaultState;
 #[derive(Clone, Debug, Serialize)]
 pub struct Findings {
     pub system: String,
-    /// Whether the verdict counts for the comparison's exit code.
+    /// True if the verdict counts for the comparison's exit code.
     pub decides: bool,
     /// Worst verdict on the promises that count. With `doubts` it is at best unknown.
     pub verdict: Verdict,
@@ -63,7 +63,7 @@ pub struct FaultFound {
     /// Nodes that the cut leaves without a majority.
     pub small_side: Vec<NodeId>,
     pub nodes: Vec<NodeId>,
-    /// Whether `nodes` were killed or paused.
+    /// True if `nodes` were killed or paused.
     pub stops: bool,
     /// Node that led just before the fault. None: there is no leader, or none was found.
     pub leader: Option<NodeId>,

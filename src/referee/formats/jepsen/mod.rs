@@ -114,7 +114,7 @@ struct CallLog<'a> {
     /// Number of each process, and the index of its call that is under way.
     processes: HashMap<String, (u64, Option<usize>)>,
     events: u64,
-    /// Whether a failed `:cas` shows that the register held another value; see [`lines`].
+    /// True if a failed `:cas` shows that the register held another value; see [`lines`].
     failed_cas_is_mismatch: bool,
 }
 
