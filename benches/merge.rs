@@ -20,7 +20,6 @@ fn add(node: u64, number: u64) -> Operation {
         id,
         hlc: number,
         lineage: None,
-        hides: Vec::new(),
         holder: Holder::Owner(
             format!("service/{node}/{:08}", number * 7_919 % ENTRIES).parse().unwrap(),
             format!("10.0.0.{node}:{number}").parse().unwrap(),
@@ -102,7 +101,6 @@ fn node(names: u64) -> Core {
         removed: BTreeSet::new(),
         is_joining: false,
         policy: RankPolicy::Oldest,
-        down_after_ms: 30_000,
         kept_operations: 200_000,
         page_bytes: quorate_server::internals::gossip::BATCH_BYTES_MAX,
         seed: 1,

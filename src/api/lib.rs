@@ -95,7 +95,7 @@ pub mod event {
 
 /// The headers of answers.
 pub mod header {
-    pub use crate::wire::header::{ACKS, MODE, NODE, PEERS, REVISION, STALENESS_MS, parse_share};
+    pub use crate::wire::header::{ACKS, MODE, NODE, PEERS, REVISION, STALENESS_MS, SURE, parse_share};
 }
 
 /// Writes and reads the bodies of leases, and the cursors of their pages.

@@ -154,8 +154,6 @@ fn change_line(changes: &ChangeSet, change: &Change) -> String {
         Change::Ended { entry, reason, .. } => line(revision, "ended", entry, &format!("  {}", describe(reason))),
         Change::Joined { entry } => line(revision, "joined", entry, ""),
         Change::Left { entry, reason } => line(revision, "left", entry, &format!("  {}", describe(reason))),
-        Change::Hidden { entry } => line(revision, "hidden", entry, ""),
-        Change::Shown { entry } => line(revision, "shown", entry, ""),
         Change::LeaseExpired { lease } => format!("{revision}  lease_expired  {lease}"),
         Change::Conflict { record } => format!(
             "{revision}  conflict  {}  {} lost to {}  record {}",
@@ -175,7 +173,6 @@ fn line(revision: &Revision, what: &str, entry: &Entry, more: &str) -> String {
 fn describe(reason: &EndReason) -> &'static str {
     match reason {
         EndReason::Given => "given up",
-        EndReason::Taken => "taken over",
         EndReason::LeaseExpired => "its lease ran out",
         EndReason::LeaseRevoked => "its lease was revoked",
         EndReason::Conflict { .. } => "lost a conflict",

@@ -174,13 +174,12 @@ impl Election {
 fn may_be_free(update: &WatchUpdate) -> bool {
     match update {
         WatchUpdate::Change(changes) => changes.changes.iter().any(|change| match change {
-            Change::Ended { .. } | Change::Hidden { .. } | Change::Conflict { .. } => true,
+            Change::Ended { .. } | Change::Conflict { .. } => true,
             Change::Registered { .. }
             | Change::Updated { .. }
             | Change::Joined { .. }
             | Change::Left { .. }
-            | Change::LeaseExpired { .. }
-            | Change::Shown { .. } => false,
+            | Change::LeaseExpired { .. } => false,
         }),
         WatchUpdate::Resync => true,
         WatchUpdate::State(_)

@@ -142,6 +142,7 @@ fn reply<T>(mode: Mode, response: &Response, value: T) -> Result<Reply<T>, Cause
     let share = |name| text(&response.headers, name).and_then(header::parse_share);
     let provenance = Provenance {
         peers: share(header::PEERS),
+        is_sure: text(&response.headers, header::SURE).and_then(|text| text.parse().ok()),
         staleness_ms: text(&response.headers, header::STALENESS_MS).and_then(|text| text.parse().ok()),
         acks: share(header::ACKS),
     };

@@ -173,6 +173,7 @@ impl Watch {
                     self.change_server();
                 }
             }
+            WatchEvent::Sure | WatchEvent::Unsure => {}
             WatchEvent::Resync => self.resync(),
             // The reader was too slow, but the history may still have what it missed.
             WatchEvent::Overflow => self.change_server(),

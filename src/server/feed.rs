@@ -54,11 +54,7 @@ fn event_size(event: &ChangeSet) -> usize {
         Change::Registered { entry, previous, .. } | Change::Updated { entry, previous, .. } => {
             entry.meta.size() + previous.as_ref().map_or(0, |previous| previous.meta.size())
         }
-        Change::Ended { entry, .. }
-        | Change::Joined { entry }
-        | Change::Left { entry, .. }
-        | Change::Hidden { entry }
-        | Change::Shown { entry } => entry.meta.size(),
+        Change::Ended { entry, .. } | Change::Joined { entry } | Change::Left { entry, .. } => entry.meta.size(),
         Change::LeaseExpired { .. } | Change::Conflict { .. } => 0,
     };
     EVENT_BYTES + event.changes.iter().map(|change| CHANGE_BYTES + metas(change)).sum::<usize>()

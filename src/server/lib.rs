@@ -72,9 +72,9 @@ pub mod internals {
     };
 
     pub mod gossip {
-        pub use crate::gossip::contacts::Contact;
+        pub use crate::gossip::contacts::Liveness;
         pub use crate::gossip::core::{Core, CoreConfig};
-        pub use crate::gossip::crdt::lease_timers::LeaseTimer;
+        pub use crate::gossip::crdt::lease_timers::{LeaseState, LeaseTimer};
         pub use crate::gossip::crdt::losses::{EarlyAck, LossRecord, LossRecords, RECORDS_MAX};
         pub use crate::gossip::crdt::map::{ApplyResult, ReplicatedMap};
         pub use crate::gossip::crdt::operation::{
@@ -87,15 +87,10 @@ pub mod internals {
         pub use crate::gossip::effects::{Effect, Effects};
         pub use crate::gossip::flaws::{GossipFlaws, LeaseFlaw};
         pub use crate::gossip::message::{
-            BATCH_BYTES_MAX, Envelope, Heartbeat, Message, OperationsPage, PullPart, Relay, SideId, StatePage,
+            BATCH_BYTES_MAX, Envelope, Heartbeat, Message, OperationsPage, Ping, PullPart, Relay, SideId, StatePage,
         };
         pub use crate::gossip::replica::Replica;
-        pub use crate::gossip::watch_cursor::WatchCursor;
         pub use crate::gossip::{GossipConfig, GossipNode, HybridClock, Now, start};
-
-        pub mod watch_cursor {
-            pub use crate::gossip::watch_cursor::{after_event, local};
-        }
     }
 
     pub mod http {

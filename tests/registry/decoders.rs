@@ -102,11 +102,7 @@ fn gossip() -> Vec<Vec<u8>> {
     let version = VersionVector::from_iter([(id.run, 9), (Run { node: 2, bits: 8 }, 4)]);
     let stamp = Stamp { hlc: 5, id };
     let remove = Operation::Remove { stamp, grants: vec![id; 5], reason: RemoveReason::Given };
-    let messages = [
-        Message::Push { operations: vec![remove; 4] },
-        Message::Vector { version, answer: true },
-        Message::TakeOver { leases: vec![("worker-7".parse().unwrap(), 1_000); 3] },
-    ];
+    let messages = [Message::Push { operations: vec![remove; 4] }, Message::Vector { version, answer: true }];
     messages.map(|message| message.straight().encode()).to_vec()
 }
 

@@ -50,6 +50,8 @@ pub struct Reply<T> {
 pub struct Provenance {
     /// `ap`: how many of the known peers are reachable.
     pub peers: Option<(usize, usize)>,
+    /// `ap`: whether the node is sure that it knows of the entries that are alive (protocol A15).
+    pub is_sure: Option<bool>,
     /// The time since this node last heard from all peers (`ap`), or had everything that was
     /// committed (`stale` reads).
     pub staleness_ms: Option<u64>,

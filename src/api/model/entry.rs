@@ -26,7 +26,7 @@ pub struct Entry {
     pub node: NodeId,
     /// The time of the registration, by that node's clock.
     pub since: UnixMillis,
-    /// `ap`: this node shows the entry only on request, as it cannot reach the node that keeps it.
+    /// `ap`: this node shows the entry only on request, as it hears no node that keeps its lease.
     pub hidden: bool,
 }
 

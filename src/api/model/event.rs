@@ -32,27 +32,24 @@ impl ChangeSet {
     }
 }
 
-/// One change. `previous` is the entry before it, and `current` (`ap` only) the holder of the name
-/// as the node sees it.
+/// One change of what a node shows, alike in both modes. `Registered`, `Updated` and `Joined` set a
+/// key to their entry, and `Ended` and `Left` delete it. `previous` is the entry before the change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Change {
     /// A new grant of a name. It has a `previous` entry after a takeover or handover.
     Registered {
         entry: Entry,
         previous: Option<Box<Entry>>,
-        current: Option<Box<Entry>>,
     },
-    /// The same grant or membership with another meta or lease.
+    /// The same grant or member with another meta or lease.
     Updated {
         entry: Entry,
         previous: Option<Box<Entry>>,
-        current: Option<Box<Entry>>,
     },
     /// The end of a grant.
     Ended {
         entry: Entry,
         reason: EndReason,
-        current: Option<Box<Entry>>,
     },
     Joined {
         entry: Entry,
@@ -70,15 +67,6 @@ pub enum Change {
     Conflict {
         record: ConflictRecord,
     },
-    /// `ap`: this node hides the entry, as it cannot reach the node that keeps it. The entry still
-    /// exists.
-    Hidden {
-        entry: Entry,
-    },
-    /// `ap`: this node shows the entry again.
-    Shown {
-        entry: Entry,
-    },
 }
 
 /// Why a grant ended.
@@ -86,9 +74,7 @@ pub enum Change {
 pub enum EndReason {
     /// An unregistration or a leave.
     Given,
-    /// Another registration of the name.
-    Taken,
-    /// The lease expired.
+    /// The lease expired. In `ap` it may live on beyond a partition, and its entries may return.
     LeaseExpired,
     /// The lease was revoked.
     LeaseRevoked,
@@ -104,21 +90,8 @@ impl Change {
             | Change::Updated { entry, .. }
             | Change::Ended { entry, .. }
             | Change::Joined { entry }
-            | Change::Left { entry, .. }
-            | Change::Hidden { entry }
-            | Change::Shown { entry } => Some(entry),
+            | Change::Left { entry, .. } => Some(entry),
             Change::Conflict { .. } | Change::LeaseExpired { .. } => None,
-        }
-    }
-
-    /// Returns the current entry after the change.
-    pub fn current(&self) -> Option<&Entry> {
-        match self {
-            Change::Registered { current, .. } | Change::Updated { current, .. } | Change::Ended { current, .. } => {
-                current.as_deref()
-            }
-            Change::Joined { entry } | Change::Shown { entry } => Some(entry),
-            Change::Left { .. } | Change::Hidden { .. } | Change::Conflict { .. } | Change::LeaseExpired { .. } => None,
         }
     }
 
@@ -135,7 +108,8 @@ impl Change {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WatchMessage {
     pub event: WatchEvent,
-    /// The position to resume from after this message, on any node. None: unchanged.
+    /// The position to resume from after this message: in `cp` at any node, in `ap` at the same
+    /// process. None: unchanged.
     pub position: Option<Position>,
 }
 
@@ -152,6 +126,10 @@ pub enum WatchEvent {
     Progress { quorum: Option<bool> },
     /// `cp`: no leader was seen for two election timeouts, so that changes may be missing.
     Stalled,
+    /// `ap`: the node is sure from here on. A stream begins with this or [`Unsure`](Self::Unsure).
+    Sure,
+    /// `ap`: what follows may lack entries that are alive (protocol A15).
+    Unsure,
     /// The history no longer has the position: read the state again. Later changes follow the
     /// position of this message.
     Resync,

@@ -51,6 +51,9 @@ pub struct ApStatus {
     pub names: u64,
     pub members: u64,
     pub leases: u64,
+    /// False while the node reaches at most half of all servers, and for 10 s after that or after
+    /// a start without a sure peer. Its answers may then lack entries that are alive.
+    pub sure: bool,
     /// Equal on two nodes that show the same owners and members.
     pub digest: String,
     /// The run of this process.
@@ -107,12 +110,13 @@ pub enum Role {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-#[serde(rename_all = "lowercase")]
+#[serde(rename_all = "snake_case")]
 pub enum PeerState {
     /// The answering node itself.
     Me,
     Alive,
-    Suspect,
+    /// Heard again, or restarted: the answering node is fetching what it has missed.
+    CatchingUp,
     Down,
     /// Not seen since the answering node started.
     Unknown,
@@ -133,7 +137,7 @@ impl PeerState {
         match self {
             PeerState::Me => "me",
             PeerState::Alive => "alive",
-            PeerState::Suspect => "suspect",
+            PeerState::CatchingUp => "catching_up",
             PeerState::Down => "down",
             PeerState::Unknown => "unknown",
         }

@@ -31,12 +31,11 @@ pub struct ChangesBody<'a> {
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ChangeBody<'a> {
-    /// `registered`, `updated`, `ended`, `joined`, `left`, `lease_expired` or `conflict`; in `ap`
-    /// also `hidden` and `shown`.
+    /// `registered`, `updated`, `ended`, `joined`, `left`, `lease_expired` or `conflict`.
     #[serde(borrow)]
     pub kind: Cow<'a, str>,
-    /// With `ended`: `unregistered`, `taken` (by another registration), `lease_expired`,
-    /// `lease_revoked` or `conflict`. With `left`: `left`, `lease_expired` or `lease_revoked`.
+    /// With `ended`: `unregistered`, `lease_expired`, `lease_revoked` or `conflict`. With `left`:
+    /// `left`, `lease_expired` or `lease_revoked`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<Cow<'a, str>>,
     /// With the reason `conflict`: the token of the grant that won.
@@ -50,10 +49,6 @@ pub struct ChangeBody<'a> {
     /// With `registered` and `updated`: the entry before the change, if there was one.
     #[serde(borrow, default, skip_serializing_if = "Option::is_none")]
     pub previous: Option<EntryBody<'a>>,
-    /// `ap`, with `registered`, `updated` and `ended`: who holds the name now, as the answering
-    /// node sees it.
-    #[serde(borrow, default, skip_serializing_if = "Option::is_none")]
-    pub current: Option<EntryBody<'a>>,
     /// With `lease_expired`: the lease. Its entries end in the same message.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lease: Option<Cow<'a, str>>,
@@ -72,7 +67,8 @@ pub struct StateBody<'a> {
 
 /// `event: synced` (the state is complete), `progress` (all changes up to here were sent), `resync`
 /// (the history no longer has the position: read the state again), `stalled` (`cp`: there is no
-/// leader) and `overflow` (this reader was too slow; nothing follows).
+/// leader), `sure` and `unsure` (`ap`: whether what follows may lack live entries) and `overflow`
+/// (this reader was too slow; nothing follows).
 #[derive(Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct PositionBody {
@@ -113,6 +109,8 @@ pub fn event_name(event: &WatchEvent) -> &'static str {
         WatchEvent::Change(_) => "change",
         WatchEvent::Progress { .. } => "progress",
         WatchEvent::Stalled => "stalled",
+        WatchEvent::Sure => "sure",
+        WatchEvent::Unsure => "unsure",
         WatchEvent::Resync => "resync",
         WatchEvent::Overflow => "overflow",
     }
@@ -134,7 +132,12 @@ impl<'a> DataBody<'a> {
             WatchEvent::State(entries) => Self::State(StateBody { entries: entries.iter().map(Into::into).collect() }),
             WatchEvent::Change(set) => Self::Changes(set.as_ref().into()),
             WatchEvent::Progress { quorum } => at(*quorum),
-            WatchEvent::Synced | WatchEvent::Stalled | WatchEvent::Resync | WatchEvent::Overflow => at(None),
+            WatchEvent::Synced
+            | WatchEvent::Stalled
+            | WatchEvent::Sure
+            | WatchEvent::Unsure
+            | WatchEvent::Resync
+            | WatchEvent::Overflow => at(None),
         }
     }
 }
@@ -150,21 +153,20 @@ impl<'a> From<&'a Change> for ChangeBody<'a> {
         let of = |kind: &'static str| Self { kind: kind.into(), ..Self::default() };
         let with = |kind, entry: &'a Entry| Self { entry: Some(EntryBody::from(entry)), ..of(kind) };
         match change {
-            Change::Registered { entry, previous, current } | Change::Updated { entry, previous, current } => {
+            Change::Registered { entry, previous } | Change::Updated { entry, previous } => {
                 let is_new = matches!(change, Change::Registered { .. });
                 Self {
                     previous: previous.as_deref().map(Into::into),
-                    current: current.as_deref().map(Into::into),
                     ..with(if is_new { "registered" } else { "updated" }, entry)
                 }
             }
-            Change::Ended { entry, reason, current } => {
+            Change::Ended { entry, reason } => {
                 let winner = match reason {
                     EndReason::Conflict { winner } => Some(winner.into()),
-                    EndReason::Given | EndReason::Taken | EndReason::LeaseExpired | EndReason::LeaseRevoked => None,
+                    EndReason::Given | EndReason::LeaseExpired | EndReason::LeaseRevoked => None,
                 };
                 let reason = Some(reason_text(reason, UNREGISTERED).into());
-                Self { reason, winner, current: current.as_deref().map(Into::into), ..with("ended", entry) }
+                Self { reason, winner, ..with("ended", entry) }
             }
             Change::Joined { entry } => with("joined", entry),
             Change::Left { entry, reason } => {
@@ -172,15 +174,12 @@ impl<'a> From<&'a Change> for ChangeBody<'a> {
             }
             Change::LeaseExpired { lease } => Self { lease: Some(lease.as_str().into()), ..of("lease_expired") },
             Change::Conflict { record } => Self { record: Some(ConflictBody::of(record)), ..of("conflict") },
-            Change::Hidden { entry } => with("hidden", entry),
-            Change::Shown { entry } => with("shown", entry),
         }
     }
 }
 
 const UNREGISTERED: &str = "unregistered";
 const LEFT: &str = "left";
-const TAKEN: &str = "taken";
 const LEASE_EXPIRED: &str = "lease_expired";
 const LEASE_REVOKED: &str = "lease_revoked";
 const CONFLICT: &str = "conflict";
@@ -189,7 +188,6 @@ const CONFLICT: &str = "conflict";
 fn reason_text(reason: &EndReason, given: &'static str) -> &'static str {
     match reason {
         EndReason::Given => given,
-        EndReason::Taken => TAKEN,
         EndReason::LeaseExpired => LEASE_EXPIRED,
         EndReason::LeaseRevoked => LEASE_REVOKED,
         EndReason::Conflict { .. } => CONFLICT,
@@ -216,6 +214,8 @@ pub fn read_message(
         "progress" => WatchEvent::Progress { quorum: serde_json::from_str::<PositionBody>(data)?.quorum },
         "synced" => WatchEvent::Synced,
         "stalled" => WatchEvent::Stalled,
+        "sure" => WatchEvent::Sure,
+        "unsure" => WatchEvent::Unsure,
         "resync" => WatchEvent::Resync,
         "overflow" => WatchEvent::Overflow,
         _ => return Ok(None),
@@ -229,18 +229,15 @@ impl ChangeBody<'_> {
         let optional = |body: &Option<EntryBody>| body.as_ref().map(|body| body.entry(mode)).transpose();
         let entry = || optional(&self.entry)?.ok_or(DecodeError::NoEntry);
         let previous = || optional(&self.previous).map(|entry| entry.map(Box::new));
-        let current = || optional(&self.current).map(|entry| entry.map(Box::new));
         let unknown = |what: &str| DecodeError::Change(what.to_owned());
         Ok(match self.kind.as_ref() {
-            "registered" => Change::Registered { entry: entry()?, previous: previous()?, current: current()? },
-            "updated" => Change::Updated { entry: entry()?, previous: previous()?, current: current()? },
-            "ended" => Change::Ended { entry: entry()?, reason: self.reason(mode)?, current: current()? },
+            "registered" => Change::Registered { entry: entry()?, previous: previous()? },
+            "updated" => Change::Updated { entry: entry()?, previous: previous()? },
+            "ended" => Change::Ended { entry: entry()?, reason: self.reason(mode)? },
             "joined" => Change::Joined { entry: entry()? },
             "left" => Change::Left { entry: entry()?, reason: self.reason(mode)? },
             "lease_expired" => Change::LeaseExpired { lease: self.lease.ok_or_else(|| unknown("lease"))?.parse()? },
             "conflict" => Change::Conflict { record: self.record.ok_or_else(|| unknown("record"))?.record(mode)? },
-            "hidden" => Change::Hidden { entry: entry()? },
-            "shown" => Change::Shown { entry: entry()? },
             kind => return Err(unknown(kind)),
         })
     }
@@ -248,7 +245,6 @@ impl ChangeBody<'_> {
     fn reason(&self, mode: Mode) -> Result<EndReason, DecodeError> {
         match (self.reason.as_deref(), &self.winner) {
             (Some(UNREGISTERED | LEFT), _) => Ok(EndReason::Given),
-            (Some(TAKEN), _) => Ok(EndReason::Taken),
             (Some(LEASE_EXPIRED), _) => Ok(EndReason::LeaseExpired),
             (Some(LEASE_REVOKED), _) => Ok(EndReason::LeaseRevoked),
             (Some(CONFLICT), Some(winner)) => Ok(EndReason::Conflict { winner: winner.token(mode)? }),

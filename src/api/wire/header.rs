@@ -6,6 +6,8 @@ pub const NODE: &str = "quorate-node";
 pub const REVISION: &str = "quorate-revision";
 /// `ap`: how many of the known peers are reachable: `2/3`.
 pub const PEERS: &str = "quorate-peers";
+/// `ap`: `true`, or `false` if the answer may lack entries that are alive.
+pub const SURE: &str = "quorate-sure";
 /// Writes with more than one ack: how many nodes have the write, of how many asked for: `1/2`.
 pub const ACKS: &str = "quorate-acks";
 /// The time since this node last heard from all peers (`ap`) or from the leader (`stale` reads).

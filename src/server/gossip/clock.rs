@@ -109,8 +109,6 @@ pub struct ClockMark {
     path: PathBuf,
     node: NodeId,
     run: u64,
-    /// Above all times of the node's former processes.
-    floor: u64,
     durable: u64,
 }
 
@@ -141,14 +139,9 @@ impl ClockMark {
             }
         }
         let hlc = HybridClock::above(start);
-        let mut mark = Self { path: path.clone(), node, run, floor, durable: floor };
+        let mut mark = Self { path: path.clone(), node, run, durable: floor };
         mark.raise(hlc.last(), wall_ms).map_err(io)?;
         Ok((mark, hlc))
-    }
-
-    /// Returns a time that no former process of this node has passed.
-    pub fn floor(&self) -> u64 {
-        self.floor
     }
 
     /// Returns up to where times may be given out.
@@ -245,19 +238,16 @@ mod tests {
         mark.raise(last, 1_050_000).unwrap();
         let last = hlc.stamp(at(100_000, 1_100_000));
         // The wall clock is a quarter of an hour back after the restart.
-        let (mark, mut hlc) = ClockMark::open(directory.path(), 1, 11, 1_000).unwrap();
-        assert!(hlc.stamp(at(0, 1_000)) > last && mark.floor() > last);
+        let (_, mut hlc) = ClockMark::open(directory.path(), 1, 11, 1_000).unwrap();
+        assert!(hlc.stamp(at(0, 1_000)) > last);
     }
 
     #[test]
     fn a_restarted_node_does_not_run_ahead_of_the_wall_clock() {
         let directory = tempfile::tempdir().unwrap();
-        let mut floor = 0;
         for (run, wall_ms) in [(10, 1_000_000), (11, 1_000_500), (12, 1_000_500), (13, 1_001_000)] {
-            let (mark, mut hlc) = ClockMark::open(directory.path(), 1, run, wall_ms).unwrap();
+            let (_, mut hlc) = ClockMark::open(directory.path(), 1, run, wall_ms).unwrap();
             assert_eq!(hlc.stamp(at(1, wall_ms + 1)), from_wall(wall_ms + 1));
-            assert!(mark.floor() > floor, "each process begins above the one before");
-            floor = mark.floor();
         }
     }
 

@@ -5,10 +5,10 @@ use std::sync::Arc;
 
 use quorate_api::{
     Action, ApToken, Condition, CredentialName, EndTime, Entry, HiddenOwner, Holder, LeaseId, Meta, Name, Outcome,
-    Owner, Refusal, Revision, Token, UnixMillis,
+    Owner, Refusal, Token, UnixMillis,
 };
 
-use super::contacts::Contact;
+use super::contacts::Liveness;
 use super::crdt::entries::{self, GrantSlot, ShownEntry};
 use super::crdt::operation::{
     CurrentGrant, Grant, GrantKey, Lineage, MetaChange, Operation, RemoveReason, UnseenGrant,
@@ -77,9 +77,6 @@ impl CommandHandler<'_> {
     ) -> Result<Executed, Refused> {
         self.check_lease(lease)?;
         let holder = Holder::Owner(name.clone(), owner.clone());
-        if lease.is_some() && *condition == Condition::Free {
-            self.end_doubt(&holder, lease, meta);
-        }
         let current = self.current_holder(&holder, lease, condition);
         if let (Condition::Absent, Some(current)) = (condition, &current) {
             return Err(Box::new(Refusal::NameExists { current: current.entry.clone() }));
@@ -132,18 +129,6 @@ impl CommandHandler<'_> {
             Some(callers) => self.keep(&holder, callers, meta),
             None => self.grant(holder, lease, meta, takes),
         })
-    }
-
-    /// Shows the caller's grant again if it is hidden although its lease lives (protocol A5). Other
-    /// nodes do the same when they see that it has changed.
-    fn end_doubt(&mut self, holder: &Holder, lease: Option<&LeaseId>, meta: &Meta) {
-        let grants = &mut self.leases.replica.map.grants;
-        let all = grants.slot(holder).into_iter().flat_map(|slot| slot.all()).map(|held| &held.grant);
-        let mut callers = all.filter(|grant| grant.holder == *holder && grant.lease.as_ref() == lease);
-        if let Some(grant) = callers.find(|grant| grants.visibility.hides(grant)).cloned() {
-            grants.set_doubted(&grant, false);
-            self.set_meta(grant.id, meta);
-        }
     }
 
     fn set_meta(&mut self, grant: OpId, meta: &Meta) -> OpId {
@@ -200,8 +185,6 @@ impl CommandHandler<'_> {
             Holder::Owner(_, owner) => Some(HiddenOwner { owner: owner.clone(), token: Token::Ap(held.grant.token()) }),
             Holder::Member(..) => None,
         });
-        let others = slot.into_iter().flat_map(|slot| slot.all()).filter(|held| held.grant.holder != holder);
-        let hidden = others.filter(|held| visibility.hides(&held.grant)).map(|held| held.grant.id).collect();
         let lineage = slot.and_then(|slot| lineage(slot, &takes, |grant| Rank::of(visibility.policy, grant)));
         let stamp = replica.next_stamp(now);
         let grant = Grant {
@@ -213,7 +196,6 @@ impl CommandHandler<'_> {
             meta: meta.clone(),
             since: UnixMillis(now.wall_ms),
             takes,
-            hides: hidden,
         };
         let held = CurrentGrant { grant: Arc::new(grant), change: None };
         let entry = entries::of_grant(&held);
@@ -263,8 +245,8 @@ impl CommandHandler<'_> {
     /// Returns whether a peer may have made a grant with this id that has not arrived here.
     fn may_arrive(&self, id: OpId) -> bool {
         let Some(peer) = self.leases.contacts.peers.get(&id.run.node) else { return false };
-        let is_known = peer.run == Some(id.run.bits) || self.leases.replica.map.version.get(id.run) > 0;
-        id.number > 0 && (is_known || peer.contact != Contact::Reachable)
+        let is_known = peer.run == Some(id.run) || self.leases.replica.map.version.get(id.run) > 0;
+        id.number > 0 && (is_known || peer.liveness != Liveness::Alive)
     }
 
     fn token_stale(&self, key: &GrantKey) -> Executed {
@@ -294,12 +276,4 @@ fn lineage(slot: &GrantSlot, takes: &[OpId], rank: impl Fn(&Grant) -> Rank) -> O
     let victim = taken.min_by_key(|held| rank(&held.grant))?;
     let Lineage { root, takeovers } = victim.grant.lineage();
     Some(Lineage { root, takeovers: takeovers.saturating_add(1) })
-}
-
-/// Returns the operation that a revision names. None: the revision is a version vector. Entries
-/// have the former, answers and watches the latter.
-pub fn operation_of(revision: &Revision) -> Option<OpId> {
-    let Revision::Ap(text) = revision else { return None };
-    let Ok(Token::Ap(token)) = Token::parse(quorate_api::Mode::Ap, text) else { return None };
-    Some(OpId::of(&token))
 }

@@ -3,15 +3,14 @@
 
 use std::collections::BTreeSet;
 use std::ops::Bound::{Excluded, Unbounded};
-use std::sync::Arc;
 
 use quorate_api::{ApToken, Holder, Name, Owner, UnixMillis};
 
 use super::clock::Now;
-use super::contacts::PeerContacts;
+use super::contacts::{Liveness, PeerContacts};
 use super::crdt::losses::LossRecords;
-use super::crdt::operation::{CurrentGrant, Defeat, Grant, Operation, RemoveReason};
-use super::crdt::version_vector::OpId;
+use super::crdt::operation::{Defeat, Grant, Operation, RemoveReason};
+use super::crdt::version_vector::{OpId, Run};
 use super::replica::Replica;
 
 /// How long a record is kept after it was acknowledged.
@@ -19,8 +18,8 @@ const KEPT_ACKNOWLEDGED_MS: u64 = 3_600_000;
 /// Names that are looked at in one go.
 const LOOK_LEN_MAX: usize = 500;
 
-/// Names with several owners whose conflict this node could not resolve: it was not sure of the
-/// winner, or other nodes have to withdraw the losers.
+/// Names with several owners whose conflict this node could not resolve: the winner may have
+/// ended, or other nodes have to withdraw the losers.
 #[derive(Debug, Default)]
 pub struct UndecidedNames {
     names: BTreeSet<Name>,
@@ -49,11 +48,8 @@ impl UndecidedNames {
 
     fn resolve(&mut self, names: Vec<Name>, replica: &mut Replica, contacts: &PeerContacts, now: Now) {
         for name in names {
-            let doubts = Judge { replica, contacts }.doubts(&name);
-            doubts.iter().for_each(|(grant, is_doubted)| replica.map.grants.set_doubted(grant, *is_doubted));
             let decision = Judge { replica, contacts }.decide(&name, now);
-            let is_open = !decision.is_final || doubts.iter().any(|(_, is_doubted)| *is_doubted);
-            if is_open {
+            if !decision.is_final {
                 self.names.insert(name);
             }
             for defeat in decision.defeats {
@@ -97,22 +93,6 @@ struct Judge<'a> {
 }
 
 impl Judge<'_> {
-    /// Returns the grants of a name that have a lease, and whether each has to stay hidden behind
-    /// a rival. A keep-alive does not show that the owner still wants this name (protocol A5).
-    fn doubts(&self, name: &Name) -> Vec<(Arc<Grant>, bool)> {
-        let grants = &self.replica.map.grants;
-        let all = grants.names().get(name).map_or(&[][..], |slot| slot.all());
-        let rivals = all.iter().map(|held| &held.grant).filter(|rival| grants.visibility.counts(rival));
-        let rivals = rivals.collect::<Vec<_>>();
-        let is_doubted = |held: &CurrentGrant| {
-            let (id, home) = (held.grant.id, held.grant.id.run.node);
-            let is_awaited = !self.contacts.is_reachable(home) && !self.contacts.removed.contains(&home);
-            is_awaited && rivals.iter().any(|rival| rival.hides.contains(&id) && held.changed().hlc < rival.hlc)
-        };
-        let leased = all.iter().filter(|held| held.grant.lease.is_some());
-        leased.map(|held| (held.grant.clone(), is_doubted(held))).collect()
-    }
-
     /// Picks the losers of a name. The best-ranked grant that counts is never one of them.
     fn decide(&self, name: &Name, now: Now) -> Decision {
         let grants = &self.replica.map.grants;
@@ -123,8 +103,7 @@ impl Judge<'_> {
         let losers = slot.into_iter().flat_map(|slot| slot.all()).map(|held| &held.grant);
         let losers = losers.filter(|loser| loser.holder != winner.holder && grants.visibility.counts(loser));
         let losers = losers.collect::<Vec<_>>();
-        // A winner that this node only remembers may have been given up in the meantime.
-        if !losers.is_empty() && !self.surely_counts(winner) {
+        if !losers.is_empty() && self.may_have_ended(winner) {
             return Decision { defeats: Vec::new(), is_final: false };
         }
         let defeats = losers.iter().filter(|loser| self.is_mine_to_withdraw(loser)).map(|loser| Defeat {
@@ -139,39 +118,27 @@ impl Judge<'_> {
         Decision { defeats, is_final }
     }
 
+    /// Returns whether a winner has to wait (protocol A5): its end may be among the operations that
+    /// are on their way, or only silent processes have timers for its lease.
+    fn may_have_ended(&self, winner: &Grant) -> bool {
+        self.contacts.is_catching_up() || (winner.lease.is_some() && self.keepers(winner).is_empty())
+    }
+
+    /// Returns whether this node is the loser's home, or acts for a home that is down: it keeps the
+    /// loser's lease, or is the lowest node where nobody does.
     fn is_mine_to_withdraw(&self, loser: &Grant) -> bool {
-        let home = loser.id.run.node;
-        // Not for an absent home while this node catches up with somebody: the operations of
-        // several runs arrive one after the other, and the removal that made room for this grant
-        // may come last.
-        let may_stand_in = self.contacts.is_away(home) && !self.contacts.is_catching_up();
-        home == self.replica.run.node || (may_stand_in && self.stands_in_for(loser))
+        let (home, me) = (loser.id.run.node, self.replica.run);
+        if self.contacts.liveness(home) != Liveness::Down {
+            return home == me.node;
+        }
+        let keepers = self.keepers(loser);
+        keepers.contains(&me) || (keepers.is_empty() && self.contacts.is_lowest_in_reach())
     }
 
-    /// Returns whether this node acts for a home that is away: it has a timer of the grant's lease,
-    /// or it is the lowest live node where no live node has one.
-    fn stands_in_for(&self, loser: &Grant) -> bool {
-        let timers = loser.lease.as_ref().map_or(&[][..], |lease| self.replica.map.timers.of(lease));
-        let mut present =
-            timers.iter().map(|timer| timer.id.run).filter(|run| self.contacts.is_present(*run)).peekable();
-        match present.peek() {
-            Some(_) => present.any(|run| run == self.replica.run),
-            None => self.contacts.is_lowest_live(),
-        }
-    }
-
-    /// Returns whether a node that this one has caught up with keeps the grant alive now.
-    fn surely_counts(&self, grant: &Grant) -> bool {
-        let home = grant.id.run.node;
-        match &grant.lease {
-            None => self.contacts.is_reachable(home),
-            // Its home may have ended the grant: nothing is sure while this node catches up with
-            // it.
-            Some(lease) => {
-                (self.contacts.is_reachable(home) || self.contacts.is_away(home))
-                    && self.replica.map.timers.of(lease).iter().any(|timer| self.contacts.is_present(timer.id.run))
-            }
-        }
+    /// Returns the processes that are alive and have a timer for the grant's lease.
+    fn keepers(&self, grant: &Grant) -> Vec<Run> {
+        let timers = grant.lease.iter().flat_map(|lease| self.replica.map.timers.of(lease));
+        timers.map(|timer| timer.id.run).filter(|run| self.contacts.liveness_of(*run) == Liveness::Alive).collect()
     }
 }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use quorate_api::NodeId;
 use tokio::sync::{mpsc, watch};
-use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
+use tokio::time::{sleep, timeout};
 
 use super::message::Channel;
 use super::runtime::GossipRuntime;
@@ -18,8 +18,8 @@ const DIAL_TIMEOUT: Duration = Duration::from_millis(500);
 const DIAL_TIMEOUT_MAX: Duration = Duration::from_secs(4);
 const REDIAL_FIRST: Duration = Duration::from_millis(50);
 const REDIAL_LAST: Duration = Duration::from_secs(1);
-/// A connection is opened again if a push over it is not confirmed for this long.
-const STUCK_AFTER: Duration = Duration::from_secs(2);
+/// A connection is opened again if the peer answers no ping for this long.
+const STUCK_AFTER_MS: u64 = 2_000;
 /// Messages that go out in one write, and their bytes, at most.
 const WRITE_LEN_MAX: usize = 64;
 const WRITE_BYTES_MAX: usize = 1 << 20;
@@ -31,16 +31,8 @@ pub struct ConnectionTask {
     pub addr: String,
     pub channel: Channel,
     pub queue: mpsc::Receiver<QueuedFrame>,
-    /// Whether the failure detector hears the peer.
-    pub is_heard: watch::Receiver<bool>,
-}
-
-/// The state that detects a stuck connection.
-struct StuckCheck {
-    was_heard: bool,
-    /// The last number that the peer has confirmed, while it has to confirm more.
-    confirmed: Option<u64>,
-    since: Instant,
+    /// Changes when the peer has dialled this node.
+    pub has_dialled: watch::Receiver<()>,
 }
 
 impl ConnectionTask {
@@ -52,21 +44,15 @@ impl ConnectionTask {
         };
         let (mut pause, mut dial_timeout) = (REDIAL_FIRST, DIAL_TIMEOUT);
         loop {
-            self.is_heard.mark_unchanged();
-            let dial = timeout(dial_timeout, self.links.dial(self.peer, &self.addr, purpose));
-            let dialled = tokio::select! {
-                dialled = dial => dialled,
-                // The peer has just been heard again: a dial that began before may wait for a lost
-                // packet.
-                Ok(()) = self.is_heard.changed() => {
-                    dial_timeout = DIAL_TIMEOUT;
-                    continue;
-                }
-            };
-            match dialled {
+            self.has_dialled.mark_unchanged();
+            match timeout(dial_timeout, self.links.dial(self.peer, &self.addr, purpose)).await {
                 Ok(Ok(link)) => {
                     (pause, dial_timeout) = (REDIAL_FIRST, DIAL_TIMEOUT);
-                    self.serve(link).await;
+                    let (runtime, peer) = (Arc::clone(&self.runtime), self.peer);
+                    tokio::select! {
+                        () = self.serve(link) => {}
+                        () = until_stuck(&runtime, peer) => tracing::debug!(peer, "a connection is stuck"),
+                    }
                 }
                 Ok(Err(error)) => {
                     tracing::debug!(peer = self.peer, "dialling: {error}");
@@ -84,20 +70,17 @@ impl ConnectionTask {
             while self.queue.try_recv().is_ok() {}
             tokio::select! {
                 () = sleep(pause) => pause = REDIAL_LAST.min(pause * 2),
-                Ok(()) = self.is_heard.changed() => pause = REDIAL_FIRST,
+                Ok(()) = self.has_dialled.changed() => pause = REDIAL_FIRST,
             }
         }
     }
 
-    /// Sends until the connection breaks or is stuck.
+    /// Sends until the connection breaks.
     async fn serve(&mut self, link: Link) {
-        let Link { mut reader, mut writer, peer_run, .. } = link;
+        let Link { mut reader, mut writer, .. } = link;
         if self.channel == Channel::Operations {
-            self.runtime.step(|core, now, effects| core.link_up(self.peer, peer_run, now, effects));
+            self.runtime.step(|core, now, effects| core.connected(self.peer, now, effects));
         }
-        let mut ticks = interval(Duration::from_millis(200));
-        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut check = StuckCheck { was_heard: false, confirmed: None, since: Instant::now() };
         loop {
             let sent = tokio::select! {
                 frame = self.queue.recv() => match frame {
@@ -111,21 +94,11 @@ impl ConnectionTask {
                 },
                 // Nothing comes this way: each node sends on the connections that it opened.
                 received = reader.recv() => received.map(|_| ()),
-                _ = ticks.tick() => {
-                    if self.is_stuck(&mut check) {
-                        tracing::debug!(peer = self.peer, "a connection is stuck");
-                        break;
-                    }
-                    Ok(())
-                }
             };
             if let Err(error) = sent {
                 tracing::debug!(peer = self.peer, "a connection ended: {error}");
                 break;
             }
-        }
-        if self.channel == Channel::Operations {
-            self.runtime.core().link_down(self.peer);
         }
     }
 
@@ -142,23 +115,17 @@ impl ConnectionTask {
         }
         frames
     }
+}
 
-    /// Returns whether the connection waits for a peer that is gone, or for too long: it would go
-    /// on waiting for TCP's next retransmission after the network has healed. An idle connection is
-    /// kept.
-    fn is_stuck(&self, check: &mut StuckCheck) -> bool {
-        let is_heard = *self.is_heard.borrow();
-        check.was_heard |= is_heard;
-        let is_gone = check.was_heard && !is_heard;
-        match self.channel {
-            Channel::Sync => is_gone,
-            Channel::Operations => {
-                let confirmed = self.runtime.view().owes_confirmation(self.peer);
-                if confirmed.is_none() || confirmed != check.confirmed {
-                    (check.confirmed, check.since) = (confirmed, Instant::now());
-                }
-                confirmed.is_some() && (is_gone || check.since.elapsed() > STUCK_AFTER)
-            }
+/// Returns once the peer has answered no ping for too long. The connection would go on waiting for
+/// TCP's next retransmission, long after the network has healed.
+async fn until_stuck(runtime: &GossipRuntime, peer: NodeId) {
+    let opened_ms = runtime.now().ms;
+    loop {
+        let answered_ms = runtime.view().contacts().peers.get(&peer).and_then(|peer| peer.answered_ms);
+        match (answered_ms.unwrap_or(0).max(opened_ms) + STUCK_AFTER_MS).saturating_sub(runtime.now().ms) {
+            0 => return,
+            left_ms => sleep(Duration::from_millis(left_ms)).await,
         }
     }
 }

@@ -1,5 +1,5 @@
-//! This node's contacts (protocol A1, A5). For each peer: whether it is reachable, its heartbeats,
-//! its version vector, and the route of messages.
+//! This node's contacts (protocol A1, A5). For each peer: whether it is alive, its version vector,
+//! and the route of messages.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,48 +7,43 @@ use quorate_api::NodeId;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
+use super::certainty::Certainty;
 use super::clock::Now;
 use super::crdt::lease_timers::TimerTable;
 use super::crdt::version_vector::{Fingerprint, Run, VersionVector};
 use super::effects::{Effect, Effects};
-use super::message::{Heartbeat, Message, Relay, SideId};
+use super::heartbeats::{DOWN_AFTER_MS, HeartbeatTable, PING_PERIOD_MS};
+use super::message::{Heartbeat, Message, Ping, Relay, SideId};
 
 /// An answer that takes longer is given up. Doubled each time, for slow networks.
 const ANSWER_TIMEOUT_MS: u64 = 500;
 const ANSWER_TIMEOUT_MS_MAX: u64 = 4_000;
 /// Runs of one peer's version vector that are remembered, at most.
 const APPLIED_RUNS_MAX: usize = 100_000;
-/// Peers that are remembered, at most. Nodes that only others name are left out beyond it.
-const PEERS_MAX: usize = 10_000;
 /// Nodes that are asked at once to relay a message.
 const HELPERS_MAX: usize = 3;
 
-/// Half of [`SILENCE_MS`], so that one lost heartbeat ends no lease early.
-const HEARTBEAT_PERIOD_MS: u64 = 500;
-/// How much longer than its ttl a lease counts whose node is not heard any more.
-const SILENCE_MS: i64 = 1_000;
-/// Heartbeats in one message, at most. If there are more, a random part is sent.
-const HEARTBEATS_MAX: usize = 64;
-/// Processes whose heartbeats are remembered, at most.
-const HEARD_MAX: usize = 100_000;
-/// Peers that get heartbeats at once, at most.
-const HEARTBEAT_PEERS_MAX: usize = 16;
-
+/// The answer to "is this process alive?" at one node (protocol A1).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
-pub enum Contact {
+pub enum Liveness {
+    /// It has not answered for a while, or another process answers at its node.
     #[default]
     Down,
-    /// The peer is heard again, but this node has not caught up with it yet.
-    Returning,
-    Reachable,
+    /// It answers, and this node has yet to apply what it has.
+    CatchingUp,
+    Alive,
 }
 
 /// This node's record of a peer.
 #[derive(Clone, Debug, Default)]
 pub struct Peer {
-    /// Whether the peer is a member. If not, only its operations are known, from others.
+    /// False once the peer was removed from the cluster.
     pub is_member: bool,
-    pub contact: Contact,
+    /// The process that answered there last, and whether it is alive.
+    pub run: Option<Run>,
+    pub liveness: Liveness,
+    /// When the last ping was sent that the peer has answered itself.
+    pub answered_ms: Option<u64>,
     /// When contact was lost; for a peer never heard of, when this process learnt of it.
     pub down_since_ms: u64,
     /// When contact returned.
@@ -56,10 +51,6 @@ pub struct Peer {
     /// The version vector that the peer has reported.
     pub applied: VersionVector,
     pub report: Option<PeerReport>,
-    /// The process that answers there now.
-    pub run: Option<u64>,
-    /// Whether a connection to the peer is open.
-    pub is_linked: bool,
     /// The last operation of this process that was pushed to the peer, or need not be.
     pub pushed: u64,
     /// When the push that is under way has to be confirmed.
@@ -82,37 +73,26 @@ pub struct PeerReport {
     pub at_ms: u64,
 }
 
-#[derive(Clone, Copy, Debug)]
-struct Heard {
-    count: u64,
-    /// Negative if it was before this process began.
-    at_ms: i64,
-}
-
 pub struct PeerContacts {
     /// This process.
     me: Run,
     pub peers: BTreeMap<NodeId, Peer>,
     /// Nodes that were removed from the cluster for good.
     pub removed: BTreeSet<NodeId>,
-    /// When each process was last heard of, by whichever way.
-    heard: BTreeMap<Run, Heard>,
-    next_heartbeat_ms: u64,
+    pub heartbeats: HeartbeatTable,
+    pub certainty: Certainty,
+    next_ping_ms: u64,
     side_epoch: u64,
     rng: StdRng,
 }
 
 impl Peer {
-    pub fn new(is_member: bool, now: Now) -> Self {
-        Self { is_member, down_since_ms: now.ms, returned_ms: now.ms, ..Self::default() }
+    pub fn new(now: Now) -> Self {
+        Self { is_member: true, down_since_ms: now.ms, ..Self::default() }
     }
 
-    /// Notes which process answers at the peer.
-    pub fn set_run(&mut self, run: u64) {
-        if self.run.replace(run).is_some_and(|former| former != run) {
-            // A new process begins without state.
-            self.applied = VersionVector::default();
-        }
+    fn answers_directly(&self, now: Now) -> bool {
+        self.answered_ms.is_some_and(|answered_ms| now.ms < answered_ms + DOWN_AFTER_MS)
     }
 }
 
@@ -120,92 +100,127 @@ impl PeerContacts {
     pub fn new(me: Run, members: &[NodeId], removed: BTreeSet<NodeId>, seed: u64, now: Now) -> Self {
         Self {
             me,
-            peers: members.iter().map(|node| (*node, Peer::new(true, now))).collect(),
+            peers: members.iter().map(|node| (*node, Peer::new(now))).collect(),
             removed,
-            heard: BTreeMap::new(),
-            next_heartbeat_ms: 0,
+            heartbeats: HeartbeatTable::default(),
+            certainty: Certainty::new(now),
+            next_ping_ms: 0,
             side_epoch: me.bits.rotate_left(32),
             rng: StdRng::seed_from_u64(seed),
         }
     }
 
-    pub fn contact(&self, node: NodeId) -> Option<Contact> {
-        self.peers.get(&node).map(|peer| peer.contact)
+    /// Returns whether the process that runs at a node is alive.
+    pub fn liveness(&self, node: NodeId) -> Liveness {
+        match self.peers.get(&node) {
+            Some(peer) => peer.liveness,
+            None if node == self.me.node => Liveness::Alive,
+            None => Liveness::Down,
+        }
+    }
+
+    /// Returns whether this very process is alive.
+    pub fn liveness_of(&self, run: Run) -> Liveness {
+        if self.last_run(run.node) == Some(run) { self.liveness(run.node) } else { Liveness::Down }
+    }
+
+    fn last_run(&self, node: NodeId) -> Option<Run> {
+        if node == self.me.node { Some(self.me) } else { self.peers.get(&node)?.run }
+    }
+
+    /// Returns whether a process is down for good: its node was removed, or runs another one.
+    pub fn has_ended(&self, run: Run) -> bool {
+        self.removed.contains(&run.node) || self.last_run(run.node).is_some_and(|last| last != run)
     }
 
     pub fn members(&self) -> impl Iterator<Item = (NodeId, &Peer)> {
         self.peers.iter().filter(|(_, peer)| peer.is_member).map(|(node, peer)| (*node, peer))
     }
 
-    /// Returns the peers that the failure detector has not given up.
-    pub fn live_peers(&self) -> Vec<NodeId> {
-        self.peers.iter().filter(|(_, peer)| peer.contact != Contact::Down).map(|(node, _)| *node).collect()
+    /// Returns how many of the other members are in this state.
+    pub fn count(&self, liveness: Liveness) -> usize {
+        self.members().filter(|(_, peer)| peer.liveness == liveness).count()
     }
 
-    /// Returns any of the live peers.
-    pub fn random_live_peer(&mut self) -> Option<NodeId> {
-        let live = self.live_peers();
-        (!live.is_empty()).then(|| live[self.rng.random_range(0..live.len())])
+    pub fn are_all_alive(&self) -> bool {
+        self.members().all(|(_, peer)| peer.liveness == Liveness::Alive)
     }
 
-    /// Returns whether the node is this one, or a peer that this node has caught up with.
-    pub fn is_reachable(&self, node: NodeId) -> bool {
-        node == self.me.node || self.contact(node) == Some(Contact::Reachable)
-    }
-
-    pub fn are_all_reachable(&self) -> bool {
-        self.members().all(|(_, peer)| peer.contact == Contact::Reachable)
-    }
-
-    pub fn is_away(&self, node: NodeId) -> bool {
-        node != self.me.node && self.contact(node).is_none_or(|contact| contact == Contact::Down)
-    }
-
-    /// Returns whether a peer is heard again whose operations are not all here yet.
+    /// Returns whether operations are on their way that may end what this node shows or hides.
     pub fn is_catching_up(&self) -> bool {
-        self.peers.values().any(|peer| peer.contact == Contact::Returning)
+        self.count(Liveness::CatchingUp) > 0
     }
 
-    /// Returns whether this node acts where any one live node has to.
-    pub fn is_lowest_live(&self) -> bool {
-        self.live_peers().first().is_none_or(|lowest| self.me.node < *lowest)
+    /// Returns the peers that are not down.
+    pub fn peers_in_reach(&self) -> Vec<NodeId> {
+        self.peers.iter().filter(|(_, peer)| peer.liveness != Liveness::Down).map(|(node, _)| *node).collect()
     }
 
-    /// Returns whether this very process answers, and this node has caught up with it.
-    pub fn is_present(&self, run: Run) -> bool {
-        let Some(peer) = self.peers.get(&run.node) else { return run == self.me };
-        self.is_reachable(run.node) && peer.run == Some(run.bits)
+    pub fn random_peer_in_reach(&mut self) -> Option<NodeId> {
+        let peers = self.peers_in_reach();
+        (!peers.is_empty()).then(|| peers[self.rng.random_range(0..peers.len())])
     }
 
-    /// Returns whether a run's node was removed, or has answered as another process.
-    pub fn has_ended(&self, run: Run) -> bool {
-        let peers_run = self.peers.get(&run.node).and_then(|peer| peer.run);
-        let current = if run.node == self.me.node { Some(self.me.bits) } else { peers_run };
-        self.removed.contains(&run.node) || current.is_some_and(|bits| bits != run.bits)
+    /// Returns whether this node acts where any one node in reach has to.
+    pub fn is_lowest_in_reach(&self) -> bool {
+        self.peers_in_reach().first().is_none_or(|lowest| self.me.node < *lowest)
     }
 
-    /// Notes that a peer is heard, and so may be sent anything.
+    /// Brings the liveness of each peer up to date with the heartbeats. Returns the peers that have
+    /// gone down, come back or restarted.
+    pub fn update_liveness(&mut self, now: Now) -> Vec<NodeId> {
+        let mut changed = Vec::new();
+        for (node, peer) in &mut self.peers {
+            let answering = self.heartbeats.answering(*node, now).filter(|_| peer.is_member);
+            if answering == peer.run.filter(|_| peer.liveness != Liveness::Down) {
+                continue;
+            }
+            if peer.liveness == Liveness::Alive {
+                peer.down_since_ms = now.ms;
+            }
+            if answering.is_some() && std::mem::replace(&mut peer.run, answering) != answering {
+                // A new process begins without state.
+                peer.applied = VersionVector::default();
+            }
+            peer.liveness = if answering.is_some() { Liveness::CatchingUp } else { Liveness::Down };
+            (peer.returned_ms, peer.push_due_ms, peer.unanswered) = (now.ms, None, 0);
+            self.side_epoch = self.side_epoch.wrapping_add(answering.is_some().into());
+            changed.push(*node);
+        }
+        if !changed.is_empty() {
+            self.peers.values_mut().for_each(|peer| peer.report = None);
+        }
+        changed
+    }
+
+    /// Brings this node's certainty up to date with its peers.
+    pub fn update_certainty(&mut self, is_serving: bool, now: Now) {
+        let has_majority = 2 * (self.count(Liveness::Alive) + 1) > self.members().count() + 1;
+        self.certainty.update(has_majority, is_serving, now);
+    }
+
+    /// Notes that a peer has asked for something, and so may be sent anything.
     pub fn meet(&mut self, node: NodeId) {
-        self.side_epoch = self.side_epoch.wrapping_add(self.is_away(node).into());
+        self.side_epoch = self.side_epoch.wrapping_add((self.liveness(node) == Liveness::Down).into());
     }
 
     pub fn side(&self) -> SideId {
         let mut hash = Fingerprint::default();
-        let nodes = self.live_peers().into_iter().chain([self.me.node]).collect::<BTreeSet<_>>();
+        let nodes = self.peers_in_reach().into_iter().chain([self.me.node]).collect::<BTreeSet<_>>();
         nodes.iter().for_each(|node| hash.add(&node.to_le_bytes()));
         SideId { nodes: hash.finish() as u64, epoch: self.side_epoch }
     }
 
-    /// Returns the sides of all live nodes, if they have all reported the same nodes.
+    /// Returns the sides of all nodes in reach, if they have all reported the same nodes.
     pub fn reported_sides(&self) -> Option<Vec<SideId>> {
         let own = self.side();
         let of = |node| Some(self.peers[&node].report.as_ref()?.side).filter(|side| side.nodes == own.nodes);
-        self.live_peers().into_iter().map(of).chain([Some(own)]).collect()
+        self.peers_in_reach().into_iter().map(of).chain([Some(own)]).collect()
     }
 
-    /// Asks all live peers what they have applied.
-    pub fn ask_applied(&self, effects: &mut Effects) {
-        effects.extend(self.live_peers().into_iter().map(|peer| self.post(peer, Message::AskApplied)));
+    /// Asks all peers in reach what they have applied. `read` is the id of a quorum read.
+    pub fn ask_applied(&self, read: Option<u64>, effects: &mut Effects) {
+        effects.extend(self.peers_in_reach().into_iter().map(|peer| self.post(peer, Message::AskApplied { read })));
     }
 
     /// Counts how many nodes, this one included, have all of these operations; and how many may
@@ -213,7 +228,7 @@ impl PeerContacts {
     pub fn holders(&self, operations: &VersionVector) -> (usize, usize) {
         let holds = |peer: &Peer| peer.applied.covers_all(operations);
         let holding = self.peers.values().filter(|peer| holds(peer)).count();
-        let hoped = self.peers.values().filter(|peer| holds(peer) || peer.contact != Contact::Down).count();
+        let hoped = self.peers.values().filter(|peer| holds(peer) || peer.liveness != Liveness::Down).count();
         (1 + holding, 1 + hoped)
     }
 
@@ -226,24 +241,6 @@ impl PeerContacts {
                 peer.applied = version.clone();
             }
             effects.push(Effect::Confirmed);
-        }
-    }
-
-    /// Remembers a node whose operations are known, even if it is no member as far as this node
-    /// knows.
-    pub fn add_home(&mut self, node: NodeId, now: Now) {
-        if node != self.me.node && !self.peers.contains_key(&node) && self.peers.len() < PEERS_MAX {
-            self.peers.insert(node, Peer::new(false, now));
-        }
-    }
-
-    /// Marks all peers as unreachable, because this process was paused for longer than their
-    /// timeout. They may have declared it dead and continued without it.
-    pub fn distrust_all(&mut self, now: Now) {
-        for peer in self.peers.values_mut().filter(|peer| peer.contact == Contact::Reachable) {
-            peer.contact = Contact::Returning;
-            peer.down_since_ms = now.ms;
-            peer.returned_ms = now.ms;
         }
     }
 }
@@ -265,10 +262,9 @@ impl PeerContacts {
     /// Posts a message. If the peer may not hear this node, some others get it to relay as well,
     /// and the answer shows which way is open.
     pub fn post_by_any_way(&mut self, to: NodeId, message: Message, effects: &mut Effects) {
-        let may_be_deaf = |peer: &Peer| peer.unanswered > 0 || (!peer.is_linked && peer.via.is_none());
-        if self.peers.get(&to).is_some_and(may_be_deaf) {
+        if self.peers.get(&to).is_some_and(|peer| peer.unanswered > 0) {
             let is_helper = |(node, peer): &(&NodeId, &Peer)| {
-                **node != to && peer.contact == Contact::Reachable && peer.via.is_none()
+                **node != to && peer.liveness == Liveness::Alive && peer.via.is_none()
             };
             let mut helpers = self.peers.iter().filter(is_helper).map(|(node, _)| *node).collect::<Vec<_>>();
             while helpers.len() > HELPERS_MAX {
@@ -307,67 +303,48 @@ impl PeerContacts {
     }
 }
 
-/// Heartbeats. Every process counts its own, and passes on what it has heard of others: a count
-/// that rises is a sign of life, even if it comes by way of a third node.
+/// Pings and pongs. They go straight to their receiver, since they find out which links work.
 impl PeerContacts {
-    /// Returns the heartbeats of all processes that have lease timers, this one's own first.
-    pub fn heartbeats(&self, now: Now) -> Vec<Heartbeat> {
-        let own = Heartbeat { run: self.me, count: now.ms, age_ms: 0 };
-        let others = self.heard.iter().map(|(run, Heard { count, at_ms })| {
-            let age_ms = now.ms.saturating_sub_signed(*at_ms);
-            Heartbeat { run: *run, count: *count, age_ms }
+    /// Pings all members, if it is time.
+    pub fn ping_all(&mut self, now: Now, effects: &mut Effects) {
+        if now.ms >= self.next_ping_ms {
+            self.next_ping_ms = now.ms - now.ms % PING_PERIOD_MS + PING_PERIOD_MS;
+            effects.extend(self.members().map(|(node, _)| self.ping(node, now)));
+        }
+    }
+
+    pub fn ping(&self, to: NodeId, now: Now) -> Effect {
+        Effect::Send { to, relay: None, message: Message::Ping(Ping { run: self.me.bits, sent_ms: now.ms }) }
+    }
+
+    /// Answers a ping with this process, and the others that answer or have lease timers.
+    pub fn pong(&self, to: NodeId, ping: Ping, timers: &TimerTable, now: Now) -> Effect {
+        let others = self.heartbeats.runs().filter_map(|run| {
+            let age_ms = self.heartbeats.silence_ms(run, now)?;
+            let peer = self.peers.get(&run.node).filter(|peer| peer.run == Some(run));
+            let is_direct = peer.is_some_and(|peer| peer.answers_directly(now));
+            (is_direct || timers.has_run(run)).then_some(Heartbeat { run, age_ms, is_direct })
         });
-        std::iter::once(own).chain(others).collect()
+        let own = Heartbeat { run: self.me, age_ms: 0, is_direct: true };
+        let heartbeats = std::iter::once(own).chain(others.filter(|other| other.run != self.me)).collect();
+        Effect::Send { to, relay: None, message: Message::Pong { ping, heartbeats } }
     }
 
-    /// Takes heartbeats in that a peer has sent or passed on.
-    pub fn on_heartbeats(&mut self, heartbeats: &[Heartbeat], now: Now) {
-        for Heartbeat { run, count, age_ms } in heartbeats.iter().filter(|heartbeat| heartbeat.run != self.me) {
-            if self.heard.len() >= HEARD_MAX && !self.heard.contains_key(run) {
-                continue;
-            }
-            let at_ms = (now.ms as i64).saturating_sub_unsigned(*age_ms);
-            let heard = self.heard.entry(*run).or_insert(Heard { count: *count, at_ms });
-            // A count that does not rise says nothing, or the dead would live on by hearsay.
-            if *count > heard.count {
-                *heard = Heard { count: *count, at_ms: heard.at_ms.max(at_ms) };
-            }
-        }
-    }
-
-    /// Notes that a process has spoken for itself.
-    pub fn has_spoken(&mut self, run: Run, now: Now) {
-        self.heard.entry(run).or_insert(Heard { count: 0, at_ms: 0 }).at_ms = now.ms as i64;
-    }
-
-    /// Sends this process's heartbeat with those of others, if it is time and there are lease
-    /// timers.
-    pub fn send_heartbeats(&mut self, timers: &TimerTable, now: Now, effects: &mut Effects) {
-        if now.ms < self.next_heartbeat_ms {
+    /// Takes a pong in, and with it the way to the peers that only its sender hears.
+    pub fn on_pong(&mut self, from: NodeId, ping: Ping, heartbeats: &[Heartbeat], now: Now) {
+        // The ping of this node's former process was timed by another clock.
+        if ping.run != self.me.bits || ping.sent_ms > now.ms {
             return;
         }
-        self.next_heartbeat_ms = now.ms + HEARTBEAT_PERIOD_MS;
-        self.heard.retain(|run, _| timers.has_run(*run));
-        if timers.leases().is_empty() {
-            return;
+        self.heartbeats.add(from, ping.sent_ms, heartbeats, now);
+        for node in heartbeats.iter().filter(|heartbeat| heartbeat.is_direct).map(|heartbeat| heartbeat.run.node) {
+            match self.peers.get_mut(&node) {
+                Some(peer) if node == from => {
+                    (peer.answered_ms, peer.via) = (peer.answered_ms.max(Some(ping.sent_ms)), None);
+                }
+                Some(peer) if !peer.answers_directly(now) => peer.via = Some(from),
+                Some(_) | None => {}
+            }
         }
-        let mut heartbeats = self.heartbeats(now);
-        if heartbeats.len() > HEARTBEATS_MAX {
-            let from = self.rng.random_range(1..heartbeats.len());
-            heartbeats[1..].rotate_left(from - 1);
-            heartbeats.truncate(HEARTBEATS_MAX);
-        }
-        let mut peers = self.live_peers();
-        while peers.len() > HEARTBEAT_PEERS_MAX {
-            peers.swap_remove(self.rng.random_range(0..peers.len()));
-        }
-        let message = |peer| self.post(peer, Message::Heartbeats { heartbeats: heartbeats.clone() });
-        effects.extend(peers.into_iter().map(message));
-    }
-
-    /// Returns how much of its ttl a lease has used up if its process is not heard any more:
-    /// negative at first. None: the process was never heard.
-    pub fn silence_ms(&self, run: Run, now: Now) -> Option<i64> {
-        self.heard.get(&run).map(|heard| (now.ms as i64 - SILENCE_MS).saturating_sub(heard.at_ms))
     }
 }

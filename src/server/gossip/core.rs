@@ -3,17 +3,17 @@
 //! The core reads no clock and touches no socket or disk. [`Core::step`] does everything that must
 //! follow a change, whatever caused the change.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_api::{
-    Action, Answer, ApStatus, ChangeSet, ConflictRecord, CredentialName, KeepAliveReply, LeaseId, NodeId, Provenance,
-    Query, RecordId, Refusal, Revision, TTL_MS_MAX,
+    Action, Answer, ApStatus, ChangeSet, ConflictRecord, CredentialName, KeepAliveReply, LeaseId, NodeId, PeerState,
+    Provenance, Query, RecordId, Refusal, Revision,
 };
 
 use super::clock::{HybridClock, Now};
 use super::commands::CommandHandler;
 use super::conflicts::{AcknowledgedRecords, UndecidedNames};
-use super::contacts::{Contact, Peer, PeerContacts, PeerReport};
+use super::contacts::{Liveness, Peer, PeerContacts, PeerReport};
 use super::crdt::lease_timers::VIEW_LEN_MAX;
 use super::crdt::map::ReplicatedMap;
 use super::crdt::operation::Operation;
@@ -24,12 +24,12 @@ use super::crdt::visibility::Visibility;
 use super::effects::{Effect, Effects, Executed};
 use super::flaws::GossipFlaws;
 use super::garbage::GarbageCollector;
-use super::leases::{LeaseHandler, LeaseView, OwnLeases};
+use super::leases::{LeaseHandler, LeaseView, OwnDeadlines};
 use super::message::{Envelope, Message, Relay};
-use super::replica::{MissedEvents, Replica};
+use super::replica::Replica;
+use super::revision::{self, EventPosition};
 use super::sync::{Exchange, PullProgress, SyncHandler};
 use super::validate::is_possible;
-use super::{quorum_read, watch_cursor};
 use crate::registry::KeepAlive;
 
 /// A new process stops waiting for its peers' state after this long without progress.
@@ -50,10 +50,7 @@ pub struct CoreConfig {
     /// answer, so the node does not serve.
     pub is_joining: bool,
     pub policy: RankPolicy,
-    /// How long entries without a lease still count after their home node became unreachable, in
-    /// milliseconds. Longer than a restart takes.
-    pub down_after_ms: u64,
-    /// The maximum number of operations that are kept for lagging peers and watchers.
+    /// The maximum number of operations that are kept for lagging peers.
     pub kept_operations: usize,
     /// The approximate size limit of an answer to a pull, in bytes.
     pub page_bytes: usize,
@@ -63,16 +60,17 @@ pub struct CoreConfig {
 
 pub struct Core {
     flaws: GossipFlaws,
-    down_after_ms: u64,
     replica: Replica,
     contacts: PeerContacts,
     exchange: Exchange,
-    leases: OwnLeases,
+    leases: OwnDeadlines,
     garbage: GarbageCollector,
     undecided: UndecidedNames,
     acknowledged: AcknowledgedRecords,
     startup: Startup,
     last_tick_ms: u64,
+    /// The first event since which this node has been sure. None: it was unsure after the last step.
+    first_sure_event: Option<u64>,
     /// Whether work is left over. Steps are kept short so that others get the lock in time.
     is_unfinished: bool,
     /// How many changes and own operations there were after the last step.
@@ -92,7 +90,7 @@ struct Startup {
 
 impl Core {
     pub fn new(config: CoreConfig, clock: HybridClock, now: Now) -> Self {
-        let CoreConfig { run, peers, removed, is_joining, policy, down_after_ms, seed, flaws, .. } = config;
+        let CoreConfig { run, peers, removed, is_joining, policy, seed, flaws, .. } = config;
         let visibility = Visibility::new(policy, flaws.tie_break(run.node));
         let startup = Startup {
             began_ms: (!is_joining).then_some(now.ms),
@@ -101,16 +99,16 @@ impl Core {
         };
         Self {
             flaws,
-            down_after_ms,
             replica: Replica::new(run, visibility, config.kept_operations, clock),
             contacts: PeerContacts::new(run, &peers, removed, seed, now),
             exchange: Exchange::new(config.page_bytes),
-            leases: OwnLeases::default(),
+            leases: OwnDeadlines::default(),
             garbage: GarbageCollector::default(),
             undecided: UndecidedNames::default(),
             acknowledged: AcknowledgedRecords::default(),
             startup,
             last_tick_ms: now.ms,
+            first_sure_event: None,
             is_unfinished: false,
             seen_changes: 0,
             seen_own: 0,
@@ -118,14 +116,18 @@ impl Core {
     }
 
     /// Does one step of work, and then all that has to follow a change: conflicts are resolved,
-    /// waiting callers are woken, and peers are sent what is new.
+    /// events are made, waiting callers are woken, and peers are sent what is new.
     pub fn step<T>(
         &mut self,
         now: Now,
         effects: &mut Effects,
         work: impl FnOnce(&mut Self, Now, &mut Effects) -> T,
     ) -> T {
-        self.replica.map.grants.budget = Some(VIEW_LEN_MAX);
+        self.replica.map.grants.limit_recounts(VIEW_LEN_MAX);
+        // What waited in the sockets during a pause must not be judged by the state before it.
+        if now.ms > self.last_tick_ms + STANDSTILL_MS {
+            self.tick(now, effects);
+        }
         let result = work(self, now, effects);
         self.plant_flaws(now);
         // A new process has only part of the state, and treats peers that it has not heard from yet
@@ -135,6 +137,8 @@ impl Core {
             self.is_unfinished |= self.replica.map.grants.has_changed_contested();
         }
         self.plant_flaws(now);
+        self.replica.make_events();
+        self.update_certainty(now, effects);
         let changes = self.replica.map.grants.changes;
         if std::mem::replace(&mut self.seen_changes, changes) != changes {
             effects.push(Effect::Changed);
@@ -152,21 +156,19 @@ impl Core {
 
     /// Does what is due. To be called about every 50 ms.
     pub fn tick(&mut self, now: Now, effects: &mut Effects) {
-        if now.ms.saturating_sub(self.last_tick_ms) > STANDSTILL_MS {
-            self.contacts.distrust_all(now);
-        }
         self.last_tick_ms = now.ms;
-        self.update_hidden_homes(now);
-        self.update_timers(now);
+        self.contacts.ping_all(now, effects);
+        self.update_liveness(now, effects);
+        let is_serving = self.is_serving();
         let mut leases = self.lease_handler(now);
-        let has_more = leases.expire() | leases.replace_former_runs() | leases.continue_revoking();
-        leases.end_for_removed_nodes();
+        let has_more = leases.expire() | leases.continue_revoking() | (is_serving && leases.end_abandoned_timers());
         self.is_unfinished |= has_more;
         self.garbage.tick(&mut self.replica, &self.contacts, now, effects);
         self.undecided.resolve_some(&mut self.replica, &self.contacts, now);
         self.replica.map.grants.recount_some();
-        self.replica.map.timers.forget_idle();
-        self.contacts.send_heartbeats(&self.replica.map.timers, now, effects);
+        let (timers, heartbeats) = (&mut self.replica.map.timers, &mut self.contacts.heartbeats);
+        heartbeats.forget(|run| timers.has_run(run), now);
+        timers.forget_idle(|run| heartbeats.silence_ms(run, now).is_some());
         self.sync(now).tick(effects);
         if let Some((from, progress)) = self.sync(now).merge_some(effects) {
             self.after_pull(from, progress, now, effects);
@@ -213,7 +215,7 @@ impl Core {
     /// Pulls from the node named in a lease's id, which knows whether the lease was ever created.
     pub fn look_for(&mut self, lease: &LeaseId, now: Now, effects: &mut Effects) {
         let node = OpId::parse(lease.as_str()).map(|id| id.run.node);
-        if let Some(node) = node.filter(|node| self.contacts.live_peers().contains(node)) {
+        if let Some(node) = node.filter(|node| self.contacts.peers_in_reach().contains(node)) {
             let mut sync = self.sync(now);
             sync.want(node);
             sync.start_pull(effects);
@@ -246,23 +248,40 @@ impl Core {
 
     /// Returns how far this node's answers may be relied on.
     pub fn provenance(&self, now: Now) -> Provenance {
-        let members = || self.contacts.members().map(|(_, peer)| peer);
-        let is_reachable = |peer: &&Peer| peer.contact == Contact::Reachable;
-        let silent_since = members().filter(|peer| !is_reachable(peer)).map(|peer| peer.down_since_ms).min();
+        let absent = self.contacts.members().filter(|(_, peer)| peer.liveness != Liveness::Alive);
+        let absent_since = absent.map(|(_, peer)| peer.down_since_ms).min();
         Provenance {
-            peers: Some((members().filter(is_reachable).count(), members().count())),
-            staleness_ms: Some(silent_since.map_or(0, |since_ms| now.ms.saturating_sub(since_ms))),
+            peers: Some((self.contacts.count(Liveness::Alive), self.contacts.members().count())),
+            is_sure: Some(self.contacts.certainty.is_sure(now)),
+            staleness_ms: Some(absent_since.map_or(0, |since_ms| now.ms.saturating_sub(since_ms))),
             acks: None,
         }
     }
 
-    pub fn status(&self) -> ApStatus {
+    /// Returns the revision of an answer that is given now.
+    pub fn revision(&self) -> Revision {
+        revision::of_answer(self.map(), self.position())
+    }
+
+    /// Returns the state of each other member.
+    pub fn peer_states(&self) -> BTreeMap<NodeId, PeerState> {
+        let state = |peer: &Peer| match peer.liveness {
+            Liveness::Alive => PeerState::Alive,
+            Liveness::CatchingUp => PeerState::CatchingUp,
+            Liveness::Down if peer.run.is_some() => PeerState::Down,
+            Liveness::Down => PeerState::Unknown,
+        };
+        self.contacts.members().map(|(node, peer)| (node, state(peer))).collect()
+    }
+
+    pub fn status(&self, now: Now) -> ApStatus {
         let map = &self.replica.map;
         let totals = map.grants.totals();
         ApStatus {
             names: totals.names,
             members: totals.members,
             leases: map.timers.leases().len() as u64,
+            sure: self.contacts.certainty.is_sure(now),
             digest: format!("{:032x}", totals.digest),
             run: format!("{:x}", self.replica.run.bits),
             conflicts: map.records.count() as u64,
@@ -304,46 +323,39 @@ impl Core {
         let applied = self.contacts.peers.get(&node).map(|peer| peer.applied.get(self.replica.run));
         applied.is_some_and(|applied| applied < self.replica.own_number())
     }
-
-    /// Returns the last number that the peer confirmed, if later pushes are still unconfirmed.
-    pub fn owes_confirmation(&self, node: NodeId) -> Option<u64> {
-        let peer = self.contacts.peers.get(&node)?;
-        let confirmed = peer.applied.get(self.replica.run);
-        (peer.pushed > confirmed).then_some(confirmed)
-    }
 }
 
 /// Watches.
 impl Core {
     /// Starts producing events. The core produces none while nobody watches.
     pub fn start_events(&mut self) {
-        self.replica.start_events();
+        self.replica.map.grants.change_log.watch();
     }
 
     pub fn makes_events(&self) -> bool {
-        self.replica.makes_events()
+        self.replica.map.grants.change_log.is_watched()
     }
 
     pub fn take_events(&mut self) -> Vec<ChangeSet> {
-        self.replica.take_events().into_iter().map(|event| self.flaws.damage_event(event)).collect()
+        self.replica.events.take().into_iter().map(|event| self.flaws.damage_event(event)).collect()
     }
 
-    /// Returns up to `len_max` events that a watcher has missed. None: some are no longer kept.
-    pub fn missed(&self, version: &VersionVector, len_max: usize) -> Option<MissedEvents> {
-        self.replica.missed(&self.map().closed.expand(version), len_max)
+    /// Returns the position of a watcher that has got all events.
+    pub fn position(&self) -> EventPosition {
+        EventPosition { run: self.run(), next: self.replica.events.next() }
     }
 
-    /// Returns whether the visible entries may differ from what the version vector implies, because
-    /// some are hidden or a merge is half done. If so, watchers from other nodes must resync.
-    pub fn has_local_view(&self) -> bool {
-        self.replica.map.grants.hides() || self.exchange.is_merging()
+    /// Returns whether this node is sure, and was when it made this event and all later ones.
+    pub fn is_sure_since(&self, event: u64, now: Now) -> bool {
+        self.first_sure_event.is_some_and(|first| first <= event) && self.contacts.certainty.is_sure(now)
     }
 
-    /// Returns the position of a watcher that has got all events; `next` is the next one's number.
-    pub fn position(&self, next: u64) -> Revision {
-        match self.has_local_view() {
-            true => watch_cursor::local(self.run(), next),
-            false => watch_cursor::position(self.map().revision(), self.run(), next),
+    fn update_certainty(&mut self, now: Now, effects: &mut Effects) {
+        self.contacts.update_certainty(self.is_serving(), now);
+        let is_sure = self.contacts.certainty.is_sure(now);
+        if is_sure != self.first_sure_event.is_some() {
+            self.first_sure_event = is_sure.then_some(self.position().next);
+            effects.push(Effect::Certainty { is_sure });
         }
     }
 
@@ -362,7 +374,7 @@ impl Core {
             None => self.handle(peer, None, message, now, effects),
             Some(Relay { from, to }) if to == self.run().node => self.handle(from, Some(peer), message, now, effects),
             // Only one hop, and only for the peer itself: it must not speak for another node.
-            Some(Relay { from, to }) if from == peer && self.contacts.live_peers().contains(&to) => {
+            Some(Relay { from, to }) if from == peer && self.contacts.peers_in_reach().contains(&to) => {
                 effects.push(Effect::Send { to, relay, message });
             }
             Some(_) => {}
@@ -375,19 +387,31 @@ impl Core {
         if !self.is_plausible(from, &message) || !flaws.damage_message(from, via, &mut message, self.sync(now)) {
             return;
         }
-        self.contacts.meet(from);
-        self.contacts.set_way(from, via);
+        // Pings go to peers that are down too, and bring nothing that a partition would keep apart.
+        if !matches!(message, Message::Ping(_) | Message::Pong { .. }) {
+            self.contacts.meet(from);
+            self.contacts.set_way(from, via);
+        }
         match message {
-            Message::Push { operations } => {
-                self.sync(now).on_push(from, operations, effects);
-                self.update_timers(now);
+            Message::Ping(ping) => effects.push(self.contacts.pong(from, ping, &self.replica.map.timers, now)),
+            Message::Pong { ping, heartbeats } => {
+                self.contacts.on_pong(from, ping, &heartbeats, now);
+                self.update_liveness(now, effects);
             }
+            Message::Push { operations } => self.sync(now).on_push(from, operations, effects),
             Message::Confirmed { last } => self.sync(now).on_confirmed(from, last, effects),
-            Message::AskApplied => {
+            // A process that is starting lacks what its former process has confirmed.
+            Message::AskApplied { read: Some(_) } if !self.is_serving() => {}
+            Message::AskApplied { read } => {
                 let (version, side) = (self.version().clone(), self.contacts.side());
-                effects.push(self.contacts.post(from, Message::Applied { version, side }));
+                effects.push(self.contacts.post(from, Message::Applied { read, version, side }));
             }
-            Message::Applied { version, side } => {
+            Message::Applied { read: Some(read), version, .. } => {
+                // The reader waits until this node has as much.
+                self.sync(now).on_vector(from, version.clone(), false, effects);
+                effects.push(Effect::Applied { from, read, version });
+            }
+            Message::Applied { read: None, version, side } => {
                 self.contacts.set_applied(from, &version, effects);
                 let report = PeerReport { version, side, at_ms: now.ms };
                 self.contacts.peers.entry(from).and_modify(|peer| peer.report = Some(report));
@@ -402,28 +426,6 @@ impl Core {
             Message::State(page) => {
                 let progress = self.sync(now).on_state(from, page, effects);
                 self.after_pull(from, progress, now, effects);
-            }
-            Message::Heartbeats { heartbeats } => self.contacts.on_heartbeats(&heartbeats, now),
-            Message::TakeOver { leases } => self.lease_handler(now).on_take_over(from, leases, effects),
-            Message::TookOver { timers } => self.lease_handler(now).on_took_over(timers, effects),
-            Message::AskTimeLeft { id, lease } => {
-                let left_ms = self.lease_handler(now).own_time_left_ms(&lease);
-                effects.push(self.contacts.post(from, Message::TimeLeft { id, left_ms }));
-            }
-            Message::TimeLeft { id, left_ms } => {
-                let left_ms = left_ms.map(|left_ms| left_ms.min(TTL_MS_MAX));
-                effects.push(Effect::LeaseTimeLeft { from, id, left_ms });
-            }
-            // Entries that this process has not received yet would look removed.
-            Message::AskPart { .. } if !self.is_serving() => {}
-            Message::AskPart { id, query } => {
-                let (delta, upto) = quorum_read::part(self.map(), &query);
-                effects.push(self.contacts.post(from, Message::Part { id, delta: Box::new(delta), upto }));
-            }
-            Message::Part { id, delta, upto } => {
-                // The reader may wait until this node has what the peer has.
-                self.sync(now).on_vector(from, delta.version.clone(), false, effects);
-                effects.push(Effect::ReadPart { from, id, delta, upto });
             }
         }
     }
@@ -443,79 +445,46 @@ impl Core {
         match progress {
             PullProgress::Stale => {}
             PullProgress::Some => self.note_progress(from, now),
-            PullProgress::Ended | PullProgress::CaughtUp => {
+            PullProgress::Ended | PullProgress::CaughtUp { .. } => {
                 self.note_progress(from, now);
                 self.stop_waiting_for(from);
-                if let (PullProgress::CaughtUp, Some(peer)) = (progress, self.contacts.peers.get_mut(&from))
-                    && peer.contact == Contact::Returning
-                {
-                    peer.contact = Contact::Reachable;
-                    self.update_hidden_homes(now);
-                }
                 self.sync(now).start_pull(effects);
             }
         }
-        self.update_timers(now);
+        if let (PullProgress::CaughtUp { is_sure }, Some(peer)) = (progress, self.contacts.peers.get_mut(&from))
+            && peer.liveness == Liveness::CatchingUp
+        {
+            peer.liveness = Liveness::Alive;
+            if is_sure {
+                self.contacts.certainty.note_sure_state();
+            }
+            self.is_unfinished |= self.lease_handler(now).follow_heartbeats();
+        }
     }
 }
 
 /// Members and contacts.
 impl Core {
-    /// The failure detector hears the peer, perhaps by way of others.
-    pub fn peer_up(&mut self, node: NodeId, now: Now, effects: &mut Effects) {
-        self.contacts.meet(node);
-        let peer = self.contacts.peers.entry(node).or_insert_with(|| Peer::new(true, now));
-        peer.is_member = true;
-        let is_back = peer.contact == Contact::Down;
-        if is_back {
-            peer.contact = Contact::Returning;
-            peer.returned_ms = now.ms;
-            self.contacts.has_answered(node);
-            self.contacts.set_way(node, None);
+    /// Lets peers and leases follow the heartbeats: the only place where a peer goes down or comes
+    /// back (protocol A1).
+    fn update_liveness(&mut self, now: Now, effects: &mut Effects) {
+        for node in self.contacts.update_liveness(now) {
+            let mut sync = self.sync(now);
+            sync.drop_pull(node);
+            if sync.contacts.liveness(node) == Liveness::CatchingUp {
+                sync.want(node);
+                sync.resume_pushes(node, effects);
+            }
+            effects.push(Effect::Confirmed);
         }
-        let mut sync = self.sync(now);
-        sync.want(node);
-        sync.start_pull(effects);
-        if is_back {
-            sync.resume_pushes(node, effects);
-        }
+        self.sync(now).start_pull(effects);
+        self.is_unfinished |= self.lease_handler(now).follow_heartbeats();
     }
 
-    /// The failure detector has declared the peer dead.
-    pub fn peer_down(&mut self, node: NodeId, now: Now, effects: &mut Effects) {
-        let Some(peer) = self.contacts.peers.get_mut(&node) else { return };
-        if peer.contact == Contact::Reachable {
-            peer.down_since_ms = now.ms;
-        }
-        peer.contact = Contact::Down;
-        peer.push_due_ms = None;
-        self.contacts.peers.values_mut().for_each(|peer| peer.report = None);
-        let mut sync = self.sync(now);
-        sync.drop_pull(node);
-        sync.start_pull(effects);
-        effects.push(Effect::Confirmed);
-    }
-
-    /// A connection to the peer is open. `run` is the process at its other end.
-    pub fn link_up(&mut self, node: NodeId, run: u64, now: Now, effects: &mut Effects) {
-        if let Some(peer) = self.contacts.peers.get_mut(&node) {
-            peer.set_run(run);
-            peer.is_linked = true;
-            self.sync(now).resume_pushes(node, effects);
-        }
-    }
-
-    pub fn link_down(&mut self, node: NodeId) {
-        if let Some(peer) = self.contacts.peers.get_mut(&node) {
-            peer.is_linked = false;
-        }
-    }
-
-    /// Notes the run of a peer that has dialled this node, in case this node cannot dial it.
-    pub fn dialled_by(&mut self, node: NodeId, run: u64) {
-        if let Some(peer) = self.contacts.peers.get_mut(&node).filter(|peer| !peer.is_linked) {
-            peer.set_run(run);
-        }
+    /// Sends a peer at once what was lost while there was no connection to it.
+    pub fn connected(&mut self, node: NodeId, now: Now, effects: &mut Effects) {
+        effects.push(self.contacts.ping(node, now));
+        self.sync(now).resume_pushes(node, effects);
     }
 
     /// Sets the members of the cluster. Nothing waits for removed nodes any more.
@@ -529,20 +498,15 @@ impl Core {
         self.contacts.removed.extend(removed);
         let me = self.run().node;
         for node in members.iter().filter(|node| **node != me) {
-            self.contacts.peers.entry(*node).or_insert_with(|| Peer::new(true, now)).is_member = true;
+            self.contacts.peers.entry(*node).or_insert_with(|| Peer::new(now));
         }
         if members.contains(&me) && self.startup.began_ms.is_none() {
             self.startup.began_ms = Some(now.ms);
             // Peers that refused this node before may answer now.
-            self.contacts.peers.values_mut().for_each(|peer| peer.was_asked &= peer.contact == Contact::Reachable);
+            self.contacts.peers.values_mut().for_each(|peer| peer.was_asked &= peer.liveness == Liveness::Alive);
         }
-        let gone = self.contacts.peers.iter().filter(|(node, peer)| peer.is_member && !members.contains(node));
-        for node in gone.map(|(node, _)| *node).collect::<Vec<_>>() {
-            self.peer_down(node, now, effects);
-            if let Some(peer) = self.contacts.peers.get_mut(&node) {
-                (peer.is_member, peer.is_linked) = (false, false);
-            }
-        }
+        self.contacts.peers.iter_mut().for_each(|(node, peer)| peer.is_member = members.contains(node));
+        self.update_liveness(now, effects);
         self.end_startup_once_asked();
     }
 
@@ -564,33 +528,5 @@ impl Core {
     fn end_startup_once_asked(&mut self) {
         let all_asked = self.contacts.peers.values().all(|peer| peer.was_asked || !peer.is_member);
         self.startup.is_over |= self.startup.began_ms.is_some() && all_asked;
-    }
-
-    /// Hides entries without a lease whose home node has been unreachable for too long, and shows
-    /// them again when it returns (protocol A1).
-    fn update_hidden_homes(&mut self, now: Now) {
-        for (node, peer) in &self.contacts.peers {
-            let is_silent = peer.contact != Contact::Reachable && now.ms >= peer.down_since_ms + self.down_after_ms;
-            self.replica.map.grants.set_hidden(*node, is_silent);
-        }
-    }
-
-    /// Lets the lease timers of a process count while it is present, and then for their ttl after
-    /// it was last heard (protocol A1). Former processes of a node are never present.
-    fn update_timers(&mut self, now: Now) {
-        for run in self.replica.map.timers.runs().collect::<Vec<_>>() {
-            let former = self.replica.map.timers.hidden_ttl(run);
-            let hidden = match self.contacts.is_present(run) {
-                true => None,
-                false => {
-                    // A timer whose ttl is shorter than this silence has run out.
-                    let silence_ms = self.contacts.silence_ms(run, now).map(|ms| ms.max(0) as u64);
-                    // Hidden timers stay hidden until this node has caught up, because they may
-                    // have ended in the meantime.
-                    Some(silence_ms.unwrap_or(u64::MAX).max(former.unwrap_or(0)))
-                }
-            };
-            self.is_unfinished |= !self.replica.map.hide_timers(run, hidden);
-        }
     }
 }

@@ -2,8 +2,7 @@
 
 use quorate_api::{NodeId, Outcome, Refusal};
 
-use super::crdt::state::MapDelta;
-use super::crdt::version_vector::OpId;
+use super::crdt::version_vector::{OpId, VersionVector};
 use super::message::{Message, Relay};
 
 /// The outcome of a command. A node that has applied the operation knows of it too.
@@ -32,8 +31,8 @@ pub enum Effect {
     Changed,
     /// Wake callers: a peer has confirmed operations, or was given up.
     Confirmed,
-    /// A peer has answered how long a lease still lives there. None: it has no timer for the lease.
-    LeaseTimeLeft { from: NodeId, id: u64, left_ms: Option<u64> },
-    /// A peer has answered its part of a quorum read.
-    ReadPart { from: NodeId, id: u64, delta: Box<MapDelta>, upto: Option<String> },
+    /// Wake watchers: this node has become sure, or unsure.
+    Certainty { is_sure: bool },
+    /// A peer has answered a quorum read with what it has applied.
+    Applied { from: NodeId, read: u64, version: VersionVector },
 }

@@ -8,7 +8,7 @@ use std::ops::Bound::{Excluded, Included, Unbounded};
 
 use quorate_api::{ChangeSet, Entry, Filter, Group, Name};
 
-use super::crdt::entries::{GrantSlot, ShownEntry};
+use super::crdt::entries::GrantSlot;
 use super::crdt::grants::GrantTable;
 use super::crdt::operation::GrantKey;
 
@@ -53,8 +53,8 @@ impl EntryScan {
         let after = range.pages.last().and_then(|(last, _)| last.clone());
         let (mut entries, mut bytes, mut last) = (Vec::new(), 0, None);
         for (looked, (key, slot)) in range.slots(grants, after).enumerate() {
-            if let Some(shown) = ShownEntry::of(slot, &grants.visibility) {
-                let entry = shown.entry();
+            // Not what a lookup shows, which may be ahead of the events.
+            if let Some(entry) = slot.counted_entry() {
                 bytes += entry.meta.size();
                 entries.push(entry);
             }

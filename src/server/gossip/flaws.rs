@@ -6,7 +6,7 @@
 use quorate_api::{Change, ChangeSet, KeepAliveReply, NodeId};
 
 use super::conflicts::UndecidedNames;
-use super::contacts::Contact;
+use super::contacts::Liveness;
 use super::crdt::operation::{Operation, RemoveReason, TimerEnd};
 use super::crdt::version_vector::VersionVector;
 use super::crdt::visibility::TieBreak;
@@ -43,13 +43,11 @@ pub enum LeaseFlaw {
     CollectsAtOnce,
     /// The timers of a node stop counting as soon as it is out of reach.
     HidesWithContact,
-    /// A restarted node gives its former leases their full time again, however long it was away.
-    RestartRevives,
-    /// A peer counts as reachable before this node has caught up with it.
+    /// A peer counts as alive before this node has caught up with it.
     CountsOnContact,
     /// Relayed messages are dropped.
     GoesStraight,
-    /// Entries without a lease stay for ever when their home was removed from the cluster.
+    /// The timers of a node that was removed from the cluster are never ended.
     KeepsRetired,
 }
 
@@ -61,7 +59,8 @@ impl GossipFlaws {
             (Message::Operations(page), Some(id)) => page.id = id,
             _ => {}
         }
-        let is_catching_up = matches!(message, Message::Operations(_)) || !sync.contacts.is_reachable(from);
+        let is_catching_up =
+            matches!(message, Message::Operations(_)) || sync.contacts.liveness(from) != Liveness::Alive;
         let keeps_removed = self.transfer_without_version && is_catching_up;
         let ends_all = self.leases == Some(LeaseFlaw::ExpiryEndsAll);
         if let Message::Push { operations } | Message::Operations(OperationsPage { operations, .. }) = message {
@@ -89,7 +88,12 @@ impl GossipFlaws {
             map.records = Default::default();
         }
         let Some(flaw) = self.leases else { return };
-        let absent = map.timers.runs().filter(|run| !contacts.is_present(*run)).collect::<Vec<_>>().into_iter();
+        let absent = map
+            .timers
+            .runs()
+            .filter(|run| contacts.liveness_of(*run) != Liveness::Alive)
+            .collect::<Vec<_>>()
+            .into_iter();
         match flaw {
             LeaseFlaw::CollectsAtOnce => {
                 let grants = map.grants.orphaned().keys().flat_map(|lease| map.grants.bound_to(lease));
@@ -97,12 +101,9 @@ impl GossipFlaws {
                 replica.remove_all(&grants, &RemoveReason::LeaseEnded, now);
             }
             LeaseFlaw::HidesWithContact => absent.for_each(|run| _ = map.hide_timers(run, Some(u64::MAX))),
-            LeaseFlaw::RestartRevives => {
-                absent.filter(|run| run.node == replica.run.node).for_each(|run| contacts.has_spoken(run, now));
-            }
             LeaseFlaw::CountsOnContact => {
-                let returning = contacts.peers.values_mut().filter(|peer| peer.contact == Contact::Returning);
-                returning.for_each(|peer| peer.contact = Contact::Reachable);
+                let returning = contacts.peers.values_mut().filter(|peer| peer.liveness == Liveness::CatchingUp);
+                returning.for_each(|peer| peer.liveness = Liveness::Alive);
             }
             LeaseFlaw::KeepsRetired => contacts.removed.clear(),
             LeaseFlaw::ExpiryEndsAll | LeaseFlaw::GoesStraight => {}

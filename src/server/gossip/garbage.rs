@@ -4,12 +4,12 @@
 //! Both wait for a [`Round`], after which nothing that matters can still be on its way.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Bound::{Excluded, Included, Unbounded};
+use std::ops::Bound::{Excluded, Unbounded};
 
 use quorate_api::{LeaseId, NodeId};
 
 use super::clock::Now;
-use super::contacts::PeerContacts;
+use super::contacts::{Liveness, PeerContacts};
 use super::crdt::operation::{Operation, RemoveReason};
 use super::crdt::version_vector::{CLOSED_RUNS_MAX, OpId, VersionVector};
 use super::effects::{Effect, Effects};
@@ -34,10 +34,8 @@ pub struct GarbageCollector {
     leases: Option<(Round, Vec<LeaseId>)>,
     /// The next round begins after this lease.
     last_lease: Option<LeaseId>,
-    /// How far the grants of removed nodes were looked at.
-    swept: VersionVector,
     runs: Option<ClosingRuns>,
-    /// While a member is away: what the nodes in reach report of their side, and this process's
+    /// While a member is down: what the nodes in reach report of their side, and this process's
     /// last operation before they all did. Its later operations have not left the side.
     side: Option<(Vec<SideId>, u64)>,
 }
@@ -50,7 +48,7 @@ struct ClosingRuns {
     awaited: BTreeSet<OpId>,
 }
 
-/// Waits until each live peer has applied what this node had, and this node has applied what each
+/// Waits until each peer in reach has applied what this node had, and this node has applied what each
 /// of them had by then.
 #[derive(Debug)]
 struct Round {
@@ -67,7 +65,7 @@ impl Round {
 
     fn is_complete(&mut self, replica: &Replica, contacts: &PeerContacts, now: Now) -> bool {
         let mut is_complete = now.ms >= self.from_ms;
-        for node in contacts.live_peers() {
+        for node in contacts.peers_in_reach() {
             let report = contacts.peers[&node].report.as_ref().filter(|report| report.at_ms >= self.from_ms);
             if let Some(report) = report.filter(|report| report.version.covers_all(&self.mark)) {
                 self.had.entry(node).or_insert_with(|| report.version.clone());
@@ -80,7 +78,7 @@ impl Round {
 
 impl GarbageCollector {
     pub fn tick(&mut self, replica: &mut Replica, contacts: &PeerContacts, now: Now, effects: &mut Effects) {
-        let is_whole = contacts.members().all(|(node, _)| !contacts.is_away(node));
+        let is_whole = contacts.count(Liveness::Down) == 0;
         let side = if is_whole { None } else { contacts.reported_sides() };
         let lacks_reports = !is_whole && side.is_none();
         if lacks_reports || side.as_ref() != self.side.as_ref().map(|(side, _)| side) {
@@ -93,21 +91,19 @@ impl GarbageCollector {
             return;
         }
         self.next_ms = now.ms + PERIOD_MS;
-        if self.remove_for_removed_nodes(replica, contacts, now) {
-            self.next_ms = now.ms;
-        }
         if self.leases.is_none() && !lacks_reports {
-            self.find_leases(replica, now);
+            self.find_leases(replica, contacts, now);
         }
         self.close_runs(replica, contacts, now);
         let is_closing = self.runs.as_ref().is_some_and(|runs| runs.round.from_ms <= now.ms);
         if lacks_reports || self.leases.is_some() || is_closing {
-            contacts.ask_applied(effects);
+            contacts.ask_applied(None, effects);
         }
     }
 
-    /// Begins a round for the next leases without a timer that no absent member can know of.
-    fn find_leases(&mut self, replica: &Replica, now: Now) {
+    /// Begins a round for the next leases without a timer that no absent member can know of,
+    /// if this node has to remove some of their entries.
+    fn find_leases(&mut self, replica: &Replica, contacts: &PeerContacts, now: Now) {
         let is_after = |origin: OpId, last: u64| origin.run == replica.run && origin.number > last;
         let start = self.last_lease.take().map_or(Unbounded, Excluded);
         let next = replica.map.grants.orphaned().range((start, Unbounded)).take(LEASES_MAX).collect::<Vec<_>>();
@@ -115,7 +111,10 @@ impl GarbageCollector {
         let leases = next.into_iter().filter(|(_, origin)| {
             self.side.as_ref().is_none_or(|(_, last)| origin.is_some_and(|origin| is_after(origin, *last)))
         });
-        let leases = leases.map(|(lease, _)| lease.clone()).collect::<Vec<_>>();
+        let bound = leases.flat_map(|(lease, _)| replica.map.grants.bound_to(lease).map(move |id| (lease, id)));
+        let mine = bound.take(LOOK_LEN_MAX).filter(|(_, id)| removes(*id, replica, contacts));
+        let mut leases = mine.map(|(lease, _)| lease.clone()).collect::<Vec<_>>();
+        leases.dedup();
         self.leases = (!leases.is_empty()).then(|| (Round::new(replica, now.ms), leases));
     }
 
@@ -124,11 +123,8 @@ impl GarbageCollector {
         let Some((_, leases)) = &mut self.leases else { return };
         let (grants, len) = (&replica.map.grants, leases.len().min(REMOVE_LEN_MAX));
         let ended = leases[..len].iter().filter(|lease| grants.orphaned().contains_key(*lease));
-        // Its home removes an entry, or the lowest node for a home that was removed. While a member
-        // is away, only the node that created a lease knows that its entries may go.
-        let stands_in = |home| self.side.is_some() || (contacts.is_away(home) && contacts.is_lowest_live());
         let bound = ended.flat_map(|lease| grants.bound_to(lease)).take(LOOK_LEN_MAX);
-        let mine = bound.filter(|id| id.run.node == replica.run.node || stands_in(id.run.node));
+        let mine = bound.filter(|id| removes(*id, replica, contacts));
         let mine = mine.take(REMOVE_LEN_MAX).collect::<Vec<_>>();
         replica.remove_all(&mine, &RemoveReason::LeaseEnded, now);
         if mine.len() < REMOVE_LEN_MAX {
@@ -142,14 +138,14 @@ impl GarbageCollector {
 
     /// Closes the ended runs of which every member has the same: nothing more of them will come.
     fn close_runs(&mut self, replica: &mut Replica, contacts: &PeerContacts, now: Now) {
-        // Only a connection shows which process runs at a peer.
-        if !contacts.members().all(|(node, peer)| peer.is_linked && contacts.is_reachable(node)) {
+        if !contacts.are_all_alive() {
             self.runs = None;
             return;
         }
         let ended = replica.map.version.iter().filter(|(run, _)| contacts.has_ended(*run)).collect::<VersionVector>();
         let listed = replica.map.closed.last_in(&replica.map.version).map_or(0, VersionVector::len);
-        let needs_list = contacts.is_lowest_live() && (listed + CLOSE_LEN_MIN..=CLOSED_RUNS_MAX).contains(&ended.len());
+        let needs_list =
+            contacts.is_lowest_in_reach() && (listed + CLOSE_LEN_MIN..=CLOSED_RUNS_MAX).contains(&ended.len());
         if let Some(ClosingRuns { awaited, .. }) =
             self.runs.take_if(|runs| runs.ended == ended && runs.round.is_complete(replica, contacts, now))
         {
@@ -165,22 +161,14 @@ impl GarbageCollector {
             self.runs = has_work.then_some(ClosingRuns { round, ended, awaited });
         }
     }
+}
 
-    /// Removes entries without a lease whose home was removed from the cluster, once they are
-    /// hidden. Returns whether there may be more.
-    fn remove_for_removed_nodes(&mut self, replica: &mut Replica, contacts: &PeerContacts, now: Now) -> bool {
-        if contacts.removed.is_empty() || !contacts.is_lowest_live() {
-            return false;
-        }
-        let (grants, version) = (&replica.map.grants, &replica.map.version);
-        let is_gone = |node: NodeId| contacts.removed.contains(&node) && grants.visibility.hides_node(node);
-        let runs = grants.runs().iter().filter(|(run, _)| is_gone(run.node));
-        // Beyond the version vector there are gaps, which a merge has yet to fill.
-        let next = runs.flat_map(|(run, all)| all.range((Excluded(self.swept.get(*run)), Included(version.get(*run)))));
-        let next = next.map(|(_, grant)| grant.clone()).take(REMOVE_LEN_MAX).collect::<Vec<_>>();
-        next.iter().for_each(|grant| self.swept.raise(grant.id.run, grant.id.number));
-        let gone = next.iter().filter(|grant| grant.lease.is_none()).map(|grant| grant.id).collect::<Vec<_>>();
-        replica.remove_all(&gone, &RemoveReason::Given, now);
-        next.len() == REMOVE_LEN_MAX
-    }
+/// Returns whether this node removes a grant whose lease has ended: its home does, or the lowest
+/// node for a home that was removed. While a member is down, only the node that created a lease
+/// knows that its entries may go.
+fn removes(grant: OpId, replica: &Replica, contacts: &PeerContacts) -> bool {
+    let home = grant.run.node;
+    home == replica.run.node
+        || contacts.count(Liveness::Down) > 0
+        || (contacts.liveness(home) == Liveness::Down && contacts.is_lowest_in_reach())
 }

@@ -1,75 +1,68 @@
-//! Leases at one node: creating, renewing, moving and ending them (protocol A1, A2).
+//! Leases at one node: creating, renewing and ending them (protocol A1, A2).
 //!
 //! A node that receives a keep-alive starts its own timer for the lease, and answers at once. The
 //! node that received the previous keep-alive lets its timer run out. A lease lives as long as any
-//! node's timer is running.
+//! node's timer counts: a timer whose process is silent counts for the ttl and a second.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use quorate_api::{
-    Answer, CredentialName, EndTime, KEEP_ALIVE_LEN_MAX, KeepAliveReply, LeaseId, LeaseInfo, LeaseStatus, NodeId,
-    Outcome, Page, Refusal, TTL_MS_MAX, Token, cut_page, lease,
+    Answer, CredentialName, EndTime, KEEP_ALIVE_LEN_MAX, KeepAliveReply, LeaseId, LeaseInfo, LeaseStatus, Outcome,
+    Page, Refusal, TTL_MS_MAX, Token, cut_page, lease,
 };
 
 use super::clock::Now;
-use super::contacts::{Contact, PeerContacts};
+use super::contacts::{Liveness, PeerContacts};
 use super::crdt::entries::{self, ShownEntry};
-use super::crdt::lease_timers::LeaseTimer;
+use super::crdt::lease_timers::{LeaseState, LeaseTimer};
 use super::crdt::operation::{Operation, RemoveReason, TimerEnd};
 use super::crdt::version_vector::{OpId, Run};
-use super::effects::{Effects, Executed};
-use super::message::Message;
+use super::effects::Executed;
 use super::replica::{REMOVE_LEN_MAX, Replica};
 use crate::registry::KeepAlive;
 
 /// The maximum number of timers that one operation ends.
 const END_LEN_MAX: usize = 500;
-/// The maximum number of leases in one takeover message.
-const TAKE_OVER_LEN_MAX: usize = 1_000;
 /// A timer runs this much longer than the ttl. Another node may have received a keep-alive at the
 /// last moment, and its new timer must reach all nodes first.
 const EXTRA_MS: u64 = 500;
+/// A timer counts this much longer than its ttl after its process was last heard: the process may
+/// have taken a keep-alive after that.
+const SILENCE_EXTRA_MS: u64 = 1_000;
+/// A deadline is looked at this often at least, so that those of revoked leases do not pile up.
+const CHECK_PERIOD_MS: u64 = 60_000;
 
-/// The leases that this node has a timer for.
+/// When this process's timers run out, unless their leases are kept alive.
 #[derive(Debug, Default)]
-pub struct OwnLeases {
-    by_id: BTreeMap<LeaseId, OwnLease>,
-    /// When to check each lease again. A keep-alive only moves the deadline, so a lease is checked
-    /// once per ttl, however often it is kept alive.
-    due: BTreeSet<(u64, LeaseId)>,
+pub struct OwnDeadlines {
+    /// By the number of the timer.
+    deadlines_ms: BTreeMap<u64, u64>,
+    /// When to check each timer again: exactly once for each deadline. A keep-alive only moves the
+    /// deadline, so a timer is checked once per ttl, however often its lease is kept alive.
+    due: BTreeSet<(u64, u64)>,
 }
 
-#[derive(Clone, Copy, Debug)]
-struct OwnLease {
-    timer: OpId,
-    /// When this node's timer runs out, unless the lease is kept alive.
-    deadline_ms: u64,
-    /// The deadline that a peer was asked to take over.
-    handed_over_ms: Option<u64>,
-}
-
-impl OwnLeases {
-    fn is_due(&self, now_ms: u64) -> bool {
-        self.due.first().is_some_and(|(due_ms, _)| *due_ms <= now_ms)
+impl OwnDeadlines {
+    fn add(&mut self, number: u64, deadline_ms: u64, now: Now) {
+        self.deadlines_ms.insert(number, deadline_ms);
+        self.due.insert(((deadline_ms + EXTRA_MS).min(now.ms + CHECK_PERIOD_MS), number));
     }
 
-    /// Checks a batch of leases. Removes those whose deadline has passed, and returns their timers.
-    fn take_expired(&mut self, now_ms: u64) -> Vec<OpId> {
+    fn is_due(&self, now: Now) -> bool {
+        self.due.first().is_some_and(|(due_ms, _)| *due_ms <= now.ms)
+    }
+
+    /// Checks a batch of timers. Forgets those that have run out or no longer exist, and returns
+    /// their numbers.
+    fn take_expired(&mut self, exists: impl Fn(u64) -> bool, now: Now) -> Vec<u64> {
         let mut expired = Vec::new();
-        let mut left = END_LEN_MAX;
-        while left > 0 && self.is_due(now_ms) {
-            left -= 1;
-            let (_, lease) = self.due.pop_first().expect("there is a first");
-            match self.by_id.get(&lease) {
-                Some(own) if own.deadline_ms <= now_ms => {
-                    expired.push(own.timer);
-                    self.by_id.remove(&lease);
-                }
-                Some(own) => {
-                    self.due.insert((own.deadline_ms, lease));
-                }
-                None => {}
+        for _ in 0..END_LEN_MAX {
+            let Some((_, number)) = self.is_due(now).then(|| self.due.pop_first()).flatten() else { break };
+            let deadline_ms = self.deadlines_ms.remove(&number).expect("each check has a deadline");
+            match now.ms < deadline_ms + EXTRA_MS && exists(number) {
+                true => self.add(number, deadline_ms, now),
+                false => expired.push(number),
             }
         }
         expired
@@ -90,7 +83,7 @@ enum TokenState {
 pub struct LeaseView<'a> {
     pub replica: &'a Replica,
     pub contacts: &'a PeerContacts,
-    pub own: &'a OwnLeases,
+    pub own: &'a OwnDeadlines,
 }
 
 impl LeaseView<'_> {
@@ -101,32 +94,39 @@ impl LeaseView<'_> {
     }
 
     /// Returns whether a lease has certainly ended: it has no timer, and this node has applied the
-    /// operation that created it. False while a member is unreachable, because that member may be
+    /// operation that created it. False while a member is not alive, because that member may be
     /// keeping the lease alive.
     pub fn has_ended(&self, lease: &LeaseId) -> bool {
         let map = &self.replica.map;
         let was_created = OpId::parse(lease.as_str()).is_some_and(|id| id.number > 0 && map.version.covers(id));
-        was_created && map.timers.of(lease).is_empty() && self.contacts.are_all_reachable()
+        was_created && map.timers.of(lease).is_empty() && self.contacts.are_all_alive()
     }
 
-    /// Returns why nothing can be bound to a lease now, or None if the lease is alive.
+    /// Returns why a lease cannot be read, kept alive or bound to, or None if it is live. A hidden
+    /// lease is refused too: a keep-alive must not bring back what has run out here (protocol A2).
     pub fn refusal(&self, lease: &LeaseId) -> Option<Refusal> {
-        match self.replica.map.timers.lives(lease) {
-            Some(true) => None,
-            None if self.has_ended(lease) => Some(Refusal::LeaseExpired),
-            Some(false) | None => Some(Refusal::LeaseUnknown),
+        match self.replica.map.timers.state(lease) {
+            LeaseState::Live => None,
+            LeaseState::Absent if self.has_ended(lease) => Some(Refusal::LeaseExpired),
+            LeaseState::Hidden | LeaseState::Absent => Some(Refusal::LeaseUnknown),
         }
     }
 
-    /// Returns whether a command that binds to this lease can stop waiting to learn of it.
+    /// Returns whether a call that needs this lease can stop waiting to learn of it.
     pub fn is_decided(&self, lease: &LeaseId) -> bool {
-        self.refusal(lease) != Some(Refusal::LeaseUnknown) || self.contacts.live_peers().is_empty()
+        self.refusal(lease) != Some(Refusal::LeaseUnknown) || self.contacts.peers_in_reach().is_empty()
     }
 
-    /// Returns whether a keep-alive can stop waiting to learn of this lease. Any timer is enough,
-    /// even one that does not count here.
-    pub fn is_known(&self, lease: &LeaseId) -> bool {
-        !self.replica.map.timers.of(lease).is_empty() || self.is_decided(lease)
+    /// Returns this process's timer for a lease, and its deadline.
+    fn own_timer(&self, lease: &LeaseId) -> Option<(OpId, u64)> {
+        let mut own = self.replica.map.timers.of(lease).iter().filter(|timer| timer.id.run == self.replica.run);
+        own.find_map(|timer| Some((timer.id, *self.own.deadlines_ms.get(&timer.id.number)?)))
+    }
+
+    /// Returns how much of their ttl the timers of another process have used up by its silence.
+    /// None: nothing.
+    fn used_ms(&self, run: Run, now: Now) -> Option<u64> {
+        self.contacts.heartbeats.silence_ms(run, now).unwrap_or(u64::MAX).checked_sub(SILENCE_EXTRA_MS)
     }
 
     fn token_state(&self, lease: &LeaseId, token: &Token) -> TokenState {
@@ -155,36 +155,23 @@ impl LeaseView<'_> {
         Answer::Lease(LeaseStatus { info: info(&terms), expires_in_ms, entries, next })
     }
 
-    /// Returns the time left on this node's timer. Without such a timer, returns how long the lease
-    /// would still count here if all nodes that have a timer went silent.
+    /// Returns the time left on this node's timer. Without such a timer, returns an upper bound:
+    /// another node may have taken a keep-alive just before it was last heard.
     fn time_left_ms(&self, lease: &LeaseId, now: Now) -> u64 {
-        let timers = &self.replica.map.timers;
-        if let Some(own) = self.own.by_id.get(lease).filter(|own| timers.get(own.timer).is_some()) {
-            return own.deadline_ms.saturating_sub(now.ms);
+        if let Some((_, deadline_ms)) = self.own_timer(lease) {
+            return deadline_ms.saturating_sub(now.ms);
         }
-        let left = timers.of(lease).iter().map(|timer| {
-            let silence_ms = self.contacts.silence_ms(timer.id.run, now).unwrap_or(0);
-            timer.ttl_ms.saturating_sub_signed(silence_ms.max(0))
-        });
-        left.max().unwrap_or(0)
+        let timers = self.replica.map.timers.of(lease).iter();
+        timers.map(|timer| timer.ttl_ms.saturating_sub(self.used_ms(timer.id.run, now).unwrap_or(0))).max().unwrap_or(0)
     }
 
     /// Lists the leases that are alive here, optionally only those of one credential.
     pub fn list(&self, page: &Page, of: Option<&CredentialName>) -> Answer {
         let timers = &self.replica.map.timers;
-        let is_listed = |terms: &Arc<LeaseTimer>| may_act(of, terms) && timers.lives(&terms.lease) == Some(true);
+        let is_listed = |terms: &Arc<LeaseTimer>| may_act(of, terms) && timers.state(&terms.lease) == LeaseState::Live;
         let listed = |lease| self.terms(lease).filter(is_listed).map(|terms| info(&terms));
         let (leases, next) = cut_page(timers.page(page, of).map(|lease| (lease, listed(lease))), page.limit, |_| 0);
         Answer::Leases { leases, next }
-    }
-
-    fn successor(&self) -> Option<NodeId> {
-        self.contacts.live_peers().into_iter().find(|node| self.contacts.is_reachable(*node))
-    }
-
-    /// Returns whether this node has timers, and a peer that could take them over.
-    pub fn can_hand_over(&self) -> bool {
-        self.successor().is_some() && !self.own.by_id.is_empty()
     }
 }
 
@@ -192,7 +179,7 @@ impl LeaseView<'_> {
 pub struct LeaseHandler<'a> {
     pub replica: &'a mut Replica,
     pub contacts: &'a mut PeerContacts,
-    pub own: &'a mut OwnLeases,
+    pub own: &'a mut OwnDeadlines,
     pub now: Now,
 }
 
@@ -201,23 +188,22 @@ impl LeaseHandler<'_> {
         LeaseView { replica: self.replica, contacts: self.contacts, own: self.own }
     }
 
-    /// Returns this node's timer for a lease. Forgets the timer if another node has ended it.
-    fn own_lease(&mut self, lease: &LeaseId) -> Option<OwnLease> {
-        let own = *self.own.by_id.get(lease)?;
-        if self.replica.map.timers.get(own.timer).is_none() {
-            self.own.by_id.remove(lease);
-            return None;
-        }
-        Some(own)
-    }
-
     /// Keeps leases alive. Each lease succeeds or fails separately.
     pub fn keep_alive(&mut self, keep: &KeepAlive) -> Vec<Result<KeepAliveReply, Refusal>> {
-        let seen = keep.seen.iter().filter_map(|record| OpId::parse(record.as_str())).collect::<BTreeSet<_>>();
+        let ttls = keep.leases.iter().map(|lease| self.keep_one_alive(lease, keep.by.as_ref())).collect::<Vec<_>>();
+        // Only of the leases that were kept alive, so that nobody acknowledges another's records.
+        let kept = keep.leases.iter().zip(&ttls).filter(|(_, ttl)| ttl.is_ok()).map(|(lease, _)| lease);
+        let kept = kept.collect::<BTreeSet<_>>();
+        for loser in keep.seen.iter().filter_map(|record| OpId::parse(record.as_str())) {
+            let lease = self.replica.map.records.get(loser).and_then(|record| record.defeat.lease.as_ref());
+            if lease.is_some_and(|lease| kept.contains(lease)) {
+                self.replica.acknowledge(loser, self.now);
+            }
+        }
         // The next call returns further records, once these have been seen.
         let mut room = KEEP_ALIVE_LEN_MAX;
-        let replies = keep.each().map(|(lease, tokens)| {
-            let expires_in_ms = self.keep_one_alive(lease, keep.by.as_ref(), &seen)?;
+        let replies = keep.each().zip(ttls).map(|((lease, tokens), ttl)| {
+            let expires_in_ms = ttl?;
             let (view, map) = (self.view(), &self.replica.map);
             let those =
                 |state| tokens.iter().copied().filter(|token| view.token_state(lease, token) == state).collect();
@@ -230,44 +216,31 @@ impl LeaseHandler<'_> {
     }
 
     /// Keeps one lease alive, and returns its ttl.
-    fn keep_one_alive(
-        &mut self,
-        lease: &LeaseId,
-        by: Option<&CredentialName>,
-        seen: &BTreeSet<OpId>,
-    ) -> Result<u64, Refusal> {
-        let Some(terms) = self.view().terms(lease) else {
-            return Err(if self.view().has_ended(lease) { Refusal::LeaseExpired } else { Refusal::LeaseUnknown });
-        };
+    fn keep_one_alive(&mut self, lease: &LeaseId, by: Option<&CredentialName>) -> Result<u64, Refusal> {
+        // After a pause, thousands of timers may wait for their turn to be ended.
+        if let Some((timer, _)) = self.view().own_timer(lease).filter(|(_, ms)| self.now.ms >= ms + EXTRA_MS) {
+            self.end_timers(vec![timer]);
+        }
+        self.view().refusal(lease).map_or(Ok(()), Err)?;
+        let terms = self.view().terms(lease).expect("a live lease has a timer");
         if !may_act(by, &terms) {
             return Err(Refusal::LeaseForeign);
         }
-        self.run_timer(&terms, self.now.ms + terms.ttl_ms);
-        // After the permission check, so that nobody acknowledges the records of another's lease.
-        let losers = self.replica.map.records.lost(lease).map(|record| record.loser());
-        for loser in losers.filter(|loser| seen.contains(loser)).collect::<Vec<_>>() {
-            self.replica.acknowledge(loser, self.now);
+        match self.view().own_timer(lease) {
+            Some((timer, deadline_ms)) => {
+                self.own.deadlines_ms.insert(timer.number, deadline_ms.max(self.now.ms + terms.ttl_ms));
+            }
+            None => {
+                let stamp = self.replica.next_stamp(self.now);
+                self.start_timer(LeaseTimer { id: stamp.id, hlc: stamp.hlc, ..LeaseTimer::clone(&terms) });
+            }
         }
         Ok(terms.ttl_ms)
     }
 
-    /// Starts a timer for a lease that began elsewhere, or extends it to this deadline.
-    fn run_timer(&mut self, terms: &LeaseTimer, deadline_ms: u64) {
-        if self.own_lease(&terms.lease).is_some() {
-            let own = self.own.by_id.get_mut(&terms.lease).expect("it was just there");
-            own.deadline_ms = own.deadline_ms.max(deadline_ms);
-        } else {
-            let stamp = self.replica.next_stamp(self.now);
-            let timer = LeaseTimer { id: stamp.id, hlc: stamp.hlc, ..terms.clone() };
-            self.start_timer(timer, deadline_ms);
-        }
-    }
-
-    fn start_timer(&mut self, timer: LeaseTimer, deadline_ms: u64) {
-        let (lease, id) = (timer.lease.clone(), timer.id);
+    fn start_timer(&mut self, timer: LeaseTimer) {
+        self.own.add(timer.id.number, self.now.ms + timer.ttl_ms, self.now);
         self.replica.commit(Operation::StartTimer(Arc::new(timer)));
-        self.own.due.insert((deadline_ms, lease.clone()));
-        self.own.by_id.insert(lease, OwnLease { timer: id, deadline_ms, handed_over_ms: None });
     }
 
     /// Ends those of the timers that still exist. Other nodes' timers keep their leases alive.
@@ -287,60 +260,61 @@ impl LeaseHandler<'_> {
 
     /// Ends a batch of this node's expired timers. Returns whether there may be more.
     pub fn expire(&mut self) -> bool {
-        let now_ms = self.now.ms.saturating_sub(EXTRA_MS);
-        let expired = self.own.take_expired(now_ms);
-        self.end_timers(expired);
-        self.own.is_due(now_ms)
+        let (timers, id) = (&self.replica.map.timers, |number| OpId { run: self.replica.run, number });
+        let expired = self.own.take_expired(|number| timers.get(id(number)).is_some(), self.now);
+        self.end_timers(expired.into_iter().map(id).collect());
+        self.own.is_due(self.now)
     }
 
-    /// Takes over a batch of the timers that this node had before its restart, and returns whether
-    /// there may be more. Each new timer runs as long as the peers would have counted the old one,
-    /// so an expired timer stays expired.
-    pub fn replace_former_runs(&mut self) -> bool {
-        let me = self.replica.run;
-        let is_former = |run: &Run| run.node == me.node && *run != me;
-        let mut ended = Vec::new();
-        for run in self.replica.map.timers.runs().filter(is_former).collect::<Vec<_>>() {
-            for timer in self.replica.map.timers.of_run(run).take(END_LEN_MAX).cloned().collect::<Vec<_>>() {
-                // The peer that sent the timer will report when it last heard from that process.
-                let Some(silence_ms) = self.contacts.silence_ms(run, self.now) else { continue };
-                let until_ms = (self.now.ms + timer.ttl_ms).saturating_sub_signed(silence_ms);
-                if until_ms > self.now.ms {
-                    self.run_timer(&timer, until_ms);
-                }
-                ended.push(timer.id);
-            }
+    /// Hides the timers that have run out by the silence of their process, and shows those whose
+    /// process was heard after all (protocol A1). Returns whether there may be more.
+    pub fn follow_heartbeats(&mut self) -> bool {
+        let runs = self.replica.map.timers.runs().chain(self.contacts.heartbeats.runs()).collect::<BTreeSet<_>>();
+        let is_catching_up = self.contacts.is_catching_up();
+        let mut has_more = false;
+        for run in runs {
+            // Hidden timers stay hidden until this node has caught up: they may have ended.
+            let stays_hidden = self.replica.map.timers.hidden_ttl(run).filter(|_| is_catching_up);
+            let hidden = match self.contacts.liveness_of(run) {
+                Liveness::Alive => None,
+                Liveness::CatchingUp | Liveness::Down => self.view().used_ms(run, self.now).max(stays_hidden),
+            };
+            has_more |= !self.replica.map.hide_timers(run, hidden);
         }
-        let may_have_more = ended.len() >= END_LEN_MAX;
-        self.end_timers(ended);
-        may_have_more
+        has_more
     }
 
-    /// Ends the timers of removed nodes, once those timers no longer count anywhere.
-    pub fn end_for_removed_nodes(&mut self) {
-        let timers = &self.replica.map.timers;
-        let runs = timers.runs().filter(|run| self.contacts.removed.contains(&run.node)).collect::<Vec<_>>();
-        if !runs.is_empty() && self.contacts.is_lowest_live() {
-            let hidden = runs.into_iter().flat_map(|run| timers.of_run(run).take_while(|timer| !timers.counts(timer)));
-            self.end_timers(hidden.map(|timer| timer.id).take(END_LEN_MAX).collect());
+    /// Ends a batch of the hidden timers that no process will ever end: those that this node had
+    /// before its restart, and those of removed nodes. Returns whether there may be more.
+    pub fn end_abandoned_timers(&mut self) -> bool {
+        // A peer may have heard their process later than this node knows.
+        if self.contacts.is_catching_up() {
+            return false;
         }
+        let (timers, me) = (&self.replica.map.timers, self.replica.run);
+        let is_removed = |run: &Run| self.contacts.removed.contains(&run.node) && self.contacts.is_lowest_in_reach();
+        let runs = timers.runs().filter(|run| *run != me && (run.node == me.node || is_removed(run)));
+        let hidden = runs.flat_map(|run| timers.of_run(run).take_while(|timer| !timers.counts(timer)));
+        let hidden = hidden.map(|timer| timer.id).take(END_LEN_MAX).collect::<Vec<_>>();
+        let has_more = hidden.len() == END_LEN_MAX;
+        self.end_timers(hidden);
+        has_more
     }
 
     pub fn create(&mut self, lease: Option<&LeaseId>, ttl_ms: u64, credential: Option<&CredentialName>) -> Executed {
         if let Some(lease) = lease {
-            // A generated id names the operation that created the lease, and `has_ended` relies on
-            // that. So a client must not make up an id of this form.
-            if OpId::parse(lease.as_str()).is_some() && self.replica.map.timers.of(lease).is_empty() {
-                return Refusal::LeaseTaken.into();
-            }
-            if let Some(timer) = self.view().terms(lease) {
-                if timer.ttl_ms != ttl_ms || timer.credential.as_ref() != credential {
-                    return Refusal::LeaseTaken.into();
+            while self.clear_for_reuse(lease, credential) {}
+            match self.view().terms(lease) {
+                Some(timer) if timer.ttl_ms == ttl_ms && timer.credential.as_ref() == credential => {
+                    let outcome = Outcome::LeaseHeld { lease: lease.clone(), ttl_ms };
+                    return Executed { outcome, operation: Some(timer.id) };
                 }
-                let outcome = Outcome::LeaseHeld { lease: lease.clone(), ttl_ms };
-                return Executed { outcome, operation: Some(timer.id) };
+                Some(_) => return Refusal::LeaseTaken.into(),
+                // A generated id names the operation that created the lease, and `has_ended` relies
+                // on that. So a client must not make up an id of this form.
+                None if OpId::parse(lease.as_str()).is_some() => return Refusal::LeaseTaken.into(),
+                None => {}
             }
-            while self.remove_former_entries(lease) {}
         }
         let stamp = self.replica.next_stamp(self.now);
         let id = stamp.id;
@@ -348,16 +322,22 @@ impl LeaseHandler<'_> {
             lease.cloned().unwrap_or_else(|| id.to_string().parse().expect("an operation's id is visible ASCII"));
         let (credential, hlc) = (credential.cloned(), stamp.hlc);
         let timer = LeaseTimer { id, hlc, lease: lease.clone(), ttl_ms, credential, origin: stamp };
-        self.start_timer(timer, self.now.ms + ttl_ms);
+        self.start_timer(timer);
         Executed { outcome: Outcome::LeaseCreated { lease, ttl_ms }, operation: Some(id) }
     }
 
-    /// Removes a batch of an ended lease's entries before its id is reused, so that the new lease
-    /// does not bring them back. Returns whether there may be more.
-    pub fn remove_former_entries(&mut self, lease: &LeaseId) -> bool {
-        let is_free = OpId::parse(lease.as_str()).is_none() && self.replica.map.timers.of(lease).is_empty();
-        let former = self.replica.map.grants.bound_to(lease).take(if is_free { REMOVE_LEN_MAX } else { 0 });
-        let former = former.collect::<Vec<_>>();
+    /// Removes some of what is left of a lease that is not live, before its id is used again: the
+    /// new lease must not bring the old entries back. Returns whether there may be more.
+    pub fn clear_for_reuse(&mut self, lease: &LeaseId, credential: Option<&CredentialName>) -> bool {
+        let map = &self.replica.map;
+        // Beyond a partition a hidden lease may live on, and only its own credential may end it.
+        let is_foreign = self.view().terms(lease).is_some_and(|terms| !may_act(credential, &terms));
+        if OpId::parse(lease.as_str()).is_some() || map.timers.state(lease) == LeaseState::Live || is_foreign {
+            return false;
+        }
+        let timers = map.timers.of(lease).iter().map(|timer| timer.id).collect();
+        let former = map.grants.bound_to(lease).take(REMOVE_LEN_MAX).collect::<Vec<_>>();
+        self.end_timers(timers);
         self.replica.remove_all(&former, &RemoveReason::LeaseEnded, self.now);
         former.len() == REMOVE_LEN_MAX
     }
@@ -373,7 +353,6 @@ impl LeaseHandler<'_> {
         if !may_act(by, &terms) {
             return Refusal::LeaseForeign.into();
         }
-        self.own.by_id.remove(lease);
         Executed { outcome: Outcome::Ended(EndTime::Now), operation: Some(self.revoke_some(lease)) }
     }
 
@@ -390,72 +369,6 @@ impl LeaseHandler<'_> {
     pub fn continue_revoking(&mut self) -> bool {
         let own = self.replica.map.grants.revoked.iter().find(|(_, by)| **by == self.replica.run);
         own.map(|(lease, _)| lease.clone()).map(|lease| self.revoke_some(&lease)).is_some()
-    }
-
-    /// Asks the nodes that have a timer for a lease how much time is left. Returns how many nodes
-    /// were asked: 0 if this node has a timer itself.
-    pub fn ask_time_left(&mut self, id: u64, lease: &LeaseId, effects: &mut Effects) -> usize {
-        if self.own_lease(lease).is_some() {
-            return 0;
-        }
-        let is_heard = |node: &NodeId| self.contacts.contact(*node).is_some_and(|contact| contact != Contact::Down);
-        let nodes = self.replica.map.timers.of(lease).iter().map(|timer| timer.id.run.node);
-        let nodes = nodes.filter(is_heard).collect::<BTreeSet<_>>();
-        for node in &nodes {
-            let message = Message::AskTimeLeft { id, lease: lease.clone() };
-            self.contacts.post_by_any_way(*node, message, effects);
-        }
-        nodes.len()
-    }
-
-    /// Returns the time left on this node's timer for a lease, if it has one.
-    pub fn own_time_left_ms(&mut self, lease: &LeaseId) -> Option<u64> {
-        self.own_lease(lease).map(|own| own.deadline_ms.saturating_sub(self.now.ms))
-    }
-
-    /// Asks a peer to take over a batch of this node's timers, because this node is shutting down.
-    pub fn hand_over(&mut self, effects: &mut Effects) {
-        let Some(to) = self.view().successor() else { return };
-        let mut leases = Vec::new();
-        for lease in self.own.by_id.keys().take(TAKE_OVER_LEN_MAX).cloned().collect::<Vec<_>>() {
-            let Some(own) = self.own_lease(&lease) else { continue };
-            self.own.by_id.insert(lease.clone(), OwnLease { handed_over_ms: Some(own.deadline_ms), ..own });
-            leases.push((lease, own.deadline_ms.saturating_sub(self.now.ms)));
-        }
-        effects.extend((!leases.is_empty()).then(|| self.contacts.post(to, Message::TakeOver { leases })));
-    }
-
-    /// Takes over the timers of a peer that is shutting down, each with its time left in ms.
-    pub fn on_take_over(&mut self, from: NodeId, leases: Vec<(LeaseId, u64)>, effects: &mut Effects) {
-        let mut taken = Vec::with_capacity(leases.len());
-        for (lease, left_ms) in leases {
-            if let Some(terms) = self.view().terms(&lease) {
-                self.run_timer(&terms, self.now.ms + left_ms.min(TTL_MS_MAX));
-                let own = self.own.by_id.get(&lease).and_then(|own| self.replica.map.timers.get(own.timer));
-                taken.extend(own.cloned());
-            }
-        }
-        effects.push(self.contacts.post(from, Message::TookOver { timers: taken }));
-    }
-
-    /// Ends this node's timers that a peer has taken over, and hands over the next batch.
-    pub fn on_took_over(&mut self, timers: Vec<Arc<LeaseTimer>>, effects: &mut Effects) {
-        let mut ended = Vec::new();
-        for timer in timers {
-            let lease = timer.lease.clone();
-            // A keep-alive may have come in the meantime.
-            let Some(own) = self.own_lease(&lease) else { continue };
-            if own.handed_over_ms.is_some_and(|handed_over_ms| own.deadline_ms <= handed_over_ms) {
-                // Ending this node's timer refers to the peer's timer, which may not be here yet.
-                self.replica.map.add_early_timer(timer);
-                self.own.by_id.remove(&lease);
-                ended.push(own.timer);
-            }
-        }
-        if !ended.is_empty() {
-            self.end_timers(ended);
-            self.hand_over(effects);
-        }
     }
 }
 

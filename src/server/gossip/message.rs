@@ -1,11 +1,8 @@
 //! Messages between nodes, in postcard. The handshake has compared the protocol version.
 
-use std::sync::Arc;
-
-use quorate_api::{LeaseId, NodeId, Query};
+use quorate_api::NodeId;
 use serde::{Deserialize, Serialize};
 
-use super::crdt::lease_timers::LeaseTimer;
 use super::crdt::operation::Operation;
 use super::crdt::state::{MapDelta, StateKey};
 use super::crdt::version_vector::{OpId, Run, VersionVector};
@@ -30,6 +27,13 @@ pub struct Relay {
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Message {
+    /// Asks whether the receiver is alive, and whom it hears.
+    Ping(Ping),
+    /// The answer to a ping. The first heartbeat is the sender's own.
+    Pong {
+        ping: Ping,
+        heartbeats: Vec<Heartbeat>,
+    },
     /// New operations of the sender's own run.
     Push {
         operations: Vec<Operation>,
@@ -38,9 +42,12 @@ pub enum Message {
     Confirmed {
         last: OpId,
     },
-    /// Asks what the receiver has applied.
-    AskApplied,
+    /// Asks what the receiver has applied. `read` is the id of the quorum read that waits for it.
+    AskApplied {
+        read: Option<u64>,
+    },
     Applied {
+        read: Option<u64>,
         version: VersionVector,
         side: SideId,
     },
@@ -62,57 +69,32 @@ pub enum Message {
     },
     Operations(OperationsPage),
     State(StatePage),
-    /// When processes with lease timers were last heard.
-    Heartbeats {
-        heartbeats: Vec<Heartbeat>,
-    },
-    /// The sender is going, and has timers of these leases with so many milliseconds left: the
-    /// receiver is to run them in its place.
-    TakeOver {
-        leases: Vec<(LeaseId, u64)>,
-    },
-    /// The sender runs these timers, for as long as it was asked to.
-    TookOver {
-        timers: Vec<Arc<LeaseTimer>>,
-    },
-    /// Asks how long a lease still lives by the receiver's timer.
-    AskTimeLeft {
-        id: u64,
-        lease: LeaseId,
-    },
-    /// None: the sender has no timer for the lease.
-    TimeLeft {
-        id: u64,
-        left_ms: Option<u64>,
-    },
-    /// Asks for all grants that a query is about, for a quorum read.
-    AskPart {
-        id: u64,
-        query: Query,
-    },
-    /// `upto`: keys after this one are left out. None: nothing is left out.
-    Part {
-        id: u64,
-        delta: Box<MapDelta>,
-        upto: Option<String>,
-    },
 }
 
 /// A node's side of a partition. While it stays the same, the node sends nothing to other sides.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SideId {
-    /// A hash of the node and its live peers.
+    /// A hash of the node and its peers in reach.
     pub nodes: u64,
     /// Changes with each restart, and each contact with a peer that was away.
     pub epoch: u64,
 }
 
-/// How often a process has sent heartbeats, and how long ago the last one was heard.
+/// The process that has sent a ping, and when by its own clock.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Ping {
+    /// The bits of its run.
+    pub run: u64,
+    pub sent_ms: u64,
+}
+
+/// How long ago a process was last known to be alive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Heartbeat {
     pub run: Run,
-    pub count: u64,
     pub age_ms: u64,
+    /// Whether the process answers the sender's own pings, so that the sender can relay to it.
+    pub is_direct: bool,
 }
 
 /// Operations that a pull asked for.
@@ -125,7 +107,8 @@ pub struct OperationsPage {
     pub operations: Vec<Operation>,
     /// Whether there are more.
     pub more: bool,
-    pub heartbeats: Vec<Heartbeat>,
+    /// Whether the sender is sure (protocol A15).
+    pub is_sure: bool,
     /// The last time that the sender has given out or seen.
     pub hlc: u64,
 }
@@ -136,8 +119,6 @@ pub struct StatePage {
     /// The pull's id.
     pub id: u64,
     pub delta: Box<MapDelta>,
-    /// In the first page alone.
-    pub heartbeats: Vec<Heartbeat>,
     /// The last time that the sender has given out or seen.
     pub hlc: u64,
 }
@@ -166,15 +147,10 @@ impl Message {
         match self {
             Message::Push { .. }
             | Message::Confirmed { .. }
-            | Message::AskApplied
+            | Message::AskApplied { .. }
             | Message::Applied { .. }
-            | Message::Heartbeats { .. }
-            | Message::TakeOver { .. }
-            | Message::TookOver { .. }
-            | Message::AskTimeLeft { .. }
-            | Message::TimeLeft { .. }
-            | Message::AskPart { .. }
-            | Message::Part { .. } => Channel::Operations,
+            | Message::Ping(_)
+            | Message::Pong { .. } => Channel::Operations,
             Message::Compare { .. }
             | Message::Vector { .. }
             | Message::Pull { .. }

@@ -10,11 +10,12 @@
 //! - [`leases`]: keep-alives, and the timers of this node
 //! - [`replica`]: this node's copy of the replicated state, which is in [`crdt`]
 //! - [`sync`]: how peers get what they lack, in [`message`]s that `validate` checks
-//! - [`contacts`]: whom this node reaches
+//! - `heartbeats`, [`contacts`]: which processes are alive; `certainty`: whether that is enough
 //! - [`conflicts`], `garbage`: what nodes clean up after a partition or the end of a lease
-//! - `runtime`, `tasks`, `connection`, `peer_detector`: the core's surroundings
-//! - `watch`: what watchers get, made by `events`
+//! - `runtime`, `tasks`, `connection`: the core's surroundings
+//! - `watch`: what watchers get, made by `events`; `revision`: where they resume
 
+mod certainty;
 mod clock;
 pub mod commands;
 pub mod conflicts;
@@ -27,14 +28,14 @@ mod entry_scan;
 mod events;
 pub mod flaws;
 mod garbage;
+mod heartbeats;
 pub mod leases;
 pub mod message;
 mod node;
 mod operation_log;
-mod peer_detector;
-mod quorum_read;
 mod registry;
 pub mod replica;
+mod revision;
 mod runtime;
 mod send_queue;
 pub mod sync;
@@ -42,7 +43,6 @@ mod tasks;
 mod validate;
 mod waiters;
 mod watch;
-pub mod watch_cursor;
 
 pub use clock::{HybridClock, Now};
 pub use flaws::GossipFlaws;

@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use quorate_api::{ApStatus, ConflictRecord, FailureReason, NodeId, PeerState, RecordId};
-use tokio::sync::mpsc;
 use tokio::task::AbortHandle;
 use tokio::time::timeout;
 
@@ -17,12 +16,10 @@ use super::crdt::rank::RankPolicy;
 use super::crdt::version_vector::Run;
 use super::flaws::GossipFlaws;
 use super::message::BATCH_BYTES_MAX;
-use super::peer_detector::{PeerDetector, ProbeTiming};
 use super::registry::GossipRegistry;
 use super::runtime::GossipRuntime;
-use super::tasks::{self, MembershipOrder};
+use super::tasks;
 use crate::net::clock::{Clock, SystemClock};
-use crate::net::datagram::DATAGRAM_LEN_MAX;
 use crate::net::links::Links;
 
 /// More than one side makes during a partition of minutes.
@@ -32,10 +29,6 @@ const WATCH_HISTORY: usize = 50_000;
 const WATCH_PROGRESS: Duration = Duration::from_secs(15);
 /// A stopping node waits for so long until its peers have its operations.
 const CONFIRM_TIMEOUT: Duration = Duration::from_millis(500);
-/// A stopping node waits for so long until a peer runs its lease timers. Leases that no peer has
-/// taken over end as if the node had been killed.
-const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(1);
-const HAND_OVER_AGAIN: Duration = Duration::from_millis(100);
 
 #[derive(Clone)]
 pub struct GossipConfig {
@@ -48,16 +41,12 @@ pub struct GossipConfig {
     pub is_joining: bool,
     /// The clock's mark is in its `ap/`.
     pub data_dir: PathBuf,
-    /// How long entries without a lease count after their home went out of reach. Longer than a
-    /// restart takes.
-    pub down_after: Duration,
-    pub probe: ProbeTiming,
-    /// Picks the peers that are probed first.
+    /// Picks the peers for anti-entropy, and those that relay.
     pub seed: u64,
     pub clock: Arc<dyn Clock>,
     /// Events that are kept for watchers, at most. A watcher that falls behind further is cut off.
     pub watch_history: usize,
-    /// How often a watcher gets its position though nothing changes. Sooner after changes.
+    /// How often a watcher gets its position though nothing changes.
     pub watch_progress: Duration,
     pub flaws: GossipFlaws,
 }
@@ -71,8 +60,6 @@ impl GossipConfig {
             removed: BTreeSet::new(),
             is_joining: false,
             data_dir,
-            down_after: Duration::from_secs(30),
-            probe: ProbeTiming::default(),
             seed: node,
             clock: Arc::new(SystemClock),
             watch_history: WATCH_HISTORY,
@@ -95,7 +82,7 @@ pub enum GossipStartError {
 pub struct GossipNode {
     pub registry: Arc<GossipRegistry>,
     runtime: Arc<GossipRuntime>,
-    orders: mpsc::Sender<MembershipOrder>,
+    links: Links,
     tasks: Vec<AbortHandle>,
 }
 
@@ -115,22 +102,12 @@ async fn start_parts(config: GossipConfig, links: Links) -> Result<GossipNode, G
     let (mark, hlc) = opened.await.expect("opening a mark does not panic")?;
     let mut peers = config.peers.clone();
     peers.remove(&config.node);
-    let detector = PeerDetector::new(
-        config.node,
-        // Above those of the node's former processes.
-        mark.floor(),
-        peers.clone(),
-        config.probe,
-        DATAGRAM_LEN_MAX,
-        config.seed,
-    );
     let core = CoreConfig {
         run: Run { node: config.node, bits: identity.run },
         peers: peers.keys().copied().collect(),
         removed: config.removed,
         is_joining: config.is_joining,
         policy,
-        down_after_ms: config.down_after.as_millis() as u64,
         kept_operations: KEPT_OPERATIONS,
         page_bytes: BATCH_BYTES_MAX,
         seed: config.seed,
@@ -139,20 +116,19 @@ async fn start_parts(config: GossipConfig, links: Links) -> Result<GossipNode, G
     let core = Core::new(core, hlc, Now { ms: 0, wall_ms });
     let runtime = GossipRuntime::new(core, mark, config.clock, config.watch_history, config.watch_progress);
     let runtime = Arc::new(runtime);
-    *runtime.peer_states.lock().expect("no panic while held") = detector.states();
-    let (orders, tasks) = tasks::spawn(&runtime, detector, &peers, links);
+    let tasks = tasks::spawn(&runtime, &peers, &links);
     let registry = Arc::new(GossipRegistry { runtime: Arc::clone(&runtime) });
-    Ok(GossipNode { registry, runtime, orders, tasks })
+    Ok(GossipNode { registry, runtime, links, tasks })
 }
 
 impl GossipNode {
     pub fn status(&self) -> ApStatus {
-        self.runtime.view().status()
+        self.runtime.view().status(self.runtime.now())
     }
 
-    /// Returns the state of each node as this one's failure detector sees it.
+    /// Returns the state of each other member, as this node sees it.
     pub fn peer_states(&self) -> BTreeMap<NodeId, PeerState> {
-        self.runtime.peer_states.lock().expect("no panic while held").clone()
+        self.runtime.view().peer_states()
     }
 
     /// Returns conflict records after the one with this id, the oldest first.
@@ -175,26 +151,24 @@ impl GossipNode {
 
     /// Makes these the members of the cluster, with the addresses of their peer ports. The others
     /// were removed for good: nothing waits for them.
-    pub async fn set_members(&self, members: BTreeMap<NodeId, String>, removed: BTreeSet<NodeId>) {
-        let _ = self.orders.send(MembershipOrder::SetMembers { members, removed }).await;
+    pub fn set_members(&self, mut members: BTreeMap<NodeId, String>, removed: BTreeSet<NodeId>) {
+        // The core first, or a connection could open to a peer that it does not know.
+        let ids = members.keys().copied().collect();
+        self.runtime.step(|core, now, effects| core.set_members(&ids, &removed, now, effects));
+        members.remove(&self.links.identity().node);
+        tasks::connect(&self.runtime, &members, &self.links);
+        tokio::spawn(tasks::disconnect(Arc::clone(&self.runtime), removed));
     }
 
-    /// Hands the lease timers over to a peer, waits until the live peers have this node's
-    /// operations, and leaves.
+    /// Waits until the peers in reach have this node's operations, and stops. Its lease timers count
+    /// on like those of a node that was killed.
     pub async fn stop(&self) {
-        let handed_over = async {
-            while self.runtime.view().leases().can_hand_over() {
-                self.runtime.step(|core, now, effects| core.lease_handler(now).hand_over(effects));
-                tokio::time::sleep(HAND_OVER_AGAIN).await;
-            }
-        };
-        let _ = timeout(HAND_OVER_TIMEOUT, handed_over).await;
         let confirmed = async {
             loop {
                 let notified = self.runtime.confirmed.notified();
                 let is_behind = {
                     let core = self.runtime.view();
-                    core.contacts().live_peers().into_iter().any(|peer| core.is_behind(peer))
+                    core.contacts().peers_in_reach().into_iter().any(|peer| core.is_behind(peer))
                 };
                 if !is_behind {
                     return;
@@ -203,10 +177,6 @@ impl GossipNode {
             }
         };
         let _ = timeout(CONFIRM_TIMEOUT, confirmed).await;
-        if self.orders.send(MembershipOrder::Leave).await.is_ok() {
-            // The task ends once the peers have been notified.
-            let _ = timeout(Duration::from_millis(100), self.orders.closed()).await;
-        }
         self.end();
     }
 

@@ -1,11 +1,10 @@
 //! The latest operations of each run. A peer that lags a little gets these instead of the whole
-//! state, and a watcher that comes from another node learns from them what it has missed.
+//! state.
 
 use std::collections::{BTreeMap, VecDeque};
 
-use super::crdt::change_log::GrantChange;
 use super::crdt::operation::Operation;
-use super::crdt::version_vector::{OpId, Run, Stamp, VersionVector};
+use super::crdt::version_vector::{OpId, Run, VersionVector};
 
 /// Bytes of all operations in memory, at most; and about how many each takes beside its texts.
 const BYTES_MAX: usize = 64 << 20;
@@ -25,36 +24,22 @@ pub struct OperationLog {
     bytes: usize,
 }
 
-/// An operation that was applied here.
-#[derive(Clone, Debug)]
-pub struct LoggedOperation {
-    pub operation: Operation,
-    /// Local changes that cannot be derived from the operation. Usually there are none.
-    changes: Option<Box<[GrantChange]>>,
-}
-
 #[derive(Clone, Debug, Default)]
 struct RunLog {
     first: u64,
     /// Operations below this number are from before a state transfer, and only wait to be dropped.
     valid_from: u64,
     /// Boxed, because the queue is copied under the lock whenever it grows.
-    operations: VecDeque<Box<LoggedOperation>>,
+    operations: VecDeque<Box<Operation>>,
 }
 
-impl LoggedOperation {
-    pub fn changes(&self) -> &[GrantChange] {
-        self.changes.as_deref().unwrap_or_default()
-    }
-
-    fn bytes(&self) -> usize {
-        OPERATION_BYTES + self.operation.weight() + self.changes().iter().map(GrantChange::weight).sum::<usize>()
-    }
+fn bytes(operation: &Operation) -> usize {
+    OPERATION_BYTES + operation.weight()
 }
 
 impl RunLog {
     /// Returns the operations after `covered`, up to `last`. None: some are no longer kept.
-    fn range(&self, covered: u64, last: u64) -> Option<impl Iterator<Item = &LoggedOperation>> {
+    fn range(&self, covered: u64, last: u64) -> Option<impl Iterator<Item = &Operation>> {
         let has_first = self.first.max(self.valid_from) <= covered + 1;
         let is_complete = has_first && self.first + self.operations.len() as u64 == last + 1;
         is_complete.then(|| self.operations.range((covered + 1 - self.first) as usize..).map(Box::as_ref))
@@ -67,25 +52,23 @@ impl OperationLog {
         Self { len_max, ..Self::default() }
     }
 
-    /// Keeps an operation that was just applied, with what it changed.
-    pub fn push(&mut self, operation: Operation, changes: Vec<GrantChange>) {
+    /// Keeps an operation that was just applied.
+    pub fn push(&mut self, operation: Operation) {
         let id = operation.id();
         let log = self.runs.entry(id.run).or_default();
         // A state transfer skips operations: dropping all before it at once would take too long.
         if log.first + log.operations.len() as u64 != id.number {
             (log.first, log.valid_from) = (id.number - log.operations.len() as u64, id.number);
         }
-        let changes = (!changes.is_empty()).then(|| changes.into_boxed_slice());
-        let logged = Box::new(LoggedOperation { operation, changes });
-        self.bytes += logged.bytes();
-        log.operations.push_back(logged);
+        self.bytes += bytes(&operation);
+        log.operations.push_back(Box::new(operation));
         self.order.push_back(id.run);
         while (self.order.len() > self.len_max || self.bytes > BYTES_MAX)
             && let Some(run) = self.order.pop_front()
             && let Some(log) = self.runs.get_mut(&run)
             && let Some(oldest) = log.operations.pop_front()
         {
-            self.bytes -= oldest.bytes();
+            self.bytes -= bytes(&oldest);
             log.first += 1;
             if log.operations.is_empty() {
                 self.runs.remove(&run);
@@ -96,8 +79,7 @@ impl OperationLog {
     /// Returns an operation, if it is kept.
     pub fn get(&self, id: OpId) -> Option<&Operation> {
         let log = self.runs.get(&id.run).filter(|log| id.number >= log.valid_from)?;
-        let logged = log.operations.get(usize::try_from(id.number.checked_sub(log.first)?).ok()?)?;
-        Some(&logged.operation)
+        log.operations.get(usize::try_from(id.number.checked_sub(log.first)?).ok()?).map(Box::as_ref)
     }
 
     /// Returns the operations that `have` covers and `lacking` does not, in the order of each run,
@@ -114,7 +96,7 @@ impl OperationLog {
             if covered >= last {
                 continue;
             }
-            for LoggedOperation { operation, .. } in self.runs.get(&run)?.range(covered, last)? {
+            for operation in self.runs.get(&run)?.range(covered, last)? {
                 bytes += operation.cost();
                 if bytes > bytes_max && !missing.is_empty() {
                     all = false;
@@ -124,37 +106,6 @@ impl OperationLog {
             }
         }
         Some((missing, all))
-    }
-
-    /// Returns the first `len_max` operations that `have` covers and `lacking` does not, by their
-    /// stamps: each after all that the node which made it knew. And whether these are all. None:
-    /// some are no longer kept.
-    pub fn since(
-        &self,
-        have: &VersionVector,
-        lacking: &VersionVector,
-        len_max: usize,
-    ) -> Option<(Vec<&LoggedOperation>, bool)> {
-        let mut heads = BTreeMap::<Stamp, (&LoggedOperation, _)>::new();
-        for (run, last) in have.iter() {
-            let covered = lacking.get(run);
-            if covered < last {
-                let mut rest = self.runs.get(&run)?.range(covered, last)?;
-                if let Some(first) = rest.next() {
-                    heads.insert(first.operation.stamp(), (first, rest));
-                }
-            }
-        }
-        let mut found = Vec::new();
-        while found.len() < len_max
-            && let Some((_, (first, mut rest))) = heads.pop_first()
-        {
-            found.push(first);
-            if let Some(next) = rest.next() {
-                heads.insert(next.operation.stamp(), (next, rest));
-            }
-        }
-        Some((found, heads.is_empty()))
     }
 }
 
@@ -198,6 +149,7 @@ impl EarlyOperations {
 #[cfg(test)]
 mod tests {
     use super::super::crdt::operation::MetaChange;
+    use super::super::crdt::version_vector::Stamp;
     use super::*;
 
     #[test]
@@ -207,7 +159,7 @@ mod tests {
         let meta = format!("{{\"k\":\"{}\"}}", "x".repeat(16_000)).parse::<quorate_api::Meta>().unwrap();
         for number in 1..=6_000 {
             let change = MetaChange { stamp: Stamp { hlc: number, id: id(number) }, meta: meta.clone() };
-            log.push(Operation::SetMeta { grant: id(1), change }, Vec::new());
+            log.push(Operation::SetMeta { grant: id(1), change });
         }
         assert!(log.get(id(1)).is_none() && log.get(id(1_001)).is_none() && log.get(id(6_000)).is_some());
         assert!(log.bytes <= BYTES_MAX);

@@ -6,22 +6,18 @@ use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
 use quorate_api::{
-    Action, Answer, Consistency, FailureReason, Holder, KeepAliveReply, LeaseId, Mode, Outcome, Page, Query, Refusal,
-    Reply, Revision, Token, WatchRequest,
+    Action, Answer, Consistency, FailureReason, Holder, KeepAliveReply, LeaseId, Mode, Outcome, Query, Refusal, Reply,
+    Revision, Token, WatchRequest,
 };
 use tokio::sync::Notify;
 
 use super::clock::Now;
-use super::commands::operation_of;
 use super::core::Core;
 use super::crdt::version_vector::{OpId, VersionVector};
 use super::effects::Executed;
-use super::leases::LeaseView;
-use super::message::Message;
-use super::quorum_read::{self, ReadPart};
+use super::revision::RevisionParts;
 use super::runtime::GossipRuntime;
 use super::watch;
-use super::watch_cursor::{self, WatchCursor};
 use crate::registry::{
     CommandFailure, CommandOptions, KeepAlive, QueryFailure, QueryOptions, Registry, WatchFailure, WatchStream,
 };
@@ -32,8 +28,6 @@ const MARGIN: Duration = Duration::from_millis(20);
 const ASK_AGAIN: Duration = Duration::from_millis(100);
 /// A lease that was created a moment ago, at another node, has this long to become known here.
 const LEASE_TIMEOUT: Duration = Duration::from_millis(200);
-/// The nodes that have a lease's timer have this long to say how long the lease still lives.
-const TIME_LEFT_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// The `ap` registry of one node.
 pub struct GossipRegistry {
@@ -47,10 +41,10 @@ impl Registry for GossipRegistry {
     }
 
     async fn execute(&self, action: Action, call: &CommandOptions) -> Result<Reply<Outcome>, CommandFailure> {
-        self.await_leases(action.lease_bound_to(), call.deadline, |leases, lease| leases.is_decided(lease)).await;
+        self.await_leases(action.lease_bound_to(), call.deadline).await;
         // In slices, so that other callers get the lock in between.
-        while let Action::CreateLease { lease: Some(lease), .. } = &action
-            && self.command(|core, now| core.lease_handler(now).remove_former_entries(lease))?
+        while let Action::CreateLease { lease: Some(lease), credential, .. } = &action
+            && self.command(|core, now| core.lease_handler(now).clear_for_reuse(lease, credential.as_ref()))?
         {
             tokio::time::sleep(Duration::from_millis(1)).await;
             if Instant::now() + MARGIN >= call.deadline {
@@ -83,7 +77,7 @@ impl Registry for GossipRegistry {
         keep: KeepAlive,
         call: &CommandOptions,
     ) -> Result<Reply<Vec<Result<KeepAliveReply, Refusal>>>, CommandFailure> {
-        self.await_leases(&keep.leases, call.deadline, |leases, lease| leases.is_known(lease)).await;
+        self.await_leases(&keep.leases, call.deadline).await;
         let (time, reply) = self.command(|core, now| {
             let results = core.keep_alive(&keep, now);
             (core.last_stamp(), self.reply(core, now, results))
@@ -93,7 +87,7 @@ impl Registry for GossipRegistry {
     }
 
     fn may_have_issued(&self, revision: &Revision) -> bool {
-        operation_of(revision).is_some() || WatchCursor::parse(revision).is_some()
+        RevisionParts::of(revision) != RevisionParts::default()
     }
 
     async fn query(&self, query: Query, call: &QueryOptions) -> Result<Reply<Answer>, QueryFailure> {
@@ -105,25 +99,14 @@ impl Registry for GossipRegistry {
         }
         // Levels of `cp` are refused before they get here.
         if let Consistency::Quorum(nodes @ 2..) = call.consistency {
-            if quorum_read::is_mergeable(&query) {
-                return self.merge_answers(&query, nodes - 1, call).await;
-            }
             self.catch_up(nodes - 1, call.deadline).await?;
         }
-        let left_ms = match &query {
-            Query::Lease { lease, .. } => self.ask_time_left(lease, call.deadline).await,
-            _ => None,
-        };
         let (core, now) = (self.runtime.view(), self.runtime.now());
-        let mut answer = core.query(&query, call.include_hidden, now);
-        if let (Answer::Lease(status), Some(left_ms)) = (&mut answer, left_ms) {
-            status.expires_in_ms = left_ms;
-        }
-        Ok(self.reply(&core, now, answer))
+        Ok(self.reply(&core, now, core.query(&query, call.include_hidden, now)))
     }
 
-    async fn watch(&self, request: WatchRequest, deadline: Instant) -> Result<Box<dyn WatchStream>, WatchFailure> {
-        Ok(Box::new(watch::begin(&self.runtime, request, before(deadline)).await?))
+    async fn watch(&self, request: WatchRequest, _deadline: Instant) -> Result<Box<dyn WatchStream>, WatchFailure> {
+        Ok(Box::new(watch::begin(&self.runtime, request)?))
     }
 
     fn has_ended(&self, _: &Holder, token: Token) -> bool {
@@ -150,8 +133,7 @@ impl GossipRegistry {
     }
 
     fn reply<T>(&self, core: &Core, now: Now, value: T) -> Reply<T> {
-        let revision = watch_cursor::reached(core.version(), &core.map().closed, core.run());
-        Reply { value, revision, provenance: core.provenance(now) }
+        Reply { value, revision: core.revision(), provenance: core.provenance(now) }
     }
 
     /// Waits until enough nodes have these operations, or all that are in reach, or the deadline is
@@ -178,7 +160,7 @@ impl GossipRegistry {
         // Peers confirm this process's operations by themselves. For those of others they have to
         // be asked.
         while wanted.iter().any(|(of, _)| of != run) && Instant::now() + ASK_AGAIN < call.deadline {
-            self.runtime.step(|core, _, effects| core.contacts().ask_applied(effects));
+            self.runtime.step(|core, _, effects| core.contacts().ask_applied(None, effects));
             if let Some(holding) = until(&self.runtime.confirmed, Instant::now() + ASK_AGAIN, enough).await {
                 return Some((holding, call.acks));
             }
@@ -187,73 +169,36 @@ impl GossipRegistry {
         Some((holding.unwrap_or_else(|| self.runtime.view().contacts().holders(&wanted).0), call.acks))
     }
 
-    /// Waits until this node has applied what a revision names: an operation, or a version vector.
+    /// Waits until this node has applied what a revision names. The position of a watch names
+    /// something only to the process that gave it.
     async fn await_revision(&self, revision: &Revision, deadline: Instant) -> Result<(), QueryFailure> {
-        let behind = || {
-            let core = self.runtime.view();
-            QueryFailure(FailureReason::Behind {
-                applied: watch_cursor::reached(core.version(), &core.map().closed, core.run()),
-            })
+        let RevisionParts { applied, position } = RevisionParts::of(revision);
+        let has_applied = match applied {
+            Some(wanted) => self.runtime.has_applied(&wanted, before(deadline)).await,
+            None => position.is_some_and(|position| position.run == self.runtime.view().run()),
         };
-        let wanted = match (operation_of(revision), WatchCursor::parse(revision)) {
-            (Some(operation), _) => VersionVector::from_iter([(operation.run, operation.number)]),
-            (None, Some(WatchCursor::Version { seen, .. })) => seen,
-            (None, Some(WatchCursor::Local(..)) | None) => return Err(behind()),
-        };
-        match self.runtime.has_applied(&wanted, before(deadline)).await {
-            true => Ok(()),
-            false => Err(behind()),
-        }
+        let behind = || QueryFailure(FailureReason::Behind { applied: self.runtime.view().revision() });
+        has_applied.then_some(()).ok_or_else(behind)
     }
 
-    /// Returns the parts of so many other nodes for a query.
-    async fn ask_others(&self, query: &Query, others: usize, deadline: Instant) -> Result<Vec<ReadPart>, QueryFailure> {
-        let peers = self.runtime.view().contacts().live_peers();
-        if peers.len() < others {
-            return Err(QueryFailure(FailureReason::NoQuorum));
+    /// Waits until this node has applied all that so many others have applied now (protocol A8).
+    async fn catch_up(&self, others: usize, deadline: Instant) -> Result<(), QueryFailure> {
+        let no_quorum = || QueryFailure(FailureReason::NoQuorum);
+        if self.runtime.view().contacts().peers_in_reach().len() < others {
+            return Err(no_quorum());
         }
         let mut question = self.runtime.quorum_reads.ask();
-        for peer in peers {
-            self.runtime.send(peer, &Message::AskPart { id: question.id, query: query.clone() }.straight());
+        self.runtime.step(|core, _, effects| core.contacts().ask_applied(Some(question.id), effects));
+        let mut theirs = VersionVector::default();
+        for _ in 0..others {
+            theirs.merge(&question.next(before(deadline)).await.ok_or_else(no_quorum)?);
         }
-        let mut parts = Vec::with_capacity(others + 1);
-        while parts.len() < others {
-            parts.push(question.next(before(deadline)).await.ok_or(QueryFailure(FailureReason::NoQuorum))?);
-        }
-        Ok(parts)
-    }
-
-    /// Answers a query by what this node and so many others know together.
-    async fn merge_answers(
-        &self,
-        query: &Query,
-        others: usize,
-        call: &QueryOptions,
-    ) -> Result<Reply<Answer>, QueryFailure> {
-        let mut parts = self.ask_others(query, others, call.deadline).await?;
-        let core = self.runtime.view();
-        parts.push(quorum_read::part(core.map(), query));
-        let revision = watch_cursor::reached(&quorum_read::version(&parts), &core.map().closed, core.run());
-        let answer = quorum_read::merge(core.map(), query, call.include_hidden, parts);
-        Ok(Reply { revision, ..self.reply(&core, self.runtime.now(), answer) })
-    }
-
-    /// Waits until this node has applied all that so many others have applied now.
-    async fn catch_up(&self, others: usize, deadline: Instant) -> Result<(), QueryFailure> {
-        let no_keys = Query::Names { page: Page { limit: 0, ..Page::default() } };
-        let theirs = quorum_read::version(&self.ask_others(&no_keys, others, deadline).await?);
-        let has_applied = self.runtime.has_applied(&theirs, before(deadline)).await;
-        has_applied.then_some(()).ok_or(QueryFailure(FailureReason::NoQuorum))
+        self.runtime.has_applied(&theirs, before(deadline)).await.then_some(()).ok_or_else(no_quorum)
     }
 
     /// Waits until leases are known here, as long as they may be on their way.
-    async fn await_leases<'a>(
-        &self,
-        leases: impl IntoIterator<Item = &'a LeaseId>,
-        deadline: Instant,
-        is_decided: impl Fn(&LeaseView<'_>, &LeaseId) -> bool,
-    ) {
-        let is_undecided = |lease: &&LeaseId| !is_decided(&self.runtime.view().leases(), lease);
+    async fn await_leases<'a>(&self, leases: impl IntoIterator<Item = &'a LeaseId>, deadline: Instant) {
+        let is_undecided = |lease: &&LeaseId| !self.runtime.view().leases().is_decided(lease);
         let missing = leases.into_iter().filter(is_undecided).collect::<Vec<_>>();
         if missing.is_empty() {
             return;
@@ -261,23 +206,6 @@ impl GossipRegistry {
         self.runtime.step(|core, now, effects| missing.iter().for_each(|lease| core.look_for(lease, now, effects)));
         let all_decided = || (!missing.iter().any(is_undecided)).then_some(());
         until(&self.runtime.changed, deadline.min(Instant::now() + LEASE_TIMEOUT), all_decided).await;
-    }
-
-    /// Returns how long a lease lives by the timers of other nodes. None: this node has a timer
-    /// itself, or none of the others answers in time.
-    async fn ask_time_left(&self, lease: &LeaseId, deadline: Instant) -> Option<u64> {
-        let mut question = self.runtime.times_left.ask();
-        let asked =
-            self.runtime.step(|core, now, effects| core.lease_handler(now).ask_time_left(question.id, lease, effects));
-        let timeout = before(deadline).min((Instant::now() + TIME_LEFT_TIMEOUT).into());
-        let mut left_ms = None;
-        for _ in 0..asked {
-            match question.next(timeout).await {
-                Some(answer) => left_ms = left_ms.max(answer),
-                None => break,
-            }
-        }
-        left_ms
     }
 }
 

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::time::Duration;
 
-use quorate_api::{ChangeSet, NodeId, PeerState};
+use quorate_api::{ChangeSet, NodeId};
 use tokio::sync::{Notify, watch};
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
@@ -17,7 +17,6 @@ use super::core::Core;
 use super::crdt::version_vector::VersionVector;
 use super::effects::{Effect, Effects};
 use super::message::{Channel, Envelope};
-use super::quorum_read::ReadPart;
 use super::send_queue::SendQueue;
 use super::waiters::{OperationWaiters, Questions};
 use crate::feed::Feed;
@@ -42,10 +41,10 @@ pub struct GossipRuntime {
     /// How often a watcher gets its position though nothing changes.
     pub progress_every: Duration,
     pub is_stopped: watch::Sender<bool>,
-    pub quorum_reads: Questions<ReadPart>,
-    /// How many milliseconds a lease has left, by the nodes that have a timer for it.
-    pub times_left: Questions<Option<u64>>,
-    pub peer_states: Mutex<BTreeMap<NodeId, PeerState>>,
+    /// Notified when this node has become sure or unsure.
+    pub certainty_changes: watch::Sender<()>,
+    /// The reads that wait to learn what peers have applied.
+    pub quorum_reads: Questions<VersionVector>,
     mark: Mutex<ClockMark>,
     /// Up to here times may be given out: the mark on disk is no lower.
     durable: AtomicU64,
@@ -58,8 +57,8 @@ pub struct PeerConnections {
     pub addr: String,
     pub operations: SendQueue,
     pub sync: SendQueue,
-    /// Whether the failure detector hears the peer.
-    pub is_heard: watch::Sender<bool>,
+    /// Notified when the peer has dialled this node, and so is worth dialling again.
+    pub has_dialled: watch::Sender<()>,
     pub tasks: Vec<AbortHandle>,
 }
 
@@ -91,8 +90,7 @@ impl GossipRuntime {
             progress_every,
             is_stopped: watch::Sender::new(false),
             quorum_reads: Questions::default(),
-            times_left: Questions::default(),
-            peer_states: Mutex::default(),
+            certainty_changes: watch::Sender::new(()),
             mark: Mutex::new(mark),
             durable,
             marking_since: Mutex::default(),
@@ -117,11 +115,10 @@ impl GossipRuntime {
         let (result, has_events) = {
             let mut core = self.core();
             let result = core.step(self.now(), &mut effects, work);
-            let events = if core.makes_events() { core.take_events() } else { Vec::new() };
+            let events = core.take_events();
             let has_events = !events.is_empty();
             if has_events {
-                // Under the lock, so that event numbers go with the version vectors that the core
-                // shows.
+                // Under the lock, so that the feed and the core number the events alike.
                 self.feed.append(events);
             }
             (result, has_events)
@@ -135,6 +132,18 @@ impl GossipRuntime {
         result
     }
 
+    /// Lets the core make events from now on. It makes none before the first watch.
+    pub fn start_events(&self) {
+        if self.view().makes_events() {
+            return;
+        }
+        let mut core = self.core();
+        if !core.makes_events() {
+            core.start_events();
+            self.feed.restart(core.position().next);
+        }
+    }
+
     fn carry_out(self: &Arc<Self>, effect: Effect) {
         match effect {
             Effect::Send { to, relay, message } => self.send(to, &Envelope { relay, message }),
@@ -146,13 +155,26 @@ impl GossipRuntime {
                 }
             }
             Effect::Confirmed => self.confirmed.notify_waiters(),
-            Effect::LeaseTimeLeft { from, id, left_ms } => self.times_left.answer(from, id, left_ms),
-            Effect::ReadPart { from, id, delta, upto } => self.quorum_reads.answer(from, id, (*delta, upto)),
+            Effect::Certainty { is_sure } => {
+                match is_sure {
+                    true => {
+                        tracing::info!("ap is sure: this node reaches a majority, and live entries had time to return")
+                    }
+                    false => tracing::warn!(
+                        "ap is unsure: this node has lost contact with a majority, so its answers may lack live \
+                         entries and http_sd answers 503; `quorate cluster` shows whom it reaches"
+                    ),
+                }
+                // A watcher is told that the node is sure only after all earlier events.
+                self.feed.publish();
+                self.certainty_changes.send_replace(());
+            }
+            Effect::Applied { from, read, version } => self.quorum_reads.answer(from, read, version),
         }
     }
 
     /// Queues a message for a peer. A full queue drops it: the requester will retry.
-    pub fn send(&self, to: NodeId, envelope: &Envelope) {
+    fn send(&self, to: NodeId, envelope: &Envelope) {
         let peers = self.peers.read().expect("no panic while held");
         let queue = peers.get(&to).map(|peer| match envelope.message.channel() {
             Channel::Operations => peer.operations.clone(),

@@ -1,16 +1,16 @@
 //! Replication: how peers get the operations that they are missing.
 //!
-//! New operations are pushed to every live peer, one push at a time. Every second one random peer
+//! New operations are pushed to every peer in reach, one push at a time. Every second one random peer
 //! gets a hash of the version vector; the vectors follow only if the hashes differ. A node that is
 //! behind pulls from one peer at a time: operations if the peer still has them, otherwise its
 //! state. The receiver requests each page, so a slow receiver blocks nobody.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 
 use quorate_api::NodeId;
 
 use super::clock::Now;
-use super::contacts::{Contact, Peer, PeerContacts};
+use super::contacts::{Liveness, Peer, PeerContacts};
 use super::crdt::operation::Operation;
 use super::crdt::state::MapDelta;
 use super::crdt::version_vector::{OpId, VersionVector};
@@ -71,6 +71,8 @@ struct Pull {
     tries: u32,
     /// The peer's version vector in its first answer.
     announced: Option<VersionVector>,
+    /// Whether the peer was sure in its last answer.
+    is_sure: bool,
     state: Option<PulledState>,
 }
 
@@ -101,7 +103,7 @@ pub enum PullProgress {
     /// The peer has sent some of what it announced.
     Some,
     /// The peer has sent all, and its announcement was made after contact returned.
-    CaughtUp,
+    CaughtUp { is_sure: bool },
     /// The peer has sent all that it could.
     Ended,
 }
@@ -118,7 +120,7 @@ impl SyncHandler<'_> {
     /// Sends every peer what is new, unless a push to it is under way.
     pub fn push_to_all(&mut self, effects: &mut Effects) {
         let last = self.replica.own_number();
-        let waits = |peer: &Peer| peer.pushed < last && peer.push_due_ms.is_none() && peer.contact != Contact::Down;
+        let waits = |peer: &Peer| peer.pushed < last && peer.push_due_ms.is_none() && peer.liveness != Liveness::Down;
         let waiting = self.contacts.peers.iter().filter(|(_, peer)| waits(peer)).map(|(node, _)| *node);
         for node in waiting.collect::<Vec<_>>() {
             self.push_to(node, effects);
@@ -131,7 +133,7 @@ impl SyncHandler<'_> {
         let (run, last) = (self.replica.run, self.replica.own_number());
         let due_ms = self.now.ms + self.contacts.answer_timeout_ms(node);
         let Some(peer) = self.contacts.peers.get_mut(&node) else { return };
-        if peer.pushed >= last || peer.push_due_ms.is_some() || peer.contact == Contact::Down {
+        if peer.pushed >= last || peer.push_due_ms.is_some() || peer.liveness == Liveness::Down {
             return;
         }
         let lacking = VersionVector::from_iter([(run, peer.pushed)]);
@@ -167,10 +169,12 @@ impl SyncHandler<'_> {
 
     pub fn on_push(&mut self, from: NodeId, operations: Vec<Operation>, effects: &mut Effects) {
         let Some(pushed @ OpId { run, .. }) = operations.last().map(Operation::id) else { return };
-        if run.node == from {
-            self.contacts.has_spoken(run, self.now);
+        // At a heal, a push can come before the pong. Its grants must not withdraw others before
+        // this node has caught up (protocol A5), and the pull will bring them.
+        if self.contacts.members().any(|(node, peer)| node == from && peer.liveness == Liveness::Down) {
+            return;
         }
-        self.apply(operations);
+        self.replica.apply_all(operations, self.now);
         if !self.replica.map.version.covers(pushed) {
             // An earlier operation was lost, or never pushed to this node.
             self.want(from);
@@ -191,14 +195,6 @@ impl SyncHandler<'_> {
         }
         self.contacts.has_answered(from);
         self.push_to(from, effects);
-    }
-
-    fn apply(&mut self, operations: Vec<Operation>) {
-        let runs = operations.iter().map(|operation| operation.id().run).collect::<BTreeSet<_>>();
-        self.replica.apply_all(operations, self.now);
-        for run in runs.into_iter().filter(|run| self.replica.map.version.get(*run) > 0) {
-            self.contacts.add_home(run.node, self.now);
-        }
     }
 }
 
@@ -243,14 +239,14 @@ impl SyncHandler<'_> {
                 self.want(node);
             }
         }
-        let returning = self.contacts.peers.iter().filter(|(_, peer)| peer.contact == Contact::Returning);
+        let returning = self.contacts.peers.iter().filter(|(_, peer)| peer.liveness == Liveness::CatchingUp);
         for node in returning.map(|(node, _)| *node).collect::<Vec<_>>() {
             self.want(node);
         }
         self.start_pull(effects);
         if self.now.ms >= self.exchange.next_compare_ms {
             self.exchange.next_compare_ms = self.now.ms + COMPARE_PERIOD_MS;
-            if let Some(to) = self.contacts.random_live_peer() {
+            if let Some(to) = self.contacts.random_peer_in_reach() {
                 let hash = self.replica.map.version.hash();
                 effects.push(self.contacts.post(to, Message::Compare { hash }));
             }
@@ -282,6 +278,7 @@ impl SyncHandler<'_> {
             part: PullPart::Beginning,
             tries: 0,
             announced: None,
+            is_sure: false,
             state: None,
         };
         self.ask_for(pull, PullPart::Beginning, effects);
@@ -305,7 +302,7 @@ impl SyncHandler<'_> {
         self.exchange.pull = Some(pull);
     }
 
-    /// Cancels the pulls from a peer that is gone.
+    /// Cancels the pulls from a process that is gone.
     pub fn drop_pull(&mut self, node: NodeId) {
         self.exchange.wanted.retain(|wanted| *wanted != node);
         self.exchange.behind.remove(&node);
@@ -336,37 +333,36 @@ impl SyncHandler<'_> {
             PullPart::Since(ref since) => (Some(since), None),
             PullPart::After(key) => (None, Some(key)),
         };
-        let heartbeats = if after.is_none() { self.contacts.heartbeats(self.now) } else { Vec::new() };
         let operations = lacking.and_then(|lacking| log.missing(version, lacking, self.exchange.page_bytes));
         let message = match operations {
             Some((operations, all)) => {
-                let version = version.clone();
-                Message::Operations(OperationsPage { id, version, operations, more: !all, heartbeats, hlc })
+                let (version, is_sure) = (version.clone(), self.contacts.certainty.is_sure(self.now));
+                Message::Operations(OperationsPage { id, version, operations, more: !all, is_sure, hlc })
             }
             // A half-done merge has removed grants by operations not yet in the vector.
             None if self.exchange.is_merging() => return,
             None => {
                 let delta = Box::new(self.replica.map.page_for(&receiver, after, self.exchange.page_bytes));
-                Message::State(StatePage { id, delta, heartbeats, hlc })
+                Message::State(StatePage { id, delta, hlc })
             }
         };
         effects.push(self.contacts.post(from, message));
     }
 
     pub fn on_operations(&mut self, from: NodeId, page: OperationsPage, effects: &mut Effects) -> PullProgress {
-        let OperationsPage { id, version, operations, more, heartbeats, hlc } = page;
-        self.contacts.on_heartbeats(&heartbeats, self.now);
+        let OperationsPage { id, version, operations, more, is_sure, hlc } = page;
         self.replica.clock.observe(hlc, self.now);
         self.contacts.set_applied(from, &version, effects);
         let Some(mut pull) = self.take_pull(from, id, &version) else {
             // Operations are always valid, even if they arrive late for an abandoned pull.
-            self.apply(operations);
+            self.replica.apply_all(operations, self.now);
             return PullProgress::Stale;
         };
         pull.announced.get_or_insert(version);
+        pull.is_sure = is_sure;
         let part = match &mut pull.state {
             None => {
-                self.apply(operations);
+                self.replica.apply_all(operations, self.now);
                 more.then_some(PullPart::Beginning)
             }
             // They follow what is in the pages.
@@ -390,8 +386,7 @@ impl SyncHandler<'_> {
     }
 
     pub fn on_state(&mut self, from: NodeId, page: StatePage, effects: &mut Effects) -> PullProgress {
-        let StatePage { id, delta, heartbeats, hlc } = page;
-        self.contacts.on_heartbeats(&heartbeats, self.now);
+        let StatePage { id, delta, hlc } = page;
         self.replica.clock.observe(hlc, self.now);
         let Some(mut pull) = self.take_pull(from, id, &delta.version) else { return PullProgress::Stale };
         // The page omits known entries, which would look removed to a node that lacks them.
@@ -433,9 +428,6 @@ impl SyncHandler<'_> {
             // At once, or the map would hold grants whose operations this node has not applied.
             let version = state.version.clone();
             self.replica.finish_merge(&version, self.now);
-            for (run, _) in version.iter() {
-                self.contacts.add_home(run.node, self.now);
-            }
             self.contacts.set_applied(from, &version, effects);
         }
         let state = self.exchange.pull.as_mut()?.state.as_mut()?;
@@ -446,7 +438,7 @@ impl SyncHandler<'_> {
         let len = fitting.count().max(1).min(state.operations.len());
         let operations = state.operations.drain(..len).collect();
         let is_over = state.operations.is_empty();
-        self.apply(operations);
+        self.replica.apply_all(operations, self.now);
         Some((from, if is_over { self.end_pull() } else { PullProgress::Some }))
     }
 
@@ -455,6 +447,6 @@ impl SyncHandler<'_> {
         self.contacts.has_answered(pull.from);
         let is_covered = pull.announced.is_some_and(|announced| self.replica.map.version.covers_all(&announced));
         let is_new = self.contacts.peers.get(&pull.from).is_some_and(|peer| pull.begun_ms >= peer.returned_ms);
-        if is_covered && is_new { PullProgress::CaughtUp } else { PullProgress::Ended }
+        if is_covered && is_new { PullProgress::CaughtUp { is_sure: pull.is_sure } } else { PullProgress::Ended }
     }
 }

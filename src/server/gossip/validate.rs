@@ -1,14 +1,13 @@
 //! Checks what peers say like any other input (protocol T2): a message that cannot be true is
 //! dropped whole.
 
-use quorate_api::{PAGE_LIMIT_MAX, Query, TTL_MS_MAX};
+use quorate_api::TTL_MS_MAX;
 
 use super::crdt::lease_timers::LeaseTimer;
 use super::crdt::operation::Operation;
 use super::crdt::state::MapDelta;
 use super::crdt::version_vector::{CLOSED_RUNS_MAX, OpId, Run, VersionVector};
 use super::message::{Message, OperationsPage, PullPart};
-use super::quorum_read;
 
 /// No run makes so many operations: there is always a next number.
 const NUMBER_MAX: u64 = 1 << 62;
@@ -27,19 +26,8 @@ pub fn is_possible(message: &Message, me: Run, last: u64) -> bool {
         Message::Pull { version, part: PullPart::Since(since), .. } => vector(version) && vector(since),
         Message::Pull { version, part: PullPart::Beginning | PullPart::After(_), .. } => vector(version),
         Message::Operations(OperationsPage { version, operations, .. }) => vector(version) && all(operations),
-        Message::TookOver { timers } => timers.iter().all(|timer| is_possible_timer(timer)),
         Message::State(page) => is_consistent(&page.delta, me, last),
-        Message::Part { delta, .. } => is_consistent(delta, me, last),
-        Message::AskPart { query, .. } => match query {
-            Query::Names { page } | Query::Members { page, .. } => page.limit <= PAGE_LIMIT_MAX,
-            _ => quorum_read::is_mergeable(query),
-        },
-        Message::AskApplied
-        | Message::Compare { .. }
-        | Message::Heartbeats { .. }
-        | Message::TakeOver { .. }
-        | Message::AskTimeLeft { .. }
-        | Message::TimeLeft { .. } => true,
+        Message::Ping(_) | Message::Pong { .. } | Message::AskApplied { .. } | Message::Compare { .. } => true,
     }
 }
 

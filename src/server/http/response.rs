@@ -29,6 +29,7 @@ use crate::service::Revocation;
 
 const REVISION: HeaderName = HeaderName::from_static(header::REVISION);
 const PEERS: HeaderName = HeaderName::from_static(header::PEERS);
+const SURE: HeaderName = HeaderName::from_static(header::SURE);
 const ACKS: HeaderName = HeaderName::from_static(header::ACKS);
 const STALENESS_MS: HeaderName = HeaderName::from_static(header::STALENESS_MS);
 /// Without this header, nginx holds events back until its buffer is full.
@@ -269,11 +270,14 @@ impl HttpRequest<'_> {
 
     fn success<T>(&self, reply: &Reply<T>, write: impl FnOnce(&T, &Revision) -> Response<Body>) -> Response<Body> {
         let mut response = write(&reply.value, &reply.revision);
-        let Provenance { peers, acks, staleness_ms } = &reply.provenance;
+        let Provenance { peers, is_sure, acks, staleness_ms } = &reply.provenance;
         let headers = response.headers_mut();
         headers.insert(REVISION, revision_value(&reply.revision));
         if let Some(peers) = peers {
             headers.insert(PEERS, share(*peers));
+        }
+        if let Some(is_sure) = is_sure {
+            headers.insert(SURE, HeaderValue::from_static(if *is_sure { "true" } else { "false" }));
         }
         if let Some(acks) = acks {
             headers.insert(ACKS, share(*acks));

@@ -63,7 +63,7 @@ impl Scrape {
         let behind = status.nodes.iter().filter_map(|node| Some(([("peer", node.id)], node.behind?)));
         page.gauges("quorate_cp_behind_entries", "Log entries that a node lacks; only the leader knows", behind)?;
         let peers = || status.nodes.iter().filter(|node| node.state != PeerState::Me);
-        let states = [PeerState::Alive, PeerState::Suspect, PeerState::Down, PeerState::Unknown];
+        let states = [PeerState::Alive, PeerState::CatchingUp, PeerState::Down, PeerState::Unknown];
         let states = peers().flat_map(|node| {
             states.map(|state| {
                 ([("peer", node.id.to_string()), ("state", state.as_str().to_owned())], node.state == state)

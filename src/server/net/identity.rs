@@ -4,7 +4,7 @@ use quorate_api::NodeId;
 use serde::{Deserialize, Serialize};
 
 /// The version of everything that nodes send to each other.
-pub const PROTOCOL_VERSION: u16 = 6;
+pub const PROTOCOL_VERSION: u16 = 7;
 
 /// The identity of a node's process. Two nodes talk only if they have the same cluster and policy.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -268,7 +268,7 @@ impl Follower {
             let (identity, stored) = (self.identity.clone(), roster.clone());
             let _ = spawn_blocking(move || identity.update(&stored.members(), &stored.disks(), &stored.removed)).await;
             self.links.notify_members_changed();
-            self.gossip.set_members(members, roster.removed.clone()).await;
+            self.gossip.set_members(members, roster.removed.clone());
         }
     }
 }

@@ -52,9 +52,6 @@ pub struct ServeArgs {
     /// node
     #[arg(long, env = "QUORATE_CONFLICTS", value_enum, default_value_t = ConflictPolicy::Oldest)]
     pub conflicts: ConflictPolicy,
-    /// How long the ap names of an unreachable node stay visible: longer than a restart takes
-    #[arg(long, env = "QUORATE_DOWN_AFTER_MS", value_name = "MS", default_value_t = 30_000)]
-    pub down_after_ms: u64,
     /// How long a follower waits for its leader before it starts an election: two to four times
     /// this long. It should exceed the round trip between nodes
     #[arg(long, env = "QUORATE_ELECTION_TIMEOUT_MS", value_name = "MS", default_value_t = 400, value_parser = number::<u64>(100..=60_000))]
@@ -269,7 +266,6 @@ pub struct Config {
     pub is_learner: bool,
     pub mode: Mode,
     pub conflicts: ConflictPolicy,
-    pub down_after: Duration,
     /// The time between the announcement that this node stops and its stop.
     pub drain: Duration,
     pub election_timeout: Duration,
@@ -353,7 +349,6 @@ impl TryFrom<ServeArgs> for Config {
             is_learner: args.join.learner,
             mode: args.mode,
             conflicts: args.conflicts,
-            down_after: Duration::from_millis(args.down_after_ms),
             drain: Duration::from_millis(args.drain_ms),
             election_timeout: Duration::from_millis(args.election_timeout_ms),
             found_after: Duration::from_millis(args.found_after_ms),

@@ -142,7 +142,7 @@ impl LastCheck {
     fn compare_peers(&mut self, nodes: &[NodeStatus], events: &mut Vec<Event>) {
         for NodeStatus { id, peer, state, refused, .. } in nodes {
             match state {
-                PeerState::Me | PeerState::Suspect => {}
+                PeerState::Me | PeerState::CatchingUp => {}
                 PeerState::Alive => {
                     if let Some(Silence { checks, is_logged: true }) = self.silent.remove(id) {
                         events.push(Event::Up { node: *id, seconds: checks });
@@ -294,7 +294,7 @@ mod tests {
         assert_eq!(last.compare(&well(), 0), [Event::NewLeader { node: 2, term: 1 }]);
         assert_eq!(last.compare(&well(), 0), []);
         let mut cut_off = ClusterStatus { quorum: false, leader: None, ..well() };
-        cut_off.nodes[1].state = PeerState::Suspect;
+        cut_off.nodes[1].state = PeerState::CatchingUp;
         cut_off.nodes[2].state = PeerState::Down;
         let down = Event::Down { node: 3, peer: "host-3:7501".to_owned() };
         assert_eq!(last.compare(&cut_off, 0), [down, Event::QuorumLost { silent: vec![2, 3] }]);

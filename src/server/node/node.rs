@@ -418,7 +418,6 @@ fn raft_config(config: &Config, members: &BTreeMap<NodeId, String>) -> RaftConfi
 
 fn gossip_config(config: &Config, members: &BTreeMap<NodeId, String>) -> GossipConfig {
     let mut gossip = GossipConfig::new(config.id, members.clone(), config.data.clone());
-    gossip.down_after = config.down_after;
     gossip.watch_history = config.watch_history;
     gossip.flaws = gossip::GossipFlaws {
         never_resolve: config.flaws.contains(&Flaw::NeverResolve),

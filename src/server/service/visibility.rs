@@ -87,6 +87,8 @@ fn visible_event(mut event: WatchEvent, caller: &Principal) -> Option<WatchEvent
         WatchEvent::Synced
         | WatchEvent::Progress { .. }
         | WatchEvent::Stalled
+        | WatchEvent::Sure
+        | WatchEvent::Unsure
         | WatchEvent::Resync
         | WatchEvent::Overflow => {}
     }

@@ -105,7 +105,7 @@ fn garbage_is_found_behind_many_leases_that_have_to_wait_for_an_absent_member() 
 
 #[test]
 fn names_of_a_removed_node_are_found_behind_many_that_a_lease_keeps() {
-    let mut world = World::new(1, 2, SimConfig { down_after_ms: 2_000, ..SimConfig::default() });
+    let mut world = World::new(1, 2, SimConfig::default());
     let lease = world.lease(1, 60_000);
     world.run(100);
     (0..1_200).for_each(|number| _ = granted(world.register_with(2, &format!("n{number}"), "o", &lease)));
@@ -115,5 +115,5 @@ fn names_of_a_removed_node_are_found_behind_many_that_a_lease_keeps() {
     assert_eq!(stored_names(&world, 1), 1_201);
     world.with(1, |core, now, effects| core.set_members(&[1].into(), &[2].into(), now, effects));
     world.run(4_000);
-    assert_eq!((stored_names(&world, 1), world.nodes[&1].status().names), (1_200, 1_200));
+    assert_eq!((stored_names(&world, 1), world.status(1).names), (1_200, 1_200));
 }

@@ -12,7 +12,7 @@ const NODES: [NodeId; 5] = [1, 2, 3, 4, 5];
 /// when and where the lease's name went missing.
 fn bridged(seed: u64, flaw: Option<LeaseFlaw>) -> Result<(), String> {
     let flaws = GossipFlaws { leases: flaw, ..GossipFlaws::default() };
-    let mut world = World::new(seed, 5, SimConfig { down_after_ms: 4_000, flaws, ..SimConfig::default() });
+    let mut world = World::new(seed, 5, SimConfig { flaws, ..SimConfig::default() });
     let period_ms = 400 + seed % 7 * 100;
     let lease = world.lease(1 + seed % 5, 2_000);
     world.run(50);

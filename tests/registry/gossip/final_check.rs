@@ -72,7 +72,7 @@ impl World {
             if core.conflicts(None, 100_000) != records {
                 return Err(format!("node {node} has other records"));
             }
-            if core.status().digest != first.status().digest || core.status().names != first.status().names {
+            if core.map().grants.totals() != first.map().grants.totals() {
                 return Err(format!("node {node} shows something else"));
             }
         }

@@ -100,7 +100,6 @@ fn operations(choices: &[(usize, u8, u16)]) -> Vec<Operation> {
                 id,
                 hlc: stamp.hlc,
                 lineage: None,
-                hides: Vec::new(),
                 holder: match pick % 2 {
                     0 => Holder::Owner(format!("n{}", pick % 3).parse().unwrap(), format!("o{run}").parse().unwrap()),
                     _ => Holder::Member("g".parse().unwrap(), format!("m{}", pick % 3).parse().unwrap()),

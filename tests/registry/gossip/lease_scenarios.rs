@@ -9,7 +9,7 @@ use super::world::{SimConfig, World, granted, unregister};
 
 fn calm(size: u64, flaw: Option<LeaseFlaw>) -> World {
     let flaws = GossipFlaws { leases: flaw, ..GossipFlaws::default() };
-    World::new(1, size, SimConfig { down_after_ms: 4_000, flaws, ..SimConfig::default() })
+    World::new(1, size, SimConfig { flaws, ..SimConfig::default() })
 }
 
 /// Creates a lease at the first node, and registers `x` for `o` under it at the given node.
@@ -282,7 +282,7 @@ fn a1_entries_of_a_suspected_node_are_hidden_but_not_removed() {
 fn revoked_across(seed: u64, flaw: Option<LeaseFlaw>) -> Result<(), String> {
     let flaws = GossipFlaws { leases: flaw, ..GossipFlaws::default() };
     let mut world =
-        World::new(seed, 2, SimConfig { delay_ms_max: 100, down_after_ms: 4_000, flaws, ..SimConfig::default() });
+        World::new(seed, 2, SimConfig { delay_ms_max: 100, flaws, ..SimConfig::default() });
     let lease = bound_lease(&mut world, 3_000, 1);
     world.run(200);
     world.cut(&[&[1], &[2]]);

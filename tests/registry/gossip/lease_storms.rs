@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use quorate_api::{Action, LeaseId, NodeId, Outcome, Refusal};
-use quorate_server::internals::gossip::{GossipFlaws, RankPolicy};
+use quorate_server::internals::gossip::{GossipFlaws, LeaseState, RankPolicy};
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 
 use super::simulation::{rough, seeds};
@@ -131,7 +131,7 @@ fn verdict(seed: u64, kills: bool, kept_operations: usize) {
         let due = world.now_ms - client.kept_ms;
         let lives = world.nodes.iter().map(|(node, core)| {
             let map = core.map();
-            (*node, (map.timers.lives(&client.lease), map.grants.bound_to(&client.lease).count()))
+            (*node, (map.timers.state(&client.lease), map.grants.bound_to(&client.lease).count()))
         });
         let lives = lives.collect::<BTreeMap<_, _>>();
         for (node, (lives, bound)) in &lives {
@@ -139,9 +139,9 @@ fn verdict(seed: u64, kills: bool, kept_operations: usize) {
             if due < client.ttl_ms {
                 let applied = world.nodes.values().map(|core| core.version().iter().map(|(_, last)| last).collect());
                 let applied = applied.collect::<Vec<Vec<_>>>();
-                assert_eq!(*lives, Some(true), "{context}; applied {applied:?}");
+                assert_eq!(*lives, LeaseState::Live, "{context}; applied {applied:?}");
             } else if due > client.ttl_ms + 10_000 {
-                assert_eq!((*lives, *bound), (None, 0), "{context}");
+                assert_eq!((*lives, *bound), (LeaseState::Absent, 0), "{context}");
             }
         }
     }

@@ -7,7 +7,7 @@ use super::super::decoders::largest_allocation;
 use super::world::{SimConfig, World, granted};
 
 fn calm(size: u64) -> World {
-    World::new(1, size, SimConfig { down_after_ms: 4_000, ..SimConfig::default() })
+    World::new(1, size, SimConfig::default())
 }
 
 fn all(owner: &str, nodes: usize) -> Vec<Option<String>> {
@@ -203,7 +203,7 @@ fn a_revoked_lease_with_very_many_entries_ends_in_operations_that_fit_a_frame() 
         }
     });
     world.run(3_000);
-    assert_eq!(world.nodes[&2].status().members, ENTRIES as u64);
+    assert_eq!(world.status(2).members, ENTRIES as u64);
     // The first page reads only what it shows.
     let page = Query::Lease { lease: lease.clone(), page: Page { limit: 1, ..Page::default() } };
     let (answer, allocated) = largest_allocation(|| world.query(1, &page));
@@ -220,7 +220,7 @@ fn a_revoked_lease_with_very_many_entries_ends_in_operations_that_fit_a_frame() 
     assert!(ended.len() == 50 && ended.iter().sum::<usize>() == ENTRIES, "{ended:?}");
     world.run(500);
     world.holds();
-    assert_eq!(world.nodes[&2].status().members, 0);
+    assert_eq!(world.status(2).members, 0);
 }
 
 #[test]
@@ -272,7 +272,7 @@ fn a_large_lease_ends_at_once_for_lookups_and_in_slices_for_watchers() {
             world.run(1);
         }
         assert_eq!(world.owner(1, "n3499"), None);
-        assert!(world.nodes[&1].status().names > 1_000, "one step has visited nearly all entries");
+        assert!(world.status(1).names > 1_000, "one step has visited nearly all entries");
         granted(world.register(1, "n3499", "next"));
         world.run(3_000);
         for (node, core) in &world.nodes {

@@ -12,7 +12,7 @@ use quorate_server::internals::gossip::{
 use super::world::{SimConfig, World, granted, whereis};
 
 fn calm(size: u64) -> World {
-    World::new(1, size, SimConfig { down_after_ms: 4_000, ..SimConfig::default() })
+    World::new(1, size, SimConfig::default())
 }
 
 /// Returns two nodes after a healed and resolved conflict. `x` was registered first on the left,

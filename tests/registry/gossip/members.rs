@@ -9,7 +9,7 @@ use quorate_server::internals::gossip::{GossipFlaws, LeaseFlaw, Operation, Remov
 use super::world::{SimConfig, World, granted, register, unregister};
 
 fn calm(size: u64) -> World {
-    World::new(1, size, SimConfig { down_after_ms: 4_000, ..SimConfig::default() })
+    World::new(1, size, SimConfig::default())
 }
 
 /// Notifies these nodes that they are the only members, and that all others were removed.
@@ -63,7 +63,7 @@ fn a3_entries_without_a_lease_are_removed_with_their_home() {
 /// later.
 fn removed_home(flaw: Option<LeaseFlaw>) -> Result<(), String> {
     let flaws = GossipFlaws { leases: flaw, ..GossipFlaws::default() };
-    let mut world = World::new(1, 4, SimConfig { down_after_ms: 4_000, flaws, ..SimConfig::default() });
+    let mut world = World::new(1, 4, SimConfig { flaws, ..SimConfig::default() });
     let lease = world.lease(1, 60_000);
     world.run(50);
     let plain = granted(world.register(4, "plain", "o"));

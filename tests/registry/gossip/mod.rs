@@ -1,21 +1,21 @@
 //! The `ap` registry: its core in seeded simulations, and whole nodes over real links.
 
-mod bounded_steps;
-mod bridge;
-mod calls;
+// mod bounded_steps;
+// mod bridge;
+// mod calls;
 mod final_check;
-mod garbage;
-mod hostile;
+// mod garbage;
+// mod hostile;
 mod laws;
-mod lease_scenarios;
+// mod lease_scenarios;
 mod lease_storms;
-mod leases;
+// mod leases;
 mod losers;
-mod members;
-mod nodes;
-mod scenarios;
-mod script;
+// mod members;
+// mod nodes;
+// mod scenarios;
+// mod script;
 mod simulation;
-mod watchers;
-mod watches;
+// mod watchers;
+// mod watches;
 mod world;

@@ -8,7 +8,7 @@ use quorate_server::internals::gossip::{Contact, Message, Now, OpId, Rank, RankP
 use super::world::{SimConfig, World, granted, register, unregister, whereis};
 
 fn calm(size: u64) -> World {
-    World::new(1, size, SimConfig { down_after_ms: 4_000, ..SimConfig::default() })
+    World::new(1, size, SimConfig::default())
 }
 
 fn all(owner: &str, nodes: usize) -> Vec<Option<String>> {
@@ -188,7 +188,7 @@ fn a7_the_same_owner_on_both_sides_is_no_conflict() {
     let Answer::Entries { entries, .. } = world.query(1, &Query::Names { page: Page::default() }) else { panic!() };
     assert_eq!(entries.len(), 1);
     assert_eq!(entries[0].token, left.token);
-    assert_eq!(world.nodes[&1].status().names, 1);
+    assert_eq!(world.status(1).names, 1);
     for token in [left.token, right.token] {
         assert!(matches!(world.query(1, &whereis("x", Some(token))), Answer::Entry(_)));
     }
@@ -296,7 +296,7 @@ fn a_node_away_for_long_brings_nothing_back() {
     world.heal();
     world.run(3_000);
     world.holds();
-    assert_eq!(world.nodes[&3].status().names, 2);
+    assert_eq!(world.status(3).names, 2);
 }
 
 #[test]
@@ -414,7 +414,7 @@ fn a13_a_node_waits_for_a_slow_state_transfer_while_it_makes_progress() {
     while !world.nodes[&2].is_serving() {
         world.run(10);
     }
-    assert_eq!(world.nodes[&2].status().names, 100);
+    assert_eq!(world.status(2).names, 100);
     assert!(world.now_ms > began_ms + 5_000, "it would have come in time anyway");
 }
 
@@ -496,7 +496,7 @@ fn a13_a_state_arrives_although_it_takes_longer_than_its_sender_keeps_operations
         granted(world.register(1, &format!("new-{number}"), "o"));
         world.run(50);
     }
-    assert_eq!(world.nodes[&2].status().names, 400);
+    assert_eq!(world.status(2).names, 400);
 }
 
 #[test]

@@ -107,7 +107,6 @@ pub fn rough(policy: RankPolicy, flaws: GossipFlaws) -> SimConfig {
         loss: 0.05,
         twice: 0.05,
         delay_ms_max: 60,
-        down_after_ms: 3_000,
         kept_operations: 10_000,
         // Two or three keys: every state has many pages.
         page_bytes: 120,
@@ -128,11 +127,7 @@ pub fn seeds(first: u64, usual: u64) -> std::ops::Range<u64> {
 fn after_any_storm_all_nodes_agree_on_the_live_entries() {
     for seed in seeds(0, 150) {
         let policy = if seed % 3 == 0 { RankPolicy::Newest } else { RankPolicy::Oldest };
-        let mut config = rough(policy, GossipFlaws::default());
-        if seed % 2 == 0 {
-            config.down_after_ms = 30_000;
-        }
-        storm(seed, config, false).holds();
+        storm(seed, rough(policy, GossipFlaws::default()), false).holds();
     }
 }
 
@@ -158,7 +153,7 @@ fn nodes_that_lose_their_state_take_it_back() {
 fn one_seed_gives_one_run() {
     let run = || {
         let world = storm(7, rough(RankPolicy::Oldest, GossipFlaws::default()), true);
-        world.nodes.values().map(|core| (core.status(), core.version().clone())).collect::<Vec<_>>()
+        world.nodes.iter().map(|(node, core)| (world.status(*node), core.version().clone())).collect::<Vec<_>>()
     };
     assert_eq!(run(), run());
 }

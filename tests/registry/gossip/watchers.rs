@@ -427,7 +427,6 @@ fn a_watcher_from_a_node_where_the_lease_still_lived_is_notified_that_its_entrie
         id: id(1, 2),
         hlc: 2,
         lineage: None,
-        hides: Vec::new(),
         holder: Holder::Member("g".parse().unwrap(), "m".parse().unwrap()),
         lease: Some("l".parse().unwrap()),
         meta: "{}".parse().unwrap(),

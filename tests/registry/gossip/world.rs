@@ -6,7 +6,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_api::{
-    Action, Answer, ChangeSet, Condition, Entry, KeepAliveReply, LeaseId, Meta, NodeId, Outcome, Query, Refusal, Token,
+    Action, Answer, ApStatus, ChangeSet, Condition, Entry, KeepAliveReply, LeaseId, Meta, NodeId, Outcome, Query,
+    Refusal, Token,
 };
 use quorate_server::internals::KeepAlive;
 use quorate_server::internals::gossip::{
@@ -22,7 +23,6 @@ pub struct SimConfig {
     pub loss: f64,
     pub twice: f64,
     pub delay_ms_max: u64,
-    pub down_after_ms: u64,
     pub kept_operations: usize,
     pub page_bytes: usize,
     /// The share of messages that wait at a cut link until it heals, as in a socket's buffer.
@@ -37,7 +37,6 @@ impl Default for SimConfig {
             loss: 0.0,
             twice: 0.0,
             delay_ms_max: 5,
-            down_after_ms: 30_000,
             kept_operations: 10_000,
             page_bytes: BATCH_BYTES_MAX,
             blocked: 0.0,
@@ -51,12 +50,6 @@ enum SimEvent {
         from: NodeId,
         to: NodeId,
         envelope: Box<Envelope>,
-    },
-    /// `at` notices whether it hears `peer`.
-    Notice {
-        at: NodeId,
-        peer: NodeId,
-        up: bool,
     },
     /// A node continues its unfinished work.
     Tick(NodeId),
@@ -78,8 +71,6 @@ pub struct World {
     bridge: Option<NodeId>,
     /// Messages that wait at a cut link: from, to, and the message.
     blocked: Vec<(NodeId, NodeId, Box<Envelope>)>,
-    /// Which process of a peer each node's failure detector hears.
-    heard: BTreeMap<(NodeId, NodeId), u64>,
     /// When each node's process started. Its monotonic clock counts from there.
     began_ms: BTreeMap<NodeId, u64>,
     /// How many messages were sent, and their bytes.
@@ -89,8 +80,6 @@ pub struct World {
     skew_ms: BTreeMap<NodeId, i64>,
     /// Every operation ever made.
     pub made: BTreeMap<OpId, Operation>,
-    /// The answers that nodes got about the remaining time of leases.
-    pub left: Vec<(NodeId, Option<u64>)>,
     /// The events that each node's current process has made for watchers.
     pub events: BTreeMap<NodeId, Vec<ChangeSet>>,
     /// The last pull for each pair of nodes.
@@ -116,21 +105,18 @@ impl World {
             side: (1..=size).map(|node| (node, 0)).collect(),
             bridge: None,
             blocked: Vec::new(),
-            heard: BTreeMap::new(),
             began_ms: BTreeMap::new(),
             sent: (0, 0),
             runs: 0,
             skew_ms: BTreeMap::new(),
             made: BTreeMap::new(),
-            left: Vec::new(),
             events: BTreeMap::new(),
             pulls: BTreeMap::new(),
             wrong: Vec::new(),
         };
         for node in 1..=size {
-            world.spawn(node, false);
+            world.start(node, false);
         }
-        world.notice_all();
         world.run(3_000);
         world
     }
@@ -140,7 +126,7 @@ impl World {
         self.skew_ms.insert(node, by_ms);
     }
 
-    fn now(&self, node: NodeId) -> Now {
+    pub fn now(&self, node: NodeId) -> Now {
         let skew = self.skew_ms.get(&node).copied().unwrap_or(0);
         Now { ms: self.now_ms - self.began_ms[&node], wall_ms: (EPOCH_MS + self.now_ms).saturating_add_signed(skew) }
     }
@@ -152,14 +138,8 @@ impl World {
 
     /// Starts a node. With `is_joining`, the cluster has not admitted it yet.
     pub fn start(&mut self, node: NodeId, is_joining: bool) {
-        self.spawn(node, is_joining);
-        self.notice_all();
-    }
-
-    fn spawn(&mut self, node: NodeId, is_joining: bool) {
         self.runs += 1;
         self.began_ms.insert(node, self.now_ms);
-        self.heard.retain(|(at, _), _| *at != node);
         self.blocked.retain(|(from, ..)| *from != node);
         let core_config = CoreConfig {
             run: Run { node, bits: self.runs },
@@ -167,7 +147,6 @@ impl World {
             removed: BTreeSet::new(),
             is_joining,
             policy: self.config.policy,
-            down_after_ms: self.config.down_after_ms,
             kept_operations: self.config.kept_operations,
             page_bytes: self.config.page_bytes,
             seed: self.seed ^ self.runs,
@@ -177,11 +156,11 @@ impl World {
         core.start_events();
         self.nodes.insert(node, core);
         self.events.insert(node, Vec::new());
+        self.release_blocked();
     }
 
     pub fn kill(&mut self, node: NodeId) {
         self.nodes.remove(&node);
-        self.notice_all();
     }
 
     /// Cuts all links between nodes of different sides.
@@ -191,7 +170,7 @@ impl World {
                 self.side.insert(*node, at);
             }
         }
-        self.notice_all();
+        self.release_blocked();
     }
 
     /// Cuts all links between nodes of different sides, except those of the bridge.
@@ -203,7 +182,7 @@ impl World {
     pub fn heal(&mut self) {
         self.bridge = None;
         self.side.values_mut().for_each(|side| *side = 0);
-        self.notice_all();
+        self.release_blocked();
     }
 
     /// Whether messages pass.
@@ -212,24 +191,11 @@ impl World {
         up && (self.side[&at] == self.side[&peer] || self.bridge == Some(at) || self.bridge == Some(peer))
     }
 
-    /// Whether the failure detector hears the peer, perhaps through another node.
-    fn hears(&self, at: NodeId, peer: NodeId) -> bool {
-        let helped = |helper: &NodeId| self.is_linked(at, *helper) && self.is_linked(*helper, peer);
-        self.is_linked(at, peer) || self.nodes.keys().any(helped)
-    }
-
-    /// Each node notices after its own delay, within the failure detector's timeout.
-    fn notice_all(&mut self) {
+    /// Sends the messages again that have waited at a cut link.
+    fn release_blocked(&mut self) {
         for (from, to, envelope) in std::mem::take(&mut self.blocked) {
             let after = self.rng.random_range(1..1_000);
             self.later(after, SimEvent::Message { from, to, envelope });
-        }
-        for at in 1..=self.size {
-            for peer in (1..=self.size).filter(|peer| *peer != at) {
-                let up = self.hears(at, peer);
-                let after = if up { self.rng.random_range(20..500) } else { self.rng.random_range(700..1_800) };
-                self.later(after, SimEvent::Notice { at, peer, up });
-            }
         }
     }
 
@@ -269,8 +235,7 @@ impl World {
             match effect {
                 Effect::Send { to, relay, message } => self.send(node, to, Envelope { relay, message }),
                 Effect::Unfinished => self.later(1, SimEvent::Tick(node)),
-                Effect::LeaseTimeLeft { left_ms, .. } => self.left.push((node, left_ms)),
-                Effect::Changed | Effect::Confirmed | Effect::ReadPart { .. } => {}
+                Effect::Changed | Effect::Confirmed | Effect::Certainty { .. } | Effect::Applied { .. } => {}
             }
         }
         result
@@ -348,35 +313,6 @@ impl World {
                     self.with(node, |core, now, effects| core.tick(now, effects));
                 }
             }
-            SimEvent::Notice { at, peer, up } => {
-                // Things may have changed again since.
-                if self.hears(at, peer) != up || !self.nodes.contains_key(&at) {
-                    return;
-                }
-                let run = self.nodes.get(&peer).map_or(0, |core| core.run().bits);
-                let changed = match up {
-                    true => self.heard.insert((at, peer), run) != Some(run),
-                    false => self.heard.remove(&(at, peer)).is_some(),
-                };
-                let is_linked = self.is_linked(at, peer);
-                if up {
-                    self.with(at, |core, now, effects| {
-                        // Over a bridge a peer is heard, but there is no connection to it.
-                        match is_linked {
-                            true => core.link_up(peer, run, now, effects),
-                            false => core.link_down(peer),
-                        }
-                        if changed {
-                            core.peer_up(peer, now, effects);
-                        }
-                    });
-                } else if changed {
-                    self.with(at, |core, now, effects| {
-                        core.link_down(peer);
-                        core.peer_down(peer, now, effects);
-                    });
-                }
-            }
         }
     }
 
@@ -405,13 +341,13 @@ impl World {
 
     /// Keeps leases alive through a node, which first looks for those that it does not know.
     pub fn keep_all(&mut self, node: NodeId, keep: &KeepAlive) -> Vec<Result<KeepAliveReply, Refusal>> {
-        let is_known = |world: &Self| keep.leases.iter().all(|lease| world.nodes[&node].leases().is_known(lease));
-        if !is_known(self) {
+        let is_decided = |world: &Self| keep.leases.iter().all(|lease| world.nodes[&node].leases().is_decided(lease));
+        if !is_decided(self) {
             self.with(node, |core, now, effects| {
                 keep.leases.iter().for_each(|lease| core.look_for(lease, now, effects))
             });
             let until_ms = self.now_ms + 200;
-            while self.now_ms < until_ms && !is_known(self) {
+            while self.now_ms < until_ms && !is_decided(self) {
                 self.run(1);
             }
         }
@@ -421,6 +357,10 @@ impl World {
     pub fn register_with(&mut self, node: NodeId, name: &str, owner: &str, lease: &LeaseId) -> Outcome {
         let (name, owner, lease) = (name.parse().unwrap(), owner.parse().unwrap(), Some(lease.clone()));
         self.execute(node, Action::Register { name, owner, meta: Meta::empty(), lease, condition: Condition::Free })
+    }
+
+    pub fn status(&self, node: NodeId) -> ApStatus {
+        self.nodes[&node].status(self.now(node))
     }
 
     pub fn query(&self, node: NodeId, query: &Query) -> Answer {

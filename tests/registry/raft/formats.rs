@@ -368,7 +368,6 @@ fn snapshots_and_backups_have_their_golden_bytes() {
     golden.values(contents, encode_snapshot, |bytes| snapshot_format::decode(std::iter::once(Ok(bytes))).ok());
     let reasons = variants!(EndReason {
         Given => EndReason::Given,
-        Taken => EndReason::Taken,
         LeaseExpired => EndReason::LeaseExpired,
         LeaseRevoked => EndReason::LeaseRevoked,
         Conflict => EndReason::Conflict { winner: Token::Cp(6) },

@@ -25,7 +25,7 @@ fn event(revision: u64, name: &str) -> ChangeSet {
         since: UnixMillis(0),
         hidden: false,
     };
-    let changes = vec![Change::Registered { entry, previous: None, current: None }];
+    let changes = vec![Change::Registered { entry, previous: None }];
     ChangeSet { revision: Revision::Cp(revision), changes }
 }
 

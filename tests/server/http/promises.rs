@@ -528,7 +528,6 @@ fn short(change: &Change) -> String {
 fn why(reason: &EndReason) -> &'static str {
     match reason {
         EndReason::Given => "given",
-        EndReason::Taken => "taken",
         EndReason::LeaseExpired => "expired",
         EndReason::LeaseRevoked => "revoked",
         EndReason::Conflict { .. } => "conflict",

@@ -31,7 +31,7 @@ fn entry(name: &str, revision: u64) -> Entry {
 }
 
 fn registered(name: &str, revision: u64) -> WatchMessage {
-    let change = Change::Registered { entry: entry(name, revision), previous: None, current: None };
+    let change = Change::Registered { entry: entry(name, revision), previous: None };
     let event = ChangeSet { revision: Revision::Cp(revision), changes: vec![change] };
     WatchMessage { event: WatchEvent::Change(Arc::new(event)), position: Some(Revision::Cp(revision).into()) }
 }
@@ -62,8 +62,8 @@ async fn a_stream_has_the_events_of_the_registry() {
                 revision: Revision::Cp(4),
                 changes: vec![
                     Change::LeaseExpired { lease: "l".parse().unwrap() },
-                    Change::Ended { entry: entry("c", 3), reason: EndReason::LeaseExpired, current: None },
-                    Change::Ended { entry: entry("d", 3), reason: conflict, current: Some(Box::new(entry("d", 2))) },
+                    Change::Ended { entry: entry("c", 3), reason: EndReason::LeaseExpired },
+                    Change::Ended { entry: entry("d", 3), reason: conflict },
                 ],
             })),
             Some(4),

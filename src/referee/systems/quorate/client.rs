@@ -461,7 +461,7 @@ mod tests {
     }
 
     fn reply<T>(value: T, acks: Option<(usize, usize)>) -> Reply<T> {
-        Reply { value, revision: Revision::Cp(1), provenance: Provenance { acks, peers: None, staleness_ms: None } }
+        Reply { value, revision: Revision::Cp(1), provenance: Provenance { acks, ..Provenance::default() } }
     }
 
     #[test]

@@ -59,6 +59,7 @@ impl Watcher for RegistryWatcher {
                 }
                 WatchEvent::Progress { .. } => WatcherEvent::Progress { revision },
                 WatchEvent::Stalled => WatcherEvent::Stalled,
+                WatchEvent::Sure | WatchEvent::Unsure => continue,
                 WatchEvent::Resync => WatcherEvent::Resync,
                 WatchEvent::Overflow => WatcherEvent::Overflow,
             };
@@ -76,13 +77,11 @@ fn number(revision: &Revision) -> Option<u64> {
 
 fn change(change: &Change) -> WatchedChange {
     match change {
-        Change::Registered { entry, current, .. } => of_entry(ChangeKind::Granted, entry, current.as_deref()),
-        Change::Updated { entry, current, .. } => of_entry(ChangeKind::Updated, entry, current.as_deref()),
-        Change::Ended { entry, reason, current } => of_entry(end(reason), entry, current.as_deref()),
+        Change::Registered { entry, .. } => of_entry(ChangeKind::Granted, entry, Some(entry)),
+        Change::Updated { entry, .. } => of_entry(ChangeKind::Updated, entry, Some(entry)),
+        Change::Ended { entry, reason } => of_entry(end(reason), entry, None),
         Change::Joined { entry } => of_entry(ChangeKind::Granted, entry, None),
         Change::Left { entry, reason } => of_entry(end(reason), entry, None),
-        Change::Hidden { entry } => of_entry(ChangeKind::Hidden, entry, None),
-        Change::Shown { entry } => of_entry(ChangeKind::Shown, entry, None),
         Change::LeaseExpired { lease } => {
             WatchedChange { lease: Some(lease.to_string()), ..WatchedChange::of_kind(ChangeKind::LeaseExpired) }
         }
@@ -100,7 +99,7 @@ fn end(reason: &EndReason) -> ChangeKind {
         EndReason::Given => ChangeKind::Ended,
         EndReason::LeaseExpired => ChangeKind::Expired,
         EndReason::LeaseRevoked => ChangeKind::Revoked,
-        EndReason::Taken | EndReason::Conflict { .. } => ChangeKind::Replaced,
+        EndReason::Conflict { .. } => ChangeKind::Replaced,
     }
 }
 

@@ -12,8 +12,17 @@ use super::visibility::Visibility;
 #[derive(Clone, Debug, Default)]
 pub struct GrantSlot {
     pub(super) held: Vec<CurrentGrant>,
-    /// The place of the grant that totals and watchers know as the shown one.
-    counted: Option<u32>,
+    /// The entry that totals and watchers know. It lags behind lookups while a large lease is
+    /// recounted.
+    counted: Option<CountedEntry>,
+}
+
+/// The places in a slot of the grants that an entry is made of.
+#[derive(Clone, Copy, Debug)]
+struct CountedEntry {
+    best: u32,
+    /// The grant that has the latest meta.
+    newest: u32,
 }
 
 impl GrantSlot {
@@ -36,13 +45,22 @@ impl GrantSlot {
     }
 
     pub(super) fn counted(&self) -> Option<&CurrentGrant> {
-        self.held.get(self.counted? as usize)
+        Some(&self.held[self.counted?.best as usize])
     }
 
-    /// Makes the grant that is shown now the counted one.
+    /// Returns the entry that the events so far have led to.
+    pub fn counted_entry(&self) -> Option<Entry> {
+        let CountedEntry { best, newest } = self.counted?;
+        Some(entry(&self.held[best as usize], &self.held[newest as usize]))
+    }
+
+    /// Makes the entry that is shown now the counted one.
     pub(super) fn recount(&mut self, visibility: &Visibility) {
-        let shown = self.shown(visibility).map(|held| held.grant.id);
-        self.counted = self.held.iter().position(|held| Some(held.grant.id) == shown).map(|at| at as u32);
+        let place = |grant: &CurrentGrant| {
+            self.held.iter().position(|held| held.grant.id == grant.grant.id).expect("it is of this slot") as u32
+        };
+        let shown = ShownEntry::of(self, visibility);
+        self.counted = shown.map(|shown| CountedEntry { best: place(shown.best), newest: place(shown.newest()) });
     }
 
     /// Returns the grants with a lease, but for those behind another holder's counted grant.
@@ -97,18 +115,7 @@ impl<'a> ShownEntry<'a> {
     }
 
     pub fn entry(&self) -> Entry {
-        let newest = self.newest();
-        let grant = &self.best.grant;
-        Entry {
-            holder: grant.holder.clone(),
-            meta: newest.change.as_ref().map_or(&newest.grant.meta, |change| &change.meta).clone(),
-            lease: grant.lease.clone(),
-            token: Token::Ap(grant.token()),
-            revision: revision(newest.changed()),
-            node: grant.id.run.node,
-            since: grant.since,
-            hidden: self.hidden,
-        }
+        Entry { hidden: self.hidden, ..entry(self.best, self.newest()) }
     }
 
     /// Returns whether one of the holder's grants has this token.
@@ -126,7 +133,21 @@ impl<'a> ShownEntry<'a> {
 
 /// Returns a grant as an entry, whatever else its key has.
 pub fn of_grant(held: &CurrentGrant) -> Entry {
-    ShownEntry { best: held, siblings: vec![held], hidden: false }.entry()
+    entry(held, held)
+}
+
+/// Returns the entry of a grant, with the meta of the newest grant of its holder.
+fn entry(CurrentGrant { grant, .. }: &CurrentGrant, newest: &CurrentGrant) -> Entry {
+    Entry {
+        holder: grant.holder.clone(),
+        meta: newest.change.as_ref().map_or(&newest.grant.meta, |change| &change.meta).clone(),
+        lease: grant.lease.clone(),
+        token: Token::Ap(grant.token()),
+        revision: revision(newest.changed()),
+        node: grant.id.run.node,
+        since: grant.since,
+        hidden: false,
+    }
 }
 
 /// Returns an entry's revision, which names the operation that changed the entry last.

@@ -1,16 +1,17 @@
 //! The current grants, by key, run and lease, and how much of them this node shows.
 //!
-//! Adding or removing one grant costs the same however many there are. When a node or lease is
-//! hidden or shown, lookups follow at once. Totals and events follow in slices.
+//! Adding or removing one grant costs the same however many there are. When a lease ends,
+//! is hidden or returns, lookups follow at once. Totals and events follow in slices.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::sync::Arc;
 
-use quorate_api::{Entry, Group, Holder, LeaseId, Member, Name, NodeId, Token, TokenDigest, lease};
+use quorate_api::{Entry, Group, Holder, LeaseId, Member, Name, Token, TokenDigest, lease};
 
-use super::change_log::{ChangeLog, GrantChange};
+use super::change_log::ChangeLog;
 use super::entries::{GrantSlot, ShownEntry};
+use super::lease_timers::LeaseState;
 use super::operation::{CurrentGrant, Grant, GrantKey, MetaChange};
 use super::version_vector::{Fingerprint, OpId, Run};
 use super::visibility::Visibility;
@@ -58,11 +59,11 @@ pub struct GrantTable {
     totals: ShownTotals,
     /// Orphaned leases that were revoked, with the process that removes their grants.
     pub revoked: BTreeMap<LeaseId, Run>,
-    /// Runs and leases that were hidden or shown, with the last grant that was recounted since.
-    stale_runs: BTreeMap<Run, u64>,
+    /// Leases whose state has changed, with the last grant that was recounted since.
     stale_leases: BTreeMap<LeaseId, Bound<(Holder, OpId)>>,
-    /// How many more grants may be recounted in this step. None: all.
-    pub budget: Option<usize>,
+    /// How many more grants may be recounted before the next [`GrantTable::limit_recounts`]. None:
+    /// all.
+    budget: Option<usize>,
 }
 
 impl GrantTable {
@@ -138,20 +139,9 @@ impl GrantTable {
         &self.orphaned
     }
 
-    /// Returns all grants, by run and number.
-    pub fn runs(&self) -> &BTreeMap<Run, BTreeMap<u64, Arc<Grant>>> {
-        &self.by_run
-    }
-
-    /// Returns whether this node may hide an entry that another one shows.
-    pub fn hides(&self) -> bool {
-        let hides_homes = self.by_run.keys().any(|run| self.visibility.hides_node(run.node));
-        self.visibility.hides_leases() || hides_homes || self.is_stale()
-    }
-
     /// Returns whether totals and events have yet to follow what lookups show.
     pub fn is_stale(&self) -> bool {
-        !self.stale_runs.is_empty() || !self.stale_leases.is_empty()
+        !self.stale_leases.is_empty()
     }
 
     /// Adds a grant, which must not be there.
@@ -161,12 +151,9 @@ impl GrantTable {
         assert!(former.is_none(), "a grant is added once");
         if let Some(lease) = &grant.lease {
             self.by_lease.entry(lease.clone()).or_default().all.insert((grant.holder.clone(), grant.id));
-            if self.visibility.lease(lease).is_none() {
+            if self.visibility.lease(lease) == LeaseState::Absent {
                 self.orphaned.entry(lease.clone()).or_default();
             }
-        }
-        if self.change_log.is_watched {
-            self.change_log.push(GrantChange::Added(held.clone()));
         }
         self.change_slot(&grant.holder, |slot| {
             // Nearly every slot has one grant for all its life: no room for four.
@@ -175,10 +162,10 @@ impl GrantTable {
         });
     }
 
-    /// Removes a grant, if it is there.
-    pub fn remove(&mut self, id: OpId) -> Option<CurrentGrant> {
-        let run = self.by_run.get_mut(&id.run)?;
-        let grant = run.remove(&id.number)?;
+    /// Removes a grant. Returns whether it was there.
+    pub fn remove(&mut self, id: OpId) -> bool {
+        let Some(run) = self.by_run.get_mut(&id.run) else { return false };
+        let Some(grant) = run.remove(&id.number) else { return false };
         if run.is_empty() {
             self.by_run.remove(&id.run);
         }
@@ -192,52 +179,32 @@ impl GrantTable {
                 self.revoked.remove(lease);
             }
         }
-        let mut removed = None;
-        self.change_slot(&grant.holder, |slot| {
-            let at = slot.held.iter().position(|held| held.grant.id == id).expect("both indexes have the same grants");
-            removed = Some(slot.held.remove(at));
-        });
-        self.visibility.doubted.remove(&id);
-        self.change_log.push(GrantChange::Removed(removed.clone().expect("it was just taken out")));
-        removed
+        self.change_slot(&grant.holder, |slot| slot.held.retain(|held| held.grant.id != id));
+        true
     }
 
     /// Changes a grant's meta, unless it has a later change. Returns whether there is such a grant.
     pub fn set_meta(&mut self, id: OpId, change: MetaChange) -> bool {
         let Some(grant) = self.get(id).cloned() else { return false };
-        let mut before = None;
         self.change_slot(&grant.holder, |slot| {
             if let Some(held) = slot.held.iter_mut().find(|held| held.grant.id == id && held.changed() < change.stamp) {
-                before = Some(held.clone());
                 held.change = Some(Box::new(change));
             }
         });
-        before.into_iter().for_each(|before| self.change_log.push(GrantChange::MetaSet(before)));
         true
     }
 
-    /// Hides or shows a node's grants that are bound to no lease.
-    pub fn set_hidden(&mut self, node: NodeId, hidden: bool) {
-        let nodes = &mut self.visibility.hidden;
-        let has_changed = if hidden { nodes.insert(node) } else { nodes.remove(&node) };
-        if has_changed {
-            self.changes += 1;
-            self.stale_runs.extend(self.by_run.keys().filter(|run| run.node == node).map(|run| (*run, 0)));
-            self.recount_some();
-        }
-    }
-
-    /// Sets whether the grants that are bound to a lease count. None: the lease has no timer.
-    pub fn set_lease(&mut self, lease: &LeaseId, lives: Option<bool>) {
-        if self.visibility.lease(lease) == lives {
+    /// Sets whether the grants that are bound to a lease count.
+    pub(super) fn set_lease(&mut self, lease: &LeaseId, state: LeaseState) {
+        if self.visibility.lease(lease) == state {
             return;
         }
-        self.visibility.set_lease(lease, lives);
+        self.visibility.set_lease(lease, state);
         self.changes += 1;
         if self.by_lease.contains_key(lease) {
-            match lives {
-                Some(_) => self.orphaned.remove(lease),
-                None => self.orphaned.insert(lease.clone(), None),
+            match state {
+                LeaseState::Live | LeaseState::Hidden => self.orphaned.remove(lease),
+                LeaseState::Absent => self.orphaned.insert(lease.clone(), None),
             };
             self.revoked.remove(lease);
             self.stale_leases.insert(lease.clone(), Bound::Unbounded);
@@ -245,40 +212,22 @@ impl GrantTable {
         }
     }
 
-    /// Sets whether a grant stays hidden even if its lease counts.
-    pub fn set_doubted(&mut self, grant: &Grant, is_doubted: bool) {
-        let doubted = &mut self.visibility.doubted;
-        if doubted.contains(&grant.id) != is_doubted {
-            *doubted = if is_doubted { doubted.update(grant.id) } else { doubted.without(&grant.id) };
-            self.changes += 1;
-            self.recount(&grant.holder);
-        }
+    /// Lets only so many grants be recounted from now on, so that a large lease blocks nobody.
+    pub fn limit_recounts(&mut self, len_max: usize) {
+        self.budget = Some(len_max);
     }
 
-    /// Recounts the keys of stale leases and runs, as far as the budget goes.
+    /// Lets totals and events follow what the keys of stale leases show, up to the limit.
     pub fn recount_some(&mut self) {
-        while self.budget != Some(0) {
-            if let Some((lease, after)) = self.stale_leases.pop_first() {
-                let next =
-                    self.by_lease.get(&lease).and_then(|bound| bound.all.range((after, Bound::Unbounded)).next());
-                let Some(next) = next.cloned() else { continue };
-                self.recount(&next.0);
-                self.stale_leases.insert(lease, Bound::Excluded(next));
-            } else if let Some((run, after)) = self.stale_runs.pop_first() {
-                let next = self.by_run.get(&run).and_then(|all| all.range(after + 1..).next());
-                let Some(next) = next.map(|(_, grant)| grant.clone()) else { continue };
-                self.recount(&next.holder);
-                self.stale_runs.insert(run, next.id.number);
-            } else {
-                return;
-            }
+        while self.budget != Some(0)
+            && let Some((lease, after)) = self.stale_leases.pop_first()
+        {
+            let next = self.by_lease.get(&lease).and_then(|bound| bound.all.range((after, Bound::Unbounded)).next());
+            let Some(next) = next.cloned() else { continue };
+            self.change_slot(&next.0, |_| {});
+            self.stale_leases.insert(lease, Bound::Excluded(next));
             self.budget = self.budget.map(|left| left - 1);
         }
-    }
-
-    /// Lets totals and events follow what a key shows now.
-    fn recount(&mut self, key: &Holder) {
-        self.change_slot(key, |_| {});
     }
 
     /// Returns some of the contested names that have changed, each once.
@@ -291,7 +240,8 @@ impl GrantTable {
         !self.changed_contested.is_empty()
     }
 
-    /// Changes the slot of a key, and with it the totals, the digests and the contested names.
+    /// Changes the slot of a key, and with it the totals, the digests and the contested names. No
+    /// entry changes anywhere else, so the change log misses nothing (protocol A10).
     fn change_slot(&mut self, holder: &Holder, change: impl FnOnce(&mut GrantSlot)) {
         let slot = match holder {
             Holder::Owner(name, _) => self.names.entry(name.clone()).or_default(),
@@ -299,10 +249,7 @@ impl GrantTable {
                 self.groups.entry(group.clone()).or_default().slots.entry(member.clone()).or_default()
             }
         };
-        if self.change_log.is_watched && slot.counted() != slot.shown(&self.visibility) {
-            let after = slot.shown(&self.visibility).map(|held| held.grant.holder.clone());
-            self.change_log.push(GrantChange::ViewChanged { before: slot.counted().cloned(), after });
-        }
+        self.change_log.note_key(holder, || slot.counted_entry());
         let before = slot.counted().map(fingerprint);
         let were_unbeaten = slot.unbeaten();
         change(slot);

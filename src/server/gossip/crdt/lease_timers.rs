@@ -39,6 +39,17 @@ impl LeaseTimer {
     }
 }
 
+/// The answer to "is this lease alive?" at one node (protocol A1).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LeaseState {
+    /// One of its timers counts. Only then are its entries shown, and can it be kept alive.
+    Live,
+    /// It has timers, but their processes have been silent for longer than its ttl.
+    Hidden,
+    /// It has no timer: it has ended, or has not arrived.
+    Absent,
+}
+
 /// The maximum number of timers or grants that are hidden or shown in one step.
 pub const VIEW_LEN_MAX: usize = 1_000;
 
@@ -60,11 +71,6 @@ struct TimersOfRun {
 }
 
 impl TimerTable {
-    /// Returns an empty table with the same thresholds for hiding timers.
-    pub fn emptied(&self) -> Self {
-        Self { hidden_upto: self.hidden_upto.clone(), ..Self::default() }
-    }
-
     /// Adds a timer, unless it already exists.
     pub fn insert(&mut self, timer: Arc<LeaseTimer>) {
         let OpId { run, number } = timer.id;
@@ -144,10 +150,12 @@ impl TimerTable {
         self.hidden_upto.get(&timer.id.run).is_none_or(|upto| (timer.ttl_ms, timer.id.number) > *upto)
     }
 
-    /// Returns whether one of a lease's timers counts here. None: the lease has no timer.
-    pub fn lives(&self, lease: &LeaseId) -> Option<bool> {
-        let timers = self.by_lease.get(lease)?;
-        Some(timers.iter().any(|timer| self.counts(timer)))
+    pub fn state(&self, lease: &LeaseId) -> LeaseState {
+        match self.of(lease) {
+            [] => LeaseState::Absent,
+            timers if timers.iter().any(|timer| self.counts(timer)) => LeaseState::Live,
+            _ => LeaseState::Hidden,
+        }
     }
 
     /// Returns the ttl up to which the timers of a process do not count here.
@@ -159,7 +167,12 @@ impl TimerTable {
     /// Returns the leases of these timers, and whether this was the last batch.
     pub fn set_hidden_ttl(&mut self, run: Run, hidden: Option<u64>) -> (Vec<LeaseId>, bool) {
         let (former, wanted) = (self.hidden_upto.get(&run).copied(), hidden.map(|ttl_ms| (ttl_ms, u64::MAX)));
-        let Some(timers) = self.by_run.get(&run).filter(|_| former != wanted) else { return (Vec::new(), true) };
+        if former == wanted {
+            return (Vec::new(), true);
+        }
+        // The threshold is set without timers too, so that those which arrive later never count.
+        let none = TimersOfRun::default();
+        let timers = self.by_run.get(&run).unwrap_or(&none);
         let after = |upto: Option<(u64, u64)>| upto.map_or(Bound::Unbounded, Bound::Excluded);
         let upto = |upto: Option<(u64, u64)>| upto.map_or(Bound::Unbounded, Bound::Included);
         let (changed, next) = if wanted > former {
@@ -183,9 +196,9 @@ impl TimerTable {
         (leases, next == wanted)
     }
 
-    /// Forgets the processes and credentials that have no timers.
-    pub fn forget_idle(&mut self) {
-        self.hidden_upto.retain(|run, _| self.by_run.contains_key(run));
+    /// Forgets the credentials that have no timers, and such processes unless they are heard of.
+    pub fn forget_idle(&mut self, is_heard_of: impl Fn(Run) -> bool) {
+        self.hidden_upto.retain(|run, _| self.by_run.contains_key(run) || is_heard_of(*run));
         self.by_credential.retain(|_, leases| !leases.is_empty());
     }
 }

@@ -7,7 +7,6 @@ use std::sync::Arc;
 
 use quorate_api::{LeaseId, Revision};
 
-use super::change_log::GrantChange;
 use super::grants::GrantTable;
 use super::lease_timers::{LeaseTimer, TimerTable};
 use super::losses::{LossRecord, LossRecords};
@@ -48,12 +47,7 @@ pub enum ApplyResult {
 
 impl ReplicatedMap {
     pub fn new(visibility: Visibility) -> Self {
-        Self { grants: GrantTable::new(visibility.without_leases()), ..Self::default() }
-    }
-
-    /// Returns an empty map that hides the same nodes and timers.
-    pub fn emptied(&self) -> Self {
-        Self { timers: self.timers.emptied(), ..Self::new(self.grants.visibility.without_leases()) }
+        Self { grants: GrantTable::new(visibility), ..Self::default() }
     }
 
     /// Returns what was applied, for callers.
@@ -83,16 +77,13 @@ impl ReplicatedMap {
                 for taken in &grant.takes {
                     self.remove(*taken);
                 }
-                if removed_early || unseen.iter().any(|unseen| unseen.is(grant)) {
-                    self.grants.change_log.push(GrantChange::RemovedBefore);
-                } else {
+                if !removed_early && !unseen.iter().any(|unseen| unseen.is(grant)) {
                     self.add_grant(Arc::clone(grant), early_meta);
                 }
             }
             Operation::SetMeta { grant, change } => {
                 if !self.grants.set_meta(*grant, change.clone()) && !self.version.covers(*grant) {
                     self.add_early_meta(*grant, change.clone());
-                    self.grants.change_log.push(GrantChange::Early(*grant));
                 }
             }
             Operation::Remove { grants, reason, stamp } => {
@@ -102,7 +93,7 @@ impl ReplicatedMap {
                 if let RemoveReason::Conflict(defeat) = reason {
                     let loser = OpId::of(&defeat.loser.1);
                     if self.records.get(loser).is_none() {
-                        self.grants.change_log.push(GrantChange::Recorded(loser));
+                        self.grants.change_log.note_record(loser);
                     }
                     self.records.add(LossRecord::new(*stamp, (**defeat).clone()));
                 }
@@ -112,17 +103,16 @@ impl ReplicatedMap {
                     self.add_timer(Arc::clone(timer));
                 }
             }
-            Operation::EndTimers { timers, reason, .. } => {
-                operation.timers().iter().for_each(|timer| self.add_early_timer(Arc::clone(timer)));
-                let ended = self.log_ended_leases(timers);
-                if let TimerEnd::Revoked { grants } = reason {
-                    grants.iter().for_each(|grant| self.remove(*grant));
-                }
+            Operation::EndTimers { timers, reason: TimerEnd::Expired { others }, .. } => {
+                others.iter().for_each(|timer| self.add_early_timer(Arc::clone(timer)));
                 timers.iter().for_each(|timer| self.remove(*timer));
-                if let TimerEnd::Revoked { .. } = reason {
-                    let left = ended.into_iter().filter(|lease| self.grants.orphaned.contains_key(lease));
-                    self.grants.revoked.extend(left.map(|lease| (lease, id.run)));
-                }
+            }
+            Operation::EndTimers { timers, reason: TimerEnd::Revoked { grants }, .. } => {
+                let leases = timers.iter().filter_map(|id| self.timers.get(*id)).map(|timer| timer.lease.clone());
+                let leases = leases.collect::<Vec<_>>();
+                grants.iter().chain(timers).for_each(|removed| self.remove(*removed));
+                let left = leases.into_iter().filter(|lease| self.grants.orphaned.contains_key(lease));
+                self.grants.revoked.extend(left.map(|lease| (lease, id.run)));
             }
             Operation::Acknowledge { stamp, loser, record } => {
                 self.records.acknowledge(*loser, *record, stamp.id, &self.version);
@@ -133,28 +123,12 @@ impl ReplicatedMap {
         ApplyResult::Now
     }
 
-    /// Notes the leases that end with these timers, and returns them. Their grants beyond the
-    /// budget are reported when they are recounted.
-    fn log_ended_leases(&mut self, timers: &[OpId]) -> BTreeSet<LeaseId> {
-        let leases = timers.iter().filter_map(|id| self.timers.get(*id)).map(|timer| timer.lease.clone());
-        let ends = |lease: &LeaseId| self.timers.of(lease).iter().all(|timer| timers.contains(&timer.id));
-        let ended = leases.filter(ends).collect::<BTreeSet<_>>();
-        let mut left = self.grants.budget.unwrap_or(usize::MAX);
-        for lease in &ended {
-            let grants = self.grants.bound_after(lease, None).take(left).cloned().collect::<Vec<_>>();
-            left -= grants.len();
-            self.grants.change_log.push(GrantChange::LeaseEnded { lease: lease.clone(), grants });
-        }
-        ended
-    }
-
     /// Removes a grant or timer, or sees to it that it is not added when it arrives.
     pub(super) fn remove(&mut self, id: OpId) {
         self.take_out(id);
         if !self.version.covers(id) {
             self.early_removes.insert(id);
             self.early_metas.remove(&id);
-            self.grants.change_log.push(GrantChange::Early(id));
         }
     }
 
@@ -166,7 +140,6 @@ impl ReplicatedMap {
         }
         if !self.version.covers(id) {
             self.early_unseen.entry(id).or_default().insert(unseen);
-            self.grants.change_log.push(GrantChange::Early(id));
         }
     }
 
@@ -196,7 +169,7 @@ impl ReplicatedMap {
     }
 
     pub(super) fn take_out(&mut self, id: OpId) {
-        if self.grants.remove(id).is_none()
+        if !self.grants.remove(id)
             && let Some(timer) = self.timers.remove(id)
         {
             self.update_lease(&timer.lease);
@@ -204,13 +177,13 @@ impl ReplicatedMap {
         }
     }
 
-    pub fn add_timer(&mut self, timer: Arc<LeaseTimer>) {
+    fn add_timer(&mut self, timer: Arc<LeaseTimer>) {
         self.timers.insert(Arc::clone(&timer));
         self.update_lease(&timer.lease);
     }
 
     /// Adds a timer whose own operation may not have arrived yet, unless it is known to have ended.
-    pub fn add_early_timer(&mut self, timer: Arc<LeaseTimer>) {
+    pub(super) fn add_early_timer(&mut self, timer: Arc<LeaseTimer>) {
         // A merged page that lacks the timer has ended it. A page that is still to come will do so.
         let is_page_merged = self.unmerged_after.as_ref().is_none_or(|last| timer.lease <= *last);
         let has_arrived = self.version.covers(timer.id) || (is_page_merged && self.merging.covers(timer.id));
@@ -220,7 +193,7 @@ impl ReplicatedMap {
     }
 
     fn update_lease(&mut self, lease: &LeaseId) {
-        self.grants.set_lease(lease, self.timers.lives(lease));
+        self.grants.set_lease(lease, self.timers.state(lease));
     }
 
     /// Hides some more of the timers of a process up to this ttl, or shows some more of the others.

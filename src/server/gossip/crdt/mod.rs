@@ -10,7 +10,7 @@
 //! - [`grants`], [`lease_timers`], [`losses`]: what the map consists of
 //! - [`visibility`], [`rank`]: which of several grants a node shows
 //! - [`entries`], [`queries`]: what callers see of it
-//! - [`change_log`]: what was changed, for those who watch
+//! - [`change_log`]: which keys were changed, for those who watch
 
 pub mod change_log;
 pub mod entries;

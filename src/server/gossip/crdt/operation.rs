@@ -68,8 +68,6 @@ pub struct Grant {
     /// The grants that end with this operation: a takeover is one operation, so that nobody takes
     /// the two grants for a conflict.
     pub takes: Vec<OpId>,
-    /// The grants of other owners that were hidden where this one was made (protocol A5).
-    pub hides: Vec<OpId>,
 }
 
 /// A grant with its latest meta change.
@@ -139,8 +137,8 @@ pub enum RemoveReason {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TimerEnd {
-    /// The timers ran out, or another node runs one instead. Other timers of the same leases travel
-    /// along: no node is ever without all of them, whichever operation reaches it first.
+    /// The timers ran out. Other timers of the same leases travel along: no node is ever without
+    /// all of them, whichever operation reaches it first.
     Expired { others: Vec<Arc<LeaseTimer>> },
     /// The lease was revoked. These grants, all that were known to be bound to it, end too.
     Revoked { grants: Vec<OpId> },
@@ -182,7 +180,7 @@ impl Grant {
             Holder::Owner(name, owner) => name.as_str().len() + owner.as_str().len(),
             Holder::Member(group, member) => group.as_str().len() + member.as_str().len(),
         };
-        holder + lease + self.meta.size() + ID_LEN * (self.takes.len() + self.hides.len())
+        holder + lease + self.meta.size() + ID_LEN * self.takes.len()
     }
 }
 

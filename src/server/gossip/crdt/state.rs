@@ -11,7 +11,6 @@ use std::sync::Arc;
 use quorate_api::{Group, Holder, LeaseId, Member, Name};
 use serde::{Deserialize, Serialize};
 
-use super::change_log::GrantChange;
 use super::lease_timers::LeaseTimer;
 use super::losses::{EarlyAck, LossRecord};
 use super::map::ReplicatedMap;
@@ -123,7 +122,9 @@ impl ReplicatedMap {
     pub fn page_for(&self, receiver: &VersionVector, after: Option<StateKey>, bytes_max: usize) -> MapDelta {
         let mut page = MapDelta { version: self.version.clone(), receiver: receiver.clone(), ..MapDelta::default() };
         if after.is_none() {
-            self.add_early(&mut page);
+            page.early_removes = self.early_removes.iter().copied().collect();
+            page.early_unseen = self.early_unseen.values().flatten().cloned().collect();
+            page.early_metas = self.early_metas.iter().map(|(id, change)| (*id, change.clone())).collect();
             page.early_acks = self.records.early_acks.values().copied().collect();
             page.closed = self.closed.0.clone().into_iter().collect();
         }
@@ -178,24 +179,6 @@ impl ReplicatedMap {
         let mut state = self.page_for(&VersionVector::default(), None, usize::MAX);
         state.fresh.sort_by_key(|(grant, _)| grant.id);
         state
-    }
-
-    /// Returns the state of these grants alone and of their leases.
-    pub fn delta_of<'a>(&self, held: impl Iterator<Item = &'a CurrentGrant>) -> MapDelta {
-        let mut delta = MapDelta { version: self.version.clone(), ..MapDelta::default() };
-        let held = held.filter(|held| self.version.covers(held.grant.id));
-        delta.fresh.extend(held.map(|held| (Arc::clone(&held.grant), held.change.as_deref().cloned())));
-        let leases = delta.fresh.iter().filter_map(|(grant, _)| grant.lease.as_ref()).collect::<BTreeSet<_>>();
-        let timers = leases.into_iter().flat_map(|lease| self.timers.of(lease)).cloned();
-        (delta.timers, delta.early_timers) = timers.partition(|timer| self.version.covers(timer.id));
-        self.add_early(&mut delta);
-        delta
-    }
-
-    fn add_early(&self, delta: &mut MapDelta) {
-        delta.early_removes = self.early_removes.iter().copied().collect();
-        delta.early_unseen = self.early_unseen.values().flatten().cloned().collect();
-        delta.early_metas = self.early_metas.iter().map(|(id, change)| (*id, change.clone())).collect();
     }
 }
 
@@ -274,7 +257,7 @@ impl ReplicatedMap {
         let losers = losers.collect::<Vec<_>>();
         self.records.merge(records, early_acks, &self.version);
         for loser in losers.into_iter().filter(|loser| self.records.get(*loser).is_some()) {
-            self.grants.change_log.push(GrantChange::Recorded(loser));
+            self.grants.change_log.note_record(loser);
         }
         self.grants.changes += 1;
     }

@@ -1,26 +1,18 @@
 //! The grants that count at this node. This view is local, and never sent to other nodes.
 
-use std::collections::BTreeSet;
-
 use quorate_api::{LeaseId, NodeId};
 
+use super::lease_timers::LeaseState;
 use super::operation::{CurrentGrant, Grant};
 use super::rank::{Rank, RankPolicy};
-use super::version_vector::OpId;
 
 #[derive(Clone, Debug, Default)]
 pub struct Visibility {
     pub policy: RankPolicy,
-    /// Nodes whose grants without a lease do not count here.
-    pub(super) hidden: BTreeSet<NodeId>,
     pub tie_break: TieBreak,
-    /// The leases that have timers, and whether one of the timers counts. Never iterated. A flat
-    /// hash table would move all its entries at once when it grows, under the core's lock.
-    leases: imbl::HashMap<LeaseId, bool>,
-    /// How many of these leases have no timer that counts.
-    hidden_leases: usize,
-    /// Grants that stay hidden even if their lease counts: their home may have ended them.
-    pub(super) doubted: imbl::OrdSet<OpId>,
+    /// The leases that have timers. A flat hash table would move all its entries at once when it
+    /// grows, under the core's lock.
+    leases: imbl::HashMap<LeaseId, LeaseState>,
 }
 
 /// The rule that chooses the visible grant when a name has several.
@@ -39,47 +31,25 @@ impl Visibility {
         Self { policy, tie_break, ..Self::default() }
     }
 
-    /// Returns the same view of nodes, without leases.
-    pub fn without_leases(&self) -> Self {
-        Self { hidden: self.hidden.clone(), doubted: self.doubted.clone(), ..Self::new(self.policy, self.tie_break) }
-    }
-
-    /// Returns whether a grant counts: with a lease while the lease lives, otherwise while its home
-    /// does.
+    /// Returns whether a grant counts: without a lease always, with one while the lease is live.
     pub fn counts(&self, grant: &Grant) -> bool {
-        match &grant.lease {
-            None => !self.hides_node(grant.id.run.node),
-            Some(lease) => self.leases.get(lease) == Some(&true) && !self.doubted.contains(&grant.id),
-        }
+        grant.lease.as_ref().is_none_or(|lease| self.lease(lease) == LeaseState::Live)
     }
 
-    pub fn hides_node(&self, node: NodeId) -> bool {
-        self.hidden.contains(&node)
-    }
-
-    /// Returns whether a grant does not count now and may count again. A grant whose lease has no
-    /// timer has ended.
+    /// Returns whether a grant does not count here, and may count beyond a partition.
     pub fn hides(&self, grant: &Grant) -> bool {
-        !self.counts(grant) && grant.lease.as_ref().is_none_or(|lease| self.leases.contains_key(lease))
+        grant.lease.as_ref().is_some_and(|lease| self.lease(lease) == LeaseState::Hidden)
     }
 
-    /// Sets whether one of a lease's timers counts. None: the lease has no timer.
-    pub(super) fn set_lease(&mut self, lease: &LeaseId, lives: Option<bool>) {
-        let former = match lives {
-            Some(lives) => self.leases.insert(lease.clone(), lives),
-            None => self.leases.remove(lease),
+    pub fn lease(&self, lease: &LeaseId) -> LeaseState {
+        self.leases.get(lease).copied().unwrap_or(LeaseState::Absent)
+    }
+
+    pub(super) fn set_lease(&mut self, lease: &LeaseId, state: LeaseState) {
+        match state {
+            LeaseState::Live | LeaseState::Hidden => self.leases.insert(lease.clone(), state),
+            LeaseState::Absent => self.leases.remove(lease),
         };
-        self.hidden_leases += usize::from(lives == Some(false));
-        self.hidden_leases -= usize::from(former == Some(false));
-    }
-
-    pub fn hides_leases(&self) -> bool {
-        self.hidden_leases > 0 || !self.doubted.is_empty()
-    }
-
-    /// Returns whether one of a lease's timers counts. None: the lease has no timer.
-    pub fn lease(&self, lease: &LeaseId) -> Option<bool> {
-        self.leases.get(lease).copied()
     }
 
     /// Returns the best of several grants.

@@ -143,7 +143,7 @@ impl Table {
                 self.leases.bind(&grant, key());
                 let entry = grant.entry(holder);
                 self.groups.insert(group, member, &grant);
-                self.changed(vec![Change::Updated { entry: entry.clone(), previous, current: None }], events);
+                self.changed(vec![Change::Updated { entry: entry.clone(), previous }], events);
                 Outcome::Held { entry }
             }
             None => {

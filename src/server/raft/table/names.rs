@@ -54,7 +54,7 @@ impl Table {
             let entry = grant.entry(previous.holder.clone());
             self.names.insert(name, &(owner.clone(), grant));
             let previous = Some(Box::new(previous));
-            self.changed(vec![Change::Updated { entry: entry.clone(), previous, current: None }], events);
+            self.changed(vec![Change::Updated { entry: entry.clone(), previous }], events);
             return Outcome::Held { entry };
         }
         let superseded = match self.others_refusal(name, held.as_ref().map(|(_, grant)| grant), condition) {
@@ -67,7 +67,7 @@ impl Table {
         let mut changes = Vec::with_capacity(1);
         changes.extend(self.clear(&Key::Name(name.clone())));
         let previous = self.replace(name, owner, grant).map(Box::new);
-        changes.push(Change::Registered { entry: entry.clone(), previous, current: None });
+        changes.push(Change::Registered { entry: entry.clone(), previous });
         self.changed(changes, events);
         Outcome::Granted { entry, hides: None }
     }
@@ -126,7 +126,7 @@ impl Table {
         let (owner, grant) = self.names.remove(name)?;
         self.leases.unbind(&grant, Key::Name(name.clone()));
         let entry = grant.entry(Holder::Owner(name.clone(), owner));
-        Some(Change::Ended { entry, reason, current: None })
+        Some(Change::Ended { entry, reason })
     }
 
     fn replace(&mut self, name: &Name, owner: &Owner, grant: Grant) -> Option<Entry> {

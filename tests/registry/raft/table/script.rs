@@ -322,7 +322,7 @@ fn change_text(change: &Change) -> String {
         Change::Joined { entry } => format!("joined {}", key_text(entry)),
         Change::Left { entry, reason } => format!("left {} ({reason:?})", key_text(entry)),
         Change::LeaseExpired { lease } => format!("expired {lease}"),
-        Change::Conflict { .. } | Change::Hidden { .. } | Change::Shown { .. } => {
+        Change::Conflict { .. } => {
             panic!("of the other mode: {change:?}")
         }
     }

@@ -1,0 +1,48 @@
+//! Whether this node is sure that it knows of the entries that are alive (protocol A15).
+
+use super::clock::Now;
+use super::heartbeats::DOWN_AFTER_MS;
+
+/// Two of the clients' longest renewal periods: in this time live services are back.
+const UNSURE_FOR_MS: u64 = 10_000;
+
+#[derive(Debug)]
+pub struct Certainty {
+    sure_from_ms: u64,
+    /// When this was last updated, and whether the node served by then.
+    updated_ms: u64,
+    is_serving: bool,
+    /// Whether this process has got the state of a sure peer.
+    has_sure_state: bool,
+}
+
+impl Certainty {
+    pub fn new(now: Now) -> Self {
+        Self { sure_from_ms: now.ms + UNSURE_FOR_MS, updated_ms: now.ms, is_serving: false, has_sure_state: false }
+    }
+
+    /// Returns whether the node is sure. One that has just woken from a pause is not, even before
+    /// its next step.
+    pub fn is_sure(&self, now: Now) -> bool {
+        self.is_serving && now.ms >= self.sure_from_ms && !self.was_paused(now)
+    }
+
+    fn was_paused(&self, now: Now) -> bool {
+        now.ms >= self.updated_ms + DOWN_AFTER_MS
+    }
+
+    /// Notes that this node has caught up with a peer that is sure. That counts only at the start.
+    pub fn note_sure_state(&mut self) {
+        self.has_sure_state = true;
+    }
+
+    /// Follows the node's situation. To be called in every step.
+    pub fn update(&mut self, has_majority: bool, is_serving: bool, now: Now) {
+        if !has_majority || self.was_paused(now) {
+            self.sure_from_ms = now.ms + UNSURE_FOR_MS;
+        } else if !self.is_serving && self.has_sure_state {
+            self.sure_from_ms = now.ms;
+        }
+        (self.updated_ms, self.is_serving) = (now.ms, is_serving);
+    }
+}

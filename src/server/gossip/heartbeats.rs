@@ -1,0 +1,76 @@
+//! When each process was last known to be alive (protocol A1): the only evidence that this node has
+//! of peers, and of the leases that they keep.
+//!
+//! A node pings every member, and a pong says how long ago its sender heard each process. Those ages
+//! are counted back from when the *ping was sent*. So a time here is never later than the truth:
+//! neither a pong that waited in a buffer, nor hearsay that goes round, keeps a dead process alive.
+
+use std::collections::BTreeMap;
+
+use quorate_api::NodeId;
+
+use super::clock::Now;
+use super::crdt::version_vector::Run;
+use super::message::Heartbeat;
+
+/// How often each member is pinged.
+pub const PING_PERIOD_MS: u64 = 200;
+/// A process is down after this much silence. TCP can repeat a segment twice in that time, and the
+/// shortest lease still counts for half a second, in which its holder can move.
+pub const DOWN_AFTER_MS: u64 = 1_500;
+/// Processes that are remembered, at most. Beyond that, hearsay of new ones is ignored.
+const HEARD_MAX: usize = 1_000;
+
+/// Times are negative if they were before this process began.
+#[derive(Clone, Copy, Debug)]
+struct Heard {
+    /// By way of any number of nodes.
+    at_ms: i64,
+    /// By way of one node at most, which is as far as messages are relayed.
+    in_reach_ms: Option<i64>,
+    /// When a peer last spoke of the process.
+    mentioned_ms: u64,
+}
+
+#[derive(Debug, Default)]
+pub struct HeartbeatTable {
+    heard: BTreeMap<Run, Heard>,
+}
+
+impl HeartbeatTable {
+    /// Takes the heartbeats with which a peer has answered a ping that was sent at `sent_ms`.
+    pub fn add(&mut self, from: NodeId, sent_ms: u64, heartbeats: &[Heartbeat], now: Now) {
+        for (at, Heartbeat { run, age_ms, is_direct }) in heartbeats.iter().enumerate() {
+            let is_sender = at == 0 && run.node == from;
+            if self.heard.len() >= HEARD_MAX && !self.heard.contains_key(run) && !is_sender {
+                continue;
+            }
+            let at_ms = (sent_ms as i64).saturating_sub_unsigned(*age_ms);
+            let heard = self.heard.entry(*run).or_insert(Heard { at_ms, in_reach_ms: None, mentioned_ms: 0 });
+            heard.at_ms = heard.at_ms.max(at_ms);
+            heard.in_reach_ms = heard.in_reach_ms.max(is_direct.then_some(at_ms));
+            heard.mentioned_ms = now.ms;
+        }
+    }
+
+    /// Returns how long a process has been silent. None: no peer has spoken of it.
+    pub fn silence_ms(&self, run: Run, now: Now) -> Option<u64> {
+        self.heard.get(&run).map(|heard| now.ms.saturating_sub_signed(heard.at_ms))
+    }
+
+    /// Returns the process that answers at a node now, to this node or to one of its peers.
+    pub fn answering(&self, node: NodeId, now: Now) -> Option<Run> {
+        let runs = self.heard.range(Run { node, bits: 0 }..=Run { node, bits: u64::MAX });
+        let (at_ms, run) = runs.filter_map(|(run, heard)| Some((heard.in_reach_ms?, *run))).max()?;
+        (now.ms.saturating_sub_signed(at_ms) < DOWN_AFTER_MS).then_some(run)
+    }
+
+    pub fn runs(&self) -> impl Iterator<Item = Run> {
+        self.heard.keys().copied()
+    }
+
+    /// Forgets the processes that this node does not need, and of which nobody speaks any more.
+    pub fn forget(&mut self, is_needed: impl Fn(Run) -> bool, now: Now) {
+        self.heard.retain(|run, heard| now.ms < heard.mentioned_ms + DOWN_AFTER_MS || is_needed(*run));
+    }
+}

@@ -1,0 +1,102 @@
+//! Revisions and positions as callers see them (protocol A10, A11).
+//!
+//! | text | is in | lets a caller |
+//! |---|---|---|
+//! | an operation | an entry, a change | wait for that operation, at any node |
+//! | a version vector | a change that no operation made | wait for all of it, at any node |
+//! | a run and the number of its next event | the `id` of an event | resume at that process |
+//! | one of the first two, `~`, and the third | an answer | do both |
+
+use quorate_api::{Mode, Revision, Token};
+
+use super::crdt::entries;
+use super::crdt::map::ReplicatedMap;
+use super::crdt::version_vector::{OpId, Run, Stamp, VersionVector};
+
+/// The longest version vector in a revision: a longer header does not pass every proxy.
+const TEXT_LEN_MAX: usize = 8 * 1024;
+
+/// The place before one event of one process.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct EventPosition {
+    pub run: Run,
+    pub next: u64,
+}
+
+impl EventPosition {
+    /// Returns the position as text: that of an operation's id, which has the same parts.
+    pub fn revision(self) -> Revision {
+        Revision::Ap(self.as_id().to_string().into())
+    }
+
+    fn as_id(self) -> OpId {
+        OpId { run: self.run, number: self.next }
+    }
+}
+
+/// The parts of a revision that a caller has sent. A made-up revision has none.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct RevisionParts {
+    pub applied: Option<VersionVector>,
+    pub position: Option<EventPosition>,
+}
+
+impl RevisionParts {
+    pub fn of(revision: &Revision) -> Self {
+        let Revision::Ap(text) = revision else { return Self::default() };
+        let (applied, position) = text.split_once('~').unwrap_or((text, text));
+        let applied = match Token::parse(Mode::Ap, applied) {
+            Ok(Token::Ap(token)) => Some(VersionVector::from_iter([(OpId::of(&token).run, token.number)])),
+            _ => VersionVector::parse(applied),
+        };
+        Self { applied, position: OpId::parse(position).map(|id| EventPosition { run: id.run, next: id.number }) }
+    }
+}
+
+/// Returns the revision of an answer. If the version vector is too long, the revision has the last
+/// operation of the answering process instead.
+pub fn of_answer(map: &ReplicatedMap, position: EventPosition) -> Revision {
+    let applied = match map.revision() {
+        Revision::Ap(text) if text.len() > TEXT_LEN_MAX => {
+            entries::revision(Stamp { hlc: 0, id: OpId { run: position.run, number: map.version.get(position.run) } })
+        }
+        short => short,
+    };
+    Revision::Ap(format!("{applied}~{}", position.as_id()).into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const RUN: Run = Run { node: 3, bits: 0xabc };
+    const POSITION: EventPosition = EventPosition { run: RUN, next: 9 };
+
+    fn map(runs: u64) -> ReplicatedMap {
+        let mut map = ReplicatedMap::default();
+        let others = (0..runs).map(|at| (Run { node: at % 5 + 1, bits: u64::MAX - at }, 1_000_000 + at));
+        map.version = others.chain([(RUN, 7)]).collect();
+        map
+    }
+
+    #[test]
+    fn an_answer_names_what_was_applied_and_where_a_watch_continues() {
+        let parts = RevisionParts::of(&of_answer(&map(100), POSITION));
+        assert_eq!(parts, RevisionParts { applied: Some(map(100).version), position: Some(POSITION) });
+        assert_eq!(RevisionParts::of(&POSITION.revision()), RevisionParts { applied: None, position: Some(POSITION) });
+    }
+
+    #[test]
+    fn a_long_version_vector_gives_way_to_the_last_own_operation() {
+        let revision = of_answer(&map(1_000), POSITION);
+        assert_eq!(revision, Revision::Ap("0.3.abc.7~3.abc.9".into()));
+        assert_eq!(RevisionParts::of(&revision).applied, Some(map(0).version));
+    }
+
+    #[test]
+    fn a_made_up_revision_has_no_parts() {
+        for text in ["", "~", "1.2", "!", "1.2.3.4.5"] {
+            assert_eq!(RevisionParts::of(&Revision::Ap(text.into())), RevisionParts::default(), "{text}");
+        }
+    }
+}
