@@ -3,10 +3,10 @@
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
-use test_support::{skipped, temporary};
+use test_support::{root, skipped, temporary};
 
 use super::dev::{Dev, free_ports};
-use super::nodes::{QUORATE, free_port};
+use super::nodes::{QUORATE, free_port, stderr};
 
 /// Succeeds if the client has a library for JSON.
 const HAS_JSON: &str = "System.halt(if Enum.any?([:json, :jiffy], &Code.ensure_loaded?/1), do: 0, else: 1)";
@@ -20,6 +20,18 @@ impl Drop for Epmd {
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
+}
+
+/// Builds the client in a directory, and returns the command that runs a script with it.
+pub fn script(file: &str, dir: &Path) -> Command {
+    let mut mix = Command::new("mix");
+    mix.arg("compile").current_dir(root().join("clients/elixir")).env("LC_ALL", "C.UTF-8");
+    let built = mix.env("MIX_HOME", dir).env("MIX_BUILD_PATH", dir.join("build")).output().unwrap();
+    assert!(built.status.success(), "{}", stderr(&built));
+    let mut command = Command::new("elixir");
+    command.arg("-pa").arg(dir.join("build/lib/quorate/ebin")).arg(file);
+    command.env("LC_ALL", "C.UTF-8").env("ERL_CRASH_DUMP", dir.join("crash.dump"));
+    command
 }
 
 #[test]

@@ -31,7 +31,10 @@ fn has(file: &Path) -> bool {
 }
 
 pub fn cut_off(nodes: &Nodes, at: usize) {
-    let peers = (0..nodes.ports.len()).filter(|peer| *peer != at);
+    cut_from(nodes, at, (0..nodes.ports.len()).filter(|peer| *peer != at));
+}
+
+pub fn cut_from(nodes: &Nodes, at: usize, peers: impl Iterator<Item = usize>) {
     let peers =
         peers.map(|peer| format!("\"{}\":{{\"incoming\":{{\"drop\":true}},\"outgoing\":{{\"drop\":true}}}}", peer + 1));
     let faults = format!("{{\"peers\":{{{}}}}}", peers.collect::<Vec<_>>().join(","));

@@ -12,6 +12,8 @@ mod client;
 mod connections;
 mod deploy;
 mod dev;
+#[cfg(target_os = "linux")]
+mod discovery;
 mod doc_examples;
 mod durability;
 mod elixir;

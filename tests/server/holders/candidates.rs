@@ -10,7 +10,8 @@ use quorate_client::{Client, Election};
 use test_support::root;
 
 use crate::bad_day::{Job, LogPipe, Network};
-use crate::nodes::{QUORATE, stderr};
+use crate::elixir;
+use crate::nodes::QUORATE;
 
 pub const TTL: Duration = Duration::from_secs(4);
 /// The test that is the Rust candidate if it finds the candidates' variables.
@@ -73,13 +74,8 @@ fn command(program: Program, dir: &Path) -> Command {
             command
         }
         Program::Elixir => {
-            let mut mix = Command::new("mix");
-            mix.arg("compile").current_dir(root().join("clients/elixir")).env("LC_ALL", "C.UTF-8");
-            let built = mix.env("MIX_HOME", dir).env("MIX_BUILD_PATH", dir.join("build")).output().unwrap();
-            assert!(built.status.success(), "{}", stderr(&built));
-            let modules = dir.join("build/lib/quorate/ebin");
-            let mut command = with(Path::new("elixir"), &["-pa", modules.to_str().unwrap(), "candidate.exs"]);
-            command.env("LC_ALL", "C.UTF-8").env("ERL_CRASH_DUMP", dir.join("crash.dump"));
+            let mut command = elixir::script("candidate.exs", dir);
+            command.current_dir(root().join("tests/server/holders"));
             command
         }
     }

@@ -1,0 +1,173 @@
+//! A fault of the registry does not take services away: 20 real [`services`] and five servers, with
+//! a load balancer that polls `http_sd` at each server.
+
+mod services;
+
+use std::collections::BTreeSet;
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use test_support::until;
+
+use self::services::{Program, Service};
+use super::bad_day::Network;
+use super::doc_examples::lacks;
+use super::lock::{cut_from, cut_off};
+use super::nodes::{Nodes, http};
+
+const SERVERS: usize = 5;
+const SERVICES: usize = 20;
+const PROGRAMS: [Program; 5] = [Program::Run, Program::Python, Program::Elixir, Program::Run, Program::Python];
+const POLL_PERIOD: Duration = Duration::from_millis(100);
+
+/// Servers and services. The services end first.
+struct Site {
+    services: Vec<Service>,
+    nodes: Nodes,
+    ttl: Duration,
+}
+
+impl Site {
+    /// Starts the servers. None: a program is not installed.
+    fn new(ttl_seconds: u64) -> Option<Self> {
+        if lacks("python3") || lacks("elixir") {
+            return None;
+        }
+        let nodes = Nodes::start(SERVERS, &["--enable-faults"]);
+        Some(Self { services: Vec::new(), nodes, ttl: Duration::from_secs(ttl_seconds) })
+    }
+
+    fn ports(&self) -> Vec<u16> {
+        (0..SERVERS).map(|at| self.nodes.http_port(at)).collect()
+    }
+
+    /// Starts services one after the other, and returns their members.
+    fn add(&mut self, count: usize, ports: &[u16]) -> BTreeSet<String> {
+        let numbers = self.services.len()..self.services.len() + count;
+        let start = |number: usize| {
+            let (program, member) = (PROGRAMS[number % PROGRAMS.len()], format!("10.0.0.{number}:80"));
+            let mut service = Service::start(program, member.clone(), ports, self.ttl, self.nodes.dir.path());
+            until(&format!("{member} sees itself"), || {
+                service.assert_runs();
+                service.view().contains(&member)
+            });
+            self.services.push(service);
+            member
+        };
+        numbers.map(start).collect()
+    }
+
+    fn members(&self) -> BTreeSet<String> {
+        self.services.iter().map(|service| service.member.clone()).collect()
+    }
+
+    /// Returns the targets that a server gives a load balancer. None: it gives no 200.
+    fn targets(&self, at: usize) -> Option<BTreeSet<String>> {
+        let answer = http(self.nodes.http_port(at), "GET", "/v1/ap/groups/web/http_sd", "").ok()?;
+        assert!([200, 503].contains(&answer.status), "{answer:?}");
+        let groups = (answer.status == 200).then(|| answer.json())?;
+        let targets = groups.as_array().unwrap().iter().flat_map(|group| group["targets"].as_array().unwrap());
+        Some(targets.map(|target| target.as_str().unwrap().to_owned()).collect())
+    }
+
+    /// Returns one field of each entry in a list of the plain API.
+    fn list(&self, at: usize, path: &str, field: &str) -> BTreeSet<String> {
+        let answer = http(self.nodes.http_port(at), "GET", &format!("/v1/ap/{path}"), "").unwrap().json();
+        let entries = answer[path.rsplit('/').next().unwrap()].as_array().unwrap().iter();
+        entries.map(|entry| entry[field].as_str().unwrap().to_owned()).collect()
+    }
+
+    /// Polls every server once. Asserts that no 200 lacks a service, and returns who gave one.
+    fn poll(&self) -> Vec<usize> {
+        sleep(POLL_PERIOD);
+        let answers = (0..SERVERS).filter_map(|at| Some((at, self.targets(at)?)));
+        answers.inspect(|(at, all)| assert_eq!(*all, self.members(), "at node {}", at + 1)).map(|(at, _)| at).collect()
+    }
+
+    /// Waits until every server and every watcher has every service, and every name is registered.
+    fn wait_until_all_are_everywhere(&mut self) {
+        let members = self.members();
+        let named = self.services.iter().filter(|service| service.program == Program::Elixir);
+        let names = named.map(|service| service.member.clone()).collect::<BTreeSet<_>>();
+        let is_whole = |at| self.targets(at).as_ref() == Some(&members) && self.list(at, "names", "name") == names;
+        until("every server lists everything", || (0..SERVERS).all(is_whole));
+        until("every watcher has every service", || self.services.iter().all(|service| service.view() == members));
+        self.services.iter_mut().for_each(Service::assert_runs);
+    }
+
+    fn heal(&self) {
+        self.ports().into_iter().for_each(|port| drop(http(port, "DELETE", "/v1/faults", "").unwrap()));
+    }
+}
+
+#[test]
+#[ignore = "takes two minutes"]
+fn a_server_that_is_cut_off_takes_no_service_away() {
+    let Some(mut site) = Site::new(10) else { return };
+    site.add(SERVICES, &site.ports());
+    site.wait_until_all_are_everywhere();
+    // The first endpoint of every service.
+    cut_off(&site.nodes, 0);
+    let (cut, mut polls) = (Instant::now(), 0);
+    while cut.elapsed() < Duration::from_secs(60) {
+        let answering = site.poll();
+        assert!(answering.ends_with(&[1, 2, 3, 4]), "only {answering:?} answer after {:?}", cut.elapsed());
+        polls += 1;
+    }
+    println!("{polls} polls of each server");
+    assert_eq!(site.list(0, "groups/web/members", "member"), BTreeSet::new(), "the services have moved away");
+    site.heal();
+    until("every server answers", || site.poll().len() == SERVERS);
+    site.wait_until_all_are_everywhere();
+    site.services.iter().for_each(Service::assert_saw_nobody_leave);
+}
+
+#[test]
+#[ignore = "takes two minutes"]
+fn a_restart_of_all_servers_takes_no_service_away() {
+    let Some(mut site) = Site::new(60) else { return };
+    site.add(SERVICES, &site.ports());
+    site.wait_until_all_are_everywhere();
+    site.nodes.kill_all();
+    (0..SERVERS).for_each(|at| site.nodes.restart(at));
+    let restart = Instant::now();
+    until("every server answers", || site.poll().len() == SERVERS);
+    println!("every server lists all services after {:?}", restart.elapsed());
+    assert!(restart.elapsed() < Duration::from_secs(15));
+    // Until the old leases would have run out.
+    while restart.elapsed() < site.ttl {
+        assert_eq!(site.poll().len(), SERVERS);
+    }
+    site.wait_until_all_are_everywhere();
+    site.services.iter().for_each(Service::assert_saw_nobody_leave);
+}
+
+#[test]
+#[ignore = "takes two minutes"]
+fn each_side_of_a_split_lists_its_own_services_and_accepts_new_ones() {
+    let Some(mut site) = Site::new(10) else { return };
+    let (ports, sides) = (site.ports(), [0..2, 2..SERVERS]);
+    // Every service has all endpoints in one order, and reaches those of the other side by a network.
+    let networks = [Network::to(&ports[2..]), Network::to(&ports[..2])];
+    let endpoints = [[&ports[..2], &networks[0].ports].concat(), [&networks[1].ports, &ports[2..]].concat()];
+    let mut members = endpoints.each_ref().map(|ports| site.add(SERVICES / 2, ports));
+    site.wait_until_all_are_everywhere();
+    networks.iter().for_each(|network| network.set_cut(true));
+    sides[0].clone().for_each(|at| cut_from(&site.nodes, at, sides[1].clone()));
+    for (side, members) in members.iter_mut().enumerate() {
+        members.extend(site.add(3, &endpoints[side]));
+    }
+    let each_side_lists_its_own = || {
+        let lists_its_own = |side: usize, at| site.list(at, "groups/web/members", "member") == members[side];
+        (0..2).all(|side| sides[side].clone().all(|at| lists_its_own(side, at)))
+    };
+    until("each side lists its own services", each_side_lists_its_own);
+    let split = Instant::now();
+    while split.elapsed() < 2 * site.ttl {
+        assert!(each_side_lists_its_own(), "{:?} later", split.elapsed());
+        sleep(POLL_PERIOD);
+    }
+    networks.iter().for_each(|network| network.set_cut(false));
+    site.heal();
+    site.wait_until_all_are_everywhere();
+}
