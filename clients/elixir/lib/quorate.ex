@@ -18,11 +18,14 @@ defmodule Quorate do
 
   A process has its name as long as it lives, except:
 
-  - This BEAM node reaches no server that can renew the name, for eight tenths of the `:ttl`. The
-    registry gives the name to nobody else before the whole `:ttl` has passed.
-  - Somebody unregisters the name, takes it over or revokes its lease. In `ap` also: both sides of a
-    partition had registered the name, and the other side won. The next renewal finds that out,
-    within a quarter of the `:ttl` and 5 s at most. Until then two processes may work.
+  - Somebody unregisters the name or takes it over. The next renewal finds that out, within a quarter
+    of the `:ttl` and 5 s at most. Until then two processes may work.
+  - `cp`: somebody revokes its lease, or this BEAM node reaches no server that can renew the name for
+    eight tenths of the `:ttl`. The registry gives the name to nobody else before the whole `:ttl`
+    has passed.
+  - `ap`: another process has got the name, on the other side of a partition or while the name was
+    missing. A name that is only missing is registered again, and its process goes on: after a
+    revoke, a restart of all servers, or any time without a server.
 
   The process is then stopped with the reason `{:quorate, :name_lost, name, winner}`, which its
   supervisor sees. `winner` is a `t:owner/0`, or `nil` if none is known. A process that traps exits
@@ -55,14 +58,14 @@ defmodule Quorate do
   alias Quorate.{Client, Entry, Keeper, Name, Owner, Watcher}
 
   @typedoc """
-  A name or a group: a string, an atom, an integer, or a tuple or list of those. The registry knows
-  `:leader` and `{:cart, 17}` as the strings `":leader"` and `"{:cart, 17}"`.
+  A name or a group: any term. The registry knows a string as itself, and `:leader` and `{:cart, 17}`
+  as `beam::leader` and `beam:{:cart, 17}`.
 
-  A pair that begins with an alias is `{client, name}`: `{Discovery, "web"}` is `"web"` at the client
-  `Discovery`. For the name `{Cart, 17}` at the default client, write `{Quorate, {Cart, 17}}`.
+  A pair that begins with the `:name` of a client is `{client, name}`: `{Discovery, "web"}` is `"web"`
+  at the client `Discovery`. For that pair as a name, write `{Quorate, {Discovery, "web"}}`.
   """
   @type key :: name | {client :: module, name}
-  @type name :: String.t() | atom | integer | tuple | list
+  @type name :: term
 
   @typedoc """
   A process, or the string by which the registry knows it: not a process, or one on a BEAM node that
@@ -83,10 +86,12 @@ defmodule Quorate do
   def register_name(key, pid) when node(pid) == node() do
     {config, name, text} = split(key)
 
-    with {:ok, entry} <- Entry.claim(config, %Entry{key: {:name, text}, pid: pid, name: name}),
+    with nil <- local(config, text),
+         {:ok, entry} <- Entry.claim(config, %Entry{key: {:name, text}, pid: pid, name: name}),
          :ok <- Keeper.keep(config.name, entry) do
       :yes
     else
+      pid when is_pid(pid) -> :no
       {:taken, _} -> :no
       {:error, reason} -> failed(reason)
     end
@@ -113,11 +118,22 @@ defmodule Quorate do
 
   If a BEAM node dies, its processes keep their names for up to the `:ttl`, and this returns their
   pids: nobody can tell a dead node from one that is cut off and still works.
+
+  In `ap` a process of this BEAM node is found without a server, until it is stopped.
   """
   @spec whereis_name(key) :: pid | :undefined
   def whereis_name(key) do
-    owner = owner(key)
+    {config, _, text} = split(key)
+    owner = local(config, text) || result(Entry.owner(config, text))
     if is_pid(owner), do: owner, else: :undefined
+  end
+
+  # In `ap` a process has its name also while the registry does not show it.
+  defp local(%{mode: :cp}, _text), do: nil
+
+  defp local(config, text) do
+    entry = Keeper.find(config.name, {:name, text})
+    if entry && not entry.lost && Process.alive?(entry.pid), do: entry.pid
   end
 
   @doc "Sends a message to the process with this name, and exits if there is none. For `:via`."
@@ -129,7 +145,16 @@ defmodule Quorate do
     end
   end
 
-  @doc "Returns who has this name, or `nil`."
+  @doc """
+  Sends a message to each process in a group, and returns how many there are. Members that are
+  strings get nothing: see `t:owner/0`.
+  """
+  @spec publish(key, any) :: non_neg_integer
+  def publish(key, message) do
+    length(for {pid, _} when is_pid(pid) <- members(key), do: Kernel.send(pid, message))
+  end
+
+  @doc "Returns who has this name in the registry, or `nil`."
   @spec owner(key) :: owner | nil
   def owner(key) do
     {config, _, name} = split(key)
@@ -142,14 +167,15 @@ defmodule Quorate do
   In `cp` it is an integer, and each registration has a greater one than the one before. Read it once
   when the process starts, and send it with every write. Let your storage refuse all but integers,
   and smaller ones than it has seen: a process that was asleep does not know at once that it has lost
-  its name. In `ap` the token is a string without an order, and no fence.
+  its name. In `ap` the token is a string without an order, and no fence. It changes whenever the
+  name is registered again.
   """
   @spec token(key) :: pos_integer | String.t() | nil
   def token(key) do
     {config, _, text} = split(key)
     entry = Keeper.find(config.name, {:name, text})
 
-    if entry && Keeper.held?(config, entry),
+    if entry && Keeper.valid?(config, entry),
       do: if(config.mode == :cp, do: String.to_integer(entry.token), else: entry.token)
   end
 
@@ -201,6 +227,9 @@ defmodule Quorate do
 
   The messages are `{:quorate, :owner, name, owner}` and `{:quorate, :members, group, members}`, with
   what `owner/1` and `members/1` return. To end this, stop the process that is returned.
+
+  In `ap`, a server that is cut off or has just started may lack live entries. The watch moves to a
+  server that is sure. While there is none, it reports no end but those that somebody has asked for.
   """
   @spec watch(:owner | :members, key) :: {:ok, pid}
   def watch(subject, key) when subject in [:owner, :members] do
@@ -215,9 +244,8 @@ defmodule Quorate do
   # Returns the config of the client, the name, and the text that the registry has for the name.
   @doc false
   def split(key) do
-    is_pair = match?({_, _}, key) and Name.client?(elem(key, 0))
-    {client, name} = if is_pair, do: key, else: {__MODULE__, key}
-    {Client.config(client), name, Name.text(name)}
+    {config, name} = Client.split(key)
+    {config, name, Name.text(name)}
   end
 
   defp result({:ok, value}), do: value

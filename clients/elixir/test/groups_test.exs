@@ -36,6 +36,19 @@ defmodule GroupsTest do
     end
   end
 
+  test "a message to a group reaches each of its processes", %{name: name} do
+    group = {client(:cp), %{room: name}}
+    assert Quorate.publish(group, :nobody) == 0
+    Quorate.join(group)
+    Quorate.join(group, member: "10.0.0.5:80")
+    {_, there} = Cluster.start_node(name: elem(group, 0), endpoints: Cluster.urls())
+    {:ok, pid} = :erpc.call(there, GenServer, :start, [Holder, false])
+    :ok = GenServer.call(pid, {:join, group})
+    assert Quorate.publish(group, :hello) == 2
+    assert_received :hello
+    assert GenServer.call(pid, :messages) == [:hello]
+  end
+
   test "no number in a meta spoils a list" do
     zeros = String.duplicate("0", 320)
     text = ~s({"a":[1#{zeros}e-20,0e999,1e-999,0.#{zeros}1e321,-0.5,7],"b":"0e999\\"0e999"})

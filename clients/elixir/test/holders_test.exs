@@ -9,11 +9,13 @@ defmodule HoldersTest do
     test "#{mode}: a process is stopped, whatever has ended its name", %{name: name} do
       client = client(@mode, endpoints: [Cluster.url(1)])
 
+      lease = &field(Cluster.quorate(["whereis", &1, "--json"], @mode), "lease")
+
       ends = [
         {&["unregister", &1], nil},
-        {&["register", &1, "--owner", "thief", "--takeover"], "thief"},
-        {&["lease", "revoke", field(Cluster.quorate(["whereis", &1, "--json"], @mode), "lease")],
-         nil}
+        {&["register", &1, "--owner", "thief", "--takeover"], "thief"}
+        # In `ap` a revoke stops no process.
+        | Keyword.get([cp: [{&["lease", "revoke", lease.(&1)], nil}]], @mode, [])
       ]
 
       {:ok, bystander} = Holder.start({client, name})

@@ -1,14 +1,15 @@
 defmodule LossesTest do
   use Case
 
-  test "a client that is cut off from all servers stops before its names are granted again", %{
-    name: name
-  } do
+  test "cp: a client that is cut off from all servers stops before its names are granted again",
+       %{
+         name: name
+       } do
     wires = for server <- 1..5, do: Wire.start_link(Cluster.port(server))
 
     held =
-      for mode <- [:cp, :ap], trap <- [false, true] do
-        [cut_off, other] = [client(mode, endpoints: Enum.map(wires, &elem(&1, 0))), client(mode)]
+      for trap <- [false, true] do
+        [cut_off, other] = [client(:cp, endpoints: Enum.map(wires, &elem(&1, 0))), client(:cp)]
         {:ok, pid} = Holder.start({cut_off, "#{name}#{trap}"}, trap)
         {pid, trap, {other, "#{name}#{trap}"}}
       end
@@ -39,7 +40,7 @@ defmodule LossesTest do
     on_exit(fn -> Cluster.quorate(["heal"]) end)
     wires = for server <- 1..2, do: Wire.start_link(Cluster.port(server))
     client = client(:ap, endpoints: Enum.map(wires, &elem(&1, 0)), ttl: 10_000)
-    config = Quorate.Client.config(client)
+    {config, _, _} = Quorate.split({client, name})
     at_second = {client(:ap, endpoints: [Cluster.url(2)]), name}
     {:ok, pid} = Agent.start_link(fn -> nil end)
 

@@ -104,28 +104,48 @@ defmodule NamesTest do
     end
   end
 
-  test "atoms and tuples are names, and different terms are different names" do
-    client = client(:cp)
+  test "the text of a name never changes" do
+    # Nodes of two releases would both get a name that they write differently.
+    id = &:erlang.binary_to_term(<<131, &1::binary, 119, 3, "a@b", &2::binary>>)
 
-    names = [
-      :leader,
-      "leader",
-      {:cart, 17},
-      {:cart, "17"},
-      {Cart, 17},
-      [1, <<0, 255>>],
-      {"a\", \"b"},
-      {"a", "b"}
-    ]
+    for {name, text} <- [
+          {"billing/ü 17", "billing/ü 17"},
+          {"beam:17", ~S(beam:"beam:17")},
+          {"", ~S(beam:"")},
+          {<<"a\n", 255>>, ~S(beam:"a\x0A\xFF")},
+          {{:cart, -17, Cart}, ~S(beam:{:cart, -17, :"Elixir.Cart"})},
+          {[1, 1.0 | <<5::3>>], "beam:[1, #Float<3FF0000000000000> | #Bits<101>]"},
+          {%{b: [], a: nil}, "beam:%{:a => :nil, :b => []}"},
+          {&:lists.sort/1, "beam:#Function<:lists, :sort, 1>"},
+          {id.(<<88>>, <<1::32, 2::32, 3::32>>), ~S(beam:#PID<:"a@b", 1, 2, 3>)},
+          {id.(<<89>>, <<1::32, 3::32>>), ~S(beam:#Port<:"a@b", 0, 1, 3>)},
+          {id.(<<120>>, <<2 ** 32::64, 3::32>>), ~S(beam:#Port<:"a@b", 1, 0, 3>)},
+          {id.(<<90, 2::16>>, <<3::32, 1::32, 2::32>>), ~S(beam:#Reference<:"a@b", 3, 1, 2>)},
+          {String.duplicate("x", 513),
+           "beam:sha256:9E015F12619A687EAC30DABCAD3A60FC70CEE7300148E5C9506F8EF1EAF09521"}
+        ],
+        do: assert(Quorate.Name.text(name) == text)
+  end
+
+  test "every term is a name, and different terms are different names" do
+    client = client(:cp)
+    long = String.duplicate("x", 512)
+
+    names =
+      [:leader, "leader", ":leader", "beam::leader", 17, 17.0, "17", "", ".", "..", "\u0085"] ++
+        [{:cart, 17}, {:cart, "17"}, "{:cart, 17}", {Cart, 17}, {"a\", \"b"}, {"a", "b"}] ++
+        [[1, 2], [1 | 2], [1, [2]], <<0, 255>>, <<1::1>>, <<1::2>>, %{}, %{1 => 2}, 1..2] ++
+        [long, long <> "a", long <> "b", {long}, self(), make_ref(), make_ref(), hd(Port.list())] ++
+        [(&Enum.sum/1) | for(at <- 1..2, do: fn -> at end)]
 
     for name <- names do
       {:ok, pid} = Holder.start({client, name})
       assert GenServer.whereis({:via, Quorate, {client, name}}) == pid
     end
 
-    assert Cluster.quorate(["whereis", ~s({:cart, "17"})]) =~ "#{node()}"
+    assert Cluster.quorate(["whereis", ~s(beam:{:cart, "17"})]) =~ "#{node()}"
     monitor = Process.monitor(Quorate.whereis_name({client, {:cart, 17}}))
-    Cluster.quorate(["unregister", "{:cart, 17}"])
+    Cluster.quorate(["unregister", "beam:{:cart, 17}"])
     assert_receive {:DOWN, ^monitor, _, _, {:quorate, :name_lost, {:cart, 17}, nil}}, 30_000
   end
 
@@ -143,12 +163,6 @@ defmodule NamesTest do
   test "errors say how to fix the mistake", %{name: name} do
     assert_raise ArgumentError, ~r/add {Quorate, name: Nobody, endpoints/, fn ->
       Quorate.owner({Nobody, name})
-    end
-
-    client = client(:cp)
-
-    assert_raise ArgumentError, ~r/strings, atoms/, fn ->
-      Quorate.owner({client, {:cart, %{}}})
     end
 
     Process.flag(:trap_exit, true)

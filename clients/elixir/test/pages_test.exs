@@ -31,6 +31,17 @@ defmodule PagesTest do
     run(blocks)
   end
 
+  test "the page for those who come from :global works as printed" do
+    Cluster.until(fn -> Process.whereis(Quorate) == nil end)
+    assert [_ | _] = blocks = blocks("coming-from-global.md")
+    run(blocks)
+
+    # The page has used `{Game, 17}` as a name.
+    Process.flag(:trap_exit, true)
+    assert {:error, {error, _}} = Quorate.start_link(name: Game, endpoints: Cluster.urls())
+    assert error.message =~ "Start the client first"
+  end
+
   test "the recipes work as printed" do
     # The client of the other page ends with its test.
     Cluster.until(fn -> Process.whereis(Quorate) == nil end)

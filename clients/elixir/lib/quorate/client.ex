@@ -3,8 +3,10 @@ defmodule Quorate.Client do
   # Calls to the servers of one cluster. If one server cannot answer, or is silent for a while, the
   # next one is asked, until the call's deadline. The silent one may still answer: it may only be
   # slow. So every call that is sent here must be safe to repeat.
+  #
+  # Calls stay with the server that has answered, until it is unsure (`ap`) and another one is sure.
 
-  alias Quorate.{HTTP, JSON, Name, Servers}
+  alias Quorate.{HTTP, JSON, Servers}
 
   @options [
     :endpoints,
@@ -22,6 +24,8 @@ defmodule Quorate.Client do
   # Host names are looked up again after this time, and sooner while calls fail.
   @lookup_age 5_000
   @lookup_age_failing 1_000
+  # A search for a sure server takes this long at most, and readers start one this often at most.
+  @search_time 1_000
 
   @doc "Checks the options of a client, and makes it known to the functions that use it."
   def publish(options) do
@@ -32,7 +36,8 @@ defmodule Quorate.Client do
     unless endpoints != [] and Enum.all?(endpoints),
       do: invalid("endpoints", ~s(a list such as ["http://10.0.0.1:7401"]), config[:endpoints])
 
-    Name.client?(config.name) || invalid("name", "an alias such as Discovery", config.name)
+    alias?(config.name) || invalid("name", "an alias such as Discovery", config.name)
+    :persistent_term.get({Quorate, config.name}, nil) != :name || started_late(config.name)
     config.mode in [:ap, :cp] || invalid("mode", ":ap or :cp", config.mode)
     config.ttl in 1_000..86_400_000 || invalid("ttl", "1000 to 86400000 ms", config.ttl)
     config.timeout in 1..86_400_000 || invalid("timeout", "1 to 86400000 ms", config.timeout)
@@ -41,7 +46,7 @@ defmodule Quorate.Client do
     Servers.refresh(config, 0)
     :persistent_term.put({Quorate, config.name}, config)
     # A persistent term is not copied into each process that gets it.
-    config(config.name)
+    :persistent_term.get({Quorate, config.name})
   end
 
   defp endpoints(text, scheme) when is_binary(text),
@@ -61,27 +66,97 @@ defmodule Quorate.Client do
     Keyword.merge(defaults ++ roots, options)
   end
 
-  @doc "Returns the config of a client."
-  def config(name) do
-    :persistent_term.get({Quorate, name}, nil) || raise ArgumentError, not_running(name)
+  defp alias?(term), do: is_atom(term) and match?("Elixir." <> _, Atom.to_string(term))
+
+  @doc """
+  Returns the config of the client that a key is for, and the name. A pair is `{client, name}` if a
+  client with that alias was started. If not, no such client may start later: one key would have
+  meant two names.
+  """
+  def split({client, name} = key) when is_atom(client) do
+    case alias?(client) && :persistent_term.get({Quorate, client}, nil) do
+      %{} = config ->
+        {config, name}
+
+      nil ->
+        config = default(key)
+        :persistent_term.put({Quorate, client}, :name)
+        {config, key}
+
+      _ ->
+        {default(key), key}
+    end
   end
 
-  defp not_running(Quorate) do
-    "no Quorate client is running: add {Quorate, endpoints: [...]} to your supervisor's children"
+  def split(name), do: {default(name), name}
+
+  defp default(key) do
+    :persistent_term.get({Quorate, Quorate}, nil) || raise ArgumentError, not_running(key)
   end
 
-  defp not_running(name) do
-    name = inspect(name)
+  defp not_running(key) do
+    named =
+      with {client, _} <- key,
+           true <- client != Quorate and alias?(client) do
+        ". If #{inspect(client)} is a client, add {Quorate, name: #{inspect(client)}, endpoints: [...]}"
+      else
+        _ -> ""
+      end
 
-    "no Quorate client #{name} is running: add {Quorate, name: #{name}, endpoints: [...]} to " <>
-      "your supervisor's children. If {#{name}, ...} is the name itself, write {Quorate, {#{name}, ...}}"
+    "no Quorate client is running: add {Quorate, endpoints: [...]} to your supervisor's children" <>
+      named
+  end
+
+  defp started_late(client) do
+    raise ArgumentError,
+          "Quorate: {#{inspect(client)}, ...} was used before the client #{inspect(client)} was " <>
+            "started, and was taken for a name at the default client. Start the client first, " <>
+            "or give it another :name"
   end
 
   @doc """
   Returns `{:ok, status, body}`, or `{:error, why}` if no server could answer in time. `path` ends
   where another parameter may follow.
   """
-  def call(config, method, path, body \\ nil, timeout \\ nil) do
+  def call(config, method, path, body \\ nil) do
+    with {:ok, status, body, from} <- request(config, method, path, body) do
+      if from.unsure, do: look_for_sure(config, from.server)
+      {:ok, status, body}
+    end
+  end
+
+  @doc "Has a sure server looked for in the background, unless that was done a moment ago."
+  def look_for_sure(config, unsure) do
+    if Servers.due?(config.searched, @search_time),
+      do: spawn(fn -> move_to_sure(config, unsure) end)
+  end
+
+  @doc """
+  Asks all servers but the unsure one at once, and makes later calls begin with the first that is
+  sure. Returns whether there was one.
+  """
+  def move_to_sure(config, unsure) do
+    ask = &HTTP.request(config, &1, "GET", "/leases?limit=1", "", @search_time)
+
+    isolated(fn ->
+      parent = self()
+      others = Servers.list(config) -- [unsure]
+      for server <- others, do: spawn_link(fn -> send(parent, {server, ask.(server)}) end)
+
+      Enum.any?(others, fn _ ->
+        receive do
+          {server, {:ok, 200, headers, _}} ->
+            "quorate-sure: true" in headers and Servers.prefer(config, server) == :ok
+
+          _ ->
+            false
+        end
+      end)
+    end)
+  end
+
+  @doc "Is `call/4` without a search, and with `%{server: _, unsure: _}` at the end of an answer."
+  def request(config, method, path, body \\ nil, timeout \\ nil) do
     timeout = timeout || config.timeout
 
     call = %{
@@ -89,14 +164,19 @@ defmodule Quorate.Client do
       request: {method, path, if(body, do: JSON.encode(body), else: "")},
       timeout: timeout,
       deadline: System.monotonic_time(:millisecond) + timeout,
+      mark: Servers.mark(config),
       # By server: the requests that are under way, how many there were, and why the last failed.
       running: [],
       tries: %{},
       failures: %{}
     }
 
-    # The requests end with this process, so no late answer reaches the caller's mailbox.
-    {_, monitor} = spawn_monitor(fn -> exit({:shutdown, start(call)}) end)
+    isolated(fn -> start(call) end)
+  end
+
+  # Requests end with the process that runs the function, so no late answer reaches the caller.
+  defp isolated(fun) do
+    {_, monitor} = spawn_monitor(fn -> exit({:shutdown, fun.()}) end)
 
     receive do
       {:DOWN, ^monitor, _, _, {:shutdown, result}} -> result
@@ -149,9 +229,9 @@ defmodule Quorate.Client do
         next = List.first(idle_servers(call))
         await(call, pause(Map.get(call.tries, next, 0)))
 
-      {server, answer} ->
-        Servers.prefer(call.config, server)
-        answer
+      {server, {:ok, status, body, unsure}} ->
+        Servers.prefer(call.config, server, call.mark)
+        {:ok, status, body, %{server: server, unsure: unsure}}
     after
       min(time, time_left(call)) ->
         if time_left(call) > 0 do
@@ -184,11 +264,11 @@ defmodule Quorate.Client do
   defp pause(round), do: :rand.uniform(min(20 * 2 ** min(round, 10), @pause_max))
 
   # An error: another server may have a better answer, or the same one later.
-  defp judge({:ok, status, text}) do
+  defp judge({:ok, status, headers, text}) do
     case JSON.decode(text) do
       {:ok, %{"retryable" => true} = problem} -> {:error, describe(problem)}
       {:ok, problem} when status >= 500 -> {:error, describe(problem)}
-      {:ok, body} -> {:ok, status, body}
+      {:ok, body} -> {:ok, status, body, "quorate-sure: false" in headers}
       :error -> {:error, "the answer (#{status}) is not JSON: is this a Quorate server?"}
     end
   end
@@ -197,6 +277,7 @@ defmodule Quorate.Client do
 
   @doc "Turns the result of a call that has not succeeded into `{:error, {kind, why}}`."
   def failure({:ok, _status, problem}), do: {:error, {:refused, describe(problem)}}
+  def failure({:ok, status, problem, _from}), do: failure({:ok, status, problem})
   def failure({:error, why}) when is_binary(why), do: {:error, {:unavailable, why}}
   def failure({:error, {_, _}} = error), do: error
 

@@ -6,11 +6,14 @@ defmodule Quorate.Entry do
 
   alias Quorate.{Client, Clock, Keeper, Owner}
 
-  # `name`: the term that the user knows the name by. `token`: nil for a name that is lost, and for
-  # a member that is absent or a twin's. `digest`: an answer to a keep-alive that proves the token.
-  # `renewed`: when the last such keep-alive was sent. `records`: conflicts to acknowledge.
+  # `name`: the term that the user knows the name by. `token`: nil while the registry does not show
+  # the entry. `digest`: an answer to a keep-alive that proves the token. `renewed`: when the last
+  # such keep-alive was sent. `former`: the leases before this one. `lost`: the name has ended for
+  # good. `records`: conflicts to acknowledge.
   defstruct [:key, :pid, :name, :lease, :token, :digest, :renewed, :guard, :monitor] ++
-              [meta: %{}, records: []]
+              [meta: %{}, former: [], lost: false, records: []]
+
+  @former_max 16
 
   @doc "Returns whether the key is `{:name, name}`, and not `{:member, group, member, pid}`."
   def name?(entry), do: elem(entry.key, 0) == :name
@@ -24,31 +27,46 @@ defmodule Quorate.Entry do
   end
 
   @doc """
+  Gives up the entry's lease. The lease is not revoked: it may still show the entry somewhere, until
+  the next lease takes the entry over.
+  """
+  def without_lease(%{lease: nil} = entry), do: entry
+
+  def without_lease(entry) do
+    former = Enum.take([entry.lease | entry.former], @former_max)
+    with_token(%{entry | lease: nil, former: former}, nil)
+  end
+
+  @doc "Returns `{:ok, entry}` with a lease, which is new if the entry had none."
+  def with_lease(config, %{lease: nil} = entry) do
+    renewed = Clock.now()
+
+    case Client.call(config, "POST", "/leases?", %{ttl_ms: config.ttl}) do
+      {:ok, 201, %{"lease" => lease}} -> {:ok, %{entry | lease: lease, renewed: renewed}}
+      other -> Client.failure(other)
+    end
+  end
+
+  def with_lease(_, entry), do: {:ok, entry}
+
+  @doc """
   Registers an entry. Returns `{:ok, entry}`, `{:taken, owner}`, or `{:error, {:refused |
   :unavailable, why}}`. The lease is not renewed until `Quorate.Keeper` has the entry.
   """
   def claim(config, %{lease: nil} = entry) do
-    renewed = Clock.now()
-
-    case Client.call(config, "POST", "/leases?", %{ttl_ms: config.ttl}) do
-      {:ok, 201, %{"lease" => lease}} ->
-        entry = %{entry | lease: lease, renewed: renewed}
-
-        with other when elem(other, 0) != :ok <- put(config, entry, "") do
-          # What was perhaps registered is not kept. Nobody has to wait for that.
-          spawn(fn -> release(config, entry) end)
-          other
-        end
-
-      other ->
-        Client.failure(other)
+    with {:ok, entry} <- with_lease(config, entry) do
+      with other when elem(other, 0) != :ok <- put(config, entry, "") do
+        # What was perhaps registered is not kept. Nobody has to wait for that.
+        spawn(fn -> release(config, entry) end)
+        other
+      end
     end
   end
 
   def claim(config, entry) do
     # A member whose lease has ended gets a new one.
     with {:error, {:refused, _}} = error <- put(config, entry, "") do
-      if name?(entry), do: error, else: claim(config, %{entry | lease: nil})
+      if name?(entry), do: error, else: claim(config, without_lease(entry))
     end
   end
 
@@ -77,8 +95,9 @@ defmodule Quorate.Entry do
     end
   end
 
-  defp body(%{key: {:name, _}} = entry), do: %{owner: Owner.text(entry.pid), lease: entry.lease}
-  defp body(entry), do: %{meta: entry.meta, lease: entry.lease}
+  @doc "Returns the fields of the request that registers an entry."
+  def body(%{key: {:name, _}} = entry), do: %{owner: Owner.text(entry.pid), lease: entry.lease}
+  def body(entry), do: %{meta: entry.meta, lease: entry.lease}
 
   @doc "Ends an entry. If no server answers, it ends with its lease."
   def release(_, %{lease: nil}), do: :ok
@@ -102,12 +121,19 @@ defmodule Quorate.Entry do
     end
   end
 
-  @doc "Returns `{:ok, true}` if the entry's member is in its group, but not by the entry's lease."
+  @doc "Returns `{:ok, true}` if the entry's member is in its group, by no lease of the entry."
+  def twin?(_, %{key: {:name, _}}), do: {:ok, false}
+
   def twin?(config, entry) do
     case Client.call(config, "GET", path(entry.key) <> "?") do
-      {:ok, 200, %{"lease" => lease}} -> {:ok, lease == nil or lease != entry.lease}
-      {:ok, 404, %{"code" => "not_found"}} -> {:ok, false}
-      other -> Client.failure(other)
+      {:ok, 200, %{"lease" => lease}} ->
+        {:ok, lease == nil or lease not in [entry.lease | entry.former]}
+
+      {:ok, 404, %{"code" => "not_found"}} ->
+        {:ok, false}
+
+      other ->
+        Client.failure(other)
     end
   end
 

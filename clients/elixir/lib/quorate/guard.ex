@@ -1,8 +1,9 @@
 defmodule Quorate.Guard do
   @moduledoc false
-  # Stops one named process before its name can be given to another one.
+  # Stops one named process when it loses its name: in `cp`, before another one can get the name.
   #
   # - The guard knows the deadline itself. A keeper that is busy, suspended or dead cannot delay it.
+  #   In `ap` there is no deadline.
   # - It makes no request and never waits for a log.
   # - It stops the linked descendants too: the workers of a supervisor may trap exits and be busy.
   # - It stops them also if the process ends by itself. A dead process has no links, so the guard
@@ -24,7 +25,14 @@ defmodule Quorate.Guard do
   and with `:normal` if the process has ended by itself or `dismiss/1` was called.
   """
   def start(config, entry) do
-    guard = %{ttl: config.ttl, keeper: self(), pid: entry.pid, name: entry.name}
+    guard = %{
+      mode: config.mode,
+      ttl: config.ttl,
+      keeper: self(),
+      pid: entry.pid,
+      name: entry.name
+    }
+
     guard = Map.merge(guard, %{workers: [], look_interval: @look_interval})
     renewed = entry.renewed
     Process.spawn(fn -> run(guard, renewed) end, priority: :high)
@@ -69,12 +77,15 @@ defmodule Quorate.Guard do
       {:DOWN, _, _, ^pid, _} -> stop_workers(guard, renewed)
       {:DOWN, _, _, _keeper, _} -> lose(guard, renewed, nil, "its client has ended")
     after
-      guard |> remaining(renewed) |> min(@check_interval) |> max(0) ->
+      check_in(guard, renewed) ->
         if remaining(guard, renewed) > 0,
           do: watch(guard, renewed),
           else: lose(guard, renewed, nil, "its lease was not renewed in time")
     end
   end
+
+  defp check_in(%{mode: :ap}, _renewed), do: :infinity
+  defp check_in(guard, renewed), do: guard |> remaining(renewed) |> min(@check_interval) |> max(0)
 
   defp look(%{pid: pid, keeper: keeper} = guard, pause) do
     caller = self()
@@ -109,6 +120,8 @@ defmodule Quorate.Guard do
       end)
     end
   end
+
+  defp time_left(%{mode: :ap} = guard, _renewed), do: time_to_stop(guard)
 
   defp time_left(guard, renewed),
     do: min(time_to_stop(guard), div(guard.ttl * 9, 10) - Clock.since(renewed))

@@ -3,7 +3,7 @@ defmodule Quorate.HTTP do
   # One connection for each request, which the server closes after its answer. OTP's httpc does not
   # fit: after a 503 it waits and repeats the request by itself.
 
-  @doc "Returns `{:ok, status, text}`, or `{:error, why}` when the time is up."
+  @doc "Returns `{:ok, status, headers, text}`, or `{:error, why}` when the time is up."
   def request(config, server, method, path, body, timeout) do
     deadline = System.monotonic_time(:millisecond) + timeout
 
@@ -13,8 +13,8 @@ defmodule Quorate.HTTP do
          {:ok, text} <- result do
       with <<"HTTP/1.", _, " ", status::binary-size(3), rest::binary>> <- text,
            {status, ""} <- Integer.parse(status),
-           [_headers, body] <- String.split(rest, "\r\n\r\n", parts: 2) do
-        {:ok, status, body}
+           [headers, body] <- String.split(rest, "\r\n\r\n", parts: 2) do
+        {:ok, status, headers |> String.downcase(:ascii) |> String.split("\r\n"), body}
       else
         _ -> {:error, "the answer is not HTTP"}
       end

@@ -1,11 +1,11 @@
 defmodule Quorate.Keeper do
   @moduledoc false
-  # Knows the entries of a client, has their leases renewed, and releases them when their processes
-  # end. Requests run in tasks, so that a slow server delays nothing here. Each name has a
-  # `Quorate.Guard`, which stops its process.
+  # Knows the entries of a client, has their leases renewed, has the missing ones registered again,
+  # and releases them when their processes end. Requests run in tasks, so that a slow server delays
+  # nothing here. Each name has a `Quorate.Guard`, which stops its process.
 
   use GenServer, shutdown: 10_000
-  alias Quorate.{Client, Entry, Guard, Log, Renewal}
+  alias Quorate.{Client, Entry, Guard, Log, Recovery, Renewal}
 
   def start_link(options) do
     GenServer.start_link(__MODULE__, options, name: Keyword.get(options, :name, Quorate))
@@ -32,9 +32,12 @@ defmodule Quorate.Keeper do
   """
   def forget(client, key), do: GenServer.call(client, {:forget, key})
 
-  @doc "Returns whether an entry is a membership, or a name that is certainly held."
-  def held?(config, entry) do
-    not Entry.name?(entry) or (entry.token != nil and Guard.remaining(config, entry.renewed) > 0)
+  @doc "Returns whether an entry has a token, under a lease that was renewed in time."
+  def valid?(config, entry), do: entry.token != nil and Guard.remaining(config, entry.renewed) > 0
+
+  # Only a name in `cp` ends with its lease.
+  defp kept?(config, entry) do
+    if config.mode == :cp and Entry.name?(entry), do: valid?(config, entry), else: not entry.lost
   end
 
   @impl true
@@ -45,7 +48,8 @@ defmodule Quorate.Keeper do
     # `monitors`: the key of each entry's monitor. `releaser`: the task that releases entries.
     # `released`: entries for the next releaser. `failing`: the last renewal has failed.
     state = %{config: config, entries: %{}, monitors: %{}, releaser: nil, released: []}
-    {:ok, Map.put(state, :failing, false)}
+    # `recovery`: the task that registers entries again. `missing`: keys for the next recovery.
+    {:ok, Map.merge(state, %{failing: false, recovery: nil, missing: MapSet.new()})}
   end
 
   @impl true
@@ -53,7 +57,7 @@ defmodule Quorate.Keeper do
     known = state.entries[key]
 
     cond do
-      not held?(state.config, entry) ->
+      not kept?(state.config, entry) ->
         why = "the registration took most of the :ttl of #{state.config.ttl} ms; set a longer one"
         {:reply, {:error, {:unavailable, why}}, release(state, entry)}
 
@@ -91,12 +95,13 @@ defmodule Quorate.Keeper do
   def handle_info(:renew, %{config: config} = state) do
     pause = round(Renewal.interval(config) * (0.8 + 0.2 * :rand.uniform()))
     Process.send_after(self(), :renew, pause)
-    held = for {_, entry} <- state.entries, held?(config, entry), do: entry
+    kept = for {_, entry} <- state.entries, kept?(config, entry), do: expire(config, entry)
 
-    for entries <- Enum.chunk_every(held, 1_000),
+    for entries <- kept |> Enum.filter(& &1.lease) |> Enum.chunk_every(1_000),
         do: Task.start_link(Renewal, :run, [config, entries, self()])
 
-    {:noreply, state}
+    missing = Enum.filter(kept, &(&1.token == nil))
+    {:noreply, missing |> Enum.reduce(state, &miss(&2, &1)) |> start_recovery()}
   end
 
   def handle_info({:renewal, result}, state) do
@@ -110,7 +115,15 @@ defmodule Quorate.Keeper do
   end
 
   def handle_info({:outcomes, outcomes}, state) do
-    {:noreply, Enum.reduce(outcomes, state, &learn/2)}
+    {:noreply, outcomes |> Enum.reduce(state, &learn/2) |> start_recovery()}
+  end
+
+  # A recovery that found no server has waited for one, so the next may begin at once.
+  def handle_info({:EXIT, pid, reason}, %{recovery: {pid, keys}} = state) do
+    again = if reason == {:shutdown, :unavailable}, do: keys, else: MapSet.new()
+
+    {:noreply,
+     start_recovery(%{state | recovery: nil, missing: MapSet.union(state.missing, again)})}
   end
 
   def handle_info({:EXIT, pid, _}, %{releaser: pid} = state) do
@@ -129,6 +142,7 @@ defmodule Quorate.Keeper do
   @impl true
   def terminate(_reason, %{config: config} = state) do
     # Nobody renews the leases any more. Names are released when their processes have stopped.
+    with {pid, _} <- state.recovery, do: Process.exit(pid, :kill)
     guards = for {_, %{guard: guard}} <- state.entries, guard, do: guard
     Enum.each(guards, &Guard.stop(&1, nil, "its client has ended"))
     Enum.each(guards, &await_end(&1, :infinity))
@@ -146,12 +160,39 @@ defmodule Quorate.Keeper do
     end
   end
 
-  # Takes in an outcome of a renewal, unless the entry has ended or changed meanwhile.
+  # In `ap`, a lease that was not renewed in time may have ended at some servers and not at others.
+  defp expire(config, entry) do
+    if config.mode == :ap and Guard.remaining(config, entry.renewed) <= 0,
+      do: Entry.without_lease(entry),
+      else: entry
+  end
+
+  defp miss(state, entry),
+    do: put(%{state | missing: MapSet.put(state.missing, entry.key)}, entry)
+
+  defp start_recovery(%{recovery: nil, config: config} = state) do
+    entries =
+      for key <- state.missing,
+          %{token: nil, lost: false} = entry <- [state.entries[key]],
+          do: entry
+
+    recovery =
+      if entries != [] do
+        {:ok, pid} = Task.start_link(Recovery, :run, [config, entries, self()])
+        {pid, state.missing}
+      end
+
+    %{state | recovery: recovery, missing: MapSet.new()}
+  end
+
+  defp start_recovery(state), do: state
+
+  # Takes in an outcome of a renewal or recovery, unless the entry has ended or changed meanwhile.
   defp learn({asked, outcome}, state) do
     entry = state.entries[asked.key]
     fields = [:lease, :token, :meta]
 
-    if entry && held?(state.config, entry) && Map.take(entry, fields) == Map.take(asked, fields),
+    if entry && kept?(state.config, entry) && Map.take(entry, fields) == Map.take(asked, fields),
       do: learn(state, entry, outcome),
       else: discard(state, entry, outcome)
   end
@@ -163,20 +204,24 @@ defmodule Quorate.Keeper do
   end
 
   defp learn(state, entry, {:changed, new}) do
-    entry = Map.merge(entry, Map.take(new, [:lease, :token, :digest]))
+    entry = Map.merge(entry, Map.take(new, [:lease, :former, :token, :digest]))
     learn(state, entry, {:renewed, new.renewed})
+  end
+
+  defp learn(state, entry, {:missing, new}) do
+    state = learn(state, entry, {:changed, new})
+    miss(state, state.entries[entry.key])
   end
 
   defp learn(state, entry, {:lost, winner, records}) do
     Guard.stop(entry.guard, winner, "the registry has ended its registration")
-    put(state, %{Entry.with_token(entry, nil) | records: records})
+    put(state, %{Entry.with_token(entry, nil) | lost: true, records: records})
   end
 
-  # A renewal has joined again for a process that has left or joined anew meanwhile.
-  defp discard(state, entry, {:changed, %{key: {:member, _, _, _}, token: token} = new})
-       when token != nil do
+  # A recovery has registered an entry that has ended, or has another lease or meta by now.
+  defp discard(state, entry, {:changed, %{token: token} = new}) when token != nil do
     cond do
-      entry == nil or entry.lease != new.lease -> release(state, new)
+      entry == nil or new.lease not in [entry.lease | entry.former] -> release(state, new)
       # The old meta may have been written last.
       entry.meta != new.meta -> put(state, Entry.with_token(entry, nil))
       true -> state

@@ -1,36 +1,87 @@
 defmodule Quorate.Name do
   @moduledoc false
-  # Terms as names in the registry. `inspect/1` does not fit: its text changes between versions of
-  # Elixir, and two nodes that wrote one name differently would both get it.
+  # Terms as names in the registry. A string that the registry takes is its own text, so that clients
+  # in other languages know it. Every other term is `beam:` and a text like its source code.
+  #
+  # - Different terms have different texts. So a string that begins with `beam:` is quoted, too.
+  # - One term has one text, on every node and release: two nodes that wrote a name differently
+  #   would both get it. Neither `inspect/1` nor `:erlang.term_to_binary/1` promises that.
 
-  @doc "Returns whether a term can name a client: an alias such as `Discovery`."
-  def client?(term), do: is_atom(term) and match?("Elixir." <> _, Atom.to_string(term))
+  alias Quorate.Owner
 
-  @doc "Returns the text for a name. A string is its own text."
-  def text(name) when is_binary(name), do: name
-  def text(name), do: write(name)
+  @prefix "beam:"
+  @size_max 512
+
+  @doc "Returns the text for a name or a group."
+  def text(name) do
+    if plain?(name), do: name, else: shorten(@prefix <> write(name))
+  end
+
+  defp plain?(@prefix <> _), do: false
+  defp plain?(name) when name in ["", ".", ".."], do: false
+  defp plain?(name), do: is_binary(name) and byte_size(name) <= @size_max and printable?(name)
+
+  defguardp is_printable(char) when char in 0x20..0x7E or char >= 0xA0
+
+  defp printable?(<<char::utf8, rest::binary>>) when is_printable(char), do: printable?(rest)
+  defp printable?(rest), do: rest == ""
+
+  defp shorten(text) when byte_size(text) <= @size_max, do: text
+  defp shorten(text), do: @prefix <> "sha256:" <> Base.encode16(:crypto.hash(:sha256, text))
 
   defp write(integer) when is_integer(integer), do: Integer.to_string(integer)
+  defp write(float) when is_float(float), do: "#Float<#{Base.encode16(<<float::float>>)}>"
   defp write(tuple) when is_tuple(tuple), do: "{#{write_all(Tuple.to_list(tuple))}}"
-  defp write(list) when length(list) >= 0, do: "[#{write_all(list)}]"
+  defp write(list) when is_list(list), do: "[#{write_all(list)}]"
   defp write(binary) when is_binary(binary), do: ~s("#{escape(binary)}")
+
+  defp write(bits) when is_bitstring(bits),
+    do: "#Bits<#{for <<bit::1 <- bits>>, into: "", do: Integer.to_string(bit)}>"
 
   defp write(atom) when is_atom(atom) do
     text = Atom.to_string(atom)
     ":" <> if(text =~ ~r/\A[a-z_][a-zA-Z0-9_]*\z/, do: text, else: write(text))
   end
 
-  defp write(other) do
-    raise ArgumentError,
-          "a Quorate name consists of strings, atoms, integers, tuples and lists; " <>
-            "use one of those instead of #{inspect(other)}"
+  # Sorted by text: since OTP 26 the order of atom keys differs from node to node.
+  defp write(map) when is_map(map) do
+    pairs = for {key, value} <- Map.to_list(map), do: "#{write(key)} => #{write(value)}"
+    "%{#{pairs |> Enum.sort() |> Enum.join(", ")}}"
   end
 
-  defp write_all(terms), do: Enum.map_join(terms, ", ", &write/1)
+  defp write(fun) when is_function(fun) do
+    info = Function.info(fun)
+    fields = if info[:type] == :external, do: [:name, :arity], else: [:new_uniq, :new_index, :env]
+    "#Function<#{write_all(for field <- [:module | fields], do: info[field])}>"
+  end
+
+  # A pid, port or reference, by the numbers in Erlang's external format. Without distribution every
+  # BEAM has the same node name and the same numbers.
+  defp write(id) do
+    <<131, tag, rest::binary>> = :erlang.term_to_binary(id, minor_version: 2)
+    run = if node(id) == :nonode@nohost, do: [Owner.run()], else: []
+    {kind, numbers} = numbers(tag, rest)
+    "##{kind}<#{write_all([node(id) | numbers] ++ run)}>"
+  end
+
+  defp numbers(88, rest), do: {"PID", words(skip_node(rest))}
+  defp numbers(89, rest), do: {"Port", [0 | words(skip_node(rest))]}
+  defp numbers(120, rest), do: {"Port", words(skip_node(rest))}
+  defp numbers(90, <<_count::16, rest::binary>>), do: {"Reference", words(skip_node(rest))}
+
+  defp skip_node(<<119, size, _::binary-size(size), rest::binary>>), do: rest
+  defp skip_node(<<118, size::16, _::binary-size(size), rest::binary>>), do: rest
+
+  defp words(binary), do: for(<<word::32 <- binary>>, do: word)
+
+  defp write_all([]), do: ""
+  defp write_all([last]), do: write(last)
+  defp write_all([head | tail]) when is_list(tail), do: "#{write(head)}, #{write_all(tail)}"
+  defp write_all([head | tail]), do: "#{write(head)} | #{write(tail)}"
 
   defp escape(<<char, rest::binary>>) when char in [?", ?\\], do: <<?\\, char>> <> escape(rest)
 
-  defp escape(<<char::utf8, rest::binary>>) when char in 0x20..0x7E or char >= 0xA0,
+  defp escape(<<char::utf8, rest::binary>>) when is_printable(char),
     do: <<char::utf8>> <> escape(rest)
 
   defp escape(<<byte, rest::binary>>), do: "\\x" <> Base.encode16(<<byte>>) <> escape(rest)

@@ -42,7 +42,8 @@ defmodule Quorate.Owner do
     ArgumentError -> text
   end
 
-  defp run, do: :persistent_term.get(__MODULE__)
+  @doc "Returns the random number of this run of the BEAM."
+  def run, do: :persistent_term.get(__MODULE__)
 
   # Erlang's external format (NEW_PID_EXT). `:safe`: a writer to the registry must not be able
   # to fill the table of atoms.

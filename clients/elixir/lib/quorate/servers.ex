@@ -36,11 +36,22 @@ defmodule Quorate.Servers do
 
   @doc "Returns the fields that this module needs in a config."
   def new(endpoints) do
-    looked_up = :atomics.new(1, [])
-    :atomics.put(looked_up, 1, -(2 ** 62))
-
     # `first`: the hash of the server to ask first. `seed` spreads clients over a name's addresses.
-    %{endpoints: endpoints, first: :atomics.new(1, []), looked_up: looked_up, seed: make_ref()}
+    # `looked_up`, `searched`: when the last lookup and the last search for a sure server began.
+    times = %{looked_up: long_ago(), searched: long_ago()}
+    Map.merge(times, %{endpoints: endpoints, first: :atomics.new(1, []), seed: make_ref()})
+  end
+
+  defp long_ago do
+    time = :atomics.new(1, [])
+    :atomics.put(time, 1, -(2 ** 62))
+    time
+  end
+
+  @doc "Sets a time of the config to now if it is `age` ms old, and returns true to one caller."
+  def due?(time, age) do
+    {last, now} = {:atomics.get(time, 1), System.monotonic_time(:millisecond)}
+    now - last >= age and :atomics.compare_exchange(time, 1, last, now) == :ok
   end
 
   @doc "Returns the servers in the order in which to ask them."
@@ -68,14 +79,18 @@ defmodule Quorate.Servers do
   defp last_lookup(name, family),
     do: :persistent_term.get({__MODULE__, name, family}, {:error, []})
 
-  @doc "Returns a config whose calls go to this server alone, and do not move other calls."
-  def only(config, server), do: Map.merge(config, new([server]))
-
   @doc "Returns the endpoints that have no address."
   def unresolved(config), do: Enum.filter(config.endpoints, &(of_endpoint(config, &1) == []))
 
   @doc "Makes later calls begin with this server."
   def prefer(config, server), do: :atomics.put(config.first, 1, hash(server))
+
+  @doc "Returns a mark for `prefer/3`."
+  def mark(config), do: :atomics.get(config.first, 1)
+
+  @doc "Is `prefer/2`, unless calls have moved since the mark: a slow answer must not undo a move."
+  def prefer(config, server, mark),
+    do: :atomics.compare_exchange(config.first, 1, mark, hash(server))
 
   @doc "Makes later calls begin with the server after this one, unless they have moved on already."
   def avoid(config, server) do
@@ -86,11 +101,9 @@ defmodule Quorate.Servers do
 
   @doc "Starts to look up the host names, unless that was done in the last `age` ms."
   def refresh(config, age) do
-    {last, now} = {:atomics.get(config.looked_up, 1), System.monotonic_time(:millisecond)}
     names = for %{address: nil, name: name} <- config.endpoints, uniq: true, do: name
 
-    if names != [] and now - last >= age and
-         :atomics.compare_exchange(config.looked_up, 1, last, now) == :ok do
+    if names != [] and due?(config.looked_up, age) do
       for name <- names, family <- @families, do: spawn(fn -> look_up(name, family) end)
     end
   end

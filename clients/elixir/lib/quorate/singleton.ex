@@ -17,13 +17,17 @@ defmodule Quorate.Singleton do
 
   While it waits, it logs why: who has the name, or why no server answers. Those that wait are not
   served in order: whoever asks first after the name is free gets it.
+
+  In `ap` each side of a partition runs the process, and all but one are stopped after the heal.
   """
 
   use GenServer, shutdown: 10_000
-  alias Quorate.{Guard, Keeper, Log}
+  alias Quorate.{Guard, Keeper, Log, Watcher}
 
-  # Another look, in case a server did not say that the name is free.
+  # `cp`: another look, in case a server did not say that the name is free.
   @look_again 30_000
+  # `ap`: after a restart of all servers the name is free until its owner is back, 7 s at most.
+  @owner_timeout 10_000
   @retry 1_000
   @shutdown_timeout 5_000
 
@@ -48,10 +52,11 @@ defmodule Quorate.Singleton do
       end
 
     child = Supervisor.child_spec({module, [name: {:via, Quorate, name}] ++ arguments}, [])
-    {:ok, watcher} = Quorate.watch(:owner, name)
+    {config, _, text} = Quorate.split(name)
+    {:ok, watcher} = Watcher.start_link(config, :owner, name, text, @owner_timeout)
 
     # `guard`: the child's guard. `logged`: the last reason to wait that was logged.
-    state = %{name: name, start: child.start, watcher: watcher}
+    state = %{name: name, mode: config.mode, start: child.start, watcher: watcher}
     state = Map.merge(state, %{pid: nil, guard: nil, owner: nil, timer: nil, logged: nil})
     {:ok, state, {:continue, :start}}
   end
@@ -163,6 +168,10 @@ defmodule Quorate.Singleton do
       true -> start(state)
     end
   end
+
+  # A try could take the name from an owner that is about to register again. The watcher waits.
+  def handle_info(:start, %{mode: :ap, owner: owner} = state) when owner != nil,
+    do: {:noreply, state}
 
   def handle_info(:start, %{pid: nil} = state), do: start(state)
   def handle_info(:start, state), do: {:noreply, state}

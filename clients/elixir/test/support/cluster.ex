@@ -21,6 +21,30 @@ defmodule Cluster do
     text
   end
 
+  @doc "Starts servers again, and waits until all serve both modes."
+  def restart(servers) do
+    quorate(["restart", servers])
+
+    for url <- urls(), mode <- [:ap, :cp] do
+      until(fn ->
+        quorate(["whereis", "nobody", "--endpoints", url, "--json"], mode) =~ "not_found"
+      end)
+    end
+  end
+
+  @doc "Waits until all servers are sure: for 10 s after a start or a heal they are not."
+  def await_sure do
+    for url <- urls() do
+      server = Quorate.Servers.endpoint(url, "http")
+
+      until(fn ->
+        config = %{mode: :ap, credential: nil}
+        answer = Quorate.HTTP.request(config, server, "GET", "/leases?limit=1", "", 5_000)
+        match?({:ok, 200, _, _}, answer) and "quorate-sure: true" in elem(answer, 2)
+      end)
+    end
+  end
+
   @doc "Starts another BEAM node with a client. It ends with the test."
   def start_node(options) do
     {:ok, peer, node} =

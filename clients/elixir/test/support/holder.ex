@@ -16,6 +16,7 @@ defmodule Holder do
 
   @impl true
   def handle_call(:where, _from, state), do: {:reply, node(), state}
+  def handle_call({:join, group}, _from, state), do: {:reply, Quorate.join(group), state}
   def handle_call(:messages, _from, state), do: {:reply, state, state}
 
   @impl true

@@ -25,9 +25,16 @@ defmodule Wire do
 
   defp accept(listener, port, cut, report_to) do
     {:ok, client} = :gen_tcp.accept(listener)
-    {:ok, server} = :gen_tcp.connect({127, 0, 0, 1}, port, [:binary, active: false])
-    spawn_link(fn -> pump(client, server, cut, report_to) end)
-    spawn_link(fn -> pump(server, client, cut, nil) end)
+
+    case :gen_tcp.connect({127, 0, 0, 1}, port, [:binary, active: false]) do
+      {:ok, server} ->
+        spawn_link(fn -> pump(client, server, cut, report_to) end)
+        spawn_link(fn -> pump(server, client, cut, nil) end)
+
+      {:error, _} ->
+        :gen_tcp.close(client)
+    end
+
     accept(listener, port, cut, report_to)
   end
 

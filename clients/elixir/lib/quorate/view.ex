@@ -1,0 +1,54 @@
+defmodule Quorate.View do
+  @moduledoc false
+  # The owner of a name or the members of a group, from the events of one stream after another.
+  #
+  # - Nothing is reported from a stream before its state is complete, and then only the difference.
+  # - An unsure server may lack live entries: it is cut off, or all servers have restarted. So an
+  #   entry that it lacks, or whose lease has expired there, stays in the view until a server is sure.
+
+  # `shown`: what the server shows. `missing`: what is held back. Both map a name to its owner, or a
+  # member to its meta.
+  defstruct shown: %{}, missing: %{}, synced: false, unsure: false
+
+  @doc "Returns the view for a new stream."
+  def restart(%{synced: true} = view), do: %__MODULE__{missing: entries(view)}
+  def restart(view), do: %__MODULE__{missing: view.missing}
+
+  @doc "Returns the entries of a view that is synced."
+  def entries(view), do: Map.merge(view.missing, view.shown)
+
+  @doc "Gives up the entries that are held back."
+  def drop_missing(view), do: %{view | missing: %{}}
+
+  @doc "Applies an event of the stream."
+  def update(view, "state", %{"entries" => entries}),
+    do: %{view | shown: Enum.into(entries, view.shown, &pair/1)}
+
+  def update(view, "synced", _),
+    do: trust(%{view | synced: true, missing: Map.drop(view.missing, Map.keys(view.shown))})
+
+  def update(view, "sure", _), do: trust(%{view | unsure: false})
+  def update(view, "unsure", _), do: %{view | unsure: true}
+  def update(view, "change", %{"changes" => all}), do: trust(Enum.reduce(all, view, &change/2))
+  def update(view, _, _), do: view
+
+  defp trust(%{synced: true, unsure: false} = view), do: drop_missing(view)
+  defp trust(view), do: view
+
+  defp change(%{"kind" => kind, "entry" => entry}, view)
+       when kind in ~w(registered updated joined) do
+    {key, value} = pair(entry)
+    %{view | shown: Map.put(view.shown, key, value), missing: Map.delete(view.missing, key)}
+  end
+
+  defp change(%{"kind" => kind, "entry" => entry} = change, view) when kind in ~w(ended left) do
+    {key, _} = pair(entry)
+    held = if change["reason"] == "lease_expired", do: Map.take(view.shown, [key]), else: %{}
+    %{view | shown: Map.delete(view.shown, key), missing: Map.merge(view.missing, held)}
+  end
+
+  defp change(_, view), do: view
+
+  defp pair(%{"member" => member, "meta" => meta}), do: {member, meta}
+  defp pair(%{"name" => name, "owner" => owner}), do: {name, owner}
+end

@@ -1,0 +1,40 @@
+defmodule ViewTest do
+  use ExUnit.Case, async: true
+  alias Quorate.View
+
+  defp entry(member), do: %{"member" => member, "meta" => %{}}
+  defp members(view), do: view |> View.entries() |> Map.keys()
+
+  defp stream(view, sure, members) do
+    view
+    |> View.restart()
+    |> View.update(sure, %{})
+    |> View.update("state", %{"entries" => Enum.map(members, &entry/1)})
+    |> View.update("synced", %{})
+  end
+
+  defp change(view, kind, member, reason \\ nil) do
+    change = %{"kind" => kind, "entry" => entry(member), "reason" => reason}
+    View.update(view, "change", %{"changes" => [change]})
+  end
+
+  test "an unsure server adds members, and removes only those that have left" do
+    view =
+      %View{}
+      |> stream("sure", ~w(a b c d))
+      |> stream("unsure", ~w(b c d))
+      |> change("left", "b", "lease_expired")
+      |> change("left", "c", "left")
+      |> change("joined", "e")
+
+    assert members(view) == ~w(a b d e)
+    assert members(view |> change("joined", "a") |> View.update("sure", %{})) == ~w(a d e)
+    assert members(stream(view, "sure", ~w(b))) == ~w(b)
+  end
+
+  test "a stream that ends before its state is complete changes nothing" do
+    view = %View{} |> stream("sure", ~w(a b)) |> View.restart() |> View.update("sure", %{})
+    view = View.update(view, "state", %{"entries" => [entry("c")]})
+    assert members(stream(view, "unsure", [])) == ~w(a b)
+  end
+end
