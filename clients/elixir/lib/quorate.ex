@@ -18,11 +18,11 @@ defmodule Quorate do
 
   A process has its name as long as it lives, except:
 
-  - Somebody unregisters the name or takes it over. The next renewal finds that out, within a quarter
-    of the `:ttl` and 5 s at most. Until then two processes may work.
-  - `cp`: somebody revokes its lease, or this BEAM node reaches no server that can renew the name for
-    eight tenths of the `:ttl`. The registry gives the name to nobody else before the whole `:ttl`
-    has passed.
+  - Somebody unregisters the name or takes it over. The next renewal finds that out, within a
+    quarter of the `:ttl` and 5 s at most. Until then two processes may work.
+  - `cp`: somebody revokes its lease, or this BEAM node reaches no server that can renew the name
+    for eight tenths of the `:ttl`. The registry gives the name to nobody else before the whole
+    `:ttl` has passed.
   - `ap`: another process has got the name, on the other side of a partition or while the name was
     missing. A name that is only missing is registered again, and its process goes on: after a
     revoke, a restart of all servers, or any time without a server.
@@ -58,11 +58,11 @@ defmodule Quorate do
   alias Quorate.{Client, Entry, Keeper, Name, Owner, Watcher}
 
   @typedoc """
-  A name or a group: any term. The registry knows a string as itself, and `:leader` and `{:cart, 17}`
-  as `beam::leader` and `beam:{:cart, 17}`.
+  A name or a group: any term. The registry knows a string as itself, and `:leader` and `{:cart,
+  17}` as `beam::leader` and `beam:{:cart, 17}`.
 
-  A pair that begins with the `:name` of a client is `{client, name}`: `{Discovery, "web"}` is `"web"`
-  at the client `Discovery`. For that pair as a name, write `{Quorate, {Discovery, "web"}}`.
+  A pair that begins with the `:name` of a client is `{client, name}`: `{Discovery, "web"}` is
+  `"web"` at the client `Discovery`. For that pair as a name, write `{Quorate, {Discovery, "web"}}`.
   """
   @type key :: name | {client :: module, name}
   @type name :: term

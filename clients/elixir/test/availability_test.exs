@@ -3,7 +3,6 @@ defmodule AvailabilityTest do
   use Case
 
   setup do
-    Cluster.await_sure()
     on_exit(fn -> Cluster.quorate(["heal"]) end)
   end
 
@@ -54,6 +53,7 @@ defmodule AvailabilityTest do
   end
 
   test "services and watches leave a server that is cut off, and one that dies", %{name: name} do
+    Cluster.await_sure()
     client = client(:ap)
     [reader, watcher] = for _ <- 1..2, do: client(:ap)
     pid = start_service(client, name, name)

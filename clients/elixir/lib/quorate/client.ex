@@ -98,7 +98,8 @@ defmodule Quorate.Client do
     named =
       with {client, _} <- key,
            true <- client != Quorate and alias?(client) do
-        ". If #{inspect(client)} is a client, add {Quorate, name: #{inspect(client)}, endpoints: [...]}"
+        client = inspect(client)
+        ". If #{client} is a client, add {Quorate, name: #{client}, endpoints: [...]}"
       else
         _ -> ""
       end
@@ -155,7 +156,7 @@ defmodule Quorate.Client do
     end)
   end
 
-  @doc "Is `call/4` without a search, and with `%{server: _, unsure: _}` at the end of an answer."
+  @doc "Calls like `call/4`, but starts no search. An answer ends with `%{server: _, unsure: _}`."
   def request(config, method, path, body \\ nil, timeout \\ nil) do
     timeout = timeout || config.timeout
 

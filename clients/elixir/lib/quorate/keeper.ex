@@ -121,9 +121,8 @@ defmodule Quorate.Keeper do
   # A recovery that found no server has waited for one, so the next may begin at once.
   def handle_info({:EXIT, pid, reason}, %{recovery: {pid, keys}} = state) do
     again = if reason == {:shutdown, :unavailable}, do: keys, else: MapSet.new()
-
-    {:noreply,
-     start_recovery(%{state | recovery: nil, missing: MapSet.union(state.missing, again)})}
+    missing = MapSet.union(state.missing, again)
+    {:noreply, start_recovery(%{state | recovery: nil, missing: missing})}
   end
 
   def handle_info({:EXIT, pid, _}, %{releaser: pid} = state) do
@@ -190,7 +189,7 @@ defmodule Quorate.Keeper do
   # Takes in an outcome of a renewal or recovery, unless the entry has ended or changed meanwhile.
   defp learn({asked, outcome}, state) do
     entry = state.entries[asked.key]
-    fields = [:lease, :token, :meta]
+    fields = [:pid, :lease, :token, :meta]
 
     if entry && kept?(state.config, entry) && Map.take(entry, fields) == Map.take(asked, fields),
       do: learn(state, entry, outcome),

@@ -1,7 +1,7 @@
 defmodule Quorate.Name do
   @moduledoc false
-  # Terms as names in the registry. A string that the registry takes is its own text, so that clients
-  # in other languages know it. Every other term is `beam:` and a text like its source code.
+  # Terms as names in the registry. A string that the registry takes is its own text, so that
+  # clients in other languages know it. Every other term is `beam:` and a text like its source.
   #
   # - Different terms have different texts. So a string that begins with `beam:` is quoted, too.
   # - One term has one text, on every node and release: two nodes that wrote a name differently

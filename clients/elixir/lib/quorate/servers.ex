@@ -85,10 +85,10 @@ defmodule Quorate.Servers do
   @doc "Makes later calls begin with this server."
   def prefer(config, server), do: :atomics.put(config.first, 1, hash(server))
 
-  @doc "Returns a mark for `prefer/3`."
+  @doc "Returns a mark of where calls begin now, for `prefer/3`."
   def mark(config), do: :atomics.get(config.first, 1)
 
-  @doc "Is `prefer/2`, unless calls have moved since the mark: a slow answer must not undo a move."
+  @doc "Prefers a server, unless calls have moved since the mark: a slow answer must not undo that."
   def prefer(config, server, mark),
     do: :atomics.compare_exchange(config.first, 1, mark, hash(server))
 

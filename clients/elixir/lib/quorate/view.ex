@@ -4,7 +4,7 @@ defmodule Quorate.View do
   #
   # - Nothing is reported from a stream before its state is complete, and then only the difference.
   # - An unsure server may lack live entries: it is cut off, or all servers have restarted. So an
-  #   entry that it lacks, or whose lease has expired there, stays in the view until a server is sure.
+  #   entry that it lacks, or whose lease has expired there, stays until a server is sure.
 
   # `shown`: what the server shows. `missing`: what is held back. Both map a name to its owner, or a
   # member to its meta.
