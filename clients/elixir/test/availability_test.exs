@@ -121,6 +121,26 @@ defmodule AvailabilityTest do
     assert Enum.count(requests, &(&1 =~ "PUT /v1/ap/names")) == count
   end
 
+  test "a holder that finds its name taken does not take it from the new owner after the heal", %{
+    name: name
+  } do
+    {url, _} = wire = Wire.start_link(Cluster.port(2))
+    Wire.cut(wire)
+    {:ok, old} = Holder.start({client(:ap, endpoints: [Cluster.url(1), url]), name})
+    monitor = Process.monitor(old)
+    until(fn -> owner(2, name) end)
+    Cluster.quorate(["cut", "1"])
+    key = {client(:ap, endpoints: [Cluster.url(2)]), name}
+    {:ok, new} = until(fn -> with {:error, _} <- Holder.start(key), do: nil end)
+
+    # The old grant still lives at the first server, and is the older one.
+    Wire.heal(wire)
+    assert_receive {:DOWN, ^monitor, _, _, {:quorate, :name_lost, ^name, ^new}}, 30_000
+    Cluster.quorate(["heal"])
+    until(fn -> owner(1, name) == Quorate.Owner.text(new) end)
+    assert Process.alive?(new)
+  end
+
   test "a singleton starts on the small side of a cut, and one is left after the heal", %{
     name: name
   } do

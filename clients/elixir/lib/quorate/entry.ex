@@ -8,10 +8,10 @@ defmodule Quorate.Entry do
 
   # `name`: the term that the user knows the name by. `token`: nil while the registry does not show
   # the entry. `digest`: an answer to a keep-alive that proves the token. `renewed`: when the last
-  # such keep-alive was sent. `former`: the leases before this one. `lost`: the name has ended for
-  # good. `records`: conflicts to acknowledge.
+  # such keep-alive was sent. `former`, `former_tokens`: the leases and tokens before these.
+  # `lost`: the name has ended for good. `records`: conflicts to acknowledge.
   defstruct [:key, :pid, :name, :lease, :token, :digest, :renewed, :guard, :monitor] ++
-              [meta: %{}, former: [], lost: false, records: []]
+              [meta: %{}, former: [], former_tokens: [], lost: false, records: []]
 
   @former_max 16
 
@@ -19,7 +19,10 @@ defmodule Quorate.Entry do
   def name?(entry), do: elem(entry.key, 0) == :name
 
   @doc "Sets the token, and the digest of a lease that holds just this token."
-  def with_token(entry, nil), do: %{entry | token: nil, digest: nil}
+  def with_token(entry, nil) do
+    former = Enum.take(List.wrap(entry.token) ++ entry.former_tokens, @former_max)
+    %{entry | token: nil, digest: nil, former_tokens: former}
+  end
 
   def with_token(entry, token) do
     <<digest::binary-size(8), _::binary>> = :crypto.hash(:sha256, token)

@@ -203,7 +203,7 @@ defmodule Quorate.Keeper do
   end
 
   defp learn(state, entry, {:changed, new}) do
-    entry = Map.merge(entry, Map.take(new, [:lease, :former, :token, :digest]))
+    entry = Map.merge(entry, Map.take(new, [:lease, :former, :token, :former_tokens, :digest]))
     learn(state, entry, {:renewed, new.renewed})
   end
 

@@ -27,9 +27,22 @@ defmodule Quorate.Recovery do
         |> Enum.flat_map(fn {:ok, result} -> ready(result) end)
 
       {asked, leased} = Enum.unzip(prepared)
-      outcomes = register(config, Enum.map(leased, &{&1, nil}))
-      send(keeper, {:outcomes, Enum.zip(asked, outcomes)})
+      outcomes = Enum.zip(asked, register(config, Enum.map(leased, &{&1, nil})))
+      send(keeper, {:outcomes, outcomes})
+      withdraw(config, for({entry, {:lost, _, _}} <- outcomes, do: entry))
     end
+  end
+
+  # A lost name may still live under a former lease, across a cut. After the heal that older grant
+  # would win, and the new owner would be stopped too.
+  defp withdraw(config, entries) do
+    commands =
+      for %{key: {:name, name}} = entry <- entries,
+          token <- entry.former_tokens,
+          do: %{unregister: %{name: name, token: token}}
+
+    for commands <- Enum.chunk_every(commands, @batch_size),
+        do: Client.call(config, "POST", "/batch?", %{commands: commands})
   end
 
   defp batches(entries) do
