@@ -10,23 +10,16 @@ use std::error::Error;
 use std::time::Duration;
 
 use quorate_client::{Client, Group, Mode};
-use tokio::time::sleep;
 
 type Failure = Box<dyn Error + Send + Sync>;
 
-/// Is found at this address until the server ends.
+/// Is found at this address until Ctrl-C.
 pub async fn serve(client: Client, address: String) -> Result<(), Failure> {
-    let web = Group::new(&client, "web")?;
-    loop {
-        match web.join(address.as_str(), "{}", Duration::from_secs(10)).await {
-            // A server that was cut off for too long joins again.
-            Ok(membership) => println!("left the group: {}", membership.lost().await),
-            Err(error) => {
-                println!("not in the group: {error}");
-                sleep(Duration::from_secs(1)).await;
-            }
-        }
-    }
+    // The client joins again by itself, whatever happens to the registry.
+    let membership = Group::new(&client, "web")?.join(address.as_str(), "{}", Duration::from_secs(10)).await?;
+    tokio::signal::ctrl_c().await?;
+    membership.leave().await?;
+    Ok(())
 }
 
 /// Returns the addresses of all servers.

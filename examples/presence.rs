@@ -20,11 +20,10 @@ pub async fn be_there(client: Client, me: String, show: impl Fn(Vec<Entry>)) -> 
     loop {
         let seen = tokio::select! {
             seen = watch.next() => seen?,
-            why = membership.lost() => return Err(why.into()),
             _ = tokio::signal::ctrl_c() => break,
         };
         if let WatchUpdate::Synced | WatchUpdate::Change(_) = seen {
-            show(room.members().await?);
+            show(watch.entries().cloned().collect());
         }
     }
     membership.leave().await?;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use clap::Args;
 use quorate_api::{Code, FailureReason, Mode, Token};
-use quorate_client::{Builder, Cause, Causes, Client, Error};
+use quorate_client::{Builder, Cause, Causes, Client, ClientEvent, Error};
 use quorate_server::number;
 
 use super::Exit;
@@ -90,6 +90,11 @@ impl Connect {
         self.servers.client(self.mode, Duration::from_millis(self.timeout_ms))
     }
 
+    /// Returns a client that calls a function for everything that it does by itself.
+    pub fn client_with(&self, on_event: impl Fn(ClientEvent) + Send + Sync + 'static) -> Result<Client, UsageError> {
+        Ok(self.servers.builder(self.mode, Duration::from_millis(self.timeout_ms))?.on_event(on_event).build()?)
+    }
+
     pub fn format(&self) -> Format {
         if self.json { Format::Json } else { Format::Text }
     }
@@ -102,6 +107,10 @@ impl Connect {
 
 impl Servers {
     pub fn client(&self, mode: Mode, timeout: Duration) -> Result<Client, UsageError> {
+        Ok(self.builder(mode, timeout)?.build()?)
+    }
+
+    fn builder(&self, mode: Mode, timeout: Duration) -> Result<Builder, UsageError> {
         let files = AccessFiles {
             credential: self.credential_file.as_deref(),
             roots: self.tls_roots.as_deref(),
@@ -115,8 +124,7 @@ impl Servers {
                 "to verify {url}, pass its CA certificate with --tls-roots ca.pem (or use http:// if it has no TLS)"
             )));
         }
-        let builder = Client::builder().endpoints(&self.endpoints).mode(mode).timeout(timeout);
-        Ok(files.add_to(builder)?.build()?)
+        files.add_to(Client::builder().endpoints(&self.endpoints).mode(mode).timeout(timeout))
     }
 }
 

@@ -6,22 +6,56 @@
 #![deny(clippy::print_stderr, clippy::print_stdout)]
 
 use std::fmt::Display;
-use std::pin::pin;
 use std::time::Duration;
 
 use jiff::SignedDuration;
-use quorate_api::{EndTime, Entry, Holder, Member, Meta, TTL_MS_MAX, TTL_MS_MIN, lease, write};
-use quorate_client::{Client, Election, Error, Group, HeldMembership, LeaseLoss, MembershipStatus};
+use quorate_api::{EndTime, Entry, Holder, Member, Meta, Mode, TTL_MS_MAX, TTL_MS_MIN, lease, write};
+use quorate_client::{Client, ClientEvent, Election, Error, Group, MoveReason};
 use quorate_server::{STDERR, STDOUT};
-use tokio::time::sleep;
 
 use super::Exit;
-use super::connect::{explain, explain_wait};
+use super::connect::{Connect, UsageError, explain, explain_wait};
 use super::output::{Format, describe, print_refusal};
 use super::serve::stop_signal;
 
-/// The mean pause before another attempt to join.
-const RETRY_PAUSE: Duration = Duration::from_secs(1);
+/// Returns the client of a command that lasts. It says on standard error what it does by itself.
+pub(super) fn reporting_client(connect: &Connect) -> Result<Client, UsageError> {
+    let mode = connect.mode;
+    connect.client_with(move |event| {
+        // In `cp` all servers answer the same, so it does not matter which one is asked.
+        if mode == Mode::Ap || !matches!(event, ClientEvent::Moved { .. }) {
+            STDERR.line(&format!("quorate: {}", describe_event(&event)));
+        }
+    })
+}
+
+fn describe_event(event: &ClientEvent) -> String {
+    match event {
+        ClientEvent::Moved { from, to, reason } => {
+            let why = match reason {
+                MoveReason::Failed => "does not answer",
+                MoveReason::Unsure => "is unsure: it is or was cut off, or has just started",
+                MoveReason::LeaseUnknown => "does not know the lease",
+            };
+            format!("moved to {to}, because {from} {why}")
+        }
+        ClientEvent::LeaseLost(why) => format!("{why}; making a new lease"),
+        ClientEvent::LeaseDelayed(error) => format!("no new lease yet, still trying: {}", explain_wait(error)),
+        ClientEvent::LeaseReplaced(lease) => format!("the new lease is {lease}"),
+        ClientEvent::Missing(Holder::Owner(name, _)) => format!("the server lacks {name}; registering it again"),
+        ClientEvent::Missing(Holder::Member(group, member)) => {
+            format!("the membership of {member} in {group} was ended or taken")
+        }
+        ClientEvent::Twin(Holder::Owner(..)) => unreachable!("a name that somebody else has is lost"),
+        ClientEvent::Twin(Holder::Member(group, member)) => {
+            format!("another process has joined {group} as {member}; this one joins again when that one leaves")
+        }
+        ClientEvent::Restored(entry) => match &entry.holder {
+            Holder::Owner(..) => format!("{} again, token {}", describe(entry), entry.token),
+            Holder::Member(group, member) => format!("{member} has joined {group} again, token {}", entry.token),
+        },
+    }
+}
 
 /// Parses a time that a lease can last, such as `10s` or `1m 30s`.
 pub(super) fn parse_ttl(text: &str) -> Result<Duration, String> {
@@ -49,72 +83,25 @@ pub(super) async fn hold_name(election: Election, format: Format) -> Exit {
 
 /// Stays in a group until a signal comes.
 pub(super) async fn hold_membership(group: Group, member: Member, meta: Meta, ttl: Duration, format: Format) -> Exit {
-    let mut held = match group.join(&member, &meta, ttl).await {
+    let held = match group.join(&member, &meta, ttl).await {
         Ok(held) => held,
         Err(error) => return report(&error),
     };
     print_held(held.entry(), format);
-    let mut stop = pin!(stop_signal());
-    loop {
-        tokio::select! {
-            why = follow_membership(&held) => STDERR.line(&format!("quorate: {why}; {member} joins again")),
-            () = &mut stop => return exit(held.leave().await),
-        }
-        let mut is_reported = false;
-        held = loop {
-            // A stop does not cancel this call: the member may have joined, and then has to leave.
-            match group.join(&member, &meta, ttl).await {
-                Ok(held) => break held,
-                Err(error) if !is_reported => {
-                    STDERR.line(&format!("quorate: {member} joins as soon as it can: {}", explain_wait(&error)));
-                    is_reported = true;
-                }
-                Err(_) => {}
-            }
-            tokio::select! {
-                () = pause_before_joining() => {}
-                () = &mut stop => return Exit::Yes,
-            }
-        };
-        print_held(held.entry(), format);
-    }
-}
-
-/// Waits after a failed attempt to join. The members of a whole fleet must not try in step.
-pub(super) async fn pause_before_joining() {
-    sleep(RETRY_PAUSE.mul_f64(rand::random_range(0.5..1.5))).await;
-}
-
-/// Says what becomes of a membership, until its lease is lost.
-pub(super) async fn follow_membership(held: &HeldMembership) -> LeaseLoss {
-    let Holder::Member(group, member) = &held.entry().holder else { unreachable!("it has joined a group") };
-    let mut status = MembershipStatus::Joined;
-    loop {
-        status = tokio::select! {
-            loss = held.lost() => return loss,
-            status = held.status_after(status) => status,
-        };
-        match status {
-            MembershipStatus::Joined => STDERR.line(&format!("quorate: {member} has joined {group} again")),
-            MembershipStatus::Missing => {
-                STDERR.line(&format!("quorate: the membership of {member} in {group} was ended or taken"))
-            }
-            MembershipStatus::Twin => STDERR.line(&format!(
-                "quorate: another process has joined {group} as {member}; this one joins again when that one leaves"
-            )),
-        }
-    }
+    stop_signal().await;
+    exit(held.leave().await)
 }
 
 /// Keeps a lease alive until a signal comes.
 pub(super) async fn hold_lease(client: Client, ttl: Duration, format: Format) -> Exit {
-    let lease = match client.lease(ttl).await {
+    // Others bind entries to the id that is printed, so a new lease would be of no use.
+    let lease = match client.single_lease(ttl).await {
         Ok(lease) => lease,
         Err(error) => return report(&error),
     };
     let (id, ttl_ms) = (lease.id(), lease.ttl().as_millis() as u64);
     match format {
-        Format::Json => print_json(&lease::created(id, ttl_ms, ttl_ms)),
+        Format::Json => print_json(&lease::created(&id, ttl_ms, ttl_ms)),
         Format::Text => STDOUT.line(&format!("lease {id}, {ttl_ms} ms")),
     }
     match until_stopped(lease.lost()).await {

@@ -8,7 +8,7 @@ use quorate_client::Call;
 
 use super::Exit;
 use super::connect::{self, Connect, UsageError};
-use super::hold::{hold_lease, parse_ttl};
+use super::hold::{hold_lease, parse_ttl, reporting_client};
 use super::output::{Format, print, print_answer, print_json, print_outcome, print_refusal_in};
 use super::registry::PartArgs;
 
@@ -99,7 +99,9 @@ pub(super) fn run(command: LeaseCommand) -> anyhow::Result<Exit> {
         }
         LeaseCommand::Hold { ttl, connect } => {
             let format = connect.format();
-            connect::run(connect.client().map(|client| async move { Ok(hold_lease(client, ttl, format).await) }))
+            connect::run(
+                reporting_client(&connect).map(|client| async move { Ok(hold_lease(client, ttl, format).await) }),
+            )
         }
     }
 }

@@ -18,7 +18,7 @@ use tokio::time::{MissedTickBehavior, interval};
 
 use super::Exit;
 use super::connect::{Connect, UsageError, explain, explain_wait};
-use super::hold::parse_ttl;
+use super::hold::{parse_ttl, reporting_client};
 use super::program::{self, ChildProgram, Deadline, ProgramEnd, SignalRelay};
 
 /// The share of the ttl that is left for the command when it gets SIGTERM.
@@ -54,7 +54,7 @@ pub(super) struct LockArgs {
 }
 
 pub(super) fn run(args: LockArgs) -> anyhow::Result<ExitCode> {
-    let client = match args.connect.client() {
+    let client = match reporting_client(&args.connect) {
         Ok(client) => client,
         Err(UsageError(why)) => return Ok(super::usage(&why).into()),
     };
@@ -76,7 +76,8 @@ async fn hold_and_run(
     signals: &mut SignalRelay,
 ) -> anyhow::Result<Result<ExitStatus, Exit>> {
     let owner = args.owner.clone().unwrap_or_else(default_owner);
-    let election = Election::new(client, &args.name, &owner)?.ttl(args.ttl).meta(args.meta.clone());
+    // The command has its token in its environment, and cannot be given another one.
+    let election = Election::new(client, &args.name, &owner)?.ttl(args.ttl).meta(args.meta.clone()).single_grant();
     let mut holding = pin!(hold(&election, args.no_wait));
     let held = loop {
         tokio::select! {

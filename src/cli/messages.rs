@@ -11,6 +11,7 @@ use serde_json::value::{RawValue, to_raw_value};
 
 use super::Exit;
 use super::connect::{self, Connect, UsageError};
+use super::hold::reporting_client;
 use super::output::{Format, print, print_json, print_refusal_in};
 use super::watch::interruption;
 
@@ -104,7 +105,7 @@ fn print_sent(receivers: u64, format: Format) -> Exit {
 pub(super) fn inbox(args: InboxArgs) -> anyhow::Result<Exit> {
     let InboxArgs { owner, count, connect } = args;
     let format = connect.format();
-    connect::run(connect.client().and_then(|client| Ok(client.inbox(owner)?)).map(|inbox| async move {
+    connect::run(reporting_client(&connect).and_then(|client| Ok(client.inbox(owner)?)).map(|inbox| async move {
         tokio::select! {
             exit = print_inbox(inbox, format, count) => Ok(exit),
             () = super::serve::stop_signal() => Ok(Exit::Yes),

@@ -10,6 +10,10 @@ use quorate_api::{
 
 use super::Exit;
 
+/// The note on what is read from an unsure node.
+pub(super) const UNSURE_NOTE: &str =
+    "note: entries may be missing: this node is unsure, as it is for 10 s after a start, and during and after a cut";
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Format {
     Text,
@@ -82,6 +86,9 @@ pub(super) fn print_outcome_text(action: &Action, outcome: &Outcome, mode: Mode)
 /// Prints the answer to a query.
 pub(super) fn print_answer(query: &Query, reply: &Reply<Answer>, format: Format) -> Exit {
     let mode = reply.revision.mode();
+    if reply.provenance.is_sure == Some(false) {
+        eprintln!("{UNSURE_NOTE}");
+    }
     match (&reply.value, format) {
         (Answer::Refused(refusal), _) => return print_refusal_in(mode, refusal, query_subject(query), format),
         (answer, Format::Json) => print_answer_json(query, answer, reply),

@@ -14,7 +14,7 @@ use quorate_server::number;
 
 use super::Exit;
 use super::connect::{self, Connect, UsageError};
-use super::hold::{hold_membership, hold_name, parse_ttl};
+use super::hold::{hold_membership, hold_name, parse_ttl, reporting_client};
 use super::output::{Format, print_answer, print_outcome};
 
 #[derive(Subcommand, Debug)]
@@ -190,7 +190,7 @@ pub(super) struct ConsistencyArgs {
 
 #[derive(Args, Clone, Copy, Debug)]
 pub(super) struct HiddenArg {
-    /// ap only: include entries whose home node is unreachable
+    /// ap only: include entries whose lease is kept at a node that is out of reach
     #[arg(long = "hidden")]
     include: bool,
 }
@@ -287,11 +287,12 @@ fn parse(connect: &Connect, client: &Client, command: RegistryCommand) -> Result
     };
     Ok(match command {
         RegistryCommand::Register { name, owner, meta, until: UntilArgs { ttl: Some(ttl), .. }, acks, .. } => {
-            let election = Election::new(&client.with(write(acks)?), name, owner)?.ttl(ttl).meta(meta);
+            let election =
+                Election::new(&reporting_client(connect)?.with(write(acks)?), name, owner)?.ttl(ttl).meta(meta);
             ParsedCommand::Hold(Box::pin(hold_name(election, connect.format())))
         }
         RegistryCommand::Join { group, member, meta, until: UntilArgs { ttl: Some(ttl), .. }, acks, .. } => {
-            let group = quorate_client::Group::new(&client.with(write(acks)?), group)?;
+            let group = quorate_client::Group::new(&reporting_client(connect)?.with(write(acks)?), group)?;
             ParsedCommand::Hold(Box::pin(hold_membership(group, member, meta, ttl, connect.format())))
         }
         RegistryCommand::Register { name, owner, meta, until: UntilArgs { lease, .. }, condition, acks, .. } => {

@@ -23,13 +23,15 @@ use tokio::sync::Notify;
 use tokio::time::sleep;
 
 use super::connect::{self, Connect, UsageError};
-use super::hold::{follow_membership, parse_ttl, pause_before_joining};
+use super::hold::{parse_ttl, reporting_client};
 use super::program::{self, ChildProgram, SignalRelay};
 
 /// The number of failed checks in a row that takes the program out of its group.
 const FAILURES_MAX: u32 = 3;
 /// How often a program is checked at least that is not in its group yet.
 const JOINING_PERIOD: Duration = Duration::from_secs(1);
+/// The mean pause before another attempt to join. The members of a fleet must not try in step.
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 #[derive(Args, Debug)]
 #[command(
@@ -64,7 +66,7 @@ pub struct RunArgs {
 
 /// Runs the program to its end.
 pub fn run(args: RunArgs) -> anyhow::Result<ExitCode> {
-    let client = match args.connect.client() {
+    let client = match reporting_client(&args.connect) {
         Ok(client) => client,
         Err(UsageError(why)) => return Ok(super::usage(&why).into()),
     };
@@ -106,14 +108,6 @@ pub fn run(args: RunArgs) -> anyhow::Result<ExitCode> {
     Ok(program::exit_as(end?.status().context("the guard process has stopped the program")?))
 }
 
-/// Why a program is to be no member any more, or is none.
-enum LeaveReason {
-    Stop,
-    Unhealthy(String),
-    /// The registry has ended the membership, or may have.
-    Lost(String),
-}
-
 impl RunArgs {
     /// Joins whenever the program is healthy, and leaves when it is not. Returns when it has left
     /// because of `stop`.
@@ -141,32 +135,26 @@ impl RunArgs {
                     }
                     tokio::select! {
                         () = stop.notified() => return,
-                        () = pause_before_joining() => continue,
+                        () = sleep(RETRY_PAUSE.mul_f64(rand::random_range(0.5..1.5))) => continue,
                     }
                 }
             };
             STDERR.line(&format!("quorate: {member} has joined {group}"));
             is_reported = false;
-            let reason = tokio::select! {
-                () = stop.notified() => LeaveReason::Stop,
-                why = self.unhealthy() => LeaveReason::Unhealthy(why),
-                why = follow_membership(&held) => LeaveReason::Lost(why.to_string()),
-            };
-            match &reason {
-                LeaveReason::Stop => {}
-                LeaveReason::Unhealthy(why) => STDERR.line(&format!("quorate: {member} leaves {group}: {why}")),
-                LeaveReason::Lost(why) => {
-                    STDERR.line(&format!("quorate: {why}; the program goes on, and {member} joins {group} again"));
-                    is_reported = true;
-                    continue;
+            // From here on the client keeps the member in the group.
+            let is_stopped = tokio::select! {
+                () = stop.notified() => true,
+                why = self.unhealthy() => {
+                    STDERR.line(&format!("quorate: {member} leaves {group}: {why}"));
+                    false
                 }
-            }
+            };
             if let Err(error) = held.leave().await {
                 STDERR.line(&format!(
                     "quorate: {member} could not leave {group}, and is a member for up to {ttl:?}: {error}"
                 ));
             }
-            if let LeaveReason::Stop = reason {
+            if is_stopped {
                 return;
             }
         }

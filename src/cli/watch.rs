@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use clap::Args;
 use quorate_api::{
-    Change, ChangeSet, EndReason, Entry, Filter, Group, Holder, Name, Position, Revision, WatchEvent, event,
+    Change, ChangeSet, EndReason, Entry, Filter, Group, Holder, Mode, Name, Position, Revision, WatchEvent, event,
 };
 use quorate_client::{Cause, Error, Watch, WatchError, WatchUpdate};
 use quorate_server::number;
@@ -14,7 +14,8 @@ use serde_json::value::RawValue;
 
 use super::Exit;
 use super::connect::{self, Connect, UsageError};
-use super::output::Format;
+use super::hold::reporting_client;
+use super::output::{Format, UNSURE_NOTE};
 
 #[derive(Args, Debug)]
 pub(super) struct WatchArgs {
@@ -46,31 +47,34 @@ pub(super) struct WatchArgs {
 
 /// Prints changes until a signal comes.
 pub(super) fn run(args: WatchArgs) -> anyhow::Result<Exit> {
-    let (format, count) = (args.connect.format(), args.count);
+    let (format, count, initial) = (args.connect.format(), args.count, args.initial);
     connect::run(watch(args).map(|watch| async move {
         tokio::select! {
-            exit = print_updates(watch, format, count) => Ok(exit),
+            exit = print_updates(watch, format, count, initial) => Ok(exit),
             () = super::serve::stop_signal() => Ok(Exit::Yes),
         }
     }))
 }
 
 fn watch(args: WatchArgs) -> Result<Watch, UsageError> {
-    let client = args.connect.client()?;
+    let client = reporting_client(&args.connect)?;
     let after = args.after.map(|text| Position::parse(args.connect.mode, &text)).transpose()?;
     let (names, name_prefixes) = (args.names, args.name_prefixes);
     let watch = client.watch(Filter { names, name_prefixes, groups: args.groups, group_prefixes: args.group_prefixes });
     Ok(match after {
         Some(after) => watch.after(after),
-        None if args.initial => watch.with_state(),
+        // In `ap` only the state shows what has changed between one server and the next.
+        None if args.initial || args.connect.mode == Mode::Ap => watch.with_state(),
         None => watch,
     })
 }
 
-async fn print_updates(mut watch: Watch, format: Format, count: Option<u64>) -> Exit {
+async fn print_updates(mut watch: Watch, format: Format, count: Option<u64>, initial: bool) -> Exit {
     let mut printed = 0;
     loop {
         let update = match watch.next().await {
+            Ok(WatchUpdate::State(_)) if !initial => continue,
+            Ok(WatchUpdate::Synced) if !initial => WatchUpdate::Progress { quorum: None },
             Ok(update) => update,
             Err(WatchError::Rejected(causes)) => return connect::report(&Error::Unanswered(causes)),
             Err(error @ WatchError::Compacted { .. }) => {
@@ -117,6 +121,8 @@ fn json_lines(update: &WatchUpdate, position: Option<&Position>) -> Vec<String> 
         WatchUpdate::Change(changes) => WatchEvent::Change(Arc::new(changes.clone())),
         WatchUpdate::Progress { quorum } => WatchEvent::Progress { quorum: *quorum },
         WatchUpdate::Stalled => WatchEvent::Stalled,
+        WatchUpdate::Unsure => WatchEvent::Unsure,
+        WatchUpdate::Sure => WatchEvent::Sure,
         WatchUpdate::Resync => WatchEvent::Resync,
         WatchUpdate::Interrupted(cause) => return note(&interruption(cause)),
     };
@@ -133,6 +139,8 @@ fn text_lines(update: &WatchUpdate) -> Vec<String> {
         WatchUpdate::Change(changes) => changes.changes.iter().map(|change| change_line(changes, change)).collect(),
         WatchUpdate::Synced | WatchUpdate::Progress { .. } => Vec::new(),
         WatchUpdate::Stalled => note("note: this server has no leader; another one is tried"),
+        WatchUpdate::Unsure => note(UNSURE_NOTE),
+        WatchUpdate::Sure => note("note: the watch has a node that is sure now"),
         WatchUpdate::Resync => note("note: changes were missed; what was printed before may be out of date"),
         WatchUpdate::Interrupted(cause) => note(&interruption(cause)),
     }
@@ -146,16 +154,14 @@ fn note(text: &str) -> Vec<String> {
 fn change_line(changes: &ChangeSet, change: &Change) -> String {
     let revision = &changes.revision;
     match change {
-        Change::Registered { entry, previous, .. } => {
+        Change::Registered { entry, previous } => {
             let from = previous.as_ref().map(|previous| format!("  from {}", previous.holder_text()));
             line(revision, "registered", entry, &from.unwrap_or_default())
         }
         Change::Updated { entry, .. } => line(revision, "updated", entry, &format!("  {}", entry.meta.as_str())),
-        Change::Ended { entry, reason, .. } => line(revision, "ended", entry, &format!("  {}", describe(reason))),
+        Change::Ended { entry, reason } => line(revision, "ended", entry, &format!("  {}", describe(reason))),
         Change::Joined { entry } => line(revision, "joined", entry, ""),
         Change::Left { entry, reason } => line(revision, "left", entry, &format!("  {}", describe(reason))),
-        Change::Hidden { entry } => line(revision, "hidden", entry, ""),
-        Change::Shown { entry } => line(revision, "shown", entry, ""),
         Change::LeaseExpired { lease } => format!("{revision}  lease_expired  {lease}"),
         Change::Conflict { record } => format!(
             "{revision}  conflict  {}  {} lost to {}  record {}",

@@ -1,12 +1,19 @@
 //! The entries that a client believes its lease to hold, and what it does when a server disagrees
 //! (protocol H1, H2). Nothing here calls a server.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use quorate_api::{Action, Condition, ConflictRecord, Entry, Holder, KeepAliveReply, RecordId, Token, TokenDigest};
+use quorate_api::{
+    Action, Condition, ConflictRecord, Entry, Holder, KeepAliveReply, LeaseId, RecordId, Token, TokenDigest,
+};
 use tokio::sync::watch;
 
-/// Why a name was lost although its lease is alive.
+use super::event::ClientEvent;
+
+/// The number of former leases that a client recognises as its own.
+const FORMER_LEASES_MAX: usize = 64;
+
+/// Why a name was lost although its owner is alive.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NameLoss {
     #[error("the name was taken over or unregistered")]
@@ -14,51 +21,66 @@ pub enum NameLoss {
     /// `ap`: the name was granted twice, and this grant has lost.
     #[error("the name was granted twice, and {} keeps it", .0.winner.owner)]
     Conflict(ConflictRecord),
-    /// `ap`: the server that keeps the lease alive shows another owner.
+    /// `ap`: the name was to be registered again, and somebody else has it.
     #[error("the name was taken by {}", .current.holder_text())]
     Taken { was: Holder, current: Entry },
+    /// `ap`: the server does not show the grant, and the owner never registers again.
+    #[error("the server that keeps the lease alive does not show the name as this owner's")]
+    Unconfirmed { was: Holder },
 }
 
-/// The status of a membership whose lease is alive.
+/// What a client does when the registry no longer has its lease, or has never seen a name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum MembershipStatus {
-    /// The member is in the group, by this lease.
-    Joined,
-    /// The lease has lost the membership. The client joins again if nobody else has it.
-    Missing,
-    /// Another process has joined as the same member. The client joins again when that one leaves.
-    Twin,
+pub(super) enum Recovery {
+    /// Nothing: the loss is final, and the owner has to stop.
+    Never,
+    /// It makes a new lease if need be, and binds its entries again.
+    BindAgain,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum EntryState {
-    Held(Token),
-    /// Only for memberships.
+pub(super) enum EntryStatus {
+    Held,
+    /// The entry has to be bound again.
     Missing,
-    /// Only for memberships.
+    /// Another lease has the membership.
     Twin,
     /// The entry was lost or released, and is no longer bound.
     Lost(Box<NameLoss>),
 }
 
-/// The entries that were bound to one lease.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct EntryState {
+    pub status: EntryStatus,
+    /// The token of the latest grant.
+    pub token: Token,
+}
+
+/// The entries that were bound to one lease, and to those that have replaced it.
 ///
 /// Always true, because every change goes through [`Bindings::set`]:
-/// - `tokens` and `digest` have exactly the tokens of the entries that are `Held`.
-/// - `missing` has exactly the other entries, all of which are memberships. A name that is not held
-///   is lost for good: to register it again could rob its next owner, or undo an operator's work.
-#[derive(Debug, Default)]
+/// - `tokens` and `digest` have exactly the tokens of the entries that are `Held`. None of them is
+///   of a former lease: a server would call such a token ended, and the name would be lost.
+/// - `missing` has exactly the other entries.
+/// - A name that was seen to end is lost for good. To register it again could rob its next owner,
+///   or undo an operator's work.
+#[derive(Debug)]
 pub(super) struct Bindings {
+    recovery: Recovery,
     entries: BTreeMap<Holder, Binding>,
     tokens: BTreeMap<Token, Holder>,
     digest: TokenDigest,
     missing: BTreeSet<Holder>,
+    /// The leases that were lost, oldest first. A server may still show their entries.
+    former_leases: VecDeque<LeaseId>,
     /// Grants that the lease may have and nobody works under. They have to be ended.
     strays: BTreeMap<Token, Holder>,
     /// The losses that the owner has not read yet.
     losses: BTreeMap<Holder, NameLoss>,
     /// The conflict records of the last answer, which the next keep-alive acknowledges.
     seen: Vec<RecordId>,
+    /// The events that were not reported yet.
+    events: Vec<ClientEvent>,
 }
 
 #[derive(Debug)]
@@ -69,6 +91,21 @@ struct Binding {
 }
 
 impl Bindings {
+    pub fn new(recovery: Recovery) -> Self {
+        Self {
+            recovery,
+            entries: BTreeMap::new(),
+            tokens: BTreeMap::new(),
+            digest: TokenDigest::default(),
+            missing: BTreeSet::new(),
+            former_leases: VecDeque::new(),
+            strays: BTreeMap::new(),
+            losses: BTreeMap::new(),
+            seen: Vec::new(),
+            events: Vec::new(),
+        }
+    }
+
     pub fn digest(&self) -> TokenDigest {
         self.digest
     }
@@ -81,74 +118,106 @@ impl Bindings {
         self.seen.clone()
     }
 
-    /// Adds an entry that a command has bound. Returns its state, from now on.
-    pub fn bind(&mut self, entry: &Entry, action: Action) -> watch::Receiver<EntryState> {
+    pub fn is_former(&self, lease: &LeaseId) -> bool {
+        self.former_leases.contains(lease)
+    }
+
+    /// Adds an entry that a command has bound to a lease. Returns its state, from now on.
+    pub fn bind(&mut self, entry: &Entry, action: Action, lease: &LeaseId) -> watch::Receiver<EntryState> {
         // Without its condition, because a repeated takeover could rob a later owner.
         let action = action.with_condition(Condition::Free);
         let known = self.entries.remove(&entry.holder).map(|binding| binding.state);
-        let state = known.unwrap_or_else(|| watch::Sender::new(EntryState::Missing));
+        let unbound = EntryState { status: EntryStatus::Missing, token: entry.token };
+        let state = known.unwrap_or_else(|| watch::Sender::new(unbound));
         let receiver = state.subscribe();
         self.entries.insert(entry.holder.clone(), Binding { action, state });
         self.losses.remove(&entry.holder);
-        self.set(&entry.holder, EntryState::Held(entry.token));
+        self.set(&entry.holder, self.status_under(lease), Some(entry.token));
         receiver
     }
 
     /// Takes the grant that the client got when it registered or joined again.
-    pub fn bind_again(&mut self, entry: Entry) {
-        if self.set(&entry.holder, EntryState::Held(entry.token)).is_none() {
+    pub fn bind_again(&mut self, entry: Entry, lease: &LeaseId) {
+        let status = self.status_under(lease);
+        match self.set(&entry.holder, status.clone(), Some(entry.token)) {
             // The owner has released the entry while the call was under way.
-            self.strays.insert(entry.token, entry.holder);
+            None => _ = self.strays.insert(entry.token, entry.holder),
+            Some(_) if status == EntryStatus::Held => self.events.push(ClientEvent::Restored(Box::new(entry))),
+            Some(_) => {}
         }
+    }
+
+    /// Returns the status of a new grant. Its lease may have been lost during the call.
+    fn status_under(&self, lease: &LeaseId) -> EntryStatus {
+        if self.is_former(lease) { EntryStatus::Missing } else { EntryStatus::Held }
     }
 
     /// Forgets an entry. Returns its last state, if it was bound.
     pub fn release(&mut self, holder: &Holder) -> Option<EntryState> {
-        self.set(holder, EntryState::Lost(Box::new(NameLoss::Ended { was: holder.clone() })))
+        self.set(holder, EntryStatus::Lost(Box::new(NameLoss::Ended { was: holder.clone() })), None)
     }
 
-    /// Takes the answer to a keep-alive. Returns the names to register again, with their tokens.
-    pub fn learn(&mut self, reply: &KeepAliveReply) -> Vec<(Token, Action)> {
+    /// Takes the answer to a keep-alive.
+    pub fn learn(&mut self, reply: &KeepAliveReply) {
         self.seen = reply.lost.iter().map(|record| record.id.clone()).collect();
         for record in &reply.lost {
-            self.lose(record.loser.token, |_| NameLoss::Conflict(record.clone()));
+            self.drop_token(record.loser.token, |_| Some(NameLoss::Conflict(record.clone())));
         }
         for token in &reply.ended {
-            self.lose(*token, |was| NameLoss::Ended { was });
+            self.drop_token(*token, |was| Some(NameLoss::Ended { was }));
         }
-        let mut names = Vec::new();
+        let is_final = self.recovery == Recovery::Never;
         for token in &reply.unconfirmed {
-            match self.tokens.get(token).cloned() {
-                Some(name @ Holder::Owner(..)) => names.push((*token, self.entries[&name].action.clone())),
-                Some(member) => _ = self.set(&member, EntryState::Missing),
-                None => {}
+            if let Some(name @ Holder::Owner(..)) = self.tokens.get(token).filter(|_| is_final) {
+                // The grant has not ended, and may be shown later.
+                self.strays.insert(*token, name.clone());
             }
+            self.drop_token(*token, |was| is_final.then_some(NameLoss::Unconfirmed { was }));
         }
-        names
     }
 
-    /// Takes the other owner that a server has shown when a name was registered again.
-    pub fn lose_to(&mut self, token: Token, current: Entry) {
-        // The grant has not ended. It would be shown again when the other owner's ends.
-        self.strays.extend(self.tokens.get(&token).map(|was| (token, was.clone())));
-        self.lose(token, |was| NameLoss::Taken { was, current });
+    /// Takes the loss of the lease: every entry has to be bound to the next one.
+    pub fn lose_lease(&mut self, lease: LeaseId) {
+        if self.former_leases.len() == FORMER_LEASES_MAX {
+            self.former_leases.pop_front();
+        }
+        self.former_leases.push_back(lease);
+        self.seen.clear();
+        for holder in self.tokens.values().cloned().collect::<Vec<_>>() {
+            self.set(&holder, EntryStatus::Missing, None);
+        }
+    }
+
+    /// Takes the other owner that a server has shown when a missing name was registered again.
+    pub fn lose_to(&mut self, name: &Holder, current: Entry) {
+        if !self.missing.contains(name) {
+            return;
+        }
+        // The last grant may not have ended, and would be shown again when the other one ends. But
+        // its token would also end the grant of another process with the same owner.
+        if current.holder != *name {
+            self.strays.insert(self.entries[name].state.borrow().token, name.clone());
+        }
+        self.lose(name, NameLoss::Taken { was: name.clone(), current });
     }
 
     /// Notes that another lease has a missing membership.
     pub fn leave_to_twin(&mut self, member: &Holder) {
-        if self.missing.contains(member) {
-            self.set(member, EntryState::Twin);
+        if self.missing.contains(member)
+            && self.set(member, EntryStatus::Twin, None).is_some_and(|before| before.status != EntryStatus::Twin)
+        {
+            self.events.push(ClientEvent::Twin(member.clone()));
         }
     }
 
-    /// Returns the memberships that the lease does not hold.
+    /// Returns the entries that the lease does not hold.
     pub fn missing(&self) -> Vec<Holder> {
         self.missing.iter().cloned().collect()
     }
 
-    /// Returns the command that joins again, if the membership is still missing.
-    pub fn join_again(&self, member: &Holder) -> Option<Action> {
-        self.missing.contains(member).then(|| self.entries[member].action.clone())
+    /// Returns the command that binds an entry again, if the entry is still missing.
+    pub fn action_if_missing(&self, holder: &Holder) -> Option<Action> {
+        self.missing.contains(holder).then(|| self.entries[holder].action.clone())
     }
 
     /// Returns the next grant to end. It is returned again until [`Bindings::forget_stray`].
@@ -166,38 +235,49 @@ impl Bindings {
         self.losses.pop_first().map(|(_, loss)| loss)
     }
 
-    /// Stops believing in a token. One that was released or replaced meanwhile is ignored.
-    fn lose(&mut self, token: Token, loss: impl FnOnce(Holder) -> NameLoss) {
-        match self.tokens.get(&token).cloned() {
-            Some(name @ Holder::Owner(..)) => {
-                let loss = loss(name.clone());
-                self.set(&name, EntryState::Lost(Box::new(loss.clone())));
-                self.losses.insert(name, loss);
+    pub fn take_events(&mut self) -> Vec<ClientEvent> {
+        std::mem::take(&mut self.events)
+    }
+
+    /// Stops believing in a token. A name is lost if `loss` gives a reason; any other entry is
+    /// missing. A token that was released or replaced meanwhile is ignored.
+    fn drop_token(&mut self, token: Token, loss: impl FnOnce(Holder) -> Option<NameLoss>) {
+        let Some(holder) = self.tokens.get(&token).cloned() else { return };
+        match loss(holder.clone()).filter(|_| matches!(holder, Holder::Owner(..))) {
+            Some(loss) => self.lose(&holder, loss),
+            None => {
+                self.set(&holder, EntryStatus::Missing, None);
+                self.events.push(ClientEvent::Missing(holder));
             }
-            Some(member) => _ = self.set(&member, EntryState::Missing),
-            None => {}
         }
     }
 
-    /// Changes the state of an entry, if it is bound. Returns the state before.
-    fn set(&mut self, holder: &Holder, state: EntryState) -> Option<EntryState> {
+    fn lose(&mut self, name: &Holder, loss: NameLoss) {
+        self.set(name, EntryStatus::Lost(Box::new(loss.clone())), None);
+        self.losses.insert(name.clone(), loss);
+    }
+
+    /// Changes the status of an entry, if it is bound, and its token, if there is a new grant.
+    /// Returns the state before.
+    fn set(&mut self, holder: &Holder, status: EntryStatus, token: Option<Token>) -> Option<EntryState> {
         let sender = &self.entries.get(holder)?.state;
         let before = sender.borrow().clone();
+        let state = EntryState { status, token: token.unwrap_or(before.token) };
         if before != state {
             sender.send_replace(state.clone());
         }
-        if let EntryState::Held(token) = before {
-            self.tokens.remove(&token);
-            self.digest.toggle(token);
+        if before.status == EntryStatus::Held {
+            self.tokens.remove(&before.token);
+            self.digest.toggle(before.token);
         }
         self.missing.remove(holder);
-        match state {
-            EntryState::Held(token) => {
-                self.tokens.insert(token, holder.clone());
-                self.digest.toggle(token);
+        match state.status {
+            EntryStatus::Held => {
+                self.tokens.insert(state.token, holder.clone());
+                self.digest.toggle(state.token);
             }
-            EntryState::Missing | EntryState::Twin => _ = self.missing.insert(holder.clone()),
-            EntryState::Lost(_) => _ = self.entries.remove(holder),
+            EntryStatus::Missing | EntryStatus::Twin => _ = self.missing.insert(holder.clone()),
+            EntryStatus::Lost(_) => _ = self.entries.remove(holder),
         }
         Some(before)
     }

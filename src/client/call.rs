@@ -40,8 +40,6 @@ pub struct Call<'a, T, E> {
     pub(crate) request: MakeRequest<'a, E>,
     pub(crate) read: ReadResponse<'a, T, E>,
     pub(crate) resend: Resend,
-    /// Whether a result ends the call. If not, other servers are asked for a better one.
-    pub(crate) is_final: fn(&T) -> bool,
     pub(crate) target: Target,
 }
 
@@ -82,7 +80,7 @@ impl<'a, T, E> Call<'a, T, E> {
         request: impl Fn(&CallOptions) -> Result<PreparedRequest, E> + Send + Sync + 'a,
         read: impl Fn(&Response) -> Result<T, E> + Send + Sync + 'a,
     ) -> Self {
-        Self { request: Box::new(request), read: Box::new(read), resend, is_final: |_| true, target: Target::AnyNode }
+        Self { request: Box::new(request), read: Box::new(read), resend, target: Target::AnyNode }
     }
 }
 
@@ -132,17 +130,23 @@ impl<'a> Call<'a, (), ()> {
         tokens: &'a [Token],
         seen: &'a [RecordId],
     ) -> Call<'a, Result<KeepAliveReply, Refusal>, CommandError> {
+        let Call { request, read, resend, target } = Call::keep_alive_reply(mode, id, tokens, seen);
+        Call { request, read: Box::new(move |response| Ok(read(response)?.value)), resend, target }
+    }
+
+    /// Keeps a lease alive, and also gives what the headers of the answer say.
+    pub(crate) fn keep_alive_reply(
+        mode: Mode,
+        id: &'a LeaseId,
+        tokens: &'a [Token],
+        seen: &'a [RecordId],
+    ) -> Call<'a, Reply<Result<KeepAliveReply, Refusal>>, CommandError> {
         let path = move || format!("/v1/{mode}/leases/{}/keepalive", quote(id.as_str()));
-        let mut call = Call::new(
+        Call::new(
             Resend::Always,
             move |options| Ok(request::post(mode, path(), lease::keep_alive(tokens, seen), options)),
-            move |response| Ok(response::result(mode, response, |body| lease::read_kept_alive(mode, body))?.value),
-        );
-        if mode == Mode::Ap {
-            // One server may not know a lease that another one keeps (protocol A2).
-            call.is_final = |reply| !matches!(reply, Err(Refusal::LeaseUnknown));
-        }
-        call
+            move |response| response::result(mode, response, |body| lease::read_kept_alive(mode, body)),
+        )
     }
 
     /// Keeps up to 1,000 leases alive, and gives the result of each, in their order.

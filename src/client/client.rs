@@ -4,19 +4,24 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_api::{Action, Answer, Consistency, Mode, Outcome, Query, Reply, Revision};
+use tokio::time::Instant;
 
 use super::access::{Access, AccessError, TlsIdentity, UrlError};
 use super::call::{Call, Resend};
 use super::caller::Caller;
 use super::error::{CallError, CommandError, Error};
-use super::failover::{Attempt, Servers};
+use super::event::{ClientEvent, EventHandler, MoveReason};
+use super::failover::{Attempt, Position, Servers};
 use super::options::CallOptions;
+use super::search::{self, BRIEF_SEARCH_TIMEOUT, is_sure, is_unsure};
 
 /// A registry, as its users call it. Clones are cheap, and share their connections.
 ///
 /// A call goes to the server that answered last. If that server fails, the next one is asked, as
 /// long as there is time. A command that may have been applied is sent again only if it is
 /// [safe to repeat](Action::retry_is_safe). Every call ends by its deadline.
+///
+/// In `ap` the client also leaves a server that is unsure, if another one is sure.
 ///
 /// ```no_run
 /// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
@@ -48,6 +53,7 @@ pub struct Builder {
     credential: Option<String>,
     roots: Option<Vec<u8>>,
     identity: Option<(Vec<u8>, Vec<u8>)>,
+    events: EventHandler,
 }
 
 /// Why a [`Client`] cannot be built.
@@ -99,6 +105,13 @@ impl Builder {
         self
     }
 
+    /// Calls a function whenever the client moves to another server, replaces a lease or binds an
+    /// entry again. The function must not block: keep-alives wait for it.
+    pub fn on_event(mut self, handle: impl Fn(ClientEvent) + Send + Sync + 'static) -> Self {
+        self.events = EventHandler::new(handle);
+        self
+    }
+
     /// Builds the client, without connecting.
     pub fn build(self) -> Result<Client, BuildError> {
         let mut access = Access::default();
@@ -121,7 +134,7 @@ impl Builder {
         if let Some(timeout) = self.timeout {
             options.timeout = timeout;
         }
-        let servers = Arc::new(Servers::new(callers));
+        let servers = Arc::new(Servers::new(callers, self.events));
         Ok(Client { servers, mode: self.mode.unwrap_or(Mode::Cp), options, once: false })
     }
 }
@@ -157,7 +170,7 @@ impl Client {
         Self { options: CallOptions { min_revision: Some(revision), ..self.options.clone() }, ..self.clone() }
     }
 
-    /// `ap`: includes hidden entries, whose home node is unreachable.
+    /// `ap`: includes hidden entries, whose lease is kept at a node that is out of reach.
     pub fn including_hidden(&self) -> Self {
         Self { options: CallOptions { include_hidden: true, ..self.options.clone() }, ..self.clone() }
     }
@@ -187,7 +200,12 @@ impl Client {
 impl Client {
     /// Sends a call to one server after another, until one gives its result or time is up.
     pub async fn call<T, E: CallError>(&self, call: Call<'_, T, E>) -> Result<T, Error> {
-        self.ask_servers(call.resend, call.is_final, |caller, options| {
+        Ok(self.call_at(call).await?.0)
+    }
+
+    /// Sends a call, and also returns the server that has answered.
+    pub(super) async fn call_at<T, E: CallError>(&self, call: Call<'_, T, E>) -> Result<(T, Position), Error> {
+        self.ask_servers(call.resend, |caller, options| {
             let call = &call;
             async move { caller.attempt(call, &options).await }
         })
@@ -199,18 +217,29 @@ impl Client {
         self.call(Call::execute(self.mode, action)).await
     }
 
-    /// Answers one query in this client's mode.
+    /// Answers one query in this client's mode. If the server is unsure, the others get a moment to
+    /// give a sure answer.
     pub async fn query(&self, query: &Query) -> Result<Reply<Answer>, Error> {
-        self.call(Call::query(self.mode, query)).await
+        let deadline = Instant::now() + self.options.timeout;
+        let (reply, server) = self.call_at(Call::query(self.mode, query)).await?;
+        if is_unsure(&reply.provenance) && self.servers.may_delay_call() {
+            let timeout = BRIEF_SEARCH_TIMEOUT.min(deadline.saturating_duration_since(Instant::now()));
+            let options = CallOptions { timeout, ..self.options.clone() };
+            let found = search::ask_others(&self.servers, server, query, &options, |reply| is_sure(&reply.provenance));
+            if let Some((reply, sure)) = found.await {
+                self.servers.move_on(server, sure, MoveReason::Unsure);
+                return Ok(reply);
+            }
+        }
+        Ok(reply)
     }
 
-    /// Makes attempts at one server after another, until a result is final or time is up.
+    /// Makes attempts at one server after another, until one has a result or time is up.
     pub(super) async fn ask_servers<T, E: CallError, F: Future<Output = Result<T, E>>>(
         &self,
         resend: Resend,
-        is_final: fn(&T) -> bool,
         attempt: impl Fn(Arc<Caller>, CallOptions) -> F,
-    ) -> Result<T, Error> {
+    ) -> Result<(T, Position), Error> {
         let mut attempts = self.servers.attempts(self.options.timeout, resend, self.once);
         loop {
             let result = match attempts.next().await {
@@ -220,12 +249,9 @@ impl Client {
                 }
                 Err(cause) => Err(CommandError::NotApplied(cause)),
             };
-            if result.as_ref().is_ok_and(|outcome| !is_final(outcome)) && attempts.next_server().await {
-                continue;
-            }
             match attempts.finish(result).await {
                 Some(Err(Error::NotApplied(causes))) if E::IS_QUERY => return Err(Error::Unanswered(causes)),
-                Some(result) => return result,
+                Some(result) => return result.map(|value| (value, attempts.server())),
                 None => {}
             }
         }

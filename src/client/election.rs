@@ -1,11 +1,12 @@
 //! Elections: many candidates want a name, and one of them holds it.
 
+use std::future::pending;
 use std::time::Duration;
 
-use quorate_api::{Change, EndTime, Filter, Meta, Name, Owner, Refusal, Revision, Token};
-use tokio::time::{Instant, sleep, timeout_at};
+use quorate_api::{EndTime, Filter, Meta, Mode, Name, Owner, Refusal, Token};
+use tokio::time::{Instant, sleep, sleep_until};
 
-use super::bindings::{EntryState, NameLoss};
+use super::bindings::{EntryStatus, NameLoss};
 use super::client::Client;
 use super::entries::{GrantedEntry, IntoIdent, ident};
 use super::error::{Cause, Error};
@@ -13,9 +14,14 @@ use super::lease::{BoundEntry, Lease};
 use super::validity::LeaseLoss;
 use super::watch::{WatchError, WatchUpdate};
 
-/// How long a candidate waits for a watch before it asks again. In `ap` a watch may be behind, and
-/// no position says so.
+/// `cp`: how long a candidate waits for a watch before it asks again. The watch's server may be
+/// behind.
 const WATCH_TIMEOUT: Duration = Duration::from_secs(30);
+/// `ap`: how long a candidate leaves a name to its holder when an unsure server lacks it. After a
+/// restart of all servers, a live holder registers again within this time.
+const RETURN_TIMEOUT: Duration = Duration::from_secs(10);
+/// The pause when a watch lacks the name that another server has just refused.
+const DISAGREEMENT_PAUSE: Duration = Duration::from_millis(50);
 /// The mean pause after a failed registration.
 const RETRY_PAUSE: Duration = Duration::from_millis(250);
 
@@ -44,9 +50,13 @@ pub struct Election {
     owner: Owner,
     meta: Meta,
     ttl: Duration,
+    is_single_grant: bool,
 }
 
 /// A name that is held until it is dropped or lost. A dropped name ends with its lease.
+///
+/// In `ap` the name is lost only when somebody else has it or has ended it. While no server
+/// answers it counts as held, and it is registered again if the registry has forgotten it.
 #[derive(Debug)]
 pub struct HeldName {
     lease: Lease,
@@ -58,7 +68,7 @@ pub struct HeldName {
 pub enum HeldNameLoss {
     #[error("{0}")]
     Lease(LeaseLoss),
-    /// The name has ended although the lease lives.
+    /// The name has ended, or somebody else has it.
     #[error("{0}")]
     Taken(Box<NameLoss>),
 }
@@ -67,7 +77,8 @@ impl Election {
     /// Makes a candidate, whose lease has a ttl of 10 s. Two candidates may have the same owner.
     pub fn new(client: &Client, name: impl IntoIdent<Name>, owner: impl IntoIdent<Owner>) -> Result<Self, Error> {
         let (name, owner) = (ident(name)?, ident(owner)?);
-        Ok(Self { client: client.clone(), name, owner, meta: Meta::empty(), ttl: Duration::from_secs(10) })
+        let (meta, ttl) = (Meta::empty(), Duration::from_secs(10));
+        Ok(Self { client: client.clone(), name, owner, meta, ttl, is_single_grant: false })
     }
 
     pub fn name(&self) -> &Name {
@@ -86,12 +97,19 @@ impl Election {
         self
     }
 
+    /// Lets the name be lost with its lease in `ap`, too. It is never registered again, so its
+    /// token never changes.
+    pub fn single_grant(mut self) -> Self {
+        self.is_single_grant = true;
+        self
+    }
+
     /// Tries to get the name without waiting. Fails with [`Refusal::NameTaken`] if somebody has it.
     pub async fn try_now(&self) -> Result<HeldName, Error> {
-        let lease = self.client.lease(self.ttl).await?;
+        let lease = self.lease().await?;
         match self.register(&lease).await {
             Ok(bound) => Ok(HeldName { lease, bound }),
-            Err((error, _)) => {
+            Err(error) => {
                 // The name may have been granted all the same. If this fails too, it ends with the
                 // lease.
                 let _ = lease.close().await;
@@ -110,7 +128,7 @@ impl Election {
     /// server can grant it.
     pub async fn campaign_reporting(&self, mut on_wait: impl FnMut(&Error)) -> Result<HeldName, Error> {
         loop {
-            match self.client.lease(self.ttl).await {
+            match self.lease().await {
                 // Without a grant the lease was lost, and the next one is a new candidate.
                 Ok(lease) => {
                     if let Some(bound) = self.campaign_with(&lease, &mut on_wait).await? {
@@ -130,15 +148,17 @@ impl Election {
         while lease.is_held() {
             match self.register(lease).await {
                 Ok(bound) => return Ok(Some(bound)),
-                Err((error, revision)) => match (error.refusal(), revision) {
-                    (Some(Refusal::NameTaken { .. }), Some(revision)) => {
+                Err(error) => match error.refusal() {
+                    Some(Refusal::NameTaken { .. }) => {
                         on_wait(&error);
                         tokio::select! {
-                            waited = self.wait_until_free(revision) => waited?,
+                            waited = self.wait_until_free() => waited?,
                             _ = lease.lost() => {}
                         }
                     }
-                    (Some(Refusal::LeaseExpired | Refusal::LeaseUnknown), _) => return Ok(None),
+                    Some(Refusal::LeaseExpired | Refusal::LeaseUnknown) => return Ok(None),
+                    // The name was to be handed over from a former lease, and has changed since.
+                    Some(Refusal::TokenStale { .. }) => {}
                     _ => pause_after(error, on_wait).await?,
                 },
             }
@@ -146,48 +166,49 @@ impl Election {
         Ok(None)
     }
 
-    /// Registers the name. A refusal comes with the server's revision.
-    async fn register(&self, lease: &Lease) -> Result<BoundEntry, (Error, Option<Revision>)> {
-        let register = self.client.register(&self.name, &self.owner).meta(&self.meta).lease(lease.id());
-        let action = register.action().map_err(|error| (error, None))?;
-        lease.bind(action).await
+    async fn lease(&self) -> Result<Lease, Error> {
+        if self.is_single_grant { self.client.single_lease(self.ttl).await } else { self.client.lease(self.ttl).await }
     }
 
-    /// Waits until the name may have become free after a revision.
-    async fn wait_until_free(&self, revision: Revision) -> Result<(), Error> {
-        let filter = Filter { names: vec![self.name.clone()], ..Filter::default() };
-        let mut watch = self.client.watch(filter).resume(revision);
-        let until = Instant::now() + WATCH_TIMEOUT;
-        while let Ok(update) = timeout_at(until, watch.next()).await {
+    async fn register(&self, lease: &Lease) -> Result<BoundEntry, Error> {
+        lease.bind(self.client.register(&self.name, &self.owner).meta(&self.meta).action()?).await
+    }
+
+    /// Waits until the name may be free. The watch begins with the state, because in `ap` it could
+    /// not resume from the revision of the refusal.
+    async fn wait_until_free(&self) -> Result<(), Error> {
+        let mut watch = self.client.watch(Filter { names: vec![self.name.clone()], ..Filter::default() }).with_state();
+        // In `ap` there is no such timeout: it could end while all servers restart, and then this
+        // candidate would take the name from a live holder.
+        let timeout = (self.client.mode() == Mode::Cp).then(|| Instant::now() + WATCH_TIMEOUT);
+        let (mut absent_since, mut was_taken) = (None, false);
+        loop {
+            let until = timeout.or(absent_since.map(|since| since + RETURN_TIMEOUT));
+            let update = tokio::select! {
+                update = watch.next() => update,
+                () = sleep_until_some(until) => return Ok(()),
+            };
+            let is_taken = watch.entries().next().is_some();
             match update {
-                Ok(update) if may_be_free(&update) => break,
-                Ok(_) => {}
+                Ok(WatchUpdate::Synced | WatchUpdate::Change(_)) if !is_taken => break,
+                Ok(WatchUpdate::Interrupted(_)) => absent_since = None,
+                Ok(_) => absent_since = watch.is_holding_back().then(|| absent_since.unwrap_or_else(Instant::now)),
                 Err(WatchError::Rejected(causes)) => return Err(Error::Unanswered(causes)),
                 Err(WatchError::Compacted { .. }) => break,
             }
+            was_taken |= is_taken;
+        }
+        if !was_taken {
+            sleep(DISAGREEMENT_PAUSE).await;
         }
         Ok(())
     }
 }
 
-/// Returns whether a name may be free after an update from its watch.
-fn may_be_free(update: &WatchUpdate) -> bool {
-    match update {
-        WatchUpdate::Change(changes) => changes.changes.iter().any(|change| match change {
-            Change::Ended { .. } | Change::Hidden { .. } | Change::Conflict { .. } => true,
-            Change::Registered { .. }
-            | Change::Updated { .. }
-            | Change::Joined { .. }
-            | Change::Left { .. }
-            | Change::LeaseExpired { .. }
-            | Change::Shown { .. } => false,
-        }),
-        WatchUpdate::Resync => true,
-        WatchUpdate::State(_)
-        | WatchUpdate::Synced
-        | WatchUpdate::Progress { .. }
-        | WatchUpdate::Stalled
-        | WatchUpdate::Interrupted(_) => false,
+async fn sleep_until_some(until: Option<Instant>) {
+    match until {
+        Some(until) => sleep_until(until).await,
+        None => pending().await,
     }
 }
 
@@ -204,13 +225,10 @@ async fn pause_after(error: Error, on_wait: &mut impl FnMut(&Error)) -> Result<(
 }
 
 impl HeldName {
-    /// Returns the fencing token. A resource that is guarded by the name refuses older tokens.
+    /// Returns the fencing token. A resource that is guarded by the name refuses older tokens. In
+    /// `ap` a name that is registered again has a new token.
     pub fn token(&self) -> Token {
-        match *self.bound.state.borrow() {
-            // In `ap` a name that is registered again has a new token.
-            EntryState::Held(token) => token,
-            EntryState::Missing | EntryState::Twin | EntryState::Lost(_) => self.granted().entry.token,
-        }
+        self.bound.state.borrow().token
     }
 
     pub fn granted(&self) -> &GrantedEntry {
@@ -225,12 +243,13 @@ impl HeldName {
     /// Returns whether the name can still be relied on. Ask before each step that two owners must
     /// not take. If somebody ends the name by force, the next keep-alive makes this false.
     pub fn is_held(&self) -> bool {
-        !self.remaining().is_zero()
+        !matches!(self.bound.state.borrow().status, EntryStatus::Lost(_)) && self.lease.is_held()
     }
 
-    /// Returns how long the name can be relied on without another keep-alive.
+    /// Returns how long the name can be relied on without another keep-alive. That is zero while
+    /// it is being registered again.
     pub fn remaining(&self) -> Duration {
-        let is_held = matches!(*self.bound.state.borrow(), EntryState::Held(_));
+        let is_held = self.bound.state.borrow().status == EntryStatus::Held;
         if is_held { self.lease.remaining() } else { Duration::ZERO }
     }
 
@@ -238,7 +257,7 @@ impl HeldName {
     pub async fn lost(&self) -> HeldNameLoss {
         let mut state = self.bound.state.clone();
         loop {
-            if let EntryState::Lost(loss) = &*state.borrow_and_update() {
+            if let EntryStatus::Lost(loss) = &state.borrow_and_update().status {
                 return HeldNameLoss::Taken(loss.clone());
             }
             tokio::select! {

@@ -12,19 +12,26 @@ use tokio::time::{Instant, sleep, timeout_at};
 use super::call::Resend;
 use super::caller::Caller;
 use super::error::{Cause, Causes, CommandError, Error};
+use super::event::{ClientEvent, EventHandler, MoveReason};
 
 /// The pause after every server was asked once. It doubles with each further round.
 const PAUSE_MIN: Duration = Duration::from_millis(20);
 const PAUSE_MAX: Duration = Duration::from_millis(500);
 /// An attempt with less time than this gets all of it.
 const SPLIT_MIN: Duration = Duration::from_millis(100);
+/// The least time between two searches for a sure server by calls, or by one stream. While no
+/// server is sure, a search is in vain.
+pub(super) const SEARCH_PAUSE: Duration = Duration::from_secs(2);
 
-/// The servers of one cluster, and which of them answered last. Each address of an endpoint's name
-/// is a server.
+/// The servers of one cluster, and which of them the client uses. Each address of an endpoint's
+/// name is a server.
 #[derive(Debug)]
 pub(super) struct Servers {
     endpoints: Vec<NamedServers>,
     last_good: Mutex<Position>,
+    /// When a call last waited for the search for a sure server.
+    last_delay: Mutex<Option<Instant>>,
+    events: EventHandler,
 }
 
 /// The servers behind one endpoint.
@@ -44,10 +51,20 @@ pub(super) struct Position {
 }
 
 impl Servers {
-    pub fn new(callers: Vec<Caller>) -> Self {
+    pub fn new(callers: Vec<Caller>, events: EventHandler) -> Self {
         assert!(!callers.is_empty(), "a client without a server");
         let endpoints = callers.into_iter().map(|named| NamedServers { named, by_address: Mutex::default() });
-        Self { endpoints: endpoints.collect(), last_good: Mutex::default() }
+        Self { endpoints: endpoints.collect(), last_good: Mutex::default(), last_delay: Mutex::default(), events }
+    }
+
+    pub fn events(&self) -> &EventHandler {
+        &self.events
+    }
+
+    /// Returns all servers, as far as names have been looked up.
+    pub fn all(&self) -> Vec<Position> {
+        let counts = self.endpoints.iter().map(|endpoint| endpoint.named.host().address_count()).enumerate();
+        counts.flat_map(|(endpoint, count)| (0..count).map(move |address| Position { endpoint, address })).collect()
     }
 
     /// Returns the number of servers, as far as names have been looked up.
@@ -91,18 +108,37 @@ impl Servers {
         *self.last_good.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub fn remember(&self, at: Position) {
-        *self.last_good.lock().unwrap_or_else(PoisonError::into_inner) = at;
+    /// Lets the next calls begin at another server, unless the client has left `from` already. So
+    /// a late answer does not take the client back to a server that it has left.
+    pub fn move_on(&self, from: Position, to: Position, reason: MoveReason) {
+        let mut last_good = self.last_good.lock().unwrap_or_else(PoisonError::into_inner);
+        if *last_good == from && from != to {
+            *last_good = to;
+            drop(last_good);
+            self.events.report(ClientEvent::Moved { from: self.describe(from), to: self.describe(to), reason });
+        }
+    }
+
+    /// Returns whether a call may wait for a search for a sure server. Few do, as servers may hang.
+    pub fn may_delay_call(&self) -> bool {
+        let mut last_delay = self.last_delay.lock().unwrap_or_else(PoisonError::into_inner);
+        let is_due = last_delay.is_none_or(|last| last.elapsed() >= SEARCH_PAUSE);
+        if is_due {
+            *last_delay = Some(Instant::now());
+        }
+        is_due
     }
 
     /// Begins the attempts of one call. With `once`, no server is asked a second time.
     pub fn attempts(&self, timeout: Duration, resend: Resend, once: bool) -> Attempts<'_> {
+        let first = self.last_good();
         Attempts {
             servers: self,
             deadline: Instant::now() + timeout,
             resend,
             once,
-            at: self.last_good(),
+            first,
+            at: first,
             backoff: Backoff::default(),
             failures: Vec::new(),
         }
@@ -116,6 +152,7 @@ pub(super) struct Attempts<'s> {
     deadline: Instant,
     resend: Resend,
     once: bool,
+    first: Position,
     at: Position,
     backoff: Backoff,
     /// The most important failure of each server, in the order in which they were asked.
@@ -165,6 +202,11 @@ impl Attempts<'_> {
         Ok(Attempt { caller, timeout, connect_timeout: share })
     }
 
+    /// Returns the server of the latest attempt.
+    pub fn server(&self) -> Position {
+        self.at
+    }
+
     fn left(&self) -> Duration {
         self.deadline.saturating_duration_since(Instant::now())
     }
@@ -181,7 +223,7 @@ impl Attempts<'_> {
     pub async fn finish<T>(&mut self, result: Result<T, CommandError>) -> Option<Result<T, Error>> {
         let failure = match result {
             Ok(value) => {
-                self.servers.remember(self.at);
+                self.servers.move_on(self.first, self.at, MoveReason::Failed);
                 return Some(Ok(value));
             }
             Err(CommandError::NotApplied(cause)) => Failure { may_be_applied: false, cause },
@@ -205,8 +247,8 @@ impl Attempts<'_> {
             return None;
         }
         // Otherwise calls that cannot be sent twice would all go to a frozen server.
-        if is_silent && self.servers.last_good() == self.at {
-            self.servers.remember(self.servers.after(self.at));
+        if is_silent {
+            self.servers.move_on(self.at, self.servers.after(self.at), MoveReason::Failed);
         }
         Some(Err(self.error()))
     }
@@ -222,7 +264,7 @@ impl Attempts<'_> {
 
     /// Turns to the next server, after a pause if all were asked. Returns false if no time or no
     /// server is left.
-    pub async fn next_server(&mut self) -> bool {
+    async fn next_server(&mut self) -> bool {
         let count = self.servers.count();
         let pause = self.backoff.next(count);
         if (self.once && self.backoff.all_were_asked(count)) || pause >= self.left() {
@@ -288,7 +330,7 @@ mod tests {
 
     fn servers(count: usize) -> Servers {
         let callers = (1..=count).map(|port| Caller::new(&format!("http://127.0.0.1:{port}")).unwrap());
-        Servers::new(callers.collect())
+        Servers::new(callers.collect(), EventHandler::default())
     }
 
     fn not_applied<T>() -> Result<T, CommandError> {
@@ -387,6 +429,15 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn a_late_answer_does_not_take_the_client_back() {
+        let servers = servers(3);
+        let mut attempts = servers.attempts(LONG, Resend::Always, false);
+        servers.move_on(servers.all()[0], servers.all()[2], MoveReason::Unsure);
+        assert_eq!(attempts.finish(Ok(())).await, Some(Ok(())));
+        assert_eq!(servers.last_good().endpoint, 2);
+    }
+
+    #[tokio::test]
     async fn after_a_silent_server_the_next_call_begins_at_another() {
         let servers = servers(3);
         let silent = Err(CommandError::Unknown(Cause::TimedOut));
@@ -413,7 +464,7 @@ mod tests {
         // A call that cannot be sent twice gets all the time, but only at a server that answers.
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());
-        let several = Servers::new([&url, &url].map(|url| Caller::new(url).unwrap()).into());
+        let several = Servers::new([&url, &url].map(|url| Caller::new(url).unwrap()).into(), EventHandler::default());
         let answer = async {
             let (mut socket, _) = listener.accept().await.unwrap();
             assert!(socket.read(&mut [0; 1024]).await.unwrap() > 0);
@@ -422,7 +473,7 @@ mod tests {
         let attempts = several.attempts(all, Resend::IfNotApplied, false);
         let attempt = tokio::join!(attempts.next(), answer).0.unwrap();
         assert!(attempt.timeout > half && attempt.connect_timeout <= half);
-        several.remember(several.after(several.last_good()));
+        several.move_on(several.last_good(), several.after(several.last_good()), MoveReason::Failed);
         assert!(several.attempts(SPLIT_MIN, Resend::IfNotApplied, false).next().await.is_err());
     }
 

@@ -1,16 +1,14 @@
 //! A group, and a membership that lasts as long as its process.
 
-use std::future::pending;
 use std::time::Duration;
 
-use quorate_api::{EndTime, Entry, Filter, Group as GroupName, Member, Meta};
+use quorate_api::{EndTime, Entry, Filter, Group as GroupName, LeaseId, Member, Meta};
 
-use super::bindings::{EntryState, MembershipStatus};
+use super::bindings::Recovery;
 use super::client::Client;
 use super::entries::{IntoIdent, ident};
 use super::error::Error;
-use super::lease::{BoundEntry, Lease};
-use super::validity::LeaseLoss;
+use super::lease::Lease;
 use super::watch::Watch;
 
 /// A group, for its members and for others who want to know them.
@@ -37,12 +35,13 @@ pub struct Group {
 
 /// A membership that is kept alive. A dropped membership ends with its lease.
 ///
-/// If the member vanishes from the group while the lease lives, it joins again by itself. If
-/// another process joins as the same member, that one has the membership until it leaves.
+/// In both modes the member joins again by itself whenever it has vanished from the group, with a
+/// new lease if need be. If another process joins as the same member, that one has the membership
+/// until it leaves. [`Builder::on_event`](crate::Builder::on_event) reports all this.
 #[derive(Debug)]
 pub struct HeldMembership {
     lease: Lease,
-    bound: BoundEntry,
+    entry: Entry,
 }
 
 impl Group {
@@ -57,12 +56,11 @@ impl Group {
         meta: impl IntoIdent<Meta>,
         ttl: Duration,
     ) -> Result<HeldMembership, Error> {
-        let (member, meta) = (ident::<Member>(member)?, ident::<Meta>(meta)?);
-        let lease = self.client.lease(ttl).await?;
-        let join = self.client.join(&self.group, member).meta(meta).lease(lease.id()).action()?;
+        let join = self.client.join(&self.group, member).meta(meta).action()?;
+        let lease = Lease::start(&self.client, ttl, Recovery::BindAgain).await?;
         match lease.bind(join).await {
-            Ok(bound) => Ok(HeldMembership { lease, bound }),
-            Err((error, _)) => {
+            Ok(bound) => Ok(HeldMembership { lease, entry: bound.granted.entry }),
+            Err(error) => {
                 // The call may have been applied all the same. If this fails too, the membership
                 // ends with the lease.
                 let _ = lease.close().await;
@@ -76,7 +74,8 @@ impl Group {
         self.client.all_members(&self.group).await
     }
 
-    /// Watches the group, beginning with its present members.
+    /// Watches the group, beginning with its present members. [`Watch::entries`] has them all the
+    /// time, also through faults of the registry.
     pub fn watch(&self) -> Watch {
         self.client.watch(Filter { groups: vec![self.group.clone()], ..Filter::default() }).with_state()
     }
@@ -85,33 +84,12 @@ impl Group {
 impl HeldMembership {
     /// Returns the entry as it was when the member first joined.
     pub fn entry(&self) -> &Entry {
-        &self.bound.granted.entry
+        &self.entry
     }
 
-    /// Waits until the status is another one than `known`, and returns it. The first is `Joined`.
-    pub async fn status_after(&self, known: MembershipStatus) -> MembershipStatus {
-        let status = |state: &EntryState| match state {
-            EntryState::Held(_) => MembershipStatus::Joined,
-            EntryState::Missing | EntryState::Lost(_) => MembershipStatus::Missing,
-            EntryState::Twin => MembershipStatus::Twin,
-        };
-        let mut state = self.bound.state.clone();
-        let changed = state.wait_for(|state| status(state) != known).await.map(|state| status(&state));
-        match changed {
-            Ok(status) => status,
-            // The membership was released.
-            Err(_) => pending().await,
-        }
-    }
-
-    /// Returns the lease of the membership. Other entries may be bound to it.
-    pub fn lease(&self) -> &Lease {
-        &self.lease
-    }
-
-    /// Waits until the lease of the membership is lost, or may be. Join again then.
-    pub async fn lost(&self) -> LeaseLoss {
-        self.lease.lost().await
+    /// Returns the id of the present lease.
+    pub fn lease_id(&self) -> LeaseId {
+        self.lease.id()
     }
 
     /// Leaves the group at once.

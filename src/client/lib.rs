@@ -37,18 +37,24 @@ mod client;
 mod election;
 mod entries;
 mod error;
+mod event;
 mod group;
 mod lease;
+mod lease_calls;
 mod messages;
 mod options;
 mod watch;
 
-// How calls are repeated: what a lease is believed to hold, which server is next, how a stream
-// continues at another server, and how long a lease can be relied on.
+// What the client does by itself: what a lease is believed to hold, which server is next, how a
+// lease is kept, which server is sure, how a stream continues at another server, how long a lease
+// can be relied on, and what a watcher has seen.
 mod bindings;
 mod failover;
+mod renewer;
+mod search;
 mod stream;
 mod validity;
+mod view;
 
 // One call to one server.
 mod access;
@@ -65,15 +71,17 @@ pub use quorate_api::{Change, Consistency, Entry, Filter, Holder, Mode, Page, Po
 
 pub use crate::access::{Access, AccessError, TlsIdentity, UrlError};
 pub use crate::backup::Download;
-pub use crate::bindings::{MembershipStatus, NameLoss};
+pub use crate::bindings::NameLoss;
 pub use crate::call::Call;
 pub use crate::caller::Caller;
 pub use crate::client::{BuildError, Builder, Client};
 pub use crate::election::{Election, HeldName, HeldNameLoss};
 pub use crate::entries::{GrantedEntry, IntoIdent, JoinRequest, ListPage, RegisterRequest};
 pub use crate::error::{CallError, Cause, Causes, CommandError, Error};
+pub use crate::event::{ClientEvent, MoveReason};
 pub use crate::group::{Group, HeldMembership};
-pub use crate::lease::{CreatedLease, Lease};
+pub use crate::lease::Lease;
+pub use crate::lease_calls::CreatedLease;
 pub use crate::messages::{Inbox, InboxUpdate};
 pub use crate::options::CallOptions;
 pub use crate::stream::ServerWatch;

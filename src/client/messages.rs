@@ -23,6 +23,8 @@ use super::stream::FailoverStream;
 const EVENT_LEN_MAX: usize = 1 << 20;
 /// A stream that lived this long counts as a success.
 const STABLE_AFTER: Duration = Duration::from_secs(5);
+/// `ap`: how often an inbox asks whether its server is unsure. Its stream does not say so.
+const SURE_CHECK_PERIOD: Duration = Duration::from_secs(5);
 
 impl Client {
     /// Sends a message to the owner of a name. Returns the number of inboxes that have it; with
@@ -91,7 +93,8 @@ pub enum InboxUpdate {
 /// The messages to an owner's names, and to the groups that the owner is in, while the inbox is
 /// open. Every open inbox of an owner gets all of them, each at most once.
 ///
-/// If its server fails, the inbox continues at another one, with an [`InboxUpdate::Gap`].
+/// If its server fails, or is unsure while another one is sure, the inbox continues at another
+/// server, with an [`InboxUpdate::Gap`].
 ///
 /// ```no_run
 /// # use quorate_client::Client;
@@ -168,6 +171,9 @@ impl Inbox {
             Ok(()) => {
                 self.stream.end_interruption();
                 self.stream.prefer_server();
+                if self.stream.client().mode() == Mode::Ap {
+                    self.stream.start_search(SURE_CHECK_PERIOD);
+                }
                 if self.opened.replace(Instant::now()).is_some() {
                     self.ready.push_back(InboxUpdate::Gap { lost: None });
                 }

@@ -5,15 +5,19 @@ use std::time::Duration;
 use quorate_api::event::read_message;
 use quorate_api::sse::{Decoder, SentEvent};
 use quorate_api::{Mode, WatchMessage, WatchRequest};
+use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
 use super::caller::Caller;
 use super::client::Client;
 use super::connection::{ResponseStart, StreamBody};
 use super::error::{Cause, Causes};
-use super::failover::{Backoff, Position};
+use super::event::MoveReason;
+use super::failover::{Backoff, Position, SEARCH_PAUSE};
+use super::options::CallOptions;
 use super::request::{self, PreparedRequest};
 use super::response;
+use super::search::{self, SEARCH_TIMEOUT, is_unsure};
 
 /// How long a server may be silent on a stream. It sends something every 5 s.
 pub(super) const SILENCE_MAX: Duration = Duration::from_secs(20);
@@ -103,6 +107,15 @@ pub(super) struct FailoverStream {
     event_len_max: usize,
     /// The server that has the stream, or is asked next.
     server: Position,
+    /// The server at which the stream last worked, and why it has left that one.
+    origin: (Position, MoveReason),
+    /// The search for a sure server, while there is one. It ends when it is dropped.
+    search: JoinSet<Position>,
+    /// The sure server that is to be asked next.
+    found: Option<Position>,
+    /// When the next search may begin. An endpoint may be a load balancer that has answered the
+    /// search from a sure server, and gives the stream to an unsure one.
+    next_search: Instant,
     backoff: Backoff,
     stream: Option<EventStream>,
     /// When the next server may be asked.
@@ -114,11 +127,15 @@ pub(super) struct FailoverStream {
 impl FailoverStream {
     /// Makes a stream without opening it. An event longer than `event_len_max` is an error.
     pub fn new(client: &Client, event_len_max: usize) -> Self {
-        let servers = client.servers();
+        let server = client.servers().last_good();
         Self {
             client: client.clone(),
             event_len_max,
-            server: servers.last_good(),
+            server,
+            origin: (server, MoveReason::Failed),
+            search: JoinSet::new(),
+            found: None,
+            next_search: Instant::now(),
             backoff: Backoff::default(),
             stream: None,
             not_before: Instant::now(),
@@ -147,10 +164,42 @@ impl FailoverStream {
     /// Returns the next event. After an error, call [`FailoverStream::change_server`]. May be
     /// cancelled without loss.
     pub async fn next(&mut self) -> Result<SentEvent, Cause> {
-        match &mut self.stream {
-            Some(stream) => stream.next().await,
-            None => Err(Cause::Lost("there is no stream".to_owned())),
+        let Some(stream) = &mut self.stream else { return Err(Cause::Lost("there is no stream".to_owned())) };
+        tokio::select! {
+            event = stream.next() => event,
+            Some(Ok(sure)) = self.search.join_next() => {
+                self.found = Some(sure);
+                self.next_search = Instant::now() + SEARCH_PAUSE;
+                Err(Cause::Lost("the server is unsure, and another one is sure".to_owned()))
+            }
         }
+    }
+
+    /// `ap`: asks the present server again and again whether it is unsure, and then looks for a
+    /// sure one. If there is one, the stream breaks, and is opened there next.
+    pub fn start_search(&mut self, period: Duration) {
+        let (client, here, mut next) = (self.client.clone(), self.server, self.next_search);
+        self.stop_search();
+        if client.servers().count() == 1 {
+            return;
+        }
+        self.search.spawn(async move {
+            let (servers, probe, options) = (client.servers(), search::probe(), CallOptions::within(SEARCH_TIMEOUT));
+            loop {
+                sleep_until(next).await;
+                let reply = search::ask_one(servers, here, &probe, &options).await;
+                if reply.is_some_and(|reply| is_unsure(&reply.provenance))
+                    && let Some(sure) = search::find_sure(servers, here, SEARCH_TIMEOUT).await
+                {
+                    return sure;
+                }
+                next = Instant::now() + period.mul_f64(rand::random_range(0.8..1.2));
+            }
+        });
+    }
+
+    pub fn stop_search(&mut self) {
+        self.search = JoinSet::new();
     }
 
     /// Names the present server as the source of an error.
@@ -163,9 +212,12 @@ impl FailoverStream {
         self.reported = false;
     }
 
-    /// Lets the client's next calls begin at the present server.
-    pub fn prefer_server(&self) {
-        self.client.servers().remember(self.server);
+    /// Takes the client along to the present server, if it is still where the stream came from.
+    pub fn prefer_server(&mut self) {
+        let (from, reason) = std::mem::replace(&mut self.origin, (self.server, MoveReason::Failed));
+        if from != self.server {
+            self.client.servers().move_on(from, self.server, reason);
+        }
     }
 
     /// Makes the next pauses short again.
@@ -176,11 +228,16 @@ impl FailoverStream {
     /// Closes the stream, to open it again at the same server.
     pub fn close(&mut self) {
         self.stream = None;
+        self.stop_search();
     }
 
     /// Turns to the next server, which may be asked after a pause if all of them failed.
     pub fn change_server(&mut self) {
-        self.stream = None;
+        self.close();
+        if let Some(sure) = self.found.take() {
+            (self.server, self.origin.1) = (sure, MoveReason::Unsure);
+            return;
+        }
         self.server = self.client.servers().after(self.server);
         self.not_before = Instant::now() + self.backoff.next(self.client.servers().count());
     }

@@ -58,9 +58,9 @@ pub enum LeaseLoss {
     /// The registry says that the lease has ended.
     #[error("the lease has ended")]
     Ended,
-    /// The client revoked the lease itself.
-    #[error("the lease was given up")]
-    Closed,
+    /// `ap`: the server does not have the lease, as after a restart of all servers or behind a cut.
+    #[error("the server does not know the lease")]
+    Unknown,
 }
 
 /// The time until which a client may rely on a lease. A loss is final, because the owner may have

@@ -4,20 +4,23 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use quorate_api::{
-    ChangeSet, Code, CodeKind, Entry, Filter, Position, WatchEvent, WatchFrom, WatchMessage, WatchRequest,
+    Change, ChangeSet, Code, CodeKind, Entry, Filter, Mode, Position, WatchEvent, WatchFrom, WatchMessage, WatchRequest,
 };
 
 use super::client::Client;
 use super::error::{Cause, Causes};
+use super::failover::SEARCH_PAUSE;
 use super::request::{self, PreparedRequest};
 use super::stream::{FailoverStream, WATCH_EVENT_LEN_MAX, watch_message};
+use super::view::WatchView;
 
 /// An update from a [`Watch`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum WatchUpdate {
     /// A page of the initial state, if it was asked for.
     State(Vec<Entry>),
-    /// The initial state is complete.
+    /// The initial state is complete. Later: the state was read again, and its differences have
+    /// been returned as a change.
     Synced,
     Change(ChangeSet),
     /// Everything up to the [position](Watch::position) was returned. `cp`: `quorum` says whether
@@ -27,8 +30,12 @@ pub enum WatchUpdate {
     },
     /// `cp`: the server has no leader, and another server is tried. Changes may be late.
     Stalled,
-    /// Changes were missed, because the history does not go back far enough. If the initial state
-    /// was asked for, it follows again.
+    /// `ap`: the server has just started, or is or was cut off, so that it may lack entries. The
+    /// watch moves to a sure server as soon as there is one.
+    Unsure,
+    /// `ap`: the server is sure again, or the watch has moved to one that is.
+    Sure,
+    /// Changes were missed. A watch [with the state](Watch::with_state) never returns this.
     Resync,
     /// The stream broke, and no server has continued it yet. Nothing is missed so far.
     Interrupted(Cause),
@@ -48,8 +55,9 @@ pub enum WatchError {
 /// A watch of one registry. If its server fails, is too slow or is cut off, it continues at another
 /// one after the last message that it returned.
 ///
-/// `cp` returns every change exactly once and in order, or [`WatchUpdate::Resync`]. `ap` returns
-/// changes at least once, in order for each run of a node, or [`WatchUpdate::Resync`].
+/// It returns every change exactly once and in order, as long as the server has the history. In
+/// `ap` only the process at which the watch began has it. Otherwise the watch returns
+/// [`WatchUpdate::Resync`] or, [with the state](Watch::with_state), the differences.
 #[derive(Debug)]
 pub struct Watch {
     stream: FailoverStream,
@@ -57,8 +65,11 @@ pub struct Watch {
     with_state: bool,
     /// The position at which the next server continues.
     from: WatchFrom,
-    /// The initial state is complete, or was not asked for.
-    is_synced: bool,
+    /// The pages so far, while the state is being read.
+    pages: Option<Vec<Vec<Entry>>>,
+    /// The entries that were returned, from the time when the first state is complete.
+    view: Option<WatchView>,
+    is_unsure: bool,
     ready: VecDeque<WatchUpdate>,
 }
 
@@ -70,17 +81,24 @@ impl Client {
             filter,
             with_state: false,
             from: WatchFrom::Now,
-            is_synced: true,
+            pages: None,
+            view: None,
+            is_unsure: false,
             ready: VecDeque::new(),
         }
     }
 }
 
 impl Watch {
-    /// Begins with the present state, in pages.
+    /// Begins with the present state, in pages, and keeps a [copy](Watch::entries) of it.
+    ///
+    /// When changes were missed, the watch reads the state again and returns only the differences.
+    /// The reason of an end is then a guess. While its server is unsure, the watch holds back the
+    /// end of an entry that is absent or whose lease has expired, until a sure server lacks the
+    /// entry, too. So a fault of the registry causes no false "left" and "joined".
     pub fn with_state(mut self) -> Self {
         self.with_state = true;
-        self.is_synced = false;
+        self.pages = Some(Vec::new());
         self
     }
 
@@ -98,12 +116,25 @@ impl Watch {
         self
     }
 
-    /// Returns the position after the last update, at which another watch could continue.
+    /// Returns the position after the last update, at which another watch could continue. There
+    /// is none in the middle of a state or of its differences.
     pub fn position(&self) -> Option<&Position> {
         match &self.from {
+            _ if self.ready.iter().any(|update| matches!(update, WatchUpdate::Synced | WatchUpdate::Change(_))) => None,
             WatchFrom::Now => None,
             WatchFrom::After(position) | WatchFrom::Resume(position) => Some(position),
         }
+    }
+
+    /// Returns the entries of a watch [with the state](Watch::with_state): names, and then members,
+    /// in byte order. They are complete from the first [`WatchUpdate::Synced`] on.
+    pub fn entries(&self) -> impl Iterator<Item = &Entry> {
+        self.view.iter().flat_map(WatchView::entries)
+    }
+
+    /// Returns whether some of the entries are absent at the server, which is unsure.
+    pub(super) fn is_holding_back(&self) -> bool {
+        self.view.as_ref().is_some_and(WatchView::is_holding_back)
     }
 
     /// Waits for the next update, also while no server can be reached. May be cancelled without
@@ -135,8 +166,9 @@ impl Watch {
 
     fn request(&self) -> PreparedRequest {
         // Pages of the state from two servers would not fit together.
-        let from = if self.is_synced { self.from.clone() } else { WatchFrom::Now };
-        let watch = WatchRequest { filter: self.filter.clone(), from, initial: !self.is_synced };
+        let initial = self.pages.is_some();
+        let from = if initial { WatchFrom::Now } else { self.from.clone() };
+        let watch = WatchRequest { filter: self.filter.clone(), from, initial };
         let client = self.stream.client();
         request::watch(client.mode(), &watch, client.options().timeout)
     }
@@ -150,15 +182,41 @@ impl Watch {
             self.from = WatchFrom::Resume(position);
         }
         match event {
-            WatchEvent::State(entries) => self.ready.push_back(WatchUpdate::State(entries)),
+            WatchEvent::State(entries) => {
+                if let Some(pages) = &mut self.pages {
+                    pages.push(entries);
+                }
+            }
             WatchEvent::Synced => {
-                self.is_synced = true;
                 self.stream.reset_backoff();
-                self.ready.push_back(WatchUpdate::Synced);
+                self.take_state();
             }
             WatchEvent::Change(changes) => {
                 self.stream.reset_backoff();
-                self.ready.push_back(WatchUpdate::Change(Arc::unwrap_or_clone(changes)));
+                let mut set = Arc::unwrap_or_clone(changes);
+                if let Some(view) = &mut self.view {
+                    set.changes = set.changes.into_iter().filter_map(|it| view.apply(it, self.is_unsure)).collect();
+                }
+                if !set.changes.is_empty() {
+                    self.ready.push_back(WatchUpdate::Change(set));
+                }
+            }
+            WatchEvent::Unsure => {
+                self.stream.start_search(SEARCH_PAUSE);
+                if !std::mem::replace(&mut self.is_unsure, true) {
+                    self.ready.push_back(WatchUpdate::Unsure);
+                }
+            }
+            WatchEvent::Sure => {
+                self.stream.stop_search();
+                if std::mem::take(&mut self.is_unsure) {
+                    self.ready.push_back(WatchUpdate::Sure);
+                }
+                // A server whose state is still being read may have what the last one lacked.
+                if let (Some(view), None) = (&mut self.view, &self.pages) {
+                    let gone = view.release();
+                    self.push_changes(gone);
+                }
             }
             WatchEvent::Progress { quorum } => {
                 if quorum != Some(false) {
@@ -179,21 +237,53 @@ impl Watch {
         }
     }
 
-    /// Reports that changes were missed, and reads the state again if it was asked for.
+    /// Takes a state that is complete. Returns the first one as it is, and of a later one the
+    /// differences.
+    fn take_state(&mut self) {
+        let Some(pages) = self.pages.take() else { return };
+        match &mut self.view {
+            None => {
+                self.view = Some(WatchView::new(pages.iter().flatten().cloned()));
+                self.ready.extend(pages.into_iter().map(WatchUpdate::State));
+            }
+            Some(view) => {
+                let mut changes = view.compare(pages.into_iter().flatten());
+                if !self.is_unsure {
+                    changes.extend(view.release());
+                }
+                self.push_changes(changes);
+            }
+        }
+        self.ready.push_back(WatchUpdate::Synced);
+    }
+
+    /// Returns changes that the watch has worked out itself, at the present position.
+    fn push_changes(&mut self, changes: Vec<Change>) {
+        let revision = match &self.from {
+            WatchFrom::After(position) | WatchFrom::Resume(position) => Some(&position.revision),
+            WatchFrom::Now => changes.first().and_then(Change::entry).map(|entry| &entry.revision),
+        };
+        if let Some(revision) = revision.filter(|_| !changes.is_empty()).cloned() {
+            self.ready.push_back(WatchUpdate::Change(ChangeSet { revision, changes }));
+        }
+    }
+
+    /// Reads the state again if it was asked for, and otherwise reports that changes were missed.
     fn resync(&mut self) {
-        self.ready.push_back(WatchUpdate::Resync);
         if self.with_state {
-            self.is_synced = false;
+            self.pages = Some(Vec::new());
             self.stream.close();
+        } else {
+            self.ready.push_back(WatchUpdate::Resync);
         }
     }
 
     fn change_server(&mut self) {
         self.stream.change_server();
-        if !self.is_synced {
-            self.ready.push_back(WatchUpdate::Resync);
-        } else if self.from == WatchFrom::Now {
-            // Without a position, changes may be missed until the next server answers.
+        // In `ap` the next server would only answer with a resync. Without a position, changes may
+        // be missed until the next server answers.
+        let needs_state = self.pages.is_some() || (self.with_state && self.stream.client().mode() == Mode::Ap);
+        if needs_state || self.from == WatchFrom::Now {
             self.resync();
         }
     }

@@ -54,7 +54,8 @@ fn leases_batches_and_watches_in_both_modes() {
         assert!(lines.any(|line| line.unwrap().contains("\"ended\"")), "{kinds:?}");
         watch.kill().unwrap();
         watch.wait().unwrap();
-        expect_with(&["watch", "--initial", "--json", "--count", "1"], 0, "\"state\"");
+        // In `ap` the first line may say that the node is unsure.
+        expect_with(&["watch", "--initial", "--json", "--count", "2"], 0, "\"state\"");
     }
 }
 

@@ -11,34 +11,53 @@ use super::cli;
 use super::nodes::{Nodes, QUORATE, http};
 
 /// A command that runs until it loses its entry, or is killed with the test.
-struct Holding {
+pub struct Holding {
     child: Child,
     dir: TempDir,
 }
 
 impl Holding {
     fn start(port: u16, mode: &str, args: &[&str]) -> Self {
+        Self::start_at(&[port], mode, args)
+    }
+
+    pub fn start_at(ports: &[u16], mode: &str, args: &[&str]) -> Self {
+        let urls = ports.iter().map(|port| format!("http://127.0.0.1:{port}")).collect::<Vec<_>>();
         let dir = temporary();
         let output = File::create(dir.path().join("output")).unwrap();
         let mut command = Command::new(QUORATE);
-        command.args(args).env("QUORATE_MODE", mode).env("QUORATE_ENDPOINTS", format!("http://127.0.0.1:{port}"));
+        command.args(args).env("QUORATE_MODE", mode).env("QUORATE_ENDPOINTS", urls.join(","));
         command.stdin(Stdio::null()).stdout(output.try_clone().unwrap()).stderr(output);
         Self { child: command.spawn().unwrap(), dir }
     }
 
-    fn prints(&self, text: &str) {
-        let printed = || fs::read_to_string(self.dir.path().join("output")).unwrap();
-        until(&format!("it prints \"{text}\""), || printed().contains(text));
+    pub fn printed(&self) -> String {
+        fs::read_to_string(self.dir.path().join("output")).unwrap()
     }
 
-    fn ends_with(&mut self, code: i32) {
-        until("it has ended", || self.child.try_wait().unwrap().is_some());
+    #[track_caller]
+    pub fn prints(&self, text: &str) {
+        until(&format!("it prints \"{text}\""), || self.printed().contains(text));
+    }
+
+    pub fn is_running(&mut self) -> bool {
+        self.child.try_wait().unwrap().is_none()
+    }
+
+    pub fn ends_with(&mut self, code: i32) {
+        until("it has ended", || !self.is_running());
         assert_eq!(self.child.wait().unwrap().code(), Some(code));
     }
 }
 
 impl Drop for Holding {
     fn drop(&mut self) {
+        if std::thread::panicking() {
+            println!(
+                "a command has printed:\n{}",
+                fs::read_to_string(self.dir.path().join("output")).unwrap_or_default()
+            );
+        }
         let _ = self.child.kill();
         let _ = self.child.wait();
     }

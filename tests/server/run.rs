@@ -156,7 +156,7 @@ fn a_program_outlives_the_registry_and_joins_again() {
     until("it has joined again", || lease().is_some_and(|lease| Some(lease) != first));
     run.signal(Signal::TERM);
     let (_, printed) = run.ended();
-    assert_eq!(printed.matches("the program goes on").count(), 1, "{printed}");
+    assert_eq!(printed.matches("no new lease yet, still trying").count(), 1, "{printed}");
     assert_eq!(printed.matches("has joined web").count(), 2, "{printed}");
 }
 

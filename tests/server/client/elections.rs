@@ -4,9 +4,10 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use quorate_api::{EndTime, Holder, Mode, Page, Refusal};
-use quorate_client::{Client, Election, Group, HeldNameLoss, LeaseLoss, MembershipStatus, NameLoss};
+use quorate_client::{Client, ClientEvent, Election, Group, HeldNameLoss, LeaseLoss, NameLoss};
 use tokio::time::timeout;
 
+use super::recovery::{client_with_events, is_restored};
 use crate::nodes::Nodes;
 
 const SOON: Duration = Duration::from_secs(30);
@@ -56,7 +57,7 @@ async fn a_holder_finds_out_whatever_has_ended_its_name() {
         }
         if way == "again" {
             // The same owner under the same lease, but not the grant whose token the holder has.
-            client.register(way, "a").lease(held.lease().id()).send().await.unwrap();
+            client.register(way, "a").lease(&held.lease().id()).send().await.unwrap();
         }
         let ended = HeldNameLoss::Taken(Box::new(NameLoss::Ended { was: held.granted().entry.holder.clone() }));
         assert_eq!(timeout(SOON, held.lost()).await, Ok(ended.clone()), "{mode} {way}");
@@ -73,7 +74,7 @@ async fn one_ended_name_among_thousands_is_found_and_the_others_stay() {
         let client = client(&nodes, mode);
         let lease = client.lease(TTL).await.unwrap();
         // The client does not know this one, so the digests never agree.
-        client.register("foreign", "a").lease(lease.id()).send().await.unwrap();
+        client.register("foreign", "a").lease(&lease.id()).send().await.unwrap();
         let names = (0..1_200).map(|at| format!("n{at}")).collect::<Vec<_>>();
         let mut granted = Vec::new();
         for names in names.chunks(50) {
@@ -99,24 +100,25 @@ async fn twins_do_not_fight_and_the_one_that_stays_joins_again() {
         let client = client(&nodes, mode);
         let (room, ttl) = (Group::new(&client, "room").unwrap(), Duration::from_secs(3));
         let listed = async || client.membership("room", "alice").await.unwrap();
-        let first = room.join("alice", r#"{"tab":1}"#, ttl).await.unwrap();
-        let second = room.join("alice", r#"{"tab":2}"#, ttl).await.unwrap();
-        let status = async |known| timeout(SOON, first.status_after(known)).await.unwrap();
-        let mut known = MembershipStatus::Joined;
-        while known != MembershipStatus::Twin {
-            known = status(known).await;
-        }
-        assert!(timeout(ttl, second.status_after(MembershipStatus::Joined)).await.is_err(), "{mode}: they fight");
+        let tab = async |meta: &str| {
+            let (client, events) = client_with_events(&[nodes.http_port(0)], mode);
+            (Group::new(&client, "room").unwrap().join("alice", meta, ttl).await.unwrap(), events)
+        };
+        let is_twin = |event: &ClientEvent| matches!(event, ClientEvent::Twin(_));
+        let (first, mut events) = tab(r#"{"tab":1}"#).await;
+        let (second, mut second_events) = tab(r#"{"tab":2}"#).await;
+        events.wait_for(is_twin).await;
+        assert!(timeout(ttl, second_events.wait_for(|_| true)).await.is_err(), "{mode}: they fight");
         assert_eq!(listed().await.unwrap().revision, second.entry().revision);
         second.leave().await.unwrap();
-        assert_eq!(status(known).await, MembershipStatus::Joined);
+        events.wait_for(is_restored).await;
         assert_eq!(listed().await.unwrap().meta.as_str(), r#"{"tab":1}"#);
 
         // A twin that waits takes nothing with it when it leaves.
         let third = room.join("alice", "{}", ttl).await.unwrap();
-        status(MembershipStatus::Joined).await;
+        events.wait_for(is_twin).await;
         first.leave().await.unwrap();
-        assert_eq!(listed().await.unwrap().lease.as_ref(), Some(third.lease().id()));
+        assert_eq!(listed().await.unwrap().lease, Some(third.lease_id()));
     });
     join_all(cases).await;
 }
@@ -132,16 +134,16 @@ async fn a_lease_keeps_itself_alive_and_its_end_ends_all_entries() {
         // Without keep-alives the lease would end sooner.
         assert!(timeout(Duration::from_secs(4), lease.lost()).await.is_err());
         assert!(lease.is_held());
-        assert_eq!(client.whereis("bound").await.unwrap().unwrap().lease.as_ref(), Some(lease.id()));
+        assert_eq!(client.whereis("bound").await.unwrap().unwrap().lease, Some(lease.id()));
         let status = client.lease_status(lease.id(), Page::default()).await.unwrap().unwrap();
         assert_eq!(status.entries.len(), 2);
         assert_eq!(lease.release(&granted).await, Ok(EndTime::Now));
-        let id = lease.id().clone();
+        let id = lease.id();
         lease.close().await.unwrap();
         assert_eq!(client.whereis("bound").await, Ok(None));
         assert_eq!(client.lease_status(&id, Page::default()).await, Ok(None));
         // Somebody else revokes the lease.
-        let lease = client.lease(Duration::from_secs(3)).await.unwrap();
+        let lease = client.single_lease(Duration::from_secs(3)).await.unwrap();
         client.revoke_lease(lease.id()).await.unwrap();
         let lost = timeout(SOON, lease.lost()).await.unwrap();
         assert!(matches!(lost, LeaseLoss::Ended | LeaseLoss::Unrenewed), "{lost}");

@@ -4,8 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_api::{
-    Action, ApToken, Condition, ConflictRecord, Contender, EndTime, Entry, FailureReason, Holder, KeepAliveReply, Meta,
-    Mode, Outcome, Provenance, Refusal, Reply, Revision, Token, UnixMillis,
+    Action, Answer, ApToken, Condition, ConflictRecord, Contender, EndTime, Entry, FailureReason, Holder,
+    KeepAliveReply, LeaseInfo, LeaseStatus, Meta, Mode, Outcome, Provenance, Refusal, Reply, Revision, Token,
+    UnixMillis,
 };
 use quorate_client::{Call, Client, Lease, LeaseLoss, NameLoss};
 use quorate_server::internals::{CommandFailure, KeepAlive};
@@ -60,11 +61,13 @@ fn does(registry: &Scripted, outcome: Outcome) {
     *registry.outcome.lock().unwrap() = Ok(reply(registry.mode, outcome));
 }
 
-async fn lease(registry: &Arc<Scripted>, servers: &[&Server]) -> Lease {
+fn client(registry: &Scripted, servers: &[&Server]) -> Client {
     does(registry, Outcome::LeaseCreated { lease: "l1".parse().unwrap(), ttl_ms: TTL.as_millis() as u64 });
-    let urls = servers.iter().map(|server| server.url());
-    let client = Client::builder().endpoints(urls).mode(registry.mode).build().unwrap();
-    client.lease(TTL).await.unwrap()
+    Client::builder().endpoints(servers.iter().map(|server| server.url())).mode(registry.mode).build().unwrap()
+}
+
+async fn lease(registry: &Scripted, servers: &[&Server]) -> Lease {
+    client(registry, servers).lease(TTL).await.unwrap()
 }
 
 /// Waits until the registry has received a matching request.
@@ -106,13 +109,16 @@ async fn a_lease_that_the_registry_has_ended_is_lost_at_once() {
 }
 
 #[tokio::test]
-async fn a_server_that_does_not_know_an_ap_lease_does_not_end_it() {
+async fn a_server_that_does_not_know_an_ap_lease_does_not_end_a_single_one() {
     let (unaware, aware) = (Scripted::new(Mode::Ap), Scripted::new(Mode::Ap));
     let servers = [server(&unaware).await, server(&aware).await];
     says(&unaware, Err(Refusal::LeaseUnknown));
     says(&aware, Ok(kept()));
-    let lease = lease(&unaware, &[&servers[0], &servers[1]]).await;
-    asked(&aware, |asked| matches!(asked, Asked::KeepAlive(keep) if keep.leases[0] == *lease.id())).await;
+    let lease = client(&unaware, &[&servers[0], &servers[1]]).single_lease(TTL).await.unwrap();
+    let info = LeaseInfo { lease: lease.id(), ttl_ms: TTL.as_millis() as u64, credential: None };
+    let status = LeaseStatus { expires_in_ms: info.ttl_ms, info, entries: Vec::new(), next: None };
+    *aware.answer.lock().unwrap() = Ok(reply(Mode::Ap, Answer::Lease(status)));
+    asked(&aware, |asked| matches!(asked, Asked::KeepAlive(keep) if keep.leases[0] == lease.id())).await;
     assert!(lease.is_held());
     // Even if no server knows the lease, it counts as lost only when its time is up.
     says(&aware, Err(Refusal::LeaseUnknown));
@@ -141,16 +147,27 @@ async fn an_unconfirmed_name_is_registered_again_and_lost_if_somebody_else_has_i
 }
 
 #[tokio::test]
-async fn keep_alives_extend_nothing_while_a_name_is_in_doubt() {
+async fn a_name_in_doubt_is_not_taken_over_again() {
     let registry = Scripted::new(Mode::Ap);
     let server = server(&registry).await;
-    let lease = lease_with_name(&registry, &server).await;
+    let _lease = lease_with_name(&registry, &server).await;
     *registry.outcome.lock().unwrap() = Err(CommandFailure::Unknown(FailureReason::Timeout));
     says(&registry, Ok(KeepAliveReply { unconfirmed: vec![token(5)], ..kept() }));
-    // The takeover is not repeated.
     asked(&registry, |asked| matches!(asked, Asked::Command(Action::Register { condition: Condition::Free, .. })))
         .await;
-    assert_eq!(timeout(SOON, lease.lost()).await, Ok(LeaseLoss::Unrenewed));
+}
+
+#[tokio::test]
+async fn a_single_lease_does_not_register_an_unconfirmed_name_again() {
+    let registry = Scripted::new(Mode::Ap);
+    let server = server(&registry).await;
+    let client = client(&registry, &[&server]);
+    let lease = client.single_lease(TTL).await.unwrap();
+    // Another registration would succeed.
+    does(&registry, Outcome::Granted { entry: entry("a"), hides: None });
+    lease.register(client.register("billing", "a")).await.unwrap();
+    says(&registry, Ok(KeepAliveReply { unconfirmed: vec![token(5)], ..kept() }));
+    assert_eq!(timeout(SOON, lease.next_loss()).await, Ok(NameLoss::Unconfirmed { was: entry("a").holder }));
 }
 
 #[tokio::test]
@@ -186,7 +203,7 @@ async fn a_closed_lease_is_revoked() {
     let server = server(&registry).await;
     says(&registry, Ok(kept()));
     let lease = lease(&registry, &[&server]).await;
-    let id = lease.id().clone();
+    let id = lease.id();
     does(&registry, Outcome::Ended(EndTime::Now));
     assert_eq!(lease.close().await, Ok(EndTime::Now));
     let last = registry.asked.lock().unwrap().clone();

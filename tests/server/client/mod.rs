@@ -4,4 +4,5 @@ mod elections;
 mod keep_alive;
 mod messaging;
 mod nodes;
+mod recovery;
 mod watching;

@@ -105,24 +105,21 @@ async fn an_incomplete_state_is_read_again_from_the_beginning() {
     two.script(0, vec![nowhere(WatchEvent::State(Vec::new()))]);
     two.script(1, vec![nowhere(WatchEvent::State(Vec::new())), at(WatchEvent::Synced, 4), changed(5)]);
     let mut watch = two.client.watch(Filter::default()).with_state();
-    let seen = updates(&mut watch, 5).await;
+    let seen = updates(&mut watch, 3).await;
     let state = || WatchUpdate::State(Vec::new());
-    assert_eq!(seen, [state(), WatchUpdate::Resync, state(), WatchUpdate::Synced, WatchUpdate::Change(change(5))]);
+    assert_eq!(seen, [state(), WatchUpdate::Synced, WatchUpdate::Change(change(5))]);
     assert_eq!(two.asked(1), (WatchFrom::Now, true));
 }
 
 #[tokio::test]
-async fn a_compacted_position_is_reported_and_the_state_is_read_again_if_wanted() {
+async fn a_compacted_position_is_reported_unless_the_state_is_read_again() {
     let two = TwoServers::start().await;
     two.script(0, vec![at(WatchEvent::Synced, 4)]);
     two.script(1, vec![at(WatchEvent::Resync, 9), changed(10)]);
     two.script(1, vec![at(WatchEvent::Synced, 11)]);
     let mut watch = two.client.watch(Filter::default()).with_state();
     let state = || WatchUpdate::State(Vec::new());
-    assert_eq!(
-        updates(&mut watch, 5).await,
-        [state(), WatchUpdate::Synced, WatchUpdate::Resync, state(), WatchUpdate::Synced]
-    );
+    assert_eq!(updates(&mut watch, 3).await, [state(), WatchUpdate::Synced, WatchUpdate::Synced]);
     assert_eq!(two.asked(1), (WatchFrom::Now, true));
 
     // Without a state, changes after the reported position follow.

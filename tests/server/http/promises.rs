@@ -161,7 +161,7 @@ impl SuiteWatch for RemoteWatch {
                 WatchUpdate::State(entries) => SuiteEvent::State(entries),
                 WatchUpdate::Synced => SuiteEvent::Synced,
                 WatchUpdate::Change(event) => SuiteEvent::Change(event),
-                WatchUpdate::Progress { .. } => continue,
+                WatchUpdate::Progress { .. } | WatchUpdate::Sure | WatchUpdate::Unsure => continue,
                 other => panic!("{other:?}"),
             };
             return (summary, self.0.position().cloned());

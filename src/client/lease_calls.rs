@@ -1,0 +1,80 @@
+//! The single calls on leases.
+
+use std::time::Duration;
+
+use quorate_api::{
+    Action, Answer, EndTime, KeepAliveReply, LeaseId, LeaseInfo, LeaseStatus, Outcome, Page, Query, Refusal, Reply,
+    Token,
+};
+
+use super::call::{Call, Resend};
+use super::client::Client;
+use super::entries::{IntoIdent, ListPage, ended, ident, unexpected_answer, unexpected_outcome};
+use super::error::Error;
+use super::failover::Position;
+
+/// A lease that was created by [`Client::create_lease`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct CreatedLease {
+    pub lease: LeaseId,
+    pub ttl: Duration,
+    /// Whether this call created the lease. Otherwise the call has kept it alive.
+    pub new: bool,
+}
+
+/// Leases.
+impl Client {
+    /// Creates a lease. It ends after `ttl` (1 s to 24 h), with everything bound to it, unless it
+    /// is kept alive.
+    pub async fn create_lease(&self, id: Option<&LeaseId>, ttl: Duration) -> Result<CreatedLease, Error> {
+        Ok(self.create_lease_at(id, ttl).await?.0.value)
+    }
+
+    /// Creates a lease, and also returns the server that has answered.
+    pub(super) async fn create_lease_at(
+        &self,
+        id: Option<&LeaseId>,
+        ttl: Duration,
+    ) -> Result<(Reply<CreatedLease>, Position), Error> {
+        let action = Action::CreateLease { lease: id.cloned(), ttl_ms: ttl.as_millis() as u64, credential: None };
+        // Always safe to repeat: a lease that nobody knows of binds nothing, and ends by itself.
+        let call = Call { resend: Resend::Always, ..Call::execute(self.mode(), &action) };
+        let (Reply { value, revision, provenance }, server) = self.call_at(call).await?;
+        let (lease, ttl_ms, new) = match value {
+            Outcome::LeaseCreated { lease, ttl_ms } => (lease, ttl_ms, true),
+            Outcome::LeaseHeld { lease, ttl_ms } => (lease, ttl_ms, false),
+            other => return Err(unexpected_outcome(other)),
+        };
+        let value = CreatedLease { lease, ttl: Duration::from_millis(ttl_ms), new };
+        Ok((Reply { value, revision, provenance }, server))
+    }
+
+    /// Keeps a lease alive, and asks whether it still holds up to 1,000 tokens. The time in the
+    /// reply counts from before this call.
+    pub async fn keep_alive(&self, lease: &LeaseId, tokens: &[Token]) -> Result<KeepAliveReply, Error> {
+        self.call(Call::keep_alive(self.mode(), lease, tokens, &[])).await?.map_err(Error::refused)
+    }
+
+    /// Ends a lease, and everything bound to it.
+    pub async fn revoke_lease(&self, lease: impl IntoIdent<LeaseId>) -> Result<EndTime, Error> {
+        ended(self.execute(&Action::RevokeLease { lease: ident(lease)?, by: None }).await?)
+    }
+
+    /// Returns a live lease, with a page of the entries bound to it.
+    pub async fn lease_status(&self, lease: impl IntoIdent<LeaseId>, page: Page) -> Result<Option<LeaseStatus>, Error> {
+        match self.query(&Query::Lease { lease: ident(lease)?, page }).await?.value {
+            Answer::Lease(status) => Ok(Some(status)),
+            Answer::Refused(Refusal::LeaseUnknown | Refusal::LeaseExpired | Refusal::NotFound) => Ok(None),
+            other => Err(unexpected_answer(other)),
+        }
+    }
+
+    /// Lists a page of the live leases, in byte order of their ids.
+    pub async fn leases(&self, page: Page) -> Result<ListPage<LeaseInfo>, Error> {
+        let reply = self.query(&Query::Leases { page, of: None }).await?;
+        match reply.value {
+            Answer::Leases { leases, next } => Ok(ListPage { items: leases, next, revision: reply.revision }),
+            other => Err(unexpected_answer(other)),
+        }
+    }
+}

@@ -1,0 +1,446 @@
+//! The work behind a [`Lease`](crate::Lease). Three loops run side by side, so that keep-alives
+//! wait neither for servers that hang nor for any number of entries:
+//!
+//! - [`LeaseRenewer::keep_alive`] renews the lease, and replaces it when it is lost
+//! - [`LeaseRenewer::leave_unsure_servers`] looks for a sure server
+//! - [`LeaseRenewer::repair_entries`] binds the entries again that are missing (protocol H2)
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use quorate_api::{
+    Action, Answer, Condition, EndTime, Holder, KEEP_ALIVE_LEN_MAX, KeepAliveReply, LeaseId, Mode, Page, Query,
+    Refusal, Reply, Token, TokenDigest,
+};
+use tokio::sync::{Notify, watch};
+use tokio::time::sleep;
+
+use super::bindings::{Bindings, Recovery};
+use super::call::Call;
+use super::client::Client;
+use super::entries::{GrantedEntry, granted};
+use super::error::{Cause, Error};
+use super::event::{ClientEvent, MoveReason};
+use super::failover::Position;
+use super::options::CallOptions;
+use super::search::{self, BRIEF_SEARCH_TIMEOUT, SEARCH_TIMEOUT, is_sure, is_unsure};
+use super::validity::{BootInstant, LeaseLoss, LeaseValidity};
+
+/// The pause after a failed call is this share of the ttl, within the two bounds. After a restart
+/// of all servers it counts towards the time in which entries are missing.
+const RETRY_SHARE: u32 = 20;
+const RETRY_MIN: Duration = Duration::from_millis(50);
+const RETRY_MAX: Duration = Duration::from_secs(1);
+/// The most entries that are bound again at the same time.
+const REPAIRS_MAX: usize = 16;
+
+/// The state of a lease, which its owner and its background task share.
+///
+/// Only [`LeaseRenewer::keep_alive`] replaces the lease. So the answer to a keep-alive is always
+/// about the present lease, while that to any other call may be about a former one.
+#[derive(Debug)]
+pub(super) struct LeaseRenewer {
+    pub client: Client,
+    pub recovery: Recovery,
+    pub ttl: Duration,
+    /// The present lease, or the lost one until it is replaced.
+    pub id: watch::Sender<LeaseId>,
+    /// Set when the lease is lost for good.
+    pub loss: watch::Sender<Option<LeaseLoss>>,
+    pub bindings_changed: Notify,
+    /// Asks for a keep-alive at once.
+    pub renew_now: Notify,
+    validity: Mutex<LeaseValidity>,
+    bindings: Mutex<Bindings>,
+    /// Notified whenever a server has confirmed or created the lease.
+    renewed: Notify,
+    /// The server that has answered the last keep-alive, if it was unsure.
+    unsure_server: watch::Sender<Option<Position>>,
+}
+
+/// A lease that a server has just created.
+struct NewLease {
+    id: LeaseId,
+    ttl: Duration,
+    validity: LeaseValidity,
+    /// The server, if it was unsure.
+    unsure_server: Option<Position>,
+}
+
+impl NewLease {
+    async fn create(client: &Client, ttl: Duration) -> Result<Self, Error> {
+        let id = match client.mode() {
+            // With an id of the client's own, a repeated call finds the lease of the first attempt.
+            Mode::Cp => Some(random_id()),
+            // An id from the registry says where the lease was created. So a node that has not
+            // heard of the lease knows that.
+            Mode::Ap => None,
+        };
+        let sent = BootInstant::now();
+        let (reply, server) = client.create_lease_at(id.as_ref(), ttl).await?;
+        let (id, ttl) = (reply.value.lease, reply.value.ttl);
+        let unsure_server = is_unsure(&reply.provenance).then_some(server);
+        Ok(Self { id, ttl, validity: LeaseValidity::new(sent, ttl), unsure_server })
+    }
+}
+
+/// Returns an id that was never used before: 128 random bits.
+fn random_id() -> LeaseId {
+    let id = format!("{:032x}", rand::random::<u128>());
+    id.parse().expect("hexadecimal digits make an id")
+}
+
+/// Returns whether a server has refused a call because it does not have the lease.
+pub(super) fn lacks_lease(error: &Error) -> bool {
+    matches!(error.refusal(), Some(Refusal::LeaseUnknown | Refusal::LeaseExpired))
+}
+
+/// What the owner of the lease uses.
+impl LeaseRenewer {
+    /// Creates the first lease.
+    pub async fn create(client: &Client, ttl: Duration, recovery: Recovery) -> Result<Self, Error> {
+        let begun = BootInstant::now();
+        let left = || client.options().timeout.saturating_sub(BootInstant::now().since(begun));
+        let mut new = NewLease::create(client, ttl).await?;
+        // A server that is cut off would grant names that others have, and nobody would see them.
+        if let Some(unsure) = new.unsure_server
+            && client.servers().may_delay_call()
+            && let Some(sure) = search::find_sure(client.servers(), unsure, BRIEF_SEARCH_TIMEOUT.min(left())).await
+        {
+            client.servers().move_on(unsure, sure, MoveReason::Unsure);
+            // The other lease binds nothing, and ends by itself.
+            new = NewLease::create(&client.within(left()), ttl).await?;
+        }
+        Ok(Self {
+            client: client.clone(),
+            recovery,
+            ttl: new.ttl,
+            id: watch::Sender::new(new.id),
+            loss: watch::Sender::new(None),
+            bindings_changed: Notify::new(),
+            renew_now: Notify::new(),
+            validity: Mutex::new(new.validity),
+            bindings: Mutex::new(Bindings::new(recovery)),
+            renewed: Notify::new(),
+            unsure_server: watch::Sender::new(None),
+        })
+    }
+
+    /// Keeps the lease and its entries, until the lease is lost for good.
+    pub async fn run(self: Arc<Self>) {
+        tokio::select! {
+            () = self.keep_alive() => {}
+            () = self.leave_unsure_servers() => {}
+            () = self.repair_entries() => {}
+        }
+    }
+
+    pub fn id(&self) -> LeaseId {
+        self.id.borrow().clone()
+    }
+
+    pub fn remaining(&self) -> Duration {
+        self.validity().remaining(BootInstant::now())
+    }
+
+    /// Returns why the present lease is lost, if it is. If that is final, wakes those who wait.
+    pub fn check_loss(&self) -> Option<LeaseLoss> {
+        let loss = self.validity().loss(BootInstant::now());
+        if loss.is_some() && self.recovery == Recovery::Never {
+            self.loss.send_if_modified(|known| std::mem::replace(known, loss) != loss);
+        }
+        loss
+    }
+
+    /// Locks the bindings. Changes that the owner has to hear of go through
+    /// [`LeaseRenewer::change_bindings`].
+    pub fn bindings(&self) -> MutexGuard<'_, Bindings> {
+        self.bindings.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Sends a command that binds an entry to a lease. A name that one of this client's former
+    /// leases still has is handed over.
+    pub async fn send(&self, client: &Client, action: &Action, to: &LeaseId) -> Result<GrantedEntry, Error> {
+        let begun = BootInstant::now();
+        let mut action = action.clone();
+        if let Action::Register { lease, .. } | Action::Join { lease, .. } = &mut action {
+            *lease = Some(to.clone());
+        }
+        let result = client.execute(&action).await.and_then(granted);
+        match result.as_ref().err().and_then(Error::refusal) {
+            Some(Refusal::NameTaken { current })
+                if current.lease.as_ref().is_some_and(|lease| self.bindings().is_former(lease)) =>
+            {
+                let client = client.within(client.options().timeout.saturating_sub(BootInstant::now().since(begun)));
+                client.execute(&action.with_condition(Condition::Token(current.token))).await.and_then(granted)
+            }
+            _ => result,
+        }
+    }
+
+    pub async fn end(&self, holder: &Holder, token: Token) -> Result<EndTime, Error> {
+        match holder {
+            Holder::Owner(name, _) => self.client.unregister(name, token).await,
+            Holder::Member(group, member) => self.client.leave(group, member, token).await,
+        }
+    }
+
+    fn validity(&self) -> MutexGuard<'_, LeaseValidity> {
+        self.validity.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Changes the bindings, and notifies the owner of what that has caused.
+    fn change_bindings(&self, change: impl FnOnce(&mut Bindings)) {
+        let mut bindings = self.bindings();
+        change(&mut bindings);
+        let events = bindings.take_events();
+        // The handler of events may use the lease.
+        drop(bindings);
+        self.bindings_changed.notify_waiters();
+        events.into_iter().for_each(|event| self.report(event));
+    }
+
+    fn report(&self, event: ClientEvent) {
+        self.client.servers().events().report(event);
+    }
+
+    fn retry_pause(&self) -> Duration {
+        (self.ttl / RETRY_SHARE).clamp(RETRY_MIN, RETRY_MAX).mul_f64(rand::random_range(0.5..1.0))
+    }
+}
+
+/// Keep-alives.
+impl LeaseRenewer {
+    /// Keeps one lease after the other alive. Returns when one is lost for good.
+    async fn keep_alive(&self) {
+        loop {
+            let loss = self.renew_until_lost().await;
+            if self.recovery == Recovery::Never {
+                return;
+            }
+            self.change_bindings(|bindings| bindings.lose_lease(self.id()));
+            self.report(ClientEvent::LeaseLost(loss));
+            self.replace().await;
+        }
+    }
+
+    async fn renew_until_lost(&self) -> LeaseLoss {
+        let mut next = self.validity().next_keep_alive(rand::random());
+        let mut checked = None;
+        loop {
+            // Timers stand still while the machine sleeps. A pause is never longer than the time
+            // between two keep-alives, so that is how late a loss is noticed.
+            tokio::select! {
+                () = sleep(next.since(BootInstant::now()).min(self.remaining())) => {}
+                () = self.renew_now.notified() => {}
+            }
+            if let Some(loss) = self.check_loss() {
+                return loss;
+            }
+            next = match self.renew(&mut checked).await {
+                Ok(()) => {
+                    self.renewed.notify_one();
+                    self.validity().next_keep_alive(rand::random())
+                }
+                Err(error) => {
+                    tracing::debug!(lease = %self.id(), %error, "a lease was not kept alive");
+                    BootInstant::now().plus(self.retry_pause())
+                }
+            };
+        }
+    }
+
+    /// Keeps the lease alive once. Its time is extended only when it is known of every entry
+    /// whether it is held (protocol H1).
+    ///
+    /// `checked` are the server's digest and this client's when they last differed although nothing
+    /// was missing: somebody has bound entries to the lease that this client does not know.
+    async fn renew(&self, checked: &mut Option<(TokenDigest, TokenDigest)>) -> Result<(), Error> {
+        let sent = BootInstant::now();
+        let believed = self.bindings().digest();
+        let reply = self.ask(&[]).await?;
+        let digests = (reply.digest, believed);
+        if reply.digest != believed && *checked != Some(digests) {
+            let tokens = self.bindings().tokens();
+            let mut is_complete = TokenDigest::from_iter(&tokens) == believed;
+            for tokens in tokens.chunks(KEEP_ALIVE_LEN_MAX) {
+                let answer = self.ask(tokens).await?;
+                is_complete &= answer.holds_all() && answer.digest == reply.digest;
+            }
+            *checked = is_complete.then_some(digests);
+        }
+        self.validity().renew(sent, Duration::from_millis(reply.expires_in_ms));
+        Ok(())
+    }
+
+    /// Sends a keep-alive that asks about these tokens, and acts on the answer.
+    async fn ask(&self, tokens: &[Token]) -> Result<KeepAliveReply, Error> {
+        let (id, seen) = (self.id(), self.bindings().seen());
+        let client = self.client.within(self.client.options().timeout.min(self.remaining()));
+        let (reply, server) = client.call_at(Call::keep_alive_reply(client.mode(), &id, tokens, &seen)).await?;
+        let is_unsure = is_unsure(&reply.provenance);
+        self.unsure_server.send_replace((is_unsure && reply.value.is_ok()).then_some(server));
+        match reply.value {
+            Ok(reply) => {
+                self.change_bindings(|bindings| bindings.learn(&reply));
+                Ok(reply)
+            }
+            Err(refusal) => {
+                if self.is_final(&refusal, server, is_unsure).await {
+                    let is_unknown = client.mode() == Mode::Ap && refusal == Refusal::LeaseUnknown;
+                    self.validity().lose(if is_unknown { LeaseLoss::Unknown } else { LeaseLoss::Ended });
+                }
+                Err(Error::refused(refusal))
+            }
+        }
+    }
+
+    /// Returns whether a refused keep-alive means that the lease is lost. In `ap` the client may
+    /// move to another server instead.
+    async fn is_final(&self, refusal: &Refusal, server: Position, is_unsure: bool) -> bool {
+        match (self.client.mode(), self.recovery, refusal) {
+            // Another server may have the lease, or this one may hear of it before the deadline.
+            (Mode::Ap, Recovery::Never, Refusal::LeaseUnknown) => {
+                self.move_on(server, |reply| has_lease(reply).then_some(MoveReason::LeaseUnknown)).await;
+                false
+            }
+            // The new lease should be at a server that others see, and the old one may live there.
+            (Mode::Ap, Recovery::BindAgain, _) if is_unsure => {
+                let reason = |reply: &Reply<Answer>| match is_sure(&reply.provenance) {
+                    true => Some(MoveReason::Unsure),
+                    false => has_lease(reply).then_some(MoveReason::LeaseUnknown),
+                };
+                !self.move_on(server, reason).await
+            }
+            _ => true,
+        }
+    }
+
+    /// Makes a new lease, however long that takes.
+    async fn replace(&self) {
+        let mut is_reported = false;
+        let new = loop {
+            match NewLease::create(&self.client, self.ttl).await {
+                Ok(new) => break new,
+                Err(error) if !is_reported => self.report(ClientEvent::LeaseDelayed(error)),
+                Err(_) => {}
+            }
+            is_reported = true;
+            sleep(self.retry_pause()).await;
+        };
+        *self.validity() = new.validity;
+        self.id.send_replace(new.id.clone());
+        self.report(ClientEvent::LeaseReplaced(new.id));
+        self.unsure_server.send_replace(new.unsure_server);
+        self.renewed.notify_one();
+    }
+}
+
+/// Moves between servers.
+impl LeaseRenewer {
+    /// Looks for a sure server whenever an unsure one has answered. Never returns.
+    async fn leave_unsure_servers(&self) {
+        let mut unsure_server = self.unsure_server.subscribe();
+        while unsure_server.changed().await.is_ok() {
+            let Some(unsure) = *unsure_server.borrow_and_update() else { continue };
+            // A lease that is never replaced would end at a server that does not have it.
+            let reason = |reply: &Reply<Answer>| {
+                let may_move = self.recovery == Recovery::BindAgain || has_lease(reply);
+                (is_sure(&reply.provenance) && may_move).then_some(MoveReason::Unsure)
+            };
+            if self.move_on(unsure, reason).await {
+                self.renew_now.notify_one();
+                // The keep-alive may fail there, and come back to the unsure server.
+                sleep(self.retry_pause()).await;
+            }
+        }
+    }
+
+    /// Asks the other servers about the lease, and moves to the first one whose answer gives a
+    /// reason to. Returns whether there was one.
+    async fn move_on(&self, from: Position, reason: impl Fn(&Reply<Answer>) -> Option<MoveReason>) -> bool {
+        // Not a keep-alive, which would start a timer at every server.
+        let query = Query::Lease { lease: self.id(), page: Page { limit: 1, ..Page::default() } };
+        let (servers, options) = (self.client.servers(), CallOptions::within(SEARCH_TIMEOUT.min(self.remaining())));
+        let found = search::ask_others(servers, from, &query, &options, |reply| reason(reply).is_some()).await;
+        let Some((reason, to)) = found.and_then(|(reply, to)| Some((reason(&reply)?, to))) else { return false };
+        servers.move_on(from, to, reason);
+        true
+    }
+}
+
+fn has_lease(reply: &Reply<Answer>) -> bool {
+    matches!(reply.value, Answer::Lease(_))
+}
+
+/// Repairs.
+impl LeaseRenewer {
+    /// Repairs the entries after each keep-alive, and soon again if that fails. Never returns.
+    async fn repair_entries(&self) {
+        loop {
+            self.renewed.notified().await;
+            while let Err(error) = self.repair().await {
+                tracing::debug!(lease = %self.id(), %error, "the entries of a lease were not repaired");
+                if lacks_lease(&error) {
+                    self.renew_now.notify_one();
+                }
+                sleep(self.retry_pause()).await;
+            }
+        }
+    }
+
+    /// Binds the missing entries again, and ends grants that nobody works under.
+    async fn repair(&self) -> Result<(), Error> {
+        if self.check_loss().is_some() {
+            return Ok(());
+        }
+        let (lease, mut missing) = (self.id(), self.bindings().missing().into_iter());
+        let mut repairs = FuturesUnordered::new();
+        loop {
+            for holder in missing.by_ref().take(REPAIRS_MAX - repairs.len()) {
+                repairs.push(self.bind_again(holder, &lease));
+            }
+            match repairs.next().await {
+                None => break,
+                // An entry that the credential no longer allows must not keep the others out.
+                Some(Err(error)) if !matches!(error.cause(), Some(Cause::Rejected { .. })) => return Err(error),
+                Some(_) => {}
+            }
+        }
+        loop {
+            let Some((token, holder)) = self.bindings().next_stray() else { return Ok(()) };
+            match self.end(&holder, token).await {
+                Ok(_) | Err(Error::Refused(_)) => self.bindings().forget_stray(token),
+                Err(error) => return Err(error),
+            }
+        }
+    }
+
+    async fn bind_again(&self, holder: Holder, lease: &LeaseId) -> Result<(), Error> {
+        if let Holder::Member(group, member) = &holder
+            && let Some(listed) = self.client.membership(group, member).await?
+            && !listed.lease.is_some_and(|listed| listed == *lease || self.bindings().is_former(&listed))
+        {
+            // To join now would take the membership from a twin, which would take it back.
+            self.change_bindings(|bindings| bindings.leave_to_twin(&holder));
+            return Ok(());
+        }
+        let Some(action) = self.bindings().action_if_missing(&holder) else { return Ok(()) };
+        if self.bindings().is_former(lease) {
+            return Ok(());
+        }
+        match self.send(&self.client, &action, lease).await {
+            Ok(granted) => self.change_bindings(|bindings| bindings.bind_again(granted.entry, lease)),
+            Err(error) => {
+                let Some(Refusal::NameTaken { current }) = error.refusal() else { return Err(error) };
+                // The owner may have registered the name with the next lease meanwhile.
+                if current.lease != Some(self.id()) {
+                    self.change_bindings(|bindings| bindings.lose_to(&holder, current.clone()));
+                }
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,230 @@
+//! The client in `ap` against real nodes that are cut off, hang, restart or lose its lease.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use quorate_api::{Change, Filter, Mode};
+use quorate_client::{
+    Client, ClientEvent, Election, Group, HeldNameLoss, InboxUpdate, LeaseLoss, MoveReason, NameLoss, Watch,
+    WatchUpdate,
+};
+use tokio::net::TcpListener;
+use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
+use tokio::time::{sleep, timeout};
+
+use crate::bad_day::Network;
+use crate::lock::cut_off;
+use crate::nodes::Nodes;
+use crate::unsure_servers::wait_until_sure;
+
+const SOON: Duration = Duration::from_secs(30);
+/// Longer than a test waits, so that nothing in it comes from a lease that runs out.
+const LONG_TTL: Duration = Duration::from_secs(120);
+
+/// The events of a client.
+pub struct Events(UnboundedReceiver<ClientEvent>);
+
+impl Events {
+    /// Waits for a matching event, and skips those before it.
+    pub async fn wait_for(&mut self, is_wanted: impl Fn(&ClientEvent) -> bool) {
+        let found = async { while !is_wanted(&self.0.recv().await.unwrap()) {} };
+        timeout(SOON, found).await.expect("no such event came");
+    }
+
+    pub fn so_far(&mut self) -> Vec<ClientEvent> {
+        std::iter::from_fn(|| self.0.try_recv().ok()).collect()
+    }
+}
+
+pub fn client_with_events(ports: &[u16], mode: Mode) -> (Client, Events) {
+    let (sender, receiver) = unbounded_channel();
+    let builder = Client::builder().endpoints(ports.iter().map(|port| format!("http://127.0.0.1:{port}")));
+    let builder = builder.mode(mode).timeout(Duration::from_secs(10)).on_event(move |event| _ = sender.send(event));
+    (builder.build().unwrap(), Events(receiver))
+}
+
+pub fn is_restored(event: &ClientEvent) -> bool {
+    matches!(event, ClientEvent::Restored(_))
+}
+
+fn client(ports: &[u16]) -> Client {
+    client_with_events(ports, Mode::Ap).0
+}
+
+/// Returns a server that accepts connections and never answers, and its port.
+async fn hanging_server() -> (TcpListener, u16) {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let port = listener.local_addr().unwrap().port();
+    (listener, port)
+}
+
+/// Returns the kind and the holder of each change, up to and with the first matching update.
+async fn changes_until(watch: &mut Watch, is_last: impl Fn(&WatchUpdate) -> bool) -> Vec<String> {
+    let mut seen = Vec::new();
+    loop {
+        let update = timeout(SOON, watch.next()).await.expect("nothing came").unwrap();
+        assert_ne!(update, WatchUpdate::Resync);
+        if let WatchUpdate::Change(set) = &update {
+            seen.extend(set.changes.iter().map(|change| match change {
+                Change::Joined { entry } => format!("joined {}", entry.holder_text()),
+                Change::Updated { entry, .. } => format!("updated {}", entry.holder_text()),
+                Change::Left { entry, .. } => format!("left {}", entry.holder_text()),
+                other => format!("{other:?}"),
+            }));
+        }
+        if is_last(&update) {
+            return seen;
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn after_a_restart_of_all_servers_everything_is_back_and_a_watch_reports_only_the_dead() {
+    let mut nodes = Nodes::start(2, &[]);
+    let ports = [nodes.http_port(0), nodes.http_port(1)];
+    let (client, mut events) = client_with_events(&ports, Mode::Ap);
+    let web = Group::new(&client, "web").unwrap();
+    let _alive = web.join("alive", "{}", LONG_TTL).await.unwrap();
+    drop(web.join("dead", "{}", LONG_TTL).await.unwrap());
+    let election = |owner: &str| Election::new(&client, "job", owner).unwrap().ttl(LONG_TTL);
+    let held = election("holder").campaign().await.unwrap();
+    let first_token = held.token();
+    let attempts = Arc::new(AtomicUsize::new(0));
+    let (rival, counter) = (election("rival"), attempts.clone());
+    let rival =
+        tokio::spawn(async move { rival.campaign_reporting(|_| _ = counter.fetch_add(1, Ordering::Relaxed)).await });
+    let mut watch = web.watch();
+    changes_until(&mut watch, |update| *update == WatchUpdate::Synced).await;
+    assert!(timeout(Duration::from_secs(2), held.lost()).await.is_err());
+    assert_eq!(attempts.load(Ordering::Relaxed), 1, "a candidate waits without polling");
+
+    nodes.kill_all();
+    (0..2).for_each(|at| nodes.restart(at));
+    (0..2).for_each(|at| nodes.wait_ready(at));
+    let mut changes = changes_until(&mut watch, |update| *update == WatchUpdate::Sure).await;
+    changes.extend(changes_until(&mut watch, |update| matches!(update, WatchUpdate::Change(_))).await);
+    assert_eq!(changes, ["updated alive", "left dead"]);
+    assert_eq!(watch.entries().map(|entry| entry.holder_text()).collect::<Vec<_>>(), ["alive"]);
+
+    for _ in ["alive", "job"] {
+        events.wait_for(is_restored).await;
+    }
+    assert!(held.is_held() && held.token() != first_token && !rival.is_finished());
+    assert_eq!(client.is_current("job", held.token()).await, Ok(true));
+    held.resign().await.unwrap();
+    timeout(SOON, rival).await.unwrap().unwrap().unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_revoke_stops_only_a_holder_that_never_registers_again() {
+    let nodes = Nodes::start(1, &[]);
+    let (client, mut events) = client_with_events(&[nodes.http_port(0)], Mode::Ap);
+    let election = |name: &str| Election::new(&client, name, "a").unwrap().ttl(Duration::from_secs(6));
+    let (held, single) = (election("job").try_now().await.unwrap(), election("lock").single_grant());
+    let (revoked, single) = (held.lease().id(), single.try_now().await.unwrap());
+    for lease in [&revoked, &single.lease().id()] {
+        client.revoke_lease(lease).await.unwrap();
+    }
+    // This does not wait for the next keep-alive to find the lease gone.
+    held.lease().join(client.join("web", "a")).await.unwrap();
+    events.wait_for(is_restored).await;
+    let entry = client.whereis("job").await.unwrap().unwrap();
+    assert!(held.is_held() && held.lease().id() != revoked);
+    assert_eq!((entry.token, entry.lease), (held.token(), Some(held.lease().id())));
+    assert_eq!(timeout(SOON, single.lost()).await, Ok(HeldNameLoss::Lease(LeaseLoss::Ended)));
+    assert_eq!(client.whereis("lock").await, Ok(None));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn entries_are_taken_from_a_former_lease_but_not_from_another_process() {
+    let nodes = Nodes::start(1, &[]);
+    let (network, direct) = (Network::to(&[nodes.http_port(0)]), client(&[nodes.http_port(0)]));
+    let (client, mut events) = client_with_events(&network.ports, Mode::Ap);
+    let lease = client.lease(Duration::from_secs(4)).await.unwrap();
+    for name in ["kept", "taken"] {
+        lease.register(client.register(name, "a")).await.unwrap();
+    }
+    lease.join(client.join("web", "a")).await.unwrap();
+    let former = lease.id();
+    // The server keeps the lease that the client gives up.
+    let keep_former = async {
+        loop {
+            direct.keep_alive(&former, &[]).await.unwrap();
+            sleep(Duration::from_millis(200)).await;
+        }
+    };
+    let recover = async {
+        network.set_cut(true);
+        events.wait_for(|event| *event == ClientEvent::LeaseLost(LeaseLoss::Unrenewed)).await;
+        assert!(lease.is_held() && lease.remaining().is_zero());
+        // The same owner, but not by a lease of this client.
+        let other = direct.register("taken", "a").takeover().send().await.unwrap().entry;
+        network.set_cut(false);
+        let loss = timeout(SOON, lease.next_loss()).await.unwrap();
+        assert!(matches!(&loss, NameLoss::Taken { current, .. } if current.token == other.token), "{loss:?}");
+        for _ in ["kept", "web"] {
+            events.wait_for(is_restored).await;
+        }
+        assert_ne!(lease.id(), former);
+        assert_eq!(direct.whereis("kept").await.unwrap().unwrap().lease, Some(lease.id()));
+        assert_eq!(direct.membership("web", "a").await.unwrap().unwrap().lease, Some(lease.id()));
+        assert_eq!(direct.is_current("taken", other.token).await, Ok(true));
+    };
+    tokio::select! {
+        () = keep_former => {}
+        () = recover => {}
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn without_a_sure_server_a_client_stays_and_does_not_wait_for_servers_that_hang() {
+    let mut nodes = Nodes::start(2, &[]);
+    nodes.kill(1);
+    let (_hanging, hanging) = hanging_server().await;
+    let (client, mut events) = client_with_events(&[nodes.http_port(0), hanging, nodes.http_port(1)], Mode::Ap);
+    let ttl = Duration::from_secs(3);
+    let lease = client.single_lease(ttl).await.unwrap();
+    lease.join(client.join("web", "a")).await.unwrap();
+    // These would take a minute if each of them waited for the search.
+    let reads = async {
+        for _ in 0..200 {
+            assert_eq!(client.all_members("web").await.unwrap().len(), 1);
+        }
+    };
+    timeout(SOON, reads).await.unwrap();
+    assert!(timeout(2 * ttl, lease.lost()).await.is_err());
+    assert_eq!(events.so_far(), []);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn readers_inboxes_and_new_leases_leave_a_server_that_is_cut_off() {
+    let nodes = Nodes::start(3, &["--enable-faults"]);
+    wait_until_sure(&nodes);
+    let (_hanging, hanging) = hanging_server().await;
+    let ports = [nodes.http_port(0), hanging, nodes.http_port(1)];
+    let (alone, majority) = (client(&ports[..1]), client(&[nodes.http_port(2)]).writing_to(2));
+    let mut inbox = client(&ports).inbox("a").unwrap();
+    inbox.opened().await.unwrap();
+    let mut watch = alone.watch(Filter::default());
+    changes_until(&mut watch, |update| matches!(update, WatchUpdate::Progress { .. })).await;
+    cut_off(&nodes, 0);
+    changes_until(&mut watch, |update| *update == WatchUpdate::Unsure).await;
+    majority.register("job", "a").send().await.unwrap();
+    assert_eq!(alone.whereis("job").await, Ok(None));
+
+    // On a busy machine the sure server may miss the moment that it is given.
+    let (reader, mut events) = client_with_events(&ports, Mode::Ap);
+    let read = async { while reader.whereis("job").await.unwrap().is_none() {} };
+    timeout(SOON, read).await.unwrap();
+    events.wait_for(|event| matches!(event, ClientEvent::Moved { reason: MoveReason::Unsure, .. })).await;
+
+    let (member, mut events) = client_with_events(&ports, Mode::Ap);
+    let _member = Group::new(&member, "web").unwrap().join("b", "{}", LONG_TTL).await.unwrap();
+    events.wait_for(|event| matches!(event, ClientEvent::Moved { reason: MoveReason::Unsure, .. })).await;
+    let listed = async { while majority.membership("web", "b").await.unwrap().is_none() {} };
+    timeout(SOON, listed).await.unwrap();
+
+    assert_eq!(timeout(SOON, inbox.next()).await, Ok(Ok(InboxUpdate::Gap { lost: None })));
+    assert_eq!(majority.send("job", "hello").await, Ok(1));
+}
