@@ -181,7 +181,6 @@ fn line(revision: &Revision, what: &str, entry: &Entry, more: &str) -> String {
 fn describe(reason: &EndReason) -> &'static str {
     match reason {
         EndReason::Given => "given up",
-        EndReason::Taken => "taken over",
         EndReason::LeaseExpired => "its lease ran out",
         EndReason::LeaseRevoked => "its lease was revoked",
         EndReason::Conflict { .. } => "lost a conflict",
