@@ -188,17 +188,21 @@ impl Bindings {
         }
     }
 
+    /// Returns the token of the last grant of a missing name that somebody else has now.
+    ///
+    /// That grant may not have ended. After a heal it could win against the new owner, and then
+    /// both would stop. It is spared if the owner is the same, as its token would end both grants.
+    pub fn abandoned_grant(&self, name: &Holder, current: &Entry) -> Option<Token> {
+        (self.missing.contains(name) && current.holder != *name).then(|| self.entries[name].state.borrow().token)
+    }
+
     /// Takes the other owner that a server has shown when a missing name was registered again.
-    pub fn lose_to(&mut self, name: &Holder, current: Entry) {
-        if !self.missing.contains(name) {
-            return;
+    /// `stray` is the abandoned grant, if it could not be ended yet.
+    pub fn lose_to(&mut self, name: &Holder, current: Entry, stray: Option<Token>) {
+        if self.missing.contains(name) {
+            self.strays.extend(stray.map(|token| (token, name.clone())));
+            self.lose(name, NameLoss::Taken { was: name.clone(), current });
         }
-        // The last grant may not have ended, and would be shown again when the other one ends. But
-        // its token would also end the grant of another process with the same owner.
-        if current.holder != *name {
-            self.strays.insert(self.entries[name].state.borrow().token, name.clone());
-        }
-        self.lose(name, NameLoss::Taken { was: name.clone(), current });
     }
 
     /// Notes that another lease has a missing membership.

@@ -11,11 +11,11 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use quorate_api::{
-    Action, Answer, Condition, EndTime, Holder, KEEP_ALIVE_LEN_MAX, KeepAliveReply, LeaseId, Mode, Page, Query,
+    Action, Answer, Condition, EndTime, Entry, Holder, KEEP_ALIVE_LEN_MAX, KeepAliveReply, LeaseId, Mode, Page, Query,
     Refusal, Reply, Token, TokenDigest,
 };
 use tokio::sync::{Notify, watch};
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use super::bindings::{Bindings, Recovery};
 use super::call::Call;
@@ -33,6 +33,8 @@ use super::validity::{BootInstant, LeaseLoss, LeaseValidity};
 const RETRY_SHARE: u32 = 20;
 const RETRY_MIN: Duration = Duration::from_millis(50);
 const RETRY_MAX: Duration = Duration::from_secs(1);
+/// How long the end of an abandoned grant may delay the notice that its name is lost.
+const GIVE_UP_TIMEOUT: Duration = Duration::from_secs(1);
 /// The most entries that are bound again at the same time.
 const REPAIRS_MAX: usize = 16;
 
@@ -437,10 +439,22 @@ impl LeaseRenewer {
                 let Some(Refusal::NameTaken { current }) = error.refusal() else { return Err(error) };
                 // The owner may have registered the name with the next lease meanwhile.
                 if current.lease != Some(self.id()) {
-                    self.change_bindings(|bindings| bindings.lose_to(&holder, current.clone()));
+                    self.give_up(&holder, current).await;
                 }
             }
         }
         Ok(())
+    }
+
+    /// Leaves a name to its new owner.
+    async fn give_up(&self, name: &Holder, current: &Entry) {
+        let mut stray = self.bindings().abandoned_grant(name, current);
+        // Before the owner hears of the loss, because its process may end then.
+        if let Some(token) = stray
+            && let Ok(Ok(_)) = timeout(GIVE_UP_TIMEOUT, self.end(name, token)).await
+        {
+            stray = None;
+        }
+        self.change_bindings(|bindings| bindings.lose_to(name, current.clone(), stray));
     }
 }

@@ -15,7 +15,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::bad_day::Network;
 use crate::lock::cut_off;
-use crate::nodes::Nodes;
+use crate::nodes::{Nodes, http};
 use crate::unsure_servers::wait_until_sure;
 
 const SOON: Duration = Duration::from_secs(30);
@@ -227,4 +227,43 @@ async fn readers_inboxes_and_new_leases_leave_a_server_that_is_cut_off() {
 
     assert_eq!(timeout(SOON, inbox.next()).await, Ok(Ok(InboxUpdate::Gap { lost: None })));
     assert_eq!(majority.send("job", "hello").await, Ok(1));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_grant_that_its_holder_has_abandoned_does_not_stop_the_next_holder_after_a_heal() {
+    let nodes = Nodes::start(3, &["--enable-faults"]);
+    wait_until_sure(&nodes);
+    let (minority, majority) = (client(&[nodes.http_port(0)]), client(&[nodes.http_port(1)]));
+    let to_majority = Network::to(&[nodes.http_port(1)]);
+    to_majority.set_cut(true);
+    let first = client(&[nodes.http_port(0), to_majority.ports[0]]).writing_to(3);
+    let first = Election::new(&first, "job", "a").unwrap().ttl(Duration::from_secs(4)).try_now().await.unwrap();
+    let former = first.lease().id();
+    cut_off(&nodes, 0);
+    let second = Election::new(&majority, "job", "b").unwrap().ttl(LONG_TTL);
+    let second = timeout(SOON, second.campaign()).await.unwrap().unwrap();
+    assert!(first.is_held());
+
+    // The older grant would win as long as its lease lives.
+    let keep_former = async {
+        loop {
+            minority.keep_alive(&former, &[]).await.unwrap();
+            sleep(Duration::from_millis(200)).await;
+        }
+    };
+    let heal = async {
+        to_majority.set_cut(false);
+        let loss = timeout(SOON, first.lost()).await.unwrap();
+        assert!(matches!(&loss, HeldNameLoss::Taken(loss) if matches!(**loss, NameLoss::Taken { .. })), "{loss}");
+        // As if its process had ended.
+        drop(first);
+        assert_eq!(http(nodes.http_port(0), "DELETE", "/v1/faults", "").unwrap().status / 100, 2);
+        let agreed = async { while !minority.is_current("job", second.token()).await.unwrap() {} };
+        timeout(SOON, agreed).await.unwrap();
+        assert!(second.is_held());
+    };
+    tokio::select! {
+        () = keep_former => {}
+        () = heal => {}
+    }
 }
