@@ -11,6 +11,9 @@ use super::doc_examples::lacks;
 use super::nodes::{Nodes, QUORATE, stderr};
 use super::security::{SingleNode, new_credential};
 
+/// The tests that start a cluster of their own. They mostly wait, so they run beside the others.
+const AVAILABILITY: &str = "tests/test_availability.py";
+
 /// Returns the command that runs the Python client's tests, or none if Python is missing.
 fn python(endpoints: &str) -> Option<Command> {
     if lacks("python3") {
@@ -39,9 +42,18 @@ fn passes(mut tests: Command) {
 fn the_python_client_keeps_its_promises() {
     let nodes = Nodes::start(3, &["--enable-faults"]);
     let urls = nodes.ports.iter().map(|(http, _)| format!("http://127.0.0.1:{http}")).collect::<Vec<_>>();
-    if let Some(tests) = python(&urls.join(",")) {
-        passes(tests);
-    }
+    let Some(mut tests) = python(&urls.join(",")) else { return };
+    let files = fs::read_dir(tests.get_current_dir().unwrap().join("tests")).unwrap();
+    let files = files.map(|file| format!("tests/{}", file.unwrap().file_name().display()));
+    tests.args(files.filter(|file| file.starts_with("tests/test_") && file != AVAILABILITY));
+    passes(tests);
+}
+
+#[test]
+fn the_python_client_is_as_available_as_the_ap_servers() {
+    let Some(mut tests) = python("") else { return };
+    tests.arg(AVAILABILITY);
+    passes(tests);
 }
 
 #[test]

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+from dataclasses import dataclass
+from typing import Generic, TypeVar
 
 from .connection import Answer, Broken, Request
 from .entry import Entry
@@ -17,6 +19,24 @@ TITLES = {
 }
 #: The exceptions from reading an answer of another shape.
 UNREADABLE = (ValueError, KeyError, TypeError, AttributeError, RecursionError)
+
+T = TypeVar("T")
+
+
+@dataclass(frozen=True)
+class Reply(Generic[T]):
+    """The registry's yes or no."""
+
+    result: T | Refused
+    #: When the try that was answered began, on the clock of leases.
+    sent: float
+    is_sure: bool
+
+    def get(self) -> T:
+        """Returns the value, or raises the refusal."""
+        if isinstance(self.result, Refused):
+            raise self.result
+        return self.result
 
 
 def problem(request: Request, answer: Answer, endpoint: str) -> Error:

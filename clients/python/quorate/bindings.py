@@ -15,11 +15,11 @@ class Binding:
     """A name or a membership that was bound to a lease, and not released."""
 
     path: str
-    #: The body of the request that binds it again.
+    #: The body of the request that binds it again, without the lease.
     body: Mapping[str, Any]
     #: The last entry that a server showed for it.
     entry: Entry
-    #: The token that keep-alives check. None while a member is absent, or a twin has it.
+    #: The token that keep-alives check. None while the entry is absent, or a twin has it.
     token: Token | None = None
     #: Every token that it has had. The user may know only the first.
     tokens: set[Token] = field(default_factory=set)
@@ -55,8 +55,9 @@ class Bindings:
         return {str(one.token): one for one in self.by_path.values() if one.token is not None}
 
     def absent(self) -> list[Binding]:
-        """Returns the memberships that the lease does not hold at present."""
-        return [one for one in self.by_path.values() if one.token is None]
+        """Returns the bindings that the lease does not hold at present, names first."""
+        absent = [one for one in self.by_path.values() if one.token is None]
+        return sorted(absent, key=lambda one: not one.entry.name)
 
 
 def digest(token: Token | None) -> int:

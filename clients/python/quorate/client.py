@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import math
 import time
@@ -9,12 +10,12 @@ from collections import Counter
 from collections.abc import Iterable, Iterator
 from typing import Any, Callable, TypeVar
 
-from .answers import TITLES, UNREADABLE, failure, problem, weight
+from .answers import TITLES, UNREADABLE, Reply, failure, problem, weight
 from .connection import Broken, Endpoint, Origin, Request, segment, tls_context
 from .election import Election
 from .endpoints import Endpoints
 from .entry import Entry, Meta, Token, member_path, name_path
-from .errors import Error, LeaseLost, Refused
+from .errors import Error, LeaseLost, NoAnswer, Refused
 from .group import Group
 from .lease import Lease
 from .validity import now
@@ -30,7 +31,7 @@ class Client:
 
     A call goes to the server that answered last. If that one cannot help, the next one is asked,
     until `timeout` seconds have passed. A command that may have been applied is sent again only if
-    that is safe.
+    that is safe. In `ap` the client also leaves a server that is unsure, if another one is sure.
     """
 
     def __init__(
@@ -66,6 +67,11 @@ class Client:
     def __repr__(self) -> str:
         urls = ",".join(host.origin.url for host in self.endpoints.hosts)
         return f"Client({urls!r}, mode={self.mode!r})"
+
+    @property
+    def is_sure(self) -> bool:
+        """False if the server that answered last may lack live entries, or none has answered."""
+        return self.endpoints.has_sure()
 
     def register(
         self,
@@ -176,28 +182,34 @@ class Client:
     def call(self, request: Request, read: Callable[[Any], T], timeout: float | None = None) -> T:
         """Sends a request to one server after the other, until one gives an answer that counts.
         `read` takes its JSON apart. `timeout` can only shorten the client's."""
-        return self.call_timed(request, read, timeout)[0]
+        return self.call_timed(request, read, timeout).get()
 
     def call_timed(
         self, request: Request, read: Callable[[Any], T], timeout: float | None = None
-    ) -> tuple[T, float]:
-        """Does what `call` does, and also returns when the try that was answered began."""
+    ) -> Reply[T]:
+        """Does what `call` does, and returns a refusal instead of raising it."""
         deadline = time.monotonic() + min(self.timeout, math.inf if timeout is None else timeout)
+        reply = self._ask_in_turn(request, read, deadline)
+        if not reply.is_sure:
+            # Only a question is worth waiting for another server: a command has been applied.
+            wait = (deadline - time.monotonic()) / 2 if request.method == "GET" else 0
+            if self.endpoints.find_sure(wait) and request.method == "GET":
+                with contextlib.suppress(NoAnswer):
+                    return self._ask_in_turn(request, read, deadline)
+        return reply
+
+    def _ask_in_turn(self, request: Request, read: Callable[[Any], T], deadline: float) -> Reply[T]:
+        """Asks one server after the other, until one says yes or no."""
         failed: dict[Endpoint, Error] = {}
         tries: Counter[Endpoint] = Counter()
         while True:
             at = self.endpoints.pick(tries, deadline)
-            sent = now()
             try:
-                value = self._ask(at, request, read, deadline)
+                reply = self._ask(at, request, read, deadline)
                 self.endpoints.mark_answered(at)
-                return value, sent
+                return reply
             except Error as error:
-                if isinstance(error, Refused):
-                    if not error.retryable:
-                        self.endpoints.mark_answered(at)
-                        raise
-                elif error.retryable or error.code in TITLES or error.outcome == "unknown":
+                if error.retryable or error.code in TITLES or error.outcome == "unknown":
                     self.endpoints.mark_failed(at)
                 failed[at] = max(failed.get(at, error), error, key=weight)
                 tries[at] += 1
@@ -212,8 +224,9 @@ class Client:
 
     def _ask(
         self, endpoint: Endpoint, request: Request, read: Callable[[Any], T], deadline: float
-    ) -> T:
+    ) -> Reply[T]:
         """Sends a request to one server."""
+        sent = now()
         share = self.endpoints.share(deadline)
         # What may not be sent twice has all the time there is, once it is sent.
         whole = share if request.is_repeatable else deadline
@@ -223,11 +236,16 @@ class Client:
         except Broken as broken:
             raise failure(request, broken, endpoint.name) from None
         if answer.status >= 300:
-            raise problem(request, answer, endpoint.name)
+            error = problem(request, answer, endpoint.name)
+            if not isinstance(error, Refused):
+                raise error
+            endpoint.is_sure = answer.is_sure
+            return Reply(error, sent, answer.is_sure)
+        endpoint.is_sure = answer.is_sure
         try:
-            return read(json.loads(answer.body))
-        except UNREADABLE as error:
-            unreadable = Broken("unreadable", f"status {answer.status}: {error!r}", True)
+            return Reply(read(json.loads(answer.body)), sent, answer.is_sure)
+        except UNREADABLE as cause:
+            unreadable = Broken("unreadable", f"status {answer.status}: {cause!r}", True)
             raise failure(request, unreadable, endpoint.name) from None
 
     def path(self, path: str, timeout: float) -> str:

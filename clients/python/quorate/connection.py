@@ -40,6 +40,11 @@ class Answer(NamedTuple):
     body: bytes
     events: EventStream | None = None
 
+    @property
+    def is_sure(self) -> bool:
+        """False if an `ap` server says that it may lack live entries."""
+        return self.headers.get("quorate-sure") != "false"
+
 
 class Broken(Exception):
     """No answer came. `is_sent`: the server may have received the request."""
@@ -127,6 +132,8 @@ class Endpoint:
         self.lookup_error = "no answer from DNS"
         #: The place in the order of `Endpoints`: the lowest is asked first.
         self.rank = 0
+        #: False while the server's last answer or event said that it is unsure.
+        self.is_sure = True
         is_named = address and address.place[0] != origin.host
         self.name = f"{origin.url} ({address.place[0]})" if address and is_named else origin.url
 
@@ -217,7 +224,8 @@ class EventStream:
         self._response = response
 
     def read(self, deadline: float) -> tuple[str, str | None, str]:
-        """Returns the next event: what it is called, its id, and its data."""
+        """Returns the next event: what it is called, its id, and its data. A comment, by which
+        the server shows that it is alive, is an event without a name."""
         event: dict[str, str] = {}
         self._sock.deadline = deadline
         with _closed_if_broken(self._connection):
@@ -231,6 +239,8 @@ class EventStream:
                     event[field] = value[1:] if value.startswith(" ") else value
                 elif not value and "data" in event:
                     return event.get("event", ""), event.get("id"), event["data"]
+                elif not value:
+                    return "", None, ""
 
     def close(self) -> None:
         """Ends the stream, and with it a `read` of another thread."""

@@ -14,7 +14,7 @@ from .aio import Block, Stop
 from .background import log
 from .entry import Entry, Meta, Token, name_path
 from .errors import Error, LeaseLost, Refused
-from .lease import Lease, name_lost
+from .lease import LEASE_GONE, Lease, name_lost
 
 if TYPE_CHECKING:
     from types import TracebackType
@@ -24,10 +24,8 @@ if TYPE_CHECKING:
 
 #: A candidate that has waited so many seconds says why.
 SILENT_MAX = 1.0
-#: A candidate that hears nothing for so long asks again: a watch may be behind in `ap`.
-ASK_AGAIN = 30.0
-#: What may set a name free.
-FREEING = {"ended", "hidden", "conflict"}
+#: A holder is back within so many seconds after a restart of all `ap` servers.
+RETURN_MAX = 7.0
 
 
 class Leader(Lease):
@@ -43,7 +41,8 @@ class Leader(Lease):
 
     @property
     def token(self) -> Token:
-        """The fencing token. In `cp` it is greater than that of every holder before."""
+        """The token. In `cp` it is greater than that of every holder before, and so can fence. In
+        `ap` it changes each time that the name is registered again."""
         return self.entry.token
 
     def _on_release(self, binding: Binding) -> None:
@@ -122,9 +121,9 @@ class Election:
         trace: TracebackType | None,
     ) -> None:
         self._is_in_use = False
-        lost = self._leader.lost
+        lost = self._leader._error_at_exit()
         is_own_cancellation = await self._block.exit(error)
-        if lost and lost.code != "lease_closed" and (error is None or is_own_cancellation):
+        if lost and (error is None or is_own_cancellation):
             raise lost from None
 
     @contextlib.contextmanager
@@ -167,7 +166,7 @@ class Election:
                 return self._try(deadline if timeout else math.inf)
             except Error as raised:
                 error = raised
-            is_lease_gone = error.code in ("lease_unknown", "lease_expired", "name_lost")
+            is_lease_gone = error.code in (*LEASE_GONE, "name_lost")
             if not (error.current or error.retryable or is_lease_gone):
                 raise error
             reason = f"{error.current.owner!r} has the name" if error.current else str(error)
@@ -176,7 +175,7 @@ class Election:
                 said = error.code
                 log(logging.WARNING, f"{self!r} waits: {reason}")
             if isinstance(error, Refused) and error.current:
-                until = say_at if is_silent else time.monotonic() + ASK_AGAIN
+                until = say_at if is_silent else math.inf
                 self._wait_until_free(stop, error.position, min(deadline, until))
             else:
                 stop.wait(min(random.uniform(0.1, 0.4), deadline - time.monotonic()))
@@ -185,13 +184,25 @@ class Election:
         raise TimeoutError(f"{self.name!r} was not free within {timeout} s: {reason}")
 
     def _wait_until_free(self, stop: Stop, position: str | None, until: float) -> None:
-        """Waits until the name may be free. Nothing that has changed since `position` is missed."""
-        with stop.closes(self._client.watch(names=[self.name], position=position)) as watch:
-            while True:
-                event = watch.next(until - time.monotonic())
-                if (
-                    not event
-                    or event.kind == "resync"
-                    or FREEING & {change.kind for change in event.changes}
-                ):
+        """Waits until the name may be free."""
+        # In `ap` a position may be good for nothing but a `resync`.
+        is_ap = self._client.mode == "ap"
+        position = None if is_ap else position
+        watch = self._client.watch(names=[self.name], initial=is_ap, position=position)
+        is_listed, is_sure, has_missed = False, True, False
+        with stop.closes(watch):
+            while not stop.wait() and (event := watch.next(until - time.monotonic())):
+                is_listed |= bool(event.entries)
+                if any(change.kind == "ended" for change in event.changes):
                     return
+                if event.kind in ("sure", "unsure"):
+                    is_sure = event.kind == "sure"
+                elif event.kind == "resync":
+                    if not is_ap:
+                        return
+                    is_listed, has_missed = False, True
+                elif event.kind == "synced" and not is_listed:
+                    if is_sure or not has_missed:
+                        return
+                    # All servers may have restarted. A live holder should get its name back.
+                    until = min(until, time.monotonic() + RETURN_MAX)

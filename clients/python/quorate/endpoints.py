@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+import functools
 import ipaddress
 import itertools
 import math
@@ -11,15 +13,20 @@ import threading
 import time
 from collections import Counter
 from collections.abc import Iterable
+from typing import Callable
 
 from . import background
-from .connection import Address, Endpoint, Origin
+from .connection import Address, Broken, Endpoint, Origin, Request
 
 #: A name that is in use is looked up again after so many seconds; sooner once an address failed.
 LOOKUP_PERIOD = 5.0
 LOOKUP_PERIOD_AFTER_FAILURE = 0.5
 #: A call waits so long for new addresses before it uses those that it knows.
 REFRESH_TIMEOUT = 0.1
+#: The longest that a search for a sure server takes, and the least time between two searches.
+SEARCH_TIMEOUT = 1.0
+#: A caller waits for a search only until it is so many seconds old, as some servers may hang.
+SEARCH_WAIT_MAX = 0.25
 
 
 class Host:
@@ -76,16 +83,40 @@ class Host:
             answered.set()
 
 
+class Search:
+    """One search for a sure server. It asks all at once, so one that hangs hides no other."""
+
+    def __init__(self, endpoints: list[Endpoint], probe: Callable[[Endpoint], bool]) -> None:
+        self.began = time.monotonic()
+        #: Set once a server is found, or all have been asked.
+        self.ended = threading.Event()
+        self._pending = set(endpoints)
+        for endpoint in endpoints:
+            # If no thread can be started, the next search tries again.
+            with contextlib.suppress(RuntimeError):
+                background.start("search", functools.partial(self._ask, endpoint, probe))
+
+    def _ask(self, endpoint: Endpoint, probe: Callable[[Endpoint], bool]) -> None:
+        is_found = probe(endpoint)
+        self._pending.discard(endpoint)
+        if is_found or not self._pending:
+            self.ended.set()
+
+
 class Endpoints:
     """All endpoints of a client. Any thread may use it.
 
-    The one that answered last comes first, then those not asked yet, then those that failed longest
-    ago. So a call that ran out of time at a silent server does not leave the next call there.
+    The client's server comes first, then those not asked yet, then those that failed longest ago.
+    So a call that ran out of time at a silent server does not leave the next call there.
+
+    The client stays with its server until that fails, or is unsure while another one is sure. A
+    late answer or a watch at the server before does not pull the client back.
     """
 
     def __init__(self, origins: Iterable[Origin]) -> None:
         self.hosts = [Host(origin) for origin in origins]
         self._clock = itertools.count(1)
+        self._search: Search | None = None
 
     def __len__(self) -> int:
         return len(self._known())
@@ -108,8 +139,46 @@ class Endpoints:
         left = deadline - time.monotonic()
         return deadline - left / 2 if len(self) > 1 and left > 0.2 else deadline
 
+    def current(self) -> Endpoint | None:
+        """Returns the client's server, or None if none has answered since it last failed."""
+        first = min(self._known(), key=lambda endpoint: endpoint.rank)
+        return first if first.rank < 0 else None
+
+    def find_sure(self, timeout: float = math.inf, wait_max: float = SEARCH_WAIT_MAX) -> bool:
+        """Moves to a sure server, after an unsure answer. Returns true if the client has one now.
+        The search goes on after this call has stopped waiting."""
+        if not self.has_sure() and len(self) > 1:
+            search = self._search
+            if not search or time.monotonic() - search.began > SEARCH_TIMEOUT:
+                current = self.current()
+                others = [endpoint for endpoint in self._known() if endpoint is not current]
+                search = self._search = Search(others, self._probe)
+            search.ended.wait(min(timeout, search.began + wait_max - time.monotonic()))
+        return self.has_sure()
+
+    def has_sure(self) -> bool:
+        """Returns true if the client has a server, and that said last that it is sure."""
+        current = self.current()
+        return bool(current and current.is_sure)
+
+    def _probe(self, endpoint: Endpoint) -> bool:
+        """Asks a server whether it is sure, and moves there if the client still needs one."""
+        deadline = time.monotonic() + SEARCH_TIMEOUT
+        try:
+            # Any credential may list, and the answer's header says what is needed.
+            answer = endpoint.send(Request("GET", ""), "/v1/ap/names?limit=1", deadline, deadline)
+        except Broken:
+            return False
+        if answer.status != 200 or not answer.is_sure:
+            return False
+        endpoint.is_sure = True
+        if not self.has_sure():
+            endpoint.rank = -next(self._clock)
+        return True
+
     def mark_answered(self, endpoint: Endpoint) -> None:
-        endpoint.rank = -next(self._clock)
+        if not self.current():
+            endpoint.rank = -next(self._clock)
 
     def mark_failed(self, endpoint: Endpoint) -> None:
         endpoint.rank = next(self._clock)

@@ -54,20 +54,18 @@ class Change:
     kind: str
     #: The entry as it is now, or as it was when it ended. None for a lease or a conflict.
     entry: Entry | None
-    #: The current entry after the change, if the server sent it.
-    current: Entry | None
     #: All that the HTTP API says of the change, with tokens as in `Entry`.
     data: Mapping[str, Any] = field(hash=False, repr=False)
 
     @classmethod
     def read(cls, body: Mapping[str, Any]) -> Change:
         """Reads a change of the HTTP API."""
-        entry, current = body.get("entry"), body.get("current")
+        entry = body.get("entry")
         data = dict(body)
         for key, part in body.items():
             if isinstance(part, dict) and "token" in part:
                 data[key] = {**part, "token": read_token(part["token"])}
-        return cls(body["kind"], entry and Entry.read(entry), current and Entry.read(current), data)
+        return cls(body["kind"], entry and Entry.read(entry), data)
 
 
 @dataclass(frozen=True)
@@ -76,7 +74,8 @@ class Event:
 
     `state`: a page of the present `entries`. `synced`: that was all of them. `change`: what changed
     at one revision. `progress`: there is nothing else up to now. `stalled`: changes may arrive
-    late, as no server helps. `resync`: changes were missed.
+    late, as no server helps. `resync`: changes were missed. `sure` and `unsure`, in `ap`: the
+    server shows all live entries from now on, or it may lack some.
     """
 
     kind: str

@@ -20,7 +20,7 @@ class Error(Exception):
     outcome: str | None = None
     #: With `name_taken` and the like: the current entry.
     current: Entry | None = None
-    #: The position that the registry had when it refused: watch from there to miss nothing.
+    #: The position that the registry had when it refused. In `cp` a watch can begin there.
     position: str | None = None
     #: The errors of the other servers that were asked.
     others: tuple[Error, ...] = ()
@@ -67,7 +67,7 @@ class NoAnswer(Error):
 
 
 class LeaseLost(Error):
-    """A lease is no longer valid: another process may hold what was bound to it.
+    """A lease is not valid: another process may hold what was bound to it.
 
     `code` is `name_lost` if one of its names was unregistered, taken over or lost in a conflict.
     """

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import time
 from collections.abc import AsyncIterator
 from typing import TYPE_CHECKING
 
@@ -11,16 +10,13 @@ from . import aio
 from .background import log
 from .bindings import Binding
 from .connection import segment
-from .entry import Entry, Meta, member_path
-from .errors import Error, LeaseLost
+from .entry import Change, Entry, Meta
 from .lease import Lease, closed
 
 if TYPE_CHECKING:
     from .client import Client
     from .watch import Watch
 
-#: The pause before a member that has lost its lease tries once more to join.
-RETRY = 1.0
 #: A membership that needs a block says so if none has begun after so many seconds.
 UNUSED_MAX = 1.0
 
@@ -54,13 +50,22 @@ class Group:
 
 
 class GroupWatch:
-    """The members of a group, now and after each change. Iterate with `for` or `async for`."""
+    """The members of a group, now and after each change. Iterate with `for` or `async for`.
+
+    An unsure server may lack live members: they have moved to other servers, or are not back yet
+    after a restart of all. So a member that has not left on purpose stays listed until a sure
+    server lacks it.
+    """
 
     def __init__(self, watch: Watch) -> None:
         self._watch = watch
         #: Each entry comes with the text of its meta, because `1 == True` would hide a change.
-        self._here: dict[str, tuple[Entry, str]] = {}
-        self._shown: dict[str, tuple[Entry, str]] | None = None
+        self._members: dict[str, tuple[Entry, str]] = {}
+        self._returned: dict[str, tuple[Entry, str]] | None = None
+        #: The members that the server does not show.
+        self._missing: set[str] = set()
+        self._is_sure = True
+        self._is_synced = False
 
     def __iter__(self) -> GroupWatch:
         return self
@@ -71,17 +76,23 @@ class GroupWatch:
     def __next__(self) -> list[Entry]:
         for event in self._watch:
             if event.kind == "resync":
-                self._here = {}
+                self._members = dict(self._returned or {})
+                self._missing, self._is_synced = set(self._members), False
+            elif event.kind == "synced":
+                self._is_synced = True
+            elif event.kind in ("sure", "unsure"):
+                self._is_sure = event.kind == "sure"
             for entry in event.entries:
                 self._put(entry)
             for change in event.changes:
-                if change.entry and change.kind in ("left", "hidden") and not change.current:
-                    self._here.pop(change.entry.member, None)
-                elif change.entry:
-                    self._put(change.current or change.entry)
-            if event.kind in ("synced", "change") and self._here != self._shown:
-                self._shown = dict(self._here)
-                return [self._here[member][0] for member in sorted(self._here)]
+                self._apply(change)
+            if not self._is_synced:
+                continue
+            while self._is_sure and self._missing:
+                self._members.pop(self._missing.pop(), None)
+            if self._members != self._returned:
+                self._returned = dict(self._members)
+                return [self._members[member][0] for member in sorted(self._members)]
         raise StopIteration
 
     def close(self) -> None:
@@ -89,11 +100,22 @@ class GroupWatch:
         self._watch.close()
 
     def _put(self, entry: Entry) -> None:
-        self._here[entry.member] = entry, repr(entry.meta)
+        self._members[entry.member] = entry, repr(entry.meta)
+        self._missing.discard(entry.member)
+
+    def _apply(self, change: Change) -> None:
+        if not change.entry:
+            return
+        if change.kind != "left":
+            self._put(change.entry)
+        elif change.data.get("reason") == "lease_expired":
+            self._missing.add(change.entry.member)
+        else:
+            self._members.pop(change.entry.member, None)
 
 
 class Membership:
-    """A member that stays in its group until it is closed. If its lease is lost, it joins again.
+    """A member that stays in its group until it is closed. If its lease ends, it joins again.
 
     Of twins, two processes with one member id, the later one has the entry. When that one leaves,
     the other one joins again.
@@ -157,42 +179,21 @@ class Membership:
         return self
 
     def _join(self) -> None:
-        path, former = member_path(self.group, self.member), self._lease
         lease = _MemberLease(self._client, self._ttl)
         try:
-            body = lease._body(self._meta)
-            entry = self._client.get(path) if former else None
-            if former and entry and entry.lease != former.id:
-                lease.wait_for_twin(Binding(path, body, entry))
-            else:
-                lease._bind(path, body)
+            lease.join(self.group, self.member, meta=self._meta)
         except BaseException:
             lease._close_soon()
             raise
         self._lease = lease
-        lease.when_lost(self._join_again)
         if self._is_closed:
             lease.close()
 
-    def _join_again(self, _: LeaseLost) -> None:
-        reason = ""
-        while not self._is_closed:
-            try:
-                return self._join()
-            except Error as error:
-                if error.code != reason:
-                    reason = error.code
-                    log(logging.WARNING, f"{self!r} has not joined again yet: {error}")
-                time.sleep(RETRY)
-
 
 class _MemberLease(Lease):
-    """The lease of one membership."""
+    """The lease of one membership. It holds no name, so it may be replaced in `cp`, too."""
 
-    def wait_for_twin(self, binding: Binding) -> None:
-        """Joins once the twin has left."""
-        with self._changed:
-            self._bound.by_path[binding.path] = binding
+    _replaced_in = ("ap", "cp")
 
     def _on_release(self, binding: Binding) -> None:
         self._lose(closed())

@@ -5,20 +5,24 @@ from __future__ import annotations
 import contextlib
 import json
 import logging
+import math
 import os
 import random
 import secrets
 import select
 import threading
 import time
+from collections import deque
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, Callable, NamedTuple
 from urllib.parse import unquote
 
 from . import background
+from .answers import Reply
 from .background import log
 from .bindings import Binding, Bindings
 from .connection import Request, encode, segment
+from .endpoints import SEARCH_TIMEOUT
 from .entry import Entry, Meta, Token, member_path, name_path
 from .errors import Error, LeaseLost, Refused
 from .validity import KEEP_ALIVE_PERIOD_MAX, KEEP_ALIVES, Validity, now
@@ -34,6 +38,12 @@ NAP_MAX = 1.0
 TOKENS_MAX = 1000
 #: The longest that `end_process` waits for its line, if standard error seemed ready for it.
 LAST_LINE_TIMEOUT = 0.05
+#: The longest pause after a call that failed, and so until a restart of all servers is noticed.
+RETRY_MAX = 1.0
+#: So many former leases are recognised. An entry of an older one has long expired.
+FORMER_MAX = 1000
+#: The refusals that say that a lease is not alive at a server.
+LEASE_GONE = ("lease_unknown", "lease_expired")
 
 
 class Lease:
@@ -47,75 +57,92 @@ class Lease:
     in. If a name has ended, for whatever reason, the whole lease counts as lost. A member that has
     vanished joins again, unless a twin, another process with the same member id, has it.
 
+    In `cp` a lease that has run out or has ended is lost. In `ap` it is replaced: this object
+    creates a new lease with a new `id`, and binds everything again, with new tokens. So `valid`
+    may turn true again, until the lease is `lost`, which is for good. The former lease is never
+    used again, nor revoked: it may hold the entries for readers on the other side of a cut.
+
     Nothing that can block is done under the lock: no request, no callback and no log handler.
     """
+
+    #: The modes in which a lease that has ended is replaced.
+    _replaced_in: tuple[str, ...] = ("ap",)
 
     def __init__(self, client: Client, ttl: float, timeout: float | None = None) -> None:
         self.ttl = ttl
         self._client = client
+        self._is_replaceable = client.mode in self._replaced_in
         # A forked process has no thread that keeps the lease alive, and must not end it either.
         self._process = os.getpid()
         self._changed = threading.Condition()
         self._lost: LeaseLost | None = None
         self._logs_loss = True
         self._bound = Bindings()
+        self._former: deque[str] = deque(maxlen=FORMER_MAX)
         #: The server's digest and this one, when a check last found that no token was missing.
         self._checked = (0, 0)
         #: The conflict records that the next keep-alive acknowledges.
         self._seen: list[str] = []
-        self._joiner: threading.Thread | None = None
-        body: dict[str, Any] = {"ttl_ms": round(ttl * 1000)}
-        if client.mode == "cp":
-            # With an id of its own the call can be repeated. In `ap` the id has to tell the other
-            # servers where the lease was created, so a server chooses it.
-            body["lease"] = secrets.token_hex(16)
-        created, sent = client.call_timed(Request("POST", "leases", body), _read_created, timeout)
-        self.id, expires_in = created
-        self._validity = Validity(sent, expires_in)
+        #: The thread that binds absent entries again, by the lease that it binds them to.
+        self._binders: dict[str, threading.Thread] = {}
+        #: The validity is that of the lease with this id, whatever is bound to it.
+        self.id, self._validity = self._create(timeout)
+        #: Follows the validity, but only while the lease holds all its names.
+        self._valid_until = self._validity.until
+        self._was_valid_at_last_look = True
+        #: When the next keep-alive is to be sent.
+        self._due = self._validity.sent + self._period()
         client.leases.add(self)
         background.start(f"lease {self.id}", self._keep_alive)
 
     def __repr__(self) -> str:
-        state = f"{self.remaining:.1f} s left" if self.valid else "lost"
+        state = "lost" if self.lost else f"{self.remaining:.1f} s left"
         return f"<{type(self).__name__} {self._subject()}, {state}>"
 
     @property
     def lost(self) -> LeaseLost | None:
-        """Why the lease is not valid; None while it is."""
+        """The reason why the lease will never be valid again, or None."""
         if self._process != os.getpid():
             return LeaseLost(
                 "lease_foreign", "The lease belongs to the process that this one was forked from."
             )
         with self._changed:
-            if not self._lost and not self._validity.remaining(now()):
-                self._lose(LeaseLost("lease_expired", "The lease could not be kept alive in time."))
+            if not self._is_replaceable and not self._validity.remaining(now()):
+                self._lose(expired())
             return self._lost
 
     @property
     def valid(self) -> bool:
-        """Whether everything bound to the lease is certain to still exist."""
-        return self.lost is None
+        """True while a keep-alive has confirmed in time that the lease holds all its names."""
+        is_valid = self._was_valid_at_last_look = self.remaining > 0
+        return is_valid
 
     @property
     def remaining(self) -> float:
         """For how many seconds the lease is valid if no keep-alive comes through any more."""
-        return self._validity.remaining(now()) if self.valid else 0.0
+        # The time is read first: in `cp` a lease that is not valid has to be lost.
+        left = max(self._valid_until - now(), 0.0)
+        return 0.0 if self.lost else left
+
+    @property
+    def entries(self) -> list[Entry]:
+        """The names and memberships that the lease holds, with their present tokens."""
+        bindings = [*self._bound.by_path.values()]
+        return [binding.entry for binding in bindings if binding.token is not None]
 
     def check(self) -> None:
         """Raises `LeaseLost` unless the lease is valid."""
-        if self.lost:
-            raise self.lost
+        if not self.valid:
+            raise self.lost or expired()
 
     def wait_lost(self, timeout: float | None = None) -> LeaseLost | None:
         """Waits until the lease is lost or closed. Returns why, or None after `timeout` seconds."""
-        deadline = None if timeout is None else time.monotonic() + timeout
-        while self.valid:
-            left = NAP_MAX if deadline is None else deadline - time.monotonic()
-            if left <= 0:
-                return None
+        deadline = time.monotonic() + (math.inf if timeout is None else timeout)
+        while not self.lost and time.monotonic() < deadline:
             with self._changed:
                 if not self._lost:
-                    self._changed.wait(min(left, self.remaining, NAP_MAX))
+                    nap = NAP_MAX if self._is_replaceable else min(self.remaining, NAP_MAX)
+                    self._changed.wait(min(deadline - time.monotonic(), nap))
         return self.lost
 
     def when_lost(self, callback: Callable[[LeaseLost], object]) -> None:
@@ -167,11 +194,17 @@ class Lease:
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
-        lost = self.lost
+        lost = self._error_at_exit()
         self.close()
-        # A part of the block may have run while another process held the name.
-        if lost and lost.code != "lease_closed" and error is None:
+        if lost and error is None:
             raise lost
+
+    def _error_at_exit(self) -> LeaseLost | None:
+        """Returns the error that ends a block: a part of it may have run while another process held
+        the name. A loop over `valid` must not end silently because the lease is back by now."""
+        is_valid = self._was_valid_at_last_look and self.remaining > 0
+        lost = self.lost or (None if is_valid else expired())
+        return None if lost and lost.code == "lease_closed" else lost
 
     def _subject(self) -> str:
         paths = list(self._bound.by_path)
@@ -199,19 +232,63 @@ class Lease:
 
     def _body(self, meta: Meta | None, **fields: str) -> Mapping[str, Any]:
         """Returns the body that binds an entry. It is a copy, as the caller may change its meta."""
-        return {**fields, "meta": json.loads(encode(dict(meta or {}))), "lease": self.id}
+        return {**fields, "meta": json.loads(encode(dict(meta or {})))}
 
-    def _bind(self, path: str, body: Mapping[str, Any], timeout: float | None = None) -> Entry:
-        self.check()
-        entry = self._client.call(Request("PUT", path, body), Entry.read, timeout)
+    def _bind(self, path: str, body: Mapping[str, Any], timeout: float = math.inf) -> Entry:
+        """Binds an entry. If the lease turns out to have ended, waits for the one after it."""
+        deadline = time.monotonic() + min(timeout, self._client.timeout)
+        while True:
+            lease = self._wait_until_alive(deadline)
+            try:
+                entry = self._put(path, body, lease, deadline - time.monotonic())
+                break
+            except Refused as error:
+                if not self._is_replaceable or error.code not in LEASE_GONE:
+                    raise
+                self._give_up(lease)
         with self._changed:
             binding = self._bound.by_path.setdefault(path, Binding(path, body, entry))
-            binding.body, binding.entry = body, entry
+            binding.body = body
             binding.tokens.add(entry.token)
+            if lease != self.id:
+                # The lease was replaced during the call.
+                self._bound.believe(binding, None)
+                self._keep_alive_in(0)
+                return entry
+            binding.entry = entry
             # A name keeps its earlier token: registering it again must not hide that it had ended.
             if binding.token is None or entry.group:
                 self._bound.believe(binding, entry.token)
         return entry
+
+    def _wait_until_alive(self, deadline: float) -> str:
+        """Returns the id to bind to."""
+        while not self.lost:
+            with self._changed:
+                if self._validity.remaining(now()):
+                    return self.id
+                if time.monotonic() >= deadline:
+                    break
+                self._changed.wait(min(deadline - time.monotonic(), NAP_MAX))
+        raise self.lost or expired()
+
+    def _put(self, path: str, body: Mapping[str, Any], lease: str, timeout: float) -> Entry:
+        """Binds an entry to a lease. Takes a name over from a former lease, and from no other."""
+        deadline = time.monotonic() + timeout
+        condition = ""
+        while True:
+            request = Request("PUT", path + condition, {**body, "lease": lease})
+            try:
+                return self._client.call(request, Entry.read, deadline - time.monotonic())
+            except Refused as error:
+                current = error.current
+                if error.code == "token_stale":
+                    # The former lease has expired meanwhile.
+                    condition = ""
+                elif current and current.lease in self._former and lease == self.id:
+                    condition = f"?token={current.token}"
+                else:
+                    raise
 
     def _forget(self, path: str, token: Token) -> Binding | None:
         """Stops keeping an entry that this process is about to end."""
@@ -232,56 +309,149 @@ class Lease:
         """Ends an entry of this lease. In `cp` a twin that takes a membership keeps its token."""
         if entry.group:
             entry = self._client.get(path) or entry
-        return entry.lease == self.id and self._client.end(path, entry.token)
+        return self._is_own(entry) and self._client.end(path, entry.token)
+
+    def _is_own(self, entry: Entry) -> bool:
+        with self._changed:
+            return entry.lease == self.id or entry.lease in self._former
+
+    def _create(self, timeout: float | None = None) -> tuple[str, Validity]:
+        """Creates a lease, at a sure server if one is found soon."""
+        deadline = time.monotonic() + (math.inf if timeout is None else timeout)
+        body: dict[str, Any] = {"ttl_ms": round(self.ttl * 1000)}
+        if self._client.mode == "cp":
+            # With an id of its own the call can be repeated. In `ap` the id has to tell the other
+            # servers where the lease was created, so a server chooses it.
+            body["lease"] = secrets.token_hex(16)
+        request = Request("POST", "leases", body)
+        reply = self._client.call_timed(request, _read_created, timeout)
+        if not reply.is_sure and self._client.endpoints.find_sure(deadline - time.monotonic()):
+            # The sure server may never hear of the first lease, which expires with nothing bound.
+            reply = self._client.call_timed(request, _read_created, deadline - time.monotonic())
+        lease, expires_in = reply.get()
+        return lease, Validity(reply.sent, expires_in)
 
     def _keep_alive(self) -> None:
-        """Keeps the lease alive until it is lost."""
-        due = self._due()
-        while not self.wait_lost(due - now()):
+        """Keeps the lease alive, or replaces it, until it is lost."""
+        has_warned = False
+        while self._wait_until_due():
+            is_over = not self._validity.remaining(now())
             try:
-                self._renew()
-                due = self._due()
+                if is_over and self._is_replaceable:
+                    if not has_warned:
+                        has_warned = True
+                        log(logging.WARNING, f"{self._subject()} needs a new lease")
+                    self._replace()
+                elif not is_over:
+                    self._renew()
+                    has_warned = False
             except Error as error:
-                if isinstance(error, Refused) and not error.retryable:
+                is_refused = isinstance(error, Refused) and not error.retryable
+                if is_refused and not self._is_replaceable:
                     self._lose(LeaseLost(error.code, error.title, error.detail, error.endpoint))
                 log(logging.INFO, f"{self._subject()} was not kept alive: {error}")
-                due = now() + min(max(self.ttl / 20, 0.05), 5) * random.uniform(0.5, 1)
+                self._keep_alive_in(self._retry_pause())
         self._client.leases.discard(self)
 
-    def _due(self) -> float:
-        """Returns when the next keep-alive is to be sent."""
-        period = min(self.ttl / KEEP_ALIVES, KEEP_ALIVE_PERIOD_MAX)
-        return self._validity.sent + period * random.uniform(0.8, 1)
+    def _wait_until_due(self) -> bool:
+        """Waits for the time of the next keep-alive. Returns false once the lease is lost."""
+        with self._changed:
+            while not self.lost and now() < self._due:
+                self._changed.wait(min(self._due - now(), NAP_MAX))
+            self._due = math.inf
+            return not self._lost
+
+    def _keep_alive_in(self, seconds: float) -> None:
+        """Makes sure that the next keep-alive is sent within so many seconds."""
+        with self._changed:
+            self._due = min(self._due, now() + seconds)
+            self._changed.notify_all()
+
+    def _period(self) -> float:
+        return min(self.ttl / KEEP_ALIVES, KEEP_ALIVE_PERIOD_MAX) * random.uniform(0.8, 1)
+
+    def _retry_pause(self) -> float:
+        return min(max(self.ttl / 20, 0.05), RETRY_MAX) * random.uniform(0.5, 1)
+
+    def _give_up(self, lease: str) -> None:
+        """Has a lease replaced that a server does not know, unless that was done already."""
+        with self._changed:
+            if lease == self.id:
+                self._validity.end()
+                self._keep_alive_in(0)
+
+    def _replace(self) -> None:
+        """Creates a new lease, and begins to bind everything to it."""
+        lease, validity = self._create()
+        with self._changed:
+            # `close` has revoked the lease that it saw. This one expires with nothing bound.
+            if self._lost:
+                return
+            self._former.append(self.id)
+            self.id, self._validity, self._seen = lease, validity, []
+            for binding in self._bound.by_path.values():
+                self._bound.believe(binding, None)
+            self._extend()
+        self._after_renewal()
 
     def _renew(self) -> None:
-        """Sends a keep-alive, and extends the deadline only if the lease holds all its names."""
+        """Sends a keep-alive, and extends the validity only after comparing the tokens."""
         with self._changed:
             digest = self._bound.digest
-        sent = now()
-        kept = self._send_keep_alive([])
+        reply = self._send_keep_alive([])
+        if isinstance(reply.result, Refused) and reply.result.code in LEASE_GONE:
+            # The lease may be alive at a sure server.
+            if not reply.is_sure and self._client.endpoints.find_sure():
+                return self._keep_alive_in(0)
+            if self._is_replaceable:
+                return self._give_up(self.id)
+        kept = reply.get()
         if kept.digest != digest and (kept.digest, digest) != self._checked:
             self._check_tokens(kept.digest)
         with self._changed:
-            self._validity.renew(sent, kept.expires_in)
-            absent = self._bound.absent()
+            self._validity.renew(reply.sent, kept.expires_in)
+            self._extend()
         if self._lost and self._seen:
             self._send_keep_alive([])
-        elif absent and not (self._joiner and self._joiner.is_alive()):
-            # A thread does it, so that many members delay no keep-alive. If none can be started,
+        self._after_renewal()
+        # The other servers hide the lease a ttl after they have last heard of this one.
+        endpoints = self._client.endpoints
+        if not reply.is_sure and endpoints.find_sure(self._due - now(), SEARCH_TIMEOUT):
+            self._keep_alive_in(0)
+
+    def _after_renewal(self) -> None:
+        """Plans the next keep-alive, and has absent entries bound again."""
+        self._keep_alive_in(self._validity.sent + self._period() - now())
+        with self._changed:
+            lease, absent = self.id, self._bound.absent()
+        binder = self._binders.get(lease)
+        if absent and not (binder and binder.is_alive()):
+            # A thread does it, so that many entries delay no keep-alive. If none can be started,
             # the next keep-alive tries again.
             with contextlib.suppress(RuntimeError):
-                self._joiner = background.start("join", lambda: self._join_again(absent))
+                binder = background.start("bind", lambda: self._bind_absent(lease, absent))
+                self._binders = {lease: binder}
 
-    def _send_keep_alive(self, tokens: list[str]) -> _KeptAlive:
+    def _extend(self) -> None:
+        """Lets `valid` follow the validity, unless a name is absent."""
+        with self._changed:
+            if not any(binding.entry.name for binding in self._bound.absent()):
+                self._valid_until = self._validity.until
+
+    def _send_keep_alive(self, tokens: list[str]) -> Reply[_KeptAlive]:
         body = {key: values for key, values in [("tokens", tokens), ("seen", self._seen)] if values}
         request = Request("POST", f"leases/{segment(self.id)}/keepalive", body or None)
-        kept = self._client.call(request, _KeptAlive.read, self.remaining or None)
+        timeout = self._validity.remaining(now()) or None
+        reply = self._client.call_timed(request, _KeptAlive.read, timeout)
+        kept = reply.result
+        if isinstance(kept, Refused):
+            return reply
         self._seen = [record for record, *_ in kept.conflicts]
         for _, name, token, winner in kept.conflicts:
             binding = self._bound.by_path.get(name_path(name))
             if binding and binding.token == token:
                 self._lose(name_lost(name, f"was taken by {winner!r}"))
-        return kept
+        return reply
 
     def _check_tokens(self, shown: int) -> None:
         """Asks which tokens the lease lacks, and deals with them. `shown`: the server's digest."""
@@ -292,7 +462,7 @@ class Lease:
         for first in range(0, len(tokens), TOKENS_MAX):
             if self.lost:
                 return
-            kept = self._send_keep_alive(tokens[first : first + TOKENS_MAX])
+            kept = self._send_keep_alive(tokens[first : first + TOKENS_MAX]).get()
             is_complete &= kept.digest == shown and not kept.ended and not kept.unconfirmed
             for token in [*kept.ended, *kept.unconfirmed]:
                 self._recover(believed[token], token, has_ended=token in kept.ended)
@@ -306,48 +476,48 @@ class Lease:
         with self._changed:
             if self._lost or not self._bound.has(binding) or str(binding.token) != token:
                 return
-            if not name:
-                return self._bound.believe(binding, None)
-            if has_ended:
+            if name and has_ended:
                 return self._lose(name_lost(name, "was unregistered or taken over"))
-        try:
-            # In `ap` the registration may have died with the server that took it.
-            self._bind_again(binding)
-        except Refused as error:
-            if not error.current:
-                raise
-            if self._bound.has(binding):
-                self._lose(name_lost(name, f"was taken by {error.current.owner!r}"))
+            # In `ap` a registration may have died with the server that took it.
+            self._bound.believe(binding, None)
 
-    def _join_again(self, absent: list[Binding]) -> None:
-        """Joins again where a member has vanished. Twins would fight if one took the other's."""
-        for binding in absent:
-            if self.lost:
+    def _bind_absent(self, lease: str, absent: list[Binding]) -> None:
+        """Binds entries again, for as long as this lease is in use."""
+        last_name = sum(bool(binding.entry.name) for binding in absent) - 1
+        for at, binding in enumerate(absent):
+            if self.lost or lease != self.id or not self._validity.remaining(now()):
                 return
             try:
-                entry = self._client.get(binding.path)
-                if entry and entry.lease == self.id:
-                    self._accept(binding, entry)
-                elif not entry and self._bound.has(binding):
-                    self._bind_again(binding)
-                    log(logging.INFO, f"{unquote(binding.path)} had vanished, and has joined again")
+                self._bind_again(binding, lease)
             except Error as error:
-                log(logging.INFO, f"{unquote(binding.path)} has not joined again yet: {error}")
+                name = binding.entry.name
+                if error.current and lease == self.id and self._bound.has(binding):
+                    return self._lose(name_lost(name, f"was taken by {error.current.owner!r}"))
+                log(logging.INFO, f"{unquote(binding.path)} is not back yet: {error}")
+                self._keep_alive_in(self._retry_pause())
+            if at == last_name:
+                self._extend()
 
-    def _bind_again(self, binding: Binding) -> None:
-        self.check()
-        request = Request("PUT", binding.path, binding.body)
-        self._accept(binding, self._client.call(request, Entry.read, self.remaining))
-
-    def _accept(self, binding: Binding, entry: Entry) -> None:
-        """Believes in the entry's token, or ends the entry if it was released meanwhile."""
+    def _bind_again(self, binding: Binding, lease: str) -> None:
+        """Binds an entry again, unless a twin has it: twins would fight if one took the other's."""
+        entry = self._client.get(binding.path) if binding.entry.group else None
+        if (entry and not self._is_own(entry)) or not self._bound.has(binding):
+            return
+        if not entry or entry.lease != lease:
+            entry = self._put(binding.path, binding.body, lease, self._client.timeout)
+            log(logging.INFO, f"{unquote(binding.path)} is back")
         with self._changed:
-            if self._bound.has(binding):
+            if self._bound.has(binding) and lease == self.id:
                 binding.entry = entry
                 self._bound.believe(binding, entry.token)
             if binding.path in self._bound.by_path:
                 return
+        # It was released meanwhile.
         self._end(binding.path, entry)
+
+
+def expired() -> LeaseLost:
+    return LeaseLost("lease_expired", "The lease could not be kept alive in time.")
 
 
 def closed() -> LeaseLost:

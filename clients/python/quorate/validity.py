@@ -33,15 +33,19 @@ class Validity:
 
     def __init__(self, sent: float, expires_in: float) -> None:
         self.sent = sent
-        self._until = sent + TRUSTED * expires_in
+        self.until = sent + TRUSTED * expires_in
         self._is_over = False
 
     def renew(self, sent: float, expires_in: float) -> None:
         """Takes in that a keep-alive was acknowledged, which was sent then."""
-        self._until = max(self._until, sent + TRUSTED * expires_in)
+        self.until = max(self.until, sent + TRUSTED * expires_in)
         self.sent = max(self.sent, sent)
+
+    def end(self) -> None:
+        """Takes in that a server does not know the lease."""
+        self._is_over = True
 
     def remaining(self, at: float) -> float:
         """Returns how many seconds are left if no keep-alive comes through any more."""
-        self._is_over = self._is_over or at >= self._until
-        return 0.0 if self._is_over else self._until - at
+        self._is_over = self._is_over or at >= self.until
+        return 0.0 if self._is_over else self.until - at

@@ -20,15 +20,19 @@ from .entry import Change, Entry, Event
 if TYPE_CHECKING:
     from .client import Client
 
-KINDS = ("state", "synced", "change", "progress", "stalled", "resync")
+KINDS = ("state", "synced", "change", "progress", "stalled", "resync", "sure", "unsure")
 
 
 class Watch:
     """The events of some names and groups, in order. Iterate with `for` or `async for`.
 
-    When a server is gone, too slow or cut off, the watch continues at the next one where it was. In
-    `cp` every change comes once. In `ap` a change may come again. If changes were missed, `resync`
-    comes instead: throw away what you have gathered. With `initial` the present state follows.
+    When a server is gone, too slow or cut off, the watch continues at the next one. In `cp` it
+    continues where it was, and every change comes once. If changes were missed, `resync` comes
+    instead, as it always does at another `ap` server: throw away what you have gathered. With
+    `initial` the present state follows.
+
+    An `ap` watch begins with `sure` or `unsure`, and says when that changes. It leaves an unsure
+    server if another one is sure.
 
     Nothing is sent before the first event is asked for.
     """
@@ -38,6 +42,8 @@ class Watch:
     ) -> None:
         #: An opaque text. Another watch can continue here.
         self.position = position
+        #: What the events so far have said of the server. None in `cp`.
+        self._is_sure: bool | None = None
         self._client = client
         self._wanted = wanted
         self._initial = initial
@@ -46,6 +52,7 @@ class Watch:
         self._tries: Counter[Endpoint] = Counter()
         self._open_at = 0.0
         self._is_stalled = False
+        self._is_stream_unsure = False
         self._is_closed = False
         self._stream: EventStream | None = None
         self._events: deque[Event] = deque()
@@ -82,6 +89,7 @@ class Watch:
             try:
                 if stream:
                     self._take_in(*stream.read(deadline))
+                    self._leave_if_unsure(deadline)
                 else:
                     self._open(min(deadline, now + self._client.timeout))
             except Broken as broken:
@@ -118,7 +126,7 @@ class Watch:
         request = Request("GET", f"watch?{urlencode(wanted)}", headers=headers)
         path = self._client.path(request.path, deadline - time.monotonic())
         answer = endpoint.send(request, path, deadline, deadline, is_stream=True)
-        self._stream = answer.events
+        self._stream, self._is_stream_unsure = answer.events, False
         if not self._stream:
             error = problem(request, answer, endpoint.name)
             if not error.retryable:
@@ -140,7 +148,14 @@ class Watch:
         except UNREADABLE as error:
             raise Broken("unreadable", repr(error), True) from None
         self.position = position or self.position
-        if kind == "stalled":
+        if kind in ("sure", "unsure"):
+            is_sure = self._at.is_sure = kind == "sure"
+            self._is_stream_unsure = not is_sure
+            self._client.endpoints.mark_answered(self._at)
+            if self._is_sure != is_sure:
+                self._is_sure = is_sure
+                self._events.append(event)
+        elif kind == "stalled":
             reason = "the server has no contact to a leader"
             self._stall(reason)
             if len(self._client.endpoints) > 1:
@@ -155,6 +170,16 @@ class Watch:
             if kind != "state" and body.get("quorum", True):
                 self._tries, self._is_stalled = Counter(), False
                 self._client.endpoints.mark_answered(self._at)
+
+    def _leave_if_unsure(self, deadline: float) -> None:
+        """Moves to a sure server, if there is one. A quiet stream gets here by its comments."""
+        endpoints = self._client.endpoints
+        if not self._stream or not self._is_stream_unsure:
+            return
+        # If this very server has become sure, its stream says so next.
+        if endpoints.find_sure(deadline - time.monotonic()) and endpoints.current() is not self._at:
+            self._break_off()
+            self._tries = Counter()
 
     def _hang_up(self) -> None:
         stream, self._stream = self._stream, None

@@ -6,6 +6,7 @@ import signal
 import socket
 import subprocess
 import sys
+import tempfile
 import threading
 import time
 import unittest
@@ -33,11 +34,14 @@ class ClusterTest(WaitingTest):
     """Tests against a running cluster."""
 
     def setUp(self):
-        if "QUORATE_ENDPOINTS" not in os.environ:
-            self.skipTest("QUORATE_ENDPOINTS names no cluster")
-        self.urls = os.environ["QUORATE_ENDPOINTS"].split(",")
+        self.urls = self.endpoints()
         # A name that no other test and no earlier run has used.
         self.name = f"test/{uuid.uuid4()}"
+
+    def endpoints(self):
+        if "QUORATE_ENDPOINTS" not in os.environ:
+            self.skipTest("QUORATE_ENDPOINTS names no cluster")
+        return os.environ["QUORATE_ENDPOINTS"].split(",")
 
     def client(self, mode="cp", urls=None):
         # As the command line takes them.
@@ -87,6 +91,47 @@ class ClusterTest(WaitingTest):
             self.until(
                 "a keep-alive", lambda sent=sent: lease.check() or lease._validity.sent > sent
             )
+
+
+class Nodes:
+    """Servers that a test may kill, freeze and start again. They end with this process."""
+
+    def __init__(self, count):
+        if "QUORATE_PROGRAM" not in os.environ:
+            raise unittest.SkipTest("QUORATE_PROGRAM does not name the program quorate")
+        listeners = [socket.create_server(("127.0.0.1", 0)) for _ in range(2 * count)]
+        places = [f"127.0.0.1:{listener.getsockname()[1]}" for listener in listeners]
+        for listener in listeners:
+            listener.close()
+        self._http, self._peers = places[:count], places[count:]
+        self._data = tempfile.TemporaryDirectory()
+        self.urls = [f"http://{place}" for place in self._http]
+        self.processes = {}
+
+    def start(self):
+        """Starts all servers that do not run, and waits until all serve."""
+        cluster = ",".join(f"{at + 1}={peer}" for at, peer in enumerate(self._peers))
+        for at in set(range(len(self.urls))) - set(self.processes):
+            command = [os.environ["QUORATE_PROGRAM"], "serve", "--exit-with-stdin"]
+            command += ["--id", str(at + 1), "--http", self._http[at], "--peer", self._peers[at]]
+            command += ["--cluster", cluster, "--data", f"{self._data.name}/{at}"]
+            command += ["--enable-faults", "--found-after-ms", "0"]
+            quiet = {"stdout": subprocess.DEVNULL, "stderr": subprocess.DEVNULL}
+            self.processes[at] = subprocess.Popen(command, stdin=subprocess.PIPE, **quiet)
+        for url in self.urls:
+            quorate.Client(url, mode="ap", timeout=SOON).whereis("any")
+
+    def kill(self, *which):
+        """Kills these servers, or all."""
+        processes = [self.processes.pop(at) for at in which or [*self.processes]]
+        for process in processes:
+            process.kill()
+        for process in processes:
+            process.communicate()
+
+    def close(self):
+        self.kill()
+        self._data.cleanup()
 
 
 class Server:

@@ -1,5 +1,6 @@
 """A holder finds out whatever ended its entry, and a member that has vanished joins again."""
 
+import asyncio
 import json
 import unittest
 
@@ -104,9 +105,10 @@ class BindingsTest(ClusterTest):
                     self.keep_alives(first._lease, 2)
                     self.assertEqual(room.members(), second)
                     # A new lease is no reason to take the membership, either.
-                    former = first._lease
-                    other.call(Request("DELETE", f"leases/{former.id}"), bool)
-                    self.until("a new lease", lambda: first._lease is not former)
+                    former = first._lease.id
+                    other.call(Request("DELETE", f"leases/{former}"), bool)
+                    self.until("a new lease", lambda former=former: first._lease.id != former)
+                    self.keep_alives(first._lease, 1)
                     self.assertEqual(room.members(), second)
                 self.until("the first is back", room.members)
                 self.assertEqual(room.members()[0].meta, {"tab": 1})
@@ -119,6 +121,87 @@ class BindingsTest(ClusterTest):
             self.assertFalse(first.release(entry))
             first.close()
             self.assertEqual(own.group(self.name).members(), [second])
+
+
+class ReplacedLeaseTest(ClusterTest):
+    """In `ap` a lease that has ended is replaced, and everything is bound again."""
+
+    def setUp(self):
+        super().setUp()
+        self.other = self.client("ap", self.urls[:1])
+        self.proxy = self.proxies()[0]
+        self.own = self.client("ap", [self.proxy.url])
+
+    def held(self):
+        return [*self.other.names(self.name), *self.other.group(self.name).members()]
+
+    def revoke(self, lease):
+        self.other.call(Request("DELETE", f"leases/{lease.id}"), bool)
+
+    def test_a_revoke_stops_no_holder_and_brings_back_nothing_that_was_released(self):
+        with self.own.lease(3 * TTL) as lease:
+            before = [lease.register(self.name, "a"), lease.join(self.name, "a", meta={"x": 1})]
+            lease.release(lease.register(f"{self.name}/released", "a"))
+            self.revoke(lease)
+            self.until("both are back", lambda: len(self.held()) == 2)
+            self.until("the lease knows their tokens", lambda: lease.entries == self.held())
+            for old, new in zip(before, self.held()):
+                self.assertEqual((new.lease, new.meta), (lease.id, old.meta))
+                self.assertNotEqual(new.token, old.token)
+            # The entries that the caller has are still good for this.
+            self.assertTrue(lease.release(before[0]))
+            self.assertTrue(self.own.leave(self.name, "a", before[1].token))
+            self.assertEqual(self.held(), [])
+
+    def test_a_call_that_finds_the_lease_gone_uses_the_next_one(self):
+        with self.own.lease(600) as lease:
+            self.revoke(lease)
+            self.assertEqual([lease.register(self.name, "a")], self.held())
+        self.assertEqual(self.held(), [])
+
+    def test_a_name_is_handed_over_from_a_former_lease_that_still_lives(self):
+        with self.own.lease(600) as lease:
+            lease.register(self.name, "a")
+            lease.join(self.name, "a")
+            former = lease.id
+            lease._give_up(former)
+            self.until("both moved", lambda: former not in [entry.lease for entry in self.held()])
+            self.assertEqual([entry.lease for entry in self.held()], [lease.id] * 2)
+            self.other.call(Request("GET", f"leases/{former}"), bool)
+
+    def test_a_holder_that_was_cut_off_is_not_valid_until_it_has_its_name_again(self):
+        lost = []
+        with self.own.election(self.name, "a", ttl=TTL, on_lost=lost.append) as leader:
+            first = leader.token
+            self.proxy.freeze()
+            self.until("the name is free", lambda: not self.held())
+            self.assertEqual((leader.valid, leader.remaining, leader.lost), (False, 0, None))
+            self.assertRaises(quorate.LeaseLost, leader.check)
+            self.proxy.thaw()
+            self.until("it is valid again", lambda: leader.valid)
+            self.assertEqual(self.held(), [leader.entry])
+            self.assertNotEqual(leader.token, first)
+        self.assertEqual((lost, self.held()), ([], []))
+
+    def test_a_loop_over_valid_does_not_end_silently(self):
+        with self.assertRaises(quorate.LeaseLost):
+            with self.own.election(self.name, "a", ttl=TTL) as leader:
+                self.proxy.freeze()
+                self.until("it is not valid", lambda: not leader.valid)
+                self.proxy.thaw()
+                self.until("it is back", lambda: leader.remaining)
+
+    def test_a_name_that_another_has_taken_meanwhile_is_lost_for_good(self):
+        async def main():
+            async with self.own.election(self.name, "a", ttl=TTL):
+                self.proxy.freeze()
+                self.addCleanup(self.other.election(self.name, "b").campaign(SOON).close)
+                self.proxy.thaw()
+                await asyncio.sleep(SOON)
+
+        with self.assertRaisesRegex(quorate.LeaseLost, "taken by 'b'"):
+            asyncio.run(main())
+        self.assertEqual([entry.owner for entry in self.held()], ["b"])
 
 
 class UnconfirmedTest(WaitingTest):
@@ -159,7 +242,7 @@ class UnconfirmedTest(WaitingTest):
 
         leader = self.holder(grants)
         self.assertIsNone(leader.wait_lost(TTL))
-        self.assertEqual(leader.token, "second")
+        self.assertEqual((leader.valid, leader.token), (True, "second"))
 
     def test_the_name_is_lost_if_another_has_it(self):
         taken = {"title": "", "code": "name_taken", "retryable": False}
@@ -169,7 +252,8 @@ class UnconfirmedTest(WaitingTest):
 
     def test_keep_alives_extend_nothing_while_the_name_is_in_doubt(self):
         leader = self.holder(says(503, ""))
-        self.assertEqual(getattr(leader.wait_lost(SOON), "code", None), "lease_expired")
+        self.until("it is not valid", lambda: not leader.valid)
+        self.assertIsNone(leader.lost)
 
     def test_a_name_that_is_released_while_it_is_registered_again_is_ended_again(self):
         def releases(connection):

@@ -58,38 +58,39 @@ class RegistryTest(ClusterTest):
         self.assertEqual(room.members(), [])
 
     def test_a_watch_continues_at_another_server_and_misses_nothing(self):
+        proxies, direct = self.proxies(), self.client()
+        with self.client(urls=[proxy.url for proxy in proxies]).watch(names=[self.name]) as watch:
+            self.assertEqual(watch.next().kind, "progress")
+            first = direct.register(self.name, "a")
+            self.assertEqual(self.changes(watch, 1), [("registered", first)])
+            proxies[0].cut()
+            direct.unregister(self.name, first.token)
+            second = direct.register(self.name, "b")
+            self.assertEqual(self.changes(watch, 2), [("ended", first), ("registered", second)])
+
+    def test_an_ap_watch_reads_the_state_again_at_another_server(self):
         proxies = self.proxies()
-        for mode in ["cp", "ap"]:
-            with self.subTest(mode):
-                direct = self.client(mode)
-                client = self.client(mode, [proxy.url for proxy in proxies])
-                with client.watch(names=[self.name]) as watch:
-                    self.assertEqual(watch.next().kind, "progress")
-                    first = direct.register(self.name, "a")
-                    self.assertEqual(self.changes(watch, 1), [("registered", first)])
-                    proxies.pop(0).cut()
-                    direct.unregister(self.name, first.token)
-                    second = direct.register(self.name, "b")
-                    found = self.changes(watch, 2)
-                    self.assertEqual(found, [("ended", first), ("registered", second)])
-                    direct.unregister(self.name, second.token)
+        entries = [self.client("ap").register(self.name, "a")]
+        for url in self.urls:
+            self.until("all have it", lambda url=url: self.client("ap", [url]).whereis(self.name))
+        client = self.client("ap", [proxy.url for proxy in proxies[:2]])
+        with client.watch(names=[self.name], initial=True) as watch:
+            events = iter(lambda: watch.next(SOON), None)
+            self.assertIn(next(events).kind, ["sure", "unsure"])
+            self.assertIn(quorate.Event("synced"), events)
+            next(proxy for proxy in proxies if proxy.url == watch._at.name).cut()
+            self.assertIn(quorate.Event("resync"), events)
+            self.assertIn(quorate.Event("state", tuple(entries)), events)
 
     def changes(self, watch, count):
-        """Returns the next changes. In `ap` some may have been seen before."""
+        """Returns the next changes."""
         found = []
         while len(found) < count:
             event = watch.next(30)
             self.assertIsNotNone(event, f"nothing came after {found}")
             self.assertNotEqual(event.kind, "resync")
-            for change in event.changes:
-                if (change.kind, change.entry) not in self.seen:
-                    self.seen.append((change.kind, change.entry))
-                    found.append((change.kind, change.entry))
+            found += [(change.kind, change.entry) for change in event.changes]
         return found
-
-    def setUp(self):
-        super().setUp()
-        self.seen = []
 
     def test_a_wait_for_an_event_ends_in_time_and_loses_nothing(self):
         client = self.client()

@@ -1,0 +1,187 @@
+"""In `ap`, a fault of the servers takes no live member and no name away."""
+
+import asyncio
+import signal
+import threading
+import time
+
+import quorate
+from quorate.connection import Request
+from quorate.entry import member_path
+
+from .servers import SOON, ClusterTest, Nodes, Server
+from .test_failover import is_silent
+
+TTL = 4
+#: Longer than a test waits: whatever is back in time has not waited for its lease to run out.
+LONG = 60
+
+
+class AvailabilityTest(ClusterTest):
+    """The tests share a cluster. A server is unsure for 10 s after a cut or a start of all, so the
+    names of the tests put them in the order in which they wait least."""
+
+    @classmethod
+    def setUpClass(cls):
+        cls.nodes = Nodes(3)
+        cls.addClassCleanup(cls.nodes.close)
+
+    def endpoints(self):
+        self.nodes.start()
+        return self.nodes.urls
+
+    def at(self, *which):
+        return self.client("ap", [self.urls[at] for at in which])
+
+    def wait_until_sure(self, *which):
+        for client in map(self.at, which):
+            self.until("it is sure", lambda at=client: not at.whereis("nobody") and at.is_sure)
+
+    def hanging(self):
+        """Returns the URL of a server that never answers."""
+        server = Server(is_silent)
+        self.addCleanup(server.close)
+        return server.url
+
+    def closing(self, held):
+        self.addCleanup(held.close)
+        return held
+
+    def join(self, client, member, ttl=TTL):
+        return self.closing(client.group(self.name).join(member, ttl=ttl))
+
+    def join_and_die(self, client, member, ttl):
+        """Joins with a lease that nobody keeps alive. Returns the lease."""
+        lease = client.call(Request("POST", "leases", {"ttl_ms": 1000 * ttl}), dict)["lease"]
+        self.put(client, member, {"lease": lease})
+        return lease
+
+    def put(self, client, member, body):
+        client.call(Request("PUT", member_path(self.name, member), body), bool)
+
+    def listed(self, client):
+        return [entry.member for entry in client.group(self.name).members()]
+
+    def watch(self, client, members):
+        """Waits until a watch shows these members. Returns each other list that it shows later."""
+        watch, lists = self.closing(client.group(self.name).watch()), []
+
+        def read():
+            for entries in watch:
+                seen = [entry.member for entry in entries]
+                is_new = seen != lists[-1] if lists else seen == members
+                if is_new:
+                    lists.append(seen)
+
+        threading.Thread(target=read, daemon=True).start()
+        self.until("the watch shows all", lambda: lists)
+        return lists
+
+    def assert_stays(self, seconds, members, clients):
+        end = time.monotonic() + seconds
+        while time.monotonic() < end:
+            for client in clients:
+                self.assertEqual(self.listed(client), members)
+            time.sleep(0.05)
+
+    def assert_shows_next(self, lists, *expected):
+        self.until("the watch shows the change", lambda: len(lists) > len(expected))
+        self.assertEqual(lists[1:], [*expected])
+
+    def test_a_restart_of_all_servers_ends_no_name_and_no_membership(self):
+        client, lost, won = self.at(0, 1, 2), [], []
+        self.join(client, "a", LONG)
+        self.join(self.at(2, 1, 0), "b", LONG)
+        self.join_and_die(client, "dead", LONG)
+        lists = self.watch(self.at(1, 2, 0), ["a", "b", "dead"])
+
+        async def wait_for_name():
+            async with self.at(0).election(self.name, "rival"):
+                won.append(True)
+
+        async def main():
+            async with client.election(self.name, "a", ttl=LONG, on_lost=lost.append) as leader:
+                with self.assertLogs("quorate") as logs:
+                    rival = asyncio.ensure_future(wait_for_name())
+                    await asyncio.to_thread(self.until, "the rival waits", lambda: logs.output)
+                await asyncio.to_thread(restart, leader)
+                self.assertEqual((leader.valid, lost, won), (True, [], []))
+            await asyncio.wait_for(rival, SOON)
+
+        def restart(leader):
+            first = leader.token
+            self.nodes.kill()
+            self.nodes.start()
+            self.until("the members are back", lambda: self.listed(self.at(1)) == ["a", "b"])
+            self.until("the name is back", lambda: self.at(1).whereis(self.name) == leader.entry)
+            self.assertNotEqual(leader.token, first)
+            self.assert_shows_next(lists, ["a", "b"])
+
+        asyncio.run(main())
+
+    def test_clients_move_away_from_a_server_that_is_cut_off(self):
+        self.wait_until_sure(0, 1, 2)
+        urls = [self.urls[0], self.hanging(), self.urls[1]]
+        holder, reader, watcher = [self.client("ap", urls) for _ in range(3)]
+        lease = self.closing(holder.lease(TTL))
+        entries = [lease.register(self.name, "a"), lease.join(self.name, "a")]
+        self.join(self.at(2), "b")
+        lists = self.watch(watcher, ["a", "b"])
+        others = [self.at(1), self.at(2)]
+        self.until("all list both", lambda: all(self.listed(at) == ["a", "b"] for at in others))
+        self.assertEqual(self.listed(reader), ["a", "b"])
+        self.cut_off_first_server()
+        self.assert_stays(TTL + 2, ["a", "b"], [reader, *others])
+        self.until("the server that is cut off lists nobody", lambda: not self.listed(self.at(0)))
+        self.assertEqual((lease.valid, lease.entries), (True, entries))
+        # Plain calls have followed, and so has the watch.
+        self.put(holder, "c", {})
+        self.assert_shows_next(lists, ["a", "b", "c"])
+        # A client that begins at that server does not take a name which is hidden there.
+        with self.assertRaises(quorate.Refused):
+            self.client("ap", urls).election(self.name, "rival").try_now()
+
+    def test_clients_leave_a_server_that_dies(self):
+        self.leave_first_server(lambda: self.nodes.kill(0))
+
+    def test_clients_leave_a_server_that_hangs(self):
+        process = self.nodes.processes[0]
+        self.addCleanup(process.send_signal, signal.SIGCONT)
+        self.leave_first_server(lambda: process.send_signal(signal.SIGSTOP))
+
+    def leave_first_server(self, harm):
+        self.wait_until_sure(0, 1, 2)
+        client, other = self.at(0, 1, 2), self.at(2)
+        self.join(client, "a")
+        self.join(other, "b")
+        lists = self.watch(self.at(0, 1, 2), ["a", "b"])
+        self.until("the others list both", lambda: self.listed(other) == ["a", "b"])
+        harm()
+        self.assert_stays(TTL + 2, ["a", "b"], [other])
+        self.put(client, "c", {})
+        self.assert_shows_next(lists, ["a", "b", "c"])
+
+    def test_each_side_of_a_split_serves_its_own_clients(self):
+        self.wait_until_sure(1, 2)
+        small = self.client("ap", [self.urls[0], self.hanging(), self.hanging()])
+        large = self.at(1, 2)
+        lease = self.closing(small.lease(TTL))
+        entry = lease.join(self.name, "a")
+        self.join(large, "b")
+        dying = self.join_and_die(small, "dead", TTL)
+        lists = self.watch(small, ["a", "b", "dead"])
+        self.until("all list all", lambda: self.listed(large) == ["a", "b", "dead"])
+        heal = self.cut_off_first_server()
+        # One side changes a member that expires on the other side.
+        self.put(large, "dead", {"lease": dying, "meta": {"x": 1}})
+        self.until("each side lists its own", lambda: self.listed(large) == ["b"])
+        self.until("each side lists its own", lambda: self.listed(small) == ["a"])
+        self.assertFalse(small.is_sure)
+        with small.group(self.name).join("c"):
+            pass
+        self.assert_shows_next(lists, ["a", "b", "c", "dead"], ["a", "b", "dead"])
+        heal()
+        self.until("all list all", lambda: self.listed(large) == self.listed(small) == ["a", "b"])
+        self.assert_shows_next(lists, ["a", "b", "c", "dead"], ["a", "b", "dead"], ["a", "b"])
+        # The servers that hang have delayed no keep-alive.
+        self.assertEqual(lease.entries, [entry])
