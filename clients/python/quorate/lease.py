@@ -501,7 +501,9 @@ class Lease:
     def _bind_again(self, binding: Binding, lease: str) -> None:
         """Binds an entry again, unless a twin has it: twins would fight if one took the other's."""
         entry = self._client.get(binding.path) if binding.entry.group else None
-        if (entry and not self._is_own(entry)) or not self._bound.has(binding):
+        # The user may have released it meanwhile, or bound it with another meta.
+        is_absent = self._bound.has(binding) and binding.token is None
+        if not is_absent or (entry and not self._is_own(entry)):
             return
         if not entry or entry.lease != lease:
             entry = self._put(binding.path, binding.body, lease, self._client.timeout)
