@@ -153,19 +153,19 @@ class Client:
         ]
         return Watch(self, wanted, initial, position)
 
-    def get(self, path: str) -> Entry | None:
+    def get(self, path: str, timeout: float | None = None) -> Entry | None:
         """Returns the entry at a path, if there is one."""
         try:
-            return self.call(Request("GET", path), Entry.read)
+            return self.call(Request("GET", path), Entry.read, timeout)
         except Refused as error:
             if error.code == "not_found":
                 return None
             raise
 
-    def end(self, path: str, token: Token) -> bool:
+    def end(self, path: str, token: Token, timeout: float | None = None) -> bool:
         """Ends the entry at a path. Returns false if it had ended before."""
         request = Request("DELETE", f"{path}?token={token}")
-        return self.call(request, lambda body: bool(body["ended"] == "now"))
+        return self.call(request, lambda body: bool(body["ended"] == "now"), timeout)
 
     def pages(self, path: str, key: str) -> Iterator[Entry]:
         """Asks for one page of a list after the other."""

@@ -40,6 +40,8 @@ TOKENS_MAX = 1000
 LAST_LINE_TIMEOUT = 0.05
 #: The longest pause after a call that failed, and so until a restart of all servers is noticed.
 RETRY_MAX = 1.0
+#: The longest that ending former grants delays the notice that a name is lost.
+WITHDRAW_TIMEOUT = 1.0
 #: So many former leases are recognised. An entry of an older one has long expired.
 FORMER_MAX = 1000
 #: The refusals that say that a lease is not alive at a server.
@@ -492,11 +494,29 @@ class Lease:
             except Error as error:
                 name = binding.entry.name
                 if error.current and lease == self.id and self._bound.has(binding):
+                    self._withdraw([binding, *absent[at + 1 : last_name + 1]], error.current)
                     return self._lose(name_lost(name, f"was taken by {error.current.owner!r}"))
                 log(logging.INFO, f"{unquote(binding.path)} is not back yet: {error}")
                 self._keep_alive_in(self._retry_pause())
             if at == last_name:
                 self._extend()
+
+    def _withdraw(self, names: list[Binding], rival: Entry) -> None:
+        """Ends the former grants of names that this lease is about to give up. They may be alive
+        across a cut, and would take the names from their new holders at the heal. This comes
+        before the notice of the loss, which may end the process."""
+        deadline = time.monotonic() + WITHDRAW_TIMEOUT
+        for binding in names:
+            if time.monotonic() >= deadline:
+                return
+            path, entry = binding.path, binding.entry
+            with contextlib.suppress(Error):
+                current: Entry | None = rival
+                if rival.name != entry.name:
+                    current = self._client.get(path, deadline - time.monotonic())
+                # A token ends all grants of its owner, those of a twin too.
+                if not current or current.owner != entry.owner or self._is_own(current):
+                    self._client.end(path, entry.token, deadline - time.monotonic())
 
     def _bind_again(self, binding: Binding, lease: str) -> None:
         """Binds an entry again, unless a twin has it: twins would fight if one took the other's."""

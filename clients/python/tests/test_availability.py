@@ -161,6 +161,28 @@ class AvailabilityTest(ClusterTest):
         self.put(client, "c", {})
         self.assert_shows_next(lists, ["a", "b", "c"])
 
+    def test_each_holder_that_stops_leaves_the_name_to_its_rival(self):
+        self.wait_until_sure(1, 2)
+        # The holder cannot reach the majority yet.
+        bridge = self.proxies()[1]
+        bridge.freeze()
+        lease = self.closing(self.client("ap", [self.urls[0], bridge.url]).lease(TTL))
+        names, other = [f"{self.name}/{at}" for at in range(2)], self.at(1)
+        for name in names:
+            lease.register(name, "a")
+        self.until("the others have both", lambda: len([*other.names(self.name)]) == 2)
+        heal = self.cut_off_first_server()
+        elections = [other.election(name, "b", ttl=TTL) for name in names]
+        rivals = [self.closing(election.campaign(SOON)) for election in elections]
+        bridge.thaw()
+        self.assertIn("taken by 'b'", str(lease.wait_lost(SOON)))
+        # The former lease is still alive at the first server, and its grants are the older ones.
+        heal()
+        entries = [rival.entry for rival in rivals]
+        self.until("the rivals have both", lambda: [*self.at(0).names(self.name)] == entries)
+        for rival in rivals:
+            self.keep_alives(rival, 1)
+
     def test_each_side_of_a_split_serves_its_own_clients(self):
         self.wait_until_sure(1, 2)
         small = self.client("ap", [self.urls[0], self.hanging(), self.hanging()])
