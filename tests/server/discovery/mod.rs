@@ -101,7 +101,7 @@ impl Site {
 }
 
 #[test]
-#[ignore = "takes two minutes"]
+#[ignore = "long: two minutes"]
 fn a_server_that_is_cut_off_takes_no_service_away() {
     let Some(mut site) = Site::new(10) else { return };
     site.add(SERVICES, &site.ports());
@@ -123,7 +123,7 @@ fn a_server_that_is_cut_off_takes_no_service_away() {
 }
 
 #[test]
-#[ignore = "takes two minutes"]
+#[ignore = "long: two minutes"]
 fn a_restart_of_all_servers_takes_no_service_away() {
     let Some(mut site) = Site::new(60) else { return };
     site.add(SERVICES, &site.ports());
@@ -143,7 +143,7 @@ fn a_restart_of_all_servers_takes_no_service_away() {
 }
 
 #[test]
-#[ignore = "takes two minutes"]
+#[ignore = "long: two minutes"]
 fn each_side_of_a_split_lists_its_own_services_and_accepts_new_ones() {
     let Some(mut site) = Site::new(10) else { return };
     let (ports, sides) = (site.ports(), [0..2, 2..SERVERS]);
