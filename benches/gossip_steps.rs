@@ -19,7 +19,6 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 const NAMES: u64 = 1_000_000;
 /// Half of the names are bound to leases, one name per lease.
 const LEASES: u64 = NAMES / 2;
-const DOWN_AFTER_MS: u64 = 30_000;
 const TICK_MS: u64 = 50;
 const STEP_MAX: Duration = Duration::from_millis(50);
 
@@ -44,7 +43,6 @@ fn core(node: NodeId, now: Now) -> Core {
         removed: BTreeSet::new(),
         is_joining: false,
         policy: RankPolicy::Oldest,
-        down_after_ms: DOWN_AFTER_MS,
         kept_operations: 200_000,
         page_bytes: quorate_server::internals::gossip::BATCH_BYTES_MAX,
         seed: 1,
@@ -126,19 +124,6 @@ impl Pair {
     fn link(&mut self, is_linked: bool) {
         self.is_linked = is_linked;
         self.sent.clear();
-        for node in [1, 2] {
-            let peer = 3 - node;
-            self.step(node, |core, now, effects| match is_linked {
-                true => {
-                    core.link_up(peer, peer, now, effects);
-                    core.peer_up(peer, now, effects);
-                }
-                false => {
-                    core.link_down(peer);
-                    core.peer_down(peer, now, effects);
-                }
-            });
-        }
     }
 
     fn lease(&mut self, ttl_ms: u64) -> LeaseId {
@@ -163,7 +148,7 @@ impl Pair {
     fn report(&mut self, what: &str) {
         let (steps, longest) = (std::mem::take(&mut self.steps), std::mem::take(&mut self.longest));
         self.longest_of_all = self.longest_of_all.max(longest);
-        let names = self.nodes.each_ref().map(|core| core.status().names);
+        let names = self.nodes.each_ref().map(|core| core.status(self.now()).names);
         println!("{what:<48} {steps:>9} steps, the longest {longest:>8.1?}; names {} and {}", names[0], names[1]);
     }
 }
@@ -180,8 +165,8 @@ fn main() {
 fn partitions() -> Duration {
     let mut pair = Pair::filled(10_000);
     pair.link(false);
-    pair.run(DOWN_AFTER_MS + 5_000);
-    pair.report("it gives the first one up, and hides its names");
+    pair.run(35_000);
+    pair.report("it gives the first one up, and hides its leases");
     pair.link(true);
     pair.run(2_000);
     pair.report("it hears the first one again");
@@ -198,16 +183,10 @@ fn partitions() -> Duration {
         pair.run(5_000);
         pair.report(&format!("one lease with {names} names runs out"));
     }
-    for names in [3_900, 100_000] {
-        let (before, lease) = (pair.nodes[0].version().clone(), pair.lease(60_000));
-        (0..names).for_each(|number| pair.register(1, NAMES + names + number, Some(lease.clone())));
-        pair.step(1, |core, _, _| core.missed(&before, 256));
-        pair.report(&format!("a watcher has missed a lease with {names} names"));
-    }
     pair.longest_of_all
 }
 
-/// Names, a process and a member go away while the leases live. Returns the longest step.
+/// Names and a member go away while the leases live. Returns the longest step.
 fn departures() -> Duration {
     let mut pair = Pair::filled(600_000);
     for (prefix, of) in [("nobody's", None), ("", Some("other".parse().unwrap()))] {
@@ -216,6 +195,7 @@ fn departures() -> Duration {
     }
     pair.report("lists of leases that find nothing");
     pair.link(false);
+    pair.run(2_000);
     for number in LEASES..NAMES {
         let action = Action::Unregister { name: name(number), token: None };
         pair.step(1, |core, now, _| core.execute(None, &action, now));
@@ -223,17 +203,13 @@ fn departures() -> Duration {
     pair.link(true);
     pair.run(2_000);
     pair.report("a state lacks half of the receiver's names");
-    pair.step(1, |core, now, effects| core.lease_handler(now).hand_over(effects));
-    pair.run(2_000);
-    assert!(!pair.nodes[0].leases().can_hand_over(), "leases are left");
-    pair.report("a node hands over all leases");
     pair.link(false);
-    // Node 1 loses the timers of the leases, node 2 the home of their names.
+    // Node 2 has to end the timers of node 1 once they have run out.
     for node in [1, 2] {
         let (members, removed) = (BTreeSet::from([node]), BTreeSet::from([3 - node]));
         pair.step(node, |core, now, effects| core.set_members(&members, &removed, now, effects));
     }
-    pair.run(DOWN_AFTER_MS + 5_000);
+    pair.run(670_000);
     pair.report("each node removes the other");
     pair.longest_of_all
 }

@@ -2,10 +2,11 @@
 //! CPU time of three node processes, which stays comparable on a busy machine.
 //!
 //! `cargo bench --bench leases` measures everything. `-- leases`, `-- events`, `-- watchers`,
-//! `-- pages` or `-- locks` selects one part, `-- cp` or `-- ap` one mode, and `-- --program FILE`
-//! another build.
+//! `-- resync`, `-- pages` or `-- locks` selects one part, `-- cp` or `-- ap` one mode, and
+//! `-- --program FILE` another build.
 
 mod cluster;
+mod resync;
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -48,7 +49,7 @@ fn main() {
         Some(at) => PathBuf::from(args.get(at + 1).expect("--program FILE")),
         None => PathBuf::from(env!("CARGO_BIN_EXE_quorate")),
     };
-    let parts = ["leases", "events", "watchers", "pages", "locks"];
+    let parts = ["leases", "events", "watchers", "resync", "pages", "locks"];
     let asked =
         |part: &str| args.iter().any(|arg| arg == part) || !args.iter().any(|arg| parts.contains(&arg.as_str()));
     let modes = || {
@@ -73,6 +74,11 @@ fn main() {
         if asked("watchers") {
             for mode in modes() {
                 watchers(&program, mode).await;
+            }
+        }
+        if asked("resync") {
+            for members in [100, 1_000] {
+                resync::measure(&program, members).await;
             }
         }
         if asked("pages") {

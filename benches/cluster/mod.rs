@@ -63,6 +63,16 @@ impl Cluster {
         cluster
     }
 
+    /// Kills the last node, as `kill -9` would. Returns what the others had used by then.
+    pub fn kill_last(&mut self) -> Usage {
+        let mut child = self.children.pop().expect("a node runs");
+        self.urls.pop();
+        self.callers.pop();
+        let used = self.used();
+        child.kill().and_then(|()| child.wait()).expect("it is our child");
+        used
+    }
+
     pub fn used(&self) -> Usage {
         self.children.iter().map(|child| Usage::of(child.id())).sum()
     }

@@ -8,7 +8,7 @@ use std::hint::black_box;
 use bytes::{Bytes, BytesMut};
 use mimalloc::MiMalloc;
 use quorate_api::{Action, Command, Condition, LeaseId, Meta, UnixMillis};
-use quorate_server::internals::gossip::{Envelope, Message, OpId, Operation, RemoveReason, Run, Stamp, VersionVector};
+use quorate_server::internals::gossip::Envelope;
 use quorate_server::internals::net::{FRAME_LEN_MAX, read_frame};
 use quorate_server::internals::raft::{Events, Proposal, SmallRequest, Step, Table, Vote, rpc};
 use rand::{RngExt, SeedableRng, rngs::StdRng};
@@ -63,7 +63,7 @@ pub fn largest_allocation<T>(run: impl FnOnce() -> T) -> (T, usize) {
 fn excess(samples: &[Vec<u8>], decode: impl Fn(&[u8])) -> Option<String> {
     let mut rng = StdRng::seed_from_u64(1);
     for round in 0..4_000 {
-        let mut bytes = samples[round % samples.len()].clone();
+        let mut bytes = samples[round / 4 % samples.len()].clone();
         match round % 4 {
             0 => bytes.truncate(rng.random_range(0..=bytes.len())),
             1 => bytes = (0..rng.random_range(2..200)).map(|_| rng.random()).collect(),
@@ -98,12 +98,7 @@ fn commands(count: usize) -> Vec<Command> {
 }
 
 fn gossip() -> Vec<Vec<u8>> {
-    let id = OpId { run: Run { node: 1, bits: 7 }, number: 3 };
-    let version = VersionVector::from_iter([(id.run, 9), (Run { node: 2, bits: 8 }, 4)]);
-    let stamp = Stamp { hlc: 5, id };
-    let remove = Operation::Remove { stamp, grants: vec![id; 5], reason: RemoveReason::Given };
-    let messages = [Message::Push { operations: vec![remove; 4] }, Message::Vector { version, answer: true }];
-    messages.map(|message| message.straight().encode()).to_vec()
+    crate::gossip::formats::messages().into_iter().map(|(_, message)| message.straight().encode()).collect()
 }
 
 #[test]

@@ -3,7 +3,9 @@
 mod decoders;
 mod delivery;
 mod feed;
+mod golden;
 mod gossip;
+mod handshake;
 mod net;
 mod raft;
 mod rpc;

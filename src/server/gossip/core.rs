@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_api::{
     Action, Answer, ApStatus, ChangeSet, ConflictRecord, CredentialName, KeepAliveReply, LeaseId, NodeId, PeerState,
-    Provenance, Query, RecordId, Refusal, Revision,
+    Provenance, Query, RecordId, Refusal, Revision, Token,
 };
 
 use super::clock::{HybridClock, Now};
@@ -60,6 +60,8 @@ pub struct CoreConfig {
 
 pub struct Core {
     flaws: GossipFlaws,
+    /// The memory of the planted flaw `leaves_once`. Empty without it.
+    flawed_leaves: BTreeSet<Token>,
     replica: Replica,
     contacts: PeerContacts,
     exchange: Exchange,
@@ -99,6 +101,7 @@ impl Core {
         };
         Self {
             flaws,
+            flawed_leaves: BTreeSet::new(),
             replica: Replica::new(run, visibility, config.kept_operations, clock),
             contacts: PeerContacts::new(run, &peers, removed, seed, now),
             exchange: Exchange::new(config.page_bytes),
@@ -337,7 +340,12 @@ impl Core {
     }
 
     pub fn take_events(&mut self) -> Vec<ChangeSet> {
-        self.replica.events.take().into_iter().map(|event| self.flaws.damage_event(event)).collect()
+        self.replica
+            .events
+            .take()
+            .into_iter()
+            .map(|event| self.flaws.damage_event(event, &mut self.flawed_leaves))
+            .collect()
     }
 
     /// Returns the position of a watcher that has got all events.

@@ -3,7 +3,9 @@
 //! The protocol knows none of them. The core passes messages, its state and its answers through the
 //! functions here, which damage them.
 
-use quorate_api::{Change, ChangeSet, KeepAliveReply, NodeId};
+use std::collections::BTreeSet;
+
+use quorate_api::{Change, ChangeSet, KeepAliveReply, NodeId, Token};
 
 use super::conflicts::UndecidedNames;
 use super::contacts::Liveness;
@@ -31,6 +33,8 @@ pub struct GossipFlaws {
     pub forget_records: bool,
     /// A resumed watch leaves out what was missed.
     pub drop_on_resume: bool,
+    /// The second `left` of a token is dropped as a duplicate, though the member had come back.
+    pub leaves_once: bool,
     pub leases: Option<LeaseFlaw>,
 }
 
@@ -114,8 +118,13 @@ impl GossipFlaws {
         if self.mute_losers { KeepAliveReply { lost: Vec::new(), ..reply } } else { reply }
     }
 
-    pub fn damage_event(&self, mut event: ChangeSet) -> ChangeSet {
-        event.changes.retain(|change| !(self.forget_records && matches!(change, Change::Conflict { .. })));
+    /// Damages an event. `left` has the tokens that have left before.
+    pub fn damage_event(&self, mut event: ChangeSet, left: &mut BTreeSet<Token>) -> ChangeSet {
+        event.changes.retain(|change| match change {
+            Change::Conflict { .. } => !self.forget_records,
+            Change::Left { entry, .. } => !self.leaves_once || left.insert(entry.token),
+            _ => true,
+        });
         event
     }
 

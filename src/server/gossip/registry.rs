@@ -184,14 +184,21 @@ impl GossipRegistry {
     /// Waits until this node has applied all that so many others have applied now (protocol A8).
     async fn catch_up(&self, others: usize, deadline: Instant) -> Result<(), QueryFailure> {
         let no_quorum = || QueryFailure(FailureReason::NoQuorum);
-        if self.runtime.view().contacts().peers_in_reach().len() < others {
-            return Err(no_quorum());
-        }
         let mut question = self.runtime.quorum_reads.ask();
-        self.runtime.step(|core, _, effects| core.contacts().ask_applied(Some(question.id), effects));
-        let mut theirs = VersionVector::default();
-        for _ in 0..others {
-            theirs.merge(&question.next(before(deadline)).await.ok_or_else(no_quorum)?);
+        let (mut theirs, mut missing) = (VersionVector::default(), others);
+        // A question is lost with a connection, on a link that was just cut, or at a starting peer.
+        while missing > 0 {
+            if self.runtime.view().contacts().peers_in_reach().len() < others || Instant::now() + MARGIN >= deadline {
+                return Err(no_quorum());
+            }
+            self.runtime.step(|core, _, effects| core.contacts().ask_applied(Some(question.id), effects));
+            let until = before(deadline).min(tokio::time::Instant::now() + ASK_AGAIN);
+            while missing > 0
+                && let Some(version) = question.next(until).await
+            {
+                theirs.merge(&version);
+                missing -= 1;
+            }
         }
         self.runtime.has_applied(&theirs, before(deadline)).await.then_some(()).ok_or_else(no_quorum)
     }

@@ -62,6 +62,11 @@ pub fn of_answer(map: &ReplicatedMap, position: EventPosition) -> Revision {
         }
         short => short,
     };
+    // Answers are ahead of the events until a long lease is recounted, so no position fits them. If
+    // the lease returns meanwhile, its last entries have no events at all.
+    if map.grants.is_stale() {
+        return applied;
+    }
     Revision::Ap(format!("{applied}~{}", position.as_id()).into())
 }
 

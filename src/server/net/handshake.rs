@@ -53,9 +53,9 @@ pub struct Hello {
     pub purpose: Purpose,
     pub info: NodeInfo,
     /// The last start that the node has heard from the other one (protocol T9).
-    known_start: Option<u64>,
+    pub known_start: Option<u64>,
     /// Proves that the node has the cluster's key, if there is one.
-    proof: Option<KeyProof>,
+    pub proof: Option<KeyProof>,
 }
 
 /// The frame that answers a [`Hello`].

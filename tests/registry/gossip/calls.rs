@@ -3,13 +3,15 @@
 use std::time::{Duration, Instant};
 
 use quorate_api::{
-    Action, Answer, Condition, Consistency, EndTime, FailureReason, Filter, Outcome, Query, Refusal, Reply, Revision,
-    WatchEvent, WatchFrom, WatchRequest,
+    Action, Answer, Condition, Consistency, EndTime, FailureReason, Filter, LeaseId, Meta, Outcome, Page, Query,
+    Refusal, Reply, Revision, WatchEvent, WatchFrom, WatchRequest,
 };
 use quorate_server::internals::gossip::GossipFlaws;
+use quorate_server::internals::net::{Direction, InjectedFault};
 use quorate_server::internals::{CommandOptions, QueryFailure, QueryOptions, Registry};
 
-use super::nodes::{Cluster, granted, register, soon, unregister, whereis};
+use super::nodes::{Cluster, create_lease, granted, join, register, soon, unregister, whereis};
+use crate::golden::{text, variants};
 
 async fn batch(cluster: &Cluster, node: u64, actions: Vec<Action>, acks: usize) -> Reply<Vec<Outcome>> {
     let call = CommandOptions { acks, ..CommandOptions::new(soon()) };
@@ -122,10 +124,10 @@ async fn a11_a_read_of_a_revision_that_has_not_arrived_fails_with_the_current_on
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a8_a_quorum_read_can_wait_for_a_watchs_position() {
-    let cluster = Cluster::start(3, GossipFlaws::default()).await;
+async fn a11_a_read_can_ask_for_a_watchs_position_at_its_own_process_alone() {
+    let cluster = Cluster::start(2, GossipFlaws::default()).await;
     let watch = WatchRequest { filter: Filter::default(), from: WatchFrom::Now, initial: true };
-    cluster.execute(1, register("x", "o"), 3).await;
+    cluster.execute(1, register("x", "o"), 2).await;
     let mut reader = cluster.nodes[&2].gossip.registry.watch(watch, soon()).await.unwrap();
     let position = loop {
         let message = reader.next().await.unwrap();
@@ -133,11 +135,66 @@ async fn a8_a_quorum_read_can_wait_for_a_watchs_position() {
             break message.position.unwrap();
         }
     };
-    // A watch's position is a revision like any other: a read elsewhere can wait for it.
-    let call = QueryOptions { min_revision: Some(position), ..QueryOptions::new(soon(), Consistency::Quorum(2)) };
-    let query = Query::Whereis { name: "x".parse().unwrap(), token: None };
-    let read = cluster.nodes[&3].gossip.registry.query(query, &call).await.unwrap();
-    assert!(matches!(read.value, Answer::Entry(_)), "{read:?}");
+    let call = QueryOptions { min_revision: Some(position), ..QueryOptions::new(soon(), Consistency::Local) };
+    let read = async |node| cluster.nodes[&node].gossip.registry.query(whereis("x"), &call).await;
+    assert!(matches!(read(2).await.unwrap().value, Answer::Entry(_)));
+    assert!(matches!(read(1).await, Err(QueryFailure(FailureReason::Behind { .. }))));
+}
+
+/// Returns a query of each kind, about a name `x`, a member `m` of `g`, and a lease.
+fn every_query(lease: &LeaseId) -> Vec<(&'static str, Query)> {
+    let page = Page::default;
+    variants!(Query {
+        Whereis => whereis("x"),
+        Names => Query::Names { page: page() },
+        Membership => Query::Membership { group: text("g"), member: text("m"), token: None },
+        Members => Query::Members { group: text("g"), page: page(), node: None },
+        Groups => Query::Groups { page: page() },
+        Lease => Query::Lease { lease: lease.clone(), page: page() },
+        Leases => Query::Leases { page: page(), of: None },
+    })
+}
+
+/// Writes at node 1, and checks that a read of all nodes at node 2 has it at once, and its end too.
+async fn reads_of_all_nodes_have_the_last_write(cluster: &Cluster) {
+    let lease = text("l");
+    let finds = async |query: &Query| {
+        let all = Consistency::Quorum(cluster.nodes.len());
+        match cluster.query(&cluster.nodes[&2], query.clone(), all).await.unwrap().value {
+            Answer::Entry(_) | Answer::Lease(_) => true,
+            Answer::Entries { entries, .. } => !entries.is_empty(),
+            Answer::Groups { groups, .. } => !groups.is_empty(),
+            Answer::Leases { leases, .. } => !leases.is_empty(),
+            Answer::Refused(_) => false,
+        }
+    };
+    for (kind, query) in every_query(&lease) {
+        let name = Action::register(text("x"), text("o"), Meta::empty(), Some(lease.clone()));
+        let begin = vec![create_lease(&lease, 600_000), name, join("m", Some(&lease))];
+        let end = vec![Action::RevokeLease { lease: lease.clone(), by: None }];
+        for (actions, is_there) in [(begin, true), (end, false)] {
+            // Only one push is in flight at a time, so the answer to the read overtakes the second.
+            cluster.execute(1, register("first", "o"), 1).await;
+            batch(cluster, 1, [vec![unregister("first", None)], actions].concat(), 1).await;
+            assert_eq!(finds(&query).await, is_there, "{kind}");
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a8_a_quorum_read_of_any_kind_has_the_last_write() {
+    let cluster = Cluster::start(2, GossipFlaws::default()).await;
+    let late = InjectedFault { delay: Duration::from_millis(50), ..InjectedFault::default() };
+    cluster.nodes[&2].links.faults().set([((1, Direction::Incoming), late)]);
+    reads_of_all_nodes_have_the_last_write(&cluster).await;
+}
+
+/// The first question is lost, since node 2 has yet to notice the cut.
+#[tokio::test(flavor = "multi_thread")]
+async fn a8_a_quorum_read_finds_its_way_across_a_bridge() {
+    let cluster = Cluster::start(3, GossipFlaws::default()).await;
+    cluster.cut_link(1, 2);
+    reads_of_all_nodes_have_the_last_write(&cluster).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -150,7 +207,7 @@ async fn a_revision_that_was_never_issued_differs_from_one_that_has_not_arrived(
         assert!(registry.may_have_issued(&revision), "{revision}");
     }
     // The last one belongs to the other mode.
-    for text in ["abc", "a.b.c", "1109"] {
+    for text in ["abc", "a.b", "1109"] {
         assert!(!registry.may_have_issued(&Revision::Ap(text.into())), "{text}");
     }
 }

@@ -3,14 +3,15 @@
 
 use std::sync::Arc;
 
-use quorate_api::{ApToken, Holder, LeaseId, Meta, NodeId, Outcome, Page as QueryPage, Query, UnixMillis};
+use quorate_api::{ApToken, Holder, LeaseId, Meta, NodeId, Outcome, UnixMillis};
 use quorate_server::internals::gossip::{
-    Contact, Defeat, EarlyAck, Effect, Envelope, Grant, GrantKey, Heartbeat, LeaseTimer, Lineage, LossRecord, MapDelta,
-    Message, MetaChange, OpId, Operation, OperationsPage, PullPart, Relay, RemoveReason, Run, SideId, Stamp, StateKey,
-    StatePage, TimerEnd, UnseenGrant, VersionVector,
+    Defeat, EarlyAck, Effect, Envelope, Grant, GrantKey, Heartbeat, LeaseTimer, Lineage, Liveness, LossRecord,
+    MapDelta, Message, MetaChange, OpId, Operation, OperationsPage, Ping, PullPart, Relay, RemoveReason, Run, SideId,
+    Stamp, StateKey, StatePage, TimerEnd, UnseenGrant, VersionVector,
 };
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 
+use super::watchers::Watchers;
 use super::world::{SimConfig, World, granted};
 
 const LIAR: NodeId = 3;
@@ -21,6 +22,7 @@ struct Liar<'a> {
     /// The operations that the receiver has applied. It accepts a lie that is consistent with them.
     version: VersionVector,
     me: Run,
+    now_ms: u64,
     pull: u64,
 }
 
@@ -82,17 +84,7 @@ impl Liar<'_> {
         let lineage = self.rng.random_bool(0.3).then(|| Lineage { root: self.any(), takeovers: self.any() as u32 });
         let lease = self.rng.random_bool(0.5).then(|| self.lease());
         let (holder, since, takes) = (self.holder(), UnixMillis(self.any()), self.many(Self::id));
-        Arc::new(Grant {
-            id,
-            hlc,
-            lineage,
-            holder,
-            lease,
-            meta: Meta::empty(),
-            since,
-            takes,
-            hides: self.many(Self::id),
-        })
+        Arc::new(Grant { id, hlc, lineage, holder, lease, meta: Meta::empty(), since, takes })
     }
 
     fn timer(&mut self) -> Arc<LeaseTimer> {
@@ -175,14 +167,23 @@ impl Liar<'_> {
     }
 
     fn heartbeats(&mut self) -> Vec<Heartbeat> {
-        self.many(|liar| Heartbeat { run: liar.run(), count: liar.any(), age_ms: liar.any() })
+        self.many(|liar| Heartbeat { run: liar.run(), age_ms: liar.any(), is_direct: liar.rng.random() })
+    }
+
+    /// Returns a ping, which mostly looks like one that the receiver has just sent.
+    fn ping(&mut self) -> Ping {
+        match self.rng.random_bool(0.8) {
+            true => Ping { run: self.me.bits, sent_ms: self.now_ms },
+            false => Ping { run: self.any(), sent_ms: self.any() },
+        }
     }
 
     fn message(&mut self) -> Message {
         let id = if self.rng.random_bool(0.8) { self.pull } else { self.any() };
-        match self.rng.random_range(0..20) {
+        let read = self.rng.random_bool(0.5).then_some(id);
+        match self.rng.random_range(0..18) {
             0..=3 => Message::Push { operations: self.many(Self::operation) },
-            4 => Message::Applied { version: self.version(), side: SideId { nodes: self.any(), epoch: id } },
+            4 => Message::Applied { read, version: self.version(), side: SideId { nodes: self.any(), epoch: id } },
             5 => Message::Compare { hash: self.any() },
             6 => Message::Vector { version: self.version(), answer: true },
             7 => {
@@ -200,24 +201,15 @@ impl Liar<'_> {
                     version,
                     operations,
                     more,
-                    heartbeats: self.heartbeats(),
+                    is_sure: self.rng.random(),
                     hlc: self.any(),
                 })
             }
-            9..=12 => {
-                let (delta, heartbeats) = (Box::new(self.state()), self.heartbeats());
-                Message::State(StatePage { id, delta, heartbeats, hlc: self.any() })
-            }
+            9..=12 => Message::State(StatePage { id, delta: Box::new(self.state()), hlc: self.any() }),
             13 => Message::Confirmed { last: self.id() },
-            14 => Message::AskApplied,
-            15 => Message::TakeOver { leases: self.many(|liar| (liar.lease(), liar.any())) },
-            16 => Message::TookOver { timers: self.many(Self::timer) },
-            17 => Message::Heartbeats { heartbeats: self.heartbeats() },
-            18 => {
-                let page = QueryPage { limit: self.any() as usize, ..QueryPage::default() };
-                Message::AskPart { id, query: Query::Names { page } }
-            }
-            _ => Message::Part { id, delta: Box::new(self.state()), upto: None },
+            14 => Message::AskApplied { read },
+            15 => Message::Ping(self.ping()),
+            _ => Message::Pong { ping: self.ping(), heartbeats: self.heartbeats() },
         }
     }
 
@@ -234,7 +226,7 @@ fn lie(world: &mut World, rng: &mut StdRng, to: NodeId) {
     let core = &world.nodes[&to];
     let (version, me) = (core.version().clone(), core.run());
     let pull = world.pulls.get(&(to, LIAR)).copied().unwrap_or(1);
-    let bytes = Liar { rng, version, me, pull }.envelope().encode();
+    let bytes = Liar { rng, version, me, now_ms: world.now(to).ms, pull }.envelope().encode();
     let envelope = Envelope::decode(&bytes).expect("it is well formed");
     world.with(to, |core, now, effects| core.receive(LIAR, envelope, now, effects));
 }
@@ -255,6 +247,7 @@ fn works(world: &mut World, node: NodeId, round: u64) {
 fn t2_a_lying_member_cannot_crash_or_stall_a_node() {
     for seed in 0..6 {
         let mut world = World::new(seed, 3, SimConfig::default());
+        world.watchers = Some(Watchers::default());
         let mut rng = StdRng::seed_from_u64(seed);
         for round in 0..12 {
             for _ in 0..150 {
@@ -266,6 +259,7 @@ fn t2_a_lying_member_cannot_crash_or_stall_a_node() {
             works(&mut world, 1, round);
             works(&mut world, 2, round);
         }
+        assert_eq!(world.watchers.unwrap().wrong, None, "seed {seed}: events follow false entries too");
     }
 }
 
@@ -297,14 +291,14 @@ fn t2_a_state_made_for_a_newer_version_vector_is_refused() {
     world.run(3_000);
     world.restart(2);
     world.heal();
-    while !world.pulls.contains_key(&(2, 1)) || world.nodes[&2].contacts().contact(1) == Some(Contact::Down) {
+    while !world.pulls.contains_key(&(2, 1)) || world.nodes[&2].contacts().liveness(1) == Liveness::Down {
         world.run(1);
     }
     // A node that had applied all of this would know x. To this node, x would look removed.
     let giver = &world.nodes[&1];
     let state = giver.map().page_for(giver.version(), None, usize::MAX);
     let id = world.pulls[&(2, 1)];
-    let state = Message::State(StatePage { id, delta: Box::new(state), heartbeats: Vec::new(), hlc: 0 });
+    let state = Message::State(StatePage { id, delta: Box::new(state), hlc: 0 });
     world.with(2, |core, now, effects| core.handle(1, None, state, now, effects));
     world.run(1);
     assert!(world.nodes[&2].version().is_empty());
@@ -314,23 +308,13 @@ fn t2_a_state_made_for_a_newer_version_vector_is_refused() {
 }
 
 #[test]
-fn a_peer_cannot_make_a_node_copy_all_members_of_its_groups() {
+fn a8_a_process_that_is_still_starting_answers_no_quorum_read() {
     let mut world = World::new(1, 2, SimConfig::default());
-    world.with(2, |core, now, effects| {
-        let query = Query::Groups { page: QueryPage::default() };
-        core.handle(1, None, Message::AskPart { id: 1, query }, now, effects);
-        assert!(!effects.iter().any(|effect| matches!(effect, Effect::Send { message: Message::Part { .. }, .. })));
-    });
-}
-
-#[test]
-fn a8_a_process_that_is_still_starting_answers_no_question_about_keys() {
-    let mut world = World::new(1, 2, SimConfig::default());
-    let ask = || Message::AskPart { id: 1, query: Query::Names { page: QueryPage::default() } };
+    let ask = || Message::AskApplied { read: Some(1) };
     let answers = |world: &mut World| {
         world.with(2, |core, now, effects| {
             core.handle(1, None, ask(), now, effects);
-            effects.iter().any(|effect| matches!(effect, Effect::Send { message: Message::Part { .. }, .. }))
+            effects.iter().any(|effect| matches!(effect, Effect::Send { message: Message::Applied { .. }, .. }))
         })
     };
     assert!(answers(&mut world));

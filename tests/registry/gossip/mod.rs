@@ -2,20 +2,21 @@
 
 // mod bounded_steps;
 // mod bridge;
-// mod calls;
+mod calls;
 mod final_check;
+pub mod formats;
 // mod garbage;
-// mod hostile;
+mod hostile;
 mod laws;
 // mod lease_scenarios;
 mod lease_storms;
 // mod leases;
 mod losers;
 // mod members;
-// mod nodes;
+mod nodes;
 // mod scenarios;
-// mod script;
+mod script;
 mod simulation;
-// mod watchers;
-// mod watches;
+mod watchers;
+mod watches;
 mod world;

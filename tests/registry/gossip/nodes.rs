@@ -7,8 +7,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use quorate_api::{
-    Action, Answer, Condition, Consistency, EndTime, Entry, FailureReason, GroupCount, Holder, Meta, NodeId, Outcome,
-    Page, PeerState, Query, Refusal, Reply, Revision, Token,
+    Action, Answer, ApStatus, Condition, Consistency, EndTime, Entry, FailureReason, Holder, LeaseId, Meta, NodeId,
+    Outcome, Page, PeerState, Query, Refusal, Reply, Revision, Token,
 };
 use quorate_server::internals::gossip::{self, GossipConfig, GossipFlaws, GossipNode};
 use quorate_server::internals::net::{
@@ -130,6 +130,25 @@ impl Cluster {
         }
     }
 
+    /// Cuts the link between two nodes. The others still reach both.
+    pub fn cut_link(&self, one: NodeId, other: NodeId) {
+        let drop = InjectedFault { drop: true, ..InjectedFault::default() };
+        for (node, peer) in [(one, other), (other, one)] {
+            let both = [Direction::Incoming, Direction::Outgoing].map(|direction| ((peer, direction), drop));
+            self.nodes[&node].links.faults().set(both);
+        }
+    }
+
+    /// Lets the nodes' time pass a few times as fast, until the status of a node is as wanted.
+    pub async fn hurry(&self, what: &str, node: NodeId, holds: impl Fn(ApStatus) -> bool) {
+        let began = Instant::now();
+        while !holds(self.nodes[&node].gossip.status()) {
+            assert!(began.elapsed() < Duration::from_secs(60), "waited in vain: {what}");
+            self.clock.suspended_ms.fetch_add(50, Ordering::Relaxed);
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    }
+
     pub fn heal(&self) {
         for node in self.nodes.values() {
             node.links.faults().set([]);
@@ -222,6 +241,15 @@ pub fn register(name: &str, owner: &str) -> Action {
 
 pub fn unregister(name: &str, token: Option<Token>) -> Action {
     Action::Unregister { name: name.parse().unwrap(), token }
+}
+
+pub fn join(member: &str, lease: Option<&LeaseId>) -> Action {
+    let (group, member) = ("g".parse().unwrap(), member.parse().unwrap());
+    Action::Join { group, member, meta: Meta::empty(), lease: lease.cloned() }
+}
+
+pub fn create_lease(lease: &LeaseId, ttl_ms: u64) -> Action {
+    Action::CreateLease { lease: Some(lease.clone()), ttl_ms, credential: None }
 }
 
 pub fn whereis(name: &str) -> Query {
@@ -356,43 +384,8 @@ async fn a_quorum_read_does_not_return_an_entry_that_one_node_has_removed() {
     assert!(matches!(registry.query(whereis("b"), &call).await, Err(QueryFailure(FailureReason::Behind { .. }))));
 }
 
-/// A group may have a million members, so they are not sent to be counted.
 #[tokio::test(flavor = "multi_thread")]
-async fn a8_a_node_catches_up_with_the_others_before_it_counts_the_members_of_groups_for_them() {
-    let cluster = Cluster::start(2, GossipFlaws::default()).await;
-    let join = |member: &str| {
-        let (group, member) = ("g".parse().unwrap(), member.parse().unwrap());
-        Action::Join { group, member, meta: Meta::empty(), lease: None }
-    };
-    cluster.execute(1, join("a"), 2).await;
-    let late = InjectedFault { delay: Duration::from_millis(200), ..InjectedFault::default() };
-    cluster.nodes[&2].links.faults().set([((1, Direction::Incoming), late)]);
-    // Only one push is in flight at a time, so the answer to the read overtakes the last of these.
-    for member in ["b", "c", "d"] {
-        cluster.execute(1, join(member), 1).await;
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
-    for consistency in [Consistency::Quorum(2), Consistency::Local] {
-        let listed = cluster.query(&cluster.nodes[&2], Query::Groups { page: Page::default() }, consistency).await;
-        let groups = vec![GroupCount { group: "g".parse().unwrap(), count: 4 }];
-        assert_eq!(listed.unwrap().value, Answer::Groups { groups, next: None }, "{consistency:?}");
-    }
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a8_a_read_of_several_nodes_finds_leases() {
-    let cluster = Cluster::start(2, GossipFlaws::default()).await;
-    let created = cluster.execute(1, Action::CreateLease { lease: None, ttl_ms: 60_000, credential: None }, 1).await;
-    let Outcome::LeaseCreated { lease, .. } = created.value else { panic!("{created:?}") };
-    let read = async |query| cluster.query(&cluster.nodes[&2], query, Consistency::Quorum(2)).await.unwrap().value;
-    let listed = read(Query::Leases { page: Page::default(), of: None }).await;
-    assert!(matches!(&listed, Answer::Leases { leases, .. } if leases.len() == 1), "{listed:?}");
-    let status = read(Query::Lease { lease, page: Page::default() }).await;
-    assert!(matches!(status, Answer::Lease(_)), "{status:?}");
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_node_that_leaves_replicates_its_writes_and_is_marked_down_at_once() {
+async fn a_node_that_stops_replicates_its_writes_first() {
     let mut cluster = Cluster::start(3, GossipFlaws::default()).await;
     // A node owes its peers nothing until all have met.
     cluster
@@ -403,9 +396,7 @@ async fn a_node_that_leaves_replicates_its_writes_and_is_marked_down_at_once() {
     granted(cluster.register(1, "last", "words").await);
     cluster.nodes[&1].gossip.stop().await;
     let gone = cluster.nodes.remove(&1).unwrap();
-    let began = Instant::now();
     cluster.wait("it is given up", |cluster| async { cluster.all_down(2, &[1]) && cluster.all_down(3, &[1]) }).await;
-    assert!(began.elapsed() < Duration::from_millis(600), "{:?}", began.elapsed());
     assert!(cluster.all_say("last", Some("words")).await);
     gone.links.close();
 }
@@ -483,7 +474,7 @@ async fn a_starting_node_does_not_report_an_empty_list_of_conflicts() {
     let record = "1.1.1".parse().unwrap();
     assert_eq!(node.conflicts(None, 10), Err(FailureReason::Starting));
     assert_eq!(node.acknowledge(&record), Err(FailureReason::Starting));
-    node.set_members(peers, BTreeSet::new()).await;
+    node.set_members(peers, BTreeSet::new());
     let began = Instant::now();
     while node.registry.ready(soon()).await.is_err() {
         assert!(began.elapsed() < Duration::from_secs(10));
@@ -551,10 +542,7 @@ async fn the_id_of_a_long_lease_is_freed_in_slices() {
     cluster.execute(1, create.clone(), 2).await;
     // Garbage is not collected while a node that knows the lease is away.
     cluster.cut(&[&[1], &[2]]);
-    let join = |at| {
-        let (group, member) = ("g".parse().unwrap(), format!("m{at}").parse().unwrap());
-        Action::Join { group, member, meta: "{}".parse().unwrap(), lease: lease.clone() }
-    };
+    let join = |at| join(&format!("m{at}"), lease.as_ref());
     let gossip = &cluster.nodes[&1].gossip;
     gossip.registry.batch((0..2_000).map(join).collect(), &CommandOptions::new(soon())).await.unwrap();
     cluster.wait("the lease ends", |_| async { gossip.status().members == 0 }).await;

@@ -181,12 +181,10 @@ fn change_text(change: &Change) -> String {
     match change {
         Change::Registered { entry, .. } => text(entry, "registered"),
         Change::Updated { entry, .. } => text(entry, "updated"),
-        Change::Ended { entry, reason: EndReason::Conflict { .. }, .. } => text(entry, "lost a conflict"),
-        Change::Ended { entry, reason, .. } => text(entry, &format!("ended ({reason:?})")),
+        Change::Ended { entry, reason: EndReason::Conflict { .. } } => text(entry, "lost a conflict"),
+        Change::Ended { entry, reason } => text(entry, &format!("ended ({reason:?})")),
         Change::Joined { entry } => text(entry, "joined"),
         Change::Left { entry, .. } => text(entry, "left"),
-        Change::Hidden { entry } => text(entry, "hidden"),
-        Change::Shown { entry } => text(entry, "shown"),
         Change::LeaseExpired { lease } => format!("lease {lease} expired"),
         Change::Conflict { record } => format!("record of {}", record.loser.owner),
     }

@@ -1,14 +1,19 @@
-//! Watches of whole nodes over real links: starting, resuming at another node, and overflow.
+//! Watches of whole nodes over real links (protocol A10): starting, resuming, certainty, overflow.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use quorate_api::{Change, EndReason, Filter, Position, Revision, WatchEvent, WatchFrom, WatchMessage, WatchRequest};
+use quorate_api::{
+    Action, Answer, Change, Condition, Consistency, EndReason, Entry, Filter, Holder, LeaseId, Outcome, Position,
+    Refusal, Revision, WatchEvent, WatchFrom, WatchMessage, WatchRequest,
+};
 use quorate_server::internals::gossip::GossipFlaws;
-use quorate_server::internals::{Registry, WatchFailure, WatchStream};
+use quorate_server::internals::{CommandOptions, Registry, WatchFailure, WatchStream};
 
-use super::nodes::{Cluster, WATCH_HISTORY, granted, register, soon, unregister};
+use super::nodes::{Cluster, WATCH_HISTORY, create_lease, granted, join, names, register, soon, unregister};
+use super::watchers::{View, kind};
+use crate::golden::text;
 
 type Reader = Box<dyn WatchStream>;
 
@@ -22,22 +27,24 @@ async fn next(reader: &mut Reader) -> WatchMessage {
     next.await.expect("a message arrives").expect("the watch goes on")
 }
 
-/// Reads up to and including this owner. Returns the owners as `owner@name` in order of arrival,
-/// and the last position.
-async fn owners_until(reader: &mut Reader, last: &str) -> (Vec<String>, Option<Position>) {
-    let (mut owners, mut position) = (Vec::new(), None);
+/// Reads up to the registration of this name. Returns the changes, and the last position.
+async fn changes_until(reader: &mut Reader, last: &str) -> (Vec<Change>, Position) {
+    let mut changes = Vec::new();
     loop {
         let message = next(reader).await;
-        position = message.position.or(position);
+        assert_ne!(message.event, WatchEvent::Resync);
         let WatchEvent::Change(event) = message.event else { continue };
-        for change in Arc::unwrap_or_clone(event).changes {
-            if let Change::Registered { entry, .. } = change {
-                owners.push(format!("{:?}", entry.holder));
-            }
+        changes.extend(Arc::unwrap_or_clone(event).changes);
+        if matches!(changes.last(), Some(Change::Registered { entry, .. }) if name_of(entry) == last) {
+            return (changes, message.position.unwrap());
         }
-        if owners.last().is_some_and(|owner| owner.contains(last)) {
-            return (owners, position);
-        }
+    }
+}
+
+fn name_of(entry: &Entry) -> &str {
+    match &entry.holder {
+        Holder::Owner(name, _) => name.as_str(),
+        Holder::Member(..) => "",
     }
 }
 
@@ -71,6 +78,7 @@ async fn a_watch_sends_the_current_state_and_then_the_changes() {
                 names.extend(entries.iter().map(|entry| format!("{:?}", entry.holder)));
             }
             WatchEvent::Synced => break message.position,
+            WatchEvent::Sure | WatchEvent::Unsure => {}
             other => panic!("{other:?}"),
         }
     };
@@ -80,144 +88,212 @@ async fn a_watch_sends_the_current_state_and_then_the_changes() {
     granted(cluster.register(1, "another", "o").await);
     cluster.execute(1, unregister("jobs/0007", None), 1).await;
     granted(cluster.register(1, "jobs/new", "o").await);
-    let mut kinds = Vec::new();
-    while kinds.len() < 2 {
-        if let WatchEvent::Change(event) = next(&mut reader).await.event {
-            kinds.extend(Arc::unwrap_or_clone(event).changes.into_iter().map(|change| match change {
-                Change::Ended { reason: EndReason::Given, current: None, .. } => "ended",
-                Change::Registered { previous: None, current: Some(_), .. } => "registered",
-                other => panic!("{other:?}"),
-            }));
-        }
-    }
-    assert_eq!(kinds, ["ended", "registered"]);
+    let (changes, _) = changes_until(&mut reader, "jobs/new").await;
+    assert_eq!(changes.iter().map(kind).collect::<Vec<_>>(), ["ended given", "registered"]);
 }
 
-/// Returns how many of ten names, registered in between, a watcher receives after it resumes at
-/// another node.
-async fn resumed(flaws: GossipFlaws) -> usize {
-    let cluster = Cluster::start(3, flaws).await;
-    let mut reader = watch(&cluster, 1, WatchFrom::Now).await.unwrap();
-    let begun = position(&mut reader).await;
-    granted(cluster.register(1, "first", "o").await);
-    owners_until(&mut reader, "first").await;
-    // A position follows the events without being requested.
-    let after_first = position(&mut reader).await;
-    assert_ne!(begun, after_first);
-    drop(reader);
-    for at in 0..10 {
-        cluster.execute(1 + at % 3, register(&format!("missed-{at}"), "o"), 3).await;
+/// Runs commands of every kind, and returns their changes in words, one list for each event.
+async fn events_of_commands(registry: &dyn Registry) -> Vec<Vec<String>> {
+    let request = WatchRequest { filter: Filter::default(), from: WatchFrom::Now, initial: false };
+    let mut reader = registry.watch(request, soon()).await.unwrap();
+    let [first, second, short]: [LeaseId; 3] = ["first", "second", "short"].map(text);
+    let name = |owner, meta, lease: &LeaseId| Action::register(text("x"), text(owner), text(meta), Some(lease.clone()));
+    let call = CommandOptions::new(soon());
+    let execute = async |action| registry.execute(action, &call).await.unwrap().value;
+    execute(create_lease(&first, 60_000)).await;
+    execute(create_lease(&second, 60_000)).await;
+    let token = granted(execute(name("a", "{}", &first)).await).token;
+    let actions = [
+        name("a", "{}", &first),
+        name("a", r#"{"v":2}"#, &first),
+        name("b", "{}", &second),
+        name("a", "{}", &second).with_condition(Condition::Token(token)),
+        name("b", "{}", &first).with_condition(Condition::Takeover),
+        unregister("x", None),
+        join("m", None),
+        join("m", None),
+        Action::Join { group: text("g"), member: text("m"), meta: text(r#"{"v":2}"#), lease: None },
+        join("m", Some(&first)),
+        Action::Leave { group: text("g"), member: text("m"), token: None },
+        name("c", "{}", &second),
+        join("m", Some(&second)),
+        Action::RevokeLease { lease: second.clone(), by: None },
+        create_lease(&short, 3_000),
+        name("d", "{}", &short),
+        join("m", Some(&short)),
+    ];
+    for action in actions {
+        execute(action).await;
     }
-    let mut reader = watch(&cluster, 2, WatchFrom::Resume(after_first)).await.unwrap();
-    granted(cluster.register(2, "last", "o").await);
-    let (owners, _) = owners_until(&mut reader, "last").await;
-    assert!(!owners.iter().any(|owner| owner.contains("first")), "that was sent before: {owners:?}");
-    owners.iter().filter(|owner| owner.contains("missed")).collect::<BTreeSet<_>>().len()
+    let (mut view, mut events) = (View::default(), Vec::<Vec<String>>::new());
+    while !events.last().is_some_and(|last| last.iter().any(|kind| kind == "left lease_expired")) {
+        let WatchEvent::Change(event) = next(&mut reader).await.event else { continue };
+        event.changes.iter().for_each(|change| view.apply(change).unwrap());
+        events.extend((!event.changes.is_empty()).then(|| event.changes.iter().map(kind).collect()));
+    }
+    events
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_watch_resumes_at_another_node_without_a_gap() {
-    assert_eq!(resumed(GossipFlaws::default()).await, 10);
+async fn a10_the_same_commands_make_the_same_events_in_both_modes() {
+    let (ap, cp) = (Cluster::start(1, GossipFlaws::default()).await, crate::raft::cluster::Cluster::start(1).await);
+    let leader = &cp.nodes[&cp.leader().await];
+    let (of_ap, of_cp) =
+        tokio::join!(events_of_commands(&*ap.nodes[&1].gossip.registry), events_of_commands(&*leader.registry));
+    assert_eq!(of_ap, of_cp);
+    assert_eq!(of_ap.len(), 15, "{of_ap:?}");
+}
+
+/// Returns the names that a watcher gets when it resumes at its process, after it has missed five.
+async fn resumed(flaws: GossipFlaws, from: fn(Position) -> WatchFrom) -> Vec<String> {
+    let cluster = Cluster::start(2, flaws).await;
+    let mut reader = watch(&cluster, 1, WatchFrom::Now).await.unwrap();
+    granted(cluster.register(1, "first", "o").await);
+    let (_, after_first) = changes_until(&mut reader, "first").await;
+    drop(reader);
+    for at in 0..5 {
+        cluster.execute(1 + at % 2, register(&at.to_string(), "o"), 2).await;
+    }
+    let mut reader = watch(&cluster, 1, from(after_first)).await.unwrap();
+    granted(cluster.register(2, "last", "o").await);
+    let (changes, _) = changes_until(&mut reader, "last").await;
+    changes.iter().map(|change| name_of(change.entry().unwrap()).to_owned()).collect()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a10_a_watch_resumes_at_its_process_with_exactly_what_it_has_missed() {
+    for from in [WatchFrom::Resume, WatchFrom::After] {
+        assert_eq!(resumed(GossipFlaws::default(), from).await, ["0", "1", "2", "3", "4", "last"]);
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_watch_that_drops_on_resume_is_found_out() {
-    assert!(resumed(GossipFlaws { drop_on_resume: true, ..GossipFlaws::default() }).await < 10);
+    let flaws = GossipFlaws { drop_on_resume: true, ..GossipFlaws::default() };
+    assert_eq!(resumed(flaws, WatchFrom::Resume).await, ["last"]);
+}
+
+/// Checks that `after=` is refused, and that a resumed watch begins with `resync` and then goes on.
+async fn cannot_resume(cluster: &Cluster, node: u64, from: &Position, name: &str) {
+    let refused = watch(cluster, node, WatchFrom::After(from.clone())).await;
+    assert!(matches!(refused, Err(WatchFailure::Compacted { .. })), "{name}");
+    let mut reader = watch(cluster, node, WatchFrom::Resume(from.clone())).await.unwrap();
+    let first = next(&mut reader).await;
+    assert_eq!(first.event, WatchEvent::Resync, "{name}");
+    assert!(matches!(next(&mut reader).await.event, WatchEvent::Sure | WatchEvent::Unsure), "{name}");
+    cluster.execute(node, register(name, "o"), 2).await;
+    for mut reader in [reader, watch(cluster, node, WatchFrom::After(first.position.unwrap())).await.unwrap()] {
+        assert_eq!(changes_until(&mut reader, name).await.0.len(), 1, "{name}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_position_that_is_gone_is_refused_or_answered_by_a_resync() {
+async fn a10_a_position_of_another_process_or_beyond_the_history_gets_a_resync() {
     let mut cluster = Cluster::start(2, GossipFlaws::default()).await;
-    let mut reader = watch(&cluster, 1, WatchFrom::Now).await.unwrap();
-    let early = position(&mut reader).await;
-    drop(reader);
-    for at in 0..5 {
-        cluster.execute(1, register(&format!("n{at}"), "o"), 2).await;
+    let of_one = position(&mut watch(&cluster, 1, WatchFrom::Now).await.unwrap()).await;
+    let of_two = position(&mut watch(&cluster, 2, WatchFrom::Now).await.unwrap()).await;
+    cannot_resume(&cluster, 2, &of_one, "another-node").await;
+    let answer = cluster.execute(1, register("x", "o"), 2).await.revision;
+    cannot_resume(&cluster, 2, &answer.into(), "an-answer-of-another-node").await;
+    for nonsense in ["nonsense", "1.2.3.4", &format!("{of_one}ffff")] {
+        cannot_resume(&cluster, 1, &Revision::Ap(nonsense.into()).into(), nonsense).await;
     }
-    for nonsense in ["nonsense", "1.2.3.4", "local:1.2.3"] {
-        let from = |revision: &str| Position::from(Revision::Ap(revision.into()));
-        let refused = watch(&cluster, 1, WatchFrom::After(from(nonsense))).await;
-        assert!(matches!(refused, Err(WatchFailure::Compacted { .. })), "{nonsense}");
-        let mut reader = watch(&cluster, 1, WatchFrom::Resume(from(nonsense))).await.unwrap();
-        let first = next(&mut reader).await;
-        assert!(matches!(first, WatchMessage { event: WatchEvent::Resync, position: Some(_) }), "{first:?}");
-    }
-    // A process that has just started has its data from a peer's state. The operations were lost
-    // with its previous run.
     cluster.kill(2);
     cluster.restart(2).await;
+    cluster.wait("it has caught up", |cluster| async { cluster.agree() }).await;
     cluster.wait("it serves", |cluster| async { cluster.nodes[&2].gossip.registry.ready(soon()).await.is_ok() }).await;
-    let whole = watch(&cluster, 1, WatchFrom::After(early.clone())).await;
-    assert!(whole.is_ok(), "node 1 has kept all of them");
-    let mut reader = watch(&cluster, 2, WatchFrom::Resume(early)).await.unwrap();
+    cannot_resume(&cluster, 2, &of_two, "a-new-process").await;
+    for at in 0..WATCH_HISTORY {
+        granted(cluster.register(1, &format!("n{at}"), "o").await);
+    }
+    cannot_resume(&cluster, 1, &of_one, "too-old").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a10_a_watch_continues_a_list_by_the_revision_of_its_answer() {
+    let cluster = Cluster::start(2, GossipFlaws::default()).await;
+    let list = async || {
+        let reply = cluster.query(&cluster.nodes[&1], names(), Consistency::Local).await.unwrap();
+        let Answer::Entries { entries, next: None } = reply.value else { panic!("{reply:?}") };
+        (View::from_iter(entries), WatchFrom::After(reply.revision.into()))
+    };
+    // The node has made no events before its first watch, and must not pass over what it lacks.
+    let (_, unwatched) = list().await;
+    cluster.execute(2, register("old", "o"), 2).await;
+    assert!(matches!(watch(&cluster, 1, unwatched).await, Err(WatchFailure::Compacted { .. })));
+    cluster.execute(2, register("listed", "o"), 2).await;
+    let (mut view, from) = list().await;
+    cluster.execute(2, unregister("old", None), 2).await;
+    cluster.execute(1, register("between", "o"), 2).await;
+    let mut reader = watch(&cluster, 1, from).await.unwrap();
     granted(cluster.register(2, "last", "o").await);
+    changes_until(&mut reader, "last").await.0.iter().for_each(|change| view.apply(change).unwrap());
+    assert_eq!(view, list().await.0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a10_a_candidate_waits_for_a_name_by_the_revision_of_its_holder() {
+    let cluster = Cluster::start(2, GossipFlaws::default()).await;
+    cluster.execute(1, register("leader", "a"), 2).await;
+    let Outcome::Refused(Refusal::NameTaken { current }) = cluster.register(2, "leader", "b").await else { panic!() };
+    let wait = async |node| {
+        let filter = Filter { names: vec![text("leader")], ..Filter::default() };
+        let from = WatchFrom::After(current.revision.clone().into());
+        cluster.nodes[&node].gossip.registry.watch(WatchRequest { filter, from, initial: false }, soon()).await
+    };
+    let readers = [wait(1).await.unwrap(), wait(2).await.unwrap()];
+    cluster.execute(1, unregister("leader", None), 2).await;
+    assert!(matches!(wait(2).await, Err(WatchFailure::Compacted { .. })), "it would wait for a name that is free");
+    cluster.execute(2, register("leader", "b"), 2).await;
+    assert!(matches!(wait(2).await, Err(WatchFailure::Compacted { .. })), "it would miss the new holder");
+    for mut reader in readers {
+        let (changes, _) = changes_until(&mut reader, "leader").await;
+        assert_eq!(changes.iter().map(kind).collect::<Vec<_>>(), ["ended given", "registered"]);
+    }
+}
+
+/// Reads until a member leaves. Returns the last that was said about the node's certainty by then.
+async fn certainty_at_leave(reader: &mut Reader) -> Option<WatchEvent> {
+    let mut certainty = None;
     loop {
-        match next(&mut reader).await.event {
-            // It got a state transfer, and reports that.
-            WatchEvent::Resync => break,
-            // Or it got the operations after all, and sends their events.
-            WatchEvent::Change(event) if format!("{event:?}").contains("n4") => break,
+        match next(reader).await.event {
+            said @ (WatchEvent::Sure | WatchEvent::Unsure) => certainty = Some(said),
+            WatchEvent::Change(event) if matches!(event.changes.last(), Some(Change::Left { .. })) => return certainty,
             _ => {}
         }
     }
-    owners_until(&mut reader, "last").await;
+}
+
+async fn until_sure(reader: &mut Reader) {
+    let sure = async { while next(reader).await.event != WatchEvent::Sure {} };
+    tokio::time::timeout(Duration::from_secs(30), sure).await.expect("it is told");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_reports_a_position_that_it_can_never_reach() {
-    let mut cluster = Cluster::start(2, GossipFlaws::default()).await;
-    cluster.cut(&[&[1], &[2]]);
-    let mut reader = watch(&cluster, 2, WatchFrom::Now).await.unwrap();
-    granted(cluster.register(2, "lost", "with its node").await);
-    owners_until(&mut reader, "lost").await;
-    let ahead = position(&mut reader).await;
-    cluster.kill(2);
-    let soon = Instant::now() + Duration::from_millis(200);
-    let after = WatchRequest { filter: Filter::default(), from: WatchFrom::After(ahead.clone()), initial: false };
-    let refused = cluster.nodes[&1].gossip.registry.watch(after, soon).await;
-    assert!(matches!(refused, Err(WatchFailure::Compacted { .. })));
-    let mut reader = watch(&cluster, 1, WatchFrom::Resume(ahead)).await.unwrap();
-    assert_eq!(next(&mut reader).await.event, WatchEvent::Resync, "and nothing before it");
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a10_a_watcher_whose_last_change_died_with_its_node_gets_a_resync() {
-    let mut cluster = Cluster::start(2, GossipFlaws::default()).await;
-    cluster.cut(&[&[1], &[2]]);
-    let mut reader = watch(&cluster, 2, WatchFrom::Now).await.unwrap();
-    granted(cluster.register(2, "lost", "with its node").await);
-    let (_, last) = owners_until(&mut reader, "lost").await;
-    cluster.kill(2);
-    let mut reader = watch(&cluster, 1, WatchFrom::Resume(last.unwrap())).await.unwrap();
-    assert_eq!(next(&mut reader).await.event, WatchEvent::Resync);
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a10_a_watcher_whose_first_state_died_with_its_node_gets_a_resync() {
-    let mut cluster = Cluster::start(2, GossipFlaws::default()).await;
-    cluster.cut(&[&[1], &[2]]);
-    let request = WatchRequest { filter: Filter::default(), from: WatchFrom::Now, initial: true };
-    let mut reader = cluster.nodes[&2].gossip.registry.watch(request, soon()).await.unwrap();
-    granted(cluster.register(2, "lost", "with its node").await);
-    assert!(matches!(next(&mut reader).await.event, WatchEvent::State(entries) if entries.len() == 1));
-    let synced = position(&mut reader).await;
-    cluster.kill(2);
-    let mut reader = watch(&cluster, 1, WatchFrom::Resume(synced)).await.unwrap();
-    assert_eq!(next(&mut reader).await.event, WatchEvent::Resync);
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a10_every_kind_of_position_is_accepted_as_after() {
+async fn a15_a_watcher_gets_unsure_before_an_end_that_a_cut_has_caused_however_late_it_reads() {
     let cluster = Cluster::start(2, GossipFlaws::default()).await;
-    let mut reader = watch(&cluster, 1, WatchFrom::Now).await.unwrap();
-    granted(cluster.register(1, "first", "o").await);
-    granted(cluster.register(1, "second", "o").await);
-    let between = owners_until(&mut reader, "first").await.1.unwrap();
-    let registry = &cluster.nodes[&2].gossip.registry;
-    assert!(
-        registry.may_have_issued(&between.revision) && registry.may_have_issued(&Revision::Ap("local:1.2.3".into()))
-    );
-    owners_until(&mut watch(&cluster, 2, WatchFrom::After(between)).await.unwrap(), "second").await;
+    let mut quick = watch(&cluster, 1, WatchFrom::Now).await.unwrap();
+    assert_eq!(next(&mut quick).await.event, WatchEvent::Unsure, "the cluster is new");
+    cluster.hurry("node 1 is sure", 1, |status| status.sure).await;
+    until_sure(&mut quick).await;
+    let mut slow = watch(&cluster, 1, WatchFrom::Now).await.unwrap();
+    until_sure(&mut slow).await;
+    let before = position(&mut slow).await;
+
+    let (lease, call) = (text("l"), CommandOptions { acks: 2, ..CommandOptions::new(soon()) });
+    let actions = vec![create_lease(&lease, 3_000), join("m", Some(&lease))];
+    cluster.nodes[&2].gossip.registry.batch(actions, &call).await.unwrap();
+    cluster.cut(&[&[1], &[2]]);
+    let gone = cluster.hurry("the member is gone", 1, |status| status.members == 0);
+    assert_eq!(tokio::join!(certainty_at_leave(&mut quick), gone).0, Some(WatchEvent::Unsure));
+
+    cluster.heal();
+    cluster.hurry("node 1 is sure again", 1, |status| status.sure).await;
+    until_sure(&mut quick).await;
+    for mut late in [slow, watch(&cluster, 1, WatchFrom::Resume(before)).await.unwrap()] {
+        assert_eq!(certainty_at_leave(&mut late).await, Some(WatchEvent::Unsure));
+        until_sure(&mut late).await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -229,7 +305,7 @@ async fn a_slow_reader_is_disconnected_and_blocks_nothing() {
     for at in 0..count {
         granted(cluster.register(1, &format!("n{at}"), "o").await);
         if at % 50 == 49 {
-            owners_until(&mut quick, &format!("\"n{at}\"")).await;
+            changes_until(&mut quick, &format!("n{at}")).await;
         }
     }
     let mut overflows = 0;
@@ -244,8 +320,8 @@ async fn a_stopped_node_ends_its_watches() {
     let cluster = Cluster::start(2, GossipFlaws::default()).await;
     let mut reader = watch(&cluster, 1, WatchFrom::Now).await.unwrap();
     position(&mut reader).await;
-    let idle = next(&mut reader).await;
-    assert_eq!(idle.event, WatchEvent::Progress { quorum: None }, "a position comes though nothing changes");
+    // Another position comes though nothing changes.
+    position(&mut reader).await;
     cluster.nodes[&1].gossip.stop().await;
     let rest = async { while reader.next().await.is_some() {} };
     tokio::time::timeout(Duration::from_secs(20), rest).await.unwrap();
@@ -261,23 +337,16 @@ async fn a6_the_loser_of_a_conflict_is_reported_to_watchers() {
     let loser = granted(cluster.register(2, "x", "second").await);
     cluster.wait("given up", |cluster| async { cluster.all_down(1, &[2]) && cluster.all_down(2, &[1]) }).await;
     cluster.heal();
-    let (mut ended, mut records) = (false, Vec::new());
-    while records.is_empty() || !ended {
+    let mut changes = Vec::new();
+    while changes.len() < 4 {
         let WatchEvent::Change(event) = next(&mut reader).await.event else { continue };
-        for change in Arc::unwrap_or_clone(event).changes {
-            match change {
-                Change::Ended { entry, reason, current } => {
-                    assert_eq!(entry.token, loser.token);
-                    assert_eq!(reason, EndReason::Conflict { winner: winner.token });
-                    assert_eq!(current.map(|entry| entry.token), Some(winner.token));
-                    ended = true;
-                }
-                Change::Conflict { record } => records.push(record),
-                _ => {}
-            }
-        }
+        changes.extend(Arc::unwrap_or_clone(event).changes);
     }
-    assert_eq!(records.len(), 1);
-    assert_eq!((records[0].loser.token, records[0].winner.token), (loser.token, winner.token));
-    assert_eq!(records, cluster.nodes[&2].gossip.conflicts(None, 10).unwrap());
+    let expected = [
+        Change::Registered { entry: loser.clone(), previous: None },
+        Change::Ended { entry: loser, reason: EndReason::Conflict { winner: winner.token } },
+        Change::Registered { entry: winner, previous: None },
+        Change::Conflict { record: cluster.nodes[&2].gossip.conflicts(None, 10).unwrap().remove(0) },
+    ];
+    assert_eq!(changes, expected);
 }

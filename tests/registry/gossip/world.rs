@@ -16,6 +16,8 @@ use quorate_server::internals::gossip::{
 };
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 
+use super::watchers::Watchers;
+
 #[derive(Clone, Debug)]
 pub struct SimConfig {
     pub policy: RankPolicy,
@@ -82,6 +84,8 @@ pub struct World {
     pub made: BTreeMap<OpId, Operation>,
     /// The events that each node's current process has made for watchers.
     pub events: BTreeMap<NodeId, Vec<ChangeSet>>,
+    /// If set, they follow every process, and are compared with it after each step.
+    pub watchers: Option<Watchers>,
     /// The last pull for each pair of nodes.
     pub pulls: BTreeMap<(NodeId, NodeId), u64>,
     /// Errors that were found during the run.
@@ -111,6 +115,7 @@ impl World {
             skew_ms: BTreeMap::new(),
             made: BTreeMap::new(),
             events: BTreeMap::new(),
+            watchers: None,
             pulls: BTreeMap::new(),
             wrong: Vec::new(),
         };
@@ -229,6 +234,7 @@ impl World {
         let mut effects = Effects::new();
         let result = core.step(now, &mut effects, work);
         let events = core.take_events();
+        self.watchers.iter_mut().for_each(|watchers| watchers.follow(core, &events, now));
         self.events.entry(node).or_default().extend(events);
         self.collect(node);
         for effect in effects {

@@ -4,10 +4,8 @@
 //! The fields of a case have different values, so that two fields cannot change places unnoticed.
 
 use std::collections::BTreeMap;
-use std::fmt::Debug;
 use std::fs;
 use std::path::Path;
-use std::str::FromStr;
 
 use bytes::Bytes;
 use data_encoding::HEXLOWER;
@@ -29,24 +27,13 @@ use quorate_server::internals::raft::{
     SnapshotStore, Step, StoredMembership, Table, Vote, backup, forward, rpc, snapshot_format,
 };
 use quorate_server::internals::{ChangeRefusal, CommandFailure, KeepAlive, MembershipOutcome};
-use serde::Serialize;
-use serde::de::DeserializeOwned;
 use test_support::temporary;
 
-use super::golden::{Golden, variants};
 use super::storage::{all, close, open, open_with};
-
-fn text<T: FromStr<Err: Debug>>(text: &str) -> T {
-    text.parse().unwrap()
-}
+use crate::golden::{Golden, text, variants};
 
 fn id(term: u64, index: u64) -> LogId {
     LogId::new_term_index(term, index)
-}
-
-/// Adds values that are parts of steps, messages or snapshots, encoded as they are there.
-fn parts<T: Debug + Serialize + DeserializeOwned>(golden: &mut Golden, cases: Vec<(&'static str, T)>) {
-    golden.values(cases, |value| postcard::to_stdvec(value).unwrap(), |bytes| postcard::from_bytes(bytes).ok());
 }
 
 fn command(action: Action) -> Command {
@@ -128,7 +115,7 @@ fn encode_snapshot(content: &SnapshotContent) -> Vec<u8> {
 
 #[test]
 fn steps_have_their_golden_bytes() {
-    let mut golden = Golden::new("step", "STEP_VERSION", STEP_VERSION);
+    let mut golden = Golden::new("cp/step", "STEP_VERSION", STEP_VERSION);
     let (one, other) = (|| command(join("m", None)), || command(register("billing", "a", None)));
     let steps = variants!(Step {
         Command => Step::Command(one()),
@@ -150,7 +137,7 @@ fn steps_have_their_golden_bytes() {
         CreateLease => create_lease("w1"),
         RevokeLease => Action::RevokeLease { lease: text("w1"), by: Some(text("team")) },
     });
-    parts(&mut golden, actions);
+    golden.parts(actions);
     let conditions = variants!(Condition {
         Free => Condition::Free,
         Takeover => Condition::Takeover,
@@ -159,16 +146,16 @@ fn steps_have_their_golden_bytes() {
         Present => Condition::Present,
         Absent => Condition::Absent,
     });
-    parts(&mut golden, conditions);
+    golden.parts(conditions);
     let of_ap = ApToken { hlc: 1, node: 2, run: 3, number: 4 };
-    parts(&mut golden, variants!(Token { Cp => Token::Cp(6), Ap => Token::Ap(of_ap) }));
-    parts(&mut golden, variants!(Revision { Cp => Revision::Cp(7), Ap => Revision::Ap("r".into()) }));
+    golden.parts(variants!(Token { Cp => Token::Cp(6), Ap => Token::Ap(of_ap) }));
+    golden.parts(variants!(Revision { Cp => Revision::Cp(7), Ap => Revision::Ap("r".into()) }));
     golden.check();
 }
 
 #[test]
 fn messages_have_their_golden_bytes() {
-    let mut golden = Golden::new("protocol", "PROTOCOL_VERSION", PROTOCOL_VERSION);
+    let mut golden = Golden::new("cp/protocol", "PROTOCOL_VERSION", PROTOCOL_VERSION);
     add_raft_requests(&mut golden);
     add_raft_responses(&mut golden);
     add_forwarded_calls(&mut golden);
@@ -307,7 +294,7 @@ fn add_outcomes(golden: &mut Golden) {
         LeaseHeld => Outcome::LeaseHeld { lease: text("w1"), ttl_ms: 5_000 },
         Refused => Outcome::Refused(Refusal::NotFound),
     });
-    parts(golden, outcomes);
+    golden.parts(outcomes);
     let refusals = variants!(Refusal {
         NameTaken => Refusal::NameTaken { current: entry() },
         NotFound => Refusal::NotFound,
@@ -319,10 +306,10 @@ fn add_outcomes(golden: &mut Golden) {
         LeaseTaken => Refusal::LeaseTaken,
         LeaseForeign => Refusal::LeaseForeign,
     });
-    parts(golden, refusals);
+    golden.parts(refusals);
     let member = Holder::Member(text("workers"), text("m"));
-    parts(golden, variants!(Holder { Owner => entry().holder, Member => member }));
-    parts(golden, variants!(EndTime { Now => EndTime::Now, Before => EndTime::Before }));
+    golden.parts(variants!(Holder { Owner => entry().holder, Member => member }));
+    golden.parts(variants!(EndTime { Now => EndTime::Now, Before => EndTime::Before }));
 }
 
 fn add_failures(golden: &mut Golden) {
@@ -336,7 +323,7 @@ fn add_failures(golden: &mut Golden) {
         NotLeader => FailureReason::NotLeader { leader: Some(3) },
         Internal => FailureReason::Internal("why".to_owned()),
     });
-    parts(golden, reasons);
+    golden.parts(reasons);
 }
 
 fn add_membership_results(golden: &mut Golden) {
@@ -346,7 +333,7 @@ fn add_membership_results(golden: &mut Golden) {
         Removed => MembershipOutcome::Removed { node, now: true },
         Leads => MembershipOutcome::Leads { node },
     });
-    parts(golden, outcomes);
+    golden.parts(outcomes);
     let refusals = variants!(ChangeRefusal {
         Unknown => ChangeRefusal::Unknown { node },
         Removed => ChangeRefusal::Removed { node },
@@ -357,13 +344,13 @@ fn add_membership_results(golden: &mut Golden) {
         UnderWay => ChangeRefusal::UnderWay,
         Unreachable => ChangeRefusal::Unreachable { node, peer: peer(), why: "why".to_owned() },
     });
-    parts(golden, refusals);
-    parts(golden, variants!(Role { Leader => Role::Leader, Voter => Role::Voter, Learner => Role::Learner }));
+    golden.parts(refusals);
+    golden.parts(variants!(Role { Leader => Role::Leader, Voter => Role::Voter, Learner => Role::Learner }));
 }
 
 #[test]
 fn snapshots_and_backups_have_their_golden_bytes() {
-    let mut golden = Golden::new("snapshot", "SNAPSHOT_VERSION", SNAPSHOT_VERSION);
+    let mut golden = Golden::new("cp/snapshot", "SNAPSHOT_VERSION", SNAPSHOT_VERSION);
     let contents = [("an empty table", SnapshotContent::default()), ("a table", snapshot_content())];
     golden.values(contents, encode_snapshot, |bytes| snapshot_format::decode(std::iter::once(Ok(bytes))).ok());
     let reasons = variants!(EndReason {
@@ -372,7 +359,7 @@ fn snapshots_and_backups_have_their_golden_bytes() {
         LeaseRevoked => EndReason::LeaseRevoked,
         Conflict => EndReason::Conflict { winner: Token::Cp(6) },
     });
-    parts(&mut golden, reasons);
+    golden.parts(reasons);
     golden.check();
 
     let mut written = Vec::new();
@@ -386,7 +373,7 @@ fn snapshots_and_backups_have_their_golden_bytes() {
 /// Writes a data directory, copies its golden bytes to a second one, and opens that.
 #[tokio::test]
 async fn a_data_directory_has_its_golden_bytes() {
-    let mut golden = Golden::new("data", "DATA_FORMAT", DATA_FORMAT);
+    let mut golden = Golden::new("cp/data", "DATA_FORMAT", DATA_FORMAT);
     let (written, copy) = (temporary(), temporary());
     let (written, copy) = (written.path(), copy.path());
     let (owner, vote) = (DataOwner { cluster: "blue".to_owned(), node: 2 }, Vote::new_committed(8, 2));

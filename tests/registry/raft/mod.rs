@@ -1,10 +1,9 @@
 //! The `cp` registry: its table, its log, and whole nodes over real links and disks.
 
 mod batch;
-mod cluster;
+pub mod cluster;
 mod failover;
 mod formats;
-mod golden;
 mod journal;
 mod lease_time;
 mod leases;

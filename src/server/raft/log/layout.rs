@@ -15,7 +15,7 @@ use crate::raft::encoding::{Damage, Encodable};
 use crate::raft::types::{LogEntry, LogId, Proposal, RaftMembership};
 
 /// Version of everything that `cp` stores in a data directory. Other versions are refused.
-pub const DATA_FORMAT: u8 = 4;
+pub const DATA_FORMAT: u8 = 5;
 
 /// Longest value in sled. Longer ones could become blob files, which sled never syncs.
 pub const CHUNK_LEN_MAX: usize = 64 * 1024;

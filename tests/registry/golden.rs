@@ -6,8 +6,11 @@
 use std::fmt::{Debug, Display, Write};
 use std::fs;
 use std::path::PathBuf;
+use std::str::FromStr;
 
 use data_encoding::HEXLOWER;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 use test_support::root;
 
 /// A byte that repeats at least this often is written once, with its count: `07*70000`.
@@ -30,6 +33,10 @@ macro_rules! variants {
 
 pub(super) use variants;
 
+pub fn text<T: FromStr<Err: Debug>>(text: &str) -> T {
+    text.parse().unwrap()
+}
+
 /// The golden bytes of one format, and what this program makes of the same cases.
 pub struct Golden {
     path: PathBuf,
@@ -41,8 +48,9 @@ pub struct Golden {
 }
 
 impl Golden {
+    /// Opens the file of a format such as `cp/step`.
     pub fn new(format: &str, constant: &'static str, version: impl Display) -> Self {
-        let path = root().join(format!("tests/golden/cp/{format}-{version}.txt"));
+        let path = root().join(format!("tests/golden/{format}-{version}.txt"));
         Self { path, constant, lines: String::new(), misread: Vec::new() }
     }
 
@@ -70,6 +78,11 @@ impl Golden {
                 self.misread.push(format!("{label} is read as {read:?}"));
             }
         }
+    }
+
+    /// Adds values that are parts of steps, messages or snapshots, encoded as they are there.
+    pub fn parts<T: Debug + Serialize + DeserializeOwned>(&mut self, cases: Vec<(&'static str, T)>) {
+        self.values(cases, |value| postcard::to_stdvec(value).unwrap(), |bytes| postcard::from_bytes(bytes).ok());
     }
 
     /// Compares all cases with the golden file.

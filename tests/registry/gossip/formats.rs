@@ -1,0 +1,155 @@
+//! The bytes of everything that `ap` sends. Each case is encoded and compared with
+//! `tests/golden/ap/`, and its golden bytes are decoded.
+//!
+//! The fields of a case have different values, so that two fields cannot change places unnoticed.
+
+use std::sync::Arc;
+
+use quorate_api::{Holder, UnixMillis};
+use quorate_server::internals::gossip::{
+    Defeat, EarlyAck, Envelope, Grant, GrantKey, Heartbeat, LeaseTimer, Lineage, LossRecord, MapDelta, Message,
+    MetaChange, OpId, Operation, OperationsPage, Ping, PullPart, Relay, RemoveReason, Run, SideId, Stamp, StateKey,
+    StatePage, TimerEnd, UnseenGrant, VersionVector,
+};
+use quorate_server::internals::raft::PROTOCOL_VERSION;
+
+use crate::golden::{Golden, text, variants};
+
+const RUN: Run = Run { node: 1, bits: 300 };
+
+fn id(number: u64) -> OpId {
+    OpId { run: RUN, number }
+}
+
+fn stamp(number: u64) -> Stamp {
+    Stamp { hlc: 1_000 + number, id: id(number) }
+}
+
+fn version(last: u64) -> VersionVector {
+    VersionVector::from_iter([(RUN, last), (Run { node: 2, bits: 400 }, 3)])
+}
+
+fn grant() -> Arc<Grant> {
+    Arc::new(Grant {
+        id: id(4),
+        hlc: 1_004,
+        lineage: Some(Lineage { root: 900, takeovers: 2 }),
+        holder: Holder::Owner(text("billing"), text("a")),
+        lease: Some(text("w1")),
+        meta: text(r#"{"port":80}"#),
+        since: UnixMillis(1_700_000_000_000),
+        takes: vec![id(3)],
+    })
+}
+
+fn timer(number: u64) -> Arc<LeaseTimer> {
+    let (Stamp { hlc, id }, lease, credential) = (stamp(number), text("w1"), Some(text("team")));
+    Arc::new(LeaseTimer { id, hlc, lease, ttl_ms: 5_000, credential, origin: stamp(2) })
+}
+
+fn change(number: u64) -> MetaChange {
+    MetaChange { stamp: stamp(number), meta: text(r#"{"port":81}"#) }
+}
+
+fn defeat() -> Defeat {
+    let (loser, winner) = ((text("b"), id(6).token(1_006)), (text("a"), id(4).token(1_004)));
+    Defeat { name: text("billing"), loser, lease: Some(text("w2")), winner, at: UnixMillis(9) }
+}
+
+fn unseen() -> UnseenGrant {
+    UnseenGrant { id: id(30), hlc: 1_030, key: GrantKey::Name(text("billing")) }
+}
+
+fn operations() -> Vec<(&'static str, Operation)> {
+    let stamp = stamp(9);
+    variants!(Operation {
+        Add => Operation::Add(grant()),
+        SetMeta => Operation::SetMeta { grant: id(4), change: change(9) },
+        Remove => Operation::Remove { stamp, grants: vec![id(4), id(6)], reason: RemoveReason::LeaseEnded },
+        StartTimer => Operation::StartTimer(timer(5)),
+        EndTimers => Operation::EndTimers { stamp, timers: vec![id(5)], reason: TimerEnd::Revoked { grants: vec![id(4)] } },
+        Acknowledge => Operation::Acknowledge { stamp, loser: id(6), record: id(7) },
+        RemoveUnseen => Operation::RemoveUnseen { stamp, grant: unseen() },
+        CloseRuns => Operation::CloseRuns { stamp, runs: version(8).into() },
+    })
+}
+
+/// Returns a page with something in each of its parts.
+fn state() -> MapDelta {
+    MapDelta {
+        version: version(20),
+        receiver: version(3),
+        after: Some(StateKey::Lease(text("w0"))),
+        upto: Some(StateKey::Name(text("z"))),
+        fresh: vec![(grant(), Some(change(9)))],
+        timers: vec![timer(5)],
+        known: vec![(RUN, vec![2, 3])],
+        early_timers: vec![timer(31)],
+        metas: vec![(id(2), change(10))],
+        records: vec![LossRecord { stamp: stamp(7), defeat: defeat(), acknowledged: Some(id(8)) }],
+        early_removes: vec![id(32)],
+        early_unseen: vec![unseen()],
+        early_metas: vec![(id(33), change(11))],
+        early_acks: vec![EarlyAck { loser: id(34), record: id(35), by: id(12) }],
+        closed: vec![(stamp(13), version(2).into())],
+    }
+}
+
+/// Returns a message of each kind.
+pub fn messages() -> Vec<(&'static str, Message)> {
+    let ping = Ping { run: 400, sent_ms: 7_000 };
+    let removal = Operation::Remove { stamp: stamp(9), grants: vec![id(4)], reason: RemoveReason::Given };
+    let all = operations().into_iter().map(|(_, operation)| operation).collect();
+    let page = OperationsPage { id: 77, version: version(20), operations: all, more: false, is_sure: true, hlc: 2_000 };
+    variants!(Message {
+        Ping => Message::Ping(ping),
+        Pong => Message::Pong { ping, heartbeats: vec![Heartbeat { run: RUN, age_ms: 150, is_direct: true }] },
+        Push => Message::Push { operations: vec![removal] },
+        Confirmed => Message::Confirmed { last: id(9) },
+        AskApplied => Message::AskApplied { read: Some(77) },
+        Applied => Message::Applied { read: Some(77), version: version(20), side: SideId { nodes: 5, epoch: 6 } },
+        Compare => Message::Compare { hash: version(20).hash() },
+        Vector => Message::Vector { version: version(20), answer: true },
+        Pull => Message::Pull { id: 77, version: version(3), part: PullPart::Since(version(20)) },
+        Operations => Message::Operations(page),
+        State => Message::State(StatePage { id: 77, delta: Box::new(state()), hlc: 2_000 }),
+    })
+}
+
+#[test]
+fn messages_have_their_golden_bytes() {
+    let mut golden = Golden::new("ap/protocol", "PROTOCOL_VERSION", PROTOCOL_VERSION);
+    let relayed = Envelope { relay: Some(Relay { from: 2, to: 3 }), message: Message::Confirmed { last: id(9) } };
+    let straight = messages().into_iter().map(|(label, message)| (label, message.straight()));
+    golden.values(straight.chain([("a relayed message", relayed)]), Envelope::encode, Envelope::decode);
+    golden.parts(operations());
+    golden.parts(variants!(RemoveReason {
+        Given => RemoveReason::Given,
+        LeaseEnded => RemoveReason::LeaseEnded,
+        Conflict => RemoveReason::Conflict(Box::new(defeat())),
+    }));
+    golden.parts(variants!(TimerEnd {
+        Expired => TimerEnd::Expired { others: vec![timer(5)] },
+        Revoked => TimerEnd::Revoked { grants: vec![id(4)] },
+    }));
+    golden.parts(variants!(Holder {
+        Owner => Holder::Owner(text("billing"), text("a")),
+        Member => Holder::Member(text("workers"), text("m")),
+    }));
+    golden.parts(variants!(GrantKey {
+        Name => GrantKey::Name(text("billing")),
+        Member => GrantKey::Member(text("workers"), text("m")),
+    }));
+    golden.parts(variants!(StateKey {
+        Lease => StateKey::Lease(text("w1")),
+        Loser => StateKey::Loser(id(6)),
+        Name => StateKey::Name(text("billing")),
+        Member => StateKey::Member(text("workers"), text("m")),
+    }));
+    golden.parts(variants!(PullPart {
+        Beginning => PullPart::Beginning,
+        After => PullPart::After(StateKey::Name(text("billing"))),
+        Since => PullPart::Since(version(20)),
+    }));
+    golden.check();
+}
