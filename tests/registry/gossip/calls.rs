@@ -185,7 +185,7 @@ async fn reads_of_all_nodes_have_the_last_write(cluster: &Cluster) {
 async fn a8_a_quorum_read_of_any_kind_has_the_last_write() {
     let cluster = Cluster::start(2, GossipFlaws::default()).await;
     let late = InjectedFault { delay: Duration::from_millis(50), ..InjectedFault::default() };
-    cluster.nodes[&2].links.faults().set([((1, Direction::Incoming), late)]);
+    cluster.nodes[&1].links.faults().set([((2, Direction::Outgoing), late)]);
     reads_of_all_nodes_have_the_last_write(&cluster).await;
 }
 

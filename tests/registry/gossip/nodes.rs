@@ -357,7 +357,9 @@ async fn a_quorum_read_does_not_return_an_entry_that_one_node_has_removed() {
     }
     // Node 3 lags briefly: its streams are delayed, and the others need not wait for it.
     let late = InjectedFault { delay: Duration::from_millis(300), ..InjectedFault::default() };
-    cluster.nodes[&3].links.faults().set([1, 2].map(|peer| ((peer, Direction::Incoming), late)));
+    for peer in [1, 2] {
+        cluster.nodes[&peer].links.faults().set([((3, Direction::Outgoing), late)]);
+    }
     let reply = cluster.execute(1, unregister("b", None), 2).await;
     assert_eq!(cluster.owner(3, "b").await.as_deref(), Some("o"), "it has not heard of it");
     let all = cluster.query(&cluster.nodes[&3], whereis("b"), Consistency::Quorum(3)).await.unwrap();
