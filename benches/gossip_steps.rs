@@ -2,7 +2,7 @@
 //! so none may take more than 50 ms.
 //!
 //! Two cores run without a network: one is filled, and the other fetches its state. Then they are
-//! partitioned, reconnect, and leave. Both produce events for watchers.
+//! partitioned, reconnect, and remove each other. Both produce events for watchers.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
@@ -19,6 +19,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 const NAMES: u64 = 1_000_000;
 /// Half of the names are bound to leases, one name per lease.
 const LEASES: u64 = NAMES / 2;
+const CONFLICTS: u64 = NAMES / 10;
 const TICK_MS: u64 = 50;
 const STEP_MAX: Duration = Duration::from_millis(50);
 
@@ -173,11 +174,14 @@ fn partitions() -> Duration {
     pair.link(false);
     pair.run(90_000);
     pair.report("all leases run out");
-    (LEASES..LEASES + 100_000).for_each(|number| pair.register(2, number, None));
+    for number in NAMES..NAMES + CONFLICTS {
+        [1, 2].into_iter().for_each(|node| pair.register(node, number, None));
+    }
     pair.link(true);
     pair.run(60_000);
-    pair.report("100,000 conflicts, and garbage collection");
-    for names in [1_000, 500_000] {
+    pair.report(&format!("{CONFLICTS} conflicts, and garbage collection"));
+    assert_eq!(pair.nodes[1].status(pair.now()).conflicts, CONFLICTS);
+    for names in [1_000, LEASES] {
         let lease = pair.lease(1_000);
         (0..names).for_each(|number| pair.register(1, number, Some(lease.clone())));
         pair.run(5_000);
