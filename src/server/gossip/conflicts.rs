@@ -22,7 +22,7 @@ const LOOK_LEN_MAX: usize = 500;
 /// ended, or other nodes have to withdraw the losers.
 #[derive(Debug, Default)]
 pub struct UndecidedNames {
-    names: BTreeSet<Name>,
+    pub(super) names: BTreeSet<Name>,
     /// The last one that was looked at.
     last: Option<Name>,
 }

@@ -140,8 +140,12 @@ impl Core {
         self.replica.make_events();
         self.update_certainty(now, effects);
         let changes = self.replica.map.grants.changes;
-        if std::mem::replace(&mut self.seen_changes, changes) != changes {
+        let has_changed = std::mem::replace(&mut self.seen_changes, changes) != changes;
+        if has_changed {
             effects.push(Effect::Changed);
+        }
+        if cfg!(debug_assertions) {
+            self.replica.assert_invariants(has_changed);
         }
         let own = self.replica.own_number();
         if std::mem::replace(&mut self.seen_own, own) != own {

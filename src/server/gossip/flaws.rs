@@ -7,6 +7,7 @@ use quorate_api::{Change, ChangeSet, KeepAliveReply, NodeId};
 
 use super::conflicts::UndecidedNames;
 use super::contacts::Liveness;
+use super::crdt::entries::GrantSlot;
 use super::crdt::operation::{Operation, RemoveReason, TimerEnd};
 use super::crdt::version_vector::VersionVector;
 use super::crdt::visibility::TieBreak;
@@ -48,7 +49,11 @@ pub enum LeaseFlaw {
     /// Relayed messages are dropped.
     GoesStraight,
     /// The timers of a node that was removed from the cluster are never ended.
-    KeepsRetired,
+    KeepsRemoved,
+    /// A grant whose home is down wins no conflict, and keep-alives do not say that it is not shown.
+    DoubtsAbsentHome,
+    /// A peer that is heard only through a third node is taken for the process that it was before.
+    KeepsFormerRun,
 }
 
 impl GossipFlaws {
@@ -71,6 +76,12 @@ impl GossipFlaws {
                 }
                 _ => {}
             });
+        }
+        if let (Message::Pong { heartbeats, .. }, Some(LeaseFlaw::KeepsFormerRun)) = (message, self.leases) {
+            for heartbeat in heartbeats.iter_mut().filter(|heartbeat| heartbeat.is_direct).skip(1) {
+                let former = sync.contacts.peers.get(&heartbeat.run.node).and_then(|peer| peer.run);
+                heartbeat.run = former.unwrap_or(heartbeat.run);
+            }
         }
         via.is_none() || self.leases != Some(LeaseFlaw::GoesStraight)
     }
@@ -105,12 +116,22 @@ impl GossipFlaws {
                 let returning = contacts.peers.values_mut().filter(|peer| peer.liveness == Liveness::CatchingUp);
                 returning.for_each(|peer| peer.liveness = Liveness::Alive);
             }
-            LeaseFlaw::KeepsRetired => contacts.removed.clear(),
-            LeaseFlaw::ExpiryEndsAll | LeaseFlaw::GoesStraight => {}
+            LeaseFlaw::KeepsRemoved => contacts.removed.clear(),
+            LeaseFlaw::DoubtsAbsentHome => {
+                map.grants.take_contested(usize::MAX);
+                let shown = |slot: &GrantSlot| slot.shown(&map.grants.visibility).map(|held| held.grant.id.run.node);
+                let is_present = |home| contacts.liveness(home) != Liveness::Down;
+                let decidable = map.grants.names().iter().filter(|(_, slot)| shown(slot).is_some_and(is_present));
+                names.names = decidable.map(|(name, _)| name.clone()).collect();
+            }
+            LeaseFlaw::ExpiryEndsAll | LeaseFlaw::GoesStraight | LeaseFlaw::KeepsFormerRun => {}
         }
     }
 
-    pub fn damage_reply(&self, reply: KeepAliveReply) -> KeepAliveReply {
+    pub fn damage_reply(&self, mut reply: KeepAliveReply) -> KeepAliveReply {
+        if self.leases == Some(LeaseFlaw::DoubtsAbsentHome) {
+            reply.unconfirmed.clear();
+        }
         if self.mute_losers { KeepAliveReply { lost: Vec::new(), ..reply } } else { reply }
     }
 

@@ -44,6 +44,11 @@ pub struct OwnDeadlines {
 }
 
 impl OwnDeadlines {
+    /// Returns how many deadlines are kept.
+    pub fn count(&self) -> usize {
+        self.due.len()
+    }
+
     fn add(&mut self, number: u64, deadline_ms: u64, now: Now) {
         self.deadlines_ms.insert(number, deadline_ms);
         self.due.insert(((deadline_ms + EXTRA_MS).min(now.ms + CHECK_PERIOD_MS), number));

@@ -121,6 +121,10 @@ impl EarlyOperations {
         self.by_id.keys().copied()
     }
 
+    pub fn contains(&self, id: OpId) -> bool {
+        self.by_id.contains_key(&id)
+    }
+
     /// Keeps an operation, if there is room for it.
     pub fn keep(&mut self, operation: Operation) {
         let bytes = operation.weight();

@@ -13,6 +13,15 @@ use super::operation_log::{EarlyOperations, OperationLog};
 /// Grants that one operation removes, at most.
 pub const REMOVE_LEN_MAX: usize = 500;
 
+/// The map of one process, with the operations around it.
+///
+/// Always true between two steps ([`Replica::assert_invariants`]), whatever peers send:
+/// - The rules of [`ReplicatedMap`].
+/// - Every change of the map has become an event. Otherwise an answer could show what the watch
+///   that resumes from its revision reports once more.
+/// - No early operation is the next of its run: it would wait for a gap that has been filled.
+/// - The log has no operation beyond the version vector, so a peer that pulls gets only what this
+///   node has applied.
 pub struct Replica {
     /// This process's run.
     pub run: Run,
@@ -32,6 +41,20 @@ impl Replica {
             clock,
             early: EarlyOperations::default(),
             events: EventQueue::default(),
+        }
+    }
+
+    /// Panics if a rule that is listed above the type is broken. The map is visited only if it has
+    /// changed.
+    pub fn assert_invariants(&self, has_changed: bool) {
+        assert!(!self.map.grants.change_log.has_changes(), "every change has become an event");
+        if !has_changed {
+            return;
+        }
+        self.map.assert_invariants();
+        for next in self.map.version.iter().map(|(run, last)| OpId { run, number: last + 1 }) {
+            assert!(!self.early.contains(next), "an early operation is applied once it is the next");
+            assert!(self.log.get(next).is_none(), "the log has only applied operations");
         }
     }
 

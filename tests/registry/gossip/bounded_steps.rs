@@ -2,7 +2,6 @@
 //! measures how long a slice takes.
 
 use quorate_api::{Action, Answer, CredentialName, LeaseId, Outcome, PAGE_KEYS_MAX, Page, Query};
-use quorate_server::internals::gossip::Effect;
 
 use super::garbage::stored_names;
 use super::world::{SimConfig, World, granted, unregister};
@@ -33,25 +32,6 @@ fn a_state_that_lacks_many_names_removes_them_in_slices() {
     }
     assert_eq!((stored_names(&world, 2), world.losers(2)), (1, vec![]));
     world.holds();
-}
-
-#[test]
-fn a_stopping_node_hands_over_many_leases_batch_by_batch() {
-    let mut world = World::new(1, 2, SimConfig::default());
-    let leases = (0..2_500).map(|_| world.lease(1, 60_000)).collect::<Vec<_>>();
-    world.run(500);
-    // Node 1 finds out about this end only when it looks at the lease.
-    world.execute(2, Action::RevokeLease { lease: leases[7].clone(), by: None });
-    world.run(500);
-    let sent = world.with(1, |core, now, effects| {
-        core.lease_handler(now).hand_over(effects);
-        effects.iter().filter(|effect| matches!(effect, Effect::Send { .. })).count()
-    });
-    assert_eq!(sent, 1);
-    world.run(100);
-    assert!(!world.nodes[&1].leases().can_hand_over());
-    let timers = &world.nodes[&2].map().timers;
-    assert_eq!([1, 2].map(|node| timers.of_run(world.nodes[&node].run()).count()), [0, 2_499]);
 }
 
 #[test]
@@ -104,16 +84,17 @@ fn garbage_is_found_behind_many_leases_that_have_to_wait_for_an_absent_member() 
 }
 
 #[test]
-fn names_of_a_removed_node_are_found_behind_many_that_a_lease_keeps() {
+fn many_timers_of_a_removed_node_are_ended_in_slices() {
     let mut world = World::new(1, 2, SimConfig::default());
-    let lease = world.lease(1, 60_000);
-    world.run(100);
-    (0..1_200).for_each(|number| _ = granted(world.register_with(2, &format!("n{number}"), "o", &lease)));
-    granted(world.register(2, "last", "o"));
+    (0..1_200).for_each(|_| _ = world.lease(2, 2_000));
     world.run(500);
     world.kill(2);
-    assert_eq!(stored_names(&world, 1), 1_201);
-    world.with(1, |core, now, effects| core.set_members(&[1].into(), &[2].into(), now, effects));
     world.run(4_000);
-    assert_eq!((stored_names(&world, 1), world.status(1).names), (1_200, 1_200));
+    world.with(1, |core, now, effects| {
+        core.set_members(&[1].into(), &[2].into(), now, effects);
+        core.tick(now, effects);
+    });
+    assert_eq!(world.status(1).leases, 700);
+    world.run(10);
+    assert_eq!(world.status(1).leases, 0);
 }

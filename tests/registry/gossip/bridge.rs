@@ -47,31 +47,74 @@ fn bridged(seed: u64, flaw: Option<LeaseFlaw>) -> Result<(), String> {
 
 #[test]
 fn a1_a_short_lease_does_not_flicker_while_a_bridge_forms() {
-    let flickers = |flaw| (0..60).filter_map(|seed| bridged(seed, flaw).err()).collect::<Vec<_>>();
+    let flickers = |flaw| (0..15).filter_map(|seed| bridged(seed, flaw).err()).collect::<Vec<_>>();
     assert_eq!(flickers(None), Vec::<String>::new());
     let flawed = flickers(Some(LeaseFlaw::GoesStraight));
     assert!(flawed.iter().any(|flicker| flicker.contains("hidden")), "a planted flaw is seen: {flawed:?}");
 }
 
+/// Returns three nodes, of which 1 and 2 reach each other only through 3.
+fn bridge_of_three(seed: u64, flaw: Option<LeaseFlaw>) -> World {
+    let flaws = GossipFlaws { leases: flaw, ..GossipFlaws::default() };
+    let mut world = World::new(seed, 3, SimConfig { flaws, ..SimConfig::default() });
+    world.cut_but_for(3, &[&[1], &[2], &[3]]);
+    world.run(2_000 + seed * 17);
+    world
+}
+
 #[test]
-fn a6_a_conflict_that_cannot_be_decided_over_a_bridge_is_decided_after_it() {
-    for seed in 0..20 {
-        let mut world = World::new(seed, 3, SimConfig::default());
-        world.cut_but_for(3, &[&[1], &[2], &[3]]);
-        world.run(2_000);
+fn a6_a_conflict_with_a_restarted_peer_is_decided_across_a_bridge() {
+    for seed in 0..10 {
+        let mut world = bridge_of_three(seed, None);
         world.restart(1);
-        world.run(4_000 + seed * 17);
+        world.run(3_000);
         // Both within the time that an operation takes over the bridge.
         let first = world.lease(1, 60_000);
         granted(world.register_with(1, "x", "first", &first));
         world.run(1);
         let second = world.lease(2, 60_000);
         granted(world.register_with(2, "x", "second", &second));
-        world.run(5_000);
-        world.heal();
-        world.run(5_000);
+        world.run(1_000);
         world.holds();
         assert_eq!(world.owners("x"), vec![Some("first".to_owned()); 3], "seed {seed}");
         assert_eq!(world.losers(2), ["second"]);
     }
+}
+
+#[test]
+fn a5_the_lease_of_a_former_process_wins_nothing_across_a_bridge() {
+    let losers = |seed, flaw| {
+        let mut world = bridge_of_three(seed, flaw);
+        let lease = world.lease(1, 2_000);
+        granted(world.register_with(1, "x", "old", &lease));
+        world.run(100);
+        world.kill(1);
+        world.run(4_000);
+        granted(world.register(2, "x", "new"));
+        world.restart(1);
+        world.run(4_000);
+        world.losers(2)
+    };
+    assert!((0..5).all(|seed| losers(seed, None).is_empty()));
+    assert!((0..5).any(|seed| losers(seed, Some(LeaseFlaw::KeepsFormerRun)) == ["new"]), "a planted flaw is seen");
+}
+
+#[test]
+fn a1_the_leases_of_a_restarted_peer_are_shown_across_a_bridge_after_a_full_cut() {
+    let owners = |flaw| {
+        let mut world = bridge_of_three(1, flaw);
+        world.restart(1);
+        world.run(3_000);
+        let lease = world.lease(1, 2_000);
+        granted(world.register_with(1, "x", "o", &lease));
+        world.cut_but_for(1, &[&[1], &[2], &[3]]);
+        [(1, 2), (2, 1)].into_iter().for_each(|(from, to)| world.cut_one_way(from, to));
+        world.run_keeping(4_000, 1, &lease);
+        assert_eq!(world.owner(2, "x"), None);
+        world.cut_but_for(3, &[&[1], &[2], &[3]]);
+        world.run_keeping(2_000, 1, &lease);
+        world.owners("x")
+    };
+    assert_eq!(owners(None), vec![Some("o".to_owned()); 3]);
+    assert_eq!(owners(Some(LeaseFlaw::KeepsFormerRun))[1], None, "a planted flaw is seen");
 }

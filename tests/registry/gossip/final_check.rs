@@ -1,9 +1,9 @@
 //! Compares the final state of a simulated cluster with the model.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_api::Holder;
-use quorate_server::internals::gossip::{OpId, Operation, RemoveReason, TimerEnd};
+use quorate_api::{Entry, NodeId};
+use quorate_server::internals::gossip::{MetaChange, OpId, Operation, RemoveReason, TimerEnd};
 
 use super::world::World;
 
@@ -13,12 +13,13 @@ impl World {
         if let Some(wrong) = self.wrong.first() {
             return Err(wrong.clone());
         }
-        let first = self.nodes.values().next().expect("a node is up");
+        let (first_node, first) = self.nodes.first_key_value().expect("a node is up");
         let version = first.version();
         let known = self.made.iter().filter(|(id, _)| version.covers(**id)).map(|(_, operation)| operation);
         let mut standing = BTreeSet::new();
         let mut gone = BTreeSet::new();
         let mut losers = BTreeSet::new();
+        let mut metas = BTreeMap::<OpId, &MetaChange>::new();
         for operation in known {
             match operation {
                 Operation::Add(grant) => {
@@ -47,7 +48,12 @@ impl World {
                             .then_some(grant.id),
                     );
                 }
-                Operation::SetMeta { .. } | Operation::Acknowledge { .. } | Operation::CloseRuns { .. } => {}
+                Operation::SetMeta { grant, change } => {
+                    if metas.get(grant).is_none_or(|known| known.stamp < change.stamp) {
+                        metas.insert(*grant, change);
+                    }
+                }
+                Operation::Acknowledge { .. } | Operation::CloseRuns { .. } => {}
             }
         }
         let standing = standing.difference(&gone).copied().collect::<BTreeSet<_>>();
@@ -65,6 +71,11 @@ impl World {
             if let Some(lost) = standing.difference(&here).next() {
                 return Err(format!("node {node} has lost {lost}"));
             }
+            let is_wrong = |id, change: Option<&MetaChange>| change != metas.get(&id).copied();
+            if let Some((grant, _)) = snapshot.fresh.iter().find(|(grant, change)| is_wrong(grant.id, change.as_ref()))
+            {
+                return Err(format!("node {node} lacks the latest meta of {}", grant.id));
+            }
             let ids = core.conflicts(None, 100_000).into_iter().map(|record| record.id.to_string()).collect::<Vec<_>>();
             if ids.iter().cloned().collect::<BTreeSet<_>>() != losers || ids.len() != losers.len() {
                 return Err(format!("node {node} has {} records for {} losers", ids.len(), losers.len()));
@@ -72,19 +83,30 @@ impl World {
             if core.conflicts(None, 100_000) != records {
                 return Err(format!("node {node} has other records"));
             }
-            if core.map().grants.totals() != first.map().grants.totals() {
+            if self.shown(*node) != self.shown(*first_node) || core.map().grants.totals() != first.map().grants.totals()
+            {
                 return Err(format!("node {node} shows something else"));
             }
         }
         self.has_one_owner_for_each_name()
     }
 
-    pub fn has_one_owner_for_each_name(&self) -> Result<(), String> {
+    /// Returns all entries that a node shows.
+    fn shown(&self, node: NodeId) -> Vec<Entry> {
+        let grants = &self.nodes[&node].map().grants;
+        let slots = grants.names().values().chain(grants.groups().values().flat_map(|members| members.slots.values()));
+        slots.filter_map(|slot| grants.entry(&slot.all()[0].grant.holder)).collect()
+    }
+
+    /// Checks that every conflict is resolved. A grant whose lease is not live is in no conflict.
+    fn has_one_owner_for_each_name(&self) -> Result<(), String> {
         for (node, core) in &self.nodes {
-            for slot in core.map().grants.names().values() {
-                let owners = slot.all().iter().map(|held| held.grant.holder.clone()).collect::<BTreeSet<Holder>>();
+            let grants = &core.map().grants;
+            for slot in grants.names().values() {
+                let counted = slot.all().iter().filter(|held| grants.visibility.counts(&held.grant));
+                let owners = counted.map(|held| &held.grant.holder).collect::<BTreeSet<_>>();
                 if owners.len() > 1 {
-                    return Err(format!("node {node}: {} owners: {owners:?}", owners.len()));
+                    return Err(format!("node {node} has several owners: {owners:?}"));
                 }
             }
         }

@@ -53,6 +53,26 @@ fn a3_entries_stay_if_any_node_has_answered_the_absent_member_or_was_restarted()
 }
 
 #[test]
+fn a3_only_a_node_with_entries_to_remove_asks_its_peers() {
+    let mut world = World::new(1, 4, SimConfig::default());
+    world.askers.clear();
+    let (lease, _without_entries) = (world.lease(1, 1_000), world.lease(3, 1_000));
+    world.run(20);
+    granted(world.register_with(2, "x", "o", &lease));
+    world.run(4_000);
+    assert_eq!((stored_names(&world, 4), &world.askers), (0, &[2].into()));
+    // When a member goes down, the others ask once for each other's sides.
+    let lease = world.lease(1, 1_000);
+    granted(world.register_with(1, "y", "o", &lease));
+    world.run(20);
+    world.kill(4);
+    world.run(4_000);
+    world.askers.clear();
+    world.run(5_000);
+    assert_eq!((stored_names(&world, 1), &world.askers), (1, &[].into()), "the entry waits for node 4");
+}
+
+#[test]
 fn a14_revisions_do_not_grow_with_restarts_and_mean_the_same_everywhere() {
     // A restarted node gets the closed runs as a part of the state.
     let mut world = World::new(1, 3, SimConfig { kept_operations: 4, ..SimConfig::default() });
@@ -63,14 +83,16 @@ fn a14_revisions_do_not_grow_with_restarts_and_mean_the_same_everywhere() {
         world.run(100);
     }
     world.run(12_000);
-    let revision = VersionVector::parse(&world.nodes[&2].position(0).to_string()).unwrap();
+    let revision = VersionVector::parse(&world.nodes[&2].map().revision().to_string()).unwrap();
+    let applied = world.nodes[&2].version().clone();
     assert_eq!((revision.len(), world.nodes[&2].version().len()), (3, 30));
     world.restart(3);
     world.run(1_500);
     granted(world.register(1, "later", "o"));
     world.run(100);
     for core in world.nodes.values() {
-        assert_eq!(core.missed(&revision, 100).expect("the cursor is good").events.len(), 1);
+        let read = core.map().closed.expand(&revision);
+        assert!(read.covers_all(&applied) && applied.covers_all(&read));
     }
     world.holds();
 }

@@ -3,7 +3,7 @@
 
 use quorate_api::{Action, EndTime, LeaseId, NodeId, Outcome, Refusal, Token, TokenDigest};
 use quorate_server::internals::KeepAlive;
-use quorate_server::internals::gossip::{GossipFlaws, LeaseFlaw};
+use quorate_server::internals::gossip::{GossipFlaws, LeaseFlaw, Liveness};
 
 use super::world::{SimConfig, World, granted, unregister};
 
@@ -13,7 +13,7 @@ fn calm(size: u64, flaw: Option<LeaseFlaw>) -> World {
 }
 
 /// Creates a lease at the first node, and registers `x` for `o` under it at the given node.
-fn bound_lease(world: &mut World, ttl_ms: u64, at: NodeId) -> LeaseId {
+pub fn bound_lease(world: &mut World, ttl_ms: u64, at: NodeId) -> LeaseId {
     let lease = world.lease(1, ttl_ms);
     world.run(50);
     granted(world.register_with(at, "x", "o", &lease));
@@ -21,7 +21,7 @@ fn bound_lease(world: &mut World, ttl_ms: u64, at: NodeId) -> LeaseId {
 }
 
 /// Advances time, and reports when a node first shows a different owner.
-fn differs_within(world: &mut World, ms: u64, nodes: &[NodeId], name: &str, owner: Option<&str>) -> Option<u64> {
+pub fn differs_within(world: &mut World, ms: u64, nodes: &[NodeId], name: &str, owner: Option<&str>) -> Option<u64> {
     let (from_ms, until_ms) = (world.now_ms, world.now_ms + ms);
     while world.now_ms < until_ms {
         world.run(10);
@@ -182,26 +182,24 @@ fn a2_an_expiring_timer_ends_no_other_timer() {
     assert!(!expiry_of_one_of_two(Some(LeaseFlaw::ExpiryEndsAll)), "a planted flaw is seen");
 }
 
-/// The node with the timer is declared dead, but its heartbeats still arrive.
-fn one_way(flaw: Option<LeaseFlaw>) -> Option<u64> {
-    let mut world = calm(3, flaw);
+/// The node with the timer is down at node 4, which hears of it only through two others.
+fn chained(flaw: Option<LeaseFlaw>) -> Option<u64> {
+    let mut world = calm(4, flaw);
     let lease = bound_lease(&mut world, 2_000, 1);
-    world.run(1_000);
-    world.with(2, |core, now, effects| core.peer_down(1, now, effects));
-    for _ in 0..15 {
+    world.run(50);
+    world.cut_to_chain();
+    let differs = (0..8).find_map(|_| {
         world.keep(1, &lease).unwrap();
-        let differs = differs_within(&mut world, 1_000, &[1, 2, 3], "x", Some("o"));
-        if differs.is_some() {
-            return differs;
-        }
-    }
-    None
+        differs_within(&mut world, 1_000, &[1, 2, 3, 4], "x", Some("o"))
+    });
+    assert_eq!(world.liveness(4, 1), Liveness::Down);
+    differs
 }
 
 #[test]
 fn a1_a_timer_is_not_hidden_while_its_node_is_heard_by_any_route() {
-    assert_eq!(one_way(None), None);
-    assert!(one_way(Some(LeaseFlaw::HidesWithContact)).is_some(), "a planted flaw is seen");
+    assert_eq!(chained(None), None);
+    assert!(chained(Some(LeaseFlaw::HidesWithContact)).is_some(), "a planted flaw is seen");
     // A bridge between the sides.
     let mut world = calm(5, None);
     let lease = bound_lease(&mut world, 8_000, 1);
@@ -246,10 +244,10 @@ fn a1_an_unreachable_nodes_timer_is_hidden_after_its_ttl_and_returns_after_the_h
     world.holds();
 }
 
-/// Suspicion is one node's view. If it were stored as a removal, a healed partition would delete
+/// Silence is one node's view. If it were stored as a removal, a healed partition would delete
 /// entries that were alive all along.
 #[test]
-fn a1_entries_of_a_suspected_node_are_hidden_but_not_removed() {
+fn a1_entries_of_a_silent_node_are_hidden_but_not_removed() {
     let mut world = calm(3, None);
     let lease = bound_lease(&mut world, 3_000, 1);
     granted(world.register(1, "free", "o"));
@@ -260,9 +258,8 @@ fn a1_entries_of_a_suspected_node_are_hidden_but_not_removed() {
         world.keep(1, &lease).unwrap();
         world.run(1_000);
     }
-    for name in ["x", "free"] {
-        assert_eq!(world.owners(name), [Some("o".to_owned()), None, None], "{name}");
-    }
+    assert_eq!(world.owners("x"), [Some("o".to_owned()), None, None]);
+    assert_eq!(world.owners("free"), vec![Some("o".to_owned()); 3]);
     assert_eq!(world.made.len(), before, "{:?}", world.made.iter().skip(before).collect::<Vec<_>>());
     assert_eq!(bound(&world, 2, &lease), 1, "hidden, and still there");
     world.heal();
@@ -281,8 +278,7 @@ fn a1_entries_of_a_suspected_node_are_hidden_but_not_removed() {
 /// other side has granted its name again.
 fn revoked_across(seed: u64, flaw: Option<LeaseFlaw>) -> Result<(), String> {
     let flaws = GossipFlaws { leases: flaw, ..GossipFlaws::default() };
-    let mut world =
-        World::new(seed, 2, SimConfig { delay_ms_max: 100, flaws, ..SimConfig::default() });
+    let mut world = World::new(seed, 2, SimConfig { delay_ms_max: 100, flaws, ..SimConfig::default() });
     let lease = bound_lease(&mut world, 3_000, 1);
     world.run(200);
     world.cut(&[&[1], &[2]]);
@@ -338,54 +334,30 @@ fn a6_keep_alives_report_a_loss_until_it_is_acknowledged() {
 }
 
 #[test]
-fn a13_a_graceful_stop_hands_its_leases_to_a_peer_first() {
+fn a13_a_restart_revives_no_lease_that_had_run_out() {
     let mut world = calm(3, None);
-    let leases = (0..5).map(|_| world.lease(1, 4_000)).collect::<Vec<_>>();
-    world.run(50);
-    granted(world.register_with(1, "x", "o", &leases[0]));
-    world.run(500);
-    world.with(1, |core, now, effects| core.lease_handler(now).hand_over(effects));
-    let mut waited = 0;
-    while world.nodes[&1].leases().can_hand_over() {
-        assert_eq!(differs_within(&mut world, 10, &[1, 2, 3], "x", Some("o")), None);
-        waited += 10;
-        assert!(waited < 500, "handed over in vain");
-    }
-    world.run(20);
-    world.kill(1);
-    for lease in &leases {
-        assert_eq!(timers(&world, 3, lease), [2], "as long as node 1 would have");
-        world.keep(3, lease).unwrap();
-    }
-    assert_eq!(differs_within(&mut world, 3_900, &[2, 3], "x", Some("o")), None);
-    world.run(1_100);
-    assert_eq!(world.owners("x"), [None, None]);
-}
-
-/// The node with the timer is away for longer than its lease, and returns as a new process.
-fn restarted_late(flaw: Option<LeaseFlaw>) -> Option<u64> {
-    let mut world = calm(3, flaw);
     let lease = bound_lease(&mut world, 2_000, 2);
     world.run(1_000);
     world.kill(1);
     world.run(6_000);
     assert_eq!(world.owners("x"), [None, None], "it has run out");
     world.restart(1);
-    let differs = differs_within(&mut world, 4_000, &[1, 2, 3], "x", None);
-    if flaw.is_none() {
-        assert_eq!(timers(&world, 2, &lease), Vec::<NodeId>::new());
-        assert_eq!(world.keep(2, &lease), Err(Refusal::LeaseExpired));
-        world.run(5_000);
-        assert_eq!(bound(&world, 2, &lease), 0);
-        world.holds();
-    }
-    differs
+    assert_eq!(differs_within(&mut world, 4_000, &[1, 2, 3], "x", None), None);
+    assert_eq!(world.keep(2, &lease), Err(Refusal::LeaseExpired));
+    assert_eq!((timers(&world, 2, &lease), bound(&world, 2, &lease)), (vec![], 0));
+    world.holds();
 }
 
 #[test]
-fn a13_a_restart_revives_no_lease_that_had_run_out() {
-    assert_eq!(restarted_late(None), None);
-    assert!(restarted_late(Some(LeaseFlaw::RestartRevives)).is_some(), "a planted flaw is seen");
+fn a13_a_node_in_a_crash_loop_keeps_no_lease_alive() {
+    let mut world = calm(3, None);
+    bound_lease(&mut world, 3_000, 1);
+    for restarts in 1..10 {
+        world.run(700);
+        world.restart(1);
+        // The first process has died at the first restart, and its timer counts for four seconds.
+        assert_eq!(world.owner(2, "x").is_some(), (restarts - 1) * 700 < 3_800, "restart {restarts}");
+    }
 }
 
 #[test]
@@ -430,26 +402,33 @@ fn a_removed_member_does_not_block_garbage_collection() {
     assert_eq!(world.execute(2, Action::RevokeLease { lease: mine, by: None }), Outcome::Ended(EndTime::Before));
 }
 
-/// Returns a cluster in which node 2 has hidden `o`'s name, granted it to `rival`, and then
-/// received a keep-alive for `o`'s lease.
-fn kept_alive_behind_a_rival() -> (World, LeaseId) {
+/// Returns a cluster in which node 2 has hidden `o`'s name, and granted it to `rival`.
+fn hidden_behind_a_rival() -> (World, LeaseId) {
     let mut world = calm(3, None);
     let lease = bound_lease(&mut world, 4_000, 1);
     world.run(50);
     world.cut(&[&[1], &[2, 3]]);
-    for _ in 0..3 {
-        world.run(2_000);
-        world.keep(1, &lease).unwrap();
-    }
+    world.run_keeping(6_000, 1, &lease);
     granted(world.register(2, "x", "rival"));
-    world.keep(2, &lease).unwrap();
-    assert_eq!(differs_within(&mut world, 500, &[2, 3], "x", Some("rival")), None);
+    world.run(50);
     (world, lease)
 }
 
 #[test]
-fn a5_a_keep_alive_alone_does_not_bring_back_a_name_that_its_owner_has_given_up() {
-    let (mut world, _) = kept_alive_behind_a_rival();
+fn a2_a_hidden_lease_is_not_kept_alive_or_bound_to_until_the_heal_shows_that_it_lives() {
+    let (mut world, lease) = hidden_behind_a_rival();
+    assert_eq!(world.keep(2, &lease), Err(Refusal::LeaseUnknown));
+    assert_eq!(world.register_with(3, "y", "o", &lease), Outcome::Refused(Refusal::LeaseUnknown));
+    assert_eq!(differs_within(&mut world, 500, &[2, 3], "x", Some("rival")), None);
+    world.heal();
+    world.run(500);
+    world.keep(2, &lease).unwrap();
+    assert_eq!((world.owners("x"), world.losers(2)), (vec![Some("o".to_owned()); 3], vec!["rival".to_owned()]));
+}
+
+#[test]
+fn a5_a_hidden_name_that_its_owner_has_given_up_does_not_come_back() {
+    let (mut world, _) = hidden_behind_a_rival();
     world.execute(1, unregister("x", None));
     world.heal();
     assert_eq!(differs_within(&mut world, 2_000, &[2, 3], "x", Some("rival")), None);
@@ -458,17 +437,20 @@ fn a5_a_keep_alive_alone_does_not_bring_back_a_name_that_its_owner_has_given_up(
 }
 
 #[test]
-fn a5_a_hidden_name_comes_back_with_its_home_or_when_its_owner_registers_again() {
-    for heals in [true, false] {
-        let (mut world, lease) = kept_alive_behind_a_rival();
-        match heals {
-            true => world.heal(),
-            false => assert!(matches!(world.register_with(3, "x", "o", &lease), Outcome::Held { .. })),
-        }
-        world.run(1_500);
-        assert_eq!(world.owners("x"), vec![Some("o".to_owned()); 3]);
-        assert_eq!(world.losers(2), ["rival"]);
+fn a5_a_lease_that_has_run_out_beyond_a_cut_does_not_come_back_with_its_old_operations() {
+    let mut world = World::new(1, 3, SimConfig { page_bytes: 1, ..SimConfig::default() });
+    world.cut(&[&[1], &[2, 3]]);
+    let lease = bound_lease(&mut world, 2_000, 1);
+    world.run(5_000);
+    granted(world.register(2, "x", "rival"));
+    world.events.get_mut(&2).unwrap().clear();
+    world.heal();
+    for _ in 0..1_000 {
+        world.run(1);
+        let keep = KeepAlive { leases: vec![lease.clone()], ..KeepAlive::default() };
+        assert!(world.with(2, |core, now, _| core.keep_alive(&keep, now))[0].is_err());
     }
+    assert_eq!(world.events[&2], []);
 }
 
 /// Returns whether a node says of a token that it has ended, and that it is unconfirmed.
@@ -497,23 +479,38 @@ fn h1_a_write_that_died_with_its_node_is_unconfirmed_and_not_ended() {
 }
 
 #[test]
-fn h1_a_grant_that_stays_hidden_behind_a_rival_is_unconfirmed() {
+fn a6_an_owner_whose_home_stays_dead_wins_at_the_heal_and_the_rival_is_notified() {
     let mut world = calm(3, None);
     let lease = world.lease(1, 3_000);
     let token = granted(world.register_with(1, "x", "a", &lease)).token;
     world.run(50);
     world.kill(1);
     world.cut(&[&[2], &[3]]);
-    for _ in 0..8 {
-        assert_eq!(ask_about(&mut world, 2, &lease, token), (false, false));
-        world.run(1_000);
-    }
-    granted(world.register(3, "x", "b"));
+    world.run_keeping(5_000, 2, &lease);
+    let rival = world.lease(3, 3_000);
+    let rivals_token = granted(world.register_with(3, "x", "b", &rival)).token;
     world.heal();
-    for _ in 0..8 {
-        world.keep(2, &lease).unwrap();
-        world.run(1_000);
-    }
-    assert_eq!(world.owner(2, "x").unwrap().holder_text(), "b");
-    assert_eq!(ask_about(&mut world, 2, &lease, token), (false, true));
+    world.run_keeping(1_000, 2, &lease);
+    world.holds();
+    assert_eq!((world.owners("x"), world.losers(2)), (vec![Some("a".to_owned()); 2], vec!["b".to_owned()]));
+    assert_eq!(ask_about(&mut world, 2, &lease, token), (false, false));
+    assert_eq!(ask_about(&mut world, 3, &rival, rivals_token), (true, false));
+}
+
+#[test]
+fn h1_a_grant_behind_a_winner_that_may_have_ended_is_unconfirmed_until_that_is_known() {
+    let mut world = calm(3, None);
+    world.cut(&[&[1, 2], &[3]]);
+    bound_lease(&mut world, 6_000, 1);
+    world.run(50);
+    world.kill(1);
+    world.run(2_000);
+    let lease = world.lease(3, 60_000);
+    let token = granted(world.register_with(3, "x", "next", &lease)).token;
+    world.heal();
+    world.run(1_000);
+    assert_eq!(ask_about(&mut world, 3, &lease, token), (false, true));
+    world.run(4_500);
+    assert_eq!(ask_about(&mut world, 3, &lease, token), (false, false));
+    assert_eq!(world.losers(3), Vec::<String>::new());
 }

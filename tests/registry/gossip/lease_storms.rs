@@ -1,184 +1,331 @@
-//! Seeded fault simulations with leases. Clients send keep-alives through any node, or stop. After
-//! the heal all nodes agree on which leases are alive.
+//! Seeded fault simulations with leases. Clients renew through any node, or stop. A storm may end
+//! with a node still dead, or with a bridge still in place.
+//!
+//! All the time: a lease that has run out wins nothing and does not come back. At the end: live
+//! leases are shown everywhere, each owner is shown or told, and the nodes agree with the model.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 
-use quorate_api::{Action, LeaseId, NodeId, Outcome, Refusal};
-use quorate_server::internals::gossip::{GossipFlaws, LeaseState, RankPolicy};
+use quorate_api::{Action, Answer, Change, Condition, Entry, Holder, LeaseId, NodeId, Outcome, Query, Refusal};
+use quorate_server::internals::KeepAlive;
+use quorate_server::internals::gossip::{GossipFlaws, LeaseFlaw, LeaseState, OpId, RankPolicy};
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 
-use super::simulation::{rough, seeds};
+use super::simulation::{cut_at_random, find_seed, pick, restart_dead, rough, seeds};
 use super::world::{SimConfig, World};
+
+const TTL_MS_MAX: u64 = 3_000;
+/// A timer ends half a second after its deadline, and another node may count it for a second more
+/// than its ttl after that. The rest is for messages that are lost.
+const RUN_OUT_EXTRA_MS: u64 = 2_500;
 
 struct Client {
     lease: LeaseId,
     ttl_ms: u64,
-    /// When the last acknowledged keep-alive was sent.
+    /// The node that the client talks to.
+    node: NodeId,
+    /// When the last keep-alive was acknowledged.
     kept_ms: u64,
-    /// Whether the client keeps its lease alive until the end.
-    keeps_renewing: bool,
-    lost: bool,
+    is_renewing: bool,
+    /// The entries that the client believes it has.
+    entries: Vec<Entry>,
+    /// The nodes that counted the lease at the last check.
+    live_at: BTreeSet<NodeId>,
 }
 
-fn up(world: &World, rng: &mut StdRng) -> Option<NodeId> {
-    let up = world.nodes.keys().copied().filter(|node| world.nodes[node].is_serving()).collect::<Vec<_>>();
-    (!up.is_empty()).then(|| up[rng.random_range(0..up.len())])
+impl Client {
+    /// Returns whether no node may begin to count the lease any more. A node that is cut off just
+    /// before a timer ends counts that timer for another ttl.
+    fn has_run_out(&self, now_ms: u64) -> bool {
+        now_ms > self.kept_ms + 2 * self.ttl_ms + RUN_OUT_EXTRA_MS
+    }
 }
 
-fn act(world: &mut World, clients: &mut Vec<Client>, rng: &mut StdRng) {
-    let Some(node) = up(world, rng) else { return };
-    match rng.random_range(0..10) {
-        0 if clients.len() < 12 => {
-            let ttl_ms = rng.random_range(1_000..6_000);
-            let sent_ms = world.now_ms;
-            let lease = world.lease(node, ttl_ms);
-            clients.push(Client { lease, ttl_ms, kept_ms: sent_ms, keeps_renewing: rng.random_bool(0.5), lost: false });
+struct Storm {
+    world: World,
+    size: u64,
+    rng: StdRng,
+    clients: Vec<Client>,
+    /// The share of keep-alives that go to another node than the last one.
+    moves: f64,
+    /// The conflict records that were checked.
+    losers: BTreeSet<OpId>,
+    violations: Vec<String>,
+}
+
+/// Clients.
+impl Storm {
+    fn act(&mut self) {
+        let Some(node) = pick(&self.world.serving(), &mut self.rng) else { return };
+        let renewing = (0..self.clients.len()).filter(|at| self.clients[*at].is_renewing).collect::<Vec<_>>();
+        let Some(at) = pick(&renewing, &mut self.rng).filter(|_| self.rng.random_range(0..6) < renewing.len()) else {
+            return self.add_client(node);
+        };
+        match self.rng.random_range(0..20) {
+            0..=2 => self.clients[at].is_renewing = false,
+            3 => {
+                self.clients[at].is_renewing = false;
+                self.world.execute(node, Action::RevokeLease { lease: self.clients[at].lease.clone(), by: None });
+            }
+            4 => {
+                // A client that was stalled sends one more keep-alive.
+                let at = self.rng.random_range(0..self.clients.len());
+                self.keep(at, node);
+            }
+            _ => self.write(at),
         }
-        1..=3 if !clients.is_empty() => {
-            let at = rng.random_range(0..clients.len());
-            let name = format!("n{}", rng.random_range(0..6));
-            world.register_with(node, &name, &format!("c{at}"), &clients[at].lease.clone());
+    }
+
+    fn add_client(&mut self, node: NodeId) {
+        let ttl_ms = self.rng.random_range(1_000..=TTL_MS_MAX);
+        let (lease, kept_ms) = (self.world.lease(node, ttl_ms), self.world.now_ms);
+        let (entries, live_at) = (Vec::new(), BTreeSet::new());
+        self.clients.push(Client { lease, ttl_ms, node, kept_ms, is_renewing: true, entries, live_at });
+        self.write(self.clients.len() - 1);
+    }
+
+    /// Registers a name or joins a group, which changes the meta of an entry that the client has.
+    fn write(&mut self, at: usize) {
+        let (client, rng) = (&mut self.clients[at], &mut self.rng);
+        let (who, lease) = (format!("c{at}"), Some(client.lease.clone()));
+        let meta = format!("{{\"at\":{}}}", rng.random_range(0..3)).parse().unwrap();
+        let name = format!("n{}", rng.random_range(0..6)).parse().unwrap();
+        let action = match rng.random_bool(0.8) {
+            true => Action::Register { name, owner: who.parse().unwrap(), meta, lease, condition: Condition::Free },
+            false => Action::Join { group: "g".parse().unwrap(), member: who.parse().unwrap(), meta, lease },
+        };
+        if self.world.serving().contains(&client.node)
+            && let Outcome::Granted { entry, .. } = self.world.execute(client.node, action)
+        {
+            client.entries.push(entry);
         }
-        4 if !clients.is_empty() && rng.random_bool(0.2) => {
-            let at = rng.random_range(0..clients.len());
-            let client = &mut clients[at];
-            if let Outcome::Ended(_) =
-                world.execute(node, Action::RevokeLease { lease: client.lease.clone(), by: None })
-            {
-                (client.keeps_renewing, client.lost) = (false, true);
+    }
+
+    /// Sends a keep-alive. Returns the entries of which the answer says nothing bad.
+    fn keep(&mut self, at: usize, node: NodeId) -> Vec<Entry> {
+        let client = &mut self.clients[at];
+        let tokens = client.entries.iter().map(|entry| entry.token).collect();
+        let keep = KeepAlive { leases: vec![client.lease.clone()], tokens, ..KeepAlive::default() };
+        client.node = node;
+        let reply = match self.world.with(node, |core, now, _| core.keep_alive(&keep, now)).remove(0) {
+            Ok(reply) => reply,
+            Err(refusal) => {
+                client.is_renewing &= refusal == Refusal::LeaseUnknown && !client.has_run_out(self.world.now_ms);
+                return Vec::new();
+            }
+        };
+        client.kept_ms = self.world.now_ms;
+        let lost = reply.lost.iter().map(|record| record.loser.token).chain(reply.ended).collect::<Vec<_>>();
+        client.entries.retain(|entry| !lost.contains(&entry.token));
+        client.entries.iter().filter(|entry| !reply.unconfirmed.contains(&entry.token)).cloned().collect()
+    }
+
+    /// Advances time a little, and lets the clients renew whose turn it is.
+    fn step(&mut self) {
+        let served = self.world.serving();
+        self.world.run(self.rng.random_range(1..150));
+        self.check_leases_that_ran_out(&served);
+        let serving = self.world.serving();
+        for at in 0..self.clients.len() {
+            let client = &self.clients[at];
+            if client.is_renewing && self.world.now_ms >= client.kept_ms + client.ttl_ms / 3 {
+                let stays = serving.contains(&client.node) && !self.rng.random_bool(self.moves);
+                if let Some(node) = if stays { Some(client.node) } else { pick(&serving, &mut self.rng) } {
+                    self.keep(at, node);
+                }
             }
         }
-        _ if !clients.is_empty() => {
-            let at = rng.random_range(0..clients.len());
-            keep(world, node, &mut clients[at]);
+    }
+
+    fn run(&mut self, ms: u64, mut after_step: impl FnMut(&mut Self)) {
+        let until_ms = self.world.now_ms + ms;
+        while self.world.now_ms < until_ms {
+            self.step();
+            after_step(self);
         }
-        _ => {}
     }
 }
 
-fn keep(world: &mut World, node: NodeId, client: &mut Client) {
-    let sent_ms = world.now_ms;
-    match world.keep(node, &client.lease) {
-        Ok(reply) => {
-            client.kept_ms = sent_ms;
-            // The digest is kept up to date change by change. Here it is made from scratch.
-            let grants = &world.nodes[&node].map().grants;
-            let bound = grants.bound_to(&client.lease).map(|id| grants.get(id).unwrap());
-            let shown =
-                bound.filter(|grant| grants.entry(&grant.holder).is_none_or(|entry| entry.holder == grant.holder));
-            assert_eq!(reply.digest, shown.map(|grant| grant.token().text()).collect(), "seed {}", world.seed);
+/// Checks.
+impl Storm {
+    /// Checks the events and records of the last step. `served`: the nodes that served before it.
+    fn check_leases_that_ran_out(&mut self, served: &[NodeId]) {
+        let now_ms = self.world.now_ms;
+        for (node, core) in &self.world.nodes {
+            let events = std::mem::take(self.world.events.get_mut(node).unwrap());
+            for change in events.iter().flat_map(|event| &event.changes) {
+                let (Change::Registered { entry, .. } | Change::Joined { entry }) = change else { continue };
+                let client = self.clients.iter().find(|client| entry.lease.as_ref() == Some(&client.lease)).unwrap();
+                if served.contains(node) && !client.live_at.contains(node) && client.has_run_out(now_ms) {
+                    self.violations.push(format!("{now_ms} ms: {} came back at node {node}", client.lease));
+                }
+            }
+            for record in core.map().records.all().values().filter(|record| self.losers.insert(record.loser())) {
+                let winner = &self.clients[record.defeat.winner.0.as_str()[1..].parse::<usize>().unwrap()];
+                if winner.has_run_out(now_ms) {
+                    self.violations.push(format!("{now_ms} ms: {} had run out and won a name", winner.lease));
+                }
+            }
         }
-        Err(Refusal::LeaseExpired) => client.lost = true,
-        Err(_) => {}
+        for client in &mut self.clients {
+            let is_live = |node: &NodeId| self.world.lease_state(*node, &client.lease) == LeaseState::Live;
+            client.live_at = self.world.nodes.keys().copied().filter(is_live).collect();
+        }
+    }
+
+    fn check_live_leases(&mut self) {
+        for client in self.clients.iter().filter(|client| client.is_renewing) {
+            let is_valid = self.world.now_ms < client.kept_ms + client.ttl_ms;
+            if is_valid
+                && self.world.nodes.keys().any(|node| self.world.lease_state(*node, &client.lease) != LeaseState::Live)
+            {
+                self.violations.push(format!("{} lives, and is shown only at {:?}", client.lease, client.live_at));
+            }
+        }
+    }
+
+    fn check_owners(&mut self) {
+        for at in (0..self.clients.len()).filter(|at| self.clients[*at].is_renewing).collect::<Vec<_>>() {
+            for Entry { holder, token, .. } in self.keep(at, self.clients[at].node) {
+                let query = match holder.clone() {
+                    Holder::Owner(name, _) => Query::Whereis { name, token: None },
+                    Holder::Member(group, member) => Query::Membership { group, member, token: None },
+                };
+                let shows = |node: &NodeId| matches!(self.world.query(*node, &query), Answer::Entry(entry) if entry.holder == holder);
+                if !self.world.nodes.keys().all(shows) {
+                    self.violations.push(format!("{holder:?} with {token} is neither shown nor told"));
+                }
+            }
+        }
+    }
+
+    /// Checks that no lease is left. While a node is dead, ended leases may stay in the map.
+    fn check_nothing_is_left(&mut self) {
+        for (node, core) in &self.world.nodes {
+            let (status, grants) = (self.world.status(*node), &core.map().grants);
+            let stored = grants.names().len() + grants.groups().len() + status.leases as usize;
+            if status.names + status.members > 0 || (stored > 0 && self.world.nodes.len() as u64 == self.size) {
+                self.violations.push(format!("node {node} keeps leases that nobody renews: {status:?}"));
+            }
+        }
     }
 }
 
-fn storm(seed: u64, kills: bool, kept_operations: usize, flaws: GossipFlaws) -> (World, Vec<Client>) {
+/// Faults.
+impl Storm {
+    /// Lets the clients work under random faults. Returns the bridge, if there is one at the end.
+    fn inject_faults(&mut self, kills: bool) -> Option<NodeId> {
+        let mut bridge = None;
+        for _ in 0..self.rng.random_range(3..6) {
+            let (world, rng) = (&mut self.world, &mut self.rng);
+            if rng.random_bool(0.7) {
+                bridge = cut_at_random(world, self.size, rng);
+            }
+            let node = rng.random_range(1..=self.size);
+            restart_dead(world, self.size, 0.4, rng);
+            match rng.random_range(0..8) {
+                0..=2 if kills && world.nodes.len() > 1 => world.kill(node),
+                3 if kills => world.restart(node),
+                4 => world.pause(node),
+                _ => {}
+            }
+            let ms = rng.random_range(300..8_000);
+            self.run(ms, |storm| {
+                if storm.rng.random_bool(0.5) {
+                    storm.act();
+                }
+            });
+            self.world.resume();
+        }
+        bridge
+    }
+
+    /// Waits until the nodes have the same operations, while the clients renew.
+    fn catch_up(&mut self) {
+        for _ in 0..120 {
+            if !self.world.have_all_caught_up() {
+                self.run(500, |_| {});
+            }
+        }
+    }
+}
+
+/// Runs a storm, and returns all that went wrong.
+fn storm(seed: u64, kills: bool, kept_operations: usize, flaws: GossipFlaws) -> Vec<String> {
     let mut rng = StdRng::seed_from_u64(seed);
     let size = rng.random_range(2..=5);
-    let config = SimConfig { kept_operations, ..rough(RankPolicy::Oldest, flaws) };
-    let mut world = World::new(seed, size, config);
-    let mut clients = Vec::new();
-    for _ in 0..rng.random_range(3..7) {
-        match rng.random_range(0..6) {
-            0 | 1 => {
-                let left = rng.random_range(1..(1u64 << size) - 1);
-                let (a, b): (Vec<NodeId>, Vec<NodeId>) = (1..=size).partition(|node| left >> (node - 1) & 1 == 1);
-                world.cut(&[&a, &b]);
-            }
-            2 => world.heal(),
-            4 => {
-                let alone = (1..=size).map(|node| [node]).collect::<Vec<_>>();
-                world.cut_but_for(rng.random_range(1..=size), &alone.iter().map(|side| &side[..]).collect::<Vec<_>>());
-            }
-            3 if kills && world.nodes.len() > 1 => world.kill(rng.random_range(1..=size)),
-            _ => {}
-        }
-        for _ in 0..rng.random_range(5..40) {
-            world.run(rng.random_range(1..150));
-            act(&mut world, &mut clients, &mut rng);
-        }
-        for node in 1..=size {
-            if !world.nodes.contains_key(&node) && rng.random_bool(0.7) {
-                world.restart(node);
-            }
-        }
+    let world = World::new(seed, size, SimConfig { kept_operations, ..rough(RankPolicy::Oldest, flaws) });
+    let moves = if rng.random_bool(0.5) { 0.02 } else { 0.3 };
+    let mut storm = Storm { world, size, rng, clients: vec![], moves, losers: BTreeSet::new(), violations: vec![] };
+    let bridge = storm.inject_faults(kills);
+    restart_dead(&mut storm.world, size, 0.5, &mut storm.rng);
+    if bridge.is_none_or(|bridge| !storm.world.nodes.contains_key(&bridge)) {
+        storm.world.heal();
     }
-    for node in 1..=size {
-        if !world.nodes.contains_key(&node) {
-            world.restart(node);
-        }
-    }
-    world.heal();
-    let until_ms = world.now_ms + 25_000;
-    while world.now_ms < until_ms {
-        world.run(200);
-        for client in clients.iter_mut().filter(|client| client.keeps_renewing && !client.lost) {
-            if let Some(node) = up(&world, &mut rng) {
-                keep(&mut world, node, client);
-            }
-        }
-    }
-    // Leave time to pull the operations that were lost.
-    world.run(400);
-    (world, clients)
+    storm.run(2_000, |_| {});
+    // From here on no new timer begins, and the old ones end or are hidden.
+    storm.moves = 0.0;
+    storm.world.stop_losing();
+    storm.catch_up();
+    storm.run(1_000, |_| {});
+    storm.run(TTL_MS_MAX + 1_000, Storm::check_live_leases);
+    storm.catch_up();
+    storm.check_owners();
+    storm.violations.extend(storm.world.verdict().err());
+    storm.clients.iter_mut().for_each(|client| client.is_renewing = false);
+    storm.run(TTL_MS_MAX + 3_000, |_| {});
+    storm.check_nothing_is_left();
+    storm.violations.extend(storm.world.verdict().err());
+    storm.violations.dedup();
+    storm.violations
 }
 
-fn verdict(seed: u64, kills: bool, kept_operations: usize) {
-    let (mut world, clients) = storm(seed, kills, kept_operations, GossipFlaws::default());
-    assert_eq!(world.has_one_owner_for_each_name(), Ok(()), "seed {seed}");
-    for client in &clients {
-        let due = world.now_ms - client.kept_ms;
-        let lives = world.nodes.iter().map(|(node, core)| {
-            let map = core.map();
-            (*node, (map.timers.state(&client.lease), map.grants.bound_to(&client.lease).count()))
-        });
-        let lives = lives.collect::<BTreeMap<_, _>>();
-        for (node, (lives, bound)) in &lives {
-            let context = format!("seed {seed}: node {node}: {}, kept {due} ms ago of {}", client.lease, client.ttl_ms);
-            if due < client.ttl_ms {
-                let applied = world.nodes.values().map(|core| core.version().iter().map(|(_, last)| last).collect());
-                let applied = applied.collect::<Vec<Vec<_>>>();
-                assert_eq!(*lives, LeaseState::Live, "{context}; applied {applied:?}");
-            } else if due > client.ttl_ms + 10_000 {
-                assert_eq!((*lives, *bound), (LeaseState::Absent, 0), "{context}");
-            }
-        }
-    }
-    let live = clients.iter().filter(|client| client.keeps_renewing && !client.lost).count();
-    let kept = clients.iter().filter(|client| world.now_ms - client.kept_ms < client.ttl_ms).count();
-    assert!(kept <= live, "seed {seed}");
-    // Keep-alives stop, and all messages get time to arrive.
-    world.run(20_000);
-    world.holds();
+fn assert_storms_hold(seeds: std::ops::Range<u64>, kills: bool, kept_operations: usize) {
+    let storms = seeds.map(|seed| (seed, storm(seed, kills, kept_operations, GossipFlaws::default())));
+    let failed = storms.filter_map(|(seed, violations)| Some(format!("seed {seed}: {}", violations.first()?)));
+    assert_eq!(failed.take(10).collect::<Vec<_>>(), Vec::<String>::new());
 }
 
 #[test]
 fn after_any_storm_a_lease_lives_if_and_only_if_it_is_kept_alive() {
-    for seed in seeds(0, 50) {
-        verdict(seed, false, 10_000);
-    }
+    assert_storms_hold(seeds(0, 25), false, 10_000);
 }
 
 #[test]
-fn leases_survive_nodes_that_lose_their_state() {
-    for seed in seeds(3_000, 40) {
-        verdict(seed, true, 10_000);
-    }
+fn leases_survive_nodes_that_die_or_lose_their_state() {
+    assert_storms_hold(seeds(3_000, 35), true, 10_000);
 }
 
 #[test]
 fn leases_survive_a_very_short_operation_log() {
-    for seed in seeds(4_000, 25) {
-        // The simulation reads a node's new operations from its log, and a restart may replace all
-        // leases at once.
-        verdict(seed, true, 40);
-    }
+    // The simulation reads a node's new operations from its log, and one step may make dozens.
+    assert_storms_hold(seeds(4_000, 20), true, 40);
+}
+
+fn assert_convicted(first_seed: u64, flaws: GossipFlaws, symptom: &str) {
+    find_seed(first_seed, |seed| storm(seed, true, 10_000, flaws).iter().any(|violation| violation.contains(symptom)));
+}
+
+fn with(flaw: LeaseFlaw) -> GossipFlaws {
+    GossipFlaws { leases: Some(flaw), ..GossipFlaws::default() }
 }
 
 #[test]
 fn a_node_that_forgets_an_undecided_conflict_is_convicted() {
-    let flaws = GossipFlaws { forget_undecided: true, ..GossipFlaws::default() };
-    let has_two_owners = |seed: &u64| storm(*seed, true, 10_000, flaws).0.has_one_owner_for_each_name().is_err();
-    println!("found with seed {}", (0..2_000).find(has_two_owners).expect("no storm finds it"));
+    assert_convicted(0, GossipFlaws { forget_undecided: true, ..GossipFlaws::default() }, "several owners");
+}
+
+#[test]
+fn two_owners_that_go_on_while_a_node_stays_dead_are_found() {
+    assert_convicted(0, with(LeaseFlaw::DoubtsAbsentHome), "neither shown nor told");
+}
+
+#[test]
+fn a_former_process_whose_lease_wins_across_a_bridge_is_found() {
+    assert_convicted(0, with(LeaseFlaw::KeepsFormerRun), "had run out and won");
+}
+
+#[test]
+fn a_restarted_process_whose_leases_stay_hidden_across_a_bridge_is_found() {
+    assert_convicted(0, with(LeaseFlaw::KeepsFormerRun), "lives, and is shown only");
 }

@@ -4,7 +4,7 @@ use quorate_api::{Action, Answer, CredentialName, EndTime, LeaseId, LeaseStatus,
 use quorate_server::internals::gossip::{Operation, TimerEnd};
 
 use super::super::decoders::largest_allocation;
-use super::world::{SimConfig, World, granted};
+use super::world::{SimConfig, World, granted, unregister};
 
 fn calm(size: u64) -> World {
     World::new(1, size, SimConfig::default())
@@ -58,35 +58,20 @@ fn entries_of_a_lease_last_for_its_ttl_and_at_most_a_second_longer() {
     }
 }
 
-/// Returns a lease's remaining time as the node with its timer reports it, and as this node
-/// estimates it.
-fn left(world: &mut World, node: u64, lease: &LeaseId) -> (Option<u64>, u64) {
-    world.left.clear();
-    world.with(node, |core, now, effects| core.lease_handler(now).ask_time_left(7, lease, effects));
-    world.run(50);
-    (world.left.iter().filter_map(|(_, left)| *left).max(), status(world, node, lease).unwrap().expires_in_ms)
-}
-
 #[test]
-fn a_leases_remaining_time_comes_from_the_node_with_its_timer_or_is_an_upper_bound() {
+fn a_leases_remaining_time_is_exact_at_a_node_with_a_timer_and_an_upper_bound_elsewhere() {
     let mut world = calm(3);
     let lease = world.lease(1, 30_000);
+    let left = |world: &World, node| status(world, node, &lease).unwrap().expires_in_ms;
     world.run(10_000);
-    let (asked, own) = left(&mut world, 1, &lease);
-    assert_eq!((asked, own), (None, 19_950), "kept here, nobody is asked");
-    let (asked, own) = left(&mut world, 2, &lease);
-    assert!(asked.is_some_and(|left| (19_890..=19_950).contains(&left)), "{asked:?}");
-    assert_eq!(own, 30_000, "it may have been kept alive just now");
+    assert_eq!(left(&world, 1), 20_000);
+    assert_eq!(left(&world, 2), 30_000, "it may have been kept alive just now");
     world.cut(&[&[1], &[2, 3]]);
     world.run(5_000);
-    let (asked, own) = left(&mut world, 2, &lease);
-    assert_eq!(asked, None, "the node with its timer is out of reach");
-    assert!((25_000..27_000).contains(&own), "it counts here so long: {own}");
-    // After a keep-alive there, a second node runs a timer too.
+    assert!((25_000..=26_000).contains(&left(&world, 2)), "it counts here so long: {}", left(&world, 2));
     world.keep(3, &lease).unwrap();
     world.run(50);
-    let (asked, _) = left(&mut world, 2, &lease);
-    assert!(asked.is_some_and(|left| (29_000..=30_000).contains(&left)), "{asked:?}");
+    assert_eq!((left(&world, 2), left(&world, 3)), (30_000, 29_950));
 }
 
 #[test]
@@ -151,6 +136,58 @@ fn a_new_lease_under_an_old_id_brings_nothing_back() {
     assert_eq!(world.owner(1, "x"), None);
     assert!(matches!(world.execute(1, create), Outcome::LeaseCreated { .. }));
     assert_eq!(world.owner(1, "x"), None);
+}
+
+#[test]
+fn the_id_of_a_hidden_lease_gives_a_new_and_empty_lease_but_not_to_another_credential() {
+    for ttl_ms in [2_000, 9_000] {
+        let mut world = calm(3);
+        let id: LeaseId = "worker-7".parse().unwrap();
+        let create =
+            |ttl_ms, by: &str| Action::CreateLease { lease: Some(id.clone()), ttl_ms, credential: by.parse().ok() };
+        world.execute(1, create(2_000, "a"));
+        granted(world.register_with(1, "old", "o", &id));
+        world.run(50);
+        world.kill(1);
+        world.run(3_500);
+        assert_eq!(status(&world, 2, &id), Err(Refusal::LeaseUnknown));
+        assert_eq!(world.execute(2, create(ttl_ms, "b")), Outcome::Refused(Refusal::LeaseTaken));
+        assert_eq!(world.execute(2, create(ttl_ms, "a")), Outcome::LeaseCreated { lease: id.clone(), ttl_ms });
+        granted(world.register_with(2, "new", "o", &id));
+        world.restart(1);
+        world.run(1_000);
+        assert_eq!((world.owners("old"), world.owners("new")), (nobody(3), all("o", 3)));
+        assert_eq!(world.keep(3, &id).unwrap().expires_in_ms, ttl_ms);
+        world.run(50);
+        world.holds();
+    }
+}
+
+#[test]
+fn a_hidden_lease_with_a_generated_id_is_not_reported_as_held() {
+    let mut world = calm(2);
+    let lease = world.lease(1, 1_000);
+    world.run(50);
+    world.kill(1);
+    world.run(2_500);
+    let create = Action::CreateLease { lease: Some(lease), ttl_ms: 1_000, credential: None };
+    assert_eq!(world.execute(2, create), Outcome::Refused(Refusal::LeaseTaken));
+}
+
+#[test]
+fn revoked_leases_leave_no_deadlines_and_early_removals_leave_no_tokens() {
+    let mut world = calm(2);
+    for _ in 0..200 {
+        let lease = world.lease(1, 86_400_000);
+        world.execute(1, Action::RevokeLease { lease, by: None });
+    }
+    world.cut(&[&[1], &[2]]);
+    let token = granted(world.register(1, "x", "o")).token;
+    world.execute(2, unregister("x", Some(token)));
+    assert_eq!((world.nodes[&1].leases().own.count(), world.nodes[&2].map().awaited().count()), (200, 1));
+    world.heal();
+    world.run(61_000);
+    assert_eq!((world.nodes[&1].leases().own.count(), world.nodes[&2].map().awaited().count()), (0, 0));
 }
 
 #[test]
@@ -283,7 +320,7 @@ fn a_large_lease_ends_at_once_for_lookups_and_in_slices_for_watchers() {
             });
             let (right, wrong): (Vec<_>, Vec<_>) = reasons.partition(|reported| *reported == reason);
             assert_eq!((right.len(), wrong.len()), (3_500, 0));
-            assert_eq!((core.status().names, core.map().grants.names().len()), (1, 1));
+            assert_eq!((world.status(*node).names, core.map().grants.names().len()), (1, 1));
         }
         world.holds();
     }

@@ -54,7 +54,11 @@ fn a6_a_loser_is_notified_with_each_keep_alive_until_it_acknowledges() {
         assert!(lost(&mut world, node, &lease, &[]).is_empty(), "node {node} knows of the acknowledgement");
         assert_eq!(world.losers(node), ["right"], "the record is kept for a while");
     }
-    world.run(3_700_000);
+    // Both sleep through the hour, which is quicker to simulate.
+    [1, 2].into_iter().for_each(|node| world.pause(node));
+    world.run(3_600_000);
+    world.resume();
+    world.run(100);
     assert!(world.losers(1).is_empty() && world.losers(2).is_empty(), "an hour later it is gone");
 }
 
@@ -88,6 +92,22 @@ fn a6_only_a_keep_alive_of_the_losing_lease_acknowledges_its_loss() {
 }
 
 #[test]
+fn a6_a_keep_alive_reports_a_thousand_losses_at_most_however_often_it_names_the_lease() {
+    let mut world = calm(2);
+    let lease = world.lease(2, 60_000);
+    world.cut(&[&[1], &[2]]);
+    (0..1_200).for_each(|number| _ = granted(world.register(1, &format!("n{number}"), "left")));
+    world.run(10);
+    (0..1_200).for_each(|number| _ = granted(world.register_with(2, &format!("n{number}"), "right", &lease)));
+    world.heal();
+    world.run(3_000);
+    let replies = world.keep_all(2, &KeepAlive { leases: vec![lease.clone(); 40], ..KeepAlive::default() });
+    let seen = replies.into_iter().flat_map(|reply| reply.unwrap().lost).map(|record| record.id).collect::<Vec<_>>();
+    assert_eq!(seen.len(), 1_000);
+    assert_eq!(lost(&mut world, 2, &lease, &seen).len(), 200);
+}
+
+#[test]
 fn a6_the_winner_is_not_notified() {
     let mut world = calm(2);
     let (left, right) = (world.lease(1, 60_000), world.lease(2, 60_000));
@@ -106,10 +126,11 @@ fn a6_the_winner_is_not_notified() {
 #[test]
 fn a6_a_registration_names_the_hidden_owner_only_if_there_is_one() {
     let mut world = calm(2);
-    let first = granted(world.register(1, "x", "away"));
+    let lease = world.lease(1, 2_000);
+    let first = granted(world.register_with(1, "x", "away", &lease));
     world.run(100);
     world.cut(&[&[1], &[2]]);
-    world.run(8_000);
+    world.run(4_000);
     let Outcome::Granted { hides, .. } = world.register(2, "y", "new") else { panic!("it is free") };
     assert_eq!(hides, None);
     let Outcome::Granted { hides, .. } = world.register(2, "x", "new") else { panic!("it is free here") };
@@ -119,16 +140,17 @@ fn a6_a_registration_names_the_hidden_owner_only_if_there_is_one() {
 #[test]
 fn a_hidden_entry_is_shown_on_request_unless_a_visible_one_exists() {
     let mut world = calm(2);
-    let first = granted(world.register(1, "x", "away"));
-    let join =
-        Action::Join { group: "g".parse().unwrap(), member: "m".parse().unwrap(), meta: Meta::empty(), lease: None };
+    let lease = world.lease(1, 2_000);
+    let first = granted(world.register_with(1, "x", "away", &lease));
+    let (group, member) = ("g".parse().unwrap(), "m".parse().unwrap());
+    let join = Action::Join { group, member, meta: Meta::empty(), lease: Some(lease.clone()) };
     assert!(matches!(world.execute(1, join), Outcome::Granted { .. }));
     world.run(100);
     let members = Query::Members { group: "g".parse().unwrap(), page: Page::default(), node: None };
     let shown = world.query(2, &members);
     assert_eq!(world.query_hidden(2, &members), shown, "what is shown is not hidden");
     world.cut(&[&[1], &[2]]);
-    world.run(8_000);
+    world.run_keeping(4_000, 1, &lease);
     let hidden = Entry { hidden: true, ..first.clone() };
     assert_eq!(world.query(2, &whereis("x", None)), Answer::Refused(Refusal::NotFound));
     for token in [None, Some(first.token)] {

@@ -3,20 +3,20 @@
 
 use std::collections::BTreeSet;
 
-use quorate_api::{Condition, EndTime, NodeId, Outcome};
-use quorate_server::internals::gossip::{GossipFlaws, LeaseFlaw, Operation, RemoveReason};
+use quorate_api::{EndTime, NodeId, Outcome};
+use quorate_server::internals::gossip::{GossipFlaws, LeaseFlaw, LeaseState};
 
-use super::world::{SimConfig, World, granted, register, unregister};
+use super::world::{SimConfig, World, granted, unregister};
 
 fn calm(size: u64) -> World {
     World::new(1, size, SimConfig::default())
 }
 
 /// Notifies these nodes that they are the only members, and that all others were removed.
-fn remain(world: &mut World, members: &[NodeId], retired: &[NodeId]) {
-    let (members, retired) = (members.iter().copied().collect::<BTreeSet<_>>(), retired.iter().copied().collect());
+fn remain(world: &mut World, members: &[NodeId], removed: &[NodeId]) {
+    let (members, removed) = (members.iter().copied().collect::<BTreeSet<_>>(), removed.iter().copied().collect());
     for node in members.clone() {
-        world.with(node, |core, now, effects| core.set_members(&members, &retired, now, effects));
+        world.with(node, |core, now, effects| core.set_members(&members, &removed, now, effects));
     }
 }
 
@@ -54,68 +54,41 @@ fn a13_a_new_node_serves_once_it_is_admitted_and_has_asked_its_peers() {
 }
 
 #[test]
-fn a3_entries_without_a_lease_are_removed_with_their_home() {
+fn a3_a_removed_node_takes_only_the_leases_with_it_that_nobody_keeps_alive() {
     removed_home(None).unwrap();
-    removed_home(Some(LeaseFlaw::KeepsRetired)).expect_err("a planted flaw is seen");
+    removed_home(Some(LeaseFlaw::KeepsRemoved)).expect_err("a planted flaw is seen");
 }
 
-/// Only entries with a lease outlive their removed home. This also holds for entries that arrive
-/// later.
+/// Node 4 is removed. Some of its operations reach nodes 1 and 2 only after that.
 fn removed_home(flaw: Option<LeaseFlaw>) -> Result<(), String> {
     let flaws = GossipFlaws { leases: flaw, ..GossipFlaws::default() };
     let mut world = World::new(1, 4, SimConfig { flaws, ..SimConfig::default() });
-    let lease = world.lease(1, 60_000);
-    world.run(50);
+    let (moved, abandoned) = (world.lease(4, 3_000), world.lease(4, 3_000));
     let plain = granted(world.register(4, "plain", "o"));
-    granted(world.register_with(4, "leased", "o", &lease));
-    granted(world.register(4, "taken", "o"));
-    granted(world.register(1, "elsewhere", "o"));
+    granted(world.register_with(4, "moved", "o", &moved));
+    granted(world.register_with(4, "abandoned", "o", &abandoned));
     world.run(100);
-    // Node 3 has operations that the others lack, and is cut off.
     world.cut(&[&[3, 4], &[1, 2]]);
-    granted(world.register(4, "late", "o"));
+    let late = world.lease(4, 3_000);
+    granted(world.register_with(4, "late", "o", &late));
     world.run(100);
     world.kill(4);
-    world.run(6_000);
-    assert_eq!(world.owner(1, "plain"), None, "hidden");
-    granted(world.register(2, "taken", "next"));
-    let grants_of_4 = |world: &World, node: NodeId| {
-        let map = world.nodes[&node].map();
-        let runs = map.grants.runs().iter().filter(|(run, _)| run.node == 4);
-        runs.flat_map(|(_, granted)| granted.values()).map(|grant| grant.holder.clone()).collect::<Vec<_>>()
-    };
-    world.run(10_000);
-    assert_eq!(grants_of_4(&world, 1).len(), 3, "a node that may return is waited for");
+    world.run_keeping(6_000, 1, &moved);
+    assert_eq!(world.lease_state(1, &abandoned), LeaseState::Hidden, "a node that may return is waited for");
     remain(&mut world, &[1, 2, 3], &[4]);
-    world.run(2_000);
-    match grants_of_4(&world, 2).len() {
-        1 => {}
-        0 => panic!("what is bound to a lease lives by it"),
-        more => return Err(format!("{more} grants stand for ever")),
-    }
-    assert_eq!(world.owners("leased")[0], Some("o".to_owned()));
-    assert_eq!(world.owner(2, "taken").unwrap().holder_text(), "next");
-    // Entries that arrive later are hidden, and then removed too.
+    world.run_keeping(1_000, 1, &moved);
     world.heal();
-    for at in 0..30 {
-        world.run(200);
-        for node in 1..=2 {
-            assert_eq!(world.owner(node, "late"), None, "{at}");
-            assert_eq!(world.owner(node, "plain"), None, "{at}");
+    world.run_keeping(4_000, 1, &moved);
+    for (node, core) in &world.nodes {
+        let names = core.map().grants.names().keys().map(|name| name.as_str()).collect::<Vec<_>>();
+        if names != ["moved", "plain"] {
+            return Err(format!("node {node} keeps {names:?}"));
         }
-        world.keep(1, &lease).unwrap();
     }
-    for node in 1..=3 {
-        assert_eq!(grants_of_4(&world, node).len(), 1);
-        assert_eq!(world.losers(node), Vec::<String>::new(), "nobody has lost a conflict");
+    for name in ["moved", "plain"] {
+        assert_eq!(world.owners(name), vec![Some("o".to_owned()); 3]);
     }
-    assert_eq!(world.owners("elsewhere"), vec![Some("o".to_owned()); 3]);
-    let ended = world.execute(2, unregister("plain", Some(plain.token)));
-    assert_eq!(ended, Outcome::Ended(EndTime::Before));
-    granted(world.execute(3, register("plain", "again", Condition::Absent)));
-    let given = |operation: &&Operation| matches!(operation, Operation::Remove { reason: RemoveReason::Given, .. });
-    let removes = world.made.values().filter(given).collect::<Vec<_>>();
-    assert!(removes.iter().all(|remove| matches!(remove.id().run.node, 1 | 3)), "by the lowest live node: {removes:?}");
+    assert_eq!(world.execute(2, unregister("plain", Some(plain.token))), Outcome::Ended(EndTime::Now));
     world.run(500);
     world.verdict()
 }

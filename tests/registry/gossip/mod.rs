@@ -1,19 +1,21 @@
 //! The `ap` registry: its core in seeded simulations, and whole nodes over real links.
 
-// mod bounded_steps;
-// mod bridge;
+mod bounded_steps;
+mod bridge;
 // mod calls;
+mod certainty;
 mod final_check;
-// mod garbage;
+mod garbage;
 // mod hostile;
 mod laws;
-// mod lease_scenarios;
+mod lease_scenarios;
 mod lease_storms;
-// mod leases;
+mod leases;
+mod liveness;
 mod losers;
-// mod members;
+mod members;
 // mod nodes;
-// mod scenarios;
+mod scenarios;
 // mod script;
 mod simulation;
 // mod watchers;

@@ -3,7 +3,7 @@
 use quorate_api::{
     Action, Answer, ApToken, Condition, EndTime, Entry, HiddenOwner, Meta, Outcome, Page, Query, Refusal, Token,
 };
-use quorate_server::internals::gossip::{Contact, Message, Now, OpId, Rank, RankPolicy};
+use quorate_server::internals::gossip::{Liveness, Message, OpId, Rank, RankPolicy};
 
 use super::world::{SimConfig, World, granted, register, unregister, whereis};
 
@@ -15,23 +15,34 @@ fn all(owner: &str, nodes: usize) -> Vec<Option<String>> {
     vec![Some(owner.to_owned()); nodes]
 }
 
+fn run_until_catching_up(world: &mut World, node: u64, peer: u64) {
+    for _ in 0..1_000 {
+        if world.liveness(node, peer) == Liveness::CatchingUp {
+            return;
+        }
+        world.run(1);
+    }
+    panic!("node {node} does not hear node {peer}");
+}
+
 #[test]
 fn a4_of_three_sides_that_grant_a_name_the_best_ranked_one_keeps_it() {
     let mut world = calm(3);
-    let g1 = granted(world.register(1, "x", "one"));
+    let lease = world.lease(1, 2_000);
+    let g1 = granted(world.register_with(1, "x", "one", &lease));
     world.run(100);
     world.cut(&[&[1], &[2], &[3]]);
     // Node 3 still counts node 1 and takes its grant over. Node 2 has hidden the grant, and grants
     // the name again.
     world.run(1_000);
     let taken = granted(world.execute(3, register("x", "three", Condition::Takeover)));
-    world.run(8_000);
+    world.run_keeping(3_000, 1, &lease);
     let Outcome::Granted { hides, .. } = world.register(2, "x", "two") else { panic!("it is free here") };
     assert_eq!(hides, Some(HiddenOwner { owner: "one".parse().unwrap(), token: g1.token }));
     let rank = |world: &World, token| Rank::of(RankPolicy::Oldest, world.grant(token));
     assert!(rank(&world, taken.token) < rank(&world, g1.token), "a takeover is above its victim");
     world.heal();
-    world.run(5_000);
+    world.run_keeping(3_000, 1, &lease);
     world.holds();
     assert_eq!(world.owners("x"), all("three", 3));
     assert_eq!(world.losers(1), ["two"], "the victim of a takeover has lost no conflict");
@@ -55,10 +66,11 @@ fn a4_under_the_newest_policy_a_takeover_outranks_the_grant_it_replaced() {
 #[test]
 fn a5_a_rival_is_not_withdrawn_for_a_grant_that_has_ended_already() {
     let mut world = calm(2);
-    let c1 = granted(world.register(1, "x", "c1"));
+    let lease = world.lease(1, 2_000);
+    let c1 = granted(world.register_with(1, "x", "c1", &lease));
     world.run(100);
     world.cut(&[&[1], &[2]]);
-    world.run(8_000);
+    world.run_keeping(4_000, 1, &lease);
     assert_eq!(world.execute(1, unregister("x", Some(c1.token))), Outcome::Ended(EndTime::Now));
     granted(world.register(2, "x", "c2"));
     world.heal();
@@ -81,14 +93,11 @@ fn a5_an_absent_homes_grant_is_not_withdrawn_before_earlier_operations_arrive() 
     world.run(2_500);
     // Node 2 is reachable again, node 4 not yet. Node 4's operations arrive before node 2's.
     let operations = world.made.values().filter(|operation| operation.id().run.node == 4).cloned().collect();
-    world.with(1, |core, now, effects| {
-        core.peer_up(2, now, effects);
-        assert_eq!(
-            (core.contacts().contact(2), core.contacts().contact(4)),
-            (Some(Contact::Returning), Some(Contact::Down))
-        );
-        core.handle(2, None, Message::Push { operations }, now, effects);
-    });
+    world.cut(&[&[1, 2], &[3], &[4, 5]]);
+    run_until_catching_up(&mut world, 1, 2);
+    assert_eq!(world.liveness(1, 4), Liveness::Down);
+    world.with(1, |core, now, effects| core.handle(2, None, Message::Push { operations }, now, effects));
+    assert_eq!(world.nodes[&1].map().grants.names().values().next().unwrap().all().len(), 2);
     world.heal();
     world.run(5_000);
     world.holds();
@@ -99,34 +108,33 @@ fn a5_an_absent_homes_grant_is_not_withdrawn_before_earlier_operations_arrive() 
 #[test]
 fn a5_a_returning_peer_is_counted_only_after_catching_up() {
     let mut world = calm(2);
-    granted(world.register(1, "x", "c1"));
+    let lease = world.lease(1, 2_000);
+    granted(world.register_with(1, "x", "c1", &lease));
     world.run(100);
     world.cut(&[&[1], &[2]]);
-    world.run(8_000);
+    world.run_keeping(4_000, 1, &lease);
     assert_eq!(world.owner(2, "x"), None, "hidden");
-    world.with(2, |core, now, effects| {
-        core.peer_up(1, now, effects);
-        assert_eq!(core.contacts().contact(1), Some(Contact::Returning));
-    });
-    assert_eq!(world.owner(2, "x"), None, "still hidden");
     world.heal();
-    world.run(3_000);
-    assert_eq!(world.nodes[&2].contacts().contact(1), Some(Contact::Reachable));
+    run_until_catching_up(&mut world, 2, 1);
+    assert_eq!(world.owner(2, "x"), None, "still hidden");
+    world.run(50);
+    assert_eq!(world.liveness(2, 1), Liveness::Alive);
     assert_eq!(world.owners("x"), all("c1", 2));
 }
 
 #[test]
 fn a6_a_hidden_owner_who_was_there_first_wins_at_the_heal() {
     let mut world = calm(3);
-    granted(world.register(1, "x", "established"));
+    let lease = world.lease(1, 2_000);
+    granted(world.register_with(1, "x", "established", &lease));
     world.run(100);
     world.cut(&[&[1], &[2, 3]]);
-    world.run(8_000);
+    world.run_keeping(4_000, 1, &lease);
     granted(world.register(2, "x", "replacement"));
-    world.run(1_000);
+    world.run_keeping(1_000, 1, &lease);
     assert!(world.losers(3).is_empty(), "no record while one side is hidden");
     world.heal();
-    world.run(3_000);
+    world.run_keeping(1_000, 1, &lease);
     world.holds();
     assert_eq!(world.owners("x"), all("established", 3));
     for node in 1..=3 {
@@ -143,13 +151,37 @@ fn a6_the_lowest_live_node_withdraws_for_a_home_that_is_away() {
     granted(world.register(4, "x", "second"));
     // Node 4's grant reaches one node, and node 4 is gone before it can resolve any conflict.
     let operations = world.made.values().filter(|operation| operation.id().run.node == 4).cloned().collect();
-    world.with(3, |core, now, effects| core.handle(4, None, Message::Push { operations }, now, effects));
+    world.with(3, |core, now, effects| core.handle(1, None, Message::Push { operations }, now, effects));
     world.kill(4);
     world.run(5_000);
     world.holds();
     for node in 1..=3 {
         assert_eq!(world.losers(node), ["second"]);
     }
+}
+
+#[test]
+fn an_entry_without_a_lease_outlives_its_node_and_a_restart_brings_no_former_owner_back() {
+    let mut world = calm(3);
+    granted(world.register(3, "db", "old"));
+    let (group, member) = ("g".parse().unwrap(), "old:80".parse().unwrap());
+    granted(world.execute(3, Action::Join { group, member, meta: Meta::empty(), lease: None }));
+    world.run(50);
+    world.kill(3);
+    world.run(40_000);
+    assert_eq!((world.owners("db"), world.status(1).members), (all("old", 2), 1));
+    let leave = Action::Leave { group: "g".parse().unwrap(), member: "old:80".parse().unwrap(), token: None };
+    assert_eq!(world.execute(1, leave), Outcome::Ended(EndTime::Now));
+    granted(world.execute(1, register("db", "new", Condition::Takeover)));
+    for node in [2, 3] {
+        world.restart(node);
+        while !world.nodes[&node].is_serving() {
+            world.run(1);
+        }
+        assert!(matches!(world.register(node, "db", "new"), Outcome::Held { .. }));
+        assert_eq!(world.status(node).members, 0);
+    }
+    world.holds();
 }
 
 #[test]
@@ -291,7 +323,7 @@ fn a_node_away_for_long_brings_nothing_back() {
         world.execute(1, unregister(&format!("n{at}"), None));
     }
     granted(world.register(2, "fresh", "b"));
-    world.run(60_000);
+    world.run(10_000);
     granted(world.register(3, "lonely", "c"));
     world.heal();
     world.run(3_000);
@@ -376,25 +408,12 @@ fn a_bridge_keeps_every_node_working() {
         world.run(8_000);
         assert_eq!(world.owners(&name), all("a", 5));
         for (at, peer) in [(1, 5), (5, 1), (2, 4), (1, 3)] {
-            assert_eq!(world.nodes[&at].contacts().contact(peer), Some(Contact::Reachable), "{at} counts {peer}");
+            assert_eq!(world.liveness(at, peer), Liveness::Alive, "{at} counts {peer}");
         }
         world.heal();
         world.run(3_000);
         world.holds();
     }
-}
-
-#[test]
-fn a5_a_process_that_was_paused_catches_up_before_it_counts_any_peer() {
-    let mut world = calm(2);
-    world.run(100);
-    world.with(2, |core, now, effects| {
-        let later = Now { ms: now.ms + 4_000, ..now };
-        core.tick(later, effects);
-        assert_eq!(core.contacts().contact(1), Some(Contact::Returning));
-    });
-    world.run(5_000);
-    assert_eq!(world.nodes[&2].contacts().contact(1), Some(Contact::Reachable));
 }
 
 #[test]
@@ -476,8 +495,8 @@ fn a13_a_new_process_withdraws_nothing_for_a_peer_that_it_has_not_heard_yet() {
     let operations = tokens.map(|token| world.made[&world.grant(token).id].clone()).to_vec();
     world.cut(&[&[1, 2], &[3]]);
     world.restart(1);
-    let push = quorate_server::internals::gossip::Message::Push { operations };
-    world.with(1, |core, now, effects| core.handle(2, None, push, now, effects));
+    run_until_catching_up(&mut world, 1, 2);
+    world.with(1, |core, now, effects| core.handle(2, None, Message::Push { operations }, now, effects));
     world.run(1_000);
     assert_eq!(world.losers(1), Vec::<String>::new());
     world.run(2_000);

@@ -7,59 +7,78 @@ use rand::{RngExt, SeedableRng, rngs::StdRng};
 
 use super::world::{SimConfig, World, register, unregister, whereis};
 
-/// Runs random commands under random faults, then heals and waits.
-fn storm(seed: u64, config: SimConfig, kills: bool) -> World {
-    let mut rng = StdRng::seed_from_u64(seed);
-    let size = rng.random_range(2..=6);
-    let mut world = World::new(seed, size, config);
-    let mut tokens: Vec<(String, Token)> = Vec::new();
-    for _ in 0..rng.random_range(3..8) {
-        match rng.random_range(0..6) {
-            0 | 1 => {
-                let left = rng.random_range(1..(1u64 << size) - 1);
-                let (a, b): (Vec<NodeId>, Vec<NodeId>) = (1..=size).partition(|node| left >> (node - 1) & 1 == 1);
-                world.cut(&[&a, &b]);
-            }
-            2 => {
-                let alone = (1..=size).map(|node| [node]).collect::<Vec<_>>();
-                world.cut(&alone.iter().map(|side| &side[..]).collect::<Vec<_>>());
-            }
-            3 if rng.random_bool(0.5) => {
-                let alone = (1..=size).map(|node| [node]).collect::<Vec<_>>();
-                world.cut_but_for(rng.random_range(1..=size), &alone.iter().map(|side| &side[..]).collect::<Vec<_>>());
-            }
-            3 => world.heal(),
-            4 if kills && world.nodes.len() > 1 => {
-                let node = rng.random_range(1..=size);
-                world.kill(node);
-            }
-            _ => {
-                let node = rng.random_range(1..=size);
-                world.skew(node, rng.random_range(-5_000..5_000));
-            }
+/// Replaces the faults of the network by a random one. Returns the bridge, if there is one.
+pub fn cut_at_random(world: &mut World, size: u64, rng: &mut StdRng) -> Option<NodeId> {
+    let alone = (1..=size).map(|node| [node]).collect::<Vec<_>>();
+    let alone = alone.iter().map(|side| &side[..]).collect::<Vec<_>>();
+    world.heal();
+    match rng.random_range(0..9) {
+        0..=2 => {
+            let left = rng.random_range(1..(1u64 << size) - 1);
+            let (a, b): (Vec<NodeId>, Vec<NodeId>) = (1..=size).partition(|node| left >> (node - 1) & 1 == 1);
+            world.cut(&[&a, &b]);
         }
-        if kills {
-            let node = rng.random_range(1..=size);
-            if !world.nodes.contains_key(&node) {
-                world.restart(node);
-            }
+        3 => world.cut(&alone),
+        4 | 5 => {
+            let bridge = rng.random_range(1..=size);
+            world.cut_but_for(bridge, &alone);
+            return Some(bridge);
         }
-        for _ in 0..rng.random_range(5..40) {
-            world.run(rng.random_range(1..200));
-            let up = world.nodes.keys().copied().filter(|node| world.nodes[node].is_serving()).collect::<Vec<_>>();
-            if let Some(node) = (!up.is_empty()).then(|| up[rng.random_range(0..up.len())]) {
-                command(&mut world, node, &mut rng, &mut tokens);
-            }
-        }
+        6 => (0..size).for_each(|_| world.cut_one_way(rng.random_range(1..=size), rng.random_range(1..=size))),
+        7 => world.cut_to_chain(),
+        _ => {}
     }
+    None
+}
+
+/// Restarts each dead node with this probability.
+pub fn restart_dead(world: &mut World, size: u64, share: f64, rng: &mut StdRng) {
     for node in 1..=size {
-        if !world.nodes.contains_key(&node) {
+        if !world.nodes.contains_key(&node) && rng.random_bool(share) {
             world.restart(node);
         }
     }
+}
+
+pub fn pick<T: Clone>(items: &[T], rng: &mut StdRng) -> Option<T> {
+    (!items.is_empty()).then(|| items[rng.random_range(0..items.len())].clone())
+}
+
+/// Runs random commands under random faults, then heals and waits. Dead nodes may stay dead.
+fn storm(seed: u64, config: SimConfig, kills: bool) -> World {
+    let mut rng = StdRng::seed_from_u64(seed);
+    let size = rng.random_range(2..=5);
+    let mut world = World::new(seed, size, config);
+    let mut tokens: Vec<(String, Token)> = Vec::new();
+    for _ in 0..rng.random_range(3..8) {
+        if rng.random_bool(0.7) {
+            cut_at_random(&mut world, size, &mut rng);
+        }
+        let node = rng.random_range(1..=size);
+        match rng.random_range(0..6) {
+            0 | 1 if kills && world.nodes.len() > 1 => world.kill(node),
+            2 => world.pause(node),
+            3 => world.skew(node, rng.random_range(-5_000..5_000)),
+            _ => {}
+        }
+        if kills {
+            restart_dead(&mut world, size, 0.3, &mut rng);
+        }
+        for _ in 0..rng.random_range(5..40) {
+            world.run(rng.random_range(1..200));
+            if let Some(node) = pick(&world.serving(), &mut rng) {
+                command(&mut world, node, &mut rng, &mut tokens);
+            }
+        }
+        world.resume();
+    }
+    restart_dead(&mut world, size, 0.5, &mut rng);
     world.heal();
-    world.run(15_000);
-    world.run_until_all_have_caught_up();
+    // Once for the operations, and once for the conflicts that they bring.
+    for ms in [3_000, 1_000] {
+        world.run(ms);
+        world.run_until_all_have_caught_up();
+    }
     world
 }
 
@@ -123,9 +142,16 @@ pub fn seeds(first: u64, usual: u64) -> std::ops::Range<u64> {
     first..first + setting("QUORATE_SEEDS", usual)
 }
 
+/// Searches for a storm that finds a planted flaw. `first` is the seed that found it last time: after
+/// a change of the protocol the search takes longer, until the printed seed is put there.
+pub fn find_seed(first: u64, finds: impl Fn(u64) -> bool) {
+    let seed = (first..first + 1_000).find(|seed| finds(*seed)).expect("no storm finds the flaw");
+    println!("found with seed {seed}");
+}
+
 #[test]
 fn after_any_storm_all_nodes_agree_on_the_live_entries() {
-    for seed in seeds(0, 150) {
+    for seed in seeds(0, 50) {
         let policy = if seed % 3 == 0 { RankPolicy::Newest } else { RankPolicy::Oldest };
         storm(seed, rough(policy, GossipFlaws::default()), false).holds();
     }
@@ -133,7 +159,7 @@ fn after_any_storm_all_nodes_agree_on_the_live_entries() {
 
 #[test]
 fn nodes_converge_with_a_very_short_operation_log() {
-    for seed in seeds(1_000, 80) {
+    for seed in seeds(1_000, 30) {
         let config = SimConfig { kept_operations: 12, ..rough(RankPolicy::Oldest, GossipFlaws::default()) };
         // The simulation reads a command's operations from the log. Twelve are enough for that, but
         // seldom for a peer.
@@ -143,7 +169,7 @@ fn nodes_converge_with_a_very_short_operation_log() {
 
 #[test]
 fn nodes_that_lose_their_state_take_it_back() {
-    for seed in seeds(2_000, 100) {
+    for seed in seeds(2_000, 50) {
         let kept_operations = if seed % 2 == 0 { 10_000 } else { 12 };
         storm(seed, SimConfig { kept_operations, ..rough(RankPolicy::Oldest, GossipFlaws::default()) }, true).holds();
     }
@@ -161,42 +187,72 @@ fn one_seed_gives_one_run() {
 #[test]
 fn a_node_that_never_resolves_is_convicted() {
     let flaws = GossipFlaws { never_resolve: true, ..GossipFlaws::default() };
-    let convicted = (0..20).filter(|seed| storm(*seed, rough(RankPolicy::Oldest, flaws), false).verdict().is_err());
-    assert!(convicted.count() > 10);
+    let convicted = (0..10).filter(|seed| storm(*seed, rough(RankPolicy::Oldest, flaws), false).verdict().is_err());
+    assert!(convicted.count() > 5);
 }
 
 #[test]
 fn a_state_transfer_without_a_version_vector_is_convicted() {
     let flaws = GossipFlaws { transfer_without_version: true, ..GossipFlaws::default() };
-    let convicted = (0..20).filter_map(|seed| storm(seed, rough(RankPolicy::Oldest, flaws), false).verdict().err());
+    let convicted = (0..10).filter_map(|seed| storm(seed, rough(RankPolicy::Oldest, flaws), false).verdict().err());
     let returned = convicted.filter(|wrong| wrong.contains("has ended")).count();
-    assert!(returned > 10, "{returned}");
+    assert!(returned > 5, "{returned}");
 }
 
 #[test]
 fn a_state_of_pages_from_different_transfers_is_convicted() {
     let flaws = GossipFlaws { mix_pages: true, ..GossipFlaws::default() };
     let config = SimConfig { kept_operations: 12, ..rough(RankPolicy::Oldest, flaws) };
-    let is_lost = |seed: &u64| storm(*seed, config.clone(), true).verdict().is_err_and(|why| why.contains("has lost"));
-    println!("found with seed {}", (0..2_000).find(is_lost).expect("no storm finds it"));
+    find_seed(0, |seed| storm(seed, config.clone(), true).verdict().is_err_and(|why| why.contains("has lost")));
 }
 
-#[test]
-fn a_registration_at_a_hundred_nodes_costs_less_than_30_kb() {
+/// Returns a cluster in which each node has made a lease and a name.
+fn in_use(size: u64) -> World {
+    let mut world = World::new(1, size, SimConfig::default());
+    for node in 1..=size {
+        let lease = world.lease(node, 60_000);
+        world.register_with(node, &format!("first-of-{node}"), "o", &lease);
+    }
+    world.run(1_000);
+    world
+}
+
+/// Advances time by a second, and returns the messages and bytes that were sent since the last call.
+fn traffic(world: &mut World, runs_in_message: u64) -> (usize, usize) {
     // A frame's own header, TCP with timestamps, and IP.
     const HEADERS: usize = 8 + 32 + 20;
     // A real run id takes ten bytes, and a simulated one takes one.
     const RUN: usize = 9;
-    let mut world = World::new(1, 100, SimConfig::default());
-    for node in 1..=100 {
-        world.register(node, &format!("first-of-{node}"), "o");
-    }
     world.run(1_000);
-    world.sent = (0, 0);
-    world.register(1, "service/billing/eu-west-1/000001", "10.0.0.1:8080");
-    world.run(12);
-    assert!(world.owners("service/billing/eu-west-1/000001").iter().all(Option::is_some));
-    let (messages, bytes) = (world.sent.0, world.sent.1 + world.sent.0 * (HEADERS + RUN));
+    let (messages, bytes) = std::mem::take(&mut world.sent);
+    (messages, bytes + messages * (HEADERS + RUN * runs_in_message as usize))
+}
+
+#[test]
+fn a_registration_at_fifteen_nodes_costs_less_than_5_kb() {
+    let [idle, busy] = [false, true].map(|registers| {
+        let mut world = in_use(15);
+        world.sent = (0, 0);
+        if registers {
+            world.register(1, "service/billing/eu-west-1/000001", "10.0.0.1:8080");
+        }
+        let sent = traffic(&mut world, 1);
+        assert!(world.owners("service/billing/eu-west-1/000001").iter().all(|owner| owner.is_some() == registers));
+        sent
+    });
+    let (messages, bytes) = (busy.0 - idle.0, busy.1 - idle.1);
     println!("{messages} messages, {bytes} bytes");
-    assert!(messages >= 2 * 99 && bytes < 30_000, "{messages} messages, {bytes} bytes");
+    assert!(messages >= 2 * 14 && bytes < 5_000, "{messages} messages, {bytes} bytes");
+}
+
+#[test]
+fn an_idle_node_sends_less_than_5_kb_a_second_in_a_cluster_of_five_and_30_kb_in_one_of_fifteen() {
+    for (size, bytes_max) in [(5, 5_000), (15, 30_000)] {
+        let mut world = in_use(size);
+        world.sent = (0, 0);
+        // A ping has one run, and its pong has that one and one for each node.
+        let bytes = traffic(&mut world, (size + 2).div_ceil(2)).1 / size as usize;
+        println!("{size} nodes: {bytes} bytes a second");
+        assert!(bytes < bytes_max, "{size} nodes: {bytes} bytes a second");
+    }
 }

@@ -1,5 +1,5 @@
 //! A seeded simulation of a cluster of cores. Messages are lost, duplicated and reordered, links
-//! are cut, and nodes are killed and restarted.
+//! are cut, and nodes are paused, killed and restarted.
 //!
 //! The simulation records every operation, so it knows which entries must exist in the end.
 
@@ -11,8 +11,8 @@ use quorate_api::{
 };
 use quorate_server::internals::KeepAlive;
 use quorate_server::internals::gossip::{
-    BATCH_BYTES_MAX, Core, CoreConfig, Effect, Effects, Envelope, GossipFlaws, Grant, HybridClock, Message, Now, OpId,
-    Operation, Rank, RankPolicy, RemoveReason, Run,
+    BATCH_BYTES_MAX, Core, CoreConfig, Effect, Effects, Envelope, GossipFlaws, Grant, HybridClock, LeaseState,
+    Liveness, Message, Now, OpId, Operation, Rank, RankPolicy, RemoveReason, Run,
 };
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 
@@ -69,12 +69,17 @@ pub struct World {
     side: BTreeMap<NodeId, usize>,
     /// A node that stays connected to all sides of a cut.
     bridge: Option<NodeId>,
-    /// Messages that wait at a cut link: from, to, and the message.
+    /// Single links that are cut in one direction: from, to.
+    cut_links: BTreeSet<(NodeId, NodeId)>,
+    paused: BTreeSet<NodeId>,
+    /// Messages that wait at a cut link or a paused node: from, to, and the message.
     blocked: Vec<(NodeId, NodeId, Box<Envelope>)>,
     /// When each node's process started. Its monotonic clock counts from there.
     began_ms: BTreeMap<NodeId, u64>,
     /// How many messages were sent, and their bytes.
     pub sent: (usize, usize),
+    /// The nodes that have asked a peer what it has applied.
+    pub askers: BTreeSet<NodeId>,
     runs: u64,
     /// How far each node's wall clock is off.
     skew_ms: BTreeMap<NodeId, i64>,
@@ -104,9 +109,12 @@ impl World {
             due: BTreeMap::new(),
             side: (1..=size).map(|node| (node, 0)).collect(),
             bridge: None,
+            cut_links: BTreeSet::new(),
+            paused: BTreeSet::new(),
             blocked: Vec::new(),
             began_ms: BTreeMap::new(),
             sent: (0, 0),
+            askers: BTreeSet::new(),
             runs: 0,
             skew_ms: BTreeMap::new(),
             made: BTreeMap::new(),
@@ -139,6 +147,7 @@ impl World {
     /// Starts a node. With `is_joining`, the cluster has not admitted it yet.
     pub fn start(&mut self, node: NodeId, is_joining: bool) {
         self.runs += 1;
+        self.paused.remove(&node);
         self.began_ms.insert(node, self.now_ms);
         self.blocked.retain(|(from, ..)| *from != node);
         let core_config = CoreConfig {
@@ -163,6 +172,43 @@ impl World {
         self.nodes.remove(&node);
     }
 
+    /// Stops a process until [`World::resume`]. Its clock goes on, and messages wait for it.
+    pub fn pause(&mut self, node: NodeId) {
+        self.paused.insert(node);
+    }
+
+    pub fn resume(&mut self) {
+        self.paused.clear();
+        for (from, to, envelope) in std::mem::take(&mut self.blocked) {
+            self.later(1, SimEvent::Message { from, to, envelope });
+        }
+    }
+
+    /// Returns the nodes that answer clients.
+    pub fn serving(&self) -> Vec<NodeId> {
+        (1..=self.size).filter(|node| self.is_running(*node) && self.nodes[node].is_serving()).collect()
+    }
+
+    fn is_running(&self, node: NodeId) -> bool {
+        self.nodes.contains_key(&node) && !self.paused.contains(&node)
+    }
+
+    /// Ends the loss of messages, after which every step of the protocol takes a bounded time.
+    pub fn stop_losing(&mut self) {
+        self.config.loss = 0.0;
+    }
+
+    /// Drops the messages from one node to another, and not those in the other direction.
+    pub fn cut_one_way(&mut self, from: NodeId, to: NodeId) {
+        self.cut_links.insert((from, to));
+    }
+
+    /// Cuts all links but those between nodes whose ids follow each other.
+    pub fn cut_to_chain(&mut self) {
+        let links = (1..=self.size).flat_map(|from| (1..=self.size).map(move |to| (from, to)));
+        self.cut_links = links.filter(|(from, to)| from.abs_diff(*to) > 1).collect();
+    }
+
     /// Cuts all links between nodes of different sides.
     pub fn cut(&mut self, sides: &[&[NodeId]]) {
         for (at, side) in sides.iter().enumerate() {
@@ -181,13 +227,15 @@ impl World {
 
     pub fn heal(&mut self) {
         self.bridge = None;
+        self.cut_links.clear();
         self.side.values_mut().for_each(|side| *side = 0);
         self.release_blocked();
     }
 
-    /// Whether messages pass.
+    /// Returns whether a peer's messages reach a node.
     fn is_linked(&self, at: NodeId, peer: NodeId) -> bool {
-        let up = self.nodes.contains_key(&at) && self.nodes.contains_key(&peer);
+        let up =
+            self.nodes.contains_key(&at) && self.nodes.contains_key(&peer) && !self.cut_links.contains(&(peer, at));
         up && (self.side[&at] == self.side[&peer] || self.bridge == Some(at) || self.bridge == Some(peer))
     }
 
@@ -207,6 +255,11 @@ impl World {
     fn send(&mut self, from: NodeId, to: NodeId, envelope: Envelope) {
         if let Message::Pull { id, .. } = envelope.message {
             self.pulls.insert((from, to), id);
+        }
+        if let (Message::AskApplied { .. }, true) =
+            (&envelope.message, envelope.relay.is_none_or(|way| way.from == from))
+        {
+            self.askers.insert(from);
         }
         if self.rng.random_bool(self.config.loss) {
             return;
@@ -230,7 +283,9 @@ impl World {
         let result = core.step(now, &mut effects, work);
         let events = core.take_events();
         self.events.entry(node).or_default().extend(events);
-        self.collect(node);
+        if effects.contains(&Effect::Changed) {
+            self.collect(node);
+        }
         for effect in effects {
             match effect {
                 Effect::Send { to, relay, message } => self.send(node, to, Envelope { relay, message }),
@@ -280,7 +335,7 @@ impl World {
                 self.deliver(due);
             }
             for node in 1..=self.size {
-                if (self.now_ms + node * 7).is_multiple_of(50) && self.nodes.contains_key(&node) {
+                if (self.now_ms + node * 7).is_multiple_of(50) && self.is_running(node) {
                     self.with(node, |core, now, effects| core.tick(now, effects));
                 }
             }
@@ -289,27 +344,32 @@ impl World {
 
     /// Waits up to a minute. With tiny pages, each lost message delays a whole transfer.
     pub fn run_until_all_have_caught_up(&mut self) {
-        for _ in 0..12 {
-            let is_pulling = self.nodes.values().any(|core| core.contacts().is_catching_up());
-            if is_pulling
-                || self.nodes.values().zip(self.nodes.values().skip(1)).any(|(a, b)| a.version() != b.version())
-            {
-                self.run(5_000);
+        for _ in 0..60 {
+            if !self.have_all_caught_up() {
+                self.run(1_000);
             }
         }
+    }
+
+    pub fn have_all_caught_up(&self) -> bool {
+        let cores = || self.nodes.values();
+        cores().all(|core| core.is_serving() && !core.contacts().is_catching_up())
+            && cores().zip(cores().skip(1)).all(|(a, b)| a.version() == b.version())
     }
 
     fn deliver(&mut self, due: SimEvent) {
         match due {
             SimEvent::Message { from, to, envelope } => {
-                if self.is_linked(to, from) {
+                if self.is_linked(to, from) && self.paused.contains(&to) {
+                    self.blocked.push((from, to, envelope));
+                } else if self.is_linked(to, from) {
                     self.with(to, |core, now, effects| core.receive(from, *envelope, now, effects));
                 } else if self.config.blocked > 0.0 && self.rng.random_bool(self.config.blocked) {
                     self.blocked.push((from, to, envelope));
                 }
             }
             SimEvent::Tick(node) => {
-                if self.nodes.contains_key(&node) {
+                if self.is_running(node) {
                     self.with(node, |core, now, effects| core.tick(now, effects));
                 }
             }
@@ -339,6 +399,14 @@ impl World {
         self.keep_all(node, &keep).remove(0)
     }
 
+    /// Advances time, and keeps a lease alive through a node every 250 ms.
+    pub fn run_keeping(&mut self, ms: u64, node: NodeId, lease: &LeaseId) {
+        for _ in 0..ms / 250 {
+            self.keep(node, lease).expect("the lease lives");
+            self.run(250);
+        }
+    }
+
     /// Keeps leases alive through a node, which first looks for those that it does not know.
     pub fn keep_all(&mut self, node: NodeId, keep: &KeepAlive) -> Vec<Result<KeepAliveReply, Refusal>> {
         let is_decided = |world: &Self| keep.leases.iter().all(|lease| world.nodes[&node].leases().is_decided(lease));
@@ -357,6 +425,14 @@ impl World {
     pub fn register_with(&mut self, node: NodeId, name: &str, owner: &str, lease: &LeaseId) -> Outcome {
         let (name, owner, lease) = (name.parse().unwrap(), owner.parse().unwrap(), Some(lease.clone()));
         self.execute(node, Action::Register { name, owner, meta: Meta::empty(), lease, condition: Condition::Free })
+    }
+
+    pub fn liveness(&self, at: NodeId, peer: NodeId) -> Liveness {
+        self.nodes[&at].contacts().liveness(peer)
+    }
+
+    pub fn lease_state(&self, node: NodeId, lease: &LeaseId) -> LeaseState {
+        self.nodes[&node].map().timers.state(lease)
     }
 
     pub fn status(&self, node: NodeId) -> ApStatus {

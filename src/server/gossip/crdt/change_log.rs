@@ -28,6 +28,10 @@ impl ChangeLog {
         self.is_watched
     }
 
+    pub fn has_changes(&self) -> bool {
+        self.has_changes
+    }
+
     pub(super) fn note_key(&mut self, holder: &Holder, before: impl FnOnce() -> Option<Entry>) {
         self.has_changes = true;
         if self.is_watched {

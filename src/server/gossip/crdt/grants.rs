@@ -42,6 +42,17 @@ struct BoundGrants {
     digest: TokenDigest,
 }
 
+/// The grants that have not ended.
+///
+/// Always true between two steps ([`GrantTable::assert_invariants`]):
+/// - The indexes by key, by run and by lease have the same grants, and no empty part. An empty part
+///   would stay for ever.
+/// - `orphaned` has exactly the leases with grants and without timers, so garbage collection misses
+///   none and takes no live one. `revoked` has only such leases.
+/// - A key's counted entry is the one that lookups show, unless a lease is stale. Events are made
+///   of counted entries, so watchers have what the node shows.
+/// - The totals and the digest of each lease are those of a fresh count. They are kept up to date
+///   change by change, and a wrong digest would hide a loss from its holder.
 #[derive(Clone, Debug, Default)]
 pub struct GrantTable {
     pub visibility: Visibility,
@@ -287,6 +298,55 @@ impl GrantTable {
             }
         }
         self.totals.digest = self.totals.digest.wrapping_add(after.unwrap_or(0)).wrapping_sub(before.unwrap_or(0));
+    }
+}
+
+/// Checks for test builds.
+impl GrantTable {
+    pub(super) fn len(&self) -> usize {
+        self.by_run.values().map(BTreeMap::len).sum()
+    }
+
+    fn slots(&self) -> impl Iterator<Item = &GrantSlot> {
+        self.names.values().chain(self.groups.values().flat_map(|members| members.slots.values()))
+    }
+
+    /// Panics if a rule that is listed above the type is broken. Visits every grant.
+    pub(super) fn assert_invariants(&self) {
+        let grants = || self.slots().flat_map(GrantSlot::all).map(|held| &held.grant);
+        let is_indexed = |grant: &Arc<Grant>| self.get(grant.id).is_some_and(|known| Arc::ptr_eq(known, grant));
+        assert!(grants().count() == self.len() && grants().all(is_indexed), "keys and runs have the same grants");
+        let leased = grants().filter_map(|grant| Some((grant.lease.as_ref()?, grant.id))).collect::<BTreeSet<_>>();
+        let bound = self.by_lease.iter().flat_map(|(lease, bound)| bound.all.iter().map(move |(_, id)| (lease, *id)));
+        assert_eq!(leased, bound.collect(), "keys and leases have the same grants");
+        let has_empty_part = self.slots().any(|slot| slot.held.is_empty())
+            || self.groups.values().any(|members| members.slots.is_empty())
+            || self.by_run.values().any(BTreeMap::is_empty)
+            || self.by_lease.values().any(|bound| bound.all.is_empty());
+        assert!(!has_empty_part, "no index has an empty part");
+        let orphaned = self.by_lease.keys().filter(|lease| self.visibility.lease(lease) == LeaseState::Absent);
+        assert!(orphaned.eq(self.orphaned.keys()), "the leases with grants and without timers are orphaned");
+        assert!(self.revoked.keys().all(|lease| self.orphaned.contains_key(lease)), "a revoked lease is orphaned");
+        self.assert_counts();
+    }
+
+    fn assert_counts(&self) {
+        let is_current = |slot: &GrantSlot| slot.counted() == slot.shown(&self.visibility);
+        assert!(self.is_stale() || self.slots().all(is_current), "the counted entries are the shown ones");
+        let counted = |members: &GroupMembers| members.slots.values().filter_map(GrantSlot::counted).count() as u64;
+        assert!(self.groups.values().all(|members| members.shown == counted(members)), "each group knows its size");
+        let totals = ShownTotals {
+            names: self.names.values().filter_map(GrantSlot::counted).count() as u64,
+            members: self.groups.values().map(counted).sum(),
+            digest: self.slots().filter_map(GrantSlot::counted).map(fingerprint).fold(0, u128::wrapping_add),
+        };
+        assert_eq!(self.totals, totals, "the totals are those of a fresh count");
+        let unbeaten = self.slots().flat_map(GrantSlot::unbeaten).map(|grant| grant.id).collect::<BTreeSet<_>>();
+        for (lease, bound) in &self.by_lease {
+            let held = self.bound_to(lease).filter(|id| unbeaten.contains(id)).filter_map(|id| self.get(id));
+            let digest = held.map(|grant| Token::Ap(grant.token())).collect::<TokenDigest>();
+            assert_eq!(bound.digest, digest, "the digest of a lease is that of a fresh count");
+        }
     }
 }
 

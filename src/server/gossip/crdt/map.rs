@@ -14,6 +14,19 @@ use super::operation::{CurrentGrant, Grant, MetaChange, Operation, RemoveReason,
 use super::version_vector::{ClosedRuns, OpId, Run, VersionVector};
 use super::visibility::Visibility;
 
+/// A larger map is not checked: a debug build would be too slow for a test with many entries.
+const CHECKED_LEN_MAX: usize = 100;
+
+/// The grants, timers and records that the applied operations have led to.
+///
+/// Always true between two steps ([`ReplicatedMap::assert_invariants`]), whatever peers send:
+/// - The rules of [`GrantTable`].
+/// - The grants see each lease in the state that its timers give it. So a lease that can be kept
+///   alive is one whose entries are shown.
+/// - Something is kept early only for an operation that the version vector does not cover. Nothing
+///   else would ever drop it.
+/// - A grant that was removed before it arrived is not in the map, whether a page or its own
+///   operation has brought it.
 #[derive(Clone, Debug, Default)]
 pub struct ReplicatedMap {
     /// The operations that were applied.
@@ -48,6 +61,19 @@ pub enum ApplyResult {
 impl ReplicatedMap {
     pub fn new(visibility: Visibility) -> Self {
         Self { grants: GrantTable::new(visibility), ..Self::default() }
+    }
+
+    /// Panics if a rule that is listed above the type is broken. Checks only a small map.
+    pub fn assert_invariants(&self) {
+        let (leases, visibility) = (self.timers.leases(), &self.grants.visibility);
+        if self.grants.len() + leases.len() + self.awaited().take(CHECKED_LEN_MAX).count() >= CHECKED_LEN_MAX {
+            return;
+        }
+        self.grants.assert_invariants();
+        let is_current = |lease| visibility.lease(lease) == self.timers.state(lease);
+        assert!(visibility.lease_count() == leases.len() && leases.keys().all(is_current), "grants follow timers");
+        assert!(self.awaited().all(|id| !self.version.covers(id)), "nothing waits for an applied operation");
+        assert!(self.early_removes.iter().all(|id| self.grants.get(*id).is_none()), "a removed grant stays out");
     }
 
     /// Returns what was applied, for callers.

@@ -45,6 +45,10 @@ impl Visibility {
         self.leases.get(lease).copied().unwrap_or(LeaseState::Absent)
     }
 
+    pub(super) fn lease_count(&self) -> usize {
+        self.leases.len()
+    }
+
     pub(super) fn set_lease(&mut self, lease: &LeaseId, state: LeaseState) {
         match state {
             LeaseState::Live | LeaseState::Hidden => self.leases.insert(lease.clone(), state),

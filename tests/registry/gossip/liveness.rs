@@ -1,0 +1,110 @@
+//! Whether a peer's process is alive (protocol A1): after a kill, a pause, and with few links left.
+
+use quorate_api::Refusal;
+use quorate_server::internals::gossip::Liveness;
+
+use super::lease_scenarios::{bound_lease, differs_within};
+use super::world::{SimConfig, World, granted};
+
+fn calm(size: u64) -> World {
+    World::new(1, size, SimConfig::default())
+}
+
+#[test]
+fn a1_a_dead_process_is_down_within_the_timeout_however_many_peers_pass_its_heartbeat_on() {
+    let mut world = calm(5);
+    world.kill(5);
+    world.run(1_200);
+    assert!((1..=4).all(|node| world.liveness(node, 5) == Liveness::Alive));
+    world.run(350);
+    assert!((1..=4).all(|node| world.liveness(node, 5) == Liveness::Down));
+}
+
+#[test]
+fn a1_a_node_that_was_paused_revives_no_lease_and_catches_up_before_it_counts_a_peer() {
+    let mut world = calm(3);
+    let lease = bound_lease(&mut world, 2_000, 1);
+    world.run(50);
+    world.pause(1);
+    world.run(4_000);
+    granted(world.register(2, "x", "next"));
+    world.resume();
+    // This keep-alive has waited in the socket.
+    assert_eq!(world.keep(1, &lease), Err(Refusal::LeaseUnknown));
+    assert_eq!((world.liveness(1, 2), world.owner(1, "x")), (Liveness::Down, None));
+    assert_eq!(differs_within(&mut world, 3_000, &[2], "x", Some("next")), None);
+    assert_eq!((world.liveness(1, 2), world.losers(1)), (Liveness::Alive, vec![]));
+    world.holds();
+}
+
+#[test]
+fn a1_pongs_that_have_waited_for_a_paused_node_do_not_make_a_dead_process_alive() {
+    let mut world = calm(2);
+    world.with(1, |core, now, effects| core.connected(2, now, effects));
+    world.pause(1);
+    world.run(4_000);
+    world.resume();
+    // Node 2 is paused instead of killed, so that its old messages are delivered.
+    world.pause(2);
+    for _ in 0..100 {
+        world.run(10);
+        assert_eq!(world.liveness(1, 2), Liveness::Down);
+    }
+}
+
+#[test]
+fn a2_a_lease_that_moves_away_from_a_paused_node_never_goes_missing() {
+    let mut world = calm(3);
+    let lease = bound_lease(&mut world, 2_000, 1);
+    world.run(50);
+    world.pause(1);
+    for round in 0..8 {
+        if round == 5 {
+            world.resume();
+        }
+        world.keep(2, &lease).unwrap();
+        assert_eq!(differs_within(&mut world, 1_000, &[2, 3], "x", Some("o")), None);
+    }
+    assert_eq!(world.owners("x"), vec![Some("o".to_owned()); 3]);
+}
+
+#[test]
+fn a1_a_link_that_works_in_one_direction_is_bypassed() {
+    for (from, to) in [(1, 2), (2, 1)] {
+        let mut world = calm(3);
+        let lease = bound_lease(&mut world, 1_000, 1);
+        world.cut_one_way(from, to);
+        world.run_keeping(1_000, 1, &lease);
+        for _ in 0..20 {
+            world.keep(1, &lease).unwrap();
+            assert_eq!(differs_within(&mut world, 250, &[1, 2, 3], "x", Some("o")), None);
+            assert_eq!((world.liveness(1, 2), world.liveness(2, 1)), (Liveness::Alive, Liveness::Alive));
+        }
+        granted(world.register(from, "y", "o"));
+        world.run(50);
+        assert!(world.owner(to, "y").is_some());
+    }
+}
+
+#[test]
+fn a1_a_node_that_only_sends_or_only_receives_is_down_and_knows_it() {
+    for links in [[(1, 2), (1, 3)], [(2, 1), (3, 1)]] {
+        let mut world = calm(3);
+        links.into_iter().for_each(|(from, to)| world.cut_one_way(from, to));
+        world.run(2_000);
+        assert_eq!([world.liveness(1, 2), world.liveness(1, 3), world.liveness(2, 1)], [Liveness::Down; 3]);
+    }
+}
+
+#[test]
+fn a1_the_ends_of_a_chain_of_four_get_each_others_entries_and_their_expiry() {
+    let mut world = calm(4);
+    world.cut_to_chain();
+    world.run(3_000);
+    assert_eq!((world.liveness(1, 3), world.liveness(1, 4)), (Liveness::Alive, Liveness::Down));
+    let lease = bound_lease(&mut world, 2_000, 1);
+    world.run_keeping(5_000, 1, &lease);
+    assert_eq!(world.owners("x"), vec![Some("o".to_owned()); 4]);
+    world.run(8_000);
+    assert_eq!(world.owners("x"), vec![None; 4]);
+}
