@@ -172,7 +172,7 @@ impl Core {
         self.replica.map.grants.recount_some();
         let (timers, heartbeats) = (&mut self.replica.map.timers, &mut self.contacts.heartbeats);
         heartbeats.forget(|run| timers.has_run(run), now);
-        timers.forget_idle(|run| heartbeats.silence_ms(run, now).is_some());
+        timers.forget_idle(|run| run == self.replica.run || heartbeats.silence_ms(run, now).is_some());
         self.sync(now).tick(effects);
         if let Some((from, progress)) = self.sync(now).merge_some(effects) {
             self.after_pull(from, progress, now, effects);
@@ -462,7 +462,7 @@ impl Core {
             if is_sure {
                 self.contacts.certainty.note_sure_state();
             }
-            self.is_unfinished |= self.lease_handler(now).follow_heartbeats();
+            self.update_leases(now);
         }
     }
 }
@@ -482,7 +482,12 @@ impl Core {
             effects.push(Effect::Confirmed);
         }
         self.sync(now).start_pull(effects);
-        self.is_unfinished |= self.lease_handler(now).follow_heartbeats();
+        self.update_leases(now);
+    }
+
+    fn update_leases(&mut self, now: Now) {
+        let is_serving = self.is_serving();
+        self.is_unfinished |= self.lease_handler(now).follow_heartbeats(is_serving);
     }
 
     /// Sends a peer at once what was lost while there was no connection to it.

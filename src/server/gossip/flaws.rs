@@ -111,7 +111,7 @@ impl GossipFlaws {
                 let grants = grants.collect::<Vec<_>>();
                 replica.remove_all(&grants, &RemoveReason::LeaseEnded, now);
             }
-            LeaseFlaw::HidesWithContact => absent.for_each(|run| _ = map.hide_timers(run, Some(u64::MAX))),
+            LeaseFlaw::HidesWithContact => absent.for_each(|run| _ = map.hide_timers(run, u64::MAX)),
             LeaseFlaw::CountsOnContact => {
                 let returning = contacts.peers.values_mut().filter(|peer| peer.liveness == Liveness::CatchingUp);
                 returning.for_each(|peer| peer.liveness = Liveness::Alive);

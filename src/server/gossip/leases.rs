@@ -129,9 +129,8 @@ impl LeaseView<'_> {
     }
 
     /// Returns how much of their ttl the timers of another process have used up by its silence.
-    /// None: nothing.
-    fn used_ms(&self, run: Run, now: Now) -> Option<u64> {
-        self.contacts.heartbeats.silence_ms(run, now).unwrap_or(u64::MAX).checked_sub(SILENCE_EXTRA_MS)
+    fn used_ms(&self, run: Run, now: Now) -> u64 {
+        self.contacts.heartbeats.silence_ms(run, now).unwrap_or(u64::MAX).saturating_sub(SILENCE_EXTRA_MS)
     }
 
     fn token_state(&self, lease: &LeaseId, token: &Token) -> TokenState {
@@ -167,7 +166,7 @@ impl LeaseView<'_> {
             return deadline_ms.saturating_sub(now.ms);
         }
         let timers = self.replica.map.timers.of(lease).iter();
-        timers.map(|timer| timer.ttl_ms.saturating_sub(self.used_ms(timer.id.run, now).unwrap_or(0))).max().unwrap_or(0)
+        timers.map(|timer| timer.ttl_ms.saturating_sub(self.used_ms(timer.id.run, now))).max().unwrap_or(0)
     }
 
     /// Lists the leases that are alive here, optionally only those of one credential.
@@ -273,15 +272,16 @@ impl LeaseHandler<'_> {
 
     /// Hides the timers that have run out by the silence of their process, and shows those whose
     /// process was heard after all (protocol A1). Returns whether there may be more.
-    pub fn follow_heartbeats(&mut self) -> bool {
+    pub fn follow_heartbeats(&mut self, is_serving: bool) -> bool {
         let runs = self.replica.map.timers.runs().chain(self.contacts.heartbeats.runs()).collect::<BTreeSet<_>>();
-        let is_catching_up = self.contacts.is_catching_up();
+        // Hidden timers stay hidden until this node has caught up: they may have ended. A new
+        // process begins with all hidden, and must not serve with a part of the live leases.
+        let shows_none = is_serving && self.contacts.is_catching_up();
         let mut has_more = false;
         for run in runs {
-            // Hidden timers stay hidden until this node has caught up: they may have ended.
-            let stays_hidden = self.replica.map.timers.hidden_ttl(run).filter(|_| is_catching_up);
+            let stays_hidden = if shows_none { self.replica.map.timers.hidden_ttl(run) } else { 0 };
             let hidden = match self.contacts.liveness_of(run) {
-                Liveness::Alive => None,
+                Liveness::Alive => 0,
                 Liveness::CatchingUp | Liveness::Down => self.view().used_ms(run, self.now).max(stays_hidden),
             };
             has_more |= !self.replica.map.hide_timers(run, hidden);
@@ -309,8 +309,9 @@ impl LeaseHandler<'_> {
     pub fn create(&mut self, lease: Option<&LeaseId>, ttl_ms: u64, credential: Option<&CredentialName>) -> Executed {
         if let Some(lease) = lease {
             while self.clear_for_reuse(lease, credential) {}
+            let is_live = self.view().refusal(lease).is_none();
             match self.view().terms(lease) {
-                Some(timer) if timer.ttl_ms == ttl_ms && timer.credential.as_ref() == credential => {
+                Some(timer) if is_live && timer.ttl_ms == ttl_ms && timer.credential.as_ref() == credential => {
                     let outcome = Outcome::LeaseHeld { lease: lease.clone(), ttl_ms };
                     return Executed { outcome, operation: Some(timer.id) };
                 }

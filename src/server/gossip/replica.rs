@@ -34,9 +34,11 @@ pub struct Replica {
 
 impl Replica {
     pub fn new(run: Run, visibility: Visibility, kept_operations: usize, clock: HybridClock) -> Self {
+        let mut map = ReplicatedMap::new(visibility);
+        map.hide_timers(run, 0);
         Self {
             run,
-            map: ReplicatedMap::new(visibility),
+            map,
             log: OperationLog::new(kept_operations),
             clock,
             early: EarlyOperations::default(),

@@ -12,6 +12,13 @@ use rand::{RngExt, SeedableRng, rngs::StdRng};
 
 const RUNS: usize = 3;
 
+/// Returns a map in which the timers of all runs count.
+fn empty_map() -> ReplicatedMap {
+    let mut map = ReplicatedMap::new(Default::default());
+    (1..=RUNS as u64).for_each(|node| _ = map.hide_timers(Run { node, bits: 9 }, 0));
+    map
+}
+
 /// Generates operations of a few runs. Each may refer to any earlier operation of any run.
 fn operations(choices: &[(usize, u8, u16)]) -> Vec<Operation> {
     let mut made: Vec<Operation> = Vec::new();
@@ -117,7 +124,7 @@ fn operations(choices: &[(usize, u8, u16)]) -> Vec<Operation> {
 /// Returns a map that has applied a prefix of each run's operations, with the runs interleaved at
 /// random.
 fn partial_map(operations: &[Operation], rng: &mut StdRng) -> ReplicatedMap {
-    let mut map = ReplicatedMap::default();
+    let mut map = empty_map();
     let parts = [(); RUNS].map(|()| rng.random_range(0..=operations.len() as u64));
     let mut left =
         operations.iter().filter(|op| op.id().number <= parts[op.id().run.node as usize - 1]).collect::<Vec<_>>();
@@ -137,7 +144,7 @@ fn partial_map(operations: &[Operation], rng: &mut StdRng) -> ReplicatedMap {
 
 /// Applies the operations that a version covers, in the order in which they were made.
 fn applied_in_order(operations: &[Operation], version: &VersionVector) -> MapDelta {
-    let mut map = ReplicatedMap::default();
+    let mut map = empty_map();
     for operation in operations.iter().filter(|operation| version.covers(operation.id())) {
         assert_eq!(map.apply(operation), ApplyResult::Now);
     }
@@ -176,7 +183,7 @@ fn a_timer_that_is_named_between_two_pages_is_added_only_if_its_page_is_still_to
         timers: timers.iter().map(|timer| timer.id).collect(),
         reason: TimerEnd::Expired { others: others.to_vec() },
     };
-    let mut receiver = ReplicatedMap::default();
+    let mut receiver = empty_map();
     old.iter().for_each(|timer| _ = receiver.apply(&Operation::StartTimer(Arc::clone(timer))));
     let mut giver = receiver.clone();
     new.iter().for_each(|timer| _ = giver.apply(&Operation::StartTimer(Arc::clone(timer))));
@@ -210,7 +217,7 @@ proptest! {
         prop_assert_eq!(merged(&ab, &c).snapshot(), merged(&a, &merged(&b, &c)).snapshot(), "associative");
         prop_assert_eq!(merged(&ab, &b).snapshot(), ab.snapshot(), "idempotent");
         let totals = ab.grants.totals();
-        let mut afresh = ReplicatedMap::default();
+        let mut afresh = empty_map();
         afresh.merge(ab.snapshot());
         prop_assert_eq!(afresh.grants.totals(), totals, "the sums are those of a fresh count");
     }

@@ -5,7 +5,7 @@
 //! hide 10,000 timers.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Bound;
+use std::ops::Bound::{Excluded, Included};
 use std::sync::Arc;
 
 use quorate_api::{CredentialName, LeaseId, Page};
@@ -60,7 +60,8 @@ pub struct TimerTable {
     by_run: BTreeMap<Run, TimersOfRun>,
     /// The leases of each credential, with how many timers each has.
     by_credential: BTreeMap<CredentialName, BTreeMap<LeaseId, usize>>,
-    /// For each process, the ttl and number up to which its timers do not count here.
+    /// For each process, the ttl and number up to which its timers do not count here. None counts
+    /// of a process that is not listed: its timers may have run out long ago.
     hidden_upto: BTreeMap<Run, (u64, u64)>,
 }
 
@@ -147,7 +148,11 @@ impl TimerTable {
     }
 
     pub fn counts(&self, timer: &LeaseTimer) -> bool {
-        self.hidden_upto.get(&timer.id.run).is_none_or(|upto| (timer.ttl_ms, timer.id.number) > *upto)
+        (timer.ttl_ms, timer.id.number) > self.threshold(timer.id.run)
+    }
+
+    fn threshold(&self, run: Run) -> (u64, u64) {
+        self.hidden_upto.get(&run).copied().unwrap_or((u64::MAX, u64::MAX))
     }
 
     pub fn state(&self, lease: &LeaseId) -> LeaseState {
@@ -159,40 +164,29 @@ impl TimerTable {
     }
 
     /// Returns the ttl up to which the timers of a process do not count here.
-    pub fn hidden_ttl(&self, run: Run) -> Option<u64> {
-        self.hidden_upto.get(&run).map(|(ttl_ms, _)| *ttl_ms)
+    pub fn hidden_ttl(&self, run: Run) -> u64 {
+        self.threshold(run).0
     }
 
-    /// Moves the threshold of a process towards `hidden`, which hides or shows a batch of timers.
+    /// Moves the threshold of a process towards a ttl, which hides or shows a batch of timers.
     /// Returns the leases of these timers, and whether this was the last batch.
-    pub fn set_hidden_ttl(&mut self, run: Run, hidden: Option<u64>) -> (Vec<LeaseId>, bool) {
-        let (former, wanted) = (self.hidden_upto.get(&run).copied(), hidden.map(|ttl_ms| (ttl_ms, u64::MAX)));
+    pub fn set_hidden_ttl(&mut self, run: Run, ttl_ms: u64) -> (Vec<LeaseId>, bool) {
+        let (former, wanted) = (self.threshold(run), (ttl_ms, u64::MAX));
         if former == wanted {
             return (Vec::new(), true);
         }
-        // The threshold is set without timers too, so that those which arrive later never count.
+        // The threshold is set without timers too, for those that arrive later.
         let none = TimersOfRun::default();
         let timers = self.by_run.get(&run).unwrap_or(&none);
-        let after = |upto: Option<(u64, u64)>| upto.map_or(Bound::Unbounded, Bound::Excluded);
-        let upto = |upto: Option<(u64, u64)>| upto.map_or(Bound::Unbounded, Bound::Included);
-        let (changed, next) = if wanted > former {
-            let changed = timers.by_ttl.range((after(former), upto(wanted))).take(VIEW_LEN_MAX).copied();
-            let changed = changed.collect::<Vec<_>>();
-            let last = changed.last().filter(|_| changed.len() == VIEW_LEN_MAX);
-            let next = last.copied().or(wanted);
-            (changed, next)
-        } else {
-            let changed = timers.by_ttl.range((after(wanted), upto(former))).rev().take(VIEW_LEN_MAX).copied();
-            let changed = changed.collect::<Vec<_>>();
-            let last = changed.last().filter(|_| changed.len() == VIEW_LEN_MAX);
-            let next = last.map(|(ttl_ms, number)| (*ttl_ms, number - 1)).or(wanted);
-            (changed, next)
+        let between = timers.by_ttl.range((Excluded(former.min(wanted)), Included(former.max(wanted)))).copied();
+        let changed: Vec<_> = match wanted > former {
+            true => between.take(VIEW_LEN_MAX).collect(),
+            false => between.rev().take(VIEW_LEN_MAX).collect(),
         };
+        let last = changed.last().filter(|_| changed.len() == VIEW_LEN_MAX);
+        let next = last.map_or(wanted, |(ttl_ms, number)| (*ttl_ms, number.saturating_sub((wanted < former).into())));
         let leases = changed.iter().map(|(_, number)| timers.by_number[number].lease.clone()).collect();
-        match next {
-            Some(next) => self.hidden_upto.insert(run, next),
-            None => self.hidden_upto.remove(&run),
-        };
+        self.hidden_upto.insert(run, next);
         (leases, next == wanted)
     }
 

@@ -224,7 +224,7 @@ impl ReplicatedMap {
 
     /// Hides some more of the timers of a process up to this ttl, or shows some more of the others.
     /// Returns whether these were the last.
-    pub fn hide_timers(&mut self, run: Run, ttl_ms: Option<u64>) -> bool {
+    pub fn hide_timers(&mut self, run: Run, ttl_ms: u64) -> bool {
         let (leases, is_done) = self.timers.set_hidden_ttl(run, ttl_ms);
         leases.iter().for_each(|lease| self.update_lease(lease));
         is_done
