@@ -9,7 +9,7 @@ use rand::{RngExt, SeedableRng};
 
 use super::certainty::Certainty;
 use super::clock::Now;
-use super::crdt::lease_timers::TimerTable;
+use super::crdt::map::ReplicatedMap;
 use super::crdt::version_vector::{Fingerprint, Run, VersionVector};
 use super::effects::{Effect, Effects};
 use super::heartbeats::{DOWN_AFTER_MS, HeartbeatTable, PING_PERIOD_MS};
@@ -318,14 +318,15 @@ impl PeerContacts {
     }
 
     /// Answers a ping with this process, and the others that answer or have lease timers.
-    pub fn pong(&self, to: NodeId, ping: Ping, timers: &TimerTable, now: Now) -> Effect {
+    pub fn pong(&self, to: NodeId, ping: Ping, map: &ReplicatedMap, now: Now) -> Effect {
         let others = self.heartbeats.runs().filter_map(|run| {
             let age_ms = self.heartbeats.silence_ms(run, now)?;
             let peer = self.peers.get(&run.node).filter(|peer| peer.run == Some(run));
             let is_direct = peer.is_some_and(|peer| peer.answers_directly(now));
-            (is_direct || timers.has_run(run)).then_some(Heartbeat { run, age_ms, is_direct })
+            let last = self.heartbeats.last(run);
+            (is_direct || map.timers.has_run(run)).then_some(Heartbeat { run, age_ms, is_direct, last })
         });
-        let own = Heartbeat { run: self.me, age_ms: 0, is_direct: true };
+        let own = Heartbeat { run: self.me, age_ms: 0, is_direct: true, last: map.version.get(self.me) };
         let heartbeats = std::iter::once(own).chain(others.filter(|other| other.run != self.me)).collect();
         Effect::Send { to, relay: None, message: Message::Pong { ping, heartbeats } }
     }

@@ -378,7 +378,8 @@ impl Core {
             None => self.handle(peer, None, message, now, effects),
             Some(Relay { from, to }) if to == self.run().node => self.handle(from, Some(peer), message, now, effects),
             // Only one hop, and only for the peer itself: it must not speak for another node.
-            Some(Relay { from, to }) if from == peer && self.contacts.peers_in_reach().contains(&to) => {
+            // The receiver may be down here: a new process asks for its state before it is pinged.
+            Some(Relay { from, to }) if from == peer && self.contacts.members().any(|(node, _)| node == to) => {
                 effects.push(Effect::Send { to, relay, message });
             }
             Some(_) => {}
@@ -397,7 +398,7 @@ impl Core {
             self.contacts.set_way(from, via);
         }
         match message {
-            Message::Ping(ping) => effects.push(self.contacts.pong(from, ping, &self.replica.map.timers, now)),
+            Message::Ping(ping) => effects.push(self.contacts.pong(from, ping, &self.replica.map, now)),
             Message::Pong { ping, heartbeats } => {
                 self.contacts.on_pong(from, ping, &heartbeats, now);
                 self.update_liveness(now, effects);

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use quorate_api::NodeId;
 
 use super::clock::Now;
-use super::crdt::version_vector::Run;
+use super::crdt::version_vector::{Run, VersionVector};
 use super::message::Heartbeat;
 
 /// How often each member is pinged.
@@ -18,11 +18,14 @@ pub const PING_PERIOD_MS: u64 = 200;
 /// A process is down after this much silence. TCP can repeat a segment twice in that time, and the
 /// shortest lease still counts for half a second, in which its holder can move.
 pub const DOWN_AFTER_MS: u64 = 1_500;
+/// A timer counts this much longer than its ttl after its process was last heard: the process may
+/// have taken a keep-alive after that.
+pub const SILENCE_EXTRA_MS: u64 = 1_000;
 /// Processes that are remembered, at most. Beyond that, hearsay of new ones is ignored.
 const HEARD_MAX: usize = 1_000;
 
 /// Times are negative if they were before this process began.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 struct Heard {
     /// By way of any number of nodes.
     at_ms: i64,
@@ -30,6 +33,9 @@ struct Heard {
     in_reach_ms: Option<i64>,
     /// When a peer last spoke of the process.
     mentioned_ms: u64,
+    /// Its last operation at `at_ms`, and when it was first heard after its latest silence.
+    last: u64,
+    last_at_return: u64,
 }
 
 #[derive(Debug, Default)]
@@ -40,13 +46,17 @@ pub struct HeartbeatTable {
 impl HeartbeatTable {
     /// Takes the heartbeats with which a peer has answered a ping that was sent at `sent_ms`.
     pub fn add(&mut self, from: NodeId, sent_ms: u64, heartbeats: &[Heartbeat], now: Now) {
-        for (at, Heartbeat { run, age_ms, is_direct }) in heartbeats.iter().enumerate() {
+        for (at, Heartbeat { run, age_ms, is_direct, last }) in heartbeats.iter().enumerate() {
             let is_sender = at == 0 && run.node == from;
             if self.heard.len() >= HEARD_MAX && !self.heard.contains_key(run) && !is_sender {
                 continue;
             }
             let at_ms = (sent_ms as i64).saturating_sub_unsigned(*age_ms);
-            let heard = self.heard.entry(*run).or_insert(Heard { at_ms, in_reach_ms: None, mentioned_ms: 0 });
+            let heard = self.heard.entry(*run).or_insert(Heard { at_ms: i64::MIN, ..Heard::default() });
+            heard.last = heard.last.max(*last);
+            if now.ms.saturating_sub_signed(heard.at_ms) >= SILENCE_EXTRA_MS {
+                heard.last_at_return = heard.last;
+            }
             heard.at_ms = heard.at_ms.max(at_ms);
             heard.in_reach_ms = heard.in_reach_ms.max(is_direct.then_some(at_ms));
             heard.mentioned_ms = now.ms;
@@ -56,6 +66,17 @@ impl HeartbeatTable {
     /// Returns how long a process has been silent. None: no peer has spoken of it.
     pub fn silence_ms(&self, run: Run, now: Now) -> Option<u64> {
         self.heard.get(&run).map(|heard| now.ms.saturating_sub_signed(heard.at_ms))
+    }
+
+    /// Returns the number of the last operation that a process is known to have made.
+    pub fn last(&self, run: Run) -> u64 {
+        self.heard.get(&run).map_or(0, |heard| heard.last)
+    }
+
+    /// Returns whether a version vector lacks operations that a process made while it was silent.
+    /// Heartbeats travel faster and further than operations.
+    pub fn is_ahead_of(&self, run: Run, version: &VersionVector) -> bool {
+        self.heard.get(&run).is_some_and(|heard| version.get(run) < heard.last_at_return)
     }
 
     /// Returns the process that answers at a node now, to this node or to one of its peers.

@@ -19,6 +19,7 @@ use super::crdt::lease_timers::{LeaseState, LeaseTimer};
 use super::crdt::operation::{Operation, RemoveReason, TimerEnd};
 use super::crdt::version_vector::{OpId, Run};
 use super::effects::Executed;
+use super::heartbeats::SILENCE_EXTRA_MS;
 use super::replica::{REMOVE_LEN_MAX, Replica};
 use crate::registry::KeepAlive;
 
@@ -27,9 +28,6 @@ const END_LEN_MAX: usize = 500;
 /// A timer runs this much longer than the ttl. Another node may have received a keep-alive at the
 /// last moment, and its new timer must reach all nodes first.
 const EXTRA_MS: u64 = 500;
-/// A timer counts this much longer than its ttl after its process was last heard: the process may
-/// have taken a keep-alive after that.
-const SILENCE_EXTRA_MS: u64 = 1_000;
 /// A deadline is looked at this often at least, so that those of revoked leases do not pile up.
 const CHECK_PERIOD_MS: u64 = 60_000;
 
@@ -274,12 +272,13 @@ impl LeaseHandler<'_> {
     /// process was heard after all (protocol A1). Returns whether there may be more.
     pub fn follow_heartbeats(&mut self, is_serving: bool) -> bool {
         let runs = self.replica.map.timers.runs().chain(self.contacts.heartbeats.runs()).collect::<BTreeSet<_>>();
-        // Hidden timers stay hidden until this node has caught up: they may have ended. A new
-        // process begins with all hidden, and must not serve with a part of the live leases.
-        let shows_none = is_serving && self.contacts.is_catching_up();
+        let is_catching_up = self.contacts.is_catching_up();
         let mut has_more = false;
         for run in runs {
-            let stays_hidden = if shows_none { self.replica.map.timers.hidden_ttl(run) } else { 0 };
+            // Hidden timers stay hidden while their ends may be on the way. But a new process begins
+            // with all hidden, and must not serve with only a part of the live leases.
+            let may_lack_ends = is_catching_up || self.contacts.heartbeats.is_ahead_of(run, &self.replica.map.version);
+            let stays_hidden = if is_serving && may_lack_ends { self.replica.map.timers.hidden_ttl(run) } else { 0 };
             let hidden = match self.contacts.liveness_of(run) {
                 Liveness::Alive => 0,
                 Liveness::CatchingUp | Liveness::Down => self.view().used_ms(run, self.now).max(stays_hidden),

@@ -95,6 +95,8 @@ pub struct Heartbeat {
     pub age_ms: u64,
     /// Whether the process answers the sender's own pings, so that the sender can relay to it.
     pub is_direct: bool,
+    /// The number of the last operation that the process had made by then.
+    pub last: u64,
 }
 
 /// Operations that a pull asked for.

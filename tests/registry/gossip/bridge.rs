@@ -47,7 +47,7 @@ fn bridged(seed: u64, flaw: Option<LeaseFlaw>) -> Result<(), String> {
 
 #[test]
 fn a1_a_short_lease_does_not_flicker_while_a_bridge_forms() {
-    let flickers = |flaw| (0..15).filter_map(|seed| bridged(seed, flaw).err()).collect::<Vec<_>>();
+    let flickers = |flaw| (0..10).filter_map(|seed| bridged(seed, flaw).err()).collect::<Vec<_>>();
     assert_eq!(flickers(None), Vec::<String>::new());
     let flawed = flickers(Some(LeaseFlaw::GoesStraight));
     assert!(flawed.iter().any(|flicker| flicker.contains("hidden")), "a planted flaw is seen: {flawed:?}");

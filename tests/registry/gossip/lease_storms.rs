@@ -27,6 +27,7 @@ struct Client {
     /// When the last keep-alive was acknowledged.
     kept_ms: u64,
     is_renewing: bool,
+    is_revoked: bool,
     /// The entries that the client believes it has.
     entries: Vec<Entry>,
     /// The nodes that counted the lease at the last check.
@@ -64,7 +65,7 @@ impl Storm {
         match self.rng.random_range(0..20) {
             0..=2 => self.clients[at].is_renewing = false,
             3 => {
-                self.clients[at].is_renewing = false;
+                (self.clients[at].is_renewing, self.clients[at].is_revoked) = (false, true);
                 self.world.execute(node, Action::RevokeLease { lease: self.clients[at].lease.clone(), by: None });
             }
             4 => {
@@ -80,7 +81,16 @@ impl Storm {
         let ttl_ms = self.rng.random_range(1_000..=TTL_MS_MAX);
         let (lease, kept_ms) = (self.world.lease(node, ttl_ms), self.world.now_ms);
         let (entries, live_at) = (Vec::new(), BTreeSet::new());
-        self.clients.push(Client { lease, ttl_ms, node, kept_ms, is_renewing: true, entries, live_at });
+        self.clients.push(Client {
+            lease,
+            ttl_ms,
+            node,
+            kept_ms,
+            is_renewing: true,
+            is_revoked: false,
+            entries,
+            live_at,
+        });
         self.write(self.clients.len() - 1);
     }
 
@@ -156,7 +166,9 @@ impl Storm {
             for change in events.iter().flat_map(|event| &event.changes) {
                 let (Change::Registered { entry, .. } | Change::Joined { entry }) = change else { continue };
                 let client = self.clients.iter().find(|client| entry.lease.as_ref() == Some(&client.lease)).unwrap();
-                if served.contains(node) && !client.live_at.contains(node) && client.has_run_out(now_ms) {
+                let is_new = served.contains(node) && !client.live_at.contains(node);
+                // A revoked lease has not run out at a node that the revocation has yet to reach.
+                if is_new && client.has_run_out(now_ms) && !client.is_revoked {
                     self.violations.push(format!("{now_ms} ms: {} came back at node {node}", client.lease));
                 }
             }

@@ -97,6 +97,19 @@ fn a1_a_node_that_only_sends_or_only_receives_is_down_and_knows_it() {
 }
 
 #[test]
+fn a1_a_heartbeat_that_overtakes_the_end_of_a_timer_does_not_bring_its_lease_back() {
+    let mut world = calm(4);
+    bound_lease(&mut world, 2_000, 1);
+    world.run(50);
+    world.cut_to_chain();
+    world.cut(&[&[1], &[2, 3, 4]]);
+    world.run(4_000);
+    world.cut(&[&[1, 2, 3, 4]]);
+    // Node 4 hears of node 1 with the next pongs, and gets its operations only by anti-entropy.
+    assert_eq!(differs_within(&mut world, 3_000, &[1, 2, 3, 4], "x", None), None);
+}
+
+#[test]
 fn a1_the_ends_of_a_chain_of_four_get_each_others_entries_and_their_expiry() {
     let mut world = calm(4);
     world.cut_to_chain();

@@ -90,6 +90,7 @@ fn a5_an_absent_homes_grant_is_not_withdrawn_before_earlier_operations_arrive() 
     assert_eq!(world.execute(2, unregister("x", Some(c1.token))), Outcome::Ended(EndTime::Now));
     world.run(100);
     granted(world.register(4, "x", "c2"));
+    world.cut(&[&[1], &[2], &[3], &[4, 5]]);
     world.run(2_500);
     // Node 2 is reachable again, node 4 not yet. Node 4's operations arrive before node 2's.
     let operations = world.made.values().filter(|operation| operation.id().run.node == 4).cloned().collect();
