@@ -91,7 +91,8 @@ fn a5_the_lease_of_a_former_process_wins_nothing_across_a_bridge() {
         world.kill(1);
         world.run(4_000);
         granted(world.register(2, "x", "new"));
-        world.restart(1);
+        // The new process is slow to start, and so does not end its former timers yet.
+        world.start(1, true);
         world.run(4_000);
         world.losers(2)
     };
