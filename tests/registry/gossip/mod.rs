@@ -1,22 +1,24 @@
 //! The `ap` registry: its core in seeded simulations, and whole nodes over real links.
 
-// mod bounded_steps;
-// mod bridge;
+mod bounded_steps;
+mod bridge;
 mod calls;
+mod certainty;
 mod final_check;
-pub mod formats;
-// mod garbage;
+mod garbage;
 mod hostile;
 mod laws;
-// mod lease_scenarios;
+mod lease_scenarios;
 mod lease_storms;
-// mod leases;
+mod leases;
+mod liveness;
 mod losers;
-// mod members;
+mod members;
 mod nodes;
-// mod scenarios;
+mod scenarios;
 mod script;
 mod simulation;
 mod watchers;
 mod watches;
 mod world;
+pub mod formats;
