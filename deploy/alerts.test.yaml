@@ -19,11 +19,14 @@ tests:
       - {series: 'quorate_http_requests_total{instance="a",code="name_taken"}', values: '0+100x40'}
       - {series: 'quorate_http_connections_refused_total{instance="a"}', values: '3x40'}
       - {series: 'quorate_peer_refused{instance="a",peer="2"}', values: '0x40'}
+      # It restarts once.
+      - {series: 'quorate_ap_is_sure{instance="a"}', values: '0 1x18 0 1x19'}
       - {series: 'quorate_ap_conflicts{instance="a"}', values: '7x40'}
       - {series: 'quorate_certificate_expiry_timestamp_seconds{instance="a",file="tls-cert"}', values: '7776000x40'}
       - {series: 'quorate_reload_failed{instance="a",file="tls-cert"}', values: '0x10 1 0x29'}
     promql_expr_test:
       - {expr: 'count(ALERTS) or vector(0)', eval_time: 15m, exp_samples: [{labels: '{}', value: 0}]}
+      - {expr: 'count(max_over_time(ALERTS{alertstate="firing"}[20m])) or vector(0)', eval_time: 20m, exp_samples: [{labels: '{}', value: 0}]}
 
   - name: each trouble has its alert
     interval: 30s
@@ -31,6 +34,7 @@ tests:
       - {series: 'up{job="quorate",instance="down"}', values: '0x40'}
       - {series: 'quorate_cp_has_quorum{instance="cut-off"}', values: '0x40'}
       - {series: 'quorate_cp_has_leader{instance="cut-off"}', values: '0x40'}
+      - {series: 'quorate_ap_is_sure{instance="cut-off"}', values: '1x20 0x20'}
       - {series: 'quorate_cp_has_quorum{instance="leaderless"}', values: '1x40'}
       - {series: 'quorate_cp_has_leader{instance="leaderless"}', values: '0x40'}
       - {series: 'quorate_cp_leader_changes_total{instance="elections"}', values: '0+1x40'}
@@ -55,6 +59,7 @@ tests:
         exp_samples:
           - {labels: '{alertname="QuorateNodeDown",instance="down"}', value: 1}
           - {labels: '{alertname="QuorateNoQuorum",instance="cut-off"}', value: 1}
+          - {labels: '{alertname="QuorateUnsure",instance="cut-off"}', value: 1}
           - {labels: '{alertname="QuorateNoLeader",instance="leaderless"}', value: 1}
           - {labels: '{alertname="QuorateManyElections",instance="elections"}', value: 1}
           - {labels: '{alertname="QuorateSlowDisk",instance="slow"}', value: 1}

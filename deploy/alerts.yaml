@@ -18,6 +18,15 @@ groups:
           summary: "{{ $labels.instance }} cannot reach a majority: cp refuses calls there"
           description: Check the nodes that are down, and the network between the nodes.
 
+      # A node is unsure for 10 s after a start, a pause or a cut. That alone alerts nobody.
+      - alert: QuorateUnsure
+        expr: quorate_ap_is_sure == 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} is unsure in ap: its answers may lack live services, and its http_sd answers 503"
+          description: It reaches at most half of the servers, or keeps being paused. "quorate cluster", asked there, shows which it reaches.
+
       - alert: QuorateNoLeader
         expr: quorate_cp_has_quorum == 1 and quorate_cp_has_leader == 0
         for: 30s

@@ -4,8 +4,8 @@ use std::io::{self, IsTerminal};
 
 use clap::{Args, Subcommand};
 use quorate_api::{
-    Certainty, ClusterStatus, Code, DiskStatus, LeaderBody, MemberBody, NodeId, Problem, RemovedBody, SnapshotBody,
-    write,
+    Certainty, ClusterStatus, Code, DiskStatus, LeaderBody, MemberBody, NodeId, PeerState, Problem, RemovedBody,
+    SnapshotBody, write,
 };
 use quorate_client::{Call, Cause, Client, Error};
 use quorate_server::number;
@@ -147,6 +147,9 @@ fn print_cluster(status: &ClusterStatus, format: Format) -> Exit {
         "ap: {} names, {} members, {} leases, {} conflict records, digest {}",
         ap.names, ap.members, ap.leases, ap.conflicts, ap.digest
     ));
+    if let Some(line) = explain_unsure(status) {
+        print(&line);
+    }
     print(&format!("disk: {}", disk(&status.disk)));
     let rows = status.nodes.iter().map(|node| {
         vec![
@@ -156,14 +159,32 @@ fn print_cluster(status: &ClusterStatus, format: Format) -> Exit {
                 Some(ms) => format!("{}, disk stalled for {:.1} s", node.state.as_str(), ms as f64 / 1e3),
                 None => node.state.as_str().to_owned(),
             },
+            node.sure.map_or("-", |is_sure| if is_sure { "sure" } else { "unsure" }).to_owned(),
             node.behind.map_or_else(|| "-".to_owned(), |entries| entries.to_string()),
             node.peer.clone(),
             node.http.clone().unwrap_or_default(),
             node.refused.clone().unwrap_or_default(),
         ]
     });
-    print(&table(&["node", "role", "state", "behind", "peer", "http", "refused"], rows));
+    print(&table(&["node", "role", "state", "ap", "behind", "peer", "http", "refused"], rows));
     exit
+}
+
+/// Returns a line that names the unsure nodes and says why, if there are any.
+fn explain_unsure(status: &ClusterStatus) -> Option<String> {
+    let unsure = status.nodes.iter().filter(|node| node.sure == Some(false)).map(|node| node.id.to_string());
+    let subject = match &unsure.collect::<Vec<_>>()[..] {
+        [] => return None,
+        [one] => format!("node {one} is"),
+        several => format!("nodes {} are", several.join(", ")),
+    };
+    let is_reached = |state| !matches!(state, PeerState::Down | PeerState::Unknown);
+    let (reached, all) = (status.nodes.iter().filter(|node| is_reached(node.state)).count(), status.nodes.len());
+    let why = match 2 * reached > all {
+        true => "as is normal for 10 s after a start, a pause or a cut".to_owned(),
+        false => format!("with only {reached} of {all} servers in reach"),
+    };
+    Some(format!("ap: {subject} unsure, {why}: answers may lack live entries, and http_sd answers 503"))
 }
 
 fn disk(disk: &DiskStatus) -> String {

@@ -56,7 +56,7 @@ pub(super) fn print_outcome_text(action: &Action, outcome: &Outcome, mode: Mode)
             print(&format!("{}, token {}", describe(entry), entry.token));
             if let Some(hidden) = hides {
                 print(&format!(
-                    "{} has it, too, on a node that is out of reach: one of the two loses it once that is back",
+                    "{} may still have it at a node that is out of reach: if so, one of the two loses it after the heal",
                     hidden.owner
                 ));
             }

@@ -190,7 +190,7 @@ pub(super) struct ConsistencyArgs {
 
 #[derive(Args, Clone, Copy, Debug)]
 pub(super) struct HiddenArg {
-    /// ap only: include entries whose home node is unreachable
+    /// ap only: include entries whose lease is kept only by unreachable nodes
     #[arg(long = "hidden")]
     include: bool,
 }

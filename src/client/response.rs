@@ -127,6 +127,7 @@ fn cause(mode: Mode, problem: ReceivedProblem) -> Cause {
         | Code::QuorumAtRisk
         | Code::CannotLead
         | Code::ChangeUnderWay
+        | Code::Unsure
         | Code::RevisionCompacted => {
             return Cause::Rejected { code: problem.code, detail: problem.detail.unwrap_or_default() };
         }

@@ -1,34 +1,62 @@
-//! How callers see hidden entries of `ap`, whose home or lease is out of reach, and revisions that
-//! cannot have been issued.
+//! How callers see hidden entries of `ap`, whose lease is out of reach, and revisions that cannot
+//! have been issued.
 
-use std::time::{Duration, Instant};
+use serde_json::json;
+use test_support::until;
 
 use super::cli;
 use super::nodes::{Nodes, http};
 
-const CUT: &str = r#"{"peers":{"2":{"incoming":{"drop":true},"outgoing":{"drop":true}}}}"#;
+const LEASE: &str = r#"{"ttl_ms":5000,"lease":"l"}"#;
+const BOUND: &str = r#"{"owner":"o","lease":"l"}"#;
+
+/// Starts two nodes, and cuts them apart until the second one hides the name `x`. The first one has
+/// registered `x` with a lease, and `fixed` without one.
+fn with_hidden_name() -> Nodes {
+    let nodes = Nodes::start(2, &["--enable-faults"]);
+    let (first, second) = (nodes.http_port(0), nodes.http_port(1));
+    assert_eq!(http(first, "PUT", "/v1/ap/names/fixed", r#"{"owner":"o"}"#).unwrap().status, 201);
+    assert_eq!(http(first, "POST", "/v1/ap/leases", LEASE).unwrap().status, 201);
+    assert_eq!(http(first, "PUT", "/v1/ap/names/x", BOUND).unwrap().status, 201);
+    let shown = || http(second, "GET", "/v1/ap/names/x?include=hidden", "").unwrap();
+    until("the name has arrived", || shown().status == 200);
+    assert!(shown().json().get("hidden").is_none(), "what is shown is not hidden");
+    nodes.cut_off(0);
+    until("the name is hidden", || http(second, "GET", "/v1/ap/names/x", "").unwrap().status == 404);
+    nodes
+}
 
 #[test]
-fn hidden_entries_are_returned_on_request_and_marked() {
-    let nodes = Nodes::start(2, &["--enable-faults", "--down-after-ms", "500"]);
-    let (first, second) = (nodes.http_port(0), nodes.http_port(1));
-    assert_eq!(http(first, "PUT", "/v1/ap/names/x?w=2", r#"{"owner":"o"}"#).unwrap().status, 201);
-    let shown = http(second, "GET", "/v1/ap/names/x?include=hidden", "").unwrap();
-    assert!(shown.status == 200 && shown.json().get("hidden").is_none(), "what is shown is not hidden: {shown:?}");
-    http(first, "PUT", "/v1/faults", CUT).unwrap();
-    let began = Instant::now();
-    while http(second, "GET", "/v1/ap/names/x", "").unwrap().status != 404 {
-        assert!(began.elapsed() < Duration::from_secs(60), "its home is out of reach, and it is shown for ever");
-        std::thread::sleep(Duration::from_millis(50));
-    }
+fn only_entries_with_a_lease_are_hidden_and_they_are_returned_on_request() {
+    let nodes = with_hidden_name();
+    let second = nodes.http_port(1);
     let found = http(second, "GET", "/v1/ap/names/x?include=hidden", "").unwrap();
     assert_eq!((found.status, found.json()["owner"].as_str(), &found.json()["hidden"]), (200, Some("o"), &true.into()));
-    let listed = http(second, "GET", "/v1/ap/names?include=hidden", "").unwrap();
-    assert_eq!(listed.json()["names"][0]["hidden"], true);
-    assert_eq!(http(second, "GET", "/v1/ap/names", "").unwrap().json()["names"], serde_json::json!([]));
+    let listed = |path| {
+        let page = http(second, "GET", path, "").unwrap().json();
+        json!(page["names"].as_array().unwrap().iter().map(|e| [&e["name"], &e["hidden"]]).collect::<Vec<_>>())
+    };
+    assert_eq!(listed("/v1/ap/names?include=hidden"), json!([["fixed", null], ["x", true]]));
+    assert_eq!(listed("/v1/ap/names"), json!([["fixed", null]]));
     cli::expect(second, &["whereis", "x", "--mode", "ap"], 1, "not found: x");
     cli::expect(second, &["whereis", "x", "--mode", "ap", "--hidden"], 0, "1 (hidden)");
     cli::expect(second, &["names", "--mode", "ap", "--hidden", "--json"], 0, r#""hidden":true"#);
+    let other = http(second, "PUT", "/v1/ap/names/x", r#"{"owner":"p"}"#).unwrap();
+    assert_eq!((other.status, other.json()["hides"]["owner"].as_str()), (201, Some("o")));
+}
+
+#[test]
+fn a_hidden_lease_is_refused_and_its_id_makes_a_new_lease_without_the_old_entries() {
+    let nodes = with_hidden_name();
+    let ask = |method, path, body| http(nodes.http_port(1), method, path, body).unwrap();
+    let calls =
+        [("POST", "/v1/ap/leases/l/keepalive", ""), ("GET", "/v1/ap/leases/l", ""), ("PUT", "/v1/ap/names/y", BOUND)];
+    for (method, path, body) in calls {
+        let refused = ask(method, path, body);
+        assert_eq!((refused.status, refused.json()["code"].as_str()), (404, Some("lease_unknown")), "{path}");
+    }
+    assert_eq!(ask("POST", "/v1/ap/leases", r#"{"ttl_ms":60000,"lease":"l"}"#).status, 201);
+    assert_eq!(ask("GET", "/v1/ap/names/x?include=hidden", "").status, 404);
 }
 
 #[test]

@@ -90,7 +90,7 @@ fn c4_a_leader_that_slept_while_it_was_deposed_ends_no_lease_when_it_wakes() {
 }
 
 #[test]
-fn a13_a_stopping_node_hands_its_leases_over_and_nothing_is_ever_hidden() {
+fn a_lease_outlives_a_node_that_stops_if_it_is_kept_alive_elsewhere() {
     const TTL: Duration = Duration::from_secs(4);
     let mut nodes = Nodes::start(3, &[]);
     let (left, kept) = (lease(&nodes, 0, "ap", TTL, &["left"]), lease(&nodes, 0, "ap", TTL, &["x"]));
@@ -130,11 +130,50 @@ fn a13_a_stopping_node_hands_its_leases_over_and_nothing_is_ever_hidden() {
         sleep(Duration::from_millis(20));
     }
     assert!(round >= 4 || sent.elapsed() >= TTL, "{round} keep-alives");
+    // The lease without keep-alives has run out.
+    test_support::until("its name is gone", || !known(1, "left") && !known(2, "left"));
     assert!(nodes.wait_ended(0).success());
-    // The lease without keep-alives has ended.
     let gone = surely(&nodes, 1, "GET", &format!("/v1/ap/leases/{left}"), "");
     assert!(matches!(gone.status, 404 | 410), "{gone:?}");
-    assert_eq!(surely(&nodes, 2, "GET", "/v1/ap/names/left", "").status, 404);
+}
+
+/// Follows "An election" in `docs/http-api.md`, on a cluster that nobody has watched yet.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_election_of_the_docs_works_in_both_modes() {
+    let nodes = Nodes::start(3, &[]);
+    for mode in ["ap", "cp"] {
+        let first = lease(&nodes, 0, mode, Duration::from_secs(600), &["scheduler"]);
+        let name = format!("/v1/{mode}/names/scheduler");
+        let token = surely(&nodes, 0, "GET", &name, "").json()["token"].as_str().unwrap().to_owned();
+        let keep = format!("/v1/{mode}/leases/{first}/keepalive?token={token}");
+        assert_eq!(surely(&nodes, 0, "POST", &keep, "").status, 200);
+        test_support::until("the name has arrived", || surely(&nodes, 1, "GET", &name, "").status == 200);
+
+        let second = lease(&nodes, 1, mode, Duration::from_secs(600), &[]);
+        let register = || surely(&nodes, 1, "PUT", &name, &format!(r#"{{"owner":"p","lease":"{second}"}}"#));
+        let refused = register();
+        assert_eq!(refused.status, 409, "{refused:?}");
+        let revision = refused.json()["current"]["revision"].as_str().unwrap().to_owned();
+        let watch = format!("/v1/{mode}/watch?name=scheduler&after={revision}");
+        let addr = SocketAddr::from((Ipv4Addr::LOCALHOST, nodes.http_port(1)));
+        let mut early = Stream::open(addr, &watch, &[]).await;
+        assert_eq!(early.status(), 200, "{mode}: {}", early.head);
+        assert_eq!(surely(&nodes, 0, "DELETE", &name, "").status, 200);
+        assert_eq!(surely(&nodes, 0, "POST", &keep, "").status, 412);
+        wait_for_end(&mut early).await;
+
+        // A watch that begins after the end does not wait for ever.
+        let mut late = Stream::open(addr, &watch, &[]).await;
+        if late.status() != 410 {
+            wait_for_end(&mut late).await;
+        }
+        assert!(matches!(register().status, 200 | 201), "{mode}");
+    }
+}
+
+async fn wait_for_end(stream: &mut Stream) {
+    let ended = async { while !stream.next().await.expect("the stream goes on").data.contains(r#""kind":"ended""#) {} };
+    tokio::time::timeout(SOON, ended).await.expect("the name ends");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

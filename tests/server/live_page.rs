@@ -140,6 +140,34 @@ async fn a_dragged_line_splits_the_cluster_and_servers_are_killed_and_started() 
     browser.close().await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn the_small_side_is_marked_as_unsure_and_each_side_lists_its_own_members() {
+    let dir = temporary();
+    let dev = start_dev(&dir);
+    let Some(browser) = open(&dev).await else { return };
+    let marked = "[...document.querySelectorAll('.server:has(.unsure:not([hidden]))')].map((e) => e.dataset.id).join()";
+    browser.eval("cutOff([3, 4]), true").await;
+    browser.wait_until(&format!("{marked} === '3,4'")).await;
+    wait_for_text(&browser, "unsure", "Servers 3 and 4 are unsure in ap, with at most half of the servers").await;
+    for (server, member) in [(1, "large"), (3, "small")] {
+        let joined = http(dev.port + server - 1, "PUT", &format!("/v1/ap/groups/web/members/{member}"), "").unwrap();
+        assert_eq!(joined.status, 201);
+    }
+    browser.click("[data-mode='ap']").await;
+    browser.click("[data-list='groups']").await;
+    wait_for_text(&browser, "entries", "web").await;
+    browser.click("#entries button").await;
+    let members = "[...byId('entries').rows].map((row) => row.cells[0].innerText).join()";
+    browser.wait_until(&format!("{members} === 'large'")).await;
+    browser.client.find(Locator::Css("#list-server")).await.unwrap().select_by_value("4").await.unwrap();
+    browser.wait_until(&format!("{members} === 'small'")).await;
+    wait_for_text(&browser, "count", "Server 4, which is unsure").await;
+    browser.click("#heal").await;
+    browser.wait_until(&format!("{members} === 'large,small'")).await;
+    wait_for_text(&browser, "unsure", "as is normal for 10 s").await;
+    browser.close().await;
+}
+
 /// Kills, pauses, resumes or restarts a server, as `quorate kill` does: without the page.
 fn control(dev: &Dev, action: &str, id: u16) {
     assert_eq!(http(dev.port - 1, "POST", &format!("/nodes/{id}/{action}"), "").unwrap().status, 200);
@@ -187,10 +215,14 @@ async fn the_page_says_only_what_the_servers_show_when_a_round_goes_another_way(
     let Some(browser) = open(&dev).await else { return };
     browser.set_viewport(1_280, 700).await;
     browser.devtools("Emulation.setScrollbarsHidden", json!({ "hidden": true })).await;
+    let picture = std::env::var("QUORATE_PICTURE");
+    if picture.is_ok() {
+        browser.wait_until("[...servers.values()].every(isSure)").await;
+    }
     browser.click("#register").await;
     wait_for_text(&browser, "status", "In cp, scheduler has one owner: bob").await;
     wait_for_text(&browser, "status", "In ap, it has two owners").await;
-    if let Ok(file) = std::env::var("QUORATE_PICTURE") {
+    if let Ok(file) = picture {
         browser.wait_until("document.querySelector('.two-owners').clientWidth > 250").await;
         fs::write(file, browser.client.screenshot().await.unwrap()).unwrap();
     }

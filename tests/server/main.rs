@@ -47,4 +47,5 @@ mod security;
 mod start_errors;
 #[cfg(target_os = "linux")]
 mod stuck_log;
+mod unsure;
 mod watches;

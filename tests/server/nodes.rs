@@ -10,7 +10,8 @@ use std::sync::Mutex;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use test_support::temporary;
+use serde_json::json;
+use test_support::{temporary, until};
 
 /// The program under test.
 pub const QUORATE: &str = env!("CARGO_BIN_EXE_quorate");
@@ -49,6 +50,11 @@ pub struct Answer {
 impl Answer {
     pub fn json(&self) -> serde_json::Value {
         serde_json::from_str(&self.body).unwrap_or_else(|e| panic!("{e}: {}", self.body))
+    }
+
+    /// Returns the value of a header, by its name in lower case.
+    pub fn header(&self, name: &str) -> Option<&str> {
+        self.head.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(": "))
     }
 }
 
@@ -263,6 +269,26 @@ impl Nodes {
             assert!(begun.elapsed() < SOON, "node {} is not ready; its log:\n{}", at + 1, self.log(at));
             sleep(Duration::from_millis(20));
         }
+    }
+
+    /// Waits until a node is sure in `ap`. In a fresh cluster that takes 10 s.
+    pub fn wait_sure(&self, at: usize) {
+        until(&format!("node {} is sure", at + 1), || {
+            http(self.http_port(at), "GET", "/v1/cluster", "").is_ok_and(|answer| answer.json()["ap"]["sure"] == true)
+        });
+    }
+
+    /// Cuts a node off from all others. Needs `--enable-faults`.
+    pub fn cut_off(&self, at: usize) {
+        let cut = json!({ "incoming": { "drop": true }, "outgoing": { "drop": true } });
+        let others = (1..=self.ports.len()).filter(|id| *id != at + 1).map(|id| (id.to_string(), cut.clone()));
+        let faults = json!({ "peers": others.collect::<serde_json::Map<_, _>>() });
+        assert_eq!(http(self.http_port(at), "PUT", "/v1/faults", &faults.to_string()).unwrap().status, 200);
+    }
+
+    /// Ends the faults that were set at a node.
+    pub fn heal(&self, at: usize) {
+        assert_eq!(http(self.http_port(at), "PUT", "/v1/faults", r#"{"peers":{}}"#).unwrap().status, 200);
     }
 
     pub fn log(&self, at: usize) -> String {

@@ -94,9 +94,66 @@ fn the_printed_configuration_of_nginx_works_while_a_node_is_down() {
     check_streams(dir.path(), port);
 }
 
+/// A Prometheus, and the port of its API.
+struct Prometheus {
+    _process: Process,
+    port: u16,
+}
+
+impl Prometheus {
+    fn start(dir: &Path, jobs: &str) -> Option<Self> {
+        fs::write(dir.join("prometheus.yml"), format!("global: {{scrape_interval: 1s}}\n{jobs}")).unwrap();
+        let (mut command, port) = (Command::new("prometheus"), free_port());
+        command.current_dir(dir).args(["--config.file=prometheus.yml", "--storage.tsdb.path=data"]);
+        let Ok(child) = command.arg(format!("--web.listen-address=127.0.0.1:{port}")).stderr(Stdio::null()).spawn()
+        else {
+            skipped("Prometheus is not installed (apt-get install prometheus)");
+            return None;
+        };
+        Some(Self { _process: Process(child), port })
+    }
+
+    fn targets(&self) -> Vec<serde_json::Value> {
+        let url = format!("http://127.0.0.1:{}/api/v1/targets", self.port);
+        let asked = Command::new("curl").args(["-s", &url]).output().unwrap();
+        let answer = serde_json::from_slice::<serde_json::Value>(&asked.stdout).unwrap_or_default();
+        answer["data"]["activeTargets"].as_array().cloned().unwrap_or_default()
+    }
+}
+
+#[test]
+fn prometheus_keeps_its_targets_while_its_server_is_cut_off() {
+    let (nodes, dir) = (Nodes::start(3, &["--enable-faults"]), temporary());
+    // The second job is the control: it takes whatever the server has.
+    let url = format!("http://127.0.0.1:{}/v1/ap/groups/web/http_sd", nodes.http_port(0));
+    let jobs = [("careful", ""), ("trusting", "?allow_unsure=true")].map(|(job, query)| {
+        json!({ "job_name": job, "http_sd_configs": [{ "url": format!("{url}{query}"), "refresh_interval": "200ms" }] })
+    });
+    let Some(prometheus) = Prometheus::start(dir.path(), &format!("scrape_configs: {}", json!(jobs))) else { return };
+    let keep_joined = || {
+        let send = |method, path, body| http(nodes.http_port(1), method, path, body).unwrap();
+        send("POST", "/v1/ap/leases", r#"{"ttl_ms":4000,"lease":"l"}"#);
+        send("PUT", "/v1/ap/groups/web/members/127.0.0.1:9", r#"{"lease":"l"}"#);
+    };
+    let jobs_with_target = || {
+        keep_joined();
+        prometheus.targets().iter().map(|target| target["scrapePool"].as_str().unwrap().to_owned()).collect::<Vec<_>>()
+    };
+    nodes.wait_sure(0);
+    until("both jobs have the target", || jobs_with_target().len() == 2);
+    nodes.cut_off(0);
+    until("the control has lost the target", || !jobs_with_target().contains(&"trusting".to_owned()));
+    // Prometheus applies the lists of all jobs together, every five seconds.
+    let lost = Instant::now();
+    while lost.elapsed() < Duration::from_secs(6) {
+        assert_eq!(jobs_with_target(), ["careful"]);
+        std::thread::sleep(Duration::from_millis(200));
+    }
+}
+
 #[test]
 fn with_the_printed_recipe_no_member_changes_its_scrape_or_spoils_the_list() {
-    let (nodes, dir, web) = (Nodes::start(1, &[]), temporary(), free_port());
+    let (nodes, dir) = (Nodes::start(1, &[]), temporary());
     let port = nodes.http_port(0);
     let forged =
         json!({ "job": "other", "instance": "other", "__metrics_path__": "/v1/cluster", "__address__": "a:1" });
@@ -108,18 +165,10 @@ fn with_the_printed_recipe_no_member_changes_its_scrape_or_spoils_the_list() {
     assert_eq!(http(port, "POST", "/v1/cp/batch", &commands.to_string()).unwrap().status, 200);
 
     let recipe = printed_block("http_sd_configs").replace("10.0.0.9:7400", &format!("127.0.0.1:{port}"));
-    fs::write(dir.path().join("prometheus.yml"), format!("global: {{scrape_interval: 1s}}\n{recipe}")).unwrap();
-    let mut command = Command::new("prometheus");
-    command.current_dir(dir.path()).args(["--config.file=prometheus.yml", "--storage.tsdb.path=data"]);
-    let Ok(child) = command.arg(format!("--web.listen-address=127.0.0.1:{web}")).stderr(Stdio::null()).spawn() else {
-        return skipped("Prometheus is not installed (apt-get install prometheus)");
-    };
-    let _prometheus = Process(child);
+    let Some(prometheus) = Prometheus::start(dir.path(), &recipe) else { return };
     let mut scraped = Vec::new();
     until("both members are scraped", || {
-        let asked = Command::new("curl").args(["-s", &format!("http://127.0.0.1:{web}/api/v1/targets")]).output();
-        let answer = serde_json::from_slice::<serde_json::Value>(&asked.unwrap().stdout).unwrap_or_default();
-        scraped = answer["data"]["activeTargets"].as_array().cloned().unwrap_or_default();
+        scraped = prometheus.targets();
         scraped.retain(|target| target["health"] == "up");
         scraped.len() == 2
     });

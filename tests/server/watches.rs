@@ -1,5 +1,5 @@
-//! Watches of `cp` on real processes: a reader whose node is killed resumes at another node, and
-//! misses nothing.
+//! Watches on real processes. In `cp` a reader whose node is killed resumes at another node, and
+//! misses nothing. In `ap` it has to read the state again.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::{Duration, Instant};
@@ -141,6 +141,26 @@ async fn c10_a_position_of_another_cluster_is_answered_with_resync() {
     }
     assert_eq!(status(&old, format!("/v1/cp/names?min_revision={position}")), 200);
     assert_eq!(ap.next().await.unwrap().event, "resync");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a10_a_watch_of_ap_resumes_only_at_the_process_where_it_began() {
+    let mut nodes = Nodes::start(2, &[]);
+    let position = present_position(&nodes, "ap").await;
+    assert_eq!(http(nodes.http_port(0), "PUT", "/v1/ap/names/x?w=2", r#"{"owner":"a"}"#).unwrap().status, 201);
+    let first_events = async |nodes: &Nodes, at| {
+        let mut stream = open(nodes, at, "/v1/ap/watch", &[("Last-Event-ID", &position)]).await;
+        let events = [stream.next().await.unwrap().event, stream.next().await.unwrap().event];
+        // The cluster may or may not be 10 s old.
+        events.map(|event| event.replace("unsure", "sure"))
+    };
+    assert_eq!(first_events(&nodes, 0).await, ["sure", "change"]);
+    assert_eq!(first_events(&nodes, 1).await, ["resync", "sure"]);
+    assert_eq!(http(nodes.http_port(1), "GET", &format!("/v1/ap/watch?after={position}"), "").unwrap().status, 410);
+    nodes.kill(0);
+    nodes.restart(0);
+    nodes.wait_ready(0);
+    assert_eq!(first_events(&nodes, 0).await, ["resync", "sure"]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

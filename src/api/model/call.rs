@@ -59,6 +59,14 @@ pub struct Provenance {
     pub acks: Option<(usize, usize)>,
 }
 
+impl Provenance {
+    /// Returns the provenance of an answer that is made of this page and a later one: the node may
+    /// have become unsure in between.
+    pub fn followed_by(self, later: Self) -> Self {
+        Self { is_sure: self.is_sure.min(later.is_sure), ..self }
+    }
+}
+
 /// Why there is no outcome or answer.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum FailureReason {

@@ -53,8 +53,8 @@ pub struct EntryBody<'a> {
     #[serde(default, skip_serializing_if = "Option::is_none", with = "rfc3339")]
     #[cfg_attr(feature = "openapi", schema(value_type = String, format = "date-time"))]
     pub joined_at: Option<UnixMillis>,
-    /// `ap`, with `include=hidden` only: this node hides the entry, as it cannot reach the node
-    /// that keeps it.
+    /// `ap`, with `include=hidden` only: this node hides the entry, as it has heard no node that
+    /// keeps its lease for more than the ttl.
     #[serde(default, skip_serializing_if = "is_false")]
     pub hidden: bool,
     /// `ap`, in the answer to a registration only: a grant from the other side of a partition,

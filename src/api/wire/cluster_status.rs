@@ -51,8 +51,8 @@ pub struct ApStatus {
     pub names: u64,
     pub members: u64,
     pub leases: u64,
-    /// False while the node reaches at most half of all servers, and for 10 s after that or after
-    /// a start without a sure peer. Its answers may then lack entries that are alive.
+    /// False while the node reaches at most half of all servers, and for 10 s after that, after a
+    /// pause, or after a start without a sure peer. Its answers may then lack live entries.
     pub sure: bool,
     /// Equal on two nodes that show the same owners and members.
     pub digest: String,
@@ -88,6 +88,8 @@ pub struct NodeStatus {
     pub role: Role,
     /// As the answering node sees it by gossip.
     pub state: PeerState,
+    /// The node's own `ap.sure`. Null if it does not answer the answering node directly.
+    pub sure: Option<bool>,
     /// How many log entries the node is behind. Null if the answering node is not the leader.
     pub behind: Option<u64>,
     /// How long the node's disk has been busy with one write, if that is more than two election

@@ -20,7 +20,7 @@ use crate::model::ident::{Mode, Position};
 #[derive(Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ChangesBody<'a> {
-    /// `cp`: the revision. `ap`: names one operation.
+    /// `cp`: the revision. `ap`: opaque, and several changes may have the same one.
     #[cfg_attr(feature = "openapi", schema(value_type = String))]
     pub revision: NumberText<'a>,
     #[serde(borrow)]
@@ -49,7 +49,8 @@ pub struct ChangeBody<'a> {
     /// With `registered` and `updated`: the entry before the change, if there was one.
     #[serde(borrow, default, skip_serializing_if = "Option::is_none")]
     pub previous: Option<EntryBody<'a>>,
-    /// With `lease_expired`: the lease. Its entries end in the same message.
+    /// With `lease_expired`: the lease. Its entries end in the same message. `ap` splits a large
+    /// lease into several messages, which each name it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lease: Option<Cow<'a, str>>,
     /// With `conflict`: who lost a name to whom.
@@ -66,7 +67,7 @@ pub struct StateBody<'a> {
 }
 
 /// `event: synced` (the state is complete), `progress` (all changes up to here were sent), `resync`
-/// (the history no longer has the position: read the state again), `stalled` (`cp`: there is no
+/// (this node cannot continue from there: read the state again), `stalled` (`cp`: there is no
 /// leader), `sure` and `unsure` (`ap`: whether what follows may lack live entries) and `overflow`
 /// (this reader was too slow; nothing follows).
 #[derive(Debug, Serialize, Deserialize)]

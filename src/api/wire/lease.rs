@@ -70,7 +70,8 @@ pub struct LeaseStatusBody<'a> {
     pub ttl_ms: u64,
     /// The credential that created the lease, if the server requires one.
     pub credential: Option<Cow<'a, str>>,
-    /// The time until the lease expires unless it is kept alive.
+    /// The time until the lease expires unless it is kept alive. `ap`: exact only at the node that
+    /// took the last keep-alive. A node that took none gives an upper bound.
     pub expires_in_ms: u64,
     /// One page of the entries bound to the lease: names first, then memberships.
     #[serde(borrow)]

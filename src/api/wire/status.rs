@@ -29,6 +29,7 @@ pub enum Code {
     CannotLead,
     ChangeUnderWay,
     RevisionCompacted,
+    Unsure,
     // Rejections before the request reached the registry.
     Malformed,
     Unauthorized,
@@ -153,6 +154,7 @@ pub static CODE_TABLE: &[CodeRow] = {
             None,
             "The history no longer goes back to that revision.",
         ),
+        row(Unsure, "unsure", Deferral, 503, None, "This node is not sure that it knows all live entries."),
         row(Malformed, "malformed", Rejection, 400, None, "The request is malformed."),
         row(Unauthorized, "unauthorized", Rejection, 401, None, "This server requires a valid token."),
         row(Forbidden, "forbidden", Rejection, 403, None, "Your credential does not allow this."),
@@ -278,6 +280,7 @@ pub(super) fn code_refusal(code: Code, current: Option<Entry>) -> Result<Option<
         | Code::CannotLead
         | Code::ChangeUnderWay
         | Code::RevisionCompacted
+        | Code::Unsure
         | Code::Unauthorized
         | Code::Forbidden
         | Code::ForeignOrigin

@@ -44,6 +44,8 @@ pub struct Peer {
     pub liveness: Liveness,
     /// When the last ping was sent that the peer has answered itself.
     pub answered_ms: Option<u64>,
+    /// Whether the peer was sure in its last pong.
+    says_sure: bool,
     /// When contact was lost; for a peer never heard of, when this process learnt of it.
     pub down_since_ms: u64,
     /// When contact returned.
@@ -199,6 +201,11 @@ impl PeerContacts {
         self.certainty.update(has_majority, is_serving, now);
     }
 
+    /// Returns whether a peer says that it is sure. None: it does not answer this node itself.
+    pub fn is_peer_sure(&self, node: NodeId, now: Now) -> Option<bool> {
+        self.peers.get(&node).filter(|peer| peer.answers_directly(now)).map(|peer| peer.says_sure)
+    }
+
     /// Notes that a peer has asked for something, and so may be sent anything.
     pub fn meet(&mut self, node: NodeId) {
         self.side_epoch = self.side_epoch.wrapping_add((self.liveness(node) == Liveness::Down).into());
@@ -327,11 +334,12 @@ impl PeerContacts {
         });
         let own = Heartbeat { run: self.me, age_ms: 0, is_direct: true };
         let heartbeats = std::iter::once(own).chain(others.filter(|other| other.run != self.me)).collect();
-        Effect::Send { to, relay: None, message: Message::Pong { ping, heartbeats } }
+        let is_sure = self.certainty.is_sure(now);
+        Effect::Send { to, relay: None, message: Message::Pong { ping, is_sure, heartbeats } }
     }
 
     /// Takes a pong in, and with it the way to the peers that only its sender hears.
-    pub fn on_pong(&mut self, from: NodeId, ping: Ping, heartbeats: &[Heartbeat], now: Now) {
+    pub fn on_pong(&mut self, from: NodeId, ping: Ping, is_sure: bool, heartbeats: &[Heartbeat], now: Now) {
         // The ping of this node's former process was timed by another clock.
         if ping.run != self.me.bits || ping.sent_ms > now.ms {
             return;
@@ -341,6 +349,7 @@ impl PeerContacts {
             match self.peers.get_mut(&node) {
                 Some(peer) if node == from => {
                     (peer.answered_ms, peer.via) = (peer.answered_ms.max(Some(ping.sent_ms)), None);
+                    peer.says_sure = is_sure;
                 }
                 Some(peer) if !peer.answers_directly(now) => peer.via = Some(from),
                 Some(_) | None => {}

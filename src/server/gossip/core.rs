@@ -355,7 +355,7 @@ impl Core {
         let is_sure = self.contacts.certainty.is_sure(now);
         if is_sure != self.first_sure_event.is_some() {
             self.first_sure_event = is_sure.then_some(self.position().next);
-            effects.push(Effect::Certainty { is_sure });
+            effects.push(Effect::Certainty);
         }
     }
 
@@ -394,8 +394,8 @@ impl Core {
         }
         match message {
             Message::Ping(ping) => effects.push(self.contacts.pong(from, ping, &self.replica.map.timers, now)),
-            Message::Pong { ping, heartbeats } => {
-                self.contacts.on_pong(from, ping, &heartbeats, now);
+            Message::Pong { ping, is_sure, heartbeats } => {
+                self.contacts.on_pong(from, ping, is_sure, &heartbeats, now);
                 self.update_liveness(now, effects);
             }
             Message::Push { operations } => self.sync(now).on_push(from, operations, effects),

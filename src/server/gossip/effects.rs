@@ -32,7 +32,7 @@ pub enum Effect {
     /// Wake callers: a peer has confirmed operations, or was given up.
     Confirmed,
     /// Wake watchers: this node has become sure, or unsure.
-    Certainty { is_sure: bool },
+    Certainty,
     /// A peer has answered a quorum read with what it has applied.
     Applied { from: NodeId, read: u64, version: VersionVector },
 }

@@ -32,6 +32,8 @@ pub enum Message {
     /// The answer to a ping. The first heartbeat is the sender's own.
     Pong {
         ping: Ping,
+        /// Whether the sender is sure. Only operators are shown this: it decides nothing.
+        is_sure: bool,
         heartbeats: Vec<Heartbeat>,
     },
     /// New operations of the sender's own run.

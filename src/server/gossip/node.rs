@@ -131,6 +131,11 @@ impl GossipNode {
         self.runtime.view().peer_states()
     }
 
+    /// Returns whether a peer says that it is sure. None: it does not answer this node itself.
+    pub fn is_peer_sure(&self, node: NodeId) -> Option<bool> {
+        self.runtime.view().contacts().is_peer_sure(node, self.runtime.now())
+    }
+
     /// Returns conflict records after the one with this id, the oldest first.
     pub fn conflicts(&self, after: Option<&RecordId>, limit: usize) -> Result<Vec<ConflictRecord>, FailureReason> {
         let view = self.runtime.view();

@@ -155,17 +155,8 @@ impl GossipRuntime {
                 }
             }
             Effect::Confirmed => self.confirmed.notify_waiters(),
-            Effect::Certainty { is_sure } => {
-                match is_sure {
-                    true => {
-                        tracing::info!("ap is sure: this node reaches a majority, and live entries had time to return")
-                    }
-                    false => tracing::warn!(
-                        "ap is unsure: this node has lost contact with a majority, so its answers may lack live \
-                         entries and http_sd answers 503; `quorate cluster` shows whom it reaches"
-                    ),
-                }
-                // A watcher is told that the node is sure only after all earlier events.
+            Effect::Certainty => {
+                // A watcher learns that the node is sure only after all earlier events.
                 self.feed.publish();
                 self.certainty_changes.send_replace(());
             }

@@ -3,8 +3,8 @@
 use axum::body::Body;
 use axum::http::Method;
 use quorate_api::{
-    Action, Answer, EndedBody, FailureReason, Group, GroupsBody, JoinBody, MembersBody, NodeId, PAGE_LIMIT_MAX, Page,
-    PrometheusTargetGroup, PrometheusTargets, Query, Reply,
+    Action, Answer, Code, EndedBody, FailureReason, Group, GroupsBody, JoinBody, MembersBody, Mode, NodeId,
+    PAGE_LIMIT_MAX, Page, PrometheusTargetGroup, PrometheusTargets, Query, Reply,
 };
 use utoipa::openapi::schema::Array;
 
@@ -13,6 +13,7 @@ use super::openapi::MEMBERSHIP;
 use super::params::{
     AFTER, ENTRY_OPTIONS, GROUP, Kind, LIMIT, LIST_OPTIONS, MEMBER, PREFIX, Param, TOKEN, WRITE_OPTIONS,
 };
+use super::rejection::Rejection;
 use super::request::{HttpRequest, parse_optional_json};
 use super::response::json;
 use super::route::{ENTRY_REFUSALS, FAILURES, HandlerResult, JSON, LEASE_REFUSALS, Route, reference, response};
@@ -24,6 +25,10 @@ const NODE: Param = Param::query(
     Kind::Text,
     "Only those who joined at this node: an id, or self. Pages may then be short, or empty, before the last one.",
 );
+const ALLOW_UNSURE: Param =
+    Param::query("allow_unsure", Kind::Flag, "`ap`: answer even if this node is unsure, and may lack live members.");
+const UNSURE_DETAIL: &str = "it reaches at most half of the servers, or was cut off, paused or started in the last \
+     10 s; keep your list, and ask again or at another node, or pass allow_unsure=true to get what this node has";
 
 pub fn routes() -> Vec<Route> {
     let targets = Array::new(reference::<PrometheusTargetGroup>());
@@ -66,13 +71,15 @@ pub fn routes() -> Vec<Route> {
         Route::new(Method::GET, "/groups/{group}/http_sd", |request, _| Box::pin(http_sd(request)))
             .named("groups", "http_sd", "Lists all members of a group for Prometheus' `http_sd_configs`.")
             .description(
-                "Members that are not HOST:PORT are left out. Prometheus keeps its last targets after an error.",
+                "Members that are not HOST:PORT are left out. Prometheus keeps its last targets after an error. So in \
+                 `ap` a node that is unsure answers 503 `unsure`, and not with a list that may lack live members.",
             )
             .params(&[GROUP])
             .params(ENTRY_OPTIONS)
+            .params(&[ALLOW_UNSURE])
             .schema::<PrometheusTargetGroup>()
             .response(200, response("The members, those with the same meta together.", JSON, targets))
-            .problems(&[FAILURES]),
+            .problems(&[FAILURES, &[Code::Unsure]]),
     ]
 }
 
@@ -114,13 +121,21 @@ async fn leave(request: &HttpRequest<'_>, body: &mut Body) -> HandlerResult {
 }
 
 async fn http_sd(request: &HttpRequest<'_>) -> HandlerResult {
-    let (options, _) = request.read_query()?;
+    let (options, mut params) = request.read_query()?;
+    let allow_unsure = params.flag(&ALLOW_UNSURE)?;
+    if allow_unsure && request.mode == Mode::Cp {
+        return Err(Rejection::malformed("allow_unsure= belongs to ap: cp is never unsure"));
+    }
     let result = all_targets(request, request.segment(&GROUP)?, &options).await?;
-    Ok(request.found(result, |targets, _| json(200, targets.json())))
+    let is_unsure = result.as_ref().is_ok_and(|reply| reply.provenance.is_sure == Some(false));
+    Ok(request.found(result, |targets, _| match is_unsure && !allow_unsure {
+        true => Rejection { code: Code::Unsure, detail: UNSURE_DETAIL.into() }.respond(&Method::GET),
+        false => json(200, targets.json()),
+    }))
 }
 
 /// Reads all pages of a group's members, or fails: Prometheus would drop the targets of a missing
-/// one. The revision is that of the first page.
+/// one. The revision is that of the first page, and the list is sure only if every page is.
 async fn all_targets(
     request: &HttpRequest<'_>,
     group: Group,
@@ -145,7 +160,8 @@ async fn all_targets(
         if !permit.take(Resource::AnswerBytes, added) {
             return Ok(Err(QueryFailure(FailureReason::Overloaded)));
         }
-        let (revision, provenance) = first.unwrap_or((revision, provenance));
+        let (revision, earlier) = first.unwrap_or((revision, provenance));
+        let provenance = earlier.followed_by(provenance);
         if next.is_none() {
             return Ok(Ok(Reply { value: targets, revision, provenance }));
         }

@@ -18,7 +18,7 @@ const MODE: Param = Param::query(
     "mode",
     Kind::Text,
     "cp: this node has joined, reaches a majority and has applied what was committed. ap: it has its state, and no \
-     majority of its peers refuses it. Without a mode: both.",
+     majority of its peers refuses it; it may be unsure. Without a mode: both.",
 );
 
 pub fn routes() -> Vec<Route> {

@@ -106,6 +106,12 @@ fn operation(route: &Route, has_mode: bool) -> Operation {
             (has_mode, "Quorate-Mode", "Which registry answers."),
             (is_reply, "Quorate-Revision", "The revision of the answer; a watch has none."),
             (is_reply, "Quorate-Peers", "`ap`: peers in reach, of those known: `2/3`."),
+            (
+                is_reply,
+                "Quorate-Sure",
+                "`ap`: `false` if the answer may lack live entries: the node reaches at most half of the servers, or \
+                 was cut off, paused or started in the last 10 s. Refusals have this header, too.",
+            ),
             (is_reply, "Quorate-Acks", "With `w`: how many nodes have it, of how many: `1/2`."),
             (
                 is_reply,
@@ -198,7 +204,7 @@ impl PartialSchema for WatchEventSchema {
             &[
                 event::<StateBody>(&["state"]),
                 event::<ChangesBody>(&["change"]),
-                event::<PositionBody>(&["synced", "progress", "stalled", "resync", "overflow"]),
+                event::<PositionBody>(&["synced", "progress", "stalled", "sure", "unsure", "resync", "overflow"]),
             ],
         )
     }

@@ -103,12 +103,16 @@ const CONSISTENCY: Param = Param::query(
     Kind::OneOf(&["linearizable", "stale", "local", "quorum"]),
     "`cp`: `linearizable` (the default), `stale`. `ap`: `local` (the default), `quorum`.",
 );
-const READ_NODES: Param =
-    Param::query("r", NODE_COUNT, "`ap`, with `consistency=quorum`: combine the answers of this many nodes.");
+const READ_NODES: Param = Param::query(
+    "r",
+    NODE_COUNT,
+    "`ap`, with `consistency=quorum`: catch up first, so that the answer has all that this many nodes have.",
+);
 const INCLUDE: Param = Param::query(
     "include",
     Kind::OneOf(&["hidden"]),
-    "`ap`: `hidden` also lists entries whose home node is unreachable, marked `hidden`.",
+    "`ap`: `hidden` also lists entries whose lease is kept only by nodes that have been silent for its ttl, \
+     marked `hidden`.",
 );
 
 /// The options of a command.

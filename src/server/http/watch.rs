@@ -21,7 +21,8 @@ use crate::service::{Principal, VisibleWatch};
 const AFTER: Param = Param::query(
     "after",
     Kind::Text,
-    "Resume after this position; 410 revision_compacted if it is gone, or of another cluster.",
+    "Resume after this position; 410 revision_compacted if it is gone, of another cluster, or in `ap` of \
+     another process.",
 );
 const INITIAL: Param = Param::query(
     "initial",
@@ -50,14 +51,15 @@ pub fn routes() -> Vec<Route> {
             )
             .description(
                 "Watches everything unless names, groups or prefixes are given. One `change` is one revision with all \
-                 its changes. You can resume from any `id`, on any node, with `Last-Event-ID` or `after=`. A reader \
-                 that is too slow gets `overflow` and is disconnected. A reader that reads nothing for 30 s is \
-                 disconnected without an event.",
+                 its changes. You can resume from any `id` with `Last-Event-ID` or `after=`: in `cp` at any node, in \
+                 `ap` at the same process. In `ap` a stream begins with `sure` or `unsure`, after `resync` if there is \
+                 one, and sends another when that changes. A reader that is too slow gets `overflow` and is \
+                 disconnected. A reader that reads nothing for 30 s is disconnected without an event.",
             )
             .params(&[AFTER, INITIAL, TIMEOUT, NAMES, NAME_PREFIXES, GROUPS, GROUP_PREFIXES, LAST_EVENT_ID])
             .events::<WatchEventSchema>(
                 "The stream: events `state` (StateBody), `change` (ChangesBody), and `synced`, `progress`, `stalled`, \
-                 `resync`, `overflow` (PositionBody).",
+                 `sure`, `unsure`, `resync`, `overflow` (PositionBody).",
             )
             .problems(&[FAILURES, &[Code::RevisionCompacted]]),
     ]

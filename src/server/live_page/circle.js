@@ -2,7 +2,7 @@
 
 import { byId, html } from "../../web/dom.js";
 import { redraw } from "./display.js";
-import { canCut, isCut, isUp, serverIds, serverPairs, servers, stateOf } from "./cluster.js";
+import { canCut, isCut, isSure, isUp, serverIds, serverPairs, servers, stateOf } from "./cluster.js";
 import { toggleLink } from "./faults.js";
 import { cutOff } from "./demonstration.js";
 
@@ -34,6 +34,7 @@ function buildCircle() {
       { type: "button", class: "server", "data-id": id },
       html("b", {}, String(id)),
       html("span"),
+      html("i", { class: "unsure", hidden: "" }, "unsure"),
     );
     [element.style.left, element.style.top] = positionOf(id).map((at) => `${at}%`);
     element.addEventListener("click", () => {
@@ -59,7 +60,9 @@ export function drawCircle() {
     const state = stateOf(server);
     element.querySelector("span").textContent = state;
     element.dataset.state = state;
-    element.setAttribute("aria-label", `Server ${server.id}: ${state}`);
+    const isUnsure = isSure(server) === false;
+    element.querySelector(".unsure").hidden = !isUnsure;
+    element.setAttribute("aria-label", `Server ${server.id}: ${state}${isUnsure ? ", unsure in ap" : ""}`);
     element.setAttribute("aria-pressed", String(selected.has(server.id)));
   }
   for (const element of circle.querySelectorAll(".link")) {

@@ -93,11 +93,27 @@ async function pollControl() {
   }
 }
 
-/** Returns the best state that any peer reports for a node: alive, suspect, down or unknown. */
+/** Returns whether a node hears this member, even if it is still catching up with it. */
+const isHeard = (member) => ["me", "alive", "catching_up"].includes(member?.state);
+
+/** Returns a node's line in the status of each node that answers. */
+const reportsOn = (id) => answeringServers().flatMap(({ status }) => status.nodes.filter((member) => member.id === id));
+
+/** Returns the best state that any peer reports for a node: alive, down or unknown. */
 export function stateSeenByPeers(id) {
-  const states = answeringServers().map((server) => server.status.nodes.find((member) => member.id === id)?.state);
-  return ["alive", "suspect", "down"].find((state) => states.includes(state)) ?? "unknown";
+  if (reportsOn(id).some(isHeard)) return "alive";
+  return reportsOn(id).some(({ state }) => state === "down") ? "down" : "unknown";
 }
+
+/** Returns whether a node is sure in ap, by its own word. Null if this page does not know. */
+export function isSure(server) {
+  if (isUp(server)) return server.status.ap.sure;
+  return isOutOfSight(server) ? (reportsOn(server.id).find(({ sure }) => sure !== null)?.sure ?? null) : null;
+}
+
+/** Returns whether a node says that it hears at most half of all nodes, itself included. */
+export const hearsTooFew = ({ status }) =>
+  Boolean(status) && status.nodes.filter(isHeard).length * 2 <= status.nodes.length;
 
 /** Returns whether a node lives according to its peers, but gives this page no answer. */
 export const isOutOfSight = (server) => !controlUrl && !server.status && stateSeenByPeers(server.id) === "alive";
@@ -126,7 +142,7 @@ function reaches(server, id) {
   if (!other || isCut(server.id, id)) return false;
   // Only `quorate dev` knows every fault. Elsewhere the node's own view is all there is.
   if (controlUrl) return !isStopped(other);
-  return server.status.quorum || server.status.nodes.find((member) => member.id === id)?.state === "alive";
+  return server.status.quorum || isHeard(server.status.nodes.find((member) => member.id === id));
 }
 
 /** Returns whether a node that answers reaches a majority: directly, or through its leader. */

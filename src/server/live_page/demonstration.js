@@ -100,10 +100,13 @@ export async function keepAlive(contender) {
   redraw();
 }
 
-/** Marks the contender whose entry has lost a conflict, and fetches the conflict record. */
-export function onConflictLost(entry) {
-  const loser = contenders.find((contender) => entry.lease && contender.lease === entry.lease);
-  if (!loser || loser.isLoser) return;
-  loser.isLoser = true;
-  keepAlive(loser);
+/**
+ * Handles a change about a lost conflict. A server ends the loser's entry as soon as it sees the
+ * winner. The record follows soon after, and only then does a keep-alive return it.
+ */
+export function onConflictLost({ entry, record }) {
+  const { token } = entry ?? record.loser;
+  const loser = contenders.find((contender) => contender.ap?.body.token === token);
+  if (loser && entry) loser.isLoser = true;
+  if (loser && record && !loser.lost) keepAlive(loser);
 }

@@ -8,8 +8,10 @@ import {
   canCut,
   findSides,
   formatServers,
+  hearsTooFew,
   isCut,
   isOutOfSight,
+  isSure,
   isUp,
   leaderId,
   reachesMajority,
@@ -179,11 +181,27 @@ function describeResolution(winner, leader) {
   return [[ap, ". In cp there was no conflict to resolve."], hint, "cut"];
 }
 
+/** Says which servers are unsure in ap, why, and what follows from it. */
+function describeUnsure() {
+  const unsure = serverIds().filter((id) => isSure(servers.get(id)) === false);
+  if (!unsure.length) return "";
+  const isolated = unsure.filter((id) => hearsTooFew(servers.get(id)));
+  const waiting = unsure.filter((id) => !isolated.includes(id));
+  const say = (nodes, why) =>
+    nodes.length ? `${capitalize(formatServers(nodes))} ${nodes.length > 1 ? "are" : "is"} unsure in ap, ${why}. ` : "";
+  return [
+    say(isolated, "with at most half of the servers in reach"),
+    say(waiting, "as is normal for 10 s after a start, a pause or a cut"),
+    "An unsure server answers, but may lack live services, so it gives Prometheus no list.",
+  ].join("");
+}
+
 /** Draws the status, the hint, the warnings and the three buttons. */
 export function drawGuide(busyIds) {
   const [status, hint, step] = describeCluster();
   setChildren(byId("status"), ...childrenOf(status));
   setChildren(byId("hint"), ...childrenOf(hint));
+  setChildren(byId("unsure"), describeUnsure());
   setChildren(byId("warnings"), ...listWarnings().map((text) => html("li", {}, text)));
   const isWhole = !serverPairs().some((pair) => isCut(...pair));
   const disabled = { cut: findSides().length > 1 || servers.size < 2, register: servers.size < 2, heal: isWhole };

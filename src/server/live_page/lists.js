@@ -3,7 +3,7 @@
 import { byId, html, setChildren } from "../../web/dom.js";
 import { formatSeconds } from "../../web/format.js";
 import { call, reasonOf } from "./api.js";
-import { isUp, servers } from "./cluster.js";
+import { answeringServers, isSure } from "./cluster.js";
 import { formatNumber } from "./server_table.js";
 
 const PAGE_LEN = 20;
@@ -34,8 +34,11 @@ const LISTS = {
   },
 };
 
-/** The list that is shown. `pages` has the start of each page, up to the current one. */
-let listView = { list: "names", path: "names", mode: "cp", prefix: "", pages: [""] };
+/**
+ * The list that is shown. `at` is the server that the user has chosen, to see one side of a cut or
+ * the other. `pages` has the start of each page, up to the current one.
+ */
+let listView = { list: "names", path: "names", mode: "cp", at: null, prefix: "", pages: [""] };
 
 const canSearch = () => ["names", "groups"].includes(listView.list);
 
@@ -46,7 +49,8 @@ function changeList(change) {
 
 /** Reloads the current page of the list, unless the list is far off the screen. */
 export async function drawList() {
-  const server = [...servers.values()].sort((a, b) => Boolean(b.home) - Boolean(a.home)).find(isUp);
+  const answering = answeringServers();
+  const server = answering.find(({ id }) => id === listView.at) ?? answering.find(({ home }) => home) ?? answering[0];
   if (!server || byId("lists").getBoundingClientRect().top > 2 * innerHeight) return;
   const requested = listView;
   const query = new URLSearchParams({ limit: PAGE_LEN });
@@ -69,11 +73,12 @@ function drawEntries(server, found, body) {
   setChildren(byId("entries"), ...found.map((entry) => html("tr", {}, ...cells(entry).map(cell(entry)))));
   const first = (listView.pages.length - 1) * PAGE_LEN + 1;
   const range = `${formatNumber(first)} to ${formatNumber(first + found.length - 1)}${total && !listView.prefix ? ` of ${formatNumber(total)}` : ""}`;
-  byId("count").textContent = `Server ${server.id}: ${reasonOf(body) ?? (found.length ? range : "nothing here")}`;
+  const source = `Server ${server.id}${listView.mode === "ap" && !isSure(server) ? ", which is unsure" : ""}`;
+  byId("count").textContent = `${source}: ${reasonOf(body) ?? (found.length ? range : "nothing here")}`;
   byId("next-page").disabled = !next;
   byId("next-page").dataset.after = next ?? "";
   byId("previous-page").disabled = listView.pages.length < 2;
-  drawListControls();
+  drawListControls(server);
 }
 
 function groupButton(text, path) {
@@ -82,7 +87,11 @@ function groupButton(text, path) {
   return element;
 }
 
-function drawListControls() {
+function drawListControls(server) {
+  const ids = answeringServers().map(({ id }) => id);
+  setChildren(byId("list-server"), ...ids.map((id) => html("option", { value: id }, `server ${id}`)));
+  // Setting the value would move the choice in a menu that is open.
+  if (byId("list-server").value !== String(server.id)) byId("list-server").value = server.id;
   for (const element of document.querySelectorAll("[data-list]")) {
     element.setAttribute("aria-pressed", String(element.dataset.list === listView.list));
   }
@@ -104,6 +113,7 @@ export function setUpLists() {
   for (const element of document.querySelectorAll("[data-mode]")) {
     element.addEventListener("click", () => changeList({ mode: element.dataset.mode }));
   }
+  byId("list-server").addEventListener("change", () => changeList({ at: Number(byId("list-server").value) }));
   byId("prefix").addEventListener("input", () => changeList({ prefix: byId("prefix").value }));
   byId("next-page").addEventListener("click", () =>
     changeList({ pages: [...listView.pages, byId("next-page").dataset.after] }),

@@ -57,7 +57,7 @@ export function ownerTag(owner) {
   return element;
 }
 
-/** Keeps a watch open on each node in each mode. `onLoss` gets each entry that loses a conflict. */
+/** Keeps a watch open on each node in each mode. `onLoss` gets the changes about conflicts. */
 export function openStreams(onLoss) {
   closeStreams();
   streams = new AbortController();
@@ -87,15 +87,12 @@ function onWatchEvent(mode, id, onLoss, event, data) {
   if (event === "state") shownEntries.set(rowKey, data.entries[0]);
   // Ends the stream. The next one begins with the current state.
   if (event === "resync" || event === "overflow") throw new Error(event);
-  for (const { kind, entry, current, reason } of event === "change" ? data.changes : []) {
-    if (["registered", "updated", "shown"].includes(kind)) shownEntries.set(rowKey, current ?? entry);
-    if (kind === "ended") shownEntries.set(rowKey, current);
-    if (kind === "hidden" && shownEntries.get(rowKey)?.token === entry.token) shownEntries.set(rowKey, null);
-    if (reason === "conflict") {
-      recordOwners();
-      if (current) episode.conflict = { winner: current.owner, at: episodeTime() };
-      onLoss(entry);
-    }
+  for (const change of event === "change" ? data.changes : []) {
+    const { kind, entry, reason, record } = change;
+    if (kind === "registered" || kind === "updated") shownEntries.set(rowKey, entry);
+    if (kind === "ended") shownEntries.set(rowKey, null);
+    if (kind === "conflict") episode.conflict = { winner: record.winner.owner, at: episodeTime() };
+    if (kind === "conflict" || reason === "conflict") onLoss(change);
   }
   recordOwners();
 }

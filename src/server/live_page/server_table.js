@@ -5,6 +5,7 @@ import {
   answeringServers,
   canCut,
   isOutOfSight,
+  isSure,
   isUp,
   leaderId,
   serverIds,
@@ -45,6 +46,7 @@ export function drawServers() {
     const names = [formatNumber(status?.cp?.names), formatNumber(status?.ap.names)];
     const cells = [
       stateOf(server),
+      { true: "sure", false: "unsure" }[isSure(server)] ?? "–",
       formatNumber(entriesBehind(id)),
       formatMillis(status?.disk?.sync_ms),
       ...names,

@@ -89,6 +89,7 @@ impl Scrape {
         page.gauges("quorate_leases", "Leases that live", both(cp.leases, ap.leases))?;
         let help = "Leases that this node has ended as the leader, because nobody kept them alive";
         page.counter("quorate_cp_leases_expired", help, meter.leases_expired.get())?;
+        page.gauge("quorate_ap_is_sure", "0 while this node may lack live entries, and refuses http_sd", ap.sure)?;
         page.gauge("quorate_ap_conflicts", "Records of names that had two owners", ap.conflicts)?;
         let help = "How long the registry took for a command: register, unregister, join, leave, batch, lease";
         page.histograms("quorate_command_duration_seconds", help, by_mode(&meter.commands))?;

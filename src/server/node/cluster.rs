@@ -45,6 +45,7 @@ impl Cluster for NodeView {
         let refusals = refusals.borrow();
         let rejected = self.links.rejected();
         let me = self.links.identity().node;
+        let ap = self.gossip.status();
         let nodes = raft.members.iter().map(|(id, member)| NodeStatus {
             id: *id,
             peer: self.links.address(*id).unwrap_or_else(|| member.peer.clone()),
@@ -55,10 +56,12 @@ impl Cluster for NodeView {
                 Some(state) => *state,
                 None => PeerState::Unknown,
             },
+            sure: if *id == me { Some(ap.sure) } else { self.gossip.is_peer_sure(*id) },
             behind: member.behind,
             disk_stalled_ms: member.disk_stall.map(|stall| stall.as_millis() as u64),
             refused: refusals.of(*id).map(str::to_owned),
         });
+        let nodes = nodes.collect();
         ClusterStatus {
             cluster: self.links.identity().cluster.clone(),
             node: me,
@@ -69,9 +72,9 @@ impl Cluster for NodeView {
             applied: raft.applied,
             committed: raft.committed,
             cp: self.raft.table_status(),
-            ap: self.gossip.status(),
+            ap,
             disk: self.raft.disk_status(),
-            nodes: nodes.collect(),
+            nodes,
             rejected: RejectedStatus {
                 connections: rejected.connections,
                 last: rejected.last,

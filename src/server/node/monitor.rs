@@ -21,6 +21,9 @@ const SLOW_MS: f64 = 100.0;
 /// Checks after which a peer that has never answered counts as down, and a cluster without a leader
 /// is logged.
 const CHECKS_UNTIL_DOWN: u32 = 10;
+/// Checks after which a node that has not been sure since its start is logged. A healthy start
+/// takes 10 s.
+const CHECKS_UNTIL_UNSURE: u32 = 30;
 /// Checks between two log lines about refused requests.
 const OVERLOAD_PERIOD: u32 = 60;
 
@@ -38,7 +41,9 @@ struct LastCheck {
     leaderless: u32,
     /// The number of checks without a majority.
     without_quorum: u32,
-    silent: BTreeMap<NodeId, Silence>,
+    silent: BTreeMap<NodeId, Trouble>,
+    has_been_sure: bool,
+    unsure: Trouble,
     disk_is_slow: bool,
     /// The nodes whose disk hangs.
     hanging: BTreeSet<NodeId>,
@@ -48,9 +53,9 @@ struct LastCheck {
     overload_logged: Option<u32>,
 }
 
-/// A peer that does not answer.
+/// Something that has been wrong for some checks in a row.
 #[derive(Default)]
-struct Silence {
+struct Trouble {
     checks: u32,
     is_logged: bool,
 }
@@ -59,8 +64,10 @@ struct Silence {
 enum Event {
     NewLeader { node: NodeId, term: u64 },
     NoLeader,
-    QuorumLost { silent: Vec<NodeId> },
+    QuorumLost,
     QuorumBack { seconds: u32 },
+    Unsure,
+    Sure { seconds: u32 },
     Down { node: NodeId, peer: String },
     Up { node: NodeId, seconds: u32 },
     SlowDisk { ms: f64, slowest_ms: f64 },
@@ -93,8 +100,10 @@ impl Monitor {
                         self.meter.snapshot_taken_at.set(metrics::now());
                     }
                     Event::NoLeader
-                    | Event::QuorumLost { .. }
+                    | Event::QuorumLost
                     | Event::QuorumBack { .. }
+                    | Event::Unsure
+                    | Event::Sure { .. }
                     | Event::Down { .. }
                     | Event::Up { .. }
                     | Event::SlowDisk { .. }
@@ -116,6 +125,7 @@ impl LastCheck {
         let mut events = Vec::new();
         self.compare_peers(&status.nodes, &mut events);
         self.compare_leader(status, &mut events);
+        self.compare_certainty(status.ap.sure, &mut events);
         self.compare_disks(status, &mut events);
         if let (Some(ms), Some(slowest_ms)) = (status.disk.sync_ms, status.disk.sync_ms_max) {
             match self.disk_is_slow {
@@ -144,7 +154,7 @@ impl LastCheck {
             match state {
                 PeerState::Me | PeerState::CatchingUp => {}
                 PeerState::Alive => {
-                    if let Some(Silence { checks, is_logged: true }) = self.silent.remove(id) {
+                    if let Some(Trouble { checks, is_logged: true }) = self.silent.remove(id) {
                         events.push(Event::Up { node: *id, seconds: checks });
                     }
                 }
@@ -162,6 +172,21 @@ impl LastCheck {
         }
         let known = nodes.iter().map(|node| node.id).collect::<BTreeSet<_>>();
         self.silent.retain(|id, _| known.contains(id));
+    }
+
+    fn compare_certainty(&mut self, is_sure: bool, events: &mut Vec<Event>) {
+        if is_sure {
+            self.has_been_sure = true;
+            if let Trouble { checks, is_logged: true } = std::mem::take(&mut self.unsure) {
+                events.push(Event::Sure { seconds: checks });
+            }
+            return;
+        }
+        self.unsure.checks += 1;
+        if !self.unsure.is_logged && (self.has_been_sure || self.unsure.checks >= CHECKS_UNTIL_UNSURE) {
+            self.unsure.is_logged = true;
+            events.push(Event::Unsure);
+        }
     }
 
     fn compare_disks(&mut self, status: &ClusterStatus, events: &mut Vec<Event>) {
@@ -182,8 +207,7 @@ impl LastCheck {
         if !status.quorum {
             self.without_quorum += 1;
             if self.without_quorum == 1 {
-                let silent = status.nodes.iter().filter(|node| !matches!(node.state, PeerState::Me | PeerState::Alive));
-                events.push(Event::QuorumLost { silent: silent.map(|node| node.id).collect() });
+                events.push(Event::QuorumLost);
             }
             return;
         }
@@ -215,20 +239,19 @@ impl Event {
             Event::NoLeader => {
                 warn!("cp has no leader, although a majority answers: look for errors in the logs of all nodes");
             }
-            Event::QuorumLost { silent } => {
-                let silent = silent.iter().map(NodeId::to_string).collect::<Vec<_>>().join(", ");
-                let suspects = match silent.as_str() {
-                    "" => "the disks and logs of the other nodes".to_owned(),
-                    silent => format!("the nodes that do not answer ({silent})"),
-                };
-                warn!(
-                    "this node cannot reach a majority of the cluster: cp refuses calls here, ap goes on; \
-                     check {suspects}, and the network"
-                );
-            }
+            // Gossip finds the silent nodes only later, and each then gets its own line.
+            Event::QuorumLost => warn!(
+                "this node cannot reach a majority of the cluster: cp refuses calls here, ap goes on; \
+                 check the other nodes, their disks, and the network"
+            ),
             Event::QuorumBack { seconds } => info!(seconds, "this node reaches a majority of the cluster again"),
+            Event::Unsure => warn!(
+                "this node is unsure in ap: it reaches at most half of the servers, or was paused. Its answers may \
+                 lack live entries, and http_sd answers 503; see which nodes it reaches: quorate cluster"
+            ),
+            Event::Sure { seconds } => info!(seconds, "this node is sure in ap again"),
             Event::Down { node, peer } => {
-                warn!("node {node} does not answer: check that it runs, and that {peer} can be reached from here");
+                warn!("node {node} does not answer: check that it runs, and that TCP reaches {peer} from here");
             }
             Event::Up { node, seconds } => info!(seconds, "node {node} answers again"),
             Event::SlowDisk { ms, slowest_ms } => warn!(
@@ -267,6 +290,7 @@ mod tests {
             http: None,
             role: Role::Voter,
             state,
+            sure: Some(true),
             behind: None,
             disk_stalled_ms: None,
             refused: None,
@@ -281,7 +305,7 @@ mod tests {
             applied: 1,
             committed: 1,
             cp: CpStatus::default(),
-            ap: ApStatus::default(),
+            ap: ApStatus { sure: true, ..ApStatus::default() },
             disk: DiskStatus::default(),
             nodes: vec![node(1, PeerState::Me), node(2, PeerState::Alive), node(3, PeerState::Alive)],
             rejected: RejectedStatus::default(),
@@ -297,7 +321,7 @@ mod tests {
         cut_off.nodes[1].state = PeerState::CatchingUp;
         cut_off.nodes[2].state = PeerState::Down;
         let down = Event::Down { node: 3, peer: "host-3:7501".to_owned() };
-        assert_eq!(last.compare(&cut_off, 0), [down, Event::QuorumLost { silent: vec![2, 3] }]);
+        assert_eq!(last.compare(&cut_off, 0), [down, Event::QuorumLost]);
         assert_eq!(last.compare(&cut_off, 0), []);
         let healed = ClusterStatus { leader: Some(3), term: 2, ..well() };
         let back = [
@@ -317,6 +341,19 @@ mod tests {
         let events = (0..30).flat_map(|_| last.compare(&starting, 0)).collect::<Vec<_>>();
         assert_eq!(events.len(), 2, "{events:?}");
         assert!(matches!(events[1], Event::Down { node: 3, .. }));
+    }
+
+    #[test]
+    fn an_unsure_node_is_logged_unless_it_has_just_started() {
+        let unsure = ClusterStatus { ap: ApStatus::default(), ..well() };
+        let events = |checks: &[(&ClusterStatus, usize)]| {
+            let mut last = LastCheck { leader: Some((2, 1)), ..LastCheck::default() };
+            let statuses = checks.iter().flat_map(|(status, times)| std::iter::repeat_n(*status, *times));
+            statuses.flat_map(|status| last.compare(status, 0)).collect::<Vec<_>>()
+        };
+        assert_eq!(events(&[(&unsure, 12), (&well(), 2)]), []);
+        assert_eq!(events(&[(&unsure, 40), (&well(), 2)]), [Event::Unsure, Event::Sure { seconds: 40 }]);
+        assert_eq!(events(&[(&well(), 1), (&unsure, 12), (&well(), 2)]), [Event::Unsure, Event::Sure { seconds: 12 }]);
     }
 
     #[test]

@@ -131,7 +131,9 @@ async fn list_readable(
             set_next(&mut reply.value);
             break;
         }
-        append(&mut reply.value, registry.query(list(Page { limit, ..page }), options).await?.value);
+        let later = registry.query(list(Page { limit, ..page }), options).await?;
+        reply.provenance = reply.provenance.followed_by(later.provenance);
+        append(&mut reply.value, later.value);
     }
     Ok(reply)
 }

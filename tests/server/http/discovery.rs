@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use quorate_api::Mode;
+use quorate_api::{Answer, Mode, Provenance, Reply, Revision};
 use quorate_server::internals::http::{HttpState, ServeOptions, router};
 use serde_json::json;
 use test_support::memory_registry::Reference;
@@ -50,4 +50,24 @@ async fn a_list_that_is_not_whole_is_an_error() {
     assert_eq!((answer.status, answer.code().as_str()), (429, "overloaded"));
     let answer = raw::send(server.addr, "GET", "/v1/ap/groups/web/http_sd", &[], b"").await;
     assert_eq!((answer.status, answer.code().as_str()), (503, "starting"));
+}
+
+#[tokio::test]
+async fn a_list_is_refused_if_any_of_its_pages_is_unsure() {
+    let ap = Scripted::new(Mode::Ap);
+    let server = Server::start(state(Scripted::new(Mode::Cp), ap.clone())).await;
+    for (unsure_page, query, status) in
+        [(9, "", 200), (0, "", 503), (1, "", 503), (2, "", 503), (1, "?allow_unsure=true", 200)]
+    {
+        *ap.first_answers.lock().unwrap() = (0..3)
+            .map(|page| Reply {
+                value: Answer::Entries { entries: Vec::new(), next: (page < 2).then(|| page.to_string()) },
+                revision: Revision::Ap("1".into()),
+                provenance: Provenance { is_sure: Some(page != unsure_page), ..Provenance::default() },
+            })
+            .collect();
+        let answer = raw::send(server.addr, "GET", &format!("/v1/ap/groups/web/http_sd{query}"), &[], b"").await;
+        let is_sure = if unsure_page < 3 { "false" } else { "true" };
+        assert_eq!((answer.status, answer.header("quorate-sure")), (status, Some(is_sure)), "page {unsure_page}");
+    }
 }

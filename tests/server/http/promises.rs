@@ -100,7 +100,7 @@ impl SuiteWatch for DirectWatch {
                 WatchEvent::State(entries) => SuiteEvent::State(entries),
                 WatchEvent::Synced => SuiteEvent::Synced,
                 WatchEvent::Change(event) => SuiteEvent::Change(Arc::unwrap_or_clone(event)),
-                WatchEvent::Progress { .. } => continue,
+                WatchEvent::Progress { .. } | WatchEvent::Sure | WatchEvent::Unsure => continue,
                 other => panic!("{other:?}"),
             };
             return (summary, message.position);

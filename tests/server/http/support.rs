@@ -31,6 +31,8 @@ pub struct Scripted {
     pub mode: Mode,
     pub outcome: Mutex<Result<Reply<Outcome>, CommandFailure>>,
     pub answer: Mutex<Result<Reply<Answer>, QueryFailure>>,
+    /// The answers to the next queries. Any further query gets `answer`.
+    pub first_answers: Mutex<VecDeque<Reply<Answer>>>,
     pub batched: Mutex<Result<Reply<Vec<Outcome>>, CommandFailure>>,
     pub kept: Mutex<Result<Reply<Vec<KeepAliveResult>>, CommandFailure>>,
     /// The messages of each of the next watches. Any further watch fails.
@@ -69,6 +71,7 @@ impl Scripted {
             mode,
             outcome: Mutex::new(Err(CommandFailure::NotApplied(FailureReason::Starting))),
             answer: Mutex::new(Err(QueryFailure(FailureReason::Starting))),
+            first_answers: Mutex::default(),
             batched: Mutex::new(Err(CommandFailure::NotApplied(FailureReason::Starting))),
             kept: Mutex::new(Err(CommandFailure::NotApplied(FailureReason::Starting))),
             watches: Mutex::default(),
@@ -90,7 +93,7 @@ impl Registry for Scripted {
 
     async fn query(&self, query: Query, _: &QueryOptions) -> Result<Reply<Answer>, QueryFailure> {
         *self.asked.lock().unwrap() = Some(Asked::Query(query));
-        self.answer.lock().unwrap().clone()
+        self.first_answers.lock().unwrap().pop_front().map_or_else(|| self.answer.lock().unwrap().clone(), Ok)
     }
 
     async fn batch(&self, actions: Vec<Action>, _: &CommandOptions) -> Result<Reply<Vec<Outcome>>, CommandFailure> {
@@ -191,6 +194,7 @@ impl Cluster for FixedCluster {
             http: (id != 3).then(|| format!("http://127.0.0.1:740{id}")),
             role: if id == 2 { Role::Leader } else { Role::Voter },
             state: if id == 1 { PeerState::Me } else { PeerState::Alive },
+            sure: (id == 1).then_some(false),
             behind: None,
             disk_stalled_ms: None,
             refused: None,

@@ -70,6 +70,8 @@ async fn a_stream_has_the_events_of_the_registry() {
         ),
         message(WatchEvent::Progress { quorum: Some(true) }, Some(4)),
         message(WatchEvent::Stalled, None),
+        message(WatchEvent::Unsure, None),
+        message(WatchEvent::Sure, None),
         message(WatchEvent::Resync, Some(7)),
         message(WatchEvent::Overflow, None),
     ];

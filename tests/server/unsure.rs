@@ -1,0 +1,62 @@
+//! How a node of `ap` says that it is unsure: to callers, to watchers and to its operator.
+
+use std::net::{Ipv4Addr, SocketAddr};
+
+use test_support::until;
+
+use super::cli::run;
+use super::http::stream::Stream;
+use super::nodes::{Nodes, http};
+
+const TARGETS: &str = "/v1/ap/groups/web/http_sd";
+
+/// Returns the name of the next event that is not `progress`.
+async fn next_event(stream: &mut Stream) -> String {
+    loop {
+        let event = stream.next().await.expect("the stream goes on").event;
+        if event != "progress" {
+            return event;
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_that_is_cut_off_answers_and_says_everywhere_that_it_is_unsure() {
+    let nodes = Nodes::start(3, &["--enable-faults"]);
+    let get = |at: usize, path: &str| http(nodes.http_port(at), "GET", path, "").unwrap();
+    assert_eq!(http(nodes.http_port(1), "PUT", "/v1/ap/groups/web/members/a:80?w=3", "").unwrap().status, 201);
+    until("the node is sure", || get(0, "/metrics").body.contains("\nquorate_ap_is_sure 1"));
+    until("it gives Prometheus a list", || get(0, TARGETS).header("quorate-sure") == Some("true"));
+    let mut watch =
+        Stream::open(SocketAddr::from((Ipv4Addr::LOCALHOST, nodes.http_port(0))), "/v1/ap/watch", &[]).await;
+    assert_eq!(next_event(&mut watch).await, "sure");
+
+    nodes.cut_off(0);
+    assert_eq!(next_event(&mut watch).await, "unsure");
+    let refused = get(0, TARGETS);
+    assert_eq!((refused.status, refused.header("retry-after")), (503, Some("1")), "{refused:?}");
+    assert!(refused.json()["code"] == "unsure" && refused.json()["retryable"] == true, "{refused:?}");
+    let anyway = format!("{TARGETS}?allow_unsure=true");
+    for (path, status) in [("/v1/ap/groups/web/members", 200), ("/v1/ap/names/none", 404), (&anyway, 200)] {
+        let answer = get(0, path);
+        assert_eq!((answer.status, answer.header("quorate-sure")), (status, Some("false")), "{answer:?}");
+        assert_eq!(answer.body.contains("a:80"), status == 200, "{answer:?}");
+    }
+    assert_eq!(get(0, "/readyz?mode=ap").status, 200);
+    assert!(get(0, "/metrics").body.contains("\nquorate_ap_is_sure 0"));
+    until("the log says so", || nodes.log(0).contains("this node is unsure in ap"));
+    let cluster_says = |at: usize, code: i32, text: &str| {
+        let output = run(nodes.http_port(at), &["cluster"]);
+        output.status.code() == Some(code) && String::from_utf8_lossy(&output.stdout).contains(text)
+    };
+    until("it says why", || cluster_says(0, 3, "ap: node 1 is unsure, with only 1 of 3 servers in reach"));
+    until("the others answer", || get(1, TARGETS).status == 200);
+
+    // The others see that it is still unsure, and that is no failure.
+    nodes.heal(0);
+    until("a peer says so", || cluster_says(1, 0, "ap: node 1 is unsure, as is normal for 10 s"));
+    nodes.wait_sure(0);
+    assert_eq!(next_event(&mut watch).await, "sure");
+    assert_eq!(get(0, TARGETS).status, 200);
+    until("the log says so", || nodes.log(0).contains("this node is sure in ap again"));
+}
