@@ -98,12 +98,13 @@ fn state() -> MapDelta {
 /// Returns a message of each kind.
 pub fn messages() -> Vec<(&'static str, Message)> {
     let ping = Ping { run: 400, sent_ms: 7_000 };
+    let heartbeat = Heartbeat { run: RUN, age_ms: 150, is_direct: true, last: 20 };
     let removal = Operation::Remove { stamp: stamp(9), grants: vec![id(4)], reason: RemoveReason::Given };
     let all = operations().into_iter().map(|(_, operation)| operation).collect();
     let page = OperationsPage { id: 77, version: version(20), operations: all, more: false, is_sure: true, hlc: 2_000 };
     variants!(Message {
         Ping => Message::Ping(ping),
-        Pong => Message::Pong { ping, heartbeats: vec![Heartbeat { run: RUN, age_ms: 150, is_direct: true }] },
+        Pong => Message::Pong { ping, is_sure: false, heartbeats: vec![heartbeat] },
         Push => Message::Push { operations: vec![removal] },
         Confirmed => Message::Confirmed { last: id(9) },
         AskApplied => Message::AskApplied { read: Some(77) },

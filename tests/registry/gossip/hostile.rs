@@ -167,7 +167,12 @@ impl Liar<'_> {
     }
 
     fn heartbeats(&mut self) -> Vec<Heartbeat> {
-        self.many(|liar| Heartbeat { run: liar.run(), age_ms: liar.any(), is_direct: liar.rng.random() })
+        self.many(|liar| Heartbeat {
+            run: liar.run(),
+            age_ms: liar.any(),
+            is_direct: liar.rng.random(),
+            last: liar.any(),
+        })
     }
 
     /// Returns a ping, which mostly looks like one that the receiver has just sent.
@@ -209,7 +214,7 @@ impl Liar<'_> {
             13 => Message::Confirmed { last: self.id() },
             14 => Message::AskApplied { read },
             15 => Message::Ping(self.ping()),
-            _ => Message::Pong { ping: self.ping(), heartbeats: self.heartbeats() },
+            _ => Message::Pong { ping: self.ping(), is_sure: self.rng.random(), heartbeats: self.heartbeats() },
         }
     }
 
