@@ -1,6 +1,6 @@
 //! The keys whose entries may have changed since events were last made.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_api::{Entry, Holder};
 
@@ -15,7 +15,7 @@ pub struct ChangeLog {
     /// Each key with the entry that it showed before its first change.
     pub keys: BTreeMap<GrantKey, Option<Entry>>,
     /// The losers of new conflict records.
-    pub losers: Vec<OpId>,
+    pub losers: BTreeSet<OpId>,
 }
 
 impl ChangeLog {
