@@ -33,7 +33,7 @@ pub struct GossipWatch {
     events: Reader,
     /// The entries sent at the beginning, until no event that they may show is left.
     scan: Option<EntryScan>,
-    /// The last that the watcher was told about the node's certainty.
+    /// The certainty of the node that was last reported to the watcher.
     is_sure: Option<bool>,
     certainty_changes: watch::Receiver<()>,
     is_stopped: watch::Receiver<bool>,
