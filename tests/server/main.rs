@@ -49,5 +49,6 @@ mod security;
 mod start_errors;
 #[cfg(target_os = "linux")]
 mod stuck_log;
+mod unsure;
 mod unsure_servers;
 mod watches;

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_api::{
     Action, Answer, ApStatus, ChangeSet, ConflictRecord, CredentialName, KeepAliveReply, LeaseId, NodeId, PeerState,
-    Provenance, Query, RecordId, Refusal, Revision,
+    Provenance, Query, RecordId, Refusal, Revision, Token,
 };
 
 use super::clock::{HybridClock, Now};
@@ -60,6 +60,8 @@ pub struct CoreConfig {
 
 pub struct Core {
     flaws: GossipFlaws,
+    /// The memory of the planted flaw `leaves_once`. Empty without it.
+    flawed_leaves: BTreeSet<Token>,
     replica: Replica,
     contacts: PeerContacts,
     exchange: Exchange,
@@ -99,6 +101,7 @@ impl Core {
         };
         Self {
             flaws,
+            flawed_leaves: BTreeSet::new(),
             replica: Replica::new(run, visibility, config.kept_operations, clock),
             contacts: PeerContacts::new(run, &peers, removed, seed, now),
             exchange: Exchange::new(config.page_bytes),
@@ -140,8 +143,12 @@ impl Core {
         self.replica.make_events();
         self.update_certainty(now, effects);
         let changes = self.replica.map.grants.changes;
-        if std::mem::replace(&mut self.seen_changes, changes) != changes {
+        let has_changed = std::mem::replace(&mut self.seen_changes, changes) != changes;
+        if has_changed {
             effects.push(Effect::Changed);
+        }
+        if cfg!(debug_assertions) {
+            self.replica.assert_invariants(has_changed);
         }
         let own = self.replica.own_number();
         if std::mem::replace(&mut self.seen_own, own) != own {
@@ -168,7 +175,7 @@ impl Core {
         self.replica.map.grants.recount_some();
         let (timers, heartbeats) = (&mut self.replica.map.timers, &mut self.contacts.heartbeats);
         heartbeats.forget(|run| timers.has_run(run), now);
-        timers.forget_idle(|run| heartbeats.silence_ms(run, now).is_some());
+        timers.forget_idle(|run| run == self.replica.run || heartbeats.silence_ms(run, now).is_some());
         self.sync(now).tick(effects);
         if let Some((from, progress)) = self.sync(now).merge_some(effects) {
             self.after_pull(from, progress, now, effects);
@@ -337,7 +344,12 @@ impl Core {
     }
 
     pub fn take_events(&mut self) -> Vec<ChangeSet> {
-        self.replica.events.take().into_iter().map(|event| self.flaws.damage_event(event)).collect()
+        self.replica
+            .events
+            .take()
+            .into_iter()
+            .map(|event| self.flaws.damage_event(event, &mut self.flawed_leaves))
+            .collect()
     }
 
     /// Returns the position of a watcher that has got all events.
@@ -355,7 +367,7 @@ impl Core {
         let is_sure = self.contacts.certainty.is_sure(now);
         if is_sure != self.first_sure_event.is_some() {
             self.first_sure_event = is_sure.then_some(self.position().next);
-            effects.push(Effect::Certainty { is_sure });
+            effects.push(Effect::Certainty);
         }
     }
 
@@ -374,7 +386,8 @@ impl Core {
             None => self.handle(peer, None, message, now, effects),
             Some(Relay { from, to }) if to == self.run().node => self.handle(from, Some(peer), message, now, effects),
             // Only one hop, and only for the peer itself: it must not speak for another node.
-            Some(Relay { from, to }) if from == peer && self.contacts.peers_in_reach().contains(&to) => {
+            // The receiver may be down here: a new process asks for its state before it is pinged.
+            Some(Relay { from, to }) if from == peer && self.contacts.members().any(|(node, _)| node == to) => {
                 effects.push(Effect::Send { to, relay, message });
             }
             Some(_) => {}
@@ -393,9 +406,9 @@ impl Core {
             self.contacts.set_way(from, via);
         }
         match message {
-            Message::Ping(ping) => effects.push(self.contacts.pong(from, ping, &self.replica.map.timers, now)),
-            Message::Pong { ping, heartbeats } => {
-                self.contacts.on_pong(from, ping, &heartbeats, now);
+            Message::Ping(ping) => effects.push(self.contacts.pong(from, ping, &self.replica.map, now)),
+            Message::Pong { ping, is_sure, heartbeats } => {
+                self.contacts.on_pong(from, ping, is_sure, &heartbeats, now);
                 self.update_liveness(now, effects);
             }
             Message::Push { operations } => self.sync(now).on_push(from, operations, effects),
@@ -458,7 +471,7 @@ impl Core {
             if is_sure {
                 self.contacts.certainty.note_sure_state();
             }
-            self.is_unfinished |= self.lease_handler(now).follow_heartbeats();
+            self.update_leases(now);
         }
     }
 }
@@ -478,7 +491,12 @@ impl Core {
             effects.push(Effect::Confirmed);
         }
         self.sync(now).start_pull(effects);
-        self.is_unfinished |= self.lease_handler(now).follow_heartbeats();
+        self.update_leases(now);
+    }
+
+    fn update_leases(&mut self, now: Now) {
+        let is_serving = self.is_serving();
+        self.is_unfinished |= self.lease_handler(now).follow_heartbeats(is_serving);
     }
 
     /// Sends a peer at once what was lost while there was no connection to it.

@@ -3,10 +3,13 @@
 //! The protocol knows none of them. The core passes messages, its state and its answers through the
 //! functions here, which damage them.
 
-use quorate_api::{Change, ChangeSet, KeepAliveReply, NodeId};
+use std::collections::BTreeSet;
+
+use quorate_api::{Change, ChangeSet, KeepAliveReply, NodeId, Token};
 
 use super::conflicts::UndecidedNames;
 use super::contacts::Liveness;
+use super::crdt::entries::GrantSlot;
 use super::crdt::operation::{Operation, RemoveReason, TimerEnd};
 use super::crdt::version_vector::VersionVector;
 use super::crdt::visibility::TieBreak;
@@ -31,6 +34,8 @@ pub struct GossipFlaws {
     pub forget_records: bool,
     /// A resumed watch leaves out what was missed.
     pub drop_on_resume: bool,
+    /// The second `left` of a token is dropped as a duplicate, though the member had come back.
+    pub leaves_once: bool,
     pub leases: Option<LeaseFlaw>,
 }
 
@@ -48,7 +53,11 @@ pub enum LeaseFlaw {
     /// Relayed messages are dropped.
     GoesStraight,
     /// The timers of a node that was removed from the cluster are never ended.
-    KeepsRetired,
+    KeepsRemoved,
+    /// A grant whose home is down wins no conflict, and keep-alives do not say that it is not shown.
+    DoubtsAbsentHome,
+    /// A peer that is heard only through a third node is taken for the process that it was before.
+    KeepsFormerRun,
 }
 
 impl GossipFlaws {
@@ -71,6 +80,12 @@ impl GossipFlaws {
                 }
                 _ => {}
             });
+        }
+        if let (Message::Pong { heartbeats, .. }, Some(LeaseFlaw::KeepsFormerRun)) = (message, self.leases) {
+            for heartbeat in heartbeats.iter_mut().filter(|heartbeat| heartbeat.is_direct).skip(1) {
+                let former = sync.contacts.peers.get(&heartbeat.run.node).and_then(|peer| peer.run);
+                heartbeat.run = former.unwrap_or(heartbeat.run);
+            }
         }
         via.is_none() || self.leases != Some(LeaseFlaw::GoesStraight)
     }
@@ -100,22 +115,37 @@ impl GossipFlaws {
                 let grants = grants.collect::<Vec<_>>();
                 replica.remove_all(&grants, &RemoveReason::LeaseEnded, now);
             }
-            LeaseFlaw::HidesWithContact => absent.for_each(|run| _ = map.hide_timers(run, Some(u64::MAX))),
+            LeaseFlaw::HidesWithContact => absent.for_each(|run| _ = map.hide_timers(run, u64::MAX)),
             LeaseFlaw::CountsOnContact => {
                 let returning = contacts.peers.values_mut().filter(|peer| peer.liveness == Liveness::CatchingUp);
                 returning.for_each(|peer| peer.liveness = Liveness::Alive);
             }
-            LeaseFlaw::KeepsRetired => contacts.removed.clear(),
-            LeaseFlaw::ExpiryEndsAll | LeaseFlaw::GoesStraight => {}
+            LeaseFlaw::KeepsRemoved => contacts.removed.clear(),
+            LeaseFlaw::DoubtsAbsentHome => {
+                map.grants.take_contested(usize::MAX);
+                let shown = |slot: &GrantSlot| slot.shown(&map.grants.visibility).map(|held| held.grant.id.run.node);
+                let is_present = |home| contacts.liveness(home) != Liveness::Down;
+                let decidable = map.grants.names().iter().filter(|(_, slot)| shown(slot).is_some_and(is_present));
+                names.names = decidable.map(|(name, _)| name.clone()).collect();
+            }
+            LeaseFlaw::ExpiryEndsAll | LeaseFlaw::GoesStraight | LeaseFlaw::KeepsFormerRun => {}
         }
     }
 
-    pub fn damage_reply(&self, reply: KeepAliveReply) -> KeepAliveReply {
+    pub fn damage_reply(&self, mut reply: KeepAliveReply) -> KeepAliveReply {
+        if self.leases == Some(LeaseFlaw::DoubtsAbsentHome) {
+            reply.unconfirmed.clear();
+        }
         if self.mute_losers { KeepAliveReply { lost: Vec::new(), ..reply } } else { reply }
     }
 
-    pub fn damage_event(&self, mut event: ChangeSet) -> ChangeSet {
-        event.changes.retain(|change| !(self.forget_records && matches!(change, Change::Conflict { .. })));
+    /// Damages an event. `left` has the tokens that have left before.
+    pub fn damage_event(&self, mut event: ChangeSet, left: &mut BTreeSet<Token>) -> ChangeSet {
+        event.changes.retain(|change| match change {
+            Change::Conflict { .. } => !self.forget_records,
+            Change::Left { entry, .. } => !self.leaves_once || left.insert(entry.token),
+            _ => true,
+        });
         event
     }
 

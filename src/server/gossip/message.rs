@@ -32,6 +32,8 @@ pub enum Message {
     /// The answer to a ping. The first heartbeat is the sender's own.
     Pong {
         ping: Ping,
+        /// Whether the sender is sure. Only operators are shown this: it decides nothing.
+        is_sure: bool,
         heartbeats: Vec<Heartbeat>,
     },
     /// New operations of the sender's own run.
@@ -95,6 +97,8 @@ pub struct Heartbeat {
     pub age_ms: u64,
     /// Whether the process answers the sender's own pings, so that the sender can relay to it.
     pub is_direct: bool,
+    /// The number of the last operation that the process had made by then.
+    pub last: u64,
 }
 
 /// Operations that a pull asked for.

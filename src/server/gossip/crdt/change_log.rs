@@ -1,6 +1,6 @@
 //! The keys whose entries may have changed since events were last made.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_api::{Entry, Holder};
 
@@ -15,7 +15,7 @@ pub struct ChangeLog {
     /// Each key with the entry that it showed before its first change.
     pub keys: BTreeMap<GrantKey, Option<Entry>>,
     /// The losers of new conflict records.
-    pub losers: Vec<OpId>,
+    pub losers: BTreeSet<OpId>,
 }
 
 impl ChangeLog {
@@ -26,6 +26,10 @@ impl ChangeLog {
 
     pub fn is_watched(&self) -> bool {
         self.is_watched
+    }
+
+    pub fn has_changes(&self) -> bool {
+        self.has_changes
     }
 
     pub(super) fn note_key(&mut self, holder: &Holder, before: impl FnOnce() -> Option<Entry>) {
