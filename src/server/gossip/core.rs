@@ -71,7 +71,8 @@ pub struct Core {
     acknowledged: AcknowledgedRecords,
     startup: Startup,
     last_tick_ms: u64,
-    /// The first event since which this node has been sure. None: it was unsure after the last step.
+    /// The first event since which this node has been sure. None: it was unsure after the last
+    /// step.
     first_sure_event: Option<u64>,
     /// Whether work is left over. Steps are kept short so that others get the lock in time.
     is_unfinished: bool,
@@ -140,7 +141,7 @@ impl Core {
             self.is_unfinished |= self.replica.map.grants.has_changed_contested();
         }
         self.plant_flaws(now);
-        self.replica.make_events();
+        self.replica.events.finish_step(&mut self.replica.map);
         self.update_certainty(now, effects);
         let changes = self.replica.map.grants.changes;
         let has_changed = std::mem::replace(&mut self.seen_changes, changes) != changes;

@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 
 use quorate_api::{Change, ChangeSet, EndReason, Entry, Holder, Token};
 
+use super::crdt::change_log::ChangeLog;
 use super::crdt::entries::{self, GrantSlot};
 use super::crdt::lease_timers::LeaseState;
 use super::crdt::map::ReplicatedMap;
@@ -37,12 +38,20 @@ impl EventQueue {
 
     /// Makes events of what has changed since the last call, by this operation if there is one.
     pub fn make(&mut self, map: &mut ReplicatedMap, operation: Option<&Operation>) {
-        let Some(log) = map.grants.change_log.take() else { return };
+        self.add(map.grants.take_changes(false), map, operation);
+    }
+
+    /// Makes the last events of a step.
+    pub fn finish_step(&mut self, map: &mut ReplicatedMap) {
+        self.add(map.grants.take_changes(true), map, None);
+    }
+
+    fn add(&mut self, log: Option<ChangeLog>, map: &ReplicatedMap, operation: Option<&Operation>) {
+        let Some(log) = log else { return };
         if !log.is_watched() {
             self.next += 1;
             return;
         }
-        let map = &*map;
         let of_keys = log.keys.into_iter().map(|(key, before)| {
             let after = map.grants.slot_of(&key).and_then(GrantSlot::counted_entry);
             difference(before, after, |before, after| end_reason(map, operation, before, after))

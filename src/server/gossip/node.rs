@@ -165,8 +165,8 @@ impl GossipNode {
         tokio::spawn(tasks::disconnect(Arc::clone(&self.runtime), removed));
     }
 
-    /// Waits until the peers in reach have this node's operations, and stops. Its lease timers count
-    /// on like those of a node that was killed.
+    /// Waits until the peers in reach have this node's operations, and stops. Its lease timers
+    /// count on like those of a node that was killed.
     pub async fn stop(&self) {
         let confirmed = async {
             loop {

@@ -124,7 +124,7 @@ impl Replica {
     /// Applies an operation, or keeps it until the earlier ones of its run are here.
     fn apply(&mut self, operation: Operation) -> ApplyResult {
         // What has changed before must not be put down to this operation.
-        self.make_events();
+        self.events.make(&mut self.map, None);
         let result = self.map.apply(&operation);
         match result {
             ApplyResult::Before => {}
@@ -135,11 +135,6 @@ impl Replica {
             }
         }
         result
-    }
-
-    /// Makes the events of changes that no operation stands for: of a page, or of a timer's silence.
-    pub fn make_events(&mut self) {
-        self.events.make(&mut self.map, None);
     }
 
     /// Returns the operations that have not been applied, and for which something is kept.
@@ -155,7 +150,7 @@ impl Replica {
 
     /// Merges a page of a peer's state.
     pub fn merge_page(&mut self, page: MapDelta) {
-        self.make_events();
+        self.events.make(&mut self.map, None);
         self.map.merge_page(page);
     }
 

@@ -1,9 +1,9 @@
 //! Replication: how peers get the operations that they are missing.
 //!
-//! New operations are pushed to every peer in reach, one push at a time. Every second one random peer
-//! gets a hash of the version vector; the vectors follow only if the hashes differ. A node that is
-//! behind pulls from one peer at a time: operations if the peer still has them, otherwise its
-//! state. The receiver requests each page, so a slow receiver blocks nobody.
+//! New operations are pushed to every peer in reach, one push at a time. Every second one random
+//! peer gets a hash of the version vector; the vectors follow only if the hashes differ. A node
+//! that is behind pulls from one peer at a time: operations if the peer still has them, otherwise
+//! its state. The receiver requests each page, so a slow receiver blocks nobody.
 
 use std::collections::{BTreeMap, VecDeque};
 

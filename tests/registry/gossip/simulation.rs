@@ -142,8 +142,8 @@ pub fn seeds(first: u64, usual: u64) -> std::ops::Range<u64> {
     first..first + setting("QUORATE_SEEDS", usual)
 }
 
-/// Searches for a storm that finds a planted flaw. `first` is the seed that found it last time: after
-/// a change of the protocol the search takes longer, until the printed seed is put there.
+/// Searches for a storm that finds a planted flaw. `first` is the seed that found it last time:
+/// after a change of the protocol the search takes longer, until the printed seed is put there.
 pub fn find_seed(first: u64, finds: impl Fn(u64) -> bool) {
     let seed = (first..first + 1_000).find(|seed| finds(*seed)).expect("no storm finds the flaw");
     println!("found with seed {seed}");
@@ -217,7 +217,8 @@ fn in_use(size: u64) -> World {
     world
 }
 
-/// Advances time by a second, and returns the messages and bytes that were sent since the last call.
+/// Advances time by a second, and returns the messages and bytes that were sent since the last
+/// call.
 fn traffic(world: &mut World, runs_in_message: u64) -> (usize, usize) {
     // A frame's own header, TCP with timestamps, and IP.
     const HEADERS: usize = 8 + 32 + 20;

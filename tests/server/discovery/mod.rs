@@ -147,7 +147,8 @@ fn a_restart_of_all_servers_takes_no_service_away() {
 fn each_side_of_a_split_lists_its_own_services_and_accepts_new_ones() {
     let Some(mut site) = Site::new(10) else { return };
     let (ports, sides) = (site.ports(), [0..2, 2..SERVERS]);
-    // Every service has all endpoints in one order, and reaches those of the other side by a network.
+    // Every service has all endpoints in one order, and reaches those of the other side by a
+    // network.
     let networks = [Network::to(&ports[2..]), Network::to(&ports[..2])];
     let endpoints = [[&ports[..2], &networks[0].ports].concat(), [&networks[1].ports, &ports[2..]].concat()];
     let mut members = endpoints.each_ref().map(|ports| site.add(SERVICES / 2, ports));

@@ -44,9 +44,13 @@ impl ChangeLog {
         self.losers.extend(self.is_watched.then_some(loser));
     }
 
-    /// Returns the changes, if there are any, and begins anew.
-    pub fn take(&mut self) -> Option<Self> {
-        let is_watched = self.is_watched;
-        self.has_changes.then(|| std::mem::replace(self, Self { is_watched, ..Self::default() }))
+    /// Returns the changes, if there are any, but for the keys that wait.
+    pub(super) fn take(&mut self, waits: impl Fn(&GrantKey) -> bool) -> Option<Self> {
+        if !self.has_changes {
+            return None;
+        }
+        let keys = self.keys.extract_if(.., |key, _| waits(key)).collect::<BTreeMap<_, _>>();
+        let rest = Self { is_watched: self.is_watched, has_changes: !keys.is_empty(), keys, ..Self::default() };
+        Some(std::mem::replace(self, rest))
     }
 }

@@ -241,6 +241,15 @@ impl GrantTable {
         }
     }
 
+    /// Takes the changes of the log. Names with several owners are left in it until the end of the
+    /// step: a rival that comes and goes within one step was never shown, and ends nobody.
+    pub fn take_changes(&mut self, is_end_of_step: bool) -> Option<ChangeLog> {
+        self.change_log.take(|key| match key {
+            GrantKey::Name(name) => !is_end_of_step && self.names.get(name).is_some_and(GrantSlot::is_contested),
+            GrantKey::Member(..) => false,
+        })
+    }
+
     /// Returns some of the contested names that have changed, each once.
     pub fn take_contested(&mut self, len_max: usize) -> Vec<Name> {
         std::iter::from_fn(|| self.changed_contested.pop_first()).take(len_max).collect()
