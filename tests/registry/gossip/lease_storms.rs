@@ -15,9 +15,9 @@ use super::simulation::{cut_at_random, find_seed, pick, restart_dead, rough, see
 use super::world::{SimConfig, World};
 
 const TTL_MS_MAX: u64 = 3_000;
-/// A timer ends half a second after its deadline, and another node may count it for a second more
-/// than its ttl after that. The rest is for messages that are lost.
-const RUN_OUT_EXTRA_MS: u64 = 2_500;
+/// A timer ends half a second after its deadline, and a peer that is cut off just then needs a
+/// second and a half to notice. The rest is for messages that are lost.
+const RUN_OUT_EXTRA_MS: u64 = 3_000;
 
 struct Client {
     lease: LeaseId,
@@ -35,10 +35,15 @@ struct Client {
 }
 
 impl Client {
-    /// Returns whether no node may begin to count the lease any more. A node that is cut off just
-    /// before a timer ends counts that timer for another ttl.
     fn has_run_out(&self, now_ms: u64) -> bool {
-        now_ms > self.kept_ms + 2 * self.ttl_ms + RUN_OUT_EXTRA_MS
+        now_ms > self.kept_ms + self.ttl_ms + RUN_OUT_EXTRA_MS
+    }
+
+    /// Returns whether no node may begin to count the lease any more. A node that is cut off just
+    /// before a timer ends counts that timer for another ttl, and may pass it on. A revoked lease
+    /// has not ended at a node that the revocation has yet to reach.
+    fn must_stay_away(&self, now_ms: u64) -> bool {
+        self.has_run_out(now_ms.saturating_sub(self.ttl_ms)) && !self.is_revoked
     }
 }
 
@@ -63,6 +68,8 @@ impl Storm {
             return self.add_client(node);
         };
         match self.rng.random_range(0..20) {
+            // Every third client goes on for as long as its lease lives.
+            _ if at % 3 == 0 => self.write(at),
             0..=2 => self.clients[at].is_renewing = false,
             3 => {
                 (self.clients[at].is_renewing, self.clients[at].is_revoked) = (false, true);
@@ -166,9 +173,7 @@ impl Storm {
             for change in events.iter().flat_map(|event| &event.changes) {
                 let (Change::Registered { entry, .. } | Change::Joined { entry }) = change else { continue };
                 let client = self.clients.iter().find(|client| entry.lease.as_ref() == Some(&client.lease)).unwrap();
-                let is_new = served.contains(node) && !client.live_at.contains(node);
-                // A revoked lease has not run out at a node that the revocation has yet to reach.
-                if is_new && client.has_run_out(now_ms) && !client.is_revoked {
+                if served.contains(node) && !client.live_at.contains(node) && client.must_stay_away(now_ms) {
                     self.violations.push(format!("{now_ms} ms: {} came back at node {node}", client.lease));
                 }
             }
@@ -234,7 +239,7 @@ impl Storm {
                 bridge = cut_at_random(world, self.size, rng);
             }
             let node = rng.random_range(1..=self.size);
-            restart_dead(world, self.size, 0.4, rng);
+            restart_dead(world, self.size, if bridge.is_some() { 0.8 } else { 0.2 }, rng);
             match rng.random_range(0..8) {
                 0..=2 if kills && world.nodes.len() > 1 => world.kill(node),
                 3 if kills => world.restart(node),
@@ -271,6 +276,9 @@ fn storm(seed: u64, kills: bool, kept_operations: usize, flaws: GossipFlaws) -> 
     let mut storm = Storm { world, size, rng, clients: vec![], moves, losers: BTreeSet::new(), violations: vec![] };
     let bridge = storm.inject_faults(kills);
     restart_dead(&mut storm.world, size, 0.5, &mut storm.rng);
+    if kills && storm.world.nodes.len() > 2 && storm.rng.random_bool(0.4) {
+        storm.world.kill(storm.rng.random_range(1..=size));
+    }
     if bridge.is_none_or(|bridge| !storm.world.nodes.contains_key(&bridge)) {
         storm.world.heal();
     }

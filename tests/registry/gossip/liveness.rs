@@ -100,6 +100,8 @@ fn a1_a_node_that_only_sends_or_only_receives_is_down_and_knows_it() {
 fn a1_a_heartbeat_that_overtakes_the_end_of_a_timer_does_not_bring_its_lease_back() {
     let mut world = calm(4);
     bound_lease(&mut world, 2_000, 1);
+    // Heartbeats go further than one node only for a process that has timers.
+    world.lease(1, 60_000);
     world.run(50);
     world.cut_to_chain();
     world.cut(&[&[1], &[2, 3, 4]]);

@@ -145,6 +145,7 @@ pub fn seeds(first: u64, usual: u64) -> std::ops::Range<u64> {
 /// Searches for a storm that finds a planted flaw. `first` is the seed that found it last time: after
 /// a change of the protocol the search takes longer, until the printed seed is put there.
 pub fn find_seed(first: u64, finds: impl Fn(u64) -> bool) {
+    let first = seeds(first, 0).start;
     let seed = (first..first + 1_000).find(|seed| finds(*seed)).expect("no storm finds the flaw");
     println!("found with seed {seed}");
 }
@@ -202,7 +203,7 @@ fn a_state_transfer_without_a_version_vector_is_convicted() {
 #[test]
 fn a_state_of_pages_from_different_transfers_is_convicted() {
     let flaws = GossipFlaws { mix_pages: true, ..GossipFlaws::default() };
-    let config = SimConfig { kept_operations: 12, ..rough(RankPolicy::Oldest, flaws) };
+    let config = SimConfig { kept_operations: 12, twice: 0.3, ..rough(RankPolicy::Oldest, flaws) };
     find_seed(0, |seed| storm(seed, config.clone(), true).verdict().is_err_and(|why| why.contains("has lost")));
 }
 
