@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 
 use quorate_api::{Action, Answer, Change, Condition, Entry, Holder, LeaseId, NodeId, Outcome, Query, Refusal};
 use quorate_server::internals::KeepAlive;
-use quorate_server::internals::gossip::{GossipFlaws, LeaseFlaw, LeaseState, OpId, RankPolicy};
+use quorate_server::internals::gossip::{GossipFlaws, LeaseFlaw, LeaseState, OpId, RankPolicy, Run};
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 
 use super::simulation::{cut_at_random, find_seed, pick, restart_dead, rough, seeds};
@@ -32,6 +32,9 @@ struct Client {
     entries: Vec<Entry>,
     /// The nodes that counted the lease at the last check.
     live_at: BTreeSet<NodeId>,
+    /// The processes that have had a timer of the lease. To others it may come late, with the old
+    /// operations of a node that they hear but cannot ask.
+    known_at: BTreeSet<Run>,
 }
 
 impl Client {
@@ -87,7 +90,7 @@ impl Storm {
     fn add_client(&mut self, node: NodeId) {
         let ttl_ms = self.rng.random_range(1_000..=TTL_MS_MAX);
         let (lease, kept_ms) = (self.world.lease(node, ttl_ms), self.world.now_ms);
-        let (entries, live_at) = (Vec::new(), BTreeSet::new());
+        let (entries, live_at, known_at) = Default::default();
         self.clients.push(Client {
             lease,
             ttl_ms,
@@ -97,6 +100,7 @@ impl Storm {
             is_revoked: false,
             entries,
             live_at,
+            known_at,
         });
         self.write(self.clients.len() - 1);
     }
@@ -173,7 +177,8 @@ impl Storm {
             for change in events.iter().flat_map(|event| &event.changes) {
                 let (Change::Registered { entry, .. } | Change::Joined { entry }) = change else { continue };
                 let client = self.clients.iter().find(|client| entry.lease.as_ref() == Some(&client.lease)).unwrap();
-                if served.contains(node) && !client.live_at.contains(node) && client.must_stay_away(now_ms) {
+                let was_gone = client.known_at.contains(&core.run()) && !client.live_at.contains(node);
+                if served.contains(node) && was_gone && client.must_stay_away(now_ms) {
                     self.violations.push(format!("{now_ms} ms: {} came back at node {node}", client.lease));
                 }
             }
@@ -187,6 +192,8 @@ impl Storm {
         for client in &mut self.clients {
             let is_live = |node: &NodeId| self.world.lease_state(*node, &client.lease) == LeaseState::Live;
             client.live_at = self.world.nodes.keys().copied().filter(is_live).collect();
+            let knowing = self.world.nodes.values().filter(|core| !core.map().timers.of(&client.lease).is_empty());
+            client.known_at.extend(knowing.map(|core| core.run()));
         }
     }
 
