@@ -50,7 +50,7 @@ pub enum LeaseFlaw {
     GoesStraight,
     /// The timers of a node that was removed from the cluster are never ended.
     KeepsRemoved,
-    /// A grant whose home is down wins no conflict, and keep-alives do not say that it is not shown.
+    /// A grant whose home is down wins no conflict, and keep-alives do not report that.
     DoubtsAbsentHome,
     /// A peer that is heard only through a third node is taken for the process that it was before.
     KeepsFormerRun,

@@ -48,8 +48,8 @@ struct ClosingRuns {
     awaited: BTreeSet<OpId>,
 }
 
-/// Waits until each peer in reach has applied what this node had, and this node has applied what each
-/// of them had by then.
+/// Waits until each peer in reach has applied what this node had, and this node has applied what
+/// each of them had by then.
 #[derive(Debug)]
 struct Round {
     /// Earlier reports do not count.

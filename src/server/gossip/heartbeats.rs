@@ -1,7 +1,7 @@
 //! When each process was last known to be alive (protocol A1): the only evidence that this node has
 //! of peers, and of the leases that they keep.
 //!
-//! A node pings every member, and a pong says how long ago its sender heard each process. Those ages
+//! A node pings every member, and a pong says how long ago its sender heard each process. The ages
 //! are counted back from when the *ping was sent*. So a time here is never later than the truth:
 //! neither a pong that waited in a buffer, nor hearsay that goes round, keeps a dead process alive.
 

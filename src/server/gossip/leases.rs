@@ -275,8 +275,8 @@ impl LeaseHandler<'_> {
         let is_catching_up = self.contacts.is_catching_up();
         let mut has_more = false;
         for run in runs {
-            // Hidden timers stay hidden while their ends may be on the way. But a new process begins
-            // with all hidden, and must not serve with only a part of the live leases.
+            // Hidden timers stay hidden while their ends may be on the way. But a new process
+            // begins with all hidden, and must not serve with only a part of the live leases.
             let may_lack_ends = is_catching_up || self.contacts.heartbeats.is_ahead_of(run, &self.replica.map.version);
             let stays_hidden = if is_serving && may_lack_ends { self.replica.map.timers.hidden_ttl(run) } else { 0 };
             let hidden = match self.contacts.liveness_of(run) {

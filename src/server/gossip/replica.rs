@@ -137,7 +137,7 @@ impl Replica {
         result
     }
 
-    /// Makes the events of changes that no operation stands for: of a page, or of a timer's silence.
+    /// Makes the events of changes that no operation stands for: of a page, or of a silence.
     pub fn make_events(&mut self) {
         self.events.make(&mut self.map, None);
     }

@@ -116,7 +116,7 @@ fn a15_in_a_rolling_restart_every_node_that_serves_is_sure_and_shows_every_lease
 }
 
 #[test]
-fn a15_a_node_is_unsure_from_the_moment_when_it_wakes_from_a_long_pause_but_not_from_a_short_one() {
+fn a15_a_node_is_unsure_as_soon_as_it_wakes_from_a_long_pause_but_not_from_a_short_one() {
     let mut world = sure(3);
     world.pause(1);
     world.run(900);

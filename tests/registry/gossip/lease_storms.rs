@@ -2,7 +2,7 @@
 //! with a node still dead, or with a bridge still in place.
 //!
 //! All the time: a lease that has run out wins nothing and does not come back. At the end: live
-//! leases are shown everywhere, each owner is shown or told, and the nodes agree with the model.
+//! leases are shown everywhere, each owner is shown or notified, and the nodes match the model.
 
 use std::collections::BTreeSet;
 
@@ -217,7 +217,7 @@ impl Storm {
                 };
                 let shows = |node: &NodeId| matches!(self.world.query(*node, &query), Answer::Entry(entry) if entry.holder == holder);
                 if !self.world.nodes.keys().all(shows) {
-                    self.violations.push(format!("{holder:?} with {token} is neither shown nor told"));
+                    self.violations.push(format!("{holder:?} with {token} is neither shown nor notified"));
                 }
             }
         }
@@ -344,15 +344,15 @@ fn a_node_that_forgets_an_undecided_conflict_is_convicted() {
 
 #[test]
 fn two_owners_that_go_on_while_a_node_stays_dead_are_found() {
-    assert_convicted(0, with(LeaseFlaw::DoubtsAbsentHome), "neither shown nor told");
+    assert_convicted(0, with(LeaseFlaw::DoubtsAbsentHome), "neither shown nor notified");
 }
 
 #[test]
 fn a_former_process_whose_lease_wins_across_a_bridge_is_found() {
-    assert_convicted(0, with(LeaseFlaw::KeepsFormerRun), "had run out and won");
+    assert_convicted(74, with(LeaseFlaw::KeepsFormerRun), "had run out and won");
 }
 
 #[test]
 fn a_restarted_process_whose_leases_stay_hidden_across_a_bridge_is_found() {
-    assert_convicted(0, with(LeaseFlaw::KeepsFormerRun), "lives, and is shown only");
+    assert_convicted(35, with(LeaseFlaw::KeepsFormerRun), "lives, and is shown only");
 }

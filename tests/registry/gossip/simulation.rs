@@ -142,10 +142,9 @@ pub fn seeds(first: u64, usual: u64) -> std::ops::Range<u64> {
     first..first + setting("QUORATE_SEEDS", usual)
 }
 
-/// Searches for a storm that finds a planted flaw. `first` is the seed that found it last time: after
-/// a change of the protocol the search takes longer, until the printed seed is put there.
+/// Searches for a storm that finds a planted flaw. `first` is the seed that found it last time.
+/// After a change of the protocol the search takes longer, until the printed seed is put there.
 pub fn find_seed(first: u64, finds: impl Fn(u64) -> bool) {
-    let first = seeds(first, 0).start;
     let seed = (first..first + 1_000).find(|seed| finds(*seed)).expect("no storm finds the flaw");
     println!("found with seed {seed}");
 }
@@ -204,7 +203,7 @@ fn a_state_transfer_without_a_version_vector_is_convicted() {
 fn a_state_of_pages_from_different_transfers_is_convicted() {
     let flaws = GossipFlaws { mix_pages: true, ..GossipFlaws::default() };
     let config = SimConfig { kept_operations: 12, twice: 0.3, ..rough(RankPolicy::Oldest, flaws) };
-    find_seed(0, |seed| storm(seed, config.clone(), true).verdict().is_err_and(|why| why.contains("has lost")));
+    find_seed(34, |seed| storm(seed, config.clone(), true).verdict().is_err_and(|why| why.contains("has lost")));
 }
 
 /// Returns a cluster in which each node has made a lease and a name.
@@ -218,7 +217,7 @@ fn in_use(size: u64) -> World {
     world
 }
 
-/// Advances time by a second, and returns the messages and bytes that were sent since the last call.
+/// Advances time by a second, and takes the count of the messages and bytes that were sent.
 fn traffic(world: &mut World, runs_in_message: u64) -> (usize, usize) {
     // A frame's own header, TCP with timestamps, and IP.
     const HEADERS: usize = 8 + 32 + 20;
