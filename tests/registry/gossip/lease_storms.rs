@@ -2,22 +2,22 @@
 //! with a node still dead, or with a bridge still in place.
 //!
 //! All the time: a lease that has run out wins nothing and does not come back. At the end: live
-//! leases are shown everywhere, each owner is shown or told, and the nodes agree with the model.
+//! leases are shown everywhere, each owner is shown or notified, and the nodes match the model.
 
 use std::collections::BTreeSet;
 
 use quorate_api::{Action, Answer, Change, Condition, Entry, Holder, LeaseId, NodeId, Outcome, Query, Refusal};
 use quorate_server::internals::KeepAlive;
-use quorate_server::internals::gossip::{GossipFlaws, LeaseFlaw, LeaseState, OpId, RankPolicy};
+use quorate_server::internals::gossip::{GossipFlaws, LeaseFlaw, LeaseState, OpId, RankPolicy, Run};
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 
 use super::simulation::{cut_at_random, find_seed, pick, restart_dead, rough, seeds};
 use super::world::{SimConfig, World};
 
 const TTL_MS_MAX: u64 = 3_000;
-/// A timer ends half a second after its deadline, and another node may count it for a second more
-/// than its ttl after that. The rest is for messages that are lost.
-const RUN_OUT_EXTRA_MS: u64 = 2_500;
+/// A timer ends half a second after its deadline, and a peer that is cut off just then needs a
+/// second and a half to notice. The rest is for messages that are lost.
+const RUN_OUT_EXTRA_MS: u64 = 3_000;
 
 struct Client {
     lease: LeaseId,
@@ -32,13 +32,21 @@ struct Client {
     entries: Vec<Entry>,
     /// The nodes that counted the lease at the last check.
     live_at: BTreeSet<NodeId>,
+    /// The processes that have had a timer of the lease. To others it may come late, with the old
+    /// operations of a node that they hear but cannot ask.
+    known_at: BTreeSet<Run>,
 }
 
 impl Client {
-    /// Returns whether no node may begin to count the lease any more. A node that is cut off just
-    /// before a timer ends counts that timer for another ttl.
     fn has_run_out(&self, now_ms: u64) -> bool {
-        now_ms > self.kept_ms + 2 * self.ttl_ms + RUN_OUT_EXTRA_MS
+        now_ms > self.kept_ms + self.ttl_ms + RUN_OUT_EXTRA_MS
+    }
+
+    /// Returns whether no node may begin to count the lease any more. A node that is cut off just
+    /// before a timer ends counts that timer for another ttl, and may pass it on. A revoked lease
+    /// has not ended at a node that the revocation has yet to reach.
+    fn must_stay_away(&self, now_ms: u64) -> bool {
+        self.has_run_out(now_ms.saturating_sub(self.ttl_ms)) && !self.is_revoked
     }
 }
 
@@ -63,6 +71,8 @@ impl Storm {
             return self.add_client(node);
         };
         match self.rng.random_range(0..20) {
+            // Every third client goes on for as long as its lease lives.
+            _ if at % 3 == 0 => self.write(at),
             0..=2 => self.clients[at].is_renewing = false,
             3 => {
                 (self.clients[at].is_renewing, self.clients[at].is_revoked) = (false, true);
@@ -80,7 +90,7 @@ impl Storm {
     fn add_client(&mut self, node: NodeId) {
         let ttl_ms = self.rng.random_range(1_000..=TTL_MS_MAX);
         let (lease, kept_ms) = (self.world.lease(node, ttl_ms), self.world.now_ms);
-        let (entries, live_at) = (Vec::new(), BTreeSet::new());
+        let (entries, live_at, known_at) = Default::default();
         self.clients.push(Client {
             lease,
             ttl_ms,
@@ -90,6 +100,7 @@ impl Storm {
             is_revoked: false,
             entries,
             live_at,
+            known_at,
         });
         self.write(self.clients.len() - 1);
     }
@@ -166,9 +177,8 @@ impl Storm {
             for change in events.iter().flat_map(|event| &event.changes) {
                 let (Change::Registered { entry, .. } | Change::Joined { entry }) = change else { continue };
                 let client = self.clients.iter().find(|client| entry.lease.as_ref() == Some(&client.lease)).unwrap();
-                let is_new = served.contains(node) && !client.live_at.contains(node);
-                // A revoked lease has not run out at a node that the revocation has yet to reach.
-                if is_new && client.has_run_out(now_ms) && !client.is_revoked {
+                let was_gone = client.known_at.contains(&core.run()) && !client.live_at.contains(node);
+                if served.contains(node) && was_gone && client.must_stay_away(now_ms) {
                     self.violations.push(format!("{now_ms} ms: {} came back at node {node}", client.lease));
                 }
             }
@@ -182,6 +192,8 @@ impl Storm {
         for client in &mut self.clients {
             let is_live = |node: &NodeId| self.world.lease_state(*node, &client.lease) == LeaseState::Live;
             client.live_at = self.world.nodes.keys().copied().filter(is_live).collect();
+            let knowing = self.world.nodes.values().filter(|core| !core.map().timers.of(&client.lease).is_empty());
+            client.known_at.extend(knowing.map(|core| core.run()));
         }
     }
 
@@ -205,7 +217,7 @@ impl Storm {
                 };
                 let shows = |node: &NodeId| matches!(self.world.query(*node, &query), Answer::Entry(entry) if entry.holder == holder);
                 if !self.world.nodes.keys().all(shows) {
-                    self.violations.push(format!("{holder:?} with {token} is neither shown nor told"));
+                    self.violations.push(format!("{holder:?} with {token} is neither shown nor notified"));
                 }
             }
         }
@@ -234,7 +246,7 @@ impl Storm {
                 bridge = cut_at_random(world, self.size, rng);
             }
             let node = rng.random_range(1..=self.size);
-            restart_dead(world, self.size, 0.4, rng);
+            restart_dead(world, self.size, if bridge.is_some() { 0.8 } else { 0.2 }, rng);
             match rng.random_range(0..8) {
                 0..=2 if kills && world.nodes.len() > 1 => world.kill(node),
                 3 if kills => world.restart(node),
@@ -271,6 +283,9 @@ fn storm(seed: u64, kills: bool, kept_operations: usize, flaws: GossipFlaws) -> 
     let mut storm = Storm { world, size, rng, clients: vec![], moves, losers: BTreeSet::new(), violations: vec![] };
     let bridge = storm.inject_faults(kills);
     restart_dead(&mut storm.world, size, 0.5, &mut storm.rng);
+    if kills && storm.world.nodes.len() > 2 && storm.rng.random_bool(0.4) {
+        storm.world.kill(storm.rng.random_range(1..=size));
+    }
     if bridge.is_none_or(|bridge| !storm.world.nodes.contains_key(&bridge)) {
         storm.world.heal();
     }
@@ -329,15 +344,15 @@ fn a_node_that_forgets_an_undecided_conflict_is_convicted() {
 
 #[test]
 fn two_owners_that_go_on_while_a_node_stays_dead_are_found() {
-    assert_convicted(0, with(LeaseFlaw::DoubtsAbsentHome), "neither shown nor told");
+    assert_convicted(0, with(LeaseFlaw::DoubtsAbsentHome), "neither shown nor notified");
 }
 
 #[test]
 fn a_former_process_whose_lease_wins_across_a_bridge_is_found() {
-    assert_convicted(0, with(LeaseFlaw::KeepsFormerRun), "had run out and won");
+    assert_convicted(74, with(LeaseFlaw::KeepsFormerRun), "had run out and won");
 }
 
 #[test]
 fn a_restarted_process_whose_leases_stay_hidden_across_a_bridge_is_found() {
-    assert_convicted(0, with(LeaseFlaw::KeepsFormerRun), "lives, and is shown only");
+    assert_convicted(35, with(LeaseFlaw::KeepsFormerRun), "lives, and is shown only");
 }
