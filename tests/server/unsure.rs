@@ -1,23 +1,29 @@
 //! How a node of `ap` says that it is unsure: to callers, to watchers and to its operator.
 
 use std::net::{Ipv4Addr, SocketAddr};
+use std::time::Duration;
 
 use test_support::until;
+use tokio::time::timeout;
 
 use super::cli::run;
 use super::http::stream::Stream;
 use super::nodes::{Nodes, http};
 
+const SOON: Duration = Duration::from_secs(60);
 const TARGETS: &str = "/v1/ap/groups/web/http_sd";
 
 /// Returns the name of the next event that is not `progress`.
 async fn next_event(stream: &mut Stream) -> String {
-    loop {
-        let event = stream.next().await.expect("the stream goes on").event;
-        if event != "progress" {
-            return event;
+    let next = async {
+        loop {
+            let event = stream.next().await.expect("the stream goes on").event;
+            if event != "progress" {
+                return event;
+            }
         }
-    }
+    };
+    timeout(SOON, next).await.expect("an event comes")
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -25,11 +31,13 @@ async fn a_node_that_is_cut_off_answers_and_says_everywhere_that_it_is_unsure() 
     let nodes = Nodes::start(3, &["--enable-faults"]);
     let get = |at: usize, path: &str| http(nodes.http_port(at), "GET", path, "").unwrap();
     assert_eq!(http(nodes.http_port(1), "PUT", "/v1/ap/groups/web/members/a:80?w=3", "").unwrap().status, 201);
-    until("the node is sure", || get(0, "/metrics").body.contains("\nquorate_ap_is_sure 1"));
-    until("it gives Prometheus a list", || get(0, TARGETS).header("quorate-sure") == Some("true"));
-    let mut watch =
-        Stream::open(SocketAddr::from((Ipv4Addr::LOCALHOST, nodes.http_port(0))), "/v1/ap/watch", &[]).await;
-    assert_eq!(next_event(&mut watch).await, "sure");
+    let addr = SocketAddr::from((Ipv4Addr::LOCALHOST, nodes.http_port(0)));
+    let mut watch = Stream::open(addr, "/v1/ap/watch?name=none", &[]).await;
+    // The cluster may or may not be 10 s old.
+    let first = next_event(&mut watch).await;
+    assert_eq!(if first == "unsure" { next_event(&mut watch).await } else { first }, "sure");
+    assert!(get(0, "/metrics").body.contains("\nquorate_ap_is_sure 1"));
+    assert_eq!(get(0, TARGETS).header("quorate-sure"), Some("true"));
 
     nodes.cut_off(0);
     assert_eq!(next_event(&mut watch).await, "unsure");

@@ -235,7 +235,7 @@ impl World {
             match effect {
                 Effect::Send { to, relay, message } => self.send(node, to, Envelope { relay, message }),
                 Effect::Unfinished => self.later(1, SimEvent::Tick(node)),
-                Effect::Changed | Effect::Confirmed | Effect::Certainty { .. } | Effect::Applied { .. } => {}
+                Effect::Changed | Effect::Confirmed | Effect::Certainty | Effect::Applied { .. } => {}
             }
         }
         result
