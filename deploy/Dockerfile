@@ -16,7 +16,7 @@ ENV QUORATE_DATA=/data \
     QUORATE_HTTP=0.0.0.0:7401 \
     QUORATE_PEER=0.0.0.0:7501
 VOLUME /data
-EXPOSE 7401/tcp 7501/tcp 7501/udp
+EXPOSE 7401 7501
 HEALTHCHECK --interval=5s --timeout=3s --start-period=10s CMD ["/quorate", "health"]
 ENTRYPOINT ["/quorate"]
 CMD ["serve"]

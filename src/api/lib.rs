@@ -65,7 +65,7 @@ pub use crate::wire::command::{ConditionFields, IfMatch, InvalidCommand, Invalid
 pub use crate::wire::discovery::{PrometheusTargetGroup, PrometheusTargets};
 pub use crate::wire::error::DecodeError;
 pub use crate::wire::event::{ChangeBody, ChangesBody, PositionBody, StateBody};
-pub use crate::wire::faults::{DiskFault, Faults, LinkFault, PeerFaults, Probe};
+pub use crate::wire::faults::{DiskFault, Faults, LinkFault, PeerFaults};
 pub use crate::wire::json::NumberText;
 pub use crate::wire::lease::{
     CreateLeaseBody, KeepAliveBody, KeepAliveEachBody, KeepAliveResultBody, KeptAliveBody, KeptAliveEachBody,

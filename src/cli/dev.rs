@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::net::{Ipv4Addr, TcpListener, UdpSocket};
+use std::net::{Ipv4Addr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::pin::pin;
 use std::process::Command;
@@ -272,11 +272,9 @@ fn is_removed(data: &Path, id: u16) -> bool {
     identity::read(data).is_ok_and(|node| node.removed.contains(&NodeId::from(id)))
 }
 
-/// Listens on a port of the loopback interface, which has to be free for UDP too. `purpose`
-/// follows the port in an error.
+/// Listens on a port of the loopback interface. `purpose` follows the port in an error.
 fn bind(port: u16, purpose: &str) -> anyhow::Result<TcpListener> {
-    let address = (Ipv4Addr::LOCALHOST, port);
-    UdpSocket::bind(address).and_then(|_| TcpListener::bind(address)).with_context(|| {
+    TcpListener::bind((Ipv4Addr::LOCALHOST, port)).with_context(|| {
         format!("cannot use port {port}{purpose}: stop what listens there (another quorate dev?) or choose another --http-port")
     })
 }

@@ -20,11 +20,11 @@ use tracing_subscriber::{EnvFilter, fmt};
 pub const VARIABLE: &str = EnvFilter::DEFAULT_ENV;
 /// The log filter of commands. openraft logs an error when a node stops or is removed, so it is
 /// turned off and we report the reason ourselves.
-const WARNINGS: &str = "warn,openraft=off,foca=error";
+const WARNINGS: &str = "warn,openraft=off";
 /// The log filter of a node.
-const EVENTS: &str = "info,openraft=off,foca=error";
+const EVENTS: &str = "info,openraft=off";
 /// The log filter of local nodes, whose user sees their events on the live page.
-pub const QUIET: &str = "warn,openraft=off,foca=error,quorate_server::node::monitor=off";
+pub const QUIET: &str = "warn,openraft=off,quorate_server::node::monitor=off";
 /// A line that repeats another one is held back for so long.
 const REPEAT_PERIOD: Duration = Duration::from_secs(60);
 /// The limit of different lines that are remembered.

@@ -8,7 +8,7 @@ use hyper::Method;
 use quorate_api::path::quote;
 use quorate_api::{
     AcknowledgedBody, Action, Answer, ClusterStatus, ConflictsBody, Faults, KeepAliveReply, LeaderBody, LeaseId,
-    MemberBody, MessageBody, Mode, NewNodeBody, NodeId, Outcome, Probe, Query, ReadyBody, Recipient, RecordId, Refusal,
+    MemberBody, MessageBody, Mode, NewNodeBody, NodeId, Outcome, Query, ReadyBody, Recipient, RecordId, Refusal,
     RemovedBody, Reply, SnapshotBody, Token, TransferBody, batch, lease, message, write,
 };
 use serde::Serialize;
@@ -211,9 +211,9 @@ impl<'a> Call<'a, (), ()> {
         ask_node(Method::PUT, "/v1/faults?".to_owned(), Some(faults))
     }
 
-    /// Asks which peers answer the node within `wait`, over TCP and UDP, through the faults in
-    /// force. The answer takes that long if one of them does not.
-    pub fn probe(wait: Duration) -> Call<'a, BTreeMap<NodeId, Probe>, Cause> {
+    /// Asks which peers answer the node within `wait`, through the faults in force. The answer
+    /// takes that long if one of them does not.
+    pub fn probe(wait: Duration) -> Call<'a, BTreeMap<NodeId, bool>, Cause> {
         let path = format!("/v1/faults/probe?timeout_ms={}", wait.as_millis());
         Call::new(Resend::Always, move |_| Ok(PreparedRequest::get(path.clone())), response::plain)
     }

@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use quorate_api::{ClusterStatus, ConflictRecord, FailureReason, Faults, NodeId, Probe, RecordId, Role};
+use quorate_api::{ClusterStatus, ConflictRecord, FailureReason, Faults, NodeId, RecordId, Role};
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 
@@ -52,8 +52,8 @@ pub trait Cluster: Send + Sync + 'static {
     /// Replaces the injected faults. Returns false if the node was started without fault injection.
     fn set_faults(&self, faults: Faults) -> bool;
 
-    /// Probes every peer over TCP and UDP through the injected faults, until the deadline.
-    async fn probe(&self, deadline: Instant) -> BTreeMap<NodeId, Probe>;
+    /// Returns for each peer whether it answers through the injected faults before the deadline.
+    async fn probe(&self, deadline: Instant) -> BTreeMap<NodeId, bool>;
 }
 
 /// A backup in progress. The node waits while no pieces are read.

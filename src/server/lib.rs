@@ -103,15 +103,14 @@ pub mod internals {
 
     pub mod net {
         pub use crate::net::clock::{Clock, SystemClock};
-        pub use crate::net::datagram::Datagrams;
+        pub use crate::net::cluster_key::ClusterKeys;
         pub use crate::net::fault::{Direction, FaultTable, InjectedFault};
         pub use crate::net::handshake::{Hello, HelloReply};
         pub use crate::net::link::{FRAME_LEN_MAX, Link, encode_frame, read_frame, to_payload};
         pub use crate::net::links::{DialError, Links, NodeIdentity, NodeInfo, PeerSecurity, Purpose};
         pub use crate::net::rpc::{LateAnswer, RpcClient, RpcError};
-        pub use crate::net::seal::{ClusterKeys, SealFlaws};
         pub use crate::net::tls::{PeerTls, certificate_name};
-        pub use crate::net::transport::{BoundAddress, HostNames, ReadHalf, SystemTransport, Transport, WriteHalf};
+        pub use crate::net::transport::{SystemTransport, Transport};
 
         pub mod rpc {
             pub use crate::net::rpc::{client, serve};

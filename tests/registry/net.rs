@@ -1,16 +1,14 @@
 //! Links between nodes: handshake, frames, faults.
 
 use std::io;
-use std::net::SocketAddr;
-use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
-use async_trait::async_trait;
 use bytes::Bytes;
+use quorate_server::internals::gossip::{self, Envelope, GossipConfig, Message, Ping};
 use quorate_server::internals::net::{
-    BoundAddress, DialError, Direction, FaultTable, HostNames, InjectedFault, Link, Links, NodeIdentity, NodeInfo,
-    Purpose, ReadHalf, SystemTransport, Transport, WriteHalf,
+    DialError, Direction, FaultTable, InjectedFault, Link, Links, NodeIdentity, NodeInfo, Purpose, SystemTransport,
+    Transport,
 };
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{Instant, timeout};
@@ -135,97 +133,15 @@ async fn a_dial_over_a_cut_link_hangs_and_goes_through_after_the_heal() {
 #[tokio::test]
 async fn a_probe_fails_through_a_cut_link() {
     let (one, two) = (links(identity(1)).await, links(identity(2)).await);
-    let (here, there) = (one.local_addr().to_string(), two.local_addr().to_string());
-    two.set_addresses([(1, here)]);
-    let probe = async |time| one.probe(2, &there, Instant::now() + time).await;
-    assert_eq!(probe(SOON).await, (true, true));
-    cut(&two, 1, Direction::Incoming);
-    assert_eq!(probe(BRIEFLY).await, (false, false));
-    cut(&two, 1, Direction::Outgoing);
-    assert_eq!(probe(BRIEFLY).await, (false, false));
-    two.faults().set([]);
-    assert_eq!(probe(SOON).await, (true, true));
-}
-
-/// The real network, with lookups that the test answers.
-#[derive(Default)]
-struct Resolver {
-    /// None: the lookup hangs.
-    answer: Mutex<Option<io::Result<SocketAddr>>>,
-    lookups: AtomicUsize,
-}
-
-impl Resolver {
-    fn set_answer(&self, answer: Option<io::Result<SocketAddr>>) {
-        *self.answer.lock().unwrap() = answer;
-    }
-}
-
-#[async_trait]
-impl Transport for Resolver {
-    async fn bind(&self, at: SocketAddr) -> io::Result<BoundAddress> {
-        SystemTransport.bind(at).await
-    }
-
-    async fn connect(&self, to: &str) -> io::Result<(ReadHalf, WriteHalf)> {
-        SystemTransport.connect(to).await
-    }
-
-    async fn resolve(&self, _: &str) -> io::Result<SocketAddr> {
-        self.lookups.fetch_add(1, Ordering::Relaxed);
-        match &*self.answer.lock().unwrap() {
-            Some(Ok(addr)) => return Ok(*addr),
-            Some(Err(error)) => return Err(error.kind().into()),
-            None => {}
-        }
-        std::future::pending().await
-    }
-}
-
-#[tokio::test]
-async fn a_name_keeps_its_last_address_while_the_resolver_fails_or_hangs() {
-    let resolver = Arc::new(Resolver::default());
-    let names = Arc::new(HostNames::new(resolver.clone(), Duration::ZERO));
-    let [first, second] = [1, 2].map(|port| SocketAddr::from(([127, 0, 0, 1], port)));
-    resolver.set_answer(Some(Err(io::ErrorKind::NotFound.into())));
-    assert!(names.resolve("peer:1").await.is_err());
-    resolver.set_answer(Some(Ok(first)));
-    assert_eq!(names.resolve("peer:1").await.unwrap(), first);
-    resolver.set_answer(Some(Err(io::ErrorKind::TimedOut.into())));
-    for _ in 0..5 {
-        assert_eq!(names.resolve("peer:1").await.unwrap(), first);
-        tokio::task::yield_now().await;
-    }
-    resolver.set_answer(Some(Ok(second)));
-    while names.known("peer:1") != Some(second) {
-        tokio::task::yield_now().await;
-    }
-    resolver.set_answer(None);
-    names.known("peer:1");
-    tokio::task::yield_now().await;
-    let lookups = resolver.lookups.load(Ordering::Relaxed);
-    for _ in 0..100 {
-        assert_eq!(names.resolve("peer:1").await.unwrap(), second, "nobody waits for a resolver that hangs");
-        tokio::task::yield_now().await;
-    }
-    assert!(resolver.lookups.load(Ordering::Relaxed) <= lookups + 1, "one lookup at a time");
-}
-
-#[tokio::test]
-async fn the_ping_of_an_unknown_node_causes_no_lookup_and_no_delay() {
-    let resolver = Arc::new(Resolver::default());
-    let at = "127.0.0.1:0".parse().unwrap();
-    let two = Links::bind(resolver.clone(), identity(2), at, FaultTable::new(2)).await.unwrap();
-    let (one, unknown) = (links(identity(1)).await, links(identity(3)).await);
     let there = two.local_addr().to_string();
-    assert_eq!(unknown.probe(2, &there, Instant::now() + BRIEFLY).await, (true, false));
-    // The ping of a member causes one lookup, which hangs.
-    two.set_addresses([(1, "member:1".to_owned())]);
-    assert_eq!(one.probe(2, &there, Instant::now() + BRIEFLY).await, (true, false));
-    let mut received = two.datagrams();
-    one.datagrams().send(2, &there, b"next").await.unwrap();
-    assert_eq!(&timeout(SOON, received.recv()).await.unwrap().unwrap().2[..], b"next");
-    assert_eq!(resolver.lookups.load(Ordering::Relaxed), 1, "for the member alone");
+    let probe = async |time| one.probe(2, &there, Instant::now() + time).await;
+    assert!(probe(SOON).await);
+    cut(&two, 1, Direction::Incoming);
+    assert!(!probe(BRIEFLY).await);
+    cut(&two, 1, Direction::Outgoing);
+    assert!(!probe(BRIEFLY).await);
+    two.faults().set([]);
+    assert!(probe(SOON).await);
 }
 
 #[cfg(target_os = "linux")]
@@ -239,7 +155,7 @@ async fn a_write_fails_if_the_other_side_does_not_read() {
 }
 
 #[tokio::test]
-async fn late_datagrams_and_frames_arrive_after_the_delay() {
+async fn late_frames_arrive_after_the_delay() {
     let (one, two) = (links(identity(1)).await, links(identity(2)).await);
     let (mut a, mut b) = pair(&one, &two).await;
     let delay = Duration::from_millis(60);
@@ -248,26 +164,6 @@ async fn late_datagrams_and_frames_arrive_after_the_delay() {
     a.writer.send(b"late").await.unwrap();
     b.reader.recv().await.unwrap();
     assert!(begun.elapsed() >= delay);
-    let mut received = two.datagrams();
-    let begun = Instant::now();
-    one.datagrams().send(2, &two.local_addr().to_string(), b"late").await.unwrap();
-    assert_eq!(timeout(SOON, received.recv()).await.unwrap().unwrap(), (1, 100, Bytes::from_static(b"late")));
-    assert!(begun.elapsed() >= delay);
-}
-
-#[tokio::test]
-async fn foreign_and_torn_datagrams_are_dropped_and_counted() {
-    let (one, two) = (links(identity(1)).await, links(identity(2)).await);
-    let mut received = two.datagrams();
-    let at = two.local_addr();
-    let foreign = links(NodeIdentity { cluster: "other".into(), ..identity(3) }).await;
-    foreign.datagrams().send(2, &at.to_string(), b"hello").await.unwrap();
-    let socket = tokio::net::UdpSocket::bind("127.0.0.1:0").await.unwrap();
-    socket.send_to(&[0xff; 64], at).await.unwrap();
-    socket.send_to(b"", at).await.unwrap();
-    one.datagrams().send(2, &at.to_string(), b"ours").await.unwrap();
-    assert_eq!(timeout(SOON, received.recv()).await.unwrap().unwrap().2, Bytes::from_static(b"ours"));
-    assert_eq!(two.rejected().datagrams, 3);
 }
 
 #[tokio::test]
@@ -343,4 +239,21 @@ async fn an_idle_connection_is_checked_by_both_sides() {
         assert!(begun.elapsed() < SOON, "{connections}");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
+}
+
+/// On a lossy network one connection stalls long enough to make a live peer down.
+#[tokio::test]
+async fn a_peer_whose_answers_are_late_gets_pings_and_pongs_over_the_other_connection_too() {
+    let (one, two) = (links(identity(1)).await, links(identity(2)).await);
+    let (_stalled, mut accepted) = (two.accept(Purpose::Operations), two.accept(Purpose::Sync));
+    let dir = test_support::temporary();
+    let config = GossipConfig::new(1, [(2, two.local_addr().to_string())].into(), dir.path().to_owned());
+    let _node = gossip::start(config, one.clone()).await.unwrap();
+    let mut to_one = two.dial(1, &one.local_addr().to_string(), Purpose::Sync).await.unwrap();
+    let mut from_one = accepted.recv().await.unwrap();
+    let mut next = async || Envelope::decode(&from_one.reader.recv().await.unwrap()).unwrap().message;
+    timeout(SOON, async { while !matches!(next().await, Message::Ping(_)) {} }).await.expect("a ping");
+    let ping = Envelope { relay: None, message: Message::Ping(Ping { run: 200, sent_ms: 0 }) };
+    to_one.writer.send(&ping.encode()).await.unwrap();
+    timeout(SOON, async { while !matches!(next().await, Message::Pong { .. }) {} }).await.expect("a pong");
 }

@@ -1,18 +1,17 @@
-//! Links between nodes with mutual TLS and sealed datagrams.
+//! Links between nodes with mutual TLS and the cluster's key.
 
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
-use bytes::Bytes;
 use quorate_server::internals::net::{
-    ClusterKeys, Datagrams, DialError, Direction, FaultTable, InjectedFault, Links, NodeIdentity, PeerSecurity,
-    PeerTls, Purpose, SealFlaws, SystemTransport, Transport, certificate_name,
+    ClusterKeys, DialError, Direction, FaultTable, InjectedFault, Links, NodeIdentity, PeerSecurity, PeerTls, Purpose,
+    SystemTransport, Transport, certificate_name,
 };
 use test_support::certificates::Authority;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{TcpStream, UdpSocket};
+use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, timeout};
 
 const SOON: Duration = Duration::from_secs(20);
@@ -37,7 +36,6 @@ fn security(tls: PeerTls, keys: &str) -> PeerSecurity {
     PeerSecurity {
         tls: Arc::new(ArcSwap::from_pointee(tls)),
         keys: Arc::new(ArcSwap::from_pointee(ClusterKeys::parse(keys).unwrap())),
-        flaws: SealFlaws::default(),
     }
 }
 
@@ -68,7 +66,7 @@ impl Cluster {
     }
 }
 
-/// Completes a handshake, so that both nodes know each other's run.
+/// Completes a handshake.
 async fn shake_hands(one: &Links, two: &Links) {
     let mut accepted = two.accept(Purpose::Forward);
     let to = two.identity().node;
@@ -105,9 +103,7 @@ async fn frames_and_faults_are_the_same_through_tls() {
     drop(writer);
     assert!(timeout(SOON, b.reader.recv()).await.unwrap().is_err());
     drop(reader);
-    let (here, there) = (one.local_addr().to_string(), two.local_addr().to_string());
-    two.set_addresses([(1, here)]);
-    assert_eq!(one.probe(2, &there, Instant::now() + SOON).await, (true, true));
+    assert!(one.probe(2, &two.local_addr().to_string(), Instant::now() + SOON).await);
 }
 
 async fn refusal(from: &Links, at: &Links) -> String {
@@ -208,183 +204,21 @@ async fn slow_handshakes_time_out_and_do_not_keep_other_nodes_out() {
     }
 }
 
-/// A socket that catches the datagrams of one node for another.
-struct Tap(UdpSocket);
-
-impl Tap {
-    async fn new() -> Self {
-        Self(UdpSocket::bind("127.0.0.1:0").await.unwrap())
-    }
-
-    /// Returns a datagram from `from` to `to` that has not arrived.
-    async fn caught(&self, from: &Datagrams, to: u64, payload: &[u8]) -> Vec<u8> {
-        from.send(to, &self.0.local_addr().unwrap().to_string(), payload).await.unwrap();
-        let mut buffer = vec![0; 2_048];
-        let len = timeout(SOON, self.0.recv(&mut buffer)).await.unwrap().unwrap();
-        buffer.truncate(len);
-        buffer
-    }
-
-    async fn send(&self, datagram: &[u8], to: &Links) {
-        self.0.send_to(datagram, to.local_addr()).await.unwrap();
-    }
-}
-
-/// Waits until exactly this many datagrams have been rejected.
-async fn wait_for_rejected(links: &Links, datagrams: u64, replayed: u64) {
-    let begun = Instant::now();
-    loop {
-        let rejected = links.rejected();
-        if rejected.datagrams >= datagrams && rejected.replayed >= replayed {
-            assert_eq!((rejected.datagrams, rejected.replayed), (datagrams, replayed));
-            return;
-        }
-        assert!(begun.elapsed() < SOON, "{rejected:?}");
-        sleep(Duration::from_millis(10)).await;
-    }
-}
-
-async fn arrives(received: &mut Datagrams) -> Bytes {
-    timeout(SOON, received.recv()).await.unwrap().unwrap().2
-}
-
-#[tokio::test]
-async fn a_datagram_is_accepted_once_and_only_unchanged() {
-    let cluster = Cluster::new();
-    let (one, two) = (cluster.node(1, 100).await, cluster.node(2, 200).await);
-    let (sender, mut received, tap) = (one.datagrams(), two.datagrams(), Tap::new().await);
-    let at = two.local_addr().to_string();
-    // Without a handshake, node 1 does not know which run to seal the datagram for.
-    assert_eq!(sender.send(2, &at, b"early").await.unwrap_err().kind(), std::io::ErrorKind::NotConnected);
-    shake_hands(&one, &two).await;
-    let first = tap.caught(&sender, 2, b"secret word").await;
-    assert!(!first.windows(6).any(|six| six == b"secret"), "the text can be read");
-    // Flipping any single bit is detected.
-    let mut invalid = 0;
-    for at in 0..first.len() {
-        let mut flipped = first.clone();
-        flipped[at] ^= 1 << (at % 8);
-        tap.send(&flipped, &two).await;
-        invalid += 1;
-    }
-    for cut in [0, 1, 34, 35, 50, first.len() - 1] {
-        tap.send(&first[..cut], &two).await;
-        invalid += 1;
-    }
-    wait_for_rejected(&two, invalid, 0).await;
-    // From another cluster, with another key, without a key, and from a run without a handshake.
-    let foreign = NodeIdentity { cluster: "other".into(), ..identity(1, 100) };
-    let foreign = bind(foreign, Some(security(cluster.tls(1), &key(1)))).await;
-    let security_of_one = security(cluster.tls(1), &key(1));
-    let keys_of_one = security_of_one.keys.clone();
-    let other_key = bind(identity(1, 100), Some(security_of_one)).await;
-    shake_hands(&other_key, &two).await;
-    keys_of_one.store(Arc::new(ClusterKeys::parse(&key(2)).unwrap()));
-    let open = bind(identity(1, 100), None).await;
-    let unnamed = cluster.node(1, 101).await;
-    let elsewhere = cluster.node(2, 200).await;
-    shake_hands(&unnamed, &elsewhere).await;
-    for from in [&other_key, &open, &unnamed] {
-        let datagram = tap.caught(&from.datagrams(), 2, b"forged").await;
-        tap.send(&datagram, &two).await;
-        invalid += 1;
-    }
-    let in_other_cluster =
-        bind(NodeIdentity { cluster: "other".into(), ..identity(2, 200) }, Some(security(cluster.tls(2), &key(1))));
-    shake_hands(&foreign, &in_other_cluster.await).await;
-    tap.send(&tap.caught(&foreign.datagrams(), 2, b"forged").await, &two).await;
-    wait_for_rejected(&two, invalid + 1, 0).await;
-    // The genuine datagrams are still accepted, and each once.
-    let second = tap.caught(&sender, 2, b"second").await;
-    tap.send(&second, &two).await;
-    assert_eq!(arrives(&mut received).await, "second");
-    tap.send(&first, &two).await;
-    assert_eq!(arrives(&mut received).await, "secret word", "a datagram may overtake another");
-    for datagram in [&first, &second, &first] {
-        tap.send(datagram, &two).await;
-    }
-    wait_for_rejected(&two, invalid + 1, 3).await;
-    sender.send(2, &at, b"last").await.unwrap();
-    assert_eq!(arrives(&mut received).await, "last", "no other datagram was accepted");
-}
-
-#[tokio::test]
-async fn a_replay_is_accepted_with_the_flaw_that_allows_it() {
-    let cluster = Cluster::new();
-    let one = cluster.node(1, 100).await;
-    let flawed = PeerSecurity { flaws: SealFlaws { accept_replays: true }, ..security(cluster.tls(2), &key(1)) };
-    let two = bind(identity(2, 200), Some(flawed)).await;
-    shake_hands(&one, &two).await;
-    let (mut received, tap) = (two.datagrams(), Tap::new().await);
-    let datagram = tap.caught(&one.datagrams(), 2, b"again").await;
-    for _ in 0..2 {
-        tap.send(&datagram, &two).await;
-        assert_eq!(arrives(&mut received).await, "again");
-    }
-}
-
-#[tokio::test]
-async fn a_datagram_for_an_earlier_run_is_rejected_by_the_next() {
-    let cluster = Cluster::new();
-    let (one, two) = (cluster.node(1, 100).await, cluster.node(2, 200).await);
-    shake_hands(&one, &two).await;
-    let (sender, tap) = (one.datagrams(), Tap::new().await);
-    let old = tap.caught(&sender, 2, b"for the earlier run").await;
-    two.close();
-    drop(two);
-    let two = cluster.node(2, 201).await;
-    let mut received = two.datagrams();
-    shake_hands(&one, &two).await;
-    tap.send(&old, &two).await;
-    wait_for_rejected(&two, 1, 0).await;
-    tap.send(&tap.caught(&sender, 2, b"for this one").await, &two).await;
-    assert_eq!(arrives(&mut received).await, "for this one");
-    // A datagram from the sender's earlier run is accepted once, until two newer runs are known.
-    let late = tap.caught(&sender, 2, b"late").await;
-    one.close();
-    let one = cluster.node(1, 101).await;
-    shake_hands(&one, &two).await;
-    for _ in 0..2 {
-        tap.send(&late, &two).await;
-    }
-    assert_eq!(arrives(&mut received).await, "late");
-    wait_for_rejected(&two, 1, 1).await;
-    let third = cluster.node(1, 102).await;
-    shake_hands(&third, &two).await;
-    tap.send(&late, &two).await;
-    wait_for_rejected(&two, 2, 1).await;
-}
-
 #[tokio::test]
 async fn the_cluster_key_is_changed_while_nodes_run() {
     let cluster = Cluster::new();
-    let keys = |text: String| Arc::new(ClusterKeys::parse(&text).unwrap());
-    let (old, both, new) = (key(1), format!("{}\n{}", key(2), key(1)), key(2));
-    let secured = |node| {
-        let security = security(cluster.tls(node), &old);
-        (security.keys.clone(), security)
-    };
-    let ((one_keys, one), (two_keys, two)) = (secured(1), secured(2));
-    let (one, two) = (bind(identity(1, 100), Some(one)).await, bind(identity(2, 200), Some(two)).await);
-    shake_hands(&one, &two).await;
-    let at = two.local_addr().to_string();
-    let (sender, mut received) = (one.datagrams(), two.datagrams());
-    type Keys = Arc<ArcSwap<ClusterKeys>>;
-    let steps: [(&str, Option<&Keys>, &str); 5] = [
-        ("old and old", None, ""),
-        ("old, and either", Some(&two_keys), &both),
-        ("new, and either", Some(&one_keys), &both),
-        ("new and new", Some(&two_keys), &new),
-        ("new alone", Some(&one_keys), &new),
-    ];
-    for (step, at_node, text) in steps {
-        if let Some(at_node) = at_node {
-            at_node.store(keys(text.to_owned()));
+    let (old, new) = (key(1), key(2));
+    let secured = [1, 2].map(|node| security(cluster.tls(node), &old));
+    let one = bind(identity(1, 100), Some(secured[0].clone())).await;
+    let two = bind(identity(2, 200), Some(secured[1].clone())).await;
+    let set_keys = |at: usize, text: &str| secured[at].keys.store(Arc::new(ClusterKeys::parse(text).unwrap()));
+    for text in [format!("{old}\n{new}"), format!("{new}\n{old}"), new] {
+        for at in 0..2 {
+            set_keys(at, &text);
+            shake_hands(&one, &two).await;
+            shake_hands(&two, &one).await;
         }
-        sender.send(2, &at, step.as_bytes()).await.unwrap();
-        assert_eq!(arrives(&mut received).await, step);
     }
-    one_keys.store(keys(old.clone()));
-    sender.send(2, &at, b"left behind").await.unwrap();
-    wait_for_rejected(&two, 1, 0).await;
+    set_keys(0, &old);
+    assert!(refusal(&one, &two).await.contains("--cluster-key-file"));
 }

@@ -184,7 +184,6 @@ fn nodes_find_each_other_although_the_first_address_of_their_name_is_silent() {
     nodes.environment = resolver.environment();
     (0..2).for_each(|at| nodes.restart(at));
     (0..2).for_each(|at| nodes.wait_ready(at));
-    // Only datagrams show that a peer is alive.
     until("node 1 sees node 2 alive", || {
         http(nodes.http_port(0), "GET", "/v1/cluster", "").unwrap().json()["nodes"][1]["state"] == "alive"
     });

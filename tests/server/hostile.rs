@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::fs;
 use std::io::{Read, Write};
-use std::net::{TcpStream, UdpSocket};
+use std::net::TcpStream;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -173,12 +173,10 @@ impl Caller {
 /// Plays the outsider, who knows the cluster's id but has no member's node id or disk id.
 fn stranger(mut rng: StdRng, cluster: &str, ports: &[u16], until: Instant) -> u64 {
     let mut sent = 0;
-    let udp = UdpSocket::bind("127.0.0.1:0").unwrap();
     while Instant::now() < until {
         let port = *ports.choose(&mut rng).unwrap();
         let mut garbage = vec![0; rng.random_range(0..2_000)];
         rng.fill_bytes(&mut garbage);
-        let _ = udp.send_to(&garbage[..garbage.len().min(1_300)], ("127.0.0.1", port));
         if let Ok(mut stream) = TcpStream::connect(("127.0.0.1", port)) {
             let _ = stream.set_read_timeout(Some(Duration::from_millis(50)));
             let mut out = BytesMut::new();
@@ -326,15 +324,11 @@ async fn liar(links: Links, ports: Vec<u16>, seed: u64, until: Instant) -> u64 {
     }
     let mut rng = StdRng::seed_from_u64(seed);
     let mut open = BTreeMap::<(Purpose, usize), Link>::new();
-    let mut datagrams = links.datagrams();
     let mut sent = 0;
     while Instant::now() < until {
         sleep(Duration::from_millis(1)).await;
         let (purpose, to) = (*PURPOSES.choose(&mut rng).unwrap(), rng.random_range(0..ports.len()));
         let address = format!("127.0.0.1:{}", ports[to]);
-        if let Ok(Some((_, _, payload))) = timeout(Duration::ZERO, datagrams.recv()).await {
-            let _ = datagrams.send(to as NodeId + 1, &address, &mutated(&payload, &mut rng)).await;
-        }
         // Payloads of one purpose are also tried on the connections of another.
         let from = if rng.random_bool(0.9) { purpose } else { *PURPOSES.choose(&mut rng).unwrap() };
         let Some(payload) = heard.lock().unwrap().get(&from).and_then(|heard| heard.choose(&mut rng).cloned()) else {

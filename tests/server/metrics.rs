@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::fs;
 use std::io::{Read, Write};
-use std::net::{TcpStream, UdpSocket};
+use std::net::TcpStream;
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::thread::sleep;
@@ -127,12 +127,10 @@ fn each_event_changes_its_metric() {
     until(&nodes, 0, "quorate_cp_snapshot_timestamp_seconds", &[], |seconds| seconds > 0.0);
     assert!(Metrics::of(&nodes, 0).sum("quorate_cp_snapshot_bytes", &[]) > 0.0);
 
-    // A peer that uses TLS, and a datagram from an unknown sender.
+    // A peer that uses TLS.
     let peer = ("127.0.0.1", nodes.ports[0].1);
     TcpStream::connect(peer).unwrap().write_all(&[22, 3, 1, 2, 0, 1, 0, 1, 252, 3, 3]).unwrap();
-    UdpSocket::bind("127.0.0.1:0").unwrap().send_to(b"hello", peer).unwrap();
     until(&nodes, 0, "quorate_peer_connections_rejected_total", &[], |count| count == 1.0);
-    until(&nodes, 0, "quorate_peer_datagrams_rejected_total", &["reason=\"invalid\""], |count| count == 1.0);
 
     let old = leader(&nodes, 0);
     let before = Metrics::of(&nodes, 0).sum("quorate_cp_leader_changes_total", &[]);

@@ -315,7 +315,6 @@ fn a_protected_cluster_serves_both_modes_and_refuses_a_foreign_node() {
     let alive = |status: &serde_json::Value| {
         status["nodes"].as_array().unwrap().iter().all(|node| matches!(node["state"].as_str(), Some("alive" | "me")))
     };
-    // Only gossip's datagrams make a node alive.
     while !alive(&status(0)) {
         assert!(begun.elapsed() < SOON, "{}", status(0));
     }

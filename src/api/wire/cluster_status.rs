@@ -144,7 +144,7 @@ impl PeerState {
     }
 }
 
-/// Connections and datagrams that the node has rejected at its peer address since it started.
+/// Connections that the node has rejected at its peer address since it started.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct RejectedStatus {
@@ -152,8 +152,4 @@ pub struct RejectedStatus {
     pub connections: u64,
     /// Why the last of these connections was rejected.
     pub last: Option<String>,
-    /// Datagrams that were damaged, forged, or meant for another node or cluster.
-    pub datagrams: u64,
-    /// Valid datagrams that had been received before.
-    pub replayed: u64,
 }

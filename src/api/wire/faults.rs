@@ -61,17 +61,9 @@ pub struct LinkFault {
     #[serde(default)]
     #[cfg_attr(feature = "openapi", schema(maximum = 60_000))]
     pub delay_ms: u64,
-    /// The share of lost datagrams, from 0 to 1. The same share of stream frames is delayed by 200
-    /// ms, the time of a retransmission.
+    /// The share of lost frames, from 0 to 1. A lost frame arrives 200 ms late, as TCP would send
+    /// it again.
     #[serde(default)]
     #[cfg_attr(feature = "openapi", schema(minimum = 0, maximum = 1))]
     pub loss: f64,
-}
-
-/// Whether a peer answered through the injected faults.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-pub struct Probe {
-    pub tcp: bool,
-    pub udp: bool,
 }

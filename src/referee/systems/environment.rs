@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::io;
-use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
+use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -97,11 +97,10 @@ pub fn create_dir(dir: &Path) -> anyhow::Result<()> {
     fs::create_dir_all(dir).with_context(|| format!("cannot make {}", dir.display()))
 }
 
-/// A port of the loopback interface that is free for TCP and UDP, held until it is dropped.
+/// A free port of the loopback interface, held until it is dropped.
 struct ReservedPort {
     addr: SocketAddr,
-    _tcp: TcpListener,
-    _udp: UdpSocket,
+    _listener: TcpListener,
 }
 
 impl ReservedPort {
@@ -110,9 +109,9 @@ impl ReservedPort {
         let mut error = io::ErrorKind::AddrInUse.into();
         for _ in 0..PORT_TRIES {
             let addr = SocketAddr::from((Ipv4Addr::LOCALHOST, rng.random_range(LOOPBACK_PORTS)));
-            match (TcpListener::bind(addr), UdpSocket::bind(addr)) {
-                (Ok(tcp), Ok(udp)) => return Ok(Self { addr, _tcp: tcp, _udp: udp }),
-                (Err(why), _) | (_, Err(why)) => error = why,
+            match TcpListener::bind(addr) {
+                Ok(listener) => return Ok(Self { addr, _listener: listener }),
+                Err(why) => error = why,
             }
         }
         Err(error)

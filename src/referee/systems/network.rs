@@ -129,8 +129,8 @@ impl Network {
         tasks.join_all().await.into_iter().collect()
     }
 
-    /// Probes the links of a node over TCP and UDP. The sockets belong to the referee, so it does
-    /// not matter whether the nodes run.
+    /// Probes the links of a node over TCP and UDP. Only a datagram shows that one direction
+    /// works alone. The sockets belong to the referee, so it does not matter whether the nodes run.
     pub async fn reached(&self, node: NodeId, deadline: Instant) -> anyhow::Result<Reach> {
         let deadline = tokio::time::Instant::from_std(deadline.min(Instant::now() + PROBE_TIMEOUT));
         let mut tasks = JoinSet::new();

@@ -3,17 +3,15 @@
 use axum::body::Body;
 use axum::http::Method;
 use quorate_api::{
-    AcknowledgedBody, Certainty, ClusterStatus, Code, ConflictBody, ConflictsBody, Faults, LinkFault, Probe, RecordId,
-    write,
+    AcknowledgedBody, Certainty, ClusterStatus, Code, ConflictBody, ConflictsBody, Faults, LinkFault, RecordId, write,
 };
-use utoipa::openapi::RefOr;
-use utoipa::openapi::schema::ObjectBuilder;
+use utoipa::openapi::schema::{ObjectBuilder, Type};
 
 use super::params::{AFTER, Kind, LIMIT, Param, TIMEOUT};
 use super::rejection::Rejection;
 use super::request::{HttpRequest, parse_json};
 use super::response::{json, node_failure};
-use super::route::{HandlerResult, JSON, Route, reference, response};
+use super::route::{HandlerResult, JSON, Route, response};
 
 const RECORD: Param = Param::path("id", Kind::Text, "The record's id.");
 const FAULTS_OFF: &str = "faults are off; they are there on a server started with --enable-faults";
@@ -21,7 +19,7 @@ const FAULTS_OFF: &str = "faults are off; they are there on a server started wit
 const DELAY_MS_MAX: u64 = 60_000;
 
 pub fn routes() -> Vec<Route> {
-    let probes = ObjectBuilder::new().additional_properties(Some(RefOr::Ref(reference::<Probe>())));
+    let probes = ObjectBuilder::new().additional_properties(Some(ObjectBuilder::new().schema_type(Type::Boolean)));
     vec![
         Route::new(Method::GET, "/v1/cluster", |request, _| Box::pin(status(request)))
             .named("cluster", "cluster_status", "Returns the status of the cluster as this node sees it.")
@@ -62,10 +60,9 @@ pub fn routes() -> Vec<Route> {
             .answer::<Faults>(200, "No faults are in force now.")
             .problems(&[&[Code::NoSuchRoute]]),
         Route::new(Method::GET, "/v1/faults/probe", |request, _| Box::pin(probe(request)))
-            .named("faults", "probe", "Probes every peer over TCP and UDP. Active faults apply to the probes.")
+            .named("faults", "probe", "Probes every peer. Active faults apply to the probes.")
             .params(&[TIMEOUT])
-            .schema::<Probe>()
-            .response(200, response("Which peers answered, by their ids.", JSON, probes))
+            .response(200, response("For the id of each peer, whether the peer answered.", JSON, probes))
             .problems(&[&[Code::NoSuchRoute]]),
     ]
 }

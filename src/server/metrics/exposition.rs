@@ -75,10 +75,7 @@ impl Scrape {
         let rejected = &status.rejected;
         let (name, help) =
             ("quorate_peer_connections_rejected", "Connections to the peer port that came from no known node");
-        page.counter(name, help, rejected.connections)?;
-        let datagrams = [("invalid", rejected.datagrams), ("replayed", rejected.replayed)];
-        let datagrams = datagrams.map(|(reason, count)| ([("reason", reason)], count));
-        page.counters("quorate_peer_datagrams_rejected", "Datagrams to the peer port that were dropped", datagrams)
+        page.counter(name, help, rejected.connections)
     }
 
     fn registries(&self, page: &mut Page) -> fmt::Result {

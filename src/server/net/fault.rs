@@ -43,10 +43,8 @@ pub struct FaultTable {
 pub(super) enum FaultEffect {
     Pass,
     Delay(Duration),
-    /// A datagram is lost. A frame waits until the link is healed.
+    /// The frame waits until the link is healed.
     Cut,
-    /// A datagram is lost. A frame is delayed by this time.
-    Lose(Duration),
 }
 
 impl FaultTable {
@@ -74,7 +72,7 @@ impl FaultTable {
         } else if fault.loss > 0.0
             && self.rng.lock().expect("no panic while held").random_bool(fault.loss.clamp(0.0, 1.0))
         {
-            FaultEffect::Lose(fault.delay + RETRANSMISSION_DELAY)
+            FaultEffect::Delay(fault.delay + RETRANSMISSION_DELAY)
         } else if !fault.delay.is_zero() {
             FaultEffect::Delay(fault.delay)
         } else {

@@ -15,12 +15,12 @@ use tokio::sync::{Mutex, Semaphore};
 use tokio::time::{sleep, timeout};
 use tokio_rustls::rustls::Error::AlertReceived;
 
+use super::cluster_key::KeyProof;
 use super::fault::Direction;
 use super::identity::{NodeIdentity, NodeInfo, PROTOCOL_VERSION, Purpose};
 use super::link::{Link, encode_frame, from_payload, invalid, read_frame, to_payload};
 use super::links::{DialError, Shared};
 use super::peers::{Admission, PeerRefusal};
-use super::seal::KeyProof;
 use super::tls::{PeerCertificate, certificate_name, tls_error};
 use super::transport::{IncomingStream, ReadHalf, StreamListener, WriteHalf};
 use crate::panics::contained;
@@ -177,7 +177,6 @@ pub(super) async fn dial(
                 shared.refusals.add_by_me(to, &why);
                 return Err(DialError::Refused(why));
             }
-            shared.datagrams.add_run(to, run);
             shared.set_info(to, info);
             shared.refusals.clear(to);
             Ok(shared.link(to, run, purpose, reader, writer))
@@ -315,8 +314,6 @@ async fn accept(shared: &Shared, stream: IncomingStream) -> io::Result<()> {
         shared.refusals.add_by_me(peer, &why);
         return refuse(&mut writer, why, is_removed).await;
     }
-    // Before anything is waited for: of two runs of a peer, the later one has to be added last.
-    shared.datagrams.add_run(peer, hello.from.run);
     // Through a cut link neither the first packet nor the answer would have come.
     shared.faults.wait_until_healed(peer, &[Direction::Incoming, Direction::Outgoing]).await;
     // This node may still be starting. The dialling node has a deadline.

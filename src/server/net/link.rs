@@ -145,7 +145,7 @@ impl LinkReader {
             let due = match self.faults.effect(self.peer, Direction::Incoming) {
                 FaultEffect::Pass => return Ok(payload),
                 FaultEffect::Cut => now,
-                FaultEffect::Delay(by) | FaultEffect::Lose(by) => now + by,
+                FaultEffect::Delay(by) => now + by,
             };
             self.held = Some((payload, due));
         }
@@ -219,7 +219,7 @@ impl LinkWriter {
                 Ok(())
             }
             (FaultEffect::Pass | FaultEffect::Cut, writer) => self.hold(writer, Instant::now()),
-            (FaultEffect::Delay(by) | FaultEffect::Lose(by), writer) => self.hold(writer, Instant::now() + by),
+            (FaultEffect::Delay(by), writer) => self.hold(writer, Instant::now() + by),
         }
     }
 

@@ -1,7 +1,7 @@
 //! All connections of one node to its peers, dialled and accepted.
 //!
-//! A cut link behaves as a cut cable does. A dial hangs until the caller's deadline, frames on
-//! their way arrive after the heal if the connection is still open, and datagrams are lost.
+//! A cut link behaves as a cut cable does. A dial hangs until the caller's deadline, and frames on
+//! their way arrive after the heal if the connection is still open.
 
 use std::collections::{BTreeMap, HashMap};
 use std::io;
@@ -16,7 +16,7 @@ use tokio::sync::{Notify, mpsc, watch};
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, timeout_at};
 
-use super::datagram::{DatagramHub, Datagrams};
+use super::cluster_key::{ClusterKeys, KeyProof};
 use super::fault::{Direction, FaultTable};
 use super::handshake;
 use super::link::{FRAME_LEN_MAX, Link, LinkReader, LinkWriter};
@@ -24,7 +24,6 @@ use super::peers::{
     Admission, AdmissionRule, LinkGuard, OpenLinks, RefusalLog, Refusals, RejectedConnections, RejectedTraffic,
     RemovedNodes,
 };
-use super::seal::{ClusterKeys, KeyProof, SealFlaws, Sealer};
 use super::tls::PeerTls;
 use super::transport::{BoundAddress, ReadHalf, Transport, WriteHalf};
 
@@ -52,13 +51,12 @@ pub(super) struct Shared {
     pub(super) faults: FaultTable,
     removed: RemovedNodes,
     at: SocketAddr,
-    pub(super) datagrams: Arc<DatagramHub>,
     pub(super) acceptors: watch::Sender<HashMap<Purpose, mpsc::Sender<Link>>>,
     pub(super) refusals: RefusalLog,
     /// The last info from each node, this one included.
     infos: Mutex<BTreeMap<NodeId, NodeInfo>>,
     /// Addresses at which peers are dialled instead of those that the log has.
-    addresses: Arc<Mutex<BTreeMap<NodeId, String>>>,
+    addresses: Mutex<BTreeMap<NodeId, String>>,
     rule: OnceLock<Arc<dyn AdmissionRule>>,
     open: OpenLinks,
     /// Notified when the rule may decide otherwise than before.
@@ -70,13 +68,11 @@ pub(super) struct Shared {
     tasks: Mutex<Vec<AbortHandle>>,
 }
 
-/// Mutual TLS for streams, and keys for datagrams. Changes count from the next connection, and the
-/// next datagram, on.
+/// Mutual TLS, and the cluster's key. Changes count from the next connection on.
 #[derive(Clone)]
 pub struct PeerSecurity {
     pub tls: Arc<ArcSwap<PeerTls>>,
     pub keys: Arc<ArcSwap<ClusterKeys>>,
-    pub flaws: SealFlaws,
 }
 
 /// The reason for which a dial has failed. Nothing but a handshake was sent.
@@ -101,7 +97,7 @@ impl DialError {
 }
 
 impl Links {
-    /// Listens at an address for streams and datagrams, without encryption.
+    /// Listens at an address, without encryption.
     pub async fn bind(
         transport: Arc<dyn Transport>,
         identity: NodeIdentity,
@@ -120,35 +116,17 @@ impl Links {
         faults: FaultTable,
         security: Option<PeerSecurity>,
     ) -> Self {
-        let (tls, keys, sealer) = match security {
-            None => (None, None, None),
-            Some(PeerSecurity { tls, keys, flaws }) => {
-                let sealer = Sealer::new(identity.clone(), keys.clone(), flaws);
-                (Some(tls), Some(keys), Some(sealer))
-            }
-        };
-        let removed = RemovedNodes::default();
-        let addresses = Arc::<Mutex<_>>::default();
-        let datagrams = Arc::new(DatagramHub::new(
-            identity.clone(),
-            bound.datagrams,
-            transport.clone(),
-            faults.clone(),
-            sealer,
-            removed.clone(),
-            addresses.clone(),
-        ));
+        let (tls, keys) = security.map(|PeerSecurity { tls, keys }| (tls, keys)).unzip();
         let shared = Arc::new(Shared {
             identity,
             transport,
             faults,
-            removed,
+            removed: RemovedNodes::default(),
             at: bound.at,
-            datagrams: datagrams.clone(),
             acceptors: watch::Sender::default(),
             refusals: RefusalLog::default(),
             infos: Mutex::default(),
-            addresses,
+            addresses: Mutex::default(),
             rule: OnceLock::new(),
             open: OpenLinks::default(),
             members_changed: watch::Sender::default(),
@@ -162,7 +140,6 @@ impl Links {
         let probes = links.accept(Purpose::Probe);
         let tasks = [
             tokio::spawn(handshake::accept_all(shared.clone(), bound.streams)).abort_handle(),
-            tokio::spawn(datagrams.receive_all()).abort_handle(),
             tokio::spawn(answer_probes(probes)).abort_handle(),
         ];
         shared.tasks.lock().expect("no panic while held").extend(tasks);
@@ -204,21 +181,14 @@ impl Links {
         handshake::dial(shared, to, stream, purpose).await
     }
 
-    /// Returns whether a peer answers over TCP and over UDP before the deadline.
-    pub async fn probe(&self, to: NodeId, addr: &str, deadline: Instant) -> (bool, bool) {
-        let tcp = timeout_at(deadline, async {
+    /// Returns whether a peer answers before the deadline.
+    pub async fn probe(&self, to: NodeId, addr: &str, deadline: Instant) -> bool {
+        let echo = timeout_at(deadline, async {
             let mut link = self.dial(to, addr, Purpose::Probe).await.ok()?;
             link.writer.send(b"ping").await.ok()?;
             link.reader.recv().await.ok()
         });
-        let udp = timeout_at(deadline, self.shared.datagrams.ping(to, addr));
-        let (tcp, udp) = tokio::join!(tcp, udp);
-        (matches!(tcp, Ok(Some(_))), matches!(udp, Ok(Ok(()))))
-    }
-
-    /// Sends and receives datagrams. A second call takes over the receiving from the first.
-    pub fn datagrams(&self) -> Datagrams {
-        self.shared.datagrams.clone().open()
+        matches!(echo.await, Ok(Some(_)))
     }
 
     /// Returns the peers with which the last handshake was refused, by either side.
@@ -283,10 +253,9 @@ impl Links {
         self.shared.infos.lock().expect("no panic while held").clone()
     }
 
-    /// Returns the counts of rejected connections and datagrams.
+    /// Returns the connections that were rejected.
     pub fn rejected(&self) -> RejectedTraffic {
-        let (datagrams, replayed) = self.shared.datagrams.rejected();
-        RejectedTraffic { datagrams, replayed, ..self.shared.rejected.traffic() }
+        self.shared.rejected.traffic()
     }
 
     /// Stops listening. Open links live until they are dropped.

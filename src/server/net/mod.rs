@@ -3,7 +3,7 @@
 //! To follow a message from one node to another, read in this order:
 //!
 //! - [`clock`]: the time, and when waiting calls go on in one batch
-//! - [`transport`]: streams and datagrams between addresses, and the addresses of host names
+//! - [`transport`]: TCP streams between addresses
 //! - [`fault`]: links that a test has cut, slowed down or made lossy
 //! - [`identity`]: what a node says of itself, and the version of the protocol
 //! - [`link`]: one connection, cut into frames
@@ -11,12 +11,11 @@
 //! - [`handshake`]: the first frames of a connection, by which two nodes get to know each other
 //! - [`peers`]: the peers that are admitted, and those that were rejected or removed
 //! - [`tls`]: certificates, and mutual TLS between nodes
-//! - [`datagram`]: datagrams between peers
-//! - [`seal`]: encryption of datagrams
+//! - [`cluster_key`]: the key that all nodes share
 //! - [`rpc`]: many requests and their answers over one connection
 
 pub mod clock;
-pub mod datagram;
+pub mod cluster_key;
 pub mod fault;
 pub mod handshake;
 pub mod identity;
@@ -24,6 +23,5 @@ pub mod link;
 pub mod links;
 pub mod peers;
 pub mod rpc;
-pub mod seal;
 pub mod tls;
 pub mod transport;

@@ -124,16 +124,12 @@ impl RefusalLog {
 /// The shortest time between two log lines about rejected connections.
 const REJECTED_LOG_PERIOD: Duration = Duration::from_secs(1);
 
-/// Counts of connections and datagrams that were rejected and belong to no known node.
+/// The connections that were rejected and belong to no known node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RejectedTraffic {
     pub connections: u64,
     /// One line about the last of these connections.
     pub last: Option<String>,
-    /// Datagrams that were torn, forged, of another cluster or for another node.
-    pub datagrams: u64,
-    /// Genuine datagrams that had come before.
-    pub replayed: u64,
 }
 
 /// Counts and logs rejected connections.

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
 use quorate_api::{
-    ClusterStatus, ConflictRecord, FailureReason, Faults, LinkFault, NodeId, NodeStatus, PeerFaults, PeerState, Probe,
+    ClusterStatus, ConflictRecord, FailureReason, Faults, LinkFault, NodeId, NodeStatus, PeerFaults, PeerState,
     RecordId, RejectedStatus,
 };
 use tokio::sync::watch;
@@ -72,12 +72,7 @@ impl Cluster for NodeView {
             ap: self.gossip.status(),
             disk: self.raft.disk_status(),
             nodes: nodes.collect(),
-            rejected: RejectedStatus {
-                connections: rejected.connections,
-                last: rejected.last,
-                datagrams: rejected.datagrams,
-                replayed: rejected.replayed,
-            },
+            rejected: RejectedStatus { connections: rejected.connections, last: rejected.last },
         }
     }
 
@@ -151,16 +146,13 @@ impl Cluster for NodeView {
         true
     }
 
-    async fn probe(&self, deadline: Instant) -> BTreeMap<NodeId, Probe> {
+    async fn probe(&self, deadline: Instant) -> BTreeMap<NodeId, bool> {
         let me = self.links.identity().node;
         let peers = self.raft.status().members.into_iter().filter(|(id, _)| *id != me);
         let probing = peers.map(|(id, member)| {
             let links = self.links.clone();
             let addr = links.address(id).unwrap_or(member.peer);
-            tokio::spawn(async move {
-                let (tcp, udp) = links.probe(id, &addr, deadline.into()).await;
-                (id, Probe { tcp, udp })
-            })
+            tokio::spawn(async move { (id, links.probe(id, &addr, deadline.into()).await) })
         });
         let mut probes = BTreeMap::new();
         for probed in probing.collect::<Vec<_>>() {

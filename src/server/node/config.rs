@@ -26,7 +26,7 @@ pub struct ServeArgs {
     /// The address to listen on for clients
     #[arg(long, env = "QUORATE_HTTP", value_name = "ADDR", default_value = "127.0.0.1:7401")]
     pub http: SocketAddr,
-    /// The address to listen on for other nodes, over TCP and UDP
+    /// The address to listen on for other nodes (TCP)
     #[arg(long, env = "QUORATE_PEER", value_name = "ADDR", default_value = "127.0.0.1:7501")]
     pub peer: SocketAddr,
     /// The URL at which clients reach this node [default: --http; with 0.0.0.0, the host at which

@@ -20,8 +20,8 @@ use tokio::time::{MissedTickBehavior, interval};
 use super::flags::number;
 use crate::http::{BODY_BYTES_MAX_DEFAULT, MAX_CONNECTIONS_DEFAULT, ServeOptions};
 use crate::metrics::{FileGauges, Meter, descriptor_limit};
+use crate::net::cluster_key::ClusterKeys;
 use crate::net::links::PeerSecurity;
-use crate::net::seal::{ClusterKeys, SealFlaws};
 use crate::net::tls::{self, PeerTls, TlsError};
 use crate::service::{Credentials, CurrentCredentials};
 
@@ -57,8 +57,8 @@ pub struct SecurityArgs {
     /// The CA of all nodes' certificates (PEM)
     #[arg(long, env = "QUORATE_PEER_CA", value_name = "FILE")]
     pub peer_ca: Option<PathBuf>,
-    /// The cluster's key for gossip datagrams: 32 random bytes in hex or base64; to change it, keep
-    /// the old one as a second line
+    /// The key that all nodes share and prove to each other: 32 random bytes in hex or base64;
+    /// while you change it, the file has two lines
     #[arg(long, env = "QUORATE_CLUSTER_KEY_FILE", value_name = "FILE")]
     pub cluster_key_file: Option<PathBuf>,
     /// Client connections at once, or fewer if the limit of open files is low; more are answered
@@ -130,18 +130,12 @@ impl TryFrom<SecurityArgs> for Security {
             }
             (None, None, None, None) => None,
             (Some(_), Some(_), Some(_), None) => {
-                return Err(
-                    "TLS between nodes also needs --cluster-key-file, for the UDP messages. Write the file with \
+                return Err("TLS between nodes also needs --cluster-key-file: write the file with \
                             `openssl rand -hex 32` and copy it to every node"
-                        .to_owned(),
-                );
+                    .to_owned());
             }
             (None, None, None, Some(_)) => {
-                return Err(
-                    "--cluster-key-file protects only UDP messages. Give --peer-cert, --peer-key and --peer-ca \
-                            too, for the TCP connections"
-                        .to_owned(),
-                );
+                return Err("--cluster-key-file needs --peer-cert, --peer-key and --peer-ca, too".to_owned());
             }
             _ => return Err("TLS between nodes needs all three of --peer-cert, --peer-key and --peer-ca".to_owned()),
         };
@@ -222,7 +216,7 @@ impl Security {
             keys.map_err(|why| format!("--cluster-key-file {}: {why}", cluster_key.display()))
         });
         let tls = tls.map_err(|e| format!("TLS between nodes: {e}"))?;
-        Ok(Some(PeerSecurity { tls, keys: keys?, flaws: SealFlaws::default() }))
+        Ok(Some(PeerSecurity { tls, keys: keys? }))
     }
 
     /// Reads the files for clients: the terms of their connections, and the accepted credentials.

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::Instant;
 
-use quorate_api::{ClusterStatus, ConflictRecord, FailureReason, Faults, NodeId, Probe, RecordId};
+use quorate_api::{ClusterStatus, ConflictRecord, FailureReason, Faults, NodeId, RecordId};
 
 use super::principal::{Forbidden, Principal};
 use super::{Service, by_deadline};
@@ -130,7 +130,7 @@ impl Service {
     }
 
     /// Probes every peer through the injected faults, until the deadline.
-    pub async fn probe(&self, caller: &Principal, deadline: Instant) -> Result<BTreeMap<NodeId, Probe>, Forbidden> {
+    pub async fn probe(&self, caller: &Principal, deadline: Instant) -> Result<BTreeMap<NodeId, bool>, Forbidden> {
         caller.check_known()?;
         Ok(self.backends.cluster.probe(deadline).await)
     }

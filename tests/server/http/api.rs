@@ -172,7 +172,7 @@ async fn the_plain_calls_work() {
     let mut faults = caller.call(Call::faults(), &CallOptions::within(timeout)).await.unwrap();
     faults.peers.entry(2).or_default().incoming.drop = true;
     assert_eq!(caller.call(Call::set_faults(&faults), &CallOptions::within(timeout)).await.unwrap(), faults);
-    assert!(caller.call(Call::probe(timeout), &CallOptions::within(timeout)).await.unwrap()[&2].tcp);
+    assert!(caller.call(Call::probe(timeout), &CallOptions::within(timeout)).await.unwrap()[&2]);
     assert!(caller.call(Call::ready(Some(Mode::Cp)), &CallOptions::within(timeout)).await.unwrap().ready);
     assert_eq!(
         caller.call(Call::ready(Some(Mode::Ap)), &CallOptions::within(timeout)).await,

@@ -9,8 +9,8 @@ use async_trait::async_trait;
 use futures_util::future::join_all;
 use quorate_api::{
     Action, Answer, ApStatus, ClusterStatus, ConflictRecord, CpStatus, DiskStatus, FailureReason, Faults, Holder,
-    KeepAliveReply, Mode, NodeId, Outcome, Probe, Query, Recipient, RecordId, Refusal, RejectedStatus, Reply, Revision,
-    Token, WatchRequest,
+    KeepAliveReply, Mode, NodeId, Outcome, Query, Recipient, RecordId, Refusal, RejectedStatus, Reply, Revision, Token,
+    WatchRequest,
 };
 use quorate_server::internals::http::{Backends, HttpState};
 use quorate_server::internals::{
@@ -157,7 +157,7 @@ impl Cluster for Broken {
         false
     }
 
-    async fn probe(&self, _: Instant) -> BTreeMap<NodeId, Probe> {
+    async fn probe(&self, _: Instant) -> BTreeMap<NodeId, bool> {
         BTreeMap::new()
     }
 }

@@ -9,9 +9,8 @@ use arc_swap::ArcSwap;
 use async_trait::async_trait;
 use quorate_api::{
     Action, Answer, ApStatus, ApToken, ClusterStatus, ConflictRecord, Contender, CpStatus, DiskStatus, FailureReason,
-    Faults, Holder, InboxMessage, KeepAliveReply, Mode, NodeId, NodeStatus, Outcome, PeerState, Probe, Provenance,
-    Query, Recipient, RecordId, Refusal, RejectedStatus, Reply, Revision, Role, Token, UnixMillis, WatchMessage,
-    WatchRequest,
+    Faults, Holder, InboxMessage, KeepAliveReply, Mode, NodeId, NodeStatus, Outcome, PeerState, Provenance, Query,
+    Recipient, RecordId, Refusal, RejectedStatus, Reply, Revision, Role, Token, UnixMillis, WatchMessage, WatchRequest,
 };
 use quorate_server::internals::http::{
     BODY_BYTES_MAX_DEFAULT, Backends, Credentials, HttpApi, HttpState, MAX_IN_FLIGHT_DEFAULT, MAX_STREAMS_DEFAULT,
@@ -292,8 +291,8 @@ impl Cluster for FixedCluster {
         }
     }
 
-    async fn probe(&self, _: Instant) -> BTreeMap<NodeId, Probe> {
-        BTreeMap::from([(2, Probe { tcp: true, udp: false })])
+    async fn probe(&self, _: Instant) -> BTreeMap<NodeId, bool> {
+        BTreeMap::from([(2, true)])
     }
 }
 

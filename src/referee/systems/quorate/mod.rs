@@ -11,7 +11,7 @@ mod members;
 mod node;
 mod watch;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -293,12 +293,8 @@ impl Running for Cluster {
         }
         let timeout = deadline.saturating_duration_since(Instant::now());
         let probes = self.node(node)?.caller.call(Call::probe(PROBE_TIMEOUT), &CallOptions::within(timeout)).await?;
-        let nodes_with = |matches: fn(bool, bool) -> bool| -> BTreeSet<NodeId> {
-            let matching = probes.iter().filter(|(_, probe)| matches(probe.tcp, probe.udp));
-            matching.filter_map(|(member, _)| self.node_of(*member)).collect()
-        };
-        let (fully, partly) = (nodes_with(|tcp, udp| tcp && udp), nodes_with(|tcp, udp| tcp != udp));
-        Ok(Reach { fully, partly, heard_by: None })
+        let answered = probes.into_iter().filter(|(_, has_answered)| *has_answered);
+        Ok(Reach { fully: answered.filter_map(|(member, _)| self.node_of(member)).collect(), ..Reach::default() })
     }
 
     fn runs(&self, node: NodeId) -> bool {

@@ -1,0 +1,74 @@
+//! The cluster's key. Nodes prove in each handshake that they have it (protocol T1), since their
+//! authority may have signed certificates for others, too.
+
+use data_encoding::{BASE64, HEXLOWER_PERMISSIVE};
+use ring::hmac::{self, HMAC_SHA256};
+
+const KEY_LEN: usize = 32;
+
+/// The cluster's key, or two keys while it is being changed. A node proves the first one, and
+/// accepts a proof of either.
+pub struct ClusterKeys(Vec<[u8; KEY_LEN]>);
+
+/// The reason for which a text has no cluster key. Never quotes the text.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ClusterKeysError {
+    #[error("line {line}: expected 32 random bytes in hex or base64 (openssl rand -hex 32)")]
+    Malformed { line: usize },
+    #[error("it is empty: expected a line of 32 random bytes in hex or base64 (openssl rand -hex 32)")]
+    Empty,
+    #[error("more than two keys: keep only the old one and the new one")]
+    TooMany,
+}
+
+impl ClusterKeys {
+    /// Parses one key a line. Empty lines and lines that begin with `#` are skipped.
+    pub fn parse(text: &str) -> Result<Self, ClusterKeysError> {
+        let mut keys = Vec::new();
+        for (line, text) in text.lines().enumerate().map(|(at, text)| (at + 1, text.trim())) {
+            if text.is_empty() || text.starts_with('#') {
+                continue;
+            }
+            let bytes = HEXLOWER_PERMISSIVE.decode(text.as_bytes()).or_else(|_| BASE64.decode(text.as_bytes()));
+            let key = bytes.ok().and_then(|bytes| bytes.try_into().ok());
+            keys.push(key.ok_or(ClusterKeysError::Malformed { line })?);
+        }
+        match keys.len() {
+            0 => Err(ClusterKeysError::Empty),
+            1 | 2 => Ok(Self(keys)),
+            _ => Err(ClusterKeysError::TooMany),
+        }
+    }
+
+    /// Returns the proof that the author of a statement has the key.
+    pub(super) fn prove(&self, statement: &[u8]) -> KeyProof {
+        let tag = hmac::sign(&hmac::Key::new(HMAC_SHA256, &self.0[0]), statement);
+        tag.as_ref().try_into().expect("SHA-256 has 32 bytes")
+    }
+
+    /// Returns whether the author of a statement has one of the keys.
+    pub(super) fn is_proved(&self, statement: &[u8], proof: &KeyProof) -> bool {
+        self.0.iter().any(|key| hmac::verify(&hmac::Key::new(HMAC_SHA256, key), statement, proof).is_ok())
+    }
+}
+
+/// A message authentication code under the cluster's key.
+pub(super) type KeyProof = [u8; 32];
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn keys_are_read_in_either_form_and_never_shown() {
+        let (hex, base64) = ("ab".repeat(32), BASE64.encode(&[7; 32]));
+        assert_eq!(ClusterKeys::parse(&format!("# now\n{hex}\n\n{base64}\n")).unwrap().0, [[0xab; 32], [7; 32]]);
+        assert_eq!(ClusterKeys::parse("# none").err(), Some(ClusterKeysError::Empty));
+        assert_eq!(ClusterKeys::parse(&format!("{hex}\n{hex}\n{hex}")).err(), Some(ClusterKeysError::TooMany));
+        for wrong in ["secret", &hex[2..], &BASE64.encode(&[7; 31])] {
+            let error = ClusterKeys::parse(wrong).err().unwrap();
+            assert_eq!(error, ClusterKeysError::Malformed { line: 1 });
+            assert!(!error.to_string().contains(wrong));
+        }
+    }
+}
