@@ -17,6 +17,8 @@ mod durability;
 mod elixir;
 mod ended_entries;
 mod examples;
+#[cfg(target_os = "linux")]
+mod firewall;
 mod founding;
 mod health;
 mod hidden_entries;

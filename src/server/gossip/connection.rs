@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use quorate_api::NodeId;
 use tokio::sync::{mpsc, watch};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::message::Channel;
 use super::runtime::GossipRuntime;
@@ -13,13 +13,18 @@ use super::send_queue::QueuedFrame;
 use crate::net::link::Link;
 use crate::net::links::{Links, Purpose};
 
-/// TCP repeats a lost SYN only after a second. Doubled each time, for slow networks.
-const DIAL_TIMEOUT: Duration = Duration::from_millis(500);
-const DIAL_TIMEOUT_MAX: Duration = Duration::from_secs(4);
+/// Time for four slow round trips. A lost first packet does not cost that long: the transport
+/// begins a new attempt four times a second.
+const DIAL_TIMEOUT: Duration = Duration::from_secs(4);
+/// The time from the start of one dial to the start of the next, at least. So a dial is always
+/// under way during a cut, and gets through as soon as the cut heals.
 const REDIAL_FIRST: Duration = Duration::from_millis(50);
 const REDIAL_LAST: Duration = Duration::from_secs(1);
 /// A connection is opened again if the peer answers no ping for this long.
 const STUCK_AFTER_MS: u64 = 2_000;
+/// The first answer comes over the peer's own connection, which may open much later. With less
+/// time, two nodes on a slow network could take turns in closing their connections.
+const FIRST_ANSWER_TIMEOUT_MS: u64 = 10_000;
 /// Messages that go out in one write, and their bytes, at most.
 const WRITE_LEN_MAX: usize = 64;
 const WRITE_BYTES_MAX: usize = 1 << 20;
@@ -42,12 +47,13 @@ impl ConnectionTask {
             Channel::Operations => Purpose::Operations,
             Channel::Sync => Purpose::Sync,
         };
-        let (mut pause, mut dial_timeout) = (REDIAL_FIRST, DIAL_TIMEOUT);
+        let mut pause = REDIAL_FIRST;
         loop {
             self.has_dialled.mark_unchanged();
-            match timeout(dial_timeout, self.links.dial(self.peer, &self.addr, purpose)).await {
+            let began = Instant::now();
+            match timeout(DIAL_TIMEOUT, self.links.dial(self.peer, &self.addr, purpose)).await {
                 Ok(Ok(link)) => {
-                    (pause, dial_timeout) = (REDIAL_FIRST, DIAL_TIMEOUT);
+                    pause = REDIAL_FIRST;
                     let (runtime, peer) = (Arc::clone(&self.runtime), self.peer);
                     tokio::select! {
                         () = self.serve(link) => {}
@@ -61,15 +67,12 @@ impl ConnectionTask {
                         self.runtime.core().stop_waiting_for(self.peer);
                     }
                 }
-                Err(_) => {
-                    tracing::debug!(peer = self.peer, "dialling took too long");
-                    dial_timeout = DIAL_TIMEOUT_MAX.min(dial_timeout * 2);
-                }
+                Err(_) => tracing::debug!(peer = self.peer, "dialling took too long"),
             }
             // Queued messages are stale by the time there is a connection again.
             while self.queue.try_recv().is_ok() {}
             tokio::select! {
-                () = sleep(pause) => pause = REDIAL_LAST.min(pause * 2),
+                () = sleep_until(began + pause) => pause = REDIAL_LAST.min(pause * 2),
                 Ok(()) = self.has_dialled.changed() => pause = REDIAL_FIRST,
             }
         }
@@ -122,10 +125,13 @@ impl ConnectionTask {
 async fn until_stuck(runtime: &GossipRuntime, peer: NodeId) {
     let opened_ms = runtime.now().ms;
     loop {
-        let answered_ms = runtime.view().contacts().peers.get(&peer).and_then(|peer| peer.answered_ms);
-        match (answered_ms.unwrap_or(0).max(opened_ms) + STUCK_AFTER_MS).saturating_sub(runtime.now().ms) {
+        let due_ms = match runtime.answered_ms(peer).filter(|answered_ms| *answered_ms >= opened_ms) {
+            Some(answered_ms) => answered_ms + STUCK_AFTER_MS,
+            None => opened_ms + FIRST_ANSWER_TIMEOUT_MS,
+        };
+        match due_ms.saturating_sub(runtime.now().ms) {
             0 => return,
-            left_ms => sleep(Duration::from_millis(left_ms)).await,
+            left_ms => sleep(Duration::from_millis(left_ms.min(STUCK_AFTER_MS))).await,
         }
     }
 }

@@ -16,11 +16,15 @@ use super::clock::{self, ClockMark, Now};
 use super::core::Core;
 use super::crdt::version_vector::VersionVector;
 use super::effects::{Effect, Effects};
-use super::message::{Channel, Envelope};
+use super::heartbeats::PING_PERIOD_MS;
+use super::message::{Channel, Envelope, Message};
 use super::send_queue::SendQueue;
 use super::waiters::{OperationWaiters, Questions};
 use crate::feed::Feed;
 use crate::net::clock::Clock;
+
+/// A peer is late if the last ping that it has answered is this old: the next one is overdue.
+const LATE_AFTER_MS: u64 = PING_PERIOD_MS + 150;
 
 /// State shared by the tasks, the registry and the node's handle.
 pub struct GossipRuntime {
@@ -175,8 +179,19 @@ impl GossipRuntime {
 
     /// Queues a message for a peer. A full queue drops it: the requester will retry.
     fn send(&self, to: NodeId, envelope: &Envelope) {
+        self.send_over(envelope.message.channel(), to, envelope);
+        // On a lossy network one connection often stalls for over a second, but two rarely do at
+        // once. A stall in either direction makes both nodes late for each other.
+        if matches!(envelope.message, Message::Ping(_) | Message::Pong { .. })
+            && self.answered_ms(to).is_none_or(|answered_ms| answered_ms + LATE_AFTER_MS < self.now().ms)
+        {
+            self.send_over(Channel::Sync, to, envelope);
+        }
+    }
+
+    fn send_over(&self, channel: Channel, to: NodeId, envelope: &Envelope) {
         let peers = self.peers.read().expect("no panic while held");
-        let queue = peers.get(&to).map(|peer| match envelope.message.channel() {
+        let queue = peers.get(&to).map(|peer| match channel {
             Channel::Operations => peer.operations.clone(),
             Channel::Sync => peer.sync.clone(),
         });
@@ -184,6 +199,11 @@ impl GossipRuntime {
         if let Some(queue) = queue {
             queue.send(envelope);
         }
+    }
+
+    /// Returns when the last ping was sent that a peer has answered itself.
+    pub fn answered_ms(&self, peer: NodeId) -> Option<u64> {
+        self.view().contacts().peers.get(&peer)?.answered_ms
     }
 
     /// Waits until this node has applied all of this. Returns false if it has not by then.
