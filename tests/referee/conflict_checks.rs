@@ -91,8 +91,8 @@ fn a_younger_grant_may_win_only_if_some_fault_has_skewed_a_clock() {
 }
 
 #[test]
-fn a_winner_whose_server_was_removed_leaves_its_rival_without_a_record() {
-    for (removed, expected) in [(1, Unknown), (2, Violated)] {
+fn a_loser_has_a_record_even_if_the_server_of_the_winner_was_removed() {
+    for removed in [1, 2] {
         let mut log = contested(A_WINS, |_| vec![]);
         for (at, begins) in [(4_700.0, true), (5_100.0, false)] {
             let (kind, action, nodes) = ("membership".to_owned(), ActionName::Replace, vec![removed]);
@@ -101,7 +101,7 @@ fn a_winner_whose_server_was_removed_leaves_its_rival_without_a_record() {
                 FaultEvent { leader, id: 9, kind, action, begins, lasts: false, cut, nodes, state: Installed, detail };
             log.nemesis(at, Operation::Fault(fault));
         }
-        assert_eq!(verdict(&ap(log), RECORDS), expected);
+        assert_eq!(verdict(&ap(log), RECORDS), Violated);
     }
 }
 

@@ -137,7 +137,17 @@ impl History {
             let grant = self.grants().filter(|call| call.value["name"] == change["key"]).find(is_it)?;
             Some(at.saturating_sub(grant.to))
         };
-        self.changes().into_iter().filter(|(_, change)| change["kind"] == "granted").filter_map(delay).collect()
+        let (mut had, mut first) = (Vec::new(), Vec::new());
+        for event in self.of_kind("watched") {
+            for (field, is_event) in [("entries", false), ("changes", true)] {
+                for change in list(&event["value"][field]).iter().filter(|change| change["kind"] == "granted") {
+                    let entry = (&event["process"], &change["key"], &change["token"]);
+                    first.extend((is_event && !had.contains(&entry)).then(|| (number(&event["time"]), change)));
+                    had.push(entry);
+                }
+            }
+        }
+        first.into_iter().filter_map(delay).collect()
     }
 
     fn expiry_delays(&self) -> Vec<u64> {
@@ -153,9 +163,9 @@ impl History {
                 of_lease().filter(|call| call.value["result"] == "made" || call.value["result"]["alive"].is_object());
             // A node rounds the time to live to milliseconds.
             let due = proofs.map(|call| call.from).max()? + (number(&made.value["ttl_ms"]) - 1) * 1_000_000;
-            let (at, _) =
-                changes.iter().find(|(_, one)| one["lease"] == *lease && text(&one["kind"]).ends_with("expired"))?;
-            (!of_lease().any(may_revoke)).then(|| at.saturating_sub(due))
+            let is_expiry = |one: &Value| one["lease"] == *lease && text(&one["kind"]).ends_with("expired");
+            let (at, _) = changes.iter().find(|(at, one)| *at >= due && is_expiry(one))?;
+            (!of_lease().any(may_revoke)).then(|| at - due)
         };
         let mut made: Vec<&Call> = self.calls.iter().filter(|call| call.f == "create-lease").collect();
         made.sort_by_key(|call| text(&call.value["lease"]));

@@ -2,11 +2,11 @@
 //! mutations, too.
 
 use quorate_referee::Side::Whole;
-use quorate_referee::Verdict::{Holds, Violated};
-use quorate_referee::{EndResult, EventKind, FaultState, Operation};
+use quorate_referee::Verdict::{Holds, Unknown, Violated};
+use quorate_referee::{EndResult, EventKind, FaultState, KeepAliveResult, Operation};
 
-use crate::analysis::{cp, verdict};
-use crate::history_builder::{Log, alive, claim, create_lease, join, members, register, taken, whereis};
+use crate::analysis::{ap, cp, verdict};
+use crate::history_builder::{Log, alive, claim, create_lease, join, keep_alive, members, register, taken, whereis};
 
 /// Lets `a` hold `x` under a lease of 1,000 ms. Its last keep-alive is at 500 ms, so it can run out
 /// at 1,500 ms.
@@ -110,6 +110,43 @@ fn members_end_with_their_lease_and_not_before() {
     assert_eq!(verdict(&cp(history(500.0, &["a"])), "linearizable-groups"), Holds);
     assert_eq!(verdict(&cp(history(500.0, &[])), "linearizable-groups"), Violated);
     assert_eq!(verdict(&cp(history(1_500.0, &[])), "linearizable-groups"), Holds);
+}
+
+/// Like `held`, and the lease's only server is killed or cut off from 1 s to 20 s.
+fn silenced(is_killed: bool) -> Log {
+    let mut log = held();
+    match is_killed {
+        true => log.fault("kill", 1_000.0, 20_000.0, Vec::new(), vec![1], FaultState::Installed),
+        false => log.cut(1_000.0, 20_000.0),
+    }
+    log
+}
+
+#[test]
+fn a_keep_alive_must_not_revive_a_lease_whose_server_has_been_silent_for_too_long() {
+    for is_killed in [true, false] {
+        let history = |at: f64, answer: Operation| {
+            let mut log = silenced(is_killed);
+            log.ok(0, 3, Whole, at, at + 5.0, answer);
+            verdict(&ap(log), "no-lease-revives")
+        };
+        assert_eq!(history(2_900.0, alive("a")), Unknown, "the timer may still count");
+        assert_eq!(history(4_500.0, alive("a")), Violated);
+        assert_eq!(history(4_500.0, keep_alive("a", KeepAliveResult::Unknown)), Holds);
+    }
+}
+
+#[test]
+fn an_entry_ends_with_the_silence_of_its_server_and_does_not_wait_for_its_return() {
+    for is_killed in [true, false] {
+        let history = |at: f64, shown: &[(&str, &str, &str)]| {
+            let mut log = silenced(is_killed);
+            log.view(3, at, shown);
+            verdict(&ap(log), "no-late-expiry")
+        };
+        assert_eq!(history(2_900.0, &[("x", "a", "1")]), Unknown, "the timer may still count");
+        assert_eq!([history(4_500.0, &[("x", "a", "1")]), history(4_500.0, &[])], [Violated, Holds]);
+    }
 }
 
 #[test]

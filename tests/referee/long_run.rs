@@ -85,7 +85,7 @@ fn grants_left(events: &[HistoryEvent]) -> Vec<WatchedChange> {
     let names = last.names.iter().map(|(name, (owner, _))| (name, owner));
     let members = last.groups.iter().flat_map(|(group, members)| members.iter().map(move |member| (group, member)));
     let unleased = names.chain(members).map(|entry| granted[&entry]).filter(|grant| grant.lease.is_none());
-    unleased.map(|grant| WatchedChange { current: None, ..grant.clone() }).collect()
+    unleased.cloned().collect()
 }
 
 fn renamed<T: serde::Serialize + serde::de::DeserializeOwned>(part: &T, round: u64) -> T {

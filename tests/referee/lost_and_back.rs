@@ -184,13 +184,13 @@ fn a_name_that_a_server_ended_in_a_cut_and_has_again_after_it_has_come_back() {
 }
 
 #[test]
-fn a_name_may_be_hidden_only_once_its_server_has_been_away_for_thirty_seconds() {
-    for (hidden_at, expected) in [(20_000.0, Violated), (32_000.0, Holds)] {
+fn a_name_without_a_lease_stays_however_long_its_server_is_away() {
+    for (shown, expected) in [(&[][..], Violated), (X, Holds)] {
         let mut log = Log::default();
         log.ok(0, 1, Whole, 0.0, 5.0, register("x", "a", "1.1.0.1"));
         all_show(&mut log, 100.0, X);
         log.cut(1_000.0, 40_000.0);
-        log.view(3, hidden_at, &[]);
+        log.view(3, 39_000.0, shown);
         all_show(&mut log, 50_000.0, X);
         let found = ap(log);
         assert_eq!(verdict(&found, "nothing-lost"), expected);

@@ -477,5 +477,5 @@ impl Table {
 fn change(kind: ChangeKind, key: &str, grant: &Grant) -> WatchedChange {
     let (owner, token) = (grant.owner.clone(), grant.token.to_string());
     let (of_group, lease) = (grant.of_group, grant.lease.clone());
-    WatchedChange { kind, key: key.to_owned(), of_group, owner, token, lease, current: None }
+    WatchedChange { kind, key: key.to_owned(), of_group, owner, token, lease }
 }

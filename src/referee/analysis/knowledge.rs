@@ -1,8 +1,8 @@
 //! The grants of one entry that each viewpoint certainly knew, and its excuses for not showing one.
 //!
 //! Always true: once a viewpoint *knows* a grant, it has the grant or has seen it end. Once the
-//! grant is *gone* there, it has ended for good. A grant that is hidden (protocol A1), or behind an
-//! older one (A4), is not gone.
+//! grant is *gone* there, it has ended for good. A grant whose lease is hidden (protocol A1), or
+//! that is behind an older one (A4), is not gone.
 
 use std::collections::BTreeMap;
 
@@ -45,7 +45,7 @@ pub struct Knowledge<'t> {
     /// By grant and viewpoint.
     known: Vec<BTreeMap<usize, KnownSince>>,
     gone: Vec<BTreeMap<usize, KnownSince>>,
-    /// By grant and node: the time from which its lease or the absence of its home may hide it.
+    /// By grant and node: the time from which it may be out of sight without having ended.
     hidden: Vec<BTreeMap<NodeId, u64>>,
     /// By sighting: the grants that it can be of.
     candidates: Vec<Vec<usize>>,
@@ -182,7 +182,7 @@ impl<'t> Knowledge<'t> {
     }
 
     /// Returns the time from which the node need not show the grant for a reason other than a
-    /// rival: a call, its lease, or the absence of its home. A call does not excuse its own answer.
+    /// rival: a call, its lease, or Erlang's lost contact. A call does not excuse its own answer.
     pub fn excused_from(&self, grant: usize, node: NodeId, answering: Option<usize>) -> u64 {
         let made = &self.entry.grants[grant];
         let ends = self.entry.ends.iter().filter(|end| Some(end.call) != answering && self.may_end(end, made));
@@ -283,7 +283,7 @@ impl<'t> Knowledge<'t> {
         let seen = &self.entry.sightings[sighting];
         let plain = seen.after(known).filter(|look| !self.may_be_hidden(grant, seen.node, *look));
         let expired = || {
-            // A lease that a node has seen run out returns only by a keep-alive, or after a fault.
+            // A lease that a node has seen run out returns only with a timer that was on its way.
             let made = &self.entry.grants[grant];
             let lease = self.timeline.leases.get(made.lease?)?;
             let touched = lease.last_touched();
@@ -389,10 +389,10 @@ fn note(times: &mut BTreeMap<usize, KnownSince>, viewpoint: usize, since: KnownS
     is_earlier
 }
 
-/// Returns the time from which the grant's lease, or else the absence of its home, may keep the
-/// node from showing it.
+/// Returns the time from which the grant's lease, or in Erlang the absence of its home, may keep
+/// the node from showing it.
 fn hidden_from(timeline: &Timeline, propagation: &Propagation, grant: &GrantRequest, node: NodeId) -> u64 {
-    let Some(id) = grant.lease else { return propagation.hidden_from(grant.home, grant.span.from, node) };
+    let Some(id) = grant.lease else { return propagation.dropped_from(grant.home, grant.span.from, node) };
     match timeline.leases.get(id) {
         Some(lease) if timeline.one_order() => lease.may_end(),
         Some(lease) => lease.may_end().min(known_alive_until(timeline, propagation, lease, grant.home, node)),
@@ -417,7 +417,7 @@ fn known_alive_until(
         let lasts = Span { from: proof.sent, to: proof.sent + lease.ttl_ns };
         let on_its_way = Span { from: proof.sent, to: until.unwrap_or(proof.acked) };
         let counts = match proof.node {
-            Some(at) if at == node && at == home => !was_killed(timeline, node, lasts),
+            Some(at) if at == node && (at == home || until.is_some()) => !was_killed(timeline, node, lasts),
             Some(at) => propagation.is_calm(on_its_way, &[at, home, node]) && !timeline.stalls.touch(on_its_way),
             None => false,
         };

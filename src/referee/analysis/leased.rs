@@ -15,6 +15,11 @@ use crate::run::history::{
 use crate::run::leases::{LeaseHistory, ROUNDING_NS};
 use crate::run::watched::{WatchedChange, WatcherEvent};
 
+/// Time beyond the time to live: the promised second, and what a busy machine adds without a stall.
+pub const EXPIRY_DELAY_NS: u64 = 1_300_000_000;
+/// Time after a fault in which a node reads what has waited in its sockets.
+const BACKLOG_NS: u64 = 500_000_000;
+
 pub struct UsedLease<'t> {
     timeline: &'t Timeline<'t>,
     pub id: &'t str,
@@ -35,6 +40,14 @@ pub struct LeasedGrant<'t> {
     pub given_up: u64,
     /// True if a view can tell this grant from all others. Views have no tokens of members.
     pub is_distinct: bool,
+}
+
+/// A call that may have started a lease's time.
+pub struct Restart {
+    pub call: usize,
+    pub node: NodeId,
+    /// Time in which the call may have arrived.
+    pub span: Span,
 }
 
 /// Returns the leases whose creation is in the history.
@@ -85,7 +98,7 @@ pub fn says_alive(op: &ClientOp) -> Option<bool> {
 }
 
 /// Returns whether the call starts the lease's time, if it arrives.
-pub fn prolongs(op: &ClientOp) -> bool {
+fn prolongs(op: &ClientOp) -> bool {
     matches!(op.operation, Operation::CreateLease { .. } | Operation::KeepAlive { .. })
 }
 
@@ -107,6 +120,20 @@ impl<'t> UsedLease<'t> {
     pub fn last_proof(&self, until: u64) -> Option<usize> {
         let is_known = |op: &ClientOp| proves(op) && op.span().to <= until;
         self.calls.iter().rfind(|(_, op)| is_known(op)).map(|(call, _)| *call)
+    }
+
+    /// Returns the creation and the keep-alives, unless they were refused.
+    pub fn restarts(&self) -> Vec<Restart> {
+        let faults = || self.timeline.faults.felt().map(|fault| fault.felt(self.timeline.run_end()));
+        let calls = self.calls.iter().filter(|(_, op)| prolongs(op) && says_alive(op) != Some(false));
+        let restarts = calls.map(|(call, op)| {
+            // A call without an answer can wait in a socket until the fault is over.
+            let held = faults().filter(|felt| op.acked().is_none() && felt.touches(op.span()));
+            let to = held.map(|felt| felt.to + BACKLOG_NS).fold(op.span().to, u64::max);
+            Restart { call: *call, node: op.node.unwrap_or_default(), span: Span { from: op.invoked, to } }
+        });
+        // With one order, a leader may have taken a keep-alive that it could not confirm.
+        restarts.filter(|restart| self.timeline.one_order() || self.timeline.ops[restart.call].possible()).collect()
     }
 
     /// Returns whether a revocation may have arrived by that time. `except` is a call to leave out.

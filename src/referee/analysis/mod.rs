@@ -6,7 +6,8 @@
 //!   travels, and so what each node certainly knew
 //! - [`linearizable`], [`owners`], [`stale`], [`conflicts`], [`convergence`]: what promises and
 //!   figures share
-//! - [`horizons`], [`leased`], [`watches`]: what the promises about leases and watches share
+//! - [`horizons`], [`leased`], [`timers`], [`watches`]: what the promises about leases and watches
+//!   share
 //! - [`availability`], [`latency`], [`delays`], [`member_lists`]: what is only measured
 //! - [`interrupted`]: what a partition did to registrations, for the teaching models
 //! - [`coverage`]: whether the run tested what it should
@@ -32,5 +33,6 @@ pub mod sightings;
 pub mod stale;
 pub mod stalls;
 pub mod timeline;
+pub mod timers;
 pub mod watches;
 pub mod words;

@@ -14,10 +14,6 @@ use super::timeline::Timeline;
 use crate::run::faults::actions::ActionName;
 use crate::run::faults::active::audience;
 
-/// Time for which a node may be out of reach before its grants without a lease are hidden: the
-/// default of `--down-after-ms` (protocol A1).
-const DOWN_AFTER_NS: u64 = 30_000_000_000;
-
 /// Facts about a run's faults that say how news travels.
 pub struct Propagation<'t> {
     timeline: &'t Timeline<'t>,
@@ -63,6 +59,12 @@ impl<'t> Propagation<'t> {
                 if cut.touches(Span::at(at)) && apart.contains(&(from, to)) { cut.to } else { at }
             },
         )
+    }
+
+    /// Returns a cut that certainly kept all news of `from` away from `to` during the span.
+    pub fn cut_during(&self, from: NodeId, to: NodeId, span: Span) -> Option<Span> {
+        let cuts = self.cuts.iter().filter(|(_, apart)| apart.contains(&(from, to)));
+        cuts.map(|(cut, _)| *cut).find(|cut| cut.from <= span.from && span.to <= cut.to)
     }
 
     /// Returns when all core nodes must agree on what happened by `at`.
@@ -120,27 +122,10 @@ impl<'t> Propagation<'t> {
     }
 
     /// Returns the time from which `node` may stop showing a grant without a lease, which `home`
-    /// made at `made`, for the reason that `home` is away (protocol A1).
-    pub fn hidden_from(&self, home: NodeId, made: u64, node: NodeId) -> u64 {
-        let timeout = if self.drops_with_contact() { 0 } else { DOWN_AFTER_NS };
-        let long = self.disturbances_from(made).iter().find(|span| span.len() >= timeout);
-        let for_a_while = long.filter(|_| !self.timeline.one_order() && node != home).map(|span| span.from + timeout);
-        for_a_while.unwrap_or(u64::MAX).min(self.given_up_from(home, made, node))
-    }
-
-    /// Returns the same as [`hidden_from`](Self::hidden_from) for a home that never comes back.
-    /// Each node gives it up by its own clock.
-    pub fn given_up_from(&self, home: NodeId, made: u64, node: NodeId) -> u64 {
-        let is_apart = node != home && !(self.timeline.in_core(home) && self.timeline.in_core(node));
-        let left = self.removed_at(home, made).into_iter().chain(is_apart.then_some(self.lasting_from)).min();
-        let away = left.filter(|_| !self.timeline.one_order()).and_then(|left| self.disturbances_from(left).first());
-        away.map_or(u64::MAX, |span| span.from + DOWN_AFTER_NS)
-    }
-
-    /// Returns when the member that ran at `home` at `made` was removed from the cluster.
-    pub fn removed_at(&self, home: NodeId, made: u64) -> Option<u64> {
-        let removals = self.timeline.faults.felt().filter(|fault| fault.removes() && fault.nodes.contains(&home));
-        removals.map(|fault| fault.felt(u64::MAX)).filter(|span| span.to >= made).map(|span| span.from).min()
+    /// made at `made`, for the reason that `home` is away.
+    pub fn dropped_from(&self, home: NodeId, made: u64, node: NodeId) -> u64 {
+        let away = self.disturbances_from(made).first().filter(|_| self.drops_with_contact() && node != home);
+        away.map_or(u64::MAX, |span| span.from)
     }
 
     /// Returns whether an entry lives by the contact to its node, as in Erlang. Without consensus

@@ -105,8 +105,6 @@ pub fn describe(change: &WatchedChange) -> String {
         ChangeKind::Revoked => "the revocation",
         ChangeKind::Replaced => "the replacement",
         ChangeKind::Conflict => "a lost conflict",
-        ChangeKind::Hidden => "the hiding",
-        ChangeKind::Shown => "the return",
         ChangeKind::LeaseExpired => return format!("the expiry of lease {}", key_of(change)),
     };
     format!("{what} of {} (token {})", change.owner, change.token)

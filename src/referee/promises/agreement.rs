@@ -37,7 +37,6 @@ fn judge(timeline: &Timeline) -> Judgement {
             true => judgement.add(None),
             // Nobody waits for the end of a lease, so it may fall between the last views.
             false if entry.grants.iter().any(|grant| grant.lease.is_some()) && agreed_before(&last) => {}
-            false if last.iter().any(|seen| may_give_up(&propagation, entry, seen, seen.last().to)) => {}
             false => drop(undecided.insert(entry.key)),
         }
     }
@@ -54,11 +53,6 @@ fn judge(timeline: &Timeline) -> Judgement {
 /// Returns whether the servers differ only because some have dropped the entry in their last view.
 fn agreed_before(last: &[&Sighting]) -> bool {
     last.iter().all(|seen| seen.shown != Shown::Nobody || seen.looks().len() == 1)
-}
-
-/// Returns whether, by `at`, the node may hide a grant of the entry whose home never comes back.
-fn may_give_up(propagation: &Propagation, entry: &EntryHistory, seen: &Sighting, at: u64) -> bool {
-    entry.grants.iter().any(|grant| propagation.given_up_from(grant.home, grant.span.from, seen.node) <= at)
 }
 
 /// Finds two series of views that differ for too long.
@@ -81,11 +75,8 @@ fn first_difference(timeline: &Timeline, propagation: &Propagation, entry: &Entr
             let looks = [one.after(due)?, other.after(due)?];
             let span = Span { from, to: looks[0].to.max(looks[1].to) };
             let is_changed = changes.iter().any(|at| from < *at && *at <= span.to);
-            let is_hidden = [one, other].iter().any(|seen| may_give_up(propagation, entry, seen, span.to));
-            (!is_changed
-                && !is_hidden
-                && propagation.is_calm(Span { from: due + 1, to: span.to }, &[one.node, other.node]))
-            .then_some((span, one, other, looks))
+            (!is_changed && propagation.is_calm(Span { from: due + 1, to: span.to }, &[one.node, other.node]))
+                .then_some((span, one, other, looks))
         });
         late.min_by_key(|(span, ..)| span.to)
     });

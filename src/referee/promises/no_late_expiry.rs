@@ -5,13 +5,13 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-use quorate_api::NodeId;
-
 use super::{Judgement, Promise, Violation};
 use crate::analysis::faults::{Span, ms, ns};
-use crate::analysis::horizons::{DatedView, Horizons, fresh_grants, is_calm, was_killed};
-use crate::analysis::leased::{self, UsedLease, prolongs, says_alive};
+use crate::analysis::horizons::{DatedView, Horizons, fresh_grants};
+use crate::analysis::leased::{self, EXPIRY_DELAY_NS, UsedLease, says_alive};
+use crate::analysis::propagation::Propagation;
 use crate::analysis::timeline::Timeline;
+use crate::analysis::timers::LeaseTimers;
 use crate::analysis::watches::{WatchedSlot, watchers};
 use crate::analysis::words::{plural, seconds};
 use crate::run::faults::actions::ActionName;
@@ -21,15 +21,13 @@ use crate::run::watched::{ChangeKind, WatcherEvent};
 pub const PROMISE: Promise = Promise {
     id: "no-late-expiry",
     title: "Leases end in time",
-    rule: "A second after its time to live, a lease and its entries are gone from every answer, view and watch that shows so late a state. The time counts from the last keep-alive, answered or not. With consensus it begins again with each leader. Without, it begins again when a server that had a keep-alive was stopped.",
+    rule: "A second after its time to live, a lease and its entries are gone from every answer, view and watch that shows so late a state. The time counts from the last keep-alive, answered or not. With consensus it begins again with each leader. Without, it counts from the death of a server that had a keep-alive, or from the cut that hides that server, and is one second longer then.",
     case: ("lease that ran out", "leases that ran out"),
     applies: |run| run.abilities.leases,
     promised: |promises| promises.lease_ends,
     judge,
 };
 
-/// Time beyond the time to live: the promised second, and what a busy machine adds without a stall.
-const DELAY_NS: u64 = 1_300_000_000;
 /// Time without an acknowledged write in which a leader can have been elected again, unseen.
 const ELECTION_NS: u64 = 500_000_000;
 
@@ -45,13 +43,15 @@ struct DueLease<'t> {
 
 fn judge(timeline: &Timeline) -> Judgement {
     let (leases, elections) = (leased::all(timeline), elections(timeline));
+    let (horizons, propagation) = (Horizons::of(timeline), Propagation::of(timeline));
     let mut due = BTreeMap::new();
     for (id, lease) in &leases {
-        let deadline = deadline(timeline, lease, &elections);
-        due.insert(*id, DueLease { lease, deadline, is_seen: false, found: BTreeMap::new() });
+        let timers = (!timeline.one_order()).then(|| LeaseTimers::of(timeline, &propagation, lease));
+        let deadline = timers.as_ref().map_or_else(|| deadline(timeline, lease, &elections), LeaseTimers::deadline);
+        let mut lease = DueLease { lease, deadline, is_seen: false, found: BTreeMap::new() };
+        check_views(timeline, &horizons, timers.as_ref(), &mut lease);
+        due.insert(*id, lease);
     }
-    let horizons = Horizons::of(timeline);
-    due.values_mut().for_each(|due| check_views(timeline, &horizons, due));
     if timeline.one_order() {
         check_answers(timeline, &mut due);
         check_watchers(timeline, &mut due);
@@ -104,37 +104,14 @@ fn elections(timeline: &Timeline) -> Vec<Span> {
     spans
 }
 
-/// Returns the time by which the lease must have ended.
+/// Returns the time by which the lease must have ended, with one order.
 fn deadline(timeline: &Timeline, lease: &UsedLease, elections: &[Span]) -> u64 {
-    let faults = || timeline.faults.felt().map(|fault| (fault, fault.felt(timeline.run_end())));
-    let mut restarts = Vec::new();
-    for (_, op) in lease.calls.iter().filter(|(_, op)| prolongs(op) && says_alive(op) != Some(false)) {
-        let mut span = op.span();
-        // A call without an answer can wait in a socket until the fault is over.
-        if op.acked().is_none() {
-            let held = faults().filter(|(_, felt)| felt.touches(op.span())).map(|(_, felt)| felt.to + ELECTION_NS);
-            span.to = held.fold(span.to, u64::max);
-        }
-        restarts.push(span);
-    }
-    if timeline.one_order() {
-        restarts.extend(elections);
-    } else {
-        // A node takes any keep-alive while it knows some timer, which a cut can hide the end of.
-        restarts.iter_mut().for_each(|span| span.from = 0);
-        let nodes = timer_nodes(lease);
-        let stops = faults().filter(|(fault, _)| fault.stops() && fault.nodes.iter().any(|node| nodes.contains(node)));
-        restarts.extend(stops.map(|(_, felt)| felt));
-    }
+    let mut restarts: Vec<Span> = lease.restarts().iter().map(|restart| restart.span).collect();
+    restarts.extend(elections);
     restarts.sort_unstable();
-    let after = |since: u64| timeline.stalls.after(since, lease.history.ttl_ns + DELAY_NS);
+    let after = |since: u64| timeline.stalls.after(since, lease.history.ttl_ns + EXPIRY_DELAY_NS);
     let created = lease.calls.first().map_or(0, |(_, op)| op.invoked);
     restarts.iter().fold(after(created), |end, span| if span.from <= end { end.max(after(span.to)) } else { end })
-}
-
-/// Returns the nodes that may have a timer for the lease, where each node has its own.
-fn timer_nodes(lease: &UsedLease) -> BTreeSet<NodeId> {
-    lease.calls.iter().filter(|(_, op)| prolongs(op) && op.possible()).filter_map(|(_, op)| op.node).collect()
 }
 
 impl<'t> DueLease<'t> {
@@ -151,20 +128,13 @@ impl<'t> DueLease<'t> {
 }
 
 /// Checks each node's first view of the state after the deadline.
-fn check_views(timeline: &Timeline, horizons: &Horizons, due: &mut DueLease) {
-    let (lease, deadline, nodes) = (due.lease, due.deadline, timer_nodes(due.lease));
-    let created = lease.calls.first().map_or(0, |(_, op)| op.invoked);
-    let is_late = |view: &&DatedView| {
-        if timeline.one_order() {
-            return view.includes.values().any(|time| *time > deadline);
+fn check_views(timeline: &Timeline, horizons: &Horizons, timers: Option<&LeaseTimers>, due: &mut DueLease) {
+    let (lease, deadline) = (due.lease, due.deadline);
+    let is_late = |view: &&DatedView| match timers {
+        None => view.includes.values().any(|time| *time > deadline),
+        Some(timers) => {
+            timers.are_over(view.seen.node, Span { from: view.seen.from, to: view.seen.at }, Some(view), None)
         }
-        let (seen, life) = (view.seen, Span { from: created, to: view.seen.at });
-        let has_end = |node: &NodeId| {
-            let includes = if *node == seen.node { seen.from } else { view.includes_of(*node) };
-            includes > deadline && !was_killed(timeline, *node, life)
-        };
-        let spread = Span { from: seen.from.saturating_sub(ns(timeline.run.bounds.confirmation)), to: seen.at };
-        nodes.iter().all(has_end) || (spread.from > deadline && is_calm(timeline, spread))
     };
     for seen in horizons.after(deadline).filter_map(|views| views.iter().find(is_late)).map(|view| view.seen) {
         due.is_seen = true;

@@ -1,20 +1,20 @@
 //! A lease that has ended stays ended: nothing keeps it alive, and nothing is granted under it.
 
-use std::collections::BTreeSet;
-
 use super::{Judgement, Promise, Violation};
 use crate::analysis::faults::Span;
 use crate::analysis::horizons::{Horizons, was_killed};
-use crate::analysis::leased::{self, UsedLease, prolongs, says_alive};
+use crate::analysis::leased::{self, UsedLease, says_alive};
 use crate::analysis::ops::ClientOp;
+use crate::analysis::propagation::Propagation;
 use crate::analysis::timeline::Timeline;
+use crate::analysis::timers::LeaseTimers;
 use crate::analysis::words::{plural, seconds};
 use crate::run::history::{EndResult, KeepAliveResult, Operation};
 
 pub const PROMISE: Promise = Promise {
     id: "no-lease-revives",
     title: "A lease that has ended stays ended",
-    rule: "Once a revocation, a keep-alive or an event has said that a lease is over, no later call finds it alive or gets a grant under it. Without consensus this binds the server that answered the revocation, if it had heard of all keep-alives.",
+    rule: "Once a revocation, a keep-alive or an event has said that a lease is over, no later call finds it alive or gets a grant under it. Without consensus this binds the server that answered the revocation, if it had heard of all keep-alives. And it binds each server at which the lease has run out, even if only because the servers that keep it are dead or cut off.",
     case: ("call under an ended lease", "calls under ended leases"),
     applies: |run| run.abilities.leases,
     promised: |promises| promises.lease_ends,
@@ -22,29 +22,38 @@ pub const PROMISE: Promise = Promise {
 };
 
 fn judge(timeline: &Timeline) -> Judgement {
-    let horizons = Horizons::of(timeline);
+    let (horizons, propagation) = (Horizons::of(timeline), Propagation::of(timeline));
     let (mut judgement, mut excused) = (Judgement::default(), 0);
     for lease in leased::all(timeline).values() {
+        let timers = (!timeline.one_order()).then(|| LeaseTimers::of(timeline, &propagation, lease));
         let answered = lease.calls.iter().find(|(_, op)| says_ended(op)).copied();
         // Without one order, a node reports an expiry while another one may still have a timer.
         let reported = lease.expiries.first().map(|(event, _)| event.time).filter(|_| timeline.one_order());
-        let Some(ended) = answered.map(|(_, end)| end.span().to).into_iter().chain(reported).min() else { continue };
+        let ended = answered.map(|(_, end)| end.span().to).into_iter().chain(reported).min().unwrap_or(u64::MAX);
         let answered = answered.filter(|(_, end)| end.span().to == ended);
-        for (call, op) in lease.calls.iter().filter(|(_, op)| op.invoked > ended) {
+        for (call, op) in &lease.calls {
             let Some(is_alive) = says_alive(op) else { continue };
-            if !timeline.one_order() && !answered.is_some_and(|(_, end)| binds(timeline, &horizons, lease, end, op)) {
-                excused += 1;
-                continue;
-            }
-            judgement.add(is_alive.then(|| {
-                let before = match answered {
-                    Some((_, end)) => format!("{} had answered “{}”", end.server(), end.describe()),
-                    None => "a watcher had got the lease's expiry".to_owned(),
+            let is_bound = |(_, end)| binds(timeline, &horizons, lease, end, op);
+            let (before, from, cause) =
+                if op.invoked > ended && (timeline.one_order() || answered.is_some_and(is_bound)) {
+                    let before = match answered {
+                        Some((_, end)) => format!("{} had answered “{}”", end.server(), end.describe()),
+                        None => "a watcher had got the lease's expiry".to_owned(),
+                    };
+                    (before, ended, answered.map(|(end, _)| end))
+                } else if let Some(proof) = lease.last_proof(op.invoked)
+                    && timers.as_ref().is_some_and(|timers| has_run_out(timers, &horizons, *call, op))
+                {
+                    let before = "the lease had run out there. It was last kept alive".to_owned();
+                    (before, timeline.ops[proof].invoked, Some(proof))
+                } else {
+                    excused += usize::from(op.invoked > ended);
+                    continue;
                 };
+            judgement.add(is_alive.then(|| {
                 let (server, answer, at) = (op.server(), op.describe(), seconds(op.span().to));
-                let text = format!("{server} answered “{answer}” at {at}, but {before} at {}", seconds(ended));
-                let calls = answered.map(|(end, _)| end).into_iter().chain([*call]);
-                let span = Span { from: ended, to: op.span().to };
+                let text = format!("{server} answered “{answer}” at {at}, but {before} at {}", seconds(from));
+                let (span, calls) = (Span { from, to: op.span().to }, cause.into_iter().chain([*call]));
                 Violation { culprit: Some(*call), ..Violation::new(lease.key_of(op), text, span, calls) }
             }));
         }
@@ -63,21 +72,25 @@ fn says_ended(op: &ClientOp) -> bool {
     )
 }
 
+/// Returns whether no timer of the lease can have counted at the call's node. A revocation still
+/// ends the timers that are only hidden there.
+fn has_run_out(timers: &LeaseTimers, horizons: &Horizons, call: usize, op: &ClientOp) -> bool {
+    let node = op.node.filter(|_| !matches!(op.operation, Operation::Revoke { .. }));
+    node.is_some_and(|node| timers.are_over(node, op.span(), horizons.around(node, op.span()).0, Some(call)))
+}
+
 /// Returns whether an end binds a later call without one order. A revocation ends the timers that
 /// its node knows (protocol A2). One that arrives later revives the lease.
 fn binds(timeline: &Timeline, horizons: &Horizons, lease: &UsedLease, end: &ClientOp, later: &ClientOp) -> bool {
     let Some(node) = end.node.filter(|node| later.node == Some(*node)) else { return false };
-    let timers = lease.calls.iter().map(|(_, op)| *op).filter(|op| prolongs(op) && op.possible());
-    let timers: Vec<&ClientOp> = timers.filter(|op| op.invoked < later.span().to).collect();
-    let life = Span { from: lease.calls[0].1.invoked, to: later.span().to };
-    let nodes: BTreeSet<_> = timers.iter().filter_map(|op| op.node).chain([node]).collect();
     let (before, _) = horizons.around(node, end.span());
-    let is_known = |op: &&ClientOp| {
-        let heard = op.node.zip(before).map_or(0, |(other, view)| view.includes_of(other));
-        op.node == Some(node) || op.acked().is_some_and(|acked| acked < heard)
-    };
-    // A node that is restarted makes new timers for its old ones.
-    timers.iter().all(is_known) && !nodes.iter().any(|node| was_killed(timeline, *node, life))
+    let mut earlier = lease.restarts().into_iter().filter(|restart| restart.span.from < later.span().to);
+    let knows_all = earlier.all(|restart| {
+        let heard = Span { from: restart.span.from, to: before.map_or(0, |view| view.includes_of(restart.node)) };
+        // A later process's grant does not show that the timers of an earlier one have arrived.
+        restart.node == node || (restart.span.to < heard.to && !was_killed(timeline, restart.node, heard))
+    });
+    knows_all && !was_killed(timeline, node, Span { from: lease.calls[0].1.invoked, to: later.span().to })
 }
 
 #[cfg(test)]
@@ -86,8 +99,8 @@ pub mod tests {
 
     use crate::analysis::faults::Span;
     use crate::analysis::timeline::Timeline;
-    use crate::promises::mutations::{Edit, Mutation};
-    use crate::promises::no_early_expiry::tests::{join, keep_alive};
+    use crate::promises::mutations::{Edit, Mutation, SECOND};
+    use crate::promises::no_early_expiry::tests::{join, keep_alive, ran_out};
     use crate::run::history::{EndResult, KeepAliveResult, Operation};
     use crate::run::watched::WatcherEvent;
 
@@ -130,6 +143,11 @@ pub mod tests {
             let (lease, node, _, at) = revoke(real, edit)?;
             edit.call(at, node, join(lease, false));
             Some("new-group".into())
+        }),
+        Mutation::convicted("ap", "a lease is kept alive long after it has run out", |real, edit| {
+            let lease = ran_out(real, edit, true)?.0.lease?;
+            edit.call(real.run_end() + 10 * SECOND, 1, keep_alive(lease, ALIVE));
+            Some(lease.into())
         }),
         Mutation::convicted("cp", "another node keeps a revoked lease alive", keep_elsewhere),
         Mutation::convicted("cp", "a lease is kept alive after the event of its expiry", |real, edit| {

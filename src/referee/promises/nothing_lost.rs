@@ -16,8 +16,8 @@ pub const PROMISE: Promise = Promise {
     id: "nothing-lost",
     title: "Nothing acknowledged is lost",
     rule: "A server that has granted or shown a name or a member, or has had the time to learn of it, keeps showing it \
-           in views and answers. Only a call, the lease, a conflict, or the absence of the server that made the grant \
-           may end that. A server that was restarted has to learn anew.",
+           in views and answers. Only a call, the lease or a conflict may end that, and in Erlang a lost contact to \
+           the server that made the grant. A server that was restarted has to learn anew.",
     case: ("grant", "grants"),
     applies: |_| true,
     promised: |promises| promises.one_order || promises.converges,

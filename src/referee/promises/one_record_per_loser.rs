@@ -9,7 +9,7 @@ use super::{Judgement, Promise, Violation};
 use crate::analysis::faults::{RecordedFault, Span, TRIED_NS, ms};
 use crate::analysis::knowledge::{Basis, Knowledge, last_views};
 use crate::analysis::propagation::Propagation;
-use crate::analysis::sightings::{EntryHistory, GrantRequest, Shown, Sightings};
+use crate::analysis::sightings::{EntryHistory, Shown, Sightings};
 use crate::analysis::timeline::{Timeline, latest_records};
 use crate::analysis::words::{plural, seconds};
 use crate::run::history::{Conflict, KeepAliveResult, Operation};
@@ -121,9 +121,9 @@ fn loss_notices<'t>(timeline: &'t Timeline) -> BTreeMap<&'t str, Vec<LossNotice<
     }
     for event in &timeline.run.events {
         let Operation::Watched(WatcherEvent::Change { changes, .. }) = &event.operation else { continue };
-        // No call of the workload takes a name over.
-        for change in changes.iter().filter(|change| matches!(change.kind, ChangeKind::Replaced | ChangeKind::Conflict))
-        {
+        // An end with the reason conflict proves no loss. The better grant may have ended already,
+        // and then the entry comes back (protocol A5).
+        for change in changes.iter().filter(|change| change.kind == ChangeKind::Conflict) {
             let notice =
                 LossNotice { token: &change.token, node: event.node.unwrap_or_default(), at: event.time, call: None };
             notices.entry(&change.key).or_default().push(notice);
@@ -236,22 +236,16 @@ impl NameContest<'_> {
         let mut behind = sightings.filter(|(_, at, seen, look)| {
             seen.is_own && matches!(seen.shown, Shown::Holder(..)) && knowledge.may_be_behind(grant, *at, *look)
         });
-        let (_, _, seen, look) = behind.find(|(viewpoint, at, seen, look)| {
+        let (_, _, seen, look) = behind.find(|(viewpoint, _, seen, look)| {
             let excused = knowledge.excused_from(grant, seen.node, None);
             let gone = knowledge.gone(grant).get(viewpoint);
             let was_withdrawn = gone.is_some_and(|gone| matches!(gone.basis, Basis::Sighting(..)) && gone.at < excused);
-            // Only a winner whose server is in reach withdraws others (protocol A5).
-            let is_in_reach = |grant: &usize| {
-                let GrantRequest { home, span, .. } = entry.grants[*grant];
-                self.timeline.in_core(home) && self.propagation.removed_at(home, span.from).is_none()
-            };
-            let can_win = self.timeline.in_core(seen.node) && knowledge.candidates(*at).iter().all(is_in_reach);
             let is_final = seen.is_last_view() && self.at_end == Some(seen.shown) && seen.last().to < excused;
             let due = self.propagation.settled(self.propagation.settled(look.to));
             let has_lasted = seen.after(due).is_some_and(|late| late.to < excused);
             // The grant's home writes the record, and may take it along when it is killed.
             let is_kept = self.is_kept(seen.node, look.to) && self.is_kept(made.home, made.span.to.min(look.to));
-            look.to < excused && is_kept && (was_withdrawn || (can_win && (is_final || has_lasted)))
+            look.to < excused && is_kept && (was_withdrawn || is_final || has_lasted)
         })?;
         Some((format!("{} in its place", entry.report(self.timeline, seen, look)), look.to, seen.call))
     }

@@ -443,7 +443,7 @@ impl<'t> SegmentCheck<'t, '_> {
 #[cfg(test)]
 pub mod tests {
     use crate::analysis::timeline::Timeline;
-    use crate::promises::mutations::{Edit, Mutation};
+    use crate::promises::mutations::{Edit, Mutation, SECOND};
     use crate::run::history::{EventKind, HistoryEvent, Operation, Process};
     use crate::run::watched::{ChangeKind, WatchedChange, WatcherEvent};
 
@@ -553,7 +553,12 @@ pub mod tests {
             withhold(real, edit, ChangeKind::Revoked, true)
         }),
         Mutation::convicted("cp", "no watcher gets any expiry", |real, edit| {
-            let (_, change) = pick_change(real, edit, |change| change.kind == ChangeKind::Expired && change.of_group)?;
+            // Only a later grant shows that an expiry is owed.
+            let last = real.names.all().map(|grant| grant.invoked).max()?;
+            let is_early = |lease: &str| real.leases[lease].due() + 3 * SECOND < last;
+            let (_, change) = pick_change(real, edit, |change| {
+                change.kind == ChangeKind::Expired && change.of_group && change.lease.as_deref().is_some_and(is_early)
+            })?;
             drop_changes(edit, None, |change| change.kind.is_expiry());
             Some(change.key.clone())
         }),

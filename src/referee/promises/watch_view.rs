@@ -20,15 +20,12 @@ use crate::run::watched::{ChangeKind, QUIET, WatchedChange, WatcherEvent};
 pub const PROMISE: Promise = Promise {
     id: "watch-view",
     title: "A watcher has what its server shows",
-    rule: "A watcher that applies its events to the state that it began with has the names and members that its server shows, each time that the server is observed. An event may be late, until a later grant has reached the watcher or the stream has been silent for a second. No event is about a grant that nobody asked for.",
+    rule: "A watcher that applies its events to the state that it began with has the names and members that its server shows, each time that the server is observed. An event may be late, until a later grant has reached the watcher or the stream has been silent for a second. Each event changes what the watcher has: only what it has can end, and nothing begins twice. No event is about a grant that nobody asked for.",
     case: ("view", "views"),
     applies: |run| run.abilities.watch,
     promised: |_| true,
     judge,
 };
-
-/// Time by which a grant's event may overtake others, as when a node sends what a watcher missed.
-const OVERTAKING_NS: u64 = 250_000_000;
 
 /// Owner and token of a name. A member has no token, because views have none.
 type Holding<'a> = (&'a str, &'a str);
@@ -46,31 +43,33 @@ struct WatcherCheck<'t> {
 
 fn judge(timeline: &Timeline) -> Judgement {
     let (grants, watchers) = (fresh_grants(timeline), watchers(timeline));
-    let (mut judgement, mut open) = (Judgement::default(), 0);
+    let (mut judgement, mut open, mut resumed) = (Judgement::default(), 0, 0);
     for watcher in &watchers {
         let mut check = WatcherCheck { timeline, grants: &grants, watcher, entries: None, convicted: HashSet::new() };
         for stream in watcher.events.chunk_by(|_, next| !matches!(next.event, WatcherEvent::Begun { .. })) {
+            let cases = judgement.cases;
             open += check.stream(stream, &mut judgement);
+            if matches!(stream[0].event, WatcherEvent::Begun { after: Some(_), .. }) {
+                resumed += judgement.cases - cases;
+            }
         }
     }
-    judgement.note = (open > 0).then(|| format!("left out: {} just before a stream ended", plural(open, "view")));
+    let left_out = plural(open, "view");
+    judgement.note = Some(format!("{resumed} after a stream was resumed; left out: {left_out} just before one ended"));
     judgement
 }
 
 /// Returns what the name or member of a change is after it. None: the change is about neither.
 /// This is all that a user knows of events.
 fn effect(change: &WatchedChange) -> Option<(WatchedSlot<'_>, Option<Holding<'_>>)> {
-    let current = change.current.as_ref().map(|(owner, token)| (owner.as_str(), token.as_str()));
-    let holding = match change.kind {
-        ChangeKind::LeaseExpired | ChangeKind::Conflict => return None,
-        ChangeKind::Granted | ChangeKind::Updated | ChangeKind::Shown => {
-            current.or(Some((&change.owner, &change.token)))
+    let holding = (change.owner.as_str(), if change.of_group { "" } else { change.token.as_str() });
+    match change.kind {
+        ChangeKind::Granted | ChangeKind::Updated => Some((WatchedSlot::of(change), Some(holding))),
+        ChangeKind::Ended | ChangeKind::Expired | ChangeKind::Revoked | ChangeKind::Replaced => {
+            Some((WatchedSlot::of(change), None))
         }
-        ChangeKind::Ended | ChangeKind::Expired | ChangeKind::Revoked | ChangeKind::Replaced | ChangeKind::Hidden => {
-            current
-        }
-    };
-    Some((WatchedSlot::of(change), holding.map(|(owner, token)| (owner, if change.of_group { "" } else { token }))))
+        ChangeKind::LeaseExpired | ChangeKind::Conflict => None,
+    }
 }
 
 fn changes_of<'a>(received: &ReceivedEvent<'a>) -> &'a [WatchedChange] {
@@ -84,9 +83,12 @@ impl<'t> WatcherCheck<'t> {
     /// Applies one stream, and compares its node's views. Returns how many of them came too late.
     fn stream(&mut self, stream: &[ReceivedEvent<'t>], judgement: &mut Judgement) -> usize {
         let (node, end) = (stream[0].node, stream[stream.len() - 1].at);
-        // Until its first event, a node may be waiting for what the watcher has seen elsewhere.
+        // With one order, a node may wait for what the watcher has seen elsewhere until its first
+        // event. Without, it continues at once or asks for a resync.
+        let is_prompt = !self.timeline.one_order() && !stream.iter().any(|other| *other.event == WatcherEvent::Resync);
         let begins = |received: &&ReceivedEvent| match received.event {
             WatcherEvent::State { .. } => true,
+            WatcherEvent::Begun { after: Some(_), .. } => is_prompt && self.entries.is_some(),
             WatcherEvent::Change { .. } | WatcherEvent::Progress { .. } => self.entries.is_some(),
             _ => false,
         };
@@ -114,7 +116,8 @@ impl<'t> WatcherCheck<'t> {
         }
         for change in changes_of(received) {
             let Some((slot, holding)) = effect(change) else { continue };
-            if let Some(why) = self.watcher.cannot_get(self.timeline, change).or(self.false_end(received, change))
+            let why = self.watcher.cannot_get(self.timeline, change).or(self.misfit(change));
+            if let Some(why) = why.or(self.false_end(received, change))
                 && self.convicted.insert((slot, None, holding))
             {
                 let text = format!("{} got {} at {}, but {why}", self.watcher, describe(change), seconds(received.at));
@@ -126,6 +129,18 @@ impl<'t> WatcherCheck<'t> {
                 (Some(entries), None) => drop(entries.remove(&slot)),
                 (None, _) => {}
             }
+        }
+    }
+
+    /// Returns why the change does not fit what the watcher has, as a clause. So an event that is
+    /// left out or repeated shows even if no view falls into its time.
+    fn misfit(&self, change: &WatchedChange) -> Option<&'static str> {
+        let had = self.entries.as_ref()?.get(&WatchedSlot::of(change));
+        let has_it = had.is_some_and(|(_, token)| change.of_group || *token == change.token);
+        match change.kind {
+            ChangeKind::Granted => has_it.then_some("it had that entry already"),
+            ChangeKind::Expired | ChangeKind::Revoked if change.lease.is_none() => Some("the entry had no lease"),
+            _ => (!has_it).then_some("it did not have that entry"),
         }
     }
 
@@ -146,7 +161,7 @@ impl<'t> WatcherCheck<'t> {
         let timeline = self.timeline;
         let is_newer = |change: &WatchedChange| {
             let grant = self.grants.get(&(change.key.as_str(), change.token.as_str()));
-            grant.is_some_and(|grant| grant.invoked > seen.at + OVERTAKING_NS)
+            grant.is_some_and(|grant| grant.invoked > seen.at)
         };
         let mut since = seen.at;
         later.iter().position(|received| {
@@ -205,7 +220,7 @@ impl<'t> WatcherCheck<'t> {
 
 #[cfg(test)]
 pub mod tests {
-    use super::changes_of;
+    use super::{changes_of, effect};
     use crate::analysis::faults::Span;
     use crate::analysis::timeline::Timeline;
     use crate::analysis::watches::{ReceivedEvent, WatchedSlot, watchers};
@@ -229,9 +244,7 @@ pub mod tests {
                         .iter()
                         .flat_map(|received| changes_of(received).iter().map(move |change| (*received, change)))
                 };
-                for (received, change) in changes().filter(|(_, change)| {
-                    fits(change) && change.current.as_ref().is_none_or(|now| now.1 == change.token)
-                }) {
+                for (received, change) in changes().filter(|(_, change)| fits(change)) {
                     let around = Span { from: received.at.saturating_sub(SECOND), to: received.at + SECOND };
                     let near = changes().filter(|(other, _)| around.touches(Span::at(other.at)));
                     let is_alone =
@@ -269,8 +282,7 @@ pub mod tests {
                 grant.is_some_and(|grant| real.names.may_end_at(grant).is_none() && !real.is_recorded_loser(grant))
             };
             let ((watcher, received), change) = lasting(real, edit, stays)?;
-            let changes =
-                vec![WatchedChange { kind: ChangeKind::Ended, current: None, ..change.clone() }, change.clone()];
+            let changes = vec![WatchedChange { kind: ChangeKind::Ended, ..change.clone() }, change.clone()];
             let event = Operation::Watched(WatcherEvent::Change { revision: None, changes });
             edit.add(received.at + 1, watcher, Some(received.node), event);
             Some(change.key.clone())
@@ -289,13 +301,16 @@ pub mod tests {
             Some(change.key.clone())
         }),
         Mutation::convicted("cp,ap", "no change is ever sent", |real, edit| {
-            let (_, change) = lasting(real, edit, |change| change.kind == ChangeKind::Granted && !change.of_group)?;
+            // Early in the first streams: their silence has to last, and the next may have a state.
+            let shown = real.views_from(0).take_while(|seen| seen.at < 1_300 * MS).flat_map(|seen| &seen.view.names);
+            let grants = shown.filter_map(|(name, (_, token))| real.grant(name, token));
+            let grant = edit.pick(grants.filter(|grant| grant.invoked > 300 * MS))?;
             drop_changes(edit, None, |_| true);
-            Some(change.key.clone())
+            Some(grant.key.into())
         }),
         Mutation::convicted("cp,ap", "watchers are told of an end that no view has", |real, edit| {
             let (_, granted) = lasting(real, edit, |change| change.kind == ChangeKind::Granted)?;
-            let end = WatchedChange { kind: ChangeKind::Ended, current: None, ..granted.clone() };
+            let end = WatchedChange { kind: ChangeKind::Ended, ..granted.clone() };
             rewrite(edit, None, |changes| changes.extend(changes.contains(granted).then(|| end.clone())));
             Some(granted.key.clone())
         }),
@@ -313,9 +328,19 @@ pub mod tests {
             }
             Some(change.key.clone())
         }),
-        Mutation::harmless("cp,ap", "every change comes twice", |_, edit| {
-            rewrite(edit, None, |changes| changes.extend(changes.clone()));
-            Some(String::new())
+        Mutation::convicted("cp,ap", "a change comes twice", |real, edit| {
+            let (_, change) = lasting(real, edit, |change| effect(change).is_some())?;
+            rewrite(edit, None, |changes| changes.extend(changes.contains(change).then(|| change.clone())));
+            Some(change.key.clone())
+        }),
+        Mutation::convicted("cp,ap", "an entry without a lease expires and comes back", |real, edit| {
+            let (_, granted) =
+                lasting(real, edit, |change| change.kind == ChangeKind::Granted && change.lease.is_none())?;
+            let both = [WatchedChange { kind: ChangeKind::Expired, ..granted.clone() }, granted.clone()];
+            rewrite(edit, None, |changes| {
+                changes.extend(changes.contains(granted).then(|| both.clone()).into_iter().flatten())
+            });
+            Some(granted.key.clone())
         }),
         Mutation::harmless("cp,ap", "a watcher reads ever more slowly, until it is seconds behind", |real, edit| {
             let watcher = Process::Watcher(edit.pick(watchers(real))?.id);
@@ -323,12 +348,14 @@ pub mod tests {
             edit.events.iter_mut().filter(|event| event.process == watcher).for_each(|event| event.time *= 2);
             Some(String::new())
         }),
-        Mutation::harmless("ap", "a watcher learns of an owner from the `current` of an end", |real, edit| {
-            let (_, granted) = lasting(real, edit, |change| change.kind == ChangeKind::Granted && !change.of_group)?;
-            let current = Some((granted.owner.clone(), granted.token.clone()));
-            let end = WatchedChange { kind: ChangeKind::Replaced, current, ..granted.clone() };
+        Mutation::harmless("ap", "an entry expires, and comes back with its lease", |real, edit| {
+            let (_, granted) =
+                lasting(real, edit, |change| change.kind == ChangeKind::Granted && change.lease.is_some())?;
+            let both = [WatchedChange { kind: ChangeKind::Expired, ..granted.clone() }, granted.clone()];
             rewrite(edit, None, |changes| {
-                changes.iter_mut().filter(|other| *other == granted).for_each(|other| other.clone_from(&end))
+                if let Some(at) = changes.iter().position(|other| other == granted) {
+                    changes.splice(at + 1..at + 1, both.clone());
+                }
             });
             Some(granted.key.clone())
         }),

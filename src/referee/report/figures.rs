@@ -148,12 +148,12 @@ pub(super) const MORE: &[Figure] = &[
     },
     Figure {
         title: "Watchers learn of a new name",
-        rule: "From the acknowledgement to each event that came, faults included. Zero if the event came first.",
+        rule: "From the acknowledgement to each watcher's first event of it, faults included. Zero if the event came first.",
         measure: |found| quantiles(found.watch_delays.registration?, "event"),
     },
     Figure {
         title: "Watchers learn that a lease ran out",
-        rule: "From its earliest possible end to the first event, if one came.",
+        rule: "From its earliest possible end to the first event after that, if one came.",
         measure: |found| quantiles(found.watch_delays.expiry?, "lease"),
     },
     Figure {

@@ -65,16 +65,13 @@ pub struct WatchedChange {
     /// Lease that the grant belongs to, or that ended.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lease: Option<String>,
-    /// Owner and token that the node shows for the name now, if the event says so.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub current: Option<(String, String)>,
 }
 
 impl WatchedChange {
     /// Creates a change that is about no name and no group.
     pub fn of_kind(kind: ChangeKind) -> Self {
         let (key, owner, token) = Default::default();
-        Self { kind, key, of_group: false, owner, token, lease: None, current: None }
+        Self { kind, key, of_group: false, owner, token, lease: None }
     }
 }
 
@@ -86,21 +83,18 @@ pub enum ChangeKind {
     Updated,
     /// A client ended the grant: the name was unregistered, or the member has left.
     Ended,
-    /// The grant ended with its lease, which ran out.
+    /// The grant's lease ran out. Without one order it may live on beyond a cut, and come back.
     Expired,
     /// The grant ended with its lease, which a client revoked.
     Revoked,
-    /// The grant ended in favour of another one, by a takeover or in a conflict.
+    /// A better grant has taken the grant's place. It comes back if that one had ended already.
     Replaced,
     LeaseExpired,
     Conflict,
-    /// The node no longer shows a grant, or shows it again. The grant has neither ended nor begun.
-    Hidden,
-    Shown,
 }
 
 impl ChangeKind {
-    /// Returns whether the change ends a grant for good.
+    /// Returns whether the change ends a grant.
     pub fn ends(self) -> bool {
         matches!(self, ChangeKind::Ended | ChangeKind::Expired | ChangeKind::Revoked | ChangeKind::Replaced)
     }

@@ -68,8 +68,8 @@ pub struct HoldingClient {
     rest_until: Duration,
     /// Writes of sleepers, with the times at which they wake.
     sleepers: Vec<(Duration, String, String, String)>,
-    /// Calls under leases that are over, with the times at which they are due.
-    late_calls: Vec<(Duration, Operation)>,
+    /// Calls under leases that are over, with the times at which they are due, and their nodes.
+    late_calls: Vec<(Duration, Operation, NodeId)>,
     /// Names and groups of all calls so far.
     used: (Vec<String>, Vec<String>),
 }
@@ -84,6 +84,8 @@ struct HeldLease {
     certain_until: Duration,
     next_keep: Duration,
     keeps: u64,
+    /// Whether the last keep-alive went to another node than the client's own.
+    is_away: bool,
     names: Vec<Claim>,
     group: Option<Claim>,
     seen: Vec<String>,
@@ -137,8 +139,9 @@ impl HoldingClient {
             let (_, name, owner, token) = self.sleepers.swap_remove(at);
             return HolderStep::Write { name, owner, token };
         }
-        if let Some(at) = self.late_calls.iter().position(|(due, _)| *due <= now) {
-            return HolderStep::Call { operation: self.late_calls.remove(at).1, node: self.home };
+        if let Some(at) = self.late_calls.iter().position(|(due, ..)| *due <= now) {
+            let (_, operation, node) = self.late_calls.remove(at);
+            return HolderStep::Call { operation, node };
         }
         let Some(held) = &self.held else {
             return match self.rest_until <= now {
@@ -195,6 +198,7 @@ impl HoldingClient {
             certain_until: now,
             next_keep: now + ttl / 4,
             keeps: 0,
+            is_away: false,
             names: names.into_iter().map(Claim::new).collect(),
             group: group.map(Claim::new),
             seen: Vec::new(),
@@ -214,6 +218,7 @@ impl HoldingClient {
             true => self.nodes[self.chance.random_range(0..self.nodes.len())],
             false => self.home,
         };
+        held.is_away = node != self.home;
         let (lease, seen) = (held.lease.clone(), held.seen.clone());
         HolderStep::Call { operation: Operation::KeepAlive { lease, seen, result: None }, node }
     }
@@ -267,9 +272,11 @@ impl HoldingClient {
                 if self.abilities.tokens {
                     self.sleepers.extend(asleep);
                 }
-                // Where nodes can disagree about a lease, this could revive it without its entries.
-                if !self.abilities.conflicts && self.leases_made.is_multiple_of(2) {
-                    self.late_calls.push((wake(2), Operation::KeepAlive { lease, seen: Vec::new(), result: None }));
+                // At any node: one that is cut off has not learnt of the end, and must refuse too.
+                if self.leases_made.is_multiple_of(2) {
+                    let node = self.nodes[self.chance.random_range(0..self.nodes.len())];
+                    let keep_alive = Operation::KeepAlive { lease, seen: Vec::new(), result: None };
+                    self.late_calls.push((wake(WAKES), keep_alive, node));
                 }
                 self.end(now);
                 HolderStep::Wait(IDLE)
@@ -307,7 +314,7 @@ impl HoldingClient {
             };
             let keep_alive = Operation::KeepAlive { lease: lease.clone(), seen: Vec::new(), result: None };
             let calls = self.used.1.last().map(join).into_iter().chain([keep_alive]);
-            self.late_calls.extend(calls.map(|call| (now, call)));
+            self.late_calls.extend(calls.map(|call| (now, call, self.home)));
         }
         let is_about = |held: &&mut HeldLease| operation.lease().is_none_or(|lease| lease == held.lease);
         let Some(held) = self.held.as_mut().filter(is_about) else { return };
@@ -344,11 +351,9 @@ impl HoldingClient {
                     held.names.iter_mut().chain(&mut held.group).for_each(|claim| claim.token = None);
                 }
             }
-            Operation::KeepAlive { result: Some(KeepAliveResult::Unknown), .. }
-                if now < held.certain_until + held.ttl =>
-            {
-                held.next_keep = now + RETRY_AFTER;
-            }
+            // Another node may be cut off. If its own node does not know the lease, the client
+            // makes a new one.
+            Operation::KeepAlive { result: Some(KeepAliveResult::Unknown), .. } if held.is_away => held.next_keep = now,
             Operation::KeepAlive { .. } => self.end(now),
             Operation::Register { name, result: Some(result), .. } => match result {
                 RegisterResult::Granted { token } | RegisterResult::Held { token } => held.granted(name, token, now),

@@ -1,5 +1,6 @@
 //! Watches changes beside the workload. Each watcher begins with the state. Then it reads one
-//! stream after the other, and each stream continues where the last one ended.
+//! stream after the other, and each stream continues where the last one ended. After a `resync`
+//! it begins with the state again.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -21,9 +22,6 @@ const BEGIN_TIMEOUT: Duration = Duration::from_millis(800);
 const PAUSE: Duration = Duration::from_millis(400);
 /// Time that a slow watcher takes for each event.
 const SLOW_READ_TIME: Duration = Duration::from_millis(10);
-/// Time for a stream's first event. An `ap` node needs five seconds to say that it lacks a
-/// position, and the next node would need as long.
-const FIRST_EVENT_TIMEOUT: Duration = Duration::from_secs(7);
 /// Time for catching up after the last call.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(9);
 
@@ -64,7 +62,8 @@ pub async fn follow(run: Arc<RunContext>, settings: WatcherSettings, finish: wat
                 watcher.position = None;
                 continue;
             }
-            // Every third stream continues at the same node, where `ap` has to know the position.
+            // Every third stream continues at the same node, the only one where `ap` knows the
+            // position. A move costs `ap` two streams, so it resumes once at each node.
             Some(_) if streams.is_multiple_of(3) => {}
             Some(_) | None => watcher.node = next_of(&watcher.run.up(), watcher.node),
         }
@@ -111,9 +110,8 @@ impl RunWatcher {
                 // A node that is cut off for good never gets the last changes.
                 (Some(_), _) if !self.run.core().contains(&self.node) => (began, leave()),
                 (Some(finished), _) if finished.elapsed() > CATCH_UP_TIMEOUT => (began, leave()),
-                (_, None) => (began + FIRST_EVENT_TIMEOUT, leave()),
                 (Some(finished), Some(last)) => (finished.max(last) + QUIET, WatcherEvent::CaughtUp),
-                (None, Some(_)) => (began + STREAM_TIME + STAGGER * self.settings.id as u32, leave()),
+                (None, _) | (_, None) => (began + STREAM_TIME + STAGGER * self.settings.id as u32, leave()),
             };
             let (event, position) = tokio::select! {
                 () = sleep_until(until.into()) => (at_the_end, None),

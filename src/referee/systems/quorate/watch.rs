@@ -49,7 +49,7 @@ impl Watcher for RegistryWatcher {
             let revision = message.position.as_ref().and_then(|position| number(&position.revision));
             let watched = match message.event {
                 WatchEvent::State(entries) => {
-                    self.pages.extend(entries.iter().map(|entry| of_entry(ChangeKind::Granted, entry, None)));
+                    self.pages.extend(entries.iter().map(|entry| of_entry(ChangeKind::Granted, entry)));
                     continue;
                 }
                 WatchEvent::Synced => WatcherEvent::State { revision, entries: std::mem::take(&mut self.pages) },
@@ -77,11 +77,9 @@ fn number(revision: &Revision) -> Option<u64> {
 
 fn change(change: &Change) -> WatchedChange {
     match change {
-        Change::Registered { entry, .. } => of_entry(ChangeKind::Granted, entry, Some(entry)),
-        Change::Updated { entry, .. } => of_entry(ChangeKind::Updated, entry, Some(entry)),
-        Change::Ended { entry, reason } => of_entry(end(reason), entry, None),
-        Change::Joined { entry } => of_entry(ChangeKind::Granted, entry, None),
-        Change::Left { entry, reason } => of_entry(end(reason), entry, None),
+        Change::Registered { entry, .. } | Change::Joined { entry } => of_entry(ChangeKind::Granted, entry),
+        Change::Updated { entry, .. } => of_entry(ChangeKind::Updated, entry),
+        Change::Ended { entry, reason } | Change::Left { entry, reason } => of_entry(end(reason), entry),
         Change::LeaseExpired { lease } => {
             WatchedChange { lease: Some(lease.to_string()), ..WatchedChange::of_kind(ChangeKind::LeaseExpired) }
         }
@@ -103,12 +101,12 @@ fn end(reason: &EndReason) -> ChangeKind {
     }
 }
 
-fn of_entry(kind: ChangeKind, entry: &Entry, current: Option<&Entry>) -> WatchedChange {
+fn of_entry(kind: ChangeKind, entry: &Entry) -> WatchedChange {
     let (key, of_group) = match &entry.holder {
         Holder::Owner(name, _) => (name.to_string(), false),
         Holder::Member(group, _) => (group.to_string(), true),
     };
-    let holder = |entry: &Entry| (entry.holder_text().to_owned(), entry.token.to_string());
-    let ((owner, token), lease) = (holder(entry), entry.lease.as_ref().map(ToString::to_string));
-    WatchedChange { kind, key, of_group, owner, token, lease, current: current.map(holder) }
+    let (owner, token) = (entry.holder_text().to_owned(), entry.token.to_string());
+    let lease = entry.lease.as_ref().map(ToString::to_string);
+    WatchedChange { kind, key, of_group, owner, token, lease }
 }

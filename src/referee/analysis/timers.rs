@@ -1,0 +1,91 @@
+//! When the timers of a lease no longer count at a node, without one order (protocol A1, A2).
+//!
+//! Each node that takes a keep-alive has its own timer. Another node stops counting that timer when
+//! it learns of its end, or when its process has been silent for the ttl and a second.
+
+use quorate_api::NodeId;
+
+use super::faults::{RecordedFault, Span, ns};
+use super::horizons::{DatedView, is_calm, was_killed};
+use super::leased::{EXPIRY_DELAY_NS, Restart, UsedLease};
+use super::propagation::Propagation;
+use super::timeline::Timeline;
+use crate::run::faults::actions::ActionName;
+
+/// Silence beyond the ttl after which a timer must not count: the second of protocol A1, and
+/// another one for a busy machine.
+const SILENCE_NS: u64 = 2_000_000_000;
+
+/// The timers that the calls of one lease may have started.
+pub struct LeaseTimers<'t> {
+    timeline: &'t Timeline<'t>,
+    propagation: &'t Propagation<'t>,
+    ttl_ns: u64,
+    restarts: Vec<Restart>,
+}
+
+impl<'t> LeaseTimers<'t> {
+    pub fn of(timeline: &'t Timeline<'t>, propagation: &'t Propagation<'t>, lease: &UsedLease) -> Self {
+        Self { timeline, propagation, ttl_ns: lease.history.ttl_ns, restarts: lease.restarts() }
+    }
+
+    /// Returns the time by which all timers have ended, or have been silent for too long.
+    pub fn deadline(&self) -> u64 {
+        self.restarts.iter().map(|restart| self.end(restart)).max().unwrap_or(0)
+    }
+
+    /// Returns whether certainly no timer counts at the node during the span. `view` is one of that
+    /// node, and begins no later than the span. `except` is a call to leave out.
+    pub fn are_over(&self, node: NodeId, span: Span, view: Option<&DatedView>, except: Option<usize>) -> bool {
+        let view = view.filter(|view| !was_killed(self.timeline, node, Span { from: view.seen.from, to: span.to }));
+        let mut earlier = self.restarts.iter().filter(|other| other.span.from <= span.to && Some(other.call) != except);
+        earlier.all(|restart| self.knows_end(restart, node, span, view) || self.is_silent(restart, node, span))
+    }
+
+    /// Returns the time by which a call's timer is over for the nodes that hear of everything.
+    fn end(&self, restart: &Restart) -> u64 {
+        let stalls = &self.timeline.stalls;
+        self.stops(restart).fold(stalls.after(restart.span.to, self.ttl_ns + EXPIRY_DELAY_NS), |end, (fault, felt)| {
+            match (felt.from <= end, fault.kills()) {
+                (false, _) => end,
+                (true, false) => end.max(stalls.after(felt.to, EXPIRY_DELAY_NS)),
+                (true, true) => end.max(self.silent_from(killed_by(fault).unwrap_or(felt.to))),
+            }
+        })
+    }
+
+    fn knows_end(&self, restart: &Restart, node: NodeId, span: Span, view: Option<&DatedView>) -> bool {
+        let (timeline, end) = (self.timeline, self.end(restart));
+        let heard =
+            if restart.node == node { span.from } else { view.map_or(0, |view| view.includes_of(restart.node)) };
+        let spread = Span { from: span.from.saturating_sub(ns(timeline.run.bounds.confirmation)), to: span.to };
+        (heard > end && !was_killed(timeline, restart.node, Span { from: restart.span.from, to: span.to }))
+            || (spread.from > end && is_calm(timeline, spread))
+    }
+
+    /// Returns whether the timer's process has been dead, or cut off from the node, for too long.
+    fn is_silent(&self, restart: &Restart, node: NodeId, span: Span) -> bool {
+        let later_kills = self.stops(restart).filter(|(_, felt)| felt.from > restart.span.to);
+        let is_dead = later_kills.filter_map(|(fault, _)| killed_by(fault)).any(|at| self.silent_from(at) < span.from);
+        let cut = self.propagation.cut_during(restart.node, node, span);
+        is_dead || cut.is_some_and(|cut| self.silent_from(cut.from) < span.from)
+    }
+
+    fn silent_from(&self, last_heard: u64) -> u64 {
+        self.timeline.stalls.after(last_heard, self.ttl_ns + SILENCE_NS)
+    }
+
+    /// Returns the faults that stopped the timer's node during the call or after it, in order.
+    fn stops(&self, restart: &Restart) -> impl Iterator<Item = (&RecordedFault, Span)> {
+        let faults = self.timeline.faults.felt().filter(|fault| fault.stops() && fault.nodes.contains(&restart.node));
+        let faults = faults.map(|fault| (fault, fault.felt(self.timeline.run_end())));
+        faults.filter(|(_, felt)| felt.to >= restart.span.from)
+    }
+}
+
+/// Returns when the fault had certainly ended its nodes' processes. Other faults than these let a
+/// process run on for a while.
+fn killed_by(fault: &RecordedFault) -> Option<u64> {
+    let kills_at_once = matches!(fault.action, ActionName::Kill | ActionName::CutPower);
+    fault.in_force(u64::MAX).filter(|_| kills_at_once).map(|dead| dead.from)
+}
