@@ -30,17 +30,6 @@ fn has(file: &Path) -> bool {
     fs::metadata(file).is_ok_and(|data| data.len() > 0)
 }
 
-pub fn cut_off(nodes: &Nodes, at: usize) {
-    cut_from(nodes, at, (0..nodes.ports.len()).filter(|peer| *peer != at));
-}
-
-pub fn cut_from(nodes: &Nodes, at: usize, peers: impl Iterator<Item = usize>) {
-    let peers =
-        peers.map(|peer| format!("\"{}\":{{\"incoming\":{{\"drop\":true}},\"outgoing\":{{\"drop\":true}}}}", peer + 1));
-    let faults = format!("{{\"peers\":{{{}}}}}", peers.collect::<Vec<_>>().join(","));
-    assert_eq!(http(nodes.http_port(at), "PUT", "/v1/faults", &faults).unwrap().status, 200);
-}
-
 #[test]
 fn commands_with_the_same_lock_run_one_after_the_other() {
     let nodes = Nodes::start(3, &[]);
@@ -74,7 +63,7 @@ fn a_command_is_stopped_before_another_one_gets_its_name() {
     let stubborn = format!("trap '' TERM; (while :; do date +%s%N >> {0}; sleep 0.02; done) & wait", beats.display());
     let first = lock(&[nodes.http_port(0)], &["job", "--ttl", "3s"], &stubborn).spawn().unwrap();
     until("the first has begun", || has(&beats));
-    cut_off(&nodes, 0);
+    nodes.cut_off(0);
     let rest = [nodes.http_port(1), nodes.http_port(2)];
     let second = lock(&rest, &["job", "--ttl", "3s"], &format!("date +%s%N > {}", taken.display()));
     let mut second = second;

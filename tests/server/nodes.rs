@@ -278,10 +278,19 @@ impl Nodes {
         });
     }
 
+    pub fn wait_all_sure(&self) {
+        (0..self.ports.len()).for_each(|at| self.wait_sure(at));
+    }
+
     /// Cuts a node off from all others. Needs `--enable-faults`.
     pub fn cut_off(&self, at: usize) {
+        self.cut_from(at, (0..self.ports.len()).filter(|peer| *peer != at));
+    }
+
+    /// Cuts a node off from these others.
+    pub fn cut_from(&self, at: usize, peers: impl Iterator<Item = usize>) {
         let cut = json!({ "incoming": { "drop": true }, "outgoing": { "drop": true } });
-        let others = (1..=self.ports.len()).filter(|id| *id != at + 1).map(|id| (id.to_string(), cut.clone()));
+        let others = peers.map(|peer| ((peer + 1).to_string(), cut.clone()));
         let faults = json!({ "peers": others.collect::<serde_json::Map<_, _>>() });
         assert_eq!(http(self.http_port(at), "PUT", "/v1/faults", &faults.to_string()).unwrap().status, 200);
     }

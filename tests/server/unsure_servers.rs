@@ -6,18 +6,10 @@ use test_support::until;
 
 use super::cli;
 use super::ended_entries::Holding;
-use super::lock::cut_off;
 use super::nodes::{Nodes, http, stderr};
 
 const RUN: [&str; 5] = ["run", "--group", "web", "--member", "run:1"];
 const SLEEP: [&str; 3] = ["--", "sleep", "1000"];
-
-pub fn wait_until_sure(nodes: &Nodes) {
-    for at in 0..nodes.ports.len() {
-        let head = || http(nodes.http_port(at), "GET", "/v1/ap/names", "").unwrap().head.to_lowercase();
-        until("the node is sure", || head().contains("quorate-sure: true"));
-    }
-}
 
 /// Returns how many of the paths below `/v1/ap` a node shows.
 fn shown(port: u16, paths: &[&str]) -> usize {
@@ -27,7 +19,7 @@ fn shown(port: u16, paths: &[&str]) -> usize {
 #[test]
 fn commands_leave_a_server_that_is_cut_off_or_dead_and_nothing_vanishes() {
     let mut nodes = Nodes::start(5, &["--enable-faults"]);
-    wait_until_sure(&nodes);
+    nodes.wait_all_sure();
     let hanging = TcpListener::bind("127.0.0.1:0").unwrap();
     let servers = (0..5).map(|at| nodes.http_port(at)).collect::<Vec<_>>();
     // Only one of the endpoints is sure after the cut, so that the test knows where all have gone.
@@ -46,7 +38,7 @@ fn commands_leave_a_server_that_is_cut_off_or_dead_and_nothing_vanishes() {
     let watches = [watch, stays, survives];
     watches.iter().for_each(|watch| watch.prints("exists  web  run:1"));
 
-    cut_off(&nodes, 0);
+    nodes.cut_off(0);
     let majority_shows_all = |from: usize| {
         for port in &servers[from..] {
             assert_eq!(shown(*port, &paths), paths.len(), "at port {port}");

@@ -14,9 +14,7 @@ use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 use tokio::time::{sleep, timeout};
 
 use crate::bad_day::Network;
-use crate::lock::cut_off;
 use crate::nodes::{Nodes, http};
-use crate::unsure_servers::wait_until_sure;
 
 const SOON: Duration = Duration::from_secs(30);
 /// Longer than a test waits, so that nothing in it comes from a lease that runs out.
@@ -200,7 +198,7 @@ async fn without_a_sure_server_a_client_stays_and_does_not_wait_for_servers_that
 #[tokio::test(flavor = "multi_thread")]
 async fn readers_inboxes_and_new_leases_leave_a_server_that_is_cut_off() {
     let nodes = Nodes::start(3, &["--enable-faults"]);
-    wait_until_sure(&nodes);
+    nodes.wait_all_sure();
     let (_hanging, hanging) = hanging_server().await;
     let ports = [nodes.http_port(0), hanging, nodes.http_port(1)];
     let (alone, majority) = (client(&ports[..1]), client(&[nodes.http_port(2)]).writing_to(2));
@@ -208,7 +206,7 @@ async fn readers_inboxes_and_new_leases_leave_a_server_that_is_cut_off() {
     inbox.opened().await.unwrap();
     let mut watch = alone.watch(Filter::default());
     changes_until(&mut watch, |update| matches!(update, WatchUpdate::Progress { .. })).await;
-    cut_off(&nodes, 0);
+    nodes.cut_off(0);
     changes_until(&mut watch, |update| *update == WatchUpdate::Unsure).await;
     majority.register("job", "a").send().await.unwrap();
     assert_eq!(alone.whereis("job").await, Ok(None));
@@ -232,14 +230,14 @@ async fn readers_inboxes_and_new_leases_leave_a_server_that_is_cut_off() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_grant_that_its_holder_has_abandoned_does_not_stop_the_next_holder_after_a_heal() {
     let nodes = Nodes::start(3, &["--enable-faults"]);
-    wait_until_sure(&nodes);
+    nodes.wait_all_sure();
     let (minority, majority) = (client(&[nodes.http_port(0)]), client(&[nodes.http_port(1)]));
     let to_majority = Network::to(&[nodes.http_port(1)]);
     to_majority.set_cut(true);
     let first = client(&[nodes.http_port(0), to_majority.ports[0]]).writing_to(3);
     let first = Election::new(&first, "job", "a").unwrap().ttl(Duration::from_secs(4)).try_now().await.unwrap();
     let former = first.lease().id();
-    cut_off(&nodes, 0);
+    nodes.cut_off(0);
     let second = Election::new(&majority, "job", "b").unwrap().ttl(LONG_TTL);
     let second = timeout(SOON, second.campaign()).await.unwrap().unwrap();
     assert!(first.is_held());

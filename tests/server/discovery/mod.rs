@@ -12,7 +12,6 @@ use test_support::until;
 use self::services::{Program, Service};
 use super::bad_day::Network;
 use super::doc_examples::lacks;
-use super::lock::{cut_from, cut_off};
 use super::nodes::{Nodes, http};
 
 const SERVERS: usize = 5;
@@ -96,7 +95,7 @@ impl Site {
     }
 
     fn heal(&self) {
-        self.ports().into_iter().for_each(|port| drop(http(port, "DELETE", "/v1/faults", "").unwrap()));
+        (0..SERVERS).for_each(|at| self.nodes.heal(at));
     }
 }
 
@@ -107,7 +106,7 @@ fn a_server_that_is_cut_off_takes_no_service_away() {
     site.add(SERVICES, &site.ports());
     site.wait_until_all_are_everywhere();
     // The first endpoint of every service.
-    cut_off(&site.nodes, 0);
+    site.nodes.cut_off(0);
     let (cut, mut polls) = (Instant::now(), 0);
     while cut.elapsed() < Duration::from_secs(60) {
         let answering = site.poll();
@@ -154,7 +153,7 @@ fn each_side_of_a_split_lists_its_own_services_and_accepts_new_ones() {
     let mut members = endpoints.each_ref().map(|ports| site.add(SERVICES / 2, ports));
     site.wait_until_all_are_everywhere();
     networks.iter().for_each(|network| network.set_cut(true));
-    sides[0].clone().for_each(|at| cut_from(&site.nodes, at, sides[1].clone()));
+    sides[0].clone().for_each(|at| site.nodes.cut_from(at, sides[1].clone()));
     for (side, members) in members.iter_mut().enumerate() {
         members.extend(site.add(3, &endpoints[side]));
     }

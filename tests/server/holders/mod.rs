@@ -23,7 +23,6 @@ use self::candidates::{Candidate, Program, TTL};
 use self::judge::{Allowance, judge, parse};
 use super::bad_day::LogPipe;
 use super::doc_examples::lacks;
-use super::lock::cut_off;
 use super::nodes::{Nodes, free_port, http};
 
 const PROGRAMS: [Program; 4] = [Program::Lock, Program::Rust, Program::Python, Program::Elixir];
@@ -202,7 +201,7 @@ impl Run {
         };
         match fault {
             ServerFault::Kill => self.nodes.kill(leader),
-            ServerFault::Cut => cut_off(&self.nodes, leader),
+            ServerFault::Cut => self.nodes.cut_off(leader),
             ServerFault::PauseWithFullLogs => {
                 self.logs.iter().for_each(LogPipe::block);
                 signal(&self.nodes, Signal::STOP).unwrap();
