@@ -34,7 +34,7 @@ fn describe_event(event: &ClientEvent) -> String {
         ClientEvent::Moved { from, to, reason } => {
             let why = match reason {
                 MoveReason::Failed => "does not answer",
-                MoveReason::Unsure => "is unsure: it is or was cut off, or has just started",
+                MoveReason::Unsure => "is or was cut off, or has just started, and the new server reaches a majority",
                 MoveReason::LeaseUnknown => "does not know the lease",
             };
             format!("moved to {to}, because {from} {why}")

@@ -13,7 +13,7 @@ use super::error::{CallError, CommandError, Error};
 use super::event::{ClientEvent, EventHandler, MoveReason};
 use super::failover::{Attempt, Position, Servers};
 use super::options::CallOptions;
-use super::search::{self, BRIEF_SEARCH_TIMEOUT, is_sure, is_unsure};
+use super::search::{self, BRIEF_SEARCH_TIMEOUT, Standing};
 
 /// A registry, as its users call it. Clones are cheap, and share their connections.
 ///
@@ -21,7 +21,8 @@ use super::search::{self, BRIEF_SEARCH_TIMEOUT, is_sure, is_unsure};
 /// long as there is time. A command that may have been applied is sent again only if it is
 /// [safe to repeat](Action::retry_is_safe). Every call ends by its deadline.
 ///
-/// In `ap` the client also leaves a server that is unsure, if another one is sure.
+/// In `ap` the client also leaves a server that is unsure, if another one is sure. A lease also
+/// takes it from a server that reaches no majority to one that does.
 ///
 /// ```no_run
 /// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
@@ -222,10 +223,11 @@ impl Client {
     pub async fn query(&self, query: &Query) -> Result<Reply<Answer>, Error> {
         let deadline = Instant::now() + self.options.timeout;
         let (reply, server) = self.call_at(Call::query(self.mode, query)).await?;
-        if is_unsure(&reply.provenance) && self.servers.may_delay_call() {
+        if Standing::of(&reply.provenance) < Standing::Sure && self.servers.may_delay_call() {
             let timeout = BRIEF_SEARCH_TIMEOUT.min(deadline.saturating_duration_since(Instant::now()));
             let options = CallOptions { timeout, ..self.options.clone() };
-            let found = search::ask_others(&self.servers, server, query, &options, |reply| is_sure(&reply.provenance));
+            let is_sure = |reply: &Reply<Answer>| Standing::of(&reply.provenance) == Standing::Sure;
+            let found = search::ask_others(&self.servers, server, query, &options, is_sure);
             if let Some((reply, sure)) = found.await {
                 self.servers.move_on(server, sure, MoveReason::Unsure);
                 return Ok(reply);

@@ -33,7 +33,8 @@ pub enum ClientEvent {
 pub enum MoveReason {
     /// The server did not answer, or could not.
     Failed,
-    /// `ap`: the server is unsure, and the other one is sure.
+    /// `ap`: the server is unsure, and the other one is sure, or reaches a majority while the
+    /// first does not.
     Unsure,
     /// `ap`: the server does not know the client's lease, and the other one does.
     LeaseUnknown,

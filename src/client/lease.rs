@@ -41,9 +41,9 @@ impl Client {
 /// tenth slower than the server's. [`Lease::is_held`] is right at once, even after the machine has
 /// slept. Ask it before each step that two owners must not take.
 ///
-/// **In `ap`** it is never lost. The client leaves an unsure server for a sure one. If the lease
-/// is revoked, runs out or is unknown there, the client makes a new one, and binds all entries to
-/// that. They get new tokens.
+/// **In `ap`** it is never lost. The client leaves an unsure server for a sure one, and a server
+/// that reaches no majority for one that does. If the lease is revoked, runs out or is unknown
+/// there, the client makes a new one, and binds all entries to that. They get new tokens.
 ///
 /// An entry can end while its lease lives, and each keep-alive finds that out. A name is then
 /// [lost](Lease::next_loss). A member joins again, as soon as no other process has joined under its

@@ -2,9 +2,10 @@
 //! wait neither for servers that hang nor for any number of entries:
 //!
 //! - [`LeaseRenewer::keep_alive`] renews the lease, and replaces it when it is lost
-//! - [`LeaseRenewer::leave_unsure_servers`] looks for a sure server
+//! - [`LeaseRenewer::leave_unsure_servers`] looks for a server with a better [`Standing`]
 //! - [`LeaseRenewer::repair_entries`] binds the entries again that are missing (protocol H2)
 
+use std::cmp::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -25,7 +26,7 @@ use super::error::{Cause, Error};
 use super::event::{ClientEvent, MoveReason};
 use super::failover::Position;
 use super::options::CallOptions;
-use super::search::{self, BRIEF_SEARCH_TIMEOUT, SEARCH_TIMEOUT, is_sure, is_unsure};
+use super::search::{self, BRIEF_SEARCH_TIMEOUT, SEARCH_TIMEOUT, Standing};
 use super::validity::{BootInstant, LeaseLoss, LeaseValidity};
 
 /// The pause after a failed call is this share of the ttl, within the two bounds. After a restart
@@ -59,7 +60,7 @@ pub(super) struct LeaseRenewer {
     /// Notified whenever a server has confirmed or created the lease.
     renewed: Notify,
     /// The server that has answered the last keep-alive, if it was unsure.
-    unsure_server: watch::Sender<Option<Position>>,
+    unsure_server: watch::Sender<Option<(Position, Standing)>>,
 }
 
 /// A lease that a server has just created.
@@ -68,7 +69,7 @@ struct NewLease {
     ttl: Duration,
     validity: LeaseValidity,
     /// The server, if it was unsure.
-    unsure_server: Option<Position>,
+    unsure_server: Option<(Position, Standing)>,
 }
 
 impl NewLease {
@@ -83,7 +84,8 @@ impl NewLease {
         let sent = BootInstant::now();
         let (reply, server) = client.create_lease_at(id.as_ref(), ttl).await?;
         let (id, ttl) = (reply.value.lease, reply.value.ttl);
-        let unsure_server = is_unsure(&reply.provenance).then_some(server);
+        let standing = Standing::of(&reply.provenance);
+        let unsure_server = (standing < Standing::Sure).then_some((server, standing));
         Ok(Self { id, ttl, validity: LeaseValidity::new(sent, ttl), unsure_server })
     }
 }
@@ -107,11 +109,12 @@ impl LeaseRenewer {
         let left = || client.options().timeout.saturating_sub(BootInstant::now().since(begun));
         let mut new = NewLease::create(client, ttl).await?;
         // A server that is cut off would grant names that others have, and nobody would see them.
-        if let Some(unsure) = new.unsure_server
+        if let Some((unsure, standing)) = new.unsure_server
             && client.servers().may_delay_call()
-            && let Some(sure) = search::find_sure(client.servers(), unsure, BRIEF_SEARCH_TIMEOUT.min(left())).await
+            && let Some(better) =
+                search::find_better(client.servers(), unsure, standing, BRIEF_SEARCH_TIMEOUT.min(left())).await
         {
-            client.servers().move_on(unsure, sure, MoveReason::Unsure);
+            client.servers().move_on(unsure, better, MoveReason::Unsure);
             // The other lease binds nothing, and ends by itself.
             new = NewLease::create(&client.within(left()), ttl).await?;
         }
@@ -282,15 +285,16 @@ impl LeaseRenewer {
         let (id, seen) = (self.id(), self.bindings().seen());
         let client = self.client.within(self.client.options().timeout.min(self.remaining()));
         let (reply, server) = client.call_at(Call::keep_alive_reply(client.mode(), &id, tokens, &seen)).await?;
-        let is_unsure = is_unsure(&reply.provenance);
-        self.unsure_server.send_replace((is_unsure && reply.value.is_ok()).then_some(server));
+        let standing = Standing::of(&reply.provenance);
+        self.unsure_server
+            .send_replace((standing < Standing::Sure && reply.value.is_ok()).then_some((server, standing)));
         match reply.value {
             Ok(reply) => {
                 self.change_bindings(|bindings| bindings.learn(&reply));
                 Ok(reply)
             }
             Err(refusal) => {
-                if self.is_final(&refusal, server, is_unsure).await {
+                if self.is_final(&refusal, server, standing).await {
                     let is_unknown = client.mode() == Mode::Ap && refusal == Refusal::LeaseUnknown;
                     self.validity().lose(if is_unknown { LeaseLoss::Unknown } else { LeaseLoss::Ended });
                 }
@@ -301,7 +305,7 @@ impl LeaseRenewer {
 
     /// Returns whether a refused keep-alive means that the lease is lost. In `ap` the client may
     /// move to another server instead.
-    async fn is_final(&self, refusal: &Refusal, server: Position, is_unsure: bool) -> bool {
+    async fn is_final(&self, refusal: &Refusal, server: Position, standing: Standing) -> bool {
         match (self.client.mode(), self.recovery, refusal) {
             // Another server may have the lease, or this one may hear of it before the deadline.
             (Mode::Ap, Recovery::Never, Refusal::LeaseUnknown) => {
@@ -309,10 +313,12 @@ impl LeaseRenewer {
                 false
             }
             // The new lease should be at a server that others see, and the old one may live there.
-            (Mode::Ap, Recovery::BindAgain, _) if is_unsure => {
-                let reason = |reply: &Reply<Answer>| match is_sure(&reply.provenance) {
-                    true => Some(MoveReason::Unsure),
-                    false => has_lease(reply).then_some(MoveReason::LeaseUnknown),
+            (Mode::Ap, Recovery::BindAgain, _) if standing < Standing::Sure => {
+                let reason = |reply: &Reply<Answer>| match Standing::of(&reply.provenance).cmp(&standing) {
+                    Ordering::Greater => Some(MoveReason::Unsure),
+                    Ordering::Equal => has_lease(reply).then_some(MoveReason::LeaseUnknown),
+                    // The server that the client has just left still has the lease.
+                    Ordering::Less => None,
                 };
                 !self.move_on(server, reason).await
             }
@@ -342,15 +348,15 @@ impl LeaseRenewer {
 
 /// Moves between servers.
 impl LeaseRenewer {
-    /// Looks for a sure server whenever an unsure one has answered. Never returns.
+    /// Looks for a better server whenever an unsure one has answered. Never returns.
     async fn leave_unsure_servers(&self) {
         let mut unsure_server = self.unsure_server.subscribe();
         while unsure_server.changed().await.is_ok() {
-            let Some(unsure) = *unsure_server.borrow_and_update() else { continue };
+            let Some((unsure, standing)) = *unsure_server.borrow_and_update() else { continue };
             // A lease that is never replaced would end at a server that does not have it.
             let reason = |reply: &Reply<Answer>| {
                 let may_move = self.recovery == Recovery::BindAgain || has_lease(reply);
-                (is_sure(&reply.provenance) && may_move).then_some(MoveReason::Unsure)
+                (Standing::of(&reply.provenance) > standing && may_move).then_some(MoveReason::Unsure)
             };
             if self.move_on(unsure, reason).await {
                 self.renew_now.notify_one();

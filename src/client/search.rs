@@ -16,13 +16,27 @@ pub(super) const SEARCH_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a search may delay a call that has an answer already.
 pub(super) const BRIEF_SEARCH_TIMEOUT: Duration = Duration::from_millis(300);
 
-pub(super) fn is_sure(provenance: &Provenance) -> bool {
-    provenance.is_sure == Some(true)
+/// How good a server is for a client, from worst to best. A lease moves only to a better server,
+/// so it does not go back and forth (protocol H4).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Standing {
+    /// The server reaches at most half of all servers.
+    NoMajority,
+    /// The server reaches a majority, and is sure within 10 s. Leases have to be there by then.
+    Unsure,
+    /// The server is sure, or the mode is `cp`.
+    Sure,
 }
 
-/// Returns false in `cp`, where a server is neither sure nor unsure.
-pub(super) fn is_unsure(provenance: &Provenance) -> bool {
-    provenance.is_sure == Some(false)
+impl Standing {
+    pub fn of(provenance: &Provenance) -> Self {
+        match (provenance.is_sure, provenance.peers) {
+            (None | Some(true), _) => Self::Sure,
+            // The server counts, too, but is not among its peers.
+            (Some(false), Some((reached, peers))) if reached < peers.div_ceil(2) => Self::NoMajority,
+            (Some(false), _) => Self::Unsure,
+        }
+    }
 }
 
 /// Returns a query that is cheap, and that every credential may make.
@@ -64,8 +78,13 @@ pub(super) async fn ask_others(
     None
 }
 
-/// Returns another server that is sure, if one answers in time.
-pub(super) async fn find_sure(servers: &Servers, except: Position, timeout: Duration) -> Option<Position> {
-    let options = CallOptions::within(timeout);
-    ask_others(servers, except, &probe(), &options, |reply| is_sure(&reply.provenance)).await.map(|(_, at)| at)
+/// Returns another server whose standing is better, if one answers in time.
+pub(super) async fn find_better(
+    servers: &Servers,
+    except: Position,
+    than: Standing,
+    timeout: Duration,
+) -> Option<Position> {
+    let is_better = |reply: &Reply<Answer>| Standing::of(&reply.provenance) > than;
+    ask_others(servers, except, &probe(), &CallOptions::within(timeout), is_better).await.map(|(_, at)| at)
 }

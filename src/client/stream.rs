@@ -17,7 +17,7 @@ use super::failover::{Backoff, Position, SEARCH_PAUSE};
 use super::options::CallOptions;
 use super::request::{self, PreparedRequest};
 use super::response;
-use super::search::{self, SEARCH_TIMEOUT, is_unsure};
+use super::search::{self, SEARCH_TIMEOUT, Standing};
 
 /// How long a server may be silent on a stream. It sends something every 5 s.
 pub(super) const SILENCE_MAX: Duration = Duration::from_secs(20);
@@ -188,8 +188,8 @@ impl FailoverStream {
             loop {
                 sleep_until(next).await;
                 let reply = search::ask_one(servers, here, &probe, &options).await;
-                if reply.is_some_and(|reply| is_unsure(&reply.provenance))
-                    && let Some(sure) = search::find_sure(servers, here, SEARCH_TIMEOUT).await
+                if reply.is_some_and(|reply| Standing::of(&reply.provenance) < Standing::Sure)
+                    && let Some(sure) = search::find_better(servers, here, Standing::Unsure, SEARCH_TIMEOUT).await
                 {
                     return sure;
                 }

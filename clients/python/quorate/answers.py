@@ -6,7 +6,7 @@ import json
 from dataclasses import dataclass
 from typing import Generic, TypeVar
 
-from .connection import Answer, Broken, Request
+from .connection import Answer, Broken, Request, Standing
 from .entry import Entry
 from .errors import Error, NoAnswer, NotApplied, OutcomeUnknown, Refused
 
@@ -30,7 +30,7 @@ class Reply(Generic[T]):
     result: T | Refused
     #: When the try that was answered began, on the clock of leases.
     sent: float
-    is_sure: bool
+    standing: Standing
 
     def get(self) -> T:
         """Returns the value, or raises the refusal."""

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator
 from typing import Any, Callable, TypeVar
 
 from .answers import TITLES, UNREADABLE, Reply, failure, problem, weight
-from .connection import Broken, Endpoint, Origin, Request, segment, tls_context
+from .connection import Broken, Endpoint, Origin, Request, Standing, segment, tls_context
 from .election import Election
 from .endpoints import Endpoints
 from .entry import Entry, Meta, Token, member_path, name_path
@@ -31,7 +31,7 @@ class Client:
 
     A call goes to the server that answered last. If that one cannot help, the next one is asked,
     until `timeout` seconds have passed. A command that may have been applied is sent again only if
-    that is safe. In `ap` the client also leaves a server that is unsure, if another one is sure.
+    that is safe. In `ap` the client also leaves a server that is unsure for a better one.
     """
 
     def __init__(
@@ -71,7 +71,7 @@ class Client:
     @property
     def is_sure(self) -> bool:
         """False if the server that answered last may lack live entries, or none has answered."""
-        return self.endpoints.has_sure()
+        return self.endpoints.standing() is Standing.SURE
 
     def register(
         self,
@@ -190,10 +190,10 @@ class Client:
         """Does what `call` does, and returns a refusal instead of raising it."""
         deadline = time.monotonic() + min(self.timeout, math.inf if timeout is None else timeout)
         reply = self._ask_in_turn(request, read, deadline)
-        if not reply.is_sure:
+        if reply.standing < Standing.SURE:
             # Only a question is worth waiting for another server: a command has been applied.
             wait = (deadline - time.monotonic()) / 2 if request.method == "GET" else 0
-            if self.endpoints.find_sure(wait) and request.method == "GET":
+            if self.endpoints.find_better(Standing.UNSURE, wait) and request.method == "GET":
                 with contextlib.suppress(NoAnswer):
                     return self._ask_in_turn(request, read, deadline)
         return reply
@@ -239,11 +239,11 @@ class Client:
             error = problem(request, answer, endpoint.name)
             if not isinstance(error, Refused):
                 raise error
-            endpoint.is_sure = answer.is_sure
-            return Reply(error, sent, answer.is_sure)
-        endpoint.is_sure = answer.is_sure
+            endpoint.standing = answer.standing
+            return Reply(error, sent, answer.standing)
+        endpoint.standing = answer.standing
         try:
-            return Reply(read(json.loads(answer.body)), sent, answer.is_sure)
+            return Reply(read(json.loads(answer.body)), sent, answer.standing)
         except UNREADABLE as cause:
             unreadable = Broken("unreadable", f"status {answer.status}: {cause!r}", True)
             raise failure(request, unreadable, endpoint.name) from None

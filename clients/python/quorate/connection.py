@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import collections
 import contextlib
+import enum
 import http.client
 import json
 import math
 import os
+import re
 import socket
 import ssl
 import time
@@ -32,6 +34,17 @@ class Request(NamedTuple):
     is_repeatable: bool = True
 
 
+class Standing(enum.IntEnum):
+    """How good a server is for a client, from worst to best."""
+
+    #: It reaches at most half of all servers.
+    NO_MAJORITY = 0
+    #: It reaches a majority, and is sure within 10 s. Leases have to be there by then.
+    UNSURE = 1
+    #: It is sure, or the mode is `cp`.
+    SURE = 2
+
+
 class Answer(NamedTuple):
     """An answer, read whole, or a stream of events."""
 
@@ -41,9 +54,15 @@ class Answer(NamedTuple):
     events: EventStream | None = None
 
     @property
-    def is_sure(self) -> bool:
-        """False if an `ap` server says that it may lack live entries."""
-        return self.headers.get("quorate-sure") != "false"
+    def standing(self) -> Standing:
+        """The server's standing, as its headers say."""
+        if self.headers.get("quorate-sure") != "false":
+            return Standing.SURE
+        peers = re.fullmatch(r"(\d{1,9})/(\d{1,9})", self.headers.get("quorate-peers", ""))
+        # The server counts, too, but is not among its peers.
+        if peers and 2 * (int(peers[1]) + 1) <= int(peers[2]) + 1:
+            return Standing.NO_MAJORITY
+        return Standing.UNSURE
 
 
 class Broken(Exception):
@@ -132,8 +151,8 @@ class Endpoint:
         self.lookup_error = "no answer from DNS"
         #: The place in the order of `Endpoints`: the lowest is asked first.
         self.rank = 0
-        #: False while the server's last answer or event said that it is unsure.
-        self.is_sure = True
+        #: The standing by the server's last answer or event.
+        self.standing = Standing.SURE
         is_named = address and address.place[0] != origin.host
         self.name = f"{origin.url} ({address.place[0]})" if address and is_named else origin.url
 

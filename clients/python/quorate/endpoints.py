@@ -16,14 +16,14 @@ from collections.abc import Iterable
 from typing import Callable
 
 from . import background
-from .connection import Address, Broken, Endpoint, Origin, Request
+from .connection import Address, Broken, Endpoint, Origin, Request, Standing
 
 #: A name that is in use is looked up again after so many seconds; sooner once an address failed.
 LOOKUP_PERIOD = 5.0
 LOOKUP_PERIOD_AFTER_FAILURE = 0.5
 #: A call waits so long for new addresses before it uses those that it knows.
 REFRESH_TIMEOUT = 0.1
-#: The longest that a search for a sure server takes, and the least time between two searches.
+#: The longest that a search for a better server takes, and the least time between two searches.
 SEARCH_TIMEOUT = 1.0
 #: A caller waits for a search only until it is so many seconds old, as some servers may hang.
 SEARCH_WAIT_MAX = 0.25
@@ -84,11 +84,11 @@ class Host:
 
 
 class Search:
-    """One search for a sure server. It asks all at once, so one that hangs hides no other."""
+    """One search for a better server. It asks all at once, so one that hangs hides no other."""
 
     def __init__(self, endpoints: list[Endpoint], probe: Callable[[Endpoint], bool]) -> None:
         self.began = time.monotonic()
-        #: Set once a server is found, or all have been asked.
+        #: Set once a sure server is found, or all have been asked.
         self.ended = threading.Event()
         self._pending = set(endpoints)
         for endpoint in endpoints:
@@ -109,7 +109,7 @@ class Endpoints:
     The client's server comes first, then those not asked yet, then those that failed longest ago.
     So a call that ran out of time at a silent server does not leave the next call there.
 
-    The client stays with its server until that fails, or is unsure while another one is sure. A
+    The client stays with its server until that fails, or another one has a better standing. A
     late answer or a watch at the server before does not pull the client back.
     """
 
@@ -144,37 +144,39 @@ class Endpoints:
         first = min(self._known(), key=lambda endpoint: endpoint.rank)
         return first if first.rank < 0 else None
 
-    def find_sure(self, timeout: float = math.inf, wait_max: float = SEARCH_WAIT_MAX) -> bool:
-        """Moves to a sure server, after an unsure answer. Returns true if the client has one now.
-        The search goes on after this call has stopped waiting."""
-        if not self.has_sure() and len(self) > 1:
+    def find_better(
+        self, than: Standing, timeout: float = math.inf, wait_max: float = SEARCH_WAIT_MAX
+    ) -> bool:
+        """Moves to the best server, after an unsure answer. Returns true if the client has one now
+        that is better than `than`. The search goes on after this call has stopped waiting."""
+        if self.standing() <= than and len(self) > 1:
             search = self._search
             if not search or time.monotonic() - search.began > SEARCH_TIMEOUT:
                 current = self.current()
                 others = [endpoint for endpoint in self._known() if endpoint is not current]
                 search = self._search = Search(others, self._probe)
             search.ended.wait(min(timeout, search.began + wait_max - time.monotonic()))
-        return self.has_sure()
+        return self.standing() > than
 
-    def has_sure(self) -> bool:
-        """Returns true if the client has a server, and that said last that it is sure."""
+    def standing(self) -> Standing:
+        """Returns the standing of the client's server, or the worst if it has none."""
         current = self.current()
-        return bool(current and current.is_sure)
+        return current.standing if current else Standing.NO_MAJORITY
 
     def _probe(self, endpoint: Endpoint) -> bool:
-        """Asks a server whether it is sure, and moves there if the client still needs one."""
+        """Moves to a server if it is better than the client's. Returns true if it is sure."""
         deadline = time.monotonic() + SEARCH_TIMEOUT
         try:
             # Any credential may list, and the answer's header says what is needed.
             answer = endpoint.send(Request("GET", ""), "/v1/ap/names?limit=1", deadline, deadline)
         except Broken:
             return False
-        if answer.status != 200 or not answer.is_sure:
+        if answer.status != 200:
             return False
-        endpoint.is_sure = True
-        if not self.has_sure():
+        endpoint.standing = answer.standing
+        if answer.standing > self.standing():
             endpoint.rank = -next(self._clock)
-        return True
+        return answer.standing is Standing.SURE
 
     def mark_answered(self, endpoint: Endpoint) -> None:
         if not self.current():

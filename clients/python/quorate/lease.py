@@ -21,8 +21,8 @@ from . import background
 from .answers import Reply
 from .background import log
 from .bindings import Binding, Bindings
-from .connection import Request, encode, segment
-from .endpoints import SEARCH_TIMEOUT
+from .connection import Request, Standing, encode, segment
+from .endpoints import SEARCH_TIMEOUT, SEARCH_WAIT_MAX
 from .entry import Entry, Meta, Token, member_path, name_path
 from .errors import Error, LeaseLost, Refused
 from .validity import KEEP_ALIVE_PERIOD_MAX, KEEP_ALIVES, Validity, now
@@ -318,7 +318,7 @@ class Lease:
             return entry.lease == self.id or entry.lease in self._former
 
     def _create(self, timeout: float | None = None) -> tuple[str, Validity]:
-        """Creates a lease, at a sure server if one is found soon."""
+        """Creates a lease, at a better server if one is found soon."""
         deadline = time.monotonic() + (math.inf if timeout is None else timeout)
         body: dict[str, Any] = {"ttl_ms": round(self.ttl * 1000)}
         if self._client.mode == "cp":
@@ -327,8 +327,8 @@ class Lease:
             body["lease"] = secrets.token_hex(16)
         request = Request("POST", "leases", body)
         reply = self._client.call_timed(request, _read_created, timeout)
-        if not reply.is_sure and self._client.endpoints.find_sure(deadline - time.monotonic()):
-            # The sure server may never hear of the first lease, which expires with nothing bound.
+        if self._find_better_server(reply, deadline - time.monotonic()):
+            # That server may never hear of the first lease, which expires with nothing bound.
             reply = self._client.call_timed(request, _read_created, deadline - time.monotonic())
         lease, expires_in = reply.get()
         return lease, Validity(reply.sent, expires_in)
@@ -402,8 +402,8 @@ class Lease:
             digest = self._bound.digest
         reply = self._send_keep_alive([])
         if isinstance(reply.result, Refused) and reply.result.code in LEASE_GONE:
-            # The lease may be alive at a sure server.
-            if not reply.is_sure and self._client.endpoints.find_sure():
+            # The lease may be alive at a better server.
+            if self._find_better_server(reply, math.inf):
                 return self._keep_alive_in(0)
             if self._is_replaceable:
                 return self._give_up(self.id)
@@ -417,9 +417,16 @@ class Lease:
             self._send_keep_alive([])
         self._after_renewal()
         # The other servers hide the lease a ttl after they have last heard of this one.
-        endpoints = self._client.endpoints
-        if not reply.is_sure and endpoints.find_sure(self._due - now(), SEARCH_TIMEOUT):
+        if self._find_better_server(reply, self._due - now(), SEARCH_TIMEOUT):
             self._keep_alive_in(0)
+
+    def _find_better_server(
+        self, reply: Reply[Any], timeout: float, wait_max: float = SEARCH_WAIT_MAX
+    ) -> bool:
+        """Returns true if the client has moved to a better server than the one that has replied."""
+        if reply.standing is Standing.SURE:
+            return False
+        return self._client.endpoints.find_better(reply.standing, timeout, wait_max)
 
     def _after_renewal(self) -> None:
         """Plans the next keep-alive, and has absent entries bound again."""

@@ -14,7 +14,7 @@ from urllib.parse import urlencode
 from . import aio
 from .answers import UNREADABLE, failure, problem
 from .background import log
-from .connection import Broken, Endpoint, EventStream, Request
+from .connection import Broken, Endpoint, EventStream, Request, Standing
 from .entry import Change, Entry, Event
 
 if TYPE_CHECKING:
@@ -149,7 +149,10 @@ class Watch:
             raise Broken("unreadable", repr(error), True) from None
         self.position = position or self.position
         if kind in ("sure", "unsure"):
-            is_sure = self._at.is_sure = kind == "sure"
+            is_sure = kind == "sure"
+            # The event does not say whether an unsure server reaches a majority.
+            unsure = min(self._at.standing, Standing.UNSURE)
+            self._at.standing = Standing.SURE if is_sure else unsure
             self._is_stream_unsure = not is_sure
             self._client.endpoints.mark_answered(self._at)
             if self._is_sure != is_sure:
@@ -177,7 +180,8 @@ class Watch:
         if not self._stream or not self._is_stream_unsure:
             return
         # If this very server has become sure, its stream says so next.
-        if endpoints.find_sure(deadline - time.monotonic()) and endpoints.current() is not self._at:
+        has_sure = endpoints.find_better(Standing.UNSURE, deadline - time.monotonic())
+        if has_sure and endpoints.current() is not self._at:
             self._break_off()
             self._tries = Counter()
 

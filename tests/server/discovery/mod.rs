@@ -142,6 +142,38 @@ fn a_restart_of_all_servers_takes_no_service_away() {
 }
 
 #[test]
+#[ignore = "long: one minute"]
+fn a_majority_that_forms_without_the_server_of_the_services_has_them_before_it_is_sure() {
+    // With this ttl every client renews as rarely as it ever does.
+    let Some(mut site) = Site::new(20) else { return };
+    // The services stay at their first endpoint: the other two are never sure while it is not.
+    site.nodes.wait_all_sure();
+    site.add(PROGRAMS.len(), &[0, 3, 4].map(|at| site.nodes.http_port(at)));
+    site.wait_until_all_are_everywhere();
+    (3..SERVERS).for_each(|at| site.nodes.cut_off(at));
+    until("two servers are unsure", || site.poll() == [0, 1, 2]);
+    (0..3).for_each(|at| site.nodes.cut_off(at));
+    let members = |at| site.list(at, "groups/web/members", "member");
+    until("the other servers have hidden all services", || {
+        site.poll();
+        (1..SERVERS).all(|at| members(at).is_empty())
+    });
+    assert_eq!(members(0), site.members());
+    (1..SERVERS).for_each(|at| site.nodes.cut_from(at, 0..1));
+    let heal = Instant::now();
+    until("the majority has all services", || {
+        site.poll();
+        (1..SERVERS).all(|at| members(at) == site.members())
+    });
+    println!("the majority has all services after {:?}", heal.elapsed());
+    until("the majority answers", || site.poll() == [1, 2, 3, 4]);
+    site.heal();
+    until("every server answers", || site.poll().len() == SERVERS);
+    site.wait_until_all_are_everywhere();
+    site.services.iter().for_each(Service::assert_saw_nobody_leave);
+}
+
+#[test]
 #[ignore = "long: two minutes"]
 fn each_side_of_a_split_lists_its_own_services_and_accepts_new_ones() {
     let Some(mut site) = Site::new(10) else { return };

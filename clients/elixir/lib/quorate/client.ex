@@ -4,7 +4,7 @@ defmodule Quorate.Client do
   # next one is asked, until the call's deadline. The silent one may still answer: it may only be
   # slow. So every call that is sent here must be safe to repeat.
   #
-  # Calls stay with the server that has answered, until it is unsure (`ap`) and another one is sure.
+  # Calls stay with the server that has answered, until another one has a better standing (`ap`).
 
   alias Quorate.{HTTP, JSON, Servers}
 
@@ -24,8 +24,13 @@ defmodule Quorate.Client do
   # Host names are looked up again after this time, and sooner while calls fail.
   @lookup_age 5_000
   @lookup_age_failing 1_000
-  # A search for a sure server takes this long at most, and readers start one this often at most.
+  # A search for a better server takes this long at most, and readers start one this often at most.
   @search_time 1_000
+  # The standing of a server, from worst to best. One that reaches a majority is sure within 10 s,
+  # and leases have to be there by then. In `cp` every server counts as sure.
+  @no_majority 0
+  @unsure 1
+  @sure 2
 
   @doc "Checks the options of a client, and makes it known to the functions that use it."
   def publish(options) do
@@ -121,42 +126,72 @@ defmodule Quorate.Client do
   """
   def call(config, method, path, body \\ nil) do
     with {:ok, status, body, from} <- request(config, method, path, body) do
-      if from.unsure, do: look_for_sure(config, from.server)
+      look_for_better(config, from)
       {:ok, status, body}
     end
   end
 
   @doc "Has a sure server looked for in the background, unless that was done a moment ago."
-  def look_for_sure(config, unsure) do
-    if Servers.due?(config.searched, @search_time),
-      do: spawn(fn -> move_to_sure(config, unsure) end)
+  def look_for_sure(config, server),
+    do: look_for_better(config, %{server: server, standing: @unsure})
+
+  defp look_for_better(config, from) do
+    if from.standing < @sure and Servers.due?(config.searched, @search_time),
+      do: spawn(fn -> move_to_better(config, from) end)
   end
 
   @doc """
-  Asks all servers but the unsure one at once, and makes later calls begin with the first that is
-  sure. Returns whether there was one.
+  Asks all other servers at once, unless an answer is from a sure one. Makes later calls begin with
+  the best, if that is better. Returns whether it is.
   """
-  def move_to_sure(config, unsure) do
+  def move_to_better(_config, %{standing: @sure}), do: false
+
+  def move_to_better(config, from) do
     ask = &HTTP.request(config, &1, "GET", "/leases?limit=1", "", @search_time)
 
     isolated(fn ->
       parent = self()
-      others = Servers.list(config) -- [unsure]
+      others = Servers.list(config) -- [from.server]
       for server <- others, do: spawn_link(fn -> send(parent, {server, ask.(server)}) end)
-
-      Enum.any?(others, fn _ ->
-        receive do
-          {server, {:ok, 200, headers, _}} ->
-            "quorate-sure: true" in headers and Servers.prefer(config, server) == :ok
-
-          _ ->
-            false
-        end
-      end)
+      follow_best(config, from.standing, length(others)) > from.standing
     end)
   end
 
-  @doc "Calls like `call/4`, but starts no search. An answer ends with `%{server: _, unsure: _}`."
+  # Moves at each better answer, since the servers that have not answered yet may hang.
+  defp follow_best(_config, best, pending) when best == @sure or pending == 0, do: best
+
+  defp follow_best(config, best, pending) do
+    receive do
+      {server, {:ok, 200, headers, _}} ->
+        standing = standing(headers)
+        if standing > best, do: Servers.prefer(config, server)
+        follow_best(config, max(best, standing), pending - 1)
+
+      _ ->
+        follow_best(config, best, pending - 1)
+    end
+  end
+
+  defp standing(headers) do
+    cond do
+      "quorate-sure: false" not in headers -> @sure
+      Enum.any?(headers, &no_majority?/1) -> @no_majority
+      true -> @unsure
+    end
+  end
+
+  # The server counts, too, but is not among its peers.
+  defp no_majority?("quorate-peers: " <> counts) do
+    with {reached, "/" <> rest} <- Integer.parse(counts), {peers, ""} <- Integer.parse(rest) do
+      2 * (reached + 1) <= peers + 1
+    else
+      _ -> false
+    end
+  end
+
+  defp no_majority?(_header), do: false
+
+  @doc "Calls like `call/4`, but starts no search. An answer ends with `%{server: _, standing: _}`."
   def request(config, method, path, body \\ nil, timeout \\ nil) do
     timeout = timeout || config.timeout
 
@@ -230,9 +265,9 @@ defmodule Quorate.Client do
         next = List.first(idle_servers(call))
         await(call, pause(Map.get(call.tries, next, 0)))
 
-      {server, {:ok, status, body, unsure}} ->
+      {server, {:ok, status, body, standing}} ->
         Servers.prefer(call.config, server, call.mark)
-        {:ok, status, body, %{server: server, unsure: unsure}}
+        {:ok, status, body, %{server: server, standing: standing}}
     after
       min(time, time_left(call)) ->
         if time_left(call) > 0 do
@@ -269,7 +304,7 @@ defmodule Quorate.Client do
     case JSON.decode(text) do
       {:ok, %{"retryable" => true} = problem} -> {:error, describe(problem)}
       {:ok, problem} when status >= 500 -> {:error, describe(problem)}
-      {:ok, body} -> {:ok, status, body, "quorate-sure: false" in headers}
+      {:ok, body} -> {:ok, status, body, standing(headers)}
       :error -> {:error, "the answer (#{status}) is not JSON: is this a Quorate server?"}
     end
   end

@@ -25,18 +25,18 @@ defmodule Quorate.Renewal do
   """
   def run(config, entries, keeper) do
     # An unsure server may be cut off. Then the leases end at all the others, and its word that a
-    # lease is unknown counts only if no server is sure.
-    {unsure, doubts} = keep_alive(config, entries, keeper)
+    # lease is unknown counts only if no server is better.
+    {from, doubts} = keep_alive(config, entries, keeper)
 
     {_, doubts} =
-      if unsure && Client.move_to_sure(config, unsure),
+      if from && Client.move_to_better(config, from),
         do: keep_alive(config, entries, keeper),
-        else: {unsure, doubts}
+        else: {from, doubts}
 
     resolve(config, doubts, keeper)
   end
 
-  # Reports the leases that are renewed. Returns the server if it is unsure, and the other entries.
+  # Reports the leases that are renewed. Returns who has answered, and the other entries.
   defp keep_alive(config, entries, keeper) do
     sent = Clock.now()
     body = %{leases: Enum.map(entries, & &1.lease)}
@@ -47,7 +47,7 @@ defmodule Quorate.Renewal do
         {renewed, doubts} = entries |> Enum.zip(results) |> Enum.split_with(&renewed?/1)
         send(keeper, {:outcomes, for({entry, _} <- renewed, do: {entry, {:renewed, sent}})})
         doubts = for {entry, result} <- doubts, do: {entry, result, sent}
-        {if(from.unsure, do: from.server), doubts}
+        {from, doubts}
 
       other ->
         {:error, {_, why}} = Client.failure(other)

@@ -37,7 +37,7 @@ defmodule Quorate.Servers do
   @doc "Returns the fields that this module needs in a config."
   def new(endpoints) do
     # `first`: the hash of the server to ask first. `seed` spreads clients over a name's addresses.
-    # `looked_up`, `searched`: when the last lookup and the last search for a sure server began.
+    # `looked_up`, `searched`: when the last lookup and the last search for a better server began.
     times = %{looked_up: long_ago(), searched: long_ago()}
     Map.merge(times, %{endpoints: endpoints, first: :atomics.new(1, []), seed: make_ref()})
   end
