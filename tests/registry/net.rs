@@ -167,6 +167,24 @@ async fn late_frames_arrive_after_the_delay() {
 }
 
 #[tokio::test]
+async fn the_delays_of_incoming_frames_do_not_add_up() {
+    let (one, two) = (links(identity(1)).await, links(identity(2)).await);
+    let (mut a, mut b) = pair(&one, &two).await;
+    let delay = Duration::from_millis(500);
+    two.faults().set([((1, Direction::Incoming), InjectedFault { delay, ..InjectedFault::default() })]);
+    let begun = Instant::now();
+    for number in 0..20 {
+        a.writer.send(&[number]).await.unwrap();
+    }
+    drop(a);
+    for number in 0..20 {
+        assert_eq!(b.reader.recv().await.unwrap(), [number][..]);
+    }
+    assert!((delay..10 * delay).contains(&begun.elapsed()), "{:?}", begun.elapsed());
+    assert!(b.reader.recv().await.is_err(), "the end comes after the frames");
+}
+
+#[tokio::test]
 async fn garbage_on_a_stream_is_dropped_without_taking_memory_or_time() {
     let two = links(identity(2)).await;
     for (garbage, answered) in [(&[0xff_u8; 4096][..], ""), (b"GET / HTTP/1.1\r\n\r\n", "HTTP/1.1 400 Bad Request\r\n")]

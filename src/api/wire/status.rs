@@ -135,7 +135,7 @@ pub static CODE_TABLE: &[CodeRow] = {
             Refusal,
             409,
             None,
-            "A lease with that id exists, with another ttl or another credential.",
+            "A lease with that id exists: with another ttl or credential, or beyond a partition. Choose another id.",
         ),
         row(LeaseForeign, "lease_foreign", Refusal, 403, None, "The lease belongs to another credential."),
         row(NodeUnknown, "node_unknown", Refusal, 404, None, "The cluster has no node with that id."),

@@ -144,6 +144,11 @@ impl PeerContacts {
         self.members().filter(|(_, peer)| peer.liveness == liveness).count()
     }
 
+    /// Returns whether more than half of all servers are alive, this one included.
+    pub fn has_majority(&self) -> bool {
+        2 * (self.count(Liveness::Alive) + 1) > self.members().count() + 1
+    }
+
     pub fn are_all_alive(&self) -> bool {
         self.members().all(|(_, peer)| peer.liveness == Liveness::Alive)
     }
@@ -197,8 +202,7 @@ impl PeerContacts {
 
     /// Brings this node's certainty up to date with its peers.
     pub fn update_certainty(&mut self, is_serving: bool, now: Now) {
-        let has_majority = 2 * (self.count(Liveness::Alive) + 1) > self.members().count() + 1;
-        self.certainty.update(has_majority, is_serving, now);
+        self.certainty.update(self.has_majority(), is_serving, now);
     }
 
     /// Returns whether a peer says that it is sure. None: it does not answer this node itself.

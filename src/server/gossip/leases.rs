@@ -318,6 +318,7 @@ impl LeaseHandler<'_> {
                 // A generated id names the operation that created the lease, and `has_ended` relies
                 // on that. So a client must not make up an id of this form.
                 None if OpId::parse(lease.as_str()).is_some() => return Refusal::LeaseTaken.into(),
+                None if self.replica.map.grants.orphaned().contains_key(lease) => return Refusal::LeaseTaken.into(),
                 None => {}
             }
         }
@@ -335,9 +336,11 @@ impl LeaseHandler<'_> {
     /// new lease must not bring the old entries back. Returns whether there may be more.
     pub fn clear_for_reuse(&mut self, lease: &LeaseId, credential: Option<&CredentialName>) -> bool {
         let map = &self.replica.map;
-        // Beyond a partition a hidden lease may live on, and only its own credential may end it.
-        let is_foreign = self.view().terms(lease).is_some_and(|terms| !may_act(credential, &terms));
-        if OpId::parse(lease.as_str()).is_some() || map.timers.state(lease) == LeaseState::Live || is_foreign {
+        // Beyond a partition the lease may live on. Only its own credential may end it, and only on
+        // the side that its holder would have moved to.
+        let is_own = self.view().terms(lease).is_none_or(|terms| may_act(credential, &terms));
+        let may_end = is_own && self.contacts.has_majority();
+        if OpId::parse(lease.as_str()).is_some() || map.timers.state(lease) == LeaseState::Live || !may_end {
             return false;
         }
         let timers = map.timers.of(lease).iter().map(|timer| timer.id).collect();

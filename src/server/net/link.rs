@@ -11,7 +11,7 @@ use quorate_api::NodeId;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::sync::Notify;
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 use super::fault::{Direction, FaultEffect, FaultTable};
 use super::peers::LinkGuard;
@@ -24,6 +24,8 @@ const HEADER_LEN: usize = 8;
 /// Bytes that a cut or slow link holds for its peer. Then the connection breaks, as it would in the
 /// end with a full socket.
 const HELD_BYTES_MAX: usize = 64 * 1024 * 1024;
+/// Incoming frames that wait for an injected delay at the same time, at most.
+const READ_AHEAD_LEN_MAX: usize = 1_000;
 
 /// Appends one frame to `out`. Fails if the payload is longer than [`FRAME_LEN_MAX`].
 pub fn encode_frame(payload: &[u8], out: &mut BytesMut) -> io::Result<()> {
@@ -105,8 +107,8 @@ pub struct LinkReader {
     replaced: Arc<Notify>,
     faults: FaultTable,
     guard: LinkGuard,
-    /// A frame that was read, and that a fault holds back until this time.
-    held: Option<(Bytes, Instant)>,
+    /// Frames that were read, each with the time until which a fault holds it back.
+    held: VecDeque<(io::Result<Bytes>, Instant)>,
 }
 
 impl LinkReader {
@@ -119,7 +121,7 @@ impl LinkReader {
         faults: FaultTable,
         guard: LinkGuard,
     ) -> Self {
-        Self { peer, reader, buffer, len_max, replaced: Arc::default(), faults, guard, held: None }
+        Self { peer, reader, buffer, len_max, replaced: Arc::default(), faults, guard, held: VecDeque::new() }
     }
 
     /// Reads no more frames after this notification.
@@ -134,25 +136,47 @@ impl LinkReader {
     /// Returns the next payload, or `UnexpectedEof` when the peer has closed the connection. After
     /// an error the link is useless; cancelling loses nothing.
     pub async fn recv(&mut self) -> io::Result<Bytes> {
-        if self.held.is_none() {
-            let payload = tokio::select! {
-                biased;
-                payload = read_frame(&mut self.reader, &mut self.buffer, self.len_max) => payload?,
-                () = self.replaced.notified() => return Err(io::ErrorKind::ConnectionAborted.into()),
-            };
-            self.guard.check(self.peer)?;
-            let now = Instant::now();
-            let due = match self.faults.effect(self.peer, Direction::Incoming) {
+        if self.held.is_empty() {
+            let payload = self.read().await?;
+            match self.faults.effect(self.peer, Direction::Incoming) {
                 FaultEffect::Pass => return Ok(payload),
-                FaultEffect::Cut => now,
-                FaultEffect::Delay(by) => now + by,
-            };
-            self.held = Some((payload, due));
+                effect => self.hold(Ok(payload), effect),
+            }
         }
-        let due = self.held.as_ref().expect("just filled").1;
+        // Later frames wait at the same time, as on a long wire. Otherwise their delays would add
+        // up.
+        let due = self.held[0].1;
+        while self.has_room()
+            && let Ok(frame) = timeout_at(due, self.read()).await
+        {
+            self.hold(frame, self.faults.effect(self.peer, Direction::Incoming));
+        }
         sleep_until(due).await;
         self.faults.wait_until_healed(self.peer, &[Direction::Incoming]).await;
-        Ok(self.held.take().expect("just filled").0)
+        self.held.pop_front().expect("it is not empty").0
+    }
+
+    async fn read(&mut self) -> io::Result<Bytes> {
+        let payload = tokio::select! {
+            biased;
+            payload = read_frame(&mut self.reader, &mut self.buffer, self.len_max) => payload?,
+            () = self.replaced.notified() => return Err(io::ErrorKind::ConnectionAborted.into()),
+        };
+        self.guard.check(self.peer)?;
+        Ok(payload)
+    }
+
+    fn hold(&mut self, frame: io::Result<Bytes>, effect: FaultEffect) {
+        let delay = if let FaultEffect::Delay(by) = effect { by } else { Duration::ZERO };
+        self.held.push_back((frame, Instant::now() + delay));
+    }
+
+    /// Returns whether to read on while the first frame is held back. Not after an error.
+    fn has_room(&self) -> bool {
+        let bytes = self.held.iter().map(|(frame, _)| frame.as_ref().ok().map(Bytes::len)).sum::<Option<usize>>();
+        self.held[0].1 > Instant::now()
+            && self.held.len() < READ_AHEAD_LEN_MAX
+            && bytes.is_some_and(|bytes| bytes < HELD_BYTES_MAX)
     }
 }
 

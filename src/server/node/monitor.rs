@@ -251,7 +251,10 @@ impl Event {
             ),
             Event::Sure { seconds } => info!(seconds, "this node is sure in ap again"),
             Event::Down { node, peer } => {
-                warn!("node {node} does not answer: check that it runs, and that TCP reaches {peer} from here");
+                warn!(
+                    "node {node} does not answer: check that it runs, that TCP reaches {peer} from here, and that it \
+                     reaches this node's peer port"
+                );
             }
             Event::Up { node, seconds } => info!(seconds, "node {node} answers again"),
             Event::SlowDisk { ms, slowest_ms } => warn!(

@@ -124,18 +124,43 @@ fn creating_a_lease_with_a_chosen_id_is_idempotent() {
 
 #[test]
 fn a_new_lease_under_an_old_id_brings_nothing_back() {
-    let mut world = calm(2);
+    let mut world = calm(3);
     let id: LeaseId = "worker-7".parse().unwrap();
     let create = Action::CreateLease { lease: Some(id.clone()), ttl_ms: 1_000, credential: None };
     world.execute(1, create.clone());
     granted(world.register_with(1, "x", "o", &id));
     world.run(50);
-    world.cut(&[&[1], &[2]]);
+    world.cut(&[&[1, 3], &[2]]);
     world.run(4_000);
     // The lease has ended here, and nothing has been removed: the other side may keep it alive.
     assert_eq!(world.owner(1, "x"), None);
     assert!(matches!(world.execute(1, create), Outcome::LeaseCreated { .. }));
     assert_eq!(world.owner(1, "x"), None);
+}
+
+#[test]
+fn a_node_without_a_majority_does_not_reuse_the_id_of_a_lease_that_may_live_on() {
+    // The lease is hidden at node 1, or its timer has ended there.
+    for created_at in [2, 1] {
+        let mut world = calm(3);
+        let id: LeaseId = "worker-7".parse().unwrap();
+        let create = Action::CreateLease { lease: Some(id.clone()), ttl_ms: 2_000, credential: None };
+        world.execute(created_at, create.clone());
+        granted(world.register_with(created_at, "x", "o", &id));
+        world.run(50);
+        let renew_for_5_s = |world: &mut World| {
+            for _ in 0..10 {
+                world.keep(2, &id).unwrap();
+                world.run(500);
+            }
+        };
+        world.cut(&[&[1], &[2, 3]]);
+        renew_for_5_s(&mut world);
+        assert_eq!(world.execute(1, create), Outcome::Refused(Refusal::LeaseTaken));
+        world.heal();
+        renew_for_5_s(&mut world);
+        assert_eq!(world.owners("x"), all("o", 3));
+    }
 }
 
 #[test]
