@@ -538,12 +538,12 @@ async fn the_time_in_which_the_machine_was_suspended_counts() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_id_of_a_long_lease_is_freed_in_slices() {
-    let cluster = Cluster::start(2, GossipFlaws::default()).await;
+    let cluster = Cluster::start(3, GossipFlaws::default()).await;
     let lease = Some("long".parse().unwrap());
     let create = Action::CreateLease { lease: lease.clone(), ttl_ms: 3_000, credential: None };
     cluster.execute(1, create.clone(), 2).await;
     // Garbage is not collected while a node that knows the lease is away.
-    cluster.cut(&[&[1], &[2]]);
+    cluster.cut(&[&[1, 3], &[2]]);
     let join = |at| join(&format!("m{at}"), lease.as_ref());
     let gossip = &cluster.nodes[&1].gossip;
     gossip.registry.batch((0..2_000).map(join).collect(), &CommandOptions::new(soon())).await.unwrap();
