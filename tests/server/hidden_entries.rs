@@ -10,10 +10,10 @@ use super::nodes::{Nodes, http};
 const LEASE: &str = r#"{"ttl_ms":5000,"lease":"l"}"#;
 const BOUND: &str = r#"{"owner":"o","lease":"l"}"#;
 
-/// Starts two nodes, and cuts them apart until the second one hides the name `x`. The first one has
-/// registered `x` with a lease, and `fixed` without one.
+/// Starts three nodes, and cuts the first one off until the second one hides the name `x`. The
+/// first one has registered `x` with a lease, and `fixed` without one.
 fn with_hidden_name() -> Nodes {
-    let nodes = Nodes::start(2, &["--enable-faults"]);
+    let nodes = Nodes::start(3, &["--enable-faults"]);
     let (first, second) = (nodes.http_port(0), nodes.http_port(1));
     assert_eq!(http(first, "PUT", "/v1/ap/names/fixed", r#"{"owner":"o"}"#).unwrap().status, 201);
     assert_eq!(http(first, "POST", "/v1/ap/leases", LEASE).unwrap().status, 201);
