@@ -38,6 +38,8 @@ defmodule LossesTest do
 
   test "ap: a name that the next server has never seen is registered there", %{name: name} do
     on_exit(fn -> Cluster.quorate(["heal"]) end)
+    # After another test's cut the client would leave the first server before the name is there.
+    Cluster.await_sure()
     wires = for server <- 1..2, do: Wire.start_link(Cluster.port(server))
     client = client(:ap, endpoints: Enum.map(wires, &elem(&1, 0)), ttl: 10_000)
     {config, _, _} = Quorate.split({client, name})
