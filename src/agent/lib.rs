@@ -1,1 +1,36 @@
-//! The agent.
+//! Quorate for programs that people already run: DNS, and a part of Consul's HTTP API.
+//!
+//! An agent runs on each machine, and serves that machine's programs. It is a client of the
+//! servers: it has no id and no disk, and uses nothing but their public API. Its rules are protocol
+//! G1 to G4.
+//!
+//! ```no_run
+//! use quorate_agent::{Agent, Config};
+//! use quorate_client::Client;
+//!
+//! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
+//! let client = Client::builder().endpoints(["http://127.0.0.1:7401"]).build()?;
+//! Agent::bind(client, Config::default()).await?.run().await;
+//! # Ok(()) }
+//! ```
+//!
+//! In reading order:
+//!
+//! - [`config`], [`agent`]: the settings, and the ports that are opened
+//! - [`catalog`]: the copy of the registry, and the watch that keeps it
+//! - [`dns`], [`consul`]: the two protocols
+//! - [`index`], [`listener`], [`metrics`]: small parts that they share
+
+#![warn(unnameable_types)]
+
+mod agent;
+mod catalog;
+mod config;
+mod consul;
+mod dns;
+mod index;
+mod listener;
+mod metrics;
+
+pub use crate::agent::{Agent, BindError};
+pub use crate::config::{Config, DnsName};

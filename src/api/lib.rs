@@ -55,8 +55,8 @@ pub use crate::wire::body::{
     EndedBody, EntryBody, GroupBody, GroupsBody, HiddenBody, MembersBody, NamesBody, ProblemBody,
 };
 pub use crate::wire::cluster::{
-    AcknowledgedBody, ConflictBody, ConflictsBody, ContenderBody, LeaderBody, MemberBody, NewNodeBody, ReadyBody,
-    RemovedBody, SnapshotBody, TransferBody,
+    AcknowledgedBody, ConflictBody, ConflictsBody, ContenderBody, CredentialBody, LeaderBody, MemberBody, NewNodeBody,
+    ReadyBody, RemovedBody, SnapshotBody, TransferBody,
 };
 pub use crate::wire::cluster_status::{
     ApStatus, ClusterStatus, CpStatus, DiskStatus, NodeStatus, PeerState, RejectedStatus, Role,
@@ -96,6 +96,11 @@ pub mod event {
 /// The headers of answers.
 pub mod header {
     pub use crate::wire::header::{ACKS, MODE, NODE, PEERS, REVISION, STALENESS_MS, SURE, parse_share};
+}
+
+/// Host names, and members that are addresses.
+pub mod host {
+    pub use crate::wire::host::{is_allowed, is_same_name, split_address, without_port};
 }
 
 /// Writes and reads the bodies of leases, and the cursors of their pages.

@@ -7,6 +7,7 @@ use clap::Args;
 use quorate_api::{Code, FailureReason, Mode, Token};
 use quorate_client::{Builder, Cause, Causes, Client, ClientEvent, Error};
 use quorate_server::number;
+use rand::seq::SliceRandom;
 
 use super::Exit;
 use super::control::first_port;
@@ -106,6 +107,12 @@ impl Connect {
 }
 
 impl Servers {
+    /// Puts the endpoints in random order, so that many clients with the same flags use all
+    /// servers.
+    pub fn shuffle(&mut self) {
+        self.endpoints.shuffle(&mut rand::rng());
+    }
+
     pub fn client(&self, mode: Mode, timeout: Duration) -> Result<Client, UsageError> {
         Ok(self.builder(mode, timeout)?.build()?)
     }

@@ -5,10 +5,12 @@
 //! - [`registry`], [`hold`], [`lease`], [`conflicts`], [`batch`], [`watch`], [`messages`]: names,
 //!   groups and what belongs to them
 //! - [`lock`], [`run`], [`program`]: commands that hold a name or membership while a program runs
+//! - [`agent`]: DNS and Consul's API for the programs of one machine
 //! - [`serve`], [`health`], [`cluster`], [`backup`], [`credential`], [`logging`]: servers
 //! - [`dev`], [`local`], [`control`], [`supervise`]: a local cluster to try things out
 //! - `referee`: `compare` and the other commands of the referee, which a build may leave out
 
+mod agent;
 mod backup;
 mod batch;
 mod cluster;
@@ -100,6 +102,8 @@ enum Command {
     Dev(dev::DevArgs),
     /// Runs one node
     Serve(Box<quorate_server::ServeArgs>),
+    /// Serves DNS and a part of Consul's API to the programs on this machine
+    Agent(agent::AgentArgs),
     /// Checks whether the node on this machine is alive, or ready
     Health(health::HealthArgs),
     /// Shows the cluster, or adds and removes nodes
@@ -131,7 +135,7 @@ const GROUPS: &[(&str, &[&str])] = &[
     ("Groups and messages", &["join", "leave", "members", "groups", "run", "send", "publish", "inbox"]),
     ("Leases and changes", &["lease", "watch", "batch"]),
     ("Local cluster", &["dev", "cut", "heal", "kill", "pause", "resume", "restart"]),
-    ("Servers", &["serve", "health", "cluster", "backup", "restore", "credential", "completions"]),
+    ("Servers", &["serve", "agent", "health", "cluster", "backup", "restore", "credential", "completions"]),
     #[cfg(feature = "referee")]
     ("Referee", &["compare", "campaign", "check", "export", "clean"]),
 ];
@@ -156,7 +160,7 @@ pub fn main() -> ExitCode {
         return code;
     }
     // First of all, because parsing takes time.
-    if std::env::args_os().nth(1).is_some_and(|command| command == "serve") {
+    if std::env::args_os().nth(1).is_some_and(|command| command == "serve" || command == "agent") {
         serve::ignore_sighup();
     }
     let parsed = command_line().try_get_matches().and_then(|matches| Cli::from_arg_matches(&matches));
@@ -173,6 +177,7 @@ pub fn main() -> ExitCode {
     }
     logging::start(match &cli.command {
         Command::Serve(args) => Some(args.log_format),
+        Command::Agent(args) => Some(args.log_format),
         _ => None,
     });
     let code = run_command(cli.command).unwrap_or_else(|e| {
@@ -188,6 +193,7 @@ pub fn main() -> ExitCode {
 fn run_command(command: Command) -> anyhow::Result<ExitCode> {
     let done = match command {
         Command::Serve(args) => serve::run(*args),
+        Command::Agent(args) => agent::run(args),
         Command::Health(args) => health::run(args),
         Command::Dev(args) => dev::run(args),
         Command::Local(command) => local::run(command),

@@ -227,7 +227,7 @@ async fn repeat(call: impl AsyncFn() -> Result<(), Error>) -> anyhow::Result<()>
 
 /// Raises the limit of open files as far as the process may. It is often 1,024, and a node has more
 /// connections than that.
-fn raise_descriptor_limit() {
+pub(super) fn raise_descriptor_limit() {
     use rustix::process::{Resource, getrlimit, setrlimit};
     let mut limit = getrlimit(Resource::Nofile);
     limit.current = limit.maximum;

@@ -20,8 +20,25 @@ use super::addresses::Host;
 /// credential, and no server at `https://` is trusted.
 #[derive(Clone, Default)]
 pub struct Access {
-    credential: Option<HeaderValue>,
+    credential: AccessToken,
     tls: Option<Arc<ClientConfig>>,
+}
+
+/// The token of a credential, as it is sent to servers. The default is no token.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub struct AccessToken(pub(super) Option<HeaderValue>);
+
+impl AccessToken {
+    /// Takes a token of visible ASCII characters.
+    pub fn new(token: &str) -> Result<Self, AccessError> {
+        if token.is_empty() || !token.bytes().all(|b| b.is_ascii_graphic()) {
+            return Err(AccessError::Token);
+        }
+        let mut value = HeaderValue::from_str(&format!("Bearer {token}")).map_err(|_| AccessError::Token)?;
+        // Keeps the token out of debug output.
+        value.set_sensitive(true);
+        Ok(Self(Some(value)))
+    }
 }
 
 /// Why a credential or certificate cannot be used.
@@ -45,13 +62,7 @@ pub struct TlsIdentity<'a> {
 impl Access {
     /// Sends a token with each request. To servers at `http://` it goes unencrypted.
     pub fn credential(mut self, token: &str) -> Result<Self, AccessError> {
-        if token.is_empty() || !token.bytes().all(|b| b.is_ascii_graphic()) {
-            return Err(AccessError::Token);
-        }
-        let mut value = HeaderValue::from_str(&format!("Bearer {token}")).map_err(|_| AccessError::Token)?;
-        // Keeps the token out of debug output.
-        value.set_sensitive(true);
-        self.credential = Some(value);
+        self.credential = AccessToken::new(token)?;
         Ok(self)
     }
 
@@ -140,7 +151,7 @@ impl ServerCertVerifier for AnyServer {
 
 impl fmt::Debug for Access {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Access {{ credential: {}, tls: {} }}", self.credential.is_some(), self.tls.is_some())
+        write!(f, "Access {{ credential: {}, tls: {} }}", self.credential.0.is_some(), self.tls.is_some())
     }
 }
 
@@ -163,7 +174,7 @@ pub(super) struct Endpoint {
     /// The value of the `Host` header.
     pub authority: HeaderValue,
     pub tls: Option<Tls>,
-    pub credential: Option<HeaderValue>,
+    pub credential: AccessToken,
 }
 
 /// The TLS settings of a server, and the name that its certificate must have.

@@ -7,14 +7,15 @@ use std::time::Duration;
 use hyper::Method;
 use quorate_api::path::quote;
 use quorate_api::{
-    AcknowledgedBody, Action, Answer, ClusterStatus, ConflictsBody, Faults, KeepAliveReply, LeaderBody, LeaseId,
-    MemberBody, MessageBody, Mode, NewNodeBody, NodeId, Outcome, Query, ReadyBody, Recipient, RecordId, Refusal,
-    RemovedBody, Reply, SnapshotBody, Token, TransferBody, batch, lease, message, write,
+    AcknowledgedBody, Action, Answer, ClusterStatus, ConflictsBody, CredentialBody, Faults, KeepAliveReply, LeaderBody,
+    LeaseId, MemberBody, MessageBody, Mode, NewNodeBody, NodeId, Outcome, Query, ReadyBody, Recipient, RecordId,
+    Refusal, RemovedBody, Reply, SnapshotBody, Token, TransferBody, batch, lease, message, write,
 };
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::value::RawValue;
 
+use super::access::AccessToken;
 use super::connection::Response;
 use super::error::{Cause, CommandError};
 use super::options::CallOptions;
@@ -41,6 +42,8 @@ pub struct Call<'a, T, E> {
     pub(crate) read: ReadResponse<'a, T, E>,
     pub(crate) resend: Resend,
     pub(crate) target: Target,
+    /// The token to send in place of the client's own.
+    pub(crate) token: Option<&'a AccessToken>,
 }
 
 type MakeRequest<'a, E> = Box<dyn Fn(&CallOptions) -> Result<PreparedRequest, E> + Send + Sync + 'a>;
@@ -80,7 +83,19 @@ impl<'a, T, E> Call<'a, T, E> {
         request: impl Fn(&CallOptions) -> Result<PreparedRequest, E> + Send + Sync + 'a,
         read: impl Fn(&Response) -> Result<T, E> + Send + Sync + 'a,
     ) -> Self {
-        Self { request: Box::new(request), read: Box::new(read), resend, target: Target::AnyNode }
+        Self { request: Box::new(request), read: Box::new(read), resend, target: Target::AnyNode, token: None }
+    }
+
+    /// Sends the call with somebody else's token, or with none, and never with the client's own.
+    /// For a program that passes calls on.
+    pub fn with_token(self, token: &'a AccessToken) -> Self {
+        Self { token: Some(token), ..self }
+    }
+
+    /// Never sends the call again once it may have been applied, even if that is safe. The outcome
+    /// of a repeated command does not say whether the first attempt or somebody else did the work.
+    pub fn at_most_once(self) -> Self {
+        Self { resend: Resend::IfNotApplied, ..self }
     }
 }
 
@@ -130,8 +145,8 @@ impl<'a> Call<'a, (), ()> {
         tokens: &'a [Token],
         seen: &'a [RecordId],
     ) -> Call<'a, Result<KeepAliveReply, Refusal>, CommandError> {
-        let Call { request, read, resend, target } = Call::keep_alive_reply(mode, id, tokens, seen);
-        Call { request, read: Box::new(move |response| Ok(read(response)?.value)), resend, target }
+        let Call { request, read, resend, target, token } = Call::keep_alive_reply(mode, id, tokens, seen);
+        Call { request, read: Box::new(move |response| Ok(read(response)?.value)), resend, target, token }
     }
 
     /// Keeps a lease alive, and also gives what the headers of the answer say.
@@ -185,6 +200,11 @@ impl<'a> Call<'a, (), ()> {
     /// Gives the cluster as the node sees it.
     pub fn cluster() -> Call<'a, ClusterStatus, Cause> {
         ask_node(Method::GET, "/v1/cluster?".to_owned(), NO_BODY)
+    }
+
+    /// Gives the rights of the client's credential.
+    pub fn credential() -> Call<'a, CredentialBody, Cause> {
+        ask_node(Method::GET, "/v1/credential?".to_owned(), NO_BODY)
     }
 
     /// Asks whether the node serves this mode, or both.

@@ -13,7 +13,7 @@ use quorate_api::{ClusterStatus, FailureReason, NodeId};
 use serde::Serialize;
 use tokio::time::{Instant, timeout_at};
 
-use super::access::{Access, Endpoint, UrlError};
+use super::access::{Access, AccessToken, Endpoint, UrlError};
 use super::addresses::Host;
 use super::call::{Call, Target};
 use super::connection::{Connection, Response, ResponseStart};
@@ -70,7 +70,8 @@ impl Caller {
     }
 
     async fn call_here<T, E: CallError>(&self, call: &Call<'_, T, E>, options: &CallOptions) -> Result<T, E> {
-        let response = self.exchange((call.request)(options)?, options).await.map_err(E::from_command_error)?;
+        let token = call.token.unwrap_or(&self.endpoint.credential);
+        let response = self.exchange((call.request)(options)?, token, options).await.map_err(E::from_command_error)?;
         (call.read)(&response)
     }
 
@@ -114,7 +115,7 @@ impl Caller {
     /// Gets a path as it is. Returns the status and the body.
     pub async fn get(&self, path: &str, timeout: Duration) -> Result<(u16, Bytes), Cause> {
         let response = self
-            .exchange(PreparedRequest::get(path.to_owned()), &CallOptions::within(timeout))
+            .exchange(PreparedRequest::get(path.to_owned()), &self.endpoint.credential, &CallOptions::within(timeout))
             .await
             .map_err(Cause::from_command_error)?;
         Ok((response.status, response.body))
@@ -123,7 +124,9 @@ impl Caller {
     /// Gets a path as it is, over a new connection. Returns the status, and reads no body.
     pub async fn status(&self, path: &str, timeout: Duration) -> Result<u16, Cause> {
         let deadline = Instant::now() + timeout;
-        let request = self.http(PreparedRequest::get(path.to_owned())).map_err(Cause::from_command_error)?;
+        let request = self
+            .http(PreparedRequest::get(path.to_owned()), &self.endpoint.credential)
+            .map_err(Cause::from_command_error)?;
         let status = async { self.connect(deadline).await?.status(request).await };
         timeout_at(deadline, status).await.unwrap_or(Err(Cause::TimedOut))
     }
@@ -138,15 +141,20 @@ impl Caller {
         let body =
             serde_json::to_vec(body).map_err(|error| CommandError::NotApplied(Cause::Garbled(error.to_string())))?;
         let prepared = PreparedRequest { method: Method::POST, path: path.to_owned(), headers: Vec::new(), body };
-        let response = self.exchange(prepared, &CallOptions::within(timeout)).await?;
+        let response = self.exchange(prepared, &self.endpoint.credential, &CallOptions::within(timeout)).await?;
         Ok((response.status, response.body))
     }
 
     /// Sends one request and reads the whole response. It was not applied if no byte was sent.
-    async fn exchange(&self, prepared: PreparedRequest, options: &CallOptions) -> Result<Response, CommandError> {
+    async fn exchange(
+        &self,
+        prepared: PreparedRequest,
+        token: &AccessToken,
+        options: &CallOptions,
+    ) -> Result<Response, CommandError> {
         let now = Instant::now();
         let connect_by = now + options.connect_timeout.min(options.timeout);
-        let request = self.http(prepared)?;
+        let request = self.http(prepared, token)?;
         let mut sent = false;
         match timeout_at(now + options.timeout, self.exchange_once(request, connect_by, &mut sent)).await {
             Ok(result) => result,
@@ -158,15 +166,15 @@ impl Caller {
     /// Sends one request whose response may be a stream, over a connection of its own.
     pub(super) async fn stream(&self, prepared: PreparedRequest, timeout: Duration) -> Result<ResponseStart, Cause> {
         let deadline = Instant::now() + timeout;
-        let request = self.http(prepared).map_err(Cause::from_command_error)?;
+        let request = self.http(prepared, &self.endpoint.credential).map_err(Cause::from_command_error)?;
         let start = async { self.connect(deadline).await?.start(request).await };
         timeout_at(deadline, start).await.unwrap_or(Err(Cause::TimedOut))
     }
 
-    fn http(&self, prepared: PreparedRequest) -> Result<Request<Full<Bytes>>, CommandError> {
+    fn http(&self, prepared: PreparedRequest, token: &AccessToken) -> Result<Request<Full<Bytes>>, CommandError> {
         let mut builder =
             Request::builder().method(prepared.method).uri(prepared.path).header(HOST, &self.endpoint.authority);
-        if let Some(credential) = &self.endpoint.credential {
+        if let Some(credential) = &token.0 {
             builder = builder.header(AUTHORIZATION, credential);
         }
         for (name, value) in prepared.headers {

@@ -69,7 +69,7 @@ mod response;
 pub use quorate_api as api;
 pub use quorate_api::{Change, Consistency, Entry, Filter, Holder, Mode, Page, Position, Refusal, Revision, Token};
 
-pub use crate::access::{Access, AccessError, TlsIdentity, UrlError};
+pub use crate::access::{Access, AccessError, AccessToken, TlsIdentity, UrlError};
 pub use crate::backup::Download;
 pub use crate::bindings::NameLoss;
 pub use crate::call::Call;

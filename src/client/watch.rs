@@ -70,6 +70,9 @@ pub struct Watch {
     /// The entries that were returned, from the time when the first state is complete.
     view: Option<WatchView>,
     is_unsure: bool,
+    /// `cp`: the last word of a server was that changes may be late.
+    is_stalled: bool,
+    streams: u64,
     ready: VecDeque<WatchUpdate>,
 }
 
@@ -84,6 +87,8 @@ impl Client {
             pages: None,
             view: None,
             is_unsure: false,
+            is_stalled: false,
+            streams: 0,
             ready: VecDeque::new(),
         }
     }
@@ -132,6 +137,19 @@ impl Watch {
         self.view.iter().flat_map(WatchView::entries)
     }
 
+    /// Returns whether the [entries](Watch::entries) are all that there are: the state is complete,
+    /// and it is followed at a server that is sure (`ap`) or reaches a majority (`cp`).
+    pub fn is_current(&self) -> bool {
+        let is_complete = self.view.is_some() && self.pages.is_none() && self.position().is_some();
+        is_complete && self.stream.is_open() && !self.is_unsure && !self.is_stalled
+    }
+
+    /// Returns how many streams the watch has opened. A server ends a stream when the rights of its
+    /// credential change, so each stream may show other entries.
+    pub fn streams(&self) -> u64 {
+        self.streams
+    }
+
     /// Returns whether some of the entries are absent at the server, which is unsure.
     pub(super) fn is_holding_back(&self) -> bool {
         self.view.as_ref().is_some_and(WatchView::is_holding_back)
@@ -146,8 +164,9 @@ impl Watch {
             }
             if !self.stream.is_open() {
                 let request = self.request();
-                if let Err(cause) = self.stream.open(request).await {
-                    self.open_failed(cause)?;
+                match self.stream.open(request).await {
+                    Ok(()) => self.streams += 1,
+                    Err(cause) => self.open_failed(cause)?,
                 }
                 continue;
             }
@@ -189,6 +208,7 @@ impl Watch {
             }
             WatchEvent::Synced => {
                 self.stream.reset_backoff();
+                self.is_stalled = false;
                 self.take_state();
             }
             WatchEvent::Change(changes) => {
@@ -219,12 +239,14 @@ impl Watch {
                 }
             }
             WatchEvent::Progress { quorum } => {
-                if quorum != Some(false) {
+                self.is_stalled = quorum == Some(false);
+                if !self.is_stalled {
                     self.stream.reset_backoff();
                 }
                 self.ready.push_back(WatchUpdate::Progress { quorum });
             }
             WatchEvent::Stalled => {
+                self.is_stalled = true;
                 self.ready.push_back(WatchUpdate::Stalled);
                 // Perhaps only this server is cut off.
                 if self.stream.client().servers().count() > 1 {

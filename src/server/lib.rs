@@ -46,7 +46,7 @@ mod service;
 pub use crate::http::message_body;
 pub use crate::log_queue::{LogQueue, STDERR, STDOUT};
 pub use crate::node::config::{ClusterToJoin, Config, ConflictPolicy, JoinArgs, LogFormat, ServeArgs};
-pub use crate::node::flags::number;
+pub use crate::node::flags::{host_pattern, number};
 pub use crate::node::identity::StoredIdentity;
 pub use crate::node::memory::purge_in_background;
 pub use crate::node::node::RunningNode;

@@ -9,6 +9,14 @@ use super::{Breach, Source, assert_none, read, sources};
 const LAYERS: &[(&str, &[&str])] = &[
     ("api/model", &[]),
     ("api/wire", &["model"]),
+    ("agent/index", &[]),
+    ("agent/listener", &[]),
+    ("agent/metrics", &[]),
+    ("agent/config", &[]),
+    ("agent/catalog", &["index"]),
+    ("agent/dns", &["config", "listener", "metrics", "catalog"]),
+    ("agent/consul", &["config", "index", "listener", "metrics", "catalog"]),
+    ("agent/agent", &["config", "metrics", "catalog", "dns", "consul"]),
     ("server/registry", &[]),
     ("server/cluster", &["registry"]),
     ("server/messages", &["registry"]),
@@ -94,7 +102,8 @@ const KNOWN_CYCLES: &[(&[&str], &str)] = &[
     ),
 ];
 
-/// Returns the crate's directory and the module that a file is. The program's crate is `src` itself.
+/// Returns the crate's directory and the module that a file is. The program's crate is `src`
+/// itself.
 fn module_of(source: &Source) -> (String, Vec<String>) {
     let file: &Path = source.file.strip_prefix("src").unwrap();
     let parts = file.iter().map(|part| part.to_str().unwrap().trim_end_matches(".rs").to_owned());
@@ -111,8 +120,8 @@ fn paths(line: &str, module: &[String]) -> Vec<String> {
         if let Some(path) = piece.strip_prefix("crate::") {
             return Some(path.to_owned());
         }
-        // A module inside a file uses one `super` more than the file. Its path then begins further up,
-        // where fewer imports are allowed.
+        // A module inside a file uses one `super` more than the file. Its path then begins further
+        // up, where fewer imports are allowed.
         let rest = piece.strip_prefix("super::")?.trim_start_matches("super::");
         let base = &module[..module.len().saturating_sub(piece.matches("super::").count())];
         Some(base.iter().map(String::as_str).chain([rest]).collect::<Vec<_>>().join("::"))

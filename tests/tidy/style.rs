@@ -74,7 +74,8 @@ fn breaches(source: &Source, rules: &BTreeSet<String>) -> Vec<Breach> {
     found
 }
 
-/// Returns the words of all names in a line of code, in lower case. Comments and strings are left out.
+/// Returns the words of all names in a line of code, in lower case. Comments and strings are left
+/// out.
 fn words(line: &str) -> Vec<String> {
     // A product's name, not the word "keeper".
     let code = line.split("//").next().unwrap_or_default().replace("ZooKeeper", "Zookeeper");
@@ -131,7 +132,9 @@ fn cited(line: &str) -> impl Iterator<Item = &str> {
     let after = line.split("protocol ").skip(1);
     after.map(|rest| rest.split(|c: char| !c.is_ascii_alphanumeric()).next().unwrap_or_default()).filter(|word| {
         let (letter, number) = word.split_at(word.len().min(1));
-        matches!(letter, "A" | "C" | "T") && !number.is_empty() && number.bytes().all(|byte| byte.is_ascii_digit())
+        matches!(letter, "A" | "C" | "G" | "H" | "T")
+            && !number.is_empty()
+            && number.bytes().all(|byte| byte.is_ascii_digit())
     })
 }
 

@@ -1,4 +1,4 @@
-//! The JSON bodies of changes to the cluster, and of conflicts.
+//! The JSON bodies of changes to the cluster, of a caller's rights, and of conflicts.
 
 use serde::{Deserialize, Serialize};
 
@@ -62,6 +62,20 @@ pub struct SnapshotBody {
     pub node: u64,
     /// The last log entry in the snapshot.
     pub index: u64,
+}
+
+/// The rights of the caller. A prefix covers the names and groups that begin with it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct CredentialBody {
+    /// Null at a server without credentials.
+    pub name: Option<String>,
+    /// May end all leases, and change the cluster.
+    pub admin: bool,
+    /// All prefixes that the caller may read. The empty one covers everything.
+    pub read: Vec<String>,
+    /// All prefixes that the caller may write.
+    pub write: Vec<String>,
 }
 
 /// One page of conflict records, oldest first.

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use serde::Serialize;
 use serde_json::value::RawValue;
 
+use super::host::split_address;
 use super::json::bytes;
 use crate::model::ident::{Group, Meta};
 
@@ -37,7 +38,7 @@ impl PrometheusTargets {
 
     /// Adds a member if it is a HOST:PORT. Returns about how many bytes of JSON were added.
     pub fn add(&mut self, member: &str, meta: &Meta) -> usize {
-        if !is_address(member) {
+        if split_address(member).is_none() {
             return 0;
         }
         let mut added = member.len() + TARGET_BYTES;
@@ -56,15 +57,6 @@ impl PrometheusTargets {
     }
 }
 
-fn is_address(member: &str) -> bool {
-    let Some((host, port)) = member.rsplit_once(':') else { return false };
-    let is_host = match host.strip_prefix('[').and_then(|host| host.strip_suffix(']')) {
-        Some(ip) => ip.contains(':') && ip.bytes().all(|b| b.is_ascii_hexdigit() || b":.".contains(&b)),
-        None => !host.is_empty() && host.bytes().all(|b| b.is_ascii_alphanumeric() || b"-._".contains(&b)),
-    };
-    is_host && port.bytes().all(|b| b.is_ascii_digit()) && port.parse::<u16>().is_ok_and(|port| port > 0)
-}
-
 fn labels(group: &Group, meta: &Meta) -> BTreeMap<String, String> {
     let values = serde_json::from_str::<BTreeMap<String, &RawValue>>(meta.as_str()).unwrap_or_default();
     let own = values.into_iter().map(|(key, value)| {
@@ -79,17 +71,6 @@ fn labels(group: &Group, meta: &Meta) -> BTreeMap<String, String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn only_addresses_with_a_port_are_targets() {
-        for address in ["a:1", "10.0.0.5:80", "[::1]:65535", "[::ffff:10.0.0.5]:80", "web-1.eu_west.example.:80"] {
-            assert!(is_address(address), "{address}");
-        }
-        for other in ["", "a", ":80", "a:", "a:0", "a:+80", "a:65536", "::1:80", "[]:80", "[a]:80", "a/b:80", "a b:80"]
-        {
-            assert!(!is_address(other), "{other}");
-        }
-    }
 
     #[test]
     fn metas_become_labels_with_valid_names_and_text_values() {

@@ -15,7 +15,7 @@
 //!   [`faults`]: their JSON bodies
 //! - [`discovery`]: groups for Prometheus
 //! - [`sse`]: server-sent events
-//! - [`path`], [`header`]: names in paths, names of headers
+//! - [`path`], [`header`], [`host`]: names in paths, names of headers, names of machines
 
 pub mod batch;
 pub mod body;
@@ -27,6 +27,7 @@ pub mod error;
 pub mod event;
 pub mod faults;
 pub mod header;
+pub mod host;
 pub mod json;
 pub mod lease;
 pub mod message;

@@ -1,6 +1,5 @@
 //! Admission: which web pages may call, and how much callers may hold of this node at once.
 
-use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -12,6 +11,7 @@ use axum::http::header::{
 use axum::http::{Response, StatusCode, Uri};
 use futures_util::FutureExt;
 use quorate_api::Code;
+use quorate_api::host::{is_allowed, is_same_name, without_port};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
 use super::HttpState;
@@ -205,34 +205,20 @@ pub(super) fn foreign_origin() -> Rejection {
 
 /// Refuses a Host that is no name of this server.
 ///
-/// The owner of a web page may point the page's own name at this machine (DNS rebinding). The
-/// browser then sends no `Origin`, and lets the page read the answers. Health and metrics have no
-/// entries in them, and probes ask for them under any name.
+/// Refuses a host name that a foreign web page may have pointed at this machine. Health and metrics
+/// have no entries in them, and probes ask for them under any name.
 pub(super) fn check_host(state: &HttpState, uri: &Uri, headers: &HeaderMap) -> Result<(), Rejection> {
     let host = uri.host().or_else(|| headers.get(HOST)?.to_str().ok().map(without_port));
     let Some(host) = host.map(|host| host.trim_end_matches('.')) else { return Ok(()) };
     let is_in = |url: &str| split_url(url).is_some_and(|(_, known, _)| is_same_name(known, host));
-    if is_local_name(host)
+    if is_allowed(host, &state.allow_hosts)
         || matches!(uri.path(), "/livez" | "/readyz" | "/metrics")
-        || state.allow_hosts.iter().any(|allowed| covers(allowed, host))
         || state.service.node_urls().any(|(_, url)| is_in(&url))
     {
         return Ok(());
     }
     let detail = format!("if {host} is a name of this server, start the server with --allow-host {host}");
     Err(Rejection { code: Code::UnknownHost, detail: detail.into() })
-}
-
-/// Returns whether a value of `--allow-host` covers a host name.
-fn covers(allowed: &str, host: &str) -> bool {
-    match allowed.strip_prefix('.') {
-        Some(domain) => host.match_indices('.').any(|(dot, _)| is_same_name(domain, &host[dot + 1..])),
-        None => allowed == "*" || is_same_name(allowed, host),
-    }
-}
-
-fn is_same_name(known: &str, host: &str) -> bool {
-    known.trim_end_matches('.').eq_ignore_ascii_case(host)
 }
 
 /// Answers a browser that asks, before a request, whether it may send it.
@@ -254,22 +240,6 @@ pub(super) fn share_with(headers: &mut HeaderMap, origin: &HeaderValue) {
     headers.insert(ACCESS_CONTROL_ALLOW_ORIGIN, origin.clone());
     headers.insert(ACCESS_CONTROL_EXPOSE_HEADERS, HeaderValue::from_static(EXPOSED_HEADERS));
     headers.append(VARY, HeaderValue::from_static("Origin"));
-}
-
-/// Returns whether nobody else can have pointed a name at this machine: addresses, `localhost` and
-/// names of one word.
-fn is_local_name(host: &str) -> bool {
-    !host.contains('.')
-        || host.parse::<Ipv4Addr>().is_ok()
-        || host.starts_with('[')
-        || host.to_ascii_lowercase().ends_with(".localhost")
-}
-
-fn without_port(host: &str) -> &str {
-    match host.rsplit_once(':') {
-        Some((host, port)) if port.bytes().all(|b| b.is_ascii_digit()) => host,
-        _ => host,
-    }
 }
 
 /// Returns the scheme, host and port of a URL. The port may be empty.

@@ -1,9 +1,10 @@
-//! The cluster's status, the conflicts of `ap`, and the faults in force at this node.
+//! The cluster's status, the caller's rights, the conflicts of `ap`, and the faults in force here.
 
 use axum::body::Body;
 use axum::http::Method;
 use quorate_api::{
-    AcknowledgedBody, Certainty, ClusterStatus, Code, ConflictBody, ConflictsBody, Faults, LinkFault, RecordId, write,
+    AcknowledgedBody, Certainty, ClusterStatus, Code, ConflictBody, ConflictsBody, CredentialBody, Faults, LinkFault,
+    RecordId, write,
 };
 use utoipa::openapi::schema::{ObjectBuilder, Type};
 
@@ -25,6 +26,10 @@ pub fn routes() -> Vec<Route> {
             .named("cluster", "cluster_status", "Returns the status of the cluster as this node sees it.")
             .params(&[TIMEOUT])
             .answer::<ClusterStatus>(200, "The cluster."),
+        Route::new(Method::GET, "/v1/credential", |request, _| Box::pin(credential(request)))
+            .named("cluster", "get_credential", "Returns the name and the rights of the caller's credential.")
+            .params(&[TIMEOUT])
+            .answer::<CredentialBody>(200, "The caller's rights."),
         Route::new(Method::GET, "/v1/ap/conflicts", |request, _| Box::pin(conflicts(request)))
             .named(
                 "conflicts",
@@ -70,6 +75,11 @@ pub fn routes() -> Vec<Route> {
 async fn status(request: &HttpRequest<'_>) -> HandlerResult {
     request.deadline()?;
     Ok(json(200, write::bytes(1_024, &request.service().status(request.caller)?)))
+}
+
+async fn credential(request: &HttpRequest<'_>) -> HandlerResult {
+    request.deadline()?;
+    Ok(json(200, write::bytes(256, &request.caller.describe()?)))
 }
 
 async fn conflicts(request: &HttpRequest<'_>) -> HandlerResult {

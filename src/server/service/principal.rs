@@ -5,7 +5,7 @@
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 
-use quorate_api::{Action, CredentialName, Query};
+use quorate_api::{Action, CredentialBody, CredentialName, Query};
 
 /// The rights of a credential. A prefix covers the names and the groups that begin with it; the
 /// empty one covers all.
@@ -114,6 +114,18 @@ impl Principal {
     /// Returns the prefixes that a caller who is no admin may read: also those that it may write.
     pub(super) fn readable(&self) -> impl Iterator<Item = &str> {
         self.rights().into_iter().flat_map(|rights| rights.read.iter().chain(&rights.write)).map(String::as_str)
+    }
+
+    /// Returns the caller's rights. Lists leave out what it may not read, so only these rights tell
+    /// a caller whether a key is absent or hidden from it.
+    pub fn describe(&self) -> Result<CredentialBody, Forbidden> {
+        self.check_known()?;
+        let (name, admin) = (self.name().map(String::from), self.is_admin());
+        let (read, write) = match self.rights().filter(|_| !admin) {
+            Some(rights) => (self.readable().map(str::to_owned).collect(), rights.write.clone()),
+            None => (vec![String::new()], vec![String::new()]),
+        };
+        Ok(CredentialBody { name, admin, read, write })
     }
 
     pub(super) fn may_read(&self, key: &str) -> bool {

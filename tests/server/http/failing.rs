@@ -22,10 +22,11 @@ use super::raw;
 use super::support::{Server, backends, reference, state_of, valid_body};
 
 /// Routes that make no fallible call to a registry, to messaging or to the cluster.
-const CANNOT_FAIL: [(&str, &str); 8] = [
+const CANNOT_FAIL: [(&str, &str); 9] = [
     ("GET", "/livez"),
     ("GET", "/metrics"),
     ("GET", "/v1/cluster"),
+    ("GET", "/v1/credential"),
     ("GET", "/v1/faults"),
     ("PUT", "/v1/faults"),
     ("DELETE", "/v1/faults"),

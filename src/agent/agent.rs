@@ -1,0 +1,76 @@
+//! Opens the ports of an agent, and runs its parts.
+
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use quorate_client::Client;
+use tokio::net::TcpListener;
+use tokio::task::JoinSet;
+
+use crate::catalog::{self, Catalog};
+use crate::config::Config;
+use crate::consul::{self, ConsulApi};
+use crate::dns::{DnsSockets, Zone};
+use crate::metrics::Metrics;
+
+/// An agent whose ports are open.
+#[derive(Debug)]
+pub struct Agent {
+    client: Client,
+    config: Config,
+    dns: Option<DnsSockets>,
+    consul: Option<TcpListener>,
+}
+
+/// A port that cannot be opened.
+#[derive(Debug, thiserror::Error)]
+pub enum BindError {
+    #[error("cannot serve DNS at {0}: {1}")]
+    Dns(SocketAddr, io::Error),
+    #[error("cannot serve Consul's API at {0}: {1}")]
+    Consul(SocketAddr, io::Error),
+}
+
+impl Agent {
+    /// Opens the ports, and calls no server yet. The client's credential is used for the copy
+    /// alone: keys and sessions use the token of their caller.
+    pub async fn bind(client: Client, config: Config) -> Result<Self, BindError> {
+        let dns = match config.dns {
+            Some(address) => Some(DnsSockets::bind(address).await.map_err(|why| BindError::Dns(address, why))?),
+            None => None,
+        };
+        let consul = match config.consul {
+            Some(address) => Some(TcpListener::bind(address).await.map_err(|why| BindError::Consul(address, why))?),
+            None => None,
+        };
+        Ok(Self { client, config, dns, consul })
+    }
+
+    /// Returns the address for DNS, with the port that was chosen.
+    pub fn dns_address(&self) -> Option<SocketAddr> {
+        self.dns.as_ref().map(DnsSockets::address)
+    }
+
+    /// Returns the address for Consul's API, with the port that was chosen.
+    pub fn consul_address(&self) -> Option<SocketAddr> {
+        self.consul.as_ref()?.local_addr().ok()
+    }
+
+    /// Serves until the future is dropped, whatever becomes of the servers.
+    ///
+    /// # Panics
+    /// If a part of the agent has a bug. Going on would give answers from a copy that nobody keeps.
+    pub async fn run(self) {
+        let (catalog, metrics) = (Arc::new(Catalog::new()), Arc::new(Metrics::new()));
+        let mut parts = JoinSet::new();
+        parts.spawn(catalog::follow(self.client.clone(), self.config.prefixes.clone(), catalog.clone()));
+        if let Some(sockets) = self.dns {
+            parts.spawn(sockets.serve(Zone::new(&self.config, catalog.clone(), metrics.clone())));
+        }
+        if let Some(listener) = self.consul {
+            parts.spawn(consul::serve(listener, ConsulApi::new(self.client, self.config, catalog, metrics)));
+        }
+        parts.join_all().await;
+    }
+}

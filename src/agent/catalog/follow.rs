@@ -1,0 +1,173 @@
+//! Keeps the copy by one watch (protocol G1).
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate_api::{Change, Filter, Subject};
+use quorate_client::{Call, Client, Watch, WatchUpdate};
+use tokio::time::{Instant, sleep};
+
+use super::Catalog;
+use super::state::{CatalogState, Scope};
+
+/// The pause before a watch that a server has rejected is tried again.
+const RETRY_PAUSE: Duration = Duration::from_secs(2);
+/// The time that services get to join a `cp` cluster that has replaced the last one.
+const NEW_CLUSTER_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Follows the registry for ever. Without prefixes it follows all keys.
+pub(crate) async fn follow(client: Client, prefixes: Vec<String>, catalog: Arc<Catalog>) {
+    let mut follower = Follower { client, prefixes, catalog, cluster: None, keep_until: Instant::now(), doubt: None };
+    loop {
+        if let Err(why) = follower.follow_one_watch().await {
+            follower.doubt(why);
+            sleep(RETRY_PAUSE).await;
+        }
+    }
+}
+
+/// The task that writes the copy.
+///
+/// An entry leaves the copy in two ways. A server reports its end, which the watch passes on only
+/// if it was deliberate or the server is sure. Or a whole state lacks it while the watch is
+/// current.
+struct Follower {
+    client: Client,
+    prefixes: Vec<String>,
+    catalog: Arc<Catalog>,
+    /// `cp`: the cluster that the copy is of.
+    cluster: Option<u32>,
+    /// Entries that a whole state lacks stay until then.
+    keep_until: Instant,
+    /// The doubt that was logged last.
+    doubt: Option<String>,
+}
+
+impl Follower {
+    /// Runs a watch until the credential's rights change, or fails with the reason why it has
+    /// ended.
+    async fn follow_one_watch(&mut self) -> Result<(), String> {
+        let scope = self.scope().await?;
+        let (name_prefixes, group_prefixes) = (self.prefixes.clone(), self.prefixes.clone());
+        let mut watch = self.client.watch(Filter { name_prefixes, group_prefixes, ..Filter::default() }).with_state();
+        // The number of the stream for which the scope is known to be right.
+        let mut checked_stream = 0;
+        // The copy may have entries that the watch does not have.
+        let mut has_leftovers = true;
+        loop {
+            let update = watch.next().await.map_err(|why| format!("the watch was rejected: {why}"))?;
+            has_leftovers |= self.apply(&update, &watch);
+            if !watch.is_current() {
+                doubt_of(&update).into_iter().for_each(|why| self.doubt(why));
+                continue;
+            }
+            if checked_stream != watch.streams() {
+                match self.scope().await {
+                    Ok(now) if now == scope => checked_stream = watch.streams(),
+                    // A `cp` stream continues without the entries that have become readable.
+                    Ok(_) => return Ok(()),
+                    Err(why) => {
+                        self.doubt(why);
+                        continue;
+                    }
+                }
+            }
+            self.note_cluster(&watch);
+            if Instant::now() < self.keep_until {
+                self.doubt("the servers are of another cluster now, and services get 30 s to join it".to_owned());
+                continue;
+            }
+            self.catalog.change(|state| {
+                if std::mem::take(&mut has_leftovers) {
+                    state.retain(watch.entries());
+                }
+                state.confirm(&scope);
+            });
+            if self.doubt.take().is_some() {
+                tracing::info!("the copy is current");
+            }
+        }
+    }
+
+    /// Asks a server which keys the watch can show.
+    async fn scope(&self) -> Result<Scope, String> {
+        let rights = self.client.call(Call::credential()).await;
+        let rights = rights.map_err(|why| format!("{why}; check --endpoints and --credential-file"))?;
+        let watched = if self.prefixes.is_empty() { vec![String::new()] } else { self.prefixes.clone() };
+        Ok(Scope { watched, readable: rights.read })
+    }
+
+    /// Applies an update to the copy. Returns whether an entry stays that the watch has dropped.
+    fn apply(&self, update: &WatchUpdate, watch: &Watch) -> bool {
+        match update {
+            WatchUpdate::State(entries) => {
+                self.catalog.change(|state| entries.iter().for_each(|entry| state.insert(entry)));
+                false
+            }
+            WatchUpdate::Change(set) => {
+                // The differences of a state have no position. That state may be another cluster's.
+                let is_of_state = watch.position().is_none();
+                self.catalog.change(|state| set.changes.iter().for_each(|it| apply_change(state, it, is_of_state)));
+                for subject in set.changes.iter().filter_map(Change::subject) {
+                    if let Subject::Name(name) = subject {
+                        // An error means that no reader waits.
+                        let _ = self.catalog.names.send(name.clone());
+                    }
+                }
+                is_of_state
+            }
+            WatchUpdate::Synced
+            | WatchUpdate::Progress { .. }
+            | WatchUpdate::Stalled
+            | WatchUpdate::Unsure
+            | WatchUpdate::Sure
+            | WatchUpdate::Resync
+            | WatchUpdate::Interrupted(_) => false,
+        }
+    }
+
+    /// Begins the wait for services if the cluster was restored or built anew. Such a cluster has a
+    /// majority at once, and is still empty.
+    fn note_cluster(&mut self, watch: &Watch) {
+        let cluster = watch.position().and_then(|position| position.cluster);
+        let last = std::mem::replace(&mut self.cluster, cluster);
+        if last.is_some() && last != cluster && self.catalog.read().counts() != (0, 0) {
+            self.keep_until = Instant::now() + NEW_CLUSTER_TIMEOUT;
+        }
+    }
+
+    fn doubt(&mut self, why: String) {
+        if self.doubt.as_ref() != Some(&why) {
+            tracing::warn!(%why, "the copy is not current: it keeps what it has");
+            self.catalog.change(|state| state.doubt(why.clone()));
+            self.doubt = Some(why);
+        }
+    }
+}
+
+fn apply_change(state: &mut CatalogState, change: &Change, keeps_ended: bool) {
+    match change {
+        Change::Registered { entry, .. } | Change::Updated { entry, .. } | Change::Joined { entry } => {
+            state.insert(entry);
+        }
+        Change::Ended { entry, .. } | Change::Left { entry, .. } if !keeps_ended => state.remove(&entry.holder),
+        Change::Ended { .. } | Change::Left { .. } | Change::LeaseExpired { .. } | Change::Conflict { .. } => {}
+    }
+}
+
+/// Returns what an update says against the copy.
+fn doubt_of(update: &WatchUpdate) -> Option<String> {
+    match update {
+        WatchUpdate::Unsure => Some("the server is unsure: it has just started, or is or was cut off".to_owned()),
+        WatchUpdate::Stalled | WatchUpdate::Progress { quorum: Some(false) } => {
+            Some("the server cannot reach a majority of the cluster".to_owned())
+        }
+        WatchUpdate::Interrupted(cause) => Some(format!("no server continues the watch: {cause}")),
+        WatchUpdate::State(_)
+        | WatchUpdate::Synced
+        | WatchUpdate::Change(_)
+        | WatchUpdate::Progress { .. }
+        | WatchUpdate::Sure
+        | WatchUpdate::Resync => None,
+    }
+}

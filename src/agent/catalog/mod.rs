@@ -1,0 +1,61 @@
+//! The agent's copy of the registry (protocol G1). DNS and Consul's catalog are answered from it.
+//!
+//! - [`instance`]: a member as an instance of a service
+//! - [`state`]: the copy, and when it may say that something is absent
+//! - [`mod@follow`]: the watch that keeps the copy
+//! - this file: the copy as many tasks share it
+
+mod follow;
+mod instance;
+mod state;
+
+use std::sync::{PoisonError, RwLock, RwLockReadGuard};
+
+use quorate_api::Name;
+use tokio::sync::{broadcast, watch};
+
+pub(crate) use self::follow::follow;
+pub(crate) use self::instance::{Host, Instance};
+pub(crate) use self::state::{CatalogState, Uncertain};
+
+/// A reader that falls behind by more changes of names than this reads its key again.
+const NAME_CHANGES_MAX: usize = 1_024;
+
+/// The copy, with the means to wait for its changes.
+#[derive(Debug)]
+pub(crate) struct Catalog {
+    state: RwLock<CatalogState>,
+    index: watch::Sender<u64>,
+    names: broadcast::Sender<Name>,
+}
+
+impl Catalog {
+    pub fn new() -> Self {
+        let (index, names) = (watch::Sender::new(0), broadcast::Sender::new(NAME_CHANGES_MAX));
+        Self { state: RwLock::new(CatalogState::new()), index, names }
+    }
+
+    pub fn read(&self) -> RwLockReadGuard<'_, CatalogState> {
+        self.state.read().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns a receiver that is woken after each change of a service.
+    pub fn service_changes(&self) -> watch::Receiver<u64> {
+        self.index.subscribe()
+    }
+
+    /// Returns a receiver of the names that change. It is a hint: the watch may lag, or lack
+    /// rights.
+    pub fn name_changes(&self) -> broadcast::Receiver<Name> {
+        self.names.subscribe()
+    }
+
+    /// Changes the copy, and wakes the readers that wait for a service.
+    fn change(&self, change: impl FnOnce(&mut CatalogState)) {
+        let mut state = self.state.write().unwrap_or_else(PoisonError::into_inner);
+        change(&mut state);
+        let index = state.index();
+        drop(state);
+        self.index.send_if_modified(|last| std::mem::replace(last, index) != index);
+    }
+}

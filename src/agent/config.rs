@@ -1,0 +1,72 @@
+//! The settings of an agent.
+
+use std::fmt;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::str::FromStr;
+
+/// The settings of an [`Agent`](crate::Agent). The defaults are Consul's ports, on loopback.
+#[derive(Clone, Debug)]
+pub struct Config {
+    /// The address for DNS, by UDP and TCP. With port 0 the system chooses one.
+    pub dns: Option<SocketAddr>,
+    /// The address for Consul's API, and for the agent's health and metrics.
+    pub consul: Option<SocketAddr>,
+    pub domain: DnsName,
+    /// The only datacenter that callers may ask for.
+    pub datacenter: DnsName,
+    /// The name that the agent gives for its own machine.
+    pub node_name: String,
+    /// Only groups and names that begin with one of these are copied. Empty: all are.
+    pub prefixes: Vec<String>,
+    /// Further host names of the Consul port, as `quorate_api::host::is_allowed` takes them.
+    pub allowed_hosts: Vec<String>,
+}
+
+impl Default for Config {
+    fn default() -> Self {
+        Self {
+            dns: Some((Ipv4Addr::LOCALHOST, 8600).into()),
+            consul: Some((Ipv4Addr::LOCALHOST, 8500).into()),
+            domain: DnsName("quorate".to_owned()),
+            datacenter: DnsName("dc1".to_owned()),
+            node_name: "localhost".to_owned(),
+            prefixes: Vec::new(),
+            allowed_hosts: Vec::new(),
+        }
+    }
+}
+
+/// A part of a name in DNS: one or more labels in lower case, without a final dot.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct DnsName(String);
+
+impl DnsName {
+    /// A domain, a datacenter and an encoded address together have to fit in the 255 bytes of a
+    /// name.
+    const LEN_MAX: usize = 100;
+
+    pub fn as_str(&self) -> &str {
+        &self.0
+    }
+}
+
+impl FromStr for DnsName {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let text = text.strip_suffix('.').unwrap_or(text);
+        let is_label = |label: &str| {
+            (1..=63).contains(&label.len()) && label.bytes().all(|b| b.is_ascii_alphanumeric() || b"-_".contains(&b))
+        };
+        if text.len() > Self::LEN_MAX || !text.split('.').all(is_label) {
+            return Err("expected up to 100 letters, digits, hyphens and dots, such as consul or eu.example");
+        }
+        Ok(Self(text.to_ascii_lowercase()))
+    }
+}
+
+impl fmt::Display for DnsName {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}

@@ -1,0 +1,139 @@
+//! A key as a name (protocol G2). Nothing here calls a server.
+
+use data_encoding::{BASE64, HEXLOWER};
+use quorate_api::{Action, Condition, Entry, Holder, LeaseId, Meta, Name, Owner, Revision, Token};
+use ring::digest::{Context, SHA256};
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use super::response::ApiError;
+use super::session_id::SessionId;
+
+/// A value with its flags.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(super) struct Content {
+    pub value: Vec<u8>,
+    pub flags: u64,
+}
+
+/// The meta of a key. Text stays text, so that the live page and `quorate whereis` show it.
+#[derive(Debug, Default, Serialize, Deserialize)]
+struct ContentMeta {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    value: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    base64: Option<String>,
+    /// A string, as many parsers round a number of 64 bits.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    flags: Option<String>,
+}
+
+/// A name as Consul's callers see it.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(super) struct Key {
+    pub name: Name,
+    pub content: Content,
+    pub lease: Option<LeaseId>,
+    pub token: Token,
+    pub revision: Revision,
+    /// The name was not written through an agent. Its value is its owner, and it cannot be written.
+    pub is_foreign: bool,
+    /// Its session has ended, and the lease lives on only for the lock delay (protocol G4).
+    pub has_lapsed: bool,
+}
+
+impl Content {
+    /// Returns the command that gives a name this content, and locks it if there is a lease.
+    pub fn register(&self, name: &Name, lease: Option<&LeaseId>, condition: Condition) -> Result<Action, ApiError> {
+        let (name, owner, meta) = (name.clone(), self.owner(lease)?, self.meta()?);
+        Ok(Action::Register { name, owner, meta, lease: lease.cloned(), condition })
+    }
+
+    /// Returns the owner, which differs for each content. So each new value is a new grant, and
+    /// its token covers the value.
+    fn owner(&self, lease: Option<&LeaseId>) -> Result<Owner, ApiError> {
+        let mut hash = Context::new(&SHA256);
+        hash.update(&self.flags.to_be_bytes());
+        hash.update(&self.value);
+        let writer = lease.map_or("consul", LeaseId::as_str);
+        Ok(format!("{writer}:{}", HEXLOWER.encode(&hash.finish().as_ref()[..16])).parse()?)
+    }
+
+    pub fn meta(&self) -> Result<Meta, ApiError> {
+        let flags = (self.flags != 0).then(|| self.flags.to_string());
+        let encode = |meta: ContentMeta| json!(ContentMeta { flags: flags.clone(), ..meta }).to_string().parse().ok();
+        let text = String::from_utf8(self.value.clone()).ok();
+        // Escapes can make text six times as long.
+        text.and_then(|text| encode(ContentMeta { value: Some(text), ..ContentMeta::default() }))
+            .or_else(|| encode(ContentMeta { base64: Some(BASE64.encode(&self.value)), ..ContentMeta::default() }))
+            .ok_or_else(ApiError::too_large)
+    }
+
+    /// Reads the content of an entry that an agent has written.
+    fn of(entry: &Entry) -> Option<Self> {
+        let meta = serde_json::from_str::<ContentMeta>(entry.meta.as_str()).ok()?;
+        let value = match meta.value {
+            Some(text) => text.into_bytes(),
+            None => BASE64.decode(meta.base64?.as_bytes()).ok()?,
+        };
+        let content = Self { value, flags: meta.flags.map_or(Some(0), |flags| flags.parse().ok())? };
+        (content.owner(entry.lease.as_ref()).ok()?.as_str() == entry.holder_text()).then_some(content)
+    }
+}
+
+impl Key {
+    pub fn of(entry: Entry) -> Result<Self, ApiError> {
+        let own = Content::of(&entry);
+        let Holder::Owner(name, owner) = entry.holder else { return Err(ApiError::unexpected(&entry.holder)) };
+        Ok(Self {
+            name,
+            is_foreign: own.is_none(),
+            content: own.unwrap_or_else(|| Content { value: String::from(owner).into_bytes(), flags: 0 }),
+            lease: entry.lease,
+            token: entry.token,
+            revision: entry.revision,
+            has_lapsed: false,
+        })
+    }
+
+    pub fn session(&self) -> Option<SessionId> {
+        SessionId::of_lease(self.lease.as_ref()?)
+    }
+
+    /// Returns `ModifyIndex`. A lock lapses without a write, so the lowest bit says that it has.
+    pub fn index(&self) -> u64 {
+        revision_index(&self.revision).unwrap_or_default() | u64::from(self.has_lapsed)
+    }
+
+    /// Returns whether the key has not been written since it had this `ModifyIndex`.
+    pub fn is_at(&self, index: u64) -> bool {
+        self.index() / 2 == index / 2
+    }
+
+    pub fn json(&self) -> Value {
+        let Content { value, flags } = &self.content;
+        let mut pair = json!({
+            "Key": self.name,
+            "Value": (!value.is_empty()).then(|| BASE64.encode(value)),
+            "Flags": flags,
+            "LockIndex": 0,
+            "CreateIndex": self.index(),
+            "ModifyIndex": self.index(),
+        });
+        if let Some(lease) = self.lease.as_ref().filter(|_| !self.has_lapsed) {
+            pair["Session"] = self.session().map_or_else(|| lease.to_string(), |session| session.to_string()).into();
+        }
+        pair
+    }
+}
+
+/// Returns twice the revision of `cp`, or twice the clock in the revision of an entry of `ap`. The
+/// revision of a whole answer of `ap` has no number.
+pub(super) fn revision_index(revision: &Revision) -> Option<u64> {
+    let number = match Token::parse(revision.mode(), &revision.to_string()).ok()? {
+        Token::Cp(revision) => revision,
+        Token::Ap(token) => token.hlc,
+    };
+    // Callers do not block at index 0, which an empty cluster would have.
+    Some(number.wrapping_mul(2).max(1))
+}

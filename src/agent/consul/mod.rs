@@ -1,0 +1,24 @@
+//! A part of Consul's HTTP API. `docs/coming-from-consul.md` says which, call for call.
+//!
+//! - [`server`], [`routes`]: connections, and the list of calls
+//! - [`api`]: what all calls share
+//! - [`request`], [`response`], [`duration`]: parameters, answers and errors, as Consul writes them
+//! - [`services`]: the catalog, from the agent's copy
+//! - [`key`], [`reads`], [`writes`]: keys, as names at the servers (protocol G2 and G3)
+//! - [`session_id`], [`sessions`]: sessions, as leases (protocol G4)
+
+mod api;
+mod duration;
+mod key;
+mod reads;
+mod request;
+mod response;
+mod routes;
+mod server;
+mod services;
+mod session_id;
+mod sessions;
+mod writes;
+
+pub(crate) use self::api::ConsulApi;
+pub(crate) use self::server::serve;

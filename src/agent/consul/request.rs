@@ -1,0 +1,154 @@
+//! A request with its parameters. A parameter that a call does not know is refused: it may be a
+//! filter, and its caller would take the answer for a filtered one.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use http_body_util::{BodyExt, LengthLimitError, Limited};
+use hyper::body::Incoming;
+use hyper::header::{AUTHORIZATION, HOST};
+use hyper::http::request::Parts;
+use hyper::{Method, Request};
+use quorate_api::host::{is_allowed, without_port};
+use quorate_api::path::{unquote, unquote_parameter};
+use quorate_client::AccessToken;
+use serde::Serialize;
+use tokio::time::{Instant, timeout};
+
+use super::duration;
+use super::response::{ApiError, HttpResponse, plain};
+use crate::config::Config;
+
+/// No value that is longer than this fits in a meta.
+const BODY_LEN_MAX: usize = 16 * 1024;
+const BODY_TIMEOUT: Duration = Duration::from_secs(10);
+/// The times for which Consul lets a query block.
+const WAIT_DEFAULT: Duration = Duration::from_secs(300);
+const WAIT_MAX: Duration = Duration::from_secs(600);
+/// The parameters that every call takes. The last two allow an old answer, and demand nothing.
+const COMMON_PARAMETERS: [&str; 5] = ["dc", "token", "pretty", "stale", "cached"];
+
+/// A request whose body has been read.
+#[derive(Debug)]
+pub(super) struct ConsulRequest {
+    pub method: Method,
+    /// Decoded.
+    pub path: String,
+    pub token: AccessToken,
+    pub body: Bytes,
+    parameters: Vec<(String, String)>,
+}
+
+/// The wish to wait until the index of an answer is another one.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Blocking {
+    pub index: u64,
+    pub deadline: Instant,
+}
+
+impl ConsulRequest {
+    pub async fn read(request: Request<Incoming>, config: &Config) -> Result<Self, ApiError> {
+        let (head, body) = request.into_parts();
+        check_host(&head, config)?;
+        let bad_url = |why| ApiError::bad(format!("cannot decode the URL: {why}"));
+        let path = unquote(head.uri.path()).map_err(bad_url)?.into_owned();
+        let mut parameters = Vec::new();
+        for pair in head.uri.query().unwrap_or_default().split('&').filter(|pair| !pair.is_empty()) {
+            let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
+            let decode = |text| unquote_parameter(text).map(String::from).map_err(bad_url);
+            parameters.push((decode(name)?, decode(value)?));
+        }
+        let (method, token, body) = (head.method.clone(), AccessToken::default(), read_body(body).await?);
+        let mut request = Self { method, path, token, body, parameters };
+        request.token = request.find_token(&head)?;
+        let own = config.datacenter.as_str();
+        if let Some(other) = request.all("dc").find(|dc| !dc.is_empty() && !dc.eq_ignore_ascii_case(own)) {
+            let why = format!("there is no datacenter {other:?}: ask for {own:?}, or change the agent's --datacenter");
+            return Err(ApiError::bad(why));
+        }
+        for scope in ["X-Consul-Namespace", "X-Consul-Partition"] {
+            if head.headers.get(scope).is_some_and(|value| !value.is_empty()) {
+                return Err(ApiError::bad(format!("Quorate's agent does not have {scope}: leave the header out")));
+            }
+        }
+        Ok(request)
+    }
+
+    /// Finds the token in the three places that Consul knows, in its order.
+    fn find_token(&self, head: &Parts) -> Result<AccessToken, ApiError> {
+        let header = |name: &str| head.headers.get(name).map(|value| String::from_utf8_lossy(value.as_bytes()));
+        let (own, authorization) = (header("X-Consul-Token"), header(AUTHORIZATION.as_str()));
+        let bearer = authorization.as_deref().and_then(|value| value.split_once(' '));
+        let bearer = bearer.filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer")).map(|(_, token)| token.trim());
+        match [self.get("token"), own.as_deref(), bearer].into_iter().flatten().find(|token| !token.is_empty()) {
+            Some(token) => AccessToken::new(token).map_err(|why| ApiError::forbidden(&why)),
+            None => Ok(AccessToken::default()),
+        }
+    }
+
+    /// Refuses every parameter but these and the common ones.
+    pub fn allow(&self, known: &[&str]) -> Result<(), ApiError> {
+        // Some clients send a filter that is empty.
+        let is_void = |name: &str, value: &str| value.is_empty() && ["filter", "ns", "partition"].contains(&name);
+        for (name, value) in &self.parameters {
+            if !known.contains(&name.as_str()) && !COMMON_PARAMETERS.contains(&name.as_str()) && !is_void(name, value) {
+                let takes = known.iter().chain(&COMMON_PARAMETERS).copied().collect::<Vec<_>>().join(", ");
+                return Err(ApiError::bad(format!(
+                    "Quorate's agent does not have the parameter {name:?} here, and ignores none. This call takes: {takes}"
+                )));
+            }
+        }
+        Ok(())
+    }
+
+    pub fn all<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a str> {
+        self.parameters.iter().filter(move |(known, _)| known == name).map(|(_, value)| value.as_str())
+    }
+
+    pub fn get<'a>(&'a self, name: &'a str) -> Option<&'a str> {
+        self.all(name).next()
+    }
+
+    /// Returns whether a flag is there. Its value does not count: clients send `1`, `True` or none.
+    pub fn has(&self, name: &str) -> bool {
+        self.get(name).is_some()
+    }
+
+    pub fn number(&self, name: &str) -> Result<Option<u64>, ApiError> {
+        let bad = |text| ApiError::bad(format!("{name} has to be a number from 0 to 2^64 - 1, not {text:?}"));
+        self.get(name).map(|text| text.parse().map_err(|_| bad(text))).transpose()
+    }
+
+    /// Reads `index` and `wait`. Returns none if the query is not to block.
+    pub fn blocking(&self) -> Result<Option<Blocking>, ApiError> {
+        let wait = self.get("wait").filter(|wait| !wait.is_empty()).map(|wait| duration::parse("wait", wait));
+        let wait = wait.transpose()?.filter(|wait| !wait.is_zero()).unwrap_or(WAIT_DEFAULT).min(WAIT_MAX);
+        let index = if self.get("index") == Some("") { None } else { self.number("index")? };
+        Ok(index.filter(|index| *index > 0).map(|index| Blocking { index, deadline: Instant::now() + wait }))
+    }
+
+    /// Returns a 200 with JSON, indented if the caller has asked for that.
+    pub fn json(&self, value: &impl Serialize) -> HttpResponse {
+        let text = if self.has("pretty") { serde_json::to_vec_pretty(value) } else { serde_json::to_vec(value) };
+        plain(200, "application/json", text.expect("the keys of all maps are strings"))
+    }
+}
+
+/// Keeps foreign web pages from reading the catalog through a browser on this machine.
+fn check_host(head: &Parts, config: &Config) -> Result<(), ApiError> {
+    match head.uri.host().or_else(|| head.headers.get(HOST)?.to_str().ok().map(without_port)) {
+        Some(host) if !is_allowed(host, &config.allowed_hosts) => {
+            Err(ApiError::new(403, format!("if {host} is a name of this agent, start it with --allow-host {host}")))
+        }
+        Some(_) | None => Ok(()),
+    }
+}
+
+async fn read_body(body: Incoming) -> Result<Bytes, ApiError> {
+    match timeout(BODY_TIMEOUT, Limited::new(body, BODY_LEN_MAX).collect()).await {
+        Ok(Ok(whole)) => Ok(whole.to_bytes()),
+        Ok(Err(why)) if why.is::<LengthLimitError>() => Err(ApiError::too_large()),
+        Ok(Err(why)) => Err(ApiError::bad(format!("cannot read the body: {why}"))),
+        Err(_) => Err(ApiError::new(408, "the body did not arrive within 10 s")),
+    }
+}

@@ -1,0 +1,103 @@
+//! Answers and errors. As in Consul, an error is one line of plain text, and everything that may
+//! pass is a 500: that is the only status that Patroni and `consul lock` try again.
+
+use std::fmt::{Debug, Display};
+
+use bytes::Bytes;
+use http_body_util::Full;
+use hyper::header::{CONTENT_TYPE, HeaderValue, X_CONTENT_TYPE_OPTIONS};
+use hyper::{Response, StatusCode};
+use quorate_api::{Code, IdentError};
+use quorate_client::{Cause, Error};
+
+use crate::catalog::Uncertain;
+
+pub(super) type HttpResponse = Response<Full<Bytes>>;
+
+/// An answer that is no success.
+#[derive(Clone, Debug, thiserror::Error)]
+#[error("{line}")]
+pub(super) struct ApiError {
+    status: u16,
+    line: String,
+}
+
+impl ApiError {
+    pub fn new(status: u16, line: impl Into<String>) -> Self {
+        Self { status, line: line.into() }
+    }
+
+    pub fn bad(line: impl Into<String>) -> Self {
+        Self::new(400, line)
+    }
+
+    pub fn forbidden(why: &impl Display) -> Self {
+        Self::new(403, format!("Permission denied: {why}. Pass a Quorate token as the Consul token"))
+    }
+
+    pub fn too_large() -> Self {
+        Self::new(413, "the value is too large: Quorate keeps about 16,000 bytes of text, or 12,000 of other data")
+    }
+
+    /// Returns the error for an answer of a server that does not fit its call.
+    pub fn unexpected(answer: &impl Debug) -> Self {
+        Self::new(500, format!("a server gave an answer that does not fit the call: {answer:?}"))
+    }
+
+    /// Returns whether the same call may succeed later.
+    pub fn may_pass(&self) -> bool {
+        self.status == 500
+    }
+
+    /// Returns whether a program has asked for something that the agent lacks or forbids.
+    pub fn is_refusal(&self) -> bool {
+        matches!(self.status, 400 | 403 | 405 | 409 | 413 | 429 | 501)
+    }
+
+    pub fn into_response(self) -> HttpResponse {
+        plain(self.status, "text/plain; charset=utf-8", self.line)
+    }
+}
+
+impl From<Error> for ApiError {
+    fn from(error: Error) -> Self {
+        // After an attempt with an unknown outcome, a rejection by another server proves nothing.
+        match error.cause().filter(|_| !matches!(error, Error::Unknown(_))) {
+            Some(Cause::Rejected { code: Code::Unauthorized | Code::Forbidden, detail }) => {
+                Self::forbidden(&detail.trim_end_matches('.'))
+            }
+            Some(Cause::Rejected { code: Code::Malformed | Code::WrongShape, detail }) => Self::bad(detail),
+            Some(_) | None => Self::new(500, error.to_string()),
+        }
+    }
+}
+
+impl From<Uncertain> for ApiError {
+    fn from(why: Uncertain) -> Self {
+        Self::new(500, why.to_string())
+    }
+}
+
+impl From<IdentError> for ApiError {
+    fn from(why: IdentError) -> Self {
+        Self::bad(format!("a key is a name in Quorate, and {why}"))
+    }
+}
+
+pub(super) fn plain(status: u16, content_type: &'static str, body: impl Into<Bytes>) -> HttpResponse {
+    let mut response = Response::new(Full::new(body.into()));
+    *response.status_mut() = StatusCode::from_u16(status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
+    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
+    // A raw value may be HTML that somebody else has written.
+    response.headers_mut().insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
+    response
+}
+
+/// Adds the headers of a query. Go's client fails without any of them.
+pub(super) fn with_index(mut response: HttpResponse, index: u64, is_current: bool) -> HttpResponse {
+    let headers = response.headers_mut();
+    headers.insert("x-consul-index", index.into());
+    headers.insert("x-consul-knownleader", HeaderValue::from_static(if is_current { "true" } else { "false" }));
+    headers.insert("x-consul-lastcontact", HeaderValue::from_static("0"));
+    response
+}

@@ -1,0 +1,182 @@
+//! Sessions, as leases (protocol G4). The agent remembers none, and renews none by itself.
+
+use std::fmt::Display;
+use std::time::Duration;
+
+use quorate_api::{Action, Answer, Mode, Outcome, Page, Query, Refusal, TTL_MS_MAX};
+use quorate_client::Call;
+use serde_json::{Map, Value, json};
+
+use super::api::{ConsulApi, Registry};
+use super::duration;
+use super::request::ConsulRequest;
+use super::response::{ApiError, HttpResponse, with_index};
+use super::session_id::{SessionId, SessionSettings};
+use crate::index::next_index;
+
+const TTL_MIN: Duration = Duration::from_secs(1);
+const LOCK_DELAY_DEFAULT: Duration = Duration::from_secs(15);
+/// A blocking read looks once a second, and would miss a lock delay that is shorter.
+const NOTICED_DELAY_MIN: Duration = Duration::from_secs(1);
+
+/// A session, as a server sees its lease.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum SessionState {
+    Alive,
+    /// The lease has ended, or has only the lock delay left.
+    Ended,
+    /// The lease is another credential's, which alone may see its time.
+    Foreign,
+}
+
+pub(super) async fn create(api: &ConsulApi, request: &ConsulRequest) -> Result<HttpResponse, ApiError> {
+    request.allow(&[])?;
+    let settings = read_settings(&request.body)?;
+    let id = SessionId::random(settings);
+    let ttl_ms = id.settings().lease_ttl().as_millis() as u64;
+    let action = Action::CreateLease { lease: Some(id.lease()), ttl_ms, credential: None };
+    match api.registry(&request.token).execute(&action).await? {
+        Outcome::LeaseCreated { .. } | Outcome::LeaseHeld { .. } => Ok(request.json(&json!({ "ID": id.to_string() }))),
+        other => Err(ApiError::unexpected(&other)),
+    }
+}
+
+pub(super) async fn renew(api: &ConsulApi, request: &ConsulRequest, id: &str) -> Result<HttpResponse, ApiError> {
+    request.allow(&[])?;
+    let not_found = || ApiError::new(404, format!("Session id '{id}' not found"));
+    let (session, registry) = (SessionId::parse(id).ok_or_else(not_found)?, api.registry(&request.token));
+    // Readers may have seen its locks as lost already.
+    if has_lapsed(&registry, &session).await? {
+        return Err(not_found());
+    }
+    let lease = session.lease();
+    let keep_alive = Call::keep_alive(api.client.mode(), &lease, &[], &[]).with_token(&request.token);
+    match api.client.call(keep_alive).await? {
+        Ok(_) => Ok(request.json(&[describe(api, &session)])),
+        Err(Refusal::LeaseUnknown | Refusal::LeaseExpired) => Err(not_found()),
+        Err(Refusal::LeaseForeign) => Err(foreign_session()),
+        Err(other) => Err(ApiError::unexpected(&other)),
+    }
+}
+
+pub(super) async fn destroy(api: &ConsulApi, request: &ConsulRequest, id: &str) -> Result<HttpResponse, ApiError> {
+    request.allow(&[])?;
+    let action = Action::RevokeLease { lease: parse_id(id)?.lease(), by: None };
+    match api.registry(&request.token).execute(&action).await? {
+        Outcome::Ended(_) | Outcome::Refused(Refusal::LeaseUnknown | Refusal::LeaseExpired) => Ok(request.json(&true)),
+        Outcome::Refused(Refusal::LeaseForeign) => Err(foreign_session()),
+        other => Err(ApiError::unexpected(&other)),
+    }
+}
+
+pub(super) async fn info(api: &ConsulApi, request: &ConsulRequest, id: &str) -> Result<HttpResponse, ApiError> {
+    request.allow(&["consistent"])?;
+    let session = parse_id(id)?;
+    let found = is_alive(&api.registry(&request.token), &session).await?.then(|| describe(api, &session));
+    Ok(with_index(request.json(&found.as_slice()), next_index(0), true))
+}
+
+/// Returns whether a session of the caller's own credential can still take a lock.
+pub(super) async fn is_alive(registry: &Registry<'_>, session: &SessionId) -> Result<bool, ApiError> {
+    match state(registry, session).await? {
+        SessionState::Alive => Ok(true),
+        SessionState::Ended => Ok(false),
+        SessionState::Foreign => Err(foreign_session()),
+    }
+}
+
+/// Returns whether a session has ended although its lease may live. Asks only if that can be.
+pub(super) async fn has_lapsed(registry: &Registry<'_>, session: &SessionId) -> Result<bool, ApiError> {
+    Ok(lapse_time(registry, session).is_some() && state(registry, session).await? == SessionState::Ended)
+}
+
+/// Returns the time that is left of a lease when its session ends. In `ap` a server may know only
+/// an old timer of a lease, so there a session lasts as long as its lease.
+fn lapse_time(registry: &Registry<'_>, session: &SessionId) -> Option<Duration> {
+    Some(session.settings().lock_delay)
+        .filter(|delay| *delay >= NOTICED_DELAY_MIN && registry.client.mode() == Mode::Cp)
+}
+
+async fn state(registry: &Registry<'_>, session: &SessionId) -> Result<SessionState, ApiError> {
+    let query = Query::Lease { lease: session.lease(), page: Page { limit: 1, ..Page::default() } };
+    match registry.query(&query).await?.value {
+        Answer::Lease(status) => {
+            let left = Duration::from_millis(status.expires_in_ms);
+            let has_lapsed = lapse_time(registry, session).is_some_and(|delay| left < delay);
+            Ok(if has_lapsed { SessionState::Ended } else { SessionState::Alive })
+        }
+        Answer::Refused(Refusal::LeaseUnknown | Refusal::LeaseExpired | Refusal::NotFound) => Ok(SessionState::Ended),
+        Answer::Refused(Refusal::LeaseForeign) => Ok(SessionState::Foreign),
+        other => Err(ApiError::unexpected(&other)),
+    }
+}
+
+/// Returns the error for a lock without a session. Patroni looks for its first two words.
+pub(super) fn invalid_session(id: &impl Display) -> ApiError {
+    ApiError::new(500, format!("invalid session {:?}: it has ended, or has never existed", id.to_string()))
+}
+
+pub(super) fn foreign_session() -> ApiError {
+    ApiError::new(403, "Permission denied: the session belongs to another credential. Use the token that created it")
+}
+
+fn parse_id(id: &str) -> Result<SessionId, ApiError> {
+    SessionId::parse(id).ok_or_else(|| ApiError::bad(format!("{id:?} is no id of a session, which is a UUID")))
+}
+
+fn describe(api: &ConsulApi, session: &SessionId) -> Value {
+    let SessionSettings { ttl, lock_delay, deletes } = session.settings();
+    json!({
+        "ID": session.to_string(),
+        "Name": "",
+        "Node": api.config.node_name,
+        "TTL": format!("{}s", ttl.as_secs_f64()),
+        "LockDelay": lock_delay.as_nanos() as u64,
+        "Behavior": if deletes { "delete" } else { "release" },
+    })
+}
+
+/// Reads the body of `session/create`. Its fields come in any case.
+fn read_settings(body: &[u8]) -> Result<SessionSettings, ApiError> {
+    let fields = match body.trim_ascii() {
+        [] => Map::new(),
+        body => serde_json::from_slice(body).map_err(|why| ApiError::bad(format!("Request decode failed: {why}")))?,
+    };
+    let mut settings = SessionSettings { ttl: Duration::ZERO, lock_delay: LOCK_DELAY_DEFAULT, deletes: false };
+    for (field, value) in &fields {
+        match (field.to_ascii_lowercase().as_str(), value) {
+            (_, Value::Null) | ("name" | "node", Value::String(_)) => {}
+            ("ttl" | "behavior", Value::String(text)) if text.is_empty() => {}
+            ("ttl", Value::String(text)) => settings.ttl = duration::parse("TTL", text)?,
+            ("lockdelay", Value::String(text)) => settings.lock_delay = duration::parse("LockDelay", text)?,
+            ("lockdelay", Value::Number(number)) if number.is_u64() => {
+                // Consul takes a small number for seconds, and any other for nanoseconds.
+                let number = number.as_u64().unwrap_or_default();
+                settings.lock_delay = if number < 1_000 { Duration::from_secs } else { Duration::from_nanos }(number);
+            }
+            ("behavior", Value::String(text)) if text == "release" || text == "delete" => {
+                settings.deletes = text == "delete";
+            }
+            // Consul's default, which stands for the life of the machine. The TTL covers that.
+            ("checks" | "nodechecks" | "servicechecks", Value::Array(checks)) => {
+                if let Some(check) = checks.iter().find(|check| *check != "serfHealth") {
+                    return Err(ApiError::bad(format!(
+                        "Quorate runs no check {check}: leave it out, and renew by TTL"
+                    )));
+                }
+            }
+            _ => {
+                let known = "Name, Node, TTL, LockDelay and Behavior (release or delete)";
+                return Err(ApiError::bad(format!("cannot use {field:?}: {value}. A session takes {known}")));
+            }
+        }
+    }
+    // Consul also shortens a longer one.
+    settings.lock_delay = settings.lock_delay.min(SessionSettings::LOCK_DELAY_MAX);
+    if settings.ttl < TTL_MIN || settings.lease_ttl() > Duration::from_millis(TTL_MS_MAX) {
+        return Err(ApiError::bad(
+            "a session needs a TTL from 1s to 11h59m, and has to be renewed: send {\"TTL\":\"15s\"}",
+        ));
+    }
+    Ok(settings)
+}

@@ -1,0 +1,161 @@
+//! `PUT kv` and `DELETE kv` (protocol G2).
+//!
+//! A write reads its key, decides, and sends one command that holds only if the key is unchanged.
+//! If that is refused it begins again. A command with an unknown outcome ends the call with an
+//! error: a second one would find the first one's work, and answer `false`.
+
+use std::time::Duration;
+
+use quorate_api::{Action, Condition, EndTime, Name, Outcome, Refusal};
+use tokio::time::{Instant, sleep};
+
+use super::api::{ConsulApi, Registry};
+use super::key::{Content, Key};
+use super::reads::{parse_name, read_key, read_keys};
+use super::request::ConsulRequest;
+use super::response::{ApiError, HttpResponse};
+use super::session_id::SessionId;
+use super::sessions::{self, invalid_session};
+
+/// For so long a write begins again while others change its key.
+const RACE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The longest pause after a lost race. It is random, so that the writers of a key take turns.
+const RACE_PAUSE_MAX: Duration = Duration::from_millis(50);
+
+/// A change of one key. `cas` is the `ModifyIndex` that the key must have, or 0 if it must be
+/// absent.
+#[derive(Debug)]
+enum KeyWrite {
+    Set { content: Content, cas: Option<u64> },
+    Acquire { content: Content, session: SessionId },
+    Release { content: Content, session: SessionId },
+    Delete { cas: Option<u64> },
+}
+
+/// The next step of a write, for the key as it was read.
+#[derive(Debug)]
+enum Step {
+    Answer(bool),
+    Send(Action),
+}
+
+pub(super) async fn put(api: &ConsulApi, request: &ConsulRequest, key: &str) -> Result<HttpResponse, ApiError> {
+    request.allow(&["cas", "acquire", "release", "flags"])?;
+    let (name, registry) = (parse_name(key)?, api.registry(&request.token));
+    let content = Content { value: request.body.to_vec(), flags: request.number("flags")?.unwrap_or(0) };
+    content.meta()?;
+    let write = match (request.number("cas")?, request.get("acquire"), request.get("release")) {
+        (cas, None, None) => KeyWrite::Set { content, cas },
+        (None, Some(id), None) => {
+            let session = SessionId::parse(id).ok_or_else(|| invalid_session(&id))?;
+            // Patroni makes a new session only after this error, also if somebody else has the
+            // lock.
+            if !sessions::is_alive(&registry, &session).await? {
+                return Err(invalid_session(&id));
+            }
+            KeyWrite::Acquire { content, session }
+        }
+        (None, None, Some(id)) => match SessionId::parse(id) {
+            Some(session) => KeyWrite::Release { content, session },
+            None => return Ok(request.json(&false)),
+        },
+        _ => return Err(ApiError::bad("Conflicting flags: pass only one of cas, acquire and release")),
+    };
+    let current = read_key(&registry, &name).await?.0;
+    Ok(request.json(&write.apply(&registry, &name, current).await?))
+}
+
+pub(super) async fn delete(api: &ConsulApi, request: &ConsulRequest, key: &str) -> Result<HttpResponse, ApiError> {
+    request.allow(&["cas", "recurse"])?;
+    let (cas, registry) = (request.number("cas")?, api.registry(&request.token));
+    let write = KeyWrite::Delete { cas };
+    if !request.has("recurse") {
+        let name = parse_name(key)?;
+        let current = read_key(&registry, &name).await?.0;
+        return Ok(request.json(&write.apply(&registry, &name, current).await?));
+    }
+    if cas.is_some() {
+        return Err(ApiError::bad("Conflicting flags: pass only one of cas and recurse"));
+    }
+    let (keys, _) = read_keys(&registry, key).await?;
+    if let Some(foreign) = keys.iter().find(|key| key.is_foreign) {
+        return Err(foreign_name(&foreign.name));
+    }
+    let total = keys.len();
+    for (deleted, key) in keys.into_iter().enumerate() {
+        match write.apply(&registry, &key.name.clone(), Some(key)).await {
+            Ok(_) => {}
+            Err(error) if deleted == 0 => return Err(error),
+            Err(error) => {
+                return Err(ApiError::new(500, format!("deleted {deleted} of {total} keys, and then: {error}")));
+            }
+        }
+    }
+    Ok(request.json(&true))
+}
+
+impl KeyWrite {
+    /// Carries the write out, from the key as it was just read. Returns Consul's answer.
+    async fn apply(&self, registry: &Registry<'_>, name: &Name, mut current: Option<Key>) -> Result<bool, ApiError> {
+        let deadline = Instant::now() + RACE_TIMEOUT;
+        loop {
+            let action = match self.decide(name, current.as_ref())? {
+                Step::Answer(answer) => return Ok(answer),
+                Step::Send(action) => action,
+            };
+            match (registry.execute_once(&action).await?, self) {
+                (Outcome::Granted { .. } | Outcome::Held { .. } | Outcome::Ended(EndTime::Now), _) => return Ok(true),
+                (Outcome::Refused(Refusal::LeaseUnknown | Refusal::LeaseExpired), Self::Acquire { session, .. }) => {
+                    return Err(invalid_session(session));
+                }
+                (Outcome::Refused(Refusal::LeaseForeign), _) => return Err(sessions::foreign_session()),
+                (Outcome::Refused(_) | Outcome::Ended(EndTime::Before), _) => {}
+                (other @ (Outcome::LeaseCreated { .. } | Outcome::LeaseHeld { .. }), _) => {
+                    return Err(ApiError::unexpected(&other));
+                }
+            }
+            if Instant::now() >= deadline {
+                return Err(ApiError::new(500, "not applied: others have changed this key for 5 s on end; try again"));
+            }
+            sleep(RACE_PAUSE_MAX.mul_f64(rand::random())).await;
+            current = read_key(registry, name).await?.0;
+        }
+    }
+
+    fn decide(&self, name: &Name, current: Option<&Key>) -> Result<Step, ApiError> {
+        let held_by = current.and_then(|key| key.lease.clone());
+        let is_at = |cas: &Option<u64>| cas.is_none_or(|cas| current.map_or(cas == 0, |key| key.is_at(cas)));
+        let is_foreign = current.is_some_and(|key| key.is_foreign);
+        let (content, lease) = match self {
+            Self::Set { cas, .. } if !is_at(cas) => return Ok(Step::Answer(false)),
+            // Its holder may be `quorate lock`, whose program would work beside the next one.
+            Self::Set { .. } | Self::Delete { .. } if is_foreign => return Err(foreign_name(name)),
+            Self::Acquire { .. } | Self::Release { .. } if is_foreign => return Ok(Step::Answer(false)),
+            // Locks are advisory: anybody may change a locked key, and the lock stays.
+            Self::Set { content, .. } => (content, held_by.clone()),
+            Self::Acquire { content, session } if held_by.as_ref().is_none_or(|lease| *lease == session.lease()) => {
+                (content, Some(session.lease()))
+            }
+            Self::Release { content, session } if held_by == Some(session.lease()) => (content, None),
+            Self::Acquire { .. } | Self::Release { .. } => return Ok(Step::Answer(false)),
+            Self::Delete { cas } => {
+                return Ok(match current {
+                    None => Step::Answer(true),
+                    Some(_) if !is_at(cas) => Step::Answer(false),
+                    Some(key) => Step::Send(Action::Unregister { name: name.clone(), token: Some(key.token) }),
+                });
+            }
+        };
+        let condition = match current {
+            Some(key) if key.content == *content && lease == held_by => return Ok(Step::Answer(true)),
+            Some(key) => Condition::Unchanged(key.revision.clone()),
+            None => Condition::Absent,
+        };
+        Ok(Step::Send(content.register(name, lease.as_ref(), condition)?))
+    }
+}
+
+fn foreign_name(name: &Name) -> ApiError {
+    let advice = "Choose another key, or end it with `quorate unregister`";
+    ApiError::new(409, format!("{name:?} is a name that was not written through Consul's API. {advice}"))
+}

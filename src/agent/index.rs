@@ -1,0 +1,10 @@
+//! Numbers for Consul's `X-Consul-Index` where the registry has none.
+
+use std::time::{SystemTime, UNIX_EPOCH};
+
+/// Returns an index above `last`: the time in microseconds. So the indexes of an agent also rise
+/// across its restarts, and stay below 2^53, which JavaScript needs.
+pub(crate) fn next_index(last: u64) -> u64 {
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    (now.as_micros() as u64).max(last + 1)
+}

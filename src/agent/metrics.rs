@@ -1,0 +1,47 @@
+//! The metrics of an agent, for Prometheus.
+
+use prometheus_client::encoding::text::encode;
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::family::Family;
+use prometheus_client::metrics::gauge::Gauge;
+use prometheus_client::registry::Registry;
+
+/// Counters that count as things happen, and gauges that are set just before they are read.
+#[derive(Debug, Default)]
+pub(crate) struct Metrics {
+    pub dns_answers: Family<[(&'static str, &'static str); 1], Counter>,
+    pub consul_answers: Family<[(&'static str, u16); 1], Counter>,
+    pub blocking_queries: Gauge,
+    pub is_complete: Gauge,
+    pub is_current: Gauge,
+    pub services: Gauge,
+    pub instances: Gauge,
+    registry: Registry,
+}
+
+impl Metrics {
+    pub fn new() -> Self {
+        let mut metrics = Self { registry: Registry::with_prefix("quorate_agent"), ..Self::default() };
+        let registry = &mut metrics.registry;
+        registry.register("dns_answers", "DNS answers, by response code", metrics.dns_answers.clone());
+        registry.register("consul_answers", "Answers at the Consul port, by status", metrics.consul_answers.clone());
+        let gauges = [
+            ("blocking_queries", "Blocking queries that wait", &metrics.blocking_queries),
+            ("copy_complete", "1 once the copy has had a whole state", &metrics.is_complete),
+            ("copy_current", "1 while the copy follows a server that is sure or has a majority", &metrics.is_current),
+            ("services", "Groups in the copy that have an instance", &metrics.services),
+            ("instances", "Members in the copy that are a HOST:PORT", &metrics.instances),
+        ];
+        for (name, help, gauge) in gauges {
+            registry.register(name, help, gauge.clone());
+        }
+        metrics
+    }
+
+    /// Returns all metrics in the OpenMetrics text format.
+    pub fn text(&self) -> String {
+        let mut text = String::new();
+        encode(&mut text, &self.registry).expect("writing to a String never fails");
+        text
+    }
+}

@@ -1,0 +1,106 @@
+//! `quorate agent`: serves DNS and a part of Consul's API to the programs on this machine.
+
+#![deny(clippy::print_stderr, clippy::print_stdout)]
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use anyhow::anyhow;
+use clap::Args;
+use quorate_agent::{Agent, BindError, Config, DnsName};
+use quorate_api::Mode;
+use quorate_client::Client;
+use quorate_server::{LogFormat, STDOUT, host_pattern, number};
+use serde_json::json;
+
+use super::Exit;
+use super::connect::{self, Servers};
+use super::serve::{raise_descriptor_limit, stop_signal};
+
+#[derive(Args, Debug)]
+pub(super) struct AgentArgs {
+    /// The registry: cp (linearizable) or ap (always answers; its locks exclude nobody in a
+    /// partition)
+    #[arg(long, env = "QUORATE_MODE", default_value = "cp")]
+    mode: Mode,
+    #[command(flatten)]
+    servers: Servers,
+    /// The address for DNS (UDP and TCP), or off
+    #[arg(long, env = "QUORATE_DNS", value_name = "ADDR", default_value = "127.0.0.1:8600", value_parser = port)]
+    dns: Port,
+    /// The address for Consul's API, /livez, /readyz and /metrics, or off
+    #[arg(long, env = "QUORATE_CONSUL", value_name = "ADDR", default_value = "127.0.0.1:8500", value_parser = port)]
+    consul: Port,
+    /// The domain in DNS, as in web.service.quorate; with consul, existing configurations work
+    #[arg(long, env = "QUORATE_DOMAIN", default_value = "quorate")]
+    domain: DnsName,
+    /// The name of the only datacenter
+    #[arg(long, env = "QUORATE_DATACENTER", value_name = "NAME", default_value = "dc1")]
+    datacenter: DnsName,
+    /// Copy and serve only groups and names that begin with this (repeat for more); keys and
+    /// sessions are not limited by it
+    #[arg(long, env = "QUORATE_PREFIX", value_delimiter = ',')]
+    prefix: Vec<String>,
+    /// A host name by which programs call the Consul port (repeat for more). .example.com stands
+    /// for all names below it, and * for any name
+    #[arg(long, env = "QUORATE_ALLOW_HOST", value_name = "NAME", value_delimiter = ',', value_parser = host_pattern)]
+    allow_host: Vec<String>,
+    /// Give up a call to the servers after this many milliseconds
+    #[arg(long, value_name = "MS", default_value_t = 2_000, value_parser = number::<u64>(100..=5_000))]
+    timeout_ms: u64,
+    /// The form of the log on standard error; RUST_LOG says what is logged (warn, info, …)
+    #[arg(long, env = "QUORATE_LOG_FORMAT", value_enum, default_value_t = LogFormat::Text)]
+    pub log_format: LogFormat,
+}
+
+/// An address to listen at, unless it is turned off.
+#[derive(Clone, Copy, Debug)]
+struct Port(Option<SocketAddr>);
+
+fn port(text: &str) -> Result<Port, &'static str> {
+    match text {
+        "off" => Ok(Port(None)),
+        _ => Ok(Port(Some(text.parse().map_err(|_| "expected IP:PORT, such as 127.0.0.1:8500, or off")?))),
+    }
+}
+
+/// Runs an agent until SIGINT or SIGTERM.
+pub(super) fn run(mut args: AgentArgs) -> anyhow::Result<Exit> {
+    if args.dns.0.is_none() && args.consul.0.is_none() {
+        return Ok(super::usage("with --dns off and --consul off there is nothing to serve: leave one of them on"));
+    }
+    raise_descriptor_limit();
+    args.servers.shuffle();
+    let config = Config {
+        dns: args.dns.0,
+        consul: args.consul.0,
+        domain: args.domain,
+        datacenter: args.datacenter,
+        node_name: rustix::system::uname().nodename().to_string_lossy().into_owned(),
+        prefixes: args.prefix,
+        allowed_hosts: args.allow_host,
+    };
+    let client = args.servers.client(args.mode, Duration::from_millis(args.timeout_ms));
+    connect::run(client.map(|client| async {
+        tokio::select! {
+            // First, so that a signal right after the line with the addresses is caught.
+            biased;
+            () = stop_signal() => Ok(Exit::Yes),
+            result = serve(client, config) => result,
+        }
+    }))
+}
+
+async fn serve(client: Client, config: Config) -> anyhow::Result<Exit> {
+    let agent = Agent::bind(client, config).await.map_err(|error| match error {
+        BindError::Dns(..) => anyhow!("{error}; choose another address with --dns, or pass --dns off"),
+        BindError::Consul(..) => anyhow!("{error}; choose another address with --consul, or pass --consul off"),
+    })?;
+    let (dns, consul) = (agent.dns_address(), agent.consul_address());
+    if [dns, consul].iter().flatten().any(|address| !address.ip().is_loopback()) {
+        tracing::warn!("the agent listens beyond loopback, without TLS: all who reach it can read its copy");
+    }
+    STDOUT.line(&json!({ "dns": dns, "consul": consul }).to_string());
+    agent.run().await;
+    Ok(Exit::NotDone)
+}
