@@ -33,8 +33,8 @@ pub enum BindError {
 }
 
 impl Agent {
-    /// Opens the ports, and calls no server yet. The client's credential is used for the copy
-    /// alone: keys and sessions use the token of their caller.
+    /// Opens the ports, and calls no server yet. The client's credential is used for the copy and
+    /// to name the leader: keys and sessions use the token of their caller.
     pub async fn bind(client: Client, config: Config) -> Result<Self, BindError> {
         let dns = match config.dns {
             Some(address) => Some(DnsSockets::bind(address).await.map_err(|why| BindError::Dns(address, why))?),

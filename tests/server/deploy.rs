@@ -1,5 +1,5 @@
-//! Tests `deploy/`: systemd accepts the unit, and the nodes of the image and compose file survive a
-//! partition made with the container engine's own commands.
+//! Tests `deploy/`: systemd accepts the units, and the nodes of the image and compose file survive
+//! a partition made with the container engine's own commands.
 
 use std::env;
 use std::fs;
@@ -25,11 +25,21 @@ fn run(command: &mut Command) -> Option<Output> {
 #[test]
 #[ignore = "long: needs systemd"]
 fn systemd_accepts_the_unit_and_finds_it_hardened() {
+    check_unit("quorate.service", "serve");
+}
+
+#[test]
+#[ignore = "long: needs systemd"]
+fn systemd_accepts_the_agents_unit_and_finds_it_hardened() {
+    check_unit("quorate-agent.service", "agent");
+}
+
+fn check_unit(file: &str, command: &str) {
     let dir = temporary();
-    let unit = dir.path().join("quorate.service");
+    let unit = dir.path().join(file);
     // The program and the environment file need not exist here.
-    let text = fs::read_to_string(deploy("quorate.service")).unwrap();
-    assert!(text.contains("ExecStart=/usr/local/bin/quorate serve"));
+    let text = fs::read_to_string(deploy(file)).unwrap();
+    assert!(text.contains(&format!("ExecStart=/usr/local/bin/quorate {command}")));
     let text = text.replace("/usr/local/bin/quorate", QUORATE).replace("EnvironmentFile=", "EnvironmentFile=-");
     fs::write(&unit, text).unwrap();
     let Some(verified) = run(Command::new("systemd-analyze").arg("verify").arg(&unit)) else {

@@ -1,6 +1,7 @@
 //! End-to-end tests of the server: real processes, real sockets, a real disk.
 
 mod addresses;
+mod agent;
 #[cfg(target_os = "linux")]
 mod as_if_alone;
 mod backup;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use quorate_api::{Change, Filter, Subject};
 use quorate_client::{Call, Client, Watch, WatchUpdate};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, sleep_until};
 
 use super::Catalog;
 use super::state::{CatalogState, Scope};
@@ -17,7 +17,7 @@ const NEW_CLUSTER_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Follows the registry for ever. Without prefixes it follows all keys.
 pub(crate) async fn follow(client: Client, prefixes: Vec<String>, catalog: Arc<Catalog>) {
-    let mut follower = Follower { client, prefixes, catalog, cluster: None, keep_until: Instant::now(), doubt: None };
+    let mut follower = Follower { client, prefixes, catalog, cluster: None, keep_until: None, doubt: None };
     loop {
         if let Err(why) = follower.follow_one_watch().await {
             follower.doubt(why);
@@ -38,7 +38,7 @@ struct Follower {
     /// `cp`: the cluster that the copy is of.
     cluster: Option<u32>,
     /// Entries that a whole state lacks stay until then.
-    keep_until: Instant,
+    keep_until: Option<Instant>,
     /// The doubt that was logged last.
     doubt: Option<String>,
 }
@@ -55,17 +55,28 @@ impl Follower {
         // The copy may have entries that the watch does not have.
         let mut has_leftovers = true;
         loop {
-            let update = watch.next().await.map_err(|why| format!("the watch was rejected: {why}"))?;
-            has_leftovers |= self.apply(&update, &watch);
+            tokio::select! {
+                update = watch.next() => {
+                    let update = update.map_err(|why| format!("the watch was rejected: {why}"))?;
+                    has_leftovers |= self.apply(&update, &watch);
+                    doubt_of(&update).into_iter().for_each(|why| self.doubt(why));
+                }
+                // A quiet server's next word may be 15 s away.
+                () = sleep_until(self.keep_until.unwrap_or_else(Instant::now)), if self.keep_until.is_some() => {
+                    self.keep_until = None;
+                }
+            }
             if !watch.is_current() {
-                doubt_of(&update).into_iter().for_each(|why| self.doubt(why));
                 continue;
             }
             if checked_stream != watch.streams() {
                 match self.scope().await {
                     Ok(now) if now == scope => checked_stream = watch.streams(),
                     // A `cp` stream continues without the entries that have become readable.
-                    Ok(_) => return Ok(()),
+                    Ok(_) => {
+                        self.doubt("the rights of the agent's credential have changed".to_owned());
+                        return Ok(());
+                    }
                     Err(why) => {
                         self.doubt(why);
                         continue;
@@ -73,7 +84,7 @@ impl Follower {
                 }
             }
             self.note_cluster(&watch);
-            if Instant::now() < self.keep_until {
+            if self.keep_until.is_some() {
                 self.doubt("the servers are of another cluster now, and services get 30 s to join it".to_owned());
                 continue;
             }
@@ -132,7 +143,7 @@ impl Follower {
         let cluster = watch.position().and_then(|position| position.cluster);
         let last = std::mem::replace(&mut self.cluster, cluster);
         if last.is_some() && last != cluster && self.catalog.read().counts() != (0, 0) {
-            self.keep_until = Instant::now() + NEW_CLUSTER_TIMEOUT;
+            self.keep_until = Some(Instant::now() + NEW_CLUSTER_TIMEOUT);
         }
     }
 

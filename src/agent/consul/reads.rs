@@ -129,10 +129,11 @@ impl KeyRead<'_> {
             // index.
             own_index = Some(key.index());
         }
-        let fresh = match revision {
+        // A key's own index is remembered, so that the index still rises when the key is deleted.
+        let fresh = own_index.unwrap_or_else(|| match revision {
             Revision::Cp(_) => revision_index(&revision).unwrap_or(1),
             Revision::Ap(_) => next_index(0),
-        };
+        });
         let index = self.api.index_of(hash((&self.selection, self.registry.token)), hash(&keys), fresh);
         Ok(Found { keys, index: own_index.unwrap_or(index) })
     }

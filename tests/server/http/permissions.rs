@@ -7,7 +7,7 @@ use quorate_api::{Action, Answer, KeepAliveReply, LeaseInfo, LeaseStatus, Mode, 
 use quorate_server::Rights;
 use quorate_server::internals::KeepAlive;
 use quorate_server::internals::http::{HttpApi, Principal, router};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::support::{Asked, Scripted, reference, state};
 
@@ -65,6 +65,19 @@ async fn names_and_groups_outside_a_credentials_prefixes_are_forbidden() {
     let admin = caller("root", &[], &[], true);
     assert_eq!(send(&api, &admin, Method::PUT, "/v1/faults", "{}").await.0, 200);
     assert_eq!(send(&api, &admin, Method::POST, "/v1/ap/conflicts/c1/ack", "").await.0, 200);
+}
+
+#[tokio::test]
+async fn a_caller_can_ask_for_its_own_rights() {
+    let api = router(reference());
+    for (name, read, write, admin, may_read, may_write) in [
+        ("team", &["shared/"][..], &["team/"][..], false, &["shared/", "team/"][..], &["team/"][..]),
+        ("nobody", &[], &[], false, &[], &[]),
+        ("root", &["shared/"], &[], true, &[""], &[""]),
+    ] {
+        let answer = send(&api, &caller(name, read, write, admin), Method::GET, "/v1/credential", "").await;
+        assert_eq!(answer, (200, json!({ "name": name, "admin": admin, "read": may_read, "write": may_write })));
+    }
 }
 
 #[tokio::test]

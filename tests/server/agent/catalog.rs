@@ -1,0 +1,124 @@
+//! Consul's catalog, and its blocking queries.
+
+use std::io::Read;
+use std::net::TcpStream;
+use std::time::{Duration, Instant};
+
+use hickory_proto::op::ResponseCode;
+use hickory_proto::rr::RecordType;
+use rustix::process::{Resource, getrlimit, setrlimit};
+use serde_json::json;
+use test_support::{skipped, until};
+
+use super::support::{ANSWER_TIMEOUT, assert_error, at_server, index, join, leave, member_ids, node_and_agent};
+
+#[test]
+fn the_catalog_lists_members_as_instances_that_pass_their_check() {
+    let (nodes, agent) = node_and_agent(&[]);
+    let port = nodes.http_port(0);
+    assert_eq!(agent.get("/v1/catalog/services").json(), json!({}));
+    let meta = json!({ "tags": ["blue", "v2", 7], "rack": "b2", "slots": 4 });
+    at_server(port, "PUT", "cp/groups/web/members/10.0.0.1:80", &json!({ "meta": meta }));
+    join(port, "cp", "workers", &["worker-7"], &[]);
+    join(port, "cp", "web", &["10.0.0.2:81"], &["blue"]);
+    join(port, "cp", "team/db", &["10.0.0.2:5432"], &[]);
+    agent.wait_members("team/db", &["10.0.0.2:5432"]);
+
+    assert_eq!(agent.get("/v1/catalog/services").json(), json!({ "team/db": [], "web": ["blue", "v2"] }));
+    let answer = agent.get("/v1/health/service/web?passing&stale&dc=dc1");
+    assert_eq!(member_ids(&answer), ["10.0.0.1:80", "10.0.0.2:81"]);
+    assert_eq!(answer.header("X-Consul-Knownleader"), Some("true"));
+    assert_eq!(answer.header("X-Consul-Lastcontact"), Some("0"));
+    let (health, entry) = (&answer.json()[0], &agent.get("/v1/catalog/service/web").json()[0]);
+    for (field, expected) in [
+        ("Address", json!("10.0.0.1")),
+        ("Port", json!(80)),
+        ("Tags", json!(["blue", "v2"])),
+        ("Meta", json!({ "rack": "b2" })),
+    ] {
+        assert_eq!((&health["Service"][field], &entry[format!("Service{field}")]), (&expected, &expected));
+    }
+    assert_eq!(health["Checks"][0]["Status"], "passing");
+    assert_eq!(agent.members("web?tag=BLUE&tag=v2").unwrap(), ["10.0.0.1:80"]);
+    for (path, count) in [
+        ("health/service/web?tag=green", 0),
+        ("health/service/workers", 0),
+        ("catalog/service/web?tag=v2", 1),
+        ("catalog/nodes", 2),
+        ("health/checks/web", 2),
+        ("health/state/any", 3),
+        ("health/state/critical", 0),
+    ] {
+        assert_eq!(agent.get(&format!("/v1/{path}")).json().as_array().unwrap().len(), count, "{path}");
+    }
+    assert_eq!(agent.get("/v1/agent/self").json()["Config"]["Datacenter"], "dc1");
+    assert_eq!(agent.get("/v1/status/leader").json(), format!("127.0.0.1:{}", nodes.ports[0].1));
+}
+
+#[test]
+fn a_blocking_query_ends_when_its_own_service_changes_or_its_time_is_up() {
+    let (nodes, agent) = node_and_agent(&[]);
+    let (port, web) = (nodes.http_port(0), "/v1/health/service/web");
+    let (absent, all) = (agent.block(web, "5m"), agent.block("/v1/catalog/services", "5m"));
+    agent.wait_blocking(2);
+    join(port, "cp", "db", &["10.0.0.9:5432"], &[]);
+    assert_eq!(all.answer().json(), json!({ "db": [] }));
+    join(port, "cp", "web", &["10.0.0.1:80"], &[]);
+    let joined = absent.answer();
+    assert_eq!(member_ids(&joined), ["10.0.0.1:80"]);
+
+    let began = Instant::now();
+    assert_eq!(index(&agent.block(web, "300ms").answer()), index(&joined));
+    assert!(began.elapsed() >= Duration::from_millis(300));
+    // An index from another agent may be greater than this one's.
+    for other in [0, 1, u64::MAX] {
+        assert_eq!(index(&agent.get(&format!("{web}?index={other}"))), index(&joined));
+    }
+
+    let present = agent.block(web, "5m");
+    agent.wait_blocking(1);
+    // The member joins again under a lease, which changes nothing that the catalog shows.
+    at_server(port, "POST", "cp/leases", &json!({ "lease": "l", "ttl_ms": 600_000 }));
+    at_server(port, "PUT", "cp/groups/web/members/10.0.0.1:80", &json!({ "lease": "l", "meta": { "tags": [] } }));
+    leave(port, "cp", "db", "10.0.0.9:5432");
+    agent.wait_members("db", &[]);
+    assert_eq!(agent.metric("blocking_queries"), Some(1));
+    leave(port, "cp", "web", "10.0.0.1:80");
+    let left = present.answer();
+    assert!(member_ids(&left).is_empty() && index(&left) > index(&joined));
+}
+
+#[test]
+fn blocking_queries_leave_room_for_other_calls_and_end_with_their_callers() {
+    const BLOCKING_QUERIES_MAX: u64 = 3_072;
+    const CONNECTIONS_MAX: u64 = 4_096;
+    let mut limit = getrlimit(Resource::Nofile);
+    limit.current = limit.current.map(|current| current.max(2 * CONNECTIONS_MAX));
+    if setrlimit(Resource::Nofile, limit).is_err() {
+        return skipped("this process may not open 8,192 files");
+    }
+    let (_nodes, agent) = node_and_agent(&[]);
+    let call = format!("GET /v1/catalog/services?index={}", index(&agent.get("/v1/catalog/services")));
+    let mut waiting = Vec::new();
+    while (waiting.len() as u64) < BLOCKING_QUERIES_MAX {
+        // In steps that fit in the queue of the listener.
+        waiting.extend((0..96).map(|_| agent.send(&call, "", b"")));
+        agent.wait_blocking(waiting.len() as u64);
+    }
+    assert_error(&agent.call(&call, ""), 429, "3072 blocking queries wait already");
+    assert_error(&agent.call("GET /v1/kv/a?index=1", ""), 429, "3072 blocking queries wait already");
+    let session = agent.call("PUT /v1/session/create", r#"{"TTL":"1m"}"#).json();
+    assert_eq!(agent.call(&format!("PUT /v1/session/renew/{}", session["ID"].as_str().unwrap()), "").status, 200);
+
+    // A caller beyond the last connection is turned away, and does not wait in silence.
+    let connect = |_| TcpStream::connect(agent.consul).unwrap();
+    let idle = (BLOCKING_QUERIES_MAX..=CONNECTIONS_MAX).map(connect).collect::<Vec<_>>();
+    let mut last = idle.last().unwrap();
+    last.set_read_timeout(Some(ANSWER_TIMEOUT)).unwrap();
+    assert_eq!(last.read(&mut [0]).unwrap(), 0);
+    assert_eq!(agent.code("web.service.quorate", RecordType::A), ResponseCode::NXDomain);
+
+    drop((waiting, idle));
+    until("the agent has room again", || crate::nodes::http(agent.consul.port(), "GET", "/livez", "").is_ok());
+    agent.wait_blocking(0);
+}

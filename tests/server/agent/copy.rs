@@ -1,0 +1,221 @@
+//! The copy stays through faults of the servers, and denies only what it would know (protocol G1).
+
+use std::fs;
+use std::time::{Duration, Instant};
+
+use hickory_proto::op::ResponseCode;
+use hickory_proto::rr::RecordType;
+use test_support::until;
+
+use super::support::{Agent, Credential, GuardedNode, MODES, assert_error, join, leave, node_and_agent};
+use crate::nodes::{Nodes, http};
+
+const WEB: [&str; 3] = ["10.0.0.1:80", "10.0.0.2:80", "10.0.0.3:80"];
+
+/// Asserts that both ports list these members of `web`.
+#[track_caller]
+fn assert_lists(agent: &Agent, members: &[&str]) {
+    assert_eq!(agent.members("web").unwrap(), members);
+    let hosts = members.iter().map(|member| member.trim_end_matches(":80")).collect::<Vec<_>>();
+    assert_eq!(agent.records("web.service.quorate", RecordType::A), hosts);
+}
+
+/// Asserts that both ports give an error for a service, and the catalog this reason.
+#[track_caller]
+fn assert_uncertain(agent: &Agent, service: &str, reason: &str) {
+    assert_error(&agent.get(&format!("/v1/health/service/{service}")), 500, reason);
+    assert_eq!(agent.code(&format!("{service}.service.quorate"), RecordType::A), ResponseCode::ServFail);
+}
+
+#[track_caller]
+fn assert_absent(agent: &Agent, service: &str) {
+    assert_eq!(agent.members(service), Ok(Vec::new()));
+    assert_eq!(agent.code(&format!("{service}.service.quorate"), RecordType::A), ResponseCode::NXDomain);
+}
+
+fn is_unsure(port: u16) -> bool {
+    http(port, "GET", "/v1/cluster", "").unwrap().json()["ap"]["sure"] == false
+}
+
+/// Starts a node with `web` in both modes, and an agent of each mode that lists it.
+fn agents_of_both_modes() -> (Nodes, [Agent; 2]) {
+    let nodes = Nodes::start(1, &[]);
+    let agents = MODES.map(|mode| {
+        join(nodes.http_port(0), mode, "web", &WEB, &[]);
+        Agent::start(&[nodes.http_port(0)], &["--mode", mode])
+    });
+    agents.iter().for_each(|agent| agent.wait_members("web", &WEB));
+    (nodes, agents)
+}
+
+/// Replaces a cluster of one node by a new one at the same ports.
+fn build_anew(nodes: &mut Nodes) {
+    nodes.kill(0);
+    fs::remove_dir_all(nodes.data(0)).unwrap();
+    nodes.restart(0);
+    nodes.wait_ready(0);
+}
+
+#[test]
+fn without_servers_the_copy_stays_in_both_modes_and_denies_nothing() {
+    let (mut nodes, agents) = agents_of_both_modes();
+    agents.iter().for_each(|agent| assert_absent(agent, "db"));
+    nodes.kill(0);
+    for agent in &agents {
+        agent.wait_current(false);
+        assert_lists(agent, &WEB);
+        assert_uncertain(agent, "db", "may be out of date");
+        assert_eq!(agent.code("blue.web.service.quorate", RecordType::A), ResponseCode::ServFail);
+        assert_eq!(agent.code("db.name.quorate", RecordType::A), ResponseCode::ServFail);
+        assert_eq!(agent.get("/v1/catalog/services").header("X-Consul-Knownleader"), Some("false"));
+        assert_eq!(agent.get("/readyz").status, 200);
+        // Keys are never answered from the copy.
+        assert_error(&agent.get("/v1/kv/a?stale"), 500, "");
+    }
+    nodes.restart(0);
+    agents[0].wait_current(true);
+    assert_lists(&agents[0], &WEB);
+    assert_absent(&agents[0], "db");
+}
+
+#[test]
+fn an_agent_answers_nothing_before_it_has_had_a_whole_state() {
+    let nodes = Nodes::start(1, &[]);
+    let port = nodes.http_port(0);
+    join(port, "ap", "web", &WEB[..1], &[]);
+    let agent = Agent::start(&[port], &["--mode", "ap"]);
+    until("the agent has the unsure server's state", || agent.metric("instances") == Some(1));
+    let answers = ["/readyz", "/v1/health/service/web", "/v1/catalog/services"].map(|path| agent.get(path));
+    let code = agent.code("web.service.quorate", RecordType::A);
+    assert!(is_unsure(port), "the test was too slow");
+    for (answer, status) in answers.iter().zip([503, 500, 500]) {
+        assert_error(answer, status, "no copy of the registry yet: the server is unsure");
+    }
+    assert_eq!(code, ResponseCode::ServFail);
+}
+
+#[test]
+fn after_a_restart_of_all_servers_in_ap_the_first_member_does_not_stand_alone() {
+    let (mut nodes, [_, agent]) = agents_of_both_modes();
+    let port = nodes.http_port(0);
+    nodes.kill(0);
+    nodes.restart(0);
+    join(port, "ap", "web", &[WEB[0], WEB[2]], &[]);
+    join(port, "ap", "new", &["10.0.0.9:80"], &[]);
+    agent.wait_members("new", &["10.0.0.9:80"]);
+    assert_lists(&agent, &WEB);
+    assert_uncertain(&agent, "db", "the server is unsure");
+    // A deliberate leave counts also at an unsure server.
+    leave(port, "ap", "web", WEB[2]);
+    agent.wait_members("web", &WEB[..2]);
+    assert!(is_unsure(port), "the test was too slow");
+}
+
+#[test]
+fn a_new_cp_cluster_does_not_take_the_services_away_at_once() {
+    let (mut nodes, agent) = node_and_agent(&[]);
+    let port = nodes.http_port(0);
+    join(port, "cp", "web", &WEB, &[]);
+    agent.wait_members("web", &WEB);
+    build_anew(&mut nodes);
+    until("the agent has noticed the new cluster", || {
+        agent.members("db").is_err_and(|why| why.contains("another cluster"))
+    });
+    join(port, "cp", "web", &WEB[..1], &[]);
+    join(port, "cp", "new", &["10.0.0.9:80"], &[]);
+    agent.wait_members("new", &["10.0.0.9:80"]);
+    assert_lists(&agent, &WEB);
+    assert_uncertain(&agent, "db", "another cluster");
+}
+
+#[test]
+#[ignore = "long: waits for a sure server twice, and 30 s for the services of a new cluster"]
+fn members_that_do_not_come_back_leave_the_copy_in_the_end() {
+    let (mut nodes, [cp, ap]) = agents_of_both_modes();
+    let port = nodes.http_port(0);
+    let began = Instant::now();
+    build_anew(&mut nodes);
+    join(port, "ap", "web", &WEB[..1], &[]);
+    join(port, "cp", "web", &WEB[..1], &[]);
+    ap.wait_members("web", &WEB[..1]);
+    assert!(!is_unsure(port));
+    cp.wait_members("web", &WEB[..1]);
+    assert!((Duration::from_secs(30)..Duration::from_secs(40)).contains(&began.elapsed()), "{:?}", began.elapsed());
+    for agent in [cp, ap] {
+        agent.wait_current(true);
+        assert_absent(&agent, "db");
+    }
+}
+
+#[test]
+fn the_copy_follows_the_majority_and_a_minority_denies_nothing() {
+    let nodes = Nodes::start(3, &["--enable-faults"]);
+    let ports = [0, 1, 2].map(|at| nodes.http_port(at));
+    let (moves, stays) = (Agent::start(&ports[..2], &[]), Agent::start(&ports[..1], &[]));
+    join(ports[2], "cp", "web", &WEB[..1], &[]);
+    moves.wait_members("web", &WEB[..1]);
+    stays.wait_members("web", &WEB[..1]);
+
+    nodes.cut_off(0);
+    join(ports[2], "cp", "web", &WEB[1..2], &[]);
+    moves.wait_members("web", &WEB[..2]);
+    stays.wait_current(false);
+    assert_lists(&stays, &WEB[..1]);
+    assert_uncertain(&stays, "db", "may be out of date");
+
+    // The agent chooses its first server at random, so only now has it certainly had to move.
+    nodes.heal(0);
+    nodes.cut_off(1);
+    join(ports[2], "cp", "web", &WEB[2..], &[]);
+    for agent in [moves, stays] {
+        agent.wait_members("web", &WEB);
+        agent.wait_current(true);
+    }
+}
+
+#[test]
+fn a_group_outside_the_prefixes_gets_an_error() {
+    let (nodes, agent) = node_and_agent(&["--prefix", "we", "--prefix", "mail"]);
+    join(nodes.http_port(0), "cp", "db", &["10.0.0.9:5432"], &[]);
+    join(nodes.http_port(0), "cp", "web", &WEB, &[]);
+    agent.wait_members("web", &WEB);
+    assert_absent(&agent, "mailer");
+    assert_uncertain(&agent, "db", "--prefix");
+    assert_eq!(agent.code("db.name.quorate", RecordType::A), ResponseCode::ServFail);
+    assert_eq!(agent.get("/v1/catalog/services").body, r#"{"web":[]}"#);
+    assert!(agent.write("PUT /v1/kv/db", "keys are not limited"));
+}
+
+#[test]
+fn a_group_outside_the_rights_gets_an_error_also_after_they_have_changed() {
+    let (writer, reader) = (Credential::new("writer", &[], &[""]), Credential::new("reader", &["web"], &[]));
+    let node = GuardedNode::start(&[&writer.line, &reader.line]);
+    let agents = MODES.map(|mode| {
+        node.join(&writer, mode, "web", WEB[0]);
+        node.join(&writer, mode, "db", WEB[1]);
+        node.agent(&reader, &["--mode", mode])
+    });
+    for agent in &agents {
+        agent.wait_members("web", &WEB[..1]);
+        assert_absent(agent, "web2");
+        assert_uncertain(agent, "db", "may not read");
+    }
+
+    node.rewrite(&[&writer.line, &reader.line.replace(r#"["web"]"#, r#"["db"]"#)]);
+    for agent in &agents {
+        until("web is no longer listed", || {
+            let members = agent.members("web");
+            assert_ne!(members, Ok(Vec::new()));
+            members.is_err_and(|why| why.contains("may not read"))
+        });
+        assert_uncertain(agent, "web", "may not read");
+        // It joined before the agent had the right, so no change reports it.
+        agent.wait_members("db", &WEB[1..2]);
+    }
+
+    node.rewrite(&[&writer.line]);
+    for agent in &agents {
+        until("the token is rejected", || agent.members("db2").is_err_and(|why| why.contains("--credential-file")));
+        agent.wait_members("db", &WEB[1..2]);
+    }
+}

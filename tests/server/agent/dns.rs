@@ -1,0 +1,154 @@
+//! The agent's answers in DNS.
+
+use std::collections::BTreeSet;
+
+use hickory_proto::op::{Edns, Message, OpCode, ResponseCode};
+use hickory_proto::rr::RecordType::{A, AAAA, AXFR, MX, NS, SOA, SRV};
+use hickory_proto::rr::{DNSClass, RData};
+use serde_json::{Value, json};
+use test_support::until;
+
+use super::support::{at_server, data, join, node_and_agent, query};
+
+fn with_edns(mut query: Message, payload: u16, version: u8) -> Message {
+    query.edns.insert(Edns::new()).set_max_payload(payload).set_version(version);
+    query
+}
+
+#[test]
+fn a_service_is_found_by_its_addresses_ports_and_tags() {
+    let (nodes, agent) = node_and_agent(&[]);
+    let port = nodes.http_port(0);
+    join(port, "cp", "web", &["10.0.0.1:80", "10.0.0.1:81", "no address"], &["Blue"]);
+    join(port, "cp", "web", &["10.0.0.2:80", "[2001:db8::1]:80"], &[]);
+    join(port, "cp", "db", &["db.example.com:5432"], &[]);
+    agent.wait_members("db", &["db.example.com:5432"]);
+
+    for name in ["web.service.quorate", "web.service.dc1.quorate"] {
+        assert_eq!(agent.records(name, A), ["10.0.0.1", "10.0.0.2"]);
+        assert_eq!(agent.records(name, AAAA), ["2001:db8::1"]);
+    }
+    assert_eq!(agent.records("blue.web.service.quorate", A), ["10.0.0.1"]);
+    let blue = ["1 1 80 0a000001.addr.dc1.quorate.", "1 1 81 0a000001.addr.dc1.quorate."];
+    assert_eq!(agent.records("blue.web.service.quorate", SRV), blue);
+    assert_eq!(agent.records("_web._blue.service.quorate", SRV), blue);
+
+    let all = agent.ask("_web._tcp.service.quorate", SRV);
+    assert!(all.metadata.authoritative && all.all_sections().all(|record| record.ttl == 1));
+    assert_eq!(all.answers.len(), 4);
+    assert_eq!(data(&all.additionals), ["10.0.0.1", "10.0.0.2", "2001:db8::1"]);
+    // Some programs ignore the additional records, and ask for each target.
+    for record in &all.additionals {
+        let name = record.name.to_ascii();
+        assert_eq!(agent.records(name.trim_end_matches('.'), record.record_type()), [record.data.to_string()]);
+    }
+
+    assert_eq!(agent.records("db.service.quorate", SRV), ["1 1 5432 db.example.com."]);
+    assert!(matches!(&agent.ask("db.service.quorate", A).answers[..], [only] if matches!(only.data, RData::CNAME(_))));
+    // Most programs take the first address.
+    let mut firsts = BTreeSet::new();
+    until("each address has come first", || {
+        firsts.insert(agent.ask("web.service.quorate", A).answers[0].data.to_string());
+        firsts.len() == 2
+    });
+}
+
+#[test]
+fn a_name_leads_to_its_owner_while_that_is_an_address() {
+    let (nodes, agent) = node_and_agent(&[]);
+    let port = nodes.http_port(0);
+    let take = |owner| at_server(port, "PUT", "cp/names/db.main?takeover=true", &json!({ "owner": owner }));
+    let shows = |addresses: &[&str]| {
+        until(&format!("the name has {addresses:?}"), || {
+            data(&agent.ask("db.main.name.quorate", A).answers) == addresses
+        });
+    };
+    take("10.0.0.1:5432");
+    shows(&["10.0.0.1"]);
+    assert_eq!(agent.records("db.main.name.quorate", SRV), ["1 1 5432 0a000001.addr.dc1.quorate."]);
+    take("worker-7");
+    shows(&[]);
+    assert_eq!(agent.code("db.main.name.quorate", A), ResponseCode::NXDomain);
+    take("10.0.0.2");
+    shows(&["10.0.0.2"]);
+    assert!(agent.records("db.main.name.quorate", SRV).is_empty());
+    at_server(port, "DELETE", "cp/names/db.main", &Value::Null);
+    shows(&[]);
+}
+
+#[test]
+fn an_absent_name_differs_from_an_absent_type_and_from_a_foreign_name() {
+    let (nodes, agent) = node_and_agent(&[]);
+    join(nodes.http_port(0), "cp", "web", &["10.0.0.1:80"], &[]);
+    agent.wait_members("web", &["10.0.0.1:80"]);
+    let absent = [
+        ("web.service.quorate", AAAA, ResponseCode::NoError),
+        ("web.service.quorate", MX, ResponseCode::NoError),
+        ("0a000001.addr.dc1.quorate", AAAA, ResponseCode::NoError),
+        ("service.quorate", A, ResponseCode::NoError),
+        ("db.service.quorate", A, ResponseCode::NXDomain),
+        ("green.web.service.quorate", SRV, ResponseCode::NXDomain),
+        ("web.quorate", A, ResponseCode::NXDomain),
+    ];
+    for (name, kind, code) in absent {
+        let response = agent.ask(name, kind);
+        assert_eq!((response.metadata.response_code, response.answers.len()), (code, 0), "{name} {kind}");
+        // Without this record a resolver chooses for how long it believes the absence.
+        let [soa] = &response.authorities[..] else { panic!("{response}") };
+        assert!(soa.ttl == 1 && matches!(&soa.data, RData::SOA(soa) if soa.minimum == 1), "{response}");
+    }
+    assert_eq!((agent.records("quorate", SOA).len(), agent.records("quorate", NS).len()), (1, 1));
+
+    for (name, kind) in [("example.com", A), ("web.service.dc2.quorate", A), ("a.node.quorate", A), ("quorate", AXFR)] {
+        assert_eq!(agent.code(name, kind), ResponseCode::Refused, "{name} {kind}");
+    }
+    let code_after = |change: fn(&mut Message)| {
+        let mut query = query("web.service.quorate", A);
+        change(&mut query);
+        u16::from(agent.by_udp(&query).metadata.response_code)
+    };
+    assert_eq!(code_after(|query| query.queries[0].query_class = DNSClass::CH), u16::from(ResponseCode::Refused));
+    assert_eq!(code_after(|query| query.metadata.op_code = OpCode::Notify), u16::from(ResponseCode::NotImp));
+    assert_eq!(code_after(|query| query.queries.clear()), u16::from(ResponseCode::FormErr));
+    assert_eq!(code_after(|query| *query = with_edns(query.clone(), 512, 1)), u16::from(ResponseCode::BADVERS));
+}
+
+#[test]
+fn the_domain_and_the_datacenter_can_be_chosen_and_case_does_not_count() {
+    let (nodes, agent) = node_and_agent(&["--domain", "Consul.", "--datacenter", "eu"]);
+    join(nodes.http_port(0), "cp", "web", &["10.0.0.1:80"], &[]);
+    agent.wait_members("web?dc=eu", &["10.0.0.1:80"]);
+    assert_eq!(agent.records("web.service.eu.consul", SRV), ["1 1 80 0a000001.addr.eu.consul."]);
+    assert_eq!(agent.code("web.service.quorate", A), ResponseCode::Refused);
+    assert_eq!(agent.get("/v1/catalog/datacenters").json(), json!(["eu"]));
+    // Resolvers mix the case at random, and drop an answer that has another one.
+    let response = agent.ask("wEb.SerVice.cOnsul", A);
+    assert_eq!(response.queries[0].name.to_ascii(), "wEb.SerVice.cOnsul.");
+    assert_eq!(data(&response.answers), ["10.0.0.1"]);
+}
+
+#[test]
+fn a_truncated_answer_always_has_the_same_records_and_tcp_has_all() {
+    let (nodes, agent) = node_and_agent(&[]);
+    let members = (0..200).map(|at| format!("10.0.0.{at}:80")).collect::<Vec<_>>();
+    join(nodes.http_port(0), "cp", "web", &members.iter().map(String::as_str).collect::<Vec<_>>(), &[]);
+    until("all have joined", || agent.metric("instances") == Some(200));
+
+    let [addresses, services] = [A, SRV].map(|kind| query("web.service.quorate", kind));
+    let mut last_count = 0;
+    for query in [services.clone(), with_edns(services.clone(), 1_232, 0), with_edns(services.clone(), u16::MAX, 0)] {
+        let first = agent.by_udp(&query);
+        assert!(first.metadata.truncation && first.answers.len() > last_count, "{first}");
+        assert_eq!(first.edns.is_some(), query.edns.is_some());
+        for _ in 0..5 {
+            assert_eq!(data(&agent.by_udp(&query).answers), data(&first.answers));
+        }
+        last_count = first.answers.len();
+    }
+    let mut whole = agent.by_tcp(&[services, addresses.clone()]);
+    whole.push(agent.by_udp(&with_edns(addresses, 8_192, 0)));
+    for response in whole {
+        assert!(!response.metadata.truncation);
+        assert_eq!(BTreeSet::from_iter(data(&response.answers)).len(), 200);
+    }
+}

@@ -1,0 +1,180 @@
+//! Valid messages with random changes, and random bytes, at both ports. The seeds are fixed.
+
+use std::collections::BTreeSet;
+use std::io::{ErrorKind, Read, Write};
+use std::net::{Shutdown, SocketAddr, TcpStream};
+
+use hickory_proto::op::{Edns, Message, MessageType};
+use hickory_proto::rr::RecordType;
+use rand::rngs::StdRng;
+use rand::seq::IndexedRandom;
+use rand::{RngExt, SeedableRng};
+
+use super::support::{ANSWER_TIMEOUT, Agent, framed, join, node_and_agent, query};
+
+/// Texts at the edges of what the parsers take.
+const PIECES: [&str; 20] = [
+    "%",
+    "%00",
+    "%0A",
+    "%ff",
+    "%C3%A4",
+    "/",
+    "..",
+    "&",
+    "=",
+    "-",
+    "0",
+    "\"",
+    "µs",
+    "1e999",
+    "18446744073709551615",
+    "99999999999999999999h",
+    "\\ud800",
+    "&recurse",
+    "&cas=0",
+    "\u{c0}\u{c}",
+];
+
+/// Returns a message after one to three changes, or now and then random bytes.
+fn mutate(random: &mut StdRng, valid: &[u8]) -> Vec<u8> {
+    if random.random_ratio(1, 20) {
+        return (0..random.random_range(0..600)).map(|_| random.random()).collect();
+    }
+    let mut bytes = valid.to_vec();
+    for _ in 0..random.random_range(1..=3) {
+        let from = random.random_range(0..=bytes.len());
+        let to = bytes.len().min(from + random.random_range(0..8));
+        let (end, new) = match random.random_range(0..6) {
+            0 => (to, Vec::new()),
+            1 => (to, (from..to).map(|_| random.random()).collect()),
+            2 => (to, bytes[from..to].iter().map(|byte| byte ^ (1 << random.random_range(0..8))).collect()),
+            3 => (to, bytes[from..to].repeat(random.random_range(2..100))),
+            _ => (from, PIECES.choose(random).unwrap().as_bytes().to_vec()),
+        };
+        bytes.splice(from..end, new);
+    }
+    bytes
+}
+
+/// Sends bytes, and returns all that comes back before the agent closes the connection.
+fn exchange(address: SocketAddr, bytes: &[u8], hangs_up: bool) -> Vec<u8> {
+    let (mut socket, mut answer) = (TcpStream::connect(address).unwrap(), Vec::new());
+    socket.set_read_timeout(Some(ANSWER_TIMEOUT)).unwrap();
+    // The agent may have closed the connection already.
+    let _ = socket.write_all(bytes);
+    if hangs_up {
+        let _ = socket.shutdown(Shutdown::Write);
+    }
+    if let Err(error) = socket.read_to_end(&mut answer) {
+        assert_eq!(error.kind(), ErrorKind::ConnectionReset, "after {}", bytes.escape_ascii());
+    }
+    answer
+}
+
+/// A panic ends only one connection or query, so only the log shows it.
+fn assert_still_serves(agent: &Agent) {
+    assert_eq!(agent.records("web.service.quorate", RecordType::A), ["10.0.0.1"]);
+    assert_eq!(agent.by_tcp(&[query("web.service.quorate", RecordType::A)])[0].answers.len(), 1);
+    assert!(agent.write("PUT /v1/kv/afterwards", ""));
+    assert!(!agent.log().contains("panic"));
+}
+
+#[test]
+fn no_bytes_at_the_dns_port_break_the_agent() {
+    let (nodes, agent) = node_and_agent(&[]);
+    join(nodes.http_port(0), "cp", "web", &["10.0.0.1:80", "[::1]:80", "a..b:80"], &["blue"]);
+    agent.wait_members("web", &["10.0.0.1:80", "[::1]:80", "a..b:80"]);
+    let mut valid = Vec::new();
+    for name in ["web.service", "_web._blue.service.dc1", "a.name", "0a000001.addr.dc1", "dc1"] {
+        for kind in [RecordType::A, RecordType::SRV, RecordType::ANY] {
+            let mut query = query(&format!("{name}.quorate"), kind);
+            query.metadata.id = 1;
+            valid.push(query.to_vec().unwrap());
+            valid.push(query.set_edns(Edns::new()).to_vec().unwrap());
+        }
+    }
+    let mut marker = query("quorate", RecordType::SOA);
+    marker.metadata.id = 0xfedc;
+    let marker = marker.to_vec().unwrap();
+    let (mut random, socket, mut buffer) = (StdRng::seed_from_u64(53), agent.udp_socket(), [0; 8_192]);
+    let mut codes = BTreeSet::new();
+    for round in 0..10_000 {
+        let original = valid.choose(&mut random).unwrap();
+        let bytes = mutate(&mut random, original);
+        if bytes.starts_with(&marker[..2]) {
+            continue;
+        }
+        // Answers come in order, so the marker's shows that the query before it has had none.
+        socket.send(&bytes).unwrap();
+        socket.send(&marker).unwrap();
+        let mut answers = Vec::new();
+        loop {
+            let len = socket.recv(&mut buffer).unwrap();
+            if buffer.starts_with(&marker[..2]) {
+                break;
+            }
+            answers.push(Message::from_vec(&buffer[..len]).unwrap_or_else(|why| panic!("{why}: {bytes:?}")));
+        }
+        // Answering a response could begin a loop between two servers.
+        let is_query = bytes.len() >= 12 && bytes[2] & 0x80 == 0;
+        assert_eq!(answers.len(), usize::from(is_query), "{bytes:?}");
+        for answer in answers {
+            assert_eq!(answer.metadata.message_type, MessageType::Response);
+            codes.insert(u16::from(answer.metadata.response_code));
+        }
+        if round % 20 == 0 {
+            exchange(agent.dns, &[framed(&bytes), mutate(&mut random, &framed(original))].concat(), true);
+        }
+    }
+    assert!(codes.is_superset(&[0, 1, 3, 4, 5].into()), "the changes reach too little: {codes:?}");
+    assert_still_serves(&agent);
+}
+
+#[test]
+fn no_bytes_at_the_consul_port_break_the_agent() {
+    let (nodes, agent) = node_and_agent(&[]);
+    join(nodes.http_port(0), "cp", "web", &["10.0.0.1:80"], &["blue"]);
+    agent.wait_members("web", &["10.0.0.1:80"]);
+    let settings = r#"{"TTL":"1m30.5s","LockDelay":15,"Behavior":"delete","Checks":["serfHealth"]}"#;
+    let session = "01234567-89ab-cdef-0123-7fffffffffff";
+    let valid = [
+        ("GET", "health/service/web?tag=blue&passing&dc=dc1".to_owned(), ""),
+        ("GET", "catalog/services?wait=1m1.5ms&index=1".to_owned(), ""),
+        ("GET", "kv/a/?keys&separator=/&stale".to_owned(), ""),
+        ("GET", "kv/a/b?raw&token=secret".to_owned(), ""),
+        ("PUT", "kv/a/%C3%A4/b?flags=7".to_owned(), "value"),
+        ("PUT", format!("kv/a/b?acquire={session}"), ""),
+        ("DELETE", "kv/a/b?cas=4".to_owned(), ""),
+        ("PUT", "session/create".to_owned(), settings),
+        ("PUT", format!("session/renew/{session}"), ""),
+        ("GET", format!("session/info/{session}"), ""),
+    ];
+    let (mut random, mut statuses) = (StdRng::seed_from_u64(8_500), BTreeSet::new());
+    for _ in 0..2_000 {
+        let (method, path, body) = valid.choose(&mut random).unwrap();
+        let (mut path, mut body) = (path.as_bytes().to_vec(), body.as_bytes().to_vec());
+        // Most changes leave the frame of the request whole, so that they reach our own parsers.
+        let breaks_frame = random.random_ratio(1, 5);
+        let part = if !body.is_empty() && random.random() { &mut body } else { &mut path };
+        *part = mutate(&mut random, part);
+        let headers = format!(" HTTP/1.1\r\nHost: a\r\nConnection: close\r\nContent-Length: {}\r\n\r\n", body.len());
+        let mut request = [method.as_bytes(), b" /v1/", &path, headers.as_bytes(), &body].concat();
+        if breaks_frame {
+            request = mutate(&mut random, &request);
+        }
+        // The agent would wait for the rest of a broken request.
+        let answer = String::from_utf8_lossy(&exchange(agent.consul, &request, breaks_frame)).into_owned();
+        if !breaks_frame {
+            let context = format!("{} gets {answer:?}", request.escape_ascii());
+            let (head, body) = answer.split_once("\r\n\r\n").expect(&context);
+            let status = head[9..12].parse::<u16>().unwrap();
+            assert!(status == 200 || !body.contains('\n'), "{context}");
+            // Programs try a 500 again and again, so bad input must not get one.
+            assert!(status != 500 || body.starts_with("invalid session"), "{context}");
+            statuses.insert(status);
+        }
+    }
+    assert!(statuses.is_superset(&[200, 400, 404, 501].into()), "the changes reach too little: {statuses:?}");
+    assert_still_serves(&agent);
+}

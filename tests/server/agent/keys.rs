@@ -1,0 +1,240 @@
+//! Keys: their writes (protocol G2), and blocking reads (protocol G3).
+
+use std::time::{Duration, Instant};
+
+use data_encoding::BASE64;
+use rustix::process::{Pid, Signal, kill_process};
+use serde_json::{Value, json};
+
+use super::relay::{Relay, RelayFault};
+use super::support::{Agent, Credential, GuardedNode, MODES, assert_error, at_server, index, node_and_agent};
+use crate::nodes::Nodes;
+
+/// The 5 s after which a blocking read fails, and time for a busy machine.
+const FAILS_WITHIN: Duration = Duration::from_secs(8);
+
+/// Returns the `ModifyIndex` of a key. Patroni needs it to be the index of the answer, too.
+#[track_caller]
+fn modify_index(agent: &Agent, key: &str) -> u64 {
+    let answer = agent.get(&format!("/v1/kv/{key}"));
+    assert_eq!(answer.json()[0]["ModifyIndex"], index(&answer));
+    index(&answer)
+}
+
+#[test]
+fn a_key_keeps_its_bytes_and_flags_and_cas_compares_its_index() {
+    let nodes = Nodes::start(1, &[]);
+    for mode in MODES {
+        let agent = Agent::start(&[nodes.http_port(0)], &["--mode", mode]);
+        let absent = agent.get("/v1/kv/a");
+        assert!(absent.status == 404 && index(&absent) > 0);
+        for value in [&b""[..], b"\xff\0\n", "ä\"".as_bytes(), &[b'x'; 16_000], &[0; 12_000]] {
+            let put = agent.send(&format!("PUT /v1/kv/a%20b/c?flags={}", u64::MAX), "", value).answer();
+            assert_eq!(put.body, "true");
+            let pair = &agent.get("/v1/kv/a%20b/c").json()[0];
+            let expected = json!(["a b/c", (!value.is_empty()).then(|| BASE64.encode(value)), u64::MAX]);
+            assert_eq!(json!([pair["Key"], pair["Value"], pair["Flags"]]), expected);
+        }
+
+        assert!(!agent.write("PUT /v1/kv/a?cas=2", "one") && agent.write("PUT /v1/kv/a?cas=0", "one"));
+        let first = modify_index(&agent, "a");
+        assert!(!agent.write("PUT /v1/kv/a?cas=0", "one") && !agent.write("DELETE /v1/kv/a?cas=0", ""));
+        assert!(agent.write("PUT /v1/kv/a", "one"));
+        assert_eq!(modify_index(&agent, "a"), first, "the same value is no change");
+        assert!(agent.write(&format!("PUT /v1/kv/a?cas={first}"), "two"));
+        assert!(!agent.write(&format!("PUT /v1/kv/a?cas={first}"), "three"));
+        assert!(!agent.write(&format!("DELETE /v1/kv/a?cas={first}"), ""));
+        assert_eq!(agent.value("a").unwrap(), "two");
+        let second = modify_index(&agent, "a");
+        assert!(second > first && agent.write(&format!("DELETE /v1/kv/a?cas={second}"), ""));
+        assert!(agent.value("a").is_none() && agent.write("DELETE /v1/kv/a", ""));
+    }
+}
+
+#[test]
+fn keys_are_listed_and_deleted_by_prefix_and_other_names_can_only_be_read() {
+    let (nodes, agent) = node_and_agent(&[]);
+    let port = nodes.http_port(0);
+    assert_eq!(agent.get("/v1/kv/?keys").json(), json!([]));
+    for key in ["app/b/2", "app/a", "app/b/1", "apple"] {
+        assert!(agent.write(&format!("PUT /v1/kv/{key}"), key));
+    }
+    assert_eq!(agent.get("/v1/kv/app/?keys&separator=/").json(), json!(["app/a", "app/b/"]));
+    assert_eq!(agent.get("/v1/kv/app/b?recurse").json()[1]["Value"], BASE64.encode(b"app/b/2"));
+
+    // More than one page of names that no agent has written.
+    for batch in 0..2 {
+        let register = |at| json!({ "register": { "name": format!("job/{batch}-{at}"), "owner": "worker-7" } });
+        at_server(
+            port,
+            "POST",
+            "cp/batch?timeout_ms=30000",
+            &json!({ "commands": Vec::from_iter((0..600).map(register)) }),
+        );
+    }
+    assert_eq!(agent.get("/v1/kv/job/?keys").json().as_array().unwrap().len(), 1_200);
+    for call in ["PUT /v1/kv/job/0-0", "DELETE /v1/kv/job/0-0", "DELETE /v1/kv/?recurse"] {
+        assert_error(&agent.call(call, ""), 409, "quorate unregister");
+    }
+    assert_eq!(agent.value("job/0-0").unwrap(), "worker-7");
+    assert_eq!(at_server(port, "GET", "cp/names/apple", &Value::Null)["meta"], json!({ "value": "apple" }));
+
+    assert!(agent.write("DELETE /v1/kv/app/?recurse", ""));
+    assert_eq!(agent.get("/v1/kv/app/?recurse").status, 404);
+    assert_eq!(agent.get("/v1/kv/app?keys").json(), json!(["apple"]));
+}
+
+#[test]
+fn a_cas_that_is_overtaken_after_its_read_changes_nothing() {
+    let nodes = Nodes::start(1, &[]);
+    let relay = Relay::start(nodes.http_port(0));
+    for mode in MODES {
+        let flags = ["--mode", mode, "--timeout-ms", "5000"];
+        let (slow, fast) = (Agent::start(&[relay.port], &flags), Agent::start(&[nodes.http_port(0)], &flags));
+        // In the last two cases the key has its old value again, and only its index differs.
+        for (method, values) in
+            [("DELETE", &["new"][..]), ("PUT", &["new"]), ("DELETE", &["new", "old"]), ("PUT", &["new", "old"])]
+        {
+            assert!(fast.write("PUT /v1/kv/a", "old"));
+            relay.set(RelayFault::HoldNextCommand);
+            let stale = slow.send(&format!("{method} /v1/kv/a?cas={}", modify_index(&fast, "a")), "", b"stale");
+            relay.wait_for(RelayFault::Holding);
+            assert!(values.iter().all(|value| fast.write("PUT /v1/kv/a", value)));
+            relay.set(RelayFault::None);
+            assert_eq!(stale.answer().body, "false", "{mode} {method} {values:?}");
+            assert_eq!(fast.value("a").as_deref(), values.last().copied());
+        }
+        // A write without a condition begins again, and wins.
+        relay.set(RelayFault::HoldNextCommand);
+        let plain = slow.send("PUT /v1/kv/a", "", b"last");
+        relay.wait_for(RelayFault::Holding);
+        assert!(fast.write("PUT /v1/kv/a", "new"));
+        relay.set(RelayFault::None);
+        assert_eq!((plain.answer().body, fast.value("a").unwrap()), ("true".to_owned(), "last".to_owned()));
+    }
+}
+
+#[test]
+fn a_write_whose_answer_is_lost_is_an_error_and_never_false() {
+    let nodes = Nodes::start(1, &[]);
+    let relay = Relay::start(nodes.http_port(0));
+    for mode in MODES {
+        // Two endpoints, so that the agent has a server to which it could send the write again.
+        let agent = Agent::start(&[relay.port, relay.port], &["--mode", mode]);
+        let lose = |call: &str, value: Option<&str>| {
+            relay.set(RelayFault::LoseNextAnswer);
+            assert_error(&agent.call(call, value.unwrap_or_default()), 500, "perhaps applied");
+            assert_eq!(agent.value("a").as_deref(), value, "{mode} {call}");
+        };
+        let session = agent.call("PUT /v1/session/create", r#"{"TTL":"1m"}"#).json();
+        let session = session["ID"].as_str().unwrap();
+        lose("PUT /v1/kv/a?cas=0", Some("created"));
+        lose(&format!("PUT /v1/kv/a?cas={}", modify_index(&agent, "a")), Some("changed"));
+        lose(&format!("PUT /v1/kv/a?acquire={session}"), Some("locked"));
+        lose(&format!("PUT /v1/kv/a?release={session}"), Some("released"));
+        lose(&format!("DELETE /v1/kv/a?cas={}", modify_index(&agent, "a")), None);
+    }
+}
+
+#[test]
+fn a_blocking_read_ends_when_its_own_keys_change() {
+    let nodes = Nodes::start(1, &[]);
+    // The watch of the last agent does not report these keys.
+    for flags in [["--mode", "cp"], ["--mode", "ap"], ["--prefix", "other"]] {
+        let agent = Agent::start(&[nodes.http_port(0)], &flags);
+        let paths = ["/v1/kv/app/a", "/v1/kv/app/?recurse"];
+        for (call, value, status) in [("PUT", "one", 200), ("PUT", "two", 200), ("DELETE", "", 404)] {
+            let before = paths.map(|path| index(&agent.get(path)));
+            let waiting = paths.map(|path| agent.block(path, "5m"));
+            agent.wait_blocking(2);
+            assert!(agent.write("PUT /v1/kv/other", value));
+            for (path, before) in paths.iter().zip(before) {
+                assert_eq!(index(&agent.block(path, "50ms").answer()), before, "{flags:?} {path}");
+            }
+            assert!(agent.write(&format!("{call} /v1/kv/app/a"), value));
+            for (pending, before) in waiting.into_iter().zip(before) {
+                let answer = pending.answer();
+                assert!(answer.status == status && index(&answer) > before, "{flags:?} {before}: {answer:?}");
+                assert!(answer.body.contains(&BASE64.encode(value.as_bytes())));
+            }
+        }
+    }
+}
+
+#[test]
+fn a_blocking_read_fails_when_its_agent_is_cut_off_unless_it_is_stale() {
+    let nodes = Nodes::start(1, &[]);
+    let relay = Relay::start(nodes.http_port(0));
+    let healthy = Agent::start(&[nodes.http_port(0)], &[]);
+    // Going from one silent server to the next must not begin the 5 s anew.
+    let agents = MODES.map(|mode| Agent::start(&[relay.port; 3], &["--mode", mode]));
+    let (confirmed, stale) = (healthy.block("/v1/kv/a", "5m"), agents[0].block("/v1/kv/a?stale", "5m"));
+    let waiting = agents.each_ref().map(|agent| agent.block("/v1/kv/a", "5m"));
+    agents[0].wait_blocking(2);
+    agents[1].wait_blocking(1);
+
+    relay.set(RelayFault::Silence);
+    let cut = Instant::now();
+    for pending in waiting {
+        assert_error(&pending.answer(), 500, "no server has confirmed this read for 5 s");
+        assert!(cut.elapsed() < FAILS_WITHIN, "{:?}", cut.elapsed());
+    }
+    relay.set(RelayFault::None);
+    assert!(healthy.write("PUT /v1/kv/a", "written"));
+    assert_eq!((confirmed.answer().status, stale.answer().status), (200, 200));
+}
+
+#[test]
+fn a_blocking_read_fails_when_its_server_is_paused_or_in_a_minority() {
+    let nodes = Nodes::start(3, &["--enable-faults"]);
+    let agents = [0, 1].map(|at| Agent::start(&[nodes.http_port(at)], &[]));
+    let waiting = agents.each_ref().map(|agent| agent.block("/v1/kv/a", "5m"));
+    agents.iter().for_each(|agent| agent.wait_blocking(1));
+    nodes.cut_off(0);
+    kill_process(Pid::from_raw(nodes.pid(1) as i32).unwrap(), Signal::STOP).unwrap();
+    let began = Instant::now();
+    for pending in waiting {
+        assert_error(&pending.answer(), 500, "");
+        assert!(began.elapsed() < FAILS_WITHIN, "{:?}", began.elapsed());
+    }
+    assert_error(&agents[0].get("/v1/kv/a"), 500, "");
+    assert_eq!(agents[0].get("/v1/kv/a?stale").status, 404);
+}
+
+#[test]
+fn keys_and_sessions_have_the_rights_of_their_caller_and_never_those_of_the_agent() {
+    let (own, team) = (Credential::new("agent", &[], &[""]), Credential::new("team", &["shared/"], &["team/"]));
+    let node = GuardedNode::start(&[&own.line, &team.line]);
+    let agent = node.agent(&own, &[]);
+    let by = |credential: &Credential, call: &str| {
+        let body = if call.contains("create") { r#"{"TTL":"1m"}"# } else { "value" };
+        agent.send(call, &format!("X-Consul-Token: {}\r\n", credential.token), body.as_bytes()).answer()
+    };
+    for key in ["secret", "shared/a"] {
+        assert_eq!(by(&own, &format!("PUT /v1/kv/{key}")).body, "true");
+    }
+    let session = by(&own, "PUT /v1/session/create").json()["ID"].as_str().unwrap().to_owned();
+    let foreign = [
+        "GET /v1/kv/secret?raw".to_owned(),
+        "GET /v1/kv/secret?index=1".to_owned(),
+        "PUT /v1/kv/shared/b?flags=1".to_owned(),
+        "DELETE /v1/kv/shared/a?pretty".to_owned(),
+        "DELETE /v1/kv/shared/?recurse".to_owned(),
+        format!("PUT /v1/kv/team/a?acquire={session}"),
+        format!("PUT /v1/session/renew/{session}?pretty"),
+        format!("PUT /v1/session/destroy/{session}?pretty"),
+        format!("GET /v1/session/info/{session}?pretty"),
+    ];
+    for call in &foreign {
+        for answer in [agent.call(call, ""), agent.call(&format!("{call}&token=wrong"), ""), by(&team, call)] {
+            assert_error(&answer, 403, "Permission denied");
+        }
+    }
+    assert_error(&agent.get("/v1/kv/?recurse"), 403, "Permission denied");
+    assert_error(&agent.call("PUT /v1/session/create", r#"{"TTL":"1m"}"#), 403, "Permission denied");
+
+    assert!(agent.write(&format!("PUT /v1/kv/team/a?token={}", team.token), ""));
+    let bearer = format!("Authorization: Bearer {}\r\n", team.token);
+    assert_eq!(agent.send("GET /v1/kv/?keys", &bearer, b"").answer().json(), json!(["shared/a", "team/a"]));
+    assert!(!agent.log().contains(&team.token) && !agent.log().contains(&own.token));
+}

@@ -1,0 +1,143 @@
+//! The agent as a program: its start, its end, its health, and what it refuses.
+
+use std::io::{BufRead, BufReader};
+use std::net::{TcpListener, UdpSocket};
+use std::process::Stdio;
+
+use hickory_proto::rr::RecordType;
+use rustix::process::Signal;
+use serde_json::Value;
+use test_support::{temporary, until};
+
+use super::support::{Agent, assert_error, command, join, node_and_agent};
+use crate::dev::{Dev, free_ports};
+use crate::nodes::{Nodes, free_port, quorate, stderr};
+
+#[test]
+fn what_the_agent_lacks_is_refused_in_one_line_and_no_parameter_is_ignored() {
+    let (_nodes, agent) = node_and_agent(&["--allow-host", "agent.example.com"]);
+    let (large, binary) = ("x".repeat(17_000), "\0".repeat(13_000));
+    for (call, body, status, text) in [
+        ("PUT /v1/agent/service/register", "{}", 501, "quorate run --check"),
+        ("PUT /v1/catalog/register", "{}", 501, "quorate run --check"),
+        ("PUT /v1/txn", "[]", 501, "?cas="),
+        ("GET /v1/session/list", "", 501, "quorate lease list"),
+        ("GET /v1/event/list", "", 501, "GET \"/v1/event/list\""),
+        ("GET /v1/health/service/web?filter=Service.Port==80", "", 400, "\"filter\""),
+        ("GET /v1/catalog/services?node-meta=rack:b2", "", 400, "\"node-meta\""),
+        ("GET /v1/catalog/services?tag=blue", "", 400, "\"tag\""),
+        ("GET /v1/catalog/services?dc=dc2", "", 400, "--datacenter"),
+        ("GET /v1/catalog/services?consistent", "", 400, "copy"),
+        ("GET /v1/catalog/services?index=1&wait=5", "", 400, "duration"),
+        ("GET /v1/kv/a?ns=team", "", 400, "\"ns\""),
+        ("GET /v1/kv/a?stale&consistent", "", 400, "conflicting"),
+        ("GET /v1/kv/%zz", "", 400, "decode"),
+        ("GET /v1/kv/a%0Ab", "", 400, "a key is a name"),
+        ("POST /v1/kv/a", "", 405, "PUT"),
+        ("PUT /v1/kv/a?cas=-1", "", 400, "number"),
+        ("PUT /v1/kv/a?cas=0&acquire=b", "", 400, "Conflicting"),
+        ("DELETE /v1/kv/a?cas=1&recurse", "", 400, "Conflicting"),
+        ("PUT /v1/kv/a", large.as_str(), 413, "too large"),
+        ("PUT /v1/kv/a", binary.as_str(), 413, "too large"),
+        ("PUT /v1/session/create", "", 400, "needs a TTL"),
+        ("PUT /v1/session/create", r#"{"TTL":"12h"}"#, 400, "needs a TTL"),
+        ("PUT /v1/session/create", r#"{"TTL":"10s","Checks":["service:web"]}"#, 400, "service:web"),
+        ("PUT /v1/session/create", r#"{"TTL":"10s","Behavior":"keep"}"#, 400, "release or delete"),
+        ("PUT /v1/session/renew/a%0Ab", "", 404, "not found"),
+    ] {
+        assert_error(&agent.call(call, body), status, text);
+    }
+    assert_eq!(agent.value("a"), None);
+    let with = |header: &str| agent.send("GET /v1/catalog/services", &format!("{header}\r\n"), b"").answer();
+    assert_error(&with("X-Consul-Namespace: team"), 400, "X-Consul-Namespace");
+    assert_error(&with("Host: evil.example.com:8500"), 403, "--allow-host evil.example.com");
+    assert_eq!(with("Host: agent.example.com:8500").status, 200);
+    // Many programs show only the status.
+    until("the log has the refusal", || agent.log().contains("quorate run --check"));
+}
+
+#[test]
+fn an_agent_lives_before_its_servers_and_is_ready_once_it_has_a_copy() {
+    let mut nodes = Nodes::unstarted("127.0.0.1", vec![(free_port(), free_port())], &[]);
+    let agent = Agent::start(&[nodes.http_port(0)], &[]);
+    assert_eq!(agent.get("/livez").status, 200);
+    until("/readyz gives advice", || agent.get("/readyz").body.contains("--endpoints"));
+    assert_error(&agent.get("/readyz"), 503, "no copy");
+    assert_error(&agent.get("/v1/catalog/services"), 500, "no copy");
+    agent.ask("web.service.quorate", RecordType::A);
+    assert_eq!(agent.metric("copy_complete"), Some(0));
+
+    nodes.restart(0);
+    until("the agent is ready", || agent.get("/readyz").status == 200);
+    join(nodes.http_port(0), "cp", "web", &["10.0.0.1:80", "10.0.0.2:80"], &[]);
+    agent.wait_members("web", &["10.0.0.1:80", "10.0.0.2:80"]);
+    agent.ask("web.service.quorate", RecordType::A);
+    for (name, value) in [
+        ("copy_complete", 1),
+        ("copy_current", 1),
+        ("services", 1),
+        ("instances", 2),
+        (r#"dns_answers_total{code="SERVFAIL"}"#, 1),
+        (r#"dns_answers_total{code="NOERROR"}"#, 1),
+        (r#"consul_answers_total{status="500"}"#, 1),
+    ] {
+        assert_eq!(agent.metric(name), Some(value), "{name}");
+    }
+    // Probes and scrapes may know the machine by any name.
+    for path in ["/livez", "/readyz", "/metrics"] {
+        assert_eq!(agent.send(&format!("GET {path}"), "Host: a.example.com\r\n", b"").answer().status, 200);
+    }
+}
+
+#[test]
+fn an_agent_that_cannot_start_says_which_flag_to_change() {
+    let (tcp, udp) = (TcpListener::bind("127.0.0.1:0").unwrap(), UdpSocket::bind("127.0.0.1:0").unwrap());
+    let [tcp_taken, udp_taken] = [tcp.local_addr(), udp.local_addr()].map(|address| address.unwrap().to_string());
+    for (flags, code, text) in [
+        (&["--consul", &tcp_taken][..], 3, "pass --consul off"),
+        (&["--dns", &tcp_taken], 3, "pass --dns off"),
+        (&["--dns", &udp_taken], 3, "pass --dns off"),
+        (&["--dns", "off", "--consul", "off"], 64, "nothing to serve"),
+        (&["--dns", "8600"], 64, "IP:PORT"),
+        (&["--domain", "a..b"], 64, "such as consul"),
+        (&["--credential-file", "/no/such/file"], 64, "/no/such/file"),
+    ] {
+        let output = command(&[1], flags).output().unwrap();
+        assert!(output.status.code() == Some(code) && stderr(&output).contains(text), "{flags:?}: {output:?}");
+        assert!(output.stdout.is_empty());
+    }
+    for (off, on) in [("dns", "consul"), ("consul", "dns")] {
+        let mut command = command(&[1], &[&format!("--{off}=off")]);
+        let mut child = command.stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
+        let line = BufReader::new(child.stdout.take().unwrap()).lines().next();
+        child.kill().unwrap();
+        child.wait().unwrap();
+        let printed = serde_json::from_str::<Value>(&line.unwrap().unwrap()).unwrap();
+        assert!(printed[off].is_null() && printed[on].is_string(), "{printed}");
+    }
+}
+
+#[test]
+fn sigterm_and_sigint_end_an_agent_with_0_and_sighup_does_not_end_it() {
+    for signal in [Signal::TERM, Signal::INT] {
+        let (_nodes, mut agent) = node_and_agent(&[]);
+        agent.signal(Signal::HUP);
+        let _waiting = agent.block("/v1/catalog/services", "5m");
+        agent.wait_blocking(1);
+        agent.signal(signal);
+        until("the agent has ended", || agent.child.try_wait().unwrap().is_some());
+        assert_eq!(agent.child.wait().unwrap().code(), Some(0));
+    }
+}
+
+#[test]
+fn beside_dev_an_agent_needs_no_endpoints_and_its_default_ports_are_consuls_on_loopback() {
+    let (dir, port) = (temporary(), free_ports());
+    let _dev = Dev::start(&dir, port, &["--nodes", "1"]);
+    let agent = Agent::spawn(command(&[], &[]).env("QUORATE_DEV_PORT", port.to_string()));
+    join(port, "cp", "web", &["10.0.0.1:80"], &[]);
+    agent.wait_members("web", &["10.0.0.1:80"]);
+    let help = String::from_utf8(quorate(&["agent", "--help"]).stdout).unwrap();
+    let help = help.split_whitespace().collect::<Vec<_>>().join(" ");
+    assert!(help.contains("[default: 127.0.0.1:8600]") && help.contains("[default: 127.0.0.1:8500]"), "{help}");
+}

@@ -1,0 +1,105 @@
+//! A proxy between an agent and its server, which loses or holds back what a test chooses.
+
+use std::io::{Read, Write};
+use std::net::{Shutdown, TcpListener, TcpStream};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Condvar, Mutex};
+use std::thread;
+
+use test_support::until;
+
+/// The present fault of a relay.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RelayFault {
+    None,
+    /// Connections stay open, and nothing passes.
+    Silence,
+    /// The next command arrives, and its connection is closed in place of its answer.
+    LoseNextAnswer,
+    /// The next command waits in the relay, which makes the fault `Holding`.
+    HoldNextCommand,
+    Holding,
+}
+
+/// A port that leads to a server's.
+pub struct Relay {
+    pub port: u16,
+    shared: Arc<RelayState>,
+}
+
+struct RelayState {
+    fault: Mutex<RelayFault>,
+    changed: Condvar,
+}
+
+impl Relay {
+    pub fn start(server: u16) -> Self {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let port = listener.local_addr().unwrap().port();
+        let shared = Arc::new(RelayState { fault: Mutex::new(RelayFault::None), changed: Condvar::new() });
+        let state = shared.clone();
+        thread::spawn(move || {
+            for agent in listener.incoming().map_while(Result::ok) {
+                if let Ok(server) = TcpStream::connect(("127.0.0.1", server)) {
+                    let state = state.clone();
+                    thread::spawn(move || state.serve(&agent, &server));
+                }
+            }
+        });
+        Self { port, shared }
+    }
+
+    pub fn set(&self, fault: RelayFault) {
+        *self.shared.fault.lock().unwrap() = fault;
+        self.shared.changed.notify_all();
+    }
+
+    #[track_caller]
+    pub fn wait_for(&self, fault: RelayFault) {
+        until(&format!("the relay's fault is {fault:?}"), || *self.shared.fault.lock().unwrap() == fault);
+    }
+}
+
+impl RelayState {
+    fn serve(&self, agent: &TcpStream, server: &TcpStream) {
+        let loses_answer = AtomicBool::new(false);
+        thread::scope(|scope| {
+            scope.spawn(|| self.copy(server, agent, |_| !loses_answer.load(Ordering::SeqCst)));
+            self.copy(agent, server, |bytes| {
+                if ["PUT ", "POST ", "DELETE "].iter().any(|method| bytes.starts_with(method.as_bytes())) {
+                    loses_answer.store(self.on_command(), Ordering::SeqCst);
+                }
+                true
+            });
+        });
+    }
+
+    /// Copies bytes until the connection ends or `goes_on` says no, and then closes both sides.
+    fn copy(&self, mut from: &TcpStream, mut to: &TcpStream, goes_on: impl Fn(&[u8]) -> bool) {
+        let mut buffer = [0; 16_384];
+        while let Ok(len @ 1..) = from.read(&mut buffer) {
+            let is_silent = *self.fault.lock().unwrap() == RelayFault::Silence;
+            if !is_silent && (!goes_on(&buffer[..len]) || to.write_all(&buffer[..len]).is_err()) {
+                break;
+            }
+        }
+        let _ = (from.shutdown(Shutdown::Both), to.shutdown(Shutdown::Both));
+    }
+
+    /// Waits while a command is held. Returns whether its answer is to be lost.
+    fn on_command(&self) -> bool {
+        let mut fault = self.fault.lock().unwrap();
+        match *fault {
+            RelayFault::LoseNextAnswer => {
+                *fault = RelayFault::None;
+                true
+            }
+            RelayFault::HoldNextCommand => {
+                *fault = RelayFault::Holding;
+                drop(self.changed.wait_while(fault, |fault| *fault == RelayFault::Holding));
+                false
+            }
+            RelayFault::None | RelayFault::Silence | RelayFault::Holding => false,
+        }
+    }
+}
