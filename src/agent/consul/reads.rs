@@ -95,13 +95,17 @@ impl KeyRead<'_> {
         loop {
             let began = Instant::now();
             let limit = if self.is_stale { began } else { confirmed } + CONFIRM_TIMEOUT;
-            let result = timeout_at(limit, self.once()).await.unwrap_or_else(|_| Err(unconfirmed(failure.as_ref())));
+            let result = timeout_at(limit, self.once()).await;
+            // An attempt that was cut short explains less than the one before it.
+            let result = result.unwrap_or_else(|_| Err(failure.take().unwrap_or(ApiError::new(500, "timed out"))));
             let is_over = Instant::now() >= blocking.deadline;
             match result {
                 Ok(found) if found.index != blocking.index || is_over => return Ok(found),
                 Ok(_) => (confirmed, failure) = (began, None),
                 Err(error) if is_over || !error.may_pass() => return Err(error),
-                Err(error) if Instant::now() >= limit && !self.is_stale => return Err(error),
+                Err(error) if Instant::now() >= limit && !self.is_stale => {
+                    return Err(ApiError::new(500, format!("no server has confirmed this read for 5 s: {error}")));
+                }
                 Err(error) => failure = Some(error),
             }
             tokio::select! {
@@ -154,11 +158,6 @@ impl Selection {
         // The next read covers all changes so far.
         *changes = changes.resubscribe();
     }
-}
-
-fn unconfirmed(last_failure: Option<&ApiError>) -> ApiError {
-    let why = last_failure.map_or_else(|| "timed out".to_owned(), ApiError::to_string);
-    ApiError::new(500, format!("no server has confirmed this read for 5 s: {why}"))
 }
 
 fn hash(value: impl Hash) -> u64 {

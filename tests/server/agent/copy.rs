@@ -56,6 +56,13 @@ fn build_anew(nodes: &mut Nodes) {
     nodes.wait_ready(0);
 }
 
+#[track_caller]
+fn wait_new_cluster(agent: &Agent) {
+    until("the agent has noticed the new cluster", || {
+        agent.members("db").is_err_and(|why| why.contains("another cluster"))
+    });
+}
+
 #[test]
 fn without_servers_the_copy_stays_in_both_modes_and_denies_nothing() {
     let (mut nodes, agents) = agents_of_both_modes();
@@ -118,9 +125,7 @@ fn a_new_cp_cluster_does_not_take_the_services_away_at_once() {
     join(port, "cp", "web", &WEB, &[]);
     agent.wait_members("web", &WEB);
     build_anew(&mut nodes);
-    until("the agent has noticed the new cluster", || {
-        agent.members("db").is_err_and(|why| why.contains("another cluster"))
-    });
+    wait_new_cluster(&agent);
     join(port, "cp", "web", &WEB[..1], &[]);
     join(port, "cp", "new", &["10.0.0.9:80"], &[]);
     agent.wait_members("new", &["10.0.0.9:80"]);
@@ -135,16 +140,21 @@ fn members_that_do_not_come_back_leave_the_copy_in_the_end() {
     let port = nodes.http_port(0);
     let began = Instant::now();
     build_anew(&mut nodes);
-    join(port, "ap", "web", &WEB[..1], &[]);
-    join(port, "cp", "web", &WEB[..1], &[]);
+    wait_new_cluster(&cp);
+    let noticed = Instant::now();
+    MODES.iter().for_each(|mode| join(port, mode, "web", &WEB[..1], &[]));
     ap.wait_members("web", &WEB[..1]);
     assert!(!is_unsure(port));
+    ap.wait_current(true);
+    assert_absent(&ap, "db");
+
+    // A new stream neither ends the wait nor begins it anew. Its `progress` events come too late.
+    nodes.kill(0);
+    nodes.restart(0);
     cp.wait_members("web", &WEB[..1]);
-    assert!((Duration::from_secs(30)..Duration::from_secs(40)).contains(&began.elapsed()), "{:?}", began.elapsed());
-    for agent in [cp, ap] {
-        agent.wait_current(true);
-        assert_absent(&agent, "db");
-    }
+    assert!(began.elapsed() >= Duration::from_secs(30), "{:?}", began.elapsed());
+    assert!(noticed.elapsed() < Duration::from_secs(36), "{:?}", noticed.elapsed());
+    assert_absent(&cp, "db");
 }
 
 #[test]

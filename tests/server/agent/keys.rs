@@ -194,7 +194,7 @@ fn a_blocking_read_fails_when_its_server_is_paused_or_in_a_minority() {
     kill_process(Pid::from_raw(nodes.pid(1) as i32).unwrap(), Signal::STOP).unwrap();
     let began = Instant::now();
     for pending in waiting {
-        assert_error(&pending.answer(), 500, "");
+        assert_error(&pending.answer(), 500, "no server has confirmed this read for 5 s");
         assert!(began.elapsed() < FAILS_WITHIN, "{:?}", began.elapsed());
     }
     assert_error(&agents[0].get("/v1/kv/a"), 500, "");
