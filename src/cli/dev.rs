@@ -47,7 +47,7 @@ pub(super) struct DevArgs {
     /// The default registry, for API paths that name none
     #[arg(long, default_value = "cp")]
     mode: Mode,
-    /// Who keeps an ap name that was registered on both sides of a partition
+    /// The owner that keeps an ap name that was registered on both sides of a partition
     #[arg(long, value_enum, default_value_t = ConflictPolicy::Oldest)]
     conflicts: ConflictPolicy,
 }

@@ -22,7 +22,7 @@ pub(super) fn ident<T>(from: impl IntoIdent<T>) -> Result<T, Error> {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GrantedEntry {
     pub entry: Entry,
-    /// Whether this call made the grant. Otherwise the caller had it already.
+    /// True if this call made the grant. Otherwise the caller had it already.
     pub new: bool,
     /// `ap`: the owner on the other side of a partition. One of the two loses the name after the
     /// partition.

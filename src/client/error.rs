@@ -1,4 +1,4 @@
-//! What is known after a call has failed: at several servers ([`Error`]), and at one ([`Cause`],
+//! The errors of a call: at several servers ([`Error`]), and at one ([`Cause`],
 //! [`CommandError`]).
 
 use std::fmt;
@@ -141,7 +141,7 @@ fn describe(reason: &FailureReason) -> String {
 /// How a [`Call`](crate::Call) fails at one server. A query fails with a [`Cause`]. A command fails
 /// with a [`CommandError`], which also says whether the command may have been applied.
 pub trait CallError: Sized {
-    /// Whether a call with this error changes nothing.
+    /// True if a call with this error changes nothing.
     #[doc(hidden)]
     const IS_QUERY: bool;
 

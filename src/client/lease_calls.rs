@@ -18,7 +18,7 @@ use super::failover::Position;
 pub struct CreatedLease {
     pub lease: LeaseId,
     pub ttl: Duration,
-    /// Whether this call created the lease. Otherwise the call has kept it alive.
+    /// True if this call created the lease. Otherwise the call has kept it alive.
     pub new: bool,
 }
 

@@ -8,7 +8,7 @@ use quorate_api::{Change, EndReason, Entry, Group, Holder, Member, Name};
 /// The entries that a watcher has been given.
 ///
 /// Always true:
-/// - Whoever applies the returned changes has exactly `entries`, but for their revisions.
+/// - A watcher that applies the returned changes has exactly `entries`, but for their revisions.
 /// - `held_back` are those of `entries` that the server does not show. An unsure server may lack
 ///   them only because it is cut off or has restarted. They are reported as gone when a sure server
 ///   lacks them, too.

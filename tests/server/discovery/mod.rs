@@ -36,6 +36,14 @@ impl Site {
         Some(Self { services: Vec::new(), nodes, ttl: Duration::from_secs(ttl_seconds) })
     }
 
+    /// Starts the servers and all services, with all endpoints, and waits until they are listed.
+    fn with_services(ttl_seconds: u64) -> Option<Self> {
+        let mut site = Self::new(ttl_seconds)?;
+        site.add(SERVICES, &site.ports());
+        site.wait_until_all_are_everywhere();
+        Some(site)
+    }
+
     fn ports(&self) -> Vec<u16> {
         (0..SERVERS).map(|at| self.nodes.http_port(at)).collect()
     }
@@ -94,6 +102,17 @@ impl Site {
         self.services.iter_mut().for_each(Service::assert_runs);
     }
 
+    /// Polls until every server gives a 200.
+    fn wait_until_all_answer(&self) {
+        until("every server answers", || self.poll().len() == SERVERS);
+    }
+
+    /// Asserts that all services are everywhere in the end, and that none has seen another leave.
+    fn assert_nobody_left(&mut self) {
+        self.wait_until_all_are_everywhere();
+        self.services.iter().for_each(Service::assert_saw_nobody_leave);
+    }
+
     fn heal(&self) {
         (0..SERVERS).for_each(|at| self.nodes.heal(at));
     }
@@ -102,9 +121,7 @@ impl Site {
 #[test]
 #[ignore = "long: two minutes"]
 fn a_server_that_is_cut_off_takes_no_service_away() {
-    let Some(mut site) = Site::new(10) else { return };
-    site.add(SERVICES, &site.ports());
-    site.wait_until_all_are_everywhere();
+    let Some(mut site) = Site::with_services(10) else { return };
     // The first endpoint of every service.
     site.nodes.cut_off(0);
     let (cut, mut polls) = (Instant::now(), 0);
@@ -116,29 +133,25 @@ fn a_server_that_is_cut_off_takes_no_service_away() {
     println!("{polls} polls of each server");
     assert_eq!(site.list(0, "groups/web/members", "member"), BTreeSet::new(), "the services have moved away");
     site.heal();
-    until("every server answers", || site.poll().len() == SERVERS);
-    site.wait_until_all_are_everywhere();
-    site.services.iter().for_each(Service::assert_saw_nobody_leave);
+    site.wait_until_all_answer();
+    site.assert_nobody_left();
 }
 
 #[test]
 #[ignore = "long: two minutes"]
 fn a_restart_of_all_servers_takes_no_service_away() {
-    let Some(mut site) = Site::new(60) else { return };
-    site.add(SERVICES, &site.ports());
-    site.wait_until_all_are_everywhere();
+    let Some(mut site) = Site::with_services(60) else { return };
     site.nodes.kill_all();
     (0..SERVERS).for_each(|at| site.nodes.restart(at));
     let restart = Instant::now();
-    until("every server answers", || site.poll().len() == SERVERS);
+    site.wait_until_all_answer();
     println!("every server lists all services after {:?}", restart.elapsed());
     assert!(restart.elapsed() < Duration::from_secs(15));
     // Until the old leases would have run out.
     while restart.elapsed() < site.ttl {
         assert_eq!(site.poll().len(), SERVERS);
     }
-    site.wait_until_all_are_everywhere();
-    site.services.iter().for_each(Service::assert_saw_nobody_leave);
+    site.assert_nobody_left();
 }
 
 #[test]
@@ -168,9 +181,8 @@ fn a_majority_that_forms_without_the_server_of_the_services_has_them_before_it_i
     println!("the majority has all services after {:?}", heal.elapsed());
     until("the majority answers", || site.poll() == [1, 2, 3, 4]);
     site.heal();
-    until("every server answers", || site.poll().len() == SERVERS);
-    site.wait_until_all_are_everywhere();
-    site.services.iter().for_each(Service::assert_saw_nobody_leave);
+    site.wait_until_all_answer();
+    site.assert_nobody_left();
 }
 
 #[test]
