@@ -39,6 +39,10 @@ fn describe_event(event: &ClientEvent) -> String {
             };
             format!("moved to {to}, because {from} {why}")
         }
+        ClientEvent::NoMajority { server } => format!(
+            "warning: {server} reaches no majority of the cluster, and there is no server to move to; \
+            entries may be missing there and elsewhere; check that --endpoints names all servers"
+        ),
         ClientEvent::LeaseLost(why) => format!("{why}; making a new lease"),
         ClientEvent::LeaseDelayed(error) => format!("no new lease yet, still trying: {}", explain_wait(error)),
         ClientEvent::LeaseReplaced(lease) => format!("the new lease is {lease}"),
@@ -106,7 +110,13 @@ pub(super) async fn hold_lease(client: Client, ttl: Duration, format: Format) ->
     }
     match until_stopped(lease.lost()).await {
         Ok(()) => exit(lease.close().await),
-        Err(exit) => exit,
+        Err(exit) => {
+            // A server may still have the lease, and would show its entries for up to a ttl.
+            if client.mode() == Mode::Ap {
+                let _ = lease.close().await;
+            }
+            exit
+        }
     }
 }
 

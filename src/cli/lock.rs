@@ -104,8 +104,9 @@ async fn hold_and_run(
         STDERR.last_line(&format!("quorate: {why}; the command was stopped"));
     }
     // While a process of the command remains, others wait at least for the end of the lease.
+    // In `ap` a server may still have a lost lease, whose grant would beat the next holder's.
     if !end.has_survivors
-        && held.is_held()
+        && (held.is_held() || client.mode() == Mode::Ap)
         && let Err(error) = held.resign().await
         && end.status().is_some()
     {

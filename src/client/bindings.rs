@@ -29,7 +29,7 @@ pub enum NameLoss {
     Unconfirmed { was: Holder },
 }
 
-/// What a client does when the registry no longer has its lease, or has never seen a name.
+/// The reaction of a client when the registry no longer has its lease, or has never seen a name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Recovery {
     /// Nothing: the loss is final, and the owner has to stop.
@@ -43,7 +43,7 @@ pub(super) enum EntryStatus {
     Held,
     /// The entry has to be bound again.
     Missing,
-    /// Another lease has the membership.
+    /// Another lease has the membership, and has got it later.
     Twin,
     /// The entry was lost or released, and is no longer bound.
     Lost(Box<NameLoss>),
@@ -120,6 +120,22 @@ impl Bindings {
 
     pub fn is_former(&self, lease: &LeaseId) -> bool {
         self.former_leases.contains(lease)
+    }
+
+    /// Returns the present lease and the former ones, each once.
+    pub fn with_former(&self, present: &LeaseId) -> Vec<LeaseId> {
+        self.former_leases.iter().filter(|former| *former != present).chain([present]).cloned().collect()
+    }
+
+    /// Returns whether a listed membership is that of a twin that has joined after this client.
+    ///
+    /// To join then would take the membership from the twin, which would take it back. An older
+    /// token is that of a predecessor, which is dead or will wait in its turn. In `cp` a twin has
+    /// the token that this client had.
+    pub fn is_later_twin(&self, listed: &Entry, present: &LeaseId) -> bool {
+        let is_own = listed.lease.as_ref().is_some_and(|lease| lease == present || self.is_former(lease));
+        let last_token = self.entries.get(&listed.holder).map(|binding| binding.state.borrow().token);
+        !is_own && last_token.is_none_or(|last| listed.token >= last)
     }
 
     /// Adds an entry that a command has bound to a lease. Returns its state, from now on.

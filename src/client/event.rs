@@ -1,4 +1,4 @@
-//! What a client does by itself, for a program that wants to log it.
+//! Events that say what a client does by itself, for a program that wants to log them.
 
 use std::fmt;
 use std::sync::Arc;
@@ -14,6 +14,9 @@ use super::validity::LeaseLoss;
 pub enum ClientEvent {
     /// Calls go to another server from now on.
     Moved { from: String, to: String, reason: MoveReason },
+    /// `ap`: the server of a lease or stream reaches no majority, and the client has found no
+    /// server to move to. It stays, and reports this once each time that it happens.
+    NoMajority { server: String },
     /// A lease is lost, and the client makes a new one.
     LeaseLost(LeaseLoss),
     /// No server has made the new lease so far. The client keeps trying, and reports this once.
@@ -22,7 +25,8 @@ pub enum ClientEvent {
     LeaseReplaced(LeaseId),
     /// An entry has vanished although its lease lives. The client binds it again.
     Missing(Holder),
-    /// Another process has joined as the same member. The client joins again when that one leaves.
+    /// Another process has joined later as the same member. The client joins again when that one
+    /// leaves.
     Twin(Holder),
     /// The client has registered or joined again.
     Restored(Box<Entry>),

@@ -31,6 +31,8 @@ pub(super) struct Servers {
     last_good: Mutex<Position>,
     /// When a call last waited for the search for a sure server.
     last_delay: Mutex<Option<Instant>>,
+    /// The servers that were reported to reach no majority, since the client last moved.
+    without_majority: Mutex<Vec<Position>>,
     events: EventHandler,
 }
 
@@ -54,7 +56,13 @@ impl Servers {
     pub fn new(callers: Vec<Caller>, events: EventHandler) -> Self {
         assert!(!callers.is_empty(), "a client without a server");
         let endpoints = callers.into_iter().map(|named| NamedServers { named, by_address: Mutex::default() });
-        Self { endpoints: endpoints.collect(), last_good: Mutex::default(), last_delay: Mutex::default(), events }
+        Self {
+            endpoints: endpoints.collect(),
+            last_good: Mutex::default(),
+            last_delay: Mutex::default(),
+            without_majority: Mutex::default(),
+            events,
+        }
     }
 
     pub fn events(&self) -> &EventHandler {
@@ -115,8 +123,24 @@ impl Servers {
         if *last_good == from && from != to {
             *last_good = to;
             drop(last_good);
+            self.without_majority.lock().unwrap_or_else(PoisonError::into_inner).clear();
             self.events.report(ClientEvent::Moved { from: self.describe(from), to: self.describe(to), reason });
         }
+    }
+
+    /// Reports that the client stays with a server that reaches no majority, unless that is known.
+    pub fn report_no_majority(&self, at: Position) {
+        let mut reported = self.without_majority.lock().unwrap_or_else(PoisonError::into_inner);
+        if !reported.contains(&at) {
+            reported.push(at);
+            drop(reported);
+            self.events.report(ClientEvent::NoMajority { server: self.describe(at) });
+        }
+    }
+
+    /// Notes that a server reaches a majority, so that its next loss of one is reported again.
+    pub fn note_majority(&self, at: Position) {
+        self.without_majority.lock().unwrap_or_else(PoisonError::into_inner).retain(|reported| *reported != at);
     }
 
     /// Returns whether a call may wait for a search for a sure server. Few do, as servers may hang.
@@ -277,7 +301,7 @@ impl Attempts<'_> {
 }
 
 /// Returns whether another server, or the same one later, may answer differently.
-fn is_temporary(cause: &Cause) -> bool {
+pub(super) fn is_temporary(cause: &Cause) -> bool {
     match cause {
         Cause::Unreachable(_) | Cause::Lost(_) | Cause::TimedOut | Cause::Garbled(_) | Cause::Server(_) => true,
         Cause::Rejected { code, .. } => match code.row().kind {

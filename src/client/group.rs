@@ -36,8 +36,8 @@ pub struct Group {
 /// A membership that is kept alive. A dropped membership ends with its lease.
 ///
 /// In both modes the member joins again by itself whenever it has vanished from the group, with a
-/// new lease if need be. If another process joins as the same member, that one has the membership
-/// until it leaves. [`Builder::on_event`](crate::Builder::on_event) reports all this.
+/// new lease if need be. If another process joins later as the same member, that one has the
+/// membership until it leaves. [`Builder::on_event`](crate::Builder::on_event) reports all this.
 #[derive(Debug)]
 pub struct HeldMembership {
     lease: Lease,

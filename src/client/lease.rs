@@ -10,6 +10,7 @@ use tokio::time::{Instant, timeout_at};
 
 use super::bindings::{EntryState, EntryStatus, NameLoss, Recovery};
 use super::client::Client;
+use super::ending;
 use super::entries::{GrantedEntry, JoinRequest, RegisterRequest};
 use super::error::Error;
 use super::renewer::{LeaseRenewer, lacks_lease};
@@ -26,7 +27,8 @@ impl Client {
     }
 
     /// Creates a lease that keeps itself alive, and is not replaced in either mode. Its id never
-    /// changes, and its names are never registered again.
+    /// changes, and its names are never registered again. In `ap` it is also lost when a sure
+    /// server lacks it and no other server has it.
     pub async fn single_lease(&self, ttl: Duration) -> Result<Lease, Error> {
         Lease::start(self, ttl, Recovery::Never).await
     }
@@ -46,8 +48,8 @@ impl Client {
 /// there, the client makes a new one, and binds all entries to that. They get new tokens.
 ///
 /// An entry can end while its lease lives, and each keep-alive finds that out. A name is then
-/// [lost](Lease::next_loss). A member joins again, as soon as no other process has joined under its
-/// id. So end an entry with [`Lease::release`], and not with [`Client::leave`].
+/// [lost](Lease::next_loss). A member joins again, unless another process has joined later under
+/// its id and is still there. So end an entry with [`Lease::release`], not with [`Client::leave`].
 #[derive(Debug)]
 pub struct Lease {
     renewer: Arc<LeaseRenewer>,
@@ -116,29 +118,53 @@ impl Lease {
         Ok(self.bind(join.action()?).await?.granted)
     }
 
-    /// Ends an entry that was registered or joined through this lease.
+    /// Ends an entry that was registered or joined through this lease. In `ap` it is ended at all
+    /// servers, as by [`Lease::close`].
     pub async fn release(&self, granted: &GrantedEntry) -> Result<EndTime, Error> {
-        let Entry { holder, token, .. } = &granted.entry;
-        let state = self.renewer.bindings().release(holder);
-        match state {
+        let (renewer, Entry { holder, token, .. }) = (&self.renewer, &granted.entry);
+        let Some(state) = renewer.bindings().release(holder) else { return renewer.end(holder, *token).await };
+        let end_here = async {
             // In `cp` a twin's membership has the token that this one had.
-            Some(state) if state.status != EntryStatus::Held && matches!(holder, Holder::Member(..)) => {
-                Ok(EndTime::Before)
+            if state.status != EntryStatus::Held && matches!(holder, Holder::Member(..)) {
+                return Ok(EndTime::Before);
             }
-            Some(state) => self.renewer.end(holder, state.token).await,
-            None => self.renewer.end(holder, *token).await,
+            renewer.end(holder, state.token).await
+        };
+        if renewer.client.mode() == Mode::Cp {
+            return end_here.await;
+        }
+        let leases = renewer.bindings().with_former(&self.id());
+        match tokio::join!(end_here, ending::end_entry(&renewer.client, holder, &leases)) {
+            (_, true) => Ok(EndTime::Now),
+            (result, false) => result,
         }
     }
 
     /// Revokes the lease, which ends everything bound to it.
+    ///
+    /// In `ap` this lease and those that it has replaced are revoked at all servers at once, so
+    /// that no side of a cut keeps their entries. A server that hangs delays the result until the
+    /// client's timeout.
     pub async fn close(self) -> Result<EndTime, Error> {
         self.task.abort();
+        let (client, id) = (&self.renewer.client, self.id());
         let is_replaced = self.renewer.recovery == Recovery::BindAgain;
-        // No server has made the next lease, so the caller would only wait for a timeout.
-        if is_replaced && self.renewer.check_loss().is_some() {
-            return Ok(EndTime::Before);
-        }
-        match self.renewer.client.revoke_lease(self.id()).await {
+        let is_lost = self.renewer.check_loss().is_some();
+        let mut leases = self.renewer.bindings().with_former(&id);
+        let result = match client.mode() {
+            // No server has made the next lease, so the caller would only wait for a timeout.
+            Mode::Cp if is_replaced && is_lost => Ok(EndTime::Before),
+            Mode::Cp => client.revoke_lease(&id).await,
+            Mode::Ap if is_lost => {
+                ending::revoke_lost(client, &leases).await;
+                Ok(EndTime::Before)
+            }
+            Mode::Ap => {
+                leases.retain(|lease| *lease != id);
+                tokio::join!(ending::revoke(client, &id), ending::revoke_lost(client, &leases)).0
+            }
+        };
+        match result {
             // The next keep-alive would have found that out.
             Err(error) if is_replaced && lacks_lease(&error) => Ok(EndTime::Before),
             result => result,

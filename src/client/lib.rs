@@ -45,10 +45,11 @@ mod messages;
 mod options;
 mod watch;
 
-// What the client does by itself: what a lease is believed to hold, which server is next, how a
-// lease is kept, which server is sure, how a stream continues at another server, how long a lease
-// can be relied on, and what a watcher has seen.
+// What the client does by itself: what a lease is believed to hold, how it ends at all servers,
+// which server is next, how a lease is kept, which server is sure, how a stream continues at
+// another server, how long a lease can be relied on, and what a watcher has seen.
 mod bindings;
+mod ending;
 mod failover;
 mod renewer;
 mod search;

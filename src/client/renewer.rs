@@ -6,6 +6,7 @@
 //! - [`LeaseRenewer::repair_entries`] binds the entries again that are missing (protocol H2)
 
 use std::cmp::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -101,7 +102,7 @@ pub(super) fn lacks_lease(error: &Error) -> bool {
     matches!(error.refusal(), Some(Refusal::LeaseUnknown | Refusal::LeaseExpired))
 }
 
-/// What the owner of the lease uses.
+/// Calls by the owner of the lease.
 impl LeaseRenewer {
     /// Creates the first lease.
     pub async fn create(client: &Client, ttl: Duration, recovery: Recovery) -> Result<Self, Error> {
@@ -286,6 +287,9 @@ impl LeaseRenewer {
         let client = self.client.within(self.client.options().timeout.min(self.remaining()));
         let (reply, server) = client.call_at(Call::keep_alive_reply(client.mode(), &id, tokens, &seen)).await?;
         let standing = Standing::of(&reply.provenance);
+        if standing > Standing::NoMajority {
+            client.servers().note_majority(server);
+        }
         self.unsure_server
             .send_replace((standing < Standing::Sure && reply.value.is_ok()).then_some((server, standing)));
         match reply.value {
@@ -307,10 +311,15 @@ impl LeaseRenewer {
     /// move to another server instead.
     async fn is_final(&self, refusal: &Refusal, server: Position, standing: Standing) -> bool {
         match (self.client.mode(), self.recovery, refusal) {
-            // Another server may have the lease, or this one may hear of it before the deadline.
+            // Another server may have the lease, and an unsure one may hear of it before the
+            // deadline. But a sure server that lacks the lease gives its names to the next caller.
             (Mode::Ap, Recovery::Never, Refusal::LeaseUnknown) => {
-                self.move_on(server, |reply| has_lease(reply).then_some(MoveReason::LeaseUnknown)).await;
-                false
+                let is_any_sure = AtomicBool::new(standing == Standing::Sure);
+                let reason = |reply: &Reply<Answer>| {
+                    is_any_sure.fetch_or(Standing::of(&reply.provenance) == Standing::Sure, Relaxed);
+                    has_lease(reply).then_some(MoveReason::LeaseUnknown)
+                };
+                !self.move_on(server, reason).await && is_any_sure.load(Relaxed)
             }
             // The new lease should be at a server that others see, and the old one may live there.
             (Mode::Ap, Recovery::BindAgain, _) if standing < Standing::Sure => {
@@ -362,6 +371,8 @@ impl LeaseRenewer {
                 self.renew_now.notify_one();
                 // The keep-alive may fail there, and come back to the unsure server.
                 sleep(self.retry_pause()).await;
+            } else if standing == Standing::NoMajority {
+                self.client.servers().report_no_majority(unsure);
             }
         }
     }
@@ -429,9 +440,8 @@ impl LeaseRenewer {
     async fn bind_again(&self, holder: Holder, lease: &LeaseId) -> Result<(), Error> {
         if let Holder::Member(group, member) = &holder
             && let Some(listed) = self.client.membership(group, member).await?
-            && !listed.lease.is_some_and(|listed| listed == *lease || self.bindings().is_former(&listed))
+            && self.bindings().is_later_twin(&listed, lease)
         {
-            // To join now would take the membership from a twin, which would take it back.
             self.change_bindings(|bindings| bindings.leave_to_twin(&holder));
             return Ok(());
         }

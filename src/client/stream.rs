@@ -1,12 +1,14 @@
 //! Streams of events: from one server until it breaks, or continued at other servers.
 
+use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use quorate_api::event::read_message;
 use quorate_api::sse::{Decoder, SentEvent};
 use quorate_api::{Mode, WatchMessage, WatchRequest};
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep_until, timeout_at};
+use tokio::time::{Instant, sleep_until};
 
 use super::caller::Caller;
 use super::client::Client;
@@ -21,6 +23,10 @@ use super::search::{self, SEARCH_TIMEOUT, Standing};
 
 /// How long a server may be silent on a stream. It sends something every 5 s.
 pub(super) const SILENCE_MAX: Duration = Duration::from_secs(20);
+/// The silence after which a server is asked whether it lives, and the time for its answer. A
+/// paused or unreachable server closes no connection, so only a question finds it sooner.
+const PROBE_PERIOD: Duration = Duration::from_secs(3);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The longest watch event that is read. 10,000 entries that end with one lease may be in one.
 pub(super) const WATCH_EVENT_LEN_MAX: usize = 256 << 20;
 
@@ -30,6 +36,11 @@ pub(super) struct EventStream {
     body: Box<StreamBody>,
     decoder: Decoder,
     last_heard: Instant,
+    /// The server, if it is probed while the stream is silent.
+    probed: Option<Arc<Caller>>,
+    last_probe: Instant,
+    /// The probe under way. It is a task, so that it goes on when the reader is cancelled.
+    probe: JoinSet<Result<(), Cause>>,
 }
 
 impl EventStream {
@@ -43,7 +54,8 @@ impl EventStream {
     ) -> Result<Self, Cause> {
         match caller.stream(prepared, timeout).await? {
             ResponseStart::Stream(body) => {
-                Ok(Self { body, decoder: Decoder::new(event_len_max), last_heard: Instant::now() })
+                let (decoder, now) = (Decoder::new(event_len_max), Instant::now());
+                Ok(Self { body, decoder, last_heard: now, probed: None, last_probe: now, probe: JoinSet::new() })
             }
             ResponseStart::Whole(whole) => Err(response::failure(mode, &whole)),
         }
@@ -55,14 +67,39 @@ impl EventStream {
             if let Some(event) = self.decoder.next_event().map_err(|why| Cause::Garbled(why.to_string()))? {
                 return Ok(event);
             }
-            let silent = self.last_heard + SILENCE_MAX;
-            let piece = timeout_at(silent, self.body.next()).await.unwrap_or(Err(Cause::TimedOut))?;
+            let piece = self.next_piece().await?;
             self.last_heard = Instant::now();
+            // The server lives, whatever becomes of the probe.
+            if !self.probe.is_empty() {
+                self.probe = JoinSet::new();
+            }
             match piece {
                 Some(bytes) => self.decoder.push(&bytes),
                 None => return Err(Cause::Lost("the server ended the stream".to_owned())),
             }
         }
+    }
+
+    /// Waits for more bytes. Fails if the server is silent for too long, or fails a probe.
+    async fn next_piece(&mut self) -> Result<Option<Bytes>, Cause> {
+        loop {
+            let next_probe = self.last_heard.max(self.last_probe) + PROBE_PERIOD;
+            tokio::select! {
+                // The silence may have been that of a slow reader.
+                biased;
+                piece = self.body.next() => return piece,
+                Some(Ok(result)) = self.probe.join_next() => result?,
+                () = sleep_until(self.last_heard + SILENCE_MAX) => return Err(Cause::TimedOut),
+                () = sleep_until(next_probe), if self.probed.is_some() => self.start_probe(),
+            }
+        }
+    }
+
+    fn start_probe(&mut self) {
+        let Some(caller) = self.probed.clone() else { return };
+        self.last_probe = Instant::now();
+        // Any status will do: a proxy may not pass this path on.
+        self.probe.spawn(async move { caller.get("/livez", PROBE_TIMEOUT).await.map(drop) });
     }
 }
 
@@ -157,7 +194,8 @@ impl FailoverStream {
         let (mode, deadline) = (self.client.mode(), Instant::now() + self.client.options().timeout);
         let caller = self.client.servers().caller(self.server, deadline).await?;
         let timeout = deadline.saturating_duration_since(Instant::now());
-        self.stream = Some(EventStream::open(&caller, mode, prepared, timeout, self.event_len_max).await?);
+        let stream = EventStream::open(&caller, mode, prepared, timeout, self.event_len_max).await?;
+        self.stream = Some(EventStream { probed: Some(caller), ..stream });
         Ok(())
     }
 
@@ -176,22 +214,26 @@ impl FailoverStream {
     }
 
     /// `ap`: asks the present server again and again whether it is unsure, and then looks for a
-    /// sure one. If there is one, the stream breaks, and is opened there next.
+    /// sure one. If there is one, the stream breaks, and is opened there next. If there is none
+    /// and the present server reaches no majority, the client reports that.
     pub fn start_search(&mut self, period: Duration) {
         let (client, here, mut next) = (self.client.clone(), self.server, self.next_search);
         self.stop_search();
-        if client.servers().count() == 1 {
-            return;
-        }
         self.search.spawn(async move {
             let (servers, probe, options) = (client.servers(), search::probe(), CallOptions::within(SEARCH_TIMEOUT));
             loop {
                 sleep_until(next).await;
                 let reply = search::ask_one(servers, here, &probe, &options).await;
-                if reply.is_some_and(|reply| Standing::of(&reply.provenance) < Standing::Sure)
+                let standing = reply.map(|reply| Standing::of(&reply.provenance));
+                if standing.is_some_and(|standing| standing < Standing::Sure)
                     && let Some(sure) = search::find_better(servers, here, Standing::Unsure, SEARCH_TIMEOUT).await
                 {
                     return sure;
+                }
+                match standing {
+                    Some(Standing::NoMajority) => servers.report_no_majority(here),
+                    Some(Standing::Unsure | Standing::Sure) => servers.note_majority(here),
+                    None => {}
                 }
                 next = Instant::now() + period.mul_f64(rand::random_range(0.8..1.2));
             }

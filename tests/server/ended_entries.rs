@@ -3,6 +3,7 @@
 use std::fs::{self, File};
 use std::process::{Child, Command, Stdio};
 
+use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 use test_support::{temporary, until};
 
@@ -38,6 +39,10 @@ impl Holding {
     #[track_caller]
     pub fn prints(&self, text: &str) {
         until(&format!("it prints \"{text}\""), || self.printed().contains(text));
+    }
+
+    pub fn signal(&self, signal: Signal) {
+        kill_process(Pid::from_child(&self.child), signal).unwrap();
     }
 
     pub fn is_running(&mut self) -> bool {

@@ -22,6 +22,10 @@ fn reply<T>(mode: Mode, value: T) -> Reply<T> {
     Reply { value, revision, provenance: Provenance::default() }
 }
 
+fn unsure<T>(value: T) -> Reply<T> {
+    Reply { provenance: Provenance { is_sure: Some(false), ..Provenance::default() }, ..reply(Mode::Ap, value) }
+}
+
 fn token(number: u64) -> Token {
     Token::Ap(ApToken { hlc: number, node: 1, run: 1, number })
 }
@@ -120,9 +124,19 @@ async fn a_server_that_does_not_know_an_ap_lease_does_not_end_a_single_one() {
     *aware.answer.lock().unwrap() = Ok(reply(Mode::Ap, Answer::Lease(status)));
     asked(&aware, |asked| matches!(asked, Asked::KeepAlive(keep) if keep.leases[0] == lease.id())).await;
     assert!(lease.is_held());
-    // Even if no server knows the lease, it counts as lost only when its time is up.
-    says(&aware, Err(Refusal::LeaseUnknown));
+    // An unsure server may still hear of the lease, so it counts as lost only when its time is up.
+    *aware.kept.lock().unwrap() = Ok(unsure(vec![Err(Refusal::LeaseUnknown)]));
     assert_eq!(timeout(SOON, lease.lost()).await, Ok(LeaseLoss::Unrenewed));
+}
+
+#[tokio::test]
+async fn a_single_lease_is_lost_when_another_server_is_sure_and_lacks_it_too() {
+    let (here, sure) = (Scripted::new(Mode::Ap), Scripted::new(Mode::Ap));
+    let servers = [server(&here).await, server(&sure).await];
+    *here.kept.lock().unwrap() = Ok(unsure(vec![Err(Refusal::LeaseUnknown)]));
+    *sure.answer.lock().unwrap() = Ok(reply(Mode::Ap, Answer::Refused(Refusal::LeaseUnknown)));
+    let lease = client(&here, &[&servers[0], &servers[1]]).single_lease(TTL).await.unwrap();
+    assert_eq!(timeout(SOON, lease.lost()).await, Ok(LeaseLoss::Unknown));
 }
 
 /// Returns a lease that has taken `billing` over for `a`, with token 5.

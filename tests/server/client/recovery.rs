@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use quorate_api::{Change, Filter, Mode};
+use quorate_api::{Change, EndTime, Filter, Mode};
 use quorate_client::{
     Client, ClientEvent, Election, Group, HeldNameLoss, InboxUpdate, LeaseLoss, MoveReason, NameLoss, Watch,
     WatchUpdate,
@@ -192,6 +192,13 @@ async fn without_a_sure_server_a_client_stays_and_does_not_wait_for_servers_that
     };
     timeout(SOON, reads).await.unwrap();
     assert!(timeout(2 * ttl, lease.lost()).await.is_err());
+    let server = format!("http://127.0.0.1:{}", nodes.http_port(0));
+    events
+        .wait_for(|event| {
+            assert_eq!(*event, ClientEvent::NoMajority { server: server.clone() });
+            true
+        })
+        .await;
     assert_eq!(events.so_far(), []);
 }
 
@@ -264,4 +271,74 @@ async fn a_grant_that_its_holder_has_abandoned_does_not_stop_the_next_holder_aft
         () = keep_former => {}
         () = heal => {}
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn release_and_close_end_the_grants_of_former_leases_and_spare_those_of_twins() {
+    let nodes = Nodes::start(3, &["--enable-faults"]);
+    nodes.wait_all_sure();
+    let (minority, majority) = (client(&[nodes.http_port(0)]), client(&[nodes.http_port(1)]).writing_to(2));
+    let to_majority = Network::to(&[nodes.http_port(1)]);
+    to_majority.set_cut(true);
+    nodes.cut_off(0);
+    let (client, mut events) = client_with_events(&[nodes.http_port(0), to_majority.ports[0]], Mode::Ap);
+    let lease = client.lease(LONG_TTL).await.unwrap();
+    let former = lease.id();
+    let mut granted = Vec::new();
+    for name in ["released", "twin", "closed"] {
+        granted.push(lease.register(client.register(name, "a")).await.unwrap());
+    }
+    to_majority.set_cut(false);
+    for _ in &granted {
+        events.wait_for(is_restored).await;
+    }
+    assert_eq!(minority.whereis("released").await.unwrap().unwrap().lease, Some(former));
+    let twin = minority.register("twin", "a").takeover().send().await.unwrap().entry;
+    events.so_far();
+
+    for granted in &granted[..2] {
+        assert_eq!(lease.release(granted).await, Ok(EndTime::Now));
+    }
+    for side in [&minority, &majority] {
+        assert_eq!(side.whereis("released").await, Ok(None));
+        assert!(side.whereis("closed").await.unwrap().is_some());
+    }
+    assert_eq!(lease.close().await, Ok(EndTime::Now));
+    for side in [&minority, &majority] {
+        assert_eq!(side.whereis("closed").await, Ok(None));
+    }
+    assert_eq!(minority.is_current("twin", twin.token).await, Ok(true));
+    assert_eq!(events.so_far(), [], "the client has not moved");
+
+    let next = majority.register("closed", "b").send().await.unwrap().entry;
+    nodes.heal(0);
+    let agreed = async { while !minority.is_current("closed", next.token).await.unwrap() {} };
+    timeout(SOON, agreed).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_that_has_moved_joins_over_its_predecessor_which_does_not_fight_back() {
+    let nodes = Nodes::start(3, &["--enable-faults"]);
+    nodes.wait_all_sure();
+    let (majority, mut earlier_events) = client_with_events(&[nodes.http_port(1)], Mode::Ap);
+    let web = |client: &Client| Group::new(client, "web").unwrap();
+    let ttl = Duration::from_secs(6);
+    let _earlier = web(&majority.writing_to(3)).join("a", "{}", ttl).await.unwrap();
+    let to_majority = Network::to(&[nodes.http_port(1)]);
+    to_majority.set_cut(true);
+    nodes.cut_off(0);
+    let (client, mut events) = client_with_events(&[nodes.http_port(0), to_majority.ports[0]], Mode::Ap);
+    let later = web(&client).join("a", "{}", LONG_TTL).await.unwrap();
+    to_majority.set_cut(false);
+
+    let is_twin = |event: &ClientEvent| matches!(event, ClientEvent::Twin(_));
+    events
+        .wait_for(|event| {
+            assert!(!is_twin(event), "the later one waits for the earlier one");
+            is_restored(event)
+        })
+        .await;
+    earlier_events.wait_for(is_twin).await;
+    assert!(timeout(ttl, earlier_events.wait_for(is_restored)).await.is_err(), "they fight");
+    assert_eq!(majority.membership("web", "a").await.unwrap().unwrap().lease, Some(later.lease_id()));
 }

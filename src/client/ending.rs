@@ -1,0 +1,112 @@
+//! `ap`: ends leases and entries at all servers at once (protocol H4).
+//!
+//! Around a cut, each side may show a grant of this client, and an end on one side does not reach
+//! the other. These calls bypass the failover: that a server lacks a former lease is no reason to
+//! move the client.
+
+use futures_util::future::join_all;
+use quorate_api::{Action, Answer, EndTime, Holder, LeaseId, Mode, Outcome, Query, Reply};
+use tokio::time::{Instant, sleep};
+
+use super::call::Call;
+use super::client::Client;
+use super::entries::ended;
+use super::error::{Causes, CommandError, Error};
+use super::failover::{Backoff, Position, is_temporary};
+use super::options::CallOptions;
+use super::search;
+
+/// Revokes a lease at all servers. Asks again as long as none of them answers, until the client's
+/// timeout.
+pub(super) async fn revoke(client: &Client, lease: &LeaseId) -> Result<EndTime, Error> {
+    let (deadline, mut backoff) = (Instant::now() + client.options().timeout, Backoff::default());
+    let mut result = revoke_once(client, lease, deadline).await;
+    loop {
+        let pause = backoff.next(1);
+        let may_pass = result.as_ref().err().and_then(Error::cause).is_some_and(is_temporary);
+        if !may_pass || Instant::now() + pause >= deadline {
+            return result;
+        }
+        sleep(pause).await;
+        match revoke_once(client, lease, deadline).await {
+            // An earlier attempt may have been applied (protocol C3).
+            Err(Error::NotApplied(_)) => {}
+            later => result = later,
+        }
+    }
+}
+
+/// Asks every server once to revoke leases that the client has lost. A failure is ignored: nobody
+/// keeps these leases alive, and most of them have ended already.
+pub(super) async fn revoke_lost(client: &Client, leases: &[LeaseId]) {
+    let deadline = Instant::now() + client.options().timeout;
+    join_all(leases.iter().map(|lease| revoke_once(client, lease, deadline))).await;
+}
+
+/// Ends a holder's entry at every server that has it under one of these leases. Returns whether
+/// a server has ended it.
+///
+/// Each server is asked first. A token ends all grants of its holder that the server knows
+/// (protocol A7), so the client's own token could end the grant of a twin.
+pub(super) async fn end_entry(client: &Client, holder: &Holder, leases: &[LeaseId]) -> bool {
+    let deadline = Instant::now() + client.options().timeout;
+    let ends = client.servers().all().into_iter().map(|at| end_entry_at(client, at, holder, leases, deadline));
+    join_all(ends).await.contains(&Some(EndTime::Now))
+}
+
+async fn end_entry_at(
+    client: &Client,
+    at: Position,
+    holder: &Holder,
+    leases: &[LeaseId],
+    deadline: Instant,
+) -> Option<EndTime> {
+    let query = match holder.clone() {
+        Holder::Owner(name, _) => Query::Whereis { name, token: None },
+        Holder::Member(group, member) => Query::Membership { group, member, token: None },
+    };
+    // A hidden grant would be shown again after a heal.
+    let options = CallOptions { include_hidden: true, ..CallOptions::within(client.options().timeout) };
+    let Answer::Entry(entry) = search::ask_one(client.servers(), at, &query, &options).await?.value else {
+        return None;
+    };
+    if entry.holder != *holder || !entry.lease.is_some_and(|lease| leases.contains(&lease)) {
+        return None;
+    }
+    let action = match entry.holder {
+        Holder::Owner(name, _) => Action::Unregister { name, token: Some(entry.token) },
+        Holder::Member(group, member) => Action::Leave { group, member, token: Some(entry.token) },
+    };
+    ended(execute_at(client, at, &action, deadline).await.ok()?).ok()
+}
+
+/// Asks every server once to revoke a lease. Returns the best result: an end, else a refusal, else
+/// the failures of all servers.
+async fn revoke_once(client: &Client, lease: &LeaseId, deadline: Instant) -> Result<EndTime, Error> {
+    let (servers, action) = (client.servers().all(), Action::RevokeLease { lease: lease.clone(), by: None });
+    let results = join_all(servers.iter().map(|at| execute_at(client, *at, &action, deadline))).await;
+    let (mut answers, mut unknown, mut not_applied) = (Vec::new(), Vec::new(), Vec::new());
+    for (at, result) in servers.into_iter().zip(results) {
+        match result {
+            Ok(reply) => answers.push(ended(reply)),
+            Err(CommandError::Unknown(cause)) => unknown.push((client.servers().describe(at), cause)),
+            Err(CommandError::NotApplied(cause)) => not_applied.push((client.servers().describe(at), cause)),
+        }
+    }
+    match answers.into_iter().max_by_key(|answer| (answer.is_ok(), *answer == Ok(EndTime::Now))) {
+        Some(answer) => answer,
+        None if unknown.is_empty() => Err(Error::NotApplied(Causes::of_all(not_applied))),
+        None => Err(Error::Unknown(Causes::of_all([unknown, not_applied].concat()))),
+    }
+}
+
+async fn execute_at(
+    client: &Client,
+    at: Position,
+    action: &Action,
+    deadline: Instant,
+) -> Result<Reply<Outcome>, CommandError> {
+    let caller = client.servers().caller(at, deadline).await.map_err(CommandError::NotApplied)?;
+    let timeout = deadline.saturating_duration_since(Instant::now());
+    caller.call(Call::execute(Mode::Ap, action), &CallOptions { timeout, ..client.options().clone() }).await
+}
