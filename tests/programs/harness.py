@@ -1,0 +1,424 @@
+"""Real servers, agents and services for the tests, and the faults between them.
+
+Everything belongs to a `Sandbox`, which ends it:
+
+    with Sandbox() as box:
+        cluster = Cluster(box)
+        network = Network(box, cluster.urls)
+        agent = Agent(box, "cp", network.urls)
+        service = Service(box, "cp", cluster.urls, "web")
+        until("the service is listed", lambda: http(f"{agent.url}/v1/health/service/web").json())
+        network.cut()
+"""
+
+import contextlib
+import json
+import os
+import re
+import shutil
+import signal
+import socket
+import subprocess
+import sys
+import tempfile
+import threading
+import time
+import unittest
+import urllib.error
+import urllib.request
+from collections import namedtuple
+from http.client import HTTPException
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+
+ROOT = Path(__file__).resolve().parents[2]
+# Seconds after which a condition counts as never met. No test claims to be that slow.
+SOON = 60.0
+# Errors of a call to a program that has not started yet, or has just ended.
+UNREACHABLE = (OSError, HTTPException)
+
+
+def program(name):
+    """Returns the path of a program. Those from `install` come before the system's."""
+    if name == "quorate":
+        return os.environ["QUORATE_PROGRAM"]
+    installed = os.environ.get("QUORATE_PROGRAMS", ROOT / "target/programs")
+    path = f"{installed}/conda/bin:{installed}/venv/bin:{os.environ['PATH']}:/usr/sbin"
+    found = shutil.which(name, path=path)
+    if found is None:
+        raise RuntimeError(f"{name} is missing: tests/programs/install says where it comes from")
+    return found
+
+
+def until(what, condition, timeout=SOON, period=0.1):
+    """Returns the first true value of `condition`. An unreachable program counts as false."""
+    deadline = time.monotonic() + timeout
+    while True:
+        try:
+            last = condition()
+            if last:
+                return last
+        except UNREACHABLE as error:
+            last = error
+        if time.monotonic() > deadline:
+            raise AssertionError(f"not within {timeout} s: {what} (last: {last!r})")
+        time.sleep(period)
+
+
+def throughout(seconds, check, period=0.25):
+    """Calls `check`, which asserts something, again and again for so many seconds."""
+    deadline = time.monotonic() + seconds
+    while time.monotonic() < deadline:
+        check()
+        time.sleep(period)
+    check()
+
+
+class Answer(namedtuple("Answer", "status headers body")):
+    """An HTTP answer, with its body in bytes."""
+
+    def json(self):
+        """Returns the parsed body, or None if the status is not a success."""
+        return json.loads(self.body) if self.status < 300 else None
+
+
+_OPENER = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+
+
+def http(url, method="GET", body=None, headers=None, timeout=30):
+    """Returns the answer, whatever its status. A body that is not bytes is sent as JSON."""
+    if body is not None and not isinstance(body, bytes):
+        body = json.dumps(body).encode()
+    request = urllib.request.Request(url, body, headers or {}, method=method)
+    try:
+        answer = _OPENER.open(request, timeout=timeout)
+    except urllib.error.HTTPError as refusal:
+        answer = refusal
+    with answer:
+        return Answer(answer.status, answer.headers, answer.read())
+
+
+def printed(language, containing, replacements=None, page="docs/agent.md"):
+    """Returns the one fenced block of a page that has this language and contains this text.
+
+    `replacements` maps printed text, such as a port, to what the test uses. Each has to occur.
+    """
+    blocks = re.findall(r"^```(\w*)\n(.*?)^```$", (ROOT / page).read_text(), re.M | re.S)
+    found = [text for kind, text in blocks if kind == language and containing in text]
+    assert len(found) == 1, f"{page} has {len(found)} {language} blocks with {containing!r}"
+    replacements = {str(old): str(new) for old, new in (replacements or {}).items()}
+    for old in replacements:
+        assert old in found[0], f"the block with {containing!r} lacks {old!r}"
+    if not replacements:
+        return found[0]
+    # One pass, because a new port may contain the digits of a printed one.
+    pattern = "|".join(map(re.escape, replacements))
+    return re.sub(pattern, lambda match: replacements[match[0]], found[0])
+
+
+class Process:
+    """A program in a process group of its own. Both of its outputs go to one file."""
+
+    def __init__(self, command, log, **options):
+        self.log = log
+        with open(log, "ab") as output:
+            # A background job inherits ignored signals, and most programs leave them ignored.
+            self.popen = subprocess.Popen(
+                ["env", "--default-signal", *map(str, command)],
+                stdin=subprocess.PIPE,
+                stdout=output,
+                stderr=output,
+                start_new_session=True,
+                **options,
+            )
+        self.pid = self.popen.pid
+
+    def output(self):
+        return self.log.read_text(errors="replace")
+
+    def is_running(self):
+        return self.popen.poll() is None
+
+    def signal(self, number):
+        self.popen.send_signal(number)
+
+    def stop(self):
+        """Sends SIGTERM, and returns the exit code."""
+        self.signal(signal.SIGTERM)
+        return self.popen.wait(SOON)
+
+    def kill(self):
+        """Kills the program and all that runs in its process group."""
+        if self.popen.stdin.closed:
+            return
+        with contextlib.suppress(ProcessLookupError):
+            os.killpg(self.pid, signal.SIGKILL)
+        self.popen.wait()
+        self.popen.stdin.close()
+
+
+class Sandbox(contextlib.ExitStack):
+    """A temporary directory, ports and processes. Closing it ends them, the newest first."""
+
+    def __init__(self):
+        super().__init__()
+        self.dir = Path(self.enter_context(tempfile.TemporaryDirectory(prefix="quorate-")))
+        self.processes = []
+
+    def port(self):
+        """Returns a port of 127.0.0.1 that stays reserved, also while its program restarts.
+
+        The kernel hands a bound port to nobody else. A server can still listen there, because this
+        socket does not listen, and servers set SO_REUSEADDR.
+        """
+        holder = self.enter_context(socket.socket())
+        holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        holder.bind(("127.0.0.1", 0))
+        return holder.getsockname()[1]
+
+    def write(self, name, text):
+        """Writes a file into the directory, and returns its path."""
+        path = self.dir / name
+        path.write_text(text)
+        return path
+
+    def start(self, name, *arguments, env=None, **options):
+        """Starts the program of this name. `env` adds to the environment."""
+        log = self.dir / f"{len(self.processes)}-{Path(name).name}.log"
+        options = {"cwd": self.dir, "env": {**os.environ, **(env or {})}, **options}
+        process = Process([program(name), *arguments], log, **options)
+        self.processes.append(process)
+        self.callback(process.kill)
+        return process
+
+    def run(self, name, *arguments, env=None, check=True, **options):
+        """Runs a program to its end, and returns its `CompletedProcess` with text."""
+        options = {"cwd": self.dir, "env": {**os.environ, **(env or {})}, **options}
+        command = [program(name), *map(str, arguments)]
+        done = subprocess.run(command, capture_output=True, text=True, timeout=SOON, **options)
+        assert not check or done.returncode == 0, f"{command}: {done.stdout}{done.stderr}"
+        return done
+
+    def logs(self, lines=12):
+        """Returns the last lines of each process."""
+        tails = [(each.log.name, each.output().splitlines()[-lines:]) for each in self.processes]
+        return "\n".join(f"{name}: {line[:300]}" for name, tail in tails for line in tail)
+
+
+class ProgramTest(unittest.TestCase):
+    """A test with a sandbox, `self.box`. If the test fails, the ends of all logs are printed."""
+
+    def run(self, result=None):
+        result = result or self.defaultTestResult()
+        before = len(result.failures + result.errors)
+        with Sandbox() as self.box:
+            super().run(result)
+            if len(result.failures + result.errors) > before:
+                print(self.box.logs(), file=sys.stderr)
+        return result
+
+
+class Cluster:
+    """Nodes of `quorate serve`. A node is named by its id, from 1; `urls[0]` is node 1."""
+
+    def __init__(self, box, count=3, flags=()):
+        self._box, self._flags = box, flags
+        self.ids = list(range(1, count + 1))
+        self.urls = [f"http://127.0.0.1:{box.port()}" for _ in self.ids]
+        self._peers = [f"127.0.0.1:{box.port()}" for _ in self.ids]
+        self._data = tempfile.mkdtemp(dir=box.dir)
+        self.processes = {}
+        self.start()
+
+    def url(self, node):
+        return self.urls[node - 1]
+
+    def start(self, *nodes):
+        """Starts these nodes, or all that do not run, and waits until they serve both modes."""
+        nodes = nodes or [node for node in self.ids if node not in self.processes]
+        members = ",".join(f"{node}={peer}" for node, peer in zip(self.ids, self._peers))
+        for node in nodes:
+            flags = ["--id", node, "--cluster", members, "--data", f"{self._data}/{node}"]
+            flags += ["--http", self.url(node).removeprefix("http://")]
+            flags += ["--peer", self._peers[node - 1], "--found-after-ms", 0]
+            flags += ["--enable-faults", "--exit-with-stdin", *self._flags]
+            self.processes[node] = self._box.start("quorate", "serve", *flags)
+        for node in nodes:
+            until(f"node {node} serves", lambda: http(f"{self.url(node)}/readyz").status == 200)
+
+    def kill(self, *nodes):
+        """Kills these nodes, or all."""
+        for node in nodes or list(self.processes):
+            self.processes.pop(node).kill()
+
+    def status(self, node):
+        return http(f"{self.url(node)}/v1/cluster").json()
+
+    def leader(self):
+        """Waits for a leader that reaches a majority, and returns its id."""
+
+        def leads(node):
+            status = self.status(node)
+            return status and status["quorum"] and status["leader"] == node
+
+        return until("a leader", lambda: next(filter(leads, self.processes), None))
+
+    def until_sure(self):
+        """Waits until every node that runs is sure in `ap`. A new cluster takes 10 s."""
+        for node in self.processes:
+            until(f"node {node} is sure", lambda: self.status(node)["ap"]["sure"])
+
+    def cut(self, *side):
+        """Drops all traffic between these nodes and the others. Clients still reach every node."""
+        dropped = {"incoming": {"drop": True}, "outgoing": {"drop": True}}
+        for node in self.processes:
+            far = [other for other in self.ids if (other in side) != (node in side)]
+            body = {"peers": {str(other): dropped for other in far}}
+            answer = http(f"{self.url(node)}/v1/faults", "PUT", body)
+            assert answer.status < 300, answer
+
+    def heal(self):
+        self.cut()
+
+
+class Network:
+    """A TCP proxy for each of some URLs. A client that uses `urls` instead can be cut off."""
+
+    def __init__(self, box, urls):
+        self._passes = threading.Event()
+        self._passes.set()
+        self._refuses = False
+        self._sockets = set()
+        self.urls = []
+        for url in urls:
+            listener = box.enter_context(socket.create_server(("127.0.0.1", 0)))
+            box.callback(_shut_down, listener)
+            self.urls.append(f"http://127.0.0.1:{listener.getsockname()[1]}")
+            host, port = url.removeprefix("http://").split(":")
+            _background(self._accept, listener, (host, int(port)))
+        box.callback(self.refuse)
+
+    def cut(self):
+        """Silently holds all traffic back, as a network does that drops packets."""
+        self._passes.clear()
+
+    def refuse(self):
+        """Closes all connections, and each new one, as if the servers had ended."""
+        self._refuses = True
+        for connection in list(self._sockets):
+            _shut_down(connection)
+        self._passes.set()
+
+    def heal(self):
+        """Passes on what was held back, as TCP would, and all that follows."""
+        self._refuses = False
+        self._passes.set()
+
+    def _accept(self, listener, target):
+        with contextlib.suppress(OSError):
+            while True:
+                _background(self._connect, listener.accept()[0], target)
+
+    def _connect(self, client, target):
+        with client, contextlib.suppress(OSError), socket.create_connection(target) as server:
+            self._sockets.update((client, server))
+            if not self._refuses:
+                answers = _background(self._pass_on, server, client)
+                self._pass_on(client, server)
+                answers.join()
+            self._sockets.difference_update((client, server))
+
+    def _pass_on(self, source, target):
+        with contextlib.suppress(OSError):
+            target.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            while data := source.recv(65536):
+                self._passes.wait()
+                target.sendall(data)
+        # The end of a connection does not cross a cut either.
+        self._passes.wait()
+        _shut_down(target)
+
+
+def _background(function, *arguments):
+    thread = threading.Thread(target=function, args=arguments, daemon=True)
+    thread.start()
+    return thread
+
+
+def _shut_down(connection):
+    with contextlib.suppress(OSError):
+        connection.shutdown(socket.SHUT_RDWR)
+
+
+class Agent:
+    """A `quorate agent`. `address` and `url` are its Consul port, `dns_port` is its DNS port."""
+
+    def __init__(self, box, mode, urls, flags=(), wait=True):
+        self._box = box
+        self.port, self.dns_port = box.port(), box.port()
+        self.address = f"127.0.0.1:{self.port}"
+        self.url = f"http://{self.address}"
+        self._flags = ["--mode", mode, "--endpoints", ",".join(urls), *flags]
+        self._flags += ["--consul", self.address, "--dns", f"127.0.0.1:{self.dns_port}"]
+        self.start(wait)
+
+    def start(self, wait=True):
+        """Starts the agent at its ports. With `wait`, returns once its copy is complete."""
+        self.process = self._box.start("quorate", "agent", *self._flags)
+        path = "readyz" if wait else "livez"
+        until(f"the agent's /{path}", lambda: http(f"{self.url}/{path}").status == 200)
+
+
+class Consul:
+    """A real Consul in its development mode, with the same fields as an `Agent`."""
+
+    def __init__(self, box, flags=()):
+        self.port, self.dns_port = box.port(), box.port()
+        self.address = f"127.0.0.1:{self.port}"
+        self.url = f"http://{self.address}"
+        ports = {"http": self.port, "dns": self.dns_port, "server": box.port()}
+        ports |= {"serf_lan": box.port(), "serf_wan": -1, "grpc": -1}
+        config = {"ports": ports, "disable_update_check": True, "log_level": "warn"}
+        path = box.write(f"consul-{self.port}.json", json.dumps(config))
+        self.process = box.start("consul", "agent", "-dev", "-config-file", path, *flags)
+        # A session needs the node's own check, which comes a moment after the election.
+        until("Consul serves", lambda: http(f"{self.url}/v1/health/service/consul").json())
+
+
+class Service:
+    """A web server that is in a group as `address`, through `quorate join --ttl`.
+
+    It answers every GET with a comment that has its address, which Prometheus takes as metrics.
+    """
+
+    def __init__(self, box, mode, urls, group, meta=None, host="127.0.0.1"):
+        self._server = box.enter_context(ThreadingHTTPServer((host, 0), _AddressHandler))
+        _background(self._server.serve_forever)
+        box.callback(self._server.shutdown)
+        self.port = self._server.server_port
+        self.address = f"{host}:{self.port}"
+        flags = ["--mode", mode, "--endpoints", ",".join(urls), "--ttl", "10s"]
+        flags += ["--meta", json.dumps(meta or {})]
+        self.process = box.start("quorate", "join", group, self.address, *flags)
+
+    def leave(self):
+        """Leaves the group. The server still answers, so only the registry can take it away."""
+        self.process.stop()
+
+    @staticmethod
+    def address_in(answer):
+        """Returns the address of the service that gave this answer, or else its status."""
+        return answer.body.decode()[2:-1] if answer.status == 200 else answer.status
+
+
+class _AddressHandler(BaseHTTPRequestHandler):
+    def do_GET(self):
+        body = "# {}:{}\n".format(*self.server.server_address).encode()
+        self.send_response(200)
+        self.send_header("Content-Type", "text/plain")
+        self.send_header("Content-Length", str(len(body)))
+        self.end_headers()
+        self.wfile.write(body)
+
+    def log_message(self, *_):
+        pass
