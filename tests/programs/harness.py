@@ -98,6 +98,14 @@ def http(url, method="GET", body=None, headers=None, timeout=30):
         return Answer(answer.status, answer.headers, answer.read())
 
 
+def dig(box, port, name, kind, *options):
+    """Returns the status of a DNS answer, such as NOERROR, and the data of its records."""
+    flags = ["+noall", "+comments", "+answer", *options]
+    lines = box.run("dig", "@127.0.0.1", "-p", port, name, kind, *flags).stdout
+    records = [line.split(None, 4)[4] for line in lines.splitlines() if line[:1] not in ";"]
+    return re.search(r"status: (\w+)", lines)[1], records
+
+
 def printed(language, containing, replacements=None, page="docs/agent.md"):
     """Returns the one fenced block of a page that has this language and contains this text.
 

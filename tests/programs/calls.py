@@ -1,0 +1,182 @@
+"""Plays calls.txt against a real Consul or the agent, and brings the answers into one form.
+
+The lines of calls.txt:
+
+    METHOD PATH [BODY]       A call below /v1/. BODY has Python's escapes; `x*9` is nine times x.
+    START PATH               Starts a blocking GET, and FINISH waits for its answer.
+    JOIN GROUP MEMBER META   Adds an instance, in each system's own way. LEAVE removes one.
+    DIG NAME TYPE [OPTION]   A question to DNS.
+
+A line may end with one of these:
+
+    > name                   `$name` is from now on the new session, or else the answer's index.
+    ! STATUS Difference      The agent answers with this status, and not as Consul does.
+"""
+
+import json
+import re
+import time
+from collections import namedtuple
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from string import Template
+
+from harness import dig, http, until
+
+Call = namedtuple("Call", "number verb rest variable status difference")
+
+# The name of the real Consul's own node.
+NODE = "reference"
+# Seconds for a blocking read to arrive. A late one gets the same answer, but proves less.
+ARRIVAL = 0.3
+HEADERS = ["Content-Type", "X-Consul-KnownLeader"]
+LINE = re.compile(r"(\w+) *(.*?) *(?:> (\w+)|! (\d+) (.+))?")
+
+
+def script():
+    lines = Path(__file__).with_name("calls.txt").read_text().splitlines()
+    numbered = [(number, line) for number, line in enumerate(lines, 1) if line[:1] not in "#"]
+    return [Call(number, *LINE.fullmatch(line).groups()) for number, line in numbered]
+
+
+class Player:
+    """Makes the calls at one system. A subclass has `join` and `leave`."""
+
+    def __init__(self, box, system):
+        self._box, self.system = box, system
+        self._variables = {"nobody": "adf4238a-882b-9ddc-4a9d-5b6758e4159e", "long": "k" * 600}
+        self._sessions = {}
+        self._indexes = {}
+        self._background = box.enter_context(ThreadPoolExecutor(1))
+        self._started = None
+
+    def play(self, call):
+        """Returns the fields of the answer, by their paths."""
+        rest = Template(call.rest).substitute(self._variables)
+        match call.verb:
+            case "START":
+                self._started = self._background.submit(self._http, "GET", rest)
+                time.sleep(ARRIVAL)
+                return {}
+            case "FINISH":
+                return self._fields(call, *self._started.result())
+            case "JOIN" | "LEAVE":
+                self._change_catalog(*rest.split(" ", 2))
+                return {}
+            case "DIG":
+                status, records = dig(self._box, self.system.dns_port, *rest.split())
+                return {"status": status, **_flatten("records", sorted(records))}
+            case _:
+                return self._fields(call, *self._http(call.verb, *rest.split(" ", 1)))
+
+    def _http(self, method, path, body=""):
+        text, times = re.fullmatch(r"(.*?)(?:\*(\d+))?", body).groups()
+        body = text.encode().decode("unicode_escape").encode("latin-1") * int(times or 1)
+        began = time.monotonic()
+        answer = http(f"{self.system.url}/v1/{path}", method, body or None)
+        return path, answer, time.monotonic() - began
+
+    def _change_catalog(self, group, member, meta=None):
+        def listed():
+            return http(f"{self.system.url}/v1/health/service/{group}").body
+
+        before = listed()
+        if meta is None:
+            self.leave(group, member)
+        else:
+            self.join(group, member, json.loads(meta))
+        until(f"{group} changes", lambda: listed() != before, period=0.02)
+
+    def _fields(self, call, path, answer, seconds):
+        index = answer.headers["X-Consul-Index"]
+        if call.variable and path.startswith("session/create"):
+            assert answer.status == 200, f"line {call.number}: {answer}"
+            self._variables[call.variable] = answer.json()["ID"]
+            self._sessions[answer.json()["ID"]] = call.variable
+        elif call.variable:
+            self._variables[call.variable] = index
+        fields = {"status": answer.status}
+        if wait := re.search(r"wait=([\d.]+)(m?s)", path):
+            fields["has waited"] = seconds >= float(wait[1]) / (1000 if wait[2] == "ms" else 1)
+        if answer.status in (200, 404):
+            fields["has an index"] = int(index or 0) > 0
+        if answer.status != 200:
+            # Patroni looks for these words. No other text of an error is compared.
+            return {**fields, "invalid session": answer.body.startswith(b"invalid session")}
+        fields |= {header: answer.headers[header] for header in HEADERS}
+        fields["has a last contact"] = "X-Consul-LastContact" in answer.headers
+        if "json" not in answer.headers.get("Content-Type", ""):
+            return {**fields, "body": answer.body}
+        body = answer.json()
+        if path.startswith("kv/") and "keys" not in path and isinstance(body, list):
+            if "recurse" not in path:
+                fields["index is ModifyIndex"] = index == str(body[0]["ModifyIndex"])
+            body = [self._count_indexes(entry) for entry in body]
+        elif re.match(r"catalog/(services|nodes)|health/state", path):
+            body = _without_servers(body)
+        named = {key: self._sessions.get(value, value) for key, value in _flatten("", body).items()}
+        return fields | named
+
+    def _count_indexes(self, entry):
+        """Replaces a key's indexes by how many others the key has had. The numbers never agree."""
+        for field in ["CreateIndex", "ModifyIndex"]:
+            seen = self._indexes.setdefault((entry["Key"], field), {})
+            entry[field] = seen.setdefault(entry[field], len(seen))
+        return entry
+
+
+class ConsulPlayer(Player):
+    """Registers what the agent makes of a member: a service with one check, on its host."""
+
+    def join(self, group, member, meta):
+        host, port = _host_and_port(member)
+        service = {"ID": member, "Service": group, "Address": host, "Port": port}
+        service |= {"Tags": meta.pop("tags", []), "Meta": meta}
+        check = {"CheckID": f"service:{member}", "Name": "", "Status": "passing"}
+        node = {"Node": host, "Address": host}
+        self._put("register", {**node, "Service": service, "Check": {**check, "ServiceID": member}})
+
+    def leave(self, group, member):
+        self._put("deregister", {"Node": _host_and_port(member)[0], "ServiceID": member})
+
+    def _put(self, path, body):
+        answer = http(f"{self.system.url}/v1/catalog/{path}", "PUT", body)
+        assert answer.status == 200, answer
+
+
+class AgentPlayer(Player):
+    def __init__(self, box, agent, registry):
+        super().__init__(box, agent)
+        self._registry = registry
+
+    def join(self, group, member, meta):
+        self._member("PUT", group, member, {"meta": meta})
+
+    def leave(self, group, member):
+        self._member("DELETE", group, member, None)
+
+    def _member(self, method, group, member, body):
+        member = member.replace("[", "%5B").replace("]", "%5D")
+        answer = http(f"{self._registry}/groups/{group}/members/{member}", method, body)
+        assert answer.status < 300, answer
+
+
+def _host_and_port(member):
+    host, port = member.rsplit(":", 1)
+    return host.strip("[]"), int(port)
+
+
+def _without_servers(body):
+    """Removes Consul's own service and node. Sorts tags that Consul lists in random order."""
+    if isinstance(body, dict):
+        return {service: sorted(tags) for service, tags in body.items() if service != "consul"}
+    return [each for each in body if each["Node"] != NODE]
+
+
+def _flatten(path, value):
+    """Returns the leaves of a JSON value by their paths, such as `.0.Service.Port`."""
+    if not value or not isinstance(value, (dict, list)):
+        return {path: json.dumps(value) if isinstance(value, (dict, list, bool)) else value}
+    children = value.items() if isinstance(value, dict) else enumerate(value)
+    flattened = (_flatten(f"{path}.{key}", child) for key, child in children)
+    return {key: leaf for leaves in flattened for key, leaf in leaves.items()}
