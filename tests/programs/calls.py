@@ -30,7 +30,7 @@ NODE = "reference"
 # Seconds for a blocking read to arrive. A late one gets the same answer, but proves less.
 ARRIVAL = 0.3
 HEADERS = ["Content-Type", "X-Consul-KnownLeader"]
-LINE = re.compile(r"(\w+) *(.*?) *(?:> (\w+)|! (\d+) (.+))?")
+LINE = re.compile(r"(\w+) *(.*?) *(?:> (\w+)|! (\w+) (.+))?")
 
 
 def script():
@@ -49,6 +49,7 @@ class Player:
         self._indexes = {}
         self._background = box.enter_context(ThreadPoolExecutor(1))
         self._started = None
+        self.last_path = ""
 
     def play(self, call):
         """Returns the fields of the answer, by their paths."""
@@ -88,6 +89,7 @@ class Player:
         until(f"{group} changes", lambda: listed() != before, period=0.02)
 
     def _fields(self, call, path, answer, seconds):
+        self.last_path = path
         index = answer.headers["X-Consul-Index"]
         if call.variable and path.startswith("session/create"):
             assert answer.status == 200, f"line {call.number}: {answer}"

@@ -15,6 +15,7 @@ import contextlib
 import json
 import os
 import re
+import shlex
 import shutil
 import signal
 import socket
@@ -122,6 +123,12 @@ def printed(language, containing, replacements=None, page="docs/agent.md"):
     # One pass, because a new port may contain the digits of a printed one.
     pattern = "|".join(map(re.escape, replacements))
     return re.sub(pattern, lambda match: replacements[match[0]], found[0])
+
+
+def play_console(box, block, env=None):
+    """Runs the commands of a `console` block. Returns the block with what they really print."""
+    lines = [line for line in block.splitlines() if line.startswith("$ ")]
+    return "".join(f"{line}\n{box.run(*shlex.split(line[2:]), env=env).stdout}" for line in lines)
 
 
 class Process:

@@ -1,0 +1,264 @@
+"""Consul's command line and py-consul against the agent, and the agent beside a real Consul."""
+
+import contextlib
+import json
+import os
+import re
+import signal
+import sys
+import time
+
+import consul
+
+import calls
+from harness import (
+    ROOT,
+    Agent,
+    Cluster,
+    Consul,
+    Network,
+    ProgramTest,
+    Service,
+    play_console,
+    printed,
+    program,
+    throughout,
+    until,
+)
+
+
+class Clients(ProgramTest):
+    def setUp(self):
+        self.cluster = Cluster(self.box)
+        self.agent = Agent(self.box, "cp", self.cluster.urls)
+        self.env = {"CONSUL_HTTP_ADDR": self.agent.address}
+
+    def consul(self, *arguments, **options):
+        return self.box.run("consul", *arguments, env=self.env, **options)
+
+    def watch(self, *flags):
+        """Starts `consul watch`. Returns a function for the last value that its handler got."""
+        path = self.box.dir / f"watch-{len(self.box.processes)}"
+        handler = f"cat >{path}.new && mv {path}.new {path}"
+        self.box.start("consul", "watch", *flags, handler, env=self.env)
+        return lambda: json.loads(path.read_text())
+
+    def test_the_commands_work_as_printed(self):
+        block = printed("console", "$ consul kv")
+        self.assertEqual(play_console(self.box, block, self.env), block)
+
+    def test_consul_kv_compares_exports_and_imports(self):
+        self.consul("kv", "put", "-flags=42", "app/a", "one")
+        self.consul("kv", "put", "-base64", "app/deep/b", "AP/+gA==")
+        self.assertEqual(self.consul("kv", "get", "-keys", "app/").stdout, "app/a\napp/deep/\n")
+        details = self.consul("kv", "get", "-detailed", "app/a").stdout
+        index = re.search(r"ModifyIndex +(\d+)", details)[1]
+        compare = ["-cas", f"-modify-index={index}", "app/a"]
+        self.consul("kv", "put", "-flags=42", *compare, "two")
+        self.assertIn("CAS failed", self.consul("kv", "put", *compare, "three", check=False).stderr)
+        self.assertIn("CAS failed", self.consul("kv", "delete", *compare, check=False).stderr)
+
+        exported = self.consul("kv", "export", "app/").stdout
+        entries = [(each["key"], each["flags"], each["value"]) for each in json.loads(exported)]
+        self.assertEqual(entries, [("app/a", 42, "dHdv"), ("app/deep/b", 0, "AP/+gA==")])
+        self.consul("kv", "delete", "-recurse", "app/")
+        self.assertIn("No key exists", self.consul("kv", "get", "app/a", check=False).stderr)
+        self.consul("kv", "import", "-", input=exported)
+        self.assertEqual(self.consul("kv", "export", "app/").stdout, exported)
+
+    def test_consul_watch_follows_keys_also_after_the_leader_is_killed(self):
+        key = self.watch("-type=key", "-key=app/a")
+        prefix = self.watch("-type=keyprefix", "-prefix=app/")
+        until("no key", lambda: key() is None and not prefix())
+        self.consul("kv", "put", "app/a", "one")
+        until("the key", lambda: key() and key()["Value"] == "b25l")
+        self.cluster.kill(self.cluster.leader())
+        until("a write", lambda: self.consul("kv", "put", "app/b", check=False).returncode == 0)
+        until("both keys", lambda: [each["Key"] for each in prefix()] == ["app/a", "app/b"])
+        self.consul("kv", "delete", "app/a")
+        until("the key is gone", lambda: key() is None and len(prefix()) == 1)
+
+    def test_consul_watch_follows_the_catalog(self):
+        lists = [self.watch(f"-type={kind}") for kind in ["services", "nodes", "checks"]]
+        lists.append(self.watch("-type=service", "-service=web", "-tag=blue"))
+        until("empty lists", lambda: [len(last()) for last in lists] == [0, 0, 0, 0])
+        service = Service(self.box, "cp", self.cluster.urls, "web", {"tags": ["blue"]})
+        until("one entry in each", lambda: [len(last()) for last in lists] == [1, 1, 1, 1])
+        self.assertEqual(lists[-1]()[0]["Service"]["Port"], service.port)
+        service.leave()
+        until("empty lists again", lambda: [len(last()) for last in lists] == [0, 0, 0, 0])
+
+    def test_consul_services_register_says_what_to_use_instead(self):
+        refused = self.consul("services", "register", "-name=web", check=False)
+        self.assertRegex(refused.stderr, "quorate run.*--check")
+
+    def test_py_consul_works_as_printed(self):
+        source = printed("python", "import consul", {8500: self.agent.port})
+        output = self.box.run(sys.executable, "-c", source).stdout
+        self.assertEqual(output.splitlines(), re.findall("# prints: (.*)", source))
+
+    def test_py_consul_waits_for_a_service_and_for_a_session_to_run_out(self):
+        client = consul.Consul(port=self.agent.port)
+        index, _ = client.health.service("web", passing=True)
+        service = Service(self.box, "cp", self.cluster.urls, "web")
+        _, found = client.health.service("web", passing=True, index=index, wait="50s")
+        self.assertEqual([each["Service"]["Port"] for each in found], [service.port])
+
+        created = time.monotonic()
+        first = client.session.create(ttl=10, lock_delay=3, behavior="delete")
+        second = client.session.create(ttl=600)
+        self.assertTrue(client.kv.put("leader", "first", acquire=first))
+        until("the lock is free", lambda: client.kv.put("leader", "second", acquire=second))
+        self.assertGreater(time.monotonic() - created, 2 * 10 + 3)
+        self.assertRaises(consul.NotFound, client.session.renew, first)
+
+
+# A command under the lock. The kernel's own lock shows whether another one still runs.
+COMMAND = """
+exec 9>>running
+if flock --nonblock 9; then echo "$1 alone $$"; else echo "$1 overlap $$"; fi >>starts
+exec tail --pid="$2" -f /dev/null
+"""
+# Seconds for which a session of `consul lock` keeps its lock without a renewal, and a few more.
+SESSION_ENDS = 2 * 15 + 15 + 5
+
+
+class Locks(ProgramTest):
+    """Machines `a` and `b` each run an agent and `consul lock` in a loop. `a` gets the lock."""
+
+    def setUp(self):
+        self.cluster = Cluster(self.box)
+        self.leader = self.cluster.leader()
+        self.others = [self.cluster.url(node) for node in self.cluster.ids if node != self.leader]
+        self.box.write("command", COMMAND)
+        self._starts = self.box.write("starts", "")
+        # `consul lock` gives its command a process group of its own, so it ends with this process.
+        self._lifetime = self.box.start("cat")
+
+    def compete(self, urls_of_a, urls_of_b, slots=1):
+        """Starts both machines. Returns the agent of `a`."""
+        agents = [Agent(self.box, "cp", urls) for urls in [urls_of_a, urls_of_b]]
+        for machine, agent in zip("ab", agents):
+            lock = f"{program('consul')} lock -verbose -n={slots} -shell=false job"
+            loop = f"while :; do {lock} sh command {machine} {self._lifetime.pid}; sleep 1; done"
+            env = {"CONSUL_HTTP_ADDR": agent.address}
+            process = self.box.start("sh", "-c", loop, env=env)
+            until(f"{machine} asks for the lock", lambda: "Attempting" in process.output())
+            until("a command runs", self.starts)
+        return agents[0]
+
+    def starts(self):
+        """Returns the machine, `alone` or `overlap`, and the process id of each command so far."""
+        return [line.split() for line in self._starts.read_text().splitlines()]
+
+    def assert_no_overlap(self):
+        self.assertNotIn("overlap", [verdict for _, verdict, _ in self.starts()], self.starts())
+
+    def assert_b_takes_over(self):
+        until("b runs", lambda: self.starts()[-1][0] == "b", timeout=2 * SESSION_ENDS)
+        self.assert_no_overlap()
+
+    def assert_the_lock_survives_or_passes_on(self):
+        """Watches until a lost session would have ended. Then ends the command that runs."""
+        throughout(SESSION_ENDS, self.assert_no_overlap)
+        count = len(self.starts())
+        with contextlib.suppress(ProcessLookupError):
+            os.kill(int(self.starts()[-1][2]), signal.SIGTERM)
+        until("the next command", lambda: len(self.starts()) > count, timeout=2 * SESSION_ENDS)
+        self.assert_no_overlap()
+
+    def test_a_holder_whose_only_server_is_cut_off_stops_before_the_next_starts(self):
+        self.compete([self.cluster.url(self.leader)], self.others)
+        self.cluster.cut(self.leader)
+        self.assert_b_takes_over()
+        self.cluster.heal()
+        throughout(5, self.assert_no_overlap)
+
+    def test_a_cut_between_servers_with_agents_that_know_all_of_them(self):
+        self.compete(self.cluster.urls, self.cluster.urls)
+        self.cluster.cut(self.leader)
+        self.assert_the_lock_survives_or_passes_on()
+
+    def test_a_holder_that_is_cut_off_from_all_servers_stops_before_the_next_starts(self):
+        network = Network(self.box, self.cluster.urls)
+        self.compete(network.urls, self.cluster.urls)
+        network.cut()
+        self.assert_b_takes_over()
+        network.heal()
+        throughout(5, self.assert_no_overlap)
+
+    def short_outage(self, fault):
+        # After 15 s `consul lock` stops renewing for good, and says nothing. Its blocking read has
+        # retries left, so only the agent's answer to that read can still stop the command.
+        network = Network(self.box, self.cluster.urls)
+        self.compete(network.urls, self.cluster.urls)
+        fault(network)
+        throughout(16, self.assert_no_overlap)
+        network.heal()
+        self.assert_the_lock_survives_or_passes_on()
+
+    def test_a_silent_outage_of_16_seconds(self):
+        self.short_outage(Network.cut)
+
+    def test_refused_connections_for_16_seconds(self):
+        self.short_outage(Network.refuse)
+
+    def test_a_killed_leader(self):
+        self.compete(self.cluster.urls, self.cluster.urls)
+        self.cluster.kill(self.leader)
+        self.assert_the_lock_survives_or_passes_on()
+
+    def test_a_frozen_agent_lets_two_commands_overlap_as_the_docs_say(self):
+        """This is also the control: the check sees an overlap."""
+        self.compete(self.cluster.urls, self.cluster.urls).process.signal(signal.SIGSTOP)
+        with self.assertRaisesRegex(AssertionError, "overlap"):
+            self.assert_b_takes_over()
+
+    def test_a_semaphore_of_two_admits_two(self):
+        self.compete(self.cluster.urls, self.cluster.urls, slots=2)
+        until("both run", lambda: [machine for machine, *_ in self.starts()] == ["a", "b"])
+
+
+# Fields that differ in many answers: the name of the difference, the calls, and the fields.
+# Differences of single calls are marked in calls.txt.
+FIELDS = []
+
+
+class BesideConsul(ProgramTest):
+    def test_the_docs_name_exactly_the_differences_that_the_script_allows(self):
+        page = (ROOT / "docs/coming-from-consul.md").read_text()
+        section = page.split("## Different answers")[1].split("\n## ")[0]
+        allowed = {call.difference for call in calls.script()} | {name for name, *_ in FIELDS}
+        self.assertEqual(set(re.findall(r"^\| \*\*(.+?)\*\*", section, re.M)), allowed - {None})
+
+    def test_cp_answers_as_consul_does(self):
+        self.compare("cp")
+
+    def test_ap_answers_as_consul_does(self):
+        self.compare("ap")
+
+    def compare(self, mode):
+        cluster = Cluster(self.box)
+        # In `ap` a key is compared and set at one server only, so both use the same one.
+        agent = Agent(self.box, mode, cluster.urls[:1], ["--domain", "consul"])
+        ours = calls.AgentPlayer(self.box, agent, f"{cluster.urls[0]}/v1/{mode}")
+        theirs = calls.ConsulPlayer(self.box, Consul(self.box, ["-node", calls.NODE]))
+        wrong, unused = [], set(FIELDS)
+        for call in calls.script():
+            expected, got = theirs.play(call), ours.play(call)
+            fields = {*expected, *got}
+            different = {key for key in fields if expected.get(key, ...) != got.get(key, ...)}
+            for rule in FIELDS:
+                if re.match(rule[1], theirs.last_path):
+                    allowed = {key for key in different if re.search(rule[2], key)}
+                    different -= allowed
+                    unused -= {rule} if allowed else set()
+            where = f"calls.txt:{call.number} {call.verb} {call.rest}"
+            if call.difference is None and different:
+                shown = ["status"] if "status" in different else sorted(different)[:8]
+                pairs = {key: (expected.get(key, ...), got.get(key, ...)) for key in shown}
+                wrong.append(f"{where}: Consul and the agent say {pairs}"[:900])
+            elif call.difference and (not different or str(got["status"]) != call.status):
+                wrong.append(f"{where}: {got['status']}, and not the difference {call.difference!r}")
+        wrong += [f"this difference never occurs: {rule}" for rule in unused]
+        self.assertFalse(bool(wrong), "\n" + "\n".join(wrong))

@@ -1,0 +1,158 @@
+"""Programs that find services through the agent, with the configurations of docs/agent.md."""
+
+import json
+import shlex
+from concurrent.futures import ThreadPoolExecutor
+
+from harness import (
+    Agent,
+    Cluster,
+    ProgramTest,
+    Service,
+    dig,
+    http,
+    play_console,
+    printed,
+    throughout,
+    until,
+)
+
+META = {"tags": ["blue", "traefik.enable=true"], "rack": "b2"}
+
+
+class Balancer:
+    """HAProxy or Traefik, in front of the group `web`."""
+
+    def __init__(self, name, port):
+        self.name, self._url = name, f"http://127.0.0.1:{port}/"
+
+    def reached(self):
+        """Returns who answers: addresses of services, and the status of each failed request."""
+        # Both take turns among the services, and may begin again once when their list changes.
+        answers = [http(self._url, headers={"Host": "web.example.com"}) for _ in range(10)]
+        return {Service.address_in(answer) for answer in answers}
+
+
+class Discovery:
+    """The tests for one `mode`. Three services have joined `web`; two of them share a host."""
+
+    mode = None
+
+    def setUp(self):
+        self.cluster = Cluster(self.box)
+        self.agent = Agent(self.box, self.mode, self.cluster.urls)
+        self.services = []
+        for host in ["127.0.0.1", "127.0.0.1", "127.0.0.2"]:
+            self.add_service(host)
+        until("three services", lambda: len(self.dig("web.service.quorate", "SRV")[1]) == 3)
+
+    def add_service(self, host):
+        self.services.append(Service(self.box, self.mode, self.cluster.urls, "web", META, host))
+
+    def addresses(self):
+        return {service.address for service in self.services}
+
+    def dig(self, *question):
+        return dig(self.box, self.agent.dns_port, *question)
+
+    def haproxy(self):
+        port = self.box.port()
+        config = printed("haproxy", "server-template", {8600: self.agent.dns_port, 8080: port})
+        self.box.start("haproxy", "-db", "-f", self.box.write("haproxy.cfg", config))
+        return Balancer("HAProxy", port)
+
+    def traefik(self, watch):
+        port = self.box.port()
+        changes = {8500: self.agent.port, 8080: port, "watch: true": f"watch: {json.dumps(watch)}"}
+        config = printed("yaml", "consulCatalog", changes)
+        self.box.start("traefik", "--configFile", self.box.write(f"traefik-{port}.yaml", config))
+        return Balancer(f"Traefik with watch={watch}", port)
+
+    def assert_follow_the_group(self, *lists):
+        """Checks that each of these functions returns the members, as one joins and one leaves."""
+
+        def until_all_agree(what):
+            for members in lists:
+                until(f"{what}: {members}", lambda: members() == self.addresses(), period=0.5)
+
+        until_all_agree("the first members")
+        self.add_service("127.0.0.3")
+        until_all_agree("a member has joined")
+        self.services.pop(0).leave()
+        until_all_agree("a member has left")
+
+    def test_haproxy_and_traefik_follow_the_group_and_outlast_all_servers(self):
+        balancers = [self.haproxy(), self.traefik(watch=True), self.traefik(watch=False)]
+        self.assert_follow_the_group(*[balancer.reached for balancer in balancers])
+
+        def route_to_all():
+            for balancer in balancers:
+                self.assertEqual(balancer.reached(), self.addresses(), balancer.name)
+
+        self.cluster.kill()
+        throughout(60, route_to_all)
+        starting = self.box.enter_context(ThreadPoolExecutor(1)).submit(self.cluster.start)
+        until("the servers are back", lambda: route_to_all() or starting.done())
+        starting.result()
+        # By then the servers are sure, an old lease has run out, and Traefik has asked again.
+        throughout(30, route_to_all)
+        self.assert_follow_the_group(*[balancer.reached for balancer in balancers])
+
+    def test_prometheus_scrapes_the_members_with_their_meta(self):
+        address = f"127.0.0.1:{self.box.port()}"
+        config = printed("yaml", "consul_sd_configs", {8500: self.agent.port})
+        path = self.box.write("prometheus.yaml", config)
+        self.box.start("prometheus", "--config.file", path, "--web.listen-address", address)
+
+        def scraped():
+            answer = http(f"http://{address}/api/v1/targets").json()
+            targets = answer["data"]["activeTargets"] if answer else []
+            labels = [target["labels"] for target in targets if target["health"] == "up"]
+            return {each["instance"] for each in labels if each.get("rack") == "b2"}
+
+        self.assert_follow_the_group(scraped)
+
+    def test_dnsmasq_forwards_to_the_agent(self):
+        port = self.box.port()
+        config = printed("ini", "server=/quorate/", {53: port, 8600: self.agent.dns_port})
+        path = self.box.write("dnsmasq.conf", config)
+        self.box.start("dnsmasq", "--no-daemon", f"--conf-file={path}")
+        until("dnsmasq listens", lambda: "started" in self.box.processes[-1].output())
+
+        def resolved():
+            records = [each.split() for each in dig(self.box, port, "web.service.quorate", "SRV")[1]]
+            return {f"{dig(self.box, port, name, 'A')[1][0]}:{at}" for *_, at, name in records}
+
+        self.assert_follow_the_group(resolved)
+        self.assertEqual(dig(self.box, port, "none.service.quorate", "A"), ("NXDOMAIN", []))
+
+    def test_dig_finds_a_program_under_quorate_run_as_printed(self):
+        while self.services:
+            self.services.pop().leave()
+        changes = {8000: self.box.port(), "--mode ap": f"--mode {self.mode}"}
+        command = printed("sh", "quorate run", changes).replace("\\\n", "")
+        self.box.start(*shlex.split(command), env={"QUORATE_ENDPOINTS": self.cluster.urls[0]})
+        alone = ("NOERROR", ["10.0.0.5"])
+        until("the program has joined", lambda: self.dig("blue.web.service.quorate", "A") == alone)
+        block = printed("console", "$ dig", {8600: self.agent.dns_port, 8000: changes[8000]})
+        self.assertEqual(play_console(self.box, block), block)
+
+    def test_dig_gets_a_large_group_by_tcp_and_the_owner_of_a_name(self):
+        registry = f"{self.cluster.urls[0]}/v1/{self.mode}"
+        hosts = {f"10.0.1.{number}" for number in range(200)}
+        for host in hosts:
+            http(f"{registry}/groups/large/members/{host}:80", "PUT")
+        http(f"{registry}/names/mailer", "PUT", {"owner": "10.0.0.7:25"})
+        until("all members", lambda: set(self.dig("large.service.quorate", "A")[1]) == hosts)
+        self.assertEqual(len(self.dig("_large._tcp.service.quorate", "SRV")[1]), 200)
+        truncated = self.dig("large.service.quorate", "A", "+noedns", "+ignore")[1]
+        self.assertTrue(set() < set(truncated) < hosts, truncated)
+        until("the owner", lambda: self.dig("mailer.name.quorate", "A")[1] == ["10.0.0.7"])
+
+
+class InCp(Discovery, ProgramTest):
+    mode = "cp"
+
+
+class InAp(Discovery, ProgramTest):
+    mode = "ap"
