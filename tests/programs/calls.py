@@ -134,9 +134,9 @@ class ConsulPlayer(Player):
         host, port = _host_and_port(member)
         service = {"ID": member, "Service": group, "Address": host, "Port": port}
         service |= {"Tags": meta.pop("tags", []), "Meta": meta}
-        check = {"CheckID": f"service:{member}", "Name": "", "Status": "passing"}
-        node = {"Node": host, "Address": host}
-        self._put("register", {**node, "Service": service, "Check": {**check, "ServiceID": member}})
+        check = {"CheckID": f"service:{group}:{member}", "Name": "Member of its group"}
+        check |= {"Status": "passing", "ServiceID": member}
+        self._put("register", {"Node": host, "Address": host, "Service": service, "Check": check})
 
     def leave(self, group, member):
         self._put("deregister", {"Node": _host_and_port(member)[0], "ServiceID": member})
@@ -169,10 +169,11 @@ def _host_and_port(member):
 
 
 def _without_servers(body):
-    """Removes Consul's own service and node. Sorts tags that Consul lists in random order."""
+    """Removes Consul's own service and node. Sorts tags and checks, whose order means nothing."""
     if isinstance(body, dict):
         return {service: sorted(tags) for service, tags in body.items() if service != "consul"}
-    return [each for each in body if each["Node"] != NODE]
+    others = [each for each in body if each["Node"] != NODE]
+    return sorted(others, key=lambda each: each.get("CheckID", ""))
 
 
 def _flatten(path, value):

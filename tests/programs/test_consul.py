@@ -221,7 +221,16 @@ class Locks(ProgramTest):
 
 # Fields that differ in many answers: the name of the difference, the calls, and the fields.
 # Differences of single calls are marked in calls.txt.
-FIELDS = []
+FIELDS = [
+    ("Facts about the agent", "agent/self", r"^\.(?!Config\.Datacenter$)"),
+    ("Facts about the agent", "status/leader", r"^$"),
+    ("CreateIndex and LockIndex", "kv/", r"\.(CreateIndex|LockIndex)$"),
+    ("Type of a raw value", r"kv/[^&]*\?raw", r"^Content-Type$"),
+    ("Fields of a session", "session/", r"\.(Name|Node|TTL|\w+Checks(\.0)?|\w+Index)$"),
+    ("Fields of the catalog", "catalog/|health/", r"\.(CreateIndex|ModifyIndex|Type|Definition)$"),
+    ("Fields of the catalog", "catalog/|health/", r"(Proxy\.\w+|Connect|Kind|EnableTagOverride)$"),
+    ("Fields of the catalog", "catalog/|health/", r"(\d|Node)\.(ID|(Node)?Meta|TaggedAddresses)$"),
+]
 
 
 class BesideConsul(ProgramTest):
