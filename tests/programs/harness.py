@@ -38,6 +38,9 @@ SOON = 60.0
 # Errors of a call to a program that has not started yet, or has just ended.
 UNREACHABLE = (OSError, HTTPException)
 
+# SIGTERM closes the sandboxes, as Ctrl-C does. No signal to this process reaches their programs.
+signal.signal(signal.SIGTERM, signal.default_int_handler)
+
 
 def program(name):
     """Returns the path of a program. Those from `install` come before the system's."""

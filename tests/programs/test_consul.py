@@ -113,8 +113,10 @@ class Clients(ProgramTest):
         self.assertRaises(consul.NotFound, client.session.renew, first)
 
 
-# A command under the lock. The kernel's own lock shows whether another one still runs.
+# A command under the lock. The kernel's own lock shows whether another one still runs. It ignores
+# SIGTERM, so it works for as long as `consul lock` lets it.
 COMMAND = """
+trap '' TERM
 exec 9>>running
 if flock --nonblock 9; then echo "$1 alone $$"; else echo "$1 overlap $$"; fi >>starts
 exec tail --pid="$2" -f /dev/null
@@ -132,14 +134,14 @@ class Locks(ProgramTest):
         self.others = [self.cluster.url(node) for node in self.cluster.ids if node != self.leader]
         self.box.write("command", COMMAND)
         self._starts = self.box.write("starts", "")
-        # `consul lock` gives its command a process group of its own, so it ends with this process.
+        # A command has a process group of its own, which the sandbox misses. It waits for this.
         self._lifetime = self.box.start("cat")
 
-    def compete(self, urls_of_a, urls_of_b, slots=1):
+    def compete(self, urls_of_a, urls_of_b, flags=""):
         """Starts both machines. Returns the agent of `a`."""
         agents = [Agent(self.box, "cp", urls) for urls in [urls_of_a, urls_of_b]]
         for machine, agent in zip("ab", agents):
-            lock = f"{program('consul')} lock -verbose -n={slots} -shell=false job"
+            lock = f"{program('consul')} lock -verbose {flags} -shell=false job"
             loop = f"while :; do {lock} sh command {machine} {self._lifetime.pid}; sleep 1; done"
             env = {"CONSUL_HTTP_ADDR": agent.address}
             process = self.box.start("sh", "-c", loop, env=env)
@@ -163,7 +165,7 @@ class Locks(ProgramTest):
         throughout(SESSION_ENDS, self.assert_no_overlap)
         count = len(self.starts())
         with contextlib.suppress(ProcessLookupError):
-            os.kill(int(self.starts()[-1][2]), signal.SIGTERM)
+            os.kill(int(self.starts()[-1][2]), signal.SIGKILL)
         until("the next command", lambda: len(self.starts()) > count, timeout=2 * SESSION_ENDS)
         self.assert_no_overlap()
 
@@ -187,21 +189,24 @@ class Locks(ProgramTest):
         network.heal()
         throughout(5, self.assert_no_overlap)
 
-    def short_outage(self, fault):
-        # After 15 s `consul lock` stops renewing for good, and says nothing. Its blocking read has
-        # retries left, so only the agent's answer to that read can still stop the command.
+    def outage(self, fault, seconds, flags=""):
         network = Network(self.box, self.cluster.urls)
-        self.compete(network.urls, self.cluster.urls)
+        self.compete(network.urls, self.cluster.urls, flags)
         fault(network)
-        throughout(16, self.assert_no_overlap)
+        throughout(seconds, self.assert_no_overlap)
         network.heal()
+
+    def test_an_outage_of_16_seconds(self):
+        self.outage(Network.cut, 16)
         self.assert_the_lock_survives_or_passes_on()
 
-    def test_a_silent_outage_of_16_seconds(self):
-        self.short_outage(Network.cut)
-
-    def test_refused_connections_for_16_seconds(self):
-        self.short_outage(Network.refuse)
+    def test_a_holder_that_has_given_up_renewing_stops_before_the_next_starts(self):
+        # After 15 s without a renewal `consul lock` stops trying for good, and says nothing. If its
+        # blocking read has retries left, only the answer to that read can stop the command. With
+        # the default of three retries, that takes an outage of just the right length.
+        self.outage(Network.refuse, 22, "-monitor-retry=30")
+        until("the next command", lambda: len(self.starts()) > 1)
+        self.assert_no_overlap()
 
     def test_a_killed_leader(self):
         self.compete(self.cluster.urls, self.cluster.urls)
@@ -209,13 +214,13 @@ class Locks(ProgramTest):
         self.assert_the_lock_survives_or_passes_on()
 
     def test_a_frozen_agent_lets_two_commands_overlap_as_the_docs_say(self):
-        """This is also the control: the check sees an overlap."""
+        # This is also the control: the check sees an overlap.
         self.compete(self.cluster.urls, self.cluster.urls).process.signal(signal.SIGSTOP)
         with self.assertRaisesRegex(AssertionError, "overlap"):
             self.assert_b_takes_over()
 
     def test_a_semaphore_of_two_admits_two(self):
-        self.compete(self.cluster.urls, self.cluster.urls, slots=2)
+        self.compete(self.cluster.urls, self.cluster.urls, "-n=2")
         until("both run", lambda: [machine for machine, *_ in self.starts()] == ["a", "b"])
 
 
@@ -266,8 +271,9 @@ class BesideConsul(ProgramTest):
             if call.difference is None and different:
                 shown = ["status"] if "status" in different else sorted(different)[:8]
                 pairs = {key: (expected.get(key, ...), got.get(key, ...)) for key in shown}
-                wrong.append(f"{where}: Consul and the agent say {pairs}"[:900])
+                wrong.append(f"{where}: {pairs}"[:900])
             elif call.difference and (not different or str(got["status"]) != call.status):
-                wrong.append(f"{where}: {got['status']}, and not the difference {call.difference!r}")
+                wrong.append(f"{where}: {got['status']}, which is not {call.difference!r}")
         wrong += [f"this difference never occurs: {rule}" for rule in unused]
-        self.assertFalse(bool(wrong), "\n" + "\n".join(wrong))
+        if wrong:
+            self.fail("\n".join(["Consul and the agent differ:", *wrong]))

@@ -91,6 +91,7 @@ class Discovery:
 
         self.cluster.kill()
         throughout(60, route_to_all)
+        self.assertEqual(self.dig("none.service.quorate", "A"), ("SERVFAIL", []))
         starting = self.box.enter_context(ThreadPoolExecutor(1)).submit(self.cluster.start)
         until("the servers are back", lambda: route_to_all() or starting.done())
         starting.result()
@@ -116,11 +117,11 @@ class Discovery:
         port = self.box.port()
         config = printed("ini", "server=/quorate/", {53: port, 8600: self.agent.dns_port})
         path = self.box.write("dnsmasq.conf", config)
-        self.box.start("dnsmasq", "--no-daemon", f"--conf-file={path}")
-        until("dnsmasq listens", lambda: "started" in self.box.processes[-1].output())
+        dnsmasq = self.box.start("dnsmasq", "--no-daemon", f"--conf-file={path}")
+        until("dnsmasq listens", lambda: "started" in dnsmasq.output())
 
         def resolved():
-            records = [each.split() for each in dig(self.box, port, "web.service.quorate", "SRV")[1]]
+            records = map(str.split, dig(self.box, port, "web.service.quorate", "SRV")[1])
             return {f"{dig(self.box, port, name, 'A')[1][0]}:{at}" for *_, at, name in records}
 
         self.assert_follow_the_group(resolved)
