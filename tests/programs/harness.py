@@ -15,6 +15,7 @@ import contextlib
 import json
 import os
 import re
+import shlex
 import shutil
 import signal
 import socket
@@ -98,6 +99,14 @@ def http(url, method="GET", body=None, headers=None, timeout=30):
         return Answer(answer.status, answer.headers, answer.read())
 
 
+def dig(box, port, name, kind, *options):
+    """Returns the status of a DNS answer, such as NOERROR, and the data of its records."""
+    flags = ["+noall", "+comments", "+answer", *options]
+    lines = box.run("dig", "@127.0.0.1", "-p", port, name, kind, *flags).stdout
+    records = [line.split(None, 4)[4] for line in lines.splitlines() if line[:1] not in ";"]
+    return re.search(r"status: (\w+)", lines)[1], records
+
+
 def printed(language, containing, replacements=None, page="docs/agent.md"):
     """Returns the one fenced block of a page that has this language and contains this text.
 
@@ -114,6 +123,12 @@ def printed(language, containing, replacements=None, page="docs/agent.md"):
     # One pass, because a new port may contain the digits of a printed one.
     pattern = "|".join(map(re.escape, replacements))
     return re.sub(pattern, lambda match: replacements[match[0]], found[0])
+
+
+def play_console(box, block, env=None):
+    """Runs the commands of a `console` block. Returns the block with what they really print."""
+    lines = [line for line in block.splitlines() if line.startswith("$ ")]
+    return "".join(f"{line}\n{box.run(*shlex.split(line[2:]), env=env).stdout}" for line in lines)
 
 
 class Process:
