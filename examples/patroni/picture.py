@@ -36,8 +36,8 @@ def text(x, y, words, attributes=""):
 
 
 def draw(outcomes, first_second):
-    """Returns the picture. All outcomes share one time axis."""
-    last_second = max(outcome.ended for outcome in outcomes)
+    """Returns the picture. The time axis ends with the shortest run."""
+    last_second = min(outcome.ended for outcome in outcomes)
 
     def x(second):
         share = (second - first_second) / (last_second - first_second)
