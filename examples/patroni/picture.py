@@ -1,4 +1,4 @@
-"""Draws the outcomes of the demonstration as an SVG: a bar for each time that a database was primary."""
+"""Draws the outcomes as an SVG, with a bar for each time in which a database was primary."""
 
 WIDTH, LEFT, RIGHT = 720, 96, 20
 TOP, PANEL_HEIGHT, ROW_HEIGHT, BAR_HEIGHT = 8, 92, 24, 16

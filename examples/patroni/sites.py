@@ -58,7 +58,7 @@ def without_root():
 
 
 class Database:
-    """One PostgreSQL server under Patroni. `network` carries all that the other site sends to it."""
+    """One PostgreSQL server under Patroni. The other site reaches it through `network`."""
 
     def __init__(self, box, name, agent, password, settings):
         self._box, self._password, self.name = box, password, name
@@ -252,7 +252,7 @@ class Sites:
         return overlaps(*(spans(writer.writes) for writer in self.writers.values()))
 
     def lost(self, primary):
-        """Stops the writers. Returns for each database its committed writes that `primary` lacks."""
+        """Stops the writers. Returns each database's committed writes that `primary` lacks."""
         for writer in self.writers.values():
             writer.stop()
         kept = set(primary.query("SELECT site, number FROM orders"))

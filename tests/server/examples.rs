@@ -100,8 +100,9 @@ fn plain(text: &str) -> String {
 #[test]
 fn the_recipes_in_rust_are_parts_of_the_examples() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let examples = fs::read_dir(root.join("examples")).unwrap();
-    let examples = examples.map(|file| plain(&fs::read_to_string(file.unwrap().path()).unwrap())).collect::<Vec<_>>();
+    let paths = fs::read_dir(root.join("examples")).unwrap().map(|entry| entry.unwrap().path());
+    let files = paths.filter(|path| path.is_file());
+    let examples = files.map(|file| plain(&fs::read_to_string(file).unwrap())).collect::<Vec<_>>();
     let page = fs::read_to_string(root.join("docs/recipes.md")).unwrap();
     let parts =
         page.split("```rust\n").skip(1).map(|rest| plain(rest.split("```").next().unwrap())).collect::<Vec<_>>();
