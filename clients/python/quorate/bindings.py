@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from .entry import Entry, Token
@@ -21,8 +21,8 @@ class Binding:
     entry: Entry
     #: The token that keep-alives check. None while the entry is absent, or a twin has it.
     token: Token | None = None
-    #: Every token that it has had. The user may know only the first.
-    tokens: set[Token] = field(default_factory=set)
+    #: Every token that it has had, with its lease. The user may know only the first.
+    tokens: dict[Token, str] = field(default_factory=dict)
 
 
 class Bindings:
@@ -43,12 +43,15 @@ class Bindings:
         """Replaces the token of a binding that was not released."""
         self.digest ^= digest(binding.token) ^ digest(token)
         binding.token = token
-        if token is not None:
-            binding.tokens.add(token)
 
     def remove(self, binding: Binding) -> None:
-        self.believe(binding, None)
+        """Removes a binding, which keeps its token."""
+        self.digest ^= digest(binding.token)
         del self.by_path[binding.path]
+
+    def copy(self) -> list[Binding]:
+        """Returns copies of all bindings, to be read without the lock."""
+        return [replace(one, tokens=dict(one.tokens)) for one in self.by_path.values()]
 
     def believed(self) -> dict[str, Binding]:
         """Returns the bindings that have a token, by the token's text."""

@@ -103,6 +103,8 @@ class Client:
     def _release(self, path: str, token: Token) -> bool:
         for lease in self.leases.copy():
             binding = lease._forget(path, token)
+            if binding and self.mode == "ap":
+                return lease._end(path, binding.entry, binding)
             if binding:
                 token = binding.entry.token
         return self.end(path, token)
@@ -205,7 +207,7 @@ class Client:
         while True:
             at = self.endpoints.pick(tries, deadline)
             try:
-                reply = self._ask(at, request, read, deadline)
+                reply = self.ask(at, request, read, deadline)
                 self.endpoints.mark_answered(at)
                 return reply
             except Error as error:
@@ -222,10 +224,10 @@ class Client:
         first.others = tuple(others)
         raise first
 
-    def _ask(
+    def ask(
         self, endpoint: Endpoint, request: Request, read: Callable[[Any], T], deadline: float
     ) -> Reply[T]:
-        """Sends a request to one server."""
+        """Sends a request to one server. Whatever comes of it, the client stays where it is."""
         sent = now()
         share = self.endpoints.share(deadline)
         # What may not be sent twice has all the time there is, once it is sent.

@@ -12,6 +12,7 @@ import os
 import re
 import socket
 import ssl
+import threading
 import time
 from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
@@ -153,6 +154,10 @@ class Endpoint:
         self.rank = 0
         #: The standing by the server's last answer or event.
         self.standing = Standing.SURE
+        #: True if a stop has timed out here, and no call was answered since.
+        self.is_silent = False
+        #: The threads of the stops that did not wait for this server because it was silent.
+        self.unawaited: list[threading.Thread] = []
         is_named = address and address.place[0] != origin.host
         self.name = f"{origin.url} ({address.place[0]})" if address and is_named else origin.url
 
@@ -183,6 +188,7 @@ class Endpoint:
             headers = {**self.origin.headers, **request.headers}
             connection.request(request.method, path, body, headers)
             response = connection.getresponse()
+            self.is_silent = False
             said: Any = response.headers
             if is_stream and response.status == 200:
                 events = EventStream(connection, sock, response)

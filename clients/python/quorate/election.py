@@ -175,34 +175,43 @@ class Election:
                 said = error.code
                 log(logging.WARNING, f"{self!r} waits: {reason}")
             if isinstance(error, Refused) and error.current:
-                until = say_at if is_silent else math.inf
-                self._wait_until_free(stop, error.position, min(deadline, until))
+                retry_at = say_at if is_silent else math.inf
+                self._wait_until_free(stop, error.position, retry_at, deadline)
             else:
                 stop.wait(min(random.uniform(0.1, 0.4), deadline - time.monotonic()))
             if time.monotonic() >= deadline:
                 break
         raise TimeoutError(f"{self.name!r} was not free within {timeout} s: {reason}")
 
-    def _wait_until_free(self, stop: Stop, position: str | None, until: float) -> None:
-        """Waits until the name may be free."""
+    def _wait_until_free(
+        self, stop: Stop, position: str | None, retry_at: float, deadline: float
+    ) -> None:
+        """Waits until the name may be free. Returns at `retry_at`, unless the servers may have
+        restarted, and at the `deadline` in any case."""
         # In `ap` a position may be good for nothing but a `resync`.
         is_ap = self._client.mode == "ap"
         position = None if is_ap else position
         watch = self._client.watch(names=[self.name], initial=is_ap, position=position)
         is_listed, is_sure, has_missed = False, True, False
         with stop.closes(watch):
-            while not stop.wait() and (event := watch.next(until - time.monotonic())):
+            while not stop.wait():
+                event = watch.next(min(retry_at, deadline) - time.monotonic())
+                if not event:
+                    return
                 is_listed |= bool(event.entries)
                 if any(change.kind == "ended" for change in event.changes):
                     return
                 if event.kind in ("sure", "unsure"):
                     is_sure = event.kind == "sure"
+                elif event.kind == "stalled" and is_ap:
+                    # A try would wait for the servers, and come before the holder is back.
+                    watch._miss()
                 elif event.kind == "resync":
                     if not is_ap:
                         return
-                    is_listed, has_missed = False, True
+                    is_listed, has_missed, retry_at = False, True, math.inf
                 elif event.kind == "synced" and not is_listed:
                     if is_sure or not has_missed:
                         return
                     # All servers may have restarted. A live holder should get its name back.
-                    until = min(until, time.monotonic() + RETURN_MAX)
+                    retry_at = time.monotonic() + RETURN_MAX

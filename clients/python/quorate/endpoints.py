@@ -119,7 +119,7 @@ class Endpoints:
         self._search: Search | None = None
 
     def __len__(self) -> int:
-        return len(self._known())
+        return len(self.known())
 
     def pick(self, tries: Counter[Endpoint], deadline: float) -> Endpoint:
         """Returns the endpoint to ask next. `tries` counts the caller's own failures at each."""
@@ -141,7 +141,7 @@ class Endpoints:
 
     def current(self) -> Endpoint | None:
         """Returns the client's server, or None if none has answered since it last failed."""
-        first = min(self._known(), key=lambda endpoint: endpoint.rank)
+        first = min(self.known(), key=lambda endpoint: endpoint.rank)
         return first if first.rank < 0 else None
 
     def find_better(
@@ -153,7 +153,7 @@ class Endpoints:
             search = self._search
             if not search or time.monotonic() - search.began > SEARCH_TIMEOUT:
                 current = self.current()
-                others = [endpoint for endpoint in self._known() if endpoint is not current]
+                others = [endpoint for endpoint in self.known() if endpoint is not current]
                 search = self._search = Search(others, self._probe)
             search.ended.wait(min(timeout, search.began + wait_max - time.monotonic()))
         return self.standing() > than
@@ -190,10 +190,10 @@ class Endpoints:
     def pause(self, tries: Counter[Endpoint]) -> float:
         """Returns the pause before the next try: none until every endpoint was asked, then longer
         ones. They are random, so that clients that have lost one server do not meet at the next."""
-        rounds = min(tries[endpoint] for endpoint in self._known())
+        rounds = min(tries[endpoint] for endpoint in self.known())
         return min(0.01 * 2 ** min(rounds, 16), 0.5) * random.uniform(0.5, 1) if rounds else 0.0
 
-    def _known(self) -> list[Endpoint]:
+    def known(self) -> list[Endpoint]:
         return [endpoint for host in self.hosts for endpoint in host.endpoints]
 
 

@@ -91,6 +91,12 @@ def member_path(group: str, member: str) -> str:
     return f"groups/{segment(group)}/members/{segment(member)}"
 
 
+def is_older(token: Token, than: Token) -> bool:
+    """Compares two tokens of one mode. Those of `ap` are hexadecimal numbers, the time first."""
+    first, second = ([int(part, 16) for part in str(one).split(".")] for one in (token, than))
+    return first < second
+
+
 def read_token(text: str) -> Token:
     """Reads a token. As texts, "10" would be less than "9"."""
     return int(text) if text.isdecimal() else text

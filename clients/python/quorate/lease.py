@@ -21,9 +21,10 @@ from . import background
 from .answers import Reply
 from .background import log
 from .bindings import Binding, Bindings
+from .broadcast import Broadcast
 from .connection import Request, Standing, encode, segment
 from .endpoints import SEARCH_TIMEOUT, SEARCH_WAIT_MAX
-from .entry import Entry, Meta, Token, member_path, name_path
+from .entry import Entry, Meta, Token, is_older, member_path, name_path
 from .errors import Error, LeaseLost, Refused
 from .validity import KEEP_ALIVE_PERIOD_MAX, KEEP_ALIVES, Validity, now
 
@@ -57,12 +58,12 @@ class Lease:
 
     Each keep-alive compares the tokens that the lease holds with those that this object believes
     in. If a name has ended, for whatever reason, the whole lease counts as lost. A member that has
-    vanished joins again, unless a twin, another process with the same member id, has it.
+    vanished joins again, unless a twin, a process with the same member id, has joined later.
 
     In `cp` a lease that has run out or has ended is lost. In `ap` it is replaced: this object
     creates a new lease with a new `id`, and binds everything again, with new tokens. So `valid`
     may turn true again, until the lease is `lost`, which is for good. The former lease is never
-    used again, nor revoked: it may hold the entries for readers on the other side of a cut.
+    used again, and only `close` revokes it: it may hold the entries for readers beyond a cut.
 
     Nothing that can block is done under the lock: no request, no callback and no log handler.
     """
@@ -170,11 +171,11 @@ class Lease:
 
     def release(self, entry: Entry) -> bool:
         """Ends one name or membership of this lease, and keeps the others. Returns false if it had
-        ended before, or if a twin has the membership. After an error, do not rely on the entry:
+        ended before, or if a twin has the entry. After an error, do not rely on the entry:
         call this again, or it may stay until the lease ends."""
         path = name_path(entry.name) if entry.name else member_path(entry.group, entry.member)
         binding = self._forget(path, entry.token)
-        return self._end(path, binding.entry if binding else entry)
+        return self._end(path, binding.entry if binding else entry, binding)
 
     def close(self) -> None:
         """Ends the lease and all that is bound to it. If no server can be reached, that ends by
@@ -182,8 +183,13 @@ class Lease:
         if self._process != os.getpid():
             return
         self._lose(closed())
+        with self._changed:
+            leases, bindings = self._leases(), self._bound.copy()
         try:
-            self._client.call(Request("DELETE", f"leases/{segment(self.id)}"), bool)
+            if self._client.mode == "ap":
+                Broadcast(self._client).revoke(leases, bindings)
+            else:
+                self._client.call(Request("DELETE", f"leases/{segment(self.id)}"), bool)
         except Error as error:
             log(logging.INFO, f"{self._subject()} ends by itself: {error}")
 
@@ -251,7 +257,7 @@ class Lease:
         with self._changed:
             binding = self._bound.by_path.setdefault(path, Binding(path, body, entry))
             binding.body = body
-            binding.tokens.add(entry.token)
+            binding.tokens[entry.token] = lease
             if lease != self.id:
                 # The lease was replaced during the call.
                 self._bound.believe(binding, None)
@@ -307,11 +313,27 @@ class Lease:
     def _on_release(self, binding: Binding) -> None:
         """Lets a lease that exists for one entry end with it."""
 
-    def _end(self, path: str, entry: Entry) -> bool:
-        """Ends an entry of this lease. In `cp` a twin that takes a membership keeps its token."""
-        if entry.group:
-            entry = self._client.get(path) or entry
-        return self._is_own(entry) and self._client.end(path, entry.token)
+    def _end(self, path: str, entry: Entry, binding: Binding | None = None) -> bool:
+        """Ends an entry of this lease, and in `ap` the former grants of its binding."""
+        if self._client.mode == "cp":
+            # A twin that takes a membership keeps its token.
+            if entry.group:
+                entry = self._client.get(path) or entry
+            return self._is_own(entry) and self._client.end(path, entry.token)
+        if not self._is_own(entry):
+            return False
+        broadcast = Broadcast(self._client)
+        if not broadcast.has_twin(path, entry, self._leases()):
+            return broadcast.end(path, entry.token, [*binding.tokens] if binding else [])
+        if entry.lease and (not binding or binding.token is not None):
+            # The token would end the twin's grant, too. So this one has to run out with its lease.
+            self._give_up(entry.lease)
+        return False
+
+    def _leases(self) -> list[str]:
+        """Returns the ids of the present lease and the former ones, the latest first."""
+        with self._changed:
+            return [self.id, *reversed(self._former)]
 
     def _is_own(self, entry: Entry) -> bool:
         with self._changed:
@@ -376,7 +398,7 @@ class Lease:
         return min(max(self.ttl / 20, 0.05), RETRY_MAX) * random.uniform(0.5, 1)
 
     def _give_up(self, lease: str) -> None:
-        """Has a lease replaced that a server does not know, unless that was done already."""
+        """Has a lease replaced, unless that was done already."""
         with self._changed:
             if lease == self.id:
                 self._validity.end()
@@ -526,16 +548,20 @@ class Lease:
                     self._client.end(path, entry.token, deadline - time.monotonic())
 
     def _bind_again(self, binding: Binding, lease: str) -> None:
-        """Binds an entry again, unless a twin has it: twins would fight if one took the other's."""
+        """Binds an entry again, unless a twin has joined later: twins would fight if each took the
+        other's membership. An earlier one may be the dead predecessor of this process."""
         entry = self._client.get(binding.path) if binding.entry.group else None
         # The user may have released it meanwhile, or bound it with another meta.
         is_absent = self._bound.has(binding) and binding.token is None
-        if not is_absent or (entry and not self._is_own(entry)):
+        if not is_absent:
+            return
+        if entry and not self._is_own(entry) and not is_older(entry.token, binding.entry.token):
             return
         if not entry or entry.lease != lease:
             entry = self._put(binding.path, binding.body, lease, self._client.timeout)
             log(logging.INFO, f"{unquote(binding.path)} is back")
         with self._changed:
+            binding.tokens[entry.token] = lease
             if self._bound.has(binding) and lease == self.id:
                 binding.entry = entry
                 self._bound.believe(binding, entry.token)

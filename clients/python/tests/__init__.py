@@ -2,5 +2,10 @@
 
 import faulthandler
 
-# A test that hangs ends, and says where.
-faulthandler.dump_traceback_later(300, exit=True)
+
+def restart_watchdog():
+    """Makes a test that hangs end the run, and say where."""
+    faulthandler.dump_traceback_later(300, exit=True)
+
+
+restart_watchdog()

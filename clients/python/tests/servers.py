@@ -15,6 +15,8 @@ import uuid
 
 import quorate
 
+from . import restart_watchdog
+
 SOON = 30.0
 TTL = 2
 ACCESS = ["credential", "tls_roots", "tls_cert", "tls_key"]
@@ -22,6 +24,10 @@ ACCESS = ["credential", "tls_roots", "tls_cert", "tls_key"]
 
 class WaitingTest(unittest.TestCase):
     """Tests that wait for conditions."""
+
+    def run(self, result=None):
+        restart_watchdog()
+        return super().run(result)
 
     def until(self, what, is_so):
         deadline = time.monotonic() + SOON

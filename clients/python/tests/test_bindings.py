@@ -212,6 +212,8 @@ class UnconfirmedTest(WaitingTest):
 
         def answer(connection):
             request = self.server.requests[-1]
+            if request.startswith("GET"):
+                return says(200, json.dumps(self.entry("a", self.holds or "first")))(connection)
             if request.startswith("PUT") and self.holds == "first":
                 self.holds = None
                 return self.grants("first")(connection)

@@ -1,0 +1,193 @@
+"""In `ap`, a clean stop counts on both sides of a cut, and a successor is not kept waiting."""
+
+import functools
+import threading
+import time
+
+import quorate
+from quorate.connection import Request
+from quorate.election import RETURN_MAX
+from quorate.entry import member_path, name_path
+
+from .servers import SOON, ClusterTest, Nodes, Server
+from .test_failover import is_silent
+
+#: Longer than a test waits: whatever is gone in time has not waited for its lease to run out.
+LONG = 120
+
+
+class StoppingTest(ClusterTest):
+    @classmethod
+    def setUpClass(cls):
+        cls.nodes = Nodes(3)
+        cls.addClassCleanup(cls.nodes.close)
+
+    def endpoints(self):
+        self.nodes.start()
+        return self.nodes.urls
+
+    def at(self, *which):
+        return self.client("ap", [self.urls[at] for at in which])
+
+    def lease(self, client, ttl=LONG):
+        lease = client.lease(ttl)
+        self.addCleanup(lease.close)
+        return lease
+
+    def hold(self, lease):
+        return [lease.register(self.name, "a"), lease.join(self.name, "a")]
+
+    def held(self, at):
+        client = self.at(at)
+        return [*client.names(self.name), *client.group(self.name).members()]
+
+    def converge(self):
+        """Waits until each server has all that the others have now."""
+        marks = [f"mark/{self.name}/{time.monotonic()}/{at}" for at in range(3)]
+        for at, mark in enumerate(marks):
+            self.at(at).register(mark, "test")
+        for client in map(self.at, range(3)):
+            self.until("it has caught up", lambda client=client: all(map(client.whereis, marks)))
+
+    def hold_and_move(self):
+        """Binds entries at a server that is cut off, and then moves to the others. Returns the
+        client, its lease, its way to the first server, and the function that heals the cut."""
+        self.converge()
+        first, second, _ = self.proxies()
+        second.freeze()
+        client = quorate.Client([first.url, second.url], mode="ap", timeout=4)
+        heal = self.cut_off_first_server()
+        lease = self.lease(client)
+        self.hold(lease)
+        self.assertEqual((len(self.held(0)), self.held(1)), (2, []))
+        second.thaw()
+        self.until("both have moved", lambda: len(self.held(1)) == 2)
+        self.until("the lease knows their tokens", lambda: lease.entries == self.held(1))
+        return client, lease, first, heal
+
+    def assert_successor_stays(self, heal):
+        entries = [self.lease(self.at(1)).register(self.name, "b")]
+        heal()
+        self.converge()
+        self.assertEqual([self.held(0), self.held(1)], [entries, entries])
+
+    def test_a_close_just_after_a_cut_reaches_both_sides(self):
+        lease = self.lease(self.at(0, 1, 2))
+        self.hold(lease)
+        self.converge()
+        self.cut_off_first_server()
+        lease.close()
+        self.assertEqual([self.held(at) for at in range(3)], [[]] * 3)
+
+    def test_a_close_ends_a_former_lease_and_leaves_the_client_where_it_is(self):
+        client, lease, _, heal = self.hold_and_move()
+        server = client.endpoints.current()
+        lease.close()
+        self.assertEqual(self.held(0), [])
+        self.assertIs(client.endpoints.current(), server)
+        self.assert_successor_stays(heal)
+
+    def test_a_close_ends_the_grants_of_a_server_that_it_cannot_reach(self):
+        _, lease, first, heal = self.hold_and_move()
+        first.cut()
+        lease.close()
+        self.assert_successor_stays(heal)
+
+    def test_a_release_ends_former_grants(self):
+        client, lease, _, heal = self.hold_and_move()
+        name, member = lease.entries
+        self.assertTrue(lease.release(name))
+        self.assertTrue(client.leave(self.name, "a", member.token))
+        self.assertEqual(self.held(0), [])
+        self.assert_successor_stays(heal)
+
+    def test_a_release_spares_a_twin_that_is_hidden(self):
+        self.converge()
+        twin = self.lease(self.at(0), ttl=3)
+        entries = self.hold(twin)
+        self.converge()
+        heal = self.cut_off_first_server()
+        self.until("the twin is hidden", lambda: not self.held(1))
+        lease = self.lease(self.at(1, 0), ttl=3)
+        for entry in self.hold(lease):
+            lease.release(entry)
+        self.until("the released entries have ended", lambda: not self.held(1))
+        heal()
+        self.converge()
+        self.until("the twin is shown", lambda: self.held(1) == entries)
+
+    def test_a_close_spares_a_twin_where_its_own_lease_has_run_out(self):
+        self.converge()
+        self.cut_off_first_server()
+        way = self.proxies()[1]
+        lease = self.lease(self.client("ap", [way.url]), ttl=2)
+        self.hold(lease)
+        way.freeze()
+        self.until("the lease has run out", lambda: not self.held(1))
+        entries = self.hold(self.lease(self.at(1)))
+        # The lease must not be replaced before the close.
+        lease._lose(quorate.LeaseLost("lease_closed", ""))
+        way.thaw()
+        lease.close()
+        self.assertEqual(self.held(1), entries)
+
+    def test_a_server_that_hangs_delays_one_stop_and_not_each(self):
+        hanging = Server(is_silent)
+        self.addCleanup(hanging.close)
+        client = quorate.Client([self.urls[0], hanging.url], mode="ap", timeout=6)
+        lease = self.lease(client)
+        entries = [lease.register(f"{self.name}/{at}", "a") for at in range(20)]
+        members = [client.group(self.name).join(str(at), ttl=LONG) for at in range(20)]
+        times = [time.monotonic()]
+        for entry, member in zip(entries, members):
+            for stop in [functools.partial(lease.release, entry), member.close]:
+                stop()
+                times.append(time.monotonic())
+        *others, longest = sorted(end - start for start, end in zip(times, times[1:]))
+        self.assertLess(longest, client.timeout)
+        # A server has half of the timeout for one answer.
+        self.assertLess(max(others), client.timeout / 2)
+        self.assertEqual(self.held(0), [])
+
+    def test_a_member_joins_over_its_dead_predecessor(self):
+        self.converge()
+        client = self.at(1)
+        dead = client.call(Request("POST", "leases", {"ttl_ms": 1000 * LONG}), dict)["lease"]
+        client.call(Request("PUT", member_path(self.name, "a"), {"lease": dead}), bool)
+        self.converge()
+        way = self.proxies()[1]
+        way.freeze()
+        self.cut_off_first_server()
+        lease = self.lease(self.client("ap", [self.urls[0], way.url]))
+        lease.join(self.name, "a")
+        way.thaw()
+        self.until("it has the membership", lambda: self.held(1) == lease.entries)
+
+
+class CandidateTest(ClusterTest):
+    def endpoints(self):
+        self.nodes = Nodes(1)
+        self.addCleanup(self.nodes.close)
+        self.nodes.start()
+        return self.nodes.urls
+
+    def test_the_holder_gets_its_time_again_after_each_restart_of_all_servers(self):
+        client, won = self.client("ap"), []
+        # This holder never comes back.
+        client.call(Request("PUT", name_path(self.name), {"owner": "a"}), bool)
+
+        def campaign():
+            with self.client("ap").election(self.name, "b").campaign(2 * SOON):
+                won.append(time.monotonic())
+
+        with self.assertLogs("quorate") as logs:
+            threading.Thread(target=campaign, daemon=True).start()
+            self.until("the candidate waits", lambda: any("waits" in line for line in logs.output))
+        # The second restart comes in the middle of the time that the first has given the holder.
+        for _ in range(2):
+            time.sleep(RETURN_MAX / 2)
+            self.nodes.kill()
+            killed = time.monotonic()
+            self.nodes.start()
+        self.until("the candidate has the name", lambda: won)
+        self.assertGreater(won[0] - killed, RETURN_MAX)
