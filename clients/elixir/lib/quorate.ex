@@ -55,7 +55,7 @@ defmodule Quorate do
   a `:via` name; for a supervisor that is an error like any other.
   """
 
-  alias Quorate.{Client, Entry, Keeper, Name, Owner, Watcher}
+  alias Quorate.{Client, Entry, Keeper, Name, Owner, Release, Watcher}
 
   @typedoc """
   A name or a group: any term. The registry knows a string as itself, and `:leader` and `{:cart,
@@ -237,9 +237,7 @@ defmodule Quorate do
     Watcher.start_link(config, subject, key, name)
   end
 
-  defp forget(config, key) do
-    config.name |> Keeper.forget(key) |> Enum.each(&Entry.release(config, &1))
-  end
+  defp forget(config, key), do: Release.run(config, Keeper.forget(config.name, key))
 
   # Returns the config of the client, the name, and the text that the registry has for the name.
   @doc false

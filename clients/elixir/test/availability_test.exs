@@ -1,24 +1,11 @@
 defmodule AvailabilityTest do
   # Not async: the tests cut and kill the servers that all tests share.
   use Case
+  import Cluster, only: [members: 2, owner: 2, until: 1]
 
   setup do
     on_exit(fn -> Cluster.quorate(["heal"]) end)
   end
-
-  # Returns what one server shows, without a client.
-  defp get(server, path) do
-    config = %{mode: :ap, credential: nil}
-    server = Quorate.Servers.endpoint(Cluster.url(server), "http")
-    {:ok, _, _, text} = Quorate.HTTP.request(config, server, "GET", path, "", 10_000)
-    {:ok, body} = Quorate.JSON.decode(text)
-    body
-  end
-
-  defp members(server, group),
-    do: get(server, "/groups/#{Quorate.Entry.encode(group)}/members?limit=1000")["members"] || []
-
-  defp owner(server, name), do: get(server, "/names/#{Quorate.Entry.encode(name)}")["owner"]
 
   # Starts a process that has a name and is in a group.
   defp start_service(client, name, group) do
@@ -86,7 +73,12 @@ defmodule AvailabilityTest do
     count = 300
     {url, _} = Wire.start_link(Cluster.port(2), report_to: self())
     client = client(:ap, ttl: 60_000, endpoints: [url])
-    pids = for at <- 1..count, do: start_service(client, "#{name}#{at}", name)
+    pids = for at <- 1..count, do: start_service(client, "#{name}#{at}", "#{name}many")
+
+    # A watch holds members back only for the 10 s in which the servers are unsure. A busy machine
+    # needs longer for so many leases, so the group that is watched has a client of its own.
+    few = client(:ap, ttl: 60_000)
+    watched = for at <- 1..3, do: start_service(few, "#{name}few#{at}", name)
 
     # The candidate that waits must not take the name while its owner is missing.
     [leading, waiting] = for _ <- 1..2, do: {client(:ap, ttl: 60_000), name}
@@ -97,7 +89,7 @@ defmodule AvailabilityTest do
     # It has no lease, so nobody brings it back.
     Cluster.quorate(["join", name, "static"], :ap)
     watcher = client(:ap)
-    watch(watcher, name, count + 1)
+    watch(watcher, name, length(watched) + 1)
 
     Cluster.quorate(["kill", "all"])
     first = {client, "#{name}1"}
@@ -107,12 +99,12 @@ defmodule AvailabilityTest do
     assert Quorate.whereis_name(first) == hd(pids)
 
     # That is 30 s at most, half of the ttl.
-    until(fn -> length(members(3, name)) == count end)
+    until(fn -> length(members(3, "#{name}many")) == count end)
     until(fn -> Enum.all?(1..count, &owner(3, "#{name}#{&1}")) end)
     assert_receive {:quorate, :members, _, members}, 30_000
-    assert members |> Enum.map(&elem(&1, 0)) |> Enum.sort() == Enum.sort(pids)
-    assert_only_joins([watcher], name, count)
-    assert Enum.all?([leader | pids], &Process.alive?/1)
+    assert members |> Enum.map(&elem(&1, 0)) |> Enum.sort() == Enum.sort(watched)
+    assert_only_joins([watcher], name, length(watched))
+    assert Enum.all?([leader | watched ++ pids], &Process.alive?/1)
     assert Quorate.owner(waiting) == leader
 
     {:messages, messages} = Process.info(self(), :messages)

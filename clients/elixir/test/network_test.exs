@@ -112,6 +112,26 @@ defmodule NetworkTest do
     assert_receive {:quorate, :members, _, [{"new", _}]}, 30_000
   end
 
+  test "ap: a missing owner gets its time again after each restart of all servers", %{name: name} do
+    {port, hold_max} = {Cluster.free_port(), 4_000}
+    server = Server.start(port)
+    Server.quorate(port, ["register", name, "--owner", "a", "--mode", "ap"])
+    {config, _, _} = Quorate.split({client(:ap, endpoints: [Server.url(port)]), name})
+    {:ok, watcher} = Quorate.Watcher.start_link(config, :owner, name, name, hold_max)
+    assert_receive {:quorate, :owner, _, "a"}, 30_000
+
+    Port.close(server)
+    until(fn -> not Server.listens?(port) end)
+    server = Server.start(port)
+    until(fn -> :sys.get_state(watcher).held_since end)
+    Port.close(server)
+    until(fn -> not Server.listens?(port) end)
+    stopped = System.monotonic_time(:millisecond)
+    Server.start(port)
+    assert_receive {:quorate, :owner, _, nil}, 30_000
+    assert System.monotonic_time(:millisecond) - stopped >= hold_max
+  end
+
   test "a watch ends with the process that has started it", %{name: name} do
     key = {client(:cp), name}
     {:ok, watcher} = Task.await(Task.async(fn -> Quorate.watch(:owner, key) end))

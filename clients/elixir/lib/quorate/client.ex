@@ -267,6 +267,7 @@ defmodule Quorate.Client do
 
       {server, {:ok, status, body, standing}} ->
         Servers.prefer(call.config, server, call.mark)
+        Servers.set_silent(call.config, server, false)
         {:ok, status, body, %{server: server, standing: standing}}
     after
       min(time, time_left(call)) ->

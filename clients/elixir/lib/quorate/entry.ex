@@ -4,25 +4,39 @@ defmodule Quorate.Entry do
   # a lease of its own, so that whatever goes wrong, it ends once nobody renews that lease. And
   # revoking that lease never ends what another process has registered or joined since.
 
-  alias Quorate.{Client, Clock, Keeper, Owner}
+  alias Quorate.{Client, Clock, Keeper, Owner, Release}
 
   # `name`: the term that the user knows the name by. `token`: nil while the registry does not show
   # the entry. `digest`: an answer to a keep-alive that proves the token. `renewed`: when the last
-  # such keep-alive was sent. `former`, `former_tokens`: the leases and tokens before these.
+  # such keep-alive was sent. `former`: the leases before this one. `former_grants`: the tokens
+  # before this one, each as `{lease, token}`. Both have the latest first.
   # `lost`: the name has ended for good. `records`: conflicts to acknowledge.
   defstruct [:key, :pid, :name, :lease, :token, :digest, :renewed, :guard, :monitor] ++
-              [meta: %{}, former: [], former_tokens: [], lost: false, records: []]
+              [meta: %{}, former: [], former_grants: [], lost: false, records: []]
 
   @former_max 16
 
   @doc "Returns whether the key is `{:name, name}`, and not `{:member, group, member, pid}`."
   def name?(entry), do: elem(entry.key, 0) == :name
 
-  @doc "Sets the token, and the digest of a lease that holds just this token."
-  def with_token(entry, nil) do
-    former = Enum.take(List.wrap(entry.token) ++ entry.former_tokens, @former_max)
-    %{entry | token: nil, digest: nil, former_tokens: former}
+  @doc "Returns the present lease and the former ones."
+  def leases(entry), do: List.wrap(entry.lease) ++ entry.former
+
+  @doc "Returns the present token and the former ones, each as `{lease, token}`."
+  def grants(%{token: nil} = entry), do: entry.former_grants
+  def grants(entry), do: [{entry.lease, entry.token} | entry.former_grants]
+
+  @doc "Returns an entry to release, without the leases that another one goes on with."
+  def except(entry, nil), do: entry
+
+  def except(entry, kept) do
+    lease = if entry.lease not in leases(kept), do: entry.lease
+    %{entry | lease: lease, former: entry.former -- leases(kept)}
   end
+
+  @doc "Sets the token, and the digest of a lease that holds just this token."
+  def with_token(entry, nil),
+    do: %{entry | token: nil, digest: nil, former_grants: Enum.take(grants(entry), @former_max)}
 
   def with_token(entry, token) do
     <<digest::binary-size(8), _::binary>> = :crypto.hash(:sha256, token)
@@ -36,8 +50,7 @@ defmodule Quorate.Entry do
   def without_lease(%{lease: nil} = entry), do: entry
 
   def without_lease(entry) do
-    former = Enum.take([entry.lease | entry.former], @former_max)
-    with_token(%{entry | lease: nil, former: former}, nil)
+    %{with_token(entry, nil) | lease: nil, former: Enum.take(leases(entry), @former_max)}
   end
 
   @doc "Returns `{:ok, entry}` with a lease, which is new if the entry had none."
@@ -60,7 +73,7 @@ defmodule Quorate.Entry do
     with {:ok, entry} <- with_lease(config, entry) do
       with other when elem(other, 0) != :ok <- put(config, entry, "") do
         # What was perhaps registered is not kept. Nobody has to wait for that.
-        spawn(fn -> release(config, entry) end)
+        spawn(fn -> Release.run(config, [%{entry | former: []}]) end)
         other
       end
     end
@@ -102,19 +115,6 @@ defmodule Quorate.Entry do
   def body(%{key: {:name, _}} = entry), do: %{owner: Owner.text(entry.pid), lease: entry.lease}
   def body(entry), do: %{meta: entry.meta, lease: entry.lease}
 
-  @doc "Ends an entry. If no server answers, it ends with its lease."
-  def release(_, %{lease: nil}), do: :ok
-
-  def release(config, entry) do
-    path = "/leases/#{encode(entry.lease)}"
-    # Else the conflict would be listed as one that the loser has not heard of.
-    if entry.records != [],
-      do: Client.call(config, "POST", path <> "/keepalive?", %{seen: entry.records})
-
-    Client.call(config, "DELETE", path <> "?")
-    :ok
-  end
-
   @doc "Returns `{:ok, owner}`: a pid, a string, or `nil`."
   def owner(config, name) do
     case Client.call(config, "GET", path({:name, name}) <> "?") do
@@ -124,13 +124,17 @@ defmodule Quorate.Entry do
     end
   end
 
-  @doc "Returns `{:ok, true}` if the entry's member is in its group, by no lease of the entry."
+  @doc """
+  Returns `{:ok, true}` if the entry's member is in its group by no lease of the entry, unless that
+  twin has joined before the entry last did: it may be the dead predecessor of this process.
+  """
   def twin?(_, %{key: {:name, _}}), do: {:ok, false}
 
   def twin?(config, entry) do
     case Client.call(config, "GET", path(entry.key) <> "?") do
-      {:ok, 200, %{"lease" => lease}} ->
-        {:ok, lease == nil or lease not in [entry.lease | entry.former]}
+      {:ok, 200, %{"lease" => lease, "token" => token}} ->
+        is_older = Enum.any?(grants(entry), &(order(token) < order(elem(&1, 1))))
+        {:ok, lease not in leases(entry) and not is_older}
 
       {:ok, 404, %{"code" => "not_found"}} ->
         {:ok, false}
@@ -139,6 +143,10 @@ defmodule Quorate.Entry do
         Client.failure(other)
     end
   end
+
+  # A token of `ap` is a row of hexadecimal numbers, the time first. The digits of one of `cp` keep
+  # their order if they are read like that.
+  defp order(token), do: for(part <- String.split(token, "."), do: String.to_integer(part, 16))
 
   @doc "Returns `{:ok, [{member, meta}]}`."
   def members(config, group, after_member \\ "") do
@@ -158,8 +166,9 @@ defmodule Quorate.Entry do
     end
   end
 
-  defp path({:name, name}), do: "/names/#{encode(name)}"
-  defp path({:member, group, member, _}), do: "/groups/#{encode(group)}/members/#{encode(member)}"
+  @doc "Returns the path of a key in the HTTP API."
+  def path({:name, name}), do: "/names/#{encode(name)}"
+  def path({:member, group, member, _}), do: "/groups/#{encode(group)}/members/#{encode(member)}"
 
   def encode(text), do: URI.encode(text, &URI.char_unreserved?/1)
 end

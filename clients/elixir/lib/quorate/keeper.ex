@@ -5,7 +5,7 @@ defmodule Quorate.Keeper do
   # nothing here. Each name has a `Quorate.Guard`, which stops its process.
 
   use GenServer, shutdown: 10_000
-  alias Quorate.{Client, Entry, Guard, Log, Recovery, Renewal}
+  alias Quorate.{Client, Entry, Guard, Log, Recovery, Release, Renewal}
 
   def start_link(options) do
     GenServer.start_link(__MODULE__, options, name: Keyword.get(options, :name, Quorate))
@@ -71,7 +71,7 @@ defmodule Quorate.Keeper do
         {:reply, {:taken, known.pid}, release(state, entry)}
 
       true ->
-        {:reply, :ok, state |> drop(known) |> add(entry)}
+        {:reply, :ok, state |> drop(Entry.except(known, entry)) |> add(entry)}
     end
   end
 
@@ -145,8 +145,8 @@ defmodule Quorate.Keeper do
     guards = for {_, %{guard: guard}} <- state.entries, guard, do: guard
     Enum.each(guards, &Guard.stop(&1, nil, "its client has ended"))
     Enum.each(guards, &await_end(&1, :infinity))
+    Release.run(config, state.released ++ Map.values(state.entries), :all)
     if state.releaser, do: await_end(state.releaser, config.timeout)
-    release_all(config, state.released ++ Map.values(state.entries))
   end
 
   defp await_end(pid, timeout) do
@@ -203,7 +203,7 @@ defmodule Quorate.Keeper do
   end
 
   defp learn(state, entry, {:changed, new}) do
-    entry = Map.merge(entry, Map.take(new, [:lease, :former, :token, :former_tokens, :digest]))
+    entry = Map.merge(entry, Map.take(new, [:lease, :former, :token, :former_grants, :digest]))
     learn(state, entry, {:renewed, new.renewed})
   end
 
@@ -220,10 +220,15 @@ defmodule Quorate.Keeper do
   # A recovery has registered an entry that has ended, or has another lease or meta by now.
   defp discard(state, entry, {:changed, %{token: token} = new}) when token != nil do
     cond do
-      entry == nil or new.lease not in [entry.lease | entry.former] -> release(state, new)
+      entry == nil or new.lease not in Entry.leases(entry) ->
+        release(state, Entry.except(new, entry))
+
       # The old meta may have been written last.
-      entry.meta != new.meta -> put(state, Entry.with_token(entry, nil))
-      true -> state
+      entry.meta != new.meta ->
+        put(state, Entry.with_token(entry, nil))
+
+      true ->
+        state
     end
   end
 
@@ -251,15 +256,9 @@ defmodule Quorate.Keeper do
 
   # One task at a time, so that the end of many processes does not open as many connections.
   defp start_releaser(%{releaser: nil, released: [_ | _]} = state) do
-    {:ok, pid} = Task.start_link(__MODULE__, :release_all, [state.config, state.released])
+    {:ok, pid} = Task.start_link(Release, :run, [state.config, state.released])
     %{state | releaser: pid, released: []}
   end
 
   defp start_releaser(state), do: state
-
-  @doc false
-  def release_all(config, entries) do
-    options = [max_concurrency: 16, ordered: false, timeout: :infinity]
-    entries |> Task.async_stream(&Entry.release(config, &1), options) |> Stream.run()
-  end
 end

@@ -38,7 +38,7 @@ defmodule Quorate.Recovery do
   defp withdraw(config, entries) do
     commands =
       for %{key: {:name, name}} = entry <- entries,
-          token <- entry.former_tokens,
+          {_, token} <- entry.former_grants,
           do: %{unregister: %{name: name, token: token}}
 
     for commands <- Enum.chunk_every(commands, @batch_size),
@@ -58,7 +58,7 @@ defmodule Quorate.Recovery do
   end
 
   # A twin is another process with the same member id. If each took the membership back from the
-  # other, they would never stop. So the entry waits without a token until the member is absent.
+  # other, they would never stop. So the earlier joiner waits until the member is absent.
   defp prepare(config, entry) do
     with {:ok, false} <- Entry.twin?(config, entry), do: Entry.with_lease(config, entry)
   end

@@ -38,8 +38,9 @@ defmodule Quorate.Servers do
   def new(endpoints) do
     # `first`: the hash of the server to ask first. `seed` spreads clients over a name's addresses.
     # `looked_up`, `searched`: when the last lookup and the last search for a better server began.
-    times = %{looked_up: long_ago(), searched: long_ago()}
-    Map.merge(times, %{endpoints: endpoints, first: :atomics.new(1, []), seed: make_ref()})
+    # `unawaited`: the number of releases that are under way to silent servers.
+    shared = %{looked_up: long_ago(), searched: long_ago(), unawaited: :atomics.new(1, [])}
+    Map.merge(shared, %{endpoints: endpoints, first: :atomics.new(1, []), seed: make_ref()})
   end
 
   defp long_ago do
@@ -96,6 +97,17 @@ defmodule Quorate.Servers do
   def avoid(config, server) do
     with [^server, next | _] <- list(config), do: prefer(config, next)
   end
+
+  @doc "Returns whether a release has timed out at a server, and no call was answered since."
+  def silent?(config, server), do: :persistent_term.get(silent_key(config, server), false)
+
+  @doc "Notes whether a server is silent. The change of a term that is an atom scans no heap."
+  def set_silent(config, server, silent) do
+    if silent?(config, server) != silent,
+      do: :persistent_term.put(silent_key(config, server), silent)
+  end
+
+  defp silent_key(config, server), do: {__MODULE__, :silent, config.name, hash(server)}
 
   defp hash(server), do: :erlang.phash2({server.url, server.address}, 2 ** 32) + 1
 

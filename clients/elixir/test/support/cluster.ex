@@ -45,6 +45,33 @@ defmodule Cluster do
     end
   end
 
+  @doc "Waits until each server has all of `ap` that the others have now."
+  def converge do
+    marks = for server <- 1..5, do: "mark-#{System.pid()}-#{System.unique_integer()}-#{server}"
+
+    for {mark, server} <- Enum.with_index(marks, 1),
+        do: ask(server, "PUT", "/names/#{mark}", ~s({"owner":"test"}))
+
+    for server <- 1..5, mark <- marks, do: until(fn -> owner(server, mark) end)
+  end
+
+  @doc "Returns the members that one server shows in `ap`, without a client."
+  def members(server, group) do
+    path = "/groups/#{Quorate.Entry.encode(group)}/members?limit=1000"
+    ask(server, "GET", path)["members"] || []
+  end
+
+  @doc "Returns the owner that one server shows in `ap`, without a client."
+  def owner(server, name), do: ask(server, "GET", "/names/#{Quorate.Entry.encode(name)}")["owner"]
+
+  defp ask(server, method, path, body \\ "") do
+    config = %{mode: :ap, credential: nil}
+    server = Quorate.Servers.endpoint(url(server), "http")
+    {:ok, _, _, text} = Quorate.HTTP.request(config, server, method, path, body, 10_000)
+    {:ok, body} = Quorate.JSON.decode(text)
+    body
+  end
+
   @doc "Starts another BEAM node with a client. It ends with the test."
   def start_node(options) do
     {:ok, peer, node} =
