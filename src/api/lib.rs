@@ -1,4 +1,4 @@
-//! What Quorate's servers and clients share: names, commands, outcomes and events, and their JSON.
+//! The types of Quorate's servers and clients: names, commands, outcomes, events, and their JSON.
 //! Nothing here does I/O or reads a clock. To call a cluster, use `quorate-client`.
 //!
 //! A text is checked once, when it is parsed. After that its type says that it is valid:

@@ -38,7 +38,7 @@ struct Ring<E> {
 pub struct Gone {
     /// The number of the oldest event.
     pub first: u64,
-    /// Whether the history was restarted since then. Otherwise the reader was too slow.
+    /// True if the history was restarted since then. Otherwise the reader was too slow.
     pub replaced: bool,
 }
 

@@ -176,5 +176,5 @@ pub mod internals {
     }
 }
 
-/// Whether this build can plant flaws for the referee to find: in tests alone.
+/// True if this build can plant flaws for the referee to find: in tests alone.
 const FLAWS: bool = cfg!(feature = "flaws");

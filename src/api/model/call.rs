@@ -1,4 +1,4 @@
-//! What a caller may ask of a call, and what comes back beside the result.
+//! The options of a call, and the facts that come back beside its result.
 
 use serde::{Deserialize, Serialize};
 
@@ -100,7 +100,7 @@ impl FailureReason {
 pub struct WatchRequest {
     pub filter: Filter,
     pub from: WatchFrom,
-    /// Whether to send the state before the changes. Only with [`WatchFrom::Now`].
+    /// Sends the state before the changes. Only with [`WatchFrom::Now`].
     pub initial: bool,
 }
 

@@ -50,7 +50,7 @@ pub struct ConflictRecord {
     pub winner: Contender,
     /// By the clock of the node that ended the losing grant.
     pub at: UnixMillis,
-    /// Whether the loser has acknowledged the record.
+    /// True if the loser has acknowledged the record.
     pub acknowledged: bool,
 }
 

@@ -207,7 +207,7 @@ pub struct ProblemBody<'a> {
     /// Commands only: `not_applied`, or `unknown` if the command may be applied now or later.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub outcome: Option<Cow<'a, str>>,
-    /// Whether the same request is safe to retry and may succeed.
+    /// True if the same request is safe to retry and may succeed.
     pub retryable: bool,
     /// The current entry.
     #[serde(borrow, default, skip_serializing_if = "Option::is_none")]

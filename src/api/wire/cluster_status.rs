@@ -17,7 +17,7 @@ pub struct ClusterStatus {
     /// The `cp` leader, as far as this node knows. Null while the node cannot reach a majority.
     #[cfg_attr(feature = "openapi", schema(value_type = Option<u64>))]
     pub leader: Option<NodeId>,
-    /// Whether this node reaches a majority of the voters, directly or through the leader.
+    /// True if this node reaches a majority of the voters, directly or through the leader.
     pub quorum: bool,
     pub term: u64,
     /// Index of the last log entry applied here.

@@ -29,7 +29,7 @@ pub struct SentEvent {
     pub id: Option<String>,
     /// The lines of data, joined by line breaks.
     pub data: String,
-    /// Whether the id came with this event.
+    /// True if the id came with this event.
     pub has_id: bool,
 }
 

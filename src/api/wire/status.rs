@@ -52,7 +52,7 @@ pub enum Code {
     Internal,
 }
 
-/// Whether a command without an outcome may have been applied.
+/// The answer to "was it applied?" for a command without an outcome.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Certainty {
     /// Not applied, and never will be.
@@ -75,7 +75,7 @@ impl Certainty {
     }
 }
 
-/// Whether a request that got a code can be sent again.
+/// The answer to "can it be sent again?" for a request that got a code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum CodeKind {
     /// Refused by the registry. The answer stays the same until an entry changes.

@@ -1,4 +1,4 @@
-//! Whether this node is sure that it knows of the entries that are alive (protocol A15).
+//! This node's certainty that it knows of the entries that are alive (protocol A15).
 
 use super::clock::Now;
 use super::heartbeats::DOWN_AFTER_MS;
@@ -12,7 +12,7 @@ pub struct Certainty {
     /// When this was last updated, and whether the node served by then.
     updated_ms: u64,
     is_serving: bool,
-    /// Whether this process has got the state of a sure peer.
+    /// True if this process has got the state of a sure peer.
     has_sure_state: bool,
 }
 

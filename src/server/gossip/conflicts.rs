@@ -82,7 +82,7 @@ impl AcknowledgedRecords {
 struct Decision {
     /// The losers that this node withdraws.
     defeats: Vec<Defeat>,
-    /// Whether these are all.
+    /// True if the name has no other losers.
     is_final: bool,
 }
 

@@ -44,7 +44,7 @@ pub struct Peer {
     pub liveness: Liveness,
     /// When the last ping was sent that the peer has answered itself.
     pub answered_ms: Option<u64>,
-    /// Whether the peer was sure in its last pong.
+    /// True if the peer was sure in its last pong.
     says_sure: bool,
     /// When contact was lost; for a peer never heard of, when this process learnt of it.
     pub down_since_ms: u64,
@@ -57,9 +57,9 @@ pub struct Peer {
     pub pushed: u64,
     /// When the push that is under way has to be confirmed.
     pub push_due_ms: Option<u64>,
-    /// Whether this process has asked the peer for its state, or knows that it cannot.
+    /// True if this process has asked the peer for its state, or knows that it cannot.
     pub was_asked: bool,
-    /// Whether the peer has sent a message that cannot be true.
+    /// True if the peer has sent a message that cannot be true.
     pub has_lied: bool,
     /// How many pulls and pushes in a row the peer has not answered.
     unanswered: u32,

@@ -46,7 +46,7 @@ pub struct CoreConfig {
     pub peers: Vec<NodeId>,
     /// Nodes that were removed from the cluster for good.
     pub removed: BTreeSet<NodeId>,
-    /// Whether the cluster has yet to accept this node as a member. Until then no peer would
+    /// True if the cluster has yet to accept this node as a member. Until then no peer would
     /// answer, so the node does not serve.
     pub is_joining: bool,
     pub policy: RankPolicy,
@@ -74,7 +74,7 @@ pub struct Core {
     /// The first event since which this node has been sure. None: it was unsure after the last
     /// step.
     first_sure_event: Option<u64>,
-    /// Whether work is left over. Steps are kept short so that others get the lock in time.
+    /// True if work is left over. Steps are kept short so that others get the lock in time.
     is_unfinished: bool,
     /// How many changes and own operations there were after the last step.
     seen_changes: u64,

@@ -32,7 +32,7 @@ pub enum Message {
     /// The answer to a ping. The first heartbeat is the sender's own.
     Pong {
         ping: Ping,
-        /// Whether the sender is sure. Only operators are shown this: it decides nothing.
+        /// True if the sender is sure. Only operators are shown this: it decides nothing.
         is_sure: bool,
         heartbeats: Vec<Heartbeat>,
     },
@@ -95,7 +95,7 @@ pub struct Ping {
 pub struct Heartbeat {
     pub run: Run,
     pub age_ms: u64,
-    /// Whether the process answers the sender's own pings, so that the sender can relay to it.
+    /// True if the process answers the sender's own pings, so that the sender can relay to it.
     pub is_direct: bool,
     /// The number of the last operation that the process had made by then.
     pub last: u64,
@@ -109,9 +109,9 @@ pub struct OperationsPage {
     /// All that the sender has applied.
     pub version: VersionVector,
     pub operations: Vec<Operation>,
-    /// Whether there are more.
+    /// True if the sender has more operations to send.
     pub more: bool,
-    /// Whether the sender is sure (protocol A15).
+    /// True if the sender is sure (protocol A15).
     pub is_sure: bool,
     /// The last time that the sender has given out or seen.
     pub hlc: u64,

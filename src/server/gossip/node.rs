@@ -37,7 +37,7 @@ pub struct GossipConfig {
     pub peers: BTreeMap<NodeId, String>,
     /// Nodes that were removed from the cluster for good.
     pub removed: BTreeSet<NodeId>,
-    /// Whether the cluster has yet to accept this node as a member. Until then it does not serve.
+    /// True if the cluster has yet to accept this node as a member. Until then it does not serve.
     pub is_joining: bool,
     /// The clock's mark is in its `ap/`.
     pub data_dir: PathBuf,

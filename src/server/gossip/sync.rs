@@ -71,7 +71,7 @@ struct Pull {
     tries: u32,
     /// The peer's version vector in its first answer.
     announced: Option<VersionVector>,
-    /// Whether the peer was sure in its last answer.
+    /// True if the peer was sure in its last answer.
     is_sure: bool,
     state: Option<PulledState>,
 }

@@ -53,7 +53,7 @@ pub(super) struct Route {
     pub schemas: Schemas,
     /// The problems of this route, beside those that all routes have.
     pub problems: Vec<Code>,
-    /// Whether a failure may leave the outcome unknown, which has a status of its own.
+    /// True if a failure may leave the outcome unknown, which has a status of its own.
     pub may_be_unknown: bool,
 }
 

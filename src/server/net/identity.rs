@@ -1,4 +1,4 @@
-//! What a node says of itself to its peers, and of each connection.
+//! The description that a node gives its peers of itself, and of each connection.
 
 use quorate_api::NodeId;
 use serde::{Deserialize, Serialize};

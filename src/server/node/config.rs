@@ -48,8 +48,8 @@ pub struct ServeArgs {
     /// The default registry, for API paths that name none
     #[arg(long, env = "QUORATE_MODE", default_value = "cp")]
     pub mode: Mode,
-    /// Who keeps an ap name that was registered on both sides of a partition; the same on every
-    /// node
+    /// The owner that keeps an ap name that was registered on both sides of a partition; the same
+    /// on every node
     #[arg(long, env = "QUORATE_CONFLICTS", value_enum, default_value_t = ConflictPolicy::Oldest)]
     pub conflicts: ConflictPolicy,
     /// How long a follower waits for its leader before it starts an election: two to four times
@@ -91,7 +91,7 @@ pub struct ServeArgs {
     /// tests and demonstrations
     #[arg(long, env = "QUORATE_ENABLE_FAULTS")]
     pub enable_faults: bool,
-    /// Where `quorate dev` kills and starts this node, for its live page
+    /// The address at which `quorate dev` kills and starts this node, for its live page
     #[arg(long, hide = true, value_name = "ADDR")]
     pub control: Option<SocketAddr>,
     /// Stop when standard input ends: for programs that start nodes of their own

@@ -93,7 +93,7 @@ impl Encodable for LogId {
 pub struct VoteRecord {
     term: u64,
     candidate: NodeId,
-    /// Whether a majority has granted the vote, so that the candidate leads.
+    /// True if a majority has granted the vote, so that the candidate leads.
     is_won: bool,
 }
 

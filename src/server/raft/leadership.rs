@@ -75,7 +75,7 @@ pub struct Leadership {
     view: StateView,
     contacts: Arc<Contacts>,
     timing: Timing,
-    /// Whether Raft has stopped, although the node has not. Its last metrics do not say so.
+    /// True if Raft has stopped, although the node has not. Its last metrics do not say so.
     has_stopped: AtomicBool,
     /// Held by the one waiting call that watches for all others.
     looking: Mutex<()>,
@@ -375,11 +375,11 @@ impl Contacts {
     }
 }
 
-/// Whether this node hears a leader. Watchers need to know, because a node that is cut off has no
-/// events either.
+/// This node's contact with a leader. Watchers need to know it, because a node that is cut off has
+/// no events either.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LeaderStatus {
-    /// Whether this node reaches a majority that has a leader.
+    /// True if this node reaches a majority that has a leader.
     pub has_quorum: bool,
     /// True if this node has not caught up with a leader for two election timeouts.
     pub is_stalled: bool,

@@ -117,7 +117,7 @@ struct Candidacy {
     vote: Vote,
     #[serde(with = "as_record")]
     last: Option<LogId>,
-    /// Whether the leader has handed over to the candidate.
+    /// True if the leader has handed over to the candidate.
     is_transfer: bool,
 }
 

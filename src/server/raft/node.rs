@@ -69,7 +69,7 @@ pub struct RaftConfig {
     pub cluster_members: BTreeMap<NodeId, String>,
     /// The disks of the first members, as far as they are known.
     pub disks: BTreeMap<NodeId, u64>,
-    /// Whether this node writes the first members to an empty log. The others wait for it.
+    /// True if this node writes the first members to an empty log. The others wait for it.
     pub founds: bool,
     /// Directory of `raft/`, `snap/` and the file that names their owner.
     pub data_dir: PathBuf,

@@ -125,7 +125,7 @@ impl<P: AsRef<[u8]>, I: Iterator<Item = io::Result<P>>> Joiner<P, I> {
 }
 
 impl<'de, P: AsRef<[u8]> + 'de, I: Iterator<Item = io::Result<P>> + 'de> de_flavors::Flavor<'de> for Joiner<P, I> {
-    /// Whether bytes are left, or the error that ended the pieces.
+    /// True if bytes are left. An error is the one that ended the pieces.
     type Remainder = io::Result<bool>;
     type Source = I;
 

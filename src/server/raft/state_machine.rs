@@ -126,7 +126,7 @@ pub struct StateMachine {
     snapshots: Arc<SnapshotStore>,
     snapshot_began: Option<Instant>,
     snapshot_wanted: Arc<AtomicBool>,
-    /// Whether the disk had no space for the last snapshot that was due.
+    /// True if the disk had no space for the last snapshot that was due.
     lacks_room: bool,
     /// Why the next entry cannot be applied. From then on the state stays as it is.
     failure: watch::Sender<Option<String>>,

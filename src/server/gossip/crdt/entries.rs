@@ -81,7 +81,7 @@ pub struct ShownEntry<'a> {
     pub best: &'a CurrentGrant,
     /// All grants of the same holder that count: one holder twice is no conflict (protocol A7).
     pub siblings: Vec<&'a CurrentGrant>,
-    /// Whether the entry is shown only to callers that ask for hidden ones.
+    /// True if the entry is shown only to callers that ask for hidden ones.
     pub hidden: bool,
 }
 

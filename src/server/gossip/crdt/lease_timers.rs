@@ -1,7 +1,7 @@
 //! Lease timers: a lease lives while at least one node's timer for it counts (protocol A1).
 //!
-//! Whether a timer counts depends on its process and its ttl. When a process goes silent, its
-//! timers are hidden in order of ttl, shortest first. So one threshold per process is enough to
+//! A timer counts or is hidden, depending on its process and its ttl. When a process goes silent,
+//! its timers are hidden in order of ttl, shortest first. So one threshold per process is enough to
 //! hide 10,000 timers.
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -48,7 +48,7 @@ pub struct ReplicatedMap {
     pub(super) early_metas: BTreeMap<OpId, MetaChange>,
 }
 
-/// Whether an operation was applied.
+/// The result of an attempt to apply an operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ApplyResult {
     Now,

@@ -43,7 +43,7 @@ struct Round {
     leadership: u64,
     /// The leases whose deadline was moved.
     moved: BTreeSet<u64>,
-    /// Whether the expiry of a lease is under way, so that the round has to wait.
+    /// True if the expiry of a lease is under way, so that the round has to wait.
     expiring: bool,
 }
 

@@ -59,7 +59,7 @@ pub struct LeaseTimers {
 struct Timer {
     ttl: Duration,
     deadline: Instant,
-    /// Whether its expiry is proposed and not decided yet.
+    /// True if its expiry is proposed and not decided yet.
     expiring: bool,
 }
 

@@ -299,7 +299,7 @@ fn catch_panic<T>(path: &Path, work: impl FnOnce() -> T) -> Result<T, RaftStartE
 }
 
 thread_local! {
-    /// Whether panics of this thread are caught, so that the panic hook need not print them.
+    /// True if panics of this thread are caught, so that the panic hook need not print them.
     static CATCHES_PANIC: Cell<bool> = const { Cell::new(false) };
 }
 

@@ -101,7 +101,7 @@ fn decode(bytes: &[u8; NOTE_LEN]) -> Option<LogEnd> {
 /// damaged file. The journal stays unchanged until the check is over.
 pub struct DatabaseCopy {
     directory: PathBuf,
-    /// Whether the copy is from an interrupted opening. It may be better than the present file, or
+    /// True if the copy is from an interrupted opening. It may be better than the present file, or
     /// incomplete.
     inherited: bool,
 }

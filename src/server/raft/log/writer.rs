@@ -103,7 +103,7 @@ pub struct LogWriter {
     pub full_chunks: Vec<(u64, Vec<u8>)>,
     /// Chunks below this index are still to be deleted.
     pub purge_below: Option<u64>,
-    /// Whether something was purged since the last checkpoint.
+    /// True if something was purged since the last checkpoint.
     pub purged: bool,
     /// Notified when the database is closed.
     pub closed: Option<Sender<()>>,
