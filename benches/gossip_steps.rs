@@ -43,6 +43,7 @@ fn core(node: NodeId, now: Now) -> Core {
         peers: vec![3 - node],
         removed: BTreeSet::new(),
         is_joining: false,
+        is_open_to_clients: true,
         policy: RankPolicy::Oldest,
         kept_operations: 200_000,
         page_bytes: quorate_server::internals::gossip::BATCH_BYTES_MAX,

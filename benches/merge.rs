@@ -100,6 +100,7 @@ fn node(names: u64) -> Core {
         peers: Vec::new(),
         removed: BTreeSet::new(),
         is_joining: false,
+        is_open_to_clients: true,
         policy: RankPolicy::Oldest,
         kept_operations: 200_000,
         page_bytes: quorate_server::internals::gossip::BATCH_BYTES_MAX,

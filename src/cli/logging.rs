@@ -31,6 +31,9 @@ const REPEAT_PERIOD: Duration = Duration::from_secs(60);
 const CAUSES_MAX: usize = 1_000;
 /// The lines that say how often others were held back.
 const SUMMARY: &str = "quorate::repeated";
+/// The lines that say what state a node has entered. The monitor logs each change once. If one were
+/// held back, the last line in the log would name a state that is over.
+const STATE_CHANGES: &str = "quorate_server::node::monitor";
 
 /// Starts logging. Without `RUST_LOG` a node logs events, and other commands log warnings.
 pub fn start(node: Option<LogFormat>) {
@@ -153,7 +156,7 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> Filter<S> for Repeats {
     fn event_enabled(&self, event: &Event<'_>, _: &Context<'_, S>) -> bool {
         let (level, target) = (*event.metadata().level(), event.metadata().target());
         // Debug lines are for finding bugs: none may be missing.
-        if level > Level::INFO || target == SUMMARY {
+        if level > Level::INFO || target == SUMMARY || target == STATE_CHANGES {
             return true;
         }
         let mut cause = Cause::default();

@@ -24,6 +24,12 @@ pub trait Registry: Send + Sync + 'static {
         true
     }
 
+    /// Returns how many nodes a quorum read can ask, this one included. None: this registry has no
+    /// such reads, or does not know its members yet.
+    fn read_nodes_max(&self) -> Option<usize> {
+        None
+    }
+
     /// Answers one query.
     async fn query(&self, query: Query, call: &QueryOptions) -> Result<Reply<Answer>, QueryFailure>;
 

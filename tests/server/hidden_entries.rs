@@ -1,5 +1,5 @@
-//! How callers see hidden entries of `ap`, whose lease is out of reach, and revisions that cannot
-//! have been issued.
+//! How callers see hidden entries of `ap`, whose lease is out of reach, and reads that can never
+//! be answered: of a revision that was not issued, or from more nodes than there are.
 
 use serde_json::json;
 use test_support::until;
@@ -74,4 +74,15 @@ fn a_revision_that_ap_cannot_have_issued_is_malformed_and_not_waited_for() {
     }
     let read = http(port, "GET", &format!("/v1/ap/names/x?min_revision={revision}"), "").unwrap();
     assert_eq!(read.status, 200);
+}
+
+#[test]
+fn a_read_from_more_nodes_than_the_cluster_has_is_malformed() {
+    let nodes = Nodes::start(3, &[]);
+    let read =
+        |r: usize| http(nodes.http_port(0), "GET", &format!("/v1/ap/names?consistency=quorum&r={r}"), "").unwrap();
+    until("all three can be asked", || read(3).status == 200);
+    let refused = read(4);
+    assert_eq!(refused.status, 400, "{refused:?}");
+    assert_eq!(refused.json()["detail"], "r=4 is more than the cluster's size: use r=3 at most");
 }

@@ -1,5 +1,6 @@
 //! The changes that a watch reports, and which of them it wants.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
@@ -18,16 +19,21 @@ pub struct ChangeSet {
 
 impl ChangeSet {
     /// Returns the changes whose subjects are wanted, if there are any: the set itself if they are
-    /// all of it.
+    /// all of it. The expiry of a lease stays only with a wanted entry that it has ended. One set
+    /// may have many leases, and the id of another caller's lease is not for this watcher.
     pub fn part(set: &Arc<Self>, wants: impl Fn(Subject) -> bool) -> Option<Arc<Self>> {
-        let is_wanted = |change: &Change| change.subject().map(&wants);
-        if !set.changes.iter().any(|change| is_wanted(change) == Some(true)) {
-            return None;
-        }
-        if set.changes.iter().all(|change| is_wanted(change) != Some(false)) {
+        let has_wanted_subject = |change: &&Change| change.subject().is_some_and(&wants);
+        let mut wanted = set.changes.iter().filter(has_wanted_subject).peekable();
+        wanted.peek()?;
+        let expired = wanted.filter_map(Change::expired_lease).collect::<BTreeSet<_>>();
+        let is_wanted = |change: &&Change| match change {
+            Change::LeaseExpired { lease } => expired.contains(lease),
+            _ => has_wanted_subject(change),
+        };
+        if set.changes.iter().all(|change| is_wanted(&change)) {
             return Some(Arc::clone(set));
         }
-        let changes = set.changes.iter().filter(|change| is_wanted(change) != Some(false)).cloned().collect();
+        let changes = set.changes.iter().filter(is_wanted).cloned().collect();
         Some(Arc::new(Self { revision: set.revision.clone(), changes }))
     }
 }
@@ -92,6 +98,15 @@ impl Change {
             | Change::Joined { entry }
             | Change::Left { entry, .. } => Some(entry),
             Change::Conflict { .. } | Change::LeaseExpired { .. } => None,
+        }
+    }
+
+    /// Returns the lease of an entry that has ended because this lease expired.
+    pub fn expired_lease(&self) -> Option<&LeaseId> {
+        match self {
+            Change::Ended { entry, reason: EndReason::LeaseExpired }
+            | Change::Left { entry, reason: EndReason::LeaseExpired } => entry.lease.as_ref(),
+            _ => None,
         }
     }
 
@@ -185,8 +200,7 @@ impl Filter {
         }
     }
 
-    /// Returns the wanted part of a change set, if any. The expiry of a lease comes only together
-    /// with the end of a wanted entry.
+    /// Returns the wanted part of a change set, if any. See [`ChangeSet::part`].
     pub fn apply(&self, set: &Arc<ChangeSet>) -> Option<Arc<ChangeSet>> {
         if self.is_everything() { Some(Arc::clone(set)) } else { ChangeSet::part(set, |subject| self.wants(subject)) }
     }

@@ -50,6 +50,7 @@ pub struct CpStatus {
 pub struct ApStatus {
     pub names: u64,
     pub members: u64,
+    /// The number of live leases. Hidden ones do not count.
     pub leases: u64,
     /// False while the node reaches at most half of all servers, and for 10 s after that, after a
     /// pause, or after a start without a sure peer. Its answers may then lack live entries.

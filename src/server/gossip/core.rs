@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_api::{
     Action, Answer, ApStatus, ChangeSet, ConflictRecord, CredentialName, KeepAliveReply, LeaseId, NodeId, PeerState,
-    Provenance, Query, RecordId, Refusal, Revision, Token,
+    Provenance, Query, RecordId, Refusal, Revision,
 };
 
 use super::clock::{HybridClock, Now};
@@ -22,7 +22,7 @@ use super::crdt::rank::RankPolicy;
 use super::crdt::version_vector::{OpId, Run, VersionVector};
 use super::crdt::visibility::Visibility;
 use super::effects::{Effect, Effects, Executed};
-use super::flaws::GossipFlaws;
+use super::flaws::{FlawInjector, GossipFlaws};
 use super::garbage::GarbageCollector;
 use super::leases::{LeaseHandler, LeaseView, OwnDeadlines};
 use super::message::{Envelope, Message, Relay};
@@ -49,6 +49,8 @@ pub struct CoreConfig {
     /// True if the cluster has yet to accept this node as a member. Until then no peer would
     /// answer, so the node does not serve.
     pub is_joining: bool,
+    /// False if clients reach this node only after [`Core::open_to_clients`].
+    pub is_open_to_clients: bool,
     pub policy: RankPolicy,
     /// The maximum number of operations that are kept for lagging peers.
     pub kept_operations: usize,
@@ -59,9 +61,7 @@ pub struct CoreConfig {
 }
 
 pub struct Core {
-    flaws: GossipFlaws,
-    /// The memory of the planted flaw `leaves_once`. Empty without it.
-    flawed_leaves: BTreeSet<Token>,
+    flaws: FlawInjector,
     replica: Replica,
     contacts: PeerContacts,
     exchange: Exchange,
@@ -70,6 +70,7 @@ pub struct Core {
     undecided: UndecidedNames,
     acknowledged: AcknowledgedRecords,
     startup: Startup,
+    is_open_to_clients: bool,
     last_tick_ms: u64,
     /// The first event since which this node has been sure. None: it was unsure after the last
     /// step.
@@ -94,6 +95,7 @@ struct Startup {
 impl Core {
     pub fn new(config: CoreConfig, clock: HybridClock, now: Now) -> Self {
         let CoreConfig { run, peers, removed, is_joining, policy, seed, flaws, .. } = config;
+        let flaws = FlawInjector::new(flaws);
         let visibility = Visibility::new(policy, flaws.tie_break(run.node));
         let startup = Startup {
             began_ms: (!is_joining).then_some(now.ms),
@@ -102,7 +104,6 @@ impl Core {
         };
         Self {
             flaws,
-            flawed_leaves: BTreeSet::new(),
             replica: Replica::new(run, visibility, config.kept_operations, clock),
             contacts: PeerContacts::new(run, &peers, removed, seed, now),
             exchange: Exchange::new(config.page_bytes),
@@ -111,6 +112,7 @@ impl Core {
             undecided: UndecidedNames::default(),
             acknowledged: AcknowledgedRecords::default(),
             startup,
+            is_open_to_clients: config.is_open_to_clients,
             last_tick_ms: now.ms,
             first_sure_event: None,
             is_unfinished: false,
@@ -193,6 +195,11 @@ impl Core {
         flaws.damage_state(SyncHandler { replica, contacts, exchange, now }, undecided);
     }
 
+    fn damage_message(&mut self, from: NodeId, via: Option<NodeId>, message: &mut Message, now: Now) -> bool {
+        let Self { replica, contacts, exchange, flaws, .. } = self;
+        flaws.damage_message(from, via, message, SyncHandler { replica, contacts, exchange, now })
+    }
+
     fn sync(&mut self, now: Now) -> SyncHandler<'_> {
         SyncHandler { replica: &mut self.replica, contacts: &mut self.contacts, exchange: &mut self.exchange, now }
     }
@@ -204,6 +211,11 @@ impl Core {
 
 /// Calls from clients.
 impl Core {
+    /// Notes that clients reach this node from now on. Until then it is unsure (protocol A15).
+    pub fn open_to_clients(&mut self) {
+        self.is_open_to_clients = true;
+    }
+
     /// Carries out a command. `by` is the caller's credential; none for an admin.
     pub fn execute(&mut self, by: Option<&CredentialName>, action: &Action, now: Now) -> Executed {
         CommandHandler { leases: self.lease_handler(now) }.execute(by, action)
@@ -288,7 +300,7 @@ impl Core {
         ApStatus {
             names: totals.names,
             members: totals.members,
-            leases: map.timers.leases().len() as u64,
+            leases: map.grants.visibility.live_count() as u64,
             sure: self.contacts.certainty.is_sure(now),
             digest: format!("{:032x}", totals.digest),
             run: format!("{:x}", self.replica.run.bits),
@@ -345,12 +357,7 @@ impl Core {
     }
 
     pub fn take_events(&mut self) -> Vec<ChangeSet> {
-        self.replica
-            .events
-            .take()
-            .into_iter()
-            .map(|event| self.flaws.damage_event(event, &mut self.flawed_leaves))
-            .collect()
+        self.replica.events.take().into_iter().map(|event| self.flaws.damage_event(event)).collect()
     }
 
     /// Returns the position of a watcher that has got all events.
@@ -364,7 +371,7 @@ impl Core {
     }
 
     fn update_certainty(&mut self, now: Now, effects: &mut Effects) {
-        self.contacts.update_certainty(self.is_serving(), now);
+        self.contacts.update_certainty(self.is_serving() && self.is_open_to_clients, now);
         let is_sure = self.contacts.certainty.is_sure(now);
         if is_sure != self.first_sure_event.is_some() {
             self.first_sure_event = is_sure.then_some(self.position().next);
@@ -374,7 +381,7 @@ impl Core {
 
     /// Returns whether the planted flaw is on that makes a resumed watch skip missed events.
     pub fn skips_missed(&self) -> bool {
-        self.flaws.drop_on_resume
+        self.flaws.skips_missed()
     }
 }
 
@@ -397,8 +404,7 @@ impl Core {
 
     /// Handles one message. `via` is the node that relayed it.
     pub fn handle(&mut self, from: NodeId, via: Option<NodeId>, mut message: Message, now: Now, effects: &mut Effects) {
-        let flaws = self.flaws;
-        if !self.is_plausible(from, &message) || !flaws.damage_message(from, via, &mut message, self.sync(now)) {
+        if !self.is_plausible(from, &message) || !self.damage_message(from, via, &mut message, now) {
             return;
         }
         // Pings go to peers that are down too, and bring nothing that a partition would keep apart.

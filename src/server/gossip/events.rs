@@ -143,8 +143,7 @@ fn grant_of(entry: &Entry) -> OpId {
 fn with_expiries(changes: impl Iterator<Item = Change>) -> Vec<Change> {
     let (mut all, mut expired) = (Vec::with_capacity(1), BTreeSet::new());
     for change in changes {
-        if let Change::Ended { entry, reason } | Change::Left { entry, reason } = &change
-            && let (EndReason::LeaseExpired, Some(lease)) = (reason, &entry.lease)
+        if let Some(lease) = change.expired_lease()
             && expired.insert(lease.clone())
         {
             all.push(Change::LeaseExpired { lease: lease.clone() });

@@ -60,18 +60,30 @@ pub enum LeaseFlaw {
     KeepsFormerRun,
 }
 
-impl GossipFlaws {
+/// The flaws of one process, with their memory.
+#[derive(Debug)]
+pub struct FlawInjector {
+    flaws: GossipFlaws,
+    /// The tokens that have left before. Empty without the flaw `leaves_once`.
+    left: BTreeSet<Token>,
+}
+
+impl FlawInjector {
+    pub fn new(flaws: GossipFlaws) -> Self {
+        Self { flaws, left: BTreeSet::new() }
+    }
+
     /// Damages a message that has arrived. Returns whether it is to be handled.
     pub fn damage_message(&self, from: NodeId, via: Option<NodeId>, message: &mut Message, sync: SyncHandler) -> bool {
-        match (&mut *message, sync.exchange.pull_id().filter(|_| self.mix_pages)) {
+        match (&mut *message, sync.exchange.pull_id().filter(|_| self.flaws.mix_pages)) {
             (Message::State(page), Some(id)) => (page.id, page.delta.receiver) = (id, VersionVector::default()),
             (Message::Operations(page), Some(id)) => page.id = id,
             _ => {}
         }
         let is_catching_up =
             matches!(message, Message::Operations(_)) || sync.contacts.liveness(from) != Liveness::Alive;
-        let keeps_removed = self.transfer_without_version && is_catching_up;
-        let ends_all = self.leases == Some(LeaseFlaw::ExpiryEndsAll);
+        let keeps_removed = self.flaws.transfer_without_version && is_catching_up;
+        let ends_all = self.flaws.leases == Some(LeaseFlaw::ExpiryEndsAll);
         if let Message::Push { operations } | Message::Operations(OperationsPage { operations, .. }) = message {
             operations.iter_mut().for_each(|operation| match operation {
                 Operation::Remove { grants, reason: RemoveReason::Given, .. } if keeps_removed => grants.clear(),
@@ -81,28 +93,28 @@ impl GossipFlaws {
                 _ => {}
             });
         }
-        if let (Message::Pong { heartbeats, .. }, Some(LeaseFlaw::KeepsFormerRun)) = (message, self.leases) {
+        if let (Message::Pong { heartbeats, .. }, Some(LeaseFlaw::KeepsFormerRun)) = (message, self.flaws.leases) {
             for heartbeat in heartbeats.iter_mut().filter(|heartbeat| heartbeat.is_direct).skip(1) {
                 let former = sync.contacts.peers.get(&heartbeat.run.node).and_then(|peer| peer.run);
                 heartbeat.run = former.unwrap_or(heartbeat.run);
             }
         }
-        via.is_none() || self.leases != Some(LeaseFlaw::GoesStraight)
+        via.is_none() || self.flaws.leases != Some(LeaseFlaw::GoesStraight)
     }
 
     /// Damages the state of a node, before and after it resolves conflicts.
     pub fn damage_state(&self, SyncHandler { replica, contacts, now, .. }: SyncHandler, names: &mut UndecidedNames) {
         let map = &mut replica.map;
-        if self.never_resolve {
+        if self.flaws.never_resolve {
             map.grants.take_contested(usize::MAX);
         }
-        if self.forget_undecided {
+        if self.flaws.forget_undecided {
             *names = UndecidedNames::default();
         }
-        if self.forget_records {
+        if self.flaws.forget_records {
             map.records = Default::default();
         }
-        let Some(flaw) = self.leases else { return };
+        let Some(flaw) = self.flaws.leases else { return };
         let absent = map
             .timers
             .runs()
@@ -133,25 +145,29 @@ impl GossipFlaws {
     }
 
     pub fn damage_reply(&self, mut reply: KeepAliveReply) -> KeepAliveReply {
-        if self.leases == Some(LeaseFlaw::DoubtsAbsentHome) {
+        if self.flaws.leases == Some(LeaseFlaw::DoubtsAbsentHome) {
             reply.unconfirmed.clear();
         }
-        if self.mute_losers { KeepAliveReply { lost: Vec::new(), ..reply } } else { reply }
+        if self.flaws.mute_losers { KeepAliveReply { lost: Vec::new(), ..reply } } else { reply }
     }
 
-    /// Damages an event. `left` has the tokens that have left before.
-    pub fn damage_event(&self, mut event: ChangeSet, left: &mut BTreeSet<Token>) -> ChangeSet {
+    pub fn damage_event(&mut self, mut event: ChangeSet) -> ChangeSet {
         event.changes.retain(|change| match change {
-            Change::Conflict { .. } => !self.forget_records,
-            Change::Left { entry, .. } => !self.leaves_once || left.insert(entry.token),
+            Change::Conflict { .. } => !self.flaws.forget_records,
+            Change::Left { entry, .. } => !self.flaws.leaves_once || self.left.insert(entry.token),
             _ => true,
         });
         event
     }
 
+    /// Returns whether a resumed watch skips the events that it has missed.
+    pub fn skips_missed(&self) -> bool {
+        self.flaws.drop_on_resume
+    }
+
     /// Returns how this node picks one of several owners.
     pub fn tie_break(&self, me: NodeId) -> TieBreak {
-        match (self.never_resolve, self.remote_wins) {
+        match (self.flaws.never_resolve, self.flaws.remote_wins) {
             (true, _) => TieBreak::FirstCome,
             (false, true) => TieBreak::Remote(me),
             (false, false) => TieBreak::Rank,

@@ -39,6 +39,8 @@ pub struct GossipConfig {
     pub removed: BTreeSet<NodeId>,
     /// True if the cluster has yet to accept this node as a member. Until then it does not serve.
     pub is_joining: bool,
+    /// False if clients reach this node only after [`GossipNode::open_to_clients`].
+    pub is_open_to_clients: bool,
     /// The clock's mark is in its `ap/`.
     pub data_dir: PathBuf,
     /// Picks the peers for anti-entropy, and those that relay.
@@ -59,6 +61,7 @@ impl GossipConfig {
             peers,
             removed: BTreeSet::new(),
             is_joining: false,
+            is_open_to_clients: true,
             data_dir,
             seed: node,
             clock: Arc::new(SystemClock),
@@ -107,6 +110,7 @@ async fn start_parts(config: GossipConfig, links: Links) -> Result<GossipNode, G
         peers: peers.keys().copied().collect(),
         removed: config.removed,
         is_joining: config.is_joining,
+        is_open_to_clients: config.is_open_to_clients,
         policy,
         kept_operations: KEPT_OPERATIONS,
         page_bytes: BATCH_BYTES_MAX,
@@ -122,6 +126,11 @@ async fn start_parts(config: GossipConfig, links: Links) -> Result<GossipNode, G
 }
 
 impl GossipNode {
+    /// Notes that clients reach this node from now on. Until then it is unsure (protocol A15).
+    pub fn open_to_clients(&self) {
+        self.runtime.step(|core, _, _| core.open_to_clients());
+    }
+
     pub fn status(&self) -> ApStatus {
         self.runtime.view().status(self.runtime.now())
     }

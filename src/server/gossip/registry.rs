@@ -90,6 +90,11 @@ impl Registry for GossipRegistry {
         RevisionParts::of(revision) != RevisionParts::default()
     }
 
+    fn read_nodes_max(&self) -> Option<usize> {
+        let core = self.runtime.view();
+        core.is_serving().then(|| core.contacts().members().count() + 1)
+    }
+
     async fn query(&self, query: Query, call: &QueryOptions) -> Result<Reply<Answer>, QueryFailure> {
         if !self.runtime.view().is_serving() {
             return Err(QueryFailure(FailureReason::Starting));

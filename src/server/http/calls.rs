@@ -5,7 +5,7 @@ use axum::body::{Body, Bytes};
 use axum::http::Method;
 use axum::http::header::{IF_MATCH, IF_NONE_MATCH};
 use quorate_api::path::unquote;
-use quorate_api::{Action, Query, Revision};
+use quorate_api::{Action, Consistency, Query, Revision};
 
 use super::params::{self, GROUP, MIN_REVISION, NAME, Param, Params};
 use super::rejection::Rejection;
@@ -69,6 +69,14 @@ impl<'a> HttpRequest<'a> {
         let options = params.query_options()?;
         if let Some(position) = &options.min_revision {
             self.check_revision(&MIN_REVISION, &position.revision)?;
+        }
+        // Without this check the read would fail with `no_quorum`, and clients would repeat it.
+        if let Consistency::Quorum(nodes) = options.consistency
+            && let Some(max) = self.service().read_nodes_max(self.caller, self.mode)?.filter(|max| nodes > *max)
+        {
+            return Err(Rejection::malformed(format!(
+                "r={nodes} is more than the cluster's size: use r={max} at most"
+            )));
         }
         Ok((options, params))
     }

@@ -26,6 +26,9 @@ const CHECKS_UNTIL_DOWN: u32 = 10;
 const CHECKS_UNTIL_UNSURE: u32 = 30;
 /// Checks between two log lines about refused requests.
 const OVERLOAD_PERIOD: u32 = 60;
+/// The log target of snapshots. A busy node takes many, so their line is held back if it repeats.
+/// Lines with this module's own target never are.
+const SNAPSHOTS: &str = concat!(module_path!(), "::snapshots");
 
 /// Logs the events of one node, and counts them in its metrics.
 pub struct Monitor {
@@ -269,7 +272,9 @@ impl Event {
                  check the disk, or replace the node: quorate cluster remove {node}"
             ),
             Event::DiskBack { node } => info!("the disk of node {node} answers again"),
-            Event::Snapshot { entry, bytes } => info!(entry, bytes, "a snapshot of the cp table is on disk"),
+            Event::Snapshot { entry, bytes } => {
+                info!(target: SNAPSHOTS, entry, bytes, "a snapshot of the cp table is on disk");
+            }
             Event::Overload { refused } => warn!(
                 refused,
                 "this node has refused requests with 429, since there were too many; \

@@ -224,6 +224,7 @@ impl RunningNode {
             control: config.control,
             max_body_bytes: config.security.max_body_bytes,
         });
+        gossip.open_to_clients();
         entry.set(api);
         waiting.send_replace(String::new());
         let reloading = reloader.start().map(|task| task.abort_handle());
@@ -418,6 +419,8 @@ fn raft_config(config: &Config, members: &BTreeMap<NodeId, String>) -> RaftConfi
 
 fn gossip_config(config: &Config, members: &BTreeMap<NodeId, String>) -> GossipConfig {
     let mut gossip = GossipConfig::new(config.id, members.clone(), config.data.clone());
+    // The API is served only once `cp` has started too, which a slow disk can delay.
+    gossip.is_open_to_clients = false;
     gossip.watch_history = config.watch_history;
     gossip.flaws = gossip::GossipFlaws {
         never_resolve: config.flaws.contains(&Flaw::NeverResolve),

@@ -141,6 +141,12 @@ impl Service {
         Ok(self.registry(mode).may_have_issued(revision))
     }
 
+    /// Returns how many nodes a quorum read can ask, if the registry knows that.
+    pub fn read_nodes_max(&self, caller: &Principal, mode: Mode) -> Result<Option<usize>, Forbidden> {
+        caller.check_known()?;
+        Ok(self.registry(mode).read_nodes_max())
+    }
+
     /// Checks that this node serves a mode, or both. It takes no caller: load balancers have no
     /// credential, and the result says nothing about any entry.
     pub async fn ready(&self, mode: Option<Mode>, deadline: Instant) -> Result<(), FailureReason> {

@@ -94,7 +94,8 @@ fn many_timers_of_a_removed_node_are_ended_in_slices() {
         core.set_members(&[1].into(), &[2].into(), now, effects);
         core.tick(now, effects);
     });
-    assert_eq!(world.status(1).leases, 700);
+    let stored = |world: &World| world.nodes[&1].map().timers.leases().len();
+    assert_eq!(stored(&world), 700);
     world.run(10);
-    assert_eq!(world.status(1).leases, 0);
+    assert_eq!(stored(&world), 0);
 }

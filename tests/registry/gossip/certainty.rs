@@ -1,4 +1,4 @@
-//! When a node is sure that it knows of the entries that are alive (protocol A15).
+//! A node's certainty that it knows of the entries that are alive (protocol A15).
 
 use quorate_api::NodeId;
 
@@ -90,6 +90,42 @@ fn a15_after_a_restart_of_all_nodes_the_first_member_that_is_back_makes_no_node_
     stay(&mut world, 5_000, &[3], false);
     world.run(200);
     stay(&mut world, 100, &[1, 2, 3], true);
+}
+
+fn open_to_clients(world: &mut World, node: NodeId) {
+    world.with(node, |core, _, _| core.open_to_clients());
+}
+
+#[test]
+fn a15_the_ten_seconds_of_a_new_process_begin_when_clients_reach_it() {
+    let mut world = sure(3);
+    world.starts_slowly = true;
+    (1..=3).for_each(|node| world.restart(node));
+    stay(&mut world, 12_000, &[1, 2, 3], false);
+    // A peer that no client has reached yet has no sure state to give.
+    world.restart(3);
+    world.run(1_000);
+    (1..=3).for_each(|node| open_to_clients(&mut world, node));
+    stay(&mut world, 10_000, &[1, 2, 3], false);
+    stay(&mut world, 100, &[1, 2, 3], true);
+}
+
+#[test]
+fn a15_after_a_slow_start_the_state_of_a_sure_peer_counts_unless_the_majority_was_lost_since() {
+    for loses_majority in [false, true] {
+        let mut world = sure(3);
+        world.starts_slowly = true;
+        world.restart(1);
+        world.run(1_000);
+        if loses_majority {
+            world.cut(&[&[1], &[2], &[3]]);
+        }
+        world.run(3_000);
+        world.heal();
+        world.run(1_000);
+        open_to_clients(&mut world, 1);
+        stay(&mut world, 5_000, &[1], !loses_majority);
+    }
 }
 
 #[test]

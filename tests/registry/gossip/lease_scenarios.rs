@@ -427,6 +427,15 @@ fn a2_a_hidden_lease_is_not_kept_alive_or_bound_to_until_the_heal_shows_that_it_
 }
 
 #[test]
+fn a1_the_status_counts_a_lease_only_while_it_is_live() {
+    let (mut world, _) = hidden_behind_a_rival();
+    assert_eq!([1, 2].map(|node| world.status(node).leases), [1, 0]);
+    world.heal();
+    world.run(500);
+    assert_eq!([1, 2].map(|node| world.status(node).leases), [1, 1]);
+}
+
+#[test]
 fn a5_a_hidden_name_that_its_owner_has_given_up_does_not_come_back() {
     let (mut world, _) = hidden_behind_a_rival();
     world.execute(1, unregister("x", None));

@@ -227,8 +227,10 @@ impl Storm {
     fn check_nothing_is_left(&mut self) {
         for (node, core) in &self.world.nodes {
             let (status, grants) = (self.world.status(*node), &core.map().grants);
-            let stored = grants.names().len() + grants.groups().len() + status.leases as usize;
-            if status.names + status.members > 0 || (stored > 0 && self.world.nodes.len() as u64 == self.size) {
+            let stored = grants.names().len() + grants.groups().len() + core.map().timers.leases().len();
+            if status.names + status.members + status.leases > 0
+                || (stored > 0 && self.world.nodes.len() as u64 == self.size)
+            {
                 self.violations.push(format!("node {node} keeps leases that nobody renews: {status:?}"));
             }
         }

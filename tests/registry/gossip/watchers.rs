@@ -2,10 +2,11 @@
 //! events say. After each step they must have what their node shows.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use quorate_api::{
-    Action, Answer, Change, ChangeSet, Condition, EndReason, Entry, LeaseId, NodeId, Outcome, Page, Query, RecordId,
-    Token,
+    Action, Answer, Change, ChangeSet, Condition, EndReason, Entry, Filter, LeaseId, NodeId, Outcome, Page, Query,
+    RecordId, Token,
 };
 use quorate_server::internals::gossip::{Core, GossipFlaws, GrantKey, Now, OpId, Operation, RankPolicy, Run};
 use rand::seq::IndexedRandom;
@@ -326,4 +327,26 @@ fn a10_a_list_that_is_ahead_of_the_events_has_no_position_for_a_watch() {
         changes.for_each(|change| view.apply(change).unwrap());
         view.compare(&shown).unwrap();
     }
+}
+
+#[test]
+fn a10_a_filtered_watch_gets_the_expiry_of_a_lease_only_with_an_entry_of_that_lease() {
+    let mut world = World::new(1, 2, SimConfig::default());
+    let [mine, _] = ["mine", "other"].map(|name| {
+        let lease = world.lease(1, 1_000);
+        granted(world.register_with(1, name, "o", &lease));
+        lease
+    });
+    world.run(50);
+    world.kill(1);
+    world.run(3_000);
+    let both = Arc::new(world.events[&2].last().unwrap().clone());
+    assert_eq!(both.changes.len(), 4, "both leases are hidden in one step: {both:?}");
+    let part = |names: &[&str]| {
+        Filter { names: names.iter().map(|name| text(name)).collect(), ..Filter::default() }.apply(&both)
+    };
+    let changes = part(&["mine"]).unwrap().changes.clone();
+    assert!(matches!(&changes[..], [Change::LeaseExpired { lease }, Change::Ended { .. }] if *lease == mine));
+    assert!(Arc::ptr_eq(&part(&["mine", "other"]).unwrap(), &both));
+    assert_eq!(part(&["neither"]), None);
 }

@@ -65,6 +65,8 @@ pub struct World {
     sequence: u64,
     /// How long the network takes for a page of a state.
     pub page_ms: u64,
+    /// If set, a new process waits for [`Core::open_to_clients`].
+    pub starts_slowly: bool,
     pub nodes: BTreeMap<NodeId, Core>,
     size: u64,
     due: BTreeMap<(u64, u64), SimEvent>,
@@ -108,6 +110,7 @@ impl World {
             now_ms: 0,
             sequence: 0,
             page_ms: 0,
+            starts_slowly: false,
             nodes: BTreeMap::new(),
             size,
             due: BTreeMap::new(),
@@ -160,6 +163,7 @@ impl World {
             peers: (1..=self.size).filter(|peer| *peer != node).collect(),
             removed: BTreeSet::new(),
             is_joining,
+            is_open_to_clients: !self.starts_slowly,
             policy: self.config.policy,
             kept_operations: self.config.kept_operations,
             page_bytes: self.config.page_bytes,

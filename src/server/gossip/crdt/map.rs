@@ -8,7 +8,7 @@ use std::sync::Arc;
 use quorate_api::{LeaseId, Revision};
 
 use super::grants::GrantTable;
-use super::lease_timers::{LeaseTimer, TimerTable};
+use super::lease_timers::{LeaseState, LeaseTimer, TimerTable};
 use super::losses::{LossRecord, LossRecords};
 use super::operation::{CurrentGrant, Grant, MetaChange, Operation, RemoveReason, TimerEnd, UnseenGrant};
 use super::version_vector::{ClosedRuns, OpId, Run, VersionVector};
@@ -72,6 +72,8 @@ impl ReplicatedMap {
         self.grants.assert_invariants();
         let is_current = |lease| visibility.lease(lease) == self.timers.state(lease);
         assert!(visibility.lease_count() == leases.len() && leases.keys().all(is_current), "grants follow timers");
+        let live = leases.keys().filter(|lease| self.timers.state(lease) == LeaseState::Live);
+        assert_eq!(visibility.live_count(), live.count(), "the number of live leases is that of a fresh count");
         assert!(self.awaited().all(|id| !self.version.covers(id)), "nothing waits for an applied operation");
         assert!(self.early_removes.iter().all(|id| self.grants.get(*id).is_none()), "a removed grant stays out");
     }

@@ -13,6 +13,8 @@ pub struct Visibility {
     /// The leases that have timers. A flat hash table would move all its entries at once when it
     /// grows, under the core's lock.
     leases: imbl::HashMap<LeaseId, LeaseState>,
+    /// The number of live leases among them.
+    live_count: usize,
 }
 
 /// The rule that chooses the visible grant when a name has several.
@@ -49,11 +51,17 @@ impl Visibility {
         self.leases.len()
     }
 
+    pub fn live_count(&self) -> usize {
+        self.live_count
+    }
+
     pub(super) fn set_lease(&mut self, lease: &LeaseId, state: LeaseState) {
-        match state {
+        let former = match state {
             LeaseState::Live | LeaseState::Hidden => self.leases.insert(lease.clone(), state),
             LeaseState::Absent => self.leases.remove(lease),
         };
+        self.live_count += usize::from(state == LeaseState::Live);
+        self.live_count -= usize::from(former == Some(LeaseState::Live));
     }
 
     /// Returns the best of several grants.
