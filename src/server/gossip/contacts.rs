@@ -182,8 +182,12 @@ impl PeerContacts {
             if answering == peer.run.filter(|_| peer.liveness != Liveness::Down) {
                 continue;
             }
-            if peer.liveness == Liveness::Alive {
-                peer.down_since_ms = now.ms;
+            match peer.liveness {
+                Liveness::Alive => peer.down_since_ms = now.ms,
+                // The catch-up is broken off. It may have brought the start of a timer that ended
+                // long ago, and not yet its end.
+                Liveness::CatchingUp => self.heartbeats.await_all(),
+                Liveness::Down => {}
             }
             if answering.is_some() && std::mem::replace(&mut peer.run, answering) != answering {
                 // A new process begins without state.

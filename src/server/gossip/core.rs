@@ -471,8 +471,12 @@ impl Core {
                 self.sync(now).start_pull(effects);
             }
         }
+        // The answer may be from the node's next process, which this node has not heard of yet and
+        // which lacks the operations of the former one.
+        let is_ahead = |run| self.contacts.heartbeats.is_ahead_of(run, &self.replica.map.version);
         if let (PullProgress::CaughtUp { is_sure }, Some(peer)) = (progress, self.contacts.peers.get_mut(&from))
             && peer.liveness == Liveness::CatchingUp
+            && !peer.run.is_some_and(is_ahead)
         {
             peer.liveness = Liveness::Alive;
             if is_sure {

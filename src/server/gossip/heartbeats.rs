@@ -33,9 +33,10 @@ struct Heard {
     in_reach_ms: Option<i64>,
     /// When a peer last spoke of the process.
     mentioned_ms: u64,
-    /// Its last operation at `at_ms`, and when it was first heard after its latest silence.
+    /// Its last operation at `at_ms`.
     last: u64,
-    last_at_return: u64,
+    /// The operation up to which this node must have applied before it trusts the process's timers.
+    awaited: u64,
 }
 
 #[derive(Debug, Default)]
@@ -53,11 +54,12 @@ impl HeartbeatTable {
             }
             let at_ms = (sent_ms as i64).saturating_sub_unsigned(*age_ms);
             let heard = self.heard.entry(*run).or_insert(Heard { at_ms: i64::MIN, ..Heard::default() });
-            heard.last = heard.last.max(*last);
-            if now.ms.saturating_sub_signed(heard.at_ms) >= SILENCE_EXTRA_MS {
-                heard.last_at_return = heard.last;
+            let was_silent = now.ms.saturating_sub_signed(heard.at_ms) >= SILENCE_EXTRA_MS;
+            // The latest number counts, not the highest: a wrong one must not be awaited for ever.
+            if at_ms >= heard.at_ms {
+                (heard.at_ms, heard.last) = (at_ms, *last);
             }
-            heard.at_ms = heard.at_ms.max(at_ms);
+            heard.awaited = if was_silent { heard.last } else { heard.awaited.min(heard.last) };
             heard.in_reach_ms = heard.in_reach_ms.max(is_direct.then_some(at_ms));
             heard.mentioned_ms = now.ms;
         }
@@ -73,10 +75,16 @@ impl HeartbeatTable {
         self.heard.get(&run).map_or(0, |heard| heard.last)
     }
 
-    /// Returns whether a version vector lacks operations that a process made while it was silent.
-    /// Heartbeats travel faster and further than operations.
+    /// Awaits all operations that any process is known to have made so far.
+    pub fn await_all(&mut self) {
+        self.heard.values_mut().for_each(|heard| heard.awaited = heard.last);
+    }
+
+    /// Returns whether a version vector lacks awaited operations of a process: those that it made
+    /// while it was silent, or before [`await_all`](Self::await_all). Heartbeats travel faster and
+    /// further than operations.
     pub fn is_ahead_of(&self, run: Run, version: &VersionVector) -> bool {
-        self.heard.get(&run).is_some_and(|heard| version.get(run) < heard.last_at_return)
+        self.heard.get(&run).is_some_and(|heard| version.get(run) < heard.awaited)
     }
 
     /// Returns the process that answers at a node now, to this node or to one of its peers.

@@ -275,10 +275,18 @@ impl LeaseHandler<'_> {
         let is_catching_up = self.contacts.is_catching_up();
         let mut has_more = false;
         for run in runs {
-            // Hidden timers stay hidden while their ends may be on the way. But a new process
-            // begins with all hidden, and must not serve with only a part of the live leases.
-            let may_lack_ends = is_catching_up || self.contacts.heartbeats.is_ahead_of(run, &self.replica.map.version);
-            let stays_hidden = if is_serving && may_lack_ends { self.replica.map.timers.hidden_ttl(run) } else { 0 };
+            let timers = &self.replica.map.timers;
+            let is_ahead = self.contacts.heartbeats.is_ahead_of(run, &self.replica.map.version);
+            let stays_hidden = match (is_serving, is_ahead) {
+                // A new process begins with all hidden, and must not serve with only a part of the
+                // live leases.
+                (false, _) => 0,
+                // The timers that are yet to arrive may have ended long ago.
+                (true, true) if !timers.has_run(run) => u64::MAX,
+                // Hidden timers stay hidden while their ends may be on the way.
+                _ if is_ahead || is_catching_up => timers.hidden_ttl(run),
+                _ => 0,
+            };
             let hidden = match self.contacts.liveness_of(run) {
                 Liveness::Alive => 0,
                 Liveness::CatchingUp | Liveness::Down => self.view().used_ms(run, self.now).max(stays_hidden),

@@ -3,7 +3,7 @@
 
 use quorate_api::{Action, EndTime, LeaseId, NodeId, Outcome, Refusal, Token, TokenDigest};
 use quorate_server::internals::KeepAlive;
-use quorate_server::internals::gossip::{GossipFlaws, LeaseFlaw, Liveness};
+use quorate_server::internals::gossip::{GossipFlaws, LeaseFlaw, LeaseState, Liveness};
 
 use super::world::{SimConfig, World, granted, unregister};
 
@@ -460,6 +460,68 @@ fn a5_a_lease_that_has_run_out_beyond_a_cut_does_not_come_back_with_its_old_oper
         assert!(world.with(2, |core, now, _| core.keep_alive(&keep, now))[0].is_err());
     }
     assert_eq!(world.events[&2], []);
+}
+
+#[test]
+fn a2_a_catch_up_that_is_broken_off_between_the_start_and_the_end_of_a_timer_revives_no_lease() {
+    // Node 4 gets no pushes from node 1, and one operation with each pull.
+    let mut world = World::new(1, 4, SimConfig { page_bytes: 1, delay_ms_max: 50, ..SimConfig::default() });
+    let write = |world: &mut World, names: std::ops::Range<u32>| {
+        names.for_each(|name| _ = granted(world.register(1, &format!("n{name}"), "o")));
+    };
+    // Heartbeats go further than one node only for a process that has timers.
+    world.lease(1, 60_000);
+    world.cut_to_chain();
+    world.cut(&[&[1, 2, 3], &[4]]);
+    world.run(5_000);
+    write(&mut world, 0..120);
+    world.run(2_000);
+    world.cut(&[&[1, 2, 3, 4]]);
+    world.run(1_500);
+    let lease = bound_lease(&mut world, 3_000, 1);
+    write(&mut world, 120..140);
+    assert!((0..2_000).any(|_| {
+        world.run(10);
+        world.nodes[&4].map().grants.bound_to(&lease).count() > 0
+    }));
+    assert_eq!([1, 4].map(|node| world.lease_state(node, &lease)), [LeaseState::Absent, LeaseState::Hidden]);
+    world.cut(&[&[1, 2, 3], &[4]]);
+    assert_eq!(differs_within(&mut world, 5_000, &[4], "x", None), None);
+}
+
+#[test]
+fn a5_the_empty_state_of_a_new_process_does_not_count_as_a_catch_up_with_the_former_one() {
+    let mut world = calm(3, None);
+    bound_lease(&mut world, 2_000, 1);
+    world.run(50);
+    world.cut(&[&[1, 3], &[2]]);
+    world.run(4_000);
+    world.events.get_mut(&2).unwrap().clear();
+    world.restart(1);
+    world.cut_but_for(3, &[&[1], &[2], &[3]]);
+    // Before its next ping, node 3 still says that the former process answers.
+    world.with(2, |core, now, effects| core.connected(3, now, effects));
+    world.run(2_000);
+    assert_eq!((&world.events[&2], world.liveness(2, 1)), (&vec![], Liveness::Alive));
+}
+
+#[test]
+fn a13_a_new_process_that_serves_before_it_has_caught_up_shows_no_lease_that_has_run_out() {
+    let mut world = World::new(1, 2, SimConfig { page_bytes: 1, ..SimConfig::default() });
+    world.kill(2);
+    bound_lease(&mut world, 1_000, 1);
+    world.run(3_000);
+    world.restart(2);
+    assert!((0..500).any(|_| {
+        world.run(1);
+        world.liveness(2, 1) == Liveness::CatchingUp
+    }));
+    world.with(2, |core, now, effects| {
+        core.stop_waiting_for(1);
+        core.tick(now, effects);
+    });
+    world.run(1_000);
+    assert_eq!((&world.events[&2], world.liveness(2, 1)), (&vec![], Liveness::Alive));
 }
 
 /// Returns whether a node says of a token that it has ended, and that it is unconfirmed.
