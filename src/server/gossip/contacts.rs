@@ -44,7 +44,7 @@ pub struct Peer {
     pub liveness: Liveness,
     /// When the last ping was sent that the peer has answered itself.
     pub answered_ms: Option<u64>,
-    /// Whether the peer was sure in its last pong.
+    /// True if the peer was sure in its last pong.
     says_sure: bool,
     /// When contact was lost; for a peer never heard of, when this process learnt of it.
     pub down_since_ms: u64,
@@ -57,9 +57,9 @@ pub struct Peer {
     pub pushed: u64,
     /// When the push that is under way has to be confirmed.
     pub push_due_ms: Option<u64>,
-    /// Whether this process has asked the peer for its state, or knows that it cannot.
+    /// True if this process has asked the peer for its state, or knows that it cannot.
     pub was_asked: bool,
-    /// Whether the peer has sent a message that cannot be true.
+    /// True if the peer has sent a message that cannot be true.
     pub has_lied: bool,
     /// How many pulls and pushes in a row the peer has not answered.
     unanswered: u32,
@@ -182,8 +182,12 @@ impl PeerContacts {
             if answering == peer.run.filter(|_| peer.liveness != Liveness::Down) {
                 continue;
             }
-            if peer.liveness == Liveness::Alive {
-                peer.down_since_ms = now.ms;
+            match peer.liveness {
+                Liveness::Alive => peer.down_since_ms = now.ms,
+                // The catch-up is broken off. It may have brought the start of a timer that ended
+                // long ago, and not yet its end.
+                Liveness::CatchingUp => self.heartbeats.await_all(),
+                Liveness::Down => {}
             }
             if answering.is_some() && std::mem::replace(&mut peer.run, answering) != answering {
                 // A new process begins without state.
