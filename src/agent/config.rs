@@ -20,6 +20,8 @@ pub struct Config {
     pub prefixes: Vec<String>,
     /// Further host names of the Consul port, as `quorate_api::host::is_allowed` takes them.
     pub allowed_hosts: Vec<String>,
+    /// The client has a certificate. Keys and sessions then need servers that also ask for tokens.
+    pub has_certificate: bool,
 }
 
 impl Default for Config {
@@ -32,6 +34,7 @@ impl Default for Config {
             node_name: "localhost".to_owned(),
             prefixes: Vec::new(),
             allowed_hosts: Vec::new(),
+            has_certificate: false,
         }
     }
 }

@@ -79,6 +79,7 @@ pub(super) fn run(mut args: AgentArgs) -> anyhow::Result<Exit> {
         node_name: rustix::system::uname().nodename().to_string_lossy().into_owned(),
         prefixes: args.prefix,
         allowed_hosts: args.allow_host,
+        has_certificate: args.servers.has_certificate(),
     };
     let client = args.servers.client(args.mode, Duration::from_millis(args.timeout_ms));
     connect::run(client.map(|client| async {

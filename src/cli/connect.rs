@@ -107,6 +107,10 @@ impl Connect {
 }
 
 impl Servers {
+    pub fn has_certificate(&self) -> bool {
+        self.tls_cert.is_some()
+    }
+
     /// Puts the endpoints in random order, so that many clients with the same flags use all
     /// servers.
     pub fn shuffle(&mut self) {

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_api::{Change, Filter, Subject};
-use quorate_client::{Call, Client, Watch, WatchUpdate};
+use quorate_client::{Call, Cause, Client, Watch, WatchUpdate};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::Catalog;
@@ -103,7 +103,10 @@ impl Follower {
     /// Asks a server which keys the watch can show.
     async fn scope(&self) -> Result<Scope, String> {
         let rights = self.client.call(Call::credential()).await;
-        let rights = rights.map_err(|why| format!("{why}; check --endpoints and --credential-file"))?;
+        let rights = rights.map_err(|why| match why.cause() {
+            Some(Cause::Rejected { .. }) => format!("{why}; start the agent again with a valid --credential-file"),
+            Some(_) | None => format!("{why}; check --endpoints, and for https --tls-roots and --tls-cert"),
+        })?;
         let watched = if self.prefixes.is_empty() { vec![String::new()] } else { self.prefixes.clone() };
         Ok(Scope { watched, readable: rights.read })
     }
@@ -149,7 +152,8 @@ impl Follower {
 
     fn doubt(&mut self, why: String) {
         if self.doubt.as_ref() != Some(&why) {
-            tracing::warn!(%why, "the copy is not current: it keeps what it has");
+            // The reason is part of the text, since a text that repeats is held back for a minute.
+            tracing::warn!("the copy is not current, and keeps what it has: {why}");
             self.catalog.change(|state| state.doubt(why.clone()));
             self.doubt = Some(why);
         }

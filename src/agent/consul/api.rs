@@ -1,9 +1,10 @@
 //! The state that all calls share, and their way to the servers.
 
 use std::collections::HashMap;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use quorate_api::{Action, Answer, Outcome, Query, Reply};
+use quorate_api::{Action, Answer, CredentialBody, Outcome, Query, Reply};
 use quorate_client::{AccessToken, Call, Client};
 use tokio::sync::{Semaphore, SemaphorePermit};
 
@@ -26,6 +27,8 @@ pub(crate) struct ConsulApi {
     pub(super) catalog: Arc<Catalog>,
     pub(super) metrics: Arc<Metrics>,
     blocking: Semaphore,
+    /// A server was seen to ask for tokens.
+    servers_need_tokens: AtomicBool,
     /// For the hash of each read of keys: the hash of its last answer, and that answer's index.
     indexes: Mutex<HashMap<u64, (u64, u64)>>,
 }
@@ -40,11 +43,32 @@ pub(super) struct Registry<'a> {
 impl ConsulApi {
     pub fn new(client: Client, config: Config, catalog: Arc<Catalog>, metrics: Arc<Metrics>) -> Self {
         let blocking = Semaphore::new(BLOCKING_QUERIES_MAX);
-        Self { client, config, catalog, metrics, blocking, indexes: Mutex::default() }
+        Self {
+            client,
+            config,
+            catalog,
+            metrics,
+            blocking,
+            servers_need_tokens: AtomicBool::new(false),
+            indexes: Mutex::default(),
+        }
     }
 
     pub(super) fn registry<'a>(&self, token: &'a AccessToken) -> Registry<'a> {
         Registry { client: self.client.clone(), token }
+    }
+
+    /// Refuses a call that would be let in by the agent's certificate alone.
+    pub(super) async fn check_own_rights(&self, token: &AccessToken) -> Result<(), ApiError> {
+        if self.config.has_certificate && !self.servers_need_tokens.load(Ordering::Relaxed) {
+            if self.registry(token).rights().await?.name.is_none() {
+                let why = "Permission denied: the servers ask for no token, so every caller would write under the \
+                           agent's certificate. Start the servers with --credentials";
+                return Err(ApiError::new(403, why));
+            }
+            self.servers_need_tokens.store(true, Ordering::Relaxed);
+        }
+        Ok(())
     }
 
     /// Returns the permit that a query needs before it waits.
@@ -77,6 +101,19 @@ impl ConsulApi {
 }
 
 impl Registry<'_> {
+    async fn rights(&self) -> Result<CredentialBody, ApiError> {
+        Ok(self.client.call(Call::credential().with_token(self.token)).await?)
+    }
+
+    /// Refuses a caller who may not write this key, and all that begin with it. For a write that
+    /// sends no command: a server would check that.
+    pub async fn check_write(&self, key: &str) -> Result<(), ApiError> {
+        match self.rights().await?.write.iter().any(|prefix| key.starts_with(prefix.as_str())) {
+            true => Ok(()),
+            false => Err(ApiError::forbidden(&format!("this credential may not write {key:?}"))),
+        }
+    }
+
     pub async fn query(&self, query: &Query) -> Result<Reply<Answer>, ApiError> {
         Ok(self.client.call(Call::query(self.client.mode(), query).with_token(self.token)).await?)
     }

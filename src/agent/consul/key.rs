@@ -105,11 +105,6 @@ impl Key {
         revision_index(&self.revision).unwrap_or_default() | u64::from(self.has_lapsed)
     }
 
-    /// Returns whether the key has not been written since it had this `ModifyIndex`.
-    pub fn is_at(&self, index: u64) -> bool {
-        self.index() / 2 == index / 2
-    }
-
     pub fn json(&self) -> Value {
         let Content { value, flags } = &self.content;
         let mut pair = json!({

@@ -65,7 +65,7 @@ pub(super) async fn get(api: &ConsulApi, request: &ConsulRequest, key: &str) -> 
         [only] if request.has("raw") && !is_list => plain(200, "text/plain", only.content.value.clone()),
         _ => request.json(&keys.iter().map(Key::json).collect::<Vec<_>>()),
     };
-    Ok(with_index(response, index, true))
+    Ok(with_index(response, index, !is_stale || api.catalog.read().is_current()))
 }
 
 pub(super) fn parse_name(key: &str) -> Result<Name, ApiError> {
@@ -116,23 +116,19 @@ impl KeyRead<'_> {
     }
 
     async fn once(&self) -> Result<Found, ApiError> {
-        let (mut keys, revision) = match &self.selection {
+        let (keys, revision, own_index) = match &self.selection {
             Selection::One(name) => {
                 let (key, revision) = read_key(&self.registry, name).await?;
-                (Vec::from_iter(key), revision)
+                // Patroni blocks at the `ModifyIndex` of its leader's key, not at the header's
+                // index.
+                let index = key.as_ref().map(Key::index);
+                (Vec::from_iter(key), revision, index)
             }
-            Selection::Prefix(prefix) => read_keys(&self.registry, prefix).await?,
+            Selection::Prefix(prefix) => {
+                let (keys, revision) = read_keys(&self.registry, prefix).await?;
+                (keys, revision, None)
+            }
         };
-        let only = keys.first_mut().filter(|_| matches!(self.selection, Selection::One(_)));
-        let mut own_index = None;
-        if let Some(key) = only {
-            if let Some(session) = key.session().filter(|_| !self.is_stale) {
-                key.has_lapsed = has_lapsed(&self.registry, &session).await?;
-            }
-            // Patroni blocks at the `ModifyIndex` of its leader's key, and not at the header's
-            // index.
-            own_index = Some(key.index());
-        }
         // A key's own index is remembered, so that the index still rises when the key is deleted.
         let fresh = own_index.unwrap_or_else(|| match revision {
             Revision::Cp(_) => revision_index(&revision).unwrap_or(1),
@@ -166,11 +162,18 @@ fn hash(value: impl Hash) -> u64 {
     hasher.finish()
 }
 
-/// Reads a key, and the revision of the registry.
+/// Reads a key, and the revision of the registry. A stale read does not ask about the key's
+/// session.
 pub(super) async fn read_key(registry: &Registry<'_>, name: &Name) -> Result<(Option<Key>, Revision), ApiError> {
     let reply = registry.query(&Query::Whereis { name: name.clone(), token: None }).await?;
     match reply.value {
-        Answer::Entry(entry) => Ok((Some(Key::of(entry)?), reply.revision)),
+        Answer::Entry(entry) => {
+            let mut key = Key::of(entry)?;
+            if let Some(session) = key.session().filter(|_| registry.client.options().consistency.is_none()) {
+                key.has_lapsed = has_lapsed(registry, &session).await?;
+            }
+            Ok((Some(key), reply.revision))
+        }
         Answer::Refused(Refusal::NotFound) => Ok((None, reply.revision)),
         other => Err(ApiError::unexpected(&other)),
     }

@@ -24,6 +24,9 @@ pub(super) async fn route(api: &ConsulApi, request: Request<Incoming>) -> Result
     }
     let request = &ConsulRequest::read(request, &api.config).await?;
     let path = request.path.strip_prefix("/v1/").unwrap_or_default();
+    if path.starts_with("kv") || path.starts_with("session/") {
+        api.check_own_rights(&request.token).await?;
+    }
     if let Some(key) = path.strip_prefix("kv/").or((path == "kv").then_some("")) {
         return match request.method {
             Method::GET => reads::get(api, request, key).await,
@@ -52,22 +55,24 @@ pub(super) async fn route(api: &ConsulApi, request: Request<Incoming>) -> Result
         ("GET", ["session", "info", id]) => sessions::info(api, request, id).await,
         (method, parts) => Err(ApiError::new(
             501,
-            format!("Quorate's agent does not have {method} {:?}: {}", request.path, advice(parts)),
+            format!("Quorate's agent does not have {method} {:?}: {}", request.path, advice(parts, api.client.mode())),
         )),
     }
 }
 
 /// Returns what to do in place of a call that the agent lacks.
-fn advice(path: &[&str]) -> &'static str {
+fn advice(path: &[&str], mode: Mode) -> String {
     match path {
-        ["agent", "service" | "check", ..] | ["catalog", "register" | "deregister"] => {
+        ["agent", "service" | "check", ..] | ["catalog", "register" | "deregister"] => format!(
             "it registers no services and runs no checks. Start the service with \
-             `quorate run --check URL --group SERVICE --member HOST:PORT -- PROGRAM`"
+             `quorate run --check URL --mode {mode} --group SERVICE --member HOST:PORT -- PROGRAM`"
+        ),
+        ["txn"] => "there are no transactions. Write one key at a time, with ?cas=".to_owned(),
+        ["session", "list" | "node", ..] => {
+            format!("sessions are leases, which `quorate lease list --mode {mode}` shows")
         }
-        ["txn"] => "there are no transactions. Write one key at a time, with ?cas=",
-        ["session", "list" | "node", ..] => "sessions are leases, which `quorate lease list` shows",
-        ["acl", ..] => "tokens come from `quorate credential new`",
-        _ => "docs/coming-from-consul.md lists the calls that it has",
+        ["acl", ..] => "tokens come from `quorate credential new`".to_owned(),
+        _ => "docs/coming-from-consul.md lists the calls that it has".to_owned(),
     }
 }
 

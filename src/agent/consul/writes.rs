@@ -77,9 +77,11 @@ pub(super) async fn delete(api: &ConsulApi, request: &ConsulRequest, key: &str) 
     if cas.is_some() {
         return Err(ApiError::bad("Conflicting flags: pass only one of cas and recurse"));
     }
+    // The list leaves out what the caller may not read.
+    registry.check_write(key).await?;
     let (keys, _) = read_keys(&registry, key).await?;
     if let Some(foreign) = keys.iter().find(|key| key.is_foreign) {
-        return Err(foreign_name(&foreign.name));
+        return Err(foreign_name(foreign));
     }
     let total = keys.len();
     for (deleted, key) in keys.into_iter().enumerate() {
@@ -100,7 +102,7 @@ impl KeyWrite {
         let deadline = Instant::now() + RACE_TIMEOUT;
         loop {
             let action = match self.decide(name, current.as_ref())? {
-                Step::Answer(answer) => return Ok(answer),
+                Step::Answer(answer) => return registry.check_write(name.as_str()).await.map(|()| answer),
                 Step::Send(action) => action,
             };
             match (registry.execute_once(&action).await?, self) {
@@ -124,26 +126,34 @@ impl KeyWrite {
 
     fn decide(&self, name: &Name, current: Option<&Key>) -> Result<Step, ApiError> {
         let held_by = current.and_then(|key| key.lease.clone());
-        let is_at = |cas: &Option<u64>| cas.is_none_or(|cas| current.map_or(cas == 0, |key| key.is_at(cas)));
-        let is_foreign = current.is_some_and(|key| key.is_foreign);
-        let (content, lease) = match self {
-            Self::Set { cas, .. } if !is_at(cas) => return Ok(Step::Answer(false)),
+        let is_at = |cas: &Option<u64>| cas.is_none_or(|cas| current.map_or(cas == 0, |key| key.index() == cas));
+        let (content, lease) = match (self, current) {
+            (Self::Set { cas, .. }, _) if !is_at(cas) => return Ok(Step::Answer(false)),
             // Its holder may be `quorate lock`, whose program would work beside the next one.
-            Self::Set { .. } | Self::Delete { .. } if is_foreign => return Err(foreign_name(name)),
-            Self::Acquire { .. } | Self::Release { .. } if is_foreign => return Ok(Step::Answer(false)),
+            (Self::Set { .. } | Self::Delete { .. }, Some(key)) if key.is_foreign => return Err(foreign_name(key)),
+            (Self::Acquire { .. } | Self::Release { .. }, Some(key)) if key.is_foreign => {
+                return Ok(Step::Answer(false));
+            }
+            // With the lease, the value would soon vanish. Without, the lock would be free too
+            // early.
+            (Self::Set { .. }, Some(key)) if key.has_lapsed => {
+                let why =
+                    "not applied: the key's session has ended, and the key ends after its lock delay; write it then";
+                return Err(ApiError::new(500, why));
+            }
             // Locks are advisory: anybody may change a locked key, and the lock stays.
-            Self::Set { content, .. } => (content, held_by.clone()),
-            Self::Acquire { content, session } if held_by.as_ref().is_none_or(|lease| *lease == session.lease()) => {
+            (Self::Set { content, .. }, _) => (content, held_by.clone()),
+            (Self::Acquire { content, session }, _)
+                if held_by.as_ref().is_none_or(|lease| *lease == session.lease()) =>
+            {
                 (content, Some(session.lease()))
             }
-            Self::Release { content, session } if held_by == Some(session.lease()) => (content, None),
-            Self::Acquire { .. } | Self::Release { .. } => return Ok(Step::Answer(false)),
-            Self::Delete { cas } => {
-                return Ok(match current {
-                    None => Step::Answer(true),
-                    Some(_) if !is_at(cas) => Step::Answer(false),
-                    Some(key) => Step::Send(Action::Unregister { name: name.clone(), token: Some(key.token) }),
-                });
+            (Self::Release { content, session }, _) if held_by == Some(session.lease()) => (content, None),
+            (Self::Acquire { .. } | Self::Release { .. }, _) => return Ok(Step::Answer(false)),
+            (Self::Delete { .. }, None) => return Ok(Step::Answer(true)),
+            (Self::Delete { cas }, Some(_)) if !is_at(cas) => return Ok(Step::Answer(false)),
+            (Self::Delete { .. }, Some(key)) => {
+                return Ok(Step::Send(Action::Unregister { name: name.clone(), token: Some(key.token) }));
             }
         };
         let condition = match current {
@@ -155,7 +165,7 @@ impl KeyWrite {
     }
 }
 
-fn foreign_name(name: &Name) -> ApiError {
-    let advice = "Choose another key, or end it with `quorate unregister`";
+fn foreign_name(Key { name, revision, .. }: &Key) -> ApiError {
+    let advice = format!("Choose another key, or end it with `quorate unregister --mode {} NAME`", revision.mode());
     ApiError::new(409, format!("{name:?} is a name that was not written through Consul's API. {advice}"))
 }

@@ -5,10 +5,13 @@ use std::time::{Duration, Instant};
 use data_encoding::BASE64;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
+use test_support::certificates::Authority;
+use test_support::temporary;
 
 use super::relay::{Relay, RelayFault};
 use super::support::{Agent, Credential, GuardedNode, MODES, assert_error, at_server, index, node_and_agent};
 use crate::nodes::Nodes;
+use crate::security::SingleNode;
 
 /// The 5 s after which a blocking read fails, and time for a busy machine.
 const FAILS_WITHIN: Duration = Duration::from_secs(8);
@@ -220,6 +223,9 @@ fn keys_and_sessions_have_the_rights_of_their_caller_and_never_those_of_the_agen
         "PUT /v1/kv/shared/b?flags=1".to_owned(),
         "DELETE /v1/kv/shared/a?pretty".to_owned(),
         "DELETE /v1/kv/shared/?recurse".to_owned(),
+        // These would send no command: the list is empty for this caller, and the key is absent.
+        "DELETE /v1/kv/secret?recurse".to_owned(),
+        "DELETE /v1/kv/shared/absent?pretty".to_owned(),
         format!("PUT /v1/kv/team/a?acquire={session}"),
         format!("PUT /v1/session/renew/{session}?pretty"),
         format!("PUT /v1/session/destroy/{session}?pretty"),
@@ -237,4 +243,20 @@ fn keys_and_sessions_have_the_rights_of_their_caller_and_never_those_of_the_agen
     let bearer = format!("Authorization: Bearer {}\r\n", team.token);
     assert_eq!(agent.send("GET /v1/kv/?keys", &bearer, b"").answer().json(), json!(["shared/a", "team/a"]));
     assert!(!agent.log().contains(&team.token) && !agent.log().contains(&own.token));
+}
+
+#[test]
+fn callers_do_not_write_under_the_certificate_of_the_agent() {
+    let (dir, authority) = (temporary(), Authority::new());
+    let ca = authority.file(dir.path(), "ca").display().to_string();
+    let [server, own] = ["server", "own"].map(|file| authority.issue(dir.path(), file, "localhost"));
+    let flags = ["--tls-cert", &server.cert, "--tls-key", &server.key, "--tls-client-ca", &ca];
+    let node = SingleNode::start(dir, &flags);
+    let url = format!("https://localhost:{}", node.port);
+    let agent =
+        Agent::start(&[], &["--endpoints", &url, "--tls-roots", &ca, "--tls-cert", &own.cert, "--tls-key", &own.key]);
+    agent.wait_current(true);
+    for call in ["PUT /v1/kv/a", "PUT /v1/kv/a?token=any", "GET /v1/kv/?recurse", "PUT /v1/session/create"] {
+        assert_error(&agent.call(call, ""), 403, "--credentials");
+    }
 }

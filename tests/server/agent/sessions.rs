@@ -81,6 +81,10 @@ fn during_the_lock_delay_a_lock_is_shown_as_lost_and_nobody_can_take_it() {
     assert_eq!(lost.status, 200, "the key is still there");
     assert_eq!(lost.json()[0].get("Session"), None);
     assert!(began.elapsed() >= Duration::from_secs(4), "{:?}", began.elapsed());
+    // The key looks free, and would end with this value in it.
+    for call in ["PUT /v1/kv/lock".to_owned(), format!("PUT /v1/kv/lock?cas={}", lost.json()[0]["ModifyIndex"])] {
+        assert_error(&agent.call(&call, "lost"), 500, "not applied");
+    }
     assert_error(&agent.call(&format!("PUT /v1/session/renew/{lapsing}"), ""), 404, "not found");
     assert_error(&agent.call(&format!("PUT /v1/kv/lock?acquire={lapsing}"), ""), 500, "invalid session");
 
