@@ -6,15 +6,15 @@
 use std::fs::File;
 use std::hint::black_box;
 use std::io::{Seek, Write};
-use std::sync::Arc;
 
 use criterion::{BenchmarkId, Criterion, Throughput, criterion_group, criterion_main};
 use openraft::EntryPayload;
 use openraft::entry::RaftEntry;
 use openraft::storage::{RaftLogStorage, RaftLogStorageExt};
-use quorate_server::internals::raft::{CACHE_BYTES_MAX, Fdatasync, LogEntry, LogId, LogStore, Proposal};
+use quorate_server::internals::raft::{Fdatasync, LogEntry, LogId, LogLimits, LogStore, Proposal};
 use tempfile::TempDir;
 use test_support::temporary;
+use test_support::test_world;
 
 const ENTRY_LEN: usize = 200;
 const GROUPS: [u64; 3] = [1, 16, 128];
@@ -40,9 +40,9 @@ fn log_append(c: &mut Criterion) {
         group.throughput(Throughput::Elements(size));
         group.bench_function(BenchmarkId::new("raft_log", size), |b| {
             let data = directory();
-            let fatal = Arc::new(|line: &str| panic!("{line}"));
             let (mut store, _closed) =
-                LogStore::open(data.path(), false, Box::new(Fdatasync), CACHE_BYTES_MAX, fatal).expect("it opens");
+                LogStore::open(&test_world(), data.path(), false, Box::new(Fdatasync), LogLimits::default())
+                    .expect("it opens");
             let mut next = 0;
             b.iter(|| {
                 let entries = (next..next + size).map(entry).collect::<Vec<_>>();

@@ -1,7 +1,7 @@
 //! One connection of one caller. Every system gets the same calls, in its fastest protocol.
 
 use std::net::SocketAddr;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{bail, ensure};
 use bytes::Bytes;
@@ -213,7 +213,7 @@ fn create_node(name: &str) -> JuteRequest {
 }
 
 async fn ask_zookeeper(session: &mut Session, requests: &[JuteRequest]) -> anyhow::Result<()> {
-    let answers = session.call_all(requests, Instant::now() + ZOOKEEPER_TIMEOUT).await?;
+    let answers = session.call_all(requests, tokio::time::Instant::now() + ZOOKEEPER_TIMEOUT).await?;
     let refused = |answer: &JuteReply| match answer {
         JuteReply::Refused(_) => true,
         // All or nothing.

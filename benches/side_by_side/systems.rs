@@ -215,7 +215,7 @@ impl Cluster {
         let caller = Caller::new(&format!("http://{}", node.addr))?;
         let ((_, printed), own_id) = match self.kind {
             Kind::ZooKeeper => {
-                let printed = four_letters(node.addr, "srvr", Instant::now() + ANSWER_MAX).await?;
+                let printed = four_letters(node.addr, "srvr", tokio::time::Instant::now() + ANSWER_MAX).await?;
                 return Ok(printed.contains("Mode: leader"));
             }
             Kind::Etcd => (caller.post("/v3/maintenance/status", &json!({}), ANSWER_MAX).await?, "/header/member_id"),

@@ -9,7 +9,7 @@ use anyhow::{Context, bail};
 use quorate_api::{ClusterStatus, Code, NodeId};
 use quorate_client::{Builder, Call, Cause, Client, Error};
 use quorate_server::{
-    ClusterToJoin, Config, JoinArgs, RunningNode, STDERR, STDOUT, ServeArgs, end_process_on_panic, identity,
+    ClusterToJoin, Config, JoinArgs, RunningNode, STDERR, STDOUT, ServeArgs, World, end_process_on_panic, identity,
 };
 use tokio::io::AsyncReadExt;
 use tokio::time::{Instant, sleep};
@@ -63,7 +63,7 @@ pub(super) fn run(args: ServeArgs) -> anyhow::Result<Exit> {
         // This may take long, because a cluster is founded once all its nodes were started.
         let node = tokio::select! {
             biased;
-            node = RunningNode::start(config) => match node {
+            node = RunningNode::start(config, World::system()) => match node {
                 Err(error) if error.is_removed() => bail!(RemovedError(error.to_string())),
                 node => node?,
             },

@@ -68,7 +68,7 @@ pub use crate::formats::{CheckedHistory, History, HistoryModel, InitialValue, Je
 pub use crate::machine::{is_in_memory, machine_facts};
 pub use crate::promises::{JudgedPromise, Verdict, Violation};
 pub use crate::report::{Findings, JudgedRuns, analyse, judge, terminal_table, write_report};
-pub use crate::run::faults::actions::ActionName;
+pub use crate::run::faults::actions::{ActionName, NodeEffect};
 pub use crate::run::faults::active::BrokenLinks;
 pub use crate::run::faults::kinds::{FaultKind, FaultKinds};
 pub use crate::run::faults::plan::FaultPlan;
@@ -79,7 +79,9 @@ pub use crate::run::history::{
     KeepAliveResult, MembersResult, Operation, Process, RegisterResult, Side, View, WhereisResult,
 };
 pub use crate::run::runner::{RunRecord, RunnerError, run};
-pub use crate::run::system::{Abilities, Completion, Promises, Reach, Running, System, SystemClient, Watcher};
+pub use crate::run::system::{
+    Abilities, Completion, CorruptionOutcome, Promises, Reach, Running, System, SystemClient, Watcher,
+};
 pub use crate::run::watched::{ChangeKind, WatchedChange, WatcherEvent};
 pub use crate::run::workload::context::Settings;
 pub use crate::saved::{ReadError, read_runs};
@@ -97,6 +99,11 @@ pub mod internals {
     pub use crate::run::system::{LOCKED, MODEL};
     pub use crate::run::workload::recorder::Recorder;
     pub use crate::saved::write_history;
+
+    pub mod faults {
+        pub use crate::run::faults::disk::SlowDisk;
+        pub use crate::run::faults::schedule::Fault;
+    }
 
     pub mod analysis {
         pub use crate::analysis::availability::Period;
@@ -128,7 +135,9 @@ pub mod internals {
         pub use crate::systems::environment::create_dir;
         pub use crate::systems::network::Network;
         pub use crate::systems::process::{ChildSpawner, ProcessConfig, ServerProcess};
-        pub use crate::systems::quorate::client::{Guarantees, RegistryClient};
+        pub use crate::systems::quorate::client::{Guarantees, RegistryClient, read_conflicts, read_view};
+        pub use crate::systems::quorate::default_promises;
+        pub use crate::systems::quorate::watch::open as open_watch;
 
         pub mod clock {
             pub use crate::systems::clock::{MISSING, library};

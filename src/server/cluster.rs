@@ -1,13 +1,13 @@
 //! The cluster as one node sees it: its nodes, their roles, and the injected faults.
 
 use std::collections::BTreeMap;
-use std::time::Instant;
 
 use async_trait::async_trait;
 use bytes::Bytes;
 use quorate_api::{ClusterStatus, ConflictRecord, FailureReason, Faults, NodeId, RecordId, Role};
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
+use tokio::time::Instant;
 
 use crate::registry::{CommandFailure, CommandOptions};
 

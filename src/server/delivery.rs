@@ -3,10 +3,10 @@
 //! The node that a message is sent to finds out the receivers, and hands the message to all nodes.
 //! Each node puts it into the inboxes that are read there.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::future::ready;
 use std::sync::{Arc, RwLock, Weak};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -17,7 +17,7 @@ use quorate_api::{
 };
 use serde::{Deserialize, Serialize};
 use tokio::task::AbortHandle;
-use tokio::time::interval;
+use tokio::time::{Instant, interval};
 
 use crate::messages::{InboxQueue, InboxReader, Messaging};
 use crate::net::links::{Links, Purpose};
@@ -84,7 +84,7 @@ impl MessageRouter {
     /// Delivers a message on all nodes. Returns how many inboxes took it, as far as peers have said
     /// so in time.
     async fn deliver(&self, message: &RoutedMessage, deadline: Instant) -> u64 {
-        let deadline = deadline.min(Instant::now() + PEER_TIMEOUT).into();
+        let deadline = deadline.min(Instant::now() + PEER_TIMEOUT);
         let taken_here = self.local.deliver(message);
         let mut members = (self.members)();
         members.remove(&self.me);
@@ -222,11 +222,11 @@ fn unexpected(answer: &Answer) -> FailureReason {
 }
 
 /// The open inboxes of each owner.
-type OwnerInboxes = HashMap<String, Vec<Weak<InboxQueue>>>;
+type OwnerInboxes = BTreeMap<String, Vec<Weak<InboxQueue>>>;
 
 /// The inboxes that are read at this node.
 #[derive(Default)]
-struct Inboxes(RwLock<HashMap<Mode, OwnerInboxes>>);
+struct Inboxes(RwLock<BTreeMap<Mode, OwnerInboxes>>);
 
 impl Inboxes {
     /// Opens one more inbox of this owner.

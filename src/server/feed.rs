@@ -4,6 +4,8 @@
 //! next event, so that a slow reader delays nobody. A writer wakes only the readers that want the
 //! event.
 
+#![allow(clippy::disallowed_types, reason = "the hash maps are only looked into, so their order does not count")]
+
 use std::collections::{HashMap, VecDeque};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};

@@ -3,7 +3,7 @@
 //!
 //! ```no_run
 //! use clap::Parser;
-//! use quorate_server::{Config, RunningNode, ServeArgs};
+//! use quorate_server::{Config, RunningNode, ServeArgs, World};
 //!
 //! #[derive(Parser)]
 //! struct Flags {
@@ -14,7 +14,7 @@
 //! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
 //! // A cluster of one node.
 //! let flags = Flags::parse_from(["node", "--http", "127.0.0.1:7401", "--data", "node-1"]);
-//! let node = RunningNode::start(Config::try_from(flags.serve)?).await?;
+//! let node = RunningNode::start(Config::try_from(flags.serve)?, World::system()).await?;
 //! println!("{}", node.greeting());
 //! tokio::signal::ctrl_c().await?;
 //! node.stop().await;
@@ -26,6 +26,8 @@
 
 // These macros wait for the reader of the output. `log_queue` does not.
 #![cfg_attr(not(test), deny(clippy::print_stderr, clippy::print_stdout))]
+// Unit tests run in the real world. `clippy.toml` is for the node.
+#![cfg_attr(test, allow(clippy::disallowed_methods, clippy::disallowed_types))]
 
 mod cluster;
 mod delivery;
@@ -42,6 +44,7 @@ mod panics;
 mod raft;
 mod registry;
 mod service;
+mod world;
 
 pub use crate::http::message_body;
 pub use crate::log_queue::{LogQueue, STDERR, STDOUT};
@@ -54,6 +57,7 @@ pub use crate::node::restore::{RESTORED_REVISION_MAX, Restored, Source, restore}
 pub use crate::panics::end_process_on_panic;
 pub use crate::raft::backup::{BackupCheck, BackupDefect, BackupHead};
 pub use crate::service::{Rights, create_credential};
+pub use crate::world::World;
 
 pub mod identity {
     pub use crate::node::identity::{is_taken, read};
@@ -102,7 +106,6 @@ pub mod internals {
     }
 
     pub mod net {
-        pub use crate::net::clock::{Clock, SystemClock};
         pub use crate::net::cluster_key::ClusterKeys;
         pub use crate::net::fault::{Direction, FaultTable, InjectedFault};
         pub use crate::net::handshake::{Hello, HelloReply};
@@ -110,11 +113,23 @@ pub mod internals {
         pub use crate::net::links::{DialError, Links, NodeIdentity, NodeInfo, PeerSecurity, Purpose};
         pub use crate::net::rpc::{LateAnswer, RpcClient, RpcError};
         pub use crate::net::tls::{PeerTls, certificate_name};
-        pub use crate::net::transport::{SystemTransport, Transport};
 
         pub mod rpc {
             pub use crate::net::rpc::{client, serve};
         }
+    }
+
+    pub mod world {
+        pub use crate::node::config::Thresholds;
+        pub use crate::world::clock::{Clock, SystemClock};
+        pub use crate::world::disk::{
+            Database, DatabaseBatch, DatabaseError, DatabaseRow, Disk, DiskFile, DiskSpace, SystemDisk,
+        };
+        pub use crate::world::network::{
+            BoundAddress, CallerListener, CallerStream, IncomingStream, ReadHalf, StreamListener, SystemTransport,
+            Transport, WriteHalf,
+        };
+        pub use crate::world::threads::{BlockingWork, Threads};
     }
 
     pub mod raft {
@@ -125,14 +140,14 @@ pub mod internals {
         pub use crate::raft::forward::{ForwardReply, ForwardRequest, Forwarder, NOT_LEADER};
         pub use crate::raft::leadership::{Contacts, LeaderStatus};
         pub use crate::raft::lease::timers::{LeaseTimers, TimerState};
-        pub use crate::raft::log::durable::{Barrier, DataOwner, DiskSpace, Fdatasync, SledDatabase, update_reserve};
+        pub use crate::raft::log::durable::{Barrier, DataOwner, Fdatasync, SledDatabase, update_reserve};
         pub use crate::raft::log::gap_check::{GapCheck, LogEnd};
         pub use crate::raft::log::journal::Journal;
         pub use crate::raft::log::layout::{ChunkWriter, DATA_FORMAT, JOURNAL, META, PURGED, chunk_key, piece_key};
-        pub use crate::raft::log::store::{CACHE_BYTES_MAX, CloseSignal, LogStore};
+        pub use crate::raft::log::store::{CloseSignal, LogLimits, LogStore};
         pub use crate::raft::message::{LeaderReport, RaftRequest, RaftResponse, SmallRequest};
         pub use crate::raft::network::{NetworkFactory, PeerClient};
-        pub use crate::raft::node::end_node_when_raft_fails;
+        pub use crate::raft::node::{RaftInsight, end_node_when_raft_fails};
         pub use crate::raft::propose::note;
         pub use crate::raft::reads::{Rounds, rounds};
         pub use crate::raft::rpc::LogProgress;

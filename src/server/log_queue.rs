@@ -1,5 +1,11 @@
 //! Standard error and standard output for threads that must not wait (protocol H3).
 
+#![allow(
+    clippy::disallowed_methods,
+    clippy::disallowed_types,
+    reason = "standard error belongs to the process, not to a node"
+)]
+
 use std::collections::VecDeque;
 use std::io;
 use std::os::fd::AsFd;

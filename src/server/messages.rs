@@ -5,11 +5,11 @@
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::Instant;
 
 use async_trait::async_trait;
 use quorate_api::{InboxMessage, Mode, Recipient, Reply};
 use tokio::sync::Notify;
+use tokio::time::Instant;
 
 use crate::registry::CommandFailure;
 

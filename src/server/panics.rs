@@ -52,6 +52,7 @@ pub fn end_process_on_panic() {
 }
 
 /// Ends the process with one line, also if nobody reads that line.
+#[allow(clippy::disallowed_methods, reason = "this is the real world's `fatal`")]
 pub fn end_process(why: &str) -> ! {
     STDERR.last_line(&format!("quorate: {why}"));
     STDERR.flush(LogQueue::EXIT_TIMEOUT);

@@ -1,13 +1,12 @@
 //! The trait that both registries implement, and the options and results of its calls.
 
-use std::time::Instant;
-
 use async_trait::async_trait;
 use quorate_api::{
     Action, Answer, Consistency, CredentialName, FailureReason, Holder, KeepAliveReply, LeaseId, Meta, Mode, Outcome,
     Position, Query, RecordId, Refusal, Reply, Revision, Token, WatchMessage, WatchRequest,
 };
 use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
 
 /// A registry of names and groups. Every call ends by its deadline.
 ///

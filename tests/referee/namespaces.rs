@@ -3,11 +3,12 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::process::Command;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use quorate_referee::internals::systems::Network;
 use quorate_referee::{BrokenLinks, network};
 use test_support::{skipped, temporary};
+use tokio::time::Instant;
 
 /// Set in the process that has its own network namespace.
 const INSIDE: &str = "QUORATE_TEST_INSIDE";

@@ -1,13 +1,14 @@
 //! Other systems under the same faults. The referee must find the known behaviour of each.
 
 use std::process::Command;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use quorate_referee::{
     Completion, Operation, RegisterResult, SystemClient, TestEnvironment, WhereisResult, network, system_named,
 };
 use serde_json::Value;
 use test_support::{skipped, temporary};
+use tokio::time::Instant;
 
 use super::comparison::{TURN, by_program};
 

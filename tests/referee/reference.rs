@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::ensure;
 use async_trait::async_trait;
@@ -16,6 +16,7 @@ use quorate_referee::{
     KeepAliveResult, MembersResult, Operation, Promises, Reach, RegisterResult, Running, System, SystemClient, View,
     WatchedChange, Watcher, WatcherEvent, WhereisResult,
 };
+use tokio::time::Instant;
 
 /// How often a stream polls for new changes.
 const POLL_PERIOD: Duration = Duration::from_millis(5);

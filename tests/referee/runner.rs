@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use async_trait::async_trait;
 use quorate_api::NodeId;
@@ -14,6 +14,7 @@ use quorate_referee::{
 };
 use test_support::temporary;
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 use crate::reference::Reference;
 

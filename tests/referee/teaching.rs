@@ -1,7 +1,7 @@
 //! The teaching models as systems: where a cut interrupts a registration, and what follows.
 
 use std::collections::BTreeSet;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use quorate_referee::Verdict::{Holds, Violated};
 use quorate_referee::{
@@ -9,6 +9,7 @@ use quorate_referee::{
     WhereisResult, system_named,
 };
 use test_support::temporary;
+use tokio::time::Instant;
 
 use crate::comparison::{Run, by_program, shown, verdict_on};
 

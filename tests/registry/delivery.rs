@@ -3,15 +3,16 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use quorate_api::{Action, Condition, FailureReason, Meta, Mode, NodeId, Outcome, Recipient, Token};
-use quorate_server::internals::net::{Direction, FaultTable, InjectedFault, Links, NodeIdentity, SystemTransport};
+use quorate_server::internals::net::{Direction, FaultTable, InjectedFault, Links, NodeIdentity};
 use quorate_server::internals::{
     CommandFailure, CommandOptions, Delivery, InboxReader, MessageRouter, Messaging, Registry,
 };
 use test_support::memory_registry::Reference;
-use tokio::time::timeout;
+use test_support::test_world;
+use tokio::time::{Instant, timeout};
 
 const SOON: Duration = Duration::from_secs(20);
 const BRIEFLY: Duration = Duration::from_millis(150);
@@ -56,7 +57,7 @@ type Members = BTreeMap<NodeId, String>;
 
 async fn links(node: NodeId, at: &str) -> std::io::Result<Links> {
     let me = NodeIdentity { cluster: "test".into(), node, run: rand::random(), policy: "oldest".into() };
-    Links::bind(Arc::new(SystemTransport), me, at.parse().unwrap(), FaultTable::new(node)).await
+    Links::bind(test_world().network, me, at.parse().unwrap(), FaultTable::new(node)).await
 }
 
 fn start(registry: Arc<Reference>, links: Links, members: &Members) -> Node {

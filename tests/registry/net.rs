@@ -1,15 +1,14 @@
 //! Links between nodes: handshake, frames, faults.
 
 use std::io;
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_server::internals::gossip::{self, Envelope, GossipConfig, Message, Ping};
 use quorate_server::internals::net::{
-    DialError, Direction, FaultTable, InjectedFault, Link, Links, NodeIdentity, NodeInfo, Purpose, SystemTransport,
-    Transport,
+    DialError, Direction, FaultTable, InjectedFault, Link, Links, NodeIdentity, NodeInfo, Purpose,
 };
+use test_support::test_world;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{Instant, timeout};
 
@@ -22,7 +21,7 @@ fn identity(node: u64) -> NodeIdentity {
 
 async fn links(identity: NodeIdentity) -> Links {
     let at = "127.0.0.1:0".parse().unwrap();
-    Links::bind(Arc::new(SystemTransport), identity, at, FaultTable::new(1)).await.unwrap()
+    Links::bind(test_world().network, identity, at, FaultTable::new(1)).await.unwrap()
 }
 
 fn cut(links: &Links, peer: u64, direction: Direction) {
@@ -148,7 +147,7 @@ async fn a_probe_fails_through_a_cut_link() {
 #[tokio::test]
 async fn a_write_fails_if_the_other_side_does_not_read() {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let (_, mut writer) = SystemTransport.connect(&listener.local_addr().unwrap().to_string()).await.unwrap();
+    let (_, mut writer) = test_world().network.connect(&listener.local_addr().unwrap().to_string()).await.unwrap();
     let _unread = listener.accept().await.unwrap();
     let writing = async { while writer.write_all(&[7; 64 * 1024]).await.is_ok() {} };
     timeout(4 * SOON, writing).await.expect("TCP alone would wait for ever");

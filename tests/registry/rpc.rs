@@ -7,8 +7,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_server::internals::net::{
     Direction, FRAME_LEN_MAX, FaultTable, InjectedFault, LateAnswer, Link, Links, NodeIdentity, Purpose, RpcClient,
-    RpcError, SystemTransport, rpc,
+    RpcError, rpc,
 };
+use test_support::test_world;
 use tokio::time::{Instant, sleep, timeout};
 
 const SOON: Duration = Duration::from_secs(20);
@@ -16,7 +17,7 @@ const BRIEFLY: Duration = Duration::from_millis(150);
 
 pub async fn links(node: u64) -> Links {
     let identity = NodeIdentity { cluster: "test".into(), node, run: node * 100, policy: "oldest".into() };
-    Links::bind(Arc::new(SystemTransport), identity, "127.0.0.1:0".parse().unwrap(), FaultTable::new(1)).await.unwrap()
+    Links::bind(test_world().network, identity, "127.0.0.1:0".parse().unwrap(), FaultTable::new(1)).await.unwrap()
 }
 
 /// Returns both ends of a connection from node 1 to node 2, and the links of both nodes.

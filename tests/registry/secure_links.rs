@@ -7,9 +7,10 @@ use std::time::Duration;
 use arc_swap::ArcSwap;
 use quorate_server::internals::net::{
     ClusterKeys, DialError, Direction, FaultTable, InjectedFault, Links, NodeIdentity, PeerSecurity, PeerTls, Purpose,
-    SystemTransport, Transport, certificate_name,
+    certificate_name,
 };
 use test_support::certificates::Authority;
+use test_support::test_world;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, timeout};
@@ -41,7 +42,7 @@ fn security(tls: PeerTls, keys: &str) -> PeerSecurity {
 
 async fn bind(identity: NodeIdentity, security: Option<PeerSecurity>) -> Links {
     let at = "127.0.0.1:0".parse().unwrap();
-    let transport = Arc::new(SystemTransport);
+    let transport = test_world().network;
     let bound = transport.bind(at).await.unwrap();
     Links::new(transport, bound, identity, FaultTable::new(1), security)
 }

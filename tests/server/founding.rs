@@ -4,15 +4,14 @@
 use std::fs;
 use std::net::TcpListener;
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::thread::sleep;
 use std::time::Duration;
 
 use bytes::BytesMut;
 use quorate_server::internals::net::{
-    DialError, FaultTable, HelloReply, Links, NodeIdentity, NodeInfo, Purpose, SystemTransport, encode_frame,
-    to_payload,
+    DialError, FaultTable, HelloReply, Links, NodeIdentity, NodeInfo, Purpose, encode_frame, to_payload,
 };
+use test_support::test_world;
 use test_support::until;
 
 use super::http::stream::Stream;
@@ -285,7 +284,7 @@ fn lie(listener: TcpListener) {
 /// A node that does nothing but answer.
 async fn bind(cluster: String, node: u64) -> Links {
     let me = NodeIdentity { cluster, node, run: 1, policy: "oldest".into() };
-    Links::bind(Arc::new(SystemTransport), me, "127.0.0.1:0".parse().unwrap(), FaultTable::new(1)).await.unwrap()
+    Links::bind(test_world().network, me, "127.0.0.1:0".parse().unwrap(), FaultTable::new(1)).await.unwrap()
 }
 
 fn cluster_of(nodes: &Nodes) -> String {

@@ -4,15 +4,15 @@ use std::io::{BufRead, BufReader, Write};
 use std::net::TcpListener;
 use std::path::Path;
 use std::process::{Command, Stdio};
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use openraft::EntryPayload;
 use openraft::entry::RaftEntry;
 use openraft::storage::{RaftLogStorage, RaftLogStorageExt};
-use quorate_server::internals::raft::{CACHE_BYTES_MAX, Fdatasync, LogEntry, LogId, LogStore, Proposal};
+use quorate_server::internals::raft::{Fdatasync, LogEntry, LogId, LogLimits, LogStore, Proposal};
 use test_support::certificates::Authority;
 use test_support::temporary;
+use test_support::test_world;
 
 use super::nodes::{Nodes, QUORATE, free_port, http};
 use super::security::{SingleNode, new_credential};
@@ -119,8 +119,8 @@ fn a_stopping_node_says_so_while_it_still_serves() {
 /// Appends an entry of a version that does not exist to a stopped node's log.
 #[tokio::main(flavor = "current_thread")]
 async fn append_unreadable(log: &Path) {
-    let fatal = Arc::new(|line: &str| panic!("{line}"));
-    let (mut log, closed) = LogStore::open(log, true, Box::new(Fdatasync), CACHE_BYTES_MAX, fatal).unwrap();
+    let (mut log, closed) =
+        LogStore::open(&test_world(), log, true, Box::new(Fdatasync), LogLimits::default()).unwrap();
     let last = log.get_log_state().await.unwrap().last_log_id.unwrap();
     let next = LogId::new_term_index(last.committed_leader_id().term, last.index() + 1);
     let unreadable = Proposal::from_bytes(vec![9].into());

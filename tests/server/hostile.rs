@@ -18,7 +18,7 @@ use quorate_api::{Action, Command, Condition, LeaseId, Meta, NodeId, UnixMillis}
 use quorate_server::internals::KeepAlive;
 use quorate_server::internals::gossip::Envelope;
 use quorate_server::internals::net::{
-    FaultTable, Hello, Link, Links, NodeIdentity, NodeInfo, Purpose, SystemTransport, encode_frame, to_payload,
+    FaultTable, Hello, Link, Links, NodeIdentity, NodeInfo, Purpose, encode_frame, to_payload,
 };
 use quorate_server::internals::raft::{
     ForwardRequest, LogId, Proposal, RaftRequest, RaftResponse, SmallRequest, Step, Vote, forward, rpc,
@@ -27,6 +27,7 @@ use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{Rng, RngExt, SeedableRng};
 use test_support::temporary;
+use test_support::test_world;
 use tokio::time::{sleep, timeout};
 
 use super::nodes::{Nodes, quorate};
@@ -414,7 +415,7 @@ fn no_hostile_caller_outsider_or_member_crashes_or_stalls_a_node() {
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let member = runtime.block_on(async {
         let me = NodeIdentity { cluster: cluster.clone(), node: LIAR, run: seed, policy: "oldest".into() };
-        Links::bind(Arc::new(SystemTransport), me, "127.0.0.1:0".parse().unwrap(), FaultTable::new(seed)).await.unwrap()
+        Links::bind(test_world().network, me, "127.0.0.1:0".parse().unwrap(), FaultTable::new(seed)).await.unwrap()
     });
     let at = member.local_addr().to_string();
     member.set_own_info(NodeInfo { disk: 44, peer: at.clone(), ..NodeInfo::default() });

@@ -4,7 +4,7 @@ use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::thread::sleep;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use quorate_api::Mode;
 use quorate_client::Caller;
@@ -13,6 +13,7 @@ use quorate_referee::internals::systems::{Guarantees, RegistryClient};
 use quorate_referee::internals::{Recorder, formats};
 use quorate_referee::{CheckResult, Completion, Operation, Process, Side, SystemClient};
 use test_support::until;
+use tokio::time::Instant;
 
 use super::nodes::{Nodes, QUORATE, free_port, http, quorate, stderr};
 

@@ -46,3 +46,8 @@ pub fn until(what: &str, mut is_so: impl FnMut() -> bool) {
         std::thread::sleep(POLL_PERIOD);
     }
 }
+
+/// Returns the real world for a node within a test's process. A fatal error fails the test.
+pub fn test_world() -> quorate_server::World {
+    quorate_server::World::system().on_fatal(|line| panic!("{line}"))
+}

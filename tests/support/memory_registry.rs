@@ -3,7 +3,6 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard};
-use std::time::Instant;
 
 use async_trait::async_trait;
 use quorate_api::{
@@ -16,6 +15,7 @@ use quorate_server::internals::{
     CommandFailure, CommandOptions, Feed, KeepAlive, QueryFailure, QueryOptions, Reader, Registry, WatchFailure,
     WatchStream,
 };
+use tokio::time::Instant;
 
 const HISTORY_LEN: usize = 10_000;
 

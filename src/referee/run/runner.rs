@@ -59,7 +59,7 @@ pub async fn run(
     mut stop: watch::Receiver<bool>,
     on_phase: &(dyn Fn(&str) + Sync),
 ) -> Result<RunRecord, RunnerError> {
-    let ordered = std::time::Instant::now();
+    let ordered = tokio::time::Instant::now();
     let name = || system.name().to_owned();
     on_phase("starting");
     let running = tokio::select! {

@@ -1,11 +1,12 @@
 //! Interface to a system under test: how to call it, and how to cause faults in it.
 
 use std::collections::BTreeSet;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use async_trait::async_trait;
 use quorate_api::NodeId;
 use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
 
 use super::faults::actions::ActionName;
 use super::faults::active::BrokenLinks;

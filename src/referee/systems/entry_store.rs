@@ -3,13 +3,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use async_trait::async_trait;
 use quorate_api::NodeId;
 use quorate_client::{Caller, CommandError};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
+use tokio::time::Instant;
 
 use crate::run::history::{EndResult, JoinResult, MembersResult, Operation, RegisterResult, View, WhereisResult};
 use crate::run::system::{Completion, SystemClient};

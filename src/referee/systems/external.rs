@@ -6,12 +6,12 @@ use std::fs;
 use std::path::PathBuf;
 use std::process::Command;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::Context;
 use async_trait::async_trait;
 use quorate_api::NodeId;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::environment::{TestEnvironment, create_dir};
 use super::network::{self, Network};

@@ -10,13 +10,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::process::Command;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, anyhow};
 use quorate_api::NodeId;
 use tokio::net::{TcpListener, TcpSocket, TcpStream, UdpSocket};
 use tokio::task::JoinSet;
-use tokio::time::timeout_at;
+use tokio::time::{Instant, timeout_at};
 
 use super::namespace::NetworkNamespace;
 use super::process::{missing_program, run_tool};
@@ -132,7 +132,7 @@ impl Network {
     /// Probes the links of a node over TCP and UDP. Only a datagram shows that one direction
     /// works alone. The sockets belong to the referee, so it does not matter whether the nodes run.
     pub async fn reached(&self, node: NodeId, deadline: Instant) -> anyhow::Result<Reach> {
-        let deadline = tokio::time::Instant::from_std(deadline.min(Instant::now() + PROBE_TIMEOUT));
+        let deadline = deadline.min(Instant::now() + PROBE_TIMEOUT);
         let mut tasks = JoinSet::new();
         for peer in self.namespaces.keys().copied().filter(|peer| *peer != node) {
             let remote = ProbeSockets::open(self.namespace(peer)?, self.addr(peer)).await?;
@@ -207,7 +207,7 @@ async fn probe(local: ProbeSockets, remote: ProbeSockets, deadline: tokio::time:
         for left in (1..=DATAGRAMS).rev() {
             // A link that refuses the datagram (no route, say) counts as one that loses it.
             let _ = local.udp.send_to(b"quorate?", udp).await;
-            let now = tokio::time::Instant::now();
+            let now = Instant::now();
             let next = now + deadline.saturating_duration_since(now) / left;
             if matches!(timeout_at(next, local.udp.recv_from(&mut datagram)).await, Ok(Ok(_))) {
                 return true;

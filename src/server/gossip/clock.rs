@@ -4,13 +4,14 @@
 //! epoch, shifted by 16 bits, plus a counter that carries into them: a wall clock that jumps back
 //! never stalls it.
 
-use std::fs::{self, File};
-use std::io::{self, Write};
+use std::io;
 use std::path::{Path, PathBuf};
 
 use quorate_api::NodeId;
 
 use crate::net::links::REPLACE_NODE;
+
+use crate::world::disk::Disk;
 
 /// The time as the core gets it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -115,12 +116,21 @@ pub struct ClockMark {
 impl ClockMark {
     /// Opens or creates the mark in a directory, and sets it ahead. Returns it with the clock to
     /// start from.
-    pub fn open(directory: &Path, node: NodeId, run: u64, wall_ms: u64) -> Result<(Self, HybridClock), ClockMarkError> {
+    pub fn open(
+        disk: &dyn Disk,
+        directory: &Path,
+        node: NodeId,
+        run: u64,
+        wall_ms: u64,
+    ) -> Result<(Self, HybridClock), ClockMarkError> {
         let path = directory.join("clock");
         let io = |error| ClockMarkError::Io { path: path.clone(), error };
-        fs::create_dir_all(directory).map_err(io)?;
-        let former = match fs::read_to_string(&path) {
-            Ok(text) => Some(parse(&text).ok_or_else(|| ClockMarkError::Malformed { path: path.clone() })?),
+        disk.create_directory(directory).map_err(io)?;
+        let former = match disk.read(&path) {
+            Ok(bytes) => Some(
+                parse(&String::from_utf8_lossy(&bytes))
+                    .ok_or_else(|| ClockMarkError::Malformed { path: path.clone() })?,
+            ),
             Err(error) if error.kind() == io::ErrorKind::NotFound => None,
             Err(error) => return Err(io(error)),
         };
@@ -140,7 +150,7 @@ impl ClockMark {
         }
         let hlc = HybridClock::above(start);
         let mut mark = Self { path: path.clone(), node, run, durable: floor };
-        mark.raise(hlc.last(), wall_ms).map_err(io)?;
+        mark.raise(disk, hlc.last(), wall_ms).map_err(io)?;
         Ok((mark, hlc))
     }
 
@@ -150,17 +160,10 @@ impl ClockMark {
     }
 
     /// Sets the mark ahead of this time, and of where it was. It is on disk when this returns.
-    pub fn raise(&mut self, last: u64, wall_ms: u64) -> io::Result<()> {
+    pub fn raise(&mut self, disk: &dyn Disk, last: u64, wall_ms: u64) -> io::Result<()> {
         let ahead = ahead(last).max(self.durable.saturating_add(1 << COUNTER_BITS));
-        let fresh = self.path.with_extension("new");
-        let mut file = File::create(&fresh)?;
-        writeln!(file, "quorate-clock 2 {:x} {:x} {ahead:x} {wall_ms:x}", self.node, self.run)?;
-        file.sync_all()?;
-        fs::rename(&fresh, &self.path)?;
-        // The rename has to survive a power cut too.
-        if let Some(directory) = self.path.parent() {
-            File::open(directory)?.sync_all()?;
-        }
+        let text = format!("quorate-clock 2 {:x} {:x} {ahead:x} {wall_ms:x}\n", self.node, self.run);
+        disk.replace(&self.path, text.as_bytes())?;
         self.durable = ahead;
         Ok(())
     }
@@ -185,7 +188,10 @@ fn parse(text: &str) -> Option<StoredMark> {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
+    use crate::world::disk::SystemDisk;
 
     fn at(ms: u64, wall_ms: u64) -> Now {
         Now { ms, wall_ms }
@@ -232,13 +238,13 @@ mod tests {
     #[test]
     fn a_restarted_node_goes_on_above_its_former_times() {
         let directory = tempfile::tempdir().unwrap();
-        let (mut mark, mut hlc) = ClockMark::open(directory.path(), 1, 10, 1_000_000).unwrap();
+        let (mut mark, mut hlc) = ClockMark::open(&SystemDisk, directory.path(), 1, 10, 1_000_000).unwrap();
         let last = hlc.stamp(at(50_000, 1_050_000));
         assert!(is_due(last, mark.durable()));
-        mark.raise(last, 1_050_000).unwrap();
+        mark.raise(&SystemDisk, last, 1_050_000).unwrap();
         let last = hlc.stamp(at(100_000, 1_100_000));
         // The wall clock is a quarter of an hour back after the restart.
-        let (_, mut hlc) = ClockMark::open(directory.path(), 1, 11, 1_000).unwrap();
+        let (_, mut hlc) = ClockMark::open(&SystemDisk, directory.path(), 1, 11, 1_000).unwrap();
         assert!(hlc.stamp(at(0, 1_000)) > last);
     }
 
@@ -246,7 +252,7 @@ mod tests {
     fn a_restarted_node_does_not_run_ahead_of_the_wall_clock() {
         let directory = tempfile::tempdir().unwrap();
         for (run, wall_ms) in [(10, 1_000_000), (11, 1_000_500), (12, 1_000_500), (13, 1_001_000)] {
-            let (_, mut hlc) = ClockMark::open(directory.path(), 1, run, wall_ms).unwrap();
+            let (_, mut hlc) = ClockMark::open(&SystemDisk, directory.path(), 1, run, wall_ms).unwrap();
             assert_eq!(hlc.stamp(at(1, wall_ms + 1)), from_wall(wall_ms + 1));
         }
     }
@@ -254,13 +260,19 @@ mod tests {
     #[test]
     fn a_mark_that_is_not_ours_is_refused() {
         let directory = tempfile::tempdir().unwrap();
-        ClockMark::open(directory.path(), 1, 10, 0).unwrap();
+        ClockMark::open(&SystemDisk, directory.path(), 1, 10, 0).unwrap();
         assert!(matches!(
-            ClockMark::open(directory.path(), 2, 11, 0),
+            ClockMark::open(&SystemDisk, directory.path(), 2, 11, 0),
             Err(ClockMarkError::OtherNode { found: 1, node: 2, .. })
         ));
-        assert!(matches!(ClockMark::open(directory.path(), 1, 10, 0), Err(ClockMarkError::RunReused { run: 10 })));
+        assert!(matches!(
+            ClockMark::open(&SystemDisk, directory.path(), 1, 10, 0),
+            Err(ClockMarkError::RunReused { run: 10 })
+        ));
         fs::write(directory.path().join("clock"), "quorate-clock 2 1 a 7").unwrap();
-        assert!(matches!(ClockMark::open(directory.path(), 1, 12, 0), Err(ClockMarkError::Malformed { .. })));
+        assert!(matches!(
+            ClockMark::open(&SystemDisk, directory.path(), 1, 12, 0),
+            Err(ClockMarkError::Malformed { .. })
+        ));
     }
 }

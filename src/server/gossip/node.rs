@@ -19,8 +19,8 @@ use super::message::BATCH_BYTES_MAX;
 use super::registry::GossipRegistry;
 use super::runtime::GossipRuntime;
 use super::tasks;
-use crate::net::clock::{Clock, SystemClock};
 use crate::net::links::Links;
+use crate::world::World;
 
 /// More than one side makes during a partition of minutes.
 const KEPT_OPERATIONS: usize = 200_000;
@@ -45,7 +45,11 @@ pub struct GossipConfig {
     pub data_dir: PathBuf,
     /// Picks the peers for anti-entropy, and those that relay.
     pub seed: u64,
-    pub clock: Arc<dyn Clock>,
+    pub world: World,
+    /// Operations that are kept for peers that lag. One that lags more gets the state.
+    pub kept_operations: usize,
+    /// The bytes at which a page of operations or of the state ends.
+    pub page_bytes: usize,
     /// Events that are kept for watchers, at most. A watcher that falls behind further is cut off.
     pub watch_history: usize,
     /// How often a watcher gets its position though nothing changes.
@@ -64,7 +68,9 @@ impl GossipConfig {
             is_open_to_clients: true,
             data_dir,
             seed: node,
-            clock: Arc::new(SystemClock),
+            world: World::system(),
+            kept_operations: KEPT_OPERATIONS,
+            page_bytes: BATCH_BYTES_MAX,
             watch_history: WATCH_HISTORY,
             watch_progress: WATCH_PROGRESS,
             flaws: GossipFlaws::default(),
@@ -99,9 +105,9 @@ async fn start_parts(config: GossipConfig, links: Links) -> Result<GossipNode, G
     let identity = links.identity().clone();
     // The policy that handshakes compare is the one that grants are ranked by.
     let policy = identity.policy.parse::<RankPolicy>().map_err(GossipStartError::Policy)?;
-    let wall_ms = config.clock.wall_ms();
-    let (directory, node) = (config.data_dir.join("ap"), config.node);
-    let opened = tokio::task::spawn_blocking(move || ClockMark::open(&directory, node, identity.run, wall_ms));
+    let wall_ms = config.world.clock.wall_ms();
+    let (disk, directory, node) = (config.world.disk.clone(), config.data_dir.join("ap"), config.node);
+    let opened = config.world.spawn_blocking(move || ClockMark::open(&*disk, &directory, node, identity.run, wall_ms));
     let (mark, hlc) = opened.await.expect("opening a mark does not panic")?;
     let mut peers = config.peers.clone();
     peers.remove(&config.node);
@@ -112,13 +118,13 @@ async fn start_parts(config: GossipConfig, links: Links) -> Result<GossipNode, G
         is_joining: config.is_joining,
         is_open_to_clients: config.is_open_to_clients,
         policy,
-        kept_operations: KEPT_OPERATIONS,
-        page_bytes: BATCH_BYTES_MAX,
+        kept_operations: config.kept_operations,
+        page_bytes: config.page_bytes,
         seed: config.seed,
         flaws: config.flaws,
     };
     let core = Core::new(core, hlc, Now { ms: 0, wall_ms });
-    let runtime = GossipRuntime::new(core, mark, config.clock, config.watch_history, config.watch_progress);
+    let runtime = GossipRuntime::new(core, mark, config.world, config.watch_history, config.watch_progress);
     let runtime = Arc::new(runtime);
     let tasks = tasks::spawn(&runtime, &peers, &links);
     let registry = Arc::new(GossipRegistry { runtime: Arc::clone(&runtime) });

@@ -2,7 +2,7 @@
 //! applied.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use async_trait::async_trait;
 use quorate_api::{
@@ -10,6 +10,7 @@ use quorate_api::{
     Revision, Token, WatchRequest,
 };
 use tokio::sync::Notify;
+use tokio::time::Instant;
 
 use super::clock::Now;
 use super::core::Core;
@@ -197,7 +198,7 @@ impl GossipRegistry {
                 return Err(no_quorum());
             }
             self.runtime.step(|core, _, effects| core.contacts().ask_applied(Some(question.id), effects));
-            let until = before(deadline).min(tokio::time::Instant::now() + ASK_AGAIN);
+            let until = before(deadline).min(Instant::now() + ASK_AGAIN);
             while missing > 0
                 && let Some(version) = question.next(until).await
             {
@@ -222,8 +223,8 @@ impl GossipRegistry {
 }
 
 /// Returns until when to wait so that an answer gets out before the deadline.
-fn before(deadline: Instant) -> tokio::time::Instant {
-    (deadline - MARGIN.min(deadline.saturating_duration_since(Instant::now()))).into()
+fn before(deadline: Instant) -> Instant {
+    deadline - MARGIN.min(deadline.saturating_duration_since(Instant::now()))
 }
 
 /// Asks again after each notice until there is an answer. None: the deadline is near.

@@ -21,7 +21,7 @@ use super::message::{Channel, Envelope, Message};
 use super::send_queue::SendQueue;
 use super::waiters::{OperationWaiters, Questions};
 use crate::feed::Feed;
-use crate::net::clock::Clock;
+use crate::world::World;
 
 /// A peer is late if the last ping that it has answered is this old: the next one is overdue.
 const LATE_AFTER_MS: u64 = PING_PERIOD_MS + 150;
@@ -29,7 +29,7 @@ const LATE_AFTER_MS: u64 = PING_PERIOD_MS + 150;
 /// State shared by the tasks, the registry and the node's handle.
 pub struct GossipRuntime {
     core: RwLock<Core>,
-    clock: Arc<dyn Clock>,
+    world: World,
     began_ms: u64,
     /// The connections to the peers.
     pub peers: RwLock<BTreeMap<NodeId, PeerConnections>>,
@@ -49,6 +49,7 @@ pub struct GossipRuntime {
     pub certainty_changes: watch::Sender<()>,
     /// The reads that wait to learn what peers have applied.
     pub quorum_reads: Questions<VersionVector>,
+    /// Only the one write that `marking_since` stands for takes this lock.
     mark: Mutex<ClockMark>,
     /// Up to here times may be given out: the mark on disk is no lower.
     durable: AtomicU64,
@@ -73,18 +74,11 @@ impl Drop for PeerConnections {
 }
 
 impl GossipRuntime {
-    pub fn new(
-        core: Core,
-        mark: ClockMark,
-        clock: Arc<dyn Clock>,
-        watch_history: usize,
-        progress_every: Duration,
-    ) -> Self {
+    pub fn new(core: Core, mark: ClockMark, world: World, watch_history: usize, progress_every: Duration) -> Self {
         let durable = AtomicU64::new(mark.durable());
         Self {
             core: RwLock::new(core),
-            began_ms: clock.boot_ms(),
-            clock,
+            began_ms: world.clock.boot_ms(),
             peers: RwLock::default(),
             changed: Notify::new(),
             unfinished: Notify::new(),
@@ -93,11 +87,12 @@ impl GossipRuntime {
             feed: Feed::of_events(watch_history),
             progress_every,
             is_stopped: watch::Sender::new(false),
-            quorum_reads: Questions::default(),
+            quorum_reads: Questions::new(world.random()),
             certainty_changes: watch::Sender::new(()),
             mark: Mutex::new(mark),
             durable,
             marking_since: Mutex::default(),
+            world,
         }
     }
 
@@ -110,7 +105,7 @@ impl GossipRuntime {
     }
 
     pub fn now(&self) -> Now {
-        Now { ms: self.clock.boot_ms() - self.began_ms, wall_ms: self.clock.wall_ms() }
+        Now { ms: self.world.clock.boot_ms() - self.began_ms, wall_ms: self.world.clock.wall_ms() }
     }
 
     /// Does one step of the core, and carries out its effects.
@@ -240,10 +235,10 @@ impl GossipRuntime {
         if since.is_none() {
             *since = Some(Instant::now());
             let runtime = Arc::clone(self);
-            tokio::task::spawn_blocking(move || {
+            self.world.threads.spawn_blocking(Box::new(move || {
                 runtime.raise_mark(time);
                 *runtime.marking_since() = None;
-            });
+            }));
         }
     }
 
@@ -258,7 +253,7 @@ impl GossipRuntime {
         }
         // `ap` always answers. Without a mark a restarted node relies on its wall clock and on its
         // peers.
-        let durable = match mark.raise(time, self.now().wall_ms) {
+        let durable = match mark.raise(&*self.world.disk, time, self.now().wall_ms) {
             Ok(()) => mark.durable(),
             Err(error) => {
                 tracing::error!("cannot write the clock mark: {error}");

@@ -1,6 +1,6 @@
 //! The tasks of a node: connections, and the core's tick.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -66,7 +66,7 @@ fn open_connections(runtime: &Arc<GossipRuntime>, peer: NodeId, addr: &str, link
 /// Reads from each peer's latest connection, because the peer no longer uses older ones.
 async fn accept_all(runtime: Arc<GossipRuntime>, mut accepted: mpsc::Receiver<Link>) {
     let mut readers = JoinSet::new();
-    let mut latest = HashMap::<NodeId, AbortHandle>::new();
+    let mut latest = BTreeMap::<NodeId, AbortHandle>::new();
     while let Some(link) = accepted.recv().await {
         let peer = link.peer;
         if let Some(connections) = runtime.peers.read().expect("no panic while held").get(&peer) {

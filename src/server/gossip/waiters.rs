@@ -1,6 +1,6 @@
 //! Callers that wait: for operations to be applied here, and for answers from peers.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard};
 
@@ -76,7 +76,7 @@ impl Drop for OperationWaiter<'_> {
 /// Open questions of one kind to several peers.
 pub struct Questions<T> {
     last_id: AtomicU64,
-    open: Mutex<HashMap<u64, Asker<T>>>,
+    open: Mutex<BTreeMap<u64, Asker<T>>>,
 }
 
 struct Asker<T> {
@@ -92,15 +92,14 @@ pub struct Question<'a, T> {
     answers: mpsc::UnboundedReceiver<T>,
 }
 
-impl<T> Default for Questions<T> {
-    fn default() -> Self {
-        // An answer to this node's former process must not fit a new question.
-        Self { last_id: AtomicU64::new(rand::random()), open: Mutex::default() }
-    }
-}
-
 impl<T> Questions<T> {
-    fn lock(&self) -> MutexGuard<'_, HashMap<u64, Asker<T>>> {
+    /// Takes a random first id: an answer to this node's former process must not fit a new
+    /// question.
+    pub fn new(first_id: u64) -> Self {
+        Self { last_id: AtomicU64::new(first_id), open: Mutex::default() }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<u64, Asker<T>>> {
         self.open.lock().expect("no panic while held")
     }
 
@@ -137,11 +136,6 @@ impl<T> Drop for Question<'_, T> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn two_processes_ask_under_different_ids() {
-        assert_ne!(Questions::<()>::default().ask().id, Questions::<()>::default().ask().id);
-    }
 
     #[test]
     fn a_waiter_is_woken_by_its_own_operation_alone() {

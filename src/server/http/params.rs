@@ -3,10 +3,11 @@
 
 use std::borrow::Cow;
 use std::fmt::Display;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use quorate_api::path::unquote_parameter;
 use quorate_api::{Consistency, IDENT_LEN_MAX, Mode, PAGE_LIMIT_DEFAULT, PAGE_LIMIT_MAX, Page, Position, Token};
+use tokio::time::Instant;
 
 use super::rejection::Rejection;
 use crate::registry::QueryOptions;

@@ -1,7 +1,6 @@
 //! A request as its handler sees it: path, parameters, headers and the body.
 
 use std::str::FromStr;
-use std::time::Instant;
 
 use axum::body::{Body, Bytes};
 use axum::http::request::Parts;
@@ -11,7 +10,7 @@ use quorate_api::path::unquote;
 use quorate_api::{Code, IdentError, Mode};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
-use tokio::time::timeout_at;
+use tokio::time::{Instant, timeout_at};
 
 use super::ApiContext;
 use super::admission::{Permit, Resource};
@@ -85,7 +84,7 @@ impl<'a> HttpRequest<'a> {
         if body.size_hint().lower() > BODY_LEN_MAX as u64 {
             return Err(too_large());
         }
-        let whole = timeout_at(deadline.into(), collect_body(body, self.permit)).await;
+        let whole = timeout_at(deadline, collect_body(body, self.permit)).await;
         let whole = whole.map_err(|_| Rejection::body_late())??;
         // A caller may hold its body back until its token is revoked.
         if self.service().is_revoked(self.caller) {

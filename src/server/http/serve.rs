@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
-use std::future::{Future, pending};
+use std::future::{Future, pending, poll_fn};
 use std::io;
 use std::pin::pin;
 use std::sync::{Arc, OnceLock};
@@ -17,7 +17,6 @@ use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use quorate_api::{Code, NodeId, ReadyBody, write};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
-use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{SetOnce, watch};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
@@ -33,6 +32,7 @@ use super::socket::{IdleTimer, Socket, WriteTimeout};
 use crate::metrics::Meter;
 use crate::panics::contained;
 use crate::service::WaitingService;
+use crate::world::network::{CallerListener, CallerStream};
 
 /// The default limit for connections at once.
 pub const MAX_CONNECTIONS_DEFAULT: usize = 16_384;
@@ -82,18 +82,22 @@ impl Default for ServeOptions {
 }
 
 /// Serves the API with default options.
-pub async fn serve(listener: TcpListener, api: HttpApi, shutdown: impl Future<Output = ()>) -> io::Result<()> {
+pub async fn serve(
+    listener: impl Into<Box<dyn CallerListener>>,
+    api: HttpApi,
+    shutdown: impl Future<Output = ()>,
+) -> io::Result<()> {
     serve_with(ServeOptions::default(), listener, api, shutdown).await
 }
 
 /// Serves the API until `shutdown`. Then streams end at once, and calls have five seconds.
 pub async fn serve_with(
     options: ServeOptions,
-    listener: TcpListener,
+    listener: impl Into<Box<dyn CallerListener>>,
     api: impl Into<ApiSlot>,
     shutdown: impl Future<Output = ()>,
 ) -> io::Result<()> {
-    let api = api.into();
+    let (mut listener, api) = (listener.into(), api.into());
     let mut shutdown = pin!(shutdown);
     let spare_options = Arc::new(ServeOptions {
         handshake_timeout: options.handshake_timeout.min(SPARE_TIMEOUT),
@@ -123,12 +127,12 @@ pub async fn serve_with(
                 }
                 spare.join_next().await;
             }
-            accepted = listener.accept(), if !is_full => match accepted {
-                Ok((stream, _)) if has_room => {
+            accepted = poll_fn(|cx| listener.poll_accept(cx)), if !is_full => match accepted {
+                Ok(stream) if has_room => {
                     let connection = serve_stream(stream, false, api.clone(), options.clone(), stopping.clone());
                     connections.spawn(contained(connection));
                 }
-                Ok((stream, _)) => {
+                Ok(stream) => {
                     options.meter.connections_refused.inc();
                     let connection = serve_stream(stream, true, api.clone(), spare_options.clone(), stopping.clone());
                     spare_queue.push_back((Instant::now() + SPARE_TIME_MIN, spare.spawn(contained(connection))));
@@ -171,7 +175,7 @@ enum Encryption {
 
 /// Serves one connection, and closes it.
 async fn serve_stream(
-    stream: TcpStream,
+    stream: Box<dyn CallerStream>,
     spare: bool,
     api: ApiSlot,
     options: Arc<ServeOptions>,

@@ -2,17 +2,16 @@
 
 use std::future::poll_fn;
 use std::io::{self, IoSlice};
-use std::net::Shutdown;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use hyper::rt::{Sleep, Timer};
-use socket2::SockRef;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, timeout};
+
+use crate::world::network::CallerStream;
 
 /// The bytes that a slow caller has to read within the timeout, or else the whole answer. If any
 /// progress would do, a byte now and then would hold a long answer in memory.
@@ -24,12 +23,10 @@ const TLS_HANDSHAKE: u8 = 0x16;
 
 /// A socket that hyper uses by reference, so that the connection's task can watch and end it. Only
 /// that task takes the lock.
-pub(super) struct Socket(Mutex<TcpStream>);
+pub(super) struct Socket(Mutex<Box<dyn CallerStream>>);
 
 impl Socket {
-    pub fn new(stream: TcpStream) -> Self {
-        // Answers are written whole: waiting to fill a segment would only delay them.
-        let _ = stream.set_nodelay(true);
+    pub fn new(stream: Box<dyn CallerStream>) -> Self {
         Self(Mutex::new(stream))
     }
 
@@ -54,16 +51,16 @@ impl Socket {
     /// Sends no more, and waits until the caller does the same. If a socket is closed with unread
     /// bytes, the caller gets a reset instead of its answer (RFC 9112, 9.6).
     pub async fn linger(&self) {
-        let _ = SockRef::from(&*self.stream()).shutdown(Shutdown::Write);
+        let _ = poll_fn(|cx| Pin::new(&mut *self.stream()).poll_shutdown(cx)).await;
         while let Ok(Ok(true)) = timeout(LINGER_TIMEOUT, self.discard()).await {}
     }
 
     /// Closes the socket, and drops what the kernel has not sent yet.
     pub fn reset(self) {
-        let _ = SockRef::from(&*self.stream()).set_linger(Some(Duration::ZERO));
+        self.0.into_inner().unwrap_or_else(PoisonError::into_inner).reset();
     }
 
-    fn stream(&self) -> MutexGuard<'_, TcpStream> {
+    fn stream(&self) -> MutexGuard<'_, Box<dyn CallerStream>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -118,7 +115,11 @@ impl IdleTimer {
 
 impl Timer for IdleTimer {
     fn sleep(&self, duration: Duration) -> Pin<Box<dyn Sleep>> {
-        self.sleep_until(std::time::Instant::now() + duration)
+        self.sleep_until(self.now() + duration)
+    }
+
+    fn now(&self) -> std::time::Instant {
+        Instant::now().into_std()
     }
 
     fn sleep_until(&self, deadline: std::time::Instant) -> Pin<Box<dyn Sleep>> {

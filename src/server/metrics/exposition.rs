@@ -1,5 +1,11 @@
 //! The list of all metrics, with the source of each value.
 
+#![allow(
+    clippy::disallowed_methods,
+    clippy::disallowed_types,
+    reason = "these are facts of the process, on which no decision depends"
+)]
+
 use std::fmt;
 use std::fs;
 use std::sync::Arc;

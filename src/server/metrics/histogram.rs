@@ -2,10 +2,11 @@
 
 use std::fmt;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use futures_util::FutureExt;
 use prometheus_client::encoding::MetricEncoder;
+use tokio::time::Instant;
 
 /// The upper bounds of the buckets in microseconds, from a fast disk's sync to a long call.
 const BOUNDS: [u64; 16] = [

@@ -80,6 +80,7 @@ pub fn descriptor_limit() -> Option<u64> {
 }
 
 /// Returns the time in seconds since 1970.
+#[allow(clippy::disallowed_methods, reason = "no decision depends on a metric")]
 pub fn now() -> i64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs() as i64)
 }

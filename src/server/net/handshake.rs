@@ -1,7 +1,7 @@
 //! The handshake that begins every connection: the dialling node says who it is, and the other one
 //! accepts, or refuses with one line that both operators see (protocol T1).
 
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 use std::io::{self, Cursor};
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -22,8 +22,8 @@ use super::link::{Link, encode_frame, from_payload, invalid, read_frame, to_payl
 use super::links::{DialError, Shared};
 use super::peers::{Admission, PeerRefusal};
 use super::tls::{PeerCertificate, certificate_name, tls_error};
-use super::transport::{IncomingStream, ReadHalf, StreamListener, WriteHalf};
 use crate::panics::contained;
+use crate::world::network::{IncomingStream, ReadHalf, StreamListener, WriteHalf};
 
 const MAGIC: [u8; 4] = *b"QRT1";
 /// The longest first frame, which is read before the peer is known.
@@ -289,7 +289,7 @@ async fn accept(shared: &Shared, stream: IncomingStream) -> io::Result<()> {
         }
         // Held until this node knows its cluster and listens anew: a refusal would count as this
         // node's word on the peer's membership.
-        let _ = shared.acceptors.subscribe().wait_for(HashMap::is_empty).await;
+        let _ = shared.acceptors.subscribe().wait_for(BTreeMap::is_empty).await;
         return Ok(());
     }
     let mismatch = mismatch.or_else(|| hello.mismatch(me));

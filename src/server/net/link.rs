@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 use super::fault::{Direction, FaultEffect, FaultTable};
 use super::peers::LinkGuard;
-use super::transport::{ReadHalf, WriteHalf};
+use crate::world::network::{ReadHalf, WriteHalf};
 
 /// The longest payload of a frame: room for the answer to a batch whose every command was refused,
 /// each with an entry that has the longest meta.

@@ -3,7 +3,7 @@
 //! A cut link behaves as a cut cable does. A dial hangs until the caller's deadline, and frames on
 //! their way arrive after the heal if the connection is still open.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -25,7 +25,7 @@ use super::peers::{
     RemovedNodes,
 };
 use super::tls::PeerTls;
-use super::transport::{BoundAddress, ReadHalf, Transport, WriteHalf};
+use crate::world::network::{BoundAddress, ReadHalf, Transport, WriteHalf};
 
 pub use super::identity::{NodeIdentity, NodeInfo, Purpose};
 pub use super::peers::LEAVE_TIMEOUT;
@@ -51,7 +51,7 @@ pub(super) struct Shared {
     pub(super) faults: FaultTable,
     removed: RemovedNodes,
     at: SocketAddr,
-    pub(super) acceptors: watch::Sender<HashMap<Purpose, mpsc::Sender<Link>>>,
+    pub(super) acceptors: watch::Sender<BTreeMap<Purpose, mpsc::Sender<Link>>>,
     pub(super) refusals: RefusalLog,
     /// The last info from each node, this one included.
     infos: Mutex<BTreeMap<NodeId, NodeInfo>>,
@@ -263,7 +263,7 @@ impl Links {
         for task in self.shared.tasks.lock().expect("no panic while held").drain(..) {
             task.abort();
         }
-        self.shared.acceptors.send_modify(HashMap::clear);
+        self.shared.acceptors.send_modify(BTreeMap::clear);
     }
 }
 
@@ -379,7 +379,7 @@ type LinksInOrder = BTreeMap<u64, Weak<Notify>>;
 pub(super) struct IncomingLinks {
     arrived: AtomicU64,
     /// The connections that are read of each member, or of all other nodes.
-    read: Mutex<HashMap<(Option<NodeId>, Purpose), LinksInOrder>>,
+    read: Mutex<BTreeMap<(Option<NodeId>, Purpose), LinksInOrder>>,
 }
 
 impl IncomingLinks {

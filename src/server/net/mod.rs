@@ -1,9 +1,7 @@
-//! Connections between nodes, and the time: all that the protocols know of the world outside.
+//! Connections between nodes.
 //!
 //! To follow a message from one node to another, read in this order:
 //!
-//! - [`clock`]: the time, and when waiting calls go on in one batch
-//! - [`transport`]: TCP streams between addresses
 //! - [`fault`]: links that a test has cut, slowed down or made lossy
 //! - [`identity`]: what a node says of itself, and the version of the protocol
 //! - [`link`]: one connection, cut into frames
@@ -13,8 +11,9 @@
 //! - [`tls`]: certificates, and mutual TLS between nodes
 //! - [`cluster_key`]: the key that all nodes share
 //! - [`rpc`]: many requests and their answers over one connection
+//! - [`batch_timer`]: when waiting calls go on in one batch
 
-pub mod clock;
+pub mod batch_timer;
 pub mod cluster_key;
 pub mod fault;
 pub mod handshake;
@@ -24,4 +23,3 @@ pub mod links;
 pub mod peers;
 pub mod rpc;
 pub mod tls;
-pub mod transport;

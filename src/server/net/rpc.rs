@@ -1,7 +1,7 @@
 //! Many requests and their answers over one connection. Each request has an id, and a caller that
 //! waits for its answer.
 
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -154,7 +154,7 @@ impl RpcQueue {
     /// Sends the requests over a connection until it breaks or is closed for a late answer, or all
     /// clients are gone. Calls `on_answer` at each answer.
     pub async fn carry(&mut self, link: Link, late: LateAnswer, on_answer: impl Fn() + Send + 'static) {
-        let in_flight = Arc::new(Mutex::new(InFlight { requests: HashMap::new(), last_answer: Instant::now() }));
+        let in_flight = Arc::new(Mutex::new(InFlight { requests: BTreeMap::new(), last_answer: Instant::now() }));
         let Link { reader, mut writer, .. } = link;
         let mut reading = JoinSet::new();
         reading.spawn(read_answers(reader, on_answer, in_flight.clone()));
@@ -215,7 +215,7 @@ pub struct RpcClients {
     purpose: Purpose,
     queue_len_max: usize,
     late: LateAnswer,
-    open: Mutex<HashMap<NodeId, RpcClient>>,
+    open: Mutex<BTreeMap<NodeId, RpcClient>>,
 }
 
 impl RpcClients {
@@ -243,7 +243,7 @@ impl RpcClients {
 /// Requests that were sent over a connection and have no answer.
 struct InFlight {
     /// The requests by id, with the time at which each was sent.
-    requests: HashMap<u64, (Arc<Request>, Instant)>,
+    requests: BTreeMap<u64, (Arc<Request>, Instant)>,
     last_answer: Instant,
 }
 

@@ -28,7 +28,7 @@ use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 use x509_cert::Certificate;
 use x509_cert::der::Decode;
 
-use super::transport::{ReadHalf, WriteHalf};
+use crate::world::network::{ReadHalf, WriteHalf};
 
 /// The reason for which files are no TLS configuration: one line that names the file.
 #[derive(Debug, thiserror::Error)]
@@ -99,6 +99,7 @@ fn provider() -> Arc<CryptoProvider> {
 }
 
 fn read(file: &Path) -> Result<Vec<u8>, TlsError> {
+    #[allow(clippy::disallowed_methods, reason = "certificates are left out of the simulation")]
     fs::read(file).map_err(|source| TlsError::Unreadable { file: file.display().to_string(), source })
 }
 

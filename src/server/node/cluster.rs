@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::pending;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use async_trait::async_trait;
 use quorate_api::{
@@ -12,8 +12,7 @@ use quorate_api::{
     RecordId, RejectedStatus,
 };
 use tokio::sync::watch;
-use tokio::task::spawn_blocking;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::identity::IdentityStore;
 use crate::cluster::{Backup, ChangeRefusal, Cluster, MembershipChange, MembershipOutcome};
@@ -101,7 +100,7 @@ impl Cluster for NodeView {
     }
 
     async fn take_snapshot(&self, deadline: Instant) -> Result<u64, FailureReason> {
-        self.raft.take_snapshot(deadline.into()).await
+        self.raft.take_snapshot(deadline).await
     }
 
     fn conflicts(&self, after: Option<&RecordId>, limit: usize) -> Result<Vec<ConflictRecord>, FailureReason> {
@@ -155,7 +154,7 @@ impl Cluster for NodeView {
         let probing = peers.map(|(id, member)| {
             let links = self.links.clone();
             let addr = links.address(id).unwrap_or(member.peer);
-            tokio::spawn(async move { (id, links.probe(id, &addr, deadline.into()).await) })
+            tokio::spawn(async move { (id, links.probe(id, &addr, deadline).await) })
         });
         let mut probes = BTreeMap::new();
         for probed in probing.collect::<Vec<_>>() {
@@ -216,8 +215,7 @@ impl Follower {
             why = self.refused_as_removed() => why,
             why = self.follow_log(&mut rosters) => why,
         };
-        let identity = self.identity.clone();
-        let _ = spawn_blocking(move || identity.set_removed()).await;
+        self.identity.on_disk(IdentityStore::set_removed).await;
         self.removed.send_replace(Some(why));
     }
 
@@ -260,8 +258,10 @@ impl Follower {
                 continue;
             }
             self.links.refuse_removed(roster.removed.iter().copied());
-            let (identity, stored) = (self.identity.clone(), roster.clone());
-            let _ = spawn_blocking(move || identity.update(&stored.members(), &stored.disks(), &stored.removed)).await;
+            let stored = roster.clone();
+            self.identity
+                .on_disk(move |identity| identity.update(&stored.members(), &stored.disks(), &stored.removed))
+                .await;
             self.links.notify_members_changed();
             self.gossip.set_members(members, roster.removed.clone());
         }

@@ -284,6 +284,25 @@ pub struct Config {
     pub control: Option<SocketAddr>,
     pub exit_with_stdin: bool,
     pub flaws: Vec<Flaw>,
+    /// Tiny thresholds in place of the usual ones. No flag sets them.
+    #[doc(hidden)]
+    pub thresholds: Option<Thresholds>,
+}
+
+/// The sizes at which a node takes its rarer paths. A simulation draws tiny ones, since a run of
+/// seconds would never reach the usual ones.
+#[derive(Clone, Copy, Debug)]
+pub struct Thresholds {
+    /// `cp`: log entries after which a snapshot is taken, and those that are kept behind it.
+    pub snapshot_every: u64,
+    pub log_kept: u64,
+    /// `cp`: bytes of the whole log, of its part in memory, and of its journal.
+    pub log_bytes: u64,
+    pub cache_bytes: usize,
+    pub journal_bytes: usize,
+    /// `ap`: operations that are kept for peers that lag, and bytes of a page.
+    pub kept_operations: usize,
+    pub page_bytes: usize,
 }
 
 /// Flags that do not fit together: one line with the way to fix them.
@@ -362,6 +381,7 @@ impl TryFrom<ServeArgs> for Config {
             control: args.control,
             exit_with_stdin: args.exit_with_stdin,
             flaws: args.flaw,
+            thresholds: None,
         })
     }
 }

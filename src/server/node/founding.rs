@@ -19,6 +19,7 @@ use super::identity::{FoundingRecord, IdentityStore, StoredIdentity, empty_disk}
 use crate::net::link::{from_payload, to_payload};
 use crate::net::links::{DialError, Links, Purpose, REPLACE_NODE};
 use crate::panics::contained;
+use crate::world::World;
 
 /// The time for a dial and a question, which take five round trips with TLS.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -113,6 +114,7 @@ fn claim(links: &Links) -> Option<String> {
 /// before `found_after`: the members of a cluster that has grown may not be in the list, but dial
 /// the nodes that they know about once a second.
 pub async fn found(
+    world: &World,
     links: &Links,
     identity: &Arc<IdentityStore>,
     found_after: Duration,
@@ -136,7 +138,7 @@ pub async fn found(
             }
             RoundResult::AllEmpty(mut disks) => {
                 disks.insert(me.node, me.disk);
-                let cluster = format!("{:016x}", rand::random::<u64>());
+                let cluster = format!("{:016x}", world.random());
                 return (FoundingRecord { cluster, members: me.members, disks }, true);
             }
             RoundResult::Silent(nodes) => (format!("no answer from {nodes} of --cluster yet"), PAUSE),

@@ -1,19 +1,19 @@
 //! The identity that a data directory belongs to. It wins over the command line.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{self, File};
-use std::io::{self, Write};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use quorate_api::NodeId;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
-use tokio::task::spawn_blocking;
 
 use super::config::Config;
 use crate::net::links::{Purpose, REPLACE_NODE};
 use crate::net::peers::{Admission, AdmissionRule};
+use crate::world::World;
+use crate::world::disk::{Disk, SystemDisk};
 
 /// The version of the layout of a data directory.
 const FORMAT: u32 = 3;
@@ -45,12 +45,12 @@ pub struct StoredIdentity {
 }
 
 impl StoredIdentity {
-    fn new(node: NodeId, initial: &InitialCluster) -> Self {
+    fn new(world: &World, node: NodeId, initial: &InitialCluster) -> Self {
         Self {
             format: FORMAT,
             cluster: initial.cluster.clone().unwrap_or_default(),
             node,
-            disk: rand::random(),
+            disk: world.random(),
             disks: BTreeMap::new(),
             members: initial.members.clone(),
             founder: false,
@@ -90,7 +90,7 @@ pub enum IdentityError {
 
 /// Returns whether a directory belongs to a node already.
 pub fn is_taken(dir: &Path) -> bool {
-    dir.join(FILE).exists()
+    SystemDisk.exists(&dir.join(FILE))
 }
 
 /// The record that the founder stores first: the cluster's id, and the addresses and disk ids of
@@ -122,7 +122,7 @@ impl InitialCluster {
 /// Reads the identity of a data directory, and changes nothing.
 pub fn read(dir: &Path) -> Result<StoredIdentity, IdentityError> {
     let shown = || dir.display().to_string();
-    match fs::read(dir.join(FILE)) {
+    match SystemDisk.read(&dir.join(FILE)) {
         Ok(bytes) => parse(dir, &bytes),
         Err(e) if e.kind() == io::ErrorKind::NotFound => Err(IdentityError::Missing { dir: shown() }),
         Err(source) => Err(IdentityError::Unusable { dir: shown(), source }),
@@ -143,15 +143,20 @@ fn parse(dir: &Path, bytes: &[u8]) -> Result<StoredIdentity, IdentityError> {
 }
 
 /// Opens a data directory, or makes one for this node. True: the directory has been used before.
-pub fn open(dir: &Path, node: NodeId, initial: &InitialCluster) -> Result<(StoredIdentity, bool), IdentityError> {
+pub fn open(
+    world: &World,
+    dir: &Path,
+    node: NodeId,
+    initial: &InitialCluster,
+) -> Result<(StoredIdentity, bool), IdentityError> {
     let shown = || dir.display().to_string();
     let unusable = |source| IdentityError::Unusable { dir: shown(), source };
-    if dir.is_file() {
-        return Err(IdentityError::File { dir: shown() });
-    }
-    fs::create_dir_all(dir).map_err(unusable)?;
-    let path = dir.join(FILE);
-    match fs::read(&path) {
+    let disk = &*world.disk;
+    disk.create_directory(dir).map_err(|source| match source.kind() {
+        io::ErrorKind::NotADirectory if disk.exists(dir) => IdentityError::File { dir: shown() },
+        _ => unusable(source),
+    })?;
+    match disk.read(&dir.join(FILE)) {
         Ok(bytes) => {
             let mut found = parse(dir, &bytes)?;
             if found.cluster.is_empty() {
@@ -165,16 +170,16 @@ pub fn open(dir: &Path, node: NodeId, initial: &InitialCluster) -> Result<(Store
                 return Err(IdentityError::Removed { dir: shown(), node });
             }
             // A directory that has become read-only is reported before the node serves.
-            probe_writable(dir).map_err(unusable)?;
+            probe_writable(disk, dir).map_err(unusable)?;
             Ok((found, true))
         }
         Err(e) if e.kind() == io::ErrorKind::NotFound => {
             // A voter that has lost its identity must not vote a second time in the same term.
-            if dir.join("raft").exists() {
+            if disk.exists(&dir.join("raft")) {
                 return Err(IdentityError::Missing { dir: shown() });
             }
-            let identity = StoredIdentity::new(node, initial);
-            write(dir, &path, &identity).map_err(unusable)?;
+            let identity = StoredIdentity::new(world, node, initial);
+            write(disk, dir, &identity).map_err(unusable)?;
             Ok((identity, false))
         }
         Err(e) => Err(unusable(e)),
@@ -183,8 +188,8 @@ pub fn open(dir: &Path, node: NodeId, initial: &InitialCluster) -> Result<(Store
 
 /// Writes the identity into a directory that already has a cluster's data.
 pub fn create(dir: &Path, node: NodeId, initial: &InitialCluster) -> Result<(), IdentityError> {
-    let identity = StoredIdentity { joining: false, ..StoredIdentity::new(node, initial) };
-    write(dir, &dir.join(FILE), &identity)
+    let identity = StoredIdentity { joining: false, ..StoredIdentity::new(&World::system(), node, initial) };
+    write(&SystemDisk, dir, &identity)
         .map_err(|source| IdentityError::Unusable { dir: dir.display().to_string(), source })
 }
 
@@ -193,20 +198,31 @@ pub fn create(dir: &Path, node: NodeId, initial: &InitialCluster) -> Result<(), 
 /// The identity is never locked while the disk is written: a disk that hangs must not hold up
 /// handshakes.
 pub struct IdentityStore {
+    world: World,
     dir: PathBuf,
     identity: Mutex<StoredIdentity>,
     /// The ids of all starts from this directory.
     starts: Vec<u64>,
     /// Locked while the file is written, so that no older content replaces a newer one.
-    writing: Mutex<()>,
+    writing: tokio::sync::Mutex<()>,
     /// Notified of changes that nobody waits for.
     changed: Notify,
 }
 
 impl IdentityStore {
-    pub fn new(dir: &Path, identity: StoredIdentity, starts: Vec<u64>) -> Self {
+    pub fn new(world: &World, dir: &Path, identity: StoredIdentity, starts: Vec<u64>) -> Self {
         let (writing, changed) = Default::default();
-        Self { dir: dir.to_owned(), identity: Mutex::new(identity), starts, writing, changed }
+        Self { world: world.clone(), dir: dir.to_owned(), identity: Mutex::new(identity), starts, writing, changed }
+    }
+
+    /// Calls a method that writes, away from the threads that serve requests. Returns none if the
+    /// node has stopped before it.
+    pub async fn on_disk<T: Send + 'static>(
+        self: &Arc<Self>,
+        write: impl FnOnce(&Self) -> T + Send + 'static,
+    ) -> Option<T> {
+        let store = self.clone();
+        self.world.spawn_blocking(move || write(&store)).await.ok()
     }
 
     /// Returns a copy of the identity.
@@ -248,7 +264,7 @@ impl IdentityStore {
         let FoundingRecord { cluster, members, disks } = record;
         let next = StoredIdentity { cluster, members, disks, founder, ..self.current() };
         // No peer may hear of the cluster before it is on disk. Nothing else writes until then.
-        write(&self.dir, &self.dir.join(FILE), &next)
+        write(&*self.world.disk, &self.dir, &next)
             .map_err(|source| IdentityError::Unusable { dir: self.dir.display().to_string(), source })?;
         *self.identity() = next;
         Ok(())
@@ -271,16 +287,14 @@ impl IdentityStore {
     pub async fn write_in_background(self: Arc<Self>) {
         loop {
             self.changed.notified().await;
-            let store = self.clone();
-            let _ = spawn_blocking(move || store.write_or_log()).await;
+            self.on_disk(Self::write_or_log).await;
         }
     }
 
     fn write_or_log(&self) {
-        let _writing = self.writing.lock().expect("no panic while held");
-        let path = self.dir.join(FILE);
-        if let Err(e) = write(&self.dir, &path, &self.current()) {
-            tracing::error!("cannot write {}: {e}", path.display());
+        let _writing = self.world.block_on(self.writing.lock());
+        if let Err(e) = write(&*self.world.disk, &self.dir, &self.current()) {
+            tracing::error!("cannot write {}: {e}", self.dir.join(FILE).display());
         }
     }
 
@@ -333,20 +347,14 @@ impl AdmissionRule for IdentityStore {
     }
 }
 
-fn probe_writable(dir: &Path) -> io::Result<()> {
+fn probe_writable(disk: &dyn Disk, dir: &Path) -> io::Result<()> {
     let path = dir.join(".writable");
-    File::create(&path)?;
-    fs::remove_file(path)
+    disk.open(&path)?;
+    disk.remove(&path)
 }
 
-/// Replaces the file whole or not at all, even if the power fails.
-fn write(dir: &Path, path: &Path, identity: &StoredIdentity) -> io::Result<()> {
-    let new = path.with_extension("new");
-    let mut file = File::create(&new)?;
-    file.write_all(&serde_json::to_vec_pretty(identity)?)?;
-    file.sync_all()?;
-    fs::rename(&new, path)?;
-    File::open(dir)?.sync_all()
+fn write(disk: &dyn Disk, dir: &Path, identity: &StoredIdentity) -> io::Result<()> {
+    disk.replace(&dir.join(FILE), &serde_json::to_vec_pretty(identity)?)
 }
 
 /// Returns the line for a node whose disk is not the one that the cluster knows.
@@ -359,6 +367,8 @@ pub fn empty_disk(node: NodeId) -> String {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
 
     fn members() -> InitialCluster {
@@ -369,7 +379,7 @@ mod tests {
     /// would be advised to replace a healthy node.
     #[test]
     fn the_keys_of_the_file_change_only_with_its_format() {
-        let json = serde_json::to_value(StoredIdentity::new(1, &members())).unwrap();
+        let json = serde_json::to_value(StoredIdentity::new(&World::system(), 1, &members())).unwrap();
         let keys = json.as_object().unwrap().keys().map(String::as_str).collect::<BTreeSet<_>>();
         assert_eq!(
             (FORMAT, keys),
@@ -396,12 +406,12 @@ mod tests {
     #[test]
     fn a_known_node_with_another_disk_is_refused_also_after_a_restart() {
         let dir = tempfile::tempdir().unwrap();
-        let (identity, _) = open(dir.path(), 1, &members()).unwrap();
-        let store = IdentityStore::new(dir.path(), identity, Vec::new());
+        let (identity, _) = open(&World::system(), dir.path(), 1, &members()).unwrap();
+        let store = IdentityStore::new(&World::system(), dir.path(), identity, Vec::new());
         store.update(&members().members, &[(2, 77)].into(), &BTreeSet::new());
         for _ in 0..2 {
-            let (identity, _) = open(dir.path(), 1, &members()).unwrap();
-            let store = IdentityStore::new(dir.path(), identity, Vec::new());
+            let (identity, _) = open(&World::system(), dir.path(), 1, &members()).unwrap();
+            let store = IdentityStore::new(&World::system(), dir.path(), identity, Vec::new());
             assert_eq!(store.admission(2, 77, Purpose::Election), Admission::Member);
             assert_eq!(store.admission(2, 78, Purpose::Election), Admission::Refused(empty_disk(2)));
         }
@@ -410,8 +420,8 @@ mod tests {
     #[test]
     fn of_two_copies_that_start_together_only_one_is_admitted() {
         let dir = tempfile::tempdir().unwrap();
-        let (identity, _) = open(dir.path(), 1, &members()).unwrap();
-        let store = IdentityStore::new(dir.path(), identity, Vec::new());
+        let (identity, _) = open(&World::system(), dir.path(), 1, &members()).unwrap();
+        let store = IdentityStore::new(&World::system(), dir.path(), identity, Vec::new());
         assert!(store.note_start(2, None, 10));
         // Both were asked for start 10, over two connections each.
         assert_eq!([11, 12, 11, 12].map(|start| store.note_start(2, Some(10), start)), [true, false, true, false]);
@@ -421,8 +431,8 @@ mod tests {
     #[test]
     fn a_write_that_hangs_holds_up_no_handshake() {
         let dir = tempfile::tempdir().unwrap();
-        let (identity, _) = open(dir.path(), 1, &members()).unwrap();
-        let store = Arc::new(IdentityStore::new(dir.path(), identity, Vec::new()));
+        let (identity, _) = open(&World::system(), dir.path(), 1, &members()).unwrap();
+        let store = Arc::new(IdentityStore::new(&World::system(), dir.path(), identity, Vec::new()));
         // A pipe cannot be opened for writing before it has a reader.
         let pipe = dir.path().join("identity.new");
         assert!(std::process::Command::new("mkfifo").arg(&pipe).status().unwrap().success());
@@ -440,8 +450,8 @@ mod tests {
     #[test]
     fn an_unknown_node_does_not_block_an_id() {
         let dir = tempfile::tempdir().unwrap();
-        let (identity, _) = open(dir.path(), 1, &members()).unwrap();
-        let store = IdentityStore::new(dir.path(), identity, Vec::new());
+        let (identity, _) = open(&World::system(), dir.path(), 1, &members()).unwrap();
+        let store = IdentityStore::new(&World::system(), dir.path(), identity, Vec::new());
         // This node may have been away while node 4 was added.
         assert_eq!(store.admission(4, 66, Purpose::Election), Admission::Guest);
         assert_eq!(store.admission(4, 66, Purpose::Forward), Admission::Later);
@@ -455,37 +465,43 @@ mod tests {
     fn a_removal_is_kept_and_a_removed_node_does_not_start_again() {
         let dir = tempfile::tempdir().unwrap();
         let initial = InitialCluster { cluster: Some("blue".to_owned()), ..members() };
-        let (identity, _) = open(dir.path(), 1, &initial).unwrap();
-        let store = IdentityStore::new(dir.path(), identity, Vec::new());
+        let (identity, _) = open(&World::system(), dir.path(), 1, &initial).unwrap();
+        let store = IdentityStore::new(&World::system(), dir.path(), identity, Vec::new());
         let left = [(1, "a:1".to_owned()), (3, "c:1".to_owned())].into();
         store.update(&left, &BTreeMap::new(), &[2].into());
         // An older list of removed nodes does not bring node 2 back.
         store.update(&left, &BTreeMap::new(), &BTreeSet::new());
-        let (identity, _) = open(dir.path(), 1, &initial).unwrap();
+        let (identity, _) = open(&World::system(), dir.path(), 1, &initial).unwrap();
         assert_eq!((&identity.members, &identity.removed), (&left, &[2].into()));
-        IdentityStore::new(dir.path(), identity, Vec::new()).set_removed();
-        let refused = open(dir.path(), 1, &initial).unwrap_err();
+        IdentityStore::new(&World::system(), dir.path(), identity, Vec::new()).set_removed();
+        let refused = open(&World::system(), dir.path(), 1, &initial).unwrap_err();
         assert!(matches!(refused, IdentityError::Removed { node: 1, .. }), "{refused}");
     }
 
     #[test]
     fn a_directory_is_refused_to_another_node_and_to_another_release_and_is_left_as_it_was() {
         let dir = tempfile::tempdir().unwrap();
-        let (made, there) = open(dir.path(), 1, &members()).unwrap();
+        let (made, there) = open(&World::system(), dir.path(), 1, &members()).unwrap();
         assert!(!there);
-        let (found, there) = open(dir.path(), 1, &members()).unwrap();
+        let (found, there) = open(&World::system(), dir.path(), 1, &members()).unwrap();
         assert!(there);
         assert_eq!(made, found, "the stored identity wins");
         let path = dir.path().join(FILE);
         let before = fs::read(&path).unwrap();
-        assert!(matches!(open(dir.path(), 2, &members()), Err(IdentityError::AnotherNode { theirs: 1, .. })));
+        assert!(matches!(
+            open(&World::system(), dir.path(), 2, &members()),
+            Err(IdentityError::AnotherNode { theirs: 1, .. })
+        ));
         assert_eq!(fs::read(&path).unwrap(), before);
         fs::write(&path, br#"{"format": 9, "whatever": 1}"#).unwrap();
-        assert!(matches!(open(dir.path(), 1, &members()), Err(IdentityError::AnotherFormat { theirs: 9, .. })));
+        assert!(matches!(
+            open(&World::system(), dir.path(), 1, &members()),
+            Err(IdentityError::AnotherFormat { theirs: 9, .. })
+        ));
         fs::write(&path, b"{").unwrap();
-        assert!(matches!(open(dir.path(), 1, &members()), Err(IdentityError::Damaged { .. })));
+        assert!(matches!(open(&World::system(), dir.path(), 1, &members()), Err(IdentityError::Damaged { .. })));
         fs::remove_file(&path).unwrap();
         fs::create_dir(dir.path().join("raft")).unwrap();
-        assert!(matches!(open(dir.path(), 1, &members()), Err(IdentityError::Missing { .. })));
+        assert!(matches!(open(&World::system(), dir.path(), 1, &members()), Err(IdentityError::Missing { .. })));
     }
 }

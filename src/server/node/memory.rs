@@ -1,5 +1,11 @@
 //! Gives freed memory back to the system.
 
+#![allow(
+    clippy::disallowed_methods,
+    clippy::disallowed_types,
+    reason = "the allocator belongs to the process, not to a node"
+)]
+
 use std::time::Duration;
 
 use libmimalloc_sys::{mi_collect, mi_option_set_default, mi_option_t, mi_thread_init};

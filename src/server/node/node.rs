@@ -11,9 +11,8 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use quorate_api::{Mode, NodeId};
-use tokio::net::TcpListener;
 use tokio::sync::{oneshot, watch};
-use tokio::task::{AbortHandle, JoinHandle, spawn_blocking};
+use tokio::task::{AbortHandle, JoinHandle};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::cluster::{Follower, NodeView, redial_refused, refused_by_majority};
@@ -29,11 +28,13 @@ use crate::http::{self, ApiSlot, HttpState};
 use crate::metrics::{self, Meter};
 use crate::net::fault::FaultTable;
 use crate::net::links::{Links, NodeIdentity, NodeInfo};
-use crate::net::transport::{SystemTransport, Transport};
 use crate::raft::log::durable::update_reserve;
+use crate::raft::log::store::LogLimits;
+use crate::raft::node::RaftInsight;
 use crate::raft::types::Roster;
 use crate::raft::{self, RaftConfig, RaftNode, RaftStartError};
 use crate::service::{Backends, Service, WaitingService};
+use crate::world::World;
 
 /// The time that a stopping node gives to the requests under way.
 const REQUESTS_TIMEOUT: Duration = Duration::from_secs(2);
@@ -93,13 +94,13 @@ impl NodeError {
 impl RunningNode {
     /// Starts a node. The node answers its clients from then on, but may still be looking for its
     /// peers.
-    pub fn start(config: Config) -> BoxFuture<'static, Result<Self, NodeError>> {
+    pub fn start(config: Config, world: World) -> BoxFuture<'static, Result<Self, NodeError>> {
         // An async fn is compiled in each crate that awaits it, with all that it awaits in turn:
         // here much of the server. A boxed future is compiled once, in this crate.
-        Box::pin(Self::start_parts(config))
+        Box::pin(Self::start_parts(config, world))
     }
 
-    async fn start_parts(config: Config) -> Result<Self, NodeError> {
+    async fn start_parts(config: Config, world: World) -> Result<Self, NodeError> {
         // The files are checked before anything is made on disk.
         let meter = Meter::default();
         let mut reloader = FileReloader::new(&meter);
@@ -107,11 +108,13 @@ impl RunningNode {
         let (terms, credentials) = config.security.open_http(&mut reloader, &meter).map_err(NodeError::Security)?;
         let peer_security =
             config.security.open_peers(config.id, &mut reloader, &meter).map_err(NodeError::Security)?;
-        let (identity, was_used) = identity::open(&config.data, config.id, &InitialCluster::of(&config))?;
+        let (on, data, id, initial) = (world.clone(), config.data.clone(), config.id, InitialCluster::of(&config));
+        let opening = world.spawn_blocking(move || identity::open(&on, &data, id, &initial));
+        let (identity, was_used) = opening.await.map_err(stopped_early)??;
+        let transport = world.network.clone();
         let listener =
-            TcpListener::bind(config.http).await.map_err(|e| listen_error("clients", "--http", config.http, e))?;
-        let http = listener.local_addr().map_err(|e| listen_error("clients", "--http", config.http, e))?;
-        let transport = Arc::new(SystemTransport);
+            transport.listen(config.http).await.map_err(|e| listen_error("clients", "--http", config.http, e))?;
+        let http = listener.address().map_err(|e| listen_error("clients", "--http", config.http, e))?;
         let bound = transport.bind(config.peer).await.map_err(|e| listen_error("peers", "--peer", config.peer, e))?;
 
         // From now on, responses say what this node is waiting for.
@@ -125,9 +128,9 @@ impl RunningNode {
         let advertised = advertised(&config, &identity, bound.at);
         let scheme = config.security.http_scheme();
         let url = config.advertise_http.clone().or_else(|| default_url(scheme, http, &advertised)).unwrap_or_default();
-        let run = rand::random();
+        let run = world.random();
         let (starts_file, starts) =
-            waiting_for_disk(add_start(config.data.clone(), run), &config.data, &waiting).await?;
+            waiting_for_disk(add_start(&world, config.data.clone(), run), &config.data, &waiting).await?;
         let info = NodeInfo { disk: identity.disk, start: Some(run), http: url, peer: advertised.clone() };
         let me = NodeIdentity {
             cluster: identity.cluster.clone(),
@@ -136,14 +139,15 @@ impl RunningNode {
             policy: config.conflicts.as_str().to_owned(),
         };
         let faults = FaultTable::new(me.run);
-        let store = Arc::new(IdentityStore::new(&config.data, identity, starts));
+        let store = Arc::new(IdentityStore::new(&world, &config.data, identity, starts));
         if me.cluster.is_empty() {
             let (me, bound, security) = (me.clone(), bound.clone(), peer_security.clone());
             let links = Links::new(transport.clone(), bound, me, faults.clone(), security);
             links.set_own_info(info.clone());
-            let (record, is_founder) = founding::found(&links, &store, config.found_after, &waiting).await;
+            let (record, is_founder) = founding::found(&world, &links, &store, config.found_after, &waiting).await;
             links.close();
-            store.set_cluster(record, is_founder)?;
+            let store = store.clone();
+            world.spawn_blocking(move || store.set_cluster(record, is_founder)).await.map_err(stopped_early)??;
         }
         let identity = store.current();
         let me = NodeIdentity { cluster: identity.cluster.clone(), ..me };
@@ -172,8 +176,9 @@ impl RunningNode {
         let redialling = tokio::spawn(redial_refused(links.clone(), store.clone())).abort_handle();
         let answering = tokio::spawn(founding::answer_all(links.clone(), store.clone())).abort_handle();
 
-        let raft = RaftConfig { founds: identity.founder, disks: identity.disks, ..raft_config(&config, &members) };
-        let gossip = GossipConfig { removed: removed_nodes, is_joining, ..gossip_config(&config, &members) };
+        let raft =
+            RaftConfig { founds: identity.founder, disks: identity.disks, ..raft_config(&config, &world, &members) };
+        let gossip = GossipConfig { removed: removed_nodes, is_joining, ..gossip_config(&config, &world, &members) };
         let raft = async { raft::start(raft, links.clone()).await.map_err(NodeError::from) };
         let gossip = async { gossip::start(gossip, links.clone()).await.map_err(NodeError::from) };
         let (raft, gossip) = waiting_for_disk(async { tokio::try_join!(raft, gossip) }, &config.data, &waiting).await?;
@@ -255,6 +260,11 @@ impl RunningNode {
         self.id
     }
 
+    #[doc(hidden)]
+    pub fn raft_insight(&self) -> RaftInsight {
+        self.raft.insight()
+    }
+
     /// Returns the address at which other nodes reach this one.
     pub fn peer_addr(&self) -> &str {
         &self.advertised
@@ -286,8 +296,7 @@ impl RunningNode {
             Ok(_) = rosters.wait_for(has_joined) => {}
             why = refused => return Err(why),
         }
-        let identity = self.identity.clone();
-        let _ = spawn_blocking(move || identity.set_member()).await;
+        self.identity.on_disk(IdentityStore::set_member).await;
         Ok(())
     }
 
@@ -380,20 +389,25 @@ async fn waiting_for_disk<T>(work: impl Future<Output = T>, data: &Path, waiting
 }
 
 /// Locks the data directory, and adds this start to its list. Returns the lock and the list.
-async fn add_start(data: PathBuf, start: u64) -> Result<(StartsFile, Vec<u64>), RaftStartError> {
-    let adding = spawn_blocking(move || {
+async fn add_start(world: &World, data: PathBuf, start: u64) -> Result<(StartsFile, Vec<u64>), RaftStartError> {
+    let disk = world.disk.clone();
+    let adding = world.spawn_blocking(move || {
         let unusable = |source| RaftStartError::Unusable { path: data.clone(), source };
-        let locked = StartsFile::lock(&data).map_err(unusable)?;
+        let locked = StartsFile::lock(&*disk, &data).map_err(unusable)?;
         let mut file = locked.ok_or_else(|| RaftStartError::InUse { path: data.clone() })?;
         // Before anything is written: the log may have filled the disk.
-        update_reserve(&data);
-        let starts = file.add(start).map_err(unusable)?;
+        update_reserve(&*disk, &data);
+        let starts = file.add(&*disk, start).map_err(unusable)?;
         Ok((file, starts))
     });
-    adding.await.map_err(|e| RaftStartError::Raft(e.to_string()))?
+    adding.await.map_err(stopped_early)?
 }
 
-fn raft_config(config: &Config, members: &BTreeMap<NodeId, String>) -> RaftConfig {
+fn stopped_early(why: io::Error) -> RaftStartError {
+    RaftStartError::Raft(why.to_string())
+}
+
+fn raft_config(config: &Config, world: &World, members: &BTreeMap<NodeId, String>) -> RaftConfig {
     let mut raft = RaftConfig::new(config.id, members.clone(), config.data.clone());
     raft.timing.election_min = config.election_timeout;
     raft.timing.election_max = 2 * config.election_timeout;
@@ -414,14 +428,23 @@ fn raft_config(config: &Config, members: &BTreeMap<NodeId, String>) -> RaftConfi
         ..raft::RaftFlaws::default()
     };
     raft.watch_history = config.watch_history;
+    raft.world = world.clone();
+    if let Some(tiny) = config.thresholds {
+        (raft.snapshot_every, raft.log_kept, raft.log_bytes_max) = (tiny.snapshot_every, tiny.log_kept, tiny.log_bytes);
+        raft.log_limits = LogLimits { cache_bytes: tiny.cache_bytes, journal_bytes: tiny.journal_bytes };
+    }
     raft
 }
 
-fn gossip_config(config: &Config, members: &BTreeMap<NodeId, String>) -> GossipConfig {
+fn gossip_config(config: &Config, world: &World, members: &BTreeMap<NodeId, String>) -> GossipConfig {
     let mut gossip = GossipConfig::new(config.id, members.clone(), config.data.clone());
     // The API is served only once `cp` has started too, which a slow disk can delay.
     gossip.is_open_to_clients = false;
     gossip.watch_history = config.watch_history;
+    (gossip.world, gossip.seed) = (world.clone(), world.random());
+    if let Some(tiny) = config.thresholds {
+        (gossip.kept_operations, gossip.page_bytes) = (tiny.kept_operations, tiny.page_bytes);
+    }
     gossip.flaws = gossip::GossipFlaws {
         never_resolve: config.flaws.contains(&Flaw::NeverResolve),
         transfer_without_version: config.flaws.contains(&Flaw::ForgetContext),

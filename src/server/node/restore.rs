@@ -1,6 +1,12 @@
 //! The restore of a cluster, offline: a new data directory with the table of a backup, or of the
 //! last node that is left.
 
+#![allow(
+    clippy::disallowed_methods,
+    clippy::disallowed_types,
+    reason = "a restore runs offline, and not as a part of a node"
+)]
+
 use std::fs::{File, TryLockError};
 use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -13,6 +19,7 @@ use super::identity::{self, IdentityError, InitialCluster, StoredIdentity};
 use crate::raft::RaftStartError;
 use crate::raft::backup::{self, BackupError, Survivor};
 use crate::raft::log::durable::DataOwner;
+use crate::world::disk::SystemDisk;
 
 /// The greatest revision that a restore continues from. Doubles are exact up to 2^53, and that
 /// leaves room for 7 * 10^12 changes.
@@ -181,9 +188,9 @@ fn copy_survivor(data: &Path, copy: &Path, owner: &DataOwner) -> Result<(), Raft
     if let Ok(Err(TryLockError::WouldBlock)) = lock.as_ref().map(File::try_lock_shared) {
         return Err(RaftStartError::InUse { path: data.to_owned() });
     }
-    if owner.check(data)? {
+    if owner.check(&SystemDisk, data)? {
         ["raft", "snap"].iter().try_for_each(|part| copy_all(&data.join(part), &copy.join(part))).map_err(unusable)?;
-        owner.claim(copy).map_err(unusable)?;
+        owner.claim(&SystemDisk, copy).map_err(unusable)?;
     }
     Ok(())
 }

@@ -3,6 +3,12 @@
 //! All files are read again when they change, or on SIGHUP, so that they can be renewed while the
 //! node runs.
 
+#![allow(
+    clippy::disallowed_methods,
+    clippy::disallowed_types,
+    reason = "certificates and credentials are left out of the simulation"
+)]
+
 use std::fmt::Display;
 use std::net::SocketAddr;
 use std::os::unix::fs::MetadataExt;

@@ -1,9 +1,9 @@
 //! The ids of all starts from one data directory (protocol T9).
 
-use std::fs::{File, TryLockError};
-use std::io::{self, Read};
-use std::os::unix::fs::FileExt;
-use std::path::Path;
+use std::io;
+use std::path::{Path, PathBuf};
+
+use crate::world::disk::{Disk, DiskFile};
 
 const FILE: &str = "starts";
 const ID_LEN: usize = size_of::<u64>();
@@ -16,27 +16,30 @@ const ID_LEN: usize = size_of::<u64>();
 ///   copy admitted, or an honest node refused.
 /// - The file is locked while its node runs. The id of a second process would make the first one
 ///   look like an older copy.
-pub struct StartsFile(File);
+pub struct StartsFile {
+    file: Box<dyn DiskFile>,
+    path: PathBuf,
+}
 
 impl StartsFile {
     /// Opens or creates the file. Returns none if another process has locked it.
-    pub fn lock(dir: &Path) -> io::Result<Option<Self>> {
-        let file = File::options().read(true).write(true).create(true).truncate(false).open(dir.join(FILE))?;
-        match file.try_lock() {
-            Ok(()) => File::open(dir)?.sync_all().map(|()| Some(Self(file))),
-            Err(TryLockError::WouldBlock) => Ok(None),
-            Err(TryLockError::Error(e)) => Err(e),
+    pub fn lock(disk: &dyn Disk, dir: &Path) -> io::Result<Option<Self>> {
+        let path = dir.join(FILE);
+        let file = disk.open(&path)?;
+        if !file.try_lock()? {
+            return Ok(None);
         }
+        disk.sync_directory(dir)?;
+        Ok(Some(Self { file, path }))
     }
 
     /// Adds the id of this start, once. Returns all ids when it is on disk.
-    pub fn add(&mut self, start: u64) -> io::Result<Vec<u64>> {
-        let mut bytes = Vec::new();
-        self.0.read_to_end(&mut bytes)?;
+    pub fn add(&mut self, disk: &dyn Disk, start: u64) -> io::Result<Vec<u64>> {
+        let bytes = disk.read(&self.path)?;
         // A part of an id is left by a power cut, before any peer heard it, and is overwritten.
         let (ids, _) = bytes.as_chunks::<ID_LEN>();
-        self.0.write_all_at(&start.to_le_bytes(), (ids.len() * ID_LEN) as u64)?;
-        self.0.sync_data()?;
+        self.file.write_at(&start.to_le_bytes(), (ids.len() * ID_LEN) as u64)?;
+        self.file.sync()?;
         Ok(ids.iter().copied().map(u64::from_le_bytes).chain([start]).collect())
     }
 }
@@ -44,14 +47,15 @@ impl StartsFile {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::world::disk::SystemDisk;
 
     #[test]
     fn a_torn_id_costs_no_other_id() {
         let dir = tempfile::tempdir().unwrap();
         std::fs::write(dir.path().join(FILE), [&7_u64.to_le_bytes()[..], b"torn"].concat()).unwrap();
-        let mut file = StartsFile::lock(dir.path()).unwrap().unwrap();
-        assert_eq!(file.add(8).unwrap(), [7, 8]);
+        let mut file = StartsFile::lock(&SystemDisk, dir.path()).unwrap().unwrap();
+        assert_eq!(file.add(&SystemDisk, 8).unwrap(), [7, 8]);
         assert_eq!(std::fs::read(dir.path().join(FILE)).unwrap(), [7, 8].map(u64::to_le_bytes).concat());
-        assert!(StartsFile::lock(dir.path()).unwrap().is_none());
+        assert!(StartsFile::lock(&SystemDisk, dir.path()).unwrap().is_none());
     }
 }

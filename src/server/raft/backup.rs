@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
-use std::{fmt, fs, io};
+use std::{fmt, io};
 
 use bytes::Bytes;
 use openraft::storage::{RaftLogReader, RaftLogStorage, RaftStateMachine};
@@ -15,12 +15,13 @@ use quorate_api::{NodeId, UnixMillis, committed};
 use serde::{Deserialize, Serialize};
 
 use super::log::durable::{DataOwner, Fdatasync, RaftStartError};
-use super::log::store::{CACHE_BYTES_MAX, LogStore};
+use super::log::store::{LogLimits, LogStore};
 use super::snapshot::SnapshotStore;
 use super::snapshot_format::{self, SNAPSHOT_VERSION, SnapshotContent};
 use super::state_machine::StateMachine;
 use super::types::{ClusterMember, LogId, RaftMembership, SnapshotMeta, StoredMembership, Vote};
 use crate::raft::table::Table;
+use crate::world::World;
 
 const MAGIC: &[u8; 8] = b"QRTBKUP1";
 /// The head's length and checksum.
@@ -207,7 +208,7 @@ impl BackupDraft {
 /// Reads a complete and unchanged backup.
 pub fn read(path: &Path) -> Result<(BackupHead, Table), BackupError> {
     let file = || path.display().to_string();
-    let bytes = fs::read(path).map_err(|source| BackupError::Unreadable { file: file(), source })?;
+    let bytes = offline_world().disk.read(path).map_err(|source| BackupError::Unreadable { file: file(), source })?;
     let unfit = |why| match why {
         BackupDefect::NoBackup => BackupError::NoBackup { file: file() },
         BackupDefect::Short
@@ -234,6 +235,11 @@ pub fn read(path: &Path) -> Result<(BackupHead, Table), BackupError> {
 /// How long the disk may take to close.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// Returns the world of a command that runs without a node. A failed call reports its own error.
+fn offline_world() -> World {
+    World::system().on_fatal(|line| tracing::error!("{line}"))
+}
+
 /// The content of a stopped node's data directory.
 pub struct Survivor {
     pub table: Table,
@@ -245,13 +251,13 @@ pub struct Survivor {
 /// may have been acknowledged.
 pub async fn read_survivor(data: &Path, owner: &DataOwner) -> Result<Survivor, RaftStartError> {
     let damaged = |why: io::Error| RaftStartError::Damaged { path: data.to_owned(), why: why.to_string() };
-    if !owner.check(data)? {
+    let world = &offline_world();
+    if !owner.check(&*world.disk, data)? {
         return Err(damaged(io::Error::other("it has no table")));
     }
-    let fatal = Arc::new(|line: &str| tracing::error!("{line}"));
     // This locks the directory, so that a running node is not read.
-    let (mut log, closed) = LogStore::open(&data.join("raft"), true, Box::new(Fdatasync), CACHE_BYTES_MAX, fatal)?;
-    let snapshots = SnapshotStore::open(&data.join("snap"), true, Box::new(Fdatasync))?;
+    let (mut log, closed) = LogStore::open(world, &data.join("raft"), true, Box::new(Fdatasync), LogLimits::default())?;
+    let snapshots = SnapshotStore::open(world, &data.join("snap"), true, Box::new(Fdatasync))?;
     snapshots.check_log(&log)?;
     let (mut machine, view) = StateMachine::new(snapshots.clone(), None, 1, Arc::default());
     let read = async {
@@ -283,22 +289,23 @@ pub async fn restore(
     term: u64,
 ) -> Result<(), RaftStartError> {
     let unusable = |source| RaftStartError::Unusable { path: data.to_owned(), source };
-    std::fs::create_dir_all(data).map_err(unusable)?;
+    let world = &offline_world();
+    world.disk.create_directory(data).map_err(unusable)?;
     let at = LogId::new_term_index(term, 1);
     write_snapshot(data, owner.node, peer, table, at).map_err(unusable)?;
 
     // An empty log that begins after the snapshot, as if the entries before had been purged.
-    let fatal = Arc::new(|line: &str| tracing::error!("{line}"));
-    let (mut log, closed) = LogStore::open(&data.join("raft"), false, Box::new(Fdatasync), CACHE_BYTES_MAX, fatal)?;
+    let (mut log, closed) =
+        LogStore::open(world, &data.join("raft"), false, Box::new(Fdatasync), LogLimits::default())?;
     log.purge(at).await.map_err(unusable)?;
     log.save_vote(&Vote::new(term, owner.node)).await.map_err(unusable)?;
     drop(log);
     closed.wait(CLOSE_TIMEOUT);
-    owner.claim(data).map_err(unusable)
+    owner.claim(&*world.disk, data).map_err(unusable)
 }
 
 fn write_snapshot(data: &Path, node: NodeId, peer: &str, table: Table, at: LogId) -> io::Result<()> {
-    let open = |required| SnapshotStore::open(&data.join("snap"), required, Box::new(Fdatasync));
+    let open = |required| SnapshotStore::open(&offline_world(), &data.join("snap"), required, Box::new(Fdatasync));
     let nodes = BTreeMap::from([(node, ClusterMember::new(peer))]);
     let membership = RaftMembership::new(vec![[node].into()], nodes).map_err(io::Error::other)?;
     let meta = SnapshotMeta { last_log_id: Some(at), last_membership: StoredMembership::new(Some(at), membership) };
@@ -317,6 +324,8 @@ fn write_snapshot(data: &Path, node: NodeId, peer: &str, table: Table, at: LogId
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use quorate_api::{Action, Command, Meta};
 
     use super::*;

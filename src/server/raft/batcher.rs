@@ -9,7 +9,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::task::yield_now;
 use tokio::time::{Instant, sleep_until, timeout};
 
-use crate::net::clock::BatchTimer;
+use crate::net::batch_timer::BatchTimer;
 use crate::registry::CommandFailure;
 
 /// Calls that wait for their batch. More are refused as overload.

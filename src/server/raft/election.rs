@@ -19,6 +19,7 @@ use super::log::store::{LogStore, VoteProgress};
 use super::state_machine::Raft;
 use super::types::{TypeConfig, Vote};
 use crate::net::links::{DialError, Links, Purpose};
+use crate::world::World;
 
 /// Pause before a port that neither refuses nor answers is dialled again: its process may be
 /// ending.
@@ -160,10 +161,10 @@ impl Elector {
     }
 
     /// Stands for election whenever it is time to. Runs until the node stops.
-    pub async fn run(self: Arc<Self>, mut disconnected: watch::Receiver<Option<PeerProcess>>) {
+    pub async fn run(self: Arc<Self>, world: World, mut disconnected: watch::Receiver<Option<PeerProcess>>) {
         let Timing { heartbeat, election_min, election_max } = self.timing;
         let mut metrics = self.raft.server_metrics();
-        let (mut jitter, mut not_before, mut suspicion) = (rand::random::<f64>(), Instant::now(), None);
+        let (mut jitter, mut not_before, mut suspicion) = (world.jitter(), Instant::now(), None);
         loop {
             let mut pause = self.time_to_stand(jitter, suspicion).max(not_before - Instant::now());
             if pause.is_zero() {
@@ -171,11 +172,12 @@ impl Elector {
                 // A refused pre-vote changes nothing, and the others may be about to agree. But a
                 // node in a minority tries for a long time.
                 let is_recent = self.contacts.leader_silence() < election_max * 4;
-                jitter = rand::random();
+                jitter = world.jitter();
                 pause = if is_recent { heartbeat } else { election_min }.mul_f64(1.0 + jitter);
                 not_before = Instant::now() + pause;
             }
-            let until_suspect = (election_min * 3 / 2).checked_sub(self.contacts.leader_silence());
+            let until_suspect =
+                (election_min * 3 / 2).checked_sub(self.contacts.leader_silence()).filter(|left| !left.is_zero());
             let closed = tokio::select! {
                 Ok(()) = disconnected.changed() => *disconnected.borrow_and_update(),
                 changed = metrics.changed() => if changed.is_ok() { None } else { return },

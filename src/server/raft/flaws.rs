@@ -1,13 +1,14 @@
 //! Planted flaws, which the referee must find. None unless asked for. To see where they act, search
 //! for `flaws.` in `registry`, `lease/keep_alive`, `watch` and `node`.
 
-use std::fs::File;
 use std::io;
-use std::time::{Duration, Instant, SystemTime};
+use std::sync::Arc;
+use std::time::Duration;
 
 use openraft::async_runtime::WatchReceiver;
 use quorate_api::{Action, Answer, Condition, Outcome, Query, Refusal, Token};
 use tokio::sync::Mutex;
+use tokio::time::Instant;
 
 use super::lease::timers::LeasePace;
 use super::log::durable::Barrier;
@@ -15,6 +16,8 @@ use super::state_machine::{Raft, StateView};
 use super::types::Proposal;
 use crate::raft::step::CommandResult;
 use crate::raft::table::{Events, Table};
+use crate::world::clock::Clock;
+use crate::world::disk::DiskFile;
 
 /// The flaws of this node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -44,24 +47,24 @@ pub struct RaftFlaws {
 pub struct LostFsync;
 
 impl Barrier for LostFsync {
-    fn sync(&mut self, _: &File) -> io::Result<()> {
+    fn sync(&mut self, _: &dyn DiskFile) -> io::Result<()> {
         Ok(())
     }
 }
 
 /// How far a wall clock has moved beside the monotonic one. Does nothing without the flaw.
-#[derive(Clone, Copy, Debug)]
-pub struct WallClock(Option<(Instant, SystemTime)>);
+#[derive(Clone)]
+pub struct WallClock(Option<(Instant, u64, Arc<dyn Clock>)>);
 
 impl WallClock {
-    pub fn start(flawed: bool) -> Self {
-        Self(flawed.then(|| (Instant::now(), SystemTime::now())))
+    pub fn start(flawed: bool, clock: &Arc<dyn Clock>) -> Self {
+        Self(flawed.then(|| (Instant::now(), clock.wall_ms(), clock.clone())))
     }
 
     /// Returns how far the wall clock was set forward since the start.
-    pub fn ahead(self) -> Duration {
-        let Some((steady, wall)) = self.0 else { return Duration::ZERO };
-        wall.elapsed().unwrap_or_default().saturating_sub(steady.elapsed())
+    pub fn ahead(&self) -> Duration {
+        let Some((steady, wall_ms, clock)) = &self.0 else { return Duration::ZERO };
+        Duration::from_millis(clock.wall_ms().saturating_sub(*wall_ms)).saturating_sub(steady.elapsed())
     }
 }
 

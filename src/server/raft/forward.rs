@@ -4,7 +4,7 @@
 //! [`RpcError`] says what is known of a request without an answer. A request that never reached the
 //! connection is surely not carried out; for any other, only the leader knows.
 
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 use std::sync::{Arc, RwLock, Weak};
 use std::time::Duration;
 
@@ -19,7 +19,7 @@ use super::batcher::{BatchLimits, Batcher};
 use super::leadership::Contacts;
 use super::types::{COMMANDS_WEIGHT_MAX, Proposal};
 use crate::cluster::{ChangeRefusal, MembershipOutcome};
-use crate::net::clock::BatchTimer;
+use crate::net::batch_timer::BatchTimer;
 use crate::net::link::Link;
 use crate::net::links::{Links, Purpose};
 use crate::net::rpc::{self, LateAnswer, RpcClient, RpcError, RpcQueue};
@@ -132,7 +132,7 @@ type CallBatcher = Batcher<(NodeId, ForwardRequest, Instant), Result<ForwardResu
 struct Connections {
     links: Links,
     contacts: Arc<Contacts>,
-    clients: RwLock<HashMap<NodeId, RpcClient>>,
+    clients: RwLock<BTreeMap<NodeId, RpcClient>>,
     address: Box<dyn Fn(NodeId) -> Option<String> + Send + Sync>,
 }
 
@@ -236,7 +236,8 @@ impl Connections {
     }
 
     fn client(self: &Arc<Self>, peer: NodeId) -> RpcClient {
-        let open = |clients: &HashMap<NodeId, RpcClient>| clients.get(&peer).filter(|client| client.is_open()).cloned();
+        let open =
+            |clients: &BTreeMap<NodeId, RpcClient>| clients.get(&peer).filter(|client| client.is_open()).cloned();
         if let Some(client) = open(&self.clients.read().expect("no panic while held")) {
             return client;
         }

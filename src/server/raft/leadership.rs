@@ -16,7 +16,6 @@ use super::message::LeaderReport;
 use super::staleness::Freshness;
 use super::state_machine::{Raft, StateView};
 use super::types::{LogId, TypeConfig, Vote};
-use crate::net::clock::Clock;
 
 pub type ServerMetrics = openraft::alias::WatchReceiverOf<TypeConfig, openraft::metrics::RaftServerMetrics<TypeConfig>>;
 type Metrics = openraft::alias::WatchReceiverOf<TypeConfig, openraft::RaftMetrics<TypeConfig>>;
@@ -186,7 +185,7 @@ impl Leadership {
             self.contacts.heard_commit(term, committed, age);
         }
         let fresh_at = self.contacts.state().freshness.fresh_at(self.view.now().next_index())?;
-        Some(self.contacts.clock.now().saturating_duration_since(fresh_at))
+        Some(fresh_at.elapsed())
     }
 
     /// Returns the address of a member, or none for other nodes.
@@ -234,7 +233,6 @@ impl Leadership {
 /// When each peer was last heard over the links of `cp`. A peer that was never heard counts from
 /// the creation of this value.
 pub struct Contacts {
-    clock: Arc<dyn Clock>,
     began: Instant,
     peers: RwLock<BTreeMap<NodeId, AtomicU64>>,
     /// The leader with the highest term so far, perhaps this node.
@@ -256,13 +254,14 @@ struct ContactState {
     ways_given: u64,
 }
 
-impl Contacts {
-    pub fn new(clock: Arc<dyn Clock>) -> Self {
-        let began = clock.now();
+impl Default for Contacts {
+    fn default() -> Self {
         let (peers, leader, leader_heard_ms, state) = Default::default();
-        Self { clock, began, peers, leader, leader_heard_ms, state }
+        Self { began: Instant::now(), peers, leader, leader_heard_ms, state }
     }
+}
 
+impl Contacts {
     fn state(&self) -> MutexGuard<'_, ContactState> {
         self.state.lock().expect("no panic while held")
     }
@@ -304,7 +303,7 @@ impl Contacts {
     pub fn heard_commit(&self, term: u64, committed: Option<LogId>, age: Duration) {
         // Until it has committed an entry of its own, a leader does not know what is committed.
         if let Some(committed) = committed.filter(|committed| committed.committed_leader_id().term == term)
-            && let Some(at) = self.clock.now().checked_sub(age)
+            && let Some(at) = Instant::now().checked_sub(age)
         {
             self.state().freshness.note(committed.index(), at);
         }
@@ -371,7 +370,7 @@ impl Contacts {
     }
 
     fn now_ms(&self) -> u64 {
-        self.clock.now().saturating_duration_since(self.began).as_millis() as u64
+        Instant::now().saturating_duration_since(self.began).as_millis() as u64
     }
 }
 

@@ -49,7 +49,7 @@ impl RaftRegistry {
     /// members, the caller has to ask the leader itself.
     pub async fn change(&self, change: MembershipChange, call: &CommandOptions) -> Result<Decision, CommandFailure> {
         let MembershipChange::Lead { node: to } = change else {
-            return self.make_change(change, Instant::from_std(call.deadline)).await;
+            return self.make_change(change, call.deadline).await;
         };
         match self.at_leader(ForwardRequest::TransferLead { to }, call).await? {
             ForwardReply::LeadDecided(decision) => Ok(decision),
@@ -118,7 +118,7 @@ impl RaftRegistry {
         if leads && *self.view.roster().borrow().membership.log_id() == last {
             return Ok(());
         }
-        let call = QueryOptions::new(deadline.into_std(), Consistency::Linearizable);
+        let call = QueryOptions::new(deadline, Consistency::Linearizable);
         self.catch_up(&QueryOptions { forward: false, ..call }).await
     }
 

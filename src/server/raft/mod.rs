@@ -24,7 +24,7 @@
 //! - [`trim`]: when a snapshot is taken and the log is cut
 //! - [`backup`]: the table in a file, and a data directory made from one
 //! - [`node`]: configuration, start, status and stop
-//! - [`types`]: the types that openraft works with, and their [`encoding`]
+//! - [`types`]: the types that openraft works with, their [`encoding`], and its [`runtime`]
 //! - [`flaws`]: planted flaws for the referee's controls
 
 pub mod backup;
@@ -45,6 +45,7 @@ pub mod propose;
 pub mod reads;
 pub mod registry;
 pub mod rpc;
+mod runtime;
 pub mod snapshot;
 pub mod snapshot_format;
 pub mod staleness;

@@ -1,6 +1,6 @@
 //! The calling side of Raft: openraft's network over [`Links`].
 
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -21,7 +21,7 @@ use tokio::time::timeout;
 use super::leadership::{Contacts, DISK_TIMEOUT};
 use super::message::{self, RaftResponse, SmallRequest};
 use super::rpc;
-use super::snapshot::{Snapshot, SnapshotData, on_disk};
+use super::snapshot::{Snapshot, SnapshotData};
 use super::trim::SlowFollowers;
 use super::types::{ClusterMember, LogId, TypeConfig, Vote};
 use crate::net::link::Link;
@@ -194,8 +194,8 @@ impl SharedConnections {
 pub struct NetworkFactory {
     links: Links,
     contacts: Arc<Contacts>,
-    shared: HashMap<NodeId, Arc<SharedConnections>>,
-    acknowledged: HashMap<NodeId, AcknowledgedEntry>,
+    shared: BTreeMap<NodeId, Arc<SharedConnections>>,
+    acknowledged: BTreeMap<NodeId, AcknowledgedEntry>,
     slow_followers: Arc<SlowFollowers>,
     election_timeout: Duration,
 }
@@ -287,8 +287,7 @@ impl PeerClient {
             let sending = async { self.connection.open().await?.writer.send(&next).await.map_err(failed) };
             let late = |_| RPCError::Unreachable(Unreachable::from_string("the peer does not take the snapshot"));
             timeout(REPLICATION_TIMEOUT, sending).await.map_err(late)??;
-            let data = snapshot.snapshot.clone();
-            next = message::encode_piece(&on_disk(move || data.piece(at)).await.map_err(failed)?);
+            next = message::encode_piece(&snapshot.snapshot.read_piece(at).await.map_err(failed)?);
         }
         match self.connection.call(&next, &vote, SNAPSHOT_TIMEOUT).await? {
             RaftResponse::Snapshot(response) => {

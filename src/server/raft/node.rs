@@ -1,7 +1,6 @@
 //! A node of `cp`: its configuration, start, status and stop.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -13,7 +12,7 @@ use openraft::errors::{Fatal as RaftFatal, InitializeError, RaftError};
 use openraft::{Config, SnapshotPolicy};
 use quorate_api::{Consistency, CpStatus, DiskFault, DiskStatus, FailureReason, NodeId, Role, UnixMillis};
 use tokio::sync::{Semaphore, mpsc, watch};
-use tokio::task::{AbortHandle, spawn_blocking};
+use tokio::task::AbortHandle;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::backup::BackupDraft;
@@ -24,10 +23,9 @@ use super::leadership::{Contacts, LeaderStatus, Leadership, Timing, update_leade
 use super::lease::expiry::LeaseExpiry;
 use super::lease::keep_alive::LeaseRenewer;
 use super::lease::timers::LeaseClock;
-use super::log::durable::{Barrier, DataOwner, DiskSpace, Fdatasync, RaftStartError};
+use super::log::durable::{Barrier, DataOwner, Fdatasync, RaftStartError};
 use super::log::fault::DiskFaultSwitch;
-use super::log::store::{CACHE_BYTES_MAX, CloseSignal, LogStore};
-use super::log::writer::FatalHandler;
+use super::log::store::{CloseSignal, LogLimits, LogStore};
 use super::network::NetworkFactory;
 use super::propose::proposals;
 use super::reads::{ReadContext, Reads, check_disk};
@@ -35,15 +33,16 @@ use super::registry::RaftRegistry;
 use super::rpc::RpcServer;
 use super::snapshot::SnapshotStore;
 use super::state_machine::{Raft, StateMachine, StateView};
-use super::trim::Trimmer;
+use super::table::Table;
+use super::trim::{SlowFollowers, Trimmer};
 use super::types::{ClusterMember, LogId, Roster};
 use super::watch::{WatchSource, cluster_hash};
 use crate::cluster::Backup;
 use crate::metrics::{Counter, Meter};
-use crate::net::clock::{Clock, SystemClock};
 use crate::net::links::{Links, Purpose};
-use crate::panics::end_process;
 use crate::registry::QueryOptions;
+use crate::world::World;
+use crate::world::disk::DiskSpace;
 
 /// How long a stopping node waits for its disk.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -89,10 +88,8 @@ pub struct RaftConfig {
     pub watch_history: usize,
     /// Time between two progress messages to a watcher.
     pub watch_progress: Duration,
-    pub clock: Arc<dyn Clock>,
-    /// Called once, with one line, when the disk or Raft has failed. Must not return in production:
-    /// after a failed `fsync` this node's answers cannot be trusted.
-    pub fatal: FatalHandler,
+    pub log_limits: LogLimits,
+    pub world: World,
     pub flaws: RaftFlaws,
 }
 
@@ -112,8 +109,8 @@ impl RaftConfig {
             log_bytes_max: 64 * 1024 * 1024,
             watch_history: 100_000,
             watch_progress: Duration::from_secs(15),
-            clock: Arc::new(SystemClock),
-            fatal: Arc::new(|line| end_process(line)),
+            log_limits: LogLimits::default(),
+            world: World::system(),
             flaws: RaftFlaws::default(),
         }
     }
@@ -152,20 +149,18 @@ struct DiskUsage {
 
 impl DiskUsage {
     /// Asks the file system, away from the threads that serve requests: the question may hang.
-    async fn of(data_dir: &Path) -> Self {
-        let data_dir = data_dir.to_owned();
-        let measure = move || {
-            let log_bytes = fs::metadata(data_dir.join("raft/db")).map_or(0, |log| log.len());
-            Self { log_bytes, space: DiskSpace::of(&data_dir) }
-        };
-        spawn_blocking(measure).await.unwrap_or_default()
+    async fn of(world: &World, data_dir: &Path) -> Self {
+        let (disk, data_dir) = (world.disk.clone(), data_dir.to_owned());
+        let measure =
+            move || Self { log_bytes: disk.len(&data_dir.join("raft/db")).unwrap_or(0), space: disk.space(&data_dir) };
+        world.spawn_blocking(measure).await.unwrap_or_default()
     }
 
     /// Keeps the usage up to date until the task is cancelled.
-    async fn update(data_dir: PathBuf, usage: watch::Sender<Self>) {
+    async fn update(world: World, data_dir: PathBuf, usage: watch::Sender<Self>) {
         loop {
             sleep(USAGE_PERIOD).await;
-            usage.send_replace(Self::of(&data_dir).await);
+            usage.send_replace(Self::of(&world, &data_dir).await);
         }
     }
 }
@@ -176,6 +171,20 @@ pub struct LogExtent {
     pub purged: Option<u64>,
     pub snapshot: Option<u64>,
     pub last: Option<u64>,
+}
+
+/// The parts of a node's state that Raft's safety is about. For tests that compare nodes.
+#[derive(Clone)]
+pub struct RaftInsight {
+    /// The term in which this node leads, as far as it knows.
+    pub leads: Option<u64>,
+    /// The last entry of the log, durable or not.
+    pub last: Option<LogId>,
+    /// The last entry in the table.
+    pub applied: Option<LogId>,
+    pub table: Table,
+    /// The number of snapshots that this process has sent to followers.
+    pub snapshots_sent: u64,
 }
 
 /// A running node.
@@ -191,6 +200,7 @@ pub struct RaftNode {
     snapshots_closed: Option<CloseSignal>,
     leases_expired: Counter,
     backups: Arc<Semaphore>,
+    slow_followers: Arc<SlowFollowers>,
 }
 
 /// Opens the data directory, takes the links of `cp`, and runs.
@@ -208,12 +218,12 @@ async fn start_parts(config: RaftConfig, links: Links) -> Result<RaftNode, RaftS
 
     let disk_fault = DiskFaultSwitch::default();
     let (log, closed, snapshots) = open(&config, &links, disk_fault.clone()).await?;
-    let (new_usage, usage) = watch::channel(DiskUsage::of(&config.data_dir).await);
+    let (new_usage, usage) = watch::channel(DiskUsage::of(&config.world, &config.data_dir).await);
     let snapshots_closed = snapshots.when_closed();
     let pristine = log.is_pristine();
     let raft_config = openraft_config(&config, links.identity().cluster.clone())?;
     let cluster = links.identity().cluster.clone();
-    let contacts = Arc::new(Contacts::new(config.clock.clone()));
+    let contacts = Arc::new(Contacts::default());
     let network = NetworkFactory::new(links.clone(), contacts.clone(), config.timing.election_max);
     let slow_followers = network.slow_followers();
     let lease_clock = Arc::new(LeaseClock::default());
@@ -257,12 +267,13 @@ async fn start_parts(config: RaftConfig, links: Links) -> Result<RaftNode, RaftS
         tokio::spawn(update_leader_status(leadership.clone(), config.timing, leader_status)).abort_handle();
     let leases_expired = Counter::default();
     let leases = LeaseExpiry {
+        world: config.world.clone(),
         raft: raft.clone(),
         view: view.clone(),
         clock: lease_clock,
         expired: leases_expired.clone(),
         pace: config.flaws.pace,
-        wall: WallClock::start(config.flaws.wall_clock_leases),
+        wall: WallClock::start(config.flaws.wall_clock_leases, &config.world.clock),
     };
     let registry = Arc::new(RaftRegistry {
         node: config.node,
@@ -275,7 +286,7 @@ async fn start_parts(config: RaftConfig, links: Links) -> Result<RaftNode, RaftS
         renewer,
         forwarder,
         reads,
-        clock: config.clock.clone(),
+        world: config.world.clone(),
         commands: RaftRegistry::commands(),
         flaws: config.flaws,
         speculation: Speculation::default(),
@@ -291,7 +302,7 @@ async fn start_parts(config: RaftConfig, links: Links) -> Result<RaftNode, RaftS
         snapshots: snapshots.clone(),
         snapshot_every: config.snapshot_every,
         bytes_max: config.log_bytes_max,
-        slow_followers,
+        slow_followers: slow_followers.clone(),
     };
     let (disconnected, leader_disconnected) = watch::channel(None);
     let (log, leadership) = (registry.log.clone(), registry.leadership.clone());
@@ -314,13 +325,14 @@ async fn start_parts(config: RaftConfig, links: Links) -> Result<RaftNode, RaftS
         async move { registry.answer_peer(ask, deadline).await }
     };
     tasks.push(updating_status);
-    tasks.push(tokio::spawn(elector.run(leader_disconnected)).abort_handle());
+    tasks.push(tokio::spawn(elector.run(config.world.clone(), leader_disconnected)).abort_handle());
     tasks.push(tokio::spawn(registry.clone().send_heartbeats()).abort_handle());
     tasks.push(tokio::spawn(registry.clone().resign_when_disk_lags()).abort_handle());
-    tasks.push(tokio::spawn(DiskUsage::update(config.data_dir.clone(), new_usage)).abort_handle());
+    tasks
+        .push(tokio::spawn(DiskUsage::update(config.world.clone(), config.data_dir.clone(), new_usage)).abort_handle());
     tasks.push(tokio::spawn(trimmer.run()).abort_handle());
     tasks.push(tokio::spawn(forward::serve(forwarded, contacts, answer)).abort_handle());
-    tasks.push(tokio::spawn(end_node_when_raft_fails(raft.clone(), config.fatal.clone())).abort_handle());
+    tasks.push(tokio::spawn(end_node_when_raft_fails(raft.clone(), config.world.clone())).abort_handle());
     let stopping = stop_on_failure(raft.clone(), registry.view.clone(), registry.leadership.clone());
     tasks.push(tokio::spawn(stopping).abort_handle());
     tasks.push(tokio::spawn(leases.run()).abort_handle());
@@ -342,6 +354,7 @@ async fn start_parts(config: RaftConfig, links: Links) -> Result<RaftNode, RaftS
         snapshots_closed,
         leases_expired,
         backups,
+        slow_followers,
     })
 }
 
@@ -350,7 +363,7 @@ async fn open(
     links: &Links,
     fault: DiskFaultSwitch,
 ) -> Result<(LogStore, CloseSignal, Arc<SnapshotStore>), RaftStartError> {
-    let (data, fatal) = (config.data_dir.clone(), config.fatal.clone());
+    let (data, world, limits) = (config.data_dir.clone(), config.world.clone(), config.log_limits);
     let barrier: fn() -> Box<dyn Barrier> = match config.flaws.lost_fsync {
         true => || Box::new(LostFsync),
         false => config.barrier,
@@ -358,18 +371,19 @@ async fn open(
     let owner = DataOwner { cluster: links.identity().cluster.clone(), node: config.node };
     let opening = move || {
         let unusable = |source| RaftStartError::Unusable { path: data.clone(), source };
-        std::fs::create_dir_all(&data).map_err(unusable)?;
-        let required = owner.check(&data)?;
-        let snapshots = SnapshotStore::open(&data.join("snap"), required, fault.wrap(Box::new(Fdatasync)))?;
+        world.disk.create_directory(&data).map_err(unusable)?;
+        let required = owner.check(&*world.disk, &data)?;
+        let snapshots =
+            SnapshotStore::open(&world, &data.join("snap"), required, fault.wrap(&world, Box::new(Fdatasync)))?;
         let (log, closed) =
-            LogStore::open(&data.join("raft"), required, fault.wrap(barrier()), CACHE_BYTES_MAX, fatal)?;
+            LogStore::open(&world, &data.join("raft"), required, fault.wrap(&world, barrier()), limits)?;
         snapshots.check_log(&log)?;
         if !required {
-            owner.claim(&data).map_err(unusable)?;
+            owner.claim(&*world.disk, &data).map_err(unusable)?;
         }
         Ok((log, closed, snapshots))
     };
-    spawn_blocking(opening).await.map_err(|e| RaftStartError::Raft(e.to_string()))?
+    config.world.spawn_blocking(opening).await.map_err(|e| RaftStartError::Raft(e.to_string()))?
 }
 
 fn openraft_config(config: &RaftConfig, cluster_name: String) -> Result<Config, RaftStartError> {
@@ -410,13 +424,13 @@ async fn begin(raft: Raft, config: RaftConfig) {
         Err(RaftError::APIError(InitializeError::NotAllowed(_))) => {}
         Err(RaftError::Fatal(_)) => {}
         Err(RaftError::APIError(InitializeError::NotInMembers(e))) => {
-            (config.fatal)(&format!("this node is not among the members it was given: {e}"));
+            (config.world.fatal)(&format!("this node is not among the members it was given: {e}"));
         }
     }
 }
 
 /// Ends the node when Raft has ended by itself.
-pub async fn end_node_when_raft_fails(raft: Raft, fatal: FatalHandler) {
+pub async fn end_node_when_raft_fails(raft: Raft, World { fatal, .. }: World) {
     // These metrics change seldom and end with openraft's task, which publishes the others at every
     // step.
     let mut changes = raft.server_metrics();
@@ -466,6 +480,18 @@ impl RaftNode {
             applied: index(metrics.last_applied),
             committed: index(metrics.local_committed),
             members: members.collect(),
+        }
+    }
+
+    pub fn insight(&self) -> RaftInsight {
+        let (metrics, state) = (self.raft.server_metrics(), self.registry.view.now());
+        let metrics = metrics.borrow_watched();
+        RaftInsight {
+            leads: metrics.state.is_leader().then(|| metrics.vote.leader_id().term),
+            last: self.registry.log.last(),
+            applied: state.applied,
+            table: state.table.clone(),
+            snapshots_sent: self.slow_followers.snapshots(),
         }
     }
 
@@ -546,17 +572,18 @@ impl RaftNode {
     }
 
     /// Returns the whole table, as new as this call, as a file.
-    pub async fn backup(&self, deadline: std::time::Instant) -> Result<Backup, FailureReason> {
+    pub async fn backup(&self, deadline: Instant) -> Result<Backup, FailureReason> {
         let permit = self.backups.clone().try_acquire_owned().map_err(|_| FailureReason::Overloaded)?;
         let call = QueryOptions::new(deadline, Consistency::Linearizable);
         self.registry.catch_up(&call).await?;
         let table = self.registry.view.now().table.clone();
         let revision = table.revision();
         let term = self.raft.metrics().borrow_watched().current_term;
-        let (cluster, at) = (self.cluster.clone(), UnixMillis(self.registry.clock.wall_ms()));
+        let (cluster, at) = (self.cluster.clone(), UnixMillis(self.registry.world.clock.wall_ms()));
         let draft = move || BackupDraft::new(env!("CARGO_PKG_VERSION"), &cluster, table, term, at);
-        let drafting = spawn_blocking(move || draft().map(|draft| (draft, permit)));
-        let (draft, permit) = match timeout_at(deadline.into(), drafting).await {
+        let world = self.registry.world.clone();
+        let drafting = world.spawn_blocking(move || draft().map(|draft| (draft, permit)));
+        let (draft, permit) = match timeout_at(deadline, drafting).await {
             Ok(Ok(Ok(drafted))) => drafted,
             Ok(Ok(Err(e))) => return Err(FailureReason::Internal(e.to_string())),
             Ok(Err(e)) => return Err(FailureReason::Internal(e.to_string())),
@@ -564,11 +591,11 @@ impl RaftNode {
         };
         let (sender, pieces) = mpsc::channel(BACKUP_PIECES_AHEAD);
         let len = draft.len;
-        spawn_blocking(move || {
+        drop(self.registry.world.spawn_blocking(move || {
             // This fails when the caller has gone.
-            let _ = draft.write(&mut |piece| sender.blocking_send(piece).map_err(io::Error::other));
+            let _ = draft.write(&mut |piece| world.block_on(sender.send(piece)).map_err(io::Error::other));
             drop(permit);
-        });
+        }));
         Ok(Backup { revision, len, pieces })
     }
 
@@ -588,9 +615,10 @@ impl RaftNode {
         let time_limit = if check_disk(&registry.log).is_ok() { CLOSE_TIMEOUT } else { Duration::ZERO };
         let until = Instant::now() + time_limit;
         let _ = timeout_at(until, raft.shutdown()).await;
+        let world = registry.world.clone();
         drop((registry, raft, snapshots));
         // A snapshot under way is finished first.
-        let closing = spawn_blocking(move || {
+        let closing = world.spawn_blocking(move || {
             for closed in [Some(closed), snapshots_closed].into_iter().flatten() {
                 closed.wait(until - Instant::now());
             }

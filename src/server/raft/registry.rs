@@ -2,7 +2,7 @@
 //! every failure says what is known of the command (protocol C3).
 
 use std::sync::Arc;
-use std::time::{Duration, Instant as StdInstant};
+use std::time::Duration;
 
 use async_trait::async_trait;
 use quorate_api::{
@@ -23,12 +23,12 @@ use super::state_machine::{PublishedState, Raft, StateView};
 use super::types::Proposal;
 use super::watch::{RaftWatch, WatchSource};
 use crate::cluster::MembershipChange;
-use crate::net::clock::Clock;
 use crate::net::rpc::RpcError;
 use crate::raft::step::{CommandResult, Step};
 use crate::registry::{
     CommandFailure, CommandOptions, KeepAlive, QueryFailure, QueryOptions, Registry, WatchFailure, WatchStream,
 };
+use crate::world::World;
 
 /// Limit of commands under way at this node. A long command counts once for each [`COMMAND_UNIT`]
 /// bytes, and more are refused as overload before anything is done.
@@ -58,7 +58,7 @@ pub struct RaftRegistry {
     /// Renews leases while this node leads.
     pub(super) renewer: Arc<LeaseRenewer>,
     pub(super) keep_alives: KeepAliveBatcher,
-    pub(super) clock: Arc<dyn Clock>,
+    pub(super) world: World,
     pub(super) commands: Semaphore,
     pub(super) flaws: RaftFlaws,
     pub(super) speculation: Speculation,
@@ -92,7 +92,7 @@ impl RaftRegistry {
 
     /// Returns once this node's state is as new as the call.
     pub(super) async fn catch_up(&self, call: &QueryOptions) -> Result<(), FailureReason> {
-        let deadline = Instant::from_std(call.deadline);
+        let deadline = call.deadline;
         let began = Instant::now();
         let retry_until = began + deadline.saturating_duration_since(began) / 2;
         loop {
@@ -134,7 +134,7 @@ impl RaftRegistry {
     /// Returns a decimal id, like all numbers of this mode. It is random, so that two nodes choose
     /// different ones.
     fn new_lease_id(&self) -> LeaseId {
-        rand::random::<u64>().to_string().parse().expect("digits make an id")
+        self.world.random().to_string().parse().expect("digits make an id")
     }
 
     /// Returns how much time a lease has left by the leader's clock, once this node's state is as
@@ -145,7 +145,7 @@ impl RaftRegistry {
         let ForwardReply::Lease { index, left_ms } = reply.map_err(|failure| QueryFailure(failure.into()))? else {
             return Err(QueryFailure(unexpected_reply().into()));
         };
-        let applied = timeout_at(Instant::from_std(call.deadline), self.view.wait_for(index)).await;
+        let applied = timeout_at(call.deadline, self.view.wait_for(index)).await;
         applied.unwrap_or(Err(FailureReason::Timeout)).map(|()| left_ms).map_err(QueryFailure)
     }
 
@@ -163,12 +163,12 @@ impl RaftRegistry {
     ) -> Result<u64, CommandFailure> {
         let is_over =
             |state: &PublishedState| state.table.revision() >= revision && !state.table.ending().contains(lease);
-        let released = timeout_at(Instant::from_std(call.deadline), self.view.wait_until(is_over)).await;
+        let released = timeout_at(call.deadline, self.view.wait_until(is_over)).await;
         released.unwrap_or(Err(FailureReason::Timeout)).map_err(CommandFailure::Unknown)?;
         Ok(self.view.now().table.revision())
     }
 
-    async fn begin_watch(&self, watch: WatchRequest, deadline: StdInstant) -> Result<RaftWatch, WatchFailure> {
+    async fn begin_watch(&self, watch: WatchRequest, deadline: Instant) -> Result<RaftWatch, WatchFailure> {
         let WatchRequest { filter, from, initial } = watch;
         match from {
             WatchFrom::Now => {
@@ -192,15 +192,14 @@ impl RaftRegistry {
 
     /// Returns the revision of a position once this node has reached it: it may come from a node
     /// that was ahead. Returns none if this cluster has never been there (protocol C10).
-    async fn reach_position(&self, position: &Position, deadline: StdInstant) -> Result<Option<u64>, WatchFailure> {
+    async fn reach_position(&self, position: &Position, deadline: Instant) -> Result<Option<u64>, WatchFailure> {
         let is_ahead =
             || matches!(position.revision, Revision::Cp(wanted) if wanted > self.view.now().table.revision());
         let call = QueryOptions::new(deadline, Consistency::Linearizable);
         if self.watches.is_foreign(position) || (is_ahead() && self.catch_up(&call).await.is_ok() && is_ahead()) {
             return Ok(None);
         }
-        let revision =
-            self.wait_for_revision(position, Instant::from_std(deadline)).await.map_err(WatchFailure::Failed)?;
+        let revision = self.wait_for_revision(position, deadline).await.map_err(WatchFailure::Failed)?;
         Ok(Some(if self.flaws.drop_on_resume { self.watches.end() - 1 } else { revision }))
     }
 
@@ -242,7 +241,7 @@ impl Registry for RaftRegistry {
             _ => None,
         };
         let is_bound = action.lease_bound_to().is_some();
-        let command = |action| Command { action, node: self.node, at: UnixMillis(self.clock.wall_ms()) };
+        let command = |action| Command { action, node: self.node, at: UnixMillis(self.world.clock.wall_ms()) };
         let step = match (action, &call.by) {
             (Action::RevokeLease { lease, by }, _) if self.is_long(&lease) => Step::Revoke { lease, by },
             (action, Some(by)) if is_bound => Step::CommandBy { by: by.clone(), command: command(action) },
@@ -299,7 +298,7 @@ impl Registry for RaftRegistry {
             }
         }
         if let Some(position) = &call.min_revision {
-            self.wait_for_revision(position, Instant::from_std(call.deadline)).await.map_err(QueryFailure)?;
+            self.wait_for_revision(position, call.deadline).await.map_err(QueryFailure)?;
         }
         let state = self.view.now();
         let revision = Revision::Cp(state.table.revision());
@@ -320,7 +319,7 @@ impl Registry for RaftRegistry {
         if actions.iter().any(|a| matches!(a, Action::CreateLease { .. } | Action::RevokeLease { .. })) {
             return Err(refused("a batch holds no command of a lease"));
         }
-        let at = UnixMillis(self.clock.wall_ms());
+        let at = UnixMillis(self.world.clock.wall_ms());
         let is_bound = actions.iter().any(|action| action.lease_bound_to().is_some());
         let commands = actions.into_iter().map(|action| Command { action, node: self.node, at }).collect();
         let step = match &call.by {
@@ -359,7 +358,7 @@ impl Registry for RaftRegistry {
         }
     }
 
-    async fn watch(&self, watch: WatchRequest, deadline: StdInstant) -> Result<Box<dyn WatchStream>, WatchFailure> {
+    async fn watch(&self, watch: WatchRequest, deadline: Instant) -> Result<Box<dyn WatchStream>, WatchFailure> {
         Ok(Box::new(self.begin_watch(watch, deadline).await?))
     }
 
@@ -373,7 +372,7 @@ impl Registry for RaftRegistry {
         issued <= state.table.revision() && entry.is_none_or(|entry| entry.token != token)
     }
 
-    async fn ready(&self, deadline: StdInstant) -> Result<(), FailureReason> {
+    async fn ready(&self, deadline: Instant) -> Result<(), FailureReason> {
         check_disk(&self.log)?;
         self.catch_up(&QueryOptions::new(deadline, Consistency::Linearizable)).await
     }
@@ -383,7 +382,7 @@ impl RaftRegistry {
     /// Has the leader carry out a request, wherever the leader is.
     pub(super) async fn at_leader(&self, request: ForwardRequest, call: &CommandOptions) -> ForwardResult {
         use CommandFailure::{NotApplied, Unknown};
-        let deadline = Instant::from_std(call.deadline);
+        let deadline = call.deadline;
         let began = Instant::now();
         let retry_until = began + deadline.saturating_duration_since(began) / 2;
         let (mut forwards, mut was_lost) = (0, false);

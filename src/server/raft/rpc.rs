@@ -19,7 +19,7 @@ use super::election::{Elector, PeerProcess};
 use super::leadership::{Contacts, DISK_TIMEOUT, ElectedLeader, Timing};
 use super::log::store::LogStore;
 use super::message::{LeaderReport, RaftRequest, RaftResponse, SmallRequest, decode_request, encode_response};
-use super::snapshot::{Snapshot, SnapshotDraft, SnapshotStore, on_disk};
+use super::snapshot::{Snapshot, SnapshotDraft, SnapshotStore};
 use super::state_machine::Raft;
 use super::types::{LogEntry, LogId, RaftMembership, STEP_LEN_MAX, SnapshotMeta, TypeConfig, Vote};
 use crate::net::link::Link;
@@ -136,8 +136,7 @@ impl RpcServer {
             RaftRequest::Other(SmallRequest::Snapshot { vote, meta, pieces }) => {
                 // An incomplete snapshot on this connection is given up.
                 *incoming = None;
-                let snapshots = self.snapshots.clone();
-                match on_disk(move || snapshots.draft()).await {
+                match self.snapshots.on_disk(|store| store.draft()).await {
                     Ok(draft) => {
                         let snapshot = IncomingSnapshot { vote, meta, missing: pieces, draft };
                         self.install_if_complete(incoming, snapshot).await?
@@ -149,7 +148,7 @@ impl RpcServer {
                 let Some(IncomingSnapshot { vote, meta, missing, mut draft }) = incoming.take() else {
                     return Some(RaftResponse::Refused("no snapshot was announced".into()));
                 };
-                match on_disk(move || draft.receive(&piece).map(|()| draft)).await {
+                match self.snapshots.on_disk(move |_| draft.receive(&piece).map(|()| draft)).await {
                     Ok(draft) => {
                         let snapshot = IncomingSnapshot { vote, meta, missing: missing - 1, draft };
                         self.install_if_complete(incoming, snapshot).await?
@@ -205,15 +204,14 @@ impl RpcServer {
             return None;
         }
         // Checked before openraft has it: an error in the state machine would end this node.
-        let snapshot = match on_disk(move || arrived.draft.finish()).await {
+        let snapshot = match self.snapshots.on_disk(move |_| arrived.draft.finish()).await {
             Ok(snapshot) => Snapshot { meta: arrived.meta, snapshot },
             Err(e) => return Some(RaftResponse::Refused(format!("the snapshot cannot be read: {e}"))),
         };
         Some(match self.raft.install_full_snapshot(arrived.vote, snapshot).await {
             Ok(response) => {
                 // The leader need not wait until the old snapshot is deleted.
-                let snapshots = self.snapshots.clone();
-                drop(tokio::task::spawn_blocking(move || snapshots.delete_garbage()));
+                drop(self.snapshots.on_disk(|store| store.delete_garbage()));
                 RaftResponse::Snapshot(response)
             }
             Err(e) => RaftResponse::Refused(e.to_string()),

@@ -9,17 +9,19 @@
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, mpsc};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use bytes::Bytes;
 use quorate_api::committed;
 use serde::{Deserialize, Serialize};
+use tokio::sync::oneshot;
 
 use super::encoding::as_record;
-use super::log::durable::{Barrier, DiskSpace, RESERVE_LEN, RaftStartError, SledDatabase};
+use super::log::durable::{Barrier, RESERVE_LEN, RaftStartError, SledDatabase};
 use super::log::store::{CloseSignal, LogStore};
 use super::snapshot_format::{self, PIECE_LEN_MAX, SNAPSHOT_VERSION, SnapshotContent};
 use super::types::{SnapshotMeta, TypeConfig};
+use crate::world::World;
 
 pub type Snapshot = openraft::alias::SnapshotOf<TypeConfig, SnapshotData>;
 
@@ -33,14 +35,11 @@ const SYNC_EVERY: u32 = 256;
 /// Assumed length of the first snapshot.
 const FIRST_LEN: u64 = 4 * 1024 * 1024;
 
-/// Runs disk work away from the threads that serve requests.
-pub async fn on_disk<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
-    tokio::task::spawn_blocking(work).await.map_err(io::Error::other)?
-}
-
 /// The snapshots of one node: the current one, or none yet. Calls block the thread.
 pub struct SnapshotStore {
-    disk: Mutex<SledDatabase>,
+    world: World,
+    /// Locked across syncs, and so not a lock of `std` (see [`crate::world::threads`]).
+    disk: tokio::sync::Mutex<SledDatabase>,
     path: PathBuf,
     /// In memory, because Raft asks for it between two entries that it applies.
     current: Mutex<Option<Arc<SnapshotRecord>>>,
@@ -49,7 +48,7 @@ pub struct SnapshotStore {
     /// Replaced or abandoned snapshots, whose pieces are deleted once nobody else holds the record.
     garbage: Mutex<Vec<Arc<SnapshotRecord>>>,
     /// Dropped after the database, so that a [`CloseSignal`] comes when the database is closed.
-    _open: mpsc::Sender<()>,
+    _open: oneshot::Sender<()>,
     when_closed: Mutex<Option<CloseSignal>>,
 }
 
@@ -96,6 +95,16 @@ pub struct SnapshotRecord {
 }
 
 impl SnapshotData {
+    /// Reads one piece, away from the threads that serve requests.
+    pub async fn read_piece(&self, at: u32) -> io::Result<Bytes> {
+        let store = match self {
+            SnapshotData::Stored(stored) => &stored.store,
+            SnapshotData::Received(received) => &received.draft.store,
+        };
+        let data = self.clone();
+        store.on_disk(move |_| data.piece(at)).await
+    }
+
     pub fn pieces(&self) -> u32 {
         match self {
             SnapshotData::Stored(stored) => stored.record.pieces,
@@ -156,21 +165,37 @@ impl Drop for SnapshotDraft {
 
 impl SnapshotStore {
     /// Opens or creates the store. `required` says that the store must exist.
-    pub fn open(path: &Path, required: bool, barrier: Box<dyn Barrier>) -> Result<Arc<Self>, RaftStartError> {
+    pub fn open(
+        world: &World,
+        path: &Path,
+        required: bool,
+        barrier: Box<dyn Barrier>,
+    ) -> Result<Arc<Self>, RaftStartError> {
         let damaged = |why: String| RaftStartError::Damaged { path: path.to_owned(), why };
-        if required && !path.join("db").exists() {
+        if required && !world.disk.exists(&path.join("db")) {
             return Err(damaged("the snapshots are missing".into()));
         }
-        let (_open, closed) = mpsc::channel();
-        let when_closed = Mutex::new(Some(CloseSignal::new(closed)));
-        let disk = SledDatabase::open(path, barrier)?;
+        let (_open, closed) = CloseSignal::new(world);
+        let when_closed = Mutex::new(Some(closed));
+        let disk = SledDatabase::open(&*world.disk, path, barrier)?;
         let current = read_record(&disk).map_err(|e| damaged(e.to_string()))?;
         let id = current.as_ref().map_or(0, |record| record.id);
         delete_all_but(&disk, id).map_err(|e| damaged(e.to_string()))?;
         let (next_id, garbage) = (AtomicU64::new(id + 1), Mutex::default());
         let current = Mutex::new(current.map(Arc::new));
-        let path = path.to_owned();
-        Ok(Arc::new(Self { disk: Mutex::new(disk), path, current, next_id, garbage, _open, when_closed }))
+        let (world, disk, path) = (world.clone(), disk.into(), path.to_owned());
+        Ok(Arc::new(Self { world, disk, path, current, next_id, garbage, _open, when_closed }))
+    }
+
+    /// Begins work on this store, away from the threads that serve requests.
+    pub fn on_disk<T, F>(self: &Arc<Self>, work: F) -> impl Future<Output = io::Result<T>> + use<T, F>
+    where
+        T: Send + 'static,
+        F: FnOnce(&Arc<Self>) -> io::Result<T> + Send + 'static,
+    {
+        let store = self.clone();
+        let done = self.world.spawn_blocking(move || work(&store));
+        async { done.await? }
     }
 
     /// Checks that the log has all entries after the snapshot. openraft would start without the
@@ -212,15 +237,16 @@ impl SnapshotStore {
     /// Returns whether the disk has space for another snapshot. By measurement sled takes up to
     /// four times a snapshot's length, until it has enough segments to reuse them.
     pub fn has_room(&self) -> bool {
-        let taken = std::fs::metadata(self.path.join("db")).map_or(0, |db| db.len());
-        taken >= RESERVE_LEN + 3 * self.size() || DiskSpace::of(&self.path).free >= 4 * self.size().max(FIRST_LEN)
+        let taken = self.world.disk.len(&self.path.join("db")).unwrap_or(0);
+        taken >= RESERVE_LEN + 3 * self.size()
+            || self.world.disk.space(&self.path).free >= 4 * self.size().max(FIRST_LEN)
     }
 
     /// Returns whether the disk has space for more of a snapshot that has so many pieces by now.
     fn has_room_to_receive(&self, pieces: u32) -> bool {
         let received = u64::from(pieces) * PIECE_LEN_MAX as u64;
-        let taken = std::fs::metadata(self.path.join("db")).map_or(0, |db| db.len());
-        taken >= RESERVE_LEN + 3 * received || DiskSpace::of(&self.path).free >= received.max(4 * FIRST_LEN)
+        let taken = self.world.disk.len(&self.path.join("db")).unwrap_or(0);
+        taken >= RESERVE_LEN + 3 * received || self.world.disk.space(&self.path).free >= received.max(4 * FIRST_LEN)
     }
 
     /// Deletes replaced and abandoned snapshots that nobody reads. One piece at a time, because
@@ -296,8 +322,8 @@ impl SnapshotStore {
         self.garbage.lock().expect("no panic while held")
     }
 
-    fn disk(&self) -> MutexGuard<'_, SledDatabase> {
-        self.disk.lock().expect("no panic while held")
+    fn disk(&self) -> tokio::sync::MutexGuard<'_, SledDatabase> {
+        self.world.block_on(self.disk.lock())
     }
 
     fn piece(&self, id: u64, at: u32) -> io::Result<Bytes> {

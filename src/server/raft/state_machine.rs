@@ -19,7 +19,7 @@ use tokio::time::Instant;
 
 use super::lease::timers::LeaseClock;
 use super::log::cache;
-use super::snapshot::{Snapshot, SnapshotData, SnapshotStore, on_disk};
+use super::snapshot::{Snapshot, SnapshotData, SnapshotStore};
 use super::snapshot_format::SnapshotContent;
 use super::types::{LogEntry, LogId, Roster, SnapshotMeta, StoredMembership, TypeConfig};
 use crate::feed::Feed;
@@ -283,8 +283,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             return None;
         }
         // A snapshot that fails ends this node, but without one the log can go on.
-        let snapshots = self.snapshots.clone();
-        let lacks_room = !on_disk(move || Ok(snapshots.has_room())).await.unwrap_or(false);
+        let lacks_room = !self.snapshots.on_disk(|store| Ok(store.has_room())).await.unwrap_or(false);
         if lacks_room && !self.lacks_room {
             tracing::warn!("the disk has no room for a snapshot: until it has, the Raft log only grows");
         }
@@ -304,8 +303,9 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     }
 
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: SnapshotData) -> io::Result<()> {
-        let (store, keep) = (self.snapshots.clone(), meta.clone());
-        let SnapshotContent { table, removed } = on_disk(move || store.install(&keep, &snapshot)).await?;
+        let keep = meta.clone();
+        let SnapshotContent { table, removed } =
+            self.snapshots.on_disk(move |store| store.install(&keep, &snapshot)).await?;
         self.table = table;
         self.applied = meta.last_log_id;
         self.roster.send_replace(Arc::new(Roster { membership: meta.last_membership.clone(), removed }));
@@ -331,7 +331,7 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
     type SnapshotData = SnapshotData;
 
     async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
-        let (content, meta, store) = (self.content.clone(), self.meta.clone(), self.store.clone());
-        on_disk(move || store.build(&meta, &content)).await
+        let (content, meta) = (self.content.clone(), self.meta.clone());
+        self.store.on_disk(move |store| store.build(&meta, &content)).await
     }
 }

@@ -39,6 +39,10 @@ impl SlowFollowers {
         last.map_or(0, |last| last.index() + 1) < self.send_from.load(Ordering::Relaxed)
     }
 
+    pub fn snapshots(&self) -> u64 {
+        self.snapshots.load(Ordering::Relaxed)
+    }
+
     /// Notes that a follower has received a snapshot.
     pub fn note_snapshot(&self) {
         self.snapshots.fetch_add(1, Ordering::Relaxed);
@@ -72,7 +76,7 @@ impl Trimmer {
             }
             // A follower that has received a snapshot gets as much time again to catch up.
             // Otherwise it might need the next one at once, and so on for ever.
-            let got = self.slow_followers.snapshots.load(Ordering::Relaxed);
+            let got = self.slow_followers.snapshots();
             let is_new = std::mem::replace(&mut snapshots, got) != got;
             overdue = overdue.filter(|(entry, _)| !is_new && !self.log.is_purged(*entry));
             let bytes_max = self.bytes_max.max(self.snapshots.size());

@@ -1,13 +1,12 @@
 //! Calls to the registry of a mode, and messages.
 
 use std::sync::Arc;
-use std::time::Instant;
 
 use quorate_api::{
     Action, Answer, FailureReason, KeepAliveReply, Mode, Outcome, Owner, Query, Recipient, Refusal, Reply, Revision,
     WatchRequest,
 };
-use tokio::time::timeout_at;
+use tokio::time::{Instant, timeout_at};
 
 use super::principal::{Forbidden, Principal};
 use super::visibility::{self, VisibleWatch};
@@ -156,7 +155,7 @@ impl Service {
             }
             Ok(())
         };
-        timeout_at(deadline.into(), serves).await.unwrap_or(Err(FailureReason::Timeout))
+        timeout_at(deadline, serves).await.unwrap_or(Err(FailureReason::Timeout))
     }
 }
 

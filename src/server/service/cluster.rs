@@ -2,9 +2,9 @@
 //! take a backup.
 
 use std::collections::BTreeMap;
-use std::time::Instant;
 
 use quorate_api::{ClusterStatus, ConflictRecord, FailureReason, Faults, NodeId, RecordId};
+use tokio::time::Instant;
 
 use super::principal::{Forbidden, Principal};
 use super::{Service, by_deadline};

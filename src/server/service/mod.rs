@@ -17,10 +17,10 @@ mod principal;
 mod visibility;
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use quorate_api::Mode;
-use tokio::time::sleep_until;
+use tokio::time::{Instant, sleep_until};
 
 pub use self::calls::WriteOptions;
 pub use self::credentials::{Credentials, CurrentCredentials, Revocation, create_credential};
@@ -120,6 +120,6 @@ async fn by_deadline<T, E>(deadline: Instant, late: E, call: impl Future<Output 
         biased;
         result = call => result,
         // Not `timeout_at`, which always makes a timer: most lookups are answered before.
-        () = async { sleep_until((deadline + DEADLINE_MARGIN).into()).await } => Err(late),
+        () = async { sleep_until(deadline + DEADLINE_MARGIN).await } => Err(late),
     }
 }

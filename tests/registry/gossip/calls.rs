@@ -1,6 +1,6 @@
 //! Calls that involve several nodes: batches, write quorums, and what a read waits for.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use quorate_api::{
     Action, Answer, Condition, Consistency, EndTime, FailureReason, Filter, LeaseId, Meta, Outcome, Page, Query,
@@ -9,6 +9,7 @@ use quorate_api::{
 use quorate_server::internals::gossip::GossipFlaws;
 use quorate_server::internals::net::{Direction, InjectedFault};
 use quorate_server::internals::{CommandOptions, QueryFailure, QueryOptions, Registry};
+use tokio::time::Instant;
 
 use super::nodes::{Cluster, create_lease, granted, join, register, soon, unregister, whereis};
 use crate::golden::{text, variants};

@@ -4,18 +4,19 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use quorate_api::{
     Action, Answer, ApStatus, Condition, Consistency, EndTime, Entry, FailureReason, Holder, LeaseId, Meta, NodeId,
     Outcome, Page, PeerState, Query, Refusal, Reply, Revision, Token,
 };
 use quorate_server::internals::gossip::{self, GossipConfig, GossipFlaws, GossipNode};
-use quorate_server::internals::net::{
-    Clock, Direction, FaultTable, InjectedFault, Links, NodeIdentity, SystemClock, SystemTransport,
-};
+use quorate_server::internals::net::{Direction, FaultTable, InjectedFault, Links, NodeIdentity};
+use quorate_server::internals::world::{Clock, SystemClock};
 use quorate_server::internals::{CommandOptions, QueryFailure, QueryOptions, Registry};
 use test_support::temporary;
+use test_support::test_world;
+use tokio::time::Instant;
 
 /// A watcher that lags by more events is disconnected.
 pub const WATCH_HISTORY: usize = 200;
@@ -44,10 +45,6 @@ struct JumpingClock {
 impl Clock for JumpingClock {
     fn wall_ms(&self) -> u64 {
         SystemClock.wall_ms() + self.ahead_ms.load(Ordering::Relaxed)
-    }
-
-    fn now(&self) -> tokio::time::Instant {
-        SystemClock.now()
     }
 
     fn boot_ms(&self) -> u64 {
@@ -90,7 +87,7 @@ impl Cluster {
         let data = self.directory.path().join(node.to_string());
         let mut config = GossipConfig::new(node, self.addrs.clone(), data);
         config.flaws = self.flaws;
-        config.clock = self.clock.clone();
+        config.world.clock = self.clock.clone();
         config.watch_history = WATCH_HISTORY;
         config.watch_progress = Duration::from_millis(300);
         let gossip = gossip::start(config, links.clone()).await.unwrap();
@@ -220,7 +217,7 @@ pub async fn bind(node: NodeId, run: u64, at: &str) -> Links {
     let began = Instant::now();
     loop {
         let bound =
-            Links::bind(Arc::new(SystemTransport), identity.clone(), at.parse().unwrap(), FaultTable::new(node)).await;
+            Links::bind(test_world().network, identity.clone(), at.parse().unwrap(), FaultTable::new(node)).await;
         match bound {
             Ok(links) => return links,
             // The port of a node that was just killed.

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use quorate_api::{
     Action, Answer, Change, Condition, Consistency, EndReason, Entry, Filter, Holder, LeaseId, Outcome, Position,
@@ -10,6 +10,7 @@ use quorate_api::{
 };
 use quorate_server::internals::gossip::GossipFlaws;
 use quorate_server::internals::{CommandOptions, Registry, WatchFailure, WatchStream};
+use tokio::time::Instant;
 
 use super::nodes::{Cluster, WATCH_HISTORY, create_lease, granted, join, names, register, soon, unregister};
 use super::watchers::{View, kind};

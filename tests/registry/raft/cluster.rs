@@ -3,17 +3,18 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::PathBuf;
-use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use quorate_api::{
     Action, Answer, Condition, Consistency, FailureReason, Meta, NodeId, Outcome, Query, Refusal, Revision,
 };
-use quorate_server::internals::net::{Direction, FaultTable, InjectedFault, Links, NodeIdentity, SystemTransport};
+use quorate_server::internals::net::{Direction, FaultTable, InjectedFault, Links, NodeIdentity};
 use quorate_server::internals::raft::{RaftConfig, RaftFlaws, RaftNode, RaftStartError, Timing, start};
 use quorate_server::internals::{CommandFailure, CommandOptions, KeepAlive, QueryFailure, QueryOptions, Registry};
 use tempfile::TempDir;
 use test_support::temporary;
+use test_support::test_world;
+use tokio::time::Instant;
 
 /// Short timeouts for fast tests, in the same ratios as the defaults.
 pub fn timing() -> Timing {
@@ -62,7 +63,7 @@ impl Cluster {
     async fn run(&mut self, id: NodeId) -> Result<(), RaftStartError> {
         let mut config = RaftConfig::new(id, self.members.clone(), self.data_dir(id));
         config.timing = timing();
-        config.fatal = Arc::new(|line| panic!("{line}"));
+        config.world = test_world();
         (self.tune)(&mut config);
         self.nodes.insert(id, start(config, self.links[&id].clone()).await?);
         Ok(())
@@ -169,7 +170,7 @@ pub async fn whereis(node: &RaftNode, name: &str, consistency: Consistency) -> R
 async fn bind(id: NodeId, at: SocketAddr) -> Links {
     let identity = NodeIdentity { cluster: "test".into(), node: id, run: rand::random(), policy: "oldest".into() };
     for _ in 0..100 {
-        match Links::bind(Arc::new(SystemTransport), identity.clone(), at, FaultTable::new(id)).await {
+        match Links::bind(test_world().network, identity.clone(), at, FaultTable::new(id)).await {
             Ok(links) => return links,
             Err(_) => tokio::time::sleep(Duration::from_millis(50)).await,
         }

@@ -1,6 +1,5 @@
 //! Who replaces a leader, and when (protocol C13).
 
-use std::fs::File;
 use std::io;
 use std::sync::OnceLock;
 use std::time::{Duration, Instant};
@@ -8,6 +7,7 @@ use std::time::{Duration, Instant};
 use openraft::raft::AppendEntriesRequest;
 use quorate_server::internals::net::{NodeInfo, Purpose};
 use quorate_server::internals::raft::{Barrier, RaftConfig, RaftResponse, Timing, Vote, rpc};
+use quorate_server::internals::world::DiskFile;
 
 use crate::raft::cluster::{Cluster, timing};
 use crate::rpc::links;
@@ -41,11 +41,11 @@ static LEADER_STOPPED: OnceLock<Instant> = OnceLock::new();
 struct StalledDisk(u64);
 
 impl Barrier for StalledDisk {
-    fn sync(&mut self, file: &File) -> io::Result<()> {
+    fn sync(&mut self, file: &dyn DiskFile) -> io::Result<()> {
         if let Some(stopped) = LEADER_STOPPED.get() {
             std::thread::sleep(Duration::from_millis(self.0).saturating_sub(stopped.elapsed()));
         }
-        file.sync_data()
+        file.sync()
     }
 }
 

@@ -26,8 +26,10 @@ use quorate_server::internals::raft::{
     RaftResponse, SNAPSHOT_VERSION, STEP_VERSION, SledDatabase, SmallRequest, SnapshotContent, SnapshotMeta,
     SnapshotStore, Step, StoredMembership, Table, Vote, backup, forward, rpc, snapshot_format,
 };
+use quorate_server::internals::world::SystemDisk;
 use quorate_server::internals::{ChangeRefusal, CommandFailure, KeepAlive, MembershipOutcome};
 use test_support::temporary;
+use test_support::test_world;
 
 use super::storage::{all, close, open, open_with};
 use crate::golden::{Golden, text, variants};
@@ -382,7 +384,7 @@ async fn a_data_directory_has_its_golden_bytes() {
     entries.push(LogEntry::new(id(7, 3), EntryPayload::Normal(Proposal::from_bytes(vec![7; 70_000].into()))));
     let in_journal = LogEntry::new(id(8, 4), EntryPayload::Normal(proposal()));
 
-    owner.claim(written).unwrap();
+    owner.claim(&SystemDisk, written).unwrap();
     let (mut log, closed) = open(&written.join("raft")).unwrap();
     log.save_vote(&vote).await.unwrap();
     log.blocking_append(entries.clone()).await.unwrap();
@@ -390,13 +392,13 @@ async fn a_data_directory_has_its_golden_bytes() {
     log.purge(id(7, 0)).await.unwrap();
     close((log, closed));
     replace_journal(&written.join("raft"), &in_journal);
-    let snapshots = SnapshotStore::open(&written.join("snap"), false, Box::new(Fdatasync)).unwrap();
+    let snapshots = SnapshotStore::open(&test_world(), &written.join("snap"), false, Box::new(Fdatasync)).unwrap();
     snapshots.build(&snapshot_meta(), &snapshot_content()).unwrap();
     drop(snapshots);
 
     for database in ["raft", "snap"] {
-        let [from, mut to] =
-            [written, copy].map(|data| SledDatabase::open(&data.join(database), Box::new(Fdatasync)).unwrap());
+        let [from, mut to] = [written, copy]
+            .map(|data| SledDatabase::open(&SystemDisk, &data.join(database), Box::new(Fdatasync)).unwrap());
         for (key, value) in from.scan(&[]).map(Result::unwrap) {
             to.insert(&key, golden.bytes(&format!("{database} {}", key_text(&key)), &value)).unwrap();
         }
@@ -407,16 +409,16 @@ async fn a_data_directory_has_its_golden_bytes() {
     }
     golden.check();
 
-    assert!(owner.check(copy).unwrap());
+    assert!(owner.check(&SystemDisk, copy).unwrap());
     // A start takes a note that it cannot read for none, so the note is read here.
-    let (_, note) = GapCheck::open(&copy.join("raft/log-end")).unwrap();
+    let (_, note) = GapCheck::open(&SystemDisk, &copy.join("raft/log-end")).unwrap();
     assert_eq!(note, Some(LogEnd { last: Some(id(7, 3)), vote: Some(vote) }));
     let (mut log, closed) = open_with(&copy.join("raft"), true, Fdatasync).unwrap();
     assert_eq!(all(&mut log).await, [&entries[1..], &[in_journal]].concat());
     assert_eq!((log.read_vote().await.unwrap(), log.read_committed().await.unwrap()), (Some(vote), Some(id(7, 2))));
     assert_eq!(log.get_log_state().await.unwrap().last_purged_log_id, Some(id(7, 0)));
     close((log, closed));
-    let snapshots = SnapshotStore::open(&copy.join("snap"), true, Box::new(Fdatasync)).unwrap();
+    let snapshots = SnapshotStore::open(&test_world(), &copy.join("snap"), true, Box::new(Fdatasync)).unwrap();
     let found = snapshots.current().unwrap();
     assert_eq!(snapshots.install(&found.meta, &found.snapshot).unwrap(), snapshot_content());
     assert_eq!(found.meta, snapshot_meta());
@@ -425,11 +427,11 @@ async fn a_data_directory_has_its_golden_bytes() {
 /// Gives a closed log a journal with this entry. A real generation is random; a new file's is 0.
 fn replace_journal(log: &Path, entry: &LogEntry) {
     fs::remove_file(log.join("journal")).unwrap();
-    let mut journal = Journal::open(&log.join("journal")).unwrap();
+    let mut journal = Journal::open(&SystemDisk, &log.join("journal"), 0).unwrap();
     journal.push(entry);
-    // The zeros after the record would look like more records of this generation.
-    journal.write().unwrap().set_len(128).unwrap();
-    let mut disk = SledDatabase::open(log, Box::new(Fdatasync)).unwrap();
+    // The file ends with the record: zeros would look like more records of this generation.
+    journal.write().unwrap();
+    let mut disk = SledDatabase::open(&SystemDisk, log, Box::new(Fdatasync)).unwrap();
     let generation = disk.get(JOURNAL).unwrap().unwrap();
     disk.insert(JOURNAL, vec![0; generation.len()]).and_then(|()| disk.commit()).unwrap();
 }

@@ -1,9 +1,10 @@
 //! Crash recovery of the log while its entries move from the journal to sled.
 
+use std::any::Any;
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::MetadataExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -14,6 +15,7 @@ use openraft::storage::{RaftLogReader, RaftLogStorage, RaftLogStorageExt};
 use quorate_server::internals::raft::{
     Barrier, DATA_FORMAT, Fdatasync, JOURNAL, LogEntry, LogId, META, Proposal, SledDatabase, Vote, journal,
 };
+use quorate_server::internals::world::{DiskFile, SystemDisk};
 use tempfile::TempDir;
 
 use crate::raft::storage::{all, as_killed, close, directory, entries, entry, open, open_with, refusal};
@@ -67,7 +69,7 @@ impl Crashing {
 }
 
 impl Barrier for Crashing {
-    fn sync(&mut self, file: &File) -> io::Result<()> {
+    fn sync(&mut self, file: &dyn DiskFile) -> io::Result<()> {
         let written = FILES.map(|name| fs::read(self.path.join(name)).unwrap_or_default());
         // Not during the first opening of the log.
         if self.crashes.lock().unwrap().after != Content::default() {
@@ -82,14 +84,19 @@ impl Barrier for Crashing {
             }
         }
         Fdatasync.sync(file)?;
-        let synced = file.metadata()?.ino();
         for (at, content) in written.into_iter().enumerate() {
-            if fs::metadata(self.path.join(FILES[at])).is_ok_and(|file| file.ino() == synced) {
+            if is_at(file, &self.path.join(FILES[at])) {
                 self.durable[at] = content;
             }
         }
         Ok(())
     }
+}
+
+/// Returns whether an open file of the real disk is the one at this path.
+fn is_at(file: &dyn DiskFile, path: &Path) -> bool {
+    let open = (file as &dyn Any).downcast_ref::<File>().unwrap().metadata().unwrap();
+    fs::metadata(path).is_ok_and(|named| named.ino() == open.ino())
 }
 
 /// Returns the file with the first half of the changes, and nothing after that.
@@ -122,9 +129,8 @@ fn is_between(before: &Content, found: &Content, after: &Content) -> bool {
 struct CountingSled(PathBuf, Arc<AtomicU64>);
 
 impl Barrier for CountingSled {
-    fn sync(&mut self, file: &File) -> io::Result<()> {
-        let is_sled =
-            fs::metadata(self.0.join("db")).is_ok_and(|db| Some(db.ino()) == file.metadata().ok().map(|f| f.ino()));
+    fn sync(&mut self, file: &dyn DiskFile) -> io::Result<()> {
+        let is_sled = is_at(file, &self.0.join("db"));
         self.1.fetch_add(u64::from(is_sled), Ordering::SeqCst);
         Fdatasync.sync(file)
     }
@@ -289,7 +295,7 @@ async fn a_log_of_another_format_or_without_its_journals_generation_is_refused()
     for (change, why) in [(other_format, "another format"), (|disk| disk.remove(JOURNAL), "beginning")] {
         let data = directory();
         close(open(data.path()).unwrap());
-        let mut disk = SledDatabase::open(data.path(), Box::new(Fdatasync)).unwrap();
+        let mut disk = SledDatabase::open(&SystemDisk, data.path(), Box::new(Fdatasync)).unwrap();
         change(&disk).and_then(|()| disk.commit()).unwrap();
         drop(disk);
         let line = refusal(open_with(data.path(), true, Fdatasync));

@@ -3,17 +3,17 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use quorate_api::{
     Action, Answer, Condition, Consistency, CredentialName, EndTime, FailureReason, KeepAliveReply, LeaseId,
     LeaseStatus, NodeId, Outcome, Page, Query, Refusal, Revision, Token,
 };
-use quorate_server::internals::net::SystemClock;
 use quorate_server::internals::raft::{
     Contacts, ForwardRequest, Forwarder, LeasePace, Proposal, RaftConfig, RaftFlaws, Step,
 };
 use quorate_server::internals::{CommandFailure, CommandOptions, KeepAlive, Registry};
+use tokio::time::Instant;
 
 use super::cluster::{Cluster, command_call, query_call, timing};
 
@@ -277,9 +277,9 @@ async fn an_expiry_that_another_node_passes_on_is_refused_and_the_lease_lives() 
     cluster.stop(deposed).await;
     let links = cluster.stranger(deposed).await;
     let addresses = (1..=3).map(|node| (node, cluster.address(node))).collect::<BTreeMap<_, _>>();
-    let contacts = Arc::new(Contacts::new(Arc::new(SystemClock)));
+    let contacts = Arc::new(Contacts::default());
     let forwarder = Forwarder::new(links, contacts, move |node| addresses.get(&node).cloned());
-    let until = tokio::time::Instant::now() + Duration::from_secs(10);
+    let until = Instant::now() + Duration::from_secs(10);
     for step in [Step::Expire { leases: vec![1] }, Step::Release { lease: 1, entries_max: 1 }] {
         let proposal = Proposal::encode(&step).unwrap();
         let reply = forwarder.ask(leader, &ForwardRequest::Command { proposal }, until).await;

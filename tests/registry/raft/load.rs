@@ -1,6 +1,5 @@
 //! `cp` under load: slow followers, new followers, and very many leases and calls at once.
 
-use std::fs::File;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -10,6 +9,7 @@ use futures_util::StreamExt;
 use futures_util::stream::{self, FuturesUnordered};
 use quorate_api::{Action, Answer, Consistency, LeaseId, NodeId, Page, Query};
 use quorate_server::internals::raft::{Barrier, RaftRegistry, Timing};
+use quorate_server::internals::world::DiskFile;
 use quorate_server::internals::{KeepAlive, MembershipChange, Registry};
 use rustix::time::{ClockId, clock_gettime};
 use tokio::task::JoinSet;
@@ -31,11 +31,11 @@ static IS_SLOW: AtomicBool = AtomicBool::new(false);
 struct SlowDisk(u64);
 
 impl Barrier for SlowDisk {
-    fn sync(&mut self, file: &File) -> io::Result<()> {
+    fn sync(&mut self, file: &dyn DiskFile) -> io::Result<()> {
         if IS_SLOW.load(Ordering::Relaxed) {
             std::thread::sleep(Duration::from_millis(self.0));
         }
-        file.sync_data()
+        file.sync()
     }
 }
 

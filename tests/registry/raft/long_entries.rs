@@ -2,15 +2,17 @@
 //! when complete.
 
 use std::fs;
-use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::EntryPayload;
 use openraft::entry::RaftEntry;
 use openraft::storage::{RaftLogReader, RaftLogStorage, RaftLogStorageExt};
 use quorate_server::internals::raft::{
-    Encodable, Fdatasync, LogEntry, LogId, LogStore, PURGED, Proposal, SledDatabase, chunk_key, journal, piece_key,
+    Encodable, Fdatasync, LogEntry, LogId, LogLimits, LogStore, PURGED, Proposal, SledDatabase, chunk_key, journal,
+    piece_key,
 };
+use quorate_server::internals::world::SystemDisk;
+use test_support::test_world;
 
 use crate::raft::storage::{all, as_killed, close, directory, entries, entry, open, open_with, refusal};
 
@@ -70,8 +72,14 @@ async fn a_purge_of_more_pieces_than_are_deleted_at_once_leaves_no_part_of_an_en
 #[tokio::test]
 async fn a_long_entry_is_read_from_disk_after_the_mirror_has_evicted_it() {
     let data = directory();
-    let fatal = Arc::new(|line: &str| panic!("{line}"));
-    let (mut store, _closed) = LogStore::open(data.path(), false, Box::new(Fdatasync), 64 * 1024, fatal).unwrap();
+    let (mut store, _closed) = LogStore::open(
+        &test_world(),
+        data.path(),
+        false,
+        Box::new(Fdatasync),
+        LogLimits { cache_bytes: 64 * 1024, ..LogLimits::default() },
+    )
+    .unwrap();
     let mut expected = Vec::new();
     for at in 0..6 {
         let more = [long_entry(1, 2 * at, LONG), entry(1, 2 * at + 1)];
@@ -149,13 +157,8 @@ async fn any_missing_piece_is_reported_as_damage() {
     close(store);
     for piece in 0..5 {
         let (_guard, copy) = as_killed(data.path());
-        let mut disk = SledDatabase::open(&copy, Box::new(Fdatasync)).unwrap();
-        let mut batch = sled::Batch::default();
-        match piece {
-            0 => batch.remove(&chunk_key(1)),
-            piece => batch.remove(&piece_key(1, piece)),
-        }
-        disk.apply(batch).unwrap();
+        let mut disk = SledDatabase::open(&SystemDisk, &copy, Box::new(Fdatasync)).unwrap();
+        if piece == 0 { disk.remove(&chunk_key(1)) } else { disk.remove(&piece_key(1, piece)) }.unwrap();
         disk.commit().unwrap();
         drop(disk);
         let line = refusal(open_with(&copy, true, Fdatasync));
@@ -172,7 +175,7 @@ async fn leftover_pieces_of_a_purged_entry_are_not_damage() {
     let all_of = (0..4).map(|at| long_entry(1, at, 300_000)).collect::<Vec<_>>();
     store.0.clone().blocking_append(all_of.clone()).await.unwrap();
     close(store);
-    let mut disk = SledDatabase::open(data.path(), Box::new(Fdatasync)).unwrap();
+    let mut disk = SledDatabase::open(&SystemDisk, data.path(), Box::new(Fdatasync)).unwrap();
     disk.insert(PURGED, LogId::new_term_index(1, 1).encode()).unwrap();
     disk.remove(&chunk_key(0)).unwrap();
     disk.remove(&piece_key(1, 1)).unwrap();

@@ -8,7 +8,7 @@ use futures_util::{StreamExt, stream};
 use openraft::entry::RaftEntry;
 use openraft::network::{RPCOption, RaftNetworkFactory, RaftNetworkV2};
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, TransferLeaderRequest};
-use quorate_server::internals::net::{Direction, InjectedFault, Links, Purpose, SystemClock};
+use quorate_server::internals::net::{Direction, InjectedFault, Links, Purpose};
 use quorate_server::internals::raft::{
     ClusterMember, Contacts, LogEntry, LogId, NetworkFactory, PeerClient, RaftRequest, RaftResponse, Vote, rpc,
 };
@@ -18,7 +18,7 @@ use crate::rpc::links;
 const SOON: Duration = Duration::from_secs(20);
 
 async fn client(links: Links, peer: &Links, purpose: Purpose) -> PeerClient {
-    let contacts = Arc::new(Contacts::new(Arc::new(SystemClock)));
+    let contacts = Arc::new(Contacts::default());
     let mut factory = NetworkFactory::new(links, contacts, SOON);
     let node = ClusterMember::new(peer.local_addr().to_string());
     match purpose {

@@ -13,14 +13,15 @@ use openraft::raft::{
 };
 use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
 use openraft::{Config, LinearizerOption, OptionalSend};
-use quorate_server::internals::net::{FaultTable, Links, NodeIdentity, SystemClock, SystemTransport};
+use quorate_server::internals::net::{FaultTable, Links, NodeIdentity};
 use quorate_server::internals::raft::{
-    CACHE_BYTES_MAX, ClusterMember, Contacts, Fdatasync, LogEntry, LogId, LogStore, NOT_LEADER, NetworkFactory,
-    Proposal, Raft, RaftMembership, Snapshot, SnapshotData, SnapshotStore, StateMachine, Step, TypeConfig, Vote,
+    ClusterMember, Contacts, Fdatasync, LogEntry, LogId, LogLimits, LogStore, NOT_LEADER, NetworkFactory, Proposal,
+    Raft, RaftMembership, Snapshot, SnapshotData, SnapshotStore, StateMachine, Step, TypeConfig, Vote,
     end_node_when_raft_fails, note,
 };
 use tempfile::TempDir;
 use test_support::temporary;
+use test_support::test_world;
 use tokio::sync::{mpsc, watch};
 
 async fn node(data: &TempDir) -> (Raft, LogStore) {
@@ -29,9 +30,8 @@ async fn node(data: &TempDir) -> (Raft, LogStore) {
 
 async fn network() -> NetworkFactory {
     let identity = NodeIdentity { cluster: "test".into(), node: 1, run: 1, policy: "oldest".into() };
-    let links =
-        Links::bind(Arc::new(SystemTransport), identity, "127.0.0.1:0".parse().unwrap(), FaultTable::new(1)).await;
-    let contacts = Arc::new(Contacts::new(Arc::new(SystemClock)));
+    let links = Links::bind(test_world().network, identity, "127.0.0.1:0".parse().unwrap(), FaultTable::new(1)).await;
+    let contacts = Arc::new(Contacts::default());
     NetworkFactory::new(links.unwrap(), contacts, std::time::Duration::from_millis(300))
 }
 
@@ -44,8 +44,9 @@ where
 }
 
 fn log(data: &TempDir) -> LogStore {
-    let fatal = Arc::new(|line: &str| panic!("{line}"));
-    LogStore::open(&data.path().join("raft"), false, Box::new(Fdatasync), CACHE_BYTES_MAX, fatal).unwrap().0
+    LogStore::open(&test_world(), &data.path().join("raft"), false, Box::new(Fdatasync), LogLimits::default())
+        .unwrap()
+        .0
 }
 
 async fn node_with<N, S>(network: N, store: S, log: LogStore, data: &TempDir) -> Raft
@@ -53,7 +54,7 @@ where
     N: RaftNetworkFactory<TypeConfig, Network: NetSnapshot<TypeConfig, SnapshotData = SnapshotData>>,
     S: RaftLogStorage<TypeConfig>,
 {
-    let snapshots = SnapshotStore::open(&data.path().join("snap"), false, Box::new(Fdatasync)).unwrap();
+    let snapshots = SnapshotStore::open(&test_world(), &data.path().join("snap"), false, Box::new(Fdatasync)).unwrap();
     let (machine, _) = StateMachine::new(snapshots, Some(log.durable()), 100, Arc::default());
     let config = Config { enable_elect: false, ..Config::default() };
     Raft::new(1, Arc::new(config), network, store, machine).await.unwrap()
@@ -283,7 +284,7 @@ async fn a_panic_in_openrafts_task_ends_the_node() {
     let (said, mut heard) = mpsc::unbounded_channel();
     tokio::spawn(end_node_when_raft_fails(
         raft.clone(),
-        Arc::new(move |line: &str| said.send(line.to_owned()).unwrap()),
+        test_world().on_fatal(move |line| said.send(line.to_owned()).unwrap()),
     ));
     let founded = raft.initialize(BTreeMap::from([(1, ClusterMember::new("127.0.0.1:1"))])).await;
     assert!(founded.is_err(), "the log took an entry");

@@ -7,7 +7,7 @@ use openraft::EntryPayload;
 use openraft::entry::RaftEntry;
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, VoteRequest, VoteResponse};
 use quorate_api::{Consistency, LeaseId, NodeId};
-use quorate_server::internals::net::{FRAME_LEN_MAX, Links, Purpose, SystemClock};
+use quorate_server::internals::net::{FRAME_LEN_MAX, Links, Purpose};
 use quorate_server::internals::raft::rpc::{self, check_append, check_request, check_response};
 use quorate_server::internals::raft::{
     ClusterMember, Contacts, Encodable, ForwardReply, ForwardRequest, Forwarder, LogEntry, LogId, LogProgress,
@@ -154,7 +154,7 @@ async fn a_cluster_keeps_serving_and_restarts_after_hostile_messages() {
         let answer = say(&links, victim, &at, *purpose, frames).await;
         assert!(matches!(answer, RaftResponse::Refused(_)), "{at_which} was taken in");
     }
-    let contacts = Arc::new(Contacts::new(Arc::new(SystemClock)));
+    let contacts = Arc::new(Contacts::default());
     let address = cluster.address(leader);
     let forwarder = Forwarder::new(links.clone(), contacts, move |_| Some(address.clone()));
     // The first bytes are those of a client's command.
@@ -182,7 +182,7 @@ async fn keep_alives_that_name_very_many_records_go_to_the_leader_in_several_req
         let ForwardRequest::KeepAlive(keep) = ask else { panic!("{ask:?}") };
         std::future::ready(Ok(ForwardReply::KeptAlive { leases: Vec::new(), revision: keep.leases.len() as u64 }))
     };
-    let contacts = Arc::new(Contacts::new(Arc::new(SystemClock)));
+    let contacts = Arc::new(Contacts::default());
     tokio::spawn(forward::serve(two.accept(Purpose::Forward), contacts.clone(), answer));
     let at = two.local_addr().to_string();
     let forwarder = Forwarder::new(one, contacts, move |_| Some(at.clone()));

@@ -9,6 +9,7 @@ use quorate_server::internals::raft::{BackupDraft, BackupError, Events, Fdatasyn
 use quorate_server::{Source, restore};
 use serde_json::json;
 use test_support::temporary;
+use test_support::test_world;
 
 use crate::raft::snapshots::old_registration;
 
@@ -28,7 +29,7 @@ async fn c11_leases_are_restored_from_a_backup() {
     let (file, data) = (dir.path().join("backup"), dir.path().join("data"));
     write(&file, table);
     restore(Source::Backup(&file), &data, 1, "127.0.0.1:1", None).await.unwrap();
-    let store = SnapshotStore::open(&data.join("snap"), true, Box::new(Fdatasync)).unwrap();
+    let store = SnapshotStore::open(&test_world(), &data.join("snap"), true, Box::new(Fdatasync)).unwrap();
     let found = store.current().unwrap();
     let content = store.install(&found.meta, &found.snapshot).unwrap();
     assert_eq!(ttls(&content.table), [60_000, 20_000, 50_000]);

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use quorate_api::{
     Action, Answer, Change, Consistency, EndTime, Entry, FailureReason, Filter, Holder, NodeId, Outcome, Page, Query,
@@ -11,6 +11,7 @@ use quorate_api::{
 };
 use quorate_server::internals::raft::{RaftConfig, RaftFlaws, RaftNode, RaftRegistry};
 use quorate_server::internals::{CommandFailure, Registry};
+use tokio::time::Instant;
 
 use crate::raft::cluster::{Cluster, command_call, query_call, register, timing, whereis};
 

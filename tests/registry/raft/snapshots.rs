@@ -14,9 +14,11 @@ use quorate_api::{Action, Answer, Command, Condition, Holder, Meta, Page, Query,
 use quorate_referee::internals::systems::NodeDisk;
 use quorate_server::internals::raft::backup::read_survivor;
 use quorate_server::internals::raft::{
-    DataOwner, DiskSpace, Events, Fdatasync, LogEntry, LogId, Proposal, SledDatabase, SnapshotContent, SnapshotMeta,
+    DataOwner, Events, Fdatasync, LogEntry, LogId, Proposal, SledDatabase, SnapshotContent, SnapshotMeta,
     SnapshotStore, StateMachine, Step, Vote, snapshot_format,
 };
+use quorate_server::internals::world::{Disk, SystemDisk};
+use test_support::test_world;
 
 use crate::raft::cluster::Cluster;
 use crate::raft::storage::{self, Gate, as_killed, directory, entries, in_own_mounts, in_own_process};
@@ -49,7 +51,7 @@ fn meta(index: u64) -> SnapshotMeta {
 }
 
 fn open(path: &Path) -> Arc<SnapshotStore> {
-    SnapshotStore::open(path, false, Box::new(Fdatasync)).unwrap()
+    SnapshotStore::open(&test_world(), path, false, Box::new(Fdatasync)).unwrap()
 }
 
 fn close(store: Arc<SnapshotStore>) {
@@ -60,7 +62,7 @@ fn close(store: Arc<SnapshotStore>) {
 
 /// Returns the number of rows on the disk of a closed store.
 fn rows(path: &Path) -> usize {
-    let disk = SledDatabase::open(path, Box::new(Fdatasync)).unwrap();
+    let disk = SledDatabase::open(&SystemDisk, path, Box::new(Fdatasync)).unwrap();
     disk.scan(b"S").filter(|row| row.as_ref().unwrap().0.starts_with(b"S")).count()
 }
 
@@ -236,7 +238,7 @@ fn a_peers_snapshot_does_not_fill_the_disk() {
         }
     };
     assert_eq!(full.kind(), std::io::ErrorKind::StorageFull);
-    let free = DiskSpace::of(&data).free;
+    let free = SystemDisk.space(&data).free;
     assert!(free > 4 << 20, "{free}");
     drop(draft);
     close(store);
@@ -281,7 +283,7 @@ async fn the_current_snapshot_is_named_while_the_next_one_waits_for_the_disk() {
     let ((arrived, arrivals), (go, gate)) = (channel(), channel());
     // The first sync belongs to the opening.
     go.send(()).unwrap();
-    let store = SnapshotStore::open(data.path(), false, Box::new(Gate { arrived, go: gate })).unwrap();
+    let store = SnapshotStore::open(&test_world(), data.path(), false, Box::new(Gate { arrived, go: gate })).unwrap();
     arrivals.recv().unwrap();
     let (mut machine, _view) = StateMachine::new(store.clone(), None, 10, Arc::default());
     let building = thread::spawn(move || store.build(&meta(5), &content(10)).map(drop));

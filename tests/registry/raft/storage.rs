@@ -17,12 +17,14 @@ use openraft::type_config::TypeConfigExt;
 use openraft::{EntryPayload, StorageError};
 use quorate_referee::internals::systems::{NodeDisk, disk};
 use quorate_server::internals::raft::{
-    Barrier, CACHE_BYTES_MAX, ChunkWriter, CloseSignal, DATA_FORMAT, DataOwner, Fdatasync, LogEntry, LogId, LogStore,
+    Barrier, ChunkWriter, CloseSignal, DATA_FORMAT, DataOwner, Fdatasync, LogEntry, LogId, LogLimits, LogStore,
     LostFsync, Proposal, RaftStartError, SledDatabase, SnapshotStore, StateMachine, TypeConfig, Vote, chunk_key,
     update_reserve,
 };
+use quorate_server::internals::world::{DiskFile, SystemDisk};
 use tempfile::TempDir;
 use test_support::temporary;
+use test_support::test_world;
 
 pub fn directory() -> TempDir {
     temporary()
@@ -33,7 +35,7 @@ pub fn open_with(
     required: bool,
     barrier: impl Barrier,
 ) -> Result<(LogStore, CloseSignal), RaftStartError> {
-    LogStore::open(path, required, Box::new(barrier), CACHE_BYTES_MAX, Arc::new(|line| panic!("{line}")))
+    LogStore::open(&test_world(), path, required, Box::new(barrier), LogLimits::default())
 }
 
 pub fn open(path: &Path) -> Result<(LogStore, CloseSignal), RaftStartError> {
@@ -93,7 +95,8 @@ impl StoreBuilder<TypeConfig, LogStore, StateMachine, TempDir> for Stores {
     async fn build(&self) -> Result<(TempDir, LogStore, StateMachine), StorageError<TypeConfig>> {
         let data = directory();
         let (store, _) = open(&data.path().join("raft")).unwrap();
-        let snapshots = SnapshotStore::open(&data.path().join("snap"), false, Box::new(Fdatasync)).unwrap();
+        let snapshots =
+            SnapshotStore::open(&test_world(), &data.path().join("snap"), false, Box::new(Fdatasync)).unwrap();
         // openraft's suite applies entries that were never appended.
         let (machine, _) = StateMachine::new(snapshots, None, 100, Arc::default());
         Ok((data, store, machine))
@@ -109,7 +112,7 @@ async fn openrafts_own_storage_suite_passes() {
 struct Counting(Arc<AtomicU64>);
 
 impl Barrier for Counting {
-    fn sync(&mut self, file: &File) -> io::Result<()> {
+    fn sync(&mut self, file: &dyn DiskFile) -> io::Result<()> {
         Fdatasync.sync(file)?;
         self.0.fetch_add(1, Ordering::SeqCst);
         Ok(())
@@ -157,7 +160,7 @@ pub struct Gate {
 }
 
 impl Barrier for Gate {
-    fn sync(&mut self, file: &File) -> io::Result<()> {
+    fn sync(&mut self, file: &dyn DiskFile) -> io::Result<()> {
         let _ = self.arrived.send(());
         let _ = self.go.recv();
         Fdatasync.sync(file)
@@ -203,7 +206,7 @@ async fn appends_wait_for_the_sync_that_began_after_them_and_are_confirmed_in_or
 struct Failing(Arc<Mutex<bool>>);
 
 impl Barrier for Failing {
-    fn sync(&mut self, file: &File) -> io::Result<()> {
+    fn sync(&mut self, file: &dyn DiskFile) -> io::Result<()> {
         if *self.0.lock().unwrap() { Err(io::Error::other("the disk is gone")) } else { Fdatasync.sync(file) }
     }
 }
@@ -213,9 +216,9 @@ async fn a_failed_sync_is_reported_once_and_is_final() {
     let data = directory();
     let (fails, errors) = (Arc::new(Mutex::new(false)), Arc::new(Mutex::new(Vec::new())));
     let fatal = errors.clone();
-    let fatal = Arc::new(move |line: &str| fatal.lock().unwrap().push(line.to_owned()));
+    let world = test_world().on_fatal(move |line| fatal.lock().unwrap().push(line.to_owned()));
     let barrier = Box::new(Failing(fails.clone()));
-    let (mut store, _closed) = LogStore::open(data.path(), false, barrier, CACHE_BYTES_MAX, fatal).unwrap();
+    let (mut store, _closed) = LogStore::open(&world, data.path(), false, barrier, LogLimits::default()).unwrap();
     store.blocking_append([entry(1, 0)]).await.unwrap();
     *fails.lock().unwrap() = true;
     assert!(store.blocking_append([entry(1, 1)]).await.is_err());
@@ -282,10 +285,15 @@ async fn a_purge_beyond_the_end_makes_room_for_what_follows_a_snapshot() {
 #[tokio::test]
 async fn a_log_longer_than_its_mirror_is_read_whole() {
     let data = directory();
-    let fatal = Arc::new(|line: &str| panic!("{line}"));
     let mirror_bytes_max = 64 * 1024;
-    let (mut store, _closed) =
-        LogStore::open(data.path(), false, Box::new(Fdatasync), mirror_bytes_max, fatal).unwrap();
+    let (mut store, _closed) = LogStore::open(
+        &test_world(),
+        data.path(),
+        false,
+        Box::new(Fdatasync),
+        LogLimits { cache_bytes: mirror_bytes_max, ..LogLimits::default() },
+    )
+    .unwrap();
     let mut committed = None;
     for batch in 0..50 {
         store.blocking_append(entries(1, batch * 40..batch * 40 + 40)).await.unwrap();
@@ -317,9 +325,15 @@ async fn an_idle_log_notes_how_far_it_is_committed() {
 #[tokio::test]
 async fn a_read_that_begins_before_the_log_has_no_hole_in_it() {
     let data = directory();
-    let fatal = Arc::new(|line: &str| panic!("{line}"));
     // So small that older entries are read from the disk.
-    let (mut store, _closed) = LogStore::open(data.path(), false, Box::new(Fdatasync), 1_000, fatal).unwrap();
+    let (mut store, _closed) = LogStore::open(
+        &test_world(),
+        data.path(),
+        false,
+        Box::new(Fdatasync),
+        LogLimits { cache_bytes: 1_000, ..LogLimits::default() },
+    )
+    .unwrap();
     store.save_committed(Some(LogId::new_term_index(1, 39))).await.unwrap();
     for at in 0..4 {
         store.blocking_append(entries(1, at * 10..at * 10 + 10)).await.unwrap();
@@ -400,7 +414,7 @@ pub fn refusal(result: Result<(LogStore, CloseSignal), RaftStartError>) -> Strin
 }
 
 fn write_raw(path: &Path, first: u64, bytes: Vec<u8>) {
-    let mut disk = SledDatabase::open(path, Box::new(Fdatasync)).unwrap();
+    let mut disk = SledDatabase::open(&SystemDisk, path, Box::new(Fdatasync)).unwrap();
     disk.insert(&chunk_key(first), bytes).unwrap();
     disk.commit().unwrap();
 }
@@ -469,10 +483,10 @@ async fn a_torn_database_is_refused_with_one_line_and_left_as_it_is() {
 fn a_directory_of_another_node_cluster_or_version_is_refused_with_advice() {
     let data = directory();
     let owner = DataOwner { cluster: "blue".into(), node: 1 };
-    assert!(!owner.check(data.path()).unwrap());
-    owner.claim(data.path()).unwrap();
-    assert!(owner.check(data.path()).unwrap());
-    let line = |owner: DataOwner| owner.check(data.path()).unwrap_err().to_string();
+    assert!(!owner.check(&SystemDisk, data.path()).unwrap());
+    owner.claim(&SystemDisk, data.path()).unwrap();
+    assert!(owner.check(&SystemDisk, data.path()).unwrap());
+    let line = |owner: DataOwner| owner.check(&SystemDisk, data.path()).unwrap_err().to_string();
     let other = line(DataOwner { cluster: "blue".into(), node: 2 });
     assert!(other.contains("belongs to node 1, not to node 2; start with --id 1"), "{other}");
     let other = line(DataOwner { cluster: "green".into(), node: 1 });
@@ -529,7 +543,7 @@ async fn a_log_that_has_filled_its_disk_is_opened_again_and_can_be_purged() {
     let parent = directory();
     let data = parent.path().join("data");
     let (disk, path) = (NodeDisk::new(&data).unwrap(), data.join("raft"));
-    update_reserve(&data);
+    update_reserve(&SystemDisk, &data);
     let store = open(&path).unwrap();
     for at in 0..100 {
         store.0.clone().blocking_append(entries(1, at * 2_000..at * 2_000 + 2_000)).await.unwrap();
@@ -539,7 +553,7 @@ async fn a_log_that_has_filled_its_disk_is_opened_again_and_can_be_purged() {
     fs::write(path.join("db.before.copying"), b"half").unwrap();
     disk.fill().unwrap();
     assert!(open_with(&path, true, Fdatasync).is_err(), "there was room enough");
-    update_reserve(&data);
+    update_reserve(&SystemDisk, &data);
     let mut again = open_with(&path, true, Fdatasync).unwrap();
     again.0.purge(LogId::new_term_index(1, 199_000)).await.unwrap();
     for at in 100..130 {

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use quorate_api::{
     Action, Answer, Change, ChangeSet, Condition, Consistency, EndReason, Entry, FailureReason, Filter, Holder,
@@ -11,6 +11,7 @@ use quorate_api::{
 };
 use quorate_server::internals::raft::{RaftConfig, RaftFlaws, RaftNode};
 use quorate_server::internals::{CommandFailure, Registry, WatchFailure, WatchStream};
+use tokio::time::Instant;
 
 use crate::raft::cluster::{Cluster, command_call, query_call, register};
 

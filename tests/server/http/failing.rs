@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use async_trait::async_trait;
 use futures_util::future::join_all;
@@ -17,6 +17,7 @@ use quorate_server::internals::{
     Backup, ChangeRefusal, Cluster, CommandFailure, CommandOptions, InboxReader, KeepAlive, MembershipChange,
     MembershipOutcome, Messaging, QueryFailure, QueryOptions, Registry, WatchFailure, WatchStream,
 };
+use tokio::time::Instant;
 
 use super::raw;
 use super::support::{Server, backends, reference, state_of, valid_body};

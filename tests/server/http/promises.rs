@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use async_trait::async_trait;
 use quorate_api::{
@@ -13,12 +13,13 @@ use quorate_api::{
 };
 use quorate_client::{Call, CallOptions, Caller, Client, Watch as ClientWatch, WatchUpdate};
 use quorate_server::internals::gossip::{self, GossipConfig, GossipNode};
-use quorate_server::internals::net::{FaultTable, Links, NodeIdentity, SystemTransport};
+use quorate_server::internals::net::{FaultTable, Links, NodeIdentity};
 use quorate_server::internals::raft::{self, RaftConfig, RaftNode};
 use quorate_server::internals::{CommandOptions, KeepAlive, QueryOptions, Registry, WatchStream};
 use test_support::memory_registry::Reference;
 use test_support::temporary;
-use tokio::time::timeout;
+use test_support::test_world;
+use tokio::time::{Instant, timeout};
 
 use super::support::{Server, state};
 
@@ -182,12 +183,12 @@ impl World {
         let links = |run| async move {
             let me = NodeIdentity { cluster: "promises".into(), node: 1, run, policy: "oldest".into() };
             let at = "127.0.0.1:0".parse().unwrap();
-            Links::bind(Arc::new(SystemTransport), me, at, FaultTable::new(1)).await.unwrap()
+            Links::bind(test_world().network, me, at, FaultTable::new(1)).await.unwrap()
         };
         let members = |links: &Links| BTreeMap::from([(1, links.local_addr().to_string())]);
         let (one, two) = (links(1).await, links(2).await);
         let mut config = RaftConfig::new(1, members(&one), directory.path().join("cp"));
-        config.fatal = Arc::new(|line| panic!("{line}"));
+        config.world = test_world();
         let cp = raft::start(config, one).await.unwrap();
         let config = GossipConfig::new(1, members(&two), directory.path().join("ap"));
         let ap = gossip::start(config, two).await.unwrap();

@@ -2,7 +2,7 @@
 //! of the service.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use axum::body::{Body, to_bytes};
@@ -12,6 +12,7 @@ use quorate_server::internals::http::{Credentials, HttpApi, Principal, Service, 
 use quorate_server::internals::{KeepAlive, MembershipChange, QueryOptions};
 use quorate_server::{Rights, create_credential};
 use serde_json::Value;
+use tokio::time::Instant;
 
 use super::support::{Asked, Scripted, backends, state, valid_body, with_credentials};
 

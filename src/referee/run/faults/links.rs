@@ -1,8 +1,6 @@
 //! Bad links, and answers that never reach the client.
 
-use std::time::Instant;
-
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::family::*;
 

@@ -6,13 +6,13 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use futures_util::future::try_join_all;
 use quorate_api::NodeId;
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 use tokio::task::JoinSet;
-use tokio::time::{sleep, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until};
 
 use super::actions::{ActionName, NemesisError, NodeEffect};
 use super::links::set_links;
@@ -113,7 +113,7 @@ impl Injection<'_> {
         // A fault that had to wait lasts as long as planned.
         let delay = run.now().saturating_sub(fault.at());
         let until = fault.until().map(|until| run.instant(until + delay));
-        self.begin(until.map(Into::into)).await?;
+        self.begin(until).await?;
         if let Some(until) = until {
             sleep_until(until).await;
             self.end().await?;

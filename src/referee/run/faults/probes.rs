@@ -2,10 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use quorate_api::NodeId;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::active::{ActiveFaults, DirectedLink};
 use crate::run::history::Operation;

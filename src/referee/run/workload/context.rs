@@ -2,11 +2,12 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use quorate_api::NodeId;
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt, SeedableRng};
+use tokio::time::Instant;
 
 use super::contest::Contest;
 use super::generator::Generator;
@@ -142,8 +143,8 @@ impl RunContext {
     }
 
     /// Returns the instant at a time of the run.
-    pub fn instant(&self, since: Duration) -> tokio::time::Instant {
-        (self.recorder.began() + since).into()
+    pub fn instant(&self, since: Duration) -> Instant {
+        self.recorder.began() + since
     }
 
     /// Makes and records one call of a client.
@@ -151,7 +152,7 @@ impl RunContext {
         let process = Process::Client(caller.process);
         let invoked = self.recorder.invoke(process, caller.node, self.side(caller.node), operation);
         let deadline = Instant::now() + self.settings.timeout;
-        let answer = tokio::time::timeout_at((deadline + MARGIN).into(), caller.client.call(operation, deadline)).await;
+        let answer = tokio::time::timeout_at(deadline + MARGIN, caller.client.call(operation, deadline)).await;
         let nothing_known = |why: &str| match operation.is_read() {
             true => Completion::Fail(why.to_owned()),
             false => Completion::Info(why.to_owned()),

@@ -1,9 +1,9 @@
 //! Records events in the order of one clock.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
-use std::time::Instant;
 
 use quorate_api::NodeId;
+use tokio::time::Instant;
 
 use crate::run::history::{Conflict, EventKind, HistoryEvent, Operation, Process, Side};
 use crate::run::system::Completion;

@@ -3,11 +3,11 @@
 //! it begins with the state again.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use quorate_api::NodeId;
 use tokio::sync::watch;
-use tokio::time::{sleep, sleep_until, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::context::RunContext;
 use crate::run::system::Watcher;
@@ -114,7 +114,7 @@ impl RunWatcher {
                 (None, _) | (_, None) => (began + STREAM_TIME + STAGGER * self.settings.id as u32, leave()),
             };
             let (event, position) = tokio::select! {
-                () = sleep_until(until.into()) => (at_the_end, None),
+                () = sleep_until(until) => (at_the_end, None),
                 Ok(()) = self.finish.changed() => continue,
                 event = stream.next() => event,
             };

@@ -3,11 +3,10 @@
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Instant;
 
 use async_trait::async_trait;
 use tokio::task::JoinHandle;
-use tokio::time::timeout_at;
+use tokio::time::{Instant, timeout_at};
 use tokio_postgres::types::{ToSql, Type};
 use tokio_postgres::{Client, Config, NoTls, Row};
 
@@ -50,14 +49,14 @@ impl Database {
     /// Runs one statement, in a transaction of its own unless one is open.
     pub async fn query(&mut self, sql: &str, parameters: &[Parameter<'_>], deadline: Instant) -> CallResult<Vec<Row>> {
         let connection = self.open(deadline).await?;
-        let result = timeout_at(deadline.into(), connection.client.query_typed(sql, parameters)).await;
+        let result = timeout_at(deadline, connection.client.query_typed(sql, parameters)).await;
         self.finish(connection, result)
     }
 
     /// Runs several statements without parameters.
     pub async fn run(&mut self, sql: &str, deadline: Instant) -> CallResult<()> {
         let connection = self.open(deadline).await?;
-        let result = timeout_at(deadline.into(), connection.client.batch_execute(sql)).await;
+        let result = timeout_at(deadline, connection.client.batch_execute(sql)).await;
         self.finish(connection, result)
     }
 
@@ -98,7 +97,7 @@ impl Database {
         {
             return Ok(connection);
         }
-        let connection = timeout_at(deadline.into(), self.connect()).await;
+        let connection = timeout_at(deadline, self.connect()).await;
         connection
             .unwrap_or_else(|_| Err(anyhow::anyhow!("timed out")))
             .map_err(|why| CallError::NotApplied(format!("no connection: {why:#}")))

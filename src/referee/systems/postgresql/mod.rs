@@ -16,13 +16,14 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::{Arc, OnceLock};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, anyhow};
 use async_trait::async_trait;
 use quorate_api::NodeId;
 use rustix::process::Signal;
 use tokio::task::JoinSet;
+use tokio::time::Instant;
 
 use self::database::{Database, SCHEMA, owner_and_token};
 use self::two_phase::{Coordinator, TwoPhaseStore};

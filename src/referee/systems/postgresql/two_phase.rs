@@ -11,10 +11,10 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use async_trait::async_trait;
-use tokio::time::{sleep, timeout_at};
+use tokio::time::{Instant, sleep, timeout_at};
 use tokio_postgres::types::Type;
 
 use super::database::{Database, owner_and_token, parse_token};
@@ -224,7 +224,7 @@ impl TwoPhaseStore {
             let process = coordinator.process.clone();
             process.run(coordinator.carry_out(change)).await
         });
-        match timeout_at(deadline.into(), transaction).await {
+        match timeout_at(deadline, transaction).await {
             Ok(Ok(result)) => result?,
             Ok(Err(panicked)) => Err(CallError::Unknown(panicked.to_string())),
             Err(_) => Err(CallError::Unknown("timed out".to_owned())),

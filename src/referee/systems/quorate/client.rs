@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail, ensure};
 use async_trait::async_trait;
@@ -14,6 +14,7 @@ use quorate_api::{
 };
 use quorate_client::{Call, CallOptions, Caller, Cause, CommandError};
 use serde::Serialize;
+use tokio::time::Instant;
 
 use crate::run::history::{
     Conflict, CreateLeaseResult, EndResult, JoinResult, KeepAliveResult, MISFIT, MembersResult, Operation,
@@ -334,7 +335,7 @@ fn whole_page(after: Option<String>) -> Page {
 }
 
 /// Reads everything that one node knows, one list after the other.
-pub(super) async fn read_view(caller: &Caller, mode: Mode, node: NodeId, deadline: Instant) -> anyhow::Result<View> {
+pub async fn read_view(caller: &Caller, mode: Mode, node: NodeId, deadline: Instant) -> anyhow::Result<View> {
     let reader = Reader { caller, mode, deadline };
     let mut names = BTreeMap::new();
     for entry in reader.entries(|page| Query::Names { page }).await? {
@@ -360,7 +361,7 @@ pub(super) async fn read_view(caller: &Caller, mode: Mode, node: NodeId, deadlin
 }
 
 /// Reads all conflict records that one node knows.
-pub(super) async fn read_conflicts(caller: &Caller, deadline: Instant) -> anyhow::Result<Vec<Conflict>> {
+pub async fn read_conflicts(caller: &Caller, deadline: Instant) -> anyhow::Result<Vec<Conflict>> {
     let mut records = Vec::new();
     let mut after = None;
     loop {

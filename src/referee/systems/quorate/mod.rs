@@ -9,19 +9,19 @@
 pub mod client;
 mod members;
 mod node;
-mod watch;
+pub mod watch;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail};
 use async_trait::async_trait;
 use quorate_api::{Consistency, DiskFault, Faults, LinkFault, Mode, NodeId, PeerState};
 use quorate_client::{Call, CallOptions, Caller};
 use tokio::task::JoinSet;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use self::client::{Guarantees, RegistryClient};
 use self::node::Node;
@@ -79,6 +79,11 @@ impl ClientSetting {
             (Mode::Ap, Self::Default | Self::StaleReads) => Promises { available: true, ..gossip },
         }
     }
+}
+
+/// Returns what a mode promises to clients with the default settings.
+pub fn default_promises(mode: Mode) -> Promises {
+    ClientSetting::Default.promises(mode)
 }
 
 /// The systems `cp` and `ap`, their variants, and those with a planted flaw.

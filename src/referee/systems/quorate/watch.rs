@@ -1,7 +1,6 @@
 //! The referee's watches: one stream of events from one of our nodes, as the history records them.
 
 use std::sync::Arc;
-use std::time::Instant;
 
 use anyhow::Context;
 use async_trait::async_trait;
@@ -9,12 +8,13 @@ use quorate_api::{
     Change, EndReason, Entry, Filter, Holder, Mode, Position, Revision, WatchEvent, WatchFrom, WatchRequest,
 };
 use quorate_client::{Caller, ServerWatch};
+use tokio::time::Instant;
 
 use crate::run::system::Watcher;
 use crate::run::watched::{ChangeKind, WatchedChange, WatcherEvent};
 
 /// Opens a watch of names and groups with a prefix, after a position or with the state.
-pub(super) async fn open(
+pub async fn open(
     caller: &Arc<Caller>,
     mode: Mode,
     after: Option<&str>,

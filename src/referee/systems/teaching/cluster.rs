@@ -7,7 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::bail;
 use async_trait::async_trait;
@@ -15,7 +15,7 @@ use quorate_api::NodeId;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::sync::{oneshot, watch};
 use tokio::task::JoinSet;
-use tokio::time::{MissedTickBehavior, interval, sleep, timeout_at};
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout_at};
 
 use super::protocol::{Answer, CallId, Change, Outbox, Protocol, TICK, answered};
 use crate::run::faults::active::{BrokenLinks, DirectedLink};
@@ -276,7 +276,7 @@ impl<M: Send + 'static> SystemClient for NodeClient<M> {
         let (sender, answer) = oneshot::channel();
         lock(&self.network).call(self.node, name, change, sender);
         let unknown = |why: String| if operation.is_read() { Completion::Fail(why) } else { Completion::Info(why) };
-        match timeout_at(deadline.into(), answer).await {
+        match timeout_at(deadline, answer).await {
             Ok(Ok(Answer::Done(holder))) => Completion::Ok(answered(operation, holder)),
             Ok(Ok(Answer::NotDone(why))) => Completion::Fail(why),
             Ok(Ok(Answer::Unknown(why))) => unknown(why),

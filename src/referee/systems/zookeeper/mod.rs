@@ -14,12 +14,13 @@ use std::fs;
 use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Mutex;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, bail};
 use async_trait::async_trait;
 use futures_util::future::join_all;
 use quorate_api::NodeId;
+use tokio::time::Instant;
 
 use self::jute::{JuteReply, JuteRequest, NODE_EXISTS};
 use self::session::{Session, four_letters};

@@ -2,12 +2,11 @@
 //! reached the server.
 
 use std::net::SocketAddr;
-use std::time::Instant;
 
 use anyhow::{anyhow, bail};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
-use tokio::time::timeout_at;
+use tokio::time::{Instant, timeout_at};
 
 use super::jute::{self, JuteReply, JuteRequest};
 use crate::systems::entry_store::{CallError, CallResult};
@@ -37,7 +36,7 @@ impl Session {
     /// out in this order.
     pub async fn call_all(&mut self, requests: &[JuteRequest], deadline: Instant) -> CallResult<Vec<JuteReply>> {
         let timeout = || anyhow!("timed out");
-        let stream = timeout_at(deadline.into(), self.open()).await.unwrap_or_else(|_| Err(timeout()));
+        let stream = timeout_at(deadline, self.open()).await.unwrap_or_else(|_| Err(timeout()));
         let mut stream = stream.map_err(|why| CallError::NotApplied(format!("{why:#}")))?;
         let first = self.next_request;
         self.next_request = first.wrapping_add(requests.len() as i32) & i32::MAX;
@@ -51,7 +50,7 @@ impl Session {
             }
             anyhow::Ok(replies)
         };
-        let replies = timeout_at(deadline.into(), exchange).await.unwrap_or_else(|_| Err(timeout()));
+        let replies = timeout_at(deadline, exchange).await.unwrap_or_else(|_| Err(timeout()));
         let replies = replies.map_err(|why| CallError::Unknown(format!("connection lost: {why:#}")))?;
         // A stream with unread replies is dropped instead.
         self.stream = Some(stream);
@@ -91,7 +90,7 @@ pub async fn four_letters(server: SocketAddr, command: &str, deadline: Instant) 
         stream.read_to_string(&mut text).await?;
         Ok(text)
     };
-    match timeout_at(deadline.into(), exchange).await {
+    match timeout_at(deadline, exchange).await {
         Ok(text) => text,
         Err(_) => bail!("it does not answer"),
     }

@@ -7,10 +7,10 @@
 use std::collections::{BTreeSet, HashMap};
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
-use std::time::Instant;
 
 use async_trait::async_trait;
 use quorate_api::path::{quote, unquote};
+use tokio::time::Instant;
 
 use super::jute::{BAD_VERSION, JuteReply, JuteRequest, NO_NODE, NODE_EXISTS, ZnodeStat};
 use super::session::Session;

@@ -9,7 +9,6 @@ use std::sync::Arc;
 
 use openraft::ServerState;
 use openraft::async_runtime::WatchReceiver;
-use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::timers::{LeaseClock, LeasePace, LeaseTimers, RETRY};
@@ -20,9 +19,11 @@ use crate::raft::propose::note;
 use crate::raft::state_machine::{Raft, StateView};
 use crate::raft::step::{EXPIRE_RELEASES_MAX, Step};
 use crate::registry::CommandFailure;
+use crate::world::World;
 
 /// Ends the leases that have run out.
 pub struct LeaseExpiry {
+    pub world: World,
     pub raft: Raft,
     pub view: StateView,
     pub clock: Arc<LeaseClock>,
@@ -45,7 +46,7 @@ impl LeaseExpiry {
                     let (table, pace) = (self.view.now().table.clone(), self.pace);
                     // A million leases take a second, in which this thread has others to serve.
                     let begin = move || LeaseTimers::begin(leadership, table.leases(), Instant::now(), pace);
-                    let Ok(timers) = spawn_blocking(begin).await else { return };
+                    let Ok(timers) = self.world.spawn_blocking(begin).await else { return };
                     self.clock.start(timers);
                     self.lead(leadership, &mut metrics).await;
                 }

@@ -14,7 +14,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::timers::{LeaseClock, TimerState};
-use crate::net::clock::BatchTimer;
+use crate::net::batch_timer::BatchTimer;
 use crate::raft::RaftFlaws;
 use crate::raft::batcher::{BatchLimits, Batcher};
 use crate::raft::forward::{ForwardReply, ForwardResult, IDS_MAX, KEEP_ALIVE_SPACING_MS, NOT_LEADER, ids_of};

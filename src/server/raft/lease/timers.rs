@@ -5,6 +5,8 @@
 //! that renewing a lease costs one hash. [`LeaseClock`] is where the state machine, keep-alives and
 //! the expiry of leases share the timers.
 
+#![allow(clippy::disallowed_types, reason = "the hash maps are only looked into, so their order does not count")]
+
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, HashMap};
 use std::sync::{Mutex, MutexGuard};

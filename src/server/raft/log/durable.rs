@@ -5,35 +5,25 @@
 //! journal nor flushes the device: a file that has just grown may lose acknowledged data. So this
 //! module has a second descriptor of sled's one data file, and calls `fdatasync` after every flush.
 
-use std::cell::Cell;
-use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, Once};
-use std::thread;
-use std::time::{Duration, Instant};
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
 
 use hdrhistogram::Histogram;
 use quorate_api::NodeId;
-use rustix::fs::{FallocateFlags, fallocate, statvfs};
+use tokio::time::Instant;
 
 use super::layout::{CHUNK_LEN_MAX, DATA_FORMAT};
 use crate::metrics::histogram;
 use crate::net::links::REPLACE_NODE;
-use crate::panics;
-
-/// So large that no leaf of sixteen full values becomes a blob file, which sled never syncs.
-const SEGMENT_LEN: usize = 8 * 1024 * 1024;
-/// Cache for sled's own pages. Reads of the log come from the [log cache](super::cache).
-const CACHE_LEN: u64 = 32 * 1024 * 1024;
+use crate::world::disk::{Database, DatabaseBatch, DatabaseError, DatabaseRow, Disk, DiskFile};
+use crate::world::sled::SEGMENT_LEN;
 
 /// File that reserves disk space beside the databases: as many segments as sled fills before it
 /// reuses purged ones.
 const RESERVE_FILE: &str = "reserve";
 pub const RESERVE_LEN: u64 = 8 * SEGMENT_LEN as u64;
-
-/// Time after which a locked database counts as another process's.
-const LOCK_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// File that names the directory's owner, so that another node's databases are refused before
 /// anything in them changes.
@@ -65,7 +55,7 @@ pub enum RaftStartError {
 /// Makes written bytes durable. Tests and a planted flaw replace the real one.
 pub trait Barrier: Send + 'static {
     /// Returns once everything written to the file so far is on the device.
-    fn sync(&mut self, file: &File) -> io::Result<()>;
+    fn sync(&mut self, file: &dyn DiskFile) -> io::Result<()>;
 }
 
 /// The real barrier: `fdatasync`, or the system's equivalent.
@@ -73,51 +63,41 @@ pub trait Barrier: Send + 'static {
 pub struct Fdatasync;
 
 impl Barrier for Fdatasync {
-    fn sync(&mut self, file: &File) -> io::Result<()> {
-        file.sync_data()
+    fn sync(&mut self, file: &dyn DiskFile) -> io::Result<()> {
+        file.sync()
     }
 }
 
 /// A sled database of one tree. Used by one thread at a time, never by one that serves requests.
 pub struct SledDatabase {
-    // Dropped in this order: the tree's handle, the database, our descriptor.
-    tree: sled::Tree,
-    db: sled::Db,
-    file: File,
+    // Dropped in this order: the database, our descriptor.
+    db: Box<dyn Database>,
+    file: Box<dyn DiskFile>,
     barrier: Box<dyn Barrier>,
     path: PathBuf,
 }
 
 impl SledDatabase {
     /// Opens or creates the database in this directory.
-    pub fn open(path: &Path, barrier: Box<dyn Barrier>) -> Result<Self, RaftStartError> {
+    pub fn open(disk: &dyn Disk, path: &Path, barrier: Box<dyn Barrier>) -> Result<Self, RaftStartError> {
         let unusable = |source| RaftStartError::Unusable { path: path.to_owned(), source };
-        let new = !path.join("db").exists();
-        fs::create_dir_all(path).map_err(unusable)?;
-        remove_unfinished(path).map_err(unusable)?;
-        let db = match open_unlocked(path) {
-            // sled rebuilds its index snapshots from the data when they are missing.
-            Err(RaftStartError::Damaged { .. }) if remove_index(path).map_err(unusable)? => open_sled(path)?,
-            other => other?,
-        };
-        let damaged = |e: sled::Error| RaftStartError::Damaged { path: path.to_owned(), why: e.to_string() };
-        let tree = catch_panic(path, || db.open_tree("quorate"))?.map_err(damaged)?;
-        if fs::read_dir(path.join("blobs")).is_ok_and(|mut blobs| blobs.next().is_some()) {
-            return Err(RaftStartError::Damaged {
-                path: path.to_owned(),
-                why: "it holds blob files, which we never write".into(),
-            });
-        }
-        let file = File::options().read(true).write(true).open(path.join("db")).map_err(unusable)?;
-        let mut disk = Self { tree, db, file, barrier, path: path.to_owned() };
-        disk.commit().map_err(unusable)?;
+        let new = !disk.exists(&path.join("db"));
+        disk.create_directory(path).map_err(unusable)?;
+        let db = disk.open_database(path).map_err(|error| match error {
+            DatabaseError::InUse => RaftStartError::InUse { path: path.to_owned() },
+            DatabaseError::Unusable(source) => unusable(source),
+            DatabaseError::Damaged(why) => RaftStartError::Damaged { path: path.to_owned(), why },
+        })?;
+        let file = disk.open(&path.join("db")).map_err(unusable)?;
+        let mut database = Self { db, file, barrier, path: path.to_owned() };
+        database.commit().map_err(unusable)?;
         if new {
             // The directory entries of the new files must survive as well.
             for directory in [Some(path), path.parent()].into_iter().flatten() {
-                File::open(directory).and_then(|directory| directory.sync_all()).map_err(unusable)?;
+                disk.sync_directory(directory).map_err(unusable)?;
             }
         }
-        Ok(disk)
+        Ok(database)
     }
 
     pub fn path(&self) -> &Path {
@@ -125,182 +105,67 @@ impl SledDatabase {
     }
 
     pub fn get(&self, key: &[u8]) -> io::Result<Option<Vec<u8>>> {
-        Ok(self.tree.get(key).map_err(to_io)?.map(|value| value.to_vec()))
+        self.db.get(key)
     }
 
     /// Returns keys and values from `start` on, in the order of the keys.
-    pub fn scan(&self, start: &[u8]) -> impl Iterator<Item = io::Result<(Vec<u8>, Vec<u8>)>> + use<> {
-        self.tree.range(start.to_vec()..).map(|row| {
-            let (key, value) = row.map_err(to_io)?;
-            Ok((key.to_vec(), value.to_vec()))
-        })
+    pub fn scan(&self, start: &[u8]) -> impl Iterator<Item = io::Result<DatabaseRow>> + use<> {
+        self.db.scan(start)
     }
 
     /// Returns keys from `start` on, in order.
     pub fn keys(&self, start: &[u8]) -> impl Iterator<Item = io::Result<Vec<u8>>> + use<> {
-        self.tree.range(start.to_vec()..).keys().map(|key| Ok(key.map_err(to_io)?.to_vec()))
+        self.db.keys(start)
     }
 
     /// Returns the last key that is not after `key`, and its value.
-    pub fn at_or_before(&self, key: &[u8]) -> io::Result<Option<(Vec<u8>, Vec<u8>)>> {
-        let row = self.tree.range(..=key.to_vec()).next_back().transpose().map_err(to_io)?;
-        Ok(row.map(|(key, value)| (key.to_vec(), value.to_vec())))
+    pub fn at_or_before(&self, key: &[u8]) -> io::Result<Option<DatabaseRow>> {
+        self.db.at_or_before(key)
     }
 
     /// Writes one value, which is durable after the next [`commit`](Self::commit).
     pub fn insert(&self, key: &[u8], value: Vec<u8>) -> io::Result<()> {
         debug_assert!(value.len() <= CHUNK_LEN_MAX);
-        self.tree.insert(key, value).map_err(to_io)?;
-        Ok(())
+        self.db.set(key, Some(value))
     }
 
     /// Removes one value, without the lock that a batch takes over all databases of the process.
     pub fn remove(&self, key: &[u8]) -> io::Result<()> {
-        self.tree.remove(key).map_err(to_io)?;
-        Ok(())
+        self.db.set(key, None)
     }
 
     /// Writes many values, all or none of which survive a crash. Blocks every other database of the
     /// process meanwhile.
-    pub fn apply(&self, batch: sled::Batch) -> io::Result<()> {
-        self.tree.apply_batch(batch).map_err(to_io)
+    pub fn apply(&self, batch: DatabaseBatch) -> io::Result<()> {
+        self.db.apply(batch)
     }
 
     /// Returns once everything written so far survives a power cut. After an error the data cannot
     /// be trusted: a repeated `fsync` can report success for pages that the kernel has dropped.
     pub fn commit(&mut self) -> io::Result<()> {
-        self.db.flush().map_err(to_io)?;
-        self.barrier.sync(&self.file)
+        self.db.flush()?;
+        self.barrier.sync(&*self.file)
     }
 
     /// Makes the content of another file durable, by the same barrier.
-    pub fn sync(&mut self, file: &File) -> io::Result<()> {
+    pub fn sync(&mut self, file: &dyn DiskFile) -> io::Result<()> {
         self.barrier.sync(file)
-    }
-}
-
-fn to_io(e: sled::Error) -> io::Error {
-    match e {
-        sled::Error::Io(e) => e,
-        other => io::Error::other(other),
-    }
-}
-
-/// Bytes of a disk: free for this program, and in total.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct DiskSpace {
-    pub free: u64,
-    pub total: u64,
-}
-
-impl DiskSpace {
-    /// Returns the space on the disk of this directory.
-    pub fn of(directory: &Path) -> Self {
-        let room = statvfs(directory);
-        room.map(|disk| Self { free: disk.f_bavail * disk.f_frsize, total: disk.f_blocks * disk.f_frsize })
-            .unwrap_or_default()
     }
 }
 
 /// Reserves disk space while there is plenty, and releases it when the disk is full. Call this
 /// before `cp` and `ap` start, which takes some space: only a running node can shorten a log that
 /// has filled its disk.
-pub fn update_reserve(data: &Path) {
-    let reserve = data.join(RESERVE_FILE);
-    let kept = match reserve.exists() {
-        true => DiskSpace::of(data).free >= RESERVE_LEN,
-        false => {
-            DiskSpace::of(data).free >= 3 * RESERVE_LEN
-                && File::create(&reserve)
-                    .is_ok_and(|file| fallocate(file, FallocateFlags::empty(), 0, RESERVE_LEN).is_ok())
-        }
+pub fn update_reserve(disk: &dyn Disk, data: &Path) {
+    let (reserve, free) = (data.join(RESERVE_FILE), disk.space(data).free);
+    let kept = match disk.exists(&reserve) {
+        true => free >= RESERVE_LEN,
+        false => free >= 3 * RESERVE_LEN && disk.open(&reserve).and_then(|file| file.allocate(RESERVE_LEN)).is_ok(),
     };
     if !kept {
-        // The file may not exist.
-        let _ = fs::remove_file(reserve);
+        // If even this fails, the start will say why.
+        let _ = disk.remove(&reserve);
     }
-}
-
-/// Removes `snap.<lsn>.generating`: a kill while sled opens leaves it incomplete, and the next open
-/// would fail.
-fn remove_unfinished(path: &Path) -> io::Result<()> {
-    for entry in fs::read_dir(path)? {
-        let entry = entry?;
-        let name = entry.file_name();
-        let name = name.to_string_lossy();
-        if name.starts_with("snap.") && name.ends_with(".generating") {
-            fs::remove_file(entry.path())?;
-        }
-    }
-    Ok(())
-}
-
-/// Removes sled's index snapshots, and returns whether there were any.
-pub fn remove_index(path: &Path) -> io::Result<bool> {
-    let mut found = false;
-    for entry in fs::read_dir(path)? {
-        let entry = entry?;
-        if entry.file_name().to_string_lossy().starts_with("snap.") {
-            fs::remove_file(entry.path())?;
-            found = true;
-        }
-    }
-    Ok(found)
-}
-
-/// Opens the database once it is unlocked. sled's own threads may hold the lock for a moment after
-/// a close.
-fn open_unlocked(path: &Path) -> Result<sled::Db, RaftStartError> {
-    let began = Instant::now();
-    loop {
-        match open_sled(path) {
-            Err(RaftStartError::InUse { .. }) if began.elapsed() < LOCK_TIMEOUT => thread::sleep(LOCK_TIMEOUT / 100),
-            other => return other,
-        }
-    }
-}
-
-fn open_sled(path: &Path) -> Result<sled::Db, RaftStartError> {
-    let config = sled::Config::new()
-        .path(path)
-        .segment_size(SEGMENT_LEN)
-        .cache_capacity(CACHE_LEN)
-        // We flush ourselves. sled's thread would only move pages at other times.
-        .flush_every_ms(None);
-    catch_panic(path, || config.open())?.map_err(|e| match e {
-        sled::Error::Io(e) if e.to_string().contains("could not acquire lock") => {
-            RaftStartError::InUse { path: path.to_owned() }
-        }
-        sled::Error::Io(source) if source.kind() != io::ErrorKind::UnexpectedEof => {
-            RaftStartError::Unusable { path: path.to_owned(), source }
-        }
-        other => RaftStartError::Damaged { path: path.to_owned(), why: other.to_string() },
-    })
-}
-
-/// Turns a panic of sled, which panics on some kinds of damage, into an error of one line.
-fn catch_panic<T>(path: &Path, work: impl FnOnce() -> T) -> Result<T, RaftStartError> {
-    static HOOK: Once = Once::new();
-    HOOK.call_once(|| {
-        let usual = std::panic::take_hook();
-        std::panic::set_hook(Box::new(move |panic| {
-            if !CATCHES_PANIC.get() {
-                usual(panic);
-            }
-        }));
-    });
-    CATCHES_PANIC.set(true);
-    let result = panics::catch(work);
-    CATCHES_PANIC.set(false);
-    result.map_err(|why| RaftStartError::Damaged {
-        path: path.to_owned(),
-        why: format!("sled gave up: {}", why.lines().next().unwrap_or("")),
-    })
-}
-
-thread_local! {
-    /// True if panics of this thread are caught, so that the panic hook need not print them.
-    static CATCHES_PANIC: Cell<bool> = const { Cell::new(false) };
 }
 
 /// The node that a data directory belongs to.
@@ -313,10 +178,10 @@ pub struct DataOwner {
 impl DataOwner {
     /// Checks that the directory belongs to this node. Returns true if it was claimed before, so
     /// that its data must exist.
-    pub fn check(&self, data: &Path) -> Result<bool, RaftStartError> {
+    pub fn check(&self, disk: &dyn Disk, data: &Path) -> Result<bool, RaftStartError> {
         let path = || data.to_owned();
-        let text = match fs::read_to_string(data.join(OWNER_FILE)) {
-            Ok(text) => text,
+        let text = match disk.read(&data.join(OWNER_FILE)) {
+            Ok(bytes) => String::from_utf8_lossy(&bytes).into_owned(),
             Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(false),
             Err(source) => return Err(RaftStartError::Unusable { path: path(), source }),
         };
@@ -342,13 +207,10 @@ impl DataOwner {
     }
 
     /// Writes the owner down. From then on the databases must exist.
-    pub fn claim(&self, data: &Path) -> io::Result<()> {
-        let new = data.join("cp.owner.new");
+    pub fn claim(&self, disk: &dyn Disk, data: &Path) -> io::Result<()> {
         let Self { cluster, node } = self;
-        fs::write(&new, format!("{OWNER_TITLE}\nformat {DATA_FORMAT}\ncluster {cluster}\nnode {node}\n"))?;
-        File::open(&new)?.sync_all()?;
-        fs::rename(&new, data.join(OWNER_FILE))?;
-        File::open(data)?.sync_all()
+        let text = format!("{OWNER_TITLE}\nformat {DATA_FORMAT}\ncluster {cluster}\nnode {node}\n");
+        disk.replace(&data.join(OWNER_FILE), text.as_bytes())
     }
 }
 

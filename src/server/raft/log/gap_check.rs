@@ -9,17 +9,17 @@
 //! needs no sync, because it follows the log's own. The file never claims more than was durable,
 //! and after a mere kill it is exact.
 
-use std::fs::File;
 use std::io;
-use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-use super::durable::{self, DiskSpace, RESERVE_LEN};
+use super::durable::RESERVE_LEN;
 use super::layout::DATA_FORMAT;
 use crate::raft::encoding::as_record;
 use crate::raft::types::{LogId, Vote};
+use crate::world::disk::{Disk, DiskFile};
+use crate::world::sled::remove_index;
 
 /// Length of the file. It is overwritten in one write, shorter than a sector.
 const NOTE_LEN: usize = 128;
@@ -34,23 +34,22 @@ pub struct LogEnd {
 }
 
 pub struct GapCheck {
-    file: File,
+    file: Box<dyn DiskFile>,
     noted: Option<LogEnd>,
 }
 
 impl GapCheck {
     /// Opens or creates the file. Also returns its content, if it can be read.
-    pub fn open(path: &Path) -> io::Result<(Self, Option<LogEnd>)> {
-        let file = File::options().read(true).write(true).create(true).truncate(false).open(path)?;
-        let mut bytes = [0; NOTE_LEN];
-        let note = file.read_exact_at(&mut bytes, 0).ok().and_then(|()| decode(&bytes));
+    pub fn open(disk: &dyn Disk, path: &Path) -> io::Result<(Self, Option<LogEnd>)> {
+        let file = disk.open(path)?;
+        let note = disk.read(path).ok().and_then(|bytes| decode(bytes.first_chunk()?));
         Ok((Self { file, noted: note }, note))
     }
 
     /// Writes down what has just become durable.
     pub fn note(&mut self, note: LogEnd) -> io::Result<()> {
         if Some(note) != self.noted {
-            self.file.write_all_at(&encode(&note), 0)?;
+            self.file.write_at(&encode(&note), 0)?;
             self.noted = Some(note);
         }
         Ok(())
@@ -60,7 +59,7 @@ impl GapCheck {
     /// that takes a promise back before the log does.
     pub fn note_durably(&mut self, note: LogEnd) -> io::Result<()> {
         self.note(note)?;
-        self.file.sync_data()
+        self.file.sync()
     }
 }
 
@@ -99,28 +98,28 @@ fn decode(bytes: &[u8; NOTE_LEN]) -> Option<LogEnd> {
 
 /// A copy of sled's file from before the check: sled overwrites what it cannot read when it opens a
 /// damaged file. The journal stays unchanged until the check is over.
-pub struct DatabaseCopy {
+pub struct DatabaseCopy<'a> {
+    disk: &'a dyn Disk,
     directory: PathBuf,
     /// True if the copy is from an interrupted opening. It may be better than the present file, or
     /// incomplete.
     inherited: bool,
 }
 
-impl DatabaseCopy {
-    const KEPT: &str = "db.before";
+impl<'a> DatabaseCopy<'a> {
+    const KEPT: &'static str = "db.before";
 
     /// Makes a copy, unless there is an older one or the disk is full. The directory must be
     /// locked.
-    pub fn keep(directory: &Path) -> io::Result<Self> {
+    pub fn keep(disk: &'a dyn Disk, directory: &Path) -> io::Result<Self> {
         let (db, kept, copying) =
             (directory.join("db"), directory.join(Self::KEPT), directory.join("db.before.copying"));
         // Half a copy, from an interrupted start.
-        remove(&copying)?;
-        let inherited = kept.exists();
-        if db.exists() && !inherited {
-            let len = std::fs::metadata(&db)?.len();
-            let copied = match DiskSpace::of(directory).free >= len + RESERVE_LEN {
-                true => std::fs::copy(&db, &copying).and_then(|_| std::fs::rename(&copying, &kept)),
+        disk.remove(&copying)?;
+        let inherited = disk.exists(&kept);
+        if let Some(len) = disk.len(&db).filter(|_| !inherited) {
+            let copied = match disk.space(directory).free >= len + RESERVE_LEN {
+                true => disk.copy(&db, &copying).and_then(|()| disk.rename(&copying, &kept)),
                 // The rest of the start takes space, too.
                 false => Err(io::ErrorKind::StorageFull.into()),
             };
@@ -128,48 +127,29 @@ impl DatabaseCopy {
                 Ok(()) => {}
                 // The log itself may have filled the disk, and only a running node can shorten it.
                 Err(e) if matches!(e.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded) => {
-                    remove(&copying)?;
+                    disk.remove(&copying)?;
                     tracing::warn!("no room to copy the Raft log before it is checked: {e}; starting without");
                 }
                 Err(e) => return Err(e),
             }
         }
-        Ok(Self { directory: directory.to_owned(), inherited })
+        Ok(Self { disk, directory: directory.to_owned(), inherited })
     }
 
     /// Restores the file. The database must be closed.
     pub fn put_back(&self) -> io::Result<()> {
         let kept = self.directory.join(Self::KEPT);
-        if self.inherited || !kept.exists() {
+        if self.inherited || !self.disk.exists(&kept) {
             return Ok(());
         }
         // sled's index files may describe its changes. sled rebuilds them when they are missing.
-        durable::remove_index(&self.directory)?;
-        File::open(&kept)?.sync_all()?;
-        std::fs::rename(kept, self.directory.join("db"))
+        remove_index(self.disk, &self.directory)?;
+        self.disk.open(&kept)?.sync()?;
+        self.disk.rename(&kept, &self.directory.join("db"))
     }
 
     /// Removes the copy after a successful check.
     pub fn discard(&self) -> io::Result<()> {
-        remove(&self.directory.join(Self::KEPT))
-    }
-}
-
-/// Removes a file that may not exist.
-fn remove(file: &Path) -> io::Result<()> {
-    match std::fs::remove_file(file) {
-        Err(e) if e.kind() != io::ErrorKind::NotFound => Err(e),
-        _ => Ok(()),
-    }
-}
-
-/// Locks a directory against other processes until the returned file is dropped. None means that it
-/// is locked already.
-pub fn lock(directory: &Path) -> io::Result<Option<File>> {
-    let file = File::options().write(true).create(true).truncate(false).open(directory.join("lock"))?;
-    match rustix::fs::flock(&file, rustix::fs::FlockOperation::NonBlockingLockExclusive) {
-        Ok(()) => Ok(Some(file)),
-        Err(rustix::io::Errno::WOULDBLOCK) => Ok(None),
-        Err(e) => Err(e.into()),
+        self.disk.remove(&self.directory.join(Self::KEPT))
     }
 }

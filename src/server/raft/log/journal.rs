@@ -15,9 +15,7 @@
 //!
 //! The first record of a generation is written once its name is durable in sled.
 
-use std::fs::{self, File};
 use std::io;
-use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 use bytes::{Buf, BufMut, Bytes};
@@ -25,6 +23,8 @@ use bytes::{Buf, BufMut, Bytes};
 use super::layout;
 use crate::raft::encoding::Damage;
 use crate::raft::types::LogEntry;
+use crate::world::World;
+use crate::world::disk::{Disk, DiskFile};
 
 /// Short, so that handing all entries to sled takes little time. sled also reuses a freed segment
 /// (8 MiB) when it needs one, and what replaced that segment must be durable by then.
@@ -37,7 +37,8 @@ const HEAD_LEN: usize = 8 + 8 + 4;
 const CRC_LEN: usize = 4;
 
 pub struct Journal {
-    file: File,
+    file: Box<dyn DiskFile>,
+    len: usize,
     /// A secret random number: old entries lie behind the last record, and clients choose what is
     /// in them.
     generation: u64,
@@ -48,20 +49,21 @@ pub struct Journal {
 }
 
 impl Journal {
-    /// Opens or creates the file. Its content stays until the next generation begins.
-    pub fn open(path: &Path) -> io::Result<Self> {
-        let file = File::options().read(true).write(true).create(true).truncate(false).open(path)?;
-        let len = file.metadata()?.len() as usize;
-        if len < LEN {
+    /// Opens or creates the file, of which `len` bytes are used. Its content stays until the next
+    /// generation begins.
+    pub fn open(disk: &dyn Disk, path: &Path, len: usize) -> io::Result<Self> {
+        let file = disk.open(path)?;
+        let filled = disk.len(path).unwrap_or(0) as usize;
+        if filled < len {
             // Page by page: Linux would keep one large write as one large page, and walk through
             // all of it at each sync.
-            for at in (len..LEN).step_by(PAGE_LEN) {
-                file.write_all_at(&[0; PAGE_LEN][..PAGE_LEN.min(LEN - at)], at as u64)?;
+            for at in (filled..len).step_by(PAGE_LEN) {
+                file.write_at(&[0; PAGE_LEN][..PAGE_LEN.min(len - at)], at as u64)?;
             }
-            file.sync_all()?;
-            path.parent().map_or(Ok(()), |directory| File::open(directory)?.sync_all())?;
+            file.sync()?;
+            path.parent().map_or(Ok(()), |directory| disk.sync_directory(directory))?;
         }
-        Ok(Self { file, generation: 0, end: Some(0), record: Vec::new() })
+        Ok(Self { file, len, generation: 0, end: Some(0), record: Vec::new() })
     }
 
     /// Adds an entry to the next record.
@@ -76,22 +78,22 @@ impl Journal {
 
     /// Returns whether the next record fits.
     pub fn has_room(&self) -> bool {
-        self.end.is_some_and(|end| end + self.record.len() + CRC_LEN <= LEN)
+        self.end.is_some_and(|end| end + self.record.len() + CRC_LEN <= self.len)
     }
 
     /// Writes the record, and returns the file to sync.
-    pub fn write(&mut self) -> io::Result<&File> {
+    pub fn write(&mut self) -> io::Result<&dyn DiskFile> {
         if let Some(end) = &mut self.end
             && !self.record.is_empty()
         {
             let len = (self.record.len() - HEAD_LEN) as u32;
             self.record[HEAD_LEN - 4..HEAD_LEN].copy_from_slice(&len.to_le_bytes());
             self.record.put_u32_le(crc32c::crc32c(&self.record));
-            self.file.write_all_at(&self.record, *end as u64)?;
+            self.file.write_at(&self.record, *end as u64)?;
             *end += self.record.len().next_multiple_of(RECORD_ALIGN);
             self.record.clear();
         }
-        Ok(&self.file)
+        Ok(&*self.file)
     }
 
     /// Returns whether sled has everything that this file has.
@@ -100,9 +102,9 @@ impl Journal {
     }
 
     /// Ends the generation and returns the next one, for sled. None means that it has ended before.
-    pub fn end_generation(&mut self) -> Option<u64> {
+    pub fn end_generation(&mut self, world: &World) -> Option<u64> {
         self.end.take()?;
-        self.generation = rand::random();
+        self.generation = world.random();
         Some(self.generation)
     }
 
@@ -114,8 +116,8 @@ impl Journal {
 }
 
 /// Reads the entries of one generation.
-pub fn read(path: &Path, generation: &[u8]) -> Result<Vec<LogEntry>, Damage> {
-    let file = fs::read(path).map_err(|e| Damage(format!("the log's journal cannot be read: {e}")))?;
+pub fn read(disk: &dyn Disk, path: &Path, generation: &[u8]) -> Result<Vec<LogEntry>, Damage> {
+    let file = disk.read(path).map_err(|e| Damage(format!("the log's journal cannot be read: {e}")))?;
     let mut rest = Bytes::from(file);
     let mut entries = Vec::new();
     while let Some((first, record)) = next_record(&mut rest, generation) {
@@ -144,11 +146,14 @@ fn next_record(rest: &mut Bytes, generation: &[u8]) -> Option<(u64, Bytes)> {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use openraft::EntryPayload;
     use openraft::entry::RaftEntry;
 
     use super::*;
     use crate::raft::types::{LogId, Proposal};
+    use crate::world::disk::SystemDisk;
 
     fn entry(index: u64, content: &[u8]) -> LogEntry {
         let proposal = Proposal::from_bytes(Bytes::copy_from_slice(content));
@@ -156,7 +161,7 @@ mod tests {
     }
 
     fn next_generation(journal: &mut Journal) -> [u8; 8] {
-        let generation = journal.end_generation().expect("a generation");
+        let generation = journal.end_generation(&World::system()).expect("a generation");
         journal.begin_generation();
         generation.to_le_bytes()
     }
@@ -173,7 +178,7 @@ mod tests {
     fn old_records_do_not_count_wherever_a_client_has_placed_them() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("journal");
-        let mut journal = Journal::open(&path).unwrap();
+        let mut journal = Journal::open(&SystemDisk, &path, LEN).unwrap();
         let old = next_generation(&mut journal);
         write(&mut journal, &[&[entry(7, b"forged")]]);
         let forged = fs::read(&path).unwrap()[..RECORD_ALIGN].to_vec();
@@ -182,11 +187,11 @@ mod tests {
         let content = [vec![0; RECORD_ALIGN - in_head], forged.repeat(20)].concat();
         let old_again = next_generation(&mut journal);
         write(&mut journal, &[&[entry(6, &content)]]);
-        assert_eq!(read(&path, &old_again).unwrap(), [entry(6, &content)]);
+        assert_eq!(read(&SystemDisk, &path, &old_again).unwrap(), [entry(6, &content)]);
 
         let new = next_generation(&mut journal);
         write(&mut journal, &[&[entry(6, b"new")]]);
-        assert_eq!(read(&path, &new).unwrap(), [entry(6, b"new")]);
+        assert_eq!(read(&SystemDisk, &path, &new).unwrap(), [entry(6, b"new")]);
         // Had the client known the generation, its forged record would count.
         let mut rest = Bytes::from(fs::read(&path).unwrap()).slice(RECORD_ALIGN..);
         assert_eq!(next_record(&mut rest, &old).map(|(first, _)| first), Some(7));
@@ -196,11 +201,11 @@ mod tests {
     fn a_flipped_bit_is_noticed_unless_it_hides_the_last_record() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("journal");
-        let mut journal = Journal::open(&path).unwrap();
+        let mut journal = Journal::open(&SystemDisk, &path, LEN).unwrap();
         let generation = next_generation(&mut journal);
         let entries = (0..5).map(|index| entry(index, &[index as u8; 40])).collect::<Vec<_>>();
         write(&mut journal, &[&entries[..2], &entries[2..3], &entries[3..]]);
-        assert_eq!(read(&path, &generation).unwrap(), entries);
+        assert_eq!(read(&SystemDisk, &path, &generation).unwrap(), entries);
 
         let whole = fs::read(&path).unwrap()[..journal.end.unwrap()].to_vec();
         let last = whole.len() - 3 * RECORD_ALIGN;
@@ -209,7 +214,7 @@ mod tests {
             let mut flipped = whole.clone();
             flipped[bit / 8] ^= 1 << (bit % 8);
             fs::write(&path, &flipped).unwrap();
-            match read(&path, &generation) {
+            match read(&SystemDisk, &path, &generation) {
                 Err(_) => refused += 1,
                 Ok(found) if bit / 8 >= last && found == entries[..3] => hidden += 1,
                 // The bit is between two records.

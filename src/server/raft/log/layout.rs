@@ -13,6 +13,7 @@ use openraft::entry::RaftEntry;
 
 use crate::raft::encoding::{Damage, Encodable};
 use crate::raft::types::{LogEntry, LogId, Proposal, RaftMembership};
+use crate::world::disk::DatabaseBatch;
 
 /// Version of everything that `cp` stores in a data directory. Other versions are refused.
 pub const DATA_FORMAT: u8 = 5;
@@ -220,17 +221,16 @@ pub fn piece_key(first: u64, piece: u32) -> [u8; 13] {
 }
 
 /// Splits a chunk that is longer than [`CHUNK_LEN_MAX`] into rows, which are written together.
-pub fn split_chunk(first: u64, chunk: &[u8]) -> sled::Batch {
+pub fn split_chunk(first: u64, chunk: &[u8]) -> DatabaseBatch {
     let (head, rest) = chunk.split_at(CHUNK_LEN_MAX - HEAD_LEN);
     let pieces = 1 + rest.len().div_ceil(CHUNK_LEN_MAX) as u32;
     let mut value = Vec::with_capacity(CHUNK_LEN_MAX);
     value.put_u8(PIECES_VERSION);
     value.put_u32_le(pieces);
     value.put_slice(head);
-    let mut batch = sled::Batch::default();
-    batch.insert(&chunk_key(first), value);
+    let mut batch = vec![(chunk_key(first).to_vec(), Some(value))];
     for (piece, part) in (1..).zip(rest.chunks(CHUNK_LEN_MAX)) {
-        batch.insert(&piece_key(first, piece), part);
+        batch.push((piece_key(first, piece).to_vec(), Some(part.to_vec())));
     }
     batch
 }
@@ -354,18 +354,18 @@ mod tests {
 
     /// Returns the rows as sled would.
     fn rows(entries: &[LogEntry]) -> Vec<Row> {
-        let db = sled::Config::new().temporary(true).open().unwrap();
+        let mut rows = std::collections::BTreeMap::new();
         let mut writer = ChunkWriter::default();
         let mut chunks = entries.iter().filter_map(|entry| writer.push(entry)).collect::<Vec<_>>();
         chunks.extend(writer.finish());
         for (first, chunk) in chunks {
             if chunk.len() > CHUNK_LEN_MAX {
-                db.apply_batch(split_chunk(first, &chunk)).unwrap();
+                rows.extend(split_chunk(first, &chunk).into_iter().map(|(key, value)| (key, value.unwrap())));
             } else {
-                db.insert(chunk_key(first), chunk).unwrap();
+                rows.insert(chunk_key(first).to_vec(), chunk);
             }
         }
-        db.iter().map(|row| row.map(|(key, value)| (key.to_vec(), value.to_vec())).unwrap()).collect()
+        rows.into_iter().collect()
     }
 
     fn read(rows: &[Row]) -> io::Result<Vec<LogEntry>> {

@@ -5,35 +5,49 @@ use std::fmt::Debug;
 use std::io;
 use std::ops::{Bound, RangeBounds};
 use std::path::{Path, PathBuf};
-use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, Mutex, MutexGuard};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use futures_util::{Stream, stream};
 use openraft::OptionalSend;
 use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
-use tokio::sync::{oneshot, watch};
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio::time::Instant;
 
 use super::cache::LogCache;
 use super::durable::{Barrier, RaftStartError, SledDatabase, SyncTimes};
-use super::gap_check::{self, DatabaseCopy, GapCheck, LogEnd};
+use super::gap_check::{DatabaseCopy, GapCheck, LogEnd};
 use super::journal::{self, Journal};
 use super::layout::{self, ChunkReader, ChunkWriter};
-use super::writer::{FatalHandler, LogOp, LogWriter};
+use super::writer::{LogOp, LogWriter};
 use crate::raft::encoding::Encodable;
 use crate::raft::types::{LogEntry, LogId, TypeConfig, Vote};
+use crate::world::World;
+use crate::world::disk::Disk;
 
-/// Bytes of the log that are kept in memory. A follower that lags more is served from disk.
-pub const CACHE_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// Bytes of entries in one AppendEntries request, at most.
 const READ_BYTES_MAX: usize = 1024 * 1024;
+
+/// The sizes of a log's parts.
+#[derive(Clone, Copy, Debug)]
+pub struct LogLimits {
+    /// Bytes of the log that are kept in memory. A follower that lags more is served from disk.
+    pub cache_bytes: usize,
+    pub journal_bytes: usize,
+}
+
+impl Default for LogLimits {
+    fn default() -> Self {
+        Self { cache_bytes: 16 * 1024 * 1024, journal_bytes: journal::LEN }
+    }
+}
 
 /// One node's Raft log and vote. Clones share the log; the database is closed when the last clone
 /// is dropped.
 #[derive(Clone)]
 pub struct LogStore {
     cache: Arc<Mutex<LogCache>>,
-    queue: Sender<LogOp>,
+    queue: mpsc::UnboundedSender<LogOp>,
     durable: watch::Receiver<u64>,
     recovery: Arc<Mutex<Option<u64>>>,
     sync_times: Arc<SyncTimes>,
@@ -55,17 +69,18 @@ pub enum VoteProgress {
 }
 
 /// Signal that a database has been closed, after the last user of its store was dropped.
-pub struct CloseSignal(Mutex<Receiver<()>>);
+pub struct CloseSignal(World, oneshot::Receiver<()>);
 
 impl CloseSignal {
-    /// Returns a signal that comes when the channel's sender is dropped.
-    pub fn new(when_closed: Receiver<()>) -> Self {
-        Self(Mutex::new(when_closed))
+    /// Returns a signal that comes when the sender is dropped.
+    pub fn new(world: &World) -> (oneshot::Sender<()>, Self) {
+        let (open, closed) = oneshot::channel();
+        (open, Self(world.clone(), closed))
     }
 
     /// Blocks the thread until the signal comes, or for this long.
     pub fn wait(self, at_most: Duration) {
-        let _ = self.0.into_inner().expect("no panic while held").recv_timeout(at_most);
+        self.0.block_for(Some(at_most), self.1);
     }
 }
 
@@ -73,26 +88,28 @@ impl LogStore {
     /// Opens or creates the log in this directory, and checks every byte of it. `required` says
     /// that the log must exist.
     pub fn open(
+        world: &World,
         path: &Path,
         required: bool,
         barrier: Box<dyn Barrier>,
-        cache_bytes_max: usize,
-        fatal: FatalHandler,
+        limits: LogLimits,
     ) -> Result<(Self, CloseSignal), RaftStartError> {
+        let (files, cache_bytes_max) = (&*world.disk, limits.cache_bytes);
         let damaged = |why: String| RaftStartError::Damaged { path: path.to_owned(), why };
         let unusable = |source| RaftStartError::Unusable { path: path.to_owned(), source };
-        if required && !path.join("db").exists() {
+        if required && !files.exists(&path.join("db")) {
             return Err(damaged("the Raft log is missing".into()));
         }
-        std::fs::create_dir_all(path).map_err(unusable)?;
+        files.create_directory(path).map_err(unusable)?;
         // Before anything changes: sled's own lock comes too late for that.
-        let Some(lock) = gap_check::lock(path).map_err(unusable)? else {
+        let lock = files.open(&path.join("lock")).map_err(unusable)?;
+        if !lock.try_lock().map_err(unusable)? {
             return Err(RaftStartError::InUse { path: path.to_owned() });
-        };
-        let before = DatabaseCopy::keep(path).map_err(unusable)?;
-        let (gap_check, note) = GapCheck::open(&path.join("log-end")).map_err(unusable)?;
-        let checked = SledDatabase::open(path, barrier).and_then(|disk| {
-            let found = check(&disk, required, note, cache_bytes_max).map_err(damaged)?;
+        }
+        let before = DatabaseCopy::keep(files, path).map_err(unusable)?;
+        let (gap_check, note) = GapCheck::open(files, &path.join("log-end")).map_err(unusable)?;
+        let checked = SledDatabase::open(files, path, barrier).and_then(|disk| {
+            let found = check(files, &disk, required, note, cache_bytes_max).map_err(damaged)?;
             Ok((disk, found))
         });
         let (disk, (cache, unfinished)) = match checked {
@@ -106,16 +123,17 @@ impl LogStore {
                 return Err(other);
             }
         };
-        let journal = Journal::open(&journal_of(path)).map_err(unusable)?;
+        let journal = Journal::open(files, &journal_of(path), limits.journal_bytes).map_err(unusable)?;
         let recovery = cache.last().map(|last| last.index()).filter(|_| cache.last() > cache.committed);
         let next = cache.next_index();
         let (last, committed, vote) = (cache.last(), cache.committed, cache.vote);
         let cache = Arc::new(Mutex::new(cache));
-        let (queue, ops) = channel();
+        let (queue, ops) = mpsc::unbounded_channel();
         let (durable, durable_seen) = watch::channel(next);
-        let (closed, when_closed) = channel();
+        let (_open, closed) = CloseSignal::new(world);
         let sync_times = Arc::<SyncTimes>::default();
         let mut io = LogWriter {
+            world: world.clone(),
             disk,
             journal,
             journal_began: Instant::now(),
@@ -125,7 +143,6 @@ impl LogStore {
             queue: ops,
             cache: cache.clone(),
             durable,
-            fatal,
             cache_bytes_max,
             last,
             vote,
@@ -135,17 +152,17 @@ impl LogStore {
             full_chunks: Vec::new(),
             purge_below: None,
             purged: false,
-            closed: Some(closed),
+            _open,
         };
         io.begin(&unfinished).map_err(unusable)?;
         if note.is_none() {
             io.gap_check.note_durably(LogEnd { last, vote }).map_err(unusable)?;
         }
         before.discard().map_err(unusable)?;
-        std::thread::Builder::new().name("raft-io".into()).spawn(move || io.run()).map_err(unusable)?;
+        world.threads.spawn_thread("raft-io", Box::new(move || io.run())).map_err(unusable)?;
         let recovery = Arc::new(Mutex::new(recovery));
         let store = Self { cache, queue, durable: durable_seen, recovery, sync_times, vote_progress: Arc::default() };
-        Ok((store, CloseSignal::new(when_closed)))
+        Ok((store, closed))
     }
 
     /// Returns a watch on the first index that is not on disk yet.
@@ -258,6 +275,7 @@ fn journal_of(path: &Path) -> PathBuf {
 /// Reads the log, and checks that nothing is missing. Also returns the entries that only the
 /// journal has.
 fn check(
+    files: &dyn Disk,
     disk: &SledDatabase,
     required: bool,
     note: Option<LogEnd>,
@@ -274,7 +292,7 @@ fn check(
     }
     let mut cache = load(disk, cache_bytes_max)?;
     let unfinished = match generation {
-        Some(generation) => journal::read(&journal_of(disk.path()), &generation).map_err(|e| e.to_string())?,
+        Some(generation) => journal::read(files, &journal_of(disk.path()), &generation).map_err(|e| e.to_string())?,
         None => Vec::new(),
     };
     let unfinished = append_journal(&mut cache, unfinished)?;

@@ -8,12 +8,12 @@
 //! entry, and when the log is idle. A storage error is reported once and is final.
 
 use std::io;
-use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender};
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use openraft::storage::IOFlushed;
-use tokio::sync::{oneshot, watch};
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio::time::Instant;
 
 use super::cache::{self, LogCache};
 use super::durable::{SledDatabase, SyncTimes};
@@ -22,6 +22,8 @@ use super::journal::Journal;
 use super::layout::{self, ChunkReader, ChunkWriter, RowKey};
 use crate::raft::encoding::Encodable;
 use crate::raft::types::{LogEntry, LogId, STEP_LEN_MAX, TypeConfig, Vote};
+use crate::world::World;
+use crate::world::disk::DiskFile;
 
 /// Limits of one group commit: entries, and bytes of entries.
 const GROUP_ENTRIES_MAX: usize = 4096;
@@ -74,22 +76,19 @@ enum Waiter {
     Done(oneshot::Sender<io::Result<()>>),
 }
 
-pub type FatalHandler = Arc<dyn Fn(&str) + Send + Sync>;
-
 pub struct LogWriter {
+    pub world: World,
     pub disk: SledDatabase,
     pub journal: Journal,
     /// Time of the first record in the journal's present generation.
     pub journal_began: Instant,
     pub sync_times: Arc<SyncTimes>,
     pub gap_check: GapCheck,
-    pub _lock: std::fs::File,
-    pub queue: Receiver<LogOp>,
+    pub _lock: Box<dyn DiskFile>,
+    pub queue: mpsc::UnboundedReceiver<LogOp>,
     pub cache: Arc<Mutex<LogCache>>,
     /// First index that is not on disk yet.
     pub durable: watch::Sender<u64>,
-    /// Called once, with one line, when the disk fails.
-    pub fatal: FatalHandler,
     pub cache_bytes_max: usize,
     /// Last entry written so far.
     pub last: Option<LogId>,
@@ -105,8 +104,8 @@ pub struct LogWriter {
     pub purge_below: Option<u64>,
     /// True if something was purged since the last checkpoint.
     pub purged: bool,
-    /// Notified when the database is closed.
-    pub closed: Option<Sender<()>>,
+    /// Dropped last, when the database is closed.
+    pub _open: oneshot::Sender<()>,
 }
 
 impl LogWriter {
@@ -123,22 +122,19 @@ impl LogWriter {
     pub fn run(mut self) {
         let mut idle_after = None;
         loop {
-            let first = match idle_after {
-                None => self.queue.recv().map_err(|_| RecvTimeoutError::Disconnected),
-                Some(time) => self.queue.recv_timeout(time),
-            };
+            let first = self.world.block_for(idle_after, self.queue.recv());
             self.sync_times.set_busy(true);
             let result = match first {
-                Ok(op) => {
+                Some(Some(op)) => {
                     idle_after = Some(COMMITTED_IDLE);
                     self.group(op)
                 }
-                Err(RecvTimeoutError::Timeout) => self.idle(&mut idle_after),
-                Err(RecvTimeoutError::Disconnected) => break,
+                None => self.idle(&mut idle_after),
+                Some(None) => break,
             };
             self.sync_times.set_busy(false);
             if let Err(e) = result {
-                (self.fatal)(&format!(
+                (self.world.fatal)(&format!(
                     "cannot write the Raft log in {}: {e}; this node stops, since nothing can be promised any more",
                     self.disk.path().display()
                 ));
@@ -148,10 +144,6 @@ impl LogWriter {
         }
         // An error here does no harm: the next start reads the journal.
         let _ = self.write_all_to_sled();
-        if let Some(closed) = self.closed.take() {
-            drop(self);
-            let _ = closed.send(());
-        }
     }
 
     fn idle(&mut self, idle_after: &mut Option<Duration>) -> io::Result<()> {
@@ -240,7 +232,7 @@ impl LogWriter {
     /// cannot hold.
     fn end_journal(&mut self) -> io::Result<()> {
         self.end_chunk()?;
-        match self.journal.end_generation() {
+        match self.journal.end_generation(&self.world) {
             Some(next) => self.disk.insert(layout::JOURNAL, next.to_le_bytes().to_vec()),
             None => Ok(()),
         }
@@ -346,7 +338,7 @@ impl LogWriter {
         // The durable vote: the gap check must not demand one that is still in the queue.
         self.gap_check.note_durably(LogEnd { last: after, vote: self.durable_vote })?;
         let keep = after.map_or(0, |after| after.index() + 1);
-        let mut batch = sled::Batch::default();
+        let mut batch = Vec::new();
         // The chunk with the last kept entry is rewritten without its end. A chunk in pieces has
         // one entry, and stays.
         if keep > 0
@@ -360,7 +352,7 @@ impl LogWriter {
                 assert!(chunk.push(entry).is_none(), "a part of a chunk fits a chunk");
             }
             if let Some((first, bytes)) = chunk.finish() {
-                batch.insert(&layout::chunk_key(first), bytes);
+                batch.push((layout::chunk_key(first).to_vec(), Some(bytes)));
             }
         }
         for row in self.disk.scan(&layout::chunk_key(keep)) {
@@ -368,7 +360,7 @@ impl LogWriter {
             if RowKey::of(&key).is_none() {
                 break;
             }
-            batch.remove(key);
+            batch.push((key, None));
         }
         self.disk.apply(batch)?;
         self.last = after;

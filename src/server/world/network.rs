@@ -4,11 +4,12 @@ use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, PoisonError};
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use async_trait::async_trait;
 use socket2::{SockRef, TcpKeepalive};
-use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
@@ -16,10 +17,12 @@ use tokio::time::timeout;
 pub type ReadHalf = Box<dyn AsyncRead + Send + Unpin>;
 pub type WriteHalf = Box<dyn AsyncWrite + Send + Unpin>;
 
-/// A network between nodes: the real one, or one that a test simulates.
+/// A network: the real one, or one that a test simulates.
 #[async_trait]
 pub trait Transport: Send + Sync + 'static {
-    /// Listens at an address. Port 0 picks a free port.
+    /// Listens for callers of the HTTP API. Port 0 picks a free port.
+    async fn listen(&self, at: SocketAddr) -> io::Result<Box<dyn CallerListener>>;
+    /// Listens for peers. Port 0 picks a free port.
     async fn bind(&self, at: SocketAddr) -> io::Result<BoundAddress>;
     /// Opens a stream to a HOST:PORT, whose address is looked up at each call.
     async fn connect(&self, to: &str) -> io::Result<(ReadHalf, WriteHalf)>;
@@ -44,9 +47,57 @@ pub trait StreamListener: Send {
     async fn accept(&mut self) -> io::Result<IncomingStream>;
 }
 
+/// The port of the HTTP API.
+pub trait CallerListener: Send {
+    fn address(&self) -> io::Result<SocketAddr>;
+    fn poll_accept(&mut self, context: &mut Context<'_>) -> Poll<io::Result<Box<dyn CallerStream>>>;
+}
+
+/// A connection from a caller of the HTTP API.
+pub trait CallerStream: AsyncRead + AsyncWrite + Send + Unpin {
+    /// Reads bytes, and leaves them in the stream.
+    fn poll_peek(&mut self, context: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>>;
+    /// Closes the stream, and drops what has not been sent yet.
+    fn reset(self: Box<Self>);
+}
+
+impl CallerListener for TcpListener {
+    fn address(&self) -> io::Result<SocketAddr> {
+        self.local_addr()
+    }
+
+    fn poll_accept(&mut self, context: &mut Context<'_>) -> Poll<io::Result<Box<dyn CallerStream>>> {
+        TcpListener::poll_accept(self, context).map_ok(|(stream, _)| {
+            // Answers are written whole: waiting to fill a segment would only delay them.
+            let _ = stream.set_nodelay(true);
+            Box::new(stream) as Box<dyn CallerStream>
+        })
+    }
+}
+
+impl From<TcpListener> for Box<dyn CallerListener> {
+    fn from(listener: TcpListener) -> Self {
+        Box::new(listener)
+    }
+}
+
+impl CallerStream for TcpStream {
+    fn poll_peek(&mut self, context: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        TcpStream::poll_peek(self, context, buffer).map_ok(drop)
+    }
+
+    fn reset(self: Box<Self>) {
+        let _ = SockRef::from(&*self).set_linger(Some(Duration::ZERO));
+    }
+}
+
 /// The operating system's TCP.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct SystemTransport;
+#[derive(Debug, Default)]
+pub struct SystemTransport {
+    /// The address at which a stream last reached each name that has several. A silent address
+    /// would otherwise delay every dial.
+    reached: Mutex<BTreeMap<String, SocketAddr>>,
+}
 
 /// The time after which a connection breaks if the peer does not acknowledge bytes, or takes none.
 /// TCP alone would stay silent after a cut for up to as long again as the cut lasted.
@@ -63,6 +114,10 @@ const CONNECT_ATTEMPTS_MAX: usize = 8;
 
 #[async_trait]
 impl Transport for SystemTransport {
+    async fn listen(&self, at: SocketAddr) -> io::Result<Box<dyn CallerListener>> {
+        Ok(TcpListener::bind(at).await?.into())
+    }
+
     async fn bind(&self, at: SocketAddr) -> io::Result<BoundAddress> {
         let socket = if at.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
         // A node that is restarted takes its port again, although old connections linger there.
@@ -76,7 +131,8 @@ impl Transport for SystemTransport {
     }
 
     async fn connect(&self, name: &str) -> io::Result<(ReadHalf, WriteHalf)> {
-        let mut addresses = addresses_of(name).await?;
+        let last = self.reached.lock().unwrap_or_else(PoisonError::into_inner).get(name).copied();
+        let mut addresses = addresses_of(name, last).await?;
         let mut attempts = JoinSet::new();
         loop {
             if attempts.len() == CONNECT_ATTEMPTS_MAX {
@@ -88,7 +144,7 @@ impl Transport for SystemTransport {
             attempts.spawn(async move { TcpStream::connect(&to[..]).await });
             if let Ok(Some(connected)) = timeout(NEXT_ATTEMPT_AFTER, attempts.join_next()).await {
                 let stream = connected.map_err(io::Error::other)??;
-                let mut reached = REACHED.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut reached = self.reached.lock().unwrap_or_else(PoisonError::into_inner);
                 if addresses.len() > 1 && (reached.len() < NAMES_MAX || reached.contains_key(name)) {
                     reached.insert(name.to_owned(), stream.peer_addr()?);
                 }
@@ -100,14 +156,10 @@ impl Transport for SystemTransport {
 
 /// Names that are remembered: more than any cluster has nodes.
 const NAMES_MAX: usize = 4_096;
-/// The address at which a stream last reached each name that has several. A silent address would
-/// otherwise delay every dial.
-static REACHED: Mutex<BTreeMap<String, SocketAddr>> = Mutex::new(BTreeMap::new());
 
 /// Returns the addresses of a HOST:PORT, at least one. The one that was last reached comes first.
-async fn addresses_of(name: &str) -> io::Result<Vec<SocketAddr>> {
+async fn addresses_of(name: &str, reached: Option<SocketAddr>) -> io::Result<Vec<SocketAddr>> {
     let mut addresses = tokio::net::lookup_host(name).await?.collect::<Vec<_>>();
-    let reached = REACHED.lock().unwrap_or_else(PoisonError::into_inner).get(name).copied();
     addresses.sort_by_key(|address| Some(*address) != reached);
     if addresses.is_empty() {
         Err(io::Error::new(io::ErrorKind::NotFound, format!("{name} has no address")))

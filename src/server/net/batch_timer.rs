@@ -1,38 +1,4 @@
-//! Time, as the protocols see it: the machine's clocks, and when waiting calls go on in one batch.
-
-use std::time::{SystemTime, UNIX_EPOCH};
-
-use rustix::time::{ClockId, clock_gettime};
-
-/// Source of time. Simulations have their own.
-pub trait Clock: Send + Sync + 'static {
-    /// Returns the milliseconds since the Unix epoch, which may jump in either direction.
-    fn wall_ms(&self) -> u64;
-    /// Returns a time that never goes back, whatever the wall clock is set to.
-    fn now(&self) -> tokio::time::Instant;
-    /// Returns the milliseconds since the machine started, with the time that it was suspended.
-    fn boot_ms(&self) -> u64 {
-        #[cfg(target_os = "linux")]
-        let now = clock_gettime(ClockId::Boottime);
-        #[cfg(not(target_os = "linux"))]
-        let now = clock_gettime(ClockId::Monotonic);
-        now.tv_sec as u64 * 1_000 + now.tv_nsec as u64 / 1_000_000
-    }
-}
-
-/// The machine's clocks.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct SystemClock;
-
-impl Clock for SystemClock {
-    fn wall_ms(&self) -> u64 {
-        SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64)
-    }
-
-    fn now(&self) -> tokio::time::Instant {
-        tokio::time::Instant::now()
-    }
-}
+//! Decides when waiting calls go on in one batch.
 
 /// Calls within one interval that still go on alone.
 const SINGLE_CALLS_MAX: usize = 3;

@@ -1,0 +1,177 @@
+//! Files and databases. Every call blocks its thread, and any of them may hang.
+//!
+//! What survives a power cut: the content of a file up to its last sync, and the names in a
+//! directory up to its last sync. Of anything later, any part may survive.
+
+use std::any::Any;
+use std::fs::{self, File, TryLockError};
+use std::io;
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+
+use rustix::fs::{FallocateFlags, fallocate, statvfs};
+
+/// A file system.
+pub trait Disk: Send + Sync + 'static {
+    /// Creates a directory with its parents, unless it exists.
+    fn create_directory(&self, path: &Path) -> io::Result<()>;
+    /// Returns the paths in a directory.
+    fn list(&self, directory: &Path) -> io::Result<Vec<PathBuf>>;
+    /// Makes the names in a directory durable.
+    fn sync_directory(&self, path: &Path) -> io::Result<()>;
+    /// Opens or creates a file, to read and to write.
+    fn open(&self, path: &Path) -> io::Result<Box<dyn DiskFile>>;
+    /// Reads a whole file.
+    fn read(&self, path: &Path) -> io::Result<Vec<u8>>;
+    /// Returns the length of a file or directory, or none if there is none.
+    fn len(&self, path: &Path) -> Option<u64>;
+    fn copy(&self, from: &Path, to: &Path) -> io::Result<()>;
+    fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
+    /// Removes a file, if it exists.
+    fn remove(&self, path: &Path) -> io::Result<()>;
+    /// Returns the space on the disk of this directory; zeros if that is unknown.
+    fn space(&self, directory: &Path) -> DiskSpace;
+    /// Opens or creates the database in a directory that exists. Its data is in the file `db`.
+    fn open_database(&self, directory: &Path) -> Result<Box<dyn Database>, DatabaseError>;
+
+    fn exists(&self, path: &Path) -> bool {
+        self.len(path).is_some()
+    }
+
+    /// Replaces a file whole or not at all, even if the power fails. It is durable on return.
+    fn replace(&self, path: &Path, content: &[u8]) -> io::Result<()> {
+        let new = path.with_extension("new");
+        self.remove(&new)?;
+        let file = self.open(&new)?;
+        file.write_at(content, 0)?;
+        file.sync()?;
+        self.rename(&new, path)?;
+        path.parent().map_or(Ok(()), |directory| self.sync_directory(directory))
+    }
+}
+
+/// An open file.
+pub trait DiskFile: Any + Send + Sync {
+    /// Writes all the bytes.
+    fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()>;
+    /// Makes the content and the length durable.
+    fn sync(&self) -> io::Result<()>;
+    /// Reserves space for the first `len` bytes.
+    fn allocate(&self, len: u64) -> io::Result<()>;
+    /// Locks the file against other processes until it is closed. False: one of them has the lock.
+    fn try_lock(&self) -> io::Result<bool>;
+}
+
+/// A key and its value.
+pub type DatabaseRow = (Vec<u8>, Vec<u8>);
+
+/// Keys in byte order. After a crash it has all changes up to some instant, and none after it.
+pub trait Database: Send {
+    fn get(&self, key: &[u8]) -> io::Result<Option<Vec<u8>>>;
+    /// Returns the rows from `start` on. The database may be changed meanwhile.
+    fn scan(&self, start: &[u8]) -> Box<dyn Iterator<Item = io::Result<DatabaseRow>>>;
+    /// Returns the keys from `start` on.
+    fn keys(&self, start: &[u8]) -> Box<dyn Iterator<Item = io::Result<Vec<u8>>>>;
+    /// Returns the last row whose key is not after this one.
+    fn at_or_before(&self, key: &[u8]) -> io::Result<Option<DatabaseRow>>;
+    /// Sets a key, or removes it.
+    fn set(&self, key: &[u8], value: Option<Vec<u8>>) -> io::Result<()>;
+    /// Makes many changes, all or none of which survive a crash. sled blocks every other database
+    /// of the process meanwhile.
+    fn apply(&self, batch: DatabaseBatch) -> io::Result<()>;
+    /// Writes all changes to the file `db`, and does not sync it.
+    fn flush(&self) -> io::Result<()>;
+}
+
+/// Keys with their new values; none removes the key.
+pub type DatabaseBatch = Vec<(Vec<u8>, Option<Vec<u8>>)>;
+
+/// The reason why a database cannot be opened.
+#[derive(Debug)]
+pub enum DatabaseError {
+    /// Another process has it open.
+    InUse,
+    Unusable(io::Error),
+    Damaged(String),
+}
+
+/// Bytes of a disk: free for this program, and in total.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct DiskSpace {
+    pub free: u64,
+    pub total: u64,
+}
+
+/// The operating system's files, and sled.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct SystemDisk;
+
+impl Disk for SystemDisk {
+    fn create_directory(&self, path: &Path) -> io::Result<()> {
+        if path.is_file() { Err(io::ErrorKind::NotADirectory.into()) } else { fs::create_dir_all(path) }
+    }
+
+    fn list(&self, directory: &Path) -> io::Result<Vec<PathBuf>> {
+        fs::read_dir(directory)?.map(|entry| Ok(entry?.path())).collect()
+    }
+
+    fn sync_directory(&self, path: &Path) -> io::Result<()> {
+        File::open(path)?.sync_all()
+    }
+
+    fn open(&self, path: &Path) -> io::Result<Box<dyn DiskFile>> {
+        Ok(Box::new(File::options().read(true).write(true).create(true).truncate(false).open(path)?))
+    }
+
+    fn read(&self, path: &Path) -> io::Result<Vec<u8>> {
+        fs::read(path)
+    }
+
+    fn len(&self, path: &Path) -> Option<u64> {
+        fs::metadata(path).ok().map(|metadata| metadata.len())
+    }
+
+    fn copy(&self, from: &Path, to: &Path) -> io::Result<()> {
+        fs::copy(from, to).map(drop)
+    }
+
+    fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
+        fs::rename(from, to)
+    }
+
+    fn remove(&self, path: &Path) -> io::Result<()> {
+        fs::remove_file(path).or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })
+    }
+
+    fn space(&self, directory: &Path) -> DiskSpace {
+        let bytes = |disk: rustix::fs::StatVfs| (disk.f_bavail * disk.f_frsize, disk.f_blocks * disk.f_frsize);
+        let (free, total) = statvfs(directory).map(bytes).unwrap_or_default();
+        DiskSpace { free, total }
+    }
+
+    fn open_database(&self, directory: &Path) -> Result<Box<dyn Database>, DatabaseError> {
+        super::sled::open(directory)
+    }
+}
+
+impl DiskFile for File {
+    fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
+        self.write_all_at(bytes, offset)
+    }
+
+    fn sync(&self) -> io::Result<()> {
+        self.sync_data()
+    }
+
+    fn allocate(&self, len: u64) -> io::Result<()> {
+        Ok(fallocate(self, FallocateFlags::empty(), 0, len)?)
+    }
+
+    fn try_lock(&self) -> io::Result<bool> {
+        match File::try_lock(self) {
+            Ok(()) => Ok(true),
+            Err(TryLockError::WouldBlock) => Ok(false),
+            Err(TryLockError::Error(error)) => Err(error),
+        }
+    }
+}

@@ -1,0 +1,102 @@
+//! All that a node knows of the world outside: network, disk, clocks, threads and chance.
+//!
+//! A node gets its [`World`] as an argument, so that a simulation can run a whole cluster in one
+//! thread from one seed. `clippy.toml` forbids the direct calls everywhere else in this crate.
+//! Timeouts are tokio's, whose clock a simulation controls.
+//!
+//! - [`network`]: TCP streams between addresses
+//! - [`disk`]: files, and the database that [`sled`] is in production
+//! - [`clock`]: the wall clock, and the time since boot
+//! - [`threads`]: work that blocks, and how it waits
+
+#![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "this is the one place for them")]
+
+pub mod clock;
+pub mod disk;
+pub mod network;
+pub mod sled;
+pub mod threads;
+
+use std::io;
+use std::pin::pin;
+use std::sync::Arc;
+use std::task::Poll;
+use std::time::Duration;
+
+use tokio::sync::oneshot;
+use tokio::task::unconstrained;
+
+use self::clock::{Clock, SystemClock};
+use self::disk::{Disk, SystemDisk};
+use self::network::{SystemTransport, Transport};
+use self::threads::{SystemThreads, Threads};
+use crate::panics::end_process;
+
+/// The surroundings of one node. Clones share them.
+#[derive(Clone)]
+pub struct World {
+    pub network: Arc<dyn Transport>,
+    pub disk: Arc<dyn Disk>,
+    pub clock: Arc<dyn Clock>,
+    pub threads: Arc<dyn Threads>,
+    /// Returns 64 random bits. In production nobody can guess them.
+    pub random: Arc<dyn Fn() -> u64 + Send + Sync>,
+    /// Called with one line when the disk or Raft has failed. Must not return in production: after
+    /// a failed `fsync` this node's answers cannot be trusted.
+    pub fatal: Arc<dyn Fn(&str) + Send + Sync>,
+}
+
+impl World {
+    /// Returns the real world, in which a fatal error ends the process.
+    pub fn system() -> Self {
+        Self {
+            network: Arc::new(SystemTransport::default()),
+            disk: Arc::new(SystemDisk),
+            clock: Arc::new(SystemClock),
+            threads: Arc::new(SystemThreads),
+            random: Arc::new(rand::random),
+            fatal: Arc::new(|line| end_process(line)),
+        }
+    }
+
+    /// Returns the same world with another effect of a fatal error.
+    pub fn on_fatal(self, fatal: impl Fn(&str) + Send + Sync + 'static) -> Self {
+        Self { fatal: Arc::new(fatal), ..self }
+    }
+
+    pub fn random(&self) -> u64 {
+        (self.random)()
+    }
+
+    /// Returns a random number from 0 to 1.
+    pub fn jitter(&self) -> f64 {
+        self.random() as f64 / u64::MAX as f64
+    }
+
+    /// Begins work that blocks, away from the threads that serve requests. The work goes on if the
+    /// future is dropped. It fails if the work has panicked, or the node has stopped before it.
+    pub fn spawn_blocking<T, F>(&self, work: F) -> impl Future<Output = io::Result<T>> + use<T, F>
+    where
+        T: Send + 'static,
+        F: FnOnce() -> T + Send + 'static,
+    {
+        let (done, result) = oneshot::channel();
+        self.threads.spawn_blocking(Box::new(move || drop(done.send(work()))));
+        async { result.await.map_err(|_| io::Error::other("the work has ended without a result")) }
+    }
+
+    /// Blocks this thread until a future is ready. The future must not need a timer or a socket.
+    pub fn block_on<T>(&self, future: impl Future<Output = T>) -> T {
+        self.block_for(None, future).expect("only a timeout ends the wait early")
+    }
+
+    /// Blocks this thread as [`block_on`](Self::block_on) does. Returns none after the timeout.
+    pub fn block_for<T>(&self, timeout: Option<Duration>, future: impl Future<Output = T>) -> Option<T> {
+        // A task's budget would never be filled again while its thread waits here.
+        let (mut future, mut result) = (pin!(unconstrained(future)), None);
+        self.threads.wait(timeout, &mut |context| -> Poll<()> {
+            future.as_mut().poll(context).map(|value| result = Some(value))
+        });
+        result
+    }
+}

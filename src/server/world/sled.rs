@@ -1,0 +1,158 @@
+//! sled as a [`Database`], and what it takes to open it after a crash.
+
+use std::cell::Cell;
+use std::path::Path;
+use std::sync::Once;
+use std::time::{Duration, Instant};
+use std::{fs, io, thread};
+
+use super::disk::{Database, DatabaseBatch, DatabaseError, DatabaseRow, Disk, SystemDisk};
+use crate::panics;
+
+/// So large that no leaf of sixteen full values becomes a blob file, which sled never syncs.
+pub const SEGMENT_LEN: usize = 8 * 1024 * 1024;
+/// Cache for sled's own pages. Reads of the log come from the log's own cache.
+const CACHE_LEN: u64 = 32 * 1024 * 1024;
+/// Time after which a locked database counts as another process's.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// A database of one tree. The tree's handle is dropped first.
+struct SledTree {
+    tree: sled::Tree,
+    db: sled::Db,
+}
+
+pub(super) fn open(path: &Path) -> Result<Box<dyn Database>, DatabaseError> {
+    remove_unfinished(path).map_err(DatabaseError::Unusable)?;
+    let db = match open_unlocked(path) {
+        // sled rebuilds its index snapshots from the data when they are missing.
+        Err(DatabaseError::Damaged(_)) if remove_index(&SystemDisk, path).map_err(DatabaseError::Unusable)? => {
+            open_once(path)?
+        }
+        other => other?,
+    };
+    let tree = catch_panic(|| db.open_tree("quorate"))?.map_err(|e| DatabaseError::Damaged(e.to_string()))?;
+    if fs::read_dir(path.join("blobs")).is_ok_and(|mut blobs| blobs.next().is_some()) {
+        return Err(DatabaseError::Damaged("it holds blob files, which we never write".into()));
+    }
+    Ok(Box::new(SledTree { tree, db }))
+}
+
+impl Database for SledTree {
+    fn get(&self, key: &[u8]) -> io::Result<Option<Vec<u8>>> {
+        Ok(self.tree.get(key).map_err(to_io)?.map(|value| value.to_vec()))
+    }
+
+    fn scan(&self, start: &[u8]) -> Box<dyn Iterator<Item = io::Result<DatabaseRow>>> {
+        Box::new(self.tree.range(start.to_vec()..).map(to_row))
+    }
+
+    fn keys(&self, start: &[u8]) -> Box<dyn Iterator<Item = io::Result<Vec<u8>>>> {
+        Box::new(self.tree.range(start.to_vec()..).keys().map(|key| Ok(key.map_err(to_io)?.to_vec())))
+    }
+
+    fn at_or_before(&self, key: &[u8]) -> io::Result<Option<DatabaseRow>> {
+        self.tree.range(..=key.to_vec()).next_back().map(to_row).transpose()
+    }
+
+    fn set(&self, key: &[u8], value: Option<Vec<u8>>) -> io::Result<()> {
+        match value {
+            Some(value) => self.tree.insert(key, value),
+            None => self.tree.remove(key),
+        }
+        .map(drop)
+        .map_err(to_io)
+    }
+
+    fn apply(&self, changes: DatabaseBatch) -> io::Result<()> {
+        let mut batch = sled::Batch::default();
+        for (key, value) in changes {
+            match value {
+                Some(value) => batch.insert(key, value),
+                None => batch.remove(key),
+            }
+        }
+        self.tree.apply_batch(batch).map_err(to_io)
+    }
+
+    fn flush(&self) -> io::Result<()> {
+        self.db.flush().map(drop).map_err(to_io)
+    }
+}
+
+fn to_row(row: sled::Result<(sled::IVec, sled::IVec)>) -> io::Result<DatabaseRow> {
+    row.map(|(key, value)| (key.to_vec(), value.to_vec())).map_err(to_io)
+}
+
+fn to_io(e: sled::Error) -> io::Error {
+    match e {
+        sled::Error::Io(e) => e,
+        other => io::Error::other(other),
+    }
+}
+
+/// Removes `snap.<lsn>.generating`: a kill while sled opens leaves it incomplete, and the next open
+/// would fail.
+fn remove_unfinished(path: &Path) -> io::Result<()> {
+    let is_unfinished = |file: &Path| is_index(file) && file.extension().is_some_and(|end| end == "generating");
+    SystemDisk.list(path)?.iter().filter(|file| is_unfinished(file)).try_for_each(fs::remove_file)
+}
+
+/// Removes sled's index snapshots, and returns whether there were any.
+pub fn remove_index(disk: &dyn Disk, path: &Path) -> io::Result<bool> {
+    let index = disk.list(path)?.into_iter().filter(|file| is_index(file)).collect::<Vec<_>>();
+    index.iter().try_for_each(|file| disk.remove(file))?;
+    Ok(!index.is_empty())
+}
+
+fn is_index(file: &Path) -> bool {
+    file.file_name().is_some_and(|name| name.to_string_lossy().starts_with("snap."))
+}
+
+/// Opens the database once it is unlocked. sled's own threads may hold the lock for a moment after
+/// a close.
+fn open_unlocked(path: &Path) -> Result<sled::Db, DatabaseError> {
+    let began = Instant::now();
+    loop {
+        match open_once(path) {
+            Err(DatabaseError::InUse) if began.elapsed() < LOCK_TIMEOUT => thread::sleep(LOCK_TIMEOUT / 100),
+            other => return other,
+        }
+    }
+}
+
+fn open_once(path: &Path) -> Result<sled::Db, DatabaseError> {
+    let config = sled::Config::new()
+        .path(path)
+        .segment_size(SEGMENT_LEN)
+        .cache_capacity(CACHE_LEN)
+        // We flush ourselves. sled's thread would only move pages at other times.
+        .flush_every_ms(None);
+    catch_panic(|| config.open())?.map_err(|e| match e {
+        sled::Error::Io(e) if e.to_string().contains("could not acquire lock") => DatabaseError::InUse,
+        sled::Error::Io(source) if source.kind() != io::ErrorKind::UnexpectedEof => DatabaseError::Unusable(source),
+        other => DatabaseError::Damaged(other.to_string()),
+    })
+}
+
+/// Turns a panic of sled, which panics on some kinds of damage, into an error of one line.
+fn catch_panic<T>(work: impl FnOnce() -> T) -> Result<T, DatabaseError> {
+    static HOOK: Once = Once::new();
+    HOOK.call_once(|| {
+        let usual = std::panic::take_hook();
+        std::panic::set_hook(Box::new(move |panic| {
+            if !CATCHES_PANIC.get() {
+                usual(panic);
+            }
+        }));
+    });
+    CATCHES_PANIC.set(true);
+    let result = panics::catch(work);
+    CATCHES_PANIC.set(false);
+    result.map_err(|why| DatabaseError::Damaged(format!("sled gave up: {}", why.lines().next().unwrap_or(""))))
+}
+
+thread_local! {
+    /// True while panics of this thread are caught, so that the panic hook need not print them.
+    static CATCHES_PANIC: Cell<bool> = const { Cell::new(false) };
+}

@@ -1,0 +1,58 @@
+//! Work that blocks.
+//!
+//! In a simulation such work shares one thread with everything else, and gives it up only in
+//! [`Threads::wait`] and in calls to the disk. So it must not hold a lock of `std` across those.
+
+use std::io;
+use std::sync::Arc;
+use std::task::{Context, Poll, Wake, Waker};
+use std::thread::{self, Thread};
+use std::time::{Duration, Instant};
+
+pub type BlockingWork = Box<dyn FnOnce() + Send>;
+
+/// The threads of a node, beside those of its runtime.
+pub trait Threads: Send + Sync + 'static {
+    /// Starts a thread that may live as long as the node.
+    fn spawn_thread(&self, name: &str, work: BlockingWork) -> io::Result<()>;
+    /// Runs a piece of work on a thread of a pool.
+    fn spawn_blocking(&self, work: BlockingWork);
+    /// Blocks this thread until `poll` is ready, or for the timeout.
+    fn wait(&self, timeout: Option<Duration>, poll: &mut dyn FnMut(&mut Context<'_>) -> Poll<()>);
+}
+
+/// The operating system's threads.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct SystemThreads;
+
+impl Threads for SystemThreads {
+    fn spawn_thread(&self, name: &str, work: BlockingWork) -> io::Result<()> {
+        thread::Builder::new().name(name.to_owned()).spawn(work).map(drop)
+    }
+
+    fn spawn_blocking(&self, work: BlockingWork) {
+        tokio::task::spawn_blocking(work);
+    }
+
+    fn wait(&self, timeout: Option<Duration>, poll: &mut dyn FnMut(&mut Context<'_>) -> Poll<()>) {
+        thread_local! {
+            static WAKER: Waker = Arc::new(Unpark(thread::current())).into();
+        }
+        let deadline = timeout.and_then(|timeout| Instant::now().checked_add(timeout));
+        while WAKER.with(|waker| poll(&mut Context::from_waker(waker))).is_pending() {
+            match deadline.map(|deadline| deadline.saturating_duration_since(Instant::now())) {
+                None => thread::park(),
+                Some(Duration::ZERO) => return,
+                Some(left) => thread::park_timeout(left),
+            }
+        }
+    }
+}
+
+struct Unpark(Thread);
+
+impl Wake for Unpark {
+    fn wake(self: Arc<Self>) {
+        self.0.unpark();
+    }
+}
