@@ -15,6 +15,7 @@ use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName,
 use tokio_rustls::rustls::{ClientConfig, ConfigBuilder, DigitallySignedStruct, RootCertStore, SignatureScheme};
 
 use super::addresses::Host;
+use super::world::{self, ClientWorld};
 
 /// The credential for servers, and the certificates that verify them. By default there is no
 /// credential, and no server at `https://` is trusted.
@@ -22,6 +23,7 @@ use super::addresses::Host;
 pub struct Access {
     credential: AccessToken,
     tls: Option<Arc<ClientConfig>>,
+    world: Option<Arc<dyn ClientWorld>>,
 }
 
 /// The token of a credential, as it is sent to servers. The default is no token.
@@ -60,6 +62,11 @@ pub struct TlsIdentity<'a> {
 }
 
 impl Access {
+    #[doc(hidden)]
+    pub fn in_world(world: Option<Arc<dyn ClientWorld>>) -> Self {
+        Self { world, ..Self::default() }
+    }
+
     /// Sends a token with each request. To servers at `http://` it goes unencrypted.
     pub fn credential(mut self, token: &str) -> Result<Self, AccessError> {
         self.credential = AccessToken::new(token)?;
@@ -175,6 +182,7 @@ pub(super) struct Endpoint {
     pub authority: HeaderValue,
     pub tls: Option<Tls>,
     pub credential: AccessToken,
+    pub world: Arc<dyn ClientWorld>,
 }
 
 /// The TLS settings of a server, and the name that its certificate must have.
@@ -228,6 +236,7 @@ impl Endpoint {
             authority: HeaderValue::from_str(authority.as_str()).map_err(|_| bad())?,
             tls,
             credential: access.credential.clone(),
+            world: world::or_system(access.world.clone()),
         })
     }
 
@@ -235,7 +244,9 @@ impl Endpoint {
     /// of the two servers has TLS and the other has not.
     pub fn at(&self, url: &str) -> Option<Self> {
         let tls = self.tls.as_ref().map(|tls| tls.config.clone());
-        let other = Self::parse(url, &Access { credential: self.credential.clone(), tls }).ok()?;
+        let other =
+            Self::parse(url, &Access { credential: self.credential.clone(), tls, world: Some(self.world.clone()) })
+                .ok()?;
         (other.tls.is_some() == self.tls.is_some()).then_some(other)
     }
 }

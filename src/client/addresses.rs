@@ -2,14 +2,16 @@
 
 use std::io;
 use std::net::{SocketAddr, ToSocketAddrs};
+use std::pin::Pin;
 use std::sync::Arc;
 use std::thread;
 use std::time::Duration;
 
-use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout, timeout_at};
+
+use super::world::{ByteStream, ClientWorld};
 
 /// The age at which a name is looked up again, and the age at which it is after a failure.
 const AGE_MAX: Duration = Duration::from_secs(5);
@@ -128,15 +130,18 @@ fn in_order(found: Vec<SocketAddr>, known: &[SocketAddr]) -> Vec<SocketAddr> {
 }
 
 /// Connects to whichever of these addresses accepts first. Earlier ones get a head start.
-pub(super) async fn connect_to_any(addresses: &[SocketAddr]) -> io::Result<TcpStream> {
+pub(super) async fn connect_to_any(
+    world: &dyn ClientWorld,
+    addresses: &[SocketAddr],
+) -> io::Result<Pin<Box<dyn ByteStream>>> {
     if let [only] = addresses {
-        return TcpStream::connect(only).await;
+        return world.connect(*only).await;
     }
     let (mut untried, mut attempts) = (addresses.iter().copied(), JoinSet::new());
     let mut last_error = io::Error::from(io::ErrorKind::AddrNotAvailable);
     loop {
         if let Some(address) = untried.next() {
-            attempts.spawn(TcpStream::connect(address));
+            attempts.spawn(world.connect(address));
         }
         match timeout(NEXT_ADDRESS_AFTER, attempts.join_next()).await {
             Ok(Some(ended)) => match ended? {

@@ -20,6 +20,7 @@ use super::connection::{Connection, Response, ResponseStart};
 use super::error::{CallError, Cause, CommandError};
 use super::options::CallOptions;
 use super::request::PreparedRequest;
+use super::world::ClientWorld;
 
 /// A client of one server. It keeps its connections, and any number of calls can run at once.
 #[derive(Debug)]
@@ -42,6 +43,10 @@ impl Caller {
     /// Returns the server's URL.
     pub fn url(&self) -> &str {
         &self.endpoint.url
+    }
+
+    pub(super) fn world(&self) -> &dyn ClientWorld {
+        &*self.endpoint.world
     }
 
     pub(super) fn host(&self) -> &Host {

@@ -14,6 +14,7 @@ use super::event::{ClientEvent, EventHandler, MoveReason};
 use super::failover::{Attempt, Position, Servers};
 use super::options::CallOptions;
 use super::search::{self, BRIEF_SEARCH_TIMEOUT, Standing};
+use super::world::ClientWorld;
 
 /// A registry, as its users call it. Clones are cheap, and share their connections.
 ///
@@ -55,6 +56,7 @@ pub struct Builder {
     roots: Option<Vec<u8>>,
     identity: Option<(Vec<u8>, Vec<u8>)>,
     events: EventHandler,
+    world: Option<Arc<dyn ClientWorld>>,
 }
 
 /// Why a [`Client`] cannot be built.
@@ -113,9 +115,15 @@ impl Builder {
         self
     }
 
+    #[doc(hidden)]
+    pub fn world(mut self, world: Arc<dyn ClientWorld>) -> Self {
+        self.world = Some(world);
+        self
+    }
+
     /// Builds the client, without connecting.
     pub fn build(self) -> Result<Client, BuildError> {
-        let mut access = Access::default();
+        let mut access = Access::in_world(self.world);
         if let Some(token) = &self.credential {
             access = access.credential(token)?;
         }
@@ -257,6 +265,10 @@ impl Client {
                 None => {}
             }
         }
+    }
+
+    pub(super) fn world(&self) -> &dyn ClientWorld {
+        self.servers.world()
     }
 
     pub(super) fn servers(&self) -> &Servers {

@@ -1,7 +1,7 @@
 //! One HTTP/1.1 connection. The call that uses a connection also drives it, without a task of its
 //! own, so that the call knows at once whether anything was sent.
 
-use std::fmt::{Debug, Display};
+use std::fmt::Display;
 use std::future::{Future, poll_fn};
 use std::io;
 use std::pin::{Pin, pin};
@@ -14,14 +14,13 @@ use hyper::body::Incoming;
 use hyper::client::conn::http1::{self, SendRequest};
 use hyper::{HeaderMap, Request};
 use hyper_util::rt::TokioIo;
-use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::TcpStream;
 use tokio::time::Instant;
 use tokio_rustls::{TlsConnector, rustls};
 
 use super::access::Endpoint;
 use super::addresses::connect_to_any;
 use super::error::Cause;
+use super::world::ByteStream;
 
 /// How long a connection may be idle. The server closes its side after 30 s, and a request that
 /// is sent just then would be lost.
@@ -37,12 +36,7 @@ pub(super) struct Response {
     pub body: Bytes,
 }
 
-/// A TCP stream, with or without TLS.
-trait Stream: AsyncRead + AsyncWrite + Debug + Send + Sync {}
-
-impl<T: AsyncRead + AsyncWrite + Debug + Send + Sync> Stream for T {}
-
-type Driver = http1::Connection<TokioIo<Pin<Box<dyn Stream>>>, Full<Bytes>>;
+type Driver = http1::Connection<TokioIo<Pin<Box<dyn ByteStream>>>, Full<Bytes>>;
 
 /// A connection to one server.
 #[derive(Debug)]
@@ -57,14 +51,12 @@ impl Connection {
     pub async fn open(to: &Endpoint) -> Result<Self, Cause> {
         let unreachable = |error: &dyn Display| Cause::Unreachable(error.to_string());
         let stream = match to.address {
-            Some(address) => TcpStream::connect(address).await,
-            None => connect_to_any(&to.host.addresses().await.map_err(Cause::Unreachable)?).await,
+            Some(address) => to.world.connect(address).await,
+            None => connect_to_any(&*to.world, &to.host.addresses().await.map_err(Cause::Unreachable)?).await,
         };
         let stream = stream.map_err(|error| unreachable(&error))?;
-        // Requests are written whole: waiting to fill a segment would only delay them.
-        let _ = stream.set_nodelay(true);
-        let stream: Pin<Box<dyn Stream>> = match &to.tls {
-            None => Box::pin(stream),
+        let stream: Pin<Box<dyn ByteStream>> = match &to.tls {
+            None => stream,
             Some(tls) => {
                 let secured = TlsConnector::from(tls.config.clone()).connect(tls.name.clone(), stream).await;
                 Box::pin(secured.map_err(|error| match is_not_tls(&error) {

@@ -135,7 +135,7 @@ impl Election {
                         return Ok(HeldName { lease, bound });
                     }
                 }
-                Err(error) => pause_after(error, &mut on_wait).await?,
+                Err(error) => pause_after(&self.client, error, &mut on_wait).await?,
             }
         }
     }
@@ -159,7 +159,7 @@ impl Election {
                     Some(Refusal::LeaseExpired | Refusal::LeaseUnknown) => return Ok(None),
                     // The name was to be handed over from a former lease, and has changed since.
                     Some(Refusal::TokenStale { .. }) => {}
-                    _ => pause_after(error, on_wait).await?,
+                    _ => pause_after(&self.client, error, on_wait).await?,
                 },
             }
         }
@@ -213,11 +213,11 @@ async fn sleep_until_some(until: Option<Instant>) {
 }
 
 /// Pauses before the next try, or returns an error that waiting cannot fix.
-async fn pause_after(error: Error, on_wait: &mut impl FnMut(&Error)) -> Result<(), Error> {
+async fn pause_after(client: &Client, error: Error, on_wait: &mut impl FnMut(&Error)) -> Result<(), Error> {
     match &error {
         Error::NotApplied(causes) | Error::Unknown(causes) if !matches!(causes.first(), Cause::Rejected { .. }) => {
             on_wait(&error);
-            sleep(RETRY_PAUSE.mul_f64(rand::random_range(0.5..1.5))).await;
+            sleep(RETRY_PAUSE.mul_f64(client.world().jitter(0.5..1.5))).await;
             Ok(())
         }
         _ => Err(error),

@@ -22,7 +22,7 @@ pub(super) async fn revoke(client: &Client, lease: &LeaseId) -> Result<EndTime, 
     let (deadline, mut backoff) = (Instant::now() + client.options().timeout, Backoff::default());
     let mut result = revoke_once(client, lease, deadline).await;
     loop {
-        let pause = backoff.next(1);
+        let pause = backoff.next(1, client.world());
         let may_pass = result.as_ref().err().and_then(Error::cause).is_some_and(is_temporary);
         if !may_pass || Instant::now() + pause >= deadline {
             return result;

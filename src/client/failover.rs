@@ -13,6 +13,7 @@ use super::call::Resend;
 use super::caller::Caller;
 use super::error::{Cause, Causes, CommandError, Error};
 use super::event::{ClientEvent, EventHandler, MoveReason};
+use super::world::ClientWorld;
 
 /// The pause after every server was asked once. It doubles with each further round.
 const PAUSE_MIN: Duration = Duration::from_millis(20);
@@ -63,6 +64,10 @@ impl Servers {
             without_majority: Mutex::default(),
             events,
         }
+    }
+
+    pub fn world(&self) -> &dyn ClientWorld {
+        self.endpoints[0].named.world()
     }
 
     pub fn events(&self) -> &EventHandler {
@@ -290,7 +295,7 @@ impl Attempts<'_> {
     /// server is left.
     async fn next_server(&mut self) -> bool {
         let count = self.servers.count();
-        let pause = self.backoff.next(count);
+        let pause = self.backoff.next(count, self.servers.world());
         if (self.once && self.backoff.all_were_asked(count)) || pause >= self.left() {
             return false;
         }
@@ -320,13 +325,13 @@ pub(super) struct Backoff {
 
 impl Backoff {
     /// Counts a failed attempt, and returns the pause before the next one.
-    pub fn next(&mut self, servers: usize) -> Duration {
+    pub fn next(&mut self, servers: usize, world: &dyn ClientWorld) -> Duration {
         self.attempts += 1;
         match (self.attempts / servers) as u32 {
             0 => Duration::ZERO,
             round => {
                 let longest = PAUSE_MAX.min(PAUSE_MIN.saturating_mul(1 << (round - 1).min(16)));
-                longest.mul_f64(rand::random_range(0.5..1.0))
+                longest.mul_f64(world.jitter(0.5..1.0))
             }
         }
     }
@@ -504,7 +509,7 @@ mod tests {
     #[test]
     fn pauses_come_after_whole_rounds_and_grow_to_a_bound() {
         let mut backoff = Backoff::default();
-        let pauses = (0..300).map(|_| backoff.next(3)).collect::<Vec<_>>();
+        let pauses = (0..300).map(|_| backoff.next(3, servers(1).world())).collect::<Vec<_>>();
         assert!(pauses[0].is_zero() && pauses[1].is_zero() && !pauses[2].is_zero());
         assert!(pauses.iter().all(|pause| *pause <= PAUSE_MAX) && pauses[299] >= PAUSE_MAX / 2);
     }

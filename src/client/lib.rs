@@ -65,6 +65,7 @@ mod caller;
 mod connection;
 mod request;
 mod response;
+mod world;
 
 /// All types of the API. Those that most programs need are also exported here.
 pub use quorate_api as api;
@@ -88,6 +89,12 @@ pub use crate::options::CallOptions;
 pub use crate::stream::ServerWatch;
 pub use crate::validity::{BootInstant, LeaseLoss};
 pub use crate::watch::{Watch, WatchError, WatchUpdate};
+
+/// For this project's simulation. Anything here may change in any release.
+#[doc(hidden)]
+pub mod internals {
+    pub use crate::world::{ByteStream, ClientWorld};
+}
 
 /// The page about this client, whose program is compiled with the tests.
 #[cfg(doctest)]

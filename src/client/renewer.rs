@@ -28,7 +28,7 @@ use super::event::{ClientEvent, MoveReason};
 use super::failover::Position;
 use super::options::CallOptions;
 use super::search::{self, BRIEF_SEARCH_TIMEOUT, SEARCH_TIMEOUT, Standing};
-use super::validity::{BootInstant, LeaseLoss, LeaseValidity};
+use super::validity::{LeaseLoss, LeaseValidity};
 
 /// The pause after a failed call is this share of the ttl, within the two bounds. After a restart
 /// of all servers it counts towards the time in which entries are missing.
@@ -77,12 +77,12 @@ impl NewLease {
     async fn create(client: &Client, ttl: Duration) -> Result<Self, Error> {
         let id = match client.mode() {
             // With an id of the client's own, a repeated call finds the lease of the first attempt.
-            Mode::Cp => Some(random_id()),
+            Mode::Cp => Some(random_id(client)),
             // An id from the registry says where the lease was created. So a node that has not
             // heard of the lease knows that.
             Mode::Ap => None,
         };
-        let sent = BootInstant::now();
+        let sent = client.world().now();
         let (reply, server) = client.create_lease_at(id.as_ref(), ttl).await?;
         let (id, ttl) = (reply.value.lease, reply.value.ttl);
         let standing = Standing::of(&reply.provenance);
@@ -92,8 +92,8 @@ impl NewLease {
 }
 
 /// Returns an id that was never used before: 128 random bits.
-fn random_id() -> LeaseId {
-    let id = format!("{:032x}", rand::random::<u128>());
+fn random_id(client: &Client) -> LeaseId {
+    let id = format!("{:016x}{:016x}", client.world().random(), client.world().random());
     id.parse().expect("hexadecimal digits make an id")
 }
 
@@ -106,8 +106,8 @@ pub(super) fn lacks_lease(error: &Error) -> bool {
 impl LeaseRenewer {
     /// Creates the first lease.
     pub async fn create(client: &Client, ttl: Duration, recovery: Recovery) -> Result<Self, Error> {
-        let begun = BootInstant::now();
-        let left = || client.options().timeout.saturating_sub(BootInstant::now().since(begun));
+        let begun = client.world().now();
+        let left = || client.options().timeout.saturating_sub(client.world().now().since(begun));
         let mut new = NewLease::create(client, ttl).await?;
         // A server that is cut off would grant names that others have, and nobody would see them.
         if let Some((unsure, standing)) = new.unsure_server
@@ -148,12 +148,12 @@ impl LeaseRenewer {
     }
 
     pub fn remaining(&self) -> Duration {
-        self.validity().remaining(BootInstant::now())
+        self.validity().remaining(self.client.world().now())
     }
 
     /// Returns why the present lease is lost, if it is. If that is final, wakes those who wait.
     pub fn check_loss(&self) -> Option<LeaseLoss> {
-        let loss = self.validity().loss(BootInstant::now());
+        let loss = self.validity().loss(self.client.world().now());
         if loss.is_some() && self.recovery == Recovery::Never {
             self.loss.send_if_modified(|known| std::mem::replace(known, loss) != loss);
         }
@@ -169,7 +169,7 @@ impl LeaseRenewer {
     /// Sends a command that binds an entry to a lease. A name that one of this client's former
     /// leases still has is handed over.
     pub async fn send(&self, client: &Client, action: &Action, to: &LeaseId) -> Result<GrantedEntry, Error> {
-        let begun = BootInstant::now();
+        let begun = client.world().now();
         let mut action = action.clone();
         if let Action::Register { lease, .. } | Action::Join { lease, .. } = &mut action {
             *lease = Some(to.clone());
@@ -179,7 +179,7 @@ impl LeaseRenewer {
             Some(Refusal::NameTaken { current })
                 if current.lease.as_ref().is_some_and(|lease| self.bindings().is_former(lease)) =>
             {
-                let client = client.within(client.options().timeout.saturating_sub(BootInstant::now().since(begun)));
+                let client = client.within(client.options().timeout.saturating_sub(client.world().now().since(begun)));
                 client.execute(&action.with_condition(Condition::Token(current.token))).await.and_then(granted)
             }
             _ => result,
@@ -213,7 +213,7 @@ impl LeaseRenewer {
     }
 
     fn retry_pause(&self) -> Duration {
-        (self.ttl / RETRY_SHARE).clamp(RETRY_MIN, RETRY_MAX).mul_f64(rand::random_range(0.5..1.0))
+        (self.ttl / RETRY_SHARE).clamp(RETRY_MIN, RETRY_MAX).mul_f64(self.client.world().jitter(0.5..1.0))
     }
 }
 
@@ -233,13 +233,13 @@ impl LeaseRenewer {
     }
 
     async fn renew_until_lost(&self) -> LeaseLoss {
-        let mut next = self.validity().next_keep_alive(rand::random());
+        let mut next = self.validity().next_keep_alive(self.client.world().jitter(0.0..1.0));
         let mut checked = None;
         loop {
             // Timers stand still while the machine sleeps. A pause is never longer than the time
             // between two keep-alives, so that is how late a loss is noticed.
             tokio::select! {
-                () = sleep(next.since(BootInstant::now()).min(self.remaining())) => {}
+                () = sleep(next.since(self.client.world().now()).min(self.remaining())) => {}
                 () = self.renew_now.notified() => {}
             }
             if let Some(loss) = self.check_loss() {
@@ -248,11 +248,11 @@ impl LeaseRenewer {
             next = match self.renew(&mut checked).await {
                 Ok(()) => {
                     self.renewed.notify_one();
-                    self.validity().next_keep_alive(rand::random())
+                    self.validity().next_keep_alive(self.client.world().jitter(0.0..1.0))
                 }
                 Err(error) => {
                     tracing::debug!(lease = %self.id(), %error, "a lease was not kept alive");
-                    BootInstant::now().plus(self.retry_pause())
+                    self.client.world().now().plus(self.retry_pause())
                 }
             };
         }
@@ -264,7 +264,7 @@ impl LeaseRenewer {
     /// `checked` are the server's digest and this client's when they last differed although nothing
     /// was missing: somebody has bound entries to the lease that this client does not know.
     async fn renew(&self, checked: &mut Option<(TokenDigest, TokenDigest)>) -> Result<(), Error> {
-        let sent = BootInstant::now();
+        let sent = self.client.world().now();
         let believed = self.bindings().digest();
         let reply = self.ask(&[]).await?;
         let digests = (reply.digest, believed);

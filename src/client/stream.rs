@@ -235,7 +235,7 @@ impl FailoverStream {
                     Some(Standing::Unsure | Standing::Sure) => servers.note_majority(here),
                     None => {}
                 }
-                next = Instant::now() + period.mul_f64(rand::random_range(0.8..1.2));
+                next = Instant::now() + period.mul_f64(client.world().jitter(0.8..1.2));
             }
         });
     }
@@ -281,7 +281,7 @@ impl FailoverStream {
             return;
         }
         self.server = self.client.servers().after(self.server);
-        self.not_before = Instant::now() + self.backoff.next(self.client.servers().count());
+        self.not_before = Instant::now() + self.backoff.next(self.client.servers().count(), self.client.world());
     }
 
     /// Returns whether to report an interruption: once, and only after every server has failed.

@@ -34,6 +34,11 @@ impl BootInstant {
         Self(Duration::new(now.tv_sec.unsigned_abs(), now.tv_nsec.unsigned_abs() as u32))
     }
 
+    /// Returns the instant at which the clock shows this reading.
+    pub fn after_boot(time: Duration) -> Self {
+        Self(time)
+    }
+
     /// Returns the time that has passed since an earlier instant.
     pub fn since(self, earlier: BootInstant) -> Duration {
         self.0.saturating_sub(earlier.0)

@@ -1,0 +1,62 @@
+//! All that a client knows of the world outside, beside tokio's clock and the lookup of names. A
+//! simulation has its own.
+
+use std::fmt::Debug;
+use std::io;
+use std::net::SocketAddr;
+use std::ops::Range;
+use std::pin::Pin;
+use std::sync::Arc;
+
+use futures_util::future::BoxFuture;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::TcpStream;
+
+use super::validity::BootInstant;
+
+/// A TCP stream, with or without TLS.
+pub trait ByteStream: AsyncRead + AsyncWrite + Debug + Send + Sync {}
+
+impl<T: AsyncRead + AsyncWrite + Debug + Send + Sync> ByteStream for T {}
+
+/// The network, clock and chance of a client.
+pub trait ClientWorld: Debug + Send + Sync + 'static {
+    fn connect(&self, to: SocketAddr) -> BoxFuture<'static, io::Result<Pin<Box<dyn ByteStream>>>>;
+    fn now(&self) -> BootInstant;
+    /// Returns 64 random bits.
+    fn random(&self) -> u64;
+}
+
+impl dyn ClientWorld {
+    /// Returns a random number within a range.
+    pub(super) fn jitter(&self, Range { start, end }: Range<f64>) -> f64 {
+        start + (end - start) * (self.random() as f64 / u64::MAX as f64)
+    }
+}
+
+/// Returns this world, or else the real one.
+pub(super) fn or_system(world: Option<Arc<dyn ClientWorld>>) -> Arc<dyn ClientWorld> {
+    world.unwrap_or_else(|| Arc::new(SystemWorld))
+}
+
+#[derive(Debug)]
+struct SystemWorld;
+
+impl ClientWorld for SystemWorld {
+    fn connect(&self, to: SocketAddr) -> BoxFuture<'static, io::Result<Pin<Box<dyn ByteStream>>>> {
+        Box::pin(async move {
+            let stream = TcpStream::connect(to).await?;
+            // Requests are written whole: waiting to fill a segment would only delay them.
+            let _ = stream.set_nodelay(true);
+            Ok(Box::pin(stream) as Pin<Box<dyn ByteStream>>)
+        })
+    }
+
+    fn now(&self) -> BootInstant {
+        BootInstant::now()
+    }
+
+    fn random(&self) -> u64 {
+        rand::random()
+    }
+}
