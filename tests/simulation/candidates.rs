@@ -1,0 +1,125 @@
+//! Programs that hold a name through the real Rust client, on machines that pause, drift and are
+//! cut off. They are judged by what they believe (design: one job, one holder).
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use anyhow::ensure;
+use quorate_api::{Mode, Token};
+use quorate_client::{Client, Election, HeldName};
+use rand::RngExt;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep};
+
+use crate::cluster::{Cluster, POLL_PERIOD, client_of};
+use crate::machines::{LinkState, Machine, Random, lock};
+
+const COUNT: usize = 3;
+const TTL: Duration = Duration::from_secs(3);
+/// With that of the servers, this is within the tenth that a client allows for.
+const DRIFT_PPM_MAX: i64 = 40_000;
+/// After the last fault, one candidate has the name within this time. In `ap` that includes the ten
+/// unsure seconds of the servers, and the ten that candidates leave to a former holder.
+const ONE_HOLDER_TIMEOUT: Duration = Duration::from_secs(30);
+
+type Holdings = Arc<Mutex<BTreeMap<usize, Arc<HeldName>>>>;
+
+/// The candidates for one name.
+pub struct Candidates {
+    machines: Vec<Machine>,
+    holdings: Holdings,
+    faults: JoinSet<()>,
+}
+
+impl Candidates {
+    /// Starts the candidates. In `cp` it is checked from now on that at most one of them believes
+    /// that it holds the name, and that each new holder has a greater token.
+    pub fn start(cluster: &Arc<Cluster>, mode: Mode) -> Self {
+        let (simulation, holdings) = (&cluster.simulation, Holdings::default());
+        let (mut machines, mut faults) = (Vec::new(), JoinSet::new());
+        for number in 0..COUNT {
+            let (machine, mut random) = (simulation.add_machine(&format!("client {number}")), simulation.fork());
+            machine.set_drift(random.random_range(-DRIFT_PPM_MAX..=DRIFT_PPM_MAX));
+            let (mut urls, holdings) = (cluster.urls(), holdings.clone());
+            urls.rotate_left(number % cluster.nodes.len());
+            let program = machine.clone();
+            machine.start(move |process| {
+                hold(client_of(&urls, &process).in_mode(mode), number, holdings, program, random)
+            });
+            faults.spawn(disturb(cluster.clone(), machine.clone(), simulation.fork()));
+            machines.push(machine);
+        }
+        if mode == Mode::Cp {
+            let (holdings, mut last) = (holdings.clone(), None);
+            simulation.always(move || match believers(&holdings)[..] {
+                [] => Ok(()),
+                [(number, token)] => match last.replace(token) {
+                    Some(last) if last > token => Err(format!("client {number} holds token {token}, after {last}")),
+                    Some(_) | None => Ok(()),
+                },
+                ref several => Err(format!("several clients are certain that they hold the name: {several:?}")),
+            });
+        }
+        Self { machines, holdings, faults }
+    }
+
+    /// Ends the faults of the candidates, and waits until exactly one of them has the name.
+    pub async fn check_one_holder(mut self, cluster: &Cluster) -> anyhow::Result<()> {
+        self.faults.shutdown().await;
+        for machine in &self.machines {
+            machine.set_paused(false);
+            set_cut(cluster, machine, false);
+        }
+        let deadline = Instant::now() + ONE_HOLDER_TIMEOUT;
+        loop {
+            let holders = believers(&self.holdings);
+            if holders.len() == 1 {
+                return Ok(());
+            }
+            ensure!(Instant::now() < deadline, "long after the last fault, these clients hold the name: {holders:?}");
+            sleep(POLL_PERIOD).await;
+        }
+    }
+}
+
+/// Returns the candidates that would act now if they were asked, also those that are paused.
+fn believers(holdings: &Holdings) -> Vec<(usize, Token)> {
+    lock(holdings).iter().filter(|(_, held)| held.is_held()).map(|(number, held)| (*number, held.token())).collect()
+}
+
+/// Holds the name again and again, each time for a few seconds.
+async fn hold(client: Client, number: usize, holdings: Holdings, machine: Machine, mut random: Random) -> String {
+    let election = Election::new(&client, "the-job", format!("client-{number}")).unwrap().ttl(TTL);
+    loop {
+        let held = Arc::new(election.campaign().await.expect("waiting always helps here"));
+        machine.note(&format!("holds the name with token {}", held.token()));
+        lock(&holdings).insert(number, held.clone());
+        tokio::select! {
+            why = held.lost() => machine.note(&format!("has lost the name: {why}")),
+            () = sleep(TTL.mul_f64(random.random_range(0.1..3.0))) => machine.note("resigns"),
+        }
+        lock(&holdings).remove(&number);
+        // If this fails, the name ends with its lease.
+        let _ = Arc::into_inner(held).expect("no check runs during a turn").resign().await;
+    }
+}
+
+/// Pauses a candidate or cuts it off, now and then, for about its ttl.
+async fn disturb(cluster: Arc<Cluster>, machine: Machine, mut random: Random) {
+    loop {
+        sleep(TTL.mul_f64(random.random_range(0.5..5.0))).await;
+        let pauses = random.random();
+        let set = |is_on| if pauses { machine.set_paused(is_on) } else { set_cut(&cluster, &machine, is_on) };
+        set(true);
+        sleep(TTL.mul_f64(random.random_range(0.1..1.5))).await;
+        set(false);
+    }
+}
+
+fn set_cut(cluster: &Cluster, machine: &Machine, is_cut: bool) {
+    machine.note(if is_cut { "IS CUT OFF" } else { "IS CONNECTED" });
+    let (own, state) = (machine.ip(), LinkState { is_cut, ..LinkState::default() });
+    let servers = cluster.nodes.values().map(|node| node.machine.ip());
+    cluster.simulation.set_links(servers.flat_map(|server| [((own, server), state), ((server, own), state)]));
+}

@@ -1,0 +1,285 @@
+//! Real nodes on simulated machines.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::path::Path;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, Weak};
+use std::time::Duration;
+
+use anyhow::{Context, bail};
+use clap::Parser;
+use quorate_api::{Mode, NodeId, Role};
+use quorate_client::{Access, Call, CallOptions, Caller, Client};
+use quorate_referee::BrokenLinks;
+use quorate_server::internals::raft::RaftInsight;
+use quorate_server::{ClusterToJoin, Config, RunningNode, ServeArgs};
+use tokio::sync::Notify;
+use tokio::time::sleep;
+
+use crate::machines::{Files, LinkState, Machine, Process, Simulation, lock};
+use crate::safety::{Coverage, RaftSafety};
+
+pub const POLL_PERIOD: Duration = Duration::from_millis(50);
+pub const CALL_TIMEOUT: Duration = Duration::from_secs(2);
+
+type Configure = Arc<dyn Fn(&mut Config) + Send + Sync>;
+
+/// A cluster whose nodes have the numbers 1, 2, … Raft's safety is checked after every step.
+///
+/// Calls that wait for the cluster have no timeout: a simulation has its own.
+pub struct Cluster {
+    pub simulation: Simulation,
+    pub nodes: BTreeMap<NodeId, Node>,
+    /// A client of all nodes, on the test's machine, which no fault cuts off.
+    pub client: Client,
+    configure: Configure,
+    /// The id of the next new member.
+    next_member: AtomicU64,
+    safety: Arc<Mutex<RaftSafety>>,
+}
+
+/// A place in the cluster. Its machine stays when another member takes the place of the first.
+pub struct Node {
+    pub machine: Machine,
+    pub caller: Arc<Caller>,
+    state: Arc<Mutex<NodeState>>,
+}
+
+#[derive(Default)]
+struct NodeState {
+    member: NodeId,
+    running: Weak<RunningNode>,
+    terminate: Arc<Notify>,
+}
+
+#[derive(Parser)]
+struct Flags {
+    #[command(flatten)]
+    serve: ServeArgs,
+}
+
+impl Node {
+    /// Returns the id that the cluster knows the present member by.
+    pub fn member(&self) -> NodeId {
+        lock(&self.state).member
+    }
+
+    pub fn peer_address(&self) -> SocketAddr {
+        SocketAddr::new(self.machine.ip(), 7501)
+    }
+
+    /// Looks into the process, also while it is paused.
+    pub fn insight(&self) -> Option<RaftInsight> {
+        insight(&self.machine, &self.state)
+    }
+
+    pub async fn is_ready(&self, mode: Option<Mode>) -> bool {
+        self.caller.call(Call::ready(mode), &CallOptions::within(CALL_TIMEOUT)).await.is_ok_and(|answer| answer.ready)
+    }
+
+    /// Waits until the node serves this mode, or both. Fails if its process ends.
+    pub async fn wait_until_ready(&self, mode: Option<Mode>) -> anyhow::Result<()> {
+        while !self.is_ready(mode).await {
+            if !self.machine.is_alive() {
+                bail!("it has ended: {}", self.machine.last_words());
+            }
+            sleep(POLL_PERIOD).await;
+        }
+        Ok(())
+    }
+
+    /// Stops the node in good order, as SIGTERM does, and waits for its end.
+    pub async fn terminate(&self) {
+        lock(&self.state).terminate.notify_one();
+        while self.machine.is_alive() {
+            sleep(Duration::from_millis(1)).await;
+        }
+    }
+}
+
+fn insight(machine: &Machine, state: &Mutex<NodeState>) -> Option<RaftInsight> {
+    lock(state).running.upgrade().filter(|_| machine.is_alive()).map(|node| node.raft_insight())
+}
+
+impl Cluster {
+    /// Adds the machines of a cluster, and starts nothing. `configure` is called before each start.
+    pub fn new(
+        simulation: &Simulation,
+        test: &Process,
+        count: usize,
+        configure: impl Fn(&mut Config) + Send + Sync + 'static,
+    ) -> Self {
+        let node = |id: NodeId| {
+            let machine = simulation.add_machine(&format!("node {id}"));
+            let access = Access::in_world(Some(test.client_world()));
+            let caller = Arc::new(Caller::with_access(&format!("http://{}:7401", machine.ip()), &access).unwrap());
+            (
+                id,
+                Node { machine, caller, state: Arc::new(Mutex::new(NodeState { member: id, ..NodeState::default() })) },
+            )
+        };
+        let nodes = (1..=count as NodeId).map(node).collect::<BTreeMap<_, _>>();
+        let client = client_of(&nodes.values().map(|node| node.caller.url().to_owned()).collect::<Vec<_>>(), test);
+        let safety = Arc::new(Mutex::new(RaftSafety::default()));
+        for node in nodes.values() {
+            let (safety, machine, state) = (safety.clone(), node.machine.clone(), node.state.clone());
+            simulation.always(move || {
+                let member = lock(&state).member;
+                lock(&safety).observe(member, insight(&machine, &state))
+            });
+        }
+        let (configure, next_member) = (Arc::new(configure), AtomicU64::new(count as NodeId + 1));
+        Self { simulation: simulation.clone(), nodes, client, configure, next_member, safety }
+    }
+
+    /// Starts all nodes, and waits until each serves both modes and is sure.
+    pub async fn start_all(&self) -> anyhow::Result<()> {
+        self.nodes.keys().for_each(|id| self.start(*id));
+        for (id, node) in &self.nodes {
+            node.wait_until_ready(None).await.with_context(|| format!("node {id} does not serve"))?;
+            let status = || async { node.caller.call(Call::cluster(), &CallOptions::within(CALL_TIMEOUT)).await };
+            while !status().await.is_ok_and(|status| status.nodes.iter().all(|node| node.sure == Some(true))) {
+                sleep(20 * POLL_PERIOD).await;
+            }
+        }
+        Ok(())
+    }
+
+    pub fn urls(&self) -> Vec<String> {
+        self.nodes.values().map(|node| node.caller.url().to_owned()).collect()
+    }
+
+    /// Starts the member of a node. One that is not among the founders joins through the others.
+    pub fn start(&self, id: NodeId) {
+        let node = &self.nodes[&id];
+        let founders = self.nodes.iter().map(|(id, node)| format!("{id}={}", node.peer_address()));
+        let others = self.urls().into_iter().filter(|url| url != node.caller.url()).collect::<Vec<_>>();
+        let entry = match node.member() == id {
+            true => format!("--cluster={}", founders.collect::<Vec<_>>().join(",")),
+            false => format!("--join={}", others.join(",")),
+        };
+        let (member, ip, peer) = (node.member(), node.machine.ip(), node.peer_address());
+        let flags =
+            format!("node --id={member} --http={ip}:7401 --peer={peer} --data=/data --found-after-ms=0 {entry}");
+        let mut config = Config::try_from(Flags::parse_from(flags.split(' ')).serve).unwrap();
+        (self.configure)(&mut config);
+        *lock(&node.state) = NodeState { member, ..NodeState::default() };
+        lock(&self.safety).note_start(member);
+        let (state, others) = (node.state.clone(), if member == id { Vec::new() } else { others });
+        node.machine.start(move |process| async move {
+            serve(config, &process, &others, &state).await.unwrap_or_else(|error| format!("{error:#}"))
+        });
+    }
+
+    /// Returns the running node that leads in the highest term.
+    pub fn leader(&self) -> Option<NodeId> {
+        let running = self.nodes.iter().filter(|(_, node)| node.machine.is_running());
+        running.filter_map(|(id, node)| Some((node.insight()?.leads?, *id))).max().map(|(_, id)| id)
+    }
+
+    /// Returns the node at which a member runs.
+    pub fn node_of(&self, member: NodeId) -> Option<NodeId> {
+        self.nodes.iter().find(|(_, node)| node.member() == member).map(|(id, _)| *id)
+    }
+
+    /// Breaks exactly these links between nodes, and repairs all others.
+    pub fn set_links(&self, links: &BrokenLinks) {
+        self.simulation.note(&format!("LINKS are {links:?}"));
+        let pairs = self.nodes.keys().flat_map(|from| self.nodes.keys().map(move |to| (*from, *to)));
+        self.simulation.set_links(pairs.map(|pair| {
+            let state = LinkState {
+                is_cut: links.cut.contains(&pair),
+                loss_percent: links.loss.get(&pair).copied().unwrap_or(0),
+                delay_ms: links.delay.get(&pair).copied().unwrap_or(0).into(),
+            };
+            ((self.nodes[&pair.0].machine.ip(), self.nodes[&pair.1].machine.ip()), state)
+        }));
+    }
+
+    /// Removes the member of a node from the cluster.
+    pub async fn remove(&self, id: NodeId) -> Result<(), quorate_client::Error> {
+        self.client.call(Call::remove_node(self.nodes[&id].member())).await.map(drop)
+    }
+
+    /// Kills and removes the member of a node, and lets a new one join there with an empty disk.
+    pub async fn replace(&self, id: NodeId) -> anyhow::Result<()> {
+        let node = &self.nodes[&id];
+        node.machine.kill();
+        while self.remove(id).await.is_err() {
+            sleep(POLL_PERIOD).await;
+        }
+        node.machine.replace_disk(None);
+        let member = self.next_member.fetch_add(1, Ordering::Relaxed);
+        lock(&node.state).member = member;
+        self.start(id);
+        loop {
+            node.wait_until_ready(None).await?;
+            let status = node.caller.call(Call::cluster(), &CallOptions::within(CALL_TIMEOUT)).await;
+            if status.is_ok_and(|status| status.nodes.iter().any(|it| it.id == member && it.role != Role::Learner)) {
+                return Ok(());
+            }
+            sleep(POLL_PERIOD).await;
+        }
+    }
+
+    /// Gives a killed node an older copy of its disk, or an empty one.
+    pub fn replace_disk(&self, id: NodeId, copy: Option<Files>) {
+        self.nodes[&id].machine.replace_disk(copy);
+        lock(&self.safety).forget(self.nodes[&id].member());
+    }
+
+    pub fn coverage(&self) -> Coverage {
+        lock(&self.safety).coverage()
+    }
+}
+
+/// Returns a client of `cp` within a process.
+pub fn client_of(urls: &[String], process: &Process) -> Client {
+    Client::builder().endpoints(urls).world(process.client_world()).build().unwrap()
+}
+
+/// Runs a node as `quorate serve` does. Returns the line with which it ends.
+async fn serve(
+    mut config: Config,
+    process: &Process,
+    join: &[String],
+    state: &Mutex<NodeState>,
+) -> anyhow::Result<String> {
+    let (world, terminate) = (process.world(), lock(state).terminate.clone());
+    let client = (!join.is_empty()).then(|| client_of(join, process));
+    if let Some(client) = client.as_ref().filter(|_| !world.disk.exists(Path::new("/data/identity.json"))) {
+        let cluster = until_done(|| client.call(Call::cluster())).await;
+        let members = cluster.nodes.into_iter().map(|node| (node.id, node.peer)).collect();
+        config.joining = Some(ClusterToJoin { cluster: cluster.cluster, members });
+    }
+    let (is_learner, node) = (config.is_learner, Arc::new(RunningNode::start(config, world).await?));
+    lock(state).running = Arc::downgrade(&node);
+    let joining = async {
+        if let Some(client) = client.as_ref().filter(|_| node.is_joining()) {
+            until_done(|| client.call(Call::add_node(node.id(), node.peer_addr()))).await;
+            if !is_learner {
+                until_done(|| client.call(Call::promote_node(node.id()))).await;
+            }
+            node.become_member().await?;
+        }
+        std::future::pending::<Result<(), String>>().await
+    };
+    let why = tokio::select! {
+        () = terminate.notified() => "terminated".to_owned(),
+        why = node.removed() => why,
+        Err(why) = joining => why,
+    };
+    node.drain(Duration::ZERO).await;
+    Arc::into_inner(node).context("only a check holds the node, between two steps")?.stop().await;
+    Ok(why)
+}
+
+async fn until_done<T, E, F: Future<Output = Result<T, E>>>(call: impl Fn() -> F) -> T {
+    loop {
+        if let Ok(value) = call().await {
+            return value;
+        }
+        sleep(6 * POLL_PERIOD).await;
+    }
+}

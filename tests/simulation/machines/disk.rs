@@ -1,0 +1,290 @@
+//! A disk that is slow, hangs, fills up, fails, and loses what was not synced.
+//!
+//! A kill loses nothing. A power cut keeps any of the sectors that were written since their file's
+//! last sync, and the first few of the unsynced changes of names. Directories are never lost.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::{self, ErrorKind};
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use quorate_server::internals::world::{Database, DatabaseError, Disk, DiskFile, DiskSpace};
+use rand::{RngExt, SeedableRng};
+use tokio::sync::watch;
+use tokio::time::{Instant, timeout_at};
+
+use super::database::DatabaseModel;
+use super::threads::wait_for;
+use super::trace::Trace;
+use super::{Random, lock};
+
+const SECTOR_LEN: usize = 512;
+const CAPACITY: u64 = 1 << 34;
+
+/// The health of a disk.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct DiskState {
+    /// A sync takes any time up to this.
+    pub sync_ms_max: u64,
+    /// Each sync takes this much longer.
+    pub sync_delay_ms: u64,
+    /// Writes and syncs wait.
+    pub hangs: bool,
+    /// No file can grow.
+    pub is_full: bool,
+    /// Syncs fail.
+    pub is_failing: bool,
+}
+
+/// The files of a disk. A clone is a copy of the disk.
+#[derive(Clone, Default)]
+pub struct Files {
+    directories: BTreeSet<PathBuf>,
+    names: BTreeMap<PathBuf, usize>,
+    durable_names: BTreeMap<PathBuf, usize>,
+    /// Changes of names that are not durable, oldest first. Each is kept or lost as a whole.
+    renames: Vec<Vec<(PathBuf, Option<usize>)>>,
+    inodes: Vec<Inode>,
+}
+
+#[derive(Clone, Default)]
+struct Inode {
+    content: Vec<u8>,
+    durable: Vec<u8>,
+    dirty_sectors: BTreeSet<usize>,
+}
+
+impl Inode {
+    /// Writes the dirty sectors for which `keeps` is true to the device.
+    fn write_back(&mut self, mut keeps: impl FnMut() -> bool) {
+        if keeps() {
+            self.durable.resize(self.content.len(), 0);
+        }
+        for sector in std::mem::take(&mut self.dirty_sectors) {
+            let bytes =
+                sector * SECTOR_LEN..((sector + 1) * SECTOR_LEN).min(self.durable.len()).min(self.content.len());
+            if !bytes.is_empty() && keeps() {
+                self.durable[bytes.clone()].copy_from_slice(&self.content[bytes]);
+            }
+        }
+    }
+}
+
+impl Files {
+    fn rename(&mut self, change: Vec<(PathBuf, Option<usize>)>) {
+        apply(&mut self.names, &change);
+        self.renames.push(change);
+    }
+
+    fn inode(&self, path: &Path) -> io::Result<usize> {
+        self.names.get(path).copied().ok_or_else(|| ErrorKind::NotFound.into())
+    }
+}
+
+fn apply(names: &mut BTreeMap<PathBuf, usize>, change: &[(PathBuf, Option<usize>)]) {
+    for (path, inode) in change {
+        match inode {
+            Some(inode) => names.insert(path.clone(), *inode),
+            None => names.remove(path),
+        };
+    }
+}
+
+/// The disk of a machine, which outlives its processes.
+pub struct Drive {
+    pub files: Mutex<Files>,
+    pub state: watch::Sender<DiskState>,
+    random: Mutex<Random>,
+    trace: Trace,
+}
+
+impl Drive {
+    pub fn new(seed: u64, trace: Trace) -> Self {
+        Self {
+            files: Mutex::default(),
+            state: watch::Sender::default(),
+            random: Random::seed_from_u64(seed).into(),
+            trace,
+        }
+    }
+
+    pub fn cut_power(&self) {
+        let (files, random) = (&mut *lock(&self.files), &mut *lock(&self.random));
+        let kept_share = [0.0, 0.5, 0.9][random.random_range(0..3)];
+        for inode in &mut files.inodes {
+            inode.write_back(|| random.random_bool(kept_share));
+            inode.content.clone_from(&inode.durable);
+        }
+        let renames = std::mem::take(&mut files.renames);
+        let kept = random.random_range(0..=renames.len());
+        renames[..kept].iter().for_each(|change| apply(&mut files.durable_names, change));
+        files.names.clone_from(&files.durable_names);
+    }
+}
+
+/// A disk as one process sees it.
+#[derive(Clone)]
+pub struct ProcessDisk {
+    pub drive: Arc<Drive>,
+    /// A process that has ended by a fatal error runs on to the end of its turn, without effect.
+    pub is_alive: Arc<AtomicBool>,
+}
+
+impl ProcessDisk {
+    pub fn is_likely(&self, one_in: u32) -> bool {
+        lock(&self.drive.random).random_ratio(1, one_in)
+    }
+
+    /// Waits while the disk hangs, and for the time that a call takes. A change of the disk's
+    /// health also counts for a call under way.
+    fn wait(&self, time_ms: impl Fn(DiskState) -> u64) -> io::Result<DiskState> {
+        let (mut states, began) = (self.drive.state.subscribe(), Instant::now());
+        let state = wait_for(async {
+            loop {
+                let state = *states.borrow_and_update();
+                let done = began + Duration::from_millis(time_ms(state));
+                match state.hangs {
+                    true => drop(states.changed().await),
+                    false if Instant::now() >= done => return state,
+                    false => drop(timeout_at(done, states.changed()).await),
+                }
+            }
+        });
+        self.is_alive.load(Ordering::Relaxed).then_some(state).ok_or_else(|| io::Error::other("the process has ended"))
+    }
+
+    fn wait_for_sync(&self) -> io::Result<()> {
+        let sync_ms_max = self.drive.state.borrow().sync_ms_max;
+        let usual_ms = lock(&self.drive.random).random_range(0..=sync_ms_max);
+        match self.wait(|state| usual_ms + state.sync_delay_ms)?.is_failing {
+            true => Err(io::Error::from_raw_os_error(libc::EIO)),
+            false => Ok(()),
+        }
+    }
+
+    pub fn open_file(&self, path: &Path) -> io::Result<SimulatedFile> {
+        self.wait(|_| 0)?;
+        let mut files = lock(&self.drive.files);
+        if !path.parent().is_some_and(|directory| files.directories.contains(directory)) {
+            return Err(ErrorKind::NotFound.into());
+        }
+        if !files.names.contains_key(path) {
+            let inode = files.inodes.len();
+            files.inodes.push(Inode::default());
+            files.rename(vec![(path.to_owned(), Some(inode))]);
+        }
+        Ok(SimulatedFile { disk: self.clone(), inode: files.inode(path)? })
+    }
+}
+
+impl Disk for ProcessDisk {
+    fn create_directory(&self, path: &Path) -> io::Result<()> {
+        lock(&self.drive.files).directories.extend(path.ancestors().map(Path::to_owned));
+        Ok(())
+    }
+
+    fn list(&self, directory: &Path) -> io::Result<Vec<PathBuf>> {
+        Ok(lock(&self.drive.files).names.keys().filter(|path| path.parent() == Some(directory)).cloned().collect())
+    }
+
+    fn sync_directory(&self, path: &Path) -> io::Result<()> {
+        self.wait_for_sync()?;
+        let files = &mut *lock(&self.drive.files);
+        for change in files.renames.extract_if(.., |change| change[0].0.parent() == Some(path)) {
+            apply(&mut files.durable_names, &change);
+        }
+        Ok(())
+    }
+
+    fn open(&self, path: &Path) -> io::Result<Box<dyn DiskFile>> {
+        Ok(Box::new(self.open_file(path)?))
+    }
+
+    fn read(&self, path: &Path) -> io::Result<Vec<u8>> {
+        let files = lock(&self.drive.files);
+        Ok(files.inodes[files.inode(path)?].content.clone())
+    }
+
+    fn len(&self, path: &Path) -> Option<u64> {
+        let files = lock(&self.drive.files);
+        let of_file = files.inode(path).ok().map(|inode| files.inodes[inode].content.len() as u64);
+        of_file.or_else(|| files.directories.contains(path).then_some(0))
+    }
+
+    fn copy(&self, from: &Path, to: &Path) -> io::Result<()> {
+        self.remove(to)?;
+        self.open_file(to)?.write_at(&self.read(from)?, 0)
+    }
+
+    fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
+        self.wait(|_| 0)?;
+        let mut files = lock(&self.drive.files);
+        let inode = files.inode(from)?;
+        files.rename(vec![(from.to_owned(), None), (to.to_owned(), Some(inode))]);
+        Ok(())
+    }
+
+    fn remove(&self, path: &Path) -> io::Result<()> {
+        self.wait(|_| 0)?;
+        let mut files = lock(&self.drive.files);
+        if files.names.contains_key(path) {
+            files.rename(vec![(path.to_owned(), None)]);
+        }
+        Ok(())
+    }
+
+    fn space(&self, _: &Path) -> DiskSpace {
+        DiskSpace { free: if self.drive.state.borrow().is_full { 0 } else { CAPACITY }, total: CAPACITY }
+    }
+
+    fn open_database(&self, directory: &Path) -> Result<Box<dyn Database>, DatabaseError> {
+        Ok(Box::new(DatabaseModel::open(self, &directory.join("db")).map_err(DatabaseError::Unusable)?))
+    }
+}
+
+/// An open file.
+pub struct SimulatedFile {
+    pub disk: ProcessDisk,
+    inode: usize,
+}
+
+impl SimulatedFile {
+    pub fn truncate(&self, len: usize) {
+        lock(&self.disk.drive.files).inodes[self.inode].content.truncate(len);
+    }
+}
+
+impl DiskFile for SimulatedFile {
+    fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
+        let state = self.disk.wait(|_| 0)?;
+        let inode = &mut lock(&self.disk.drive.files).inodes[self.inode];
+        let (start, end) = (offset as usize, offset as usize + bytes.len());
+        if end > inode.content.len() {
+            if state.is_full {
+                return Err(ErrorKind::StorageFull.into());
+            }
+            inode.content.extend_from_slice(&vec![0; end - inode.content.len()]);
+        }
+        inode.content[start..end].copy_from_slice(bytes);
+        inode.dirty_sectors.extend(start / SECTOR_LEN..end.div_ceil(SECTOR_LEN));
+        self.disk.drive.trace.add_bytes(offset, bytes);
+        Ok(())
+    }
+
+    fn sync(&self) -> io::Result<()> {
+        self.disk.wait_for_sync()?;
+        lock(&self.disk.drive.files).inodes[self.inode].write_back(|| true);
+        Ok(())
+    }
+
+    fn allocate(&self, _: u64) -> io::Result<()> {
+        if self.disk.wait(|_| 0)?.is_full { Err(ErrorKind::StorageFull.into()) } else { Ok(()) }
+    }
+
+    /// Always succeeds: a machine runs one process at a time.
+    fn try_lock(&self) -> io::Result<bool> {
+        Ok(true)
+    }
+}

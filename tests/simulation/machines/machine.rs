@@ -1,0 +1,251 @@
+//! One machine: an address, a disk, a clock, and at most one process.
+
+use std::fmt;
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::pin::Pin;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use quorate_client::BootInstant;
+use quorate_client::internals::{ByteStream, ClientWorld};
+use quorate_server::World;
+use quorate_server::internals::world::Clock;
+use rand::{RngExt, SeedableRng};
+use tokio::time::Instant;
+
+use super::disk::{DiskState, Drive, Files, ProcessDisk};
+use super::network::Network;
+use super::sockets::Sockets;
+use super::threads::SimulatedThreads;
+use super::trace::Trace;
+use super::{Random, lock};
+
+/// The wall clock at the beginning of every run: 1 January 2030.
+const EPOCH_MS: i64 = 1_893_456_000_000;
+
+pub type Program = Box<dyn FnOnce(Process) -> BoxFuture<'static, String> + Send>;
+
+/// A machine. Clones are handles of the same one.
+///
+/// The stepper gives the test its turn before all others. So whatever the test does to a machine
+/// holds from the beginning of the present step, at most a few milliseconds early.
+#[derive(Clone)]
+pub struct Machine(pub(super) Arc<Hardware>);
+
+pub(super) struct Hardware {
+    pub name: Arc<str>,
+    pub ip: IpAddr,
+    pub network: Arc<Mutex<Network>>,
+    pub drive: Arc<Drive>,
+    pub clock: Mutex<MachineClock>,
+    pub status: Mutex<Status>,
+    pub random: Mutex<Random>,
+    pub trace: Trace,
+}
+
+#[derive(Default)]
+pub(super) struct MachineClock {
+    /// The time since boot at the beginning of the present step.
+    pub boot_us: u64,
+    /// During this machine's turn: the same instant by its runtime's clock.
+    pub turn_began: Option<Instant>,
+    /// Millionths by which all clocks of the machine run fast.
+    pub drift_ppm: i64,
+    skew_ms: i64,
+}
+
+#[derive(Default)]
+pub(super) struct Status {
+    /// A program that begins with the machine's next turn.
+    pub starting: Option<(Program, Process)>,
+    /// The flag of the latest process.
+    is_alive: Arc<AtomicBool>,
+    pub is_paused: bool,
+    last_words: String,
+}
+
+/// A process, as its program sees it.
+#[derive(Clone)]
+pub struct Process {
+    machine: Machine,
+    pub(super) is_alive: Arc<AtomicBool>,
+}
+
+/// The process.
+impl Machine {
+    pub fn ip(&self) -> IpAddr {
+        self.0.ip
+    }
+
+    /// Adds a line about this machine to the trace.
+    pub fn note(&self, text: &str) {
+        self.0.trace.note(&self.0.name, text);
+    }
+
+    /// Starts a process, which ends with the line that its program returns.
+    pub fn start<F>(&self, program: impl FnOnce(Process) -> F + Send + 'static)
+    where
+        F: Future<Output = String> + Send + 'static,
+    {
+        self.note("STARTS");
+        let process = self.new_process();
+        lock(&self.0.status).starting = Some((Box::new(|process| Box::pin(program(process))), process));
+    }
+
+    pub(super) fn new_process(&self) -> Process {
+        assert!(!self.is_alive(), "{} has a process already", self.0.name);
+        lock(&self.0.network).silent.remove(&self.0.ip);
+        let is_alive = Arc::new(AtomicBool::new(true));
+        *lock(&self.0.status) = Status { is_alive: is_alive.clone(), ..Status::default() };
+        Process { machine: self.clone(), is_alive }
+    }
+
+    /// Returns whether there is a process, paused or not.
+    pub fn is_alive(&self) -> bool {
+        lock(&self.0.status).is_alive.load(Ordering::Relaxed)
+    }
+
+    pub fn is_running(&self) -> bool {
+        self.is_alive() && !lock(&self.0.status).is_paused
+    }
+
+    /// Returns why the last process has ended.
+    pub fn last_words(&self) -> String {
+        lock(&self.0.status).last_words.clone()
+    }
+
+    /// Ends the process as SIGKILL does: the kernel closes its sockets, and keeps what it wrote.
+    pub fn kill(&self) {
+        self.end("killed");
+    }
+
+    /// Ends the process, and loses what was not synced. The machine is silent until its next start.
+    pub fn cut_power(&self) {
+        lock(&self.0.network).silent.insert(self.0.ip);
+        self.end("killed");
+        self.note("LOSES POWER");
+        self.0.drive.cut_power();
+    }
+
+    fn end(&self, why: &str) {
+        let mut status = lock(&self.0.status);
+        if status.is_alive.swap(false, Ordering::Relaxed) {
+            why.clone_into(&mut status.last_words);
+            self.note(&format!("ENDS: {why}"));
+            // Now, and in a fixed order: the runtime drops its tasks in any order.
+            lock(&self.0.network).close_all(self.0.ip);
+        }
+    }
+
+    /// Stops or continues the process, as SIGSTOP and SIGCONT do. Its clocks run on.
+    pub fn set_paused(&self, is_paused: bool) {
+        self.note(if is_paused { "PAUSES" } else { "RESUMES" });
+        lock(&self.0.status).is_paused = is_paused;
+    }
+}
+
+/// The clock and the disk.
+impl Machine {
+    /// Lets all clocks run fast by so many millionths, or slow.
+    pub fn set_drift(&self, ppm: i64) {
+        self.note(&format!("CLOCKS DRIFT by {ppm} ppm"));
+        lock(&self.0.clock).drift_ppm = ppm;
+    }
+
+    /// Sets the wall clock off from the true time.
+    pub fn set_skew(&self, ms: i64) {
+        self.note(&format!("WALL CLOCK is off by {ms} ms"));
+        lock(&self.0.clock).skew_ms = ms;
+    }
+
+    pub fn change_disk(&self, change: impl FnOnce(&mut DiskState)) {
+        self.0.drive.state.send_modify(change);
+        self.note(&format!("DISK is {:?}", *self.0.drive.state.borrow()));
+    }
+
+    /// Returns a copy of all files.
+    pub fn copy_disk(&self) -> Files {
+        lock(&self.0.drive.files).clone()
+    }
+
+    /// Replaces all files by a copy, or by none.
+    pub fn replace_disk(&self, files: Option<Files>) {
+        assert!(!self.is_alive(), "the disk of {} is in use", self.0.name);
+        self.note(if files.is_some() { "GETS AN OLD COPY OF ITS DISK" } else { "GETS AN EMPTY DISK" });
+        *lock(&self.0.drive.files) = files.unwrap_or_default();
+    }
+
+    fn since_boot(&self) -> Duration {
+        let clock = lock(&self.0.clock);
+        Duration::from_millis(clock.boot_us / 1_000) + clock.turn_began.map_or(Duration::ZERO, |began| began.elapsed())
+    }
+
+    fn random(&self) -> u64 {
+        lock(&self.0.random).random()
+    }
+}
+
+impl Clock for Machine {
+    fn wall_ms(&self) -> u64 {
+        let skew_ms = lock(&self.0.clock).skew_ms;
+        self.boot_ms().saturating_add_signed(EPOCH_MS + skew_ms)
+    }
+
+    fn boot_ms(&self) -> u64 {
+        self.since_boot().as_millis() as u64
+    }
+}
+
+impl Process {
+    /// Returns the world for a node.
+    pub fn world(&self) -> World {
+        let (machine, process) = (self.machine.clone(), self.clone());
+        World {
+            network: Arc::new(self.sockets()),
+            disk: Arc::new(ProcessDisk { drive: machine.0.drive.clone(), is_alive: self.is_alive.clone() }),
+            clock: Arc::new(machine.clone()),
+            threads: Arc::new(SimulatedThreads(Random::seed_from_u64(machine.random()).into())),
+            random: Arc::new(move || machine.random()),
+            fatal: Arc::new(move |line| process.exit(line)),
+        }
+    }
+
+    /// Returns the world for a client.
+    pub fn client_world(&self) -> Arc<dyn ClientWorld> {
+        Arc::new(self.clone())
+    }
+
+    pub(super) fn exit(&self, why: &str) {
+        if self.is_alive.load(Ordering::Relaxed) {
+            self.machine.end(why);
+        }
+    }
+
+    fn sockets(&self) -> Sockets {
+        Sockets { network: self.machine.0.network.clone(), ip: self.machine.0.ip, is_alive: self.is_alive.clone() }
+    }
+}
+
+impl ClientWorld for Process {
+    fn connect(&self, to: SocketAddr) -> BoxFuture<'static, io::Result<Pin<Box<dyn ByteStream>>>> {
+        let sockets = self.sockets();
+        Box::pin(async move { Ok(Box::pin(sockets.dial(to, false).await?) as Pin<Box<dyn ByteStream>>) })
+    }
+
+    fn now(&self) -> BootInstant {
+        BootInstant::after_boot(self.machine.since_boot())
+    }
+
+    fn random(&self) -> u64 {
+        self.machine.random()
+    }
+}
+
+impl fmt::Debug for Process {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.machine.0.name)
+    }
+}

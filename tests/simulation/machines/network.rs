@@ -1,0 +1,346 @@
+//! TCP between machines, as far as programs can tell.
+//!
+//! - Bytes arrive in order, or the connection breaks. What a link drops is sent again after 200 ms.
+//! - The kernel works on while its process is paused: it accepts connections, and buffers bytes.
+//! - A machine without a listener refuses. One that is cut off or has no power is silent.
+//! - A connection between peers breaks when its bytes are not taken for 2 s, as the node asks of
+//!   the real kernel.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::io::{self, ErrorKind};
+use std::net::{IpAddr, SocketAddr};
+use std::task::{Context, Poll, Waker};
+
+use bytes::{Buf, Bytes, BytesMut};
+use rand::{RngExt, SeedableRng};
+use tokio::io::ReadBuf;
+
+use super::Random;
+use super::trace::Trace;
+
+const RETRANSMIT_MS: u64 = 200;
+const UNACKNOWLEDGED_MS: u64 = 2_000;
+/// The bytes that one direction holds, on the way and unread together.
+const BUFFER_LEN: usize = 256 * 1024;
+
+/// The health of the link from one machine to another.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct LinkState {
+    pub is_cut: bool,
+    pub loss_percent: u8,
+    pub delay_ms: u64,
+}
+
+/// One end of a connection. The two ends have the numbers 2n and 2n + 1.
+pub type EndId = usize;
+
+struct End {
+    machine: IpAddr,
+    is_between_peers: bool,
+    /// The program has closed this end, or the connection has broken here.
+    is_closed: bool,
+    error: Option<ErrorKind>,
+    unread: BytesMut,
+    has_read_all: bool,
+    /// Segments that have not arrived, with the earliest time at which each does.
+    sent: VecDeque<(u64, Segment)>,
+    sent_bytes: usize,
+    /// Since when the other side has taken nothing.
+    stuck_since: Option<u64>,
+    reader: Option<Waker>,
+    writer: Option<Waker>,
+}
+
+enum Segment {
+    Data(Bytes),
+    Finish,
+    Reset,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Timer {
+    /// The first segment of this end is due.
+    Arrival(EndId),
+    Unacknowledged(EndId),
+}
+
+#[derive(Default)]
+struct Listener {
+    waiting: VecDeque<EndId>,
+    acceptor: Option<Waker>,
+}
+
+/// All links and connections.
+pub struct Network {
+    /// The time at which a segment that is written now counts as sent.
+    now_ms: u64,
+    /// A segment takes from 1 ms up to this.
+    pub latency_ms_max: u64,
+    pub links: BTreeMap<(IpAddr, IpAddr), LinkState>,
+    /// Machines that send and answer nothing.
+    pub silent: BTreeSet<IpAddr>,
+    /// Something has arrived since this was last cleared.
+    pub was_busy: bool,
+    ends: Vec<End>,
+    listeners: BTreeMap<SocketAddr, Listener>,
+    timers: BTreeSet<(u64, Timer)>,
+    random: Random,
+    trace: Trace,
+}
+
+/// The calls of the stepper, and the faults.
+impl Network {
+    pub fn new(seed: u64, trace: Trace) -> Self {
+        let (links, silent, ends, listeners, timers) = Default::default();
+        let random = Random::seed_from_u64(seed);
+        Self { now_ms: 0, latency_ms_max: 1, links, silent, was_busy: false, ends, listeners, timers, random, trace }
+    }
+
+    /// Delivers all that is due. Returns when the next thing is.
+    pub fn deliver(&mut self, now_ms: u64) -> Option<u64> {
+        self.now_ms = now_ms;
+        while let Some(&(due, timer)) = self.timers.first().filter(|(due, _)| *due <= now_ms) {
+            self.timers.remove(&(due, timer));
+            match timer {
+                Timer::Arrival(from) => self.pass_on(from),
+                Timer::Unacknowledged(end) => self.check_stuck(end),
+            }
+        }
+        self.timers.first().map(|(due, _)| *due)
+    }
+
+    /// Lets what is written from now on count as sent at this time.
+    pub fn send_at(&mut self, time_ms: u64) {
+        self.now_ms = time_ms;
+    }
+
+    /// Closes all sockets of a machine. Without power it sends nothing more, not even what it has
+    /// in its buffers.
+    pub fn close_all(&mut self, machine: IpAddr) {
+        self.listeners.retain(|address, _| address.ip() != machine);
+        for end in 0..self.ends.len() {
+            if self.ends[end].machine == machine {
+                if self.silent.contains(&machine) {
+                    self.fail(end, ErrorKind::ConnectionReset)
+                } else {
+                    self.close(end)
+                }
+            }
+        }
+    }
+
+    /// Resets one of the connections between peers, as a firewall might.
+    pub fn reset_any(&mut self) {
+        let is_open = |end: &EndId| self.ends[*end].is_between_peers && !self.ends[*end].is_closed;
+        let open = (0..self.ends.len()).filter(is_open).collect::<Vec<_>>();
+        if !open.is_empty() {
+            let end = open[self.random.random_range(0..open.len())];
+            self.reset(end);
+        }
+    }
+
+    fn link(&self, from: IpAddr, to: IpAddr) -> LinkState {
+        let link = self.links.get(&(from, to)).copied().unwrap_or_default();
+        LinkState { is_cut: link.is_cut || self.silent.contains(&from) || self.silent.contains(&to), ..link }
+    }
+
+    /// Returns whether one packet gets through.
+    pub fn passes(&mut self, from: IpAddr, to: IpAddr) -> bool {
+        let link = self.link(from, to);
+        !link.is_cut && (link.loss_percent == 0 || !self.random.random_ratio(link.loss_percent.into(), 100))
+    }
+
+    pub fn latency_ms(&mut self, from: IpAddr, to: IpAddr) -> u64 {
+        self.random.random_range(1..=self.latency_ms_max) + self.link(from, to).delay_ms
+    }
+
+    fn pass_on(&mut self, from: EndId) {
+        let (to, here, there) = (from ^ 1, self.ends[from].machine, self.ends[from ^ 1].machine);
+        while let Some(&(due, _)) = self.ends[from].sent.front() {
+            if due > self.now_ms {
+                self.timers.insert((due, Timer::Arrival(from)));
+                return;
+            }
+            if !self.passes(here, there) {
+                self.ends[from].sent[0].0 = self.now_ms + RETRANSMIT_MS;
+                self.note_stuck(from);
+                continue;
+            }
+            let Some((_, segment)) = self.ends[from].sent.pop_front() else { return };
+            let is_acknowledged = !self.link(there, here).is_cut;
+            self.was_busy = true;
+            match segment {
+                Segment::Data(_) if self.ends[to].is_closed => {
+                    if is_acknowledged {
+                        return self.fail(from, ErrorKind::ConnectionReset);
+                    }
+                }
+                Segment::Data(bytes) => {
+                    self.trace.add_bytes(from as u64, without_head(&bytes));
+                    self.ends[from].sent_bytes -= bytes.len();
+                    self.ends[to].unread.extend_from_slice(&bytes);
+                }
+                Segment::Finish => self.ends[to].has_read_all = true,
+                Segment::Reset => self.fail(to, ErrorKind::ConnectionReset),
+            }
+            wake(&mut self.ends[to].reader);
+            if is_acknowledged { self.ends[from].stuck_since = None } else { self.note_stuck(from) }
+        }
+    }
+
+    fn note_stuck(&mut self, end: EndId) {
+        if self.ends[end].is_between_peers {
+            let since = *self.ends[end].stuck_since.get_or_insert(self.now_ms);
+            self.timers.insert((since + UNACKNOWLEDGED_MS, Timer::Unacknowledged(end)));
+        }
+    }
+
+    fn check_stuck(&mut self, end: EndId) {
+        if self.ends[end].stuck_since.is_none_or(|since| since + UNACKNOWLEDGED_MS > self.now_ms) {
+            return;
+        }
+        let is_unanswered = self.link(self.ends[end ^ 1].machine, self.ends[end].machine).is_cut;
+        if is_unanswered || !self.ends[end].sent.is_empty() || self.room(end) == 0 {
+            self.fail(end, ErrorKind::TimedOut);
+        }
+        self.ends[end].stuck_since = None;
+    }
+
+    /// Breaks the connection at one end. The other end learns of it when it sends something.
+    fn fail(&mut self, end: EndId, error: ErrorKind) {
+        let end = &mut self.ends[end];
+        (end.is_closed, end.error, end.unread, end.sent) = (true, Some(error), BytesMut::new(), VecDeque::new());
+        wake(&mut end.reader);
+        wake(&mut end.writer);
+    }
+
+    fn send(&mut self, from: EndId, segment: Segment) {
+        let due = self.now_ms + self.latency_ms(self.ends[from].machine, self.ends[from ^ 1].machine);
+        if self.ends[from].sent.is_empty() {
+            self.timers.insert((due, Timer::Arrival(from)));
+        }
+        self.ends[from].sent.push_back((due, segment));
+    }
+
+    fn room(&self, end: EndId) -> usize {
+        BUFFER_LEN.saturating_sub(self.ends[end].sent_bytes + self.ends[end ^ 1].unread.len())
+    }
+}
+
+/// The calls of programs.
+impl Network {
+    pub fn listen(&mut self, at: SocketAddr) -> io::Result<()> {
+        if self.listeners.contains_key(&at) {
+            return Err(ErrorKind::AddrInUse.into());
+        }
+        self.listeners.insert(at, Listener::default());
+        Ok(())
+    }
+
+    pub fn stop_listening(&mut self, at: SocketAddr) {
+        self.listeners.remove(&at).into_iter().flat_map(|listener| listener.waiting).for_each(|end| self.reset(end));
+    }
+
+    /// Completes a handshake whose packets have passed.
+    pub fn connect(&mut self, from: IpAddr, to: SocketAddr, is_between_peers: bool) -> io::Result<EndId> {
+        let (listener, own) = (self.listeners.get_mut(&to).ok_or(ErrorKind::ConnectionRefused)?, self.ends.len());
+        listener.waiting.push_back(own + 1);
+        wake(&mut listener.acceptor);
+        self.ends.extend([from, to.ip()].map(|machine| End {
+            machine,
+            is_between_peers,
+            is_closed: false,
+            error: None,
+            unread: BytesMut::new(),
+            has_read_all: false,
+            sent: VecDeque::new(),
+            sent_bytes: 0,
+            stuck_since: None,
+            reader: None,
+            writer: None,
+        }));
+        Ok(own)
+    }
+
+    /// Returns the next connection, and the machine that has made it.
+    pub fn poll_accept(&mut self, at: SocketAddr, context: &Context<'_>) -> Poll<(EndId, IpAddr)> {
+        let Some(listener) = self.listeners.get_mut(&at) else { return Poll::Pending };
+        listener.acceptor = Some(context.waker().clone());
+        listener.waiting.pop_front().map_or(Poll::Pending, |end| Poll::Ready((end, self.ends[end ^ 1].machine)))
+    }
+
+    pub fn poll_peek(
+        &mut self,
+        end: EndId,
+        context: &Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<usize>> {
+        let end = &mut self.ends[end];
+        if let Some(error) = end.error {
+            return Poll::Ready(Err(error.into()));
+        }
+        if end.unread.is_empty() && !end.has_read_all {
+            end.reader = Some(context.waker().clone());
+            return Poll::Pending;
+        }
+        let len = end.unread.len().min(buffer.remaining());
+        buffer.put_slice(&end.unread[..len]);
+        Poll::Ready(Ok(len))
+    }
+
+    /// Takes bytes that were peeked at.
+    pub fn consume(&mut self, end: EndId, len: usize) {
+        self.ends[end].unread.advance(len);
+        wake(&mut self.ends[end ^ 1].writer);
+    }
+
+    pub fn poll_write(&mut self, end: EndId, context: &Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        if self.ends[end].is_closed {
+            return Poll::Ready(Err(self.ends[end].error.unwrap_or(ErrorKind::BrokenPipe).into()));
+        }
+        let len = bytes.len().min(self.room(end));
+        if len == 0 && !bytes.is_empty() {
+            self.ends[end].writer = Some(context.waker().clone());
+            self.note_stuck(end);
+            return Poll::Pending;
+        }
+        self.ends[end].sent_bytes += len;
+        self.send(end, Segment::Data(Bytes::copy_from_slice(&bytes[..len])));
+        Poll::Ready(Ok(len))
+    }
+
+    /// Sends no more.
+    pub fn finish(&mut self, end: EndId) {
+        if !self.ends[end].is_closed {
+            self.send(end, Segment::Finish);
+        }
+    }
+
+    /// Closes an end. With unread bytes the other side gets a reset, as from a real kernel.
+    pub fn close(&mut self, end: EndId) {
+        if !self.ends[end].unread.is_empty() {
+            self.reset(end);
+        }
+        self.finish(end);
+        self.ends[end].is_closed = true;
+    }
+
+    pub fn reset(&mut self, end: EndId) {
+        if !self.ends[end].is_closed {
+            self.fail(end, ErrorKind::ConnectionReset);
+            self.send(end, Segment::Reset);
+        }
+    }
+}
+
+fn wake(waker: &mut Option<Waker>) {
+    if let Some(waker) = waker.take() {
+        waker.wake();
+    }
+}
+
+/// Leaves out the head of an HTTP response, into which hyper writes the real date.
+fn without_head(bytes: &[u8]) -> &[u8] {
+    let end = bytes.starts_with(b"HTTP/1.1 ").then(|| bytes.windows(4).position(|it| it == b"\r\n\r\n")).flatten();
+    &bytes[end.unwrap_or(0)..]
+}

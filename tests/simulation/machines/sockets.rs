@@ -1,0 +1,205 @@
+//! The sockets of one process, in the forms that a node and a client take.
+
+use std::future::{pending, poll_fn};
+use std::io::{self, IoSlice};
+use std::net::{IpAddr, SocketAddr};
+use std::pin::Pin;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use async_trait::async_trait;
+use quorate_server::internals::world::{
+    BoundAddress, CallerListener, CallerStream, IncomingStream, ReadHalf, StreamListener, Transport, WriteHalf,
+};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::time::sleep;
+
+use super::lock;
+use super::network::{EndId, Network};
+
+/// The time after which a connection is tried again while the other machine is silent.
+const NEXT_ATTEMPT_AFTER: Duration = Duration::from_millis(250);
+
+/// The network as one process sees it.
+#[derive(Clone)]
+pub struct Sockets {
+    pub network: Arc<Mutex<Network>>,
+    pub ip: IpAddr,
+    /// The sockets of a process that has ended are closed already, and its port may be another's.
+    pub is_alive: Arc<AtomicBool>,
+}
+
+impl Sockets {
+    pub async fn dial(&self, to: SocketAddr, is_between_peers: bool) -> io::Result<Socket> {
+        loop {
+            let round_trip_ms = {
+                let (mut network, there) = (lock(&self.network), to.ip());
+                let passes = network.passes(self.ip, there) && network.passes(there, self.ip);
+                passes.then(|| network.latency_ms(self.ip, there) + network.latency_ms(there, self.ip))
+            };
+            sleep(round_trip_ms.map_or(NEXT_ATTEMPT_AFTER, Duration::from_millis)).await;
+            if !self.is_alive.load(Ordering::Relaxed) {
+                return pending().await;
+            }
+            let mut network = lock(&self.network);
+            if round_trip_ms.is_some() && !network.silent.contains(&to.ip()) {
+                return Ok(self.socket(network.connect(self.ip, to, is_between_peers)?));
+            }
+        }
+    }
+
+    fn socket(&self, end: EndId) -> Socket {
+        Socket { network: self.network.clone(), end }
+    }
+
+    fn port(&self, at: SocketAddr) -> io::Result<Port> {
+        lock(&self.network).listen(at)?;
+        Ok(Port { sockets: self.clone(), at })
+    }
+}
+
+#[async_trait]
+impl Transport for Sockets {
+    async fn listen(&self, at: SocketAddr) -> io::Result<Box<dyn CallerListener>> {
+        Ok(Box::new(self.port(at)?))
+    }
+
+    async fn bind(&self, at: SocketAddr) -> io::Result<BoundAddress> {
+        Ok(BoundAddress { at, streams: Arc::new(tokio::sync::Mutex::new(self.port(at)?)) })
+    }
+
+    async fn connect(&self, to: &str) -> io::Result<(ReadHalf, WriteHalf)> {
+        Ok(self.dial(to.parse().map_err(io::Error::other)?, true).await?.split())
+    }
+}
+
+/// A port that a process listens at.
+struct Port {
+    sockets: Sockets,
+    at: SocketAddr,
+}
+
+impl CallerListener for Port {
+    fn address(&self) -> io::Result<SocketAddr> {
+        Ok(self.at)
+    }
+
+    fn poll_accept(&mut self, context: &mut Context<'_>) -> Poll<io::Result<Box<dyn CallerStream>>> {
+        let (end, _) = ready!(lock(&self.sockets.network).poll_accept(self.at, context));
+        Poll::Ready(Ok(Box::new(self.sockets.socket(end))))
+    }
+}
+
+#[async_trait]
+impl StreamListener for Port {
+    async fn accept(&mut self) -> io::Result<IncomingStream> {
+        let (end, from) = poll_fn(|context| lock(&self.sockets.network).poll_accept(self.at, context)).await;
+        let (reader, writer) = self.sockets.socket(end).split();
+        Ok(IncomingStream { reader, writer, from: SocketAddr::new(from, end as u16) })
+    }
+}
+
+impl Drop for Port {
+    fn drop(&mut self) {
+        if self.sockets.is_alive.load(Ordering::Relaxed) {
+            lock(&self.sockets.network).stop_listening(self.at);
+        }
+    }
+}
+
+/// One end of a connection.
+pub struct Socket {
+    network: Arc<Mutex<Network>>,
+    end: EndId,
+}
+
+/// A half of a socket. As in tokio, dropping the half that writes tells the other side.
+struct Half {
+    socket: Arc<Socket>,
+    writes: bool,
+}
+
+impl Socket {
+    fn split(self) -> (ReadHalf, WriteHalf) {
+        let socket = Arc::new(self);
+        (Box::new(Half { socket: socket.clone(), writes: false }), Box::new(Half { socket, writes: true }))
+    }
+
+    fn socket(&self) -> &Self {
+        self
+    }
+}
+
+impl Half {
+    fn socket(&self) -> &Socket {
+        &self.socket
+    }
+}
+
+macro_rules! impl_stream {
+    ($($type:ty),*) => {$(
+        impl AsyncRead for $type {
+            fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+                let (mut network, end) = (lock(&self.socket().network), self.socket().end);
+                network.poll_peek(end, cx, buffer).map_ok(|len| network.consume(end, len))
+            }
+        }
+
+        impl AsyncWrite for $type {
+            fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+                lock(&self.socket().network).poll_write(self.socket().end, cx, bytes)
+            }
+
+            fn poll_write_vectored(
+                self: Pin<&mut Self>,
+                cx: &mut Context<'_>,
+                slices: &[IoSlice<'_>],
+            ) -> Poll<io::Result<usize>> {
+                self.poll_write(cx, &slices.iter().map(|slice| &**slice).collect::<Vec<_>>().concat())
+            }
+
+            fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+                Poll::Ready(Ok(()))
+            }
+
+            fn poll_shutdown(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+                lock(&self.socket().network).finish(self.socket().end);
+                Poll::Ready(Ok(()))
+            }
+        }
+    )*};
+}
+
+impl_stream!(Socket, Half);
+
+impl CallerStream for Socket {
+    fn poll_peek(&mut self, context: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        lock(&self.network).poll_peek(self.end, context, buffer).map_ok(drop)
+    }
+
+    fn reset(self: Box<Self>) {
+        lock(&self.network).reset(self.end);
+    }
+}
+
+impl Drop for Socket {
+    fn drop(&mut self) {
+        lock(&self.network).close(self.end);
+    }
+}
+
+impl Drop for Half {
+    fn drop(&mut self) {
+        if self.writes {
+            lock(&self.socket.network).finish(self.socket.end);
+        }
+    }
+}
+
+impl std::fmt::Debug for Socket {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "Socket({})", self.end)
+    }
+}

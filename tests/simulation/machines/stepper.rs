@@ -1,0 +1,265 @@
+//! Lets the time pass. The design is turmoil's, with pauses and drift added.
+//!
+//! Each process has a tokio runtime of its own, with a clock that stands still and jumps from timer
+//! to timer. In a step the network delivers what is due, and then each process runs until the
+//! step's end. To kill a process is to drop its runtime, to pause it is to skip its turns, and
+//! drift is a longer or shorter turn.
+//!
+//! A step has 1 ms while segments arrive, and grows while none do. Timers are exact all the same.
+//! Only a segment that is sent in a long step waits for its end, as in a queue of the network.
+
+use std::cell::Cell;
+use std::collections::BTreeMap;
+use std::net::{IpAddr, Ipv4Addr};
+use std::panic::{self, AssertUnwindSafe};
+use std::pin::pin;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, Once};
+use std::time::Duration;
+
+use rand::{RngExt, SeedableRng};
+use tokio::runtime::{Builder, RngSeed, Runtime, UnhandledPanic};
+use tokio::time::{Instant, advance, sleep_until};
+use tracing_subscriber::EnvFilter;
+
+use super::disk::Drive;
+use super::machine::{Hardware, Machine, Process};
+use super::network::{LinkState, Network};
+use super::trace::Trace;
+use super::{Random, lock};
+
+const STEP_MS_MAX: u64 = 8;
+/// A test that has not ended after this much simulated time waits for something that never comes.
+const RUN_MS_MAX: u64 = 3_600_000;
+/// A process whose tasks run this often in one turn never waits, and would stop the time.
+const POLLS_MAX: u64 = 20_000;
+
+type Check = Box<dyn FnMut() -> Result<(), String> + Send>;
+
+/// A simulation, as its test sees it. Clones share it.
+#[derive(Clone)]
+pub struct Simulation(Arc<Shared>);
+
+struct Shared {
+    network: Arc<Mutex<Network>>,
+    /// The first is the test's own.
+    machines: Mutex<Vec<Machine>>,
+    checks: Mutex<Vec<Check>>,
+    random: Mutex<Random>,
+    trace: Trace,
+}
+
+/// The result of a simulation.
+pub struct Ending<T> {
+    /// The test's result, or the first check that has failed, or the first panic.
+    pub result: Result<T, String>,
+    pub simulated: Duration,
+    pub trace: Vec<String>,
+    /// Covers all bytes that were sent and written, with their times.
+    pub digest: u64,
+}
+
+impl Simulation {
+    /// Adds a machine without a process.
+    pub fn add_machine(&self, name: &str) -> Machine {
+        let (mut machines, Shared { network, trace, .. }) = (lock(&self.0.machines), &*self.0);
+        let machine = Machine(Arc::new(Hardware {
+            name: name.into(),
+            ip: Ipv4Addr::new(127, 0, 1, machines.len() as u8).into(),
+            network: network.clone(),
+            drive: Arc::new(Drive::new(self.fork().random(), trace.clone())),
+            clock: Mutex::default(),
+            status: Mutex::default(),
+            random: self.fork().into(),
+            trace: trace.clone(),
+        }));
+        // A machine that is added late has been up all along.
+        lock(&machine.0.clock).boot_us = machines.first().map_or(0, |first| lock(&first.0.clock).boot_us);
+        machines.push(machine.clone());
+        machine
+    }
+
+    /// Returns a new source of chance.
+    pub fn fork(&self) -> Random {
+        Random::seed_from_u64(lock(&self.0.random).random())
+    }
+
+    /// Runs a check after every step. The first failure ends the simulation.
+    pub fn always(&self, check: impl FnMut() -> Result<(), String> + Send + 'static) {
+        lock(&self.0.checks).push(Box::new(check));
+    }
+
+    /// Lets each segment take from 1 ms up to this.
+    pub fn set_latency(&self, ms_max: u64) {
+        lock(&self.0.network).latency_ms_max = ms_max;
+    }
+
+    /// Sets the health of links, each from one machine to another.
+    pub fn set_links(&self, links: impl IntoIterator<Item = ((IpAddr, IpAddr), LinkState)>) {
+        lock(&self.0.network).links.extend(links);
+    }
+
+    /// Resets one of the connections between peers.
+    pub fn reset_connection(&self) {
+        self.note("RESETS A CONNECTION");
+        lock(&self.0.network).reset_any();
+    }
+
+    pub fn note(&self, text: &str) {
+        self.0.trace.note("test", text);
+    }
+}
+
+/// Runs a test on a machine of its own, whose clock is the true one. The same seed gives the same
+/// run.
+pub fn simulate<T>(seed: u64, test: impl AsyncFnOnce(Simulation, Process) -> T) -> Ending<T> {
+    let (trace, mut random) = (Trace::default(), Random::seed_from_u64(seed));
+    let network = Arc::new(Mutex::new(Network::new(random.random(), trace.clone())));
+    let (machines, checks) = Default::default();
+    let simulation =
+        Simulation(Arc::new(Shared { network, machines, checks, random: random.into(), trace: trace.clone() }));
+    let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new("info,openraft=off"));
+    let log = tracing_subscriber::fmt().with_env_filter(filter).without_time().with_ansi(false).with_target(false);
+    let lines = trace.clone();
+    let _log = tracing::subscriber::set_default(log.with_writer(move || lines.clone()).finish());
+
+    let mut stepper = Stepper { simulation: simulation.clone(), now_ms: 0, running: BTreeMap::new() };
+    let result = catch_first_panic(|| stepper.run(test)).flatten();
+    let (trace, digest) = trace.finish();
+    // These hold the simulation in turn.
+    drop((std::mem::take(&mut *lock(&simulation.0.checks)), std::mem::take(&mut *lock(&simulation.0.machines))));
+    Ending { result, simulated: Duration::from_millis(stepper.now_ms), trace, digest }
+}
+
+struct Stepper {
+    simulation: Simulation,
+    now_ms: u64,
+    /// The processes, by the places of their machines.
+    running: BTreeMap<usize, RunningProcess>,
+}
+
+struct RunningProcess {
+    process: Process,
+    runtime: Runtime,
+    /// An instant of the runtime's clock, and the milliseconds since boot at that instant.
+    began: (Instant, u64),
+    polls: Arc<AtomicU64>,
+}
+
+impl Stepper {
+    fn run<T>(&mut self, test: impl AsyncFnOnce(Simulation, Process) -> T) -> Result<T, String> {
+        let (simulation, own) = (self.simulation.clone(), self.simulation.add_machine("test"));
+        let own_process = RunningProcess::new(&own, own.new_process());
+        let mut test = pin!(test(simulation.clone(), own_process.process.clone()));
+        let mut step_ms = 1;
+        while self.now_ms < RUN_MS_MAX {
+            simulation.0.trace.begin_turn(self.now_ms, &own.0.name);
+            step_ms = self.deliver(step_ms);
+            if let Some(result) = own_process.take_turn(&own, step_ms, test.as_mut()) {
+                return Ok(result);
+            }
+            let machines = lock(&simulation.0.machines).clone();
+            for (place, machine) in machines.iter().enumerate().skip(1) {
+                simulation.0.trace.begin_turn(self.now_ms, &machine.0.name);
+                self.give_turn(place, machine, step_ms);
+            }
+            for machine in &machines {
+                let end_us = end_of_step(machine, step_ms);
+                lock(&machine.0.clock).boot_us = end_us;
+            }
+            self.now_ms += step_ms;
+            lock(&simulation.0.checks).iter_mut().try_for_each(|check| check())?;
+        }
+        Err("the test has not ended after an hour".to_owned())
+    }
+
+    /// Delivers what is due, and returns the length of the next step.
+    fn deliver(&self, last_step_ms: u64) -> u64 {
+        let mut network = lock(&self.simulation.0.network);
+        let next_ms = network.deliver(self.now_ms).unwrap_or(u64::MAX);
+        let longest = if std::mem::take(&mut network.was_busy) { 1 } else { (2 * last_step_ms).min(STEP_MS_MAX) };
+        let step_ms = longest.min(next_ms - self.now_ms);
+        network.send_at(self.now_ms + step_ms - 1);
+        step_ms
+    }
+
+    fn give_turn(&mut self, place: usize, machine: &Machine, step_ms: u64) {
+        if self.running.get(&place).is_some_and(|running| !running.process.is_alive.load(Ordering::Relaxed)) {
+            self.running.remove(&place);
+        }
+        let starting = lock(&machine.0.status).starting.take();
+        if let Some((program, process)) = starting.filter(|_| machine.is_alive()) {
+            let running = RunningProcess::new(machine, process.clone());
+            running.runtime.spawn(async move { process.exit(&program(process.clone()).await) });
+            self.running.insert(place, running);
+        }
+        if let Some(running) = self.running.get(&place).filter(|_| machine.is_running()) {
+            running.take_turn(machine, step_ms, std::future::pending::<()>());
+        }
+    }
+}
+
+/// Returns a machine's time since boot at the end of the step, in microseconds.
+fn end_of_step(machine: &Machine, step_ms: u64) -> u64 {
+    let clock = lock(&machine.0.clock);
+    (clock.boot_us + step_ms * 1_000).saturating_add_signed(step_ms as i64 * clock.drift_ppm / 1_000)
+}
+
+impl RunningProcess {
+    fn new(machine: &Machine, process: Process) -> Self {
+        let (polls, seed) = (Arc::new(AtomicU64::new(0)), lock(&machine.0.random).random::<u64>());
+        let (counted, name) = (polls.clone(), machine.0.name.clone());
+        let runtime = Builder::new_current_thread()
+            .enable_time()
+            .start_paused(true)
+            .rng_seed(RngSeed::from_bytes(&seed.to_le_bytes()))
+            .unhandled_panic(UnhandledPanic::ShutdownRuntime)
+            .on_before_task_poll(move |task| {
+                let polls = counted.fetch_add(1, Ordering::Relaxed);
+                assert!(polls < POLLS_MAX, "{name} never waits: see the task from {}", task.spawned_at());
+            })
+            .build()
+            .unwrap();
+        let began = (runtime.block_on(async { Instant::now() }), lock(&machine.0.clock).boot_us / 1_000);
+        Self { process, runtime, began, polls }
+    }
+
+    /// Runs the tasks until the end of the step, or until `main` has its result.
+    fn take_turn<T>(&self, machine: &Machine, step_ms: u64, main: impl Future<Output = T>) -> Option<T> {
+        let instant = |boot_us: u64| self.began.0 + Duration::from_millis(boot_us / 1_000 - self.began.1);
+        let end = instant(end_of_step(machine, step_ms));
+        let begin = instant(lock(&machine.0.clock).boot_us);
+        lock(&machine.0.clock).turn_began = Some(begin);
+        self.polls.store(0, Ordering::Relaxed);
+        let result = self.runtime.block_on(async {
+            // The process was paused, and finds the time gone.
+            if Instant::now() < begin {
+                advance(begin - Instant::now()).await;
+            }
+            tokio::select! {
+                biased;
+                result = main => Some(result),
+                () = sleep_until(end) => None,
+            }
+        });
+        lock(&machine.0.clock).turn_began = None;
+        result
+    }
+}
+
+/// Returns the first panic as an error. A runtime reports only that one of its tasks has panicked.
+fn catch_first_panic<T>(work: impl FnOnce() -> T) -> Result<T, String> {
+    thread_local! {
+        static FIRST: Cell<Option<String>> = const { Cell::new(None) };
+    }
+    static HOOK: Once = Once::new();
+    HOOK.call_once(|| {
+        let usual = panic::take_hook();
+        panic::set_hook(Box::new(move |panic| {
+            FIRST.set(FIRST.take().or_else(|| Some(panic.to_string())));
+            usual(panic);
+        }));
+    });
+    FIRST.set(None);
+    panic::catch_unwind(AssertUnwindSafe(work)).map_err(|_| FIRST.take().unwrap_or_default())
+}

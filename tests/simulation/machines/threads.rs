@@ -1,0 +1,93 @@
+//! Blocking work without threads. Each piece runs on a stack of its own within a task, and gives
+//! the thread up where a real one would wait. So the node's disk code runs as it is, and a kill
+//! can come between any two of its syncs.
+
+use std::cell::RefCell;
+use std::future::poll_fn;
+use std::io;
+use std::pin::pin;
+use std::sync::Mutex;
+use std::task::{Context, Poll, Waker};
+use std::time::Duration;
+
+use corosensei::{Coroutine, CoroutineResult, Yielder};
+use quorate_server::internals::world::{BlockingWork, Threads};
+use rand::RngExt;
+use tokio::time::sleep;
+
+use super::{Random, lock};
+
+thread_local! {
+    /// The way out of the work that is running, and the waker of its task.
+    static RUNNING: RefCell<Option<(*const Yielder<Waker, ()>, Waker)>> = const { RefCell::new(None) };
+}
+
+/// The threads of one process.
+pub struct SimulatedThreads(pub Mutex<Random>);
+
+struct WorkStack(Coroutine<Waker, (), ()>);
+
+// SAFETY: a simulation makes, runs and drops all its tasks in one thread.
+unsafe impl Send for WorkStack {}
+
+impl WorkStack {
+    fn new(work: BlockingWork) -> Self {
+        Self(Coroutine::new(|yielder: &Yielder<Waker, ()>, waker| {
+            RUNNING.set(Some((yielder, waker)));
+            work();
+        }))
+    }
+
+    fn poll(&mut self, context: &mut Context<'_>) -> Poll<()> {
+        let result = self.0.resume(context.waker().clone());
+        RUNNING.set(None);
+        match result {
+            CoroutineResult::Yield(()) => Poll::Pending,
+            CoroutineResult::Return(()) => Poll::Ready(()),
+        }
+    }
+}
+
+impl Threads for SimulatedThreads {
+    fn spawn_thread(&self, _: &str, work: BlockingWork) -> io::Result<()> {
+        self.spawn_blocking(work);
+        Ok(())
+    }
+
+    fn spawn_blocking(&self, work: BlockingWork) {
+        // Work takes no simulated time by itself, and races with it would never show.
+        let is_late = lock(&self.0).random_ratio(1, 4);
+        tokio::spawn(async move {
+            if is_late {
+                sleep(Duration::from_millis(1)).await;
+            }
+            let mut stack = WorkStack::new(work);
+            poll_fn(|context| stack.poll(context)).await;
+        });
+    }
+
+    fn wait(&self, timeout: Option<Duration>, poll: &mut dyn FnMut(&mut Context<'_>) -> Poll<()>) {
+        let mut timer = pin!(timeout.map(sleep));
+        wait_for(poll_fn(|context| match poll(context) {
+            Poll::Pending => timer.as_mut().as_pin_mut().map_or(Poll::Pending, |timer| timer.poll(context)),
+            Poll::Ready(()) => Poll::Ready(()),
+        }));
+    }
+}
+
+/// Suspends the running work until a future is ready.
+///
+/// # Panics
+/// If a task calls this: in production it would block a thread that serves requests.
+pub fn wait_for<T>(future: impl Future<Output = T>) -> T {
+    let (yielder, mut waker) = RUNNING.take().expect("a task has made a call that blocks");
+    let mut future = pin!(future);
+    loop {
+        if let Poll::Ready(value) = future.as_mut().poll(&mut Context::from_waker(&waker)) {
+            RUNNING.set(Some((yielder, waker)));
+            return value;
+        }
+        // SAFETY: the yielder belongs to the stack that this code runs on, and lives as long.
+        waker = unsafe { &*yielder }.suspend(());
+    }
+}

@@ -1,0 +1,61 @@
+//! The record of a run: lines for people, and a digest by which two runs are compared.
+
+use std::io;
+use std::sync::{Arc, Mutex};
+
+use super::lock;
+
+/// The record of a run. Clones share it.
+#[derive(Clone, Default)]
+pub struct Trace(Arc<Mutex<Record>>);
+
+#[derive(Default)]
+struct Record {
+    now_ms: u64,
+    /// The machine whose turn it is.
+    machine: Arc<str>,
+    lines: Vec<String>,
+    digest: u64,
+}
+
+impl Trace {
+    pub fn begin_turn(&self, now_ms: u64, machine: &Arc<str>) {
+        let mut record = lock(&self.0);
+        (record.now_ms, record.machine) = (now_ms, machine.clone());
+    }
+
+    /// Adds a line about a machine. It ends with the digest so far, so that the traces of two runs
+    /// show where they part.
+    pub fn note(&self, machine: &str, text: &str) {
+        let mut record = lock(&self.0);
+        let line = format!("{:8.3} {machine:<9} {text} [{:04x}]", record.now_ms as f64 / 1e3, record.digest >> 48);
+        record.lines.push(line);
+    }
+
+    /// Adds bytes that were sent or written to the digest, with their place and time.
+    pub fn add_bytes(&self, place: u64, bytes: &[u8]) {
+        let mut record = lock(&self.0);
+        for number in [record.now_ms, place, crc32c::crc32c(bytes).into()] {
+            record.digest = (record.digest.rotate_left(23) ^ number).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+        }
+    }
+
+    /// Returns the lines and the digest.
+    pub fn finish(&self) -> (Vec<String>, u64) {
+        let mut record = lock(&self.0);
+        (std::mem::take(&mut record.lines), record.digest)
+    }
+}
+
+/// Takes the log of the process whose turn it is, a line at a time.
+impl io::Write for Trace {
+    fn write(&mut self, line: &[u8]) -> io::Result<usize> {
+        let machine = lock(&self.0).machine.clone();
+        self.note(&machine, String::from_utf8_lossy(line).trim());
+        Ok(line.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}

@@ -1,0 +1,17 @@
+//! Whole clusters in one thread and in simulated time, each from one seed. `docs/reliability.md`
+//! says how to run more seeds, and what they have found.
+//!
+//! - [`machines`]: the simulated world
+//! - [`cluster`], [`safety`]: real nodes in it, and what is checked inside them all the time
+//! - [`scenario`]: what a seed decides
+//! - [`system`], [`candidates`]: the cluster under the referee, and under the real client
+//! - [`run`], [`seeds`]: one run with its verdict, and many
+
+mod candidates;
+mod cluster;
+mod machines;
+mod run;
+mod safety;
+mod scenario;
+mod seeds;
+mod system;

@@ -1,0 +1,155 @@
+//! One scenario from its start to its verdict, and the report of one that fails.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use quorate_api::Mode;
+use quorate_referee::{Comparison, Entrant, JudgedRuns, RunSet, Settings, Verdict, compare, judge, write_report};
+use rand::RngExt;
+use tokio::sync::watch;
+use tokio::time::sleep;
+
+use crate::candidates::Candidates;
+use crate::machines::{Ending, Process, Simulation, simulate};
+use crate::safety::Coverage;
+use crate::scenario::Scenario;
+use crate::system::SimulatedSystem;
+
+/// The lines from the end of a trace that a report prints.
+const LINES_SHOWN: usize = 30;
+/// The most runs that are made to shrink a scenario.
+const SHRINK_RUNS_MAX: usize = 40;
+
+/// A run that has ended.
+pub struct Run {
+    /// The first thing that went wrong.
+    pub failure: Option<String>,
+    /// None if the run has not reached its end.
+    pub judged: Option<JudgedRuns>,
+    pub coverage: Coverage,
+    pub simulated: Duration,
+    pub trace: Vec<String>,
+    pub digest: u64,
+    /// The history, as `quorate check` reads it.
+    files: tempfile::TempDir,
+}
+
+impl Run {
+    pub fn of(scenario: &Scenario) -> Self {
+        let files = tempfile::tempdir().unwrap();
+        let Ending { result, simulated, trace, digest } =
+            simulate(scenario.seed, async |simulation, test| conduct(scenario, &simulation, &test, files.path()).await);
+        let (failure, judged, coverage) = match result.and_then(|result| result.map_err(|why| format!("{why:#}"))) {
+            Ok((set, coverage)) => {
+                let judged = judge(set);
+                (violation(&judged), Some(judged), coverage)
+            }
+            Err(why) => (Some(why), None, Coverage::default()),
+        };
+        Self { failure, judged, coverage, simulated, trace, digest, files }
+    }
+
+    /// Returns the first thing that the referee could not judge, as for lack of cases.
+    pub fn doubt(&self) -> Option<String> {
+        let findings =
+            self.judged.as_ref()?.findings.first().filter(|findings| findings.verdict == Verdict::Unknown)?;
+        let open = findings.promises.iter().find(|it| it.promised && it.verdict == Verdict::Unknown);
+        Some(open.map_or_else(|| findings.doubts.join("; "), |open| format!("{}: {}", open.id, open.detail)))
+    }
+
+    /// Writes the trace, the history and the referee's page. Returns their directory.
+    pub fn save(&self, name: &str) -> PathBuf {
+        let directory = Path::new(env!("CARGO_TARGET_TMPDIR")).join("simulation").join(name);
+        let _ = fs::remove_dir_all(&directory);
+        fs::create_dir_all(&directory).unwrap();
+        fs::write(directory.join("trace.txt"), self.trace.join("\n") + "\n").unwrap();
+        if let Some(judged) = &self.judged {
+            let history = Path::new(&judged.findings[0].system).join("history.ndjson");
+            fs::create_dir(directory.join(history.parent().unwrap())).unwrap();
+            fs::copy(self.files.path().join(&history), directory.join(history)).unwrap();
+            write_report(judged, &directory).unwrap();
+        }
+        directory
+    }
+}
+
+/// Returns the command that runs one seed.
+pub fn command(seed: u64) -> String {
+    format!("QUORATE_FIRST_SEED={seed} QUORATE_SEEDS=1 cargo test --test simulation seeds_keep")
+}
+
+async fn conduct(
+    scenario: &Scenario,
+    simulation: &Simulation,
+    test: &Process,
+    out: &Path,
+) -> anyhow::Result<(RunSet, Coverage)> {
+    let system = SimulatedSystem::new(simulation, test, scenario).await?;
+    let cluster = system.cluster.clone();
+    // The referee takes any entry of its mode that it has not written for an invention.
+    let other_mode = if scenario.mode == Mode::Cp { Mode::Ap } else { Mode::Cp };
+    let candidates = Candidates::start(&cluster, other_mode);
+    let comparison = Comparison {
+        entrants: vec![Entrant { system: Box::new(system), decides: true }],
+        skipped: Vec::new(),
+        plan: scenario.plan.clone(),
+        nodes: scenario.plan.nodes,
+        settings: Settings { rate: scenario.rate, view_period: Duration::from_millis(500), ..Settings::default() },
+        out: out.to_owned(),
+        command: command(scenario.seed),
+        started_at: "2030-01-01T00:00:00Z".to_owned(),
+        facts: Vec::new(),
+    };
+    simulation.note("THE REFEREE'S TIME BEGINS");
+    let (_stop, stopped) = watch::channel(false);
+    let set = tokio::select! {
+        biased;
+        set = compare(comparison, stopped, &|_, _| {}) => set?,
+        never = reset_connections(simulation), if scenario.has_resets => never,
+    };
+    // In `ap` each side of a cut that stays has its own holder.
+    if other_mode == Mode::Cp || scenario.plan.faults.iter().all(|fault| fault.until_ms.is_some()) {
+        candidates.check_one_holder(&cluster).await?;
+    }
+    Ok((set, cluster.coverage()))
+}
+
+async fn reset_connections(simulation: &Simulation) -> RunSet {
+    let mut random = simulation.fork();
+    loop {
+        sleep(Duration::from_millis(random.random_range(1..1_000))).await;
+        simulation.reset_connection();
+    }
+}
+
+fn violation(judged: &JudgedRuns) -> Option<String> {
+    let broken = judged.findings[0].promises.iter().find(|it| it.promised && it.verdict == Verdict::Violated)?;
+    Some(format!("{}: {}", broken.id, broken.violations.first().map_or(&broken.detail, |first| &first.text)))
+}
+
+/// Shrinks a scenario that has failed, and returns the text for whoever has to mend it.
+pub fn report(scenario: &Scenario, run: &Run) -> String {
+    let kind = |run: &Run| run.failure.as_ref().map(|why| why.split(':').next().unwrap().replace(char::is_numeric, ""));
+    let (mut smallest, mut smallest_run) = (scenario.clone(), None);
+    let mut untried = smallest.simpler();
+    for _ in 0..SHRINK_RUNS_MAX {
+        let Some(simpler) = untried.pop() else { break };
+        let again = Run::of(&simpler);
+        if kind(&again) == kind(run) {
+            (untried, smallest, smallest_run) = (simpler.simpler(), simpler, Some(again));
+        }
+    }
+    let shown = smallest_run.as_ref().unwrap_or(run);
+    format!(
+        "seed {}: {}\n\nTo repeat it: {}\nIts trace.txt, and the referee's index.html if the run has ended: {}\n\n\
+         It still fails with only this, saved in {}:\n{smallest}\n{}\n\n{}",
+        scenario.seed,
+        run.failure.as_deref().unwrap_or_default(),
+        command(scenario.seed),
+        run.save(&scenario.seed.to_string()).display(),
+        shown.save(&format!("{}-shrunk", scenario.seed)).display(),
+        shown.failure.as_deref().unwrap_or_default(),
+        shown.trace[shown.trace.len().saturating_sub(LINES_SHOWN)..].join("\n"),
+    )
+}

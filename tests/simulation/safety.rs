@@ -1,0 +1,103 @@
+//! Raft's safety, checked from inside all nodes after every step (Ongaro 2014, figure 3.2).
+
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+
+use quorate_api::NodeId;
+use quorate_server::internals::raft::{LogId, RaftInsight, Table};
+
+/// All that nodes have shown so far.
+#[derive(Default)]
+pub struct RaftSafety {
+    /// The leader of each term.
+    leaders: BTreeMap<u64, NodeId>,
+    /// For each index at which a node was seen: the entry, the table, and the node.
+    applied: BTreeMap<u64, (LogId, Table, NodeId)>,
+    /// The last entry that each member has applied, in any of its processes.
+    last_applied: BTreeMap<NodeId, LogId>,
+    /// The state of each member's present process when it was last seen.
+    seen: BTreeMap<NodeId, (Option<LogId>, u64)>,
+    snapshots_sent: u64,
+}
+
+/// The rarer paths that a run has reached.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Coverage {
+    /// Leaders after the first.
+    pub elections: u64,
+    pub snapshots_sent: u64,
+    /// Members that have applied something, founders included.
+    pub members: u64,
+}
+
+impl RaftSafety {
+    pub fn note_start(&mut self, member: NodeId) {
+        self.seen.remove(&member);
+    }
+
+    pub fn observe(&mut self, member: NodeId, insight: Option<RaftInsight>) -> Result<(), String> {
+        let Some(RaftInsight { leads, last, applied, table, snapshots_sent }) = insight else { return Ok(()) };
+        let (applied_before, sent_before) = self.seen.insert(member, (applied, snapshots_sent)).unwrap_or_default();
+        self.snapshots_sent += snapshots_sent - sent_before;
+        if let Some(term) = leads {
+            self.check_leader(member, term, last)?;
+        }
+        if applied < applied_before {
+            return Err(format!("node {member} has gone back from {applied_before:?} to {applied:?}"));
+        }
+        if let Some(applied) = applied.filter(|_| applied != applied_before) {
+            self.check_table(member, applied, table)?;
+            // A snapshot is in the table a moment before the log is purged up to it.
+            if Some(applied) <= last {
+                self.last_applied.entry(member).and_modify(|known| *known = applied.max(*known)).or_insert(applied);
+            }
+        }
+        match self.last_applied.get(&member) {
+            Some(committed) if last.is_none_or(|last| last.index() < committed.index()) => {
+                Err(format!("node {member} has applied {committed}, and now its log ends at {last:?}"))
+            }
+            Some(_) | None => Ok(()),
+        }
+    }
+
+    /// Lets a member begin again with less than it had, because its disk was replaced.
+    pub fn forget(&mut self, member: NodeId) {
+        self.last_applied.remove(&member);
+    }
+
+    fn check_leader(&mut self, member: NodeId, term: u64, last: Option<LogId>) -> Result<(), String> {
+        match self.leaders.entry(term) {
+            Entry::Occupied(known) if *known.get() == member => return Ok(()),
+            Entry::Occupied(known) => return Err(format!("nodes {} and {member} both lead term {term}", known.get())),
+            Entry::Vacant(new) => new.insert(member),
+        };
+        // A leader that learns of its victory late may lack what a later one has committed.
+        let committed = self.applied.values().next_back().map(|(id, ..)| *id);
+        let is_latest = self.leaders.last_key_value().is_some_and(|(latest, _)| *latest == term);
+        if is_latest && last.map(|last| last.index()) < committed.map(|committed| committed.index()) {
+            return Err(format!("node {member} leads term {term} with a log up to {last:?}, short of {committed:?}"));
+        }
+        Ok(())
+    }
+
+    fn check_table(&mut self, member: NodeId, applied: LogId, table: Table) -> Result<(), String> {
+        match self.applied.entry(applied.index()) {
+            Entry::Vacant(new) => drop(new.insert((applied, table, member))),
+            Entry::Occupied(known) => {
+                let (other_id, other_table, other) = known.get();
+                if *other_id != applied {
+                    return Err(format!("node {member} has applied {applied}, and node {other} {other_id}"));
+                }
+                if *other_table != table {
+                    return Err(format!("nodes {other} and {member} have different tables at {applied}"));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    pub fn coverage(&self) -> Coverage {
+        let (elections, members) = ((self.leaders.len() as u64).saturating_sub(1), self.last_applied.len() as u64);
+        Coverage { elections, snapshots_sent: self.snapshots_sent, members }
+    }
+}

@@ -1,0 +1,125 @@
+//! Everything that a seed decides before its run begins.
+//!
+//! Each seed has only a few kinds of fault (swarm testing, Groce et al. 2012): with all kinds at
+//! once, one keeps the cluster from the states in which another does harm.
+
+use std::fmt;
+
+use quorate_api::Mode;
+use quorate_referee::{FaultKind, FaultKinds, FaultPlan, NodeEffect};
+use quorate_server::internals::world::Thresholds;
+use rand::seq::{IndexedRandom, SliceRandom};
+use rand::{RngExt, SeedableRng};
+
+use crate::machines::Random;
+
+/// The settings of one run.
+#[derive(Clone, Debug)]
+pub struct Scenario {
+    pub seed: u64,
+    /// The mode that the referee calls and judges. The candidates use the other one.
+    pub mode: Mode,
+    pub plan: FaultPlan,
+    /// The referee's calls a second.
+    pub rate: u32,
+    pub latency_ms_max: u64,
+    pub sync_ms_max: u64,
+    pub thresholds: Option<Thresholds>,
+    pub watch_history: usize,
+    /// The clocks of the nodes run fast or slow by up to so many millionths.
+    pub drift_ppm_max: i64,
+    /// Connections between nodes are reset now and then.
+    pub has_resets: bool,
+    /// The values of `--flaw`.
+    pub flaws: Vec<&'static str>,
+}
+
+impl Scenario {
+    pub fn draw(seed: u64) -> Self {
+        let random = &mut Random::seed_from_u64(seed);
+        let nodes = pick(random, &[3, 3, 3, 4, 5, 5]);
+        let mut kinds = FaultKind::ALL.into_iter().filter(|kind| kind.spec().least_nodes <= nodes).collect::<Vec<_>>();
+        kinds.shuffle(random);
+        kinds.truncate(random.random_range(1..=3));
+        let thresholds = Thresholds {
+            snapshot_every: pick(random, &[5, 30, 200]),
+            log_kept: pick(random, &[1, 10, 100]),
+            log_bytes: pick(random, &[2_000, 20_000, 1 << 20]),
+            cache_bytes: pick(random, &[200, 5_000, 1 << 20]),
+            journal_bytes: pick(random, &[512, 4_096, 65_536]),
+            kept_operations: pick(random, &[4, 50, 10_000]),
+            page_bytes: pick(random, &[300, 3_000, 100_000]),
+        };
+        Self {
+            seed,
+            mode: pick(random, &[Mode::Cp, Mode::Cp, Mode::Ap]),
+            plan: plan(kinds, nodes, seed, pick(random, &[1, 1, 3, 10])),
+            rate: pick(random, &[15, 30, 60]),
+            latency_ms_max: pick(random, &[1, 2, 5, 15]),
+            sync_ms_max: pick(random, &[0, 2, 10, 30]),
+            thresholds: random.random_ratio(7, 8).then_some(thresholds),
+            watch_history: pick(random, &[20, 200, 100_000]),
+            drift_ppm_max: pick(random, &[0, 0, 0, 20_000]),
+            has_resets: random.random_ratio(1, 4),
+            flaws: Vec::new(),
+        }
+    }
+
+    /// Returns the scenarios that lack one of this one's faults or oddities.
+    pub fn simpler(&self) -> Vec<Self> {
+        let mut simpler = Vec::new();
+        let mut add = |is_possible: bool, change: &dyn Fn(&mut Self)| {
+            if is_possible {
+                simpler.push(self.clone());
+                change(simpler.last_mut().unwrap());
+            }
+        };
+        for first in self.plan.faults.iter().filter(|fault| fault.id == fault.group) {
+            add(true, &|it| it.plan.faults.retain(|fault| fault.group != first.group));
+        }
+        add(self.has_resets, &|it| it.has_resets = false);
+        add(self.drift_ppm_max > 0, &|it| it.drift_ppm_max = 0);
+        add(self.thresholds.is_some(), &|it| it.thresholds = None);
+        simpler
+    }
+}
+
+fn pick<T: Copy>(random: &mut Random, values: &[T]) -> T {
+    *values.choose(random).unwrap()
+}
+
+/// Returns the referee's shortest plan for these faults. With a `speed` above 1, the faults of a
+/// longer plan come that much faster, so that each hits a cluster that has not recovered.
+fn plan(kinds: Vec<FaultKind>, nodes: usize, seed: u64, speed: u64) -> FaultPlan {
+    // Two such faults at once could take the majority away for good.
+    let is_final = |kind: &FaultKind| {
+        kind.outlasts_run() || kind.actions().iter().any(|action| action.effect() == NodeEffect::Removes)
+    };
+    let speed = if kinds.iter().any(is_final) { 1 } else { speed };
+    let kinds = FaultKinds(kinds);
+    let mut plan = (16 * speed..).find_map(|seconds| FaultPlan::new(&kinds, seconds, nodes, seed).ok()).unwrap();
+    let last_ms = plan.faults.iter().filter_map(|fault| fault.until_ms).max().unwrap_or(0);
+    for fault in &mut plan.faults {
+        (fault.at_ms, fault.until_ms) = (fault.at_ms / speed, fault.until_ms.map(|until| until / speed));
+    }
+    plan.length_ms -= last_ms - last_ms / speed;
+    plan
+}
+
+impl fmt::Display for Scenario {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { mode, plan, rate, latency_ms_max, sync_ms_max, watch_history, drift_ppm_max, .. } = self;
+        write!(f, "{mode} on {} nodes, {rate} calls a second, ", plan.nodes)?;
+        write!(
+            f,
+            "latency up to {latency_ms_max} ms, syncs up to {sync_ms_max} ms, drift up to {drift_ppm_max} ppm, "
+        )?;
+        writeln!(f, "resets: {}, history: {watch_history}, flaws: {:?}", self.has_resets, self.flaws)?;
+        self.thresholds.iter().try_for_each(|thresholds| writeln!(f, "  {thresholds:?}"))?;
+        for fault in &plan.faults {
+            let until = fault.until_ms.map_or("the end".to_owned(), |until| format!("{until} ms"));
+            writeln!(f, "  {} from {} ms to {until}: {}", fault.kind, fault.at_ms, fault.action.name())?;
+        }
+        Ok(())
+    }
+}

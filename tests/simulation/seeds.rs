@@ -1,0 +1,74 @@
+//! Runs of random scenarios.
+
+use std::ops::Range;
+use std::time::{Duration, Instant};
+
+use crate::run::{Run, report};
+use crate::scenario::Scenario;
+
+/// The seeds of `cargo test`.
+const DEFAULT_SEEDS: u64 = 6;
+
+fn setting(name: &str) -> Option<u64> {
+    std::env::var(name).ok().map(|text| text.parse().unwrap_or_else(|_| panic!("{name} has to be a number")))
+}
+
+fn seeds() -> Range<u64> {
+    let first = setting("QUORATE_FIRST_SEED").unwrap_or(1);
+    first..first + setting("QUORATE_SEEDS").unwrap_or(DEFAULT_SEEDS)
+}
+
+/// Totals of many runs.
+#[derive(Debug, Default)]
+struct Totals {
+    runs: u64,
+    simulated: Duration,
+    /// Runs in which the referee had the cases to judge every promise.
+    decided: u64,
+    with_election: u64,
+    with_snapshot_transfer: u64,
+    with_new_member: u64,
+}
+
+/// Without `QUORATE_SEEDS`, each seed also runs twice. `QUORATE_SECONDS` ends a long run early.
+#[test]
+fn seeds_keep_every_promise() {
+    let (began, limit) = (Instant::now(), setting("QUORATE_SECONDS").map_or(Duration::MAX, Duration::from_secs));
+    let (mut totals, mut failed) = (Totals::default(), Vec::new());
+    for seed in seeds().take_while(|_| began.elapsed() < limit) {
+        let scenario = Scenario::draw(seed);
+        let run = Run::of(&scenario);
+        totals.runs += 1;
+        totals.simulated += run.simulated;
+        totals.decided += u64::from(run.judged.is_some() && run.doubt().is_none());
+        totals.with_election += u64::from(run.coverage.elections > 0);
+        totals.with_snapshot_transfer += u64::from(run.coverage.snapshots_sent > 0);
+        totals.with_new_member += u64::from(run.coverage.members > scenario.plan.nodes as u64);
+        if let Some(doubt) = run.doubt() {
+            println!("seed {seed} leaves open: {doubt}");
+        }
+        if let Some(why) = &run.failure {
+            println!("seed {seed} FAILS: {why}");
+            failed.push((scenario, run));
+        } else if setting("QUORATE_SEEDS").is_none() {
+            assert_repeats(&scenario, &run);
+        }
+    }
+    let speed = totals.simulated.as_secs_f64() / began.elapsed().as_secs_f64();
+    println!("{totals:?}, {speed:.1} simulated seconds a second");
+    if let Some((scenario, run)) = failed.first() {
+        let seeds = failed.iter().map(|(scenario, _)| scenario.seed).collect::<Vec<_>>();
+        panic!("these seeds fail: {seeds:?}\n\n{}", report(scenario, run));
+    }
+}
+
+/// Runs a scenario again, and asserts that it sends and writes the same bytes at the same times.
+fn assert_repeats(scenario: &Scenario, first: &Run) {
+    let second = Run::of(scenario);
+    let parting = first.trace.iter().zip(&second.trace).find(|(one, other)| one != other);
+    assert!(
+        first.digest == second.digest && parting.is_none(),
+        "seed {} gave two different runs: something has not come from its world. They part before {parting:#?}",
+        scenario.seed
+    );
+}

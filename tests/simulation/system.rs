@@ -1,0 +1,244 @@
+//! A simulated cluster as a system for the referee, which brings the workload, the faults and the
+//! promises.
+
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use async_trait::async_trait;
+use clap::ValueEnum;
+use quorate_api::{DiskFault, Mode, NodeId};
+use quorate_client::{Call, CallOptions};
+use quorate_referee::internals::systems::{
+    Guarantees, RegistryClient, default_promises, open_watch, read_conflicts, read_view,
+};
+use quorate_referee::{
+    Abilities, ActionName, BrokenLinks, Conflict, CorruptionOutcome, Promises, Reach, Running, System, SystemClient,
+    View, Watcher,
+};
+use rand::RngExt;
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::cluster::{Cluster, POLL_PERIOD};
+use crate::machines::{Process, Random, Simulation, lock};
+use crate::scenario::Scenario;
+
+const START_TIMEOUT: Duration = Duration::from_secs(30);
+/// The time that a link has to carry a probe and its echo.
+const PROBE_TIMEOUT: Duration = Duration::from_millis(400);
+/// The time in which a peer stores that it has heard a start, or refuses one.
+const HANDSHAKE_TIME: Duration = Duration::from_secs(2);
+
+/// The cluster of a scenario. Clones share it.
+#[derive(Clone)]
+pub struct SimulatedSystem {
+    pub cluster: Arc<Cluster>,
+    mode: Mode,
+    has_drift: bool,
+    random: Arc<Mutex<Random>>,
+}
+
+impl SimulatedSystem {
+    /// Starts the nodes, and waits until they serve.
+    pub async fn new(simulation: &Simulation, test: &Process, scenario: &Scenario) -> anyhow::Result<Self> {
+        let Scenario { thresholds, watch_history, drift_ppm_max, sync_ms_max, .. } = *scenario;
+        let flaws = scenario.flaws.clone();
+        let cluster = Arc::new(Cluster::new(simulation, test, scenario.plan.nodes, move |config| {
+            (config.thresholds, config.watch_history) = (thresholds, watch_history);
+            config.flaws = flaws.iter().map(|flaw| ValueEnum::from_str(flaw, false).unwrap()).collect();
+        }));
+        let mut random = simulation.fork();
+        simulation.set_latency(scenario.latency_ms_max);
+        for node in cluster.nodes.values() {
+            node.machine.change_disk(|disk| disk.sync_ms_max = sync_ms_max);
+            node.machine.set_drift(random.random_range(-drift_ppm_max..=drift_ppm_max));
+        }
+        timeout(START_TIMEOUT, cluster.start_all()).await??;
+        Ok(Self { cluster, mode: scenario.mode, has_drift: drift_ppm_max > 0, random: Arc::new(random.into()) })
+    }
+
+    fn is_likely(&self, one_in: u32) -> bool {
+        lock(&self.random).random_ratio(1, one_in)
+    }
+}
+
+#[async_trait]
+impl System for SimulatedSystem {
+    fn name(&self) -> &str {
+        self.mode.as_str()
+    }
+
+    fn promises(&self) -> Promises {
+        // The referee measures leases by the true clock. Under drift the candidates judge them.
+        let promises = default_promises(self.mode);
+        if self.has_drift { Promises { lease_lives: false, lease_ends: false, ..promises } } else { promises }
+    }
+
+    fn abilities(&self) -> Abilities {
+        Abilities { conflicts: self.mode == Mode::Ap, leader: self.mode == Mode::Cp, ..Abilities::ALL }
+    }
+
+    async fn start(&self, _: usize, _: u64) -> anyhow::Result<Box<dyn Running>> {
+        Ok(Box::new(self.clone()))
+    }
+}
+
+#[async_trait]
+impl Running for SimulatedSystem {
+    fn nodes(&self) -> Vec<NodeId> {
+        self.cluster.nodes.keys().copied().collect()
+    }
+
+    fn client(&self, node: NodeId) -> Box<dyn SystemClient> {
+        Box::new(RegistryClient::new(self.cluster.nodes[&node].caller.clone(), self.mode, Guarantees::default()))
+    }
+
+    async fn leader(&self) -> Option<NodeId> {
+        self.cluster.leader()
+    }
+
+    fn cannot(&self, _: ActionName) -> Option<String> {
+        None
+    }
+
+    async fn set_links(&self, links: &BrokenLinks) -> anyhow::Result<()> {
+        self.cluster.set_links(links);
+        Ok(())
+    }
+
+    async fn reached(&self, node: NodeId, deadline: Instant) -> anyhow::Result<Reach> {
+        let options = CallOptions::within(deadline - Instant::now());
+        let probes = self.cluster.nodes[&node].caller.call(Call::probe(PROBE_TIMEOUT), &options).await?;
+        let answered =
+            probes.into_iter().filter_map(|(member, answers)| self.cluster.node_of(member).filter(|_| answers));
+        Ok(Reach { fully: answered.collect(), ..Reach::default() })
+    }
+
+    fn runs(&self, node: NodeId) -> bool {
+        self.cluster.nodes[&node].machine.is_running()
+    }
+
+    /// Kills the process, takes the power from its machine, or stops the node in good order.
+    async fn kill(&self, node: NodeId) -> anyhow::Result<()> {
+        let machine = &self.cluster.nodes[&node].machine;
+        if self.is_likely(3) {
+            machine.cut_power()
+        } else {
+            machine.kill()
+        }
+        Ok(())
+    }
+
+    /// Starts a node, which may lose its power once more while it reads and repairs its files.
+    async fn restart(&self, id: NodeId) -> anyhow::Result<()> {
+        let node = &self.cluster.nodes[&id];
+        if self.is_likely(4) {
+            self.cluster.start(id);
+            let time = Duration::from_millis(1 << lock(&self.random).random_range(1..8));
+            sleep(time).await;
+            node.machine.cut_power();
+        }
+        self.cluster.start(id);
+        node.wait_until_ready(Some(self.mode)).await
+    }
+
+    async fn cut_power(&self, node: NodeId) -> anyhow::Result<()> {
+        self.cluster.nodes[&node].machine.cut_power();
+        Ok(())
+    }
+
+    async fn pause(&self, node: NodeId) -> anyhow::Result<()> {
+        self.cluster.nodes[&node].machine.set_paused(true);
+        Ok(())
+    }
+
+    async fn resume(&self, node: NodeId) -> anyhow::Result<()> {
+        self.cluster.nodes[&node].machine.set_paused(false);
+        Ok(())
+    }
+
+    async fn transfer(&self, to: NodeId) -> anyhow::Result<()> {
+        self.cluster.client.call(Call::transfer_leader(Some(self.cluster.nodes[&to].member()))).await?;
+        while self.cluster.leader() != Some(to) {
+            sleep(POLL_PERIOD).await;
+        }
+        Ok(())
+    }
+
+    async fn skew(&self, node: NodeId, offset_ms: i64) -> anyhow::Result<()> {
+        self.cluster.nodes[&node].machine.set_skew(offset_ms);
+        Ok(())
+    }
+
+    async fn remove(&self, node: NodeId) -> anyhow::Result<()> {
+        Ok(self.cluster.remove(node).await?)
+    }
+
+    async fn replace(&self, node: NodeId) -> anyhow::Result<()> {
+        self.cluster.replace(node).await
+    }
+
+    /// Fills the disk, or lets its syncs fail.
+    async fn fill_disk(&self, node: NodeId) -> anyhow::Result<()> {
+        let is_full = self.is_likely(2);
+        self.cluster.nodes[&node].machine.change_disk(|disk| (disk.is_full, disk.is_failing) = (is_full, !is_full));
+        Ok(())
+    }
+
+    async fn empty_disk(&self, node: NodeId) -> anyhow::Result<String> {
+        let machine = &self.cluster.nodes[&node].machine;
+        machine.kill();
+        machine.change_disk(|disk| (disk.is_full, disk.is_failing) = (false, false));
+        Ok(machine.last_words())
+    }
+
+    async fn set_disk(&self, node: NodeId, DiskFault { hang, sync_delay_ms }: DiskFault) -> anyhow::Result<()> {
+        self.cluster.nodes[&node].machine.change_disk(|disk| (disk.hangs, disk.sync_delay_ms) = (hang, sync_delay_ms));
+        Ok(())
+    }
+
+    /// Starts a node on an empty disk, or on a copy from before a start that its peers have heard.
+    /// They have to refuse it (protocol T4 and T9).
+    async fn corrupt(&self, id: NodeId, _: u64) -> anyhow::Result<CorruptionOutcome> {
+        let node = &self.cluster.nodes[&id];
+        let copy = self.is_likely(2).then(|| node.machine.copy_disk());
+        if copy.is_some() {
+            self.cluster.start(id);
+            node.wait_until_ready(None).await?;
+            sleep(HANDSHAKE_TIME).await;
+            node.machine.kill();
+        }
+        self.cluster.replace_disk(id, copy);
+        self.cluster.start(id);
+        let serves = timeout(HANDSHAKE_TIME, node.wait_until_ready(Some(Mode::Cp))).await;
+        anyhow::ensure!(!matches!(serves, Ok(Ok(()))), "it serves cp from a disk that has gone back");
+        node.machine.kill();
+        Ok(CorruptionOutcome::Refused("its peers have refused its disk".to_owned()))
+    }
+
+    async fn view(&self, node: NodeId, deadline: Instant) -> anyhow::Result<View> {
+        let view = read_view(&self.cluster.nodes[&node].caller, self.mode, node, deadline).await?;
+        Ok(View { leader: view.leader.and_then(|member| self.cluster.node_of(member)), ..view })
+    }
+
+    async fn conflicts(&self, node: NodeId, deadline: Instant) -> anyhow::Result<Option<Vec<Conflict>>> {
+        match self.mode {
+            Mode::Cp => Ok(None),
+            Mode::Ap => read_conflicts(&self.cluster.nodes[&node].caller, deadline).await.map(Some),
+        }
+    }
+
+    async fn watch(
+        &self,
+        node: NodeId,
+        after: Option<&str>,
+        prefix: Option<&str>,
+        deadline: Instant,
+    ) -> anyhow::Result<Box<dyn Watcher>> {
+        open_watch(&self.cluster.nodes[&node].caller, self.mode, after, prefix, deadline).await
+    }
+
+    /// Leaves the nodes running: the candidates are judged afterwards.
+    async fn stop(self: Box<Self>) -> anyhow::Result<()> {
+        Ok(())
+    }
+}
