@@ -122,13 +122,12 @@ pub mod internals {
     pub mod world {
         pub use crate::node::config::Thresholds;
         pub use crate::world::clock::{Clock, SystemClock};
-        pub use crate::world::disk::{
-            Database, DatabaseBatch, DatabaseError, DatabaseRow, Disk, DiskFile, DiskSpace, SystemDisk,
-        };
+        pub use crate::world::disk::{Database, DatabaseBatch, DatabaseError, DatabaseRow, Disk, DiskFile, DiskSpace};
         pub use crate::world::network::{
             BoundAddress, CallerListener, CallerStream, IncomingStream, ReadHalf, StreamListener, SystemTransport,
             Transport, WriteHalf,
         };
+        pub use crate::world::system_disk::SystemDisk;
         pub use crate::world::threads::{BlockingWork, Threads};
     }
 

@@ -119,12 +119,15 @@ impl Running for SimulatedSystem {
 
     /// Kills the process, takes the power from its machine, or stops the node in good order.
     async fn kill(&self, node: NodeId) -> anyhow::Result<()> {
-        let machine = &self.cluster.nodes[&node].machine;
-        if self.is_likely(3) {
-            machine.cut_power()
-        } else {
-            machine.kill()
+        let node = &self.cluster.nodes[&node];
+        if self.is_likely(4) {
+            // A supervisor waits a while for the end after SIGTERM.
+            let _ = timeout(HANDSHAKE_TIME, node.terminate()).await;
         }
+        if self.is_likely(3) {
+            node.machine.cut_power();
+        }
+        node.machine.kill();
         Ok(())
     }
 

@@ -191,7 +191,7 @@ mod tests {
     use std::fs;
 
     use super::*;
-    use crate::world::disk::SystemDisk;
+    use crate::world::system_disk::SystemDisk;
 
     fn at(ms: u64, wall_ms: u64) -> Now {
         Now { ms, wall_ms }

@@ -13,7 +13,8 @@ use super::config::Config;
 use crate::net::links::{Purpose, REPLACE_NODE};
 use crate::net::peers::{Admission, AdmissionRule};
 use crate::world::World;
-use crate::world::disk::{Disk, SystemDisk};
+use crate::world::disk::Disk;
+use crate::world::system_disk::SystemDisk;
 
 /// The version of the layout of a data directory.
 const FORMAT: u32 = 3;

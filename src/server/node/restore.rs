@@ -19,7 +19,7 @@ use super::identity::{self, IdentityError, InitialCluster, StoredIdentity};
 use crate::raft::RaftStartError;
 use crate::raft::backup::{self, BackupError, Survivor};
 use crate::raft::log::durable::DataOwner;
-use crate::world::disk::SystemDisk;
+use crate::world::system_disk::SystemDisk;
 
 /// The greatest revision that a restore continues from. Doubles are exact up to 2^53, and that
 /// leaves room for 7 * 10^12 changes.

@@ -47,7 +47,7 @@ impl StartsFile {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::world::disk::SystemDisk;
+    use crate::world::system_disk::SystemDisk;
 
     #[test]
     fn a_torn_id_costs_no_other_id() {

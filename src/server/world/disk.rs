@@ -4,12 +4,8 @@
 //! directory up to its last sync. Of anything later, any part may survive.
 
 use std::any::Any;
-use std::fs::{self, File, TryLockError};
 use std::io;
-use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
-
-use rustix::fs::{FallocateFlags, fallocate, statvfs};
 
 /// A file system.
 pub trait Disk: Send + Sync + 'static {
@@ -100,78 +96,4 @@ pub enum DatabaseError {
 pub struct DiskSpace {
     pub free: u64,
     pub total: u64,
-}
-
-/// The operating system's files, and sled.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct SystemDisk;
-
-impl Disk for SystemDisk {
-    fn create_directory(&self, path: &Path) -> io::Result<()> {
-        if path.is_file() { Err(io::ErrorKind::NotADirectory.into()) } else { fs::create_dir_all(path) }
-    }
-
-    fn list(&self, directory: &Path) -> io::Result<Vec<PathBuf>> {
-        fs::read_dir(directory)?.map(|entry| Ok(entry?.path())).collect()
-    }
-
-    fn sync_directory(&self, path: &Path) -> io::Result<()> {
-        File::open(path)?.sync_all()
-    }
-
-    fn open(&self, path: &Path) -> io::Result<Box<dyn DiskFile>> {
-        Ok(Box::new(File::options().read(true).write(true).create(true).truncate(false).open(path)?))
-    }
-
-    fn read(&self, path: &Path) -> io::Result<Vec<u8>> {
-        fs::read(path)
-    }
-
-    fn len(&self, path: &Path) -> Option<u64> {
-        fs::metadata(path).ok().map(|metadata| metadata.len())
-    }
-
-    fn copy(&self, from: &Path, to: &Path) -> io::Result<()> {
-        fs::copy(from, to).map(drop)
-    }
-
-    fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        fs::rename(from, to)
-    }
-
-    fn remove(&self, path: &Path) -> io::Result<()> {
-        fs::remove_file(path).or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })
-    }
-
-    fn space(&self, directory: &Path) -> DiskSpace {
-        let bytes = |disk: rustix::fs::StatVfs| (disk.f_bavail * disk.f_frsize, disk.f_blocks * disk.f_frsize);
-        let (free, total) = statvfs(directory).map(bytes).unwrap_or_default();
-        DiskSpace { free, total }
-    }
-
-    fn open_database(&self, directory: &Path) -> Result<Box<dyn Database>, DatabaseError> {
-        super::sled::open(directory)
-    }
-}
-
-impl DiskFile for File {
-    fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
-        self.write_all_at(bytes, offset)
-    }
-
-    fn sync(&self) -> io::Result<()> {
-        self.sync_data()
-    }
-
-    fn allocate(&self, len: u64) -> io::Result<()> {
-        Ok(fallocate(self, FallocateFlags::empty(), 0, len)?)
-    }
-
-    fn try_lock(&self) -> io::Result<bool> {
-        match File::try_lock(self) {
-            Ok(()) => Ok(true),
-            Err(TryLockError::WouldBlock) => Ok(false),
-            Err(TryLockError::Error(error)) => Err(error),
-        }
-    }
 }

@@ -5,7 +5,7 @@
 //! Timeouts are tokio's, whose clock a simulation controls.
 //!
 //! - [`network`]: TCP streams between addresses
-//! - [`disk`]: files, and the database that [`sled`] is in production
+//! - [`disk`]: files and databases. In production they are [`system_disk`] and [`sled`]
 //! - [`clock`]: the wall clock, and the time since boot
 //! - [`threads`]: work that blocks, and how it waits
 
@@ -15,6 +15,7 @@ pub mod clock;
 pub mod disk;
 pub mod network;
 pub mod sled;
+pub mod system_disk;
 pub mod threads;
 
 use std::io;
@@ -27,8 +28,9 @@ use tokio::sync::oneshot;
 use tokio::task::unconstrained;
 
 use self::clock::{Clock, SystemClock};
-use self::disk::{Disk, SystemDisk};
+use self::disk::Disk;
 use self::network::{SystemTransport, Transport};
+use self::system_disk::SystemDisk;
 use self::threads::{SystemThreads, Threads};
 use crate::panics::end_process;
 

@@ -6,7 +6,7 @@ use std::sync::Once;
 use std::time::{Duration, Instant};
 use std::{fs, io, thread};
 
-use super::disk::{Database, DatabaseBatch, DatabaseError, DatabaseRow, Disk, SystemDisk};
+use super::disk::{Database, DatabaseBatch, DatabaseError, DatabaseRow, Disk};
 use crate::panics;
 
 /// So large that no leaf of sixteen full values becomes a blob file, which sled never syncs.
@@ -22,11 +22,11 @@ struct SledTree {
     db: sled::Db,
 }
 
-pub(super) fn open(path: &Path) -> Result<Box<dyn Database>, DatabaseError> {
-    remove_unfinished(path).map_err(DatabaseError::Unusable)?;
+pub(super) fn open(disk: &dyn Disk, path: &Path) -> Result<Box<dyn Database>, DatabaseError> {
+    remove_unfinished(disk, path).map_err(DatabaseError::Unusable)?;
     let db = match open_unlocked(path) {
         // sled rebuilds its index snapshots from the data when they are missing.
-        Err(DatabaseError::Damaged(_)) if remove_index(&SystemDisk, path).map_err(DatabaseError::Unusable)? => {
+        Err(DatabaseError::Damaged(_)) if remove_index(disk, path).map_err(DatabaseError::Unusable)? => {
             open_once(path)?
         }
         other => other?,
@@ -93,9 +93,9 @@ fn to_io(e: sled::Error) -> io::Error {
 
 /// Removes `snap.<lsn>.generating`: a kill while sled opens leaves it incomplete, and the next open
 /// would fail.
-fn remove_unfinished(path: &Path) -> io::Result<()> {
+fn remove_unfinished(disk: &dyn Disk, path: &Path) -> io::Result<()> {
     let is_unfinished = |file: &Path| is_index(file) && file.extension().is_some_and(|end| end == "generating");
-    SystemDisk.list(path)?.iter().filter(|file| is_unfinished(file)).try_for_each(fs::remove_file)
+    disk.list(path)?.iter().filter(|file| is_unfinished(file)).try_for_each(fs::remove_file)
 }
 
 /// Removes sled's index snapshots, and returns whether there were any.

@@ -153,7 +153,7 @@ mod tests {
 
     use super::*;
     use crate::raft::types::{LogId, Proposal};
-    use crate::world::disk::SystemDisk;
+    use crate::world::system_disk::SystemDisk;
 
     fn entry(index: u64, content: &[u8]) -> LogEntry {
         let proposal = Proposal::from_bytes(Bytes::copy_from_slice(content));
