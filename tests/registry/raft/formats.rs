@@ -427,9 +427,9 @@ async fn a_data_directory_has_its_golden_bytes() {
 /// Gives a closed log a journal with this entry. A real generation is random; a new file's is 0.
 fn replace_journal(log: &Path, entry: &LogEntry) {
     fs::remove_file(log.join("journal")).unwrap();
-    let mut journal = Journal::open(&SystemDisk, &log.join("journal"), 0).unwrap();
+    // Short: more zeros after the record would look like more records of this generation.
+    let mut journal = Journal::open(&SystemDisk, &log.join("journal"), 128).unwrap();
     journal.push(entry);
-    // The file ends with the record: zeros would look like more records of this generation.
     journal.write().unwrap();
     let mut disk = SledDatabase::open(&SystemDisk, log, Box::new(Fdatasync)).unwrap();
     let generation = disk.get(JOURNAL).unwrap().unwrap();
