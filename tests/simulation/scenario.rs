@@ -26,7 +26,8 @@ pub struct Scenario {
     pub sync_ms_max: u64,
     pub thresholds: Option<Thresholds>,
     pub watch_history: usize,
-    /// The clocks of the nodes run fast or slow by up to so many millionths.
+    /// The clocks of the nodes run slow by up to so many millionths. None runs fast, since the
+    /// referee allows for no drift when it measures leases. The candidates do, and drift both ways.
     pub drift_ppm_max: i64,
     /// Connections between nodes are reset now and then.
     pub has_resets: bool,

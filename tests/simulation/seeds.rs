@@ -44,7 +44,7 @@ fn seeds_keep_every_promise() {
         totals.with_election += u64::from(run.coverage.elections > 0);
         totals.with_snapshot_transfer += u64::from(run.coverage.snapshots_sent > 0);
         totals.with_new_member += u64::from(run.coverage.members > scenario.plan.nodes as u64);
-        if let Some(doubt) = run.doubt() {
+        if let Some(doubt) = run.doubt().filter(|_| seeds().end - seeds().start < 100) {
             println!("seed {seed} leaves open: {doubt}");
         }
         if let Some(why) = &run.failure {

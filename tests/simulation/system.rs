@@ -33,7 +33,6 @@ const HANDSHAKE_TIME: Duration = Duration::from_secs(2);
 pub struct SimulatedSystem {
     pub cluster: Arc<Cluster>,
     mode: Mode,
-    has_drift: bool,
     random: Arc<Mutex<Random>>,
 }
 
@@ -44,16 +43,18 @@ impl SimulatedSystem {
         let flaws = scenario.flaws.clone();
         let cluster = Arc::new(Cluster::new(simulation, test, scenario.plan.nodes, move |config| {
             (config.thresholds, config.watch_history) = (thresholds, watch_history);
+            // For the probes of links.
+            config.faults_enabled = true;
             config.flaws = flaws.iter().map(|flaw| ValueEnum::from_str(flaw, false).unwrap()).collect();
         }));
         let mut random = simulation.fork();
         simulation.set_latency(scenario.latency_ms_max);
         for node in cluster.nodes.values() {
             node.machine.change_disk(|disk| disk.sync_ms_max = sync_ms_max);
-            node.machine.set_drift(random.random_range(-drift_ppm_max..=drift_ppm_max));
+            node.machine.set_drift(random.random_range(-drift_ppm_max..=0));
         }
         timeout(START_TIMEOUT, cluster.start_all()).await??;
-        Ok(Self { cluster, mode: scenario.mode, has_drift: drift_ppm_max > 0, random: Arc::new(random.into()) })
+        Ok(Self { cluster, mode: scenario.mode, random: Arc::new(random.into()) })
     }
 
     fn is_likely(&self, one_in: u32) -> bool {
@@ -68,9 +69,7 @@ impl System for SimulatedSystem {
     }
 
     fn promises(&self) -> Promises {
-        // The referee measures leases by the true clock. Under drift the candidates judge them.
-        let promises = default_promises(self.mode);
-        if self.has_drift { Promises { lease_lives: false, lease_ends: false, ..promises } } else { promises }
+        default_promises(self.mode)
     }
 
     fn abilities(&self) -> Abilities {

@@ -82,7 +82,10 @@ fn changes_of<'a>(received: &ReceivedEvent<'a>) -> &'a [WatchedChange] {
 impl<'t> WatcherCheck<'t> {
     /// Applies one stream, and compares its node's views. Returns how many of them came too late.
     fn stream(&mut self, stream: &[ReceivedEvent<'t>], judgement: &mut Judgement) -> usize {
-        let (node, end) = (stream[0].node, stream[stream.len() - 1].at);
+        let (node, begin, end) = (stream[0].node, stream[0].at, stream[stream.len() - 1].at);
+        // A machine that loses its power closes nothing, so a stream can outlast its process.
+        let kills = self.timeline.faults.felt().filter(|fault| fault.kills() && fault.nodes.contains(&node));
+        let end = kills.map(|fault| fault.felt(end).from).filter(|killed| *killed > begin).fold(end, u64::min);
         // With one order, a node may wait for what the watcher has seen elsewhere until its first
         // event. Without, it continues at once or asks for a resync.
         let is_prompt = !self.timeline.one_order() && !stream.iter().any(|other| *other.event == WatcherEvent::Resync);
