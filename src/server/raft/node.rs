@@ -13,7 +13,7 @@ use openraft::{Config, SnapshotPolicy};
 use quorate_api::{Consistency, CpStatus, DiskFault, DiskStatus, FailureReason, NodeId, Role, UnixMillis};
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::task::AbortHandle;
-use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tokio::time::{Instant, sleep, timeout_at};
 
 use super::backup::BackupDraft;
 use super::election::Elector;
@@ -552,18 +552,28 @@ impl RaftNode {
         let Some(applied) = self.registry.view.now().applied else { return Err(FailureReason::Starting) };
         let is_new = |snapshot: Option<LogId>| snapshot.filter(|snapshot| snapshot.index() >= applied.index());
         let mut metrics = self.raft.metrics();
-        let taken = async {
+        let appeared = async {
             loop {
                 if let Some(snapshot) = is_new(metrics.borrow_and_update().snapshot) {
                     return Ok(snapshot.index());
                 }
-                // Requested again each time: a snapshot that was already under way may be too old.
+                metrics.changed().await.map_err(|e| internal(&e))?;
+            }
+        };
+        // Requested again and again: a snapshot that was already under way may be too old. But not
+        // at each change of the metrics: a request causes one, and this loop would never wait.
+        let requests = async {
+            loop {
                 self.registry.view.want_snapshot(true);
                 self.raft.trigger().snapshot().await.map_err(|e| internal(&e))?;
-                let changed = timeout(SNAPSHOT_POLL, metrics.changed()).await;
-                if let Ok(Err(e)) = changed {
-                    return Err(internal(&e));
-                }
+                tokio::time::sleep(SNAPSHOT_POLL).await;
+            }
+        };
+        let taken = async {
+            tokio::select! {
+                biased;
+                taken = appeared => taken,
+                failed = requests => failed,
             }
         };
         let taken = timeout_at(deadline, taken).await.unwrap_or(Err(FailureReason::Timeout));
