@@ -11,8 +11,7 @@ use bytes::BytesMut;
 use quorate_server::internals::net::{
     DialError, FaultTable, HelloReply, Links, NodeIdentity, NodeInfo, Purpose, encode_frame, to_payload,
 };
-use test_support::test_world;
-use test_support::until;
+use test_support::{test_world, until};
 
 use super::http::stream::Stream;
 use super::nodes::{Nodes, free_port, http, listing, quorate, stderr};
@@ -45,35 +44,6 @@ fn lose_disk(nodes: &mut Nodes, at: usize) {
     nodes.kill(at);
     fs::remove_dir_all(nodes.data(at)).unwrap();
     nodes.restart(at);
-}
-
-#[test]
-fn a_majority_with_empty_disks_founds_nothing_beside_the_survivor() {
-    // The survivor has the highest id once, and once the lowest, which is the id that founds a
-    // cluster.
-    for survivor in [2, 0] {
-        let mut nodes = Nodes::start(3, &[]);
-        register(&nodes, 0, "kept");
-        until("the survivor has it", || owner(&nodes, survivor, "kept", "stale") == 200);
-        let lost = (0..3).filter(|at| *at != survivor).collect::<Vec<_>>();
-        lost.iter().for_each(|at| nodes.kill(*at));
-        lost.iter().for_each(|at| fs::remove_dir_all(nodes.data(*at)).unwrap());
-        lost.iter().for_each(|at| nodes.restart(*at));
-        for at in &lost {
-            waits(&nodes, *at, "has come back with an empty disk");
-        }
-        sleep(A_WHILE);
-        for at in lost {
-            waits(&nodes, at, "has come back with an empty disk");
-            for path in ["/v1/cp/names/kept?consistency=stale", "/v1/ap/names/kept"] {
-                let answer = http(nodes.http_port(at), "GET", path, "").unwrap();
-                assert_eq!((answer.status, answer.json()["code"].as_str()), (503, Some("starting")), "{path}");
-            }
-            assert_eq!(http(nodes.http_port(at), "GET", "/livez", "").unwrap().status, 200);
-        }
-        assert_eq!(owner(&nodes, survivor, "kept", "stale"), 200);
-        assert_eq!(http(nodes.http_port(survivor), "GET", "/readyz", "").unwrap().status, 503);
-    }
 }
 
 #[test]

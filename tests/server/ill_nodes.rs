@@ -1,10 +1,9 @@
-//! A healthy majority is enough: real processes with disks that hang or are slow, a frozen leader,
-//! and long round trips (protocol C13 to C15).
+//! A healthy majority is enough: real processes with a leader whose disk hangs (protocol C15), and
+//! with large answers.
 
-use std::thread::{scope, sleep};
+use std::thread::scope;
 use std::time::{Duration, Instant};
 
-use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 use test_support::until;
 
@@ -121,92 +120,6 @@ fn a_leader_whose_disk_hangs_hands_over_on_request_and_is_removed_and_stopped() 
 }
 
 #[test]
-fn c13_with_syncs_of_a_second_a_leader_is_elected_and_stays_and_acknowledges_writes() {
-    let mut nodes = Nodes::start(3, &FAULTS);
-    let old = leader(&nodes, 0, None);
-    write(&nodes, old, "before");
-    (0..3).for_each(|at| set_faults(&nodes, at, json!({"disk": {"sync_delay_ms": 1_000}})));
-    nodes.kill(old);
-    let through = (old + 1) % 3;
-    write(&nodes, through, "after");
-    let term = status(&nodes, through)["term"].clone();
-    for at in [through, (old + 2) % 3] {
-        let answer = register(&nodes, at, &format!("through-{at}"), 9_000);
-        assert_eq!(answer.status, 201, "{answer:?}");
-    }
-    assert_eq!(status(&nodes, through)["term"], term);
-}
-
-#[test]
-fn c15_the_lead_does_not_circle_when_all_disks_are_slow() {
-    let nodes = Nodes::start(3, &FAULTS);
-    write(&nodes, 0, "before");
-    let term = status(&nodes, 0)["term"].clone();
-    (0..3).for_each(|at| set_faults(&nodes, at, json!({"disk": {"sync_delay_ms": 1_000}})));
-    scope(|threads| {
-        for at in 0..3 {
-            let nodes = &nodes;
-            threads.spawn(move || {
-                // Each write comes in the middle of another one's sync.
-                sleep(Duration::from_millis(300 * at as u64));
-                for round in 0..2 {
-                    let answer = register(nodes, at, &format!("n{at}-{round}"), 9_000);
-                    assert_eq!(answer.status, 201, "{answer:?}");
-                }
-            });
-        }
-    });
-    assert_eq!(status(&nodes, 0)["term"], term);
-}
-
-#[test]
-fn c14_at_a_round_trip_of_250_ms_a_leader_stays_and_serves_and_is_replaced() {
-    let mut nodes = Nodes::start(3, &FAULTS);
-    create_lease(&nodes);
-    let (old, term) = (leader(&nodes, 0, None), status(&nodes, 0)["term"].clone());
-    for at in 0..3 {
-        let peers =
-            (1..=3).filter(|id| *id != at + 1).map(|id| (id.to_string(), json!({"outgoing": {"delay_ms": 125}})));
-        set_faults(&nodes, at, json!({"peers": peers.collect::<serde_json::Map<_, _>>()}));
-    }
-    for at in 0..3 {
-        assert_eq!(register(&nodes, at, &format!("n{at}"), 9_000).status, 201);
-        assert_eq!(call(&nodes, at, "GET", &format!("/v1/cp/names/n{at}?timeout_ms=9000"), "").status, 200);
-        assert_eq!(call(&nodes, at, "POST", KEEP_ALIVE, "").status, 200);
-    }
-    assert_eq!(status(&nodes, 0)["term"], term);
-    nodes.kill(old);
-    write(&nodes, (old + 1) % 3, "after");
-}
-
-#[test]
-fn c3_forwarded_calls_do_not_wait_for_a_frozen_leader_once_the_next_one_is_known() {
-    let nodes = Nodes::start(3, &[]);
-    create_lease(&nodes);
-    let old = leader(&nodes, 0, None);
-    let through = (old + 1) % 3;
-    // The connection to the leader is open then.
-    write(&nodes, through, "before");
-    kill_process(Pid::from_raw(nodes.pid(old) as i32).unwrap(), Signal::STOP).unwrap();
-    let began = Instant::now();
-    scope(|threads| {
-        let calls = [
-            ("POST", KEEP_ALIVE),
-            ("GET", "/v1/cp/leases/l?timeout_ms=9000"),
-            ("GET", "/v1/cp/names/before?timeout_ms=9000"),
-        ];
-        for (method, path) in calls {
-            let nodes = &nodes;
-            threads.spawn(move || assert_eq!(call(nodes, through, method, path, "").status, 200, "{path}"));
-        }
-        // 201 if the node had given the leader up before the call arrived.
-        let command = register(&nodes, through, "after", 9_000);
-        assert!(command.status == 201 || command.json()["outcome"] == "unknown", "{command:?}");
-    });
-    assert!(began.elapsed() < Duration::from_secs(6), "{:?}", began.elapsed());
-}
-
-#[test]
 fn refused_batches_with_long_metas_do_not_make_other_writes_unknown() {
     let nodes = Nodes::start(3, &["--election-timeout-ms", "3000"]);
     let through = (leader(&nodes, 0, None) + 1) % 3;
@@ -231,41 +144,4 @@ fn refused_batches_with_long_metas_do_not_make_other_writes_unknown() {
             }
         });
     }
-}
-
-/// Returns the staleness that a node reports with a stale read of the name `x`, if it answers.
-fn staleness(nodes: &Nodes, at: usize) -> Option<Duration> {
-    let answer = http(nodes.http_port(at), "GET", "/v1/cp/names/x?consistency=stale", "").ok()?;
-    let ms = answer.head.lines().find_map(|line| line.strip_prefix("quorate-staleness-ms: "))?;
-    Some(Duration::from_millis(ms.parse().unwrap()))
-}
-
-#[test]
-fn c8_a_node_that_was_restarted_alone_does_not_call_its_state_fresh() {
-    let mut nodes = Nodes::start(3, &[]);
-    write(&nodes, 0, "x");
-    until("the state is fresh", || staleness(&nodes, 0).is_some_and(|age| age < Duration::from_secs(1)));
-    // The followers first, so that node 1 ends with nothing in its log that is not committed.
-    nodes.kill(1);
-    nodes.kill(2);
-    let cut_off = Instant::now();
-    nodes.end(0);
-    nodes.restart(0);
-    until("the node answers", || staleness(&nodes, 0).is_some());
-    assert!(cut_off.elapsed() <= staleness(&nodes, 0).unwrap());
-    nodes.restart(1);
-    until("the state is fresh again", || staleness(&nodes, 0).is_some_and(|age| age < Duration::from_secs(1)));
-}
-
-#[test]
-fn c8_a_follower_that_hears_the_leader_and_applies_nothing_does_not_call_its_state_fresh() {
-    let nodes = Nodes::start(3, &FAULTS);
-    let well = leader(&nodes, 0, None);
-    let ill = (well + 1) % 3;
-    write(&nodes, well, "x");
-    hang_disk(&nodes, ill);
-    write(&nodes, well, "y");
-    until("the state is stale", || staleness(&nodes, ill).is_some_and(|age| age > Duration::from_secs(2)));
-    // It does hear the leader.
-    write(&nodes, ill, "z");
 }

@@ -1,19 +1,13 @@
-//! Leases on real processes that are paused or stopped, and the events when leases end.
+//! The events when leases and their entries end, on real processes.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use rustix::process::{Pid, Signal, kill_process};
-
 use super::http::stream::Stream;
 use super::nodes::{Answer, Nodes, http};
 
 const SOON: Duration = Duration::from_secs(30);
-
-fn signal(nodes: &Nodes, at: usize, signal: Signal) {
-    kill_process(Pid::from_raw(nodes.pid(at) as i32).unwrap(), signal).unwrap();
-}
 
 /// Repeats a request until its result is known.
 fn surely(nodes: &Nodes, at: usize, method: &str, path: &str, body: &str) -> Answer {
@@ -39,102 +33,6 @@ fn lease(nodes: &Nodes, at: usize, mode: &str, ttl: Duration, names: &[&str]) ->
         assert!(matches!(granted.status, 200 | 201), "{granted:?}");
     }
     lease
-}
-
-fn leader(nodes: &Nodes, at: usize, but: Option<usize>) -> usize {
-    let begun = Instant::now();
-    loop {
-        let status = http(nodes.http_port(at), "GET", "/v1/cluster", "").unwrap().json();
-        match status["leader"].as_u64().map(|id| id as usize - 1) {
-            Some(leader) if Some(leader) != but => return leader,
-            _ => assert!(begun.elapsed() < SOON, "nobody leads"),
-        }
-        sleep(Duration::from_millis(20));
-    }
-}
-
-#[test]
-fn c4_a_leader_that_slept_while_it_was_deposed_ends_no_lease_when_it_wakes() {
-    const TTL: Duration = Duration::from_secs(4);
-    let nodes = Nodes::start(3, &[]);
-    let old = leader(&nodes, 0, None);
-    let lease = lease(&nodes, old, "cp", TTL, &["x"]);
-    let through = (old + 1) % 3;
-    let keep = format!("/v1/cp/leases/{lease}/keepalive");
-    signal(&nodes, old, Signal::STOP);
-    let slept = Instant::now();
-    let mut sent = slept;
-    let mut woken = None;
-    // When it wakes up, all its timers are long overdue.
-    while woken.is_none_or(|woken: Instant| woken.elapsed() < Duration::from_secs(4)) {
-        let sending = Instant::now();
-        let kept = surely(&nodes, through, "POST", &keep, "");
-        let late = sent.elapsed() >= TTL;
-        if late {
-            signal(&nodes, old, Signal::CONT);
-            return test_support::skipped("this machine is too slow to keep a lease of four seconds alive");
-        }
-        assert_eq!(kept.status, 200, "{:?} after it woke: {kept:?}", woken.map(|woken| woken.elapsed()));
-        sent = sending;
-        if woken.is_none() && slept.elapsed() > 2 * TTL {
-            assert_ne!(leader(&nodes, through, Some(old)), old);
-            signal(&nodes, old, Signal::CONT);
-            woken = Some(Instant::now());
-        }
-        sleep(Duration::from_millis(50));
-    }
-    // It has noticed the new leader, and is a follower again.
-    let found = surely(&nodes, old, "GET", "/v1/cp/names/x", "");
-    assert_eq!((found.status, found.json()["lease"].as_str()), (200, Some(&*lease)));
-    assert_ne!(leader(&nodes, old, None), old);
-}
-
-#[test]
-fn a_lease_outlives_a_node_that_stops_if_it_is_kept_alive_elsewhere() {
-    const TTL: Duration = Duration::from_secs(4);
-    let mut nodes = Nodes::start(3, &[]);
-    let (left, kept) = (lease(&nodes, 0, "ap", TTL, &["left"]), lease(&nodes, 0, "ap", TTL, &["x"]));
-    let known = |at: usize, name: &str| {
-        let answer = http(nodes.http_port(at), "GET", &format!("/v1/ap/names/{name}"), "").unwrap();
-        assert!(matches!(answer.status, 200 | 404), "{answer:?}");
-        answer.status == 200
-    };
-    let begun = Instant::now();
-    while ![1, 2].iter().all(|at| known(*at, "x") && known(*at, "left")) {
-        assert!(begun.elapsed() < SOON);
-    }
-    let mut sent = Instant::now();
-    assert_eq!(surely(&nodes, 0, "POST", &format!("/v1/ap/leases/{kept}/keepalive"), "").status, 200);
-    signal(&nodes, 0, Signal::TERM);
-    let path = format!("/v1/ap/leases/{kept}/keepalive");
-    let (mut round, mut ended) = (0, None);
-    while sent.elapsed() < TTL && (ended.is_none_or(|at: Instant| at.elapsed() < 2 * TTL)) {
-        for at in [1, 2] {
-            assert!(
-                known(at, "x") || sent.elapsed() >= TTL,
-                "hidden at {} {:?} after a keep-alive",
-                at + 1,
-                sent.elapsed()
-            );
-        }
-        if ended.is_none() && http(nodes.http_port(0), "GET", "/livez", "").is_err() {
-            ended = Some(Instant::now());
-        }
-        // Only after it is gone. Until then the stopping node has the timer.
-        if ended.is_some() && sent.elapsed() > TTL / 4 {
-            let (at, sending) = (1 + round % 2, Instant::now());
-            let answer = surely(&nodes, at, "POST", &path, "");
-            assert!(answer.status == 200 || sent.elapsed() >= TTL, "{answer:?}");
-            (round, sent) = (round + 1, sending);
-        }
-        sleep(Duration::from_millis(20));
-    }
-    assert!(round >= 4 || sent.elapsed() >= TTL, "{round} keep-alives");
-    // The lease without keep-alives has run out.
-    test_support::until("its name is gone", || !known(1, "left") && !known(2, "left"));
-    assert!(nodes.wait_ended(0).success());
-    let gone = surely(&nodes, 1, "GET", &format!("/v1/ap/leases/{left}"), "");
-    assert!(matches!(gone.status, 404 | 410), "{gone:?}");
 }
 
 /// Follows "An election" in `docs/http-api.md`, on a cluster that nobody has watched yet.

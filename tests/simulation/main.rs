@@ -6,6 +6,7 @@
 //! - [`scenario`]: what a seed decides
 //! - [`system`], [`candidates`]: the cluster under the referee, and under the real client
 //! - [`run`], [`seeds`]: one run with its verdict, and many
+//! - [`scenarios`]: tests that are written by hand, one file for each subject
 
 mod candidates;
 mod cluster;
@@ -13,5 +14,6 @@ mod machines;
 mod run;
 mod safety;
 mod scenario;
+mod scenarios;
 mod seeds;
 mod system;

@@ -9,7 +9,7 @@ use crate::scenario::Scenario;
 /// The seeds of `cargo test`.
 const DEFAULT_SEEDS: u64 = 6;
 
-fn setting(name: &str) -> Option<u64> {
+pub fn setting(name: &str) -> Option<u64> {
     std::env::var(name).ok().map(|text| text.parse().unwrap_or_else(|_| panic!("{name} has to be a number")))
 }
 

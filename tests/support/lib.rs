@@ -2,6 +2,7 @@
 
 pub mod browser;
 pub mod certificates;
+pub mod clusters;
 pub mod generated_histories;
 pub mod memory_registry;
 pub mod porcupine;

@@ -10,9 +10,11 @@ use quorate_api::{
 };
 use quorate_server::internals::gossip::GossipFlaws;
 use quorate_server::internals::{CommandOptions, Registry, WatchFailure, WatchStream};
+use test_support::clusters::gossip::{
+    Cluster, WATCH_HISTORY, create_lease, granted, join, names, register, soon, unregister,
+};
 use tokio::time::Instant;
 
-use super::nodes::{Cluster, WATCH_HISTORY, create_lease, granted, join, names, register, soon, unregister};
 use super::watchers::{View, kind};
 use crate::golden::text;
 
@@ -137,7 +139,8 @@ async fn events_of_commands(registry: &dyn Registry) -> Vec<Vec<String>> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a10_the_same_commands_make_the_same_events_in_both_modes() {
-    let (ap, cp) = (Cluster::start(1, GossipFlaws::default()).await, crate::raft::cluster::Cluster::start(1).await);
+    let (ap, cp) =
+        (Cluster::start(1, GossipFlaws::default()).await, test_support::clusters::raft::Cluster::start(1).await);
     let leader = &cp.nodes[&cp.leader().await];
     let (of_ap, of_cp) =
         tokio::join!(events_of_commands(&*ap.nodes[&1].gossip.registry), events_of_commands(&*leader.registry));

@@ -1,15 +1,13 @@
 //! The `cp` registry: its table, its log, and whole nodes over real links and disks.
 
 mod batch;
-pub mod cluster;
-mod failover;
+mod cluster;
 mod formats;
 mod journal;
 mod lease_time;
 mod leases;
 mod load;
 mod long_entries;
-mod members;
 mod network;
 mod openraft_assumptions;
 mod peers;

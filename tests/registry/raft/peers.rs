@@ -15,8 +15,8 @@ use quorate_server::internals::raft::{
     TypeConfig, Vote, forward,
 };
 use quorate_server::internals::{CommandFailure, KeepAlive};
+use test_support::clusters::raft::Cluster;
 
-use crate::raft::cluster::Cluster;
 use crate::rpc::links;
 
 const SOON: Duration = Duration::from_secs(20);

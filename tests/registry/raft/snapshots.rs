@@ -18,9 +18,9 @@ use quorate_server::internals::raft::{
     SnapshotStore, StateMachine, Step, Vote, snapshot_format,
 };
 use quorate_server::internals::world::{Disk, SystemDisk};
+use test_support::clusters::raft::Cluster;
 use test_support::test_world;
 
-use crate::raft::cluster::Cluster;
 use crate::raft::storage::{self, Gate, as_killed, directory, entries, in_own_mounts, in_own_process};
 
 const SOON: Duration = Duration::from_secs(20);

@@ -22,6 +22,7 @@ pub use self::disk::Files;
 pub use self::machine::{Machine, Process};
 pub use self::network::LinkState;
 pub use self::stepper::{Ending, Simulation, simulate};
+pub use self::threads::wait_for;
 
 /// The source of all chance. Each part has its own, so that a change in one moves little else.
 pub type Random = rand::rngs::Xoshiro256PlusPlus;

@@ -22,6 +22,7 @@ const RETRANSMIT_MS: u64 = 200;
 const UNACKNOWLEDGED_MS: u64 = 2_000;
 /// The bytes that one direction holds, on the way and unread together.
 const BUFFER_LEN: usize = 256 * 1024;
+const EPHEMERAL_PORTS: u16 = 49_152;
 
 /// The health of the link from one machine to another.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -83,6 +84,7 @@ pub struct Network {
     pub was_busy: bool,
     ends: Vec<End>,
     listeners: BTreeMap<SocketAddr, Listener>,
+    chosen_ports: u16,
     timers: BTreeSet<(u64, Timer)>,
     random: Random,
     trace: Trace,
@@ -91,9 +93,21 @@ pub struct Network {
 /// The calls of the stepper, and the faults.
 impl Network {
     pub fn new(seed: u64, trace: Trace) -> Self {
-        let (links, silent, ends, listeners, timers) = Default::default();
+        let (links, silent, ends, listeners, chosen_ports, timers) = Default::default();
         let random = Random::seed_from_u64(seed);
-        Self { now_ms: 0, latency_ms_max: 1, links, silent, was_busy: false, ends, listeners, timers, random, trace }
+        Self {
+            now_ms: 0,
+            latency_ms_max: 1,
+            links,
+            silent,
+            was_busy: false,
+            ends,
+            listeners,
+            chosen_ports,
+            timers,
+            random,
+            trace,
+        }
     }
 
     /// Delivers all that is due. Returns when the next thing is.
@@ -229,12 +243,17 @@ impl Network {
 
 /// The calls of programs.
 impl Network {
-    pub fn listen(&mut self, at: SocketAddr) -> io::Result<()> {
+    /// Returns the address. For port 0 it has a port that was never chosen before.
+    pub fn listen(&mut self, mut at: SocketAddr) -> io::Result<SocketAddr> {
+        if at.port() == 0 {
+            self.chosen_ports += 1;
+            at.set_port(EPHEMERAL_PORTS + self.chosen_ports);
+        }
         if self.listeners.contains_key(&at) {
             return Err(ErrorKind::AddrInUse.into());
         }
         self.listeners.insert(at, Listener::default());
-        Ok(())
+        Ok(at)
     }
 
     pub fn stop_listening(&mut self, at: SocketAddr) {

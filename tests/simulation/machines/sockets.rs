@@ -55,7 +55,7 @@ impl Sockets {
     }
 
     fn port(&self, at: SocketAddr) -> io::Result<Port> {
-        lock(&self.network).listen(at)?;
+        let at = lock(&self.network).listen(at)?;
         Ok(Port { sockets: self.clone(), at })
     }
 }
@@ -67,7 +67,8 @@ impl Transport for Sockets {
     }
 
     async fn bind(&self, at: SocketAddr) -> io::Result<BoundAddress> {
-        Ok(BoundAddress { at, streams: Arc::new(tokio::sync::Mutex::new(self.port(at)?)) })
+        let port = self.port(at)?;
+        Ok(BoundAddress { at: port.at, streams: Arc::new(tokio::sync::Mutex::new(port)) })
     }
 
     async fn connect(&self, to: &str) -> io::Result<(ReadHalf, WriteHalf)> {

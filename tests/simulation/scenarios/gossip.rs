@@ -1,0 +1,214 @@
+//! Whole nodes of `ap`: partitions, restarts, and reads from several nodes.
+
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use quorate_api::{
+    Action, Answer, Consistency, EndTime, FailureReason, Holder, Outcome, Page, Query, Refusal, Revision,
+};
+use quorate_server::internals::gossip::GossipFlaws;
+use quorate_server::internals::net::{Direction, InjectedFault};
+use quorate_server::internals::{CommandOptions, QueryFailure, QueryOptions, Registry};
+use test_support::clusters::gossip::{Cluster, granted, join, register, soon, unregister, whereis};
+use tokio::time::Instant;
+
+use crate::scenarios::{simulated, world_of};
+
+#[test]
+fn a_name_registered_on_one_node_is_visible_on_all() {
+    simulated(async |_, test| {
+        let cluster = Cluster::start_in(world_of(&test), 3, GossipFlaws::default()).await;
+        let entry = granted(cluster.register(1, "billing", "b1").await);
+        assert_eq!(entry.node, 1);
+        cluster.wait("all see it", |cluster| cluster.all_say("billing", Some("b1"))).await;
+        assert!(matches!(cluster.register(2, "billing", "b2").await, Outcome::Refused(Refusal::NameTaken { .. })));
+        let reply = cluster.execute(3, unregister("billing", Some(entry.token)), 3).await;
+        assert_eq!(reply.value, Outcome::Ended(EndTime::Now));
+        assert_eq!(reply.provenance.acks, Some((3, 3)));
+        assert!(cluster.all_say("billing", None).await, "three nodes have it");
+        let again = cluster.execute(2, unregister("billing", Some(entry.token)), 1).await;
+        assert_eq!(again.value, Outcome::Ended(EndTime::Before));
+    });
+}
+
+#[test]
+fn a13_a_slow_dial_does_not_make_a_node_serve_without_state() {
+    simulated(async |_, test| {
+        let mut cluster = Cluster::start_in(world_of(&test), 2, GossipFlaws::default()).await;
+        granted(cluster.register(1, "x", "o").await);
+        cluster.kill(2);
+        cluster.restart_alone(2).await;
+        // Longer than the first dial may take, but less than the two seconds that a node waits for a
+        // state.
+        tokio::time::sleep(Duration::from_millis(1_000)).await;
+        assert_eq!(cluster.nodes[&2].gossip.registry.ready(soon()).await, Err(FailureReason::Starting));
+        cluster.heal();
+        cluster
+            .wait("node 2 has it", |cluster| async {
+                cluster.nodes[&2].gossip.registry.ready(soon()).await.is_ok() && cluster.owner(2, "x").await.is_some()
+            })
+            .await;
+    });
+}
+
+#[test]
+fn after_a_partition_every_name_has_one_owner_and_each_loser_one_record() {
+    simulated(async |_, test| {
+        let cluster = Cluster::start_in(world_of(&test), 3, GossipFlaws::default()).await;
+        granted(cluster.register(1, "old", "before").await);
+        cluster.wait("all see it", |cluster| cluster.all_say("old", Some("before"))).await;
+        cluster.cut(&[&[1], &[2, 3]]);
+        for at in 0..20 {
+            granted(cluster.register(1, &format!("contested-{at}"), "left").await);
+            granted(cluster.register(3, &format!("contested-{at}"), "right").await);
+        }
+        granted(cluster.register(1, "only-left", "l").await);
+        granted(cluster.register(2, "only-right", "r").await);
+        let noticed = cluster.wait("the sides give each other up", |cluster| async {
+            cluster.all_down(1, &[2, 3]) && cluster.all_down(2, &[1]) && cluster.all_down(3, &[1])
+        });
+        let noticed = noticed.await;
+        assert_eq!(cluster.owner(1, "contested-0").await.as_deref(), Some("left"));
+        assert_eq!(cluster.owner(2, "contested-0").await.as_deref(), Some("right"));
+        let call = QueryOptions::new(soon(), Consistency::Quorum(2));
+        let refused = cluster.nodes[&1].gossip.registry.query(whereis("old"), &call).await;
+        assert_eq!(refused, Err(QueryFailure(FailureReason::NoQuorum)));
+        assert!(cluster.nodes[&2].gossip.registry.query(whereis("old"), &call).await.is_ok());
+        tokio::time::sleep(Duration::from_secs(1)).await;
+
+        cluster.heal();
+        let healed = cluster.wait("all agree", |cluster| async {
+            cluster.agree() && cluster.nodes.values().all(|node| node.gossip.status().conflicts == 20)
+        });
+        let healed = healed.await;
+        println!("given up after {noticed:?}, agreed {healed:?} after the heal");
+        // Each was registered on the left first.
+        for at in 0..20 {
+            assert!(cluster.all_say(&format!("contested-{at}"), Some("left")).await);
+        }
+        assert!(cluster.all_say("only-left", Some("l")).await && cluster.all_say("only-right", Some("r")).await);
+        let records = cluster.nodes[&2].gossip.conflicts(None, 100).unwrap();
+        assert!(records.iter().all(|record| record.loser.owner.as_str() == "right" && record.loser.node == 3));
+        assert_eq!(records, cluster.nodes[&1].gossip.conflicts(None, 100).unwrap());
+        assert!(cluster.nodes[&1].gossip.acknowledge(&records[0].id).unwrap());
+        cluster
+            .wait("all know of the acknowledgement", |cluster| async {
+                cluster.nodes.values().all(|node| {
+                    node.gossip.conflicts(None, 100).unwrap().iter().filter(|r| r.acknowledged).count() == 1
+                })
+            })
+            .await;
+    });
+}
+
+#[test]
+fn a_quorum_read_does_not_return_an_entry_that_one_node_has_removed() {
+    simulated(async |_, test| {
+        let cluster = Cluster::start_in(world_of(&test), 3, GossipFlaws::default()).await;
+        for name in ["a", "b", "c", "d"] {
+            cluster.execute(1, register(name, "o"), 3).await;
+        }
+        // Node 3 lags briefly: its streams are delayed, and the others need not wait for it.
+        let late = InjectedFault { delay: Duration::from_millis(300), ..InjectedFault::default() };
+        for peer in [1, 2] {
+            cluster.nodes[&peer].links.faults().set([((3, Direction::Outgoing), late)]);
+        }
+        let reply = cluster.execute(1, unregister("b", None), 2).await;
+        assert_eq!(cluster.owner(3, "b").await.as_deref(), Some("o"), "it has not heard of it");
+        let all = cluster.query(&cluster.nodes[&3], whereis("b"), Consistency::Quorum(3)).await.unwrap();
+        assert_eq!(all.value, Answer::Refused(Refusal::NotFound));
+        let page = Page { limit: 2, ..Page::default() };
+        let listed = cluster.query(&cluster.nodes[&3], Query::Names { page }, Consistency::Quorum(2)).await.unwrap();
+        let Answer::Entries { entries, next } = listed.value else { panic!("{listed:?}") };
+        let keys = entries.iter().filter_map(|entry| match &entry.holder {
+            Holder::Owner(name, _) => Some(name.to_string()),
+            Holder::Member(..) => None,
+        });
+        assert!(!keys.clone().any(|key| key == "b"), "{:?}", keys.collect::<Vec<_>>());
+        assert!(next.is_some(), "there are more");
+        // A caller that has a revision can wait for it.
+        let call = |deadline| QueryOptions {
+            min_revision: Some(reply.revision.clone().into()),
+            ..QueryOptions::new(deadline, Consistency::Local)
+        };
+        let registry = &cluster.nodes[&3].gossip.registry;
+        let waited = registry.query(whereis("b"), &call(soon())).await.unwrap();
+        assert_eq!(waited.value, Answer::Refused(Refusal::NotFound));
+        let never = Revision::Ap("1.2.3.4".into());
+        let call =
+            QueryOptions { min_revision: Some(never.into()), ..call(Instant::now() + Duration::from_millis(50)) };
+        assert!(matches!(registry.query(whereis("b"), &call).await, Err(QueryFailure(FailureReason::Behind { .. }))));
+    });
+}
+
+#[test]
+fn a_node_that_stops_replicates_its_writes_first() {
+    simulated(async |_, test| {
+        let mut cluster = Cluster::start_in(world_of(&test), 3, GossipFlaws::default()).await;
+        // A node owes its peers nothing until all have met.
+        cluster
+            .wait("all have met", |cluster| async {
+                cluster.execute(1, register("first", "words"), 3).await.provenance.acks == Some((3, 3))
+            })
+            .await;
+        granted(cluster.register(1, "last", "words").await);
+        cluster.nodes[&1].gossip.stop().await;
+        let gone = cluster.nodes.remove(&1).unwrap();
+        cluster
+            .wait("it is given up", |cluster| async { cluster.all_down(2, &[1]) && cluster.all_down(3, &[1]) })
+            .await;
+        assert!(cluster.all_say("last", Some("words")).await);
+        gone.links.close();
+    });
+}
+
+#[test]
+fn a_restarted_node_takes_the_state_back_before_it_serves() {
+    simulated(async |_, test| {
+        let mut cluster = Cluster::start_in(world_of(&test), 3, GossipFlaws::default()).await;
+        for at in 0..50 {
+            cluster.execute(1, register(&format!("name-{at}"), "owner"), 3).await;
+        }
+        cluster.kill(1);
+        tokio::time::sleep(Duration::from_millis(300)).await;
+        cluster.restart(1).await;
+        cluster
+            .wait("it serves", |cluster| async { cluster.nodes[&1].gossip.registry.ready(soon()).await.is_ok() })
+            .await;
+        assert_eq!(cluster.nodes[&1].gossip.status().names, 50);
+        granted(cluster.register(1, "after", "owner").await);
+        cluster
+            .wait("all agree", |cluster| async { cluster.agree() && cluster.all_say("after", Some("owner")).await })
+            .await;
+    });
+}
+
+#[test]
+fn the_time_in_which_the_machine_was_suspended_counts() {
+    simulated(async |_, test| {
+        let cluster = Cluster::start_in(world_of(&test), 1, GossipFlaws::default()).await;
+        cluster.execute(1, Action::CreateLease { lease: None, ttl_ms: 60_000, credential: None }, 1).await;
+        cluster.clock.suspended_ms.store(61_000, Ordering::Relaxed);
+        cluster.wait("the lease ends", |cluster| async { cluster.nodes[&1].gossip.status().leases == 0 }).await;
+    });
+}
+
+#[test]
+fn the_id_of_a_long_lease_is_freed_in_slices() {
+    simulated(async |_, test| {
+        let cluster = Cluster::start_in(world_of(&test), 3, GossipFlaws::default()).await;
+        let lease = Some("long".parse().unwrap());
+        let create = Action::CreateLease { lease: lease.clone(), ttl_ms: 3_000, credential: None };
+        cluster.execute(1, create.clone(), 2).await;
+        // Garbage is not collected while a node that knows the lease is away.
+        cluster.cut(&[&[1, 3], &[2]]);
+        let join = |at| join(&format!("m{at}"), lease.as_ref());
+        let gossip = &cluster.nodes[&1].gossip;
+        gossip.registry.batch((0..2_000).map(join).collect(), &CommandOptions::new(soon())).await.unwrap();
+        cluster.wait("the lease ends", |_| async { gossip.status().members == 0 }).await;
+        let hurried = gossip.registry.execute(create.clone(), &CommandOptions::new(Instant::now())).await;
+        assert!(matches!(hurried, Err(quorate_server::internals::CommandFailure::NotApplied(_))), "{hurried:?}");
+        assert!(matches!(cluster.execute(1, create, 1).await.value, Outcome::LeaseCreated { .. }));
+        assert_eq!(gossip.status().members, 0, "no former entry comes back");
+    });
+}

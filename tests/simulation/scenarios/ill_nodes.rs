@@ -1,0 +1,157 @@
+//! A healthy majority is enough: disks that hang or are slow, a frozen leader, and long round trips
+//! (protocol C13 to C15).
+
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use quorate_api::NodeId;
+use quorate_referee::BrokenLinks;
+use tokio::time::{Instant, sleep};
+
+use super::nodes::{Answer, Nodes, until};
+use super::simulated;
+
+const KEEP_ALIVE: &str = "/v1/cp/leases/l/keepalive?timeout_ms=9000";
+
+async fn register(nodes: &Nodes, id: NodeId, name: &str) -> Answer {
+    nodes.call(id, "PUT", &format!("/v1/cp/names/{name}?timeout_ms=9000"), r#"{"owner":"a"}"#).await
+}
+
+/// Repeats a registration until it is acknowledged.
+async fn write(nodes: &Nodes, id: NodeId, name: &str) {
+    until("a write is acknowledged", async || matches!(register(nodes, id, name).await.status, 200 | 201)).await;
+}
+
+async fn create_lease(nodes: &Nodes) {
+    assert_eq!(nodes.call(1, "POST", "/v1/cp/leases", r#"{"ttl_ms":60000,"lease":"l"}"#).await.status, 201);
+}
+
+fn slow_all_disks_down(nodes: &Nodes) {
+    (1..=3).for_each(|id| nodes.machine(id).change_disk(|disk| disk.sync_delay_ms = 1_000));
+}
+
+#[test]
+fn c13_with_syncs_of_a_second_a_leader_is_elected_and_stays_and_acknowledges_writes() {
+    simulated(async |simulation, test| {
+        let nodes = Nodes::new(&simulation, &test, 3).await;
+        let old = nodes.leader_known_to(1).await;
+        write(&nodes, old, "before").await;
+        slow_all_disks_down(&nodes);
+        nodes.machine(old).kill();
+        let through = old % 3 + 1;
+        write(&nodes, through, "after").await;
+        let term = nodes.status(through).await["term"].clone();
+        for id in [through, through % 3 + 1] {
+            let answer = register(&nodes, id, &format!("through-{id}")).await;
+            assert_eq!(answer.status, 201, "{answer:?}");
+        }
+        assert_eq!(nodes.status(through).await["term"], term);
+    });
+}
+
+#[test]
+fn c15_the_lead_does_not_circle_when_all_disks_are_slow() {
+    simulated(async |simulation, test| {
+        let nodes = Nodes::new(&simulation, &test, 3).await;
+        write(&nodes, 1, "before").await;
+        let term = nodes.status(1).await["term"].clone();
+        slow_all_disks_down(&nodes);
+        join_all([1, 2, 3].map(async |id| {
+            // Each write comes in the middle of another one's sync.
+            sleep(Duration::from_millis(300 * id)).await;
+            for round in 0..5 {
+                let answer = register(&nodes, id, &format!("n{id}-{round}")).await;
+                assert_eq!(answer.status, 201, "{answer:?}");
+            }
+        }))
+        .await;
+        assert_eq!(nodes.status(1).await["term"], term);
+    });
+}
+
+#[test]
+fn c14_at_a_round_trip_of_250_ms_a_leader_stays_and_serves_and_is_replaced() {
+    simulated(async |simulation, test| {
+        let nodes = Nodes::new(&simulation, &test, 3).await;
+        create_lease(&nodes).await;
+        let (old, term) = (nodes.leader_known_to(1).await, nodes.status(1).await["term"].clone());
+        let delay = (1..=3).flat_map(|from| (1..=3).map(move |to| ((from, to), 125))).collect();
+        nodes.set_links(&BrokenLinks { delay, ..BrokenLinks::default() });
+        for id in 1..=3 {
+            assert_eq!(register(&nodes, id, &format!("n{id}")).await.status, 201);
+            assert_eq!(nodes.call(id, "GET", &format!("/v1/cp/names/n{id}?timeout_ms=9000"), "").await.status, 200);
+            assert_eq!(nodes.call(id, "POST", KEEP_ALIVE, "").await.status, 200);
+        }
+        assert_eq!(nodes.status(1).await["term"], term);
+        nodes.machine(old).kill();
+        write(&nodes, old % 3 + 1, "after").await;
+    });
+}
+
+#[test]
+fn c3_forwarded_calls_do_not_wait_for_a_frozen_leader_once_the_next_one_is_known() {
+    simulated(async |simulation, test| {
+        let nodes = Nodes::new(&simulation, &test, 3).await;
+        create_lease(&nodes).await;
+        let old = nodes.leader_known_to(1).await;
+        let through = old % 3 + 1;
+        // The connection to the leader is open then.
+        write(&nodes, through, "before").await;
+        nodes.machine(old).set_paused(true);
+        let began = Instant::now();
+        let calls = [
+            ("POST", KEEP_ALIVE),
+            ("GET", "/v1/cp/leases/l?timeout_ms=9000"),
+            ("GET", "/v1/cp/names/before?timeout_ms=9000"),
+        ];
+        let calls = calls.map(async |(method, path)| {
+            assert_eq!(nodes.call(through, method, path, "").await.status, 200, "{path}");
+        });
+        let (_, command) = tokio::join!(join_all(calls), register(&nodes, through, "after"));
+        assert_eq!(command.json()["outcome"], "unknown", "{command:?}");
+        assert!(began.elapsed() < Duration::from_secs(4), "{:?}", began.elapsed());
+    });
+}
+
+/// Returns the staleness that a node reports with a stale read of the name `x`, if it answers.
+async fn staleness(nodes: &Nodes, id: NodeId) -> Option<Duration> {
+    let answer = nodes.try_call(id, "GET", "/v1/cp/names/x?consistency=stale", "").await?;
+    let ms = answer.head.lines().find_map(|line| line.strip_prefix("quorate-staleness-ms: "))?;
+    Some(Duration::from_millis(ms.parse().unwrap()))
+}
+
+#[test]
+fn c8_a_node_that_was_restarted_alone_does_not_call_its_state_fresh() {
+    simulated(async |simulation, test| {
+        let nodes = Nodes::new(&simulation, &test, 3).await;
+        write(&nodes, 1, "x").await;
+        let is_fresh = async || staleness(&nodes, 1).await.is_some_and(|age| age < Duration::from_secs(1));
+        until("the state is fresh", &is_fresh).await;
+        // The followers first, so that node 1 ends with nothing in its log that is not committed.
+        nodes.machine(2).kill();
+        nodes.machine(3).kill();
+        let cut_off = Instant::now();
+        nodes.nodes[&1].terminate().await;
+        nodes.start(1);
+        until("the node answers", async || staleness(&nodes, 1).await.is_some()).await;
+        assert!(cut_off.elapsed() <= staleness(&nodes, 1).await.unwrap());
+        nodes.start(2);
+        until("the state is fresh again", &is_fresh).await;
+    });
+}
+
+#[test]
+fn c8_a_follower_that_hears_the_leader_and_applies_nothing_does_not_call_its_state_fresh() {
+    simulated(async |simulation, test| {
+        let nodes = Nodes::new(&simulation, &test, 3).await;
+        let well = nodes.leader_known_to(1).await;
+        let ill = well % 3 + 1;
+        write(&nodes, well, "x").await;
+        nodes.machine(ill).change_disk(|disk| disk.hangs = true);
+        write(&nodes, well, "y").await;
+        let is_stale = async || staleness(&nodes, ill).await.is_some_and(|age| age > Duration::from_secs(2));
+        until("the state is stale", is_stale).await;
+        // It does hear the leader.
+        write(&nodes, ill, "z").await;
+    });
+}

@@ -1,0 +1,210 @@
+//! Whole nodes as a caller sees them: plain requests, clients, and a way to them that can be cut.
+
+use std::net::SocketAddr;
+use std::ops::Deref;
+use std::time::Duration;
+
+use quorate_api::{Mode, NodeId};
+use quorate_client::{Client, ClientEvent};
+use quorate_referee::BrokenLinks;
+use serde_json::Value;
+use tokio::io::{AsyncReadExt, AsyncWriteExt, copy_bidirectional, join};
+use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::cluster::{Cluster, POLL_PERIOD};
+use crate::machines::{Machine, Process, Simulation};
+
+pub const SOON: Duration = Duration::from_secs(30);
+const HTTP_PORT: u16 = 7401;
+
+/// A running cluster with the default settings, and the process from which the test calls it.
+pub struct Nodes {
+    cluster: Cluster,
+    test: Process,
+}
+
+/// An HTTP answer.
+#[derive(Debug)]
+pub struct Answer {
+    pub status: u16,
+    /// The status line and the headers.
+    pub head: String,
+    pub body: String,
+}
+
+impl Answer {
+    pub fn json(&self) -> Value {
+        serde_json::from_str(&self.body).unwrap_or_else(|e| panic!("{e}: {}", self.body))
+    }
+}
+
+impl Deref for Nodes {
+    type Target = Cluster;
+
+    fn deref(&self) -> &Cluster {
+        &self.cluster
+    }
+}
+
+impl Nodes {
+    /// Starts nodes, and waits until all serve both modes. They are not sure yet.
+    pub async fn new(simulation: &Simulation, test: &Process, count: usize) -> Self {
+        let nodes = Self { cluster: Cluster::new(simulation, test, count, |_| {}), test: test.clone() };
+        nodes.start_and_wait().await;
+        nodes
+    }
+
+    /// Starts nodes, and waits until all are sure.
+    pub async fn sure(simulation: &Simulation, test: &Process, count: usize) -> Self {
+        let cluster = Cluster::new(simulation, test, count, |_| {});
+        timeout(SOON, cluster.start_all()).await.unwrap().unwrap();
+        Self { cluster, test: test.clone() }
+    }
+
+    /// Starts all nodes, and waits until they serve both modes.
+    pub async fn start_and_wait(&self) {
+        self.nodes.keys().for_each(|id| self.start(*id));
+        for node in self.nodes.values() {
+            timeout(SOON, node.wait_until_ready(None)).await.unwrap().unwrap();
+        }
+    }
+
+    pub fn machine(&self, id: NodeId) -> &Machine {
+        &self.nodes[&id].machine
+    }
+
+    pub fn url(&self, id: NodeId) -> &str {
+        self.nodes[&id].caller.url()
+    }
+
+    /// Cuts a node off from the other nodes, but not from clients.
+    pub fn cut_off(&self, id: NodeId) {
+        let cut = self.nodes.keys().filter(|peer| **peer != id).flat_map(|peer| [(id, *peer), (*peer, id)]);
+        self.set_links(&BrokenLinks { cut: cut.collect(), ..BrokenLinks::default() });
+    }
+
+    pub fn heal(&self) {
+        self.set_links(&BrokenLinks::default());
+    }
+
+    /// Sends one request over a new connection. Returns none if the node refuses or hangs up.
+    pub async fn try_call(&self, id: NodeId, method: &str, path: &str, body: &str) -> Option<Answer> {
+        let address = SocketAddr::new(self.machine(id).ip(), HTTP_PORT);
+        let mut stream = self.test.client_world().connect(address).await.ok()?;
+        let headers = format!("Host: localhost\r\nConnection: close\r\nContent-Length: {}", body.len());
+        stream.write_all(format!("{method} {path} HTTP/1.1\r\n{headers}\r\n\r\n{body}").as_bytes()).await.ok()?;
+        let mut answer = String::new();
+        timeout(Duration::from_secs(10), stream.read_to_string(&mut answer)).await.expect("an answer in time").ok()?;
+        let (head, body) = answer.split_once("\r\n\r\n")?;
+        Some(Answer { status: head[9..12].parse().unwrap(), head: head.to_owned(), body: body.to_owned() })
+    }
+
+    pub async fn call(&self, id: NodeId, method: &str, path: &str, body: &str) -> Answer {
+        self.try_call(id, method, path, body).await.unwrap_or_else(|| panic!("no answer to {method} {path}"))
+    }
+
+    /// Repeats a request until its result is known.
+    pub async fn surely(&self, id: NodeId, method: &str, path: &str, body: &str) -> Answer {
+        let begun = Instant::now();
+        loop {
+            match self.try_call(id, method, path, body).await {
+                Some(answer) if !matches!(answer.status, 503 | 504) => return answer,
+                answer => assert!(begun.elapsed() < SOON, "{method} {path}: {answer:?}"),
+            }
+            sleep(POLL_PERIOD).await;
+        }
+    }
+
+    pub async fn status(&self, id: NodeId) -> Value {
+        self.call(id, "GET", "/v1/cluster", "").await.json()
+    }
+
+    /// Waits until a node knows a leader, and returns the leader.
+    pub async fn leader_known_to(&self, id: NodeId) -> NodeId {
+        let mut leader = None;
+        until("there is a leader", async || {
+            leader = self.status(id).await["leader"].as_u64();
+            leader.is_some()
+        })
+        .await;
+        leader.unwrap()
+    }
+
+    pub fn client_of(&self, urls: &[&str], mode: Mode) -> Client {
+        self.client_with_events(urls, mode).0
+    }
+
+    pub fn client_with_events(&self, urls: &[&str], mode: Mode) -> (Client, Events) {
+        let (sender, receiver) = unbounded_channel();
+        let builder = Client::builder().endpoints(urls.iter().copied()).world(self.test.client_world());
+        let builder = builder.mode(mode).timeout(Duration::from_secs(10)).on_event(move |event| _ = sender.send(event));
+        (builder.build().unwrap(), Events(receiver))
+    }
+
+    /// Starts a proxy in front of a node.
+    pub async fn proxy(&self, id: NodeId) -> Proxy {
+        let machine = self.simulation.add_machine("proxy");
+        let [own, node] = [&machine, self.machine(id)].map(|machine| SocketAddr::new(machine.ip(), HTTP_PORT));
+        machine.start(move |process| async move {
+            let port = process.world().network.bind(own).await.unwrap();
+            loop {
+                let caller = port.streams.lock().await.accept().await.unwrap();
+                let connecting = process.client_world().connect(node);
+                tokio::spawn(async move {
+                    copy_bidirectional(&mut join(caller.reader, caller.writer), &mut connecting.await?).await
+                });
+            }
+        });
+        // The proxy listens after its first turn.
+        sleep(POLL_PERIOD).await;
+        Proxy { url: format!("http://{own}"), machine }
+    }
+
+    /// Starts a proxy that accepts connections and passes nothing on, until its cut ends.
+    pub async fn cut_proxy(&self, id: NodeId) -> Proxy {
+        let proxy = self.proxy(id).await;
+        proxy.set_cut(true);
+        proxy
+    }
+}
+
+/// A way from a client to a node. During a cut nothing arrives; afterwards it all does.
+pub struct Proxy {
+    pub url: String,
+    machine: Machine,
+}
+
+impl Proxy {
+    pub fn set_cut(&self, is_cut: bool) {
+        self.machine.set_paused(is_cut);
+    }
+}
+
+/// The events of a client.
+pub struct Events(UnboundedReceiver<ClientEvent>);
+
+impl Events {
+    /// Waits for a matching event, and skips those before it.
+    pub async fn wait_for(&mut self, is_wanted: impl Fn(&ClientEvent) -> bool) {
+        let found = async { while !is_wanted(&self.0.recv().await.unwrap()) {} };
+        timeout(SOON, found).await.expect("no such event came");
+    }
+
+    pub fn so_far(&mut self) -> Vec<ClientEvent> {
+        std::iter::from_fn(|| self.0.try_recv().ok()).collect()
+    }
+}
+
+pub fn is_restored(event: &ClientEvent) -> bool {
+    matches!(event, ClientEvent::Restored(_))
+}
+
+/// Waits until the condition holds, and panics on timeout.
+pub async fn until(what: &str, mut is_so: impl AsyncFnMut() -> bool) {
+    let begun = Instant::now();
+    while !is_so().await {
+        assert!(begun.elapsed() < SOON, "waited in vain until {what}");
+        sleep(POLL_PERIOD).await;
+    }
+}

@@ -1,0 +1,243 @@
+//! Leases of `cp` on three nodes (protocol C4 and C5).
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate_api::{
+    Action, Condition, Consistency, CredentialName, EndTime, KeepAliveReply, NodeId, Outcome, Refusal, Token,
+};
+use quorate_server::internals::raft::{Contacts, ForwardRequest, Forwarder, Proposal, Step};
+use quorate_server::internals::{CommandFailure, CommandOptions, KeepAlive, Registry};
+use test_support::clusters::raft::{Cluster, command_call};
+use test_support::clusters::raft_leases::{KeepAliveResult, create, execute, id, keep, keep_all, status};
+use tokio::time::Instant;
+
+use super::start;
+use crate::scenarios::simulated;
+
+const TTL_MS: u64 = 6_000;
+const TIMEOUT: Duration = Duration::from_secs(20);
+
+fn register(name: &str, owner: &str, lease: &str, condition: Condition) -> Action {
+    let (name, owner, meta) = (name.parse().unwrap(), owner.parse().unwrap(), "{}".parse().unwrap());
+    Action::Register { name, owner, meta, lease: Some(id(lease)), condition }
+}
+
+/// Repeats a keep-alive until it has an answer.
+async fn surely_keep(cluster: &Cluster, node: NodeId, lease: &str) -> KeepAliveResult {
+    let began = Instant::now();
+    loop {
+        match keep(cluster, node, lease).await {
+            Ok(kept) => return kept,
+            Err(failure) => assert!(began.elapsed() < TIMEOUT, "{failure:?}"),
+        }
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+}
+
+async fn holder(cluster: &Cluster, node: NodeId, name: &str) -> Option<String> {
+    let began = Instant::now();
+    loop {
+        match cluster.whereis(node, name, Consistency::Linearizable).await {
+            Ok(found) => return found,
+            Err(reason) => assert!(began.elapsed() < TIMEOUT, "{reason:?}"),
+        }
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+}
+
+/// Returns when the name was first seen free.
+async fn when_free(cluster: &Cluster, node: NodeId, name: &str) -> Instant {
+    let began = Instant::now();
+    while holder(cluster, node, name).await.is_some() {
+        assert!(began.elapsed() < TIMEOUT, "{name} is never freed");
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+    Instant::now()
+}
+
+#[test]
+fn a_lease_is_kept_alive_through_any_node_and_its_entries_end_when_keep_alives_stop() {
+    simulated(async |_, test| {
+        let cluster = start(&test, 3).await;
+        cluster.leader().await;
+        let made = execute(&cluster, 1, Action::CreateLease { lease: None, ttl_ms: 1_500, credential: None }).await;
+        let Outcome::LeaseCreated { lease, ttl_ms: 1_500 } = made else { panic!("{made:?}") };
+        let lease = lease.to_string();
+        let granted = execute(&cluster, 2, register("x", "a", &lease, Condition::Free)).await;
+        assert!(matches!(granted, Outcome::Granted { .. }), "{granted:?}");
+        let mut sent = Instant::now();
+        for node in [1, 2, 3, 1] {
+            tokio::time::sleep(Duration::from_millis(1_200)).await;
+            sent = Instant::now();
+            assert!(surely_keep(&cluster, node, &lease).await.is_ok(), "ended early");
+        }
+        let held = when_free(&cluster, 3, "x").await - sent;
+        assert!((1_500..2_000).contains(&held.as_millis()), "ended after {held:?}");
+        assert_eq!(surely_keep(&cluster, 2, &lease).await, Err(Refusal::LeaseExpired));
+        assert_eq!(surely_keep(&cluster, 2, "never").await, Err(Refusal::LeaseUnknown));
+        assert_eq!(status(&cluster, 1, &lease).await, Err(Refusal::LeaseExpired));
+    });
+}
+
+#[test]
+fn keeping_many_leases_alive_writes_nothing_to_the_log() {
+    simulated(async |_, test| {
+        let cluster = start(&test, 3).await;
+        let leader = cluster.leader().await;
+        let leases = (0..200).map(|at| id(&format!("l{at}"))).collect::<Vec<_>>();
+        for lease in &leases {
+            let action = Action::CreateLease { lease: Some(lease.clone()), ttl_ms: 60_000, credential: None };
+            assert!(matches!(execute(&cluster, 1, action).await, Outcome::LeaseCreated { .. }));
+        }
+        let before = cluster.nodes[&leader].log_extent().last;
+        for node in 1..=3 {
+            let bulk = KeepAlive { leases: leases.clone(), ..KeepAlive::default() };
+            let kept = keep_all(&cluster, node, bulk).await.unwrap();
+            assert!(
+                kept.iter().all(|kept| matches!(kept, Ok(KeepAliveReply { expires_in_ms: 60_000, .. }))),
+                "{kept:?}"
+            );
+            let mut singly = tokio::task::JoinSet::new();
+            for lease in leases.clone() {
+                let registry = cluster.nodes[&node].registry.clone();
+                let keep = KeepAlive { leases: vec![lease], ..KeepAlive::default() };
+                singly.spawn(async move { registry.keep_alive(keep, &command_call(10_000)).await.unwrap().value });
+            }
+            assert!(singly.join_all().await.iter().all(|kept| kept[0].is_ok()));
+        }
+        assert_eq!(cluster.nodes[&leader].log_extent().last, before);
+    });
+}
+
+#[test]
+fn a_new_leader_restarts_every_ttl_and_ends_abandoned_leases() {
+    simulated(async |_, test| {
+        let mut cluster = start(&test, 3).await;
+        let leader = cluster.leader().await;
+        for (name, lease) in [("kept", "k"), ("left", "l")] {
+            execute(&cluster, leader, create(lease, TTL_MS)).await;
+            execute(&cluster, leader, register(name, "a", lease, Condition::Free)).await;
+        }
+        cluster.stop(leader).await;
+        let other = leader % 3 + 1;
+        let began = Instant::now();
+        while holder(&cluster, other, "left").await.is_some() {
+            assert!(began.elapsed() < Duration::from_millis(TTL_MS + 2_000), "a dead lease lives on");
+            let kept = surely_keep(&cluster, other, "k").await;
+            assert!(kept.is_ok(), "ended early: {kept:?}");
+            tokio::time::sleep(Duration::from_millis(200)).await;
+        }
+        assert!(began.elapsed() >= Duration::from_millis(TTL_MS), "after {:?}", began.elapsed());
+        let found = holder(&cluster, other, "kept").await;
+        assert!(found.is_some(), "ended early");
+    });
+}
+
+/// Every lease has its full time again, so the next leader needs no notes.
+#[test]
+fn a_new_leader_writes_nothing_about_leases_to_the_log() {
+    simulated(async |_, test| {
+        let mut cluster = start(&test, 3).await;
+        let former = cluster.leader().await;
+        for lease in ["kept", "left"] {
+            execute(&cluster, former, create(lease, 60_000)).await;
+        }
+        cluster.stop(former).await;
+        let leader = cluster.leader().await;
+        // This linearizable read waits for the leader's own first entry.
+        assert!(status(&cluster, leader, "left").await.unwrap().expires_in_ms > 50_000);
+        let log = || (cluster.nodes[&leader].status().term, cluster.nodes[&leader].log_extent().last);
+        let before = log();
+        assert!(surely_keep(&cluster, leader, "kept").await.is_ok());
+        // Long enough for a leader that would write its timers down once a second.
+        tokio::time::sleep(Duration::from_millis(1_500)).await;
+        assert_eq!(log(), before);
+    });
+}
+
+#[test]
+fn the_entries_of_a_lease_are_shown_with_its_time_and_end_with_its_revocation() {
+    simulated(async |_, test| {
+        let cluster = start(&test, 3).await;
+        cluster.leader().await;
+        execute(&cluster, 1, create("l", 60_000)).await;
+        execute(&cluster, 2, register("x", "a", "l", Condition::Free)).await;
+        for node in 1..=3 {
+            let status = status(&cluster, node, "l").await.unwrap();
+            assert!((1..=60_000).contains(&status.expires_in_ms), "{status:?}");
+            assert_eq!(status.entries.len(), 1);
+        }
+        let revoke = || Action::RevokeLease { lease: id("l"), by: None };
+        assert_eq!(execute(&cluster, 3, revoke()).await, Outcome::Ended(EndTime::Now));
+        assert_eq!(holder(&cluster, 1, "x").await, None);
+        assert_eq!(execute(&cluster, 3, revoke()).await, Outcome::Ended(EndTime::Before));
+        assert_eq!(surely_keep(&cluster, 1, "l").await, Err(Refusal::LeaseExpired));
+    });
+}
+
+#[test]
+fn a_holder_finds_a_takeover_at_any_node_and_nobody_else_renews_its_lease() {
+    simulated(async |_, test| {
+        let cluster = start(&test, 3).await;
+        cluster.leader().await;
+        let alice = || Some("alice".parse::<CredentialName>().unwrap());
+        execute(&cluster, 1, Action::CreateLease { lease: Some(id("l")), ttl_ms: 60_000, credential: alice() }).await;
+        execute(&cluster, 1, create("m", 60_000)).await;
+        execute(&cluster, 1, register("x", "a", "l", Condition::Free)).await;
+        execute(&cluster, 2, register("x", "b", "m", Condition::Takeover)).await;
+        let keep_alive = |by: Option<CredentialName>, tokens: Vec<Token>| {
+            let keep = KeepAlive { leases: vec![id("l"), id("m")], tokens, by, ..KeepAlive::default() };
+            keep_all(&cluster, 3, keep)
+        };
+        let foreign = keep_alive(Some("bob".parse().unwrap()), Vec::new()).await.unwrap();
+        assert_eq!(foreign, [Err(Refusal::LeaseForeign), Err(Refusal::LeaseForeign)]);
+        let kept = keep_alive(alice(), vec![Token::Cp(3)]).await.unwrap();
+        assert_eq!(kept[1], Err(Refusal::LeaseForeign));
+        let kept = kept[0].clone().unwrap();
+        assert_eq!((kept.digest, kept.ended), (Default::default(), vec![Token::Cp(3)]));
+    });
+}
+
+/// Only a leader may propose an expiry, and no other node can have it proposed (protocol C4).
+#[test]
+fn an_expiry_that_another_node_passes_on_is_refused_and_the_lease_lives() {
+    simulated(async |_, test| {
+        let mut cluster = start(&test, 3).await;
+        let leader = cluster.leader().await;
+        execute(&cluster, leader, create("l", 60_000)).await;
+        // A stopped node whose address and id somebody else uses now.
+        let deposed = leader % 3 + 1;
+        cluster.stop(deposed).await;
+        let links = cluster.stranger(deposed).await;
+        let addresses = (1..=3).map(|node| (node, cluster.address(node))).collect::<BTreeMap<_, _>>();
+        let contacts = Arc::new(Contacts::default());
+        let forwarder = Forwarder::new(links, contacts, move |node| addresses.get(&node).cloned());
+        let until = Instant::now() + Duration::from_secs(10);
+        for step in [Step::Expire { leases: vec![1] }, Step::Release { lease: 1, entries_max: 1 }] {
+            let proposal = Proposal::encode(&step).unwrap();
+            let reply = forwarder.ask(leader, &ForwardRequest::Command { proposal }, until).await;
+            assert!(matches!(reply, Ok(Err(CommandFailure::NotApplied(_)))), "{step:?}: {reply:?}");
+        }
+        assert!(surely_keep(&cluster, leader, "l").await.is_ok());
+    });
+}
+
+#[test]
+fn nothing_is_bound_to_the_lease_of_another_credential() {
+    simulated(async |_, test| {
+        let cluster = start(&test, 3).await;
+        let node = cluster.leader().await % 3 + 1;
+        let alice = || Some("alice".parse::<CredentialName>().unwrap());
+        execute(&cluster, node, Action::CreateLease { lease: Some(id("l")), ttl_ms: 60_000, credential: alice() })
+            .await;
+        let registry = &cluster.nodes[&node].registry;
+        let call = |by| CommandOptions { by, ..command_call(10_000) };
+        let bind = || register("x", "a", "l", Condition::Free);
+        let bob = call(Some("bob".parse().unwrap()));
+        assert_eq!(registry.execute(bind(), &bob).await.unwrap().value, Outcome::Refused(Refusal::LeaseForeign));
+        assert_eq!(registry.batch(vec![bind()], &bob).await.unwrap().value, [Outcome::Refused(Refusal::LeaseForeign)]);
+        assert!(matches!(registry.execute(bind(), &call(alice())).await.unwrap().value, Outcome::Granted { .. }));
+    });
+}

@@ -1,0 +1,24 @@
+//! Nodes of `cp` in the test's own process, whose registries are called directly.
+
+mod batch;
+mod cluster;
+mod failover;
+mod leases;
+mod members;
+mod outcomes;
+mod slow_followers;
+mod watch_cluster;
+
+use quorate_server::internals::raft::RaftConfig;
+use test_support::clusters::raft::Cluster;
+
+use super::world_of;
+use crate::machines::Process;
+
+async fn start(test: &Process, count: u64) -> Cluster {
+    start_tuned(test, count, |_| {}).await
+}
+
+async fn start_tuned(test: &Process, count: u64, tune: fn(&mut RaftConfig)) -> Cluster {
+    Cluster::start_in(world_of(test), count, tune).await
+}

@@ -1,0 +1,271 @@
+//! Scenarios that break a replicated table if it answers from one node's local state, or claims
+//! more about a failed command than it knows.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate_api::{
+    Action, Answer, Change, Consistency, Entry, FailureReason, Filter, Holder, NodeId, Outcome, Page, Query, Revision,
+    Token, WatchEvent, WatchFrom, WatchRequest,
+};
+use quorate_server::internals::raft::{RaftNode, RaftRegistry};
+use quorate_server::internals::{CommandFailure, Registry};
+use test_support::clusters::raft::{command_call, query_call, register, timing, whereis};
+use tokio::time::Instant;
+
+use super::{start, start_tuned};
+use crate::scenarios::simulated;
+
+fn unregister(name: &str) -> Action {
+    Action::Unregister { name: name.parse().unwrap(), token: None }
+}
+
+async fn page(node: &RaftNode, page: &Page) -> (Vec<String>, Option<String>, u64) {
+    let call = query_call(Consistency::Linearizable, 20_000);
+    let reply = node.registry.query(Query::Names { page: page.clone() }, &call).await.unwrap();
+    let Answer::Entries { entries, next } = reply.value else { panic!("entries were asked for") };
+    let Revision::Cp(revision) = reply.revision else { panic!("of another mode") };
+    let name = |entry: &Entry| match &entry.holder {
+        Holder::Owner(name, _) => name.to_string(),
+        other => panic!("{other:?}"),
+    };
+    (entries.iter().map(name).collect(), next, revision)
+}
+
+async fn all_names(node: &RaftNode) -> BTreeSet<String> {
+    let (mut all, mut at) = (BTreeSet::new(), Page { limit: 1000, ..Page::default() });
+    loop {
+        let (names, next, _) = page(node, &at).await;
+        all.extend(names);
+        match next {
+            Some(next) => at.after = Some(next),
+            None => return all,
+        }
+    }
+}
+
+/// Names that were sent, each with its token or the reason why there is none.
+type WriteResults = Vec<(String, Result<u64, CommandFailure>)>;
+
+async fn write_for_a_while(registry: Arc<RaftRegistry>, id: NodeId, until: Instant) -> WriteResults {
+    let mut results = Vec::new();
+    while Instant::now() < until {
+        let name = format!("w{id}-{:05}", results.len());
+        let result = registry.execute(register(&name, "a"), &command_call(600)).await;
+        results.push((
+            name,
+            result.map(|reply| match reply.value {
+                Outcome::Granted { entry, .. } => match entry.token {
+                    Token::Cp(token) => token,
+                    Token::Ap(_) => panic!("a token of the other mode"),
+                },
+                other => panic!("{other:?}"),
+            }),
+        ));
+        tokio::time::sleep(Duration::from_millis(5)).await;
+    }
+    results
+}
+
+/// Leaders are cut off again and again during writes through every node. Acknowledged names are
+/// there once; names called "not applied" are not there, and do not appear later (protocol C1, C3).
+#[test]
+fn reported_outcomes_are_true_while_leaders_are_cut_off() {
+    simulated(async |simulation, test| {
+        // Slow links keep the number of writes small, and each one under way for long.
+        simulation.set_latency(20);
+        let cluster = start(&test, 3).await;
+        cluster.leader().await;
+        let until = Instant::now() + Duration::from_secs(7);
+        let writers = cluster
+            .nodes
+            .iter()
+            .map(|(id, node)| tokio::spawn(write_for_a_while(node.registry.clone(), *id, until)))
+            .collect::<Vec<_>>();
+        for _ in 0..3 {
+            let leader = cluster.leader().await;
+            cluster.cut(&[leader]);
+            tokio::time::sleep(timing().election_max * 2).await;
+            cluster.cut(&[]);
+            tokio::time::sleep(timing().election_min * 2).await;
+        }
+        let (mut tokens, mut results) = (BTreeSet::new(), Vec::new());
+        for writer in writers {
+            let of_one = writer.await.unwrap();
+            let mut last = 0;
+            for token in of_one.iter().filter_map(|(_, result)| result.as_ref().ok()) {
+                assert!(*token > last && tokens.insert(*token), "token {token} after {last}");
+                last = *token;
+            }
+            results.extend(of_one);
+        }
+        cluster.leader().await;
+        let found = all_names(&cluster.nodes[&1]).await;
+        let mut counts = [0; 3];
+        for (name, result) in &results {
+            match result {
+                Ok(_) => {
+                    counts[0] += 1;
+                    assert!(found.contains(name), "{name} was acknowledged and is lost");
+                }
+                Err(CommandFailure::NotApplied(_)) => {
+                    counts[1] += 1;
+                    assert!(!found.contains(name), "{name} was called not applied");
+                }
+                Err(CommandFailure::Unknown(FailureReason::Timeout | FailureReason::NoLeader)) => counts[2] += 1,
+                // An unknown outcome can happen without a bug.
+                Err(CommandFailure::Unknown(reason)) => panic!("{name}: {reason:?}"),
+            }
+        }
+        assert!(counts[0] > 0 && counts[1] + counts[2] > 0, "nothing was shown: {counts:?}");
+        // Nothing appears later, either.
+        tokio::time::sleep(timing().election_max).await;
+        assert_eq!(all_names(&cluster.nodes[&2]).await, found);
+    });
+}
+
+/// A leader that is cut off, and has not noticed, answers no read that is older than a newer
+/// leader's writes (protocol C8).
+#[test]
+fn a_cut_off_leaders_read_is_never_older_than_a_write_acknowledged_elsewhere() {
+    simulated(async |_, test| {
+        let cluster = start(&test, 3).await;
+        let old = cluster.leader().await;
+        cluster.register(old, "before", "a").await.unwrap();
+        let majority = (1..=3).filter(|id| *id != old).collect::<Vec<_>>();
+        cluster.cut(&[old]);
+        let cut_at = Instant::now();
+        let (mut acknowledged, mut answered) = (None, 0);
+        while cut_at.elapsed() < timing().election_max * 6 {
+            let wanted = acknowledged.clone().unwrap_or_else(|| "before".to_owned());
+            let query = Query::Whereis { name: wanted.parse().unwrap(), token: None };
+            match cluster.nodes[&old].registry.query(query, &query_call(Consistency::Linearizable, 50)).await {
+                Ok(reply) => {
+                    assert!(matches!(reply.value, Answer::Entry(_)), "{wanted} was acknowledged, and is not found");
+                    answered += 1;
+                }
+                Err(_) => {
+                    let name = format!("n{}", cut_at.elapsed().as_millis());
+                    let registry = &cluster.nodes[&majority[0]].registry;
+                    if let Ok(reply) = registry.execute(register(&name, "b"), &command_call(200)).await {
+                        assert!(matches!(reply.value, Outcome::Granted { .. }));
+                        acknowledged = Some(name);
+                    }
+                }
+            }
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+        assert!(acknowledged.is_some(), "the majority wrote nothing; the old leader answered {answered} times");
+        let late = whereis(&cluster.nodes[&old], "before", Consistency::Linearizable).await;
+        assert!(
+            matches!(late, Err(FailureReason::NoQuorum | FailureReason::NoLeader | FailureReason::Timeout)),
+            "{late:?}"
+        );
+    });
+}
+
+/// The pages of a list are not one snapshot. But entries that stay are listed once, and a watch
+/// from the first page's revision has all changes, at any node (protocol C8).
+#[test]
+fn a_list_and_the_watch_from_its_first_pages_revision_make_the_state() {
+    simulated(async |_, test| {
+        let cluster = start(&test, 3).await;
+        cluster.leader().await;
+        for at in 0..60 {
+            cluster.register(at % 3 + 1, &format!("kept{at:02}"), "a").await.unwrap();
+            cluster.register(at % 3 + 1, &format!("gone{at:02}"), "a").await.unwrap();
+        }
+        let registry = cluster.nodes[&1].registry.clone();
+        let writing = tokio::spawn(async move {
+            for at in 0..60 {
+                for action in [unregister(&format!("gone{at:02}")), register(&format!("new{at:02}"), "a")] {
+                    registry.execute(action, &command_call(20_000)).await.unwrap();
+                }
+            }
+        });
+        let (mut state, mut first) = (BTreeMap::<String, usize>::new(), None);
+        let mut at = Page { limit: 10, ..Page::default() };
+        for round in 0.. {
+            let (names, next, revision) = page(&cluster.nodes[&(round % 3 + 1)], &at).await;
+            first.get_or_insert(revision);
+            names.into_iter().for_each(|name| *state.entry(name).or_default() += 1);
+            match next {
+                Some(next) => at.after = Some(next),
+                None => break,
+            }
+        }
+        assert!(state.values().all(|count| *count == 1), "{state:?}");
+        assert_eq!(state.keys().filter(|name| name.starts_with("kept")).count(), 60);
+        writing.await.unwrap();
+        let (_, _, last) = page(&cluster.nodes[&2], &Page::default()).await;
+        let from = WatchFrom::After(Revision::Cp(first.unwrap()).into());
+        let watch = WatchRequest { filter: Filter::default(), from, initial: false };
+        let deadline = Instant::now() + Duration::from_secs(20);
+        let mut watch = cluster.nodes[&2].registry.watch(watch, deadline).await.unwrap();
+        assert!(matches!(watch.next().await.unwrap().event, WatchEvent::Progress { .. }), "where it begins");
+        let mut state = state.into_keys().collect::<BTreeSet<_>>();
+        for due in first.unwrap() + 1..=last {
+            let message = watch.next().await.unwrap();
+            let WatchEvent::Change(event) = message.event else { panic!("{message:?} where {due} was due") };
+            assert_eq!(event.revision, Revision::Cp(due));
+            for change in Arc::unwrap_or_clone(event).changes {
+                match &change {
+                    Change::Registered { entry, .. } | Change::Ended { entry, .. } => {
+                        let Holder::Owner(name, _) = &entry.holder else { panic!("{entry:?}") };
+                        match change {
+                            Change::Registered { .. } => state.insert(name.to_string()),
+                            _ => state.remove(name.as_str()),
+                        };
+                    }
+                    other => panic!("{other:?}"),
+                }
+            }
+        }
+        assert_eq!(state, all_names(&cluster.nodes[&3]).await);
+    });
+}
+
+/// Such a write once ended the former leader: openraft wanted to apply an entry that the snapshot
+/// had replaced (openraft #2247).
+#[test]
+fn a_write_that_a_snapshot_replaces_is_unknown_and_its_leader_survives() {
+    simulated(async |_, test| {
+        let cluster = start_tuned(&test, 3, |config| {
+            config.snapshot_every = 50;
+            config.log_kept = 10;
+        });
+        let cluster = cluster.await;
+        let former = cluster.leader().await;
+        let others = (1..=3).filter(|id| *id != former).collect::<Vec<_>>();
+        let extent = |id: NodeId| cluster.nodes[&id].log_extent();
+        let before = extent(former).last;
+        cluster.sever(former);
+        // The leader does not know yet that it is alone, and appends the command.
+        let registry = cluster.nodes[&former].registry.clone();
+        let writing = tokio::spawn(async move { registry.execute(register("late", "a"), &command_call(60_000)).await });
+        let leader = cluster.leader_among(&others).await;
+        let last = extent(former).last;
+        assert!(last > before, "nothing is under way");
+        for at in 0..300 {
+            cluster.register(leader, &format!("n{at}"), "a").await.unwrap();
+        }
+        let began = Instant::now();
+        while extent(leader).purged <= last {
+            assert!(began.elapsed() < Duration::from_secs(20), "{:?}", extent(leader));
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+        assert!(!writing.is_finished());
+        cluster.cut(&[]);
+        let outcome = writing.await.unwrap();
+        assert!(matches!(outcome, Err(CommandFailure::Unknown(_))), "{outcome:?}");
+        // The write ends when the snapshot is accepted, and the log is purged once it is installed.
+        while extent(former).purged <= last {
+            assert!(began.elapsed() < Duration::from_secs(40), "it was sent the log: {:?}", extent(former));
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+        for (name, owner) in [("n299", Some("a".to_owned())), ("late", None)] {
+            assert_eq!(cluster.whereis(former, name, Consistency::Linearizable).await, Ok(owner));
+        }
+    });
+}

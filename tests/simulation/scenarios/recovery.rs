@@ -1,0 +1,313 @@
+//! The client in `ap` against real nodes that are cut off, hang, restart or lose its lease.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use quorate_api::{Change, EndTime, Filter, Mode};
+use quorate_client::{
+    Client, ClientEvent, Election, Group, HeldNameLoss, InboxUpdate, LeaseLoss, MoveReason, NameLoss, Watch,
+    WatchUpdate,
+};
+use tokio::time::{sleep, timeout};
+
+use super::nodes::{Nodes, SOON, is_restored, until};
+use super::simulated;
+
+/// Longer than a test waits, so that nothing in it comes from a lease that runs out.
+const LONG_TTL: Duration = Duration::from_secs(120);
+
+fn client(nodes: &Nodes, urls: &[&str]) -> Client {
+    nodes.client_of(urls, Mode::Ap)
+}
+
+/// Returns the kind and the holder of each change, up to and with the first matching update.
+async fn changes_until(watch: &mut Watch, is_last: impl Fn(&WatchUpdate) -> bool) -> Vec<String> {
+    let mut seen = Vec::new();
+    loop {
+        let update = timeout(SOON, watch.next()).await.expect("nothing came").unwrap();
+        assert_ne!(update, WatchUpdate::Resync);
+        if let WatchUpdate::Change(set) = &update {
+            seen.extend(set.changes.iter().map(|change| match change {
+                Change::Joined { entry } => format!("joined {}", entry.holder_text()),
+                Change::Updated { entry, .. } => format!("updated {}", entry.holder_text()),
+                Change::Left { entry, .. } => format!("left {}", entry.holder_text()),
+                other => format!("{other:?}"),
+            }));
+        }
+        if is_last(&update) {
+            return seen;
+        }
+    }
+}
+
+#[test]
+fn after_a_restart_of_all_servers_everything_is_back_and_a_watch_reports_only_the_dead() {
+    simulated(async |simulation, test| {
+        let nodes = Nodes::new(&simulation, &test, 2).await;
+        let urls = [nodes.url(1), nodes.url(2)];
+        let (client, mut events) = nodes.client_with_events(&urls, Mode::Ap);
+        let web = Group::new(&client, "web").unwrap();
+        let _alive = web.join("alive", "{}", LONG_TTL).await.unwrap();
+        drop(web.join("dead", "{}", LONG_TTL).await.unwrap());
+        let election = |owner: &str| Election::new(&client, "job", owner).unwrap().ttl(LONG_TTL);
+        let held = election("holder").campaign().await.unwrap();
+        let first_token = held.token();
+        let attempts = Arc::new(AtomicUsize::new(0));
+        let (rival, counter) = (election("rival"), attempts.clone());
+        let rival =
+            tokio::spawn(
+                async move { rival.campaign_reporting(|_| _ = counter.fetch_add(1, Ordering::Relaxed)).await },
+            );
+        let mut watch = web.watch();
+        changes_until(&mut watch, |update| *update == WatchUpdate::Synced).await;
+        assert!(timeout(Duration::from_secs(2), held.lost()).await.is_err());
+        assert_eq!(attempts.load(Ordering::Relaxed), 1, "a candidate waits without polling");
+
+        (1..=2).for_each(|id| nodes.machine(id).kill());
+        nodes.start_and_wait().await;
+        let mut changes = changes_until(&mut watch, |update| *update == WatchUpdate::Sure).await;
+        changes.extend(changes_until(&mut watch, |update| matches!(update, WatchUpdate::Change(_))).await);
+        assert_eq!(changes, ["updated alive", "left dead"]);
+        assert_eq!(watch.entries().map(|entry| entry.holder_text()).collect::<Vec<_>>(), ["alive"]);
+
+        for _ in ["alive", "job"] {
+            events.wait_for(is_restored).await;
+        }
+        assert!(held.is_held() && held.token() != first_token && !rival.is_finished());
+        assert_eq!(client.is_current("job", held.token()).await, Ok(true));
+        held.resign().await.unwrap();
+        timeout(SOON, rival).await.unwrap().unwrap().unwrap();
+    });
+}
+
+#[test]
+fn a_revoke_stops_only_a_holder_that_never_registers_again() {
+    simulated(async |simulation, test| {
+        let nodes = Nodes::new(&simulation, &test, 1).await;
+        let (client, mut events) = nodes.client_with_events(&[nodes.url(1)], Mode::Ap);
+        let election = |name: &str| Election::new(&client, name, "a").unwrap().ttl(Duration::from_secs(6));
+        let (held, single) = (election("job").try_now().await.unwrap(), election("lock").single_grant());
+        let (revoked, single) = (held.lease().id(), single.try_now().await.unwrap());
+        for lease in [&revoked, &single.lease().id()] {
+            client.revoke_lease(lease).await.unwrap();
+        }
+        // This does not wait for the next keep-alive to find the lease gone.
+        held.lease().join(client.join("web", "a")).await.unwrap();
+        events.wait_for(is_restored).await;
+        let entry = client.whereis("job").await.unwrap().unwrap();
+        assert!(held.is_held() && held.lease().id() != revoked);
+        assert_eq!((entry.token, entry.lease), (held.token(), Some(held.lease().id())));
+        assert_eq!(timeout(SOON, single.lost()).await, Ok(HeldNameLoss::Lease(LeaseLoss::Ended)));
+        assert_eq!(client.whereis("lock").await, Ok(None));
+    });
+}
+
+#[test]
+fn entries_are_taken_from_a_former_lease_but_not_from_another_process() {
+    simulated(async |simulation, test| {
+        let nodes = Nodes::new(&simulation, &test, 1).await;
+        let (proxy, direct) = (nodes.proxy(1).await, client(&nodes, &[nodes.url(1)]));
+        let (client, mut events) = nodes.client_with_events(&[&proxy.url], Mode::Ap);
+        let lease = client.lease(Duration::from_secs(4)).await.unwrap();
+        for name in ["kept", "taken"] {
+            lease.register(client.register(name, "a")).await.unwrap();
+        }
+        lease.join(client.join("web", "a")).await.unwrap();
+        let former = lease.id();
+        // The server keeps the lease that the client gives up.
+        let keep_former = async {
+            loop {
+                direct.keep_alive(&former, &[]).await.unwrap();
+                sleep(Duration::from_millis(200)).await;
+            }
+        };
+        let recover = async {
+            proxy.set_cut(true);
+            events.wait_for(|event| *event == ClientEvent::LeaseLost(LeaseLoss::Unrenewed)).await;
+            assert!(lease.is_held() && lease.remaining().is_zero());
+            // The same owner, but not by a lease of this client.
+            let other = direct.register("taken", "a").takeover().send().await.unwrap().entry;
+            proxy.set_cut(false);
+            let loss = timeout(SOON, lease.next_loss()).await.unwrap();
+            assert!(matches!(&loss, NameLoss::Taken { current, .. } if current.token == other.token), "{loss:?}");
+            for _ in ["kept", "web"] {
+                events.wait_for(is_restored).await;
+            }
+            assert_ne!(lease.id(), former);
+            assert_eq!(direct.whereis("kept").await.unwrap().unwrap().lease, Some(lease.id()));
+            assert_eq!(direct.membership("web", "a").await.unwrap().unwrap().lease, Some(lease.id()));
+            assert_eq!(direct.is_current("taken", other.token).await, Ok(true));
+        };
+        tokio::select! {
+            () = keep_former => {}
+            () = recover => {}
+        }
+    });
+}
+
+#[test]
+fn without_a_sure_server_a_client_stays_and_does_not_wait_for_servers_that_hang() {
+    simulated(async |simulation, test| {
+        let nodes = Nodes::new(&simulation, &test, 2).await;
+        nodes.machine(2).kill();
+        let hanging = nodes.cut_proxy(1).await.url;
+        let (client, mut events) = nodes.client_with_events(&[nodes.url(1), &hanging, nodes.url(2)], Mode::Ap);
+        let ttl = Duration::from_secs(3);
+        let lease = client.single_lease(ttl).await.unwrap();
+        lease.join(client.join("web", "a")).await.unwrap();
+        // These would take a minute if each of them waited for the search.
+        let reads = async {
+            for _ in 0..200 {
+                assert_eq!(client.all_members("web").await.unwrap().len(), 1);
+            }
+        };
+        timeout(SOON, reads).await.unwrap();
+        assert!(timeout(2 * ttl, lease.lost()).await.is_err());
+        let server = nodes.url(1).to_owned();
+        events
+            .wait_for(|event| {
+                assert_eq!(*event, ClientEvent::NoMajority { server: server.clone() });
+                true
+            })
+            .await;
+        assert_eq!(events.so_far(), []);
+    });
+}
+
+#[test]
+fn readers_inboxes_and_new_leases_leave_a_server_that_is_cut_off() {
+    simulated(async |simulation, test| {
+        let nodes = Nodes::sure(&simulation, &test, 3).await;
+        let hanging = nodes.cut_proxy(1).await.url;
+        let urls = [nodes.url(1), &hanging, nodes.url(2)];
+        let (alone, majority) = (client(&nodes, &urls[..1]), client(&nodes, &[nodes.url(3)]).writing_to(2));
+        let mut inbox = client(&nodes, &urls).inbox("a").unwrap();
+        inbox.opened().await.unwrap();
+        let mut watch = alone.watch(Filter::default());
+        changes_until(&mut watch, |update| matches!(update, WatchUpdate::Progress { .. })).await;
+        nodes.cut_off(1);
+        changes_until(&mut watch, |update| *update == WatchUpdate::Unsure).await;
+        majority.register("job", "a").send().await.unwrap();
+        assert_eq!(alone.whereis("job").await, Ok(None));
+
+        let (reader, mut events) = nodes.client_with_events(&urls, Mode::Ap);
+        assert!(reader.whereis("job").await.unwrap().is_some());
+        events.wait_for(|event| matches!(event, ClientEvent::Moved { reason: MoveReason::Unsure, .. })).await;
+
+        let (member, mut events) = nodes.client_with_events(&urls, Mode::Ap);
+        let _member = Group::new(&member, "web").unwrap().join("b", "{}", LONG_TTL).await.unwrap();
+        events.wait_for(|event| matches!(event, ClientEvent::Moved { reason: MoveReason::Unsure, .. })).await;
+        until("the member is listed", async || majority.membership("web", "b").await.unwrap().is_some()).await;
+
+        assert_eq!(timeout(SOON, inbox.next()).await, Ok(Ok(InboxUpdate::Gap { lost: None })));
+        assert_eq!(majority.send("job", "hello").await, Ok(1));
+    });
+}
+
+#[test]
+fn a_grant_that_its_holder_has_abandoned_does_not_stop_the_next_holder_after_a_heal() {
+    simulated(async |simulation, test| {
+        let nodes = Nodes::sure(&simulation, &test, 3).await;
+        let (minority, majority) = (client(&nodes, &[nodes.url(1)]), client(&nodes, &[nodes.url(2)]));
+        let to_majority = nodes.cut_proxy(2).await;
+        let first = client(&nodes, &[nodes.url(1), &to_majority.url]).writing_to(3);
+        let first = Election::new(&first, "job", "a").unwrap().ttl(Duration::from_secs(4)).try_now().await.unwrap();
+        let former = first.lease().id();
+        nodes.cut_off(1);
+        let second = Election::new(&majority, "job", "b").unwrap().ttl(LONG_TTL);
+        let second = timeout(SOON, second.campaign()).await.unwrap().unwrap();
+        assert!(first.is_held());
+
+        // The older grant would win as long as its lease lives.
+        let keep_former = async {
+            loop {
+                minority.keep_alive(&former, &[]).await.unwrap();
+                sleep(Duration::from_millis(200)).await;
+            }
+        };
+        let heal = async {
+            to_majority.set_cut(false);
+            let loss = timeout(SOON, first.lost()).await.unwrap();
+            assert!(matches!(&loss, HeldNameLoss::Taken(loss) if matches!(**loss, NameLoss::Taken { .. })), "{loss}");
+            // As if its process had ended.
+            drop(first);
+            nodes.heal();
+            until("both sides agree", async || minority.is_current("job", second.token()).await.unwrap()).await;
+            assert!(second.is_held());
+        };
+        tokio::select! {
+            () = keep_former => {}
+            () = heal => {}
+        }
+    });
+}
+
+#[test]
+fn release_and_close_end_the_grants_of_former_leases_and_spare_those_of_twins() {
+    simulated(async |simulation, test| {
+        let nodes = Nodes::sure(&simulation, &test, 3).await;
+        let (minority, majority) = (client(&nodes, &[nodes.url(1)]), client(&nodes, &[nodes.url(2)]).writing_to(2));
+        let to_majority = nodes.cut_proxy(2).await;
+        nodes.cut_off(1);
+        let (client, mut events) = nodes.client_with_events(&[nodes.url(1), &to_majority.url], Mode::Ap);
+        let lease = client.lease(LONG_TTL).await.unwrap();
+        let former = lease.id();
+        let mut granted = Vec::new();
+        for name in ["released", "twin", "closed"] {
+            granted.push(lease.register(client.register(name, "a")).await.unwrap());
+        }
+        to_majority.set_cut(false);
+        for _ in &granted {
+            events.wait_for(is_restored).await;
+        }
+        assert_eq!(minority.whereis("released").await.unwrap().unwrap().lease, Some(former));
+        let twin = minority.register("twin", "a").takeover().send().await.unwrap().entry;
+        events.so_far();
+
+        for granted in &granted[..2] {
+            assert_eq!(lease.release(granted).await, Ok(EndTime::Now));
+        }
+        for side in [&minority, &majority] {
+            assert_eq!(side.whereis("released").await, Ok(None));
+            assert!(side.whereis("closed").await.unwrap().is_some());
+        }
+        assert_eq!(lease.close().await, Ok(EndTime::Now));
+        for side in [&minority, &majority] {
+            assert_eq!(side.whereis("closed").await, Ok(None));
+        }
+        assert_eq!(minority.is_current("twin", twin.token).await, Ok(true));
+        assert_eq!(events.so_far(), [], "the client has not moved");
+
+        let next = majority.register("closed", "b").send().await.unwrap().entry;
+        nodes.heal();
+        until("both sides agree", async || minority.is_current("closed", next.token).await.unwrap()).await;
+    });
+}
+
+#[test]
+fn a_member_that_has_moved_joins_over_its_predecessor_which_does_not_fight_back() {
+    simulated(async |simulation, test| {
+        let nodes = Nodes::sure(&simulation, &test, 3).await;
+        let (majority, mut earlier_events) = nodes.client_with_events(&[nodes.url(2)], Mode::Ap);
+        let web = |client: &Client| Group::new(client, "web").unwrap();
+        let ttl = Duration::from_secs(6);
+        let _earlier = web(&majority.writing_to(3)).join("a", "{}", ttl).await.unwrap();
+        let to_majority = nodes.cut_proxy(2).await;
+        nodes.cut_off(1);
+        let (client, mut events) = nodes.client_with_events(&[nodes.url(1), &to_majority.url], Mode::Ap);
+        let later = web(&client).join("a", "{}", LONG_TTL).await.unwrap();
+        to_majority.set_cut(false);
+
+        let is_twin = |event: &ClientEvent| matches!(event, ClientEvent::Twin(_));
+        events
+            .wait_for(|event| {
+                assert!(!is_twin(event), "the later one waits for the earlier one");
+                is_restored(event)
+            })
+            .await;
+        earlier_events.wait_for(is_twin).await;
+        assert!(timeout(ttl, earlier_events.wait_for(is_restored)).await.is_err(), "they fight");
+        assert_eq!(majority.membership("web", "a").await.unwrap().unwrap().lease, Some(later.lease_id()));
+    });
+}

@@ -1,0 +1,45 @@
+//! Calls about leases at a cluster of `cp`.
+
+use quorate_api::{
+    Action, Answer, Consistency, KeepAliveReply, LeaseId, LeaseStatus, NodeId, Outcome, Page, Query, Refusal,
+};
+use quorate_server::internals::{CommandFailure, KeepAlive, Registry};
+
+use super::raft::{Cluster, command_call, query_call};
+
+pub fn id(text: &str) -> LeaseId {
+    text.parse().unwrap()
+}
+
+pub async fn execute(cluster: &Cluster, node: NodeId, action: Action) -> Outcome {
+    cluster.nodes[&node].registry.execute(action, &command_call(10_000)).await.unwrap().value
+}
+
+pub fn create(lease: &str, ttl_ms: u64) -> Action {
+    Action::CreateLease { lease: Some(id(lease)), ttl_ms, credential: None }
+}
+
+pub type KeepAliveResult = Result<KeepAliveReply, Refusal>;
+
+pub async fn keep_all(
+    cluster: &Cluster,
+    node: NodeId,
+    keep: KeepAlive,
+) -> Result<Vec<KeepAliveResult>, CommandFailure> {
+    cluster.nodes[&node].registry.keep_alive(keep, &command_call(10_000)).await.map(|reply| reply.value)
+}
+
+pub async fn keep(cluster: &Cluster, node: NodeId, lease: &str) -> Result<KeepAliveResult, CommandFailure> {
+    let keep = KeepAlive { leases: vec![id(lease)], ..KeepAlive::default() };
+    keep_all(cluster, node, keep).await.map(|mut kept| kept.pop().unwrap())
+}
+
+pub async fn status(cluster: &Cluster, node: NodeId, lease: &str) -> Result<LeaseStatus, Refusal> {
+    let query = Query::Lease { lease: id(lease), page: Page::default() };
+    let reply = cluster.nodes[&node].registry.query(query, &query_call(Consistency::Linearizable, 10_000)).await;
+    match reply.unwrap().value {
+        Answer::Lease(status) => Ok(status),
+        Answer::Refused(refusal) => Err(refusal),
+        other => panic!("{other:?}"),
+    }
+}

@@ -1,0 +1,124 @@
+//! Watches of a cluster of `cp`, and a reader that checks them.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate_api::{
+    Answer, Change, ChangeSet, Consistency, Entry, Filter, Holder, Page, Query, Revision, WatchEvent, WatchFrom,
+    WatchMessage, WatchRequest,
+};
+use quorate_server::internals::raft::RaftNode;
+use quorate_server::internals::{Registry, WatchFailure, WatchStream};
+use tokio::time::Instant;
+
+use super::raft::query_call;
+
+pub const TIMEOUT: Duration = Duration::from_secs(30);
+
+pub async fn begin(node: &RaftNode, from: WatchFrom, initial: bool) -> Result<Box<dyn WatchStream>, WatchFailure> {
+    let watch = WatchRequest { filter: Filter::default(), from, initial };
+    node.registry.watch(watch, Instant::now() + TIMEOUT).await
+}
+
+pub async fn next(watch: &mut Box<dyn WatchStream>) -> Option<WatchMessage> {
+    tokio::time::timeout(TIMEOUT, watch.next()).await.expect("a message in time")
+}
+
+pub fn number(revision: &Revision) -> u64 {
+    let Revision::Cp(number) = revision else { panic!("{revision:?}") };
+    *number
+}
+
+pub async fn revision(node: &RaftNode) -> u64 {
+    let query = Query::Groups { page: Page::default() };
+    let reply = node.registry.query(query, &query_call(Consistency::Linearizable, 20_000)).await.unwrap();
+    number(&reply.revision)
+}
+
+pub async fn names(node: &RaftNode) -> Vec<Entry> {
+    let (mut all, mut page) = (Vec::new(), Page { limit: 1000, ..Page::default() });
+    loop {
+        let query = Query::Names { page: page.clone() };
+        let reply = node.registry.query(query, &query_call(Consistency::Linearizable, 20_000)).await.unwrap();
+        let Answer::Entries { entries, next } = reply.value else { panic!("entries were asked for") };
+        all.extend(entries);
+        match next {
+            Some(next) => page.after = Some(next),
+            None => return all,
+        }
+    }
+}
+
+/// Applies an event to a state.
+pub fn fold(state: &mut BTreeMap<Holder, Entry>, event: &ChangeSet) {
+    for change in &event.changes {
+        match change {
+            Change::Registered { entry, previous, .. } => {
+                state.remove(&previous.as_deref().unwrap_or(entry).holder);
+                state.insert(entry.holder.clone(), entry.clone());
+            }
+            Change::Updated { entry, .. } | Change::Joined { entry } => {
+                state.insert(entry.holder.clone(), entry.clone());
+            }
+            Change::Ended { entry, .. } | Change::Left { entry, .. } => {
+                state.remove(&entry.holder);
+            }
+            other => panic!("{other:?}"),
+        }
+    }
+}
+
+/// A reader that reads all events from any node, and remembers its position.
+#[derive(Default)]
+pub struct Reader {
+    pub events: Vec<Arc<ChangeSet>>,
+    pub position: u64,
+}
+
+impl Reader {
+    pub async fn watch(&self, node: &RaftNode) -> Box<dyn WatchStream> {
+        begin(node, WatchFrom::After(Revision::Cp(self.position).into()), false).await.unwrap()
+    }
+
+    pub fn take(&mut self, message: WatchMessage) {
+        match message.event {
+            WatchEvent::Change(event) => self.events.push(event),
+            WatchEvent::Progress { .. } | WatchEvent::Stalled => {}
+            other => panic!("{other:?} at {}", self.position),
+        }
+        if let Some(position) = message.position {
+            self.position = number(&position.revision);
+        }
+    }
+
+    pub async fn read_until(&mut self, node: &RaftNode, revision: u64) {
+        let mut watch = self.watch(node).await;
+        while self.position < revision {
+            let message = next(&mut watch).await.expect("the node goes on");
+            self.take(message);
+        }
+    }
+
+    /// Checks that every revision came once and in order, with all acknowledged entries.
+    pub fn verdict(&self, last: u64, acknowledged: &BTreeMap<u64, Entry>) -> Result<(), String> {
+        let mut expected = 1;
+        for event in &self.events {
+            if number(&event.revision) != expected {
+                return Err(format!("revision {} came where {expected} was due", number(&event.revision)));
+            }
+            if let Some(entry) = acknowledged.get(&expected) {
+                let [Change::Registered { entry: received, .. } | Change::Updated { entry: received, .. }] =
+                    &event.changes[..]
+                else {
+                    return Err(format!("{event:?} at a registration"));
+                };
+                if received != entry {
+                    return Err(format!("received {received:?}, acknowledged was {entry:?}"));
+                }
+            }
+            expected += 1;
+        }
+        if expected != last + 1 { Err(format!("received up to {}, not {last}", expected - 1)) } else { Ok(()) }
+    }
+}
