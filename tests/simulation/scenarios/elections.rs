@@ -57,7 +57,8 @@ fn a_holder_finds_out_whatever_has_ended_its_name() {
                 _ => drop(client.unregister(way, None).await.unwrap()),
             }
             if way == "again" {
-                // The same owner under the same lease, but not the grant whose token the holder has.
+                // The same owner under the same lease, but not the grant whose token the holder
+                // has.
                 client.register(way, "a").lease(&held.lease().id()).send().await.unwrap();
             }
             let ended = HeldNameLoss::Taken(Box::new(NameLoss::Ended { was: held.granted().entry.holder.clone() }));

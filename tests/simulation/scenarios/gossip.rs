@@ -38,8 +38,8 @@ fn a13_a_slow_dial_does_not_make_a_node_serve_without_state() {
         granted(cluster.register(1, "x", "o").await);
         cluster.kill(2);
         cluster.restart_alone(2).await;
-        // Longer than the first dial may take, but less than the two seconds that a node waits for a
-        // state.
+        // Longer than the first dial may take, but less than the two seconds that a node waits for
+        // a state.
         tokio::time::sleep(Duration::from_millis(1_000)).await;
         assert_eq!(cluster.nodes[&2].gossip.registry.ready(soon()).await, Err(FailureReason::Starting));
         cluster.heal();

@@ -210,8 +210,8 @@ fn the_next_leader_finishes_an_interrupted_change() {
             });
             tokio::time::sleep(Duration::from_millis(pause_ms)).await;
             cluster.sever(leader);
-            // Not requested from or through the removed node: if the change was made before the cut,
-            // that node is never notified.
+            // Not requested from or through the removed node: if the change was made before the
+            // cut, that node is never notified.
             let (next, beside) = (others[0], others[1]);
             until("those that stay have another leader", || {
                 let seen = [next, beside].map(|node| cluster.nodes[&node].status().leader);

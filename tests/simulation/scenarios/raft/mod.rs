@@ -6,7 +6,6 @@ mod failover;
 mod leases;
 mod members;
 mod outcomes;
-mod slow_followers;
 mod watch_cluster;
 
 use quorate_server::internals::raft::RaftConfig;
