@@ -12,12 +12,9 @@ use quorate_server::internals::raft::{Barrier, RaftRegistry, Timing};
 use quorate_server::internals::world::DiskFile;
 use quorate_server::internals::{KeepAlive, MembershipChange, Registry};
 use rustix::time::{ClockId, clock_gettime};
+use test_support::clusters::raft::{Cluster, change_members, command_call, query_call, register, with_meta};
 use tokio::task::JoinSet;
 use tokio::time::{interval, timeout};
-
-use crate::raft::batch::with_meta;
-use crate::raft::cluster::{Cluster, command_call, query_call, register};
-use crate::raft::members::change_members;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// The promises are for a release build. Without optimisation the long runs are smaller, and only
