@@ -79,32 +79,6 @@ async fn a_starting_node_does_not_report_an_empty_list_of_conflicts() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn leases_end_while_the_disk_hangs_under_the_clock_mark() {
-    let cluster = Cluster::start(1, GossipFlaws::default()).await;
-    // Opening a pipe for writing hangs until somebody reads it.
-    let pipe = cluster.directory.path().join("1/ap/clock.new");
-    assert!(std::process::Command::new("mkfifo").arg(&pipe).status().unwrap().success());
-    // The mark is due, and has not been passed.
-    cluster.clock.ahead_ms.store(40_000, Ordering::Relaxed);
-    cluster.execute(1, Action::CreateLease { lease: None, ttl_ms: 1_000, credential: None }, 1).await;
-    let ends = cluster.wait("the lease ends", |cluster| async { cluster.nodes[&1].gossip.status().leases == 0 });
-    let ended = tokio::time::timeout(Duration::from_secs(10), ends).await;
-    assert!(std::fs::read_to_string(&pipe).unwrap().starts_with("quorate-clock"));
-    assert!(ended.is_ok(), "the tick waits for the disk");
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn writes_go_on_when_the_clock_has_passed_its_mark_and_the_disk_hangs() {
-    let cluster = Cluster::start(1, GossipFlaws::default()).await;
-    let pipe = cluster.directory.path().join("1/ap/clock.new");
-    assert!(std::process::Command::new("mkfifo").arg(&pipe).status().unwrap().success());
-    cluster.clock.ahead_ms.store(100_000, Ordering::Relaxed);
-    let written = tokio::time::timeout(Duration::from_secs(10), cluster.register(1, "name", "o")).await;
-    assert!(std::fs::read_to_string(&pipe).unwrap().starts_with("quorate-clock"));
-    granted(written.expect("the write waits for the disk"));
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn a_clock_mark_that_cannot_be_written_is_not_tried_again_with_every_write() {
     let cluster = Cluster::start(1, GossipFlaws::default()).await;
     let directory = cluster.directory.path().join("1/ap");

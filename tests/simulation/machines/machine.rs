@@ -200,6 +200,10 @@ impl Clock for Machine {
 }
 
 impl Process {
+    pub fn machine(&self) -> &Machine {
+        &self.machine
+    }
+
     /// Returns the world for a node.
     pub fn world(&self) -> World {
         let (machine, process) = (self.machine.clone(), self.clone());

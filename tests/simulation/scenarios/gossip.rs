@@ -212,3 +212,24 @@ fn the_id_of_a_long_lease_is_freed_in_slices() {
         assert_eq!(gossip.status().members, 0, "no former entry comes back");
     });
 }
+
+#[test]
+fn leases_end_and_writes_go_on_while_the_disk_hangs_under_the_clock_mark() {
+    simulated(async |_, test| {
+        let cluster = Cluster::start_in(world_of(&test), 1, GossipFlaws::default()).await;
+        let mark = || test.world().disk.read(&cluster.directory.path().join("1/ap/clock")).unwrap();
+        let (before, began) = (mark(), Instant::now());
+        test.machine().change_disk(|disk| disk.hangs = true);
+        // The mark is due, and has not been passed.
+        cluster.clock.ahead_ms.store(40_000, Ordering::Relaxed);
+        cluster.execute(1, Action::CreateLease { lease: None, ttl_ms: 1_000, credential: None }, 1).await;
+        cluster.wait("the lease ends", |cluster| async { cluster.nodes[&1].gossip.status().leases == 0 }).await;
+        // Now it has been passed.
+        cluster.clock.ahead_ms.store(100_000, Ordering::Relaxed);
+        granted(cluster.register(1, "name", "o").await);
+        assert!(began.elapsed() < Duration::from_secs(3) && mark() == before, "{:?}", began.elapsed());
+
+        test.machine().change_disk(|disk| disk.hangs = false);
+        cluster.wait("the write that hung ends", |_| async { mark() != before }).await;
+    });
+}
