@@ -75,6 +75,12 @@ pub mod internals {
         CommandFailure, CommandOptions, KeepAlive, QueryFailure, QueryOptions, Registry, WatchFailure, WatchStream,
     };
 
+    #[cfg(feature = "flaws")]
+    pub mod flaws {
+        pub use crate::node::config::Flaw;
+        pub use crate::node::flaws::registry::FlawedRegistry;
+    }
+
     pub mod gossip {
         pub use crate::gossip::contacts::Liveness;
         pub use crate::gossip::core::{Core, CoreConfig};
@@ -135,7 +141,6 @@ pub mod internals {
         pub use crate::net::identity::PROTOCOL_VERSION;
         pub use crate::raft::backup::{BackupDraft, BackupError};
         pub use crate::raft::encoding::Encodable;
-        pub use crate::raft::flaws::LostFsync;
         pub use crate::raft::forward::{ForwardReply, ForwardRequest, Forwarder, NOT_LEADER};
         pub use crate::raft::leadership::{Contacts, LeaderStatus};
         pub use crate::raft::lease::timers::{LeaseTimers, TimerState};
@@ -160,9 +165,7 @@ pub mod internals {
             TypeConfig, Vote,
         };
         pub use crate::raft::watch::{RaftWatch, WatchSource};
-        pub use crate::raft::{
-            LeasePace, RaftConfig, RaftFlaws, RaftNode, RaftRegistry, RaftStartError, Timing, start,
-        };
+        pub use crate::raft::{RaftConfig, RaftFlaws, RaftNode, RaftRegistry, RaftStartError, Timing, start};
 
         pub mod backup {
             pub use crate::raft::backup::{read, read_survivor};

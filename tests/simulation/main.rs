@@ -5,10 +5,14 @@
 //! - [`cluster`], [`safety`]: real nodes in it, and what is checked inside them all the time
 //! - [`scenario`]: what a seed decides
 //! - [`system`], [`candidates`]: the cluster under the referee, and under the real client
+//! - [`failover`]: the check of progress with which a run may end
 //! - [`run`], [`seeds`]: one run with its verdict, and many
+//! - [`flaws`]: planted flaws, which all this has to find
 
 mod candidates;
 mod cluster;
+mod failover;
+mod flaws;
 mod machines;
 mod run;
 mod safety;

@@ -112,7 +112,12 @@ async fn conduct(
     if other_mode == Mode::Cp || scenario.plan.faults.iter().all(|fault| fault.until_ms.is_some()) {
         candidates.check_one_holder(&cluster).await?;
     }
-    Ok((set, cluster.coverage()))
+    // Before the failover, which has an election in any case.
+    let coverage = cluster.coverage();
+    if let Some(failover) = &scenario.failover {
+        failover.check(&cluster).await?;
+    }
+    Ok((set, coverage))
 }
 
 async fn reset_connections(simulation: &Simulation) -> RunSet {

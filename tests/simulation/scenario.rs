@@ -11,6 +11,7 @@ use quorate_server::internals::world::Thresholds;
 use rand::seq::{IndexedRandom, SliceRandom};
 use rand::{RngExt, SeedableRng};
 
+use crate::failover::Failover;
 use crate::machines::Random;
 
 /// The settings of one run.
@@ -30,6 +31,8 @@ pub struct Scenario {
     pub drift_ppm_max: i64,
     /// Connections between nodes are reset now and then.
     pub has_resets: bool,
+    /// The failure of the leader after the referee's time.
+    pub failover: Option<Failover>,
     /// The values of `--flaw`.
     pub flaws: Vec<&'static str>,
 }
@@ -41,6 +44,7 @@ impl Scenario {
         let mut kinds = FaultKind::ALL.into_iter().filter(|kind| kind.spec().least_nodes <= nodes).collect::<Vec<_>>();
         kinds.shuffle(random);
         kinds.truncate(random.random_range(1..=3));
+        let heals = !kinds.iter().any(is_final);
         let thresholds = Thresholds {
             snapshot_every: pick(random, &[5, 30, 200]),
             log_kept: pick(random, &[1, 10, 100]),
@@ -61,6 +65,7 @@ impl Scenario {
             watch_history: pick(random, &[20, 200, 100_000]),
             drift_ppm_max: pick(random, &[0, 0, 0, 20_000]),
             has_resets: random.random_ratio(1, 4),
+            failover: (heals && random.random_ratio(1, 2)).then(|| Failover::draw(random)),
             flaws: Vec::new(),
         }
     }
@@ -77,6 +82,7 @@ impl Scenario {
         for first in self.plan.faults.iter().filter(|fault| fault.id == fault.group) {
             add(true, &|it| it.plan.faults.retain(|fault| fault.group != first.group));
         }
+        add(self.failover.is_some(), &|it| it.failover = None);
         add(self.has_resets, &|it| it.has_resets = false);
         add(self.drift_ppm_max > 0, &|it| it.drift_ppm_max = 0);
         add(self.thresholds.is_some(), &|it| it.thresholds = None);
@@ -88,13 +94,15 @@ fn pick<T: Copy>(random: &mut Random, values: &[T]) -> T {
     *values.choose(random).unwrap()
 }
 
+/// Returns whether a fault of this kind may take a node away for good.
+fn is_final(kind: &FaultKind) -> bool {
+    kind.outlasts_run() || kind.actions().iter().any(|action| action.effect() == NodeEffect::Removes)
+}
+
 /// Returns the referee's shortest plan for these faults. With a `speed` above 1, the faults of a
 /// longer plan come that much faster, so that each hits a cluster that has not recovered.
-fn plan(kinds: Vec<FaultKind>, nodes: usize, seed: u64, speed: u64) -> FaultPlan {
-    // Two such faults at once could take the majority away for good.
-    let is_final = |kind: &FaultKind| {
-        kind.outlasts_run() || kind.actions().iter().any(|action| action.effect() == NodeEffect::Removes)
-    };
+pub fn plan(kinds: Vec<FaultKind>, nodes: usize, seed: u64, speed: u64) -> FaultPlan {
+    // Two final faults at once could take the majority away for good.
     let speed = if kinds.iter().any(is_final) { 1 } else { speed };
     let kinds = FaultKinds(kinds);
     let mut plan = (16 * speed..).find_map(|seconds| FaultPlan::new(&kinds, seconds, nodes, seed).ok()).unwrap();
@@ -116,6 +124,7 @@ impl fmt::Display for Scenario {
         )?;
         writeln!(f, "resets: {}, history: {watch_history}, flaws: {:?}", self.has_resets, self.flaws)?;
         self.thresholds.iter().try_for_each(|thresholds| writeln!(f, "  {thresholds:?}"))?;
+        self.failover.iter().try_for_each(|failover| writeln!(f, "  at the end: {failover:?}"))?;
         for fault in &plan.faults {
             let until = fault.until_ms.map_or("the end".to_owned(), |until| format!("{until} ms"));
             writeln!(f, "  {} from {} ms to {until}: {}", fault.kind, fault.at_ms, fault.action.name())?;

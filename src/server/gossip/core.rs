@@ -378,11 +378,6 @@ impl Core {
             effects.push(Effect::Certainty);
         }
     }
-
-    /// Returns whether the planted flaw is on that makes a resumed watch skip missed events.
-    pub fn skips_missed(&self) -> bool {
-        self.flaws.skips_missed()
-    }
 }
 
 /// Messages.

@@ -32,8 +32,6 @@ pub struct GossipFlaws {
     pub mute_losers: bool,
     /// The loser of a conflict is removed without a conflict record.
     pub forget_records: bool,
-    /// A resumed watch leaves out what was missed.
-    pub drop_on_resume: bool,
     /// The second `left` of a token is dropped as a duplicate, though the member had come back.
     pub leaves_once: bool,
     pub leases: Option<LeaseFlaw>,
@@ -158,11 +156,6 @@ impl FlawInjector {
             _ => true,
         });
         event
-    }
-
-    /// Returns whether a resumed watch skips the events that it has missed.
-    pub fn skips_missed(&self) -> bool {
-        self.flaws.drop_on_resume
     }
 
     /// Returns how this node picks one of several owners.

@@ -99,9 +99,6 @@ pub fn begin(runtime: &Arc<GossipRuntime>, request: WatchRequest) -> Result<Goss
 /// watcher has missed.
 fn resume(runtime: &GossipRuntime, core: &Core, filter: &Filter, revision: &Revision) -> Option<u64> {
     let (first, end) = runtime.feed.bounds();
-    if core.skips_missed() {
-        return Some(end);
-    }
     if let Some(EventPosition { run, next }) = RevisionParts::of(revision).position {
         return (run == core.run() && (first..=end).contains(&next)).then_some(next);
     }

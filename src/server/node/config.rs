@@ -190,6 +190,18 @@ pub enum Flaw {
     NoFencing,
     /// `cp` lists a member twice.
     DuplicateMember,
+    /// A leader of `cp` answers keep-alives without asking a majority.
+    KeepAliveWithoutRound,
+    /// A leader of `cp` goes on leading while its disk hangs.
+    NeverResign,
+    /// Elections get no more time with slow disks.
+    FixedElectionTime,
+    /// A forwarded keep-alive waits for a leader that has been replaced.
+    WaitForOldLeader,
+    /// A voter stands against its candidate while it writes its vote.
+    ForgetUnsavedVote,
+    /// `ap` leaves a conflict open while the winner's home is down, and tells neither owner.
+    DoubtAbsentHome,
     /// `ap` resolves each conflict in favour of the other node.
     RemoteWins,
     /// `ap` never tells the owner of a lease which names the lease has lost.

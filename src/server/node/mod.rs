@@ -16,6 +16,8 @@
 mod cluster;
 pub mod config;
 pub mod flags;
+#[cfg(feature = "flaws")]
+pub mod flaws;
 mod founding;
 pub mod identity;
 pub mod memory;

@@ -101,6 +101,8 @@ impl RunningNode {
     }
 
     async fn start_parts(config: Config, world: World) -> Result<Self, NodeError> {
+        #[cfg(feature = "flaws")]
+        let world = super::flaws::wrap_world(&config, world);
         // The files are checked before anything is made on disk.
         let meter = Meter::default();
         let mut reloader = FileReloader::new(&meter);
@@ -214,6 +216,8 @@ impl RunningNode {
         };
         let router = MessageRouter::start(raft.registry.clone(), gossip.registry.clone(), links.clone(), receivers);
         let (cp, ap) = (raft.registry.clone(), gossip.registry.clone());
+        #[cfg(feature = "flaws")]
+        let (cp, ap) = super::flaws::wrap_registries(&config.flaws, &world, cp, ap);
         let mut service = Service::new(Backends { cp, ap, messages: Arc::new(router), cluster: view, meter });
         if let Some(credentials) = credentials {
             service = service.with_credentials(credentials);
@@ -413,19 +417,11 @@ fn raft_config(config: &Config, world: &World, members: &BTreeMap<NodeId, String
     raft.timing.election_max = 2 * config.election_timeout;
     raft.timing.heartbeat = config.election_timeout / 4;
     raft.flaws = raft::RaftFlaws {
-        local_reads: config.flaws.contains(&Flaw::LocalReads),
-        ack_before_replication: config.flaws.contains(&Flaw::AckEarly),
-        drop_on_resume: config.flaws.contains(&Flaw::DropOnResume),
-        lost_fsync: config.flaws.contains(&Flaw::LostFsync),
-        pace: match (config.flaws.contains(&Flaw::EarlyExpiry), config.flaws.contains(&Flaw::LateExpiry)) {
-            (true, _) => raft::LeasePace::Hasty,
-            (false, true) => raft::LeasePace::Slow,
-            (false, false) => raft::LeasePace::Right,
-        },
-        wall_clock_leases: config.flaws.contains(&Flaw::WallClockLeases),
-        no_fencing: config.flaws.contains(&Flaw::NoFencing),
-        duplicate_member: config.flaws.contains(&Flaw::DuplicateMember),
-        ..raft::RaftFlaws::default()
+        keep_alive_without_round: config.flaws.contains(&Flaw::KeepAliveWithoutRound),
+        never_resign: config.flaws.contains(&Flaw::NeverResign),
+        fixed_election_time: config.flaws.contains(&Flaw::FixedElectionTime),
+        wait_for_old_leader: config.flaws.contains(&Flaw::WaitForOldLeader),
+        forget_unsaved_vote: config.flaws.contains(&Flaw::ForgetUnsavedVote),
     };
     raft.watch_history = config.watch_history;
     raft.world = world.clone();
@@ -451,7 +447,7 @@ fn gossip_config(config: &Config, world: &World, members: &BTreeMap<NodeId, Stri
         remote_wins: config.flaws.contains(&Flaw::RemoteWins),
         mute_losers: config.flaws.contains(&Flaw::MuteLosers),
         forget_records: config.flaws.contains(&Flaw::ForgetRecords),
-        drop_on_resume: config.flaws.contains(&Flaw::DropOnResume),
+        leases: config.flaws.contains(&Flaw::DoubtAbsentHome).then_some(gossip::flaws::LeaseFlaw::DoubtsAbsentHome),
         ..gossip::GossipFlaws::default()
     };
     gossip

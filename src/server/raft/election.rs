@@ -14,6 +14,7 @@ use quorate_api::NodeId;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout_at};
 
+use super::flaws::RaftFlaws;
 use super::leadership::{Contacts, ElectedLeader, KnownLeader, Leadership, Timing};
 use super::log::store::{LogStore, VoteProgress};
 use super::state_machine::Raft;
@@ -41,6 +42,7 @@ pub struct Elector {
     leadership: Arc<Leadership>,
     contacts: Arc<Contacts>,
     timing: Timing,
+    flaws: RaftFlaws,
     /// The term of this node's vote when it started.
     first_term: u64,
     /// The term of the last leader whose process was found to have ended.
@@ -83,9 +85,10 @@ impl Elector {
         leadership: Arc<Leadership>,
         contacts: Arc<Contacts>,
         timing: Timing,
+        flaws: RaftFlaws,
     ) -> Self {
         let (node, first_term) = (links.identity().node, log.stored_vote().map_or(0, |vote| vote.leader_id().term));
-        Self { node, raft, log, links, leadership, contacts, timing, first_term, ended_term: AtomicU64::new(0) }
+        Self { node, raft, log, links, leadership, contacts, timing, flaws, first_term, ended_term: AtomicU64::new(0) }
     }
 
     fn phase(&self) -> ElectionPhase {
@@ -97,6 +100,9 @@ impl Elector {
         let following = |leader| ElectionPhase::Following { leader, silence };
         match self.log.vote_progress() {
             VoteProgress::Unchanged => heard.map_or(ElectionPhase::Starting, following),
+            VoteProgress::Saving(_) if self.flaws.forget_unsaved_vote => {
+                heard.map_or(ElectionPhase::Starting, following)
+            }
             VoteProgress::Saving(vote) => heard_since(vote).map_or(ElectionPhase::Saving, following),
             VoteProgress::Saved { vote, at, took } => heard_since(vote).map(following).unwrap_or_else(|| {
                 let is_candidate = vote.leader_id().voted_for == self.node;
@@ -152,8 +158,14 @@ impl Elector {
         if !request.leadership_transfer && self.has_live_leader() {
             return Ok(self.refusal());
         }
+        let began = Instant::now();
         // Without the flag openraft would stay loyal to the last leader for the longest election.
-        self.raft.vote(VoteRequest { leadership_transfer: true, ..request }).await.map_err(|e| e.to_string())
+        let voting = self.raft.vote(VoteRequest { leadership_transfer: true, ..request });
+        let mut response = voting.await.map_err(|e| e.to_string())?;
+        if self.flaws.fixed_election_time && began.elapsed() > self.timing.election_min {
+            response.vote_granted = false;
+        }
+        Ok(response)
     }
 
     fn refusal(&self) -> VoteResponse<TypeConfig> {

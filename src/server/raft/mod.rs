@@ -25,7 +25,7 @@
 //! - [`backup`]: the table in a file, and a data directory made from one
 //! - [`node`]: configuration, start, status and stop
 //! - [`types`]: the types that openraft works with, their [`encoding`], and its [`runtime`]
-//! - [`flaws`]: planted flaws for the referee's controls
+//! - [`flaws`]: switches for planted flaws
 
 pub mod backup;
 pub mod batcher;
@@ -58,7 +58,6 @@ pub mod watch;
 
 pub use flaws::RaftFlaws;
 pub use leadership::Timing;
-pub use lease::timers::LeasePace;
 pub use log::durable::RaftStartError;
 pub use node::{RaftConfig, RaftNode, start};
 pub use registry::RaftRegistry;

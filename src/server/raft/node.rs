@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::backup::BackupDraft;
 use super::election::Elector;
-use super::flaws::{LostFsync, RaftFlaws, Speculation, WallClock};
+use super::flaws::RaftFlaws;
 use super::forward::{self, Forwarder};
 use super::leadership::{Contacts, LeaderStatus, Leadership, Timing, update_leader_status};
 use super::lease::expiry::LeaseExpiry;
@@ -272,8 +272,6 @@ async fn start_parts(config: RaftConfig, links: Links) -> Result<RaftNode, RaftS
         view: view.clone(),
         clock: lease_clock,
         expired: leases_expired.clone(),
-        pace: config.flaws.pace,
-        wall: WallClock::start(config.flaws.wall_clock_leases, &config.world.clock),
     };
     let registry = Arc::new(RaftRegistry {
         node: config.node,
@@ -289,7 +287,6 @@ async fn start_parts(config: RaftConfig, links: Links) -> Result<RaftNode, RaftS
         world: config.world.clone(),
         commands: RaftRegistry::commands(),
         flaws: config.flaws,
-        speculation: Speculation::default(),
         watches,
         contacts: contacts.clone(),
         timing: config.timing,
@@ -306,7 +303,15 @@ async fn start_parts(config: RaftConfig, links: Links) -> Result<RaftNode, RaftS
     };
     let (disconnected, leader_disconnected) = watch::channel(None);
     let (log, leadership) = (registry.log.clone(), registry.leadership.clone());
-    let elector = Elector::new(raft.clone(), log.clone(), links.clone(), leadership, contacts.clone(), config.timing);
+    let elector = Elector::new(
+        raft.clone(),
+        log.clone(),
+        links.clone(),
+        leadership,
+        contacts.clone(),
+        config.timing,
+        config.flaws,
+    );
     let elector = Arc::new(elector);
     let server = RpcServer {
         links: links.clone(),
@@ -327,7 +332,9 @@ async fn start_parts(config: RaftConfig, links: Links) -> Result<RaftNode, RaftS
     tasks.push(updating_status);
     tasks.push(tokio::spawn(elector.run(config.world.clone(), leader_disconnected)).abort_handle());
     tasks.push(tokio::spawn(registry.clone().send_heartbeats()).abort_handle());
-    tasks.push(tokio::spawn(registry.clone().resign_when_disk_lags()).abort_handle());
+    if !config.flaws.never_resign {
+        tasks.push(tokio::spawn(registry.clone().resign_when_disk_lags()).abort_handle());
+    }
     tasks
         .push(tokio::spawn(DiskUsage::update(config.world.clone(), config.data_dir.clone(), new_usage)).abort_handle());
     tasks.push(tokio::spawn(trimmer.run()).abort_handle());
@@ -364,10 +371,7 @@ async fn open(
     fault: DiskFaultSwitch,
 ) -> Result<(LogStore, CloseSignal, Arc<SnapshotStore>), RaftStartError> {
     let (data, world, limits) = (config.data_dir.clone(), config.world.clone(), config.log_limits);
-    let barrier: fn() -> Box<dyn Barrier> = match config.flaws.lost_fsync {
-        true => || Box::new(LostFsync),
-        false => config.barrier,
-    };
+    let barrier = config.barrier;
     let owner = DataOwner { cluster: links.identity().cluster.clone(), node: config.node };
     let opening = move || {
         let unusable = |source| RaftStartError::Unusable { path: data.clone(), source };

@@ -12,7 +12,7 @@ use quorate_api::{
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::flaws::{self, RaftFlaws, Speculation};
+use super::flaws::RaftFlaws;
 use super::forward::{ForwardReply, ForwardRequest, ForwardResult, Forwarder, NOT_LEADER, unexpected_reply};
 use super::leadership::{Contacts, KnownLeader, Leadership, Timing};
 use super::lease::keep_alive::{KeepAliveBatcher, LeaseRenewer};
@@ -61,7 +61,6 @@ pub struct RaftRegistry {
     pub(super) world: World,
     pub(super) commands: Semaphore,
     pub(super) flaws: RaftFlaws,
-    pub(super) speculation: Speculation,
     pub(super) watches: WatchSource,
     pub(super) contacts: Arc<Contacts>,
     pub(super) timing: Timing,
@@ -72,6 +71,17 @@ pub struct RaftRegistry {
 impl RaftRegistry {
     pub(super) fn commands() -> Semaphore {
         Semaphore::new(COMMANDS_MAX)
+    }
+
+    /// Stamps an action with this node and its time.
+    pub(crate) fn command(&self, action: Action) -> Command {
+        Command { action, node: self.node, at: UnixMillis(self.world.clock.wall_ms()) }
+    }
+
+    /// Returns a copy of the table, if this node believes that it leads.
+    #[cfg(feature = "flaws")]
+    pub(crate) fn table_if_leading(&self) -> Option<super::table::Table> {
+        (self.leadership.leader() == KnownLeader::ThisNode).then(|| self.view.now().table.clone())
     }
 
     /// Returns a permit for a command of `len` bytes, unless too much is under way.
@@ -199,8 +209,7 @@ impl RaftRegistry {
         if self.watches.is_foreign(position) || (is_ahead() && self.catch_up(&call).await.is_ok() && is_ahead()) {
             return Ok(None);
         }
-        let revision = self.wait_for_revision(position, deadline).await.map_err(WatchFailure::Failed)?;
-        Ok(Some(if self.flaws.drop_on_resume { self.watches.end() - 1 } else { revision }))
+        self.wait_for_revision(position, deadline).await.map(Some).map_err(WatchFailure::Failed)
     }
 
     /// Waits until this node has applied the revision of a position, and returns its number.
@@ -233,7 +242,6 @@ impl Registry for RaftRegistry {
             Action::CreateLease { lease: None, ttl_ms, credential } => {
                 Action::CreateLease { lease: Some(self.new_lease_id()), ttl_ms, credential }
             }
-            action if self.flaws.no_fencing => flaws::unfenced(action),
             action => action,
         };
         let revoked = match &action {
@@ -241,19 +249,17 @@ impl Registry for RaftRegistry {
             _ => None,
         };
         let is_bound = action.lease_bound_to().is_some();
-        let command = |action| Command { action, node: self.node, at: UnixMillis(self.world.clock.wall_ms()) };
         let step = match (action, &call.by) {
             (Action::RevokeLease { lease, by }, _) if self.is_long(&lease) => Step::Revoke { lease, by },
-            (action, Some(by)) if is_bound => Step::CommandBy { by: by.clone(), command: command(action) },
-            (action, _) => Step::Command(command(action)),
+            (action, Some(by)) if is_bound => Step::CommandBy { by: by.clone(), command: self.command(action) },
+            (action, _) => Step::Command(self.command(action)),
         };
         let Some(proposal) = Proposal::encode(&step) else {
             return Err(CommandFailure::NotApplied(FailureReason::Internal(
                 "the command is too long for the log".into(),
             )));
         };
-        let Some(CommandResult { outcome: mut value, mut revision }) = self.carry_out(proposal, call).await?.pop()
-        else {
+        let Some(CommandResult { outcome: value, mut revision }) = self.carry_out(proposal, call).await?.pop() else {
             return Err(CommandFailure::Unknown(FailureReason::Internal("a command had no outcome".into())));
         };
         if let Some(lease) = revoked
@@ -262,9 +268,6 @@ impl Registry for RaftRegistry {
             revision = self.wait_until_released(&lease, revision, call).await?;
         }
         let revision = Revision::Cp(revision);
-        if self.flaws.no_fencing {
-            flaws::with_one_token(&mut value);
-        }
         Ok(Reply { value, revision, provenance: Provenance::default() })
     }
 
@@ -278,7 +281,6 @@ impl Registry for RaftRegistry {
         };
         let mut provenance = Provenance::default();
         match call.consistency {
-            Consistency::Linearizable if self.flaws.local_reads => {}
             Consistency::Linearizable => self.catch_up(call).await.map_err(QueryFailure)?,
             Consistency::Stale => {
                 // After a restart this state may be older than the one that was shown before.
@@ -303,7 +305,6 @@ impl Registry for RaftRegistry {
         let state = self.view.now();
         let revision = Revision::Cp(state.table.revision());
         let mut value = state.table.query(&query);
-        flaws::apply_flaws(self.flaws, &query, &mut value);
         if let (Answer::Lease(status), Some(left_ms)) = (&mut value, lease_left_ms) {
             status.expires_in_ms = left_ms;
         }
@@ -444,6 +445,7 @@ impl RaftRegistry {
             match request {
                 ForwardRequest::Command { .. } => sleep(self.timing.election_min / 2).await,
                 ForwardRequest::TransferLead { .. } => sleep(self.timing.election_max).await,
+                ForwardRequest::KeepAlive(_) if self.flaws.wait_for_old_leader => std::future::pending().await,
                 ForwardRequest::ReadIndex | ForwardRequest::KeepAlive(_) | ForwardRequest::Lease(_) => {}
             }
         };
@@ -469,10 +471,6 @@ impl RaftRegistry {
             return Err(NOT_LEADER);
         }
         match request {
-            ForwardRequest::Command { proposal } if self.flaws.ack_before_replication => {
-                let made_up = self.speculation.execute(&self.raft, &self.view, proposal).await;
-                made_up.map(ForwardReply::Applied).map_err(|why| CommandFailure::Unknown(FailureReason::Internal(why)))
-            }
             ForwardRequest::Command { proposal } => {
                 until_deadline(deadline, self.proposals.call(proposal)).await.map(ForwardReply::Applied)
             }

@@ -80,11 +80,6 @@ impl WatchSource {
         self.watch(filter, 0, Stage::Lost)
     }
 
-    /// Returns the number of the next event.
-    pub fn end(&self) -> u64 {
-        self.feed.bounds().1
-    }
-
     fn watch(&self, filter: Filter, next: u64, stage: Stage) -> RaftWatch {
         let mut reader = self.feed.reader(&filter);
         reader.seek(next);

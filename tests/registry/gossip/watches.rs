@@ -8,6 +8,7 @@ use quorate_api::{
     Action, Answer, Change, Condition, Consistency, EndReason, Entry, Filter, Holder, LeaseId, Outcome, Position,
     Refusal, Revision, WatchEvent, WatchFrom, WatchMessage, WatchRequest,
 };
+use quorate_server::internals::flaws::{Flaw, FlawedRegistry};
 use quorate_server::internals::gossip::GossipFlaws;
 use quorate_server::internals::{CommandOptions, Registry, WatchFailure, WatchStream};
 use tokio::time::Instant;
@@ -146,8 +147,8 @@ async fn a10_the_same_commands_make_the_same_events_in_both_modes() {
 }
 
 /// Returns the names that a watcher gets when it resumes at its process, after it has missed five.
-async fn resumed(flaws: GossipFlaws, from: fn(Position) -> WatchFrom) -> Vec<String> {
-    let cluster = Cluster::start(2, flaws).await;
+async fn resumed(flaws: &[Flaw], from: fn(Position) -> WatchFrom) -> Vec<String> {
+    let cluster = Cluster::start(2, GossipFlaws::default()).await;
     let mut reader = watch(&cluster, 1, WatchFrom::Now).await.unwrap();
     granted(cluster.register(1, "first", "o").await);
     let (_, after_first) = changes_until(&mut reader, "first").await;
@@ -155,7 +156,9 @@ async fn resumed(flaws: GossipFlaws, from: fn(Position) -> WatchFrom) -> Vec<Str
     for at in 0..5 {
         cluster.execute(1 + at % 2, register(&at.to_string(), "o"), 2).await;
     }
-    let mut reader = watch(&cluster, 1, from(after_first)).await.unwrap();
+    let request = WatchRequest { filter: Filter::default(), from: from(after_first), initial: false };
+    let registry = FlawedRegistry::ap(cluster.nodes[&1].gossip.registry.clone(), flaws);
+    let mut reader = registry.watch(request, soon()).await.unwrap();
     granted(cluster.register(2, "last", "o").await);
     let (changes, _) = changes_until(&mut reader, "last").await;
     changes.iter().map(|change| name_of(change.entry().unwrap()).to_owned()).collect()
@@ -164,14 +167,13 @@ async fn resumed(flaws: GossipFlaws, from: fn(Position) -> WatchFrom) -> Vec<Str
 #[tokio::test(flavor = "multi_thread")]
 async fn a10_a_watch_resumes_at_its_process_with_exactly_what_it_has_missed() {
     for from in [WatchFrom::Resume, WatchFrom::After] {
-        assert_eq!(resumed(GossipFlaws::default(), from).await, ["0", "1", "2", "3", "4", "last"]);
+        assert_eq!(resumed(&[], from).await, ["0", "1", "2", "3", "4", "last"]);
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_watch_that_drops_on_resume_is_found_out() {
-    let flaws = GossipFlaws { drop_on_resume: true, ..GossipFlaws::default() };
-    assert_eq!(resumed(flaws, WatchFrom::Resume).await, ["last"]);
+    assert_eq!(resumed(&[Flaw::DropOnResume], WatchFrom::Resume).await, ["last"]);
 }
 
 /// Checks that `after=` is refused, and that a resumed watch begins with `resync` and then goes on.

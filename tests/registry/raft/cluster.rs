@@ -8,8 +8,9 @@ use std::time::Duration;
 use quorate_api::{
     Action, Answer, Condition, Consistency, FailureReason, Meta, NodeId, Outcome, Query, Refusal, Revision,
 };
+use quorate_server::internals::flaws::{Flaw, FlawedRegistry};
 use quorate_server::internals::net::{Direction, FaultTable, InjectedFault, Links, NodeIdentity};
-use quorate_server::internals::raft::{RaftConfig, RaftFlaws, RaftNode, RaftStartError, Timing, start};
+use quorate_server::internals::raft::{RaftConfig, RaftNode, RaftStartError, Timing, start};
 use quorate_server::internals::{CommandFailure, CommandOptions, KeepAlive, QueryFailure, QueryOptions, Registry};
 use tempfile::TempDir;
 use test_support::temporary;
@@ -150,14 +151,27 @@ impl Cluster {
         registry.execute(register(name, owner), &command_call(3_000)).await.map(|reply| reply.value)
     }
 
+    /// Returns a node's registry as a node with these flaws serves it.
+    pub fn flawed(&self, node: NodeId, flaws: &[Flaw]) -> FlawedRegistry {
+        FlawedRegistry::cp(self.nodes[&node].registry.clone(), flaws)
+    }
+
     pub async fn whereis(&self, node: NodeId, name: &str, level: Consistency) -> Result<Option<String>, FailureReason> {
         whereis(&self.nodes[&node], name, level).await
     }
 }
 
 pub async fn whereis(node: &RaftNode, name: &str, consistency: Consistency) -> Result<Option<String>, FailureReason> {
+    whereis_in(&*node.registry, name, consistency).await
+}
+
+pub async fn whereis_in(
+    registry: &dyn Registry,
+    name: &str,
+    consistency: Consistency,
+) -> Result<Option<String>, FailureReason> {
     let query = Query::Whereis { name: name.parse().unwrap(), token: None };
-    match node.registry.query(query, &query_call(consistency, 3_000)).await {
+    match registry.query(query, &query_call(consistency, 3_000)).await {
         Ok(reply) => match reply.value {
             Answer::Entry(entry) => Ok(Some(entry.holder_text().to_owned())),
             Answer::Refused(Refusal::NotFound) => Ok(None),
@@ -434,14 +448,14 @@ async fn a_restarted_node_does_not_show_an_older_state_than_before() {
 /// restored.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_planted_early_acknowledgement_loses_what_it_acknowledged() {
-    let flawed =
-        |config: &mut RaftConfig| config.flaws = RaftFlaws { ack_before_replication: true, ..RaftFlaws::default() };
-    let cluster = Cluster::start_tuned(3, flawed).await;
+    let cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
     let majority = (1..=3).filter(|id| *id != leader).collect::<Vec<_>>();
     cluster.cut(&[leader]);
     tokio::time::sleep(timing().election_max * 3).await;
-    assert!(is_granted(&cluster.register(leader, "contested", "minority").await));
+    let flawed = cluster.flawed(leader, &[Flaw::AckEarly]);
+    let reply = flawed.execute(register("contested", "minority"), &command_call(3_000)).await;
+    assert!(is_granted(&reply.map(|reply| reply.value)));
     cluster.leader_among(&majority).await;
     assert!(is_granted(&cluster.register(majority[0], "contested", "majority").await));
     cluster.cut(&[]);
@@ -459,11 +473,11 @@ async fn the_planted_early_acknowledgement_loses_what_it_acknowledged() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_planted_local_read_shows_an_old_state() {
-    let flawed = |config: &mut RaftConfig| config.flaws = RaftFlaws { local_reads: true, ..RaftFlaws::default() };
-    let cluster = Cluster::start_tuned(3, flawed).await;
+    let cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
     let cut = leader % 3 + 1;
     cluster.cut(&[cut]);
     assert!(is_granted(&cluster.register(leader, "x", "a").await));
-    assert_eq!(cluster.whereis(cut, "x", Consistency::Linearizable).await, Ok(None));
+    let flawed = cluster.flawed(cut, &[Flaw::LocalReads]);
+    assert_eq!(whereis_in(&flawed, "x", Consistency::Linearizable).await, Ok(None));
 }

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use proptest::prelude::*;
 use quorate_api::{Action, Command, UnixMillis};
-use quorate_server::internals::raft::{Events, LeaseEvent, LeasePace, LeaseTimers, Step, Table, TimerState};
+use quorate_server::internals::raft::{Events, LeaseEvent, LeaseTimers, Step, Table, TimerState};
 use tokio::time::Instant;
 
 const TTL_MS: u64 = 5_000;
@@ -27,10 +27,6 @@ struct Flaws {
     over_expiry: bool,
     /// A node that leads again continues with the timers of its last leadership.
     old_timers: bool,
-}
-
-fn pace(flaws: Flaws) -> LeasePace {
-    if flaws.hasty { LeasePace::Hasty } else { LeasePace::Right }
 }
 
 /// A lease as its client sees it, and as an outside observer does.
@@ -62,7 +58,7 @@ impl World {
     fn new(flaws: Flaws) -> Self {
         let began = Instant::now();
         let table = Table::default();
-        let timers = LeaseTimers::begin(1, table.leases(), began, pace(flaws));
+        let timers = LeaseTimers::begin(1, table.leases(), began);
         Self {
             began,
             now_ms: 0,
@@ -103,7 +99,8 @@ impl World {
     }
 
     fn create(&mut self) {
-        let action = Action::CreateLease { lease: None, ttl_ms: TTL_MS, credential: None };
+        let ttl_ms = if self.flaws.hasty { TTL_MS / 2 } else { TTL_MS };
+        let action = Action::CreateLease { lease: None, ttl_ms, credential: None };
         self.apply(&Step::Command(Command { action, node: 1, at: UnixMillis(0) }));
     }
 
@@ -158,7 +155,7 @@ impl World {
         self.leadership += 1;
         let first = |world: &mut Self| {
             world.led_since_ms = world.now_ms;
-            let timers = LeaseTimers::begin(world.leadership, world.table.leases(), world.now(), pace(world.flaws));
+            let timers = LeaseTimers::begin(world.leadership, world.table.leases(), world.now());
             let last = std::mem::replace(&mut world.timers, timers);
             world.old.insert(last.leadership(), last);
         };
@@ -320,7 +317,7 @@ fn leases_that_run_out_at_one_instant_are_all_gone_a_second_later() {
         table.apply_step(&Step::Command(Command { action, node: 1, at: UnixMillis(0) }), &mut Events::default());
     }
     let began = Instant::now();
-    let mut timers = LeaseTimers::begin(1, table.leases(), began, LeasePace::Right);
+    let mut timers = LeaseTimers::begin(1, table.leases(), began);
     let due = began + Duration::from_millis(TTL_MS);
     let (mut look, mut now) = (due, due);
     while table.leases().next().is_some() {

@@ -9,9 +9,8 @@ use quorate_api::{
     Action, Answer, Condition, Consistency, CredentialName, EndTime, FailureReason, KeepAliveReply, LeaseId,
     LeaseStatus, NodeId, Outcome, Page, Query, Refusal, Revision, Token,
 };
-use quorate_server::internals::raft::{
-    Contacts, ForwardRequest, Forwarder, LeasePace, Proposal, RaftConfig, RaftFlaws, Step,
-};
+use quorate_server::internals::flaws::Flaw;
+use quorate_server::internals::raft::{Contacts, ForwardRequest, Forwarder, Proposal, RaftConfig, RaftFlaws, Step};
 use quorate_server::internals::{CommandFailure, CommandOptions, KeepAlive, Registry};
 use tokio::time::Instant;
 
@@ -290,9 +289,10 @@ async fn an_expiry_that_another_node_passes_on_is_refused_and_the_lease_lives() 
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_planted_early_expiry_ends_a_lease_early() {
-    let cluster = Cluster::start_tuned(1, |config| config.flaws.pace = LeasePace::Hasty).await;
+    let cluster = Cluster::start(1).await;
     cluster.leader().await;
-    execute(&cluster, 1, create("l", 20_000)).await;
+    let created = cluster.flawed(1, &[Flaw::EarlyExpiry]).execute(create("l", 20_000), &command_call(10_000)).await;
+    assert_eq!(created.unwrap().value, Outcome::LeaseCreated { lease: id("l"), ttl_ms: 20_000 });
     assert!(keep(&cluster, 1, "l").await.unwrap().is_ok());
     let status = status(&cluster, 1, "l").await.unwrap();
     assert!(status.expires_in_ms <= 10_000, "{status:?}");

@@ -9,11 +9,12 @@ use quorate_api::{
     Action, Answer, Change, Consistency, EndTime, Entry, FailureReason, Filter, Holder, NodeId, Outcome, Page, Query,
     Refusal, Revision, Token, WatchEvent, WatchFrom, WatchRequest,
 };
-use quorate_server::internals::raft::{RaftConfig, RaftFlaws, RaftNode, RaftRegistry};
+use quorate_server::internals::flaws::Flaw;
+use quorate_server::internals::raft::{RaftNode, RaftRegistry};
 use quorate_server::internals::{CommandFailure, Registry};
 use tokio::time::Instant;
 
-use crate::raft::cluster::{Cluster, command_call, query_call, register, timing, whereis};
+use crate::raft::cluster::{Cluster, command_call, query_call, register, timing, whereis, whereis_in};
 
 fn unregister(name: &str) -> Action {
     Action::Unregister { name: name.parse().unwrap(), token: None }
@@ -44,17 +45,17 @@ async fn all_names(node: &RaftNode) -> BTreeSet<String> {
 }
 
 /// Collects the refusals of a node that receives everything late (protocol C2).
-async fn refusals_of_a_lagging_node_are_as_new_as_the_call(tune: fn(&mut RaftConfig)) -> Result<(), String> {
-    let cluster = Cluster::start_tuned(3, tune).await;
+async fn refusals_of_a_lagging_node_are_as_new_as_the_call(flaws: &[Flaw]) -> Result<(), String> {
+    let cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
     let late = leader % 3 + 1;
     cluster.delay(late, Duration::from_millis(60));
-    let mut has_lagged = false;
+    let (registry, mut has_lagged) = (cluster.flawed(late, flaws), false);
     for at in 0..5 {
         let name = format!("n{at}");
         cluster.register(leader, &name, "a").await.unwrap();
         has_lagged |= cluster.whereis(late, &name, Consistency::Stale).await == Ok(None);
-        let found = cluster.whereis(late, &name, Consistency::Linearizable).await.unwrap();
+        let found = whereis_in(&registry, &name, Consistency::Linearizable).await.unwrap();
         if found.as_deref() != Some("a") {
             return Err(format!("{name} was acknowledged, and is not found"));
         }
@@ -62,7 +63,7 @@ async fn refusals_of_a_lagging_node_are_as_new_as_the_call(tune: fn(&mut RaftCon
         assert!(matches!(taken, Outcome::Refused(Refusal::NameTaken { .. })), "{taken:?}");
         let ended = cluster.nodes[&leader].registry.execute(unregister(&name), &command_call(5_000)).await.unwrap();
         assert_eq!(ended.value, Outcome::Ended(EndTime::Now));
-        let found = cluster.whereis(late, &name, Consistency::Linearizable).await.unwrap();
+        let found = whereis_in(&registry, &name, Consistency::Linearizable).await.unwrap();
         if found.is_some() {
             return Err(format!("{name} was given up, and is found"));
         }
@@ -77,13 +78,12 @@ async fn refusals_of_a_lagging_node_are_as_new_as_the_call(tune: fn(&mut RaftCon
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lagging_node_does_not_refuse_commands_from_its_stale_state() {
-    refusals_of_a_lagging_node_are_as_new_as_the_call(|_| {}).await.unwrap();
+    refusals_of_a_lagging_node_are_as_new_as_the_call(&[]).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lagging_node_that_reads_locally_is_found_out() {
-    let flawed = |config: &mut RaftConfig| config.flaws = RaftFlaws { local_reads: true, ..RaftFlaws::default() };
-    refusals_of_a_lagging_node_are_as_new_as_the_call(flawed).await.unwrap_err();
+    refusals_of_a_lagging_node_are_as_new_as_the_call(&[Flaw::LocalReads]).await.unwrap_err();
 }
 
 /// Names that were sent, each with its token or the reason why there is none.

@@ -18,8 +18,7 @@ use openraft::{EntryPayload, StorageError};
 use quorate_referee::internals::systems::{NodeDisk, disk};
 use quorate_server::internals::raft::{
     Barrier, ChunkWriter, CloseSignal, DATA_FORMAT, DataOwner, Fdatasync, LogEntry, LogId, LogLimits, LogStore,
-    LostFsync, Proposal, RaftStartError, SledDatabase, SnapshotStore, StateMachine, TypeConfig, Vote, chunk_key,
-    update_reserve,
+    Proposal, RaftStartError, SledDatabase, SnapshotStore, StateMachine, TypeConfig, Vote, chunk_key, update_reserve,
 };
 use quorate_server::internals::world::{DiskFile, SystemDisk};
 use tempfile::TempDir;
@@ -145,6 +144,15 @@ async fn every_acknowledgement_is_paid_for(barrier: impl Barrier, syncs: Arc<Ato
 async fn nothing_is_acknowledged_before_it_is_synced() {
     let syncs = Arc::new(AtomicU64::new(0));
     every_acknowledgement_is_paid_for(Counting(syncs.clone()), syncs).await.unwrap();
+}
+
+/// A barrier that does nothing, so that only sled's own flush is left.
+struct LostFsync;
+
+impl Barrier for LostFsync {
+    fn sync(&mut self, _: &dyn DiskFile) -> io::Result<()> {
+        Ok(())
+    }
 }
 
 #[tokio::test]

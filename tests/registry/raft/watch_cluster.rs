@@ -9,7 +9,8 @@ use quorate_api::{
     Action, Answer, Change, ChangeSet, Condition, Consistency, EndReason, Entry, FailureReason, Filter, Holder,
     LeaseId, Meta, NodeId, Outcome, Page, Query, Reply, Revision, WatchEvent, WatchFrom, WatchMessage, WatchRequest,
 };
-use quorate_server::internals::raft::{RaftConfig, RaftFlaws, RaftNode};
+use quorate_server::internals::flaws::{Flaw, FlawedRegistry};
+use quorate_server::internals::raft::{RaftConfig, RaftNode};
 use quorate_server::internals::{CommandFailure, Registry, WatchFailure, WatchStream};
 use tokio::time::Instant;
 
@@ -85,11 +86,15 @@ fn fold(state: &mut BTreeMap<Holder, Entry>, event: &ChangeSet) {
 struct Reader {
     events: Vec<Arc<ChangeSet>>,
     position: u64,
+    /// The flaws of the nodes that it reads from.
+    flaws: Vec<Flaw>,
 }
 
 impl Reader {
     async fn watch(&self, node: &RaftNode) -> Box<dyn WatchStream> {
-        begin(node, WatchFrom::After(Revision::Cp(self.position).into()), false).await.unwrap()
+        let from = WatchFrom::After(Revision::Cp(self.position).into());
+        let watch = WatchRequest { filter: Filter::default(), from, initial: false };
+        FlawedRegistry::cp(node.registry.clone(), &self.flaws).watch(watch, Instant::now() + TIMEOUT).await.unwrap()
     }
 
     fn take(&mut self, message: WatchMessage) {
@@ -148,9 +153,9 @@ async fn write(cluster: &Cluster, through: NodeId, at: u64) -> Result<Reply<Outc
 }
 
 /// A reader moves from node to node as the nodes that serve it die in the middle of their messages.
-async fn a_reader_follows_through_leader_deaths(tune: fn(&mut RaftConfig)) -> Result<(), String> {
-    let mut cluster = Cluster::start_tuned(3, tune).await;
-    let (mut reader, mut acknowledged) = (Reader::default(), BTreeMap::new());
+async fn a_reader_follows_through_leader_deaths(flaws: Vec<Flaw>) -> Result<(), String> {
+    let mut cluster = Cluster::start(3).await;
+    let (mut reader, mut acknowledged) = (Reader { flaws, ..Reader::default() }, BTreeMap::new());
     let mut at = 0;
     for _ in 0..2 {
         let leader = cluster.leader().await;
@@ -193,13 +198,12 @@ async fn a_reader_follows_through_leader_deaths(tune: fn(&mut RaftConfig)) -> Re
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_revision_is_sent_once_and_in_order_although_leaders_and_the_readers_nodes_die() {
-    a_reader_follows_through_leader_deaths(|_| {}).await.unwrap();
+    a_reader_follows_through_leader_deaths(Vec::new()).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_planted_drop_on_resume_is_found_out() {
-    let flawed = |config: &mut RaftConfig| config.flaws = RaftFlaws { drop_on_resume: true, ..RaftFlaws::default() };
-    let why = a_reader_follows_through_leader_deaths(flawed).await.unwrap_err();
+    let why = a_reader_follows_through_leader_deaths(vec![Flaw::DropOnResume]).await.unwrap_err();
     assert!(why.contains("was due") || why.contains("received up to"), "{why}");
 }
 

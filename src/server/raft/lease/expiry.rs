@@ -11,9 +11,8 @@ use openraft::ServerState;
 use openraft::async_runtime::WatchReceiver;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::timers::{LeaseClock, LeasePace, LeaseTimers, RETRY};
+use super::timers::{LeaseClock, LeaseTimers, RETRY};
 use crate::metrics::Counter;
-use crate::raft::flaws::WallClock;
 use crate::raft::leadership::ServerMetrics;
 use crate::raft::propose::note;
 use crate::raft::state_machine::{Raft, StateView};
@@ -28,10 +27,6 @@ pub struct LeaseExpiry {
     pub view: StateView,
     pub clock: Arc<LeaseClock>,
     pub expired: Counter,
-    /// Normal, except with a planted flaw.
-    pub pace: LeasePace,
-    /// Without effect, except with a planted flaw.
-    pub wall: WallClock,
 }
 
 impl LeaseExpiry {
@@ -43,9 +38,9 @@ impl LeaseExpiry {
             if let Some(leadership) = now_leading {
                 self.clock.load();
                 if self.applied_first_entry(leadership, &mut metrics).await {
-                    let (table, pace) = (self.view.now().table.clone(), self.pace);
+                    let table = self.view.now().table.clone();
                     // A million leases take a second, in which this thread has others to serve.
-                    let begin = move || LeaseTimers::begin(leadership, table.leases(), Instant::now(), pace);
+                    let begin = move || LeaseTimers::begin(leadership, table.leases(), Instant::now());
                     let Ok(timers) = self.world.spawn_blocking(begin).await else { return };
                     self.clock.start(timers);
                     self.lead(leadership, &mut metrics).await;
@@ -86,7 +81,7 @@ impl LeaseExpiry {
                 changed = metrics.changed() => if changed.is_err() { return },
                 () = sleep_until(look), if expiring.is_none() => {
                     looked = Instant::now();
-                    let due = self.due(leadership, looked + self.wall.ahead());
+                    let due = self.due(leadership, looked);
                     if !due.is_empty() {
                         expiring = Some(Box::pin(self.expire(leadership, due)));
                     }

@@ -26,35 +26,21 @@ const LOOK_PERIOD_MIN: Duration = Duration::from_millis(100);
 /// wake the leader.
 const LOOK_PERIOD_MAX: Duration = Duration::from_millis(500);
 
-/// How long a lease lasts by a leader's timers. Only a planted flaw changes it.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum LeasePace {
-    #[default]
-    Right,
-    /// Half its time.
-    Hasty,
-    /// Three times its time.
-    Slow,
-}
-
-impl LeasePace {
-    pub fn of(self, time: Duration) -> Duration {
-        match self {
-            LeasePace::Right => time,
-            LeasePace::Hasty => time / 2,
-            LeasePace::Slow => time * 3,
-        }
-    }
-}
+/// The longest queue that a test build checks.
+const CHECKED_LEN_MAX: usize = 256;
 
 /// The timers of one leadership.
+///
+/// Always true, and asserted in test builds at each look for due leases:
+/// - A timer that is not expiring is in the queue, no later than its deadline or the retry of its
+///   expiry. Otherwise the name of a dead holder would stay taken.
+/// - A lease is given out for expiry only after its deadline, and keep-alives then no longer move
+///   it: the expiry may be committed already.
 #[derive(Debug)]
 pub struct LeaseTimers {
     leadership: u64,
     leases: HashMap<u64, Timer>,
     queue: BinaryHeap<Reverse<(Instant, u64)>>,
-    /// Normal, except with a planted flaw.
-    pace: LeasePace,
 }
 
 #[derive(Debug)]
@@ -78,8 +64,8 @@ pub enum TimerState {
 impl LeaseTimers {
     /// Starts the timers, each with the lease's full time: the keep-alives under former leaders are
     /// in no log. The leadership must have applied its first own entry.
-    pub fn begin(leadership: u64, leases: impl Iterator<Item = LeaseFacts>, now: Instant, pace: LeasePace) -> Self {
-        let mut timers = Self { leadership, leases: HashMap::new(), queue: BinaryHeap::new(), pace };
+    pub fn begin(leadership: u64, leases: impl Iterator<Item = LeaseFacts>, now: Instant) -> Self {
+        let mut timers = Self { leadership, leases: HashMap::new(), queue: BinaryHeap::new() };
         leases.for_each(|facts| timers.insert(facts.number, facts.ttl_ms, now));
         timers
     }
@@ -89,7 +75,7 @@ impl LeaseTimers {
     }
 
     fn insert(&mut self, number: u64, ttl_ms: u64, now: Instant) {
-        let ttl = self.pace.of(Duration::from_millis(ttl_ms));
+        let ttl = Duration::from_millis(ttl_ms);
         let deadline = now + ttl;
         if self.leases.insert(number, Timer { ttl, deadline, expiring: false }).is_none() {
             self.queue.push(Reverse((deadline, number)));
@@ -132,6 +118,9 @@ impl LeaseTimers {
     /// Returns the leases to expire now, as many as one log entry may end. `entries` returns how
     /// many entries end with a lease.
     pub fn due(&mut self, now: Instant, entries: impl Fn(u64) -> u64) -> Vec<u64> {
+        if cfg!(debug_assertions) {
+            self.assert_invariants(now);
+        }
         let (mut due, mut releases) = (Vec::new(), 0);
         while let Some(Reverse((at, number))) = self.queue.peek().copied()
             && at <= now
@@ -159,6 +148,25 @@ impl LeaseTimers {
             self.queue.pop();
         }
         due
+    }
+
+    /// Asserts that the expiring leases have run out, and that the queue has all others in time.
+    fn assert_invariants(&self, now: Instant) {
+        if self.queue.len().max(self.leases.len()) > CHECKED_LEN_MAX {
+            return;
+        }
+        let mut queued = HashMap::new();
+        for Reverse((at, number)) in &self.queue {
+            queued.entry(*number).and_modify(|first: &mut Instant| *first = (*at).min(*first)).or_insert(*at);
+        }
+        for (number, timer) in &self.leases {
+            if timer.expiring {
+                assert!(timer.deadline <= now, "lease {number} expires before its deadline");
+            } else {
+                let latest = timer.deadline.max(now + RETRY);
+                assert!(queued.get(number).is_some_and(|at| *at <= latest), "lease {number} is not queued in time");
+            }
+        }
     }
 
     /// Lets leases live on for a moment, because their expiry was surely not proposed.

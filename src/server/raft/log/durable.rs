@@ -52,7 +52,7 @@ pub enum RaftStartError {
     Raft(String),
 }
 
-/// Makes written bytes durable. Tests and a planted flaw replace the real one.
+/// Makes written bytes durable. Tests replace the real one.
 pub trait Barrier: Send + 'static {
     /// Returns once everything written to the file so far is on the device.
     fn sync(&mut self, file: &dyn DiskFile) -> io::Result<()>;

@@ -76,6 +76,16 @@ enum Waiter {
     Done(oneshot::Sender<io::Result<()>>),
 }
 
+/// The state of the thread.
+///
+/// Always true between two groups, and asserted in test builds:
+/// - Every entry that was written is durable, and `durable` says so. A leader applies only such
+///   entries, and would wait for ever for one that no later commit covers.
+/// - sled has all full chunks, so that only the open chunk waits in memory.
+/// - A vote that is not durable has ended the journal's generation. The journal cannot hold a vote,
+///   so a commit to it alone would acknowledge a vote that a power cut takes back.
+///
+/// And after each commit the vote is durable.
 pub struct LogWriter {
     pub world: World,
     pub disk: SledDatabase,
@@ -141,9 +151,19 @@ impl LogWriter {
                 // No success may be reported from here on: callers find the queue closed.
                 return;
             }
+            if cfg!(debug_assertions) {
+                self.assert_invariants();
+            }
         }
         // An error here does no harm: the next start reads the journal.
         let _ = self.write_all_to_sled();
+    }
+
+    fn assert_invariants(&self) {
+        let durable = *self.durable.borrow();
+        assert!(self.last.is_none_or(|last| last.index() < durable), "every written entry is durable");
+        assert!(self.full_chunks.is_empty(), "sled has all full chunks");
+        assert!(self.vote == self.durable_vote || !self.journal.has_room(), "a new vote needs a checkpoint");
     }
 
     fn idle(&mut self, idle_after: &mut Option<Duration>) -> io::Result<()> {
@@ -214,6 +234,7 @@ impl LogWriter {
         } else {
             self.checkpoint()?;
         }
+        debug_assert!(self.vote == self.durable_vote, "a commit covers the vote");
         self.gap_check.note(LogEnd { last: self.last, vote: self.vote })
     }
 

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 
 use quorate_api::{
     Change, CredentialName, EndReason, EndTime, Group, KeepAliveReply, LeaseId, LeaseInfo, Member, Name, Outcome, Page,
-    Refusal, TTL_MS_MAX, Token, TokenDigest,
+    Refusal, Token, TokenDigest,
 };
 use serde::{Deserialize, Serialize};
 
@@ -165,14 +165,16 @@ impl Leases {
         self.bound.len()
     }
 
+    /// Returns the number of leases, live and ended.
+    pub fn known_len(&self) -> usize {
+        self.live.len() + self.ended.len()
+    }
+
     /// Checks that the parts of a table with this revision fit together.
     pub fn check(&self, revision: u64) -> Result<(), &'static str> {
         let is_live = |number: u64, id: &LeaseId| self.number(id) == Some(number) && number <= revision;
         if self.ids.len() != self.live.len() || !self.ids.iter().all(|(number, id)| is_live(number, &id)) {
             return Err("a lease and its number do not fit together");
-        }
-        if self.live.iter().any(|(_, lease)| lease.ttl_ms > TTL_MS_MAX) {
-            return Err("a lease lives too long");
         }
         let mut bound = BTreeMap::<u64, u64>::new();
         for ((number, key), ()) in self.bound.iter() {

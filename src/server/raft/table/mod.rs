@@ -24,7 +24,7 @@ use leases::{Key, Leases, Release};
 use packed::PackedMap;
 use quorate_api::{
     Action, Change, ChangeSet, Command, CredentialName, EndTime, Entry, Holder, LeaseId, Meta, Name, NodeId, Outcome,
-    Owner, Page, Revision, Token, UnixMillis,
+    Owner, Page, Revision, TTL_MS_MAX, Token, UnixMillis,
 };
 use serde::{Deserialize, Serialize};
 
@@ -35,7 +35,19 @@ pub use leases::{ENDED_KEPT_MAX, LeaseFacts, RELEASES_PER_EVENT_MAX};
 /// The greatest revision of a valid table, far from the end of the numbers.
 const REVISION_MAX: u64 = 1 << 63;
 
+/// The most entries and leases in a table that a test build checks as a whole.
+const CHECKED_LEN_MAX: usize = 512;
+
 /// Names, groups and leases, and the counter of their changes.
+///
+/// Always true between two steps, and asserted in test builds:
+/// - Each revision has exactly one change set. A watcher that resumes counts on that.
+/// - A grant's token is at most its last change, and that is at most the revision. So the next
+///   token is greater than all before it, which is what fences a former owner off.
+/// - A grant names a lease exactly if that lease, live or ending, binds the grant and its token.
+///   Otherwise a name would outlive its holder, or end with another holder's lease.
+/// - A live lease has the number and the digest of its tokens, by which a holder sees a loss.
+/// - A lease is live or ended, never both. A group exists only while it has members.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Table {
     /// +1 for every change. The token of a grant is its first revision, so that tokens only rise.
@@ -120,6 +132,26 @@ impl Table {
 
     /// Applies one step. Returns the results of its commands in order; a leader's note has none.
     pub fn apply_step(&mut self, step: &Step, events: &mut Events) -> Vec<CommandResult> {
+        let (revision, change_sets) = (self.revision, events.change_sets.len());
+        let results = self.carry_out(step, events);
+        if cfg!(debug_assertions) {
+            self.assert_invariants(revision, events.change_sets.len() - change_sets);
+        }
+        results
+    }
+
+    /// Asserts the invariants after a step that began at this revision and made so many change
+    /// sets. A table of n rows is checked once in about n revisions, so that a step stays cheap.
+    fn assert_invariants(&self, before: u64, change_sets: usize) {
+        assert_eq!(self.revision - before, change_sets as u64, "each revision has one change set");
+        let len = self.names.len() + self.members_len() as usize + self.leases.known_len();
+        let period = len.next_power_of_two() as u64;
+        if len <= CHECKED_LEN_MAX && before / period != self.revision / period {
+            assert_eq!(self.check_parts(), Ok(()), "at revision {}", self.revision);
+        }
+    }
+
+    fn carry_out(&mut self, step: &Step, events: &mut Events) -> Vec<CommandResult> {
         match step {
             Step::Command(command) => return self.apply_all(None, slice::from_ref(command), events),
             Step::Batch(commands) => return self.apply_all(None, commands, events),
@@ -212,6 +244,11 @@ impl Table {
         if self.revision > REVISION_MAX {
             return Err("its revision is too large");
         }
+        self.check_parts()?;
+        if self.leases().any(|lease| lease.ttl_ms > TTL_MS_MAX) { Err("a lease lives too long") } else { Ok(()) }
+    }
+
+    fn check_parts(&self) -> Result<(), &'static str> {
         self.leases.check(self.revision)?;
         let names = self.names.iter().map(|(name, (_, grant))| (grant, Key::Name(name)));
         let members = self.groups.all().map(|(group, member, grant)| (grant, Key::Member(group, member)));

@@ -1,0 +1,82 @@
+//! A disk on which the Raft log is never made durable.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use crate::world::disk::{Database, DatabaseError, Disk, DiskFile, DiskSpace};
+
+/// A disk that ignores the syncs of the log's journal and database.
+pub struct UnsyncedLog {
+    pub disk: Arc<dyn Disk>,
+    /// The directory of the log.
+    pub directory: PathBuf,
+}
+
+impl Disk for UnsyncedLog {
+    fn open(&self, path: &Path) -> io::Result<Box<dyn DiskFile>> {
+        let file = self.disk.open(path)?;
+        let has_entries = ["journal", "db"].iter().any(|name| path == self.directory.join(name));
+        Ok(if has_entries { Box::new(UnsyncedFile(file)) } else { file })
+    }
+
+    fn create_directory(&self, path: &Path) -> io::Result<()> {
+        self.disk.create_directory(path)
+    }
+
+    fn list(&self, directory: &Path) -> io::Result<Vec<PathBuf>> {
+        self.disk.list(directory)
+    }
+
+    fn sync_directory(&self, path: &Path) -> io::Result<()> {
+        self.disk.sync_directory(path)
+    }
+
+    fn read(&self, path: &Path) -> io::Result<Vec<u8>> {
+        self.disk.read(path)
+    }
+
+    fn len(&self, path: &Path) -> Option<u64> {
+        self.disk.len(path)
+    }
+
+    fn copy(&self, from: &Path, to: &Path) -> io::Result<()> {
+        self.disk.copy(from, to)
+    }
+
+    fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
+        self.disk.rename(from, to)
+    }
+
+    fn remove(&self, path: &Path) -> io::Result<()> {
+        self.disk.remove(path)
+    }
+
+    fn space(&self, directory: &Path) -> DiskSpace {
+        self.disk.space(directory)
+    }
+
+    fn open_database(&self, directory: &Path) -> Result<Box<dyn Database>, DatabaseError> {
+        self.disk.open_database(directory)
+    }
+}
+
+struct UnsyncedFile(Box<dyn DiskFile>);
+
+impl DiskFile for UnsyncedFile {
+    fn sync(&self) -> io::Result<()> {
+        Ok(())
+    }
+
+    fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
+        self.0.write_at(bytes, offset)
+    }
+
+    fn allocate(&self, len: u64) -> io::Result<()> {
+        self.0.allocate(len)
+    }
+
+    fn try_lock(&self) -> io::Result<bool> {
+        self.0.try_lock()
+    }
+}

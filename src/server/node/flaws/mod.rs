@@ -1,0 +1,42 @@
+//! Planted flaws that are played from outside the registries. Only test builds have this module.
+//!
+//! - [`registry`]: wrong calls and wrong answers
+//! - [`wall_clock`]: leases that end when the clock is set forward
+//! - [`disk`]: syncs that do nothing
+
+pub mod disk;
+pub mod registry;
+pub mod wall_clock;
+
+use std::sync::Arc;
+
+use self::disk::UnsyncedLog;
+use self::registry::FlawedRegistry;
+use super::config::{Config, Flaw};
+use crate::raft::RaftRegistry;
+use crate::registry::Registry;
+use crate::world::World;
+
+/// Returns the world as a node with these flaws sees it.
+pub fn wrap_world(config: &Config, world: World) -> World {
+    if !config.flaws.contains(&Flaw::LostFsync) {
+        return world;
+    }
+    World { disk: Arc::new(UnsyncedLog { disk: world.disk, directory: config.data.join("raft") }), ..world }
+}
+
+/// Returns `cp` and `ap` as the callers of a node with these flaws see them.
+pub fn wrap_registries(
+    flaws: &[Flaw],
+    world: &World,
+    cp: Arc<RaftRegistry>,
+    ap: Arc<dyn Registry>,
+) -> (Arc<dyn Registry>, Arc<dyn Registry>) {
+    if flaws.is_empty() {
+        return (cp, ap);
+    }
+    if flaws.contains(&Flaw::WallClockLeases) {
+        tokio::spawn(wall_clock::end_leases(Arc::downgrade(&cp), world.clock.clone()));
+    }
+    (Arc::new(FlawedRegistry::cp(cp, flaws)), Arc::new(FlawedRegistry::ap(ap, flaws)))
+}

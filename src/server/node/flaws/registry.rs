@@ -1,0 +1,194 @@
+//! A registry that changes calls on their way in, and answers on their way out.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use quorate_api::{
+    Action, Answer, Condition, Consistency, FailureReason, Holder, KeepAliveReply, Mode, Outcome, Provenance, Query,
+    Refusal, Reply, Revision, TTL_MS_MAX, Token, WatchFrom, WatchRequest,
+};
+use tokio::time::{Instant, timeout};
+
+use crate::node::config::Flaw;
+use crate::raft::RaftRegistry;
+use crate::raft::table::Events;
+use crate::registry::{
+    CommandFailure, CommandOptions, KeepAlive, QueryFailure, QueryOptions, Registry, WatchFailure, WatchStream,
+};
+
+/// The token of every grant without fencing.
+const ONLY_TOKEN: Token = Token::Cp(1);
+/// The time after which a leader that acknowledges early stops waiting for its followers.
+const REPLICATION_TIMEOUT: Duration = Duration::from_millis(100);
+
+/// A sound registry behind the flaws that its callers meet.
+pub struct FlawedRegistry {
+    inner: Arc<dyn Registry>,
+    /// The same registry, if it is `cp`.
+    raft: Option<Arc<RaftRegistry>>,
+    flaws: Vec<Flaw>,
+}
+
+impl FlawedRegistry {
+    pub fn cp(inner: Arc<RaftRegistry>, flaws: &[Flaw]) -> Self {
+        Self { inner: inner.clone(), raft: Some(inner), flaws: flaws.to_vec() }
+    }
+
+    /// Takes only the flaws that both modes have.
+    pub fn ap(inner: Arc<dyn Registry>, flaws: &[Flaw]) -> Self {
+        Self { inner, raft: None, flaws: flaws.iter().copied().filter(|flaw| *flaw == Flaw::DropOnResume).collect() }
+    }
+
+    fn has(&self, flaw: Flaw) -> bool {
+        self.flaws.contains(&flaw)
+    }
+
+    /// Returns the part of its time that a lease really lasts, as numerator and denominator.
+    fn lease_share(&self) -> (u64, u64) {
+        match (self.has(Flaw::EarlyExpiry), self.has(Flaw::LateExpiry)) {
+            (true, _) => (1, 2),
+            (false, true) => (3, 1),
+            (false, false) => (1, 1),
+        }
+    }
+
+    /// Turns the real time of a lease into the one that its holder has asked for.
+    fn disguise(&self, time_ms: &mut u64) {
+        let (numerator, denominator) = self.lease_share();
+        *time_ms = *time_ms * denominator / numerator;
+    }
+
+    fn damage_action(&self, action: Action) -> Action {
+        match action {
+            Action::CreateLease { lease, ttl_ms, credential } => {
+                let (numerator, denominator) = self.lease_share();
+                Action::CreateLease { lease, ttl_ms: (ttl_ms * numerator / denominator).min(TTL_MS_MAX), credential }
+            }
+            _ if !self.has(Flaw::NoFencing) => action,
+            Action::Unregister { name, .. } => Action::Unregister { name, token: None },
+            Action::Leave { group, member, .. } => Action::Leave { group, member, token: None },
+            Action::Register { condition: Condition::Token(_), .. } => action.with_condition(Condition::Free),
+            _ => action,
+        }
+    }
+
+    fn damage_outcome(&self, outcome: &mut Outcome) {
+        match outcome {
+            Outcome::LeaseCreated { ttl_ms, .. } | Outcome::LeaseHeld { ttl_ms, .. } => self.disguise(ttl_ms),
+            _ if !self.has(Flaw::NoFencing) => {}
+            Outcome::Granted { entry, .. } | Outcome::Held { entry } => entry.token = ONLY_TOKEN,
+            Outcome::Refused(Refusal::NameTaken { current }) => current.token = ONLY_TOKEN,
+            _ => {}
+        }
+    }
+
+    fn damage_answer(&self, answer: &mut Answer, lists_members: bool) {
+        match answer {
+            Answer::Entry(entry) if self.has(Flaw::NoFencing) => entry.token = ONLY_TOKEN,
+            Answer::Entries { entries, .. } => {
+                if self.has(Flaw::NoFencing) {
+                    entries.iter_mut().for_each(|entry| entry.token = ONLY_TOKEN);
+                }
+                if self.has(Flaw::DuplicateMember) && lists_members {
+                    entries.extend(entries.first().cloned());
+                }
+            }
+            Answer::Lease(status) => {
+                self.disguise(&mut status.info.ttl_ms);
+                self.disguise(&mut status.expires_in_ms);
+            }
+            Answer::Leases { leases, .. } => leases.iter_mut().for_each(|info| self.disguise(&mut info.ttl_ms)),
+            _ => {}
+        }
+    }
+}
+
+/// Executes a command. A leader whose followers are late does not wait for them, and answers with
+/// the outcome on a copy of its table.
+async fn acknowledge_early(
+    raft: &Arc<RaftRegistry>,
+    action: Action,
+    call: &CommandOptions,
+) -> Result<Reply<Outcome>, CommandFailure> {
+    // The table would choose another id for a new lease than the node does.
+    let table = raft.table_if_leading().filter(|_| !matches!(action, Action::CreateLease { .. }));
+    let Some(mut table) = table else { return raft.execute(action, call).await };
+    let (command, raft, call) = (raft.command(action.clone()), raft.clone(), call.clone());
+    let executing = tokio::spawn(async move { raft.execute(action, &call).await });
+    if let Ok(Ok(Ok(reply))) = timeout(REPLICATION_TIMEOUT, executing).await {
+        return Ok(reply);
+    }
+    let value = table.apply(&command, &mut Events::default());
+    Ok(Reply { value, revision: Revision::Cp(table.revision()), provenance: Provenance::default() })
+}
+
+#[async_trait]
+impl Registry for FlawedRegistry {
+    async fn execute(&self, action: Action, call: &CommandOptions) -> Result<Reply<Outcome>, CommandFailure> {
+        let action = self.damage_action(action);
+        let mut reply = match self.raft.as_ref().filter(|_| self.has(Flaw::AckEarly)) {
+            Some(raft) => acknowledge_early(raft, action, call).await?,
+            None => self.inner.execute(action, call).await?,
+        };
+        self.damage_outcome(&mut reply.value);
+        Ok(reply)
+    }
+
+    async fn query(&self, query: Query, call: &QueryOptions) -> Result<Reply<Answer>, QueryFailure> {
+        let lists_members = matches!(query, Query::Members { .. });
+        let is_local = self.has(Flaw::LocalReads)
+            && call.consistency == Consistency::Linearizable
+            // Only the leader knows the time of a lease.
+            && !matches!(query, Query::Lease { .. });
+        let mut reply = if is_local {
+            let stale = QueryOptions { consistency: Consistency::Stale, ..call.clone() };
+            Reply { provenance: Provenance::default(), ..self.inner.query(query, &stale).await? }
+        } else {
+            self.inner.query(query, call).await?
+        };
+        self.damage_answer(&mut reply.value, lists_members);
+        Ok(reply)
+    }
+
+    async fn keep_alive(
+        &self,
+        keep: KeepAlive,
+        call: &CommandOptions,
+    ) -> Result<Reply<Vec<Result<KeepAliveReply, Refusal>>>, CommandFailure> {
+        let mut reply = self.inner.keep_alive(keep, call).await?;
+        reply.value.iter_mut().flatten().for_each(|kept| self.disguise(&mut kept.expires_in_ms));
+        Ok(reply)
+    }
+
+    async fn watch(&self, mut watch: WatchRequest, deadline: Instant) -> Result<Box<dyn WatchStream>, WatchFailure> {
+        if self.has(Flaw::DropOnResume) && !matches!(watch.from, WatchFrom::Now) {
+            (watch.from, watch.initial) = (WatchFrom::Now, false);
+        }
+        self.inner.watch(watch, deadline).await
+    }
+
+    async fn batch(&self, actions: Vec<Action>, call: &CommandOptions) -> Result<Reply<Vec<Outcome>>, CommandFailure> {
+        self.inner.batch(actions, call).await
+    }
+
+    fn mode(&self) -> Mode {
+        self.inner.mode()
+    }
+
+    fn may_have_issued(&self, revision: &Revision) -> bool {
+        self.inner.may_have_issued(revision)
+    }
+
+    fn read_nodes_max(&self) -> Option<usize> {
+        self.inner.read_nodes_max()
+    }
+
+    fn has_ended(&self, holder: &Holder, token: Token) -> bool {
+        self.inner.has_ended(holder, token)
+    }
+
+    async fn ready(&self, deadline: Instant) -> Result<(), FailureReason> {
+        self.inner.ready(deadline).await
+    }
+}

@@ -1,0 +1,44 @@
+//! A leader that measures leases by its wall clock.
+
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use quorate_api::{Action, Answer, Consistency, Page, Query};
+use tokio::time::{Instant, sleep};
+
+use crate::raft::RaftRegistry;
+use crate::registry::{CommandOptions, QueryOptions, Registry};
+use crate::world::clock::Clock;
+
+const LOOK_PERIOD: Duration = Duration::from_millis(100);
+const CALL_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Ends the leases that have less time left than the wall clock was set forward since the start.
+/// Runs until the node stops.
+pub async fn end_leases(registry: Weak<RaftRegistry>, clock: Arc<dyn Clock>) {
+    let (began, began_ms) = (Instant::now(), clock.wall_ms());
+    loop {
+        sleep(LOOK_PERIOD).await;
+        let Some(registry) = registry.upgrade() else { return };
+        let ahead = Duration::from_millis(clock.wall_ms().saturating_sub(began_ms)).saturating_sub(began.elapsed());
+        if ahead >= LOOK_PERIOD && registry.table_if_leading().is_some() {
+            end_within(&registry, ahead).await;
+        }
+    }
+}
+
+/// Ends the leases that run out within this time. Gives up at the first call that fails.
+async fn end_within(registry: &RaftRegistry, time: Duration) -> Option<()> {
+    let deadline = Instant::now() + CALL_TIMEOUT;
+    let options = QueryOptions::new(deadline, Consistency::Linearizable);
+    let listed = registry.query(Query::Leases { page: Page::default(), of: None }, &options).await.ok()?;
+    let Answer::Leases { leases, .. } = listed.value else { return None };
+    for lease in leases.into_iter().map(|info| info.lease) {
+        let found =
+            registry.query(Query::Lease { lease: lease.clone(), page: Page::default() }, &options).await.ok()?;
+        if matches!(found.value, Answer::Lease(status) if Duration::from_millis(status.expires_in_ms) <= time) {
+            registry.execute(Action::RevokeLease { lease, by: None }, &CommandOptions::new(deadline)).await.ok()?;
+        }
+    }
+    Some(())
+}

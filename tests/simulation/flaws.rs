@@ -1,0 +1,223 @@
+//! Planted flaws: the simulation has to find each value of `--flaw`, and the same run without the
+//! flaw has to pass. `.ci/long simulation` runs them all.
+
+use std::time::{Duration, Instant};
+
+use anyhow::{bail, ensure};
+use quorate_api::{Action, Condition, LeaseId, Meta, Mode, NodeId, Outcome, Token};
+use quorate_client::{Call, CallOptions};
+use quorate_referee::{BrokenLinks, FaultKinds, Verdict};
+use tokio::time::sleep;
+
+use self::Trial::{Failing, Referee, Script};
+use crate::cluster::{CALL_TIMEOUT, Cluster};
+use crate::failover::{Failover, LeaderFault};
+use crate::machines::simulate;
+use crate::run::Run;
+use crate::scenario::{Scenario, plan};
+use crate::system::SimulatedSystem;
+
+/// The most seeds in which a flaw has to be found.
+const SEEDS_MAX: u64 = 5;
+
+/// The runs in which a flaw is looked for.
+#[derive(Clone, Copy)]
+enum Trial {
+    /// Whole runs with these kinds of fault.
+    Referee(Mode, &'static str),
+    /// The failover with which seeds end, alone, and with this time for each sync.
+    Failing(LeaderFault, u64),
+    Script(ScriptName),
+}
+
+/// A course of events that random faults seldom have.
+#[derive(Clone, Copy)]
+enum ScriptName {
+    ElectionWithUnevenDisks,
+    HealWithoutHome,
+}
+
+/// Makes a test of each line: the flaw, its trial, and words of the failure that convicts it.
+macro_rules! flaws {
+    ($($(#[$attribute:meta])* $test:ident: $flaw:literal, $trial:expr, $conviction:literal;)*) => {$(
+        #[test]
+        $(#[$attribute])*
+        fn $test() {
+            assert_found($flaw, $trial, $conviction);
+        }
+    )*};
+}
+
+flaws! {
+    a_leader_that_stays_with_a_hanging_disk_is_found: "never-resign", Failing(LeaderFault::HangDisk, 0), "no write";
+    elections_that_outrun_slow_disks_are_found: "fixed-election-time", Failing(LeaderFault::Kill, 450), "no write";
+    a_keep_alive_that_waits_for_a_frozen_leader_is_found:
+        "wait-for-old-leader", Failing(LeaderFault::Pause, 0), "no keep-alive";
+    #[ignore = "long: several simulations"]
+    a_voter_that_stands_against_its_candidate_is_found:
+        "forget-unsaved-vote", Script(ScriptName::ElectionWithUnevenDisks), "terms";
+    #[ignore = "long: several simulations"]
+    two_owners_after_a_heal_are_found: "doubt-absent-home", Script(ScriptName::HealWithoutHome), "both owners";
+    #[ignore = "long: several simulations"]
+    local_reads_are_found: "local-reads", Referee(Mode::Cp, "halves"), "linearizable-names";
+    #[ignore = "long: several simulations"]
+    early_acknowledgements_are_found: "ack-early", Referee(Mode::Cp, "isolate-leader"), "linearizable-names";
+    #[ignore = "long: several simulations"]
+    lost_syncs_are_found: "lost-fsync", Referee(Mode::Cp, "power-cut"), "its log ends at";
+    #[ignore = "long: several simulations"]
+    early_expiry_is_found: "early-expiry", Referee(Mode::Cp, "none"), "no-early-expiry";
+    #[ignore = "long: several simulations"]
+    late_expiry_is_found: "late-expiry", Referee(Mode::Cp, "none"), "no-late-expiry";
+    #[ignore = "long: several simulations"]
+    leases_by_the_wall_clock_are_found: "wall-clock-leases", Referee(Mode::Cp, "skew"), "no-early-expiry";
+    #[ignore = "long: several simulations"]
+    keep_alives_without_a_majority_are_found:
+        "keep-alive-without-round", Referee(Mode::Cp, "isolate-leader"), "no-early-expiry";
+    #[ignore = "long: several simulations"]
+    one_token_for_all_is_found: "no-fencing", Referee(Mode::Cp, "none"), "tokens-rise";
+    #[ignore = "long: several simulations"]
+    a_member_that_is_listed_twice_is_found: "duplicate-member", Referee(Mode::Cp, "none"), "no-member-twice";
+    #[ignore = "long: several simulations"]
+    a_gap_in_a_watch_of_cp_is_found: "drop-on-resume", Referee(Mode::Cp, "none"), "watch-exact";
+    #[ignore = "long: several simulations"]
+    a_gap_in_a_watch_of_ap_is_found: "drop-on-resume", Referee(Mode::Ap, "none"), "watch-view";
+    #[ignore = "long: several simulations"]
+    conflicts_that_stay_are_found: "never-resolve", Referee(Mode::Ap, "halves"), "agreement";
+    #[ignore = "long: several simulations"]
+    forgotten_removals_are_found: "forget-context", Referee(Mode::Ap, "halves"), "nothing-resurrected";
+    #[ignore = "long: several simulations"]
+    remote_owners_that_always_win_are_found: "remote-wins", Referee(Mode::Ap, "halves"), "one-record-per-loser";
+    #[ignore = "long: several simulations"]
+    conflicts_without_a_record_are_found: "forget-records", Referee(Mode::Ap, "halves"), "one-record-per-loser";
+    #[ignore = "long: several simulations"]
+    losers_that_are_not_notified_are_found: "mute-losers", Referee(Mode::Ap, "halves"), "losers-notified";
+}
+
+fn assert_found(flaw: &'static str, trial: Trial, conviction: &str) {
+    let began = Instant::now();
+    for seed in 1..=SEEDS_MAX {
+        let failures = trial.failures(seed, vec![flaw]);
+        if let Some(failure) = failures.iter().find(|failure| failure.contains(conviction)) {
+            println!("{flaw}: seed {seed}, after {:.1} s: {failure}", began.elapsed().as_secs_f64());
+            return assert_eq!(trial.failures(seed, Vec::new()), [""; 0], "seed {seed} fails without the flaw too");
+        }
+        println!("{flaw}: seed {seed} finds only {failures:?}");
+    }
+    panic!("{flaw} was not found in {SEEDS_MAX} seeds");
+}
+
+impl Trial {
+    /// Returns all that goes wrong in the run of one seed.
+    fn failures(self, seed: u64, flaws: Vec<&'static str>) -> Vec<String> {
+        let (mode, faults) = if let Referee(mode, faults) = self { (mode, faults) } else { (Mode::Cp, "none") };
+        let nodes = if matches!(self, Script(ScriptName::ElectionWithUnevenDisks)) { 5 } else { 3 };
+        let scenario = Scenario {
+            mode,
+            plan: plan(faults.parse::<FaultKinds>().unwrap().0, nodes, seed, 1),
+            rate: 30,
+            latency_ms_max: 2,
+            sync_ms_max: 2,
+            watch_history: 100_000,
+            // Under drift the referee does not judge leases.
+            drift_ppm_max: 0,
+            has_resets: false,
+            failover: None,
+            flaws,
+            ..Scenario::draw(seed)
+        };
+        match self {
+            Referee(..) => all_failures(Run::of(&scenario)),
+            Failing(fault, delay_ms) => {
+                let failover = Failover { fault, sync_delays_ms: [delay_ms; 4] };
+                play(&scenario, async |cluster| failover.check(cluster).await.map(drop))
+            }
+            Script(ScriptName::ElectionWithUnevenDisks) => play(&scenario, election_with_uneven_disks),
+            Script(ScriptName::HealWithoutHome) => play(&scenario, heal_without_home),
+        }
+    }
+}
+
+fn all_failures(run: Run) -> Vec<String> {
+    let Some(judged) = run.judged else { return Vec::from_iter(run.failure) };
+    let broken = judged.findings[0].promises.iter().filter(|it| it.promised && it.verdict == Verdict::Violated);
+    broken.map(|promise| promise.id.to_string()).collect()
+}
+
+/// Plays a script on the cluster of a scenario, without the referee. Returns its failure.
+fn play(scenario: &Scenario, script: impl AsyncFnOnce(&Cluster) -> anyhow::Result<()>) -> Vec<String> {
+    let ending = simulate(scenario.seed, async |simulation, test| {
+        script(&SimulatedSystem::new(&simulation, &test, scenario).await?.cluster).await
+    });
+    Vec::from_iter(ending.result.and_then(|result| result.map_err(|why| format!("{why:#}"))).err())
+}
+
+/// The first candidate has a fast disk. The turns of the others come while they write their votes.
+async fn election_with_uneven_disks(cluster: &Cluster) -> anyhow::Result<()> {
+    let terms = Failover { fault: LeaderFault::Kill, sync_delays_ms: [0, 200, 600, 600] }.check(cluster).await?;
+    ensure!(terms == 1, "one election took {terms} terms");
+    Ok(())
+}
+
+/// The node that has granted a name dies, and the owner goes on at the second node. The third is
+/// cut off, and grants the name again. After the heal one owner has to learn that it has lost.
+async fn heal_without_home(cluster: &Cluster) -> anyhow::Result<()> {
+    let (mut first, mut second) = (Claimant::new(cluster, "first", 1)?, Claimant::new(cluster, "second", 3)?);
+    first.claim().await?;
+    ensure!(first.token.is_some(), "the name is not free");
+    sleep(KEEP_ALIVE_PERIOD).await;
+    cluster.nodes[&1].machine.kill();
+    first.node = 2;
+    for _ in 0..4 {
+        first.holds().await?;
+    }
+    cluster.set_links(&BrokenLinks { cut: [(2, 3), (3, 2)].into(), ..BrokenLinks::default() });
+    while second.token.is_none() {
+        first.holds().await?;
+        second.claim().await?;
+    }
+    cluster.set_links(&BrokenLinks::default());
+    for _ in 0..30 {
+        if !(first.holds().await? && second.holds().await?) {
+            return Ok(());
+        }
+    }
+    bail!("long after the heal both owners are told that they hold the name")
+}
+
+const KEEP_ALIVE_PERIOD: Duration = Duration::from_millis(500);
+
+/// A program that wants one name of `ap` under a lease, and calls one node.
+struct Claimant<'a> {
+    cluster: &'a Cluster,
+    node: NodeId,
+    lease: LeaseId,
+    token: Option<Token>,
+}
+
+impl<'a> Claimant<'a> {
+    fn new(cluster: &'a Cluster, lease: &str, node: NodeId) -> anyhow::Result<Self> {
+        Ok(Self { cluster, node, lease: lease.parse()?, token: None })
+    }
+
+    /// Asks for the name once.
+    async fn claim(&mut self) -> anyhow::Result<()> {
+        let (caller, options) = (&self.cluster.nodes[&self.node].caller, CallOptions::within(CALL_TIMEOUT));
+        let (lease, name, owner) = (Some(self.lease.clone()), "the-job".parse()?, self.lease.as_str().parse()?);
+        let create = Action::CreateLease { lease: lease.clone(), ttl_ms: 3_000, credential: None };
+        caller.call(Call::execute(Mode::Ap, &create), &options).await?;
+        caller.call(Call::keep_alive(Mode::Ap, &self.lease, &[], &[]), &options).await?.ok();
+        let register = Action::Register { name, owner, meta: Meta::empty(), lease, condition: Condition::Free };
+        if let Outcome::Granted { entry, .. } = caller.call(Call::execute(Mode::Ap, &register), &options).await?.value {
+            self.token = Some(entry.token);
+        }
+        Ok(())
+    }
+
+    /// Sends the next keep-alive. Returns whether its answer leaves no doubt about the name.
+    async fn holds(&self) -> anyhow::Result<bool> {
+        sleep(KEEP_ALIVE_PERIOD).await;
+        let keep_alive = Call::keep_alive(Mode::Ap, &self.lease, self.token.as_slice(), &[]);
+        let reply = self.cluster.nodes[&self.node].caller.call(keep_alive, &CallOptions::within(CALL_TIMEOUT)).await?;
+        Ok(reply.is_ok_and(|kept| kept.lost.is_empty() && kept.ended.is_empty() && kept.unconfirmed.is_empty()))
+    }
+}
