@@ -75,7 +75,6 @@ pub mod internals {
         CommandFailure, CommandOptions, KeepAlive, QueryFailure, QueryOptions, Registry, WatchFailure, WatchStream,
     };
 
-    #[cfg(feature = "flaws")]
     pub mod flaws {
         pub use crate::node::config::Flaw;
         pub use crate::node::flaws::registry::FlawedRegistry;

@@ -12,11 +12,11 @@
 //! - [`cluster`]: the node's view of its cluster, and how it follows changes
 //! - [`monitor`]: the log lines about what happens
 //! - [`memory`]: how freed memory goes back to the system
+//! - [`flaws`]: wrappers that play planted flaws in test builds
 
 mod cluster;
 pub mod config;
 pub mod flags;
-#[cfg(feature = "flaws")]
 pub mod flaws;
 mod founding;
 pub mod identity;

@@ -17,11 +17,11 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::cluster::{Follower, NodeView, redial_refused, refused_by_majority};
 use super::config::{Config, Flaw, leads_to};
-use super::founding;
 use super::identity::{self, IdentityError, IdentityStore, InitialCluster, StoredIdentity};
 use super::monitor::Monitor;
 use super::security::FileReloader;
 use super::starts::StartsFile;
+use super::{flaws, founding};
 use crate::delivery::MessageRouter;
 use crate::gossip::{self, GossipConfig, GossipNode};
 use crate::http::{self, ApiSlot, HttpState};
@@ -101,8 +101,7 @@ impl RunningNode {
     }
 
     async fn start_parts(config: Config, world: World) -> Result<Self, NodeError> {
-        #[cfg(feature = "flaws")]
-        let world = super::flaws::wrap_world(&config, world);
+        let world = flaws::wrap_world(&config, world);
         // The files are checked before anything is made on disk.
         let meter = Meter::default();
         let mut reloader = FileReloader::new(&meter);
@@ -216,8 +215,7 @@ impl RunningNode {
         };
         let router = MessageRouter::start(raft.registry.clone(), gossip.registry.clone(), links.clone(), receivers);
         let (cp, ap) = (raft.registry.clone(), gossip.registry.clone());
-        #[cfg(feature = "flaws")]
-        let (cp, ap) = super::flaws::wrap_registries(&config.flaws, &world, cp, ap);
+        let (cp, ap) = flaws::wrap_registries(&config.flaws, &world, cp, ap);
         let mut service = Service::new(Backends { cp, ap, messages: Arc::new(router), cluster: view, meter });
         if let Some(credentials) = credentials {
             service = service.with_credentials(credentials);

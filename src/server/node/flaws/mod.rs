@@ -1,4 +1,5 @@
-//! Planted flaws that are played from outside the registries. Only test builds have this module.
+//! Planted flaws that are played from outside the registries. Without [`crate::FLAWS`] nothing is
+//! wrapped, and the compiler drops the wrappers.
 //!
 //! - [`registry`]: wrong calls and wrong answers
 //! - [`wall_clock`]: leases that end when the clock is set forward
@@ -19,7 +20,7 @@ use crate::world::World;
 
 /// Returns the world as a node with these flaws sees it.
 pub fn wrap_world(config: &Config, world: World) -> World {
-    if !config.flaws.contains(&Flaw::LostFsync) {
+    if !crate::FLAWS || !config.flaws.contains(&Flaw::LostFsync) {
         return world;
     }
     World { disk: Arc::new(UnsyncedLog { disk: world.disk, directory: config.data.join("raft") }), ..world }
@@ -32,7 +33,7 @@ pub fn wrap_registries(
     cp: Arc<RaftRegistry>,
     ap: Arc<dyn Registry>,
 ) -> (Arc<dyn Registry>, Arc<dyn Registry>) {
-    if flaws.is_empty() {
+    if !crate::FLAWS || flaws.is_empty() {
         return (cp, ap);
     }
     if flaws.contains(&Flaw::WallClockLeases) {
