@@ -3,8 +3,9 @@
 use std::time::Duration;
 
 use quorate_api::Consistency;
-use quorate_server::internals::raft::{RaftConfig, RaftFlaws};
-use test_support::clusters::raft::{Cluster, is_granted, timing};
+use quorate_server::internals::Registry;
+use quorate_server::internals::flaws::Flaw;
+use test_support::clusters::raft::{Cluster, command_call, is_granted, register, timing, whereis_in};
 use tokio::time::Instant;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -75,14 +76,14 @@ async fn a_follower_that_was_away_too_long_takes_a_snapshot_and_keeps_it() {
 /// restored.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_planted_early_acknowledgement_loses_what_it_acknowledged() {
-    let flawed =
-        |config: &mut RaftConfig| config.flaws = RaftFlaws { ack_before_replication: true, ..RaftFlaws::default() };
-    let cluster = Cluster::start_tuned(3, flawed).await;
+    let cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
     let majority = (1..=3).filter(|id| *id != leader).collect::<Vec<_>>();
     cluster.cut(&[leader]);
     tokio::time::sleep(timing().election_max * 3).await;
-    assert!(is_granted(&cluster.register(leader, "contested", "minority").await));
+    let flawed = cluster.flawed(leader, &[Flaw::AckEarly]);
+    let reply = flawed.execute(register("contested", "minority"), &command_call(3_000)).await;
+    assert!(is_granted(&reply.map(|reply| reply.value)));
     cluster.leader_among(&majority).await;
     assert!(is_granted(&cluster.register(majority[0], "contested", "majority").await));
     cluster.cut(&[]);
@@ -100,11 +101,11 @@ async fn the_planted_early_acknowledgement_loses_what_it_acknowledged() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_planted_local_read_shows_an_old_state() {
-    let flawed = |config: &mut RaftConfig| config.flaws = RaftFlaws { local_reads: true, ..RaftFlaws::default() };
-    let cluster = Cluster::start_tuned(3, flawed).await;
+    let cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
     let cut = leader % 3 + 1;
     cluster.cut(&[cut]);
     assert!(is_granted(&cluster.register(leader, "x", "a").await));
-    assert_eq!(cluster.whereis(cut, "x", Consistency::Linearizable).await, Ok(None));
+    let flawed = cluster.flawed(cut, &[Flaw::LocalReads]);
+    assert_eq!(whereis_in(&flawed, "x", Consistency::Linearizable).await, Ok(None));
 }

@@ -1,7 +1,8 @@
 //! Leases of `cp` over real links and disks: planted flaws, and a lease with very many entries.
 
 use quorate_api::{Action, EndTime, FailureReason, Outcome, Revision};
-use quorate_server::internals::raft::{LeasePace, RaftConfig, RaftFlaws};
+use quorate_server::internals::flaws::Flaw;
+use quorate_server::internals::raft::{RaftConfig, RaftFlaws};
 use quorate_server::internals::{CommandFailure, KeepAlive, Registry};
 use test_support::clusters::raft::{Cluster, command_call};
 use test_support::clusters::raft_leases::{KeepAliveResult, create, execute, id, keep, status};
@@ -39,9 +40,10 @@ async fn the_planted_keep_alive_without_a_round_is_answered_by_a_leader_that_is_
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_planted_early_expiry_ends_a_lease_early() {
-    let cluster = Cluster::start_tuned(1, |config| config.flaws.pace = LeasePace::Hasty).await;
+    let cluster = Cluster::start(1).await;
     cluster.leader().await;
-    execute(&cluster, 1, create("l", 20_000)).await;
+    let created = cluster.flawed(1, &[Flaw::EarlyExpiry]).execute(create("l", 20_000), &command_call(10_000)).await;
+    assert_eq!(created.unwrap().value, Outcome::LeaseCreated { lease: id("l"), ttl_ms: 20_000 });
     assert!(keep(&cluster, 1, "l").await.unwrap().is_ok());
     let status = status(&cluster, 1, "l").await.unwrap();
     assert!(status.expires_in_ms <= 10_000, "{status:?}");

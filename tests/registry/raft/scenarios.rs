@@ -4,25 +4,25 @@ use std::time::Duration;
 
 use quorate_api::{Action, Consistency, EndTime, Outcome, Refusal};
 use quorate_server::internals::Registry;
-use quorate_server::internals::raft::{RaftConfig, RaftFlaws};
-use test_support::clusters::raft::{Cluster, command_call};
+use quorate_server::internals::flaws::Flaw;
+use test_support::clusters::raft::{Cluster, command_call, whereis_in};
 
 fn unregister(name: &str) -> Action {
     Action::Unregister { name: name.parse().unwrap(), token: None }
 }
 
 /// Collects the refusals of a node that receives everything late (protocol C2).
-async fn refusals_of_a_lagging_node_are_as_new_as_the_call(tune: fn(&mut RaftConfig)) -> Result<(), String> {
-    let cluster = Cluster::start_tuned(3, tune).await;
+async fn refusals_of_a_lagging_node_are_as_new_as_the_call(flaws: &[Flaw]) -> Result<(), String> {
+    let cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
     let late = leader % 3 + 1;
     cluster.delay(late, Duration::from_millis(60));
-    let mut has_lagged = false;
+    let (registry, mut has_lagged) = (cluster.flawed(late, flaws), false);
     for at in 0..5 {
         let name = format!("n{at}");
         cluster.register(leader, &name, "a").await.unwrap();
         has_lagged |= cluster.whereis(late, &name, Consistency::Stale).await == Ok(None);
-        let found = cluster.whereis(late, &name, Consistency::Linearizable).await.unwrap();
+        let found = whereis_in(&registry, &name, Consistency::Linearizable).await.unwrap();
         if found.as_deref() != Some("a") {
             return Err(format!("{name} was acknowledged, and is not found"));
         }
@@ -30,7 +30,7 @@ async fn refusals_of_a_lagging_node_are_as_new_as_the_call(tune: fn(&mut RaftCon
         assert!(matches!(taken, Outcome::Refused(Refusal::NameTaken { .. })), "{taken:?}");
         let ended = cluster.nodes[&leader].registry.execute(unregister(&name), &command_call(5_000)).await.unwrap();
         assert_eq!(ended.value, Outcome::Ended(EndTime::Now));
-        let found = cluster.whereis(late, &name, Consistency::Linearizable).await.unwrap();
+        let found = whereis_in(&registry, &name, Consistency::Linearizable).await.unwrap();
         if found.is_some() {
             return Err(format!("{name} was given up, and is found"));
         }
@@ -45,11 +45,10 @@ async fn refusals_of_a_lagging_node_are_as_new_as_the_call(tune: fn(&mut RaftCon
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lagging_node_does_not_refuse_commands_from_its_stale_state() {
-    refusals_of_a_lagging_node_are_as_new_as_the_call(|_| {}).await.unwrap();
+    refusals_of_a_lagging_node_are_as_new_as_the_call(&[]).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lagging_node_that_reads_locally_is_found_out() {
-    let flawed = |config: &mut RaftConfig| config.flaws = RaftFlaws { local_reads: true, ..RaftFlaws::default() };
-    refusals_of_a_lagging_node_are_as_new_as_the_call(flawed).await.unwrap_err();
+    refusals_of_a_lagging_node_are_as_new_as_the_call(&[Flaw::LocalReads]).await.unwrap_err();
 }

@@ -6,7 +6,7 @@ use quorate_api::{
     Action, Change, Condition, EndReason, Entry, Holder, LeaseId, Meta, NodeId, Outcome, Reply, Revision, WatchEvent,
     WatchFrom,
 };
-use quorate_server::internals::raft::{RaftConfig, RaftFlaws};
+use quorate_server::internals::flaws::Flaw;
 use quorate_server::internals::{CommandFailure, Registry};
 use test_support::clusters::raft::{Cluster, command_call};
 use test_support::clusters::raft_watches::{Reader, begin, fold, names, next, number, revision};
@@ -25,9 +25,9 @@ async fn write(cluster: &Cluster, through: NodeId, at: u64) -> Result<Reply<Outc
 }
 
 /// A reader moves from node to node as the nodes that serve it die in the middle of their messages.
-async fn a_reader_follows_through_leader_deaths(tune: fn(&mut RaftConfig)) -> Result<(), String> {
-    let mut cluster = Cluster::start_tuned(3, tune).await;
-    let (mut reader, mut acknowledged) = (Reader::default(), BTreeMap::new());
+async fn a_reader_follows_through_leader_deaths(flaws: Vec<Flaw>) -> Result<(), String> {
+    let mut cluster = Cluster::start(3).await;
+    let (mut reader, mut acknowledged) = (Reader { flaws, ..Reader::default() }, BTreeMap::new());
     let mut at = 0;
     for _ in 0..2 {
         let leader = cluster.leader().await;
@@ -70,13 +70,12 @@ async fn a_reader_follows_through_leader_deaths(tune: fn(&mut RaftConfig)) -> Re
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_revision_is_sent_once_and_in_order_although_leaders_and_the_readers_nodes_die() {
-    a_reader_follows_through_leader_deaths(|_| {}).await.unwrap();
+    a_reader_follows_through_leader_deaths(Vec::new()).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_planted_drop_on_resume_is_found_out() {
-    let flawed = |config: &mut RaftConfig| config.flaws = RaftFlaws { drop_on_resume: true, ..RaftFlaws::default() };
-    let why = a_reader_follows_through_leader_deaths(flawed).await.unwrap_err();
+    let why = a_reader_follows_through_leader_deaths(vec![Flaw::DropOnResume]).await.unwrap_err();
     assert!(why.contains("was due") || why.contains("received up to"), "{why}");
 }
 

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use quorate_api::{Action, Answer, Condition, Consistency, FailureReason, Meta, NodeId, Outcome, Page, Query, Refusal};
 use quorate_server::World;
+use quorate_server::internals::flaws::{Flaw, FlawedRegistry};
 use quorate_server::internals::net::{Direction, FaultTable, InjectedFault, Links, NodeIdentity};
 use quorate_server::internals::raft::{RaftConfig, RaftNode, RaftStartError, Timing, start};
 use quorate_server::internals::{
@@ -163,14 +164,27 @@ impl Cluster {
         registry.execute(register(name, owner), &command_call(3_000)).await.map(|reply| reply.value)
     }
 
+    /// Returns a node's registry as a node with these flaws serves it.
+    pub fn flawed(&self, node: NodeId, flaws: &[Flaw]) -> FlawedRegistry {
+        FlawedRegistry::cp(self.nodes[&node].registry.clone(), flaws)
+    }
+
     pub async fn whereis(&self, node: NodeId, name: &str, level: Consistency) -> Result<Option<String>, FailureReason> {
         whereis(&self.nodes[&node], name, level).await
     }
 }
 
 pub async fn whereis(node: &RaftNode, name: &str, consistency: Consistency) -> Result<Option<String>, FailureReason> {
+    whereis_in(&*node.registry, name, consistency).await
+}
+
+pub async fn whereis_in(
+    registry: &dyn Registry,
+    name: &str,
+    consistency: Consistency,
+) -> Result<Option<String>, FailureReason> {
     let query = Query::Whereis { name: name.parse().unwrap(), token: None };
-    match node.registry.query(query, &query_call(consistency, 3_000)).await {
+    match registry.query(query, &query_call(consistency, 3_000)).await {
         Ok(reply) => match reply.value {
             Answer::Entry(entry) => Ok(Some(entry.holder_text().to_owned())),
             Answer::Refused(Refusal::NotFound) => Ok(None),

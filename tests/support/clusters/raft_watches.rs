@@ -8,6 +8,7 @@ use quorate_api::{
     Answer, Change, ChangeSet, Consistency, Entry, Filter, Holder, Page, Query, Revision, WatchEvent, WatchFrom,
     WatchMessage, WatchRequest,
 };
+use quorate_server::internals::flaws::{Flaw, FlawedRegistry};
 use quorate_server::internals::raft::RaftNode;
 use quorate_server::internals::{Registry, WatchFailure, WatchStream};
 use tokio::time::Instant;
@@ -74,11 +75,15 @@ pub fn fold(state: &mut BTreeMap<Holder, Entry>, event: &ChangeSet) {
 pub struct Reader {
     pub events: Vec<Arc<ChangeSet>>,
     pub position: u64,
+    /// The flaws of the nodes that it reads from.
+    pub flaws: Vec<Flaw>,
 }
 
 impl Reader {
     pub async fn watch(&self, node: &RaftNode) -> Box<dyn WatchStream> {
-        begin(node, WatchFrom::After(Revision::Cp(self.position).into()), false).await.unwrap()
+        let from = WatchFrom::After(Revision::Cp(self.position).into());
+        let watch = WatchRequest { filter: Filter::default(), from, initial: false };
+        FlawedRegistry::cp(node.registry.clone(), &self.flaws).watch(watch, Instant::now() + TIMEOUT).await.unwrap()
     }
 
     pub fn take(&mut self, message: WatchMessage) {
