@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use quorate_api::{Action, FailureReason};
+use quorate_api::FailureReason;
 use quorate_server::internals::gossip::{self, GossipConfig, GossipFlaws};
 use quorate_server::internals::{CommandOptions, Registry};
 use test_support::clusters::gossip::{Cluster, bind, granted, register, soon, unregister};
