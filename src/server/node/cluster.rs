@@ -254,7 +254,9 @@ impl Follower {
             if roster.removed.contains(&self.id) {
                 return removed_from_cluster(self.id);
             }
-            if members.is_empty() {
+            // These are the members from before this node has joined. Others may listen at their
+            // addresses by now, and their refusals would end the join.
+            if !members.contains_key(&self.id) {
                 continue;
             }
             self.links.refuse_removed(roster.removed.iter().copied());

@@ -43,3 +43,20 @@ fn a_majority_with_empty_disks_founds_nothing_beside_the_survivor() {
         });
     }
 }
+
+#[test]
+fn a_node_joins_after_the_founders_were_replaced_at_their_addresses() {
+    simulated(async |simulation, test| {
+        let nodes = Nodes::new(&simulation, &test, 3).await;
+        // A new node needs several round trips for these, and its log has only the founders
+        // meanwhile.
+        let body = format!(r#"{{"owner":"o","meta":{{"text":"{}"}}}}"#, "x".repeat(15_000));
+        for at in 0..150 {
+            assert_eq!(nodes.surely(2, "PUT", &format!("/v1/cp/names/n{at}"), &body).await.status, 201);
+        }
+        simulation.set_latency(15);
+        for id in [1, 3] {
+            nodes.replace(id).await.unwrap();
+        }
+    });
+}
