@@ -30,6 +30,9 @@ fn judge(timeline: &Timeline) -> Judgement {
         if op.side != Some(Side::Minority) || !needs_majority || !timeline.faults.steady(first_moments) {
             continue;
         }
+        if op.node.is_some_and(|node| can_forward(timeline, node, op.invoked)) {
+            continue;
+        }
         refused += usize::from(op.outcome == OpOutcome::Fail);
         unknown += usize::from(op.outcome == OpOutcome::Info);
         judgement.add(op.acked().filter(|_| timeline.faults.steady(op.span())).map(|acked| {
@@ -42,6 +45,16 @@ fn judge(timeline: &Timeline) -> Judgement {
         judgement.no_occasion = Some("no cut left a server without a majority for a second".to_owned());
     }
     judgement
+}
+
+/// Returns whether a node reaches another one that has a majority, as across a bridge between
+/// sides of different sizes. That one may be the leader, and answer for it.
+fn can_forward(timeline: &Timeline, node: u64, at: u64) -> bool {
+    let (nodes, faults) = (&timeline.run.header.nodes, &timeline.faults);
+    let reaches =
+        |one: u64, other: u64| one == other || (faults.passes(one, other, at) && faults.passes(other, one, at));
+    let has_majority = |one: u64| nodes.iter().filter(|other| reaches(one, **other)).count() * 2 > nodes.len();
+    nodes.iter().any(|peer| *peer != node && reaches(node, *peer) && has_majority(*peer))
 }
 
 /// Returns whether the fault left a node without a majority long enough for a write to be tried.
