@@ -120,10 +120,17 @@ defmodule NetworkTest do
     {:ok, watcher} = Quorate.Watcher.start_link(config, :owner, name, name, hold_max)
     assert_receive {:quorate, :owner, _, "a"}, 30_000
 
+    # Not by polling its state: each question would begin the watcher's pause anew.
+    report_hold = fn
+      test, {:noreply, %{held_since: since}}, _ when since != nil -> send(test, :holds) && :done
+      test, _, _ -> test
+    end
+
+    :ok = :sys.install(watcher, {report_hold, self()})
     Port.close(server)
     until(fn -> not Server.listens?(port) end)
     server = Server.start(port)
-    until(fn -> :sys.get_state(watcher).held_since end)
+    assert_receive :holds, 30_000
     Port.close(server)
     until(fn -> not Server.listens?(port) end)
     stopped = System.monotonic_time(:millisecond)
