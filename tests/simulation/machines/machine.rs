@@ -52,7 +52,9 @@ pub(super) struct MachineClock {
     pub boot_us: u64,
     /// During this machine's turn: the same instant by its runtime's clock.
     pub turn_began: Option<Instant>,
-    /// Millionths by which all clocks of the machine run fast.
+    /// The true time at the beginning of the present step.
+    pub true_ms: u64,
+    /// Millionths by which the machine's clocks run fast. The wall clock is set right in each step.
     pub drift_ppm: i64,
     skew_ms: i64,
 }
@@ -149,7 +151,7 @@ impl Machine {
 
 /// The clock and the disk.
 impl Machine {
-    /// Lets all clocks run fast by so many millionths, or slow.
+    /// Lets timers and the time since boot run fast by so many millionths, or slow.
     pub fn set_drift(&self, ppm: i64) {
         self.note(&format!("CLOCKS DRIFT by {ppm} ppm"));
         lock(&self.0.clock).drift_ppm = ppm;
@@ -190,8 +192,8 @@ impl Machine {
 
 impl Clock for Machine {
     fn wall_ms(&self) -> u64 {
-        let skew_ms = lock(&self.0.clock).skew_ms;
-        self.boot_ms().saturating_add_signed(EPOCH_MS + skew_ms)
+        let (boot_ms, clock) = (self.boot_ms(), lock(&self.0.clock));
+        (clock.true_ms + boot_ms - clock.boot_us / 1_000).saturating_add_signed(EPOCH_MS + clock.skew_ms)
     }
 
     fn boot_ms(&self) -> u64 {

@@ -74,7 +74,9 @@ impl Simulation {
             trace: trace.clone(),
         }));
         // A machine that is added late has been up all along.
-        lock(&machine.0.clock).boot_us = machines.first().map_or(0, |first| lock(&first.0.clock).boot_us);
+        let now_ms = machines.first().map_or(0, |first| lock(&first.0.clock).true_ms);
+        lock(&machine.0.clock).boot_us = now_ms * 1_000;
+        lock(&machine.0.clock).true_ms = now_ms;
         machines.push(machine.clone());
         machine
     }
@@ -165,7 +167,8 @@ impl Stepper {
             }
             for machine in &machines {
                 let end_us = end_of_step(machine, step_ms);
-                lock(&machine.0.clock).boot_us = end_us;
+                let mut clock = lock(&machine.0.clock);
+                (clock.boot_us, clock.true_ms) = (end_us, self.now_ms + step_ms);
             }
             self.now_ms += step_ms;
             lock(&simulation.0.checks).iter_mut().try_for_each(|check| check())?;
