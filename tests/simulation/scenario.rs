@@ -103,8 +103,10 @@ fn is_final(kind: &FaultKind) -> bool {
 /// Returns the referee's shortest plan for these faults. With a `speed` above 1, the faults of a
 /// longer plan come that much faster, so that each hits a cluster that has not recovered.
 pub fn plan(kinds: Vec<FaultKind>, nodes: usize, seed: u64, speed: u64) -> FaultPlan {
-    // Two final faults at once could take the majority away for good.
-    let speed = if kinds.iter().any(is_final) { 1 } else { speed };
+    // Two final faults at once could take the majority away for good. And the referee counts a node
+    // with a full disk as stopped, though it may still help the others to a majority.
+    let must_not_overlap = |kind: &FaultKind| is_final(kind) || *kind == FaultKind::DiskFull;
+    let speed = if kinds.iter().any(must_not_overlap) { 1 } else { speed };
     let kinds = FaultKinds(kinds);
     let mut plan = (16 * speed..).find_map(|seconds| FaultPlan::new(&kinds, seconds, nodes, seed).ok()).unwrap();
     let last_ms = plan.faults.iter().filter_map(|fault| fault.until_ms).max().unwrap_or(0);

@@ -1,7 +1,7 @@
 //! Files and databases. Every call blocks its thread, and any of them may hang.
 //!
-//! What survives a power cut: the content of a file up to its last sync, and the names in a
-//! directory up to its last sync. Of anything later, any part may survive.
+//! A power cut keeps the content of a file up to its last sync, and the names in a directory up to
+//! its last sync. Of anything later, any part may survive.
 
 use std::any::Any;
 use std::io;

@@ -1,4 +1,4 @@
-//! Who replaces a leader, and when (protocol C13).
+//! The replacement of a leader that died, froze or cannot write (protocol C13).
 
 use std::io;
 use std::sync::OnceLock;
