@@ -6,7 +6,7 @@
 //!   groups and what belongs to them
 //! - [`lock`], [`run`], [`program`]: commands that hold a name or membership while a program runs
 //! - [`agent`]: DNS and Consul's API for the programs of one machine
-//! - [`serve`], [`health`], [`cluster`], [`backup`], [`credential`], [`logging`]: servers
+//! - [`serve`], [`join`], [`health`], [`cluster`], [`backup`], [`credential`], [`logging`]: servers
 //! - [`dev`], [`local`], [`control`], [`supervise`]: a local cluster to try things out
 //! - `referee`: `compare` and the other commands of the referee, which a build may leave out
 
@@ -21,6 +21,7 @@ mod credential;
 mod dev;
 mod health;
 mod hold;
+mod join;
 mod lease;
 mod local;
 mod lock;
