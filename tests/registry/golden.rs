@@ -6,36 +6,16 @@
 use std::fmt::{Debug, Display, Write};
 use std::fs;
 use std::path::PathBuf;
-use std::str::FromStr;
 
 use data_encoding::HEXLOWER;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use test_support::root;
 
+pub(super) use test_support::{text, variants};
+
 /// A byte that repeats at least this often is written once, with its count: `07*70000`.
 const RUN_LEN_MIN: usize = 32;
-
-/// Returns one labelled value for each variant of an enum. A new variant does not compile before it
-/// has a value here.
-macro_rules! variants {
-    ($type:ident { $($variant:ident => $value:expr),* $(,)? }) => {{
-        let label = |value: &$type| match value {
-            $($type::$variant { .. } => concat!(stringify!($type), "::", stringify!($variant))),*
-        };
-        vec![$({
-            let value = $value;
-            assert!(matches!(value, $type::$variant { .. }), "{value:?} is no {}", stringify!($variant));
-            (label(&value), value)
-        }),*]
-    }};
-}
-
-pub(super) use variants;
-
-pub fn text<T: FromStr<Err: Debug>>(text: &str) -> T {
-    text.parse().unwrap()
-}
 
 /// The golden bytes of one format, and what this program makes of the same cases.
 pub struct Golden {

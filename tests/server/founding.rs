@@ -1,23 +1,12 @@
-//! A cluster is founded only once, and no single peer can shut a node down. Uses real processes,
-//! empty disks and forged handshakes.
+//! Real processes with empty disks: what they say, and that their advice works.
 
 use std::fs;
-use std::net::TcpListener;
 use std::path::PathBuf;
-use std::thread::sleep;
-use std::time::Duration;
 
-use bytes::BytesMut;
-use quorate_server::internals::net::{
-    DialError, FaultTable, HelloReply, Links, NodeIdentity, NodeInfo, Purpose, encode_frame, to_payload,
-};
-use test_support::{test_world, until};
+use test_support::until;
 
 use super::http::stream::Stream;
 use super::nodes::{Nodes, free_port, http, listing, quorate, stderr};
-
-/// Longer than a node needs to found a cluster, or to conclude that it was removed.
-const A_WHILE: Duration = Duration::from_secs(3);
 
 fn register(nodes: &Nodes, at: usize, name: &str) {
     let path = format!("/v1/cp/names/{name}");
@@ -72,24 +61,6 @@ fn machines_that_are_replaced_one_by_one_stop_at_the_first_and_nothing_is_lost()
     assert_eq!(owner(&nodes, new, "kept", "linearizable"), 200);
 }
 
-#[test]
-fn a_cluster_is_founded_when_all_listed_nodes_are_there_with_one_list() {
-    let ports = (0..3).map(|_| (free_port(), free_port())).collect();
-    let mut nodes = Nodes::unstarted("127.0.0.1", ports, &[]);
-    nodes.restart(0);
-    nodes.restart(1);
-    waits(&nodes, 0, "no answer from node 3");
-    // Node 3 has a different address for node 2.
-    let port = std::mem::replace(&mut nodes.ports[1].1, free_port());
-    nodes.restart(2);
-    waits(&nodes, 0, "different --cluster lists");
-    until("every log says why", || (0..3).all(|at| nodes.log(at).contains("different --cluster lists")));
-    nodes.kill(2);
-    nodes.ports[1].1 = port;
-    nodes.restart(2);
-    (0..3).for_each(|at| nodes.wait_ready(at));
-}
-
 #[tokio::test]
 async fn the_metrics_of_a_waiting_node_need_a_token_too() {
     let dir = test_support::temporary();
@@ -106,44 +77,6 @@ async fn the_metrics_of_a_waiting_node_need_a_token_too() {
         let (addr, bearer) = (([127, 0, 0, 1], nodes.http_port(0)).into(), format!("Bearer {token}"));
         assert_eq!(Stream::open(addr, "/metrics", &[("Authorization", &bearer)]).await.status(), status);
     }
-}
-
-#[test]
-fn a_lone_node_that_lost_its_disk_founds_nothing_beside_the_cluster_that_it_grew_into() {
-    let mut nodes = Nodes::start(1, &["--found-after-ms", "2000"]);
-    let (two, three) = (nodes.join(0, &[]), nodes.join(0, &[]));
-    nodes.wait_ready(two);
-    nodes.wait_ready(three);
-    until("all three vote", || {
-        let status = http(nodes.http_port(0), "GET", "/v1/cluster", "").unwrap().json();
-        status["nodes"].as_array().unwrap().iter().filter(|node| node["role"] != "learner").count() == 3
-    });
-    register(&nodes, 0, "kept");
-    lose_disk(&mut nodes, 0);
-    waits(&nodes, 0, "a member of a running cluster");
-    sleep(A_WHILE);
-    waits(&nodes, 0, "a member of a running cluster");
-    until("the others serve", || owner(&nodes, two, "kept", "linearizable") == 200);
-}
-
-#[test]
-fn a_cluster_that_has_grown_is_not_founded_again_by_its_first_nodes_with_empty_disks() {
-    let mut nodes = Nodes::start(3, &["--found-after-ms", "2000"]);
-    let four = nodes.join(0, &[]);
-    let five = nodes.join(0, &[]);
-    register(&nodes, 0, "kept");
-    for at in [four, five] {
-        nodes.wait_ready(at);
-        until("the later nodes have it", || owner(&nodes, at, "kept", "stale") == 200);
-    }
-    (0..3).for_each(|at| nodes.kill(at));
-    (0..3).for_each(|at| fs::remove_dir_all(nodes.data(at)).unwrap());
-    // They list only each other.
-    (0..3).for_each(|at| nodes.restart(at));
-    (0..3).for_each(|at| waits(&nodes, at, "a member of a running cluster"));
-    sleep(A_WHILE);
-    (0..3).for_each(|at| waits(&nodes, at, "a member of a running cluster"));
-    assert_eq!(owner(&nodes, four, "kept", "stale"), 200);
 }
 
 #[test]
@@ -214,94 +147,4 @@ fn one_survivors_directory_revives_the_cluster_with_all_that_was_acknowledged() 
         let error = stderr(&quorate(&["restore", "--from", from.to_str().unwrap(), "--data", &data]));
         assert!(error.contains("or restore a backup") && !error.contains("cluster remove"), "{error}");
     }
-}
-
-#[test]
-fn all_nodes_come_back_at_new_addresses_and_one_moves_alone() {
-    let mut nodes = Nodes::start(3, &[]);
-    register(&nodes, 0, "kept");
-    nodes.kill_all();
-    for at in 0..3 {
-        nodes.ports[at].1 = free_port();
-    }
-    (0..3).for_each(|at| nodes.restart(at));
-    (0..3).for_each(|at| nodes.wait_ready(at));
-    assert_eq!(owner(&nodes, 1, "kept", "linearizable"), 200);
-    // The others do not learn it from their flags.
-    nodes.kill(2);
-    nodes.ports[2].1 = free_port();
-    nodes.restart(2);
-    nodes.wait_ready(2);
-    let status = http(nodes.http_port(0), "GET", "/v1/cluster", "").unwrap().json();
-    assert_eq!(status["nodes"][2]["peer"], format!("127.0.0.1:{}", nodes.ports[2].1));
-    assert_eq!(status["nodes"][2]["state"], "alive");
-}
-
-/// Answers every node that dials with "you were removed from the cluster".
-fn lie(listener: TcpListener) {
-    std::thread::spawn(move || {
-        for stream in listener.incoming().flatten() {
-            let why = "you were removed from this cluster, which is final".to_owned();
-            let mut answer = BytesMut::new();
-            encode_frame(&to_payload(&HelloReply::Refused { why, removed: true }), &mut answer).unwrap();
-            let _ = std::io::Write::write_all(&mut &stream, &answer);
-            // Read to the end, or the answer might be lost.
-            let _ = std::io::copy(&mut &stream, &mut std::io::sink());
-        }
-    });
-}
-
-/// A node that does nothing but answer.
-async fn bind(cluster: String, node: u64) -> Links {
-    let me = NodeIdentity { cluster, node, run: 1, policy: "oldest".into() };
-    Links::bind(test_world().network, me, "127.0.0.1:0".parse().unwrap(), FaultTable::new(1)).await.unwrap()
-}
-
-fn cluster_of(nodes: &Nodes) -> String {
-    let status = http(nodes.http_port(0), "GET", "/v1/cluster", "").unwrap().json();
-    status["cluster"].as_str().unwrap().to_owned()
-}
-
-#[test]
-fn one_peer_cannot_convince_a_node_that_it_was_removed() {
-    let mut nodes = Nodes::start(3, &[]);
-    // It is honest until it is a member.
-    let runtime = tokio::runtime::Runtime::new().unwrap();
-    let nine = runtime.block_on(bind(cluster_of(&nodes), 9)).local_addr();
-    let body = format!(r#"{{"id":9,"peer":"{nine}"}}"#);
-    until("node 9 is added", || nodes.change(0, "POST", "/v1/cluster/nodes", &body).unwrap().status == 201);
-    drop(runtime);
-    lie(TcpListener::bind(nine).unwrap());
-    until("node 9 has said that they were removed", || {
-        let status = http(nodes.http_port(0), "GET", "/v1/cluster", "").unwrap().json();
-        status["nodes"][3]["refused"].as_str().is_some_and(|why| why.contains("removed"))
-    });
-    sleep(A_WHILE);
-    for at in 0..3 {
-        assert_eq!(http(nodes.http_port(at), "GET", "/readyz", "").unwrap().status, 200, "{}", nodes.log(at));
-        nodes.kill(at);
-        nodes.restart(at);
-        nodes.wait_ready(at);
-    }
-}
-
-#[test]
-fn an_outsiders_handshake_does_not_block_a_node_id() {
-    let mut nodes = Nodes::start(3, &[]);
-    let cluster = cluster_of(&nodes);
-    let runtime = tokio::runtime::Runtime::new().unwrap();
-    runtime.block_on(async {
-        let stranger = bind(cluster, 4).await;
-        stranger.set_own_info(NodeInfo { disk: 66, ..NodeInfo::default() });
-        for at in 0..3 {
-            let address = format!("127.0.0.1:{}", nodes.ports[at].1);
-            let dial = stranger.dial(at as u64 + 1, &address, Purpose::Election).await;
-            assert!(!matches!(dial, Err(DialError::Refused(_))), "{}", nodes.log(at));
-            // Only members may send commands.
-            let dial = stranger.dial(at as u64 + 1, &address, Purpose::Forward);
-            assert!(!matches!(tokio::time::timeout(Duration::from_millis(300), dial).await, Ok(Ok(_))));
-        }
-    });
-    let four = nodes.join(0, &[]);
-    nodes.wait_ready(four);
 }

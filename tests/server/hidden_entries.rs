@@ -1,5 +1,5 @@
-//! How callers see hidden entries of `ap`, whose lease is out of reach, and reads that can never
-//! be answered: of a revision that was not issued, or from more nodes than there are.
+//! How callers see hidden entries of `ap`, whose lease is out of reach, and reads of a revision
+//! that was never issued.
 
 use serde_json::json;
 use test_support::until;
@@ -46,20 +46,6 @@ fn only_entries_with_a_lease_are_hidden_and_they_are_returned_on_request() {
 }
 
 #[test]
-fn a_hidden_lease_is_refused_and_its_id_makes_a_new_lease_without_the_old_entries() {
-    let nodes = with_hidden_name();
-    let ask = |method, path, body| http(nodes.http_port(1), method, path, body).unwrap();
-    let calls =
-        [("POST", "/v1/ap/leases/l/keepalive", ""), ("GET", "/v1/ap/leases/l", ""), ("PUT", "/v1/ap/names/y", BOUND)];
-    for (method, path, body) in calls {
-        let refused = ask(method, path, body);
-        assert_eq!((refused.status, refused.json()["code"].as_str()), (404, Some("lease_unknown")), "{path}");
-    }
-    assert_eq!(ask("POST", "/v1/ap/leases", r#"{"ttl_ms":60000,"lease":"l"}"#).status, 201);
-    assert_eq!(ask("GET", "/v1/ap/names/x?include=hidden", "").status, 404);
-}
-
-#[test]
 fn a_revision_that_ap_cannot_have_issued_is_malformed_and_not_waited_for() {
     let nodes = Nodes::start(1, &[]);
     let port = nodes.http_port(0);
@@ -74,15 +60,4 @@ fn a_revision_that_ap_cannot_have_issued_is_malformed_and_not_waited_for() {
     }
     let read = http(port, "GET", &format!("/v1/ap/names/x?min_revision={revision}"), "").unwrap();
     assert_eq!(read.status, 200);
-}
-
-#[test]
-fn a_read_from_more_nodes_than_the_cluster_has_is_malformed() {
-    let nodes = Nodes::start(3, &[]);
-    let read =
-        |r: usize| http(nodes.http_port(0), "GET", &format!("/v1/ap/names?consistency=quorum&r={r}"), "").unwrap();
-    until("all three can be asked", || read(3).status == 200);
-    let refused = read(4);
-    assert_eq!(refused.status, 400, "{refused:?}");
-    assert_eq!(refused.json()["detail"], "r=4 is more than the cluster's size: use r=3 at most");
 }

@@ -31,7 +31,6 @@ mod hostile;
 mod http;
 mod ill_nodes;
 mod large_pages;
-mod lease_nodes;
 mod live_page;
 mod lock;
 #[cfg(target_os = "linux")]
@@ -54,4 +53,3 @@ mod start_errors;
 mod stuck_log;
 mod unsure;
 mod unsure_servers;
-mod watches;

@@ -1,17 +1,9 @@
 //! Membership changes with real processes, from an empty directory to permanent removal.
 
 use std::process::{Command, Stdio};
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
 use std::thread::sleep;
 use std::time::Duration;
 
-use quorate_api::Mode;
-use quorate_client::Caller;
-use quorate_referee::internals::checker::{Budget, names};
-use quorate_referee::internals::systems::{Guarantees, RegistryClient};
-use quorate_referee::internals::{Recorder, formats};
-use quorate_referee::{CheckResult, Completion, Operation, Process, Side, SystemClient};
 use test_support::until;
 use tokio::time::Instant;
 
@@ -121,41 +113,6 @@ fn a_node_that_was_away_when_it_was_removed_is_refused_by_every_node_with_one_li
     assert!(nodes.log(2).contains(line), "{}", nodes.log(2));
     assert!(nodes.log(0).contains(line) || nodes.log(1).contains(line), "{}{}", nodes.log(0), nodes.log(1));
     assert_eq!(nodes.log(0).matches("handshake refused").count().max(1), 1, "said once: {}", nodes.log(0));
-}
-
-#[test]
-fn a_joining_node_serves_ap_only_once_it_is_admitted_and_has_the_whole_state() {
-    let mut nodes = Nodes::start(3, &[]);
-    let put = http(nodes.http_port(0), "PUT", "/v1/ap/names/before?w=3", r#"{"owner":"a"}"#).unwrap();
-    assert_eq!(put.status, 201);
-    // No node can admit it.
-    nodes.kill(1);
-    nodes.kill(2);
-    let four = nodes.join(0, &[]);
-    until("it lives", || http(nodes.http_port(four), "GET", "/livez", "").is_ok());
-    let begun = Instant::now();
-    while begun.elapsed() < Duration::from_secs(4) {
-        for (method, path, body) in [
-            ("GET", "/readyz?mode=ap", ""),
-            ("GET", "/v1/ap/names/before", ""),
-            ("PUT", "/v1/ap/names/other", r#"{"owner":"a"}"#),
-            ("POST", "/v1/ap/leases", r#"{"ttl_ms":5000}"#),
-        ] {
-            let answer = http(nodes.http_port(four), method, path, body).unwrap();
-            assert_eq!((answer.status, answer.json()["code"].as_str()), (503, Some("starting")), "{method} {path}");
-        }
-        sleep(Duration::from_millis(100));
-    }
-    nodes.restart(1);
-    nodes.restart(2);
-    let path = "/v1/ap/names/before";
-    until("it serves", || match http(nodes.http_port(four), "GET", path, "").unwrap() {
-        answer if answer.status == 503 => false,
-        answer => {
-            assert_eq!(answer.status, 200, "its first answer: {answer:?}");
-            true
-        }
-    });
 }
 
 #[test]
@@ -285,91 +242,6 @@ fn a_stopped_or_killed_leader_is_replaced_at_once_and_names_are_resolved_at_each
         nodes.restart(leader);
         nodes.wait_ready(leader);
     }
-}
-
-/// Makes sequential calls to one node, on a few contended names.
-fn work(
-    nodes: &[Arc<Caller>],
-    process: u64,
-    members: &Mutex<Vec<usize>>,
-    stop: &AtomicBool,
-    recorder: &Recorder,
-    done: &AtomicUsize,
-) {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    let mut clients = nodes
-        .iter()
-        .map(|caller| RegistryClient::new(caller.clone(), Mode::Cp, Guarantees::default()))
-        .collect::<Vec<_>>();
-    let mut number = process;
-    while !stop.load(Ordering::Relaxed) {
-        number += 1;
-        // A call with an unknown outcome may still take effect, so its process makes no more calls.
-        let process = Process::Client(process + 100 * number);
-        let name = format!("n{}", number % 7);
-        let operation = match number % 5 {
-            0 => Operation::Unregister { name, token: None, result: None },
-            1 | 2 => Operation::Register { name, owner: format!("o{process:?}"), lease: None, result: None },
-            _ => Operation::Whereis { name, result: None },
-        };
-        let at = {
-            let members = members.lock().unwrap();
-            members[(number % members.len() as u64) as usize]
-        };
-        let invoked = recorder.invoke(process, at as u64 + 1, Side::Whole, &operation);
-        let completion = runtime.block_on(clients[at].call(&operation, Instant::now() + Duration::from_secs(1)));
-        done.fetch_add(matches!(completion, Completion::Ok(_)).into(), Ordering::Relaxed);
-        recorder.complete(invoked, completion);
-        sleep(Duration::from_millis(2));
-    }
-}
-
-#[test]
-fn a_cluster_grows_from_3_to_5_and_shrinks_to_3_under_load_and_its_history_is_linearizable() {
-    let mut nodes = Nodes::start(3, &[]);
-    let (four, five) = (nodes.reserve(), nodes.reserve());
-    let callers = (0..5).map(|at| {
-        let url = format!("http://127.0.0.1:{}", nodes.http_port(at));
-        Arc::new(Caller::new(&url).unwrap())
-    });
-    let callers = callers.collect::<Vec<_>>();
-    let (recorder, stop) = (Recorder::start(), AtomicBool::new(false));
-    let (members, done) = (Mutex::new(vec![0, 1, 2]), AtomicUsize::new(0));
-    let more_calls = || {
-        let before = done.load(Ordering::Relaxed);
-        test_support::until("more calls have succeeded", || done.load(Ordering::Relaxed) > before + 300);
-    };
-    std::thread::scope(|scope| {
-        for process in 1..=4 {
-            let (callers, members, recorder, stop, done) = (&callers, &members, &recorder, &stop, &done);
-            scope.spawn(move || work(callers, process, members, stop, recorder, done));
-        }
-        let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
-            nodes.start_joiner(four, 0, &[]);
-            nodes.start_joiner(five, 1, &[]);
-            agree_on(&nodes, &[0, 1, 2, four, five], &[1, 2, 3, 4, 5]);
-            *members.lock().unwrap() = vec![0, 1, 2, four, five];
-            more_calls();
-            // One node dies and is replaced by an existing one. Another, perhaps the leader, is
-            // removed gracefully.
-            nodes.kill(0);
-            remove(&nodes, 2, 1);
-            remove(&nodes, five, 2);
-            nodes.wait_ended(1);
-            *members.lock().unwrap() = vec![2, four, five];
-            agree_on(&nodes, &[2, four, five], &[3, 4, 5]);
-            more_calls();
-        }));
-        stop.store(true, Ordering::Relaxed);
-        if let Err(why) = result {
-            std::panic::resume_unwind(why);
-        }
-    });
-    let events = recorder.take();
-    let calls = formats::calls(&events).unwrap();
-    assert!(calls.names.len() > 200, "only {} calls", calls.names.len());
-    let verdict = names::check(&calls.names, &Budget::steps(5_000_000));
-    assert!(matches!(verdict, CheckResult::Linearizable), "{verdict:?}");
 }
 
 #[test]

@@ -126,26 +126,6 @@ fn t9_a_copy_from_before_the_last_start_elects_no_leader_and_the_advice_works() 
 }
 
 #[test]
-fn t9_a_leader_refuses_a_copy_of_the_current_run_also_after_both_have_restarted() {
-    let mut nodes = Nodes::start(3, &["--election-timeout-ms", "1000"]);
-    let [leader, copied, other] = roles(&nodes);
-    let old = copy(&mut nodes, copied);
-    nodes.kill(other);
-    wait_registered(&nodes, leader, "lock", "alice");
-    nodes.restart(other);
-    nodes.wait_ready(other);
-    put_back(&mut nodes, copied, &old);
-    nodes.restart(copied);
-    wait_refused(&nodes, leader, copied, OLDER_COPY);
-    wait_unready(&nodes, copied, OLDER_COPY);
-    until("the refusal is stored", || identity(&nodes, leader)["refused"][(copied + 1).to_string()].is_string());
-    nodes.kill_all();
-    nodes.restart(leader);
-    nodes.restart(copied);
-    wait_refused(&nodes, leader, copied, OLDER_COPY);
-}
-
-#[test]
 fn t9_a_node_does_not_follow_a_leader_that_lacks_committed_writes() {
     let mut nodes = Nodes::start(3, &[]);
     let [a, b, c] = roles(&nodes);
@@ -208,45 +188,4 @@ fn t9_neither_a_crash_loop_nor_a_second_process_gets_an_honest_node_refused() {
     nodes.kill(2);
     nodes.restart(2);
     wait_registered(&nodes, 1, "lock", "alice");
-}
-
-#[test]
-fn t9_a_refused_copy_can_be_removed_although_it_leads() {
-    let mut nodes = Nodes::start(3, &[]);
-    let [leader, copied, other] = roles(&nodes);
-    let old = copy(&mut nodes, copied);
-    // Only the leader hears the start that the copy lacks.
-    nodes.kill(other);
-    nodes.kill(copied);
-    nodes.restart(copied);
-    nodes.wait_ready(copied);
-    wait_heard(&nodes, leader, copied);
-    put_back(&mut nodes, copied, &old);
-    nodes.restart(other);
-    nodes.restart(copied);
-    wait_refused(&nodes, leader, copied, OLDER_COPY);
-    // For its first four election timeouts a node takes every peer to be in reach.
-    std::thread::sleep(std::time::Duration::from_secs(2));
-    let cluster = |args: &[&str]| {
-        let through = format!("http://127.0.0.1:{}", nodes.http_port(other));
-        quorate(&[&["cluster"], args, &["--endpoints", &through]].concat()).status.success()
-    };
-    for to in [other, copied] {
-        until("it leads", || cluster(&["transfer", &(to + 1).to_string()]));
-    }
-    until("the copy is removed", || cluster(&["remove", &(copied + 1).to_string()]));
-    wait_registered(&nodes, leader, "job", "a");
-}
-
-#[test]
-fn a_node_whose_disk_hangs_while_it_notes_its_start_says_so() {
-    let mut nodes = Nodes::start(1, &[]);
-    nodes.kill(0);
-    // Reading this pipe never ends.
-    let starts = nodes.data(0).join("starts");
-    fs::remove_file(&starts).unwrap();
-    assert!(Command::new("mkfifo").arg(starts).status().unwrap().success());
-    nodes.restart(0);
-    wait_unready(&nodes, 0, "check whether that disk hangs");
-    until("its log says so", || nodes.log(0).contains("check whether that disk hangs"));
 }

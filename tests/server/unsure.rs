@@ -1,9 +1,7 @@
 //! A node of `ap` says that it is unsure: to callers, to watchers and to its operator.
 
-use std::fs;
 use std::net::{Ipv4Addr, SocketAddr};
-use std::process::Command;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use test_support::until;
 use tokio::time::timeout;
@@ -13,7 +11,6 @@ use super::http::stream::Stream;
 use super::nodes::{Nodes, http};
 
 const SOON: Duration = Duration::from_secs(60);
-const UNSURE_FOR: Duration = Duration::from_secs(10);
 const TARGETS: &str = "/v1/ap/groups/web/http_sd";
 
 /// Returns the name of the next event that is not `progress`.
@@ -75,23 +72,4 @@ async fn a_node_that_is_cut_off_answers_and_says_everywhere_that_it_is_unsure() 
     nodes.cut_off(0);
     let is_logged = |line: &&str| line.contains("this node is unsure in ap") && !line.contains("repeated");
     until("the log says so again", || nodes.log(0).lines().filter(is_logged).count() >= 2);
-}
-
-#[test]
-fn a_node_with_a_slow_start_is_unsure_for_ten_seconds_after_it_begins_to_serve() {
-    let mut nodes = Nodes::start(1, &[]);
-    nodes.kill(0);
-    // `cp` does not start until somebody writes to this pipe. `ap` does.
-    let owner = nodes.data(0).join("cp.owner");
-    let text = fs::read(&owner).unwrap();
-    fs::remove_file(&owner).unwrap();
-    assert!(Command::new("mkfifo").arg(&owner).status().unwrap().success());
-    nodes.restart(0);
-    until("it has waited for 5 s", || nodes.log(0).contains("check whether that disk hangs"));
-    // The slow start is the fault: it lasts longer than a new process is unsure.
-    std::thread::sleep(UNSURE_FOR - Duration::from_secs(4));
-    let released = Instant::now();
-    fs::write(&owner, text).unwrap();
-    until("it answers", || http(nodes.http_port(0), "GET", TARGETS, "").is_ok_and(|answer| answer.status == 200));
-    assert!(released.elapsed() >= UNSURE_FOR, "an empty list after {:?}", released.elapsed());
 }

@@ -13,10 +13,11 @@ use quorate_api::{Mode, NodeId, Role};
 use quorate_client::{Access, Call, CallOptions, Caller, Client};
 use quorate_referee::BrokenLinks;
 use quorate_server::internals::raft::RaftInsight;
-use quorate_server::{ClusterToJoin, Config, RunningNode, ServeArgs};
+use quorate_server::{Config, JoinArgs, RunningNode, ServeArgs};
 use tokio::sync::Notify;
 use tokio::time::sleep;
 
+use crate::join::ClusterEntry;
 use crate::machines::{Files, LinkState, Machine, Process, Simulation, lock};
 use crate::safety::{Coverage, RaftSafety};
 
@@ -31,9 +32,11 @@ type Configure = Arc<dyn Fn(&mut Config) + Send + Sync>;
 pub struct Cluster {
     pub simulation: Simulation,
     pub nodes: BTreeMap<NodeId, Node>,
-    /// A client of all nodes, on the test's machine, which no fault cuts off.
+    /// A client of the first nodes, on the test's machine, which no fault cuts off.
     pub client: Client,
     configure: Configure,
+    /// The members up to this id found the cluster.
+    founders: NodeId,
     /// The id of the next new member.
     next_member: AtomicU64,
     safety: Arc<Mutex<RaftSafety>>,
@@ -60,6 +63,20 @@ struct Flags {
 }
 
 impl Node {
+    fn new(simulation: &Simulation, test: &Process, id: NodeId, safety: &Arc<Mutex<RaftSafety>>) -> Self {
+        let machine = simulation.add_machine(&format!("node {id}"));
+        let access = Access::in_world(Some(test.client_world()));
+        let caller = Arc::new(Caller::with_access(&format!("http://{}:7401", machine.ip()), &access).unwrap());
+        let state = Arc::new(Mutex::new(NodeState { member: id, ..NodeState::default() }));
+        let node = Self { machine: machine.clone(), caller, state: state.clone() };
+        let safety = safety.clone();
+        simulation.always(move || {
+            let member = lock(&state).member;
+            lock(&safety).observe(member, insight(&machine, &state))
+        });
+        node
+    }
+
     /// Returns the id that the cluster knows the present member by.
     pub fn member(&self) -> NodeId {
         lock(&self.state).member
@@ -110,27 +127,19 @@ impl Cluster {
         count: usize,
         configure: impl Fn(&mut Config) + Send + Sync + 'static,
     ) -> Self {
-        let node = |id: NodeId| {
-            let machine = simulation.add_machine(&format!("node {id}"));
-            let access = Access::in_world(Some(test.client_world()));
-            let caller = Arc::new(Caller::with_access(&format!("http://{}:7401", machine.ip()), &access).unwrap());
-            (
-                id,
-                Node { machine, caller, state: Arc::new(Mutex::new(NodeState { member: id, ..NodeState::default() })) },
-            )
-        };
-        let nodes = (1..=count as NodeId).map(node).collect::<BTreeMap<_, _>>();
+        let (safety, founders) = (Arc::default(), count as NodeId);
+        let nodes = (1..=founders).map(|id| (id, Node::new(simulation, test, id, &safety))).collect::<BTreeMap<_, _>>();
         let client = client_of(&nodes.values().map(|node| node.caller.url().to_owned()).collect::<Vec<_>>(), test);
-        let safety = Arc::new(Mutex::new(RaftSafety::default()));
-        for node in nodes.values() {
-            let (safety, machine, state) = (safety.clone(), node.machine.clone(), node.state.clone());
-            simulation.always(move || {
-                let member = lock(&state).member;
-                lock(&safety).observe(member, insight(&machine, &state))
-            });
-        }
-        let (configure, next_member) = (Arc::new(configure), AtomicU64::new(count as NodeId + 1));
-        Self { simulation: simulation.clone(), nodes, client, configure, next_member, safety }
+        let (configure, next_member) = (Arc::new(configure), AtomicU64::new(founders + 1));
+        Self { simulation: simulation.clone(), nodes, client, configure, founders, next_member, safety }
+    }
+
+    /// Starts one more node, which joins through the others. Returns its id.
+    pub fn grow(&mut self, test: &Process) -> NodeId {
+        let id = self.next_member.fetch_add(1, Ordering::Relaxed);
+        self.nodes.insert(id, Node::new(&self.simulation, test, id, &self.safety));
+        self.start(id);
+        id
     }
 
     /// Starts all nodes, and waits until each serves both modes and is sure.
@@ -152,23 +161,31 @@ impl Cluster {
 
     /// Starts the member of a node. One that is not among the founders joins through the others.
     pub fn start(&self, id: NodeId) {
+        self.start_with(id, |_| {});
+    }
+
+    /// Like `start`, with other settings for this one start.
+    pub fn start_with(&self, id: NodeId, configure: impl FnOnce(&mut Config)) {
         let node = &self.nodes[&id];
-        let founders = self.nodes.iter().map(|(id, node)| format!("{id}={}", node.peer_address()));
+        let founders = self.nodes.range(..=self.founders).map(|(id, node)| format!("{id}={}", node.peer_address()));
         let others = self.urls().into_iter().filter(|url| url != node.caller.url()).collect::<Vec<_>>();
-        let entry = match node.member() == id {
+        let entry = match node.member() <= self.founders {
             true => format!("--cluster={}", founders.collect::<Vec<_>>().join(",")),
             false => format!("--join={}", others.join(",")),
         };
         let (member, ip, peer) = (node.member(), node.machine.ip(), node.peer_address());
         let flags =
             format!("node --id={member} --http={ip}:7401 --peer={peer} --data=/data --found-after-ms=0 {entry}");
-        let mut config = Config::try_from(Flags::parse_from(flags.split(' ')).serve).unwrap();
+        let args = Flags::parse_from(flags.split(' ')).serve;
+        let join = args.join.clone();
+        let mut config = Config::try_from(args).unwrap();
         (self.configure)(&mut config);
+        configure(&mut config);
         *lock(&node.state) = NodeState { member, ..NodeState::default() };
         lock(&self.safety).note_start(member);
-        let (state, others) = (node.state.clone(), if member == id { Vec::new() } else { others });
+        let state = node.state.clone();
         node.machine.start(move |process| async move {
-            serve(config, &process, &others, &state).await.unwrap_or_else(|error| format!("{error:#}"))
+            serve(config, &process, &join, &state).await.unwrap_or_else(|error| format!("{error:#}"))
         });
     }
 
@@ -243,43 +260,38 @@ pub fn client_of(urls: &[String], process: &Process) -> Client {
 async fn serve(
     mut config: Config,
     process: &Process,
-    join: &[String],
+    join: &JoinArgs,
     state: &Mutex<NodeState>,
 ) -> anyhow::Result<String> {
     let (world, terminate) = (process.world(), lock(state).terminate.clone());
-    let client = (!join.is_empty()).then(|| client_of(join, process));
-    if let Some(client) = client.as_ref().filter(|_| !world.disk.exists(Path::new("/data/identity.json"))) {
-        let cluster = until_done(|| client.call(Call::cluster())).await;
-        let members = cluster.nodes.into_iter().map(|node| (node.id, node.peer)).collect();
-        config.joining = Some(ClusterToJoin { cluster: cluster.cluster, members });
+    let builder = Client::builder().world(process.client_world());
+    let entry = (!join.urls.is_empty()).then(|| ClusterEntry::new(join, builder).unwrap());
+    if let Some(entry) = entry.as_ref().filter(|_| !world.disk.exists(Path::new("/data/identity.json"))) {
+        // The program ends if no server answers, and its supervisor starts it again.
+        while config.joining.is_none() {
+            match entry.find_cluster(&config).await {
+                Ok(cluster) => config.joining = Some(cluster),
+                Err(why) => {
+                    process.machine().note(&format!("{why:#}"));
+                    sleep(6 * POLL_PERIOD).await;
+                }
+            }
+        }
     }
-    let (is_learner, node) = (config.is_learner, Arc::new(RunningNode::start(config, world).await?));
+    let node = Arc::new(RunningNode::start(config, world).await?);
     lock(state).running = Arc::downgrade(&node);
     let joining = async {
-        if let Some(client) = client.as_ref().filter(|_| node.is_joining()) {
-            until_done(|| client.call(Call::add_node(node.id(), node.peer_addr()))).await;
-            if !is_learner {
-                until_done(|| client.call(Call::promote_node(node.id()))).await;
-            }
-            node.become_member().await?;
+        if let Some(entry) = entry.as_ref().filter(|_| node.is_joining()) {
+            entry.join(&node).await?;
         }
-        std::future::pending::<Result<(), String>>().await
+        std::future::pending::<anyhow::Result<()>>().await
     };
     let why = tokio::select! {
         () = terminate.notified() => "terminated".to_owned(),
         why = node.removed() => why,
-        Err(why) = joining => why,
+        Err(why) = joining => format!("{why:#}"),
     };
     node.drain(Duration::ZERO).await;
     Arc::into_inner(node).context("only a check holds the node, between two steps")?.stop().await;
     Ok(why)
-}
-
-async fn until_done<T, E, F: Future<Output = Result<T, E>>>(call: impl Fn() -> F) -> T {
-    loop {
-        if let Ok(value) = call().await {
-            return value;
-        }
-        sleep(6 * POLL_PERIOD).await;
-    }
 }

@@ -7,9 +7,13 @@ pub mod generated_histories;
 pub mod memory_registry;
 pub mod porcupine;
 pub mod process_usage;
+pub mod stream;
+pub mod view;
 
+use std::fmt::Debug;
 use std::io::Write;
 use std::path::Path;
+use std::str::FromStr;
 use std::time::{Duration, Instant};
 
 use tempfile::TempDir;
@@ -51,4 +55,25 @@ pub fn until(what: &str, mut is_so: impl FnMut() -> bool) {
 /// Returns the real world for a node within a test's process. A fatal error fails the test.
 pub fn test_world() -> quorate_server::World {
     quorate_server::World::system().on_fatal(|line| panic!("{line}"))
+}
+
+/// Returns one labelled value for each variant of an enum. A new variant does not compile before it
+/// has a value here.
+#[macro_export]
+macro_rules! variants {
+    ($type:ident { $($variant:ident => $value:expr),* $(,)? }) => {{
+        let label = |value: &$type| match value {
+            $($type::$variant { .. } => concat!(stringify!($type), "::", stringify!($variant))),*
+        };
+        vec![$({
+            let value = $value;
+            assert!(matches!(value, $type::$variant { .. }), "{value:?} is no {}", stringify!($variant));
+            (label(&value), value)
+        }),*]
+    }};
+}
+
+/// Parses a name, an id or the like that a test has written.
+pub fn text<T: FromStr<Err: Debug>>(text: &str) -> T {
+    text.parse().unwrap()
 }

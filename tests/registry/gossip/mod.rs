@@ -2,7 +2,6 @@
 
 mod bounded_steps;
 mod bridge;
-mod calls;
 mod certainty;
 mod final_check;
 pub mod formats;
@@ -20,5 +19,4 @@ mod scenarios;
 mod script;
 mod simulation;
 mod watchers;
-mod watches;
 mod world;

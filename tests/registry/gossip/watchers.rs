@@ -4,85 +4,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use quorate_api::{
-    Action, Answer, Change, ChangeSet, Condition, EndReason, Entry, Filter, LeaseId, NodeId, Outcome, Page, Query,
-    RecordId, Token,
-};
-use quorate_server::internals::gossip::{Core, GossipFlaws, GrantKey, Now, OpId, Operation, RankPolicy, Run};
+use quorate_api::{Action, Change, ChangeSet, Condition, Filter, LeaseId, NodeId, Outcome, RecordId, Token};
+use quorate_server::internals::gossip::{Core, GossipFlaws, Now, OpId, Operation, RankPolicy, Run};
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng, rngs::StdRng};
+use test_support::view::{View, kind};
 
 use super::simulation::{rough, seeds};
 use super::world::{SimConfig, World, granted, unregister};
 use crate::golden::text;
-
-/// The entries that a watcher has.
-#[derive(Clone, Debug, Default, PartialEq)]
-pub struct View(pub BTreeMap<GrantKey, Entry>);
-
-impl FromIterator<Entry> for View {
-    fn from_iter<I: IntoIterator<Item = Entry>>(entries: I) -> Self {
-        Self(entries.into_iter().map(|entry| (GrantKey::of(&entry.holder), entry)).collect())
-    }
-}
-
-impl View {
-    /// Returns the entries that a node lists.
-    fn of(core: &Core, now: Now) -> Self {
-        let page = || Page { limit: usize::MAX, ..Page::default() };
-        let members = core.map().grants.groups().keys();
-        let members = members.map(|group| Query::Members { group: group.clone(), page: page(), node: None });
-        let list = |query| match core.query(&query, false, now) {
-            Answer::Entries { entries, next: None } => entries,
-            other => panic!("{other:?}"),
-        };
-        members.chain([Query::Names { page: page() }]).flat_map(list).collect()
-    }
-
-    /// Applies a change. Fails if the change does not begin at what the watcher has.
-    pub fn apply(&mut self, change: &Change) -> Result<(), String> {
-        let (entry, before, after) = match change {
-            Change::Registered { entry, previous } => (entry, previous.as_deref(), Some(entry)),
-            Change::Updated { entry, previous } => (entry, previous.as_deref().or(Some(entry)), Some(entry)),
-            Change::Joined { entry } => (entry, None, Some(entry)),
-            Change::Ended { entry, .. } | Change::Left { entry, .. } => (entry, Some(entry), None),
-            Change::LeaseExpired { .. } | Change::Conflict { .. } => return Ok(()),
-        };
-        let key = GrantKey::of(&entry.holder);
-        let had = match after {
-            Some(after) => self.0.insert(key, after.clone()),
-            None => self.0.remove(&key),
-        };
-        if had.as_ref() == before && before != after { Ok(()) } else { Err(format!("it had {had:?} at {change:?}")) }
-    }
-
-    fn compare(&self, shown: &Self) -> Result<(), String> {
-        let Some(key) = self.0.keys().chain(shown.0.keys()).find(|key| self.0.get(key) != shown.0.get(key)) else {
-            return Ok(());
-        };
-        Err(format!("it has {:?}, and its node shows {:?}", self.0.get(key), shown.0.get(key)))
-    }
-}
-
-/// Returns the kind of a change with its reason, in the words of the API.
-pub fn kind(change: &Change) -> String {
-    let why = |reason: &EndReason| match reason {
-        EndReason::Given => "given",
-        EndReason::LeaseExpired => "lease_expired",
-        EndReason::LeaseRevoked => "lease_revoked",
-        EndReason::Conflict { .. } => "conflict",
-    };
-    match change {
-        Change::Registered { previous: None, .. } => "registered".to_owned(),
-        Change::Registered { previous: Some(_), .. } => "registered with previous".to_owned(),
-        Change::Updated { .. } => "updated".to_owned(),
-        Change::Ended { reason, .. } => format!("ended {}", why(reason)),
-        Change::Joined { .. } => "joined".to_owned(),
-        Change::Left { reason, .. } => format!("left {}", why(reason)),
-        Change::LeaseExpired { .. } => "lease_expired".to_owned(),
-        Change::Conflict { .. } => "conflict".to_owned(),
-    }
-}
 
 /// One watcher of each process, from its start.
 #[derive(Default)]

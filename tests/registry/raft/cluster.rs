@@ -3,9 +3,7 @@
 use std::time::Duration;
 
 use quorate_api::Consistency;
-use quorate_server::internals::Registry;
-use quorate_server::internals::flaws::Flaw;
-use test_support::clusters::raft::{Cluster, command_call, is_granted, register, timing, whereis_in};
+use test_support::clusters::raft::{Cluster, is_granted};
 use tokio::time::Instant;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -70,42 +68,4 @@ async fn a_follower_that_was_away_too_long_takes_a_snapshot_and_keeps_it() {
         let found = cluster.whereis(away, &format!("n{at}"), Consistency::Linearizable).await;
         assert_eq!(found, Ok(Some("a".into())), "n{at}");
     }
-}
-
-/// A leader with this flaw acknowledges writes in a minority, and loses them when the links are
-/// restored.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_planted_early_acknowledgement_loses_what_it_acknowledged() {
-    let cluster = Cluster::start(3).await;
-    let leader = cluster.leader().await;
-    let majority = (1..=3).filter(|id| *id != leader).collect::<Vec<_>>();
-    cluster.cut(&[leader]);
-    tokio::time::sleep(timing().election_max * 3).await;
-    let flawed = cluster.flawed(leader, &[Flaw::AckEarly]);
-    let reply = flawed.execute(register("contested", "minority"), &command_call(3_000)).await;
-    assert!(is_granted(&reply.map(|reply| reply.value)));
-    cluster.leader_among(&majority).await;
-    assert!(is_granted(&cluster.register(majority[0], "contested", "majority").await));
-    cluster.cut(&[]);
-    cluster.leader().await;
-    let deadline = Instant::now() + Duration::from_secs(5);
-    loop {
-        let found = cluster.whereis(majority[0], "contested", Consistency::Linearizable).await;
-        if found == Ok(Some("majority".into())) {
-            return;
-        }
-        assert!(Instant::now() < deadline, "{found:?}");
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_planted_local_read_shows_an_old_state() {
-    let cluster = Cluster::start(3).await;
-    let leader = cluster.leader().await;
-    let cut = leader % 3 + 1;
-    cluster.cut(&[cut]);
-    assert!(is_granted(&cluster.register(leader, "x", "a").await));
-    let flawed = cluster.flawed(cut, &[Flaw::LocalReads]);
-    assert_eq!(whereis_in(&flawed, "x", Consistency::Linearizable).await, Ok(None));
 }

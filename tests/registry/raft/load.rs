@@ -1,18 +1,16 @@
-//! `cp` under load: slow followers, new followers, and very many leases and calls at once.
+//! `cp` under load: new followers, and very many leases and calls at once.
 
-use std::io;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use futures_util::StreamExt;
 use futures_util::stream::{self, FuturesUnordered};
 use quorate_api::{Action, Answer, Consistency, LeaseId, NodeId, Page, Query};
-use quorate_server::internals::raft::{Barrier, RaftRegistry, Timing};
-use quorate_server::internals::world::DiskFile;
+use quorate_server::internals::raft::{RaftRegistry, Timing};
 use quorate_server::internals::{KeepAlive, MembershipChange, Registry};
 use rustix::time::{ClockId, clock_gettime};
-use test_support::clusters::raft::{Cluster, change_members, command_call, query_call, register, with_meta};
+use test_support::clusters::raft::{Cluster, change_members, command_call, query_call, register};
 use tokio::task::JoinSet;
 use tokio::time::{interval, timeout};
 
@@ -21,87 +19,6 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 /// show that nothing stalls. At full size they would be slow enough to cause elections.
 const IS_OPTIMISED: bool = !cfg!(debug_assertions);
 const SCALE: usize = if IS_OPTIMISED { 10 } else { 1 };
-
-static IS_SLOW: AtomicBool = AtomicBool::new(false);
-
-/// A disk that takes this many milliseconds longer, once it is slow.
-struct SlowDisk(u64);
-
-impl Barrier for SlowDisk {
-    fn sync(&mut self, file: &dyn DiskFile) -> io::Result<()> {
-        if IS_SLOW.load(Ordering::Relaxed) {
-            std::thread::sleep(Duration::from_millis(self.0));
-        }
-        file.sync()
-    }
-}
-
-/// openraft purges nothing that it is still sending. The leader's log once grew for as long as the
-/// follower was slow.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_follower_that_is_slower_than_the_clients_gets_a_snapshot_in_place_of_the_log() {
-    const SLOW: NodeId = 3;
-    let cluster = Cluster::start_tuned(3, |config| {
-        config.log_bytes_max = 2 * 1024 * 1024;
-        if config.node == SLOW {
-            // Longer than the clients need for the next writes.
-            config.barrier = || Box::new(SlowDisk(700));
-        }
-    });
-    let cluster = cluster.await;
-    let leader = &cluster.nodes[&cluster.leader().await];
-    IS_SLOW.store(true, Ordering::Relaxed);
-    let mut written = 0;
-    while leader.log_extent().purged < Some(20) {
-        written += 1;
-        assert!(written < 300, "the log is not purged: {:?}", leader.log_extent());
-        // The same names each time. Two such entries are too long for one message.
-        let fill = |at: u64| with_meta(&format!("n{at}"), 16_000);
-        leader.registry.batch((0..44).map(fill).collect(), &command_call(20_000)).await.unwrap();
-        if written % 5 == 0 {
-            leader.take_snapshot((Instant::now() + TIMEOUT).into()).await.unwrap();
-        }
-    }
-    let began = Instant::now();
-    while cluster.whereis(SLOW, "n1", Consistency::Linearizable).await != Ok(Some("a".into())) {
-        assert!(began.elapsed() < TIMEOUT, "the follower never catches up");
-    }
-}
-
-/// After twice the election timeout a read once asked for a newer index, again and again.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_follower_that_is_always_behind_answers_reads_while_others_write() {
-    const SLOW: NodeId = 3;
-    let cluster = Cluster::start_tuned(3, |config| {
-        if config.node == SLOW {
-            // Once for each entry, since two of them are too long for one message.
-            config.barrier = || Box::new(SlowDisk(400));
-        }
-    });
-    let cluster = cluster.await;
-    let leader = cluster.nodes[&cluster.leader().await].registry.clone();
-    IS_SLOW.store(true, Ordering::Relaxed);
-    let fill = async |name: &str| {
-        let names = (0..44).map(|at| with_meta(&format!("{name}-{at}"), 16_000)).collect();
-        leader.batch(names, &command_call(20_000)).await.unwrap();
-    };
-    for at in 0..8 {
-        fill(&format!("before{at}")).await;
-    }
-    let others = async {
-        loop {
-            tokio::join!(fill("later"), tokio::time::sleep(Duration::from_millis(300)));
-        }
-    };
-    let query = Query::Whereis { name: "before7-0".parse().unwrap(), token: None };
-    let call = query_call(Consistency::Linearizable, 20_000);
-    tokio::select! {
-        reply = cluster.nodes[&SLOW].registry.query(query, &call) => {
-            assert!(matches!(reply.unwrap().value, Answer::Entry(_)));
-        }
-        () = others => {}
-    }
-}
 
 /// Thousands of calls wait just when an election needs the CPU. Each of them once polled for a
 /// leader fifty times a second.

@@ -1,83 +1,9 @@
 //! Watches of `cp` over real links and disks, which are resumed on other nodes.
 
-use std::collections::BTreeMap;
-
-use quorate_api::{
-    Action, Change, Condition, EndReason, Entry, Holder, LeaseId, Meta, NodeId, Outcome, Reply, Revision, WatchEvent,
-    WatchFrom,
-};
-use quorate_server::internals::flaws::Flaw;
-use quorate_server::internals::{CommandFailure, Registry};
+use quorate_api::{Action, Change, EndReason, Entry, Holder, LeaseId, Meta, Outcome, Revision, WatchEvent, WatchFrom};
+use quorate_server::internals::Registry;
 use test_support::clusters::raft::{Cluster, command_call};
-use test_support::clusters::raft_watches::{Reader, begin, fold, names, next, number, revision};
-
-async fn write(cluster: &Cluster, through: NodeId, at: u64) -> Result<Reply<Outcome>, CommandFailure> {
-    let name = format!("n{}", at % 50);
-    let action = match at % 5 {
-        4 => Action::Unregister { name: format!("n{}", (at - 2) % 50).parse().unwrap(), token: None },
-        _ => {
-            let meta = format!("{{\"at\":{at}}}").parse().unwrap();
-            let (name, owner) = (name.parse().unwrap(), "a".parse().unwrap());
-            Action::Register { name, owner, meta, lease: None, condition: Condition::Free }
-        }
-    };
-    cluster.nodes[&through].registry.execute(action, &command_call(6_000)).await
-}
-
-/// A reader moves from node to node as the nodes that serve it die in the middle of their messages.
-async fn a_reader_follows_through_leader_deaths(flaws: Vec<Flaw>) -> Result<(), String> {
-    let mut cluster = Cluster::start(3).await;
-    let (mut reader, mut acknowledged) = (Reader { flaws, ..Reader::default() }, BTreeMap::new());
-    let mut at = 0;
-    for _ in 0..2 {
-        let leader = cluster.leader().await;
-        let mut watch = reader.watch(&cluster.nodes[&leader]).await;
-        for dead in [None, Some(leader)] {
-            if let Some(dead) = dead {
-                for _ in 0..15 {
-                    let message = next(&mut watch).await.expect("the node goes on");
-                    reader.take(message);
-                }
-                cluster.stop(dead).await;
-            }
-            for _ in 0..30 {
-                at += 1;
-                let nodes = cluster.nodes.keys().copied().collect::<Vec<_>>();
-                let through = nodes[at as usize % nodes.len()];
-                let Ok(reply) = write(&cluster, through, at).await else { continue };
-                if let Outcome::Granted { entry, .. } | Outcome::Held { entry } = reply.value {
-                    acknowledged.insert(number(&reply.revision), entry);
-                }
-            }
-        }
-        drop(watch);
-        cluster.restart(leader).await;
-    }
-    let last = revision(&cluster.nodes[&1]).await;
-    for node in cluster.nodes.values() {
-        // A few events at each node.
-        let until = (reader.position + 20).min(last);
-        reader.read_until(node, until).await;
-    }
-    reader.read_until(&cluster.nodes[&2], last).await;
-    reader.verdict(last, &acknowledged)?;
-    let mut state = BTreeMap::new();
-    reader.events.iter().for_each(|event| fold(&mut state, event));
-    let found = names(&cluster.nodes[&3]).await;
-    assert_eq!(state.into_values().collect::<Vec<_>>(), found, "the events lead to another state");
-    Ok(())
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn every_revision_is_sent_once_and_in_order_although_leaders_and_the_readers_nodes_die() {
-    a_reader_follows_through_leader_deaths(Vec::new()).await.unwrap();
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_planted_drop_on_resume_is_found_out() {
-    let why = a_reader_follows_through_leader_deaths(vec![Flaw::DropOnResume]).await.unwrap_err();
-    assert!(why.contains("was due") || why.contains("received up to"), "{why}");
-}
+use test_support::clusters::raft_watches::{begin, next, number, revision};
 
 /// Each lease ends in one revision with all of its entries. A reader that is cut off after each
 /// message, and resumes elsewhere, sees every end once and completely.

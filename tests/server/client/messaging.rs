@@ -18,7 +18,7 @@ use crate::nodes::{Nodes, free_port};
 
 const SOON: Duration = Duration::from_secs(30);
 
-pub const LIVES: &[u8] = b"HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: 0\r\n\r\n";
+const LIVES: &[u8] = b"HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: 0\r\n\r\n";
 
 fn client<'a>(urls: impl IntoIterator<Item = &'a str>) -> Client {
     Client::builder().endpoints(urls).timeout(SOON).build().unwrap()

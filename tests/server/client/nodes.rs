@@ -1,13 +1,12 @@
-//! The Rust client against nodes that work, are dead, are silent or use TLS.
+//! The Rust client against nodes that work, are dead, or use TLS.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use quorate_api::{Action, Condition, Consistency, EndTime, Meta, Mode, Page, Refusal};
+use quorate_api::{EndTime, Mode, Page, Refusal};
 use quorate_client::{Call, Cause, Client, Error};
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, ExtendedKeyUsagePurpose, IsCa, KeyPair};
 use tokio::io::copy_bidirectional;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::rustls::crypto::ring;
@@ -15,7 +14,6 @@ use tokio_rustls::rustls::pki_types::PrivateKeyDer;
 use tokio_rustls::rustls::server::WebPkiClientVerifier;
 use tokio_rustls::rustls::{RootCertStore, ServerConfig};
 
-use super::messaging::LIVES;
 use crate::nodes::{Nodes, free_port};
 
 /// The timeout of calls, long enough for a slow machine.
@@ -72,61 +70,6 @@ async fn calls_are_answered_by_the_servers_that_are_left() {
         nodes.restart(0);
         nodes.wait_ready(0);
     }
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn every_call_ends_by_its_deadline_and_a_silent_server_does_not_block_it() {
-    let nodes = Nodes::start(1, &[]);
-    // This server accepts connections and never answers.
-    let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let silent_url = format!("http://{}", silent.local_addr().unwrap());
-    let both = client([silent_url.clone()].into_iter().chain(urls(&nodes)), Mode::Cp).within(Duration::from_secs(6));
-    assert_eq!(both.whereis("nobody").await, Ok(None));
-    // From now on the working server is asked first.
-    let begun = Instant::now();
-    both.register("x", "a").send().await.unwrap();
-    assert!(begun.elapsed() < Duration::from_secs(3), "{:?}", begun.elapsed());
-
-    let alone = client([silent_url.clone()], Mode::Cp).within(Duration::from_millis(600));
-    let begun = Instant::now();
-    let unknown = alone.register("y", "a").send().await;
-    assert!(
-        matches!(&unknown, Err(error @ Error::Unknown(_)) if error.cause() == Some(&Cause::TimedOut)),
-        "{unknown:?}"
-    );
-    assert_eq!(alone.whereis("y").await.unwrap_err().cause(), Some(&Cause::TimedOut));
-    // A takeover is not safe to repeat. If a server freezes once it has got it, no other gets it.
-    let freezing = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let freezing_url = format!("http://{}", freezing.local_addr().unwrap());
-    let unsafe_both = client([freezing_url].into_iter().chain(urls(&nodes)), Mode::Cp).within(Duration::from_secs(2));
-    let answer_once = async {
-        let (mut socket, _) = freezing.accept().await.unwrap();
-        assert!(socket.read(&mut [0; 1_024]).await.unwrap() > 0);
-        socket.write_all(LIVES).await.unwrap();
-    };
-    let words = ("z".parse().unwrap(), "a".parse().unwrap(), Meta::empty());
-    let takeover =
-        Action::Register { name: words.0, owner: words.1, meta: words.2, lease: None, condition: Condition::Takeover };
-    let (unknown, ()) = tokio::join!(unsafe_both.execute(&takeover), answer_once);
-    assert!(matches!(unknown, Err(Error::Unknown(_))), "{unknown:?}");
-    assert_eq!(both.whereis("z").await, Ok(None));
-    let nobody = client([format!("http://127.0.0.1:{}", free_port())], Mode::Cp).within(Duration::from_millis(600));
-    assert!(is_unreachable(&nobody.register("x", "a").send().await.unwrap_err()));
-    assert!(begun.elapsed() < TIMEOUT, "{:?}", begun.elapsed());
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_client_of_a_cut_cluster_finds_the_majority() {
-    let nodes = Nodes::start(3, &["--enable-faults"]);
-    let cut = r#"{"peers":{"2":{"incoming":{"drop":true},"outgoing":{"drop":true}},"3":{"incoming":{"drop":true},"outgoing":{"drop":true}}}}"#;
-    assert_eq!(crate::nodes::http(nodes.http_port(0), "PUT", "/v1/faults", cut).unwrap().status, 200);
-    let client = client(urls(&nodes), Mode::Cp);
-    // A join is safe to repeat, even after an unknown outcome at the first server.
-    client.join("workers", "w1").send().await.unwrap();
-    let first = Client::builder().endpoints([urls(&nodes).remove(0)]).build().unwrap();
-    let refused = first.join("workers", "w2").send().await.unwrap_err();
-    assert!(matches!(refused, Error::NotApplied(_) | Error::Unknown(_)), "{refused}");
-    assert_eq!(first.reading(Consistency::Stale).whereis("x").await, Ok(None));
 }
 
 /// A certificate authority for this test.

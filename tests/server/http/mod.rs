@@ -15,7 +15,8 @@ mod promises;
 pub mod raw;
 mod round_trip;
 mod scripts;
-pub mod stream;
 pub mod support;
 mod watch;
 mod without_rights;
+
+pub use test_support::stream;

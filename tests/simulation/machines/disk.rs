@@ -32,6 +32,8 @@ pub struct DiskState {
     pub sync_delay_ms: u64,
     /// Writes and syncs wait.
     pub hangs: bool,
+    /// Reads of the file with this name wait.
+    pub hanging_file: Option<&'static str>,
     /// No file can grow.
     pub is_full: bool,
     /// Syncs fail.
@@ -73,6 +75,10 @@ impl Inode {
 }
 
 impl Files {
+    pub fn read(&self, path: &Path) -> io::Result<Vec<u8>> {
+        Ok(self.inodes[self.inode(path)?].content.clone())
+    }
+
     fn rename(&mut self, change: Vec<(PathBuf, Option<usize>)>) {
         apply(&mut self.names, &change);
         self.renames.push(change);
@@ -203,8 +209,12 @@ impl Disk for ProcessDisk {
     }
 
     fn read(&self, path: &Path) -> io::Result<Vec<u8>> {
-        let files = lock(&self.drive.files);
-        Ok(files.inodes[files.inode(path)?].content.clone())
+        let hangs = |state: &DiskState| state.hanging_file.is_some_and(|name| path.ends_with(name));
+        let mut states = self.drive.state.subscribe();
+        while hangs(&states.borrow_and_update()) {
+            wait_for(states.changed()).map_err(io::Error::other)?;
+        }
+        lock(&self.drive.files).read(path)
     }
 
     fn len(&self, path: &Path) -> Option<u64> {

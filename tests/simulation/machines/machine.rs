@@ -87,6 +87,11 @@ impl Machine {
         self.0.trace.note(&self.0.name, text);
     }
 
+    /// Returns whether a line of the trace about this machine has this text.
+    pub fn has_logged(&self, text: &str) -> bool {
+        self.0.trace.contains(&self.0.name, text)
+    }
+
     /// Starts a process, which ends with the line that its program returns.
     pub fn start<F>(&self, program: impl FnOnce(Process) -> F + Send + 'static)
     where
@@ -166,6 +171,10 @@ impl Machine {
     pub fn change_disk(&self, change: impl FnOnce(&mut DiskState)) {
         self.0.drive.state.send_modify(change);
         self.note(&format!("DISK is {:?}", *self.0.drive.state.borrow()));
+    }
+
+    pub fn read_file(&self, path: &str) -> Vec<u8> {
+        lock(&self.0.drive.files).read(path.as_ref()).unwrap_or_else(|error| panic!("{path}: {error}"))
     }
 
     /// Returns a copy of all files.

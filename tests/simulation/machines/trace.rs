@@ -32,6 +32,14 @@ impl Trace {
         record.lines.push(line);
     }
 
+    /// Returns whether a line about a machine has this text.
+    pub fn contains(&self, machine: &str, text: &str) -> bool {
+        let name = format!("{machine:<9} ");
+        lock(&self.0).lines.iter().any(|line| {
+            line.trim_start().split_once(' ').is_some_and(|(_, rest)| rest.starts_with(&name) && rest.contains(text))
+        })
+    }
+
     /// Adds bytes that were sent or written to the digest, with their place and time.
     pub fn add_bytes(&self, place: u64, bytes: &[u8]) {
         let mut record = lock(&self.0);

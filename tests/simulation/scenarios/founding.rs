@@ -1,19 +1,28 @@
-//! A cluster is founded only once, also when most of its nodes lose their disks.
+//! A cluster is founded only once, and no single peer can shut a node down.
 
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use bytes::BytesMut;
 use quorate_api::NodeId;
-use tokio::time::sleep;
+use quorate_server::internals::net::{
+    DialError, FaultTable, HelloReply, Links, NodeIdentity, NodeInfo, Purpose, encode_frame, to_payload,
+};
+use tokio::io::AsyncWriteExt;
+use tokio::time::{sleep, timeout};
 
 use super::nodes::{Nodes, SOON, until};
 use super::simulated;
+use crate::machines::{Process, Simulation};
 
-async fn says_that_its_disk_is_empty(nodes: &Nodes, id: NodeId) -> bool {
-    let Some(answer) = nodes.try_call(id, "GET", "/readyz", "").await else { return false };
-    answer.status == 503 && answer.json()["detail"].as_str().unwrap().contains("has come back with an empty disk")
-}
+const KEPT: &str = "/v1/cp/names/kept?consistency=stale";
+const EMPTY: &str = "has come back with an empty disk";
+const MEMBER: &str = "a member of a running cluster";
+/// Longer than a node needs to found a cluster, or to conclude that it was removed.
+const A_WHILE: Duration = Duration::from_secs(5);
 
 #[test]
 fn a_majority_with_empty_disks_founds_nothing_beside_the_survivor() {
-    const KEPT: &str = "/v1/cp/names/kept?consistency=stale";
     // The survivor has the highest id once, and once the lowest, which is the id that founds a
     // cluster.
     for (survivor, lost) in [(3, [1, 2]), (1, [2, 3])] {
@@ -22,16 +31,14 @@ fn a_majority_with_empty_disks_founds_nothing_beside_the_survivor() {
             assert_eq!(nodes.call(1, "PUT", "/v1/cp/names/kept", r#"{"owner":"o"}"#).await.status, 201);
             until("the survivor has it", async || nodes.call(survivor, "GET", KEPT, "").await.status == 200).await;
             for id in lost {
-                nodes.machine(id).kill();
-                nodes.replace_disk(id, None);
-                nodes.start(id);
+                lose_disk(&nodes, id);
             }
             for id in lost {
-                until("the node says why it waits", async || says_that_its_disk_is_empty(&nodes, id).await).await;
+                nodes.wait_unready(id, EMPTY).await;
             }
             sleep(SOON).await;
             for id in lost {
-                assert!(says_that_its_disk_is_empty(&nodes, id).await);
+                assert!(nodes.says_unready(id, EMPTY).await);
                 for path in [KEPT, "/v1/ap/names/kept"] {
                     let answer = nodes.call(id, "GET", path, "").await;
                     assert_eq!((answer.status, answer.json()["code"].as_str()), (503, Some("starting")), "{path}");
@@ -58,5 +65,189 @@ fn a_node_joins_after_the_founders_were_replaced_at_their_addresses() {
         for id in [1, 3] {
             nodes.replace(id).await.unwrap();
         }
+    });
+}
+
+fn lose_disk(nodes: &Nodes, id: NodeId) {
+    nodes.kill(id);
+    nodes.replace_disk(id, None);
+    nodes.start(id);
+}
+
+async fn register_kept(nodes: &Nodes) {
+    let answer = nodes.surely(1, "PUT", "/v1/cp/names/kept", r#"{"owner":"o"}"#).await;
+    assert!(matches!(answer.status, 200 | 201), "{answer:?}");
+}
+
+/// Starts a cluster whose nodes listen for two seconds before they found one, and lets two join.
+async fn grown_cluster(simulation: &Simulation, test: &Process, founders: usize) -> Nodes {
+    let mut nodes = Nodes::unstarted(simulation, test, founders, |config| config.found_after = Duration::from_secs(2));
+    nodes.start_and_wait().await;
+    let later = [nodes.join(), nodes.join()];
+    register_kept(&nodes).await;
+    for id in later {
+        nodes.wait_ready(id).await;
+        until("the later nodes have it", async || nodes.call(id, "GET", KEPT, "").await.status == 200).await;
+    }
+    nodes
+}
+
+#[test]
+fn a_cluster_is_founded_when_all_listed_nodes_are_there_with_one_list() {
+    simulated(async |simulation, test| {
+        let nodes = Nodes::unstarted(&simulation, &test, 3, |_| {});
+        nodes.start(1);
+        nodes.start(2);
+        nodes.wait_unready(1, "no answer from node 3").await;
+        nodes.start_with(3, |config| _ = config.members.insert(2, format!("{}:9", nodes.machine(2).ip())));
+        let why = "different --cluster lists";
+        nodes.wait_unready(1, why).await;
+        until("every log says why", async || (1..=3).all(|id| nodes.machine(id).has_logged(why))).await;
+        nodes.kill(3);
+        nodes.start(3);
+        for id in 1..=3 {
+            nodes.wait_ready(id).await;
+        }
+    });
+}
+
+#[test]
+fn a_lone_node_that_lost_its_disk_founds_nothing_beside_the_cluster_that_it_grew_into() {
+    simulated(async |simulation, test| {
+        let nodes = grown_cluster(&simulation, &test, 1).await;
+        until("all three vote", async || {
+            nodes.status(1).await["nodes"].as_array().unwrap().iter().filter(|node| node["role"] != "learner").count()
+                == 3
+        })
+        .await;
+        lose_disk(&nodes, 1);
+        nodes.wait_unready(1, MEMBER).await;
+        sleep(A_WHILE).await;
+        assert!(nodes.says_unready(1, MEMBER).await);
+        assert_eq!(nodes.surely(2, "GET", "/v1/cp/names/kept", "").await.status, 200);
+    });
+}
+
+#[test]
+fn a_cluster_that_has_grown_is_not_founded_again_by_its_first_nodes_with_empty_disks() {
+    simulated(async |simulation, test| {
+        let nodes = grown_cluster(&simulation, &test, 3).await;
+        // They list only each other.
+        (1..=3).for_each(|id| lose_disk(&nodes, id));
+        for id in 1..=3 {
+            nodes.wait_unready(id, MEMBER).await;
+        }
+        sleep(A_WHILE).await;
+        for id in 1..=3 {
+            assert!(nodes.says_unready(id, MEMBER).await);
+        }
+        assert_eq!(nodes.call(4, "GET", KEPT, "").await.status, 200);
+    });
+}
+
+#[test]
+fn all_nodes_come_back_at_new_addresses_and_one_moves_alone() {
+    simulated(async |simulation, test| {
+        let nodes = Nodes::new(&simulation, &test, 3).await;
+        register_kept(&nodes).await;
+        let address = |id: NodeId, port: u16| SocketAddr::new(nodes.machine(id).ip(), port);
+        let restart_at = |id: NodeId, port: u16| {
+            nodes.kill(id);
+            nodes.start_with(id, |config| {
+                config.peer = address(id, port);
+                config.members = (1..=3).map(|peer| (peer, address(peer, 7601).to_string())).collect();
+                config.members.insert(id, config.peer.to_string());
+            });
+        };
+        (1..=3).for_each(|id| restart_at(id, 7601));
+        for id in 1..=3 {
+            nodes.wait_ready(id).await;
+        }
+        assert_eq!(nodes.call(2, "GET", "/v1/cp/names/kept", "").await.status, 200);
+        // The others do not learn it from their flags.
+        restart_at(3, 7701);
+        nodes.wait_ready(3).await;
+        let status = nodes.status(1).await;
+        assert_eq!(status["nodes"][2]["peer"], address(3, 7701).to_string());
+        assert_eq!(status["nodes"][2]["state"], "alive");
+    });
+}
+
+/// Answers every node that dials with "you were removed from the cluster".
+async fn lie(process: Process, at: SocketAddr) -> String {
+    let port = process.world().network.bind(at).await.unwrap();
+    loop {
+        let mut stream = port.streams.lock().await.accept().await.unwrap();
+        let why = "you were removed from this cluster, which is final".to_owned();
+        let mut answer = BytesMut::new();
+        encode_frame(&to_payload(&HelloReply::Refused { why, removed: true }), &mut answer).unwrap();
+        tokio::spawn(async move {
+            stream.writer.write_all(&answer).await?;
+            // Read to the end, or the answer might be lost.
+            tokio::io::copy(&mut stream.reader, &mut tokio::io::sink()).await
+        });
+    }
+}
+
+/// Starts a node that does nothing but answer.
+async fn bind(process: &Process, cluster: String, node: NodeId) -> Links {
+    let me = NodeIdentity { cluster, node, run: 1, policy: "oldest".into() };
+    let at = SocketAddr::new(process.machine().ip(), 7501);
+    Links::bind(process.world().network, me, at, FaultTable::new(1)).await.unwrap()
+}
+
+async fn cluster_of(nodes: &Nodes) -> String {
+    nodes.status(1).await["cluster"].as_str().unwrap().to_owned()
+}
+
+#[test]
+fn one_peer_cannot_convince_a_node_that_it_was_removed() {
+    simulated(async |simulation, test| {
+        let nodes = Nodes::new(&simulation, &test, 3).await;
+        let (nine, cluster) = (simulation.add_machine("node 9"), cluster_of(&nodes).await);
+        // It is honest until it is a member.
+        nine.start(|process| async move {
+            let _links = bind(&process, cluster, 9).await;
+            std::future::pending().await
+        });
+        let at = SocketAddr::new(nine.ip(), 7501);
+        let body = format!(r#"{{"id":9,"peer":"{at}"}}"#);
+        until("node 9 is added", async || {
+            nodes.change(1, "POST", "/v1/cluster/nodes", &body).await.unwrap().status == 201
+        })
+        .await;
+        nine.kill();
+        nine.start(move |process| lie(process, at));
+        until("node 9 has said that they were removed", async || {
+            nodes.status(1).await["nodes"][3]["refused"].as_str().is_some_and(|why| why.contains("removed"))
+        })
+        .await;
+        sleep(A_WHILE).await;
+        for id in 1..=3 {
+            assert_eq!(nodes.call(id, "GET", "/readyz", "").await.status, 200);
+            nodes.kill(id);
+            nodes.start(id);
+            nodes.wait_ready(id).await;
+        }
+    });
+}
+
+#[test]
+fn an_outsiders_handshake_does_not_block_a_node_id() {
+    simulated(async |simulation, test| {
+        let mut nodes = Nodes::new(&simulation, &test, 3).await;
+        let stranger = bind(&test, cluster_of(&nodes).await, 4).await;
+        stranger.set_own_info(NodeInfo { disk: 66, ..NodeInfo::default() });
+        for (id, node) in &nodes.nodes {
+            let address = node.peer_address().to_string();
+            let dial = stranger.dial(*id, &address, Purpose::Election).await;
+            assert!(!matches!(dial, Err(DialError::Refused(_))));
+            // Only members may send commands.
+            let dial = stranger.dial(*id, &address, Purpose::Forward);
+            assert!(!matches!(timeout(Duration::from_millis(300), dial).await, Ok(Ok(_))));
+        }
+        stranger.close();
+        let four = nodes.join();
+        nodes.wait_ready(four).await;
     });
 }

@@ -3,17 +3,25 @@
 //!
 //! - [`raft`], [`gossip`]: the nodes of one mode in the test's own process, called directly
 //! - [`nodes`]: whole nodes on machines of their own, called over HTTP, for all the others
-//! - [`founding`], [`ill_nodes`], [`lease_nodes`]: lost disks, slow disks and links, pauses
-//! - [`elections`], [`recovery`]: the real client
+//! - [`founding`], [`old_copies`], [`starts`]: lost disks, old disks, and nodes that cannot start
+//! - [`ill_nodes`], [`lease_nodes`], [`hidden_entries`], [`watches`]: slow disks, pauses and cuts
+//! - [`membership`]: a cluster that grows and shrinks under load
+//! - [`calls`], [`elections`], [`recovery`]: the real client
 
+mod calls;
 mod elections;
 mod founding;
 mod gossip;
+mod hidden_entries;
 mod ill_nodes;
 mod lease_nodes;
+mod membership;
 mod nodes;
+mod old_copies;
 mod raft;
 mod recovery;
+mod starts;
+mod watches;
 
 use quorate_server::World;
 

@@ -2,12 +2,16 @@
 
 use std::net::SocketAddr;
 use std::ops::Deref;
+use std::pin::Pin;
 use std::time::Duration;
 
 use quorate_api::{Mode, NodeId};
+use quorate_client::internals::ByteStream;
 use quorate_client::{Client, ClientEvent};
 use quorate_referee::BrokenLinks;
+use quorate_server::Config;
 use serde_json::Value;
+use test_support::stream::Stream;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, copy_bidirectional, join};
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 use tokio::time::{Instant, sleep, timeout};
@@ -18,7 +22,9 @@ use crate::machines::{Machine, Process, Simulation};
 pub const SOON: Duration = Duration::from_secs(30);
 const HTTP_PORT: u16 = 7401;
 
-/// A running cluster with the default settings, and the process from which the test calls it.
+pub type EventStream = Stream<Pin<Box<dyn ByteStream>>>;
+
+/// A cluster, and the process from which the test calls it.
 pub struct Nodes {
     cluster: Cluster,
     test: Process,
@@ -50,9 +56,14 @@ impl Deref for Nodes {
 impl Nodes {
     /// Starts nodes, and waits until all serve both modes. They are not sure yet.
     pub async fn new(simulation: &Simulation, test: &Process, count: usize) -> Self {
-        let nodes = Self { cluster: Cluster::new(simulation, test, count, |_| {}), test: test.clone() };
+        let nodes = Self::unstarted(simulation, test, count, |_| {});
         nodes.start_and_wait().await;
         nodes
+    }
+
+    /// Adds the machines of a cluster. `configure` is called before each start.
+    pub fn unstarted(simulation: &Simulation, test: &Process, count: usize, configure: fn(&mut Config)) -> Self {
+        Self { cluster: Cluster::new(simulation, test, count, configure), test: test.clone() }
     }
 
     /// Starts nodes, and waits until all are sure.
@@ -65,9 +76,33 @@ impl Nodes {
     /// Starts all nodes, and waits until they serve both modes.
     pub async fn start_and_wait(&self) {
         self.nodes.keys().for_each(|id| self.start(*id));
-        for node in self.nodes.values() {
-            timeout(SOON, node.wait_until_ready(None)).await.unwrap().unwrap();
+        for id in self.nodes.keys() {
+            self.wait_ready(*id).await;
         }
+    }
+
+    /// Waits until a node serves both modes.
+    pub async fn wait_ready(&self, id: NodeId) {
+        timeout(SOON, self.nodes[&id].wait_until_ready(None)).await.unwrap().unwrap();
+    }
+
+    /// Waits until a node says that it does not serve `cp`, and why.
+    pub async fn wait_unready(&self, id: NodeId, why: &str) {
+        until(&format!("node {id} says {why:?}"), async || self.says_unready(id, why).await).await;
+    }
+
+    pub async fn says_unready(&self, id: NodeId, why: &str) -> bool {
+        let Some(answer) = self.try_call(id, "GET", "/readyz?mode=cp&timeout_ms=300", "").await else { return false };
+        answer.status == 503 && answer.json()["detail"].as_str().is_some_and(|detail| detail.contains(why))
+    }
+
+    /// Starts one more node, which joins through the others. Returns its id.
+    pub fn join(&mut self) -> NodeId {
+        self.cluster.grow(&self.test)
+    }
+
+    pub fn kill(&self, id: NodeId) {
+        self.machine(id).kill();
     }
 
     pub fn machine(&self, id: NodeId) -> &Machine {
@@ -114,6 +149,23 @@ impl Nodes {
             }
             sleep(POLL_PERIOD).await;
         }
+    }
+
+    /// Changes the membership through any node, following the redirect to the leader.
+    pub async fn change(&self, mut through: NodeId, method: &str, path: &str, body: &str) -> Option<Answer> {
+        loop {
+            let answer = self.try_call(through, method, path, body).await?;
+            match answer.json()["leader"].as_u64() {
+                Some(leader) if answer.json()["code"] == "not_leader" => through = leader,
+                _ => return Some(answer),
+            }
+        }
+    }
+
+    /// Opens a stream of events, and reads its head.
+    pub async fn open(&self, id: NodeId, path: &str, headers: &[(&str, &str)]) -> EventStream {
+        let address = SocketAddr::new(self.machine(id).ip(), HTTP_PORT);
+        Stream::open_over(self.test.client_world().connect(address).await.unwrap(), address, path, headers).await
     }
 
     pub async fn status(&self, id: NodeId) -> Value {

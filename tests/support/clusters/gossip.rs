@@ -7,8 +7,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use quorate_api::{
-    Action, Answer, ApStatus, Condition, Consistency, Entry, LeaseId, Meta, NodeId, Outcome, Page, PeerState, Query,
-    Refusal, Reply, Token,
+    Action, Answer, Condition, Consistency, Entry, LeaseId, Meta, NodeId, Outcome, Page, PeerState, Query, Refusal,
+    Reply, Token,
 };
 use quorate_server::World;
 use quorate_server::internals::gossip::{self, GossipConfig, GossipFlaws, GossipNode};
@@ -141,16 +141,6 @@ impl Cluster {
         for (node, peer) in [(one, other), (other, one)] {
             let both = [Direction::Incoming, Direction::Outgoing].map(|direction| ((peer, direction), drop));
             self.nodes[&node].links.faults().set(both);
-        }
-    }
-
-    /// Lets the nodes' time pass a few times as fast, until the status of a node is as wanted.
-    pub async fn hurry(&self, what: &str, node: NodeId, holds: impl Fn(ApStatus) -> bool) {
-        let began = Instant::now();
-        while !holds(self.nodes[&node].gossip.status()) {
-            assert!(began.elapsed() < Duration::from_secs(60), "waited in vain: {what}");
-            self.clock.suspended_ms.fetch_add(50, Ordering::Relaxed);
-            tokio::time::sleep(Duration::from_millis(20)).await;
         }
     }
 

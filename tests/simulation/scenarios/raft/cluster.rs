@@ -3,8 +3,9 @@
 use std::time::Duration;
 
 use quorate_api::{Answer, Consistency, FailureReason, Outcome, Query, Refusal, Revision};
+use quorate_server::internals::flaws::Flaw;
 use quorate_server::internals::{CommandFailure, CommandOptions, KeepAlive, QueryFailure, QueryOptions, Registry};
-use test_support::clusters::raft::{command_call, is_granted, query_call, register, timing};
+use test_support::clusters::raft::{command_call, is_granted, query_call, register, timing, whereis_in};
 use tokio::time::Instant;
 
 use super::start;
@@ -194,5 +195,47 @@ fn a_restarted_node_does_not_show_an_older_state_than_before() {
                 found => break assert_eq!(found, Ok(Some("a".into()))),
             }
         }
+    });
+}
+
+/// A leader with this flaw acknowledges writes in a minority, and loses them when the links are
+/// restored.
+#[test]
+fn the_planted_early_acknowledgement_loses_what_it_acknowledged() {
+    simulated(async |_, test| {
+        let cluster = start(&test, 3).await;
+        let leader = cluster.leader().await;
+        let majority = (1..=3).filter(|id| *id != leader).collect::<Vec<_>>();
+        cluster.cut(&[leader]);
+        tokio::time::sleep(timing().election_max * 3).await;
+        let flawed = cluster.flawed(leader, &[Flaw::AckEarly]);
+        let reply = flawed.execute(register("contested", "minority"), &command_call(3_000)).await;
+        assert!(is_granted(&reply.map(|reply| reply.value)));
+        cluster.leader_among(&majority).await;
+        assert!(is_granted(&cluster.register(majority[0], "contested", "majority").await));
+        cluster.cut(&[]);
+        cluster.leader().await;
+        let deadline = Instant::now() + Duration::from_secs(5);
+        loop {
+            let found = cluster.whereis(majority[0], "contested", Consistency::Linearizable).await;
+            if found == Ok(Some("majority".into())) {
+                return;
+            }
+            assert!(Instant::now() < deadline, "{found:?}");
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    });
+}
+
+#[test]
+fn the_planted_local_read_shows_an_old_state() {
+    simulated(async |_, test| {
+        let cluster = start(&test, 3).await;
+        let leader = cluster.leader().await;
+        let cut = leader % 3 + 1;
+        cluster.cut(&[cut]);
+        assert!(is_granted(&cluster.register(leader, "x", "a").await));
+        let flawed = cluster.flawed(cut, &[Flaw::LocalReads]);
+        assert_eq!(whereis_in(&flawed, "x", Consistency::Linearizable).await, Ok(None));
     });
 }

@@ -5,15 +5,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_api::{
-    Action, Condition, Consistency, CredentialName, EndTime, KeepAliveReply, NodeId, Outcome, Refusal, Token,
+    Action, Condition, Consistency, CredentialName, EndTime, FailureReason, KeepAliveReply, NodeId, Outcome, Refusal,
+    Token,
 };
-use quorate_server::internals::raft::{Contacts, ForwardRequest, Forwarder, Proposal, Step};
+use quorate_server::internals::flaws::Flaw;
+use quorate_server::internals::raft::{Contacts, ForwardRequest, Forwarder, Proposal, RaftConfig, RaftFlaws, Step};
 use quorate_server::internals::{CommandFailure, CommandOptions, KeepAlive, Registry};
 use test_support::clusters::raft::{Cluster, command_call};
 use test_support::clusters::raft_leases::{KeepAliveResult, create, execute, id, keep, keep_all, status};
 use tokio::time::Instant;
 
-use super::start;
+use super::{start, start_tuned};
+use crate::machines::Process;
 use crate::scenarios::simulated;
 
 const TTL_MS: u64 = 6_000;
@@ -239,5 +242,51 @@ fn nothing_is_bound_to_the_lease_of_another_credential() {
         assert_eq!(registry.execute(bind(), &bob).await.unwrap().value, Outcome::Refused(Refusal::LeaseForeign));
         assert_eq!(registry.batch(vec![bind()], &bob).await.unwrap().value, [Outcome::Refused(Refusal::LeaseForeign)]);
         assert!(matches!(registry.execute(bind(), &call(alice())).await.unwrap().value, Outcome::Granted { .. }));
+    });
+}
+
+/// Returns how a leader that has just been cut off answers a keep-alive.
+async fn cut_off(test: &Process, flaws: RaftFlaws) -> Result<KeepAliveResult, CommandFailure> {
+    let flawed = |config: &mut RaftConfig| config.flaws.keep_alive_without_round = true;
+    let sound = |_: &mut RaftConfig| {};
+    let cluster = start_tuned(test, 3, if flaws.keep_alive_without_round { flawed } else { sound }).await;
+    let leader = cluster.leader().await;
+    execute(&cluster, leader, create("l", 60_000)).await;
+    assert!(keep(&cluster, leader, "l").await.is_ok());
+    cluster.cut(&[leader]);
+    let registry = cluster.nodes[&leader].registry.clone();
+    let asked = KeepAlive { leases: vec![id("l")], ..KeepAlive::default() };
+    // At once: later the leader knows that it is alone.
+    registry.keep_alive(asked, &command_call(2_000)).await.map(|reply| reply.value.into_iter().next().unwrap())
+}
+
+#[test]
+fn a_leader_that_is_cut_off_keeps_no_lease_alive() {
+    simulated(async |_, test| match cut_off(&test, RaftFlaws::default()).await {
+        Err(
+            CommandFailure::NotApplied(FailureReason::NoLeader | FailureReason::NoQuorum) | CommandFailure::Unknown(_),
+        ) => {}
+        other => panic!("{other:?}"),
+    });
+}
+
+#[test]
+fn the_planted_keep_alive_without_a_round_is_answered_by_a_leader_that_is_cut_off() {
+    simulated(async |_, test| {
+        let flaws = RaftFlaws { keep_alive_without_round: true, ..RaftFlaws::default() };
+        assert!(matches!(cut_off(&test, flaws).await, Ok(Ok(_))));
+    });
+}
+
+#[test]
+fn the_planted_early_expiry_ends_a_lease_early() {
+    simulated(async |_, test| {
+        let cluster = start(&test, 1).await;
+        cluster.leader().await;
+        let created = cluster.flawed(1, &[Flaw::EarlyExpiry]).execute(create("l", 20_000), &command_call(10_000)).await;
+        assert_eq!(created.unwrap().value, Outcome::LeaseCreated { lease: id("l"), ttl_ms: 20_000 });
+        assert!(keep(&cluster, 1, "l").await.unwrap().is_ok());
+        let status = status(&cluster, 1, "l").await.unwrap();
+        assert!(status.expires_in_ms <= 10_000, "{status:?}");
     });
 }

@@ -6,6 +6,7 @@ mod failover;
 mod leases;
 mod members;
 mod outcomes;
+mod slow_followers;
 mod watch_cluster;
 
 use quorate_server::internals::raft::RaftConfig;
@@ -14,7 +15,7 @@ use test_support::clusters::raft::Cluster;
 use super::world_of;
 use crate::machines::Process;
 
-async fn start(test: &Process, count: u64) -> Cluster {
+pub async fn start(test: &Process, count: u64) -> Cluster {
     start_tuned(test, count, |_| {}).await
 }
 

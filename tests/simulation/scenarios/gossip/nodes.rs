@@ -233,3 +233,32 @@ fn leases_end_and_writes_go_on_while_the_disk_hangs_under_the_clock_mark() {
         cluster.wait("the write that hung ends", |_| async { mark() != before }).await;
     });
 }
+
+#[test]
+fn planted_flaws_show_after_a_partition_of_whole_nodes() {
+    simulated(async |_, test| {
+        let flaws = GossipFlaws { transfer_without_version: true, ..GossipFlaws::default() };
+        let forgetful = Cluster::start_in(world_of(&test), 3, flaws).await;
+        granted(forgetful.register(1, "gone", "o").await);
+        forgetful.wait("all see it", |cluster| cluster.all_say("gone", Some("o"))).await;
+        let stubborn =
+            Cluster::start_in(world_of(&test), 3, GossipFlaws { never_resolve: true, ..GossipFlaws::default() }).await;
+        for cluster in [&forgetful, &stubborn] {
+            cluster.cut(&[&[1], &[2, 3]]);
+        }
+        tokio::time::sleep(Duration::from_millis(200)).await;
+        forgetful.execute(1, unregister("gone", None), 1).await;
+        granted(stubborn.register(1, "x", "left").await);
+        granted(stubborn.register(3, "x", "right").await);
+        forgetful.wait("given up", |cluster| async { cluster.all_down(2, &[1]) }).await;
+        forgetful.heal();
+        stubborn.heal();
+        granted(forgetful.register(1, "later", "o").await);
+        forgetful.wait("all have caught up", |cluster| cluster.all_say("later", Some("o"))).await;
+        assert_eq!(forgetful.owner(2, "gone").await.as_deref(), Some("o"), "the removal had no effect there");
+        tokio::time::sleep(Duration::from_secs(2)).await;
+        assert_eq!(stubborn.owner(1, "x").await.as_deref(), Some("left"));
+        assert_eq!(stubborn.owner(2, "x").await.as_deref(), Some("right"));
+        assert_eq!(stubborn.nodes[&1].gossip.status().conflicts, 0);
+    });
+}

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use quorate_api::sse::{Decoder, SentEvent};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
@@ -12,8 +12,8 @@ use tokio::time::timeout;
 const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// An open stream.
-pub struct Stream {
-    socket: TcpStream,
+pub struct Stream<S = TcpStream> {
+    socket: S,
     pub head: String,
     /// Received bytes that are not split into chunks yet.
     pending: Vec<u8>,
@@ -26,7 +26,13 @@ pub struct Stream {
 impl Stream {
     /// Opens a stream and reads its head.
     pub async fn open(addr: SocketAddr, path: &str, headers: &[(&str, &str)]) -> Self {
-        let mut socket = TcpStream::connect(addr).await.unwrap();
+        Self::open_over(TcpStream::connect(addr).await.unwrap(), addr, path, headers).await
+    }
+}
+
+impl<S: AsyncRead + AsyncWrite + Unpin> Stream<S> {
+    /// Like `open`, over a connection that exists.
+    pub async fn open_over(mut socket: S, addr: SocketAddr, path: &str, headers: &[(&str, &str)]) -> Self {
         let mut head = format!("GET {path} HTTP/1.1\r\nHost: {addr}\r\n");
         for (name, value) in headers {
             head += &format!("{name}: {value}\r\n");

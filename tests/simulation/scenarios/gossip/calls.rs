@@ -1,0 +1,234 @@
+//! Calls that involve several nodes: batches, write quorums, and what a read waits for.
+
+use std::time::Duration;
+
+use quorate_api::{
+    Action, Answer, Condition, Consistency, EndTime, FailureReason, Filter, LeaseId, Meta, Outcome, Page, Query,
+    Refusal, Reply, Revision, WatchEvent, WatchFrom, WatchRequest,
+};
+use quorate_server::internals::gossip::GossipFlaws;
+use quorate_server::internals::net::{Direction, InjectedFault};
+use quorate_server::internals::{CommandOptions, QueryFailure, QueryOptions, Registry};
+use test_support::clusters::gossip::{Cluster, create_lease, granted, join, register, soon, unregister, whereis};
+use test_support::{text, variants};
+use tokio::time::Instant;
+
+use crate::scenarios::{simulated, world_of};
+
+async fn batch(cluster: &Cluster, node: u64, actions: Vec<Action>, acks: usize) -> Reply<Vec<Outcome>> {
+    let call = CommandOptions { acks, ..CommandOptions::new(soon()) };
+    cluster.nodes[&node].gossip.registry.batch(actions, &call).await.unwrap()
+}
+
+#[test]
+fn a_batch_is_carried_out_in_order_and_counts_the_nodes_that_have_all_of_it() {
+    simulated(async |_, test| {
+        let cluster = Cluster::start_in(world_of(&test), 3, GossipFlaws::default()).await;
+        // This belongs to another run than the batch, and the count has to include that run too.
+        granted(cluster.register(2, "held", "h").await);
+        cluster.wait("node 1 sees it", |cluster| async { cluster.owner(1, "held").await.is_some() }).await;
+        let takeover = Action::Register {
+            name: "x".parse().unwrap(),
+            owner: "second".parse().unwrap(),
+            meta: "{}".parse().unwrap(),
+            lease: None,
+            condition: Condition::Takeover,
+        };
+        let actions = vec![
+            register("x", "first"),
+            register("x", "second"),
+            takeover,
+            unregister("nobody", None),
+            unregister("x", None),
+            register("y", "z"),
+            register("held", "h"),
+        ];
+        let reply = batch(&cluster, 1, actions, 3).await;
+        let [first, taken, second, absent, ended, last, held] = &reply.value[..] else { panic!("{reply:?}") };
+        assert!(matches!(first, Outcome::Granted { .. }), "{first:?}");
+        assert!(
+            matches!(taken, Outcome::Refused(Refusal::NameTaken { .. })),
+            "one that is refused stops none: {taken:?}"
+        );
+        assert!(matches!(second, Outcome::Granted { .. }), "{second:?}");
+        assert_eq!(*absent, Outcome::Refused(Refusal::NotFound));
+        assert_eq!(*ended, Outcome::Ended(EndTime::Now));
+        assert!(matches!(last, Outcome::Granted { .. }), "{last:?}");
+        assert!(matches!(held, Outcome::Held { .. }), "{held:?}");
+        assert_eq!(reply.provenance.acks, Some((3, 3)));
+        // A reply with three acks means that three nodes have it.
+        assert!(cluster.all_say("y", Some("z")).await && cluster.all_say("x", None).await);
+
+        let refused = batch(&cluster, 1, vec![unregister("nobody", None)], 3).await;
+        assert_eq!(refused.provenance.acks, Some((1, 3)), "nothing was done, so nothing was confirmed");
+        let alone = batch(&cluster, 1, Vec::new(), 1).await;
+        assert_eq!((alone.value.len(), alone.provenance.acks), (0, None));
+    });
+}
+
+#[test]
+fn a8_a_write_with_too_few_acks_has_the_same_outcome_and_reports_the_count() {
+    simulated(async |_, test| {
+        let cluster = Cluster::start_in(world_of(&test), 3, GossipFlaws::default()).await;
+        cluster.cut(&[&[1, 2], &[3]]);
+        cluster.wait("node 3 is given up", |cluster| async { cluster.all_down(1, &[3]) }).await;
+        let reply = cluster.execute(1, register("x", "o"), 3).await;
+        assert!(matches!(reply.value, Outcome::Granted { .. }), "{reply:?}");
+        assert_eq!(reply.provenance.acks, Some((2, 3)));
+        let reply = batch(&cluster, 3, vec![register("y", "o")], 2).await;
+        assert_eq!(reply.provenance.acks, Some((1, 2)));
+        assert!(matches!(reply.value[..], [Outcome::Granted { .. }]));
+    });
+}
+
+#[test]
+fn a9_a_grant_of_another_home_is_ended_and_changed_without_forwarding() {
+    simulated(async |_, test| {
+        let cluster = Cluster::start_in(world_of(&test), 2, GossipFlaws::default()).await;
+        let theirs = granted(cluster.register(1, "x", "o").await);
+        cluster.wait("node 2 sees it", |cluster| async { cluster.owner(2, "x").await.is_some() }).await;
+        cluster.cut(&[&[1], &[2]]);
+        // Nothing is forwarded: the other node does not even answer.
+        let changed = cluster.execute(
+            2,
+            Action::Register {
+                name: "x".parse().unwrap(),
+                owner: "o".parse().unwrap(),
+                meta: "{\"at\":2}".parse().unwrap(),
+                lease: None,
+                condition: Condition::Token(theirs.token),
+            },
+            1,
+        );
+        let Outcome::Held { entry } = changed.await.value else { panic!("the same owner holds it") };
+        assert_eq!(
+            (entry.meta.as_str(), entry.token),
+            ("{\"at\":2}", theirs.token),
+            "a reply shows the caller's own write"
+        );
+        let ended = cluster.execute(2, unregister("x", Some(theirs.token)), 1).await;
+        assert_eq!(ended.value, Outcome::Ended(EndTime::Now));
+        assert_eq!(cluster.owner(2, "x").await, None);
+        cluster.heal();
+        cluster.wait("it has ended everywhere", |cluster| cluster.all_say("x", None)).await;
+    });
+}
+
+#[test]
+fn a11_a_read_of_a_revision_that_has_not_arrived_fails_with_the_current_one() {
+    simulated(async |_, test| {
+        let cluster = Cluster::start_in(world_of(&test), 2, GossipFlaws::default()).await;
+        cluster.cut(&[&[1], &[2]]);
+        let ahead = cluster.execute(1, register("x", "o"), 1).await.revision;
+        let call = |revision: Revision, timeout| QueryOptions {
+            min_revision: Some(revision.into()),
+            ..QueryOptions::new(Instant::now() + timeout, Consistency::Local)
+        };
+        let registry = &cluster.nodes[&2].gossip.registry;
+        let behind = registry.query(whereis("x"), &call(ahead.clone(), Duration::from_millis(100))).await;
+        let Err(QueryFailure(FailureReason::Behind { applied })) = behind else { panic!("{behind:?}") };
+        assert_ne!(applied, ahead);
+        let reached = registry.query(whereis("x"), &call(applied, Duration::from_secs(20))).await.unwrap();
+        assert_eq!(reached.value, Answer::Refused(Refusal::NotFound), "what it has reached, it has");
+        cluster.heal();
+        let come = registry.query(whereis("x"), &call(ahead, Duration::from_secs(20))).await.unwrap();
+        assert!(matches!(come.value, Answer::Entry(_)), "after the heal it comes: {come:?}");
+    });
+}
+
+#[test]
+fn a11_a_read_can_ask_for_a_watchs_position_at_its_own_process_alone() {
+    simulated(async |_, test| {
+        let cluster = Cluster::start_in(world_of(&test), 2, GossipFlaws::default()).await;
+        let watch = WatchRequest { filter: Filter::default(), from: WatchFrom::Now, initial: true };
+        cluster.execute(1, register("x", "o"), 2).await;
+        let mut reader = cluster.nodes[&2].gossip.registry.watch(watch, soon()).await.unwrap();
+        let position = loop {
+            let message = reader.next().await.unwrap();
+            if message.event == WatchEvent::Synced {
+                break message.position.unwrap();
+            }
+        };
+        let call = QueryOptions { min_revision: Some(position), ..QueryOptions::new(soon(), Consistency::Local) };
+        let read = async |node| cluster.nodes[&node].gossip.registry.query(whereis("x"), &call).await;
+        assert!(matches!(read(2).await.unwrap().value, Answer::Entry(_)));
+        assert!(matches!(read(1).await, Err(QueryFailure(FailureReason::Behind { .. }))));
+    });
+}
+
+/// Returns a query of each kind, about a name `x`, a member `m` of `g`, and a lease.
+fn every_query(lease: &LeaseId) -> Vec<(&'static str, Query)> {
+    let page = Page::default;
+    variants!(Query {
+        Whereis => whereis("x"),
+        Names => Query::Names { page: page() },
+        Membership => Query::Membership { group: text("g"), member: text("m"), token: None },
+        Members => Query::Members { group: text("g"), page: page(), node: None },
+        Groups => Query::Groups { page: page() },
+        Lease => Query::Lease { lease: lease.clone(), page: page() },
+        Leases => Query::Leases { page: page(), of: None },
+    })
+}
+
+/// Writes at node 1, and checks that a read of all nodes at node 2 has it at once, and its end too.
+async fn reads_of_all_nodes_have_the_last_write(cluster: &Cluster) {
+    let lease = text("l");
+    let finds = async |query: &Query| {
+        let all = Consistency::Quorum(cluster.nodes.len());
+        match cluster.query(&cluster.nodes[&2], query.clone(), all).await.unwrap().value {
+            Answer::Entry(_) | Answer::Lease(_) => true,
+            Answer::Entries { entries, .. } => !entries.is_empty(),
+            Answer::Groups { groups, .. } => !groups.is_empty(),
+            Answer::Leases { leases, .. } => !leases.is_empty(),
+            Answer::Refused(_) => false,
+        }
+    };
+    for (kind, query) in every_query(&lease) {
+        let name = Action::register(text("x"), text("o"), Meta::empty(), Some(lease.clone()));
+        let begin = vec![create_lease(&lease, 600_000), name, join("m", Some(&lease))];
+        let end = vec![Action::RevokeLease { lease: lease.clone(), by: None }];
+        for (actions, is_there) in [(begin, true), (end, false)] {
+            // Only one push is in flight at a time, so the answer to the read overtakes the second.
+            cluster.execute(1, register("first", "o"), 1).await;
+            batch(cluster, 1, [vec![unregister("first", None)], actions].concat(), 1).await;
+            assert_eq!(finds(&query).await, is_there, "{kind}");
+        }
+    }
+}
+
+#[test]
+fn a8_a_quorum_read_of_any_kind_has_the_last_write() {
+    simulated(async |_, test| {
+        let cluster = Cluster::start_in(world_of(&test), 2, GossipFlaws::default()).await;
+        let late = InjectedFault { delay: Duration::from_millis(50), ..InjectedFault::default() };
+        cluster.nodes[&1].links.faults().set([((2, Direction::Outgoing), late)]);
+        reads_of_all_nodes_have_the_last_write(&cluster).await;
+    });
+}
+
+/// The first question is lost, since node 2 has yet to notice the cut.
+#[test]
+fn a8_a_quorum_read_finds_its_way_across_a_bridge() {
+    simulated(async |_, test| {
+        let cluster = Cluster::start_in(world_of(&test), 3, GossipFlaws::default()).await;
+        cluster.cut_link(1, 2);
+        reads_of_all_nodes_have_the_last_write(&cluster).await;
+    });
+}
+
+#[test]
+fn a_revision_that_was_never_issued_differs_from_one_that_has_not_arrived() {
+    simulated(async |_, test| {
+        let cluster = Cluster::start_in(world_of(&test), 2, GossipFlaws::default()).await;
+        let entry = granted(cluster.register(1, "x", "o").await);
+        let issued = cluster.execute(1, register("y", "o"), 1).await.revision;
+        let registry = &cluster.nodes[&2].gossip.registry;
+        for revision in [entry.revision, issued, Revision::Ap("1.2.3.4".into())] {
+            assert!(registry.may_have_issued(&revision), "{revision}");
+        }
+        // The last one belongs to the other mode.
+        for text in ["abc", "a.b", "1109"] {
+            assert!(!registry.may_have_issued(&Revision::Ap(text.into())), "{text}");
+        }
+    });
+}

@@ -1,0 +1,5 @@
+//! Nodes of `ap` in the test's own process, whose registries are called directly.
+
+mod calls;
+mod nodes;
+mod watches;

@@ -1,0 +1,121 @@
+//! Membership changes while clients call.
+
+use std::cell::{Cell, RefCell};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use quorate_api::{Mode, NodeId};
+use quorate_client::Caller;
+use quorate_referee::internals::checker::{Budget, names};
+use quorate_referee::internals::systems::{Guarantees, RegistryClient};
+use quorate_referee::internals::{Recorder, formats};
+use quorate_referee::{CheckResult, Completion, Operation, Process, Side, SystemClient};
+use tokio::time::{Instant, sleep};
+
+use super::nodes::{Nodes, until};
+use super::simulated;
+
+/// Clients that call on a few contended names, and record their history.
+struct Load {
+    /// The nodes that are called.
+    callers: RefCell<Vec<(NodeId, Arc<Caller>)>>,
+    recorder: Recorder,
+    succeeded: Cell<usize>,
+    is_over: Cell<bool>,
+}
+
+impl Load {
+    fn send_to(&self, nodes: &Nodes, ids: &[NodeId]) {
+        self.callers.replace(ids.iter().map(|id| (*id, nodes.nodes[id].caller.clone())).collect());
+    }
+
+    /// Makes the calls of one client, one after the other.
+    async fn work(&self, client: u64) {
+        for number in (client + 1..).take_while(|_| !self.is_over.get()) {
+            // A call with an unknown outcome may still take effect, so its process makes no more.
+            let process = Process::Client(client + 100 * number);
+            let name = format!("n{}", number % 7);
+            let operation = match number % 5 {
+                0 => Operation::Unregister { name, token: None, result: None },
+                1 | 2 => Operation::Register { name, owner: format!("o{process:?}"), lease: None, result: None },
+                _ => Operation::Whereis { name, result: None },
+            };
+            let (id, caller) = {
+                let callers = self.callers.borrow();
+                callers[number as usize % callers.len()].clone()
+            };
+            let mut system = RegistryClient::new(caller, Mode::Cp, Guarantees::default());
+            let invoked = self.recorder.invoke(process, id, Side::Whole, &operation);
+            let completion = system.call(&operation, Instant::now() + Duration::from_secs(1)).await;
+            self.succeeded.update(|count| count + usize::from(matches!(completion, Completion::Ok(_))));
+            self.recorder.complete(invoked, completion);
+            sleep(Duration::from_millis(2)).await;
+        }
+    }
+
+    async fn wait_for_more(&self) {
+        let before = self.succeeded.get();
+        until("more calls have succeeded", async || self.succeeded.get() > before + 300).await;
+    }
+}
+
+/// Waits until each of these nodes sees exactly these as voters, and all of them alive.
+async fn agree_on(nodes: &Nodes, voters: &[NodeId]) {
+    for observer in voters {
+        nodes.wait_ready(*observer).await;
+        until(&format!("node {observer} sees {voters:?}"), async || {
+            let status = nodes.status(*observer).await;
+            let seen = status["nodes"].as_array().unwrap();
+            seen.iter().map(|node| node["id"].as_u64().unwrap()).eq(voters.iter().copied())
+                && seen
+                    .iter()
+                    .all(|node| node["role"] != "learner" && (node["state"] == "alive" || node["state"] == "me"))
+        })
+        .await;
+    }
+}
+
+/// Removes a node through another one. Retries while the result is unknown.
+async fn remove(nodes: &Nodes, through: NodeId, id: NodeId) {
+    let path = format!("/v1/cluster/nodes/{id}?timeout_ms=5000");
+    until(&format!("node {id} is removed"), async || {
+        // The leader may just have been killed.
+        let Some(answer) = nodes.change(through, "DELETE", &path, "").await else { return false };
+        assert!(matches!(answer.status, 200 | 409 | 503 | 504), "{answer:?}");
+        answer.status == 200
+    })
+    .await;
+}
+
+#[test]
+fn a_cluster_grows_from_3_to_5_and_shrinks_to_3_under_load_and_its_history_is_linearizable() {
+    simulated(async |simulation, test| {
+        let mut nodes = Nodes::new(&simulation, &test, 3).await;
+        let (callers, succeeded, is_over) = Default::default();
+        let load = Load { callers, recorder: Recorder::start(), succeeded, is_over };
+        load.send_to(&nodes, &[1, 2, 3]);
+        let changes = async {
+            let all = [1, 2, 3, nodes.join(), nodes.join()];
+            agree_on(&nodes, &all).await;
+            load.send_to(&nodes, &all);
+            load.wait_for_more().await;
+            // One node dies before it is removed. Another, perhaps the leader, is removed while it
+            // runs.
+            nodes.kill(1);
+            remove(&nodes, 3, 1).await;
+            remove(&nodes, 5, 2).await;
+            until("node 2 has ended", async || !nodes.machine(2).is_alive()).await;
+            load.send_to(&nodes, &[3, 4, 5]);
+            agree_on(&nodes, &[3, 4, 5]).await;
+            load.wait_for_more().await;
+            load.is_over.set(true);
+        };
+        tokio::join!(changes, join_all((1..=4).map(|client| load.work(client))));
+        let events = load.recorder.take();
+        let calls = formats::calls(&events).unwrap();
+        assert!(calls.names.len() > 200, "only {} calls", calls.names.len());
+        let verdict = names::check(&calls.names, &Budget::steps(5_000_000));
+        assert!(matches!(verdict, CheckResult::Linearizable), "{verdict:?}");
+    });
+}

@@ -1,0 +1,111 @@
+//! Followers whose disks are slower than the clients.
+
+use std::cell::Cell;
+use std::io;
+use std::time::Duration;
+
+use quorate_api::{Answer, Consistency, NodeId, Query};
+use quorate_server::internals::Registry;
+use quorate_server::internals::raft::Barrier;
+use quorate_server::internals::world::DiskFile;
+use test_support::clusters::raft::{command_call, query_call, with_meta};
+use tokio::time::Instant;
+
+use super::start_tuned;
+use crate::machines::wait_for;
+use crate::scenarios::simulated;
+
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+thread_local! {
+    /// Each test has a thread of its own, and its whole simulation runs there.
+    static IS_SLOW: Cell<bool> = const { Cell::new(false) };
+}
+
+/// A disk that takes this many milliseconds longer, once it is slow.
+struct SlowDisk(u64);
+
+impl Barrier for SlowDisk {
+    fn sync(&mut self, file: &dyn DiskFile) -> io::Result<()> {
+        if IS_SLOW.get() {
+            wait_for(tokio::time::sleep(Duration::from_millis(self.0)));
+        }
+        file.sync()
+    }
+}
+
+/// openraft purges nothing that it is still sending. The leader's log once grew for as long as the
+/// follower was slow.
+#[test]
+fn a_follower_that_is_slower_than_the_clients_gets_a_snapshot_in_place_of_the_log() {
+    simulated(async |_, test| {
+        const SLOW: NodeId = 3;
+        let cluster = start_tuned(&test, 3, |config| {
+            config.log_bytes_max = 2 * 1024 * 1024;
+            if config.node == SLOW {
+                // Longer than the clients need for the next writes.
+                config.barrier = || Box::new(SlowDisk(700));
+            }
+        });
+        let cluster = cluster.await;
+        let leader = &cluster.nodes[&cluster.leader().await];
+        IS_SLOW.set(true);
+        let mut written = 0;
+        while leader.log_extent().purged < Some(20) {
+            written += 1;
+            assert!(written < 300, "the log is not purged: {:?}", leader.log_extent());
+            // The same names each time. Two such entries are too long for one message.
+            let fill = |at: u64| with_meta(&format!("n{at}"), 16_000);
+            leader.registry.batch((0..44).map(fill).collect(), &command_call(20_000)).await.unwrap();
+            // A write takes next to no simulated time, and the length of the log is checked once a
+            // second. The follower needs 700 ms for each write.
+            tokio::time::sleep(Duration::from_millis(200)).await;
+            if written % 5 == 0 {
+                leader.take_snapshot(Instant::now() + TIMEOUT).await.unwrap();
+            }
+        }
+        assert!(test.machine().has_logged("takes the log more slowly than it grows"));
+        let began = Instant::now();
+        while cluster.whereis(SLOW, "n1", Consistency::Linearizable).await != Ok(Some("a".into())) {
+            assert!(began.elapsed() < TIMEOUT, "the follower never catches up");
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    });
+}
+
+/// After twice the election timeout a read once asked for a newer index, again and again.
+#[test]
+fn a_follower_that_is_always_behind_answers_reads_while_others_write() {
+    simulated(async |_, test| {
+        const SLOW: NodeId = 3;
+        let cluster = start_tuned(&test, 3, |config| {
+            if config.node == SLOW {
+                // Once for each entry, since two of them are too long for one message.
+                config.barrier = || Box::new(SlowDisk(400));
+            }
+        });
+        let cluster = cluster.await;
+        let leader = cluster.nodes[&cluster.leader().await].registry.clone();
+        IS_SLOW.set(true);
+        let fill = async |name: &str| {
+            let names = (0..44).map(|at| with_meta(&format!("{name}-{at}"), 16_000)).collect();
+            leader.batch(names, &command_call(20_000)).await.unwrap();
+        };
+        for at in 0..8 {
+            fill(&format!("before{at}")).await;
+        }
+        let others = async {
+            loop {
+                tokio::join!(fill("later"), tokio::time::sleep(Duration::from_millis(300)));
+            }
+        };
+        let query = Query::Whereis { name: "before7-0".parse().unwrap(), token: None };
+        let call = query_call(Consistency::Linearizable, 20_000);
+        tokio::select! {
+            reply = cluster.nodes[&SLOW].registry.query(query, &call) => {
+                assert!(matches!(reply.unwrap().value, Answer::Entry(_)));
+            }
+            () = others => {}
+        }
+    });
+}
