@@ -6,6 +6,7 @@ use std::process::{Child, Command, Stdio};
 use test_support::{root, skipped, temporary};
 
 use super::dev::{Dev, free_ports};
+use super::live_page::BROWSERS;
 use super::nodes::{QUORATE, free_port, stderr};
 
 /// Succeeds if the client has a library for JSON.
@@ -41,6 +42,7 @@ fn the_elixir_client_passes_its_tests() {
         Ok(output) if !output.status.success() => return skipped("there is neither OTP 27 nor jiffy"),
         Ok(_) => {}
     }
+    let _no_browsers = BROWSERS.blocking_write();
     let port = free_port().to_string();
     let epmd = Command::new("epmd").args(["-address", "127.0.0.1", "-port", &port]).stderr(Stdio::null()).spawn();
     let Ok(_epmd) = epmd.map(Epmd) else { return skipped("epmd is not on the PATH") };
@@ -58,6 +60,9 @@ fn the_elixir_client_passes_its_tests() {
         .env("ERL_CRASH_DUMP", dir.path().join("crash.dump"))
         .env("LC_ALL", "C.UTF-8")
         .env("ERL_EPMD_PORT", port)
+        // Erlang's idle schedulers spin and yield. On a busy machine the kernel then lets them wait
+        // for hundreds of milliseconds, which the tests would take for a late client.
+        .env("ERL_FLAGS", "+sbwt none +sbwtdcpu none +sbwtdio none")
         .env("QUORATE", QUORATE)
         .env("QUORATE_DEV_PORT", cluster.port.to_string())
         .stdin(Stdio::null())

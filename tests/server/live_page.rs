@@ -12,9 +12,14 @@ use quorate_server::{Rights, create_credential};
 use serde_json::json;
 use test_support::browser::Browser;
 use test_support::{temporary, until};
+use tokio::sync::RwLock;
 
 use super::dev::{Dev, free_ports};
 use super::nodes::{Nodes, http};
+
+/// A browser beside five nodes keeps a processor busy. So two such tests run at once, and none
+/// beside a test that holds a client to a tenth of a second.
+pub static BROWSERS: RwLock<()> = RwLock::const_with_max_readers((), 2);
 
 /// A name, owner or member that the page must neither run nor parse as markup.
 const HOSTILE: &str = "<img src=x onerror=window.ran=1>`${window.ran=2}`";
@@ -44,6 +49,7 @@ async fn wait_for_text(browser: &Browser, id: &str, what: &str) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_name_gets_two_owners_behind_a_cut_and_the_loser_is_notified() {
+    let _turn = BROWSERS.read().await;
     let dir = temporary();
     let dev = start_dev(&dir);
     let Some(browser) = open(&dev).await else { return };
@@ -106,6 +112,7 @@ async fn a_name_gets_two_owners_behind_a_cut_and_the_loser_is_notified() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_dragged_line_splits_the_cluster_and_servers_are_killed_and_started() {
+    let _turn = BROWSERS.read().await;
     let dir = temporary();
     let dev = start_dev(&dir);
     let Some(browser) = open(&dev).await else { return };
@@ -142,6 +149,7 @@ async fn a_dragged_line_splits_the_cluster_and_servers_are_killed_and_started() 
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_small_side_is_marked_as_unsure_and_each_side_lists_its_own_members() {
+    let _turn = BROWSERS.read().await;
     let dir = temporary();
     let dev = start_dev(&dir);
     let Some(browser) = open(&dev).await else { return };
@@ -183,6 +191,7 @@ async fn wait_for_bars(browser: &Browser, id: u16, text: &str) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_killed_or_paused_server_shows_no_owner_also_without_a_cut() {
+    let _turn = BROWSERS.read().await;
     let dir = temporary();
     let dev = start_dev(&dir);
     let Some(browser) = open(&dev).await else { return };
@@ -210,6 +219,7 @@ async fn a_killed_or_paused_server_shows_no_owner_also_without_a_cut() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_page_says_only_what_the_servers_show_when_a_round_goes_another_way() {
+    let _turn = BROWSERS.read().await;
     let dir = temporary();
     let dev = start_dev(&dir);
     let Some(browser) = open(&dev).await else { return };
@@ -265,6 +275,7 @@ async fn tab_to(browser: &Browser, css: &str) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_demonstration_needs_no_mouse() {
+    let _turn = BROWSERS.read().await;
     let dir = temporary();
     let dev = start_dev(&dir);
     let Some(browser) = open(&dev).await else { return };
@@ -300,6 +311,7 @@ async fn the_demonstration_needs_no_mouse() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn hostile_names_are_not_run_and_the_page_fits_a_phone() {
+    let _turn = BROWSERS.read().await;
     let dir = temporary();
     let dev = start_dev(&dir);
     let Some(browser) = open(&dev).await else { return };
@@ -335,6 +347,7 @@ async fn hostile_names_are_not_run_and_the_page_fits_a_phone() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn without_a_token_the_page_shows_nothing_and_with_one_it_is_the_dashboard() {
+    let _turn = BROWSERS.read().await;
     let rights = Rights { name: "ops".parse().unwrap(), read: vec![], write: vec![], admin: true };
     let (credential, dir) = (create_credential(&rights), temporary());
     let file = dir.path().join("credentials");
@@ -381,6 +394,7 @@ async fn without_a_token_the_page_shows_nothing_and_with_one_it_is_the_dashboard
 
 #[tokio::test(flavor = "multi_thread")]
 async fn through_one_published_port_the_page_tells_unreachable_servers_from_dead_ones() {
+    let _turn = BROWSERS.read().await;
     let mut nodes = Nodes::start(3, &["--advertise-http", "http://127.0.0.{id}:1"]);
     let Some(browser) = Browser::visit(&format!("http://127.0.0.1:{}/", nodes.http_port(0)), &[]).await else { return };
     wait_for_text(&browser, "status", "3 servers, and all of them are alive").await;
