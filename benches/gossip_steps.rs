@@ -46,6 +46,7 @@ fn core(node: NodeId, now: Now) -> Core {
         is_open_to_clients: true,
         policy: RankPolicy::Oldest,
         kept_operations: 200_000,
+        kept_bytes: 64 << 20,
         page_bytes: quorate_server::internals::gossip::BATCH_BYTES_MAX,
         seed: 1,
         flaws: GossipFlaws::default(),

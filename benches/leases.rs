@@ -238,15 +238,10 @@ async fn revision(cluster: &Cluster, mode: Mode) -> String {
     reply.revision.to_string()
 }
 
-/// Measures registrations with the default event history and with a tiny one, with and without
-/// watchers.
+/// Measures registrations with and without watchers.
 async fn events(program: &Path, mode: Mode) {
-    for (what, flags, watchers) in [
-        ("no watcher, a history of one event", &["--watch-history".to_owned(), "1".to_owned()][..], 0),
-        ("no watcher, the usual history", &[], 0),
-        ("10 watchers at each node", &[], 10),
-    ] {
-        let cluster = Cluster::start(program, flags, "http", &Access::default()).await;
+    for (what, watchers) in [("no watcher", 0), ("10 watchers at each node", 10)] {
+        let cluster = Cluster::start(program, &[], "http", &Access::default()).await;
         let mut watching = JoinSet::new();
         let seen = Arc::new(AtomicU64::new(0));
         for at in 0..watchers * cluster.callers.len() {

@@ -15,6 +15,9 @@ tests:
       - {series: 'quorate_command_duration_seconds_bucket{instance="a",mode="cp",le="+Inf"}', values: '0+100x40'}
       - {series: 'quorate_disk_free_bytes{instance="a"}', values: '50x40'}
       - {series: 'quorate_disk_size_bytes{instance="a"}', values: '100x40'}
+      # A history at its limit is no trouble.
+      - {series: 'quorate_memory_used_bytes{instance="a",mode="cp",share="events"}', values: '100x40'}
+      - {series: 'quorate_memory_limit_bytes{instance="a",mode="cp",share="events"}', values: '100x40'}
       - {series: 'quorate_cp_behind_entries{instance="a",peer="2"}', values: '5x40'}
       - {series: 'quorate_http_requests_total{instance="a",code="name_taken"}', values: '0+100x40'}
       - {series: 'quorate_http_connections_refused_total{instance="a"}', values: '3x40'}
@@ -47,6 +50,10 @@ tests:
       - {series: 'quorate_disk_stalled_seconds{instance="hanging"}', values: '0+30x40'}
       - {series: 'quorate_disk_free_bytes{instance="full"}', values: '10x40'}
       - {series: 'quorate_disk_size_bytes{instance="full"}', values: '100x40'}
+      - {series: 'quorate_memory_used_bytes{instance="filled",mode="ap",share="table"}', values: '90x40'}
+      - {series: 'quorate_memory_limit_bytes{instance="filled",mode="ap",share="table"}', values: '100x40'}
+      - {series: 'process_resident_memory_bytes{instance="large"}', values: '95x40'}
+      - {series: 'quorate_memory_budget_bytes{instance="large"}', values: '100x40'}
       - {series: 'quorate_cp_behind_entries{instance="leader",peer="2"}', values: '50000x40'}
       - {series: 'quorate_http_requests_total{instance="busy",code="overloaded"}', values: '0+10x40'}
       - {series: 'quorate_peer_refused{instance="refused",peer="2"}', values: '1x40'}
@@ -66,6 +73,8 @@ tests:
           - {labels: '{alertname="QuorateSlowWrites",instance="slow"}', value: 1}
           - {labels: '{alertname="QuorateDiskHangs",instance="hanging"}', value: 1}
           - {labels: '{alertname="QuorateDiskNearlyFull",instance="full"}', value: 1}
+          - {labels: '{alertname="QuorateRegistryNearlyFull",instance="filled"}', value: 1}
+          - {labels: '{alertname="QuorateMemoryNearlyUsed",instance="large"}', value: 1}
           - {labels: '{alertname="QuorateNodeBehind",instance="leader"}', value: 1}
           - {labels: '{alertname="QuorateOverload",instance="busy"}', value: 1}
           - {labels: '{alertname="QuoratePeerRefused",instance="refused"}', value: 1}

@@ -65,6 +65,22 @@ groups:
           summary: "The disk of {{ $labels.instance }} has {{ $value | humanizePercentage }} left"
           description: A node whose disk is full stops. Make room, or move --data to a larger disk.
 
+      - alert: QuorateRegistryNearlyFull
+        expr: quorate_memory_used_bytes{share="table"} / quorate_memory_limit_bytes > 0.85
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.mode }} at {{ $labels.instance }} has used {{ $value | humanizePercentage }} of its memory"
+          description: A full registry refuses new entries and leases. Delete entries, or give every server more --memory.
+
+      - alert: QuorateMemoryNearlyUsed
+        expr: process_resident_memory_bytes / quorate_memory_budget_bytes > 0.9
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} takes {{ $value | humanizePercentage }} of its memory budget"
+          description: It may be killed. Compare quorate_memory_used_bytes and quorate_http_connections, and give it more memory.
+
       - alert: QuorateNodeBehind
         expr: quorate_cp_behind_entries > 10000
         for: 5m

@@ -59,7 +59,8 @@ pub use crate::wire::cluster::{
     ReadyBody, RemovedBody, SnapshotBody, TransferBody,
 };
 pub use crate::wire::cluster_status::{
-    ApStatus, ClusterStatus, CpStatus, DiskStatus, NodeStatus, PeerState, RejectedStatus, Role,
+    ApStatus, ClusterStatus, CpStatus, DiskStatus, MemoryShare, MemoryStatus, NodeStatus, PeerState, RejectedStatus,
+    Role,
 };
 pub use crate::wire::command::{ConditionFields, IfMatch, InvalidCommand, InvalidCondition, JoinBody, RegisterBody};
 pub use crate::wire::discovery::{PrometheusTargetGroup, PrometheusTargets};
@@ -90,7 +91,7 @@ pub mod committed {
 
 /// Writes and reads the events of a watch.
 pub mod event {
-    pub use crate::wire::event::{change_json, change_message, data, event_name, message, read_message};
+    pub use crate::wire::event::{data, event_name, message, read_message};
 }
 
 /// The headers of answers.

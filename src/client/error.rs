@@ -131,6 +131,7 @@ fn describe(reason: &FailureReason) -> String {
         FailureReason::Starting => Code::Starting.row().title.to_owned(),
         FailureReason::Behind { applied } => format!("{} It is at {applied}.", Code::Behind.row().title),
         FailureReason::Overloaded => Code::Overloaded.row().title.to_owned(),
+        FailureReason::Full => Code::Full.row().title.to_owned(),
         FailureReason::Timeout => Code::Timeout.row().title.to_owned(),
         FailureReason::NotLeader { leader: Some(leader) } => format!("The leader is node {leader}."),
         FailureReason::NotLeader { leader: None } => Code::NotLeader.row().title.to_owned(),

@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use quorate_api::CodeKind;
+use quorate_api::{CodeKind, FailureReason};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::call::Resend;
@@ -263,6 +263,8 @@ impl Attempts<'_> {
             Resend::Always => true,
             Resend::UntilRejected => !matches!(failure.cause, Cause::Rejected { .. }),
         } && is_temporary(&failure.cause);
+        // All servers hold the same data, so the next one is full, too.
+        let may_resend = may_resend && failure.cause != Cause::Server(FailureReason::Full);
         let is_silent = failure.cause == Cause::TimedOut;
         let server = self.servers.describe(self.at);
         // The last attempt is cut short by the deadline, and explains less than an earlier one.
@@ -349,7 +351,7 @@ impl Backoff {
 
 #[cfg(test)]
 mod tests {
-    use quorate_api::{Code, FailureReason};
+    use quorate_api::Code;
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::net::TcpListener;
 

@@ -97,6 +97,7 @@ fn cause(mode: Mode, problem: ReceivedProblem) -> Cause {
             None => return Cause::Garbled(format!("{mode}: behind, but not where it is")),
         },
         Code::Overloaded => FailureReason::Overloaded,
+        Code::Full => FailureReason::Full,
         Code::NotLeader => FailureReason::NotLeader { leader: problem.leader },
         Code::Timeout => FailureReason::Timeout,
         Code::Internal => FailureReason::Internal(problem.detail.unwrap_or_default()),

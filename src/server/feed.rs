@@ -2,18 +2,21 @@
 //!
 //! Events are in one ring buffer, numbered without gaps. A [`Reader`] has only the number of its
 //! next event, so that a slow reader delays nobody. A writer wakes only the readers that want the
-//! event.
+//! event. The more readers an event wakes, the longer each waits before its next wakeup, and then
+//! takes all that has come since (protocol M4).
 
 #![allow(clippy::disallowed_types, reason = "the hash maps are only looked into, so their order does not count")]
 
 use std::collections::{HashMap, VecDeque};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use quorate_api::{Change, ChangeSet, Filter, Subject};
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until};
+
+use crate::budget::{AGELESS_BYTES, HistoryAge};
 
 /// The history of events. Clones share it.
 #[derive(Debug)]
@@ -33,6 +36,7 @@ struct Ring<E> {
     weight: usize,
     weight_max: usize,
     weigh: fn(&E) -> usize,
+    age: HistoryAge,
 }
 
 /// The error for an event that the history no longer has.
@@ -44,8 +48,6 @@ pub struct Gone {
     pub replaced: bool,
 }
 
-/// About how many bytes the history of a node may take in memory.
-const HISTORY_BYTES_MAX: usize = 256 * 1024 * 1024;
 /// The size of an event without changes, and of a change without metas.
 const EVENT_BYTES: usize = 64;
 const CHANGE_BYTES: usize = 512;
@@ -63,9 +65,9 @@ fn event_size(event: &ChangeSet) -> usize {
 }
 
 impl Feed<ChangeSet> {
-    /// Returns the empty history of a registry.
-    pub fn of_events(len_max: usize) -> Self {
-        Self::weighing(1, len_max, HISTORY_BYTES_MAX, event_size)
+    /// Returns the empty history of a registry, for at most so many events and bytes.
+    pub fn of_events(len_max: usize, bytes_max: usize) -> Self {
+        Self::weighing(1, len_max, bytes_max, event_size)
     }
 }
 
@@ -85,8 +87,8 @@ impl<E> Feed<E> {
     /// Returns an empty history that also limits the total weight of its events. The last event is
     /// kept whatever its weight.
     pub fn weighing(next: u64, len_max: usize, weight_max: usize, weigh: fn(&E) -> usize) -> Self {
-        let (events, len_max) = (VecDeque::new(), len_max.max(1));
-        let ring = Ring { events, first: next, began: next, len_max, weight: 0, weight_max, weigh };
+        let (events, len_max, age) = (VecDeque::new(), len_max.max(1), HistoryAge::default());
+        let ring = Ring { events, first: next, began: next, len_max, weight: 0, weight_max, weigh, age };
         Self { ring: Arc::new(Mutex::new(ring)), readers: Arc::new(Mutex::new(Readers::new(next))) }
     }
 
@@ -105,11 +107,25 @@ impl<E> Feed<E> {
             ring.weight += (ring.weigh)(&event);
             ring.events.push_back(Arc::new(event));
             while ring.events.len() > ring.len_max || (ring.weight > ring.weight_max && ring.events.len() > 1) {
-                let gone = ring.events.pop_front().expect("it is not empty");
-                ring.weight -= (ring.weigh)(&gone);
-                ring.first += 1;
+                ring.drop_oldest();
             }
         }
+    }
+
+    /// Drops the events that are too old. To be called at least once a second, with the time of any
+    /// one clock.
+    pub fn expire(&self, now_ms: u64) {
+        let mut ring = self.ring();
+        let next = ring.next();
+        let first_young = ring.age.first_young(now_ms, next);
+        while ring.first < first_young && ring.weight > AGELESS_BYTES {
+            ring.drop_oldest();
+        }
+    }
+
+    /// Returns the total weight of the events.
+    pub fn weight(&self) -> usize {
+        self.ring().weight
     }
 
     /// Removes all events and continues with this number, after the whole state was replaced.
@@ -144,10 +160,19 @@ impl<E> Ring<E> {
     fn next(&self) -> u64 {
         self.first + self.events.len() as u64
     }
+
+    fn drop_oldest(&mut self) {
+        let gone = self.events.pop_front().expect("only events have weight");
+        self.weight -= (self.weigh)(&gone);
+        self.first += 1;
+    }
 }
 
-/// The shortest time between two wakeups of a reader. Each wakeup takes time from the writers.
-const WAKE_PERIOD: Duration = Duration::from_millis(5);
+/// The pause between two wakeups of a reader, for each reader that was woken with it. A wakeup
+/// costs about a tenth of this, and that time is taken from the writers.
+const PAUSE_PER_READER: Duration = Duration::from_micros(150);
+const PAUSE_MIN: Duration = Duration::from_millis(5);
+const PAUSE_MAX: Duration = Duration::from_millis(50);
 /// The value of [`Mark::first`] if no new event is wanted.
 const NONE: u64 = u64::MAX;
 
@@ -160,7 +185,8 @@ pub struct Reader {
     next: u64,
     /// The number after the last event that was published when the reader last checked.
     end: u64,
-    woken: Instant,
+    /// Until then the reader is not woken again.
+    pause_ends: Instant,
 }
 
 /// A flag by which writers notify a reader of an event that it wants.
@@ -168,12 +194,15 @@ pub struct Reader {
 struct Mark {
     /// The first wanted event since the reader last checked.
     first: AtomicU64,
+    /// How many readers wanted that event.
+    crowd: AtomicUsize,
     notify: Notify,
 }
 
 impl Mark {
-    fn wants(&self, number: u64) {
+    fn wants(&self, number: u64, crowd: usize) {
         if self.first.fetch_min(number, Ordering::AcqRel) == NONE {
+            self.crowd.store(crowd, Ordering::Relaxed);
             self.notify.notify_one();
         }
     }
@@ -196,10 +225,10 @@ struct Wanted {
 }
 
 impl Wanted {
-    fn mark(&self, key: &str, number: u64) {
+    /// Returns the lists of the readers that want a key.
+    fn lists<'a>(&'a self, key: &'a str) -> impl Iterator<Item = &'a Vec<Arc<Mark>>> {
         let begins = (0..=key.len()).filter(|at| !self.prefixes.is_empty() && key.is_char_boundary(*at));
-        let by_prefix = begins.filter_map(|at| self.prefixes.get(&key[..at]));
-        self.keys.get(key).into_iter().chain(by_prefix).flatten().for_each(|mark| mark.wants(number));
+        self.keys.get(key).into_iter().chain(begins.filter_map(|at| self.prefixes.get(&key[..at])))
     }
 }
 
@@ -239,17 +268,20 @@ impl Readers {
     pub fn mark_all(&self, number: u64) {
         let wanted = [&self.of_names, &self.of_groups].into_iter();
         let lists = wanted.flat_map(|wanted| wanted.keys.values().chain(wanted.prefixes.values()));
-        lists.flatten().chain(&self.of_all).for_each(|mark| mark.wants(number));
+        lists.flatten().chain(&self.of_all).for_each(|mark| mark.wants(number, 1));
     }
 
     fn mark(&self, number: u64, event: &ChangeSet) {
-        self.of_all.iter().for_each(|mark| mark.wants(number));
-        for subject in event.changes.iter().filter_map(|change| change.subject()) {
-            match subject {
-                Subject::Name(name) => self.of_names.mark(name.as_str(), number),
-                Subject::Group(group) => self.of_groups.mark(group.as_str(), number),
-            }
-        }
+        let subjects = event.changes.iter().filter_map(|change| change.subject());
+        let lists = subjects.flat_map(|subject| match subject {
+            Subject::Name(name) => self.of_names.lists(name.as_str()),
+            Subject::Group(group) => self.of_groups.lists(group.as_str()),
+        });
+        let mut lists = lists.chain([&self.of_all]).filter(|list| !list.is_empty()).collect::<Vec<_>>();
+        // The changes of one event are often of one group.
+        lists.dedup_by_key(|list| list.as_ptr());
+        let crowd = lists.iter().map(|list| list.len()).sum();
+        lists.into_iter().flatten().for_each(|mark| mark.wants(number, crowd));
     }
 }
 
@@ -274,13 +306,12 @@ impl Feed<ChangeSet> {
 
     /// Returns a reader that begins with the next event.
     pub fn reader(&self, filter: &Filter) -> Reader {
-        let mark = Arc::new(Mark { first: AtomicU64::new(NONE), notify: Notify::new() });
+        let mark = Arc::new(Mark { first: AtomicU64::new(NONE), crowd: AtomicUsize::new(1), notify: Notify::new() });
         let mut readers = self.readers();
         readers.each(filter, |marks| marks.push(mark.clone()));
         let next = readers.published;
         drop(readers);
-        let woken = Instant::now() - WAKE_PERIOD;
-        Reader { feed: self.clone(), filter: filter.clone(), mark, next, end: next, woken }
+        Reader { feed: self.clone(), filter: filter.clone(), mark, next, end: next, pause_ends: Instant::now() }
     }
 }
 
@@ -299,7 +330,7 @@ impl Reader {
         (self.next, self.end) = (next, next);
         // The filter was not checked against events that were published before.
         if next < readers.published {
-            self.mark.wants(next);
+            self.mark.wants(next, 1);
         }
     }
 
@@ -327,13 +358,13 @@ impl Reader {
 
     /// Waits until there may be a new event. A cancelled call loses nothing.
     pub async fn changed(&mut self) {
-        let due = self.woken + WAKE_PERIOD;
         // Even a sleep of no time would wait for the next tick of the timer.
-        if due > Instant::now() {
-            sleep_until(due).await;
+        if self.pause_ends > Instant::now() {
+            sleep_until(self.pause_ends).await;
         }
         self.mark.notify.notified().await;
-        self.woken = Instant::now();
+        let crowd = u32::try_from(self.mark.crowd.load(Ordering::Relaxed)).unwrap_or(u32::MAX);
+        self.pause_ends = Instant::now() + PAUSE_PER_READER.saturating_mul(crowd).clamp(PAUSE_MIN, PAUSE_MAX);
     }
 }
 

@@ -29,6 +29,7 @@
 // Unit tests run in the real world. `clippy.toml` is for the node.
 #![cfg_attr(test, allow(clippy::disallowed_methods, clippy::disallowed_types))]
 
+mod budget;
 mod cluster;
 mod delivery;
 mod feed;
@@ -66,6 +67,7 @@ pub mod identity {
 /// For this project's tests and benchmarks. Anything here may change in any release.
 #[doc(hidden)]
 pub mod internals {
+    pub use crate::budget::Budget;
     pub use crate::cluster::{Backup, ChangeRefusal, Cluster, MembershipChange, MembershipOutcome};
     pub use crate::delivery::MessageRouter;
     pub use crate::feed::{Feed, Gone, Reader};
@@ -104,8 +106,7 @@ pub mod internals {
 
     pub mod http {
         pub use crate::http::{
-            BODY_BYTES_MAX_DEFAULT, HttpApi, HttpState, MAX_IN_FLIGHT_DEFAULT, MAX_STREAMS_DEFAULT, ServeOptions,
-            router, serve, serve_with,
+            HttpApi, HttpState, MAX_IN_FLIGHT_DEFAULT, MAX_STREAMS_DEFAULT, ServeOptions, router, serve, serve_with,
         };
         pub use crate::service::{Backends, Credentials, Principal, Service, WriteOptions};
     }

@@ -42,7 +42,7 @@ fn is_woken(reader: &mut Reader) -> bool {
 
 #[tokio::test]
 async fn a_reader_is_woken_only_by_events_that_it_wants() {
-    let feed = Feed::of_events(100);
+    let feed = Feed::of_events(100, usize::MAX);
     let filters = [
         Filter { names: vec!["quiet".parse().unwrap()], ..Filter::default() },
         Filter { name_prefixes: vec!["qu".into(), "x".into()], ..Filter::default() },
@@ -69,7 +69,7 @@ async fn a_reader_is_woken_only_by_events_that_it_wants() {
 
 #[tokio::test]
 async fn dropping_unwanted_events_does_not_overflow_a_reader() {
-    let feed = Feed::of_events(100);
+    let feed = Feed::of_events(100, usize::MAX);
     let mut reader = feed.reader(&Filter { names: vec!["quiet".parse().unwrap()], ..Filter::default() });
     (0..1_000).for_each(|at| publish(&feed, name(&format!("busy-{at}"))));
     assert!(!is_woken(&mut reader));
@@ -86,7 +86,7 @@ async fn dropping_unwanted_events_does_not_overflow_a_reader() {
 
 #[tokio::test]
 async fn a_reader_notices_older_events_and_a_restart() {
-    let feed = Feed::of_events(100);
+    let feed = Feed::of_events(100, usize::MAX);
     (0..10).for_each(|at| publish(&feed, name(&format!("n{at}"))));
     let mut reader = feed.reader(&Filter { names: vec!["n4".parse().unwrap()], ..Filter::default() });
     reader.seek(3);
@@ -100,9 +100,25 @@ async fn a_reader_notices_older_events_and_a_restart() {
     assert_eq!(reader.read(100), Err(Gone { first: 50, replaced: true }));
 }
 
+#[tokio::test(start_paused = true)]
+async fn m4_a_crowd_gets_a_lone_event_at_once_and_further_ones_together() {
+    let feed = Feed::of_events(100, usize::MAX);
+    let watch = |name: &str| feed.reader(&Filter { names: vec![name.parse().unwrap()], ..Filter::default() });
+    let (mut crowd, mut alone) = ((0..1_000).map(|_| watch("popular")).collect::<Vec<_>>(), watch("other"));
+    for (reader, key, pause_ms) in [(&mut crowd[0], "popular", 50), (&mut alone, "other", 5)] {
+        publish(&feed, name(key));
+        assert!(is_woken(reader));
+        assert_eq!(reader.read(100).unwrap().len(), 1);
+        let began = tokio::time::Instant::now();
+        (0..3).for_each(|_| publish(&feed, name(key)));
+        reader.changed().await;
+        assert_eq!((began.elapsed().as_millis(), reader.read(100).unwrap().len()), (pause_ms, 3));
+    }
+}
+
 #[test]
 fn a_history_of_large_metas_is_short() {
-    let feed = Feed::of_events(50_000);
+    let feed = Feed::of_events(usize::MAX, 30 << 20);
     let meta = |at: usize| format!("{{\"k\":\"{at:016000}\"}}").parse::<Meta>().unwrap();
     let holder = Holder::Owner("n".parse().unwrap(), "o".parse().unwrap());
     let large = about(holder, meta(1));
@@ -110,5 +126,5 @@ fn a_history_of_large_metas_is_short() {
         feed.append([large.clone()]);
     }
     let (first, next) = feed.bounds();
-    assert!((next - first) * 16_000 < 300 << 20, "{} events of 16 KB", next - first);
+    assert!((next - first) * 16_000 < 30 << 20, "{} events of 16 KB", next - first);
 }

@@ -10,7 +10,8 @@ use crate::golden::{Golden, variants};
 fn the_handshake_has_its_golden_bytes() {
     let mut golden = Golden::new("net/protocol", "PROTOCOL_VERSION", PROTOCOL_VERSION);
     let from = NodeIdentity { cluster: "blue".into(), node: 1, run: 300, policy: "oldest".into() };
-    let info = NodeInfo { disk: 400, start: Some(500), http: "http://h:1".into(), peer: "h:2".into() };
+    let info =
+        NodeInfo { disk: 400, start: Some(500), http: "http://h:1".into(), peer: "h:2".into(), memory: Some(600) };
     let mut hello = Hello::new(from, 2, Purpose::Sync, info.clone());
     (hello.known_start, hello.proof) = (Some(600), Some([8; 32]));
     golden.parts(vec![("Hello", hello)]);

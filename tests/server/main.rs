@@ -38,6 +38,8 @@ mod lock_guard;
 #[cfg(target_os = "linux")]
 mod lock_recipes;
 mod membership;
+#[cfg(target_os = "linux")]
+mod memory;
 mod messages;
 mod metrics;
 mod nodes;

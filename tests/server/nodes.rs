@@ -61,7 +61,9 @@ impl Answer {
 /// Sends one request over a new connection. An error means that no answer came.
 pub fn http(port: u16, method: &str, path: &str, body: &str) -> std::io::Result<Answer> {
     let mut stream = TcpStream::connect(("127.0.0.1", port))?;
-    stream.set_read_timeout(Some(Duration::from_secs(10)))?;
+    // The node has the time that the call gives it, and ten seconds more.
+    let given = path.split_once("timeout_ms=").and_then(|(_, rest)| rest.split('&').next()?.parse().ok());
+    stream.set_read_timeout(Some(Duration::from_millis(10_000 + given.unwrap_or(0))))?;
     let length = body.len();
     write!(
         stream,

@@ -174,8 +174,8 @@ impl Cluster {
             false => format!("--join={}", others.join(",")),
         };
         let (member, ip, peer) = (node.member(), node.machine.ip(), node.peer_address());
-        let flags =
-            format!("node --id={member} --http={ip}:7401 --peer={peer} --data=/data --found-after-ms=0 {entry}");
+        let flags = format!("node --id={member} --http={ip}:7401 --peer={peer} --data=/data {entry}");
+        let flags = format!("{flags} --found-after-ms=0 --memory=1GiB");
         let args = Flags::parse_from(flags.split(' ')).serve;
         let join = args.join.clone();
         let mut config = Config::try_from(args).unwrap();

@@ -20,15 +20,16 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("server/registry", &[]),
     ("server/cluster", &["registry"]),
     ("server/messages", &["registry"]),
-    ("server/feed", &[]),
+    ("server/budget", &[]),
+    ("server/feed", &["budget"]),
     ("server/log_queue", &[]),
     ("server/panics", &["log_queue"]),
     ("server/live_page", &[]),
     ("server/metrics", &["cluster", "log_queue"]),
     ("server/world", &["panics"]),
     ("server/net", &["panics", "world"]),
-    ("server/gossip", &["registry", "cluster", "feed", "net", "panics", "world"]),
-    ("server/raft", &["registry", "cluster", "feed", "metrics", "net", "panics", "world"]),
+    ("server/gossip", &["budget", "registry", "cluster", "feed", "net", "panics", "world"]),
+    ("server/raft", &["budget", "registry", "cluster", "feed", "metrics", "net", "panics", "world"]),
     ("server/delivery", &["registry", "messages", "net"]),
     ("server/service", &["registry", "messages", "cluster", "metrics"]),
     ("server/http", &["registry", "messages", "cluster", "service", "metrics", "panics", "live_page", "world"]),
@@ -36,7 +37,7 @@ const LAYERS: &[(&str, &[&str])] = &[
         "server/node",
         &[
             "registry", "messages", "cluster", "feed", "metrics", "net", "gossip", "raft", "delivery", "service",
-            "http", "panics", "world",
+            "http", "panics", "world", "budget",
         ],
     ),
     ("web/bundle", &[]),
@@ -55,7 +56,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("referee/systems", &["checker", "run", "formats", "report"]),
 ];
 /// The crates whose files are one layer.
-const FLAT: &[&str] = &["client", "cli", "main"];
+const FLAT: &[&str] = &["client", "cli", "main", "patches"];
 
 /// What files may not use, by the beginning of their path below `src`.
 const FORBIDDEN_WORDS: &[(&str, &[&str], &str)] = &[

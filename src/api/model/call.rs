@@ -86,6 +86,8 @@ pub enum FailureReason {
     NotLeader { leader: Option<NodeId> },
     /// A bug, or a failing node.
     Internal(String),
+    /// The command would add data, and the registry has used its share of memory.
+    Full,
 }
 
 impl FailureReason {

@@ -26,6 +26,7 @@ pub struct ClusterStatus {
     pub cp: CpStatus,
     pub ap: ApStatus,
     pub disk: DiskStatus,
+    pub memory: MemoryStatus,
     pub nodes: Vec<NodeStatus>,
     pub rejected: RejectedStatus,
 }
@@ -74,6 +75,40 @@ pub struct DiskStatus {
     pub sync_ms_max: Option<f64>,
     pub free_bytes: u64,
     pub total_bytes: u64,
+}
+
+/// The node's memory budget, and its shares.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct MemoryStatus {
+    /// The node's `--memory`.
+    pub budget_bytes: u64,
+    /// Entries and leases. At the limit, commands that add data get `registry_full`. The limit
+    /// follows the smallest budget of any member.
+    pub cp_table: MemoryShare,
+    pub ap_table: MemoryShare,
+    /// The events from which a watch can resume. At the limit, the oldest are dropped.
+    pub cp_events: MemoryShare,
+    pub ap_events: MemoryShare,
+    /// The latest changes, for peers that lag. At the limit, the oldest are dropped.
+    pub cp_log: MemoryShare,
+    pub ap_log: MemoryShare,
+}
+
+/// One share of a node's memory budget.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct MemoryShare {
+    /// An estimate from the number and the lengths of the items.
+    pub used_bytes: u64,
+    pub limit_bytes: u64,
+}
+
+impl MemoryShare {
+    /// Returns whether the share is used up.
+    pub fn is_full(&self) -> bool {
+        self.used_bytes >= self.limit_bytes
+    }
 }
 
 /// One node of the cluster.

@@ -5,7 +5,6 @@ use std::borrow::Cow;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use serde_json::value::RawValue;
 
 use super::body::{self, EntryBody};
 use super::cluster::ConflictBody;
@@ -85,16 +84,6 @@ pub struct PositionBody {
 pub fn message(message: &WatchMessage) -> Vec<u8> {
     let position = message.position.as_ref();
     sse::event(event_name(&message.event), position, &DataBody::of(&message.event, position))
-}
-
-/// Writes the `data:` of a change.
-pub fn change_json(set: &ChangeSet) -> Arc<RawValue> {
-    serde_json::value::to_raw_value(&ChangesBody::from(set)).expect("a body has texts and numbers only").into()
-}
-
-/// Writes a change whose `data:` is this JSON.
-pub fn change_message(data: &RawValue, position: Option<&Position>) -> Vec<u8> {
-    sse::event("change", position, data)
 }
 
 /// Writes the `data:` of a message alone.

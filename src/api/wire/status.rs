@@ -30,6 +30,7 @@ pub enum Code {
     ChangeUnderWay,
     RevisionCompacted,
     Unsure,
+    Full,
     // Rejections before the request reached the registry.
     Malformed,
     Unauthorized,
@@ -155,6 +156,7 @@ pub static CODE_TABLE: &[CodeRow] = {
             "The history no longer goes back to that revision.",
         ),
         row(Unsure, "unsure", Deferral, 503, None, "This node is not sure that it knows all live entries."),
+        row(Full, "registry_full", Deferral, 507, None, "The registry has used its share of memory."),
         row(Malformed, "malformed", Rejection, 400, None, "The request is malformed."),
         row(Unauthorized, "unauthorized", Rejection, 401, None, "This server requires a valid token."),
         row(Forbidden, "forbidden", Rejection, 403, None, "Your credential does not allow this."),
@@ -281,6 +283,7 @@ pub(super) fn code_refusal(code: Code, current: Option<Entry>) -> Result<Option<
         | Code::ChangeUnderWay
         | Code::RevisionCompacted
         | Code::Unsure
+        | Code::Full
         | Code::Unauthorized
         | Code::Forbidden
         | Code::ForeignOrigin

@@ -26,6 +26,7 @@ use super::flaws::{FlawInjector, GossipFlaws};
 use super::garbage::GarbageCollector;
 use super::leases::{LeaseHandler, LeaseView, OwnDeadlines};
 use super::message::{Envelope, Message, Relay};
+use super::operation_log::OperationLog;
 use super::replica::Replica;
 use super::revision::{self, EventPosition};
 use super::sync::{Exchange, PullProgress, SyncHandler};
@@ -52,8 +53,9 @@ pub struct CoreConfig {
     /// False if clients reach this node only after [`Core::open_to_clients`].
     pub is_open_to_clients: bool,
     pub policy: RankPolicy,
-    /// The maximum number of operations that are kept for lagging peers.
+    /// The most operations that are kept for lagging peers, and their bytes.
     pub kept_operations: usize,
+    pub kept_bytes: usize,
     /// The approximate size limit of an answer to a pull, in bytes.
     pub page_bytes: usize,
     pub seed: u64,
@@ -102,9 +104,10 @@ impl Core {
             progress_ms: 0,
             is_over: peers.is_empty() && !is_joining,
         };
+        let log = OperationLog::new(config.kept_operations, config.kept_bytes);
         Self {
             flaws,
-            replica: Replica::new(run, visibility, config.kept_operations, clock),
+            replica: Replica::new(run, visibility, log, clock),
             contacts: PeerContacts::new(run, &peers, removed, seed, now),
             exchange: Exchange::new(config.page_bytes),
             leases: OwnDeadlines::default(),
@@ -183,6 +186,7 @@ impl Core {
         if let Some((from, progress)) = self.sync(now).merge_some(effects) {
             self.after_pull(from, progress, now, effects);
         }
+        self.replica.log.expire(now.ms);
         self.acknowledged.forget_old(&mut self.replica.map.records, now);
         if let Some(began_ms) = self.startup.began_ms {
             self.startup.is_over |= now.ms >= began_ms.max(self.startup.progress_ms) + START_TIMEOUT_MS
@@ -331,6 +335,11 @@ impl Core {
     /// Returns an operation that was applied here, if it is kept.
     pub fn kept_operation(&self, id: OpId) -> Option<&Operation> {
         self.replica.log.get(id)
+    }
+
+    /// Returns the bytes of the operations that are kept.
+    pub fn kept_bytes(&self) -> usize {
+        self.replica.log.bytes()
     }
 
     /// Returns the latest stamp that this node has issued or seen.

@@ -19,13 +19,11 @@ use super::message::BATCH_BYTES_MAX;
 use super::registry::GossipRegistry;
 use super::runtime::GossipRuntime;
 use super::tasks;
+use crate::budget::{Budget, MemoryUsed};
+use crate::feed::Feed;
 use crate::net::links::Links;
 use crate::world::World;
 
-/// More than one side makes during a partition of minutes.
-const KEPT_OPERATIONS: usize = 200_000;
-/// Events that are kept for watchers, at most: about 40 MB.
-const WATCH_HISTORY: usize = 50_000;
 const WATCH_PROGRESS: Duration = Duration::from_secs(15);
 /// A stopping node waits for so long until its peers have its operations.
 const CONFIRM_TIMEOUT: Duration = Duration::from_millis(500);
@@ -46,11 +44,13 @@ pub struct GossipConfig {
     /// Picks the peers for anti-entropy, and those that relay.
     pub seed: u64,
     pub world: World,
-    /// Operations that are kept for peers that lag. One that lags more gets the state.
+    pub budget: Budget,
+    /// The most operations for peers that lag, beside the limit of the budget. One that lags more
+    /// gets the state.
     pub kept_operations: usize,
     /// The bytes at which a page of operations or of the state ends.
     pub page_bytes: usize,
-    /// Events that are kept for watchers, at most. A watcher that falls behind further is cut off.
+    /// The most events for watchers, beside the limit of the budget.
     pub watch_history: usize,
     /// How often a watcher gets its position though nothing changes.
     pub watch_progress: Duration,
@@ -69,9 +69,10 @@ impl GossipConfig {
             data_dir,
             seed: node,
             world: World::system(),
-            kept_operations: KEPT_OPERATIONS,
+            budget: Budget::default(),
+            kept_operations: usize::MAX,
             page_bytes: BATCH_BYTES_MAX,
-            watch_history: WATCH_HISTORY,
+            watch_history: usize::MAX,
             watch_progress: WATCH_PROGRESS,
             flaws: GossipFlaws::default(),
         }
@@ -119,15 +120,17 @@ async fn start_parts(config: GossipConfig, links: Links) -> Result<GossipNode, G
         is_open_to_clients: config.is_open_to_clients,
         policy,
         kept_operations: config.kept_operations,
+        kept_bytes: config.budget.history(),
         page_bytes: config.page_bytes,
         seed: config.seed,
         flaws: config.flaws,
     };
     let core = Core::new(core, hlc, Now { ms: 0, wall_ms });
-    let runtime = GossipRuntime::new(core, mark, config.world, config.watch_history, config.watch_progress);
+    let feed = Feed::of_events(config.watch_history, config.budget.history());
+    let runtime = GossipRuntime::new(core, mark, config.world, feed, config.watch_progress);
     let runtime = Arc::new(runtime);
     let tasks = tasks::spawn(&runtime, &peers, &links);
-    let registry = Arc::new(GossipRegistry { runtime: Arc::clone(&runtime) });
+    let registry = Arc::new(GossipRegistry { runtime: Arc::clone(&runtime), budget: config.budget });
     Ok(GossipNode { registry, runtime, links, tasks })
 }
 
@@ -139,6 +142,11 @@ impl GossipNode {
 
     pub fn status(&self) -> ApStatus {
         self.runtime.view().status(self.runtime.now())
+    }
+
+    pub fn memory_used(&self) -> MemoryUsed {
+        let core = self.runtime.view();
+        MemoryUsed { table: core.map().bytes(), events: self.runtime.feed.weight(), log: core.kept_bytes() }
     }
 
     /// Returns the state of each other member, as this node sees it.

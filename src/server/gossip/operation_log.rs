@@ -5,10 +5,10 @@ use std::collections::{BTreeMap, VecDeque};
 
 use super::crdt::operation::Operation;
 use super::crdt::version_vector::{OpId, Run, VersionVector};
+use crate::budget::{AGELESS_BYTES, HistoryAge};
 
-/// Bytes of all operations in memory, at most; and about how many each takes beside its texts.
-const BYTES_MAX: usize = 64 << 20;
-const OPERATION_BYTES: usize = 150;
+/// About how many bytes an operation takes in memory beside its texts.
+const OPERATION_BYTES: usize = 300;
 /// Early operations, and their bytes, at most. Anti-entropy brings again what is dropped.
 const EARLY_LEN_MAX: usize = 16_384;
 const EARLY_BYTES_MAX: usize = 16 << 20;
@@ -20,8 +20,12 @@ pub struct OperationLog {
     runs: BTreeMap<Run, RunLog>,
     /// The order in which the operations arrived.
     order: VecDeque<Run>,
+    /// How many operations were dropped so far.
+    dropped: u64,
+    age: HistoryAge,
     len_max: usize,
     bytes: usize,
+    bytes_max: usize,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -47,9 +51,13 @@ impl RunLog {
 }
 
 impl OperationLog {
-    /// Returns a log of at most so many operations.
-    pub fn new(len_max: usize) -> Self {
-        Self { len_max, ..Self::default() }
+    /// Returns a log of at most so many operations and bytes.
+    pub fn new(len_max: usize, bytes_max: usize) -> Self {
+        Self { len_max, bytes_max, ..Self::default() }
+    }
+
+    pub fn bytes(&self) -> usize {
+        self.bytes
     }
 
     /// Keeps an operation that was just applied.
@@ -63,12 +71,23 @@ impl OperationLog {
         self.bytes += bytes(&operation);
         log.operations.push_back(Box::new(operation));
         self.order.push_back(id.run);
-        while (self.order.len() > self.len_max || self.bytes > BYTES_MAX)
+        self.drop_while(|log| log.order.len() > log.len_max || log.bytes > log.bytes_max);
+    }
+
+    /// Drops the operations that are too old.
+    pub fn expire(&mut self, now_ms: u64) {
+        let first_young = self.age.first_young(now_ms, self.dropped + self.order.len() as u64);
+        self.drop_while(|log| log.dropped < first_young && log.bytes > AGELESS_BYTES);
+    }
+
+    fn drop_while(&mut self, has_too_many: impl Fn(&Self) -> bool) {
+        while has_too_many(self)
             && let Some(run) = self.order.pop_front()
             && let Some(log) = self.runs.get_mut(&run)
             && let Some(oldest) = log.operations.pop_front()
         {
             self.bytes -= bytes(&oldest);
+            self.dropped += 1;
             log.first += 1;
             if log.operations.is_empty() {
                 self.runs.remove(&run);
@@ -158,7 +177,7 @@ mod tests {
 
     #[test]
     fn the_log_is_bounded_by_bytes_and_keeps_nothing_of_an_old_run() {
-        let mut log = OperationLog::new(200_000);
+        let mut log = OperationLog::new(200_000, 64 << 20);
         let id = |number| OpId { run: Run { node: 1, bits: u64::from(number > 1_000) }, number };
         let meta = format!("{{\"k\":\"{}\"}}", "x".repeat(16_000)).parse::<quorate_api::Meta>().unwrap();
         for number in 1..=6_000 {
@@ -166,7 +185,7 @@ mod tests {
             log.push(Operation::SetMeta { grant: id(1), change });
         }
         assert!(log.get(id(1)).is_none() && log.get(id(1_001)).is_none() && log.get(id(6_000)).is_some());
-        assert!(log.bytes <= BYTES_MAX);
+        assert!(log.bytes <= log.bytes_max);
         assert_eq!(log.runs.len(), 1);
     }
 }

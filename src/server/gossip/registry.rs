@@ -19,8 +19,10 @@ use super::effects::Executed;
 use super::revision::RevisionParts;
 use super::runtime::GossipRuntime;
 use super::watch;
+use crate::budget::Budget;
 use crate::registry::{
     CommandFailure, CommandOptions, KeepAlive, QueryFailure, QueryOptions, Registry, WatchFailure, WatchStream,
+    adds_data,
 };
 
 /// An answer has this long to reach the caller before the deadline.
@@ -33,6 +35,7 @@ const LEASE_TIMEOUT: Duration = Duration::from_millis(200);
 /// The `ap` registry of one node.
 pub struct GossipRegistry {
     pub runtime: Arc<GossipRuntime>,
+    pub budget: Budget,
 }
 
 #[async_trait]
@@ -43,6 +46,7 @@ impl Registry for GossipRegistry {
 
     async fn execute(&self, action: Action, call: &CommandOptions) -> Result<Reply<Outcome>, CommandFailure> {
         self.await_leases(action.lease_bound_to(), call.deadline).await;
+        self.check_room(std::slice::from_ref(&action))?;
         // In slices, so that other callers get the lock in between.
         while let Action::CreateLease { lease: Some(lease), credential, .. } = &action
             && self.command(|core, now| core.lease_handler(now).clear_for_reuse(lease, credential.as_ref()))?
@@ -62,6 +66,7 @@ impl Registry for GossipRegistry {
     }
 
     async fn batch(&self, actions: Vec<Action>, call: &CommandOptions) -> Result<Reply<Vec<Outcome>>, CommandFailure> {
+        self.check_room(&actions)?;
         let (operations, time, mut reply) = self.command(|core, now| {
             let executed = actions.iter().map(|action| core.execute(call.by.as_ref(), action, now));
             let executed = executed.map(|Executed { outcome, operation }| (operation, outcome));
@@ -131,6 +136,19 @@ impl Registry for GossipRegistry {
 }
 
 impl GossipRegistry {
+    /// Refuses commands if one of them adds data to a full map. What peers send is never refused
+    /// (protocol M3).
+    fn check_room(&self, actions: &[Action]) -> Result<(), CommandFailure> {
+        let core = self.runtime.view();
+        let map = core.map();
+        let has_lease = |lease: &LeaseId| !map.timers.of(lease).is_empty();
+        let adds = |action| adds_data(action, |holder| map.grants.entry(holder), has_lease);
+        if map.bytes() >= self.budget.table() && actions.iter().any(adds) {
+            return Err(CommandFailure::NotApplied(FailureReason::Full));
+        }
+        Ok(())
+    }
+
     fn command<T>(&self, work: impl FnOnce(&mut Core, Now) -> T) -> Result<T, CommandFailure> {
         self.runtime.step(|core, now, _| match core.is_serving() {
             true => Ok(work(core, now)),

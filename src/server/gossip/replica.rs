@@ -33,17 +33,10 @@ pub struct Replica {
 }
 
 impl Replica {
-    pub fn new(run: Run, visibility: Visibility, kept_operations: usize, clock: HybridClock) -> Self {
+    pub fn new(run: Run, visibility: Visibility, log: OperationLog, clock: HybridClock) -> Self {
         let mut map = ReplicatedMap::new(visibility);
         map.hide_timers(run, 0);
-        Self {
-            run,
-            map,
-            log: OperationLog::new(kept_operations),
-            clock,
-            early: EarlyOperations::default(),
-            events: EventQueue::default(),
-        }
+        Self { run, map, log, clock, early: EarlyOperations::default(), events: EventQueue::default() }
     }
 
     /// Panics if a rule that is listed above the type is broken. The map is visited only if it has

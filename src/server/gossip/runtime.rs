@@ -74,7 +74,7 @@ impl Drop for PeerConnections {
 }
 
 impl GossipRuntime {
-    pub fn new(core: Core, mark: ClockMark, world: World, watch_history: usize, progress_every: Duration) -> Self {
+    pub fn new(core: Core, mark: ClockMark, world: World, feed: Feed<ChangeSet>, progress_every: Duration) -> Self {
         let durable = AtomicU64::new(mark.durable());
         Self {
             core: RwLock::new(core),
@@ -84,7 +84,7 @@ impl GossipRuntime {
             unfinished: Notify::new(),
             waiters: OperationWaiters::default(),
             confirmed: Notify::new(),
-            feed: Feed::of_events(watch_history),
+            feed,
             progress_every,
             is_stopped: watch::Sender::new(false),
             quorum_reads: Questions::new(world.random()),

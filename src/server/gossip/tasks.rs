@@ -111,5 +111,6 @@ async fn tick_for_ever(runtime: Arc<GossipRuntime>) {
             core.last_stamp()
         });
         runtime.keep_mark_ahead(time);
+        runtime.feed.expire(runtime.now().ms);
     }
 }

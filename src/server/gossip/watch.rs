@@ -104,10 +104,8 @@ fn resume(runtime: &GossipRuntime, core: &Core, filter: &Filter, revision: &Revi
     }
     // The revision of an entry says all about its name: a watcher of that name alone has missed
     // nothing while the name shows that entry.
-    let [name] = &filter.names[..] else { return None };
-    let is_alone = *filter == Filter { names: vec![name.clone()], ..Filter::default() };
-    let entry = core.map().grants.names().get(name)?.counted_entry()?;
-    (is_alone && entry.revision == *revision).then_some(end)
+    let entry = core.map().grants.names().get(filter.only_name()?)?.counted_entry()?;
+    (entry.revision == *revision).then_some(end)
 }
 
 impl GossipWatch {

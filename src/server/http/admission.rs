@@ -18,9 +18,6 @@ use super::HttpState;
 use super::rejection::Rejection;
 use crate::service::{Principal, Usage};
 
-/// The default limit for bytes of bodies that a node holds at once.
-pub const BODY_BYTES_MAX_DEFAULT: usize = 256 << 20;
-
 const LOOPBACK: [&str; 3] = ["localhost", "127.0.0.1", "[::1]"];
 const EXPOSED_HEADERS: &str = "ETag, Retry-After, Location, Quorate-Mode, Quorate-Node, Quorate-Revision, \
                                Quorate-Peers, Quorate-Acks, Quorate-Staleness-Ms";

@@ -2,7 +2,7 @@
 
 use axum::body::{Body, Bytes};
 use axum::http::Method;
-use quorate_api::{Action, BATCH_LEN_MAX, BatchBody, BatchResultsBody, META_LEN_MAX, batch};
+use quorate_api::{Action, BATCH_LEN_MAX, BatchBody, BatchResultsBody, Code, META_LEN_MAX, batch};
 
 use super::admission::Resource;
 use super::params::WRITE_OPTIONS;
@@ -24,7 +24,7 @@ pub fn routes() -> Vec<Route> {
             .params(WRITE_OPTIONS)
             .body::<BatchBody>()
             .answer::<BatchResultsBody>(200, "One status for each command, in their order.")
-            .command_problems(&[FAILURES]),
+            .command_problems(&[FAILURES, &[Code::Full]]),
     ]
 }
 

@@ -60,7 +60,7 @@ pub fn routes() -> Vec<Route> {
             .optional_body::<JoinBody>()
             .entry(201, MEMBERSHIP, "A new membership.")
             .entry(200, MEMBERSHIP, "It had joined already.")
-            .command_problems(&[FAILURES, LEASE_REFUSALS]),
+            .command_problems(&[FAILURES, LEASE_REFUSALS, &[Code::Full]]),
         Route::new(Method::DELETE, "/groups/{group}/members/{member}", |request, body| Box::pin(leave(request, body)))
             .named("groups", "leave", "Ends a membership.")
             .description("With a token, ends only that membership. Without a token, ends the current one.")

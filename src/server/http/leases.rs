@@ -47,7 +47,7 @@ pub fn routes() -> Vec<Route> {
             .body::<CreateLeaseBody>()
             .answer::<LeaseBody>(201, "A new lease.")
             .answer::<LeaseBody>(200, "The lease already existed, and was kept alive.")
-            .command_problems(&[FAILURES, LEASE_REFUSALS, &[Code::LeaseTaken]]),
+            .command_problems(&[FAILURES, LEASE_REFUSALS, &[Code::LeaseTaken, Code::Full]]),
         Route::new(Method::GET, "/leases/{id}", |request, _| Box::pin(status(request)))
             .named("leases", "lease_status", "Returns a live lease, with a page of its names and members.")
             .params(&[LEASE, LIMIT, AFTER, TIMEOUT, MIN_REVISION, FORWARD])

@@ -2,7 +2,8 @@
 
 use axum::body::Body;
 use axum::http::Method;
-use futures_util::stream::{self, Stream};
+use bytes::Bytes;
+use futures_util::stream::{self, Stream, StreamExt};
 use quorate_api::{
     Certainty, Code, GapBody, InboxMessage, InboxMessageBody, MESSAGE_LEN_MAX, MessageBody, Recipient, Refusal,
     SentBody, portable_json, sse, write,
@@ -82,7 +83,7 @@ async fn inbox(request: &HttpRequest<'_>) -> HandlerResult {
     let owner = request.segment(&OWNER)?;
     let permit = request.context.streams.acquire(StreamKind::Inbox)?;
     let inbox = request.service().open_inbox(request.caller, request.mode, &owner)?;
-    Ok(request.event_stream(permit, events(inbox)))
+    Ok(request.event_stream(permit, events(inbox).map(Bytes::from)))
 }
 
 fn events(inbox: InboxReader) -> impl Stream<Item = Vec<u8>> + Send {

@@ -45,7 +45,6 @@ use axum::body::Bytes;
 use axum::http::HeaderValue;
 use quorate_api::{Mode, NodeId};
 
-pub use self::admission::BODY_BYTES_MAX_DEFAULT;
 use self::admission::{Limits, Streams};
 pub use self::messages::message_body;
 use self::page::LivePage;

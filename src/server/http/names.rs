@@ -47,7 +47,7 @@ pub fn routes() -> Vec<Route> {
             .body::<RegisterBody>()
             .entry(201, NAME_ENTRY, "A new grant.")
             .entry(200, NAME_ENTRY, "The same owner and lease held it already.")
-            .command_problems(&[FAILURES, LEASE_REFUSALS, CONDITION_REFUSALS]),
+            .command_problems(&[FAILURES, LEASE_REFUSALS, CONDITION_REFUSALS, &[Code::Full]]),
         Route::new(Method::DELETE, "/names/{name}", |request, body| Box::pin(unregister(request, body)))
             .named("names", "unregister", "Ends a registration.")
             .description("With a token, ends only that grant. Without a token, ends the current one.")

@@ -3,6 +3,7 @@
 use std::convert::Infallible;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::task::{Poll, ready};
 use std::time::Duration;
 
 use axum::body::{Body, Bytes};
@@ -35,6 +36,8 @@ const STALENESS_MS: HeaderName = HeaderName::from_static(header::STALENESS_MS);
 /// Without this header, nginx holds events back until its buffer is full.
 const PROXY_BUFFERING: HeaderName = HeaderName::from_static("x-accel-buffering");
 
+/// The bytes of events after which no more are added to one write.
+const GATHERED_LEN_MAX: usize = 16 * 1024;
 /// The time for a body that nobody has read to arrive, so that its connection can be used again.
 const DISCARD_TIMEOUT: Duration = Duration::from_millis(100);
 /// The longest silence of a stream, so that both sides notice when the other one is gone.
@@ -160,10 +163,10 @@ impl HttpRequest<'_> {
     pub fn event_stream(
         &self,
         permit: StreamPermit,
-        events: impl Stream<Item = Vec<u8>> + Send + 'static,
+        events: impl Stream<Item = Bytes> + Send + 'static,
     ) -> Response<Body> {
         let probe = Arc::new(Notify::new());
-        let events: Pin<Box<dyn Stream<Item = Vec<u8>> + Send>> = Box::pin(events);
+        let events: Pin<Box<dyn Stream<Item = Bytes> + Send>> = Box::pin(gather(events));
         let state = (permit, events, probe.clone(), HEARTBEAT);
         let chunks = stream::unfold(state, |(mut permit, mut events, probe, silence)| async move {
             let (comment, longer) = (Bytes::from_static(COMMENT), HEARTBEAT.min(silence * 2));
@@ -171,7 +174,7 @@ impl HttpRequest<'_> {
                 biased;
                 () = permit.ended() => return None,
                 event = timeout(silence, events.next()) => match event {
-                    Ok(event) => (Bytes::from(event?), silence),
+                    Ok(event) => (event?, silence),
                     Err(_) => (comment, longer),
                 },
                 () = probe.notified() => (comment, PROBE_PAUSE),
@@ -181,6 +184,24 @@ impl HttpRequest<'_> {
         let chunks = stream::once(async { Bytes::from_static(PREAMBLE) }).chain(chunks);
         self.stream("text/event-stream", Body::from_stream(chunks.map(Ok::<_, Infallible>)), probe)
     }
+}
+
+/// Joins the events that are ready, so that they cost one write. Never waits for another event.
+fn gather(events: impl Stream<Item = Bytes>) -> impl Stream<Item = Bytes> {
+    let mut events = Box::pin(events.fuse());
+    stream::poll_fn(move |context| {
+        let Some(first) = ready!(events.poll_next_unpin(context)) else { return Poll::Ready(None) };
+        let mut joined = Vec::new();
+        while first.len().max(joined.len()) < GATHERED_LEN_MAX
+            && let Poll::Ready(Some(next)) = events.poll_next_unpin(context)
+        {
+            if joined.is_empty() {
+                joined.extend_from_slice(&first);
+            }
+            joined.extend_from_slice(&next);
+        }
+        Poll::Ready(Some(if joined.is_empty() { first } else { joined.into() }))
+    })
 }
 
 pub(super) fn no_such_route(head: &Parts) -> Response<Body> {
@@ -304,6 +325,7 @@ impl HttpRequest<'_> {
             | FailureReason::NoQuorum
             | FailureReason::Starting
             | FailureReason::Overloaded
+            | FailureReason::Full
             | FailureReason::Timeout => {}
         }
         let leader_http = leader.and_then(|leader| self.url_of(leader));
@@ -357,6 +379,7 @@ fn reason_code(reason: &FailureReason) -> Code {
         FailureReason::Starting => Code::Starting,
         FailureReason::Behind { .. } => Code::Behind,
         FailureReason::Overloaded => Code::Overloaded,
+        FailureReason::Full => Code::Full,
         FailureReason::Timeout => Code::Timeout,
         FailureReason::NotLeader { .. } => Code::NotLeader,
         FailureReason::Internal(_) => Code::Internal,
@@ -402,6 +425,20 @@ pub(super) fn node_failure(reason: &FailureReason) -> Response<Body> {
 fn detail(reason: &FailureReason) -> Option<&str> {
     match reason {
         FailureReason::Internal(what) => Some(what),
+        FailureReason::Full => Some("delete entries, or give every server more --memory"),
         _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn events_that_are_ready_go_into_one_write_and_none_is_waited_for() {
+        let events = stream::iter(["a", "b", "c"].map(Bytes::from)).chain(stream::pending());
+        assert_eq!(Box::pin(gather(events)).next().now_or_never(), Some(Some(Bytes::from("abc"))));
+        let endless = Box::pin(gather(stream::repeat(Bytes::from("a")))).next().now_or_never();
+        assert_eq!(endless.flatten().map(|chunk| chunk.len()), Some(GATHERED_LEN_MAX));
     }
 }

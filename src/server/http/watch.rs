@@ -4,11 +4,11 @@ use std::str::FromStr;
 use std::sync::{Arc, Mutex};
 
 use axum::http::Method;
+use bytes::Bytes;
 use futures_util::stream::{self, Stream};
 use quorate_api::{
     ChangeSet, Code, Filter, IdentError, Position, WatchEvent, WatchFrom, WatchMessage, WatchRequest, event,
 };
-use serde_json::value::RawValue;
 
 use super::admission::StreamKind;
 use super::openapi::WatchEventSchema;
@@ -128,54 +128,58 @@ fn last_event_id(request: &HttpRequest) -> Result<Option<Position>, Rejection> {
 ///
 /// If the caller wants the state, there is a `state` event before `synced` even if nothing is
 /// registered: some callers wait for it.
-fn events(messages: VisibleWatch, wants_state: bool, changes: Arc<ChangeCache>) -> impl Stream<Item = Vec<u8>> + Send {
+fn events(messages: VisibleWatch, wants_state: bool, changes: Arc<ChangeCache>) -> impl Stream<Item = Bytes> + Send {
     stream::unfold(Some((messages, wants_state, changes)), |state| async move {
         let (mut messages, mut wants_state, changes) = state?;
         let message = messages.next().await?;
-        let mut sent = match &message.event {
-            WatchEvent::Change(set) => event::change_message(&changes.json(set), message.position.as_ref()),
-            _ => event::message(&message),
-        };
+        let mut sent = changes.encode(&message);
         if wants_state && message.event == WatchEvent::Synced {
             let empty = WatchMessage { event: WatchEvent::State(Vec::new()), position: None };
-            sent.splice(0..0, event::message(&empty));
+            sent = [&event::message(&empty), &sent[..]].concat().into();
         }
         wants_state &= !matches!(message.event, WatchEvent::State(_) | WatchEvent::Synced);
         Some((sent, (message.event != WatchEvent::Overflow).then_some((messages, wants_state, changes))))
     })
 }
 
-/// The JSON of the latest changes, so that a thousand watchers of everything do not each write it.
+/// The latest changes as they are sent, so that a thousand watchers do not each write them.
 pub(super) struct ChangeCache {
-    /// A change set has one slot, by its address.
-    slots: [Mutex<Option<EncodedChange>>; 256],
+    /// A change set has one slot, by its address. Addresses have strides, so the length is a prime.
+    slots: [Mutex<Option<EncodedChange>>; 509],
 }
 
-type EncodedChange = (Arc<ChangeSet>, Arc<RawValue>);
+struct EncodedChange {
+    set: Arc<ChangeSet>,
+    position: Option<Position>,
+    bytes: Bytes,
+}
 
-/// Longer JSON is not kept. All slots together take at most 4 MiB.
-const CACHED_JSON_LEN_MAX: usize = 16 * 1024;
+/// Longer events are not kept. All slots together take at most 4 MiB.
+const CACHED_LEN_MAX: usize = 8 * 1024;
 
 impl ChangeCache {
     pub fn new() -> Self {
-        Self { slots: [const { Mutex::new(None) }; 256] }
+        Self { slots: [const { Mutex::new(None) }; _] }
     }
 
-    fn json(&self, set: &Arc<ChangeSet>) -> Arc<RawValue> {
-        // No other watcher has a set that was made for one filter.
-        if Arc::strong_count(set) == 1 {
-            return event::change_json(set);
+    fn encode(&self, message: &WatchMessage) -> Bytes {
+        let set = match &message.event {
+            // No other watcher has a set that was made for one filter.
+            WatchEvent::Change(set) if Arc::strong_count(set) > 1 => set,
+            _ => return event::message(message).into(),
+        };
+        let mut slot = self.slots[Arc::as_ptr(set).addr() % self.slots.len()].lock().expect("no panic while held");
+        if let Some(cached) = &*slot
+            && Arc::ptr_eq(&cached.set, set)
+            && cached.position == message.position
+        {
+            return cached.bytes.clone();
         }
-        let slot = Arc::as_ptr(set).addr() / 16 % self.slots.len();
-        let mut slot = self.slots[slot].lock().expect("no panic while held");
-        if let Some((_, json)) = slot.as_ref().filter(|(cached, _)| Arc::ptr_eq(cached, set)) {
-            return Arc::clone(json);
+        let bytes = Bytes::from(event::message(message));
+        if bytes.len() <= CACHED_LEN_MAX {
+            *slot = Some(EncodedChange { set: set.clone(), position: message.position.clone(), bytes: bytes.clone() });
         }
-        let json = event::change_json(set);
-        if json.get().len() <= CACHED_JSON_LEN_MAX {
-            *slot = Some((Arc::clone(set), Arc::clone(&json)));
-        }
-        json
+        bytes
     }
 }
 
@@ -186,12 +190,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_json_of_a_change_is_written_once_for_all_watchers() {
+    fn a_change_is_written_once_for_all_watchers_at_the_same_position() {
         let cache = ChangeCache::new();
-        let history =
-            [1, 2].map(|revision| Arc::new(ChangeSet { revision: Revision::Cp(revision), changes: Vec::new() }));
-        let json = history.each_ref().map(|set| cache.json(&Arc::clone(set)));
-        assert!(Arc::ptr_eq(&json[0], &cache.json(&Arc::clone(&history[0]))));
-        assert!(json[0].get().contains("\"1\"") && json[1].get().contains("\"2\""), "{json:?}");
+        let set = Arc::new(ChangeSet { revision: Revision::Cp(1), changes: Vec::new() });
+        let message = |position| WatchMessage { event: WatchEvent::Change(set.clone()), position };
+        let first = cache.encode(&message(None));
+        assert_eq!(first.as_ptr(), cache.encode(&message(None)).as_ptr());
+        let with_id = message(Some(Revision::Cp(1).into()));
+        assert_eq!(cache.encode(&with_id), event::message(&with_id));
     }
 }

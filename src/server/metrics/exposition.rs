@@ -16,7 +16,7 @@ use prometheus_client::encoding::{DescriptorEncoder, EncodeLabelSet, MetricEncod
 use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::exemplar::Exemplar;
 use prometheus_client::registry::Registry;
-use quorate_api::{ClusterStatus, Mode, PeerState};
+use quorate_api::{ClusterStatus, MemoryStatus, Mode, PeerState};
 use rustix::time::{ClockId, clock_gettime};
 
 use super::histogram::Histogram;
@@ -117,6 +117,25 @@ impl Scrape {
         page.gauge("quorate_disk_size_bytes", "Size of the disk of --data", disk.total_bytes)
     }
 
+    fn memory(&self, page: &mut Page) -> fmt::Result {
+        let MemoryStatus { budget_bytes, cp_table, ap_table, cp_events, ap_events, cp_log, ap_log } =
+            self.status.memory;
+        page.gauge("quorate_memory_budget_bytes", "--memory", budget_bytes)?;
+        let shares = [
+            ("cp", "table", cp_table),
+            ("ap", "table", ap_table),
+            ("cp", "events", cp_events),
+            ("ap", "events", ap_events),
+            ("cp", "log", cp_log),
+            ("ap", "log", ap_log),
+        ]
+        .map(|(mode, name, share)| ([("mode", mode), ("share", name)], share));
+        let used = shares.map(|(labels, share)| (labels, share.used_bytes));
+        page.gauges("quorate_memory_used_bytes", "An estimate of what a share of the budget holds", used)?;
+        let help = "At its limit, a table refuses commands that add data, and the other shares drop their oldest items";
+        page.gauges("quorate_memory_limit_bytes", help, shares.map(|(labels, share)| (labels, share.limit_bytes)))
+    }
+
     fn http(&self, page: &mut Page) -> fmt::Result {
         let Self { meter, requests, load, .. } = self;
         let answered = requests.all().map(|count| {
@@ -154,7 +173,11 @@ impl Scrape {
             "Bodies in memory: of requests, and of answers that are not sent yet",
             held,
         )?;
-        page.gauge("quorate_http_body_bytes_limit", "--max-body-bytes, for requests and for answers", load.bytes_max)?;
+        page.gauge(
+            "quorate_http_body_bytes_limit",
+            "The share of --memory for requests, and the one for answers",
+            load.bytes_max,
+        )?;
         let failed = meter.reload_failures.all().into_iter().map(|(file, failed)| ([("file", file)], failed));
         let help = "1 while a file has changed and cannot be used; the label is the flag that names the file";
         page.gauges("quorate_reload_failed", help, failed)?;
@@ -170,6 +193,7 @@ impl Collector for Scrape {
         self.cluster(&mut page)?;
         self.registries(&mut page)?;
         self.disk(&mut page)?;
+        self.memory(&mut page)?;
         self.http(&mut page)?;
         process(&mut page, &self.meter)
     }

@@ -4,7 +4,7 @@ use quorate_api::NodeId;
 use serde::{Deserialize, Serialize};
 
 /// The version of everything that nodes send to each other.
-pub const PROTOCOL_VERSION: u16 = 7;
+pub const PROTOCOL_VERSION: u16 = 8;
 
 /// The identity of a node's process. Two nodes talk only if they have the same cluster and policy.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -55,7 +55,7 @@ impl Purpose {
     }
 }
 
-/// The disk and the addresses of a node, as the node itself gives them.
+/// The disk, the addresses and the memory of a node, as the node itself gives them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeInfo {
     /// Drawn at random when the data directory was made: another number means that the node has
@@ -68,4 +68,6 @@ pub struct NodeInfo {
     pub http: String,
     /// The HOST:PORT for peers, or empty.
     pub peer: String,
+    /// The memory budget in bytes, if the node says it.
+    pub memory: Option<u64>,
 }

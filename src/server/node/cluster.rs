@@ -8,13 +8,14 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use quorate_api::{
-    ClusterStatus, ConflictRecord, FailureReason, Faults, LinkFault, NodeId, NodeStatus, PeerFaults, PeerState,
-    RecordId, RejectedStatus,
+    ClusterStatus, ConflictRecord, FailureReason, Faults, LinkFault, MemoryShare, MemoryStatus, NodeId, NodeStatus,
+    PeerFaults, PeerState, RecordId, RejectedStatus,
 };
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::identity::IdentityStore;
+use crate::budget::Budget;
 use crate::cluster::{Backup, ChangeRefusal, Cluster, MembershipChange, MembershipOutcome};
 use crate::gossip::GossipNode;
 use crate::net::fault::{Direction, InjectedFault};
@@ -32,6 +33,23 @@ pub struct NodeView {
     /// This node joins without a vote.
     pub is_learner: bool,
     pub faults_enabled: bool,
+    pub budget: Budget,
+}
+
+impl NodeView {
+    fn memory_status(&self) -> MemoryStatus {
+        let (cp, ap, budget) = (self.raft.memory_used(), self.gossip.memory_used(), &self.budget);
+        let share = |used: usize, limit: usize| MemoryShare { used_bytes: used as u64, limit_bytes: limit as u64 };
+        MemoryStatus {
+            budget_bytes: budget.bytes() as u64,
+            cp_table: share(cp.table, budget.table()),
+            ap_table: share(ap.table, budget.table()),
+            cp_events: share(cp.events, budget.history()),
+            ap_events: share(ap.events, budget.history()),
+            cp_log: share(cp.log, budget.log_cache()),
+            ap_log: share(ap.log, budget.history()),
+        }
+    }
 }
 
 #[async_trait]
@@ -73,6 +91,7 @@ impl Cluster for NodeView {
             cp: self.raft.table_status(),
             ap,
             disk: self.raft.disk_status(),
+            memory: self.memory_status(),
             nodes,
             rejected: RejectedStatus { connections: rejected.connections, last: rejected.last },
         }
@@ -189,6 +208,20 @@ pub async fn redial_refused(links: Links, identity: Arc<IdentityStore>) {
         for (peer, address) in identity.current().members.into_iter().filter(|(id, _)| refused.contains_key(id)) {
             let _ = timeout(REDIAL_PERIOD, links.dial(peer, &address, Purpose::Probe)).await;
         }
+    }
+}
+
+/// The time between two looks at the memory budgets of the members.
+const BUDGETS_PERIOD: Duration = Duration::from_millis(500);
+
+/// Keeps the budget up to date with what the members said in their handshakes, until the task is
+/// aborted.
+pub async fn follow_budgets(links: Links, identity: Arc<IdentityStore>, budget: Budget) {
+    loop {
+        sleep(BUDGETS_PERIOD).await;
+        let infos = links.node_infos();
+        let budgets = identity.current().members.into_keys().filter_map(|id| infos.get(&id)?.memory);
+        budget.set_members(budgets.map(|bytes| usize::try_from(bytes).unwrap_or(usize::MAX)));
     }
 }
 

@@ -10,8 +10,10 @@ use std::time::Duration;
 use clap::{Args, ValueEnum};
 use quorate_api::{Mode, NodeId};
 
-use super::flags::{host_pattern, number};
+use super::flags::{host_pattern, memory_size, number};
+use super::memory::cgroup_limit;
 use super::security::{Security, SecurityArgs};
+use crate::budget::BUDGET_DEFAULT;
 
 /// Long enough for a running cluster to find a lost node again, since its members dial every
 /// second.
@@ -66,9 +68,10 @@ pub struct ServeArgs {
     /// exiting with code 4: for supervisors that restart it whatever the code
     #[arg(long, env = "QUORATE_IDLE_WHEN_REMOVED")]
     pub idle_when_removed: bool,
-    /// Events kept in memory for each registry, so that watches can resume
-    #[arg(long, env = "QUORATE_WATCH_HISTORY", value_name = "N", default_value_t = 100_000, value_parser = number::<u32>(1..=u64::MAX))]
-    pub watch_history: u32,
+    /// The memory that this node may use, such as 512MiB. A registry that has used its share
+    /// refuses commands that add data [default: the limit of the cgroup, or 1GiB without one]
+    #[arg(long, env = "QUORATE_MEMORY", value_name = "SIZE", value_parser = memory_size)]
+    pub memory: Option<usize>,
     /// Requests handled at once; more are answered 429
     #[arg(long, env = "QUORATE_MAX_IN_FLIGHT", value_name = "N", default_value_t = 4_096, value_parser = number::<u32>(1..=u64::MAX))]
     pub max_in_flight: u32,
@@ -284,8 +287,8 @@ pub struct Config {
     /// The time that a node with an empty disk waits for a cluster that knows it before it founds
     /// one.
     pub found_after: Duration,
-    /// Events kept for watches in each mode.
-    pub watch_history: usize,
+    /// The memory budget, in bytes.
+    pub memory: usize,
     pub max_in_flight: usize,
     pub max_streams: usize,
     pub allowed_origins: Vec<String>,
@@ -299,6 +302,9 @@ pub struct Config {
     /// Tiny thresholds in place of the usual ones. No flag sets them.
     #[doc(hidden)]
     pub thresholds: Option<Thresholds>,
+    /// The most events in each history, beside its share of memory. No flag sets it.
+    #[doc(hidden)]
+    pub watch_history: usize,
 }
 
 /// The sizes at which a node takes its rarer paths. A simulation draws tiny ones, since a run of
@@ -383,7 +389,7 @@ impl TryFrom<ServeArgs> for Config {
             drain: Duration::from_millis(args.drain_ms),
             election_timeout: Duration::from_millis(args.election_timeout_ms),
             found_after: Duration::from_millis(args.found_after_ms),
-            watch_history: args.watch_history as usize,
+            memory: args.memory.or_else(cgroup_limit).unwrap_or(BUDGET_DEFAULT),
             max_in_flight: args.max_in_flight as usize,
             max_streams: args.max_streams as usize,
             allowed_origins: args.allow_origin,
@@ -394,6 +400,7 @@ impl TryFrom<ServeArgs> for Config {
             exit_with_stdin: args.exit_with_stdin,
             flaws: args.flaw,
             thresholds: None,
+            watch_history: usize::MAX,
         })
     }
 }

@@ -2,6 +2,10 @@
 
 use std::ops::RangeInclusive;
 
+use bytesize::ByteSize;
+
+use crate::budget::BUDGET_MIN;
+
 /// Returns a parser for whole numbers within bounds. Its errors name the bounds in words, unlike
 /// those of clap's own parser.
 pub fn number<T: TryFrom<u64> + 'static>(
@@ -14,6 +18,14 @@ pub fn number<T: TryFrom<u64> + 'static>(
             most => format!("expected a whole number from {} to {most}", bounds.start()),
         })
     }
+}
+
+/// Parses a value of `--memory`, and returns its bytes.
+pub fn memory_size(text: &str) -> Result<usize, String> {
+    let bytes = text.parse().ok().and_then(|ByteSize(bytes)| usize::try_from(bytes).ok());
+    bytes
+        .filter(|bytes| *bytes >= BUDGET_MIN)
+        .ok_or_else(|| format!("expected a size from {}MiB up, such as 512MiB or 2GiB", BUDGET_MIN >> 20))
 }
 
 /// Parses a value of `--allow-host`. `*.example` means the same as `.example`.

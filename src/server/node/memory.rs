@@ -1,4 +1,4 @@
-//! Gives freed memory back to the system.
+//! The memory of the process: its limit, and giving freed memory back to the system.
 
 #![allow(
     clippy::disallowed_methods,
@@ -6,6 +6,8 @@
     reason = "the allocator belongs to the process, not to a node"
 )]
 
+use std::fs;
+use std::path::Path;
 use std::time::Duration;
 
 use libmimalloc_sys::{mi_collect, mi_option_set_default, mi_option_t, mi_thread_init};
@@ -26,4 +28,48 @@ pub fn purge_in_background() {
             unsafe { mi_collect(true) };
         }
     });
+}
+
+/// Returns the bytes beyond which the kernel kills this process, if its cgroup has a limit.
+pub fn cgroup_limit() -> Option<usize> {
+    smallest_limit(Path::new("/sys/fs/cgroup"), &fs::read_to_string("/proc/self/cgroup").ok()?)
+}
+
+/// Returns the smallest limit of a cgroup and those above it. `groups` has lines `ID:KIND:PATH`.
+fn smallest_limit(root: &Path, groups: &str) -> Option<usize> {
+    // Version 1 writes "no limit" as the largest multiple of a page.
+    const UNLIMITED: usize = usize::MAX / 4;
+    let files = groups.lines().filter_map(|line| match line.split_once(':')?.1.split_once(':')? {
+        ("", path) => Some((root.to_owned(), path, "memory.max")),
+        ("memory", path) => Some((root.join("memory"), path, "memory.limit_in_bytes")),
+        _ => None,
+    });
+    // A container may see only its own part of the tree, at the root.
+    let files = files.flat_map(|(root, path, file)| {
+        Path::new(path.trim_start_matches('/')).ancestors().map(move |group| root.join(group).join(file))
+    });
+    let limits = files.filter_map(|file| fs::read_to_string(file).ok()?.trim().parse().ok());
+    limits.filter(|limit| *limit < UNLIMITED).min()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_smallest_limit_above_a_process_counts_in_both_versions_of_cgroups() {
+        let root = tempfile::tempdir().unwrap();
+        let write = |file: &str, limit: &str| {
+            let file = root.path().join(file);
+            fs::create_dir_all(file.parent().unwrap()).unwrap();
+            fs::write(file, format!("{limit}\n")).unwrap();
+        };
+        write("pod/node/memory.max", "max");
+        write("memory/memory.limit_in_bytes", "9223372036854771712");
+        assert_eq!(smallest_limit(root.path(), "0::/pod/node\n4:memory:/docker/1\n"), None);
+        write("pod/memory.max", "300");
+        assert_eq!(smallest_limit(root.path(), "0::/pod/node\n"), Some(300));
+        write("memory/memory.limit_in_bytes", "200");
+        assert_eq!(smallest_limit(root.path(), "5:cpu:/other\n4:memory:/docker/1\n"), Some(200));
+    }
 }

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Weak;
 use std::time::Duration;
 
-use quorate_api::{ClusterStatus, NodeId, NodeStatus, PeerState};
+use quorate_api::{ClusterStatus, MemoryShare, Mode, NodeId, NodeStatus, PeerState};
 use tokio::time::{MissedTickBehavior, interval};
 
 use super::cluster::NodeView;
@@ -52,6 +52,8 @@ struct LastCheck {
     hanging: BTreeSet<NodeId>,
     /// None before the first check.
     snapshot: Option<Option<u64>>,
+    /// For `cp` and `ap`: whether the table was last logged as full.
+    is_full: [bool; 2],
     overloaded: u64,
     overload_logged: Option<u32>,
 }
@@ -79,6 +81,8 @@ enum Event {
     DiskBack { node: NodeId },
     Snapshot { entry: u64, bytes: u64 },
     Overload { refused: u64 },
+    Full { mode: Mode, bytes: u64 },
+    HasRoom { mode: Mode },
 }
 
 impl Monitor {
@@ -113,7 +117,9 @@ impl Monitor {
                     | Event::FastDisk
                     | Event::HangingDisk { .. }
                     | Event::DiskBack { .. }
-                    | Event::Overload { .. } => {}
+                    | Event::Overload { .. }
+                    | Event::Full { .. }
+                    | Event::HasRoom { .. } => {}
                 }
                 event.log(&self.data);
             }
@@ -130,6 +136,8 @@ impl LastCheck {
         self.compare_leader(status, &mut events);
         self.compare_certainty(status.ap.sure, &mut events);
         self.compare_disks(status, &mut events);
+        events.extend(self.compare_table(Mode::Cp, status.memory.cp_table));
+        events.extend(self.compare_table(Mode::Ap, status.memory.ap_table));
         if let (Some(ms), Some(slowest_ms)) = (status.disk.sync_ms, status.disk.sync_ms_max) {
             match self.disk_is_slow {
                 false if ms >= SLOW_MS => events.push(Event::SlowDisk { ms, slowest_ms }),
@@ -150,6 +158,14 @@ impl LastCheck {
             (self.overloaded, self.overload_logged) = (overloaded, Some(0));
         }
         events
+    }
+
+    fn compare_table(&mut self, mode: Mode, table: MemoryShare) -> Option<Event> {
+        let was_full = &mut self.is_full[mode as usize];
+        // A table that stays near its limit would otherwise get a line each second.
+        let is_full = table.is_full() || (*was_full && table.used_bytes > table.limit_bytes / 10 * 9);
+        let event = if is_full { Event::Full { mode, bytes: table.used_bytes } } else { Event::HasRoom { mode } };
+        (std::mem::replace(was_full, is_full) != is_full).then_some(event)
     }
 
     fn compare_peers(&mut self, nodes: &[NodeStatus], events: &mut Vec<Event>) {
@@ -275,6 +291,12 @@ impl Event {
             Event::Snapshot { entry, bytes } => {
                 info!(target: SNAPSHOTS, entry, bytes, "a snapshot of the cp table is on disk");
             }
+            Event::Full { mode, bytes } => warn!(
+                bytes,
+                "{mode} is full, and refuses commands that add data: delete entries, or give every server more \
+                 --memory; the smallest one counts"
+            ),
+            Event::HasRoom { mode } => info!("{mode} has room again"),
             Event::Overload { refused } => warn!(
                 refused,
                 "this node has refused requests with 429, since there were too many; \
@@ -286,9 +308,21 @@ impl Event {
 
 #[cfg(test)]
 mod tests {
-    use quorate_api::{ApStatus, CpStatus, DiskStatus, RejectedStatus, Role};
+    use quorate_api::{ApStatus, CpStatus, DiskStatus, MemoryStatus, RejectedStatus, Role};
 
     use super::*;
+
+    fn table(used_bytes: u64) -> MemoryShare {
+        MemoryShare { used_bytes, limit_bytes: 100 }
+    }
+
+    #[test]
+    fn a_table_that_stays_near_its_limit_is_logged_once() {
+        let mut last = LastCheck::default();
+        let events = [99, 100, 95, 101, 90].map(|used| last.compare_table(Mode::Ap, table(used)));
+        let mode = Mode::Ap;
+        assert_eq!(events, [None, Some(Event::Full { mode, bytes: 100 }), None, None, Some(Event::HasRoom { mode })]);
+    }
 
     /// Returns the status of node 1 of three, without any trouble.
     fn well() -> ClusterStatus {
@@ -315,6 +349,7 @@ mod tests {
             cp: CpStatus::default(),
             ap: ApStatus { sure: true, ..ApStatus::default() },
             disk: DiskStatus::default(),
+            memory: MemoryStatus { cp_table: table(0), ap_table: table(0), ..MemoryStatus::default() },
             nodes: vec![node(1, PeerState::Me), node(2, PeerState::Alive), node(3, PeerState::Alive)],
             rejected: RejectedStatus::default(),
         }

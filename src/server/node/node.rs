@@ -15,13 +15,14 @@ use tokio::sync::{oneshot, watch};
 use tokio::task::{AbortHandle, JoinHandle};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::cluster::{Follower, NodeView, redial_refused, refused_by_majority};
+use super::cluster::{Follower, NodeView, follow_budgets, redial_refused, refused_by_majority};
 use super::config::{Config, Flaw, leads_to};
 use super::identity::{self, IdentityError, IdentityStore, InitialCluster, StoredIdentity};
 use super::monitor::Monitor;
 use super::security::FileReloader;
 use super::starts::StartsFile;
 use super::{flaws, founding};
+use crate::budget::{BUDGET_MIN, Budget};
 use crate::delivery::MessageRouter;
 use crate::gossip::{self, GossipConfig, GossipNode};
 use crate::http::{self, ApiSlot, HttpState};
@@ -132,7 +133,9 @@ impl RunningNode {
         let run = world.random();
         let (starts_file, starts) =
             waiting_for_disk(add_start(&world, config.data.clone(), run), &config.data, &waiting).await?;
-        let info = NodeInfo { disk: identity.disk, start: Some(run), http: url, peer: advertised.clone() };
+        let budget = Budget::new(config.memory);
+        let memory = Some(budget.bytes() as u64);
+        let info = NodeInfo { disk: identity.disk, start: Some(run), http: url, peer: advertised.clone(), memory };
         let me = NodeIdentity {
             cluster: identity.cluster.clone(),
             node: config.id,
@@ -157,6 +160,10 @@ impl RunningNode {
         let links = Links::new(transport, bound, me, faults, peer_security);
         links.set_own_info(info);
         let mut notices = Vec::new();
+        if config.memory < BUDGET_MIN {
+            let (has, needs) = (config.memory >> 20, BUDGET_MIN >> 20);
+            notices.push(format!("this node may be killed: its cgroup has {has} MiB; give it {needs} MiB or more"));
+        }
         if was_used && !config.members.is_empty() && !config.members.keys().eq(identity.members.keys()) {
             let ids = identity.members.keys().map(NodeId::to_string).collect::<Vec<_>>().join(", ");
             notices.push(format!("the cluster's nodes are {ids}; --cluster only says where they are reached"));
@@ -176,10 +183,12 @@ impl RunningNode {
         let storing = tokio::spawn(store.clone().write_in_background()).abort_handle();
         let redialling = tokio::spawn(redial_refused(links.clone(), store.clone())).abort_handle();
         let answering = tokio::spawn(founding::answer_all(links.clone(), store.clone())).abort_handle();
+        let budgeting = tokio::spawn(follow_budgets(links.clone(), store.clone(), budget.clone())).abort_handle();
 
-        let raft =
-            RaftConfig { founds: identity.founder, disks: identity.disks, ..raft_config(&config, &world, &members) };
-        let gossip = GossipConfig { removed: removed_nodes, is_joining, ..gossip_config(&config, &world, &members) };
+        let raft = raft_config(&config, &world, &members, &budget);
+        let raft = RaftConfig { founds: identity.founder, disks: identity.disks, ..raft };
+        let gossip = gossip_config(&config, &world, &members);
+        let gossip = GossipConfig { removed: removed_nodes, is_joining, budget: budget.clone(), ..gossip };
         let raft = async { raft::start(raft, links.clone()).await.map_err(NodeError::from) };
         let gossip = async { gossip::start(gossip, links.clone()).await.map_err(NodeError::from) };
         let (raft, gossip) = waiting_for_disk(async { tokio::try_join!(raft, gossip) }, &config.data, &waiting).await?;
@@ -203,6 +212,7 @@ impl RunningNode {
             identity: store.clone(),
             is_learner: config.is_learner,
             faults_enabled: config.faults_enabled,
+            budget: budget.clone(),
         });
         let meter = raft.metered(meter);
         let monitor = Monitor::new(meter.clone(), config.data.clone());
@@ -229,7 +239,7 @@ impl RunningNode {
             max_in_flight: config.max_in_flight,
             max_streams: config.max_streams,
             control: config.control,
-            max_body_bytes: config.security.max_body_bytes,
+            max_body_bytes: budget.bodies(),
         });
         gossip.open_to_clients();
         entry.set(api);
@@ -248,7 +258,10 @@ impl RunningNode {
             waiting,
             stop_http,
             serving,
-            tasks: [following, answering, monitoring, storing, redialling].into_iter().chain(reloading).collect(),
+            tasks: [following, answering, monitoring, storing, redialling, budgeting]
+                .into_iter()
+                .chain(reloading)
+                .collect(),
             identity: store,
             _starts: starts_file,
             is_joining,
@@ -409,7 +422,7 @@ fn stopped_early(why: io::Error) -> RaftStartError {
     RaftStartError::Raft(why.to_string())
 }
 
-fn raft_config(config: &Config, world: &World, members: &BTreeMap<NodeId, String>) -> RaftConfig {
+fn raft_config(config: &Config, world: &World, members: &BTreeMap<NodeId, String>, budget: &Budget) -> RaftConfig {
     let mut raft = RaftConfig::new(config.id, members.clone(), config.data.clone());
     raft.timing.election_min = config.election_timeout;
     raft.timing.election_max = 2 * config.election_timeout;
@@ -422,7 +435,8 @@ fn raft_config(config: &Config, world: &World, members: &BTreeMap<NodeId, String
         forget_unsaved_vote: config.flaws.contains(&Flaw::ForgetUnsavedVote),
     };
     raft.watch_history = config.watch_history;
-    raft.world = world.clone();
+    (raft.world, raft.budget) = (world.clone(), budget.clone());
+    raft.log_limits.cache_bytes = budget.log_cache();
     if let Some(tiny) = config.thresholds {
         (raft.snapshot_every, raft.log_kept, raft.log_bytes_max) = (tiny.snapshot_every, tiny.log_kept, tiny.log_bytes);
         raft.log_limits = LogLimits { cache_bytes: tiny.cache_bytes, journal_bytes: tiny.journal_bytes };

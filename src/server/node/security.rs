@@ -24,15 +24,13 @@ use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::{MissedTickBehavior, interval};
 
 use super::flags::number;
-use crate::http::{BODY_BYTES_MAX_DEFAULT, MAX_CONNECTIONS_DEFAULT, ServeOptions};
+use crate::http::{MAX_CONNECTIONS_DEFAULT, ServeOptions};
 use crate::metrics::{FileGauges, Meter, descriptor_limit};
 use crate::net::cluster_key::ClusterKeys;
 use crate::net::links::PeerSecurity;
 use crate::net::tls::{self, PeerTls, TlsError};
 use crate::service::{Credentials, CurrentCredentials};
 
-/// One credential gets half of this, which is enough for the longest page or batch.
-const BODY_BYTES_MIN: u64 = 8 << 20;
 /// The file descriptors that ordinary connections of clients leave free: half for spare
 /// connections, half for peers and files.
 const DESCRIPTORS_RESERVED: usize = 512;
@@ -71,10 +69,6 @@ pub struct SecurityArgs {
     /// 429 and closed
     #[arg(long, env = "QUORATE_MAX_CONNECTIONS", value_name = "N", default_value_t = MAX_CONNECTIONS_DEFAULT as u32, value_parser = number::<u32>(1..=u64::MAX))]
     pub max_connections: u32,
-    /// Bytes of request bodies under way at once, and of answers that are not sent yet; requests
-    /// that need more are answered 429
-    #[arg(long, env = "QUORATE_MAX_BODY_BYTES", value_name = "N", default_value_t = BODY_BYTES_MAX_DEFAULT as u64, value_parser = number::<u64>(BODY_BYTES_MIN..=u64::MAX))]
-    pub max_body_bytes: u64,
 }
 
 /// The files and limits, checked to fit together.
@@ -84,7 +78,6 @@ pub struct Security {
     pub credentials: Option<PathBuf>,
     pub peers: Option<PeerSecurityFiles>,
     pub max_connections: usize,
-    pub max_body_bytes: usize,
 }
 
 /// The files of the server for clients.
@@ -107,13 +100,7 @@ pub struct PeerSecurityFiles {
 /// No protection, which is enough for a node on a loopback address.
 impl Default for Security {
     fn default() -> Self {
-        Self {
-            http_tls: None,
-            credentials: None,
-            peers: None,
-            max_connections: MAX_CONNECTIONS_DEFAULT,
-            max_body_bytes: BODY_BYTES_MAX_DEFAULT,
-        }
+        Self { http_tls: None, credentials: None, peers: None, max_connections: MAX_CONNECTIONS_DEFAULT }
     }
 }
 
@@ -145,13 +132,7 @@ impl TryFrom<SecurityArgs> for Security {
             }
             _ => return Err("TLS between nodes needs all three of --peer-cert, --peer-key and --peer-ca".to_owned()),
         };
-        Ok(Self {
-            http_tls,
-            credentials: args.credentials,
-            peers,
-            max_connections: args.max_connections as usize,
-            max_body_bytes: args.max_body_bytes as usize,
-        })
+        Ok(Self { http_tls, credentials: args.credentials, peers, max_connections: args.max_connections as usize })
     }
 }
 

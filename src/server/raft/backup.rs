@@ -20,6 +20,7 @@ use super::snapshot::SnapshotStore;
 use super::snapshot_format::{self, SNAPSHOT_VERSION, SnapshotContent};
 use super::state_machine::StateMachine;
 use super::types::{ClusterMember, LogId, RaftMembership, SnapshotMeta, StoredMembership, Vote};
+use crate::feed::Feed;
 use crate::raft::table::Table;
 use crate::world::World;
 
@@ -259,7 +260,7 @@ pub async fn read_survivor(data: &Path, owner: &DataOwner) -> Result<Survivor, R
     let (mut log, closed) = LogStore::open(world, &data.join("raft"), true, Box::new(Fdatasync), LogLimits::default())?;
     let snapshots = SnapshotStore::open(world, &data.join("snap"), true, Box::new(Fdatasync))?;
     snapshots.check_log(&log)?;
-    let (mut machine, view) = StateMachine::new(snapshots.clone(), None, 1, Arc::default());
+    let (mut machine, view) = StateMachine::new(snapshots.clone(), None, Feed::new(1, 1), Arc::default());
     let read = async {
         if let Some(snapshot) = snapshots.current() {
             machine.install_snapshot(&snapshot.meta, snapshot.snapshot).await?;

@@ -37,7 +37,9 @@ use super::table::Table;
 use super::trim::{SlowFollowers, Trimmer};
 use super::types::{ClusterMember, LogId, Roster};
 use super::watch::{WatchSource, cluster_hash};
+use crate::budget::{Budget, MemoryUsed};
 use crate::cluster::Backup;
+use crate::feed::Feed;
 use crate::metrics::{Counter, Meter};
 use crate::net::links::{Links, Purpose};
 use crate::registry::QueryOptions;
@@ -82,9 +84,10 @@ pub struct RaftConfig {
     /// the whole table.
     pub log_kept: u64,
     /// Bytes at which the log is cut to half, however few entries it has. A longer snapshot raises
-    /// this limit to its own length.
+    /// this limit to its own length, and a small disk lowers it.
     pub log_bytes_max: u64,
-    /// Events kept in memory, from which a watch can resume. Fewer if they are large.
+    pub budget: Budget,
+    /// The most events from which a watch can resume, beside the limit of the budget.
     pub watch_history: usize,
     /// Time between two progress messages to a watcher.
     pub watch_progress: Duration,
@@ -107,7 +110,8 @@ impl RaftConfig {
             snapshot_every: 50_000,
             log_kept: 20_000,
             log_bytes_max: 64 * 1024 * 1024,
-            watch_history: 100_000,
+            budget: Budget::default(),
+            watch_history: usize::MAX,
             watch_progress: Duration::from_secs(15),
             log_limits: LogLimits::default(),
             world: World::system(),
@@ -154,6 +158,13 @@ impl DiskUsage {
         let measure =
             move || Self { log_bytes: disk.len(&data_dir.join("raft/db")).unwrap_or(0), space: disk.space(&data_dir) };
         world.spawn_blocking(measure).await.unwrap_or_default()
+    }
+
+    /// Returns how long the log may be on this disk. sled takes up to three times as much for it,
+    /// beside the snapshots and the reserve.
+    fn log_bytes_max(&self) -> u64 {
+        // A file system that does not say its size says 0.
+        if self.space.total == 0 { u64::MAX } else { self.space.total / 8 }
     }
 
     /// Keeps the usage up to date until the task is cancelled.
@@ -228,7 +239,8 @@ async fn start_parts(config: RaftConfig, links: Links) -> Result<RaftNode, RaftS
     let slow_followers = network.slow_followers();
     let lease_clock = Arc::new(LeaseClock::default());
     let durable = Some(log.durable());
-    let (machine, view) = StateMachine::new(snapshots.clone(), durable, config.watch_history, lease_clock.clone());
+    let events = Feed::of_events(config.watch_history, config.budget.history());
+    let (machine, view) = StateMachine::new(snapshots.clone(), durable, events.clone(), lease_clock.clone());
     let damaged =
         |e: &dyn std::fmt::Display| RaftStartError::Damaged { path: config.data_dir.clone(), why: e.to_string() };
     let raft =
@@ -259,7 +271,7 @@ async fn start_parts(config: RaftConfig, links: Links) -> Result<RaftNode, RaftS
     let (leader_status, leader_status_seen) = tokio::sync::watch::channel(LeaderStatus::default());
     let watches = WatchSource {
         cluster: cluster_hash(&cluster),
-        feed: view.events().clone(),
+        feed: events.clone(),
         leader_status: leader_status_seen,
         progress_period: config.watch_progress,
     };
@@ -286,6 +298,7 @@ async fn start_parts(config: RaftConfig, links: Links) -> Result<RaftNode, RaftS
         reads,
         world: config.world.clone(),
         commands: RaftRegistry::commands(),
+        budget: config.budget.clone(),
         flaws: config.flaws,
         watches,
         contacts: contacts.clone(),
@@ -298,7 +311,8 @@ async fn start_parts(config: RaftConfig, links: Links) -> Result<RaftNode, RaftS
         log: registry.log.clone(),
         snapshots: snapshots.clone(),
         snapshot_every: config.snapshot_every,
-        bytes_max: config.log_bytes_max,
+        bytes_max: config.log_bytes_max.min(usage.borrow().log_bytes_max()),
+        events,
         slow_followers: slow_followers.clone(),
     };
     let (disconnected, leader_disconnected) = watch::channel(None);
@@ -510,6 +524,11 @@ impl RaftNode {
             snapshot: self.log_extent().snapshot,
             snapshot_bytes: self.snapshots.size(),
         }
+    }
+
+    pub fn memory_used(&self) -> MemoryUsed {
+        let RaftRegistry { view, log, .. } = &*self.registry;
+        MemoryUsed { table: view.now().table.bytes(), events: view.events().weight(), log: log.cached_bytes() }
     }
 
     /// Adds this node's counters to a meter.

@@ -6,8 +6,9 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use quorate_api::{
-    Action, Answer, BATCH_LEN_MAX, Command, Consistency, EndTime, FailureReason, Holder, KeepAliveReply, LeaseId, Mode,
-    NodeId, Outcome, Position, Provenance, Query, Refusal, Reply, Revision, Token, UnixMillis, WatchFrom, WatchRequest,
+    Action, Answer, BATCH_LEN_MAX, Command, Consistency, EndTime, FailureReason, Filter, Holder, KeepAliveReply,
+    LeaseId, Mode, NodeId, Outcome, Position, Provenance, Query, Refusal, Reply, Revision, Token, UnixMillis,
+    WatchFrom, WatchRequest,
 };
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, sleep, timeout_at};
@@ -22,11 +23,13 @@ use super::reads::{Reads, check_disk};
 use super::state_machine::{PublishedState, Raft, StateView};
 use super::types::Proposal;
 use super::watch::{RaftWatch, WatchSource};
+use crate::budget::Budget;
 use crate::cluster::MembershipChange;
 use crate::net::rpc::RpcError;
 use crate::raft::step::{CommandResult, Step};
 use crate::registry::{
     CommandFailure, CommandOptions, KeepAlive, QueryFailure, QueryOptions, Registry, WatchFailure, WatchStream,
+    adds_data,
 };
 use crate::world::World;
 
@@ -60,6 +63,7 @@ pub struct RaftRegistry {
     pub(super) keep_alives: KeepAliveBatcher,
     pub(super) world: World,
     pub(super) commands: Semaphore,
+    pub(super) budget: Budget,
     pub(super) flaws: RaftFlaws,
     pub(super) watches: WatchSource,
     pub(super) contacts: Arc<Contacts>,
@@ -87,6 +91,19 @@ impl RaftRegistry {
     fn admit(&self, len: usize) -> Result<SemaphorePermit<'_>, CommandFailure> {
         let permit = self.commands.try_acquire_many(1 + (len / COMMAND_UNIT) as u32);
         permit.map_err(|_| CommandFailure::NotApplied(FailureReason::Overloaded))
+    }
+
+    /// Refuses a step that adds data to a full table. Only the leader asks, before it proposes, so
+    /// replicas with different budgets never differ (protocol M2).
+    fn check_room(&self, proposal: &Proposal) -> Result<(), CommandFailure> {
+        let table = &self.view.now().table;
+        if table.bytes() < self.budget.table() {
+            return Ok(());
+        }
+        let step = proposal.decode().map_err(|why| CommandFailure::NotApplied(FailureReason::Internal(why)))?;
+        let has_lease = |lease: &LeaseId| table.renewable(lease, None).is_ok();
+        let adds = |command: &Command| adds_data(&command.action, |holder| table.entry_of(holder), has_lease);
+        if step.commands().iter().any(adds) { Err(CommandFailure::NotApplied(FailureReason::Full)) } else { Ok(()) }
     }
 
     /// Returns whether this node has applied again what it may have shown before its restart.
@@ -123,6 +140,7 @@ impl RaftRegistry {
                     why @ (FailureReason::Starting
                     | FailureReason::Behind { .. }
                     | FailureReason::Overloaded
+                    | FailureReason::Full
                     | FailureReason::Internal(_)),
                 )) => return Err(why),
                 Err(_) => return Err(FailureReason::Timeout),
@@ -189,14 +207,23 @@ impl RaftRegistry {
                 Ok(self.watches.from_state(table, filter, initial))
             }
             WatchFrom::After(position) => match self.reach_position(&position, deadline).await? {
-                Some(revision) => self.watches.after(revision, filter),
+                Some(revision) => self.watches.after(self.bridge_gap(revision, &filter), filter),
                 None => Err(self.watches.compacted()),
             },
             WatchFrom::Resume(position) => Ok(match self.reach_position(&position, deadline).await? {
-                Some(revision) => self.watches.resume(revision, filter),
+                Some(revision) => self.watches.resume(self.bridge_gap(revision, &filter), filter),
                 None => self.watches.lost(filter),
             }),
         }
+    }
+
+    /// Returns the revision after which a watch continues. A watcher of one name has missed nothing
+    /// while the entry is unchanged, even if the history no longer goes back so far.
+    fn bridge_gap(&self, revision: u64, filter: &Filter) -> u64 {
+        let table = &self.view.now().table;
+        let entry = filter.only_name().and_then(|name| table.name(name));
+        let is_unchanged = entry.is_some_and(|entry| matches!(entry.revision, Revision::Cp(last) if last <= revision));
+        if is_unchanged && revision + 1 < self.watches.feed.bounds().0 { table.revision() } else { revision }
     }
 
     /// Returns the revision of a position once this node has reached it: it may come from a node
@@ -365,11 +392,7 @@ impl Registry for RaftRegistry {
     fn has_ended(&self, holder: &Holder, token: Token) -> bool {
         let Token::Cp(issued) = token else { return true };
         let state = self.view.now();
-        let entry = match holder {
-            Holder::Owner(name, _) => state.table.name(name),
-            Holder::Member(group, member) => state.table.member(group, member),
-        };
-        issued <= state.table.revision() && entry.is_none_or(|entry| entry.token != token)
+        issued <= state.table.revision() && state.table.entry_of(holder).is_none_or(|entry| entry.token != token)
     }
 
     async fn ready(&self, deadline: Instant) -> Result<(), FailureReason> {
@@ -471,6 +494,7 @@ impl RaftRegistry {
         }
         match request {
             ForwardRequest::Command { proposal } => {
+                self.check_room(&proposal)?;
                 until_deadline(deadline, self.proposals.call(proposal)).await.map(ForwardReply::Applied)
             }
             ForwardRequest::TransferLead { to } => {

@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 
 use super::encoding::as_record;
-use super::log::durable::{Barrier, RESERVE_LEN, RaftStartError, SledDatabase};
+use super::log::durable::{Barrier, RaftStartError, SLACK_LEN, SledDatabase};
 use super::log::store::{CloseSignal, LogStore};
 use super::snapshot_format::{self, PIECE_LEN_MAX, SNAPSHOT_VERSION, SnapshotContent};
 use super::types::{SnapshotMeta, TypeConfig};
@@ -28,6 +28,9 @@ pub type Snapshot = openraft::alias::SnapshotOf<TypeConfig, SnapshotData>;
 const CURRENT: &[u8] = b"M:current";
 /// First byte of a piece's key.
 const PIECE: &[u8] = b"S";
+/// A piece is stored in rows of this length, since sled keeps some thousand rows in memory.
+const ROW_LEN: usize = 4 * 1024;
+const ROWS_MAX: u8 = PIECE_LEN_MAX.div_ceil(ROW_LEN) as u8;
 /// Pieces written between two syncs, about 15 MB. One sync of everything would delay the log, which
 /// is on the same disk.
 const SYNC_EVERY: u32 = 256;
@@ -124,12 +127,13 @@ impl SnapshotData {
 impl SnapshotDraft {
     /// Writes the next piece.
     pub fn push(&mut self, piece: &[u8]) -> io::Result<()> {
-        // Longer values become files that sled never syncs, and that the next start refuses.
         if piece.len() > PIECE_LEN_MAX {
             return Err(io::Error::other(format!("a piece of {} bytes", piece.len())));
         }
         let mut disk = self.store.disk();
-        disk.insert(&key(self.id, self.pieces), piece.to_vec())?;
+        for (row, bytes) in (0..).zip(piece.chunks(ROW_LEN)) {
+            disk.insert(&key(self.id, self.pieces, row), bytes.to_vec())?;
+        }
         self.crc = crc32c::crc32c_append(self.crc, piece);
         self.pieces += 1;
         if self.pieces.is_multiple_of(SYNC_EVERY) { disk.commit() } else { Ok(()) }
@@ -238,25 +242,25 @@ impl SnapshotStore {
     /// four times a snapshot's length, until it has enough segments to reuse them.
     pub fn has_room(&self) -> bool {
         let taken = self.world.disk.len(&self.path.join("db")).unwrap_or(0);
-        taken >= RESERVE_LEN + 3 * self.size()
-            || self.world.disk.space(&self.path).free >= 4 * self.size().max(FIRST_LEN)
+        taken >= SLACK_LEN + 3 * self.size() || self.world.disk.space(&self.path).free >= 4 * self.size().max(FIRST_LEN)
     }
 
     /// Returns whether the disk has space for more of a snapshot that has so many pieces by now.
     fn has_room_to_receive(&self, pieces: u32) -> bool {
         let received = u64::from(pieces) * PIECE_LEN_MAX as u64;
         let taken = self.world.disk.len(&self.path.join("db")).unwrap_or(0);
-        taken >= RESERVE_LEN + 3 * received || self.world.disk.space(&self.path).free >= received.max(4 * FIRST_LEN)
+        taken >= SLACK_LEN + 3 * received || self.world.disk.space(&self.path).free >= received.max(4 * FIRST_LEN)
     }
 
-    /// Deletes replaced and abandoned snapshots that nobody reads. One piece at a time, because
+    /// Deletes replaced and abandoned snapshots that nobody reads. One row at a time, because
     /// sled's lock for batches would also block the log.
     pub fn delete_garbage(&self) -> io::Result<()> {
         let garbage = std::mem::take(&mut *self.garbage());
         let (read, free) = garbage.into_iter().partition::<Vec<_>, _>(|record| Arc::strong_count(record) > 1);
         self.garbage().extend(read);
         for record in free {
-            (0..record.pieces).try_for_each(|piece| self.disk().remove(&key(record.id, piece)))?;
+            let mut rows = (0..record.pieces).flat_map(|piece| (0..ROWS_MAX).map(move |row| (piece, row)));
+            rows.try_for_each(|(piece, row)| self.disk().remove(&key(record.id, piece, row)))?;
         }
         Ok(())
     }
@@ -327,8 +331,15 @@ impl SnapshotStore {
     }
 
     fn piece(&self, id: u64, at: u32) -> io::Result<Bytes> {
-        let piece = self.disk().get(&key(id, at))?;
-        piece.map(Bytes::from).ok_or_else(|| io::Error::other(format!("piece {at} of snapshot {id} is missing")))
+        let (disk, mut piece) = (self.disk(), Vec::with_capacity(PIECE_LEN_MAX));
+        for row in 0..ROWS_MAX {
+            let Some(bytes) = disk.get(&key(id, at, row))? else { break };
+            piece.extend(bytes);
+        }
+        if piece.is_empty() {
+            return Err(io::Error::other(format!("piece {at} of snapshot {id} is missing")));
+        }
+        Ok(piece.into())
     }
 
     fn load(&self, id: u64, pieces: u32, expected: u32) -> io::Result<SnapshotContent> {
@@ -348,10 +359,11 @@ impl SnapshotStore {
     }
 }
 
-fn key(id: u64, piece: u32) -> [u8; 13] {
-    let mut key = [PIECE[0]; 13];
+fn key(id: u64, piece: u32, row: u8) -> [u8; 14] {
+    let mut key = [PIECE[0]; 14];
     key[1..9].copy_from_slice(&id.to_be_bytes());
-    key[9..].copy_from_slice(&piece.to_be_bytes());
+    key[9..13].copy_from_slice(&piece.to_be_bytes());
+    key[13] = row;
     key
 }
 
@@ -375,7 +387,7 @@ fn delete_all_but(disk: &SledDatabase, id: u64) -> io::Result<()> {
         if !found.starts_with(PIECE) {
             break;
         }
-        if !found.starts_with(&key(id, 0)[..9]) {
+        if !found.starts_with(&key(id, 0, 0)[..9]) {
             disk.remove(&found)?;
         }
     }

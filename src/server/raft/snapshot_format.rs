@@ -12,7 +12,7 @@ use crate::raft::table::Table;
 
 /// Version of the content's encoding, and its first byte. Other versions are refused.
 pub const SNAPSHOT_VERSION: u8 = 6;
-/// Longest piece: one value in sled, and one frame on the wire.
+/// Longest piece: one frame on the wire.
 pub const PIECE_LEN_MAX: usize = 60 * 1024;
 
 /// The content of a snapshot. openraft keeps the membership beside it.

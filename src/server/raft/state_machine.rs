@@ -135,18 +135,17 @@ pub struct StateMachine {
 }
 
 impl StateMachine {
-    /// Returns an empty table with a history of at most `watch_history` events. With `durable`,
+    /// Returns an empty table that appends its changes to `events`. With `durable`,
     /// only entries on this node's disk are applied, so that a restarted node can tell from its log
     /// what its readers may have seen.
     pub fn new(
         snapshots: Arc<SnapshotStore>,
         durable: Option<watch::Receiver<u64>>,
-        watch_history: usize,
+        events: Feed<ChangeSet>,
         leases: Arc<LeaseClock>,
     ) -> (Self, StateView) {
         let published = Arc::new(ArcSwap::default());
         let (next, next_seen) = watch::channel(0);
-        let events = Feed::of_events(watch_history);
         let (roster, roster_seen) = watch::channel(Arc::default());
         let snapshot_wanted = Arc::<AtomicBool>::default();
         let (failure, failure_seen) = watch::channel(None);

@@ -46,6 +46,17 @@ pub enum Step {
     },
 }
 
+impl Step {
+    /// Returns the commands of clients in this step.
+    pub fn commands(&self) -> &[Command] {
+        match self {
+            Step::Command(command) | Step::CommandBy { command, .. } => std::slice::from_ref(command),
+            Step::Batch(commands) | Step::BatchBy { commands, .. } => commands,
+            Step::Revoke { .. } | Step::Expire { .. } | Step::Release { .. } => &[],
+        }
+    }
+}
+
 /// The outcome of one command of a step.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CommandResult {

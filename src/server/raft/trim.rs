@@ -1,18 +1,20 @@
 //! Decides when a snapshot is taken, and limits the log by bytes: openraft counts only entries, and
-//! one entry may have megabytes.
+//! one entry may have megabytes. Also drops old events.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use openraft::async_runtime::WatchReceiver;
-use tokio::time::interval;
+use quorate_api::ChangeSet;
+use tokio::time::{Instant, interval};
 
 use super::log::store::LogStore;
 use super::snapshot::SnapshotStore;
 use super::snapshot_format::PIECE_LEN_MAX;
 use super::state_machine::Raft;
 use super::types::LogId;
+use crate::feed::Feed;
 
 /// How often the length of the log is checked.
 const LOOK_PERIOD: Duration = Duration::from_secs(1);
@@ -59,18 +61,20 @@ pub struct Trimmer {
     /// Bytes at which the log is cut to half. A longer snapshot raises this limit to its own
     /// length.
     pub bytes_max: u64,
+    pub events: Feed<ChangeSet>,
     pub slow_followers: Arc<SlowFollowers>,
 }
 
 impl Trimmer {
     /// Runs as long as Raft does.
     pub async fn run(self) {
-        let mut look = interval(LOOK_PERIOD);
+        let (began, mut look) = (Instant::now(), interval(LOOK_PERIOD));
         // An entry that should be purged and is not, and the bytes written by then.
         let mut overdue: Option<(u64, u64)> = None;
         let mut snapshots = 0;
         loop {
             look.tick().await;
+            self.events.expire(began.elapsed().as_millis() as u64);
             if self.lacks_snapshot() && self.raft.trigger().snapshot().await.is_err() {
                 return;
             }

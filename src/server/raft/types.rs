@@ -131,15 +131,13 @@ impl Proposal {
             // Joined with other commands, the extra bytes would make them unreadable.
             return Err("something follows the step".to_owned());
         }
-        let commands = match step {
-            Step::Command(command) | Step::CommandBy { command, .. } => vec![command],
-            Step::Batch(commands) | Step::BatchBy { commands, .. } if commands.len() <= BATCH_LEN_MAX => commands,
-            Step::Batch(_) | Step::BatchBy { .. } => return Err("the batch has too many commands".to_owned()),
-            Step::Revoke { .. } => Vec::new(),
-            Step::Expire { .. } | Step::Release { .. } => {
-                return Err("a leader's own notes are not forwarded".to_owned());
-            }
-        };
+        if matches!(step, Step::Expire { .. } | Step::Release { .. }) {
+            return Err("a leader's own notes are not forwarded".to_owned());
+        }
+        let commands = step.commands();
+        if commands.len() > BATCH_LEN_MAX {
+            return Err("the batch has too many commands".to_owned());
+        }
         let endless =
             |command: &Command| matches!(command.action, Action::CreateLease { ttl_ms, .. } if ttl_ms > TTL_MS_MAX);
         if commands.iter().any(endless) { Err("the lease would live too long".to_owned()) } else { Ok(()) }

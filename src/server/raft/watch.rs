@@ -197,7 +197,7 @@ impl RaftWatch {
             Ok(events) if events.is_empty() => WatchStep::Wait,
             Ok(events) => {
                 self.taken.extend(events);
-                WatchStep::Continue
+                self.next_wanted().map_or(WatchStep::Continue, WatchStep::Send)
             }
             // The state that this reader has followed was replaced.
             Err(Gone { replaced: true, .. }) => WatchStep::Send(self.resync()),

@@ -70,6 +70,10 @@ impl CallerListener for TcpListener {
         TcpListener::poll_accept(self, context).map_ok(|(stream, _)| {
             // Answers are written whole: waiting to fill a segment would only delay them.
             let _ = stream.set_nodelay(true);
+            // The kernel would keep megabytes for a caller that does not read, and they count for
+            // this node's cgroup.
+            #[cfg(target_os = "linux")]
+            let _ = SockRef::from(&stream).set_tcp_notsent_lowat(64 * 1024);
             Box::new(stream) as Box<dyn CallerStream>
         })
     }

@@ -9,10 +9,14 @@ use std::{fs, io, thread};
 use super::disk::{Database, DatabaseBatch, DatabaseError, DatabaseRow, Disk};
 use crate::panics;
 
-/// So large that no leaf of sixteen full values becomes a blob file, which sled never syncs.
-pub const SEGMENT_LEN: usize = 8 * 1024 * 1024;
-/// Cache for sled's own pages. Reads of the log come from the log's own cache.
-const CACHE_LEN: u64 = 32 * 1024 * 1024;
+/// So large that no leaf of sixteen full values becomes a blob file, which sled never syncs: that
+/// begins at a quarter of a segment. Each database has buffers of this length.
+pub const SEGMENT_LEN: usize = 1024 * 1024;
+/// Cache for sled's own pages. Reads of the log come from the log's own cache. Whatever this says,
+/// sled keeps a page in each of its 256 shards, which is why values are short.
+const CACHE_LEN: u64 = 4 * 1024 * 1024;
+/// Reads that follow each use of a key, see [`let_evict`].
+const EVICTING_READS: usize = 8;
 /// Time after which a locked database counts as another process's.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -40,15 +44,20 @@ pub(super) fn open(disk: &dyn Disk, path: &Path) -> Result<Box<dyn Database>, Da
 
 impl Database for SledTree {
     fn get(&self, key: &[u8]) -> io::Result<Option<Vec<u8>>> {
+        let_evict(&self.tree, key)?;
         Ok(self.tree.get(key).map_err(to_io)?.map(|value| value.to_vec()))
     }
 
     fn scan(&self, start: &[u8]) -> Box<dyn Iterator<Item = io::Result<DatabaseRow>>> {
-        Box::new(self.tree.range(start.to_vec()..).map(to_row))
+        let tree = self.tree.clone();
+        Box::new(self.tree.range(start.to_vec()..).map(move |row| {
+            let (key, value) = to_row(row)?;
+            let_evict(&tree, &key).map(|()| (key, value))
+        }))
     }
 
     fn keys(&self, start: &[u8]) -> Box<dyn Iterator<Item = io::Result<Vec<u8>>>> {
-        Box::new(self.tree.range(start.to_vec()..).keys().map(|key| Ok(key.map_err(to_io)?.to_vec())))
+        Box::new(self.scan(start).map(|row| Ok(row?.0)))
     }
 
     fn at_or_before(&self, key: &[u8]) -> io::Result<Option<DatabaseRow>> {
@@ -60,24 +69,32 @@ impl Database for SledTree {
             Some(value) => self.tree.insert(key, value),
             None => self.tree.remove(key),
         }
-        .map(drop)
-        .map_err(to_io)
+        .map_err(to_io)?;
+        let_evict(&self.tree, key)
     }
 
     fn apply(&self, changes: DatabaseBatch) -> io::Result<()> {
         let mut batch = sled::Batch::default();
+        let keys = changes.iter().map(|(key, _)| key.clone()).collect::<Vec<_>>();
         for (key, value) in changes {
             match value {
                 Some(value) => batch.insert(key, value),
                 None => batch.remove(key),
             }
         }
-        self.tree.apply_batch(batch).map_err(to_io)
+        self.tree.apply_batch(batch).map_err(to_io)?;
+        keys.iter().try_for_each(|key| let_evict(&self.tree, key))
     }
 
     fn flush(&self) -> io::Result<()> {
         self.db.flush().map(drop).map_err(to_io)
     }
+}
+
+/// Makes sled keep to its cache. A shard evicts pages only after each 64 uses of its pages. Ours
+/// are used a few times each, so several times as many would stay in memory.
+fn let_evict(tree: &sled::Tree, key: &[u8]) -> io::Result<()> {
+    (0..EVICTING_READS).try_for_each(|_| tree.contains_key(key).map(drop)).map_err(to_io)
 }
 
 fn to_row(row: sled::Result<(sled::IVec, sled::IVec)>) -> io::Result<DatabaseRow> {

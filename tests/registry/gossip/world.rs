@@ -166,6 +166,7 @@ impl World {
             is_open_to_clients: !self.starts_slowly,
             policy: self.config.policy,
             kept_operations: self.config.kept_operations,
+            kept_bytes: 64 << 20,
             page_bytes: self.config.page_bytes,
             seed: self.seed ^ self.runs,
             flaws: self.config.flaws,

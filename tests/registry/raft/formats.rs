@@ -321,6 +321,7 @@ fn add_failures(golden: &mut Golden) {
         Starting => FailureReason::Starting,
         Behind => FailureReason::Behind { applied: Revision::Cp(7) },
         Overloaded => FailureReason::Overloaded,
+        Full => FailureReason::Full,
         Timeout => FailureReason::Timeout,
         NotLeader => FailureReason::NotLeader { leader: Some(3) },
         Internal => FailureReason::Internal("why".to_owned()),

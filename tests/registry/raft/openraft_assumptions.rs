@@ -13,6 +13,7 @@ use openraft::raft::{
 };
 use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
 use openraft::{Config, LinearizerOption, OptionalSend};
+use quorate_server::internals::Feed;
 use quorate_server::internals::net::{FaultTable, Links, NodeIdentity};
 use quorate_server::internals::raft::{
     ClusterMember, Contacts, Fdatasync, LogEntry, LogId, LogLimits, LogStore, NOT_LEADER, NetworkFactory, Proposal,
@@ -55,7 +56,7 @@ where
     S: RaftLogStorage<TypeConfig>,
 {
     let snapshots = SnapshotStore::open(&test_world(), &data.path().join("snap"), false, Box::new(Fdatasync)).unwrap();
-    let (machine, _) = StateMachine::new(snapshots, Some(log.durable()), 100, Arc::default());
+    let (machine, _) = StateMachine::new(snapshots, Some(log.durable()), Feed::new(1, 100), Arc::default());
     let config = Config { enable_elect: false, ..Config::default() };
     Raft::new(1, Arc::new(config), network, store, machine).await.unwrap()
 }

@@ -12,6 +12,7 @@ use openraft::entry::RaftEntry;
 use openraft::storage::{RaftLogStorage, RaftLogStorageExt, RaftSnapshotBuilder, RaftStateMachine};
 use quorate_api::{Action, Answer, Command, Condition, Holder, Meta, Page, Query, UnixMillis};
 use quorate_referee::internals::systems::NodeDisk;
+use quorate_server::internals::Feed;
 use quorate_server::internals::raft::backup::read_survivor;
 use quorate_server::internals::raft::{
     DataOwner, Events, Fdatasync, LogEntry, LogId, Proposal, SledDatabase, SnapshotContent, SnapshotMeta,
@@ -60,10 +61,12 @@ fn close(store: Arc<SnapshotStore>) {
     closed.wait(Duration::from_secs(10));
 }
 
-/// Returns the number of rows on the disk of a closed store.
-fn rows(path: &Path) -> usize {
+/// Returns the number of pieces of which a closed store has any row.
+fn stored_pieces(path: &Path) -> usize {
     let disk = SledDatabase::open(&SystemDisk, path, Box::new(Fdatasync)).unwrap();
-    disk.scan(b"S").filter(|row| row.as_ref().unwrap().0.starts_with(b"S")).count()
+    let keys = disk.keys(b"S").map(Result::unwrap).filter(|key| key.starts_with(b"S"));
+    // The last byte of a key is the number of the row.
+    keys.map(|key| key[..key.len() - 1].to_vec()).collect::<std::collections::BTreeSet<_>>().len()
 }
 
 fn current(store: &Arc<SnapshotStore>) -> (Option<LogId>, SnapshotContent) {
@@ -94,7 +97,7 @@ fn a_snapshot_that_has_arrived_replaces_the_current_one_and_leaves_nothing_of_it
     let again = open(data.path());
     assert_eq!(current(&again), (meta(9).last_log_id, arrived.clone()));
     close(again);
-    assert_eq!(rows(data.path()), pieces(&arrived).len());
+    assert_eq!(stored_pieces(data.path()), pieces(&arrived).len());
 }
 
 #[test]
@@ -124,12 +127,12 @@ fn an_incomplete_snapshot_changes_nothing() {
     drop(draft);
     drop(store.draft().unwrap());
     close(store);
-    assert_eq!(rows(data.path()), pieces(&kept).len(), "what was given up is gone");
+    assert_eq!(stored_pieces(data.path()), pieces(&kept).len(), "what was given up is gone");
     // A kill in the middle.
     let again = open(&killed);
     assert_eq!(current(&again), (meta(5).last_log_id, kept.clone()));
     close(again);
-    assert_eq!(rows(&killed), pieces(&kept).len());
+    assert_eq!(stored_pieces(&killed), pieces(&kept).len());
 }
 
 /// Sending a large table takes longer than the time between two snapshots.
@@ -137,7 +140,7 @@ fn an_incomplete_snapshot_changes_nothing() {
 async fn a_snapshot_that_is_being_sent_stays_whole_and_no_newer_one_is_begun() {
     let data = directory();
     let store = open(data.path());
-    let (mut machine, _view) = StateMachine::new(store.clone(), None, 10, Arc::default());
+    let (mut machine, _view) = StateMachine::new(store.clone(), None, Feed::new(1, 10), Arc::default());
     store.build(&meta(5), &content(300)).unwrap();
     let sent = store.current().unwrap().snapshot;
     assert!(machine.try_create_snapshot_builder(false).await.is_none());
@@ -151,14 +154,14 @@ async fn a_snapshot_that_is_being_sent_stays_whole_and_no_newer_one_is_begun() {
     store.delete_garbage().unwrap();
     drop(machine);
     close(store);
-    assert_eq!(rows(data.path()), pieces(&content(10)).len());
+    assert_eq!(stored_pieces(data.path()), pieces(&content(10)).len());
 }
 
 /// A request for a snapshot is repeated until Raft reports one, so the last repetition may be late.
 #[tokio::test]
 async fn the_same_snapshot_is_not_written_twice() {
     let data = directory();
-    let (mut machine, view) = StateMachine::new(open(data.path()), None, 10, Arc::default());
+    let (mut machine, view) = StateMachine::new(open(data.path()), None, Feed::new(1, 10), Arc::default());
     for index in 0..2 {
         let entry = LogEntry::new(LogId::new_term_index(1, index), EntryPayload::Blank);
         machine.apply(stream::iter([Ok((entry, None))])).await.unwrap();
@@ -179,7 +182,7 @@ async fn no_snapshot_is_begun_while_the_disk_has_no_room_for_it() {
     let data = parent.path().join("data");
     let disk = NodeDisk::new(&data).unwrap();
     let store = open(&data.join("snap"));
-    let (mut machine, view) = StateMachine::new(store.clone(), None, 10, Arc::default());
+    let (mut machine, view) = StateMachine::new(store.clone(), None, Feed::new(1, 10), Arc::default());
     for (is_full, begun) in [(false, true), (true, false), (false, true)] {
         if is_full {
             disk.fill().unwrap()
@@ -249,7 +252,7 @@ fn a_peers_snapshot_does_not_fill_the_disk() {
 async fn a_committed_name_that_is_now_invalid_is_still_applied() {
     let data = directory();
     let store = open(data.path());
-    let (mut machine, _view) = StateMachine::new(store.clone(), None, 10, Arc::default());
+    let (mut machine, _view) = StateMachine::new(store.clone(), None, Feed::new(1, 10), Arc::default());
     apply(&mut machine, 1, vec![old_registration()]).await;
     machine.get_snapshot_builder().await.build_snapshot().await.unwrap();
     let (_, kept) = current(&store);
@@ -262,7 +265,7 @@ async fn a_committed_name_that_is_now_invalid_is_still_applied() {
 async fn t6_the_state_ends_before_an_entry_that_cannot_be_applied() {
     let data = directory();
     let store = open(data.path());
-    let (mut machine, view) = StateMachine::new(store.clone(), None, 10, Arc::default());
+    let (mut machine, view) = StateMachine::new(store.clone(), None, Feed::new(1, 10), Arc::default());
     let unreadable = Proposal::from_bytes(vec![9].into());
     apply(&mut machine, 0, vec![registration("a")]).await;
     assert_eq!(view.failure(), None);
@@ -285,7 +288,7 @@ async fn the_current_snapshot_is_named_while_the_next_one_waits_for_the_disk() {
     go.send(()).unwrap();
     let store = SnapshotStore::open(&test_world(), data.path(), false, Box::new(Gate { arrived, go: gate })).unwrap();
     arrivals.recv().unwrap();
-    let (mut machine, _view) = StateMachine::new(store.clone(), None, 10, Arc::default());
+    let (mut machine, _view) = StateMachine::new(store.clone(), None, Feed::new(1, 10), Arc::default());
     let building = thread::spawn(move || store.build(&meta(5), &content(10)).map(drop));
     arrivals.recv().unwrap();
     let asking = tokio::spawn(async move { machine.get_current_snapshot().await.map(|found| found.is_some()) });

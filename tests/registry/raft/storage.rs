@@ -16,6 +16,7 @@ use openraft::testing::log::{StoreBuilder, Suite};
 use openraft::type_config::TypeConfigExt;
 use openraft::{EntryPayload, StorageError};
 use quorate_referee::internals::systems::{NodeDisk, disk};
+use quorate_server::internals::Feed;
 use quorate_server::internals::raft::{
     Barrier, ChunkWriter, CloseSignal, DATA_FORMAT, DataOwner, Fdatasync, LogEntry, LogId, LogLimits, LogStore,
     Proposal, RaftStartError, SledDatabase, SnapshotStore, StateMachine, TypeConfig, Vote, chunk_key, update_reserve,
@@ -97,7 +98,7 @@ impl StoreBuilder<TypeConfig, LogStore, StateMachine, TempDir> for Stores {
         let snapshots =
             SnapshotStore::open(&test_world(), &data.path().join("snap"), false, Box::new(Fdatasync)).unwrap();
         // openraft's suite applies entries that were never appended.
-        let (machine, _) = StateMachine::new(snapshots, None, 100, Arc::default());
+        let (machine, _) = StateMachine::new(snapshots, None, Feed::new(1, 100), Arc::default());
         Ok((data, store, machine))
     }
 }
@@ -482,7 +483,7 @@ async fn a_torn_database_is_refused_with_one_line_and_left_as_it_is() {
     tear("all is gone", &|file| file.set_len(0).unwrap());
     tear("the first page is gone", &|file| file.write_all(&[0; 4096]).unwrap());
     tear("noise in the middle", &|file| {
-        file.seek(SeekFrom::Start(1_000_000)).unwrap();
+        file.seek(SeekFrom::Start(500_000)).unwrap();
         file.write_all(&[0xa5; 4096]).unwrap();
     });
 }

@@ -121,6 +121,7 @@ impl Cluster for Broken {
             cp: CpStatus::default(),
             ap: ApStatus::default(),
             disk: DiskStatus::default(),
+            memory: quorate_api::MemoryStatus::default(),
             nodes: Vec::new(),
             rejected: RejectedStatus::default(),
         }

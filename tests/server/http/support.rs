@@ -12,8 +12,8 @@ use quorate_api::{
     Recipient, RecordId, Refusal, RejectedStatus, Reply, Revision, Role, Token, UnixMillis, WatchMessage, WatchRequest,
 };
 use quorate_server::internals::http::{
-    BODY_BYTES_MAX_DEFAULT, Backends, Credentials, HttpApi, HttpState, MAX_IN_FLIGHT_DEFAULT, MAX_STREAMS_DEFAULT,
-    ServeOptions, Service, router, serve_with,
+    Backends, Credentials, HttpApi, HttpState, MAX_IN_FLIGHT_DEFAULT, MAX_STREAMS_DEFAULT, ServeOptions, Service,
+    router, serve_with,
 };
 use quorate_server::internals::{
     Backup, ChangeRefusal, Cluster, CommandFailure, CommandOptions, InboxQueue, InboxReader, KeepAlive,
@@ -210,6 +210,7 @@ impl Cluster for FixedCluster {
             cp: CpStatus::default(),
             ap: ApStatus::default(),
             disk: DiskStatus::default(),
+            memory: quorate_api::MemoryStatus::default(),
             nodes: vec![node(1), node(2), node(3)],
             rejected: RejectedStatus::default(),
         }
@@ -348,7 +349,7 @@ pub fn state_of(backends: Backends) -> HttpState {
         max_in_flight: MAX_IN_FLIGHT_DEFAULT,
         max_streams: MAX_STREAMS_DEFAULT,
         control: None,
-        max_body_bytes: BODY_BYTES_MAX_DEFAULT,
+        max_body_bytes: quorate_server::internals::Budget::default().bodies(),
     }
 }
 

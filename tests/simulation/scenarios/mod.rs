@@ -6,6 +6,7 @@
 //! - [`founding`], [`old_copies`], [`starts`]: lost disks, old disks, and nodes that cannot start
 //! - [`ill_nodes`], [`lease_nodes`], [`hidden_entries`], [`watches`]: slow disks, pauses and cuts
 //! - [`membership`]: a cluster that grows and shrinks under load
+//! - [`memory`]: full tables, and histories that end by age
 //! - [`calls`], [`elections`], [`recovery`]: the real client
 
 mod calls;
@@ -16,6 +17,7 @@ mod hidden_entries;
 mod ill_nodes;
 mod lease_nodes;
 mod membership;
+mod memory;
 mod nodes;
 mod old_copies;
 mod raft;

@@ -16,6 +16,10 @@ use super::operation::{CurrentGrant, Grant, GrantKey, MetaChange};
 use super::version_vector::{Fingerprint, OpId, Run};
 use super::visibility::Visibility;
 
+/// About how much memory a grant takes beside its texts, and a group or a lease's list of grants.
+const GRANT_BYTES: usize = 512;
+const LIST_BYTES: usize = 1_024;
+
 /// How much is shown.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ShownTotals {
@@ -68,6 +72,8 @@ pub struct GrantTable {
     /// Names with several owners that have changed since they were last taken.
     changed_contested: BTreeSet<Name>,
     totals: ShownTotals,
+    /// The sum of [`slot_bytes`] over all keys.
+    bytes: usize,
     /// Orphaned leases that were revoked, with the process that removes their grants.
     pub revoked: BTreeMap<LeaseId, Run>,
     /// Leases whose state has changed, with the last grant that was recounted since.
@@ -84,6 +90,11 @@ impl GrantTable {
 
     pub fn totals(&self) -> ShownTotals {
         self.totals
+    }
+
+    /// Returns about how much memory the grants take, shown or not, in bytes.
+    pub fn bytes(&self) -> usize {
+        self.bytes + (self.groups.len() + self.by_lease.len()) * LIST_BYTES
     }
 
     pub fn names(&self) -> &BTreeMap<Name, GrantSlot> {
@@ -272,7 +283,9 @@ impl GrantTable {
         self.change_log.note_key(holder, || slot.counted_entry());
         let before = slot.counted().map(fingerprint);
         let were_unbeaten = slot.unbeaten();
+        self.bytes -= slot_bytes(slot);
         change(slot);
+        self.bytes += slot_bytes(slot);
         slot.recount(&self.visibility);
         let after = slot.counted().map(fingerprint);
         let (is_contested, is_empty) = (slot.is_contested(), slot.held.is_empty());
@@ -350,6 +363,7 @@ impl GrantTable {
             digest: self.slots().filter_map(GrantSlot::counted).map(fingerprint).fold(0, u128::wrapping_add),
         };
         assert_eq!(self.totals, totals, "the totals are those of a fresh count");
+        assert_eq!(self.bytes, self.slots().map(slot_bytes).sum::<usize>(), "the bytes are those of a fresh count");
         let unbeaten = self.slots().flat_map(GrantSlot::unbeaten).map(|grant| grant.id).collect::<BTreeSet<_>>();
         for (lease, bound) in &self.by_lease {
             let held = self.bound_to(lease).filter(|id| unbeaten.contains(id)).filter_map(|id| self.get(id));
@@ -357,6 +371,11 @@ impl GrantTable {
             assert_eq!(bound.digest, digest, "the digest of a lease is that of a fresh count");
         }
     }
+}
+
+fn slot_bytes(slot: &GrantSlot) -> usize {
+    // Texts count a quarter more, for the sizes that the allocator rounds up.
+    slot.held.iter().map(|held| GRANT_BYTES + held.weight() * 5 / 4).sum()
 }
 
 fn fingerprint(held: &CurrentGrant) -> u128 {

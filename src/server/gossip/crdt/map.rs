@@ -17,6 +17,10 @@ use super::visibility::Visibility;
 /// A larger map is not checked: a debug build would be too slow for a test with many entries.
 const CHECKED_LEN_MAX: usize = 100;
 
+/// About how much memory a lease takes with its timers, and a conflict record.
+const LEASE_BYTES: usize = 1_024;
+const RECORD_BYTES: usize = 512;
+
 /// The grants, timers and records that the applied operations have led to.
 ///
 /// Always true between two steps ([`ReplicatedMap::assert_invariants`]), whatever peers send:
@@ -76,6 +80,11 @@ impl ReplicatedMap {
         assert_eq!(visibility.live_count(), live.count(), "the number of live leases is that of a fresh count");
         assert!(self.awaited().all(|id| !self.version.covers(id)), "nothing waits for an applied operation");
         assert!(self.early_removes.iter().all(|id| self.grants.get(*id).is_none()), "a removed grant stays out");
+    }
+
+    /// Returns about how much memory the map takes, in bytes.
+    pub fn bytes(&self) -> usize {
+        self.grants.bytes() + self.timers.leases().len() * LEASE_BYTES + self.records.count() * RECORD_BYTES
     }
 
     /// Returns what was applied, for callers.

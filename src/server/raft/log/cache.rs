@@ -44,6 +44,10 @@ impl LogCache {
         self.last
     }
 
+    pub fn bytes(&self) -> usize {
+        self.bytes
+    }
+
     /// Returns the index of the next entry.
     pub fn next_index(&self) -> u64 {
         self.last.map_or(0, |last| last.index() + 1)

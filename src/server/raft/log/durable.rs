@@ -17,13 +17,15 @@ use tokio::time::Instant;
 use super::layout::{CHUNK_LEN_MAX, DATA_FORMAT};
 use crate::metrics::histogram;
 use crate::net::links::REPLACE_NODE;
-use crate::world::disk::{Database, DatabaseBatch, DatabaseError, DatabaseRow, Disk, DiskFile};
+use crate::world::disk::{Database, DatabaseBatch, DatabaseError, DatabaseRow, Disk, DiskFile, DiskSpace};
 use crate::world::sled::SEGMENT_LEN;
 
-/// File that reserves disk space beside the databases: as many segments as sled fills before it
-/// reuses purged ones.
+/// The bytes that sled fills before it reuses purged segments.
+pub const SLACK_LEN: u64 = 8 * SEGMENT_LEN as u64;
+
+/// File that reserves disk space beside the databases: this much, or a quarter of a small disk.
 const RESERVE_FILE: &str = "reserve";
-pub const RESERVE_LEN: u64 = 8 * SEGMENT_LEN as u64;
+const RESERVE_LEN_MAX: u64 = 64 * 1024 * 1024;
 
 /// File that names the directory's owner, so that another node's databases are refused before
 /// anything in them changes.
@@ -157,14 +159,20 @@ impl SledDatabase {
 /// before `cp` and `ap` start, which takes some space: only a running node can shorten a log that
 /// has filled its disk.
 pub fn update_reserve(disk: &dyn Disk, data: &Path) {
-    let (reserve, free) = (data.join(RESERVE_FILE), disk.space(data).free);
+    let (reserve, DiskSpace { free, total }) = (data.join(RESERVE_FILE), disk.space(data));
+    let len = RESERVE_LEN_MAX.min(total / 4);
     let kept = match disk.exists(&reserve) {
-        true => free >= RESERVE_LEN,
-        false => free >= 3 * RESERVE_LEN && disk.open(&reserve).and_then(|file| file.allocate(RESERVE_LEN)).is_ok(),
+        true => free >= len / 2,
+        false => free >= 2 * len && disk.open(&reserve).and_then(|file| file.allocate(len)).is_ok(),
     };
     if !kept {
         // If even this fails, the start will say why.
         let _ = disk.remove(&reserve);
+        tracing::warn!(
+            free,
+            "the disk of {} has no room for a reserve: if it fills up, this node may not start again; free some space",
+            data.display()
+        );
     }
 }
 

@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-use super::durable::RESERVE_LEN;
+use super::durable::SLACK_LEN;
 use super::layout::DATA_FORMAT;
 use crate::raft::encoding::as_record;
 use crate::raft::types::{LogId, Vote};
@@ -118,7 +118,7 @@ impl<'a> DatabaseCopy<'a> {
         disk.remove(&copying)?;
         let inherited = disk.exists(&kept);
         if let Some(len) = disk.len(&db).filter(|_| !inherited) {
-            let copied = match disk.space(directory).free >= len + RESERVE_LEN {
+            let copied = match disk.space(directory).free >= len + SLACK_LEN {
                 true => disk.copy(&db, &copying).and_then(|()| disk.rename(&copying, &kept)),
                 // The rest of the start takes space, too.
                 false => Err(io::ErrorKind::StorageFull.into()),

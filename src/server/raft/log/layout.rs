@@ -16,10 +16,11 @@ use crate::raft::types::{LogEntry, LogId, Proposal, RaftMembership};
 use crate::world::disk::DatabaseBatch;
 
 /// Version of everything that `cp` stores in a data directory. Other versions are refused.
-pub const DATA_FORMAT: u8 = 5;
+pub const DATA_FORMAT: u8 = 6;
 
-/// Longest value in sled. Longer ones could become blob files, which sled never syncs.
-pub const CHUNK_LEN_MAX: usize = 64 * 1024;
+/// Longest value in sled. Longer ones could become blob files, which sled never syncs, and sled
+/// keeps some thousand values in memory.
+pub const CHUNK_LEN_MAX: usize = 8 * 1024;
 
 const CHUNK_VERSION: u8 = 1;
 /// In place of the chunk's version: the value is the first piece of a chunk.
@@ -384,7 +385,7 @@ mod tests {
 
     #[test]
     fn a_missing_doubled_or_exchanged_piece_is_found_wherever_it_is() {
-        let entries = [entry(4, 10), entry(5, 400_000), entry(6, 400_000), entry(7, 10)];
+        let entries = [entry(4, 10), entry(5, 50_000), entry(6, 50_000), entry(7, 10)];
         let rows = rows(&entries);
         assert_eq!(rows.len(), 2 + 2 * 7);
         for at in 0..rows.len() {

@@ -20,6 +20,7 @@ use super::gap_check::{DatabaseCopy, GapCheck, LogEnd};
 use super::journal::{self, Journal};
 use super::layout::{self, ChunkReader, ChunkWriter};
 use super::writer::{LogOp, LogWriter};
+use crate::budget::Budget;
 use crate::raft::encoding::Encodable;
 use crate::raft::types::{LogEntry, LogId, TypeConfig, Vote};
 use crate::world::World;
@@ -38,7 +39,7 @@ pub struct LogLimits {
 
 impl Default for LogLimits {
     fn default() -> Self {
-        Self { cache_bytes: 16 * 1024 * 1024, journal_bytes: journal::LEN }
+        Self { cache_bytes: Budget::default().log_cache(), journal_bytes: journal::LEN }
     }
 }
 
@@ -231,6 +232,11 @@ impl LogStore {
     pub fn is_pristine(&self) -> bool {
         let cache = self.cache();
         cache.vote.is_none() && cache.last().is_none()
+    }
+
+    /// Returns the bytes of the entries in memory.
+    pub fn cached_bytes(&self) -> usize {
+        self.cache().bytes()
     }
 
     fn cache(&self) -> MutexGuard<'_, LogCache> {

@@ -29,7 +29,7 @@ use crate::world::disk::DiskFile;
 const GROUP_ENTRIES_MAX: usize = 4096;
 const GROUP_BYTES_MAX: usize = 1024 * 1024;
 /// Keys deleted between two checkpoints while purging.
-const PURGE_KEYS_MAX: usize = 256;
+const PURGE_KEYS_MAX: usize = 1024;
 // All pieces of a chunk are deleted together.
 const _: () = assert!(STEP_LEN_MAX / layout::CHUNK_LEN_MAX + 2 < PURGE_KEYS_MAX);
 /// Longest time between two checkpoints under load. So a full disk is noticed soon, though the

@@ -20,6 +20,10 @@ pub(super) struct Groups {
 }
 
 impl Groups {
+    pub fn bytes(&self) -> usize {
+        self.members.bytes() + self.sizes.bytes()
+    }
+
     /// Returns the groups from the beginning of a page on, with the number of their members.
     pub fn sizes(&self, page: &Page) -> impl Iterator<Item = (Group, u64)> {
         self.sizes.page(&[], page)

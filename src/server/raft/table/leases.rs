@@ -19,6 +19,8 @@ use crate::raft::step::EXPIRE_RELEASES_MAX;
 
 /// How many ended leases the table remembers, to tell them from leases that never existed.
 pub const ENDED_KEPT_MAX: usize = 100_000;
+/// The most bytes of their ids and revisions. Deleting cannot free them, so no share counts them.
+const ENDED_BYTES_MAX: usize = 4 << 20;
 /// The most entries that end in one revision. A lease with more entries takes several revisions.
 pub const RELEASES_PER_EVENT_MAX: usize = EXPIRE_RELEASES_MAX as usize;
 
@@ -160,6 +162,11 @@ impl Leases {
         self.live.len() as u64
     }
 
+    /// Returns the bytes of the live leases, and of their lists of entries.
+    pub fn bytes(&self) -> usize {
+        self.live.bytes() + self.ids.bytes() + self.bound.bytes() + self.tokens.bytes()
+    }
+
     /// Returns the number of entries that are bound to leases.
     pub fn bound_len(&self) -> usize {
         self.bound.len()
@@ -259,7 +266,7 @@ impl Leases {
         self.live.remove(&id);
         self.ended.insert(&id, &at);
         self.ended_at.insert(&at, &id);
-        while self.ended_at.len() > ENDED_KEPT_MAX {
+        while self.ended_at.len() > ENDED_KEPT_MAX || self.ended_at.bytes() > ENDED_BYTES_MAX {
             let (oldest, id) = self.ended_at.first().expect("there are many");
             self.ended_at.remove(&oldest);
             self.ended.remove(&id);

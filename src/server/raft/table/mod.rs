@@ -124,6 +124,21 @@ impl Table {
         self.leases.live_len()
     }
 
+    /// Returns about how much memory the entries and live leases take, in bytes.
+    pub fn bytes(&self) -> usize {
+        let rows = self.names.bytes() + self.groups.bytes() + self.leases.bytes();
+        // For the branches, and for the sizes that the allocator rounds up.
+        rows + rows / 4
+    }
+
+    /// Returns the entry for the key of a holder.
+    pub fn entry_of(&self, holder: &Holder) -> Option<Entry> {
+        match holder {
+            Holder::Owner(name, _) => self.name(name),
+            Holder::Member(group, member) => self.member(group, member),
+        }
+    }
+
     /// Continues the revisions from a greater one, for a new cluster.
     pub fn skip_to(&mut self, revision: u64) {
         assert!(revision >= self.revision, "revisions never go back");

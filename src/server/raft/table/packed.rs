@@ -36,6 +36,11 @@ impl<K: PackedKey, V: Serialize + DeserializeOwned> PackedMap<K, V> {
         self.rows.len()
     }
 
+    /// Returns the bytes of all keys and values. Equal maps have equally many.
+    pub fn bytes(&self) -> usize {
+        self.rows.bytes()
+    }
+
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }

@@ -20,6 +20,8 @@ type Row<'a> = (&'a [u8], &'a [u8]);
 pub struct Rows {
     root: Node,
     len: usize,
+    /// The bytes of all rows, however they are divided into blocks.
+    bytes: usize,
 }
 
 #[derive(Clone, Debug)]
@@ -43,6 +45,10 @@ impl Rows {
         self.len
     }
 
+    pub fn bytes(&self) -> usize {
+        self.bytes
+    }
+
     pub fn get(&self, key: &[u8]) -> Option<&[u8]> {
         let mut node = &self.root;
         loop {
@@ -64,6 +70,8 @@ impl Rows {
             self.root = Node::above(vec![left, right]);
         }
         self.len += usize::from(previous.is_none());
+        self.bytes += row_len(key, value);
+        self.bytes -= previous.as_ref().map_or(0, |previous| row_len(key, previous));
         previous
     }
 
@@ -72,6 +80,7 @@ impl Rows {
         let value = self.get(key)?.to_vec();
         self.root.remove(key);
         self.len -= 1;
+        self.bytes -= row_len(key, &value);
         while let Node::Branch(branch) = &self.root
             && branch.children.len() < 2
         {
@@ -228,6 +237,7 @@ pub struct RowsBuilder {
     rows: Vec<u8>,
     last_key: Vec<u8>,
     len: usize,
+    bytes: usize,
 }
 
 impl RowsBuilder {
@@ -236,13 +246,14 @@ impl RowsBuilder {
         if self.len > 0 && *key <= self.last_key[..] {
             return false;
         }
-        if self.rows.len() + HEAD_LEN + key.len() + value.len() > BLOCK_LEN_MAX {
+        if self.rows.len() + row_len(key, value) > BLOCK_LEN_MAX {
             self.end_block();
         }
         append(&mut self.rows, key, value);
         self.last_key.clear();
         self.last_key.extend_from_slice(key);
         self.len += 1;
+        self.bytes += row_len(key, value);
         true
     }
 
@@ -259,7 +270,7 @@ impl RowsBuilder {
         while nodes.len() > 1 {
             nodes = nodes.chunks(CHILDREN_MAX).map(|nodes| Node::above(nodes.to_vec())).collect();
         }
-        Rows { root: nodes.pop().unwrap_or_default(), len: self.len }
+        Rows { root: nodes.pop().unwrap_or_default(), len: self.len, bytes: self.bytes }
     }
 }
 
@@ -304,6 +315,10 @@ impl<'a> Iterator for RangeIter<'a> {
             }
         }
     }
+}
+
+fn row_len(key: &[u8], value: &[u8]) -> usize {
+    HEAD_LEN + key.len() + value.len()
 }
 
 fn head(key: &[u8], value: &[u8]) -> [u8; HEAD_LEN] {

@@ -1,0 +1,131 @@
+//! A node's memory budget, its shares, and the age at which histories end (protocol M1).
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+const MIB: usize = 1 << 20;
+
+/// The budget of a node that has no limit of its own.
+pub const BUDGET_DEFAULT: usize = 1_024 * MIB;
+/// The smallest budget that leaves something for data.
+pub const BUDGET_MIN: usize = 128 * MIB;
+/// For what does not grow with the data: the program, sled, connections and queues.
+const RESERVED: usize = 96 * MIB;
+/// The rest has so many equal parts:
+/// - two for the table of `cp`, which exists twice while a snapshot is written or received;
+/// - two for the table of `ap`, since a heal may join two full sides;
+/// - one for the four histories;
+/// - one for the bodies of requests and answers.
+const PARTS: usize = 6;
+/// One credential gets half of the bodies' share, which must hold the longest page or batch.
+const BODY_BYTES_MIN: usize = 8 * MIB;
+/// A follower that lags more is served from disk at little cost.
+const LOG_CACHE_MAX: usize = 4 * MIB;
+
+/// The bytes of memory that a node may use. Clones share what they know of other members.
+#[derive(Clone, Debug)]
+pub struct Budget {
+    own: usize,
+    /// The smallest budget of any member. Every node holds all data, so that one decides.
+    smallest: Arc<AtomicUsize>,
+}
+
+impl Default for Budget {
+    fn default() -> Self {
+        Self::new(BUDGET_DEFAULT)
+    }
+}
+
+impl Budget {
+    /// Returns a budget of so many bytes, but at least [`BUDGET_MIN`].
+    pub fn new(bytes: usize) -> Self {
+        let own = bytes.max(BUDGET_MIN);
+        Self { own, smallest: Arc::new(AtomicUsize::new(own)) }
+    }
+
+    pub fn bytes(&self) -> usize {
+        self.own
+    }
+
+    /// Sets the budgets of the other members, as they give them.
+    pub fn set_members(&self, budgets: impl Iterator<Item = usize>) {
+        self.smallest.store(budgets.fold(self.own, usize::min).max(BUDGET_MIN), Ordering::Relaxed);
+    }
+
+    /// Returns the size at which a registry refuses commands that add data.
+    pub fn table(&self) -> usize {
+        part(self.smallest.load(Ordering::Relaxed))
+    }
+
+    /// Returns the limit for a registry's events, and for the operations of `ap`.
+    pub fn history(&self) -> usize {
+        part(self.own) / 4
+    }
+
+    /// Returns the limit for the entries of the Raft log that are in memory.
+    pub fn log_cache(&self) -> usize {
+        self.history().min(LOG_CACHE_MAX)
+    }
+
+    /// Returns the limit for the bodies of requests, and the one for answers that are not sent yet.
+    pub fn bodies(&self) -> usize {
+        (part(self.own) / 2).max(BODY_BYTES_MIN)
+    }
+}
+
+fn part(budget: usize) -> usize {
+    (budget - RESERVED) / PARTS
+}
+
+/// About how many bytes the parts of one registry take.
+#[derive(Clone, Copy, Debug)]
+pub struct MemoryUsed {
+    pub table: usize,
+    pub events: usize,
+    pub log: usize,
+}
+
+/// The age at which the items of a history are dropped, in milliseconds.
+const AGE_MS_MAX: u64 = 120_000;
+/// So much of a history stays at any age: the watchers of a quiet registry can resume after hours.
+pub const AGELESS_BYTES: usize = MIB;
+const MARK_PERIOD_MS: u64 = 1_000;
+
+/// Tells which items of a history are too old, without a time in each item.
+#[derive(Clone, Debug, Default)]
+pub struct HistoryAge {
+    /// Times at least a second apart, each with the number of the history's next item then.
+    marks: VecDeque<(u64, u64)>,
+    first_young: u64,
+}
+
+impl HistoryAge {
+    /// Notes the number of the next item. Returns the number below which all items are too old.
+    pub fn first_young(&mut self, now_ms: u64, next: u64) -> u64 {
+        if self.marks.back().is_none_or(|(at_ms, _)| now_ms >= at_ms + MARK_PERIOD_MS) {
+            self.marks.push_back((now_ms, next));
+        }
+        while let Some((_, next)) = self.marks.pop_front_if(|(at_ms, _)| now_ms >= *at_ms + AGE_MS_MAX) {
+            self.first_young = next;
+        }
+        self.first_young
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_tables_follow_the_smallest_member_and_no_member_can_claim_less_than_the_minimum() {
+        let budget = Budget::default();
+        let (table, history) = (budget.table(), budget.history());
+        budget.set_members([2 * BUDGET_DEFAULT, 256 * MIB].into_iter());
+        assert_eq!((budget.table(), budget.history()), (Budget::new(256 * MIB).table(), history));
+        budget.set_members([1].into_iter());
+        assert_eq!(budget.table(), Budget::new(BUDGET_MIN).table());
+        budget.set_members([2 * BUDGET_DEFAULT].into_iter());
+        assert_eq!(budget.table(), table);
+    }
+}

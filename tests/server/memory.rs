@@ -1,0 +1,51 @@
+//! The memory of real processes.
+
+use std::thread::sleep;
+use std::time::Duration;
+
+use super::nodes::{Nodes, http, quorate, stderr};
+
+/// Returns a line of a process's status, in MiB.
+fn mebibytes(pid: u32, field: &str) -> u64 {
+    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
+    let line = status.lines().find_map(|line| line.strip_prefix(field)).unwrap();
+    line.trim_matches(|c: char| !c.is_ascii_digit()).parse::<u64>().unwrap() / 1_024
+}
+
+#[test]
+fn an_idle_node_is_small() {
+    let nodes = Nodes::start(1, &[]);
+    // Without the pages of the program, which is several times larger in a test build.
+    let used = mebibytes(nodes.pid(0), "RssAnon:");
+    assert!(used < 22, "{used} MiB");
+}
+
+#[test]
+fn a_budget_that_is_too_small_or_no_size_is_refused_with_an_example() {
+    for size in ["64MiB", "512", "much"] {
+        let said = stderr(&quorate(&["serve", "--memory", size]));
+        assert!(said.contains("expected a size from 128MiB up, such as 512MiB"), "{size}: {said}");
+    }
+}
+
+#[test]
+#[ignore = "long: it writes 600 MB"]
+fn a_node_stays_within_its_budget_however_much_is_written() {
+    let mut nodes = Nodes::start(1, &["--memory", "256MiB"]);
+    let port = nodes.http_port(0);
+    let register = |mode, name: usize, version: usize| {
+        let body = format!(r#"{{"owner":"o","meta":{{"x":"{version:016000}"}}}}"#);
+        http(port, "PUT", &format!("/v1/{mode}/names/{name}"), &body).unwrap().status
+    };
+    for mode in ["cp", "ap"] {
+        let count = (0..5_000).find(|name| register(mode, *name, 0) == 507).expect("it gets full");
+        (0..18_000).for_each(|at| assert_eq!(register(mode, at % count, 1 + at), 200));
+    }
+    sleep(Duration::from_secs(2));
+    let peak = mebibytes(nodes.pid(0), "VmHWM:") - mebibytes(nodes.pid(0), "RssFile:");
+    assert!(peak < 240, "{peak} MiB");
+    nodes.kill(0);
+    nodes.restart(0);
+    nodes.wait_ready(0);
+    assert_eq!(register("cp", 5_000, 0), 507);
+}

@@ -1,0 +1,116 @@
+//! The memory budget: full tables, and histories that end by age.
+
+use std::time::Duration;
+
+use quorate_api::NodeId;
+use tokio::time::sleep;
+
+use super::nodes::{Answer, Nodes, until};
+use super::simulated;
+
+async fn register(nodes: &Nodes, id: NodeId, mode: &str, name: &str, meta_len: usize) -> Answer {
+    let body = format!(r#"{{"owner":"o","meta":{{"x":"{}"}}}}"#, "x".repeat(meta_len));
+    nodes.surely(id, "PUT", &format!("/v1/{mode}/names/{name}"), &body).await
+}
+
+/// Registers long names at a node until it refuses. Returns how many it took.
+async fn fill(nodes: &Nodes, id: NodeId, mode: &str, prefix: &str) -> usize {
+    for at in 0..400 {
+        let answer = register(nodes, id, mode, &format!("{prefix}{at}"), 16_000).await;
+        if answer.status != 201 {
+            assert_full(&answer);
+            return at;
+        }
+    }
+    panic!("{mode} has taken more than its share");
+}
+
+#[track_caller]
+fn assert_full(answer: &Answer) {
+    let problem = answer.json();
+    let found = (answer.status, problem["code"].as_str(), problem["outcome"].as_str());
+    assert_eq!(found, (507, Some("registry_full"), Some("not_applied")), "{answer:?}");
+}
+
+async fn used(nodes: &Nodes, id: NodeId, share: &str) -> u64 {
+    nodes.call(id, "GET", "/v1/cluster", "").await.json()["memory"][share]["used_bytes"].as_u64().unwrap()
+}
+
+#[test]
+fn m2_a_full_table_refuses_only_what_adds_data_and_the_smallest_member_decides() {
+    simulated(async |simulation, test| {
+        let nodes = Nodes::unstarted(&simulation, &test, 3, |config| {
+            config.memory = if config.id == 3 { 128 << 20 } else { config.memory };
+        });
+        nodes.start_and_wait().await;
+        sleep(Duration::from_secs(1)).await;
+        for mode in ["cp", "ap"] {
+            let call =
+                async |method, path: &str, body| nodes.surely(1, method, &format!("/v1/{mode}/{path}"), body).await;
+            let lease = r#"{"lease":"l","ttl_ms":600000}"#;
+            assert_eq!(call("POST", "leases", lease).await.status, 201);
+            assert_eq!(register(&nodes, 1, mode, "short", 10).await.status, 201);
+            assert!(fill(&nodes, 1, mode, "n").await > 200);
+
+            assert_full(&register(&nodes, 1, mode, "short", 11).await);
+            assert_full(&call("POST", "leases", r#"{"ttl_ms":600000}"#).await);
+            assert_full(&call("PUT", "groups/g/members/m", "{}").await);
+            let batch = r#"{"commands":[{"unregister":{"name":"n0"}},{"register":{"name":"b","owner":"o"}}]}"#;
+            assert_full(&call("POST", "batch", batch).await);
+
+            assert_eq!(call("GET", "names/n0", "").await.status, 200);
+            assert_eq!(register(&nodes, 1, mode, "short", 9).await.status, 200);
+            assert_eq!(call("POST", "leases", lease).await.status, 200);
+            assert_eq!(call("POST", "leases/l/keepalive", "").await.status, 200);
+            for name in ["names/n0", "names/n1"] {
+                assert_eq!(call("DELETE", name, "").await.status, 200);
+            }
+            assert_eq!(register(&nodes, 1, mode, "again", 10).await.status, 201);
+        }
+    });
+}
+
+#[test]
+fn m3_a_heal_of_two_full_sides_loses_nothing() {
+    simulated(async |simulation, test| {
+        let nodes = Nodes::unstarted(&simulation, &test, 2, |config| config.memory = 128 << 20);
+        nodes.start_and_wait().await;
+        nodes.cut_off(1);
+        let count = fill(&nodes, 1, "ap", "left").await + fill(&nodes, 2, "ap", "right").await;
+        nodes.heal();
+        for id in [1, 2] {
+            let names = async || nodes.call(id, "GET", "/v1/cluster", "").await.json()["ap"]["names"].clone();
+            until("it has both sides", async || names().await == count).await;
+            assert_full(&register(&nodes, id, "ap", "more", 0).await);
+        }
+    });
+}
+
+#[test]
+fn m1_histories_end_after_two_minutes_and_a_watch_of_an_unchanged_name_needs_none() {
+    simulated(async |simulation, test| {
+        let nodes = Nodes::new(&simulation, &test, 1).await;
+        // `ap` makes events only once somebody has watched.
+        drop(nodes.open(1, "/v1/ap/watch", &[]).await);
+        for mode in ["cp", "ap"] {
+            for at in 0..150 {
+                assert_eq!(register(&nodes, 1, mode, &format!("n{at}"), 16_000).await.status, 201);
+            }
+        }
+        let histories = ["cp_events", "ap_events", "ap_log"];
+        let status_of = async |query| nodes.open(1, &format!("/v1/cp/watch?{query}"), &[]).await.status();
+        sleep(Duration::from_secs(100)).await;
+        for history in histories {
+            assert!(used(&nodes, 1, history).await > 2_400_000, "{history}");
+        }
+        assert_eq!(status_of("after=1").await, 200);
+
+        sleep(Duration::from_secs(25)).await;
+        for history in histories {
+            assert!((1_000_000..=1 << 20).contains(&used(&nodes, 1, history).await), "{history}");
+        }
+        assert_eq!(status_of("after=1").await, 410);
+        assert_eq!(status_of("after=1&name=n0").await, 200);
+        assert_eq!(status_of("after=1&name=n1").await, 410, "its registration is gone");
+    });
+}
