@@ -1,5 +1,5 @@
 //! Measures three nodes of Quorate beside three of etcd and of ZooKeeper: same machine, same disk,
-//! same calls. `cargo bench --bench side_by_side -- --growth` writes `benches/RESULTS.md`.
+//! same calls. `cargo bench --bench side_by_side -- --growth` writes `benches/GROWTH.md`.
 //!
 //! [`systems`] starts each system, and [`floor`] is the baseline. [`load`] runs callers over
 //! [`connection`]s, and [`growth`] repeats that at growing sizes. [`report`] collects the figures,
@@ -62,7 +62,7 @@ struct Args {
     #[arg(long, default_value_t = 3)]
     rounds: usize,
     /// Measure also how the cost grows with names, watchers and voters, and write
-    /// benches/RESULTS.md.
+    /// benches/GROWTH.md.
     #[arg(long)]
     growth: bool,
     /// With --growth: the most names.
@@ -105,7 +105,7 @@ async fn main() -> anyhow::Result<()> {
     if args.growth {
         let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("benches");
         let plots = page::plots(&dir, &report)?;
-        fs::write(dir.join("RESULTS.md"), page::text(&report, &systems, callers, others, &plots)?)?;
+        fs::write(dir.join("GROWTH.md"), page::text(&report, &systems, callers, others, &plots)?)?;
     } else {
         println!("{}", page::text(&report, &systems, callers, others, "")?.trim_end());
     }
