@@ -175,14 +175,14 @@ async fn grpc(
 }
 
 /// Protobuf field numbers from etcd's `rpc.proto`, and the first bytes of some answer fields.
-const KEY: u8 = 1;
+pub const KEY: u8 = 1;
 const SUCCESS: u8 = 2;
 const SUCCEEDED: u8 = 2 << 3;
 const DELETED: u8 = 2 << 3;
 const KEY_VALUES: u8 = 2 << 3 | 2;
 
 /// Encodes a protobuf field with a short string or nested message.
-fn field(number: u8, content: &[u8]) -> Vec<u8> {
+pub fn field(number: u8, content: &[u8]) -> Vec<u8> {
     [&[number << 3 | 2, content.len() as u8], content].concat()
 }
 

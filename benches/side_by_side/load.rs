@@ -11,11 +11,11 @@ use tokio::task::JoinSet;
 use tokio::time::sleep_until;
 
 use super::connection::{BATCH_LEN_MAX, Connection, Work};
-use super::report::{MEDIAN, PER_SECOND, PROCESSOR_TIME, Value};
+use super::report::{MEDIAN, MEMORY, PER_SECOND, PROCESSOR_TIME, Value};
 use super::systems::{Cluster, Kind};
 
 /// The time between the first call and the measurement.
-const WARM_UP: Duration = Duration::from_millis(500);
+pub const WARM_UP: Duration = Duration::from_millis(500);
 /// The time in which three JVMs on two cores compile ZooKeeper's hot code.
 const JVM_WARM_UP: Duration = Duration::from_secs(45);
 /// The number of connections that fill a cluster.
@@ -169,6 +169,6 @@ pub async fn run(cluster: &Cluster, load: Load) -> anyhow::Result<Vec<Value>> {
         (PROCESSOR_TIME, used.cpu.as_secs_f64() * 1e6 / count),
         ("wake-ups (voluntary context switches) per call", used.wakeups as f64 / count),
         ("written to disk by all nodes, kB per call", written as f64 / 1e3 / count),
-        ("memory of a node, MB", cluster.counted("status", "VmRSS")? as f64 / 1e3 / cluster.nodes.len() as f64),
+        (MEMORY, cluster.memory()?),
     ])
 }

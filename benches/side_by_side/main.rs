@@ -1,18 +1,23 @@
 //! Measures three nodes of Quorate beside three of etcd and of ZooKeeper: same machine, same disk,
-//! same calls. `cargo bench --bench side_by_side -- --growth` writes `benches/GROWTH.md`.
+//! same calls. `cargo bench --bench side_by_side -- --write` writes `benches/RESULTS.md`, and
+//! `--growth` writes `benches/GROWTH.md`.
 //!
 //! [`systems`] starts each system, and [`floor`] is the baseline. [`load`] runs callers over
-//! [`connection`]s, and [`growth`] repeats that at growing sizes. [`report`] collects the figures,
-//! [`plot`] draws them, and [`page`] writes the results page.
+//! [`connection`]s, and [`growth`] repeats that at growing sizes. [`watchers`] runs a writer beside
+//! many readers of [`events`]. [`report`] collects the figures, and [`plot`] draws them. [`page`]
+//! writes the long page, and [`summary`] measures and writes the short one.
 
 mod connection;
+mod events;
 mod floor;
 mod growth;
 mod load;
 mod page;
 mod plot;
 mod report;
+mod summary;
 mod systems;
+mod watchers;
 
 use std::fs;
 use std::net::SocketAddr;
@@ -25,8 +30,9 @@ use clap::{Parser, ValueEnum};
 use connection::Work;
 use load::Load;
 use quorate_api::Mode;
-use report::{Report, Setting};
-use systems::{Kind, System};
+use report::{MEMORY, Report, Setting};
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use systems::{Cluster, Kind, System};
 
 /// The calls that every system is measured with.
 const CALLS: [(&str, &[Work]); 2] =
@@ -37,6 +43,9 @@ const AP_CALLS: [(&str, &[Work], usize); 2] = [
     ("lookup in ap, at one node", &[Work::Lookup], 1),
     ("register a new name in ap", &[Work::Register], VOTERS as usize),
 ];
+const WRITER: &str = "one writer";
+const AP_WRITER: &str = "one writer in ap";
+const JUST_STARTED: Setting = Setting { what: "just started", axis: "voters", count: VOTERS };
 /// The number of callers while another parameter is varied.
 const CALLERS: usize = 64;
 const VOTERS: u64 = 3;
@@ -49,7 +58,7 @@ struct Args {
     /// Measure only these, instead of all that are installed.
     #[arg(long, value_delimiter = ',')]
     only: Vec<Kind>,
-    /// Measure another build of quorate, too.
+    /// Measure another build of quorate, too. With --write: measure only that build.
     #[arg(long, value_name = "PATH")]
     quorate: Option<PathBuf>,
     /// The number of concurrent callers; one measurement for each value.
@@ -61,6 +70,9 @@ struct Args {
     /// How often everything is measured. The median counts.
     #[arg(long, default_value_t = 3)]
     rounds: usize,
+    /// Measure only cp, ap and etcd, and write benches/RESULTS.md and benches/summary.svg.
+    #[arg(long, conflicts_with_all = ["only", "growth"])]
+    write: bool,
     /// Measure also how the cost grows with names, watchers and voters, and write
     /// benches/GROWTH.md.
     #[arg(long)]
@@ -82,7 +94,10 @@ async fn main() -> anyhow::Result<()> {
     if let Some(at) = args.floor {
         return floor::serve(at).await;
     }
-    let systems = chosen(&args)?;
+    // The usual limit of 1,024 open files is too low for the watchers. The nodes inherit this one.
+    let files = getrlimit(Resource::Nofile);
+    setrlimit(Resource::Nofile, Rlimit { current: files.maximum, ..files })?;
+    let systems = if args.write { summary::systems(args.quorate.as_deref())? } else { chosen(&args)? };
     let mut report = Report::new(systems.iter().map(|system| system.name.clone()).collect());
     let before = processors()?;
     for round in 0..args.rounds {
@@ -91,7 +106,12 @@ async fn main() -> anyhow::Result<()> {
             order.reverse();
         }
         for (at, system) in order {
-            measure(&mut report, at, system, &args).await.with_context(|| system.name.clone())?;
+            let result = if args.write {
+                summary::measure(&mut report, at, system, &args).await
+            } else {
+                measure(&mut report, at, system, &args).await
+            };
+            result.with_context(|| system.name.clone())?;
         }
     }
     if args.growth {
@@ -102,13 +122,17 @@ async fn main() -> anyhow::Result<()> {
     let after = processors()?;
     let others = 100.0 * after.0.saturating_sub(before.0) as f64 / (after.1 - before.1) as f64;
     let callers = args.callers[args.callers.len() / 2].get() as u64;
-    if args.growth {
-        let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("benches");
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("benches");
+    if args.write {
+        fs::write(dir.join("summary.svg"), summary::picture(&report, &args))?;
+        fs::write(dir.join("RESULTS.md"), summary::text(&report, &systems, &args, others)?)?;
+    } else if args.growth {
         let plots = page::plots(&dir, &report)?;
         fs::write(dir.join("GROWTH.md"), page::text(&report, &systems, callers, others, &plots)?)?;
     } else {
         println!("{}", page::text(&report, &systems, callers, others, "")?.trim_end());
     }
+    ensure!(report.errors().is_empty(), "a measurement failed; the page says why");
     Ok(())
 }
 
@@ -134,6 +158,15 @@ fn chosen(args: &Args) -> anyhow::Result<Vec<System>> {
 /// Measures one system under every load, and its downtime after losing the leader.
 async fn measure(report: &mut Report, at: usize, system: &System, args: &Args) -> anyhow::Result<()> {
     let time = Duration::from_secs(args.seconds);
+    let cluster = start_idle(report, at, system).await?;
+    if matches!(system.kind, Kind::Quorate | Kind::Etcd) {
+        watchers::measure(report, at, &cluster, Mode::Cp, WRITER, time).await?;
+    }
+    if system.kind == Kind::Quorate {
+        watchers::measure(report, at, &cluster, Mode::Ap, AP_WRITER, time).await?;
+    }
+    // Fresh nodes, so that their memory use does not include the watchers.
+    drop(cluster);
     let cluster = system.start(VOTERS).await?;
     load::prepare(&cluster, 0..FIRST_NAMES).await?;
     for (what, works) in CALLS {
@@ -160,6 +193,13 @@ async fn measure(report: &mut Report, at: usize, system: &System, args: &Args) -
         }
     }
     Ok(())
+}
+
+/// Starts empty nodes, and records their memory.
+async fn start_idle(report: &mut Report, at: usize, system: &System) -> anyhow::Result<Cluster> {
+    let cluster = system.start_idle(VOTERS).await?;
+    report.add(at, JUST_STARTED, &[(MEMORY, cluster.memory()?)]);
+    Ok(cluster)
 }
 
 /// Returns the CPU time that other programs have used since boot, and the total CPU time, in ticks.

@@ -42,7 +42,7 @@ pub fn text(report: &Report, systems: &[System], callers: u64, others: f64, plot
         cost.collect::<Vec<_>>().join(", ")
     });
     Ok(format!(
-        "# Side by side\n\n\
+        "# Side by side\n\n{}\
          With {callers} callers, a registration takes this processor time on all nodes together: {}. \
          A linearizable lookup takes: {}. [Where the time goes](COSTS.md).\n\n\
          {plots}## All figures\n\n\
@@ -51,6 +51,7 @@ pub fn text(report: &Report, systems: &[System], callers: u64, others: f64, plot
          process without replication: bare axum, and in `cp` append + fdatasync. A lookup in ZooKeeper is `sync` and `getData`, \
          sent at once. ZooKeeper's JVMs are warmed up first, and etcd is restarted after it has been filled: both are \
          much slower otherwise.\n\n{}\n\n{}",
+        report.errors(),
         costs[0],
         costs[1],
         systems[0].name,
@@ -60,8 +61,15 @@ pub fn text(report: &Report, systems: &[System], callers: u64, others: f64, plot
 }
 
 /// Says what was measured where, so that somebody else can do it again.
-fn how(systems: &[System], others: f64) -> anyhow::Result<String> {
-    let args = std::env::args().skip(1).filter(|arg| arg != "--bench").collect::<Vec<_>>();
+pub fn how(systems: &[System], others: f64) -> anyhow::Result<String> {
+    let mut args = std::env::args().skip(1).filter(|arg| arg != "--bench").collect::<Vec<_>>();
+    if args.iter().any(|arg| arg == "--write") {
+        // The path of the program is of no use to a reader.
+        if let Some(at) = args.iter().position(|arg| arg == "--quorate") {
+            args.drain(at..at + 2);
+        }
+        args.retain(|arg| !arg.starts_with("--quorate="));
+    }
     let command = [vec!["cargo bench --bench side_by_side --".to_owned()], args].concat().join(" ");
     let cpus = fs::read_to_string("/proc/cpuinfo")?;
     let models = cpus.lines().filter_map(|line| line.strip_prefix("model name")?.split_once(": ")).collect::<Vec<_>>();

@@ -1,11 +1,19 @@
-//! SVG plots: panels side by side, each with one line per system, labelled at its end.
+//! SVG plots: panels side by side, each with one labelled line or bar per system.
 
 use std::fmt::Write;
+
+use super::report::short;
 
 /// The size of a panel. Two panels make a row.
 const PANEL: (f64, f64) = (400.0, 250.0);
 /// The plot area within a panel: left, top, right, bottom.
 const FIELD: (f64, f64, f64, f64) = (52.0, 58.0, 322.0, 206.0);
+/// The size of a group of bars. Two groups make a row.
+const GROUP: (f64, f64) = (400.0, 122.0);
+/// The longest first bar within a group: left, top, width, height.
+const BAR: (f64, f64, f64, f64) = (96.0, 50.0, 230.0, 15.0);
+/// The distance from the top of one bar to the top of the next.
+const BAR_STEP: f64 = 20.0;
 /// The minimum distance between two labels.
 const TEXT_HEIGHT: f64 = 14.0;
 /// The page may be light or dark whatever the reader's system prefers, so the plot has its own
@@ -33,18 +41,58 @@ pub struct Panel {
     pub lines: Vec<Line>,
 }
 
+/// One figure of all systems.
+pub struct BarGroup {
+    pub title: String,
+    pub unit: &'static str,
+    pub more_is_better: bool,
+    /// The figure of each system, or none if its measurement failed.
+    pub values: Vec<Option<f64>>,
+}
+
+impl BarGroup {
+    pub fn caption(&self) -> String {
+        format!("{}, {} is better", self.unit, if self.more_is_better { "more" } else { "less" })
+    }
+}
+
 /// Draws panels, two per row, over the same logarithmic axis. 0 is drawn at the position of 1.
 pub fn draw(axis: &str, panels: &[Panel]) -> String {
-    let (width, height) = (2.0 * PANEL.0, panels.len().div_ceil(2) as f64 * PANEL.1);
+    draw_grid(PANEL, panels.iter().map(|panel| draw_panel(axis, panel)))
+}
+
+/// Draws groups of bars, two per row. Each group has its own linear scale, which begins at 0.
+pub fn draw_bars(systems: &[&str], groups: &[BarGroup]) -> String {
+    draw_grid(GROUP, groups.iter().map(|group| draw_group(systems, group)))
+}
+
+fn draw_grid(size: (f64, f64), cells: impl ExactSizeIterator<Item = String>) -> String {
+    let (width, height) = (2.0 * size.0, cells.len().div_ceil(2) as f64 * size.1);
     let mut svg = format!(
         "<svg xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"0 0 {width} {height}\" width=\"{width}\" \
          height=\"{height}\">\n<style>{STYLE}</style>\n<rect class=\"ground\" width=\"100%\" height=\"100%\"/>\n"
     );
-    for (at, panel) in panels.iter().enumerate() {
-        let (x, y) = ((at % 2) as f64 * PANEL.0, (at / 2) as f64 * PANEL.1);
-        let _ = writeln!(svg, "<g transform=\"translate({x} {y})\">\n{}</g>", draw_panel(axis, panel));
+    for (at, cell) in cells.enumerate() {
+        let (x, y) = ((at % 2) as f64 * size.0, (at / 2) as f64 * size.1);
+        let _ = writeln!(svg, "<g transform=\"translate({x} {y})\">\n{cell}</g>");
     }
     svg + "</svg>\n"
+}
+
+fn draw_group(systems: &[&str], group: &BarGroup) -> String {
+    let (left, top, width_max, height) = BAR;
+    let most = group.values.iter().flatten().copied().fold(0.0, f64::max);
+    let mut svg = text(16.0, 22.0, "what", &group.title) + &text(16.0, 39.0, "pale", &group.caption());
+    for (at, (name, value)) in systems.iter().zip(&group.values).enumerate() {
+        let (y, width) = (top + at as f64 * BAR_STEP, value.map_or(0.0, |value| width_max * value / most));
+        svg += &text(16.0, y + 12.0, "name", name);
+        let _ = writeln!(
+            svg,
+            "<rect style=\"fill: var(--line{at})\" x=\"{left}\" y=\"{y}\" width=\"{width:.1}\" height=\"{height}\"/>"
+        );
+        svg += &text(left + width + 6.0, y + 12.0, "value", &value.map_or("failed".to_owned(), short));
+    }
+    svg
 }
 
 fn draw_panel(axis: &str, panel: &Panel) -> String {

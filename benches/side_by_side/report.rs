@@ -10,6 +10,8 @@ use super::plot::{Line, grouped};
 pub const PER_SECOND: &str = "calls per second";
 pub const MEDIAN: &str = "median, ms";
 pub const PROCESSOR_TIME: &str = "processor time of all nodes, µs per call";
+pub const MEMORY: &str = "memory of a node, MB";
+pub const EVENT_DELAY: &str = "99 % of events within, ms";
 /// The baseline, which is no real competitor. Plots leave it out.
 pub const FLOOR: &str = "floor";
 
@@ -45,11 +47,13 @@ struct Row {
 pub struct Report {
     systems: Vec<String>,
     rows: Vec<Row>,
+    /// The measurements that failed: system, setting and cause.
+    errors: Vec<(usize, Setting, String)>,
 }
 
 impl Report {
     pub fn new(systems: Vec<String>) -> Self {
-        Self { systems, rows: Vec::new() }
+        Self { systems, rows: Vec::new(), errors: Vec::new() }
     }
 
     /// Records and prints the measurements of one system.
@@ -65,6 +69,26 @@ impl Report {
             });
             self.rows[at].rounds[system].push(*value);
         }
+    }
+
+    /// Records and prints that a measurement has failed.
+    pub fn add_error(&mut self, system: usize, setting: Setting, why: &anyhow::Error) {
+        eprintln!("{}, {setting}: error: {why:#}", self.systems[system]);
+        self.errors.push((system, setting, format!("{why:#}")));
+    }
+
+    /// Returns a paragraph for each measurement that failed.
+    pub fn errors(&self) -> String {
+        let paragraph =
+            |(at, setting, why): &(usize, _, _)| format!("**Error:** {}, {setting}: {why}\n\n", self.systems[*at]);
+        self.errors.iter().map(paragraph).collect()
+    }
+
+    /// Returns the median of all rounds, or none if any round failed: a median would hide that.
+    pub fn figure(&self, system: usize, setting: Setting, label: &str) -> Option<f64> {
+        let failed = self.errors.iter().any(|error| (error.0, error.1) == (system, setting));
+        let row = self.rows.iter().find(|row| row.setting == setting && row.label == label)?;
+        median(&row.rounds[system]).filter(|_| !failed)
     }
 
     /// Returns all figures, a table for each setting.

@@ -139,6 +139,22 @@ impl System {
 
     /// Starts this many empty nodes, and waits until each one serves.
     pub async fn start(&self, voters: u64) -> anyhow::Result<Cluster> {
+        let cluster = self.create(voters)?;
+        cluster.start_all().await?;
+        Ok(cluster)
+    }
+
+    /// Starts empty nodes like [`Self::start`], but calls them only after the election. Hundreds of
+    /// retries, each on a new connection, would add to their memory.
+    pub async fn start_idle(&self, voters: u64) -> anyhow::Result<Cluster> {
+        let cluster = self.create(voters)?;
+        cluster.spawn_all()?;
+        sleep(STARTUP_PAUSE).await;
+        cluster.all_served().await?;
+        Ok(cluster)
+    }
+
+    fn create(&self, voters: u64) -> anyhow::Result<Cluster> {
         // In the build directory, because the system's temporary directory may be in RAM.
         let data = temporary();
         // The previous system's unwritten data must not slow this one down.
@@ -151,9 +167,7 @@ impl System {
         };
         let nodes = addrs.iter().map(node).collect::<anyhow::Result<Vec<_>>>()?;
         let fresh = Arc::new(AtomicU64::new(FRESH_NAMES));
-        let cluster = Cluster { kind: self.kind, nodes, fresh, spawner: ChildSpawner::new()?, _data: data };
-        cluster.start_all().await?;
-        Ok(cluster)
+        Ok(Cluster { kind: self.kind, nodes, fresh, spawner: ChildSpawner::new()?, _data: data })
     }
 }
 
@@ -255,13 +269,23 @@ impl Cluster {
     }
 
     async fn start_all(&self) -> anyhow::Result<()> {
+        self.spawn_all()?;
+        self.all_served().await?;
+        sleep(STARTUP_PAUSE).await;
+        Ok(())
+    }
+
+    fn spawn_all(&self) -> anyhow::Result<()> {
         for node in &self.nodes {
             node.process.start(&self.spawner, |_| ())?;
         }
+        Ok(())
+    }
+
+    async fn all_served(&self) -> anyhow::Result<()> {
         for node in &self.nodes {
             self.served(&[node], Work::Register).await?;
         }
-        sleep(STARTUP_PAUSE).await;
         Ok(())
     }
 
@@ -276,6 +300,11 @@ impl Cluster {
 
     pub fn used(&self) -> anyhow::Result<Usage> {
         self.nodes.iter().map(|node| Ok(Usage::of(node.process.id()?))).sum()
+    }
+
+    /// Returns the mean resident memory of the nodes, in MB.
+    pub fn memory(&self) -> anyhow::Result<f64> {
+        Ok(self.counted("status", "VmRSS")? as f64 / 1e3 / self.nodes.len() as f64)
     }
 
     /// Sums one field of a `/proc/PID` file over all nodes.

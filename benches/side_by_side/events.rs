@@ -1,0 +1,184 @@
+//! One watcher of a prefix, on a connection of its own. A thousand watchers share the processors
+//! with the nodes, so a watcher reads a raw socket and parses no event: it only looks for names.
+
+use std::net::SocketAddr;
+
+use anyhow::{Context, bail, ensure};
+use bytes::{Buf, BytesMut};
+use quorate_api::Mode;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+
+use super::connection::{KEY, field};
+use super::systems::Kind;
+
+/// The start of every watched name. Its first letter occurs only once, so a search never has to go
+/// back.
+pub const PREFIX: &str = "watched-";
+/// The number of digits that follow the prefix.
+pub const DIGITS: usize = 8;
+/// The first key after all keys with the prefix.
+const PREFIX_END: &str = "watched.";
+const READ_BYTES: usize = 16 * 1024;
+
+/// Frame types, flags and limits of HTTP/2 (RFC 9113).
+const DATA: u8 = 0;
+const HEADERS: u8 = 1;
+const RST_STREAM: u8 = 3;
+const SETTINGS: u8 = 4;
+const GOAWAY: u8 = 7;
+const WINDOW_UPDATE: u8 = 8;
+const END_HEADERS: u8 = 4;
+const INITIAL_WINDOW_SIZE: u16 = 4;
+const FRAME_HEAD_LEN: usize = 9;
+/// More than a measurement sends to one watcher, so that flow control never stops etcd.
+const WINDOW: u32 = 1 << 30;
+
+/// Protobuf field numbers from etcd's `rpc.proto`.
+const CREATE_REQUEST: u8 = 1;
+const RANGE_END: u8 = 2;
+
+/// An open watch: server-sent events from Quorate, or a gRPC stream from etcd.
+pub struct EventStream {
+    kind: Kind,
+    socket: TcpStream,
+    /// The bytes of a chunk or frame that is not complete yet.
+    received: BytesMut,
+    search: NameSearch,
+}
+
+impl EventStream {
+    /// Opens a watch, and waits until the node has confirmed it. etcd ignores `mode`.
+    pub async fn open(kind: Kind, mode: Mode, node: SocketAddr) -> anyhow::Result<Self> {
+        let socket = TcpStream::connect(node).await?;
+        let mut stream = Self { kind, socket, received: BytesMut::new(), search: NameSearch::default() };
+        if kind == Kind::Etcd {
+            stream.socket.write_all(&etcd_request()).await?;
+        } else {
+            let request = format!("GET /v1/{mode}/watch?name_prefix={PREFIX} HTTP/1.1\r\nHost: localhost\r\n\r\n");
+            stream.socket.write_all(request.as_bytes()).await?;
+            stream.read_http_head().await?;
+        }
+        // Both systems send something at once: `retry`, or `created`.
+        while !stream.search_received(|_| ())? {
+            stream.read().await?;
+        }
+        Ok(stream)
+    }
+
+    /// Waits for more bytes, and appends the number of each name in them.
+    pub async fn receive(&mut self, numbers: &mut Vec<usize>) -> anyhow::Result<()> {
+        self.read().await?;
+        self.search_received(|number| numbers.push(number))?;
+        Ok(())
+    }
+
+    async fn read(&mut self) -> anyhow::Result<()> {
+        self.received.reserve(READ_BYTES);
+        ensure!(self.socket.read_buf(&mut self.received).await? > 0, "the node closed the connection");
+        Ok(())
+    }
+
+    async fn read_http_head(&mut self) -> anyhow::Result<()> {
+        loop {
+            self.read().await?;
+            if let Some(len) = self.received.windows(4).position(|bytes| bytes == b"\r\n\r\n") {
+                let head = self.received.split_to(len + 4);
+                ensure!(head.starts_with(b"HTTP/1.1 200"), "no watch: {}", String::from_utf8_lossy(&head));
+                return Ok(());
+            }
+        }
+    }
+
+    /// Searches and drops all complete chunks or frames. Returns whether any of them had data.
+    fn search_received(&mut self, mut found: impl FnMut(usize)) -> anyhow::Result<bool> {
+        let first = if self.kind == Kind::Etcd { first_frame } else { first_chunk };
+        let mut had_data = false;
+        while let Some((data, len)) = first(&self.received)? {
+            had_data |= !data.is_empty();
+            self.search.feed(data, &mut found);
+            self.received.advance(len);
+        }
+        Ok(had_data)
+    }
+}
+
+/// A search for watched names. It keeps its place, because a frame may end inside a name.
+#[derive(Default)]
+struct NameSearch {
+    matched_len: usize,
+    number: usize,
+}
+
+impl NameSearch {
+    fn feed(&mut self, data: &[u8], mut found: impl FnMut(usize)) {
+        let prefix = PREFIX.as_bytes();
+        for &byte in data {
+            match prefix.get(self.matched_len) {
+                Some(&expected) if byte == expected => self.matched_len += 1,
+                None if byte.is_ascii_digit() => {
+                    self.matched_len += 1;
+                    self.number = self.number * 10 + usize::from(byte - b'0');
+                    if self.matched_len == prefix.len() + DIGITS {
+                        found(std::mem::take(self).number);
+                    }
+                }
+                _ => *self = Self { matched_len: usize::from(byte == prefix[0]), number: 0 },
+            }
+        }
+    }
+}
+
+/// Returns the data and the whole length of the first HTTP/1.1 chunk, if it is complete.
+fn first_chunk(bytes: &[u8]) -> anyhow::Result<Option<(&[u8], usize)>> {
+    let Some(digits) = bytes.iter().position(|byte| *byte == b'\r') else { return Ok(None) };
+    let len = usize::from_str_radix(str::from_utf8(&bytes[..digits])?, 16).context("the length of a chunk")?;
+    ensure!(len > 0, "the node ended the watch");
+    // Both the length and the data end with CR LF.
+    let (start, end) = (digits + 2, digits + 2 + len);
+    Ok((bytes.len() >= end + 2).then(|| (&bytes[start..end], end + 2)))
+}
+
+/// Returns the data and the whole length of the first HTTP/2 frame, if it is complete. Settings and
+/// pings get no reply: etcd does not wait for one.
+fn first_frame(bytes: &[u8]) -> anyhow::Result<Option<(&[u8], usize)>> {
+    let Some(&[high, middle, low, frame_type, ..]) = bytes.first_chunk::<FRAME_HEAD_LEN>() else { return Ok(None) };
+    let len = FRAME_HEAD_LEN + u32::from_be_bytes([0, high, middle, low]) as usize;
+    let Some(content) = bytes.get(FRAME_HEAD_LEN..len) else { return Ok(None) };
+    match frame_type {
+        DATA => Ok(Some((content, len))),
+        RST_STREAM | GOAWAY => bail!("the node ended the watch"),
+        _ => Ok(Some((&[], len))),
+    }
+}
+
+/// Returns all that a watcher ever sends to etcd.
+fn etcd_request() -> Vec<u8> {
+    let headers = [
+        (":method", "POST"),
+        (":scheme", "http"),
+        (":authority", "etcd"),
+        (":path", "/etcdserverpb.Watch/Watch"),
+        ("content-type", "application/grpc"),
+        ("te", "trailers"),
+    ];
+    // HPACK literals: not indexed, not compressed.
+    let headers = headers.map(|(name, value)| {
+        [&[0, name.len() as u8], name.as_bytes(), &[value.len() as u8], value.as_bytes()].concat()
+    });
+    let range = [field(KEY, PREFIX.as_bytes()), field(RANGE_END, PREFIX_END.as_bytes())].concat();
+    let message = field(CREATE_REQUEST, &range);
+    [
+        b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec(),
+        frame(SETTINGS, 0, 0, &[&INITIAL_WINDOW_SIZE.to_be_bytes()[..], &WINDOW.to_be_bytes()].concat()),
+        frame(WINDOW_UPDATE, 0, 0, &WINDOW.to_be_bytes()),
+        frame(HEADERS, END_HEADERS, 1, &headers.concat()),
+        // The gRPC prefix: not compressed, then the length.
+        frame(DATA, 0, 1, &[&[0][..], &(message.len() as u32).to_be_bytes(), &message].concat()),
+    ]
+    .concat()
+}
+
+fn frame(frame_type: u8, flags: u8, stream: u32, content: &[u8]) -> Vec<u8> {
+    [&(content.len() as u32).to_be_bytes()[1..], &[frame_type, flags], &stream.to_be_bytes(), content].concat()
+}
