@@ -37,6 +37,7 @@ impl Cluster {
                 .args(["--http", &format!("127.0.0.1:{http}"), "--peer", &format!("127.0.0.1:{peer}")])
                 .arg("--data")
                 .arg(data.path().join(id.to_string()))
+                .args(["--memory", "8GiB"])
                 .args(flags)
                 .stdin(Stdio::piped())
                 .stdout(Stdio::null())

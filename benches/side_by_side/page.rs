@@ -79,7 +79,8 @@ pub fn how(systems: &[System], others: f64) -> anyhow::Result<String> {
         "## Measure it yourself\n\n\
          ```sh\n{}\n```\n\n\
          These figures are of {}, from {} × {}, Linux {}. Other programs used {others:.0} % of the processors. All nodes \
-         and the callers share the machine and its disk. Each system has its usual settings. A measurement takes seconds: \
+         and the callers share the machine and its disk. Each system has its usual settings, and Quorate \
+         a `--memory` that holds all names. A measurement takes seconds: \
          what a system does less often, such as a snapshot, may be missing.\n\n{}",
         command.trim_end_matches(" --"),
         Timestamp::now().strftime("%-d %B %Y"),

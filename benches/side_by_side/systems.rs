@@ -105,6 +105,8 @@ impl System {
                 format!("--http={http}"),
                 format!("--peer={peer}"),
                 format!("--data={}", data.display()),
+                // Without it, `ap` is full after some 300,000 names.
+                "--memory=8GiB".to_owned(),
             ],
             Kind::Etcd => vec![
                 format!("--name=n{node}"),

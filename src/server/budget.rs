@@ -20,6 +20,8 @@ const RESERVED: usize = 96 * MIB;
 const PARTS: usize = 6;
 /// One credential gets half of the bodies' share, which must hold the longest page or batch.
 const BODY_BYTES_MIN: usize = 8 * MIB;
+/// A larger budget is for more data, and not for a longer history.
+const HISTORY_MAX: usize = 40 * MIB;
 /// A follower that lags more is served from disk at little cost.
 const LOG_CACHE_MAX: usize = 4 * MIB;
 
@@ -60,7 +62,7 @@ impl Budget {
 
     /// Returns the limit for a registry's events, and for the operations of `ap`.
     pub fn history(&self) -> usize {
-        part(self.own) / 4
+        (part(self.own) / 4).min(HISTORY_MAX)
     }
 
     /// Returns the limit for the entries of the Raft log that are in memory.
