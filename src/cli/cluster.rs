@@ -150,6 +150,12 @@ fn print_cluster(status: &ClusterStatus, format: Format) -> Exit {
     if let Some(line) = explain_unsure(status) {
         print(&line);
     }
+    for (mode, table) in [("cp", status.memory.cp_table), ("ap", status.memory.ap_table)] {
+        if table.is_full() {
+            let used = size(table.used_bytes);
+            print(&format!("{mode}: full at {used}: delete entries, or raise the smallest --memory of any server"));
+        }
+    }
     print(&format!("disk: {}", disk(&status.disk)));
     let rows = status.nodes.iter().map(|node| {
         vec![

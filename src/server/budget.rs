@@ -9,9 +9,10 @@ const MIB: usize = 1 << 20;
 /// The budget of a node that has no limit of its own.
 pub const BUDGET_DEFAULT: usize = 1_024 * MIB;
 /// The smallest budget that leaves something for data.
-pub const BUDGET_MIN: usize = 128 * MIB;
-/// For what does not grow with the data: the program, sled, connections and queues.
-const RESERVED: usize = 96 * MIB;
+pub const BUDGET_MIN: usize = 192 * MIB;
+/// For what does not grow with the data: the program, sled, connections and queues. Long writes
+/// to `cp` at full speed take nearly all of it.
+const RESERVED: usize = 144 * MIB;
 /// The rest has so many equal parts:
 /// - two for the table of `cp`, which exists twice while a snapshot is written or received;
 /// - two for the table of `ap`, since a heal may join two full sides;

@@ -7,7 +7,6 @@
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use futures_util::{Stream, StreamExt};
@@ -15,7 +14,6 @@ use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend};
 use quorate_api::{ChangeSet, FailureReason};
 use tokio::sync::watch;
-use tokio::time::Instant;
 
 use super::lease::timers::LeaseClock;
 use super::log::cache;
@@ -34,8 +32,6 @@ pub type Raft = openraft::Raft<TypeConfig, StateMachine>;
 /// is applied.
 const APPLY_BATCH_LEN_MAX: usize = 512;
 const APPLY_BATCH_BYTES_MAX: usize = 1024 * 1024;
-/// Shortest time between the beginnings of two snapshots, unless somebody insists on one.
-const SNAPSHOT_PERIOD_MIN: Duration = Duration::from_secs(10);
 
 /// The table as of one log entry.
 #[derive(Clone, Default)]
@@ -95,7 +91,7 @@ impl StateView {
         self.next.clone().wait_for(|next| *next > index).await.map(drop).map_err(|_| FailureReason::stopping())
     }
 
-    /// Asks for a snapshot at the next opportunity, even if the last one is recent. Counts for one
+    /// Asks for a snapshot at the next opportunity, even if the last one is being sent. Counts for one
     /// snapshot.
     pub fn want_snapshot(&self, wanted: bool) {
         self.snapshot_wanted.store(wanted, Ordering::Relaxed);
@@ -124,7 +120,6 @@ pub struct StateMachine {
     events: Feed<ChangeSet>,
     leases: Arc<LeaseClock>,
     snapshots: Arc<SnapshotStore>,
-    snapshot_began: Option<Instant>,
     snapshot_wanted: Arc<AtomicBool>,
     /// True if the disk had no space for the last snapshot that was due.
     lacks_room: bool,
@@ -166,7 +161,6 @@ impl StateMachine {
             events,
             leases,
             snapshots,
-            snapshot_began: None,
             snapshot_wanted,
             lacks_room: false,
             failure,
@@ -270,10 +264,9 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     }
 
     async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<SnapshotBuilder> {
-        let recent = self.snapshot_began.is_some_and(|began| began.elapsed() < SNAPSHOT_PERIOD_MIN);
         // With a newer snapshot, the log could be purged beyond the one that a peer is just
         // receiving. The peer would then need the next one, and so on for ever.
-        let untimely = recent || self.snapshots.is_read();
+        let untimely = self.snapshots.is_read();
         // Raft itself never insists, not even when it is asked for a snapshot.
         let wanted = self.snapshot_wanted.swap(false, Ordering::Relaxed);
         // A request may arrive just after the snapshot that it asks for, and openraft passes it on.
@@ -294,7 +287,6 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     }
 
     async fn get_snapshot_builder(&mut self) -> SnapshotBuilder {
-        self.snapshot_began = Some(Instant::now());
         let roster = self.roster.borrow().clone();
         let meta = SnapshotMeta { last_log_id: self.applied, last_membership: roster.membership.clone() };
         let content = SnapshotContent { table: self.table.clone(), removed: roster.removed.clone() };

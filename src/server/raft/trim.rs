@@ -18,6 +18,9 @@ use crate::feed::Feed;
 
 /// How often the length of the log is checked.
 const LOOK_PERIOD: Duration = Duration::from_secs(1);
+/// Shortest time between two snapshots, unless the log is too long. In this time a fast writer
+/// fills a small disk.
+const SNAPSHOT_PERIOD_MIN: Duration = Duration::from_secs(10);
 /// Bytes of log after which a snapshot is due. A restart applies this much in about a second.
 const UNCOVERED_BYTES: u64 = 8 * 1024 * 1024;
 /// A snapshot may be this many times as long as the log since the last one.
@@ -71,12 +74,15 @@ impl Trimmer {
         let (began, mut look) = (Instant::now(), interval(LOOK_PERIOD));
         // An entry that should be purged and is not, and the bytes written by then.
         let mut overdue: Option<(u64, u64)> = None;
-        let mut snapshots = 0;
+        let (mut snapshots, mut next_snapshot) = (0, began);
         loop {
             look.tick().await;
             self.events.expire(began.elapsed().as_millis() as u64);
-            if self.lacks_snapshot() && self.raft.trigger().snapshot().await.is_err() {
-                return;
+            if Instant::now() >= next_snapshot && self.lacks_snapshot() {
+                next_snapshot = Instant::now() + SNAPSHOT_PERIOD_MIN;
+                if self.raft.trigger().snapshot().await.is_err() {
+                    return;
+                }
             }
             // A follower that has received a snapshot gets as much time again to catch up.
             // Otherwise it might need the next one at once, and so on for ever.

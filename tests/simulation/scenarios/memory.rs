@@ -1,8 +1,10 @@
 //! The memory budget: full tables, and histories that end by age.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use quorate_api::NodeId;
+use quorate_server::internals::world::Thresholds;
 use tokio::time::sleep;
 
 use super::nodes::{Answer, Nodes, until};
@@ -15,7 +17,7 @@ async fn register(nodes: &Nodes, id: NodeId, mode: &str, name: &str, meta_len: u
 
 /// Registers long names at a node until it refuses. Returns how many it took.
 async fn fill(nodes: &Nodes, id: NodeId, mode: &str, prefix: &str) -> usize {
-    for at in 0..400 {
+    for at in 0..500 {
         let answer = register(nodes, id, mode, &format!("{prefix}{at}"), 16_000).await;
         if answer.status != 201 {
             assert_full(&answer);
@@ -40,7 +42,7 @@ async fn used(nodes: &Nodes, id: NodeId, share: &str) -> u64 {
 fn m2_a_full_table_refuses_only_what_adds_data_and_the_smallest_member_decides() {
     simulated(async |simulation, test| {
         let nodes = Nodes::unstarted(&simulation, &test, 3, |config| {
-            config.memory = if config.id == 3 { 128 << 20 } else { config.memory };
+            config.memory = if config.id == 3 { 192 << 20 } else { config.memory };
         });
         nodes.start_and_wait().await;
         sleep(Duration::from_secs(1)).await;
@@ -73,7 +75,7 @@ fn m2_a_full_table_refuses_only_what_adds_data_and_the_smallest_member_decides()
 #[test]
 fn m3_a_heal_of_two_full_sides_loses_nothing() {
     simulated(async |simulation, test| {
-        let nodes = Nodes::unstarted(&simulation, &test, 2, |config| config.memory = 128 << 20);
+        let nodes = Nodes::unstarted(&simulation, &test, 2, |config| config.memory = 192 << 20);
         nodes.start_and_wait().await;
         nodes.cut_off(1);
         let count = fill(&nodes, 1, "ap", "left").await + fill(&nodes, 2, "ap", "right").await;
@@ -112,5 +114,31 @@ fn m1_histories_end_after_two_minutes_and_a_watch_of_an_unchanged_name_needs_non
         assert_eq!(status_of("after=1").await, 410);
         assert_eq!(status_of("after=1&name=n0").await, 200);
         assert_eq!(status_of("after=1&name=n1").await, 410, "its registration is gone");
+    });
+}
+
+/// A fast writer fills a small disk within the usual time between two snapshots.
+#[test]
+fn a_log_that_is_too_long_does_not_wait_for_the_next_usual_snapshot() {
+    simulated(async |simulation, test| {
+        let nodes = Nodes::unstarted(&simulation, &test, 1, |config| {
+            config.thresholds = Some(Thresholds {
+                snapshot_every: 50_000,
+                log_kept: 20_000,
+                log_bytes: 100_000,
+                cache_bytes: 1 << 20,
+                journal_bytes: 1 << 20,
+                kept_operations: 100,
+                page_bytes: 10_000,
+            });
+        });
+        nodes.start_and_wait().await;
+        let mut snapshots = BTreeSet::new();
+        for at in 0..100 {
+            assert!(register(&nodes, 1, "cp", "n", 16_000 - at).await.status < 300);
+            snapshots.extend(nodes.call(1, "GET", "/v1/cluster", "").await.json()["cp"]["snapshot"].as_u64());
+            sleep(Duration::from_millis(70)).await;
+        }
+        assert!(snapshots.len() >= 3, "{snapshots:?}");
     });
 }
