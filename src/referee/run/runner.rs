@@ -77,6 +77,11 @@ pub async fn run(
     tasks.watchers.shutdown().await;
     tasks.observers.shutdown().await;
     tasks.stalls.shutdown().await;
+    // Tasks that these had started are aborted by now, but hold the system until they have ended.
+    let aborted = tokio::time::Instant::now();
+    while Arc::strong_count(&context) > 1 && aborted.elapsed() < Duration::from_secs(2) {
+        tokio::time::sleep(Duration::from_millis(1)).await;
+    }
     let (schedule, mut warnings) = conducted?;
     context.recorder.nemesis(Operation::End);
     let header = Header {

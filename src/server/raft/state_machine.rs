@@ -91,8 +91,8 @@ impl StateView {
         self.next.clone().wait_for(|next| *next > index).await.map(drop).map_err(|_| FailureReason::stopping())
     }
 
-    /// Asks for a snapshot at the next opportunity, even if the last one is being sent. Counts for one
-    /// snapshot.
+    /// Asks for a snapshot at the next opportunity, even if the last one is being sent. Counts for
+    /// one snapshot.
     pub fn want_snapshot(&self, wanted: bool) {
         self.snapshot_wanted.store(wanted, Ordering::Relaxed);
     }
