@@ -52,7 +52,7 @@ async fn long_entries_among_short_ones_outlive_a_kill_a_truncation_and_a_purge()
 #[tokio::test]
 async fn a_purge_of_more_pieces_than_are_deleted_at_once_leaves_no_part_of_an_entry() {
     let data = directory();
-    let mut store = open(data.path()).unwrap().0;
+    let (mut store, closed) = open(data.path()).unwrap();
     for at in 0..40 {
         store.blocking_append([long_entry(1, at, 700_000)]).await.unwrap();
     }
@@ -63,10 +63,14 @@ async fn a_purge_of_more_pieces_than_are_deleted_at_once_leaves_no_part_of_an_en
         let (_guard, killed) = as_killed(data.path());
         let mut again = open_with(&killed, true, Fdatasync).unwrap();
         let found = all(&mut again.0).await;
-        assert_eq!(found.first().map(|entry| entry.log_id.index()), Some(36));
-        assert_eq!(found.len() as u64, at - 35);
+        // A purge is durable only with the next checkpoint. Until then nothing may be missing.
+        let first = if found[0].log_id.index() == 0 { 0 } else { 36 };
+        assert!(found.iter().map(|entry| entry.log_id.index()).eq(first..=at));
         close(again);
     }
+    close((store, closed));
+    let mut again = open_with(data.path(), true, Fdatasync).unwrap();
+    assert!(all(&mut again.0).await.iter().map(|entry| entry.log_id.index()).eq(36..44));
 }
 
 #[tokio::test]
