@@ -434,17 +434,17 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let (identity, _) = open(&World::system(), dir.path(), 1, &members()).unwrap();
         let store = Arc::new(IdentityStore::new(&World::system(), dir.path(), identity, Vec::new()));
-        // A pipe cannot be opened for writing before it has a reader.
-        let pipe = dir.path().join("identity.new");
-        assert!(std::process::Command::new("mkfifo").arg(&pipe).status().unwrap().success());
+        // As a write that hangs holds it.
+        let writing = store.writing.try_lock().unwrap();
         let hanging = store.clone();
         let writer = std::thread::spawn(move || hanging.update(&members().members, &[(2, 77)].into(), &[].into()));
-        while store.writing.try_lock().is_ok() {
+        while !store.current().disks.contains_key(&2) {
             std::thread::yield_now();
         }
         assert_eq!(store.admission(2, 77, Purpose::Election), Admission::Member);
         assert!(store.note_start(2, None, 10));
-        fs::read(pipe).unwrap();
+        assert!(!writer.is_finished());
+        drop(writing);
         writer.join().unwrap();
     }
 

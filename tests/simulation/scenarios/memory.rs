@@ -134,10 +134,11 @@ fn a_log_that_is_too_long_does_not_wait_for_the_next_usual_snapshot() {
         });
         nodes.start_and_wait().await;
         let mut snapshots = BTreeSet::new();
-        for at in 0..100 {
+        // The log is measured in mebibytes.
+        for at in 0..400 {
             assert!(register(&nodes, 1, "cp", "n", 16_000 - at).await.status < 300);
             snapshots.extend(nodes.call(1, "GET", "/v1/cluster", "").await.json()["cp"]["snapshot"].as_u64());
-            sleep(Duration::from_millis(70)).await;
+            sleep(Duration::from_millis(10)).await;
         }
         assert!(snapshots.len() >= 3, "{snapshots:?}");
     });
