@@ -38,7 +38,7 @@ const OWNER_TITLE: &str = "quorate cp data";
 /// Reason why a node cannot start, in one line that says what to do. Nothing on disk was changed.
 #[derive(Debug, thiserror::Error)]
 pub enum RaftStartError {
-    #[error("cannot use the data directory {}: {source}; choose another --data, or check its permissions", path.display())]
+    #[error("cannot use the data directory {}: {source}; {}", path.display(), advice(source))]
     Unusable { path: PathBuf, source: io::Error },
     #[error("the data directory {} is in use by another process; stop that one, or choose another with --data", path.display())]
     InUse { path: PathBuf },
@@ -52,6 +52,14 @@ pub enum RaftStartError {
     Damaged { path: PathBuf, why: String },
     #[error("Raft cannot start: {0}")]
     Raft(String),
+}
+
+fn advice(error: &io::Error) -> &'static str {
+    match error.kind() {
+        // With another directory this node would have lost its data.
+        io::ErrorKind::StorageFull => "make room on that disk, or move the directory to a larger one",
+        _ => "choose another --data, or check its permissions",
+    }
 }
 
 /// Makes written bytes durable. Tests replace the real one.
