@@ -168,8 +168,8 @@ impl<E> Ring<E> {
     }
 }
 
-/// The pause between two wakeups of a reader, for each reader that was woken with it. A wakeup
-/// costs about a tenth of this, and that time is taken from the writers.
+/// The pause between two wakeups of a reader, for each reader that was woken with it. Each wakeup
+/// takes time from the writers.
 const PAUSE_PER_READER: Duration = Duration::from_micros(150);
 const PAUSE_MIN: Duration = Duration::from_millis(5);
 const PAUSE_MAX: Duration = Duration::from_millis(50);

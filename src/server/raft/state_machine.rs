@@ -266,12 +266,12 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<SnapshotBuilder> {
         // With a newer snapshot, the log could be purged beyond the one that a peer is just
         // receiving. The peer would then need the next one, and so on for ever.
-        let untimely = self.snapshots.is_read();
+        let is_being_sent = self.snapshots.is_read();
         // Raft itself never insists, not even when it is asked for a snapshot.
         let wanted = self.snapshot_wanted.swap(false, Ordering::Relaxed);
         // A request may arrive just after the snapshot that it asks for, and openraft passes it on.
         let exists = self.snapshots.current().is_some_and(|current| current.meta.last_log_id == self.applied);
-        if !force && (exists || (untimely && !wanted)) {
+        if !force && (exists || (is_being_sent && !wanted)) {
             return None;
         }
         // A snapshot that fails ends this node, but without one the log can go on.

@@ -131,8 +131,12 @@ impl Proposal {
             // Joined with other commands, the extra bytes would make them unreadable.
             return Err("something follows the step".to_owned());
         }
-        if matches!(step, Step::Expire { .. } | Step::Release { .. }) {
-            return Err("a leader's own notes are not forwarded".to_owned());
+        match step {
+            Step::Command(_) | Step::CommandBy { .. } | Step::Batch(_) | Step::BatchBy { .. } | Step::Revoke { .. } => {
+            }
+            Step::Expire { .. } | Step::Release { .. } => {
+                return Err("a leader's own notes are not forwarded".to_owned());
+            }
         }
         let commands = step.commands();
         if commands.len() > BATCH_LEN_MAX {
