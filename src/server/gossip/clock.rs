@@ -11,7 +11,7 @@ use quorate_api::NodeId;
 
 use crate::net::links::REPLACE_NODE;
 
-use crate::world::disk::Disk;
+use crate::world::disk::{Disk, advice};
 
 /// The time as the core gets it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -89,7 +89,7 @@ fn from_wall(wall_ms: u64) -> u64 {
 /// Why the mark could not be opened.
 #[derive(Debug, thiserror::Error)]
 pub enum ClockMarkError {
-    #[error("{path}: {error}")]
+    #[error("cannot use {path}: {error}; {}", advice(error))]
     Io { path: PathBuf, error: io::Error },
     #[error("{path} is not a clock mark of this version: {REPLACE_NODE}")]
     Malformed { path: PathBuf },

@@ -16,10 +16,9 @@ use super::state_machine::Raft;
 use super::types::LogId;
 use crate::feed::Feed;
 
-/// How often the length of the log is checked.
+/// How often the length of a quiet log is checked.
 const LOOK_PERIOD: Duration = Duration::from_secs(1);
-/// Shortest time between two snapshots, unless the log is too long. In this time a fast writer
-/// fills a small disk.
+/// Shortest time between two snapshots, unless the log is too long.
 const SNAPSHOT_PERIOD_MIN: Duration = Duration::from_secs(10);
 /// Bytes of log after which a snapshot is due. A restart applies this much in about a second.
 const UNCOVERED_BYTES: u64 = 8 * 1024 * 1024;
@@ -76,7 +75,11 @@ impl Trimmer {
         let mut overdue: Option<(u64, u64)> = None;
         let (mut snapshots, mut next_snapshot) = (0, began);
         loop {
-            look.tick().await;
+            tokio::select! {
+                _ = look.tick() => {}
+                // Between two ticks a fast writer would fill a small disk.
+                () = self.log.grown() => {}
+            }
             self.events.expire(began.elapsed().as_millis() as u64);
             if Instant::now() >= next_snapshot && self.lacks_snapshot() {
                 next_snapshot = Instant::now() + SNAPSHOT_PERIOD_MIN;

@@ -97,3 +97,12 @@ pub struct DiskSpace {
     pub free: u64,
     pub total: u64,
 }
+
+/// Returns what to do about an error in the data directory that keeps a node from starting.
+pub fn advice(error: &io::Error) -> &'static str {
+    match error.kind() {
+        // With another directory this node would have lost its data.
+        io::ErrorKind::StorageFull => "make room on that disk, or move the directory to a larger one",
+        _ => "choose another --data, or check its permissions",
+    }
+}

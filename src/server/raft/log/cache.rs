@@ -13,7 +13,7 @@ use crate::raft::types::{LogEntry, LogId, Vote};
 /// Memory that an entry takes beside its command.
 const ENTRY_OVERHEAD_BYTES: usize = 96;
 /// Distance between two `marks`.
-const MARK_BYTES: u64 = 1024 * 1024;
+pub const MARK_BYTES: u64 = 1024 * 1024;
 
 /// The log as its users see it, behind a mutex that is held for microseconds.
 #[derive(Default)]

@@ -17,7 +17,7 @@ use tokio::time::Instant;
 use super::layout::{CHUNK_LEN_MAX, DATA_FORMAT};
 use crate::metrics::histogram;
 use crate::net::links::REPLACE_NODE;
-use crate::world::disk::{Database, DatabaseBatch, DatabaseError, DatabaseRow, Disk, DiskFile, DiskSpace};
+use crate::world::disk::{Database, DatabaseBatch, DatabaseError, DatabaseRow, Disk, DiskFile, DiskSpace, advice};
 use crate::world::sled::SEGMENT_LEN;
 
 /// The bytes that sled fills before it reuses purged segments.
@@ -52,14 +52,6 @@ pub enum RaftStartError {
     Damaged { path: PathBuf, why: String },
     #[error("Raft cannot start: {0}")]
     Raft(String),
-}
-
-fn advice(error: &io::Error) -> &'static str {
-    match error.kind() {
-        // With another directory this node would have lost its data.
-        io::ErrorKind::StorageFull => "make room on that disk, or move the directory to a larger one",
-        _ => "choose another --data, or check its permissions",
-    }
 }
 
 /// Makes written bytes durable. Tests replace the real one.

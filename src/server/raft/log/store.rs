@@ -11,10 +11,10 @@ use std::time::Duration;
 use futures_util::{Stream, stream};
 use openraft::OptionalSend;
 use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::time::Instant;
 
-use super::cache::LogCache;
+use super::cache::{LogCache, MARK_BYTES};
 use super::durable::{Barrier, RaftStartError, SledDatabase, SyncTimes};
 use super::gap_check::{DatabaseCopy, GapCheck, LogEnd};
 use super::journal::{self, Journal};
@@ -53,6 +53,7 @@ pub struct LogStore {
     recovery: Arc<Mutex<Option<u64>>>,
     sync_times: Arc<SyncTimes>,
     vote_progress: Arc<Mutex<VoteProgress>>,
+    growth: Arc<Notify>,
 }
 
 /// How far this node's latest vote has come. openraft shows nothing while it saves a vote.
@@ -162,8 +163,8 @@ impl LogStore {
         before.discard().map_err(unusable)?;
         world.threads.spawn_thread("raft-io", Box::new(move || io.run())).map_err(unusable)?;
         let recovery = Arc::new(Mutex::new(recovery));
-        let store = Self { cache, queue, durable: durable_seen, recovery, sync_times, vote_progress: Arc::default() };
-        Ok((store, closed))
+        let (vote_progress, growth) = Default::default();
+        Ok((Self { cache, queue, durable: durable_seen, recovery, sync_times, vote_progress, growth }, closed))
     }
 
     /// Returns a watch on the first index that is not on disk yet.
@@ -211,6 +212,11 @@ impl LogStore {
     /// log is shorter.
     pub fn purge_point(&self, bytes_max: u64) -> Option<u64> {
         self.cache().purge_point(bytes_max)
+    }
+
+    /// Waits until the log has grown by about [`MARK_BYTES`] since the last call. For one caller.
+    pub async fn grown(&self) {
+        self.growth.notified().await;
     }
 
     /// Returns how many bytes of entries this log has taken in since it was opened.
@@ -472,7 +478,11 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         {
             // The entries must be readable on return: replication reads them at once.
             let mut cache = self.cache();
+            let before = cache.written() / MARK_BYTES;
             entries.iter().for_each(|entry| cache.push(entry.clone()));
+            if cache.written() / MARK_BYTES > before {
+                self.growth.notify_one();
+            }
         }
         // The callback comes when the entries are on disk: a majority counts only durable entries.
         self.send(LogOp::Append { entries, flushed: callback })

@@ -1,4 +1,4 @@
-//! Followers whose disks are slower than the clients.
+//! Clients that are quicker than the cutting of the log, or than the disks of followers.
 
 use std::cell::Cell;
 use std::io;
@@ -34,6 +34,23 @@ impl Barrier for SlowDisk {
     }
 }
 
+/// The log was once cut only at the tick of a timer, and a disk of 100 MB was full before that.
+#[test]
+fn the_log_stays_short_however_quickly_it_is_written() {
+    simulated(async |_, test| {
+        let cluster = start_tuned(&test, 3, |config| config.log_bytes_max = 2 * 1024 * 1024).await;
+        let leader = &cluster.nodes[&cluster.leader().await];
+        for _ in 0..40 {
+            // 700 kB, of which the limit allows three.
+            let names = (0..44).map(|at| with_meta(&format!("n{at}"), 16_000)).collect();
+            leader.registry.batch(names, &command_call(20_000)).await.unwrap();
+            for extent in cluster.nodes.values().map(|node| node.log_extent()) {
+                assert!(extent.last.unwrap_or(0) <= extent.purged.unwrap_or(0) + 20, "{extent:?}");
+            }
+        }
+    });
+}
+
 /// openraft purges nothing that it is still sending. The leader's log once grew for as long as the
 /// follower was slow.
 #[test]
@@ -57,8 +74,7 @@ fn a_follower_that_is_slower_than_the_clients_gets_a_snapshot_in_place_of_the_lo
             // The same names each time. Two such entries are too long for one message.
             let fill = |at: u64| with_meta(&format!("n{at}"), 16_000);
             leader.registry.batch((0..44).map(fill).collect(), &command_call(20_000)).await.unwrap();
-            // A write takes next to no simulated time, and the length of the log is checked once a
-            // second. The follower needs 700 ms for each write.
+            // A write takes next to no simulated time. The follower needs 700 ms for each.
             tokio::time::sleep(Duration::from_millis(200)).await;
             if written % 5 == 0 {
                 leader.take_snapshot(Instant::now() + TIMEOUT).await.unwrap();
