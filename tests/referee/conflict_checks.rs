@@ -259,3 +259,20 @@ fn a_conflict_is_expected_in_a_partition_but_not_in_a_cut_that_gossip_routes_aro
     assert_eq!(history(&[(1, 3), (2, 4), (3, 5), (4, 1), (5, 2)]), (Unknown, false));
     assert_eq!(history(&[(1, 2), (1, 3), (1, 4), (1, 5)]), (Unknown, true));
 }
+
+#[test]
+fn a_digest_may_lack_a_name_briefly_only_if_an_older_rival_can_have_arrived() {
+    for has_rival in [true, false] {
+        let mut log = Log::default();
+        log.cut(1_000.0, 5_000.0);
+        if has_rival {
+            log.ok(0, 1, Minority, 2_000.0, 2_002.0, register("x", "a", "2.1.0.1"));
+        }
+        log.ok(1, 3, Majority, 3_000.0, 3_002.0, create_lease("b", 60_000));
+        log.ok(1, 3, Majority, 3_100.0, 3_102.0, claim("x", "b", "3.3.0.1"));
+        let digest = Some(quorate_api::TokenDigest::default().to_string());
+        log.ok(1, 3, Whole, 5_200.0, 5_202.0, keep_alive("b", KeepAliveResult::Alive { lost: Vec::new(), digest }));
+        [4_900.0, 5_400.0].into_iter().for_each(|at| log.view(3, at, &[("x", "b", "3.3.0.1")]));
+        assert_eq!(verdict(&ap(log), "digests-match") == Violated, !has_rival);
+    }
+}

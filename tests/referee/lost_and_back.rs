@@ -225,3 +225,17 @@ fn a_loss_is_reported_in_one_sentence_with_its_calls() {
                 “whereis x: nobody” at 0.015 s, when nothing can have ended the grant of a (token 1.1.0.1)";
     assert_eq!((violation.text.as_str(), &violation.calls[..], violation.culprit), (text, &[0, 1][..], Some(1)));
 }
+
+#[test]
+fn an_end_can_pass_two_cuts_that_overlap_by_waiting_at_a_third_node() {
+    for (second_cut_from, expected) in [(2_000.0, Holds), (1_200.0, Violated)] {
+        let mut log = Log::default();
+        log.ok(0, 2, Whole, 0.0, 5.0, register("x", "a", "1"));
+        all_show(&mut log, 500.0, &[("x", "a", "1")]);
+        log.fault("flap", 1_000.0, 3_000.0, between(&[2], &[1, 3, 4, 5]), Vec::new(), Installed);
+        log.ok(0, 1, Majority, 1_500.0, 1_505.0, unregister("x", "1"));
+        log.fault("flap", second_cut_from, 6_000.0, between(&[1], &[2, 3, 4, 5]), Vec::new(), Installed);
+        log.view(2, 4_000.0, &[]);
+        assert_eq!(verdict(&ap(log), "nothing-lost"), expected);
+    }
+}

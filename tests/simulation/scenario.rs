@@ -52,7 +52,9 @@ impl Scenario {
             log_bytes: pick(random, &[2_000, 20_000, 1 << 20]),
             cache_bytes: pick(random, &[200, 5_000, 1 << 20]),
             journal_bytes: pick(random, &[512, 4_096, 65_536]),
-            kept_operations: pick(random, &[4, 50, 10_000]),
+            // More than are made in one round trip. Otherwise a peer would need a whole state in a
+            // calm network, and that takes longer than the referee allows for a write to arrive.
+            kept_operations: pick(random, &[20, 50, 10_000]),
             page_bytes: pick(random, &[300, 3_000, 100_000]),
         };
         Self {

@@ -51,8 +51,27 @@ impl<'t> Propagation<'t> {
         Self { timeline, horizons: Horizons::of(timeline), disturbances, losses, wipes, cuts, lasting_from }
     }
 
-    /// Returns the earliest time at which `to` can learn of what `from` does at `at`.
+    /// Returns the earliest time at which `to` can learn of what `from` does at `at`. News may wait
+    /// at other nodes, and so pass cuts that follow each other without a pause.
     pub fn earliest(&self, from: NodeId, to: NodeId, at: u64) -> u64 {
+        if self.next_contact(from, to, at) == at {
+            return at;
+        }
+        // Dijkstra's algorithm: the node that learns next passes the news on.
+        let nodes = self.timeline.run.header.nodes.iter();
+        let mut waiting = nodes.map(|node| (self.next_contact(from, *node, at), *node)).collect::<Vec<_>>();
+        while let Some((learnt, node)) = waiting.iter().min().copied() {
+            if node == to {
+                return learnt;
+            }
+            waiting.retain(|(_, other)| *other != node);
+            waiting.iter_mut().for_each(|(at, other)| *at = self.next_contact(node, *other, learnt).min(*at));
+        }
+        at
+    }
+
+    /// Returns the first time from `at` on at which no cut keeps `to` from hearing `from`.
+    fn next_contact(&self, from: NodeId, to: NodeId, at: u64) -> u64 {
         self.cuts.iter().fold(
             at,
             |at, (cut, apart)| {

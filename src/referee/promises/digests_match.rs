@@ -5,7 +5,7 @@ use quorate_api::TokenDigest;
 
 use super::{Judgement, Promise, Violation};
 use crate::analysis::faults::Span;
-use crate::analysis::horizons::{Horizons, was_killed};
+use crate::analysis::horizons::{Horizons, is_calm, was_killed};
 use crate::analysis::leased::{self, LeasedGrant, UsedLease};
 use crate::analysis::ops::ClientOp;
 use crate::analysis::timeline::Timeline;
@@ -99,8 +99,11 @@ fn is_held(timeline: &Timeline, horizons: &Horizons, leased: &LeasedGrant, keep_
     let (before, after) = (before.seen, after.seen);
     let both = Span { from: before.from, to: after.at };
     let is_steady = both.len() < VIEWS_APART_NS && both.to < leased.given_up && !was_killed(timeline, node, both);
+    let has_older_rival = || grants.of(grant.key).iter().any(|it| it.owner != grant.owner && it.invoked < grant.acked);
     match (leased.is_in(before.view), leased.is_in(after.view)) {
         _ if !is_steady || !leased.is_distinct => None,
+        // After a heal, an older grant of the name may arrive and end between the two views.
+        (true, true) if !leased.of_group && has_older_rival() && !is_calm(timeline, both) => None,
         (true, true) => Some(true),
         // Elsewhere the grant can have come and gone between the views.
         (false, false) if grant.node == Some(node) && grant.acked < both.from && !leased.of_group => {
