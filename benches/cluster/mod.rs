@@ -30,10 +30,10 @@ impl Cluster {
     pub async fn start(program: &Path, flags: &[String], scheme: &str, access: &Access) -> Self {
         let data = temporary();
         let ports = [(); NODES].map(|()| (free_port(), free_port()));
-        let members = (1..).zip(&ports).map(|(id, (_, peer))| format!("{id}=127.0.0.1:{peer}")).collect::<Vec<_>>();
+        let seeds = ports.iter().map(|(_, peer)| format!("127.0.0.1:{peer}")).collect::<Vec<_>>();
         let node = |(id, (http, peer)): (usize, &(u16, u16))| {
             Command::new(program)
-                .args(["serve", "--exit-with-stdin", "--id", &id.to_string(), "--cluster", &members.join(",")])
+                .args(["serve", "--exit-with-stdin", "--name", &format!("node-{id}"), "--seeds", &seeds.join(",")])
                 .args(["--http", &format!("127.0.0.1:{http}"), "--peer", &format!("127.0.0.1:{peer}")])
                 .arg("--data")
                 .arg(data.path().join(id.to_string()))

@@ -100,8 +100,8 @@ impl System {
             Kind::Quorate => vec![
                 "serve".to_owned(),
                 "--exit-with-stdin".to_owned(),
-                format!("--id={node}"),
-                format!("--cluster={}", cluster(|(node, at)| format!("{node}={}", at[1])).join(",")),
+                format!("--name=node-{node}"),
+                format!("--seeds={}", cluster(|(_, at)| at[1].to_string()).join(",")),
                 format!("--http={http}"),
                 format!("--peer={peer}"),
                 format!("--data={}", data.display()),

@@ -55,8 +55,8 @@ pub use crate::wire::body::{
     EndedBody, EntryBody, GroupBody, GroupsBody, HiddenBody, MembersBody, NamesBody, ProblemBody,
 };
 pub use crate::wire::cluster::{
-    AcknowledgedBody, ConflictBody, ConflictsBody, ContenderBody, CredentialBody, LeaderBody, MemberBody, NewNodeBody,
-    ReadyBody, RemovedBody, SnapshotBody, TransferBody,
+    AcknowledgedBody, ConflictBody, ConflictsBody, ContenderBody, CredentialBody, LeaderBody, MemberBody, ReadyBody,
+    RemovedBody, SnapshotBody, TransferBody, UpgradeBody,
 };
 pub use crate::wire::cluster_status::{
     ApStatus, ClusterStatus, CpStatus, DiskStatus, MemoryShare, MemoryStatus, NodeStatus, PeerState, RejectedStatus,

@@ -1,15 +1,19 @@
 //! `quorate backup` saves the `cp` table in a file; `quorate restore` begins a new cluster with it.
 
 use std::io::{IsTerminal, Write};
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use std::{fs, io};
 
 use anyhow::Context;
 use clap::Args;
-use quorate_api::{Mode, NodeId};
+use quorate_api::Mode;
 use quorate_client::{Cause, Client, Download, Error};
-use quorate_server::{BackupCheck, BackupDefect, BackupHead, RESTORED_REVISION_MAX, Restored, Source, number, restore};
+use quorate_server::{
+    BackupCheck, BackupDefect, BackupHead, RESTORED_REVISION_MAX, Restored, Source, node_name, number, peer_address,
+    restore,
+};
 
 use super::Exit;
 use super::connect::{self, Servers, UsageError};
@@ -38,11 +42,11 @@ pub(super) struct RestoreArgs {
     /// The new node's data directory: empty or new
     #[arg(long, env = "QUORATE_DATA", value_name = "DIR")]
     data: PathBuf,
-    /// The new node's id
-    #[arg(long, env = "QUORATE_ID", default_value_t = 1, value_parser = number::<u64>(1..=u64::MAX))]
-    id: NodeId,
+    /// The new node's name [default: as in quorate serve]
+    #[arg(long, env = "QUORATE_NAME", value_parser = node_name)]
+    name: Option<String>,
     /// The address at which other nodes will reach it
-    #[arg(long, env = "QUORATE_ADVERTISE_PEER", value_name = "HOST:PORT", default_value = "127.0.0.1:7501")]
+    #[arg(long, env = "QUORATE_ADVERTISE_PEER", value_name = "HOST:PORT", default_value = "127.0.0.1:7501", value_parser = peer_address)]
     peer: String,
     /// Give out only revisions and tokens above this one, which has to be greater than all that
     /// were ever given out [default: the clock in microseconds]
@@ -140,16 +144,16 @@ async fn copy(mut download: Download, to: &mut dyn Write, name: &str) -> Result<
 
 pub(super) fn run_restore(args: RestoreArgs) -> anyhow::Result<Exit> {
     super::keep_files_private();
-    let RestoreArgs { file, from, data, id, peer, revision_above } = args;
+    let RestoreArgs { file, from, data, name, peer, revision_above } = args;
     let source = match (&file, &from) {
         (Some(file), _) => Source::Backup(file),
         (None, Some(from)) => Source::Survivor(from),
         (None, None) => unreachable!("one of the two is required"),
     };
     let Restored { cluster, from: (old, old_revision), revision, longest_ttl } =
-        super::runtime()?.block_on(restore(source, &data, id, &peer, revision_above))?;
+        super::runtime()?.block_on(restore(source, &data, name, &peer, revision_above))?;
     println!(
-        "{} has the data of cluster {old} at revision {old_revision}; it is node {id} of the new cluster {cluster}, \
+        "{} has the data of cluster {old} at revision {old_revision}; it is node 1 of the new cluster {cluster}, \
          whose revisions continue from {revision}",
         data.display(),
     );
@@ -165,7 +169,10 @@ pub(super) fn run_restore(args: RestoreArgs) -> anyhow::Result<Exit> {
          may still work",
         longest.unwrap_or_default()
     );
-    println!("then start it: quorate serve --id {id} --peer {peer} --data {}", data.display());
-    println!("add others: quorate serve --id … --data … --join http://…");
+    // A node cannot listen at a host name.
+    let port = peer.rsplit(':').next().unwrap_or_default();
+    let listen = peer.parse::<SocketAddr>().map_or_else(|_| format!("0.0.0.0:{port}"), |at| at.to_string());
+    println!("then start it: quorate serve --peer {listen} --data {} --cluster-id {cluster}", data.display());
+    println!("add others, with empty directories: quorate serve --seeds {peer} --cluster-id {cluster} …");
     Ok(Exit::Yes)
 }

@@ -1,14 +1,14 @@
-//! `quorate cluster`: shows the cluster, and adds and removes nodes.
+//! `quorate cluster`: shows the cluster, changes its members, and upgrades it.
 
 use std::io::{self, IsTerminal};
 
 use clap::{Args, Subcommand};
 use quorate_api::{
     Certainty, ClusterStatus, Code, DiskStatus, LeaderBody, MemberBody, NodeId, PeerState, Problem, RemovedBody,
-    SnapshotBody, write,
+    SnapshotBody, UpgradeBody, write,
 };
-use quorate_client::{Call, Cause, Client, Error};
-use quorate_server::number;
+use quorate_client::{Call, Cause, Causes, Client, Error};
+use quorate_server::node_name;
 use serde::Serialize;
 
 use super::Exit;
@@ -28,28 +28,19 @@ pub(super) struct ClusterArgs {
 enum ClusterCommand {
     /// Shows the nodes, their state and the leader (default)
     Status(StatusArgs),
-    /// Adds a running node as a learner: it receives all data, but has no vote (serve --join does
-    /// this by itself)
-    Add {
-        #[arg(value_parser = id())]
-        id: NodeId,
-        /// The address at which other nodes reach it
-        #[arg(value_name = "HOST:PORT")]
-        peer: String,
-        #[command(flatten)]
-        connect: Connect,
-    },
     /// Gives a learner a vote, once it has caught up
     Promote {
-        #[arg(value_parser = id())]
-        id: NodeId,
+        /// Its name or id
+        #[arg(value_parser = node)]
+        node: String,
         #[command(flatten)]
         connect: Connect,
     },
-    /// Removes a node for good: its id cannot be used again
+    /// Removes a node for good. With an empty --data it can join again, as a new node
     Remove {
-        #[arg(value_parser = id())]
-        id: NodeId,
+        /// Its name or id
+        #[arg(value_parser = node)]
+        node: String,
         /// Do not ask for confirmation
         #[arg(long)]
         yes: bool,
@@ -58,9 +49,15 @@ enum ClusterCommand {
     },
     /// Makes another node the leader
     Transfer {
-        /// The new leader [default: the node that is best prepared]
-        #[arg(value_parser = id())]
-        id: Option<NodeId>,
+        /// The name or id of the new leader [default: the node that is best prepared]
+        #[arg(value_parser = node)]
+        node: Option<String>,
+        #[command(flatten)]
+        connect: Connect,
+    },
+    /// Raises the cluster version, once all nodes run a new release. After that, the release before
+    /// no longer starts
+    Upgrade {
         #[command(flatten)]
         connect: Connect,
     },
@@ -77,8 +74,24 @@ struct StatusArgs {
     connect: Connect,
 }
 
-fn id() -> clap::builder::ValueParser {
-    number::<u64>(1..=u64::MAX).into()
+fn node(text: &str) -> Result<String, String> {
+    match text.parse::<NodeId>() {
+        Ok(1..) => Ok(text.to_owned()),
+        _ => node_name(text).map_err(|_| "expected a node's name, or its id from 1 up".to_owned()),
+    }
+}
+
+/// Returns the id of the member that has this name or id.
+async fn id_of(client: &Client, node: &str) -> Result<NodeId, Error> {
+    if let Ok(id) = node.parse() {
+        return Ok(id);
+    }
+    let members = client.call(Call::cluster()).await?.nodes;
+    members.iter().find(|member| member.name == node).map(|member| member.id).ok_or_else(|| {
+        let names = members.iter().map(|member| member.name.as_str()).collect::<Vec<_>>().join(", ");
+        let detail = format!("there is no node {node}; the members are {names}");
+        Error::NotApplied(Causes::of("", Cause::Rejected { code: Code::NodeUnknown, detail }))
+    })
 }
 
 pub(super) fn run(args: ClusterArgs) -> anyhow::Result<Exit> {
@@ -86,22 +99,21 @@ pub(super) fn run(args: ClusterArgs) -> anyhow::Result<Exit> {
         ClusterCommand::Status(StatusArgs { connect }) => {
             connect.call(async |client| client.call(Call::cluster()).await, print_cluster)
         }
-        ClusterCommand::Add { id, peer, connect } => {
-            change(&connect, async |client| client.call(Call::add_node(id, &peer)).await)
+        ClusterCommand::Promote { node, connect } => {
+            change(&connect, async |client| client.call(Call::promote_node(id_of(&client, &node).await?)).await)
         }
-        ClusterCommand::Promote { id, connect } => {
-            change(&connect, async |client| client.call(Call::promote_node(id)).await)
-        }
-        ClusterCommand::Remove { id, yes, .. } if !yes && !is_confirmed(id)? => {
+        ClusterCommand::Remove { node, yes, .. } if !yes && !is_confirmed(&node)? => {
             eprintln!("quorate: nothing was changed");
             Ok(Exit::No)
         }
-        ClusterCommand::Remove { id, connect, .. } => {
-            change(&connect, async |client| client.call(Call::remove_node(id)).await)
+        ClusterCommand::Remove { node, connect, .. } => {
+            change(&connect, async |client| client.call(Call::remove_node(id_of(&client, &node).await?)).await)
         }
-        ClusterCommand::Transfer { id, connect } => {
-            change(&connect, async |client| client.call(Call::transfer_leader(id)).await)
-        }
+        ClusterCommand::Transfer { node, connect } => change(&connect, async |client| {
+            let to = if let Some(node) = &node { Some(id_of(&client, node).await?) } else { None };
+            client.call(Call::transfer_leader(to)).await
+        }),
+        ClusterCommand::Upgrade { connect } => change(&connect, async |client| client.call(Call::upgrade()).await),
         ClusterCommand::Snapshot { connect } => {
             change(&connect, async |client| client.call(Call::take_snapshot()).await)
         }
@@ -109,11 +121,11 @@ pub(super) fn run(args: ClusterArgs) -> anyhow::Result<Exit> {
 }
 
 /// Asks the user at the terminal. Scripts have no terminal, and are not asked.
-fn is_confirmed(id: NodeId) -> io::Result<bool> {
+fn is_confirmed(node: &str) -> io::Result<bool> {
     if !io::stdin().is_terminal() {
         return Ok(true);
     }
-    eprint!("Remove node {id} for good? Its id can never be used again. [y/N] ");
+    eprint!("Remove node {node} for good? Its data directory can never be used again. [y/N] ");
     let mut answer = String::new();
     io::stdin().read_line(&mut answer)?;
     Ok(matches!(answer.trim().to_lowercase().as_str(), "y" | "yes"))
@@ -139,7 +151,11 @@ fn print_cluster(status: &ClusterStatus, format: Format) -> Exit {
         None if status.quorum => "no leader".to_owned(),
         None => format!("node {} cannot reach a majority", status.node),
     };
-    print(&format!("cluster {}, seen from node {} ({})", status.cluster, status.node, status.version));
+    let (cluster, version) = (&status.cluster, status.cluster_version);
+    print(&format!("cluster {cluster}, version {version}, seen from node {} ({})", status.node, status.release));
+    if version > 0 && status.nodes.iter().all(|node| node.version > Some(version)) {
+        print("all nodes speak a newer version: once you need no way back, run quorate cluster upgrade");
+    }
     print(&format!("cp: {leader}, term {}, applied {} of {} committed", status.term, status.applied, status.committed));
     let (cp, ap) = (&status.cp, &status.ap);
     print(&format!("cp: {} names, {} members, {} leases, log {}", cp.names, cp.members, cp.leases, size(cp.log_bytes)));
@@ -160,6 +176,7 @@ fn print_cluster(status: &ClusterStatus, format: Format) -> Exit {
     let rows = status.nodes.iter().map(|node| {
         vec![
             node.id.to_string(),
+            node.name.clone(),
             node.role.as_str().to_owned(),
             match node.disk_stalled_ms {
                 Some(ms) => format!("{}, disk stalled for {:.1} s", node.state.as_str(), ms as f64 / 1e3),
@@ -167,12 +184,13 @@ fn print_cluster(status: &ClusterStatus, format: Format) -> Exit {
             },
             node.sure.map_or("-", |is_sure| if is_sure { "sure" } else { "unsure" }).to_owned(),
             node.behind.map_or_else(|| "-".to_owned(), |entries| entries.to_string()),
+            node.release.clone().unwrap_or_else(|| "-".to_owned()),
             node.peer.clone(),
             node.http.clone().unwrap_or_default(),
             node.refused.clone().unwrap_or_default(),
         ]
     });
-    print(&table(&["node", "role", "state", "ap", "behind", "peer", "http", "refused"], rows));
+    print(&table(&["node", "name", "role", "state", "ap", "behind", "release", "peer", "http", "refused"], rows));
     exit
 }
 
@@ -230,6 +248,15 @@ impl ChangeResult for RemovedBody {
     }
 }
 
+impl ChangeResult for UpgradeBody {
+    fn describe(&self) -> String {
+        match self.raised {
+            true => format!("the cluster has version {} now", self.cluster_version),
+            false => format!("the cluster has version {}, and no node speaks a newer one", self.cluster_version),
+        }
+    }
+}
+
 impl ChangeResult for LeaderBody {
     fn describe(&self) -> String {
         format!("node {} leads", self.leader)
@@ -278,8 +305,7 @@ fn is_refusal(code: Code) -> bool {
         code,
         Code::NodeUnknown
             | Code::NodeRemoved
-            | Code::NodeExists
-            | Code::NodeUnreachable
+            | Code::NodeUnfit
             | Code::NodeBehind
             | Code::QuorumAtRisk
             | Code::CannotLead

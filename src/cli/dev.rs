@@ -182,21 +182,16 @@ impl LocalNode {
     ) -> io::Result<Self> {
         let joins = !known.is_empty() && !known.values().any(|node| node.members.contains_key(&NodeId::from(id)));
         let peer = |id: u16| format!("127.0.0.1:{}", args.port(id) + PEER_PORT_OFFSET);
-        let (entry, others) = if joins {
-            let serving = ids.iter().filter(|other| known.contains_key(other));
-            ("--join", serving.map(|other| args.url(*other)).collect::<Vec<_>>())
-        } else {
-            ("--cluster", ids.iter().map(|id| format!("{id}={}", peer(*id))).collect())
-        };
         let data = args.data.join(id.to_string());
         let flags = [
-            ("--id", id.to_string()),
+            // The cluster takes the id from the name.
+            ("--name", format!("node-{id}")),
             ("--http", format!("127.0.0.1:{}", args.port(id))),
             ("--peer", peer(id)),
             ("--data", data.display().to_string()),
             ("--mode", args.mode.to_string()),
             ("--conflicts", args.conflicts.as_str().to_owned()),
-            (entry, others.join(",")),
+            ("--seeds", ids.iter().copied().map(peer).collect::<Vec<_>>().join(",")),
         ];
         // A node that has just started may not know the addresses of the others, where the live
         // page can come from.

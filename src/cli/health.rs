@@ -96,6 +96,9 @@ impl HealthArgs {
         let foreign = |_| format!("the server at {at} answers with status {status}, but it is no Quorate node");
         if status == 200 {
             let ReadyBody { node, .. } = serde_json::from_slice(&body).map_err(foreign)?;
+            if node == 0 {
+                return Ok(format!("the node at {at} lives, and is in no cluster yet"));
+            }
             return Ok(format!("node {node} {}", if self.ready { "serves" } else { "lives" }));
         }
         let ProblemBody { title, detail, .. } = serde_json::from_slice(&body).map_err(foreign)?;

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use quorate_server::{LogFormat, STDERR};
+use quorate_server::{AUDIT, LogFormat, STDERR};
 use tracing::field::{Field, Visit};
 use tracing::{Event, Level, Metadata, Subscriber, error, info, warn};
 use tracing_subscriber::filter::FilterExt;
@@ -156,7 +156,7 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> Filter<S> for Repeats {
     fn event_enabled(&self, event: &Event<'_>, _: &Context<'_, S>) -> bool {
         let (level, target) = (*event.metadata().level(), event.metadata().target());
         // Debug lines are for finding bugs: none may be missing.
-        if level > Level::INFO || target == SUMMARY || target == STATE_CHANGES {
+        if level > Level::INFO || [SUMMARY, STATE_CHANGES, AUDIT].contains(&target) {
             return true;
         }
         let mut cause = Cause::default();

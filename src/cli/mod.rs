@@ -6,7 +6,7 @@
 //!   groups and what belongs to them
 //! - [`lock`], [`run`], [`program`]: commands that hold a name or membership while a program runs
 //! - [`agent`]: DNS and Consul's API for the programs of one machine
-//! - [`serve`], [`join`], [`health`], [`cluster`], [`backup`], [`credential`], [`logging`]: servers
+//! - [`serve`], [`health`], [`cluster`], [`backup`], [`credential`], [`logging`]: servers
 //! - [`dev`], [`local`], [`control`], [`supervise`]: a local cluster to try things out
 //! - `referee`: `compare` and the other commands of the referee, which a build may leave out
 
@@ -21,7 +21,6 @@ mod credential;
 mod dev;
 mod health;
 mod hold;
-mod join;
 mod lease;
 mod local;
 mod lock;
@@ -39,10 +38,12 @@ mod watch;
 
 use std::io::Write;
 use std::process::ExitCode;
+use std::sync::LazyLock;
 
 use clap::{Args, CommandFactory, FromArgMatches, Parser, Subcommand};
 use clap_complete::Shell;
 use quorate_server::{LogQueue, STDERR, STDOUT};
+use quorate_server::{RELEASE, Versions};
 
 /// The exit codes of all commands.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -66,9 +67,15 @@ impl From<Exit> for ExitCode {
     }
 }
 
+/// Returns the text of `--version`.
+fn version() -> &'static str {
+    static TEXT: LazyLock<String> = LazyLock::new(|| format!("{RELEASE} (protocol {})", Versions::default()));
+    &TEXT
+}
+
 /// A replicated registry of names and groups: ap (gossip) or cp (Raft), by a flag.
 #[derive(Parser)]
-#[command(version, max_term_width = 110, subcommand_required = true, arg_required_else_help = true)]
+#[command(version = version(), max_term_width = 110, subcommand_required = true, arg_required_else_help = true)]
 struct Cli {
     #[command(subcommand)]
     command: Command,

@@ -1,15 +1,17 @@
-//! `quorate serve`: runs one node, and lets it join its cluster.
+//! `quorate serve`: runs one node.
 
 #![deny(clippy::print_stderr, clippy::print_stdout)]
 
 use anyhow::bail;
-use quorate_client::Client;
-use quorate_server::{Config, JoinArgs, RunningNode, STDERR, STDOUT, ServeArgs, World, end_process_on_panic, identity};
+use quorate_server::{Config, RunningNode, STDERR, STDOUT, ServeArgs, World, end_process_on_panic};
 use tokio::io::AsyncReadExt;
 
 use super::Exit;
-use super::connect::{AccessFiles, UsageError};
-use super::join::{ClusterEntry, RemovedError};
+
+/// The end of a node that was removed from its cluster, with one line for its operator.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+struct RemovedError(String);
 
 /// Keeps SIGHUP from ending this process. A node that has files to read again listens for it later.
 pub(super) fn ignore_sighup() {
@@ -20,10 +22,9 @@ pub(super) fn ignore_sighup() {
 /// Runs a node until SIGINT or SIGTERM, or until it was removed from its cluster.
 pub(super) fn run(args: ServeArgs) -> anyhow::Result<Exit> {
     let idle_when_removed = args.idle_when_removed;
-    let parsed = cluster_entry(&args.join).and_then(|entry| Ok((entry, Config::try_from(args)?)));
-    let (entry, mut config) = match parsed {
-        Ok(parsed) => parsed,
-        Err(UsageError(why)) => return Ok(super::usage(&why)),
+    let config = match Config::try_from(args) {
+        Ok(config) => config,
+        Err(why) => return Ok(super::usage(&why.to_string())),
     };
     end_process_on_panic();
     raise_descriptor_limit();
@@ -31,11 +32,6 @@ pub(super) fn run(args: ServeArgs) -> anyhow::Result<Exit> {
     let runtime = super::runtime()?;
     let done = runtime.block_on(async {
         let (exit_with_stdin, drain) = (config.exit_with_stdin, config.drain);
-        match &entry {
-            Some(_) if identity::is_taken(&config.data) => {}
-            Some(entry) => config.joining = Some(entry.find_cluster(&config).await?),
-            None => {}
-        }
         for warning in config.security.warnings(config.http, config.peer) {
             STDERR.line(&format!("warning: {warning}"));
         }
@@ -50,33 +46,15 @@ pub(super) fn run(args: ServeArgs) -> anyhow::Result<Exit> {
             () = stdin_ended(), if exit_with_stdin => return Ok(Exit::Yes),
         };
         STDOUT.line(&node.greeting());
-        match &entry {
-            Some(_) if !node.is_joining() => {
-                STDOUT.line("note: this node is in its cluster already: --join is ignored")
-            }
-            None if node.is_joining() => STDOUT.line(&format!(
-                "note: node {} has not joined its cluster yet: start it with --join and the URL of a node that serves",
-                node.id()
-            )),
-            Some(_) | None => {}
-        }
         let joining = async {
-            match &entry {
-                Some(entry) if node.is_joining() => match entry.join(&node).await {
-                    Ok(role) => {
-                        STDOUT.line(&format!("node {} has joined the cluster as a {role}", node.id()));
-                        std::future::pending().await
-                    }
-                    Err(why) => why,
-                },
-                Some(_) | None => std::future::pending().await,
-            }
+            STDOUT.line(&node.joined().await);
+            std::future::pending().await
         };
         let failed = tokio::select! {
             () = stop_signal() => None,
             () = stdin_ended(), if exit_with_stdin => None,
-            why = node.removed() => Some(RemovedError(why).into()),
-            why = joining => Some(why),
+            why = node.removed() => Some(anyhow::Error::from(RemovedError(why))),
+            never = joining => never,
         };
         if failed.is_none() {
             // A second signal stops it at once.
@@ -104,20 +82,6 @@ pub(super) fn run(args: ServeArgs) -> anyhow::Result<Exit> {
     // Otherwise the runtime would wait for the thread that still reads standard input.
     runtime.shutdown_background();
     done
-}
-
-/// Returns the servers of `--join`, if any were given.
-fn cluster_entry(args: &JoinArgs) -> Result<Option<ClusterEntry>, UsageError> {
-    if args.urls.is_empty() {
-        return Ok(None);
-    }
-    let files = AccessFiles {
-        credential: args.credential.as_deref(),
-        roots: args.tls_roots.as_deref(),
-        cert: args.tls_cert.as_deref(),
-        key: args.tls_key.as_deref(),
-    };
-    ClusterEntry::new(args, files.add_to(Client::builder())?).map(Some).map_err(UsageError)
 }
 
 /// Raises the limit of open files as far as the process may. It is often 1,024, and a node has more

@@ -8,8 +8,8 @@ use hyper::Method;
 use quorate_api::path::quote;
 use quorate_api::{
     AcknowledgedBody, Action, Answer, ClusterStatus, ConflictsBody, CredentialBody, Faults, KeepAliveReply, LeaderBody,
-    LeaseId, MemberBody, MessageBody, Mode, NewNodeBody, NodeId, Outcome, Query, ReadyBody, Recipient, RecordId,
-    Refusal, RemovedBody, Reply, SnapshotBody, Token, TransferBody, batch, lease, message, write,
+    LeaseId, MemberBody, MessageBody, Mode, NodeId, Outcome, Query, ReadyBody, Recipient, RecordId, Refusal,
+    RemovedBody, Reply, SnapshotBody, Token, TransferBody, UpgradeBody, batch, lease, message, write,
 };
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -246,10 +246,9 @@ impl<'a> Call<'a, (), ()> {
 /// Changes of the cluster. Any server takes them, and all are safe to repeat. A rejection ends the
 /// call, even one that may pass: it is "not applied", with [`Cause::Rejected`].
 impl<'a> Call<'a, (), ()> {
-    /// Adds a node, reached at `HOST:PORT`, as a learner. Its id must never have been used before.
-    pub fn add_node(id: NodeId, peer: &str) -> Call<'a, MemberBody, CommandError> {
-        let body = NewNodeBody { id, peer: peer.to_owned() };
-        change(Target::Leader { removes: None }, Method::POST, "/v1/cluster/nodes?".to_owned(), Some(body))
+    /// Raises the cluster version to the highest that all members speak. There is no way back.
+    pub fn upgrade() -> Call<'a, UpgradeBody, CommandError> {
+        change(Target::Leader { removes: None }, Method::POST, "/v1/cluster/upgrade?".to_owned(), NO_BODY)
     }
 
     /// Gives a vote to a learner that has caught up.

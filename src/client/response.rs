@@ -122,8 +122,7 @@ fn cause(mode: Mode, problem: ReceivedProblem) -> Cause {
         | Code::LeaseForeign
         | Code::NodeUnknown
         | Code::NodeRemoved
-        | Code::NodeExists
-        | Code::NodeUnreachable
+        | Code::NodeUnfit
         | Code::NodeBehind
         | Code::QuorumAtRisk
         | Code::CannotLead

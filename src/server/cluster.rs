@@ -65,17 +65,36 @@ pub struct Backup {
     pub pieces: mpsc::Receiver<Bytes>,
 }
 
+/// A member as the log has it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ClusterMember {
+    /// No two members have the same name. A name may come again, unlike an id.
+    pub name: String,
+    /// The address for its peers, HOST:PORT.
+    pub addr: String,
+    /// Id of its data directory. A node with another disk has lost its promises.
+    pub disk: u64,
+    /// The leader does not give this member a vote by itself.
+    pub stays_learner: bool,
+    /// The cluster version. It is the same for all members, so that one entry of the log decides
+    /// both who has to speak a version, and that it may be written (protocol V2).
+    pub version: u16,
+}
+
 /// A change of the cluster. A majority agrees on the change, as on commands of `cp`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MembershipChange {
-    /// Adds a node as a learner, which gets the log but does not vote.
-    Add { node: NodeId, peer: String },
+    /// Adds a node as a learner, under an id that was never used. The member's version is the
+    /// highest that it speaks.
+    Add { member: ClusterMember },
     /// Makes a learner that has caught up a voter.
     Promote { node: NodeId },
     /// Removes a node. Its id can never be used again.
     Remove { node: NodeId },
     /// Makes a node the leader. None: the most up-to-date voter.
     Lead { node: Option<NodeId> },
+    /// Raises the cluster version to the highest that all members speak.
+    Upgrade,
 }
 
 /// The result of a change.
@@ -95,6 +114,11 @@ pub enum MembershipOutcome {
     Leads {
         node: NodeId,
     },
+    /// The cluster has this version. `now`: this call has raised it.
+    Version {
+        version: u16,
+        now: bool,
+    },
 }
 
 /// Why a change was refused. Nothing has changed.
@@ -104,8 +128,8 @@ pub enum ChangeRefusal {
     Unknown { node: NodeId },
     /// The node was removed.
     Removed { node: NodeId },
-    /// Another node has the id or the address.
-    Exists { node: NodeId, peer: String },
+    /// A node cannot be added, or keeps the cluster from being upgraded, with one line why.
+    Unfit { why: String },
     /// The learner cannot be reached, or is this many log entries behind.
     Behind { node: NodeId, entries: u64 },
     /// Too few voters would be reachable after the change to form a majority.
@@ -115,6 +139,4 @@ pub enum ChangeRefusal {
     CannotLead { node: Option<NodeId> },
     /// Another change is in progress.
     UnderWay,
-    /// No node with that id answers at that address.
-    Unreachable { node: NodeId, peer: String, why: String },
 }

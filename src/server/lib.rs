@@ -49,19 +49,20 @@ mod world;
 
 pub use crate::http::message_body;
 pub use crate::log_queue::{LogQueue, STDERR, STDOUT};
-pub use crate::node::config::{ClusterToJoin, Config, ConflictPolicy, JoinArgs, LogFormat, ServeArgs};
-pub use crate::node::flags::{host_pattern, number};
+pub use crate::net::identity::{RELEASE, Versions};
+pub use crate::node::config::{Config, ConflictPolicy, LogFormat, ServeArgs};
+pub use crate::node::flags::{host_pattern, node_name, number, peer_address};
 pub use crate::node::identity::StoredIdentity;
 pub use crate::node::memory::purge_in_background;
 pub use crate::node::node::RunningNode;
 pub use crate::node::restore::{RESTORED_REVISION_MAX, Restored, Source, restore};
 pub use crate::panics::end_process_on_panic;
 pub use crate::raft::backup::{BackupCheck, BackupDefect, BackupHead};
-pub use crate::service::{Rights, create_credential};
+pub use crate::service::{AUDIT, Rights, create_credential};
 pub use crate::world::World;
 
 pub mod identity {
-    pub use crate::node::identity::{is_taken, read};
+    pub use crate::node::identity::read;
 }
 
 /// For this project's tests and benchmarks. Anything here may change in any release.
@@ -115,10 +116,13 @@ pub mod internals {
         pub use crate::net::cluster_key::ClusterKeys;
         pub use crate::net::fault::{Direction, FaultTable, InjectedFault};
         pub use crate::net::handshake::{Hello, HelloReply};
+        pub use crate::net::identity::NextVersion;
         pub use crate::net::link::{FRAME_LEN_MAX, Link, encode_frame, read_frame, to_payload};
         pub use crate::net::links::{DialError, Links, NodeIdentity, NodeInfo, PeerSecurity, Purpose};
         pub use crate::net::rpc::{LateAnswer, RpcClient, RpcError};
         pub use crate::net::tls::{PeerTls, certificate_name};
+        pub use crate::node::identity::ClusterRecord;
+        pub use crate::node::seeds::{SeedAnswer, SeedQuestion, ask};
 
         pub mod rpc {
             pub use crate::net::rpc::{client, serve};

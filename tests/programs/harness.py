@@ -254,9 +254,9 @@ class Cluster:
     def start(self, *nodes):
         """Starts these nodes, or all that do not run, and waits until they serve both modes."""
         nodes = nodes or [node for node in self.ids if node not in self.processes]
-        members = ",".join(f"{node}={peer}" for node, peer in zip(self.ids, self._peers))
+        seeds = ",".join(self._peers)
         for node in nodes:
-            flags = ["--id", node, "--cluster", members, "--data", f"{self._data}/{node}"]
+            flags = ["--name", f"node-{node}", "--seeds", seeds, "--data", f"{self._data}/{node}"]
             flags += ["--http", self.url(node).removeprefix("http://")]
             flags += ["--peer", self._peers[node - 1], "--found-after-ms", 0]
             flags += ["--enable-faults", "--exit-with-stdin", *self._flags]

@@ -94,8 +94,9 @@ impl Golden {
 
     fn advice(&self) -> String {
         format!(
-            "the format of {} has changed. Raise {}, delete the old golden files, and write the new ones with \
-             UPDATE_GOLDENFILES=1. If only this test's cases have changed, keep the version",
+            "the format of {} has changed. Released formats are frozen: put the change under a new {}, as \
+             CONTRIBUTING.md says. If only this test's cases have changed, delete the file, and write it again with \
+             UPDATE_GOLDENFILES=1",
             self.path.display(),
             self.constant
         )

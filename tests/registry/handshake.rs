@@ -1,8 +1,11 @@
-//! The bytes of the handshake and of a frame, compared with `tests/golden/net/`.
+//! The bytes of the handshake, a seed's answers and a frame, compared with `tests/golden/net/`.
 
 use bytes::BytesMut;
-use quorate_server::internals::net::{Hello, HelloReply, NodeIdentity, NodeInfo, Purpose, encode_frame};
-use quorate_server::internals::raft::PROTOCOL_VERSION;
+use quorate_server::Versions;
+use quorate_server::internals::net::{
+    ClusterRecord, Hello, HelloReply, NodeIdentity, NodeInfo, Purpose, SeedAnswer, SeedQuestion, encode_frame,
+};
+use quorate_server::internals::raft::{ClusterMember, PROTOCOL_VERSION};
 
 use crate::golden::{Golden, variants};
 
@@ -10,8 +13,16 @@ use crate::golden::{Golden, variants};
 fn the_handshake_has_its_golden_bytes() {
     let mut golden = Golden::new("net/protocol", "PROTOCOL_VERSION", PROTOCOL_VERSION);
     let from = NodeIdentity { cluster: "blue".into(), node: 1, run: 300, policy: "oldest".into() };
-    let info =
-        NodeInfo { disk: 400, start: Some(500), http: "http://h:1".into(), peer: "h:2".into(), memory: Some(600) };
+    let info = NodeInfo {
+        name: "db-1".into(),
+        release: "0.2.0".into(),
+        versions: Versions { min: 3, max: 4 },
+        disk: 400,
+        start: Some(500),
+        http: "http://h:1".into(),
+        peer: "h:2".into(),
+        memory: Some(600),
+    };
     let mut hello = Hello::new(from, 2, Purpose::Sync, info.clone());
     (hello.known_start, hello.proof) = (Some(600), Some([8; 32]));
     golden.parts(vec![("Hello", hello)]);
@@ -31,6 +42,18 @@ fn the_handshake_has_its_golden_bytes() {
         Messages => Purpose::Messages,
         Probe => Purpose::Probe,
         Founding => Purpose::Founding,
+    }));
+    let (cluster, join_at) = (Some("blue".into()), Some("h:2".into()));
+    golden.parts(vec![(
+        "SeedQuestion",
+        SeedQuestion { disk: 400, cluster, replaces: true, stays_learner: false, join_at },
+    )]);
+    let member = ClusterMember { name: "db-1".into(), addr: "h:2".into(), disk: 400, stays_learner: false, version: 1 };
+    golden.parts(variants!(SeedAnswer {
+        Empty => SeedAnswer::Empty { disk: 400, seeds: vec!["h:2".into()], objection: Some("why".into()) },
+        Member => SeedAnswer::Member(ClusterRecord { cluster: "blue".into(), founders: 3, members: [(4, member)].into() }),
+        Leader => SeedAnswer::Leader("h:2".into()),
+        Wait => SeedAnswer::Wait("why".into()),
     }));
     let mut frame = BytesMut::new();
     encode_frame(b"payload", &mut frame).unwrap();

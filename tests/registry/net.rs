@@ -4,6 +4,7 @@ use std::io;
 use std::time::Duration;
 
 use bytes::Bytes;
+use quorate_server::Versions;
 use quorate_server::internals::gossip::{self, Envelope, GossipConfig, Message, Ping};
 use quorate_server::internals::net::{
     DialError, Direction, FaultTable, InjectedFault, Link, Links, NodeIdentity, NodeInfo, Purpose,
@@ -79,6 +80,25 @@ async fn incompatible_nodes_refuse_each_other_with_one_line() {
         }
     }
     assert!(!two.refusals().borrow().by_me.is_empty());
+}
+
+#[tokio::test]
+async fn a_link_has_the_highest_common_version_and_without_one_the_older_node_is_named() {
+    let (one, two) = (links(identity(1)).await, links(identity(2)).await);
+    let speak = |links: &Links, min, max| {
+        links.set_own_info(NodeInfo { versions: Versions { min, max }, ..NodeInfo::default() })
+    };
+    speak(&one, 2, 3);
+    for (min, max, common) in [(1, 2, 2), (2, 3, 3), (3, 4, 3)] {
+        speak(&two, min, max);
+        let (dialled, accepted) = pair(&one, &two).await;
+        assert_eq!((dialled.version, accepted.version), (common, common));
+    }
+    for (version, older) in [(1, 2), (4, 1)] {
+        speak(&two, version, version);
+        let refused = one.dial(2, &two.local_addr().to_string(), Purpose::Forward).await.err().unwrap().to_string();
+        assert!(refused.ends_with(&format!("start node {older} with a newer release")), "{refused}");
+    }
 }
 
 /// The first vote of a new cluster often comes before all nodes know of the cluster.

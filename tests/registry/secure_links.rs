@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use quorate_server::internals::net::{
-    ClusterKeys, DialError, Direction, FaultTable, InjectedFault, Links, NodeIdentity, PeerSecurity, PeerTls, Purpose,
-    certificate_name,
+    ClusterKeys, DialError, Direction, FaultTable, InjectedFault, Links, NodeIdentity, NodeInfo, PeerSecurity, PeerTls,
+    Purpose, certificate_name,
 };
 use test_support::certificates::Authority;
 use test_support::test_world;
@@ -28,9 +28,9 @@ fn key(byte: u8) -> String {
 
 /// Returns a configuration with a certificate for this node id. Any node can use it.
 fn tls(authority: &Authority, dir: &Path, named: u64) -> PeerTls {
-    let ca = authority.file(dir, "ca");
-    let files = authority.issue(dir, &format!("node-{named}"), &certificate_name(named));
-    PeerTls::read(files.cert.as_ref(), files.key.as_ref(), &ca, named).unwrap()
+    let (ca, name) = (authority.file(dir, "ca"), format!("node-{named}"));
+    let files = authority.issue(dir, &name, &certificate_name(&name));
+    PeerTls::read(files.cert.as_ref(), files.key.as_ref(), &ca, &name).unwrap()
 }
 
 fn security(tls: PeerTls, keys: &str) -> PeerSecurity {
@@ -44,7 +44,10 @@ async fn bind(identity: NodeIdentity, security: Option<PeerSecurity>) -> Links {
     let at = "127.0.0.1:0".parse().unwrap();
     let transport = test_world().network;
     let bound = transport.bind(at).await.unwrap();
-    Links::new(transport, bound, identity, FaultTable::new(1), security)
+    let name = format!("node-{}", identity.node);
+    let links = Links::new(transport, bound, identity, FaultTable::new(1), security);
+    links.set_own_info(NodeInfo { name, ..NodeInfo::default() });
+    links
 }
 
 /// An authority, and the directory with its files.
@@ -149,9 +152,9 @@ async fn a_certificate_has_to_name_the_node_that_shows_it() {
     let one = cluster.node(1, 100).await;
     assert!(refusal(&one, &impostor).await.contains("node-2.quorate"));
     // The operator is warned when the node starts.
-    let files = cluster.authority.issue(cluster.dir.path(), "own", &certificate_name(9));
+    let files = cluster.authority.issue(cluster.dir.path(), "own", &certificate_name("node-9"));
     let ca = cluster.authority.file(cluster.dir.path(), "ca");
-    let error = PeerTls::read(files.cert.as_ref(), files.key.as_ref(), &ca, 1).err().unwrap().to_string();
+    let error = PeerTls::read(files.cert.as_ref(), files.key.as_ref(), &ca, "node-1").err().unwrap().to_string();
     assert!(error.contains("node-1.quorate") && error.contains("own.crt"), "{error}");
 }
 

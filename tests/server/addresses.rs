@@ -101,9 +101,9 @@ fn a_call_goes_on_to_the_next_address_of_a_name_whatever_is_wrong_with_the_first
     let _frozen = TcpListener::bind(("127.0.0.3", port)).unwrap();
     // This node waits for a peer, and answers 503. It ends with its standard input.
     let (at, peer) = (format!("127.0.0.4:{port}"), format!("127.0.0.1:{}", free_port()));
-    let cluster = format!("1={peer},2=127.0.0.1:{}", free_port());
+    let seeds = format!("{peer},127.0.0.1:{}", free_port());
     let mut serve = Command::new(QUORATE);
-    serve.args(["serve", "--exit-with-stdin", "--http", &at, "--peer", &peer, "--cluster", &cluster, "--data"]);
+    serve.args(["serve", "--exit-with-stdin", "--http", &at, "--peer", &peer, "--seeds", &seeds, "--data"]);
     let mut waiting = serve.arg(resolver.file("data")).stdin(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
     until("the waiting node listens", || TcpStream::connect(&at).is_ok());
 

@@ -332,7 +332,7 @@ fn the_page_of_the_command_line_works_as_printed() {
 
 #[test]
 fn the_page_of_operations_works_as_printed() {
-    on_fresh_cluster("docs/operations.md", 7);
+    on_fresh_cluster("docs/operations.md", 8);
 }
 
 #[test]

@@ -40,10 +40,10 @@ fn machines_that_are_replaced_one_by_one_stop_at_the_first_and_nothing_is_lost()
     let mut nodes = Nodes::start(3, &[]);
     register(&nodes, 0, "kept");
     lose_disk(&mut nodes, 2);
-    waits(&nodes, 2, "remove the node with `quorate cluster remove`, and start it with a new --id");
+    waits(&nodes, 2, "remove the member with `quorate cluster remove node-3`");
     // A write to that node would reach no other node.
     assert_eq!(http(nodes.http_port(2), "PUT", "/v1/ap/names/ghost", r#"{"owner":"o"}"#).unwrap().status, 503);
-    let why = "node 3 has come back with an empty disk";
+    let why = "node node-3 has come back with an empty disk";
     until("every log says why", || (0..3).all(|at| nodes.log(at).contains(why)));
     let status = http(nodes.http_port(0), "GET", "/v1/cluster", "").unwrap().json();
     assert!(status["nodes"][2]["refused"].as_str().is_some_and(|line| line.contains(why)), "{status}");
@@ -54,11 +54,12 @@ fn machines_that_are_replaced_one_by_one_stop_at_the_first_and_nothing_is_lost()
 
     // The advice works.
     let endpoint = format!("http://127.0.0.1:{}", nodes.http_port(0));
-    let removed = quorate(&["cluster", "remove", "3", "--yes", "--endpoints", &endpoint]);
+    let removed = quorate(&["cluster", "remove", "node-3", "--yes", "--endpoints", &endpoint]);
     assert_eq!(removed.status.code(), Some(0), "{}", stderr(&removed));
-    let new = nodes.join(0, &[]);
-    nodes.wait_ready(new);
-    assert_eq!(owner(&nodes, new, "kept", "linearizable"), 200);
+    nodes.wait_ready(2);
+    assert_eq!(owner(&nodes, 2, "kept", "linearizable"), 200);
+    let status = http(nodes.http_port(2), "GET", "/v1/cluster", "").unwrap().json();
+    assert_eq!((&status["node"], &status["nodes"][2]["name"]), (&4.into(), &"node-3".into()));
 }
 
 #[tokio::test]
@@ -71,31 +72,11 @@ async fn the_metrics_of_a_waiting_node_need_a_token_too() {
     let ports = (0..2).map(|_| (free_port(), free_port())).collect();
     let mut nodes = Nodes::unstarted("127.0.0.1", ports, &["--credentials", file.to_str().unwrap()]);
     nodes.restart(0);
-    waits(&nodes, 0, "no answer from node 2");
+    waits(&nodes, 0, &format!("no answer from 127.0.0.1:{} of --seeds", nodes.ports[1].1));
     assert_eq!(http(nodes.http_port(0), "GET", "/metrics", "").unwrap().status, 401);
     for (token, status) in [("wrong", 401), (token, 200)] {
         let (addr, bearer) = (([127, 0, 0, 1], nodes.http_port(0)).into(), format!("Bearer {token}"));
         assert_eq!(Stream::open(addr, "/metrics", &[("Authorization", &bearer)]).await.status(), status);
-    }
-}
-
-#[test]
-fn a_joined_node_that_lost_its_disk_does_not_serve_however_often_it_is_started() {
-    let mut nodes = Nodes::start(3, &[]);
-    let four = nodes.join(0, &[]);
-    nodes.wait_ready(four);
-    until("all know its disk", || {
-        (0..3).all(|at| {
-            let identity = fs::read_to_string(nodes.data(at).join("identity.json")).unwrap();
-            serde_json::from_str::<serde_json::Value>(&identity).unwrap()["disks"]["4"].is_u64()
-        })
-    });
-    lose_disk(&mut nodes, four);
-    for starts in 1..=3 {
-        assert_eq!(nodes.wait_ended(four).code(), Some(3), "{}", nodes.log(four));
-        let line = "quorate: node 4 has come back with an empty disk";
-        assert_eq!(nodes.log(four).matches(line).count(), starts, "{}", nodes.log(four));
-        nodes.restart(four);
     }
 }
 
@@ -116,6 +97,7 @@ fn one_survivors_directory_revives_the_cluster_with_all_that_was_acknowledged() 
     let (from, data) = (nodes.data(1), revived.data(0));
     let peer = format!("127.0.0.1:{}", revived.ports[0].1);
     let args = ["restore", "--from", from.to_str().unwrap(), "--data", data.to_str().unwrap(), "--peer", &peer];
+    let args = [&args[..], &["--name", "node-1"]].concat();
     let contents = || {
         let read = |(file, _): (PathBuf, u64)| {
             (fs::read(&file).unwrap(), fs::metadata(&file).unwrap().modified().unwrap(), file)
@@ -145,6 +127,6 @@ fn one_survivors_directory_revives_the_cluster_with_all_that_was_acknowledged() 
         fs::write(nodes.data(at).join(file), "damaged").unwrap();
         let (from, data) = (nodes.data(at), format!("{}-{file}", data.display()));
         let error = stderr(&quorate(&["restore", "--from", from.to_str().unwrap(), "--data", &data]));
-        assert!(error.contains("or restore a backup") && !error.contains("cluster remove"), "{error}");
+        assert!(error.contains("or restore a backup") && !error.contains("--replace"), "{error}");
     }
 }

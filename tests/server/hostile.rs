@@ -145,7 +145,7 @@ impl Caller {
             14 => ("GET", format!("leases/{token}?limit=1"), String::new()),
             15 => ("POST", format!("names/{name}/messages"), format!(r#"{{"message":{n}}}"#)),
             16 => ("POST", format!("conflicts/{other}/ack"), String::new()),
-            _ => ("POST", "cluster/nodes".to_owned(), format!(r#"{{"id":{n},"peer":"127.0.0.1:1"}}"#)),
+            _ => ("POST", format!("cluster/nodes/{n}/promote"), String::new()),
         };
         (method, format!("/v1/{mode}/{path}"), body)
     }
@@ -417,14 +417,8 @@ fn no_hostile_caller_outsider_or_member_crashes_or_stalls_a_node() {
         let me = NodeIdentity { cluster: cluster.clone(), node: LIAR, run: seed, policy: "oldest".into() };
         Links::bind(test_world().network, me, "127.0.0.1:0".parse().unwrap(), FaultTable::new(seed)).await.unwrap()
     });
-    let at = member.local_addr().to_string();
-    member.set_own_info(NodeInfo { disk: 44, peer: at.clone(), ..NodeInfo::default() });
-    let body = format!(r#"{{"id":{LIAR},"peer":"{at}"}}"#);
-    let added = http.iter().any(|port| {
-        // Only the leader does it.
-        call(*port, &admin, "POST", "/v1/cluster/nodes", &body).is_some_and(|(status, _)| status == 201)
-    });
-    assert!(added);
+    let seeds = peers.iter().map(|port| format!("127.0.0.1:{port}")).collect::<Vec<_>>();
+    runtime.block_on(test_support::clusters::join_as_learner(&member, &seeds));
 
     let until = Instant::now() + Duration::from_secs(seconds);
     let rng = |part: u64| StdRng::seed_from_u64(seed * 1_000 + part);

@@ -1,13 +1,12 @@
 //! Membership changes with real processes, from an empty directory to permanent removal.
 
-use std::process::{Command, Stdio};
 use std::thread::sleep;
 use std::time::Duration;
 
 use test_support::until;
 use tokio::time::Instant;
 
-use super::nodes::{Nodes, QUORATE, free_port, http, quorate, stderr};
+use super::nodes::{Nodes, free_port, http, quorate, stderr};
 
 /// Returns the roles of all nodes, as one node sees them.
 fn roles(nodes: &Nodes, at: usize) -> Vec<(u64, String, String)> {
@@ -77,28 +76,14 @@ fn a_node_joins_both_registries_is_removed_for_good_and_never_returns() {
         assert!(!nodes.log(at).contains("ERROR"), "all went well: {}", nodes.log(at));
     }
 
-    // Nor does it start again, on its own disk or on an empty one.
+    // Nor does it start again. With an empty disk it is a new node, with the same name.
     nodes.restart(four);
     assert_eq!(nodes.wait_ended(four).code(), Some(4));
     assert!(nodes.log(four).contains("node 4 was removed from its cluster"), "{}", nodes.log(four));
     std::fs::remove_dir_all(nodes.data(four)).unwrap();
     nodes.restart(four);
-    assert_eq!(nodes.wait_ended(four).code(), Some(4));
-    assert_eq!(nodes.log(four).matches("quorate: ").count(), 3, "a line each time: {}", nodes.log(four));
-
-    // Not even after all others were restarted.
-    for at in 0..3 {
-        nodes.kill(at);
-    }
-    for at in 0..3 {
-        nodes.restart(at);
-    }
-    for at in 0..3 {
-        nodes.wait_ready(at);
-    }
-    let again = r#"{"id":4,"peer":"127.0.0.1:9"}"#;
-    let answer = nodes.change(1, "POST", "/v1/cluster/nodes", again).unwrap();
-    assert_eq!((answer.status, answer.json()["code"].as_str()), (410, Some("node_removed")), "{answer:?}");
+    nodes.wait_ready(four);
+    agree_on(&nodes, &[0, 1, 2, four], &[1, 2, 3, 5]);
 }
 
 #[test]
@@ -116,34 +101,27 @@ fn a_node_that_was_away_when_it_was_removed_is_refused_by_every_node_with_one_li
 }
 
 #[test]
-fn a_joining_node_is_ready_only_when_it_has_a_vote() {
-    // Node 2 is added by hand, so that it stays a learner for as long as this test likes.
+fn a_learner_is_ready_without_a_vote_and_gets_one_only_from_an_admin() {
     let mut nodes = Nodes::start(1, &[]);
-    let two = nodes.reserve();
-    let (port, peer) = (nodes.http_port(two), format!("127.0.0.1:{}", nodes.ports[two].1));
-    let identity = serde_json::json!({
-        "cluster": http(nodes.http_port(0), "GET", "/v1/cluster", "").unwrap().json()["cluster"],
-        "node": 2, "disk": 7, "founder": false, "joining": true,
-    });
-    let first = std::fs::read(nodes.data(0).join("identity.json")).unwrap();
-    let mut stored = serde_json::from_slice::<serde_json::Value>(&first).unwrap();
-    stored.as_object_mut().unwrap().extend(identity.as_object().unwrap().clone());
-    std::fs::create_dir(nodes.data(two)).unwrap();
-    std::fs::write(nodes.data(two).join("identity.json"), stored.to_string()).unwrap();
-    // Nothing listens at the port of a reserved node, so its own calls to join fail.
-    let nobody = nodes.reserve();
-    nodes.start_joiner(two, nobody, &[]);
-    let add = format!(r#"{{"id":2,"peer":"{peer}"}}"#);
-    until("it is added", || nodes.change(0, "POST", "/v1/cluster/nodes", &add).unwrap().status == 201);
-    until("it reads", || http(port, "GET", "/v1/cp/names", "").unwrap().status == 200);
-    for path in ["/readyz", "/readyz?mode=cp"] {
-        let answer = http(port, "GET", path, "").unwrap();
-        assert!(answer.status == 503 && answer.body.contains("has no vote"), "{answer:?}");
-    }
-    until("it is promoted", || nodes.change(0, "POST", "/v1/cluster/nodes/2/promote", "").unwrap().status == 200);
-    nodes.wait_ready(two);
-    let learner = nodes.join(0, &["--learner"]);
-    nodes.wait_ready(learner);
+    let (learner, voter) = (nodes.join(0, &["--learner"]), nodes.join(0, &[]));
+    [learner, voter].into_iter().for_each(|at| nodes.wait_ready(at));
+    assert_eq!(
+        roles(&nodes, 0).into_iter().map(|(_, role, _)| role).collect::<Vec<_>>(),
+        ["leader", "learner", "voter"]
+    );
+    let endpoint = format!("http://127.0.0.1:{}", nodes.http_port(0));
+    let promote = |name| quorate(&["cluster", "promote", name, "--endpoints", &endpoint]);
+    assert!(stderr(&promote("nobody")).contains("there is no node nobody; the members are node-1, node-2, node-3"));
+    until("it is promoted", || promote("node-2").status.success());
+    agree_on(&nodes, &[0], &[1, 2, 3]);
+}
+
+#[test]
+fn a_node_that_the_leader_cannot_dial_is_not_added_and_says_why() {
+    let mut nodes = Nodes::start(1, &[]);
+    let two = nodes.join(0, &["--advertise-peer", &format!("127.0.0.1:{}", free_port())]);
+    until("it says why", || nodes.log(two).contains("the leader does not reach node node-2 at"));
+    assert_eq!(roles(&nodes, 0).len(), 1);
 }
 
 #[test]
@@ -169,50 +147,6 @@ fn a_node_that_listens_on_all_addresses_advertises_the_host_that_its_peers_dial(
     nodes.wait_ready(0);
     let status = http(nodes.http_port(0), "GET", "/v1/cluster", "").unwrap().json();
     assert_eq!(status["nodes"][0]["http"], format!("http://localhost:{}", nodes.http_port(0)));
-}
-
-#[test]
-fn a_node_does_not_join_a_node_that_has_no_address() {
-    let (dir, port) = (test_support::temporary(), free_port());
-    let mut lone = Command::new(QUORATE);
-    lone.args(["serve", "--exit-with-stdin", "--found-after-ms", "0", "--peer", "0.0.0.0:0", "--http"]);
-    lone.arg(format!("0.0.0.0:{port}")).arg("--data").arg(dir.path().join("1"));
-    let mut lone = lone.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
-    until("it serves", || http(port, "GET", "/readyz", "").is_ok_and(|answer| answer.status == 200));
-    assert!(http(port, "GET", "/v1/cluster", "").unwrap().json()["nodes"][0]["http"].is_null());
-    let (data, url) = (dir.path().join("2"), format!("http://127.0.0.1:{port}"));
-    let far = ["--id", "2", "--advertise-peer", "192.0.2.1:7501", "--join", &url];
-    let done = quorate(&[&["serve", "--exit-with-stdin", "--data", data.to_str().unwrap()][..], &far].concat());
-    assert!(stderr(&done).contains("start that node with --advertise-peer first"), "{}", stderr(&done));
-    // This closes its standard input.
-    lone.wait().unwrap();
-}
-
-#[test]
-fn a_node_that_cannot_join_says_why_in_one_line() {
-    let nodes = Nodes::start(1, &[]);
-    let dir = test_support::temporary();
-    let data = dir.path().to_str().unwrap();
-    let url = format!("http://127.0.0.1:{}", nodes.http_port(0));
-    let serve = |args: &[&str]| {
-        let usual = ["serve", "--http", "127.0.0.1:0", "--data", data];
-        quorate(&[&usual[..], args].concat())
-    };
-    let cases: &[(&[&str], i32, &str)] = &[
-        (&["--id", "1", "--peer", "127.0.0.1:0", "--join", &url], 3, "node 1 is at 127.0.0.1"),
-        (&["--id", "2", "--peer", "0.0.0.0:0", "--join", &url], 64, "add --advertise-peer"),
-        (&["--id", "2", "--peer", "127.0.0.1:0", "--join", "http://127.0.0.1:1"], 3, "cannot join"),
-        (&["--id", "2", "--peer", "127.0.0.1:0", "--join", "ftp://x"], 64, "is not http"),
-        (&["--id", "2", "--join", &url, "--cluster", "2=127.0.0.1:1"], 64, "cannot be used with"),
-        (&["--id", "2", "--learner"], 64, "--join"),
-    ];
-    for (args, code, wanted) in cases {
-        let done = serve(args);
-        assert_eq!(done.status.code(), Some(*code), "{args:?}: {}", stderr(&done));
-        assert!(stderr(&done).contains(wanted), "{args:?}: {}", stderr(&done));
-        let _ = std::fs::remove_dir_all(dir.path().join("raft"));
-        let _ = std::fs::remove_file(dir.path().join("identity.json"));
-    }
 }
 
 #[test]

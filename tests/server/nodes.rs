@@ -81,7 +81,7 @@ pub struct Nodes {
     pub dir: tempfile::TempDir,
     pub ports: Vec<(u16, u16)>,
     children: Vec<Option<Child>>,
-    extra: Vec<String>,
+    pub extra: Vec<String>,
     /// The nodes' environment variables. `{id}` is replaced by a node's id.
     pub environment: Vec<(&'static str, String)>,
     /// The address on which nodes listen for clients.
@@ -140,12 +140,11 @@ impl Nodes {
 
     /// Returns the `serve` command of one node.
     pub fn command(&self, at: usize) -> Command {
-        let founders = self.ports[..self.founders].iter().enumerate();
-        let members = founders.map(|(at, (_, peer))| format!("{}={}:{peer}", at + 1, self.host));
+        let seeds = self.ports[..self.founders].iter().map(|(_, peer)| format!("{}:{peer}", self.host));
         let (http, peer) = self.ports[at];
         let mut command = Command::new(QUORATE);
         command
-            .args(["serve", "--exit-with-stdin", "--id", &(at + 1).to_string()])
+            .args(["serve", "--exit-with-stdin", "--name", &format!("node-{}", at + 1)])
             .args(["--http", &format!("{}:{http}", self.http_host), "--peer", &format!("127.0.0.1:{peer}")])
             .arg("--data")
             .arg(self.data(at))
@@ -159,10 +158,8 @@ impl Nodes {
             command.args(["--found-after-ms", "0"]);
         }
         match at.checked_sub(self.founders).map(|at| &self.joiners[at]) {
-            None => command.args(["--cluster", &members.collect::<Vec<_>>().join(",")]),
-            Some((via, flags)) => {
-                command.args(["--join", &format!("http://127.0.0.1:{}", self.http_port(*via))]).args(flags)
-            }
+            None => command.args(["--seeds", &seeds.collect::<Vec<_>>().join(",")]),
+            Some((via, flags)) => command.args(["--seeds", &format!("127.0.0.1:{}", self.ports[*via].1)]).args(flags),
         };
         command
     }

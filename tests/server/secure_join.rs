@@ -1,4 +1,4 @@
-//! Joining and backing up a cluster with TLS and credentials, on real processes.
+//! Joining, backing up and auditing a cluster with TLS and credentials, on real processes.
 
 use std::fs;
 use std::path::Path;
@@ -13,6 +13,7 @@ use super::nodes::{QUORATE, free_port, quorate, stderr};
 struct SecuredNode {
     child: Child,
     http: u16,
+    peer: String,
 }
 
 impl Drop for SecuredNode {
@@ -47,7 +48,13 @@ impl SecuredCluster {
         fs::write(&credentials, lines.join("\n")).unwrap();
         let credentials = credentials.display().to_string();
         let serve = ["--tls-cert", &own.cert, "--tls-key", &own.key, "--credentials", &credentials];
-        let serve = serve.map(str::to_owned).to_vec();
+        let key = dir.path().join("cluster-key");
+        fs::write(&key, "5a".repeat(32)).unwrap();
+        let peers = ["--peer-ca", &ca, "--cluster-key-file", key.to_str().unwrap()];
+        let serve = serve.into_iter().chain(peers).map(str::to_owned).collect();
+        for id in 1..=3 {
+            authority.issue(dir.path(), &format!("node-{id}"), &format!("node-{id}.quorate"));
+        }
         Self { dir, ca, serve }
     }
 
@@ -56,11 +63,12 @@ impl SecuredCluster {
     }
 
     fn node(&self, id: u64, more: &[&str]) -> SecuredNode {
-        let http = free_port();
+        let (http, peer, name) = (free_port(), format!("127.0.0.1:{}", free_port()), format!("node-{id}"));
         let log = fs::File::create(self.dir.path().join(format!("log-{id}"))).unwrap();
         let child = Command::new(QUORATE)
-            .args(["serve", "--exit-with-stdin", "--id", &id.to_string(), "--data", &self.file(&format!("data-{id}"))])
-            .args(["--http", &format!("127.0.0.1:{http}"), "--peer", &format!("127.0.0.1:{}", free_port())])
+            .args(["serve", "--exit-with-stdin", "--name", &name, "--data", &self.file(&format!("data-{id}"))])
+            .args(["--http", &format!("127.0.0.1:{http}"), "--peer", &peer])
+            .args(["--peer-cert", &self.file(&format!("{name}.crt")), "--peer-key", &self.file(&format!("{name}.key"))])
             .args(["--advertise-http", &format!("https://localhost:{http}")])
             .args(&self.serve)
             .args(more)
@@ -69,7 +77,7 @@ impl SecuredCluster {
             .stderr(log)
             .spawn()
             .unwrap();
-        SecuredNode { child, http }
+        SecuredNode { child, http, peer }
     }
 
     fn log(&self, id: u64) -> String {
@@ -88,7 +96,7 @@ fn url(node: &SecuredNode) -> String {
 }
 
 #[test]
-fn join_and_backup_use_credentials_and_tls_roots_like_every_other_command() {
+fn a_node_joins_by_its_certificate_and_a_backup_takes_an_admins_token() {
     let secured = SecuredCluster::new();
     let one = secured.node(1, &[]);
     let at = url(&one);
@@ -98,9 +106,8 @@ fn join_and_backup_use_credentials_and_tls_roots_like_every_other_command() {
 
     // Through the first of two servers that is up.
     let urls = format!("https://localhost:{},{at}", free_port());
-    let (boss, clerk) = (secured.file("boss"), secured.file("clerk"));
-    let join = ["--join", &urls, "--join-tls-roots", &secured.ca, "--join-credential-file"];
-    let two = secured.node(2, &[&join[..], &[&boss]].concat());
+    let seeds = ["--seeds", &format!("127.0.0.1:{},{}", free_port(), one.peer)];
+    let two = secured.node(2, &seeds);
     let there = url(&two);
     until("the node has not joined", || {
         let status = secured.by("boss", &at, &["cluster", "--json"]);
@@ -111,24 +118,12 @@ fn join_and_backup_use_credentials_and_tls_roots_like_every_other_command() {
         secured.by("boss", &there, &["whereis", "x"]).status.code() == Some(0)
     });
 
-    // A node cannot join through a server that the roots do not verify, or without an admin
-    // credential.
-    let three = |more: &[&str], message: &str| {
-        let mut three = secured.node(3, more);
-        until("it goes on", || three.child.try_wait().unwrap().is_some());
-        let code = three.child.try_wait().unwrap().unwrap().code();
-        assert!(secured.log(3).contains(message), "{}", secured.log(3));
-        let _ = fs::remove_dir_all(secured.file("data-3"));
-        code
-    };
-    let stranger = Authority::new().file(secured.dir.path(), "stranger").display().to_string();
-    let doubted = ["--join", &at, "--join-tls-roots", &stranger, "--join-credential-file", &boss];
-    assert_eq!(three(&doubted, "cannot join"), Some(3));
-    assert_eq!(three(&[&join[..], &[&clerk]].concat(), "may not"), Some(3));
-    assert_eq!(three(&["--join", &at, "--join-tls-roots", &secured.ca], "unauthorized"), Some(3));
-    assert_eq!(three(&["--join", &at], "needs a CA certificate"), Some(64));
-    assert_eq!(three(&["--join-tls-roots", &secured.ca], "--join"), Some(64));
-    assert_eq!(three(&["--join", &at, "--join-credential-file", "/nowhere"], "/nowhere"), Some(64));
+    assert!(secured.log(1).contains(r#"audit: add node="node-2""#), "{}", secured.log(1));
+
+    // Not with the certificate of another authority.
+    Authority::new().issue(secured.dir.path(), "node-3", "node-3.quorate");
+    let _three = secured.node(3, &seeds);
+    until("it says why", || secured.log(3).contains("do not trust each other's certificates"));
 
     // Mixing up HTTP and HTTPS gives an error that says so.
     let (clear, locked) = (at.replace("https", "http"), secured.by("boss", &at, &["whereis", "x"]));
@@ -149,4 +144,37 @@ fn join_and_backup_use_credentials_and_tls_roots_like_every_other_command() {
         assert_eq!(done.status.code(), Some(3), "{}", stderr(&done));
         assert!(stderr(&done).contains(message) && !Path::new(&file).exists(), "{}", stderr(&done));
     }
+}
+
+#[test]
+fn the_log_says_who_has_ended_an_entry_or_changed_the_cluster_and_who_was_refused() {
+    let secured = SecuredCluster::new();
+    let one = secured.node(1, &["--found-after-ms", "0"]);
+    let at = url(&one);
+    let run = |who, command: &str| secured.by(who, &at, &command.split(' ').collect::<Vec<_>>()).status.success();
+    until("the node serves", || run("clerk", "register x --owner a"));
+    // A line that repeats is not held back.
+    for command in ["register x --owner b --takeover", "register x --owner b --takeover", "unregister x"] {
+        assert!(run("clerk", command), "{command}");
+    }
+    assert!(run("boss", &format!("backup {}", secured.file("backup"))) && !run("boss", "cluster remove 9"));
+    fs::write(secured.file("nobody"), "quorate_00").unwrap();
+    assert!((0..5).all(|_| !run("nobody", "names")) && !run("clerk", "cluster snapshot"));
+    // A node that stops logs what it has held back.
+    let mut one = one;
+    one.child.wait().unwrap();
+    let log = secured.log(1);
+    let lines = log.lines().filter_map(|line| Some(line.split_once(" audit: ")?.1)).collect::<Vec<_>>();
+    let takeover = r#"takeover credential="clerk" address=127.0.0.1 on="cp name x for b" result="done""#;
+    let expected = [
+        takeover,
+        takeover,
+        r#"unregister credential="clerk" address=127.0.0.1 on="cp name x" result="done""#,
+        r#"backup credential="boss" address=127.0.0.1 on="cp" result="begun""#,
+        r#"remove credential="boss" address=127.0.0.1 on="node 9" result="refused""#,
+        "refused calls without a valid token address=127.0.0.1 calls=1",
+        "refused calls without a valid token address=127.0.0.1 calls=4",
+        r#"refused calls that the credential does not allow credential="clerk" address=127.0.0.1 calls=1"#,
+    ];
+    assert_eq!(lines, expected, "{log}");
 }

@@ -267,7 +267,7 @@ fn flags_that_do_not_fit_together_are_refused_with_a_line_that_says_what_to_do()
         (&["--credentials", empty], 3, "nobody could come in"),
         (&["--credentials", "/nowhere"], 3, "/nowhere"),
     ] {
-        let output = start_and_stop(&[&["--http", &at[0], "--peer", &at[1]], flags].concat());
+        let output = start_and_stop(&[&["--name", "node-1", "--http", &at[0], "--peer", &at[1]], flags].concat());
         let printed = stderr(&output);
         assert_eq!(output.status.code(), Some(code), "{flags:?}: {printed}");
         let printed = printed.lines().filter(|line| !line.starts_with("warning:")).collect::<Vec<_>>();

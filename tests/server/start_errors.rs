@@ -57,17 +57,6 @@ fn an_unusable_data_directory_is_reported() {
     assert_eq!(fs::read_to_string(&file).unwrap(), "not a directory");
 }
 
-#[test]
-fn a_node_whose_address_differs_from_the_member_list_does_not_start() {
-    let dir = temporary();
-    let data = dir.path().join("data");
-    let listed = ["--cluster", "1=127.0.0.1:7998,2=127.0.0.1:7999", "--peer", "127.0.0.1:7997"];
-    let (code, line) = refused(&[&listed[..], &["--data", data.to_str().unwrap()]].concat());
-    assert_eq!(code, 64, "{line}");
-    assert!(line.contains("lists node 1 at 127.0.0.1:7998, but --peer is 127.0.0.1:7997"), "{line}");
-    assert!(!data.exists());
-}
-
 /// Returns a stopped node whose directory has one acknowledged name, and its HTTP port.
 fn used() -> (Nodes, u16) {
     let mut nodes = Nodes::start(1, &[]);
@@ -88,14 +77,14 @@ fn a_directory_of_another_node_cluster_or_layout_is_refused_and_left_alone() {
     let (nodes, port) = used();
     let data = nodes.data(0).display().to_string();
     let before = listing(&nodes.data(0));
-    let (code, line) = refused(&["--data", &data, "--id", "2"]);
+    let (code, line) = refused(&["--data", &data, "--name", "other"]);
     assert_eq!(code, 3);
-    assert!(line.contains("belongs to node 1"), "{line}");
+    assert!(line.contains("belongs to node node-1"), "{line}");
     assert_eq!(listing(&nodes.data(0)), before);
 
     let identity = nodes.data(0).join("identity.json");
     let kept = fs::read_to_string(&identity).unwrap();
-    let format = kept.replace("\"format\": 3", "\"format\": 99");
+    let format = kept.replace("\"format\": 4", "\"format\": 99");
     assert_ne!(format, kept);
     fs::write(&identity, format).unwrap();
     let (code, line) = refused(&["--data", &data]);
@@ -158,11 +147,12 @@ fn a_node_whose_journal_and_log_end_are_overwritten_does_not_start_without_its_w
 #[test]
 fn bad_flags_are_usage_errors() {
     for args in [
-        &["serve", "--cluster", "1=nowhere"][..],
-        &["serve", "--cluster", "1=a:1,1=b:1"],
-        &["serve", "--cluster", "1=a:1,2=a:1"],
-        &["serve", "--id", "0"],
-        &["serve", "--id", "3", "--cluster", "1=a:1,2=b:1"],
+        &["serve", "--seeds", "nowhere"][..],
+        &["serve", "--seeds", "1=a:1"],
+        &["serve", "--seeds", "a:1,a:1"],
+        &["serve", "--name", "7"],
+        &["serve", "--name", "a.b"],
+        &["serve", "--learner"],
         &["serve", "--mode", "sometimes"],
         &["serve", "--http", "here"],
         &["nonsense"],

@@ -2,22 +2,19 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::path::Path;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use anyhow::{Context, bail};
 use clap::Parser;
-use quorate_api::{Mode, NodeId, Role};
+use quorate_api::{Mode, NodeId};
 use quorate_client::{Access, Call, CallOptions, Caller, Client};
 use quorate_referee::BrokenLinks;
 use quorate_server::internals::raft::RaftInsight;
-use quorate_server::{Config, JoinArgs, RunningNode, ServeArgs};
+use quorate_server::{Config, RunningNode, ServeArgs};
 use tokio::sync::Notify;
 use tokio::time::sleep;
 
-use crate::join::ClusterEntry;
 use crate::machines::{Files, LinkState, Machine, Process, Simulation, lock};
 use crate::safety::{Coverage, RaftSafety};
 
@@ -35,10 +32,8 @@ pub struct Cluster {
     /// A client of the first nodes, on the test's machine, which no fault cuts off.
     pub client: Client,
     configure: Configure,
-    /// The members up to this id found the cluster.
+    /// The nodes up to this one are the seeds.
     founders: NodeId,
-    /// The id of the next new member.
-    next_member: AtomicU64,
     safety: Arc<Mutex<RaftSafety>>,
 }
 
@@ -130,13 +125,13 @@ impl Cluster {
         let (safety, founders) = (Arc::default(), count as NodeId);
         let nodes = (1..=founders).map(|id| (id, Node::new(simulation, test, id, &safety))).collect::<BTreeMap<_, _>>();
         let client = client_of(&nodes.values().map(|node| node.caller.url().to_owned()).collect::<Vec<_>>(), test);
-        let (configure, next_member) = (Arc::new(configure), AtomicU64::new(founders + 1));
-        Self { simulation: simulation.clone(), nodes, client, configure, founders, next_member, safety }
+        Self { simulation: simulation.clone(), nodes, client, configure: Arc::new(configure), founders, safety }
     }
 
-    /// Starts one more node, which joins through the others. Returns its id.
+    /// Starts one more node, which joins through the others. Returns its number, which is also its
+    /// id unless a member has been replaced before.
     pub fn grow(&mut self, test: &Process) -> NodeId {
-        let id = self.next_member.fetch_add(1, Ordering::Relaxed);
+        let id = self.nodes.len() as NodeId + 1;
         self.nodes.insert(id, Node::new(&self.simulation, test, id, &self.safety));
         self.start(id);
         id
@@ -159,7 +154,7 @@ impl Cluster {
         self.nodes.values().map(|node| node.caller.url().to_owned()).collect()
     }
 
-    /// Starts the member of a node. One that is not among the founders joins through the others.
+    /// Starts a node. All have the same flags, but for their names and addresses.
     pub fn start(&self, id: NodeId) {
         self.start_with(id, |_| {});
     }
@@ -167,25 +162,19 @@ impl Cluster {
     /// Like `start`, with other settings for this one start.
     pub fn start_with(&self, id: NodeId, configure: impl FnOnce(&mut Config)) {
         let node = &self.nodes[&id];
-        let founders = self.nodes.range(..=self.founders).map(|(id, node)| format!("{id}={}", node.peer_address()));
-        let others = self.urls().into_iter().filter(|url| url != node.caller.url()).collect::<Vec<_>>();
-        let entry = match node.member() <= self.founders {
-            true => format!("--cluster={}", founders.collect::<Vec<_>>().join(",")),
-            false => format!("--join={}", others.join(",")),
-        };
-        let (member, ip, peer) = (node.member(), node.machine.ip(), node.peer_address());
-        let flags = format!("node --id={member} --http={ip}:7401 --peer={peer} --data=/data {entry}");
+        let seeds = self.nodes.range(..=self.founders).map(|(_, node)| node.peer_address().to_string());
+        let (seeds, ip, peer) = (seeds.collect::<Vec<_>>().join(","), node.machine.ip(), node.peer_address());
+        let flags = format!("node --name=node-{id} --http={ip}:7401 --peer={peer} --data=/data --seeds={seeds}");
         let flags = format!("{flags} --found-after-ms=0 --memory=1GiB");
-        let args = Flags::parse_from(flags.split(' ')).serve;
-        let join = args.join.clone();
-        let mut config = Config::try_from(args).unwrap();
+        let mut config = Config::try_from(Flags::parse_from(flags.split(' ')).serve).unwrap();
         (self.configure)(&mut config);
         configure(&mut config);
+        let member = node.member();
         *lock(&node.state) = NodeState { member, ..NodeState::default() };
         lock(&self.safety).note_start(member);
         let state = node.state.clone();
         node.machine.start(move |process| async move {
-            serve(config, &process, &join, &state).await.unwrap_or_else(|error| format!("{error:#}"))
+            serve(config, &process, &state).await.unwrap_or_else(|error| format!("{error:#}"))
         });
     }
 
@@ -227,17 +216,8 @@ impl Cluster {
             sleep(POLL_PERIOD).await;
         }
         node.machine.replace_disk(None);
-        let member = self.next_member.fetch_add(1, Ordering::Relaxed);
-        lock(&node.state).member = member;
         self.start(id);
-        loop {
-            node.wait_until_ready(None).await?;
-            let status = node.caller.call(Call::cluster(), &CallOptions::within(CALL_TIMEOUT)).await;
-            if status.is_ok_and(|status| status.nodes.iter().any(|it| it.id == member && it.role != Role::Learner)) {
-                return Ok(());
-            }
-            sleep(POLL_PERIOD).await;
-        }
+        node.wait_until_ready(None).await
     }
 
     /// Gives a killed node an older copy of its disk, or an empty one.
@@ -257,39 +237,13 @@ pub fn client_of(urls: &[String], process: &Process) -> Client {
 }
 
 /// Runs a node as `quorate serve` does. Returns the line with which it ends.
-async fn serve(
-    mut config: Config,
-    process: &Process,
-    join: &JoinArgs,
-    state: &Mutex<NodeState>,
-) -> anyhow::Result<String> {
-    let (world, terminate) = (process.world(), lock(state).terminate.clone());
-    let builder = Client::builder().world(process.client_world());
-    let entry = (!join.urls.is_empty()).then(|| ClusterEntry::new(join, builder).unwrap());
-    if let Some(entry) = entry.as_ref().filter(|_| !world.disk.exists(Path::new("/data/identity.json"))) {
-        // The program ends if no server answers, and its supervisor starts it again.
-        while config.joining.is_none() {
-            match entry.find_cluster(&config).await {
-                Ok(cluster) => config.joining = Some(cluster),
-                Err(why) => {
-                    process.machine().note(&format!("{why:#}"));
-                    sleep(6 * POLL_PERIOD).await;
-                }
-            }
-        }
-    }
-    let node = Arc::new(RunningNode::start(config, world).await?);
-    lock(state).running = Arc::downgrade(&node);
-    let joining = async {
-        if let Some(entry) = entry.as_ref().filter(|_| node.is_joining()) {
-            entry.join(&node).await?;
-        }
-        std::future::pending::<anyhow::Result<()>>().await
-    };
+async fn serve(config: Config, process: &Process, state: &Mutex<NodeState>) -> anyhow::Result<String> {
+    let terminate = lock(state).terminate.clone();
+    let node = Arc::new(RunningNode::start(config, process.world()).await?);
+    *lock(state) = NodeState { member: node.id(), running: Arc::downgrade(&node), terminate: terminate.clone() };
     let why = tokio::select! {
         () = terminate.notified() => "terminated".to_owned(),
         why = node.removed() => why,
-        Err(why) = joining => format!("{why:#}"),
     };
     node.drain(Duration::ZERO).await;
     Arc::into_inner(node).context("only a check holds the node, between two steps")?.stop().await;

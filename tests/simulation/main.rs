@@ -3,7 +3,6 @@
 //!
 //! - [`machines`]: the simulated world
 //! - [`cluster`], [`safety`]: real nodes in it, and what is checked inside them all the time
-//! - [`join`]: the code of `quorate serve --join`
 //! - [`scenario`]: what a seed decides
 //! - [`system`], [`candidates`]: the cluster under the referee, and under the real client
 //! - [`failover`]: the check of progress with which a run may end
@@ -15,8 +14,6 @@ mod candidates;
 mod cluster;
 mod failover;
 mod flaws;
-#[path = "../../src/cli/join.rs"]
-mod join;
 mod machines;
 mod run;
 mod safety;

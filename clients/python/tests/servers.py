@@ -116,11 +116,10 @@ class Nodes:
 
     def start(self):
         """Starts all servers that do not run, and waits until all serve."""
-        cluster = ",".join(f"{at + 1}={peer}" for at, peer in enumerate(self._peers))
         for at in set(range(len(self.urls))) - set(self.processes):
             command = [os.environ["QUORATE_PROGRAM"], "serve", "--exit-with-stdin"]
-            command += ["--id", str(at + 1), "--http", self._http[at], "--peer", self._peers[at]]
-            command += ["--cluster", cluster, "--data", f"{self._data.name}/{at}"]
+            command += ["--http", self._http[at], "--peer", self._peers[at]]
+            command += ["--seeds", ",".join(self._peers), "--data", f"{self._data.name}/{at}"]
             command += ["--enable-faults", "--found-after-ms", "0"]
             quiet = {"stdout": subprocess.DEVNULL, "stderr": subprocess.DEVNULL}
             self.processes[at] = subprocess.Popen(command, stdin=subprocess.PIPE, **quiet)

@@ -7,19 +7,16 @@ use super::json::{parse_time, time};
 use crate::model::entry::{ConflictRecord, Contender};
 use crate::model::ident::{Mode, Token};
 
-/// A node to add.
+/// The cluster version after an upgrade.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-#[serde(deny_unknown_fields)]
-pub struct NewNodeBody {
-    /// Never used before in this cluster.
-    #[cfg_attr(feature = "openapi", schema(minimum = 1))]
-    pub id: u64,
-    /// HOST:PORT where its peers reach it.
-    pub peer: String,
+pub struct UpgradeBody {
+    pub cluster_version: u16,
+    /// False if the cluster had this version already.
+    pub raised: bool,
 }
 
-/// A node that was added or promoted.
+/// A node that was promoted.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct MemberBody {

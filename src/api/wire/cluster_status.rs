@@ -13,7 +13,10 @@ pub struct ClusterStatus {
     /// The node that answers.
     #[cfg_attr(feature = "openapi", schema(value_type = u64))]
     pub node: NodeId,
-    pub version: String,
+    /// The release of its program, such as `0.2.0`.
+    pub release: String,
+    /// The protocol version that the nodes may write. 0 while this node's log has no members.
+    pub cluster_version: u16,
     /// The `cp` leader, as far as this node knows. Null while the node cannot reach a majority.
     #[cfg_attr(feature = "openapi", schema(value_type = Option<u64>))]
     pub leader: Option<NodeId>,
@@ -117,6 +120,12 @@ impl MemoryShare {
 pub struct NodeStatus {
     #[cfg_attr(feature = "openapi", schema(value_type = u64))]
     pub id: NodeId,
+    /// Unique among the members. A node that replaces another has its name, and a new id.
+    pub name: String,
+    /// The release of its program. Null if the answering node has not heard from it.
+    pub release: Option<String>,
+    /// The highest protocol version that its program speaks. Null in the same case.
+    pub version: Option<u16>,
     /// The address for peers.
     pub peer: String,
     /// The address for clients, if known.

@@ -22,8 +22,7 @@ pub enum Code {
     LeaseForeign,
     NodeUnknown,
     NodeRemoved,
-    NodeExists,
-    NodeUnreachable,
+    NodeUnfit,
     NodeBehind,
     QuorumAtRisk,
     CannotLead,
@@ -141,8 +140,7 @@ pub static CODE_TABLE: &[CodeRow] = {
         row(LeaseForeign, "lease_foreign", Refusal, 403, None, "The lease belongs to another credential."),
         row(NodeUnknown, "node_unknown", Refusal, 404, None, "The cluster has no node with that id."),
         row(NodeRemoved, "node_removed", Refusal, 410, None, "That node was removed. Its id cannot be used again."),
-        row(NodeExists, "node_exists", Refusal, 409, None, "Another node has that id or that address."),
-        row(NodeUnreachable, "node_unreachable", Deferral, 409, None, "No node with that id answers at that address."),
+        row(NodeUnfit, "node_unfit", Refusal, 409, None, "A node is not fit for this change."),
         row(NodeBehind, "node_behind", Deferral, 409, None, "The learner has not caught up with the log yet."),
         row(QuorumAtRisk, "quorum_at_risk", Deferral, 409, None, "After this change too few voters could be reached."),
         row(CannotLead, "cannot_lead", Deferral, 409, None, "No voter that could lead is reachable and up to date."),
@@ -275,8 +273,7 @@ pub(super) fn code_refusal(code: Code, current: Option<Entry>) -> Result<Option<
         Code::Malformed
         | Code::NodeUnknown
         | Code::NodeRemoved
-        | Code::NodeExists
-        | Code::NodeUnreachable
+        | Code::NodeUnfit
         | Code::NodeBehind
         | Code::QuorumAtRisk
         | Code::CannotLead

@@ -7,9 +7,10 @@ use quorate_api::NodeId;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use super::message::Channel;
+use super::message::{Channel, Message};
 use super::runtime::GossipRuntime;
 use super::send_queue::QueuedFrame;
+use crate::net::identity::NextVersion;
 use crate::net::link::Link;
 use crate::net::links::{Links, Purpose};
 
@@ -81,6 +82,10 @@ impl ConnectionTask {
     /// Sends until the connection breaks.
     async fn serve(&mut self, link: Link) {
         let Link { mut reader, mut writer, .. } = link;
+        if link.version >= 2 {
+            // If this fails, so does the next write.
+            let _ = writer.send(&Message::GreetingOfVersion2(NextVersion).straight().encode()).await;
+        }
         if self.channel == Channel::Operations {
             self.runtime.step(|core, now, effects| core.connected(self.peer, now, effects));
         }

@@ -1,4 +1,4 @@
-//! Messages between nodes, in postcard. The handshake has compared the protocol version.
+//! Messages between nodes, in postcard. The handshake has chosen the protocol version.
 
 use quorate_api::NodeId;
 use serde::{Deserialize, Serialize};
@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 use super::crdt::operation::Operation;
 use super::crdt::state::{MapDelta, StateKey};
 use super::crdt::version_vector::{OpId, Run, VersionVector};
+use crate::net::identity::NextVersion;
 
 /// The texts of one message's operations, or of a page of a state, in bytes, at most.
 pub const BATCH_BYTES_MAX: usize = 128 << 10;
@@ -71,6 +72,8 @@ pub enum Message {
     },
     Operations(OperationsPage),
     State(StatePage),
+    /// Begins each connection of version 2, which only test builds have.
+    GreetingOfVersion2(NextVersion),
 }
 
 /// A node's side of a partition. While it stays the same, the node sends nothing to other sides.
@@ -159,7 +162,8 @@ impl Message {
             | Message::Vector { .. }
             | Message::Pull { .. }
             | Message::Operations(_)
-            | Message::State(_) => Channel::Sync,
+            | Message::State(_)
+            | Message::GreetingOfVersion2(_) => Channel::Sync,
         }
     }
 

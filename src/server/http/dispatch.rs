@@ -1,5 +1,6 @@
 //! The way of a request from admission to its handler, and what every answer gets.
 
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use axum::body::{Body, HttpBody};
@@ -45,16 +46,19 @@ pub(super) enum Destination {
 }
 
 impl Endpoint {
-    pub async fn answer(&self, request: Request<Body>) -> Response<Body> {
+    pub async fn answer(&self, request: Request<Body>, from: Option<IpAddr>) -> Response<Body> {
         let context = &*self.context;
         let (head, mut body) = request.into_parts();
         let origin = head.headers.get(ORIGIN);
         let is_known = origin.is_some_and(|origin| admission::is_known_origin(&context.state, origin));
-        let mut response = match self.admit(&head, is_known) {
+        let mut response = match self.admit(&head, from, is_known) {
             Ok((caller, permit)) => {
                 let response = self.call(&head, &mut body, &caller, &permit).await;
                 // A batch has reserved room for its answer, which must not count twice.
                 drop(permit);
+                if response.extensions().get() == Some(&Code::Forbidden) {
+                    context.state.service.refused_callers().add(&caller);
+                }
                 self.limit_answer(response, &head, &caller)
             }
             Err(refused) => *refused,
@@ -73,7 +77,12 @@ impl Endpoint {
     }
 
     /// Identifies the caller of a request and takes a permit, or returns the refusal.
-    fn admit(&self, head: &Parts, origin_is_known: bool) -> Result<(Principal, Permit), Box<Response<Body>>> {
+    fn admit(
+        &self,
+        head: &Parts,
+        from: Option<IpAddr>,
+        origin_is_known: bool,
+    ) -> Result<(Principal, Permit), Box<Response<Body>>> {
         let Parts { method, uri, headers, .. } = head;
         if headers.contains_key(ORIGIN) {
             if !origin_is_known {
@@ -84,9 +93,12 @@ impl Endpoint {
             }
         }
         let caller = match auth::authenticate(&self.context.state.service, head) {
-            Ok(caller) => caller,
+            Ok(caller) => caller.at(from),
             Err(_) if auth::is_public(uri.path()) => Principal::unknown(),
-            Err(error) => return Err(Box::new(error.respond(method))),
+            Err(error) => {
+                self.context.state.service.refused_callers().add(&Principal::unknown().at(from));
+                return Err(Box::new(error.respond(method)));
+            }
         };
         let permit = Permit::new(&self.context.limits, &caller);
         match permit.take_or_refuse(Resource::Requests, 1) {

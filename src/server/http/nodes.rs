@@ -1,4 +1,4 @@
-//! The cluster's nodes: add, promote, remove, choose the leader, and snapshots and backups of `cp`.
+//! The cluster's nodes: promote, remove, choose the leader, upgrade; snapshots and backups of `cp`.
 
 use std::borrow::Cow;
 use std::convert::Infallible;
@@ -9,14 +9,14 @@ use axum::http::header::{CONTENT_LENGTH, HeaderName, HeaderValue};
 use axum::http::{Method, Response};
 use futures_util::stream::{self, StreamExt};
 use quorate_api::{
-    Certainty, Code, LeaderBody, MemberBody, NewNodeBody, NodeId, RemovedBody, Role, SnapshotBody, TransferBody,
-    header, write,
+    Certainty, Code, LeaderBody, MemberBody, NodeId, RemovedBody, SnapshotBody, TransferBody, UpgradeBody, header,
+    write,
 };
 use utoipa::openapi::schema::{KnownFormat, SchemaFormat};
 
 use super::params::{Kind, Param, TIMEOUT};
 use super::rejection::Rejection;
-use super::request::{HttpRequest, parse_json, parse_optional_json};
+use super::request::{HttpRequest, parse_optional_json};
 use super::response::{json, node_failure};
 use super::route::{HandlerResult, NODE_FAILURES, Route, response, text_header, text_schema};
 use crate::cluster::{Backup, ChangeRefusal, MembershipChange, MembershipOutcome};
@@ -24,8 +24,6 @@ use crate::registry::CommandFailure;
 
 const NODE: Param = Param::path("id", Kind::Number { max: u64::MAX }, "The node's id.");
 const BINARY: &str = "application/octet-stream";
-/// The longest peer address, in bytes: a host name has 253 at most.
-const PEER_LEN_MAX: usize = 260;
 /// Reasons why the cluster cannot be changed at present, or not through this node.
 const CHANGE_REFUSALS: &[Code] = &[Code::ChangeUnderWay, Code::QuorumAtRisk, Code::NotLeader];
 /// Problems with the node that is to be changed.
@@ -35,21 +33,17 @@ pub fn routes() -> Vec<Route> {
     let bytes = text_schema().format(Some(SchemaFormat::KnownFormat(KnownFormat::Binary)));
     let file = response("The backup file. It can be checked for completeness on its own.", BINARY, bytes);
     vec![
-        Route::new(Method::POST, "/v1/cluster/nodes", |request, body| Box::pin(add(request, body)))
+        Route::new(Method::POST, "/v1/cluster/upgrade", |request, body| Box::pin(upgrade(request, body)))
             .named(
                 "cluster",
-                "add_node",
-                "Adds a node, as a learner: it gets the log of `cp`, and does not vote. Safe to repeat.",
+                "upgrade",
+                "Raises the cluster version to the highest that all members speak. Safe to repeat.",
             )
+            .description("There is no way back: a release that does not speak this version no longer starts.")
             .params(&[TIMEOUT])
-            .body::<NewNodeBody>()
-            .answer::<MemberBody>(201, "Added.")
-            .answer::<MemberBody>(200, "It was there already.")
-            .command_problems(&[
-                NODE_FAILURES,
-                CHANGE_REFUSALS,
-                &[Code::NodeRemoved, Code::NodeExists, Code::NodeUnreachable],
-            ]),
+            .reads_body()
+            .answer::<UpgradeBody>(200, "The cluster version now.")
+            .command_problems(&[NODE_FAILURES, &[Code::ChangeUnderWay, Code::NotLeader, Code::NodeUnfit]]),
         Route::new(Method::POST, "/v1/cluster/nodes/{id}/promote", |request, body| Box::pin(promote(request, body)))
             .named("cluster", "promote_node", "Gives a learner a vote, once it has caught up. Safe to repeat.")
             .params(&[NODE, TIMEOUT])
@@ -95,12 +89,8 @@ pub fn routes() -> Vec<Route> {
     ]
 }
 
-async fn add(request: &HttpRequest<'_>, body: &mut Body) -> HandlerResult {
-    change(request, body, |sent| {
-        let NewNodeBody { id, peer } = parse_json(sent)?;
-        Ok(MembershipChange::Add { node: check_id(id)?, peer: check_peer(peer)? })
-    })
-    .await
+async fn upgrade(request: &HttpRequest<'_>, body: &mut Body) -> HandlerResult {
+    change(request, body, |_| Ok(MembershipChange::Upgrade)).await
 }
 
 async fn promote(request: &HttpRequest<'_>, body: &mut Body) -> HandlerResult {
@@ -164,13 +154,11 @@ async fn change(
 
 fn answer(outcome: MembershipOutcome) -> Response<Body> {
     match outcome {
-        MembershipOutcome::Member { node, peer, role, now } => {
-            let (status, role) = match role {
-                Role::Leader => (200, "leader"),
-                Role::Voter => (200, "voter"),
-                Role::Learner => (if now { 201 } else { 200 }, "learner"),
-            };
-            json(status, write::bytes(64, &MemberBody { id: node, peer, role: role.to_owned() }))
+        MembershipOutcome::Member { node, peer, role, .. } => {
+            json(200, write::bytes(64, &MemberBody { id: node, peer, role: role.as_str().to_owned() }))
+        }
+        MembershipOutcome::Version { version, now } => {
+            json(200, write::bytes(64, &UpgradeBody { cluster_version: version, raised: now }))
         }
         MembershipOutcome::Removed { node, now } => {
             let removed = if now { "now" } else { "before" }.to_owned();
@@ -183,14 +171,8 @@ fn answer(outcome: MembershipOutcome) -> Response<Body> {
 fn refused(refusal: &ChangeRefusal) -> Rejection {
     let (code, detail): (_, Cow<'static, str>) = match refusal {
         ChangeRefusal::Unknown { node } => (Code::NodeUnknown, format!("there is no node {node}").into()),
-        ChangeRefusal::Removed { node } => {
-            (Code::NodeRemoved, format!("node {node} was removed: add a node under an id that was never used").into())
-        }
-        ChangeRefusal::Exists { node, peer } => (Code::NodeExists, format!("node {node} is at {peer}").into()),
-        ChangeRefusal::Unreachable { node, peer, why } => {
-            let detail = format!("node {node} does not answer at {peer} ({why}): start it, or check the address");
-            (Code::NodeUnreachable, detail.into())
-        }
+        ChangeRefusal::Removed { node } => (Code::NodeRemoved, format!("node {node} was removed").into()),
+        ChangeRefusal::Unfit { why } => (Code::NodeUnfit, why.clone().into()),
         ChangeRefusal::Behind { node, entries } => {
             (Code::NodeBehind, format!("node {node} lacks {entries} entries of the log, or is out of reach").into())
         }
@@ -219,11 +201,4 @@ fn path_id(request: &HttpRequest) -> Result<NodeId, Rejection> {
 
 fn check_id(id: u64) -> Result<NodeId, Rejection> {
     if id == 0 { Err(Rejection::malformed("a node's id is a whole number from 1 on")) } else { Ok(id) }
-}
-
-fn check_peer(text: String) -> Result<String, Rejection> {
-    let port = text.rsplit_once(':').filter(|(host, _)| !host.is_empty()).map(|(_, port)| port.parse::<u16>());
-    let fits = matches!(port, Some(Ok(1..))) && text.len() <= PEER_LEN_MAX;
-    let plain = text.bytes().all(|b| b.is_ascii_graphic() && !matches!(b, b',' | b'=' | b'/' | b'@'));
-    if fits && plain { Ok(text) } else { Err(Rejection::malformed("peer is HOST:PORT")) }
 }

@@ -4,6 +4,7 @@
 //! lookup in `ap` took an eighth more instructions.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use axum::body::{Body, Bytes, HttpBody};
@@ -90,9 +91,14 @@ impl HttpApi {
         B: HttpBody<Data = Bytes> + Send + 'static,
         B::Error: Into<axum::BoxError>,
     {
+        self.answer_from(request.map(Body::new), None).await
+    }
+
+    /// Answers a request that has come from this address.
+    pub(super) async fn answer_from(&self, request: Request<Body>, from: Option<IpAddr>) -> Response<Body> {
         let path = self.router.at(request.uri().path()).ok().map(|found| found.value);
         let endpoint = path.map_or(&*self.no_route, |path| path.find(request.method()));
-        endpoint.answer(request.map(Body::new)).await
+        endpoint.answer(request, from).await
     }
 
     pub(super) fn end_streams(&self) {

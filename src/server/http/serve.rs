@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 use std::convert::Infallible;
 use std::future::{Future, pending, poll_fn};
 use std::io;
+use std::net::IpAddr;
 use std::pin::pin;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -156,12 +157,13 @@ pub async fn serve_with(
     Ok(())
 }
 
-/// The properties of a connection that decide which requests it may carry.
+/// The properties of a connection that matter for its requests.
 #[derive(Clone, Copy, Debug)]
 struct ConnectionKind {
     /// One of [`ServeOptions::spare_connections`].
     spare: bool,
     encryption: Encryption,
+    from: Option<IpAddr>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -181,10 +183,11 @@ async fn serve_stream(
     options: Arc<ServeOptions>,
     mut stopping: watch::Receiver<bool>,
 ) {
+    let from = stream.caller();
     let socket = Socket::new(stream);
     // A stream is the last answer on its connection.
     let last_answer = SetOnce::new();
-    let connection = HttpConnection { spare, api: &api, options: &options, last_answer: &last_answer };
+    let connection = HttpConnection { spare, from, api: &api, options: &options, last_answer: &last_answer };
     let is_cut_off = tokio::select! {
         biased;
         () = until_cut_off(&socket, &last_answer) => true,
@@ -219,6 +222,7 @@ async fn until_cut_off(socket: &Socket, last_answer: &SetOnce<StreamHandle>) {
 /// The parts that answer the requests of one connection.
 struct HttpConnection<'a> {
     spare: bool,
+    from: Option<IpAddr>,
     api: &'a ApiSlot,
     options: &'a ServeOptions,
     last_answer: &'a SetOnce<StreamHandle>,
@@ -252,7 +256,8 @@ impl HttpConnection<'_> {
     where
         S: AsyncRead + AsyncWrite + Send + Unpin,
     {
-        let (api, last_answer, kind) = (self.api, self.last_answer, ConnectionKind { spare: self.spare, encryption });
+        let (api, last_answer) = (self.api, self.last_answer);
+        let kind = ConnectionKind { spare: self.spare, encryption, from: self.from };
         let service = service_fn(|request| async move {
             let mut response = api.answer(request, kind).await;
             if let Some(stream) = response.extensions_mut().remove::<StreamHandle>() {
@@ -317,7 +322,7 @@ impl ApiSlot {
 
     async fn answer(&self, request: Request<Incoming>, kind: ConnectionKind) -> Response<Body> {
         let mut response = match self.api_for(&request, kind) {
-            Ok(api) => api.answer(request).await,
+            Ok(api) => api.answer_from(request.map(Body::new), kind.from).await,
             Err(mut response) => {
                 let (head, mut body) = request.into_parts();
                 discard_body(&head, &mut body, &mut response).await;

@@ -50,9 +50,10 @@ export async function pollCluster() {
 /** Updates the members and their URLs. `home` is the node that served this page. */
 function updateMembers(statuses, home) {
   const members = new Map(statuses.flatMap((status) => status.nodes.map((member) => [member.id, member])));
-  for (const [id, { http }] of members) {
+  for (const [id, { http, name }] of members) {
     if (!servers.has(id)) servers.set(id, { id, url: null, status: null, faults: null, misses: 0 });
     const server = servers.get(id);
+    server.name = name;
     if (id === home) server.home = true;
     server.url = server.home ? location.origin : (originOf(http) ?? server.url);
   }

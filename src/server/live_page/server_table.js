@@ -45,6 +45,7 @@ export function drawServers() {
     const { status } = server;
     const names = [formatNumber(status?.cp?.names), formatNumber(status?.ap.names)];
     const cells = [
+      server.name ?? "–",
       stateOf(server),
       { true: "sure", false: "unsure" }[isSure(server)] ?? "–",
       formatNumber(entriesBehind(id)),

@@ -57,7 +57,7 @@ impl Scrape {
     fn cluster(&self, page: &mut Page) -> fmt::Result {
         let Self { status, meter, .. } = self;
         let leads = status.leader == Some(status.node);
-        overview(page, &status.version, status.quorum)?;
+        overview(page, &status.release, status.quorum)?;
         page.gauge("quorate_cp_has_leader", "1 while this node knows a leader", status.leader.is_some())?;
         page.gauge("quorate_cp_is_leader", "1 while this node leads", leads)?;
         page.gauge("quorate_cp_term", "Raft's term: each election raises it", status.term)?;

@@ -17,9 +17,9 @@ use tokio_rustls::rustls::Error::AlertReceived;
 
 use super::cluster_key::KeyProof;
 use super::fault::Direction;
-use super::identity::{NodeIdentity, NodeInfo, PROTOCOL_VERSION, Purpose};
+use super::identity::{NO_ID, NodeIdentity, NodeInfo, Purpose, describe};
 use super::link::{Link, encode_frame, from_payload, invalid, read_frame, to_payload};
-use super::links::{DialError, Shared};
+use super::links::{AdmittedPeer, DialError, Shared};
 use super::peers::{Admission, PeerRefusal};
 use super::tls::{PeerCertificate, certificate_name, tls_error};
 use crate::panics::contained;
@@ -43,11 +43,11 @@ const WRONG_PORT: &[u8] =
     \"detail\":\"this port is for other nodes (--peer): clients use the HTTP port (--http)\",\
     \"outcome\":\"not_applied\",\"retryable\":false}\n";
 
-/// The first frame on a connection, from the dialling node.
+/// The first frame on a connection, from the dialling node. It and its reply are the same in all
+/// protocol versions, since they choose the version.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hello {
     magic: [u8; 4],
-    pub version: u16,
     pub from: NodeIdentity,
     pub to: NodeId,
     pub purpose: Purpose,
@@ -81,7 +81,7 @@ pub enum HelloReply {
 
 impl Hello {
     pub fn new(from: NodeIdentity, to: NodeId, purpose: Purpose, info: NodeInfo) -> Self {
-        Self { magic: MAGIC, version: PROTOCOL_VERSION, from, to, purpose, info, known_start: None, proof: None }
+        Self { magic: MAGIC, from, to, purpose, info, known_start: None, proof: None }
     }
 
     /// Returns what the dialling node proves. Only the owner of its certificate can use the proof.
@@ -94,61 +94,58 @@ impl Hello {
         to_payload(&("accepted", &self.from, self.to, run, info))
     }
 
-    /// Decodes the first frame. The inner error is a line for a node with another protocol version.
-    fn decode(payload: &[u8], me: &NodeIdentity) -> io::Result<Result<Self, String>> {
-        // Another version may have other fields behind these.
-        let ((magic, version, from), _) = postcard::take_from_bytes::<([u8; 4], u16, NodeIdentity)>(payload)
-            .map_err(|e| invalid(format!("an unreadable handshake: {e}")))?;
-        if magic != MAGIC {
+    fn decode(payload: &[u8]) -> io::Result<Self> {
+        if !payload.starts_with(&MAGIC) {
             return Err(invalid("this is not a Quorate node's handshake".to_owned()));
         }
-        if version != PROTOCOL_VERSION {
-            let (them, me) = (from.node, me.node);
-            return Ok(Err(format!(
-                "node {them} speaks protocol version {version}, node {me} speaks {PROTOCOL_VERSION}: run the same release"
-            )));
-        }
-        from_payload(payload).map(Ok)
+        from_payload(payload)
     }
 
-    /// Returns the reason for which node `me` does not talk to the sender, if there is one.
-    fn mismatch(&self, me: &NodeIdentity) -> Option<String> {
-        let them = self.from.node;
-        // The line does not name this cluster's id, since the sender may be anybody.
-        if self.purpose != Purpose::Founding && self.from.cluster != me.cluster {
-            return Some(format!(
-                "node {them} and node {} belong to different clusters: check the peer addresses",
-                me.node
-            ));
+    /// Returns the reason for which this node does not talk to the sender, if there is one.
+    fn mismatch(&self, shared: &Shared) -> Option<String> {
+        let (own, them, me) = (&shared.identity, describe(self.from.node, &self.info.name), shared.describe_me());
+        if self.purpose != Purpose::Founding {
+            // The line does not name this cluster's id, since the sender may be anybody.
+            if self.from.cluster != own.cluster {
+                return Some(format!("{them} and {me} belong to different clusters: check the peer addresses"));
+            }
+            if self.to != own.node {
+                return Some(format!("{them} took this address for node {}'s, but {me} listens here", self.to));
+            }
+            if self.from.node == own.node {
+                return Some(format!("{them} has dialled a node with its own id: ids have to be unique"));
+            }
         }
-        if self.to != me.node {
+        if self.from.policy != own.policy {
+            let (p, q) = (&self.from.policy, &own.policy);
             return Some(format!(
-                "node {them} took this address for node {}'s, but node {} listens here",
-                self.to, me.node
-            ));
-        }
-        if self.from.node == me.node {
-            return Some(format!("node {them} has dialled a node with its own id: ids have to be unique"));
-        }
-        if self.from.policy != me.policy {
-            let (p, q) = (&self.from.policy, &me.policy);
-            return Some(format!(
-                "node {them} decides conflicts by {p}, node {} by {q}: start all nodes with the same --conflicts",
-                me.node
+                "{them} decides conflicts by {p}, {me} by {q}: start all nodes with the same --conflicts"
             ));
         }
         None
     }
 }
 
+/// Returns the highest version that this node and a peer speak, or else a line for both operators.
+fn choose_version(shared: &Shared, them: &str, theirs: &NodeInfo) -> Result<u16, String> {
+    let own = shared.own_info().versions;
+    own.common(theirs.versions).ok_or_else(|| {
+        let me = shared.describe_me();
+        let older = if own.max < theirs.versions.max { &me } else { them };
+        format!("{them} speaks {} of the protocol, and {me} {own}: start {older} with a newer release", theirs.versions)
+    })
+}
+
 /// Shakes hands over a stream that this node has opened to a peer.
 pub(super) async fn dial(
     shared: &Shared,
     to: NodeId,
+    address: &str,
     stream: (ReadHalf, WriteHalf),
     purpose: Purpose,
 ) -> Result<Link, DialError> {
-    let (certificate, reader, mut writer) = dial_tls(shared, to, stream).await?;
+    let them = &describe(to, address);
+    let (certificate, reader, mut writer) = dial_tls(shared, to, them, stream).await?;
     let mut hello = Hello::new(shared.identity.clone(), to, purpose, shared.own_info());
     hello.known_start = shared.last_start(to, purpose);
     hello.proof = shared.prove(&hello.statement());
@@ -156,7 +153,7 @@ pub(super) async fn dial(
     let mut reader = shared.reader(to, purpose, reader, BytesMut::with_capacity(64 * 1024));
     // A peer that rejects this node's certificate says so only now: TLS 1.3 sends that with the
     // first data.
-    let reply = reader.recv().await.map_err(|e| dial_error(shared, to, e))?;
+    let reply = reader.recv().await.map_err(|e| dial_error(shared, to, them, e))?;
     let mut reply = from_payload::<HelloReply>(&reply)?;
     if let HelloReply::HasStart(start) = reply {
         send_message(&mut writer, &shared.has_start(start)).await?;
@@ -165,26 +162,29 @@ pub(super) async fn dial(
     match reply {
         HelloReply::HasStart(_) => Err(invalid("the peer asks for a second start".to_owned()).into()),
         HelloReply::Accepted { run, info, proof, has_start } => {
-            let mismatch = certificate_mismatch(to, certificate.as_ref())
-                .or_else(|| shared.key_mismatch(to, &hello.reply_statement(run, &info), proof));
-            let admission = match mismatch {
-                Some(why) => Admission::Refused(why),
-                None => {
-                    shared.admit_start(shared.admission(to, &info, purpose), to, &info, hello.known_start, has_start)?
-                }
-            };
-            if let Admission::Refused(why) = admission {
+            let refused = |why: String| {
                 shared.refusals.add_by_me(to, &why);
-                return Err(DialError::Refused(why));
+                DialError::Refused(why)
+            };
+            let mismatch = certificate_mismatch(them, &info.name, certificate.as_ref())
+                .or_else(|| shared.key_mismatch(them, &hello.reply_statement(run, &info), proof));
+            let version = mismatch.map_or_else(|| choose_version(shared, them, &info), Err).map_err(refused)?;
+            let admission = shared.admission(to, &info, purpose);
+            if let Admission::Refused(why) = shared.admit_start(admission, to, &info, hello.known_start, has_start)? {
+                return Err(refused(why));
             }
-            shared.set_info(to, info);
+            let peer = AdmittedPeer { id: to, run, name: info.name.clone(), version };
+            if to != NO_ID {
+                shared.set_info(to, info);
+            }
             shared.refusals.clear(to);
-            Ok(shared.link(to, run, purpose, reader, writer))
+            Ok(shared.link(peer, purpose, reader, writer))
         }
         HelloReply::Refused { why, removed } => {
             // Such refusals can end this node's membership, so they have to come from the peer
             // itself.
-            let as_removed = removed && certificate_mismatch(to, certificate.as_ref()).is_none();
+            let is_peer = |certificate: PeerCertificate| shared.name(to).is_some_and(|name| certificate.is_of(&name));
+            let as_removed = removed && certificate.is_none_or(is_peer);
             shared.refusals.add_by_peer(to, PeerRefusal { why: why.clone(), as_removed });
             Err(DialError::Refused(why))
         }
@@ -194,25 +194,26 @@ pub(super) async fn dial(
 async fn dial_tls(
     shared: &Shared,
     to: NodeId,
+    them: &str,
     (reader, writer): (ReadHalf, WriteHalf),
 ) -> Result<(Option<PeerCertificate>, ReadHalf, WriteHalf), DialError> {
     let Some(tls) = &shared.tls else { return Ok((None, reader, writer)) };
-    match tls.load_full().dial(to, (reader, writer)).await {
+    match tls.load_full().dial((reader, writer)).await {
         Ok((certificate, reader, writer)) => Ok((Some(certificate), reader, writer)),
         Err(e) if e.kind() == io::ErrorKind::UnexpectedEof => {
-            let why = format!("node {to} does not shake hands by TLS: start all nodes with --peer-cert, or none");
+            let why = format!("{them} does not shake hands by TLS: start all nodes with --peer-cert, or none");
             shared.refusals.add_by_me(to, &why);
             Err(DialError::Refused(why))
         }
-        Err(e) => Err(dial_error(shared, to, e)),
+        Err(e) => Err(dial_error(shared, to, them, e)),
     }
 }
 
 /// Distinguishes a broken connection from two nodes that do not trust each other.
-fn dial_error(shared: &Shared, to: NodeId, error: io::Error) -> DialError {
-    let me = shared.identity.node;
+fn dial_error(shared: &Shared, to: NodeId, them: &str, error: io::Error) -> DialError {
+    let me = shared.describe_me();
     let Some(cause) = tls_error(&error) else { return DialError::Unreachable(error) };
-    let why = format!("node {to} and node {me} do not trust each other's certificates: {cause}");
+    let why = format!("{them} and {me} do not trust each other's certificates: {cause}");
     match cause {
         AlertReceived(_) => shared.refusals.add_by_peer(to, PeerRefusal { why: why.clone(), as_removed: false }),
         _ => shared.refusals.add_by_me(to, &why),
@@ -220,13 +221,14 @@ fn dial_error(shared: &Shared, to: NodeId, error: io::Error) -> DialError {
     DialError::Refused(why)
 }
 
-/// Returns an error line if a peer has shown another node's certificate. Without TLS there is none.
-fn certificate_mismatch(peer: NodeId, certificate: Option<&PeerCertificate>) -> Option<String> {
-    if certificate?.is_of(peer) {
+/// Returns an error line if a peer's certificate lacks the name that the peer gives. Without TLS
+/// there is none.
+fn certificate_mismatch(them: &str, name: &str, certificate: Option<&PeerCertificate>) -> Option<String> {
+    if certificate?.is_of(name) {
         return None;
     }
-    let name = certificate_name(peer);
-    Some(format!("node {peer} shows a certificate that does not have the DNS name {name}: give each node its own"))
+    let name = certificate_name(&name.escape_debug().to_string());
+    Some(format!("{them} shows a certificate that does not have the DNS name {name}: give each node its own"))
 }
 
 /// Accepts connections of peers until the task is aborted.
@@ -272,33 +274,26 @@ async fn accept(shared: &Shared, stream: IncomingStream) -> io::Result<()> {
         }
     };
     let me = &shared.identity;
-    let hello = match Hello::decode(&payload, me)? {
-        Ok(hello) => hello,
-        Err(why) => {
-            shared.rejected.add(from, &why);
-            return refuse(&mut writer, why, false).await;
-        }
-    };
-    let peer = hello.from.node;
+    let hello = Hello::decode(&payload)?;
+    let (peer, them) = (hello.from.node, &describe(hello.from.node, &hello.info.name));
     // First: without the right certificate and key, nothing else that the peer says counts.
-    let mismatch = certificate_mismatch(peer, certificate.as_ref())
-        .or_else(|| shared.key_mismatch(peer, &hello.statement(), hello.proof));
+    let mismatch = certificate_mismatch(them, &hello.info.name, certificate.as_ref())
+        .or_else(|| shared.key_mismatch(them, &hello.statement(), hello.proof));
     if mismatch.is_none() && me.cluster.is_empty() && hello.purpose != Purpose::Founding {
-        if hello.to == me.node {
-            shared.refusals.set_claimed(peer);
-        }
+        shared.refusals.set_claimed(peer);
         // Held until this node knows its cluster and listens anew: a refusal would count as this
         // node's word on the peer's membership.
         let _ = shared.acceptors.subscribe().wait_for(BTreeMap::is_empty).await;
         return Ok(());
     }
-    let mismatch = mismatch.or_else(|| hello.mismatch(me));
+    let mismatch = mismatch.or_else(|| hello.mismatch(shared));
     // The removed nodes are this cluster's: another cluster's node may have the same id.
     let removal = if mismatch.is_none() { shared.removal(peer) } else { None };
     let is_removed = removal.is_some();
-    let admission = match mismatch.or(removal) {
-        Some(why) => Admission::Refused(why),
-        None => wait_for_admission(shared, &hello).await,
+    let (version, admission) = match mismatch.or(removal).map_or_else(|| choose_version(shared, them, &hello.info), Err)
+    {
+        Ok(version) => (version, wait_for_admission(shared, &hello).await),
+        Err(why) => (0, Admission::Refused(why)),
     };
     let known = shared.last_start(peer, hello.purpose).filter(|_| !matches!(admission, Admission::Refused(_)));
     let has_known = match known {
@@ -323,7 +318,11 @@ async fn accept(shared: &Shared, stream: IncomingStream) -> io::Result<()> {
     let Some(acceptor) = acceptor else { return Ok(()) };
     // Anybody may ask for the cluster, and could pass as this node with its disk id.
     let is_anybody = hello.purpose == Purpose::Founding;
-    let info = if is_anybody { NodeInfo::default() } else { shared.own_info() };
+    let mut info = shared.own_info();
+    if is_anybody {
+        info = NodeInfo { name: info.name, versions: info.versions, ..NodeInfo::default() };
+    }
+    let admitted = AdmittedPeer { id: peer, run: hello.from.run, name: hello.info.name.clone(), version };
     let proof = shared.prove(&hello.reply_statement(me.run, &info));
     let member = Some(peer).filter(|_| admission == Admission::Member && !is_anybody);
     if member.is_some() {
@@ -333,7 +332,7 @@ async fn accept(shared: &Shared, stream: IncomingStream) -> io::Result<()> {
     send_message(&mut writer, &HelloReply::Accepted { run: me.run, info, proof, has_start }).await?;
     let replaced = shared.incoming.add(place, member, hello.purpose);
     let reader = shared.reader(peer, hello.purpose, reader, buffer).until(replaced);
-    let _ = acceptor.send(shared.link(peer, hello.from.run, hello.purpose, reader, writer)).await;
+    let _ = acceptor.send(shared.link(admitted, hello.purpose, reader, writer)).await;
     Ok(())
 }
 
@@ -389,8 +388,8 @@ async fn refuse_without_tls(
     if let Err(e) = read_frame(&mut reader, &mut buffer, HELLO_LEN_MAX).await {
         return end_garbage(e, &buffer, reader, writer).await;
     }
-    let me = shared.identity.node;
-    let why = format!("node {me} speaks TLS with its peers: start all nodes with --peer-cert, or none");
+    let me = shared.describe_me();
+    let why = format!("{me} speaks TLS with its peers: start all nodes with --peer-cert, or none");
     refuse(&mut writer, why, false).await
 }
 

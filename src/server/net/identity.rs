@@ -1,16 +1,74 @@
 //! The description that a node gives its peers of itself, and of each connection.
 
+use std::fmt;
+
 use quorate_api::NodeId;
 use serde::{Deserialize, Serialize};
 
-/// The version of everything that nodes send to each other.
-pub const PROTOCOL_VERSION: u16 = 8;
+/// The newest version of all that nodes store and send which this release speaks (protocol V1).
+pub const PROTOCOL_VERSION: u16 = 1;
+/// The oldest one: that of the release before.
+const PROTOCOL_VERSION_MIN: u16 = 1;
+
+/// This release of the program.
+pub const RELEASE: &str = env!("CARGO_PKG_VERSION");
+
+/// In place of an id: a node that is in no cluster yet, or whichever node listens at an address.
+pub const NO_ID: NodeId = 0;
+
+/// A range of protocol versions, with both ends. The default is what this release speaks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Versions {
+    pub min: u16,
+    pub max: u16,
+}
+
+impl Default for Versions {
+    fn default() -> Self {
+        Self { min: PROTOCOL_VERSION_MIN, max: PROTOCOL_VERSION }
+    }
+}
+
+impl Versions {
+    /// Returns the highest version that both ranges have.
+    pub fn common(self, other: Self) -> Option<u16> {
+        Some(self.max.min(other.max)).filter(|version| *version >= self.min.max(other.min))
+    }
+}
+
+impl fmt::Display for Versions {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match *self {
+            Self { min, max } if min == max => write!(f, "version {max}"),
+            Self { min, max } => write!(f, "versions {min} to {max}"),
+        }
+    }
+}
+
+/// Marks the messages and steps of the version 2 that test builds have, to show that a cluster can
+/// be upgraded. It takes no bytes, and other builds cannot decode it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(try_from = "()")]
+pub struct NextVersion;
+
+impl TryFrom<()> for NextVersion {
+    type Error = &'static str;
+    fn try_from((): ()) -> Result<Self, Self::Error> {
+        if crate::FLAWS { Ok(Self) } else { Err("this release has no version 2") }
+    }
+}
+
+/// Returns the words for a node in a message: by its id or, while it has none, by its name.
+pub fn describe(node: NodeId, name: &str) -> String {
+    if node == NO_ID { format!("node {}", name.escape_debug()) } else { format!("node {node}") }
+}
 
 /// The identity of a node's process. Two nodes talk only if they have the same cluster and policy.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeIdentity {
     /// Empty while the node does not know its cluster yet.
     pub cluster: String,
+    /// [`NO_ID`] until then.
     pub node: NodeId,
     /// One run of the process: drawn at random when it starts.
     pub run: u64,
@@ -36,7 +94,7 @@ pub enum Purpose {
     /// Messages to names and groups.
     Messages,
     Probe,
-    /// Questions of a node with an empty disk about its cluster.
+    /// Questions to a seed, mostly of a node with an empty disk.
     Founding,
 }
 
@@ -55,9 +113,14 @@ impl Purpose {
     }
 }
 
-/// The disk, the addresses and the memory of a node, as the node itself gives them.
+/// What a node says about itself in a handshake.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeInfo {
+    /// The node's name. With TLS its certificate has this name.
+    pub name: String,
+    pub release: String,
+    /// The versions that the node speaks, but none below the cluster version.
+    pub versions: Versions,
     /// Drawn at random when the data directory was made: another number means that the node has
     /// lost its data.
     pub disk: u64,

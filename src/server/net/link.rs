@@ -92,6 +92,9 @@ pub struct Link {
     pub peer: NodeId,
     /// The run of the peer's process: another number after each restart.
     pub peer_run: u64,
+    pub peer_name: String,
+    /// The highest protocol version that both nodes speak.
+    pub version: u16,
     pub reader: LinkReader,
     pub writer: LinkWriter,
 }

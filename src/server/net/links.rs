@@ -19,6 +19,7 @@ use tokio::time::{Instant, timeout_at};
 use super::cluster_key::{ClusterKeys, KeyProof};
 use super::fault::{Direction, FaultTable};
 use super::handshake;
+use super::identity::describe;
 use super::link::{FRAME_LEN_MAX, Link, LinkReader, LinkWriter};
 use super::peers::{
     Admission, AdmissionRule, LinkGuard, OpenLinks, RefusalLog, Refusals, RejectedConnections, RejectedTraffic,
@@ -27,13 +28,13 @@ use super::peers::{
 use super::tls::PeerTls;
 use crate::world::network::{BoundAddress, ReadHalf, Transport, WriteHalf};
 
-pub use super::identity::{NodeIdentity, NodeInfo, Purpose};
+pub use super::identity::{NO_ID, NodeIdentity, NodeInfo, Purpose};
 pub use super::peers::LEAVE_TIMEOUT;
 
 /// The advice for a node whose directory is lost or damaged. An earlier copy of the directory is no
 /// cure: the node would forget writes that it has acknowledged since, and they could be lost.
-pub const REPLACE_NODE: &str = "remove the node with `quorate cluster remove`, and start it with a new --id, an empty \
-    --data and --join instead of --cluster. If no majority of the nodes is left, see `quorate restore --help`";
+pub const REPLACE_NODE: &str = "start the node with an empty --data, with --replace, and with other nodes as --seeds. \
+    If no majority of the nodes is left, see `quorate restore --help`";
 
 /// Accepted connections that wait for their receiver. More wait in the kernel.
 const ACCEPTED_MAX: usize = 64;
@@ -66,6 +67,14 @@ pub(super) struct Shared {
     pub(super) incoming: IncomingLinks,
     pub(super) rejected: RejectedConnections,
     tasks: Mutex<Vec<AbortHandle>>,
+}
+
+/// What a handshake has found out about a peer.
+pub(super) struct AdmittedPeer {
+    pub id: NodeId,
+    pub run: u64,
+    pub name: String,
+    pub version: u16,
 }
 
 /// Mutual TLS, and the cluster's key. Changes count from the next connection on.
@@ -169,7 +178,7 @@ impl Links {
     }
 
     /// Opens a connection to a peer at a HOST:PORT, or at the newer address that this node knows.
-    /// Has no timeout of its own.
+    /// With [`NO_ID`], any node may answer. Has no timeout of its own.
     pub async fn dial(&self, to: NodeId, addr: &str, purpose: Purpose) -> Result<Link, DialError> {
         let shared = &self.shared;
         if let Some(why) = shared.removal(to) {
@@ -178,7 +187,7 @@ impl Links {
         shared.faults.wait_until_healed(to, &[Direction::Outgoing, Direction::Incoming]).await;
         let newer = self.address(to);
         let stream = shared.transport.connect(newer.as_deref().unwrap_or(addr)).await?;
-        handshake::dial(shared, to, stream, purpose).await
+        handshake::dial(shared, to, addr, stream, purpose).await
     }
 
     /// Returns whether a peer answers before the deadline.
@@ -199,6 +208,13 @@ impl Links {
     /// Sets the info that this node sends in its handshakes.
     pub fn set_own_info(&self, info: NodeInfo) {
         self.shared.set_info(self.shared.identity.node, info);
+    }
+
+    /// Refuses peers from now on that do not speak the cluster version (protocol V2).
+    pub fn require_version(&self, version: u16) {
+        if let Some(own) = self.shared.infos.lock().expect("no panic while held").get_mut(&self.shared.identity.node) {
+            own.versions.min = own.versions.min.max(version);
+        }
     }
 
     /// Sets the rule by which peers are admitted. May be called once, before any traffic.
@@ -291,10 +307,21 @@ impl Shared {
     }
 
     /// Makes a link of a connection whose handshake has succeeded.
-    pub(super) fn link(&self, peer: NodeId, run: u64, purpose: Purpose, reader: LinkReader, writer: WriteHalf) -> Link {
+    pub(super) fn link(&self, peer: AdmittedPeer, purpose: Purpose, reader: LinkReader, writer: WriteHalf) -> Link {
+        let AdmittedPeer { id: peer, run: peer_run, name: peer_name, version } = peer;
         let guard = self.open.guard(peer, self.removed.for_purpose(purpose));
         let writer = LinkWriter::new(peer, writer, self.faults.clone(), guard.clone());
-        Link { peer, peer_run: run, reader: reader.guarded_by(guard), writer }
+        Link { peer, peer_run, peer_name, version, reader: reader.guarded_by(guard), writer }
+    }
+
+    /// Returns the words for this node in a message.
+    pub(super) fn describe_me(&self) -> String {
+        describe(self.identity.node, &self.own_info().name)
+    }
+
+    /// Returns the name of a member.
+    pub(super) fn name(&self, peer: NodeId) -> Option<String> {
+        self.rule.get()?.name(peer)
     }
 
     /// Proves that this node has the cluster's key. None: the cluster has none.
@@ -303,12 +330,12 @@ impl Shared {
     }
 
     /// Returns one line for both operators if a peer has not proved that it has the cluster's key.
-    pub(super) fn key_mismatch(&self, peer: NodeId, statement: &[u8], proof: Option<KeyProof>) -> Option<String> {
+    pub(super) fn key_mismatch(&self, peer: &str, statement: &[u8], proof: Option<KeyProof>) -> Option<String> {
         let keys = self.keys.as_ref()?.load();
         let is_proved = proof.is_some_and(|proof| keys.is_proved(statement, &proof));
         (!is_proved).then(|| {
-            let me = self.identity.node;
-            format!("node {peer} and node {me} have different cluster keys: give all nodes the same --cluster-key-file")
+            let me = self.describe_me();
+            format!("{peer} and {me} have different cluster keys: give all nodes the same --cluster-key-file")
         })
     }
 
@@ -318,7 +345,7 @@ impl Shared {
     }
 
     pub(super) fn admission(&self, peer: NodeId, info: &NodeInfo, purpose: Purpose) -> Admission {
-        self.rule.get().map_or(Admission::Member, |rule| rule.admission(peer, info.disk, purpose))
+        self.rule.get().map_or(Admission::Member, |rule| rule.admission(peer, info, purpose))
     }
 
     /// Returns whether this node's directory has the id of a start.
@@ -418,9 +445,7 @@ impl IncomingLinks {
 
 /// Returns the line for the operator of a node that was removed.
 pub fn removed_from_cluster(node: NodeId) -> String {
-    format!(
-        "node {node} was removed from this cluster, which is final: start it anew, under a new id and with an empty --data"
-    )
+    format!("node {node} was removed from this cluster, which is final: with an empty --data it joins as a new node")
 }
 
 /// Returns the line for the operator of a node whose directory has gone back in time.

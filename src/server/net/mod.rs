@@ -3,7 +3,7 @@
 //! To follow a message from one node to another, read in this order:
 //!
 //! - [`fault`]: links that a test has cut, slowed down or made lossy
-//! - [`identity`]: what a node says of itself, and the version of the protocol
+//! - [`identity`]: what a node says of itself, and the versions of the protocol
 //! - [`link`]: one connection, cut into frames
 //! - [`links`]: all connections of a node, dialled and accepted
 //! - [`handshake`]: the first frames of a connection, by which two nodes get to know each other

@@ -11,13 +11,16 @@ use quorate_api::NodeId;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::identity::Purpose;
+use super::identity::{NO_ID, NodeInfo, Purpose};
 
 /// The part of a handshake that needs the data directory. No method waits for the disk.
 pub trait AdmissionRule: Send + Sync {
-    /// Decides whether a peer is admitted, by its id, its disk, and the purpose of the connection
-    /// (protocol T1).
-    fn admission(&self, peer: NodeId, disk: u64, purpose: Purpose) -> Admission;
+    /// Decides whether a peer is admitted, by its id, name and disk, and the purpose of the
+    /// connection (protocol T1).
+    fn admission(&self, peer: NodeId, info: &NodeInfo, purpose: Purpose) -> Admission;
+
+    /// Returns the name of a member.
+    fn name(&self, peer: NodeId) -> Option<String>;
 
     /// Returns whether this node's directory has the id of a start (protocol T9).
     fn has_start(&self, start: u64) -> bool;
@@ -87,7 +90,8 @@ impl RefusalLog {
 
     pub(super) fn add_by_peer(&self, peer: NodeId, refusal: PeerRefusal) {
         self.0.send_if_modified(|all| {
-            if all.by_peers.get(&peer) == Some(&refusal) {
+            // A node that asks its seeds logs what it waits for itself.
+            if peer == NO_ID || all.by_peers.get(&peer) == Some(&refusal) {
                 return false;
             }
             tracing::error!(peer, "handshake refused by the peer: {}", refusal.why);

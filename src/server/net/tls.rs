@@ -2,7 +2,7 @@
 //! nodes.
 //!
 //! A node shows its peers a certificate of the cluster's authority, with a DNS name that has the
-//! node's id. TLS checks the authority; the handshake after it checks the id, and can tell both
+//! node's name. TLS checks the authority; the handshake after it checks the name, and can tell both
 //! operators.
 
 use std::path::Path;
@@ -11,7 +11,6 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::{Context, Poll};
 use std::{fmt, fs, io};
 
-use quorate_api::NodeId;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_rustls::rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use tokio_rustls::rustls::client::{Resumption, verify_server_cert_signed_by_trust_anchor, verify_server_name};
@@ -117,19 +116,19 @@ pub struct PeerTls {
 pub(super) struct PeerCertificate(CertificateDer<'static>);
 
 /// Returns the DNS name that a node's certificate must have.
-pub fn certificate_name(node: NodeId) -> String {
-    format!("node-{node}.quorate")
+pub fn certificate_name(node: &str) -> String {
+    format!("{node}.quorate")
 }
 
 impl PeerTls {
     /// Reads this node's certificate and key, and the authority of its peers' certificates.
-    pub fn read(cert: &Path, key: &Path, ca: &Path, me: NodeId) -> Result<Self, TlsError> {
+    pub fn read(cert: &Path, key: &Path, ca: &Path, me: &str) -> Result<Self, TlsError> {
         let (chain, roots) = (certificates(cert)?, roots(ca)?);
         if !PeerCertificate(chain[0].clone()).is_of(me) {
             let name = certificate_name(me);
             return Err(unfit(
                 cert,
-                format!("this is node {me}, and the certificate does not have the DNS name {name}"),
+                format!("it does not have the DNS name {name}: use a certificate that has, or another --name"),
             ));
         }
         let pair = |e: rustls::Error| unfit(cert, format!("{e} (its key: {})", key.display()));
@@ -161,10 +160,10 @@ impl PeerTls {
     /// Shakes hands by TLS over a dialled connection. The caller checks whose certificate it is.
     pub(super) async fn dial(
         &self,
-        to: NodeId,
         stream: (ReadHalf, WriteHalf),
     ) -> io::Result<(PeerCertificate, ReadHalf, WriteHalf)> {
-        let name = ServerName::try_from(certificate_name(to)).expect("the name is well formed");
+        // Any name will do: the verifier looks only at the authority.
+        let name = ServerName::try_from("quorate").expect("the name is well formed");
         let connector = TlsConnector::from(self.dialling.clone());
         split(connector.connect(name, Duplex::new(stream)).await?.into())
     }
@@ -180,10 +179,9 @@ impl PeerTls {
 }
 
 impl PeerCertificate {
-    pub(super) fn is_of(&self, node: NodeId) -> bool {
+    pub(super) fn is_of(&self, node: &str) -> bool {
         let Ok(cert) = ParsedCertificate::try_from(&self.0) else { return false };
-        let name = ServerName::try_from(certificate_name(node)).expect("the name is well formed");
-        verify_server_name(&cert, &name).is_ok()
+        ServerName::try_from(certificate_name(node)).is_ok_and(|name| verify_server_name(&cert, &name).is_ok())
     }
 }
 

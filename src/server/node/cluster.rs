@@ -14,15 +14,17 @@ use quorate_api::{
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::identity::IdentityStore;
+use super::identity::{IdentityStore, check_version};
 use crate::budget::Budget;
 use crate::cluster::{Backup, ChangeRefusal, Cluster, MembershipChange, MembershipOutcome};
 use crate::gossip::GossipNode;
 use crate::net::fault::{Direction, InjectedFault};
+use crate::net::identity::{RELEASE, Versions};
 use crate::net::links::{Links, Purpose, removed_from_cluster};
 use crate::raft::RaftNode;
 use crate::raft::types::Roster;
 use crate::registry::{CommandFailure, CommandOptions};
+use crate::world::World;
 
 /// The [`Cluster`] of one node.
 pub struct NodeView {
@@ -30,8 +32,6 @@ pub struct NodeView {
     pub raft: Arc<RaftNode>,
     pub gossip: Arc<GossipNode>,
     pub identity: Arc<IdentityStore>,
-    /// This node joins without a vote.
-    pub is_learner: bool,
     pub faults_enabled: bool,
     pub budget: Budget,
 }
@@ -65,6 +65,9 @@ impl Cluster for NodeView {
         let ap = self.gossip.status();
         let nodes = raft.members.iter().map(|(id, member)| NodeStatus {
             id: *id,
+            name: member.name.clone(),
+            release: infos.get(id).map(|info| info.release.clone()),
+            version: infos.get(id).map(|info| info.versions.max),
             peer: self.links.address(*id).unwrap_or_else(|| member.peer.clone()),
             http: infos.get(id).map(|info| info.http.clone()).filter(|url| !url.is_empty()),
             role: member.role,
@@ -82,7 +85,8 @@ impl Cluster for NodeView {
         ClusterStatus {
             cluster: self.links.identity().cluster.clone(),
             node: me,
-            version: env!("CARGO_PKG_VERSION").to_owned(),
+            release: RELEASE.to_owned(),
+            cluster_version: self.raft.roster().borrow().version(),
             leader: raft.leader,
             quorum: raft.quorum,
             term: raft.term,
@@ -103,7 +107,7 @@ impl Cluster for NodeView {
 
     fn is_joining(&self) -> bool {
         let me = self.links.identity().node;
-        self.identity.is_joining() && !self.raft.roster().borrow().has_joined(me, self.is_learner)
+        self.identity.is_joining() && !self.raft.roster().borrow().has_joined(me)
     }
 
     async fn change(
@@ -186,7 +190,7 @@ impl Cluster for NodeView {
 }
 
 /// Returns why a majority of the other members refuses this node, if so.
-pub fn refused_by_majority(links: &Links, members: impl Iterator<Item = NodeId>) -> Option<String> {
+fn refused_by_majority(links: &Links, members: impl Iterator<Item = NodeId>) -> Option<String> {
     let me = links.identity().node;
     let peers = members.filter(|id| *id != me).collect::<Vec<_>>();
     let refusals = links.refusals();
@@ -205,7 +209,7 @@ pub async fn redial_refused(links: Links, identity: Arc<IdentityStore>) {
     loop {
         sleep(REDIAL_PERIOD).await;
         let refused = links.refusals().borrow().by_me.clone();
-        for (peer, address) in identity.current().members.into_iter().filter(|(id, _)| refused.contains_key(id)) {
+        for (peer, address) in identity.current().addresses().into_iter().filter(|(id, _)| refused.contains_key(id)) {
             let _ = timeout(REDIAL_PERIOD, links.dial(peer, &address, Purpose::Probe)).await;
         }
     }
@@ -231,6 +235,8 @@ const REFUSALS_CHECK_PERIOD: Duration = Duration::from_secs(1);
 /// Passes changes of the members in the log of `cp` on to gossip, the links and the data directory.
 pub struct Follower {
     pub id: NodeId,
+    pub speaks: Versions,
+    pub world: World,
     pub links: Links,
     pub identity: Arc<IdentityStore>,
     pub gossip: Arc<GossipNode>,
@@ -293,10 +299,16 @@ impl Follower {
                 continue;
             }
             self.links.refuse_removed(roster.removed.iter().copied());
+            self.links.require_version(roster.version());
             let stored = roster.clone();
-            self.identity
-                .on_disk(move |identity| identity.update(&stored.members(), &stored.disks(), &stored.removed))
-                .await;
+            self.identity.on_disk(move |identity| identity.update(stored.records(), &stored.removed)).await;
+            // This node has gone back to an older release just as the cluster was upgraded.
+            if let Err(why) = check_version(self.identity.dir(), self.identity.current().version, self.speaks) {
+                (self.world.fatal)(&why.to_string());
+            }
+            if self.identity.is_joining() && roster.has_joined(self.id) {
+                self.identity.on_disk(IdentityStore::set_member).await;
+            }
             self.links.notify_members_changed();
             self.gossip.set_members(members, roster.removed.clone());
         }

@@ -1,19 +1,19 @@
 //! The configuration of a node: flags and environment variables as given ([`ServeArgs`]), and the
 //! checked result ([`Config`]).
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::path::PathBuf;
-use std::str::FromStr;
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
-use quorate_api::{Mode, NodeId};
+use quorate_api::Mode;
 
-use super::flags::{host_pattern, memory_size, number};
+use super::flags::{host_pattern, memory_size, node_name, number, peer_address};
 use super::memory::cgroup_limit;
 use super::security::{Security, SecurityArgs};
 use crate::budget::BUDGET_DEFAULT;
+use crate::net::identity::Versions;
 
 /// Long enough for a running cluster to find a lost node again, since its members dial every
 /// second.
@@ -22,9 +22,10 @@ pub const FOUND_AFTER: Duration = Duration::from_secs(2);
 /// The flags of `quorate serve`.
 #[derive(Args, Clone, Debug)]
 pub struct ServeArgs {
-    /// This node's id: unique in the cluster, and never used again
-    #[arg(long, env = "QUORATE_ID", default_value_t = 1, value_parser = number::<u64>(1..=u64::MAX))]
-    pub id: NodeId,
+    /// This node's name: unique in the cluster [default: the name in --data; at the first start
+    /// the host name, with the port of --peer unless that is 7501]
+    #[arg(long, env = "QUORATE_NAME", value_parser = node_name)]
+    pub name: Option<String>,
     /// The address to listen on for clients
     #[arg(long, env = "QUORATE_HTTP", value_name = "ADDR", default_value = "127.0.0.1:7401")]
     pub http: SocketAddr,
@@ -35,18 +36,28 @@ pub struct ServeArgs {
     /// other nodes reach it]
     #[arg(long, env = "QUORATE_ADVERTISE_HTTP", value_name = "URL")]
     pub advertise_http: Option<String>,
-    /// The address at which other nodes reach this node, if it differs from --peer
-    #[arg(long, env = "QUORATE_ADVERTISE_PEER", value_name = "HOST:PORT")]
+    /// The address at which other nodes reach this node, if it differs from --peer [default: its
+    /// address in --seeds; otherwise --peer, with the host name in place of 0.0.0.0]
+    #[arg(long, env = "QUORATE_ADVERTISE_PEER", value_name = "HOST:PORT", value_parser = peer_address)]
     pub advertise_peer: Option<String>,
     /// The directory for this node's data; on a real disk
     #[arg(long, env = "QUORATE_DATA", value_name = "DIR", default_value = "quorate-data")]
     pub data: PathBuf,
-    /// All nodes of the cluster and their --peer addresses, the same list on every node:
-    /// 1=HOST:PORT,2=HOST:PORT,…
-    #[arg(long, env = "QUORATE_CLUSTER", value_name = "LIST")]
-    pub cluster: Option<MemberList>,
-    #[command(flatten)]
-    pub join: JoinArgs,
+    /// The --peer addresses of the first nodes, the same list on every node. A node with an empty
+    /// --data joins their cluster. If all of them are empty, they found one
+    #[arg(long, env = "QUORATE_SEEDS", value_name = "HOST:PORT,…", value_delimiter = ',', value_parser = peer_address)]
+    pub seeds: Vec<String>,
+    /// Belong to this cluster, and never found one: set it after the first start, so that lost
+    /// disks do not become a new, empty cluster. `quorate cluster` shows the id
+    #[arg(long, env = "QUORATE_CLUSTER_ID", value_name = "ID")]
+    pub cluster_id: Option<String>,
+    /// With an empty --data, take the place of the member that has this node's name and address,
+    /// once that has been silent for 10 s
+    #[arg(long, env = "QUORATE_REPLACE")]
+    pub replace: bool,
+    /// Join to receive all data, but without a vote
+    #[arg(long, env = "QUORATE_LEARNER", requires = "seeds")]
+    pub learner: bool,
     /// The default registry, for API paths that name none
     #[arg(long, env = "QUORATE_MODE", default_value = "cp")]
     pub mode: Mode,
@@ -103,49 +114,9 @@ pub struct ServeArgs {
     /// Plant a flaw (only in builds with the feature `flaws`)
     #[arg(long, hide = true, value_parser = parse_flaw)]
     pub flaw: Vec<Flaw>,
-}
-
-/// The flags of `quorate serve` for a node that joins a cluster.
-#[derive(Args, Clone, Debug)]
-pub struct JoinArgs {
-    /// Join the cluster of the server at this URL (if it does not answer, the next one is tried).
-    /// It takes an --id that was never used and an empty --data
-    #[arg(
-        id = "join",
-        long = "join",
-        env = "QUORATE_JOIN",
-        value_name = "URL,…",
-        value_delimiter = ',',
-        conflicts_with = "cluster"
-    )]
-    pub urls: Vec<String>,
-    /// With --join: receive all data, but have no vote
-    #[arg(long, env = "QUORATE_LEARNER", requires = "join")]
-    pub learner: bool,
-    /// With --join: a file with an admin's access token (or set QUORATE_CREDENTIAL to the token)
-    #[arg(
-        id = "join_credential",
-        long = "join-credential-file",
-        env = "QUORATE_JOIN_CREDENTIAL_FILE",
-        value_name = "FILE",
-        requires = "join"
-    )]
-    pub credential: Option<PathBuf>,
-    /// With --join: the CA certificate (PEM) to verify https servers with
-    #[arg(
-        id = "join_tls_roots",
-        long = "join-tls-roots",
-        env = "QUORATE_JOIN_TLS_ROOTS",
-        value_name = "FILE",
-        requires = "join"
-    )]
-    pub tls_roots: Option<PathBuf>,
-    /// With --join: a client certificate (PEM), for servers that require one
-    #[arg(id = "join_tls_cert", long = "join-tls-cert", env = "QUORATE_JOIN_TLS_CERT", value_name = "FILE", requires_all = ["join", "join_tls_key"])]
-    pub tls_cert: Option<PathBuf>,
-    /// The private key of --join-tls-cert (PEM)
-    #[arg(id = "join_tls_key", long = "join-tls-key", env = "QUORATE_JOIN_TLS_KEY", value_name = "FILE", requires_all = ["join", "join_tls_cert"])]
-    pub tls_key: Option<PathBuf>,
+    /// Speak the next protocol version, too (only in builds with the feature `flaws`)
+    #[arg(long, hide = true)]
+    pub next_version: bool,
 }
 
 /// The form of log lines.
@@ -226,59 +197,27 @@ fn parse_flaw(text: &str) -> Result<Flaw, String> {
     <Flaw as ValueEnum>::from_str(text, false)
 }
 
-/// The ids and peer addresses of `--cluster`.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct MemberList(pub BTreeMap<NodeId, String>);
-
-impl FromStr for MemberList {
-    type Err = String;
-    fn from_str(text: &str) -> Result<Self, String> {
-        let mut members = BTreeMap::new();
-        for item in text.split(',') {
-            let (id, addr) = item.split_once('=').ok_or_else(|| format!("{item:?} is not ID=HOST:PORT"))?;
-            let id = id.trim().parse::<NodeId>().ok().filter(|id| *id > 0);
-            let id = id.ok_or_else(|| format!("{item:?} does not begin with a node id (1, 2, …)"))?;
-            let port = addr.rsplit_once(':').filter(|(host, _)| !host.is_empty()).map(|(_, port)| port.parse::<u16>());
-            if !matches!(port, Some(Ok(1..))) {
-                return Err(format!("{addr:?} is not HOST:PORT"));
-            }
-            if members.values().any(|other| other == addr) {
-                return Err(format!("{addr} is given twice"));
-            }
-            if members.insert(id, addr.to_owned()).is_some() {
-                return Err(format!("node {id} is given twice"));
-            }
-        }
-        Ok(Self(members))
-    }
-}
-
-/// The cluster that a new node joins.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ClusterToJoin {
-    /// The cluster's id.
-    pub cluster: String,
-    /// The peer addresses of its nodes.
-    pub members: BTreeMap<NodeId, String>,
-}
-
 /// The checked configuration of a node.
 #[derive(Clone, Debug)]
 pub struct Config {
-    pub id: NodeId,
+    /// None: the name in the data directory, or else one that is made of the host name.
+    pub name: Option<String>,
     pub http: SocketAddr,
     pub peer: SocketAddr,
     pub advertise_http: Option<String>,
     pub data: PathBuf,
-    /// The address at which other nodes reach each node, this one included. Empty: this node is
-    /// alone, at the address that it binds.
-    pub members: BTreeMap<NodeId, String>,
+    /// The peer addresses at which this node looks for its cluster. Empty: this node is alone.
+    pub seeds: Vec<String>,
     /// The address at which other nodes reach this node, if it differs from `peer`.
     pub advertise_peer: Option<String>,
-    /// The cluster that this node joins, if its data directory is empty.
-    pub joining: Option<ClusterToJoin>,
+    /// The only cluster that this node may belong to. With it, the node founds none.
+    pub cluster_id: Option<String>,
+    /// With an empty disk, this node asks for the place of the member that has its name.
+    pub replaces: bool,
     /// This node joins without a vote.
     pub is_learner: bool,
+    /// The protocol versions that this node speaks.
+    pub versions: Versions,
     pub mode: Mode,
     pub conflicts: ConflictPolicy,
     /// The time between the announcement that this node stops and its stop.
@@ -331,15 +270,15 @@ pub struct ConfigError(String);
 impl TryFrom<ServeArgs> for Config {
     type Error = ConfigError;
     fn try_from(args: ServeArgs) -> Result<Self, ConfigError> {
-        let joins = !args.join.urls.is_empty();
-        let mut members = args.cluster.map(|members| members.0).unwrap_or_default();
-        if !members.is_empty() && !members.contains_key(&args.id) {
-            let ids = members.keys().map(NodeId::to_string).collect::<Vec<_>>().join(", ");
-            return Err(ConfigError(format!(
-                "--cluster lists nodes {ids}, but this is node {}: set --id or add it",
-                args.id
-            )));
+        let mut seen = BTreeSet::new();
+        if let Some(twice) = args.seeds.iter().find(|seed| !seen.insert(*seed)) {
+            return Err(ConfigError(format!("--seeds has {twice} twice: give each node once")));
         }
+        if args.next_version && !crate::FLAWS {
+            return Err(ConfigError("--next-version: this build has no next version".to_owned()));
+        }
+        let mut versions = Versions::default();
+        versions.max += u16::from(args.next_version);
         let security = Security::try_from(args.security).map_err(ConfigError)?;
         // Behind a proxy that ends TLS, a node serves http and is reached by https.
         if let Some(url) = &args.advertise_http
@@ -349,41 +288,19 @@ impl TryFrom<ServeArgs> for Config {
             let scheme = if security.http_tls.is_some() { "https://" } else { "http:// or https://" };
             return Err(ConfigError(format!("--advertise-http {url}: the URL has to begin with {scheme}")));
         }
-        if joins && args.advertise_peer.is_none() && args.peer.ip().is_unspecified() {
-            let detail =
-                format!("--peer {} is no address at which others reach this node: add --advertise-peer", args.peer);
-            return Err(ConfigError(detail));
-        }
-        match &args.advertise_peer {
-            Some(addr) if members.is_empty() && !joins => {
-                members.insert(args.id, addr.clone());
-            }
-            Some(addr) if !members.is_empty() && members.get(&args.id) != Some(addr) => {
-                let listed = &members[&args.id];
-                return Err(ConfigError(format!(
-                    "--cluster lists node {} at {listed}, but --advertise-peer says {addr}: make them equal",
-                    args.id
-                )));
-            }
-            None if members.get(&args.id).is_some_and(|listed| !leads_to(listed, args.peer)) => {
-                let (id, listed, peer) = (args.id, &members[&args.id], args.peer);
-                return Err(ConfigError(format!(
-                    "--cluster lists node {id} at {listed}, but --peer is {peer}: make them equal, \
-                     or add --advertise-peer {listed} if that address is forwarded here"
-                )));
-            }
-            _ => {}
-        }
         Ok(Self {
-            id: args.id,
+            name: args.name,
             http: args.http,
             peer: args.peer,
             advertise_http: args.advertise_http.map(|url| url.trim_end_matches('/').to_owned()),
             data: args.data,
-            members,
+            seeds: args.seeds,
             advertise_peer: args.advertise_peer,
-            joining: None,
-            is_learner: args.join.learner,
+            // A manifest has the variable before it has the id.
+            cluster_id: args.cluster_id.filter(|id| !id.is_empty()),
+            replaces: args.replace,
+            is_learner: args.learner,
+            versions,
             mode: args.mode,
             conflicts: args.conflicts,
             drain: Duration::from_millis(args.drain_ms),

@@ -9,33 +9,36 @@ use quorate_api::NodeId;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 
-use super::config::Config;
+use crate::net::identity::{NO_ID, NodeInfo, RELEASE, Versions};
 use crate::net::links::{Purpose, REPLACE_NODE};
 use crate::net::peers::{Admission, AdmissionRule};
+use crate::raft::types::{ClusterMember, version_of};
 use crate::world::World;
 use crate::world::disk::Disk;
 use crate::world::system_disk::SystemDisk;
 
 /// The version of the layout of a data directory.
-const FORMAT: u32 = 3;
+const FORMAT: u32 = 4;
 const FILE: &str = "identity.json";
 
 /// The content of `identity.json`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoredIdentity {
     format: u32,
-    /// The cluster's id. Empty until the cluster is founded.
-    pub cluster: String,
-    pub node: NodeId,
+    /// The cluster version, as far as this node has heard. It never falls.
+    pub version: u16,
+    pub name: String,
     /// The id of this disk: drawn at random when the directory was made.
     pub disk: u64,
-    /// The disk ids of the cluster's nodes, as the log has them.
-    pub disks: BTreeMap<NodeId, u64>,
-    /// The last known members and their peer addresses.
-    pub members: BTreeMap<NodeId, String>,
-    /// This node founded the cluster, and initialises the log if the log is still empty.
-    pub founder: bool,
-    /// This node joins the cluster, and is not a member yet.
+    /// The cluster's id. Empty until this node is in a cluster.
+    pub cluster: String,
+    /// The id that the cluster has given this node, or 0 until then.
+    pub node: NodeId,
+    /// The nodes up to this id have founded the cluster.
+    pub founders: NodeId,
+    /// The last known members.
+    pub members: BTreeMap<NodeId, ClusterMember>,
+    /// This node joins the cluster, and does not have its role yet.
     pub joining: bool,
     /// Nodes that were removed from the cluster. They are refused from the start on.
     pub removed: BTreeSet<NodeId>,
@@ -46,20 +49,41 @@ pub struct StoredIdentity {
 }
 
 impl StoredIdentity {
-    fn new(world: &World, node: NodeId, initial: &InitialCluster) -> Self {
+    fn new(name: &str, disk: u64) -> Self {
         Self {
             format: FORMAT,
-            cluster: initial.cluster.clone().unwrap_or_default(),
-            node,
-            disk: world.random(),
-            disks: BTreeMap::new(),
-            members: initial.members.clone(),
-            founder: false,
-            joining: initial.cluster.is_some(),
+            version: 0,
+            name: name.to_owned(),
+            disk,
+            cluster: String::new(),
+            node: NO_ID,
+            founders: 0,
+            members: BTreeMap::new(),
+            joining: false,
             removed: BTreeSet::new(),
             last_starts: BTreeMap::new(),
             refused: BTreeMap::new(),
         }
+    }
+
+    /// Returns this identity as a member of a cluster.
+    fn entering(self, ClusterRecord { cluster, founders, members }: ClusterRecord) -> Self {
+        let node = members.iter().find(|(_, member)| member.disk == self.disk).map_or(NO_ID, |(id, _)| *id);
+        Self { version: version_of(&members), cluster, node, founders, members, joining: node > founders, ..self }
+    }
+
+    pub fn record(&self) -> ClusterRecord {
+        ClusterRecord { cluster: self.cluster.clone(), founders: self.founders, members: self.members.clone() }
+    }
+
+    /// Returns the peer addresses of the members.
+    pub fn addresses(&self) -> BTreeMap<NodeId, String> {
+        self.members.iter().map(|(id, member)| (*id, member.addr.clone())).collect()
+    }
+
+    /// Returns the member with this name.
+    pub fn member_named(&self, name: &str) -> Option<NodeId> {
+        self.members.iter().find(|(_, member)| member.name == name).map(|(id, _)| *id)
     }
 }
 
@@ -72,15 +96,22 @@ pub enum IdentityError {
     #[error("{dir} is a file, not a directory: choose another --data")]
     File { dir: String },
     #[error(
-        "{dir} belongs to node {theirs}, this is node {ours}: give each node its own --data, or start with --id {theirs}"
+        "{dir} belongs to node {theirs}, this is node {ours}: give each node its own --data, or start with --name {theirs}"
     )]
-    AnotherNode { dir: String, theirs: NodeId, ours: NodeId },
+    AnotherNode { dir: String, theirs: String, ours: String },
+    #[error("{dir} belongs to the cluster {theirs}, but --cluster-id is {ours}: correct it, or choose another --data")]
+    AnotherCluster { dir: String, theirs: String, ours: String },
+    #[error(
+        "the cluster of {dir} has version {version}, and this release, {RELEASE}, speaks {speaks}: {}",
+        if *version > speaks.max { "start a newer release" } else { "run `quorate cluster upgrade` with an older release first" }
+    )]
+    AnotherVersion { dir: String, version: u16, speaks: Versions },
     #[error("{dir} has layout {theirs}, this release reads layout {FORMAT}: start the release that wrote it")]
     AnotherFormat { dir: String, theirs: u32 },
     #[error("{dir}/{FILE} is unreadable ({why}): {REPLACE_NODE}")]
     Damaged { dir: String, why: String },
     #[error(
-        "node {node} was removed from its cluster, which is final: start it anew, under a new id and with an empty --data instead of {dir}"
+        "node {node} was removed from its cluster, which is final: with an empty --data instead of {dir} it joins as a new node"
     )]
     Removed { dir: String, node: NodeId },
     #[error(
@@ -89,35 +120,26 @@ pub enum IdentityError {
     Missing { dir: String },
 }
 
-/// Returns whether a directory belongs to a node already.
-pub fn is_taken(dir: &Path) -> bool {
-    SystemDisk.exists(&dir.join(FILE))
-}
-
-/// The record that the founder stores first: the cluster's id, and the addresses and disk ids of
-/// its nodes.
+/// What a node with an empty disk has to know of its cluster. The founder stores it first.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct FoundingRecord {
+pub struct ClusterRecord {
+    /// The cluster's id.
     pub cluster: String,
-    pub members: BTreeMap<NodeId, String>,
-    pub disks: BTreeMap<NodeId, u64>,
+    /// The nodes up to this id have founded the cluster.
+    pub founders: NodeId,
+    pub members: BTreeMap<NodeId, ClusterMember>,
 }
 
-/// The cluster for which a new data directory is made.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct InitialCluster {
-    /// The cluster's id. None: these members found the cluster together.
-    pub cluster: Option<String>,
-    pub members: BTreeMap<NodeId, String>,
-}
-
-impl InitialCluster {
-    pub fn of(config: &Config) -> Self {
-        match &config.joining {
-            Some(joining) => Self { cluster: Some(joining.cluster.clone()), members: joining.members.clone() },
-            None => Self { cluster: None, members: config.members.clone() },
-        }
+impl ClusterRecord {
+    pub fn has_disk(&self, disk: u64) -> bool {
+        self.members.values().any(|member| member.disk == disk)
     }
+}
+
+/// Returns the name in a data directory, if the directory is in a cluster. [`open`] reports errors.
+pub fn stored_name(disk: &dyn Disk, dir: &Path) -> Option<String> {
+    let found = parse(dir, &disk.read(&dir.join(FILE)).ok()?).ok()?;
+    (found.node != NO_ID).then_some(found.name)
 }
 
 /// Reads the identity of a data directory, and changes nothing.
@@ -143,13 +165,14 @@ fn parse(dir: &Path, bytes: &[u8]) -> Result<StoredIdentity, IdentityError> {
     }
 }
 
-/// Opens a data directory, or makes one for this node. True: the directory has been used before.
+/// Opens a data directory, or makes one, for the node with this name.
 pub fn open(
     world: &World,
     dir: &Path,
-    node: NodeId,
-    initial: &InitialCluster,
-) -> Result<(StoredIdentity, bool), IdentityError> {
+    name: &str,
+    cluster_id: Option<&str>,
+    speaks: Versions,
+) -> Result<StoredIdentity, IdentityError> {
     let shown = || dir.display().to_string();
     let unusable = |source| IdentityError::Unusable { dir: shown(), source };
     let disk = &*world.disk;
@@ -157,40 +180,50 @@ pub fn open(
         io::ErrorKind::NotADirectory if disk.exists(dir) => IdentityError::File { dir: shown() },
         _ => unusable(source),
     })?;
-    match disk.read(&dir.join(FILE)) {
-        Ok(bytes) => {
-            let mut found = parse(dir, &bytes)?;
-            if found.cluster.is_empty() {
-                // The list of an earlier start has founded nothing, so this start's list counts.
-                found.members.clone_from(&initial.members);
-            }
-            if found.node != node {
-                return Err(IdentityError::AnotherNode { dir: shown(), theirs: found.node, ours: node });
-            }
-            if found.removed.contains(&node) {
-                return Err(IdentityError::Removed { dir: shown(), node });
-            }
-            // A directory that has become read-only is reported before the node serves.
-            probe_writable(disk, dir).map_err(unusable)?;
-            Ok((found, true))
+    let found = match disk.read(&dir.join(FILE)) {
+        Ok(bytes) => Some(parse(dir, &bytes)?),
+        // A voter that has lost its identity must not vote a second time in the same term.
+        Err(e) if e.kind() == io::ErrorKind::NotFound && disk.exists(&dir.join("raft")) => {
+            return Err(IdentityError::Missing { dir: shown() });
         }
-        Err(e) if e.kind() == io::ErrorKind::NotFound => {
-            // A voter that has lost its identity must not vote a second time in the same term.
-            if disk.exists(&dir.join("raft")) {
-                return Err(IdentityError::Missing { dir: shown() });
-            }
-            let identity = StoredIdentity::new(world, node, initial);
-            write(disk, dir, &identity).map_err(unusable)?;
-            Ok((identity, false))
+        Err(e) if e.kind() == io::ErrorKind::NotFound => None,
+        Err(e) => return Err(unusable(e)),
+    };
+    // A node that is in no cluster yet may change its name. Its disk is then a new one, since a
+    // cluster may have the old name and disk on record.
+    let Some(found) = found.filter(|found| found.node != NO_ID || found.name == name) else {
+        let identity = StoredIdentity::new(name, world.random());
+        return write(disk, dir, &identity).map(|()| identity).map_err(unusable);
+    };
+    if found.node != NO_ID {
+        if found.name != name {
+            return Err(IdentityError::AnotherNode { dir: shown(), theirs: found.name, ours: name.to_owned() });
         }
-        Err(e) => Err(unusable(e)),
+        if let Some(ours) = cluster_id.filter(|id| *id != found.cluster) {
+            return Err(IdentityError::AnotherCluster { dir: shown(), theirs: found.cluster, ours: ours.to_owned() });
+        }
+        if found.removed.contains(&found.node) {
+            return Err(IdentityError::Removed { dir: shown(), node: found.node });
+        }
+        check_version(dir, found.version, speaks)?;
+    }
+    // A directory that has become read-only is reported before the node serves.
+    probe_writable(disk, dir).map_err(unusable)?;
+    Ok(found)
+}
+
+/// Refuses a cluster version that this program does not speak (protocol V2).
+pub fn check_version(dir: &Path, version: u16, speaks: Versions) -> Result<(), IdentityError> {
+    match (speaks.min..=speaks.max).contains(&version) {
+        true => Ok(()),
+        false => Err(IdentityError::AnotherVersion { dir: dir.display().to_string(), version, speaks }),
     }
 }
 
-/// Writes the identity into a directory that already has a cluster's data.
-pub fn create(dir: &Path, node: NodeId, initial: &InitialCluster) -> Result<(), IdentityError> {
-    let identity = StoredIdentity { joining: false, ..StoredIdentity::new(&World::system(), node, initial) };
-    write(&SystemDisk, dir, &identity)
+/// Writes the identity into a directory that already has the data of a cluster with one member.
+pub fn create(dir: &Path, cluster: String, member: ClusterMember) -> Result<(), IdentityError> {
+    let identity = StoredIdentity::new(&member.name, member.disk);
+    write(&SystemDisk, dir, &identity.entering(ClusterRecord { cluster, founders: 1, members: [(1, member)].into() }))
         .map_err(|source| IdentityError::Unusable { dir: dir.display().to_string(), source })
 }
 
@@ -231,24 +264,22 @@ impl IdentityStore {
         self.identity().clone()
     }
 
-    /// Returns whether this node joins its cluster, and is not a member yet.
+    /// Returns whether this node joins its cluster, and does not have its role yet.
     pub fn is_joining(&self) -> bool {
         self.identity().joining
     }
 
-    /// Stores the members, their disks and the removed nodes, as the log has them. A node that is
-    /// known as removed stays removed.
-    pub fn update(
-        &self,
-        members: &BTreeMap<NodeId, String>,
-        disks: &BTreeMap<NodeId, u64>,
-        removed: &BTreeSet<NodeId>,
-    ) {
+    pub fn dir(&self) -> &Path {
+        &self.dir
+    }
+
+    /// Stores the members and the removed nodes, as the log has them. A node that is known as
+    /// removed stays removed.
+    pub fn update(&self, members: BTreeMap<NodeId, ClusterMember>, removed: &BTreeSet<NodeId>) {
         let mut identity = self.identity();
-        let mut next = StoredIdentity { members: members.clone(), ..identity.clone() };
+        let version = identity.version.max(version_of(&members));
+        let mut next = StoredIdentity { version, members, ..identity.clone() };
         next.removed.extend(removed);
-        next.disks.extend(disks);
-        next.disks.retain(|node, _| members.contains_key(node));
         // Not by the members: a log that is applied again begins with those of long ago.
         next.last_starts.retain(|node, _| !removed.contains(node));
         next.refused.retain(|node, _| !removed.contains(node));
@@ -260,10 +291,9 @@ impl IdentityStore {
         }
     }
 
-    /// Stores the cluster that was founded. The node serves only after that.
-    pub fn set_cluster(&self, record: FoundingRecord, founder: bool) -> Result<(), IdentityError> {
-        let FoundingRecord { cluster, members, disks } = record;
-        let next = StoredIdentity { cluster, members, disks, founder, ..self.current() };
+    /// Stores the cluster that has this node's disk on record. The node serves only after that.
+    pub fn set_cluster(&self, record: ClusterRecord) -> Result<(), IdentityError> {
+        let next = self.current().entering(record);
         // No peer may hear of the cluster before it is on disk. Nothing else writes until then.
         write(&*self.world.disk, &self.dir, &next)
             .map_err(|source| IdentityError::Unusable { dir: self.dir.display().to_string(), source })?;
@@ -306,12 +336,15 @@ impl IdentityStore {
 
 impl AdmissionRule for IdentityStore {
     /// Admits nodes that are unknown here for votes, log entries and snapshots, and nothing else.
-    fn admission(&self, peer: NodeId, disk: u64, purpose: Purpose) -> Admission {
+    fn admission(&self, peer: NodeId, info: &NodeInfo, purpose: Purpose) -> Admission {
         let identity = self.identity();
-        match (identity.disks.get(&peer), purpose) {
+        match (identity.members.get(&peer), purpose) {
             (_, Purpose::Founding) => Admission::Guest,
-            // With its disk the peer has lost its votes and acknowledged entries.
-            (Some(known), _) if *known != disk => Admission::Refused(empty_disk(peer)),
+            _ if peer == NO_ID => Admission::Refused("a node without an id may only ask for its cluster".to_owned()),
+            // A certificate proves the name, and the name the id.
+            (Some(known), _) if known.name != info.name || known.disk != info.disk => Admission::Refused(format!(
+                "a node with another name or disk speaks as node {peer}: find that process, and stop it"
+            )),
             _ if identity.refused.contains_key(&peer) => Admission::Refused(identity.refused[&peer].clone()),
             _ if identity.members.contains_key(&peer) => Admission::Member,
             (_, Purpose::Replication | Purpose::Heartbeat | Purpose::Election | Purpose::Snapshot | Purpose::Probe) => {
@@ -319,6 +352,10 @@ impl AdmissionRule for IdentityStore {
             }
             (_, Purpose::Forward | Purpose::Operations | Purpose::Sync | Purpose::Messages) => Admission::Later,
         }
+    }
+
+    fn name(&self, peer: NodeId) -> Option<String> {
+        self.identity().members.get(&peer).map(|member| member.name.clone())
     }
 
     fn has_start(&self, start: u64) -> bool {
@@ -358,71 +395,55 @@ fn write(disk: &dyn Disk, dir: &Path, identity: &StoredIdentity) -> io::Result<(
     disk.replace(&dir.join(FILE), &serde_json::to_vec_pretty(identity)?)
 }
 
-/// Returns the line for a node whose disk is not the one that the cluster knows.
-pub fn empty_disk(node: NodeId) -> String {
-    format!(
-        "node {node} has come back with an empty disk and no longer knows what it has acknowledged: \
-         {REPLACE_NODE}"
-    )
-}
-
 #[cfg(test)]
 mod tests {
     use std::fs;
 
     use super::*;
 
-    fn members() -> InitialCluster {
-        InitialCluster { cluster: None, members: [(1, "a:1".to_owned()), (2, "b:1".to_owned())].into() }
+    fn member(name: &str, disk: u64) -> ClusterMember {
+        ClusterMember { name: name.to_owned(), disk, ..ClusterMember::new(format!("{name}:1")) }
     }
 
-    /// A directory with other keys and the same format would be called damaged, and its operator
-    /// would be advised to replace a healthy node.
-    #[test]
-    fn the_keys_of_the_file_change_only_with_its_format() {
-        let json = serde_json::to_value(StoredIdentity::new(&World::system(), 1, &members())).unwrap();
-        let keys = json.as_object().unwrap().keys().map(String::as_str).collect::<BTreeSet<_>>();
-        assert_eq!(
-            (FORMAT, keys),
-            (
-                3,
-                BTreeSet::from([
-                    "format",
-                    "cluster",
-                    "node",
-                    "disk",
-                    "disks",
-                    "members",
-                    "founder",
-                    "joining",
-                    "removed",
-                    "last_starts",
-                    "refused"
-                ])
-            ),
-            "raise FORMAT"
-        );
+    fn open_as(dir: &Path, name: &str) -> Result<StoredIdentity, IdentityError> {
+        open(&World::system(), dir, name, None, Versions::default())
+    }
+
+    fn reopen(dir: &Path) -> IdentityStore {
+        IdentityStore::new(&World::system(), dir, open_as(dir, "a").unwrap(), Vec::new())
+    }
+
+    /// Returns the store of node `a`, in a cluster with `b`.
+    fn founded(dir: &Path) -> IdentityStore {
+        let store = reopen(dir);
+        let members = [(1, member("a", store.current().disk)), (2, member("b", 77))].into();
+        store.set_cluster(ClusterRecord { cluster: "blue".to_owned(), founders: 2, members }).unwrap();
+        store
+    }
+
+    fn with(store: &IdentityStore, id: NodeId, member: ClusterMember) -> BTreeMap<NodeId, ClusterMember> {
+        store.current().members.into_iter().chain([(id, member)]).collect()
+    }
+
+    fn admission(store: &IdentityStore, id: NodeId, name: &str, disk: u64, purpose: Purpose) -> Admission {
+        store.admission(id, &NodeInfo { name: name.to_owned(), disk, ..NodeInfo::default() }, purpose)
     }
 
     #[test]
-    fn a_known_node_with_another_disk_is_refused_also_after_a_restart() {
+    fn a_known_id_with_another_disk_or_name_is_refused_also_after_a_restart() {
         let dir = tempfile::tempdir().unwrap();
-        let (identity, _) = open(&World::system(), dir.path(), 1, &members()).unwrap();
-        let store = IdentityStore::new(&World::system(), dir.path(), identity, Vec::new());
-        store.update(&members().members, &[(2, 77)].into(), &BTreeSet::new());
-        for _ in 0..2 {
-            let (identity, _) = open(&World::system(), dir.path(), 1, &members()).unwrap();
-            let store = IdentityStore::new(&World::system(), dir.path(), identity, Vec::new());
-            assert_eq!(store.admission(2, 77, Purpose::Election), Admission::Member);
-            assert_eq!(store.admission(2, 78, Purpose::Election), Admission::Refused(empty_disk(2)));
+        for store in [founded(dir.path()), reopen(dir.path())] {
+            assert_eq!(admission(&store, 2, "b", 77, Purpose::Election), Admission::Member);
+            for (id, name, disk) in [(2, "b", 78), (2, "c", 77), (NO_ID, "b", 77)] {
+                assert!(matches!(admission(&store, id, name, disk, Purpose::Election), Admission::Refused(_)));
+            }
         }
     }
 
     #[test]
     fn of_two_copies_that_start_together_only_one_is_admitted() {
         let dir = tempfile::tempdir().unwrap();
-        let (identity, _) = open(&World::system(), dir.path(), 1, &members()).unwrap();
-        let store = IdentityStore::new(&World::system(), dir.path(), identity, Vec::new());
+        let store = founded(dir.path());
         assert!(store.note_start(2, None, 10));
         // Both were asked for start 10, over two connections each.
         assert_eq!([11, 12, 11, 12].map(|start| store.note_start(2, Some(10), start)), [true, false, true, false]);
@@ -432,16 +453,15 @@ mod tests {
     #[test]
     fn a_write_that_hangs_holds_up_no_handshake() {
         let dir = tempfile::tempdir().unwrap();
-        let (identity, _) = open(&World::system(), dir.path(), 1, &members()).unwrap();
-        let store = Arc::new(IdentityStore::new(&World::system(), dir.path(), identity, Vec::new()));
+        let store = Arc::new(founded(dir.path()));
         // As a write that hangs holds it.
         let writing = store.writing.try_lock().unwrap();
-        let hanging = store.clone();
-        let writer = std::thread::spawn(move || hanging.update(&members().members, &[(2, 77)].into(), &[].into()));
-        while !store.current().disks.contains_key(&2) {
+        let (hanging, members) = (store.clone(), with(&store, 3, member("c", 88)));
+        let writer = std::thread::spawn(move || hanging.update(members, &[].into()));
+        while !store.current().members.contains_key(&3) {
             std::thread::yield_now();
         }
-        assert_eq!(store.admission(2, 77, Purpose::Election), Admission::Member);
+        assert_eq!(admission(&store, 3, "c", 88, Purpose::Election), Admission::Member);
         assert!(store.note_start(2, None, 10));
         assert!(!writer.is_finished());
         drop(writing);
@@ -451,58 +471,52 @@ mod tests {
     #[test]
     fn an_unknown_node_does_not_block_an_id() {
         let dir = tempfile::tempdir().unwrap();
-        let (identity, _) = open(&World::system(), dir.path(), 1, &members()).unwrap();
-        let store = IdentityStore::new(&World::system(), dir.path(), identity, Vec::new());
+        let store = founded(dir.path());
         // This node may have been away while node 4 was added.
-        assert_eq!(store.admission(4, 66, Purpose::Election), Admission::Guest);
-        assert_eq!(store.admission(4, 66, Purpose::Forward), Admission::Later);
-        let mut grown = members().members;
-        grown.insert(4, "d:1".to_owned());
-        store.update(&grown, &[(4, 77)].into(), &BTreeSet::new());
-        assert_eq!(store.admission(4, 77, Purpose::Forward), Admission::Member);
+        assert_eq!(admission(&store, 4, "d", 66, Purpose::Election), Admission::Guest);
+        assert_eq!(admission(&store, 4, "d", 66, Purpose::Forward), Admission::Later);
+        store.update(with(&store, 4, member("d", 77)), &BTreeSet::new());
+        assert_eq!(admission(&store, 4, "d", 77, Purpose::Forward), Admission::Member);
     }
 
     #[test]
-    fn a_removal_is_kept_and_a_removed_node_does_not_start_again() {
+    fn a_removal_and_an_upgrade_are_kept_while_the_log_is_applied_again() {
         let dir = tempfile::tempdir().unwrap();
-        let initial = InitialCluster { cluster: Some("blue".to_owned()), ..members() };
-        let (identity, _) = open(&World::system(), dir.path(), 1, &initial).unwrap();
-        let store = IdentityStore::new(&World::system(), dir.path(), identity, Vec::new());
-        let left = [(1, "a:1".to_owned()), (3, "c:1".to_owned())].into();
-        store.update(&left, &BTreeMap::new(), &[2].into());
-        // An older list of removed nodes does not bring node 2 back.
-        store.update(&left, &BTreeMap::new(), &BTreeSet::new());
-        let (identity, _) = open(&World::system(), dir.path(), 1, &initial).unwrap();
-        assert_eq!((&identity.members, &identity.removed), (&left, &[2].into()));
-        IdentityStore::new(&World::system(), dir.path(), identity, Vec::new()).set_removed();
-        let refused = open(&World::system(), dir.path(), 1, &initial).unwrap_err();
-        assert!(matches!(refused, IdentityError::Removed { node: 1, .. }), "{refused}");
+        let store = founded(dir.path());
+        let first = store.current().members;
+        store.update(first.clone(), &[3].into());
+        store.update(first.clone(), &BTreeSet::new());
+        assert_eq!(reopen(dir.path()).current().removed, [3].into());
+        store.update(with(&store, 2, ClusterMember { version: 2, ..member("b", 77) }), &BTreeSet::new());
+        store.update(first, &BTreeSet::new());
+        assert!(matches!(open_as(dir.path(), "a"), Err(IdentityError::AnotherVersion { version: 2, .. })));
+        store.set_removed();
+        assert!(matches!(open_as(dir.path(), "a"), Err(IdentityError::Removed { node: 1, .. })));
     }
 
     #[test]
-    fn a_directory_is_refused_to_another_node_and_to_another_release_and_is_left_as_it_was() {
+    fn a_node_in_no_cluster_keeps_its_disk_unless_it_changes_its_name() {
         let dir = tempfile::tempdir().unwrap();
-        let (made, there) = open(&World::system(), dir.path(), 1, &members()).unwrap();
-        assert!(!there);
-        let (found, there) = open(&World::system(), dir.path(), 1, &members()).unwrap();
-        assert!(there);
-        assert_eq!(made, found, "the stored identity wins");
+        let [first, again, renamed] = ["a", "a", "b"].map(|name| open_as(dir.path(), name).unwrap().disk);
+        assert!(first == again && renamed != first);
+    }
+
+    #[test]
+    fn a_directory_is_refused_to_another_node_cluster_and_release_and_is_left_as_it_was() {
+        let dir = tempfile::tempdir().unwrap();
+        founded(dir.path());
         let path = dir.path().join(FILE);
         let before = fs::read(&path).unwrap();
-        assert!(matches!(
-            open(&World::system(), dir.path(), 2, &members()),
-            Err(IdentityError::AnotherNode { theirs: 1, .. })
-        ));
+        assert!(matches!(open_as(dir.path(), "b"), Err(IdentityError::AnotherNode { .. })));
+        let red = open(&World::system(), dir.path(), "a", Some("red"), Versions::default());
+        assert!(matches!(red, Err(IdentityError::AnotherCluster { .. })));
         assert_eq!(fs::read(&path).unwrap(), before);
         fs::write(&path, br#"{"format": 9, "whatever": 1}"#).unwrap();
-        assert!(matches!(
-            open(&World::system(), dir.path(), 1, &members()),
-            Err(IdentityError::AnotherFormat { theirs: 9, .. })
-        ));
+        assert!(matches!(open_as(dir.path(), "a"), Err(IdentityError::AnotherFormat { theirs: 9, .. })));
         fs::write(&path, b"{").unwrap();
-        assert!(matches!(open(&World::system(), dir.path(), 1, &members()), Err(IdentityError::Damaged { .. })));
+        assert!(matches!(open_as(dir.path(), "a"), Err(IdentityError::Damaged { .. })));
         fs::remove_file(&path).unwrap();
         fs::create_dir(dir.path().join("raft")).unwrap();
-        assert!(matches!(open(&World::system(), dir.path(), 1, &members()), Err(IdentityError::Missing { .. })));
+        assert!(matches!(open_as(dir.path(), "a"), Err(IdentityError::Missing { .. })));
     }
 }

@@ -7,7 +7,8 @@
 //! - [`node`]: the start and the stop
 //! - [`identity`]: the data directory's node and cluster
 //! - [`starts`]: the ids by which peers tell the directory from an older copy
-//! - [`founding`]: how a node with an empty disk gets its cluster
+//! - [`seeds`]: how a node with an empty disk gets its cluster
+//! - [`newcomers`]: how members answer such a node, add it, and let it replace its former self
 //! - [`restore`]: a new cluster from a backup
 //! - [`cluster`]: the node's view of its cluster, and how it follows changes
 //! - [`monitor`]: the log lines about what happens
@@ -18,12 +19,13 @@ mod cluster;
 pub mod config;
 pub mod flags;
 pub mod flaws;
-mod founding;
 pub mod identity;
 pub mod memory;
 mod monitor;
+mod newcomers;
 #[expect(clippy::module_inception, reason = "the file is named after its type")]
 pub mod node;
 pub mod restore;
 pub mod security;
+pub mod seeds;
 mod starts;

@@ -328,6 +328,9 @@ mod tests {
     fn well() -> ClusterStatus {
         let node = |id, state| NodeStatus {
             id,
+            name: format!("node-{id}"),
+            release: None,
+            version: None,
             peer: format!("host-{id}:7501"),
             http: None,
             role: Role::Voter,
@@ -340,7 +343,8 @@ mod tests {
         ClusterStatus {
             cluster: String::new(),
             node: 1,
-            version: String::new(),
+            release: String::new(),
+            cluster_version: 1,
             leader: Some(2),
             quorum: true,
             term: 1,

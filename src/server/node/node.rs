@@ -1,7 +1,7 @@
 //! The start of a node from its configuration, and its stop.
 
 use std::collections::BTreeMap;
-use std::future::pending;
+use std::future::{pending, ready};
 use std::io;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -15,26 +15,29 @@ use tokio::sync::{oneshot, watch};
 use tokio::task::{AbortHandle, JoinHandle};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::cluster::{Follower, NodeView, follow_budgets, redial_refused, refused_by_majority};
+use super::cluster::{Follower, NodeView, follow_budgets, redial_refused};
 use super::config::{Config, Flaw, leads_to};
-use super::identity::{self, IdentityError, IdentityStore, InitialCluster, StoredIdentity};
+use super::flags::{default_name, host_name};
+use super::flaws;
+use super::identity::{self, ClusterRecord, IdentityError, IdentityStore, StoredIdentity};
 use super::monitor::Monitor;
+use super::newcomers::{self, Seed};
 use super::security::FileReloader;
+use super::seeds::{Newcomer, locate_members};
 use super::starts::StartsFile;
-use super::{flaws, founding};
 use crate::budget::{BUDGET_MIN, Budget};
 use crate::delivery::MessageRouter;
 use crate::gossip::{self, GossipConfig, GossipNode};
 use crate::http::{self, ApiSlot, HttpState};
 use crate::metrics::{self, Meter};
 use crate::net::fault::FaultTable;
-use crate::net::links::{Links, NodeIdentity, NodeInfo};
+use crate::net::identity::RELEASE;
+use crate::net::links::{Links, NO_ID, NodeIdentity, NodeInfo};
 use crate::raft::log::durable::update_reserve;
 use crate::raft::log::store::LogLimits;
 use crate::raft::node::RaftInsight;
-use crate::raft::types::Roster;
 use crate::raft::{self, RaftConfig, RaftNode, RaftStartError};
-use crate::service::{Backends, Service, WaitingService};
+use crate::service::{Backends, RefusedCallers, Service, WaitingService};
 use crate::world::World;
 
 /// The time that a stopping node gives to the requests under way.
@@ -58,14 +61,10 @@ pub struct RunningNode {
     stop_http: oneshot::Sender<()>,
     serving: JoinHandle<io::Result<()>>,
     tasks: Vec<AbortHandle>,
-    identity: Arc<IdentityStore>,
+    refused_callers: RefusedCallers,
     /// Keeps other processes away from the data directory.
     _starts: StartsFile,
     is_joining: bool,
-    /// This node joins without a vote.
-    is_learner: bool,
-    /// The address at which other nodes reach this one.
-    advertised: String,
     removed: watch::Receiver<Option<String>>,
 }
 
@@ -108,11 +107,16 @@ impl RunningNode {
         let mut reloader = FileReloader::new(&meter);
         meter.started_at.set(metrics::now());
         let (terms, credentials) = config.security.open_http(&mut reloader, &meter).map_err(NodeError::Security)?;
+        let (disk, data) = (world.disk.clone(), config.data.clone());
+        let stored_name = world.spawn_blocking(move || identity::stored_name(&*disk, &data));
+        let name = config.name.clone().or(stored_name.await.map_err(stopped_early)?);
+        let name = name.unwrap_or_else(|| default_name(&host_name(), config.peer.port()));
         let peer_security =
-            config.security.open_peers(config.id, &mut reloader, &meter).map_err(NodeError::Security)?;
-        let (on, data, id, initial) = (world.clone(), config.data.clone(), config.id, InitialCluster::of(&config));
-        let opening = world.spawn_blocking(move || identity::open(&on, &data, id, &initial));
-        let (identity, was_used) = opening.await.map_err(stopped_early)??;
+            config.security.open_peers(name.clone(), &mut reloader, &meter).map_err(NodeError::Security)?;
+        let config = Arc::new(config);
+        let (on, of) = (world.clone(), config.clone());
+        let opening = move || identity::open(&on, &of.data, &name, of.cluster_id.as_deref(), of.versions);
+        let identity = world.spawn_blocking(opening).await.map_err(stopped_early)??;
         let transport = world.network.clone();
         let listener =
             transport.listen(config.http).await.map_err(|e| listen_error("clients", "--http", config.http, e))?;
@@ -121,83 +125,77 @@ impl RunningNode {
 
         // From now on, responses say what this node is waiting for.
         let (waiting, waiting_seen) = watch::channel("this node is starting".to_owned());
-        let entry = ApiSlot::new(config.id, waiting_seen, WaitingService::new(meter.clone(), credentials.clone()));
+        let entry = ApiSlot::new(identity.node, waiting_seen, WaitingService::new(meter.clone(), credentials.clone()));
         let (stop_http, stopped) = oneshot::channel::<()>();
         let serving = tokio::spawn(http::serve_with(terms, listener, entry.clone(), async {
             let _ = stopped.await;
         }));
 
-        let advertised = advertised(&config, &identity, bound.at);
-        let scheme = config.security.http_scheme();
-        let url = config.advertise_http.clone().or_else(|| default_url(scheme, http, &advertised)).unwrap_or_default();
         let run = world.random();
         let (starts_file, starts) =
             waiting_for_disk(add_start(&world, config.data.clone(), run), &config.data, &waiting).await?;
-        let budget = Budget::new(config.memory);
-        let memory = Some(budget.bytes() as u64);
-        let info = NodeInfo { disk: identity.disk, start: Some(run), http: url, peer: advertised.clone(), memory };
-        let me = NodeIdentity {
-            cluster: identity.cluster.clone(),
-            node: config.id,
-            run,
-            policy: config.conflicts.as_str().to_owned(),
+        let (budget, faults, at) = (Budget::new(config.memory), FaultTable::new(run), bound.at);
+        let open_links = |identity: &StoredIdentity| {
+            let (cluster, policy) = (identity.cluster.clone(), config.conflicts.as_str().to_owned());
+            let me = NodeIdentity { cluster, node: identity.node, run, policy };
+            let links = Links::new(transport.clone(), bound.clone(), me, faults.clone(), peer_security.clone());
+            let memory = Some(budget.bytes() as u64);
+            links.set_own_info(NodeInfo { start: Some(run), memory, ..own_info(&config, identity, http, at) });
+            links.require_version(identity.version);
+            links
         };
-        let faults = FaultTable::new(me.run);
         let store = Arc::new(IdentityStore::new(&world, &config.data, identity, starts));
-        if me.cluster.is_empty() {
-            let (me, bound, security) = (me.clone(), bound.clone(), peer_security.clone());
-            let links = Links::new(transport.clone(), bound, me, faults.clone(), security);
-            links.set_own_info(info.clone());
-            let (record, is_founder) = founding::found(&world, &links, &store, config.found_after, &waiting).await;
-            links.close();
-            let store = store.clone();
-            world.spawn_blocking(move || store.set_cluster(record, is_founder)).await.map_err(stopped_early)??;
+        let identity = store.current();
+        if identity.node == NO_ID {
+            // No handshake begins before the links know this node's name.
+            let accepting = bound.streams.clone().lock_owned().await;
+            let (links, address) = (open_links(&identity), advertised(&config, &identity, at));
+            drop(accepting);
+            let me = Newcomer { links, config: config.clone(), name: identity.name, disk: identity.disk, address };
+            let (record, store) = (find_cluster(me, &world, &waiting).await, store.clone());
+            world.spawn_blocking(move || store.set_cluster(record)).await.map_err(stopped_early)??;
         }
         let identity = store.current();
-        let me = NodeIdentity { cluster: identity.cluster.clone(), ..me };
+        let id = identity.node;
         // Peers may be dialling already. None is accepted before the links know whom to refuse.
         let accepting = bound.streams.clone().lock_owned().await;
-        let links = Links::new(transport, bound, me, faults, peer_security);
-        links.set_own_info(info);
+        let links = open_links(&identity);
         let mut notices = Vec::new();
         if config.memory < BUDGET_MIN {
             let (has, needs) = (config.memory >> 20, BUDGET_MIN >> 20);
             notices.push(format!("this node may be killed: its cgroup has {has} MiB; give it {needs} MiB or more"));
         }
-        if was_used && !config.members.is_empty() && !config.members.keys().eq(identity.members.keys()) {
-            let ids = identity.members.keys().map(NodeId::to_string).collect::<Vec<_>>().join(", ");
-            notices.push(format!("the cluster's nodes are {ids}; --cluster only says where they are reached"));
-        }
-        let mut members = identity.members;
-        for (id, address) in &config.members {
-            if let Some(known) = members.get_mut(id) {
-                known.clone_from(address);
-            }
-        }
-        members.insert(config.id, advertised.clone());
-        links.set_addresses(members.iter().filter(|(id, _)| **id != config.id).map(|(id, at)| (*id, at.clone())));
+        let (mut members, advertised) = (identity.addresses(), advertised(&config, &identity, at));
+        let other_seeds = config.seeds.iter().filter(|seed| **seed != advertised).cloned().collect();
+        members.insert(id, advertised);
+        links.set_addresses(members.clone().into_iter().filter(|(peer, _)| *peer != id));
         let (is_joining, removed_nodes) = (identity.joining, identity.removed);
         links.refuse_removed(removed_nodes.iter().copied());
         links.set_admission_rule(store.clone());
         drop(accepting);
         let storing = tokio::spawn(store.clone().write_in_background()).abort_handle();
         let redialling = tokio::spawn(redial_refused(links.clone(), store.clone())).abort_handle();
-        let answering = tokio::spawn(founding::answer_all(links.clone(), store.clone())).abort_handle();
+        let locating = tokio::spawn(locate_members(links.clone(), store.clone(), other_seeds)).abort_handle();
         let budgeting = tokio::spawn(follow_budgets(links.clone(), store.clone(), budget.clone())).abort_handle();
 
-        let raft = raft_config(&config, &world, &members, &budget);
-        let raft = RaftConfig { founds: identity.founder, disks: identity.disks, ..raft };
-        let gossip = gossip_config(&config, &world, &members);
+        let raft = raft_config(&config, id, &world, &budget);
+        let raft = RaftConfig { founds: id == 1, cluster_members: identity.members, ..raft };
+        let gossip = gossip_config(&config, id, &world, &members);
         let gossip = GossipConfig { removed: removed_nodes, is_joining, budget: budget.clone(), ..gossip };
         let raft = async { raft::start(raft, links.clone()).await.map_err(NodeError::from) };
         let gossip = async { gossip::start(gossip, links.clone()).await.map_err(NodeError::from) };
         let (raft, gossip) = waiting_for_disk(async { tokio::try_join!(raft, gossip) }, &config.data, &waiting).await?;
         let (raft, gossip) = (Arc::new(raft), Arc::new(gossip));
 
+        let seed = Seed { links: links.clone(), identity: store.clone(), raft: Arc::downgrade(&raft) };
+        let answer = move |name, version, question| seed.clone().answer(name, version, question);
+        let answering = tokio::spawn(newcomers::answer_all(links.clone(), answer)).abort_handle();
         let (removed, removed_seen) = watch::channel(None);
         let weak_raft = Arc::downgrade(&raft);
         let follower = Follower {
-            id: config.id,
+            id,
+            speaks: config.versions,
+            world: world.clone(),
             links: links.clone(),
             identity: store.clone(),
             gossip: gossip.clone(),
@@ -210,7 +208,6 @@ impl RunningNode {
             raft: raft.clone(),
             gossip: gossip.clone(),
             identity: store.clone(),
-            is_learner: config.is_learner,
             faults_enabled: config.faults_enabled,
             budget: budget.clone(),
         });
@@ -230,9 +227,11 @@ impl RunningNode {
         if let Some(credentials) = credentials {
             service = service.with_credentials(credentials);
         }
+        let refused_callers = service.refused_callers().clone();
+        let summarising = tokio::spawn(refused_callers.clone().summarise()).abort_handle();
         let api = http::router(HttpState {
             service,
-            node: config.id,
+            node: id,
             default_mode: config.mode,
             allow_origins: config.allowed_origins.clone(),
             allow_hosts: config.allowed_hosts.clone(),
@@ -246,11 +245,11 @@ impl RunningNode {
         waiting.send_replace(String::new());
         let reloading = reloader.start().map(|task| task.abort_handle());
         Ok(Self {
-            id: config.id,
+            id,
             mode: config.mode,
             http,
             peer: links.local_addr(),
-            scheme,
+            scheme: config.security.http_scheme(),
             notices,
             raft,
             gossip,
@@ -258,15 +257,13 @@ impl RunningNode {
             waiting,
             stop_http,
             serving,
-            tasks: [following, answering, monitoring, storing, redialling, budgeting]
+            tasks: [following, answering, monitoring, storing, redialling, locating, budgeting, summarising]
                 .into_iter()
                 .chain(reloading)
                 .collect(),
-            identity: store,
+            refused_callers,
             _starts: starts_file,
             is_joining,
-            is_learner: config.is_learner,
-            advertised,
             removed: removed_seen,
         })
     }
@@ -280,39 +277,13 @@ impl RunningNode {
         self.raft.insight()
     }
 
-    /// Returns the address at which other nodes reach this one.
-    pub fn peer_addr(&self) -> &str {
-        &self.advertised
-    }
-
-    /// Returns whether this node joins a cluster, and is not a member yet.
-    pub fn is_joining(&self) -> bool {
-        self.is_joining
-    }
-
-    /// Waits until this node's own log says that it has joined its cluster, and stores that. Fails
-    /// with one line if the cluster knows this node with another disk.
-    pub async fn become_member(&self) -> Result<(), String> {
+    /// Waits until this node has the role that it joins for. Returns a line for the operator, or
+    /// never if the node had its role at its start.
+    pub async fn joined(&self) -> String {
         let mut rosters = self.raft.roster();
-        let mut refusals = self.links.refusals();
-        let refused = async {
-            loop {
-                refusals.mark_unchanged();
-                if let Some(why) = refused_by_majority(&self.links, self.identity.current().members.into_keys()) {
-                    return why;
-                }
-                if refusals.changed().await.is_err() {
-                    return pending().await;
-                }
-            }
-        };
-        let has_joined = |roster: &Arc<Roster>| roster.has_joined(self.id, self.is_learner);
-        tokio::select! {
-            Ok(_) = rosters.wait_for(has_joined) => {}
-            why = refused => return Err(why),
-        }
-        self.identity.on_disk(IdentityStore::set_member).await;
-        Ok(())
+        let roster = rosters.wait_for(|roster| self.is_joining && roster.has_joined(self.id)).await;
+        let Ok(votes) = roster.map(|roster| roster.voters().contains(&self.id)) else { return pending().await };
+        format!("node {} has joined the cluster as a {}", self.id, if votes { "voter" } else { "learner" })
     }
 
     /// Returns the lines for the operator after the start.
@@ -356,6 +327,7 @@ impl RunningNode {
             serving.abort();
             let _ = serving.await;
         }
+        self.refused_callers.log();
         self.gossip.stop().await;
         // A request that does not end may still hold Raft. The data is safe on disk all the same.
         if let Some(raft) = Arc::into_inner(self.raft) {
@@ -365,23 +337,45 @@ impl RunningNode {
     }
 }
 
-/// Returns the address that other nodes are given for this one. A listed address counts only if it
-/// can lead to where this node listens.
-fn advertised(config: &Config, identity: &StoredIdentity, at: SocketAddr) -> String {
-    let listed = config.members.get(&config.id).or(identity.members.get(&config.id));
-    let address = config.advertise_peer.as_ref().or(listed.filter(|listed| leads_to(listed, at)));
-    address.cloned().unwrap_or_else(|| at.to_string())
+/// Waits until a node with an empty disk has a cluster, and closes its links.
+async fn find_cluster(me: Newcomer, world: &World, waiting: &watch::Sender<String>) -> ClusterRecord {
+    let answering = me.clone();
+    let record = tokio::select! {
+        biased;
+        () = newcomers::answer_all(me.links.clone(), move |_, _, _| ready(answering.answer())) => pending().await,
+        record = me.find_cluster(world, waiting) => record,
+    };
+    me.links.close();
+    record
 }
 
-/// Returns the URL of a node without `--advertise-http`. A node that listens on all addresses is
-/// reached at the host that its peers dial, if that is known.
-fn default_url(scheme: &str, http: SocketAddr, advertised_peer: &str) -> Option<String> {
-    if !http.ip().is_unspecified() {
-        return Some(format!("{scheme}://{http}"));
+/// Returns what a node says about itself, as far as its flags and its directory have it.
+fn own_info(config: &Config, identity: &StoredIdentity, http: SocketAddr, at: SocketAddr) -> NodeInfo {
+    let peer = advertised(config, identity, at);
+    // A node that listens on all addresses is reached at the host that its peers dial.
+    let address = match peer.rsplit_once(':').filter(|_| http.ip().is_unspecified()) {
+        Some((host, _)) => format!("{host}:{}", http.port()),
+        None => http.to_string(),
+    };
+    NodeInfo {
+        name: identity.name.clone(),
+        release: RELEASE.to_owned(),
+        versions: config.versions,
+        disk: identity.disk,
+        http: config.advertise_http.clone().unwrap_or_else(|| format!("{}://{address}", config.security.http_scheme())),
+        peer,
+        ..NodeInfo::default()
     }
-    let is_known = !advertised_peer.parse::<SocketAddr>().is_ok_and(|peer| peer.ip().is_unspecified());
-    let (host, _) = advertised_peer.rsplit_once(':').filter(|_| is_known)?;
-    Some(format!("{scheme}://{host}:{}", http.port()))
+}
+
+/// Returns the address that other nodes are given for this one. The address on record counts only
+/// if it can lead to where this node listens.
+fn advertised(config: &Config, identity: &StoredIdentity, at: SocketAddr) -> String {
+    let known = identity.members.get(&identity.node).map(|me| &me.addr).filter(|known| leads_to(known, at));
+    let address = config.advertise_peer.as_ref().or(known).cloned();
+    address.unwrap_or_else(|| {
+        if at.ip().is_unspecified() { format!("{}:{}", host_name(), at.port()) } else { at.to_string() }
+    })
 }
 
 /// Does a part of the start that needs only the disk. If that takes long, the log and `/readyz` say
@@ -422,8 +416,8 @@ fn stopped_early(why: io::Error) -> RaftStartError {
     RaftStartError::Raft(why.to_string())
 }
 
-fn raft_config(config: &Config, world: &World, members: &BTreeMap<NodeId, String>, budget: &Budget) -> RaftConfig {
-    let mut raft = RaftConfig::new(config.id, members.clone(), config.data.clone());
+fn raft_config(config: &Config, id: NodeId, world: &World, budget: &Budget) -> RaftConfig {
+    let mut raft = RaftConfig::new(id, BTreeMap::new(), config.data.clone());
     raft.timing.election_min = config.election_timeout;
     raft.timing.election_max = 2 * config.election_timeout;
     raft.timing.heartbeat = config.election_timeout / 4;
@@ -444,8 +438,8 @@ fn raft_config(config: &Config, world: &World, members: &BTreeMap<NodeId, String
     raft
 }
 
-fn gossip_config(config: &Config, world: &World, members: &BTreeMap<NodeId, String>) -> GossipConfig {
-    let mut gossip = GossipConfig::new(config.id, members.clone(), config.data.clone());
+fn gossip_config(config: &Config, id: NodeId, world: &World, members: &BTreeMap<NodeId, String>) -> GossipConfig {
+    let mut gossip = GossipConfig::new(id, members.clone(), config.data.clone());
     // The API is served only once `cp` has started too, which a slow disk can delay.
     gossip.is_open_to_clients = false;
     gossip.watch_history = config.watch_history;
@@ -473,18 +467,4 @@ fn listen_error(what: &'static str, flag: &str, at: SocketAddr, source: io::Erro
         _ => format!("choose another {flag}"),
     };
     NodeError::Listen { what, at, source, advice }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_listener_on_all_addresses_is_advertised_under_the_host_that_peers_know() {
-        let url = |http: &str, peer| default_url("http", http.parse().unwrap(), peer);
-        assert_eq!(url("0.0.0.0:7401", "node-1:7501").unwrap(), "http://node-1:7401");
-        assert_eq!(url("[::]:7401", "[fd00::1]:7501").unwrap(), "http://[fd00::1]:7401");
-        assert_eq!(url("10.0.0.1:7401", "node-1:7501").unwrap(), "http://10.0.0.1:7401");
-        assert_eq!(url("0.0.0.0:7401", "0.0.0.0:7501"), None);
-    }
 }

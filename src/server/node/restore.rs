@@ -13,12 +13,14 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use std::{fs, io};
 
 use futures_util::future::BoxFuture;
-use quorate_api::NodeId;
 
-use super::identity::{self, IdentityError, InitialCluster, StoredIdentity};
+use super::flags::{default_name, host_name};
+use super::identity::{self, IdentityError, StoredIdentity};
+use crate::net::identity::Versions;
 use crate::raft::RaftStartError;
 use crate::raft::backup::{self, BackupError, Survivor};
 use crate::raft::log::durable::DataOwner;
+use crate::raft::types::ClusterMember;
 use crate::world::system_disk::SystemDisk;
 
 /// The greatest revision that a restore continues from. Doubles are exact up to 2^53, and that
@@ -74,23 +76,23 @@ pub enum RestoreError {
 }
 
 /// Makes `dir` the data directory of the first node of a new cluster. Other nodes reach the node at
-/// `peer`. Its revisions continue from the clock, or from `revision_above` if that is greater
-/// (protocol C11).
+/// `peer`, and it gets a name as in `quorate serve`. Its revisions continue from the clock, or
+/// from `revision_above` if that is greater (protocol C11).
 pub fn restore<'a>(
     source: Source<'a>,
     dir: &'a Path,
-    node: NodeId,
+    name: Option<String>,
     peer: &'a str,
     revision_above: Option<u64>,
 ) -> BoxFuture<'a, Result<Restored, RestoreError>> {
     // Boxed, so that it is compiled in this crate alone.
-    Box::pin(make_directory(source, dir, node, peer, revision_above))
+    Box::pin(make_directory(source, dir, name, peer, revision_above))
 }
 
 async fn make_directory(
     source: Source<'_>,
     dir: &Path,
-    node: NodeId,
+    name: Option<String>,
     peer: &str,
     revision_above: Option<u64>,
 ) -> Result<Restored, RestoreError> {
@@ -119,11 +121,12 @@ async fn make_directory(
     table.skip_to(revision);
     let longest_ttl = table.leases().map(|lease| Duration::from_millis(lease.ttl_ms)).max();
     let cluster = format!("{:016x}", rand::random::<u64>());
-    let owner = DataOwner { cluster: cluster.clone(), node };
-    backup::restore(dir, &owner, peer, table, term + 1).await?;
+    let port = peer.rsplit(':').next().and_then(|port| port.parse().ok()).unwrap_or_default();
+    let name = name.unwrap_or_else(|| default_name(&host_name(), port));
+    let member = ClusterMember { name, disk: rand::random(), stays_learner: false, ..ClusterMember::new(peer) };
+    backup::restore(dir, &DataOwner { cluster: cluster.clone(), node: 1 }, &member, table, term + 1).await?;
     // The identity comes last: a directory without one, from an unfinished restore, is refused.
-    let members = [(node, peer.to_owned())].into();
-    identity::create(dir, node, &InitialCluster { cluster: Some(cluster.clone()), members })?;
+    identity::create(dir, cluster.clone(), member)?;
     Ok(Restored { cluster, from, revision, longest_ttl })
 }
 
@@ -152,12 +155,16 @@ fn first_revision(
 async fn read_survivor(data: &Path, new: &Path) -> Result<(String, Survivor), RestoreError> {
     let dir = || data.display().to_string();
     let unreadable = |why: String| RestoreError::SurvivorUnreadable { dir: dir(), why };
-    let StoredIdentity { cluster, node, .. } = identity::read(data).map_err(|error| match error {
+    let StoredIdentity { cluster, node, version, .. } = identity::read(data).map_err(|error| match error {
         IdentityError::Damaged { why, .. } => unreadable(format!("its identity.json is damaged: {why}")),
         IdentityError::Missing { .. } => unreadable("it has no identity.json".to_owned()),
         IdentityError::Unusable { source, .. } => unreadable(source.to_string()),
         other => other.into(),
     })?;
+    if cluster.is_empty() {
+        return Err(unreadable("its node has never been in a cluster".to_owned()));
+    }
+    identity::check_version(data, version, Versions::default())?;
     let owner = DataOwner { cluster: cluster.clone(), node };
     let (copy, is_new) = (new.join(SURVIVOR_COPY), !new.exists());
     let unusable = |source| RestoreError::Unusable { dir: new.display().to_string(), source };

@@ -18,7 +18,6 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use clap::Args;
-use quorate_api::NodeId;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::{MissedTickBehavior, interval};
@@ -52,7 +51,7 @@ pub struct SecurityArgs {
     #[arg(long, env = "QUORATE_CREDENTIALS", value_name = "FILE")]
     pub credentials: Option<PathBuf>,
     /// This node's certificate for other nodes, with its chain (PEM); its DNS name must be
-    /// node-ID.quorate
+    /// NAME.quorate, with its --name
     #[arg(long, env = "QUORATE_PEER_CERT", value_name = "FILE")]
     pub peer_cert: Option<PathBuf>,
     /// The private key of --peer-cert (PEM)
@@ -157,10 +156,14 @@ impl Security {
         );
         warn(self.credentials.is_none(), http, "anyone who reaches it can change everything: pass --credentials");
         let advice = "pass --peer-cert, --peer-key, --peer-ca and --cluster-key-file";
-        warn(self.peers.is_none(), peer, &format!("anyone who reaches it can pose as a node: {advice}"));
+        warn(
+            self.peers.is_none(),
+            peer,
+            &format!("anyone who reaches it can join the cluster or pose as a node: {advice}"),
+        );
         if self.peers.is_none() && self.credentials.is_some() && peer.ip().is_loopback() {
             warnings.push(format!(
-                "every user of this machine can pose as a node at {peer}, and so do what --credentials forbids: {advice}"
+                "every user of this machine can join the cluster or pose as a node at {peer}, and so do what --credentials forbids: {advice}"
             ));
         }
         if let (allowed, _) = self.connection_limits()
@@ -185,7 +188,7 @@ impl Security {
     /// Reads the files for connections between nodes.
     pub(super) fn open_peers(
         &self,
-        me: NodeId,
+        me: String,
         reloader: &mut FileReloader,
         meter: &Meter,
     ) -> Result<Option<PeerSecurity>, String> {
@@ -193,7 +196,7 @@ impl Security {
         let files = vec![cert.clone(), key.clone(), ca.clone()];
         let expiries = meter.certificates.clone();
         let tls = reloader.add("peer-cert", files, move || {
-            let read = PeerTls::read(&cert, &key, &ca, me)?;
+            let read = PeerTls::read(&cert, &key, &ca, &me)?;
             note_expiry(&expiries, [("peer-cert", Some(&cert)), ("peer-ca", Some(&ca))]);
             Ok::<_, TlsError>(read)
         });

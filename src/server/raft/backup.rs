@@ -285,7 +285,7 @@ pub async fn read_survivor(data: &Path, owner: &DataOwner) -> Result<Survivor, R
 pub async fn restore(
     data: &Path,
     owner: &DataOwner,
-    peer: &str,
+    member: &ClusterMember,
     table: Table,
     term: u64,
 ) -> Result<(), RaftStartError> {
@@ -293,7 +293,7 @@ pub async fn restore(
     let world = &offline_world();
     world.disk.create_directory(data).map_err(unusable)?;
     let at = LogId::new_term_index(term, 1);
-    write_snapshot(data, owner.node, peer, table, at).map_err(unusable)?;
+    write_snapshot(data, owner.node, member, table, at).map_err(unusable)?;
 
     // An empty log that begins after the snapshot, as if the entries before had been purged.
     let (mut log, closed) =
@@ -305,9 +305,9 @@ pub async fn restore(
     owner.claim(&*world.disk, data).map_err(unusable)
 }
 
-fn write_snapshot(data: &Path, node: NodeId, peer: &str, table: Table, at: LogId) -> io::Result<()> {
+fn write_snapshot(data: &Path, node: NodeId, member: &ClusterMember, table: Table, at: LogId) -> io::Result<()> {
     let open = |required| SnapshotStore::open(&offline_world(), &data.join("snap"), required, Box::new(Fdatasync));
-    let nodes = BTreeMap::from([(node, ClusterMember::new(peer))]);
+    let nodes = BTreeMap::from([(node, member.clone())]);
     let membership = RaftMembership::new(vec![[node].into()], nodes).map_err(io::Error::other)?;
     let meta = SnapshotMeta { last_log_id: Some(at), last_membership: StoredMembership::new(Some(at), membership) };
     let content = SnapshotContent { table, ..SnapshotContent::default() };

@@ -190,15 +190,6 @@ impl Forwarder {
             Ok(Err(CommandFailure::Unknown(_))) | Err(_) => Err(RpcError::Lost),
         }
     }
-
-    /// Dials a node that is not a member yet. Returns why it cannot be reached.
-    pub async fn why_unreachable(&self, node: NodeId, addr: &str) -> Option<String> {
-        match timeout(DIAL_TIMEOUT, self.connections.links.dial(node, addr, Purpose::Probe)).await {
-            Ok(Ok(_)) => None,
-            Ok(Err(why)) => Some(why.to_string()),
-            Err(_) => Some("timed out".to_owned()),
-        }
-    }
 }
 
 impl Connections {

@@ -1,5 +1,5 @@
-//! Changes of the cluster while it runs: adding, promoting and removing nodes, and transferring the
-//! lead.
+//! Changes of the cluster while it runs: adding, promoting and removing nodes, transferring the
+//! lead, and raising the cluster version.
 //!
 //! The leader decides from a state that is as new as the request, and proposes on the condition
 //! that the membership has not changed since. So two changes never build on the same past, even
@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};
 use openraft::{ChangeMembers, Precondition};
@@ -20,7 +21,6 @@ use super::leadership::{DISK_TIMEOUT, KnownLeader};
 use super::registry::RaftRegistry;
 use super::types::{ClusterMember, LogId, Roster, TypeConfig};
 use crate::cluster::{ChangeRefusal, MembershipChange, MembershipOutcome};
-use crate::net::links::Links;
 use crate::registry::{CommandFailure, CommandOptions, QueryOptions};
 
 /// Most entries that a node may lack to be given a vote or the lead: a majority that needs the node
@@ -33,6 +33,10 @@ const POLL_PERIOD: Duration = Duration::from_millis(20);
 
 /// How often the leader compares the members in the log with what their connections say.
 const NOTE_PERIOD: Duration = Duration::from_secs(1);
+/// How often the leader looks whether a newcomer has caught up.
+const PROMOTE_PERIOD: Duration = Duration::from_millis(200);
+/// The time in which a member has to say which versions it speaks.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
 type Decision = Result<MembershipOutcome, ChangeRefusal>;
 type Changes = ChangeMembers<NodeId, ClusterMember>;
@@ -79,14 +83,13 @@ impl RaftRegistry {
                 continue;
             }
             let roster = self.view.roster().borrow().clone();
-            let planned = plan(&change, &roster, self);
-            // A node that was added with a wrong address or id would have to be removed, and its id
-            // could never be used again.
-            if let (Plan::Propose(..), MembershipChange::Add { node, peer }) = (&planned, &change)
-                && let Some(why) = self.forwarder.why_unreachable(*node, peer).await
-            {
-                return Ok(Err(ChangeRefusal::Unreachable { node: *node, peer: peer.clone(), why }));
-            }
+            let planned = match &change {
+                MembershipChange::Add { member } => plan_addition(member, &roster, self),
+                MembershipChange::Promote { node } => plan_promotion(*node, &roster, self),
+                MembershipChange::Remove { node } => plan_removal(*node, &roster, self),
+                MembershipChange::Lead { node } => plan_transfer(*node, &roster, self),
+                MembershipChange::Upgrade => plan_upgrade(&self.ask_versions(&roster).await, &roster),
+            };
             let (changes, then) = match planned {
                 // The last leader's unfinished change comes first.
                 _ if roster.is_joint() => (to_uniform(), None),
@@ -212,19 +215,47 @@ impl RaftRegistry {
         }
     }
 
-    /// Keeps the members' disks and addresses in the log up to date. Runs until the node stops.
-    pub async fn note_members(self: Arc<Self>, links: Links) {
+    /// Returns the highest version that each member speaks now, or none if it does not answer.
+    async fn ask_versions(&self, roster: &Roster) -> BTreeMap<NodeId, Option<u16>> {
+        let ask = async |(id, addr): (NodeId, String)| {
+            // By a new handshake: the member may have gone back to an older release.
+            let answers = id == self.node || self.links.probe(id, &addr, Instant::now() + PROBE_TIMEOUT).await;
+            (id, self.links.node_infos().get(&id).filter(|_| answers).map(|info| info.versions.max))
+        };
+        join_all(roster.members().into_iter().map(ask)).await.into_iter().collect()
+    }
+
+    /// Gives a vote to each newcomer that has caught up. Runs until the node stops.
+    pub async fn promote_newcomers(self: Arc<Self>) {
+        let mut rosters = self.view.roster();
+        let newcomers = |roster: &Roster| {
+            let is_waiting = |id: &NodeId| !roster.has_joined(*id) && !roster.voters().contains(id);
+            roster.members().into_keys().filter(is_waiting).collect::<Vec<_>>()
+        };
+        while rosters.wait_for(|roster| !newcomers(roster).is_empty()).await.is_ok() {
+            tokio::time::sleep(PROMOTE_PERIOD).await;
+            let waiting = newcomers(&rosters.borrow());
+            for node in waiting {
+                if self.leadership.leader() == KnownLeader::ThisNode && self.is_prepared(node) {
+                    let deadline = Instant::now() + self.timing.election_max * 4;
+                    let _ = self.make_change(MembershipChange::Promote { node }, deadline).await;
+                }
+            }
+        }
+    }
+
+    /// Keeps the members' addresses in the log up to date. Runs until the node stops.
+    pub async fn note_addresses(self: Arc<Self>) {
         loop {
             tokio::time::sleep(NOTE_PERIOD).await;
             if self.leadership.leader() != KnownLeader::ThisNode {
                 continue;
             }
             let roster = self.view.roster().borrow().clone();
-            let about = links.node_infos();
+            let about = self.links.node_infos();
             let changed = roster.membership.membership().nodes().filter_map(|(id, known)| {
-                let about = about.get(id).filter(|about| !about.peer.is_empty())?;
-                let member = ClusterMember { addr: about.peer.clone(), disk: known.disk.or(Some(about.disk)) };
-                (member != *known).then_some((*id, member))
+                let about = about.get(id).filter(|about| !about.peer.is_empty() && about.peer != known.addr)?;
+                Some((*id, ClusterMember { addr: about.peer.clone(), ..known.clone() }))
             });
             let changed = changed.collect::<BTreeMap<_, _>>();
             if !changed.is_empty()
@@ -239,9 +270,14 @@ impl RaftRegistry {
         }
     }
 
+    /// Returns how long this node has heard nothing from a member.
+    pub fn silence(&self, node: NodeId) -> Duration {
+        if node == self.node { Duration::ZERO } else { self.contacts.silence(node) }
+    }
+
     /// Returns whether a node was heard lately, and its disk does not hang.
     fn is_in_reach(&self, node: NodeId) -> bool {
-        let was_heard = node == self.node || self.contacts.silence(node) < self.timing.election_max * 2;
+        let was_heard = self.silence(node) < self.timing.election_max * 2;
         was_heard && self.disk_stall(node) < Some(DISK_TIMEOUT)
     }
 
@@ -295,86 +331,129 @@ fn to_uniform() -> Changes {
     ChangeMembers::AddVoterIds(BTreeSet::new())
 }
 
-/// Decides about a change. The roster is as new as the request.
-fn plan(change: &MembershipChange, roster: &Roster, leader: &RaftRegistry) -> Plan {
-    let refuse = |refusal| Plan::Answer(Err(refusal));
-    let member =
-        |node: NodeId, peer: &str, role| MembershipOutcome::Member { node, peer: peer.to_owned(), role, now: false };
-    let named = match change {
-        MembershipChange::Add { node, .. } | MembershipChange::Promote { node } | MembershipChange::Remove { node } => {
-            Some(*node)
+// The roster of these plans is as new as the request.
+
+fn refuse(refusal: ChangeRefusal) -> Plan {
+    Plan::Answer(Err(refusal))
+}
+
+/// Returns the refusal for a node that is no member.
+fn check_member(node: NodeId, roster: &Roster) -> Option<Plan> {
+    match roster.address(node) {
+        Some(_) => None,
+        None if roster.removed.contains(&node) => Some(refuse(ChangeRefusal::Removed { node })),
+        None => Some(refuse(ChangeRefusal::Unknown { node })),
+    }
+}
+
+fn plan_addition(new: &ClusterMember, roster: &Roster, leader: &RaftRegistry) -> Plan {
+    let ClusterMember { name, addr, .. } = new;
+    let unfit = |why| refuse(ChangeRefusal::Unfit { why });
+    let (members, version) = (roster.records(), roster.version());
+    if let Some((node, known)) = members.iter().find(|(_, known)| known.name == *name) {
+        let (node, peer) = (*node, known.addr.clone());
+        if known.disk != new.disk {
+            return unfit(format!("node {node} at {peer} has the name {name}: give each node its own --name"));
         }
-        MembershipChange::Lead { node } => *node,
+        return Plan::Answer(Ok(MembershipOutcome::Member {
+            node,
+            peer,
+            role: role(node, roster, leader),
+            now: false,
+        }));
+    }
+    if let Some(known) = members.values().find(|known| known.addr == *addr) {
+        let other = &known.name;
+        return unfit(format!(
+            "{addr} is the address of the member {other}: if that node is gone, remove it with \
+             `quorate cluster remove {other}`"
+        ));
+    }
+    if new.version < version {
+        return unfit(format!("the cluster has version {version}: start node {name} with a newer release"));
+    }
+    let node = roster.unused_id(name);
+    let added = MembershipOutcome::Member { node, peer: addr.clone(), role: Role::Learner, now: true };
+    Plan::Propose(ChangeMembers::AddNodes([(node, ClusterMember { version, ..new.clone() })].into()), added)
+}
+
+fn plan_promotion(node: NodeId, roster: &Roster, leader: &RaftRegistry) -> Plan {
+    if let Some(refusal) = check_member(node, roster) {
+        return refusal;
+    }
+    let (voters, peer) = (roster.voters(), roster.address(node).unwrap_or_default().to_owned());
+    if voters.contains(&node) {
+        return Plan::Answer(Ok(MembershipOutcome::Member {
+            node,
+            peer,
+            role: role(node, roster, leader),
+            now: false,
+        }));
+    }
+    if !leader.is_prepared(node) {
+        return refuse(ChangeRefusal::Behind { node, entries: leader.lag(node) });
+    }
+    if let Some(refusal) = quorum_risk(voters.into_iter().chain([node]), leader) {
+        return refuse(refusal);
+    }
+    let promoted = MembershipOutcome::Member { node, peer, role: Role::Voter, now: true };
+    Plan::Propose(ChangeMembers::AddVoterIds([node].into()), promoted)
+}
+
+fn plan_removal(node: NodeId, roster: &Roster, leader: &RaftRegistry) -> Plan {
+    if roster.removed.contains(&node) {
+        return Plan::Answer(Ok(MembershipOutcome::Removed { node, now: false }));
+    }
+    if let Some(refusal) = check_member(node, roster) {
+        return refusal;
+    }
+    let (voters, removed) = (roster.voters(), MembershipOutcome::Removed { node, now: true });
+    if !voters.contains(&node) {
+        return Plan::Propose(ChangeMembers::RemoveNodes([node].into()), removed);
+    }
+    // The next leader judges the risk. It may reach a voter that refuses this one (T9).
+    if node == leader.node
+        && let Some(successor) = leader.best_successor(roster)
+    {
+        return Plan::TransferLead(successor);
+    }
+    match quorum_risk(voters.into_iter().filter(|voter| *voter != node), leader) {
+        Some(refusal) => refuse(refusal),
+        None if node == leader.node => refuse(ChangeRefusal::CannotLead { node: None }),
+        None => Plan::Propose(ChangeMembers::RemoveVoters([node].into()), removed),
+    }
+}
+
+fn plan_transfer(to: Option<NodeId>, roster: &Roster, leader: &RaftRegistry) -> Plan {
+    if let Some(refusal) = to.and_then(|node| check_member(node, roster)) {
+        return refusal;
+    }
+    let successor = match to {
+        Some(node) if node == leader.node => return Plan::Answer(Ok(MembershipOutcome::Leads { node })),
+        Some(node) => to.filter(|_| roster.voters().contains(&node) && leader.is_prepared(node)),
+        None => leader.best_successor(roster),
     };
-    let address = match (named, change) {
-        (Some(node), MembershipChange::Remove { .. }) if roster.removed.contains(&node) => {
-            return Plan::Answer(Ok(MembershipOutcome::Removed { node, now: false }));
+    successor.map_or_else(|| refuse(ChangeRefusal::CannotLead { node: to }), Plan::TransferLead)
+}
+
+/// `speaks` has the highest version of each member that answers.
+fn plan_upgrade(speaks: &BTreeMap<NodeId, Option<u16>>, roster: &Roster) -> Plan {
+    let (members, present) = (roster.records(), roster.version());
+    if speaks.values().all(|version| *version <= Some(present)) {
+        return Plan::Answer(Ok(MembershipOutcome::Version { version: present, now: false }));
+    }
+    let versions = members.iter().map(|(id, member)| (speaks.get(id).copied().flatten(), &member.name));
+    match versions.min().expect("the leader is a member") {
+        (Some(version), _) if version > present => {
+            let raised = members.iter().map(|(id, member)| (*id, ClusterMember { version, ..member.clone() }));
+            Plan::Propose(ChangeMembers::SetNodes(raised.collect()), MembershipOutcome::Version { version, now: true })
         }
-        (Some(node), _) if roster.removed.contains(&node) => return refuse(ChangeRefusal::Removed { node }),
-        (Some(node), MembershipChange::Add { .. }) => roster.address(node),
-        (Some(node), _) => match roster.address(node) {
-            Some(address) => Some(address),
-            None => return refuse(ChangeRefusal::Unknown { node }),
-        },
-        (None, _) => None,
-    };
-    let voters = roster.voters();
-    match change {
-        MembershipChange::Add { node, peer } => match address {
-            Some(known) if known == peer => Plan::Answer(Ok(member(*node, peer, role(*node, roster, leader)))),
-            Some(known) => refuse(ChangeRefusal::Exists { node: *node, peer: known.to_owned() }),
-            None => match roster.members().into_iter().find(|(_, known)| known == peer) {
-                Some((other, peer)) => refuse(ChangeRefusal::Exists { node: other, peer }),
-                None => {
-                    let changed =
-                        MembershipOutcome::Member { node: *node, peer: peer.clone(), role: Role::Learner, now: true };
-                    Plan::Propose(ChangeMembers::AddNodes([(*node, ClusterMember::new(peer))].into()), changed)
-                }
-            },
-        },
-        MembershipChange::Promote { node } => {
-            let peer = address.unwrap_or_default();
-            if voters.contains(node) {
-                return Plan::Answer(Ok(member(*node, peer, role(*node, roster, leader))));
-            }
-            if !leader.is_prepared(*node) {
-                return refuse(ChangeRefusal::Behind { node: *node, entries: leader.lag(*node) });
-            }
-            if let Some(refusal) = quorum_risk(voters.iter().copied().chain([*node]), leader) {
-                return refuse(refusal);
-            }
-            let changed =
-                MembershipOutcome::Member { node: *node, peer: peer.to_owned(), role: Role::Voter, now: true };
-            Plan::Propose(ChangeMembers::AddVoterIds([*node].into()), changed)
-        }
-        MembershipChange::Remove { node } => {
-            let changed = MembershipOutcome::Removed { node: *node, now: true };
-            if !voters.contains(node) {
-                return Plan::Propose(ChangeMembers::RemoveNodes([*node].into()), changed);
-            }
-            // The next leader judges the risk. It may reach a voter that refuses this one (T9).
-            if *node == leader.node
-                && let Some(successor) = leader.best_successor(roster)
-            {
-                return Plan::TransferLead(successor);
-            }
-            match quorum_risk(voters.iter().copied().filter(|voter| voter != node), leader) {
-                Some(refusal) => refuse(refusal),
-                None if *node == leader.node => refuse(ChangeRefusal::CannotLead { node: None }),
-                None => Plan::Propose(ChangeMembers::RemoveVoters([*node].into()), changed),
-            }
-        }
-        MembershipChange::Lead { node: Some(node) } if *node == leader.node => {
-            Plan::Answer(Ok(MembershipOutcome::Leads { node: *node }))
-        }
-        MembershipChange::Lead { node: Some(node) } if voters.contains(node) && leader.is_prepared(*node) => {
-            Plan::TransferLead(*node)
-        }
-        MembershipChange::Lead { node: Some(node) } => refuse(ChangeRefusal::CannotLead { node: Some(*node) }),
-        MembershipChange::Lead { node: None } => match leader.best_successor(roster) {
-            Some(successor) => Plan::TransferLead(successor),
-            None => refuse(ChangeRefusal::CannotLead { node: None }),
-        },
+        (Some(_), name) => refuse(ChangeRefusal::Unfit {
+            why: format!("node {name} speaks nothing above version {present}: start it with the new release first"),
+        }),
+        (None, name) => refuse(ChangeRefusal::Unfit {
+            why: format!("node {name} does not answer: start it with the new release first, or remove it"),
+        }),
     }
 }
 

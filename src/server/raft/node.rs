@@ -41,6 +41,7 @@ use crate::budget::{Budget, MemoryUsed};
 use crate::cluster::Backup;
 use crate::feed::Feed;
 use crate::metrics::{Counter, Meter};
+use crate::net::identity::RELEASE;
 use crate::net::links::{Links, Purpose};
 use crate::registry::QueryOptions;
 use crate::world::World;
@@ -65,11 +66,8 @@ const BACKUP_PIECES_AHEAD: usize = 2;
 #[derive(Clone)]
 pub struct RaftConfig {
     pub node: NodeId,
-    /// The first members and their peer addresses (HOST:PORT), with this node. Once there is a log,
-    /// the log's members count.
-    pub cluster_members: BTreeMap<NodeId, String>,
-    /// The disks of the first members, as far as they are known.
-    pub disks: BTreeMap<NodeId, u64>,
+    /// The first members, with this node. Once there is a log, the log's members count.
+    pub cluster_members: BTreeMap<NodeId, ClusterMember>,
     /// True if this node writes the first members to an empty log. The others wait for it.
     pub founds: bool,
     /// Directory of `raft/`, `snap/` and the file that names their owner.
@@ -97,13 +95,13 @@ pub struct RaftConfig {
 }
 
 impl RaftConfig {
+    /// Returns the defaults, for members with these peer addresses.
     pub fn new(node: NodeId, cluster_members: BTreeMap<NodeId, String>, data_dir: PathBuf) -> Self {
         Self {
             node,
             // Only one node: candidates that begin together split the votes.
             founds: cluster_members.keys().next() == Some(&node),
-            cluster_members,
-            disks: BTreeMap::new(),
+            cluster_members: cluster_members.into_iter().map(|(id, addr)| (id, ClusterMember::new(addr))).collect(),
             data_dir,
             timing: Timing::default(),
             barrier: || Box::new(Fdatasync),
@@ -136,6 +134,7 @@ pub struct RaftStatus {
 /// A member's address and role from the log, and its lag as the leader sees it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MemberStatus {
+    pub name: String,
     pub peer: String,
     pub role: Role,
     /// Log entries that the member lacks, if this node leads.
@@ -294,6 +293,7 @@ async fn start_parts(config: RaftConfig, links: Links) -> Result<RaftNode, RaftS
         leadership,
         keep_alives: renewer.batcher(),
         renewer,
+        links: links.clone(),
         forwarder,
         reads,
         world: config.world.clone(),
@@ -358,7 +358,8 @@ async fn start_parts(config: RaftConfig, links: Links) -> Result<RaftNode, RaftS
     tasks.push(tokio::spawn(stopping).abort_handle());
     tasks.push(tokio::spawn(leases.run()).abort_handle());
     tasks.push(tokio::spawn(registry.clone().finish_changes()).abort_handle());
-    tasks.push(tokio::spawn(registry.clone().note_members(links)).abort_handle());
+    tasks.push(tokio::spawn(registry.clone().note_addresses()).abort_handle());
+    tasks.push(tokio::spawn(registry.clone().promote_newcomers()).abort_handle());
     if pristine && config.founds {
         tasks.push(tokio::spawn(begin(raft.clone(), config)).abort_handle());
     }
@@ -432,11 +433,7 @@ fn openraft_config(config: &RaftConfig, cluster_name: String) -> Result<Config, 
 
 /// Writes the first members to an empty log.
 async fn begin(raft: Raft, config: RaftConfig) {
-    let member = |(id, addr): (&NodeId, &String)| {
-        (*id, ClusterMember { addr: addr.clone(), disk: config.disks.get(id).copied() })
-    };
-    let members = config.cluster_members.iter().map(member);
-    match raft.initialize(members.collect::<BTreeMap<_, _>>()).await {
+    match raft.initialize(config.cluster_members).await {
         Ok(()) => {}
         // Written before a crash.
         Err(RaftError::APIError(InitializeError::NotAllowed(_))) => {}
@@ -489,7 +486,7 @@ impl RaftNode {
         let members = membership.nodes().map(|(id, node)| {
             let behind = leads.then(|| self.registry.lag(*id));
             let disk_stall = self.registry.disk_stall(*id);
-            (*id, MemberStatus { peer: node.addr.clone(), role: role(id), behind, disk_stall })
+            (*id, MemberStatus { name: node.name.clone(), peer: node.addr.clone(), role: role(id), behind, disk_stall })
         });
         RaftStatus {
             leader,
@@ -613,7 +610,7 @@ impl RaftNode {
         let revision = table.revision();
         let term = self.raft.metrics().borrow_watched().current_term;
         let (cluster, at) = (self.cluster.clone(), UnixMillis(self.registry.world.clock.wall_ms()));
-        let draft = move || BackupDraft::new(env!("CARGO_PKG_VERSION"), &cluster, table, term, at);
+        let draft = move || BackupDraft::new(RELEASE, &cluster, table, term, at);
         let world = self.registry.world.clone();
         let drafting = world.spawn_blocking(move || draft().map(|draft| (draft, permit)));
         let (draft, permit) = match timeout_at(deadline, drafting).await {

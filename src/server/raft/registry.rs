@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use openraft::async_runtime::WatchReceiver;
 use quorate_api::{
     Action, Answer, BATCH_LEN_MAX, Command, Consistency, EndTime, FailureReason, Filter, Holder, KeepAliveReply,
     LeaseId, Mode, NodeId, Outcome, Position, Provenance, Query, Refusal, Reply, Revision, Token, UnixMillis,
@@ -21,10 +22,12 @@ use super::log::store::LogStore;
 use super::propose::Proposals;
 use super::reads::{Reads, check_disk};
 use super::state_machine::{PublishedState, Raft, StateView};
-use super::types::Proposal;
+use super::types::{Proposal, version_of};
 use super::watch::{RaftWatch, WatchSource};
 use crate::budget::Budget;
 use crate::cluster::MembershipChange;
+use crate::net::identity::NextVersion;
+use crate::net::links::Links;
 use crate::net::rpc::RpcError;
 use crate::raft::step::{CommandResult, Step};
 use crate::registry::{
@@ -54,6 +57,7 @@ pub struct RaftRegistry {
     pub(super) view: StateView,
     pub(super) log: LogStore,
     pub(super) leadership: Arc<Leadership>,
+    pub(super) links: Links,
     pub(super) forwarder: Forwarder,
     pub(super) reads: Arc<Reads>,
     /// Commands to propose while this node leads.
@@ -104,6 +108,17 @@ impl RaftRegistry {
         let has_lease = |lease: &LeaseId| table.renewable(lease, None).is_ok();
         let adds = |command: &Command| adds_data(&command.action, |holder| table.entry_of(holder), has_lease);
         if step.commands().iter().any(adds) { Err(CommandFailure::NotApplied(FailureReason::Full)) } else { Ok(()) }
+    }
+
+    /// Refuses a step that some member may be unable to apply (protocol V2).
+    fn check_version(&self, proposal: &Proposal) -> Result<(), CommandFailure> {
+        // By the end of the log: a new leader may not have applied the upgrade yet.
+        let allowed = || version_of(self.raft.server_metrics().borrow_watched().membership_config.nodes());
+        if proposal.version() > 1 && proposal.version() > allowed() {
+            let why = "this needs a higher cluster version: quorate cluster upgrade";
+            return Err(CommandFailure::NotApplied(FailureReason::Internal(why.to_owned())));
+        }
+        Ok(())
     }
 
     /// Returns whether this node has applied again what it may have shown before its restart.
@@ -278,6 +293,9 @@ impl Registry for RaftRegistry {
         let step = match (action, &call.by) {
             (Action::RevokeLease { lease, by }, _) if self.is_long(&lease) => Step::Revoke { lease, by },
             (action, Some(by)) if is_bound => Step::CommandBy { by: by.clone(), command: self.command(action) },
+            (action, _) if crate::FLAWS && self.view.roster().borrow().version() >= 2 => {
+                Step::CommandOfVersion2(NextVersion, self.command(action))
+            }
             (action, _) => Step::Command(self.command(action)),
         };
         let Some(proposal) = Proposal::encode(&step) else {
@@ -494,6 +512,7 @@ impl RaftRegistry {
         }
         match request {
             ForwardRequest::Command { proposal } => {
+                self.check_version(&proposal)?;
                 self.check_room(&proposal)?;
                 until_deadline(deadline, self.proposals.call(proposal)).await.map(ForwardReply::Applied)
             }

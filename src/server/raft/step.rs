@@ -3,6 +3,8 @@
 use quorate_api::{Command, CredentialName, LeaseId, Outcome};
 use serde::{Deserialize, Serialize};
 
+use crate::net::identity::NextVersion;
+
 /// The most leases that end in one step.
 pub const EXPIRE_LEN_MAX: usize = 1_000;
 /// The most entries that one step releases. A lease with more entries ends over several steps.
@@ -44,13 +46,17 @@ pub enum Step {
         lease: u64,
         entries_max: u64,
     },
+    /// Like `Command`. Only test builds have it.
+    CommandOfVersion2(NextVersion, Command),
 }
 
 impl Step {
     /// Returns the commands of clients in this step.
     pub fn commands(&self) -> &[Command] {
         match self {
-            Step::Command(command) | Step::CommandBy { command, .. } => std::slice::from_ref(command),
+            Step::Command(command) | Step::CommandBy { command, .. } | Step::CommandOfVersion2(_, command) => {
+                std::slice::from_ref(command)
+            }
             Step::Batch(commands) | Step::BatchBy { commands, .. } => commands,
             Step::Revoke { .. } | Step::Expire { .. } | Step::Release { .. } => &[],
         }

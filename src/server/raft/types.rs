@@ -8,6 +8,8 @@ use openraft::alias::{EntryOf, LogIdOf, SnapshotMetaOf, StoredMembershipOf, Vote
 use quorate_api::{Action, BATCH_LEN_MAX, Command, NodeId, TTL_MS_MAX, committed};
 use serde::{Deserialize, Serialize};
 
+pub use crate::cluster::ClusterMember;
+use crate::net::identity::PROTOCOL_VERSION;
 use crate::raft::step::{CommandResult, Step};
 
 /// Longest encoded step. A batch from the longest request body (1 MiB) always fits.
@@ -23,6 +25,8 @@ const COMMAND: u8 = 0;
 const BATCH: u8 = 1;
 const COMMAND_BY: u8 = 2;
 const BATCH_BY: u8 = 3;
+/// First byte of the first kind of step that protocol version 1 does not have.
+const AFTER_VERSION_1: u8 = 7;
 
 /// Version of a step's encoding, and its first byte. Other versions are refused.
 pub const STEP_VERSION: u8 = 4;
@@ -59,6 +63,11 @@ impl Proposal {
     /// Returns how much this proposal counts towards [`COMMANDS_WEIGHT_MAX`].
     pub fn weight(&self) -> usize {
         1 + self.0.len() / BYTES_PER_WEIGHT
+    }
+
+    /// Returns the cluster version from which on this step may enter the log.
+    pub fn version(&self) -> u16 {
+        if self.0.get(1).is_some_and(|kind| *kind >= AFTER_VERSION_1) { 2 } else { 1 }
     }
 
     /// Returns the number of commands if this is a batch, without decoding them.
@@ -132,8 +141,12 @@ impl Proposal {
             return Err("something follows the step".to_owned());
         }
         match step {
-            Step::Command(_) | Step::CommandBy { .. } | Step::Batch(_) | Step::BatchBy { .. } | Step::Revoke { .. } => {
-            }
+            Step::Command(_)
+            | Step::CommandBy { .. }
+            | Step::Batch(_)
+            | Step::BatchBy { .. }
+            | Step::Revoke { .. }
+            | Step::CommandOfVersion2(..) => {}
             Step::Expire { .. } | Step::Release { .. } => {
                 return Err("a leader's own notes are not forwarded".to_owned());
             }
@@ -179,20 +192,17 @@ impl fmt::Display for Proposal {
     }
 }
 
-/// A member as the log has it.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ClusterMember {
-    /// The address for its peers, HOST:PORT.
-    pub addr: String,
-    /// Id of its data directory, or none if the node has not connected since it was added. A node
-    /// with another disk has lost its promises.
-    pub disk: Option<u64>,
+impl ClusterMember {
+    /// Returns a member that is named after its address.
+    pub fn new(addr: impl Into<String>) -> Self {
+        let addr = addr.into();
+        Self { name: addr.clone(), addr, disk: 0, stays_learner: true, version: PROTOCOL_VERSION }
+    }
 }
 
-impl ClusterMember {
-    pub fn new(addr: impl Into<String>) -> Self {
-        Self { addr: addr.into(), disk: None }
-    }
+/// Returns the cluster version of these members, or 0 if there are none.
+pub fn version_of<'a>(members: impl IntoIterator<Item = (&'a NodeId, &'a ClusterMember)>) -> u16 {
+    members.into_iter().map(|(_, member)| member.version).max().unwrap_or(0)
 }
 
 impl fmt::Display for ClusterMember {
@@ -226,9 +236,23 @@ impl Roster {
         self.membership.membership().nodes().map(|(id, node)| (*id, node.addr.clone())).collect()
     }
 
-    /// Returns the disks of the members, as far as the log has them.
-    pub fn disks(&self) -> BTreeMap<NodeId, u64> {
-        self.membership.membership().nodes().filter_map(|(id, node)| Some((*id, node.disk?))).collect()
+    /// Returns all that the log has of each member.
+    pub fn records(&self) -> BTreeMap<NodeId, ClusterMember> {
+        self.membership.membership().nodes().map(|(id, member)| (*id, member.clone())).collect()
+    }
+
+    /// Returns the cluster version, or 0 before the first membership.
+    pub fn version(&self) -> u16 {
+        version_of(self.membership.membership().nodes())
+    }
+
+    /// Returns an id that was never used: the number at the end of the name if it can, so that
+    /// `db-4` is node 4.
+    pub fn unused_id(&self, name: &str) -> NodeId {
+        let used = self.members().into_keys().chain(self.removed.iter().copied()).collect::<BTreeSet<_>>();
+        let number = name.rsplit(|c: char| !c.is_ascii_digit()).next().and_then(|digits| digits.parse().ok());
+        let number = number.filter(|number| (1..1_000).contains(number) && !used.contains(number));
+        number.unwrap_or_else(|| used.last().map_or(1, |last| last.saturating_add(1)))
     }
 
     pub fn address(&self, node: NodeId) -> Option<&str> {
@@ -240,10 +264,11 @@ impl Roster {
         self.membership.membership().voter_ids().collect()
     }
 
-    /// Returns whether a node has joined: as a learner, or else with a vote that counts without the
-    /// configuration before.
-    pub fn has_joined(&self, node: NodeId, is_learner: bool) -> bool {
-        if is_learner { self.address(node).is_some() } else { self.voters().contains(&node) && !self.is_joint() }
+    /// Returns whether a node has joined: as a learner that stays one, or else with a vote that
+    /// counts without the configuration before.
+    pub fn has_joined(&self, node: NodeId) -> bool {
+        let stays_learner = self.membership.membership().get_node(&node).is_some_and(|member| member.stays_learner);
+        stays_learner || (self.voters().contains(&node) && !self.is_joint())
     }
 
     /// Returns whether a change from one configuration to another is under way.

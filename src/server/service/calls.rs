@@ -8,6 +8,7 @@ use quorate_api::{
 };
 use tokio::time::{Instant, timeout_at};
 
+use super::audit::AuditedCall;
 use super::principal::{Forbidden, Principal};
 use super::visibility::{self, VisibleWatch};
 use super::{Service, by_deadline};
@@ -46,8 +47,13 @@ impl Service {
     ) -> Result<CommandResult<Outcome>, Forbidden> {
         authorize(caller, &mut action)?;
         let options = options.on_behalf_of(caller)?;
+        let audited = AuditedCall::of_command(caller, mode, &action);
         let result = by_deadline(options.deadline, NO_ANSWER, self.registry(mode).execute(action, &options));
-        Ok(self.meter().commands.of(mode).time(result).await)
+        let result = self.meter().commands.of(mode).time(result).await;
+        if let Some(audited) = audited {
+            audited.end_command(result.as_ref().map(|reply| &reply.value));
+        }
+        Ok(result)
     }
 
     /// Applies commands in order, or none if one of them is forbidden.
@@ -60,8 +66,16 @@ impl Service {
     ) -> Result<CommandResult<Vec<Outcome>>, Forbidden> {
         actions.iter_mut().try_for_each(|action| authorize(caller, action))?;
         let options = options.on_behalf_of(caller)?;
+        let audit = |(at, action)| Some((at, AuditedCall::of_command(caller, mode, action)?));
+        let audited = actions.iter().enumerate().filter_map(audit).collect::<Vec<_>>();
         let result = by_deadline(options.deadline, NO_ANSWER, self.registry(mode).batch(actions, &options));
-        Ok(self.meter().commands.of(mode).time(result).await)
+        let result = self.meter().commands.of(mode).time(result).await;
+        for (at, audited) in audited {
+            if let Some(outcome) = result.as_ref().map(|reply| reply.value.get(at)).transpose() {
+                audited.end_command(outcome);
+            }
+        }
+        Ok(result)
     }
 
     /// Keeps leases alive. `by` is replaced by the caller's credential, and the registry refuses

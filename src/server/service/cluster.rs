@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use quorate_api::{ClusterStatus, ConflictRecord, FailureReason, Faults, NodeId, RecordId};
 use tokio::time::Instant;
 
+use super::audit::{AuditedCall, result_of};
 use super::principal::{Forbidden, Principal};
 use super::{Service, by_deadline};
 use crate::cluster::{Backup, ChangeRefusal, MembershipChange, MembershipOutcome};
@@ -42,7 +43,7 @@ impl Service {
         self.backends.cluster.is_joining()
     }
 
-    /// Changes the members or the leader.
+    /// Changes the members, the leader or the cluster version.
     pub async fn change_membership(
         &self,
         caller: &Principal,
@@ -51,7 +52,27 @@ impl Service {
     ) -> Result<Result<Result<MembershipOutcome, ChangeRefusal>, CommandFailure>, Forbidden> {
         caller.check_admin()?;
         let (options, late) = (CommandOptions::new(deadline), CommandFailure::Unknown(FailureReason::Timeout));
-        Ok(by_deadline(deadline, late, self.backends.cluster.change(change, &options)).await)
+        let (call, node) = match &change {
+            MembershipChange::Add { .. } => ("add", None),
+            MembershipChange::Promote { node } => ("promote", Some(*node)),
+            MembershipChange::Remove { node } => ("remove", Some(*node)),
+            MembershipChange::Lead { node } => ("transfer", *node),
+            MembershipChange::Upgrade => ("upgrade", None),
+        };
+        let audited = AuditedCall::of_admin(caller, call, node.map_or("cluster".to_owned(), |id| self.describe(id)));
+        let result = by_deadline(deadline, late, self.backends.cluster.change(change, &options)).await;
+        audited.end(match &result {
+            Ok(Ok(_)) => "done",
+            Ok(Err(_)) => "refused",
+            Err(failure) => result_of(failure),
+        });
+        Ok(result)
+    }
+
+    /// Returns a node's id, with its name if it is a member.
+    fn describe(&self, id: NodeId) -> String {
+        let node = self.backends.cluster.status().nodes.into_iter().find(|node| node.id == id);
+        node.map_or_else(|| format!("node {id}"), |node| format!("node {id} ({})", node.name))
     }
 
     /// Writes a snapshot of the `cp` table to disk. Returns the index of its last log entry.
@@ -61,7 +82,10 @@ impl Service {
         deadline: Instant,
     ) -> Result<Result<u64, FailureReason>, Forbidden> {
         caller.check_admin()?;
-        Ok(by_deadline(deadline, FailureReason::Timeout, self.backends.cluster.take_snapshot(deadline)).await)
+        let audited = AuditedCall::of_admin(caller, "snapshot", "this node");
+        let result = by_deadline(deadline, FailureReason::Timeout, self.backends.cluster.take_snapshot(deadline)).await;
+        audited.end(if result.is_ok() { "done" } else { "unknown" });
+        Ok(result)
     }
 
     pub async fn backup(
@@ -70,7 +94,10 @@ impl Service {
         deadline: Instant,
     ) -> Result<Result<Backup, FailureReason>, Forbidden> {
         caller.check_admin()?;
-        Ok(by_deadline(deadline, FailureReason::Timeout, self.backends.cluster.backup(deadline)).await)
+        let audited = AuditedCall::of_admin(caller, "backup", "cp");
+        let result = by_deadline(deadline, FailureReason::Timeout, self.backends.cluster.backup(deadline)).await;
+        audited.end(if result.is_ok() { "begun" } else { "not applied" });
+        Ok(result)
     }
 
     /// Returns records after a given one whose names the caller may read: as many as wanted, if
@@ -126,7 +153,10 @@ impl Service {
     /// Replaces the injected faults. Returns false if the node was started without fault injection.
     pub fn set_faults(&self, caller: &Principal, faults: Faults) -> Result<bool, Forbidden> {
         caller.check_admin()?;
-        Ok(self.backends.cluster.set_faults(faults))
+        let audited = AuditedCall::of_admin(caller, "set faults", "this node");
+        let is_set = self.backends.cluster.set_faults(faults);
+        audited.end(if is_set { "done" } else { "refused" });
+        Ok(is_set)
     }
 
     /// Probes every peer through the injected faults, until the deadline.

@@ -6,10 +6,12 @@
 //!
 //! - [`principal`]: callers and their rights
 //! - [`credentials`]: the tokens that stand for callers
+//! - [`audit`]: the log of who did what
 //! - [`calls`]: commands, queries, keep-alives, watches and messages
 //! - [`visibility`]: the part of a list or a stream that a caller may read
 //! - [`cluster`]: the cluster's status and members, conflicts, faults
 
+mod audit;
 mod calls;
 mod cluster;
 mod credentials;
@@ -22,6 +24,7 @@ use std::time::Duration;
 use quorate_api::Mode;
 use tokio::time::{Instant, sleep_until};
 
+pub use self::audit::{AUDIT, RefusedCallers};
 pub use self::calls::WriteOptions;
 pub use self::credentials::{Credentials, CurrentCredentials, Revocation, create_credential};
 pub use self::principal::{Forbidden, Principal, Rights, Usage};
@@ -50,12 +53,13 @@ pub struct Backends {
 pub struct Service {
     backends: Backends,
     credentials: Option<CurrentCredentials>,
+    refused: RefusedCallers,
 }
 
 impl Service {
     /// Returns a service without credentials, at which anybody may do everything.
     pub fn new(backends: Backends) -> Self {
-        Self { backends, credentials: None }
+        Self { backends, credentials: None, refused: RefusedCallers::default() }
     }
 
     /// Requires one of these credentials of every caller.
@@ -81,6 +85,10 @@ impl Service {
     /// Returns the means to wait until [`Service::is_revoked`] is true.
     pub fn revocation(&self, caller: &Principal) -> Revocation {
         Revocation { credentials: self.credentials.clone(), caller: caller.clone() }
+    }
+
+    pub fn refused_callers(&self) -> &RefusedCallers {
+        &self.refused
     }
 
     pub fn meter(&self) -> &Meter {

@@ -2,6 +2,7 @@
 //! and the leases that it has created. Admins, and all callers of a server without credentials, may
 //! do everything.
 
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 
@@ -18,9 +19,9 @@ pub struct Rights {
     pub admin: bool,
 }
 
-/// The caller of a call, by the credential that it has shown.
+/// The caller of a call: the credential that it has shown, and the address that it calls from.
 #[derive(Clone, Debug)]
-pub struct Principal(Identity);
+pub struct Principal(Identity, Option<IpAddr>);
 
 #[derive(Clone, Debug)]
 enum Identity {
@@ -57,23 +58,35 @@ pub struct Forbidden {
 impl Principal {
     /// Returns the caller of a server without credentials, who may do everything.
     pub(super) fn anybody() -> Self {
-        Self(Identity::Anybody)
+        Self(Identity::Anybody, None)
     }
 
     /// Returns a caller without a valid credential, who may do nothing.
     pub fn unknown() -> Self {
-        Self(Identity::Unknown)
+        Self(Identity::Unknown, None)
     }
 
     /// Returns the caller with these rights.
     pub fn with(rights: Rights) -> Self {
-        Self(Identity::Known(Arc::new(Account { rights, usage: Arc::default(), token: None })))
+        Self(Identity::Known(Arc::new(Account { rights, usage: Arc::default(), token: None })), None)
     }
 
     /// Returns the same caller as the holder of a token. The two share their usage.
     pub(super) fn holding(&self, token: TokenHash) -> Self {
         let Some(Account { rights, usage, .. }) = self.account() else { return self.clone() };
-        Self(Identity::Known(Arc::new(Account { rights: rights.clone(), usage: usage.clone(), token: Some(token) })))
+        Self(
+            Identity::Known(Arc::new(Account { rights: rights.clone(), usage: usage.clone(), token: Some(token) })),
+            None,
+        )
+    }
+
+    /// Returns the same caller at this address.
+    pub fn at(self, address: Option<IpAddr>) -> Self {
+        Self(self.0, address)
+    }
+
+    pub(super) fn address(&self) -> Option<IpAddr> {
+        self.1
     }
 
     pub(super) fn token(&self) -> Option<&TokenHash> {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -55,6 +55,8 @@ pub trait CallerListener: Send {
 
 /// A connection from a caller of the HTTP API.
 pub trait CallerStream: AsyncRead + AsyncWrite + Send + Unpin {
+    /// Returns the caller's address, unless the connection has broken.
+    fn caller(&self) -> Option<IpAddr>;
     /// Reads bytes, and leaves them in the stream.
     fn poll_peek(&mut self, context: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>>;
     /// Closes the stream, and drops what has not been sent yet.
@@ -86,6 +88,10 @@ impl From<TcpListener> for Box<dyn CallerListener> {
 }
 
 impl CallerStream for TcpStream {
+    fn caller(&self) -> Option<IpAddr> {
+        self.peer_addr().ok().map(|address| address.ip().to_canonical())
+    }
+
     fn poll_peek(&mut self, context: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         TcpStream::poll_peek(self, context, buffer).map_ok(drop)
     }

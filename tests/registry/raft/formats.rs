@@ -58,10 +58,20 @@ fn proposal() -> Proposal {
     Proposal::encode(&Step::Command(command(register("billing", "a", None)))).unwrap()
 }
 
-/// Returns a membership during a change, with a learner whose disk is not known yet.
+/// Returns a membership during a change, with a learner.
 fn membership() -> RaftMembership {
-    let member =
-        |node: u64| (node, ClusterMember { addr: format!("h:{node}"), disk: (node < 3).then_some(node + 500) });
+    let member = |node: u64| {
+        (
+            node,
+            ClusterMember {
+                name: format!("n{node}"),
+                addr: format!("h:{node}"),
+                disk: node + 500,
+                stays_learner: node == 3,
+                version: 1,
+            },
+        )
+    };
     RaftMembership::new(vec![[1].into(), [1, 2].into()], BTreeMap::from([1, 2, 3].map(member))).unwrap()
 }
 
@@ -127,7 +137,10 @@ fn steps_have_their_golden_bytes() {
         Revoke => Step::Revoke { lease: text("w1"), by: Some(text("team")) },
         Expire => Step::Expire { leases: vec![5, 300] },
         Release => Step::Release { lease: 5, entries_max: 10_000 },
+        CommandOfVersion2 => Step::CommandOfVersion2(quorate_server::internals::net::NextVersion, one()),
     });
+    let versions = steps.iter().map(|(_, step)| Proposal::encode(step).unwrap().version()).collect::<Vec<_>>();
+    assert_eq!(versions, [1, 1, 1, 1, 1, 1, 1, 2]);
     let decode = |bytes: &[u8]| Proposal::from_bytes(Bytes::copy_from_slice(bytes)).decode().ok();
     golden.values(steps, |step| Proposal::encode(step).unwrap().bytes().to_vec(), decode);
 
@@ -335,17 +348,17 @@ fn add_membership_results(golden: &mut Golden) {
         Member => MembershipOutcome::Member { node, peer: peer(), role: Role::Learner, now: true },
         Removed => MembershipOutcome::Removed { node, now: true },
         Leads => MembershipOutcome::Leads { node },
+        Version => MembershipOutcome::Version { version: 2, now: true },
     });
     golden.parts(outcomes);
     let refusals = variants!(ChangeRefusal {
         Unknown => ChangeRefusal::Unknown { node },
         Removed => ChangeRefusal::Removed { node },
-        Exists => ChangeRefusal::Exists { node, peer: peer() },
+        Unfit => ChangeRefusal::Unfit { why: "why".to_owned() },
         Behind => ChangeRefusal::Behind { node, entries: 2_000 },
         QuorumAtRisk => ChangeRefusal::QuorumAtRisk { voters: 4, in_reach: 2 },
         CannotLead => ChangeRefusal::CannotLead { node: Some(node) },
         UnderWay => ChangeRefusal::UnderWay,
-        Unreachable => ChangeRefusal::Unreachable { node, peer: peer(), why: "why".to_owned() },
     });
     golden.parts(refusals);
     golden.parts(variants!(Role { Leader => Role::Leader, Voter => Role::Voter, Learner => Role::Learner }));

@@ -131,7 +131,7 @@ async fn a_new_follower_gets_a_million_names_while_clients_write() {
     tokio::time::sleep(Duration::from_secs(15)).await;
     let (began, before) = (Instant::now(), written.load(Ordering::Relaxed));
     let peer = cluster.newcomer(4).await;
-    change_members(&cluster, leader, MembershipChange::Add { node: 4, peer }).await.unwrap().unwrap();
+    change_members(&cluster, leader, test_support::clusters::raft::addition(4, &peer)).await.unwrap().unwrap();
     // Refused until the new node has nearly all entries.
     while !matches!(change_members(&cluster, leader, MembershipChange::Promote { node: 4 }).await, Ok(Ok(_))) {
         assert!(began.elapsed() < 10 * TIMEOUT, "the newcomer never catches up");

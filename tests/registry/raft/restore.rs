@@ -28,7 +28,7 @@ async fn c11_leases_are_restored_from_a_backup() {
     let dir = temporary();
     let (file, data) = (dir.path().join("backup"), dir.path().join("data"));
     write(&file, table);
-    restore(Source::Backup(&file), &data, 1, "127.0.0.1:1", None).await.unwrap();
+    restore(Source::Backup(&file), &data, None, "127.0.0.1:1", None).await.unwrap();
     let store = SnapshotStore::open(&test_world(), &data.join("snap"), true, Box::new(Fdatasync)).unwrap();
     let found = store.current().unwrap();
     let content = store.install(&found.meta, &found.snapshot).unwrap();

@@ -112,7 +112,8 @@ impl Cluster for Broken {
         ClusterStatus {
             cluster: "broken".to_owned(),
             node: 1,
-            version: "0".to_owned(),
+            release: "0".to_owned(),
+            cluster_version: 1,
             leader: None,
             quorum: true,
             term: 0,

@@ -189,6 +189,9 @@ impl Cluster for FixedCluster {
     fn status(&self) -> ClusterStatus {
         let node = |id: NodeId| NodeStatus {
             id,
+            name: format!("node-{id}"),
+            release: None,
+            version: None,
             peer: format!("127.0.0.1:750{id}"),
             http: (id != 3).then(|| format!("http://127.0.0.1:740{id}")),
             role: if id == 2 { Role::Leader } else { Role::Voter },
@@ -201,7 +204,8 @@ impl Cluster for FixedCluster {
         ClusterStatus {
             cluster: "still".to_owned(),
             node: 1,
-            version: "0".to_owned(),
+            release: "0".to_owned(),
+            cluster_version: 1,
             leader: Some(2),
             quorum: true,
             term: 3,
@@ -223,10 +227,9 @@ impl Cluster for FixedCluster {
     ) -> Result<Result<MembershipOutcome, ChangeRefusal>, CommandFailure> {
         let refused = |refusal| Ok(Err(refusal));
         match change {
-            MembershipChange::Add { node: 9, .. } => refused(ChangeRefusal::Removed { node: 9 }),
-            MembershipChange::Add { node, peer } => {
-                Ok(Ok(MembershipOutcome::Member { node, peer, role: Role::Learner, now: node != 3 }))
-            }
+            MembershipChange::Add { .. } => unreachable!("no route adds a node"),
+            MembershipChange::Upgrade => Ok(Ok(MembershipOutcome::Version { version: 2, now: true })),
+            MembershipChange::Promote { node: 9 } => refused(ChangeRefusal::Removed { node: 9 }),
             MembershipChange::Promote { node: 4 } => refused(ChangeRefusal::Behind { node: 4, entries: 5_000 }),
             MembershipChange::Promote { node } => {
                 Ok(Ok(MembershipOutcome::Member { node, peer: "h:1".to_owned(), role: Role::Voter, now: true }))
@@ -369,7 +372,6 @@ pub fn with_credentials(state: HttpState, credentials: Arc<ArcSwap<Credentials>>
 /// Returns a valid body for a route, by its path in `/openapi.json`.
 pub fn valid_body(method: &str, path: &str) -> &'static str {
     match (method, path) {
-        (_, "/v1/cluster/nodes") => r#"{"id":4,"peer":"h:1"}"#,
         (_, "/v1/cluster/transfer-leader") => r#"{"to":2}"#,
         (_, "/v1/{mode}/batch") => r#"{"commands":[{"register":{"name":"a","owner":"x"}}]}"#,
         (_, "/v1/{mode}/leases") => r#"{"ttl_ms":1000}"#,

@@ -176,6 +176,10 @@ macro_rules! impl_stream {
 impl_stream!(Socket, Half);
 
 impl CallerStream for Socket {
+    fn caller(&self) -> Option<IpAddr> {
+        None
+    }
+
     fn poll_peek(&mut self, context: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         lock(&self.network).poll_peek(self.end, context, buffer).map_ok(drop)
     }

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use quorate_api::NodeId;
+use quorate_server::Config;
 use quorate_server::internals::net::{
     DialError, FaultTable, HelloReply, Links, NodeIdentity, NodeInfo, Purpose, encode_frame, to_payload,
 };
@@ -98,12 +99,18 @@ fn a_cluster_is_founded_when_all_listed_nodes_are_there_with_one_list() {
         let nodes = Nodes::unstarted(&simulation, &test, 3, |_| {});
         nodes.start(1);
         nodes.start(2);
-        nodes.wait_unready(1, "no answer from node 3").await;
-        nodes.start_with(3, |config| _ = config.members.insert(2, format!("{}:9", nodes.machine(2).ip())));
-        let why = "different --cluster lists";
-        nodes.wait_unready(1, why).await;
-        until("every log says why", async || (1..=3).all(|id| nodes.machine(id).has_logged(why))).await;
-        nodes.kill(3);
+        nodes.wait_unready(1, &format!("no answer from {}", nodes.nodes[&3].peer_address())).await;
+        let misfits: [(fn(&mut Config), _); 3] = [
+            (|config| config.seeds.swap(1, 2), "different --seeds"),
+            (|config| config.cluster_id = Some("blue".into()), "founds none, since it has --cluster-id blue"),
+            (|config| config.name = Some("node-2".into()), "are both node node-2"),
+        ];
+        for (misfit, why) in misfits {
+            nodes.start_with(3, misfit);
+            nodes.wait_unready(1, why).await;
+            until("every log says why", async || (1..=3).all(|id| nodes.machine(id).has_logged(why))).await;
+            nodes.kill(3);
+        }
         nodes.start(3);
         for id in 1..=3 {
             nodes.wait_ready(id).await;
@@ -155,8 +162,7 @@ fn all_nodes_come_back_at_new_addresses_and_one_moves_alone() {
             nodes.kill(id);
             nodes.start_with(id, |config| {
                 config.peer = address(id, port);
-                config.members = (1..=3).map(|peer| (peer, address(peer, 7601).to_string())).collect();
-                config.members.insert(id, config.peer.to_string());
+                config.seeds = (1..=3).map(|peer| address(peer, 7601).to_string()).collect();
             });
         };
         (1..=3).for_each(|id| restart_at(id, 7601));
@@ -206,16 +212,13 @@ fn one_peer_cannot_convince_a_node_that_it_was_removed() {
         let nodes = Nodes::new(&simulation, &test, 3).await;
         let (nine, cluster) = (simulation.add_machine("node 9"), cluster_of(&nodes).await);
         // It is honest until it is a member.
+        let seeds = nodes.nodes.values().map(|node| node.peer_address().to_string()).collect::<Vec<_>>();
         nine.start(|process| async move {
-            let _links = bind(&process, cluster, 9).await;
+            test_support::clusters::join_as_learner(&bind(&process, cluster, 9).await, &seeds).await;
             std::future::pending().await
         });
         let at = SocketAddr::new(nine.ip(), 7501);
-        let body = format!(r#"{{"id":9,"peer":"{at}"}}"#);
-        until("node 9 is added", async || {
-            nodes.change(1, "POST", "/v1/cluster/nodes", &body).await.unwrap().status == 201
-        })
-        .await;
+        until("node 9 is added", async || nodes.status(1).await["nodes"][3]["id"] == 9).await;
         nine.kill();
         nine.start(move |process| lie(process, at));
         until("node 9 has said that they were removed", async || {

@@ -42,7 +42,7 @@ async fn used(nodes: &Nodes, id: NodeId, share: &str) -> u64 {
 fn m2_a_full_table_refuses_only_what_adds_data_and_the_smallest_member_decides() {
     simulated(async |simulation, test| {
         let nodes = Nodes::unstarted(&simulation, &test, 3, |config| {
-            config.memory = if config.id == 3 { 192 << 20 } else { config.memory };
+            config.memory = if config.name.as_deref() == Some("node-3") { 192 << 20 } else { config.memory };
         });
         nodes.start_and_wait().await;
         sleep(Duration::from_secs(1)).await;

@@ -6,6 +6,7 @@
 //! - [`founding`], [`old_copies`], [`starts`]: lost disks, old disks, and nodes that cannot start
 //! - [`ill_nodes`], [`lease_nodes`], [`hidden_entries`], [`watches`]: slow disks, pauses and cuts
 //! - [`membership`]: a cluster that grows and shrinks under load
+//! - [`replacing`], [`upgrades`]: nodes that replace their former selves, and a second version
 //! - [`memory`]: full tables, and histories that end by age
 //! - [`calls`], [`elections`], [`recovery`]: the real client
 
@@ -22,7 +23,9 @@ mod nodes;
 mod old_copies;
 mod raft;
 mod recovery;
+mod replacing;
 mod starts;
+mod upgrades;
 mod watches;
 
 use quorate_server::World;

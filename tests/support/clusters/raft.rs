@@ -9,7 +9,7 @@ use quorate_api::{Action, Answer, Condition, Consistency, FailureReason, Meta, N
 use quorate_server::World;
 use quorate_server::internals::flaws::{Flaw, FlawedRegistry};
 use quorate_server::internals::net::{Direction, FaultTable, InjectedFault, Links, NodeIdentity};
-use quorate_server::internals::raft::{RaftConfig, RaftNode, RaftStartError, Timing, start};
+use quorate_server::internals::raft::{ClusterMember, RaftConfig, RaftNode, RaftStartError, Timing, start};
 use quorate_server::internals::{
     ChangeRefusal, CommandFailure, CommandOptions, MembershipChange, MembershipOutcome, QueryFailure, QueryOptions,
     Registry,
@@ -269,4 +269,9 @@ pub async fn change_members(cluster: &Cluster, through: NodeId, wanted: Membersh
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
+}
+
+/// Returns the change that adds the node with this id, which must be unused.
+pub fn addition(id: NodeId, peer: &str) -> MembershipChange {
+    MembershipChange::Add { member: ClusterMember { name: format!("node-{id}"), disk: id, ..ClusterMember::new(peer) } }
 }

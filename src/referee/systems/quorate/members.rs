@@ -89,8 +89,7 @@ impl Cluster {
             sleep(POLL_PERIOD).await;
         }
         let member = self.next_member.fetch_add(1, Ordering::Relaxed);
-        let Some(other) = self.running_but(id).next() else { bail!("no other node runs") };
-        node.replace_member(member, format!("http://{}", other.http))?;
+        node.replace_member(member)?;
         node.start(&self.spawner, &self.environment)?;
         while !(is_voter(node).await && self.is_ready(node).await) {
             node.process.check_alive()?;

@@ -99,7 +99,7 @@ impl Quorate {
     fn start_nodes(&self, count: usize) -> anyhow::Result<Cluster> {
         create_dir(&self.environment.dir)?;
         let addrs = self.environment.addresses(&(1..=count as NodeId).collect::<Vec<_>>(), &PORTS)?;
-        let members = addrs.iter().map(|(id, at)| format!("{id}={}", at[1])).collect::<Vec<_>>().join(",");
+        let seeds = addrs.iter().map(|(_, at)| at[1].to_string()).collect::<Vec<_>>().join(",");
         let mut flags = self.flaw.map_or(Vec::new(), |flaw| vec!["--flaw".to_owned(), flaw.to_owned()]);
         flags.push("--enable-faults".to_owned());
         let mut cluster = Cluster {
@@ -112,7 +112,7 @@ impl Quorate {
             disk_faults: Mutex::default(),
         };
         for (id, at) in addrs {
-            let node = Node::new(id, (at[0], at[1]), &members, flags.clone(), &self.environment)?;
+            let node = Node::new(id, (at[0], at[1]), &seeds, flags.clone(), &self.environment)?;
             node.start(&cluster.spawner, &self.environment)?;
             cluster.nodes.insert(id, node);
         }

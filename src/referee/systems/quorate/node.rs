@@ -23,7 +23,8 @@ pub(super) struct Node {
     number: NodeId,
     pub http: SocketAddr,
     peer: SocketAddr,
-    member: Mutex<Member>,
+    /// The id of the present member, which the cluster takes from its name.
+    member: Mutex<NodeId>,
     /// The directory for the data of all members.
     dir: PathBuf,
     pub caller: Arc<Caller>,
@@ -32,20 +33,12 @@ pub(super) struct Node {
     disk: Option<NodeDisk>,
 }
 
-/// An identity in the cluster.
-#[derive(Clone, Debug)]
-struct Member {
-    id: NodeId,
-    /// The flag that says how the member finds the others, with its value.
-    entry: [String; 2],
-}
-
 impl Node {
-    /// Creates a node of a new cluster, not started yet. `members` lists all nodes of the cluster.
+    /// Creates a node of a new cluster, not started yet. `seeds` lists all nodes of the cluster.
     pub fn new(
         number: NodeId,
         (http, peer): (SocketAddr, SocketAddr),
-        members: &str,
+        seeds: &str,
         flags: Vec<String>,
         environment: &TestEnvironment,
     ) -> anyhow::Result<Self> {
@@ -54,7 +47,7 @@ impl Node {
         let clock_file = dir.with_extension("clock");
         let clock = environment.clock_library.as_ref();
         let clock = clock.map(|library| NodeClock::new(library, clock_file)).transpose()?;
-        let args = ["serve", "--exit-with-stdin", "--found-after-ms", "0"]
+        let args = ["serve", "--exit-with-stdin", "--found-after-ms", "0", "--seeds", seeds]
             .map(str::to_owned)
             .into_iter()
             .chain(flags)
@@ -64,7 +57,7 @@ impl Node {
             number,
             http,
             peer,
-            member: Mutex::new(Member { id: number, entry: ["--cluster".to_owned(), members.to_owned()] }),
+            member: Mutex::new(number),
             dir,
             caller: Arc::new(Caller::new(&format!("http://{http}"))?),
             process: ServerProcess::new(config),
@@ -75,7 +68,7 @@ impl Node {
 
     /// Returns the id that the cluster knows the present member by.
     pub fn member_id(&self) -> NodeId {
-        lock(&self.member).id
+        *lock(&self.member)
     }
 
     /// Returns the data directory of the present member.
@@ -98,12 +91,10 @@ impl Node {
     }
 
     pub fn start(&self, spawner: &ChildSpawner, environment: &TestEnvironment) -> anyhow::Result<()> {
-        let Member { id, entry: [entry, others] } = lock(&self.member).clone();
         let flags = [
-            ("--id", id.to_string()),
+            ("--name", format!("node-{}", self.member_id())),
             ("--http", self.http.to_string()),
             ("--peer", self.peer.to_string()),
-            (entry.as_str(), others),
             ("--data", self.data_dir().display().to_string()),
         ];
         self.process.start(spawner, |command| {
@@ -121,14 +112,13 @@ impl Node {
         })
     }
 
-    /// Replaces the killed member with a new one, which joins through another node. Removes the old
-    /// data.
-    pub fn replace_member(&self, id: NodeId, join_url: String) -> anyhow::Result<()> {
+    /// Replaces the killed member with a new one, and removes the old data.
+    pub fn replace_member(&self, id: NodeId) -> anyhow::Result<()> {
         let data_dir = self.data_dir();
         if data_dir.exists() {
             fs::remove_dir_all(&data_dir).with_context(|| format!("cannot remove {}", data_dir.display()))?;
         }
-        *lock(&self.member) = Member { id, entry: ["--join".to_owned(), join_url] };
+        *lock(&self.member) = id;
         Ok(())
     }
 }

@@ -42,7 +42,7 @@ pub enum RaftStartError {
     Unusable { path: PathBuf, source: io::Error },
     #[error("the data directory {} is in use by another process; stop that one, or choose another with --data", path.display())]
     InUse { path: PathBuf },
-    #[error("the data directory {} belongs to node {found}, not to node {wanted}; start with --id {found}, or choose another with --data", path.display())]
+    #[error("the data directory {} belongs to node {found}, not to node {wanted}; its files are of different nodes: {REPLACE_NODE}", path.display())]
     OtherNode { path: PathBuf, found: NodeId, wanted: NodeId },
     #[error("the data directory {} belongs to the cluster {found:?}, not to {wanted:?}; choose another with --data", path.display())]
     OtherCluster { path: PathBuf, found: String, wanted: String },

@@ -16,7 +16,7 @@ use crate::raft::types::{LogEntry, LogId, Proposal, RaftMembership};
 use crate::world::disk::DatabaseBatch;
 
 /// Version of everything that `cp` stores in a data directory. Other versions are refused.
-pub const DATA_FORMAT: u8 = 6;
+pub const DATA_FORMAT: u8 = 7;
 
 /// Longest value in sled. Longer ones could become blob files, which sled never syncs, and sled
 /// keeps some thousand values in memory.

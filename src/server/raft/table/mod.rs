@@ -169,6 +169,10 @@ impl Table {
     fn carry_out(&mut self, step: &Step, events: &mut Events) -> Vec<CommandResult> {
         match step {
             Step::Command(command) => return self.apply_all(None, slice::from_ref(command), events),
+            Step::CommandOfVersion2(_, command) => {
+                tracing::debug!("a step of version 2 is applied");
+                return self.apply_all(None, slice::from_ref(command), events);
+            }
             Step::Batch(commands) => return self.apply_all(None, commands, events),
             Step::CommandBy { by, command } => return self.apply_all(Some(by), slice::from_ref(command), events),
             Step::BatchBy { by, commands } => return self.apply_all(Some(by), commands, events),

@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use quorate_api::{Consistency, FailureReason, NodeId, Role};
-use quorate_server::internals::raft::RaftConfig;
+use quorate_server::internals::raft::{ClusterMember, RaftConfig};
 use quorate_server::internals::{ChangeRefusal, CommandFailure, MembershipChange, MembershipOutcome};
-use test_support::clusters::raft::{ChangeResult, Cluster, change, change_members, command_call};
+use test_support::clusters::raft::{ChangeResult, Cluster, addition, change, change_members, command_call};
 use tokio::time::Instant;
 
 use super::{start, start_tuned};
@@ -47,13 +47,14 @@ fn a_node_is_added_promoted_and_removed_through_any_node_and_its_id_never_return
         cluster.register(leader, "before", "a").await.unwrap();
 
         let peer = cluster.newcomer(4).await;
-        let add = |node, peer: &str| MembershipChange::Add { node, peer: peer.to_owned() };
         let member = |role, now| Ok(Ok(MembershipOutcome::Member { node: 4, peer: peer.clone(), role, now }));
-        assert_eq!(change(&cluster, follower, add(4, &peer)).await, member(Role::Learner, true));
-        assert_eq!(change(&cluster, leader, add(4, &peer)).await, member(Role::Learner, false));
-        let exists = |node| Ok(Err(ChangeRefusal::Exists { node, peer: peer.clone() }));
-        assert_eq!(change(&cluster, follower, add(4, "127.0.0.1:9")).await, exists(4));
-        assert_eq!(change(&cluster, follower, add(5, &peer)).await, exists(4));
+        assert_eq!(change(&cluster, follower, addition(4, &peer)).await, member(Role::Learner, true));
+        assert_eq!(change(&cluster, leader, addition(4, &peer)).await, member(Role::Learner, false));
+        let same_name =
+            MembershipChange::Add { member: ClusterMember { name: "node-4".into(), ..ClusterMember::new("h:9") } };
+        for taken in [same_name, addition(5, &peer)] {
+            assert!(matches!(change(&cluster, follower, taken).await, Ok(Err(ChangeRefusal::Unfit { .. }))));
+        }
         let unknown = Ok(Err(ChangeRefusal::Unknown { node: 7 }));
         assert_eq!(change(&cluster, follower, MembershipChange::Promote { node: 7 }).await, unknown);
         assert_eq!(change(&cluster, follower, MembershipChange::Remove { node: 7 }).await, unknown);
@@ -72,7 +73,6 @@ fn a_node_is_added_promoted_and_removed_through_any_node_and_its_id_never_return
             removed(follower, false)
         );
         let gone = Ok(Err(ChangeRefusal::Removed { node: follower }));
-        assert_eq!(change(&cluster, 4, add(follower, "127.0.0.1:9")).await, gone);
         assert_eq!(change(&cluster, 4, MembershipChange::Promote { node: follower }).await, gone);
 
         // A node that has only a snapshot, and not the log before it, knows as well.
@@ -88,7 +88,8 @@ fn a_node_is_added_promoted_and_removed_through_any_node_and_its_id_never_return
         for node in &rest {
             cluster.restart(*node).await;
         }
-        assert_eq!(change_members(&cluster, rest[0], add(follower, "127.0.0.1:9")).await, gone);
+        let again = change_members(&cluster, rest[0], addition(follower, "127.0.0.1:9")).await;
+        assert!(matches!(again, Ok(Ok(MembershipOutcome::Member { node: 5, .. }))), "{again:?}");
         for node in rest {
             until("a restarted node knows who was removed", || removed_nodes(&cluster, node) == [follower].into())
                 .await;
@@ -124,7 +125,7 @@ fn a_change_that_would_lose_the_majority_is_refused_but_a_dead_node_can_be_remov
         assert_eq!(outcome, Ok(Ok(MembershipOutcome::Leads { node: live })));
         assert_eq!(change_members(&cluster, live, MembershipChange::Remove { node: dead }).await, removed(dead, true));
         let newcomer = cluster.newcomer(4).await;
-        change_members(&cluster, leader, MembershipChange::Add { node: 4, peer: newcomer }).await.unwrap().unwrap();
+        change_members(&cluster, leader, addition(4, &newcomer)).await.unwrap().unwrap();
         change_members(&cluster, leader, MembershipChange::Promote { node: 4 }).await.unwrap().unwrap();
         for node in [4, leader] {
             assert_eq!(change_members(&cluster, live, MembershipChange::Remove { node }).await, removed(node, true));
@@ -167,7 +168,7 @@ fn concurrent_changes_through_all_nodes_are_serialised() {
         for id in 4..=6 {
             cluster.newcomer(id).await;
         }
-        let add = |node: NodeId| (node, MembershipChange::Add { node, peer: cluster.address(node) });
+        let add = |node: NodeId| (node, addition(node, &cluster.address(node)));
         let (four, five, six) = (add(4), add(5), add(6));
         // One of the changes is requested twice.
         let calls = [&four, &five, &six, &four]

@@ -1,0 +1,164 @@
+//! The answers to nodes with an empty disk. The leader adds them, and lets one take the place of
+//! its former self (protocol T10).
+
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use quorate_api::NodeId;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, timeout};
+
+use super::flags::{node_name, peer_address};
+use super::identity::{ClusterRecord, IdentityStore};
+use super::seeds::{ANSWER_TIMEOUT, JOIN_TIMEOUT, RESTORE, SeedAnswer, SeedQuestion, SeedReply, ask};
+use crate::cluster::{ChangeRefusal, MembershipChange, MembershipOutcome};
+use crate::net::link::{from_payload, to_payload};
+use crate::net::links::{Links, Purpose};
+use crate::panics::contained;
+use crate::raft::RaftNode;
+use crate::raft::types::ClusterMember;
+use crate::registry::CommandOptions;
+use crate::service::AUDIT;
+
+/// The time for which a member has to be silent before another node may take its place.
+const REPLACE_AFTER: Duration = Duration::from_secs(10);
+
+/// Answers questions until the task is aborted. `answer` gets the name of the node that asks, and
+/// the highest version that both speak.
+pub async fn answer_all<F, A>(links: Links, answer: F)
+where
+    F: Fn(String, u16, SeedQuestion) -> A + Clone + Send + 'static,
+    A: Future<Output = SeedAnswer> + Send,
+{
+    let mut accepted = links.accept(Purpose::Founding);
+    let mut answering = JoinSet::new();
+    while let Some(mut link) = accepted.recv().await {
+        let answer = answer.clone();
+        answering.spawn(contained(timeout(JOIN_TIMEOUT, async move {
+            let question = from_payload(&timeout(ANSWER_TIMEOUT, link.reader.recv()).await??)?;
+            let answer = answer(link.peer_name, link.version, question).await;
+            link.writer.send(&to_payload(&answer)).await
+        })));
+        while answering.try_join_next().is_some() {}
+    }
+}
+
+/// A member, as newcomers meet it.
+#[derive(Clone)]
+pub struct Seed {
+    pub links: Links,
+    pub identity: Arc<IdentityStore>,
+    pub raft: Weak<RaftNode>,
+}
+
+impl Seed {
+    /// Answers a node. With TLS its certificate has this name.
+    pub async fn answer(self, name: String, version: u16, question: SeedQuestion) -> SeedAnswer {
+        self.decide(name, version, question).await.unwrap_or_else(SeedAnswer::Wait)
+    }
+
+    async fn decide(&self, name: String, version: u16, question: SeedQuestion) -> Result<SeedAnswer, String> {
+        let SeedQuestion { disk, cluster, replaces, stays_learner, join_at } = question;
+        let (me, name) = (self.identity.current(), node_name(&name)?);
+        if cluster.is_some_and(|wanted| wanted != me.cluster) {
+            return Err(format!("node {} is not in the cluster of --cluster-id: correct that, or --seeds", me.name));
+        }
+        let known = me.member_named(&name);
+        if known.is_some_and(|id| me.members[&id].disk == disk) {
+            return Ok(SeedAnswer::Member(me.record()));
+        }
+        let raft = self.raft.upgrade().ok_or("a seed is about to stop")?;
+        let status = raft.status();
+        if let Some(id) = known.filter(|_| !replaces) {
+            let why = empty_disk(&name);
+            if id != me.node {
+                self.links.note_refusal(id, &why);
+            }
+            return Err(why);
+        }
+        let Some((id, leader)) = status.leader.and_then(|id| status.members.get_key_value(&id)) else {
+            return Err(format!("node {name} has an empty disk, and its cluster has no leader to add it. {RESTORE}"));
+        };
+        let Some(address) = join_at.filter(|_| *id == me.node) else {
+            return Ok(SeedAnswer::Leader(self.links.address(*id).unwrap_or_else(|| leader.peer.clone())));
+        };
+        let member = ClusterMember { name, addr: peer_address(&address)?, disk, stays_learner, version };
+        self.dial_back(&member).await?;
+        let deadline = Instant::now() + JOIN_TIMEOUT - 2 * ANSWER_TIMEOUT;
+        if replaces {
+            remove_former_self(&raft, &member, deadline).await?;
+        }
+        let added = change(&raft, MembershipChange::Add { member: member.clone() }, deadline).await?;
+        if let MembershipOutcome::Member { node, now: true, .. } = added {
+            audit("add", &member, node);
+        }
+        let members = raft.roster().borrow().records();
+        Ok(SeedAnswer::Member(ClusterRecord { members, ..me.record() }))
+    }
+
+    /// Checks that the newcomer itself answers at its address. A member that nobody can dial would
+    /// have to be removed by hand.
+    async fn dial_back(&self, ClusterMember { name, addr, disk, .. }: &ClusterMember) -> Result<(), String> {
+        let why = match ask(&self.links, addr, &SeedQuestion::default()).await {
+            Ok(SeedReply { name: found, answer: SeedAnswer::Empty { disk: has, .. }, .. })
+                if (&found, &has) == (name, disk) =>
+            {
+                return Ok(());
+            }
+            Ok(_) => "another node answers there".to_owned(),
+            Err(why) => why.to_string(),
+        };
+        Err(format!("the leader does not reach node {name} at {addr} ({why}): pass --advertise-peer"))
+    }
+}
+
+/// Removes the member that has the newcomer's name and another disk, if there is one. After a crash
+/// the newcomer asks again, and finds the member either there or gone.
+async fn remove_former_self(raft: &RaftNode, new: &ClusterMember, deadline: Instant) -> Result<(), String> {
+    let ClusterMember { name, addr, .. } = new;
+    let members = raft.roster().borrow().records();
+    let Some((id, former)) = members.iter().find(|(_, old)| old.name == *name && old.disk != new.disk) else {
+        return Ok(());
+    };
+    if former.addr != *addr {
+        return Err(format!(
+            "the member {name} is at {}, and this node at {addr}: give this node its own --name or, if that member is \
+             gone, remove it with `quorate cluster remove {name}`",
+            former.addr
+        ));
+    }
+    if raft.registry.silence(*id) < REPLACE_AFTER {
+        return Err(format!("node {name} replaces its former self once that has been silent for {REPLACE_AFTER:?}"));
+    }
+    let removed = change(raft, MembershipChange::Remove { node: *id }, deadline).await?;
+    if let MembershipOutcome::Removed { now: true, .. } = removed {
+        audit("replace", new, *id);
+    }
+    Ok(())
+}
+
+/// Changes the members at this node, which leads. The error is a line for the newcomer.
+async fn change(raft: &RaftNode, change: MembershipChange, deadline: Instant) -> Result<MembershipOutcome, String> {
+    match raft.registry.change(change, &CommandOptions::new(deadline)).await {
+        Ok(Ok(outcome)) => Ok(outcome),
+        Ok(Err(ChangeRefusal::Unfit { why })) => Err(why),
+        Ok(Err(_)) | Err(_) => {
+            Err("the cluster cannot change its members at present: see whether `quorate cluster` shows a majority"
+                .into())
+        }
+    }
+}
+
+fn audit(call: &str, by: &ClusterMember, node: NodeId) {
+    let on = format!("node {node} ({})", by.name);
+    tracing::info!(target: AUDIT, node = by.name, address = %by.addr, on, result = "done", "{call}");
+}
+
+/// Returns the line for a node whose disk is not the one that the cluster knows.
+fn empty_disk(name: &str) -> String {
+    format!(
+        "node {name} has come back with an empty disk and no longer knows what it has acknowledged: start it with \
+         --replace, or remove the member with `quorate cluster remove {name}`. If it is another node, give it its own \
+         --name. {RESTORE}"
+    )
+}

@@ -1,0 +1,157 @@
+//! The audit log: who has changed the cluster or ended somebody's entry, and whose tokens were
+//! refused. The node that takes a call logs it.
+
+use std::collections::BTreeMap;
+use std::fmt::Display;
+use std::net::IpAddr;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use quorate_api::{Action, Condition, CredentialName, EndTime, Mode, Outcome};
+use tokio::sync::Notify;
+use tokio::time::sleep;
+use tracing::Level;
+
+use super::principal::Principal;
+use crate::registry::CommandFailure;
+
+/// The log target of all lines of the audit log.
+pub const AUDIT: &str = "audit";
+
+/// The shortest time between two summaries of refused tokens.
+const SUMMARY_PERIOD: Duration = Duration::from_secs(60);
+/// The callers that one summary names. Anybody can be refused, from many addresses.
+const CALLERS_MAX: usize = 20;
+
+/// A call that is under way. It is logged when it is dropped, so that a caller who hangs up leaves
+/// a line, too.
+pub struct AuditedCall<'a> {
+    caller: &'a Principal,
+    call: &'static str,
+    target: String,
+    /// False for an ordinary write, which is logged at the level `debug`.
+    is_notable: bool,
+    result: String,
+}
+
+impl<'a> AuditedCall<'a> {
+    /// Begins a call that only admins may make.
+    pub fn of_admin(caller: &'a Principal, call: &'static str, target: impl Display) -> Self {
+        Self { caller, call, target: target.to_string(), is_notable: true, result: "unknown".to_owned() }
+    }
+
+    /// Begins a command. Returns none if it would not be logged.
+    pub fn of_command(caller: &'a Principal, mode: Mode, action: &Action) -> Option<Self> {
+        let (call, is_notable) = match action {
+            Action::Register { condition: Condition::Takeover, .. } => ("takeover", true),
+            Action::Register { .. } => ("register", false),
+            // Without a token, these end the entry of whoever has it.
+            Action::Unregister { token, .. } => ("unregister", token.is_none()),
+            Action::Leave { token, .. } => ("leave", token.is_none()),
+            Action::Join { .. } => ("join", false),
+            Action::CreateLease { .. } => ("create lease", false),
+            // Others can revoke only their own leases.
+            Action::RevokeLease { .. } => ("revoke", caller.is_admin()),
+        };
+        if !is_notable && !tracing::enabled!(target: AUDIT, Level::DEBUG) {
+            return None;
+        }
+        let target = match action {
+            Action::Register { name, owner, .. } => format!("{mode} name {name} for {owner}"),
+            Action::Unregister { name, .. } => format!("{mode} name {name}"),
+            Action::Join { group, member, .. } | Action::Leave { group, member, .. } => {
+                format!("{mode} member {member} of {group}")
+            }
+            Action::CreateLease { lease: None, .. } => format!("{mode} lease"),
+            Action::CreateLease { lease: Some(lease), .. } | Action::RevokeLease { lease, .. } => {
+                format!("{mode} lease {lease}")
+            }
+        };
+        Some(Self { caller, call, target, is_notable, result: "unknown".to_owned() })
+    }
+
+    pub fn end(mut self, result: impl Display) {
+        self.result = result.to_string();
+    }
+
+    pub fn end_command(mut self, result: Result<&Outcome, &CommandFailure>) {
+        // Clients that stop send their revoke to every server of `ap`.
+        self.is_notable &= !matches!(result, Ok(Outcome::Ended(EndTime::Before)));
+        self.end(match result {
+            Ok(Outcome::Refused(_)) => "refused",
+            Ok(Outcome::Ended(EndTime::Before)) => "ended before",
+            Ok(_) => "done",
+            Err(failure) => result_of(failure),
+        });
+    }
+}
+
+/// Returns the word for a call that has failed.
+pub fn result_of(failure: &CommandFailure) -> &'static str {
+    match failure {
+        CommandFailure::NotApplied(_) => "not applied",
+        CommandFailure::Unknown(_) => "unknown",
+    }
+}
+
+impl Drop for AuditedCall<'_> {
+    fn drop(&mut self) {
+        let (name, address) = (self.caller.name(), self.caller.address().map(tracing::field::display));
+        let credential = name.as_ref().map_or("-", CredentialName::as_str);
+        // As quoted text: a name must not be able to forge a line. JSON has its own field `target`.
+        let (call, on, result) = (self.call, self.target.as_str(), self.result.as_str());
+        if self.is_notable {
+            tracing::info!(target: AUDIT, credential, address, on, result, "{call}");
+        } else {
+            tracing::debug!(target: AUDIT, credential, address, on, result, "{call}");
+        }
+    }
+}
+
+/// The callers whose token was missing, unknown or not enough since the last summary. Clones share
+/// them.
+#[derive(Clone, Default)]
+pub struct RefusedCallers {
+    counts: Arc<Mutex<BTreeMap<RefusedCaller, u64>>>,
+    added: Arc<Notify>,
+}
+
+/// The default stands for all callers that did not fit into a summary.
+#[derive(Default, PartialEq, Eq, PartialOrd, Ord)]
+struct RefusedCaller {
+    address: Option<IpAddr>,
+    /// None: the caller has shown no valid token.
+    credential: Option<String>,
+}
+
+impl RefusedCallers {
+    pub fn add(&self, caller: &Principal) {
+        let caller = RefusedCaller { address: caller.address(), credential: caller.name().map(String::from) };
+        let mut counts = self.counts.lock().expect("no panic while held");
+        let has_room = counts.len() < CALLERS_MAX || counts.contains_key(&caller);
+        *counts.entry(if has_room { caller } else { RefusedCaller::default() }).or_default() += 1;
+        self.added.notify_one();
+    }
+
+    /// Logs the first refusal at once, and further ones once a minute, until the task is aborted.
+    pub async fn summarise(self) {
+        loop {
+            self.added.notified().await;
+            self.log();
+            sleep(SUMMARY_PERIOD).await;
+        }
+    }
+
+    /// Logs the refusals since the last summary.
+    pub fn log(&self) {
+        let counts = std::mem::take(&mut *self.counts.lock().expect("no panic while held"));
+        for (RefusedCaller { address, credential }, calls) in counts {
+            let why = match (address, &credential) {
+                (None, None) => "refused calls of further callers",
+                (_, None) => "refused calls without a valid token",
+                (_, Some(_)) => "refused calls that the credential does not allow",
+            };
+            tracing::warn!(target: AUDIT, credential, address = address.map(tracing::field::display), calls, "{why}");
+        }
+    }
+}

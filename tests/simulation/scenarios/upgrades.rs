@@ -1,0 +1,74 @@
+//! A cluster goes to the version 2 of test builds. `tests/release/` does the same with the program
+//! of a release, which cannot even read that version.
+
+use quorate_api::NodeId;
+
+use super::nodes::{Answer, Nodes, until};
+use super::simulated;
+
+async fn restart(nodes: &Nodes, id: NodeId, version: u16) {
+    nodes.nodes[&id].terminate().await;
+    nodes.start_with(id, |config| config.versions.max = version);
+}
+
+/// Restarts all nodes one by one, and registers a name in both modes at each.
+async fn roll(nodes: &Nodes, version: u16, names: &mut Vec<String>) {
+    for id in 1..=3 {
+        restart(nodes, id, version).await;
+        nodes.wait_ready(id).await;
+        for (mode, acks) in [("cp", ""), ("ap", "?w=2")] {
+            let path = format!("/v1/{mode}/names/n{}", names.len());
+            assert_eq!(nodes.surely(id, "PUT", &format!("{path}{acks}"), r#"{"owner":"o"}"#).await.status / 100, 2);
+            names.push(path);
+        }
+    }
+}
+
+async fn upgrade(nodes: &Nodes) -> Answer {
+    nodes.change(1, "POST", "/v1/cluster/upgrade?timeout_ms=5000", "").await.unwrap()
+}
+
+#[test]
+fn v2_a_cluster_goes_up_back_and_up_again_and_then_there_is_no_way_back() {
+    simulated(async |simulation, test| {
+        let (nodes, mut names) = (Nodes::new(&simulation, &test, 3).await, Vec::new());
+        assert_eq!(upgrade(&nodes).await.body, r#"{"cluster_version":1,"raised":false}"#.to_owned() + "\n");
+        for version in [2, 1, 2] {
+            roll(&nodes, version, &mut names).await;
+            assert_eq!(nodes.status(1).await["cluster_version"], 1);
+        }
+        let follower = if nodes.leader() == Some(2) { 3 } else { 2 };
+        restart(&nodes, follower, 1).await;
+        nodes.wait_ready(follower).await;
+        assert!(upgrade(&nodes).await.body.contains("speaks nothing above version 1"));
+        nodes.nodes[&follower].terminate().await;
+        assert!(upgrade(&nodes).await.body.contains("does not answer"));
+        restart(&nodes, follower, 2).await;
+        nodes.wait_ready(follower).await;
+        assert_eq!(upgrade(&nodes).await.json()["cluster_version"], 2);
+
+        roll(&nodes, 2, &mut names).await;
+        for (id, path) in (1..=3).cycle().zip(&names) {
+            assert_eq!(nodes.surely(id, "GET", path, "").await.status, 200, "{path}");
+        }
+        restart(&nodes, 3, 1).await;
+        until("the old program ends", async || !nodes.machine(3).is_alive()).await;
+        assert!(nodes.machine(3).last_words().ends_with("start a newer release"));
+        // Nor does it join with an empty disk.
+        nodes.replace_disk(3, None);
+        nodes.start(3);
+        nodes.wait_unready(3, "start node node-3 with a newer release").await;
+    });
+}
+
+#[test]
+fn v2_a_new_cluster_has_the_highest_version_that_all_founders_speak() {
+    for (third, expected) in [(1, 1), (2, 2)] {
+        simulated(async |simulation, test| {
+            let nodes = Nodes::unstarted(&simulation, &test, 3, |_| {});
+            (1..=3).for_each(|id| nodes.start_with(id, |config| config.versions.max = if id == 3 { third } else { 2 }));
+            nodes.wait_ready(3).await;
+            assert_eq!(nodes.status(3).await["cluster_version"], expected);
+        });
+    }
+}
