@@ -1,8 +1,4 @@
-# A node in an image: a static program and nothing else. From the repository's root, with Rust and a C compiler alone:
-#
-#   cargo rustc --locked --profile dist --no-default-features --package quorate --bin quorate -- -C target-feature=+crt-static
-#   docker build --tag quorate --file deploy/Dockerfile target/dist
-#
+# A node in an image: a static program and nothing else. deploy/release builds both.
 FROM scratch AS empty
 WORKDIR /data
 

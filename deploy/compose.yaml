@@ -1,6 +1,6 @@
 # Five nodes in containers, each with a volume of its own: two may be lost and cp goes on.
 #
-#   docker build --tag quorate --file deploy/Dockerfile target/dist      (see deploy/Dockerfile)
+#   deploy/release                                                          builds the image
 #   docker-compose --file deploy/compose.yaml --project-name quorate up --detach
 #   docker exec quorate_node-1_1 /quorate cluster
 #   docker network disconnect quorate_peers quorate_node-1_1                cuts node 1 off
@@ -11,7 +11,7 @@
 version: "3.8"
 
 x-node: &node
-  image: ${QUORATE_IMAGE:-quorate}
+  image: ${QUORATE_IMAGE:-quorate:0.2.0}
   restart: unless-stopped
   # Docker restarts a node whatever its exit code. So a removed node says why it has ended, and stays, as unhealthy.
   command: [serve, --idle-when-removed]
@@ -22,32 +22,35 @@ x-node: &node
   networks: [peers]
 
 x-cluster: &cluster
-  QUORATE_CLUSTER: 1=node-1:7501,2=node-2:7501,3=node-3:7501,4=node-4:7501,5=node-5:7501
+  QUORATE_SEEDS: node-1:7501,node-2:7501,node-3:7501,node-4:7501,node-5:7501
+  # After the first start, set this variable to the id that `quorate cluster` shows: lost volumes then found no new cluster.
+  QUORATE_CLUSTER_ID: ${QUORATE_CLUSTER_ID:-}
+  QUORATE_REPLACE: "true"
 
 services:
   node-1:
     <<: *node
-    environment: { <<: *cluster, QUORATE_ID: 1, QUORATE_ADVERTISE_HTTP: "http://node-1:7401" }
+    environment: { <<: *cluster, QUORATE_NAME: node-1, QUORATE_ADVERTISE_HTTP: "http://node-1:7401" }
     ports: ["127.0.0.1:${QUORATE_PORT_1:-7401}:7401"]
     volumes: ["data-1:/data"]
   node-2:
     <<: *node
-    environment: { <<: *cluster, QUORATE_ID: 2, QUORATE_ADVERTISE_HTTP: "http://node-2:7401" }
+    environment: { <<: *cluster, QUORATE_NAME: node-2, QUORATE_ADVERTISE_HTTP: "http://node-2:7401" }
     ports: ["127.0.0.1:${QUORATE_PORT_2:-7402}:7401"]
     volumes: ["data-2:/data"]
   node-3:
     <<: *node
-    environment: { <<: *cluster, QUORATE_ID: 3, QUORATE_ADVERTISE_HTTP: "http://node-3:7401" }
+    environment: { <<: *cluster, QUORATE_NAME: node-3, QUORATE_ADVERTISE_HTTP: "http://node-3:7401" }
     ports: ["127.0.0.1:${QUORATE_PORT_3:-7403}:7401"]
     volumes: ["data-3:/data"]
   node-4:
     <<: *node
-    environment: { <<: *cluster, QUORATE_ID: 4, QUORATE_ADVERTISE_HTTP: "http://node-4:7401" }
+    environment: { <<: *cluster, QUORATE_NAME: node-4, QUORATE_ADVERTISE_HTTP: "http://node-4:7401" }
     ports: ["127.0.0.1:${QUORATE_PORT_4:-7404}:7401"]
     volumes: ["data-4:/data"]
   node-5:
     <<: *node
-    environment: { <<: *cluster, QUORATE_ID: 5, QUORATE_ADVERTISE_HTTP: "http://node-5:7401" }
+    environment: { <<: *cluster, QUORATE_NAME: node-5, QUORATE_ADVERTISE_HTTP: "http://node-5:7401" }
     ports: ["127.0.0.1:${QUORATE_PORT_5:-7405}:7401"]
     volumes: ["data-5:/data"]
 

@@ -1,7 +1,6 @@
 //! Tests `deploy/`: systemd accepts the units, and the nodes of the image and compose file survive
 //! a partition made with the container engine's own commands.
 
-use std::env;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
@@ -39,8 +38,11 @@ fn check_unit(file: &str, command: &str) {
     let unit = dir.path().join(file);
     // The program and the environment file need not exist here.
     let text = fs::read_to_string(deploy(file)).unwrap();
-    assert!(text.contains(&format!("ExecStart=/usr/local/bin/quorate {command}")));
-    let text = text.replace("/usr/local/bin/quorate", QUORATE).replace("EnvironmentFile=", "EnvironmentFile=-");
+    assert!(text.contains(&format!("ExecStart=quorate {command}")));
+    let text = text
+        .replace("ExecStart=quorate", &format!("ExecStart={QUORATE}"))
+        .replace("=-quorate ", &format!("=-{QUORATE} "))
+        .replace("EnvironmentFile=", "EnvironmentFile=-");
     fs::write(&unit, text).unwrap();
     let Some(verified) = run(Command::new("systemd-analyze").arg("verify").arg(&unit)) else {
         return skipped("systemd-analyze is not here");
@@ -54,20 +56,12 @@ fn check_unit(file: &str, command: &str) {
     assert!(judged.status.success(), "{}", String::from_utf8_lossy(&judged.stdout));
 }
 
-/// Builds the static program with the command that the Dockerfile prints. Returns none if this
-/// machine has no C library for static linking.
-fn static_program() -> Option<PathBuf> {
-    let dockerfile = fs::read_to_string(deploy("Dockerfile")).unwrap();
-    let printed = dockerfile.lines().find_map(|line| line.strip_prefix("#   cargo ")).expect("a cargo command");
-    let target = Path::new(env!("CARGO_TARGET_TMPDIR")).parent().unwrap();
-    let mut command = Command::new(env::var("CARGO").unwrap_or_else(|_| "cargo".to_owned()));
-    command.current_dir(env!("CARGO_MANIFEST_DIR")).env("CARGO_TARGET_DIR", target).args(printed.split(' '));
-    let built = run(&mut command).expect("cargo is here");
-    if stderr(&built).contains("cannot find -lc") {
-        return None;
-    }
+/// Builds a release, and returns its program.
+fn static_program() -> PathBuf {
+    let dir = Path::new(env!("CARGO_TARGET_TMPDIR")).with_file_name("release-files");
+    let built = run(Command::new(deploy("release")).arg(&dir)).unwrap();
     assert!(built.status.success(), "{}", stderr(&built));
-    Some(target.join("dist/quorate"))
+    dir.join(concat!("quorate-", env!("CARGO_PKG_VERSION"), "-linux-x86_64"))
 }
 
 /// Returns whether an ELF program needs no interpreter, and so no shared library.
@@ -186,7 +180,7 @@ fn five_containers_survive_a_partition_made_by_the_engine() {
     let (true, true, Some(compose)) = (cfg!(target_os = "linux"), answers("docker", &["version"]), compose) else {
         return skipped("no Docker engine with compose is here");
     };
-    let Some(program) = static_program() else { return skipped("no static C library is here") };
+    let program = static_program();
     let project = Project { name: format!("quorate-test-{}", std::process::id()), compose, dir: temporary() };
     assert!(is_static(&fs::read(&program).unwrap()) && !is_static(&fs::read(QUORATE).unwrap()));
     let context = project.dir.path();

@@ -46,6 +46,7 @@ mod nodes;
 mod old_copies;
 mod proxies;
 mod python;
+mod released;
 mod revocation;
 mod run;
 mod secure_join;

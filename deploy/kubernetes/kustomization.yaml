@@ -1,0 +1,21 @@
+# Three nodes with TLS and tokens. docs/kubernetes.md says how to start and run them.
+apiVersion: kustomize.config.k8s.io/v1beta1
+kind: Kustomization
+
+resources: [statefulset.yaml, services.yaml, disruption-budget.yaml]
+
+images:
+  # Add newName, with the registry to which you have pushed the image.
+  - {name: quorate, newTag: 0.2.0}
+
+replicas:
+  - {name: quorate, count: 3}
+
+# A change here restarts the pods, one at a time.
+configMapGenerator:
+  - name: quorate
+    literals:
+      # After the first start, add the id that `quorate cluster` shows. Lost volumes then never become a new, empty cluster.
+      - QUORATE_CLUSTER_ID=
+      # A restore writes to the next directory, and leaves this one as it is.
+      - QUORATE_DATA=/data/1

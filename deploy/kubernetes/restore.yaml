@@ -1,0 +1,33 @@
+# Makes the first node of a new cluster from the volume of a survivor: see docs/kubernetes.md. Not part of `kubectl apply -k`.
+# If the survivor is another pod, replace quorate-1 everywhere. Use the image of kustomization.yaml.
+apiVersion: batch/v1
+kind: Job
+metadata:
+  name: quorate-restore
+spec:
+  backoffLimit: 0
+  template:
+    spec:
+      restartPolicy: Never
+      automountServiceAccountToken: false
+      enableServiceLinks: false
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 65532
+        runAsGroup: 65532
+        fsGroup: 65532
+        fsGroupChangePolicy: OnRootMismatch
+        seccompProfile: {type: RuntimeDefault}
+      containers:
+        - name: restore
+          image: quorate:0.2.0
+          args: [restore, --from=/data/1, --data=/data/2, --name=quorate-1, --peer=quorate-1.quorate:7501]
+          securityContext:
+            readOnlyRootFilesystem: true
+            allowPrivilegeEscalation: false
+            capabilities: {drop: [ALL]}
+          volumeMounts:
+            - {name: data, mountPath: /data}
+      volumes:
+        - name: data
+          persistentVolumeClaim: {claimName: data-quorate-1}

@@ -1,0 +1,108 @@
+"""What the tests of a release share: its files, commands, and a load with leases in both modes."""
+
+import itertools
+import os
+import subprocess
+import threading
+import time
+from pathlib import Path
+
+import quorate
+
+ROOT = Path(__file__).resolve().parents[2]
+
+
+def release_file(pattern):
+    (found,) = Path(os.environ["QUORATE_RELEASE"]).glob(pattern)
+    return found
+
+
+PROGRAM = release_file("quorate-*-linux-x86_64")
+
+
+def run(*command, check=True, **options):
+    """Runs a command to its end, and returns all that it has printed."""
+    output = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}
+    done = subprocess.run([str(part) for part in command], **output, **options)
+    assert not check or done.returncode == 0, f"{command} ended with {done.returncode}: {done.stdout}"
+    return done.stdout
+
+
+def until(what, condition, seconds=90):
+    """Returns the first true result of the condition. An error counts as "not yet"."""
+    deadline, last = time.monotonic() + seconds, None
+    while time.monotonic() < deadline:
+        try:
+            if last := condition():
+                return last
+        except (AssertionError, OSError, quorate.Error) as error:
+            last = error
+        time.sleep(0.3)
+    raise AssertionError(f"waited in vain until {what}: {last}")
+
+
+class Load:
+    """Holds a name in each mode, and registers further names with and without a lease.
+
+    `endpoints` has the servers of each mode. `access` goes to the clients.
+    """
+
+    def __init__(self, endpoints, ttl, **access):
+        self.clients = {
+            mode: quorate.Client(urls, mode=mode, **access) for mode, urls in endpoints.items()
+        }
+        self.leases = {mode: client.lease(ttl) for mode, client in self.clients.items()}
+        self.held = {mode: lease.register("held", "me") for mode, lease in self.leases.items()}
+        self.acknowledged = {mode: set() for mode in self.clients}
+        self.failures = []
+        self._stop = threading.Event()
+        self._writers = [threading.Thread(target=self._write, args=[mode], daemon=True) for mode in self.clients]
+        for writer in self._writers:
+            writer.start()
+
+    def _write(self, mode):
+        for number in itertools.count():
+            if self._stop.wait(0.05):
+                return
+            try:
+                self.clients[mode].register(f"written/{number}", "me")
+                self.acknowledged[mode].add(f"written/{number}")
+            except quorate.Error as error:
+                self.failures.append(error)
+
+    def wait_for_writes(self):
+        for mode, names in self.acknowledged.items():
+            wanted = len(names) + 10
+            until(f"{mode} takes writes", lambda: len(names) >= wanted)
+
+    def check_written(self, mode):
+        """Fails unless the registry has every name that it has acknowledged so far."""
+        wanted = set(self.acknowledged[mode])
+        client = self.clients[mode]
+
+        def lacking():
+            return wanted - {entry.name for entry in client.names()}
+
+        if mode == "cp":
+            assert until("cp answers", lambda: [lacking()]) == [set()]
+        else:
+            until("ap has all names", lambda: not lacking(), seconds=10)
+
+    def check_held(self, mode):
+        """Fails unless the holder still has its name, and by the same grant."""
+        assert self.leases[mode].lost is None, self.leases[mode].lost
+        entry = until(f"{mode} shows the holder", lambda: self.clients[mode].whereis("held"))
+        assert entry.token == self.held[mode].token, (entry, self.held[mode])
+
+    def check(self):
+        self.wait_for_writes()
+        for mode in self.clients:
+            self.check_written(mode)
+            self.check_held(mode)
+
+    def stop(self):
+        self._stop.set()
+        for writer in self._writers:
+            writer.join()
+        counts = {mode: len(names) for mode, names in self.acknowledged.items()}
+        print(f"acknowledged: {counts}; calls that failed: {len(self.failures)}", flush=True)

@@ -1,0 +1,125 @@
+"""The life of a cluster on Kubernetes, under load, with the commands of docs/kubernetes.md."""
+
+import json
+import os
+import re
+import shutil
+import tempfile
+import time
+import unittest
+from pathlib import Path
+
+from kubernetes import Kubernetes, kubectl
+from support import PROGRAM, ROOT, Load, release_file, run, until
+
+PODS = ("--selector", "app.kubernetes.io/name=quorate")
+
+
+class Life(unittest.TestCase):
+    def setUp(self):
+        self.began = time.monotonic()
+        self.dir = Path(self.enterContext(tempfile.TemporaryDirectory(ignore_cleanup_errors=True)))
+        self.manifests = Path(shutil.copytree(ROOT / "deploy/kubernetes", self.dir / "manifests"))
+        (self.dir / "quorate").symlink_to(PROGRAM)
+        os.environ["PATH"] = f"{self.dir}:{os.environ['PATH']}"
+        kubernetes = Kubernetes(self.dir, release_file("*-image.tar"))
+        self.addCleanup(kubernetes.stop)
+        kubernetes.add_volumes(12)
+        run(self.manifests / "make-secret", self.dir / "secrets")
+        self.token = (self.dir / "secrets/admin.token").read_text().strip()
+
+    def step(self, what):
+        print(f"\n{time.monotonic() - self.began:4.0f} s: {what}", end="", flush=True)
+
+    def apply(self, **settings):
+        """Changes values in kustomization.yaml, and applies it."""
+        text = (file := self.manifests / "kustomization.yaml").read_text()
+        for key, value in settings.items():
+            text = re.sub(rf"({key}(=|: ))[^}}\n]*", rf"\g<1>{value}", text)
+        file.write_text(text)
+        kubectl("apply", "--kustomize", self.manifests)
+
+    def cluster(self, *command):
+        exec_in_pod = ["exec", "--stdin", "quorate-1", "--", "/quorate"]
+        return kubectl(*exec_in_pod, "cluster", *command, "--credential-file", "/dev/stdin", input=self.token)
+
+    def wait_for_voters(self, count):
+        """Waits until so many pods are ready and vote, and returns their ids by name."""
+
+        def voters():
+            kubectl("rollout", "status", "statefulset/quorate", "--timeout", "5s")
+            nodes = json.loads(self.cluster("--json"))["nodes"]
+            healthy = [node for node in nodes if node["role"] != "learner" and node["state"] in ("me", "alive")]
+            return len(nodes) == len(healthy) == count and {node["name"]: node["id"] for node in nodes}
+
+        return until(f"{count} pods vote", voters, seconds=180)
+
+    def lose_volumes(self, *pods):
+        kubectl("delete", "persistentvolumeclaims", *(f"data-{pod}" for pod in pods), "--wait=false")
+        kubectl("delete", "pods", *pods)
+
+    def test_life(self):
+        try:
+            self.live()
+        except Exception:
+            print(kubectl("get", "pods,persistentvolumeclaims", check=False))
+            print(kubectl("logs", *PODS, "--prefix", "--tail", 15, check=False))
+            raise
+
+    def live(self):
+        self.step("apply")
+        self.apply()
+        self.wait_for_voters(3)
+        cluster = json.loads(self.cluster("--json"))["cluster"]
+        endpoints = {mode: f"https://quorate-{mode}:7401" for mode in ("cp", "ap")}
+        access = {"credential": self.token, "tls_roots": str(self.dir / "secrets/ca.crt")}
+        load = Load(endpoints, ttl=15, **access)
+
+        self.step("a rolling restart, which sets the cluster's id")
+        self.apply(QUORATE_CLUSTER_ID=cluster)
+        self.wait_for_voters(3)
+        load.check()
+
+        self.step("from 3 pods to 5, and back")
+        self.apply(count=5)
+        self.wait_for_voters(5)
+        load.check()
+        for pod in ("quorate-5", "quorate-4"):
+            until(f"{pod} is removed", lambda: self.cluster("remove", pod))
+        self.apply(count=3)
+        kubectl("delete", "persistentvolumeclaims", "data-quorate-4", "data-quorate-5")
+        ids = self.wait_for_voters(3)
+        load.check()
+
+        for pod in ("quorate-2", "quorate-1", "quorate-3"):
+            self.step(f"{pod} loses its volume")
+            self.lose_volumes(pod)
+            until(f"{pod} has a new id", lambda: self.wait_for_voters(3)[pod] > max(ids.values()))
+            load.check()
+
+        self.step("all pods are deleted at once")
+        kubectl("delete", "pods", *PODS)
+        self.wait_for_voters(3)
+        load.wait_for_writes()
+        load.check_written("cp")
+        load.stop()
+
+        self.step("two volumes of three are lost")
+        self.lose_volumes("quorate-1", "quorate-2")
+        for pod in ("quorate-1", "quorate-2"):
+            until(f"{pod} names the way back", lambda: "quorate restore" in kubectl("logs", pod))
+        time.sleep(15)
+        self.assertNotIn("1/1", kubectl("get", "pods", *PODS))
+
+        self.step("the way back")
+        kubectl("scale", "statefulset/quorate", "--replicas", 0)
+        kubectl("wait", "--for", "delete", "pods", *PODS, "--timeout", "60s")
+        job = (self.manifests / "restore.yaml").read_text().replace("quorate-1", "quorate-3")
+        kubectl("create", "--filename", "-", input=job)
+        kubectl("wait", "--for", "condition=complete", "job/quorate-restore", "--timeout", "60s")
+        restored = re.search(r"of the new cluster (\w+)", kubectl("logs", "job/quorate-restore"))[1]
+        kubectl("delete", "job/quorate-restore")
+        self.apply(QUORATE_CLUSTER_ID=restored, QUORATE_DATA="/data/2")
+        self.wait_for_voters(3)
+        load.check_written("cp")
+        self.step("done")
