@@ -15,7 +15,7 @@ use super::nodes::{Nodes, QUORATE, free_port, http, quorate, stderr};
 
 fn restore(file: &Path, data: &Path, more: &[&str]) -> Output {
     let (file, data) = (file.to_str().unwrap(), data.to_str().unwrap());
-    quorate(&[&["restore", file, "--data", data][..], more].concat())
+    quorate(&[&["restore", file, "--data", data, "--name", "node-1"][..], more].concat())
 }
 
 fn take(nodes: &Nodes, at: usize, file: &Path) {
@@ -56,7 +56,7 @@ fn a_new_cluster_begins_with_the_backups_content_and_its_tokens_never_go_back() 
     nodes.kill(0);
     let mut anew = Nodes::unstarted("127.0.0.1", vec![(free_port(), nodes.ports[0].1)], &[]);
     let peer = format!("127.0.0.1:{}", nodes.ports[0].1);
-    let done = restore(&file, &anew.data(0), &["--name", "node-1", "--peer", &peer]);
+    let done = restore(&file, &anew.data(0), &["--peer", &peer]);
     assert_eq!(done.status.code(), Some(0), "{}", stderr(&done));
     anew.restart(0);
     anew.wait_ready(0);
@@ -318,8 +318,7 @@ fn a_backup_may_be_larger_than_the_memory_of_its_sender_and_receiver() {
 fn the_golden_backup_is_restored() {
     let mut nodes = Nodes::unstarted("127.0.0.1", vec![(free_port(), free_port())], &[]);
     let file = test_support::root().join(format!("tests/golden/cp/snapshot-{SNAPSHOT_VERSION}.backup"));
-    let done =
-        restore(&file, &nodes.data(0), &["--name", "node-1", "--peer", &format!("127.0.0.1:{}", nodes.ports[0].1)]);
+    let done = restore(&file, &nodes.data(0), &["--peer", &format!("127.0.0.1:{}", nodes.ports[0].1)]);
     assert_eq!(done.status.code(), Some(0), "{}", stderr(&done));
     nodes.restart(0);
     nodes.wait_ready(0);

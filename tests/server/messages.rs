@@ -138,9 +138,8 @@ fn exit_codes_say_why_a_message_was_not_sent() {
         (&["publish", "", "1"], "a group is empty"),
         (&["inbox", ""], "an owner is empty"),
         (&["inbox", "a", "--count", "0"], "--count"),
-        (&["cluster", "remove", "0"], "expected a whole number from 1 up"),
-        (&["cluster", "add", "4"], "<HOST:PORT>"),
-        (&["cluster", "promote", "x"], "expected a whole number"),
+        (&["cluster", "remove", "0"], "or its id from 1 up"),
+        (&["cluster", "promote", "x y"], "expected a node's name"),
     ] {
         expect(nowhere, args, 64, text);
     }
@@ -187,20 +186,11 @@ fn the_cluster_is_changed_from_the_command_line() {
     }
     expect(port, &change(&["promote", "2"]), 1, "refused, node_unknown: there is no node 2");
 
-    // A node that does not answer is not added, because its id would be lost for good.
-    let two = nodes.reserve();
-    let peer = format!("127.0.0.1:{}", nodes.ports[two].1);
-    let add = ["cluster", "add", "2", &peer, "--timeout-ms", "20000"];
-    expect(port, &add, 1, &format!("refused, node_unreachable: node 2 does not answer at {peer}"));
-    let own = format!("127.0.0.1:{}", nodes.ports[0].1);
-    expect(port, &["cluster", "add", "2", &own], 1, "refused, node_exists");
-    nodes.start_joiner(two, 0, &["--learner"]);
-    until_roles(port, &[(1, "leader"), (2, "learner")]);
-    expect(port, &add, 0, &format!("node 2 at {peer} is a learner"));
-    let other = ["cluster", "add", "2", "127.0.0.1:9", "--json", "--timeout-ms", "20000"];
-    let problem = expect(port, &other, 1, "");
+    let problem = expect(port, &change(&["promote", "node-2", "--json"]), 1, "");
     let problem = serde_json::from_str::<serde_json::Value>(&problem).unwrap();
-    assert_eq!((&problem["code"], &problem["outcome"]), (&"node_exists".into(), &"not_applied".into()), "{problem}");
+    assert_eq!((&problem["code"], &problem["outcome"]), (&"node_unknown".into(), &"not_applied".into()), "{problem}");
+    let two = nodes.join(0, &["--learner"]);
+    until_roles(port, &[(1, "leader"), (2, "learner")]);
     // The server refuses until the learner has caught up.
     until("node 2 is not promoted", || {
         let output = run(port, &change(&["promote", "2"]));
@@ -215,7 +205,7 @@ fn the_cluster_is_changed_from_the_command_line() {
     until_roles(port, &[(1, "voter"), (2, "leader"), (3, "voter")]);
     expect(port, &change(&["remove", "3"]), 0, "node 3 is removed; its id cannot be used again");
     expect(port, &change(&["remove", "3"]), 0, "node 3 was removed before; nothing was done");
-    expect(port, &change(&["add", "3", "127.0.0.1:9"]), 1, "refused, node_removed");
+    expect(port, &change(&["promote", "3"]), 1, "refused, node_removed");
     nodes.wait_ended(three);
     // Without the other voter nothing can be changed.
     nodes.kill(two);

@@ -120,7 +120,7 @@ pub fn simulate<T>(seed: u64, test: impl AsyncFnOnce(Simulation, Process) -> T) 
     let (machines, checks) = Default::default();
     let simulation =
         Simulation(Arc::new(Shared { network, machines, checks, random: random.into(), trace: trace.clone() }));
-    let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new("info,openraft=off"));
+    let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new("info,openraft=off,audit=off"));
     let log = tracing_subscriber::fmt().with_env_filter(filter).without_time().with_ansi(false).with_target(false);
     let lines = trace.clone();
     let _log = tracing::subscriber::set_default(log.with_writer(move || lines.clone()).finish());

@@ -250,6 +250,12 @@ async fn check_ready(node: &Node) -> anyhow::Result<()> {
     }
 }
 
+/// Returns whether a node and one of its peers refuse each other.
+async fn is_refused(node: &Node) -> bool {
+    let status = node.caller.call(Call::cluster(), &CallOptions::within(ANSWER_TIMEOUT)).await;
+    status.is_ok_and(|status| status.nodes.iter().any(|peer| peer.refused.is_some()))
+}
+
 #[async_trait]
 impl Running for Cluster {
     fn nodes(&self) -> Vec<NodeId> {
@@ -313,7 +319,8 @@ impl Running for Cluster {
     async fn restart(&self, node: NodeId) -> anyhow::Result<()> {
         let node = self.node(node)?;
         node.start(&self.spawner, &self.environment)?;
-        while !self.is_ready(node).await {
+        // A node that has lost writes may be refused for good. That is for the promises to judge.
+        while !self.is_ready(node).await && !is_refused(node).await {
             node.process.check_alive()?;
             sleep(POLL_PERIOD).await;
         }

@@ -103,6 +103,10 @@ impl Node {
             for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("QUORATE_")) {
                 command.env_remove(name);
             }
+            // The history has every call, and their lines would hide all others.
+            if std::env::var_os("RUST_LOG").is_none() {
+                command.env("RUST_LOG", "info,openraft=off,audit=off");
+            }
             if let Some(clock) = &self.clock {
                 clock.attach(command);
             }
