@@ -42,7 +42,7 @@ pub(super) struct RestoreArgs {
     /// The new node's data directory: empty or new
     #[arg(long, env = "QUORATE_DATA", value_name = "DIR")]
     data: PathBuf,
-    /// The new node's name [default: as in quorate serve]
+    /// The new node's name [default: the survivor's, or as in quorate serve]
     #[arg(long, env = "QUORATE_NAME", value_parser = node_name)]
     name: Option<String>,
     /// The address at which other nodes will reach it
@@ -172,7 +172,10 @@ pub(super) fn run_restore(args: RestoreArgs) -> anyhow::Result<Exit> {
     // A node cannot listen at a host name.
     let port = peer.rsplit(':').next().unwrap_or_default();
     let listen = peer.parse::<SocketAddr>().map_or_else(|_| format!("0.0.0.0:{port}"), |at| at.to_string());
-    println!("then start it: quorate serve --peer {listen} --data {} --cluster-id {cluster}", data.display());
+    println!(
+        "then start it with your flags for TLS and tokens, and: quorate serve --peer {listen} --data {} --cluster-id {cluster}",
+        data.display()
+    );
     println!("add others, with empty directories: quorate serve --seeds {peer} --cluster-id {cluster} …");
     Ok(Exit::Yes)
 }

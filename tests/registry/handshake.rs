@@ -52,7 +52,7 @@ fn the_handshake_has_its_golden_bytes() {
     golden.parts(variants!(SeedAnswer {
         Empty => SeedAnswer::Empty { disk: 400, seeds: vec!["h:2".into()], objection: Some("why".into()) },
         Member => SeedAnswer::Member(ClusterRecord { cluster: "blue".into(), founders: 3, members: [(4, member)].into() }),
-        Leader => SeedAnswer::Leader("h:2".into()),
+        Leader => SeedAnswer::Leader { address: "h:2".into(), others: vec!["h:3".into()] },
         Wait => SeedAnswer::Wait("why".into()),
     }));
     let mut frame = BytesMut::new();

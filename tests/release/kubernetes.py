@@ -51,6 +51,8 @@ class Kubernetes:
             process.kill()
             process.wait()
         run("umount", "--lazy", "/var/lib")
+        # These go only if they are empty, so another Kubernetes keeps them.
+        run("rmdir", *Path("/sys/fs/cgroup").glob("*/k8s.io"), "/sys/fs/cgroup/k8s.io", check=False)
 
     def _write(self, name, content):
         path = self.dir / name

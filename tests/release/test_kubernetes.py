@@ -40,7 +40,7 @@ class Life(unittest.TestCase):
         kubectl("apply", "--kustomize", self.manifests)
 
     def cluster(self, *command):
-        exec_in_pod = ["exec", "--stdin", "quorate-1", "--", "/quorate"]
+        exec_in_pod = ["exec", "--stdin", "statefulset/quorate", "--", "/quorate"]
         return kubectl(*exec_in_pod, "cluster", *command, "--credential-file", "/dev/stdin", input=self.token)
 
     def wait_for_voters(self, count):

@@ -40,7 +40,7 @@ fn machines_that_are_replaced_one_by_one_stop_at_the_first_and_nothing_is_lost()
     let mut nodes = Nodes::start(3, &[]);
     register(&nodes, 0, "kept");
     lose_disk(&mut nodes, 2);
-    waits(&nodes, 2, "remove the member with `quorate cluster remove node-3`");
+    waits(&nodes, 2, "remove the member with `quorate cluster remove 3`");
     // A write to that node would reach no other node.
     assert_eq!(http(nodes.http_port(2), "PUT", "/v1/ap/names/ghost", r#"{"owner":"o"}"#).unwrap().status, 503);
     let why = "node node-3 has come back with an empty disk";

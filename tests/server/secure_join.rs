@@ -157,6 +157,8 @@ fn the_log_says_who_has_ended_an_entry_or_changed_the_cluster_and_who_was_refuse
     for command in ["register x --owner b --takeover", "register x --owner b --takeover", "unregister x"] {
         assert!(run("clerk", command), "{command}");
     }
+    // This one changes nothing.
+    run("clerk", "unregister x");
     assert!(run("boss", &format!("backup {}", secured.file("backup"))) && !run("boss", "cluster remove 9"));
     fs::write(secured.file("nobody"), "quorate_00").unwrap();
     assert!((0..5).all(|_| !run("nobody", "names")) && !run("clerk", "cluster snapshot"));
@@ -165,7 +167,7 @@ fn the_log_says_who_has_ended_an_entry_or_changed_the_cluster_and_who_was_refuse
     one.child.wait().unwrap();
     let log = secured.log(1);
     let lines = log.lines().filter_map(|line| Some(line.split_once(" audit: ")?.1)).collect::<Vec<_>>();
-    let takeover = r#"takeover credential="clerk" address=127.0.0.1 on="cp name x for b" result="done""#;
+    let takeover = r#"takeover credential="clerk" address=127.0.0.1 on="cp name x" result="done""#;
     let expected = [
         takeover,
         takeover,

@@ -201,7 +201,9 @@ async fn dial_tls(
     match tls.load_full().dial((reader, writer)).await {
         Ok((certificate, reader, writer)) => Ok((Some(certificate), reader, writer)),
         Err(e) if e.kind() == io::ErrorKind::UnexpectedEof => {
-            let why = format!("{them} does not shake hands by TLS: start all nodes with --peer-cert, or none");
+            let why = format!(
+                "{them} does not shake hands by TLS: unless it has just stopped, start all nodes with --peer-cert, or none"
+            );
             shared.refusals.add_by_me(to, &why);
             Err(DialError::Refused(why))
         }

@@ -121,7 +121,7 @@ impl Monitor {
                     | Event::Full { .. }
                     | Event::HasRoom { .. } => {}
                 }
-                event.log(&self.data);
+                event.log(&self.data, &status);
             }
         }
     }
@@ -250,7 +250,7 @@ impl LastCheck {
 
 impl Event {
     /// Logs one line. Numbers are fields, so that lines with the same cause have the same text.
-    fn log(&self, data: &Path) {
+    fn log(&self, data: &Path, status: &ClusterStatus) {
         use tracing::{info, warn};
         let data = data.display();
         match self {
@@ -270,9 +270,10 @@ impl Event {
             ),
             Event::Sure { seconds } => info!(seconds, "this node is sure in ap again"),
             Event::Down { node, peer } => {
+                let own = status.nodes.iter().find(|me| me.id == status.node).map_or("", |me| &me.peer);
                 warn!(
                     "node {node} does not answer: check that it runs, that TCP reaches {peer} from here, and that it \
-                     reaches this node's peer port"
+                     reaches this node at {own}, which --advertise-peer changes"
                 );
             }
             Event::Up { node, seconds } => info!(seconds, "node {node} answers again"),

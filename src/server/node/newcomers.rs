@@ -16,12 +16,15 @@ use crate::net::link::{from_payload, to_payload};
 use crate::net::links::{Links, Purpose};
 use crate::panics::contained;
 use crate::raft::RaftNode;
+use crate::raft::node::MemberStatus;
 use crate::raft::types::ClusterMember;
 use crate::registry::CommandOptions;
 use crate::service::AUDIT;
 
 /// The time for which a member has to be silent before another node may take its place.
 const REPLACE_AFTER: Duration = Duration::from_secs(10);
+/// A newcomer has to reach the members that the leader has heard within this time.
+const HEARD_WITHIN: Duration = Duration::from_secs(2);
 
 /// Answers questions until the task is aborted. `answer` gets the name of the node that asks, and
 /// the highest version that both speak.
@@ -60,8 +63,11 @@ impl Seed {
     async fn decide(&self, name: String, version: u16, question: SeedQuestion) -> Result<SeedAnswer, String> {
         let SeedQuestion { disk, cluster, replaces, stays_learner, join_at } = question;
         let (me, name) = (self.identity.current(), node_name(&name)?);
-        if cluster.is_some_and(|wanted| wanted != me.cluster) {
-            return Err(format!("node {} is not in the cluster of --cluster-id: correct that, or --seeds", me.name));
+        if let Some(wanted) = cluster.filter(|wanted| *wanted != me.cluster) {
+            return Err(format!(
+                "--cluster-id is {wanted}, but the seed {} is in another cluster: compare the id with `quorate cluster`",
+                me.name
+            ));
         }
         let known = me.member_named(&name);
         if known.is_some_and(|id| me.members[&id].disk == disk) {
@@ -70,7 +76,7 @@ impl Seed {
         let raft = self.raft.upgrade().ok_or("a seed is about to stop")?;
         let status = raft.status();
         if let Some(id) = known.filter(|_| !replaces) {
-            let why = empty_disk(&name);
+            let why = empty_disk(id, &name);
             if id != me.node {
                 self.links.note_refusal(id, &why);
             }
@@ -80,7 +86,12 @@ impl Seed {
             return Err(format!("node {name} has an empty disk, and its cluster has no leader to add it. {RESTORE}"));
         };
         let Some(address) = join_at.filter(|_| *id == me.node) else {
-            return Ok(SeedAnswer::Leader(self.links.address(*id).unwrap_or_else(|| leader.peer.clone())));
+            let address = |id: &NodeId, member: &MemberStatus| self.links.address(*id).unwrap_or(member.peer.clone());
+            let is_heard =
+                |other: NodeId| *id == me.node && other != *id && raft.registry.silence(other) < HEARD_WITHIN;
+            let others = status.members.iter().filter(|(other, member)| is_heard(**other) && member.name != name);
+            let others = others.map(|(other, member)| address(other, member)).collect();
+            return Ok(SeedAnswer::Leader { address: address(id, leader), others });
         };
         let member = ClusterMember { name, addr: peer_address(&address)?, disk, stays_learner, version };
         self.dial_back(&member).await?;
@@ -123,7 +134,7 @@ async fn remove_former_self(raft: &RaftNode, new: &ClusterMember, deadline: Inst
     if former.addr != *addr {
         return Err(format!(
             "the member {name} is at {}, and this node at {addr}: give this node its own --name or, if that member is \
-             gone, remove it with `quorate cluster remove {name}`",
+             gone, remove it with `quorate cluster remove {id}`",
             former.addr
         ));
     }
@@ -154,11 +165,12 @@ fn audit(call: &str, by: &ClusterMember, node: NodeId) {
     tracing::info!(target: AUDIT, node = by.name, address = %by.addr, on, result = "done", "{call}");
 }
 
-/// Returns the line for a node whose disk is not the one that the cluster knows.
-fn empty_disk(name: &str) -> String {
+/// Returns the line for a node whose disk is not the one that the cluster knows. The advice has the
+/// id: by its name, a repeated command would remove the member's successor.
+fn empty_disk(id: NodeId, name: &str) -> String {
     format!(
         "node {name} has come back with an empty disk and no longer knows what it has acknowledged: start it with \
-         --replace, or remove the member with `quorate cluster remove {name}`. If it is another node, give it its own \
+         --replace, or remove the member with `quorate cluster remove {id}`. If it is another node, give it its own \
          --name. {RESTORE}"
     )
 }

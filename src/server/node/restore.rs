@@ -76,8 +76,8 @@ pub enum RestoreError {
 }
 
 /// Makes `dir` the data directory of the first node of a new cluster. Other nodes reach the node at
-/// `peer`, and it gets a name as in `quorate serve`. Its revisions continue from the clock, or
-/// from `revision_above` if that is greater (protocol C11).
+/// `peer`. Without a `name` it gets the survivor's, or one as in `quorate serve`. Its revisions
+/// continue from the clock, or from `revision_above` if that is greater (protocol C11).
 pub fn restore<'a>(
     source: Source<'a>,
     dir: &'a Path,
@@ -105,15 +105,15 @@ async fn make_directory(
         Err(e) if e.kind() == io::ErrorKind::NotFound => {}
         Err(source) => return Err(RestoreError::Unusable { dir: shown(), source }),
     }
-    let (from, term, written_at, mut table) = match source {
+    let (from, former_name, term, written_at, mut table) = match source {
         Source::Backup(file) => {
             let (head, table) = backup::read(file)?;
-            (head.cluster, head.term, UNIX_EPOCH.checked_add(Duration::from_millis(head.taken_at.0)), table)
+            (head.cluster, None, head.term, UNIX_EPOCH.checked_add(Duration::from_millis(head.taken_at.0)), table)
         }
         Source::Survivor(data) => {
-            let (cluster, Survivor { table, term }) = read_survivor(data, dir).await?;
+            let (cluster, name, Survivor { table, term }) = read_survivor(data, dir).await?;
             let written_at = fs::metadata(data.join("raft/journal")).and_then(|journal| journal.modified());
-            (cluster, term, written_at.ok(), table)
+            (cluster, Some(name), term, written_at.ok(), table)
         }
     };
     let from = (from, table.revision());
@@ -122,7 +122,7 @@ async fn make_directory(
     let longest_ttl = table.leases().map(|lease| Duration::from_millis(lease.ttl_ms)).max();
     let cluster = format!("{:016x}", rand::random::<u64>());
     let port = peer.rsplit(':').next().and_then(|port| port.parse().ok()).unwrap_or_default();
-    let name = name.unwrap_or_else(|| default_name(&host_name(), port));
+    let name = name.or(former_name).unwrap_or_else(|| default_name(&host_name(), port));
     let member = ClusterMember { name, disk: rand::random(), stays_learner: false, ..ClusterMember::new(peer) };
     backup::restore(dir, &DataOwner { cluster: cluster.clone(), node: 1 }, &member, table, term + 1).await?;
     // The identity comes last: a directory without one, from an unfinished restore, is refused.
@@ -147,15 +147,15 @@ fn first_revision(
     }
 }
 
-/// Reads a stopped node's directory, and the id of its cluster. The errors of a node's start would
-/// send the operator to `--data`, or back to this command.
+/// Reads a stopped node's directory, with the id of its cluster and its name. The errors of a
+/// node's start would send the operator to `--data`, or back to this command.
 ///
 /// sled writes to whatever it opens, and this may be the last copy of the data. So the files are
 /// copied into the directory `new` first.
-async fn read_survivor(data: &Path, new: &Path) -> Result<(String, Survivor), RestoreError> {
+async fn read_survivor(data: &Path, new: &Path) -> Result<(String, String, Survivor), RestoreError> {
     let dir = || data.display().to_string();
     let unreadable = |why: String| RestoreError::SurvivorUnreadable { dir: dir(), why };
-    let StoredIdentity { cluster, node, version, .. } = identity::read(data).map_err(|error| match error {
+    let StoredIdentity { cluster, node, name, version, .. } = identity::read(data).map_err(|error| match error {
         IdentityError::Damaged { why, .. } => unreadable(format!("its identity.json is damaged: {why}")),
         IdentityError::Missing { .. } => unreadable("it has no identity.json".to_owned()),
         IdentityError::Unusable { source, .. } => unreadable(source.to_string()),
@@ -184,7 +184,7 @@ async fn read_survivor(data: &Path, new: &Path) -> Result<(String, Survivor), Re
         }
         other @ (RaftStartError::OtherVersion { .. } | RaftStartError::Raft(_)) => other.into(),
     })?;
-    Ok((cluster, survivor))
+    Ok((cluster, name, survivor))
 }
 
 /// Copies the log and the snapshot of a node, unless the node runs.

@@ -55,8 +55,9 @@ pub enum SeedAnswer {
     Empty { disk: u64, seeds: Vec<String>, objection: Option<String> },
     /// The asking node is a member of this cluster.
     Member(ClusterRecord),
-    /// The asked node is in a cluster, whose leader has this address.
-    Leader(String),
+    /// The asked node is in a cluster, whose leader has this address. The leader itself adds the
+    /// addresses of the members that it hears.
+    Leader { address: String, others: Vec<String> },
     /// The asking node has to wait, with one line why.
     Wait(String),
 }
@@ -168,7 +169,7 @@ impl Newcomer {
         for (seed, reply) in seeds.iter().zip(join_all(seeds.iter().map(ask)).await) {
             match reply.map(|SeedReply { name, version, answer }| (answer, name, version)) {
                 Ok((SeedAnswer::Member(record), ..)) => return self.check(record),
-                Ok((SeedAnswer::Leader(address), ..)) => leader = Some(address),
+                Ok((SeedAnswer::Leader { address, .. }, ..)) => leader = Some(address),
                 Ok((SeedAnswer::Empty { disk, seeds, objection }, name, version)) => {
                     let differs = (seeds != config.seeds).then(|| {
                         let (me, theirs) = (&self.name, seeds.join(","));
@@ -197,10 +198,21 @@ impl Newcomer {
     }
 
     async fn join(&self, leader: &str, address: String) -> Result<ClusterRecord, Delay> {
-        match ask(&self.links, leader, &self.question(Some(address))).await.map(|reply| reply.answer) {
+        let (question, answer) = (self.question(None), |reply: SeedReply| reply.answer);
+        let mut answered = ask(&self.links, leader, &question).await.map(answer);
+        if let Ok(SeedAnswer::Leader { others, .. }) = &answered {
+            // A voter that reaches only the leader would cost the majority when that one stops.
+            let replies = join_all(others.iter().map(|member| ask(&self.links, member, &question))).await;
+            if let Some((member, Err(why))) = others.iter().zip(replies).find(|(_, reply)| reply.is_err()) {
+                let why = format!("this node joins once it reaches the member at {member}, too ({why})");
+                return Err(Delay::refused(why));
+            }
+            answered = ask(&self.links, leader, &self.question(Some(address))).await.map(answer);
+        }
+        match answered {
             Ok(SeedAnswer::Member(record)) => self.check(record),
             Ok(SeedAnswer::Wait(why)) | Err(DialError::Refused(why)) => Err(Delay::refused(why)),
-            Ok(SeedAnswer::Leader(_) | SeedAnswer::Empty { .. }) => Err(Delay::brief("the leader is changing")),
+            Ok(SeedAnswer::Leader { .. } | SeedAnswer::Empty { .. }) => Err(Delay::brief("the leader is changing")),
             Err(DialError::Unreachable(_)) => Err(Delay::refused(format!(
                 "the cluster's leader does not answer at {leader}: check that TCP reaches that address from here"
             ))),

@@ -362,11 +362,11 @@ fn plan_addition(new: &ClusterMember, roster: &Roster, leader: &RaftRegistry) ->
             now: false,
         }));
     }
-    if let Some(known) = members.values().find(|known| known.addr == *addr) {
+    if let Some((id, known)) = members.iter().find(|(_, known)| known.addr == *addr) {
         let other = &known.name;
         return unfit(format!(
             "{addr} is the address of the member {other}: if that node is gone, remove it with \
-             `quorate cluster remove {other}`"
+             `quorate cluster remove {id}`"
         ));
     }
     if new.version < version {

@@ -43,7 +43,7 @@ impl<'a> AuditedCall<'a> {
     /// Begins a command. Returns none if it would not be logged.
     pub fn of_command(caller: &'a Principal, mode: Mode, action: &Action) -> Option<Self> {
         let (call, is_notable) = match action {
-            Action::Register { condition: Condition::Takeover, .. } => ("takeover", true),
+            Action::Register { condition: Condition::Takeover | Condition::Present, .. } => ("takeover", true),
             Action::Register { .. } => ("register", false),
             // Without a token, these end the entry of whoever has it.
             Action::Unregister { token, .. } => ("unregister", token.is_none()),
@@ -57,10 +57,9 @@ impl<'a> AuditedCall<'a> {
             return None;
         }
         let target = match action {
-            Action::Register { name, owner, .. } => format!("{mode} name {name} for {owner}"),
-            Action::Unregister { name, .. } => format!("{mode} name {name}"),
+            Action::Register { name, .. } | Action::Unregister { name, .. } => format!("{mode} name {name}"),
             Action::Join { group, member, .. } | Action::Leave { group, member, .. } => {
-                format!("{mode} member {member} of {group}")
+                format!("{mode} group {group}, member {member}")
             }
             Action::CreateLease { lease: None, .. } => format!("{mode} lease"),
             Action::CreateLease { lease: Some(lease), .. } | Action::RevokeLease { lease, .. } => {
@@ -75,8 +74,11 @@ impl<'a> AuditedCall<'a> {
     }
 
     pub fn end_command(mut self, result: Result<&Outcome, &CommandFailure>) {
-        // Clients that stop send their revoke to every server of `ap`.
-        self.is_notable &= !matches!(result, Ok(Outcome::Ended(EndTime::Before)));
+        // Commands that have changed nothing would be a cheap way to flood the log.
+        self.is_notable &= !matches!(
+            result,
+            Ok(Outcome::Refused(_) | Outcome::Ended(EndTime::Before)) | Err(CommandFailure::NotApplied(_))
+        );
         self.end(match result {
             Ok(Outcome::Refused(_)) => "refused",
             Ok(Outcome::Ended(EndTime::Before)) => "ended before",

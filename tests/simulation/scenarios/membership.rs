@@ -119,3 +119,17 @@ fn a_cluster_grows_from_3_to_5_and_shrinks_to_3_under_load_and_its_history_is_li
         assert!(matches!(verdict, CheckResult::Linearizable), "{verdict:?}");
     });
 }
+
+#[test]
+fn t10_a_node_joins_only_when_it_reaches_all_members_that_the_leader_hears() {
+    simulated(async |simulation, test| {
+        let mut nodes = Nodes::new(&simulation, &test, 3).await;
+        let (follower, four) = (nodes.leader_known_to(1).await % 3 + 1, nodes.join());
+        let cut = [(four, follower), (follower, four)].into();
+        nodes.set_links(&quorate_referee::BrokenLinks { cut, ..Default::default() });
+        nodes.wait_unready(four, &format!("reaches the member at {}", nodes.nodes[&follower].peer_address())).await;
+        // A member that is dead for all is no obstacle.
+        nodes.kill(follower);
+        nodes.wait_ready(four).await;
+    });
+}
