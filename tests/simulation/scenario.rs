@@ -57,7 +57,7 @@ impl Scenario {
             kept_operations: pick(random, &[20, 50, 10_000]),
             page_bytes: pick(random, &[300, 3_000, 100_000]),
         };
-        Self {
+        let mut scenario = Self {
             seed,
             mode: pick(random, &[Mode::Cp, Mode::Cp, Mode::Ap]),
             plan: plan(kinds, nodes, seed, pick(random, &[1, 1, 3, 10])),
@@ -70,7 +70,13 @@ impl Scenario {
             has_resets: random.random_ratio(1, 4),
             failover: (heals && random.random_ratio(1, 2)).then(|| Failover::draw(random)),
             flaws: Vec::new(),
+        };
+        // Each page costs a round trip. The referee's bounds are for a state that arrives within
+        // a second or so, as it does with real pages.
+        if let Some(thresholds) = &mut scenario.thresholds {
+            thresholds.page_bytes = thresholds.page_bytes.max(200 * scenario.latency_ms_max as usize);
         }
+        scenario
     }
 
     /// Returns the scenarios that lack one of this one's faults or oddities.

@@ -99,7 +99,7 @@ impl Quorate {
     fn start_nodes(&self, count: usize) -> anyhow::Result<Cluster> {
         create_dir(&self.environment.dir)?;
         let addrs = self.environment.addresses(&(1..=count as NodeId).collect::<Vec<_>>(), &PORTS)?;
-        let seeds = addrs.iter().map(|(_, at)| at[1].to_string()).collect::<Vec<_>>().join(",");
+        let seeds = addrs.values().map(|at| at[1].to_string()).collect::<Vec<_>>().join(",");
         let mut flags = self.flaw.map_or(Vec::new(), |flaw| vec!["--flaw".to_owned(), flaw.to_owned()]);
         flags.push("--enable-faults".to_owned());
         let mut cluster = Cluster {
