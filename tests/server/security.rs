@@ -1,7 +1,7 @@
 //! TLS and credentials on real processes, and the warnings where they are missing.
 
 use std::fs;
-use std::io;
+use std::io::{self, BufRead, BufReader};
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
 use std::sync::Arc;
@@ -203,11 +203,15 @@ async fn a_credential_counts_until_it_leaves_the_file_and_no_secret_is_logged() 
     }
 }
 
-/// Starts a node that stops at once, since its standard input has ended.
+/// Starts a node, and stops it once it has greeted. Stopped earlier, it might not have read all
+/// its files yet.
 fn start_and_stop(flags: &[&str]) -> Output {
     let dir = temporary();
-    let command = ["serve", "--exit-with-stdin", "--data", dir.path().to_str().unwrap()];
-    quorate(&[&command, flags].concat())
+    let mut serve = Command::new(QUORATE);
+    serve.args(["serve", "--exit-with-stdin", "--data"]).arg(dir.path()).args(flags);
+    let mut node = serve.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+    BufReader::new(node.stdout.as_mut().unwrap()).read_line(&mut String::new()).unwrap();
+    node.wait_with_output().unwrap()
 }
 
 #[test]
