@@ -11,12 +11,12 @@ use hyper::header::{CONTENT_TYPE, HOST, TE};
 use hyper::{Request, http::request};
 use hyper_util::rt::TokioIo;
 use quorate_api::Mode;
-use quorate_referee::internals::systems::zookeeper::{JuteReply, JuteRequest, Session};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::select;
 
 use super::systems::Kind;
+use super::zookeeper::{JuteRequest, Session};
 
 const OWNER: &str = "10.0.0.5:4000";
 const ZOOKEEPER_TIMEOUT: Duration = Duration::from_secs(10);
@@ -43,7 +43,7 @@ pub enum Connection {
 impl Connection {
     pub async fn open(kind: Kind, node: SocketAddr) -> anyhow::Result<Self> {
         if kind == Kind::ZooKeeper {
-            return Ok(Self::ZooKeeper(Session::new(node)));
+            return Ok(Self::ZooKeeper(Session::open(node).await?));
         }
         let stream = TcpStream::connect(node).await?;
         stream.set_nodelay(true)?;
@@ -213,13 +213,5 @@ fn create_node(name: &str) -> JuteRequest {
 }
 
 async fn ask_zookeeper(session: &mut Session, requests: &[JuteRequest]) -> anyhow::Result<()> {
-    let answers = session.call_all(requests, tokio::time::Instant::now() + ZOOKEEPER_TIMEOUT).await?;
-    let refused = |answer: &JuteReply| match answer {
-        JuteReply::Refused(_) => true,
-        // All or nothing.
-        JuteReply::Multi(parts) => parts.iter().any(|part| matches!(part, JuteReply::Refused(_))),
-        _ => false,
-    };
-    ensure!(!answers.iter().any(refused), "refused: {answers:?}");
-    Ok(())
+    tokio::time::timeout(ZOOKEEPER_TIMEOUT, session.call_all(requests)).await?
 }

@@ -18,6 +18,7 @@ mod report;
 mod summary;
 mod systems;
 mod watchers;
+mod zookeeper;
 
 use std::fs;
 use std::net::SocketAddr;

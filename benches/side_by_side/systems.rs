@@ -14,9 +14,8 @@ use anyhow::{Context, bail};
 use clap::ValueEnum;
 use quorate_api::{Mode, NodeId};
 use quorate_client::Caller;
-use quorate_referee::internals::systems::zookeeper::{self, four_letters};
-use quorate_referee::internals::systems::{ChildSpawner, ProcessConfig, ServerProcess, create_dir};
-use quorate_referee::{TestEnvironment, system_named};
+use quorate_referee::TestEnvironment;
+use quorate_referee::internals::systems::{ChildSpawner, ProcessConfig, ServerProcess, create_dir, missing_program};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 use test_support::process_usage::Usage;
@@ -28,6 +27,7 @@ use tokio::time::{interval, sleep, timeout};
 use super::connection::{Connection, Work};
 use super::load::name;
 use super::report::FLOOR;
+use super::zookeeper;
 
 /// The startup timeout. A JVM on a busy machine is slow.
 const START_MAX: Duration = Duration::from_secs(120);
@@ -71,8 +71,11 @@ impl System {
 
     /// Says what has to be installed first, if anything.
     pub fn missing(&self) -> Option<String> {
-        let environment = TestEnvironment::new(self.program.clone(), PathBuf::new());
-        system_named(&self.name.to_lowercase(), &environment).ok().and_then(|system| system.missing())
+        match self.kind {
+            Kind::Etcd => missing_program(&[("etcd", "etcd-server")]),
+            Kind::ZooKeeper => zookeeper::missing(),
+            Kind::Quorate | Kind::Floor => None,
+        }
     }
 
     /// Returns the version that the program reports.
@@ -231,7 +234,7 @@ impl Cluster {
         let caller = Caller::new(&format!("http://{}", node.addr))?;
         let ((_, printed), own_id) = match self.kind {
             Kind::ZooKeeper => {
-                let printed = four_letters(node.addr, "srvr", tokio::time::Instant::now() + ANSWER_MAX).await?;
+                let printed = tokio::time::timeout(ANSWER_MAX, zookeeper::status(node.addr)).await??;
                 return Ok(printed.contains("Mode: leader"));
             }
             Kind::Etcd => (caller.post("/v3/maintenance/status", &json!({}), ANSWER_MAX).await?, "/header/member_id"),

@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 use super::report::JudgedRuns;
 use crate::promises::Verdict;
 use crate::run::faults::kinds::{FaultKind, FaultKinds};
-use crate::run::faults::plan::{FaultPlan, SECONDS_MIN};
+use crate::run::faults::plan::FaultPlan;
 
 /// File of a campaign: its settings, then one line for each finished seed.
 pub const CAMPAIGN_FILE: &str = "campaign.ndjson";
@@ -58,6 +58,8 @@ pub struct CampaignSettings {
     pub seconds: Option<u64>,
     pub net: String,
     pub rate: u32,
+    /// The time that the slowest system wants for each fault. 0: as usual.
+    pub fault_ms: u64,
 }
 
 impl CampaignSettings {
@@ -76,12 +78,13 @@ impl CampaignSettings {
 
     pub fn plan(&self, seed: u64) -> Result<FaultPlan, String> {
         let faults = self.faults_of(seed);
-        let with = |seconds| FaultPlan::new(&faults, seconds, self.nodes, seed);
+        let with = |seconds| FaultPlan::with_long_faults(&faults, seconds, self.nodes, seed, self.fault_ms);
         match self.seconds {
             Some(seconds) => with(seconds),
             None => {
                 let long = |plan: FaultPlan| plan.shortest_ms().is_none_or(|shortest| shortest >= FAULT_MS);
-                let least = (SECONDS_MIN..SECONDS_MAX).find(|seconds| with(*seconds).is_ok_and(long));
+                let least = (FaultPlan::seconds_for(&faults, self.fault_ms)..SECONDS_MAX)
+                    .find(|seconds| with(*seconds).is_ok_and(long));
                 with(least.unwrap_or(SECONDS_MAX))
             }
         }
@@ -237,6 +240,7 @@ mod tests {
             seconds: None,
             net: "loopback".to_owned(),
             rate: 200,
+            fault_ms: 0,
         }
     }
 

@@ -14,12 +14,9 @@ use crate::run::faults::plan::FaultPlan;
 use crate::run::faults::schedule::Schedule;
 use crate::run::finished::{Bounds, Fact, FinishedRun, RunSet, SkippedSystem};
 use crate::run::runner::{self, RunRecord, RunnerError};
-use crate::run::system::System;
+use crate::run::system::{Pace, System, WARNING};
 use crate::run::workload::context::Settings;
 use crate::saved::{self, HISTORY_FILE};
-
-/// Name of facts about problems of the referee's own work.
-pub const WARNING: &str = "the referee warns";
 
 /// Shortest fault in which a majority must elect a leader and go on.
 const SHORTEST_JUDGED: Duration = Duration::from_millis(2_000);
@@ -103,15 +100,25 @@ async fn run_all(
             set.runs.iter().try_for_each(|run| write_history(&comparison.out, run, &set, &systems))
         };
         if let Some(why) = entrant.system.missing() {
+            if entrant.decides {
+                return Err(RunnerError::Start { system: name.to_owned(), why: anyhow::anyhow!(why) }.into());
+            }
             skip(why)?;
             continue;
         }
-        let (nodes, settings) = (comparison.nodes, comparison.settings);
+        let (nodes, mut settings) = (comparison.nodes, comparison.settings);
+        let pace = entrant.system.pace();
+        settings.timeout = pace.timeout.unwrap_or(settings.timeout);
+        // Nodes that never agree are convicted only by views after their bound.
+        let convergence = pace.convergence.unwrap_or_default();
+        settings.agree_within = settings.agree_within.max(convergence + Duration::from_secs(2));
         let on_phase = |phase: &str| on_progress(name, phase);
         let recorded = match runner::run(&*entrant.system, &plan, nodes, settings, stop.clone(), &on_phase).await {
             Ok(recorded) => recorded,
             // If a system that does not decide cannot run here, the others still can.
-            Err(why @ (RunnerError::Start { .. } | RunnerError::Nemesis { .. })) if !entrant.decides => {
+            Err(why @ (RunnerError::Start { .. } | RunnerError::Breakdown { .. } | RunnerError::Nemesis { .. }))
+                if !entrant.decides =>
+            {
                 skip(why.to_string())?;
                 continue;
             }
@@ -135,6 +142,14 @@ fn finished_run(entrant: &Entrant, plan: &FaultPlan, recorded: RunRecord) -> Fin
     let mut facts =
         vec![Fact::new("took", format!("{:.1} s, starting and stopping included", recorded.took.as_secs_f64()))];
     facts.extend(recorded.facts.into_iter().map(|(what, value)| Fact::new(what, value)));
+    let pace = entrant.system.pace();
+    for (what, bound) in [
+        ("its time for a call", pace.timeout),
+        ("its time for an election", pace.election),
+        ("its time to agree", pace.convergence),
+    ] {
+        facts.extend(bound.map(|bound| Fact::new(what, format!("{} s", bound.as_secs_f64()))));
+    }
     facts.extend(recorded.warnings.into_iter().map(|warning| Fact::new(WARNING, warning)));
     FinishedRun {
         header: recorded.header,
@@ -143,21 +158,25 @@ fn finished_run(entrant: &Entrant, plan: &FaultPlan, recorded: RunRecord) -> Fin
         decides: entrant.decides,
         events: recorded.events,
         required,
-        bounds: bounds(plan, entrant.system.election_bound()),
+        bounds: bounds(plan, pace),
         facts,
     }
 }
 
 /// Returns the bounds of a run. In a short run the majority has less time to elect a leader, so
 /// that some time is left in which it is judged, unless the system has a bound of its own.
-fn bounds(plan: &FaultPlan, election: Option<Duration>) -> Bounds {
+fn bounds(plan: &FaultPlan, pace: Pace) -> Bounds {
     let usual = Bounds::default();
     let spans = plan.faults.iter().filter_map(|fault| Some(fault.until()? - fault.at()));
     // Shorter faults judge nobody.
     let shortest = spans.filter(|span| *span >= SHORTEST_JUDGED).min();
     let judged = shortest.map(|span| span - Duration::from_millis(500));
     let shortened = judged.map_or(usual.election, |judged| judged.min(usual.election));
-    Bounds { election: election.unwrap_or(shortened), ..usual }
+    Bounds {
+        election: pace.election.unwrap_or(shortened),
+        convergence: pace.convergence.unwrap_or(usual.convergence),
+        confirmation: pace.convergence.unwrap_or(usual.confirmation),
+    }
 }
 
 fn write_schedule(out: &Path, schedule: &Schedule) -> Result<(), CompareError> {

@@ -37,7 +37,7 @@
 //!
 //! | to | use |
 //! |---|---|
-//! | test a system of your own | implement [`System`], [`Running`] and [`SystemClient`] |
+//! | test a system of your own | [`system_named`], or implement [`System`] |
 //! | run systems through faults | [`compare()`], with a [`FaultPlan`] |
 //! | get verdicts, and show them | [`judge`], [`terminal_table`], [`write_report`] |
 //! | judge a saved run again | [`read_runs`] |
@@ -63,7 +63,7 @@ pub use crate::check::{
     CheckError, CheckOptions, ComparedResult, ResultCount, ResultKind, check_file, compare_results, read_expected,
 };
 pub use crate::checker::CheckResult;
-pub use crate::compare::{CompareError, Comparison, Entrant, WARNING, compare};
+pub use crate::compare::{CompareError, Comparison, Entrant, compare};
 pub use crate::formats::{CheckedHistory, History, HistoryModel, InitialValue, JepsenHistory, read_history};
 pub use crate::machine::{is_in_memory, machine_facts};
 pub use crate::promises::{JudgedPromise, Verdict, Violation};
@@ -80,13 +80,14 @@ pub use crate::run::history::{
 };
 pub use crate::run::runner::{RunRecord, RunnerError, run};
 pub use crate::run::system::{
-    Abilities, Completion, CorruptionOutcome, Promises, Reach, Running, System, SystemClient, Watcher,
+    Abilities, Completion, CorruptionOutcome, Pace, Promises, Reach, Running, System, SystemClient, WARNING, Watcher,
 };
 pub use crate::run::watched::{ChangeKind, WatchedChange, WatcherEvent};
 pub use crate::run::workload::context::Settings;
 pub use crate::saved::{ReadError, read_runs};
 pub use crate::systems::leftovers::CleanError;
-pub use crate::systems::{TestEnvironment, is_ours, system_named};
+pub use crate::systems::process::shell_word;
+pub use crate::systems::{TestEnvironment, decides, system_named};
 
 pub mod export {
     pub use crate::formats::export::{edn, edn_of_many, log, registers};
@@ -134,7 +135,7 @@ pub mod internals {
         pub use crate::systems::disk::NodeDisk;
         pub use crate::systems::environment::create_dir;
         pub use crate::systems::network::Network;
-        pub use crate::systems::process::{ChildSpawner, ProcessConfig, ServerProcess};
+        pub use crate::systems::process::{ChildSpawner, ProcessConfig, ServerProcess, missing_program};
         pub use crate::systems::quorate::client::{Guarantees, RegistryClient, read_conflicts, read_view};
         pub use crate::systems::quorate::default_promises;
         pub use crate::systems::quorate::watch::open as open_watch;
@@ -145,12 +146,6 @@ pub mod internals {
 
         pub mod disk {
             pub use crate::systems::disk::missing;
-        }
-
-        pub mod zookeeper {
-            pub use crate::systems::zookeeper::jute::{JuteReply, JuteRequest};
-            pub use crate::systems::zookeeper::session::{Session, four_letters};
-            pub use crate::systems::zookeeper::{JARS, MAIN};
         }
     }
 

@@ -5,7 +5,7 @@ use std::process::Command;
 
 use quorate_referee::internals::systems::clock;
 use quorate_referee::{
-    Comparison, Entrant, FaultPlan, Findings, Settings, TestEnvironment, Verdict, compare, is_ours, judge, system_named,
+    Comparison, Entrant, FaultPlan, Findings, Settings, TestEnvironment, Verdict, compare, decides, judge, system_named,
 };
 use serde_json::Value;
 use test_support::temporary;
@@ -44,7 +44,7 @@ impl Run {
         let mut environment = TestEnvironment::new(program, out.to_owned());
         environment.clock_library = clock::library().filter(|_| self.faults.contains("skew"));
         let entrant =
-            |name: &&str| Entrant { system: system_named(name, &environment).unwrap(), decides: is_ours(name) };
+            |name: &&str| Entrant { system: system_named(name, &environment).unwrap(), decides: decides(name) };
         Comparison {
             entrants: self.systems.iter().map(entrant).collect(),
             skipped: Vec::new(),

@@ -12,8 +12,7 @@ pub const CP: Promises = Promises { converges: false, ..Promises::LINEARIZABLE }
 pub const AP: Promises = Promises { available: true, converges: true, records: true, ..Promises::NONE };
 
 /// Abilities of systems with only names, groups and conflicts.
-pub const PLAIN: Abilities =
-    Abilities { names: true, groups: true, tokens: false, leases: false, watch: false, conflicts: true, leader: false };
+pub const PLAIN: Abilities = Abilities { names: true, conflicts: true, ..Abilities::GROUPS };
 
 /// The two sides of the partition in most histories here.
 pub const LEFT: [u64; 2] = [1, 2];

@@ -7,7 +7,7 @@ use quorate_referee::{Abilities, EndResult, EventKind, Findings, FinishedRun, Op
 
 use crate::analysis::{all_show, ap, cp, verdict, violations};
 use crate::history_builder::{
-    AP, CP, Log, alive, between, claim, create_lease, join, leave, register, unregister, whereis,
+    AP, CP, Log, alive, between, claim, create_lease, join, leave, members, register, unregister, whereis,
 };
 
 #[test]
@@ -151,7 +151,7 @@ const X: &[(&str, &str, &str)] = &[("x", "a", "1.1.0.1")];
 /// Judges a system like Erlang's `global`, in which a node forgets the names of nodes out of reach.
 fn erlang(log: Log) -> Findings {
     let run = log.run("erlang-global", Promises { converges: true, ..Promises::NONE });
-    analyse(&FinishedRun { abilities: Abilities::NAMES, ..run })
+    analyse(&FinishedRun { abilities: Abilities { ephemeral: true, ..Abilities::NAMES }, ..run })
 }
 
 #[test]
@@ -237,5 +237,21 @@ fn an_end_can_pass_two_cuts_that_overlap_by_waiting_at_a_third_node() {
         log.fault("flap", second_cut_from, 6_000.0, between(&[1], &[2, 3, 4, 5]), Vec::new(), Installed);
         log.view(2, 4_000.0, &[]);
         assert_eq!(verdict(&ap(log), "nothing-lost"), expected);
+    }
+}
+
+#[test]
+fn a_member_that_may_have_joined_again_is_no_stale_read() {
+    for (again, expected) in [(None, Violated), (Some(EventKind::Ok), Holds), (Some(EventKind::Info), Holds)] {
+        let mut log = Log::default();
+        // Without tokens, two memberships look alike.
+        log.ok(0, 1, Whole, 0.0, 5.0, join("g", "a", ""));
+        let (group, member) = ("g".to_owned(), "a".to_owned());
+        log.ok(0, 1, Whole, 10.0, 15.0, Operation::Leave { group, member, token: None, result: Some(EndResult::Now) });
+        log.ok(0, 1, Whole, 20.0, 40.0, members("g", &["a"], None));
+        if let Some(outcome) = again {
+            log.call(1, 1, Whole, 25.0, join("g", "a", ""), Some((30.0, outcome)));
+        }
+        assert_eq!(verdict(&cp(log), "fresh-reads"), expected, "{again:?}");
     }
 }

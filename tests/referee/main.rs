@@ -23,6 +23,7 @@ mod namespaces;
 mod nemesis;
 mod other_checkers;
 mod other_systems;
+mod own_systems;
 mod page;
 mod partition_sides;
 mod reference;

@@ -1,16 +1,12 @@
 //! Other systems under the same faults. The referee must find the known behaviour of each.
 
 use std::process::Command;
-use std::time::Duration;
 
-use quorate_referee::{
-    Completion, Operation, RegisterResult, SystemClient, TestEnvironment, WhereisResult, network, system_named,
-};
+use quorate_referee::network;
 use serde_json::Value;
 use test_support::{skipped, temporary};
-use tokio::time::Instant;
 
-use super::comparison::{TURN, by_program};
+use super::comparison::by_program;
 
 /// Runs a comparison in a child process. Returns none, and prints why, if it was skipped.
 fn report(systems: &str, arguments: &[&str]) -> Option<Value> {
@@ -41,7 +37,7 @@ fn of<'a>(report: &'a Value, system: &str) -> &'a Value {
     report["systems"].as_array().unwrap().iter().find(|found| found["system"] == system).unwrap()
 }
 
-fn verdict<'a>(found: &'a Value, promise: &str) -> &'a str {
+pub fn verdict<'a>(found: &'a Value, promise: &str) -> &'a str {
     let promise = found["promises"].as_array().unwrap().iter().find(|p| p["id"] == promise);
     promise.map_or("none", |promise| promise["verdict"].as_str().unwrap())
 }
@@ -80,6 +76,18 @@ fn zookeepers_writes_are_linearizable() {
 
 #[test]
 #[ignore = "long: other people's systems"]
+fn consul_and_cp_behind_our_agent_are_linearizable_through_one_adapter() {
+    let Some(report) = through_halves("consul,cp-agent", "24") else { return };
+    for found in [of(&report, "consul"), of(&report, "cp-agent")] {
+        for promise in ["linearizable-names", "linearizable-groups", "one-owner", "nothing-lost", "minority-refuses"] {
+            assert_eq!(verdict(found, promise), "holds", "{promise}: {}", found["promises"]);
+        }
+        assert!(fact(found, "its adapter adds").ends_with(" ms"));
+    }
+}
+
+#[test]
+#[ignore = "long: other people's systems"]
 fn global_has_two_owners_until_somebody_dials_again_and_then_kills_one() {
     // Long enough for calls that were under way at a cut to end before the heal. Otherwise they
     // would reconnect the nodes.
@@ -108,21 +116,18 @@ fn pg_stays_apart_after_the_heal_and_loses_nothing() {
 #[test]
 #[ignore = "long: other people's systems"]
 fn one_database_is_linearizable_and_serves_whoever_reaches_it() {
-    let Some(report) = through_halves("postgresql,postgresql-2pc", "10") else { return };
-    let (single, three) = (of(&report, "postgresql"), of(&report, "postgresql-2pc"));
+    let Some(report) = through_halves("postgresql", "10") else { return };
+    let single = of(&report, "postgresql");
     for promise in ["linearizable-names", "linearizable-groups", "one-owner", "nothing-lost"] {
         assert_eq!(verdict(single, promise), "holds", "{promise}: {}", single["promises"]);
     }
     assert_eq!(verdict(single, "all-answer"), "violated", "{}", single["promises"]);
-    for promise in ["linearizable-writes", "one-owner", "nothing-lost"] {
-        assert_eq!(verdict(three, promise), "holds", "{promise}: {}", three["promises"]);
-    }
 }
 
 #[test]
 #[ignore = "long: other people's systems"]
 fn other_systems_recover_from_kills_and_pauses_with_their_data() {
-    for system in ["etcd", "zookeeper", "erlang-pg", "postgresql"] {
+    for system in ["etcd", "zookeeper", "consul", "cp-agent", "erlang-pg", "postgresql"] {
         let arguments = ["--nodes", "3", "--seed", "32", "--faults", "kill,pause", "--seconds-per-system", "12"];
         let Some(report) = report(system, &arguments) else { continue };
         let found = of(&report, system);
@@ -163,80 +168,4 @@ fn a_system_that_is_not_installed_is_skipped_with_the_line_that_installs_it() {
     }
     // Nothing ran, so nothing is known.
     assert_eq!(done.status.code(), Some(2), "{shown}{error}");
-}
-
-async fn register(client: &mut dyn SystemClient, name: &str, owner: &str) -> Completion {
-    let operation = Operation::Register { name: name.to_owned(), owner: owner.to_owned(), lease: None, result: None };
-    client.call(&operation, Instant::now() + Duration::from_millis(1_500)).await
-}
-
-fn granted(completion: &Completion) -> Option<&RegisterResult> {
-    match completion {
-        Completion::Ok(Operation::Register { result, .. }) => result.as_ref(),
-        _ => None,
-    }
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "long: other people's systems"]
-async fn a_coordinator_that_dies_between_the_phases_blocks_its_name_until_it_is_back() {
-    let _turn = TURN.lock().await;
-    let dir = temporary();
-    let environment = TestEnvironment::new(env!("CARGO_BIN_EXE_quorate").into(), dir.path().to_owned());
-    let system = system_named("postgresql-2pc", &environment).unwrap();
-    if let Some(why) = system.missing() {
-        return skipped(&why);
-    }
-    // A node without a database: only a coordinator dies with it.
-    let (dies, other) = (4, 2);
-    let running = match system.start(4, 0).await {
-        Ok(running) => running,
-        Err(why) => return skipped(&format!("{why:#}")),
-    };
-    let mut blocked = None;
-    // The delay before the coordinator is killed: shorter if it had finished last time, longer if
-    // it had not begun. In between, it dies between the phases.
-    let mut alone = Duration::from_millis(20);
-    for attempt in 0..200 {
-        let name = format!("name-{attempt}");
-        let (mut first, mut second) = (running.client(dies), running.client(other));
-        let call = {
-            let name = name.clone();
-            tokio::spawn(async move { register(&mut *first, &name, "first").await })
-        };
-        tokio::time::sleep(alone).await;
-        running.kill(dies).await.unwrap();
-        assert!(matches!(call.await.unwrap(), Completion::Ok(_) | Completion::Info(_)));
-        // Nobody seems to hold the name, and nobody can get it.
-        let refused = register(&mut *second, &name, "second").await;
-        if matches!(&refused, Completion::Fail(why) if why.contains("lock timeout")) {
-            blocked = Some(name);
-            break;
-        }
-        match granted(&refused) {
-            Some(RegisterResult::Granted { .. }) => alone = alone.mul_f64(1.1),
-            _ => alone = alone.mul_f64(0.9),
-        }
-        running.restart(dies).await.unwrap();
-    }
-    let name = blocked.expect("of 200 deaths one comes between the phases");
-    let mut client = running.client(other);
-    let asked = Operation::Whereis { name: name.clone(), result: None };
-    let shown = client.call(&asked, Instant::now() + Duration::from_secs(1)).await;
-    let nobody = Some(WhereisResult { owner: None, token: None });
-    assert_eq!(shown, Completion::Ok(Operation::Whereis { name: name.clone(), result: nobody }));
-    assert!(matches!(register(&mut *client, &name, "third").await, Completion::Fail(_)), "it is blocked for good");
-
-    running.restart(dies).await.unwrap();
-    let deadline = Instant::now() + Duration::from_secs(10);
-    loop {
-        let answer = register(&mut *client, &name, "fourth").await;
-        match granted(&answer) {
-            // Depending on whether the coordinator had written its decision.
-            Some(RegisterResult::Granted { .. }) => break,
-            Some(RegisterResult::Taken { owner, .. }) => break assert_eq!(owner, "first"),
-            _ => assert!(Instant::now() < deadline, "still blocked: {answer:?}"),
-        }
-    }
-    running.stop().await.unwrap();
 }

@@ -8,13 +8,13 @@ use clap::Args;
 use jiff::Timestamp;
 use quorate_referee::{
     CAMPAIGN_FILE, CampaignLog, CampaignSettings, CompareError, Comparison, FaultKind, FaultKinds, JudgedRuns,
-    LogError, RunnerError, SeedCounts, SeedResult, Seeds, Settings, TestEnvironment, compare, is_in_memory, is_ours,
-    judge, leftovers, network, write_report,
+    LogError, Pace, RunnerError, SeedCounts, SeedResult, Seeds, Settings, TestEnvironment, compare, decides,
+    is_in_memory, judge, leftovers, network, shell_word, write_report,
 };
 use quorate_server::number;
 use tokio::sync::watch;
 
-use super::compare::{Net, entrants, facts, interrupted, parse_net, place};
+use super::compare::{Net, entrants, facts, interrupted, pace, parse_net, place, rate};
 use crate::cli::{Exit, usage};
 
 /// Runs a short comparison for each seed, each with other faults. A seed in which a promise was
@@ -43,9 +43,10 @@ pub struct CampaignArgs {
     /// How links are cut: loopback or netns, as for compare
     #[arg(long, value_name = "NET", default_value = "loopback", value_parser = parse_net)]
     net: Net,
-    /// Calls per second to each system, all clients together
-    #[arg(long, value_name = "OPS", default_value_t = 200, value_parser = number::<u32>(1..=5_000))]
-    rate: u32,
+    /// Calls per second to each system, all clients together [default: 200, or 20 beside a node for
+    /// Maelstrom]
+    #[arg(long, value_name = "OPS", value_parser = number::<u32>(1..=5_000))]
+    rate: Option<u32>,
     /// Keep the run of every seed, so that `quorate check` can judge it again later
     #[arg(long)]
     keep: bool,
@@ -55,7 +56,7 @@ pub struct CampaignArgs {
 }
 
 impl CampaignArgs {
-    fn terms(&self) -> CampaignSettings {
+    fn terms(&self, pace: Pace) -> CampaignSettings {
         CampaignSettings {
             format: 1,
             systems: self.systems.clone(),
@@ -64,14 +65,18 @@ impl CampaignArgs {
             per_run: usize::from(self.faults_per_run),
             seconds: self.seconds_per_system,
             net: self.net.as_str().to_owned(),
-            rate: self.rate,
+            rate: rate(self.rate, pace),
+            fault_ms: pace.fault_ms(),
         }
     }
 }
 
 /// Runs the campaign, prints a line for each seed and the counts.
 pub fn run(args: CampaignArgs) -> anyhow::Result<Exit> {
-    let terms = args.terms();
+    let terms = match pace(&args.systems) {
+        Ok(pace) => args.terms(pace),
+        Err(why) => return Ok(usage(&why)),
+    };
     for seed in args.seeds.0.clone() {
         if let Err(why) = terms.plan(seed) {
             return Ok(usage(&format!("seed {seed}: {why}")));
@@ -83,9 +88,6 @@ pub fn run(args: CampaignArgs) -> anyhow::Result<Exit> {
     if is_in_memory(&args.out) {
         let why = "is in memory, where nothing is durable: choose --out on a disk";
         return Ok(usage(&format!("{} {why}", args.out.display())));
-    }
-    if let Err(why) = entrants(&args.systems, &place(&args.out)?) {
-        return Ok(usage(&why));
     }
     if !args.out.join(CAMPAIGN_FILE).exists() && fs::read_dir(&args.out).is_ok_and(|mut dir| dir.next().is_some()) {
         return Ok(usage(&format!("{} is there already and holds no campaign", args.out.display())));
@@ -119,7 +121,7 @@ async fn all(
         tell(&line);
         log.add(line)?;
     }
-    let others = args.systems.iter().filter(|system| !is_ours(system)).map(String::as_str).collect::<Vec<_>>();
+    let others = args.systems.iter().filter(|system| !decides(system)).map(String::as_str).collect::<Vec<_>>();
     if !others.is_empty() {
         println!("Verdicts on other systems are not counted: {}", others.join(", "));
     }
@@ -160,7 +162,7 @@ async fn one(
     let seconds = plan.length_ms / 1_000;
     let command = format!(
         "quorate compare --systems {} --nodes {} --seconds-per-system {seconds} --seed {seed} --faults {faults} --net {} --rate {}",
-        terms.systems.join(","),
+        shell_word(&terms.systems.join(",")),
         terms.nodes,
         terms.net,
         terms.rate
@@ -169,7 +171,7 @@ async fn one(
     let comparison = Comparison {
         entrants: entrants(&args.systems, &place).map_err(anyhow::Error::msg)?,
         skipped: Vec::new(),
-        settings: Settings { rate: args.rate, ..Settings::default() },
+        settings: Settings { rate: terms.rate, ..Settings::default() },
         out: out.clone(),
         command,
         started_at: Timestamp::now().to_string(),

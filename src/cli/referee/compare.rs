@@ -13,33 +13,35 @@ use clap::Args;
 use indicatif::{ProgressBar, ProgressStyle};
 use jiff::Timestamp;
 use quorate_referee::{
-    CompareError, Comparison, Entrant, Fact, FaultKind, FaultKinds, FaultPlan, JudgedRuns, RunnerError, Schedule,
-    Settings, TestEnvironment, Verdict, WARNING, compare, is_in_memory, is_ours, judge, leftovers, machine_facts,
-    network, plural, system_named, terminal_table, write_report,
+    CompareError, Comparison, Entrant, Fact, FaultKind, FaultKinds, FaultPlan, JudgedRuns, Pace, RunnerError, Schedule,
+    Settings, TestEnvironment, Verdict, WARNING, compare, decides, is_in_memory, judge, leftovers, machine_facts,
+    network, plural, shell_word, system_named, terminal_table, write_report,
 };
 use quorate_server::number;
 use tokio::sync::watch;
 
 use crate::cli::{Exit, usage};
 
+const DEFAULT_SECONDS: u64 = 20;
 /// Shortest stall of the machine that is worth a line in the terminal.
 const STALL_SHOWN_MS: f64 = 250.0;
 
 #[derive(Args, Clone, Debug)]
 pub struct CompareArgs {
-    /// The systems to compare, separated by commas: cp, ap, cp-stale, ap-quorum; and
-    /// other software: etcd, etcd-stale, zookeeper, erlang-global, erlang-global-overlap,
-    /// erlang-global-redial, erlang-pg, postgresql, postgresql-2pc; and teaching models: caspaxos
-    /// (a majority decides, nobody leads), 2pc (all vote, and wait for the outcome), 3pc (nobody
-    /// waits, so both sides of a partition decide)
+    /// The systems to compare, separated by commas. Ours: cp, ap, cp-stale, ap-quorum, cp-agent.
+    /// Yours: maelstrom:COMMAND (a node for Maelstrom's lin-kv), maelstrom-broadcast:COMMAND,
+    /// FILE.toml (a real server, see docs/your-system.md). Other software: etcd, etcd-stale,
+    /// zookeeper, consul, erlang-global, erlang-global-overlap, erlang-global-redial, erlang-pg,
+    /// postgresql. Teaching models: caspaxos (a majority decides, nobody leads), 2pc (all vote, and
+    /// wait for the outcome), 3pc (nobody waits, so both sides of a partition decide)
     #[arg(long, value_name = "LIST", value_delimiter = ',', default_value = "cp,ap")]
     pub systems: Vec<String>,
     /// Nodes of each system
     #[arg(long, default_value_t = 5, value_parser = number::<u16>(1..=15))]
     pub nodes: u16,
-    /// How long each system runs
-    #[arg(long, value_name = "N", default_value_t = 20, value_parser = number::<u64>(8..=600))]
-    pub seconds_per_system: u64,
+    /// How long each system runs [default: 20, or as long as the slowest system needs]
+    #[arg(long, value_name = "N", value_parser = number::<u64>(8..=600))]
+    pub seconds_per_system: Option<u64>,
     /// Repeat the workload and faults of the run that had this seed [default: random]
     #[arg(long, value_name = "N")]
     pub seed: Option<u64>,
@@ -52,9 +54,10 @@ pub struct CompareArgs {
     /// network namespaces; Linux, root)
     #[arg(long, value_name = "NET", default_value = "loopback", value_parser = parse_net)]
     pub net: Net,
-    /// Calls per second to each system, all clients together
-    #[arg(long, value_name = "OPS", default_value_t = 200, value_parser = number::<u32>(1..=5_000))]
-    pub rate: u32,
+    /// Calls per second to each system, all clients together [default: 200, or 20 beside a node for
+    /// Maelstrom]
+    #[arg(long, value_name = "OPS", value_parser = number::<u32>(1..=5_000))]
+    pub rate: Option<u32>,
     /// The directory for the results; on a real disk [default: quorate-runs/TIME-SEED]
     #[arg(long, value_name = "DIR")]
     pub out: Option<PathBuf>,
@@ -93,7 +96,7 @@ pub(super) fn parse_net(text: &str) -> Result<Net, String> {
 
 /// Runs the comparison, prints the table and the page's path.
 pub fn run(args: CompareArgs) -> anyhow::Result<Exit> {
-    let plan = match plan(&args) {
+    let plan = match pace(&args.systems).and_then(|pace| plan(&args, pace)) {
         Ok(plan) => plan,
         Err(why) => return Ok(usage(&why)),
     };
@@ -134,12 +137,13 @@ fn run_in(
     out: &Path,
     started: Timestamp,
 ) -> anyhow::Result<Exit> {
+    let rate = rate(args.rate, slowest(&entrants));
     let comparison = Comparison {
         entrants,
         skipped: Vec::new(),
-        settings: Settings { rate: args.rate, ..Settings::default() },
+        settings: Settings { rate, ..Settings::default() },
         out: out.to_owned(),
-        command: command(args, plan.seed),
+        command: command(args, &plan, rate),
         started_at: started.to_string(),
         facts: facts(out, args.net)?,
         nodes: plan.nodes,
@@ -165,8 +169,10 @@ fn run_in(
         }
         Err(why) => {
             progress.finish();
-            return Err(anyhow::Error::new(why)
-                .context(format!("the referee could not finish; what there is lies in {}", out.display())));
+            anyhow::bail!(
+                "{why}\nThe referee could not finish, so there is no verdict. The logs are in {}",
+                out.display()
+            );
         }
     };
     progress.finish();
@@ -204,14 +210,29 @@ pub(super) fn print_report(judged: &JudgedRuns, page: &Path) -> Exit {
 }
 
 /// Returns the faults that the run will meet.
-fn plan(args: &CompareArgs) -> Result<FaultPlan, String> {
+fn plan(args: &CompareArgs, pace: Pace) -> Result<FaultPlan, String> {
     if let Some(path) = &args.schedule {
         let text = fs::read_to_string(path).map_err(|why| format!("cannot read {}: {why}", path.display()))?;
         let schedule = Schedule::read(&text).map_err(|why| format!("{}: {why}", path.display()))?;
         return Ok(schedule.into());
     }
     let seed = args.seed.unwrap_or_else(|| u64::from(rand::random::<u32>()));
-    FaultPlan::new(&args.faults, args.seconds_per_system, usize::from(args.nodes), seed)
+    let needed = FaultPlan::seconds_for(&args.faults, pace.fault_ms());
+    let seconds = args.seconds_per_system.unwrap_or(needed.max(DEFAULT_SECONDS));
+    FaultPlan::with_long_faults(&args.faults, seconds, usize::from(args.nodes), seed, pace.fault_ms())
+}
+
+/// Returns the pace that suits all these systems, or what is wrong with one of them.
+pub(super) fn pace(systems: &[String]) -> Result<Pace, String> {
+    entrants(systems, &TestEnvironment::new(PathBuf::new(), PathBuf::new())).map(|entrants| slowest(&entrants))
+}
+
+fn slowest(entrants: &[Entrant]) -> Pace {
+    entrants.iter().map(|entrant| entrant.system.pace()).fold(Pace::default(), Pace::slower)
+}
+
+pub(super) fn rate(chosen: Option<u32>, pace: Pace) -> u32 {
+    chosen.or(pace.rate).unwrap_or(Settings::default().rate)
 }
 
 /// Systems write below `out`.
@@ -247,24 +268,28 @@ async fn compare_and_judge(comparison: Comparison, progress: &Progress) -> Resul
 pub(super) fn entrants(names: &[String], place: &TestEnvironment) -> Result<Vec<Entrant>, String> {
     let mut entrants = Vec::<Entrant>::new();
     for name in names {
-        if entrants.iter().any(|other| other.system.name() == name) {
-            return Err(format!("{name} is given twice"));
+        let system = system_named(name, place)?;
+        if entrants.iter().any(|other| other.system.name() == system.name()) {
+            let advice = "a system of your own gets another name by NAME= before it";
+            return Err(format!("{} is given twice; {advice}", system.name()));
         }
-        entrants.push(Entrant { system: system_named(name, place)?, decides: is_ours(name) });
+        entrants.push(Entrant { system, decides: decides(name) });
     }
     Ok(entrants)
 }
 
-fn command(args: &CompareArgs, seed: u64) -> String {
-    let systems = args.systems.join(",");
+fn command(args: &CompareArgs, plan: &FaultPlan, rate: u32) -> String {
+    let (systems, seed) = (shell_word(&args.systems.join(",")), plan.seed);
     let faults = match &args.schedule {
         Some(path) => format!("--schedule {}", path.display()),
         None => format!(
             "--nodes {} --seconds-per-system {} --seed {seed} --faults {}",
-            args.nodes, args.seconds_per_system, args.faults
+            args.nodes,
+            plan.length_ms / 1_000,
+            args.faults
         ),
     };
-    format!("quorate compare --systems {systems} {faults} --net {} --rate {}", args.net.as_str(), args.rate)
+    format!("quorate compare --systems {systems} {faults} --net {} --rate {rate}", args.net.as_str())
 }
 
 /// Becomes true at SIGINT or SIGTERM.

@@ -7,6 +7,7 @@ use super::ops::{ClientOp, OpOutcome};
 use super::timeline::Timeline;
 use super::words::{plural, seconds};
 use crate::run::history::{FaultState, Operation, Side};
+use crate::run::system::Promises;
 
 /// Returns each reason in one line.
 pub fn doubts(timeline: &Timeline) -> Vec<String> {
@@ -56,8 +57,13 @@ fn never_answered_in_faults(timeline: &Timeline) -> Vec<&'static str> {
     if !timeline.faults.leave_somebody(timeline.run.header.nodes.len()) {
         return Vec::new();
     }
-    let in_fault = |op: &&ClientOp| op.outcome == OpOutcome::Ok && op.side.is_some_and(|side| side != Side::Whole);
-    let answered: BTreeSet<&str> = timeline.ops.iter().filter(in_fault).map(ClientOp::f).collect();
+    let Promises { majority, available, quorum_writes, .. } = timeline.run.promises;
+    let in_fault = |op: &&ClientOp| op.side.is_some_and(|side| side != Side::Whole);
+    // A single server owes no answer while it is down. What it answers afterwards tests it.
+    let counts =
+        |op: &&ClientOp| op.outcome == OpOutcome::Ok && (in_fault(op) || !(majority || available || quorum_writes));
+    let since_first_fault = timeline.ops.iter().skip_while(|op| !in_fault(op));
+    let answered: BTreeSet<&str> = since_first_fault.filter(counts).map(ClientOp::f).collect();
     let made: BTreeSet<&str> = timeline.ops.iter().map(ClientOp::f).collect();
     // Clients revoke and renew only every few seconds, so not during every fault.
     made.into_iter().filter(|f| !answered.contains(f) && !matches!(*f, "revoke" | "renew")).collect()

@@ -145,7 +145,8 @@ impl<'a> GrantIndex<'a> {
             (Some((token, fresh)), Some(acked)) => {
                 let grant = AckedGrant { key, owner, token, node, op: at, invoked, acked, fresh, lease, lease_ends };
                 let of = self.granted.entry(key).or_default();
-                match of.iter_mut().find(|known| known.token == token && known.owner == owner) {
+                // Without tokens, each answer may be about another grant.
+                match of.iter_mut().find(|known| !token.is_empty() && known.token == token && known.owner == owner) {
                     Some(known) if known.acked <= acked => {}
                     Some(known) => *known = grant,
                     None => of.push(grant),

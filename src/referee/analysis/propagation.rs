@@ -147,10 +147,9 @@ impl<'t> Propagation<'t> {
         away.map_or(u64::MAX, |span| span.from)
     }
 
-    /// Returns whether an entry lives by the contact to its node, as in Erlang. Without consensus
-    /// and without leases, that is how a system gets rid of the entries of the dead.
+    /// Returns whether an entry lives by the contact to its node, as in Erlang.
     pub fn drops_with_contact(&self) -> bool {
-        !self.timeline.one_order() && !self.timeline.run.abilities.leases
+        self.timeline.run.abilities.ephemeral
     }
 
     fn disturbances_from(&self, at: u64) -> &[Span] {

@@ -113,7 +113,7 @@ fn removal_of(timeline: &Timeline, group: &str, member: &str, read: &ClientOp) -
         .groups
         .unanswered(group)
         .iter()
-        .any(|unanswered| unanswered.owner == member && unanswered.invoked < read.invoked)
+        .any(|unanswered| unanswered.owner == member && unanswered.invoked <= read.span().to)
     {
         return None;
     }

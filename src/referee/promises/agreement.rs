@@ -14,9 +14,10 @@ pub const PROMISE: Promise = Promise {
     id: "agreement",
     title: "All servers agree after the heal",
     rule: "Two servers never show different things of a name or a member for longer than news takes: a second, five \
-           seconds with consensus, and until five seconds after a fault. Stalls of the machine do not count.",
+           seconds with consensus, and until five seconds after a fault, unless the system has its own time to \
+           agree. Stalls of the machine do not count.",
     case: ("name or member", "names and members"),
-    applies: |_| true,
+    applies: |run| run.abilities.views,
     promised: |promises| promises.converges,
     judge,
 };

@@ -16,7 +16,7 @@ pub const PROMISE: Promise = Promise {
     rule: "A server that has ended a grant, has dropped it, or has had the time to learn of its end, never shows it \
            again in a view or an answer. A server that was restarted has to learn anew.",
     case: ("ended grant", "ended grants"),
-    applies: |_| true,
+    applies: |run| run.abilities.names || run.abilities.leaves,
     promised: |promises| promises.one_order || promises.converges,
     judge,
 };

@@ -15,7 +15,7 @@ pub const PROMISE: Promise = Promise {
     id: "serves-again",
     title: "Every server serves after the heal",
     rule: "While no fault is in force, no server leaves all its writes, or all its reads, without a result for five \
-           seconds, or for the time of an election if that is longer.",
+           seconds, or for the system's own time to agree, or for the time of an election if that is longer.",
     case: ("server", "servers"),
     applies: |_| true,
     promised: |promises| promises.majority || promises.available,

@@ -83,10 +83,13 @@ pub(super) const FIRST: &[Figure] = &[
     },
     Figure {
         title: "Median call, no fault",
-        rule: "Of all answered calls that met no fault.",
+        rule: "Of all answered calls that met no fault. An adapter adds the time of a call that it answers itself, and \
+               that of its client library, which is not measured.",
         measure: |found| {
+            let adapter =
+                found.adapter_time.as_ref().map(|time| format!("; its adapter adds {time}")).unwrap_or_default();
             let Quantiles { count, p50_ms, .. } = found.latency.no_fault?;
-            measured(duration(p50_ms), format!("of {}", plural(count, "answered call")))
+            measured(duration(p50_ms), format!("of {}{adapter}", plural(count, "answered call")))
         },
     },
 ];

@@ -20,6 +20,7 @@ use crate::analysis::timeline::Timeline;
 use crate::promises::{self, JudgedPromise, Verdict};
 use crate::run::finished::FinishedRun;
 use crate::run::history::FaultState;
+use crate::run::system::ADAPTER_TIME;
 
 #[derive(Clone, Debug, Serialize)]
 pub struct Findings {
@@ -46,6 +47,9 @@ pub struct Findings {
     pub conflict_records: Option<RecordCount>,
     pub availability: Availability,
     pub latency: Latency,
+    /// The part of each latency that is an adapter's, in words. None: there is no adapter.
+    #[serde(skip)]
+    pub adapter_time: Option<String>,
     pub watch_delays: WatchDelays,
     pub interrupted: Vec<InterruptedRegistration>,
 }
@@ -141,6 +145,7 @@ pub fn analyse(run: &FinishedRun) -> Findings {
         conflict_records: count_records(&timeline),
         availability: availability::find(&timeline),
         latency: latency::find(&timeline),
+        adapter_time: run.fact(ADAPTER_TIME).map(str::to_owned),
         watch_delays: delays::find(&timeline),
         interrupted: interrupted::find(&timeline),
     }

@@ -20,6 +20,7 @@ use crate::analysis::ops::ClientOp;
 use crate::analysis::timeline::Timeline;
 use crate::promises::{JudgedPromise, Verdict};
 use crate::run::finished::{Fact, FinishedRun, SkippedSystem};
+use crate::run::system::ABOUT;
 use crate::web;
 
 const PAGE: &str = include_str!("assets/page.html");
@@ -83,7 +84,7 @@ struct Page<'a> {
 #[derive(Serialize)]
 struct System<'a> {
     name: &'a str,
-    about: &'static str,
+    about: &'a str,
     decides: bool,
     verdict: Verdict,
     kept: String,
@@ -168,7 +169,7 @@ fn system<'a>(
     let two_owners = rows::number_two_owners(found);
     System {
         name: &found.system,
-        about: about(&found.system),
+        about: run.fact(ABOUT).unwrap_or(about(&found.system)),
         decides: found.decides,
         verdict: found.verdict,
         kept: prose::promise_counts(found),

@@ -89,7 +89,7 @@ pub(super) fn notes(run: &FinishedRun, found: &Findings) -> Vec<String> {
 }
 
 pub(super) fn is_teaching_model(run: &FinishedRun) -> bool {
-    run.facts.iter().any(|fact| fact.what == MODEL)
+    run.fact(MODEL).is_some()
 }
 
 /// Describes what partitions did to registrations of a teaching model, with an example of each

@@ -42,7 +42,7 @@ pub struct FinishedRun {
     pub header: Header,
     pub promises: Promises,
     pub abilities: Abilities,
-    /// Whether the run's verdict decides the comparison's exit code. True for our own systems.
+    /// Whether the run's verdict decides the comparison's exit code. Rivals and models do not.
     pub decides: bool,
     pub events: Vec<HistoryEvent>,
     /// Kinds of fault, as `--faults` names them, without which the verdict is unknown.
@@ -50,6 +50,12 @@ pub struct FinishedRun {
     pub bounds: Bounds,
     /// Facts about this system, in the order of the report: version, directories, warnings.
     pub facts: Vec<Fact>,
+}
+
+impl FinishedRun {
+    pub fn fact(&self, what: &str) -> Option<&str> {
+        self.facts.iter().find(|fact| fact.what == what).map(|fact| fact.value.as_str())
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -68,7 +74,7 @@ impl Fact {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SkippedSystem {
     pub system: String,
-    /// Reason in one line. If a feature or program is missing, the line has the command for it.
+    /// Reason in one line. If a program is missing, the line has the command for it.
     pub why: String,
 }
 

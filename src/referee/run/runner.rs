@@ -25,7 +25,7 @@ pub struct RunRecord {
     pub events: Vec<HistoryEvent>,
     pub schedule: Schedule,
     /// Facts that the system reports: program, version, settings.
-    pub facts: Vec<(&'static str, String)>,
+    pub facts: Vec<(String, String)>,
     /// Problems of the referee's own work, which are not the system's fault.
     pub warnings: Vec<String>,
     /// Time from the start of the system to the last answer.
@@ -39,6 +39,8 @@ pub enum RunnerError {
     Interrupted,
     #[error("{system} did not start: {why:#}")]
     Start { system: String, why: anyhow::Error },
+    #[error("{system}: {why:#}")]
+    Breakdown { system: String, why: anyhow::Error },
     #[error("{system}: {why}")]
     Nemesis { system: String, why: NemesisError },
     #[error("{system}: the history has outgrown its limit; choose fewer seconds or a lower rate")]
@@ -70,6 +72,7 @@ pub async fn run(
     let mut tasks = Tasks::default();
     let conducted = tokio::select! {
         conducted = behaviour(&context, plan, system.abilities(), &mut tasks, &name, on_phase) => conducted,
+        why = context.running.breakdown() => Err(RunnerError::Breakdown { system: name(), why }),
         () = wait_for_stop(&mut stop) => Err(RunnerError::Interrupted),
     };
     tasks.clients.shutdown().await;
@@ -94,7 +97,7 @@ pub async fn run(
         concurrency: (context.running.nodes().len()
             * (settings.clients_per_node + 1 + usize::from(system.abilities().leases))) as u64,
     };
-    let facts = context.running.facts().await;
+    let facts = context.running.facts().await.map_err(|why| RunnerError::Breakdown { system: name(), why })?;
     let events = context.recorder.take();
     on_phase("stopping");
     // All tasks have ended, so nobody else holds the context.
@@ -144,7 +147,7 @@ async fn behaviour(
     on_phase: &(dyn Fn(&str) + Sync),
 ) -> Result<(Schedule, Vec<String>), RunnerError> {
     on_phase("calm");
-    for node in context.running.nodes() {
+    for node in context.running.nodes().into_iter().filter(|_| abilities.views) {
         tasks.observers.spawn(observer::observe_forever(context.clone(), node));
     }
     tasks.stalls.spawn(context.clone().record_stalls());
@@ -187,7 +190,7 @@ async fn behaviour(
     }
     tasks.observers.shutdown().await;
     on_phase("settling");
-    let agreed = observer::wait_for_agreement(context).await;
+    let agreed = !abilities.views || observer::wait_for_agreement(context).await;
     on_phase("reading");
     clients::read_everything(context, callers, &held).await;
     finish.send_replace(true);

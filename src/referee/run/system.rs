@@ -57,11 +57,20 @@ pub enum CorruptionOutcome {
 /// Name of the fact with the protocol that a teaching model shows. The summary calls the system so.
 pub const MODEL: &str = "teaching model";
 
+/// Name of facts about problems that are no broken promise. The terminal shows them too.
+pub const WARNING: &str = "the referee warns";
+
+/// Name of the fact with half a sentence on what the system is.
+pub const ABOUT: &str = "about";
+
+/// Name of the fact with the time that an adapter adds to each call.
+pub const ADAPTER_TIME: &str = "its adapter adds";
+
 /// End of the error with which a teaching model refuses a call on a locked name.
 pub const LOCKED: &str = "is locked: this site voted yes and does not know the outcome";
 
 /// Reason for actions that a system does not implement.
-const NOT_DONE: &str = "the referee cannot do this to it";
+pub const NOT_DONE: &str = "the referee cannot do this to it";
 
 /// Promises of a system, on which its verdict depends. Everything is measured on every system.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -115,8 +124,14 @@ impl Promises {
 pub struct Abilities {
     /// Register, unregister and whereis.
     pub names: bool,
-    /// Join, leave and members.
+    /// Join and members.
     pub groups: bool,
+    /// Leave. Without it, each join is of a new member.
+    pub leaves: bool,
+    /// [`Running::view`].
+    pub views: bool,
+    /// A node drops the entries of a node that it has lost contact to, as in Erlang.
+    pub ephemeral: bool,
     /// Grants have tokens, by which they can be ended and renewed. Tokens of one name rise from
     /// grant to grant.
     pub tokens: bool,
@@ -132,19 +147,53 @@ pub struct Abilities {
 }
 
 impl Abilities {
-    const NONE: Self = Self {
+    const VIEWS: Self = Self {
         names: false,
         groups: false,
+        leaves: false,
+        views: true,
+        ephemeral: false,
         tokens: false,
         leases: false,
         watch: false,
         conflicts: false,
         leader: false,
     };
-    pub const NAMES: Self = Self { names: true, ..Self::NONE };
-    pub const GROUPS: Self = Self { groups: true, ..Self::NONE };
+    pub const NAMES: Self = Self { names: true, ..Self::VIEWS };
+    pub const GROUPS: Self = Self { groups: true, leaves: true, ..Self::VIEWS };
     pub const ALL: Self =
-        Self { names: true, groups: true, tokens: true, leases: true, watch: true, conflicts: true, leader: true };
+        Self { names: true, tokens: true, leases: true, watch: true, conflicts: true, leader: true, ..Self::GROUPS };
+}
+
+/// Times and load that suit a system, where the usual ones do not.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Pace {
+    /// Time to replace a lost leader. None: 2.5 s, or less in a run whose faults are short.
+    pub election: Option<Duration>,
+    /// Time in which a change reaches all nodes, also after a heal. None: 1 s, or 5 s then.
+    pub convergence: Option<Duration>,
+    /// Time that a call may take. None: that of the settings.
+    pub timeout: Option<Duration>,
+    /// Calls per second, unless the user chooses a rate.
+    pub rate: Option<u32>,
+}
+
+impl Pace {
+    /// Returns the pace that suits both systems.
+    pub fn slower(self, other: Self) -> Self {
+        Self {
+            election: self.election.max(other.election),
+            convergence: self.convergence.max(other.convergence),
+            timeout: self.timeout.max(other.timeout),
+            rate: self.rate.into_iter().chain(other.rate).min(),
+        }
+    }
+
+    /// Returns how long faults should last: for an election, and three seconds in which the large
+    /// side is judged. 0: as usual.
+    pub fn fault_ms(self) -> u64 {
+        self.election.map_or(0, |election| election.as_millis() as u64 + 3_000)
+    }
 }
 
 /// Stream of changes from one node.
@@ -164,10 +213,8 @@ pub trait System: Send + Sync {
     fn name(&self) -> &str;
     fn promises(&self) -> Promises;
     fn abilities(&self) -> Abilities;
-    /// Returns the time that the system's own timeouts need to replace a lost leader. None: 2.5 s,
-    /// or less in a run whose faults are short.
-    fn election_bound(&self) -> Option<Duration> {
-        None
+    fn pace(&self) -> Pace {
+        Pace::default()
     }
     /// Returns what this machine lacks to run the system, with a command that helps. The system is
     /// then left out.
@@ -183,9 +230,15 @@ pub trait System: Send + Sync {
 pub trait Running: Send + Sync {
     fn nodes(&self) -> Vec<NodeId>;
     fn client(&self, node: NodeId) -> Box<dyn SystemClient>;
-    /// Returns facts for the report with their names: program, version and unusual settings.
-    async fn facts(&self) -> Vec<(&'static str, String)> {
-        Vec::new()
+    /// Returns facts for the report with their names: program, version and unusual settings. It is
+    /// the last call of a run, and an error is a breakdown.
+    async fn facts(&self) -> anyhow::Result<Vec<(String, String)>> {
+        Ok(Vec::new())
+    }
+    /// Waits until the run cannot be judged any more, because a program has crashed or has broken
+    /// its protocol. The run then ends with this error, and without a verdict.
+    async fn breakdown(&self) -> anyhow::Error {
+        std::future::pending().await
     }
     /// Returns the leader as most nodes see it now, if there is one. Only for systems with
     /// [`Abilities::leader`].
@@ -254,7 +307,8 @@ pub trait Running: Send + Sync {
     async fn corrupt(&self, _node: NodeId, _seed: u64) -> anyhow::Result<CorruptionOutcome> {
         anyhow::bail!(NOT_DONE)
     }
-    /// Returns the state that a node shows, whatever others know.
+    /// Returns the state that a node shows, whatever others know. Only for systems with
+    /// [`Abilities::views`].
     async fn view(&self, node: NodeId, deadline: Instant) -> anyhow::Result<View>;
     /// Returns the conflict records of a node. None: the system has no such records.
     async fn conflicts(&self, node: NodeId, deadline: Instant) -> anyhow::Result<Option<Vec<Conflict>>>;

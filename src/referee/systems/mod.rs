@@ -6,42 +6,42 @@
 //! - [`environment`]: program, directory, addresses, and what faults need
 //! - [`process`], [`network`], [`disk`], [`clock`]: what the nodes of a system run on, each with
 //!   its faults
+//! - [`program`], [`messages`]: a command of the user's, and the JSON lines that it speaks
+//! - [`calls`]: results of calls
 //! - [`leftovers`]: removes the data of a run that was killed
 //!
 //! The systems:
 //!
 //! - [`mod@quorate`]: our own nodes
-//! - [`external`], [`entry_store`]: what systems by others have in common, nodes and calls;
-//!   [`etcd`], [`zookeeper`], [`erlang`], and [`postgresql`], which needs a
-//!   client crate
+//! - [`maelstrom`]: nodes that were written for Maelstrom
+//! - [`external`]: real servers that a file describes, such as etcd
 //! - [`teaching`]: protocols to be read beside their papers
 
+mod calls;
 pub mod clock;
 pub mod disk;
-pub mod entry_store;
 pub mod environment;
-pub mod erlang;
-pub mod etcd;
-pub mod external;
+mod external;
 pub mod leftovers;
+mod maelstrom;
+mod messages;
 mod namespace;
 pub mod network;
-#[cfg_attr(not(feature = "rivals"), path = "postgresql/disabled.rs")]
-mod postgresql;
 pub mod process;
+mod program;
 pub mod quorate;
 mod teaching;
-pub mod zookeeper;
 
+use std::ffi::OsStr;
+use std::path::Path;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 pub use self::environment::TestEnvironment;
 use quorate_api::Mode;
 
-use self::erlang::{Erlang, OtpRegistry, OtpSettings};
-use self::etcd::Etcd;
+use self::external::{ExternalSystem, built_in};
+use self::maelstrom::{Maelstrom, MaelstromWorkload};
 use self::quorate::{ClientSetting, Quorate};
-use self::zookeeper::Zookeeper;
 use crate::run::system::System;
 
 /// Locks a mutex whose data is consistent even after a panic.
@@ -57,15 +57,8 @@ const OURS: [(&str, Mode, ClientSetting); 4] = [
     ("ap-quorum", Mode::Ap, ClientSetting::Quorums),
 ];
 
-const GLOBAL: OtpSettings = OtpSettings { registry: OtpRegistry::Global, prevents_overlap: true, redials: false };
-
-/// Erlang's registries: name and settings.
-const ERLANG: [(&str, OtpSettings); 4] = [
-    ("erlang-global", GLOBAL),
-    ("erlang-global-overlap", OtpSettings { prevents_overlap: false, ..GLOBAL }),
-    ("erlang-global-redial", OtpSettings { redials: true, ..GLOBAL }),
-    ("erlang-pg", OtpSettings { registry: OtpRegistry::Pg, ..GLOBAL }),
-];
+/// `cp` behind our agent. It is described by a file, like the systems of others.
+const CP_AGENT: &str = "cp-agent";
 
 /// Our systems with a planted flaw: name, mode, and the value of `serve --flaw`.
 const FLAWED: [(&str, Mode, &str); 15] = [
@@ -86,7 +79,9 @@ const FLAWED: [(&str, Mode, &str); 15] = [
     ("ap-drops-on-resume", Mode::Ap, "drop-on-resume"),
 ];
 
-/// Returns the system with this name, not started yet. The error is one line that lists all names.
+/// Returns the system for one item of `--systems`, not started yet: a built-in name,
+/// `maelstrom:COMMAND`, `maelstrom-broadcast:COMMAND` or `FILE.toml`. `NAME=` before the last three
+/// gives them a name. The error is one line.
 pub fn system_named(name: &str, environment: &TestEnvironment) -> Result<Box<dyn System>, String> {
     let flawed = FLAWED.iter().filter(|_| crate::FLAWS);
     let flawed = flawed.map(|(name, mode, flaw)| (*name, *mode, ClientSetting::Default, Some(*flaw)));
@@ -95,38 +90,58 @@ pub fn system_named(name: &str, environment: &TestEnvironment) -> Result<Box<dyn
         let (name, environment) = (name.to_owned(), environment.for_system(name));
         return Ok(Box::new(Quorate { name, mode, setting, flaw, environment }));
     }
-    if let Some((_, settings)) = ERLANG.iter().find(|(known, _)| *known == name) {
-        return Ok(Box::new(Erlang::new(name, *settings, environment)));
-    }
     let flawed = teaching::FLAWED.iter().filter(|_| crate::FLAWS);
     if let Some(model) = teaching::MODELS.iter().chain(flawed).find(|model| model.name == name) {
         return Ok(Box::new(*model));
     }
-    match name {
-        "etcd" | "etcd-stale" => Ok(Box::new(Etcd::new(name, name == "etcd-stale", environment))),
-        "zookeeper" => Ok(Box::new(Zookeeper::new(environment))),
-        "postgresql" | "postgresql-2pc" => {
-            Ok(crate::systems::postgresql::system(name, name == "postgresql-2pc", environment))
-        }
-        _ => Err(format!("unknown system {name:?}; known are {}", all_names())),
+    match ExternalSystem::built_in(name, environment) {
+        Some(system) => Ok(Box::new(system)),
+        None => users_system(name, environment),
     }
+}
+
+fn users_system(given: &str, environment: &TestEnvironment) -> Result<Box<dyn System>, String> {
+    let named = given.split_once('=').filter(|(name, _)| !name.contains(['/', ':']));
+    let (name, system) = named.map_or((None, given), |(name, system)| (Some(name), system));
+    // The name becomes a directory.
+    let name_or = |of_file: Option<&OsStr>| {
+        let is_plain = |name: &&str| name.starts_with(char::is_alphanumeric) && !name.contains(char::is_control);
+        let name = name.or(of_file.and_then(OsStr::to_str)).filter(is_plain).map(str::to_owned);
+        name.ok_or_else(|| format!("{given:?} needs a name that begins with a letter, as in mine={system}"))
+    };
+    let (workload, command) = match system.split_once(':') {
+        Some(("maelstrom", command)) => (MaelstromWorkload::LinKv, command),
+        Some(("maelstrom-broadcast", command)) => (MaelstromWorkload::Broadcast, command),
+        _ if system.ends_with(".toml") => {
+            let path = Path::new(system);
+            return Ok(Box::new(ExternalSystem::read(&name_or(path.file_stem())?, path, environment)?));
+        }
+        _ => {
+            let own = "For your own, give maelstrom:COMMAND, maelstrom-broadcast:COMMAND or FILE.toml";
+            return Err(format!("unknown system {given:?}; known are {}. {own}", all_names()));
+        }
+    };
+    let words = || command.split_whitespace().map(Path::new);
+    let program = words().rfind(|word| word.is_file()).or(words().next());
+    let program = program.ok_or_else(|| format!("{given:?} needs a command, as in {given}./my-node"))?;
+    let name = name_or(program.file_name())?;
+    Ok(Box::new(Maelstrom { environment: environment.for_system(&name), name, workload, command: command.to_owned() }))
+}
+
+/// Returns the names of the built-in systems that are not our own nodes.
+fn other_names() -> impl Iterator<Item = &'static str> {
+    built_in::systems().map(|(name, _)| name).chain(teaching::MODELS.iter().map(|model| model.name))
 }
 
 /// Lists the names of all systems without planted flaws.
 fn all_names() -> String {
-    let ours = OURS.iter().map(|(name, ..)| *name);
-    let erlang = ERLANG.iter().map(|(name, _)| *name);
-    ours.chain(["etcd", "etcd-stale", "zookeeper"])
-        .chain(erlang)
-        .chain(["postgresql", "postgresql-2pc"])
-        .chain(teaching::MODELS.iter().map(|model| model.name))
-        .collect::<Vec<_>>()
-        .join(", ")
+    OURS.iter().map(|(name, ..)| *name).chain(other_names()).collect::<Vec<_>>().join(", ")
 }
 
-/// Returns whether a system is one of ours, whose verdicts decide the result of a comparison.
-pub fn is_ours(name: &str) -> bool {
-    OURS.iter().any(|(ours, ..)| *ours == name) || FLAWED.iter().any(|(flawed, ..)| *flawed == name)
+/// Returns whether the verdict on an item of `--systems` decides the result of a comparison. That
+/// is so for our systems and the user's, and not for those that are built in to compare with.
+pub fn decides(name: &str) -> bool {
+    name == CP_AGENT || !other_names().chain(teaching::FLAWED.map(|model| model.name)).any(|other| other == name)
 }
 
 #[cfg(test)]
@@ -143,11 +158,24 @@ mod tests {
     fn every_listed_name_is_a_system_that_the_page_describes() {
         for name in all_names().split(", ") {
             assert_eq!(system(name).name(), name);
-            assert!(!about(name).is_empty(), "the page says nothing of {name}");
+            let has_own = built_in::systems().any(|(known, file)| known == name && file.contains("about = "));
+            assert!(has_own || !about(name).is_empty(), "the page says nothing of {name}");
         }
         let unknown = system_named("raft", &TestEnvironment::new("quorate".into(), "runs".into())).err().unwrap();
-        assert_eq!(unknown, format!("unknown system \"raft\"; known are {}", all_names()));
+        assert!(unknown.starts_with(&format!("unknown system \"raft\"; known are {}.", all_names())));
         assert!(all_names().starts_with("cp, ap, cp-stale, ap-quorum, etcd,"));
+    }
+
+    #[test]
+    fn a_users_node_is_named_after_its_file_and_decides() {
+        for (given, name) in [
+            ("maelstrom:./bin/my-raft --fast=1", "my-raft"),
+            ("maelstrom-broadcast:python3 ./lib.rs --fast", "lib.rs"),
+            ("mine=maelstrom:FAST=1 ./node", "mine"),
+        ] {
+            assert_eq!((system(given).name(), decides(given)), (name, true));
+        }
+        assert!(decides("cp-agent") && !decides("etcd") && !decides("3pc"));
     }
 
     #[test]

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use anyhow::{Context, anyhow};
 use quorate_api::NodeId;
-use tokio::net::{TcpListener, TcpSocket, TcpStream, UdpSocket};
+use tokio::net::{TcpListener, TcpSocket, UdpSocket};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout_at};
 
@@ -104,13 +104,6 @@ impl Network {
         if let Some(namespace) = self.namespaces.get(&node) {
             namespace.enter(command);
         }
-    }
-
-    /// Connects from a node to an address. The node's faults apply.
-    pub async fn connect(&self, from: NodeId, to: SocketAddr) -> io::Result<TcpStream> {
-        let namespace = self.namespaces.get(&from).cloned().ok_or(io::ErrorKind::NotFound)?;
-        let socket = tokio::task::spawn_blocking(move || namespace.run(TcpSocket::new_v4));
-        socket.await.map_err(io::Error::other)??.connect(to).await
     }
 
     /// Replaces the faults of all links; delays are not supported. The receiver drops the packets,

@@ -4,9 +4,9 @@
 //! (SIGSTOP) cannot notice that, so on Linux the kernel kills it as well.
 
 use std::fs::{self, OpenOptions};
-use std::io::{self, Write};
+use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, ChildStdin, ChildStdout, Command, ExitStatus, Stdio};
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Mutex, MutexGuard};
 use std::thread;
@@ -20,6 +20,8 @@ use super::lock;
 
 /// The time that a program has to end after its stop signal.
 const STOP_TIMEOUT: Duration = Duration::from_secs(3);
+/// The end of a log in which its last lines are looked for.
+const LOG_END_BYTES: u64 = 64 << 10;
 const POLL_PERIOD: Duration = Duration::from_millis(10);
 
 type SpawnRequest = (Command, Sender<io::Result<Child>>);
@@ -124,6 +126,12 @@ pub fn missing_program(programs: &[(&str, &str)]) -> Option<String> {
     Some(format!("the program {program} is not installed: apt-get install {package}"))
 }
 
+/// Returns a text as one word for a shell.
+pub fn shell_word(text: &str) -> String {
+    let is_plain = !text.is_empty() && text.chars().all(|c| c.is_ascii_alphanumeric() || "_-+=:,./@".contains(c));
+    if is_plain { text.to_owned() } else { format!("'{}'", text.replace('\'', r"'\''")) }
+}
+
 /// A server's command line, the same for each start.
 #[derive(Clone, Debug)]
 pub struct ProcessConfig {
@@ -184,9 +192,19 @@ impl ServerProcess {
         Ok(())
     }
 
+    /// Returns standard input and output, if the start has made the output a pipe.
+    pub fn take_pipes(&self) -> Option<(ChildStdin, ChildStdout)> {
+        self.state().child.as_mut().and_then(|child| child.stdin.take().zip(child.stdout.take()))
+    }
+
+    /// Returns the status of a server that has ended by itself.
+    pub fn exit_status(&self) -> io::Result<Option<ExitStatus>> {
+        self.state().child.as_mut().map_or(Ok(None), Child::try_wait)
+    }
+
     /// Returns an error with the last line of the log if the server has ended by itself.
     pub fn check_alive(&self) -> anyhow::Result<()> {
-        match self.state().child.as_mut().map(Child::try_wait).transpose()?.flatten() {
+        match self.exit_status()? {
             None => Ok(()),
             Some(status) => bail!("{} ended ({status}): {}", self.config.log.display(), self.last_log_line()),
         }
@@ -213,7 +231,7 @@ impl ServerProcess {
         state.is_paused = is_paused;
         let child = state.running()?;
         send_signal(child, signal)?;
-        signal_all(&children_of(child), signal);
+        signal_all(&descendants_of(child), signal);
         Ok(())
     }
 
@@ -224,7 +242,7 @@ impl ServerProcess {
 
     /// Returns the last line that the server wrote to its log.
     pub fn last_log_line(&self) -> String {
-        last_line(&self.config.log)
+        last_lines(&self.config.log, 1).pop().unwrap_or_else(|| "it said nothing".to_owned())
     }
 
     /// Hands the child over to the caller, who has to end it.
@@ -256,7 +274,7 @@ impl Drop for ServerProcess {
 /// Kills a child and the processes that it has started. They are listed first: afterwards they have
 /// another parent.
 fn kill_tree(mut child: Child) -> anyhow::Result<()> {
-    let children = children_of(&child);
+    let children = descendants_of(&child);
     child.kill()?;
     child.wait()?;
     signal_all(&children, Signal::KILL);
@@ -270,23 +288,31 @@ fn signal_all(processes: &[Pid], signal: Signal) {
     }
 }
 
-/// Returns the processes that a child has started. Without /proc there are none: the servers that
-/// start others end them as well.
-fn children_of(child: &Child) -> Vec<Pid> {
-    let parent = child.id().to_string();
-    let child_of_parent = |entry: io::Result<fs::DirEntry>| {
+/// Returns the processes that a child has started, and theirs. Without /proc there are none.
+fn descendants_of(child: &Child) -> Vec<Pid> {
+    let with_parent = |entry: io::Result<fs::DirEntry>| {
         let entry = entry.ok()?;
-        let pid: i32 = entry.file_name().to_str()?.parse().ok()?;
+        let pid = Pid::from_raw(entry.file_name().to_str()?.parse().ok()?)?;
         let stat = fs::read_to_string(entry.path().join("stat")).ok()?;
         // The format is PID (NAME) STATE PARENT …, and the name may contain anything.
-        let parent_field = stat.rsplit_once(')')?.1.split_whitespace().nth(1)?;
-        (parent_field == parent).then(|| Pid::from_raw(pid)).flatten()
+        Some((pid, Pid::from_raw(stat.rsplit_once(')')?.1.split_whitespace().nth(1)?.parse().ok()?)?))
     };
-    fs::read_dir("/proc").map(|entries| entries.filter_map(child_of_parent).collect()).unwrap_or_default()
+    let mut others: Vec<_> = fs::read_dir("/proc").into_iter().flatten().filter_map(with_parent).collect();
+    let mut family = vec![Pid::from_child(child)];
+    while let Some(at) = others.iter().position(|(_, parent)| family.contains(parent)) {
+        family.push(others.swap_remove(at).0);
+    }
+    family.split_off(1)
 }
 
-fn last_line(log: &Path) -> String {
-    let text = fs::read(log).unwrap_or_default();
-    let text = String::from_utf8_lossy(&text);
-    text.lines().rev().find(|line| !line.trim().is_empty()).unwrap_or("it said nothing").to_owned()
+/// Returns the last lines of a log that are not empty.
+pub fn last_lines(log: &Path, count: usize) -> Vec<String> {
+    let mut end = Vec::new();
+    let _ = fs::File::open(log).and_then(|mut file| {
+        file.seek(SeekFrom::Start(file.metadata()?.len().saturating_sub(LOG_END_BYTES)))?;
+        file.take(LOG_END_BYTES).read_to_end(&mut end)
+    });
+    let end = String::from_utf8_lossy(&end);
+    let mut lines: Vec<_> = end.lines().filter(|line| !line.trim().is_empty()).map(str::to_owned).collect();
+    lines.split_off(lines.len().saturating_sub(count))
 }

@@ -28,6 +28,23 @@ pub struct FaultPlan {
 impl FaultPlan {
     /// Distributes the faults over a run. The same arguments give the same plan.
     pub fn new(kinds: &FaultKinds, seconds: u64, nodes: usize, seed: u64) -> Result<Self, String> {
+        Self::with_long_faults(kinds, seconds, nodes, seed, 0)
+    }
+
+    /// Returns the seconds of the shortest run in which each fault can take this long.
+    pub fn seconds_for(kinds: &FaultKinds, fault_ms: u64) -> u64 {
+        let count = least_count(kinds).max(1);
+        (SECONDS_MIN..).find(|seconds| Timing::of(*seconds, count).fault_ms >= fault_ms).unwrap_or(SECONDS_MIN)
+    }
+
+    /// Does the same as [`new`](Self::new), but adds faults only while each takes `fault_ms`.
+    pub fn with_long_faults(
+        kinds: &FaultKinds,
+        seconds: u64,
+        nodes: usize,
+        seed: u64,
+        fault_ms: u64,
+    ) -> Result<Self, String> {
         if seconds < SECONDS_MIN {
             return Err(format!("a run lasts at least {SECONDS_MIN} s"));
         }
@@ -42,12 +59,12 @@ impl FaultPlan {
         let least = least_count(kinds);
         let least_ms = kinds.0.iter().map(|kind| kind.spec().least_ms).max().unwrap_or_default();
         if Timing::of(seconds, least).fault_ms < least_ms {
-            let enough = (seconds..).find(|s| Timing::of(*s, least).fault_ms >= least_ms).unwrap_or(seconds);
+            let enough = Self::seconds_for(kinds, least_ms);
             return Err(format!(
                 "{least} faults ({kinds}) take at least {enough} s per system; {seconds} s do not suffice"
             ));
         }
-        let fits = |n: &usize| *n == least || Timing::of(seconds, *n).fault_ms >= least_ms * SPARE_TIME;
+        let fits = |n: &usize| *n == least || Timing::of(seconds, *n).fault_ms >= fault_ms.max(least_ms * SPARE_TIME);
         let count = (least..).take_while(fits).last().unwrap_or(least);
         Ok(plan(faults(kinds, Timing::of(seconds, count), count, nodes, seed)))
     }

@@ -414,8 +414,17 @@ mod tests {
         let mut partitions = 0;
         for seed in 1..=200 {
             let (systems, faults, net) = (Vec::new(), FaultKind::ALL.to_vec(), String::new());
-            let terms =
-                CampaignSettings { format: 1, systems, nodes: 5, faults, per_run: 2, seconds: None, net, rate: 0 };
+            let terms = CampaignSettings {
+                format: 1,
+                systems,
+                nodes: 5,
+                faults,
+                per_run: 2,
+                seconds: None,
+                net,
+                rate: 0,
+                fault_ms: 0,
+            };
             let faults = terms.plan(seed).unwrap().faults;
             let begins = faults.iter().map(|fault| (fault.at_ms, true, fault));
             let ends = faults.iter().filter_map(|fault| Some((fault.until_ms?, false, fault)));

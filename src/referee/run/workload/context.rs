@@ -25,7 +25,7 @@ const TICK: Duration = Duration::from_millis(20);
 /// Lateness from which on the history has a stall. The bounds of all promises allow for less.
 const STALL: Duration = Duration::from_millis(100);
 
-/// Settings of a run, which are the same for all systems.
+/// Settings of a run. They are the same for all systems, but for the times of a system's pace.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Settings {
     /// Calls per second, by all clients together.

@@ -140,6 +140,14 @@ impl Generator {
     fn group_call(&mut self) -> Operation {
         let at = self.pick(Pool::Groups);
         let group = self.groups[at].key.clone();
+        if !self.abilities.leaves {
+            self.owners_made += 1;
+            let member = format!("guest-{}", self.owners_made);
+            return match self.chance.random() {
+                true => Operation::Join { group, member, lease: None, result: None },
+                false => Operation::Members { group, result: None },
+            };
+        }
         let member = format!("guest-{}", self.chance.random_range(1..=MEMBERS));
         let token = self.groups[at].tokens.get(&member).cloned();
         match self.chance.random_range(0..100) {

@@ -21,6 +21,7 @@ use crate::run::history::{
     RegisterResult, View, WhereisResult,
 };
 use crate::run::system::{Completion, SystemClient};
+use crate::systems::calls::members_result;
 
 /// The guarantees that a client asks for instead of the mode's defaults.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -313,10 +314,8 @@ fn with_answer(operation: &Operation, reply: &Reply<Answer>) -> Option<Operation
         (Operation::Members { group, result }, Answer::Entries { entries, next: None })
             if entries.iter().all(|entry| has_group(entry, group)) =>
         {
-            let mut members = BTreeSet::new();
-            let all = entries.iter().map(|entry| entry.holder_text().to_owned());
-            let twice = all.filter(|member| !members.insert(member.clone())).collect();
-            *result = Some(MembersResult { members, twice, revision: cp_revision(&reply.revision) });
+            let listed = members_result(entries.iter().map(|entry| entry.holder_text().to_owned()));
+            *result = Some(MembersResult { revision: cp_revision(&reply.revision), ..listed });
         }
         _ => return None,
     }

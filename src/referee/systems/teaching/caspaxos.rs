@@ -15,7 +15,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_api::NodeId;
 
-use super::protocol::{Answer, CallId, Change, Holder, Outbox, Protocol};
+use super::protocol::{Answer, CallId, Outbox, Protocol};
+use crate::systems::calls::{Change, Holder};
 
 /// Ticks after which a proposer gives up.
 const TRIES_FOR: u32 = 15;

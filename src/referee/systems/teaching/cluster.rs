@@ -17,10 +17,11 @@ use tokio::sync::{oneshot, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout_at};
 
-use super::protocol::{Answer, CallId, Change, Outbox, Protocol, TICK, answered};
+use super::protocol::{Answer, CallId, Outbox, Protocol, TICK};
 use crate::run::faults::active::{BrokenLinks, DirectedLink};
 use crate::run::history::{Conflict, Operation, View};
 use crate::run::system::{Completion, MODEL, Reach, Running, SystemClient};
+use crate::systems::calls::{Change, answered};
 
 /// Messages after which a cut can fall: the longest protocol has five in a row.
 const PLACES: u32 = 4;
@@ -192,8 +193,8 @@ impl<P: Protocol> Running for Cluster<P> {
         Box::new(NodeClient { network: self.network.clone(), node })
     }
 
-    async fn facts(&self) -> Vec<(&'static str, String)> {
-        vec![(MODEL, format!("{}; in memory, not for use", self.about))]
+    async fn facts(&self) -> anyhow::Result<Vec<(String, String)>> {
+        Ok(vec![(MODEL.to_owned(), format!("{}; in memory, not for use", self.about))])
     }
 
     /// Returns when the cut has met its registrations, or there were too few.

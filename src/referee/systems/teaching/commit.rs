@@ -14,8 +14,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_api::NodeId;
 
-use super::protocol::{Answer, CallId, Change, Holder, Outbox, Protocol};
+use super::protocol::{Answer, CallId, Outbox, Protocol};
 use crate::run::system::LOCKED;
+use crate::systems::calls::{Change, Holder};
 
 /// Ticks that a coordinator waits for votes, and for acknowledgements of a pre-commit.
 const COORDINATOR_WAITS: u32 = 6;

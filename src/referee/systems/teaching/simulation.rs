@@ -9,10 +9,11 @@ use rand::{RngExt, SeedableRng};
 
 use super::caspaxos::{CasPaxos, Flaws};
 use super::commit::{Phases, Site};
-use super::protocol::{Answer, CallId, Change, Outbox, Protocol, answered};
+use super::protocol::{Answer, CallId, Outbox, Protocol};
 use crate::checker::{Budget, CheckResult, names};
 use crate::formats::own;
 use crate::run::history::{EventKind, HistoryEvent, Operation, Process};
+use crate::systems::calls::{Change, answered};
 
 const NODES: [NodeId; 3] = [1, 2, 3];
 /// Number of calls in one schedule, all about one name.

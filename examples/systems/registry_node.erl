@@ -9,12 +9,14 @@
 %% after the node has restarted. Arguments are in the query, answers are JSON.
 -module(registry_node).
 -export([start/1]).
+-export([start_link/0, register_node/3, listen_port_please/2, port_please/2, address_please/3]).
 
 start([Address, Port, Redial, Peers]) ->
     process_flag(trap_exit, true),
     processes = ets:new(processes, [named_table, public]),
     members = ets:new(members, [named_table, public]),
     killed = ets:new(killed, [named_table, public]),
+    persistent_term:put(redial_ms, list_to_integer(Redial)),
     {ok, _} = pg:start(pg),
     {ok, Ip} = inet:parse_address(Address),
     Options = [binary, {ip, Ip}, {packet, http_bin}, {active, false}, {reuseaddr, true}, {nodelay, true}, {backlog, 256}],
@@ -30,7 +32,19 @@ connect(Peer, Redial) ->
         _ -> timer:sleep(max(Redial, 200)), connect(Peer, Redial)
     end.
 
-%% ---- HTTP/1.1, as far as the referee's client needs it
+%% ---- in the place of epmd, which would outlive the run: the node nPORT@ADDRESS listens on that port
+
+start_link() -> ignore.
+%% With -1 the node draws a new creation for each start.
+register_node(_Name, _Port, _Family) -> {ok, -1}.
+listen_port_please(Name, _Host) -> {ok, port_of(Name)}.
+port_please(Name, _Address) -> {port, port_of(Name), 6}.
+address_please(_Name, Host, Family) -> inet:getaddr(Host, Family).
+
+port_of(Name) when is_atom(Name) -> port_of(atom_to_list(Name));
+port_of([$n | Port]) -> list_to_integer(Port).
+
+%% ---- HTTP/1.1, as far as the adapter needs it
 
 accept(Listener) ->
     {ok, Socket} = gen_tcp:accept(Listener),
@@ -73,6 +87,8 @@ answer(Uri) ->
 
 call(<<"/state">>, _) ->
     #{nodes => length(nodes()), version => list_to_binary(erlang:system_info(otp_release)),
+      redial_ms => persistent_term:get(redial_ms),
+      prevents_overlap => application:get_env(kernel, prevent_overlapping_partitions, null),
       ticktime => net_kernel:get_net_ticktime(), killed => [Process || {Process} <- ets:tab2list(killed)]};
 %% Starts a process at this node that can own names and join groups.
 call(<<"/start">>, _) ->
@@ -85,12 +101,17 @@ call(<<"/register">>, #{<<"name">> := Name, <<"process">> := Process}) ->
         no -> #{is_new => false, process => name_of(global:whereis_name(Name))}
     end;
 %% `global` removes whatever process has the name, so a wanted process can only be compared before.
+%% Without the lock, the slower of two such calls would remove the next owner.
 call(<<"/unregister">>, #{<<"name">> := Name} = Query) ->
-    Process = name_of(global:whereis_name(Name)),
-    case Process =/= null andalso maps:get(<<"process">>, Query, Process) =:= Process of
-        true -> _ = global:unregister_name(Name), #{process => Process};
-        false -> #{process => null}
-    end;
+    IfWanted = fun(Then) ->
+        Process = name_of(global:whereis_name(Name)),
+        case Process =/= null andalso maps:get(<<"process">>, Query, Process) =:= Process of
+            true -> Then(Process);
+            false -> #{process => null}
+        end
+    end,
+    Unregister = fun(Process) -> _ = global:unregister_name(Name), #{process => Process} end,
+    IfWanted(fun(_) -> global:trans({Name, self()}, fun() -> IfWanted(Unregister) end) end);
 call(<<"/whereis">>, #{<<"name">> := Name}) ->
     #{process => name_of(global:whereis_name(Name))};
 call(<<"/join">>, #{<<"group">> := Group, <<"member">> := Member, <<"process">> := Process}) ->

@@ -1,0 +1,162 @@
+//! ZooKeeper's protocol, as far as the benchmark needs it: frames of big-endian numbers and counted
+//! strings. The callers share the processors with the nodes, so they have to be cheap.
+
+use std::net::SocketAddr;
+use std::path::Path;
+
+use anyhow::ensure;
+use bytes::{Buf, BufMut, Bytes};
+use quorate_referee::internals::systems::missing_program;
+use tokio::io::{AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::net::TcpStream;
+
+/// The files of Debian's packages: the server, and what it writes its log with.
+pub const JARS: [&str; 2] = ["/usr/share/java/zookeeper.jar", "/usr/share/java/slf4j-simple.jar"];
+/// The class that runs a server.
+pub const MAIN: &str = "org.apache.zookeeper.server.quorum.QuorumPeerMain";
+const PACKAGES: &str = "zookeeper default-jre-headless libslf4j-java";
+/// The silence after which a server ends a session.
+const SESSION_TIMEOUT_MS: i32 = 40_000;
+/// The code of a part of a transaction that has failed, and of the end of all parts.
+const NO_PART: i32 = -1;
+
+/// Says what has to be installed first, if anything.
+pub fn missing() -> Option<String> {
+    let jar = JARS.iter().find(|jar| !Path::new(jar).exists());
+    missing_program(&[("java", PACKAGES)]).or(jar.map(|jar| format!("{jar} is not there: apt-get install {PACKAGES}")))
+}
+
+/// Returns what a server says about itself.
+pub async fn status(server: SocketAddr) -> anyhow::Result<String> {
+    let (mut stream, mut text) = (TcpStream::connect(server).await?, String::new());
+    stream.write_all(b"srvr").await?;
+    stream.read_to_string(&mut text).await?;
+    Ok(text)
+}
+
+pub enum JuteRequest {
+    Create {
+        path: String,
+        data: String,
+    },
+    Delete {
+        path: String,
+    },
+    Get {
+        path: String,
+    },
+    /// Waits until the server has caught up with the leader.
+    Sync {
+        path: String,
+    },
+    /// Carries out all requests in one transaction, or none.
+    Multi(Vec<JuteRequest>),
+}
+
+impl JuteRequest {
+    fn code(&self) -> i32 {
+        match self {
+            Self::Create { .. } => 1,
+            Self::Delete { .. } => 2,
+            Self::Get { .. } => 4,
+            Self::Sync { .. } => 9,
+            Self::Multi(_) => 14,
+        }
+    }
+
+    fn write(&self, to: &mut Vec<u8>) {
+        match self {
+            Self::Create { path, data } => {
+                put_counted(to, path);
+                put_counted(to, data);
+                // Access list: one item, all rights for everybody.
+                to.put_i32(1);
+                to.put_i32(31);
+                put_counted(to, "world");
+                put_counted(to, "anyone");
+                // Flags: a persistent node with exactly this name.
+                to.put_i32(0);
+            }
+            Self::Delete { path } => {
+                put_counted(to, path);
+                // Any version.
+                to.put_i32(-1);
+            }
+            Self::Get { path } => {
+                put_counted(to, path);
+                // No watch.
+                to.put_u8(0);
+            }
+            Self::Sync { path } => put_counted(to, path),
+            Self::Multi(parts) => {
+                for part in parts {
+                    put_part_header(to, part.code());
+                    part.write(to);
+                }
+                put_part_header(to, NO_PART);
+            }
+        }
+    }
+}
+
+fn put_counted(to: &mut Vec<u8>, bytes: impl AsRef<[u8]>) {
+    to.put_u32(bytes.as_ref().len() as u32);
+    to.put_slice(bytes.as_ref());
+}
+
+fn put_part_header(to: &mut Vec<u8>, code: i32) {
+    to.put_i32(code);
+    to.put_u8(u8::from(code == NO_PART));
+    to.put_i32(-1);
+}
+
+pub struct Session {
+    stream: BufReader<TcpStream>,
+    next_request: i32,
+}
+
+impl Session {
+    pub async fn open(server: SocketAddr) -> anyhow::Result<Self> {
+        let mut stream = TcpStream::connect(server).await?;
+        stream.set_nodelay(true)?;
+        // Version and last transaction, timeout, no session yet, its password, not read-only.
+        let handshake = [&[0; 12][..], &SESSION_TIMEOUT_MS.to_be_bytes(), &[0; 8], &16_i32.to_be_bytes(), &[0; 17]];
+        let mut frame = Vec::new();
+        put_counted(&mut frame, handshake.concat());
+        stream.write_all(&frame).await?;
+        let mut session = Self { stream: BufReader::new(stream), next_request: 0 };
+        let mut reply = session.read_frame().await?;
+        let (_version, timeout) = (reply.try_get_i32()?, reply.try_get_i32()?);
+        ensure!(timeout > 0, "the server grants no session");
+        Ok(session)
+    }
+
+    /// Sends several requests at once. An error: one of them was refused.
+    pub async fn call_all(&mut self, requests: &[JuteRequest]) -> anyhow::Result<()> {
+        let (numbered, mut frames) = ((self.next_request..).zip(requests), Vec::new());
+        self.next_request += requests.len() as i32;
+        for (number, request) in numbered.clone() {
+            let mut body = [number.to_be_bytes(), request.code().to_be_bytes()].concat();
+            request.write(&mut body);
+            put_counted(&mut frames, body);
+        }
+        self.stream.write_all(&frames).await?;
+        for (number, request) in numbered {
+            let mut reply = self.read_frame().await?;
+            let (reply_to, _zxid, error) = (reply.try_get_i32()?, reply.try_get_i64()?, reply.try_get_i32()?);
+            ensure!(reply_to == number, "the answer to another request");
+            ensure!(error == 0, "refused with error {error}");
+            if let JuteRequest::Multi(_) = request {
+                // All parts fail, or none.
+                ensure!(reply.try_get_i32()? != NO_PART, "the transaction was refused");
+            }
+        }
+        Ok(())
+    }
+
+    async fn read_frame(&mut self) -> anyhow::Result<Bytes> {
+        let mut body = vec![0; self.stream.read_u32().await? as usize];
+        self.stream.read_exact(&mut body).await?;
+        Ok(body.into())
+    }
+}

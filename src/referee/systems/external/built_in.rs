@@ -1,0 +1,48 @@
+//! The files of `examples/systems`, built into the program. Each `NAME.toml` is a system.
+
+use std::fs;
+use std::path::Path;
+
+use anyhow::Context;
+
+use crate::systems::environment::create_dir;
+
+macro_rules! files {
+    ($($name:literal),* $(,)?) => {
+        &[$(($name, include_str!(concat!("../../../../examples/systems/", $name)))),*]
+    };
+}
+
+const FILES: &[(&str, &str)] = files![
+    "etcd.toml",
+    "etcd-stale.toml",
+    "etcd_adapter.py",
+    "zookeeper.toml",
+    "zookeeper_adapter.py",
+    "consul.toml",
+    "cp-agent.toml",
+    "consul_adapter.py",
+    "erlang-global.toml",
+    "erlang-global-overlap.toml",
+    "erlang-global-redial.toml",
+    "erlang-pg.toml",
+    "erlang.sh",
+    "erlang_adapter.py",
+    "registry_node.erl",
+    "postgresql.toml",
+    "postgresql_adapter.py",
+    "adapter.py",
+    "python-with.sh",
+];
+
+/// Returns the name and the file of each system.
+pub fn systems() -> impl Iterator<Item = (&'static str, &'static str)> {
+    FILES.iter().filter_map(|(file, text)| Some((file.strip_suffix(".toml")?, *text)))
+}
+
+/// Writes all files into a directory.
+pub fn unpack(dir: &Path) -> anyhow::Result<()> {
+    create_dir(dir)?;
+    let written = FILES.iter().try_for_each(|(file, text)| fs::write(dir.join(file), text));
+    written.with_context(|| format!("cannot write to {}", dir.display()))
+}

@@ -1,0 +1,237 @@
+//! The file that describes a system. `docs/your-system.md` explains its keys.
+
+use std::collections::BTreeMap;
+use std::num::NonZeroUsize;
+use std::ops::Range;
+use std::time::Duration;
+
+use rustix::process::Signal;
+use serde::Deserialize;
+use toml::Spanned;
+
+use crate::run::system::{Abilities, Pace, Promises};
+
+/// The placeholders that `peer` has beside the ports, and those that only commands have.
+const OF_NODE: [&str; 2] = ["node", "address"];
+const OF_COMMAND: [&str; 5] = ["peers", "servers", "data", "shared", "quorate"];
+/// With longer bounds no run would have room for two faults.
+const BOUND_MS: Range<u64> = 100..60_001;
+
+/// A checked file: its commands have only known placeholders, and its promises can be judged.
+#[derive(Clone, Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct SystemFile {
+    pub about: Option<String>,
+    has: Spanned<Vec<Feature>>,
+    promises: Spanned<Vec<PromiseName>>,
+    election_ms: Option<Spanned<u64>>,
+    convergence_ms: Option<Spanned<u64>>,
+    /// Number of nodes that run a server. None: all.
+    pub servers: Option<NonZeroUsize>,
+    #[serde(default = "one_port")]
+    pub ports: Spanned<Vec<String>>,
+    peer: Option<Spanned<String>>,
+    pub server: Spanned<String>,
+    pub adapter: Spanned<String>,
+    stop_signal: Option<StopSignal>,
+    pub needs: Option<Requirement>,
+}
+
+#[derive(Clone, Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Requirement {
+    /// A command that fails if something is not installed.
+    pub check: String,
+    /// The advice for that case. It is never run.
+    pub install: String,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+enum Feature {
+    Names,
+    Groups,
+    Tokens,
+    Leader,
+    Views,
+    EphemeralEntries,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+enum PromiseName {
+    Linearizable,
+    LinearizableWrites,
+    Majority,
+    Available,
+    Converges,
+}
+
+#[derive(Clone, Copy, Debug, Deserialize)]
+#[serde(rename_all = "UPPERCASE")]
+enum StopSignal {
+    Term,
+    Int,
+    Quit,
+}
+
+fn one_port() -> Spanned<Vec<String>> {
+    Spanned::new(0..0, vec!["port".to_owned()])
+}
+
+impl SystemFile {
+    /// Reads a file. The error begins with the number of the line that is wrong, if there is one.
+    pub fn parse(text: &str) -> Result<Self, String> {
+        let at = |(span, why): (Range<usize>, String)| match span.end {
+            0 => why,
+            _ => format!("line {}: {why}", text.bytes().take(span.start).filter(|byte| *byte == b'\n').count() + 1),
+        };
+        let parsed = toml::from_str::<Self>(text);
+        let file = parsed.map_err(|why| at((why.span().unwrap_or_default(), why.message().to_owned())))?;
+        file.check(text).map_err(at)?;
+        Ok(file)
+    }
+
+    fn check(&self, text: &str) -> Result<(), (Range<usize>, String)> {
+        let require = |holds: bool, span, why: &str| if holds { Ok(()) } else { Err((span, why.to_owned())) };
+        let (has, promises, promised) = (self.abilities(), self.promises(), || self.promises.span());
+        require(has.names || has.groups, self.has.span(), "`has` needs \"names\", \"groups\" or both")?;
+        require(promises != Promises::NONE, promised(), "name at least one promise, such as \"linearizable\"")?;
+        require(has.views || !promises.converges, promised(), "\"converges\" needs \"views\" in `has`")?;
+        let why = "\"majority\" refuses on the small side, and \"available\" answers there: choose one";
+        require(!(promises.majority && promises.available), promised(), why)?;
+        for bound in self.election_ms.iter().chain(&self.convergence_ms) {
+            require(BOUND_MS.contains(bound.get_ref()), bound.span(), "give 100 to 60000 milliseconds")?;
+        }
+        require((1..=16).contains(&self.ports.get_ref().len()), self.ports.span(), "name 1 to 16 ports")?;
+        let mut known = OF_NODE.to_vec();
+        for port in self.ports.get_ref() {
+            let is_new = !known.contains(&port.as_str()) && !OF_COMMAND.contains(&port.as_str());
+            let why = format!("a port cannot be called {port:?}: use a new word in small letters");
+            require(is_new && is_word(port), self.ports.span(), &why)?;
+            known.push(port);
+        }
+        let all = [&known[..], &OF_COMMAND].concat();
+        let commands = [(&self.server, &all), (&self.adapter, &all)];
+        for (template, known) in self.peer.iter().map(|peer| (peer, &known)).chain(commands) {
+            let Range { start, end } = template.span();
+            require(!template.get_ref().trim().is_empty(), start..end, "this cannot be empty")?;
+            if let Some((at, name)) = placeholders(&text[start..end]).find(|(_, name)| !known.contains(name)) {
+                let why = format!("unknown placeholder {{{name}}}; known here are {{{}}}", known.join("}, {"));
+                return Err((start + at.start..end, why));
+            }
+        }
+        Ok(())
+    }
+
+    pub fn abilities(&self) -> Abilities {
+        let has = |feature| self.has.get_ref().contains(&feature);
+        Abilities {
+            names: has(Feature::Names),
+            groups: has(Feature::Groups),
+            leaves: has(Feature::Groups),
+            tokens: has(Feature::Tokens),
+            leader: has(Feature::Leader) || self.has_one_server(),
+            views: has(Feature::Views),
+            ephemeral: has(Feature::EphemeralEntries),
+            ..Abilities::NAMES
+        }
+    }
+
+    /// Returns whether there is a single server, which then takes the place of a leader.
+    pub fn has_one_server(&self) -> bool {
+        self.servers == Some(NonZeroUsize::MIN)
+    }
+
+    pub fn promises(&self) -> Promises {
+        let has = |promise| self.promises.get_ref().contains(&promise);
+        Promises {
+            linearizable: has(PromiseName::Linearizable),
+            one_order: has(PromiseName::Linearizable) || has(PromiseName::LinearizableWrites),
+            majority: has(PromiseName::Majority),
+            available: has(PromiseName::Available),
+            converges: has(PromiseName::Converges),
+            ..Promises::NONE
+        }
+    }
+
+    pub fn pace(&self) -> Pace {
+        let time = |ms: &Option<Spanned<u64>>| ms.as_ref().map(|ms| Duration::from_millis(*ms.get_ref()));
+        Pace { election: time(&self.election_ms), convergence: time(&self.convergence_ms), ..Pace::default() }
+    }
+
+    /// Returns the template for one server in `{peers}`.
+    pub fn peer(&self) -> String {
+        let first_port = || format!("{{address}}:{{{}}}", self.ports.get_ref()[0]);
+        self.peer.as_ref().map_or_else(first_port, |peer| peer.get_ref().clone())
+    }
+
+    pub fn stop_signal(&self) -> Signal {
+        match self.stop_signal {
+            None => Signal::KILL,
+            Some(StopSignal::Term) => Signal::TERM,
+            Some(StopSignal::Int) => Signal::INT,
+            Some(StopSignal::Quit) => Signal::QUIT,
+        }
+    }
+}
+
+fn is_word(text: &str) -> bool {
+    text.starts_with(|c: char| c.is_ascii_lowercase())
+        && text.chars().all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '_')
+}
+
+/// Finds each `{word}`. All other braces are the shell's, and so is `${word}`.
+fn placeholders(template: &str) -> impl Iterator<Item = (Range<usize>, &str)> {
+    template.match_indices('{').filter_map(|(at, _)| {
+        let (name, _) = template[at + 1..].split_once('}')?;
+        (is_word(name) && !template[..at].ends_with('$')).then_some((at..at + name.len() + 2, name))
+    })
+}
+
+/// Replaces placeholders by their values.
+pub fn fill(template: &str, values: &BTreeMap<&str, String>) -> String {
+    let (mut filled, mut done) = (String::new(), 0);
+    for (at, value) in placeholders(template).filter_map(|(at, name)| Some((at, values.get(name)?))) {
+        filled.extend([&template[done..at.start], value]);
+        done = at.end;
+    }
+    filled + &template[done..]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const GOOD: &str = "has = ['names']\npromises = ['linearizable']\nadapter = 'a'\nserver = '''\ncd {data}\ns'''\n";
+
+    #[test]
+    fn a_wrong_file_is_refused_with_its_line() {
+        SystemFile::parse(GOOD).unwrap();
+        for (from, to, expected) in [
+            ("'names'", "'name'", "line 1: unknown variant `name`, expected one of `names`"),
+            ("'names'", "'tokens'", "line 1: `has` needs"),
+            ("'linearizable'", "", "line 2: name at least one promise"),
+            ("'linearizable'", "'converges'", "line 2: \"converges\" needs"),
+            ("'linearizable'", "'majority', 'available'", "line 2: \"majority\" refuses"),
+            ("adapter", "adaptor", "line 3: unknown field `adaptor`"),
+            ("adapter = 'a'", "", "missing field `adapter`"),
+            ("'a'", "a b", "line 3: "),
+            ("'a'", "' '", "line 3: this cannot be empty"),
+            ("'a'", "'a'\nservers = 0", "line 4: "),
+            ("'a'", "'a'\nelection_ms = 5", "line 4: give 100 to"),
+            ("'a'", "'a'\nports = ['data']", "line 4: a port cannot be called \"data\""),
+            ("'a'", "'a'\npeer = '{peers}'", "line 4: unknown placeholder {peers}"),
+            ("{data}", "{dir}", "line 5: unknown placeholder {dir}; known here are {node}, {address}, {port},"),
+        ] {
+            let why = SystemFile::parse(&GOOD.replace(from, to)).unwrap_err();
+            assert!(why.starts_with(expected), "{to}: {why}");
+        }
+    }
+
+    #[test]
+    fn the_shells_own_braces_are_no_placeholders() {
+        let values = BTreeMap::from([("node", "2".to_owned())]);
+        assert_eq!(fill("{ a ${node} n{node}; } {\"id\":{node}}", &values), "{ a ${node} n2; } {\"id\":2}");
+    }
+}

@@ -1,0 +1,281 @@
+//! Real servers, which a file describes: a command for the server, one for an adapter that calls
+//! it, and the promises.
+//!
+//! - [`mod@file`]: the file and its placeholders
+//! - [`adapter`]: the requests to an adapter, and their answers
+//! - [`node`]: a server with its adapter
+//! - [`built_in`]: etcd, ZooKeeper and the others, which are such files too
+
+mod adapter;
+pub mod built_in;
+mod file;
+mod node;
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::Arc;
+
+use anyhow::Context;
+use async_trait::async_trait;
+use futures_util::future::{join_all, try_join_all};
+use quorate_api::NodeId;
+use rustix::process::Signal;
+use serde_json::Value;
+use tokio::time::Instant;
+
+use self::file::{SystemFile, fill};
+use self::node::ExternalNode;
+use super::environment::{TestEnvironment, create_dir};
+use super::network::Network;
+use super::process::{ChildSpawner, run_tool, shell_word};
+use super::program::{Program, first_breakdown};
+use crate::run::faults::actions::ActionName;
+use crate::run::faults::active::BrokenLinks;
+use crate::run::history::{Conflict, View};
+use crate::run::system::{
+    ABOUT, ADAPTER_TIME, Abilities, NOT_DONE, Pace, Promises, Reach, Running, System, SystemClient,
+};
+
+/// The first port of a node that has an address of its own.
+const FIRST_PORT: u16 = 7_100;
+
+#[derive(Clone)]
+pub struct ExternalSystem {
+    name: String,
+    file: SystemFile,
+    /// The directory of the file, in which its commands run.
+    home: PathBuf,
+    /// Whether `home` has to get the built-in files first.
+    is_built_in: bool,
+    environment: TestEnvironment,
+}
+
+impl ExternalSystem {
+    /// Reads a user's file. The error names the file and its line.
+    pub fn read(name: &str, path: &Path, environment: &TestEnvironment) -> Result<Self, String> {
+        let text = fs::read_to_string(path).map_err(|why| format!("cannot read {}: {why}", path.display()))?;
+        let file = SystemFile::parse(&text).map_err(|why| format!("{}: {why}", path.display()))?;
+        let (home, environment) = (Path::new(".").join(path).with_file_name(""), environment.for_system(name));
+        Ok(Self { name: name.to_owned(), file, home, is_built_in: false, environment })
+    }
+
+    pub fn built_in(name: &str, environment: &TestEnvironment) -> Option<Self> {
+        let (_, text) = built_in::systems().find(|(known, _)| *known == name)?;
+        let (file, environment) = (SystemFile::parse(text).expect("a test reads it"), environment.for_system(name));
+        Some(Self { name: name.to_owned(), file, home: environment.dir.join("files"), is_built_in: true, environment })
+    }
+
+    fn unpack(&self) -> anyhow::Result<()> {
+        if self.is_built_in { built_in::unpack(&self.home) } else { Ok(()) }
+    }
+
+    /// Returns the nodes with their commands, not started yet.
+    fn create_nodes(&self, count: usize) -> anyhow::Result<BTreeMap<NodeId, ExternalNode>> {
+        let Self { file, environment, .. } = self;
+        let ids: Vec<NodeId> = (1..=count as NodeId).collect();
+        let servers = &ids[..file.servers.map_or(count, |servers| count.min(servers.get()))];
+        let names = file.ports.get_ref();
+        let addresses = environment.addresses(servers, &(FIRST_PORT..).take(names.len()).collect::<Vec<_>>())?;
+        let values_of = |node: NodeId| {
+            // Nodes without a server of their own take the servers in turn.
+            let at = &addresses[&servers[(node as usize - 1) % servers.len()]];
+            let ports = names.iter().zip(at).map(|(name, at)| (name.as_str(), at.port().to_string()));
+            ports.chain([("node", node.to_string()), ("address", at[0].ip().to_string())]).collect::<BTreeMap<_, _>>()
+        };
+        let peers = servers.iter().map(|node| fill(&file.peer(), &values_of(*node))).collect::<Vec<_>>().join(",");
+        let path = |path: &Path| anyhow::Ok(shell_word(&std::path::absolute(path)?.to_string_lossy()));
+        let create = |id: NodeId| {
+            let (data_dir, log) = (environment.data_dir(id), environment.log_file(id));
+            create_dir(&data_dir)?;
+            let mut values = values_of(id);
+            values.extend([("peers", peers.clone()), ("servers", servers.len().to_string())]);
+            values.extend([("data", path(&data_dir)?), ("shared", path(&environment.dir)?)]);
+            values.insert("quorate", path(&environment.program)?);
+            let program = |role: &str, command: &str, log, stop_signal| {
+                Program::new(format!("the {role} of node {id}"), &fill(command, &values), log, stop_signal)
+            };
+            let adapter = program("adapter", file.adapter.get_ref(), log.with_extension("adapter.log"), Signal::KILL);
+            let server =
+                servers.contains(&id).then(|| program("server", file.server.get_ref(), log, file.stop_signal()));
+            let (adapter, abilities) = (Arc::new(adapter), file.abilities());
+            Ok((id, ExternalNode { id, adapter, server, requests: Arc::default(), abilities, data_dir }))
+        };
+        ids.iter().copied().map(create).collect()
+    }
+}
+
+#[async_trait]
+impl System for ExternalSystem {
+    fn name(&self) -> &str {
+        &self.name
+    }
+
+    fn promises(&self) -> Promises {
+        self.file.promises()
+    }
+
+    fn abilities(&self) -> Abilities {
+        self.file.abilities()
+    }
+
+    fn pace(&self) -> Pace {
+        self.file.pace()
+    }
+
+    fn missing(&self) -> Option<String> {
+        let needs = self.file.needs.as_ref()?;
+        // `start` reports that error.
+        self.unpack().ok()?;
+        let found = run_tool(Command::new("/bin/sh").args(["-ec", &needs.check]).current_dir(&self.home), "");
+        found.is_err().then(|| format!("it is not installed: {}", needs.install))
+    }
+
+    async fn start(&self, nodes: usize, _seed: u64) -> anyhow::Result<Box<dyn Running>> {
+        self.unpack()?;
+        let cluster =
+            ExternalCluster { system: self.clone(), nodes: self.create_nodes(nodes)?, spawner: ChildSpawner::new()? };
+        tokio::select! {
+            started = cluster.start() => started?,
+            why = cluster.breakdown() => return Err(why),
+        }
+        Ok(Box::new(cluster))
+    }
+}
+
+struct ExternalCluster {
+    system: ExternalSystem,
+    nodes: BTreeMap<NodeId, ExternalNode>,
+    spawner: ChildSpawner,
+}
+
+impl ExternalCluster {
+    fn network(&self) -> anyhow::Result<&Network> {
+        self.system.environment.network.as_deref().context("needs --net netns: only the kernel can cut its links")
+    }
+
+    async fn start(&self) -> anyhow::Result<()> {
+        if let Ok(network) = self.network() {
+            network.set(&BrokenLinks::default()).await?;
+        }
+        try_join_all(self.nodes.values().map(|node| self.start_node(node, false))).await?;
+        let (first, file) = (&self.nodes[&1], &self.system.file);
+        first.echo_time().await?;
+        first.try_all_calls(file.abilities().leader && !file.has_one_server()).await
+    }
+
+    async fn start_node(&self, node: &ExternalNode, restarted: bool) -> anyhow::Result<()> {
+        node.start(&self.spawner, |command| {
+            command.current_dir(&self.system.home);
+            if let Ok(network) = self.network() {
+                network.enter(node.id, command);
+            }
+        })?;
+        node.wait_until_ready(&self.nodes(), restarted).await
+    }
+
+    fn running(&self) -> Vec<&ExternalNode> {
+        self.nodes.values().filter(|node| self.runs(node.id)).collect()
+    }
+
+    fn programs(&self) -> Vec<&Program> {
+        self.nodes.values().flat_map(ExternalNode::programs).collect()
+    }
+}
+
+#[async_trait]
+impl Running for ExternalCluster {
+    fn nodes(&self) -> Vec<NodeId> {
+        self.nodes.keys().copied().collect()
+    }
+
+    fn client(&self, node: NodeId) -> Box<dyn SystemClient> {
+        Box::new(self.nodes[&node].client())
+    }
+
+    async fn breakdown(&self) -> anyhow::Error {
+        first_breakdown(self.programs()).await
+    }
+
+    /// Returns the first text that an adapter gives for each fact, or the sum of their numbers.
+    async fn facts(&self) -> anyhow::Result<Vec<(String, String)>> {
+        let (mut merged, mut echoes) = (BTreeMap::<String, Value>::new(), Vec::new());
+        for node in self.running() {
+            echoes.push(node.echo_time().await?);
+            for (what, value) in node.facts().await {
+                match merged.get(&what).and_then(Value::as_u64).zip(value.as_u64()) {
+                    Some((sum, more)) => drop(merged.insert(what, sum.saturating_add(more).into())),
+                    None => drop(merged.entry(what).or_insert(value)),
+                }
+            }
+        }
+        self.programs().into_iter().try_for_each(Program::check)?;
+        let mut facts = Vec::from_iter(self.system.file.about.clone().map(|about| (ABOUT.to_owned(), about)));
+        let least = echoes.iter().min().map(|time| format!("at least {:.2} ms", time.as_secs_f64() * 1e3));
+        facts.extend(least.map(|time| (ADAPTER_TIME.to_owned(), time)));
+        let text = |value: Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
+        facts.extend(merged.into_iter().map(|(what, value)| (what, text(value))));
+        Ok(facts)
+    }
+
+    /// Returns the only server that says that it leads. A former leader says so until it times out.
+    async fn leader(&self) -> Option<NodeId> {
+        let mut servers = self.running();
+        servers.retain(|node| node.server.is_some());
+        if !self.system.file.has_one_server() {
+            let mut answers = join_all(servers.iter().map(|node| node.leads())).await.into_iter();
+            servers.retain(|_| matches!(answers.next(), Some(Ok(true))));
+        }
+        servers.first().filter(|_| servers.len() == 1).map(|node| node.id)
+    }
+
+    fn cannot(&self, action: ActionName) -> Option<String> {
+        match action {
+            ActionName::Kill | ActionName::Pause | ActionName::DropAnswers => None,
+            ActionName::Cut | ActionName::Lose => self.network().err().map(|why| why.to_string()),
+            _ => Some(format!("{NOT_DONE}: {action}")),
+        }
+    }
+
+    async fn set_links(&self, links: &BrokenLinks) -> anyhow::Result<()> {
+        self.network()?.set(links).await
+    }
+
+    async fn reached(&self, node: NodeId, deadline: Instant) -> anyhow::Result<Reach> {
+        self.network()?.reached(node, deadline).await
+    }
+
+    fn runs(&self, node: NodeId) -> bool {
+        self.nodes[&node].programs().all(|program| program.process().is_running())
+    }
+
+    async fn kill(&self, node: NodeId) -> anyhow::Result<()> {
+        self.nodes[&node].programs().try_for_each(Program::kill)
+    }
+
+    async fn restart(&self, node: NodeId) -> anyhow::Result<()> {
+        self.start_node(&self.nodes[&node], true).await
+    }
+
+    async fn pause(&self, node: NodeId) -> anyhow::Result<()> {
+        self.nodes[&node].programs().try_for_each(|program| program.process().pause())
+    }
+
+    async fn resume(&self, node: NodeId) -> anyhow::Result<()> {
+        self.nodes[&node].programs().try_for_each(|program| program.process().resume())
+    }
+
+    async fn view(&self, node: NodeId, deadline: Instant) -> anyhow::Result<View> {
+        Ok(self.nodes[&node].client().view(node, deadline).await?)
+    }
+
+    async fn conflicts(&self, _node: NodeId, _deadline: Instant) -> anyhow::Result<Option<Vec<Conflict>>> {
+        Ok(None)
+    }
+
+    async fn stop(self: Box<Self>) -> anyhow::Result<()> {
+        // Waits for processes, so not on a thread that drives other tasks.
+        Ok(tokio::task::spawn_blocking(move || drop(self)).await?)
+    }
+}

@@ -1,0 +1,165 @@
+//! One node of a system: its server, if it has one, and its adapter. Faults hit both.
+
+use std::collections::BTreeMap;
+use std::fmt::Display;
+use std::path::PathBuf;
+use std::process::Command;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::bail;
+use quorate_api::NodeId;
+use serde::Deserialize;
+use serde::de::IgnoredAny;
+use serde_json::{Value, json};
+use tokio::time::{Instant, sleep};
+
+use super::adapter::{AdapterClient, TRIAL};
+use crate::run::history::Operation;
+use crate::run::system::Abilities;
+use crate::systems::messages::{Envelope, PendingRequests, RequestError, SETUP_TIMEOUT};
+use crate::systems::process::ChildSpawner;
+use crate::systems::program::Program;
+
+/// The longest start of a cluster. A JVM takes its time on a busy machine.
+const START_TIMEOUT: Duration = Duration::from_secs(60);
+/// The longest answer to a call that is not a part of the workload.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
+const POLL_PERIOD: Duration = Duration::from_millis(100);
+const ECHOES: usize = 21;
+
+pub struct ExternalNode {
+    pub id: NodeId,
+    pub adapter: Arc<Program>,
+    pub server: Option<Program>,
+    pub requests: Arc<PendingRequests>,
+    pub abilities: Abilities,
+    pub data_dir: PathBuf,
+}
+
+impl ExternalNode {
+    pub fn programs(&self) -> impl Iterator<Item = &Program> {
+        self.server.iter().chain([self.adapter.as_ref()])
+    }
+
+    pub fn client(&self) -> AdapterClient {
+        AdapterClient { client: self.requests.client(self.id, &self.adapter), has_tokens: self.abilities.tokens }
+    }
+
+    /// Starts server and adapter. `prepare` gives each its directory and its namespace.
+    pub fn start(&self, spawner: &ChildSpawner, prepare: impl Fn(&mut Command)) -> anyhow::Result<()> {
+        self.server.iter().try_for_each(|server| server.start(spawner, &prepare, None))?;
+        let requests = self.requests.clone();
+        let answer = move |line| Envelope::parse(&line).map_or((), |message| requests.answer(&message, line));
+        self.adapter.start(spawner, &prepare, Some(Box::new(answer)))
+    }
+
+    /// Waits until the node serves its clients.
+    pub async fn wait_until_ready(&self, nodes: &[NodeId], restarted: bool) -> anyhow::Result<()> {
+        let client = &self.client();
+        client.client.init(nodes).await?;
+        let ready = |deadline| client.request(json!({"type": "ready", "restarted": restarted}), deadline, Ok);
+        self.insist("ready", START_TIMEOUT, ready).await.map(|IgnoredAny| ())
+    }
+
+    /// Repeats a request until it succeeds. The error has the last failure, and both logs.
+    async fn insist<T, E: Display, F: Future<Output = Result<T, E>>>(
+        &self,
+        kind: &str,
+        timeout: Duration,
+        request: impl Fn(Instant) -> F,
+    ) -> anyhow::Result<T> {
+        let deadline = Instant::now() + timeout;
+        loop {
+            match request(Instant::now() + ANSWER_TIMEOUT).await {
+                Ok(answer) => return Ok(answer),
+                Err(why) if Instant::now() >= deadline => {
+                    let why = format!("{kind:?} has failed for {} s. The last try: {why}", timeout.as_secs());
+                    let server = self.server.as_ref().map(|server| format!("\n{}", server.log_end()));
+                    bail!("{}{}", self.adapter.error(why), server.unwrap_or_default());
+                }
+                Err(_) => {}
+            }
+            sleep(POLL_PERIOD).await;
+        }
+    }
+
+    /// Makes each kind of call once. An adapter that fails at one of them would otherwise look like
+    /// a system that is not available.
+    pub async fn try_all_calls(&self, has_leader: bool) -> anyhow::Result<()> {
+        let (client, trial) = (&self.client(), || TRIAL.to_owned());
+        // No grant has this token, be it a number or an owner.
+        let stale = || Some(i64::MAX.to_string());
+        let whereis = || ("read", Operation::Whereis { name: trial(), result: None });
+        let register = || ("create", Operation::Register { name: trial(), owner: trial(), lease: None, result: None });
+        let unregister = |token| ("remove", Operation::Unregister { name: trial(), token, result: None });
+        let members = || ("list", Operation::Members { group: trial(), result: None });
+        let join = || ("create", Operation::Join { group: trial(), member: trial(), lease: None, result: None });
+        let leave = || ("remove", Operation::Leave { group: trial(), member: trial(), token: None, result: None });
+        let mut calls = Vec::new();
+        if self.abilities.names {
+            calls.extend([whereis(), unregister(None), register(), register(), whereis()]);
+            calls.extend([unregister(stale()), unregister(None)]);
+        }
+        if self.abilities.groups {
+            calls.extend([members(), leave(), join(), join(), members(), leave()]);
+        }
+        for (kind, call) in calls {
+            self.insist(kind, SETUP_TIMEOUT, |deadline| client.answer(call.clone(), deadline)).await?;
+            if self.abilities.views {
+                self.insist("view", SETUP_TIMEOUT, |deadline| client.view(self.id, deadline)).await?;
+            }
+        }
+        if has_leader {
+            self.insist("leader", SETUP_TIMEOUT, |_| self.leads()).await?;
+        }
+        Ok(())
+    }
+
+    pub async fn leads(&self) -> Result<bool, RequestError> {
+        #[derive(Deserialize)]
+        struct LeaderOk {
+            leads: bool,
+        }
+        let deadline = Instant::now() + ANSWER_TIMEOUT;
+        self.client().request(json!({"type": "leader"}), deadline, |LeaderOk { leads }| Ok(leads)).await
+    }
+
+    /// Returns the median time of a request that the adapter answers without its server. An error:
+    /// the adapter is silent, which must not be held against the system.
+    pub async fn echo_time(&self) -> anyhow::Result<Duration> {
+        let (client, mut times) = (self.client(), Vec::new());
+        while times.len() < ECHOES {
+            let began = Instant::now();
+            match client.request(json!({"type": "echo"}), began + SETUP_TIMEOUT, Ok).await {
+                Ok(IgnoredAny) | Err(RequestError::Answered { .. }) => times.push(began.elapsed()),
+                Err(why) => {
+                    self.adapter.check()?;
+                    let advice = "Answer unknown requests with error 10, and let no request wait for another";
+                    return Err(self.adapter.error(format!("it does not answer \"echo\" ({why}). {advice}")));
+                }
+            }
+        }
+        times.sort_unstable();
+        Ok(times[ECHOES / 2])
+    }
+
+    /// Returns what the adapter wants the page to say, if anything.
+    pub async fn facts(&self) -> BTreeMap<String, Value> {
+        #[derive(Deserialize)]
+        struct FactsOk {
+            facts: BTreeMap<String, Value>,
+        }
+        let (client, deadline) = (self.client(), Instant::now() + ANSWER_TIMEOUT);
+        client.request(json!({"type": "facts"}), deadline, |FactsOk { facts }| Ok(facts)).await.unwrap_or_default()
+    }
+}
+
+impl Drop for ExternalNode {
+    fn drop(&mut self) {
+        let _ = self.adapter.kill();
+        // The server has to end before its data is removed.
+        self.server = None;
+        let _ = std::fs::remove_dir_all(&self.data_dir);
+    }
+}

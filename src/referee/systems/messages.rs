@@ -1,0 +1,193 @@
+//! Maelstrom's messages, which adapters speak too: one JSON object on each line, with `src`, `dest`
+//! and `body`. The format and the error codes are those of Maelstrom's `doc/protocol.md`.
+
+use std::collections::HashMap;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use quorate_api::NodeId;
+use serde::de::{DeserializeOwned, IgnoredAny};
+use serde::{Deserialize, Serialize};
+use serde_json::value::{RawValue, to_raw_value};
+use serde_json::{Value, json};
+use tokio::sync::oneshot;
+use tokio::time::{Instant, timeout_at};
+
+use super::calls::CallError;
+use super::lock;
+use super::program::{OutputLine, Program, shorten};
+
+const TIMEOUT: u64 = 0;
+pub const NOT_SUPPORTED: u64 = 10;
+pub const NO_SUCH_KEY: u64 = 20;
+pub const OTHER_VALUE: u64 = 22;
+/// The codes of errors after which a call has no effect, now or later.
+const DEFINITE: [u64; 9] = [1, NOT_SUPPORTED, 11, 12, 14, NO_SUCH_KEY, 21, OTHER_VALUE, 30];
+/// The time in which a program has to answer a call that needs no other node.
+pub const SETUP_TIMEOUT: Duration = Duration::from_secs(10);
+
+#[derive(Deserialize, Serialize)]
+pub struct Envelope {
+    /// Maelstrom numbers all messages, and some nodes insist on the field.
+    #[serde(skip_deserializing)]
+    id: u64,
+    pub src: String,
+    pub dest: String,
+    pub body: Box<RawValue>,
+}
+
+impl Envelope {
+    pub fn new(src: String, dest: String, body: &Value) -> Self {
+        Self { id: 0, src, dest, body: to_raw_value(body).expect("a value is JSON") }
+    }
+
+    /// Reads a line, or rejects it.
+    pub fn parse(line: &OutputLine) -> Option<Self> {
+        let advice = "Print only JSON with src, dest and body there, and all else on standard error";
+        let reject = |why: serde_json::Error| {
+            let why = why.to_string().replace(" at line 1 ", " at ");
+            line.reject(format!("is no message ({why}). {advice}:"));
+        };
+        serde_json::from_str(&line.text).map_err(reject).ok()
+    }
+
+    /// Queues the message for a program. False: the program will never get it.
+    pub fn send_to(mut self, program: &Program) -> bool {
+        static SENT: AtomicU64 = AtomicU64::new(0);
+        self.id = SENT.fetch_add(1, Ordering::Relaxed);
+        program.send(serde_json::to_string(&self).expect("a message is JSON"))
+    }
+}
+
+/// Returns the name of a node in messages.
+pub fn node_name(node: NodeId) -> String {
+    format!("n{node}")
+}
+
+/// Why a request has no result.
+#[derive(Debug, thiserror::Error)]
+pub enum RequestError {
+    #[error("error {code}: {text}")]
+    Answered { code: u64, text: String },
+    #[error("timed out")]
+    TimedOut,
+    #[error("the node is down")]
+    NotSent,
+    /// The answer was rejected, so the run ends.
+    #[error("a wrong answer")]
+    Rejected,
+}
+
+impl From<RequestError> for CallError {
+    fn from(error: RequestError) -> Self {
+        match error {
+            RequestError::NotSent => Self::NotApplied(error.to_string()),
+            RequestError::Answered { code, .. } if DEFINITE.contains(&code) => Self::NotApplied(error.to_string()),
+            RequestError::Answered { code: TIMEOUT, text } => Self::Unknown(format!("timed out: {text}")),
+            RequestError::Answered { .. } | RequestError::TimedOut | RequestError::Rejected => {
+                Self::Unknown(error.to_string())
+            }
+        }
+    }
+}
+
+/// The requests of all clients that wait for an answer. Any node may give it: a follower passes a
+/// request on, and the leader answers the client.
+#[derive(Default)]
+pub struct PendingRequests {
+    clients: AtomicU64,
+    /// The last `msg_id`. No two clients use the same one.
+    last_id: AtomicU64,
+    waiting: Mutex<HashMap<u64, oneshot::Sender<(Value, OutputLine)>>>,
+}
+
+impl PendingRequests {
+    /// Returns a new client of a node.
+    pub fn client(self: &Arc<Self>, node: NodeId, program: &Arc<Program>) -> MessageClient {
+        let name = format!("c{}", self.clients.fetch_add(1, Ordering::Relaxed));
+        MessageClient { name, node, program: program.clone(), requests: self.clone() }
+    }
+
+    /// Passes an answer to its client. A late answer, or a second one, is dropped.
+    pub fn answer(&self, message: &Envelope, line: OutputLine) {
+        let body: Value = serde_json::from_str(message.body.get()).unwrap_or_default();
+        let was_sent = |id: &u64| (1..=self.last_id.load(Ordering::Relaxed)).contains(id);
+        let Some(id) = body["in_reply_to"].as_u64().filter(was_sent) else {
+            return line.reject("answers no request. Copy the request's msg_id to in_reply_to, in the body:");
+        };
+        if let Some(client) = lock(&self.waiting).remove(&id) {
+            let _ = client.send((body, line));
+        }
+    }
+}
+
+/// A client of one node. It never repeats a request.
+pub struct MessageClient {
+    name: String,
+    node: NodeId,
+    program: Arc<Program>,
+    requests: Arc<PendingRequests>,
+}
+
+impl MessageClient {
+    /// Sends a request with this body, and reads the body of its answer.
+    pub async fn request<T: DeserializeOwned>(&self, body: Value, deadline: Instant) -> Result<T, RequestError> {
+        self.request_and(body, deadline, Ok).await
+    }
+
+    /// Does the same, and rejects an answer for which `check` returns what is wrong with it.
+    pub async fn request_and<T: DeserializeOwned, U>(
+        &self,
+        mut body: Value,
+        deadline: Instant,
+        check: impl FnOnce(T) -> Result<U, String>,
+    ) -> Result<U, RequestError> {
+        let id = self.requests.last_id.fetch_add(1, Ordering::Relaxed) + 1;
+        body["msg_id"] = id.into();
+        let (sender, answer) = oneshot::channel();
+        lock(&self.requests.waiting).insert(id, sender);
+        let answer = match Envelope::new(self.name.clone(), node_name(self.node), &body).send_to(&self.program) {
+            true => timeout_at(deadline, answer).await.ok().and_then(Result::ok).ok_or(RequestError::TimedOut),
+            false => Err(RequestError::NotSent),
+        };
+        lock(&self.requests.waiting).remove(&id);
+        let (answer, line) = answer?;
+        let expected = format!("{}_ok", body["type"].as_str().unwrap_or_default());
+        let read = match (answer["type"].as_str(), answer["code"].as_u64()) {
+            (Some("error"), Some(code)) => {
+                let text = shorten(answer["text"].as_str().unwrap_or("no text"));
+                return Err(RequestError::Answered { code, text });
+            }
+            (Some("error"), None) => Err("an error needs a number as its `code`".to_owned()),
+            (Some(kind), _) if kind == expected => {
+                serde_path_to_error::deserialize(answer).map_err(|why| why.to_string()).and_then(check)
+            }
+            _ => Err(format!("its `type` has to be {expected} or error")),
+        };
+        read.map_err(|why| {
+            line.reject(format!("is a wrong answer to {body}: {why}:"));
+            RequestError::Rejected
+        })
+    }
+
+    /// Sends the first request, which tells a node its name and those of all nodes.
+    pub async fn init(&self, nodes: &[NodeId]) -> anyhow::Result<()> {
+        let names: Vec<String> = nodes.iter().copied().map(node_name).collect();
+        self.require(json!({"type": "init", "node_id": node_name(self.node), "node_ids": names})).await
+    }
+
+    /// Sends a request without which the run cannot begin.
+    pub async fn require(&self, body: Value) -> anyhow::Result<()> {
+        let kind = body["type"].clone();
+        let Err(why) = self.request::<IgnoredAny>(body, Instant::now() + SETUP_TIMEOUT).await else { return Ok(()) };
+        self.program.check()?;
+        Err(self.program.error(match why {
+            RequestError::TimedOut => format!(
+                "it did not answer {kind} within {} s. Answer it, end the line, and flush standard output",
+                SETUP_TIMEOUT.as_secs()
+            ),
+            why => format!("{kind} has failed with {why}"),
+        }))
+    }
+}

@@ -1,0 +1,226 @@
+//! Systems of the user's: nodes for Maelstrom, and servers that a file describes.
+
+use std::fs;
+use std::path::Path;
+use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
+
+use serde_json::Value;
+use tempfile::TempDir;
+use test_support::{skipped, temporary};
+
+use super::comparison::{TURN, by_program};
+use super::other_systems::verdict;
+
+const QUORATE: &str = env!("CARGO_BIN_EXE_quorate");
+const ROOT: &str = env!("CARGO_MANIFEST_DIR");
+
+/// A copy of a directory of `examples`, which a test can change. Its path has a blank.
+struct Example(TempDir);
+
+impl Example {
+    fn of(name: &str) -> Option<Self> {
+        if Command::new("python3").arg("--version").output().is_err() {
+            skipped("python3 is not installed");
+            return None;
+        }
+        let dir = tempfile::Builder::new().prefix("an example").tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+        let copied = Command::new("cp").arg("-r").arg(format!("{ROOT}/examples/{name}/.")).arg(dir.path()).status();
+        assert!(copied.unwrap().success());
+        Some(Self(dir))
+    }
+
+    fn edit(self, file: &str, from: &str, to: &str) -> Self {
+        let text = fs::read_to_string(self.0.path().join(file)).unwrap();
+        assert!(text.contains(from), "{file} lacks {from}");
+        fs::write(self.0.path().join(file), text.replace(from, to)).unwrap();
+        self
+    }
+
+    fn command(&self, systems: &str, flags: &str) -> Command {
+        let mut compare = Command::new(QUORATE);
+        compare.args(["compare", "--seed", "1", "--nodes", "3", "--out", "run", "--systems", systems]);
+        compare.args(flags.split_whitespace()).current_dir(self.0.path());
+        compare
+    }
+
+    /// Asserts the exit code. Returns the output, and the findings of the first system or null.
+    #[track_caller]
+    fn compare(&self, systems: &str, flags: &str, code: i32) -> (String, Value) {
+        let _turn = TURN.blocking_lock();
+        let _ = fs::remove_dir_all(self.0.path().join("run"));
+        let done = self.command(systems, flags).output().unwrap();
+        let printed = String::from_utf8_lossy(&[done.stdout, done.stderr].concat()).into_owned();
+        assert_eq!(done.status.code(), Some(code), "{printed}");
+        self.wait_for_processes(|states| states.is_empty());
+        let report = fs::read_to_string(self.0.path().join("run/report.json"));
+        (printed, report.map_or(Value::Null, |text| serde_json::from_str::<Value>(&text).unwrap()["systems"][0].take()))
+    }
+
+    #[track_caller]
+    fn assert_error(&self, systems: &str, flags: &str, parts: &[&str]) {
+        let (printed, found) = self.compare(systems, flags, 3);
+        assert!(found.is_null() && parts.iter().all(|part| printed.contains(part)), "{parts:?}: {printed}");
+    }
+
+    /// Waits for a condition on the lines of `/proc` about the processes in this directory.
+    fn wait_for_processes(&self, holds: impl Fn(&[String]) -> bool) {
+        let (began, dir) = (Instant::now(), self.0.path().canonicalize().unwrap());
+        loop {
+            let all = fs::read_dir("/proc").into_iter().flatten().flatten().map(|process| process.path());
+            let here = all.filter(|process| fs::read_link(process.join("cwd")).is_ok_and(|cwd| cwd == dir));
+            let states: Vec<_> = here.filter_map(|process| fs::read_to_string(process.join("stat")).ok()).collect();
+            if holds(&states) {
+                return;
+            }
+            assert!(began.elapsed() < Duration::from_secs(40), "{states:#?}");
+            std::thread::sleep(Duration::from_millis(50));
+        }
+    }
+}
+
+#[test]
+fn a_right_raft_holds_and_one_whose_leader_reads_alone_is_convicted() {
+    let Some(example) = Example::of("maelstrom") else { return };
+    let flags = "--faults isolate-leader --seconds-per-system 24";
+    let (printed, found) = example.compare("maelstrom:./raft.py", flags, 0);
+    assert_eq!(verdict(&found, "minority-refuses"), "holds", "{printed}");
+    let (printed, found) = example.compare("maelstrom:python3 quick_reads.py", flags, 1);
+    assert_eq!(found["system"], "quick_reads.py");
+    assert_eq!(verdict(&found, "fresh-reads"), "violated", "{printed}");
+    // Our calls are made of reads too, but only its reads are wrong.
+    assert_eq!(verdict(&found, "minority-refuses"), "holds", "{printed}");
+}
+
+#[test]
+fn a_broadcast_that_never_sends_again_loses_members() {
+    let Some(example) = Example::of("maelstrom") else { return };
+    example.compare("maelstrom-broadcast:./gossip.py", "--seconds-per-system 8", 0);
+    let example = example.edit("gossip.py", "list(news))", "list(news)); confirmed |= news");
+    let (printed, found) = example.compare("maelstrom-broadcast:./gossip.py", "--seconds-per-system 8", 1);
+    assert_eq!([verdict(&found, "nothing-lost"), verdict(&found, "agreement")], ["violated"; 2], "{printed}");
+}
+
+#[test]
+fn a_node_that_crashes_is_silent_or_prints_no_message_gets_an_error_with_its_own_output() {
+    let Some(example) = Example::of("maelstrom") else { return };
+    for (command, parts) in [
+        ("echo out of luck >&2; exit 7", &["it has crashed (exit status: 7)", "out of luck"][..]),
+        ("echo pondering >&2; sleep 100", &["did not answer \"init\"", "pondering"]),
+        ("echo; echo Hello; sleep 100", &["line 2 of its output is no message", "Hello"]),
+        ("cat /dev/zero", &["line 1 of its output is longer than"]),
+        ("./node.py", &["chmod +x"]),
+        ("./gossip.py", &["goes after maelstrom-broadcast:"]),
+    ] {
+        example.assert_error(&format!("mine=maelstrom:{command}"), "", parts);
+    }
+    let example = example.edit("raft.py", "body[\"to\"]", "body[\"too\"]");
+    example.assert_error("maelstrom:./raft.py", "", &["calm", "it has crashed", "KeyError: 'too'"]);
+}
+
+#[test]
+fn a_single_server_holds_through_a_kill_unless_its_data_is_in_memory() {
+    let Some(example) = Example::of("my-system") else { return };
+    let flags = "--faults kill,pause --seconds-per-system 12 --rate 100";
+    let (printed, _) = example.compare("my-system.toml", flags, 0);
+    assert!(printed.contains("its adapter adds"), "{printed}");
+    let (printed, found) = example.edit("my-system.toml", "{data}/db", ":memory:").compare("my-system.toml", flags, 1);
+    assert_eq!(verdict(&found, "nothing-lost"), "violated", "{printed}");
+}
+
+#[test]
+fn a_wrong_file_or_answer_is_an_error_with_its_line_and_never_a_verdict() {
+    let Some(example) = Example::of("my-system") else { return };
+    let (printed, _) = example.edit("my-system.toml", "{data}", "{date}").compare("my-system.toml", "", 64);
+    assert!(printed.contains("my-system.toml: line 4: unknown placeholder {date}"), "{printed}");
+    for (from, to, parts) in [
+        ("bool(rows)", "len(rows)", &["is a wrong answer to", "removed: invalid type", "\"removed\": 0"][..]),
+        ("{\"owner\": rows", "{\"value\": rows", &["missing field `owner`"]),
+        ("\"in_reply_to\"", "\"reply_to\"", &["line 1 of its output answers no request"]),
+        // Only in the middle of the run.
+        ("[key for key,", "[key.replace('room', '') for key,", &["calm", "has to begin with the prefix"]),
+        ("DELETE FROM", "DELETE", &["\"remove\" has failed", "syntax error"]),
+    ] {
+        let example = Example::of("my-system").unwrap().edit("adapter.py", from, to);
+        example.assert_error("my-system.toml", "--faults none", parts);
+    }
+}
+
+#[test]
+#[ignore = "long: a whole comparison"]
+fn an_adapter_that_falls_silent_gets_no_verdict() {
+    let Some(example) = Example::of("my-system") else { return };
+    let example = example.edit("adapter.py", "sys.stdin:", "sys.stdin:\n    'worker-9' in line and printing.acquire()");
+    example.assert_error("my-system.toml", "--faults none --seconds-per-system 8", &["does not answer \"echo\""]);
+}
+
+#[test]
+#[cfg(target_os = "linux")]
+fn a_pause_reaches_a_node_behind_its_scripts_and_nothing_outlives_a_killed_referee() {
+    let Some(example) = Example::of("maelstrom") else { return };
+    let _turn = TURN.blocking_lock();
+    let mut compare = example.command("maelstrom-broadcast:sleep 500 & sh -c './gossip.py; :'; :", "--faults pause");
+    let mut referee = compare.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
+    example.wait_for_processes(|states| states.iter().any(|state| state.contains("(python3) T")));
+    referee.kill().and_then(|()| referee.wait()).unwrap();
+    example.wait_for_processes(|states| states.is_empty());
+}
+
+#[test]
+fn the_page_prints_the_files_of_the_example_as_they_are() {
+    let read = |file: &str| fs::read_to_string(Path::new(ROOT).join(file)).unwrap();
+    for file in ["my-system.toml", "adapter.py"] {
+        assert!(read("docs/your-system.md").contains(&read(&format!("examples/my-system/{file}"))), "{file}");
+    }
+}
+
+/// Runs the `console` blocks of a page. The output has to have each line that the page shows, in
+/// which `…` stands for anything.
+fn run_page(page: &str, least: usize) {
+    let (dir, text) = (temporary(), fs::read_to_string(Path::new(ROOT).join(page)).unwrap());
+    std::os::unix::fs::symlink(Path::new(ROOT).join("examples"), dir.path().join("examples")).unwrap();
+    let path = format!("{}:{}", Path::new(QUORATE).parent().unwrap().display(), std::env::var("PATH").unwrap());
+    let blocks = text.split("```console").skip(1).filter_map(|rest| rest.split("```").next());
+    let commands: Vec<&str> = blocks.flat_map(|block| block.split("\n$ ").skip(1)).collect();
+    assert!(commands.len() >= least);
+    for mut lines in commands.into_iter().map(str::lines) {
+        let (_turn, command) = (TURN.blocking_lock(), lines.next().unwrap());
+        let done = Command::new("sh").args(["-c", command]).env("PATH", &path).current_dir(&dir).output().unwrap();
+        let printed = String::from_utf8_lossy(&[done.stdout, done.stderr].concat()).into_owned();
+        // A node that an exercise has broken may get any verdict, or crash.
+        assert!(done.status.success() || printed.contains(": calm"), "{command}: {printed}");
+        for shown in lines.filter(|shown| *shown != "…") {
+            let fits =
+                |line: &str| shown.split('…').try_fold(line, |rest, part| Some(rest.split_once(part)?.1)).is_some();
+            assert!(printed.lines().any(fits), "{command} lacks {shown}: {printed}");
+        }
+    }
+}
+
+#[test]
+#[ignore = "long: a dozen comparisons"]
+fn the_pages_for_own_systems_and_the_lab_work_as_printed() {
+    run_page("docs/your-system.md", 2);
+    run_page("docs/lab.md", 8);
+}
+
+#[test]
+#[ignore = "long: other people's nodes"]
+fn maelstroms_own_nodes_get_their_known_verdicts() {
+    let Ok(checkout) = std::env::var("QUORATE_MAELSTROM") else {
+        return skipped("set QUORATE_MAELSTROM to a checkout of jepsen-io/maelstrom");
+    };
+    for (command, node, broken) in [
+        ("maelstrom:ruby", "ruby/raft.rb", None),
+        ("maelstrom:ruby", "ruby/lin_kv_proxy.rb", None),
+        // One follower's answer counts for others, so the small side commits.
+        ("maelstrom:python3 -B", "python/raft.py", Some("linearizable-names")),
+        ("maelstrom-broadcast:python3 -B", "python/broadcast.py", None),
+        ("maelstrom-broadcast:ruby", "ruby/broadcast.rb", Some("nothing-lost")),
+    ] {
+        let (dir, system) = (temporary(), format!("{command} {checkout}/demo/{node}"));
+        let (code, report, printed) = by_program(&dir.path().join("run"), &["--systems", &system]);
+        assert_eq!(code, Some(broken.is_some().into()), "{printed}");
+        assert!(broken.is_none_or(|promise| verdict(&report["systems"][0], promise) == "violated"), "{printed}");
+    }
+}
