@@ -112,6 +112,9 @@ fn fewer_faults(found: &Findings, most: &Findings) -> String {
 /// Describes what clients got from a system, in words that follow its name.
 pub(super) fn behaviour(found: &Findings) -> String {
     let mut clauses: Vec<String> = [answers(found)].into_iter().chain(outages(found)).collect();
+    if found.stale_reads.stale > 0 && found.promise("fresh-reads").is_some_and(|promise| promise.promised) {
+        clauses.push(format!("served {}", plural(found.stale_reads.stale, "stale read")));
+    }
     if found.has_names() {
         clauses.push(match time_with_two_owners(found) {
             Some(time) => format!("{} had two owners {time}", plural(found.duplicates.names, "name")),

@@ -111,6 +111,7 @@ struct System<'a> {
     disagreements: Option<Vec<&'a MemberDisagreement>>,
     small_side_serves_no_list: bool,
     serves_no_old_list: bool,
+    has_views: bool,
     anomalies: Anomalies,
     facts: &'a [Fact],
 }
@@ -191,6 +192,7 @@ fn system<'a>(
             .map(|all| all.iter().filter(|period| groups.contains(&period.group.as_str())).collect()),
         small_side_serves_no_list: found.availability.small_side_serves_no_list(),
         serves_no_old_list: found.serves_no_old_list(),
+        has_views: run.abilities.views,
         anomalies: anomalies::of(run, timeline, found, &two_owners, CALLS_BYTES_MAX / systems),
         facts: &run.facts,
     }

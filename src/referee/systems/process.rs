@@ -262,6 +262,7 @@ impl Drop for ServerProcess {
         let signal = self.config.stop_signal;
         if signal != Signal::KILL {
             // A paused server would not see the signal.
+            signal_all(&descendants_of(&child), Signal::CONT);
             let _ = send_signal(&child, Signal::CONT).and_then(|()| send_signal(&child, signal));
             wait_until(&mut child, Instant::now() + STOP_TIMEOUT);
         }

@@ -274,7 +274,9 @@ export function addDivergenceCharts() {
   const most = Math.max(2, ...report.systems.map((system) => system.nodes.length));
   const height = scaled(96);
   const y = (n) => 18 + (height - 26) * (1 - (n - 1) / (most - 1));
-  for (const system of report.systems) {
+  const viewed = report.systems.filter((system) => system.has_views);
+  if (!viewed.length) byId("p-divergence").append("These systems cannot show what a single server holds.");
+  for (const system of viewed) {
     const paint = (chart) => {
       for (let n = 1; n <= most; n += 1) {
         addSvg(chart.background, "line", {

@@ -253,7 +253,8 @@ function timelineData(system, owners) {
       ...smallSideRows(system, cut),
       ...serverRows(system, nameRows, cut),
       ...memberRows(system),
-      ...(selection.detailed && nameRows ? clientRows(nameRows) : []),
+      // Without views, only the clients know who owns the name.
+      ...((selection.detailed || !system.has_views) && nameRows ? clientRows(nameRows) : []),
     ],
     cuts: visibleCuts(system).map((fault) => ({
       from: fault.from_ms,

@@ -23,6 +23,8 @@ use crate::systems::program::Program;
 
 /// The longest start of a cluster. A JVM takes its time on a busy machine.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
+/// Less than a fault waits for a restart, so that the error is the one with the logs.
+const RESTART_TIMEOUT: Duration = Duration::from_secs(25);
 /// The longest answer to a call that is not a part of the workload.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
 const POLL_PERIOD: Duration = Duration::from_millis(100);
@@ -59,7 +61,7 @@ impl ExternalNode {
         let client = &self.client();
         client.client.init(nodes).await?;
         let ready = |deadline| client.request(json!({"type": "ready", "restarted": restarted}), deadline, Ok);
-        self.insist("ready", START_TIMEOUT, ready).await.map(|IgnoredAny| ())
+        self.insist("ready", if restarted { RESTART_TIMEOUT } else { START_TIMEOUT }, ready).await.map(|IgnoredAny| ())
     }
 
     /// Repeats a request until it succeeds. The error has the last failure, and both logs.
