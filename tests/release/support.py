@@ -42,7 +42,7 @@ def until(what, condition, seconds=90):
 
 
 class Load:
-    """Holds a name in each mode, and registers further names with and without a lease.
+    """Holds a name by a lease in each mode, and registers further names without one.
 
     `endpoints` has the servers of each mode. `access` goes to the clients.
     """

@@ -4,6 +4,7 @@ import json
 import os
 import re
 import shutil
+import subprocess
 import tempfile
 import time
 import unittest
@@ -13,6 +14,7 @@ from kubernetes import Kubernetes, kubectl
 from support import PROGRAM, ROOT, Load, release_file, run, until
 
 PODS = ("--selector", "app.kubernetes.io/name=quorate")
+IN_POD = ("exec", "--stdin", "statefulset/quorate", "--", "/quorate")
 
 
 class Life(unittest.TestCase):
@@ -40,8 +42,7 @@ class Life(unittest.TestCase):
         kubectl("apply", "--kustomize", self.manifests)
 
     def cluster(self, *command):
-        exec_in_pod = ["exec", "--stdin", "statefulset/quorate", "--", "/quorate"]
-        return kubectl(*exec_in_pod, "cluster", *command, "--credential-file", "/dev/stdin", input=self.token)
+        return kubectl(*IN_POD, "cluster", *command, "--credential-file", "/dev/stdin", input=self.token)
 
     def wait_for_voters(self, count):
         """Waits until so many pods are ready and vote, and returns their ids by name."""
@@ -96,6 +97,11 @@ class Life(unittest.TestCase):
             self.lose_volumes(pod)
             until(f"{pod} has a new id", lambda: self.wait_for_voters(3)[pod] > max(ids.values()))
             load.check()
+
+        self.step("a backup")
+        command = ["kubectl", *IN_POD, "backup", "--credential-file", "/dev/stdin"]
+        (backup := self.dir / "table.backup").write_bytes(subprocess.check_output(command, input=self.token.encode()))
+        run(PROGRAM, "restore", backup, "--data", self.dir / "restored", "--peer", "127.0.0.1:7501")
 
         self.step("all pods are deleted at once")
         kubectl("delete", "pods", *PODS)
