@@ -4,7 +4,7 @@
 //! - [`machines`]: the simulated world
 //! - [`cluster`], [`safety`]: real nodes in it, and what is checked inside them all the time
 //! - [`scenario`]: what a seed decides
-//! - [`system`], [`candidates`]: the cluster under the referee, and under the real client
+//! - [`system`], [`candidates`], [`metas`]: the cluster under the referee, and under real clients
 //! - [`failover`]: the check of progress with which a run may end
 //! - [`run`], [`seeds`]: one run with its verdict, and many
 //! - [`scenarios`]: tests that are written by hand, one file for each subject
@@ -15,6 +15,7 @@ mod cluster;
 mod failover;
 mod flaws;
 mod machines;
+mod metas;
 mod run;
 mod safety;
 mod scenario;

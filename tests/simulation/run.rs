@@ -12,6 +12,7 @@ use tokio::time::sleep;
 
 use crate::candidates::Candidates;
 use crate::machines::{Ending, Process, Simulation, simulate};
+use crate::metas::MetaWriter;
 use crate::safety::Coverage;
 use crate::scenario::Scenario;
 use crate::system::SimulatedSystem;
@@ -90,6 +91,8 @@ async fn conduct(
     // The referee takes any entry of its mode that it has not written for an invention.
     let other_mode = if scenario.mode == Mode::Cp { Mode::Ap } else { Mode::Cp };
     let candidates = Candidates::start(&cluster, other_mode);
+    let heals = scenario.plan.faults.iter().all(|fault| fault.until_ms.is_some());
+    let metas = heals.then(|| MetaWriter::start(&cluster, test, other_mode));
     let comparison = Comparison {
         entrants: vec![Entrant { system: Box::new(system), decides: true }],
         skipped: Vec::new(),
@@ -109,8 +112,11 @@ async fn conduct(
         never = reset_connections(simulation), if scenario.has_resets => never,
     };
     // In `ap` each side of a cut that stays has its own holder.
-    if other_mode == Mode::Cp || scenario.plan.faults.iter().all(|fault| fault.until_ms.is_some()) {
+    if other_mode == Mode::Cp || heals {
         candidates.check_one_holder(&cluster).await?;
+    }
+    if let Some(metas) = metas {
+        metas.check_agreement().await?;
     }
     // Before the failover, which has an election in any case.
     let coverage = cluster.coverage();

@@ -7,6 +7,7 @@ mod leases;
 mod members;
 mod outcomes;
 mod slow_followers;
+mod votes;
 mod watch_cluster;
 
 use quorate_server::internals::raft::RaftConfig;
