@@ -47,9 +47,7 @@ class Node:
             try:
                 if (line := lines.get(timeout=0.02)) is None:
                     return
-                # Another node may be quicker than this node's `init`.
-                if (message := json.loads(line))["body"]["type"] == "init" or self.name:
-                    self.handle(message)
+                self.handle(json.loads(line))
             except queue.Empty:
                 pass
             if self.name and time.monotonic() >= next_tick:

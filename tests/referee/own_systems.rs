@@ -119,6 +119,19 @@ fn a_node_that_crashes_is_silent_or_prints_no_message_gets_an_error_with_its_own
 }
 
 #[test]
+fn a_node_hears_no_peer_before_it_has_answered_init() {
+    let Some(example) = Example::of("maelstrom") else { return };
+    // n2 takes longer for it than the others wait before an election.
+    let slow = "def on_init(self, *args, **fields):
+        threading.Timer(3 * (fields['node_id'] == 'n2'), self.init, args, fields).start()
+
+    def init(";
+    let example = example.edit("node.py", "def on_init(", slow);
+    let example = example.edit("node.py", "self.name = node_id", "self.postpone_election(); self.name = node_id");
+    example.compare("maelstrom:./raft.py", "--faults none --seconds-per-system 8", 0);
+}
+
+#[test]
 fn a_single_server_holds_through_a_kill_unless_its_data_is_in_memory() {
     let Some(example) = Example::of("my-system") else { return };
     let flags = "--faults kill,pause --seconds-per-system 12 --rate 100";

@@ -21,7 +21,7 @@ use super::lock;
 use super::process::{ChildSpawner, ProcessConfig, ServerProcess, last_lines};
 
 /// The longest line, and the most bytes that wait for a program to read them.
-const BYTES_MAX: usize = 16 << 20;
+pub const BYTES_MAX: usize = 16 << 20;
 /// Lines of a program's log that an error shows, and characters of each line.
 const LINES_SHOWN: usize = 6;
 const CHARS_SHOWN: usize = 240;

@@ -183,7 +183,8 @@ function memberRows(system) {
 
 /** Returns when each client could know that it holds the name: certainly, or perhaps. */
 function clientRows(nameRows) {
-  return nameRows.owners.map(({ owner, grants }) => {
+  const isShown = ({ grants }) => selection.detailed || grants.some(({ acked }) => acked !== null);
+  return nameRows.owners.filter(isShown).map(({ owner, grants }) => {
     const bars = grants.flatMap(({ asked, acked, until, maybe, token }) => [
       {
         from: asked,

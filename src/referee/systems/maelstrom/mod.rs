@@ -144,6 +144,7 @@ impl MaelstromCluster {
         }
         let nodes = &self.nodes();
         try_join_all(nodes.iter().map(|node| async { self.router.client(*node).init(nodes).await })).await?;
+        self.router.open_links();
         try_join_all(nodes.iter().map(|node| self.prepare(*node))).await.map(drop)
     }
 

@@ -13,18 +13,28 @@ use crate::systems::lock;
 use crate::systems::messages::{
     Envelope, MessageClient, NO_SUCH_KEY, NOT_SUPPORTED, OTHER_VALUE, PendingRequests, node_name,
 };
-use crate::systems::program::{OutputLine, Program};
+use crate::systems::program::{BYTES_MAX, OutputLine, Program};
 
 /// The name of Maelstrom's linearizable store, which nodes may call.
 const SERVICE: &str = "lin-kv";
 /// Longer than the usual time between two heartbeats.
 const RECENT: Duration = Duration::from_millis(1_500);
 
+/// Messages that were sent before all nodes had answered `init`. A node that handles each message
+/// in a thread of its own would otherwise answer a peer before it knows its own name.
+#[derive(Default)]
+struct EarlyMessages {
+    list: Vec<(DirectedLink, Envelope)>,
+    bytes: usize,
+}
+
 #[derive(Default)]
 pub struct LineRouter {
     pub nodes: BTreeMap<NodeId, Arc<Program>>,
     pub links: Mutex<BrokenLinks>,
     requests: Arc<PendingRequests>,
+    /// None: the links are open.
+    early: Mutex<Option<EarlyMessages>>,
     /// The time of the last message on each link, and of each node's last line.
     last_sent: Mutex<BTreeMap<DirectedLink, Instant>>,
     last_printed: Mutex<BTreeMap<NodeId, Instant>>,
@@ -34,7 +44,13 @@ pub struct LineRouter {
 
 impl LineRouter {
     pub fn new(nodes: BTreeMap<NodeId, Arc<Program>>) -> Self {
-        Self { nodes, ..Self::default() }
+        Self { nodes, early: Mutex::new(Some(EarlyMessages::default())), ..Self::default() }
+    }
+
+    /// Lets the nodes hear each other from now on, and delivers what they have sent so far.
+    pub fn open_links(&self) {
+        let mut early = lock(&self.early);
+        early.take().into_iter().flat_map(|early| early.list).for_each(|(link, message)| self.deliver(link, message));
     }
 
     pub fn client(&self, node: NodeId) -> MessageClient {
@@ -61,6 +77,10 @@ impl LineRouter {
 
     fn send(self: Arc<Self>, link: DirectedLink, message: Envelope) {
         lock(&self.last_sent).insert(link, Instant::now());
+        if let Some(early) = &mut *lock(&self.early) {
+            early.bytes += size_of::<Envelope>() + message.src.len() + message.body.get().len();
+            return early.list.extend((early.bytes < BYTES_MAX).then_some((link, message)));
+        }
         let delay = lock(&self.links).delay.get(&link).copied();
         let Some(delay_ms) = delay else { return self.deliver(link, message) };
         let router = Arc::downgrade(&self);
