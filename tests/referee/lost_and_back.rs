@@ -255,3 +255,19 @@ fn a_member_that_may_have_joined_again_is_no_stale_read() {
         assert_eq!(verdict(&cp(log), "fresh-reads"), expected, "{again:?}");
     }
 }
+
+#[test]
+fn a_name_that_cannot_be_read_at_the_end_leaves_the_run_in_doubt() {
+    for is_read_at_last in [true, false] {
+        let mut log = Log::default();
+        log.ok(0, 1, Whole, 0.0, 5.0, register("x", "a", "1"));
+        for at in (1..=8).map(|tries| f64::from(tries) * 250.0) {
+            log.call(0, 1, Whole, at, whereis("x", None), Some((at + 1.0, EventKind::Fail)));
+        }
+        if is_read_at_last {
+            log.ok(0, 1, Whole, 3_000.0, 3_001.0, whereis("x", Some(("a", "1"))));
+        }
+        let doubts = cp(log).doubts;
+        assert_eq!(doubts.contains(&"1 key could not be read at the end, such as x".to_owned()), !is_read_at_last);
+    }
+}

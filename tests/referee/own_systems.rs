@@ -144,6 +144,8 @@ fn a_single_server_holds_through_a_kill_unless_its_data_is_in_memory() {
 #[test]
 fn a_wrong_file_or_answer_is_an_error_with_its_line_and_never_a_verdict() {
     let Some(example) = Example::of("my-system") else { return };
+    let (printed, _) = example.compare("my-system.toml", "", 64);
+    assert!(printed.contains("cannot get the fault halves (needs --net netns"), "{printed}");
     let (printed, _) = example.edit("my-system.toml", "{data}", "{date}").compare("my-system.toml", "", 64);
     assert!(printed.contains("my-system.toml: line 4: unknown placeholder {date}"), "{printed}");
     for (from, to, parts) in [

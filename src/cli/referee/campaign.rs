@@ -8,13 +8,13 @@ use clap::Args;
 use jiff::Timestamp;
 use quorate_referee::{
     CAMPAIGN_FILE, CampaignLog, CampaignSettings, CompareError, Comparison, FaultKind, FaultKinds, JudgedRuns,
-    LogError, Pace, RunnerError, SeedCounts, SeedResult, Seeds, Settings, TestEnvironment, compare, decides,
-    is_in_memory, judge, leftovers, network, shell_word, write_report,
+    LogError, RunnerError, SeedCounts, SeedResult, Seeds, Settings, TestEnvironment, compare, decides, is_in_memory,
+    judge, leftovers, network, shell_word, write_report,
 };
 use quorate_server::number;
 use tokio::sync::watch;
 
-use super::compare::{Net, entrants, facts, interrupted, pace, parse_net, place, rate};
+use super::compare::{Net, check_faults, describe, entrants, facts, interrupted, parse_net, place, rate, slowest};
 use crate::cli::{Exit, usage};
 
 /// Runs a short comparison for each seed, each with other faults. A seed in which a promise was
@@ -31,7 +31,8 @@ pub struct CampaignArgs {
     /// Nodes of each system
     #[arg(long, default_value_t = 5, value_parser = number::<u16>(1..=15))]
     nodes: u16,
-    /// Kinds of fault to choose from, separated by commas, as for compare [default: all]
+    /// Kinds of fault to choose from, separated by commas, as for compare [default: all that the
+    /// systems can get]
     #[arg(long, value_name = "LIST")]
     faults: Option<FaultKinds>,
     /// Kinds of fault in one run
@@ -56,25 +57,30 @@ pub struct CampaignArgs {
 }
 
 impl CampaignArgs {
-    fn terms(&self, pace: Pace) -> CampaignSettings {
-        CampaignSettings {
+    fn terms(&self) -> Result<CampaignSettings, String> {
+        let systems = describe(&self.systems)?;
+        let possible = FaultKind::ALL.into_iter().filter(|kind| check_faults(&systems, &[*kind], self.net).is_ok());
+        let faults = self.faults.as_ref().map_or_else(|| possible.collect(), |faults| faults.0.clone());
+        check_faults(&systems, &faults, self.net)?;
+        let pace = slowest(&systems);
+        Ok(CampaignSettings {
             format: 1,
             systems: self.systems.clone(),
             nodes: usize::from(self.nodes),
-            faults: self.faults.as_ref().map_or_else(|| FaultKind::ALL.to_vec(), |faults| faults.0.clone()),
+            faults,
             per_run: usize::from(self.faults_per_run),
             seconds: self.seconds_per_system,
             net: self.net.as_str().to_owned(),
             rate: rate(self.rate, pace),
             fault_ms: pace.fault_ms(),
-        }
+        })
     }
 }
 
 /// Runs the campaign, prints a line for each seed and the counts.
 pub fn run(args: CampaignArgs) -> anyhow::Result<Exit> {
-    let terms = match pace(&args.systems) {
-        Ok(pace) => args.terms(pace),
+    let terms = match args.terms() {
+        Ok(terms) => terms,
         Err(why) => return Ok(usage(&why)),
     };
     for seed in args.seeds.0.clone() {

@@ -96,7 +96,7 @@ pub(super) fn parse_net(text: &str) -> Result<Net, String> {
 
 /// Runs the comparison, prints the table and the page's path.
 pub fn run(args: CompareArgs) -> anyhow::Result<Exit> {
-    let plan = match pace(&args.systems).and_then(|pace| plan(&args, pace)) {
+    let plan = match describe(&args.systems).and_then(|systems| plan(&args, &systems)) {
         Ok(plan) => plan,
         Err(why) => return Ok(usage(&why)),
     };
@@ -210,24 +210,43 @@ pub(super) fn print_report(judged: &JudgedRuns, page: &Path) -> Exit {
 }
 
 /// Returns the faults that the run will meet.
-fn plan(args: &CompareArgs, pace: Pace) -> Result<FaultPlan, String> {
+fn plan(args: &CompareArgs, systems: &[Entrant]) -> Result<FaultPlan, String> {
     if let Some(path) = &args.schedule {
         let text = fs::read_to_string(path).map_err(|why| format!("cannot read {}: {why}", path.display()))?;
         let schedule = Schedule::read(&text).map_err(|why| format!("{}: {why}", path.display()))?;
         return Ok(schedule.into());
     }
     let seed = args.seed.unwrap_or_else(|| u64::from(rand::random::<u32>()));
+    check_faults(systems, &args.faults.0, args.net)?;
+    let pace = slowest(systems);
     let needed = FaultPlan::seconds_for(&args.faults, pace.fault_ms());
     let seconds = args.seconds_per_system.unwrap_or(needed.max(DEFAULT_SECONDS));
     FaultPlan::with_long_faults(&args.faults, seconds, usize::from(args.nodes), seed, pace.fault_ms())
 }
 
-/// Returns the pace that suits all these systems, or what is wrong with one of them.
-pub(super) fn pace(systems: &[String]) -> Result<Pace, String> {
-    entrants(systems, &TestEnvironment::new(PathBuf::new(), PathBuf::new())).map(|entrants| slowest(&entrants))
+/// Returns the systems only to ask what they can do, or what is wrong with one of them.
+pub(super) fn describe(systems: &[String]) -> Result<Vec<Entrant>, String> {
+    entrants(systems, &TestEnvironment::new(PathBuf::new(), PathBuf::new()))
 }
 
-fn slowest(entrants: &[Entrant]) -> Pace {
+/// Refuses faults that a deciding system cannot get: its verdict would be unknown at best.
+pub(super) fn check_faults(systems: &[Entrant], kinds: &[FaultKind], net: Net) -> Result<(), String> {
+    for Entrant { system, .. } in systems.iter().filter(|entrant| entrant.decides) {
+        let why_not = |kind: &FaultKind| {
+            kind.actions().into_iter().find_map(|action| system.rules_out(action, net == Net::Netns))
+        };
+        if let Some((kind, why)) = kinds.iter().find_map(|kind| Some((kind, why_not(kind)?))) {
+            let possible = FaultKinds(FaultKind::ALL.into_iter().filter(|kind| why_not(kind).is_none()).collect());
+            return Err(format!(
+                "{} cannot get the fault {kind} ({why}). Choose --faults from {possible}",
+                system.name()
+            ));
+        }
+    }
+    Ok(())
+}
+
+pub(super) fn slowest(entrants: &[Entrant]) -> Pace {
     entrants.iter().map(|entrant| entrant.system.pace()).fold(Pace::default(), Pace::slower)
 }
 
@@ -246,7 +265,7 @@ pub(super) fn facts(out: &Path, net: Net) -> anyhow::Result<Vec<Fact>> {
     let facts = machine_facts(out);
     let mut facts = facts.with_context(|| format!("cannot measure the disk under {}", out.display()))?;
     let cutter = match net {
-        Net::Loopback => "by the servers themselves, below gossip, Raft and forwarding alike",
+        Net::Loopback => "in Quorate by the servers themselves, below gossip, Raft and forwarding alike",
         Net::Netns => {
             "by the kernel: each server in a network namespace of its own, its packets dropped at the receiver"
         }

@@ -1,13 +1,14 @@
 //! Reasons why a run proves less than it should. They are about the referee's work, and no promise
 //! of the system. With any of them the run's verdict is at best unknown.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::ops::{ClientOp, OpOutcome};
 use super::timeline::Timeline;
 use super::words::{plural, seconds};
 use crate::run::history::{FaultState, Operation, Side};
 use crate::run::system::Promises;
+use crate::run::workload::clients::READ_TRIES;
 
 /// Returns each reason in one line.
 pub fn doubts(timeline: &Timeline) -> Vec<String> {
@@ -34,7 +35,21 @@ pub fn doubts(timeline: &Timeline) -> Vec<String> {
     if !unanswered.is_empty() {
         doubts.push(format!("no call of the kind {} was answered during a fault", unanswered.join(" or ")));
     }
+    let unread = unread_at_end(timeline);
+    if let Some(key) = unread.first() {
+        doubts.push(format!("{} could not be read at the end, such as {key}", plural(unread.len(), "key")));
+    }
     doubts
+}
+
+/// Returns the keys whose final read failed at every try. Their loss would not have been seen.
+fn unread_at_end<'a>(timeline: &Timeline<'a>) -> Vec<&'a str> {
+    let mut failures = BTreeMap::<&str, usize>::new();
+    for op in timeline.ops.iter().filter(|op| op.operation.is_read()) {
+        let in_a_row = failures.entry(op.key().as_str()).or_default();
+        *in_a_row = if op.outcome == OpOutcome::Ok { 0 } else { *in_a_row + 1 };
+    }
+    failures.into_iter().filter(|(_, in_a_row)| *in_a_row >= READ_TRIES).map(|(key, _)| key).collect()
 }
 
 fn never_in_force(timeline: &Timeline, kind: &str) -> Option<String> {

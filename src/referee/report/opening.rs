@@ -9,9 +9,11 @@ use crate::analysis::availability::Period;
 use crate::analysis::words::plural;
 use crate::run::faults::kinds::FaultKind;
 use crate::run::history::FaultState;
+use crate::run::system::SERVERS;
 
 /// Number of kinds of fault that are named. If there are more, they are counted.
 const KINDS_NAMED: usize = 3;
+const TO_SERVERS_UP: &str = " to servers that were up";
 
 #[derive(Debug, PartialEq, Eq, Serialize)]
 pub(super) struct Opening {
@@ -29,8 +31,12 @@ impl Opening {
             return Self { faults: "Nothing was run.".to_owned(), systems: Vec::new() };
         };
         let mut alike: Vec<(Vec<&str>, String)> = Vec::new();
-        for found in &judged.findings {
-            let words = format!("{}{}", fewer_faults(found, most), behaviour(found));
+        for (run, found) in judged.set.runs.iter().zip(&judged.findings) {
+            let mut words = format!("{}{}", fewer_faults(found, most), behaviour(found));
+            if let Some(servers) = run.fact(SERVERS) {
+                let rest = words.replace(TO_SERVERS_UP, " at nodes that were up");
+                words = format!("ran on only {servers} of them with clients on the others, {rest}");
+            }
             match alike.iter_mut().find(|(_, other)| *other == words) {
                 Some((names, _)) => names.push(&found.system),
                 None => alike.push((vec![&found.system], words)),
@@ -161,7 +167,7 @@ fn answers(found: &Findings) -> String {
     let all = found.availability.periods.values().map(|counts| counts.calls.all() - counts.calls.answered);
     let excused = not_counted.all() - not_counted.answered;
     let dropped = found.availability.dropped;
-    let were_up = if excused > dropped { " to servers that were up" } else { "" };
+    let were_up = if excused > dropped { TO_SERVERS_UP } else { "" };
     let but_dropped = match dropped {
         0 => String::new(),
         dropped => format!(" (not counting {} that the referee dropped)", plural(dropped, "answer")),

@@ -63,6 +63,9 @@ pub const WARNING: &str = "the referee warns";
 /// Name of the fact with half a sentence on what the system is.
 pub const ABOUT: &str = "about";
 
+/// Name of the fact with the number of servers, if the other nodes are only their clients.
+pub const SERVERS: &str = "nodes that run a server";
+
 /// Name of the fact with the time that an adapter adds to each call.
 pub const ADAPTER_TIME: &str = "its adapter adds";
 
@@ -215,6 +218,11 @@ pub trait System: Send + Sync {
     fn abilities(&self) -> Abilities;
     fn pace(&self) -> Pace {
         Pace::default()
+    }
+    /// Returns why an action is impossible, as far as that is known before the start.
+    /// [`Running::cannot`] has the last word.
+    fn rules_out(&self, _action: ActionName, _has_namespaces: bool) -> Option<String> {
+        None
     }
     /// Returns what this machine lacks to run the system, with a command that helps. The system is
     /// then left out.

@@ -1,7 +1,8 @@
 //! A command of the user's: a server, an adapter, or a node for Maelstrom. `sh` runs it.
 //!
-//! Always true: all that the command starts ends with it, and with this process. A program that
-//! does not read, or never ends a line, costs bounded memory and holds nobody up.
+//! Always true: all that the command starts ends with it, and with this process, unless it leaves
+//! its process group. A program that does not read, or never ends a line, costs bounded memory and
+//! holds nobody up.
 
 use std::fmt::Display;
 use std::os::unix::process::CommandExt;
@@ -129,7 +130,9 @@ impl Program {
         match self.process.exit_status()? {
             None => Ok(()),
             Some(status) => Err(self.error(match status.code() {
-                Some(0) => "it has ended. It has to stay in the foreground until it is stopped".to_owned(),
+                Some(0) => {
+                    "it has ended. It has to stay in the foreground; if it has left a daemon, end that".to_owned()
+                }
                 Some(126) => "it cannot be run. Use chmod +x, or put its interpreter before it".to_owned(),
                 Some(127) => "a program was not found. Install it, or give its path, as in ./my-node".to_owned(),
                 _ => format!("it has crashed ({status})"),

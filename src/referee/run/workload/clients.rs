@@ -17,8 +17,8 @@ use crate::run::system::{Abilities, Completion};
 
 /// Time between two looks for planned calls.
 const PLANNED_PERIOD: Duration = Duration::from_millis(20);
-/// Number of tries for a final read, and the time between them.
-const READ_TRIES: usize = 8;
+/// Least number of tries for a final read, and the time between them.
+pub const READ_TRIES: usize = 8;
 const READ_PAUSE: Duration = Duration::from_millis(250);
 
 pub struct RunClients {
@@ -122,7 +122,8 @@ pub async fn hold_names(
     (caller, names.to_vec(), groups.to_vec())
 }
 
-/// Reads every name and group once, through the core nodes, with a few retries.
+/// Reads every name and group once, through the core nodes, with retries. A heal may cause one
+/// more election, so they go on for as long as the nodes have to agree.
 pub async fn read_everything(run: &Arc<RunContext>, callers: Vec<ClientProcess>, held: &UsedKeys) {
     let core = run.core();
     let mut shares =
@@ -134,12 +135,12 @@ pub async fn read_everything(run: &Arc<RunContext>, callers: Vec<ClientProcess>,
         let share = at % shares.len();
         shares[share].1.push_back(operation);
     }
-    let mut tasks = JoinSet::new();
+    let (mut tasks, end) = (JoinSet::new(), Instant::now() + run.settings.agree_within);
     for (mut caller, reads) in shares {
         let run = run.clone();
         tasks.spawn(async move {
             for operation in reads {
-                for _ in 0..READ_TRIES {
+                for _ in (0..).take_while(|tries| *tries < READ_TRIES || Instant::now() < end) {
                     match run.call(&mut caller, &operation).await {
                         Completion::Ok(_) => break,
                         Completion::Fail(_) | Completion::Info(_) => sleep(READ_PAUSE).await,

@@ -35,11 +35,12 @@ use crate::run::faults::actions::ActionName;
 use crate::run::faults::active::BrokenLinks;
 use crate::run::history::{Conflict, View};
 use crate::run::system::{
-    ABOUT, ADAPTER_TIME, Abilities, NOT_DONE, Pace, Promises, Reach, Running, System, SystemClient,
+    ABOUT, ADAPTER_TIME, Abilities, NOT_DONE, Pace, Promises, Reach, Running, SERVERS, System, SystemClient,
 };
 
 /// The first port of a node that has an address of its own.
 const FIRST_PORT: u16 = 7_100;
+const NO_NAMESPACES: &str = "needs --net netns: only the kernel can cut its links";
 
 #[derive(Clone)]
 pub struct ExternalSystem {
@@ -75,7 +76,8 @@ impl ExternalSystem {
     fn create_nodes(&self, count: usize) -> anyhow::Result<BTreeMap<NodeId, ExternalNode>> {
         let Self { file, environment, .. } = self;
         let ids: Vec<NodeId> = (1..=count as NodeId).collect();
-        let servers = &ids[..file.servers.map_or(count, |servers| count.min(servers.get()))];
+        let servers = file.servers.map_or(count, |servers| servers.get());
+        let servers = ids.get(..servers).with_context(|| format!("it has {servers} servers: use --nodes {servers}"))?;
         let names = file.ports.get_ref();
         let addresses = environment.addresses(servers, &(FIRST_PORT..).take(names.len()).collect::<Vec<_>>())?;
         let values_of = |node: NodeId| {
@@ -124,6 +126,14 @@ impl System for ExternalSystem {
         self.file.pace()
     }
 
+    fn rules_out(&self, action: ActionName, has_namespaces: bool) -> Option<String> {
+        match action {
+            ActionName::Kill | ActionName::Pause | ActionName::DropAnswers => None,
+            ActionName::Cut | ActionName::Lose => (!has_namespaces).then(|| NO_NAMESPACES.to_owned()),
+            _ => Some(NOT_DONE.to_owned()),
+        }
+    }
+
     fn missing(&self) -> Option<String> {
         let needs = self.file.needs.as_ref()?;
         // `start` reports that error.
@@ -152,7 +162,7 @@ struct ExternalCluster {
 
 impl ExternalCluster {
     fn network(&self) -> anyhow::Result<&Network> {
-        self.system.environment.network.as_deref().context("needs --net netns: only the kernel can cut its links")
+        self.system.environment.network.as_deref().context(NO_NAMESPACES)
     }
 
     async fn start(&self) -> anyhow::Result<()> {
@@ -212,6 +222,8 @@ impl Running for ExternalCluster {
         }
         self.programs().into_iter().try_for_each(Program::check)?;
         let mut facts = Vec::from_iter(self.system.file.about.clone().map(|about| (ABOUT.to_owned(), about)));
+        let servers = self.nodes.values().filter(|node| node.server.is_some()).count();
+        facts.extend((servers < self.nodes.len()).then(|| (SERVERS.to_owned(), servers.to_string())));
         let least = echoes.iter().min().map(|time| format!("at least {:.2} ms", time.as_secs_f64() * 1e3));
         facts.extend(least.map(|time| (ADAPTER_TIME.to_owned(), time)));
         let text = |value: Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
@@ -231,11 +243,7 @@ impl Running for ExternalCluster {
     }
 
     fn cannot(&self, action: ActionName) -> Option<String> {
-        match action {
-            ActionName::Kill | ActionName::Pause | ActionName::DropAnswers => None,
-            ActionName::Cut | ActionName::Lose => self.network().err().map(|why| why.to_string()),
-            _ => Some(format!("{NOT_DONE}: {action}")),
-        }
+        self.system.rules_out(action, self.network().is_ok())
     }
 
     async fn set_links(&self, links: &BrokenLinks) -> anyhow::Result<()> {

@@ -140,7 +140,9 @@ impl KvClient {
                     if self.cas(key, FREE, value_of(owner), deadline).await? {
                         return Ok(FREE);
                     }
-                    if let found @ 1.. = self.read(key, deadline).await? {
+                    let unread =
+                        |_| CallError::NotApplied("the cas was refused, and the read after it failed".to_owned());
+                    if let found @ 1.. = self.read(key, deadline).await.map_err(unread)? {
                         return Ok(found);
                     }
                 }

@@ -88,6 +88,10 @@ impl System for Maelstrom {
         }
     }
 
+    fn rules_out(&self, action: ActionName, _has_namespaces: bool) -> Option<String> {
+        cannot(action)
+    }
+
     async fn start(&self, nodes: usize, _seed: u64) -> anyhow::Result<Box<dyn Running>> {
         create_dir(&self.environment.dir)?;
         let program = |node| {
@@ -113,6 +117,14 @@ impl System for Maelstrom {
             }
         }
         Ok(Box::new(cluster))
+    }
+}
+
+fn cannot(action: ActionName) -> Option<String> {
+    match action {
+        ActionName::Cut | ActionName::Lose | ActionName::Delay | ActionName::DropAnswers | ActionName::Pause => None,
+        ActionName::Kill => Some(NO_DISK.to_owned()),
+        _ => Some(NOT_DONE.to_owned()),
     }
 }
 
@@ -212,13 +224,7 @@ impl Running for MaelstromCluster {
     }
 
     fn cannot(&self, action: ActionName) -> Option<String> {
-        match action {
-            ActionName::Cut | ActionName::Lose | ActionName::Delay | ActionName::DropAnswers | ActionName::Pause => {
-                None
-            }
-            ActionName::Kill => Some(NO_DISK.to_owned()),
-            _ => Some(format!("{NOT_DONE}: {action}")),
-        }
+        cannot(action)
     }
 
     async fn set_links(&self, links: &BrokenLinks) -> anyhow::Result<()> {
