@@ -19,7 +19,7 @@ use rand::RngExt;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::cluster::{Cluster, POLL_PERIOD};
-use crate::machines::{Process, Random, Simulation, lock};
+use crate::machines::{Machine, Process, Random, Simulation, lock};
 use crate::scenario::Scenario;
 
 const START_TIMEOUT: Duration = Duration::from_secs(30);
@@ -32,6 +32,7 @@ const HANDSHAKE_TIME: Duration = Duration::from_secs(2);
 #[derive(Clone)]
 pub struct SimulatedSystem {
     pub cluster: Arc<Cluster>,
+    referee: Machine,
     mode: Mode,
     random: Arc<Mutex<Random>>,
 }
@@ -54,7 +55,13 @@ impl SimulatedSystem {
             node.machine.set_drift(random.random_range(-drift_ppm_max..=0));
         }
         timeout(START_TIMEOUT, cluster.start_all()).await??;
-        Ok(Self { cluster, mode: scenario.mode, random: Arc::new(random.into()) })
+        Ok(Self { cluster, referee: test.machine().clone(), mode: scenario.mode, random: Arc::new(random.into()) })
+    }
+
+    /// Drops the referee's connections to a node that is down. A machine without power has closed
+    /// none, and the node's next process would be blamed for a call that fails on one of them.
+    fn disconnect(&self, node: NodeId) {
+        self.cluster.simulation.disconnect(&self.referee, &self.cluster.nodes[&node].machine);
     }
 
     fn is_likely(&self, one_in: u32) -> bool {
@@ -139,6 +146,7 @@ impl Running for SimulatedSystem {
             sleep(time).await;
             node.machine.cut_power();
         }
+        self.disconnect(id);
         self.cluster.start(id);
         node.wait_until_ready(Some(self.mode)).await
     }
@@ -176,6 +184,7 @@ impl Running for SimulatedSystem {
     }
 
     async fn replace(&self, node: NodeId) -> anyhow::Result<()> {
+        self.disconnect(node);
         self.cluster.replace(node).await
     }
 

@@ -153,6 +153,15 @@ impl Network {
         }
     }
 
+    /// Breaks a machine's own ends of its connections to another machine.
+    pub fn disconnect(&mut self, machine: IpAddr, from: IpAddr) {
+        for end in 0..self.ends.len() {
+            if (self.ends[end].machine, self.ends[end ^ 1].machine) == (machine, from) && !self.ends[end].is_closed {
+                self.fail(end, ErrorKind::ConnectionReset);
+            }
+        }
+    }
+
     fn link(&self, from: IpAddr, to: IpAddr) -> LinkState {
         let link = self.links.get(&(from, to)).copied().unwrap_or_default();
         LinkState { is_cut: link.is_cut || self.silent.contains(&from) || self.silent.contains(&to), ..link }

@@ -101,6 +101,11 @@ impl Simulation {
         lock(&self.0.network).links.extend(links);
     }
 
+    /// Breaks a machine's own ends of its connections to another machine.
+    pub fn disconnect(&self, machine: &Machine, from: &Machine) {
+        lock(&self.0.network).disconnect(machine.ip(), from.ip());
+    }
+
     /// Resets one of the connections between peers.
     pub fn reset_connection(&self) {
         self.note("RESETS A CONNECTION");
