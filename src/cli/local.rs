@@ -2,6 +2,7 @@
 //! `quorate dev`.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::pin::pin;
 use std::str::FromStr;
 use std::time::Duration;
 
@@ -16,6 +17,8 @@ use super::control::{HTTP_PORT, NodeAction, NodeBody, PORT_BELOW, PORT_VARIABLE}
 use super::supervise::ProcessState;
 
 const ANSWER_MAX: Duration = Duration::from_secs(2);
+/// `quorate dev` opens its port at once, but answers there only when its nodes have started.
+const FIRST_ANSWER_MAX: Duration = Duration::from_secs(20);
 
 #[derive(Subcommand)]
 pub enum LocalCommand {
@@ -184,7 +187,16 @@ impl LocalCluster {
     }
 
     async fn nodes(&self) -> anyhow::Result<Vec<NodeBody>> {
-        let (_, body) = self.control()?.get("/nodes", ANSWER_MAX).await.with_context(|| self.unreachable())?;
+        let control = self.control()?;
+        let mut asking = pin!(control.get("/nodes", FIRST_ANSWER_MAX));
+        let answer = match tokio::time::timeout(ANSWER_MAX, &mut asking).await {
+            Ok(answer) => answer,
+            Err(_) => {
+                eprintln!("quorate: waiting for the local cluster at {} to start", self.url());
+                asking.await
+            }
+        };
+        let (_, body) = answer.with_context(|| self.unreachable())?;
         serde_json::from_slice(&body).with_context(|| self.unreachable())
     }
 }

@@ -213,7 +213,15 @@ fn the_control_port_is_open_before_any_node_is() {
     let is_open = |port: u16| TcpStream::connect(("127.0.0.1", port)).is_ok();
     until("node 1 listens", || is_open(dev.port));
     assert!(is_open(dev.port - 1));
-    expect(dev.port, &["kill", "3", "--http-port", &dev.port.to_string()], 0, "");
+    // However long the start takes, the command waits for it, and says so.
+    let starting = Pid::from_child(&dev.child);
+    kill_process(starting, Signal::STOP).unwrap();
+    let mut kill = Command::new(QUORATE);
+    kill.args(["kill", "3", "--http-port", &dev.port.to_string()]).stdout(Stdio::null()).stderr(Stdio::piped());
+    let mut kill = kill.spawn().unwrap();
+    let said = BufReader::new(kill.stderr.as_mut().unwrap()).lines().next();
+    kill_process(starting, Signal::CONT).unwrap();
+    assert!(kill.wait().unwrap().success(), "{said:?}");
 }
 
 #[test]

@@ -209,6 +209,8 @@ fn start_and_stop(flags: &[&str]) -> Output {
     let dir = temporary();
     let mut serve = Command::new(QUORATE);
     serve.args(["serve", "--exit-with-stdin", "--data"]).arg(dir.path()).args(flags);
+    // The node may or may not log its election before it stops.
+    serve.env("RUST_LOG", "off");
     let mut node = serve.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     BufReader::new(node.stdout.as_mut().unwrap()).read_line(&mut String::new()).unwrap();
     node.wait_with_output().unwrap()

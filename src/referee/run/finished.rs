@@ -42,7 +42,7 @@ pub struct FinishedRun {
     pub header: Header,
     pub promises: Promises,
     pub abilities: Abilities,
-    /// Whether the run's verdict decides the comparison's exit code. Rivals and models do not.
+    /// True if the run's verdict decides the comparison's exit code. Rivals and models do not.
     pub decides: bool,
     pub events: Vec<HistoryEvent>,
     /// Kinds of fault, as `--faults` names them, without which the verdict is unknown.

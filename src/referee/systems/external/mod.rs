@@ -48,7 +48,7 @@ pub struct ExternalSystem {
     file: SystemFile,
     /// The directory of the file, in which its commands run.
     home: PathBuf,
-    /// Whether `home` has to get the built-in files first.
+    /// True if `home` has to get the built-in files first.
     is_built_in: bool,
     environment: TestEnvironment,
 }
