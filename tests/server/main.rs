@@ -17,7 +17,6 @@ mod dev;
 mod discovery;
 mod doc_examples;
 mod durability;
-mod elixir;
 mod ended_entries;
 mod examples;
 #[cfg(target_os = "linux")]
@@ -45,7 +44,6 @@ mod metrics;
 mod nodes;
 mod old_copies;
 mod proxies;
-mod python;
 mod released;
 mod revocation;
 mod run;

@@ -9,7 +9,7 @@ use std::time::Duration;
 use test_support::root;
 
 use crate::bad_day::Job;
-use crate::elixir;
+use crate::client::elixir;
 use crate::nodes::QUORATE;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

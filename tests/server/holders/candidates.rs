@@ -10,7 +10,7 @@ use quorate_client::{Client, Election};
 use test_support::root;
 
 use crate::bad_day::{Job, LogPipe, Network};
-use crate::elixir;
+use crate::client::elixir;
 use crate::nodes::QUORATE;
 
 pub const TTL: Duration = Duration::from_secs(4);

@@ -7,9 +7,9 @@ use std::process::{Command, Stdio};
 use test_support::certificates::Authority;
 use test_support::temporary;
 
-use super::doc_examples::lacks;
-use super::nodes::{Nodes, QUORATE, stderr};
-use super::security::{SingleNode, new_credential};
+use crate::doc_examples::lacks;
+use crate::nodes::{Nodes, QUORATE, stderr};
+use crate::security::{SingleNode, new_credential};
 
 /// The tests that start a cluster of their own. They mostly wait, so they run beside the others.
 const AVAILABILITY: &str = "tests/test_availability.py";

@@ -5,9 +5,9 @@ use std::process::{Child, Command, Stdio};
 
 use test_support::{root, skipped, temporary};
 
-use super::dev::{Dev, free_ports};
-use super::live_page::BROWSERS;
-use super::nodes::{QUORATE, free_port, stderr};
+use crate::dev::{Dev, free_ports};
+use crate::live_page::BROWSERS;
+use crate::nodes::{QUORATE, free_port, stderr};
 
 /// Succeeds if the client has a library for JSON.
 const HAS_JSON: &str = "System.halt(if Enum.any?([:json, :jiffy], &Code.ensure_loaded?/1), do: 0, else: 1)";
