@@ -22,8 +22,7 @@ async fn judged(fake: FakeSystem, faults: &str, seconds: u64) -> quorate_referee
     judge(compare(wanted, stop, &|_, _| {}).await.unwrap()).findings.remove(0)
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "long: two runs of 12 s"]
+#[tokio::test(start_paused = true)]
 async fn a_core_that_keeps_serving_passes_and_one_that_stalls_is_convicted() {
     let (good, dead) = tokio::join!(
         judged(FakeSystem::default(), "core-only", 12),
@@ -36,8 +35,7 @@ async fn a_core_that_keeps_serving_passes_and_one_that_stalls_is_convicted() {
     assert_eq!(verdict_on(&dead, "majority-goes-on"), Verdict::Violated, "{}", shown(&dead));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "long: two runs of 8 s"]
+#[tokio::test(start_paused = true)]
 async fn lost_answers_leave_calls_open_and_are_not_violations() {
     let recorded = run_on(&FakeSystem::default(), "drop-response", 8, 3).await.unwrap();
     let lost = recorded.events.iter().filter(|event| event.error.as_deref() == Some(ANSWER_DROPPED));
@@ -57,8 +55,7 @@ async fn lost_answers_leave_calls_open_and_are_not_violations() {
     assert_eq!(verdict_on(&found, "all-answer"), Verdict::Holds, "{}", shown(&found));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "long: a run of 24 s"]
+#[tokio::test(start_paused = true)]
 async fn overlapping_faults_are_each_started_and_fully_healed() {
     let recorded = run_on(&FakeSystem::default(), "chaos", 24, 4).await.unwrap();
     let mut open = BTreeSet::new();
@@ -82,8 +79,7 @@ async fn overlapping_faults_are_each_started_and_fully_healed() {
     assert_eq!(last.unwrap().side, Some(Side::Whole));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "long: two runs of 24 s"]
+#[tokio::test(start_paused = true)]
 async fn a_second_system_gets_the_same_overlapping_and_lasting_faults() {
     let first = run_on(&FakeSystem::default(), "flap,core-only", 24, 5).await.unwrap();
     let (_keep, stop) = watch::channel(false);

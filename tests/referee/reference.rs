@@ -21,6 +21,10 @@ use tokio::time::Instant;
 /// How often a stream polls for new changes.
 const POLL_PERIOD: Duration = Duration::from_millis(5);
 
+/// The time in which a call reaches its node. Without it, a call and its effect would have the same
+/// simulated instant, and the referee takes only what came earlier for a cause.
+const LATENCY: Duration = Duration::from_millis(1);
+
 /// Locks a mutex whose data is consistent even after a panic.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
@@ -169,6 +173,7 @@ struct NodeClient {
 #[async_trait]
 impl SystemClient for NodeClient {
     async fn call(&mut self, operation: &Operation, _deadline: Instant) -> Completion {
+        tokio::time::sleep(LATENCY).await;
         let mut state = lock(&self.state);
         if state.stopped.contains(&self.node) {
             return Completion::Fail("the node is stopped".to_owned());

@@ -1,4 +1,7 @@
 //! The runner, on a correct registry and on clusters that do not obey the nemesis.
+//!
+//! These systems are in memory, so time is simulated. Real threads remain where the order between
+//! them matters: in a history, and at an interruption.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
@@ -250,7 +253,7 @@ async fn a_run_is_a_well_formed_history_that_reads_everything_at_its_end() {
     assert_eq!(used.difference(&read).collect::<Vec<_>>(), Vec::<&String>::new());
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn each_partition_has_names_that_both_sides_registered() {
     let recorded = run_on(&FakeSystem::default(), "halves", 8, 2).await.unwrap();
     for (fault, suffix) in recorded.schedule.faults.iter().zip(["", "-2"]) {
@@ -277,7 +280,7 @@ async fn each_partition_has_names_that_both_sides_registered() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_client_without_an_answer_continues_under_a_new_process_number() {
     let fake = FakeSystem { unknown_every: 7, ..FakeSystem::default() };
     let recorded = run_on(&fake, "none", 8, 3).await.unwrap();
@@ -295,7 +298,7 @@ async fn a_client_without_an_answer_continues_under_a_new_process_number() {
     assert!(next.count() + 15 >= retired.len());
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn stopped_nodes_are_marked_and_come_back() {
     let recorded = run_on(&FakeSystem::default(), "kill,pause", 10, 4).await.unwrap();
     assert_well_formed(&recorded);
@@ -315,7 +318,7 @@ fn targets(recorded: &RunRecord) -> Vec<(Option<NodeId>, Vec<NodeId>)> {
     installed.map(|fault| (fault.leader, fault.nodes.clone())).collect()
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_repeated_schedule_hits_each_systems_own_leader_and_otherwise_the_same_nodes() {
     let first = run_on(&FakeSystem::default(), "pause", 8, 5).await.unwrap();
     assert_eq!(targets(&first), [(Some(2), vec![2]), (Some(2), vec![2])]);
@@ -330,7 +333,7 @@ async fn a_repeated_schedule_hits_each_systems_own_leader_and_otherwise_the_same
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_cut_that_cannot_be_made_is_the_referees_failure() {
     let fake = FakeSystem { cut: |_| anyhow::bail!("no such device"), ..FakeSystem::default() };
     let why = run_on(&fake, "halves", 8, 6).await.unwrap_err();
@@ -338,8 +341,7 @@ async fn a_cut_that_cannot_be_made_is_the_referees_failure() {
     assert!(*fake.stopped.lock().unwrap(), "the system was left running");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "long: a run of 8 s"]
+#[tokio::test(start_paused = true)]
 async fn a_heal_that_fails_at_first_is_tried_again() {
     let fake =
         FakeSystem { cut: |so_far| if so_far == 1 { anyhow::bail!("busy") } else { Ok(()) }, ..FakeSystem::default() };
@@ -347,7 +349,7 @@ async fn a_heal_that_fails_at_first_is_tried_again() {
     assert_eq!(faults(&recorded).last(), Some(&(2, false, FaultState::Installed)));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_cut_that_leaks_is_indeterminate() {
     let fake = FakeSystem { leaks: usize::MAX, ..FakeSystem::default() };
     let recorded = run_on(&fake, "halves", 8, 8).await.unwrap();
@@ -363,7 +365,7 @@ async fn a_cut_that_leaks_is_indeterminate() {
     assert_eq!(probed.collect::<Vec<_>>(), [false, true, false, true]);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_cut_that_leaks_at_first_is_in_force_only_from_the_probe_that_confirms_it() {
     let recorded = run_on(&FakeSystem { leaks: 5, ..FakeSystem::default() }, "halves", 8, 8).await.unwrap();
     let probe = recorded.events.iter().position(|event| matches!(event.operation, Operation::Probe { .. }));
@@ -391,8 +393,7 @@ async fn an_interruption_ends_the_run_at_once_and_stops_the_system() {
     assert!(*fake.stopped.lock().unwrap(), "the system was left running");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "long: a run of 8 s"]
+#[tokio::test(start_paused = true)]
 async fn a_reference_grants_each_token_once() {
     let recorded = run_on(&Reference, "none", 8, 10).await.unwrap();
     let granted = recorded.events.iter().filter_map(|event| match &event.operation {
@@ -418,7 +419,7 @@ pub fn comparison(out: &std::path::Path, faults: &str) -> Comparison {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_comparison_of_a_system_without_flaw_passes_and_leaves_schedule_history_and_page() {
     let out = temporary();
     let (_keep, stop) = watch::channel(false);
@@ -441,8 +442,7 @@ async fn a_comparison_of_a_system_without_flaw_passes_and_leaves_schedule_histor
     assert_eq!(events, judged.set.runs[0].events);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "long: a run of 8 s"]
+#[tokio::test(start_paused = true)]
 async fn a_fault_that_had_no_effect_is_not_a_pass() {
     let out = temporary();
     let (_keep, stop) = watch::channel(false);
@@ -452,7 +452,7 @@ async fn a_fault_that_had_no_effect_is_not_a_pass() {
     assert_eq!(judged.verdict(), Some(Verdict::Unknown));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_system_that_cannot_run_is_skipped_with_advice_and_does_not_affect_the_others() {
     let out = temporary();
     let (_keep, stop) = watch::channel(false);
@@ -469,8 +469,7 @@ async fn a_system_that_cannot_run_is_skipped_with_advice_and_does_not_affect_the
     assert_eq!(judged.verdict(), Some(Verdict::Holds));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "long: a run of 8 s"]
+#[tokio::test(start_paused = true)]
 async fn a_fault_that_a_system_cannot_have_is_skipped_and_says_why() {
     let out = temporary();
     let (_keep, stop) = watch::channel(false);
