@@ -3,7 +3,6 @@
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
 
-use serde_json::Value;
 use test_support::{skipped, temporary};
 
 fn quorate(args: &[&str], dir: &Path) -> Output {
@@ -135,19 +134,4 @@ fn a_killed_run_leaves_only_data_and_clean_removes_it() {
     assert!(left.into_iter().all(|path| path.extension().is_some_and(|extension| extension == "log")));
     let nowhere = quorate(&["clean", "."], dir.path());
     assert_eq!(nowhere.status.code(), Some(64), "{}", printed(&nowhere));
-}
-
-#[test]
-fn a_schedule_records_each_fault_and_its_targets() {
-    let dir = temporary();
-    let args = ["compare", "--systems", "cp", "--seconds-per-system", "8", "--seed", "5", "--out", "run"];
-    let done = quorate(&args, dir.path());
-    assert_eq!(done.status.code(), Some(0), "{}", printed(&done));
-    let schedule = std::fs::read_to_string(dir.path().join("run/schedule.json")).unwrap();
-    let schedule: Value = serde_json::from_str(&schedule).unwrap();
-    assert_eq!(schedule["format"], 3);
-    assert!(
-        schedule["faults"][0]["action"]["cut"]["links"].as_array().is_some_and(|links| !links.is_empty()),
-        "{schedule}"
-    );
 }

@@ -119,7 +119,7 @@ fn a_directory_in_memory_is_refused() {
 }
 
 #[test]
-fn a_comparison_prints_a_table_and_the_pages_path() {
+fn a_comparison_prints_a_table_and_the_pages_path_and_saves_its_schedule() {
     let dir = temporary();
     let args = ["--systems", "cp", "--seconds-per-system", "8", "--seed", "5", "--out", "run"];
     let done = compare(&args).current_dir(dir.path()).output().unwrap();
@@ -131,4 +131,9 @@ fn a_comparison_prints_a_table_and_the_pages_path() {
     let report = std::fs::read_to_string(dir.path().join("run/report.json")).unwrap();
     let report: serde_json::Value = serde_json::from_str(&report).unwrap();
     assert_eq!(report["format"], 1);
+    let schedule = std::fs::read_to_string(dir.path().join("run/schedule.json")).unwrap();
+    let schedule: serde_json::Value = serde_json::from_str(&schedule).unwrap();
+    assert_eq!(schedule["format"], 3);
+    let links = schedule["faults"][0]["action"]["cut"]["links"].as_array();
+    assert!(links.is_some_and(|links| !links.is_empty()), "{schedule}");
 }

@@ -16,6 +16,8 @@ const QUORATE: &str = env!("CARGO_BIN_EXE_quorate");
 const ROOT: &str = env!("CARGO_MANIFEST_DIR");
 
 /// A copy of a directory of `examples`, which a test can change. Its path has a blank.
+///
+/// Its comparisons make few calls and mostly wait, so they take no [`TURN`].
 struct Example(TempDir);
 
 impl Example {
@@ -47,7 +49,6 @@ impl Example {
     /// Asserts the exit code. Returns the output, and the findings of the first system or null.
     #[track_caller]
     fn compare(&self, systems: &str, flags: &str, code: i32) -> (String, Value) {
-        let _turn = TURN.blocking_lock();
         let _ = fs::remove_dir_all(self.0.path().join("run"));
         let done = self.command(systems, flags).output().unwrap();
         let printed = String::from_utf8_lossy(&[done.stdout, done.stderr].concat()).into_owned();
@@ -173,7 +174,6 @@ fn an_adapter_that_falls_silent_gets_no_verdict() {
 #[cfg(target_os = "linux")]
 fn a_pause_reaches_a_node_behind_its_scripts_and_nothing_outlives_a_killed_referee() {
     let Some(example) = Example::of("maelstrom") else { return };
-    let _turn = TURN.blocking_lock();
     let mut compare = example.command("maelstrom-broadcast:sleep 500 & sh -c './gossip.py; :'; :", "--faults pause");
     let mut referee = compare.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
     example.wait_for_processes(|states| states.iter().any(|state| state.contains("(python3) T")));

@@ -10,16 +10,11 @@ use fantoccini::Locator;
 use fantoccini::key::Key;
 use quorate_server::{Rights, create_credential};
 use serde_json::json;
-use test_support::browser::Browser;
+use test_support::browser::{BROWSERS, Browser};
 use test_support::{temporary, until};
-use tokio::sync::RwLock;
 
 use super::dev::{Dev, free_ports};
 use super::nodes::{Nodes, http};
-
-/// A browser beside five nodes keeps a processor busy. So two such tests run at once, and none
-/// beside a test that holds a client to a tenth of a second.
-pub static BROWSERS: RwLock<()> = RwLock::const_with_max_readers((), 2);
 
 /// A name, owner or member that the page must neither run nor parse as markup.
 const HOSTILE: &str = "<img src=x onerror=window.ran=1>`${window.ran=2}`";

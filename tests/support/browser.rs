@@ -13,7 +13,12 @@ use fantoccini::wd::{Capabilities, WebDriverCompatibleCommand};
 use fantoccini::{Client, ClientBuilder, Locator};
 use http::Method;
 use serde_json::{Value, json};
+use tokio::sync::{RwLock, RwLockReadGuard};
 use url::{ParseError, Url};
+
+/// A browser keeps a processor busy. So two run at once, and none beside a test that holds a client
+/// to a tenth of a second.
+pub static BROWSERS: RwLock<()> = RwLock::const_with_max_readers((), 2);
 
 /// A browser with one page open. Dropping it ends the browser and its driver.
 pub struct Browser {
@@ -21,6 +26,7 @@ pub struct Browser {
     pub client: Client,
     browser: Option<i32>,
     _profile: tempfile::TempDir,
+    _turn: Option<RwLockReadGuard<'static, ()>>,
 }
 
 /// A command of Chromium's driver that WebDriver lacks: its path and its body.
@@ -61,10 +67,13 @@ fn start_driver() -> Option<(Child, u16)> {
 impl Browser {
     /// Opens a file. Without Chromium or its driver, reports a skipped test and returns `None`.
     pub async fn open(page: &Path, arguments: &[&str]) -> Option<Browser> {
-        Self::visit(&format!("file://{}", page.display()), arguments).await
+        let turn = BROWSERS.read().await;
+        let mut browser = Self::visit(&format!("file://{}", page.display()), arguments).await?;
+        browser._turn = Some(turn);
+        Some(browser)
     }
 
-    /// Opens a page by its URL.
+    /// Opens a page by its URL. The caller takes a turn at [`BROWSERS`] before it starts servers.
     pub async fn visit(url: &str, arguments: &[&str]) -> Option<Browser> {
         let is_installed =
             |program: &str| Command::new(program).arg("--version").output().is_ok_and(|out| out.status.success());
@@ -80,10 +89,13 @@ impl Browser {
         let profile_dir = format!("--user-data-dir={}", profile.path().display());
         let mut args = vec!["--headless=new", "--no-sandbox", "--disable-gpu", "--disable-dev-shm-usage"];
         args.extend(["--no-first-run", "--disable-background-networking", "--window-size=1400,1000", &profile_dir]);
+        // The address bar and the start page are web pages too, and would take half of a start.
+        args.push("--disable-features=WebUIOmniboxPopup,WebUIOmniboxAimPopup,PreloadTopChromeWebUI");
+        let blank_start = json!({ "session": { "restore_on_startup": 4, "startup_urls": ["about:blank"] } });
         args.extend(arguments);
         let capabilities = json!({
             "browserName": "chrome",
-            "goog:chromeOptions": { "args": args },
+            "goog:chromeOptions": { "args": args, "prefs": blank_start },
             "goog:loggingPrefs": { "browser": "ALL", "performance": "ALL" },
         });
         let capabilities: Capabilities = capabilities.as_object().cloned().expect("an object");
@@ -100,7 +112,7 @@ impl Browser {
             }
         };
         let browser = client.capabilities().and_then(|c| c.get("goog:processID")).and_then(Value::as_i64);
-        let browser = Browser { driver, client, browser: browser.map(|id| id as i32), _profile: profile };
+        let browser = Browser { driver, client, browser: browser.map(|id| id as i32), _profile: profile, _turn: None };
         browser.client.goto(url).await.expect("the page loads");
         Some(browser)
     }

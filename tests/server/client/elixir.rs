@@ -1,16 +1,20 @@
-//! The tests of the Elixir client, against a cluster of its own.
+//! The tests of the Elixir client, against clusters of their own.
 
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
+use test_support::browser::BROWSERS;
 use test_support::{root, skipped, temporary};
 
 use crate::dev::{Dev, free_ports};
-use crate::live_page::BROWSERS;
 use crate::nodes::{QUORATE, free_port, stderr};
 
 /// Succeeds if the client has a library for JSON.
 const HAS_JSON: &str = "System.halt(if Enum.any?([:json, :jiffy], &Code.ensure_loaded?/1), do: 0, else: 1)";
+
+/// Tests that cut servers run one after the other, and mostly wait. So the files are divided among
+/// this many clusters.
+const PARTITIONS: usize = 2;
 
 /// Erlang's port mapper. If the test did not start its own, Erlang would start one that outlives
 /// the test.
@@ -43,15 +47,23 @@ fn the_elixir_client_passes_its_tests() {
         Ok(_) => {}
     }
     let _no_browsers = BROWSERS.blocking_write();
-    let port = free_port().to_string();
-    let epmd = Command::new("epmd").args(["-address", "127.0.0.1", "-port", &port]).stderr(Stdio::null()).spawn();
+    let port = &free_port().to_string();
+    let epmd = Command::new("epmd").args(["-address", "127.0.0.1", "-port", port]).stderr(Stdio::null()).spawn();
     let Ok(_epmd) = epmd.map(Epmd) else { return skipped("epmd is not on the PATH") };
+    std::thread::scope(|scope| {
+        for partition in 1..=PARTITIONS {
+            scope.spawn(move || assert_partition_passes(partition, port));
+        }
+    });
+}
 
+fn assert_partition_passes(partition: usize, epmd_port: &str) {
     let dir = temporary();
     let cluster = Dev::start(&dir, free_ports(), &[]);
     cluster.says("Ctrl-C ends the cluster");
     let output = Command::new("mix")
-        .args(["test", "--warnings-as-errors"])
+        .args(["test", "--warnings-as-errors", "--partitions", &PARTITIONS.to_string()])
+        .env("MIX_TEST_PARTITION", partition.to_string())
         .current_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("clients/elixir"))
         .env("MIX_ENV", "test")
         .env("MIX_HOME", dir.path())
@@ -59,7 +71,7 @@ fn the_elixir_client_passes_its_tests() {
         .env("TMPDIR", dir.path())
         .env("ERL_CRASH_DUMP", dir.path().join("crash.dump"))
         .env("LC_ALL", "C.UTF-8")
-        .env("ERL_EPMD_PORT", port)
+        .env("ERL_EPMD_PORT", epmd_port)
         // Erlang's idle schedulers spin and yield. On a busy machine the kernel then lets them wait
         // for hundreds of milliseconds, which the tests would take for a late client.
         .env("ERL_FLAGS", "+sbwt none +sbwtdcpu none +sbwtdio none")
