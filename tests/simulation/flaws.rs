@@ -1,5 +1,5 @@
 //! Planted flaws: the simulation has to find each value of `--flaw`, and the same run without the
-//! flaw has to pass. `.ci/long simulation` runs them all.
+//! flaw has to pass.
 
 use std::time::{Duration, Instant};
 
@@ -39,9 +39,8 @@ enum ScriptName {
 
 /// Makes a test of each line: the flaw, its trial, and words of the failure that convicts it.
 macro_rules! flaws {
-    ($($(#[$attribute:meta])* $test:ident: $flaw:literal, $trial:expr, $conviction:literal;)*) => {$(
+    ($($test:ident: $flaw:literal, $trial:expr, $conviction:literal;)*) => {$(
         #[test]
-        $(#[$attribute])*
         fn $test() {
             assert_found($flaw, $trial, $conviction);
         }
@@ -53,43 +52,25 @@ flaws! {
     elections_that_outrun_slow_disks_are_found: "fixed-election-time", Failing(LeaderFault::Kill, 450), "no write";
     a_keep_alive_that_waits_for_a_frozen_leader_is_found:
         "wait-for-old-leader", Failing(LeaderFault::Pause, 0), "no keep-alive";
-    #[ignore = "long: several simulations"]
     a_voter_that_stands_against_its_candidate_is_found:
         "forget-unsaved-vote", Script(ScriptName::ElectionWithUnevenDisks), "terms";
-    #[ignore = "long: several simulations"]
     two_owners_after_a_heal_are_found: "doubt-absent-home", Script(ScriptName::HealWithoutHome), "both owners";
-    #[ignore = "long: several simulations"]
     local_reads_are_found: "local-reads", Referee(Mode::Cp, "halves"), "linearizable-names";
-    #[ignore = "long: several simulations"]
     early_acknowledgements_are_found: "ack-early", Referee(Mode::Cp, "isolate-leader"), "linearizable-names";
-    #[ignore = "long: several simulations"]
     lost_syncs_are_found: "lost-fsync", Referee(Mode::Cp, "power-cut"), "its log ends at";
-    #[ignore = "long: several simulations"]
     early_expiry_is_found: "early-expiry", Referee(Mode::Cp, "none"), "no-early-expiry";
-    #[ignore = "long: several simulations"]
     late_expiry_is_found: "late-expiry", Referee(Mode::Cp, "none"), "no-late-expiry";
-    #[ignore = "long: several simulations"]
     leases_by_the_wall_clock_are_found: "wall-clock-leases", Referee(Mode::Cp, "skew"), "no-early-expiry";
-    #[ignore = "long: several simulations"]
     keep_alives_without_a_majority_are_found:
         "keep-alive-without-round", Referee(Mode::Cp, "isolate-leader"), "no-early-expiry";
-    #[ignore = "long: several simulations"]
     one_token_for_all_is_found: "no-fencing", Referee(Mode::Cp, "none"), "tokens-rise";
-    #[ignore = "long: several simulations"]
     a_member_that_is_listed_twice_is_found: "duplicate-member", Referee(Mode::Cp, "none"), "no-member-twice";
-    #[ignore = "long: several simulations"]
     a_gap_in_a_watch_of_cp_is_found: "drop-on-resume", Referee(Mode::Cp, "none"), "watch-exact";
-    #[ignore = "long: several simulations"]
     a_gap_in_a_watch_of_ap_is_found: "drop-on-resume", Referee(Mode::Ap, "none"), "watch-view";
-    #[ignore = "long: several simulations"]
     conflicts_that_stay_are_found: "never-resolve", Referee(Mode::Ap, "halves"), "agreement";
-    #[ignore = "long: several simulations"]
     forgotten_removals_are_found: "forget-context", Referee(Mode::Ap, "halves"), "nothing-resurrected";
-    #[ignore = "long: several simulations"]
     remote_owners_that_always_win_are_found: "remote-wins", Referee(Mode::Ap, "halves"), "one-record-per-loser";
-    #[ignore = "long: several simulations"]
     conflicts_without_a_record_are_found: "forget-records", Referee(Mode::Ap, "halves"), "one-record-per-loser";
-    #[ignore = "long: several simulations"]
     losers_that_are_not_notified_are_found: "mute-losers", Referee(Mode::Ap, "halves"), "losers-notified";
 }
 
