@@ -11,7 +11,7 @@ use serde_json::Value;
 use test_support::temporary;
 use tokio::sync::{Mutex, watch};
 
-/// Allows one comparison at a time, because each one keeps the machine busy.
+/// Allows one comparison at a time of those that keep the machine busy and need a verdict.
 pub static TURN: Mutex<()> = Mutex::const_new(());
 
 pub struct Run {

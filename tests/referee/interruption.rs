@@ -9,6 +9,8 @@ use std::time::{Duration, Instant};
 use rustix::process::{Pid, Signal, kill_process};
 use test_support::{skipped, temporary};
 
+use crate::comparison::TURN;
+
 fn compare(args: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_quorate"));
     command.arg("compare").args(args).stdout(Stdio::piped()).stderr(Stdio::piped());
@@ -120,6 +122,7 @@ fn a_directory_in_memory_is_refused() {
 
 #[test]
 fn a_comparison_prints_a_table_and_the_pages_path_and_saves_its_schedule() {
+    let _turn = TURN.blocking_lock();
     let dir = temporary();
     let args = ["--systems", "cp", "--seconds-per-system", "8", "--seed", "5", "--out", "run"];
     let done = compare(&args).current_dir(dir.path()).output().unwrap();

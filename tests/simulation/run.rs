@@ -75,9 +75,11 @@ impl Run {
     }
 }
 
-/// Returns the command that runs one seed.
+/// Returns the command that runs one seed. The profile matters: only one has openraft's assertions.
 pub fn command(seed: u64) -> String {
-    format!("QUORATE_FIRST_SEED={seed} QUORATE_SEEDS=1 cargo test --test simulation seeds_keep")
+    let program = std::env::current_exe().unwrap();
+    let profile = if program.parent().unwrap().ends_with("simulation/deps") { " --profile simulation" } else { "" };
+    format!("QUORATE_FIRST_SEED={seed} QUORATE_SEEDS=1 cargo test{profile} --test simulation seeds_keep")
 }
 
 async fn conduct(

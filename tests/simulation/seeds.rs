@@ -10,12 +10,13 @@ use crate::scenario::Scenario;
 const DEFAULT_SEEDS: u64 = 6;
 
 pub fn setting(name: &str) -> Option<u64> {
-    std::env::var(name).ok().map(|text| text.parse().unwrap_or_else(|_| panic!("{name} has to be a number")))
+    let text = std::env::var(name).ok()?;
+    Some(text.parse().unwrap_or_else(|_| panic!("{name} is {text:?}: give a whole number, in digits only")))
 }
 
 fn seeds() -> Range<u64> {
     let first = setting("QUORATE_FIRST_SEED").unwrap_or(1);
-    first..first + setting("QUORATE_SEEDS").unwrap_or(DEFAULT_SEEDS)
+    first..first.saturating_add(setting("QUORATE_SEEDS").unwrap_or(DEFAULT_SEEDS))
 }
 
 /// Totals of many runs.
@@ -54,6 +55,7 @@ fn seeds_keep_every_promise() {
             assert_repeats(&scenario, &run);
         }
     }
+    assert!(totals.runs > 0, "no seed has run: check QUORATE_SEEDS, QUORATE_SECONDS and QUORATE_FIRST_SEED");
     let speed = totals.simulated.as_secs_f64() / began.elapsed().as_secs_f64();
     println!("{totals:?}, {speed:.1} simulated seconds a second");
     if let Some((scenario, run)) = failed.first() {
