@@ -13,6 +13,7 @@ use rand::{RngExt, SeedableRng};
 
 use crate::failover::Failover;
 use crate::machines::Random;
+use crate::system::HANDSHAKE_TIME;
 
 /// The settings of one run.
 #[derive(Clone, Debug)]
@@ -122,7 +123,21 @@ pub fn plan(kinds: Vec<FaultKind>, nodes: usize, seed: u64, speed: u64) -> Fault
         (fault.at_ms, fault.until_ms) = (fault.at_ms / speed, fault.until_ms.map(|until| until / speed));
     }
     plan.length_ms -= last_ms - last_ms / speed;
+    lengthen_corruptions(&mut plan);
     plan
+}
+
+/// A simulated corruption waits twice for handshakes, which the referee's plan does not allow for.
+/// The next fault would begin before the node is replaced, and could take the majority for good.
+fn lengthen_corruptions(plan: &mut FaultPlan) {
+    let extra_ms = 2 * HANDSHAKE_TIME.as_millis() as u64;
+    let corruptions = plan.faults.iter().filter(|fault| fault.kind == FaultKind::Corrupt);
+    let begins = corruptions.map(|fault| fault.at_ms).collect::<Vec<_>>();
+    let delayed = |ms: u64| ms + extra_ms * begins.iter().filter(|begin| **begin < ms).count() as u64;
+    for fault in &mut plan.faults {
+        (fault.at_ms, fault.until_ms) = (delayed(fault.at_ms), fault.until_ms.map(delayed));
+    }
+    plan.length_ms = delayed(plan.length_ms);
 }
 
 impl fmt::Display for Scenario {

@@ -3,6 +3,8 @@
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
+use quorate_referee::FaultKind;
+
 use crate::run::{Run, report};
 use crate::scenario::Scenario;
 
@@ -62,6 +64,14 @@ fn seeds_keep_every_promise() {
         let seeds = failed.iter().map(|(scenario, _)| scenario.seed).collect::<Vec<_>>();
         panic!("these seeds fail: {seeds:?}\n\n{}", report(scenario, run));
     }
+}
+
+#[test]
+fn a_node_with_an_old_disk_is_replaced_before_only_a_core_is_left() {
+    let scenario = Scenario::draw(2002);
+    let has = |kind| scenario.plan.faults.iter().any(|fault| fault.kind == kind);
+    assert!(has(FaultKind::Corrupt) && has(FaultKind::CoreOnly), "choose another seed: {scenario}");
+    assert_eq!(Run::of(&scenario).failure, None);
 }
 
 /// Runs a scenario again, and asserts that it sends and writes the same bytes at the same times.

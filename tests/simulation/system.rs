@@ -26,7 +26,7 @@ const START_TIMEOUT: Duration = Duration::from_secs(30);
 /// The time that a link has to carry a probe and its echo.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(400);
 /// The time in which a peer stores that it has heard a start, or refuses one.
-const HANDSHAKE_TIME: Duration = Duration::from_secs(2);
+pub const HANDSHAKE_TIME: Duration = Duration::from_secs(2);
 
 /// The cluster of a scenario. Clones share it.
 #[derive(Clone)]
