@@ -80,7 +80,8 @@ pub use crate::run::history::{
 };
 pub use crate::run::runner::{RunRecord, RunnerError, run};
 pub use crate::run::system::{
-    Abilities, Completion, CorruptionOutcome, Pace, Promises, Reach, Running, System, SystemClient, WARNING, Watcher,
+    Abilities, Completion, CorruptionOutcome, Pace, Promises, Reach, Running, StartFailure, System, SystemClient,
+    WARNING, Watcher,
 };
 pub use crate::run::watched::{ChangeKind, WatchedChange, WatcherEvent};
 pub use crate::run::workload::context::Settings;
@@ -132,13 +133,14 @@ pub mod internals {
     }
 
     pub mod systems {
-        pub use crate::systems::disk::NodeDisk;
+        pub use crate::systems::disk::{FileSystem, NodeDisk};
         pub use crate::systems::environment::create_dir;
         pub use crate::systems::network::Network;
         pub use crate::systems::process::{ChildSpawner, ProcessConfig, ServerProcess, missing_program};
         pub use crate::systems::quorate::client::{Guarantees, RegistryClient, read_conflicts, read_view};
         pub use crate::systems::quorate::default_promises;
         pub use crate::systems::quorate::watch::open as open_watch;
+        pub use crate::systems::syscalls::{SYNC_CALLS, Syscall, SyscallDecision, intercept};
 
         pub mod clock {
             pub use crate::systems::clock::{MISSING, library};

@@ -99,25 +99,20 @@ fn acknowledged_writes_survive_a_power_cut_of_all_nodes_only_with_fsync() {
         return skipped(&why);
     }
     let dir = temporary();
-    for (system, code) in [("cp", 0), ("cp-loses-fsyncs", 1)] {
-        let args = [
-            "--systems",
-            system,
-            "--nodes",
-            "3",
-            "--seconds-per-system",
-            "10",
-            "--seed",
-            "37",
-            "--faults",
-            "power-cut",
-        ];
-        let (exit, report, printed) = by_program(&dir.path().join(system), &args);
+    let check = |system: &str, faults: &[&str], code, verdict| {
+        let (exit, report, printed) = by_program(&dir.path().join(system), &[&["--systems", system], faults].concat());
         let found = &report["systems"][0];
         assert_eq!(exit, Some(code), "{printed}");
         all_installed(found);
         let lost =
             found["promises"].as_array().unwrap().iter().find(|promise| promise["id"] == "nothing-lost").unwrap();
-        assert_eq!(lost["verdict"], if code == 0 { "holds" } else { "violated" }, "{system}: {lost}");
-    }
+        assert_eq!(lost["verdict"], verdict, "{system}: {lost}");
+    };
+    check("cp", &["--nodes", "3", "--seconds-per-system", "10", "--seed", "37", "--faults", "power-cut"], 0, "holds");
+
+    // Under heavy writes the flawed nodes would damage their files, and never show what they lost.
+    let schedule = dir.path().join("cp/schedule.json");
+    let planned = std::fs::read_to_string(&schedule).unwrap();
+    std::fs::write(&schedule, planned.replace(r#""before_sync": true"#, r#""before_sync": false"#)).unwrap();
+    check("cp-loses-fsyncs", &["--schedule", schedule.to_str().unwrap()], 1, "violated");
 }

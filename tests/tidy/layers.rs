@@ -86,6 +86,8 @@ const KNOWN_CYCLES: &[(&[&str], &str)] = &[
             "referee/run/faults/active",
             "referee/run/faults/disk",
             "referee/run/faults/kinds",
+            "referee/run/faults/membership",
+            "referee/run/faults/process",
             "referee/run/faults/schedule",
             "referee/run/faults/target",
             "referee/run/history",

@@ -9,13 +9,14 @@ use crate::analysis::faults::{Span, ns};
 use crate::analysis::ops::OpOutcome;
 use crate::analysis::timeline::Timeline;
 use crate::analysis::words::{plural, seconds};
-use crate::run::history::Side;
+use crate::run::history::{NOT_STARTED, Side};
 
 pub const PROMISE: Promise = Promise {
     id: "serves-again",
     title: "Every server serves after the heal",
-    rule: "While no fault is in force, no server leaves all its writes, or all its reads, without a result for five \
-           seconds, or for the system's own time to agree, or for the time of an election if that is longer.",
+    rule: "Every server that was killed starts again. While no fault is in force, no server leaves all its writes, or \
+           all its reads, without a result for five seconds, or for the system's own time to agree, or for the time of \
+           an election if that is longer.",
     case: ("server", "servers"),
     applies: |_| true,
     promised: |promises| promises.majority || promises.available,
@@ -60,10 +61,20 @@ fn judge(timeline: &Timeline) -> Judgement {
         }
         open.insert(id, outage);
     }
-    let mut judgement = Judgement::new(called.len(), found.into_values().collect());
+    let violations = failed_starts(timeline).chain(found.into_values());
+    let mut judgement = Judgement::new(called.len(), violations.collect());
     let at_end = open.iter().find(|(_, outage)| lasts(outage, bounds.election));
     judgement.doubt = at_end.map(|(id, outage)| format!("the last {} gave no result", describe(*id, outage)));
     judgement
+}
+
+/// Returns a violation for each fault after which a server exited instead of starting.
+fn failed_starts(timeline: &Timeline) -> impl Iterator<Item = Violation> {
+    let faults = timeline.faults.felt().filter(|fault| fault.end_detail.contains(NOT_STARTED));
+    faults.map(|fault| {
+        let text = format!("after {}, {}", fault.kind, fault.end_detail);
+        Violation::new("", text, fault.felt(timeline.run_end()), [])
+    })
 }
 
 fn describe((node, writes): (NodeId, bool), outage: &Outage) -> String {
@@ -77,7 +88,7 @@ pub mod tests {
     use crate::analysis::timeline::Timeline;
     use crate::promises::entry_edits::whereis;
     use crate::promises::mutations::{Edit, Mutation, SECOND};
-    use crate::run::history::EventKind;
+    use crate::run::history::{EventKind, NOT_STARTED, Operation};
 
     /// Adds a refused read at one node for each of that many seconds after the run.
     fn refuse(real: &Timeline, edit: &mut Edit, seconds: u64) -> Option<String> {
@@ -92,6 +103,14 @@ pub mod tests {
     pub const MUTATIONS: &[Mutation] = &[
         Mutation::convicted("cp,ap", "one server refuses all reads for six seconds", |real, edit| {
             refuse(real, edit, 6)
+        }),
+        Mutation::convicted("cp,ap", "a server exits when it is restarted", |_, edit| {
+            let last_end = edit.events.iter_mut().rev().find_map(|event| match &mut event.operation {
+                Operation::Fault(fault) if !fault.begins => Some(fault),
+                _ => None,
+            })?;
+            last_end.detail = format!("server 1 {NOT_STARTED}: its data is damaged");
+            Some(String::new())
         }),
         Mutation::unknown("cp", "a server refuses the last reads for three seconds", |real, edit| {
             refuse(real, edit, 3)

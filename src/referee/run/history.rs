@@ -424,6 +424,9 @@ pub const ANSWER_DROPPED: &str = "the answer was lost on its way to the client";
 /// Beginning of the error of a call whose answer the system's API does not allow for that call.
 pub const MISFIT: &str = "the answer does not fit the call";
 
+/// Words in the details of a fault's end if a server exited when it was restarted.
+pub const NOT_STARTED: &str = "did not start again";
+
 /// State that one node shows.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct View {

@@ -233,6 +233,12 @@ pub trait System: Send + Sync {
     async fn start(&self, nodes: usize, seed: u64) -> anyhow::Result<Box<dyn Running>>;
 }
 
+/// The error of a node that exits when it is restarted, with its last message. Unlike other errors,
+/// it is the fault of the system under test, and so leads to a verdict.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct StartFailure(pub String);
+
 /// System under test. Dropping it ends everything that it started.
 #[async_trait]
 pub trait Running: Send + Sync {
@@ -271,7 +277,13 @@ pub trait Running: Send + Sync {
     /// SIGKILL.
     async fn kill(&self, node: NodeId) -> anyhow::Result<()>;
     /// Starts a killed node on its old disk and addresses, and waits until it answers clients.
+    /// The error is a [`StartFailure`] if the node exits instead.
     async fn restart(&self, node: NodeId) -> anyhow::Result<()>;
+    /// Brings nodes to the instant at which a power failure does the most damage, and blocks their
+    /// syncs there until [`cut_power`](Self::cut_power). Returns how many nodes have got there.
+    async fn block_syncs(&self, _nodes: &[NodeId]) -> anyhow::Result<usize> {
+        Ok(0)
+    }
     /// Removes all unsynced data from the disk of a killed node.
     async fn cut_power(&self, _node: NodeId) -> anyhow::Result<()> {
         anyhow::bail!(NOT_DONE)

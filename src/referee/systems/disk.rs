@@ -5,6 +5,7 @@
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
+use std::os::fd::AsRawFd;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -20,15 +21,53 @@ use super::process::{missing_program, run_tool};
 
 pub use super::namespace::isolate_mounts;
 
-/// The size of a disk: enough for any run.
-const SIZE: u64 = 256 << 20;
 /// The least space that a file takes.
 const BLOCK: u64 = 4 << 10;
 /// The file that takes the free space of a full disk.
 const FILLER: &str = "filler";
+/// The `ioctl` that shuts a file system down, which ext4 and XFS share, and its flag that drops
+/// the journal's last transactions along with all unwritten data.
+const FS_IOC_SHUTDOWN: u32 = 0x8004_587d;
+const SHUTDOWN_WITHOUT_FLUSH: u32 = 2;
+
+/// The type of a disk's file system.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum FileSystem {
+    Ext4,
+    Xfs,
+}
+
+impl FileSystem {
+    /// Returns the size of a disk in bytes, which is enough for any run.
+    fn size(self) -> u64 {
+        match self {
+            Self::Ext4 => 256 << 20,
+            // This is the smallest that `mkfs.xfs` accepts.
+            Self::Xfs => 300 << 20,
+        }
+    }
+
+    /// Returns the program that creates the file system, and its arguments.
+    fn format_command(self) -> (&'static str, &'static [&'static str]) {
+        match self {
+            // No space is reserved for root: the node may run as root.
+            Self::Ext4 => ("mkfs.ext4", &["-q", "-F", "-m", "0"]),
+            Self::Xfs => ("mkfs.xfs", &["-q", "-f"]),
+        }
+    }
+
+    fn mount_options(self) -> &'static str {
+        match self {
+            // By default ext4 writes everything every few seconds, and little could be lost.
+            Self::Ext4 => "loop,commit=300",
+            Self::Xfs => "loop",
+        }
+    }
+}
 
 /// A file system that is mounted until it is dropped.
 pub struct NodeDisk {
+    file_system: FileSystem,
     image: PathBuf,
     mount_point: PathBuf,
 }
@@ -45,32 +84,42 @@ pub fn missing() -> Option<String> {
 }
 
 impl NodeDisk {
-    /// Creates a disk and mounts it at a new directory. Call [`isolate_mounts`] first.
+    /// Creates a disk with ext4, and mounts it at a new directory. Call [`isolate_mounts`] first.
     pub fn new(mount_point: &Path) -> anyhow::Result<Self> {
+        Self::with_file_system(mount_point, FileSystem::Ext4)
+    }
+
+    /// Does the same as [`new`](Self::new) with any file system.
+    pub fn with_file_system(mount_point: &Path, file_system: FileSystem) -> anyhow::Result<Self> {
         let image = mount_point.with_extension("disk");
-        File::create(&image)?.set_len(SIZE)?;
+        File::create(&image)?.set_len(file_system.size())?;
         fs::create_dir_all(mount_point)?;
-        let disk = Self { image, mount_point: mount_point.to_owned() };
-        // No space is reserved for root: the node may run as root.
-        run_tool(Command::new("mkfs.ext4").args(["-q", "-F", "-m", "0"]).arg(&disk.image), "")?;
+        let disk = Self { file_system, image, mount_point: mount_point.to_owned() };
+        let (program, args) = file_system.format_command();
+        run_tool(Command::new(program).args(args).arg(&disk.image), "")?;
         disk.mount()?;
         Ok(disk)
     }
 
     fn mount(&self) -> anyhow::Result<()> {
-        // By default ext4 writes everything every few seconds, and a power cut would lose nothing.
-        run_tool(Command::new("mount").args(["-o", "loop,commit=300"]).arg(&self.image).arg(&self.mount_point), "")
+        let options = self.file_system.mount_options();
+        run_tool(Command::new("mount").args(["-o", options]).arg(&self.image).arg(&self.mount_point), "")
     }
 
-    /// Loses everything that has not reached the device, as a power cut does. Nobody may use the
-    /// disk meanwhile.
+    /// Loses everything that has not reached the device, as a power failure does, and mounts what
+    /// is left. Nobody may use the disk meanwhile.
     pub fn cut_power(&self) -> anyhow::Result<()> {
-        let copy = self.image.with_extension("left");
-        // Copied first, because unmounting writes the cache to the image.
-        run_tool(Command::new("cp").arg("--sparse=always").arg(&self.image).arg(&copy), "")?;
+        self.shut_down().with_context(|| format!("cannot shut down {}", self.mount_point.display()))?;
         run_tool(Command::new("umount").arg(&self.mount_point), "")?;
-        fs::rename(&copy, &self.image)?;
         self.mount()
+    }
+
+    /// Makes the kernel stop all writes to the device, including those of an unmount.
+    fn shut_down(&self) -> io::Result<()> {
+        let root = File::open(&self.mount_point)?;
+        // SAFETY: this request reads one `u32`.
+        let result = unsafe { libc::ioctl(root.as_raw_fd(), FS_IOC_SHUTDOWN as _, &SHUTDOWN_WITHOUT_FLUSH) };
+        if result < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
     }
 
     /// Takes all free space.
@@ -78,7 +127,7 @@ impl NodeDisk {
         let path = self.mount_point.join(FILLER);
         let mut file = OpenOptions::new().create(true).append(true).open(&path)?;
         // Reserved, not written: writing would take as long as on the disk below.
-        let (mut reserved, mut piece) = (0, SIZE);
+        let (mut reserved, mut piece) = (0, self.file_system.size());
         while piece >= BLOCK {
             match fallocate(&file, FallocateFlags::empty(), reserved, piece) {
                 Ok(()) => reserved += piece,

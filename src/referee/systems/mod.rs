@@ -6,6 +6,7 @@
 //! - [`environment`]: program, directory, addresses, and what faults need
 //! - [`process`], [`network`], [`disk`], [`clock`]: what the nodes of a system run on, each with
 //!   its faults
+//! - [`power`]: the instant of a power failure, which it chooses by intercepting [`syscalls`]
 //! - [`program`], [`messages`]: a command of the user's, and the JSON lines that it speaks
 //! - [`calls`]: results of calls
 //! - [`leftovers`]: removes the data of a run that was killed
@@ -27,9 +28,11 @@ mod maelstrom;
 mod messages;
 mod namespace;
 pub mod network;
+mod power;
 pub mod process;
 mod program;
 pub mod quorate;
+pub mod syscalls;
 mod teaching;
 
 use std::ffi::OsStr;

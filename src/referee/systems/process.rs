@@ -34,15 +34,25 @@ pub struct ChildSpawner {
 
 impl ChildSpawner {
     pub fn new() -> io::Result<Self> {
+        Self::prepared(|| Ok(())).map(|(spawner, ())| spawner)
+    }
+
+    /// Returns a spawner whose thread has run `prepare`, and the result of that. The children
+    /// inherit what `prepare` has changed about the thread.
+    pub(super) fn prepared<T: Send + 'static>(
+        prepare: impl FnOnce() -> io::Result<T> + Send + 'static,
+    ) -> io::Result<(Self, T)> {
         let (requests, received): (Sender<SpawnRequest>, Receiver<SpawnRequest>) = channel();
+        let (report, prepared) = channel();
         thread::Builder::new().name("child-spawner".to_owned()).spawn(move || {
+            let _ = report.send(prepare());
             for (mut command, reply) in received {
                 // If nobody waits for the child, dropping it closes its standard input, and it
                 // ends.
                 let _ = reply.send(command.spawn());
             }
         })?;
-        Ok(Self { requests })
+        Ok((Self { requests }, prepared.recv().map_err(io::Error::other)??))
     }
 
     /// Starts a child with a pipe as its standard input.

@@ -159,7 +159,7 @@ impl FaultAction {
             }
             Self::DropAnswers(DropAnswers { nodes, .. })
             | Self::Kill(Kill { nodes })
-            | Self::CutPower(CutPower { nodes })
+            | Self::CutPower(CutPower { nodes, .. })
             | Self::Pause(Pause { nodes })
             | Self::Replace(Replace { nodes })
             | Self::FillDisk(FillDisk { nodes })

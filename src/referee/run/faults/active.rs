@@ -30,11 +30,13 @@ pub struct ActiveFaults {
     by_id: BTreeMap<u64, Fault>,
     /// Nodes that run although a fault stopped them.
     running: BTreeSet<NodeId>,
+    /// Nodes that did not start again after a fault.
+    failed: BTreeSet<NodeId>,
 }
 
 impl ActiveFaults {
     pub fn new(nodes: Vec<NodeId>) -> Self {
-        Self { nodes, by_id: BTreeMap::new(), running: BTreeSet::new() }
+        Self { nodes, by_id: BTreeMap::new(), running: BTreeSet::new(), failed: BTreeSet::new() }
     }
 
     pub fn nodes(&self) -> &[NodeId] {
@@ -54,6 +56,16 @@ impl ActiveFaults {
     /// Notes that the node runs although a fault stopped it.
     pub fn set_running(&mut self, node: NodeId) {
         self.running.insert(node);
+    }
+
+    /// Notes that the node did not start again, and so is down for the rest of the run.
+    pub fn set_failed(&mut self, node: NodeId) {
+        self.failed.insert(node);
+    }
+
+    /// Returns a node that did not start again, if there is one.
+    pub fn failed(&self) -> Option<NodeId> {
+        self.failed.first().copied()
     }
 
     pub fn all(&self) -> Vec<Fault> {
@@ -111,7 +123,8 @@ impl ActiveFaults {
     }
 
     pub fn is_up(&self, node: NodeId) -> bool {
-        self.running.contains(&node) || !self.actions().any(|action| action.stops(node))
+        let is_stopped = !self.running.contains(&node) && self.actions().any(|action| action.stops(node));
+        !is_stopped && !self.failed.contains(&node)
     }
 
     /// Returns whether a request from one node and the answer to it can pass.

@@ -7,8 +7,16 @@ use super::membership::replace;
 use super::process::{RESTART_TIMEOUT, kill, restart};
 use crate::run::system::CorruptionOutcome;
 
-pub(super) const POWER_CUT: FaultSpec =
-    FaultSpec::new("power-cut", "all without power", One(BySeed(|nodes| CutPower { nodes: nodes.all.clone() }.into())));
+/// The power fails under heavy writes and just before a sync, which can damage files. Every second
+/// time it fails at an arbitrary instant, so that a loss of writes is not hidden by such damage.
+pub(super) const POWER_CUT: FaultSpec = FaultSpec::new(
+    "power-cut",
+    "all without power",
+    Alternate([
+        BySeed(|nodes| CutPower { nodes: nodes.all.clone(), before_sync: true }.into()),
+        BySeed(|nodes| CutPower { nodes: nodes.all.clone(), before_sync: false }.into()),
+    ]),
+);
 
 pub(super) const DISK_FULL: FaultSpec = FaultSpec {
     least_ms: 4_000,
@@ -56,6 +64,9 @@ pub(super) const DISK_SLOW: FaultSpec = FaultSpec {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CutPower {
     pub nodes: Vec<NodeId>,
+    /// True if the nodes are first brought to the instant just before a sync.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub before_sync: bool,
 }
 
 impl Action for CutPower {
@@ -66,8 +77,17 @@ impl Action for CutPower {
     }
 
     async fn begin(&self, run: &RunContext) -> ActionResult {
+        let blocked = match self.before_sync {
+            true => within(RESTART_TIMEOUT, run.running.block_syncs(&self.nodes)).await,
+            false => Ok(0),
+        };
+        let blocked = blocked.map_err(|error| NemesisError::new("blocking syncs", error))?;
         kill(run, &self.nodes).await?;
-        on_all(&self.nodes, "cutting the power of", TIMEOUT, |node| run.running.cut_power(node)).await
+        on_all(&self.nodes, "cutting the power of", TIMEOUT, |node| run.running.cut_power(node)).await?;
+        match blocked {
+            0 => installed(""),
+            _ => installed(format!("{blocked} of {} servers were just about to sync", self.nodes.len())),
+        }
     }
 
     async fn end(&self, run: &RunContext, _: &Fault) -> ActionResult {
@@ -96,8 +116,8 @@ impl Action for FillDisk {
     async fn end(&self, run: &RunContext, _: &Fault) -> ActionResult {
         let empty = |node| run.running.empty_disk(node);
         let last_messages = on_each(&self.nodes, "emptying the disk of", TIMEOUT, empty).await?;
-        restart(run, &self.nodes).await?;
-        installed(last_messages.join("; "))
+        let (state, failures) = restart(run, &self.nodes).await?;
+        Ok((state, if failures.is_empty() { last_messages.join("; ") } else { failures }))
     }
 }
 

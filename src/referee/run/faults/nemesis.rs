@@ -106,8 +106,8 @@ impl Injection<'_> {
             return Ok(());
         }
         let _ = phases.send(fault.kind.as_str());
-        if let Some(node) = wait_until_up(run, fault).await {
-            self.skip(&format!("server {node} was stopped already"));
+        if let Err(reason) = wait_until_up(run, fault).await {
+            self.skip(&reason);
             return Ok(());
         }
         // A fault that had to wait lasts as long as planned.
@@ -189,22 +189,30 @@ async fn undo(run: &Arc<RunContext>, fault: &Fault) -> Result<(FaultState, Strin
 }
 
 /// Ends all faults that are still in force, except those that outlast the run.
+///
+/// Faults are left only if the run has failed. Killed nodes then stay down: their restart may be
+/// what has failed, and a second one would start some of them twice.
 pub async fn end_all(run: &Arc<RunContext>) -> Result<(), NemesisError> {
     let active = run.active_faults().all();
-    for fault in active.into_iter().filter(|fault| fault.until_ms.is_some()) {
+    let has_to_end = |fault: &Fault| fault.until_ms.is_some() && fault.action.name().effect() < NodeEffect::Ends;
+    for fault in active.into_iter().filter(has_to_end) {
         undo(run, &fault).await?;
     }
     Ok(())
 }
 
-/// Waits until no other fault stops the nodes of this one. Returns a node that is still down.
-async fn wait_until_up(run: &RunContext, fault: &Fault) -> Option<NodeId> {
+/// Waits until no other fault stops the nodes of this one. The error is the reason to skip it.
+async fn wait_until_up(run: &RunContext, fault: &Fault) -> Result<(), String> {
     let end = Instant::now() + UP_TIMEOUT;
     loop {
-        let down = fault.action.nodes().into_iter().find(|node| !run.active_faults().is_up(*node));
-        if down.is_none() || Instant::now() >= end {
-            return down;
+        // The plan counts on all nodes, so a further fault might take the quorum and never end.
+        if let Some(node) = run.active_faults().failed() {
+            return Err(format!("server {node} is down since an earlier fault"));
         }
-        sleep(Duration::from_millis(20)).await;
+        match fault.action.nodes().into_iter().find(|node| !run.active_faults().is_up(*node)) {
+            None => return Ok(()),
+            Some(node) if Instant::now() >= end => return Err(format!("server {node} was stopped already")),
+            Some(_) => sleep(Duration::from_millis(20)).await,
+        }
     }
 }

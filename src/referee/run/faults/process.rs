@@ -1,8 +1,12 @@
 //! Processes that are killed or paused.
 
-use futures_util::future::join_all;
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use tokio::time::timeout;
 
 use super::family::*;
+use crate::run::history::NOT_STARTED;
+use crate::run::system::StartFailure;
 
 /// Longer than any other fault that may keep killed nodes from serving.
 pub(super) const RESTART_TIMEOUT: Duration = Duration::from_secs(30);
@@ -69,9 +73,20 @@ pub(super) async fn kill(run: &RunContext, nodes: &[NodeId]) -> ActionResult {
 }
 
 /// Starts killed nodes again, all at once: a node may need the others before it can serve.
+///
+/// A node that exits instead stays down for the rest of the run, and the details say so. The others
+/// may then never serve, so they get only a few more seconds.
 pub(super) async fn restart(run: &RunContext, nodes: &[NodeId]) -> ActionResult {
-    let restart = |node| run.running.restart(node);
-    let restarts = nodes.chunks(1).map(|node| on_all(node, "restarting", RESTART_TIMEOUT, restart));
-    join_all(restarts).await.into_iter().collect::<Result<Vec<_>, _>>()?;
-    installed("")
+    let restart = async |node: NodeId| (node, within(RESTART_TIMEOUT, run.running.restart(node)).await);
+    let mut restarts = nodes.iter().copied().map(restart).collect::<FuturesUnordered<_>>();
+    let (mut failures, mut limit) = (Vec::new(), Duration::MAX);
+    while let Ok(Some((node, result))) = timeout(limit, restarts.next()).await {
+        let Err(error) = result else { continue };
+        let StartFailure(last_message) =
+            error.downcast().map_err(|error| NemesisError::new(format!("restarting node {node}"), error))?;
+        run.active_faults().set_failed(node);
+        failures.push(format!("server {node} {NOT_STARTED}: {last_message}"));
+        limit = TIMEOUT;
+    }
+    installed(failures.join("; "))
 }

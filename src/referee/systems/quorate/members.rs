@@ -90,7 +90,7 @@ impl Cluster {
         }
         let member = self.next_member.fetch_add(1, Ordering::Relaxed);
         node.replace_member(member)?;
-        node.start(&self.spawner, &self.environment)?;
+        node.start(&self.environment)?;
         while !(is_voter(node).await && self.is_ready(node).await) {
             node.process.check_alive()?;
             sleep(POLL_PERIOD).await;

@@ -3,12 +3,14 @@
 //!
 //! - [`node`]: one node, and the member that runs there
 //! - [`members`]: changes of leader and members
+//! - [`power`]: the heavy writes before a power failure
 //! - [`client`]: the referee's calls
 //! - [`watch`]: the referee's watches
 
 pub mod client;
 mod members;
 mod node;
+mod power;
 pub mod watch;
 
 use std::collections::BTreeMap;
@@ -16,7 +18,7 @@ use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use anyhow::{Context, anyhow, bail};
+use anyhow::{Context, anyhow, bail, ensure};
 use async_trait::async_trait;
 use quorate_api::{Consistency, DiskFault, Faults, LinkFault, Mode, NodeId, PeerState};
 use quorate_client::{Call, CallOptions, Caller};
@@ -26,12 +28,14 @@ use tokio::time::{Instant, sleep};
 use self::client::{Guarantees, RegistryClient};
 use self::node::Node;
 use super::environment::create_dir;
-use super::process::{ChildSpawner, stop_all};
+use super::process::stop_all;
 use super::{TestEnvironment, clock, disk, lock, network};
 use crate::run::faults::actions::ActionName;
 use crate::run::faults::active::BrokenLinks;
 use crate::run::history::{Conflict, View};
-use crate::run::system::{Abilities, CorruptionOutcome, Promises, Reach, Running, System, SystemClient, Watcher};
+use crate::run::system::{
+    Abilities, CorruptionOutcome, Promises, Reach, Running, StartFailure, System, SystemClient, Watcher,
+};
 
 /// Attempts to start a cluster, if other programs take its ports first.
 const STARTS_MAX: usize = 3;
@@ -106,14 +110,13 @@ impl Quorate {
             mode: self.mode,
             guarantees: self.setting.guarantees(count),
             nodes: BTreeMap::new(),
-            spawner: ChildSpawner::new()?,
             environment: self.environment.clone(),
             next_member: AtomicU64::new(count as NodeId + 1),
             disk_faults: Mutex::default(),
         };
         for (id, at) in addrs {
             let node = Node::new(id, (at[0], at[1]), &seeds, flags.clone(), &self.environment)?;
-            node.start(&cluster.spawner, &self.environment)?;
+            node.start(&self.environment)?;
             cluster.nodes.insert(id, node);
         }
         Ok(cluster)
@@ -158,7 +161,6 @@ struct Cluster {
     mode: Mode,
     guarantees: Guarantees,
     nodes: BTreeMap<NodeId, Node>,
-    spawner: ChildSpawner,
     environment: TestEnvironment,
     /// The id of the next new member. Ids are never used again.
     next_member: AtomicU64,
@@ -318,17 +320,32 @@ impl Running for Cluster {
 
     async fn restart(&self, node: NodeId) -> anyhow::Result<()> {
         let node = self.node(node)?;
-        node.start(&self.spawner, &self.environment)?;
+        node.start(&self.environment)?;
         // A node that has lost writes may be refused for good. That is for the promises to judge.
         while !self.is_ready(node).await && !is_refused(node).await {
-            node.process.check_alive()?;
+            if node.process.exit_status()?.is_some() {
+                let last_line = node.process.last_log_line();
+                // The node is not to blame if another program has taken its port.
+                ensure!(!last_line.contains("cannot listen"), last_line);
+                return Err(StartFailure(last_line).into());
+            }
             sleep(POLL_PERIOD).await;
         }
         Ok(())
     }
 
+    async fn block_syncs(&self, nodes: &[NodeId]) -> anyhow::Result<usize> {
+        match self.mode {
+            Mode::Cp => self.write_until_blocked(nodes).await,
+            // This mode keeps its data in memory.
+            Mode::Ap => Ok(0),
+        }
+    }
+
     async fn cut_power(&self, node: NodeId) -> anyhow::Result<()> {
-        let disk = self.node(node)?.disk()?;
+        let node = self.node(node)?;
+        node.sync_blocker()?.reset();
+        let disk = node.disk()?;
         tokio::task::block_in_place(|| disk.cut_power())
     }
 
@@ -386,7 +403,7 @@ impl Running for Cluster {
     async fn corrupt(&self, node: NodeId, seed: u64) -> anyhow::Result<CorruptionOutcome> {
         let node = self.node(node)?;
         let damage = disk::damage_file(&node.data_dir(), seed)?;
-        node.start(&self.spawner, &self.environment)?;
+        node.start(&self.environment)?;
         // The caller has a timeout for this.
         loop {
             if node.process.check_alive().is_err() {

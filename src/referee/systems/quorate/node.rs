@@ -11,6 +11,7 @@ use quorate_client::Caller;
 
 use crate::systems::clock::{self, NodeClock};
 use crate::systems::disk::NodeDisk;
+use crate::systems::power::SyncBlocker;
 use crate::systems::process::{ChildSpawner, ProcessConfig, ServerProcess};
 use crate::systems::{TestEnvironment, lock};
 
@@ -31,6 +32,8 @@ pub(super) struct Node {
     pub process: ServerProcess,
     clock: Option<NodeClock>,
     disk: Option<NodeDisk>,
+    sync_blocker: Option<SyncBlocker>,
+    spawner: ChildSpawner,
 }
 
 impl Node {
@@ -44,6 +47,10 @@ impl Node {
     ) -> anyhow::Result<Self> {
         let dir = environment.data_dir(number);
         let disk = environment.has_disks.then(|| NodeDisk::new(&dir)).transpose()?;
+        let (sync_blocker, spawner) = match environment.has_disks {
+            true => SyncBlocker::new().map(|(blocker, spawner)| (Some(blocker), spawner))?,
+            false => (None, ChildSpawner::new()?),
+        };
         let clock_file = dir.with_extension("clock");
         let clock = environment.clock_library.as_ref();
         let clock = clock.map(|library| NodeClock::new(library, clock_file)).transpose()?;
@@ -63,6 +70,8 @@ impl Node {
             process: ServerProcess::new(config),
             clock,
             disk,
+            sync_blocker,
+            spawner,
         })
     }
 
@@ -80,6 +89,10 @@ impl Node {
         self.disk.as_ref().context("it has no disk of its own")
     }
 
+    pub fn sync_blocker(&self) -> anyhow::Result<&SyncBlocker> {
+        self.sync_blocker.as_ref().context("it has no disk of its own")
+    }
+
     /// Sets the node's wall clock off from the machine's, and checks that the node follows it.
     pub fn set_clock(&self, offset_ms: i64) -> anyhow::Result<()> {
         let clock = self.clock.as_ref().context(clock::MISSING)?;
@@ -90,14 +103,14 @@ impl Node {
         Ok(())
     }
 
-    pub fn start(&self, spawner: &ChildSpawner, environment: &TestEnvironment) -> anyhow::Result<()> {
+    pub fn start(&self, environment: &TestEnvironment) -> anyhow::Result<()> {
         let flags = [
             ("--name", format!("node-{}", self.member_id())),
             ("--http", self.http.to_string()),
             ("--peer", self.peer.to_string()),
             ("--data", self.data_dir().display().to_string()),
         ];
-        self.process.start(spawner, |command| {
+        self.process.start(&self.spawner, |command| {
             command.args(flags.into_iter().flat_map(|(flag, value)| [flag.to_owned(), value]));
             // Settings for this process are not meant for its nodes.
             for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("QUORATE_")) {
