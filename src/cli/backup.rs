@@ -110,6 +110,11 @@ async fn save(download: Download, file: &Path) -> Result<(u64, BackupHead), Back
     let mut new = fs::File::create_new(&part.path).map_err(write_error)?;
     let copied = copy(download, &mut new, &file.display().to_string()).await?;
     new.sync_all().and_then(|()| fs::rename(&part.path, file)).map_err(write_error)?;
+    // Otherwise a power failure could take back the name of a backup that was reported as saved.
+    // A directory that may be written but not read cannot be synced.
+    if let Ok(directory) = fs::File::open(file.with_file_name(".")) {
+        directory.sync_all().map_err(write_error)?;
+    }
     part.is_complete = true;
     Ok(copied)
 }

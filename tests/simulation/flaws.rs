@@ -1,5 +1,5 @@
 //! Planted flaws: the simulation has to find each value of `--flaw`, and the same run without the
-//! flaw has to pass.
+//! flaw has to pass. Only `range-syncs` needs real sled, and is left to `tests/server/power/`.
 
 use std::time::{Duration, Instant};
 
@@ -19,6 +19,9 @@ use crate::system::SimulatedSystem;
 
 /// The most seeds in which a flaw has to be found.
 const SEEDS_MAX: u64 = 5;
+/// The same for lost syncs. Every seed fails with that flaw, but in three seeds of four a node
+/// finds its data damaged, before the check that this test is for can see a shorter log.
+const SEEDS_MAX_FOR_LOST_SYNCS: u64 = 25;
 
 /// The runs in which a flaw is looked for.
 #[derive(Clone, Copy)]
@@ -76,7 +79,8 @@ flaws! {
 
 fn assert_found(flaw: &'static str, trial: Trial, conviction: &str) {
     let began = Instant::now();
-    for seed in 1..=SEEDS_MAX {
+    let seeds = if flaw == "lost-fsync" { SEEDS_MAX_FOR_LOST_SYNCS } else { SEEDS_MAX };
+    for seed in 1..=seeds {
         let failures = trial.failures(seed, vec![flaw]);
         if let Some(failure) = failures.iter().find(|failure| failure.contains(conviction)) {
             println!("{flaw}: seed {seed}, after {:.1} s: {failure}", began.elapsed().as_secs_f64());
@@ -84,7 +88,7 @@ fn assert_found(flaw: &'static str, trial: Trial, conviction: &str) {
         }
         println!("{flaw}: seed {seed} finds only {failures:?}");
     }
-    panic!("{flaw} was not found in {SEEDS_MAX} seeds");
+    panic!("{flaw} was not found in {seeds} seeds");
 }
 
 impl Trial {

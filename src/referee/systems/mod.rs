@@ -64,11 +64,12 @@ const OURS: [(&str, Mode, ClientSetting); 4] = [
 const CP_AGENT: &str = "cp-agent";
 
 /// Our systems with a planted flaw: name, mode, and the value of `serve --flaw`.
-const FLAWED: [(&str, Mode, &str); 15] = [
+const FLAWED: [(&str, Mode, &str); 16] = [
     ("cp-local-reads", Mode::Cp, "local-reads"),
     ("cp-ack-early", Mode::Cp, "ack-early"),
     ("ap-never-resolves", Mode::Ap, "never-resolve"),
     ("cp-loses-fsyncs", Mode::Cp, "lost-fsync"),
+    ("cp-range-syncs", Mode::Cp, "range-syncs"),
     ("cp-expires-early", Mode::Cp, "early-expiry"),
     ("cp-expires-late", Mode::Cp, "late-expiry"),
     ("cp-wall-clock-leases", Mode::Cp, "wall-clock-leases"),

@@ -154,6 +154,8 @@ pub enum Flaw {
     AckEarly,
     /// `cp` makes nothing durable.
     LostFsync,
+    /// sled's own syncs are not real, so that a power failure can damage its files.
+    RangeSyncs,
     /// `cp` ends leases in half their time.
     EarlyExpiry,
     /// `cp` ends leases in three times their time.

@@ -31,8 +31,8 @@ const PIECE: &[u8] = b"S";
 /// A piece is stored in rows of this length, since sled keeps some thousand rows in memory.
 const ROW_LEN: usize = 4 * 1024;
 const ROWS_MAX: u8 = PIECE_LEN_MAX.div_ceil(ROW_LEN) as u8;
-/// Pieces written between two syncs, about 15 MB. One sync of everything would delay the log, which
-/// is on the same disk.
+/// Pieces after which a snapshot waits for the disk, about 15 MB. That limits what sled has still
+/// to write, which takes memory and delays the log on the same disk.
 const SYNC_EVERY: u32 = 256;
 
 /// Assumed length of the first snapshot.

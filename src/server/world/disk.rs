@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 
 /// A file system.
 pub trait Disk: Send + Sync + 'static {
-    /// Creates a directory with its parents, unless it exists.
+    /// Creates a directory with its parents, unless it exists. Its name is durable on return.
     fn create_directory(&self, path: &Path) -> io::Result<()>;
     /// Returns the paths in a directory.
     fn list(&self, directory: &Path) -> io::Result<Vec<PathBuf>>;
@@ -75,7 +75,7 @@ pub trait Database: Send {
     /// Makes many changes, all or none of which survive a crash. sled blocks every other database
     /// of the process meanwhile.
     fn apply(&self, batch: DatabaseBatch) -> io::Result<()>;
-    /// Writes all changes to the file `db`, and does not sync it.
+    /// Writes all changes to the file `db`. The caller has to sync that file.
     fn flush(&self) -> io::Result<()>;
 }
 

@@ -5,7 +5,8 @@
 //! Timeouts are tokio's, whose clock a simulation controls.
 //!
 //! - [`network`]: TCP streams between addresses
-//! - [`disk`]: files and databases. In production they are [`system_disk`] and [`sled`]
+//! - [`disk`]: files and databases. In production they are [`system_disk`] and [`sled`], which
+//!   needs `real_syncs` on Linux
 //! - [`clock`]: the wall clock, and the time since boot
 //! - [`threads`]: work that blocks, and how it waits
 
@@ -14,6 +15,7 @@
 pub mod clock;
 pub mod disk;
 pub mod network;
+mod real_syncs;
 pub mod sled;
 pub mod system_disk;
 pub mod threads;

@@ -3,6 +3,7 @@
 use std::cell::Cell;
 use std::path::Path;
 use std::sync::Once;
+use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 use std::{fs, io, thread};
 
@@ -19,6 +20,11 @@ const CACHE_LEN: u64 = 4 * 1024 * 1024;
 const EVICTING_READS: usize = 8;
 /// Time after which a locked database counts as another process's.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(1);
+/// The file with sled's settings. sled writes it when it is missing, and never syncs it.
+const SETTINGS_FILE: &str = "conf";
+
+/// Injects a bug into the whole process: sled's syncs are not made real (see [`crate::FLAWS`]).
+pub static KEEPS_RANGE_SYNCS: AtomicBool = AtomicBool::new(false);
 
 /// A database of one tree. The tree's handle is dropped first.
 struct SledTree {
@@ -28,13 +34,17 @@ struct SledTree {
 
 pub(super) fn open(disk: &dyn Disk, path: &Path) -> Result<Box<dyn Database>, DatabaseError> {
     remove_unfinished(disk, path).map_err(DatabaseError::Unusable)?;
+    // A process that was killed may have left an index whose name is not durable yet.
+    disk.sync_directory(path).map_err(DatabaseError::Unusable)?;
     let db = match open_unlocked(path) {
-        // sled rebuilds its index snapshots from the data when they are missing.
+        // The damage may be in the index, which sled can usually rebuild from the data. If it
+        // cannot, the database is empty, and the checks of the log and the snapshots notice that.
         Err(DatabaseError::Damaged(_)) if remove_index(disk, path).map_err(DatabaseError::Unusable)? => {
             open_once(path)?
         }
         other => other?,
     };
+    disk.open(&path.join(SETTINGS_FILE)).and_then(|file| file.sync()).map_err(DatabaseError::Unusable)?;
     let tree = catch_panic(|| db.open_tree("quorate"))?.map_err(|e| DatabaseError::Damaged(e.to_string()))?;
     if fs::read_dir(path.join("blobs")).is_ok_and(|mut blobs| blobs.next().is_some()) {
         return Err(DatabaseError::Damaged("it holds blob files, which we never write".into()));
@@ -108,11 +118,20 @@ fn to_io(e: sled::Error) -> io::Error {
     }
 }
 
-/// Removes `snap.<lsn>.generating`: a kill while sled opens leaves it incomplete, and the next open
-/// would fail.
+/// Removes the files that a crash has left incomplete while sled was opening. sled would reject the
+/// database because of them, but writes them again if they are missing.
 fn remove_unfinished(disk: &dyn Disk, path: &Path) -> io::Result<()> {
-    let is_unfinished = |file: &Path| is_index(file) && file.extension().is_some_and(|end| end == "generating");
-    disk.list(path)?.iter().filter(|file| is_unfinished(file)).try_for_each(fs::remove_file)
+    let settings = path.join(SETTINGS_FILE);
+    if disk.read(&settings).is_ok_and(|content| !are_settings_complete(&content)) {
+        disk.remove(&settings)?;
+    }
+    disk.list(path)?.iter().filter(|file| is_unfinished_index(file)).try_for_each(fs::remove_file)
+}
+
+/// Returns whether the settings have both their lines of text and their checksum. sled writes the
+/// two separately, and after a power failure either one may be missing or read as zeros.
+fn are_settings_complete(content: &[u8]) -> bool {
+    content.split_last_chunk::<4>().is_some_and(|(text, _checksum)| text.ends_with(b"\n"))
 }
 
 /// Removes sled's index snapshots, and returns whether there were any.
@@ -120,6 +139,11 @@ pub fn remove_index(disk: &dyn Disk, path: &Path) -> io::Result<bool> {
     let index = disk.list(path)?.into_iter().filter(|file| is_index(file)).collect::<Vec<_>>();
     index.iter().try_for_each(|file| disk.remove(file))?;
     Ok(!index.is_empty())
+}
+
+/// Returns whether this is the temporary name of an index, `snap.<position>.generating`.
+pub(super) fn is_unfinished_index(file: &Path) -> bool {
+    is_index(file) && file.extension().is_some_and(|end| end == "generating")
 }
 
 fn is_index(file: &Path) -> bool {

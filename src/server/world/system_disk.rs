@@ -2,7 +2,7 @@
 
 use std::fs::{self, File, TryLockError};
 use std::io;
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{FallocateFlags, StatVfs, fallocate, statvfs};
@@ -15,7 +15,21 @@ pub struct SystemDisk;
 
 impl Disk for SystemDisk {
     fn create_directory(&self, path: &Path) -> io::Result<()> {
-        if path.is_file() { Err(io::ErrorKind::NotADirectory.into()) } else { fs::create_dir_all(path) }
+        if path.is_file() {
+            return Err(io::ErrorKind::NotADirectory.into());
+        }
+        if let Some(parent) = path.parent().filter(|parent| !parent.as_os_str().is_empty() && !parent.exists()) {
+            self.create_directory(parent)?;
+        }
+        fs::create_dir_all(path)?;
+
+        // An existing directory is synced too, because its creator may have been killed before it
+        // got this far. A mount point, or a directory whose parent we may not read, is not ours.
+        match File::open(path.join("..")) {
+            Ok(parent) if parent.metadata()?.dev() == fs::metadata(path)?.dev() => parent.sync_all(),
+            Err(error) if error.kind() != io::ErrorKind::PermissionDenied => Err(error),
+            _ => Ok(()),
+        }
     }
 
     fn list(&self, directory: &Path) -> io::Result<Vec<PathBuf>> {

@@ -393,6 +393,25 @@ async fn leftovers_of_a_kill_during_opening_are_removed() {
     assert_eq!(all(&mut again).await, entries(1, 0..10));
 }
 
+/// sled writes its settings and their checksum with two calls, and does not sync them.
+#[tokio::test]
+async fn settings_that_a_crash_has_left_incomplete_are_written_again() {
+    let data = directory();
+    let store = open(data.path()).unwrap();
+    store.0.clone().blocking_append(entries(1, 0..10)).await.unwrap();
+    close(store);
+    let path = data.path().join("conf");
+    let complete = fs::read(&path).unwrap();
+    let (text, checksum) = complete.split_at(complete.len() - 4);
+    for incomplete in [text.to_vec(), vec![0; text.len()], [&vec![0; text.len()], checksum].concat()] {
+        fs::write(&path, incomplete).unwrap();
+        let mut again = open_with(data.path(), true, Fdatasync).unwrap();
+        assert_eq!(all(&mut again.0).await, entries(1, 0..10));
+        close(again);
+        assert_eq!(fs::read(&path).unwrap(), complete);
+    }
+}
+
 #[tokio::test]
 async fn a_torn_sled_index_is_rebuilt() {
     let data = directory();

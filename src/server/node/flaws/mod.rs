@@ -10,6 +10,7 @@ pub mod registry;
 pub mod wall_clock;
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use self::disk::UnsyncedLog;
 use self::registry::FlawedRegistry;
@@ -17,10 +18,15 @@ use super::config::{Config, Flaw};
 use crate::raft::RaftRegistry;
 use crate::registry::Registry;
 use crate::world::World;
+use crate::world::sled::KEEPS_RANGE_SYNCS;
 
 /// Returns the world as a node with these flaws sees it.
 pub fn wrap_world(config: &Config, world: World) -> World {
-    if !crate::FLAWS || !config.flaws.contains(&Flaw::LostFsync) {
+    let has = |flaw| crate::FLAWS && config.flaws.contains(&flaw);
+    if has(Flaw::RangeSyncs) || has(Flaw::LostFsync) {
+        KEEPS_RANGE_SYNCS.store(true, Ordering::Relaxed);
+    }
+    if !has(Flaw::LostFsync) {
         return world;
     }
     World { disk: Arc::new(UnsyncedLog { disk: world.disk, directory: config.data.join("raft") }), ..world }

@@ -1,9 +1,10 @@
 //! A sled database whose commits survive a power cut, how long its syncs take, and the data
 //! directory around it.
 //!
-//! sled 0.34 flushes with `pwrite` and `sync_file_range`, which neither commits the file system's
-//! journal nor flushes the device: a file that has just grown may lose acknowledged data. So this
-//! module has a second descriptor of sled's one data file, and calls `fdatasync` after every flush.
+//! sled syncs its one data file by itself, on several threads (see [`crate::world::sled`]). This
+//! module has a second descriptor of that file, and syncs it again after every flush. The kernel
+//! reports a failed write only once to each descriptor, so the sync that one of sled's threads has
+//! waited for can succeed although another thread has just received the error.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -83,7 +84,6 @@ impl SledDatabase {
     /// Opens or creates the database in this directory.
     pub fn open(disk: &dyn Disk, path: &Path, barrier: Box<dyn Barrier>) -> Result<Self, RaftStartError> {
         let unusable = |source| RaftStartError::Unusable { path: path.to_owned(), source };
-        let new = !disk.exists(&path.join("db"));
         disk.create_directory(path).map_err(unusable)?;
         let db = disk.open_database(path).map_err(|error| match error {
             DatabaseError::InUse => RaftStartError::InUse { path: path.to_owned() },
@@ -93,12 +93,8 @@ impl SledDatabase {
         let file = disk.open(&path.join("db")).map_err(unusable)?;
         let mut database = Self { db, file, barrier, path: path.to_owned() };
         database.commit().map_err(unusable)?;
-        if new {
-            // The directory entries of the new files must survive as well.
-            for directory in [Some(path), path.parent()].into_iter().flatten() {
-                disk.sync_directory(directory).map_err(unusable)?;
-            }
-        }
+        // The files may be new, or from a process that was killed before it had synced their names.
+        disk.sync_directory(path).map_err(unusable)?;
         Ok(database)
     }
 

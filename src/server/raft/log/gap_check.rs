@@ -142,7 +142,7 @@ impl<'a> DatabaseCopy<'a> {
         if self.inherited || !self.disk.exists(&kept) {
             return Ok(());
         }
-        // sled's index files may describe its changes. sled rebuilds them when they are missing.
+        // sled's index files may describe its changes, and it can usually rebuild them.
         remove_index(self.disk, &self.directory)?;
         self.disk.open(&kept)?.sync()?;
         self.disk.rename(&kept, &self.directory.join("db"))

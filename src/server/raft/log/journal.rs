@@ -26,8 +26,7 @@ use crate::raft::types::LogEntry;
 use crate::world::World;
 use crate::world::disk::{Disk, DiskFile};
 
-/// Short, so that handing all entries to sled takes little time. sled also reuses a freed segment
-/// (8 MiB) when it needs one, and what replaced that segment must be durable by then.
+/// Short, so that handing all entries to sled takes little time.
 pub const LEN: usize = 1024 * 1024;
 const PAGE_LEN: usize = 4096;
 /// Alignment of records, so that no head spans two sectors.

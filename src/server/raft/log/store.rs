@@ -157,9 +157,8 @@ impl LogStore {
             _open,
         };
         io.begin(&unfinished).map_err(unusable)?;
-        if note.is_none() {
-            io.gap_check.note_durably(LogEnd { last, vote }).map_err(unusable)?;
-        }
+        // A note that was found may be from a process that was killed before it had synced any.
+        io.gap_check.note_durably(LogEnd { last, vote }).map_err(unusable)?;
         before.discard().map_err(unusable)?;
         world.threads.spawn_thread("raft-io", Box::new(move || io.run())).map_err(unusable)?;
         let recovery = Arc::new(Mutex::new(recovery));
