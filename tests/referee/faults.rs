@@ -92,6 +92,23 @@ fn a_node_with_a_full_disk_stops_with_one_line_and_loses_nothing() {
     );
 }
 
+/// Commit d23dd640 had this bug, and the power failures of that time did not detect it.
+#[test]
+#[ignore = "long: a whole comparison"]
+fn a_power_failure_detects_syncs_of_sled_that_are_not_real() {
+    if let Some(why) = disk::missing() {
+        return skipped(&why);
+    }
+    let dir = temporary();
+    let args = ["--systems", "cp-range-syncs", "--seconds-per-system", "30", "--seed", "39", "--faults", "power-cut"];
+    let (exit, report, printed) = by_program(&dir.path().join("run"), &args);
+    assert_eq!(exit, Some(1), "{printed}");
+    let promises = report["systems"][0]["promises"].as_array().unwrap();
+    let serves = promises.iter().find(|promise| promise["id"] == "serves-again").unwrap();
+    assert_eq!(serves["verdict"], "violated", "{serves}");
+    assert!(serves.to_string().contains("did not start again"), "{serves}");
+}
+
 /// Long, and still in every run of the tests: nothing else shows that writes reach the disk.
 #[test]
 fn acknowledged_writes_survive_a_power_cut_of_all_nodes_only_with_fsync() {

@@ -4,6 +4,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
+use std::sync::Once;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
@@ -56,11 +57,14 @@ fn check_unit(file: &str, command: &str) {
     assert!(judged.status.success(), "{}", String::from_utf8_lossy(&judged.stdout));
 }
 
-/// Builds a release, and returns its program.
+/// Builds a release, once for all tests, and returns its program.
 fn static_program() -> PathBuf {
+    static BUILD: Once = Once::new();
     let dir = Path::new(env!("CARGO_TARGET_TMPDIR")).with_file_name("release-files");
-    let built = run(Command::new(deploy("release")).arg(&dir)).unwrap();
-    assert!(built.status.success(), "{}", stderr(&built));
+    BUILD.call_once(|| {
+        let built = run(Command::new(deploy("release")).arg(&dir)).unwrap();
+        assert!(built.status.success(), "{}", stderr(&built));
+    });
     dir.join(concat!("quorate-", env!("CARGO_PKG_VERSION"), "-linux-x86_64"))
 }
 
@@ -170,6 +174,18 @@ impl Drop for Project {
 
 fn answers(program: &str, args: &[&str]) -> bool {
     run(Command::new(program).args(args)).is_some_and(|output| output.status.success())
+}
+
+#[test]
+#[ignore = "long: builds a static program"]
+#[cfg(all(target_os = "linux", target_arch = "x86_64"))]
+fn the_static_program_makes_the_syncs_of_sled_real() {
+    if !answers("docker", &["version"]) {
+        return skipped("no Docker engine is here, which deploy/release needs");
+    }
+    let program = static_program();
+    assert!(is_static(&fs::read(&program).unwrap()));
+    super::power::assert_syncs_are_real(&program);
 }
 
 #[test]

@@ -43,6 +43,9 @@ mod messages;
 mod metrics;
 mod nodes;
 mod old_copies;
+// The recorder knows the system calls of this architecture.
+#[cfg(all(target_os = "linux", target_arch = "x86_64"))]
+mod power;
 mod proxies;
 mod released;
 mod revocation;

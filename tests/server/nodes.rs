@@ -78,6 +78,7 @@ pub fn http(port: u16, method: &str, path: &str, body: &str) -> std::io::Result<
 
 /// A cluster of node processes on loopback.
 pub struct Nodes {
+    pub program: PathBuf,
     pub dir: tempfile::TempDir,
     pub ports: Vec<(u16, u16)>,
     children: Vec<Option<Child>>,
@@ -118,6 +119,7 @@ impl Nodes {
         let count = ports.len();
         let extra = extra.iter().map(|flag| (*flag).to_owned()).collect();
         Self {
+            program: QUORATE.into(),
             dir: temporary(),
             ports,
             children: (0..count).map(|_| None).collect(),
@@ -142,7 +144,7 @@ impl Nodes {
     pub fn command(&self, at: usize) -> Command {
         let seeds = self.ports[..self.founders].iter().map(|(_, peer)| format!("{}:{peer}", self.host));
         let (http, peer) = self.ports[at];
-        let mut command = Command::new(QUORATE);
+        let mut command = Command::new(&self.program);
         command
             .args(["serve", "--exit-with-stdin", "--name", &format!("node-{}", at + 1)])
             .args(["--http", &format!("{}:{http}", self.http_host), "--peer", &format!("127.0.0.1:{peer}")])
@@ -206,9 +208,15 @@ impl Nodes {
 
     /// Starts a node on its existing directory.
     pub fn restart(&mut self, at: usize) {
+        self.restart_by(at, |mut command| command.spawn());
+    }
+
+    /// Does the same as [`restart`](Self::restart), with another way to start the process.
+    pub fn restart_by(&mut self, at: usize, spawn: impl FnOnce(Command) -> std::io::Result<Child>) {
         let log = File::options().create(true).append(true).open(self.dir.path().join(format!("node-{}.log", at + 1)));
-        let child = self.command(at).stderr(log.unwrap()).spawn().unwrap();
-        self.children[at] = Some(child);
+        let mut command = self.command(at);
+        command.stderr(log.unwrap());
+        self.children[at] = Some(spawn(command).unwrap());
     }
 
     /// Starts a node whose standard output and standard error go elsewhere.
@@ -301,6 +309,10 @@ impl Nodes {
 
     pub fn log(&self, at: usize) -> String {
         fs::read_to_string(self.dir.path().join(format!("node-{}.log", at + 1))).unwrap_or_default()
+    }
+
+    pub fn last_log_line(&self, at: usize) -> String {
+        self.log(at).lines().last().unwrap_or_default().to_owned()
     }
 }
 
