@@ -140,7 +140,7 @@ pub mod internals {
         pub use crate::systems::quorate::client::{Guarantees, RegistryClient, read_conflicts, read_view};
         pub use crate::systems::quorate::default_promises;
         pub use crate::systems::quorate::watch::open as open_watch;
-        pub use crate::systems::syscalls::{SYNC_CALLS, Syscall, SyscallDecision, intercept};
+        pub use crate::systems::syscalls::{Syscall, SyscallDecision, intercept};
 
         pub mod clock {
             pub use crate::systems::clock::{MISSING, library};

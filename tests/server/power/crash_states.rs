@@ -62,7 +62,7 @@ impl TestNode {
         let size = format!("size={DISK_SIZE}");
         run(Command::new("mount").args(["-t", "tmpfs", "-o", &size, "none"]).arg(nodes.dir.path()));
         Self {
-            recorder: Recorder::new(&nodes.data(0)),
+            recorder: Recorder::new(),
             nodes,
             workload: Workload::new(seed),
             random: Xoshiro256PlusPlus::seed_from_u64(seed),

@@ -2,7 +2,7 @@
 //!
 //! The kernel decides what survives, so this test does not depend on our model of a disk. A cluster
 //! of one node shows what that node has kept. In a cluster of three, all nodes lose their power
-//! together, and followers also truncate their logs and receive snapshots.
+//! together. Followers may then truncate their logs or receive snapshots, which is not counted.
 
 use std::process::Command;
 use std::thread::{self, sleep};
@@ -36,7 +36,7 @@ const ROUNDS: [Round; 14] = [
     Round { leaves_one_out: true, ..Round::before(|kind| kind.purges, 1) },
     Round::before(|kind| kind.is_recovery && kind.file.ends_with("db"), 5),
     Round { leaves_one_out: true, ..Round::before(|kind| kind.purges, 1) },
-    // The node that was left out now receives a snapshot.
+    // The node that was left out may now need a snapshot.
     Round::before(SyncKind::is_snapshot, 4),
     Round::before(|kind| kind.is_checkpoint() && kind.reuses_segment, 8),
     Round::before(|kind| !kind.file.ends_with("db") && kind.file != "raft/journal", 12),
@@ -70,7 +70,7 @@ impl Cluster {
         let count = if seed.is_multiple_of(3) { 3 } else { 1 };
         let nodes = unstarted_nodes(count, flags);
         Self {
-            recorders: (0..count).map(|at| Recorder::new(&nodes.data(at))).collect(),
+            recorders: (0..count).map(|_| Recorder::new()).collect(),
             disks: (0..count).map(|at| NodeDisk::with_file_system(&nodes.data(at), file_system).unwrap()).collect(),
             nodes,
             workload: Workload::new(seed),

@@ -9,7 +9,7 @@
 //!
 //! `QUORATE_PROGRAM` names another build to test, such as the static one of a release.
 //! `QUORATE_FIRST_SEED` chooses the workloads and crashes. The threads of sled follow no seed, so a
-//! failure may not repeat. A failing test therefore keeps the files from which it started the node.
+//! failure may not repeat. A failing test therefore keeps a copy of the node's files.
 
 mod crash_states;
 mod disk_model;
@@ -28,7 +28,7 @@ use self::recorder::{Event, Recorder};
 use self::workload::Workload;
 use super::nodes::{Nodes, QUORATE, free_port};
 
-/// The flags of a node that syncs as commit d23dd640 did, so that sled's own syncs are not real.
+/// The flags of a node in which sled's `sync_file_range` is not replaced, as in release 0.2.0.
 const WITHOUT_REAL_SYNCS: &[&str] = &["--flaw", "range-syncs"];
 /// The time in which each test has to detect that.
 const DETECTION_TIMEOUT: Duration = Duration::from_secs(60);
@@ -104,11 +104,11 @@ pub fn assert_syncs_are_real(program: &Path) {
     check_syncs(program, &[]).unwrap();
 }
 
-/// Records a node that writes a few megabytes and a snapshot, and then recovers from them.
+/// Records a node that writes a megabyte and a snapshot, and then recovers from them.
 fn check_syncs(program: &Path, flags: &[&str]) -> Result<(), String> {
     let mut nodes = unstarted_nodes(1, flags);
     nodes.program = program.to_owned();
-    let recorder = Recorder::new(&nodes.data(0));
+    let recorder = Recorder::new();
     let mut record = |bytes| {
         recorder.start(&mut nodes, 0);
         nodes.wait_ready(0);

@@ -140,7 +140,7 @@ pub struct Trigger {
     pub skips: usize,
 }
 
-/// The recorder of one data directory.
+/// The recorder of one node at a time.
 pub struct Recorder {
     state: Arc<Mutex<Recording>>,
     spawner: ChildSpawner,
@@ -158,8 +158,8 @@ struct Recording {
 }
 
 impl Recorder {
-    pub fn new(data: &Path) -> Self {
-        let state = Arc::new(Mutex::new(Recording { data: data.to_owned(), ..Recording::default() }));
+    pub fn new() -> Self {
+        let state = Arc::<Mutex<Recording>>::default();
         let shared = state.clone();
         let numbers = [&RECORDED[..], &UNSUPPORTED].concat();
         let spawner = intercept(&numbers, move |call| shared.lock().unwrap().decide(call)).unwrap();
