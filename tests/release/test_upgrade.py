@@ -1,6 +1,6 @@
-"""A cluster under load goes from the release to version 2, back, up again, and raises its version.
+"""A cluster under load goes from the release to the next version, back, up again, and raises its version.
 
-Only the test build can read a log entry or an `ap` message of version 2. So the release fails here
+Only the test build can read a log entry or an `ap` message of the next version. So the release fails here
 if it is sent one.
 """
 
@@ -89,21 +89,21 @@ class Upgrade(unittest.TestCase):
         for program in (NEW, OLD):
             self.restart_far_behind(1, program, load)
             refusal = self.cluster("upgrade", check=False)
-            self.assertIn("speaks nothing above version 1", refusal)
+            self.assertIn("speaks nothing above version 2", refusal)
             self.restart(2, program, load)
             self.restart(3, program, load)
         for node in NODES:
             self.restart(node, NEW, load)
-        self.assertIn("a message of version 2", self.logs())
-        self.assertNotIn("a step of version 2", self.logs())
+        self.assertIn("a message of the next version", self.logs())
+        self.assertNotIn("a step of the next version", self.logs())
         self.assertIn("run quorate cluster upgrade", self.cluster())
 
-        self.assertEqual(self.cluster("upgrade"), "the cluster has version 2 now\n")
+        self.assertEqual(self.cluster("upgrade"), "the cluster has version 3 now\n")
         load.check()
-        self.assertIn("a step of version 2", self.logs())
+        self.assertIn("a step of the next version", self.logs())
         self.stop(3)
         refusal = run(*OLD, *self.flags(3), check=False, timeout=10)
-        self.assertRegex(refusal, r"\Aquorate: .* has version 2, .* start a newer release\n\Z")
+        self.assertRegex(refusal, r"\Aquorate: .* has version 3, .* start a newer release\n\Z")
         self.start(3, NEW)
         self.wait_ready(3)
         load.check()

@@ -82,9 +82,9 @@ impl ConnectionTask {
     /// Sends until the connection breaks.
     async fn serve(&mut self, link: Link) {
         let Link { mut reader, mut writer, .. } = link;
-        if link.version >= 2 {
+        if link.version >= NextVersion::NUMBER {
             // If this fails, so does the next write.
-            let _ = writer.send(&Message::GreetingOfVersion2(NextVersion).straight().encode()).await;
+            let _ = writer.send(&Message::GreetingOfNextVersion(NextVersion).straight().encode()).await;
         }
         if self.channel == Channel::Operations {
             self.runtime.step(|core, now, effects| core.connected(self.peer, now, effects));

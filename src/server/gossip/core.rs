@@ -440,7 +440,7 @@ impl Core {
                 let report = PeerReport { version, side, at_ms: now.ms };
                 self.contacts.peers.entry(from).and_modify(|peer| peer.report = Some(report));
             }
-            Message::GreetingOfVersion2(_) => tracing::debug!(peer = from, "a message of version 2 has come"),
+            Message::GreetingOfNextVersion(_) => tracing::debug!(peer = from, "a message of the next version has come"),
             Message::Compare { hash } => self.sync(now).on_compare(from, hash, effects),
             Message::Vector { version, answer } => self.sync(now).on_vector(from, version, answer, effects),
             Message::Pull { id, version, part } => self.sync(now).on_pull(from, id, version, part, effects),

@@ -72,8 +72,8 @@ pub enum Message {
     },
     Operations(OperationsPage),
     State(StatePage),
-    /// Begins each connection of version 2, which only test builds have.
-    GreetingOfVersion2(NextVersion),
+    /// Begins each connection of the next version, which only test builds have.
+    GreetingOfNextVersion(NextVersion),
 }
 
 /// A node's side of a partition. While it stays the same, the node sends nothing to other sides.
@@ -163,7 +163,7 @@ impl Message {
             | Message::Pull { .. }
             | Message::Operations(_)
             | Message::State(_)
-            | Message::GreetingOfVersion2(_) => Channel::Sync,
+            | Message::GreetingOfNextVersion(_) => Channel::Sync,
         }
     }
 

@@ -27,7 +27,7 @@ pub fn is_possible(message: &Message, me: Run, last: u64) -> bool {
         Message::Pull { version, part: PullPart::Beginning | PullPart::After(_), .. } => vector(version),
         Message::Operations(OperationsPage { version, operations, .. }) => vector(version) && all(operations),
         Message::State(page) => is_consistent(&page.delta, me, last),
-        Message::GreetingOfVersion2(_) => true,
+        Message::GreetingOfNextVersion(_) => true,
         Message::Ping(_) | Message::Pong { .. } | Message::AskApplied { .. } | Message::Compare { .. } => true,
     }
 }

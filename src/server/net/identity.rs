@@ -6,7 +6,9 @@ use quorate_api::NodeId;
 use serde::{Deserialize, Serialize};
 
 /// The newest version of all that nodes store and send which this release speaks (protocol V1).
-pub const PROTOCOL_VERSION: u16 = 1;
+///
+/// Version 2 adds the room on a follower's disk to its response to a heartbeat.
+pub const PROTOCOL_VERSION: u16 = 2;
 /// The oldest one: that of the release before.
 const PROTOCOL_VERSION_MIN: u16 = 1;
 
@@ -45,16 +47,20 @@ impl fmt::Display for Versions {
     }
 }
 
-/// Marks the messages and steps of the version 2 that test builds have, to show that a cluster can
-/// be upgraded. It takes no bytes, and other builds cannot decode it.
+/// Marks the messages and steps of the next version, which test builds have to show that a cluster
+/// can be upgraded. It takes no bytes, and other builds cannot decode it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "()")]
 pub struct NextVersion;
 
+impl NextVersion {
+    pub const NUMBER: u16 = PROTOCOL_VERSION + 1;
+}
+
 impl TryFrom<()> for NextVersion {
     type Error = &'static str;
     fn try_from((): ()) -> Result<Self, Self::Error> {
-        if crate::FLAWS { Ok(Self) } else { Err("this release has no version 2") }
+        if crate::FLAWS { Ok(Self) } else { Err("this release has no next version") }
     }
 }
 

@@ -487,9 +487,9 @@ mod tests {
         store.update(first.clone(), &[3].into());
         store.update(first.clone(), &BTreeSet::new());
         assert_eq!(reopen(dir.path()).current().removed, [3].into());
-        store.update(with(&store, 2, ClusterMember { version: 2, ..member("b", 77) }), &BTreeSet::new());
+        store.update(with(&store, 2, ClusterMember { version: 3, ..member("b", 77) }), &BTreeSet::new());
         store.update(first, &BTreeSet::new());
-        assert!(matches!(open_as(dir.path(), "a"), Err(IdentityError::AnotherVersion { version: 2, .. })));
+        assert!(matches!(open_as(dir.path(), "a"), Err(IdentityError::AnotherVersion { version: 3, .. })));
         store.set_removed();
         assert!(matches!(open_as(dir.path(), "a"), Err(IdentityError::Removed { node: 1, .. })));
     }

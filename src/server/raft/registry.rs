@@ -293,8 +293,8 @@ impl Registry for RaftRegistry {
         let step = match (action, &call.by) {
             (Action::RevokeLease { lease, by }, _) if self.is_long(&lease) => Step::Revoke { lease, by },
             (action, Some(by)) if is_bound => Step::CommandBy { by: by.clone(), command: self.command(action) },
-            (action, _) if crate::FLAWS && self.view.roster().borrow().version() >= 2 => {
-                Step::CommandOfVersion2(NextVersion, self.command(action))
+            (action, _) if crate::FLAWS && self.view.roster().borrow().version() >= NextVersion::NUMBER => {
+                Step::CommandOfNextVersion(NextVersion, self.command(action))
             }
             (action, _) => Step::Command(self.command(action)),
         };

@@ -47,14 +47,14 @@ pub enum Step {
         entries_max: u64,
     },
     /// Like `Command`. Only test builds have it.
-    CommandOfVersion2(NextVersion, Command),
+    CommandOfNextVersion(NextVersion, Command),
 }
 
 impl Step {
     /// Returns the commands of clients in this step.
     pub fn commands(&self) -> &[Command] {
         match self {
-            Step::Command(command) | Step::CommandBy { command, .. } | Step::CommandOfVersion2(_, command) => {
+            Step::Command(command) | Step::CommandBy { command, .. } | Step::CommandOfNextVersion(_, command) => {
                 std::slice::from_ref(command)
             }
             Step::Batch(commands) | Step::BatchBy { commands, .. } => commands,

@@ -9,7 +9,7 @@ use quorate_api::{Action, BATCH_LEN_MAX, Command, NodeId, TTL_MS_MAX, committed}
 use serde::{Deserialize, Serialize};
 
 pub use crate::cluster::ClusterMember;
-use crate::net::identity::PROTOCOL_VERSION;
+use crate::net::identity::{NextVersion, PROTOCOL_VERSION};
 use crate::raft::step::{CommandResult, Step};
 
 /// Longest encoded step. A batch from the longest request body (1 MiB) always fits.
@@ -67,7 +67,7 @@ impl Proposal {
 
     /// Returns the cluster version from which on this step may enter the log.
     pub fn version(&self) -> u16 {
-        if self.0.get(1).is_some_and(|kind| *kind >= AFTER_VERSION_1) { 2 } else { 1 }
+        if self.0.get(1).is_some_and(|kind| *kind >= AFTER_VERSION_1) { NextVersion::NUMBER } else { 1 }
     }
 
     /// Returns the number of commands if this is a batch, without decoding them.
@@ -146,7 +146,7 @@ impl Proposal {
             | Step::Batch(_)
             | Step::BatchBy { .. }
             | Step::Revoke { .. }
-            | Step::CommandOfVersion2(..) => {}
+            | Step::CommandOfNextVersion(..) => {}
             Step::Expire { .. } | Step::Release { .. } => {
                 return Err("a leader's own notes are not forwarded".to_owned());
             }

@@ -109,7 +109,7 @@ pub fn messages() -> Vec<(&'static str, Message)> {
         Confirmed => Message::Confirmed { last: id(9) },
         AskApplied => Message::AskApplied { read: Some(77) },
         Applied => Message::Applied { read: Some(77), version: version(20), side: SideId { nodes: 5, epoch: 6 } },
-        GreetingOfVersion2 => Message::GreetingOfVersion2(quorate_server::internals::net::NextVersion),
+        GreetingOfNextVersion => Message::GreetingOfNextVersion(quorate_server::internals::net::NextVersion),
         Compare => Message::Compare { hash: version(20).hash() },
         Vector => Message::Vector { version: version(20), answer: true },
         Pull => Message::Pull { id: 77, version: version(3), part: PullPart::Since(version(20)) },

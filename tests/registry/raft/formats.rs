@@ -137,7 +137,7 @@ fn steps_have_their_golden_bytes() {
         Revoke => Step::Revoke { lease: text("w1"), by: Some(text("team")) },
         Expire => Step::Expire { leases: vec![5, 300] },
         Release => Step::Release { lease: 5, entries_max: 10_000 },
-        CommandOfVersion2 => Step::CommandOfVersion2(quorate_server::internals::net::NextVersion, one()),
+        CommandOfNextVersion => Step::CommandOfNextVersion(quorate_server::internals::net::NextVersion, one()),
     });
     let versions = steps.iter().map(|(_, step)| Proposal::encode(step).unwrap().version()).collect::<Vec<_>>();
     assert_eq!(versions, [1, 1, 1, 1, 1, 1, 1, 2]);

@@ -1,7 +1,8 @@
-//! A cluster goes to the version 2 of test builds. `tests/release/` does the same with the program
-//! of a release, which cannot even read that version.
+//! A cluster goes from the previous protocol version to this one, and from this one to the next,
+//! which only test builds have. `tests/release/` does the latter with the program of a release.
 
 use quorate_api::NodeId;
+use quorate_server::internals::raft::PROTOCOL_VERSION;
 
 use super::nodes::{Answer, Nodes, until};
 use super::simulated;
@@ -29,29 +30,39 @@ async fn upgrade(nodes: &Nodes) -> Answer {
 }
 
 #[test]
+fn v2_a_cluster_of_the_previous_release_is_upgraded() {
+    go_up_back_and_up_again(PROTOCOL_VERSION - 1, PROTOCOL_VERSION);
+}
+
+#[test]
 fn v2_a_cluster_goes_up_back_and_up_again_and_then_there_is_no_way_back() {
+    go_up_back_and_up_again(PROTOCOL_VERSION, PROTOCOL_VERSION + 1);
+}
+
+fn go_up_back_and_up_again(old: u16, new: u16) {
     simulated(async |simulation, test| {
-        let (nodes, mut names) = (Nodes::new(&simulation, &test, 3).await, Vec::new());
-        assert_eq!(upgrade(&nodes).await.body, r#"{"cluster_version":1,"raised":false}"#.to_owned() + "\n");
-        for version in [2, 1, 2] {
+        let (nodes, mut names) = (Nodes::unstarted(&simulation, &test, 3, move |it| it.versions.max = old), Vec::new());
+        nodes.start_and_wait().await;
+        assert_eq!(upgrade(&nodes).await.body, format!(r#"{{"cluster_version":{old},"raised":false}}"#) + "\n");
+        for version in [new, old, new] {
             roll(&nodes, version, &mut names).await;
-            assert_eq!(nodes.status(1).await["cluster_version"], 1);
+            assert_eq!(nodes.status(1).await["cluster_version"], old);
         }
         let follower = if nodes.leader() == Some(2) { 3 } else { 2 };
-        restart(&nodes, follower, 1).await;
+        restart(&nodes, follower, old).await;
         nodes.wait_ready(follower).await;
-        assert!(upgrade(&nodes).await.body.contains("speaks nothing above version 1"));
+        assert!(upgrade(&nodes).await.body.contains(&format!("speaks nothing above version {old}")));
         nodes.nodes[&follower].terminate().await;
         assert!(upgrade(&nodes).await.body.contains("does not answer"));
-        restart(&nodes, follower, 2).await;
+        restart(&nodes, follower, new).await;
         nodes.wait_ready(follower).await;
-        assert_eq!(upgrade(&nodes).await.json()["cluster_version"], 2);
+        assert_eq!(upgrade(&nodes).await.json()["cluster_version"], new);
 
-        roll(&nodes, 2, &mut names).await;
+        roll(&nodes, new, &mut names).await;
         for (id, path) in (1..=3).cycle().zip(&names) {
             assert_eq!(nodes.surely(id, "GET", path, "").await.status, 200, "{path}");
         }
-        restart(&nodes, 3, 1).await;
+        restart(&nodes, 3, old).await;
         until("the old program ends", async || !nodes.machine(3).is_alive()).await;
         assert!(nodes.machine(3).last_words().ends_with("start a newer release"));
         // Nor does it join with an empty disk.

@@ -169,8 +169,8 @@ impl Table {
     fn carry_out(&mut self, step: &Step, events: &mut Events) -> Vec<CommandResult> {
         match step {
             Step::Command(command) => return self.apply_all(None, slice::from_ref(command), events),
-            Step::CommandOfVersion2(_, command) => {
-                tracing::debug!("a step of version 2 is applied");
+            Step::CommandOfNextVersion(_, command) => {
+                tracing::debug!("a step of the next version is applied");
                 return self.apply_all(None, slice::from_ref(command), events);
             }
             Step::Batch(commands) => return self.apply_all(None, commands, events),
