@@ -176,6 +176,8 @@ pub enum Flaw {
     WaitForOldLeader,
     /// A voter stands against its candidate while it writes its vote.
     ForgetUnsavedVote,
+    /// The lease timers of `cp` go on running while the leader has no quorum.
+    ExpireDuringOutage,
     /// `ap` leaves a conflict open while the winner's home is down, and tells neither owner.
     DoubtAbsentHome,
     /// `ap` resolves each conflict in favour of the other node.

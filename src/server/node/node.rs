@@ -427,6 +427,7 @@ fn raft_config(config: &Config, id: NodeId, world: &World, budget: &Budget) -> R
         fixed_election_time: config.flaws.contains(&Flaw::FixedElectionTime),
         wait_for_old_leader: config.flaws.contains(&Flaw::WaitForOldLeader),
         forget_unsaved_vote: config.flaws.contains(&Flaw::ForgetUnsavedVote),
+        expire_during_outage: config.flaws.contains(&Flaw::ExpireDuringOutage),
     };
     raft.watch_history = config.watch_history;
     (raft.world, raft.budget) = (world.clone(), budget.clone());

@@ -16,4 +16,6 @@ pub struct RaftFlaws {
     /// A voter does not know of its vote until that is on disk, and so stands against its
     /// candidate.
     pub forget_unsaved_vote: bool,
+    /// Lease timers go on running while the leader has no quorum.
+    pub expire_during_outage: bool,
 }

@@ -1,5 +1,6 @@
 //! Tracks the leader and this node's contact with a majority.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::pending;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -22,6 +23,10 @@ type Metrics = openraft::alias::WatchReceiverOf<TypeConfig, openraft::RaftMetric
 
 /// The time after which a disk that has not finished a write counts as hanging.
 pub const DISK_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The time after which a leader no longer counts on a follower's disk. It is shorter than
+/// [`DISK_TIMEOUT`], so that a leader does not hand over when all disks have begun to hang together.
+const FOLLOWER_DISK_TIMEOUT: Duration = Duration::from_millis(2_500);
 
 /// When a leader counts as lost. With a wider `election_min..election_max`, two candidates at once
 /// are rarer; with shorter times, a new leader comes sooner, and a slow one is replaced needlessly
@@ -153,14 +158,31 @@ impl Leadership {
 
     /// Returns the time within which a majority has spoken, this node included.
     fn majority_silence(&self, silence: impl Fn(NodeId) -> Duration) -> Duration {
+        self.quorum_value(|id| Reverse(if id == self.node { Duration::ZERO } else { silence(id) }))
+            .map_or(Duration::ZERO, |silence| silence.0)
+    }
+
+    /// Returns the time within which a quorum whose disks work has accepted this node as its
+    /// leader. `own_stall` is the time for which this node's disk has been busy with one write.
+    pub fn working_quorum_silence(&self, own_stall: Duration) -> Duration {
+        if own_stall >= DISK_TIMEOUT {
+            return Duration::MAX;
+        }
+        self.majority_silence(|peer| match self.contacts.has_hanging_disk(peer) {
+            true => Duration::MAX,
+            false => self.contacts.follower_silence(peer),
+        })
+    }
+
+    /// Returns the greatest value that a quorum of the voters reaches, or none without voters.
+    pub fn quorum_value<T: Ord + Copy>(&self, value: impl Fn(NodeId) -> T) -> Option<T> {
         let membership = self.metrics.borrow_watched().membership_config.clone();
         let of = |voters: &BTreeSet<NodeId>| {
-            let silences = voters.iter().map(|id| if *id == self.node { Duration::ZERO } else { silence(*id) });
-            let mut silences = silences.collect::<Vec<_>>();
-            silences.sort_unstable();
-            silences.get(voters.len() / 2).copied().unwrap_or_default()
+            let mut values = voters.iter().map(|id| value(*id)).collect::<Vec<_>>();
+            values.sort_unstable_by_key(|value| Reverse(*value));
+            values.get(voters.len() / 2).copied()
         };
-        membership.membership().get_joint_config().iter().map(of).max().unwrap_or_default()
+        membership.membership().get_joint_config().iter().filter_map(of).min()
     }
 
     /// Writes the report for the next heartbeats. Returns false if this node does not lead.
@@ -318,6 +340,10 @@ impl Contacts {
     /// Notes how long a follower's disk has been busy with one write.
     pub fn heard_stall(&self, peer: NodeId, stall: Duration) {
         self.state().stalls.insert(peer, stall);
+    }
+
+    fn has_hanging_disk(&self, follower: NodeId) -> bool {
+        self.state().stalls.get(&follower).is_some_and(|stall| *stall >= FOLLOWER_DISK_TIMEOUT)
     }
 
     fn follower_silence(&self, peer: NodeId) -> Duration {

@@ -283,6 +283,10 @@ async fn start_parts(config: RaftConfig, links: Links) -> Result<RaftNode, RaftS
         view: view.clone(),
         clock: lease_clock,
         expired: leases_expired.clone(),
+        leadership: leadership.clone(),
+        log: log.clone(),
+        timing: config.timing,
+        flaws: config.flaws,
     };
     let registry = Arc::new(RaftRegistry {
         node: config.node,

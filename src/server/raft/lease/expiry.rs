@@ -1,4 +1,4 @@
-//! Ends leases that have run out, while this node leads (protocol C4 and C5).
+//! Ends leases that have run out, while this node leads (protocol C4, C5 and C16).
 //!
 //! Timers start when the leadership has applied its first own entry, and end with it. An expiry is
 //! proposed under the leadership whose timer ran out, which openraft compares when it appends, and
@@ -13,7 +13,9 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use super::timers::{LeaseClock, LeaseTimers, RETRY};
 use crate::metrics::Counter;
-use crate::raft::leadership::ServerMetrics;
+use crate::raft::RaftFlaws;
+use crate::raft::leadership::{Leadership, ServerMetrics, Timing};
+use crate::raft::log::store::LogStore;
 use crate::raft::propose::note;
 use crate::raft::state_machine::{Raft, StateView};
 use crate::raft::step::{EXPIRE_RELEASES_MAX, Step};
@@ -27,6 +29,10 @@ pub struct LeaseExpiry {
     pub view: StateView,
     pub clock: Arc<LeaseClock>,
     pub expired: Counter,
+    pub leadership: Arc<Leadership>,
+    pub log: LogStore,
+    pub timing: Timing,
+    pub flaws: RaftFlaws,
 }
 
 impl LeaseExpiry {
@@ -71,17 +77,22 @@ impl LeaseExpiry {
     /// Returns when this leadership is over.
     async fn lead(&self, leadership: u64, metrics: &mut ServerMetrics) {
         let mut looked = Instant::now();
+        let (mut quorum_seen, mut has_quorum) = (looked, true);
         let mut expiring = None;
         let releasing = self.release_rest(leadership);
         tokio::pin!(releasing);
         while leading(metrics) == Some(leadership) {
-            let Some(look) = self.clock.timers(|timers| timers.next_look(looked)) else { return };
+            let Some(next_due) = self.clock.timers(|timers| timers.next_look(looked)) else { return };
+            // The quorum is observed all the time, so that every gap is an outage.
+            let next_heartbeat = looked + self.timing.heartbeat;
+            let look = if has_quorum && expiring.is_none() { next_due.min(next_heartbeat) } else { next_heartbeat };
             tokio::select! {
                 never = &mut releasing => match never {},
                 changed = metrics.changed() => if changed.is_err() { return },
-                () = sleep_until(look), if expiring.is_none() => {
+                () = sleep_until(look) => {
                     looked = Instant::now();
-                    let due = self.due(leadership, looked);
+                    has_quorum = self.flaws.expire_during_outage || self.follow_quorum(&mut quorum_seen, looked);
+                    let due = if has_quorum && expiring.is_none() { self.due(leadership, looked) } else { Vec::new() };
                     if !due.is_empty() {
                         expiring = Some(Box::pin(self.expire(leadership, due)));
                     }
@@ -89,6 +100,19 @@ impl LeaseExpiry {
                 () = async { expiring.as_mut().expect("only then").await }, if expiring.is_some() => expiring = None,
             }
         }
+    }
+
+    /// Returns whether this leader has a quorum now, and resumes the timers if an outage has just
+    /// ended. `seen` is the last time with a quorum. A pause of this process is an outage, too.
+    fn follow_quorum(&self, seen: &mut Instant, now: Instant) -> bool {
+        if self.leadership.working_quorum_silence(self.log.stall()) >= self.timing.heartbeat * 2 {
+            return false;
+        }
+        let outage = now - std::mem::replace(seen, now);
+        if outage >= self.timing.election_max {
+            self.clock.timers(|timers| timers.resume(outage, now));
+        }
+        true
     }
 
     fn due(&self, leadership: u64, now: Instant) -> Vec<u64> {

@@ -49,6 +49,8 @@ struct Timer {
     deadline: Instant,
     /// True if its expiry is proposed and not decided yet.
     expiring: bool,
+    /// True if an outage has given the lease its full ttl since its last keep-alive.
+    was_restarted: bool,
 }
 
 /// The state in which a keep-alive finds a lease's timer.
@@ -77,7 +79,7 @@ impl LeaseTimers {
     fn insert(&mut self, number: u64, ttl_ms: u64, now: Instant) {
         let ttl = Duration::from_millis(ttl_ms);
         let deadline = now + ttl;
-        if self.leases.insert(number, Timer { ttl, deadline, expiring: false }).is_none() {
+        if self.leases.insert(number, Timer { ttl, deadline, expiring: false, was_restarted: false }).is_none() {
             self.queue.push(Reverse((deadline, number)));
         }
     }
@@ -101,8 +103,22 @@ impl LeaseTimers {
             Some(timer) if timer.expiring => TimerState::Expiring,
             Some(timer) => {
                 timer.deadline = timer.deadline.max(now + timer.ttl);
+                timer.was_restarted = false;
                 TimerState::Running
             }
+        }
+    }
+
+    /// Notes that an outage of this length has just ended (protocol C16).
+    ///
+    /// Each lease gets its full ttl, because its holder needs time to come back. After a further
+    /// outage without a keep-alive in between, a lease only keeps the time that it had left, so
+    /// that a flapping quorum keeps no dead lease alive.
+    pub fn resume(&mut self, outage: Duration, now: Instant) {
+        for timer in self.leases.values_mut().filter(|timer| !timer.expiring) {
+            let full = now + timer.ttl;
+            timer.deadline = if timer.was_restarted { full.min(timer.deadline + outage) } else { full };
+            timer.was_restarted = true;
         }
     }
 
