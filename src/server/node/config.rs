@@ -178,6 +178,8 @@ pub enum Flaw {
     ForgetUnsavedVote,
     /// The lease timers of `cp` go on running while the leader has no quorum.
     ExpireDuringOutage,
+    /// A leader of `cp` appends any amount of entries that cannot be committed.
+    UnlimitedBacklog,
     /// `ap` leaves a conflict open while the winner's home is down, and tells neither owner.
     DoubtAbsentHome,
     /// `ap` resolves each conflict in favour of the other node.

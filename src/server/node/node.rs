@@ -428,6 +428,7 @@ fn raft_config(config: &Config, id: NodeId, world: &World, budget: &Budget) -> R
         wait_for_old_leader: config.flaws.contains(&Flaw::WaitForOldLeader),
         forget_unsaved_vote: config.flaws.contains(&Flaw::ForgetUnsavedVote),
         expire_during_outage: config.flaws.contains(&Flaw::ExpireDuringOutage),
+        unlimited_backlog: config.flaws.contains(&Flaw::UnlimitedBacklog),
     };
     raft.watch_history = config.watch_history;
     (raft.world, raft.budget) = (world.clone(), budget.clone());

@@ -18,4 +18,6 @@ pub struct RaftFlaws {
     pub forget_unsaved_vote: bool,
     /// Lease timers go on running while the leader has no quorum.
     pub expire_during_outage: bool,
+    /// A leader appends any amount of entries that cannot be committed.
+    pub unlimited_backlog: bool,
 }

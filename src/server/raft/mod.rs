@@ -5,6 +5,7 @@
 //! - [`registry`]: what callers see, and how a call gets to the leader
 //! - [`forward`]: requests from a follower to the leader
 //! - [`batcher`]: makes few batches of many calls
+//! - [`backlog`]: limits what is proposed and not applied yet
 //! - [`propose`]: writes commands to the Raft log
 //! - [`log`]: keeps the log in memory and on disk
 //! - [`network`] and [`rpc`]: send the log to the peers in [`message`]s, and take it in there
@@ -27,6 +28,7 @@
 //! - [`types`]: the types that openraft works with, their [`encoding`], and its [`runtime`]
 //! - [`flaws`]: switches for planted flaws
 
+pub mod backlog;
 pub mod backup;
 pub mod batcher;
 pub mod election;

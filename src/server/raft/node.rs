@@ -15,6 +15,7 @@ use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, sleep, timeout_at};
 
+use super::backlog::Backlog;
 use super::backup::BackupDraft;
 use super::election::Elector;
 use super::flaws::RaftFlaws;
@@ -294,6 +295,7 @@ async fn start_parts(config: RaftConfig, links: Links) -> Result<RaftNode, RaftS
         view,
         log,
         proposals: proposals(raft.clone(), leadership.clone()),
+        backlog: Backlog::default(),
         leadership,
         keep_alives: renewer.batcher(),
         renewer,

@@ -8,6 +8,7 @@ use openraft::errors::{ClientWriteError, ForwardReason, RaftError};
 use openraft::impls::ProgressResponder;
 use quorate_api::FailureReason;
 
+use super::backlog::BacklogPermit;
 use super::batcher::{BatchLimits, Batcher};
 use super::forward::NOT_LEADER;
 use super::leadership::Leadership;
@@ -20,13 +21,16 @@ use crate::registry::{CommandFailure, limit_refused_metas};
 type StepResult = Result<Vec<CommandResult>, CommandFailure>;
 
 /// Commands to propose, each with a result of its own.
-pub type Proposals = Batcher<Proposal, StepResult>;
+pub type Proposals = Batcher<(Proposal, Option<BacklogPermit>), StepResult>;
 
 pub fn proposals(raft: Raft, leadership: Arc<Leadership>) -> Proposals {
-    let limits = BatchLimits { weight: Proposal::weight, weight_max: COMMANDS_WEIGHT_MAX, pace: None };
-    Batcher::new(limits, move |proposals: Vec<Proposal>| {
+    let weight = |(proposal, _): &(Proposal, _)| proposal.weight();
+    let limits = BatchLimits { weight, weight_max: COMMANDS_WEIGHT_MAX, pace: None };
+    Batcher::new(limits, move |calls: Vec<(Proposal, Option<BacklogPermit>)>| {
         let (raft, leadership) = (raft.clone(), leadership.clone());
         async move {
+            // The permits are kept until the entries are decided, even if all callers have gone.
+            let (proposals, _permits): (Vec<_>, Vec<_>) = calls.into_iter().unzip();
             let entries = Proposal::join(&proposals).into_iter();
             let results = entries.map(|(step, callers)| {
                 let proposed = propose(&raft, &leadership, step);

@@ -12,8 +12,9 @@ use quorate_api::{
     WatchFrom, WatchRequest,
 };
 use tokio::sync::{Semaphore, SemaphorePermit};
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
+use super::backlog::{Backlog, BacklogPermit};
 use super::flaws::RaftFlaws;
 use super::forward::{ForwardReply, ForwardRequest, ForwardResult, Forwarder, NOT_LEADER, unexpected_reply};
 use super::leadership::{Contacts, KnownLeader, Leadership, Timing};
@@ -62,6 +63,7 @@ pub struct RaftRegistry {
     pub(super) reads: Arc<Reads>,
     /// Commands to propose while this node leads.
     pub(super) proposals: Proposals,
+    pub(super) backlog: Backlog,
     /// Renews leases while this node leads.
     pub(super) renewer: Arc<LeaseRenewer>,
     pub(super) keep_alives: KeepAliveBatcher,
@@ -94,6 +96,13 @@ impl RaftRegistry {
     /// Returns a permit for a command of `len` bytes, unless too much is under way.
     fn admit(&self, len: usize) -> Result<SemaphorePermit<'_>, CommandFailure> {
         let permit = self.commands.try_acquire_many(1 + (len / COMMAND_UNIT) as u32);
+        permit.map_err(|_| CommandFailure::NotApplied(FailureReason::Overloaded))
+    }
+
+    /// Waits until the log can take a proposal, for at most half of the time until the deadline.
+    async fn wait_for_log(&self, proposal: &Proposal, deadline: Instant) -> Result<BacklogPermit, CommandFailure> {
+        let time_limit = deadline.saturating_duration_since(Instant::now()) / 2;
+        let permit = timeout(time_limit, self.backlog.reserve(proposal)).await;
         permit.map_err(|_| CommandFailure::NotApplied(FailureReason::Overloaded))
     }
 
@@ -513,8 +522,12 @@ impl RaftRegistry {
         match request {
             ForwardRequest::Command { proposal } => {
                 self.check_version(&proposal)?;
+                let permit = self.wait_for_log(&proposal, deadline).await;
+                // After the wait, in which the table may have grown. A full table is the better
+                // explanation if the wait has failed.
                 self.check_room(&proposal)?;
-                until_deadline(deadline, self.proposals.call(proposal)).await.map(ForwardReply::Applied)
+                let permit = Some(permit?).filter(|_| !self.flaws.unlimited_backlog);
+                until_deadline(deadline, self.proposals.call((proposal, permit))).await.map(ForwardReply::Applied)
             }
             ForwardRequest::TransferLead { to } => {
                 let change = MembershipChange::Lead { node: to };

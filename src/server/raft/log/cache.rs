@@ -11,7 +11,7 @@ use openraft::EntryPayload;
 use crate::raft::types::{LogEntry, LogId, Vote};
 
 /// Memory that an entry takes beside its command.
-const ENTRY_OVERHEAD_BYTES: usize = 96;
+pub const ENTRY_OVERHEAD_BYTES: usize = 96;
 /// Distance between two `marks`.
 pub const MARK_BYTES: u64 = 1024 * 1024;
 

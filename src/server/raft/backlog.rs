@@ -1,0 +1,34 @@
+//! Limits the bytes that a leader has proposed and not applied yet (protocol C17).
+//!
+//! A request ends at its deadline, but its log entry stays. Heartbeats need no disk, so a leader
+//! whose followers' disks hang would otherwise go on appending until its memory is used up.
+
+use std::sync::Arc;
+
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+use super::log::cache::ENTRY_OVERHEAD_BYTES;
+use super::types::{Proposal, STEP_LEN_MAX};
+
+/// Two group commits, so that one is gathered while the other is written.
+pub const BACKLOG_BYTES_MAX: usize = STEP_LEN_MAX;
+
+/// The proposals of one node whose outcome is open.
+pub struct Backlog(Arc<Semaphore>);
+
+/// The room of one proposal, which has to be kept until its entry is applied or discarded.
+pub type BacklogPermit = OwnedSemaphorePermit;
+
+impl Default for Backlog {
+    fn default() -> Self {
+        Self(Arc::new(Semaphore::new(BACKLOG_BYTES_MAX)))
+    }
+}
+
+impl Backlog {
+    /// Waits until there is room for a proposal. Proposals get their room in order of arrival.
+    pub async fn reserve(&self, proposal: &Proposal) -> BacklogPermit {
+        let bytes = (proposal.bytes().len() + ENTRY_OVERHEAD_BYTES).min(BACKLOG_BYTES_MAX);
+        self.0.clone().acquire_many_owned(bytes as u32).await.expect("the semaphore is never closed")
+    }
+}
