@@ -63,7 +63,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The disk of {{ $labels.instance }} has {{ $value | humanizePercentage }} left"
-          description: A node whose disk is full stops. Make room, or move --data to a larger disk.
+          description: A node whose disk is full stops storing cp. Make room, or move --data to a larger disk.
 
       - alert: QuorateRegistryNearlyFull
         expr: quorate_memory_used_bytes{share="table"} / quorate_memory_limit_bytes > 0.85

@@ -173,6 +173,11 @@ fn print_cluster(status: &ClusterStatus, format: Format) -> Exit {
         }
     }
     print(&format!("disk: {}", disk(&status.disk)));
+    if status.disk.full {
+        print("disk: full, so cp has stopped on this node; it resumes when you make room");
+    } else if status.disk.table_limit_bytes.is_some_and(|limit| status.memory.cp_table.used_bytes >= limit) {
+        print("disk: no room for more data in cp on this node: make room, or delete entries");
+    }
     let rows = status.nodes.iter().map(|node| {
         vec![
             node.id.to_string(),

@@ -234,7 +234,9 @@ fn advice<'a>(cause: &Cause, without_majority: &'a str) -> &'a str {
         }
         Cause::Server(FailureReason::NoQuorum | FailureReason::NoLeader) => without_majority,
         Cause::Server(FailureReason::Overloaded | FailureReason::Starting) => "try again in a moment",
-        Cause::Server(FailureReason::Full) => "delete entries, or give every server more --memory",
+        Cause::Server(FailureReason::Full) => {
+            "delete entries, or give the servers more --memory or disk space; their logs say which"
+        }
         Cause::Server(FailureReason::NotLeader { .. }) => "pass the leader's URL with --endpoints",
         Cause::Rejected { code: Code::Unauthorized, .. } => "pass the token with --credential-file",
         Cause::Lost(_) | Cause::Garbled(_) | Cause::Server(_) | Cause::Rejected { .. } => "",

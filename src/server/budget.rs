@@ -82,7 +82,7 @@ fn part(budget: usize) -> usize {
 }
 
 /// About how many bytes the parts of one registry take.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 pub struct MemoryUsed {
     pub table: usize,
     pub events: usize,

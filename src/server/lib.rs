@@ -143,12 +143,14 @@ pub mod internals {
 
     pub mod raft {
         pub use crate::net::identity::PROTOCOL_VERSION;
+        pub use crate::raft::backlog::BACKLOG_BYTES_MAX;
         pub use crate::raft::backup::{BackupDraft, BackupError};
+        pub use crate::raft::disk_budget::DiskRoom;
         pub use crate::raft::encoding::Encodable;
         pub use crate::raft::forward::{ForwardReply, ForwardRequest, Forwarder, NOT_LEADER};
         pub use crate::raft::leadership::{Contacts, LeaderStatus};
         pub use crate::raft::lease::timers::{LeaseTimers, TimerState};
-        pub use crate::raft::log::durable::{Barrier, DataOwner, Fdatasync, SledDatabase, update_reserve};
+        pub use crate::raft::log::durable::{Barrier, DataOwner, Fdatasync, SledDatabase};
         pub use crate::raft::log::gap_check::{GapCheck, LogEnd};
         pub use crate::raft::log::journal::Journal;
         pub use crate::raft::log::layout::{ChunkWriter, DATA_FORMAT, JOURNAL, META, PURGED, chunk_key, piece_key};

@@ -70,7 +70,7 @@ fn all_installed(found: &Value) {
 
 #[test]
 #[ignore = "long: a whole comparison"]
-fn a_node_with_a_full_disk_stops_with_one_line_and_loses_nothing() {
+fn a_node_with_a_full_disk_goes_on_running_and_loses_nothing() {
     if let Some(why) = disk::missing() {
         return skipped(&why);
     }
@@ -83,7 +83,7 @@ fn a_node_with_a_full_disk_stops_with_one_line_and_loses_nothing() {
     assert_eq!(code, Some(0), "{printed}");
     all_installed(found);
     let detail = found["faults"][0]["detail"].as_str().unwrap();
-    assert!(detail.contains("No space left on device") && detail.contains("this node stops"), "{detail}");
+    assert!(detail.contains("it went on without room"), "{detail}");
     let left =
         std::fs::read_dir(out.join("cp")).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap());
     assert_eq!(

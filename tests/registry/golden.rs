@@ -8,6 +8,7 @@ use std::fs;
 use std::path::PathBuf;
 
 use data_encoding::HEXLOWER;
+use quorate_server::internals::raft::PROTOCOL_VERSION;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use test_support::root;
@@ -131,4 +132,15 @@ fn other_bytes_and_another_reading_of_the_same_bytes_are_found() {
         std::panic::catch_unwind(|| golden.check()).is_ok()
     };
     assert_eq!([passes(7, 0), passes(8, 0), passes(7, 1)], [true, false, false]);
+}
+
+/// A release also speaks the protocol version before its own, with the same code.
+#[test]
+fn the_protocol_has_all_messages_of_its_previous_version_unchanged() {
+    for format in ["net", "cp", "ap"] {
+        let read = |version| fs::read_to_string(root().join(format!("tests/golden/{format}/protocol-{version}.txt")));
+        let (previous, present) = (read(PROTOCOL_VERSION - 1).unwrap(), read(PROTOCOL_VERSION).unwrap());
+        let missing = Vec::from_iter(previous.lines().filter(|line| !present.lines().any(|known| known == *line)));
+        assert!(missing.is_empty(), "{format} lacks {missing:#?}");
+    }
 }

@@ -186,6 +186,7 @@ fn the_static_program_makes_the_syncs_of_sled_real() {
     let program = static_program();
     assert!(is_static(&fs::read(&program).unwrap()));
     super::power::assert_syncs_are_real(&program);
+    super::disk_budget::assert_survives_a_full_disk(&program);
 }
 
 #[test]

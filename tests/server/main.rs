@@ -15,6 +15,8 @@ mod deploy;
 mod dev;
 #[cfg(target_os = "linux")]
 mod discovery;
+#[cfg(target_os = "linux")]
+mod disk_budget;
 mod doc_examples;
 mod durability;
 mod ended_entries;
@@ -41,6 +43,8 @@ mod membership;
 mod memory;
 mod messages;
 mod metrics;
+#[cfg(target_os = "linux")]
+mod mounts;
 mod nodes;
 mod old_copies;
 // The recorder knows the system calls of this architecture.

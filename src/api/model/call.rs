@@ -86,7 +86,7 @@ pub enum FailureReason {
     NotLeader { leader: Option<NodeId> },
     /// A bug, or a failing node.
     Internal(String),
-    /// The command would add data, and the registry has used its share of memory.
+    /// The command would add data, and the registry has used its share of memory or disk.
     Full,
 }
 

@@ -78,6 +78,13 @@ pub struct DiskStatus {
     pub sync_ms_max: Option<f64>,
     pub free_bytes: u64,
     pub total_bytes: u64,
+    /// The size of the `cp` table, as in `memory.cp_table`, for which this disk has room. Commands
+    /// that add data get `registry_full` unless a majority of the voters is below its limit.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub table_limit_bytes: Option<u64>,
+    /// True while `cp` stores nothing on this node, because the disk is full.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub full: bool,
 }
 
 /// The node's memory budget, and its shares.

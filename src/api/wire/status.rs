@@ -154,7 +154,7 @@ pub static CODE_TABLE: &[CodeRow] = {
             "The history no longer goes back to that revision.",
         ),
         row(Unsure, "unsure", Deferral, 503, None, "This node is not sure that it knows all live entries."),
-        row(Full, "registry_full", Deferral, 507, None, "The registry has used its share of memory."),
+        row(Full, "registry_full", Deferral, 507, None, "The registry has used its share of memory or disk."),
         row(Malformed, "malformed", Rejection, 400, None, "The request is malformed."),
         row(Unauthorized, "unauthorized", Rejection, 401, None, "This server requires a valid token."),
         row(Forbidden, "forbidden", Rejection, 403, None, "Your credential does not allow this."),

@@ -11,7 +11,7 @@ use quorate_api::NodeId;
 
 use crate::net::links::REPLACE_NODE;
 
-use crate::world::disk::{Disk, advice};
+use crate::world::disk::{Disk, advice, is_disk_full};
 
 /// The time as the core gets it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -150,8 +150,11 @@ impl ClockMark {
         }
         let hlc = HybridClock::above(start);
         let mut mark = Self { path: path.clone(), node, run, durable: floor };
-        mark.raise(disk, hlc.last(), wall_ms).map_err(io)?;
-        Ok((mark, hlc))
+        match mark.raise(disk, hlc.last(), wall_ms) {
+            Err(error) if !is_disk_full(&error) => Err(io(error)),
+            // `ap` starts on a full disk, and tries again while it runs.
+            Ok(()) | Err(_) => Ok((mark, hlc)),
+        }
     }
 
     /// Returns up to where times may be given out.

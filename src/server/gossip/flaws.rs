@@ -34,6 +34,8 @@ pub struct GossipFlaws {
     pub forget_records: bool,
     /// The second `left` of a token is dropped as a duplicate, though the member had come back.
     pub leaves_once: bool,
+    /// A node is sure as soon as it reaches a majority.
+    pub sure_with_majority: bool,
     pub leases: Option<LeaseFlaw>,
 }
 
@@ -111,6 +113,11 @@ impl FlawInjector {
         }
         if self.flaws.forget_records {
             map.records = Default::default();
+        }
+        if self.flaws.sure_with_majority && contacts.has_majority() {
+            contacts.certainty.note_sure_state();
+            contacts.certainty.update(true, false, now);
+            contacts.certainty.update(true, true, now);
         }
         let Some(flaw) = self.flaws.leases else { return };
         let absent = map

@@ -425,7 +425,9 @@ pub(super) fn node_failure(reason: &FailureReason) -> Response<Body> {
 fn detail(reason: &FailureReason) -> Option<&str> {
     match reason {
         FailureReason::Internal(what) => Some(what),
-        FailureReason::Full => Some("delete entries, or give every server more --memory"),
+        FailureReason::Full => {
+            Some("delete entries, or give the servers more --memory or disk space; their logs say which")
+        }
         _ => None,
     }
 }

@@ -113,6 +113,9 @@ impl Scrape {
         page.gauge("quorate_cp_snapshot_bytes", "Size of the latest snapshot", cp.snapshot_bytes)?;
         let help = "When this process last wrote or received a snapshot";
         page.timestamp("quorate_cp_snapshot_timestamp_seconds", help, meter.snapshot_taken_at.get())?;
+        if let Some(limit) = disk.table_limit_bytes {
+            page.gauge("quorate_disk_table_limit_bytes", "Size of the cp table for which the disk has room", limit)?;
+        }
         page.gauge("quorate_disk_free_bytes", "Room on the disk of --data", disk.free_bytes)?;
         page.gauge("quorate_disk_size_bytes", "Size of the disk of --data", disk.total_bytes)
     }

@@ -8,12 +8,13 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use quorate_api::{
-    ClusterStatus, ConflictRecord, FailureReason, Faults, LinkFault, MemoryShare, MemoryStatus, NodeId, NodeStatus,
-    PeerFaults, PeerState, RecordId, RejectedStatus,
+    ClusterStatus, ConflictRecord, DiskStatus, FailureReason, Faults, LinkFault, MemoryShare, MemoryStatus, NodeId,
+    NodeStatus, PeerFaults, PeerState, RecordId, RejectedStatus, Role,
 };
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
+use super::cp_slot::CpSlot;
 use super::identity::{IdentityStore, check_version};
 use crate::budget::Budget;
 use crate::cluster::{Backup, ChangeRefusal, Cluster, MembershipChange, MembershipOutcome};
@@ -21,15 +22,16 @@ use crate::gossip::GossipNode;
 use crate::net::fault::{Direction, InjectedFault};
 use crate::net::identity::{RELEASE, Versions};
 use crate::net::links::{Links, Purpose, removed_from_cluster};
-use crate::raft::RaftNode;
+use crate::raft::node::{MemberStatus, RaftStatus};
 use crate::raft::types::Roster;
 use crate::registry::{CommandFailure, CommandOptions};
 use crate::world::World;
+use crate::world::disk::DiskSpace;
 
 /// The [`Cluster`] of one node.
 pub struct NodeView {
     pub links: Links,
-    pub raft: Arc<RaftNode>,
+    pub cp: Arc<CpSlot>,
     pub gossip: Arc<GossipNode>,
     pub identity: Arc<IdentityStore>,
     pub faults_enabled: bool,
@@ -37,8 +39,30 @@ pub struct NodeView {
 }
 
 impl NodeView {
+    /// Returns Raft's view of the cluster or, before `cp` has started, the last known members.
+    fn raft_status(&self) -> RaftStatus {
+        if let Some(raft) = self.cp.get() {
+            return raft.status();
+        }
+        let members = self.identity.current().members.into_iter().map(|(id, member)| {
+            // Only the log has the roles, and `stays_learner` is what the member has asked for.
+            let role = if member.stays_learner { Role::Learner } else { Role::Voter };
+            (id, MemberStatus { name: member.name, peer: member.addr, role, behind: None, disk_stall: None })
+        });
+        RaftStatus { members: members.collect(), ..RaftStatus::default() }
+    }
+
+    fn disk_status(&self) -> DiskStatus {
+        if let Some(raft) = self.cp.get() {
+            return raft.disk_status();
+        }
+        let DiskSpace { free: free_bytes, total: total_bytes } = self.cp.space_before_start();
+        DiskStatus { free_bytes, total_bytes, table_limit_bytes: Some(0), full: true, ..DiskStatus::default() }
+    }
+
     fn memory_status(&self) -> MemoryStatus {
-        let (cp, ap, budget) = (self.raft.memory_used(), self.gossip.memory_used(), &self.budget);
+        let cp = self.cp.get().map(|raft| raft.memory_used()).unwrap_or_default();
+        let (ap, budget) = (self.gossip.memory_used(), &self.budget);
         let share = |used: usize, limit: usize| MemoryShare { used_bytes: used as u64, limit_bytes: limit as u64 };
         MemoryStatus {
             budget_bytes: budget.bytes() as u64,
@@ -55,7 +79,7 @@ impl NodeView {
 #[async_trait]
 impl Cluster for NodeView {
     fn status(&self) -> ClusterStatus {
-        let raft = self.raft.status();
+        let (cp, raft) = (self.cp.get(), self.raft_status());
         let states = self.gossip.peer_states();
         let infos = self.links.node_infos();
         let refusals = self.links.refusals();
@@ -86,15 +110,17 @@ impl Cluster for NodeView {
             cluster: self.links.identity().cluster.clone(),
             node: me,
             release: RELEASE.to_owned(),
-            cluster_version: self.raft.roster().borrow().version(),
+            cluster_version: cp
+                .as_ref()
+                .map_or_else(|| self.identity.current().version, |cp| cp.roster().borrow().version()),
             leader: raft.leader,
             quorum: raft.quorum,
             term: raft.term,
             applied: raft.applied,
             committed: raft.committed,
-            cp: self.raft.table_status(),
+            cp: cp.map(|cp| cp.table_status()).unwrap_or_default(),
             ap,
-            disk: self.raft.disk_status(),
+            disk: self.disk_status(),
             memory: self.memory_status(),
             nodes,
             rejected: RejectedStatus { connections: rejected.connections, last: rejected.last },
@@ -102,12 +128,12 @@ impl Cluster for NodeView {
     }
 
     fn refused(&self) -> Option<String> {
-        refused_by_majority(&self.links, self.raft.status().members.into_keys())
+        refused_by_majority(&self.links, self.raft_status().members.into_keys())
     }
 
     fn is_joining(&self) -> bool {
         let me = self.links.identity().node;
-        self.identity.is_joining() && !self.raft.roster().borrow().has_joined(me)
+        self.identity.is_joining() && !self.cp.get().is_some_and(|cp| cp.roster().borrow().has_joined(me))
     }
 
     async fn change(
@@ -115,15 +141,15 @@ impl Cluster for NodeView {
         change: MembershipChange,
         call: &CommandOptions,
     ) -> Result<Result<MembershipOutcome, ChangeRefusal>, CommandFailure> {
-        self.raft.registry.change(change, call).await
+        self.cp.require().map_err(CommandFailure::NotApplied)?.registry.change(change, call).await
     }
 
     async fn backup(&self, deadline: Instant) -> Result<Backup, FailureReason> {
-        self.raft.backup(deadline).await
+        self.cp.require()?.backup(deadline).await
     }
 
     async fn take_snapshot(&self, deadline: Instant) -> Result<u64, FailureReason> {
-        self.raft.take_snapshot(deadline).await
+        self.cp.require()?.take_snapshot(deadline).await
     }
 
     fn conflicts(&self, after: Option<&RecordId>, limit: usize) -> Result<Vec<ConflictRecord>, FailureReason> {
@@ -148,7 +174,7 @@ impl Cluster for NodeView {
                 Direction::Incoming => faults.incoming = fault,
             }
         }
-        Some(Faults { peers, disk: self.raft.disk_fault() })
+        Some(Faults { peers, disk: self.cp.get().map(|cp| cp.disk_fault()).unwrap_or_default() })
     }
 
     fn set_faults(&self, faults: Faults) -> bool {
@@ -166,14 +192,16 @@ impl Cluster for NodeView {
                 ((peer, Direction::Incoming), injected(faults.incoming)),
             ]
         };
-        self.raft.set_disk_fault(faults.disk);
+        if let Some(cp) = self.cp.get() {
+            cp.set_disk_fault(faults.disk);
+        }
         self.links.faults().set(faults.peers.into_iter().flat_map(both));
         true
     }
 
     async fn probe(&self, deadline: Instant) -> BTreeMap<NodeId, bool> {
         let me = self.links.identity().node;
-        let peers = self.raft.status().members.into_iter().filter(|(id, _)| *id != me);
+        let peers = self.raft_status().members.into_iter().filter(|(id, _)| *id != me);
         let probing = peers.map(|(id, member)| {
             let links = self.links.clone();
             let addr = links.address(id).unwrap_or(member.peer);
@@ -240,15 +268,15 @@ pub struct Follower {
     pub links: Links,
     pub identity: Arc<IdentityStore>,
     pub gossip: Arc<GossipNode>,
-    /// Returns the voters of each configuration in force at the end of this node's log.
-    pub voters: Box<dyn Fn() -> Vec<BTreeSet<NodeId>> + Send + Sync>,
+    pub cp: Arc<CpSlot>,
     /// Set when this node was removed, to a line for its operator.
     pub removed: watch::Sender<Option<String>>,
 }
 
 impl Follower {
     /// Runs until this node is removed, or the task is aborted.
-    pub async fn run(self, mut rosters: watch::Receiver<Arc<Roster>>) {
+    pub async fn run(self) {
+        let Some(mut rosters) = self.cp.started().await.map(|cp| cp.roster()) else { return };
         let why = tokio::select! {
             // The log does not say so if this node was out of reach when it was removed.
             why = self.refused_as_removed() => why,
@@ -269,7 +297,7 @@ impl Follower {
                 voters.iter().filter(|voter| by.contains_key(voter)).count() * 2 > voters.len()
             };
             if let Some(refusal) = by.values().next()
-                && (self.voters)().iter().any(is_majority)
+                && self.cp.get().is_some_and(|cp| cp.voters().iter().any(is_majority))
             {
                 return refusal.why.clone();
             }

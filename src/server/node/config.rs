@@ -180,8 +180,16 @@ pub enum Flaw {
     ExpireDuringOutage,
     /// A leader of `cp` appends any amount of entries that cannot be committed.
     UnlimitedBacklog,
+    /// A leader of `cp` whose disk hangs resigns only if the others can commit under it.
+    ResignOnlyAfterCommit,
+    /// `cp` takes writes and keeps its log regardless of the space on the disk.
+    NoDiskBudget,
     /// `ap` leaves a conflict open while the winner's home is down, and tells neither owner.
     DoubtAbsentHome,
+    /// `ap` removes the entries of a lease that a member which is down may be keeping alive.
+    CollectAtOnce,
+    /// A node of `ap` is sure as soon as it reaches a majority.
+    SureWithMajority,
     /// `ap` resolves each conflict in favour of the other node.
     RemoteWins,
     /// `ap` never tells the owner of a lease which names the lease has lost.

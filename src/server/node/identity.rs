@@ -4,22 +4,26 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
 
 use quorate_api::NodeId;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
+use tokio::time::sleep;
 
 use crate::net::identity::{NO_ID, NodeInfo, RELEASE, Versions};
 use crate::net::links::{Purpose, REPLACE_NODE};
 use crate::net::peers::{Admission, AdmissionRule};
 use crate::raft::types::{ClusterMember, version_of};
 use crate::world::World;
-use crate::world::disk::Disk;
+use crate::world::disk::{Disk, is_disk_full};
 use crate::world::system_disk::SystemDisk;
 
 /// The version of the layout of a data directory.
 const FORMAT: u32 = 4;
 const FILE: &str = "identity.json";
+/// The time after which a failed write of the file is repeated, for example on a full disk.
+const RETRY_PERIOD: Duration = Duration::from_secs(2);
 
 /// The content of `identity.json`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -314,19 +318,24 @@ impl IdentityStore {
         self.write_or_log();
     }
 
-    /// Writes the changes that handshakes have made, until the task is aborted.
+    /// Writes the changes that handshakes have made, and those whose write has failed, until the
+    /// task is aborted.
     pub async fn write_in_background(self: Arc<Self>) {
         loop {
             self.changed.notified().await;
-            self.on_disk(Self::write_or_log).await;
+            while self.on_disk(Self::write_or_log).await == Some(false) {
+                sleep(RETRY_PERIOD).await;
+            }
         }
     }
 
-    fn write_or_log(&self) {
+    /// Returns whether the identity is on disk. If not, it is written again in the background.
+    fn write_or_log(&self) -> bool {
         let _writing = self.world.block_on(self.writing.lock());
-        if let Err(e) = write(&*self.world.disk, &self.dir, &self.current()) {
-            tracing::error!("cannot write {}: {e}", self.dir.join(FILE).display());
-        }
+        let Err(e) = write(&*self.world.disk, &self.dir, &self.current()) else { return true };
+        tracing::error!("cannot write {}: {e}; trying again", self.dir.join(FILE).display());
+        self.changed.notify_one();
+        false
     }
 
     fn identity(&self) -> MutexGuard<'_, StoredIdentity> {
@@ -387,8 +396,11 @@ impl AdmissionRule for IdentityStore {
 
 fn probe_writable(disk: &dyn Disk, dir: &Path) -> io::Result<()> {
     let path = dir.join(".writable");
-    disk.open(&path)?;
-    disk.remove(&path)
+    match disk.open(&path) {
+        // `ap` starts on a full disk, and `cp` waits for room.
+        Err(error) if is_disk_full(&error) => Ok(()),
+        opened => opened.and_then(|_| disk.remove(&path)),
+    }
 }
 
 fn write(disk: &dyn Disk, dir: &Path, identity: &StoredIdentity) -> io::Result<()> {

@@ -5,6 +5,7 @@
 //! - [`config`], [`flags`]: flags and environment variables
 //! - [`security`]: certificates, credentials and keys, which are read again when they change
 //! - [`node`]: the start and the stop
+//! - [`cp_slot`]: the `cp` part, which waits for room on a full disk
 //! - [`identity`]: the data directory's node and cluster
 //! - [`starts`]: the ids by which peers tell the directory from an older copy
 //! - [`seeds`]: how a node with an empty disk gets its cluster
@@ -17,6 +18,7 @@
 
 mod cluster;
 pub mod config;
+mod cp_slot;
 pub mod flags;
 pub mod flaws;
 pub mod identity;

@@ -48,6 +48,7 @@ struct LastCheck {
     has_been_sure: bool,
     unsure: Trouble,
     disk_is_slow: bool,
+    disk_space: SpaceLevel,
     /// The nodes whose disk hangs.
     hanging: BTreeSet<NodeId>,
     /// None before the first check.
@@ -56,6 +57,15 @@ struct LastCheck {
     is_full: [bool; 2],
     overloaded: u64,
     overload_logged: Option<u32>,
+}
+
+/// The space on this node's disk, compared with what `cp` needs.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+enum SpaceLevel {
+    #[default]
+    Enough,
+    Low,
+    Full,
 }
 
 /// Something that has been wrong for some checks in a row.
@@ -77,6 +87,7 @@ enum Event {
     Up { node: NodeId, seconds: u32 },
     SlowDisk { ms: f64, slowest_ms: f64 },
     FastDisk,
+    DiskSpace(SpaceLevel),
     HangingDisk { node: NodeId },
     DiskBack { node: NodeId },
     Snapshot { entry: u64, bytes: u64 },
@@ -92,6 +103,9 @@ impl Monitor {
 
     /// Runs until the node is dropped.
     pub async fn run(mut self, node: Weak<NodeView>) {
+        // Without `cp` the status looks like the loss of a majority.
+        let Some(cp) = node.upgrade().map(|node| node.cp.clone()) else { return };
+        cp.started().await;
         let mut checks = interval(CHECK_PERIOD);
         checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
@@ -115,6 +129,7 @@ impl Monitor {
                     | Event::Up { .. }
                     | Event::SlowDisk { .. }
                     | Event::FastDisk
+                    | Event::DiskSpace(_)
                     | Event::HangingDisk { .. }
                     | Event::DiskBack { .. }
                     | Event::Overload { .. }
@@ -135,6 +150,7 @@ impl LastCheck {
         self.compare_peers(&status.nodes, &mut events);
         self.compare_leader(status, &mut events);
         self.compare_certainty(status.ap.sure, &mut events);
+        events.extend(self.compare_disk_space(status));
         self.compare_disks(status, &mut events);
         events.extend(self.compare_table(Mode::Cp, status.memory.cp_table));
         events.extend(self.compare_table(Mode::Ap, status.memory.ap_table));
@@ -166,6 +182,18 @@ impl LastCheck {
         let is_full = table.is_full() || (*was_full && table.used_bytes > table.limit_bytes / 10 * 9);
         let event = if is_full { Event::Full { mode, bytes: table.used_bytes } } else { Event::HasRoom { mode } };
         (std::mem::replace(was_full, is_full) != is_full).then_some(event)
+    }
+
+    fn compare_disk_space(&mut self, status: &ClusterStatus) -> Option<Event> {
+        let limit = status.disk.table_limit_bytes.unwrap_or(u64::MAX);
+        // As for a table that stays near the limit of the memory.
+        let limit = if self.disk_space == SpaceLevel::Enough { limit } else { limit / 10 * 9 };
+        let level = match status.memory.cp_table.used_bytes >= limit {
+            _ if status.disk.full => SpaceLevel::Full,
+            true => SpaceLevel::Low,
+            false => SpaceLevel::Enough,
+        };
+        (std::mem::replace(&mut self.disk_space, level) != level).then_some(Event::DiskSpace(level))
     }
 
     fn compare_peers(&mut self, nodes: &[NodeStatus], events: &mut Vec<Event>) {
@@ -213,6 +241,8 @@ impl LastCheck {
             // Only a leader reports the disks of other nodes, and only while they answer it.
             let is_known = *state == PeerState::Me || (*state == PeerState::Alive && status.leader.is_some());
             match disk_stalled_ms.map(Duration::from_millis) {
+                // That has its own line.
+                Some(_) if *state == PeerState::Me && status.disk.full => {}
                 Some(stall) if stall >= DISK_TIMEOUT && self.hanging.insert(*id) => {
                     events.push(Event::HangingDisk { node: *id });
                 }
@@ -284,9 +314,20 @@ impl Event {
                  check the disk, or let another node lead: quorate cluster transfer"
             ),
             Event::FastDisk => info!("the disk of {data} is fast again"),
+            Event::DiskSpace(SpaceLevel::Enough) => info!("the disk of {data} has room again"),
+            Event::DiskSpace(SpaceLevel::Low) => warn!(
+                free_bytes = status.disk.free_bytes,
+                "the disk of {data} has no room for more data: cp rejects commands that add data if it needs this \
+                 node for a majority; make room on that disk, or delete entries"
+            ),
+            Event::DiskSpace(SpaceLevel::Full) => warn!(
+                free_bytes = status.disk.free_bytes,
+                "the disk of {data} is full: cp has stopped on this node, and ap goes on; cp resumes when you make \
+                 room on that disk"
+            ),
             Event::HangingDisk { node } => warn!(
-                "the disk of node {node} hangs: that node stores nothing of cp, and does not count for a majority; \
-                 check the disk, or replace the node: quorate cluster remove {node}"
+                "the disk of node {node} hangs or is full: that node stores nothing of cp, and does not count for a \
+                 majority; check the disk, or replace the node: quorate cluster remove {node}"
             ),
             Event::DiskBack { node } => info!("the disk of node {node} answers again"),
             Event::Snapshot { entry, bytes } => {

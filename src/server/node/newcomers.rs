@@ -1,13 +1,14 @@
 //! The answers to nodes with an empty disk. The leader adds them, and lets one take the place of
 //! its former self (protocol T10).
 
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_api::NodeId;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 
+use super::cp_slot::CpSlot;
 use super::flags::{node_name, peer_address};
 use super::identity::{ClusterRecord, IdentityStore};
 use super::seeds::{ANSWER_TIMEOUT, JOIN_TIMEOUT, RESTORE, SeedAnswer, SeedQuestion, SeedReply, ask};
@@ -51,7 +52,7 @@ where
 pub struct Seed {
     pub links: Links,
     pub identity: Arc<IdentityStore>,
-    pub raft: Weak<RaftNode>,
+    pub cp: Arc<CpSlot>,
 }
 
 impl Seed {
@@ -73,7 +74,7 @@ impl Seed {
         if known.is_some_and(|id| me.members[&id].disk == disk) {
             return Ok(SeedAnswer::Member(me.record()));
         }
-        let raft = self.raft.upgrade().ok_or("a seed is about to stop")?;
+        let raft = self.cp.get().ok_or("a seed has a full disk, or is about to stop")?;
         let status = raft.status();
         if let Some(id) = known.filter(|_| !replaces) {
             let why = empty_disk(id, &name);

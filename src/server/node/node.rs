@@ -17,6 +17,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::cluster::{Follower, NodeView, follow_budgets, redial_refused};
 use super::config::{Config, Flaw, leads_to};
+use super::cp_slot::CpSlot;
 use super::flags::{default_name, host_name};
 use super::flaws;
 use super::identity::{self, ClusterRecord, IdentityError, IdentityStore, StoredIdentity};
@@ -27,16 +28,16 @@ use super::seeds::{Newcomer, locate_members};
 use super::starts::StartsFile;
 use crate::budget::{BUDGET_MIN, Budget};
 use crate::delivery::MessageRouter;
+use crate::gossip::flaws::LeaseFlaw;
 use crate::gossip::{self, GossipConfig, GossipNode};
 use crate::http::{self, ApiSlot, HttpState};
 use crate::metrics::{self, Meter};
 use crate::net::fault::FaultTable;
 use crate::net::identity::RELEASE;
 use crate::net::links::{Links, NO_ID, NodeIdentity, NodeInfo};
-use crate::raft::log::durable::update_reserve;
 use crate::raft::log::store::LogLimits;
 use crate::raft::node::RaftInsight;
-use crate::raft::{self, RaftConfig, RaftNode, RaftStartError};
+use crate::raft::{self, RaftConfig, RaftStartError};
 use crate::service::{Backends, RefusedCallers, Service, WaitingService};
 use crate::world::World;
 
@@ -53,7 +54,7 @@ pub struct RunningNode {
     peer: SocketAddr,
     scheme: &'static str,
     notices: Vec<String>,
-    raft: Arc<RaftNode>,
+    cp: Arc<CpSlot>,
     gossip: Arc<GossipNode>,
     links: Links,
     /// The reason for which this node does not serve, for its clients. Empty while it serves.
@@ -179,19 +180,20 @@ impl RunningNode {
         let budgeting = tokio::spawn(follow_budgets(links.clone(), store.clone(), budget.clone())).abort_handle();
 
         let raft = raft_config(&config, id, &world, &budget);
-        let raft = RaftConfig { founds: id == 1, cluster_members: identity.members, ..raft };
+        let raft = RaftConfig { founds: id == 1, cluster_members: identity.members, meter: meter.clone(), ..raft };
         let gossip = gossip_config(&config, id, &world, &members);
         let gossip = GossipConfig { removed: removed_nodes, is_joining, budget: budget.clone(), ..gossip };
-        let raft = async { raft::start(raft, links.clone()).await.map_err(NodeError::from) };
-        let gossip = async { gossip::start(gossip, links.clone()).await.map_err(NodeError::from) };
-        let (raft, gossip) = waiting_for_disk(async { tokio::try_join!(raft, gossip) }, &config.data, &waiting).await?;
-        let (raft, gossip) = (Arc::new(raft), Arc::new(gossip));
+        let cp = Arc::new(CpSlot::default());
+        let starting_cp = async { cp.try_start(&raft, &links).await.map_err(NodeError::from) };
+        let starting_ap = async { gossip::start(gossip, links.clone()).await.map_err(NodeError::from) };
+        let starting = async { tokio::try_join!(starting_cp, starting_ap) };
+        let gossip = Arc::new(waiting_for_disk(starting, &config.data, &waiting).await?.1);
+        let retrying = tokio::spawn(cp.clone().start_when_there_is_room(raft, links.clone())).abort_handle();
 
-        let seed = Seed { links: links.clone(), identity: store.clone(), raft: Arc::downgrade(&raft) };
+        let seed = Seed { links: links.clone(), identity: store.clone(), cp: cp.clone() };
         let answer = move |name, version, question| seed.clone().answer(name, version, question);
         let answering = tokio::spawn(newcomers::answer_all(links.clone(), answer)).abort_handle();
         let (removed, removed_seen) = watch::channel(None);
-        let weak_raft = Arc::downgrade(&raft);
         let follower = Follower {
             id,
             speaks: config.versions,
@@ -199,31 +201,30 @@ impl RunningNode {
             links: links.clone(),
             identity: store.clone(),
             gossip: gossip.clone(),
-            voters: Box::new(move || weak_raft.upgrade().map(|raft| raft.voters()).unwrap_or_default()),
+            cp: cp.clone(),
             removed,
         };
-        let following = tokio::spawn(follower.run(raft.roster())).abort_handle();
+        let following = tokio::spawn(follower.run()).abort_handle();
         let view = Arc::new(NodeView {
             links: links.clone(),
-            raft: raft.clone(),
+            cp: cp.clone(),
             gossip: gossip.clone(),
             identity: store.clone(),
             faults_enabled: config.faults_enabled,
             budget: budget.clone(),
         });
-        let meter = raft.metered(meter);
         let monitor = Monitor::new(meter.clone(), config.data.clone());
         let monitoring = tokio::spawn(monitor.run(Arc::downgrade(&view))).abort_handle();
-        let weak_raft = Arc::downgrade(&raft);
-        let receivers = move || match weak_raft.upgrade().map(|raft| raft.status().members) {
+        let slot = cp.clone();
+        let receivers = move || match slot.get().map(|raft| raft.status().members) {
             Some(log) if !log.is_empty() => log.into_iter().map(|(id, member)| (id, member.peer)).collect(),
             // `ap` serves before this node's log has the members.
             Some(_) | None => members.clone(),
         };
-        let router = MessageRouter::start(raft.registry.clone(), gossip.registry.clone(), links.clone(), receivers);
-        let (cp, ap) = (raft.registry.clone(), gossip.registry.clone());
-        let (cp, ap) = flaws::wrap_registries(&config.flaws, &world, cp, ap);
-        let mut service = Service::new(Backends { cp, ap, messages: Arc::new(router), cluster: view, meter });
+        let router = MessageRouter::start(cp.clone(), gossip.registry.clone(), links.clone(), receivers);
+        let (cp_registry, ap) = flaws::wrap_registries(&config.flaws, &world, &cp, gossip.registry.clone());
+        let backends = Backends { cp: cp_registry, ap, messages: Arc::new(router), cluster: view, meter };
+        let mut service = Service::new(backends);
         if let Some(credentials) = credentials {
             service = service.with_credentials(credentials);
         }
@@ -251,13 +252,13 @@ impl RunningNode {
             peer: links.local_addr(),
             scheme: config.security.http_scheme(),
             notices,
-            raft,
+            cp,
             gossip,
             links,
             waiting,
             stop_http,
             serving,
-            tasks: [following, answering, monitoring, storing, redialling, locating, budgeting, summarising]
+            tasks: [retrying, following, answering, monitoring, storing, redialling, locating, budgeting, summarising]
                 .into_iter()
                 .chain(reloading)
                 .collect(),
@@ -273,14 +274,14 @@ impl RunningNode {
     }
 
     #[doc(hidden)]
-    pub fn raft_insight(&self) -> RaftInsight {
-        self.raft.insight()
+    pub fn raft_insight(&self) -> Option<RaftInsight> {
+        self.cp.get().map(|cp| cp.insight())
     }
 
     /// Waits until this node has the role that it joins for. Returns a line for the operator, or
     /// never if the node had its role at its start.
     pub async fn joined(&self) -> String {
-        let mut rosters = self.raft.roster();
+        let Some(mut rosters) = self.cp.started().await.map(|cp| cp.roster()) else { return pending().await };
         let roster = rosters.wait_for(|roster| self.is_joining && roster.has_joined(self.id)).await;
         let Ok(votes) = roster.map(|roster| roster.voters().contains(&self.id)) else { return pending().await };
         format!("node {} has joined the cluster as a {}", self.id, if votes { "voter" } else { "learner" })
@@ -312,14 +313,20 @@ impl RunningNode {
     pub async fn drain(&self, time: Duration) {
         self.waiting.send_replace("this node is about to stop".to_owned());
         if !time.is_zero() {
-            tokio::join!(sleep(time), self.raft.registry.resign(Instant::now() + RESIGN_TIMEOUT));
+            tokio::join!(sleep(time), self.resign());
+        }
+    }
+
+    async fn resign(&self) {
+        if let Some(cp) = self.cp.get() {
+            cp.registry.resign(Instant::now() + RESIGN_TIMEOUT).await;
         }
     }
 
     /// Transfers the leadership, finishes the requests under way, and stops.
     pub async fn stop(self) {
         // While this node still answers, writes fail only until there is the next leader.
-        self.raft.registry.resign(Instant::now() + RESIGN_TIMEOUT).await;
+        self.resign().await;
         self.tasks.iter().for_each(AbortHandle::abort);
         let _ = self.stop_http.send(());
         let mut serving = self.serving;
@@ -330,7 +337,7 @@ impl RunningNode {
         self.refused_callers.log();
         self.gossip.stop().await;
         // A request that does not end may still hold Raft. The data is safe on disk all the same.
-        if let Some(raft) = Arc::into_inner(self.raft) {
+        if let Some(raft) = self.cp.take().and_then(Arc::into_inner) {
             raft.stop().await;
         }
         self.links.close();
@@ -404,8 +411,8 @@ async fn add_start(world: &World, data: PathBuf, start: u64) -> Result<(StartsFi
         let unusable = |source| RaftStartError::Unusable { path: data.clone(), source };
         let locked = StartsFile::lock(&*disk, &data).map_err(unusable)?;
         let mut file = locked.ok_or_else(|| RaftStartError::InUse { path: data.clone() })?;
-        // Before anything is written: the log may have filled the disk.
-        update_reserve(&*disk, &data);
+        // Release 0.2.0 kept disk space in this file. It does no harm if it cannot be removed.
+        let _ = disk.remove(&data.join("reserve"));
         let starts = file.add(&*disk, start).map_err(unusable)?;
         Ok((file, starts))
     });
@@ -429,6 +436,8 @@ fn raft_config(config: &Config, id: NodeId, world: &World, budget: &Budget) -> R
         forget_unsaved_vote: config.flaws.contains(&Flaw::ForgetUnsavedVote),
         expire_during_outage: config.flaws.contains(&Flaw::ExpireDuringOutage),
         unlimited_backlog: config.flaws.contains(&Flaw::UnlimitedBacklog),
+        resign_only_after_commit: config.flaws.contains(&Flaw::ResignOnlyAfterCommit),
+        no_disk_budget: config.flaws.contains(&Flaw::NoDiskBudget),
     };
     raft.watch_history = config.watch_history;
     (raft.world, raft.budget) = (world.clone(), budget.clone());
@@ -455,7 +464,13 @@ fn gossip_config(config: &Config, id: NodeId, world: &World, members: &BTreeMap<
         remote_wins: config.flaws.contains(&Flaw::RemoteWins),
         mute_losers: config.flaws.contains(&Flaw::MuteLosers),
         forget_records: config.flaws.contains(&Flaw::ForgetRecords),
-        leases: config.flaws.contains(&Flaw::DoubtAbsentHome).then_some(gossip::flaws::LeaseFlaw::DoubtsAbsentHome),
+        sure_with_majority: config.flaws.contains(&Flaw::SureWithMajority),
+        leases: [
+            (Flaw::DoubtAbsentHome, LeaseFlaw::DoubtsAbsentHome),
+            (Flaw::CollectAtOnce, LeaseFlaw::CollectsAtOnce),
+        ]
+        .into_iter()
+        .find_map(|(flaw, of_leases)| config.flaws.contains(&flaw).then_some(of_leases)),
         ..gossip::GossipFlaws::default()
     };
     gossip

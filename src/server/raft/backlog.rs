@@ -26,9 +26,17 @@ impl Default for Backlog {
 }
 
 impl Backlog {
+    /// Returns room for a proposal, if there is some now.
+    pub fn try_reserve(&self, proposal: &Proposal) -> Option<BacklogPermit> {
+        self.0.clone().try_acquire_many_owned(weight(proposal)).ok()
+    }
+
     /// Waits until there is room for a proposal. Proposals get their room in order of arrival.
     pub async fn reserve(&self, proposal: &Proposal) -> BacklogPermit {
-        let bytes = (proposal.bytes().len() + ENTRY_OVERHEAD_BYTES).min(BACKLOG_BYTES_MAX);
-        self.0.clone().acquire_many_owned(bytes as u32).await.expect("the semaphore is never closed")
+        self.0.clone().acquire_many_owned(weight(proposal)).await.expect("the semaphore is never closed")
     }
+}
+
+fn weight(proposal: &Proposal) -> u32 {
+    (proposal.bytes().len() + ENTRY_OVERHEAD_BYTES).min(BACKLOG_BYTES_MAX) as u32
 }

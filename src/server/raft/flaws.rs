@@ -20,4 +20,8 @@ pub struct RaftFlaws {
     pub expire_during_outage: bool,
     /// A leader appends any amount of entries that cannot be committed.
     pub unlimited_backlog: bool,
+    /// A leader whose disk hangs resigns only if the others can commit under it.
+    pub resign_only_after_commit: bool,
+    /// The node takes writes and keeps its log regardless of the space on its disk.
+    pub no_disk_budget: bool,
 }

@@ -6,9 +6,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::async_runtime::WatchReceiver;
+use quorate_api::NodeId;
 use tokio::time::{Instant, sleep};
 
-use super::leadership::KnownLeader;
+use super::disk_budget::DiskRoom;
+use super::leadership::{DISK_TIMEOUT, KnownLeader};
 use super::registry::RaftRegistry;
 
 /// Most entries whose way to the disk is timed at once.
@@ -19,6 +21,8 @@ impl RaftRegistry {
     pub async fn send_heartbeats(self: Arc<Self>) {
         let mut metrics = self.raft.server_metrics();
         loop {
+            let own = self.disk.state().room;
+            *self.quorum_room.lock().expect("no panic while held") = self.leadership.quorum_room(Some(own));
             if self.leadership.prepare_heartbeat(self.log.stall()) && self.raft.trigger().heartbeat().await.is_err() {
                 return;
             }
@@ -49,8 +53,29 @@ impl RaftRegistry {
             if lag.measure(last, committed, durable, Instant::now()) >= self.timing.election_min * 2 {
                 tracing::warn!("this node's disk is far behind the other nodes' disks: it hands the cp lead over");
                 self.resign(Instant::now() + self.timing.election_limit()).await;
+            } else if let Some(successor) = self.successor_with_better_disk() {
+                tracing::warn!("this node's disk hangs or is short of space: it hands the cp lead over");
+                self.resign_to(successor, Instant::now() + self.timing.election_limit()).await;
             }
         }
+    }
+
+    /// Returns the voter that should lead, if this node's disk hangs or has no room for a snapshot,
+    /// and the others are a quorum with better disks.
+    ///
+    /// The others may be unable to commit anything under this leader, because a follower that lags
+    /// needs entries that only this node's disk has.
+    fn successor_with_better_disk(&self) -> Option<NodeId> {
+        let hangs = self.log.sync_times().stall() >= DISK_TIMEOUT && !self.flaws.resign_only_after_commit;
+        let own = Some(self.disk.state().room).filter(|room| !hangs || *room == DiskRoom::Full);
+        if own.is_some_and(DiskRoom::fits_snapshot) || self.leadership.quorum_room(None) <= own {
+            return None;
+        }
+        // The successor need not be up to date. If it cannot win, the others hold an election,
+        // because a leader that has handed over sends no more heartbeats.
+        let voters = self.view.roster().borrow().voters();
+        let better = voters.into_iter().filter(|id| *id != self.node && self.leadership.follower_room(*id) > own);
+        better.min_by_key(|id| self.lag(*id))
     }
 }
 

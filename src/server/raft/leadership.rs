@@ -13,6 +13,7 @@ use quorate_api::NodeId;
 use tokio::sync::{Mutex, Notify, watch};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until};
 
+use super::disk_budget::DiskRoom;
 use super::message::LeaderReport;
 use super::staleness::Freshness;
 use super::state_machine::{Raft, StateView};
@@ -25,7 +26,7 @@ type Metrics = openraft::alias::WatchReceiverOf<TypeConfig, openraft::RaftMetric
 pub const DISK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The time after which a leader no longer counts on a follower's disk. It is shorter than
-/// [`DISK_TIMEOUT`], so that a leader does not hand over when all disks have begun to hang together.
+/// [`DISK_TIMEOUT`], so that a leader does not hand over when all disks begin to hang together.
 const FOLLOWER_DISK_TIMEOUT: Duration = Duration::from_millis(2_500);
 
 /// When a leader counts as lost. With a wider `election_min..election_max`, two candidates at once
@@ -174,6 +175,20 @@ impl Leadership {
         })
     }
 
+    /// Returns the room on a follower's disk. None means that the follower is silent, or that its
+    /// disk hangs for another reason than being full.
+    pub fn follower_room(&self, peer: NodeId) -> Option<DiskRoom> {
+        let room = self.contacts.state().rooms.get(&peer).copied().unwrap_or(DiskRoom::UNLIMITED);
+        let responds = self.contacts.follower_silence(peer) < self.timing.election_max;
+        (responds && (room == DiskRoom::Full || !self.contacts.has_hanging_disk(peer))).then_some(room)
+    }
+
+    /// Returns the room that a quorum of the voters has, if this node has `own`. None means that
+    /// too few voters have a working disk.
+    pub fn quorum_room(&self, own: Option<DiskRoom>) -> Option<DiskRoom> {
+        self.quorum_value(|id| if id == self.node { own } else { self.follower_room(id) }).flatten()
+    }
+
     /// Returns the greatest value that a quorum of the voters reaches, or none without voters.
     pub fn quorum_value<T: Ord + Copy>(&self, value: impl Fn(NodeId) -> T) -> Option<T> {
         let membership = self.metrics.borrow_watched().membership_config.clone();
@@ -187,7 +202,11 @@ impl Leadership {
 
     /// Writes the report for the next heartbeats. Returns false if this node does not lead.
     pub fn prepare_heartbeat(&self, own_stall: Duration) -> bool {
-        let (KnownLeader::ThisNode, term) = self.current() else { return false };
+        let (KnownLeader::ThisNode, term) = self.current() else {
+            // These would be out of date when this node leads again.
+            self.contacts.state().rooms.clear();
+            return false;
+        };
         self.contacts.note_leader(ElectedLeader { term, node: self.node });
         let mut stalls = self.contacts.follower_stalls(self.timing.election_max * 2);
         stalls.push((self.node, own_stall));
@@ -269,6 +288,8 @@ struct ContactState {
     followed_ms: BTreeMap<NodeId, u64>,
     /// How long each follower's disk had been busy when it last answered a heartbeat.
     stalls: BTreeMap<NodeId, Duration>,
+    /// The room that each follower has reported for its disk.
+    rooms: BTreeMap<NodeId, DiskRoom>,
     /// The report that this node sends as the leader, or else the last one that it has received.
     report: LeaderReport,
     freshness: Freshness,
@@ -340,6 +361,11 @@ impl Contacts {
     /// Notes how long a follower's disk has been busy with one write.
     pub fn heard_stall(&self, peer: NodeId, stall: Duration) {
         self.state().stalls.insert(peer, stall);
+    }
+
+    /// Notes the room on a follower's disk.
+    pub fn heard_room(&self, peer: NodeId, room: DiskRoom) {
+        self.state().rooms.insert(peer, room);
     }
 
     fn has_hanging_disk(&self, follower: NodeId) -> bool {

@@ -191,8 +191,13 @@ impl RaftRegistry {
         }
         let roster = self.view.roster().borrow().clone();
         if let Some(successor) = self.best_successor(&roster) {
-            let _ = self.transfer_lead(successor, &MembershipChange::Lead { node: Some(successor) }, deadline).await;
+            self.resign_to(successor, deadline).await;
         }
+    }
+
+    /// Transfers the lead to this voter. Ends by the deadline.
+    pub(super) async fn resign_to(&self, successor: NodeId, deadline: Instant) {
+        let _ = self.transfer_lead(successor, &MembershipChange::Lead { node: Some(successor) }, deadline).await;
     }
 
     /// Finishes changes that a former leader left unfinished. Runs until the node stops.

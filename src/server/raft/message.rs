@@ -2,7 +2,7 @@
 //!
 //! A request is a [`RequestHead`] in postcard. Entries or a piece of a snapshot follow the head, so
 //! that the receiver shares the frame's bytes and copies nothing. An answer is a
-//! [`ResponseRecord`]. No message has a version: the handshake has compared the protocol's.
+//! [`ResponseRecord`]. No message has a version: the handshake has chosen the protocol's.
 
 use std::collections::BTreeMap;
 
@@ -14,6 +14,7 @@ use openraft::raft::{
 use quorate_api::NodeId;
 use serde::{Deserialize, Serialize};
 
+use super::disk_budget::DiskRoom;
 use super::encoding::{Damage, as_record};
 use super::log::layout;
 use super::types::{LogId, SnapshotMeta, TypeConfig, Vote};
@@ -66,7 +67,12 @@ pub enum RaftResponse {
     Alive {
         stall_ms: u64,
     },
+    /// The response to a heartbeat, with the room on the follower's disk. Since version 2.
+    WithRoom(DiskRoom, Box<RaftResponse>),
 }
+
+/// The first protocol version that has [`RaftResponse::WithRoom`].
+pub const ROOM_SINCE_VERSION: u16 = 2;
 
 /// The beginning of an encoded request.
 #[derive(Serialize, Deserialize)]
@@ -167,6 +173,8 @@ enum ResponseRecord {
     Alive {
         stall_ms: u64,
     },
+    /// One of the other records follows.
+    Room(DiskRoom),
 }
 
 pub fn encode_heartbeat(request: &AppendEntriesRequest<TypeConfig>, report: LeaderReport) -> Vec<u8> {
@@ -248,11 +256,24 @@ pub fn encode_response(response: &RaftResponse) -> Vec<u8> {
         RaftResponse::Snapshot(SnapshotResponse { vote }) => ResponseRecord::SnapshotInstalled(vote),
         RaftResponse::Refused(ref why) => ResponseRecord::Refused(why.clone()),
         RaftResponse::Alive { stall_ms } => ResponseRecord::Alive { stall_ms },
+        RaftResponse::WithRoom(room, ref response) => {
+            return [encode(&ResponseRecord::Room(room)), encode_response(response)].concat();
+        }
     })
 }
 
 pub fn decode_response(bytes: &[u8]) -> Result<RaftResponse, Damage> {
-    let record = postcard::from_bytes(bytes).map_err(|e| Damage(format!("a Raft answer cannot be read: {e}")))?;
+    let unreadable = |e| Damage(format!("a Raft answer cannot be read: {e}"));
+    match postcard::take_from_bytes(bytes).map_err(unreadable)? {
+        (ResponseRecord::Room(room), rest) => {
+            let response = to_response(postcard::from_bytes(rest).map_err(unreadable)?)?;
+            Ok(RaftResponse::WithRoom(room, Box::new(response)))
+        }
+        (record, _) => to_response(record),
+    }
+}
+
+fn to_response(record: ResponseRecord) -> Result<RaftResponse, Damage> {
     Ok(match record {
         ResponseRecord::Appended => RaftResponse::Append(AppendEntriesResponse::Success),
         ResponseRecord::Conflict => RaftResponse::Append(AppendEntriesResponse::Conflict),
@@ -270,6 +291,7 @@ pub fn decode_response(bytes: &[u8]) -> Result<RaftResponse, Damage> {
         ResponseRecord::SnapshotInstalled(vote) => RaftResponse::Snapshot(SnapshotResponse { vote }),
         ResponseRecord::Refused(why) => RaftResponse::Refused(why),
         ResponseRecord::Alive { stall_ms } => RaftResponse::Alive { stall_ms },
+        ResponseRecord::Room(_) => return Err(Damage("a Raft response reports the room twice".to_owned())),
     })
 }
 

@@ -22,6 +22,7 @@
 //! - [`staleness`]: how old this node's state may be
 //! - [`members`]: adds and removes nodes
 //! - [`snapshot`] and [`snapshot_format`]: the whole table on disk
+//! - [`disk_budget`]: how much of the disk the log and the snapshots may use
 //! - [`trim`]: when a snapshot is taken and the log is cut
 //! - [`backup`]: the table in a file, and a data directory made from one
 //! - [`node`]: configuration, start, status and stop
@@ -31,6 +32,7 @@
 pub mod backlog;
 pub mod backup;
 pub mod batcher;
+pub mod disk_budget;
 pub mod election;
 pub mod encoding;
 pub mod flaws;

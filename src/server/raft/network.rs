@@ -18,8 +18,9 @@ use tokio::sync::Mutex;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
+use super::disk_budget::DiskRoom;
 use super::leadership::{Contacts, DISK_TIMEOUT};
-use super::message::{self, RaftResponse, SmallRequest};
+use super::message::{self, ROOM_SINCE_VERSION, RaftResponse, SmallRequest};
 use super::rpc;
 use super::snapshot::{Snapshot, SnapshotData};
 use super::trim::SlowFollowers;
@@ -119,7 +120,13 @@ impl PeerConnection {
             let Some(owed) = self.owed.checked_sub(1) else { return Err(unexpected()) };
             self.owed = owed;
             if owed == 0 {
-                return message::decode_response(&bytes).map_err(failed);
+                return match message::decode_response(&bytes).map_err(failed)? {
+                    RaftResponse::WithRoom(room, response) => {
+                        self.contacts.heard_room(self.peer, room);
+                        Ok(*response)
+                    }
+                    response => Ok(response),
+                };
             }
         }
     }
@@ -128,7 +135,7 @@ impl PeerConnection {
     fn begin_dial(&mut self) {
         // The error of a dial that nobody waited for says nothing about the present.
         if let Some(Ok(Ok(link))) = self.dialling.try_join_next() {
-            (self.link, self.owed) = (Some(std::sync::Mutex::new(link)), 0);
+            self.use_link(link);
         }
         if self.link.is_none() && self.dialling.is_empty() {
             let (links, peer, addr, purpose) = (self.links.clone(), self.peer, self.addr.clone(), self.purpose);
@@ -139,14 +146,21 @@ impl PeerConnection {
         }
     }
 
+    fn use_link(&mut self, link: Link) {
+        // The peer has gone back to a release that would never correct its last report.
+        if link.version < ROOM_SINCE_VERSION {
+            self.contacts.heard_room(self.peer, DiskRoom::UNLIMITED);
+        }
+        (self.link, self.owed) = (Some(std::sync::Mutex::new(link)), 0);
+    }
+
     async fn open(&mut self) -> Result<&mut Link, CallError> {
         self.begin_dial();
         if self.link.is_none() {
             let dialled = self.dialling.join_next().await.expect("a dial is under way");
             let link = dialled.unwrap_or_else(|e| Err(e.to_string()));
             let link = link.map_err(|why| RPCError::Unreachable(Unreachable::from_string(why)))?;
-            self.link = Some(std::sync::Mutex::new(link));
-            self.owed = 0;
+            self.use_link(link);
         }
         Ok(self.link.as_mut().expect("just opened").get_mut().expect("never locked"))
     }

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,10 +13,11 @@ use openraft::{Config, SnapshotPolicy};
 use quorate_api::{Consistency, CpStatus, DiskFault, DiskStatus, FailureReason, NodeId, Role, UnixMillis};
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::task::AbortHandle;
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, timeout_at};
 
 use super::backlog::Backlog;
 use super::backup::BackupDraft;
+use super::disk_budget::{BudgetState, DiskBudget, DiskRoom};
 use super::election::Elector;
 use super::flaws::RaftFlaws;
 use super::forward::{self, Forwarder};
@@ -41,18 +42,14 @@ use super::watch::{WatchSource, cluster_hash};
 use crate::budget::{Budget, MemoryUsed};
 use crate::cluster::Backup;
 use crate::feed::Feed;
-use crate::metrics::{Counter, Meter};
+use crate::metrics::Meter;
 use crate::net::identity::RELEASE;
 use crate::net::links::{Links, Purpose};
 use crate::registry::QueryOptions;
 use crate::world::World;
-use crate::world::disk::DiskSpace;
 
 /// How long a stopping node waits for its disk.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// Pause between two looks at the space on the disk.
-const USAGE_PERIOD: Duration = Duration::from_secs(1);
 
 /// Pause before a snapshot is requested again while there is none.
 const SNAPSHOT_POLL: Duration = Duration::from_millis(200);
@@ -92,6 +89,7 @@ pub struct RaftConfig {
     pub watch_progress: Duration,
     pub log_limits: LogLimits,
     pub world: World,
+    pub meter: Meter,
     pub flaws: RaftFlaws,
 }
 
@@ -114,13 +112,14 @@ impl RaftConfig {
             watch_progress: Duration::from_secs(15),
             log_limits: LogLimits::default(),
             world: World::system(),
+            meter: Meter::default(),
             flaws: RaftFlaws::default(),
         }
     }
 }
 
 /// A node's view of its cluster.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RaftStatus {
     /// None while no majority is in reach.
     pub leader: Option<NodeId>,
@@ -144,38 +143,6 @@ pub struct MemberStatus {
     pub disk_stall: Option<Duration>,
 }
 
-/// The length of the log's file, and the space on its disk.
-#[derive(Clone, Copy, Debug, Default)]
-struct DiskUsage {
-    log_bytes: u64,
-    space: DiskSpace,
-}
-
-impl DiskUsage {
-    /// Asks the file system, away from the threads that serve requests: the question may hang.
-    async fn of(world: &World, data_dir: &Path) -> Self {
-        let (disk, data_dir) = (world.disk.clone(), data_dir.to_owned());
-        let measure =
-            move || Self { log_bytes: disk.len(&data_dir.join("raft/db")).unwrap_or(0), space: disk.space(&data_dir) };
-        world.spawn_blocking(measure).await.unwrap_or_default()
-    }
-
-    /// Returns how long the log may be on this disk. sled takes up to three times as much for it,
-    /// beside the snapshots and the reserve.
-    fn log_bytes_max(&self) -> u64 {
-        // A file system that does not say its size says 0.
-        if self.space.total == 0 { u64::MAX } else { self.space.total / 8 }
-    }
-
-    /// Keeps the usage up to date until the task is cancelled.
-    async fn update(world: World, data_dir: PathBuf, usage: watch::Sender<Self>) {
-        loop {
-            sleep(USAGE_PERIOD).await;
-            usage.send_replace(Self::of(&world, &data_dir).await);
-        }
-    }
-}
-
 /// Indexes of the last purged entry, of the last one in the snapshot, and of the last one of all.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LogExtent {
@@ -196,20 +163,20 @@ pub struct RaftInsight {
     pub table: Table,
     /// The number of snapshots that this process has sent to followers.
     pub snapshots_sent: u64,
+    /// The bytes of the log entries in memory.
+    pub log_bytes: usize,
 }
 
 /// A running node.
 pub struct RaftNode {
     pub registry: Arc<RaftRegistry>,
     cluster: String,
-    usage: watch::Receiver<DiskUsage>,
     disk_fault: DiskFaultSwitch,
     raft: Raft,
     tasks: Vec<AbortHandle>,
     closed: CloseSignal,
     snapshots: Arc<SnapshotStore>,
     snapshots_closed: Option<CloseSignal>,
-    leases_expired: Counter,
     backups: Arc<Semaphore>,
     slow_followers: Arc<SlowFollowers>,
 }
@@ -229,7 +196,8 @@ async fn start_parts(config: RaftConfig, links: Links) -> Result<RaftNode, RaftS
 
     let disk_fault = DiskFaultSwitch::default();
     let (log, closed, snapshots) = open(&config, &links, disk_fault.clone()).await?;
-    let (new_usage, usage) = watch::channel(DiskUsage::of(&config.world, &config.data_dir).await);
+    let disk = DiskBudget::new(&config.world, &config.data_dir);
+    log.sync_times().record_in(config.meter.log_syncs.clone());
     let snapshots_closed = snapshots.when_closed();
     let pristine = log.is_pristine();
     let raft_config = openraft_config(&config, links.identity().cluster.clone())?;
@@ -271,19 +239,18 @@ async fn start_parts(config: RaftConfig, links: Links) -> Result<RaftNode, RaftS
     let (leader_status, leader_status_seen) = tokio::sync::watch::channel(LeaderStatus::default());
     let watches = WatchSource {
         cluster: cluster_hash(&cluster),
-        feed: events.clone(),
+        feed: events,
         leader_status: leader_status_seen,
         progress_period: config.watch_progress,
     };
     let updating_status =
         tokio::spawn(update_leader_status(leadership.clone(), config.timing, leader_status)).abort_handle();
-    let leases_expired = Counter::default();
     let leases = LeaseExpiry {
         world: config.world.clone(),
         raft: raft.clone(),
         view: view.clone(),
         clock: lease_clock,
-        expired: leases_expired.clone(),
+        expired: config.meter.leases_expired.clone(),
         leadership: leadership.clone(),
         log: log.clone(),
         timing: config.timing,
@@ -305,6 +272,8 @@ async fn start_parts(config: RaftConfig, links: Links) -> Result<RaftNode, RaftS
         world: config.world.clone(),
         commands: RaftRegistry::commands(),
         budget: config.budget.clone(),
+        disk: disk.clone(),
+        quorum_room: std::sync::Mutex::default(),
         flaws: config.flaws,
         watches,
         contacts: contacts.clone(),
@@ -317,10 +286,13 @@ async fn start_parts(config: RaftConfig, links: Links) -> Result<RaftNode, RaftS
         log: registry.log.clone(),
         snapshots: snapshots.clone(),
         snapshot_every: config.snapshot_every,
-        bytes_max: config.log_bytes_max.min(usage.borrow().log_bytes_max()),
-        events,
+        bytes_max: config.log_bytes_max,
+        view: registry.view.clone(),
+        disk: disk.clone(),
+        flaws: config.flaws,
         slow_followers: slow_followers.clone(),
     };
+    trimmer.measure_disk().await;
     let (disconnected, leader_disconnected) = watch::channel(None);
     let (log, leadership) = (registry.log.clone(), registry.leadership.clone());
     let elector = Elector::new(
@@ -337,6 +309,7 @@ async fn start_parts(config: RaftConfig, links: Links) -> Result<RaftNode, RaftS
         links: links.clone(),
         raft: raft.clone(),
         log,
+        disk,
         elector: elector.clone(),
         contacts: contacts.clone(),
         timing: config.timing,
@@ -355,8 +328,6 @@ async fn start_parts(config: RaftConfig, links: Links) -> Result<RaftNode, RaftS
     if !config.flaws.never_resign {
         tasks.push(tokio::spawn(registry.clone().resign_when_disk_lags()).abort_handle());
     }
-    tasks
-        .push(tokio::spawn(DiskUsage::update(config.world.clone(), config.data_dir.clone(), new_usage)).abort_handle());
     tasks.push(tokio::spawn(trimmer.run()).abort_handle());
     tasks.push(tokio::spawn(forward::serve(forwarded, contacts, answer)).abort_handle());
     tasks.push(tokio::spawn(end_node_when_raft_fails(raft.clone(), config.world.clone())).abort_handle());
@@ -373,14 +344,12 @@ async fn start_parts(config: RaftConfig, links: Links) -> Result<RaftNode, RaftS
     Ok(RaftNode {
         registry,
         cluster,
-        usage,
         disk_fault,
         raft,
         tasks,
         closed,
         snapshots,
         snapshots_closed,
-        leases_expired,
         backups,
         slow_followers,
     })
@@ -398,6 +367,8 @@ async fn open(
         let unusable = |source| RaftStartError::Unusable { path: data.clone(), source };
         world.disk.create_directory(&data).map_err(unusable)?;
         let required = owner.check(&*world.disk, &data)?;
+        world.disk.wait_when_full(&data.join("snap"));
+        world.disk.wait_when_full(&data.join("raft"));
         let snapshots =
             SnapshotStore::open(&world, &data.join("snap"), required, fault.wrap(&world, Box::new(Fdatasync)))?;
         let (log, closed) =
@@ -513,6 +484,7 @@ impl RaftNode {
             applied: state.applied,
             table: state.table.clone(),
             snapshots_sent: self.slow_followers.snapshots(),
+            log_bytes: self.registry.log.cached_bytes(),
         }
     }
 
@@ -523,7 +495,7 @@ impl RaftNode {
             names: table.names_len(),
             members: table.members_len(),
             leases: table.leases_len(),
-            log_bytes: self.usage.borrow().log_bytes,
+            log_bytes: self.registry.disk.state().usage.log_file,
             snapshot: self.log_extent().snapshot,
             snapshot_bytes: self.snapshots.size(),
         }
@@ -534,21 +506,17 @@ impl RaftNode {
         MemoryUsed { table: view.now().table.bytes(), events: view.events().weight(), log: log.cached_bytes() }
     }
 
-    /// Adds this node's counters to a meter.
-    pub fn metered(&self, meter: Meter) -> Meter {
-        let log_syncs = self.registry.log.sync_times().all();
-        Meter { log_syncs, leases_expired: self.leases_expired.clone(), ..meter }
-    }
-
     pub fn disk_status(&self) -> DiskStatus {
-        let DiskSpace { free, total } = self.usage.borrow().space;
+        let BudgetState { usage, room, .. } = self.registry.disk.state();
         let times = self.registry.log.sync_times().summary();
         let ms = |time: Duration| time.as_micros() as f64 / 1e3;
         DiskStatus {
             sync_ms: times.map(|times| ms(times.median)),
             sync_ms_max: times.map(|times| ms(times.slowest)),
-            free_bytes: free,
-            total_bytes: total,
+            free_bytes: usage.space.free,
+            total_bytes: usage.space.total,
+            table_limit_bytes: (usage.space.total > 0).then(|| room.table_limit()),
+            full: room == DiskRoom::Full,
         }
     }
 
@@ -576,6 +544,9 @@ impl RaftNode {
     pub async fn take_snapshot(&self, deadline: Instant) -> Result<u64, FailureReason> {
         let internal = |e: &dyn std::fmt::Display| FailureReason::Internal(e.to_string());
         let Some(applied) = self.registry.view.now().applied else { return Err(FailureReason::Starting) };
+        if !self.registry.disk.state().room.fits_snapshot() {
+            return Err(internal(&"this node's disk has no room for a snapshot: make room, or delete entries"));
+        }
         let is_new = |snapshot: Option<LogId>| snapshot.filter(|snapshot| snapshot.index() >= applied.index());
         let mut metrics = self.raft.metrics();
         let appeared = async {

@@ -165,10 +165,10 @@ impl ReadContext {
     }
 }
 
-/// Fails if this node's disk hangs. The node applies nothing then, so it is no use to wait.
+/// Fails if this node's disk hangs or is full. The node applies nothing then, so waiting is futile.
 pub fn check_disk(log: &LogStore) -> Result<(), FailureReason> {
     if log.stall() < DISK_TIMEOUT {
         return Ok(());
     }
-    Err(FailureReason::Internal("this node's disk hangs: ask another node, and check the disk".into()))
+    Err(FailureReason::Internal("this node's disk hangs or is full: ask another node, and check the disk".into()))
 }

@@ -12,9 +12,10 @@ use quorate_api::{
     WatchFrom, WatchRequest,
 };
 use tokio::sync::{Semaphore, SemaphorePermit};
-use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tokio::time::{Instant, sleep, timeout_at};
 
 use super::backlog::{Backlog, BacklogPermit};
+use super::disk_budget::{DiskBudget, DiskRoom};
 use super::flaws::RaftFlaws;
 use super::forward::{ForwardReply, ForwardRequest, ForwardResult, Forwarder, NOT_LEADER, unexpected_reply};
 use super::leadership::{Contacts, KnownLeader, Leadership, Timing};
@@ -70,6 +71,9 @@ pub struct RaftRegistry {
     pub(super) world: World,
     pub(super) commands: Semaphore,
     pub(super) budget: Budget,
+    pub(super) disk: DiskBudget,
+    /// The room on the disks of a quorum as of the last heartbeat, if a quorum has working disks.
+    pub(super) quorum_room: std::sync::Mutex<Option<DiskRoom>>,
     pub(super) flaws: RaftFlaws,
     pub(super) watches: WatchSource,
     pub(super) contacts: Arc<Contacts>,
@@ -99,24 +103,51 @@ impl RaftRegistry {
         permit.map_err(|_| CommandFailure::NotApplied(FailureReason::Overloaded))
     }
 
-    /// Waits until the log can take a proposal, for at most half of the time until the deadline.
-    async fn wait_for_log(&self, proposal: &Proposal, deadline: Instant) -> Result<BacklogPermit, CommandFailure> {
+    /// Admits a proposal to the log, or rejects it as not applied.
+    async fn admit_to_log(&self, proposal: &Proposal, deadline: Instant) -> Result<BacklogPermit, CommandFailure> {
+        self.check_room(proposal)?;
+        match self.backlog.try_reserve(proposal) {
+            Some(permit) if self.disk.may_append() => return Ok(permit),
+            Some(_) | None => {}
+        }
+        let term = self.leadership.current().1;
         let time_limit = deadline.saturating_duration_since(Instant::now()) / 2;
-        let permit = timeout(time_limit, self.backlog.reserve(proposal)).await;
-        permit.map_err(|_| CommandFailure::NotApplied(FailureReason::Overloaded))
+        let reserving = async {
+            let permit = self.backlog.reserve(proposal).await;
+            self.disk.wait_to_append().await;
+            permit
+        };
+        // Boxed, because this path is rare and would make the future of every request larger.
+        let waiting = Box::pin(async {
+            tokio::select! {
+                biased;
+                () = self.leadership.replaced(term) => Err(NOT_LEADER),
+                permit = reserving => Ok(permit),
+                () = sleep(time_limit) => Err(CommandFailure::NotApplied(FailureReason::Overloaded)),
+            }
+        });
+        let permit = waiting.await;
+        // The table may have grown meanwhile, or a disk may have filled up.
+        self.check_room(proposal).and(permit)
     }
 
-    /// Refuses a step that adds data to a full table. Only the leader asks, before it proposes, so
-    /// replicas with different budgets never differ (protocol M2).
+    /// Rejects a step for which the memory, or the disks of a quorum, have no room. Only the leader
+    /// checks, before it proposes, so replicas never differ (protocol M2 and S4).
     fn check_room(&self, proposal: &Proposal) -> Result<(), CommandFailure> {
         let table = &self.view.now().table;
-        if table.bytes() < self.budget.table() {
+        let room = self.quorum_room.lock().expect("no panic while held").unwrap_or(DiskRoom::UNLIMITED);
+        if (table.bytes() as u64) < room.table_limit().min(self.budget.table() as u64) {
             return Ok(());
         }
         let step = proposal.decode().map_err(|why| CommandFailure::NotApplied(FailureReason::Internal(why)))?;
+        let mut actions = step.commands().iter().map(|command| &command.action);
         let has_lease = |lease: &LeaseId| table.renewable(lease, None).is_ok();
-        let adds = |command: &Command| adds_data(&command.action, |holder| table.entry_of(holder), has_lease);
-        if step.commands().iter().any(adds) { Err(CommandFailure::NotApplied(FailureReason::Full)) } else { Ok(()) }
+        let fits = match room {
+            DiskRoom::Full => false,
+            DiskRoom::Deletes => actions.all(is_delete),
+            DiskRoom::Table(_) => !actions.any(|action| adds_data(action, |holder| table.entry_of(holder), has_lease)),
+        };
+        if fits { Ok(()) } else { Err(CommandFailure::NotApplied(FailureReason::Full)) }
     }
 
     /// Refuses a step that some member may be unable to apply (protocol V2).
@@ -522,11 +553,8 @@ impl RaftRegistry {
         match request {
             ForwardRequest::Command { proposal } => {
                 self.check_version(&proposal)?;
-                let permit = self.wait_for_log(&proposal, deadline).await;
-                // After the wait, in which the table may have grown. A full table is the better
-                // explanation if the wait has failed.
-                self.check_room(&proposal)?;
-                let permit = Some(permit?).filter(|_| !self.flaws.unlimited_backlog);
+                let permit = self.admit_to_log(&proposal, deadline).await?;
+                let permit = Some(permit).filter(|_| !self.flaws.unlimited_backlog);
                 until_deadline(deadline, self.proposals.call((proposal, permit))).await.map(ForwardReply::Applied)
             }
             ForwardRequest::TransferLead { to } => {
@@ -558,6 +586,13 @@ impl RaftRegistry {
             ForwardRequest::TransferLead { .. } | ForwardRequest::ReadIndex | ForwardRequest::Lease(_) => None,
         };
         self.answer(request, deadline).await
+    }
+}
+
+fn is_delete(action: &Action) -> bool {
+    match action {
+        Action::Unregister { .. } | Action::Leave { .. } | Action::RevokeLease { .. } => true,
+        Action::Register { .. } | Action::Join { .. } | Action::CreateLease { .. } => false,
     }
 }
 

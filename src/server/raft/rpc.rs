@@ -15,11 +15,15 @@ use quorate_api::NodeId;
 use tokio::sync::{mpsc, watch};
 use tokio::time::timeout;
 
+use super::disk_budget::DiskBudget;
 use super::election::{Elector, PeerProcess};
 use super::leadership::{Contacts, DISK_TIMEOUT, ElectedLeader, Timing};
 use super::log::store::LogStore;
-use super::message::{LeaderReport, RaftRequest, RaftResponse, SmallRequest, decode_request, encode_response};
+use super::message::{
+    LeaderReport, ROOM_SINCE_VERSION, RaftRequest, RaftResponse, SmallRequest, decode_request, encode_response,
+};
 use super::snapshot::{Snapshot, SnapshotDraft, SnapshotStore};
+use super::snapshot_format::PIECE_LEN_MAX;
 use super::state_machine::Raft;
 use super::types::{LogEntry, LogId, RaftMembership, STEP_LEN_MAX, SnapshotMeta, TypeConfig, Vote};
 use crate::net::link::Link;
@@ -34,6 +38,7 @@ const HEARTBEAT_WAIT: Duration = Duration::from_millis(20);
 pub struct RpcServer {
     pub raft: Raft,
     pub log: LogStore,
+    pub disk: DiskBudget,
     pub elector: Arc<Elector>,
     pub links: Links,
     pub contacts: Arc<Contacts>,
@@ -72,17 +77,24 @@ impl RpcServer {
                 Err(e) => return tracing::warn!(peer = link.peer, "{e}"),
             };
             let own = self.progress();
+            let reports_room = matches!(request, RaftRequest::Heartbeat(..)) && link.version >= ROOM_SINCE_VERSION;
             let response = match check_request(&request, link.peer, own) {
                 Ok(()) if self.lacks_committed(&request, own) => {
                     return self.links.refuse(link.peer, &lost_writes(link.peer, self.links.identity().node));
                 }
+                // The leader reads no response before it has sent all pieces, but it notices when
+                // the connection closes.
+                Ok(()) if self.lacks_room_for_snapshot(&request).await => return,
                 Ok(()) => self.answer(request, &mut incoming).await,
                 Err(why) => {
                     tracing::warn!(peer = link.peer, "a Raft message is refused: {why}");
                     Some(RaftResponse::Refused(why))
                 }
             };
-            let Some(response) = response else { continue };
+            let Some(mut response) = response else { continue };
+            if reports_room {
+                response = RaftResponse::WithRoom(self.disk.state().room, Box::new(response));
+            }
             if link.writer.send(&encode_response(&response)).await.is_err() {
                 return;
             }
@@ -113,16 +125,33 @@ impl RpcServer {
         named.any(|entry| contradicts(entry, committed)) && !is_deposed()
     }
 
+    /// Returns whether a request announces a snapshot that does not fit on this node's disk.
+    async fn lacks_room_for_snapshot(&self, request: &RaftRequest) -> bool {
+        let RaftRequest::Other(SmallRequest::Snapshot { pieces, .. }) = request else { return false };
+        let bytes = u64::from(*pieces) * PIECE_LEN_MAX as u64;
+        let has_room = self.snapshots.on_disk(move |store| Ok(store.has_room(bytes))).await.unwrap_or(false);
+        if !has_room {
+            tracing::warn!(bytes, "this node cannot catch up in cp: make room on its disk for the leader's snapshot");
+        }
+        !has_room
+    }
+
     /// Returns none if there is nothing to answer yet.
     async fn answer(&self, request: RaftRequest, incoming: &mut Option<IncomingSnapshot>) -> Option<RaftResponse> {
         let refused = |e: &dyn std::fmt::Display| RaftResponse::Refused(e.to_string());
         Some(match request {
             RaftRequest::Heartbeat(request, report) => self.heartbeat(request, report).await,
             // Each request would wait, with its connection and its entries, until the disk is back.
-            _ if self.log.stall() >= DISK_TIMEOUT => refused(&"this node's disk hangs"),
+            _ if self.log.sync_times().stall() >= DISK_TIMEOUT => refused(&"this node's disk hangs"),
             RaftRequest::Append(request) => {
                 if self.later_vote(&request.vote).is_none() {
                     self.heard_leader(&request);
+                }
+                if !request.entries.is_empty()
+                    && !self.disk.may_append()
+                    && timeout(DISK_TIMEOUT / 2, self.disk.wait_to_append()).await.is_err()
+                {
+                    return Some(refused(&"this node's disk has no room for more entries"));
                 }
                 self.raft.append_entries(request).await.map_or_else(|e| refused(&e), RaftResponse::Append)
             }
@@ -148,7 +177,7 @@ impl RpcServer {
                 let Some(IncomingSnapshot { vote, meta, missing, mut draft }) = incoming.take() else {
                     return Some(RaftResponse::Refused("no snapshot was announced".into()));
                 };
-                match self.snapshots.on_disk(move |_| draft.receive(&piece).map(|()| draft)).await {
+                match self.snapshots.on_disk(move |_| draft.push(&piece).map(|()| draft)).await {
                     Ok(draft) => {
                         let snapshot = IncomingSnapshot { vote, meta, missing: missing - 1, draft };
                         self.install_if_complete(incoming, snapshot).await?
@@ -286,6 +315,7 @@ pub fn check_response(response: &mut RaftResponse, peer: NodeId, sent: &Vote) ->
         RaftResponse::Append(AppendEntriesResponse::HigherVote(vote)) => vote,
         RaftResponse::Vote(answer) => &mut answer.vote,
         RaftResponse::Snapshot(answer) => &mut answer.vote,
+        RaftResponse::WithRoom(_, response) => return check_response(response, peer, sent),
         RaftResponse::Append(AppendEntriesResponse::Success | AppendEntriesResponse::Conflict)
         // No bytes decode to this answer.
         | RaftResponse::Append(AppendEntriesResponse::PartialSuccess(_))

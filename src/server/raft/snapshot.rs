@@ -16,8 +16,9 @@ use quorate_api::committed;
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 
+use super::disk_budget::DiskUsage;
 use super::encoding::as_record;
-use super::log::durable::{Barrier, RaftStartError, SLACK_LEN, SledDatabase};
+use super::log::durable::{Barrier, RaftStartError, SledDatabase};
 use super::log::store::{CloseSignal, LogStore};
 use super::snapshot_format::{self, PIECE_LEN_MAX, SNAPSHOT_VERSION, SnapshotContent};
 use super::types::{SnapshotMeta, TypeConfig};
@@ -34,9 +35,6 @@ const ROWS_MAX: u8 = PIECE_LEN_MAX.div_ceil(ROW_LEN) as u8;
 /// Pieces after which a snapshot waits for the disk, about 15 MB. That limits what sled has still
 /// to write, which takes memory and delays the log on the same disk.
 const SYNC_EVERY: u32 = 256;
-
-/// Assumed length of the first snapshot.
-const FIRST_LEN: u64 = 4 * 1024 * 1024;
 
 /// The snapshots of one node: the current one, or none yet. Calls block the thread.
 pub struct SnapshotStore {
@@ -139,15 +137,6 @@ impl SnapshotDraft {
         if self.pieces.is_multiple_of(SYNC_EVERY) { disk.commit() } else { Ok(()) }
     }
 
-    /// Writes the next piece of a snapshot that a peer sends. Fails if the snapshot is longer by
-    /// now than the space that is left: this node would end if its log could not grow.
-    pub fn receive(&mut self, piece: &[u8]) -> io::Result<()> {
-        if !self.store.has_room_to_receive(self.pieces) {
-            return Err(io::ErrorKind::StorageFull.into());
-        }
-        self.push(piece)
-    }
-
     /// Reads all pieces back and checks them.
     pub fn finish(self) -> io::Result<SnapshotData> {
         let content = self.store.load(self.id, self.pieces, self.crc)?;
@@ -238,18 +227,11 @@ impl SnapshotStore {
         self.record().map_or(0, |record| u64::from(record.pieces) * PIECE_LEN_MAX as u64)
     }
 
-    /// Returns whether the disk has space for another snapshot. By measurement sled takes up to
-    /// four times a snapshot's length, until it has enough segments to reuse them.
-    pub fn has_room(&self) -> bool {
-        let taken = self.world.disk.len(&self.path.join("db")).unwrap_or(0);
-        taken >= SLACK_LEN + 3 * self.size() || self.world.disk.space(&self.path).free >= 4 * self.size().max(FIRST_LEN)
-    }
-
-    /// Returns whether the disk has space for more of a snapshot that has so many pieces by now.
-    fn has_room_to_receive(&self, pieces: u32) -> bool {
-        let received = u64::from(pieces) * PIECE_LEN_MAX as u64;
-        let taken = self.world.disk.len(&self.path.join("db")).unwrap_or(0);
-        taken >= SLACK_LEN + 3 * received || self.world.disk.space(&self.path).free >= received.max(4 * FIRST_LEN)
+    /// Returns whether the disk has room for a new snapshot of this many bytes.
+    pub fn has_room(&self, len: u64) -> bool {
+        let snapshot_file = self.world.disk.len(&self.path.join("db")).unwrap_or(0);
+        let usage = DiskUsage { snapshot_file, space: self.world.disk.space(&self.path), ..DiskUsage::default() };
+        usage.fits_snapshot(self.size(), len)
     }
 
     /// Deletes replaced and abandoned snapshots that nobody reads. One row at a time, because

@@ -121,8 +121,6 @@ pub struct StateMachine {
     leases: Arc<LeaseClock>,
     snapshots: Arc<SnapshotStore>,
     snapshot_wanted: Arc<AtomicBool>,
-    /// True if the disk had no space for the last snapshot that was due.
-    lacks_room: bool,
     /// Why the next entry cannot be applied. From then on the state stays as it is.
     failure: watch::Sender<Option<String>>,
     /// First index that is not on this node's disk, if applying has to wait for the disk.
@@ -162,7 +160,6 @@ impl StateMachine {
             leases,
             snapshots,
             snapshot_wanted,
-            lacks_room: false,
             failure,
             durable,
         };
@@ -274,13 +271,9 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         if !force && (exists || (is_being_sent && !wanted)) {
             return None;
         }
-        // A snapshot that fails ends this node, but without one the log can go on.
-        let lacks_room = !self.snapshots.on_disk(|store| Ok(store.has_room())).await.unwrap_or(false);
-        if lacks_room && !self.lacks_room {
-            tracing::warn!("the disk has no room for a snapshot: until it has, the Raft log only grows");
-        }
-        self.lacks_room = lacks_room;
-        if lacks_room {
+        // A snapshot that does not fit would take the space that the log needs for deletes.
+        let len = self.table.bytes() as u64;
+        if !self.snapshots.on_disk(move |store| Ok(store.has_room(len))).await.unwrap_or(false) {
             return None;
         }
         Some(self.get_snapshot_builder().await)

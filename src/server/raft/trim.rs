@@ -1,23 +1,25 @@
 //! Decides when a snapshot is taken, and limits the log by bytes: openraft counts only entries, and
-//! one entry may have megabytes. Also drops old events.
+//! one entry may have megabytes. Also measures the disk, and drops old events.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use openraft::async_runtime::WatchReceiver;
-use quorate_api::ChangeSet;
-use tokio::time::{Instant, interval};
+use tokio::time::{Instant, interval, sleep};
 
+use super::disk_budget::{BudgetState, DataSizes, DiskBudget, DiskRoom, LOG_LIMIT_MIN};
+use super::flaws::RaftFlaws;
 use super::log::store::LogStore;
 use super::snapshot::SnapshotStore;
 use super::snapshot_format::PIECE_LEN_MAX;
-use super::state_machine::Raft;
+use super::state_machine::{Raft, StateView};
 use super::types::LogId;
-use crate::feed::Feed;
 
 /// How often the length of a quiet log is checked.
 const LOOK_PERIOD: Duration = Duration::from_secs(1);
+/// How often the log is checked while writes wait for a purge.
+const PURGE_POLL_PERIOD: Duration = Duration::from_millis(20);
 /// Shortest time between two snapshots, unless the log is too long.
 const SNAPSHOT_PERIOD_MIN: Duration = Duration::from_secs(10);
 /// Bytes of log after which a snapshot is due. A restart applies this much in about a second.
@@ -61,9 +63,11 @@ pub struct Trimmer {
     /// Number of entries after which a snapshot is due, however short they are.
     pub snapshot_every: u64,
     /// Bytes at which the log is cut to half. A longer snapshot raises this limit to its own
-    /// length.
+    /// length, and a small disk lowers it.
     pub bytes_max: u64,
-    pub events: Feed<ChangeSet>,
+    pub view: StateView,
+    pub disk: DiskBudget,
+    pub flaws: RaftFlaws,
     pub slow_followers: Arc<SlowFollowers>,
 }
 
@@ -79,8 +83,10 @@ impl Trimmer {
                 _ = look.tick() => {}
                 // Between two ticks a fast writer would fill a small disk.
                 () = self.log.grown() => {}
+                () = sleep(PURGE_POLL_PERIOD), if self.disk.state().awaits_purge => {}
             }
-            self.events.expire(began.elapsed().as_millis() as u64);
+            self.view.events().expire(began.elapsed().as_millis() as u64);
+            let log_limit = self.measure_disk().await;
             if Instant::now() >= next_snapshot && self.lacks_snapshot() {
                 next_snapshot = Instant::now() + SNAPSHOT_PERIOD_MIN;
                 if self.raft.trigger().snapshot().await.is_err() {
@@ -92,9 +98,15 @@ impl Trimmer {
             let got = self.slow_followers.snapshots();
             let is_new = std::mem::replace(&mut snapshots, got) != got;
             overdue = overdue.filter(|(entry, _)| !is_new && !self.log.is_purged(*entry));
-            let bytes_max = self.bytes_max.max(self.snapshots.size());
+            // The other half of the limit is for the writes that come during a snapshot.
+            let bytes_max = self.bytes_max.max(self.snapshots.size()).min(log_limit / 2);
             let Some(excess) = self.log.purge_point(bytes_max) else { continue };
             let covered = self.raft.metrics().borrow_watched().snapshot.map(|last| last.index());
+            // Writes must not wait for a slow follower, whether it takes a snapshot or the log.
+            let is_urgent = self.disk.state().awaits_purge;
+            if is_urgent && covered < Some(excess) {
+                self.view.want_snapshot(true);
+            }
             if covered < Some(excess) && self.raft.trigger().snapshot().await.is_err() {
                 return;
             }
@@ -104,10 +116,33 @@ impl Trimmer {
             }
             let written = self.log.written();
             let (_, since) = *overdue.get_or_insert((upto, written));
-            if written.saturating_sub(since) > bytes_max {
+            if is_urgent || written.saturating_sub(since) > bytes_max {
                 self.slow_followers.send_from.store(upto + 1, Ordering::Relaxed);
             }
         }
+    }
+
+    /// Brings the state of the disk up to date, and returns the most bytes that the log may have.
+    pub async fn measure_disk(&self) -> u64 {
+        let usage = self.disk.measure().await;
+        if self.flaws.no_disk_budget {
+            self.disk.set(BudgetState { usage, ..self.disk.state() });
+            return u64::MAX;
+        }
+        let state = self.view.now();
+        let data = DataSizes {
+            table: state.table.bytes() as u64,
+            snapshot: self.snapshots.size(),
+            has_long_log: self.log.purge_point(LOG_LIMIT_MIN).is_some(),
+        };
+        let (room, log_limit) = (usage.room(data), usage.log_limit(data));
+        // Writes wait only for a purge that can happen. Entries that are not applied may need
+        // further entries to be committed.
+        let can_purge = |upto| room.fits_snapshot() && upto < state.next_index();
+        let awaits_purge = self.log.purge_point(log_limit).is_some_and(can_purge);
+        self.log.set_full(room == DiskRoom::Full);
+        self.disk.set(BudgetState { usage, room, awaits_purge });
+        log_limit
     }
 
     fn lacks_snapshot(&self) -> bool {

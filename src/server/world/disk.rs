@@ -27,6 +27,9 @@ pub trait Disk: Send + Sync + 'static {
     fn remove(&self, path: &Path) -> io::Result<()>;
     /// Returns the space on the disk of this directory; zeros if that is unknown.
     fn space(&self, directory: &Path) -> DiskSpace;
+    /// Makes all further writes to the files in this directory wait while the disk is full, instead
+    /// of failing. That includes a database's writes, but not the creation of a file, or a sync.
+    fn wait_when_full(&self, directory: &Path);
     /// Opens or creates the database in a directory that exists. Its data is in the file `db`.
     fn open_database(&self, directory: &Path) -> Result<Box<dyn Database>, DatabaseError>;
 
@@ -52,8 +55,6 @@ pub trait DiskFile: Any + Send + Sync {
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()>;
     /// Makes the content and the length durable.
     fn sync(&self) -> io::Result<()>;
-    /// Reserves space for the first `len` bytes.
-    fn allocate(&self, len: u64) -> io::Result<()>;
     /// Locks the file against other processes until it is closed. False: one of them has the lock.
     fn try_lock(&self) -> io::Result<bool>;
 }
@@ -98,11 +99,16 @@ pub struct DiskSpace {
     pub total: u64,
 }
 
+/// Returns whether an error says that the disk, or this user's quota of it, is full.
+pub fn is_disk_full(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
+}
+
 /// Returns what to do about an error in the data directory that keeps a node from starting.
 pub fn advice(error: &io::Error) -> &'static str {
-    match error.kind() {
+    match is_disk_full(error) {
         // With another directory this node would have lost its data.
-        io::ErrorKind::StorageFull => "make room on that disk, or move the directory to a larger one",
-        _ => "choose another --data, or check its permissions",
+        true => "make room on that disk, or move the directory to a larger one",
+        false => "choose another --data, or check its permissions",
     }
 }

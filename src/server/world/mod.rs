@@ -6,7 +6,7 @@
 //!
 //! - [`network`]: TCP streams between addresses
 //! - [`disk`]: files and databases. In production they are [`system_disk`] and [`sled`], which
-//!   needs `real_syncs` on Linux
+//!   needs `real_syncs` and `waiting_writes` on Linux
 //! - [`clock`]: the wall clock, and the time since boot
 //! - [`threads`]: work that blocks, and how it waits
 
@@ -19,6 +19,7 @@ mod real_syncs;
 pub mod sled;
 pub mod system_disk;
 pub mod threads;
+mod waiting_writes;
 
 use std::io;
 use std::pin::pin;

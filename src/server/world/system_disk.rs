@@ -5,7 +5,7 @@ use std::io;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
-use rustix::fs::{FallocateFlags, StatVfs, fallocate, statvfs};
+use rustix::fs::{StatVfs, statvfs};
 
 use super::disk::{Database, DatabaseError, Disk, DiskFile, DiskSpace};
 
@@ -70,6 +70,10 @@ impl Disk for SystemDisk {
         DiskSpace { free, total }
     }
 
+    fn wait_when_full(&self, directory: &Path) {
+        super::waiting_writes::add_directory(directory);
+    }
+
     fn open_database(&self, directory: &Path) -> Result<Box<dyn Database>, DatabaseError> {
         super::sled::open(self, directory)
     }
@@ -82,10 +86,6 @@ impl DiskFile for File {
 
     fn sync(&self) -> io::Result<()> {
         self.sync_data()
-    }
-
-    fn allocate(&self, len: u64) -> io::Result<()> {
-        Ok(fallocate(self, FallocateFlags::empty(), 0, len)?)
     }
 
     fn try_lock(&self) -> io::Result<bool> {

@@ -21,10 +21,10 @@ use quorate_api::{
     HiddenOwner, Holder, KeepAliveReply, Meta, Outcome, Refusal, Revision, Role, Token, UnixMillis,
 };
 use quorate_server::internals::raft::{
-    BackupDraft, ClusterMember, DATA_FORMAT, DataOwner, Events, Fdatasync, ForwardReply, ForwardRequest, GapCheck,
-    JOURNAL, Journal, LeaderReport, LogEnd, LogEntry, LogId, PROTOCOL_VERSION, Proposal, RaftMembership, RaftRequest,
-    RaftResponse, SNAPSHOT_VERSION, STEP_VERSION, SledDatabase, SmallRequest, SnapshotContent, SnapshotMeta,
-    SnapshotStore, Step, StoredMembership, Table, Vote, backup, forward, rpc, snapshot_format,
+    BackupDraft, ClusterMember, DATA_FORMAT, DataOwner, DiskRoom, Events, Fdatasync, ForwardReply, ForwardRequest,
+    GapCheck, JOURNAL, Journal, LeaderReport, LogEnd, LogEntry, LogId, PROTOCOL_VERSION, Proposal, RaftMembership,
+    RaftRequest, RaftResponse, SNAPSHOT_VERSION, STEP_VERSION, SledDatabase, SmallRequest, SnapshotContent,
+    SnapshotMeta, SnapshotStore, Step, StoredMembership, Table, Vote, backup, forward, rpc, snapshot_format,
 };
 use quorate_server::internals::world::SystemDisk;
 use quorate_server::internals::{ChangeRefusal, CommandFailure, KeepAlive, MembershipOutcome};
@@ -140,7 +140,7 @@ fn steps_have_their_golden_bytes() {
         CommandOfNextVersion => Step::CommandOfNextVersion(quorate_server::internals::net::NextVersion, one()),
     });
     let versions = steps.iter().map(|(_, step)| Proposal::encode(step).unwrap().version()).collect::<Vec<_>>();
-    assert_eq!(versions, [1, 1, 1, 1, 1, 1, 1, 2]);
+    assert_eq!(versions, [1, 1, 1, 1, 1, 1, 1, PROTOCOL_VERSION + 1]);
     let decode = |bytes: &[u8]| Proposal::from_bytes(Bytes::copy_from_slice(bytes)).decode().ok();
     golden.values(steps, |step| Proposal::encode(step).unwrap().bytes().to_vec(), decode);
 
@@ -223,7 +223,13 @@ fn add_raft_responses(golden: &mut Golden) {
         Snapshot => RaftResponse::Snapshot(SnapshotResponse::new(vote)),
         Refused => RaftResponse::Refused("why".to_owned()),
         Alive => RaftResponse::Alive { stall_ms: 900 },
+        WithRoom => RaftResponse::WithRoom(DiskRoom::Table(300), Box::new(RaftResponse::Alive { stall_ms: 900 })),
     });
+    golden.parts(variants!(DiskRoom {
+        Full => DiskRoom::Full,
+        Deletes => DiskRoom::Deletes,
+        Table => DiskRoom::Table(300),
+    }));
     let behind = TransferLeaderError::LogNotFlushed { expected: Some(id(7, 300)), actual: Some(id(6, 200)) };
     let changed = TransferLeaderError::VoteChanged { expected: vote, actual: later };
     responses.extend([

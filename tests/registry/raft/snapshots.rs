@@ -18,7 +18,7 @@ use quorate_server::internals::raft::{
     DataOwner, Events, Fdatasync, LogEntry, LogId, Proposal, SledDatabase, SnapshotContent, SnapshotMeta,
     SnapshotStore, StateMachine, Step, Vote, snapshot_format,
 };
-use quorate_server::internals::world::{Disk, SystemDisk};
+use quorate_server::internals::world::SystemDisk;
 use test_support::clusters::raft::Cluster;
 use test_support::test_world;
 
@@ -172,7 +172,7 @@ async fn the_same_snapshot_is_not_written_twice() {
     }
 }
 
-/// openraft ends a node whose snapshot fails, though its log could go on.
+/// Such a snapshot would take the space that the log needs for deletes.
 #[tokio::test]
 async fn no_snapshot_is_begun_while_the_disk_has_no_room_for_it() {
     if !in_own_mounts("raft::snapshots::no_snapshot_is_begun_while_the_disk_has_no_room_for_it") {
@@ -218,33 +218,6 @@ async fn apply(machine: &mut StateMachine, first: u64, proposals: Vec<Proposal>)
         Ok((entry, None))
     };
     machine.apply(stream::iter((first..).zip(proposals).map(entry))).await.unwrap();
-}
-
-/// Without space for its log, a node ends.
-#[test]
-fn a_peers_snapshot_does_not_fill_the_disk() {
-    if !in_own_mounts("raft::snapshots::a_peers_snapshot_does_not_fill_the_disk") {
-        return;
-    }
-    let parent = directory();
-    let data = parent.path().join("data");
-    let disk = NodeDisk::new(&data).unwrap();
-    let store = open(&data.join("snap"));
-    disk.fill().unwrap();
-    let filler = std::fs::OpenOptions::new().write(true).open(data.join("filler")).unwrap();
-    filler.set_len(filler.metadata().unwrap().len() - (100 << 20)).unwrap();
-    let mut draft = store.draft().unwrap();
-    let piece = (0..60_000_u32).map(|at| (at.wrapping_mul(2_654_435_761) >> 24) as u8).collect::<Vec<_>>();
-    let full = loop {
-        if let Err(full) = draft.receive(&piece) {
-            break full;
-        }
-    };
-    assert_eq!(full.kind(), std::io::ErrorKind::StorageFull);
-    let free = SystemDisk.space(&data).free;
-    assert!(free > 4 << 20, "{free}");
-    drop(draft);
-    close(store);
 }
 
 /// A later release may allow shorter names than the one that accepted an entry.

@@ -19,7 +19,7 @@ use quorate_referee::internals::systems::{NodeDisk, disk};
 use quorate_server::internals::Feed;
 use quorate_server::internals::raft::{
     Barrier, ChunkWriter, CloseSignal, DATA_FORMAT, DataOwner, Fdatasync, LogEntry, LogId, LogLimits, LogStore,
-    Proposal, RaftStartError, SledDatabase, SnapshotStore, StateMachine, TypeConfig, Vote, chunk_key, update_reserve,
+    Proposal, RaftStartError, SledDatabase, SnapshotStore, StateMachine, TypeConfig, Vote, chunk_key,
 };
 use quorate_server::internals::world::{DiskFile, SystemDisk};
 use tempfile::TempDir;
@@ -560,34 +560,6 @@ fn in_process(mut tests: Command, test: &str) -> bool {
     // The harness also succeeds if no test has the name.
     assert!(ran.status.success() && printed.contains(" 1 passed;"), "{printed}");
     false
-}
-
-/// Only a running node can shorten a log that has filled its disk.
-#[tokio::test]
-async fn a_log_that_has_filled_its_disk_is_opened_again_and_can_be_purged() {
-    if !in_own_mounts("raft::storage::a_log_that_has_filled_its_disk_is_opened_again_and_can_be_purged") {
-        return;
-    }
-    let parent = directory();
-    let data = parent.path().join("data");
-    let (disk, path) = (NodeDisk::new(&data).unwrap(), data.join("raft"));
-    update_reserve(&SystemDisk, &data);
-    let store = open(&path).unwrap();
-    for at in 0..100 {
-        store.0.clone().blocking_append(entries(1, at * 2_000..at * 2_000 + 2_000)).await.unwrap();
-    }
-    close(store);
-    // Left by an earlier start.
-    fs::write(path.join("db.before.copying"), b"half").unwrap();
-    disk.fill().unwrap();
-    assert!(open_with(&path, true, Fdatasync).is_err(), "there was room enough");
-    update_reserve(&SystemDisk, &data);
-    let mut again = open_with(&path, true, Fdatasync).unwrap();
-    again.0.purge(LogId::new_term_index(1, 199_000)).await.unwrap();
-    for at in 100..130 {
-        again.0.blocking_append(entries(1, at * 2_000..at * 2_000 + 2_000)).await.unwrap();
-    }
-    close(again);
 }
 
 /// The copy would leave no space for the rest of the start, each time again.

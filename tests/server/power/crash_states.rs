@@ -20,7 +20,7 @@ use super::workload::Workload;
 use super::{WITHOUT_REAL_SYNCS, assert_detects_damage, enter_own_mounts, keep_evidence, run, seeds, unstarted_nodes};
 use crate::nodes::Nodes;
 
-/// The size of the node's disk, an eighth of which is the length at which the log is purged.
+/// The size of the node's disk, which is so small that the log is purged in every round.
 const DISK_SIZE: &str = "160M";
 const ROUNDS: usize = 10;
 const BYTES_PER_ROUND: usize = 16 << 20;

@@ -6,6 +6,7 @@
 //! - [`disk_model`]: the states in which a power failure may leave the recorded files
 //! - [`crash_states`]: restarts nodes from such states
 //! - [`file_systems`]: shuts down real ext4 and XFS under running nodes
+//! - [`sled_order`]: sled alone keeps a prefix of its changes, as the simulation assumes
 //!
 //! `QUORATE_PROGRAM` names another build to test, such as the static one of a release.
 //! `QUORATE_FIRST_SEED` chooses the workloads and crashes. The threads of sled follow no seed, so a
@@ -15,17 +16,17 @@ mod crash_states;
 mod disk_model;
 mod file_systems;
 mod recorder;
+mod sled_order;
 mod workload;
 
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::time::{Duration, Instant};
 
-use quorate_referee::internals::systems::disk;
-use test_support::{skipped, temporary};
+use test_support::temporary;
 
 use self::recorder::{Event, Recorder};
 use self::workload::Workload;
+use super::mounts::{enter_own_mounts, run};
 use super::nodes::{Nodes, QUORATE, free_port};
 
 /// The flags of a node in which sled's `sync_file_range` is not replaced, as in release 0.2.0.
@@ -54,24 +55,6 @@ fn unstarted_nodes(count: usize, flags: &[&str]) -> Nodes {
 /// Returns the seeds from `QUORATE_FIRST_SEED` on, or from 1.
 fn seeds() -> impl Iterator<Item = u64> {
     std::env::var("QUORATE_FIRST_SEED").map_or(1, |seed| seed.parse().expect("QUORATE_FIRST_SEED is a number"))..
-}
-
-/// Moves this thread into a mount namespace of its own, which the threads and processes that it
-/// starts share. Returns false, and reports the test as skipped, if that is not possible here.
-fn enter_own_mounts() -> bool {
-    if let Some(why) = disk::missing() {
-        skipped(&why);
-        return false;
-    }
-    // SAFETY: the call changes only this thread's view of the file systems.
-    assert_eq!(unsafe { libc::unshare(libc::CLONE_NEWNS) }, 0, "{}", std::io::Error::last_os_error());
-    run(Command::new("mount").args(["--make-rprivate", "/"]));
-    true
-}
-
-#[track_caller]
-fn run(command: &mut Command) {
-    assert!(command.status().unwrap().success(), "{command:?}");
 }
 
 /// Copies the files of a failure to a directory that stays, and returns the failure with its path.

@@ -10,6 +10,7 @@ use std::fs::{self, File};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
+use std::process::{Child, Command};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use libc::{
@@ -175,6 +176,12 @@ impl Recorder {
     pub fn start_until(&self, nodes: &mut Nodes, at: usize, trigger: Option<Trigger>) {
         *self.state() = Recording { data: nodes.data(at), is_recovery: true, trigger, ..Recording::default() };
         nodes.restart_by(at, |command| self.spawner.spawn(command));
+    }
+
+    /// Starts any program, and begins a new recording of its calls below this directory.
+    pub fn start_program(&self, command: Command, data: &Path) -> Child {
+        *self.state() = Recording { data: data.to_owned(), ..Recording::default() };
+        self.spawner.spawn(command).unwrap()
     }
 
     pub fn note_acknowledged(&self, batch: u64) {

@@ -102,7 +102,7 @@ pub struct FillDisk {
 }
 
 impl Action for FillDisk {
-    // A node that cannot write stops by itself, or is killed at the end of the fault.
+    // A node that cannot write may stop serving or exit, and is killed at the end of the fault.
     const EFFECT: NodeEffect = NodeEffect::Ends;
 
     fn nodes(&self) -> Vec<NodeId> {

@@ -56,6 +56,10 @@ impl Disk for UnsyncedLog {
         self.disk.space(directory)
     }
 
+    fn wait_when_full(&self, directory: &Path) {
+        self.disk.wait_when_full(directory);
+    }
+
     fn open_database(&self, directory: &Path) -> Result<Box<dyn Database>, DatabaseError> {
         self.disk.open_database(directory)
     }
@@ -70,10 +74,6 @@ impl DiskFile for UnsyncedFile {
 
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
         self.0.write_at(bytes, offset)
-    }
-
-    fn allocate(&self, len: u64) -> io::Result<()> {
-        self.0.allocate(len)
     }
 
     fn try_lock(&self) -> io::Result<bool> {

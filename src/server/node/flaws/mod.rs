@@ -15,7 +15,7 @@ use std::sync::atomic::Ordering;
 use self::disk::UnsyncedLog;
 use self::registry::FlawedRegistry;
 use super::config::{Config, Flaw};
-use crate::raft::RaftRegistry;
+use super::cp_slot::CpSlot;
 use crate::registry::Registry;
 use crate::world::World;
 use crate::world::sled::KEEPS_RANGE_SYNCS;
@@ -36,12 +36,12 @@ pub fn wrap_world(config: &Config, world: World) -> World {
 pub fn wrap_registries(
     flaws: &[Flaw],
     world: &World,
-    cp: Arc<RaftRegistry>,
+    cp: &Arc<CpSlot>,
     ap: Arc<dyn Registry>,
 ) -> (Arc<dyn Registry>, Arc<dyn Registry>) {
-    if !crate::FLAWS || flaws.is_empty() {
-        return (cp, ap);
-    }
+    let Some(cp) = cp.get().filter(|_| crate::FLAWS && !flaws.is_empty()).map(|cp| cp.registry.clone()) else {
+        return (cp.clone(), ap);
+    };
     if flaws.contains(&Flaw::WallClockLeases) {
         tokio::spawn(wall_clock::end_leases(Arc::downgrade(&cp), world.clock.clone()));
     }

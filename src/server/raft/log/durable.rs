@@ -8,7 +8,7 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
 
 use hdrhistogram::Histogram;
@@ -18,15 +18,11 @@ use tokio::time::Instant;
 use super::layout::{CHUNK_LEN_MAX, DATA_FORMAT};
 use crate::metrics::histogram;
 use crate::net::links::REPLACE_NODE;
-use crate::world::disk::{Database, DatabaseBatch, DatabaseError, DatabaseRow, Disk, DiskFile, DiskSpace, advice};
+use crate::world::disk::{Database, DatabaseBatch, DatabaseError, DatabaseRow, Disk, DiskFile, advice};
 use crate::world::sled::SEGMENT_LEN;
 
 /// The bytes that sled fills before it reuses purged segments.
 pub const SLACK_LEN: u64 = 8 * SEGMENT_LEN as u64;
-
-/// File that reserves disk space beside the databases: this much, or a quarter of a small disk.
-const RESERVE_FILE: &str = "reserve";
-const RESERVE_LEN_MAX: u64 = 64 * 1024 * 1024;
 
 /// File that names the directory's owner, so that another node's databases are refused before
 /// anything in them changes.
@@ -151,27 +147,6 @@ impl SledDatabase {
     }
 }
 
-/// Reserves disk space while there is plenty, and releases it when the disk is full. Call this
-/// before `cp` and `ap` start, which takes some space: only a running node can shorten a log that
-/// has filled its disk.
-pub fn update_reserve(disk: &dyn Disk, data: &Path) {
-    let (reserve, DiskSpace { free, total }) = (data.join(RESERVE_FILE), disk.space(data));
-    let len = RESERVE_LEN_MAX.min(total / 4);
-    let kept = match disk.exists(&reserve) {
-        true => free >= len / 2,
-        false => free >= 2 * len && disk.open(&reserve).and_then(|file| file.allocate(len)).is_ok(),
-    };
-    if !kept {
-        // If even this fails, the start will say why.
-        let _ = disk.remove(&reserve);
-        tracing::warn!(
-            free,
-            "the disk of {} has no room for a reserve: if it fills up, this node may not start again; free some space",
-            data.display()
-        );
-    }
-}
-
 /// The node that a data directory belongs to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DataOwner {
@@ -225,7 +200,8 @@ const MICROS_MAX: u64 = 600_000_000;
 
 /// How long the syncs of one log take. Every write to `cp` waits for a sync on a majority.
 pub struct SyncTimes {
-    all: Arc<histogram::Histogram>,
+    /// The histogram of the node's metrics.
+    all: OnceLock<Arc<histogram::Histogram>>,
     recent: Mutex<Recent>,
     /// Start of the work that the log's thread is doing. Any write or read of it may hang.
     busy_since: Mutex<Option<Instant>>,
@@ -250,7 +226,7 @@ impl Default for SyncTimes {
     fn default() -> Self {
         let empty = Histogram::new_with_max(MICROS_MAX, 2).expect("the bounds are in order");
         let recent = Recent { began: Instant::now(), present: empty.clone(), former: empty, under_way: None };
-        Self { all: Arc::default(), recent: Mutex::new(recent), busy_since: Mutex::default() }
+        Self { all: OnceLock::new(), recent: Mutex::new(recent), busy_since: Mutex::default() }
     }
 }
 
@@ -264,7 +240,9 @@ impl SyncTimes {
         let mut recent = self.recent(ended);
         recent.under_way = None;
         recent.present.saturating_record(micros(ended - began));
-        self.all.record(ended - began);
+        if let Some(all) = self.all.get() {
+            all.record(ended - began);
+        }
         result
     }
 
@@ -278,9 +256,9 @@ impl SyncTimes {
         self.busy_since.lock().expect("no panic while held").map_or(Duration::ZERO, |since| since.elapsed())
     }
 
-    /// Returns the times of all syncs so far.
-    pub fn all(&self) -> Arc<histogram::Histogram> {
-        self.all.clone()
+    /// Records the times of all further syncs in this histogram, too.
+    pub fn record_in(&self, all: Arc<histogram::Histogram>) {
+        let _ = self.all.set(all);
     }
 
     /// Returns none if there was no sync. A hanging sync counts as soon as it is the slowest.

@@ -18,7 +18,7 @@ use super::durable::SLACK_LEN;
 use super::layout::DATA_FORMAT;
 use crate::raft::encoding::as_record;
 use crate::raft::types::{LogId, Vote};
-use crate::world::disk::{Disk, DiskFile};
+use crate::world::disk::{Disk, DiskFile, is_disk_full};
 use crate::world::sled::remove_index;
 
 /// Length of the file. It is overwritten in one write, shorter than a sector.
@@ -126,7 +126,7 @@ impl<'a> DatabaseCopy<'a> {
             match copied {
                 Ok(()) => {}
                 // The log itself may have filled the disk, and only a running node can shorten it.
-                Err(e) if matches!(e.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded) => {
+                Err(e) if is_disk_full(&e) => {
                     disk.remove(&copying)?;
                     tracing::warn!("no room to copy the Raft log before it is checked: {e}; starting without");
                 }

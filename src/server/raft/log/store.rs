@@ -54,6 +54,8 @@ pub struct LogStore {
     sync_times: Arc<SyncTimes>,
     vote_progress: Arc<Mutex<VoteProgress>>,
     growth: Arc<Notify>,
+    /// The time since which the disk has had no room for entries.
+    full_since: Arc<Mutex<Option<Instant>>>,
 }
 
 /// How far this node's latest vote has come. openraft shows nothing while it saves a vote.
@@ -162,8 +164,9 @@ impl LogStore {
         before.discard().map_err(unusable)?;
         world.threads.spawn_thread("raft-io", Box::new(move || io.run())).map_err(unusable)?;
         let recovery = Arc::new(Mutex::new(recovery));
-        let (vote_progress, growth) = Default::default();
-        Ok((Self { cache, queue, durable: durable_seen, recovery, sync_times, vote_progress, growth }, closed))
+        let (vote_progress, growth, full_since) = Default::default();
+        let durable = durable_seen;
+        Ok((Self { cache, queue, durable, recovery, sync_times, vote_progress, growth, full_since }, closed))
     }
 
     /// Returns a watch on the first index that is not on disk yet.
@@ -175,9 +178,17 @@ impl LogStore {
         &self.sync_times
     }
 
-    /// Returns how long the disk has been busy with its present write, or zero if it is idle.
+    /// Returns how long the log has been unable to take entries, because its disk is busy with one
+    /// write or is full. Zero means that the disk is idle.
     pub fn stall(&self) -> Duration {
-        self.sync_times.stall()
+        let full_since = *self.full_since.lock().expect("no panic while held");
+        self.sync_times.stall().max(full_since.map_or(Duration::ZERO, |since| since.elapsed()))
+    }
+
+    /// Notes whether the disk is too full for entries.
+    pub fn set_full(&self, is_full: bool) {
+        let mut since = self.full_since.lock().expect("no panic while held");
+        *since = is_full.then(|| since.unwrap_or_else(Instant::now));
     }
 
     /// Returns the vote whose term and candidate are on disk. openraft acts on no later one.

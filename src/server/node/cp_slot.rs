@@ -1,0 +1,140 @@
+//! The `cp` part of a node, which starts later than the rest if the disk is full (protocol S5).
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use arc_swap::ArcSwapOption;
+use async_trait::async_trait;
+use quorate_api::{
+    Action, Answer, FailureReason, Holder, KeepAliveReply, Mode, Outcome, Query, Refusal, Reply, Token, WatchRequest,
+};
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep};
+
+use crate::net::links::Links;
+use crate::raft::disk_budget::{DiskUsage, FREE_MIN};
+use crate::raft::{self, RaftConfig, RaftNode, RaftRegistry, RaftStartError};
+use crate::registry::{
+    CommandFailure, CommandOptions, KeepAlive, QueryFailure, QueryOptions, Registry, WatchFailure, WatchStream,
+};
+use crate::world::disk::{DiskSpace, is_disk_full};
+
+/// The time between two attempts to start on a full disk.
+const RETRY_PERIOD: Duration = Duration::from_secs(1);
+
+/// Holds the `cp` part of a node from its start to its stop. As a [`Registry`], it passes requests
+/// on to that part, and rejects them as not applied while there is none.
+#[derive(Default)]
+pub struct CpSlot {
+    node: ArcSwapOption<RaftNode>,
+    has_started: watch::Sender<bool>,
+    /// The space on the disk at the last attempt to start.
+    space: std::sync::Mutex<DiskSpace>,
+}
+
+impl CpSlot {
+    /// Starts `cp`. Returns false if the disk is too full for that.
+    pub async fn try_start(&self, config: &RaftConfig, links: &Links) -> Result<bool, RaftStartError> {
+        let (disk, data_dir) = (config.world.disk.clone(), config.data_dir.clone());
+        let usage = config.world.spawn_blocking(move || DiskUsage::of(&*disk, &data_dir)).await.unwrap_or_default();
+        *self.space.lock().expect("no panic while held") = usage.space;
+        if usage.free() < FREE_MIN {
+            return Ok(false);
+        }
+        match raft::start(config.clone(), links.clone()).await {
+            Ok(node) => self.node.store(Some(Arc::new(node))),
+            Err(RaftStartError::Unusable { source, .. }) if is_disk_full(&source) => return Ok(false),
+            Err(error) => return Err(error),
+        }
+        self.has_started.send_replace(true);
+        Ok(true)
+    }
+
+    /// Starts `cp` as soon as the disk has room, unless it has started. Any other error ends the
+    /// node, as it would have at the start.
+    pub async fn start_when_there_is_room(self: Arc<Self>, config: RaftConfig, links: Links) {
+        if self.get().is_some() {
+            return;
+        }
+        let data = config.data_dir.display();
+        tracing::warn!("the disk of {data} is full: only ap has started; cp starts when you make room on that disk");
+        loop {
+            sleep(RETRY_PERIOD).await;
+            match self.try_start(&config, &links).await {
+                Ok(true) => return tracing::info!("the disk of {data} has room again, and cp has started"),
+                Ok(false) => {}
+                Err(error) => return (config.world.fatal)(&format!("cp cannot start: {error}")),
+            }
+        }
+    }
+
+    /// Returns the `cp` part, unless it has not started yet or has stopped.
+    pub fn get(&self) -> Option<Arc<RaftNode>> {
+        self.node.load_full()
+    }
+
+    /// Returns the `cp` part, or the reason to give to a client if there is none.
+    pub fn require(&self) -> Result<Arc<RaftNode>, FailureReason> {
+        self.get().ok_or(FailureReason::Starting)
+    }
+
+    /// Waits until `cp` has started. None means that it has stopped since.
+    pub async fn started(&self) -> Option<Arc<RaftNode>> {
+        let _ = self.has_started.subscribe().wait_for(|has_started| *has_started).await;
+        self.get()
+    }
+
+    /// Takes the `cp` part out, so that it can be stopped.
+    pub fn take(&self) -> Option<Arc<RaftNode>> {
+        self.node.swap(None)
+    }
+
+    pub fn space_before_start(&self) -> DiskSpace {
+        *self.space.lock().expect("no panic while held")
+    }
+
+    /// Returns the registry alone, because a request that holds the node would delay its stop.
+    fn registry(&self) -> Result<Arc<RaftRegistry>, FailureReason> {
+        self.node.load().as_ref().map(|node| node.registry.clone()).ok_or(FailureReason::Starting)
+    }
+}
+
+#[async_trait]
+impl Registry for CpSlot {
+    fn mode(&self) -> Mode {
+        Mode::Cp
+    }
+
+    async fn execute(&self, action: Action, call: &CommandOptions) -> Result<Reply<Outcome>, CommandFailure> {
+        self.registry().map_err(CommandFailure::NotApplied)?.execute(action, call).await
+    }
+
+    async fn query(&self, query: Query, call: &QueryOptions) -> Result<Reply<Answer>, QueryFailure> {
+        self.registry().map_err(QueryFailure)?.query(query, call).await
+    }
+
+    async fn batch(&self, actions: Vec<Action>, call: &CommandOptions) -> Result<Reply<Vec<Outcome>>, CommandFailure> {
+        self.registry().map_err(CommandFailure::NotApplied)?.batch(actions, call).await
+    }
+
+    async fn keep_alive(
+        &self,
+        keep: KeepAlive,
+        call: &CommandOptions,
+    ) -> Result<Reply<Vec<Result<KeepAliveReply, Refusal>>>, CommandFailure> {
+        self.registry().map_err(CommandFailure::NotApplied)?.keep_alive(keep, call).await
+    }
+
+    async fn watch(&self, watch: WatchRequest, deadline: Instant) -> Result<Box<dyn WatchStream>, WatchFailure> {
+        self.registry().map_err(WatchFailure::Failed)?.watch(watch, deadline).await
+    }
+
+    fn has_ended(&self, holder: &Holder, token: Token) -> bool {
+        self.registry().is_ok_and(|registry| registry.has_ended(holder, token))
+    }
+
+    async fn ready(&self, deadline: Instant) -> Result<(), FailureReason> {
+        let why = "this node's disk is full: cp starts when you make room on it";
+        self.registry().map_err(|_| FailureReason::Internal(why.to_owned()))?.ready(deadline).await
+    }
+}

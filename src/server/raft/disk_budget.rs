@@ -1,0 +1,229 @@
+//! Divides the disk between the log and the snapshots, so that there is always room for the
+//! snapshot that lets the log be purged (protocol S4).
+//!
+//! The budget is the free space plus the two files of sled, and so follows what other programs do
+//! to the disk. sled seldom shortens a file, but it reuses the space in it. The factors here are
+//! bounds that `tests/server/disk_budget.rs` checks with the real sled.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
+
+use super::backlog::BACKLOG_BYTES_MAX;
+use super::log::cache::MARK_BYTES;
+use super::log::durable::SLACK_LEN;
+use crate::world::World;
+use crate::world::disk::{Disk, DiskSpace};
+
+const MIB: u64 = 1 << 20;
+/// With less free space than this, a disk counts as full.
+pub const FREE_MIN: u64 = MIB;
+/// The free space that is left for deletes when commands that add data are rejected.
+const FREE_FOR_DELETES: u64 = 8 * MIB;
+/// The file of the log is at most so many times as long as its entries, plus [`SLACK_LEN`].
+const LOG_FACTOR: u64 = 3;
+/// The file of the snapshots is at most so many times as long as the old and the new snapshot
+/// together, plus [`SNAPSHOT_SLACK`]. The new one counts with the size of the table in memory.
+const SNAPSHOT_FACTOR: u64 = 2;
+const SNAPSHOT_SLACK: u64 = 2 * SLACK_LEN;
+/// The log may use one of so many equal parts of the budget.
+const LOG_PARTS: u64 = 3;
+/// The smallest limit of a log. A log is measured and purged in steps of [`MARK_BYTES`].
+pub const LOG_LIMIT_MIN: u64 = 2 * MARK_BYTES;
+/// The bytes by which the log or the table can pass its limit before the node has noticed.
+const OVERSHOOT: u64 = BACKLOG_BYTES_MAX as u64;
+
+/// The commands for which a disk has room. Later variants allow more than earlier ones.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum DiskRoom {
+    /// None: the node takes no log entries.
+    Full,
+    /// Only deletes. A snapshot does not fit, so the log cannot be purged until the table shrinks.
+    Deletes,
+    /// All commands while the table has less than this many bytes, and then those that add nothing.
+    Table(u64),
+}
+
+impl DiskRoom {
+    /// The room of a disk that nothing is known of.
+    pub const UNLIMITED: Self = Self::Table(u64::MAX);
+
+    /// Returns the size of the table at which commands that add data are rejected.
+    pub fn table_limit(self) -> u64 {
+        match self {
+            Self::Full | Self::Deletes => 0,
+            Self::Table(limit) => limit,
+        }
+    }
+
+    pub fn fits_snapshot(self) -> bool {
+        matches!(self, Self::Table(_))
+    }
+}
+
+/// The lengths of sled's two files, and the space on their disk, in bytes.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct DiskUsage {
+    pub log_file: u64,
+    pub snapshot_file: u64,
+    pub space: DiskSpace,
+}
+
+/// The data of a node, in bytes.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct DataSizes {
+    /// The table in memory. Its snapshot is shorter.
+    pub table: u64,
+    /// The current snapshot.
+    pub snapshot: u64,
+    /// True if the log is longer than [`LOG_LIMIT_MIN`].
+    pub has_long_log: bool,
+}
+
+impl DiskUsage {
+    /// Asks the file system. Blocks the thread.
+    pub fn of(disk: &dyn Disk, data_dir: &Path) -> Self {
+        let len = |file| disk.len(&data_dir.join(file)).unwrap_or(0);
+        Self { log_file: len("raft/db"), snapshot_file: len("snap/db"), space: disk.space(data_dir) }
+    }
+
+    /// Returns the free space. A file system that does not report its size counts as large.
+    pub fn free(&self) -> u64 {
+        if self.space.total == 0 { 1 << 60 } else { self.space.free }
+    }
+
+    /// Returns whether a new snapshot of this length fits beside the current one.
+    pub fn fits_snapshot(&self, current: u64, new: u64) -> bool {
+        self.free() >= FREE_MIN + self.snapshot_growth(current, new)
+    }
+
+    /// Returns the most bytes by which the file of the snapshots grows for a new snapshot.
+    fn snapshot_growth(&self, current: u64, new: u64) -> u64 {
+        let reusable = self.snapshot_file.saturating_sub(SNAPSHOT_FACTOR * current);
+        (SNAPSHOT_FACTOR * new + SNAPSHOT_SLACK).saturating_sub(reusable)
+    }
+
+    /// Returns the length up to which the file of the log may grow.
+    fn log_share(&self) -> u64 {
+        let budget = self.free() + self.log_file + self.snapshot_file;
+        (budget / LOG_PARTS).max(LOG_FACTOR * (LOG_LIMIT_MIN + OVERSHOOT) + SLACK_LEN)
+    }
+
+    /// Returns the length of the log at which the node takes no more entries until it has purged.
+    pub fn log_limit(&self, data: DataSizes) -> u64 {
+        let spare = self.free().saturating_sub(FREE_FOR_DELETES + self.snapshot_growth(data.snapshot, data.table));
+        let file = self.log_share().min(self.log_file + spare);
+        (file.saturating_sub(SLACK_LEN) / LOG_FACTOR).saturating_sub(OVERSHOOT).max(LOG_LIMIT_MIN)
+    }
+
+    /// Returns the commands for which this disk has room.
+    pub fn room(&self, data: DataSizes) -> DiskRoom {
+        let fits_snapshot = self.fits_snapshot(data.snapshot, data.table);
+        // A log that cannot be purged leaves the last space free. The node needs it to resume
+        // once the leader has sent a shorter snapshot.
+        let needs_free = if !fits_snapshot && data.has_long_log { FREE_FOR_DELETES } else { FREE_MIN };
+        if self.free() < needs_free {
+            return DiskRoom::Full;
+        }
+        if !fits_snapshot {
+            return DiskRoom::Deletes;
+        }
+        if self.free() < FREE_FOR_DELETES {
+            return DiskRoom::Table(0);
+        }
+        let kept_free = FREE_FOR_DELETES + self.log_share().saturating_sub(self.log_file);
+        let for_snapshots = (self.snapshot_file + self.free()).saturating_sub(kept_free + SNAPSHOT_SLACK);
+        DiskRoom::Table((for_snapshots / (2 * SNAPSHOT_FACTOR)).saturating_sub(OVERSHOOT))
+    }
+}
+
+/// The result of the last measurement of a disk.
+#[derive(Clone, Copy, Debug)]
+pub struct BudgetState {
+    pub usage: DiskUsage,
+    pub room: DiskRoom,
+    /// True while the log is above its limit, and a purge is under way.
+    pub awaits_purge: bool,
+}
+
+/// The state of one node's disk. Clones share it.
+#[derive(Clone)]
+pub struct DiskBudget {
+    world: World,
+    data_dir: Arc<PathBuf>,
+    state: watch::Sender<BudgetState>,
+}
+
+impl DiskBudget {
+    /// Returns a budget without limits, until the first call to [`set`](Self::set).
+    pub fn new(world: &World, data_dir: &Path) -> Self {
+        let state = BudgetState { usage: DiskUsage::default(), room: DiskRoom::UNLIMITED, awaits_purge: false };
+        Self { world: world.clone(), data_dir: Arc::new(data_dir.to_owned()), state: watch::Sender::new(state) }
+    }
+
+    /// Asks the file system, away from the threads that serve requests: the question may hang.
+    pub async fn measure(&self) -> DiskUsage {
+        let (disk, data_dir) = (self.world.disk.clone(), self.data_dir.clone());
+        self.world.spawn_blocking(move || DiskUsage::of(&*disk, &data_dir)).await.unwrap_or_default()
+    }
+
+    pub fn state(&self) -> BudgetState {
+        *self.state.borrow()
+    }
+
+    pub fn set(&self, state: BudgetState) {
+        self.state.send_replace(state);
+    }
+
+    /// Returns whether the log may grow now.
+    pub fn may_append(&self) -> bool {
+        self.state.borrow().may_append()
+    }
+
+    /// Waits until the log may grow.
+    pub async fn wait_to_append(&self) {
+        let _ = self.state.subscribe().wait_for(BudgetState::may_append).await;
+    }
+}
+
+impl BudgetState {
+    fn may_append(&self) -> bool {
+        !self.awaits_purge && self.room != DiskRoom::Full
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn usage(total: u64, log_file: u64, snapshot_file: u64) -> DiskUsage {
+        DiskUsage { log_file, snapshot_file, space: DiskSpace { free: total - log_file - snapshot_file, total } }
+    }
+
+    #[test]
+    fn a_table_and_a_log_at_their_limits_leave_room_for_a_snapshot() {
+        for total in [64 * MIB, 100 * MIB, 300 * MIB, 1 << 30, 1 << 40] {
+            let empty = usage(total, 0, 0);
+            let limit = empty.room(DataSizes::default()).table_limit();
+            let data = DataSizes { table: limit + OVERSHOOT, snapshot: limit + OVERSHOOT, has_long_log: true };
+            let log_file = LOG_FACTOR * (empty.log_limit(data) + OVERSHOOT) + SLACK_LEN;
+            for snapshot_file in [data.snapshot, 2 * SNAPSHOT_FACTOR * data.snapshot + SNAPSHOT_SLACK] {
+                assert_eq!(usage(total, log_file, snapshot_file).room(data), DiskRoom::Table(limit), "{total}");
+            }
+            assert!(limit > 0, "{total}");
+        }
+    }
+
+    #[test]
+    fn the_room_shrinks_step_by_step_as_another_program_fills_the_disk() {
+        let data = DataSizes { table: 10 * MIB, snapshot: 8 * MIB, has_long_log: false };
+        let rooms = (0..=100).rev().map(|free| usage((free + 20) * MIB, 4 * MIB, 16 * MIB).room(data));
+        let rooms = rooms.collect::<Vec<_>>();
+        assert!(rooms.is_sorted_by(|earlier, later| earlier >= later), "{rooms:?}");
+        assert!(rooms[0].table_limit() > data.table);
+        assert!(rooms.iter().any(|room| room.fits_snapshot() && room.table_limit() < data.table));
+        assert_eq!(rooms[99..], [DiskRoom::Deletes, DiskRoom::Full]);
+    }
+}
