@@ -69,7 +69,7 @@ impl Candidates {
         self.faults.shutdown().await;
         for machine in &self.machines {
             machine.set_paused(false);
-            set_cut(cluster, machine, false);
+            set_links(cluster, machine, LinkState::default());
         }
         let deadline = Instant::now() + ONE_HOLDER_TIMEOUT;
         loop {
@@ -97,7 +97,7 @@ async fn hold(client: Client, number: usize, holdings: Holdings, machine: Machin
         lock(&holdings).insert(number, held.clone());
         tokio::select! {
             why = held.lost() => machine.note(&format!("has lost the name: {why}")),
-            () = sleep(TTL.mul_f64(random.random_range(0.1..3.0))) => machine.note("resigns"),
+            () = sleep(TTL.mul_f64(random.random_range(0.1..5.0))) => machine.note("resigns"),
         }
         lock(&holdings).remove(&number);
         // If this fails, the name ends with its lease.
@@ -105,21 +105,30 @@ async fn hold(client: Client, number: usize, holdings: Holdings, machine: Machin
     }
 }
 
-/// Pauses a candidate or cuts it off, now and then, for about its ttl.
+/// Pauses a candidate or cuts it off, now and then, for about its ttl. Often its responses are slow
+/// before that, so that it matters from when the candidate counts its ttl.
 async fn disturb(cluster: Arc<Cluster>, machine: Machine, mut random: Random) {
     loop {
-        sleep(TTL.mul_f64(random.random_range(0.5..5.0))).await;
-        let pauses = random.random();
-        let set = |is_on| if pauses { machine.set_paused(is_on) } else { set_cut(&cluster, &machine, is_on) };
-        set(true);
-        sleep(TTL.mul_f64(random.random_range(0.1..1.5))).await;
-        set(false);
+        sleep(TTL.mul_f64(random.random_range(0.5..3.0))).await;
+        if random.random_ratio(2, 3) {
+            let delay_ms = TTL.mul_f64(random.random_range(0.1..0.3)).as_millis() as u64;
+            set_links(&cluster, &machine, LinkState { delay_ms, ..LinkState::default() });
+            sleep(TTL.mul_f64(random.random_range(0.5..1.0))).await;
+        }
+        match random.random() {
+            true => machine.set_paused(true),
+            false => set_links(&cluster, &machine, LinkState { is_cut: true, ..LinkState::default() }),
+        }
+        sleep(TTL.mul_f64(random.random_range(0.1..2.0))).await;
+        machine.set_paused(false);
+        set_links(&cluster, &machine, LinkState::default());
     }
 }
 
-fn set_cut(cluster: &Cluster, machine: &Machine, is_cut: bool) {
-    machine.note(if is_cut { "IS CUT OFF" } else { "IS CONNECTED" });
-    let (own, state) = (machine.ip(), LinkState { is_cut, ..LinkState::default() });
+/// Sets the links between a candidate and all servers. Only responses are delayed.
+fn set_links(cluster: &Cluster, machine: &Machine, state: LinkState) {
+    machine.note(&format!("LINKS are {state:?}"));
+    let (own, outgoing) = (machine.ip(), LinkState { delay_ms: 0, ..state });
     let servers = cluster.nodes.values().map(|node| node.machine.ip());
-    cluster.simulation.set_links(servers.flat_map(|server| [((own, server), state), ((server, own), state)]));
+    cluster.simulation.set_links(servers.flat_map(|server| [((own, server), outgoing), ((server, own), state)]));
 }

@@ -111,7 +111,7 @@ impl Node {
 }
 
 fn insight(machine: &Machine, state: &Mutex<NodeState>) -> Option<RaftInsight> {
-    lock(state).running.upgrade().filter(|_| machine.is_alive()).map(|node| node.raft_insight())
+    lock(state).running.upgrade().filter(|_| machine.is_alive()).and_then(|node| node.raft_insight())
 }
 
 impl Cluster {

@@ -1,6 +1,7 @@
 //! Planted flaws: the simulation has to find each value of `--flaw`, and the same run without the
 //! flaw has to pass. Only `range-syncs` needs real sled, and is left to `tests/server/power/`.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{bail, ensure};
@@ -9,7 +10,7 @@ use quorate_client::{Call, CallOptions};
 use quorate_referee::{BrokenLinks, FaultKinds, Verdict};
 use tokio::time::sleep;
 
-use self::Trial::{Failing, Referee, Script};
+use self::Trial::{Failing, Outages, Referee, Script};
 use crate::cluster::{CALL_TIMEOUT, Cluster};
 use crate::failover::{Failover, LeaderFault};
 use crate::machines::simulate;
@@ -22,6 +23,8 @@ const SEEDS_MAX: u64 = 5;
 /// The same for lost syncs. Every seed fails with that flaw, but in three seeds of four a node
 /// finds its data damaged, before the check that this test is for can see a shorter log.
 const SEEDS_MAX_FOR_LOST_SYNCS: u64 = 25;
+/// The same for flaws that need a certain pair of faults, or a bulk writer, which few seeds have.
+const SEEDS_MAX_FOR_OUTAGES: u64 = 60;
 
 /// The runs in which a flaw is looked for.
 #[derive(Clone, Copy)]
@@ -30,6 +33,8 @@ enum Trial {
     Referee(Mode, &'static str),
     /// The failover with which seeds end, alone, and with this time for each sync.
     Failing(LeaderFault, u64),
+    /// The outages of ordinary seeds, alone.
+    Outages,
     Script(ScriptName),
 }
 
@@ -77,9 +82,28 @@ flaws! {
     losers_that_are_not_notified_are_found: "mute-losers", Referee(Mode::Ap, "halves"), "losers-notified";
 }
 
+#[test]
+#[ignore = "long: many seeds with outages"]
+fn the_outages_of_ordinary_seeds_find_flaws_of_progress_and_limits() {
+    for (flaw, failure) in [
+        ("expire-during-outage", "a live lease of cp"),
+        ("resign-only-after-commit", "no progress"),
+        ("unlimited-backlog", "above its memory budget"),
+        ("no-disk-budget", "filled its own disk"),
+        ("sure-with-majority", "sure too early"),
+        ("collect-at-once", "a live lease of ap"),
+    ] {
+        assert_found(flaw, Outages, failure);
+    }
+}
+
 fn assert_found(flaw: &'static str, trial: Trial, conviction: &str) {
     let began = Instant::now();
-    let seeds = if flaw == "lost-fsync" { SEEDS_MAX_FOR_LOST_SYNCS } else { SEEDS_MAX };
+    let seeds = match trial {
+        Outages => SEEDS_MAX_FOR_OUTAGES,
+        _ if flaw == "lost-fsync" => SEEDS_MAX_FOR_LOST_SYNCS,
+        _ => SEEDS_MAX,
+    };
     for seed in 1..=seeds {
         let failures = trial.failures(seed, vec![flaw]);
         if let Some(failure) = failures.iter().find(|failure| failure.contains(conviction)) {
@@ -106,6 +130,7 @@ impl Trial {
             // Under drift the referee does not judge leases.
             drift_ppm_max: 0,
             has_resets: false,
+            outages: None,
             failover: None,
             flaws,
             ..Scenario::draw(seed)
@@ -115,6 +140,11 @@ impl Trial {
             Failing(fault, delay_ms) => {
                 let failover = Failover { fault, sync_delays_ms: [delay_ms; 4] };
                 play(&scenario, async |cluster| failover.check(cluster).await.map(drop))
+            }
+            Outages => {
+                let drawn = Scenario { flaws: scenario.flaws, ..Scenario::draw(seed) };
+                let Some(outages) = &drawn.outages else { return Vec::new() };
+                play(&drawn, async |cluster| outages.check(cluster, drawn.memory).await)
             }
             Script(ScriptName::ElectionWithUnevenDisks) => play(&scenario, election_with_uneven_disks),
             Script(ScriptName::HealWithoutHome) => play(&scenario, heal_without_home),
@@ -129,7 +159,7 @@ fn all_failures(run: Run) -> Vec<String> {
 }
 
 /// Plays a script on the cluster of a scenario, without the referee. Returns its failure.
-fn play(scenario: &Scenario, script: impl AsyncFnOnce(&Cluster) -> anyhow::Result<()>) -> Vec<String> {
+fn play(scenario: &Scenario, script: impl AsyncFnOnce(&Arc<Cluster>) -> anyhow::Result<()>) -> Vec<String> {
     let ending = simulate(scenario.seed, async |simulation, test| {
         script(&SimulatedSystem::new(&simulation, &test, scenario).await?.cluster).await
     });
@@ -137,7 +167,7 @@ fn play(scenario: &Scenario, script: impl AsyncFnOnce(&Cluster) -> anyhow::Resul
 }
 
 /// The first candidate has a fast disk. The turns of the others come while they write their votes.
-async fn election_with_uneven_disks(cluster: &Cluster) -> anyhow::Result<()> {
+async fn election_with_uneven_disks(cluster: &Arc<Cluster>) -> anyhow::Result<()> {
     let terms = Failover { fault: LeaderFault::Kill, sync_delays_ms: [0, 200, 600, 600] }.check(cluster).await?;
     ensure!(terms == 1, "one election took {terms} terms");
     Ok(())
@@ -145,7 +175,7 @@ async fn election_with_uneven_disks(cluster: &Cluster) -> anyhow::Result<()> {
 
 /// The node that has granted a name dies, and the owner goes on at the second node. The third is
 /// cut off, and grants the name again. After the heal one owner has to learn that it has lost.
-async fn heal_without_home(cluster: &Cluster) -> anyhow::Result<()> {
+async fn heal_without_home(cluster: &Arc<Cluster>) -> anyhow::Result<()> {
     let (mut first, mut second) = (Claimant::new(cluster, "first", 1)?, Claimant::new(cluster, "second", 3)?);
     first.claim().await?;
     ensure!(first.token.is_some(), "the name is not free");

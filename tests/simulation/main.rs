@@ -5,6 +5,7 @@
 //! - [`cluster`], [`safety`]: real nodes in it, and what is checked inside them all the time
 //! - [`scenario`]: what a seed decides
 //! - [`system`], [`candidates`], [`metas`]: the cluster under the referee, and under real clients
+//! - [`outages`]: overlapping faults, with checks of progress and limits while they last
 //! - [`failover`]: the check of progress with which a run may end
 //! - [`run`], [`seeds`]: one run with its verdict, and many
 //! - [`scenarios`]: tests that are written by hand, one file for each subject
@@ -16,6 +17,7 @@ mod failover;
 mod flaws;
 mod machines;
 mod metas;
+mod outages;
 mod run;
 mod safety;
 mod scenario;

@@ -113,6 +113,9 @@ async fn conduct(
         set = compare(comparison, stopped, &|_, _| {}) => set?,
         never = reset_connections(simulation), if scenario.has_resets => never,
     };
+    if let Some(outages) = &scenario.outages {
+        outages.check(&cluster, scenario.memory).await?;
+    }
     // In `ap` each side of a cut that stays has its own holder.
     if other_mode == Mode::Cp || heals {
         candidates.check_one_holder(&cluster).await?;

@@ -36,7 +36,7 @@ impl RaftSafety {
     }
 
     pub fn observe(&mut self, member: NodeId, insight: Option<RaftInsight>) -> Result<(), String> {
-        let Some(RaftInsight { leads, last, applied, table, snapshots_sent }) = insight else { return Ok(()) };
+        let Some(RaftInsight { leads, last, applied, table, snapshots_sent, .. }) = insight else { return Ok(()) };
         let (applied_before, sent_before) = self.seen.insert(member, (applied, snapshots_sent)).unwrap_or_default();
         self.snapshots_sent += snapshots_sent - sent_before;
         if let Some(term) = leads {

@@ -13,6 +13,7 @@ use rand::{RngExt, SeedableRng};
 
 use crate::failover::Failover;
 use crate::machines::Random;
+use crate::outages::Outages;
 use crate::system::HANDSHAKE_TIME;
 
 /// The settings of one run.
@@ -33,7 +34,12 @@ pub struct Scenario {
     pub drift_ppm_max: i64,
     /// Connections between nodes are reset now and then.
     pub has_resets: bool,
-    /// The failure of the leader after the referee's time.
+    /// The memory budget of each node in bytes, and the size of each disk if it is small.
+    pub memory: usize,
+    pub disk_size: Option<u64>,
+    /// The overlapping faults after the referee's time.
+    pub outages: Option<Outages>,
+    /// The failure of the leader at the very end.
     pub failover: Option<Failover>,
     /// The values of `--flaw`.
     pub flaws: Vec<&'static str>,
@@ -70,6 +76,9 @@ impl Scenario {
             drift_ppm_max: pick(random, &[0, 0, 0, 20_000]),
             has_resets: random.random_ratio(1, 4),
             failover: (heals && random.random_ratio(1, 2)).then(|| Failover::draw(random)),
+            memory: pick(random, &[192 << 20, 1 << 30]),
+            disk_size: pick(random, &[None, Some(64 << 20), Some(100 << 20)]),
+            outages: (heals && random.random_ratio(2, 3)).then(|| Outages::draw(random)),
             flaws: Vec::new(),
         };
         // Each page costs a round trip. The referee's bounds are for a state that arrives within
@@ -92,6 +101,11 @@ impl Scenario {
         for first in self.plan.faults.iter().filter(|fault| fault.id == fault.group) {
             add(true, &|it| it.plan.faults.retain(|fault| fault.group != first.group));
         }
+        for outages in self.outages.iter().flat_map(Outages::simpler) {
+            add(true, &|it| it.outages = Some(outages.clone()));
+        }
+        add(self.outages.is_some(), &|it| it.outages = None);
+        add(self.disk_size.is_some(), &|it| it.disk_size = None);
         add(self.failover.is_some(), &|it| it.failover = None);
         add(self.has_resets, &|it| it.has_resets = false);
         add(self.drift_ppm_max > 0, &|it| it.drift_ppm_max = 0);
@@ -100,7 +114,7 @@ impl Scenario {
     }
 }
 
-fn pick<T: Copy>(random: &mut Random, values: &[T]) -> T {
+pub fn pick<T: Copy>(random: &mut Random, values: &[T]) -> T {
     *values.choose(random).unwrap()
 }
 
@@ -149,12 +163,13 @@ impl fmt::Display for Scenario {
             "latency up to {latency_ms_max} ms, syncs up to {sync_ms_max} ms, drift up to {drift_ppm_max} ppm, "
         )?;
         writeln!(f, "resets: {}, history: {watch_history}, flaws: {:?}", self.has_resets, self.flaws)?;
+        writeln!(f, "  memory: {} MiB, disks: {:?} MiB", self.memory >> 20, self.disk_size.map(|size| size >> 20))?;
         self.thresholds.iter().try_for_each(|thresholds| writeln!(f, "  {thresholds:?}"))?;
         self.failover.iter().try_for_each(|failover| writeln!(f, "  at the end: {failover:?}"))?;
         for fault in &plan.faults {
             let until = fault.until_ms.map_or("the end".to_owned(), |until| format!("{until} ms"));
             writeln!(f, "  {} from {} ms to {until}: {}", fault.kind, fault.at_ms, fault.action.name())?;
         }
-        Ok(())
+        self.outages.iter().try_for_each(|outages| write!(f, "{outages}"))
     }
 }

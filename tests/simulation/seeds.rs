@@ -31,19 +31,28 @@ struct Totals {
     with_election: u64,
     with_snapshot_transfer: u64,
     with_new_member: u64,
+    with_outages: u64,
 }
 
 /// Without `QUORATE_SEEDS`, each seed also runs twice. `QUORATE_SECONDS` ends a long run early.
+/// `QUORATE_FLAW` injects a bug, to measure how many ordinary seeds find it, and shrinks nothing.
 #[test]
 fn seeds_keep_every_promise() {
     let (began, limit) = (Instant::now(), setting("QUORATE_SECONDS").map_or(Duration::MAX, Duration::from_secs));
     let (mut totals, mut failed) = (Totals::default(), Vec::new());
+    let flaws = Vec::from_iter(std::env::var("QUORATE_FLAW").ok().map(|flaw| &*flaw.leak()));
     for seed in seeds().take_while(|_| began.elapsed() < limit) {
-        let scenario = Scenario::draw(seed);
+        let scenario = Scenario { flaws: flaws.clone(), ..Scenario::draw(seed) };
+        // Such a seed takes too long for `cargo test`.
+        let has_bulk_writer = scenario.outages.as_ref().is_some_and(|outages| outages.has_bulk_writer);
+        if has_bulk_writer && setting("QUORATE_SEEDS").is_none() {
+            continue;
+        }
         let run = Run::of(&scenario);
         totals.runs += 1;
         totals.simulated += run.simulated;
         totals.decided += u64::from(run.judged.is_some() && run.doubt().is_none());
+        totals.with_outages += u64::from(scenario.outages.is_some());
         totals.with_election += u64::from(run.coverage.elections > 0);
         totals.with_snapshot_transfer += u64::from(run.coverage.snapshots_sent > 0);
         totals.with_new_member += u64::from(run.coverage.members > scenario.plan.nodes as u64);
@@ -62,6 +71,7 @@ fn seeds_keep_every_promise() {
     println!("{totals:?}, {speed:.1} simulated seconds a second");
     if let Some((scenario, run)) = failed.first() {
         let seeds = failed.iter().map(|(scenario, _)| scenario.seed).collect::<Vec<_>>();
+        assert!(flaws.is_empty(), "{} of {} seeds fail with {flaws:?}: {seeds:?}", seeds.len(), totals.runs);
         panic!("these seeds fail: {seeds:?}\n\n{}", report(scenario, run));
     }
 }

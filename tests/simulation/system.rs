@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use clap::ValueEnum;
+use futures_util::future::join_all;
 use quorate_api::{DiskFault, Mode, NodeId};
 use quorate_client::{Call, CallOptions};
 use quorate_referee::internals::systems::{
@@ -25,6 +26,8 @@ use crate::scenario::Scenario;
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 /// The time that a link has to carry a probe and its echo.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(400);
+/// A crash comes just before one of the next so many syncs. A start has about as many.
+pub const SYNCS_BEFORE_CRASH_MAX: u32 = 20;
 /// The time in which a peer stores that it has heard a start, or refuses one.
 pub const HANDSHAKE_TIME: Duration = Duration::from_secs(2);
 
@@ -40,10 +43,11 @@ pub struct SimulatedSystem {
 impl SimulatedSystem {
     /// Starts the nodes, and waits until they serve.
     pub async fn new(simulation: &Simulation, test: &Process, scenario: &Scenario) -> anyhow::Result<Self> {
-        let Scenario { thresholds, watch_history, drift_ppm_max, sync_ms_max, .. } = *scenario;
+        let Scenario { thresholds, watch_history, drift_ppm_max, sync_ms_max, memory, disk_size, .. } = *scenario;
         let flaws = scenario.flaws.clone();
         let cluster = Arc::new(Cluster::new(simulation, test, scenario.plan.nodes, move |config| {
             (config.thresholds, config.watch_history) = (thresholds, watch_history);
+            config.memory = memory;
             // For the probes of links.
             config.faults_enabled = true;
             config.flaws = flaws.iter().map(|flaw| ValueEnum::from_str(flaw, false).unwrap()).collect();
@@ -51,7 +55,7 @@ impl SimulatedSystem {
         let mut random = simulation.fork();
         simulation.set_latency(scenario.latency_ms_max);
         for node in cluster.nodes.values() {
-            node.machine.change_disk(|disk| disk.sync_ms_max = sync_ms_max);
+            node.machine.change_disk(|disk| (disk.sync_ms_max, disk.size) = (sync_ms_max, disk_size));
             node.machine.set_drift(random.random_range(-drift_ppm_max..=0));
         }
         timeout(START_TIMEOUT, cluster.start_all()).await??;
@@ -142,13 +146,19 @@ impl Running for SimulatedSystem {
         let node = &self.cluster.nodes[&id];
         if self.is_likely(4) {
             self.cluster.start(id);
-            let time = Duration::from_millis(1 << lock(&self.random).random_range(1..8));
-            sleep(time).await;
+            let syncs = lock(&self.random).random_range(0..SYNCS_BEFORE_CRASH_MAX);
+            node.machine.block_syncs_after(syncs).await;
             node.machine.cut_power();
         }
         self.disconnect(id);
         self.cluster.start(id);
         node.wait_until_ready(Some(self.mode)).await
+    }
+
+    async fn block_syncs(&self, nodes: &[NodeId]) -> anyhow::Result<usize> {
+        let syncs = lock(&self.random).random_range(0..SYNCS_BEFORE_CRASH_MAX);
+        let blocking = nodes.iter().map(|node| self.cluster.nodes[node].machine.block_syncs_after(syncs));
+        Ok(join_all(blocking).await.into_iter().filter(|is_blocked| *is_blocked).count())
     }
 
     async fn cut_power(&self, node: NodeId) -> anyhow::Result<()> {
@@ -191,14 +201,19 @@ impl Running for SimulatedSystem {
     /// Fills the disk, or lets its syncs fail.
     async fn fill_disk(&self, node: NodeId) -> anyhow::Result<()> {
         let is_full = self.is_likely(2);
-        self.cluster.nodes[&node].machine.change_disk(|disk| (disk.is_full, disk.is_failing) = (is_full, !is_full));
+        let machine = &self.cluster.nodes[&node].machine;
+        if is_full {
+            machine.fill_disk(0)
+        } else {
+            machine.change_disk(|disk| disk.is_failing = true)
+        }
         Ok(())
     }
 
     async fn empty_disk(&self, node: NodeId) -> anyhow::Result<String> {
         let machine = &self.cluster.nodes[&node].machine;
         machine.kill();
-        machine.change_disk(|disk| (disk.is_full, disk.is_failing) = (false, false));
+        machine.change_disk(|disk| (disk.taken, disk.is_failing) = (0, false));
         Ok(machine.last_words())
     }
 

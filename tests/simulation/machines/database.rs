@@ -1,21 +1,34 @@
-//! A model of sled: a map in memory, and a file of its changes. It keeps the one promise that the
-//! node relies on: after a crash it has all changes up to some instant, and none after it. Whether
-//! sled keeps that promise is for the tests with a real disk.
+//! A model of sled: a map in memory, and a file of its changes. It promises only what tests of the
+//! real sled have shown, and takes the worst case that they allow:
+//!
+//! - After a crash it has all changes up to some instant, which is no earlier than the last sync,
+//!   and none after that instant (`tests/server/power/sled_order.rs`).
+//! - Its file never shrinks, and is at most a multiple of its rows
+//!   (`tests/server/disk_budget.rs`).
+//! - A write waits while the disk is full (the same file), and any read may wait for the disk.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::io;
+use std::ops::Bound::{Excluded, Included, Unbounded};
 use std::path::Path;
+use std::sync::{Arc, Mutex};
 
 use quorate_server::internals::world::{Database, DatabaseBatch, DatabaseRow, Disk, DiskFile};
 
 use super::disk::{ProcessDisk, SimulatedFile};
+use super::lock;
 
 /// Each change is written early with a chance of one in so many, as when a buffer of sled is full.
 const EARLY_WRITE_ONE_IN: u32 = 8;
+/// sled writes each byte about so many times, as it splits and consolidates its pages.
+const WRITE_AMPLIFICATION: u64 = 3;
+const MIB: u64 = 1 << 20;
 
 pub struct DatabaseModel {
-    rows: RefCell<BTreeMap<Vec<u8>, Vec<u8>>>,
+    rows: Arc<Mutex<BTreeMap<Vec<u8>, Vec<u8>>>>,
+    rows_bytes: Cell<u64>,
+    has_snapshots: bool,
     file: SimulatedFile,
     file_len: Cell<usize>,
     /// Records that a kill would lose. Each has a length, a checksum and one batch.
@@ -25,7 +38,8 @@ pub struct DatabaseModel {
 impl DatabaseModel {
     pub fn open(disk: &ProcessDisk, path: &Path) -> io::Result<Self> {
         let (file, bytes) = (disk.open_file(path)?, disk.read(path)?);
-        let model = Self { rows: RefCell::default(), file, file_len: Cell::new(0), unwritten: RefCell::default() };
+        let (rows, rows_bytes, file_len, unwritten) = Default::default();
+        let model = Self { rows, rows_bytes, has_snapshots: path.ends_with("snap/db"), file, file_len, unwritten };
         let mut rest = &bytes[..];
         while let Some((batch, after)) = next_record(rest) {
             model.change_rows(batch);
@@ -42,12 +56,24 @@ impl DatabaseModel {
 
     fn change_rows(&self, batch: DatabaseBatch) {
         for (key, value) in batch {
-            match value {
-                Some(value) => self.rows.borrow_mut().insert(key, value),
-                None => self.rows.borrow_mut().remove(&key),
+            let added = value.as_ref().map_or(0, Vec::len);
+            let removed = match value {
+                Some(value) => lock(&self.rows).insert(key, value),
+                None => lock(&self.rows).remove(&key),
             };
+            self.rows_bytes.set(self.rows_bytes.get() + added as u64 - removed.map_or(0, |old| old.len() as u64));
         }
     }
+
+    /// Returns the length from which on sled reuses the space in its file.
+    fn sled_len_max(&self) -> u64 {
+        let rows = self.rows_bytes.get();
+        if self.has_snapshots { rows * 9 / 4 + 16 * MIB } else { rows * 3 + 8 * MIB }
+    }
+}
+
+fn copy_row((key, value): (&Vec<u8>, &Vec<u8>)) -> DatabaseRow {
+    (key.clone(), value.clone())
 }
 
 fn next_record(bytes: &[u8]) -> Option<(DatabaseBatch, &[u8])> {
@@ -60,13 +86,18 @@ fn next_record(bytes: &[u8]) -> Option<(DatabaseBatch, &[u8])> {
 
 impl Database for DatabaseModel {
     fn get(&self, key: &[u8]) -> io::Result<Option<Vec<u8>>> {
-        Ok(self.rows.borrow().get(key).cloned())
+        self.file.disk.wait_for_device()?;
+        Ok(lock(&self.rows).get(key).cloned())
     }
 
     fn scan(&self, start: &[u8]) -> Box<dyn Iterator<Item = io::Result<DatabaseRow>>> {
-        let rows = self.rows.borrow();
-        let rows = rows.range(start.to_vec()..).map(|(key, value)| Ok((key.clone(), value.clone())));
-        Box::new(rows.collect::<Vec<_>>().into_iter())
+        let (rows, disk, mut from) = (self.rows.clone(), self.file.disk.clone(), Included(start.to_vec()));
+        Box::new(std::iter::from_fn(move || {
+            let waited = disk.wait_for_device();
+            let row = lock(&rows).range((from.clone(), Unbounded)).next().map(copy_row)?;
+            from = Excluded(row.0.clone());
+            Some(waited.map(|()| row))
+        }))
     }
 
     fn keys(&self, start: &[u8]) -> Box<dyn Iterator<Item = io::Result<Vec<u8>>>> {
@@ -74,7 +105,8 @@ impl Database for DatabaseModel {
     }
 
     fn at_or_before(&self, key: &[u8]) -> io::Result<Option<DatabaseRow>> {
-        Ok(self.rows.borrow().range(..=key.to_vec()).next_back().map(|(key, value)| (key.clone(), value.clone())))
+        self.file.disk.wait_for_device()?;
+        Ok(lock(&self.rows).range(..=key.to_vec()).next_back().map(copy_row))
     }
 
     fn set(&self, key: &[u8], value: Option<Vec<u8>>) -> io::Result<()> {
@@ -91,6 +123,8 @@ impl Database for DatabaseModel {
 
     fn flush(&self) -> io::Result<()> {
         let records = self.unwritten.borrow().clone();
+        let grown = self.file.sled_len().unwrap_or(0) + WRITE_AMPLIFICATION * records.len() as u64;
+        self.file.set_sled_len(grown.min(self.sled_len_max()))?;
         self.file.write_at(&records, self.file_len.get() as u64)?;
         self.file_len.set(self.file_len.get() + records.len());
         self.unwritten.borrow_mut().clear();

@@ -4,6 +4,7 @@
 //! last sync, and the first few of the unsynced changes of names. Directories are never lost.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::future::pending;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -13,7 +14,7 @@ use std::time::Duration;
 use quorate_server::internals::world::{Database, DatabaseError, Disk, DiskFile, DiskSpace};
 use rand::{RngExt, SeedableRng};
 use tokio::sync::watch;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, sleep, timeout_at};
 
 use super::database::DatabaseModel;
 use super::threads::wait_for;
@@ -21,7 +22,9 @@ use super::trace::Trace;
 use super::{Random, lock};
 
 const SECTOR_LEN: usize = 512;
-const CAPACITY: u64 = 1 << 34;
+/// A file takes whole blocks of this length.
+const BLOCK_LEN: u64 = 4096;
+const DEFAULT_SIZE: u64 = 1 << 34;
 
 /// The health of a disk.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -34,8 +37,10 @@ pub struct DiskState {
     pub hangs: bool,
     /// Reads of the file with this name wait.
     pub hanging_file: Option<&'static str>,
-    /// No file can grow.
-    pub is_full: bool,
+    /// The size in bytes, if the disk is small.
+    pub size: Option<u64>,
+    /// The bytes that another program takes, as far as they are free.
+    pub taken: u64,
     /// Syncs fail.
     pub is_failing: bool,
 }
@@ -54,11 +59,17 @@ pub struct Files {
 #[derive(Clone, Default)]
 struct Inode {
     content: Vec<u8>,
+    /// For a database: the length that sled's file would have. The model's own content only grows.
+    sled_len: Option<u64>,
     durable: Vec<u8>,
     dirty_sectors: BTreeSet<usize>,
 }
 
 impl Inode {
+    fn len(&self) -> u64 {
+        self.sled_len.unwrap_or(self.content.len() as u64)
+    }
+
     /// Writes the dirty sectors for which `keeps` is true to the device.
     fn write_back(&mut self, mut keeps: impl FnMut() -> bool) {
         if keeps() {
@@ -77,6 +88,12 @@ impl Inode {
 impl Files {
     pub fn read(&self, path: &Path) -> io::Result<Vec<u8>> {
         Ok(self.inodes[self.inode(path)?].content.clone())
+    }
+
+    fn space(&self, state: DiskState) -> DiskSpace {
+        let used = self.names.values().map(|inode| self.inodes[*inode].len().next_multiple_of(BLOCK_LEN)).sum();
+        let total = state.size.unwrap_or(DEFAULT_SIZE);
+        DiskSpace { free: total.saturating_sub(used).saturating_sub(state.taken), total }
     }
 
     fn rename(&mut self, change: Vec<(PathBuf, Option<usize>)>) {
@@ -102,6 +119,10 @@ fn apply(names: &mut BTreeMap<PathBuf, usize>, change: &[(PathBuf, Option<usize>
 pub struct Drive {
     pub files: Mutex<Files>,
     pub state: watch::Sender<DiskState>,
+    /// The number of syncs that the present process may still begin, if it is to crash before one.
+    pub syncs_left: Mutex<Option<u32>>,
+    /// True if the present process has reached that sync, which never returns.
+    pub is_before_sync: AtomicBool,
     random: Mutex<Random>,
     trace: Trace,
 }
@@ -111,9 +132,15 @@ impl Drive {
         Self {
             files: Mutex::default(),
             state: watch::Sender::default(),
+            syncs_left: Mutex::default(),
+            is_before_sync: AtomicBool::new(false),
             random: Random::seed_from_u64(seed).into(),
             trace,
         }
+    }
+
+    pub fn space(&self) -> DiskSpace {
+        lock(&self.files).space(*self.state.borrow())
     }
 
     pub fn cut_power(&self) {
@@ -136,6 +163,8 @@ pub struct ProcessDisk {
     pub drive: Arc<Drive>,
     /// A process that has ended by a fatal error runs on to the end of its turn, without effect.
     pub is_alive: Arc<AtomicBool>,
+    /// The directories whose files wait for room.
+    pub waiting: Arc<Mutex<BTreeSet<PathBuf>>>,
 }
 
 impl ProcessDisk {
@@ -161,7 +190,18 @@ impl ProcessDisk {
         self.is_alive.load(Ordering::Relaxed).then_some(state).ok_or_else(|| io::Error::other("the process has ended"))
     }
 
+    /// Waits while the disk hangs.
+    pub fn wait_for_device(&self) -> io::Result<()> {
+        self.wait(|_| 0).map(drop)
+    }
+
     fn wait_for_sync(&self) -> io::Result<()> {
+        let syncs_left = *lock(&self.drive.syncs_left);
+        if syncs_left == Some(0) {
+            self.drive.is_before_sync.store(true, Ordering::Relaxed);
+            wait_for(pending::<()>());
+        }
+        *lock(&self.drive.syncs_left) = syncs_left.map(|left| left - 1);
         let sync_ms_max = self.drive.state.borrow().sync_ms_max;
         let usual_ms = lock(&self.drive.random).random_range(0..=sync_ms_max);
         match self.wait(|state| usual_ms + state.sync_delay_ms)?.is_failing {
@@ -171,7 +211,7 @@ impl ProcessDisk {
     }
 
     pub fn open_file(&self, path: &Path) -> io::Result<SimulatedFile> {
-        self.wait(|_| 0)?;
+        self.wait_for_device()?;
         let mut files = lock(&self.drive.files);
         if !path.parent().is_some_and(|directory| files.directories.contains(directory)) {
             return Err(ErrorKind::NotFound.into());
@@ -181,7 +221,8 @@ impl ProcessDisk {
             files.inodes.push(Inode::default());
             files.rename(vec![(path.to_owned(), Some(inode))]);
         }
-        Ok(SimulatedFile { disk: self.clone(), inode: files.inode(path)? })
+        let waits_for_room = path.parent().is_some_and(|directory| lock(&self.waiting).contains(directory));
+        Ok(SimulatedFile { disk: self.clone(), inode: files.inode(path)?, waits_for_room })
     }
 }
 
@@ -219,17 +260,19 @@ impl Disk for ProcessDisk {
 
     fn len(&self, path: &Path) -> Option<u64> {
         let files = lock(&self.drive.files);
-        let of_file = files.inode(path).ok().map(|inode| files.inodes[inode].content.len() as u64);
+        let of_file = files.inode(path).ok().map(|inode| files.inodes[inode].len());
         of_file.or_else(|| files.directories.contains(path).then_some(0))
     }
 
     fn copy(&self, from: &Path, to: &Path) -> io::Result<()> {
         self.remove(to)?;
-        self.open_file(to)?.write_at(&self.read(from)?, 0)
+        let (copy, len) = (SimulatedFile { waits_for_room: false, ..self.open_file(to)? }, self.len(from));
+        copy.set_sled_len(len.unwrap_or(0))?;
+        copy.write_at(&self.read(from)?, 0)
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        self.wait(|_| 0)?;
+        self.wait_for_device()?;
         let mut files = lock(&self.drive.files);
         let inode = files.inode(from)?;
         files.rename(vec![(from.to_owned(), None), (to.to_owned(), Some(inode))]);
@@ -237,7 +280,7 @@ impl Disk for ProcessDisk {
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
-        self.wait(|_| 0)?;
+        self.wait_for_device()?;
         let mut files = lock(&self.drive.files);
         if files.names.contains_key(path) {
             files.rename(vec![(path.to_owned(), None)]);
@@ -246,7 +289,11 @@ impl Disk for ProcessDisk {
     }
 
     fn space(&self, _: &Path) -> DiskSpace {
-        DiskSpace { free: if self.drive.state.borrow().is_full { 0 } else { CAPACITY }, total: CAPACITY }
+        self.drive.space()
+    }
+
+    fn wait_when_full(&self, directory: &Path) {
+        lock(&self.waiting).insert(directory.to_owned());
     }
 
     fn open_database(&self, directory: &Path) -> Result<Box<dyn Database>, DatabaseError> {
@@ -258,9 +305,37 @@ impl Disk for ProcessDisk {
 pub struct SimulatedFile {
     pub disk: ProcessDisk,
     inode: usize,
+    waits_for_room: bool,
 }
 
 impl SimulatedFile {
+    /// Gives a database the length of sled's file, whatever its content. It never gets shorter.
+    pub fn set_sled_len(&self, len: u64) -> io::Result<()> {
+        self.make_room(len)?;
+        let inode = &mut lock(&self.disk.drive.files).inodes[self.inode];
+        inode.sled_len = inode.sled_len.max(Some(len));
+        Ok(())
+    }
+
+    pub fn sled_len(&self) -> Option<u64> {
+        lock(&self.disk.drive.files).inodes[self.inode].sled_len
+    }
+
+    /// Returns once the file can grow to this length, or fails if it does not wait for room.
+    fn make_room(&self, len: u64) -> io::Result<()> {
+        loop {
+            self.disk.wait_for_device()?;
+            let allocated = lock(&self.disk.drive.files).inodes[self.inode].len().next_multiple_of(BLOCK_LEN);
+            if len <= allocated || len.next_multiple_of(BLOCK_LEN) - allocated <= self.disk.drive.space().free {
+                return Ok(());
+            }
+            if !self.waits_for_room {
+                return Err(ErrorKind::StorageFull.into());
+            }
+            wait_for(sleep(Duration::from_millis(100)));
+        }
+    }
+
     pub fn truncate(&self, len: usize) {
         lock(&self.disk.drive.files).inodes[self.inode].content.truncate(len);
     }
@@ -268,13 +343,10 @@ impl SimulatedFile {
 
 impl DiskFile for SimulatedFile {
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
-        let state = self.disk.wait(|_| 0)?;
-        let inode = &mut lock(&self.disk.drive.files).inodes[self.inode];
         let (start, end) = (offset as usize, offset as usize + bytes.len());
+        self.make_room(self.sled_len().unwrap_or(end as u64))?;
+        let inode = &mut lock(&self.disk.drive.files).inodes[self.inode];
         if end > inode.content.len() {
-            if state.is_full {
-                return Err(ErrorKind::StorageFull.into());
-            }
             inode.content.extend_from_slice(&vec![0; end - inode.content.len()]);
         }
         inode.content[start..end].copy_from_slice(bytes);
@@ -287,10 +359,6 @@ impl DiskFile for SimulatedFile {
         self.disk.wait_for_sync()?;
         lock(&self.disk.drive.files).inodes[self.inode].write_back(|| true);
         Ok(())
-    }
-
-    fn allocate(&self, _: u64) -> io::Result<()> {
-        if self.disk.wait(|_| 0)?.is_full { Err(ErrorKind::StorageFull.into()) } else { Ok(()) }
     }
 
     /// Always succeeds: a machine runs one process at a time.

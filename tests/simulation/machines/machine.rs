@@ -12,9 +12,9 @@ use futures_util::future::BoxFuture;
 use quorate_client::BootInstant;
 use quorate_client::internals::{ByteStream, ClientWorld};
 use quorate_server::World;
-use quorate_server::internals::world::Clock;
+use quorate_server::internals::world::{Clock, DiskSpace};
 use rand::{RngExt, SeedableRng};
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
 use super::disk::{DiskState, Drive, Files, ProcessDisk};
 use super::network::Network;
@@ -105,6 +105,8 @@ impl Machine {
     pub(super) fn new_process(&self) -> Process {
         assert!(!self.is_alive(), "{} has a process already", self.0.name);
         lock(&self.0.network).silent.remove(&self.0.ip);
+        *lock(&self.0.drive.syncs_left) = None;
+        self.0.drive.is_before_sync.store(false, Ordering::Relaxed);
         let is_alive = Arc::new(AtomicBool::new(true));
         *lock(&self.0.status) = Status { is_alive: is_alive.clone(), ..Status::default() };
         Process { machine: self.clone(), is_alive }
@@ -173,6 +175,31 @@ impl Machine {
         self.note(&format!("DISK is {:?}", *self.0.drive.state.borrow()));
     }
 
+    pub fn disk_space(&self) -> DiskSpace {
+        self.0.drive.space()
+    }
+
+    /// Lets another program take all free space but so many bytes. With 0 it also takes all that
+    /// becomes free later.
+    pub fn fill_disk(&self, leaves: u64) {
+        let taken = self.0.drive.state.borrow().taken.saturating_add(self.disk_space().free.saturating_sub(leaves));
+        self.change_disk(|disk| disk.taken = if leaves == 0 { u64::MAX } else { taken });
+    }
+
+    /// Lets the process make so many more syncs, and blocks all later ones until it ends. Returns
+    /// whether it has reached one of those within a second.
+    pub async fn block_syncs_after(&self, syncs: u32) -> bool {
+        *lock(&self.0.drive.syncs_left) = Some(syncs);
+        for _ in 0..1_000 {
+            if self.0.drive.is_before_sync.load(Ordering::Relaxed) {
+                self.note("IS ABOUT TO SYNC");
+                return true;
+            }
+            sleep(Duration::from_millis(1)).await;
+        }
+        false
+    }
+
     pub fn read_file(&self, path: &str) -> Vec<u8> {
         lock(&self.0.drive.files).read(path.as_ref()).unwrap_or_else(|error| panic!("{path}: {error}"))
     }
@@ -218,9 +245,10 @@ impl Process {
     /// Returns the world for a node.
     pub fn world(&self) -> World {
         let (machine, process) = (self.machine.clone(), self.clone());
+        let drive = machine.0.drive.clone();
         World {
             network: Arc::new(self.sockets()),
-            disk: Arc::new(ProcessDisk { drive: machine.0.drive.clone(), is_alive: self.is_alive.clone() }),
+            disk: Arc::new(ProcessDisk { drive, is_alive: self.is_alive.clone(), waiting: Arc::default() }),
             clock: Arc::new(machine.clone()),
             threads: Arc::new(SimulatedThreads(Random::seed_from_u64(machine.random()).into())),
             random: Arc::new(move || machine.random()),

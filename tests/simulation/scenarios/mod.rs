@@ -8,15 +8,18 @@
 //! - [`membership`]: a cluster that grows and shrinks under load
 //! - [`replacing`], [`upgrades`]: nodes that replace their former selves, and a second version
 //! - [`memory`]: full tables, and histories that end by age
+//! - [`disks`], [`lease_outages`]: small, full and hanging disks, and leases without a quorum
 //! - [`calls`], [`elections`], [`recovery`]: the real client
 
 mod calls;
+mod disks;
 mod elections;
 mod founding;
 mod gossip;
 mod hidden_entries;
 mod ill_nodes;
 mod lease_nodes;
+mod lease_outages;
 mod membership;
 mod memory;
 mod nodes;

@@ -62,7 +62,12 @@ impl Nodes {
     }
 
     /// Adds the machines of a cluster. `configure` is called before each start.
-    pub fn unstarted(simulation: &Simulation, test: &Process, count: usize, configure: fn(&mut Config)) -> Self {
+    pub fn unstarted(
+        simulation: &Simulation,
+        test: &Process,
+        count: usize,
+        configure: impl Fn(&mut Config) + Send + Sync + 'static,
+    ) -> Self {
         Self { cluster: Cluster::new(simulation, test, count, configure), test: test.clone() }
     }
 

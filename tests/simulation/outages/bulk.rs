@@ -1,0 +1,73 @@
+//! A client that writes megabytes to `cp`, and does not slow down when its requests fail.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Context;
+use quorate_api::{Action, Meta, Mode, Name};
+use quorate_client::{Call, CallOptions};
+use rand::RngExt;
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+
+use crate::cluster::{CALL_TIMEOUT, Cluster, POLL_PERIOD};
+
+/// The table grows to so many batches of names, 20 MiB in memory, unless a budget stops it.
+const BATCHES: usize = 64;
+const BATCH_LEN: usize = 16;
+const META_LEN: usize = 16_000;
+/// The pause between two batches, which makes 1.3 MB a second.
+const PERIOD: Duration = Duration::from_millis(200);
+const DELETE_TIMEOUT: Duration = Duration::from_secs(20);
+
+pub struct BulkWriter {
+    cluster: Arc<Cluster>,
+    task: JoinSet<()>,
+}
+
+fn names(batch: usize) -> impl Iterator<Item = Name> {
+    (0..BATCH_LEN).map(move |at| format!("bulk/{batch}/{at}").parse().unwrap())
+}
+
+impl BulkWriter {
+    pub fn start(cluster: &Arc<Cluster>) -> Self {
+        let mut task = JoinSet::new();
+        task.spawn(write(cluster.clone()));
+        Self { cluster: cluster.clone(), task }
+    }
+
+    /// Stops writing, and deletes all that was written. The cluster must be healthy.
+    pub async fn delete_all(mut self) -> anyhow::Result<()> {
+        self.task.shutdown().await;
+        sleep(CALL_TIMEOUT).await;
+        let deleting = async {
+            for batch in 0..BATCHES {
+                let deletes = Vec::from_iter(names(batch).map(|name| Action::Unregister { name, token: None }));
+                while self.cluster.client.call(Call::batch(Mode::Cp, &deletes)).await.is_err() {
+                    sleep(POLL_PERIOD).await;
+                }
+            }
+        };
+        timeout(DELETE_TIMEOUT, deleting).await.context("no progress: deletes do not go on")
+    }
+}
+
+/// Adds new names and overwrites old ones in turn, so that the log grows even if the table is full.
+async fn write(cluster: Arc<Cluster>) {
+    let (mut random, mut requests, mut written) = (cluster.simulation.fork(), JoinSet::new(), 0);
+    for round in 0_u64.. {
+        let batch = if round % 2 == 0 { written.min(BATCHES - 1) } else { random.random_range(0..written.max(1)) };
+        let meta: Meta = format!(r#"{{"x":"{round:0META_LEN$}"}}"#).parse().unwrap();
+        let register = |name| Action::register(name, "bulk".parse().unwrap(), meta.clone(), None);
+        let actions = Vec::from_iter(names(batch).map(register));
+        let caller = cluster.nodes[&cluster.leader().unwrap_or(1)].caller.clone();
+        requests.spawn(async move {
+            let reply = caller.call(Call::batch(Mode::Cp, &actions), &CallOptions::within(CALL_TIMEOUT)).await;
+            reply.ok().map(|_| batch)
+        });
+        sleep(PERIOD).await;
+        while let Some(result) = requests.try_join_next() {
+            written = written.max(result.ok().flatten().map_or(0, |batch| batch + 1));
+        }
+    }
+}

@@ -1,0 +1,111 @@
+//! What each node owes its clients while faults last: progress, its limits, and honest certainty.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context, anyhow};
+use quorate_api::{Action, FailureReason, Meta, Mode, Name, NodeId};
+use quorate_client::{Call, CallOptions, Cause, CommandError};
+use quorate_server::internals::Budget;
+use quorate_server::internals::raft::BACKLOG_BYTES_MAX;
+use rand::RngExt;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::faults::ClusterHealth;
+use crate::cluster::{CALL_TIMEOUT, Cluster, POLL_PERIOD};
+
+/// The time in which a healthy quorum takes a write, and a node that runs takes one in `ap`.
+const PROGRESS_TIMEOUT: Duration = Duration::from_secs(10);
+const WATCH_PERIOD: Duration = Duration::from_millis(500);
+/// The time after which a node surely knows that it has lost its majority.
+const NOTICED_AFTER: Duration = Duration::from_secs(3);
+/// The time for which a node is unsure after it has regained a majority (protocol A15).
+const UNSURE_FOR: Duration = Duration::from_secs(10);
+
+fn registration(name: &Name) -> Action {
+    Action::register(name.clone(), "probe".parse().unwrap(), Meta::empty(), None)
+}
+
+/// Checks that a node takes a new name in `cp` in time. If the registry `may_be_full`, a delete is
+/// enough.
+pub async fn write_in_time(cluster: &Cluster, id: NodeId, may_be_full: bool) -> anyhow::Result<()> {
+    let name: Name = format!("probe-{}", cluster.simulation.fork().random::<u32>()).parse()?;
+    let (caller, options) = (&cluster.nodes[&id].caller, CallOptions::within(CALL_TIMEOUT));
+    let (mut action, mut last) = (registration(&name), None);
+    let writing = async {
+        while let Err(error) = caller.call(Call::execute(Mode::Cp, &action), &options).await {
+            if may_be_full && error == CommandError::NotApplied(Cause::Server(FailureReason::Full)) {
+                action = Action::Unregister { name: name.clone(), token: None };
+            }
+            last = Some(error);
+            sleep(POLL_PERIOD).await;
+        }
+    };
+    let written = timeout(PROGRESS_TIMEOUT, writing).await;
+    written.with_context(|| format!("no progress of a healthy quorum: node {id} takes no write: {last:?}"))
+}
+
+/// Checks all the time that a node serves `ap`, whatever its peers do and however full its disk is,
+/// and that it is unsure for long enough after it has lacked a majority. Returns the first failure.
+pub async fn watch_ap(cluster: Arc<Cluster>, id: NodeId, health: ClusterHealth) -> anyhow::Error {
+    let action = registration(&format!("probe-{id}").parse().unwrap());
+    let (caller, options) = (&cluster.nodes[&id].caller, CallOptions::within(CALL_TIMEOUT));
+    let (mut served, mut had_majority) = (Instant::now(), Instant::now());
+    // The last process that was seen to serve in a minority, and when.
+    let mut in_minority = None;
+    loop {
+        sleep(WATCH_PERIOD).await;
+        let (before, sent) = (health.borrow()[&id].clone(), Instant::now());
+        let reply = caller.call(Call::execute(Mode::Ap, &action), &options).await;
+        let now = health.borrow()[&id].clone();
+
+        // A start needs a disk that responds.
+        if reply.is_ok() || !now.runs() || (now.disk_hangs && now.incarnation > 0) {
+            served = Instant::now();
+        }
+        if served.elapsed() > PROGRESS_TIMEOUT {
+            return anyhow!("no progress in ap: node {id} takes no write: {reply:?}");
+        }
+
+        let lacks_majority = before == now && now.runs() && now.reaches.len() * 2 <= cluster.nodes.len();
+        if !lacks_majority {
+            had_majority = Instant::now();
+        }
+        let Ok(reply) = reply else { continue };
+        if lacks_majority && sent >= had_majority + NOTICED_AFTER {
+            in_minority = Some((now.incarnation, sent));
+        }
+        if let Some((incarnation, at)) = in_minority
+            && incarnation == now.incarnation
+            && at.elapsed() < UNSURE_FOR - WATCH_PERIOD
+            && reply.provenance.is_sure == Some(true)
+        {
+            return anyhow!("sure too early: node {id} lacked a majority {:?} ago", at.elapsed());
+        }
+    }
+}
+
+/// Checks all the time that a node's process lives, and keeps within its memory and its disk.
+/// Returns the first failure.
+pub async fn watch_limits(cluster: Arc<Cluster>, id: NodeId, health: ClusterHealth, memory: usize) -> anyhow::Error {
+    let (node, budget) = (&cluster.nodes[&id], Budget::new(memory));
+    // A follower may have the backlog of a former leader beside that of the present one.
+    let (log_max, table_max) = (budget.log_cache() + 2 * BACKLOG_BYTES_MAX, budget.table() + 2 * BACKLOG_BYTES_MAX);
+    loop {
+        sleep(POLL_PERIOD).await;
+        let health = health.borrow()[&id].clone();
+        if !health.is_down && !node.machine.is_alive() {
+            return anyhow!("a node has exited: node {id}: {}", node.machine.last_words());
+        }
+        if !health.disk_is_filled && node.machine.disk_space().free < 1 << 20 {
+            return anyhow!("a node has filled its own disk: node {id}");
+        }
+        let Some(insight) = node.insight() else { continue };
+        let (log, table) = (insight.log_bytes, insight.table.bytes());
+        if log > log_max || table > table_max {
+            return anyhow!(
+                "a node is above its memory budget: node {id} has a log of {log} and a table of {table} bytes"
+            );
+        }
+    }
+}

@@ -1,0 +1,97 @@
+//! Programs that never stop renewing their leases. No fault of the registry may take their entries.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context, anyhow};
+use quorate_api::{Action, LeaseId, Meta, Mode, NodeId, Outcome, Token};
+use quorate_client::{Call, CallOptions};
+use rand::seq::IteratorRandom;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep};
+
+use super::faults::ClusterHealth;
+use crate::cluster::{CALL_TIMEOUT, Cluster};
+use crate::machines::Random;
+
+const TTL: Duration = Duration::from_secs(3);
+const KEEP_ALIVE_PERIOD: Duration = Duration::from_millis(500);
+
+fn creation(lease: Option<LeaseId>) -> Action {
+    Action::CreateLease { lease, ttl_ms: TTL.as_millis() as u64, credential: None }
+}
+
+/// Creates the lease for [`hold_in_cp`], in a healthy cluster.
+pub async fn create_in_cp(cluster: &Cluster) -> anyhow::Result<LeaseId> {
+    let lease: LeaseId = "through-outages".parse()?;
+    cluster.client.call(Call::execute(Mode::Cp, &creation(Some(lease.clone())))).await.context("no lease")?;
+    Ok(lease)
+}
+
+/// Renews a lease of `cp` at all nodes, so that any leader with a quorum hears of it. Returns when
+/// the lease has expired all the same.
+pub async fn hold_in_cp(cluster: Arc<Cluster>, lease: LeaseId) -> anyhow::Error {
+    let mut keep_alives = JoinSet::new();
+    loop {
+        for node in cluster.nodes.values() {
+            let (caller, lease) = (node.caller.clone(), lease.clone());
+            keep_alives.spawn(async move {
+                caller.call(Call::keep_alive(Mode::Cp, &lease, &[], &[]), &CallOptions::within(CALL_TIMEOUT)).await
+            });
+        }
+        sleep(KEEP_ALIVE_PERIOD).await;
+        while let Some(result) = keep_alives.try_join_next() {
+            if let Ok(Ok(Err(refusal))) = result {
+                return anyhow!("a live lease of cp has expired: {refusal:?}");
+            }
+        }
+    }
+}
+
+/// Holds a name of `ap`, and moves to any node whenever a fault begins or ends. Returns when the
+/// name has ended although each keep-alive was acknowledged in time.
+pub async fn hold_in_ap(
+    cluster: Arc<Cluster>,
+    first: NodeId,
+    mut health: ClusterHealth,
+    mut random: Random,
+) -> anyhow::Error {
+    let (mut node, options) = (first, CallOptions::within(KEEP_ALIVE_PERIOD));
+    let mut held: Option<(LeaseId, Token, Instant)> = None;
+    for round in 0.. {
+        sleep(KEEP_ALIVE_PERIOD).await;
+        if health.has_changed().unwrap_or(false) {
+            let running = health.borrow_and_update().clone().into_iter().filter(|(_, health)| health.runs());
+            node = running.map(|(id, _)| id).choose(&mut random).unwrap_or(node);
+        }
+        let sent = Instant::now();
+        let Some((lease, token, renewed)) =
+            held.take().filter(|(.., renewed)| sent + KEEP_ALIVE_PERIOD < *renewed + TTL)
+        else {
+            let granted = claim(&cluster, node, &format!("holder-{first}-{round}")).await;
+            held = granted.map(|(lease, token)| (lease, token, sent));
+            continue;
+        };
+        let tokens = [token];
+        held = match cluster.nodes[&node].caller.call(Call::keep_alive(Mode::Ap, &lease, &tokens, &[]), &options).await
+        {
+            Ok(Ok(kept)) if kept.ended.is_empty() => Some((lease, token, sent)),
+            Ok(Ok(_)) => return anyhow!("a live lease of ap has lost its entry: {lease} at node {node}"),
+            // A node beyond a partition need not know the lease.
+            Ok(Err(_)) => None,
+            Err(_) => Some((lease, token, renewed)),
+        };
+    }
+    unreachable!("a simulation ends long before")
+}
+
+/// Registers a name of `ap` under a new lease.
+async fn claim(cluster: &Cluster, node: NodeId, name: &str) -> Option<(LeaseId, Token)> {
+    let (caller, options) = (&cluster.nodes[&node].caller, CallOptions::within(KEEP_ALIVE_PERIOD));
+    let created = caller.call(Call::execute(Mode::Ap, &creation(None)), &options).await.ok()?;
+    let Outcome::LeaseCreated { lease, .. } = created.value else { return None };
+    let register = Action::register(name.parse().ok()?, "holder".parse().ok()?, Meta::empty(), Some(lease.clone()));
+    let registered = caller.call(Call::execute(Mode::Ap, &register), &options).await.ok()?;
+    let Outcome::Granted { entry, .. } = registered.value else { return None };
+    Some((lease, entry.token))
+}

@@ -1,0 +1,139 @@
+//! Overlapping faults, with checks of progress and limits while the faults last.
+//!
+//! The referee judges a history afterwards, and has one fault at a time. Here the test always
+//! knows which nodes are healthy, and so what the cluster owes its clients at that instant.
+//!
+//! - [`faults`]: the faults in force, and the health of each node that follows from them
+//! - [`checks`]: progress, limits and certainty, for each node
+//! - [`holders`]: programs that never stop renewing their leases
+//! - [`bulk`]: a client that writes megabytes, whatever the responses are
+
+mod bulk;
+mod checks;
+mod faults;
+mod holders;
+
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::try_join_all;
+use rand::RngExt;
+use tokio::task::JoinSet;
+use tokio::time::sleep;
+
+use self::bulk::BulkWriter;
+use self::faults::{ActiveFaults, Disruption, Outage, Target};
+use crate::cluster::Cluster;
+use crate::machines::Random;
+use crate::scenario::pick;
+
+/// The time in which the holders notice what the last fault has done to them.
+const AFTERMATH: Duration = Duration::from_secs(3);
+
+/// A part of a run, which begins and ends with a healthy cluster.
+#[derive(Clone, Debug)]
+pub struct Outages {
+    episodes: Vec<Episode>,
+    pub has_bulk_writer: bool,
+}
+
+/// Two faults, of which the second begins while the first lasts.
+#[derive(Clone, Copy, Debug)]
+struct Episode {
+    faults: [Outage; 2],
+    /// The index of the fault that ends first.
+    ends_first: usize,
+    /// The least time after the beginning and after the end of each fault, in the order of events.
+    pauses_ms: [u64; 4],
+}
+
+impl Outages {
+    pub fn draw(random: &mut Random) -> Self {
+        let episodes = (0..random.random_range(3..=6)).map(|_| Episode::draw(random)).collect();
+        Self { episodes, has_bulk_writer: random.random_ratio(1, 3) }
+    }
+
+    /// Returns the plans that lack one episode, or the bulk writer.
+    pub fn simpler(&self) -> Vec<Self> {
+        let without = |at| Self { episodes: [&self.episodes[..at], &self.episodes[at + 1..]].concat(), ..*self };
+        let quiet = self.has_bulk_writer.then(|| Self { has_bulk_writer: false, ..self.clone() });
+        (0..self.episodes.len()).map(without).chain(quiet).collect()
+    }
+
+    /// Plays the episodes on a cluster whose nodes have this memory budget.
+    pub async fn check(&self, cluster: &Arc<Cluster>, memory: usize) -> anyhow::Result<()> {
+        cluster.simulation.note("THE OUTAGES BEGIN");
+        let mut faults = ActiveFaults::new(cluster);
+        self.check_progress(cluster, &faults).await?;
+
+        // These tasks end only by a failure.
+        let mut tasks = JoinSet::new();
+        tasks.spawn(holders::hold_in_cp(cluster.clone(), holders::create_in_cp(cluster).await?));
+        for id in cluster.nodes.keys() {
+            tasks.spawn(holders::hold_in_ap(cluster.clone(), *id, faults.subscribe(), cluster.simulation.fork()));
+            tasks.spawn(checks::watch_ap(cluster.clone(), *id, faults.subscribe()));
+            tasks.spawn(checks::watch_limits(cluster.clone(), *id, faults.subscribe(), memory));
+        }
+        let playing = async {
+            let bulk = self.has_bulk_writer.then(|| BulkWriter::start(cluster));
+            for episode in &self.episodes {
+                self.play(cluster, &mut faults, episode).await?;
+            }
+            sleep(AFTERMATH).await;
+            if let Some(bulk) = bulk {
+                bulk.delete_all().await?;
+            }
+            // Space returns by itself.
+            try_join_all(cluster.nodes.keys().map(|id| checks::write_in_time(cluster, *id, false))).await.map(drop)
+        };
+        tokio::select! {
+            biased;
+            Some(ended) = tasks.join_next() => Err(ended?),
+            result = playing => result,
+        }
+    }
+
+    async fn play(&self, cluster: &Cluster, faults: &mut ActiveFaults, episode: &Episode) -> anyhow::Result<()> {
+        for (step, pause_ms) in episode.pauses_ms.into_iter().enumerate() {
+            match step {
+                0 | 1 => faults.begin(episode.faults[step]).await,
+                2 => faults.end(episode.ends_first),
+                _ => faults.end(0),
+            }
+            let (progress, ()) =
+                tokio::join!(self.check_progress(cluster, faults), sleep(Duration::from_millis(pause_ms)));
+            progress?;
+        }
+        Ok(())
+    }
+
+    /// Checks that each node of a healthy quorum takes a write in time, if there is such a quorum.
+    async fn check_progress(&self, cluster: &Cluster, faults: &ActiveFaults) -> anyhow::Result<()> {
+        let quorum = faults.healthy_quorum();
+        try_join_all(quorum.into_iter().map(|id| checks::write_in_time(cluster, id, self.has_bulk_writer))).await?;
+        Ok(())
+    }
+}
+
+impl Episode {
+    /// Most first faults leave the cluster working, so that some nodes lag when the second one hits
+    /// the leader.
+    fn draw(random: &mut Random) -> Self {
+        use Target::{All, Followers, Leader, Minority};
+        let first = pick(random, &[Minority, Minority, Minority, Minority, Followers, Followers, Leader, All]);
+        let second = pick(random, &[Leader, Leader, Leader, Leader, Leader, Minority, Followers, All]);
+        Self {
+            faults: [first, second].map(|target| Outage { disruption: Disruption::draw(random), target }),
+            ends_first: pick(random, &[0, 0, 0, 1]),
+            pauses_ms: std::array::from_fn(|_| pick(random, &[200, 1_000, 3_000, 8_000])),
+        }
+    }
+}
+
+impl fmt::Display for Outages {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        writeln!(f, "  then outages, {} a bulk writer:", if self.has_bulk_writer { "with" } else { "without" })?;
+        self.episodes.iter().try_for_each(|episode| writeln!(f, "    {episode:?}"))
+    }
+}

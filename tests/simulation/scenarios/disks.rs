@@ -1,0 +1,173 @@
+//! Disks that are small, full or hanging: the disk budget, and the progress of a healthy quorum.
+
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use quorate_api::NodeId;
+use tokio::time::{Instant, sleep};
+
+use super::nodes::{Answer, Nodes, until};
+use super::simulated;
+
+const MIB: u64 = 1 << 20;
+/// The time in which a node has measured its disk, and the leader has heard the result.
+const NOTICED_AFTER: Duration = Duration::from_millis(1_500);
+
+async fn register(nodes: &Nodes, id: NodeId, name: &str) -> Answer {
+    nodes.call(id, "PUT", &format!("/v1/cp/names/{name}"), r#"{"owner":"o"}"#).await
+}
+
+/// Registers or overwrites 32 names with half a megabyte of metas.
+async fn write_batch(nodes: &Nodes, id: NodeId, batch: usize, fill: char) -> Answer {
+    let meta = fill.to_string().repeat(16_000);
+    let command = |at| format!(r#"{{"register":{{"name":"{batch}/{at}","owner":"o","meta":{{"x":"{meta}"}}}}}}"#);
+    send_batch(nodes, id, command).await
+}
+
+async fn delete_batch(nodes: &Nodes, id: NodeId, batch: usize) -> Answer {
+    send_batch(nodes, id, |at| format!(r#"{{"unregister":{{"name":"{batch}/{at}"}}}}"#)).await
+}
+
+async fn send_batch(nodes: &Nodes, id: NodeId, command: impl Fn(usize) -> String) -> Answer {
+    let commands = (0..32).map(command).collect::<Vec<_>>().join(",");
+    nodes.call(id, "POST", "/v1/cp/batch?timeout_ms=2000", &format!(r#"{{"commands":[{commands}]}}"#)).await
+}
+
+/// Returns the leader of three nodes, and its two followers.
+async fn roles(nodes: &Nodes) -> [NodeId; 3] {
+    let leader = nodes.leader_known_to(1).await;
+    [leader, leader % 3 + 1, (leader + 1) % 3 + 1]
+}
+
+fn make_room(nodes: &Nodes, id: NodeId) {
+    nodes.machine(id).change_disk(|disk| disk.taken = 0);
+}
+
+#[track_caller]
+fn assert_not_applied(answer: &Answer, status: u16) {
+    assert_eq!((answer.status, answer.json()["outcome"].as_str()), (status, Some("not_applied")), "{answer:?}");
+}
+
+#[test]
+fn s4_the_leader_follows_the_disks_of_the_voters_that_it_needs() {
+    simulated(async |simulation, test| {
+        let nodes = Nodes::new(&simulation, &test, 3).await;
+        let [leader, low, other] = roles(&nodes).await;
+        nodes.machine(low).fill_disk(4 * MIB);
+        sleep(NOTICED_AFTER).await;
+        assert_eq!(register(&nodes, low, "a").await.status, 201);
+
+        nodes.kill(other);
+        sleep(NOTICED_AFTER).await;
+        assert_not_applied(&register(&nodes, leader, "b").await, 507);
+        assert_not_applied(&register(&nodes, leader, "a").await, 507);
+        assert_eq!(nodes.call(leader, "DELETE", "/v1/cp/names/a", "").await.status, 200);
+        assert!(nodes.machine(low).has_logged("has no room for more data"));
+
+        make_room(&nodes, low);
+        sleep(NOTICED_AFTER).await;
+        assert_eq!(register(&nodes, leader, "b").await.status, 201);
+    });
+}
+
+#[test]
+fn s4_a_leader_with_a_full_disk_hands_over_and_rejects_nothing() {
+    simulated(async |simulation, test| {
+        let nodes = Nodes::new(&simulation, &test, 3).await;
+        let [full, other, _] = roles(&nodes).await;
+        nodes.machine(full).fill_disk(0);
+        for at in 0..100 {
+            let answer = nodes.surely(other, "PUT", &format!("/v1/cp/names/{at}"), r#"{"owner":"o"}"#).await;
+            assert!(answer.status < 300, "{answer:?}");
+            sleep(Duration::from_millis(100)).await;
+        }
+        assert_ne!(nodes.leader(), Some(full));
+        assert_eq!(register(&nodes, full, "forwarded").await.status, 201);
+        assert!(nodes.call(full, "GET", "/readyz?mode=cp", "").await.body.contains("is full"));
+
+        make_room(&nodes, full);
+        nodes.wait_ready(full).await;
+        assert_eq!(nodes.call(full, "GET", "/v1/cp/names/99", "").await.status, 200);
+    });
+}
+
+#[test]
+fn s4_a_disk_that_is_too_small_for_the_table_stops_one_node_until_the_table_has_shrunk() {
+    simulated(async |simulation, test| {
+        let nodes = Nodes::new(&simulation, &test, 3).await;
+        let [leader, small, other] = roles(&nodes).await;
+        nodes.machine(small).change_disk(|disk| disk.size = Some(64 * MIB));
+        for id in [leader, other] {
+            nodes.machine(id).change_disk(|disk| disk.size = Some(200 * MIB));
+        }
+        for batch in 0..36 {
+            assert_eq!(write_batch(&nodes, leader, batch, 'a').await.status, 200);
+        }
+        until("it has stopped", async || nodes.status(small).await["disk"]["full"] == true).await;
+
+        for batch in 0..36 {
+            assert_eq!(delete_batch(&nodes, leader, batch).await.status, 200);
+        }
+        // The leader sends a snapshot once it has purged what the node lacks.
+        for fill in ('a'..='z').chain('A'..='Z') {
+            assert_eq!(write_batch(&nodes, leader, 0, fill).await.status, 200);
+        }
+        nodes.wait_ready(small).await;
+    });
+}
+
+#[test]
+fn s5_a_node_starts_ap_on_a_full_disk_and_cp_when_there_is_room() {
+    simulated(async |simulation, test| {
+        let nodes = Nodes::new(&simulation, &test, 3).await;
+        assert_eq!(nodes.call(1, "PUT", "/v1/ap/names/a?w=3", r#"{"owner":"o"}"#).await.status, 201);
+        nodes.kill(3);
+        nodes.machine(3).fill_disk(0);
+        nodes.start(3);
+        assert_eq!(nodes.surely(3, "GET", "/v1/ap/names/a", "").await.status, 200);
+        assert_not_applied(&register(&nodes, 3, "b").await, 503);
+        let status = nodes.status(3).await;
+        assert!(status["disk"]["full"] == true && status["nodes"].as_array().unwrap().len() == 3, "{status}");
+
+        make_room(&nodes, 3);
+        nodes.wait_ready(3).await;
+        assert_eq!(register(&nodes, 3, "b").await.status, 201);
+    });
+}
+
+#[test]
+fn c15_a_leader_whose_disk_hangs_resigns_although_a_follower_needs_that_disk() {
+    simulated(async |simulation, test| {
+        let nodes = Nodes::new(&simulation, &test, 3).await;
+        let [leader, lagging, other] = roles(&nodes).await;
+        nodes.kill(lagging);
+        // More than the log has in memory.
+        for batch in 0..12 {
+            assert_eq!(write_batch(&nodes, leader, batch, 'a').await.status, 200);
+        }
+        nodes.machine(leader).change_disk(|disk| disk.hangs = true);
+        nodes.start(lagging);
+        let began = Instant::now();
+        assert!(nodes.surely(other, "PUT", "/v1/cp/names/a?timeout_ms=1000", r#"{"owner":"o"}"#).await.status < 300);
+        assert!(began.elapsed() < Duration::from_secs(8), "{:?}", began.elapsed());
+    });
+}
+
+#[test]
+fn c17_writes_that_cannot_be_committed_are_rejected_after_a_few_megabytes() {
+    simulated(async |simulation, test| {
+        let nodes = Nodes::new(&simulation, &test, 3).await;
+        let [leader, followers @ ..] = roles(&nodes).await;
+        let set_hanging = |hangs| followers.map(|id| nodes.machine(id).change_disk(|disk| disk.hangs = hangs));
+        set_hanging(true);
+        let answers = join_all((0..8).map(|batch| write_batch(&nodes, leader, batch, 'a'))).await;
+        let unknown = answers.iter().filter(|answer| answer.status == 504).count();
+        assert_eq!(unknown, 4);
+        // The room of the requests that have timed out is still taken.
+        assert_not_applied(&write_batch(&nodes, leader, 8, 'a').await, 429);
+
+        set_hanging(false);
+        until("writes go on", async || register(&nodes, leader, "a").await.status < 300).await;
+        assert_eq!(nodes.status(leader).await["cp"]["names"], 32 * unknown + 1);
+    });
+}

@@ -1,0 +1,74 @@
+//! Leases of `cp` while the leader survives and has no quorum (protocol C16).
+
+use std::time::Duration;
+
+use quorate_api::NodeId;
+use tokio::time::sleep;
+
+use super::nodes::Nodes;
+use super::simulated;
+
+/// Creates a lease of 5 s, and returns the leader.
+async fn create_lease(nodes: &Nodes) -> NodeId {
+    assert_eq!(nodes.surely(1, "POST", "/v1/cp/leases", r#"{"lease":"l","ttl_ms":5000}"#).await.status, 201);
+    nodes.leader().unwrap()
+}
+
+async fn lives(nodes: &Nodes, leader: NodeId) -> bool {
+    assert_eq!(nodes.leader(), Some(leader), "a new leader would give the lease its full ttl in any case");
+    nodes.surely(leader, "GET", "/v1/cp/leases/l", "").await.status == 200
+}
+
+/// Takes the quorum away for so many seconds, and leaves the leader in its term.
+async fn lose_quorum(nodes: &Nodes, leader: NodeId, seconds: u64) {
+    let followers = || nodes.nodes.keys().copied().filter(move |id| *id != leader);
+    followers().for_each(|id| nodes.kill(id));
+    sleep(Duration::from_secs(seconds)).await;
+    followers().for_each(|id| nodes.start(id));
+    while nodes.call(leader, "GET", "/readyz?mode=cp&timeout_ms=100", "").await.status != 200 {
+        sleep(Duration::from_millis(20)).await;
+    }
+}
+
+#[test]
+fn c16_a_lease_gets_its_full_ttl_when_the_quorum_returns_and_again_after_a_keep_alive() {
+    simulated(async |simulation, test| {
+        let nodes = Nodes::new(&simulation, &test, 3).await;
+        let leader = create_lease(&nodes).await;
+        for _ in 0..2 {
+            sleep(Duration::from_secs(4)).await;
+            lose_quorum(&nodes, leader, 15).await;
+            sleep(Duration::from_millis(4_500)).await;
+            assert!(lives(&nodes, leader).await);
+            assert_eq!(nodes.call(leader, "POST", "/v1/cp/leases/l/keepalive", "").await.status, 200);
+        }
+    });
+}
+
+#[test]
+fn c16_a_flapping_quorum_keeps_no_dead_lease_alive_and_uses_up_none_of_its_time() {
+    simulated(async |simulation, test| {
+        let nodes = Nodes::new(&simulation, &test, 3).await;
+        let leader = create_lease(&nodes).await;
+        for lives_on in [true, true, false] {
+            lose_quorum(&nodes, leader, 6).await;
+            sleep(Duration::from_secs(2)).await;
+            assert_eq!(lives(&nodes, leader).await, lives_on);
+        }
+    });
+}
+
+#[test]
+fn c16_a_pause_of_the_only_node_expires_no_lease() {
+    simulated(async |simulation, test| {
+        let nodes = Nodes::new(&simulation, &test, 1).await;
+        create_lease(&nodes).await;
+        nodes.machine(1).set_paused(true);
+        sleep(Duration::from_secs(15)).await;
+        nodes.machine(1).set_paused(false);
+        for lives_on in [true, false] {
+            sleep(Duration::from_secs(3)).await;
+            assert_eq!(lives(&nodes, 1).await, lives_on);
+        }
+    });
+}
