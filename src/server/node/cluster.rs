@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use quorate_api::{
-    ClusterStatus, ConflictRecord, DiskStatus, FailureReason, Faults, LinkFault, MemoryShare, MemoryStatus, NodeId,
-    NodeStatus, PeerFaults, PeerState, RecordId, RejectedStatus, Role,
+    ClusterStatus, ConflictRecord, FailureReason, Faults, LinkFault, MemoryShare, MemoryStatus, NodeId, NodeStatus,
+    PeerFaults, PeerState, RecordId, RejectedStatus, Role,
 };
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
@@ -26,7 +26,6 @@ use crate::raft::node::{MemberStatus, RaftStatus};
 use crate::raft::types::Roster;
 use crate::registry::{CommandFailure, CommandOptions};
 use crate::world::World;
-use crate::world::disk::DiskSpace;
 
 /// The [`Cluster`] of one node.
 pub struct NodeView {
@@ -50,14 +49,6 @@ impl NodeView {
             (id, MemberStatus { name: member.name, peer: member.addr, role, behind: None, disk_stall: None })
         });
         RaftStatus { members: members.collect(), ..RaftStatus::default() }
-    }
-
-    fn disk_status(&self) -> DiskStatus {
-        if let Some(raft) = self.cp.get() {
-            return raft.disk_status();
-        }
-        let DiskSpace { free: free_bytes, total: total_bytes } = self.cp.space_before_start();
-        DiskStatus { free_bytes, total_bytes, table_limit_bytes: Some(0), full: true, ..DiskStatus::default() }
     }
 
     fn memory_status(&self) -> MemoryStatus {
@@ -120,7 +111,7 @@ impl Cluster for NodeView {
             committed: raft.committed,
             cp: cp.map(|cp| cp.table_status()).unwrap_or_default(),
             ap,
-            disk: self.disk_status(),
+            disk: self.cp.disk_status(),
             memory: self.memory_status(),
             nodes,
             rejected: RejectedStatus { connections: rejected.connections, last: rejected.last },

@@ -6,38 +6,42 @@ use std::time::Duration;
 use arc_swap::ArcSwapOption;
 use async_trait::async_trait;
 use quorate_api::{
-    Action, Answer, FailureReason, Holder, KeepAliveReply, Mode, Outcome, Query, Refusal, Reply, Token, WatchRequest,
+    Action, Answer, DiskStatus, FailureReason, Holder, KeepAliveReply, Mode, Outcome, Query, Refusal, Reply, Token,
+    WatchRequest,
 };
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
 use crate::net::links::Links;
-use crate::raft::disk_budget::{DiskUsage, FREE_MIN};
+use crate::raft::disk_budget::{BudgetState, DiskBudget, DiskRoom, FREE_MIN};
 use crate::raft::{self, RaftConfig, RaftNode, RaftRegistry, RaftStartError};
 use crate::registry::{
     CommandFailure, CommandOptions, KeepAlive, QueryFailure, QueryOptions, Registry, WatchFailure, WatchStream,
 };
-use crate::world::disk::{DiskSpace, is_disk_full};
+use crate::world::disk::is_disk_full;
 
 /// The time between two attempts to start on a full disk.
 const RETRY_PERIOD: Duration = Duration::from_secs(1);
 
 /// Holds the `cp` part of a node from its start to its stop. As a [`Registry`], it passes requests
 /// on to that part, and rejects them as not applied while there is none.
-#[derive(Default)]
 pub struct CpSlot {
     node: ArcSwapOption<RaftNode>,
     has_started: watch::Sender<bool>,
-    /// The space on the disk at the last attempt to start.
-    space: std::sync::Mutex<DiskSpace>,
+    /// The state of the disk at the last attempt to start.
+    disk_before_start: DiskBudget,
 }
 
 impl CpSlot {
+    pub fn new(config: &RaftConfig) -> Self {
+        let disk_before_start = DiskBudget::new(&config.world, &config.data_dir);
+        Self { node: ArcSwapOption::empty(), has_started: watch::Sender::new(false), disk_before_start }
+    }
+
     /// Starts `cp`. Returns false if the disk is too full for that.
     pub async fn try_start(&self, config: &RaftConfig, links: &Links) -> Result<bool, RaftStartError> {
-        let (disk, data_dir) = (config.world.disk.clone(), config.data_dir.clone());
-        let usage = config.world.spawn_blocking(move || DiskUsage::of(&*disk, &data_dir)).await.unwrap_or_default();
-        *self.space.lock().expect("no panic while held") = usage.space;
+        let usage = self.disk_before_start.measure().await;
+        self.disk_before_start.set(BudgetState { usage, room: DiskRoom::Full, awaits_purge: false });
         if usage.free() < FREE_MIN {
             return Ok(false);
         }
@@ -89,8 +93,8 @@ impl CpSlot {
         self.node.swap(None)
     }
 
-    pub fn space_before_start(&self) -> DiskSpace {
-        *self.space.lock().expect("no panic while held")
+    pub fn disk_status(&self) -> DiskStatus {
+        self.get().map_or_else(|| self.disk_before_start.status(), |node| node.disk_status())
     }
 
     /// Returns the registry alone, because a request that holds the node would delay its stop.

@@ -183,7 +183,7 @@ impl RunningNode {
         let raft = RaftConfig { founds: id == 1, cluster_members: identity.members, meter: meter.clone(), ..raft };
         let gossip = gossip_config(&config, id, &world, &members);
         let gossip = GossipConfig { removed: removed_nodes, is_joining, budget: budget.clone(), ..gossip };
-        let cp = Arc::new(CpSlot::default());
+        let cp = Arc::new(CpSlot::new(&raft));
         let starting_cp = async { cp.try_start(&raft, &links).await.map_err(NodeError::from) };
         let starting_ap = async { gossip::start(gossip, links.clone()).await.map_err(NodeError::from) };
         let starting = async { tokio::try_join!(starting_cp, starting_ap) };

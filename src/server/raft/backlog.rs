@@ -10,7 +10,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use super::log::cache::ENTRY_OVERHEAD_BYTES;
 use super::types::{Proposal, STEP_LEN_MAX};
 
-/// Two group commits, so that one is gathered while the other is written.
+/// The longest step fits, and so do two group commits: one is gathered while the other is written.
 pub const BACKLOG_BYTES_MAX: usize = STEP_LEN_MAX;
 
 /// The proposals of one node whose outcome is open.

@@ -8,6 +8,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use quorate_api::DiskStatus;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
@@ -84,7 +85,7 @@ pub struct DataSizes {
 
 impl DiskUsage {
     /// Asks the file system. Blocks the thread.
-    pub fn of(disk: &dyn Disk, data_dir: &Path) -> Self {
+    fn of(disk: &dyn Disk, data_dir: &Path) -> Self {
         let len = |file| disk.len(&data_dir.join(file)).unwrap_or(0);
         Self { log_file: len("raft/db"), snapshot_file: len("snap/db"), space: disk.space(data_dir) }
     }
@@ -171,6 +172,18 @@ impl DiskBudget {
 
     pub fn state(&self) -> BudgetState {
         *self.state.borrow()
+    }
+
+    /// Returns the last measurement as `/v1/cluster` shows it, without the times of syncs.
+    pub fn status(&self) -> DiskStatus {
+        let BudgetState { usage, room, .. } = self.state();
+        DiskStatus {
+            free_bytes: usage.space.free,
+            total_bytes: usage.space.total,
+            table_limit_bytes: (usage.space.total > 0).then(|| room.table_limit()),
+            full: room == DiskRoom::Full,
+            ..DiskStatus::default()
+        }
     }
 
     pub fn set(&self, state: BudgetState) {

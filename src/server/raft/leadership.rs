@@ -190,7 +190,7 @@ impl Leadership {
     }
 
     /// Returns the greatest value that a quorum of the voters reaches, or none without voters.
-    pub fn quorum_value<T: Ord + Copy>(&self, value: impl Fn(NodeId) -> T) -> Option<T> {
+    fn quorum_value<T: Ord + Copy>(&self, value: impl Fn(NodeId) -> T) -> Option<T> {
         let membership = self.metrics.borrow_watched().membership_config.clone();
         let of = |voters: &BTreeSet<NodeId>| {
             let mut values = voters.iter().map(|id| value(*id)).collect::<Vec<_>>();

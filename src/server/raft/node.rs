@@ -17,7 +17,7 @@ use tokio::time::{Instant, timeout_at};
 
 use super::backlog::Backlog;
 use super::backup::BackupDraft;
-use super::disk_budget::{BudgetState, DiskBudget, DiskRoom};
+use super::disk_budget::DiskBudget;
 use super::election::Elector;
 use super::flaws::RaftFlaws;
 use super::forward::{self, Forwarder};
@@ -507,16 +507,12 @@ impl RaftNode {
     }
 
     pub fn disk_status(&self) -> DiskStatus {
-        let BudgetState { usage, room, .. } = self.registry.disk.state();
         let times = self.registry.log.sync_times().summary();
         let ms = |time: Duration| time.as_micros() as f64 / 1e3;
         DiskStatus {
             sync_ms: times.map(|times| ms(times.median)),
             sync_ms_max: times.map(|times| ms(times.slowest)),
-            free_bytes: usage.space.free,
-            total_bytes: usage.space.total,
-            table_limit_bytes: (usage.space.total > 0).then(|| room.table_limit()),
-            full: room == DiskRoom::Full,
+            ..self.registry.disk.status()
         }
     }
 
