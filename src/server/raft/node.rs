@@ -286,6 +286,7 @@ async fn start_parts(config: RaftConfig, links: Links) -> Result<RaftNode, RaftS
         log: registry.log.clone(),
         snapshots: snapshots.clone(),
         snapshot_every: config.snapshot_every,
+        entries_kept: config.log_kept,
         bytes_max: config.log_bytes_max,
         view: registry.view.clone(),
         disk: disk.clone(),
@@ -398,11 +399,10 @@ fn openraft_config(config: &RaftConfig, cluster_name: String) -> Result<Config, 
         enable_leader_restore: Some(false),
         max_payload_entries: 1024,
         install_snapshot_timeout: 10_000,
-        // The trimmer decides when.
+        // The trimmer alone decides on snapshots and purges. openraft's own policy would replace a
+        // purge that is still waiting for a follower with a shorter one.
         snapshot_policy: SnapshotPolicy::Never,
-        // openraft #2116: purging close behind the applied entries can end its task.
-        max_in_snapshot_log_to_keep: config.log_kept,
-        purge_batch_size: (config.log_kept / 8).clamp(1, 1000),
+        max_in_snapshot_log_to_keep: u64::MAX,
         ..Config::default()
     };
     raft.validate().map_err(|e| RaftStartError::Raft(e.to_string()))

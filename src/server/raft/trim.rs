@@ -1,4 +1,4 @@
-//! Decides when a snapshot is taken, and limits the log by bytes: openraft counts only entries, and
+//! Decides when a snapshot is taken, and when the log is purged: openraft counts only entries, and
 //! one entry may have megabytes. Also measures the disk, and drops old events.
 
 use std::sync::Arc;
@@ -62,6 +62,8 @@ pub struct Trimmer {
     pub snapshots: Arc<SnapshotStore>,
     /// Number of entries after which a snapshot is due, however short they are.
     pub snapshot_every: u64,
+    /// Number of entries that stay in the log although a snapshot covers them, if their bytes fit.
+    pub entries_kept: u64,
     /// Bytes at which the log is cut to half. A longer snapshot raises this limit to its own
     /// length, and a small disk lowers it.
     pub bytes_max: u64,
@@ -78,12 +80,14 @@ impl Trimmer {
         // An entry that should be purged and is not, and the bytes written by then.
         let mut overdue: Option<(u64, u64)> = None;
         let (mut snapshots, mut next_snapshot) = (0, began);
+        let mut last_in_snapshot = self.raft.watch_snapshot_progress();
         loop {
             tokio::select! {
                 _ = look.tick() => {}
                 // Between two ticks a fast writer would fill a small disk.
                 () = self.log.grown() => {}
                 () = sleep(PURGE_POLL_PERIOD), if self.disk.state().awaits_purge => {}
+                Ok(()) = last_in_snapshot.changed() => {}
             }
             self.view.events().expire(began.elapsed().as_millis() as u64);
             let log_limit = self.measure_disk().await;
@@ -93,6 +97,13 @@ impl Trimmer {
                     return;
                 }
             }
+            let covered = last_in_snapshot.get().map(|last| last.index());
+            if let Some(upto) = covered.and_then(|covered| covered.checked_sub(self.entries_kept))
+                && !self.log.is_purged(upto)
+                && self.raft.trigger().purge_log(upto).await.is_err()
+            {
+                return;
+            }
             // A follower that has received a snapshot gets as much time again to catch up.
             // Otherwise it might need the next one at once, and so on for ever.
             let got = self.slow_followers.snapshots();
@@ -101,7 +112,6 @@ impl Trimmer {
             // The other half of the limit is for the writes that come during a snapshot.
             let bytes_max = self.bytes_max.max(self.snapshots.size()).min(log_limit / 2);
             let Some(excess) = self.log.purge_point(bytes_max) else { continue };
-            let covered = self.raft.metrics().borrow_watched().snapshot.map(|last| last.index());
             // Writes must not wait for a slow follower, whether it takes a snapshot or the log.
             let is_urgent = self.disk.state().awaits_purge;
             if is_urgent && covered < Some(excess) {
