@@ -47,8 +47,9 @@ enum ScriptName {
 
 /// Makes a test of each line: the flaw, its trial, and words of the failure that convicts it.
 macro_rules! flaws {
-    ($($test:ident: $flaw:literal, $trial:expr, $conviction:literal;)*) => {$(
+    ($($(#[$attribute:meta])* $test:ident: $flaw:literal, $trial:expr, $conviction:literal;)*) => {$(
         #[test]
+        $(#[$attribute])*
         fn $test() {
             assert_found($flaw, $trial, $conviction);
         }
@@ -80,21 +81,18 @@ flaws! {
     remote_owners_that_always_win_are_found: "remote-wins", Referee(Mode::Ap, "halves"), "one-record-per-loser";
     conflicts_without_a_record_are_found: "forget-records", Referee(Mode::Ap, "halves"), "one-record-per-loser";
     losers_that_are_not_notified_are_found: "mute-losers", Referee(Mode::Ap, "halves"), "losers-notified";
-}
-
-#[test]
-#[ignore = "long: many seeds with outages"]
-fn the_outages_of_ordinary_seeds_find_flaws_of_progress_and_limits() {
-    for (flaw, failure) in [
-        ("expire-during-outage", "a live lease of cp"),
-        ("resign-only-after-commit", "no progress"),
-        ("unlimited-backlog", "above its memory budget"),
-        ("no-disk-budget", "filled its own disk"),
-        ("sure-with-majority", "sure too early"),
-        ("collect-at-once", "a live lease of ap"),
-    ] {
-        assert_found(flaw, Outages, failure);
-    }
+    #[ignore = "long: many seeds with outages"]
+    leases_that_expire_during_an_outage_are_found: "expire-during-outage", Outages, "a live lease of cp";
+    #[ignore = "long: many seeds with outages"]
+    a_leader_that_blocks_a_lagging_follower_is_found: "resign-only-after-commit", Outages, "no progress";
+    #[ignore = "long: many seeds with outages"]
+    an_unlimited_backlog_is_found: "unlimited-backlog", Outages, "above its memory budget";
+    #[ignore = "long: many seeds with outages"]
+    a_node_that_fills_its_own_disk_is_found: "no-disk-budget", Outages, "filled its own disk";
+    #[ignore = "long: many seeds with outages"]
+    a_node_that_is_sure_too_early_is_found: "sure-with-majority", Outages, "sure too early";
+    #[ignore = "long: many seeds with outages"]
+    entries_that_are_collected_too_early_are_found: "collect-at-once", Outages, "a live lease of ap";
 }
 
 fn assert_found(flaw: &'static str, trial: Trial, conviction: &str) {

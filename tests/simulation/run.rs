@@ -147,9 +147,7 @@ fn violation(judged: &JudgedRuns) -> Option<String> {
 /// Shrinks a scenario that has failed, and returns the text for whoever has to mend it.
 pub fn report(scenario: &Scenario, run: &Run) -> String {
     let kind = |run: &Run| run.failure.as_ref().map(|why| why.split(':').next().unwrap().replace(char::is_numeric, ""));
-    // First, since shrinking takes minutes.
-    let saved = run.save(&scenario.seed.to_string());
-    println!("seed {} is saved in {}, and is being shrunk:\n{scenario}", scenario.seed, saved.display());
+    println!("seed {} is being shrunk, which takes minutes:\n{scenario}", scenario.seed);
     let (mut smallest, mut smallest_run) = (scenario.clone(), None);
     let mut untried = smallest.simpler();
     for _ in 0..SHRINK_RUNS_MAX {
@@ -161,12 +159,10 @@ pub fn report(scenario: &Scenario, run: &Run) -> String {
     }
     let shown = smallest_run.as_ref().unwrap_or(run);
     format!(
-        "seed {}: {}\n\nTo repeat it: {}\nIts trace.txt, and the referee's index.html if the run has ended: {}\n\n\
-         It still fails with only this, saved in {}:\n{smallest}\n{}\n\n{}",
+        "seed {}: {}\n\nTo repeat it: {}\n\nIt still fails with only this, saved in {}:\n{smallest}\n{}\n\n{}",
         scenario.seed,
         run.failure.as_deref().unwrap_or_default(),
         command(scenario.seed),
-        saved.display(),
         shown.save(&format!("{}-shrunk", scenario.seed)).display(),
         shown.failure.as_deref().unwrap_or_default(),
         shown.trace[shown.trace.len().saturating_sub(LINES_SHOWN)..].join("\n"),

@@ -10,6 +10,8 @@ use crate::scenario::Scenario;
 
 /// The seeds of `cargo test`.
 const DEFAULT_SEEDS: u64 = 6;
+/// A seed that takes longer than this by the clock is reported, because it uses up a long run.
+const SLOW_SEED: Duration = Duration::from_secs(10);
 
 pub fn setting(name: &str) -> Option<u64> {
     let text = std::env::var(name).ok()?;
@@ -48,7 +50,11 @@ fn seeds_keep_every_promise() {
         if has_bulk_writer && setting("QUORATE_SEEDS").is_none() {
             continue;
         }
+        let run_began = Instant::now();
         let run = Run::of(&scenario);
+        if run_began.elapsed() > SLOW_SEED {
+            println!("seed {seed} took {:.0?} for {:.0?} of simulated time", run_began.elapsed(), run.simulated);
+        }
         totals.runs += 1;
         totals.simulated += run.simulated;
         totals.decided += u64::from(run.judged.is_some() && run.doubt().is_none());
@@ -60,7 +66,7 @@ fn seeds_keep_every_promise() {
             println!("seed {seed} leaves open: {doubt}");
         }
         if let Some(why) = &run.failure {
-            println!("seed {seed} FAILS: {why}");
+            println!("seed {seed} FAILS: {why} (saved in {})", run.save(&seed.to_string()).display());
             failed.push((scenario, run));
         } else if setting("QUORATE_SEEDS").is_none() {
             assert_repeats(&scenario, &run);

@@ -14,6 +14,7 @@ use std::ops::Bound::{Excluded, Included, Unbounded};
 use std::path::Path;
 use std::sync::{Arc, Mutex};
 
+use bytes::Bytes;
 use quorate_server::internals::world::{Database, DatabaseBatch, DatabaseRow, Disk, DiskFile};
 
 use super::disk::{ProcessDisk, SimulatedFile};
@@ -24,6 +25,9 @@ const EARLY_WRITE_ONE_IN: u32 = 8;
 /// sled writes each byte about so many times, as it splits and consolidates its pages.
 const WRITE_AMPLIFICATION: u64 = 3;
 const MIB: u64 = 1 << 20;
+
+/// A batch as the file has it. serde would copy a `Vec<u8>` byte by byte, which is too slow.
+type StoredBatch = Vec<(Vec<u8>, Option<Bytes>)>;
 
 pub struct DatabaseModel {
     rows: Arc<Mutex<BTreeMap<Vec<u8>, Vec<u8>>>>,
@@ -81,7 +85,8 @@ fn next_record(bytes: &[u8]) -> Option<(DatabaseBatch, &[u8])> {
     let (crc, rest) = rest.split_first_chunk()?;
     let (record, rest) = rest.split_at_checked(u32::from_le_bytes(*len) as usize)?;
     let is_whole = crc32c::crc32c(record) == u32::from_le_bytes(*crc);
-    Some((postcard::from_bytes(record).ok().filter(|_| is_whole)?, rest))
+    let stored: StoredBatch = postcard::from_bytes(record).ok().filter(|_| is_whole)?;
+    Some((stored.into_iter().map(|(key, value)| (key, value.map(Vec::from))).collect(), rest))
 }
 
 impl Database for DatabaseModel {
@@ -114,7 +119,9 @@ impl Database for DatabaseModel {
     }
 
     fn apply(&self, batch: DatabaseBatch) -> io::Result<()> {
-        let record = postcard::to_stdvec(&batch).map_err(io::Error::other)?;
+        let stored: StoredBatch =
+            batch.iter().map(|(key, value)| (key.clone(), value.clone().map(Bytes::from))).collect();
+        let record = postcard::to_stdvec(&stored).map_err(io::Error::other)?;
         let (len, crc) = ((record.len() as u32).to_le_bytes(), crc32c::crc32c(&record).to_le_bytes());
         self.unwritten.borrow_mut().extend([&len[..], &crc, &record].concat());
         self.change_rows(batch);

@@ -18,7 +18,7 @@ use std::sync::{Arc, Mutex, Once};
 use std::time::Duration;
 
 use rand::{RngExt, SeedableRng};
-use tokio::runtime::{Builder, RngSeed, Runtime, UnhandledPanic};
+use tokio::runtime::{Builder, RngSeed, Runtime};
 use tokio::time::{Instant, advance, sleep_until};
 use tracing_subscriber::EnvFilter;
 
@@ -176,6 +176,7 @@ impl Stepper {
                 (clock.boot_us, clock.true_ms) = (end_us, self.now_ms + step_ms);
             }
             self.now_ms += step_ms;
+            FIRST_PANIC.take().map_or(Ok(()), Err)?;
             lock(&simulation.0.checks).iter_mut().try_for_each(|check| check())?;
         }
         Err("the test has not ended after an hour".to_owned())
@@ -221,7 +222,6 @@ impl RunningProcess {
             .enable_time()
             .start_paused(true)
             .rng_seed(RngSeed::from_bytes(&seed.to_le_bytes()))
-            .unhandled_panic(UnhandledPanic::ShutdownRuntime)
             .on_before_task_poll(move |task| {
                 let polls = counted.fetch_add(1, Ordering::Relaxed);
                 assert!(polls < POLLS_MAX, "{name} never waits: see the task from {}", task.spawned_at());
@@ -255,19 +255,26 @@ impl RunningProcess {
     }
 }
 
-/// Returns the first panic as an error. A runtime reports only that one of its tasks has panicked.
+thread_local! {
+    /// The first panic of this thread's simulation. A runtime goes on after a task has panicked,
+    /// and tokio's option to shut it down instead aborts the process if a task holds a `JoinSet`.
+    static FIRST_PANIC: Cell<Option<String>> = const { Cell::new(None) };
+}
+
+/// Returns the first panic as an error, whether a runtime has caught it or not.
 fn catch_first_panic<T>(work: impl FnOnce() -> T) -> Result<T, String> {
-    thread_local! {
-        static FIRST: Cell<Option<String>> = const { Cell::new(None) };
-    }
     static HOOK: Once = Once::new();
     HOOK.call_once(|| {
         let usual = panic::take_hook();
         panic::set_hook(Box::new(move |panic| {
-            FIRST.set(FIRST.take().or_else(|| Some(panic.to_string())));
+            FIRST_PANIC.set(FIRST_PANIC.take().or_else(|| Some(panic.to_string())));
             usual(panic);
         }));
     });
-    FIRST.set(None);
-    panic::catch_unwind(AssertUnwindSafe(work)).map_err(|_| FIRST.take().unwrap_or_default())
+    FIRST_PANIC.set(None);
+    let result = panic::catch_unwind(AssertUnwindSafe(work));
+    match FIRST_PANIC.take() {
+        Some(panic) => Err(panic),
+        None => result.map_err(|_| "the simulation has panicked".to_owned()),
+    }
 }

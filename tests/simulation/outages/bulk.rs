@@ -1,14 +1,14 @@
-//! A client that writes megabytes to `cp`, and does not slow down when its requests fail.
+//! A client that writes megabytes to `cp`, and sends more instead of less when its requests fail.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context;
-use quorate_api::{Action, Meta, Mode, Name};
-use quorate_client::{Call, CallOptions};
+use quorate_api::{Action, FailureReason, Meta, Mode, Name};
+use quorate_client::{Call, CallOptions, Cause, CommandError};
 use rand::RngExt;
 use tokio::task::JoinSet;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::cluster::{CALL_TIMEOUT, Cluster, POLL_PERIOD};
 
@@ -18,6 +18,9 @@ const BATCH_LEN: usize = 16;
 const META_LEN: usize = 16_000;
 /// The pause between two batches, which makes 1.3 MB a second.
 const PERIOD: Duration = Duration::from_millis(200);
+/// The pause during a retry storm, which begins when the cluster has decided no batch for a while.
+const STORM_PERIOD: Duration = Duration::from_millis(50);
+const STORM_AFTER: Duration = Duration::from_millis(500);
 const DELETE_TIMEOUT: Duration = Duration::from_secs(20);
 
 pub struct BulkWriter {
@@ -55,6 +58,7 @@ impl BulkWriter {
 /// Adds new names and overwrites old ones in turn, so that the log grows even if the table is full.
 async fn write(cluster: Arc<Cluster>) {
     let (mut random, mut requests, mut written) = (cluster.simulation.fork(), JoinSet::new(), 0);
+    let mut last_decided = Instant::now();
     for round in 0_u64.. {
         let batch = if round % 2 == 0 { written.min(BATCHES - 1) } else { random.random_range(0..written.max(1)) };
         let meta: Meta = format!(r#"{{"x":"{round:0META_LEN$}"}}"#).parse().unwrap();
@@ -62,12 +66,15 @@ async fn write(cluster: Arc<Cluster>) {
         let actions = Vec::from_iter(names(batch).map(register));
         let caller = cluster.nodes[&cluster.leader().unwrap_or(1)].caller.clone();
         requests.spawn(async move {
-            let reply = caller.call(Call::batch(Mode::Cp, &actions), &CallOptions::within(CALL_TIMEOUT)).await;
-            reply.ok().map(|_| batch)
+            (batch, caller.call(Call::batch(Mode::Cp, &actions), &CallOptions::within(CALL_TIMEOUT)).await)
         });
-        sleep(PERIOD).await;
-        while let Some(result) = requests.try_join_next() {
-            written = written.max(result.ok().flatten().map_or(0, |batch| batch + 1));
+        sleep(if last_decided.elapsed() < STORM_AFTER { PERIOD } else { STORM_PERIOD }).await;
+        while let Some(Ok((batch, reply))) = requests.try_join_next() {
+            match reply {
+                Ok(_) => (written, last_decided) = (written.max(batch + 1), Instant::now()),
+                Err(CommandError::NotApplied(Cause::Server(FailureReason::Full))) => last_decided = Instant::now(),
+                Err(_) => {}
+            }
         }
     }
 }
