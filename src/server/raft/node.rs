@@ -441,8 +441,14 @@ async fn stop_on_failure(raft: Raft, view: StateView, leadership: Arc<Leadership
     if let Some(why) = view.failure() {
         tracing::error!("cp has stopped on this node, and ap goes on: {why}");
         leadership.stop();
-        let _ = raft.shutdown().await;
+        shut_down(raft).await;
     }
+}
+
+/// Stops Raft, and waits for its end. The caller may give up waiting: openraft's own `shutdown`
+/// must not be cancelled, or each pending proposal panics, and so it has a task of its own.
+async fn shut_down(raft: Raft) {
+    let _ = tokio::spawn(async move { raft.shutdown().await }).await;
 }
 
 impl RaftNode {
@@ -617,9 +623,9 @@ impl RaftNode {
         // Everything that was acknowledged is on disk, so nothing is lost without this wait.
         let time_limit = if check_disk(&registry.log).is_ok() { CLOSE_TIMEOUT } else { Duration::ZERO };
         let until = Instant::now() + time_limit;
-        let _ = timeout_at(until, raft.shutdown()).await;
+        let _ = timeout_at(until, shut_down(raft)).await;
         let world = registry.world.clone();
-        drop((registry, raft, snapshots));
+        drop((registry, snapshots));
         // A snapshot under way is finished first.
         let closing = world.spawn_blocking(move || {
             for closed in [Some(closed), snapshots_closed].into_iter().flatten() {

@@ -171,3 +171,32 @@ fn c17_writes_that_cannot_be_committed_are_rejected_after_a_few_megabytes() {
         assert_eq!(nodes.status(leader).await["cp"]["names"], 32 * unknown + 1);
     });
 }
+
+#[test]
+fn a_leader_stops_cleanly_while_its_writes_wait_for_hanging_disks() {
+    simulated(async |simulation, test| {
+        let nodes = Nodes::new(&simulation, &test, 3).await;
+        let [leader, ..] = roles(&nodes).await;
+        (1..=3).for_each(|id| nodes.machine(id).change_disk(|disk| disk.hangs = true));
+        let pending = join_all(["a", "b"].map(|name| register(&nodes, leader, name))).await;
+        assert!(pending.iter().all(|answer| answer.status == 504), "{pending:?}");
+        sleep(Duration::from_secs(6)).await;
+
+        nodes.nodes[&leader].terminate().await;
+        assert_eq!(nodes.machine(leader).last_words(), "terminated");
+    });
+}
+
+/// A start copies the log before it checks it. The budget has no room for such a copy.
+#[test]
+fn s4_the_copy_of_the_log_does_not_return_after_a_power_failure() {
+    simulated(async |simulation, test| {
+        let nodes = Nodes::new(&simulation, &test, 3).await;
+        for _ in 0..8 {
+            nodes.machine(3).cut_power();
+            assert!(nodes.machine(3).copy_disk().read("/data/raft/db.before".as_ref()).is_err());
+            nodes.start(3);
+            nodes.wait_ready(3).await;
+        }
+    });
+}

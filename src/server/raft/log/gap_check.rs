@@ -148,8 +148,10 @@ impl<'a> DatabaseCopy<'a> {
         self.disk.rename(&kept, &self.directory.join("db"))
     }
 
-    /// Removes the copy after a successful check.
+    /// Removes the copy after a successful check. The removal is durable, because the log will grow
+    /// into the space of the copy, and a power failure must not bring back both.
     pub fn discard(&self) -> io::Result<()> {
-        self.disk.remove(&self.directory.join(Self::KEPT))
+        self.disk.remove(&self.directory.join(Self::KEPT))?;
+        self.disk.sync_directory(&self.directory)
     }
 }
