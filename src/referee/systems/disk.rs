@@ -9,6 +9,8 @@ use std::os::fd::AsRawFd;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::thread::sleep;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
 use rand::rngs::Xoshiro256PlusPlus;
@@ -29,6 +31,9 @@ const FILLER: &str = "filler";
 /// the journal's last transactions along with all unwritten data.
 const FS_IOC_SHUTDOWN: u32 = 0x8004_587d;
 const SHUTDOWN_WITHOUT_FLUSH: u32 = 2;
+/// The longest wait for other processes to close their descriptors of a disk.
+const BUSY_TIMEOUT: Duration = Duration::from_secs(5);
+const BUSY_POLL_PERIOD: Duration = Duration::from_millis(20);
 
 /// The type of a disk's file system.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -110,8 +115,21 @@ impl NodeDisk {
     /// is left. Nobody may use the disk meanwhile.
     pub fn cut_power(&self) -> anyhow::Result<()> {
         self.shut_down().with_context(|| format!("cannot shut down {}", self.mount_point.display()))?;
-        run_tool(Command::new("umount").arg(&self.mount_point), "")?;
+        self.unmount()?;
         self.mount()
+    }
+
+    /// Unmounts the disk as soon as it is not busy. If another thread starts a program while
+    /// [`shut_down`](Self::shut_down) has the disk open, the child process inherits that
+    /// descriptor, and keeps the disk busy until its `exec`.
+    fn unmount(&self) -> anyhow::Result<()> {
+        let deadline = Instant::now() + BUSY_TIMEOUT;
+        loop {
+            match run_tool(Command::new("umount").arg(&self.mount_point), "") {
+                Err(_) if Instant::now() < deadline => sleep(BUSY_POLL_PERIOD),
+                result => return result,
+            }
+        }
     }
 
     /// Makes the kernel stop all writes to the device, including those of an unmount.
