@@ -22,7 +22,7 @@ use super::log::store::LogStore;
 use super::message::{
     LeaderReport, ROOM_SINCE_VERSION, RaftRequest, RaftResponse, SmallRequest, decode_request, encode_response,
 };
-use super::snapshot::{Snapshot, SnapshotDraft, SnapshotStore};
+use super::snapshot::{DraftPermit, Snapshot, SnapshotDraft, SnapshotStore};
 use super::snapshot_format::PIECE_LEN_MAX;
 use super::state_machine::Raft;
 use super::types::{LogEntry, LogId, RaftMembership, STEP_LEN_MAX, SnapshotMeta, TypeConfig, Vote};
@@ -32,6 +32,8 @@ use crate::panics::contained;
 
 /// How long a heartbeat waits for openraft, which answers when all entries are on disk.
 const HEARTBEAT_WAIT: Duration = Duration::from_millis(20);
+/// How long a node waits for the next piece of a snapshot. Meanwhile it can write no other one.
+const PIECE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Answers the Raft messages of peers.
 #[derive(Clone)]
@@ -70,7 +72,11 @@ impl RpcServer {
     async fn serve_link(&self, mut link: Link) {
         let mut incoming = None;
         loop {
-            let Ok(bytes) = link.reader.recv().await else { return };
+            let received = match incoming {
+                Some(_) => timeout(PIECE_TIMEOUT, link.reader.recv()).await.unwrap_or_else(|late| Err(late.into())),
+                None => link.reader.recv().await,
+            };
+            let Ok(bytes) = received else { return };
             self.contacts.heard(link.peer);
             let request = match decode_request(bytes) {
                 Ok(request) => request,
@@ -165,21 +171,22 @@ impl RpcServer {
             RaftRequest::Other(SmallRequest::Snapshot { vote, meta, pieces }) => {
                 // An incomplete snapshot on this connection is given up.
                 *incoming = None;
+                let permit = self.snapshots.reserve().await;
                 match self.snapshots.on_disk(|store| store.draft()).await {
                     Ok(draft) => {
-                        let snapshot = IncomingSnapshot { vote, meta, missing: pieces, draft };
+                        let snapshot = IncomingSnapshot { vote, meta, missing: pieces, draft, permit };
                         self.install_if_complete(incoming, snapshot).await?
                     }
                     Err(e) => refused(&e),
                 }
             }
             RaftRequest::Piece(piece) => {
-                let Some(IncomingSnapshot { vote, meta, missing, mut draft }) = incoming.take() else {
+                let Some(IncomingSnapshot { vote, meta, missing, mut draft, permit }) = incoming.take() else {
                     return Some(RaftResponse::Refused("no snapshot was announced".into()));
                 };
                 match self.snapshots.on_disk(move |_| draft.push(&piece).map(|()| draft)).await {
                     Ok(draft) => {
-                        let snapshot = IncomingSnapshot { vote, meta, missing: missing - 1, draft };
+                        let snapshot = IncomingSnapshot { vote, meta, missing: missing - 1, draft, permit };
                         self.install_if_complete(incoming, snapshot).await?
                     }
                     Err(e) => refused(&e),
@@ -232,6 +239,7 @@ impl RpcServer {
             *incoming = Some(arrived);
             return None;
         }
+        let _permit = arrived.permit;
         // Checked before openraft has it: an error in the state machine would end this node.
         let snapshot = match self.snapshots.on_disk(move |_| arrived.draft.finish()).await {
             Ok(snapshot) => Snapshot { meta: arrived.meta, snapshot },
@@ -272,6 +280,7 @@ struct IncomingSnapshot {
     meta: SnapshotMeta,
     missing: u32,
     draft: SnapshotDraft,
+    permit: DraftPermit,
 }
 
 /// How far a peer's term may be ahead of this node's. No cluster has so many elections.

@@ -5,6 +5,10 @@
 //! as the current one, and then the old snapshot is deleted, as soon as nobody reads it. So there
 //! is a complete current snapshot at any time, and a slow build never replaces a newer one. Pieces
 //! are written and read one by one, so that a snapshot takes hardly any memory beside the table.
+//!
+//! The disk budget has room for two snapshots (protocol S4). So a node writes only one at a time,
+//! under a [`DraftPermit`], and first deletes all but the current one, even if a slow peer is still
+//! reading an older one. That peer then begins again with the current snapshot.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -14,7 +18,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use bytes::Bytes;
 use quorate_api::committed;
 use serde::{Deserialize, Serialize};
-use tokio::sync::oneshot;
+use tokio::sync::{OwnedMutexGuard, oneshot};
 
 use super::disk_budget::DiskUsage;
 use super::encoding::as_record;
@@ -46,12 +50,17 @@ pub struct SnapshotStore {
     current: Mutex<Option<Arc<SnapshotRecord>>>,
     /// Id of the next snapshot.
     next_id: AtomicU64,
-    /// Replaced or abandoned snapshots, whose pieces are deleted once nobody else holds the record.
+    /// Replaced or abandoned snapshots, whose pieces are deleted once nobody else holds the record,
+    /// or when the next snapshot begins.
     garbage: Mutex<Vec<Arc<SnapshotRecord>>>,
+    draft_permit: Arc<tokio::sync::Mutex<()>>,
     /// Dropped after the database, so that a [`CloseSignal`] comes when the database is closed.
     _open: oneshot::Sender<()>,
     when_closed: Mutex<Option<CloseSignal>>,
 }
+
+/// The exclusive right to write a snapshot, which is kept until that is published or abandoned.
+pub type DraftPermit = OwnedMutexGuard<()>;
 
 /// A complete snapshot.
 #[derive(Clone)]
@@ -68,7 +77,8 @@ pub struct ReceivedSnapshot {
     content: SnapshotContent,
 }
 
-/// A snapshot that is or was the current one. Its pieces stay as long as this value.
+/// A snapshot that is or was the current one. Its pieces stay as long as this value, unless it
+/// has been replaced and another snapshot begins.
 #[derive(Clone)]
 pub struct StoredSnapshot {
     store: Arc<SnapshotStore>,
@@ -116,7 +126,11 @@ impl SnapshotData {
     /// Reads one piece.
     pub fn piece(&self, at: u32) -> io::Result<Bytes> {
         match self {
-            SnapshotData::Stored(stored) => stored.store.piece(stored.record.id, at),
+            SnapshotData::Stored(StoredSnapshot { store, record }) => {
+                let piece = store.piece(record.id, at);
+                // Checked afterwards, because a deletion may have shortened the piece.
+                if store.keeps(record) { piece } else { Err(io::Error::other("the snapshot has been deleted")) }
+            }
             SnapshotData::Received(received) => received.draft.store.piece(received.draft.id, at),
         }
     }
@@ -174,10 +188,10 @@ impl SnapshotStore {
         let current = read_record(&disk).map_err(|e| damaged(e.to_string()))?;
         let id = current.as_ref().map_or(0, |record| record.id);
         delete_all_but(&disk, id).map_err(|e| damaged(e.to_string()))?;
-        let (next_id, garbage) = (AtomicU64::new(id + 1), Mutex::default());
+        let (next_id, garbage, draft_permit) = (AtomicU64::new(id + 1), Mutex::default(), Arc::default());
         let current = Mutex::new(current.map(Arc::new));
         let (world, disk, path) = (world.clone(), disk.into(), path.to_owned());
-        Ok(Arc::new(Self { world, disk, path, current, next_id, garbage, _open, when_closed }))
+        Ok(Arc::new(Self { world, disk, path, current, next_id, garbage, draft_permit, _open, when_closed }))
     }
 
     /// Begins work on this store, away from the threads that serve requests.
@@ -234,22 +248,40 @@ impl SnapshotStore {
         usage.fits_snapshot(self.size(), len)
     }
 
-    /// Deletes replaced and abandoned snapshots that nobody reads. One row at a time, because
-    /// sled's lock for batches would also block the log.
+    /// Waits until no other snapshot is being written.
+    pub async fn reserve(&self) -> DraftPermit {
+        self.draft_permit.clone().lock_owned().await
+    }
+
+    /// Returns none if another snapshot is being written.
+    pub fn try_reserve(&self) -> Option<DraftPermit> {
+        self.draft_permit.clone().try_lock_owned().ok()
+    }
+
+    /// Deletes replaced and abandoned snapshots that nobody reads.
     pub fn delete_garbage(&self) -> io::Result<()> {
-        let garbage = std::mem::take(&mut *self.garbage());
-        let (read, free) = garbage.into_iter().partition::<Vec<_>, _>(|record| Arc::strong_count(record) > 1);
-        self.garbage().extend(read);
-        for record in free {
+        self.delete_garbage_if(|record| Arc::strong_count(record) == 1)
+    }
+
+    /// Deletes one row at a time, because sled's lock for batches would also block the log.
+    fn delete_garbage_if(&self, may_go: impl Fn(&Arc<SnapshotRecord>) -> bool) -> io::Result<()> {
+        let deleted = Vec::from_iter(self.garbage().extract_if(.., |record| may_go(record)));
+        for record in deleted {
             let mut rows = (0..record.pieces).flat_map(|piece| (0..ROWS_MAX).map(move |row| (piece, row)));
             rows.try_for_each(|(piece, row)| self.disk().remove(&key(record.id, piece, row)))?;
         }
         Ok(())
     }
 
-    /// Begins a snapshot.
+    /// Returns whether the deletion of a snapshot has not begun.
+    fn keeps(&self, record: &SnapshotRecord) -> bool {
+        let current = self.current.lock().expect("no panic while held");
+        current.iter().chain(self.garbage().iter()).any(|kept| kept.id == record.id)
+    }
+
+    /// Deletes all snapshots but the current one, and begins a new one.
     pub fn draft(self: &Arc<Self>) -> io::Result<SnapshotDraft> {
-        self.delete_garbage()?;
+        self.delete_garbage_if(|_| true)?;
         let id = self.next_id.fetch_add(1, Ordering::Relaxed);
         Ok(SnapshotDraft { store: self.clone(), id, pieces: 0, crc: 0, published: AtomicBool::new(false) })
     }
@@ -295,8 +327,9 @@ impl SnapshotStore {
         disk.commit()?;
         draft.published.store(true, Ordering::Relaxed);
         let record = Arc::new(record);
-        let old = self.current.lock().expect("no panic while held").replace(record.clone());
-        self.garbage().extend(old.filter(|old| old.id != draft.id));
+        // Under both locks, so that a reader finds the old snapshot in one place or the other.
+        let mut current = self.current.lock().expect("no panic while held");
+        self.garbage().extend(current.replace(record.clone()).filter(|old| old.id != draft.id));
         Ok(record)
     }
 

@@ -17,7 +17,7 @@ use tokio::sync::watch;
 
 use super::lease::timers::LeaseClock;
 use super::log::cache;
-use super::snapshot::{Snapshot, SnapshotData, SnapshotStore};
+use super::snapshot::{DraftPermit, Snapshot, SnapshotData, SnapshotStore};
 use super::snapshot_format::SnapshotContent;
 use super::types::{LogEntry, LogId, Roster, SnapshotMeta, StoredMembership, TypeConfig};
 use crate::feed::Feed;
@@ -271,19 +271,20 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         if !force && (exists || (is_being_sent && !wanted)) {
             return None;
         }
+        let permit = self.snapshots.try_reserve()?;
         // A snapshot that does not fit would take the space that the log needs for deletes.
         let len = self.table.bytes() as u64;
         if !self.snapshots.on_disk(move |store| Ok(store.has_room(len))).await.unwrap_or(false) {
             return None;
         }
-        Some(self.get_snapshot_builder().await)
+        Some(SnapshotBuilder { permit: Some(permit), ..self.get_snapshot_builder().await })
     }
 
     async fn get_snapshot_builder(&mut self) -> SnapshotBuilder {
         let roster = self.roster.borrow().clone();
         let meta = SnapshotMeta { last_log_id: self.applied, last_membership: roster.membership.clone() };
         let content = SnapshotContent { table: self.table.clone(), removed: roster.removed.clone() };
-        SnapshotBuilder { content, meta, store: self.snapshots.clone() }
+        SnapshotBuilder { content, meta, store: self.snapshots.clone(), permit: None }
     }
 
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: SnapshotData) -> io::Result<()> {
@@ -309,6 +310,7 @@ pub struct SnapshotBuilder {
     content: SnapshotContent,
     meta: SnapshotMeta,
     store: Arc<SnapshotStore>,
+    permit: Option<DraftPermit>,
 }
 
 impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
@@ -316,6 +318,7 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
 
     async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
         let (content, meta) = (self.content.clone(), self.meta.clone());
+        let _permit = self.permit.take();
         self.store.on_disk(move |store| store.build(&meta, &content)).await
     }
 }

@@ -157,6 +157,28 @@ async fn a_snapshot_that_is_being_sent_stays_whole_and_no_newer_one_is_begun() {
     assert_eq!(stored_pieces(data.path()), pieces(&content(10)).len());
 }
 
+#[tokio::test]
+async fn s4_a_store_has_at_most_two_snapshots() {
+    let data = directory();
+    let store = open(data.path());
+    let (mut machine, view) = StateMachine::new(store.clone(), None, Feed::new(1, 10), Arc::default());
+    store.build(&meta(5), &content(300)).unwrap();
+    let sent = store.current().unwrap().snapshot;
+    store.build(&meta(9), &content(10)).unwrap();
+
+    let (permit, received) = (store.reserve().await, store.draft().unwrap());
+    assert!(sent.piece(0).is_err(), "a slow peer must not keep a third snapshot");
+    view.want_snapshot(true);
+    assert!(machine.try_create_snapshot_builder(false).await.is_none(), "none is built while one arrives");
+
+    drop((permit, received));
+    let builder = machine.try_create_snapshot_builder(false).await.unwrap();
+    assert!(store.try_reserve().is_none(), "none arrives while one is built");
+    drop((builder, machine, sent));
+    close(store);
+    assert_eq!(stored_pieces(data.path()), pieces(&content(10)).len());
+}
+
 /// A request for a snapshot is repeated until Raft reports one, so the last repetition may be late.
 #[tokio::test]
 async fn the_same_snapshot_is_not_written_twice() {
