@@ -194,7 +194,7 @@ fn s4_writes_at_full_speed_never_fill_a_small_disk_and_sled_keeps_within_its_bou
         assert!(snapshot <= in_memory);
         assert!(extremes.free >= 8 * MIB);
         assert!(extremes.log_file <= disk_mib * MIB / 3);
-        assert!(extremes.snapshot_file <= snapshot * 9 / 2 + 16 * MIB);
+        assert!(extremes.snapshot_file <= 2 * snapshot * 3 + 16 * MIB);
 
         (0..table.batches).for_each(|batch| assert_eq!(table.delete(nodes, batch).status, 200));
         assert_eq!(table.write(nodes, 0, 9_000).status, 200);

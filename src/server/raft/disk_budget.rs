@@ -27,7 +27,8 @@ const FREE_FOR_DELETES: u64 = 8 * MIB;
 const LOG_FACTOR: u64 = 3;
 /// The file of the snapshots is at most so many times as long as the old and the new snapshot
 /// together, plus [`SNAPSHOT_SLACK`]. The new one counts with the size of the table in memory.
-const SNAPSHOT_FACTOR: u64 = 2;
+/// The factor that was measured is up to 2.45.
+const SNAPSHOT_FACTOR: u64 = 3;
 const SNAPSHOT_SLACK: u64 = 2 * SLACK_LEN;
 /// The log may use one of so many equal parts of the budget.
 const LOG_PARTS: u64 = 3;

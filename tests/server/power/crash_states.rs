@@ -21,7 +21,7 @@ use super::{WITHOUT_REAL_SYNCS, assert_detects_damage, enter_own_mounts, keep_ev
 use crate::nodes::Nodes;
 
 /// The size of the node's disk, which is so small that the log is purged in every round.
-const DISK_SIZE: &str = "160M";
+const DISK_SIZE: &str = "200M";
 const ROUNDS: usize = 10;
 const BYTES_PER_ROUND: usize = 16 << 20;
 const STATES_PER_ROUND: usize = 20;

@@ -72,7 +72,7 @@ impl DatabaseModel {
     /// Returns the length from which on sled reuses the space in its file.
     fn sled_len_max(&self) -> u64 {
         let rows = self.rows_bytes.get();
-        if self.has_snapshots { rows * 9 / 4 + 16 * MIB } else { rows * 3 + 8 * MIB }
+        rows * 3 + if self.has_snapshots { 16 * MIB } else { 8 * MIB }
     }
 }
 
