@@ -333,6 +333,12 @@ fn piggyback_commits(requests: impl Stream<Item = Append> + Unpin) -> impl Strea
     })
 }
 
+/// Returns the error after which openraft stops sending entries to a follower, and purges them.
+fn too_far_behind(peer: NodeId) -> CallError {
+    tracing::warn!(peer, "takes the log more slowly than it grows: it gets a snapshot");
+    failed("the follower is too far behind")
+}
+
 fn unexpected() -> CallError {
     failed("the answer is to another question")
 }
@@ -351,15 +357,20 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
     ) -> Result<AppendEntriesResponse<TypeConfig>, CallError> {
         rpc::check_append(&rpc).map_err(failed)?;
         if !rpc.entries.is_empty() && self.slow_followers.includes(rpc.prev_log_id) {
-            tracing::warn!(peer = self.connection.peer, "takes the log more slowly than it grows: it gets a snapshot");
-            // openraft then stops sending entries, and purges them.
-            return Err(failed("the follower is too far behind"));
+            return Err(too_far_behind(self.connection.peer));
         }
         // Before the request: the peer may get the entry over another connection after it answered.
         let was_acknowledged = self.acknowledged.covers(&rpc.vote, rpc.prev_log_id);
         let response = match self.connection.purpose {
             Purpose::Heartbeat => self.heartbeat(&rpc, option).await?,
-            _ => self.connection.call(&message::encode_append(&rpc), &rpc.vote, REPLICATION_TIMEOUT).await?,
+            _ => {
+                let (peer, request) = (self.connection.peer, message::encode_append(&rpc));
+                tokio::select! {
+                    biased;
+                    response = self.connection.call(&request, &rpc.vote, REPLICATION_TIMEOUT) => response?,
+                    () = self.slow_followers.give_up_on(rpc.prev_log_id) => return Err(too_far_behind(peer)),
+                }
+            }
         };
         match response {
             RaftResponse::Append(AppendEntriesResponse::Conflict) if was_acknowledged => {

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use openraft::async_runtime::WatchReceiver;
+use tokio::sync::watch;
 use tokio::time::{Instant, interval, sleep};
 
 use super::disk_budget::{BudgetState, DataSizes, DiskBudget, DiskRoom, LOG_LIMIT_MIN};
@@ -34,7 +35,7 @@ const SNAPSHOT_SHARE: u64 = 4;
 #[derive(Default)]
 pub struct SlowFollowers {
     /// First entry that is still sent.
-    send_from: AtomicU64,
+    send_from: watch::Sender<u64>,
     /// Number of snapshots that followers have received.
     snapshots: AtomicU64,
 }
@@ -42,7 +43,14 @@ pub struct SlowFollowers {
 impl SlowFollowers {
     /// Returns whether a follower with this last entry needs entries that are not sent any more.
     pub fn includes(&self, last: Option<LogId>) -> bool {
-        last.map_or(0, |last| last.index() + 1) < self.send_from.load(Ordering::Relaxed)
+        last.map_or(0, |last| last.index() + 1) < *self.send_from.borrow()
+    }
+
+    /// Waits until a purge gives up on a follower with this last entry. A request to that follower
+    /// would otherwise delay the purge, and with it all writes, for as long as its disk hangs.
+    pub async fn give_up_on(&self, last: Option<LogId>) {
+        let mut changes = self.send_from.subscribe();
+        while changes.changed().await.is_ok() && !self.includes(last) {}
     }
 
     pub fn snapshots(&self) -> u64 {
@@ -127,7 +135,7 @@ impl Trimmer {
             let written = self.log.written();
             let (_, since) = *overdue.get_or_insert((upto, written));
             if is_urgent || written.saturating_sub(since) > bytes_max {
-                self.slow_followers.send_from.store(upto + 1, Ordering::Relaxed);
+                self.slow_followers.send_from.send_replace(upto + 1);
             }
         }
     }
