@@ -13,8 +13,8 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use quorate_api::{
-    Action, Answer, Condition, EndTime, Entry, Holder, KEEP_ALIVE_LEN_MAX, KeepAliveReply, LeaseId, Mode, Page, Query,
-    Refusal, Reply, Token, TokenDigest,
+    Action, Answer, Condition, EndTime, Entry, FailureReason, Holder, KEEP_ALIVE_LEN_MAX, KeepAliveReply, LeaseId,
+    Mode, Page, Query, Refusal, Reply, Token, TokenDigest,
 };
 use tokio::sync::{Notify, watch};
 use tokio::time::{sleep, timeout};
@@ -100,6 +100,12 @@ fn random_id(client: &Client) -> LeaseId {
 /// Returns whether a server has refused a call because it does not have the lease.
 pub(super) fn lacks_lease(error: &Error) -> bool {
     matches!(error.refusal(), Some(Refusal::LeaseUnknown | Refusal::LeaseExpired))
+}
+
+/// Returns whether any server has rejected a command because the registry is full.
+fn is_registry_full(error: &Error) -> bool {
+    let (Error::NotApplied(causes) | Error::Unknown(causes)) = error else { return false };
+    causes.by_server().iter().any(|(_, cause)| *cause == Cause::Server(FailureReason::Full))
 }
 
 /// Calls by the owner of the lease.
@@ -337,14 +343,22 @@ impl LeaseRenewer {
 
     /// Makes a new lease, however long that takes.
     async fn replace(&self) {
-        let mut is_reported = false;
+        // Whether the last error that was reported was that of a full registry.
+        let mut reported = None;
         let new = loop {
-            match NewLease::create(&self.client, self.ttl).await {
+            let error = match NewLease::create(&self.client, self.ttl).await {
                 Ok(new) => break new,
-                Err(error) if !is_reported => self.report(ClientEvent::LeaseDelayed(error)),
-                Err(_) => {}
+                Err(error) => error,
+            };
+            let is_full = is_registry_full(&error);
+            if reported.replace(is_full) != Some(is_full) {
+                self.report(ClientEvent::LeaseDelayed(error));
             }
-            is_reported = true;
+            if is_full {
+                // The lost lease may have survived an outage, and then its members stay listed
+                // until there is room (protocol H2). The client no longer relies on it.
+                let _ = self.client.call(Call::keep_alive(self.client.mode(), &self.id(), &[], &[])).await;
+            }
             sleep(self.retry_pause()).await;
         };
         *self.validity() = new.validity;

@@ -406,7 +406,14 @@ class Lease:
 
     def _replace(self) -> None:
         """Creates a new lease, and begins to bind everything to it."""
-        lease, validity = self._create()
+        try:
+            lease, validity = self._create()
+        except Error as error:
+            if any(cause.code == "registry_full" for cause in (error, *error.others)):
+                # The lost lease may have survived an outage, and then its members stay listed
+                # until there is room (protocol H2). The client no longer relies on it.
+                self._client.call(Request("POST", f"leases/{segment(self.id)}/keepalive"), dict)
+            raise
         with self._changed:
             # `close` has revoked the lease that it saw. This one expires with nothing bound.
             if self._lost:

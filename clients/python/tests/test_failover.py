@@ -29,6 +29,25 @@ class FailoverTest(unittest.TestCase):
             self.addCleanup(server.close)
         return quorate.Client([server.url for server in self.servers], timeout=timeout)
 
+    def test_a_lost_lease_is_kept_alive_while_a_full_registry_rejects_a_new_one(self):
+        created = says(201, json.dumps({"lease": "old", "expires_in_ms": 200}))
+        full = {"title": "Full.", "status": 507, "code": "registry_full", "retryable": True}
+        full["outcome"] = "not_applied"
+        answers, rejection = iter([created]), says(507, json.dumps(full))
+        client = self.client(lambda connection: next(answers, rejection)(connection), timeout=0.2)
+        client.mode = "ap"
+        lease = client.lease(0.2)
+        self.addCleanup(lease.close)
+
+        def paths_since_loss():
+            paths = [request.split()[1].split("?")[0] for request in self.servers[0].requests[1:]]
+            return paths[paths.index("/v1/ap/leases") :] if "/v1/ap/leases" in paths else []
+
+        deadline = time.monotonic() + 10
+        while "/v1/ap/leases/old/keepalive" not in paths_since_loss():
+            self.assertLess(time.monotonic(), deadline)
+            time.sleep(0.02)
+
     def test_a_silent_server_does_not_use_up_the_time_of_the_others(self):
         client = self.client(is_silent, GOOD)
         self.assertEqual(client.whereis("x").owner, "a")

@@ -135,7 +135,9 @@ impl RaftRegistry {
     /// checks, before it proposes, so replicas never differ (protocol M2 and S4).
     fn check_room(&self, proposal: &Proposal) -> Result<(), CommandFailure> {
         let table = &self.view.now().table;
-        let room = self.quorum_room.lock().expect("no panic while held").unwrap_or(DiskRoom::UNLIMITED);
+        // The room of a quorum is unknown during an outage, and for one heartbeat after it.
+        let own_room = || self.disk.state().room;
+        let room = self.quorum_room.lock().expect("no panic while held").unwrap_or_else(own_room);
         if (table.bytes() as u64) < room.table_limit().min(self.budget.table() as u64) {
             return Ok(());
         }

@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use quorate_api::NodeId;
+use quorate_api::{Mode, NodeId};
+use quorate_client::Group;
 use tokio::time::sleep;
 
 use super::nodes::Nodes;
@@ -70,5 +71,21 @@ fn c16_a_pause_of_the_only_node_expires_no_lease() {
             sleep(Duration::from_secs(3)).await;
             assert_eq!(lives(&nodes, 1).await, lives_on);
         }
+    });
+}
+
+#[test]
+fn h2_a_member_survives_an_outage_although_there_is_no_room_for_a_new_lease() {
+    simulated(async |simulation, test| {
+        let nodes = Nodes::new(&simulation, &test, 3).await;
+        let leader = create_lease(&nodes).await;
+        let group = Group::new(&nodes.client_of(&[nodes.url(leader)], Mode::Cp), "web").unwrap();
+        let _member = group.join("a", "{}", Duration::from_secs(5)).await.unwrap();
+        (1..=3).for_each(|id| nodes.machine(id).fill_disk(6 << 20));
+
+        lose_quorum(&nodes, leader, 15).await;
+        sleep(Duration::from_secs(20)).await;
+        assert_eq!(nodes.call(leader, "POST", "/v1/cp/leases", r#"{"ttl_ms":5000}"#).await.status, 507);
+        assert_eq!(nodes.surely(leader, "GET", "/v1/cp/groups/web/members/a", "").await.status, 200);
     });
 }
