@@ -156,9 +156,14 @@ fn print_cluster(status: &ClusterStatus, format: Format) -> Exit {
     if version > 0 && status.nodes.iter().all(|node| node.version > Some(version)) {
         print("all nodes speak a newer version: once you need no way back, run quorate cluster upgrade");
     }
-    print(&format!("cp: {leader}, term {}, applied {} of {} committed", status.term, status.applied, status.committed));
-    let (cp, ap) = (&status.cp, &status.ap);
-    print(&format!("cp: {} names, {} members, {} leases, log {}", cp.names, cp.members, cp.leases, size(cp.log_bytes)));
+    let ClusterStatus { cp, ap, term, applied, committed, .. } = status;
+    if status.disk.full && *term == 0 {
+        print("cp: not started on this node, because its disk is full; ask another server about cp");
+    } else {
+        print(&format!("cp: {leader}, term {term}, applied {applied} of {committed} committed"));
+        let log = size(cp.log_bytes);
+        print(&format!("cp: {} names, {} members, {} leases, log {log}", cp.names, cp.members, cp.leases));
+    }
     print(&format!(
         "ap: {} names, {} members, {} leases, {} conflict records, digest {}",
         ap.names, ap.members, ap.leases, ap.conflicts, ap.digest
@@ -175,6 +180,8 @@ fn print_cluster(status: &ClusterStatus, format: Format) -> Exit {
     print(&format!("disk: {}", disk(&status.disk)));
     if status.disk.full {
         print("disk: full, so cp has stopped on this node; it resumes when you make room");
+    } else if status.disk.table_limit_bytes == Some(0) {
+        print("disk: no room for more data in cp on this node: make room on that disk");
     } else if status.disk.table_limit_bytes.is_some_and(|limit| status.memory.cp_table.used_bytes >= limit) {
         print("disk: no room for more data in cp on this node: make room, or delete entries");
     }

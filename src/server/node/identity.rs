@@ -16,7 +16,7 @@ use crate::net::links::{Purpose, REPLACE_NODE};
 use crate::net::peers::{Admission, AdmissionRule};
 use crate::raft::types::{ClusterMember, version_of};
 use crate::world::World;
-use crate::world::disk::{Disk, is_disk_full};
+use crate::world::disk::{Disk, advice, is_disk_full};
 use crate::world::system_disk::SystemDisk;
 
 /// The version of the layout of a data directory.
@@ -95,7 +95,7 @@ impl StoredIdentity {
 /// Nothing in the directory was changed.
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityError {
-    #[error("cannot use the data directory {dir}: {source}; choose another --data, or check its permissions")]
+    #[error("cannot use the data directory {dir}: {source}; {}", advice(source))]
     Unusable { dir: String, source: io::Error },
     #[error("{dir} is a file, not a directory: choose another --data")]
     File { dir: String },

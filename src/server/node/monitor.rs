@@ -317,8 +317,9 @@ impl Event {
             Event::DiskSpace(SpaceLevel::Enough) => info!("the disk of {data} has room again"),
             Event::DiskSpace(SpaceLevel::Low) => warn!(
                 free_bytes = status.disk.free_bytes,
+                table_limit_bytes = status.disk.table_limit_bytes,
                 "the disk of {data} has no room for more data: cp rejects commands that add data if it needs this \
-                 node for a majority; make room on that disk, or delete entries"
+                 node for a majority; make room on that disk, or delete entries if the limit is above 0"
             ),
             Event::DiskSpace(SpaceLevel::Full) => warn!(
                 free_bytes = status.disk.free_bytes,

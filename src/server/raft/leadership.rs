@@ -379,8 +379,11 @@ impl Contacts {
 
     /// Returns the stalls of the followers that have answered within this time.
     fn follower_stalls(&self, within: Duration) -> Vec<(NodeId, Duration)> {
+        // A node that is restarted on a full disk runs without `cp`, and would look healthy.
+        let was_full = |peer| self.state().rooms.get(peer) == Some(&DiskRoom::Full);
         let stalls = self.state().stalls.clone();
-        stalls.into_iter().filter(|(peer, _)| self.follower_silence(*peer) < within).collect()
+        let current = stalls.iter().filter(|(peer, _)| self.follower_silence(**peer) < within || was_full(*peer));
+        current.map(|(peer, stall)| (*peer, *stall)).collect()
     }
 
     /// Makes this node's pre-votes under way fail. Over a long distance the requests of two

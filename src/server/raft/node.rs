@@ -547,7 +547,7 @@ impl RaftNode {
         let internal = |e: &dyn std::fmt::Display| FailureReason::Internal(e.to_string());
         let Some(applied) = self.registry.view.now().applied else { return Err(FailureReason::Starting) };
         if !self.registry.disk.state().room.fits_snapshot() {
-            return Err(internal(&"this node's disk has no room for a snapshot: make room, or delete entries"));
+            return Err(internal(&"this node's disk has no room for a snapshot: make room on it"));
         }
         let is_new = |snapshot: Option<LogId>| snapshot.filter(|snapshot| snapshot.index() >= applied.index());
         let mut metrics = self.raft.metrics();

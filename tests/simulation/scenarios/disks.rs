@@ -98,7 +98,7 @@ fn s4_a_disk_that_is_too_small_for_the_table_stops_one_node_until_the_table_has_
         let [leader, small, other] = roles(&nodes).await;
         nodes.machine(small).change_disk(|disk| disk.size = Some(64 * MIB));
         for id in [leader, other] {
-            nodes.machine(id).change_disk(|disk| disk.size = Some(200 * MIB));
+            nodes.machine(id).change_disk(|disk| disk.size = Some(280 * MIB));
         }
         for batch in 0..36 {
             assert_eq!(write_batch(&nodes, leader, batch, 'a').await.status, 200);
@@ -132,6 +132,24 @@ fn s5_a_node_starts_ap_on_a_full_disk_and_cp_when_there_is_room() {
         make_room(&nodes, 3);
         nodes.wait_ready(3).await;
         assert_eq!(register(&nodes, 3, "b").await.status, 201);
+    });
+}
+
+#[test]
+fn s5_a_node_that_is_restarted_on_a_full_disk_does_not_look_healthy() {
+    simulated(async |simulation, test| {
+        let nodes = Nodes::new(&simulation, &test, 3).await;
+        let [leader, full, _] = roles(&nodes).await;
+        let is_stalled = async || nodes.status(leader).await["nodes"][full as usize - 1]["disk_stalled_ms"].is_u64();
+        nodes.machine(full).fill_disk(0);
+        sleep(Duration::from_secs(8)).await;
+        nodes.kill(full);
+        nodes.start(full);
+        sleep(Duration::from_secs(8)).await;
+        assert!(is_stalled().await);
+
+        make_room(&nodes, full);
+        until("it looks healthy", async || !is_stalled().await).await;
     });
 }
 
