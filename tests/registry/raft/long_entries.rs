@@ -189,3 +189,17 @@ async fn leftover_pieces_of_a_purged_entry_are_not_damage() {
     assert_eq!(all(&mut again.0).await, all_of[2..]);
     close(again);
 }
+
+#[tokio::test]
+async fn a_start_keeps_no_more_of_the_journal_in_memory_than_the_cache_allows() {
+    let data = directory();
+    let mut store = open(data.path()).unwrap().0;
+    let expected = Vec::from_iter((0..8).map(|index| long_entry(1, index, 30_000)));
+    store.blocking_append(expected.clone()).await.unwrap();
+    let (_guard, killed) = as_killed(data.path());
+
+    let limits = LogLimits { cache_bytes: 64 * 1024, ..LogLimits::default() };
+    let (mut again, _closed) = LogStore::open(&test_world(), &killed, true, Box::new(Fdatasync), limits).unwrap();
+    assert!(again.cached_bytes() <= limits.cache_bytes, "{}", again.cached_bytes());
+    assert_eq!(all(&mut again).await, expected);
+}

@@ -125,7 +125,10 @@ impl LogWriter {
         self.end_journal()?;
         // After the generation: a start refuses a log that has a format and names no journal.
         self.disk.insert(layout::META, vec![layout::DATA_FORMAT])?;
-        self.checkpoint()
+        self.checkpoint()?;
+        // The entries from the journal had to stay in memory until sled had them.
+        self.cache().evict(self.cache_bytes_max, u64::MAX);
+        Ok(())
     }
 
     /// Runs until every sender of the queue is dropped.
