@@ -279,6 +279,8 @@ pub struct Contacts {
     /// The leader with the highest term so far, perhaps this node.
     leader: watch::Sender<Option<ElectedLeader>>,
     leader_heard_ms: AtomicU64,
+    /// The incarnation of each peer, as of the last connection that this node has opened to it.
+    incarnations: watch::Sender<BTreeMap<NodeId, u64>>,
     state: std::sync::Mutex<ContactState>,
 }
 
@@ -299,14 +301,24 @@ struct ContactState {
 
 impl Default for Contacts {
     fn default() -> Self {
-        let (peers, leader, leader_heard_ms, state) = Default::default();
-        Self { began: Instant::now(), peers, leader, leader_heard_ms, state }
+        let (peers, leader, leader_heard_ms, incarnations, state) = Default::default();
+        Self { began: Instant::now(), peers, leader, leader_heard_ms, incarnations, state }
     }
 }
 
 impl Contacts {
     fn state(&self) -> MutexGuard<'_, ContactState> {
         self.state.lock().expect("no panic while held")
+    }
+
+    /// Notes the incarnation of a peer that has accepted a connection.
+    pub fn note_incarnation(&self, peer: NodeId, incarnation: u64) {
+        self.incarnations.send_modify(|known| _ = known.insert(peer, incarnation));
+    }
+
+    /// Waits until another incarnation of a peer has accepted a connection.
+    pub async fn restarted(&self, peer: NodeId, incarnation: u64) {
+        let _ = self.incarnations.subscribe().wait_for(|known| known.get(&peer) != Some(&incarnation)).await;
     }
 
     /// Notes a frame from this peer.

@@ -147,6 +147,7 @@ impl PeerConnection {
     }
 
     fn use_link(&mut self, link: Link) {
+        self.contacts.note_incarnation(self.peer, link.peer_run);
         // The peer has gone back to a release that would never correct its last report.
         if link.version < ROOM_SINCE_VERSION {
             self.contacts.heard_room(self.peer, DiskRoom::UNLIMITED);
@@ -303,7 +304,15 @@ impl PeerClient {
             timeout(REPLICATION_TIMEOUT, sending).await.map_err(late)??;
             next = message::encode_piece(&snapshot.snapshot.read_piece(at).await.map_err(failed)?);
         }
-        match self.connection.call(&next, &vote, SNAPSHOT_TIMEOUT).await? {
+        // A peer that loses power closes no connection, and the timeout is long.
+        let (contacts, peer) = (self.connection.contacts.clone(), self.connection.peer);
+        let incarnation = self.connection.open().await?.peer_run;
+        let response = tokio::select! {
+            biased;
+            response = self.connection.call(&next, &vote, SNAPSHOT_TIMEOUT) => response?,
+            () = contacts.restarted(peer, incarnation) => return Err(failed("the peer has restarted")),
+        };
+        match response {
             RaftResponse::Snapshot(response) => {
                 self.acknowledged.note(&vote, last);
                 self.slow_followers.note_snapshot();
