@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use quorate_api::NodeId;
-use tokio::time::{Instant, sleep};
+use quorate_server::internals::world::Thresholds;
+use tokio::time::{Instant, sleep, timeout};
 
 use super::nodes::{Answer, Nodes, until};
 use super::simulated;
@@ -216,5 +217,68 @@ fn s4_the_copy_of_the_log_does_not_return_after_a_power_failure() {
             nodes.start(3);
             nodes.wait_ready(3).await;
         }
+    });
+}
+
+/// A new leader sends no commit index until a quorum has an entry of its own term.
+#[test]
+fn a_follower_that_a_new_leader_needs_does_not_keep_all_that_it_lacked_in_memory() {
+    simulated(async |simulation, test| {
+        let nodes = Nodes::new(&simulation, &test, 3).await;
+        let [leader, lagging, other] = roles(&nodes).await;
+        nodes.kill(lagging);
+        for fill in 'a'..='t' {
+            assert_eq!(write_batch(&nodes, leader, 0, fill).await.status, 200);
+        }
+        nodes.kill(leader);
+        nodes.machine(lagging).change_disk(|disk| disk.sync_delay_ms = 5);
+        nodes.start(lagging);
+
+        let watching = async {
+            while nodes.nodes[&lagging].insight().is_none_or(|insight| insight.log_bytes <= 8 << 20) {
+                sleep(Duration::from_millis(1)).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            () = watching => panic!("the follower has more than 8 MiB of its log in memory"),
+            () = nodes.wait_ready(other) => {}
+        }
+    });
+}
+
+/// After a power failure nothing closes the connection on which the leader waits for the response.
+#[test]
+fn a_follower_that_loses_power_while_it_installs_a_snapshot_soon_gets_another() {
+    simulated(async |simulation, test| {
+        let nodes = Nodes::unstarted(&simulation, &test, 3, |config| {
+            config.thresholds = Some(Thresholds {
+                snapshot_every: 50_000,
+                log_kept: 0,
+                log_bytes: 2_000,
+                cache_bytes: 1 << 20,
+                journal_bytes: 4_096,
+                kept_operations: 100,
+                page_bytes: 10_000,
+            });
+        });
+        nodes.start_and_wait().await;
+        let [leader, follower, _] = roles(&nodes).await;
+        for syncs in 0..25 {
+            nodes.kill(follower);
+            for name in 0..30 {
+                assert_eq!(register(&nodes, leader, &format!("name-{syncs}-{name}")).await.status, 201);
+            }
+            assert_eq!(nodes.call(leader, "POST", "/v1/cluster/snapshot", "").await.status, 200);
+            sleep(Duration::from_secs(3)).await;
+            nodes.start(follower);
+            nodes.machine(follower).block_syncs_after(syncs).await;
+            nodes.machine(follower).cut_power();
+
+            nodes.start(follower);
+            let ready = timeout(Duration::from_secs(10), nodes.wait_ready(follower)).await;
+            assert!(ready.is_ok(), "after a power failure before sync {syncs}");
+        }
+        assert!(nodes.coverage().snapshots_sent >= 20, "{:?}", nodes.coverage());
     });
 }

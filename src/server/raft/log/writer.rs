@@ -20,6 +20,7 @@ use super::durable::{SledDatabase, SyncTimes};
 use super::gap_check::{GapCheck, LogEnd};
 use super::journal::Journal;
 use super::layout::{self, ChunkReader, ChunkWriter, RowKey};
+use crate::raft::backlog::BACKLOG_BYTES_MAX;
 use crate::raft::encoding::Encodable;
 use crate::raft::types::{LogEntry, LogId, STEP_LEN_MAX, TypeConfig, Vote};
 use crate::world::World;
@@ -267,6 +268,9 @@ impl LogWriter {
         self.write_full_chunks()?;
         let keep_from = self.committed().map_or(0, |committed| committed.index());
         self.cache().evict(self.cache_bytes_max, keep_from);
+        // A follower that catches up with a new leader may learn of no commit for a whole log.
+        let written = self.last.map_or(0, |last| last.index() + 1);
+        self.cache().evict(self.cache_bytes_max + BACKLOG_BYTES_MAX, written);
         if self.purge_below.is_some() && !self.purged { self.purge_some() } else { Ok(()) }
     }
 
