@@ -233,11 +233,11 @@ mod tests {
     #[test]
     fn the_room_shrinks_step_by_step_as_another_program_fills_the_disk() {
         let data = DataSizes { table: 10 * MIB, snapshot: 8 * MIB, has_long_log: false };
-        let rooms = (0..=100).rev().map(|free| usage((free + 20) * MIB, 4 * MIB, 16 * MIB).room(data));
+        let rooms = (0..=150).rev().map(|free| usage((free + 20) * MIB, 4 * MIB, 16 * MIB).room(data));
         let rooms = rooms.collect::<Vec<_>>();
         assert!(rooms.is_sorted_by(|earlier, later| earlier >= later), "{rooms:?}");
         assert!(rooms[0].table_limit() > data.table);
         assert!(rooms.iter().any(|room| room.fits_snapshot() && room.table_limit() < data.table));
-        assert_eq!(rooms[99..], [DiskRoom::Deletes, DiskRoom::Full]);
+        assert_eq!(rooms[149..], [DiskRoom::Deletes, DiskRoom::Full]);
     }
 }
