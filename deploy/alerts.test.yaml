@@ -81,3 +81,19 @@ tests:
           - {labels: '{alertname="QuorateConflicts",instance="conflicts"}', value: 1}
           - {labels: '{alertname="QuorateCertificateEnds",instance="old"}', value: 1}
           - {labels: '{alertname="QuorateReloadFailed",instance="typo"}', value: 1}
+
+  - name: only different clusters within one job raise an alert
+    interval: 30s
+    input_series:
+      - {series: 'quorate_cluster_info{job="split",instance="a",cluster_id="1"}', values: '1x10'}
+      - {series: 'quorate_cluster_info{job="split",instance="b",cluster_id="1"}', values: '1x10'}
+      - {series: 'quorate_cluster_info{job="split",instance="c",cluster_id="2"}', values: '1x10'}
+      - {series: 'quorate_cluster_info{job="healthy",instance="d",cluster_id="3"}', values: '1x10'}
+      - {series: 'quorate_cluster_info{job="healthy",instance="e",cluster_id="3"}', values: '1x10'}
+      - {series: 'quorate_cluster_info{job="restored",instance="f",cluster_id="4"}', values: '1 1 stale'}
+      - {series: 'quorate_cluster_info{job="restored",instance="f",cluster_id="5"}', values: '_ _ 1x8'}
+    promql_expr_test:
+      - expr: count by (alertname, job) (ALERTS{alertstate="firing"})
+        eval_time: 4m
+        exp_samples:
+          - {labels: '{alertname="QuorateMultipleClusters",job="split"}', value: 1}

@@ -112,6 +112,15 @@ groups:
           summary: "{{ $labels.instance }} and node {{ $labels.peer }} refuse to speak to each other"
           description: '"quorate cluster" says why.'
 
+      # If one job scrapes several clusters on purpose, add the label that tells them apart to both "by" lists.
+      - alert: QuorateMultipleClusters
+        expr: count by (job) (count by (job, cluster_id) (quorate_cluster_info)) > 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "The servers of job {{ $labels.job }} belong to {{ $value }} different clusters"
+          description: Each cluster can grant the same name or lock. Run "quorate cluster" with all servers as --endpoints, and follow its advice.
+
       - alert: QuorateConflicts
         expr: delta(quorate_ap_conflicts[10m]) > 0
         labels: {severity: info}

@@ -96,7 +96,7 @@ pub mod event {
 
 /// The headers of answers.
 pub mod header {
-    pub use crate::wire::header::{ACKS, MODE, NODE, PEERS, REVISION, STALENESS_MS, SURE, parse_share};
+    pub use crate::wire::header::{ACKS, CLUSTER_ID, MODE, NODE, PEERS, REVISION, STALENESS_MS, SURE, parse_share};
 }
 
 /// Host names, and members that are addresses.

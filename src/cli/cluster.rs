@@ -14,6 +14,7 @@ use serde::Serialize;
 use super::Exit;
 use super::connect::{self, Connect};
 use super::output::{Format, print, print_json, table};
+use super::survey;
 
 #[derive(Args, Debug)]
 #[command(args_conflicts_with_subcommands = true)]
@@ -96,9 +97,7 @@ async fn id_of(client: &Client, node: &str) -> Result<NodeId, Error> {
 
 pub(super) fn run(args: ClusterArgs) -> anyhow::Result<Exit> {
     match args.command.unwrap_or(ClusterCommand::Status(args.status)) {
-        ClusterCommand::Status(StatusArgs { connect }) => {
-            connect.call(async |client| client.call(Call::cluster()).await, print_cluster)
-        }
+        ClusterCommand::Status(StatusArgs { connect }) => survey::run(&connect, print_cluster),
         ClusterCommand::Promote { node, connect } => {
             change(&connect, async |client| client.call(Call::promote_node(id_of(&client, &node).await?)).await)
         }

@@ -39,6 +39,9 @@ pub(super) struct Servers {
         default_values_t = [format!("http://127.0.0.1:{}", first_port())]
     )]
     endpoints: Vec<String>,
+    /// Use only servers of the cluster with this id, which `quorate cluster` shows
+    #[arg(long, env = "QUORATE_CLUSTER_ID", value_name = "ID")]
+    cluster_id: Option<String>,
     /// A file with your access token (or set QUORATE_CREDENTIAL to the token)
     #[arg(long, value_name = "FILE")]
     credential_file: Option<PathBuf>,
@@ -135,7 +138,8 @@ impl Servers {
                 "to verify {url}, pass its CA certificate with --tls-roots ca.pem (or use http:// if it has no TLS)"
             )));
         }
-        files.add_to(Client::builder().endpoints(&self.endpoints).mode(mode).timeout(timeout))
+        let cluster_id = self.cluster_id.as_deref().unwrap_or_default();
+        files.add_to(Client::builder().endpoints(&self.endpoints).cluster_id(cluster_id).mode(mode).timeout(timeout))
     }
 }
 
@@ -239,6 +243,9 @@ fn advice<'a>(cause: &Cause, without_majority: &'a str) -> &'a str {
         }
         Cause::Server(FailureReason::NotLeader { .. }) => "pass the leader's URL with --endpoints",
         Cause::Rejected { code: Code::Unauthorized, .. } => "pass the token with --credential-file",
+        Cause::Rejected { code: Code::WrongCluster, .. } => {
+            "check --endpoints and --cluster-id (QUORATE_CLUSTER_ID); a restore creates a new id"
+        }
         Cause::Lost(_) | Cause::Garbled(_) | Cause::Server(_) | Cause::Rejected { .. } => "",
     }
 }

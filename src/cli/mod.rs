@@ -7,6 +7,7 @@
 //! - [`lock`], [`run`], [`program`]: commands that hold a name or membership while a program runs
 //! - [`agent`]: DNS and Consul's API for the programs of one machine
 //! - [`serve`], [`health`], [`cluster`], [`backup`], [`credential`], [`logging`]: servers
+//! - [`survey`]: the check that all endpoints belong to one cluster
 //! - [`dev`], [`local`], [`control`], [`supervise`]: a local cluster to try things out
 //! - `referee`: `compare` and the other commands of the referee, which a build may leave out
 
@@ -34,6 +35,7 @@ mod registry;
 mod run;
 mod serve;
 mod supervise;
+mod survey;
 mod watch;
 
 use std::io::Write;

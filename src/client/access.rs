@@ -22,6 +22,7 @@ use super::world::{self, ClientWorld};
 #[derive(Clone, Default)]
 pub struct Access {
     credential: AccessToken,
+    cluster_id: Option<HeaderValue>,
     tls: Option<Arc<ClientConfig>>,
     world: Option<Arc<dyn ClientWorld>>,
 }
@@ -43,11 +44,13 @@ impl AccessToken {
     }
 }
 
-/// Why a credential or certificate cannot be used.
+/// Why a credential, cluster id or certificate cannot be used.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AccessError {
     #[error("a token may have visible ASCII characters only")]
     Token,
+    #[error("a cluster id may have visible ASCII characters only")]
+    ClusterId,
     #[error("cannot use the CA certificate: {0}")]
     Roots(String),
     #[error("cannot use the client certificate: {0}")]
@@ -70,6 +73,17 @@ impl Access {
     /// Sends a token with each request. To servers at `http://` it goes unencrypted.
     pub fn credential(mut self, token: &str) -> Result<Self, AccessError> {
         self.credential = AccessToken::new(token)?;
+        Ok(self)
+    }
+
+    /// Sends a cluster id with each request, so that servers of other clusters reject the request.
+    /// An empty id means none.
+    pub fn cluster_id(mut self, id: &str) -> Result<Self, AccessError> {
+        if !id.bytes().all(|b| b.is_ascii_graphic()) {
+            return Err(AccessError::ClusterId);
+        }
+        let value = HeaderValue::from_str(id).map_err(|_| AccessError::ClusterId)?;
+        self.cluster_id = (!id.is_empty()).then_some(value);
         Ok(self)
     }
 
@@ -182,6 +196,8 @@ pub(super) struct Endpoint {
     pub authority: HeaderValue,
     pub tls: Option<Tls>,
     pub credential: AccessToken,
+    /// The id of the cluster that the server has to belong to.
+    pub cluster_id: Option<HeaderValue>,
     pub world: Arc<dyn ClientWorld>,
 }
 
@@ -236,6 +252,7 @@ impl Endpoint {
             authority: HeaderValue::from_str(authority.as_str()).map_err(|_| bad())?,
             tls,
             credential: access.credential.clone(),
+            cluster_id: access.cluster_id.clone(),
             world: world::or_system(access.world.clone()),
         })
     }
@@ -244,9 +261,13 @@ impl Endpoint {
     /// of the two servers has TLS and the other has not.
     pub fn at(&self, url: &str) -> Option<Self> {
         let tls = self.tls.as_ref().map(|tls| tls.config.clone());
-        let other =
-            Self::parse(url, &Access { credential: self.credential.clone(), tls, world: Some(self.world.clone()) })
-                .ok()?;
+        let access = Access {
+            credential: self.credential.clone(),
+            cluster_id: self.cluster_id.clone(),
+            tls,
+            world: Some(self.world.clone()),
+        };
+        let other = Self::parse(url, &access).ok()?;
         (other.tls.is_some() == self.tls.is_some()).then_some(other)
     }
 }

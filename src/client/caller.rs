@@ -9,7 +9,7 @@ use bytes::Bytes;
 use http_body_util::Full;
 use hyper::header::{AUTHORIZATION, HOST};
 use hyper::{Method, Request};
-use quorate_api::{ClusterStatus, FailureReason, NodeId};
+use quorate_api::{ClusterStatus, FailureReason, NodeId, header};
 use serde::Serialize;
 use tokio::time::{Instant, timeout_at};
 
@@ -181,6 +181,9 @@ impl Caller {
             Request::builder().method(prepared.method).uri(prepared.path).header(HOST, &self.endpoint.authority);
         if let Some(credential) = &token.0 {
             builder = builder.header(AUTHORIZATION, credential);
+        }
+        if let Some(id) = &self.endpoint.cluster_id {
+            builder = builder.header(header::CLUSTER_ID, id);
         }
         for (name, value) in prepared.headers {
             builder = builder.header(name, value);

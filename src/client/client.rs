@@ -53,6 +53,7 @@ pub struct Builder {
     mode: Option<Mode>,
     timeout: Option<Duration>,
     credential: Option<String>,
+    cluster_id: String,
     roots: Option<Vec<u8>>,
     identity: Option<(Vec<u8>, Vec<u8>)>,
     events: EventHandler,
@@ -75,6 +76,16 @@ impl Builder {
     /// first. If a name has several addresses, each of them counts as a server.
     pub fn endpoints<T: Into<String>>(mut self, urls: impl IntoIterator<Item = T>) -> Self {
         self.endpoints.extend(urls.into_iter().map(Into::into));
+        self
+    }
+
+    /// Restricts the client to the cluster with this id, which `quorate cluster` shows. A server of
+    /// another cluster rejects each request, and the client fails over to its other endpoints.
+    ///
+    /// By default, or with an empty id, the client accepts any cluster. It never adopts an id from
+    /// a response, because restoring a backup creates a cluster with a new id.
+    pub fn cluster_id(mut self, id: impl Into<String>) -> Self {
+        self.cluster_id = id.into();
         self
     }
 
@@ -123,7 +134,7 @@ impl Builder {
 
     /// Builds the client, without connecting.
     pub fn build(self) -> Result<Client, BuildError> {
-        let mut access = Access::in_world(self.world);
+        let mut access = Access::in_world(self.world).cluster_id(&self.cluster_id)?;
         if let Some(token) = &self.credential {
             access = access.credential(token)?;
         }

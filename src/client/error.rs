@@ -123,6 +123,19 @@ pub enum Cause {
     Garbled(String),
 }
 
+impl Cause {
+    /// Returns whether the server belongs to another cluster than the client expects. Such a
+    /// rejection says nothing about how the expected cluster would respond.
+    pub(super) fn is_wrong_cluster(&self) -> bool {
+        matches!(self, Cause::Rejected { code: Code::WrongCluster, .. })
+    }
+
+    /// Returns whether a server of the expected cluster rejected the request.
+    pub(super) fn is_rejected_by_cluster(&self) -> bool {
+        matches!(self, Cause::Rejected { .. }) && !self.is_wrong_cluster()
+    }
+}
+
 /// Describes a server's failure in a sentence.
 fn describe(reason: &FailureReason) -> String {
     match reason {

@@ -20,6 +20,9 @@ const PAUSE_MIN: Duration = Duration::from_millis(20);
 const PAUSE_MAX: Duration = Duration::from_millis(500);
 /// An attempt with less time than this gets all of it.
 const SPLIT_MIN: Duration = Duration::from_millis(100);
+/// The number of rounds after which a call fails if it has reached only servers of other clusters.
+/// One round is not enough, because an endpoint may be a load balancer.
+const WRONG_CLUSTER_ROUNDS: usize = 3;
 /// The least time between two searches for a sure server by calls, or by one stream. While no
 /// server is sure, a search is in vain.
 pub(super) const SEARCH_PAUSE: Duration = Duration::from_secs(2);
@@ -72,6 +75,11 @@ impl Servers {
 
     pub fn events(&self) -> &EventHandler {
         &self.events
+    }
+
+    /// Returns a client of each endpoint, in the configured order.
+    pub fn endpoints(&self) -> impl Iterator<Item = &Caller> {
+        self.endpoints.iter().map(|endpoint| &endpoint.named)
     }
 
     /// Returns all servers, as far as names have been looked up.
@@ -199,11 +207,14 @@ impl Failure {
     /// Ranks failures by how much they explain: a server's own words before a broken connection.
     fn rank(&self) -> (bool, u8) {
         let rank = match self.cause {
-            Cause::Rejected { .. } => 4,
-            Cause::Server(_) => 3,
-            Cause::Garbled(_) => 2,
-            Cause::Lost(_) | Cause::TimedOut => 1,
-            Cause::Unreachable(_) => 0,
+            // Callers decide by the first cause whether to keep waiting. One endpoint of another
+            // cluster must not make a candidate give up while its own cluster is down.
+            Cause::Rejected { .. } if self.cause.is_wrong_cluster() => 0,
+            Cause::Rejected { .. } => 5,
+            Cause::Server(_) => 4,
+            Cause::Garbled(_) => 3,
+            Cause::Lost(_) | Cause::TimedOut => 2,
+            Cause::Unreachable(_) => 1,
         };
         (self.may_be_applied, rank)
     }
@@ -261,7 +272,7 @@ impl Attempts<'_> {
         let may_resend = match self.resend {
             Resend::IfNotApplied => !failure.may_be_applied,
             Resend::Always => true,
-            Resend::UntilRejected => !matches!(failure.cause, Cause::Rejected { .. }),
+            Resend::UntilRejected => !failure.cause.is_rejected_by_cluster(),
         } && is_temporary(&failure.cause);
         // All servers hold the same data, so the next one is full, too.
         let may_resend = may_resend && failure.cause != Cause::Server(FailureReason::Full);
@@ -299,6 +310,10 @@ impl Attempts<'_> {
         let count = self.servers.count();
         let pause = self.backoff.next(count, self.servers.world());
         if (self.once && self.backoff.all_were_asked(count)) || pause >= self.left() {
+            return false;
+        }
+        let is_misdirected = self.failures.iter().all(|(_, failure)| failure.cause.is_wrong_cluster());
+        if is_misdirected && self.backoff.attempts >= WRONG_CLUSTER_ROUNDS * count {
             return false;
         }
         sleep(pause).await;

@@ -43,6 +43,7 @@ mod lease;
 mod lease_calls;
 mod messages;
 mod options;
+mod survey;
 mod watch;
 
 // What the client does by itself: what a lease is believed to hold, how it ends at all servers,
@@ -87,6 +88,7 @@ pub use crate::lease_calls::CreatedLease;
 pub use crate::messages::{Inbox, InboxUpdate};
 pub use crate::options::CallOptions;
 pub use crate::stream::ServerWatch;
+pub use crate::survey::ServerReport;
 pub use crate::validity::{BootInstant, LeaseLoss};
 pub use crate::watch::{Watch, WatchError, WatchUpdate};
 

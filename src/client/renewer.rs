@@ -438,7 +438,7 @@ impl LeaseRenewer {
             match repairs.next().await {
                 None => break,
                 // An entry that the credential no longer allows must not keep the others out.
-                Some(Err(error)) if !matches!(error.cause(), Some(Cause::Rejected { .. })) => return Err(error),
+                Some(Err(error)) if !error.cause().is_some_and(Cause::is_rejected_by_cluster) => return Err(error),
                 Some(_) => {}
             }
         }

@@ -72,6 +72,11 @@ pub fn change<T: DeserializeOwned>(response: &Response) -> Result<T, CommandErro
     Err(command_error(Mode::Cp, response, problem))
 }
 
+/// Returns the id of the cluster that a response names in its header.
+pub fn cluster_id(response: &Response) -> Option<String> {
+    text(&response.headers, header::CLUSTER_ID).map(str::to_owned)
+}
+
 /// Reads why a request failed.
 pub fn failure(mode: Mode, response: &Response) -> Cause {
     match read::problem(mode, &response.body) {
@@ -106,6 +111,7 @@ fn cause(mode: Mode, problem: ReceivedProblem) -> Cause {
         | Code::Forbidden
         | Code::ForeignOrigin
         | Code::UnknownHost
+        | Code::WrongCluster
         | Code::NoSuchRoute
         | Code::MethodNotAllowed
         | Code::BodyLate

@@ -188,3 +188,24 @@ fn nodes_find_each_other_although_the_first_address_of_their_name_is_silent() {
         http(nodes.http_port(0), "GET", "/v1/cluster", "").unwrap().json()["nodes"][1]["state"] == "alive"
     });
 }
+
+#[test]
+fn the_cluster_command_compares_the_cluster_ids_of_all_addresses_of_a_name() {
+    let Some(resolver) = Resolver::build() else { return };
+    let port = free_port();
+    let _clusters = ["127.0.0.1", "127.0.0.2"].map(|host| {
+        let mut nodes = Nodes::unstarted("127.0.0.1", vec![(port, free_port())], &[]);
+        nodes.http_host = host;
+        nodes.restart(0);
+        until("the server has a cluster", || {
+            resolver.command(&format!("{host}:{port}"), &["cluster"]).output().unwrap().status.success()
+        });
+        nodes
+    });
+
+    resolver.set("127.0.0.1 127.0.0.3 127.0.0.2");
+    let output = resolver.command(&format!("registry:{port}"), &["cluster", "--timeout-ms", "30000"]).output().unwrap();
+    let message = stderr(&output);
+    assert_eq!(output.status.code(), Some(1), "{message}");
+    assert!(message.contains("2 different clusters") && message.contains("at 127.0.0.2"), "{message}");
+}

@@ -10,6 +10,7 @@ mod bad_day;
 mod cli;
 mod cli_streams;
 mod client;
+mod cluster_id;
 mod connections;
 mod deploy;
 mod dev;

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_api::{Change, Filter, Subject};
+use quorate_api::{Change, Code, Filter, Subject};
 use quorate_client::{Call, Cause, Client, Watch, WatchUpdate};
 use tokio::time::{Instant, sleep, sleep_until};
 
@@ -104,6 +104,9 @@ impl Follower {
     async fn scope(&self) -> Result<Scope, String> {
         let rights = self.client.call(Call::credential()).await;
         let rights = rights.map_err(|why| match why.cause() {
+            Some(Cause::Rejected { code: Code::WrongCluster, .. }) => {
+                format!("{why}; check --endpoints and --cluster-id")
+            }
             Some(Cause::Rejected { .. }) => format!("{why}; start the agent again with a valid --credential-file"),
             Some(_) | None => format!("{why}; check --endpoints, and for https --tls-roots and --tls-cert"),
         })?;

@@ -1,5 +1,7 @@
 //! The names of the headers that answers have.
 
+/// The id of the server's cluster. In a request, the id of the cluster that the client expects.
+pub const CLUSTER_ID: &str = "quorate-cluster-id";
 pub const MODE: &str = "quorate-mode";
 pub const NODE: &str = "quorate-node";
 /// The revision of the state that the answer is from.

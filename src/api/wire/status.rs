@@ -36,6 +36,7 @@ pub enum Code {
     Forbidden,
     ForeignOrigin,
     UnknownHost,
+    WrongCluster,
     NoSuchRoute,
     MethodNotAllowed,
     BodyLate,
@@ -167,6 +168,8 @@ pub static CODE_TABLE: &[CodeRow] = {
             "Web pages from that origin may not call this server.",
         ),
         row(UnknownHost, "unknown_host", Rejection, 403, None, "This server does not answer to that host name."),
+        // A deferral, because another of the client's endpoints may be in the expected cluster.
+        row(WrongCluster, "wrong_cluster", Deferral, 421, None, "This server belongs to another cluster."),
         row(NoSuchRoute, "no_such_route", Rejection, 404, None, "There is no such path."),
         row(MethodNotAllowed, "method_not_allowed", Rejection, 405, None, "The path does not support this method."),
         row(BodyLate, "body_late", Deferral, 408, None, "The request body did not arrive in time."),
@@ -285,6 +288,7 @@ pub(super) fn code_refusal(code: Code, current: Option<Entry>) -> Result<Option<
         | Code::Forbidden
         | Code::ForeignOrigin
         | Code::UnknownHost
+        | Code::WrongCluster
         | Code::NoSuchRoute
         | Code::MethodNotAllowed
         | Code::BodyLate

@@ -20,7 +20,7 @@ use crate::service::{Principal, Usage};
 
 const LOOPBACK: [&str; 3] = ["localhost", "127.0.0.1", "[::1]"];
 const EXPOSED_HEADERS: &str = "ETag, Retry-After, Location, Quorate-Mode, Quorate-Node, Quorate-Revision, \
-                               Quorate-Peers, Quorate-Acks, Quorate-Staleness-Ms";
+                               Quorate-Peers, Quorate-Acks, Quorate-Staleness-Ms, Quorate-Cluster-Id";
 
 /// The resources of a node that are limited by amount.
 #[derive(Clone, Copy, Debug)]
@@ -226,7 +226,9 @@ pub(super) fn preflight() -> Response<Body> {
     headers.insert(ACCESS_CONTROL_ALLOW_METHODS, HeaderValue::from_static("GET, HEAD, PUT, POST, DELETE"));
     headers.insert(
         ACCESS_CONTROL_ALLOW_HEADERS,
-        HeaderValue::from_static("Authorization, Content-Type, If-Match, If-None-Match, Last-Event-ID"),
+        HeaderValue::from_static(
+            "Authorization, Content-Type, If-Match, If-None-Match, Last-Event-ID, Quorate-Cluster-Id",
+        ),
     );
     headers.insert(ACCESS_CONTROL_MAX_AGE, HeaderValue::from_static("600"));
     response

@@ -92,6 +92,7 @@ impl Endpoint {
                 return Err(Box::new(admission::preflight()));
             }
         }
+        self.context.cluster_id.check(headers).map_err(|rejection| Box::new(rejection.respond(method)))?;
         let caller = match auth::authenticate(&self.context.state.service, head) {
             Ok(caller) => caller.at(from),
             Err(_) if auth::is_public(uri.path()) => Principal::unknown(),

@@ -5,6 +5,7 @@
 //! - [`mod@router`]: the table of routes
 //! - [`dispatch`]: the way of a request through admission to its handler
 //! - [`admission`]: web pages that may call, and limits on requests, bytes and streams
+//! - [`cluster_id`]: the cluster id in responses, and the check of the id in requests
 //! - [`auth`]: the caller of a request, by its token
 //! - [`route`], [`params`]: a route and its parameters, declared once for serving and describing
 //! - [`request`], [`rejection`]: path, parameters and body of a request, or why it is refused
@@ -19,6 +20,7 @@ mod auth;
 mod batch;
 mod calls;
 mod cluster;
+mod cluster_id;
 mod dispatch;
 mod groups;
 mod health;
@@ -46,6 +48,7 @@ use axum::http::HeaderValue;
 use quorate_api::{Mode, NodeId};
 
 use self::admission::{Limits, Streams};
+use self::cluster_id::ClusterIdHeader;
 pub use self::messages::message_body;
 use self::page::LivePage;
 pub use self::router::{HttpApi, router};
@@ -64,6 +67,8 @@ pub const MAX_STREAMS_DEFAULT: usize = 4_096;
 pub struct HttpState {
     /// This node.
     pub node: NodeId,
+    /// The id of this node's cluster.
+    pub cluster_id: String,
     pub service: Service,
     /// The mode of paths without one, such as `/v1/names`.
     pub default_mode: Mode,
@@ -88,6 +93,7 @@ pub struct HttpState {
 struct ApiContext {
     state: HttpState,
     node: HeaderValue,
+    cluster_id: ClusterIdHeader,
     streams: Streams,
     limits: Arc<Limits>,
     page: LivePage,
@@ -103,6 +109,7 @@ impl ApiContext {
     fn new(state: HttpState, paths: Vec<String>, description: Bytes) -> Self {
         Self {
             node: HeaderValue::from(state.node),
+            cluster_id: ClusterIdHeader::new(&state.cluster_id),
             streams: Streams::new(state.max_streams),
             limits: Limits::new(state.max_in_flight, state.max_body_bytes),
             page: LivePage::new(state.control),

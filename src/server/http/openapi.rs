@@ -36,6 +36,7 @@ const ADMISSION: &[Code] = &[
     Code::Forbidden,
     Code::ForeignOrigin,
     Code::UnknownHost,
+    Code::WrongCluster,
     Code::Overloaded,
     Code::Internal,
 ];
@@ -65,6 +66,7 @@ pub(super) fn describe(of_modes: &[Route], of_node: &[Route]) -> Bytes {
         "A replicated registry of names and groups in two modes: gossip (ap) and Raft (cp). \
          The paths under /v1/{mode} answer without the mode too, for the server's default one. \
          Every answer of 400 and above is application/problem+json. \
+         Any request may carry the header Quorate-Cluster-Id; a server of another cluster rejects it with 421. \
          A server that was started with --credentials requires a bearer token.",
     ));
     // The empty requirement is for servers without credentials.
@@ -100,6 +102,7 @@ fn operation(route: &Route, has_mode: bool) -> Operation {
         let RefOr::T(response) = response else { continue };
         let is_reply = has_mode && status.starts_with('2');
         let headers = [
+            (true, "Quorate-Cluster-Id", "The id of the server's cluster."),
             (true, "Quorate-Node", "The node that answers."),
             (status == "429" || status == "503", "Retry-After", "In seconds."),
             (status == "307", "Location", "The same call at the leader."),

@@ -62,6 +62,10 @@ impl Rejection {
             // The rest of the body is not waited for.
             close_after(&mut response);
         }
+        if self.code == Code::WrongCluster {
+            // Behind a TCP load balancer, only a new connection can reach another server.
+            close_after(&mut response);
+        }
         response
     }
 }

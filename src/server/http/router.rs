@@ -101,6 +101,10 @@ impl HttpApi {
         endpoint.answer(request, from).await
     }
 
+    pub(super) fn cluster_id(&self) -> &str {
+        &self.context.state.cluster_id
+    }
+
     pub(super) fn end_streams(&self) {
         self.context.streams.end();
     }

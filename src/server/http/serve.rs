@@ -25,6 +25,7 @@ use tokio_rustls::TlsAcceptor;
 use tokio_rustls::rustls::ServerConfig;
 
 use super::admission::is_unlimited;
+use super::cluster_id::ClusterIdHeader;
 use super::health::waiting_metrics;
 use super::rejection::Rejection;
 use super::response::{StreamHandle, close_after, discard_body, json};
@@ -308,15 +309,26 @@ pub struct ApiSlot {
     waiting: watch::Receiver<String>,
     service: Arc<WaitingService>,
     api: Arc<OnceLock<HttpApi>>,
+    /// Empty until the node belongs to a cluster, which may be long before it serves.
+    cluster_id: Arc<OnceLock<ClusterIdHeader>>,
 }
 
 impl ApiSlot {
     pub fn new(node: NodeId, waiting: watch::Receiver<String>, service: WaitingService) -> Self {
-        Self { node, waiting, service: Arc::new(service), api: Arc::default() }
+        Self { node, waiting, service: Arc::new(service), api: Arc::default(), cluster_id: Arc::default() }
+    }
+
+    /// Names the node's cluster in all further responses. An empty id means that the node has no
+    /// cluster yet. A running node never changes its cluster, so only the first id counts.
+    pub fn set_cluster_id(&self, id: &str) {
+        if !id.is_empty() {
+            self.cluster_id.get_or_init(|| ClusterIdHeader::new(id));
+        }
     }
 
     /// Fills the slot. All further requests go to the API.
     pub fn set(&self, api: HttpApi) {
+        self.set_cluster_id(api.cluster_id());
         assert!(self.api.set(api).is_ok(), "there is one API");
     }
 
@@ -325,10 +337,16 @@ impl ApiSlot {
             Ok(api) => api.answer_from(request.map(Body::new), kind.from).await,
             Err(mut response) => {
                 let (head, mut body) = request.into_parts();
+                if let Some(Err(rejection)) = self.cluster_id.get().map(|id| id.check(&head.headers)) {
+                    *response = rejection.respond(&head.method);
+                }
                 discard_body(&head, &mut body, &mut response).await;
                 *response
             }
         };
+        if let Some(cluster_id) = self.cluster_id.get() {
+            cluster_id.add_to(response.headers_mut());
+        }
         // A pooled connection to a stopping node would break in the middle of a later call.
         if !self.waiting.borrow().is_empty() {
             close_after(&mut response);

@@ -57,6 +57,9 @@ impl Scrape {
     fn cluster(&self, page: &mut Page) -> fmt::Result {
         let Self { status, meter, .. } = self;
         let leads = status.leader == Some(status.node);
+        // The label is not called `cluster`, because many installations give targets that label.
+        let id = [([("cluster_id", status.cluster.as_str())], 1)];
+        page.gauges("quorate_cluster_info", "The id of the cluster that this node belongs to", id)?;
         overview(page, &status.release, status.quorum)?;
         page.gauge("quorate_cp_has_leader", "1 while this node knows a leader", status.leader.is_some())?;
         page.gauge("quorate_cp_is_leader", "1 while this node leads", leads)?;

@@ -127,6 +127,7 @@ impl RunningNode {
         // From now on, responses say what this node is waiting for.
         let (waiting, waiting_seen) = watch::channel("this node is starting".to_owned());
         let entry = ApiSlot::new(identity.node, waiting_seen, WaitingService::new(meter.clone(), credentials.clone()));
+        entry.set_cluster_id(&identity.cluster);
         let (stop_http, stopped) = oneshot::channel::<()>();
         let serving = tokio::spawn(http::serve_with(terms, listener, entry.clone(), async {
             let _ = stopped.await;
@@ -158,6 +159,7 @@ impl RunningNode {
         }
         let identity = store.current();
         let id = identity.node;
+        entry.set_cluster_id(&identity.cluster);
         // Peers may be dialling already. None is accepted before the links know whom to refuse.
         let accepting = bound.streams.clone().lock_owned().await;
         let links = open_links(&identity);
@@ -233,6 +235,7 @@ impl RunningNode {
         let api = http::router(HttpState {
             service,
             node: id,
+            cluster_id: identity.cluster,
             default_mode: config.mode,
             allow_origins: config.allowed_origins.clone(),
             allow_hosts: config.allowed_hosts.clone(),

@@ -10,6 +10,7 @@ use serde_json::Value;
 use test_support::{temporary, until};
 
 use super::support::{Agent, assert_error, command, join, node_and_agent};
+use crate::cluster_id::cluster_id;
 use crate::dev::{Dev, free_ports};
 use crate::nodes::{Nodes, free_port, quorate, stderr};
 
@@ -140,4 +141,17 @@ fn beside_dev_an_agent_needs_no_endpoints_and_its_default_ports_are_consuls_on_l
     let help = String::from_utf8(quorate(&["agent", "--help"]).stdout).unwrap();
     let help = help.split_whitespace().collect::<Vec<_>>().join(" ");
     assert!(help.contains("[default: 127.0.0.1:8600]") && help.contains("[default: 127.0.0.1:8500]"), "{help}");
+}
+
+#[test]
+fn an_agent_with_a_cluster_id_uses_only_that_cluster() {
+    let own = Nodes::start(1, &[]);
+    let other = Nodes::start(1, &[]);
+    let flags = ["--cluster-id", &cluster_id(&own)];
+    join(own.http_port(0), "cp", "web", &["10.0.0.1:80"], &[]);
+    Agent::start(&[other.http_port(0), own.http_port(0)], &flags).wait_members("web", &["10.0.0.1:80"]);
+
+    let misdirected = Agent::start(&[other.http_port(0)], &flags);
+    until("/readyz gives advice", || misdirected.get("/readyz").body.contains("--cluster-id"));
+    assert_error(&misdirected.call("PUT /v1/kv/a", "b"), 500, "wrong_cluster");
 }

@@ -344,6 +344,7 @@ pub fn reference_backends() -> Backends {
 /// Returns a server state with default settings.
 pub fn state_of(backends: Backends) -> HttpState {
     HttpState {
+        cluster_id: "still".to_owned(),
         node: 1,
         service: Service::new(backends),
         default_mode: Mode::Cp,
