@@ -39,6 +39,8 @@ defmodule Quorate do
 
   - `:endpoints`: the servers, as URLs or `"host:port"`, which means https if `:ssl` is given. Each
     address of a host counts as a server. If one cannot answer, the next one is asked.
+  - `:cluster_id`: the id that `quorate cluster` shows. Servers of other clusters then reject each
+    request, and the client fails over. By default, or with `""`, any cluster is accepted.
   - `:mode`: `:cp` (default) or `:ap`.
   - `:ttl`: how long a name outlives its BEAM node, in ms; 10,000 by default. If only the process
     dies, its name goes as soon as its linked processes have ended.

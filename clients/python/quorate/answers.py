@@ -70,6 +70,7 @@ def failure(request: Request, broken: Broken, endpoint: str) -> Error:
 
 def weight(error: Error) -> tuple[bool, int]:
     """Ranks errors by how informative they are. An unknown outcome comes first."""
-    codes = [*TITLES]
+    # A server of another cluster must not hide what a server of the expected cluster has said.
+    codes = [*TITLES, "wrong_cluster"]
     rank = codes.index(error.code) if error.code in codes else len(codes)
     return error.outcome == "unknown", rank

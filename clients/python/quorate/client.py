@@ -40,6 +40,7 @@ class Client:
         *,
         mode: str = "cp",
         timeout: float = 2.0,
+        cluster_id: str | None = None,
         credential: str | None = None,
         tls_roots: str | None = None,
         tls_cert: str | None = None,
@@ -47,13 +48,18 @@ class Client:
     ) -> None:
         """`endpoints`: `http://HOST:PORT` or `https://HOST:PORT`, several separated by commas.
         Every address of a HOST counts as a server. `credential` is a token, and the other three
-        are PEM files."""
+        are PEM files. With a `cluster_id`, servers of other clusters reject each request, and the
+        client fails over to its other endpoints."""
         if mode not in ("cp", "ap"):
             raise ValueError(f"mode is 'cp' or 'ap', not {mode!r}")
         urls = endpoints.split(",") if isinstance(endpoints, str) else list(endpoints)
         if not urls:
             raise ValueError("a client needs at least one endpoint")
         headers = {"Authorization": f"Bearer {credential}"} if credential else {}
+        if cluster_id:
+            if not all("!" <= character <= "~" for character in cluster_id):
+                raise ValueError(f"cluster_id may have visible ASCII only, not {cluster_id!r}")
+            headers["Quorate-Cluster-Id"] = cluster_id
         scheme = "https" if tls_roots else "http"
         urls = [url.strip() if "://" in url else f"{scheme}://{url.strip()}" for url in urls]
         is_secure = any(url.startswith("https:") for url in urls)

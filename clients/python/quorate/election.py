@@ -169,6 +169,10 @@ class Election:
             is_lease_gone = error.code in (*LEASE_GONE, "name_lost")
             if not (error.current or error.retryable or is_lease_gone):
                 raise error
+            # Waiting does not help if every endpoint belongs to another cluster.
+            codes = [cause.code for cause in (error, *error.others)]
+            if codes.count("wrong_cluster") >= len(self._client.endpoints):
+                raise error
             reason = f"{error.current.owner!r} has the name" if error.current else str(error)
             is_silent = time.monotonic() < say_at
             if not is_silent and error.code != said:

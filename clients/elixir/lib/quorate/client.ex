@@ -14,6 +14,7 @@ defmodule Quorate.Client do
     mode: :cp,
     ttl: 10_000,
     timeout: 2_000,
+    cluster_id: nil,
     credential: nil,
     ssl: []
   ]
@@ -47,7 +48,8 @@ defmodule Quorate.Client do
     config.ttl in 1_000..86_400_000 || invalid("ttl", "1000 to 86400000 ms", config.ttl)
     config.timeout in 1..86_400_000 || invalid("timeout", "1 to 86400000 ms", config.timeout)
     ssl = if Enum.any?(endpoints, & &1.tls), do: ssl(config.ssl), else: []
-    config = Map.merge(%{config | ssl: ssl}, Servers.new(endpoints))
+    config = %{config | ssl: ssl, cluster_id: cluster_id(config.cluster_id)}
+    config = Map.merge(config, Servers.new(endpoints))
     Servers.refresh(config, 0)
     :persistent_term.put({Quorate, config.name}, config)
     # A persistent term is not copied into each process that gets it.
@@ -58,6 +60,14 @@ defmodule Quorate.Client do
     do: text |> String.split([",", " "], trim: true) |> Enum.map(&Servers.endpoint(&1, scheme))
 
   defp endpoints(_, _), do: [nil]
+
+  defp cluster_id(id) when id in [nil, ""], do: nil
+
+  defp cluster_id(id) do
+    if is_binary(id) and id =~ ~r/\A[!-~]+\z/,
+      do: id,
+      else: invalid("cluster_id", "the id that `quorate cluster` shows", id)
+  end
 
   defp invalid(option, wanted, given) do
     raise ArgumentError, "Quorate: #{option} has to be #{wanted}, not #{inspect(given)}"

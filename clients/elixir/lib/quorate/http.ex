@@ -44,6 +44,7 @@ defmodule Quorate.HTTP do
       [method, " /v1/", to_string(config.mode), path, " HTTP/1.0\r\n"],
       ["host: ", server.authority, "\r\n"],
       if(config.credential, do: ["authorization: Bearer ", config.credential, "\r\n"], else: []),
+      if(config.cluster_id, do: ["quorate-cluster-id: ", config.cluster_id, "\r\n"], else: []),
       ["content-length: ", to_string(byte_size(body)), "\r\n\r\n", body]
     ]
 

@@ -103,7 +103,8 @@ defmodule Quorate.Release do
     case HTTP.request(config, server, method, path, body, config.timeout) do
       {:ok, status, _, _} ->
         Servers.set_silent(config, server, false)
-        if status == 429 or status >= 500, do: throw(:busy), else: status
+        # 421 comes from a server of another cluster, which has not released anything.
+        if status in [421, 429] or status >= 500, do: throw(:busy), else: status
 
       {:error, _} ->
         if now() - sent >= config.timeout, do: Servers.set_silent(config, server, true)

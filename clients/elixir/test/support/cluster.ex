@@ -38,7 +38,7 @@ defmodule Cluster do
       server = Quorate.Servers.endpoint(url, "http")
 
       until(fn ->
-        config = %{mode: :ap, credential: nil}
+        config = %{mode: :ap, credential: nil, cluster_id: nil}
         answer = Quorate.HTTP.request(config, server, "GET", "/leases?limit=1", "", 5_000)
         match?({:ok, 200, _, _}, answer) and "quorate-sure: true" in elem(answer, 2)
       end)
@@ -65,7 +65,7 @@ defmodule Cluster do
   def owner(server, name), do: ask(server, "GET", "/names/#{Quorate.Entry.encode(name)}")["owner"]
 
   defp ask(server, method, path, body \\ "") do
-    config = %{mode: :ap, credential: nil}
+    config = %{mode: :ap, credential: nil, cluster_id: nil}
     server = Quorate.Servers.endpoint(url(server), "http")
     {:ok, _, _, text} = Quorate.HTTP.request(config, server, method, path, body, 10_000)
     {:ok, body} = Quorate.JSON.decode(text)
