@@ -38,6 +38,9 @@ tests:
       - {series: 'quorate_cp_has_quorum{instance="cut-off"}', values: '0x40'}
       - {series: 'quorate_cp_has_leader{instance="cut-off"}', values: '0x40'}
       - {series: 'quorate_ap_is_sure{instance="cut-off"}', values: '1x20 0x20'}
+      - {series: 'quorate_cp_failure_tolerance{instance="fragile"}', values: '0x40'}
+      - {series: 'quorate_cp_voters{instance="fragile"}', values: '4x40'}
+      - {series: 'quorate_cp_is_leader{instance="fragile"}', values: '1x40'}
       - {series: 'quorate_cp_has_quorum{instance="leaderless"}', values: '1x40'}
       - {series: 'quorate_cp_has_leader{instance="leaderless"}', values: '0x40'}
       - {series: 'quorate_cp_leader_changes_total{instance="elections"}', values: '0+1x40'}
@@ -67,6 +70,7 @@ tests:
           - {labels: '{alertname="QuorateNodeDown",instance="down"}', value: 1}
           - {labels: '{alertname="QuorateNoQuorum",instance="cut-off"}', value: 1}
           - {labels: '{alertname="QuorateUnsure",instance="cut-off"}', value: 1}
+          - {labels: '{alertname="QuorateNoFailureTolerance",instance="fragile"}', value: 1}
           - {labels: '{alertname="QuorateNoLeader",instance="leaderless"}', value: 1}
           - {labels: '{alertname="QuorateManyElections",instance="elections"}', value: 1}
           - {labels: '{alertname="QuorateSlowDisk",instance="slow"}', value: 1}

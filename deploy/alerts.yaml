@@ -18,6 +18,15 @@ groups:
           summary: "{{ $labels.instance }} cannot reach a majority: cp refuses calls there"
           description: Check the nodes that are down, and the network between the nodes.
 
+      # A restart takes less time than this. A cluster of one is taken to be deliberate.
+      - alert: QuorateNoFailureTolerance
+        expr: quorate_cp_failure_tolerance == 0 and quorate_cp_voters > 1 and quorate_cp_is_leader == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: cp loses its quorum if one more server fails
+          description: Run "quorate cluster". Bring the unhealthy voters back, or remove and replace them. A cluster needs at least three.
+
       # A node is unsure for 10 s after a start, a pause or a cut. That alone alerts nobody.
       - alert: QuorateUnsure
         expr: quorate_ap_is_sure == 0

@@ -60,7 +60,7 @@ pub use crate::wire::cluster::{
 };
 pub use crate::wire::cluster_status::{
     ApStatus, ClusterStatus, CpStatus, DiskStatus, MemoryShare, MemoryStatus, NodeStatus, PeerState, RejectedStatus,
-    Role,
+    Role, quorum_of,
 };
 pub use crate::wire::command::{ConditionFields, IfMatch, InvalidCommand, InvalidCondition, JoinBody, RegisterBody};
 pub use crate::wire::discovery::{PrometheusTargetGroup, PrometheusTargets};

@@ -29,6 +29,15 @@ pub(super) struct ClusterArgs {
 enum ClusterCommand {
     /// Shows the nodes, their state and the leader (default)
     Status(StatusArgs),
+    /// Checks whether a server may be taken down without losing the quorum. The exit code is 0
+    /// only if it may
+    CanStop {
+        /// Its name or id [default: any one server]
+        #[arg(value_parser = node)]
+        node: Option<String>,
+        #[command(flatten)]
+        connect: Connect,
+    },
     /// Gives a learner a vote, once it has caught up
     Promote {
         /// Its name or id
@@ -108,6 +117,7 @@ pub(super) fn run(args: ClusterArgs) -> anyhow::Result<Exit> {
         ClusterCommand::Remove { node, connect, .. } => {
             change(&connect, async |client| client.call(Call::remove_node(id_of(&client, &node).await?)).await)
         }
+        ClusterCommand::CanStop { node, connect } => super::can_stop::run(&connect, node.as_deref()),
         ClusterCommand::Transfer { node, connect } => change(&connect, async |client| {
             let to = if let Some(node) = &node { Some(id_of(&client, node).await?) } else { None };
             client.call(Call::transfer_leader(to)).await
@@ -140,7 +150,7 @@ fn change<T: ChangeResult>(
 
 /// Prints the cluster. Without a leader, the exit code is that of a call that finds no leader.
 fn print_cluster(status: &ClusterStatus, format: Format) -> Exit {
-    let exit = if status.leader.is_some() { Exit::Yes } else { Exit::NotDone };
+    let exit = if status.leader.is_some() && status.suspended.is_none() { Exit::Yes } else { Exit::NotDone };
     if format == Format::Json {
         print_json(&write::bytes(512, status));
         return exit;
@@ -155,11 +165,19 @@ fn print_cluster(status: &ClusterStatus, format: Format) -> Exit {
     if version > 0 && status.nodes.iter().all(|node| node.version > Some(version)) {
         print("all nodes speak a newer version: once you need no way back, run quorate cluster upgrade");
     }
+    if let Some(why) = &status.suspended {
+        print(&format!("this server does not serve: {why}"));
+    }
     let ClusterStatus { cp, ap, term, applied, committed, .. } = status;
     if status.disk.full && *term == 0 {
         print("cp: not started on this node, because its disk is full; ask another server about cp");
     } else {
         print(&format!("cp: {leader}, term {term}, applied {applied} of {committed} committed"));
+        if let Some(tolerance) = status.failure_tolerance {
+            let voters = status.voters().count();
+            let healthy = status.voters().filter(|voter| voter.is_healthy()).count();
+            print(&format!("cp: {healthy} of {voters} voters are healthy, {tolerance} more may fail"));
+        }
         let log = size(cp.log_bytes);
         print(&format!("cp: {} names, {} members, {} leases, log {log}", cp.names, cp.members, cp.leases));
     }

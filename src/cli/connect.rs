@@ -99,6 +99,17 @@ impl Connect {
         Ok(self.servers.builder(self.mode, Duration::from_millis(self.timeout_ms))?.on_event(on_event).build()?)
     }
 
+    /// Returns the URLs of `--endpoints`.
+    pub fn urls(&self) -> &[String] {
+        &self.servers.endpoints
+    }
+
+    /// Returns a client that asks only this server, and asks it once.
+    pub fn client_of(&self, url: &str) -> Result<Client, UsageError> {
+        let servers = Servers { endpoints: vec![url.to_owned()], ..self.servers.clone() };
+        Ok(servers.client(self.mode, Duration::from_millis(self.timeout_ms))?.asking_once())
+    }
+
     pub fn format(&self) -> Format {
         if self.json { Format::Json } else { Format::Text }
     }

@@ -74,20 +74,16 @@ pub(super) fn run(args: DevArgs) -> anyhow::Result<Exit> {
     // Open from now on, so that a command that comes while the nodes start is not refused.
     let listener = bind(control, " (the one below --http-port, for `quorate kill` and the like)")?;
     let (failed, mut failures) = unbounded_channel();
-    let node = |id: &u16| LocalNode::new(&args, *id, &ids, &known, failed.clone());
-    // New nodes start later, because they can only join through a node that serves.
+    let node = |id: &u16| LocalNode::new(&args, *id, &ids, failed.clone());
     let nodes = ids.iter().map(node).collect::<io::Result<Vec<_>>>().context("cannot find the quorate executable")?;
-    let (new, members): (Vec<_>, Vec<_>) = nodes.into_iter().partition(|node| node.joins);
     let (exit, nodes) = super::runtime()?.block_on(async {
         let mut running = LocalNodes::new();
         let serving = async {
             let mut waiting = Vec::new();
-            for nodes in [members, new] {
-                running.extend(nodes.iter().map(|node| (node.id, node.start())));
-                for node in nodes {
-                    if !node.serves().await {
-                        waiting.push(node.id);
-                    }
+            running.extend(nodes.iter().map(|node| (node.id, node.start())));
+            for node in nodes {
+                if !node.serves().await {
+                    waiting.push(node.id);
                 }
             }
             waiting
@@ -165,22 +161,13 @@ struct LocalNode {
     data: PathBuf,
     /// The path of this program.
     program: PathBuf,
-    /// The cluster was founded without this node.
-    joins: bool,
     flags: Vec<String>,
     /// Gets a message if the node ends while the cluster is being started. Closed afterwards.
     failed: UnboundedSender<()>,
 }
 
 impl LocalNode {
-    fn new(
-        args: &DevArgs,
-        id: u16,
-        ids: &[u16],
-        known: &BTreeMap<u16, StoredIdentity>,
-        failed: UnboundedSender<()>,
-    ) -> io::Result<Self> {
-        let joins = !known.is_empty() && !known.values().any(|node| node.members.contains_key(&NodeId::from(id)));
+    fn new(args: &DevArgs, id: u16, ids: &[u16], failed: UnboundedSender<()>) -> io::Result<Self> {
         let peer = |id: u16| format!("127.0.0.1:{}", args.port(id) + PEER_PORT_OFFSET);
         let data = args.data.join(id.to_string());
         let flags = [
@@ -192,6 +179,7 @@ impl LocalNode {
             ("--mode", args.mode.to_string()),
             ("--conflicts", args.conflicts.as_str().to_owned()),
             ("--seeds", ids.iter().copied().map(peer).collect::<Vec<_>>().join(",")),
+            ("--bootstrap-expect", ids.len().to_string()),
         ];
         // A node that has just started may not know the addresses of the others, where the live
         // page can come from.
@@ -203,7 +191,7 @@ impl LocalNode {
             ("--control", format!("127.0.0.1:{}", args.control())),
         ];
         let flags = flags.into_iter().chain(page).flat_map(|(flag, value)| [flag.to_owned(), value]).collect();
-        Ok(Self { id, url: args.url(id), data, program: std::env::current_exe()?, joins, flags, failed })
+        Ok(Self { id, url: args.url(id), data, program: std::env::current_exe()?, flags, failed })
     }
 
     /// Starts the node's process.

@@ -7,13 +7,15 @@
 //! - [`lock`], [`run`], [`program`]: commands that hold a name or membership while a program runs
 //! - [`agent`]: DNS and Consul's API for the programs of one machine
 //! - [`serve`], [`health`], [`cluster`], [`backup`], [`credential`], [`logging`]: servers
-//! - [`survey`]: the check that all endpoints belong to one cluster
+//! - [`survey`], [`can_stop`]: the checks that all endpoints belong to one cluster, and that a
+//!   server may be taken down
 //! - [`dev`], [`local`], [`control`], [`supervise`]: a local cluster to try things out
 //! - `referee`: `compare` and the other commands of the referee, which a build may leave out
 
 mod agent;
 mod backup;
 mod batch;
+mod can_stop;
 mod cluster;
 mod conflicts;
 mod connect;

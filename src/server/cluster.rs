@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use quorate_api::{ClusterStatus, ConflictRecord, FailureReason, Faults, NodeId, RecordId, Role};
+use quorate_api::{ClusterStatus, ConflictRecord, FailureReason, Faults, NodeId, RecordId, Role, quorum_of};
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
@@ -21,9 +21,14 @@ pub trait Cluster: Send + Sync + 'static {
         None
     }
 
-    /// Returns whether this node joins the cluster, and does not have its role yet.
-    fn is_joining(&self) -> bool {
-        false
+    /// Returns what this node waits for, if it joins the cluster and does not have its role yet.
+    fn joining(&self) -> Option<String> {
+        None
+    }
+
+    /// Returns why this node serves neither mode, if it may be a second cluster (protocol T11).
+    fn suspension(&self) -> Option<String> {
+        None
     }
 
     /// Changes the leader of the cluster through any node, or the members through the leader. Every
@@ -139,4 +144,17 @@ pub enum ChangeRefusal {
     CannotLead { node: Option<NodeId> },
     /// Another change is in progress.
     UnderWay,
+}
+
+/// Returns whether one more voter raises the quorum of a cluster with so many voters.
+pub fn one_more_raises_quorum(voters: usize) -> bool {
+    quorum_of(voters + 1) > quorum_of(voters)
+}
+
+/// Returns the message for a learner that gets no vote while a voter is down (protocol T12).
+pub fn promotion_waits(learner: NodeId, down: NodeId, down_name: &str) -> String {
+    format!(
+        "node {learner} stays a learner, because its vote would raise the quorum while node {down} ({down_name}) is \
+         down: bring that node back or, if it is gone permanently, run `quorate cluster remove {down}`"
+    )
 }

@@ -121,8 +121,8 @@ pub mod internals {
         pub use crate::net::links::{DialError, Links, NodeIdentity, NodeInfo, PeerSecurity, Purpose};
         pub use crate::net::rpc::{LateAnswer, RpcClient, RpcError};
         pub use crate::net::tls::{PeerTls, certificate_name};
-        pub use crate::node::identity::ClusterRecord;
-        pub use crate::node::seeds::{SeedAnswer, SeedQuestion, ask};
+        pub use crate::node::identity::{BootstrapProposal, ClusterRecord};
+        pub use crate::node::seeds::{EmptyNode, SeedAnswer, SeedQuestion, ask};
 
         pub mod rpc {
             pub use crate::net::rpc::{client, serve};

@@ -259,6 +259,7 @@ class Cluster:
             flags = ["--name", f"node-{node}", "--seeds", seeds, "--data", f"{self._data}/{node}"]
             flags += ["--http", self.url(node).removeprefix("http://")]
             flags += ["--peer", self._peers[node - 1], "--found-after-ms", 0]
+            flags += ["--bootstrap-expect", len(self._peers)]
             flags += ["--enable-faults", "--exit-with-stdin", *self._flags]
             self.processes[node] = self._box.start("quorate", "serve", *flags)
         for node in nodes:

@@ -130,3 +130,24 @@ fn one_survivors_directory_revives_the_cluster_with_all_that_was_acknowledged() 
         assert!(error.contains("or restore a backup") && !error.contains("--replace"), "{error}");
     }
 }
+
+#[test]
+fn can_stop_says_no_as_soon_as_a_voter_has_died_and_until_it_is_replaced() {
+    let mut nodes = Nodes::start(3, &[]);
+    let endpoint = format!("--endpoints=http://127.0.0.1:{}", nodes.http_port(0));
+    let can_stop = |node: &[&str]| quorate(&[&["cluster", "can-stop", &endpoint], node].concat()).status.code();
+    until("any server may stop", || can_stop(&[]) == Some(0));
+    assert_eq!(can_stop(&["node-9"]), Some(1));
+
+    nodes.kill(2);
+    assert_eq!([can_stop(&["node-2"]), can_stop(&[])], [Some(1); 2]);
+    until("the dead server may stop", || can_stop(&["node-3"]) == Some(0));
+    let new = nodes.join(0, &[]);
+    waits(&nodes, new, "run `quorate cluster remove 3`");
+    assert_eq!(can_stop(&["node-2"]), Some(1));
+    let shown = String::from_utf8(quorate(&["cluster", &endpoint]).stdout).unwrap();
+    assert!(shown.contains("2 of 3 voters are healthy, 0 more may fail"), "{shown}");
+
+    assert!(quorate(&["cluster", "remove", "3", &endpoint]).status.success());
+    until("the next server may stop", || can_stop(&["node-2"]) == Some(0));
+}

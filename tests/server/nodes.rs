@@ -160,6 +160,7 @@ impl Nodes {
             command.args(["--found-after-ms", "0"]);
         }
         match at.checked_sub(self.founders).map(|at| &self.joiners[at]) {
+            None if self.founders == 1 => command.args(["--bootstrap-expect", "1", "--seeds"]).args(seeds),
             None => command.args(["--seeds", &seeds.collect::<Vec<_>>().join(",")]),
             Some((via, flags)) => command.args(["--seeds", &format!("127.0.0.1:{}", self.ports[*via].1)]).args(flags),
         };

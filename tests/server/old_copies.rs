@@ -114,6 +114,7 @@ fn t9_a_copy_from_before_the_last_start_elects_no_leader_and_the_advice_works() 
     nodes.restart(a);
     until("alice has the name", || register(&nodes, c, "lock", "bob") == 409);
     assert!(!nodes.has_ended(b));
+    wait_refused(&nodes, b, c, "with --replace");
 
     let endpoint = format!("http://127.0.0.1:{}", nodes.http_port(c));
     let shown = quorate(&["cluster", "--endpoints", &endpoint]);
@@ -181,8 +182,8 @@ fn t9_neither_a_crash_loop_nor_a_second_process_gets_an_honest_node_refused() {
     assert!(twin.log(1).contains("is in use by another process"), "{}", twin.log(1));
     put_back(&mut twin, 1, &old);
     twin.restart(1);
-    until("the copy is refused", || twin.log(1).contains(OLDER_COPY));
-    twin.kill(1);
+    assert!(!twin.wait_ended(1).success());
+    assert!(twin.log(1).contains("node 2 is still running at"), "{}", twin.log(1));
     until("the refusal is over", || [0, 2].iter().all(|at| status(&nodes, *at)["nodes"][1]["refused"].is_null()));
     // Node 3 shakes hands anew, and then needs node 2.
     nodes.kill(0);

@@ -165,7 +165,7 @@ impl Cluster {
         let seeds = self.nodes.range(..=self.founders).map(|(_, node)| node.peer_address().to_string());
         let (seeds, ip, peer) = (seeds.collect::<Vec<_>>().join(","), node.machine.ip(), node.peer_address());
         let flags = format!("node --name=node-{id} --http={ip}:7401 --peer={peer} --data=/data --seeds={seeds}");
-        let flags = format!("{flags} --found-after-ms=0 --memory=1GiB");
+        let flags = format!("{flags} --bootstrap-expect={} --found-after-ms=0 --memory=1GiB", self.founders);
         let mut config = Config::try_from(Flags::parse_from(flags.split(' ')).serve).unwrap();
         (self.configure)(&mut config);
         configure(&mut config);
@@ -224,6 +224,11 @@ impl Cluster {
     pub fn replace_disk(&self, id: NodeId, copy: Option<Files>) {
         self.nodes[&id].machine.replace_disk(copy);
         lock(&self.safety).forget(self.nodes[&id].member());
+    }
+
+    /// Allows several clusters and copies of nodes, whose logs cannot be compared by their ids.
+    pub fn disable_raft_checks(&self) {
+        lock(&self.safety).is_disabled = true;
     }
 
     pub fn coverage(&self) -> Coverage {

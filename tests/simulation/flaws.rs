@@ -10,7 +10,7 @@ use quorate_client::{Call, CallOptions};
 use quorate_referee::{BrokenLinks, FaultKinds, Verdict};
 use tokio::time::sleep;
 
-use self::Trial::{Failing, Outages, Referee, Script};
+use self::Trial::{Failing, Lifecycle, Outages, Referee, Script};
 use crate::cluster::{CALL_TIMEOUT, Cluster};
 use crate::failover::{Failover, LeaderFault};
 use crate::machines::simulate;
@@ -25,6 +25,8 @@ const SEEDS_MAX: u64 = 5;
 const SEEDS_MAX_FOR_LOST_SYNCS: u64 = 25;
 /// The same for flaws that need a certain pair of faults, or a bulk writer, which few seeds have.
 const SEEDS_MAX_FOR_OUTAGES: u64 = 60;
+/// The same for flaws of the bootstrap.
+const SEEDS_MAX_FOR_LIFECYCLES: u64 = 200;
 
 /// The runs in which a flaw is looked for.
 #[derive(Clone, Copy)]
@@ -35,6 +37,8 @@ enum Trial {
     Failing(LeaderFault, u64),
     /// The outages of ordinary seeds, alone.
     Outages,
+    /// The random starts and replacements of [`crate::lifecycle`].
+    Lifecycle,
     Script(ScriptName),
 }
 
@@ -64,6 +68,9 @@ flaws! {
     a_voter_that_stands_against_its_candidate_is_found:
         "forget-unsaved-vote", Script(ScriptName::ElectionWithUnevenDisks), "terms";
     two_owners_after_a_heal_are_found: "doubt-absent-home", Script(ScriptName::HealWithoutHome), "both owners";
+    a_bootstrap_with_too_few_nodes_is_found: "bootstrap-any-number", Lifecycle, "two clusters";
+    #[ignore = "long: few seeds have overlapping DNS results at the right time"]
+    a_bootstrap_without_commitments_is_found: "bootstrap-uncommitted", Lifecycle, "two clusters";
     local_reads_are_found: "local-reads", Referee(Mode::Cp, "halves"), "linearizable-names";
     early_acknowledgements_are_found: "ack-early", Referee(Mode::Cp, "isolate-leader"), "linearizable-names";
     lost_syncs_are_found: "lost-fsync", Referee(Mode::Cp, "power-cut"), "its log ends at";
@@ -99,6 +106,7 @@ fn assert_found(flaw: &'static str, trial: Trial, conviction: &str) {
     let began = Instant::now();
     let seeds = match trial {
         Outages => SEEDS_MAX_FOR_OUTAGES,
+        Lifecycle => SEEDS_MAX_FOR_LIFECYCLES,
         _ if flaw == "lost-fsync" => SEEDS_MAX_FOR_LOST_SYNCS,
         _ => SEEDS_MAX,
     };
@@ -144,6 +152,7 @@ impl Trial {
                 let Some(outages) = &drawn.outages else { return Vec::new() };
                 play(&drawn, async |cluster| outages.check(cluster, drawn.memory).await)
             }
+            Lifecycle => Vec::from_iter(crate::lifecycle::run(seed, &scenario.flaws).result.err()),
             Script(ScriptName::ElectionWithUnevenDisks) => play(&scenario, election_with_uneven_disks),
             Script(ScriptName::HealWithoutHome) => play(&scenario, heal_without_home),
         }

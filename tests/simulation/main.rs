@@ -8,6 +8,7 @@
 //! - [`outages`]: overlapping faults, with checks of progress and limits while they last
 //! - [`failover`]: the check of progress with which a run may end
 //! - [`run`], [`seeds`]: one run with its verdict, and many
+//! - [`lifecycle`]: random starts and replacements, in which only one cluster may ever serve
 //! - [`scenarios`]: tests that are written by hand, one file for each subject
 //! - [`flaws`]: planted flaws, which all this has to find
 
@@ -15,6 +16,7 @@ mod candidates;
 mod cluster;
 mod failover;
 mod flaws;
+mod lifecycle;
 mod machines;
 mod metas;
 mod outages;

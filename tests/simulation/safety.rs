@@ -9,6 +9,8 @@ use quorate_server::internals::raft::{LogId, RaftInsight, Table};
 /// All that nodes have shown so far.
 #[derive(Default)]
 pub struct RaftSafety {
+    /// Turns the checks off, for tests in which an id does not identify one node.
+    pub is_disabled: bool,
     /// The leader of each term.
     leaders: BTreeMap<u64, NodeId>,
     /// For each index at which a node was seen: the entry, the table, and the node.
@@ -36,6 +38,7 @@ impl RaftSafety {
     }
 
     pub fn observe(&mut self, member: NodeId, insight: Option<RaftInsight>) -> Result<(), String> {
+        let insight = insight.filter(|_| !self.is_disabled);
         let Some(RaftInsight { leads, last, applied, table, snapshots_sent, .. }) = insight else { return Ok(()) };
         let (applied_before, sent_before) = self.seen.insert(member, (applied, snapshots_sent)).unwrap_or_default();
         self.snapshots_sent += snapshots_sent - sent_before;

@@ -18,7 +18,7 @@ pub fn setting(name: &str) -> Option<u64> {
     Some(text.parse().unwrap_or_else(|_| panic!("{name} is {text:?}: give a whole number, in digits only")))
 }
 
-fn seeds() -> Range<u64> {
+pub fn seeds() -> Range<u64> {
     let first = setting("QUORATE_FIRST_SEED").unwrap_or(1);
     first..first.saturating_add(setting("QUORATE_SEEDS").unwrap_or(DEFAULT_SEEDS))
 }

@@ -120,6 +120,7 @@ class Nodes:
             command = [os.environ["QUORATE_PROGRAM"], "serve", "--exit-with-stdin"]
             command += ["--http", self._http[at], "--peer", self._peers[at]]
             command += ["--seeds", ",".join(self._peers), "--data", f"{self._data.name}/{at}"]
+            command += ["--bootstrap-expect", str(len(self._peers))]
             command += ["--enable-faults", "--found-after-ms", "0"]
             quiet = {"stdout": subprocess.DEVNULL, "stderr": subprocess.DEVNULL}
             self.processes[at] = subprocess.Popen(command, stdin=subprocess.PIPE, **quiet)

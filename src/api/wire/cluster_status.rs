@@ -22,6 +22,14 @@ pub struct ClusterStatus {
     pub leader: Option<NodeId>,
     /// True if this node reaches a majority of the voters, directly or through the leader.
     pub quorum: bool,
+    /// The number of further voters that may fail before `cp` loses its quorum, as this node sees
+    /// them. Release 0.2.0 does not report it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub failure_tolerance: Option<u64>,
+    /// The reason for which this node serves neither mode, if it is a cluster of one whose seeds
+    /// may belong to another cluster.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub suspended: Option<String>,
     pub term: u64,
     /// Index of the last log entry applied here.
     pub applied: u64,
@@ -32,6 +40,18 @@ pub struct ClusterStatus {
     pub memory: MemoryStatus,
     pub nodes: Vec<NodeStatus>,
     pub rejected: RejectedStatus,
+}
+
+impl ClusterStatus {
+    /// Returns the nodes that have a vote, including the leader.
+    pub fn voters(&self) -> impl Iterator<Item = &NodeStatus> {
+        self.nodes.iter().filter(|node| node.role != Role::Learner)
+    }
+}
+
+/// Returns the smallest majority of so many voters.
+pub fn quorum_of(voters: usize) -> usize {
+    voters / 2 + 1
 }
 
 /// The contents of the node's `cp` registry.
@@ -174,6 +194,15 @@ pub enum PeerState {
     Down,
     /// Not seen since the answering node started.
     Unknown,
+}
+
+impl NodeStatus {
+    /// Returns whether a quorum can count on this node: it responds, no handshake with it is
+    /// rejected, and its disk does not hang.
+    pub fn is_healthy(&self) -> bool {
+        let responds = !matches!(self.state, PeerState::Down | PeerState::Unknown);
+        responds && self.refused.is_none() && self.disk_stalled_ms.is_none()
+    }
 }
 
 impl Role {

@@ -114,6 +114,11 @@ impl Endpoint {
             Destination::WrongMethod(allowed) => return method_not_allowed(head, allowed),
             Destination::NoRoute => return no_such_route(head),
         };
+        if path_mode.is_some()
+            && let Some(why) = self.context.state.service.suspension()
+        {
+            return Rejection { code: Code::Starting, detail: why.into() }.respond(&head.method);
+        }
         let mode = path_mode.unwrap_or(self.context.state.default_mode);
         let request = HttpRequest { context: &self.context, head, caller, permit, mode, template, declared };
         let mut response = handler(&request, body).await.unwrap_or_else(|rejection| rejection.respond(&head.method));

@@ -48,15 +48,19 @@ async fn readyz(request: &HttpRequest<'_>) -> HandlerResult {
     let (deadline, mode) = (params.deadline()?, params.parsed(&MODE, str::parse::<Mode>)?);
     let service = request.service();
     let not_ready = |why: String| Err(Rejection { code: Code::Starting, detail: why.into() });
+    if let Some(why) = service.suspension() {
+        return not_ready(why);
+    }
     if mode != Some(Mode::Cp)
         && let Some(why) = service.refused_by_peers()
     {
         return not_ready(why);
     }
     // After this answer an operator turns the next machine off, and then needs this node's vote.
-    if mode != Some(Mode::Ap) && service.is_joining() {
-        let why = "this node has not joined its cluster yet, and has no vote: its log says what it waits for";
-        return not_ready(service.any_refusal().unwrap_or_else(|| why.to_owned()));
+    if mode != Some(Mode::Ap)
+        && let Some(why) = service.joining()
+    {
+        return not_ready(why);
     }
     match service.ready(mode, deadline).await {
         Ok(()) => ready(request),

@@ -49,7 +49,7 @@ pub fn routes() -> Vec<Route> {
             .params(&[NODE, TIMEOUT])
             .reads_body()
             .answer::<MemberBody>(200, "It votes.")
-            .command_problems(&[NODE_FAILURES, CHANGE_REFUSALS, NODE_REFUSALS, &[Code::NodeBehind]]),
+            .command_problems(&[NODE_FAILURES, CHANGE_REFUSALS, NODE_REFUSALS, &[Code::NodeBehind, Code::NodeUnfit]]),
         Route::new(Method::DELETE, "/v1/cluster/nodes/{id}", |request, body| Box::pin(remove(request, body)))
             .named("cluster", "remove_node", "Removes a node for good: its id never returns. Safe to repeat.")
             .description(

@@ -39,7 +39,17 @@ const refusalOf = (id) =>
     .map((server) => server.status.nodes.find((member) => member.id === id)?.refused)
     .find(Boolean);
 
+/** Returns how many more servers may fail, according to the leader if the browser reaches it. */
+function describeTolerance() {
+  const status = servers.get(leaderId())?.status ?? answeringServers()[0]?.status;
+  const count = status?.failure_tolerance;
+  if (count === undefined) return "";
+  if (!status.quorum) return "cp has no quorum";
+  return count === 0 ? "cp stops if one more fails" : `${count} more may fail without stopping cp`;
+}
+
 export function drawServers() {
+  setChildren(byId("failure-tolerance"), describeTolerance());
   const rows = serverIds().map((id) => {
     const server = servers.get(id);
     const { status } = server;
@@ -67,6 +77,7 @@ function warningsOf(id) {
   const isSilent = !isUp(server) && !isOutOfSight(server) && !canCut();
   return [
     isSilent && `Server ${id} does not answer. Its peers see it as ${stateSeenByPeers(id)}.`,
+    server.status?.suspended && `Server ${id} does not serve: ${server.status.suspended}.`,
     refusalOf(id) && `Server ${id} is refused: ${refusalOf(id)}`,
     disk?.sync_ms >= SLOW_DISK_MS && `The disk of server ${id} takes ${formatMillis(disk.sync_ms)} for a write${slow}.`,
     isStalled && `The disk of server ${id} does not answer.`,

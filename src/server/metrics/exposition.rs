@@ -63,6 +63,9 @@ impl Scrape {
         overview(page, &status.release, status.quorum)?;
         page.gauge("quorate_cp_has_leader", "1 while this node knows a leader", status.leader.is_some())?;
         page.gauge("quorate_cp_is_leader", "1 while this node leads", leads)?;
+        page.gauge("quorate_cp_voters", "Servers that have a vote", status.voters().count())?;
+        let help = "How many more voters may fail before cp loses its quorum, as this node sees them";
+        page.gauges("quorate_cp_failure_tolerance", help, status.failure_tolerance.map(|spare| (NONE, spare)))?;
         page.gauge("quorate_cp_term", "Raft's term: each election raises it", status.term)?;
         page.counter("quorate_cp_leader_changes", "New leaders that this node has seen", meter.leader_changes.get())?;
         let at = "quorate_cp_leader_changed_timestamp_seconds";

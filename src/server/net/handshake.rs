@@ -19,7 +19,7 @@ use super::cluster_key::KeyProof;
 use super::fault::Direction;
 use super::identity::{NO_ID, NodeIdentity, NodeInfo, Purpose, describe};
 use super::link::{Link, encode_frame, from_payload, invalid, read_frame, to_payload};
-use super::links::{AdmittedPeer, DialError, Shared};
+use super::links::{AdmittedPeer, DialError, Shared, running_twice};
 use super::peers::{Admission, PeerRefusal};
 use super::tls::{PeerCertificate, certificate_name, tls_error};
 use crate::panics::contained;
@@ -290,7 +290,7 @@ async fn accept(shared: &Shared, stream: IncomingStream) -> io::Result<()> {
     }
     let mismatch = mismatch.or_else(|| hello.mismatch(shared));
     // The removed nodes are this cluster's: another cluster's node may have the same id.
-    let removal = if mismatch.is_none() { shared.removal(peer) } else { None };
+    let removal = shared.removal(peer).filter(|_| mismatch.is_none() && hello.from.cluster == me.cluster);
     let is_removed = removal.is_some();
     let (version, admission) = match mismatch.or(removal).map_or_else(|| choose_version(shared, them, &hello.info), Err)
     {
@@ -299,8 +299,14 @@ async fn accept(shared: &Shared, stream: IncomingStream) -> io::Result<()> {
     };
     let known = shared.last_start(peer, hello.purpose).filter(|_| !matches!(admission, Admission::Refused(_)));
     let has_known = match known {
-        // This costs a round trip, only in the first handshakes after a start.
+        // This costs a few round trips, only in the first handshakes after a start.
         Some(known) if hello.info.start.is_some_and(|start| start != known) => {
+            if let Some(address) = shared.find_incarnation(peer, known).await {
+                // The member itself is healthy, so the rejection is not recorded under its id.
+                let why = running_twice(peer, &address);
+                shared.rejected.add(from, &why);
+                return refuse(&mut writer, why, false).await;
+            }
             send_message(&mut writer, &HelloReply::HasStart(known)).await?;
             from_payload(&read_frame(&mut reader, &mut buffer, HELLO_LEN_MAX).await?)?
         }

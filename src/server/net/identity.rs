@@ -7,7 +7,8 @@ use serde::{Deserialize, Serialize};
 
 /// The newest version of all that nodes store and send which this release speaks (protocol V1).
 ///
-/// Version 2 adds the room on a follower's disk to its response to a heartbeat.
+/// Version 2 adds the room on a follower's disk to its response to a heartbeat, and the two-phase
+/// commit of a bootstrap.
 pub const PROTOCOL_VERSION: u16 = 2;
 /// The oldest one: that of the release before.
 const PROTOCOL_VERSION_MIN: u16 = 1;

@@ -8,13 +8,14 @@ use std::io;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, Weak};
+use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use bytes::BytesMut;
 use quorate_api::NodeId;
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::task::AbortHandle;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, timeout, timeout_at};
 
 use super::cluster_key::{ClusterKeys, KeyProof};
 use super::fault::{Direction, FaultTable};
@@ -38,6 +39,8 @@ pub const REPLACE_NODE: &str = "start the node with an empty --data, with --repl
 
 /// Accepted connections that wait for their receiver. More wait in the kernel.
 const ACCEPTED_MAX: usize = 64;
+/// The time in which a peer's known incarnation has to respond to keep its place (protocol T9).
+const INCARNATION_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The connections of one node to its peers. Clones share them.
 #[derive(Clone)]
@@ -59,6 +62,7 @@ pub(super) struct Shared {
     /// Addresses at which peers are dialled instead of those that the log has.
     addresses: Mutex<BTreeMap<NodeId, String>>,
     rule: OnceLock<Arc<dyn AdmissionRule>>,
+    leader_source: OnceLock<Box<dyn Fn() -> Option<NodeId> + Send + Sync>>,
     open: OpenLinks,
     /// Notified when the rule may decide otherwise than before.
     pub(super) members_changed: watch::Sender<()>,
@@ -137,6 +141,7 @@ impl Links {
             infos: Mutex::default(),
             addresses: Mutex::default(),
             rule: OnceLock::new(),
+            leader_source: OnceLock::new(),
             open: OpenLinks::default(),
             members_changed: watch::Sender::default(),
             tls,
@@ -190,6 +195,11 @@ impl Links {
         handshake::dial(shared, to, addr, stream, purpose).await
     }
 
+    /// Returns the addresses of a HOST:PORT, at least one. Has no timeout of its own.
+    pub async fn resolve(&self, name: &str) -> io::Result<Vec<SocketAddr>> {
+        self.shared.transport.resolve(name).await
+    }
+
     /// Returns whether a peer answers before the deadline.
     pub async fn probe(&self, to: NodeId, addr: &str, deadline: Instant) -> bool {
         let echo = timeout_at(deadline, async {
@@ -203,6 +213,17 @@ impl Links {
     /// Returns the peers with which the last handshake was refused, by either side.
     pub fn refusals(&self) -> watch::Receiver<Refusals> {
         self.shared.refusals.subscribe()
+    }
+
+    /// Returns the info that this node sends in its handshakes.
+    pub fn own_info(&self) -> NodeInfo {
+        self.shared.own_info()
+    }
+
+    /// Sets the function that returns the present leader, on which the advice about an older copy
+    /// depends. May be called once.
+    pub fn set_leader_source(&self, leader: impl Fn() -> Option<NodeId> + Send + Sync + 'static) {
+        assert!(self.shared.leader_source.set(Box::new(leader)).is_ok(), "one source, set once");
     }
 
     /// Sets the info that this node sends in its handshakes.
@@ -358,6 +379,20 @@ impl Shared {
         self.rule.get().filter(|_| purpose != Purpose::Founding)?.last_start(peer)
     }
 
+    /// Returns a peer's known address, if this incarnation of the peer still responds there. After
+    /// an ordinary restart the new incarnation responds instead, so that nobody waits.
+    pub(super) async fn find_incarnation(&self, peer: NodeId, start: u64) -> Option<String> {
+        let address = self.addresses.lock().expect("no panic while held").get(&peer).cloned()?;
+        let dialling = async {
+            let stream = self.transport.connect(&address).await.ok()?;
+            // With any other purpose, two nodes that have both restarted would check each other
+            // endlessly.
+            handshake::dial(self, NO_ID, &address, stream, Purpose::Founding).await.ok()
+        };
+        let link = timeout(INCARNATION_TIMEOUT, dialling).await.ok()??;
+        (link.peer_run == start).then_some(address)
+    }
+
     /// Completes the admission of a peer, which has said whether its directory has the start
     /// `known` (protocol T9).
     pub(super) fn admit_start(
@@ -376,7 +411,11 @@ impl Shared {
         };
         let (true, Some(rule), Some(start)) = (is_checked, self.rule.get(), info.start) else { return Ok(admission) };
         if !has_known {
-            return Ok(Admission::Refused(older_copy(peer)));
+            let why = match self.leader_source.get().and_then(|leader| leader()) {
+                Some(leader) if leader != peer => older_copy(peer),
+                Some(_) | None => older_copy_may_lead(peer, self.identity.node),
+            };
+            return Ok(Admission::Refused(why));
         }
         // Two copies of a directory have the same past. Only the first one to answer continues it.
         if !rule.note_start(peer, known, start) {
@@ -453,6 +492,35 @@ pub fn older_copy(node: NodeId) -> String {
     format!(
         "node {node} runs on an older copy of its data directory, or has run on one, and may no longer know what it \
          has acknowledged: {REPLACE_NODE}"
+    )
+}
+
+/// Returns the message about an older copy that may be the leader, or may have elected it. Emptying
+/// that copy would take the quorum from the nodes that serve.
+fn older_copy_may_lead(node: NodeId, me: NodeId) -> String {
+    format!(
+        "node {node} runs on an older copy of its data directory, and node {me} has no leader without it, so \
+         acknowledged writes may be lost. Keep all data directories, and start the nodes that are down. If this \
+         message remains, you have to choose. {}",
+        choose_history(me)
+    )
+}
+
+/// Returns the advice for a cluster whose leader may lack writes that the node `me` has.
+pub fn choose_history(me: NodeId) -> String {
+    format!(
+        "To keep the writes that node {me} has, stop all nodes and use `quorate restore --from` with the directory \
+         of node {me}. To keep the writes of the nodes that still serve instead, run `quorate cluster remove {me}` at \
+         one of them, and restart node {me} with an empty --data"
+    )
+}
+
+/// Returns the message about a process that runs on a copy of a running node's data directory.
+pub fn running_twice(node: NodeId, address: &str) -> String {
+    format!(
+        "node {node} is still running at {address}, so a second process on a copy of its data directory is rejected: \
+         stop the copy, and leave the running node as it is. For a drill, turn the copy into a separate cluster \
+         with `quorate restore --from`"
     )
 }
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use quorate_api::{
     ClusterStatus, ConflictRecord, FailureReason, Faults, LinkFault, MemoryShare, MemoryStatus, NodeId, NodeStatus,
-    PeerFaults, PeerState, RecordId, RejectedStatus, Role,
+    PeerFaults, PeerState, RecordId, RejectedStatus, Role, quorum_of,
 };
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
@@ -17,7 +17,9 @@ use tokio::time::{Instant, sleep, timeout};
 use super::cp_slot::CpSlot;
 use super::identity::{IdentityStore, check_version};
 use crate::budget::Budget;
-use crate::cluster::{Backup, ChangeRefusal, Cluster, MembershipChange, MembershipOutcome};
+use crate::cluster::{
+    Backup, ChangeRefusal, Cluster, MembershipChange, MembershipOutcome, one_more_raises_quorum, promotion_waits,
+};
 use crate::gossip::GossipNode;
 use crate::net::fault::{Direction, InjectedFault};
 use crate::net::identity::{RELEASE, Versions};
@@ -27,6 +29,9 @@ use crate::raft::types::Roster;
 use crate::registry::{CommandFailure, CommandOptions};
 use crate::world::World;
 
+/// The time after its start in which a node may not have heard from healthy peers yet.
+const FIRST_CONTACT_TIMEOUT: Duration = Duration::from_secs(3);
+
 /// The [`Cluster`] of one node.
 pub struct NodeView {
     pub links: Links,
@@ -35,9 +40,28 @@ pub struct NodeView {
     pub identity: Arc<IdentityStore>,
     pub faults_enabled: bool,
     pub budget: Budget,
+    pub suspension: watch::Receiver<Option<String>>,
+    pub started: Instant,
 }
 
 impl NodeView {
+    fn is_joining(&self) -> bool {
+        let me = self.links.identity().node;
+        self.identity.is_joining() && !self.cp.get().is_some_and(|cp| cp.roster().borrow().has_joined(me))
+    }
+
+    /// Returns why this node stays a learner, if the reason is a voter that is down.
+    pub fn promotion_obstacle(&self) -> Option<String> {
+        if !self.is_joining() || self.started.elapsed() < FIRST_CONTACT_TIMEOUT {
+            return None;
+        }
+        let status = self.status();
+        let is_learner = status.nodes.iter().any(|node| node.id == status.node && node.role == Role::Learner);
+        let down = status.voters().find(|voter| !voter.is_healthy())?;
+        let is_obstacle = is_learner && status.leader.is_some() && one_more_raises_quorum(status.voters().count());
+        is_obstacle.then(|| promotion_waits(status.node, down.id, &down.name))
+    }
+
     /// Returns Raft's view of the cluster or, before `cp` has started, the last known members.
     fn raft_status(&self) -> RaftStatus {
         if let Some(raft) = self.cp.get() {
@@ -96,7 +120,10 @@ impl Cluster for NodeView {
             disk_stalled_ms: member.disk_stall.map(|stall| stall.as_millis() as u64),
             refused: refusals.of(*id).map(str::to_owned),
         });
-        let nodes = nodes.collect();
+        let nodes = nodes.collect::<Vec<_>>();
+        let voters = nodes.iter().filter(|node| node.role != Role::Learner);
+        let quorum = quorum_of(voters.clone().count());
+        let spare_voters = voters.filter(|voter| raft.quorum && voter.is_healthy()).count().saturating_sub(quorum);
         ClusterStatus {
             cluster: self.links.identity().cluster.clone(),
             node: me,
@@ -106,6 +133,8 @@ impl Cluster for NodeView {
                 .map_or_else(|| self.identity.current().version, |cp| cp.roster().borrow().version()),
             leader: raft.leader,
             quorum: raft.quorum,
+            failure_tolerance: Some(spare_voters as u64),
+            suspended: self.suspension(),
             term: raft.term,
             applied: raft.applied,
             committed: raft.committed,
@@ -122,9 +151,15 @@ impl Cluster for NodeView {
         refused_by_majority(&self.links, self.raft_status().members.into_keys())
     }
 
-    fn is_joining(&self) -> bool {
-        let me = self.links.identity().node;
-        self.identity.is_joining() && !self.cp.get().is_some_and(|cp| cp.roster().borrow().has_joined(me))
+    fn joining(&self) -> Option<String> {
+        const CATCHING_UP: &str = "this node has not joined its cluster yet: it gets its vote once it has caught up";
+        let rejection = || self.status().nodes.into_iter().find_map(|node| node.refused);
+        self.is_joining()
+            .then(|| self.promotion_obstacle().or_else(rejection).unwrap_or_else(|| CATCHING_UP.to_owned()))
+    }
+
+    fn suspension(&self) -> Option<String> {
+        self.suspension.borrow().clone()
     }
 
     async fn change(

@@ -43,10 +43,15 @@ pub struct ServeArgs {
     /// The directory for this node's data; on a real disk
     #[arg(long, env = "QUORATE_DATA", value_name = "DIR", default_value = "quorate-data")]
     pub data: PathBuf,
-    /// The --peer addresses of the first nodes, the same list on every node. A node with an empty
-    /// --data joins their cluster. If all of them are empty, they found one
+    /// The --peer addresses of the first nodes, or one DNS name for all of them; the same on every
+    /// node. A node with an empty --data joins their cluster. If a list has two or more nodes and
+    /// all are empty, they bootstrap a cluster. A single seed needs --bootstrap-expect for that
     #[arg(long, env = "QUORATE_SEEDS", value_name = "HOST:PORT,…", value_delimiter = ',', value_parser = peer_address)]
     pub seeds: Vec<String>,
+    /// Bootstrap a cluster when --seeds leads to exactly N empty nodes [default: the length of a
+    /// list of two or more seeds]
+    #[arg(long, env = "QUORATE_BOOTSTRAP_EXPECT", value_name = "N", value_parser = number::<usize>(1..=1_000))]
+    pub bootstrap_expect: Option<usize>,
     /// Belong to this cluster, and never found one: set it after the first start, so that lost
     /// disks do not become a new, empty cluster. `quorate cluster` shows the id
     #[arg(long, env = "QUORATE_CLUSTER_ID", value_name = "ID")]
@@ -55,6 +60,10 @@ pub struct ServeArgs {
     /// once that has been silent for 10 s
     #[arg(long, env = "QUORATE_REPLACE")]
     pub replace: bool,
+    /// As the leader, remove a voter that has been down for this long, if a new node is waiting to
+    /// take its place; the same on every node [default: never]
+    #[arg(long, env = "QUORATE_REMOVE_DEAD_AFTER_MS", value_name = "MS", value_parser = number::<u64>(1_000..=u64::MAX))]
+    pub remove_dead_after_ms: Option<u64>,
     /// Join to receive all data, but without a vote
     #[arg(long, env = "QUORATE_LEARNER", requires = "seeds")]
     pub learner: bool,
@@ -202,6 +211,10 @@ pub enum Flaw {
     ForgetRecords,
     /// Both modes leave out the missed events when a watch is resumed.
     DropOnResume,
+    /// Empty nodes bootstrap a cluster with however many nodes they see.
+    BootstrapAnyNumber,
+    /// The coordinator of a bootstrap does not wait for the commitments of the other nodes.
+    BootstrapUncommitted,
 }
 
 fn parse_flaw(text: &str) -> Result<Flaw, String> {
@@ -222,6 +235,10 @@ pub struct Config {
     pub data: PathBuf,
     /// The peer addresses at which this node looks for its cluster. Empty: this node is alone.
     pub seeds: Vec<String>,
+    /// The number of nodes that bootstrap a cluster, if the operator has given it.
+    pub bootstrap_expect: Option<usize>,
+    /// The time after which a voter that is down is removed in favour of a waiting newcomer.
+    pub remove_dead_after: Option<Duration>,
     /// The address at which other nodes reach this node, if it differs from `peer`.
     pub advertise_peer: Option<String>,
     /// The only cluster that this node may belong to. With it, the node founds none.
@@ -260,6 +277,27 @@ pub struct Config {
     pub watch_history: usize,
 }
 
+impl Config {
+    pub(super) fn has_flaw(&self, flaw: Flaw) -> bool {
+        crate::FLAWS && self.flaws.contains(&flaw)
+    }
+
+    /// Returns the number of empty nodes that bootstrap a cluster, or none if this node only joins.
+    pub(super) fn expected_nodes(&self) -> Option<usize> {
+        self.bootstrap_expect.or(match self.seeds.len() {
+            0 => Some(1),
+            // A single seed may be a DNS name with any number of addresses.
+            1 => None,
+            listed => Some(listed),
+        })
+    }
+
+    /// Returns whether the seeds are a list in which each entry stands for one node.
+    pub(super) fn has_seed_for_each_node(&self) -> bool {
+        self.seeds.len() > 1 && self.expected_nodes() == Some(self.seeds.len())
+    }
+}
+
 /// The sizes at which a node takes its rarer paths. A simulation draws tiny ones, since a run of
 /// seconds would never reach the usual ones.
 #[derive(Clone, Copy, Debug)]
@@ -288,6 +326,19 @@ impl TryFrom<ServeArgs> for Config {
         if let Some(twice) = args.seeds.iter().find(|seed| !seen.insert(*seed)) {
             return Err(ConfigError(format!("--seeds has {twice} twice: give each node once")));
         }
+        match (args.bootstrap_expect, args.seeds.len()) {
+            (Some(expected @ 2..), 0) => {
+                return Err(ConfigError(format!(
+                    "--bootstrap-expect {expected} needs --seeds: give the servers' addresses, or a DNS name that has them"
+                )));
+            }
+            (Some(expected), listed) if expected < listed => {
+                return Err(ConfigError(format!(
+                    "--bootstrap-expect is {expected}, but --seeds lists {listed} nodes: leave --bootstrap-expect out"
+                )));
+            }
+            _ => {}
+        }
         if args.next_version && !crate::FLAWS {
             return Err(ConfigError("--next-version: this build has no next version".to_owned()));
         }
@@ -309,6 +360,8 @@ impl TryFrom<ServeArgs> for Config {
             advertise_http: args.advertise_http.map(|url| url.trim_end_matches('/').to_owned()),
             data: args.data,
             seeds: args.seeds,
+            bootstrap_expect: args.bootstrap_expect,
+            remove_dead_after: args.remove_dead_after_ms.map(Duration::from_millis),
             advertise_peer: args.advertise_peer,
             // A manifest has the variable before it has the id.
             cluster_id: args.cluster_id.filter(|id| !id.is_empty()),

@@ -50,6 +50,9 @@ pub struct StoredIdentity {
     last_starts: BTreeMap<NodeId, u64>,
     /// Peers that this node refuses for good, and why.
     refused: BTreeMap<NodeId, String>,
+    /// The only proposal that this node supports while it is in no cluster (protocol T4).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub commitment: Option<BootstrapProposal>,
 }
 
 impl StoredIdentity {
@@ -67,13 +70,23 @@ impl StoredIdentity {
             removed: BTreeSet::new(),
             last_starts: BTreeMap::new(),
             refused: BTreeMap::new(),
+            commitment: None,
         }
     }
 
     /// Returns this identity as a member of a cluster.
     fn entering(self, ClusterRecord { cluster, founders, members }: ClusterRecord) -> Self {
         let node = members.iter().find(|(_, member)| member.disk == self.disk).map_or(NO_ID, |(id, _)| *id);
-        Self { version: version_of(&members), cluster, node, founders, members, joining: node > founders, ..self }
+        Self {
+            version: version_of(&members),
+            cluster,
+            node,
+            founders,
+            members,
+            joining: node > founders,
+            commitment: None,
+            ..self
+        }
     }
 
     pub fn record(&self) -> ClusterRecord {
@@ -122,6 +135,15 @@ pub enum IdentityError {
         "{dir} holds a node's data but no {FILE}. If it is the wrong directory, choose another --data; otherwise {REPLACE_NODE}"
     )]
     Missing { dir: String },
+}
+
+/// One attempt to bootstrap a cluster.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BootstrapProposal {
+    /// A random number, so that a commitment to an abandoned attempt never counts for a later one.
+    pub id: u64,
+    /// The members of the cluster. The first one is the coordinator.
+    pub members: Vec<ClusterMember>,
 }
 
 /// What a node with an empty disk has to know of its cluster. The founder stores it first.
@@ -297,8 +319,17 @@ impl IdentityStore {
 
     /// Stores the cluster that has this node's disk on record. The node serves only after that.
     pub fn set_cluster(&self, record: ClusterRecord) -> Result<(), IdentityError> {
-        let next = self.current().entering(record);
-        // No peer may hear of the cluster before it is on disk. Nothing else writes until then.
+        self.write_and_set(self.current().entering(record))
+    }
+
+    /// Stores the proposal that this node supports.
+    pub fn set_commitment(&self, commitment: Option<BootstrapProposal>) -> Result<(), IdentityError> {
+        self.write_and_set(StoredIdentity { commitment, ..self.current() })
+    }
+
+    /// Makes a change that no peer may hear of before it is on disk. Nothing else writes the file
+    /// until this node is in a cluster.
+    fn write_and_set(&self, next: StoredIdentity) -> Result<(), IdentityError> {
         write(&*self.world.disk, &self.dir, &next)
             .map_err(|source| IdentityError::Unusable { dir: self.dir.display().to_string(), source })?;
         *self.identity() = next;

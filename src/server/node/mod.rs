@@ -8,14 +8,17 @@
 //! - [`cp_slot`]: the `cp` part, which waits for room on a full disk
 //! - [`identity`]: the data directory's node and cluster
 //! - [`starts`]: the ids by which peers tell the directory from an older copy
-//! - [`seeds`]: how a node with an empty disk gets its cluster
+//! - [`seeds`]: the questions that a node sends to its seeds
+//! - [`bootstrap`]: how a node with an empty disk gets its cluster
 //! - [`newcomers`]: how members answer such a node, add it, and let it replace its former self
+//! - [`seed_check`]: how a member finds peers that have moved, and other clusters
 //! - [`restore`]: a new cluster from a backup
 //! - [`cluster`]: the node's view of its cluster, and how it follows changes
 //! - [`monitor`]: the log lines about what happens
 //! - [`memory`]: how freed memory goes back to the system
 //! - [`flaws`]: wrappers that play planted flaws in test builds
 
+mod bootstrap;
 mod cluster;
 pub mod config;
 mod cp_slot;
@@ -29,5 +32,6 @@ mod newcomers;
 pub mod node;
 pub mod restore;
 pub mod security;
+mod seed_check;
 pub mod seeds;
 mod starts;

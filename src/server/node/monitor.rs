@@ -108,9 +108,17 @@ impl Monitor {
         cp.started().await;
         let mut checks = interval(CHECK_PERIOD);
         checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut last_obstacle = None;
         loop {
             checks.tick().await;
-            let Some(status) = node.upgrade().map(|node| node.status()) else { return };
+            let Some(view) = node.upgrade() else { return };
+            let obstacle = view.promotion_obstacle();
+            if let Some(why) = obstacle.as_ref().filter(|_| obstacle != last_obstacle) {
+                tracing::warn!("{why}");
+            }
+            last_obstacle = obstacle;
+
+            let status = view.status();
             for event in self.last.compare(&status, self.meter.overloaded.get()) {
                 match event {
                     Event::NewLeader { .. } => {
@@ -390,6 +398,8 @@ mod tests {
             cluster_version: 1,
             leader: Some(2),
             quorum: true,
+            failure_tolerance: None,
+            suspended: None,
             term: 1,
             applied: 1,
             committed: 1,

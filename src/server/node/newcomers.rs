@@ -5,16 +5,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_api::NodeId;
+use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 
 use super::cp_slot::CpSlot;
 use super::flags::{node_name, peer_address};
 use super::identity::{ClusterRecord, IdentityStore};
-use super::seeds::{ANSWER_TIMEOUT, JOIN_TIMEOUT, RESTORE, SeedAnswer, SeedQuestion, SeedReply, ask};
+use super::seeds::{
+    ANSWER_TIMEOUT, JOIN_TIMEOUT, PROPOSALS_SINCE_VERSION, RESTORE, SeedAnswer, SeedQuestion, ask, wrong_cluster_id,
+};
 use crate::cluster::{ChangeRefusal, MembershipChange, MembershipOutcome};
-use crate::net::link::{from_payload, to_payload};
-use crate::net::links::{Links, Purpose};
+use crate::net::link::{Link, from_payload, to_payload};
+use crate::net::links::Links;
 use crate::panics::contained;
 use crate::raft::RaftNode;
 use crate::raft::node::MemberStatus;
@@ -29,12 +32,11 @@ const HEARD_WITHIN: Duration = Duration::from_secs(2);
 
 /// Answers questions until the task is aborted. `answer` gets the name of the node that asks, and
 /// the highest version that both speak.
-pub async fn answer_all<F, A>(links: Links, answer: F)
+pub async fn answer_all<F, A>(mut accepted: mpsc::Receiver<Link>, answer: F)
 where
     F: Fn(String, u16, SeedQuestion) -> A + Clone + Send + 'static,
     A: Future<Output = SeedAnswer> + Send,
 {
-    let mut accepted = links.accept(Purpose::Founding);
     let mut answering = JoinSet::new();
     while let Some(mut link) = accepted.recv().await {
         let answer = answer.clone();
@@ -53,6 +55,8 @@ pub struct Seed {
     pub links: Links,
     pub identity: Arc<IdentityStore>,
     pub cp: Arc<CpSlot>,
+    /// The reason for which this node admits no newcomer (protocol T11).
+    pub suspension: watch::Receiver<Option<String>>,
 }
 
 impl Seed {
@@ -65,14 +69,17 @@ impl Seed {
         let SeedQuestion { disk, cluster, replaces, stays_learner, join_at } = question;
         let (me, name) = (self.identity.current(), node_name(&name)?);
         if let Some(wanted) = cluster.filter(|wanted| *wanted != me.cluster) {
-            return Err(format!(
-                "--cluster-id is {wanted}, but the seed {} is in another cluster: compare the id with `quorate cluster`",
-                me.name
-            ));
+            return match version < PROPOSALS_SINCE_VERSION {
+                true => Err(wrong_cluster_id(&wanted, &me.name)),
+                false => Ok(SeedAnswer::OtherCluster),
+            };
         }
         let known = me.member_named(&name);
         if known.is_some_and(|id| me.members[&id].disk == disk) {
             return Ok(SeedAnswer::Member(me.record()));
+        }
+        if let Some(why) = self.suspension.borrow().clone() {
+            return Err(why);
         }
         let raft = self.cp.get().ok_or("a seed has a full disk, or is about to stop")?;
         let status = raft.status();
@@ -112,9 +119,7 @@ impl Seed {
     /// have to be removed by hand.
     async fn dial_back(&self, ClusterMember { name, addr, disk, .. }: &ClusterMember) -> Result<(), String> {
         let why = match ask(&self.links, addr, &SeedQuestion::default()).await {
-            Ok(SeedReply { name: found, answer: SeedAnswer::Empty { disk: has, .. }, .. })
-                if (&found, &has) == (name, disk) =>
-            {
+            Ok(reply) if reply.name == *name && reply.answer.empty_node().is_some_and(|node| node.disk == *disk) => {
                 return Ok(());
             }
             Ok(_) => "another node answers there".to_owned(),

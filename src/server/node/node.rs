@@ -15,6 +15,7 @@ use tokio::sync::{oneshot, watch};
 use tokio::task::{AbortHandle, JoinHandle};
 use tokio::time::{Instant, sleep, timeout};
 
+use super::bootstrap::Newcomer;
 use super::cluster::{Follower, NodeView, follow_budgets, redial_refused};
 use super::config::{Config, Flaw, leads_to};
 use super::cp_slot::CpSlot;
@@ -24,7 +25,7 @@ use super::identity::{self, ClusterRecord, IdentityError, IdentityStore, StoredI
 use super::monitor::Monitor;
 use super::newcomers::{self, Seed};
 use super::security::FileReloader;
-use super::seeds::{Newcomer, locate_members};
+use super::seed_check::SeedCheck;
 use super::starts::StartsFile;
 use crate::budget::{BUDGET_MIN, Budget};
 use crate::delivery::MessageRouter;
@@ -34,7 +35,7 @@ use crate::http::{self, ApiSlot, HttpState};
 use crate::metrics::{self, Meter};
 use crate::net::fault::FaultTable;
 use crate::net::identity::RELEASE;
-use crate::net::links::{Links, NO_ID, NodeIdentity, NodeInfo};
+use crate::net::links::{Links, NO_ID, NodeIdentity, NodeInfo, Purpose};
 use crate::raft::log::store::LogLimits;
 use crate::raft::node::RaftInsight;
 use crate::raft::{self, RaftConfig, RaftStartError};
@@ -137,12 +138,15 @@ impl RunningNode {
         let (starts_file, starts) =
             waiting_for_disk(add_start(&world, config.data.clone(), run), &config.data, &waiting).await?;
         let (budget, faults, at) = (Budget::new(config.memory), FaultTable::new(run), bound.at);
+        let info_at = {
+            let (config, identity, memory) = (config.clone(), identity.clone(), Some(budget.bytes() as u64));
+            move |peer| NodeInfo { start: Some(run), memory, ..own_info(&config, &identity, http, peer) }
+        };
         let open_links = |identity: &StoredIdentity| {
             let (cluster, policy) = (identity.cluster.clone(), config.conflicts.as_str().to_owned());
             let me = NodeIdentity { cluster, node: identity.node, run, policy };
             let links = Links::new(transport.clone(), bound.clone(), me, faults.clone(), peer_security.clone());
-            let memory = Some(budget.bytes() as u64);
-            links.set_own_info(NodeInfo { start: Some(run), memory, ..own_info(&config, identity, http, at) });
+            links.set_own_info(info_at(advertised(&config, identity, at)));
             links.require_version(identity.version);
             links
         };
@@ -153,8 +157,17 @@ impl RunningNode {
             let accepting = bound.streams.clone().lock_owned().await;
             let (links, address) = (open_links(&identity), advertised(&config, &identity, at));
             drop(accepting);
-            let me = Newcomer { links, config: config.clone(), name: identity.name, disk: identity.disk, address };
-            let (record, store) = (find_cluster(me, &world, &waiting).await, store.clone());
+            let me = Newcomer {
+                world: world.clone(),
+                links,
+                config: config.clone(),
+                identity: store.clone(),
+                name: identity.name,
+                disk: identity.disk,
+                address,
+                own_proposal: watch::Sender::default(),
+            };
+            let (record, store) = (find_cluster(me, &waiting).await, store.clone());
             world.spawn_blocking(move || store.set_cluster(record)).await.map_err(stopped_early)??;
         }
         let identity = store.current();
@@ -169,16 +182,19 @@ impl RunningNode {
             notices.push(format!("this node may be killed: its cgroup has {has} MiB; give it {needs} MiB or more"));
         }
         let (mut members, advertised) = (identity.addresses(), advertised(&config, &identity, at));
-        let other_seeds = config.seeds.iter().filter(|seed| **seed != advertised).cloned().collect();
         members.insert(id, advertised);
         links.set_addresses(members.clone().into_iter().filter(|(peer, _)| *peer != id));
         let (is_joining, removed_nodes) = (identity.joining, identity.removed);
         links.refuse_removed(removed_nodes.iter().copied());
         links.set_admission_rule(store.clone());
+        // Peers use such a handshake to see which incarnation runs here, before they admit it.
+        let questions = links.accept(Purpose::Founding);
         drop(accepting);
         let storing = tokio::spawn(store.clone().write_in_background()).abort_handle();
         let redialling = tokio::spawn(redial_refused(links.clone(), store.clone())).abort_handle();
-        let locating = tokio::spawn(locate_members(links.clone(), store.clone(), other_seeds)).abort_handle();
+        let seed_check = SeedCheck::new(world.clone(), links.clone(), config.clone(), store.clone(), info_at);
+        let suspension = seed_check.suspension();
+        let locating = tokio::spawn(seed_check.run()).abort_handle();
         let budgeting = tokio::spawn(follow_budgets(links.clone(), store.clone(), budget.clone())).abort_handle();
 
         let raft = raft_config(&config, id, &world, &budget);
@@ -186,15 +202,18 @@ impl RunningNode {
         let gossip = gossip_config(&config, id, &world, &members);
         let gossip = GossipConfig { removed: removed_nodes, is_joining, budget: budget.clone(), ..gossip };
         let cp = Arc::new(CpSlot::new(&raft));
+        let slot = Arc::downgrade(&cp);
+        links.set_leader_source(move || slot.upgrade()?.get()?.registry.working_leader());
         let starting_cp = async { cp.try_start(&raft, &links).await.map_err(NodeError::from) };
         let starting_ap = async { gossip::start(gossip, links.clone()).await.map_err(NodeError::from) };
         let starting = async { tokio::try_join!(starting_cp, starting_ap) };
         let gossip = Arc::new(waiting_for_disk(starting, &config.data, &waiting).await?.1);
         let retrying = tokio::spawn(cp.clone().start_when_there_is_room(raft, links.clone())).abort_handle();
 
-        let seed = Seed { links: links.clone(), identity: store.clone(), cp: cp.clone() };
+        let seed =
+            Seed { links: links.clone(), identity: store.clone(), cp: cp.clone(), suspension: suspension.clone() };
         let answer = move |name, version, question| seed.clone().answer(name, version, question);
-        let answering = tokio::spawn(newcomers::answer_all(links.clone(), answer)).abort_handle();
+        let answering = tokio::spawn(newcomers::answer_all(questions, answer)).abort_handle();
         let (removed, removed_seen) = watch::channel(None);
         let follower = Follower {
             id,
@@ -214,6 +233,8 @@ impl RunningNode {
             identity: store.clone(),
             faults_enabled: config.faults_enabled,
             budget: budget.clone(),
+            suspension,
+            started: Instant::now(),
         });
         let monitor = Monitor::new(meter.clone(), config.data.clone());
         let monitoring = tokio::spawn(monitor.run(Arc::downgrade(&view))).abort_handle();
@@ -348,20 +369,19 @@ impl RunningNode {
 }
 
 /// Waits until a node with an empty disk has a cluster, and closes its links.
-async fn find_cluster(me: Newcomer, world: &World, waiting: &watch::Sender<String>) -> ClusterRecord {
-    let answering = me.clone();
+async fn find_cluster(me: Newcomer, waiting: &watch::Sender<String>) -> ClusterRecord {
+    let (questions, answering) = (me.links.accept(Purpose::Founding), me.clone());
     let record = tokio::select! {
         biased;
-        () = newcomers::answer_all(me.links.clone(), move |_, _, _| ready(answering.answer())) => pending().await,
-        record = me.find_cluster(world, waiting) => record,
+        () = newcomers::answer_all(questions, move |_, version, _| ready(answering.answer(version))) => pending().await,
+        record = me.find_cluster(waiting) => record,
     };
     me.links.close();
     record
 }
 
 /// Returns what a node says about itself, as far as its flags and its directory have it.
-fn own_info(config: &Config, identity: &StoredIdentity, http: SocketAddr, at: SocketAddr) -> NodeInfo {
-    let peer = advertised(config, identity, at);
+fn own_info(config: &Config, identity: &StoredIdentity, http: SocketAddr, peer: String) -> NodeInfo {
     // A node that listens on all addresses is reached at the host that its peers dial.
     let address = match peer.rsplit_once(':').filter(|_| http.ip().is_unspecified()) {
         Some((host, _)) => format!("{host}:{}", http.port()),
@@ -442,6 +462,7 @@ fn raft_config(config: &Config, id: NodeId, world: &World, budget: &Budget) -> R
         resign_only_after_commit: config.flaws.contains(&Flaw::ResignOnlyAfterCommit),
         no_disk_budget: config.flaws.contains(&Flaw::NoDiskBudget),
     };
+    raft.remove_dead_after = config.remove_dead_after;
     raft.watch_history = config.watch_history;
     (raft.world, raft.budget) = (world.clone(), budget.clone());
     raft.log_limits.cache_bytes = budget.log_cache();

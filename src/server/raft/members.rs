@@ -20,7 +20,7 @@ use super::forward::{ForwardReply, ForwardRequest, unexpected_reply};
 use super::leadership::{DISK_TIMEOUT, KnownLeader};
 use super::registry::RaftRegistry;
 use super::types::{ClusterMember, LogId, Roster, TypeConfig};
-use crate::cluster::{ChangeRefusal, MembershipChange, MembershipOutcome};
+use crate::cluster::{ChangeRefusal, MembershipChange, MembershipOutcome, one_more_raises_quorum, promotion_waits};
 use crate::registry::{CommandFailure, CommandOptions, QueryOptions};
 
 /// Most entries that a node may lack to be given a vote or the lead: a majority that needs the node
@@ -230,22 +230,50 @@ impl RaftRegistry {
         join_all(roster.members().into_iter().map(ask)).await.into_iter().collect()
     }
 
-    /// Gives a vote to each newcomer that has caught up. Runs until the node stops.
-    pub async fn promote_newcomers(self: Arc<Self>) {
-        let mut rosters = self.view.roster();
-        let newcomers = |roster: &Roster| {
-            let is_waiting = |id: &NodeId| !roster.has_joined(*id) && !roster.voters().contains(id);
-            roster.members().into_keys().filter(is_waiting).collect::<Vec<_>>()
-        };
-        while rosters.wait_for(|roster| !newcomers(roster).is_empty()).await.is_ok() {
+    /// Gives a vote to each newcomer that has caught up, unless that would raise the quorum while a
+    /// voter is down (protocol T12). Runs until the node stops.
+    pub async fn promote_newcomers(self: Arc<Self>, remove_dead_after: Option<Duration>) {
+        // Both count only within one leadership, because followers do not hear each other.
+        let mut down_since = BTreeMap::new();
+        let mut waiting_since = BTreeMap::new();
+        loop {
             tokio::time::sleep(PROMOTE_PERIOD).await;
-            let waiting = newcomers(&rosters.borrow());
-            for node in waiting {
-                if self.leadership.leader() == KnownLeader::ThisNode && self.is_prepared(node) {
-                    let deadline = Instant::now() + self.timing.election_max * 4;
-                    let _ = self.make_change(MembershipChange::Promote { node }, deadline).await;
-                }
+            if self.working_leader() != Some(self.node) {
+                down_since.clear();
+                waiting_since.clear();
+                continue;
             }
+            let roster = self.view.roster().borrow().clone();
+            let voters = roster.voters();
+            let is_waiting = |id: &NodeId| !roster.has_joined(*id) && !voters.contains(id);
+            note_since(&mut down_since, voters.iter().copied().filter(|voter| !self.is_in_reach(*voter)));
+            note_since(&mut waiting_since, roster.members().into_keys().filter(is_waiting));
+            let Some((newcomer, since)) = waiting_since.iter().find(|(id, _)| self.is_prepared(**id)) else { continue };
+
+            // A machine that was destroyed just before its successor started is not down yet.
+            let all_respond =
+                down_since.is_empty() && voters.iter().all(|voter| self.silence(*voter) <= since.elapsed());
+            let deadline = Instant::now() + self.timing.election_max * 4;
+            if all_respond || !one_more_raises_quorum(voters.len()) {
+                let _ = self.make_change(MembershipChange::Promote { node: *newcomer }, deadline).await;
+            } else if let Some((dead, since)) = down_since.iter().min_by_key(|(_, since)| **since)
+                && remove_dead_after.is_some_and(|limit| since.elapsed() >= limit)
+                && let Ok(Ok(_)) = self.make_change(MembershipChange::Remove { node: *dead }, deadline).await
+            {
+                tracing::warn!(
+                    "node {dead} is removed, because it has been down for longer than --remove-dead-after-ms and \
+                     node {newcomer} takes its place"
+                );
+            }
+        }
+    }
+
+    /// Returns the leader that this node follows, or this node if a majority follows it.
+    pub fn working_leader(&self) -> Option<NodeId> {
+        match self.leadership.leader() {
+            KnownLeader::ThisNode => self.leadership.has_majority().then_some(self.node),
+            KnownLeader::Other(leader) => Some(leader),
+            KnownLeader::Nobody => None,
         }
     }
 
@@ -319,6 +347,11 @@ impl RaftRegistry {
         let others = roster.voters().into_iter().filter(|voter| *voter != self.node && self.is_prepared(*voter));
         others.min_by_key(|voter| (self.lag(*voter), self.disk_stall(*voter)))
     }
+}
+
+/// Makes these nodes the keys of a map. A node that is new there gets the present time.
+fn note_since(since: &mut BTreeMap<NodeId, Instant>, nodes: impl Iterator<Item = NodeId>) {
+    *since = nodes.map(|node| (node, since.get(&node).copied().unwrap_or_else(Instant::now))).collect();
 }
 
 /// The result of one proposal.
@@ -398,8 +431,13 @@ fn plan_promotion(node: NodeId, roster: &Roster, leader: &RaftRegistry) -> Plan 
     if !leader.is_prepared(node) {
         return refuse(ChangeRefusal::Behind { node, entries: leader.lag(node) });
     }
-    if let Some(refusal) = quorum_risk(voters.into_iter().chain([node]), leader) {
+    if let Some(refusal) = quorum_risk(voters.iter().copied().chain([node]), leader) {
         return refuse(refusal);
+    }
+    if one_more_raises_quorum(voters.len())
+        && let Some(down) = voters.iter().find(|voter| !leader.is_in_reach(**voter))
+    {
+        return refuse(ChangeRefusal::Unfit { why: promotion_waits(node, *down, &roster.records()[down].name) });
     }
     let promoted = MembershipOutcome::Member { node, peer, role: Role::Voter, now: true };
     Plan::Propose(ChangeMembers::AddVoterIds([node].into()), promoted)

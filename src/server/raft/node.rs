@@ -68,6 +68,8 @@ pub struct RaftConfig {
     pub cluster_members: BTreeMap<NodeId, ClusterMember>,
     /// True if this node writes the first members to an empty log. The others wait for it.
     pub founds: bool,
+    /// The time after which a voter that is down is removed in favour of a waiting newcomer.
+    pub remove_dead_after: Option<Duration>,
     /// Directory of `raft/`, `snap/` and the file that names their owner.
     pub data_dir: PathBuf,
     pub timing: Timing,
@@ -100,6 +102,7 @@ impl RaftConfig {
             node,
             // Only one node: candidates that begin together split the votes.
             founds: cluster_members.keys().next() == Some(&node),
+            remove_dead_after: None,
             cluster_members: cluster_members.into_iter().map(|(id, addr)| (id, ClusterMember::new(addr))).collect(),
             data_dir,
             timing: Timing::default(),
@@ -337,7 +340,7 @@ async fn start_parts(config: RaftConfig, links: Links) -> Result<RaftNode, RaftS
     tasks.push(tokio::spawn(leases.run()).abort_handle());
     tasks.push(tokio::spawn(registry.clone().finish_changes()).abort_handle());
     tasks.push(tokio::spawn(registry.clone().note_addresses()).abort_handle());
-    tasks.push(tokio::spawn(registry.clone().promote_newcomers()).abort_handle());
+    tasks.push(tokio::spawn(registry.clone().promote_newcomers(config.remove_dead_after)).abort_handle());
     if pristine && config.founds {
         tasks.push(tokio::spawn(begin(raft.clone(), config)).abort_handle());
     }

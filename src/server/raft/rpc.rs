@@ -27,7 +27,7 @@ use super::snapshot_format::PIECE_LEN_MAX;
 use super::state_machine::Raft;
 use super::types::{LogEntry, LogId, RaftMembership, STEP_LEN_MAX, SnapshotMeta, TypeConfig, Vote};
 use crate::net::link::Link;
-use crate::net::links::Links;
+use crate::net::links::{Links, choose_history};
 use crate::panics::contained;
 
 /// How long a heartbeat waits for openraft, which answers when all entries are on disk.
@@ -269,8 +269,8 @@ fn contradicts(entry: LogId, committed: LogId) -> bool {
 fn lost_writes(leader: NodeId, me: NodeId) -> String {
     format!(
         "node {leader} was elected without writes that node {me} has as acknowledged, so some node runs on an older \
-         copy of its data directory. To keep those writes, stop all nodes and use `quorate restore --from` with the \
-         directory of node {me}. To keep the writes since then instead, use `quorate cluster remove {me}`"
+         copy of its data directory. {}",
+        choose_history(me)
     )
 }
 

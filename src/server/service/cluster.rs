@@ -38,9 +38,14 @@ impl Service {
         self.backends.cluster.status().nodes.into_iter().find_map(|node| node.refused)
     }
 
-    /// Returns whether this node joins the cluster, and does not have its role yet.
-    pub fn is_joining(&self) -> bool {
-        self.backends.cluster.is_joining()
+    /// Returns what this node waits for, if it joins the cluster and does not have its role yet.
+    pub fn joining(&self) -> Option<String> {
+        self.backends.cluster.joining()
+    }
+
+    /// Returns why this node serves neither mode, if it may be a second cluster.
+    pub fn suspension(&self) -> Option<String> {
+        self.backends.cluster.suspension()
     }
 
     /// Changes the members, the leader or the cluster version.

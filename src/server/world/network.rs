@@ -24,6 +24,8 @@ pub trait Transport: Send + Sync + 'static {
     async fn listen(&self, at: SocketAddr) -> io::Result<Box<dyn CallerListener>>;
     /// Listens for peers. Port 0 picks a free port.
     async fn bind(&self, at: SocketAddr) -> io::Result<BoundAddress>;
+    /// Returns the addresses of a HOST:PORT, at least one.
+    async fn resolve(&self, name: &str) -> io::Result<Vec<SocketAddr>>;
     /// Opens a stream to a HOST:PORT, whose address is looked up at each call.
     async fn connect(&self, to: &str) -> io::Result<(ReadHalf, WriteHalf)>;
 }
@@ -138,6 +140,10 @@ impl Transport for SystemTransport {
             at: listener.local_addr()?,
             streams: Arc::new(tokio::sync::Mutex::new(SystemListener(listener))),
         })
+    }
+
+    async fn resolve(&self, name: &str) -> io::Result<Vec<SocketAddr>> {
+        addresses_of(name, None).await
     }
 
     async fn connect(&self, name: &str) -> io::Result<(ReadHalf, WriteHalf)> {

@@ -116,6 +116,8 @@ impl Cluster for Broken {
             cluster_version: 1,
             leader: None,
             quorum: true,
+            failure_tolerance: None,
+            suspended: None,
             term: 0,
             applied: 0,
             committed: 0,

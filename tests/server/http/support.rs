@@ -208,6 +208,8 @@ impl Cluster for FixedCluster {
             cluster_version: 1,
             leader: Some(2),
             quorum: true,
+            failure_tolerance: None,
+            suspended: None,
             term: 3,
             applied: 4,
             committed: 5,

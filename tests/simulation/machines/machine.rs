@@ -82,6 +82,12 @@ impl Machine {
         self.0.ip
     }
 
+    /// Sets the addresses that this machine gets for any DNS name.
+    pub fn set_dns(&self, ips: Vec<IpAddr>) {
+        self.note(&format!("DNS has {ips:?}"));
+        lock(&self.0.network).dns.insert(self.0.ip, ips);
+    }
+
     /// Adds a line about this machine to the trace.
     pub fn note(&self, text: &str) {
         self.0.trace.note(&self.0.name, text);

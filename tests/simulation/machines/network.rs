@@ -78,6 +78,8 @@ pub struct Network {
     /// A segment takes from 1 ms up to this.
     pub latency_ms_max: u64,
     pub links: BTreeMap<(IpAddr, IpAddr), LinkState>,
+    /// The addresses that each machine gets for any DNS name.
+    pub dns: BTreeMap<IpAddr, Vec<IpAddr>>,
     /// Machines that send and answer nothing.
     pub silent: BTreeSet<IpAddr>,
     /// Something has arrived since this was last cleared.
@@ -99,6 +101,7 @@ impl Network {
             now_ms: 0,
             latency_ms_max: 1,
             links,
+            dns: BTreeMap::new(),
             silent,
             was_busy: false,
             ends,

@@ -54,7 +54,10 @@ impl Sockets {
         Socket { network: self.network.clone(), end }
     }
 
-    fn port(&self, at: SocketAddr) -> io::Result<Port> {
+    fn port(&self, mut at: SocketAddr) -> io::Result<Port> {
+        if at.ip().is_unspecified() {
+            at.set_ip(self.ip);
+        }
         let at = lock(&self.network).listen(at)?;
         Ok(Port { sockets: self.clone(), at })
     }
@@ -68,11 +71,23 @@ impl Transport for Sockets {
 
     async fn bind(&self, at: SocketAddr) -> io::Result<BoundAddress> {
         let port = self.port(at)?;
-        Ok(BoundAddress { at: port.at, streams: Arc::new(tokio::sync::Mutex::new(port)) })
+        Ok(BoundAddress {
+            at: SocketAddr::new(at.ip(), port.at.port()),
+            streams: Arc::new(tokio::sync::Mutex::new(port)),
+        })
+    }
+
+    async fn resolve(&self, name: &str) -> io::Result<Vec<SocketAddr>> {
+        if let Ok(address) = name.parse() {
+            return Ok(vec![address]);
+        }
+        let port = name.rsplit(':').next().unwrap_or_default().parse().map_err(io::Error::other)?;
+        let ips = lock(&self.network).dns.get(&self.ip).filter(|ips| !ips.is_empty()).cloned();
+        Ok(ips.ok_or(io::ErrorKind::NotFound)?.into_iter().map(|ip| SocketAddr::new(ip, port)).collect())
     }
 
     async fn connect(&self, to: &str) -> io::Result<(ReadHalf, WriteHalf)> {
-        Ok(self.dial(to.parse().map_err(io::Error::other)?, true).await?.split())
+        Ok(self.dial(self.resolve(to).await?[0], true).await?.split())
     }
 }
 

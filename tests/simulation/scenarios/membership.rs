@@ -128,8 +128,8 @@ fn t10_a_node_joins_only_when_it_reaches_all_members_that_the_leader_hears() {
         let cut = [(four, follower), (follower, four)].into();
         nodes.set_links(&quorate_referee::BrokenLinks { cut, ..Default::default() });
         nodes.wait_unready(four, &format!("reaches the member at {}", nodes.nodes[&follower].peer_address())).await;
-        // A member that is dead for all is no obstacle.
+        // A member that is dead for all is no obstacle to joining, only to getting a vote (T12).
         nodes.kill(follower);
-        nodes.wait_ready(four).await;
+        nodes.wait_unready(four, "stays a learner").await;
     });
 }

@@ -7,6 +7,7 @@
 //! - [`ill_nodes`], [`lease_nodes`], [`hidden_entries`], [`watches`]: slow disks, pauses and cuts
 //! - [`membership`]: a cluster that grows and shrinks under load
 //! - [`replacing`], [`upgrades`]: nodes that replace their former selves, and a second version
+//! - [`one_cluster`]: bootstrap by DNS, stray clusters of one, and newcomers beside dead voters
 //! - [`memory`]: full tables, and histories that end by age
 //! - [`disks`], [`lease_outages`]: small, full and hanging disks, and leases without a quorum
 //! - [`calls`], [`elections`], [`recovery`]: the real client
@@ -22,8 +23,9 @@ mod lease_nodes;
 mod lease_outages;
 mod membership;
 mod memory;
-mod nodes;
+pub mod nodes;
 mod old_copies;
+mod one_cluster;
 mod raft;
 mod recovery;
 mod replacing;

@@ -124,6 +124,18 @@ impl Nodes {
         self.set_links(&BrokenLinks { cut: cut.collect(), ..BrokenLinks::default() });
     }
 
+    /// Gives every DNS name the addresses of these nodes, on all machines.
+    pub fn set_dns(&self, ids: impl IntoIterator<Item = NodeId>) {
+        let ips = ids.into_iter().map(|id| self.machine(id).ip()).collect::<Vec<_>>();
+        self.nodes.values().for_each(|node| node.machine.set_dns(ips.clone()));
+    }
+
+    /// Kills a node and empties its disk.
+    pub fn wipe(&self, id: NodeId) {
+        self.kill(id);
+        self.replace_disk(id, None);
+    }
+
     pub fn heal(&self) {
         self.set_links(&BrokenLinks::default());
     }

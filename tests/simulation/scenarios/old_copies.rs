@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use quorate_api::{Mode, NodeId};
 use quorate_client::Call;
+use quorate_referee::BrokenLinks;
 use serde_json::Value;
 use tokio::time::sleep;
 
@@ -98,5 +99,60 @@ fn t9_a_refused_copy_can_be_removed_although_it_leads() {
         }
         until("the copy is removed", async || client.call(Call::remove_node(copied)).await.is_ok()).await;
         register(&nodes, leader).await;
+    });
+}
+
+#[test]
+fn t9_peers_reject_a_copy_while_the_original_responds_and_store_nothing() {
+    simulated(async |simulation, test| {
+        let mut nodes = Nodes::new(&simulation, &test, 3).await;
+        nodes.disable_raft_checks();
+        wait_heard(&nodes, 1, 2).await;
+        let copy = nodes.join();
+        put_back(&nodes, copy, nodes.machine(2).copy_disk());
+        // The copy cannot find its original, so only the peers can tell.
+        nodes.set_links(&BrokenLinks { cut: [(copy, 2), (2, copy)].into(), ..BrokenLinks::default() });
+        nodes.start_with(copy, |config| config.name = None);
+        nodes.wait_unready(copy, "node 2 is still running at").await;
+        sleep(Duration::from_secs(5)).await;
+        for peer in [1, 3] {
+            wait_heard(&nodes, peer, 2).await;
+            assert_eq!(nodes.status(peer).await["failure_tolerance"], 1);
+        }
+
+        nodes.heal();
+        nodes.kill(copy);
+        nodes.start_with(copy, |config| config.name = None);
+        until("the copy exits", async || nodes.machine(copy).last_words().contains("stop the copy")).await;
+        (1..=3).for_each(|id| nodes.kill(id));
+        (1..=2).for_each(|id| nodes.start(id));
+        register(&nodes, 2).await;
+    });
+}
+
+#[test]
+fn t9_a_node_that_rejects_the_leader_as_a_copy_reports_the_loss_and_its_advice_works() {
+    simulated(async |simulation, test| {
+        let nodes = Nodes::new(&simulation, &test, 3).await;
+        nodes.disable_raft_checks();
+        nodes.kill(3);
+        nodes.kill(2);
+        let old = nodes.machine(2).copy_disk();
+        nodes.start(2);
+        register(&nodes, 1).await;
+        wait_heard(&nodes, 1, 2).await;
+        nodes.kill(1);
+        put_back(&nodes, 2, old);
+        (2..=3).for_each(|id| nodes.start(id));
+        let client = nodes.client_of(&[nodes.url(3)], Mode::Cp);
+        until("the copy leads", async || client.call(Call::transfer_leader(Some(2))).await.is_ok()).await;
+
+        nodes.start(1);
+        nodes.wait_unready(1, "acknowledged writes may be lost").await;
+        sleep(Duration::from_secs(5)).await;
+        assert!(nodes.says_unready(1, "`quorate cluster remove 1`").await);
+        assert!((1..=3).all(|id| !nodes.machine(id).has_logged("--replace")));
+        nodes.replace(1).await.unwrap();
+        register(&nodes, 1).await;
     });
 }

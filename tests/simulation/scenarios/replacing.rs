@@ -20,11 +20,6 @@ async fn start(simulation: &Simulation, test: &Process) -> Nodes {
     nodes
 }
 
-fn lose_disk(nodes: &Nodes, id: NodeId) {
-    nodes.kill(id);
-    nodes.replace_disk(id, None);
-}
-
 /// Returns the id and the name of each member, as a node sees them, and whether all vote.
 async fn members(nodes: &Nodes, at: NodeId) -> (Vec<(NodeId, String)>, bool) {
     let status = nodes.status(at).await;
@@ -52,7 +47,7 @@ fn t10_each_node_replaces_itself_in_turn_but_only_after_its_silence() {
         let nodes = start(&simulation, &test).await;
         for id in 1..=3 {
             let (other, before) = (id % 3 + 1, members(&nodes, id).await);
-            lose_disk(&nodes, id);
+            nodes.wipe(id);
             nodes.start(id);
             sleep(SILENCE / 2).await;
             assert_eq!(members(&nodes, other).await, before);
@@ -71,7 +66,7 @@ fn crash_at_each_step(crash: fn(&Nodes, NodeId, NodeId)) {
             let leader = nodes.leader().unwrap();
             let id = leader % 3 + 1;
             let former = nodes.nodes[&id].member();
-            lose_disk(&nodes, id);
+            nodes.wipe(id);
             sleep(SILENCE).await;
             let last = || nodes.nodes[&leader].insight().unwrap().last.unwrap().index();
             let wanted = last() + step;
@@ -103,7 +98,7 @@ fn t10_a_replacement_survives_a_power_cut_of_all_nodes_at_each_step() {
 
 #[test]
 fn t10_a_replacement_survives_the_loss_of_the_new_disk_at_each_step() {
-    crash_at_each_step(|nodes, id, _| lose_disk(nodes, id));
+    crash_at_each_step(|nodes, id, _| nodes.wipe(id));
 }
 
 #[test]
@@ -127,7 +122,7 @@ fn t10_with_a_majority_of_empty_disks_nothing_happens_and_the_logs_name_the_way_
         simulated(async |simulation, test| {
             let nodes = start(&simulation, &test).await;
             let cluster = nodes.status(1).await["cluster"].as_str().map(str::to_owned);
-            lost.iter().for_each(|id| lose_disk(&nodes, *id));
+            lost.iter().for_each(|id| nodes.wipe(*id));
             lost.iter().for_each(|id| nodes.start_with(*id, |config| config.cluster_id = cluster.clone()));
             sleep(SOON).await;
             for id in lost {

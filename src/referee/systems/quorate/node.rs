@@ -54,11 +54,13 @@ impl Node {
         let clock_file = dir.with_extension("clock");
         let clock = environment.clock_library.as_ref();
         let clock = clock.map(|library| NodeClock::new(library, clock_file)).transpose()?;
-        let args = ["serve", "--exit-with-stdin", "--found-after-ms", "0", "--seeds", seeds]
-            .map(str::to_owned)
-            .into_iter()
-            .chain(flags)
-            .collect();
+        let count = seeds.split(',').count().to_string();
+        let args =
+            ["serve", "--exit-with-stdin", "--found-after-ms", "0", "--seeds", seeds, "--bootstrap-expect", &count]
+                .map(str::to_owned)
+                .into_iter()
+                .chain(flags)
+                .collect();
         let config = ProcessConfig::new(&environment.program, args, environment.log_file(number));
         Ok(Self {
             number,

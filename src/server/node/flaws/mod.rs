@@ -22,11 +22,10 @@ use crate::world::sled::KEEPS_RANGE_SYNCS;
 
 /// Returns the world as a node with these flaws sees it.
 pub fn wrap_world(config: &Config, world: World) -> World {
-    let has = |flaw| crate::FLAWS && config.flaws.contains(&flaw);
-    if has(Flaw::RangeSyncs) || has(Flaw::LostFsync) {
+    if config.has_flaw(Flaw::RangeSyncs) || config.has_flaw(Flaw::LostFsync) {
         KEEPS_RANGE_SYNCS.store(true, Ordering::Relaxed);
     }
-    if !has(Flaw::LostFsync) {
+    if !config.has_flaw(Flaw::LostFsync) {
         return world;
     }
     World { disk: Arc::new(UnsyncedLog { disk: world.disk, directory: config.data.join("raft") }), ..world }

@@ -1,0 +1,106 @@
+//! `quorate cluster can-stop`: tells a script whether it may take a server down.
+//!
+//! The command asks every server directly. One server's view of its peers is a second or two old,
+//! and a script may have stopped the previous machine more recently than that.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use futures_util::future::join_all;
+use quorate_api::{ClusterStatus, NodeId, NodeStatus, quorum_of, write};
+use quorate_client::{Call, Client};
+use serde::Serialize;
+
+use super::connect::{self, Connect};
+use super::output::{Format, print, print_json};
+use super::{Exit, survey};
+
+/// The result of the command, and its JSON.
+#[derive(Serialize)]
+struct StopVerdict {
+    can_stop: bool,
+    /// The number of voters that would still be ready.
+    remaining: usize,
+    quorum: usize,
+    /// One sentence for each voter that the quorum cannot count on.
+    problems: Vec<String>,
+}
+
+pub(super) fn run(connect: &Connect, node: Option<&str>) -> anyhow::Result<Exit> {
+    connect::run(connect.client().map(|client| async move { Ok(check(connect, &client, node).await) }))
+}
+
+async fn check(connect: &Connect, client: &Client, node: Option<&str>) -> Exit {
+    let first = match survey::ask_all(client).await {
+        Ok(mut statuses) => statuses.swap_remove(0),
+        Err(exit) => return exit,
+    };
+    let advertised = first.voters().filter_map(|voter| voter.http.as_ref());
+    let urls = connect.urls().iter().chain(advertised).collect::<BTreeSet<_>>();
+    let responses = join_all(urls.into_iter().map(|url| status_if_ready(connect, url))).await;
+    let of_cluster = responses.into_iter().flatten().filter(|status| status.cluster == first.cluster);
+    let mut ready = of_cluster.map(|status| (status.node, status)).collect::<BTreeMap<_, _>>();
+
+    // The first server may be partitioned, and know only former members.
+    let latest = ready.values().max_by_key(|status| status.applied).unwrap_or(&first).clone();
+    let target = latest.nodes.iter().find(|member| node == Some(&member.name) || node == Some(&member.id.to_string()));
+    match (node, target) {
+        (Some(node), None) => {
+            let names = latest.nodes.iter().map(|member| member.name.as_str()).collect::<Vec<_>>();
+            eprintln!("quorate: there is no node {node}; the members are {}", names.join(", "));
+            return Exit::No;
+        }
+        (_, Some(target)) => drop(ready.remove(&target.id)),
+        (None, None) => {}
+    }
+
+    let others = latest.voters().filter(|voter| Some(*voter) != target).collect::<Vec<_>>();
+    let problems = others.iter().filter_map(|voter| find_problem(voter, &ready)).collect::<Vec<_>>();
+    // Without a name, the worst case is that a healthy voter stops.
+    let remaining = (others.len() - problems.len()).saturating_sub(usize::from(target.is_none()));
+    let quorum = quorum_of(latest.voters().count());
+    let verdict = StopVerdict { can_stop: remaining >= quorum, remaining, quorum, problems };
+    match connect.format() {
+        Format::Json => print_json(&write::bytes(128, &verdict)),
+        Format::Text => print_verdict(&verdict, target.map_or("one more server", |target| &target.name)),
+    }
+    if verdict.can_stop { Exit::Yes } else { Exit::No }
+}
+
+/// Returns the status of the server at a URL, if that server is ready in both modes.
+async fn status_if_ready(connect: &Connect, url: &str) -> Option<ClusterStatus> {
+    let client = connect.client_of(url).ok()?;
+    let ready = client.call(Call::ready(None)).await.ok()?;
+    // A proxy may send the two requests to different servers.
+    client.call(Call::cluster()).await.ok().filter(|status| status.node == ready.node)
+}
+
+/// Returns why a quorum of the ready servers cannot count on a voter, if it cannot.
+fn find_problem(voter: &NodeStatus, ready: &BTreeMap<NodeId, ClusterStatus>) -> Option<String> {
+    let NodeStatus { id, name, http, .. } = voter;
+    if !ready.contains_key(id) {
+        return Some(format!(
+            "{name} is not ready at {}: wait for it, or add its URL to --endpoints. If it is gone permanently, run \
+             `quorate cluster remove {id}`",
+            http.as_deref().unwrap_or("any known URL")
+        ));
+    }
+    ready.values().find_map(|observer| {
+        let seen = observer.nodes.iter().find(|node| node.id == *id)?;
+        // Only a peer that responds directly reports whether it is sure. Two followers may reach
+        // each other only through the server that is about to stop.
+        let why = seen.refused.as_deref().unwrap_or("check its disk, and the network between the two");
+        (!seen.is_healthy() || seen.sure.is_none())
+            .then(|| format!("node {} cannot rely on {name}: {why}", observer.node))
+    })
+}
+
+fn print_verdict(StopVerdict { can_stop, remaining, quorum, problems }: &StopVerdict, target: &str) {
+    let word = if *can_stop { "yes" } else { "no" };
+    print(&format!("{word}: without {target}, {remaining} of the voters would be ready, and the quorum is {quorum}"));
+    for problem in problems {
+        print(problem);
+    }
+    if !can_stop && problems.is_empty() {
+        print("a cluster needs three voters to survive the loss of one: add servers first");
+    }
+}

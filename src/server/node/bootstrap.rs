@@ -1,0 +1,454 @@
+//! How a node with an empty disk gets its cluster (protocol T4).
+//!
+//! The node asks its seeds until one of them has its disk on record. If they run a cluster, it asks
+//! their leader to add it. If it sees exactly the expected number of empty nodes, they bootstrap a
+//! cluster by a two-phase commit, which the first of them coordinates.
+
+use std::collections::BTreeMap;
+use std::io::ErrorKind;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep};
+
+use super::config::{Config, Flaw};
+use super::identity::{BootstrapProposal, ClusterRecord, IdentityStore};
+use super::seeds::{
+    EmptyNode, PROPOSALS_SINCE_VERSION, RESTORE, SeedAnswer, SeedQuestion, SeedReply, SeedSurvey, ask, survey,
+    wrong_cluster_id,
+};
+use crate::net::links::{DialError, Links, NO_ID};
+use crate::raft::types::ClusterMember;
+use crate::world::World;
+
+/// The pause between two rounds of questions.
+const PAUSE: Duration = Duration::from_millis(50);
+const PAUSE_REFUSED: Duration = Duration::from_millis(500);
+/// The time after which this node logs that it waits: until then other nodes may still be starting.
+const LOG_AFTER: Duration = Duration::from_secs(3);
+/// The time for which a dial by a running cluster keeps the seeds from bootstrapping another one.
+const CLAIM_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// A node with an empty disk.
+///
+/// - The node supports one proposal at a time, also across restarts. Otherwise changing DNS results
+///   could make it count for two clusters.
+/// - A coordinator keeps its own proposal in memory, and never returns to one that it has dropped.
+///   So a proposal that its coordinator no longer shows can never succeed.
+/// - A round of questions begins after the previous round has ended, so that every response is
+///   newer than this node's commitment.
+#[derive(Clone)]
+pub struct Newcomer {
+    pub world: World,
+    pub links: Links,
+    pub config: Arc<Config>,
+    pub identity: Arc<IdentityStore>,
+    pub name: String,
+    pub disk: u64,
+    /// The address of this node for its peers, unless it finds itself among the seeds.
+    pub address: String,
+    /// The proposal that this node coordinates.
+    pub own_proposal: watch::Sender<Option<BootstrapProposal>>,
+}
+
+/// The reason for which a round of questions has not brought a cluster.
+struct Delay {
+    why: String,
+    pause: Duration,
+}
+
+impl Delay {
+    fn brief(why: impl Into<String>) -> Self {
+        Self { why: why.into(), pause: PAUSE }
+    }
+
+    fn refused(why: impl Into<String>) -> Self {
+        Self { why: why.into(), pause: PAUSE_REFUSED }
+    }
+}
+
+/// The responses to one round of questions.
+#[derive(Default)]
+struct Round {
+    /// The distinct nodes with their addresses, in the order of the seeds and then of their names.
+    nodes: Vec<(String, SeedReply)>,
+    /// The seeds that have led to no node.
+    silent_seeds: Vec<String>,
+    /// The reason for which a handshake was rejected.
+    rejection: Option<String>,
+}
+
+/// A node that has responded in an earlier round. It still counts when it disappears from DNS or
+/// behind a partition.
+struct Sighting {
+    name: String,
+    has_cluster: bool,
+}
+
+/// Sightings by their addresses.
+type Sightings = BTreeMap<String, Sighting>;
+
+/// A node with an empty disk, as a member of the cluster that it would bootstrap.
+struct Founder {
+    member: ClusterMember,
+    state: EmptyNode,
+}
+
+impl Round {
+    fn add(&mut self, address: String, reply: SeedReply) {
+        if self.nodes.iter().all(|(_, known)| known.run != reply.run) {
+            self.nodes.push((address, reply));
+        }
+    }
+
+    fn has_node(&self, name: &str) -> bool {
+        self.nodes.iter().any(|(_, reply)| reply.name == name)
+    }
+
+    fn founders(&self) -> Vec<Founder> {
+        let founder = |(address, reply): &(String, SeedReply)| {
+            let state = reply.answer.empty_node()?;
+            let member = ClusterMember {
+                name: reply.name.clone(),
+                addr: address.clone(),
+                disk: state.disk,
+                stays_learner: false,
+                version: reply.version,
+            };
+            Some(Founder { member, state })
+        };
+        self.nodes.iter().filter_map(founder).collect()
+    }
+}
+
+impl Newcomer {
+    /// Returns this node's response to any question over a link of this version.
+    pub fn answer(&self, version: u16) -> SeedAnswer {
+        let (disk, seeds, objection) = (self.disk, self.config.seeds.clone(), self.objection());
+        if version < PROPOSALS_SINCE_VERSION {
+            return SeedAnswer::Empty { disk, seeds, objection };
+        }
+        let proposal = self.identity.current().commitment.or_else(|| self.own_proposal.borrow().clone());
+        SeedAnswer::Bootstrapping(EmptyNode {
+            disk,
+            seeds,
+            objection,
+            expected: self.config.expected_nodes(),
+            proposal,
+        })
+    }
+
+    /// Returns the reason for which this node may not be in a new cluster, if there is one.
+    fn objection(&self) -> Option<String> {
+        let name = &self.name;
+        let claimed = self.links.refusals().borrow().claimed.filter(|(_, at)| at.elapsed() < CLAIM_TIMEOUT);
+        match (&self.config.cluster_id, claimed) {
+            (_, Some((peer, _))) => Some(format!(
+                "node {peer} takes node {name} for a member of a running cluster, but the disk of node {name} is \
+                 empty: add nodes of that cluster to --seeds. {RESTORE}"
+            )),
+            (Some(id), None) => Some(format!(
+                "no seed is in a cluster, and node {name} founds none, since it has --cluster-id {id}: add a node of \
+                 that cluster to --seeds, or restore a backup (`quorate restore --help`). For a new, empty cluster, \
+                 leave --cluster-id out"
+            )),
+            (None, None) => self.config.expected_nodes().is_none().then(|| {
+                format!(
+                    "node {name} has a single seed, so it only joins, and that seed is in no cluster yet. To \
+                     bootstrap a new cluster, start all of its servers with --bootstrap-expect and their number"
+                )
+            }),
+        }
+    }
+
+    /// Returns this node's cluster once there is one. Says in `waiting` why there is none yet.
+    pub async fn find_cluster(&self, waiting: &watch::Sender<String>) -> ClusterRecord {
+        let (began, mut logged) = (Instant::now(), String::new());
+        let mut sightings = Sightings::new();
+        loop {
+            let Delay { why, pause } = match self.try_to_enter(&mut sightings, began).await {
+                Ok(record) => return record,
+                Err(delay) => delay,
+            };
+            waiting.send_replace(why.clone());
+            if why != logged && began.elapsed() > LOG_AFTER {
+                tracing::warn!("this node does not serve yet: {why}");
+                logged = why;
+            }
+            sleep(pause).await;
+        }
+    }
+
+    fn question(&self, join_at: Option<String>) -> SeedQuestion {
+        let Config { cluster_id, replaces, is_learner, .. } = &*self.config;
+        let (disk, cluster) = (self.disk, cluster_id.clone());
+        SeedQuestion { disk, cluster, replaces: *replaces, stays_learner: *is_learner, join_at }
+    }
+
+    /// Asks all seeds, and then the nodes of earlier rounds that the seeds have not led to.
+    async fn ask_all(&self, sightings: &mut Sightings) -> Round {
+        let (question, config) = (self.question(None), &self.config);
+        let seeds = if config.seeds.is_empty() { std::slice::from_ref(&self.address) } else { &config.seeds };
+        let ask_seed = async |seed: &String| {
+            if *seed != self.address {
+                return survey(&self.links, config, seed, &question).await;
+            }
+            // An address that is forwarded to this node may not work from here.
+            let (run, version) = (self.links.identity().run, config.versions.max);
+            let reply = SeedReply { name: self.name.clone(), run, version, answer: self.answer(version) };
+            SeedSurvey { nodes: vec![(seed.clone(), reply)], failures: Vec::new() }
+        };
+
+        let mut round = Round::default();
+        for (seed, mut survey) in seeds.iter().zip(join_all(seeds.iter().map(ask_seed)).await) {
+            if survey.nodes.is_empty() {
+                round.silent_seeds.push(seed.clone());
+            }
+            // With the length first, db-9 comes before db-10.
+            survey.nodes.sort_by_key(|(_, reply)| (reply.name.len(), reply.name.clone()));
+            for (address, reply) in survey.nodes {
+                round.add(address, reply);
+            }
+            for (_, error) in survey.failures {
+                if let DialError::Refused(why) = error {
+                    round.rejection = Some(why);
+                }
+            }
+        }
+
+        sightings.retain(|_, sighting| !round.has_node(&sighting.name));
+        let ask_again = async |address: &String| (address.clone(), ask(&self.links, address, &question).await);
+        for (address, result) in join_all(sightings.keys().map(ask_again)).await {
+            match result {
+                Ok(reply) => round.add(address, reply),
+                // An empty node has been stopped, which is our advice when there are too many.
+                Err(DialError::Unreachable(error))
+                    if error.kind() == ErrorKind::ConnectionRefused && !sightings[&address].has_cluster =>
+                {
+                    sightings.remove(&address);
+                }
+                Err(_) => {}
+            }
+        }
+        for (address, reply) in &round.nodes {
+            let has_cluster = reply.answer.empty_node().is_none();
+            sightings.insert(address.clone(), Sighting { name: reply.name.clone(), has_cluster });
+        }
+        round
+    }
+
+    /// Runs one round of questions, and joins or bootstraps a cluster if the responses allow it.
+    async fn try_to_enter(&self, sightings: &mut Sightings, began: Instant) -> Result<ClusterRecord, Delay> {
+        let round = self.ask_all(sightings).await;
+        let mut leader = None;
+        let mut rejection = round.rejection.clone();
+        for (_, reply) in &round.nodes {
+            match &reply.answer {
+                SeedAnswer::Member(record) => return self.check(record.clone()),
+                SeedAnswer::Leader { address, .. } => leader = Some(address),
+                SeedAnswer::Wait(why) => rejection = Some(why.clone()),
+                SeedAnswer::OtherCluster => {
+                    let wanted = self.config.cluster_id.as_deref().unwrap_or_default();
+                    rejection = Some(wrong_cluster_id(wanted, &reply.name));
+                }
+                SeedAnswer::Empty { .. } | SeedAnswer::Bootstrapping(_) => {}
+            }
+        }
+        if let Some(leader) = leader {
+            let own = round.nodes.iter().find(|(_, reply)| reply.run == self.links.identity().run);
+            let own = own.filter(|_| self.config.advertise_peer.is_none());
+            return self.join(leader, own.map_or(&self.address, |(address, _)| address).clone()).await;
+        }
+        if let Some(why) = rejection {
+            return Err(Delay::refused(why));
+        }
+
+        let founders = round.founders();
+        self.check_founders(&round, &founders)?;
+        check_unreachable(&round, sightings)?;
+        // The members of a cluster that has grown may not be seeds, but they dial the nodes that
+        // they know about once a second.
+        if began.elapsed() < self.config.found_after {
+            return Err(Delay::brief("this node looks for a cluster that knows it"));
+        }
+        self.bootstrap(&founders).await
+    }
+
+    async fn join(&self, leader: &str, address: String) -> Result<ClusterRecord, Delay> {
+        let (question, answer) = (self.question(None), |reply: SeedReply| reply.answer);
+        let mut answered = ask(&self.links, leader, &question).await.map(answer);
+        if let Ok(SeedAnswer::Leader { others, .. }) = &answered {
+            // A voter that reaches only the leader would cost the majority when that one stops.
+            let replies = join_all(others.iter().map(|member| ask(&self.links, member, &question))).await;
+            if let Some((member, Err(why))) = others.iter().zip(replies).find(|(_, reply)| reply.is_err()) {
+                let why = format!("this node joins once it reaches the member at {member}, too ({why})");
+                return Err(Delay::refused(why));
+            }
+            answered = ask(&self.links, leader, &self.question(Some(address))).await.map(answer);
+        }
+        match answered {
+            Ok(SeedAnswer::Member(record)) => self.check(record),
+            Ok(SeedAnswer::Wait(why)) | Err(DialError::Refused(why)) => Err(Delay::refused(why)),
+            Ok(_) => Err(Delay::brief("the leader is changing")),
+            Err(DialError::Unreachable(_)) => Err(Delay::refused(format!(
+                "the cluster's leader does not answer at {leader}: check that TCP reaches that address from here"
+            ))),
+        }
+    }
+
+    /// Checks that exactly the expected number of empty nodes respond, and that their flags agree.
+    fn check_founders(&self, round: &Round, founders: &[Founder]) -> Result<(), Delay> {
+        if !round.silent_seeds.is_empty() {
+            return Err(Delay::brief(format!(
+                "no answer from {} of --seeds yet: start those nodes, or check that these are their --peer addresses",
+                round.silent_seeds.join(", ")
+            )));
+        }
+
+        let me = &self.name;
+        let mut addresses = BTreeMap::new();
+        for Founder { member: ClusterMember { name, addr, .. }, state } in founders {
+            let why = if let Some(objection) = state.objection.clone().or_else(|| self.objection()) {
+                objection
+            } else if state.seeds != self.config.seeds {
+                let theirs = state.seeds.join(",");
+                format!("node {me} and node {name} have different --seeds: make them equal ({name}: {theirs})")
+            } else if state.expected != self.config.expected_nodes() {
+                format!("node {me} and node {name} expect different numbers of servers: make --bootstrap-expect equal")
+            } else if let Some(other) = addresses.insert(name, addr) {
+                format!("the seeds {other} and {addr} are both node {name}: give each node its own --name")
+            } else {
+                continue;
+            };
+            return Err(Delay::refused(why));
+        }
+
+        let (count, expected) = (founders.len(), self.config.expected_nodes().unwrap_or_default());
+        if count == expected || self.config.has_flaw(Flaw::BootstrapAnyNumber) {
+            return Ok(());
+        }
+        let names = list_names(founders.iter().map(|founder| &founder.member));
+        Err(Delay::refused(match count < expected {
+            true => format!(
+                "--seeds leads to {count} of the {expected} servers that bootstrap the cluster ({names}): start the \
+                 others, and check that --seeds resolves to their --peer addresses"
+            ),
+            false => format!(
+                "--seeds leads to {count} empty servers ({names}), more than the expected {expected}: start all of \
+                 them with --bootstrap-expect {count}, or stop all but {expected} until the cluster exists"
+            ),
+        }))
+    }
+
+    /// Takes the next step of the two-phase commit among the expected nodes.
+    async fn bootstrap(&self, founders: &[Founder]) -> Result<ClusterRecord, Delay> {
+        let coordinator = &founders[0];
+        if coordinator.member.disk != self.disk {
+            self.own_proposal.send_replace(None);
+        }
+        if founders.iter().all(|founder| founder.member.disk != self.disk) {
+            return Err(Delay::brief(
+                "this node is not among its seeds, and joins once they have bootstrapped a cluster",
+            ));
+        }
+        if let Some(commitment) = self.identity.current().commitment {
+            if !is_abandoned(&commitment, founders) {
+                return Err(Delay::brief(format!(
+                    "this node has agreed to bootstrap a cluster of {}, and waits for the first of them. If that \
+                     node is gone permanently and none of the others is in a cluster, restart this node with an \
+                     empty --data",
+                    list_names(&commitment.members)
+                )));
+            }
+            self.commit_to(None).await?;
+        }
+        if coordinator.member.disk == self.disk {
+            return self.coordinate(founders);
+        }
+
+        if let Some(proposal) = coordinator.state.proposal.clone().filter(|proposal| is_for(proposal, founders)) {
+            self.commit_to(Some(proposal)).await?;
+        }
+        let first = &coordinator.member.name;
+        Err(Delay::brief(format!("node {first} has yet to bootstrap the cluster: its log says what it waits for")))
+    }
+
+    /// Proposes a cluster of these nodes, and returns its record once all have committed to it.
+    fn coordinate(&self, founders: &[Founder]) -> Result<ClusterRecord, Delay> {
+        let members = founders.iter().map(|founder| founder.member.clone()).collect::<Vec<_>>();
+        let current = self.own_proposal.borrow().clone().filter(|proposal| is_for(proposal, founders));
+        let proposal =
+            current.unwrap_or_else(|| BootstrapProposal { id: self.world.random(), members: members.clone() });
+        self.own_proposal.send_replace(Some(proposal.clone()));
+
+        // A node of version 1 cannot commit. It takes part only with a list of all founders.
+        let agrees = |founder: &Founder| {
+            founder.member.version < PROPOSALS_SINCE_VERSION || founder.state.proposal.as_ref() == Some(&proposal)
+        };
+        if let Some(undecided) = founders[1..].iter().find(|founder| !agrees(founder))
+            && !self.config.has_flaw(Flaw::BootstrapUncommitted)
+        {
+            return Err(Delay::brief(format!(
+                "node {} has not agreed yet to bootstrap a cluster of {}: its log says what it waits for",
+                undecided.member.name,
+                list_names(&members)
+            )));
+        }
+
+        let version = members.iter().map(|member| member.version).fold(u16::MAX, u16::min);
+        let members = (1..).zip(members).map(|(id, member)| (id, ClusterMember { version, ..member })).collect();
+        Ok(ClusterRecord { cluster: format!("{:016x}", self.world.random()), founders: founders.len() as u64, members })
+    }
+
+    async fn commit_to(&self, proposal: Option<BootstrapProposal>) -> Result<(), Delay> {
+        match self.identity.on_disk(|identity| identity.set_commitment(proposal)).await {
+            Some(stored) => stored.map_err(|error| Delay::refused(error.to_string())),
+            None => Err(Delay::refused("this node is about to stop")),
+        }
+    }
+
+    /// Checks what another node has sent, before it is stored for good (protocol T2).
+    fn check(&self, record: ClusterRecord) -> Result<ClusterRecord, Delay> {
+        let is_sound = record.has_disk(self.disk) && !record.cluster.is_empty() && !record.members.contains_key(&NO_ID);
+        match is_sound && self.config.cluster_id.as_ref().is_none_or(|id| *id == record.cluster) {
+            true => Ok(record),
+            false => Err(Delay::refused("a seed has sent the record of another cluster: check --seeds")),
+        }
+    }
+}
+
+/// Checks that the nodes which no longer respond have no cluster, and are too few to bootstrap one.
+fn check_unreachable(round: &Round, sightings: &Sightings) -> Result<(), Delay> {
+    let unreachable = sightings.iter().filter(|(_, sighting)| !round.has_node(&sighting.name)).collect::<Vec<_>>();
+    if unreachable.len() < round.nodes.len() && unreachable.iter().all(|(_, sighting)| !sighting.has_cluster) {
+        return Ok(());
+    }
+    let nodes = unreachable.iter().map(|(address, sighting)| format!("{} at {address}", sighting.name));
+    Err(Delay::refused(format!(
+        "there may be a cluster already, among servers that no longer respond ({}): bring them back. If they are \
+         gone permanently and you want a new, empty cluster, restart this node",
+        nodes.collect::<Vec<_>>().join(", ")
+    )))
+}
+
+/// Returns whether a proposal has exactly these nodes, in this order.
+fn is_for(proposal: &BootstrapProposal, founders: &[Founder]) -> bool {
+    proposal.members.iter().map(|member| member.disk).eq(founders.iter().map(|founder| founder.member.disk))
+}
+
+/// Returns whether the responses of these empty nodes prove that a proposal has left no cluster,
+/// and never will.
+fn is_abandoned(proposal: &BootstrapProposal, founders: &[Founder]) -> bool {
+    let coordinator_disk = proposal.members.first().map(|member| member.disk);
+    match founders.iter().find(|founder| Some(founder.member.disk) == coordinator_disk) {
+        Some(coordinator) => coordinator.state.proposal.as_ref() != Some(proposal),
+        // The coordinator may have bootstrapped the cluster before it lost its disk.
+        None => proposal.members.iter().all(|member| founders.iter().any(|founder| founder.member.name == member.name)),
+    }
+}
+
+fn list_names<'a>(members: impl IntoIterator<Item = &'a ClusterMember>) -> String {
+    members.into_iter().map(|member| member.name.as_str()).collect::<Vec<_>>().join(", ")
+}

@@ -1,0 +1,242 @@
+//! What a member learns from its seeds: where its peers have moved (protocol T8), and whether it is
+//! in another cluster than they are (protocol T11).
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep};
+
+use super::config::Config;
+use super::identity::{IdentityStore, StoredIdentity};
+use super::seeds::{ANSWER_TIMEOUT, SeedAnswer, SeedQuestion, SeedReply, SeedSurvey, ask, survey};
+use crate::net::links::{DialError, Links, NodeInfo, running_twice};
+use crate::world::World;
+
+/// The pause between two rounds in a cluster of one, and after the first round in a larger cluster.
+const PAUSE_MIN: Duration = Duration::from_millis(500);
+/// In a larger cluster the pause doubles up to this.
+const PAUSE_MAX: Duration = Duration::from_secs(15);
+
+/// The latest evidence about the node at one address of a seed.
+enum Finding {
+    /// The node is in this cluster, or in none.
+    Harmless,
+    /// The node has not said which cluster it is in, for this reason.
+    Unknown(String),
+    /// The node with this name is in another cluster.
+    OtherCluster(String),
+}
+
+/// The task with which a member asks its seeds.
+///
+/// A finding stays when its node stops responding. Otherwise a second cluster would begin to serve
+/// just when the clients of the first one fail over to it.
+pub struct SeedCheck {
+    world: World,
+    links: Links,
+    config: Arc<Config>,
+    identity: Arc<IdentityStore>,
+    /// The identity at the start. While the log is applied again, the store has former members.
+    at_start: StoredIdentity,
+    /// Returns this node's part of a handshake, for an address that it advertises.
+    info_at: Box<dyn Fn(String) -> NodeInfo + Send + Sync>,
+    findings: BTreeMap<String, Finding>,
+    suspension: watch::Sender<Option<String>>,
+}
+
+impl SeedCheck {
+    pub fn new(
+        world: World,
+        links: Links,
+        config: Arc<Config>,
+        identity: Arc<IdentityStore>,
+        info_at: impl Fn(String) -> NodeInfo + Send + Sync + 'static,
+    ) -> Self {
+        let check = Self {
+            world,
+            links,
+            config,
+            at_start: identity.current(),
+            identity,
+            info_at: Box::new(info_at),
+            findings: BTreeMap::new(),
+            suspension: watch::Sender::default(),
+        };
+        if check.may_be_stray() && !check.other_seeds().is_empty() {
+            check.suspension.send_replace(Some("this node is asking its seeds for their cluster".to_owned()));
+        }
+        check
+    }
+
+    /// Returns the reason for which this node serves neither mode and admits no newcomer, if any.
+    pub fn suspension(&self) -> watch::Receiver<Option<String>> {
+        self.suspension.subscribe()
+    }
+
+    /// Runs until the task is aborted.
+    pub async fn run(mut self) {
+        // This comes first, because copies must not locate each other and form a quorum.
+        if let Some(address) = self.find_original().await {
+            return (self.world.fatal)(&running_twice(self.at_start.node, &address));
+        }
+        let mut pause = PAUSE_MIN;
+        while !self.config.seeds.is_empty() {
+            let (seeds, question) = (self.other_seeds(), self.question());
+            let surveys = join_all(seeds.iter().map(|seed| survey(&self.links, &self.config, seed, &question))).await;
+            let nodes = || surveys.iter().flat_map(|survey| &survey.nodes);
+            if let Some((address, _)) = nodes().find(|(_, reply)| self.is_me(reply)) {
+                self.locate_self(address).await;
+            }
+            self.note_findings(&surveys);
+            self.update_suspension();
+            join_all(nodes().map(|(address, reply)| self.locate_peer(address, reply))).await;
+
+            sleep(pause).await;
+            if !self.may_be_stray() {
+                pause = PAUSE_MAX.min(2 * pause);
+            }
+        }
+    }
+
+    fn question(&self) -> SeedQuestion {
+        SeedQuestion {
+            disk: self.at_start.disk,
+            cluster: Some(self.at_start.cluster.clone()),
+            ..SeedQuestion::default()
+        }
+    }
+
+    /// Returns the seeds without this node's own address, which may not work from here.
+    fn other_seeds(&self) -> Vec<String> {
+        let own = self.links.own_info().peer;
+        self.config.seeds.iter().filter(|seed| **seed != own).cloned().collect()
+    }
+
+    fn is_me(&self, reply: &SeedReply) -> bool {
+        reply.run == self.links.identity().run
+    }
+
+    /// Returns whether a response comes from another process with this node's name and disk id.
+    fn is_my_copy(&self, reply: &SeedReply) -> bool {
+        !self.is_me(reply) && reply.name == self.at_start.name && matches!(reply.answer, SeedAnswer::Member(_))
+    }
+
+    /// Returns whether this is a cluster of one that its operator has not confirmed by its id.
+    fn may_be_stray(&self) -> bool {
+        let is_alone = self.at_start.members.len() == 1 && self.identity.current().members.len() == 1;
+        is_alone && self.config.cluster_id.is_none()
+    }
+
+    /// Returns this node's address on record, if another process runs there as this node (T9).
+    async fn find_original(&self) -> Option<String> {
+        let address = &self.at_start.members.get(&self.at_start.node)?.addr;
+        let reply = ask(&self.links, address, &self.question()).await.ok()?;
+        self.is_my_copy(&reply).then(|| address.clone())
+    }
+
+    fn note_findings(&mut self, surveys: &[SeedSurvey]) {
+        self.findings.retain(|_, finding| !matches!(finding, Finding::Unknown(_)));
+        for (address, reply) in surveys.iter().flat_map(|survey| &survey.nodes) {
+            let finding = match &reply.answer {
+                _ if self.is_me(reply) => Finding::Harmless,
+                // Clones of a machine with a cluster of one are separate clusters with one id.
+                _ if self.is_my_copy(reply) => Finding::OtherCluster(reply.name.clone()),
+                SeedAnswer::OtherCluster => Finding::OtherCluster(reply.name.clone()),
+                SeedAnswer::Wait(why) => Finding::Unknown(why.clone()),
+                SeedAnswer::Member(_)
+                | SeedAnswer::Leader { .. }
+                | SeedAnswer::Empty { .. }
+                | SeedAnswer::Bootstrapping(_) => Finding::Harmless,
+            };
+            let was_foreign = matches!(self.findings.get(address), Some(Finding::OtherCluster(_)));
+            if matches!(finding, Finding::OtherCluster(_)) && !was_foreign && !self.may_be_stray() {
+                tracing::warn!(
+                    "the seed {} at {address} belongs to another cluster, so clients that use both may see a split \
+                     brain: take it out of --seeds, or restart it with an empty --data so that it joins this cluster",
+                    reply.name
+                );
+            }
+            self.findings.insert(address.clone(), finding);
+        }
+        for (address, error) in surveys.iter().flat_map(|survey| &survey.failures) {
+            let why = match error {
+                DialError::Unreachable(_) => "it does not respond: start it, or check the network",
+                DialError::Refused(why) => why,
+            };
+            self.findings.entry(address.clone()).or_insert_with(|| Finding::Unknown(why.to_owned()));
+        }
+    }
+
+    fn update_suspension(&self) {
+        let why = self.find_objection().filter(|_| self.may_be_stray());
+        let before = self.suspension.send_replace(why.clone());
+        match why {
+            _ if why == before => {}
+            Some(why) => tracing::warn!("this node does not serve: {why}"),
+            None => tracing::info!("this node serves, because it has found no other cluster among its seeds"),
+        }
+    }
+
+    /// Returns why a cluster of one must not serve with the present findings.
+    fn find_objection(&self) -> Option<String> {
+        let foreign = self.findings.iter().find_map(|(address, finding)| match finding {
+            Finding::OtherCluster(name) => Some(format!("its seed {name} at {address} belongs to another cluster")),
+            Finding::Harmless | Finding::Unknown(_) => None,
+        });
+        let unknown = self.findings.iter().find_map(|(address, finding)| match finding {
+            Finding::Unknown(why) => Some(format!("it waits to learn the cluster of its seed at {address} ({why})")),
+            Finding::Harmless | Finding::OtherCluster(_) => None,
+        });
+        // DNS may not have the addresses of the other servers yet.
+        let found = self.findings.len() + self.config.seeds.len() - self.other_seeds().len();
+        let missing = self.config.expected_nodes().filter(|expected| found < *expected);
+        let missing = missing.map(|expected| format!("its seeds lead to only {found} of {expected} expected servers"));
+        // Silent seeds are to be expected if the cluster has shrunk, or was meant to have one node.
+        let is_alone_on_purpose = !self.at_start.removed.is_empty() || self.config.expected_nodes() == Some(1);
+        let cause = foreign.or(unknown.or(missing).filter(|_| !is_alone_on_purpose))?;
+
+        let StoredIdentity { name, cluster, .. } = &self.at_start;
+        Some(format!(
+            "node {name} is a cluster of one, and {cause}. Only one cluster may remain. To discard the data of node \
+             {name}, restart it with an empty --data. To keep it, restart it with --cluster-id {cluster}, and start \
+             the other servers with an empty --data"
+        ))
+    }
+
+    /// Advertises the address at which the seeds lead to this node, if the IP address on record
+    /// does not lead other machines here. A container often gets a new address with each start.
+    async fn locate_self(&self, found: &str) {
+        let advertised = self.links.own_info().peer;
+        let is_automatic = self.config.advertise_peer.is_none() && self.config.peer.ip().is_unspecified();
+        if !is_automatic || advertised == found || advertised.parse::<SocketAddr>().is_err() {
+            return;
+        }
+        let is_loopback = |address: &str| address.parse::<SocketAddr>().is_ok_and(|at| at.ip().is_loopback());
+        let has_moved = match (is_loopback(&advertised), is_loopback(found)) {
+            (true, false) => true,
+            (false, true) => false,
+            _ => !ask(&self.links, &advertised, &self.question()).await.is_ok_and(|reply| self.is_me(&reply)),
+        };
+        if has_moved {
+            tracing::info!("this node now advertises {found} instead of {advertised}, because its seeds lead there");
+            let versions = self.links.own_info().versions;
+            self.links.set_own_info(NodeInfo { versions, ..(self.info_at)(found.to_owned()) });
+        }
+    }
+
+    /// Dials a member where a seed leads to it, unless it responds at its known address. The probe
+    /// also tells the member this node's address, so that all nodes can move at the same time.
+    async fn locate_peer(&self, found: &str, reply: &SeedReply) {
+        let Some(id) = self.identity.current().member_named(&reply.name) else { return };
+        if id == self.at_start.node || reply.answer == SeedAnswer::OtherCluster {
+            return;
+        }
+        if !self.links.probe(id, found, Instant::now() + ANSWER_TIMEOUT).await {
+            self.links.set_addresses([(id, found.to_owned())]);
+        }
+    }
+}

@@ -1,0 +1,193 @@
+//! No way to start or to replace machines creates a second cluster, or uses up the quorum.
+
+use std::time::Duration;
+
+use quorate_api::{Mode, NodeId};
+use quorate_client::Call;
+use quorate_server::Config;
+use tokio::time::sleep;
+
+use super::nodes::{Nodes, until};
+use super::simulated;
+use crate::machines::{Process, Simulation};
+
+const FOREIGN: &str = "belongs to another cluster";
+/// Longer than a node needs to bootstrap a cluster, or to get its vote.
+const A_WHILE: Duration = Duration::from_secs(5);
+
+fn by_dns(config: &mut Config) {
+    config.seeds = vec!["registry:7501".to_owned()];
+    config.bootstrap_expect = Some(3);
+}
+
+async fn wait_for_one_cluster(nodes: &Nodes, ids: &[NodeId]) {
+    for id in ids {
+        nodes.wait_ready(*id).await;
+        assert_eq!(nodes.status(*id).await["cluster"], nodes.status(ids[0]).await["cluster"]);
+    }
+}
+
+async fn wait_for_tolerance(nodes: &Nodes, at: NodeId, tolerance: u64) {
+    until("the tolerance is shown", async || nodes.status(at).await["failure_tolerance"] == tolerance).await;
+}
+
+/// Returns three machines, each of which has once been a cluster of its own.
+async fn strays(simulation: &Simulation, test: &Process) -> Nodes {
+    let nodes = Nodes::unstarted(simulation, test, 3, |_| {});
+    nodes.disable_raft_checks();
+    for id in 1..=3 {
+        nodes.start_with(id, |config| (config.seeds, config.bootstrap_expect) = (Vec::new(), None));
+        nodes.wait_ready(id).await;
+        nodes.kill(id);
+    }
+    nodes
+}
+
+#[test]
+fn t4_a_name_whose_addresses_appear_one_by_one_gives_one_cluster() {
+    simulated(async |simulation, test| {
+        let nodes = Nodes::unstarted(&simulation, &test, 3, by_dns);
+        (1..=3).for_each(|id| nodes.start(id));
+        nodes.wait_unready(1, "no answer from registry:7501").await;
+        for count in 1..=2 {
+            nodes.set_dns(1..=count);
+            sleep(A_WHILE).await;
+            assert!(nodes.says_unready(1, &format!("{count} of the 3 servers")).await);
+        }
+        nodes.set_dns(1..=3);
+        wait_for_one_cluster(&nodes, &[1, 2, 3]).await;
+    });
+}
+
+#[test]
+fn t4_too_many_nodes_bootstrap_nothing_even_if_a_partition_leaves_the_expected_number() {
+    simulated(async |simulation, test| {
+        let nodes = Nodes::unstarted(&simulation, &test, 6, by_dns);
+        (1..=6).for_each(|id| nodes.start(id));
+        nodes.wait_unready(6, "no answer").await;
+        nodes.set_dns(1..=6);
+        for id in 1..=6 {
+            nodes.wait_unready(id, "more than the expected 3").await;
+        }
+        let cut = (1..=3).flat_map(|one| (4..=6).flat_map(move |other| [(one, other), (other, one)]));
+        nodes.set_links(&quorate_referee::BrokenLinks { cut: cut.collect(), ..Default::default() });
+        for id in 1..=6 {
+            nodes.wait_unready(id, "there may be a cluster already").await;
+        }
+        (4..=6).for_each(|id| nodes.kill(id));
+        nodes.heal();
+        wait_for_one_cluster(&nodes, &[1, 2, 3]).await;
+    });
+}
+
+#[test]
+fn t4_a_commitment_survives_a_power_failure_and_keeps_a_node_out_of_a_second_cluster() {
+    simulated(async |simulation, test| {
+        let nodes = Nodes::unstarted(&simulation, &test, 5, by_dns);
+        nodes.set_dns(1..=3);
+        nodes.machine(2).set_dns(Vec::new());
+        (1..=3).for_each(|id| nodes.start(id));
+        nodes.wait_unready(3, "has agreed to bootstrap").await;
+        nodes.machine(3).cut_power();
+        nodes.set_dns(3..=5);
+        (1..=2).for_each(|id| nodes.machine(id).set_paused(true));
+        (3..=5).for_each(|id| nodes.start(id));
+        sleep(A_WHILE).await;
+        assert!(nodes.says_unready(3, "a cluster of node-1, node-2, node-3").await);
+        assert!(nodes.says_unready(4, "node node-3 has yet to bootstrap").await);
+    });
+}
+
+#[test]
+fn t8_all_nodes_find_each_other_by_dns_after_their_ip_addresses_have_changed() {
+    simulated(async |simulation, test| {
+        let nodes = Nodes::unstarted(&simulation, &test, 6, by_dns);
+        nodes.set_dns(1..=3);
+        (1..=3).for_each(|id| nodes.start(id));
+        wait_for_one_cluster(&nodes, &[1, 2, 3]).await;
+        nodes.disable_raft_checks();
+        for id in 1..=3 {
+            nodes.machine(id).cut_power();
+            nodes.replace_disk(id + 3, Some(nodes.machine(id).copy_disk()));
+            nodes.start_with(id + 3, |config| (config.name, config.peer) = (None, "0.0.0.0:7501".parse().unwrap()));
+        }
+        nodes.set_dns(4..=6);
+        wait_for_one_cluster(&nodes, &[4, 5, 6]).await;
+        for id in 4..=6 {
+            wait_for_tolerance(&nodes, id, 1).await;
+        }
+    });
+}
+
+#[test]
+fn t11_nodes_that_were_started_without_seeds_do_not_serve_and_the_advice_works() {
+    simulated(async |simulation, test| {
+        let nodes = strays(&simulation, &test).await;
+        nodes.start(1);
+        nodes.wait_unready(1, "waits to learn the cluster of its seed").await;
+        (2..=3).for_each(|id| nodes.start(id));
+        for id in 1..=3 {
+            nodes.wait_unready(id, FOREIGN).await;
+        }
+        let cluster = nodes.status(1).await["cluster"].as_str().unwrap().to_owned();
+        (1..=2).for_each(|id| nodes.kill(id));
+        sleep(A_WHILE).await;
+        for path in ["/v1/cp/names/job", "/v1/ap/names/job"] {
+            let response = nodes.call(3, "PUT", path, r#"{"owner":"o"}"#).await;
+            assert!(response.json()["outcome"] == "not_applied" && response.body.contains(FOREIGN), "{response:?}");
+        }
+
+        nodes.start_with(1, |config| config.cluster_id = Some(cluster));
+        nodes.wait_ready(1).await;
+        until("it warns", async || nodes.machine(1).has_logged("may see a split brain")).await;
+        nodes.wipe(2);
+        nodes.start(2);
+        wait_for_one_cluster(&nodes, &[1, 2]).await;
+        // A larger cluster only warns.
+        until("it warns", async || nodes.machine(2).has_logged("may see a split brain")).await;
+        nodes.wipe(3);
+        nodes.start(3);
+        wait_for_one_cluster(&nodes, &[1, 2, 3]).await;
+    });
+}
+
+#[test]
+fn t12_a_newcomer_gets_no_vote_beside_a_voter_that_has_just_died() {
+    simulated(async |simulation, test| {
+        let mut nodes = Nodes::new(&simulation, &test, 3).await;
+        let client = nodes.client_of(&[nodes.url(1)], Mode::Cp);
+        for dead in [3, 2] {
+            wait_for_tolerance(&nodes, 1, 1).await;
+            nodes.kill(dead);
+            let new = nodes.join();
+            let advice = format!("run `quorate cluster remove {dead}`");
+            nodes.wait_unready(new, &advice).await;
+            sleep(A_WHILE).await;
+            assert!(nodes.says_unready(new, &advice).await && nodes.machine(new).has_logged(&advice));
+            wait_for_tolerance(&nodes, 1, 0).await;
+            assert!(client.call(Call::promote_node(new)).await.unwrap_err().to_string().contains(&advice));
+            client.call(Call::remove_node(dead)).await.unwrap();
+            nodes.wait_ready(new).await;
+        }
+    });
+}
+
+#[test]
+fn t12_a_dead_voter_is_removed_only_after_its_time_and_only_for_a_successor() {
+    simulated(async |simulation, test| {
+        let mut nodes = Nodes::unstarted(&simulation, &test, 5, |config| config.remove_dead_after = Some(2 * A_WHILE));
+        nodes.start_and_wait().await;
+        let members = async |nodes: &Nodes| nodes.status(3).await["nodes"].as_array().unwrap().len();
+        nodes.kill(5);
+        sleep(3 * A_WHILE).await;
+        assert_eq!(members(&nodes).await, 5);
+        // The next leader does not know how long other followers have been down, and counts anew.
+        nodes.kill(1);
+        let new = nodes.join();
+        sleep(A_WHILE).await;
+        assert_eq!(members(&nodes).await, 6);
+        nodes.wait_ready(new).await;
+        sleep(A_WHILE).await;
+        assert_eq!(members(&nodes).await, 5);
+    });
+}
