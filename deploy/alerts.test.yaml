@@ -25,6 +25,7 @@ tests:
       # It restarts once.
       - {series: 'quorate_ap_is_sure{instance="a"}', values: '0 1x18 0 1x19'}
       - {series: 'quorate_ap_conflicts{instance="a"}', values: '7x40'}
+      - {series: 'quorate_log_lines_dropped_total{instance="a"}', values: '9x40'}
       - {series: 'quorate_certificate_expiry_timestamp_seconds{instance="a",file="tls-cert"}', values: '7776000x40'}
       - {series: 'quorate_reload_failed{instance="a",file="tls-cert"}', values: '0x10 1 0x29'}
     promql_expr_test:
@@ -61,6 +62,7 @@ tests:
       - {series: 'quorate_http_requests_total{instance="busy",code="overloaded"}', values: '0+10x40'}
       - {series: 'quorate_peer_refused{instance="refused",peer="2"}', values: '1x40'}
       - {series: 'quorate_ap_conflicts{instance="conflicts"}', values: '0x20 1x20'}
+      - {series: 'quorate_log_lines_dropped_total{instance="stuck-log"}', values: '0x20 1x20'}
       - {series: 'quorate_certificate_expiry_timestamp_seconds{instance="old",file="tls-cert"}', values: '86400x40'}
       - {series: 'quorate_reload_failed{instance="typo",file="credentials"}', values: '1x40'}
     promql_expr_test:
@@ -83,6 +85,7 @@ tests:
           - {labels: '{alertname="QuorateOverload",instance="busy"}', value: 1}
           - {labels: '{alertname="QuoratePeerRefused",instance="refused"}', value: 1}
           - {labels: '{alertname="QuorateConflicts",instance="conflicts"}', value: 1}
+          - {labels: '{alertname="QuorateLogLinesDropped",instance="stuck-log"}', value: 1}
           - {labels: '{alertname="QuorateCertificateEnds",instance="old"}', value: 1}
           - {labels: '{alertname="QuorateReloadFailed",instance="typo"}', value: 1}
 

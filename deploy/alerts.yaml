@@ -137,6 +137,13 @@ groups:
           summary: Names had two owners in ap, as happens after a partition
           description: '"quorate conflicts" lists who lost.'
 
+      - alert: QuorateLogLinesDropped
+        expr: increase(quorate_log_lines_dropped_total[15m]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has dropped log lines, so its audit log may be incomplete"
+          description: The program or disk that receives the log is too slow, or has failed. The dropped lines cannot be recovered.
+
       - alert: QuorateCertificateEnds
         expr: quorate_certificate_expiry_timestamp_seconds - time() < 14 * 86400
         labels: {severity: warning}

@@ -8,11 +8,12 @@ use std::{fs, io};
 
 use anyhow::Context;
 use clap::Args;
-use quorate_api::Mode;
+use jiff::Timestamp;
+use quorate_api::{Holder, LeaseStatus, Mode};
 use quorate_client::{Cause, Client, Download, Error};
 use quorate_server::{
-    BackupCheck, BackupDefect, BackupHead, RESTORED_REVISION_MAX, Restored, Source, node_name, number, peer_address,
-    restore,
+    BackupCheck, BackupDefect, BackupError, BackupHead, RESTORED_REVISION_MAX, Restored, Source, VerifiedBackup,
+    node_name, number, peer_address, restore, verify_backup,
 };
 
 use super::Exit;
@@ -22,6 +23,10 @@ use super::connect::{self, Servers, UsageError};
 pub(super) struct BackupArgs {
     /// The file to write [default: standard output]
     file: Option<PathBuf>,
+    /// Check that FILE can be restored, instead of writing it. This needs no server. The exit code
+    /// is 1 if the file cannot be restored, and 3 if it cannot be read
+    #[arg(long, requires = "file")]
+    verify: bool,
     #[command(flatten)]
     servers: Servers,
     /// Give up if the backup has not begun after this many milliseconds
@@ -55,7 +60,7 @@ pub(super) struct RestoreArgs {
 }
 
 #[derive(Debug, thiserror::Error)]
-enum BackupError {
+enum SaveError {
     #[error("{0}")]
     Download(Cause),
     #[error("the backup is damaged or incomplete: {0}")]
@@ -65,6 +70,9 @@ enum BackupError {
 }
 
 pub(super) fn backup(args: BackupArgs) -> anyhow::Result<Exit> {
+    if let (true, Some(file)) = (args.verify, &args.file) {
+        return verify(file);
+    }
     super::keep_files_private();
     let client = match &args.file {
         None if io::stdout().is_terminal() => {
@@ -79,6 +87,22 @@ pub(super) fn backup(args: BackupArgs) -> anyhow::Result<Exit> {
             () = super::serve::stop_signal() => anyhow::bail!("no backup: interrupted"),
         }
     }))
+}
+
+fn verify(file: &Path) -> anyhow::Result<Exit> {
+    let VerifiedBackup { head, names, members, leases } = match verify_backup(file) {
+        Ok(verified) => verified,
+        Err(error @ BackupError::Unreadable { .. }) => return Err(error.into()),
+        Err(error @ (BackupError::NoBackup { .. } | BackupError::OtherLayout { .. } | BackupError::Damaged { .. })) => {
+            eprintln!("quorate: {error}");
+            return Ok(Exit::No);
+        }
+    };
+    let taken_at = i64::try_from(head.taken_at.0 / 1_000).ok().and_then(|second| Timestamp::from_second(second).ok());
+    let taken_at = taken_at.map_or_else(|| "an unknown time".to_owned(), |time| time.to_string());
+    println!("{} is a valid backup of cluster {} at revision {}", file.display(), head.cluster, head.revision);
+    println!("taken at {taken_at} by quorate {}; names: {names}, members: {members}, leases: {leases}", head.release);
+    Ok(Exit::Yes)
 }
 
 async fn download(client: Client, file: Option<&Path>) -> anyhow::Result<Exit> {
@@ -100,8 +124,8 @@ async fn download(client: Client, file: Option<&Path>) -> anyhow::Result<Exit> {
 }
 
 /// Writes a backup to a file, which appears only when the backup is complete and on disk.
-async fn save(download: Download, file: &Path) -> Result<(u64, BackupHead), BackupError> {
-    let write_error = |source| BackupError::Write { to: file.display().to_string(), source };
+async fn save(download: Download, file: &Path) -> Result<(u64, BackupHead), SaveError> {
+    let write_error = |source| SaveError::Write { to: file.display().to_string(), source };
     let mut name = file.file_name().unwrap_or_default().to_owned();
     name.push(".part");
     let mut part = PartialFile { path: file.with_file_name(name), is_complete: false };
@@ -134,17 +158,17 @@ impl Drop for PartialFile {
 }
 
 /// Copies a backup and checks that it is complete. Returns its length and its head.
-async fn copy(mut download: Download, to: &mut dyn Write, name: &str) -> Result<(u64, BackupHead), BackupError> {
-    let write_error = |source| BackupError::Write { to: name.to_owned(), source };
+async fn copy(mut download: Download, to: &mut dyn Write, name: &str) -> Result<(u64, BackupHead), SaveError> {
+    let write_error = |source| SaveError::Write { to: name.to_owned(), source };
     let mut check = BackupCheck::default();
     let mut len = 0;
-    while let Some(piece) = download.next().await.map_err(BackupError::Download)? {
-        check.push(&piece).map_err(BackupError::Damaged)?;
+    while let Some(piece) = download.next().await.map_err(SaveError::Download)? {
+        check.push(&piece).map_err(SaveError::Damaged)?;
         to.write_all(&piece).map_err(write_error)?;
         len += piece.len() as u64;
     }
     to.flush().map_err(write_error)?;
-    Ok((len, check.end().map_err(BackupError::Damaged)?))
+    Ok((len, check.end().map_err(SaveError::Damaged)?))
 }
 
 pub(super) fn run_restore(args: RestoreArgs) -> anyhow::Result<Exit> {
@@ -155,7 +179,7 @@ pub(super) fn run_restore(args: RestoreArgs) -> anyhow::Result<Exit> {
         (None, Some(from)) => Source::Survivor(from),
         (None, None) => unreachable!("one of the two is required"),
     };
-    let Restored { cluster, from: (old, old_revision), revision, longest_ttl } =
+    let Restored { cluster, from: (old, old_revision), revision, longest_leases, leases } =
         super::runtime()?.block_on(restore(source, &data, name, &peer, revision_above))?;
     println!(
         "{} has the data of cluster {old} at revision {old_revision}; it is node 1 of the new cluster {cluster}, \
@@ -168,12 +192,26 @@ pub(super) fn run_restore(args: RestoreArgs) -> anyhow::Result<Exit> {
              each, and keep the one whose data was at the highest revision."
         );
     }
-    let longest = longest_ttl.map(|ttl| format!(" ({} s in this table)", ttl.as_millis().div_ceil(1_000)));
+    let longest =
+        longest_leases.first().map(|lease| format!(" ({} s in this table)", lease.info.ttl_ms.div_ceil(1_000)));
     println!(
         "first stop all nodes of the old cluster, and wait for the longest ttl of its leases{}: until then its holders \
          may still work",
         longest.unwrap_or_default()
     );
+    println!(
+        "if you start sooner, the new cluster may grant a name while its old holder still works; you need not wait for \
+         a holder that you have stopped"
+    );
+    if !longest_leases.is_empty() {
+        println!(
+            "the longest leases ({} of {leases}; the old cluster may have granted more since):",
+            longest_leases.len()
+        );
+        for lease in &longest_leases {
+            println!("  {}", describe_lease(lease));
+        }
+    }
     // A node cannot listen at a host name.
     let port = peer.rsplit(':').next().unwrap_or_default();
     let listen = peer.parse::<SocketAddr>().map_or_else(|_| format!("0.0.0.0:{port}"), |at| at.to_string());
@@ -183,4 +221,18 @@ pub(super) fn run_restore(args: RestoreArgs) -> anyhow::Result<Exit> {
     );
     println!("add others, with empty directories: quorate serve --seeds {peer} --cluster-id {cluster} …");
     Ok(Exit::Yes)
+}
+
+/// Returns one line by which an operator can find the holder of a lease.
+fn describe_lease(lease: &LeaseStatus) -> String {
+    let mut parts = vec![format!("ttl {} s", lease.info.ttl_ms.div_ceil(1_000))];
+    parts.extend(lease.info.credential.iter().map(|credential| format!("credential {credential}")));
+    parts.extend(lease.entries.iter().map(|entry| match &entry.holder {
+        Holder::Owner(name, owner) => format!("name {name} owned by {owner}"),
+        Holder::Member(group, member) => format!("member {member} of {group}"),
+    }));
+    if lease.next.is_some() {
+        parts.push("and more".to_owned());
+    }
+    format!("lease {}: {}", lease.info.lease, parts.join(", "))
 }

@@ -55,9 +55,9 @@ pub use crate::node::flags::{host_pattern, node_name, number, peer_address};
 pub use crate::node::identity::StoredIdentity;
 pub use crate::node::memory::purge_in_background;
 pub use crate::node::node::RunningNode;
-pub use crate::node::restore::{RESTORED_REVISION_MAX, Restored, Source, restore};
+pub use crate::node::restore::{RESTORED_REVISION_MAX, Restored, Source, VerifiedBackup, restore, verify_backup};
 pub use crate::panics::end_process_on_panic;
-pub use crate::raft::backup::{BackupCheck, BackupDefect, BackupHead};
+pub use crate::raft::backup::{BackupCheck, BackupDefect, BackupError, BackupHead};
 pub use crate::service::{AUDIT, Rights, create_credential};
 pub use crate::world::World;
 

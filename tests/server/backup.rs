@@ -118,6 +118,8 @@ fn restore_refuses_a_damaged_backup_or_a_used_directory_and_leaves_nothing() {
         assert_eq!(done.status.code(), Some(3), "{what}: {}", stderr(&done));
         assert!(stderr(&done).contains(wanted) && stderr(&done).lines().count() == 1, "{what}: {}", stderr(&done));
         assert!(!data.exists(), "{what}: something was left");
+        let verified = quorate(&["backup", "--verify", file.to_str().unwrap()]);
+        assert_eq!((verified.status.code(), stderr(&verified)), (Some(1), stderr(&done)), "{what}");
     };
     refused("cut short", &whole[..whole.len() - 1], "is damaged (its end is missing)");
     let mut flipped = whole.clone();
@@ -134,6 +136,50 @@ fn restore_refuses_a_damaged_backup_or_a_used_directory_and_leaves_nothing() {
         assert_eq!(done.status.code(), Some(3), "{}", stderr(&done));
         assert!(stderr(&done).contains("is not empty: restore into an empty directory"), "{}", stderr(&done));
         assert_eq!(super::nodes::listing(&taken).len(), before);
+    }
+}
+
+#[test]
+fn a_backup_is_verified_without_a_server_and_stays_unchanged() {
+    let dir = temporary();
+    let file = dir.path().join("backup");
+    let verify = || quorate(&["backup", "--verify", file.to_str().unwrap(), "--endpoints", "https://127.0.0.1:1"]);
+    assert_eq!(verify().status.code(), Some(3), "the file is missing");
+
+    let golden = test_support::root().join(format!("tests/golden/cp/snapshot-{SNAPSHOT_VERSION}.backup"));
+    std::fs::copy(&golden, &file).unwrap();
+    let verified = verify();
+    let printed = String::from_utf8_lossy(&verified.stdout);
+    assert_eq!(verified.status.code(), Some(0), "{}", stderr(&verified));
+    assert!(printed.contains("is a valid backup") && printed.contains("names: 4, members: 2"), "{printed}");
+    assert_eq!(std::fs::read(&file).unwrap(), std::fs::read(golden).unwrap());
+    assert_eq!(super::nodes::listing(dir.path()).len(), 1);
+}
+
+#[test]
+fn restore_names_the_leases_to_wait_for_and_the_risk_of_not_waiting() {
+    let nodes = Nodes::start(1, &[]);
+    let create = |method: &str, path: &str, body: &str| {
+        let response = http(nodes.http_port(0), method, &format!("/v1/cp/{path}"), body).unwrap();
+        assert_eq!(response.status, 201, "{response:?}");
+    };
+    for number in 0..6 {
+        create("POST", "leases", &format!(r#"{{"lease":"short-{number}","ttl_ms":600000}}"#));
+    }
+    create("POST", "leases", r#"{"lease":"daily","ttl_ms":86400000}"#);
+    create("PUT", "names/report", r#"{"owner":"host-7","lease":"daily"}"#);
+    let dir = temporary();
+    let file = dir.path().join("backup");
+    take(&nodes, 0, &file);
+
+    let printed = String::from_utf8(restore(&file, &dir.path().join("data"), &[]).stdout).unwrap();
+    for expected in [
+        "(86400 s in this table)",
+        "may grant a name while its old holder still works",
+        "5 of 7",
+        "  lease daily: ttl 86400 s, name report owned by host-7\n  lease short-0: ttl 600 s\n",
+    ] {
+        assert!(printed.contains(expected), "{printed}");
     }
 }
 

@@ -13,13 +13,15 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use std::{fs, io};
 
 use futures_util::future::BoxFuture;
+use quorate_api::{Answer, LeaseStatus, Page, Query};
 
 use super::flags::{default_name, host_name};
 use super::identity::{self, IdentityError, StoredIdentity};
 use crate::net::identity::Versions;
 use crate::raft::RaftStartError;
-use crate::raft::backup::{self, BackupError, Survivor};
+use crate::raft::backup::{self, BackupError, BackupHead, Survivor};
 use crate::raft::log::durable::DataOwner;
+use crate::raft::table::Table;
 use crate::raft::types::ClusterMember;
 use crate::world::system_disk::SystemDisk;
 
@@ -28,6 +30,9 @@ use crate::world::system_disk::SystemDisk;
 pub const RESTORED_REVISION_MAX: u64 = 9_000_000_000_000_000;
 /// The directory, within the new one, in which a survivor's files are opened.
 const SURVIVOR_COPY: &str = "survivor";
+/// The number of leases that a restore lists, and the number of entries for each of them.
+const LISTED_LEASES: usize = 5;
+const LISTED_ENTRIES: usize = 3;
 
 /// The source of a new cluster's table.
 pub enum Source<'a> {
@@ -46,8 +51,25 @@ pub struct Restored {
     pub from: (String, u64),
     /// The first revision of the new cluster.
     pub revision: u64,
-    /// The longest ttl of the leases in the table.
-    pub longest_ttl: Option<Duration>,
+    /// The leases with the longest ttls, longest first, each with its first entries.
+    pub longest_leases: Vec<LeaseStatus>,
+    /// The number of all leases in the table.
+    pub leases: u64,
+}
+
+/// A summary of a backup that this release can restore.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct VerifiedBackup {
+    pub head: BackupHead,
+    pub names: u64,
+    pub members: u64,
+    pub leases: u64,
+}
+
+/// Reads a backup with the same checks as a restore, and writes nothing.
+pub fn verify_backup(file: &Path) -> Result<VerifiedBackup, BackupError> {
+    let (head, table) = backup::read(file)?;
+    Ok(VerifiedBackup { head, names: table.names_len(), members: table.members_len(), leases: table.leases_len() })
 }
 
 /// The reason for which nothing was restored: one line with the way to fix it.
@@ -119,7 +141,8 @@ async fn make_directory(
     let from = (from, table.revision());
     let revision = first_revision(SystemTime::now(), written_at, table.revision(), revision_above)?;
     table.skip_to(revision);
-    let longest_ttl = table.leases().map(|lease| Duration::from_millis(lease.ttl_ms)).max();
+    let longest_leases = longest_leases(&table);
+    let leases = table.leases_len();
     let cluster = format!("{:016x}", rand::random::<u64>());
     let port = peer.rsplit(':').next().and_then(|port| port.parse().ok()).unwrap_or_default();
     let name = name.or(former_name).unwrap_or_else(|| default_name(&host_name(), port));
@@ -127,7 +150,17 @@ async fn make_directory(
     backup::restore(dir, &DataOwner { cluster: cluster.clone(), node: 1 }, &member, table, term + 1).await?;
     // The identity comes last: a directory without one, from an unfinished restore, is refused.
     identity::create(dir, cluster.clone(), member)?;
-    Ok(Restored { cluster, from, revision, longest_ttl })
+    Ok(Restored { cluster, from, revision, longest_leases, leases })
+}
+
+/// Returns the leases whose holders may work for the longest time after the old cluster stops.
+fn longest_leases(table: &Table) -> Vec<LeaseStatus> {
+    let status = |lease| {
+        let page = Page { limit: LISTED_ENTRIES, ..Page::default() };
+        let Answer::Lease(status) = table.query(&Query::Lease { lease, page }) else { return None };
+        Some(status)
+    };
+    table.longest_leases(LISTED_LEASES).into_iter().filter_map(status).collect()
 }
 
 /// Returns the revision from which a new cluster continues. No cluster makes a change every

@@ -458,6 +458,13 @@ impl Table {
         leases.map(|lease| self.leases.facts(&lease))
     }
 
+    /// Returns the ids of the live leases with the longest ttls, longest first.
+    pub fn longest_leases(&self, count: usize) -> Vec<LeaseId> {
+        let mut leases = self.leases().collect::<Vec<_>>();
+        leases.sort_by_key(|lease| std::cmp::Reverse(lease.ttl_ms));
+        leases.iter().take(count).filter_map(|lease| self.leases.id(lease.number)).collect()
+    }
+
     /// Returns the live leases from the beginning of a page on.
     pub(super) fn lease_infos(&self, page: &Page) -> impl Iterator<Item = LeaseInfo> {
         self.leases.live.page(&[], page).map(|(id, lease)| lease.info(&id))
