@@ -2,7 +2,7 @@
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 
-resources: [statefulset.yaml, services.yaml, disruption-budget.yaml]
+resources: [statefulset.yaml, services.yaml, disruption-budget.yaml, network-policy.yaml]
 
 images:
   # Add newName, with the registry to which you have pushed the image.
@@ -19,3 +19,8 @@ configMapGenerator:
       - QUORATE_CLUSTER_ID=
       # A restore writes to the next directory, and leaves this one as it is.
       - QUORATE_DATA=/data/1
+
+# Each server needs a machine of its own. For a trial on fewer machines, uncomment these lines.
+#patches:
+#  - target: {kind: StatefulSet, name: quorate}
+#    patch: '[{"op": "remove", "path": "/spec/template/spec/affinity"}]'

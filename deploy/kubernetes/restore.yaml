@@ -1,5 +1,5 @@
-# Makes the first node of a new cluster from the volume of a survivor: see docs/kubernetes.md. Not part of `kubectl apply -k`.
-# If the survivor is another pod, replace quorate-1 everywhere. Use the image of kustomization.yaml.
+# Creates the first server of a new cluster from the volume of a survivor, or from a backup: see
+# docs/kubernetes.md. It is not part of `kubectl apply -k`. Use the image of kustomization.yaml.
 apiVersion: batch/v1
 kind: Job
 metadata:
@@ -22,6 +22,9 @@ spec:
         - name: restore
           image: quorate:0.2.0
           args: [restore, --from=/data/1, --data=/data/2, --name=quorate-1, --peer=quorate-1.quorate:7501]
+          # A backup arrives through `kubectl attach`, because `kubectl cp` needs tar in the image.
+          stdin: true
+          stdinOnce: true
           securityContext:
             readOnlyRootFilesystem: true
             allowPrivilegeEscalation: false

@@ -2,6 +2,7 @@
 
 import itertools
 import os
+import re
 import subprocess
 import threading
 import time
@@ -26,6 +27,12 @@ def run(*command, check=True, **options):
     done = subprocess.run([str(part) for part in command], **output, **options)
     assert not check or done.returncode == 0, f"{command} ended with {done.returncode}: {done.stdout}"
     return done.stdout
+
+
+def documented_commands(page, heading):
+    """Returns the shell blocks in the section of a page whose heading begins with this text."""
+    section = (ROOT / "docs" / page).read_text().split(f"\n## {heading}")[1].split("\n## ")[0]
+    return re.findall(r"```sh\n(.*?)```", section, re.DOTALL)
 
 
 def until(what, condition, seconds=90):

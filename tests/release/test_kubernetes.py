@@ -11,7 +11,7 @@ import unittest
 from pathlib import Path
 
 from kubernetes import Kubernetes, kubectl
-from support import PROGRAM, ROOT, Load, release_file, run, until
+from support import PROGRAM, ROOT, Load, documented_commands, release_file, run, until
 
 PODS = ("--selector", "app.kubernetes.io/name=quorate")
 IN_POD = ("exec", "--stdin", "statefulset/quorate", "--", "/quorate")
@@ -21,12 +21,12 @@ class Life(unittest.TestCase):
     def setUp(self):
         self.began = time.monotonic()
         self.dir = Path(self.enterContext(tempfile.TemporaryDirectory(ignore_cleanup_errors=True)))
-        self.manifests = Path(shutil.copytree(ROOT / "deploy/kubernetes", self.dir / "manifests"))
+        self.manifests = Path(shutil.copytree(ROOT / "deploy/kubernetes", self.dir / "deploy/kubernetes"))
         (self.dir / "quorate").symlink_to(PROGRAM)
         os.environ["PATH"] = f"{self.dir}:{os.environ['PATH']}"
         kubernetes = Kubernetes(self.dir, release_file("*-image.tar"))
         self.addCleanup(kubernetes.stop)
-        kubernetes.add_volumes(12)
+        kubernetes.add_volumes(24)
         run(self.manifests / "make-secret", self.dir / "secrets")
         self.token = (self.dir / "secrets/admin.token").read_text().strip()
 
@@ -61,16 +61,60 @@ class Life(unittest.TestCase):
 
     def test_life(self):
         try:
+            self.check_placement()
             self.live()
         except Exception:
             print(kubectl("get", "pods,persistentvolumeclaims", check=False))
             print(kubectl("logs", *PODS, "--prefix", "--tail", 15, check=False))
             raise
 
+    def check_placement(self):
+        """Lets the real scheduler place the pods on machines that exist only in the API server."""
+        self.step("the servers are spread over machines and zones")
+        until("the real machine is excluded", lambda: kubectl("cordon", "machine"))
+        # The scheduler would otherwise prefer the large machines, which are all in one zone.
+        machines = {"a-1": 64, "a-2": 64, "a-3": 64, "b-1": 1, "c-1": 1}
+        for name, size in machines.items():
+            labels = {"kubernetes.io/hostname": name, "topology.kubernetes.io/zone": name[0]}
+            capacity = {"cpu": size, "memory": f"{size}Gi", "pods": 10}
+            status = {"capacity": capacity, "conditions": [{"type": "Ready", "status": "True"}]}
+            node = {"apiVersion": "v1", "kind": "Node", "metadata": {"name": name, "labels": labels}, "status": status}
+            kubectl("create", "--filename", "-", input=json.dumps(node))
+        until("the machines accept pods", lambda: "NoSchedule" not in kubectl("get", "nodes", *machines, "--output", "json"))
+
+        def placed(count):
+            names = kubectl("get", "pods", "--output", "jsonpath={..nodeName}").split()
+            return len(names) >= count and sorted(names)
+
+        self.apply()
+        self.assertEqual([name[0] for name in until("three pods are placed", lambda: placed(3))], ["a", "b", "c"])
+        kubectl("scale", "statefulset/quorate", "--replicas", 6)
+        until("the sixth pod finds no machine", lambda: placed(6) or "anti-affinity" in kubectl("get", "events"))
+        self.assertEqual(until("five pods are placed", lambda: placed(5)), sorted(machines))
+
+        kubectl("delete", "statefulset/quorate")
+        kubectl("delete", "pods", *PODS, "--force")
+        kubectl("delete", "persistentvolumeclaims", "--all")
+        kubectl("delete", "nodes", *machines)
+        kubectl("uncordon", "machine")
+
+    def check_network_policy(self):
+        """Compares the policy with the running pods, because nothing here enforces it."""
+        policy = json.loads(kubectl("get", "networkpolicy/quorate", "--output", "json"))["spec"]
+        pod = json.loads(kubectl("get", "pod/quorate-1", "--output", "json"))
+        ports = {port["name"]: port["containerPort"] for port in pod["spec"]["containers"][0]["ports"]}
+        sources = {port["port"]: rule["from"] for rule in policy["ingress"] for port in rule["ports"]}
+        self.assertLessEqual(policy["podSelector"]["matchLabels"].items(), pod["metadata"]["labels"].items())
+        self.assertEqual(set(sources), set(ports.values()))
+        self.assertEqual(sources[ports["peer"]], [{"podSelector": policy["podSelector"]}])
+
     def live(self):
-        self.step("apply")
+        self.step("apply, with the patch for one machine")
+        file = self.manifests / "kustomization.yaml"
+        file.write_text(re.sub(r"^#(?=patches|  )", "", file.read_text(), flags=re.MULTILINE))
         self.apply()
         self.wait_for_voters(3)
+        self.check_network_policy()
         cluster = json.loads(self.cluster("--json"))["cluster"]
         endpoints = {mode: f"https://quorate-{mode}:7401" for mode in ("cp", "ap")}
         access = {"credential": self.token, "tls_roots": str(self.dir / "secrets/ca.crt")}
@@ -99,9 +143,10 @@ class Life(unittest.TestCase):
             load.check()
 
         self.step("a backup")
+        backed_up = set(load.acknowledged["cp"])
         command = ["kubectl", *IN_POD, "backup", "--credential-file", "/dev/stdin"]
         (backup := self.dir / "table.backup").write_bytes(subprocess.check_output(command, input=self.token.encode()))
-        run(PROGRAM, "restore", backup, "--data", self.dir / "restored", "--peer", "127.0.0.1:7501")
+        run(PROGRAM, "backup", "--verify", backup)
 
         self.step("all pods are deleted at once")
         kubectl("delete", "pods", *PODS)
@@ -127,5 +172,17 @@ class Life(unittest.TestCase):
         kubectl("delete", "job/quorate-restore")
         self.apply(QUORATE_CLUSTER_ID=restored, QUORATE_DATA="/data/2")
         self.wait_for_voters(3)
+        load.check_written("cp")
+
+        self.step("everything is lost, and the backup is restored")
+        kubectl("delete", "statefulset/quorate")
+        kubectl("delete", "persistentvolumeclaims", "--all")
+        self.apply(QUORATE_CLUSTER_ID=cluster, QUORATE_DATA="/data/1")
+        until("the first pod names the way back", lambda: "quorate restore" in kubectl("logs", "quorate-1"))
+        (recipe,) = documented_commands("kubernetes.md", "Restoring a backup")
+        restored = re.search(r"of the new cluster (\w+)", run("bash", "-euc", recipe, cwd=self.dir))[1]
+        self.apply(QUORATE_CLUSTER_ID=restored, QUORATE_DATA="/data/2")
+        self.wait_for_voters(3)
+        load.acknowledged["cp"] = backed_up
         load.check_written("cp")
         self.step("done")
