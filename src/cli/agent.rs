@@ -15,7 +15,9 @@ use serde_json::json;
 
 use super::Exit;
 use super::connect::{self, Servers};
+use super::health::agent_readiness;
 use super::serve::{raise_descriptor_limit, stop_signal};
+use super::systemd::{self, SystemdArgs};
 
 #[derive(Args, Debug)]
 pub(super) struct AgentArgs {
@@ -51,6 +53,8 @@ pub(super) struct AgentArgs {
     /// The form of the log on standard error; RUST_LOG says what is logged (warn, info, …)
     #[arg(long, env = "QUORATE_LOG_FORMAT", value_enum, default_value_t = LogFormat::Text)]
     pub log_format: LogFormat,
+    #[command(flatten)]
+    systemd: SystemdArgs,
 }
 
 /// An address to listen at, unless it is turned off.
@@ -87,12 +91,12 @@ pub(super) fn run(mut args: AgentArgs) -> anyhow::Result<Exit> {
             // First, so that a signal right after the line with the addresses is caught.
             biased;
             () = stop_signal() => Ok(Exit::Yes),
-            result = serve(client, config) => result,
+            result = serve(client, config, args.systemd.ready_timeout()) => result,
         }
     }))
 }
 
-async fn serve(client: Client, config: Config) -> anyhow::Result<Exit> {
+async fn serve(client: Client, config: Config, ready_timeout: Duration) -> anyhow::Result<Exit> {
     let agent = Agent::bind(client, config).await.map_err(|error| match error {
         BindError::Dns(..) => anyhow!("{error}; choose another address with --dns, or pass --dns off"),
         BindError::Consul(..) => anyhow!("{error}; choose another address with --consul, or pass --consul off"),
@@ -102,6 +106,13 @@ async fn serve(client: Client, config: Config) -> anyhow::Result<Exit> {
         tracing::warn!("the agent listens beyond loopback, without TLS: all who reach it can read its copy");
     }
     STDOUT.line(&json!({ "dns": dns, "consul": consul }).to_string());
-    agent.run().await;
+    let reporting = async {
+        systemd::report_start(ready_timeout, async || agent_readiness(consul).await).await;
+        std::future::pending::<()>().await;
+    };
+    tokio::select! {
+        () = agent.run() => {}
+        () = reporting => {}
+    }
     Ok(Exit::NotDone)
 }

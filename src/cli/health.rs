@@ -8,12 +8,13 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use quorate_api::{Mode, ProblemBody, ReadyBody};
 use quorate_client::{Access, Caller, Cause, TlsIdentity};
-use quorate_server::number;
+use quorate_server::{ServeArgs, number};
 use tokio::time::sleep;
 
 use super::Exit;
 use super::connect::{self, UsageError};
 use super::control::{HTTP_PORT, first_port};
+use super::systemd::Readiness;
 
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_PERIOD: Duration = Duration::from_millis(200);
@@ -64,6 +65,34 @@ pub(super) fn run(args: HealthArgs) -> anyhow::Result<Exit> {
 }
 
 impl HealthArgs {
+    /// Returns the arguments with which a node checks its own readiness.
+    pub fn of_node(node: &ServeArgs) -> Self {
+        Self {
+            ready: true,
+            mode: None,
+            wait: 0,
+            http: node.http,
+            tls_cert: node.security.tls_cert.clone(),
+            tls_key: node.security.tls_key.clone(),
+            tls_client_ca: node.security.tls_client_ca.clone(),
+        }
+    }
+
+    /// Checks the node once. The files are read each time, because the node reloads them too.
+    pub async fn readiness(&self) -> Readiness {
+        let caller = match self.caller() {
+            Ok(caller) => caller,
+            Err(UsageError(why)) => return Readiness::NotReady(why),
+        };
+        // The rejection of a certificate may arrive before or after the request is sent.
+        if self.tls_client_ca.is_some()
+            && matches!(caller.get("/livez", ANSWER_TIMEOUT).await, Err(Cause::Lost(_) | Cause::Unreachable(_)))
+        {
+            return Readiness::Unknown("--tls-client-ca does not accept this node's own certificate");
+        }
+        self.ask(&caller).await.map_or_else(Readiness::NotReady, |_| Readiness::Ready)
+    }
+
     fn caller(&self) -> Result<Caller, UsageError> {
         let read = |file: &Option<PathBuf>| file.as_deref().map(connect::read).transpose();
         let scheme = if self.tls_cert.is_some() { "https" } else { "http" };
@@ -104,6 +133,17 @@ impl HealthArgs {
         let ProblemBody { title, detail, .. } = serde_json::from_slice(&body).map_err(foreign)?;
         let reason = [title, detail.unwrap_or_default()].join(" ");
         Err(format!("the node at {at} does not serve: {}", reason.trim()))
+    }
+}
+
+/// Checks whether the agent with this HTTP address has read its catalog from the servers.
+pub(super) async fn agent_readiness(http: Option<SocketAddr>) -> Readiness {
+    let Some(Ok(caller)) = http.map(|at| Caller::new(&format!("http://{}", reachable(at)))) else {
+        return Readiness::Unknown("the agent has no HTTP port");
+    };
+    match caller.status("/readyz", ANSWER_TIMEOUT).await {
+        Ok(200) => Readiness::Ready,
+        _ => Readiness::NotReady("the agent has not read the catalog from a server; its log says why".to_owned()),
     }
 }
 

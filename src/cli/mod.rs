@@ -9,6 +9,7 @@
 //! - [`serve`], [`health`], [`cluster`], [`backup`], [`credential`], [`logging`]: servers
 //! - [`survey`], [`can_stop`]: the checks that all endpoints belong to one cluster, and that a
 //!   server may be taken down
+//! - [`systemd`]: what a server or an agent reports to its service manager
 //! - [`dev`], [`local`], [`control`], [`supervise`]: a local cluster to try things out
 //! - `referee`: `compare` and the other commands of the referee, which a build may leave out
 
@@ -38,6 +39,7 @@ mod run;
 mod serve;
 mod supervise;
 mod survey;
+mod systemd;
 mod watch;
 
 use std::io::Write;
@@ -113,7 +115,7 @@ enum Command {
     /// Runs a local cluster to try things out
     Dev(dev::DevArgs),
     /// Runs one node
-    Serve(Box<quorate_server::ServeArgs>),
+    Serve(Box<serve::ServeCommand>),
     /// Serves DNS and a part of Consul's API to the programs on this machine
     Agent(agent::AgentArgs),
     /// Checks whether the node on this machine is alive, or ready
@@ -121,7 +123,7 @@ enum Command {
     /// Shows the cluster, or adds and removes nodes
     #[command(alias = "status")]
     Cluster(cluster::ClusterArgs),
-    /// Saves the whole cp table in a file
+    /// Saves the whole cp table in a file, or verifies such a file
     Backup(backup::BackupArgs),
     /// Creates the first node of a new cluster from a backup, offline
     Restore(backup::RestoreArgs),
@@ -188,7 +190,7 @@ pub fn main() -> ExitCode {
         quorate_server::purge_in_background();
     }
     logging::start(match &cli.command {
-        Command::Serve(args) => Some(args.log_format),
+        Command::Serve(args) => Some(args.node.log_format),
         Command::Agent(args) => Some(args.log_format),
         _ => None,
     });
@@ -203,6 +205,17 @@ pub fn main() -> ExitCode {
 }
 
 fn run_command(command: Command) -> anyhow::Result<ExitCode> {
+    let service = match command {
+        Command::Serve(_) => Some("serve"),
+        Command::Agent(_) => Some("agent"),
+        _ => None,
+    };
+    if let Some(service) = service
+        && systemd::is_supervised()
+        && let Err(why) = systemd::check_variables(&Cli::command(), service)
+    {
+        return Ok(usage(&why).into());
+    }
     let done = match command {
         Command::Serve(args) => serve::run(*args),
         Command::Agent(args) => agent::run(args),

@@ -3,10 +3,21 @@
 #![deny(clippy::print_stderr, clippy::print_stdout)]
 
 use anyhow::bail;
+use clap::Args;
 use quorate_server::{Config, RunningNode, STDERR, STDOUT, ServeArgs, World, end_process_on_panic};
 use tokio::io::AsyncReadExt;
 
 use super::Exit;
+use super::health::HealthArgs;
+use super::systemd::{self, Readiness, SystemdArgs};
+
+#[derive(Args, Debug)]
+pub(super) struct ServeCommand {
+    #[command(flatten)]
+    pub node: ServeArgs,
+    #[command(flatten)]
+    systemd: SystemdArgs,
+}
 
 /// The end of a node that was removed from its cluster, with one line for its operator.
 #[derive(Debug, thiserror::Error)]
@@ -20,7 +31,10 @@ pub(super) fn ignore_sighup() {
 }
 
 /// Runs a node until SIGINT or SIGTERM, or until it was removed from its cluster.
-pub(super) fn run(args: ServeArgs) -> anyhow::Result<Exit> {
+pub(super) fn run(command: ServeCommand) -> anyhow::Result<Exit> {
+    let ready_timeout = command.systemd.ready_timeout();
+    let args = command.node;
+    let health = HealthArgs::of_node(&args);
     let idle_when_removed = args.idle_when_removed;
     let config = match Config::try_from(args) {
         Ok(config) => config,
@@ -35,6 +49,17 @@ pub(super) fn run(args: ServeArgs) -> anyhow::Result<Exit> {
         for warning in config.security.warnings(config.http, config.peer) {
             STDERR.line(&format!("warning: {warning}"));
         }
+        // Reading the data and finding the cluster get their own, longer timeout, because a node
+        // that replaces its former self waits for 10 s.
+        let reporting = async {
+            let check = async || match health.readiness().await {
+                Readiness::NotReady(why) => Readiness::NotReady(why),
+                // The response may be from another process that has the port.
+                Readiness::Ready | Readiness::Unknown(_) => Readiness::NotReady("this node is starting".to_owned()),
+            };
+            systemd::report_start(2 * ready_timeout, check).await;
+            std::future::pending().await
+        };
         // This may take long, because a cluster is founded once all its nodes were started.
         let node = tokio::select! {
             biased;
@@ -44,10 +69,15 @@ pub(super) fn run(args: ServeArgs) -> anyhow::Result<Exit> {
             },
             () = stop_signal() => return Ok(Exit::Yes),
             () = stdin_ended(), if exit_with_stdin => return Ok(Exit::Yes),
+            never = reporting => never,
         };
         STDOUT.line(&node.greeting());
         let joining = async {
             STDOUT.line(&node.joined().await);
+            std::future::pending().await
+        };
+        let reporting = async {
+            systemd::report_start(ready_timeout, async || health.readiness().await).await;
             std::future::pending().await
         };
         let failed = tokio::select! {
@@ -55,8 +85,10 @@ pub(super) fn run(args: ServeArgs) -> anyhow::Result<Exit> {
             () = stdin_ended(), if exit_with_stdin => None,
             why = node.removed() => Some(anyhow::Error::from(RemovedError(why))),
             never = joining => never,
+            never = reporting => never,
         };
         if failed.is_none() {
+            systemd::report_stop(drain);
             // A second signal stops it at once.
             tokio::select! {
                 () = node.drain(drain) => {}
@@ -73,6 +105,7 @@ pub(super) fn run(args: ServeArgs) -> anyhow::Result<Exit> {
         Err(error) if error.is::<RemovedError>() => {
             STDERR.line(&format!("quorate: {error}"));
             if idle_when_removed {
+                systemd::report_failed_start();
                 runtime.block_on(stop_signal());
             }
             Ok(Exit::Removed)

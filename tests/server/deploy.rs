@@ -39,10 +39,10 @@ fn check_unit(file: &str, command: &str) {
     let unit = dir.path().join(file);
     // The program and the environment file need not exist here.
     let text = fs::read_to_string(deploy(file)).unwrap();
-    assert!(text.contains(&format!("ExecStart=quorate {command}")));
+    assert!(text.contains(&format!("quorate {command}\n")));
     let text = text
         .replace("ExecStart=quorate", &format!("ExecStart={QUORATE}"))
-        .replace("=-quorate ", &format!("=-{QUORATE} "))
+        .replace("/usr/lib/quorate/unit-helper", deploy("unit-helper").to_str().unwrap())
         .replace("EnvironmentFile=", "EnvironmentFile=-");
     fs::write(&unit, text).unwrap();
     let Some(verified) = run(Command::new("systemd-analyze").arg("verify").arg(&unit)) else {

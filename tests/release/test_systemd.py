@@ -1,0 +1,243 @@
+"""The Debian package on three containers with a real systemd, by the commands of docs/install.md.
+
+The tests share one cluster, and each of them leaves it healthy.
+"""
+
+import contextlib
+import json
+import os
+import re
+import secrets
+import tempfile
+import time
+import unittest
+
+from support import documented_commands, release_file, run, until
+
+SERVER_SETTINGS = "/etc/quorate.env"
+AGENT_SETTINGS = "/etc/quorate-agent.env"
+# The container is not privileged, so that its systemd cannot change the host's devices or kernel
+# settings. It needs to set up the sandboxes of units, and to write to its own cgroup.
+CONTAINER = "--cap-add SYS_ADMIN --cap-add SYS_PTRACE --security-opt apparmor=unconfined --cgroupns private --tmpfs /run --env container=docker"
+BOOT = """
+umount --recursive /sys/fs/cgroup
+mount -t cgroup2 none /sys/fs/cgroup
+test -e /sys/fs/cgroup/cgroup.type || { echo "the container has no cgroup of its own"; exit 1; }
+mount --make-rshared /
+exec /lib/systemd/systemd
+"""
+
+
+class Machine:
+    """A container in which /var/lib/quorate is a mount point. All machines share /operator."""
+
+    def __init__(self, number, image, network, shared):
+        self.address = f"10.0.0.{number}"
+        place = ["--hostname", f"db{number}", "--network", network, "--ip", self.address]
+        # Docker would let every user listen on ports below 1024.
+        place += ["--sysctl", "net.ipv4.ip_unprivileged_port_start=1024"]
+        volumes = ["--volume", "/var/lib/quorate", "--volume", f"{shared}:/operator"]
+        self.id = run("docker", "create", *CONTAINER.split(), *place, *volumes, image, "sh", "-ec", BOOT).split()[-1]
+
+    def boot(self):
+        run("docker", "start", self.id)
+        state = "systemctl is-system-running"
+        until("the boot is complete", lambda: self.shell(state, check=False).strip() in ("running", "degraded"))
+
+    def shell(self, script, **options):
+        return run("docker", "exec", "--workdir", "/operator", self.id, "bash", "-euc", script, timeout=150, **options)
+
+    def quorate(self, command, port=7401):
+        access = f"--endpoints https://{self.address}:{port} --tls-roots ca.crt --credential-file admin.token"
+        return self.shell(f"quorate {command} {access}")
+
+    def health(self, flags=""):
+        return self.shell(f"set -a; . {SERVER_SETTINGS}; quorate health --ready {flags}")
+
+    def show(self, name, unit="quorate"):
+        return self.shell(f"systemctl show --value --property {name} {unit}").strip()
+
+    def log(self, unit="quorate"):
+        return self.shell(f"journalctl --sync; journalctl --unit {unit} --output cat --lines 30")
+
+    @contextlib.contextmanager
+    def settings(self, *lines, file=SERVER_SETTINGS):
+        """Adds lines to an environment file for a while."""
+        before = self.shell(f"stat --format %s {file}").strip()
+        self.shell(f"printf '%s\\n' {' '.join(lines)} >> {file}")
+        try:
+            yield
+        finally:
+            self.shell(f"truncate --size {before} {file}")
+
+
+class Package(unittest.TestCase):
+    @classmethod
+    def setUpClass(cls):
+        shared = cls.enterClassContext(tempfile.TemporaryDirectory())
+        run("cp", release_file("*.deb"), shared)
+        name = f"quorate-test-{secrets.token_hex(4)}"
+        run("docker", "import", os.environ["QUORATE_DEBIAN"], name)
+        cls.addClassCleanup(run, "docker", "rmi", name)
+        # The host gets no address or route in this network, because it may use the same range.
+        isolated = ["--opt", "com.docker.network.bridge.inhibit_ipv4=true", "--opt", "com.docker.network.bridge.enable_ip_masquerade=false"]
+        run("docker", "network", "create", *isolated, "--subnet", "10.0.0.0/29", "--gateway", "10.0.0.6", name)
+        cls.addClassCleanup(run, "docker", "network", "rm", name)
+        cls.machines = []
+        for number in (1, 2, 3):
+            machine = Machine(number, name, name, shared)
+            cls.addClassCleanup(run, "docker", "rm", "--force", "--volumes", machine.id)
+            cls.machines.append(machine)
+            machine.boot()
+        cls.db1, cls.db2, cls.db3 = cls.machines
+
+        install, authority, copy, settings, start, look, *_ = documented_commands("install.md", "Three machines")
+        for machine in cls.machines:
+            machine.shell(install)
+        cls.db1.shell(authority)
+        cls.db1.shell(copy + settings + start)
+        # The operator is slower than the timeout of the first start.
+        until("the first start is complete", lambda: cls.db1.show("SubState") == "running")
+        for machine in (cls.db2, cls.db3):
+            machine.shell(copy + settings + start)
+        until("the cluster is bootstrapped", lambda: cls.db1.shell(look))
+        assert cls.db1.show("NRestarts") == "0", cls.db1.log()
+        until("a name is registered", lambda: cls.db1.quorate("register kept --owner me"))
+
+    def setUp(self):
+        self.check_cluster()
+
+    def tearDown(self):
+        self.check_cluster()
+
+    def check_cluster(self):
+        for machine in self.machines:
+            try:
+                machine.health("--wait 60")
+                until("the name is found", lambda: machine.quorate("whereis kept"), seconds=20)
+            except AssertionError:
+                print(machine.log())
+                raise
+
+    def assert_restart_fails(self, machine, within, unit="quorate"):
+        began = time.monotonic()
+        code = machine.shell(f"systemctl restart {unit} && echo 0 || echo $?").split()[-1]
+        seconds = time.monotonic() - began
+        self.assertTrue(code != "0" and seconds < within, f"exit code {code} after {seconds:.0f} s\n{machine.log(unit)}")
+
+    def test_a_restart_returns_when_the_server_is_ready(self):
+        for machine in self.machines:
+            machine.shell("systemctl restart quorate")
+            machine.health()
+
+    def test_a_restart_fails_immediately_with_an_invalid_setting(self):
+        for setting, reason in {
+            "QUORATE_MEMORY=plenty": "expected a size",
+            "QUORATE_TLS_KEY=/etc/quorate/missing.key": "missing.key",
+            "QUORATE_SEED=10.0.0.1:7501": "QUORATE_SEED is not a setting",
+            "QUORATE_DATA=/var/tmp/quorate": "cannot keep data",
+        }.items():
+            with self.db2.settings(setting):
+                self.assert_restart_fails(self.db2, within=9)
+                self.assertIn(reason, self.db2.log())
+        self.db2.shell("systemctl restart quorate")
+
+    def test_a_restart_fails_with_a_wrong_cluster_key(self):
+        self.db2.shell("openssl rand -hex 32 > /etc/quorate/wrong.key; chmod 640 /etc/quorate/wrong.key")
+        with self.db2.settings("QUORATE_CLUSTER_KEY_FILE=/etc/quorate/wrong.key"):
+            self.assert_restart_fails(self.db2, within=25)
+            self.assertRegex(self.db2.show("StatusText"), "Not ready.*key")
+        self.db2.shell("systemctl restart quorate")
+
+    def test_a_restart_works_with_client_certificates(self):
+        other = "-newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=other -keyout other.key"
+        self.db2.shell(f"openssl req -x509 {other} -out /etc/quorate/other.crt")
+        for authority, status in {"ca.crt": "Started successfully", "other.crt": "Readiness is unknown"}.items():
+            with self.db2.settings(f"QUORATE_TLS_CLIENT_CA=/etc/quorate/{authority}"):
+                self.db2.shell("systemctl restart quorate")
+                self.assertIn(status, self.db2.show("StatusText"))
+        self.db2.shell("systemctl restart quorate")
+
+    def test_after_a_power_failure_the_first_server_serves_ap_and_waits_for_the_others(self):
+        run("docker", "kill", *(machine.id for machine in self.machines))
+        self.db3.boot()
+        self.db3.health("--mode ap --wait 20")
+        self.assert_restart_fails(self.db3, within=25)
+        process = self.db3.show("MainPID")
+        self.db3.quorate("register alone --owner me --mode ap")
+        self.db1.boot()
+        self.db2.boot()
+        until("the server reports its recovery", lambda: self.db3.show("StatusErrno") == "0")
+        self.assertEqual((self.db3.show("MainPID"), self.db3.show("NRestarts")), (process, "0"))
+
+    def test_the_data_move_to_another_directory_as_the_error_advises(self):
+        with self.db3.settings("QUORATE_DATA=/srv/moved/quorate"):
+            self.assert_restart_fails(self.db3, within=9)
+            self.db3.shell(re.findall("or run: (.*)", self.db3.log())[-1])
+            self.db3.quorate("whereis kept")
+            self.assertEqual(self.db3.shell("ls /var/lib/quorate"), "")
+        self.db3.shell("systemctl stop quorate; mv /srv/moved/quorate/* /var/lib/quorate; systemctl start quorate")
+
+    def test_a_server_replaces_its_former_self_in_a_new_directory(self):
+        with self.db3.settings("QUORATE_DATA=/srv/new/quorate", "QUORATE_REPLACE=true"):
+            self.db3.shell("systemctl stop quorate; rm -r /var/lib/quorate/*; systemctl start quorate")
+            self.db3.health()
+        self.db3.shell("systemctl stop quorate; mv /srv/new/quorate/* /var/lib/quorate; systemctl start quorate")
+
+    def test_a_low_port_and_a_long_drain_take_effect(self):
+        with self.db2.settings("QUORATE_HTTP=0.0.0.0:443", "QUORATE_DRAIN_MS=23000"):
+            self.db2.shell("systemctl restart quorate")
+            self.db2.quorate("whereis kept", port=443)
+            self.db2.shell("systemctl stop quorate")
+            self.assertEqual(self.db2.show("Result"), "success")
+        self.db2.shell("systemctl start quorate")
+
+    def test_the_agent_reaches_the_cluster_but_not_the_keys_of_the_server(self):
+        token, install, start = documented_commands("install.md", "An agent")
+        self.db1.shell(token)
+        for machine in self.machines:
+            machine.shell(install)
+        self.db1.quorate("join web 10.0.0.9:80")
+        self.addCleanup(self.db1.shell, "systemctl disable --now quorate-agent")
+        self.db1.shell(start)
+        request = r"GET /v1/catalog/service/web HTTP/1.0\r\nHost: localhost\r\n\r\n"
+        response = self.db1.shell(f"exec 3<>/dev/tcp/127.0.0.1/8500; printf '{request}' >&3; cat <&3", check=False)
+        self.assertIn("10.0.0.9", response, self.db1.log("quorate-agent"))
+
+        status = self.db1.shell(f"grep -E '^(Uid|Gid|Groups):' /proc/{self.db1.show('MainPID', 'quorate-agent')}/status")
+        self.assertFalse(set(status.split()) & {"0", *self.db1.shell("id -u quorate; id -g quorate").split()})
+
+        certificate = ["QUORATE_TLS_CERT=/operator/db1/node.crt", "QUORATE_TLS_KEY=/operator/db1/node.key"]
+        with self.db1.settings("QUORATE_DNS=127.0.0.1:53", *certificate, file=AGENT_SETTINGS):
+            self.db1.shell("systemctl restart quorate-agent; exec 3<>/dev/tcp/127.0.0.1/53")
+            self.assertIn("Permission denied", self.db1.shell("runuser -u nobody ls /run/quorate-agent/", check=False))
+        for setting, seconds in {"QUORATE_TLS_ROOTS=/missing": 9, "QUORATE_CREDENTIAL=wrong": 25}.items():
+            with self.db1.settings(setting, file=AGENT_SETTINGS):
+                self.assert_restart_fails(self.db1, within=seconds, unit="quorate-agent")
+
+    def restore(self, source):
+        set_aside, restore = documented_commands("install.md", "When two of the three")
+        for machine in (self.db2, self.db3):
+            machine.shell(set_aside)
+        printed = self.db1.shell(set_aside + restore.replace("--from /var/lib/quorate-old", source))
+        cluster = re.search(r"of the new cluster (\w+)", printed)[1]
+        for machine in self.machines:
+            machine.shell(f"echo QUORATE_CLUSTER_ID={cluster} >> {SERVER_SETTINGS}; systemctl start quorate")
+            machine.shell("rm -r /var/lib/quorate-old")
+        status = json.loads(self.db3.quorate("cluster --json"))
+        self.assertEqual((status["cluster"], len(status["nodes"])), (cluster, 3))
+
+    def test_the_restore_recipe_works_on_a_mount_point_with_a_survivor(self):
+        self.db1.shell("mountpoint /var/lib/quorate; mkdir /var/lib/quorate/lost+found")
+        for machine in (self.db2, self.db3):
+            machine.shell("systemctl stop quorate; rm -r /var/lib/quorate/*; systemctl start --no-block quorate")
+        self.restore("--from /var/lib/quorate-old")
+
+    def test_the_restore_recipe_works_on_a_mount_point_with_a_backup(self):
+        self.db1.quorate("backup table.backup")
+        self.restore("table.backup")
+
+    def test_a_purge_stops_the_server_and_keeps_its_data_and_keys(self):
+        self.db2.shell(f"cp {SERVER_SETTINGS} settings; dpkg --purge quorate; test ! -e /usr/bin/quorate")
+        self.assertEqual(self.db2.show("MainPID"), "0")
+        self.db2.shell(f"dpkg --install *.deb; cp settings {SERVER_SETTINGS}; systemctl enable --now quorate")
