@@ -6,8 +6,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use futures_util::future::join_all;
-use quorate_api::{ClusterStatus, NodeId, NodeStatus, quorum_of, write};
-use quorate_client::{Call, Client};
+use quorate_api::{ClusterStatus, NodeId, NodeStatus, PeerState, quorum_of, write};
+use quorate_client::{Client, ServerReport};
 use serde::Serialize;
 
 use super::connect::{self, Connect};
@@ -36,8 +36,10 @@ async fn check(connect: &Connect, client: &Client, node: Option<&str>) -> Exit {
     };
     let advertised = first.voters().filter_map(|voter| voter.http.as_ref());
     let urls = connect.urls().iter().chain(advertised).collect::<BTreeSet<_>>();
-    let responses = join_all(urls.into_iter().map(|url| status_if_ready(connect, url))).await;
-    let of_cluster = responses.into_iter().flatten().filter(|status| status.cluster == first.cluster);
+    let clients = urls.into_iter().filter_map(|url| connect.client_of(url).ok()).collect::<Vec<_>>();
+    let reports = join_all(clients.iter().map(Client::survey_ready)).await.concat();
+    let statuses = reports.iter().filter_map(|report| report.status.clone().ok());
+    let of_cluster = statuses.filter(|status| status.cluster == first.cluster);
     let mut ready = of_cluster.map(|status| (status.node, status)).collect::<BTreeMap<_, _>>();
 
     // The first server may be partitioned, and know only former members.
@@ -54,7 +56,7 @@ async fn check(connect: &Connect, client: &Client, node: Option<&str>) -> Exit {
     }
 
     let others = latest.voters().filter(|voter| Some(*voter) != target).collect::<Vec<_>>();
-    let problems = others.iter().filter_map(|voter| find_problem(voter, &ready)).collect::<Vec<_>>();
+    let problems = others.iter().filter_map(|voter| find_problem(voter, &ready, &reports)).collect::<Vec<_>>();
     // Without a name, the worst case is that a healthy voter stops.
     let remaining = (others.len() - problems.len()).saturating_sub(usize::from(target.is_none()));
     let quorum = quorum_of(latest.voters().count());
@@ -66,23 +68,23 @@ async fn check(connect: &Connect, client: &Client, node: Option<&str>) -> Exit {
     if verdict.can_stop { Exit::Yes } else { Exit::No }
 }
 
-/// Returns the status of the server at a URL, if that server is ready in both modes.
-async fn status_if_ready(connect: &Connect, url: &str) -> Option<ClusterStatus> {
-    let client = connect.client_of(url).ok()?;
-    let ready = client.call(Call::ready(None)).await.ok()?;
-    // A proxy may send the two requests to different servers.
-    client.call(Call::cluster()).await.ok().filter(|status| status.node == ready.node)
-}
-
 /// Returns why a quorum of the ready servers cannot count on a voter, if it cannot.
-fn find_problem(voter: &NodeStatus, ready: &BTreeMap<NodeId, ClusterStatus>) -> Option<String> {
+fn find_problem(
+    voter: &NodeStatus,
+    ready: &BTreeMap<NodeId, ClusterStatus>,
+    reports: &[ServerReport],
+) -> Option<String> {
     let NodeStatus { id, name, http, .. } = voter;
     if !ready.contains_key(id) {
-        return Some(format!(
-            "{name} is not ready at {}: wait for it, or add its URL to --endpoints. If it is gone permanently, run \
-             `quorate cluster remove {id}`",
-            http.as_deref().unwrap_or("any known URL")
-        ));
+        let report = reports.iter().find(|report| Some(&report.endpoint) == http.as_ref());
+        let cause = report.and_then(|report| Some(format!(" ({}: {})", report.server, report.status.as_ref().err()?)));
+        // A ready server has a quorum, without which no member can be removed.
+        let is_removable = !ready.is_empty() && matches!(voter.state, PeerState::Down | PeerState::Unknown);
+        let advice = match is_removable {
+            true => format!("bring it back or, if it is gone permanently, run `quorate cluster remove {id}`"),
+            false => "see its log or, if it has another URL from here, add that URL to --endpoints".to_owned(),
+        };
+        return Some(format!("{name} is not ready{}: {advice}", cause.unwrap_or_default()));
     }
     ready.values().find_map(|observer| {
         let seen = observer.nodes.iter().find(|node| node.id == *id)?;

@@ -104,10 +104,10 @@ impl Connect {
         &self.servers.endpoints
     }
 
-    /// Returns a client that asks only this server, and asks it once.
+    /// Returns a client that has only this endpoint.
     pub fn client_of(&self, url: &str) -> Result<Client, UsageError> {
         let servers = Servers { endpoints: vec![url.to_owned()], ..self.servers.clone() };
-        Ok(servers.client(self.mode, Duration::from_millis(self.timeout_ms))?.asking_once())
+        servers.client(self.mode, Duration::from_millis(self.timeout_ms))
     }
 
     pub fn format(&self) -> Format {
@@ -248,7 +248,8 @@ fn advice<'a>(cause: &Cause, without_majority: &'a str) -> &'a str {
             "start its other nodes, or choose a server that reaches them with --endpoints"
         }
         Cause::Server(FailureReason::NoQuorum | FailureReason::NoLeader) => without_majority,
-        Cause::Server(FailureReason::Overloaded | FailureReason::Starting) => "try again in a moment",
+        Cause::Server(FailureReason::Overloaded) => "try again in a moment",
+        Cause::Server(FailureReason::Starting) => "its log and its /readyz say what it is waiting for",
         Cause::Server(FailureReason::Full) => {
             "delete entries, or give the servers more --memory or disk space; their logs say which"
         }

@@ -78,19 +78,15 @@ impl HealthArgs {
         }
     }
 
-    /// Checks the node once. The files are read each time, because the node reloads them too.
-    pub async fn readiness(&self) -> Readiness {
-        let caller = match self.caller() {
-            Ok(caller) => caller,
-            Err(UsageError(why)) => return Readiness::NotReady(why),
+    /// Returns what a node that has not started yet is waiting for.
+    pub async fn waiting_reason(&self) -> String {
+        const STARTING: &str = "this node is starting; its log says what it is waiting for";
+        // The node may not accept its own certificate from a client.
+        let Some(caller) = self.caller().ok().filter(|_| self.tls_client_ca.is_none()) else {
+            return STARTING.to_owned();
         };
-        // The rejection of a certificate may arrive before or after the request is sent.
-        if self.tls_client_ca.is_some()
-            && matches!(caller.get("/livez", ANSWER_TIMEOUT).await, Err(Cause::Lost(_) | Cause::Unreachable(_)))
-        {
-            return Readiness::Unknown("--tls-client-ca does not accept this node's own certificate");
-        }
-        self.ask(&caller).await.map_or_else(Readiness::NotReady, |_| Readiness::Ready)
+        // A successful response is from another process that has the port.
+        self.ask(&caller).await.err().unwrap_or_else(|| STARTING.to_owned())
     }
 
     fn caller(&self) -> Result<Caller, UsageError> {

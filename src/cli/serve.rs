@@ -52,11 +52,7 @@ pub(super) fn run(command: ServeCommand) -> anyhow::Result<Exit> {
         // Reading the data and finding the cluster get their own, longer timeout, because a node
         // that replaces its former self waits for 10 s.
         let reporting = async {
-            let check = async || match health.readiness().await {
-                Readiness::NotReady(why) => Readiness::NotReady(why),
-                // The response may be from another process that has the port.
-                Readiness::Ready | Readiness::Unknown(_) => Readiness::NotReady("this node is starting".to_owned()),
-            };
+            let check = async || Readiness::NotReady(health.waiting_reason().await);
             systemd::report_start(2 * ready_timeout, check).await;
             std::future::pending().await
         };
@@ -77,7 +73,8 @@ pub(super) fn run(command: ServeCommand) -> anyhow::Result<Exit> {
             std::future::pending().await
         };
         let reporting = async {
-            systemd::report_start(ready_timeout, async || health.readiness().await).await;
+            let check = async || node.check_ready().await.map_or_else(Readiness::NotReady, |()| Readiness::Ready);
+            systemd::report_start(ready_timeout, check).await;
             std::future::pending().await
         };
         let failed = tokio::select! {

@@ -61,21 +61,15 @@ pub(super) async fn report_start(timeout: Duration, check: impl AsyncFn() -> Rea
     }
     let deadline = Instant::now() + timeout;
     let mut has_failed = false;
-    // If the check has worked once, a later failure to check is not due to the configuration.
-    let mut last_reason = None;
     loop {
-        let readiness = match (check().await, last_reason.take()) {
-            (Readiness::Unknown(_), Some(why)) => Readiness::NotReady(why),
-            (readiness, _) => readiness,
-        };
+        let readiness = check().await;
         let is_late = Instant::now() >= deadline;
         match readiness {
             Readiness::Ready => return notify("STATUS=Started successfully\nERRNO=0\nREADY=1"),
-            Readiness::Unknown(why) if is_late => {
+            Readiness::Unknown(why) => {
                 tracing::warn!("systemctl cannot wait for readiness, because {why}");
                 return notify(&format!("STATUS=Readiness is unknown, because {why}\nERRNO=0\nREADY=1"));
             }
-            Readiness::Unknown(_) => {}
             Readiness::NotReady(why) => {
                 // The reason may quote a peer, and each line of a report is an instruction.
                 let why = why.replace(char::is_control, " ");
@@ -85,7 +79,6 @@ pub(super) async fn report_start(timeout: Duration, check: impl AsyncFn() -> Rea
                     tracing::warn!("not ready after {timeout:?}, but still running: {why}");
                     report_failed_start();
                 }
-                last_reason = Some(why);
             }
         }
         sleep(POLL_PERIOD).await;

@@ -34,17 +34,33 @@ impl Client {
     /// After the first server has named its cluster, the others have only `grace` left to respond,
     /// so that a server that is down does not cost the client's whole timeout.
     pub async fn survey(&self, grace: Duration) -> Vec<ServerReport> {
+        self.run_survey(grace, false).await
+    }
+
+    /// Works like [`Client::survey`], but waits for all servers until the timeout, and reports a
+    /// server's status only if the server is ready in both modes.
+    pub async fn survey_ready(&self) -> Vec<ServerReport> {
+        self.run_survey(Duration::MAX, true).await
+    }
+
+    async fn run_survey(&self, grace: Duration, requires_ready: bool) -> Vec<ServerReport> {
         let options = self.options();
         let deadline = Instant::now() + options.timeout;
-        let survey =
-            ClusterSurvey { options, deadline, grace: grace.min(options.timeout), first_response: SetOnce::new() };
+        let survey = ClusterSurvey {
+            options,
+            requires_ready,
+            deadline,
+            grace: grace.min(options.timeout),
+            first_response: SetOnce::new(),
+        };
         join_all(self.servers().endpoints().map(|endpoint| survey.ask_endpoint(endpoint))).await.concat()
     }
 }
 
-/// The time limits that the requests of one survey share.
+/// The settings and time limits that the requests of one survey share.
 struct ClusterSurvey<'a> {
     options: &'a CallOptions,
+    requires_ready: bool,
     deadline: Instant,
     grace: Duration,
     first_response: SetOnce<Instant>,
@@ -77,7 +93,18 @@ impl ClusterSurvey<'_> {
     async fn ask_server(&self, caller: Caller, server: String) -> ServerReport {
         let Call { request, read, resend, target, token } = Call::cluster();
         let read = Box::new(move |whole: &Response| Ok((response::cluster_id(whole), read(whole))));
-        let result = self.limit(caller.call(Call { request, read, resend, target, token }, self.options)).await;
+        let asking = async {
+            let ready =
+                if self.requires_ready { Some(caller.call(Call::ready(None), self.options).await?) } else { None };
+            let (header, status) = caller.call(Call { request, read, resend, target, token }, self.options).await?;
+            match (ready, &status) {
+                (Some(ready), Ok(ClusterStatus { node, .. })) if ready.node != *node => {
+                    Err(Cause::Garbled("different servers respond at this address".into()))
+                }
+                _ => Ok((header, status)),
+            }
+        };
+        let result = self.limit(asking).await;
         let (header, status) = result.unwrap_or_else(|cause| (None, Err(cause)));
 
         // Servers of release 0.2.0 name their cluster only in the body.

@@ -152,10 +152,10 @@ class Package(unittest.TestCase):
     def test_a_restart_works_with_client_certificates(self):
         other = "-newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=other -keyout other.key"
         self.db2.shell(f"openssl req -x509 {other} -out /etc/quorate/other.crt")
-        for authority, status in {"ca.crt": "Started successfully", "other.crt": "Readiness is unknown"}.items():
+        for authority in ["ca.crt", "other.crt"]:
             with self.db2.settings(f"QUORATE_TLS_CLIENT_CA=/etc/quorate/{authority}"):
                 self.db2.shell("systemctl restart quorate")
-                self.assertIn(status, self.db2.show("StatusText"))
+                self.assertIn("Started successfully", self.db2.show("StatusText"))
         self.db2.shell("systemctl restart quorate")
 
     def test_after_a_power_failure_the_first_server_serves_ap_and_waits_for_the_others(self):

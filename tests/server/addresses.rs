@@ -214,23 +214,28 @@ fn the_cluster_command_compares_the_cluster_ids_of_all_addresses_of_a_name() {
 fn one_name_as_the_seed_bootstraps_one_cluster_and_only_with_an_expected_number() {
     let Some(resolver) = Resolver::build() else { return };
     resolver.set("127.0.0.1 127.0.0.2 127.0.0.3 ::1");
-    let (peer, ports) = (free_port(), [(); 3].map(|()| free_port()));
+    let (peer, port) = (free_port(), free_port());
     let start = |id: usize, flags: &[&str]| {
-        let mut serve = resolver.command("", &["serve", "--exit-with-stdin", "--found-after-ms=0"]);
+        let mut serve =
+            resolver.command("", &["serve", "--exit-with-stdin", "--found-after-ms=0", "--allow-host=registry"]);
         serve.args([format!("--name=node-{id}"), format!("--seeds=registry:{peer}")]);
-        serve.args([format!("--http=127.0.0.1:{}", ports[id - 1]), format!("--peer=127.0.0.{id}:{peer}")]);
+        serve.args([format!("--http=127.0.0.{id}:{port}"), format!("--peer=127.0.0.{id}:{peer}")]);
         serve.arg("--data").arg(resolver.file(&id.to_string())).args(flags);
         serve.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap()
     };
     let all_say = |path: &str, text: &str| {
-        until(text, || ports.iter().all(|port| http(*port, "GET", path, "").is_ok_and(|it| it.body.contains(text))));
+        let get =
+            |id| Command::new("curl").args(["-s", &format!("http://127.0.0.{id}:{port}{path}")]).output().unwrap();
+        until(text, || (1..=3).all(|id| stdout(&get(id)).contains(text)));
     };
     let stop = |mut node: std::process::Child| assert!(node.wait().unwrap().success());
 
     let nodes = [1, 2, 3].map(|id| start(id, &[]));
     all_say("/readyz", "--bootstrap-expect");
     nodes.into_iter().for_each(stop);
-    let nodes = [1, 2, 3].map(|id| start(id, &["--bootstrap-expect=3"]));
+    let nodes = [1, 2, 3].map(|id| start(id, &["--bootstrap-expect=3", "--advertise-http=http://127.0.0.1:1"]));
     all_say("/metrics", "quorate_cp_failure_tolerance 1");
+    // The advertised URLs do not work, so the command has to ask every address of the name.
+    until("a server may stop", || resolver.run(&format!("registry:{port}"), &["cluster", "can-stop"]).status.success());
     nodes.into_iter().for_each(stop);
 }

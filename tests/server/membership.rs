@@ -141,9 +141,9 @@ fn a_removed_node_can_stay_idle_for_a_supervisor_that_would_restart_it() {
 
 #[test]
 fn a_node_that_listens_on_all_addresses_advertises_the_host_that_its_peers_dial() {
-    let mut nodes = Nodes::unstarted("localhost", vec![(free_port(), free_port())], &[]);
+    let mut nodes = Nodes::unstarted("localhost", (0..2).map(|_| (free_port(), free_port())).collect(), &[]);
     nodes.http_host = "0.0.0.0";
-    nodes.restart(0);
+    (0..2).for_each(|at| nodes.restart(at));
     nodes.wait_ready(0);
     let status = http(nodes.http_port(0), "GET", "/v1/cluster", "").unwrap().json();
     assert_eq!(status["nodes"][0]["http"], format!("http://localhost:{}", nodes.http_port(0)));

@@ -94,6 +94,18 @@ impl HttpApi {
         self.answer_from(request.map(Body::new), None).await
     }
 
+    /// Requests `/readyz` without a connection. The error is the reason in the response.
+    pub async fn check_ready(&self) -> Result<(), String> {
+        let request = Request::get("/readyz?timeout_ms=1500").body(Body::empty()).expect("the path is valid");
+        let response = self.answer_from(request, None).await;
+        if response.status().is_success() {
+            return Ok(());
+        }
+        let body = axum::body::to_bytes(response.into_body(), usize::MAX).await.map_err(|error| error.to_string())?;
+        let problem: quorate_api::ProblemBody = serde_json::from_slice(&body).map_err(|error| error.to_string())?;
+        Err(problem.detail.unwrap_or(problem.title).into_owned())
+    }
+
     /// Answers a request that has come from this address.
     pub(super) async fn answer_from(&self, request: Request<Body>, from: Option<IpAddr>) -> Response<Body> {
         let path = self.router.at(request.uri().path()).ok().map(|found| found.value);

@@ -19,7 +19,7 @@ use super::cluster_key::KeyProof;
 use super::fault::Direction;
 use super::identity::{NO_ID, NodeIdentity, NodeInfo, Purpose, describe};
 use super::link::{Link, encode_frame, from_payload, invalid, read_frame, to_payload};
-use super::links::{AdmittedPeer, DialError, Shared, running_twice};
+use super::links::{AdmittedPeer, DialError, Shared};
 use super::peers::{Admission, PeerRefusal};
 use super::tls::{PeerCertificate, certificate_name, tls_error};
 use crate::panics::contained;
@@ -298,14 +298,20 @@ async fn accept(shared: &Shared, stream: IncomingStream) -> io::Result<()> {
         Err(why) => (0, Admission::Refused(why)),
     };
     let known = shared.last_start(peer, hello.purpose).filter(|_| !matches!(admission, Admission::Refused(_)));
-    let has_known = match known {
+    let has_known = match known.zip(hello.info.start) {
         // This costs a few round trips, only in the first handshakes after a start.
-        Some(known) if hello.info.start.is_some_and(|start| start != known) => {
-            if let Some(address) = shared.find_incarnation(peer, known).await {
-                // The member itself is healthy, so the rejection is not recorded under its id.
-                let why = running_twice(peer, &address);
-                shared.rejected.add(from, &why);
-                return refuse(&mut writer, why, false).await;
+        Some((known, start)) if start != known => {
+            // The member itself may be healthy, so these rejections are not recorded under its id.
+            match shared.check_succession(peer, known, start).await {
+                Ok(()) => {}
+                Err(DialError::Refused(why)) => {
+                    shared.rejected.add(from, &why);
+                    return refuse(&mut writer, why, false).await;
+                }
+                Err(DialError::Unreachable(why)) => {
+                    shared.rejected.add(from, &why.to_string());
+                    return Err(why);
+                }
             }
             send_message(&mut writer, &HelloReply::HasStart(known)).await?;
             from_payload(&read_frame(&mut reader, &mut buffer, HELLO_LEN_MAX).await?)?

@@ -3,7 +3,7 @@
 //! A cut link behaves as a cut cable does. A dial hangs until the caller's deadline, and frames on
 //! their way arrive after the heal if the connection is still open.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -41,6 +41,8 @@ pub const REPLACE_NODE: &str = "start the node with an empty --data, with --repl
 const ACCEPTED_MAX: usize = 64;
 /// The time in which a peer's known incarnation has to respond to keep its place (protocol T9).
 const INCARNATION_TIMEOUT: Duration = Duration::from_secs(2);
+/// The maximum number of rejected copies that are remembered.
+const COPIES_MAX: usize = 256;
 
 /// The connections of one node to its peers. Clones share them.
 #[derive(Clone)]
@@ -63,6 +65,9 @@ pub(super) struct Shared {
     addresses: Mutex<BTreeMap<NodeId, String>>,
     rule: OnceLock<Arc<dyn AdmissionRule>>,
     leader_source: OnceLock<Box<dyn Fn() -> Option<NodeId> + Send + Sync>>,
+    /// Incarnations that have run beside their original, each with its rejection. They must not
+    /// take the original's place while that restarts.
+    copies: Mutex<VecDeque<(u64, String)>>,
     open: OpenLinks,
     /// Notified when the rule may decide otherwise than before.
     pub(super) members_changed: watch::Sender<()>,
@@ -71,6 +76,14 @@ pub(super) struct Shared {
     pub(super) incoming: IncomingLinks,
     pub(super) rejected: RejectedConnections,
     tasks: Mutex<Vec<AbortHandle>>,
+}
+
+/// The state of a peer's known incarnation, with the address at which it was looked for.
+enum Incarnation {
+    Running(String),
+    /// Something accepts connections there without responding, as a paused process does.
+    Unresponsive(String),
+    Gone,
 }
 
 /// What a handshake has found out about a peer.
@@ -142,6 +155,7 @@ impl Links {
             addresses: Mutex::default(),
             rule: OnceLock::new(),
             leader_source: OnceLock::new(),
+            copies: Mutex::default(),
             open: OpenLinks::default(),
             members_changed: watch::Sender::default(),
             tls,
@@ -251,6 +265,16 @@ impl Links {
     /// Sets the addresses at which these peers are dialled, until their handshakes name others.
     pub fn set_addresses(&self, addresses: impl IntoIterator<Item = (NodeId, String)>) {
         self.shared.addresses.lock().expect("no panic while held").extend(addresses);
+    }
+
+    /// Dials a peer from now on where this incarnation was found, unless the incarnation is a copy.
+    pub async fn relocate(&self, peer: NodeId, incarnation: u64, address: &str) {
+        if let Some(known) = self.shared.last_start(peer, Purpose::Probe).filter(|known| *known != incarnation)
+            && self.shared.check_succession(peer, known, incarnation).await.is_err()
+        {
+            return;
+        }
+        self.set_addresses([(peer, address.to_owned())]);
     }
 
     /// Returns the address at which a peer is dialled, if it is not the log's.
@@ -379,18 +403,42 @@ impl Shared {
         self.rule.get().filter(|_| purpose != Purpose::Founding)?.last_start(peer)
     }
 
-    /// Returns a peer's known address, if this incarnation of the peer still responds there. After
-    /// an ordinary restart the new incarnation responds instead, so that nobody waits.
-    pub(super) async fn find_incarnation(&self, peer: NodeId, start: u64) -> Option<String> {
-        let address = self.addresses.lock().expect("no panic while held").get(&peer).cloned()?;
-        let dialling = async {
-            let stream = self.transport.connect(&address).await.ok()?;
-            // With any other purpose, two nodes that have both restarted would check each other
-            // endlessly.
-            handshake::dial(self, NO_ID, &address, stream, Purpose::Founding).await.ok()
+    /// Looks for an incarnation of a peer at the peer's known address. After an ordinary restart
+    /// the new incarnation responds there, so that nobody waits.
+    async fn find_incarnation(&self, peer: NodeId, start: u64) -> Incarnation {
+        let address = self.addresses.lock().expect("no panic while held").get(&peer).cloned();
+        let Some(address) = address else { return Incarnation::Gone };
+        let Ok(Ok(stream)) = timeout(INCARNATION_TIMEOUT, self.transport.connect(&address)).await else {
+            return Incarnation::Gone;
         };
-        let link = timeout(INCARNATION_TIMEOUT, dialling).await.ok()??;
-        (link.peer_run == start).then_some(address)
+        // With any other purpose, two nodes that have both restarted would check each other
+        // endlessly.
+        match timeout(INCARNATION_TIMEOUT, handshake::dial(self, NO_ID, &address, stream, Purpose::Founding)).await {
+            Ok(Ok(link)) if link.peer_run == start => Incarnation::Running(address),
+            Ok(_) => Incarnation::Gone,
+            Err(_) => Incarnation::Unresponsive(address),
+        }
+    }
+
+    /// Checks that a new incarnation of a peer may take the place of the known one (protocol T9).
+    pub(super) async fn check_succession(&self, peer: NodeId, known: u64, new: u64) -> Result<(), DialError> {
+        let copies = || self.copies.lock().expect("no panic while held");
+        if let Some((_, why)) = copies().iter().find(|(copy, _)| *copy == new) {
+            return Err(DialError::Refused(why.clone()));
+        }
+        match self.find_incarnation(peer, known).await {
+            Incarnation::Gone => Ok(()),
+            Incarnation::Running(address) => {
+                let (why, mut copies) = (running_twice(peer, &address), copies());
+                copies.push_front((new, why.clone()));
+                copies.truncate(COPIES_MAX);
+                Err(DialError::Refused(why))
+            }
+            Incarnation::Unresponsive(address) => Err(DialError::Unreachable(io::Error::other(format!(
+                "a new process of node {peer} has to wait, because the former one may be paused: {address} accepts \
+                 connections, but does not respond. If the node has moved, stop whatever listens there"
+            )))),
+        }
     }
 
     /// Completes the admission of a peer, which has said whether its directory has the start

@@ -302,7 +302,7 @@ impl Newcomer {
     fn check_founders(&self, round: &Round, founders: &[Founder]) -> Result<(), Delay> {
         if !round.silent_seeds.is_empty() {
             return Err(Delay::brief(format!(
-                "no answer from {} of --seeds yet: start those nodes, or check that these are their --peer addresses",
+                "no answer from {} of --seeds yet: start those nodes, or check that these resolve to their --peer addresses",
                 round.silent_seeds.join(", ")
             )));
         }

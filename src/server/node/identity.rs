@@ -22,6 +22,8 @@ use crate::world::system_disk::SystemDisk;
 /// The version of the layout of a data directory.
 const FORMAT: u32 = 4;
 const FILE: &str = "identity.json";
+/// A file that marks the directory as a copy of a running node's directory (protocol T9).
+const COPY_MARK: &str = "is-a-copy";
 /// The time after which a failed write of the file is repeated, for example on a full disk.
 const RETRY_PERIOD: Duration = Duration::from_secs(2);
 
@@ -135,6 +137,12 @@ pub enum IdentityError {
         "{dir} holds a node's data but no {FILE}. If it is the wrong directory, choose another --data; otherwise {REPLACE_NODE}"
     )]
     Missing { dir: String },
+    #[error(
+        "{dir} is a copy that was started while its original was running, so it is out of date: use the original, or \
+         turn the copy into a separate cluster with `quorate restore --from`. Only if this directory is the original, \
+         stop the other process and delete {dir}/{COPY_MARK}"
+    )]
+    Copy { dir: String },
 }
 
 /// One attempt to bootstrap a cluster.
@@ -230,6 +238,9 @@ pub fn open(
         }
         if found.removed.contains(&found.node) {
             return Err(IdentityError::Removed { dir: shown(), node: found.node });
+        }
+        if disk.exists(&dir.join(COPY_MARK)) {
+            return Err(IdentityError::Copy { dir: shown() });
         }
         check_version(dir, found.version, speaks)?;
     }
@@ -341,6 +352,14 @@ impl IdentityStore {
         let node = self.identity().node;
         self.identity().removed.insert(node);
         self.write_or_log();
+    }
+
+    /// Keeps this directory from being started again. A supervisor would otherwise restart the copy
+    /// until it finds the original down, and takes its place.
+    pub fn mark_as_copy(&self) {
+        if let Err(error) = self.world.disk.replace(&self.dir.join(COPY_MARK), b"") {
+            tracing::error!("cannot mark {} as a copy: {error}", self.dir.display());
+        }
     }
 
     /// Stores that this node is now a member of the cluster that it joined.

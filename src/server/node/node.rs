@@ -31,7 +31,7 @@ use crate::budget::{BUDGET_MIN, Budget};
 use crate::delivery::MessageRouter;
 use crate::gossip::flaws::LeaseFlaw;
 use crate::gossip::{self, GossipConfig, GossipNode};
-use crate::http::{self, ApiSlot, HttpState};
+use crate::http::{self, ApiSlot, HttpApi, HttpState};
 use crate::metrics::{self, Meter};
 use crate::net::fault::FaultTable;
 use crate::net::identity::RELEASE;
@@ -55,6 +55,7 @@ pub struct RunningNode {
     peer: SocketAddr,
     scheme: &'static str,
     notices: Vec<String>,
+    api: HttpApi,
     cp: Arc<CpSlot>,
     gossip: Arc<GossipNode>,
     links: Links,
@@ -266,7 +267,7 @@ impl RunningNode {
             max_body_bytes: budget.bodies(),
         });
         gossip.open_to_clients();
-        entry.set(api);
+        entry.set(api.clone());
         waiting.send_replace(String::new());
         let reloading = reloader.start().map(|task| task.abort_handle());
         Ok(Self {
@@ -276,6 +277,7 @@ impl RunningNode {
             peer: links.local_addr(),
             scheme: config.security.http_scheme(),
             notices,
+            api,
             cp,
             gossip,
             links,
@@ -295,6 +297,11 @@ impl RunningNode {
 
     pub fn id(&self) -> NodeId {
         self.id
+    }
+
+    /// Checks that this node serves both modes, as `/readyz` does. The error says why it does not.
+    pub fn check_ready(&self) -> BoxFuture<'_, Result<(), String>> {
+        Box::pin(self.api.check_ready())
     }
 
     #[doc(hidden)]
@@ -358,6 +365,7 @@ impl RunningNode {
             serving.abort();
             let _ = serving.await;
         }
+        drop(self.api);
         self.refused_callers.log();
         self.gossip.stop().await;
         // A request that does not end may still hold Raft. The data is safe on disk all the same.

@@ -23,6 +23,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(15);
 
 /// The latest evidence about the node at one address of a seed.
 enum Finding {
+    ThisNode,
     /// The node is in this cluster, or in none.
     Harmless,
     /// The node has not said which cluster it is in, for this reason.
@@ -66,7 +67,7 @@ impl SeedCheck {
             findings: BTreeMap::new(),
             suspension: watch::Sender::default(),
         };
-        if check.may_be_stray() && !check.other_seeds().is_empty() {
+        if check.may_be_stray() && check.has_other_seeds() {
             check.suspension.send_replace(Some("this node is asking its seeds for their cluster".to_owned()));
         }
         check
@@ -81,11 +82,12 @@ impl SeedCheck {
     pub async fn run(mut self) {
         // This comes first, because copies must not locate each other and form a quorum.
         if let Some(address) = self.find_original().await {
+            self.identity.on_disk(IdentityStore::mark_as_copy).await;
             return (self.world.fatal)(&running_twice(self.at_start.node, &address));
         }
         let mut pause = PAUSE_MIN;
         while !self.config.seeds.is_empty() {
-            let (seeds, question) = (self.other_seeds(), self.question());
+            let (seeds, question) = (self.config.seeds.clone(), self.question());
             let surveys = join_all(seeds.iter().map(|seed| survey(&self.links, &self.config, seed, &question))).await;
             let nodes = || surveys.iter().flat_map(|survey| &survey.nodes);
             if let Some((address, _)) = nodes().find(|(_, reply)| self.is_me(reply)) {
@@ -110,10 +112,9 @@ impl SeedCheck {
         }
     }
 
-    /// Returns the seeds without this node's own address, which may not work from here.
-    fn other_seeds(&self) -> Vec<String> {
+    fn has_other_seeds(&self) -> bool {
         let own = self.links.own_info().peer;
-        self.config.seeds.iter().filter(|seed| **seed != own).cloned().collect()
+        self.config.seeds.iter().any(|seed| *seed != own)
     }
 
     fn is_me(&self, reply: &SeedReply) -> bool {
@@ -142,9 +143,11 @@ impl SeedCheck {
         self.findings.retain(|_, finding| !matches!(finding, Finding::Unknown(_)));
         for (address, reply) in surveys.iter().flat_map(|survey| &survey.nodes) {
             let finding = match &reply.answer {
-                _ if self.is_me(reply) => Finding::Harmless,
+                _ if self.is_me(reply) => Finding::ThisNode,
                 // Clones of a machine with a cluster of one are separate clusters with one id.
-                _ if self.is_my_copy(reply) => Finding::OtherCluster(reply.name.clone()),
+                _ if self.is_my_copy(reply) && self.at_start.members.len() == 1 => {
+                    Finding::OtherCluster(reply.name.clone())
+                }
                 SeedAnswer::OtherCluster => Finding::OtherCluster(reply.name.clone()),
                 SeedAnswer::Wait(why) => Finding::Unknown(why.clone()),
                 SeedAnswer::Member(_)
@@ -156,13 +159,16 @@ impl SeedCheck {
             if matches!(finding, Finding::OtherCluster(_)) && !was_foreign && !self.may_be_stray() {
                 tracing::warn!(
                     "the seed {} at {address} belongs to another cluster, so clients that use both may see a split \
-                     brain: take it out of --seeds, or restart it with an empty --data so that it joins this cluster",
+                     brain: correct --seeds, or compare the two clusters with `quorate cluster`, and keep only one",
                     reply.name
                 );
             }
             self.findings.insert(address.clone(), finding);
         }
-        for (address, error) in surveys.iter().flat_map(|survey| &survey.failures) {
+        // An address that is forwarded to this node may not work from here.
+        let own = self.links.own_info().peer;
+        let of_others = surveys.iter().zip(&self.config.seeds).filter(|(_, seed)| **seed != own);
+        for (address, error) in of_others.flat_map(|(survey, _)| &survey.failures) {
             let why = match error {
                 DialError::Unreachable(_) => "it does not respond: start it, or check the network",
                 DialError::Refused(why) => why,
@@ -185,25 +191,26 @@ impl SeedCheck {
     fn find_objection(&self) -> Option<String> {
         let foreign = self.findings.iter().find_map(|(address, finding)| match finding {
             Finding::OtherCluster(name) => Some(format!("its seed {name} at {address} belongs to another cluster")),
-            Finding::Harmless | Finding::Unknown(_) => None,
+            Finding::ThisNode | Finding::Harmless | Finding::Unknown(_) => None,
         });
         let unknown = self.findings.iter().find_map(|(address, finding)| match finding {
             Finding::Unknown(why) => Some(format!("it waits to learn the cluster of its seed at {address} ({why})")),
-            Finding::Harmless | Finding::OtherCluster(_) => None,
+            Finding::ThisNode | Finding::Harmless | Finding::OtherCluster(_) => None,
         });
         // DNS may not have the addresses of the other servers yet.
-        let found = self.findings.len() + self.config.seeds.len() - self.other_seeds().len();
-        let missing = self.config.expected_nodes().filter(|expected| found < *expected);
-        let missing = missing.map(|expected| format!("its seeds lead to only {found} of {expected} expected servers"));
+        let found = 1 + self.findings.values().filter(|finding| !matches!(finding, Finding::ThisNode)).count();
+        let expected = self.config.expected_nodes().unwrap_or(1 + usize::from(self.has_other_seeds()));
+        let missing =
+            (found < expected).then(|| format!("its seeds lead to only {found} of at least {expected} servers"));
         // Silent seeds are to be expected if the cluster has shrunk, or was meant to have one node.
         let is_alone_on_purpose = !self.at_start.removed.is_empty() || self.config.expected_nodes() == Some(1);
         let cause = foreign.or(unknown.or(missing).filter(|_| !is_alone_on_purpose))?;
 
         let StoredIdentity { name, cluster, .. } = &self.at_start;
         Some(format!(
-            "node {name} is a cluster of one, and {cause}. Only one cluster may remain. To discard the data of node \
-             {name}, restart it with an empty --data. To keep it, restart it with --cluster-id {cluster}, and start \
-             the other servers with an empty --data"
+            "node {name} is a cluster of one, and {cause}. To join the cluster of its seeds, restart node {name} with \
+             an empty --data, which discards its entries. Only if its own cluster is the one to keep, and no other \
+             cluster is in use, restart it with --cluster-id {cluster}"
         ))
     }
 
@@ -236,7 +243,7 @@ impl SeedCheck {
             return;
         }
         if !self.links.probe(id, found, Instant::now() + ANSWER_TIMEOUT).await {
-            self.links.set_addresses([(id, found.to_owned())]);
+            self.links.relocate(id, reply.run, found).await;
         }
     }
 }

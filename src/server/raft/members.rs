@@ -236,6 +236,7 @@ impl RaftRegistry {
         // Both count only within one leadership, because followers do not hear each other.
         let mut down_since = BTreeMap::new();
         let mut waiting_since = BTreeMap::new();
+        let mut last_successor = None;
         loop {
             tokio::time::sleep(PROMOTE_PERIOD).await;
             if self.working_leader() != Some(self.node) {
@@ -253,17 +254,22 @@ impl RaftRegistry {
             // A machine that was destroyed just before its successor started is not down yet.
             let all_respond =
                 down_since.is_empty() && voters.iter().all(|voter| self.silence(*voter) <= since.elapsed());
+            let may_promote = all_respond || !one_more_raises_quorum(voters.len());
             let deadline = Instant::now() + self.timing.election_max * 4;
-            if all_respond || !one_more_raises_quorum(voters.len()) {
-                let _ = self.make_change(MembershipChange::Promote { node: *newcomer }, deadline).await;
-            } else if let Some((dead, since)) = down_since.iter().min_by_key(|(_, since)| **since)
+            // A newcomer replaces a dead voter even if it could be promoted beside it. Otherwise
+            // dead voters accumulate where each new machine is started before an old one stops.
+            if let Some((dead, since)) = down_since.iter().min_by_key(|(_, since)| **since)
                 && remove_dead_after.is_some_and(|limit| since.elapsed() >= limit)
+                && (last_successor != Some(*newcomer) || !may_promote)
                 && let Ok(Ok(_)) = self.make_change(MembershipChange::Remove { node: *dead }, deadline).await
             {
+                last_successor = Some(*newcomer);
                 tracing::warn!(
                     "node {dead} is removed, because it has been down for longer than --remove-dead-after-ms and \
                      node {newcomer} takes its place"
                 );
+            } else if may_promote {
+                let _ = self.make_change(MembershipChange::Promote { node: *newcomer }, deadline).await;
             }
         }
     }

@@ -112,9 +112,17 @@ fn t9_peers_reject_a_copy_while_the_original_responds_and_store_nothing() {
         put_back(&nodes, copy, nodes.machine(2).copy_disk());
         // The copy cannot find its original, so only the peers can tell.
         nodes.set_links(&BrokenLinks { cut: [(copy, 2), (2, copy)].into(), ..BrokenLinks::default() });
+        nodes.machine(2).set_paused(true);
         nodes.start_with(copy, |config| config.name = None);
+        sleep(Duration::from_secs(6)).await;
+        nodes.machine(2).set_paused(false);
         nodes.wait_unready(copy, "node 2 is still running at").await;
         sleep(Duration::from_secs(5)).await;
+        // The copy does not take the original's place while that restarts.
+        nodes.kill(2);
+        sleep(Duration::from_secs(3)).await;
+        nodes.start(2);
+        sleep(Duration::from_secs(3)).await;
         for peer in [1, 3] {
             wait_heard(&nodes, peer, 2).await;
             assert_eq!(nodes.status(peer).await["failure_tolerance"], 1);
@@ -125,6 +133,8 @@ fn t9_peers_reject_a_copy_while_the_original_responds_and_store_nothing() {
         nodes.start_with(copy, |config| config.name = None);
         until("the copy exits", async || nodes.machine(copy).last_words().contains("stop the copy")).await;
         (1..=3).for_each(|id| nodes.kill(id));
+        nodes.start_with(copy, |config| config.name = None);
+        until("the copy stays down", async || nodes.machine(copy).last_words().contains("is a copy")).await;
         (1..=2).for_each(|id| nodes.start(id));
         register(&nodes, 2).await;
     });

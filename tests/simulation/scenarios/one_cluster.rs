@@ -191,3 +191,28 @@ fn t12_a_dead_voter_is_removed_only_after_its_time_and_only_for_a_successor() {
         assert_eq!(members(&nodes).await, 5);
     });
 }
+
+#[test]
+fn t12_dead_voters_do_not_accumulate_when_each_successor_starts_first() {
+    simulated(async |simulation, test| {
+        let mut nodes = Nodes::unstarted(&simulation, &test, 3, |config| config.remove_dead_after = Some(A_WHILE / 2));
+        nodes.start_and_wait().await;
+        for old in [3, 2] {
+            let new = nodes.join();
+            nodes.wait_ready(new).await;
+            assert_eq!(nodes.status(1).await["nodes"].as_array().unwrap().len(), 4);
+            nodes.kill(old);
+            sleep(A_WHILE).await;
+        }
+    });
+}
+
+#[test]
+fn t11_a_cluster_of_one_waits_while_dns_has_only_its_own_address() {
+    simulated(async |simulation, test| {
+        let nodes = strays(&simulation, &test).await;
+        nodes.set_dns([1]);
+        nodes.start_with(1, |config| (config.seeds, config.bootstrap_expect) = (vec!["registry:7501".into()], None));
+        nodes.wait_unready(1, "its seeds lead to only 1").await;
+    });
+}
