@@ -115,7 +115,12 @@ impl PeerConnection {
             return Err(failed("the connection is gone"));
         };
         loop {
-            let bytes = link.reader.recv().await.map_err(failed)?;
+            let bytes = tokio::select! {
+                biased;
+                received = link.reader.recv() => received.map_err(failed)?,
+                // A peer that loses power closes no connection, and the timeouts are long.
+                () = self.contacts.restarted(self.peer, link.peer_run) => return Err(failed("the peer has restarted")),
+            };
             self.contacts.heard(self.peer);
             let Some(owed) = self.owed.checked_sub(1) else { return Err(unexpected()) };
             self.owed = owed;
@@ -304,15 +309,7 @@ impl PeerClient {
             timeout(REPLICATION_TIMEOUT, sending).await.map_err(late)??;
             next = message::encode_piece(&snapshot.snapshot.read_piece(at).await.map_err(failed)?);
         }
-        // A peer that loses power closes no connection, and the timeout is long.
-        let (contacts, peer) = (self.connection.contacts.clone(), self.connection.peer);
-        let incarnation = self.connection.open().await?.peer_run;
-        let response = tokio::select! {
-            biased;
-            response = self.connection.call(&next, &vote, SNAPSHOT_TIMEOUT) => response?,
-            () = contacts.restarted(peer, incarnation) => return Err(failed("the peer has restarted")),
-        };
-        match response {
+        match self.connection.call(&next, &vote, SNAPSHOT_TIMEOUT).await? {
             RaftResponse::Snapshot(response) => {
                 self.acknowledged.note(&vote, last);
                 self.slow_followers.note_snapshot();

@@ -282,3 +282,24 @@ fn a_follower_that_loses_power_while_it_installs_a_snapshot_soon_gets_another() 
         assert!(nodes.coverage().snapshots_sent >= 20, "{:?}", nodes.coverage());
     });
 }
+
+#[test]
+fn a_follower_that_loses_power_while_it_appends_entries_catches_up_immediately() {
+    simulated(async |simulation, test| {
+        let nodes = Nodes::new(&simulation, &test, 3).await;
+        let leader = nodes.leader_known_to(1).await;
+        let follower = leader % 3 + 1;
+        let register =
+            async |name| nodes.call(leader, "PUT", &format!("/v1/cp/names/{name}"), r#"{"owner":"o"}"#).await;
+        let (is_blocked, _) = tokio::join!(nodes.machine(follower).block_syncs_after(0), register("before"));
+        assert!(is_blocked);
+        sleep(Duration::from_millis(50)).await;
+        nodes.machine(follower).cut_power();
+        assert_eq!(register("after").await.status, 201);
+
+        let began = Instant::now();
+        nodes.start(follower);
+        nodes.wait_ready(follower).await;
+        assert!(began.elapsed() < Duration::from_secs(2), "it took {:?}", began.elapsed());
+    });
+}
