@@ -85,8 +85,8 @@ impl Trimmer {
     /// Runs as long as Raft does.
     pub async fn run(self) {
         let (began, mut look) = (Instant::now(), interval(LOOK_PERIOD));
-        // An entry that should be purged and is not, and the bytes written by then.
-        let mut overdue: Option<(u64, u64)> = None;
+        // An entry that should be purged and is not, the bytes written by then, and the time.
+        let mut overdue: Option<(u64, u64, Instant)> = None;
         let (mut snapshots, mut next_snapshot) = (0, began);
         let mut last_in_snapshot = self.raft.watch_snapshot_progress();
         loop {
@@ -116,7 +116,7 @@ impl Trimmer {
             // Otherwise it might need the next one at once, and so on for ever.
             let got = self.slow_followers.snapshots();
             let is_new = std::mem::replace(&mut snapshots, got) != got;
-            overdue = overdue.filter(|(entry, _)| !is_new && !self.log.is_purged(*entry));
+            overdue = overdue.filter(|(entry, ..)| !is_new && !self.log.is_purged(*entry));
             // The other half of the limit is for the writes that come during a snapshot.
             let bytes_max = self.bytes_max.max(self.snapshots.size()).min(log_limit / 2);
             let Some(excess) = self.log.purge_point(bytes_max) else { continue };
@@ -133,10 +133,28 @@ impl Trimmer {
                 return;
             }
             let written = self.log.written();
-            let (_, since) = *overdue.get_or_insert((upto, written));
+            let (_, since, requested_at) = *overdue.get_or_insert((upto, written, Instant::now()));
+            if requested_at.elapsed() > LOOK_PERIOD
+                && let Some(covered) = covered
+            {
+                self.resume_purge(covered).await;
+            }
             if is_urgent || written.saturating_sub(since) > bytes_max {
                 self.slow_followers.send_from.send_replace(upto + 1);
             }
+        }
+    }
+
+    /// Purges all that the snapshot covers, unless this node leads.
+    ///
+    /// A leader postpones a purge while it sends the entries. If it steps down meanwhile, openraft
+    /// neither resumes that purge nor accepts the same request again, and a log at its limit would
+    /// never take another entry. openraft does accept an index beyond the snapshot, and lowers it.
+    async fn resume_purge(&self, covered: u64) {
+        let leads = self.raft.server_metrics().borrow_watched().state.is_leader();
+        if !leads && !self.log.is_purged(covered) {
+            // An error means that Raft has stopped, which the caller's next request notices.
+            let _ = self.raft.trigger().purge_log(covered + 1).await;
         }
     }
 
