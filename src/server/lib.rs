@@ -132,7 +132,7 @@ pub mod internals {
     pub mod world {
         pub use crate::node::config::Thresholds;
         pub use crate::world::clock::{Clock, SystemClock};
-        pub use crate::world::disk::{Database, DatabaseBatch, DatabaseError, DatabaseRow, Disk, DiskFile, DiskSpace};
+        pub use crate::world::disk::{Database, DatabaseError, DatabaseRow, Disk, DiskFile, DiskSpace};
         pub use crate::world::network::{
             BoundAddress, CallerListener, CallerStream, IncomingStream, ReadHalf, StreamListener, SystemTransport,
             Transport, WriteHalf,

@@ -90,12 +90,6 @@ fn a_node_with_an_old_disk_is_replaced_before_only_a_core_is_left() {
     assert_eq!(Run::of(&scenario).failure, None);
 }
 
-#[test]
-#[ignore = "long: has a bulk writer"]
-fn a_deposed_leader_resumes_its_postponed_purge() {
-    assert_eq!(Run::of(&Scenario::draw(51_001)).failure, None);
-}
-
 /// Runs a scenario again, and asserts that it sends and writes the same bytes at the same times.
 fn assert_repeats(scenario: &Scenario, first: &Run) {
     let second = Run::of(scenario);

@@ -36,9 +36,6 @@ const PIECE: &[u8] = b"S";
 /// A piece is stored in rows of this length, since sled keeps some thousand rows in memory.
 const ROW_LEN: usize = 4 * 1024;
 const ROWS_MAX: u8 = PIECE_LEN_MAX.div_ceil(ROW_LEN) as u8;
-/// Pieces after which a snapshot waits for the disk, about 15 MB. That limits what sled has still
-/// to write, which takes memory and delays the log on the same disk.
-const SYNC_EVERY: u32 = 256;
 
 /// The snapshots of one node: the current one, or none yet. Calls block the thread.
 pub struct SnapshotStore {
@@ -142,13 +139,13 @@ impl SnapshotDraft {
         if piece.len() > PIECE_LEN_MAX {
             return Err(io::Error::other(format!("a piece of {} bytes", piece.len())));
         }
-        let mut disk = self.store.disk();
+        let disk = self.store.disk();
         for (row, bytes) in (0..).zip(piece.chunks(ROW_LEN)) {
             disk.insert(&key(self.id, self.pieces, row), bytes.to_vec())?;
         }
         self.crc = crc32c::crc32c_append(self.crc, piece);
         self.pieces += 1;
-        if self.pieces.is_multiple_of(SYNC_EVERY) { disk.commit() } else { Ok(()) }
+        Ok(())
     }
 
     /// Reads all pieces back and checks them.
@@ -263,7 +260,6 @@ impl SnapshotStore {
         self.delete_garbage_if(|record| Arc::strong_count(record) == 1)
     }
 
-    /// Deletes one row at a time, because sled's lock for batches would also block the log.
     fn delete_garbage_if(&self, may_go: impl Fn(&Arc<SnapshotRecord>) -> bool) -> io::Result<()> {
         let deleted = Vec::from_iter(self.garbage().extract_if(.., |record| may_go(record)));
         for record in deleted {

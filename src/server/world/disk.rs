@@ -73,15 +73,9 @@ pub trait Database: Send {
     fn at_or_before(&self, key: &[u8]) -> io::Result<Option<DatabaseRow>>;
     /// Sets a key, or removes it.
     fn set(&self, key: &[u8], value: Option<Vec<u8>>) -> io::Result<()>;
-    /// Makes many changes, all or none of which survive a crash. sled blocks every other database
-    /// of the process meanwhile.
-    fn apply(&self, batch: DatabaseBatch) -> io::Result<()>;
     /// Writes all changes to the file `db`. The caller has to sync that file.
     fn flush(&self) -> io::Result<()>;
 }
-
-/// Keys with their new values; none removes the key.
-pub type DatabaseBatch = Vec<(Vec<u8>, Option<Vec<u8>>)>;
 
 /// The reason why a database cannot be opened.
 #[derive(Debug)]

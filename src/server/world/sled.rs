@@ -7,7 +7,7 @@ use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 use std::{fs, io, thread};
 
-use super::disk::{Database, DatabaseBatch, DatabaseError, DatabaseRow, Disk};
+use super::disk::{Database, DatabaseError, DatabaseRow, Disk};
 use crate::panics;
 
 /// So large that no leaf of sixteen full values becomes a blob file, which sled never syncs: that
@@ -18,6 +18,13 @@ pub const SEGMENT_LEN: usize = 1024 * 1024;
 const CACHE_LEN: u64 = 4 * 1024 * 1024;
 /// Reads that follow each use of a key, see [`let_evict`].
 const EVICTING_READS: usize = 8;
+/// The relative numbers of bytes that sled writes for a change. They depend on the page that has
+/// the key more than on the new value, because sled rewrites whole pages.
+const INSERT_WEIGHT: u32 = 3;
+const REMOVE_WEIGHT: u32 = 1;
+/// The weight at which changes wait for the disk: about two segments of the log, or one segment of
+/// the snapshots, whose values are half as long.
+const UNFLUSHED_WEIGHT_MAX: u32 = 48 * INSERT_WEIGHT;
 /// Time after which a locked database counts as another process's.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(1);
 /// The file with sled's settings. sled writes it when it is missing, and never syncs it.
@@ -27,9 +34,17 @@ const SETTINGS_FILE: &str = "conf";
 pub static KEEPS_RANGE_SYNCS: AtomicBool = AtomicBool::new(false);
 
 /// A database of one tree. The tree's handle is dropped first.
+///
+/// Only a few of its segments wait to be written at any time, because sled can deadlock otherwise.
+/// All databases of a process share seven threads, each of which needs a lock after it has written
+/// a segment. A caller holds that lock while it waits for one of the same threads to truncate the
+/// file. sled applies no back pressure of its own, so [`Database::set`] does. sled's batches are
+/// not used, because nothing can slow them down, and because each one occupies two more threads.
 struct SledTree {
     tree: sled::Tree,
     db: sled::Db,
+    /// The weight of the changes since the last flush.
+    unflushed: Cell<u32>,
 }
 
 pub(super) fn open(disk: &dyn Disk, path: &Path) -> Result<Box<dyn Database>, DatabaseError> {
@@ -49,7 +64,7 @@ pub(super) fn open(disk: &dyn Disk, path: &Path) -> Result<Box<dyn Database>, Da
     if fs::read_dir(path.join("blobs")).is_ok_and(|mut blobs| blobs.next().is_some()) {
         return Err(DatabaseError::Damaged("it holds blob files, which we never write".into()));
     }
-    Ok(Box::new(SledTree { tree, db }))
+    Ok(Box::new(SledTree { tree, db, unflushed: Cell::new(0) }))
 }
 
 impl Database for SledTree {
@@ -75,6 +90,12 @@ impl Database for SledTree {
     }
 
     fn set(&self, key: &[u8], value: Option<Vec<u8>>) -> io::Result<()> {
+        let weight = if value.is_some() { INSERT_WEIGHT } else { REMOVE_WEIGHT };
+        if self.unflushed.get() + weight > UNFLUSHED_WEIGHT_MAX {
+            self.flush()?;
+        }
+        self.unflushed.update(|unflushed| unflushed + weight);
+
         match value {
             Some(value) => self.tree.insert(key, value),
             None => self.tree.remove(key),
@@ -83,20 +104,8 @@ impl Database for SledTree {
         let_evict(&self.tree, key)
     }
 
-    fn apply(&self, changes: DatabaseBatch) -> io::Result<()> {
-        let mut batch = sled::Batch::default();
-        let keys = changes.iter().map(|(key, _)| key.clone()).collect::<Vec<_>>();
-        for (key, value) in changes {
-            match value {
-                Some(value) => batch.insert(key, value),
-                None => batch.remove(key),
-            }
-        }
-        self.tree.apply_batch(batch).map_err(to_io)?;
-        keys.iter().try_for_each(|key| let_evict(&self.tree, key))
-    }
-
     fn flush(&self) -> io::Result<()> {
+        self.unflushed.set(0);
         self.db.flush().map(drop).map_err(to_io)
     }
 }

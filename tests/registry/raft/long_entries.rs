@@ -147,6 +147,8 @@ async fn tear(file: &str, len: usize) {
         let next = found.len() as u64;
         again.0.blocking_append([entry(2, next)]).await.unwrap();
         close(again);
+        // No piece of the discarded entry is left behind the new one.
+        close(open_with(&copy, true, Fdatasync).unwrap());
     }
     assert!(torn > 0 && complete > 0, "{torn} torn, {complete} complete");
 }
@@ -169,6 +171,20 @@ async fn any_missing_piece_is_reported_as_damage() {
         let why = if piece == 0 { "has no beginning" } else { "lacks piece" };
         assert!(line.contains("the log from entry 1 on") && line.contains(why), "{line}");
     }
+}
+
+#[tokio::test]
+async fn a_missing_end_of_the_last_acknowledged_entry_is_reported_as_damage() {
+    let data = directory();
+    let store = open(data.path()).unwrap();
+    store.0.clone().blocking_append([entry(1, 0), long_entry(1, 1, 20_000)]).await.unwrap();
+    close(store);
+    let mut disk = SledDatabase::open(&SystemDisk, data.path(), Box::new(Fdatasync)).unwrap();
+    disk.remove(&piece_key(1, 2)).unwrap();
+    disk.commit().unwrap();
+    drop(disk);
+    let line = refusal(open_with(data.path(), true, Fdatasync));
+    assert!(line.contains("is damaged"), "{line}");
 }
 
 /// A purge deletes one piece after the other, and may be interrupted between two.

@@ -7,6 +7,7 @@
 //! - [`crash_states`]: restarts nodes from such states
 //! - [`file_systems`]: shuts down real ext4 and XFS under running nodes
 //! - [`sled_order`]: sled alone keeps a prefix of its changes, as the simulation assumes
+//! - [`sled_threads`]: slow syncs never occupy all of sled's threads
 //!
 //! `QUORATE_PROGRAM` names another build to test, such as the static one of a release.
 //! `QUORATE_FIRST_SEED` chooses the workloads and crashes. The threads of sled follow no seed, so a
@@ -17,6 +18,7 @@ mod disk_model;
 mod file_systems;
 mod recorder;
 mod sled_order;
+mod sled_threads;
 mod workload;
 
 use std::path::{Path, PathBuf};

@@ -29,12 +29,17 @@ const CRASH_STATES: usize = 200;
 
 type Rows = BTreeMap<Vec<u8>, Vec<u8>>;
 
-/// Returns the change with this number. Most set one key; every seventh is a batch that also
-/// removes one. Each value begins with the number of its change.
-fn change(number: u64) -> Vec<(Vec<u8>, Option<Vec<u8>>)> {
-    let key = |number: u64| (number * 7_919 % KEYS).to_be_bytes().to_vec();
-    let set = (key(number), Some(number.to_be_bytes().repeat(VALUE_LEN / 8)));
-    if number.is_multiple_of(7) { vec![(key(number + KEYS / 2), None), set] } else { vec![set] }
+/// Returns the change with this number. Most set a key, and some remove one, but never two in a
+/// row. Each value begins with the number of its change.
+fn change(number: u64) -> (Vec<u8>, Option<Vec<u8>>) {
+    let key = (number * 7_919 % KEYS).to_be_bytes().to_vec();
+    (key, (number % 7 != 3).then(|| number.to_be_bytes().repeat(VALUE_LEN / 8)))
+}
+
+/// Returns the rows after all changes up to this one.
+fn rows_after(last: u64) -> Rows {
+    let latest = BTreeMap::from_iter((1..=last).map(change));
+    latest.into_iter().filter_map(|(key, value)| Some((key, value?))).collect()
 }
 
 fn open(path: &Path) -> SledDatabase {
@@ -45,9 +50,9 @@ fn open(path: &Path) -> SledDatabase {
 fn write(path: &Path) {
     let mut database = open(path);
     for number in 1..=CHANGES {
-        match &change(number)[..] {
-            [(key, Some(value))] => database.insert(key, value.clone()).unwrap(),
-            batch => database.apply(batch.to_vec()).unwrap(),
+        match change(number) {
+            (key, Some(value)) => database.insert(&key, value).unwrap(),
+            (key, None) => database.remove(&key).unwrap(),
         }
         if number.is_multiple_of(COMMIT_EVERY) {
             database.commit().unwrap();
@@ -76,15 +81,9 @@ fn record() -> Vec<Event> {
 fn read_prefix(path: &Path) -> u64 {
     let found: Rows = open(path).scan(&[]).map(Result::unwrap).collect();
     let last = found.values().map(|value| u64::from_be_bytes(*value.first_chunk().unwrap())).max().unwrap_or(0);
-    let mut expected = Rows::new();
-    for (key, value) in (1..=last).flat_map(change) {
-        match value {
-            Some(value) => expected.insert(key, value),
-            None => expected.remove(&key),
-        };
-    }
-    assert!(found == expected, "the database has change {last}, but not exactly the changes before it");
-    last
+    // A removal leaves no number behind.
+    let prefix = [last, last + 1].into_iter().find(|last| found == rows_after(*last));
+    prefix.unwrap_or_else(|| panic!("the database has change {last}, but not exactly the changes before it"))
 }
 
 #[test]

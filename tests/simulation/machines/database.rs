@@ -15,7 +15,7 @@ use std::path::Path;
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
-use quorate_server::internals::world::{Database, DatabaseBatch, DatabaseRow, Disk, DiskFile};
+use quorate_server::internals::world::{Database, DatabaseRow, Disk, DiskFile};
 
 use super::disk::{ProcessDisk, SimulatedFile};
 use super::lock;
@@ -26,8 +26,8 @@ const EARLY_WRITE_ONE_IN: u32 = 8;
 const WRITE_AMPLIFICATION: u64 = 3;
 const MIB: u64 = 1 << 20;
 
-/// A batch as the file has it. serde would copy a `Vec<u8>` byte by byte, which is too slow.
-type StoredBatch = Vec<(Vec<u8>, Option<Bytes>)>;
+/// A key and its new value, if any. serde would copy a `Vec<u8>` byte by byte, which is too slow.
+type StoredChange = (Vec<u8>, Option<Bytes>);
 
 pub struct DatabaseModel {
     rows: Arc<Mutex<BTreeMap<Vec<u8>, Vec<u8>>>>,
@@ -35,7 +35,7 @@ pub struct DatabaseModel {
     has_snapshots: bool,
     file: SimulatedFile,
     file_len: Cell<usize>,
-    /// Records that a kill would lose. Each has a length, a checksum and one batch.
+    /// Records that a kill would lose. Each has a length, a checksum and one change.
     unwritten: RefCell<Vec<u8>>,
 }
 
@@ -45,8 +45,8 @@ impl DatabaseModel {
         let (rows, rows_bytes, file_len, unwritten) = Default::default();
         let model = Self { rows, rows_bytes, has_snapshots: path.ends_with("snap/db"), file, file_len, unwritten };
         let mut rest = &bytes[..];
-        while let Some((batch, after)) = next_record(rest) {
-            model.change_rows(batch);
+        while let Some((change, after)) = next_record(rest) {
+            model.change_row(change);
             rest = after;
         }
         // Records behind a torn one must not come back behind the next one.
@@ -58,15 +58,13 @@ impl DatabaseModel {
         Ok(model)
     }
 
-    fn change_rows(&self, batch: DatabaseBatch) {
-        for (key, value) in batch {
-            let added = value.as_ref().map_or(0, Vec::len);
-            let removed = match value {
-                Some(value) => lock(&self.rows).insert(key, value),
-                None => lock(&self.rows).remove(&key),
-            };
-            self.rows_bytes.set(self.rows_bytes.get() + added as u64 - removed.map_or(0, |old| old.len() as u64));
-        }
+    fn change_row(&self, (key, value): StoredChange) {
+        let added = value.as_ref().map_or(0, Bytes::len);
+        let removed = match value {
+            Some(value) => lock(&self.rows).insert(key, value.into()),
+            None => lock(&self.rows).remove(&key),
+        };
+        self.rows_bytes.set(self.rows_bytes.get() + added as u64 - removed.map_or(0, |old| old.len() as u64));
     }
 
     /// Returns the length from which on sled reuses the space in its file.
@@ -80,13 +78,13 @@ fn copy_row((key, value): (&Vec<u8>, &Vec<u8>)) -> DatabaseRow {
     (key.clone(), value.clone())
 }
 
-fn next_record(bytes: &[u8]) -> Option<(DatabaseBatch, &[u8])> {
+fn next_record(bytes: &[u8]) -> Option<(StoredChange, &[u8])> {
     let (len, rest) = bytes.split_first_chunk()?;
     let (crc, rest) = rest.split_first_chunk()?;
     let (record, rest) = rest.split_at_checked(u32::from_le_bytes(*len) as usize)?;
     let is_whole = crc32c::crc32c(record) == u32::from_le_bytes(*crc);
-    let stored: StoredBatch = postcard::from_bytes(record).ok().filter(|_| is_whole)?;
-    Some((stored.into_iter().map(|(key, value)| (key, value.map(Vec::from))).collect(), rest))
+    let change = postcard::from_bytes(record).ok().filter(|_| is_whole)?;
+    Some((change, rest))
 }
 
 impl Database for DatabaseModel {
@@ -115,16 +113,11 @@ impl Database for DatabaseModel {
     }
 
     fn set(&self, key: &[u8], value: Option<Vec<u8>>) -> io::Result<()> {
-        self.apply(vec![(key.to_vec(), value)])
-    }
-
-    fn apply(&self, batch: DatabaseBatch) -> io::Result<()> {
-        let stored: StoredBatch =
-            batch.iter().map(|(key, value)| (key.clone(), value.clone().map(Bytes::from))).collect();
-        let record = postcard::to_stdvec(&stored).map_err(io::Error::other)?;
+        let change = (key.to_vec(), value.map(Bytes::from));
+        let record = postcard::to_stdvec(&change).map_err(io::Error::other)?;
         let (len, crc) = ((record.len() as u32).to_le_bytes(), crc32c::crc32c(&record).to_le_bytes());
         self.unwritten.borrow_mut().extend([&len[..], &crc, &record].concat());
-        self.change_rows(batch);
+        self.change_row(change);
         if self.file.disk.is_likely(EARLY_WRITE_ONE_IN) { self.flush() } else { Ok(()) }
     }
 

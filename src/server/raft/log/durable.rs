@@ -18,7 +18,7 @@ use tokio::time::Instant;
 use super::layout::{CHUNK_LEN_MAX, DATA_FORMAT};
 use crate::metrics::histogram;
 use crate::net::links::REPLACE_NODE;
-use crate::world::disk::{Database, DatabaseBatch, DatabaseError, DatabaseRow, Disk, DiskFile, advice};
+use crate::world::disk::{Database, DatabaseError, DatabaseRow, Disk, DiskFile, advice};
 use crate::world::sled::SEGMENT_LEN;
 
 /// The bytes that sled fills before it reuses purged segments.
@@ -123,15 +123,9 @@ impl SledDatabase {
         self.db.set(key, Some(value))
     }
 
-    /// Removes one value, without the lock that a batch takes over all databases of the process.
+    /// Removes one value. The removal is durable after the next [`commit`](Self::commit).
     pub fn remove(&self, key: &[u8]) -> io::Result<()> {
         self.db.set(key, None)
-    }
-
-    /// Writes many values, all or none of which survive a crash. Blocks every other database of the
-    /// process meanwhile.
-    pub fn apply(&self, batch: DatabaseBatch) -> io::Result<()> {
-        self.db.apply(batch)
     }
 
     /// Returns once everything written so far survives a power cut. After an error the data cannot

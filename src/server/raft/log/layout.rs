@@ -2,8 +2,10 @@
 //!
 //! The value under `L` and an index holds a *chunk*: the entries from that index on. One key per
 //! entry would cost four times the CPU at 128 entries a chunk. An entry that is longer than a value
-//! may be has a chunk of its own, cut into *pieces*. One sled batch writes all pieces, and the
-//! chunk's checksum covers all of them, so that a chunk is whole or does not count.
+//! may be has a chunk of its own, cut into *pieces*. The chunk's checksum covers all of them.
+//!
+//! Rows are appended in the order of their keys, and truncated in the reverse order. A crash can
+//! therefore leave only the last chunk without its last pieces. Such a chunk does not count.
 
 use std::io;
 
@@ -13,7 +15,7 @@ use openraft::entry::RaftEntry;
 
 use crate::raft::encoding::{Damage, Encodable};
 use crate::raft::types::{LogEntry, LogId, Proposal, RaftMembership};
-use crate::world::disk::DatabaseBatch;
+use crate::world::disk::DatabaseRow;
 
 /// Version of everything that `cp` stores in a data directory. Other versions are refused.
 pub const DATA_FORMAT: u8 = 7;
@@ -221,19 +223,22 @@ pub fn piece_key(first: u64, piece: u32) -> [u8; 13] {
     key
 }
 
-/// Splits a chunk that is longer than [`CHUNK_LEN_MAX`] into rows, which are written together.
-pub fn split_chunk(first: u64, chunk: &[u8]) -> DatabaseBatch {
+/// Returns the rows of a chunk in the order of their keys. None is longer than [`CHUNK_LEN_MAX`].
+pub fn chunk_rows(first: u64, chunk: Vec<u8>) -> Vec<DatabaseRow> {
+    if chunk.len() <= CHUNK_LEN_MAX {
+        return vec![(chunk_key(first).to_vec(), chunk)];
+    }
     let (head, rest) = chunk.split_at(CHUNK_LEN_MAX - HEAD_LEN);
     let pieces = 1 + rest.len().div_ceil(CHUNK_LEN_MAX) as u32;
     let mut value = Vec::with_capacity(CHUNK_LEN_MAX);
     value.put_u8(PIECES_VERSION);
     value.put_u32_le(pieces);
     value.put_slice(head);
-    let mut batch = vec![(chunk_key(first).to_vec(), Some(value))];
+    let mut rows = vec![(chunk_key(first).to_vec(), value)];
     for (piece, part) in (1..).zip(rest.chunks(CHUNK_LEN_MAX)) {
-        batch.push((piece_key(first, piece).to_vec(), Some(part.to_vec())));
+        rows.push((piece_key(first, piece).to_vec(), part.to_vec()));
     }
-    batch
+    rows
 }
 
 /// Returns whether this value is the first piece of a chunk.
@@ -263,7 +268,8 @@ impl<R: Iterator<Item = io::Result<(Vec<u8>, Vec<u8>)>>> Iterator for ChunkReade
             Ok(row) => row,
             Err(e) => return Some(Err(e)),
         };
-        Some(self.whole(place, value).and_then(|chunk| read_chunk(place.first, chunk).map_err(io::Error::other)))
+        let chunk = self.whole(place, value).transpose()?;
+        Some(chunk.and_then(|chunk| read_chunk(place.first, chunk).map_err(io::Error::other)))
     }
 }
 
@@ -283,13 +289,15 @@ impl<R: Iterator<Item = io::Result<(Vec<u8>, Vec<u8>)>>> ChunkReader<R> {
         }
     }
 
-    fn whole(&mut self, at: RowKey, value: Vec<u8>) -> io::Result<Bytes> {
+    /// Joins the pieces of a chunk. Returns none if the log ends within the chunk. If that chunk
+    /// was acknowledged, the journal has it, or else the gap check reports the loss.
+    fn whole(&mut self, at: RowKey, value: Vec<u8>) -> io::Result<Option<Bytes>> {
         let damage = |why: String| io::Error::other(Damage(format!("the log from entry {} on {why}", at.first)));
         if at.piece != 0 {
             return Err(damage(format!("has no beginning: piece {} lies alone", at.piece)));
         }
         if !is_split(&value) {
-            return Ok(value.into());
+            return Ok(Some(value.into()));
         }
         let mut head = value.as_slice();
         if head.len() < HEAD_LEN {
@@ -299,14 +307,13 @@ impl<R: Iterator<Item = io::Result<(Vec<u8>, Vec<u8>)>>> ChunkReader<R> {
         let pieces = head.get_u32_le();
         let mut chunk = head.to_vec();
         for piece in 1..pieces {
-            let missing = || damage(format!("lacks piece {piece} of {pieces}"));
-            let (place, part) = self.row().ok_or_else(missing)??;
+            let Some((place, part)) = self.row().transpose()? else { return Ok(None) };
             if place != (RowKey { first: at.first, piece }) {
-                return Err(missing());
+                return Err(damage(format!("lacks piece {piece} of {pieces}")));
             }
             chunk.extend_from_slice(&part);
         }
-        Ok(chunk.into())
+        Ok(Some(chunk.into()))
     }
 }
 
@@ -360,11 +367,7 @@ mod tests {
         let mut chunks = entries.iter().filter_map(|entry| writer.push(entry)).collect::<Vec<_>>();
         chunks.extend(writer.finish());
         for (first, chunk) in chunks {
-            if chunk.len() > CHUNK_LEN_MAX {
-                rows.extend(split_chunk(first, &chunk).into_iter().map(|(key, value)| (key, value.unwrap())));
-            } else {
-                rows.insert(chunk_key(first).to_vec(), chunk);
-            }
+            rows.extend(chunk_rows(first, chunk));
         }
         rows.into_iter().collect()
     }
@@ -405,9 +408,8 @@ mod tests {
         }
         // The rows end after any of them.
         for len in 0..rows.len() {
-            let whole = read(&rows[..len]).is_ok();
-            let complete = [0, 1, 8, 15].contains(&len);
-            assert_eq!(whole, complete, "cut behind {len} rows");
+            let complete = [1, 8, 15].iter().filter(|end| **end <= len).count();
+            assert_eq!(read(&rows[..len]).unwrap(), entries[..complete], "after {len} rows");
         }
         let mut exchanged = rows.clone();
         let (one, other) = (exchanged[3].1.clone(), exchanged[10].1.clone());

@@ -122,6 +122,9 @@ pub struct LogWriter {
 impl LogWriter {
     /// Gives sled the entries that only the journal has, and begins a new journal.
     pub fn begin(&mut self, unfinished: &[LogEntry]) -> io::Result<()> {
+        // A crash may have left the first pieces of the next entry.
+        let next = self.last.map_or(0, |last| last.index() + 1);
+        self.remove_chunks_from(next - unfinished.len() as u64)?;
         self.add_to_chunk(unfinished);
         self.end_journal()?;
         // After the generation: a start refuses a log that has a format and names no journal.
@@ -330,10 +333,8 @@ impl LogWriter {
 
     fn write_full_chunks(&mut self) -> io::Result<()> {
         for (first, bytes) in self.full_chunks.drain(..) {
-            if bytes.len() <= layout::CHUNK_LEN_MAX {
-                self.disk.insert(&layout::chunk_key(first), bytes)?;
-            } else {
-                self.disk.apply(layout::split_chunk(first, &bytes))?;
+            for (key, value) in layout::chunk_rows(first, bytes) {
+                self.disk.insert(&key, value)?;
             }
         }
         Ok(())
@@ -366,7 +367,7 @@ impl LogWriter {
         // The durable vote: the gap check must not demand one that is still in the queue.
         self.gap_check.note_durably(LogEnd { last: after, vote: self.durable_vote })?;
         let keep = after.map_or(0, |after| after.index() + 1);
-        let mut batch = Vec::new();
+        self.remove_chunks_from(keep)?;
         // The chunk with the last kept entry is rewritten without its end. A chunk in pieces has
         // one entry, and stays.
         if keep > 0
@@ -380,19 +381,19 @@ impl LogWriter {
                 assert!(chunk.push(entry).is_none(), "a part of a chunk fits a chunk");
             }
             if let Some((first, bytes)) = chunk.finish() {
-                batch.push((layout::chunk_key(first).to_vec(), Some(bytes)));
+                self.disk.insert(&layout::chunk_key(first), bytes)?;
             }
         }
-        for row in self.disk.scan(&layout::chunk_key(keep)) {
-            let (key, _) = row?;
-            if RowKey::of(&key).is_none() {
-                break;
-            }
-            batch.push((key, None));
-        }
-        self.disk.apply(batch)?;
         self.last = after;
         Ok(())
+    }
+
+    /// Removes the chunks that begin at this index or later. The last row goes first, so that a
+    /// crash leaves no hole.
+    fn remove_chunks_from(&self, first: u64) -> io::Result<()> {
+        let mut keys = self.disk.keys(&layout::chunk_key(first)).collect::<io::Result<Vec<_>>>()?;
+        keys.retain(|key| RowKey::of(key).is_some());
+        keys.iter().rev().try_for_each(|key| self.disk.remove(key))
     }
 
     /// Deletes the next chunks that are wholly below the purged index. This needs no commit: if a

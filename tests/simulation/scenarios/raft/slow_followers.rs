@@ -5,10 +5,10 @@ use std::io;
 use std::time::Duration;
 
 use quorate_api::{Answer, Consistency, NodeId, Query};
-use quorate_server::internals::Registry;
 use quorate_server::internals::raft::Barrier;
 use quorate_server::internals::world::DiskFile;
-use test_support::clusters::raft::{command_call, query_call, with_meta};
+use quorate_server::internals::{MembershipChange, Registry};
+use test_support::clusters::raft::{change_members, command_call, query_call, with_meta};
 use tokio::time::Instant;
 
 use super::start_tuned;
@@ -86,6 +86,34 @@ fn a_follower_that_is_slower_than_the_clients_gets_a_snapshot_in_place_of_the_lo
             assert!(began.elapsed() < TIMEOUT, "the follower never catches up");
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
+    });
+}
+
+/// openraft forgets a purge that waits for a follower when the leader steps down.
+#[test]
+fn a_deposed_leader_resumes_its_postponed_purge() {
+    simulated(async |_, test| {
+        let cluster = start_tuned(&test, 3, |config| {
+            config.log_bytes_max = 2 * 1024 * 1024;
+            if config.node == 3 {
+                config.barrier = || Box::new(SlowDisk(4_000));
+            }
+        });
+        let cluster = cluster.await;
+        assert_eq!(cluster.leader().await, 1);
+        let deposed = &cluster.nodes[&1];
+        IS_SLOW.set(true);
+        for _ in 0..4 {
+            let names = (0..44).map(|at| with_meta(&format!("n{at}"), 16_000)).collect();
+            deposed.registry.batch(names, &command_call(20_000)).await.unwrap();
+        }
+        tokio::time::sleep(Duration::from_millis(1_500)).await;
+        assert!(cluster.nodes[&2].log_extent().purged.is_some(), "a purge is due");
+        assert_eq!(deposed.log_extent().purged, None, "the purge waits for the slow follower");
+
+        change_members(&cluster, 1, MembershipChange::Lead { node: Some(2) }).await.unwrap().unwrap();
+        tokio::time::sleep(Duration::from_secs(4)).await;
+        assert!(deposed.log_extent().purged.is_some(), "{:?}", deposed.log_extent());
     });
 }
 
